@@ -113,7 +113,7 @@ pub(crate) async fn answer(link: Arc<Link>, mut asked: mpsc::Receiver<Asked>) {
                 Ok(true) => {}
                 // Switch to another controller, because this one may have no leader.
                 Ok(false) => channel = None,
-                Err(error) => tracing::error!(%error, "a question for a token ended badly"),
+                Err(error) => tracing::error!(%error, "a token request task failed"),
             },
             Some(next) = asked.recv(), if under_way.len() < UNDER_WAY_MAX => {
                 let open = match channel.take() {
@@ -166,7 +166,7 @@ async fn ask_for(channel: Channel, ca: String, asked: Asked) -> bool {
         Err(_) => {
             answered = false;
             let seconds = ANSWER_TIMEOUT.as_secs();
-            Err(format!("no controller gave a token within {seconds} s").into())
+            Err(format!("no controller issued a token within {seconds} s").into())
         }
     };
     give(asked.answer, given);
@@ -175,6 +175,6 @@ async fn ask_for(channel: Channel, ca: String, asked: Asked) -> bool {
 
 fn give(answer: oneshot::Sender<Result<Given, NotGiven>>, given: Result<Given, NotGiven>) {
     if answer.send(given).is_err() {
-        tracing::debug!("the pod that asked for a token is gone");
+        tracing::debug!("the pod that requested a token no longer waits for it");
     }
 }

@@ -1,5 +1,5 @@
-//! ConfigMaps and Secrets of the node's pods. ConfigMaps are in the ledger too; Secrets are in memory alone: after a start of
-//! the agent they come with the controller's first word.
+//! The ConfigMaps and Secrets of the node's pods. ConfigMaps are also stored in the ledger. Secrets are kept only in memory, so after a
+//! restart the agent has none until it receives a controller's first message.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,21 +10,21 @@ use proto::v1::{ConfigMap, Secret};
 
 use crate::ledger::{Change, key_of};
 
-/// All of them, by NAMESPACE/NAME.
+/// The node's ConfigMaps and Secrets, by NAMESPACE/NAME.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Configs {
     maps: BTreeMap<String, ConfigMap>,
     /// Includes the certificates of all Ingresses, so a copy must share its memory.
     secrets: OrdMap<String, Arc<Secret>>,
-    /// Names of the Secrets by which images are pulled, by service account.
+    /// The names of the image pull Secrets, by ServiceAccount.
     pullers: BTreeMap<String, Vec<String>>,
-    /// A controller has spoken since the agent began.
+    /// The agent has received a message from a controller since it started.
     told: bool,
     /// The ledger was empty, and no controller has sent a complete revision since. A ConfigMap that is missing here may exist.
     lacks_maps: bool,
 }
 
-/// What one of them holds.
+/// The data of one ConfigMap or Secret.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) struct Content<'a> {
     text: Option<&'a BTreeMap<String, String>>,
@@ -58,13 +58,13 @@ impl Configs {
         }
     }
 
-    /// Kinds and keys of all.
+    /// Returns the kind and key of every object.
     pub(crate) fn keys(&self) -> impl Iterator<Item = (Kind, &str)> {
         let maps = self.maps.keys().map(|key| (Kind::ConfigMap, key.as_str()));
         maps.chain(self.secrets.keys().map(|key| (Kind::Secret, key.as_str())))
     }
 
-    /// What one holds; none when it is not there.
+    /// Returns an object's data, or `None` if the node does not have the object.
     pub(crate) fn content(&self, kind: Kind, key: &str) -> Option<Content<'_>> {
         match kind {
             Kind::Secret => self.secrets.get(key).map(|secret| Content {
@@ -78,17 +78,17 @@ impl Configs {
         }
     }
 
-    /// A Secret with its type.
+    /// Returns a whole Secret, including its type.
     pub(crate) fn secret(&self, key: &str) -> Option<&Secret> {
         self.secrets.get(key).map(Arc::as_ref)
     }
 
-    /// Names of the Secrets that a service account brings for images of its pods, by NAMESPACE/NAME.
+    /// Returns the names of the image pull Secrets of the ServiceAccount NAMESPACE/NAME.
     pub(crate) fn puller(&self, account: &str) -> &[String] {
         self.pullers.get(account).map_or(&[], Vec::as_slice)
     }
 
-    /// As they are after a change; none when it changes none of them, and is not the first word of a controller.
+    /// Returns the objects after a change. Returns `None` if the change affects none of them and is not the first one from a controller.
     pub(crate) fn after(&self, change: &Change) -> Option<Configs> {
         let quiet = self.told
             && !self.lacks_maps
@@ -126,7 +126,7 @@ impl Configs {
 }
 
 impl<'a> Content<'a> {
-    /// Of something that is neither.
+    /// Wraps data that does not come from a ConfigMap or Secret.
     pub(crate) fn of(bytes: &'a BTreeMap<String, Vec<u8>>) -> Self {
         Self { text: None, bytes }
     }
@@ -137,7 +137,7 @@ impl<'a> Content<'a> {
         text.or_else(|| self.bytes.get(key).map(Vec::as_slice))
     }
 
-    /// Everything, in order.
+    /// Returns all entries, text before binary data.
     pub(crate) fn entries(&self) -> impl Iterator<Item = (&'a str, &'a [u8])> {
         let text = self.text.into_iter().flatten();
         let text = text.map(|(key, text)| (key.as_str(), text.as_bytes()));
@@ -148,8 +148,8 @@ impl<'a> Content<'a> {
         )
     }
 
-    /// What can be a variable's value: of a ConfigMap its text alone, of a Secret everything that is text (Kubernetes,
-    /// kubelet_pods.go, makeEnvironmentVariables). Without NUL: the kernel's strings end there.
+    /// Returns a value for use as an environment variable: a ConfigMap's text data, or any Secret value that is UTF-8 (Kubernetes,
+    /// kubelet_pods.go, makeEnvironmentVariables). A value with a NUL is rejected, because the kernel would truncate it there.
     pub(crate) fn variable(&self, key: &str) -> Option<Result<&'a str, NotText>> {
         let bytes = match self.text {
             Some(text) => text.get(key).map(|text| text.as_bytes()),
@@ -161,7 +161,7 @@ impl<'a> Content<'a> {
         })
     }
 
-    /// Keys of what could be variables.
+    /// Returns the keys that can become environment variables.
     pub(crate) fn variables(&self) -> impl Iterator<Item = &'a str> {
         let text = self.text.into_iter().flat_map(|text| text.keys());
         let bytes = self.text.is_none().then_some(self.bytes);
@@ -170,6 +170,6 @@ impl<'a> Content<'a> {
     }
 }
 
-/// A value that is no UTF-8, or has a NUL.
+/// A value is not UTF-8, or contains a NUL.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct NotText;

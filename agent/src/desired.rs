@@ -1,4 +1,4 @@
-//! What a message of desired state changes in the ledger. Pure.
+//! Converts a controller's desired-state message to a change of the ledger. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,19 +9,19 @@ use rpc::v1::Desired;
 
 use crate::ledger::{Change, ItemChanges, key_of};
 
-/// What is held when the message comes.
+/// The objects that the node has when a message arrives.
 #[derive(Debug, Default)]
 pub(crate) struct Held<'a> {
     /// Pods by uid.
     pub(crate) pods: BTreeMap<&'a str, &'a Pod>,
     /// ConfigMaps and Secrets, by NAMESPACE/NAME.
     pub(crate) configs: BTreeSet<(Kind, &'a str)>,
-    /// Those that stay though no pod uses them.
+    /// ConfigMaps and Secrets that are kept although no pod uses them.
     pub(crate) kept: BTreeSet<Used>,
 }
 
-/// The change that a message makes. A complete one names every pod that is to be here, and brings every ConfigMap and
-/// Secret that pods use: what it does not name goes. Pods that it names and that are not held come in later parts.
+/// Computes the change for a message. A complete message lists every pod of the node and carries every ConfigMap and Secret that they use,
+/// so unlisted objects are removed. Listed pods that the node does not have yet arrive in later parts.
 pub(crate) fn change(held: &Held<'_>, message: Desired) -> Change {
     let mut removed = message.removed;
     let mut removed_config_maps = message.removed_config_maps;
@@ -81,7 +81,7 @@ pub(crate) fn change(held: &Held<'_>, message: Desired) -> Change {
     }
 }
 
-/// A pod's uid; empty where it has none, which no controller sends.
+/// Returns a pod's uid, or an empty string if it has none. Controllers always set it.
 pub(crate) fn uid(pod: &Pod) -> &str {
     pod.metadata.as_ref().map(|meta| &*meta.uid).unwrap_or_default()
 }

@@ -227,7 +227,7 @@ mod tests {
             Usage::Above,
             "together"
         );
-        // A second name is no second file.
+        // A hard link is not counted twice.
         fs::hard_link(volume.join("a/b/own"), volume.join("again")).unwrap();
         assert_eq!(usage(&volume, 768 << 10, ALL), Usage::Within);
         let bytes = bytes_in(&volume).unwrap().unwrap();

@@ -141,7 +141,7 @@ impl Events {
         let dropped = std::mem::take(&mut queue.dropped);
         drop(queue);
         if dropped > 0 {
-            tracing::warn!(dropped, "events were dropped: nobody took them");
+            tracing::warn!(dropped, "events were dropped because the queue was full");
         }
         taken
     }

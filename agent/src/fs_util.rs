@@ -52,7 +52,7 @@ pub(crate) fn remove_tree(path: &Path) -> Result<(), FileError> {
     match status.success() {
         true => Ok(()),
         false => Err(failed("remove", path)(io::Error::other(format!(
-            "rm ended with {status}"
+            "rm exited with {status}"
         )))),
     }
 }

@@ -39,11 +39,11 @@ pub(crate) async fn run(store: Arc<image::Store>, logs_dir: PathBuf, pods: Arc<P
             }
             let known = pods.uids().into_iter().collect();
             if let Err(error) = collect_logs(&logs_dir, &known, SystemTime::now()) {
-                tracing::warn!(%error, "failed to remove logs of pods that are gone");
+                tracing::warn!(%error, "failed to remove the logs of deleted pods");
             }
         });
         if let Err(error) = work.await {
-            tracing::error!(%error, "looking for garbage failed");
+            tracing::error!(%error, "garbage collection failed");
         }
         tokio::time::sleep(INTERVAL).await;
     }
@@ -56,7 +56,9 @@ fn collect_images(store: &image::Store, pods: &Pods) -> Result<(), ImageError> {
     }
     remove_images(store, pods, || Ok(store.disk_used_percent()? <= DISK_LOW))?;
     if store.disk_used_percent()? >= DISK_HIGH {
-        tracing::warn!("the disk stays over {DISK_HIGH} percent: every image left is in use or new");
+        tracing::warn!(
+            "disk usage is still above {DISK_HIGH} percent: all remaining images are in use or new"
+        );
     }
     Ok(())
 }
@@ -93,7 +95,7 @@ pub(crate) fn remove_images(
         if image.is_some_and(|image| is_new(image.created_ms, now)) {
             continue;
         }
-        tracing::info!(reference, "the disk fills up: removing an unused image");
+        tracing::info!(reference, "the disk is filling up: removing an unused image");
         store.remove(&reference)?;
     }
     Ok(())
@@ -129,7 +131,7 @@ struct Log {
 
 fn collect_logs(directory: &Path, known: &BTreeSet<String>, now: SystemTime) -> io::Result<()> {
     for path in condemned(logs_but(directory, |uid| known.contains(uid))?, now) {
-        tracing::debug!(path = %path.display(), "removing logs of a pod that is gone");
+        tracing::debug!(path = %path.display(), "removing the logs of a deleted pod");
         fs::remove_dir_all(&path)?;
     }
     Ok(())
@@ -144,7 +146,7 @@ pub(crate) fn remove_logs(
     let mut logs = logs_but(directory, is_needed)?;
     logs.sort_by_key(|log| log.changed);
     for log in logs.iter().take_while(|_| !is_enough()) {
-        tracing::info!(path = %log.path.display(), "the disk fills up: removing logs of a pod that has ended");
+        tracing::info!(path = %log.path.display(), "the disk is filling up: removing the logs of a terminated pod");
         fs::remove_dir_all(&log.path)?;
     }
     Ok(())

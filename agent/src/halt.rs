@@ -18,7 +18,7 @@ const BEYOND_GRACE_S: u64 = 30;
 pub(crate) async fn stop(asked: impl Future<Output = ()>, pods: Arc<Pods>) {
     asked.await;
     if !machine_stops().await {
-        tracing::info!("pods go on");
+        tracing::info!("pods keep running");
         return;
     }
     // Grace periods count from here, on the monotonic clock, because the wall clock may change during a shutdown.
@@ -26,14 +26,14 @@ pub(crate) async fn stop(asked: impl Future<Output = ()>, pods: Arc<Pods>) {
     let waits = |grace: u64| {
         tracing::info!(
             longest_grace_seconds = grace,
-            "the machine stops: ending its pods"
+            "the machine is shutting down: terminating its pods"
         );
         // sd_notify(3): the unit's own stop timeout may be shorter.
         let microseconds = (grace + BEYOND_GRACE_S).saturating_mul(1_000_000);
         notify(&format!("EXTEND_TIMEOUT_USEC={microseconds}"));
     };
     pods.halt(since, waits).await;
-    tracing::info!("no pod runs any more");
+    tracing::info!("all pods have terminated");
 }
 
 /// Whether systemd is present and is shutting down (systemctl(1), is-system-running).
@@ -42,7 +42,7 @@ async fn machine_stops() -> bool {
     match asked {
         Ok(answer) => answer.stdout.trim_ascii() == b"stopping",
         Err(cause) => {
-            tracing::debug!(%cause, "no service manager can be asked whether the machine stops");
+            tracing::debug!(%cause, "failed to run systemctl; assuming that the machine is not shutting down");
             false
         }
     }

@@ -11,12 +11,15 @@ use runtime::cgroup::Layout;
 pub(crate) fn set_aside() -> Vec<(Size, u64)> {
     let all = SIZES.into_iter().filter_map(|size| {
         let bytes = size.bytes.unsigned_abs();
-        let path = format!("/sys/kernel/mm/hugepages/hugepages-{}kB/nr_hugepages", bytes >> 10);
+        let path = format!(
+            "/sys/kernel/mm/hugepages/hugepages-{}kB/nr_hugepages",
+            bytes >> 10
+        );
         let count = fs::read_to_string(&path).and_then(|text| text.trim().parse().map_err(io::Error::other));
         let count: u64 = count.unwrap_or_else(|error| {
             // The file is missing if the kernel or the CPU does not support the size.
             if error.kind() != io::ErrorKind::NotFound {
-                tracing::warn!(%error, path, "failed to read how many huge pages there are; none are offered");
+                tracing::warn!(%error, path, "failed to read the number of huge pages; none are offered");
             }
             0
         });
@@ -39,7 +42,7 @@ fn are_counted() -> bool {
         Ok(Layout::V2 { mount }) => fs::read_to_string(mount.join("cgroup.controllers"))
             .is_ok_and(|all| all.split_whitespace().any(|name| name == "hugetlb")),
         Ok(layout) => layout.controller("hugetlb").is_some(),
-        Err(_) => false, // no pod starts then, and each says why
+        Err(_) => false, // no pod can start then, and each reports the cause
     }
 }
 

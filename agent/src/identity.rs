@@ -21,7 +21,7 @@ const MODE: u32 = 0o600;
 pub enum IdentityError {
     /// `join` was never run, or with another directory.
     #[error(
-        "{} is not there: this machine has not joined a cluster; run `bulkhead-agent join` with the same --config-dir",
+        "{} does not exist: this machine has not joined a cluster; run `bulkhead-agent join` with the same --config-dir",
         .path.display()
     )]
     Missing {
@@ -47,7 +47,7 @@ pub enum IdentityError {
         reason: String,
     },
     /// Key generation failed.
-    #[error("failed to make a key")]
+    #[error("failed to generate a key")]
     Key(#[from] rcgen::Error),
 }
 

@@ -21,7 +21,7 @@ pub(crate) fn probe(directory: &Path) -> bool {
     match try_it(directory) {
         Ok(()) => true,
         Err(error) if moment::passes(&error) => {
-            tracing::warn!(%error, "failed to ask whether there are idmapped mounts in {}", directory.display());
+            tracing::warn!(%error, "failed to probe for idmapped mounts in {}", directory.display());
             true
         }
         Err(error) => {
@@ -54,7 +54,7 @@ struct Holder(Child);
 
 impl Drop for Holder {
     fn drop(&mut self) {
-        drop(self.0.stdin.take()); // its end: `read` returns
+        drop(self.0.stdin.take()); // `read` returns, and the shell exits
         if let Err(error) = self.0.wait() {
             tracing::warn!(%error, "failed to wait for unshare");
         }

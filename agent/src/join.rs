@@ -59,7 +59,7 @@ pub enum JoinError {
     },
     /// The server does not belong to the token's cluster.
     #[error(
-        "{server} is no controller of the cluster that made this token, or the cluster has changed its CA since: the CA does not \
+        "{server} is not a controller of the cluster that issued this token, or the cluster has changed its CA since: the CA does not \
          have the hash in the token's last part"
     )]
     ForeignCa {
@@ -83,7 +83,7 @@ pub enum JoinError {
         message: String,
     },
     /// The record that permits a retry cannot be written or removed.
-    #[error("failed to note an attempt to join in {}", .path.display())]
+    #[error("failed to record the join attempt in {}", .path.display())]
     Attempt {
         /// The directory of the record.
         path: PathBuf,

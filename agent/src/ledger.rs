@@ -90,7 +90,7 @@ pub enum LedgerError {
         /// The decoding error.
         reason: String,
     },
-    /// No part of the machine's ids could be claimed.
+    /// No partition of the machine's ids could be claimed.
     #[error("failed to claim user ids")]
     Claim(#[from] ClaimError),
     /// A resource is exhausted.
@@ -100,7 +100,7 @@ pub enum LedgerError {
         what: &'static str,
     },
     /// No controller has assigned the node's pod CIDR yet.
-    #[error("this node has no range of pod addresses yet: no controller has told it one")]
+    #[error("this node has no pod CIDR yet: no controller has assigned one")]
     NoRange,
 }
 
@@ -311,7 +311,7 @@ impl Ledger {
                 slots.insert(uid, &*to_json(SLOTS_NAME, &slot)?)?;
                 put_value(&transaction, ADDRESS, &u64::from(last).to_le_bytes())?;
             } else if slot != Slot::default() {
-                return Ok(slot); // it was synced, and the pod with it
+                return Ok(slot); // the slot and the pod are already synced
             }
             slot
         };
@@ -501,7 +501,7 @@ fn number(bytes: &[u8], what: &str) -> Result<u64, LedgerError> {
 fn unless_damaged<T>(read: Result<T, LedgerError>) -> Result<Option<T>, LedgerError> {
     match read {
         Err(error @ LedgerError::Damaged { .. }) => {
-            tracing::error!(%error, "going on without it until a controller tells it again");
+            tracing::error!(%error, "skipping the entry until a controller sends it again");
             Ok(None)
         }
         read => read.map(Some),

@@ -87,7 +87,7 @@ fn everything_is_there_after_the_next_opening() {
     assert_eq!(ledger.slot("a").unwrap(), Some(slot));
     assert_eq!(ledger.record("a").unwrap().as_deref(), Some(&b"once"[..]));
     assert_eq!(ledger.uids().unwrap(), ["a"]);
-    // Asked again it has what it had.
+    // A repeated allocation returns the same slot.
     assert_eq!(ledger.allot("a", ALL).unwrap(), slot);
 }
 
@@ -112,7 +112,7 @@ fn what_is_released_is_free_again() {
     assert_eq!(c.ids, a.ids);
     assert!(
         c.address != a.address && c.address != b.address,
-        "an address rests"
+        "a freed address is not reused at once"
     );
 }
 
@@ -170,7 +170,7 @@ fn another_cluster_begins_with_nothing_desired() {
     ledger.enter_cluster("two").unwrap();
     assert_eq!((ledger.revision().unwrap(), ledger.facts().unwrap()), (0, None));
     assert!(ledger.pods().unwrap().is_empty());
-    assert_eq!(ledger.uids().unwrap(), ["a"], "what it holds is to be cleared up");
+    assert_eq!(ledger.uids().unwrap(), ["a"], "its slot stays for the cleanup");
 }
 
 #[test]
@@ -226,7 +226,7 @@ fn a_damaged_entry_costs_itself_alone() {
     assert_eq!(ledger.config_maps().unwrap().len(), 1);
     assert_eq!((ledger.revision().unwrap(), ledger.peers().unwrap()), (0, vec![]));
     assert!(matches!(ledger.slot("a"), Err(LedgerError::Damaged { .. })));
-    // Others go on, and so does the pod whose entry it was.
+    // Other pods keep their slots, and the pod with the damaged entry gets a new one.
     assert_eq!(ledger.allot("b", ALL).unwrap(), kept);
     let anew = ledger.allot("a", ALL).unwrap();
     assert!(anew.ids.is_some() && anew.ids != kept.ids && anew.address != kept.address);
@@ -252,7 +252,7 @@ fn a_new_pod_outlives_a_crash_from_its_allotment_on_and_any_other_change_at_once
         let place = Place::new();
         let ledger = place.open().unwrap();
         ledger.put_facts(&facts()).unwrap();
-        // The file as it is, which nobody has closed.
+        // Copy the file while it is still open, as a crash would leave it.
         let after_a_crash = || {
             let other = Place::new();
             let [from, to] = [&place, &other].map(|place| place.top.path().join("ledger.redb"));
@@ -270,7 +270,7 @@ fn a_new_pod_outlives_a_crash_from_its_allotment_on_and_any_other_change_at_once
             ledger.commit(&change).unwrap();
         };
         tell(7, "a", &[]);
-        assert_eq!(after_a_crash(), (0, vec![]), "it is told again");
+        assert_eq!(after_a_crash(), (0, vec![]), "the controller resends it");
         ledger.allot("a", want).unwrap();
         assert_eq!(after_a_crash(), (7, vec![pod("a")]));
         tell(8, "a", &[]);

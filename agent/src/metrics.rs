@@ -41,7 +41,7 @@ fn metrics(shown: &Shown) -> Result<String, std::fmt::Error> {
         (
             "pods",
             "gauge",
-            "Pods that are to be on this node",
+            "Pods that are assigned to this node",
             pods.desired as u64,
         ),
         (
@@ -59,7 +59,7 @@ fn metrics(shown: &Shown) -> Result<String, std::fmt::Error> {
         (
             "sessions_total",
             "counter",
-            "Sessions so far",
+            "Sessions opened with controllers",
             shown.health.sessions(),
         ),
         (
@@ -71,25 +71,25 @@ fn metrics(shown: &Shown) -> Result<String, std::fmt::Error> {
         (
             "calls_total",
             "counter",
-            "Calls carried out",
+            "Client calls executed, such as logs and exec",
             shown.health.calls(),
         ),
         (
             "network_up",
             "gauge",
-            "1 once the pods' network stands",
+            "1 once the pod network is set up",
             u64::from(network),
         ),
         (
             "connections",
             "gauge",
-            "Connections that the kernel follows",
+            "Entries in the conntrack table",
             connections,
         ),
         (
             "connections_max",
             "gauge",
-            "Connections that the kernel can follow; further ones are dropped",
+            "Size of the conntrack table; further connections are dropped",
             connections_max,
         ),
     ];

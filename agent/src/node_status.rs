@@ -200,7 +200,7 @@ fn conditions(
             ("AgentHasDiskPressure", "AgentHasNoDiskPressure"),
             (
                 pressure.disk.as_deref().unwrap_or_default(),
-                "the agent's disk has room",
+                "the agent's disk has free space",
             ),
         ),
         (
@@ -217,8 +217,8 @@ fn conditions(
             measured.connections > measured.connections_max / 100 * CONNECTIONS_PERCENT,
             ("AgentHasInsufficientConnections", "AgentHasSufficientConnections"),
             (
-                "the kernel follows nearly as many connections as it can, and drops new ones then: raise net.netfilter.nf_conntrack_max",
-                "the kernel can follow more connections",
+                "the conntrack table is nearly full, and a full table drops new connections: raise net.netfilter.nf_conntrack_max",
+                "the conntrack table has free entries",
             ),
         ),
     ];

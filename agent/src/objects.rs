@@ -1,7 +1,8 @@
-//! What the node was told of the cluster beside its pods: one table that its subsystems follow.
+//! The cluster-wide items that this node has received: Services, NetworkPolicies, Ingresses and more, in one table that the subsystems
+//! watch.
 //!
-//! A change is in the ledger before anybody hears of it, so that a node serves without a controller, and after a start, what it
-//! served before.
+//! A change is written to the ledger before any subsystem sees it. A node without a controller, also after a restart, therefore keeps
+//! serving its last state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -20,34 +21,34 @@ use tokio::sync::watch;
 
 use crate::ledger::{ItemChanges, Items, Ledger, LedgerError, key_of};
 
-/// The Services of the cluster, as this node is to serve them, and what it is to remove.
+/// A snapshot of the cluster-wide items: Services, policies, Ingresses, tunnels and volume removals.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Services {
-    /// They are what follows from everything up to here. 0: nobody has told them yet.
+    /// The items reflect all changes up to this revision. It is 0 until a controller has sent them.
     pub revision: u64,
-    /// By the keys of their items, `Service/NAMESPACE/NAME`. Copies share what is the same in them: with ten thousand Services,
-    /// making the next table and finding what is new in it cost what has changed.
+    /// Services by item key, `Service/NAMESPACE/NAME`. Copies share unchanged entries, so that with ten thousand Services the cost of
+    /// creating and comparing snapshots depends only on the changes.
     pub by_key: OrdMap<String, Arc<ServiceView>>,
-    /// Orders to remove volumes, of all nodes, by the keys of their items.
+    /// The volume removal orders of all nodes, by item key.
     pub removals: BTreeMap<String, VolumeRemoval>,
-    /// Addresses of pods that are to go, of all nodes, by the keys of their items. One that is missing later is gone.
+    /// The addresses of terminating pods on all nodes, by item key. An entry disappears when its pod is deleted.
     pub ending: BTreeMap<String, Ipv4Addr>,
-    /// Addresses of pods that went at once, with the pods' uids, by the keys of their items.
+    /// The addresses and uids of pods that were deleted without a grace period, by item key.
     pub gone: BTreeMap<String, (Ipv4Addr, String)>,
-    /// Where nodes are that say it, by the keys of their items, `Zone/NODE`.
+    /// The zones of the nodes that have one, by item key, `Zone/NODE`.
     pub zones: Arc<BTreeMap<String, String>>,
-    /// Ingresses that nodes serve, by the keys of their items.
+    /// The Ingresses that nodes serve, by item key.
     pub ingresses: OrdMap<String, Arc<Ingress>>,
     /// `Node/NAME` of the nodes that serve no Ingress.
     pub excluded: BTreeSet<String>,
-    /// Secrets with certificates by NAMESPACE/NAME; none where there is no such Secret. Of others nothing was told since the agent
-    /// began. They are in memory alone.
+    /// TLS Secrets by NAMESPACE/NAME. `None` means that no such Secret exists; a missing key means that nothing was received about it since
+    /// the agent started. They are kept only in memory.
     pub certificates: OrdMap<String, Option<Arc<Secret>>>,
-    /// Who may reach which pods. A policy may be here before `revision` has it: pods that were told after it need it at once.
+    /// NetworkPolicies. A policy may arrive before `revision` includes it, because pods that are sent after it need it at once.
     pub policies: Arc<Policies>,
-    /// Whether what pods send to other nodes is encrypted; none: it is not.
+    /// The encryption settings for pod traffic between nodes, or `None` if encryption is off.
     pub encryption: Option<Encryption>,
-    /// How nodes are reached then, by the keys of their items, `Tunnel/NAME`.
+    /// The encrypted tunnel to each node, by item key, `Tunnel/NAME`.
     pub tunnels: BTreeMap<String, Arc<Tunnel>>,
 }
 
@@ -65,7 +66,7 @@ impl Services {
     }
 }
 
-/// NetworkPolicies, and the pods that their rules mean.
+/// NetworkPolicies, and the pods that their rules select.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Policies {
     /// By `NetworkPolicy/NAMESPACE/NAME`.
@@ -97,13 +98,13 @@ impl Policies {
         self.selected.get(&format!("Selection/{id}/{node}"))
     }
 
-    /// Pods of one node that some selection has.
+    /// Returns the pods on one node, for each selection that matches any.
     pub fn on<'a>(&'a self, node: &'a str) -> impl Iterator<Item = &'a Arc<SelectedPods>> + 'a {
         let selections = self.selections.keys();
         selections.filter_map(move |key| self.selected.get(&format!("{key}/{node}")))
     }
 
-    /// The pods of a selection, node by node.
+    /// Returns the pods of a selection, grouped by node.
     pub fn pods_of<'a>(&'a self, id: &str) -> impl Iterator<Item = &'a Arc<SelectedPods>> + 'a {
         let first = format!("Selection/{id}/");
         let rest = self.selected.range(first.clone()..);
@@ -112,16 +113,16 @@ impl Policies {
     }
 }
 
-/// The table. Sessions write to it, one after the other.
+/// The table of cluster-wide items. Only the current session writes to it.
 #[derive(Debug)]
 pub(crate) struct Objects {
     services: watch::Sender<Arc<Services>>,
-    /// Up to which revision nothing is missing; 0 where a controller has to tell everything again.
+    /// The revision up to which no item is missing, or 0 if a controller must resend all items.
     whole: AtomicU64,
 }
 
 impl Objects {
-    /// As the ledger has it.
+    /// Loads the table from the ledger.
     pub(crate) fn of(ledger: &Ledger) -> Result<Self, LedgerError> {
         let Items {
             revision,
@@ -141,17 +142,17 @@ impl Objects {
         })
     }
 
-    /// The revision of the items that a controller need not tell again.
+    /// Returns the revision up to which a controller need not resend items.
     pub(crate) fn revision(&self) -> u64 {
         self.whole.load(Ordering::Relaxed)
     }
 
-    /// The Services, as they change.
+    /// Returns a receiver of the table's snapshots.
     pub(crate) fn services(&self) -> watch::Receiver<Arc<Services>> {
         self.services.subscribe()
     }
 
-    /// Takes out of a message what it changes here.
+    /// Moves the item changes out of a message.
     pub(crate) fn change(&self, message: &mut Desired) -> ItemChanges {
         let mut change = ItemChanges {
             revision: Some(message.items_revision).filter(|revision| *revision > 0),
@@ -179,8 +180,8 @@ impl Objects {
         change
     }
 
-    /// Takes over a change that is in the ledger. Subsystems are woken once it is complete: for one transaction of the kernel,
-    /// not for one a part.
+    /// Applies a committed change. Subsystems are notified only when a revision is complete, so that a message in several parts causes one
+    /// kernel transaction.
     pub(crate) fn apply(&self, change: ItemChanges) {
         if change.is_empty() {
             return;
@@ -216,13 +217,13 @@ impl Objects {
         });
     }
 
-    /// Secrets that stay though no pod uses them.
+    /// Returns the Secrets that Ingresses reference. They are kept although no pod uses them.
     pub(crate) fn kept(&self) -> BTreeSet<Used> {
         let services = self.services.borrow();
         services.secrets().map(|secret| (Kind::Secret, secret)).collect()
     }
 
-    /// Takes over the certificates among Secrets that came, and those that are gone.
+    /// Updates the TLS certificates from new and removed Secrets.
     pub(crate) fn certify(&self, new: &[Secret], gone: &[String]) {
         let new = new.iter().map(|secret| {
             let certificate = (secret.r#type == TLS_SECRET).then(|| Arc::new(secret.clone()));
@@ -244,15 +245,15 @@ impl Objects {
     }
 }
 
-/// Whether a subsystem of this version has a use for an item. The others are left out, of the ledger too; a newer version is told
-/// again (`Ledger::items`).
+/// Whether a subsystem of this version uses an item. Other items are neither kept nor stored; a newer version requests them again
+/// (`Ledger::items`).
 fn is_followed(item: &Item) -> bool {
     match item.item {
         Some(item::Item::Service(_) | item::Item::Removal(_) | item::Item::Ending(_)) => true,
         Some(item::Item::Policy(_) | item::Item::Selection(_) | item::Item::Selected(_)) => true,
         Some(item::Item::Gone(_) | item::Item::Zone(_)) => true,
         Some(item::Item::Encryption(_) | item::Item::Tunnel(_)) => true,
-        // Pods and what they name come by fields of their own. No Secret is for the ledger.
+        // Pods and the objects that they reference arrive in separate fields. Secrets must never be written to the ledger.
         Some(item::Item::Object(ref object)) => {
             matches!(object.object, Some(Any::Ingress(_) | Any::Node(_)))
         }
@@ -280,11 +281,11 @@ fn put(services: &mut Services, item: Item) {
         }
         Some(item::Item::Ending(pod)) => match pod.address.parse() {
             Ok(address) => drop(services.ending.insert(item.key, address)),
-            Err(error) => tracing::warn!(%error, pod.address, "a pod that ends has no address"),
+            Err(error) => tracing::warn!(%error, pod.address, "a terminating pod has an invalid address"),
         },
         Some(item::Item::Gone(pod)) => match pod.address.parse() {
             Ok(address) => drop(services.gone.insert(item.key, (address, item.uid))),
-            Err(error) => tracing::warn!(%error, pod.address, "a pod that is gone had no address"),
+            Err(error) => tracing::warn!(%error, pod.address, "a deleted pod has an invalid address"),
         },
         Some(item::Item::Zone(place)) => {
             Arc::make_mut(&mut services.zones).insert(item.key, place.zone);
@@ -408,7 +409,7 @@ mod tests {
             ..Desired::default()
         });
         assert_eq!(table.names(), ["b", "c"]);
-        // Pods alone: nothing is said of items.
+        // A message with only pods leaves the items unchanged.
         table.hear(Desired {
             complete: true,
             ..Desired::default()

@@ -104,7 +104,7 @@ impl Pods {
             pods.resume(&mut inner, uid, Arc::new(pod));
         }
         for uid in left {
-            tracing::info!(uid, "clearing away what is left of a pod");
+            tracing::info!(uid, "cleaning up after a pod that is no longer desired");
             pods.start(&mut inner, uid, None);
         }
         drop(inner);
@@ -333,7 +333,7 @@ impl Pods {
                 continue;
             };
             if report.status.is_none() && !report.gone {
-                continue; // nothing is known yet
+                continue; // the actor has not reported yet
             }
             bytes += report.encoded_len();
             reports.push(report);
@@ -468,7 +468,7 @@ impl Pods {
         };
         let pod = entry.pod.clone();
         if !gone {
-            tracing::error!(uid, "the task of a pod ended by itself; starting another");
+            tracing::error!(uid, "a pod's actor exited unexpectedly; restarting it");
             self.start(&mut inner, uid.to_owned(), pod);
         } else if pod.is_none() {
             inner.entries.remove(uid);
@@ -504,7 +504,7 @@ async fn first_word(mut report: watch::Receiver<PodReport>) {
             .is_some_and(|status| status.phase != "Pending")
     };
     tokio::select! {
-        _ = report.wait_for(is_worth_it) => {} // also when its actor ends
+        _ = report.wait_for(is_worth_it) => {} // also returns when the actor exits
         () = tokio::time::sleep(FIRST_WORD_MAX) => {}
     }
 }

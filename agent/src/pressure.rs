@@ -72,7 +72,7 @@ pub(crate) async fn run(node: Arc<NodeContext>, pods: Arc<Pods>, reported: &watc
         let mut current: Option<(Arc<Mutex<Episode>>, Instant)> = None;
         // Wait for all statuses. Otherwise the first pod to report would be evicted.
         if tokio::time::timeout(PAUSE, known(&pods)).await.is_err() {
-            tracing::warn!("of some pods nothing is known yet: under pressure others are evicted");
+            tracing::warn!("some pods have no status yet; eviction considers only the other pods");
         }
         loop {
             short.notified().await;
@@ -127,7 +127,7 @@ fn is_passed(settings: &Settings, threshold: &Threshold) -> bool {
 fn supply(settings: &Settings, signal: Signal) -> Option<Supply> {
     let disk = || {
         let disk = rustix::fs::statvfs(&settings.data_dir);
-        disk.inspect_err(|error| tracing::debug!(%error, "failed to look at the agent's disk"))
+        disk.inspect_err(|error| tracing::debug!(%error, "failed to read the usage of the agent's disk"))
             .ok()
     };
     let (free, all) = match signal {
@@ -185,13 +185,13 @@ async fn relieve(node: &Arc<NodeContext>, pods: &Arc<Pods>, episode: &Arc<Mutex<
                 let mut episode = episode.lock().unwrap_or_else(PoisonError::into_inner);
                 if !std::mem::replace(&mut episode.is_stalemate_logged, true) {
                     tracing::warn!(
-                        "{threshold}, but no pod is evicted: none that may be evicted is at fault"
+                        "{threshold}, but no pod is evicted: no evictable pod causes the pressure"
                     );
                 }
                 pause = PAUSE;
             }
             Err(error) => {
-                tracing::error!(%error, "looking for a pod to evict failed");
+                tracing::error!(%error, "failed to choose a pod to evict");
                 pause = PAUSE;
             }
         }
@@ -209,7 +209,10 @@ fn handles(pods: &Pods) -> Vec<(Arc<Pod>, Handle)> {
 async fn known(pods: &Pods) {
     for (pod, handle) in handles(pods) {
         if handle.report().wait_for(|it| it.status.is_some()).await.is_err() {
-            tracing::debug!(uid = desired::uid(&pod), "a pod went before it had a status");
+            tracing::debug!(
+                uid = desired::uid(&pod),
+                "a pod was removed before it had a status"
+            );
         }
     }
 }
@@ -229,7 +232,7 @@ async fn cleared(pods: &[Handle]) {
         }
     };
     if tokio::time::timeout(CLEARED_MAX, all).await.is_err() {
-        tracing::warn!("a pod that has ended or was evicted still holds something after {CLEARED_MAX:?}");
+        tracing::warn!("a terminated or evicted pod has not released its resources after {CLEARED_MAX:?}");
     }
 }
 

@@ -50,7 +50,7 @@ const LEDGER_ROOM_BYTES: usize = 1 << 20;
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
     /// Creating namespaces, mounts and cgroups requires root.
-    #[error("the agent makes namespaces, mounts and cgroups: run it as root")]
+    #[error("the agent creates namespaces, mounts and cgroups: run it as root")]
     NotRoot,
     /// The node has not joined, or its identity is damaged.
     #[error(transparent)]
@@ -67,7 +67,7 @@ pub enum RunError {
     #[error(transparent)]
     Ledger(#[from] LedgerError),
     /// The image store cannot be opened.
-    #[error("failed to open the store of images")]
+    #[error("failed to open the image store")]
     Images(#[from] ImageError),
     /// The cgroup hierarchies cannot be found.
     #[error("failed to find the machine's cgroups")]
@@ -81,13 +81,13 @@ pub enum RunError {
         source: io::Error,
     },
     /// `bulkhead-runtime` is missing.
-    #[error("{} is no program; give the path of bulkhead-runtime with --runtime", .path.display())]
+    #[error("{} is not a file; specify the path of bulkhead-runtime with --runtime", .path.display())]
     Runtime {
         /// The expected path.
         path: PathBuf,
     },
     /// The node's address is not known.
-    #[error("failed to find this node's own address; give it with --node-address")]
+    #[error("failed to find this node's own address; specify it with --node-address")]
     Address,
     /// The node's address has changed. The next start uses the new one, and pods keep running meanwhile.
     #[error("this node's address is {now}, and was {before}: the agent has to start again")]
@@ -98,13 +98,13 @@ pub enum RunError {
         now: Ipv4Addr,
     },
     /// A write to the ledger failed, and the disk has free space again. The next start reopens it, and pods keep running meanwhile.
-    #[error("the ledger takes nothing since a write to it failed: the agent has to start again")]
+    #[error("the ledger rejects all writes since one failed: the agent has to start again")]
     Stuck,
     /// The session's thread cannot be started.
     #[error("failed to start a thread")]
     Thread(#[source] io::Error),
     /// The session's thread has exited because of a bug. The agent must restart, or the node would send no heartbeats.
-    #[error("the thread that speaks with the controllers has ended: the agent has to start again")]
+    #[error("the session thread has exited: the agent has to start again")]
     Session,
 }
 
@@ -233,7 +233,7 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
     tracing::info!(
         pods = counts.desired,
         left = counts.going,
-        "took up what the ledger knows"
+        "adopted the pods in the ledger"
     );
     let wiring = Wiring {
         settings: settings.clone(),
@@ -332,7 +332,7 @@ async fn first_network(
             let cause = runtime::monitor::chain(&error);
             tracing::warn!(cause, "the node's network is not up yet");
         }
-        Err(_) => tracing::warn!("the node's network is not up yet: it takes long"),
+        Err(_) => tracing::warn!("the node's network is not up yet: its setup timed out"),
     }
     None
 }
@@ -346,5 +346,5 @@ fn directory(path: &Path, mode: u32) -> Result<(), RunError> {
 }
 
 fn holds(cause: io::Error) {
-    tracing::warn!(error = %cause, "failed to give memory back");
+    tracing::warn!(error = %cause, "failed to return free memory to the kernel");
 }

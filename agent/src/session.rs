@@ -79,9 +79,9 @@ enum SessionError {
     Refused(Status),
     #[error("no answer within {} s", HELLO_TIMEOUT.as_secs())]
     Silent,
-    #[error("the controller sent nothing, or something else, instead of a welcome")]
+    #[error("the controller did not begin the session with a Welcome message")]
     NoWelcome,
-    #[error("the controller closed it")]
+    #[error("the controller closed the session")]
     Closed,
     #[error("the controller does not answer heartbeats")]
     Mute,
@@ -89,11 +89,11 @@ enum SessionError {
     NoLease(Duration),
     #[error(transparent)]
     Ledger(#[from] LedgerError),
-    #[error("the controller said something of the cluster that cannot be: {0}")]
+    #[error("the controller sent invalid cluster settings: {0}")]
     Facts(String),
     #[error("a task of this agent failed")]
     Task(#[from] tokio::task::JoinError),
-    #[error("this agent has not looked after its pods for {} s", STILL_MAX.as_secs())]
+    #[error("this agent has not reconciled its pods for {} s", STILL_MAX.as_secs())]
     Still,
 }
 
@@ -217,7 +217,7 @@ impl Session {
         let hello = self.hello().await?;
         let told = hello.node.clone();
         let greeting = message(agent_message::Message::Hello(hello));
-        outgoing.try_send(greeting).map_err(|_| SessionError::Closed)?; // new, so it has room
+        outgoing.try_send(greeting).map_err(|_| SessionError::Closed)?; // the channel is new, so it has capacity
         let mut client = NodeClient::new(channel);
         let opening = async {
             let mut inbound = client.session(ReceiverStream::new(messages)).await?.into_inner();
@@ -257,7 +257,7 @@ impl Session {
         self.health.connected();
         tracing::info!("in session with a controller");
         if let Err(error) = self.link.has_joined() {
-            tracing::warn!(%error, "failed to forget how this machine joined");
+            tracing::warn!(%error, "failed to remove the record of the join attempt");
         }
         self.pods.report_all();
 
@@ -467,7 +467,7 @@ async fn next(
             Some(ControllerMessage {
                 message: Some(message),
             }) => return Ok(message),
-            Some(_) => tracing::debug!("a controller said something that this agent does not know"),
+            Some(_) => tracing::debug!("ignoring an unknown message from a controller"),
             None => return Err(SessionError::Closed),
         }
     }

@@ -43,7 +43,9 @@ const NOTHING: [&str; 10] = [
 #[derive(Debug, thiserror::Error)]
 pub enum ShareError {
     /// The server's name does not resolve.
-    #[error("no address is known of the server {server}: is the name right? Nodes look it up, not pods")]
+    #[error(
+        "cannot resolve the NFS server {server}: check the name; it is resolved by the node, not by cluster DNS"
+    )]
     Unknown {
         /// The name as written in the manifest.
         server: String,
@@ -52,7 +54,7 @@ pub enum ShareError {
     },
     /// NFS version 3 needs a locking daemon on the node.
     #[error(
-        "NFS 3 keeps locks by programs that the node has not got: add `nolock` to mountOptions, or say nfsvers=4"
+        "NFS 3 locking needs daemons that the node does not run: add `nolock` to mountOptions, or set nfsvers=4"
     )]
     Locks,
     /// The kernel refused the mount.
@@ -76,7 +78,7 @@ pub enum ShareError {
         source: io::Error,
     },
     /// The server does not respond in time.
-    #[error("{share} did not answer within {} s: is its server there, and is no firewall between?", ANSWER_MAX.as_secs())]
+    #[error("{share} did not answer within {} s: check that the server is up and that no firewall blocks it", ANSWER_MAX.as_secs())]
     Silent {
         /// SERVER:PATH.
         share: String,
@@ -101,7 +103,7 @@ fn name(source: &NfsVolumeSource) -> String {
 
 /// Mounts an export on a directory and checks that it responds. An existing mount is only checked.
 pub(crate) async fn mount(source: &NfsVolumeSource, target: &Path) -> Result<(), ShareError> {
-    let mut command = Command::new("/proc/self/exe"); // also where the file was replaced since
+    let mut command = Command::new("/proc/self/exe"); // works even if an upgrade has replaced the file
     command.arg0("bulkhead-agent").arg("share").arg(target);
     command
         .args([&source.server, &source.path])
@@ -112,7 +114,7 @@ pub(crate) async fn mount(source: &NfsVolumeSource, target: &Path) -> Result<(),
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
-        .kill_on_drop(true); // the kernel heeds it where it waits for a server
+        .kill_on_drop(true); // SIGKILL interrupts the kernel's wait for a server
     let output = match tokio::time::timeout(ANSWER_MAX, command.output()).await {
         Err(_) => return Err(ShareError::Silent { share: name(source) }),
         Ok(output) => output.map_err(failed("start a process of", Path::new("/proc/self/exe")))?,
@@ -140,7 +142,7 @@ pub fn mount_here(target: &Path, server: &str, path: &str, options: &[String]) -
         attach(target, &share, address, &Options::of(options)?)?;
     }
     // Blocks until the server responds.
-    fs::metadata(target).map(drop).map_err(failed("look at", target))
+    fs::metadata(target).map(drop).map_err(failed("inspect", target))
 }
 
 /// Reads the mount table, because an access to the directory itself would block on the server.
@@ -225,7 +227,7 @@ impl Options {
 fn attach(target: &Path, share: &str, server: IpAddr, options: &Options) -> Result<(), ShareError> {
     let own = own_address(server).map_err(|source| ShareError::Mount {
         share: share.to_owned(),
-        advice: "the node has no way to its server",
+        advice: "the node has no route to the server",
         source,
     })?;
     let mut first = None;
@@ -259,19 +261,19 @@ fn attach(target: &Path, share: &str, server: IpAddr, options: &Options) -> Resu
 fn advice(error: Errno) -> &'static str {
     match error {
         Errno::ENODEV => {
-            "this node's kernel has no NFS client: install its module `nfs` (`modprobe nfs` tells)"
+            "this node's kernel has no NFS client: install its module `nfs` (check with `modprobe nfs`)"
         }
-        Errno::EACCES | Errno::EPERM => "its server does not let this node in: see the exports there",
-        Errno::ENOENT => "its server exports no such path",
-        Errno::ECONNREFUSED => "nobody serves NFS there: is the server's service started?",
+        Errno::EACCES | Errno::EPERM => "the server denies this node access: check its exports",
+        Errno::ENOENT => "the server exports no such path",
+        Errno::ECONNREFUSED => "the server refuses connections: check that its NFS service is running",
         Errno::ETIMEDOUT | Errno::EHOSTUNREACH | Errno::ENETUNREACH => {
-            "its server does not answer: is it there, and is no firewall between?"
+            "the server does not respond: check that it is up and that no firewall blocks it"
         }
         Errno::EPROTONOSUPPORT | Errno::EPROTO => {
-            "its server speaks no NFS 4: a PersistentVolume can say mountOptions: [nfsvers=3, nolock]"
+            "the server does not support NFS 4: use a PersistentVolume with mountOptions: [nfsvers=3, nolock]"
         }
-        Errno::EINVAL => "the kernel does not take these mountOptions",
-        _ => "the kernel refuses",
+        Errno::EINVAL => "the kernel rejects these mountOptions",
+        _ => "the kernel rejected the mount",
     }
 }
 
@@ -322,7 +324,7 @@ mod tests {
         let refused = std::thread::spawn(mount).join().unwrap();
         let text = runtime::monitor::chain(&refused);
         // The advice also covers a kernel without NFS.
-        let helps = ["modprobe nfs", "nobody serves NFS there"]
+        let helps = ["modprobe nfs", "the server refuses connections"]
             .iter()
             .any(|advice| text.contains(advice));
         assert!(text.contains("127.0.0.1:/files") && helps, "{text}");

@@ -70,7 +70,7 @@ async fn run_these(
     mut services: watch::Receiver<Arc<Services>>,
     reached: watch::Sender<u64>,
 ) {
-    let mut tasks = tokio::task::JoinSet::new(); // they end with this call
+    let mut tasks = tokio::task::JoinSet::new(); // dropping the set cancels the tasks
     let mut each = Vec::new();
     for (name, run) in subsystems {
         let (sender, receiver) = watch::channel(0);
@@ -81,7 +81,7 @@ async fn run_these(
         let revision = services.borrow_and_update().revision;
         for subsystem in &mut each {
             if subsystem.wait_for(|at| *at >= revision).await.is_err() {
-                return; // the agent ends
+                return; // the agent is stopping
             }
         }
         reached.send_replace(revision);
@@ -104,7 +104,10 @@ async fn keep(
         let mut task = tokio::task::JoinSet::new();
         task.spawn(running);
         let ended = task.join_next().await;
-        tracing::error!(?ended, "the node's {name} ended by itself; starting it anew");
+        tracing::error!(
+            ?ended,
+            "the node's {name} subsystem exited unexpectedly; restarting it"
+        );
         tokio::time::sleep(PAUSE).await;
     }
 }

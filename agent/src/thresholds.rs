@@ -81,7 +81,7 @@ impl FromStr for Threshold {
         let signal = Signal::ALL.into_iter().find(|signal| signal.name() == name);
         let signal = signal.ok_or_else(|| {
             let names = Signal::ALL.map(Signal::name).join(", ");
-            format!("`{name}` is none of the signals {names}")
+            format!("`{name}` is not one of the signals {names}")
         })?;
         let least = match text.strip_suffix('%') {
             Some(number) => {
@@ -156,7 +156,7 @@ impl Pressure {
                 Signal::Memory => &mut pressure.memory,
                 Signal::Disk | Signal::Inodes => &mut pressure.disk,
             };
-            kind.get_or_insert_with(|| format!("{threshold}, or was a short while ago"));
+            kind.get_or_insert_with(|| format!("{threshold}, or was recently"));
         }
         pressure
     }
@@ -188,7 +188,7 @@ mod tests {
     #[test]
     fn what_would_not_be_looked_at_is_refused() {
         for (text, part) in [
-            ("imagefs.available<15%", "none of the signals"),
+            ("imagefs.available<15%", "not one of the signals"),
             ("memory.available>1Gi", "is not SIGNAL<AMOUNT"),
             ("memory.available<101%", "from 0% to 100%"),
             ("memory.available<NaN%", "from 0% to 100%"),

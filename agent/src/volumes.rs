@@ -66,21 +66,21 @@ pub(crate) enum VolumeError {
         source: io::Error,
     },
     #[error(
-        "its data are not on this node, where they were once (was the disk replaced?): bring {} back, or delete the claim",
+        "the volume's data is missing from this node (was the disk replaced?): restore {}, or delete the claim",
         .path.display()
     )]
     Missing { path: PathBuf },
     #[error(
-        "the disk with the volumes of this node is away: mount it at {}; if it is gone for good, `touch {}` begins with an empty one",
+        "the disk with this node's volumes is not mounted: mount it at {}; if it is lost, run `touch {}` to start with an empty one",
         .directory.display(),
         .directory.join(DISK).display()
     )]
     Away { directory: PathBuf },
-    #[error("{} is no directory of this node: make it, or correct the PersistentVolume", .path.display())]
+    #[error("{} is not a directory on this node: create it, or correct the PersistentVolume", .path.display())]
     NoDirectory { path: PathBuf },
-    #[error("the pod {pod}, which is to go, still has it")]
+    #[error("the volume is still in use by the terminating pod {pod}")]
     Held { pod: String },
-    #[error("`{uid}` is no uid")]
+    #[error("`{uid}` is not a valid uid")]
     Uid { uid: String },
     #[error(transparent)]
     Ledger(#[from] LedgerError),
@@ -124,7 +124,7 @@ impl Volumes {
             && let Err(error) = sync(&directory)
         {
             let cause = runtime::monitor::chain(&error);
-            tracing::warn!(cause, "the last changes of volumes may not be on their disk");
+            tracing::warn!(cause, "failed to sync the volumes' directory");
         }
         Self {
             directory,
@@ -148,13 +148,13 @@ impl Volumes {
     /// The volumes for the node's status.
     pub(crate) fn told(&self) -> Vec<NodeVolume> {
         let mut there = names(&self.directory).unwrap_or_else(|error| {
-            tracing::warn!(%error, "failed to look for volumes");
+            tracing::warn!(%error, "failed to list volumes");
             Vec::new()
         });
-        let unsynced = locked(&self.unsynced).clone(); // after the look: what that saw too early is in it
+        let unsynced = locked(&self.unsynced).clone(); // read after the listing, so that it covers every listed volume
         there.retain(|uid| !unsynced.contains(uid));
         let new = locked(&self.new).clone();
-        there.sort_by_key(|uid| !new.contains(uid)); // somebody waits for these
+        there.sort_by_key(|uid| !new.contains(uid)); // pods are waiting for these
         let sizes = locked(&self.sizes).clone();
         let there = there.into_iter().filter(|name| is_uid(name)).map(|uid| {
             let size = sizes.get(&uid).copied().unwrap_or_default();
@@ -257,7 +257,7 @@ impl Volumes {
     fn make(&self, claim: &str, volume: &BoundVolume) -> Result<(), VolumeError> {
         let uid = &volume.uid;
         let new = self.directory.join(format!("{NEW}{uid}"));
-        remove_whole(&new)?; // no pod has ever had it
+        remove_whole(&new)?; // no pod has ever used it
         make_directory(&new, 0o711)?;
         let mut label = Label {
             claim: claim.to_owned(),
@@ -279,13 +279,13 @@ impl Volumes {
         label.write(&new)?; // syncs the directory too
         locked(&self.unsynced).insert(uid.clone());
         let path = self.directory.join(uid);
-        fs::rename(&new, &path).map_err(failed("put in place", &path))
+        fs::rename(&new, &path).map_err(failed("finish creating", &path))
     }
 
     /// Uids and names of this node's pods that use a volume.
     fn users(&self, uid: &str) -> Result<Vec<(String, String)>, VolumeError> {
         let mut users = Vec::new();
-        for pod in names(&self.monitors).map_err(failed("look at", &self.monitors))? {
+        for pod in names(&self.monitors).map_err(failed("inspect", &self.monitors))? {
             let path = self.monitors.join(&pod).join(SEEN);
             let seen = match fs::read(&path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
@@ -326,10 +326,7 @@ impl Volumes {
         if ledger.volume(uid)?.is_some() && !self.has_disk(ledger)? {
             // Store the order, because the controller withdraws it before the disk is back.
             ledger.note_volume(uid, VolumeNote::ToRemove)?;
-            tracing::warn!(
-                uid,
-                "a volume is to be removed whose disk is away: it goes when that is back"
-            );
+            tracing::warn!(uid, "deferring the removal of a volume until its disk is mounted");
         } else {
             self.take_away(uid)?;
             ledger.forget_volume(uid)?;
@@ -364,7 +361,7 @@ impl Volumes {
                 ledger.forget_volume(&uid)?;
             }
         }
-        let there = names(&self.directory).map_err(failed("look at", &self.directory))?;
+        let there = names(&self.directory).map_err(failed("inspect", &self.directory))?;
         // Try every entry, so that one failure does not keep the space of the others.
         let cleared: Vec<_> = there.iter().map(|name| self.clear_one(name)).collect();
         cleared.into_iter().collect::<Result<(), _>>()?;
@@ -375,14 +372,14 @@ impl Volumes {
     fn clear_one(&self, name: &str) -> Result<(), VolumeError> {
         let path = self.directory.join(name);
         if name.starts_with(NEW) {
-            let _turn = locked(&self.turn); // whoever is still making it has put it in place by then
+            let _turn = locked(&self.turn); // a creation in progress has renamed it by then
             remove_whole(&path)?;
         } else if name.starts_with(GONE) {
             let project = quota::project(&path.join(DATA));
             remove_whole(&path)?;
             if let Some(project) = project {
                 let given = quota::give_back(&self.directory, project);
-                given.map_err(failed("give back the quota of", &path))?;
+                given.map_err(failed("release the quota of", &path))?;
             }
         }
         Ok(())
@@ -519,7 +516,7 @@ fn carry_out(volumes: &Volumes, ledger: &Ledger, orders: &BTreeSet<String>) -> O
         Ok(waits) => again.or(waits.then_some(LOOK)),
         Err(error) => {
             let cause = runtime::monitor::chain(&error);
-            tracing::warn!(cause, "files of removed volumes are left");
+            tracing::warn!(cause, "failed to delete the files of removed volumes");
             Some(AGAIN)
         }
     }

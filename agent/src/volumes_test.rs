@@ -32,7 +32,7 @@ fn publish(node: &NodeContext, made: bool) -> Result<(), VolumeError> {
 fn what_was_there_once_is_never_made_anew() {
     let light = Light::new();
     let node = &light.node;
-    // The controller knows of it, this machine does not: another disk.
+    // The controller has recorded the volume, but this disk does not have it.
     assert!(matches!(publish(node, true), Err(VolumeError::Missing { .. })));
     assert!(!data(node).exists());
     publish(node, false).unwrap();
@@ -42,7 +42,7 @@ fn what_was_there_once_is_never_made_anew() {
     publish(node, false).unwrap();
     publish(node, true).unwrap();
     assert_eq!(fs::read_to_string(data(node).join("rows")).unwrap(), "1");
-    // Gone before the controller has heard of it.
+    // The volume disappears before the controller has recorded it.
     let (there, elsewhere) = (
         node.settings.volumes_dir(),
         node.settings.data_dir.join("elsewhere"),
@@ -51,7 +51,7 @@ fn what_was_there_once_is_never_made_anew() {
     assert!(matches!(publish(node, false), Err(VolumeError::Missing { .. })));
     fs::rename(&elsewhere, there.join(UID)).unwrap();
     publish(node, true).unwrap();
-    // Half of it is not it.
+    // An incomplete volume counts as missing.
     fs::remove_dir_all(data(node)).unwrap();
     node.ledger.forget_volume(UID).unwrap();
     assert!(matches!(publish(node, false), Err(VolumeError::Missing { .. })));
@@ -63,7 +63,7 @@ fn while_their_disk_is_away_nothing_is_made_in_its_place_and_orders_are_kept() {
     let node = &light.node;
     publish(node, false).unwrap();
     fs::write(data(node).join("rows"), "1").unwrap();
-    // As when nobody has mounted it after a restart.
+    // Simulate a disk that was not mounted after a reboot.
     let (there, elsewhere) = (
         node.settings.volumes_dir(),
         node.settings.data_dir.join("elsewhere"),
@@ -80,7 +80,7 @@ fn while_their_disk_is_away_nothing_is_made_in_its_place_and_orders_are_kept() {
     }
     assert_eq!(carry_out(&node.volumes, &node.ledger, &orders()), Some(LOOK));
     assert_eq!(node.volumes.told().len(), 1);
-    // The controller has heard of it, and the disk is back.
+    // The controller has withdrawn the order, and then the disk is mounted again.
     assert_eq!(
         carry_out(&node.volumes, &node.ledger, &BTreeSet::new()),
         Some(LOOK)
@@ -112,7 +112,7 @@ fn a_new_disk_is_taken_when_somebody_says_so() {
     assert_eq!(
         carry_out(&node.volumes, &node.ledger, &orders()),
         None,
-        "its data are gone with the old one"
+        "its data was lost with the old disk"
     );
 }
 
@@ -142,7 +142,7 @@ fn an_agent_that_was_killed_while_it_made_one_begins_again() {
     assert_eq!(node.volumes.told(), []);
     publish(node, false).unwrap();
     assert!(!new.exists());
-    // In place, and not in the ledger yet.
+    // The volume was renamed into place but is not in the ledger yet.
     node.ledger.forget_volume(UID).unwrap();
     publish(node, false).unwrap();
     assert_eq!(node.ledger.volume(UID).unwrap(), Some(VolumeNote::Made));
@@ -192,7 +192,7 @@ fn only_an_order_removes_a_volume_and_it_is_told_until_the_order_goes() {
     assert_eq!(carry_out(&node.volumes, &node.ledger, &orders()), None);
     assert_eq!(node.volumes.told(), [told(true)]);
     assert_eq!(names(&node.settings.volumes_dir()).unwrap(), [DISK]);
-    // A second time, as after a restart: there is nothing to remove, which is told too.
+    // A repeated removal, as after a restart, finds nothing and is also reported.
     let again = Volumes::new(&node.settings);
     again.remove(&node.ledger, UID).unwrap();
     assert_eq!(again.told(), [told(true)]);
@@ -245,7 +245,7 @@ fn a_pod_that_is_to_go_lets_go_first() {
         };
         node.ledger.commit(&change).unwrap();
     };
-    // Nobody wants it here: it runs since before a restart.
+    // The other pod is not desired; it is left from before a restart.
     assert!(matches!(publish(node, true), Err(VolumeError::Held { .. })));
     assert_eq!(carry_out(&node.volumes, &node.ledger, &orders()), Some(AGAIN));
     assert!(data(node).exists());
@@ -283,7 +283,7 @@ fn the_cluster_hears_of_a_new_volume_only_once_a_power_cut_would_leave_it() {
     let light = Light::new();
     let node = &light.node;
     assert!(node.volumes.has_disk(&node.ledger).unwrap());
-    // In its place, and that is not synced yet.
+    // The volume is renamed into place, but the rename is not synced yet.
     node.volumes.make("shop/db", &volume(false)).unwrap();
     assert!(data(node).is_dir());
     assert_eq!(node.volumes.told(), []);

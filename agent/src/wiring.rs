@@ -69,7 +69,7 @@ impl Wiring {
                 Some(_) => failures + 1,
             };
             if let Some(cause) = cause.as_ref().filter(|_| said != cause) {
-                tracing::warn!(cause, "the node's network is not as it should be; trying again");
+                tracing::warn!(cause, "failed to reconcile the node's network; trying again");
             }
             if cause.is_none() {
                 (open, told) = (facts, Some(now));
@@ -108,15 +108,16 @@ impl Wiring {
         }
         let mended = network.mend().await;
         if mended.steps > 0 {
-            tracing::info!(changes = mended.steps, "put the node's network right");
+            tracing::info!(changes = mended.steps, "repaired the node's network");
         }
         for uid in &mended.pods {
-            let message = "The pod's interface was gone or cut off, and is back with the same address.";
+            let message =
+                "The pod's interface was missing or disconnected, and was restored with the same address.";
             self.pods.tell(uid, "NetworkRestored", message.to_owned());
         }
         for (uid, error) in &mended.cut_off {
             let cause = runtime::monitor::chain(error);
-            let message = format!("The pod's interface is gone, and could not be made again yet: {cause}");
+            let message = format!("The pod's interface is missing and could not be recreated yet: {cause}");
             self.pods.tell(uid, "NetworkLost", message);
         }
         mended.whole()

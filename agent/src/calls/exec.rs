@@ -29,7 +29,7 @@ enum AtEnd {
 /// Runs the call until the process exits. If it is cancelled, the monitor hangs up an exec process; an attached container keeps running.
 pub(super) async fn run(pod: &Handle, start: ExecStart, up: &Up, down: &mut Down) -> Result<(), Stop> {
     if start.command.is_empty() != start.attach {
-        return Err(Status::invalid_argument("exec without a command, or attach with one").into());
+        return Err(Status::invalid_argument("exec requires a command, and attach must not have one").into());
     }
     let target = start.pod.unwrap_or_default();
     let container = pod.container(&target.container);
@@ -158,7 +158,7 @@ async fn feed(input: &mut SessionSender, frame: Option<carry_down::Frame>) -> Re
             Some(Input::Start(_) | Input::CloseStdin(false)) | None => return Ok(()),
         },
         Some(carry_down::Frame::ImportImage(_) | carry_down::Frame::PortForward(_)) => {
-            return Err(Status::invalid_argument("input of another call is none of exec").into());
+            return Err(Status::invalid_argument("unexpected frame type in an exec call").into());
         }
     };
     pass(input, &frame).await

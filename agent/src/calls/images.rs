@@ -63,7 +63,7 @@ fn import_failed(error: &ImportError) -> String {
 async fn receive(node: &Arc<NodeContext>, up: &Up, down: &mut Down) -> Result<crate::image::Spool, Stop> {
     let failed = |error: String| {
         Stop::Failed(Status::unavailable(format!(
-            "failed to keep the archive: {error}"
+            "failed to store the archive: {error}"
         )))
     };
     let mut spool = node
@@ -89,7 +89,7 @@ async fn receive(node: &Arc<NodeContext>, up: &Up, down: &mut Down) -> Result<cr
                 Some(Input::Start(_)) | None => {}
             },
             Some(carry_down::Frame::Exec(_) | carry_down::Frame::PortForward(_)) => {
-                return Err(Status::invalid_argument("input of another call is no archive").into());
+                return Err(Status::invalid_argument("unexpected frame type in an image import").into());
             }
         }
         if bytes > ARCHIVE_BYTES_MAX {

@@ -122,11 +122,12 @@ fn cursor(request: &LogsRequest, uid: &str) -> Result<Option<Cursor>, Status> {
     if request.position.is_empty() {
         return Ok(None);
     }
-    let cursor: Cursor = serde_json::from_slice(&request.position)
-        .map_err(|_| Status::invalid_argument("position: is none that a part of a log came with"))?;
+    let cursor: Cursor = serde_json::from_slice(&request.position).map_err(|_| {
+        Status::invalid_argument("position: invalid value; pass the position of an earlier log chunk")
+    })?;
     if cursor.pod != uid {
         return Err(Status::not_found(
-            "the pod whose log this was is gone; another one has its name",
+            "the pod was deleted and replaced by another pod with the same name",
         ));
     }
     Ok(Some(cursor))
@@ -152,7 +153,7 @@ fn since(request: &LogsRequest) -> Result<Option<Timestamp>, Status> {
 
 fn failed(error: io::Error) -> Status {
     match error.kind() {
-        io::ErrorKind::NotFound => Status::not_found("the log is not there (any more)"),
+        io::ErrorKind::NotFound => Status::not_found("the log does not exist or was removed"),
         _ => Status::internal(format!("failed to read the log: {error}")),
     }
 }
@@ -227,7 +228,7 @@ impl Follower {
             at: self.selection.position(self.files.place()),
         };
         let position = serde_json::to_vec(&cursor)
-            .map_err(|error| Status::internal(format!("a place in the log can't be written: {error}")))?;
+            .map_err(|error| Status::internal(format!("failed to encode the log position: {error}")))?;
         let data = std::mem::take(&mut self.frame);
         up.send(carry_up::Frame::Logs(LogChunk { data, position })).await
     }
@@ -251,7 +252,7 @@ impl Watch {
         let mut buffer = [0; 4096];
         loop {
             match self.0.try_read(&mut buffer) {
-                Ok(_) => {} // on until the queue is empty
+                Ok(_) => {} // continue until the queue is empty
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
                 Err(error) => return Err(error),
             }

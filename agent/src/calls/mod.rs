@@ -146,7 +146,7 @@ impl Calls {
                 Err(status) => Err(status),
             };
             if let Err(error) = carried {
-                tracing::debug!(call_id, %error, "a call was not carried");
+                tracing::debug!(call_id, %error, "failed to open a call's stream");
             }
         });
     }
@@ -162,7 +162,8 @@ impl Calls {
         let mut client = NodeClient::new(channel);
         let opening = client.carry(ReceiverStream::new(frames));
         let opened = tokio::time::timeout(OPEN_TIMEOUT, opening).await;
-        let frames = opened.map_err(|_| Status::deadline_exceeded("no answer to Carry"))??;
+        let frames =
+            opened.map_err(|_| Status::deadline_exceeded("the controller did not respond to Carry"))??;
         let mut down = Down {
             frames: frames.into_inner(),
             ended: false,
@@ -172,9 +173,11 @@ impl Calls {
             _ => (&self.places, CALLS_MAX),
         };
         let done = match (open.call, places.try_acquire()) {
-            (None, _) => Err(Status::unimplemented("this agent does not know such a call").into()),
+            (None, _) => {
+                Err(Status::unimplemented("this agent does not support the call; upgrade the node").into())
+            }
             (Some(_), Err(_)) => Err(Status::resource_exhausted(format!(
-                "node {} carries out {most} such calls already",
+                "node {} is at its limit of {most} concurrent calls of this kind; try again later",
                 self.node.name
             ))
             .into()),
@@ -186,13 +189,13 @@ impl Calls {
                 message: status.message().to_owned(),
             };
             if up.send(carry_up::Frame::Error(error)).await.is_err() {
-                tracing::debug!(%status, "nobody hears of a call's failure");
+                tracing::debug!(%status, "failed to report a call's error: the client has disconnected");
             }
         }
         // Dropping one half of a stream early resets the stream and loses the frames in flight.
         drop(up);
         if tokio::time::timeout(END_TIMEOUT, down.rest()).await.is_err() {
-            tracing::debug!("the controller did not end a call that is over");
+            tracing::debug!("the controller did not close a finished call");
         }
         Ok(())
     }
@@ -242,7 +245,10 @@ impl Calls {
     }
 
     fn no_pod(&self) -> Status {
-        Status::not_found(format!("the pod is not on node {} (any more)", self.node.name))
+        Status::not_found(format!(
+            "the pod is not on node {}, or was removed from it",
+            self.node.name
+        ))
     }
 }
 

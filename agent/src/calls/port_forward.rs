@@ -27,7 +27,7 @@ pub(super) async fn run(
     let port = port.ok_or_else(|| Status::invalid_argument("a port is a number from 1 to 65535"))?;
     let mut stream = connect(node, pod, port).await?;
     if let Err(error) = stream.set_nodelay(true) {
-        tracing::debug!(%error, "a forwarded connection may be slow");
+        tracing::debug!(%error, "failed to set TCP_NODELAY on a forwarded connection");
     }
     let (from, to) = stream.split();
     tokio::select! {
@@ -46,7 +46,7 @@ async fn connect(node: &NodeContext, pod: &Pod, port: u16) -> Result<TcpStream, 
         Some(network) => network.connect(uid, port).await.map_err(refused)?,
         None => None,
     };
-    connected.ok_or_else(|| Status::unavailable("the pod has no network: it does not run, or not yet"))
+    connected.ok_or_else(|| Status::unavailable("the pod has no network: it is not running"))
 }
 
 async fn pass(
@@ -95,7 +95,7 @@ async fn receive(mut from: impl AsyncRead + Unpin, up: &Up) -> Result<(), Stop> 
 async fn send(mut to: impl AsyncWrite + Unpin, down: &mut Down) -> Result<(), Stop> {
     while let Some(frame) = down.next().await? {
         let carry_down::Frame::PortForward(PortForwardInput { input }) = frame else {
-            return Err(Status::invalid_argument("input of another call is none of port-forward").into());
+            return Err(Status::invalid_argument("unexpected frame type in a port-forward call").into());
         };
         if let Some(Input::Data(bytes)) = input {
             to.write_all(&bytes).await.map_err(|error| broken(&error))?;
@@ -105,5 +105,5 @@ async fn send(mut to: impl AsyncWrite + Unpin, down: &mut Down) -> Result<(), St
 }
 
 fn broken(error: &std::io::Error) -> Status {
-    Status::aborted(format!("the program in the pod ended the connection: {error}"))
+    Status::aborted(format!("the process in the pod closed the connection: {error}"))
 }

@@ -20,7 +20,7 @@ pub(super) const PARTS: u32 = 128;
 const RANGES: u32 = 256;
 const _: () = assert!(
     (IDS_BEGIN as u64) + (PARTS as u64) * (RANGES as u64) * (IDS as u64) < u32::MAX as u64,
-    "the last id of all is the kernel's \"no id\""
+    "u32::MAX is the kernel's invalid id"
 );
 /// SELinux categories: c0 to c1023.
 const CATEGORIES: u32 = 1024;
@@ -48,9 +48,9 @@ pub(super) struct Pool {
 }
 
 impl Pool {
-    /// One of `PARTS` equal parts of the machine's.
+    /// Returns one of the machine's `PARTS` equal partitions.
     pub(super) fn of_part(part: u32) -> Self {
-        assert!(part < PARTS, "a claim is one of the parts");
+        assert!(part < PARTS, "the partition number is out of range");
         let pairs = PAIRS / PARTS;
         Self {
             ranges: part * RANGES..(part + 1) * RANGES,
@@ -159,7 +159,7 @@ fn address(range: Ipv4Net, taken: &BTreeSet<Ipv4Addr>, last: u32) -> Result<(Ipv
         .ok_or(LedgerError::Exhausted { what: "address" })
 }
 
-/// The pair of a number, the smaller category first.
+/// Returns the pair of categories with this index, the smaller category first.
 fn pair(number: u32) -> (u16, u16) {
     let mut rest = number;
     for small in 0..CATEGORIES - 1 {

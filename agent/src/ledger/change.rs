@@ -25,11 +25,11 @@ pub struct Change {
     pub released: BTreeSet<String>,
     /// New or changed ConfigMaps.
     pub config_maps: Vec<ConfigMap>,
-    /// NAMESPACE/NAME of those that are gone.
+    /// NAMESPACE/NAME of the removed ConfigMaps.
     pub removed_config_maps: Vec<String>,
     /// New or changed Secrets. They are never written to the ledger.
     pub secrets: Vec<Secret>,
-    /// NAMESPACE/NAME of those that are gone.
+    /// NAMESPACE/NAME of the removed Secrets.
     pub removed_secrets: Vec<String>,
     /// The complete list of image pull Secrets by ServiceAccount. It is not written to the ledger either.
     pub pullers: Option<BTreeMap<String, Vec<String>>>,

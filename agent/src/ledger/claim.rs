@@ -1,9 +1,8 @@
-//! Which part of the machine's user ids and categories a ledger hands out.
+//! Claims a partition of the machine's user ids and SELinux categories for a ledger.
 //!
-//! Several agents may be on one machine (`ctl dev up`). They share one directory, in which a symbolic link `N -> LEDGER`
-//! says whose part N is. A claim stands as long as its ledger exists, also while its agent is away, since containers go
-//! on meanwhile; when the ledger has been removed its part is free for the next one. Changes are made under a lock of
-//! the directory, which the kernel drops with the process.
+//! Several agents may run on one machine (`ctl dev up`). They share one directory, in which a symbolic link `N -> LEDGER` records the owner
+//! of partition N. A claim lasts as long as its ledger exists, also while its agent is stopped, because containers keep running. Removing
+//! the ledger frees the partition. Changes are made under a lock on the directory, which the kernel releases when the process exits.
 
 use std::fs::{self, File};
 use std::io;
@@ -14,29 +13,29 @@ use nix::fcntl::{Flock, FlockArg};
 
 use super::allot::PARTS;
 
-/// Where agents of one machine claim their parts.
+/// The directory in which the agents of one machine claim their partitions.
 pub const CLAIMS: &str = "/var/lib/bulkhead/.claims";
 
-/// Tries to lock a directory that others remove meanwhile; each removal is the end of a whole cluster.
+/// Attempts to lock the directory, which another process may remove meanwhile. That happens only when a whole cluster is removed.
 const LOCK_TRIES: usize = 16;
 
-/// Why there is no part for this ledger.
+/// The reason why no partition could be claimed.
 #[derive(Debug, thiserror::Error)]
 pub enum ClaimError {
-    /// A file.
+    /// A file operation failed.
     #[error("failed to {what} {}", .path.display())]
     Io {
-        /// What was being done.
+        /// The operation.
         what: &'static str,
-        /// With which file.
+        /// The file.
         path: PathBuf,
         /// Cause.
         source: io::Error,
     },
-    /// All are taken.
-    #[error("all {PARTS} parts of this machine's user ids are claimed in {}", .directory.display())]
+    /// All partitions are claimed.
+    #[error("all {PARTS} partitions of this machine's user ids are claimed in {}", .directory.display())]
     Full {
-        /// Where.
+        /// The directory of the claims.
         directory: PathBuf,
     },
 }
@@ -46,7 +45,7 @@ fn fail(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> ClaimError
     move |source| ClaimError::Io { what, path, source }
 }
 
-/// Claims a part for a ledger, which exists: the one it had, if nobody else has it, else a free one.
+/// Claims a partition for an existing ledger: its previous one unless another ledger has it, otherwise a free one.
 pub(super) fn claim(directory: &Path, ledger: &Path, before: Option<u32>) -> Result<u32, ClaimError> {
     let ledger = ledger.canonicalize().map_err(fail("find", ledger))?;
     let _lock = lock(directory)?;
@@ -82,7 +81,7 @@ pub(super) fn claim(directory: &Path, ledger: &Path, before: Option<u32>) -> Res
     Ok(part)
 }
 
-/// Makes and locks the directory. Held for some file operations; whoever waits here waits for another agent's start.
+/// Creates and locks the directory. The lock is held only for a few file operations while an agent starts.
 fn lock(directory: &Path) -> Result<Flock<File>, ClaimError> {
     let mut builder = fs::DirBuilder::new();
     builder.recursive(true).mode(0o700);
@@ -91,7 +90,7 @@ fn lock(directory: &Path) -> Result<Flock<File>, ClaimError> {
         let opened = File::open(directory).map_err(fail("open", directory))?;
         let locked = Flock::lock(opened, FlockArg::LockExclusive)
             .map_err(|(_, error)| fail("lock", directory)(error.into()))?;
-        // `ctl dev down` removes an empty directory: what was locked may be no longer the one of this name.
+        // `ctl dev down` removes the directory when it is empty, so the path may now refer to a different directory than the locked one.
         let inode = locked.metadata().map_err(fail("stat", directory))?.ino();
         if fs::metadata(directory).is_ok_and(|meta| meta.ino() == inode) {
             return Ok(locked);
@@ -127,14 +126,14 @@ mod tests {
         assert_eq!(claim(&claims, &a, None).unwrap(), 0);
         assert_eq!(claim(&claims, &b, None).unwrap(), 1);
         assert_eq!(claim(&claims, &a, Some(0)).unwrap(), 0);
-        // A ledger that is gone has left its part to the next.
+        // The partition of a removed ledger is free.
         fs::remove_file(&a).unwrap();
         assert_eq!(claim(&claims, &b, Some(1)).unwrap(), 1);
         assert_eq!(claim(&claims, &c, None).unwrap(), 0);
-        // One whose part was taken meanwhile gets another.
+        // A ledger whose partition was taken meanwhile gets another one.
         let a = ledger("a");
         assert_eq!(claim(&claims, &a, Some(0)).unwrap(), 2);
-        // Without the directory each takes again what it had.
+        // After the directory is removed, each ledger claims its previous partition again.
         fs::remove_dir_all(&claims).unwrap();
         assert_eq!(claim(&claims, &b, Some(1)).unwrap(), 1);
         assert_eq!(claim(&claims, &a, Some(2)).unwrap(), 2);

@@ -158,7 +158,7 @@ impl Keeper {
     /// Returns the current tokens, after a short wait for the first one.
     pub(super) async fn content(&mut self) -> Content {
         let first = self.content.wait_for(Option::is_some);
-        let late = || Err("no controller has given a token yet".to_owned());
+        let late = || Err("no controller has issued a token yet".to_owned());
         match tokio::time::timeout(FIRST_WAIT, first).await {
             Ok(Ok(content)) => content.clone().unwrap_or_else(late),
             Ok(Err(_)) | Err(_) => late(),
@@ -198,7 +198,7 @@ async fn keep(
             }
             Err(NotGiven { reason, for_good }) => {
                 if said != reason {
-                    tracing::warn!(uid, reason, "no new token for a pod; trying again");
+                    tracing::warn!(uid, reason, "failed to get a token for a pod; trying again");
                     said.clone_from(&reason);
                 }
                 content.send_if_modified(|known| {
@@ -365,7 +365,7 @@ mod tests {
             for_good: true,
         };
         assert!(next.answer.send(Err(refusal)).is_ok());
-        assert!(asked.recv().await.is_none(), "nobody is left to ask");
+        assert!(asked.recv().await.is_none(), "the renewal task has exited");
         assert_eq!(keeper.content().await, Err("pod web has ended".to_owned()));
         assert!(!keeper.has_news());
     }

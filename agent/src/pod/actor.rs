@@ -294,7 +294,7 @@ impl Actor {
             let others = lingers.into_iter().chain(enters).chain(self.resizing.waits());
             let pause = others.fold(pause, Duration::min);
             tokio::select! {
-                biased; // what is wanted comes first
+                biased; // changes of the desired state have priority
                 changed = self.desired.changed() => match changed {
                     Ok(()) => self.take_desired(),
                     // The agent is stopping; its pods keep running.
@@ -320,7 +320,7 @@ impl Actor {
         self.tend_at = Some(now().saturating_add(TEND_AGAIN_MS));
         let trouble = Trouble {
             reason: "FailedSync",
-            message: format!("the pod's steps lead nowhere; the last of them was {step:?}"),
+            message: format!("the pod's reconcile makes no progress; the last step was {step:?}"),
         };
         self.failed(None, trouble);
     }
@@ -392,7 +392,7 @@ impl Actor {
             .and_then(|pod| find(pod, &name))
             .is_some_and(|container| container.image == reference);
         if !wants {
-            return; // asked for before the image was changed
+            return; // requested before the image reference changed
         }
         let live = self.live.entry(name).or_default();
         match result {
@@ -496,7 +496,7 @@ impl Actor {
         let ledger = |error: &dyn std::error::Error| Trouble {
             reason: "FailedLedger",
             message: format!(
-                "failed to keep the pod's record: {}",
+                "failed to save the pod's record: {}",
                 runtime::monitor::chain(error)
             ),
         };

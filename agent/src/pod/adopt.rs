@@ -38,7 +38,7 @@ impl Actor {
     pub(super) async fn adopt(&mut self) -> Result<(), Trouble> {
         let trouble = |error: &dyn std::error::Error| Trouble {
             reason: "FailedAdopt",
-            message: format!("failed to look for the pod: {}", runtime::monitor::chain(error)),
+            message: format!("failed to adopt the pod: {}", runtime::monitor::chain(error)),
         };
         self.load_history().map_err(|error| trouble(&error))?;
         self.files = self.paths.exist();
@@ -52,7 +52,7 @@ impl Actor {
         self.traces = self.slot.is_some_and(|slot| slot.address.is_some());
         let path = self.paths.monitor.join(SPEC);
         if !path.exists() {
-            self.record.forgive_runs(); // a monitor that dies leaves it
+            self.record.forgive_runs(); // a crashed monitor would have left the file
             return Ok(());
         }
         let sandbox = read_json(&path).map_err(|error| trouble(&error))?;
@@ -62,7 +62,7 @@ impl Actor {
         if let Err(MonitorError::Io(error)) = &connected
             && moment::passes(error)
         {
-            return Err(trouble(error)); // says nothing of the monitor, which must not be ended for it
+            return Err(trouble(error)); // a transient error is no reason to kill the monitor
         }
         if connected.is_ok() {
             if !self.is_sandbox_reserved() {
@@ -71,7 +71,7 @@ impl Actor {
                     "restarting a pod whose ids or address are not in the ledger"
                 );
                 self.shutdown().await?;
-                self.slot = None; // the next allotment completes it
+                self.slot = None; // the next allocation completes the slot
                 return Ok(());
             }
             let asked = self.pod.as_ref().is_some_and(|pod| fence::is_asked(pod));
@@ -83,7 +83,7 @@ impl Actor {
             {
                 tracing::info!(
                     uid = self.uid,
-                    "ending a monitor that knows nothing of the pod's fence"
+                    "stopping a monitor that was started without the pod's fence"
                 );
                 return self.shutdown().await;
             }
@@ -102,7 +102,7 @@ impl Actor {
         // This reads /proc for every process, and one of those reads can block.
         let processes = blocking(move || monitor::processes(&directory)).await?;
         for pid in processes.map_err(|error| trouble(&error))? {
-            tracing::info!(uid = self.uid, pid, "ending a monitor that does not answer");
+            tracing::info!(uid = self.uid, pid, "killing a monitor that does not respond");
             let pid = nix::unistd::Pid::from_raw(pid);
             match nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGKILL) {
                 Ok(()) | Err(nix::errno::Errno::ESRCH) => {}
@@ -528,7 +528,7 @@ impl Actor {
         });
         let mut seen = self.view.lock();
         if running.is_empty() {
-            seen.verdict = None; // of containers that have ended
+            seen.verdict = None; // it described containers that have exited
         }
         seen.ends = self.record.ends_of(&handles);
         seen.containers = handles;

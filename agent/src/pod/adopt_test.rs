@@ -1,4 +1,4 @@
-//! What the next agent makes of a pod, with the real runtime.
+//! Tests how a restarted agent adopts pods, with the real runtime.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -57,10 +57,10 @@ fn a_pod_whose_volumes_were_not_there_yet_gets_them_of_the_next_agent() {
         drop(sender);
         handle.join().await;
 
-        // The next agent finds a monitor without a run, and a volume that can be made now.
+        // The next agent finds a monitor without a run, and a volume that can now be created.
         let etc = ground.node.settings.pod_dir(uid).join("containers/etc");
         if etc.exists() {
-            std::fs::remove_dir_all(&etc).unwrap(); // as when the first one was killed a moment earlier
+            std::fs::remove_dir_all(&etc).unwrap(); // as if the first agent had been killed slightly earlier
         }
         let (sender, handle) = ground.start(&wanted);
         sender.send_modify(|desired| {

@@ -92,14 +92,10 @@ mod tests {
         backoff.failed(100_000);
         assert_eq!(backoff.waits_until(100_500), Some(101_000));
         assert_eq!(backoff.waits_until(101_000), None);
-        // Set back by a minute: a wait from each look on would last as long.
+        // The clock is set back by a minute, which must not extend the wait.
         assert_eq!(backoff.waits_until(40_000), None);
         backoff.shift(-60_000);
-        assert_eq!(
-            backoff.waits_until(40_000),
-            Some(41_000),
-            "what was seen to be set"
-        );
+        assert_eq!(backoff.waits_until(40_000), Some(41_000), "after the shift");
         backoff.reset();
         backoff.shift(5_000);
         assert_eq!(backoff, Backoff::default());

@@ -1,4 +1,4 @@
-//! Data of claims with the real runtime: they stay when pods and agents go.
+//! Tests that the data of PersistentVolumeClaims outlives pods and agents, with the real runtime.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -9,7 +9,7 @@ use proto::v1::{BoundVolume, PersistentVolumeClaimVolumeSource, Pod, PodStatus, 
 use super::real_test::{Ground, PATIENCE, delete, in_own_network, is_ready, output, pod, until};
 
 const UID: &str = "6d2e1f60-0000-4000-9000-000000000001";
-/// Adds a line, and says by its end that it is there.
+/// A script that appends a line and then creates `/data/up`.
 const WRITES: &str =
     "echo row >> /data/rows && : > /data/up; trap 'exit 0' TERM; while true; do sleep 0.1; done";
 
@@ -41,13 +41,13 @@ fn data_of_a_claim_outlive_pods_and_agents() {
     in_own_network("data_of_a_claim", |program| async move {
         let ground = Ground::new(program).await;
         let data = ground.node.settings.volumes_dir().join(UID).join("data");
-        // Nothing is written before the cluster has noted that there is something to be lost.
+        // The pod must not write before the cluster has recorded the volume.
         let (sender, handle) = ground.start(&with_claim(WRITES, false));
-        let waits = |status: &PodStatus| format!("{status:?}").contains("until a controller has noted");
+        let waits = |status: &PodStatus| format!("{status:?}").contains("until a controller has recorded");
         until(&handle, "waits for the controller", waits).await;
         assert_eq!(fs::read_dir(&data).unwrap().count(), 0);
         delete(&sender, handle).await;
-        // The agent ends after each further word about the pod, and another one goes on.
+        // Restart the agent after 0 to 4 status reports.
         for words in 0..5 {
             let wanted = with_claim(WRITES, true);
             let (sender, handle) = ground.start(&wanted);
@@ -69,7 +69,7 @@ fn data_of_a_claim_outlive_pods_and_agents() {
             delete(&sender, handle).await;
             fs::remove_file(data.join("up")).unwrap();
         }
-        // Each pod had other ids on the node, and all of them are root's inside.
+        // Each pod had different host ids, and all of them map to root in the volume.
         assert_eq!(fs::metadata(data.join("rows")).unwrap().uid(), 0);
         ground.end();
     });
@@ -85,7 +85,7 @@ fn a_pod_waits_for_data_that_are_missing_and_no_empty_ones_are_made() {
         until(&handle, "says what is missing", told).await;
         let data = ground.node.settings.volumes_dir().join(UID).join("data");
         assert!(!data.exists());
-        // They are back.
+        // Restore the data.
         fs::create_dir_all(&data).unwrap();
         fs::write(data.join("rows"), "old\n").unwrap();
         until(&handle, "runs", is_ready).await;

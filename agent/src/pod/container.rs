@@ -206,7 +206,7 @@ impl Build<'_> {
         let (mut config, default_seccomp) = self.filtered(pod_spec)?;
         let mut lines = environment.lines();
         if self.container.tty && !lines.iter().any(|line| line.starts_with("TERM=")) {
-            lines.push("TERM=xterm".to_owned()); // as engines have it
+            lines.push("TERM=xterm".to_owned()); // as container engines do
         }
         self.process(&mut config, pod_spec, args, lines, &ids, cwd)?;
         self.rights(&mut config, pod_spec, &id)?;

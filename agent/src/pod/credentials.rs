@@ -1,4 +1,4 @@
-//! The credentials by which a pod's images are pulled: of the Secrets that it names, else of those of its service account.
+//! Collects the registry credentials of a pod: from its `imagePullSecrets`, or else from those of its ServiceAccount.
 
 use model::Kind;
 use proto::v1::Pod;
@@ -6,14 +6,14 @@ use proto::v1::Pod;
 use crate::configs::Configs;
 use crate::image::Credentials;
 
-/// What a pod has, and what is wrong with it, which stops nothing: the image may be here for everybody.
+/// Returns a pod's credentials and the problems with its Secrets. Problems do not prevent the pull, because the image may be public.
 pub(super) fn of(pod: &Pod, configs: &Configs) -> (Credentials, Vec<String>) {
     let mut credentials = Credentials::default();
     let mut wrong = Vec::new();
     let namespace = pod.metadata.as_ref().map_or("", |meta| &*meta.namespace);
     for name in names(pod, namespace, configs) {
         let added = match configs.secret(&format!("{namespace}/{name}")) {
-            // It may exist: no controller has spoken yet.
+            // The Secret may exist, because no controller has sent Secrets yet.
             None if !configs.knows(Kind::Secret) => continue,
             None => Err("there is no such Secret".to_owned()),
             Some(secret) => match &*secret.r#type {
@@ -26,7 +26,7 @@ pub(super) fn of(pod: &Pod, configs: &Configs) -> (Credentials, Vec<String>) {
                     credentials.add_places(places.map_or(&b""[..], Vec::as_slice))
                 }
                 other => Err(format!(
-                    "its type is {other}: make it by `ctl create secret docker-registry`"
+                    "its type is {other}: create it with `ctl create secret docker-registry`"
                 )),
             },
         };
@@ -37,7 +37,7 @@ pub(super) fn of(pod: &Pod, configs: &Configs) -> (Credentials, Vec<String>) {
     (credentials, wrong)
 }
 
-/// The account's count only where the pod names none.
+/// Returns the names of the pull Secrets. Those of the ServiceAccount apply only if the pod lists none.
 fn names<'a>(pod: &'a Pod, namespace: &str, configs: &'a Configs) -> Vec<&'a str> {
     let Some(spec) = &pod.spec else {
         return Vec::new();
@@ -125,6 +125,6 @@ mod tests {
             "{wrong:?}"
         );
         let early = of(&pod(&["new"]), &Configs::default()).1;
-        assert!(early.is_empty(), "nobody has said yet which there are");
+        assert!(early.is_empty(), "no controller has sent Secrets yet");
     }
 }

@@ -1,4 +1,4 @@
-//! What a pod finds out about itself (Kubernetes, "Downward API"): its fields, and what its containers ask for and may use. Pure.
+//! The Downward API (Kubernetes, "Downward API"): a pod's metadata fields, and the requests and limits of its containers. Pure.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use proto::v1::{ObjectMeta, Pod, PodSpec, ResourceFieldSelector};
 use super::volume::projected;
 use crate::node_status::Room;
 
-/// A field of the metadata, as text; none of other fields.
+/// Returns a metadata field as a string, or `None` for any other path.
 pub(super) fn field(meta: &ObjectMeta, path: &str) -> Option<String> {
     let one = |map: &BTreeMap<String, String>, prefix: &str| {
         let key = path.strip_prefix(prefix)?.strip_suffix("']")?;
@@ -26,13 +26,13 @@ pub(super) fn field(meta: &ObjectMeta, path: &str) -> Option<String> {
     }
 }
 
-/// A line for each, as programs expect it: `KEY="VALUE"`, with Go's escapes (Kubernetes, pkg/fieldpath, `FormatMap`).
+/// Formats a map as `KEY="VALUE"` lines with Go's escapes (Kubernetes, pkg/fieldpath, `FormatMap`).
 fn listed(map: &BTreeMap<String, String>) -> String {
     let lines = map.iter().map(|(key, value)| format!("{key}={}", quoted(value)));
     lines.collect::<Vec<_>>().join("\n")
 }
 
-/// As Go's `%q`.
+/// Quotes a string like Go's `%q`.
 fn quoted(text: &str) -> String {
     let mut quoted = String::with_capacity(text.len() + 2);
     quoted.push('"');
@@ -55,9 +55,9 @@ fn quoted(text: &str) -> String {
     quoted
 }
 
-/// What a container asks for or may use, divided and rounded up; without a limit that is what the node has for pods. `own`: the
-/// container that is meant where none is named. None where that is not there, or what it says is no quantity: both were refused when
-/// the pod was written.
+/// Returns a container's request or limit, divided by the divisor and rounded up. A missing limit defaults to the node's allocatable
+/// amount. `own` is the container to use if the selector names none. Returns `None` for an unknown container or an invalid quantity, which
+/// validation has already rejected.
 pub(super) fn resource(
     spec: &PodSpec,
     own: &str,
@@ -91,13 +91,13 @@ pub(super) fn resource(
         .divisor
         .as_ref()
         .and_then(|divisor| quantity::of(divisor).ok());
-    // Kubernetes writes `divisor: "0"` where nobody wrote one.
+    // Kubernetes serializes an unset divisor as `"0"`.
     let divisor = divisor.map(units).filter(|divisor| *divisor > 0).unwrap_or(one);
     let rounded = amount / divisor + i64::from(amount % divisor > 0);
     Some(rounded.to_string())
 }
 
-/// All fields that a pod's volumes show, as they are now: when they change, volumes are brought up to date.
+/// Returns the current values of all fields that the pod's volumes expose. The volumes are updated when these change.
 pub(super) fn shown(pod: &Pod) -> Vec<String> {
     let none = ObjectMeta::default();
     let meta = pod.metadata.as_ref().unwrap_or(&none);

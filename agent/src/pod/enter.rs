@@ -56,7 +56,7 @@ impl Enter {
             settled = self.settled.changed() => settled,
         };
         if heard.is_err() {
-            std::future::pending().await // the agent ends
+            std::future::pending().await // the agent is stopping
         }
     }
 
@@ -153,12 +153,12 @@ mod tests {
         let mut enter = Enter::new(heard, settled);
         let now = Instant::now();
         let waits = |enter: &mut Enter| enter.remains("n1", &pod("shop"), ADDRESS, now).is_some();
-        assert!(!waits(&mut enter), "it has been there for long");
+        assert!(!waits(&mut enter), "no wait has begun");
         assert!(enter.is_let_in(&pod("shop")) && !enter.is_let_in(&pod("other")));
         enter.begin(now);
         assert!(waits(&mut enter));
         say.send_replace(told(7, true, vec![ADDRESS.to_bits()]));
-        assert!(waits(&mut enter), "the others may not have heard of it");
+        assert!(waits(&mut enter), "other nodes may not have applied the revision");
         say.send_replace(told(9, true, vec![ADDRESS.to_bits()]));
         settle.send_replace(7);
         assert!(!waits(&mut enter));

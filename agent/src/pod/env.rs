@@ -1,4 +1,4 @@
-//! Environment, command and arguments of a container, as Kubernetes makes them. Pure.
+//! Builds a container's environment, command and arguments as Kubernetes does. Pure.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::configs::{Configs, NotText};
 use crate::image::ImageConfig;
 use crate::node_status::Room;
 
-/// Why a container's configuration is not to be had (yet); in the words that Kubernetes has for it.
+/// The reason why a container's configuration cannot be resolved yet. The messages follow Kubernetes.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum EnvError {
     #[error("{} \"{name}\" not found", .kind.singular())]
@@ -23,7 +23,9 @@ pub(super) enum EnvError {
         namespace: String,
         name: String,
     },
-    #[error("key {key} in {kind} {namespace}/{name} is no text, as a variable has to be")]
+    #[error(
+        "key {key} in {kind} {namespace}/{name} cannot be an environment variable: it is not UTF-8, or contains NUL"
+    )]
     NotText {
         kind: Kind,
         key: String,
@@ -36,20 +38,20 @@ pub(super) enum EnvError {
     NoCommand,
     #[error("subPathExpr `{expression}` names a variable that the container does not have")]
     NoVariable { expression: String },
-    #[error("subPathExpr `{expression}` stands for `{path}`, which leads out of the volume")]
+    #[error("subPathExpr `{expression}` expands to `{path}`, which points out of the volume")]
     Outside { expression: String, path: String },
 }
 
-/// What variables may refer to.
+/// The sources that variables can reference.
 pub(super) struct Sources<'a> {
     pub(super) pod: &'a Pod,
     pub(super) configs: &'a Configs,
-    /// Where Services are: the container's own variables come before them.
+    /// The Service environment variables. The container's own variables override them.
     pub(super) links: &'a BTreeMap<String, String>,
     pub(super) host_ip: String,
     pub(super) pod_ip: String,
     pub(super) node_name: &'a str,
-    /// The node's, which takes a dozen files to find: few ask.
+    /// Returns the node's allocatable resources. It is lazy, because it reads a dozen files and few pods need it.
     pub(super) room: &'a dyn Fn() -> Room,
 }
 
@@ -92,7 +94,7 @@ impl Environment {
     }
 }
 
-/// Variables of the container alone: what `$(NAME)` may refer to.
+/// Resolves the container's own variables, which `$(NAME)` can reference.
 pub(super) fn own(container: &Container, sources: &Sources<'_>) -> Result<Environment, EnvError> {
     let mut environment = Environment::default();
     let namespace = sources
@@ -193,7 +195,7 @@ fn field(path: &str, sources: &Sources<'_>) -> Result<String, EnvError> {
         "spec.nodeName" => sources.node_name.to_owned(),
         "spec.serviceAccountName" => {
             let spec = sources.pod.spec.as_ref();
-            // Who was told of the pod by an older controller was told of none.
+            // Older controllers do not send the ServiceAccount's name.
             match spec.map_or("", |spec| spec.service_account_name.as_str()) {
                 "" => model::default::SERVICE_ACCOUNT.to_owned(),
                 name => name.to_owned(),
@@ -210,7 +212,8 @@ fn field(path: &str, sources: &Sources<'_>) -> Result<String, EnvError> {
     })
 }
 
-/// Program with its arguments, and the environment: the image's, the host name, where Services are, the container's own over these.
+/// Returns the command line and the environment. Later sources override earlier ones: the host name, the image's variables, Service
+/// variables, the container's own variables.
 pub(super) fn process(
     container: &Container,
     image: &ImageConfig,
@@ -223,8 +226,8 @@ pub(super) fn process(
             .map(|word| expand(word, |name| own.get(name).or_else(|| sources.link(name))))
             .collect()
     };
-    // Kubernetes, "Define a Command and Arguments for a Container": a command takes the place of the image's entry point
-    // and arguments; arguments alone take that of the image's arguments.
+    // Kubernetes, "Define a Command and Arguments for a Container": `command` replaces the image's entrypoint and arguments, and `args`
+    // without `command` replaces only the image's arguments.
     let mut line = words(&container.command);
     if line.is_empty() {
         line = image.entrypoint.clone().unwrap_or_default();
@@ -243,7 +246,7 @@ pub(super) fn process(
         let (name, value) = variable.split_once('=').unwrap_or((variable, ""));
         all.set(name, value.to_owned());
     }
-    // There may be thousands: none is looked for among all others.
+    // There may be thousands of Service variables, so avoid a linear search for each.
     let mut links = sources.links.clone();
     for (name, _) in &own.variables {
         links.remove(name);
@@ -257,7 +260,7 @@ pub(super) fn process(
     Ok((line, all))
 }
 
-/// `$(NAME)` becomes the variable's value, `$$` a dollar sign; what names no variable stays (Kubernetes,
+/// Replaces `$(NAME)` with the variable's value and `$$` with a dollar sign. An unknown reference stays unchanged (Kubernetes,
 /// third_party/forked/golang/expansion).
 pub(super) fn expand<'a>(text: &str, get: impl Fn(&str) -> Option<&'a str>) -> String {
     let mut expanded = String::with_capacity(text.len());

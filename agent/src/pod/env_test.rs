@@ -1,4 +1,4 @@
-//! What variables, commands and arguments come to.
+//! Tests the resolution of variables, commands and arguments.
 
 use super::*;
 use proto::v1::{
@@ -256,13 +256,13 @@ fn secrets_become_variables_where_they_are_text() {
             "login",
             "key",
             true,
-            "key key in Secret shop/login is no text, as a variable has to be",
+            "key key in Secret shop/login cannot be an environment variable: it is not UTF-8, or contains NUL",
         ),
         (
             "login",
             "nul",
             false,
-            "key nul in Secret shop/login is no text, as a variable has to be",
+            "key nul in Secret shop/login cannot be an environment variable: it is not UTF-8, or contains NUL",
         ),
     ] {
         let refused = run(&container(vec![secret(name, key, optional)]), &image).unwrap_err();

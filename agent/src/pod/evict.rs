@@ -113,7 +113,7 @@ impl Actor {
                     return now_ms;
                 }
                 Err(message) => {
-                    tracing::warn!(uid = self.uid, message, "a pod's volumes were not measured");
+                    tracing::warn!(uid = self.uid, message, "failed to measure a pod's volumes");
                     self.event("Warning", "FailedMeasureVolume", message);
                 }
             }

@@ -119,7 +119,7 @@ impl Actor {
     pub(super) fn pod(&self) -> Result<Arc<Pod>, Trouble> {
         self.pod.clone().ok_or_else(|| Trouble {
             reason: "Failed",
-            message: "nothing is known of the pod".to_owned(),
+            message: "the pod's spec is unknown".to_owned(),
         })
     }
 
@@ -218,7 +218,7 @@ impl Actor {
                 if let Err(error) = node.volumes.hold(volume) {
                     let cause = runtime::monitor::chain(&error);
                     as_before.push(format!(
-                        "pvc/{name} stays as large as it was, and the next pod tries again: {cause}"
+                        "pvc/{name} was not expanded; the next pod that mounts it retries: {cause}"
                     ));
                 }
             }
@@ -239,7 +239,7 @@ impl Actor {
             }
             _ => Err(Trouble {
                 reason: MOUNT,
-                message: "a new volume waits until a controller has noted that it was made".to_owned(),
+                message: "waiting until a controller has recorded the creation of the new volume".to_owned(),
             }),
         }
     }
@@ -317,7 +317,8 @@ impl Actor {
         let Some(network) = self.node.network().await else {
             return Err(Trouble {
                 reason: "NetworkNotReady",
-                message: "network is not ready: no controller has told this node its range yet".to_owned(),
+                message: "network is not ready: no controller has assigned this node a pod CIDR yet"
+                    .to_owned(),
             });
         };
         let (Monitor::Up { state, .. }, Some(address)) =
@@ -363,7 +364,7 @@ impl Actor {
         // Without a node network there is nothing to detach: the interface was removed with its namespace.
         if let Some(network) = self.node.network().await {
             let detached = network.detach(&self.uid).await;
-            detached.map_err(|error| trouble(KILL, "failed to take the pod off the network")(&error))?;
+            detached.map_err(|error| trouble(KILL, "failed to detach the pod's network")(&error))?;
         }
         self.attached = false;
         self.traces = false;
@@ -385,7 +386,7 @@ impl Actor {
     }
 
     pub(super) async fn shutdown(&mut self) -> Result<(), Trouble> {
-        let failed = "failed to end the pod's sandbox";
+        let failed = "failed to stop the pod's sandbox";
         let mut client = self
             .client()
             .await
@@ -412,7 +413,7 @@ impl Actor {
     }
 
     async fn clean_up(&mut self) -> Result<(), Trouble> {
-        let failed = "failed to remove what the pod's monitor left";
+        let failed = "failed to clean up after the pod's monitor";
         let sandbox = match &self.sandbox {
             Some(sandbox) => sandbox.as_ref().clone(),
             None => self.remains(),
@@ -425,7 +426,7 @@ impl Actor {
         self.forget_sandbox()
             .map_err(|error| trouble(KILL, failed)(&error))?;
         if let Some(pod) = &self.pod {
-            let message = "The pod's monitor ended; what it left was removed.".to_owned();
+            let message = "The pod's monitor exited; its sandbox was cleaned up.".to_owned();
             self.node.events.record(pod, "Normal", "SandboxChanged", message);
         }
         Ok(())
@@ -443,10 +444,10 @@ impl Actor {
 
     async fn vacate(&mut self) -> Result<(), Trouble> {
         if self.traces {
-            self.detach().await?; // of a monitor that died
+            self.detach().await?; // left by a monitor that died
         }
         self.record.last_address = self.slot.and_then(|slot| slot.address);
-        self.save().await?; // first: the next agent must not take it for a pod that is to run
+        self.save().await?; // save first, or the next agent would run the pod again
         self.give_back(Ledger::vacate).await
     }
 
@@ -459,7 +460,7 @@ impl Actor {
     async fn give_back(&mut self, note: fn(&Ledger, &str) -> Result<(), LedgerError>) -> Result<(), Trouble> {
         let (node, uid, slot) = (Arc::clone(&self.node), self.uid.clone(), self.slot);
         let released = blocking(move || -> Result<(), Trouble> {
-            let what = "failed to give back the pod's ids";
+            let what = "failed to release the pod's ids";
             if let Some(ids) = slot.and_then(|slot| slot.ids) {
                 let removed = node.images.remove_shifted(ids.start, ids.count);
                 removed.map_err(|error| trouble(KILL, what)(&error))?;

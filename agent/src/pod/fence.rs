@@ -17,10 +17,10 @@ pub(super) use runtime::monitor::FENCED;
 
 /// The message of a blocked container.
 pub(super) const WAITS: &str =
-    "the pod must not run twice: it starts once a controller has confirmed this node";
+    "the pod must not run twice: it starts once a controller has renewed this node's lease";
 /// The message of a stopped container.
 pub(super) const ENDED: &str =
-    "no controller confirmed this node in time, so it was ended: the pod must not run twice";
+    "the node's lease expired, so the container was terminated: the pod must not run twice";
 
 /// Whether a pod is annotated as at-most-once.
 pub(super) fn is_asked(pod: &Pod) -> bool {
@@ -85,7 +85,7 @@ async fn keep(
                     let cause = runtime::monitor::chain(&error);
                     tracing::warn!(
                         cause,
-                        "a monitor did not hear that its pod may run on: {}",
+                        "failed to renew the lease of a monitor: {}",
                         directory.display()
                     );
                 }

@@ -171,7 +171,7 @@ fn write(path: &Path, text: &[u8], mode: u32) -> Result<(), FileError> {
     let mut file = OpenOptions::new()
         .write(true)
         .create(true)
-        .truncate(false) // at the end: a full disk would leave nothing of it
+        .truncate(false) // truncate after writing, or a full disk would leave the file empty
         .mode(mode)
         .open(path)
         .map_err(failed("write", path))?;
@@ -192,7 +192,7 @@ pub(super) fn prepare_small(paths: &Paths, owner: &Owner, fresh: bool) -> Result
     let small = paths.small();
     if fresh {
         remove_tree(&paths.runs())?;
-        if is_mounted(&small).map_err(failed("look at", &small))? {
+        if is_mounted(&small).map_err(failed("inspect", &small))? {
             unmount_below(&small)?;
         }
     }
@@ -307,7 +307,7 @@ pub(super) fn read_some(path: &Path, most: u64) -> io::Result<Option<Vec<u8>>> {
 
 /// Creates a directory and mounts a tmpfs or a hugetlbfs on it. An existing mount is kept, because containers may be using it.
 pub(super) fn mount_memory(kind: &str, path: &Path, options: &str, owner: &Owner) -> Result<(), FileError> {
-    if is_mounted(path).map_err(failed("look at", path))? {
+    if is_mounted(path).map_err(failed("inspect", path))? {
         return Ok(());
     }
     make_dir(path, 0o755)?;
@@ -447,7 +447,7 @@ mod tests {
         let mut limit = getrlimit(Resource::Nofile);
         limit.current = Some(0);
         setrlimit(Resource::Nofile, limit).unwrap();
-        let error = node_resolver(false).expect_err("a pod would keep this for good");
+        let error = node_resolver(false).expect_err("a transient error must be returned");
         assert_eq!(error.source.raw_os_error(), Some(Errno::MFILE.raw_os_error()));
     }
 

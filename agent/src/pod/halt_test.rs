@@ -1,4 +1,4 @@
-//! A machine that stops, and starts again; and a pod that is to end while many are in it.
+//! Tests a machine shutdown and reboot, and the termination of a pod with many exec sessions.
 
 use std::time::Instant;
 
@@ -8,7 +8,7 @@ use super::monitor::Client;
 use super::real_test::{Ground, PATIENCE, delete, in_own_network, is_ready, pod, until};
 use super::view::ContainerHandle;
 
-/// Until the first process has its trap: before that the kernel keeps a SIGTERM from it.
+/// Waits until the first process has installed its trap. Before that, the kernel discards SIGTERM for PID 1.
 async fn listens(container: &ContainerHandle) {
     let began = Instant::now();
     while !said(container).contains("begun") {
@@ -27,7 +27,7 @@ fn a_machine_that_stops_lets_containers_finish_and_has_them_again_at_its_next_st
         let ground = Ground::new(program).await;
         crate::limits::raise_open_files().unwrap();
         let files = runtime::defaults::open_files(u64::MAX).soft();
-        // What it says as it ends takes a while, but not longer than its grace.
+        // The TERM handler takes a while, but less than the grace period.
         let mut pod = pod(
             "trap 'sleep 0.5; echo saved; exit 0' TERM; ulimit -n; echo begun; while :; do sleep 0.1; done",
         );
@@ -44,7 +44,7 @@ fn a_machine_that_stops_lets_containers_finish_and_has_them_again_at_its_next_st
         );
         sender.send_modify(|desired| desired.halted = Some(Instant::now()));
         handle.clone().join().await;
-        // It has answered before it ends.
+        // The monitor responds before it exits.
         let began = Instant::now();
         while !super::monitor::processes(&container.monitor_dir)
             .unwrap()

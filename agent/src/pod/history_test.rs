@@ -1,4 +1,4 @@
-//! The plan in random histories.
+//! Property tests of `plan` with random event sequences.
 
 use proptest::prelude::*;
 
@@ -39,8 +39,8 @@ fn event() -> impl Strategy<Value = Event> {
 }
 
 proptest! {
-    /// Whatever happens, the plan comes to rest (`settle`), starts no container twice, stops only what runs (`apply`), kills
-    /// nobody before the grace's end, and a deletion ends with nothing left.
+    /// For any events, the plan converges (`settle`), starts no container twice, stops only running containers (`apply`), kills none before
+    /// its grace period expires, and a deletion leaves nothing.
     #[test]
     fn every_history_comes_to_rest_and_a_deletion_leaves_nothing(
         init in 0usize..3,
@@ -107,11 +107,11 @@ proptest! {
                 }
                 Event::Evict(grace) if wanted.stop.is_none() => {
                     wanted.rest.get_or_insert(Stop { since: now, grace });
-                    observed.evicted = grace % 2 == 0; // else its machine stops
+                    observed.evicted = grace % 2 == 0; // otherwise the machine is shutting down
                 }
                 _ => {}
             }
-            // Its sidecars have been ending since its work was done.
+            // The sidecars of a finished pod are already terminating.
             let is_over = outcome(wanted.restart, &observed).is_some();
             let (steps, _) = settle(&wanted, &mut observed, now);
             let killed = steps.iter().any(|step| matches!(step, Step::Kill(_)));
@@ -125,7 +125,7 @@ proptest! {
                 prop_assert!(own || is_over || now >= stop.since + stop.grace, "killed before the grace's end");
             }
         }
-        // What was asked to end does so, at the latest when it is killed.
+        // A terminating container exits, at the latest when it is killed.
         for _ in 0..50 {
             match settle(&wanted, &mut observed, now).1 {
                 Next::Gone => {

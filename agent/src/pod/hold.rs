@@ -59,7 +59,7 @@ impl Actor {
         };
         match ask.await {
             Ok(hold) => made.hold = Some(hold),
-            Err(error) => tracing::debug!(uid = self.uid, %error, "a container is not built ahead"),
+            Err(error) => tracing::debug!(uid = self.uid, %error, "failed to build a container in advance"),
         }
         Ok(())
     }
@@ -72,7 +72,7 @@ impl Actor {
         // The monitor responds after it has removed the container from the kernel.
         if let Err(error) = hold.0.leave().await {
             // The watcher reports a monitor that has died.
-            tracing::warn!(uid = self.uid, %error, "a monitor did not say that it gave a container up");
+            tracing::warn!(uid = self.uid, %error, "a monitor did not confirm that it discarded a held container");
         }
     }
 }

@@ -137,7 +137,7 @@ pub(super) fn waiting(container: &Container, run: &Run) -> Option<(&'static str,
         Some(reason) => Some(("PostStartHookError", reason)),
         None => Some((
             "ContainerCreating",
-            "its postStart hook has not ended yet".to_owned(),
+            "its postStart hook has not finished yet".to_owned(),
         )),
     }
 }
@@ -146,7 +146,7 @@ pub(super) fn waiting(container: &Container, run: &Run) -> Option<(&'static str,
 fn outcome(hook: &protocol::Hook) -> Option<Result<(), String>> {
     let ended = hook.ended.as_ref()?;
     Some(match (&ended.error, ended.code) {
-        (Some(error), _) if error == "timeout" => Err("it did not end in time".to_owned()),
+        (Some(error), _) if error == "timeout" => Err("it timed out".to_owned()),
         (Some(error), _) => Err(error.clone()),
         (None, 0) => Ok(()),
         (None, code) if hook.last_line.is_empty() => Err(format!("exit code {code}")),
@@ -269,8 +269,7 @@ impl Actor {
         timeout_ms: Option<u64>,
     ) -> Result<Option<Result<(), String>>, Trouble> {
         if matches!(&self.monitor, Monitor::Up { state, .. } if state.version < HOOKS) {
-            let reason =
-                "the pod's monitor is of a version that has no hooks: delete the pod to have it made anew";
+            let reason = "the pod's monitor is too old to run hooks: delete the pod so that it is recreated";
             return Ok(Some(Err(reason.to_owned())));
         }
         // Kubernetes expands variables in probes, but not in hooks (pkg/kubelet/lifecycle/handlers.go).
@@ -292,7 +291,7 @@ impl Actor {
                 "ContainerNotRunning" | "NoSuchContainer" => Ok(()),
                 _ => Err(message),
             })),
-            Err(error) => Err(trouble(when.failed(), "failed to begin a hook")(&error)),
+            Err(error) => Err(trouble(when.failed(), "failed to start a hook")(&error)),
         }
     }
 
@@ -353,7 +352,7 @@ impl Actor {
         let live = self.live.entry(name.to_owned()).or_default();
         if !std::mem::replace(&mut live.slow, true) {
             let message = format!(
-                "postStart hook of container {name} has not ended after {} s; until then the container is not ready, and those behind \
+                "postStart hook of container {name} has not finished after {} s; until then the container is not ready, and containers after \
                  it do not start",
                 SLOW_MS / 1_000
             );
@@ -391,7 +390,7 @@ impl Actor {
             return;
         };
         let seconds = run.stop.as_ref().map_or(0, |stop| stop.grace_ms / 1_000);
-        let reason = format!("it did not end within the {seconds} s that the container has to end");
+        let reason = format!("it did not finish within the container's grace period of {seconds} s");
         self.hook_over(container, When::PreStop, Err(reason));
     }
 }
@@ -452,7 +451,7 @@ mod tests {
         );
         assert_eq!(
             outcome(&hook(137, Some("timeout"), "")),
-            Some(Err("it did not end in time".to_owned()))
+            Some(Err("it timed out".to_owned()))
         );
     }
 }

@@ -1,4 +1,4 @@
-//! Hooks and sidecars with real containers: what came when stands in their logs.
+//! Tests hooks and sidecars with real containers, whose logs record the order of events.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -37,14 +37,14 @@ fn noting(script: &str, lifecycle: Lifecycle) -> Pod {
     pod
 }
 
-/// What a container has written, without the times.
+/// Returns a container's log lines without timestamps.
 fn said(container: &ContainerHandle) -> Vec<String> {
     let log = std::fs::read_to_string(container.log(container.run.unwrap())).unwrap();
     let words = log.lines().filter_map(|line| line.split(" F ").nth(1));
     words.map(str::to_owned).collect()
 }
 
-/// The words of the first event with this reason.
+/// Returns the message of the first event with this reason.
 fn told(ground: &Ground, reason: &str) -> String {
     let mut events = ground.node.events.take(usize::MAX).into_iter();
     events.find(|event| event.reason == reason).expect(reason).message
@@ -82,7 +82,7 @@ fn hooks_come_after_the_start_and_before_the_signal_and_once_though_the_agent_re
             status.message.contains("preStop")
         })
         .await;
-        // The agent ends in the middle of it.
+        // Restart the agent while the hook runs.
         drop(sender);
         handle.join().await;
         let (sender, handle) = ground.start(&deleted);
@@ -162,7 +162,7 @@ fn a_sidecar_serves_from_before_the_program_until_after_it_and_does_not_keep_its
             name: "sidecar".into(),
             command: ["sh", "-c", script].map(str::to_owned).into(),
             restart_policy: model::sidecar::ALWAYS.into(),
-            // It has started once this is over.
+            // The sidecar counts as started once this hook has finished.
             lifecycle: Some(Lifecycle {
                 post_start: sh("until test -s /notes/all; do sleep 0.05; done"),
                 pre_stop: None,
@@ -208,7 +208,7 @@ fn a_sidecar_that_crashes_while_its_pod_ends_comes_back_for_the_program() {
     });
 }
 
-/// The agent ends after its first word about the pod, the next one after its first, and so on: at each step of both hooks.
+/// Each agent exits after its first report, so that a restart hits every step of both hooks.
 #[test]
 fn hooks_come_once_and_in_order_at_whichever_step_agents_end() {
     in_own_network("hooks_come_once", |program| async move {
@@ -227,7 +227,7 @@ fn hooks_come_once_and_in_order_at_whichever_step_agents_end() {
             wanted.metadata.as_mut().unwrap().deletion_timestamp = is_deleted.then(crate::events::now);
             let (began, mut is_there) = (Instant::now(), false);
             while !is_there {
-                assert!(began.elapsed() < PATIENCE, "it gets nowhere");
+                assert!(began.elapsed() < PATIENCE, "the pod makes no progress");
                 let (sender, handle) = ground.start(&wanted);
                 let mut report = handle.report();
                 let said = tokio::time::timeout(PATIENCE, report.changed());

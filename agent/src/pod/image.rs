@@ -1,4 +1,4 @@
-//! A container's image: on the node already, or from its registry.
+//! Finds a container's image on the node, or pulls it from its registry.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -11,7 +11,7 @@ use super::backoff::Backoff;
 use super::context::NodeContext;
 use crate::image::{Credentials, Image, normalize};
 
-/// Why there is no image.
+/// The reason why an image is unavailable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ImageFailure {
     /// ErrImagePull, ErrImageNeverPull, InvalidImageName.
@@ -19,27 +19,27 @@ pub(super) struct ImageFailure {
     pub(super) message: String,
 }
 
-/// A container's image as its pod's actor has it.
+/// The state of a container's image in the pod's actor.
 #[derive(Debug, Default)]
 pub(super) enum Fetched {
     #[default]
     Wanted,
     Pulling {
-        /// Ends with the wish for the image.
+        /// Dropping the handle cancels the pull.
         _task: AbortOnDropHandle<()>,
     },
     Here(Arc<Image>),
     Failed(ImageFailure),
 }
 
-/// What a look at the node's own images says.
+/// The result of looking up an image on the node.
 pub(super) enum Look {
     Here(Box<Image>),
     Pull,
     Failed(ImageFailure),
 }
 
-/// Looks for an image on the node, as its pull policy wants it.
+/// Looks up an image on the node according to its pull policy.
 pub(super) fn look(node: &NodeContext, pod: &Pod, reference: &str, policy: &str) -> Look {
     if let Err(reason) = normalize(reference) {
         return Look::Failed(ImageFailure {
@@ -64,7 +64,7 @@ pub(super) fn look(node: &NodeContext, pod: &Pod, reference: &str, policy: &str)
             reason: "ErrImagePull",
             message: chain(&error),
         }),
-        // One that is damaged is mended by that.
+        // Pulling again repairs a damaged image.
         Ok(None) | Err(_) => Look::Pull,
     }
 }
@@ -97,7 +97,7 @@ pub(super) async fn pull(
     }
 }
 
-/// What a container that waits for its image says: the failure itself at first, then that it backs off.
+/// Returns the waiting reason and message of a container without its image: first the failure itself, then ImagePullBackOff.
 pub(super) fn waiting(reference: &str, failure: &ImageFailure, backoff: &Backoff) -> (String, String) {
     if failure.reason == "ErrImagePull" && backoff.delay_ms > 1_000 {
         let seconds = backoff.delay_ms / 1_000;
@@ -110,7 +110,7 @@ pub(super) fn waiting(reference: &str, failure: &ImageFailure, backoff: &Backoff
     (failure.reason.to_owned(), failure.message.clone())
 }
 
-/// `NAME@sha256:...`
+/// Returns the image id, `NAME@sha256:...`.
 pub(super) fn id(image: &Image) -> String {
     let name = image.reference.split('@').next().unwrap_or_default();
     let slash = name.rfind('/').map_or(0, |at| at + 1);
@@ -118,7 +118,7 @@ pub(super) fn id(image: &Image) -> String {
     format!("{}@{}", &name[..end], image.digest)
 }
 
-/// Why a pod with so many ids of its own cannot run an image; none when it can.
+/// Returns an error message if the image has files whose owner is outside a user namespace with this many ids.
 pub(super) fn beyond(image: &Image, ids: u32) -> Option<String> {
     let (reference, id, most) = (&image.reference, image.id_max, ids.saturating_sub(1));
     (id > most).then(|| {

@@ -1,4 +1,4 @@
-//! The image that tests run: the machine's own busybox, and a C library with a program that asks it for names.
+//! Builds the test image from the machine's busybox, C library and `getent`.
 
 use tar::EntryType;
 
@@ -11,7 +11,7 @@ const FILES: [&str; 4] = [
     "lib/x86_64-linux-gnu/libc.so.6",
 ];
 
-/// Puts it into a store, as `hello:1`.
+/// Imports the image into a store as `hello:1`.
 pub(super) fn import(store: &Store) {
     let file = store.spool().unwrap();
     let mut archive = tar::Builder::new(&file.file);

@@ -22,10 +22,10 @@ pub(super) const AFTER_START_MS: i64 = 5;
 #[derive(Debug, thiserror::Error)]
 pub enum IsolationError {
     /// No container is running.
-    #[error("no container of the pod runs")]
+    #[error("no container of the pod is running")]
     NothingRuns,
     /// A file of the kernel could not be read.
-    #[error("failed to look at container {container}")]
+    #[error("failed to inspect container {container}")]
     Inspect {
         /// The container's name.
         container: String,
@@ -33,10 +33,10 @@ pub enum IsolationError {
         source: InspectError,
     },
     /// The bandwidth limits could not be read.
-    #[error("failed to look at the pod's network")]
+    #[error("failed to inspect the pod's network")]
     Network(#[from] NetworkError),
     /// The reading task panicked or was cancelled.
-    #[error("the readback was interrupted")]
+    #[error("the isolation check was interrupted")]
     Interrupted,
 }
 
@@ -53,7 +53,7 @@ impl Actor {
             let uid = self.uid.clone();
             tokio::spawn(async move {
                 if let Err(error) = inspect(&node, &view).await {
-                    tracing::debug!(uid, %error, "isolation was not read back");
+                    tracing::debug!(uid, %error, "the isolation check failed");
                 }
             });
         }

@@ -1,4 +1,4 @@
-//! What a container leaves to be told of its end: its termination message, or else the end of its log.
+//! Reads a container's termination message, or the tail of its log as a fallback.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
@@ -7,21 +7,21 @@ use std::path::Path;
 use super::files;
 use crate::cri;
 
-/// How much of a termination message is taken; Kubernetes' own limit.
+/// The maximum size of a termination message; Kubernetes' limit.
 const MESSAGE_BYTES_MAX: u64 = 4_096;
-/// How much of a log is told in its place: so many lines, and so many bytes of them; the kubelet's own.
+/// The maximum lines and bytes of the log fallback; the kubelet's limits.
 const LOG_LINES_MAX: usize = 80;
 const LOG_BYTES_MAX: usize = 2_048;
-/// What is read of a log for that: more than such lines have with their times.
+/// The bytes that are read from the end of the log. That is more than those lines need with their timestamps.
 const LOG_READ_BYTES: u64 = 64 << 10;
 
-/// The termination message, if the container left one. What it wrote is no more than text.
+/// Reads the termination message, if the container wrote one. The contents are treated as plain text.
 pub(super) fn message(path: &Path) -> io::Result<Option<String>> {
     let bytes = files::read_some(path, MESSAGE_BYTES_MAX)?.unwrap_or_default();
     Ok(text(&bytes))
 }
 
-/// The last lines of a log, of both streams; none where it has none, or has just been rotated.
+/// Returns the last lines of both streams, or `None` if the log is empty or was just rotated.
 pub(super) fn lines(log: &Path) -> io::Result<Option<String>> {
     let mut file = match File::open(log) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -32,7 +32,7 @@ pub(super) fn lines(log: &Path) -> io::Result<Option<String>> {
     let mut bytes = Vec::new();
     file.take(LOG_READ_BYTES).read_to_end(&mut bytes)?;
     let written = bytes.split(|byte| *byte == b'\n');
-    // The first one may have lost its beginning.
+    // The first line may be truncated.
     let written = written.skip(usize::from(from > 0)).filter_map(cri::parse);
     let mut lines: Vec<Vec<u8>> = vec![Vec::new()];
     for piece in written {

@@ -47,7 +47,7 @@ impl Leave {
     /// Resolves when the revision that all nodes have reached changes.
     pub(super) async fn nodes(&mut self) {
         if self.settled.changed().await.is_err() {
-            std::future::pending().await // the agent ends
+            std::future::pending().await // the agent is stopping
         }
     }
 
@@ -84,7 +84,7 @@ mod tests {
         let since = Instant::now();
         let leaving = Some(Leaving { revision: 7, since });
         let at = |ms| since + Duration::from_millis(ms);
-        assert_eq!(leave.remains(None, since), None, "no Service leads to it");
+        assert_eq!(leave.remains(None, since), None, "no Service routes to it");
         assert_eq!(leave.remains(leaving, since), Some(NODES_MAX));
         settled.send_replace(8);
         assert_eq!(leave.remains(leaving, at(40)), Some(LAST_MOMENT));

@@ -1,4 +1,4 @@
-//! Variables that say where Services are, for programs that do not ask DNS: those of Kubernetes (pkg/kubelet/envvars/envvars.go).
+//! The Service environment variables (`enableServiceLinks`), for programs that do not use DNS (Kubernetes, pkg/kubelet/envvars/envvars.go).
 
 use std::collections::BTreeMap;
 
@@ -7,22 +7,22 @@ use rpc::v1::ServiceView;
 
 use crate::objects::Services;
 
-/// The Service that leads to the controllers: all pods hear of it.
+/// The Service of the API server. Every pod gets its variables.
 const KUBERNETES: &str = "Service/default/kubernetes";
-/// Most that they take of what a program can be given at its start, 2 MiB in all, and what each of its children copies: some
-/// hundreds of Services. Kubernetes has no limit, and such pods do not start there.
+/// The maximum total size of these variables, enough for a few hundred Services. A process may have 2 MiB of arguments and environment, and
+/// each child copies them. Kubernetes has no limit, and its pods fail to start instead.
 const BYTES_MAX: usize = 256 << 10;
 
 /// The variables of one container.
 #[derive(Debug, Default)]
 pub(super) struct Links {
     pub(super) variables: BTreeMap<String, String>,
-    /// Services for which there was no room.
+    /// The number of Services that were omitted because of the size limit.
     pub(super) left_out: usize,
 }
 
 impl Links {
-    /// As it is now: a container keeps what it was started with.
+    /// Builds the variables from the current Services. A container keeps the variables that it started with.
     pub(super) fn new(pod: &Pod, services: &Services) -> Self {
         let mut links = Self::default();
         let mut room = BYTES_MAX;
@@ -31,7 +31,7 @@ impl Links {
         let first = format!("Service/{namespace}/");
         let beside = services.by_key.range(first.clone()..);
         let beside = beside.take_while(|(key, _)| all && key.starts_with(&first));
-        // Whoever has a Service of that name means it.
+        // A Service named `kubernetes` in the pod's namespace overrides the default one.
         let views = services.by_key.get(KUBERNETES).into_iter();
         for view in views.chain(beside.map(|(_, view)| view)) {
             let variables = variables(view);
@@ -51,7 +51,7 @@ impl Links {
     }
 }
 
-/// None of a Service without an address.
+/// Returns the variables of one Service. A headless Service has none.
 fn variables(service: &ServiceView) -> Vec<(String, String)> {
     let address = &service.cluster_ip;
     let (false, Some(first)) = (address.is_empty(), service.ports.first()) else {
@@ -71,7 +71,7 @@ fn variables(service: &ServiceView) -> Vec<(String, String)> {
                 number.clone(),
             ));
         }
-        // As docker had them for its links.
+        // The following variables are compatible with Docker links.
         if index == 0 {
             all.push((format!("{prefix}_PORT"), place.clone()));
         }

@@ -38,10 +38,10 @@ const READ_BYTES: usize = 20 << 10;
 #[derive(Debug, thiserror::Error)]
 pub enum MonitorError {
     /// The connection failed. If it cannot be established, there is no monitor.
-    #[error("failed to talk to the pod's monitor")]
+    #[error("failed to communicate with the pod's monitor")]
     Io(#[from] io::Error),
     /// The response is not a valid message.
-    #[error("the answer of the pod's monitor is malformed")]
+    #[error("the response of the pod's monitor is malformed")]
     Frame(#[from] FrameError),
     /// The monitor rejected the request or failed to execute it.
     #[error("{message}")]
@@ -52,10 +52,10 @@ pub enum MonitorError {
         message: String,
     },
     /// The response does not match the request.
-    #[error("the pod's monitor answered something else")]
+    #[error("the pod's monitor sent an unexpected response")]
     Unexpected,
     /// The request timed out.
-    #[error("the pod's monitor does not answer")]
+    #[error("the pod's monitor does not respond")]
     Silent,
     /// A new monitor exited before it was ready.
     #[error("the pod's monitor did not start: {words}")]
@@ -440,7 +440,7 @@ fn last_words(log: &Path) -> String {
     match read() {
         Ok(text) => {
             let line = text.lines().rev().find(|line| !line.trim().is_empty());
-            let line = line.unwrap_or("it ended without a word");
+            let line = line.unwrap_or("it exited without logging an error");
             line.trim_start_matches("bulkhead-runtime monitor: ").to_owned()
         }
         Err(error) => format!("its log cannot be read: {error}"),
@@ -489,7 +489,7 @@ mod tests {
         .unwrap();
         assert_eq!(last_words(&log), "failed to set up: no space");
         fs::write(&log, "").unwrap();
-        assert_eq!(last_words(&log), "it ended without a word");
+        assert_eq!(last_words(&log), "it exited without logging an error");
     }
 
     fn sandbox() -> SandboxSpec {

@@ -1,4 +1,4 @@
-//! What engines and the kubelet give every container, seen from inside: needs root and the real runtime.
+//! Tests the mounts and defaults of a container from inside it. Needs root and the real runtime.
 
 use std::path::PathBuf;
 
@@ -45,7 +45,7 @@ fn a_container_has_nested_volumes_small_files_and_the_usual_defaults() {
                 sub_path: sub_path.into(),
                 ..VolumeMount::default()
             };
-            // Deepest first: the order does not count.
+            // List the deepest mount first, to show that the order does not matter.
             spec.containers[0].volume_mounts = vec![
                 mount("above", "/etc/nginx/conf.d/again", ""),
                 mount("scratch", "/etc/nginx/conf.d", ""),
@@ -67,7 +67,7 @@ fn a_container_has_nested_volumes_small_files_and_the_usual_defaults() {
         assert_eq!(sh("echo x > /etc/nginx/x || echo refused").await, "refused");
         assert!(absent.path().join("made/here").is_dir());
 
-        // As much as there is room for, and the other files can still be had.
+        // Filling /etc/hosts stops at the size of its tmpfs.
         let fill = "busybox head -c 100000000 /dev/zero > /etc/hosts || echo full";
         assert_eq!(sh(fill).await, "full");
         let size = sh("busybox stat -c %s /etc/hosts").await.parse::<u64>().unwrap();
@@ -80,7 +80,7 @@ fn a_container_has_nested_volumes_small_files_and_the_usual_defaults() {
         let sysctls = "cd /proc/sys/net/ipv4 && cat ip_unprivileged_port_start ping_group_range";
         assert_eq!(sh(sysctls).await, "0\n0\t65535");
 
-        // Brought up to date, volumes keep their modes and what is mounted in them.
+        // An update keeps the modes of volumes and the mounts inside them.
         sender.send_modify(|desired| {
             let map = super::real_test::settings_map("red");
             desired.configs = std::sync::Arc::new(crate::configs::Configs::new(
@@ -98,13 +98,16 @@ fn a_container_has_nested_volumes_small_files_and_the_usual_defaults() {
             sh("busybox stat -c %a /etc/nginx/conf.d; cat /etc/nginx/conf.d/x").await,
             "777\nx"
         );
-        assert!(sh("cat /etc/hosts").await.contains("\tweb"), "written anew");
+        assert!(
+            sh("cat /etc/hosts").await.contains("\tweb"),
+            "/etc/hosts is rewritten"
+        );
         delete(&sender, handle).await;
         ground.end();
     });
 }
 
-/// A directory whose mounts are shared, until it is dropped.
+/// A directory with shared mount propagation. Dropping it unmounts it.
 struct Shared(tempfile::TempDir);
 
 impl Shared {
@@ -192,7 +195,10 @@ fn later_mounts_are_passed_on_as_far_as_a_pod_asks_for_it() {
         sh("busybox mount -t tmpfs tmpfs /both/of-container && echo > /both/of-container/file").await;
         assert!(shared.below("of-container/file").exists());
         sh("busybox mount -t tmpfs tmpfs /in/of-container && echo > /in/of-container/own").await;
-        assert!(!shared.below("of-container/own").exists(), "one way alone");
+        assert!(
+            !shared.below("of-container/own").exists(),
+            "HostToContainer propagates in one direction"
+        );
         delete(&sender, handle).await;
         ground.end();
     });

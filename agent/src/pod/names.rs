@@ -1,4 +1,4 @@
-//! Who a pod is to itself, and where its containers ask for names: /etc/hostname, /etc/hosts and /etc/resolv.conf. Pure.
+//! Builds a pod's host name, /etc/hosts and /etc/resolv.conf. Pure.
 
 use std::fmt::Write as _;
 use std::net::{IpAddr, Ipv4Addr};
@@ -9,23 +9,23 @@ use crate::cluster::ClusterFacts;
 use crate::network::gateway;
 use crate::resolv_conf::ResolvConf;
 
-/// Longest label that a host name is cut to (RFC 1123, section 2.1).
+/// The maximum length of a DNS label, to which a host name is truncated (RFC 1123, section 2.1).
 const LABEL_BYTES_MAX: usize = 63;
-/// Longest host name that the kernel takes (uname(2), __NEW_UTS_LEN).
+/// The maximum length of a host name in the kernel (uname(2), __NEW_UTS_LEN).
 const HOSTNAME_BYTES_MAX: usize = 64;
-/// The cluster's domain where nobody has said another.
+/// The default cluster domain.
 const DOMAIN: &str = "cluster.local";
 
-/// The cluster's names as pods of this node find them.
+/// The cluster DNS settings for this node's pods.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ClusterNames {
-    /// The node's own server: no other is nearer, nor needs a translated address.
+    /// The node's own DNS server. It is the nearest one and needs no address translation.
     pub(super) server: Ipv4Addr,
     pub(super) domain: String,
 }
 
 impl ClusterNames {
-    /// None in a cluster that has no Services yet.
+    /// Returns `None` if the cluster does not support Services yet.
     pub(super) fn of(facts: &ClusterFacts) -> Option<Self> {
         facts.service_range.map(|_| Self {
             server: gateway(facts.pod_range),
@@ -34,19 +34,19 @@ impl ClusterNames {
     }
 }
 
-/// What a pod is called.
+/// A pod's host name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct PodName {
-    /// One label, unless it is the node's own.
+    /// A single label, unless it is the node's host name.
     pub(super) host: String,
-    /// The whole name, where a `subdomain` gives it one.
+    /// The fully qualified name, if the pod has a `subdomain`.
     pub(super) whole: Option<String>,
-    /// Programs see the whole name as the host's.
+    /// The fully qualified name is the host name (`setHostnameAsFQDN`).
     whole_is_host: bool,
 }
 
 impl PodName {
-    /// `of_node` is the node's name, which pods on its network have too, as the kubelet and engines have it.
+    /// `of_node` returns the node's host name, which hostNetwork pods share, as with the kubelet and container engines.
     pub(super) fn new(pod: &Pod, domain: &str, of_node: impl FnOnce() -> String) -> Self {
         let spec = pod.spec.as_ref();
         if spec.is_some_and(|spec| spec.host_network) {
@@ -71,7 +71,7 @@ impl PodName {
         }
     }
 
-    /// What programs see as their host's name.
+    /// Returns the host name that programs see.
     pub(super) fn hostname(&self) -> &str {
         match &self.whole {
             Some(whole) if self.whole_is_host => whole,
@@ -79,12 +79,12 @@ impl PodName {
         }
     }
 
-    /// Why the kernel would not take it.
+    /// Returns an error message if the host name is too long for the kernel.
     pub(super) fn refusal(&self) -> Option<String> {
         let name = self.hostname();
         (name.len() > HOSTNAME_BYTES_MAX).then(|| {
             format!(
-                "the host name {name} has {} characters, and Linux takes at most {HOSTNAME_BYTES_MAX}: write a shorter hostname or \
+                "the host name {name} has {} characters, and Linux allows at most {HOSTNAME_BYTES_MAX}: write a shorter hostname or \
                  subdomain, or setHostnameAsFQDN: false",
                 name.len()
             )
@@ -92,7 +92,7 @@ impl PodName {
     }
 }
 
-/// A name as one label. As Kubernetes cuts it: no dash or dot at the end.
+/// Truncates a name to one label, without a trailing dash or dot, as Kubernetes does.
 fn label(name: &str) -> String {
     let mut end = name.len().min(LABEL_BYTES_MAX);
     while !name.is_char_boundary(end) {
@@ -101,14 +101,14 @@ fn label(name: &str) -> String {
     name[..end].trim_end_matches(['-', '.']).to_owned()
 }
 
-/// The cluster's domain, as far as it is known.
+/// Returns the cluster domain, or the default if it is not known yet.
 pub(super) fn domain(facts: Option<&ClusterFacts>) -> String {
     let told = facts.map(|facts| facts.domain.clone());
     told.filter(|domain| !domain.is_empty())
         .unwrap_or_else(|| DOMAIN.to_owned())
 }
 
-/// /etc/hosts. `of_node` is the node's own file, for pods on its network.
+/// Builds /etc/hosts. `of_node` is the node's file, for hostNetwork pods.
 pub(super) fn hosts(
     spec: &PodSpec,
     name: &PodName,
@@ -142,7 +142,7 @@ fn standard(own: &str) -> String {
     )
 }
 
-/// /etc/resolv.conf. `of_node` is what the node's own resolvers are, as its pods reach them.
+/// Builds /etc/resolv.conf. `of_node` is the node's resolv.conf, with name servers that pods can reach.
 pub(super) fn resolver(pod: &Pod, names: &ClusterNames, of_node: &str) -> String {
     let default = PodSpec::default();
     let spec = pod.spec.as_ref().unwrap_or(&default);
@@ -184,7 +184,7 @@ pub(super) fn resolver(pod: &Pod, names: &ClusterNames, of_node: &str) -> String
     resolver.write()
 }
 
-/// Whether a resolver is asked that only the node itself reaches.
+/// Whether a resolv.conf lists a loopback name server, which only the node can reach.
 pub(super) fn names_loopback(resolver: &str) -> bool {
     let servers = ResolvConf::read(resolver).servers;
     let mut addresses = servers.iter().filter_map(|server| server.parse().ok());
@@ -294,7 +294,7 @@ mod tests {
         assert_eq!(
             text(false),
             "nameserver 10.244.1.1\n",
-            "it passes on what is asked"
+            "the node's DNS server forwards queries"
         );
         assert_eq!(text(true), "nameserver 127.0.0.1\n");
     }

@@ -1,4 +1,4 @@
-//! Names as programs find them, with the C library of a real container.
+//! Tests DNS resolution with the C library of a real container.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use super::real_test::{Ground, delete, in_own_network, is_ready, output, pod, un
 use crate::network::dns;
 use crate::objects::Services;
 
-/// Serves one Service's names on the ground's node, which nobody but the test reaches.
+/// Runs a DNS server with one Service, inside the test's network namespace.
 fn serve(ground: &Ground, resolvers: &std::path::Path) -> watch::Sender<Arc<Services>> {
     let shop = ServiceView {
         namespace: "default".to_owned(),
@@ -32,7 +32,7 @@ fn serve(ground: &Ground, resolvers: &std::path::Path) -> watch::Sender<Arc<Serv
 fn programs_find_services_by_short_and_by_long_names() {
     in_own_network("programs_find_services", |program| async move {
         let ground = Ground::new(program).await;
-        // Nobody is there: it refuses at once.
+        // Nothing listens at this upstream address, so queries to it fail at once.
         let resolvers = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&resolvers, "nameserver 127.0.0.2\n").unwrap();
         let _services = serve(&ground, resolvers.path());

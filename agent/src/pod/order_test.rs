@@ -1,9 +1,9 @@
-//! In which order containers start and end: hooks and sidecars.
+//! Tests the start and stop order of containers with hooks and sidecars.
 
 use super::tests::{RUN, apply, pod, running, settle};
 use super::*;
 
-/// A pod that runs, of which some containers are sidecars.
+/// Returns a pod whose sandbox is up, with this many sidecars.
 fn with_sidecars(sidecars: usize) -> Observed {
     let mut observed = pod(sidecars, 1);
     for container in &mut observed.containers[..sidecars] {
@@ -44,7 +44,7 @@ fn a_hook_comes_before_the_signal_and_has_a_part_of_its_time() {
     let ended = settle(&wanted, &mut observed, 2_000);
     assert_eq!(ended, (vec![Step::Signal(0)], Next::Wait(Some(5_100))));
     assert_eq!(plan(&wanted, &observed, 5_100), Next::Do(Step::Kill(0)));
-    // One that does not end: the program still has a moment.
+    // After a hook that hangs, the container still gets the minimum grace period.
     let hangs = settle(&wanted, &mut late, 5_100);
     assert_eq!(hangs, (vec![Step::Signal(0)], Next::Wait(Some(7_100))));
     assert_eq!(plan(&wanted, &late, 7_100), Next::Do(Step::Kill(0)));
@@ -82,7 +82,7 @@ fn only_what_starts_next_is_prepared_beside_the_network() {
     assert_eq!(behind(|_| {}), Some(0));
     assert_eq!(behind(|pod| pod.containers[0].image = Image::Pulling), None);
     assert_eq!(behind(|pod| pod.may_start = false), None);
-    // As a new agent finds it.
+    // An adopted container is already running.
     assert_eq!(
         behind(|pod| pod.containers[0].state = State::Running { stop: None }),
         None
@@ -206,5 +206,5 @@ fn a_sidecar_that_crashes_while_its_pod_ends_is_started_again_until_its_turn() {
     assert!(starts(observed.clone(), 1_100));
     assert!(!starts(observed.clone(), 9_000), "the grace period is over");
     observed.containers[1].state = State::Ended;
-    assert!(!starts(observed, 1_100), "nobody needs it");
+    assert!(!starts(observed, 1_100), "no container needs it");
 }

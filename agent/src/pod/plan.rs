@@ -294,7 +294,7 @@ pub(super) fn plan(wanted: &Wanted, observed: &Observed, now: Millis) -> Next {
         return clear(observed, wait, Step::Vacate).unwrap_or(Next::Wait(None));
     }
     if wanted.rest.is_some() {
-        return take_down(observed, wait).unwrap_or(Next::Wait(None)); // its machine stops: it goes on with the next start
+        return take_down(observed, wait).unwrap_or(Next::Wait(None)); // the machine is shutting down; the pod restarts after boot
     }
     bring_up(wanted, observed, now, wait)
 }

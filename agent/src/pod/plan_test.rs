@@ -38,7 +38,7 @@ pub(super) const RUN: Wanted = Wanted {
     grace: 3_000,
 };
 
-/// Carries a step out as `execute` does, when it goes well.
+/// Simulates a successful step of `execute`.
 pub(super) fn apply(observed: &mut Observed, step: &Step, now: Millis) {
     match step {
         Step::Allot => observed.slot = true,
@@ -159,17 +159,17 @@ pub(super) fn apply(observed: &mut Observed, step: &Step, now: Millis) {
     }
 }
 
-/// Steps until there is nothing more to do now.
+/// Applies steps until the plan waits or the pod is removed.
 pub(super) fn settle(wanted: &Wanted, observed: &mut Observed, now: Millis) -> (Vec<Step>, Next) {
     let mut steps = Vec::new();
-    // Half of what an actor allows.
+    // Half of the actor's limit.
     let most = steps_max(observed.containers.len() + observed.strays.len()) / 2;
     loop {
         match plan(wanted, observed, now) {
             Next::Do(step) => {
                 apply(observed, &step, now);
                 steps.push(step);
-                assert!(steps.len() <= most, "the plan does not come to rest: {steps:?}");
+                assert!(steps.len() <= most, "the plan does not converge: {steps:?}");
             }
             next => return (steps, next),
         }
@@ -352,7 +352,7 @@ fn a_pod_whose_machine_stops_ends_its_containers_and_keeps_what_it_has() {
     let (steps, next) = settle(&wanted, &mut observed, 200);
     assert_eq!(steps, [Step::Collect(0), Step::DetachNetwork, Step::Shutdown]);
     assert_eq!(next, Next::Wait(None));
-    // Whatever its restart policy, and however long ago.
+    // The pod stays stopped, regardless of its restart policy and the elapsed time.
     let later = settle(&wanted, &mut observed, 1_000_000);
     assert_eq!(later, (vec![], Next::Wait(None)));
     assert!(observed.files && observed.slot);

@@ -87,7 +87,7 @@ impl Actor {
         };
         let target = &container.target_container_name;
         if !target.is_empty() && self.target(container).is_none() {
-            let message = format!("container {target}, whose processes it is to see, does not run");
+            let message = format!("target container {target} is not running");
             return unmade("CreateContainerConfigError", message);
         }
         let pod = self.pod()?;

@@ -1,4 +1,4 @@
-//! What is done for a pod while it waits for the disk or its network, with the real runtime.
+//! Tests the work that overlaps with a pod's wait for the ledger or the network, with the real runtime.
 
 use std::fs;
 use std::sync::Arc;
@@ -23,13 +23,13 @@ fn uid(pod: &Pod) -> &str {
     &pod.metadata.as_ref().unwrap().uid
 }
 
-/// What the first run of its container has written.
+/// Returns the log of the container's first run.
 fn log(ground: &Ground, pod: &Pod) -> String {
     let directory = container::log_dir(&ground.node.settings, pod, uid(pod), "main");
     fs::read_to_string(directory.join("0.log")).unwrap()
 }
 
-/// Whether that run has a group.
+/// Whether the first run has a cgroup.
 fn is_built(ground: &Ground, pod: &Pod) -> bool {
     let path = ground.node.settings.pod_cgroup(uid(pod));
     let group = Cgroup::open(&ground.node.layout, &path.join(record::run_id("main", 0)));
@@ -113,7 +113,8 @@ fn a_container_that_is_made_of_our_descriptors_is_not_held() {
             ..VolumeMount::default()
         }];
         let (sender, handle) = ground.start(&wanted);
-        // A hold is asked for before the network and answered before its failure is told; a monitor opens the log first.
+        // A hold would be requested before the network is attached and answered before the failure is reported. The monitor opens the log
+        // first, so a hold would leave a log file.
         until(&handle, "the port is taken", |status| {
             format!("{status:?}").contains("of the node is taken")
         })
@@ -192,7 +193,7 @@ fn a_container_that_is_longer_than_a_socket_takes_at_once_is_held_too() {
     });
 }
 
-/// Has a port of the node, and the colour of the settings as a variable.
+/// Returns a pod with a host port and with variables from the ConfigMap `settings`.
 fn with_port() -> Pod {
     let mut pod = pod("echo ran; exec sleep 3600");
     let spec = pod.spec.as_mut().unwrap();

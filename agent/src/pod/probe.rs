@@ -116,7 +116,7 @@ impl Watch {
             })
             .await;
             if !self.results.borrow().started {
-                return; // it failed, and the container is to end
+                return; // the probe failed, so the container will be stopped
             }
         }
         let liveness = async {

@@ -1,4 +1,4 @@
-//! A pod's whole life with the real runtime: real monitors, containers, cgroups, a network of the test's own.
+//! Tests a pod's lifecycle with real monitors, containers and cgroups, in a private network namespace.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -29,12 +29,12 @@ use crate::ledger::Ledger;
 use crate::network::{Backend, Network, NetworkConfig};
 use crate::settings::Settings;
 
-/// How long a condition may take to come true on a busy machine.
+/// The timeout of a wait, long enough for a busy machine.
 pub(super) const PATIENCE: Duration = Duration::from_secs(60);
 
 static NUMBER: AtomicU32 = AtomicU32::new(0);
 
-/// The built runtime; none where only this crate was built.
+/// Returns the path of the runtime's executable, or `None` if it was not built.
 fn program() -> Option<PathBuf> {
     let test = std::env::current_exe().ok()?;
     let target = test.parent()?.parent()?;
@@ -45,7 +45,7 @@ fn program() -> Option<PathBuf> {
     beside.into_iter().find(|path| path.exists())
 }
 
-/// A node with an image and a network, in directories of its own.
+/// A node with an image and a network, in temporary directories.
 pub(super) struct Ground {
     pub(super) node: Arc<NodeContext>,
     top: PathBuf,
@@ -154,7 +154,7 @@ impl Ground {
         (sender, handle)
     }
 
-    /// The reverse of `new`, checked: nothing of any pod is left but logs.
+    /// Tears the node down, and asserts that pods left nothing except logs.
     pub(super) fn end(self) {
         let settings = &self.node.settings;
         for directory in [settings.pods_dir(), settings.monitors_dir()] {
@@ -176,7 +176,7 @@ impl Ground {
 }
 
 impl Drop for Ground {
-    /// After a failure: no monitor of the test's, nor its containers, may go on.
+    /// Kills the test's monitors and containers after a failure.
     fn drop(&mut self) {
         if !std::thread::panicking() {
             return;
@@ -295,7 +295,7 @@ pub(super) async fn delete(sender: &watch::Sender<Desired>, handle: Handle) {
     handle.join().await;
 }
 
-/// Runs a test in a network namespace of its own, on a runtime whose one thread is inside.
+/// Runs a test in a new network namespace, on a single-threaded runtime inside it.
 pub(super) fn in_own_network<F: Future<Output = ()>>(
     name: &str,
     work: impl FnOnce(PathBuf) -> F + Send + 'static,
@@ -401,7 +401,7 @@ fn a_pod_comes_up_is_adopted_survives_its_monitor_and_goes_without_a_trace() {
             assert!(began.elapsed() < PATIENCE, "the volume does not change");
         }
 
-        // The agent ends; the next one finds the pod, and has heard meanwhile that the colour is another one again.
+        // Restart the agent. The new agent adopts the pod and has a ConfigMap with the original colour.
         drop(sender);
         tokio::time::timeout(PATIENCE, handle.join()).await.unwrap();
         let (sender, handle) = ground.start(&wanted);
@@ -413,11 +413,11 @@ fn a_pod_comes_up_is_adopted_survives_its_monitor_and_goes_without_a_trace() {
             assert!(began.elapsed() < PATIENCE, "the volume stays as it was");
         }
 
-        // The monitor dies: one restart.
+        // Killing the monitor causes one restart.
         let uid = &wanted.metadata.as_ref().unwrap().uid;
         let directory = ground.node.settings.monitor_dir(uid);
         let began = Instant::now();
-        // A child of its that is about to execute a probe still looks like it.
+        // A forked child that has not yet executed its probe has the monitor's command line.
         let monitor = loop {
             match super::monitor::processes(&directory).unwrap().as_slice() {
                 [monitor] => break nix::unistd::Pid::from_raw(*monitor),
@@ -432,7 +432,7 @@ fn a_pod_comes_up_is_adopted_survives_its_monitor_and_goes_without_a_trace() {
         .await;
         assert_eq!(back.pod_ip, running.pod_ip);
         let began = Instant::now();
-        // Killed, it takes a moment to end, and is reaped by whoever inherited it.
+        // The killed container takes a moment to exit, and its new parent reaps it.
         while fs::read_to_string(format!("/proc/{pid}/status")).is_ok_and(|status| {
             let state = status.lines().find_map(|line| line.strip_prefix("State:"));
             state.is_some_and(|state| !state.trim_start().starts_with(['Z', 'X']))
@@ -481,7 +481,7 @@ fn an_end_keeps_its_reason_and_a_finished_pod_holds_no_process() {
         }
         delete(&sender, handle).await;
 
-        // A crash is repeated, later and later; a program that is not there is one.
+        // A missing program counts as a crash, and is restarted with a growing back-off.
         let mut wanted = pod("exit 1");
         if let Some(spec) = &mut wanted.spec {
             spec.containers[0].command = vec!["/bin/no-such-program".into()];
@@ -520,7 +520,7 @@ fn what_is_missing_is_waited_for() {
         })
         .await;
         assert_eq!(waiting.phase, "Pending");
-        // Another image: it runs at once.
+        // With a different image the pod starts at once.
         sender.send_modify(|desired| {
             let mut pod = desired.pod.as_deref().cloned().unwrap();
             pod.spec.as_mut().unwrap().containers[0].image = "hello:1".into();
@@ -549,7 +549,7 @@ fn what_must_not_run_twice_runs_only_while_its_node_is_confirmed() {
             reason(status).as_deref() == Some("Fenced")
         })
         .await;
-        // As heartbeats do, however long the start takes.
+        // Renew the lease like heartbeats do, until the pod has started.
         let mut beats = tokio::time::interval(Duration::from_millis(500));
         let confirmed = async {
             loop {
@@ -561,7 +561,7 @@ fn what_must_not_run_twice_runs_only_while_its_node_is_confirmed() {
             () = confirmed => {}
             _ = until(&handle, "ready", is_ready) => {}
         }
-        // Nobody moves it on.
+        // The lease is no longer renewed.
         let ended = until(&handle, "ended", |status| {
             status.container_statuses[0].last_state.is_some() && !is_ready(status)
         });

@@ -20,7 +20,7 @@ pub(super) fn of(pod: &Pod) -> Option<Refusal> {
         return Some(Refusal {
             reason: "LedgerDamaged",
             message:
-                "what this node has noted of the pod is damaged; it waits until a controller tells it again"
+                "the pod's entry in this node's ledger is damaged; waiting until a controller sends it again"
                     .to_owned(),
         });
     };

@@ -91,7 +91,7 @@ impl Actor {
             Monitor::Absent => None,
             Monitor::Starting(_) | Monitor::Dead => {
                 self.resizing.is_due = true;
-                was_under_way.then(|| Hindrance::Waits("the pod's sandbox is being made".to_owned()))
+                was_under_way.then(|| Hindrance::Waits("the pod's sandbox is being created".to_owned()))
             }
         };
         let before = self.resizing.hindrance.as_ref();

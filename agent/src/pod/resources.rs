@@ -1,4 +1,4 @@
-//! Requests and limits as the runtime takes them.
+//! Converts requests and limits to the runtime's cgroup settings.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -17,21 +17,21 @@ use runtime::cgroup::{Values, weight_of_shares};
 
 use crate::huge_pages;
 
-/// Period of CPU limits, in microseconds: the kernel's and Kubernetes' own.
+/// The CFS period in microseconds; the default of the kernel and of Kubernetes.
 const PERIOD_US: u64 = 100_000;
-/// Least quota that the kernel takes.
+/// The smallest CFS quota that the kernel accepts.
 const QUOTA_US_MIN: i64 = 1_000;
-/// Shares of a whole CPU.
+/// The shares of one CPU.
 const SHARES_OF_CPU: i64 = 1_024;
-/// Least and most shares that the kernel takes.
+/// The range of shares that the kernel accepts.
 const SHARES_MIN: i64 = 2;
 const SHARES_MAX: i64 = 262_144;
 /// The kernel counts memory in pages.
 const PAGE_BYTES: i64 = 4_096;
-/// Most processes of a container: a fork bomb ends there, and no ordinary program comes near.
+/// The maximum number of processes in a container. It stops a fork bomb and is far above the needs of ordinary programs.
 pub(super) const PIDS_MAX: i64 = 4_096;
 
-/// Why limits cannot be had.
+/// The reason why limits cannot be computed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ResourceError {
     #[error("invalid amount of {name}")]
@@ -41,13 +41,13 @@ pub(super) enum ResourceError {
     },
     #[error("failed to describe a limit of block I/O")]
     Throttle(#[source] oci_spec::OciSpecError),
-    #[error("block I/O cannot be limited: {} lies on no block device", .path.display())]
+    #[error("block I/O cannot be limited: {} is not on a block device", .path.display())]
     NoDevice { path: PathBuf },
     #[error("failed to find the block device below {}", .path.display())]
     Device { path: PathBuf, source: io::Error },
 }
 
-/// A block device by its numbers.
+/// A block device's major and minor numbers.
 pub(super) type Device = (i64, i64);
 
 fn amount(amounts: Option<&BTreeMap<String, Quantity>>, name: &str) -> Result<Option<Amount>, ResourceError> {
@@ -64,7 +64,7 @@ fn amount(amounts: Option<&BTreeMap<String, Quantity>>, name: &str) -> Result<Op
     }
 }
 
-/// What a container asks for, in the kernel's units; none and 0 where it says nothing.
+/// A container's requests and limits in millicores and bytes. Unset values are `None` or 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Asked {
     cpu_request_m: i64,
@@ -91,7 +91,7 @@ impl Asked {
         })
     }
 
-    /// Of both together.
+    /// Returns the sum.
     fn and(self, other: Self) -> Self {
         let both = |a: Option<i64>, b: Option<i64>| Some(a?.saturating_add(b?));
         Self {
@@ -102,7 +102,7 @@ impl Asked {
         }
     }
 
-    /// The larger of each; no limit is the largest.
+    /// Returns the maximum of each value. A missing limit counts as the largest.
     fn or_more(self, other: Self) -> Self {
         let most = |a: Option<i64>, b: Option<i64>| Some(a?.max(b?));
         Self {
@@ -131,7 +131,7 @@ fn pids(limit: i64) -> LinuxPids {
     pids
 }
 
-/// A container's limits. `device` is where its writable layer lies, asked for when it is needed.
+/// Returns a container's cgroup settings. `device` returns the disk of its writable layer, and is called only for I/O limits.
 pub(super) fn container(
     container: &Container,
     device: impl FnOnce() -> Result<Device, ResourceError>,
@@ -147,7 +147,7 @@ pub(super) fn container(
     Ok(resources)
 }
 
-/// Those of cpu and memory alone: what a resize changes.
+/// Returns only the CPU and memory settings, which a resize can change.
 pub(super) fn sized(container: &Container) -> Result<LinuxResources, ResourceError> {
     let asked = Asked::of(container)?;
     let mut resources = LinuxResources::default();
@@ -157,7 +157,7 @@ pub(super) fn sized(container: &Container) -> Result<LinuxResources, ResourceErr
         memory
             .set_limit(asked.memory_limit)
             .set_reservation(asked.memory_request);
-        // A limit is one of memory, not of memory and as much swap as there is (where the kernel counts swap).
+        // Set the combined limit too, so that swap cannot extend the memory limit (if the kernel accounts for swap).
         if asked.memory_limit.is_some() && Path::new("/proc/swaps").exists() {
             memory.set_swap(asked.memory_limit);
         }
@@ -166,8 +166,8 @@ pub(super) fn sized(container: &Container) -> Result<LinuxResources, ResourceErr
     Ok(resources)
 }
 
-/// What a container has, by what the kernel says of its group. The kernel rounds: where it has what the container's own amount
-/// comes to, that is shown.
+/// Returns a container's actual resources from its cgroup's values. The kernel rounds, so a value that matches the manifest after rounding
+/// is returned as written.
 pub(super) fn read_back(container: &Container, seen: &Values) -> Result<ResourceRequirements, ResourceError> {
     let asked = Asked::of(container)?;
     let cpu = asked.cpu();
@@ -196,7 +196,7 @@ pub(super) fn read_back(container: &Container, seen: &Values) -> Result<Resource
     correct(&mut has.requests, "cpu", has_shares, request);
     let limit = quota.map(|quota| millis(quota.saturating_mul(1_000) / period));
     correct(&mut has.limits, "cpu", cpu.quota() == quota, limit);
-    // Newer kernels keep no soft limit with cgroup v1: a request is then what the node keeps free, and no more.
+    // Newer kernels have no soft limit in cgroup v1. The request then only reserves capacity on the node.
     let low = seen.memory_low.map(signed);
     let is_kept = low.is_none() || pages(low) == pages(asked.memory_request);
     correct(&mut has.requests, "memory", is_kept, seen.memory_low.map(bytes));
@@ -205,7 +205,7 @@ pub(super) fn read_back(container: &Container, seen: &Values) -> Result<Resource
     Ok(has)
 }
 
-/// The fewest shares that have this weight.
+/// Returns the smallest number of shares that maps to this weight.
 fn shares_of_weight(weight: u64) -> u64 {
     let (mut least, mut most) = (SHARES_MIN.unsigned_abs(), SHARES_MAX.unsigned_abs());
     while least < most {
@@ -252,7 +252,8 @@ fn block_io(
     Ok(Some(block))
 }
 
-/// The pod's group: what its containers may use together, and not less than an init container with the sidecars before it.
+/// Returns the settings of the pod's cgroup: the sum of its containers, and at least the sum of each init container and the sidecars before
+/// it.
 pub(super) fn pod(spec: &PodSpec) -> Result<LinuxResources, ResourceError> {
     let mut all: Option<Asked> = None;
     let together = sidecar::together(spec);
@@ -280,7 +281,8 @@ pub(super) fn pod(spec: &PodSpec) -> Result<LinuxResources, ResourceError> {
     Ok(resources)
 }
 
-/// The same as it is made: with its huge pages, which files of a volume keep beyond the container that wrote them.
+/// Returns the settings for a new pod cgroup. They also limit huge pages, because files in a volume keep their pages after the writing
+/// container has exited.
 pub(super) fn new_pod(spec: &PodSpec) -> Result<LinuxResources, ResourceError> {
     let mut resources = pod(spec)?;
     resources.set_hugepage_limits(huge_pages::limits(&huge_pages::offered(), |size| {
@@ -289,7 +291,7 @@ pub(super) fn new_pod(spec: &PodSpec) -> Result<LinuxResources, ResourceError> {
     Ok(resources)
 }
 
-/// Memory that is protected for the pod: what its containers ask for together, and not less than an init container with the sidecars
+/// Returns the pod's protected memory: the sum of its containers' requests, and at least the sum of each init container and the sidecars
 /// before it.
 pub(super) fn protected(spec: &PodSpec) -> Result<u64, ResourceError> {
     let asked = |container: &Container| -> Result<u64, ResourceError> {
@@ -307,7 +309,7 @@ pub(super) fn protected(spec: &PodSpec) -> Result<u64, ResourceError> {
     Ok(most)
 }
 
-/// The whole disk that a directory lies on: only those can be limited.
+/// Returns the whole disk that contains a directory, because partitions cannot be throttled.
 pub(super) fn device_of(path: &Path) -> Result<Device, ResourceError> {
     let failed = |source| ResourceError::Device {
         path: path.to_owned(),
@@ -334,9 +336,8 @@ pub(super) fn device_of(path: &Path) -> Result<Device, ResourceError> {
     parsed.ok_or_else(|| failed(io::ErrorKind::InvalidData.into()))
 }
 
-/// How willing the kernel is to end the container's processes when the machine runs out of memory, by Kubernetes' rule
-/// ("Node-pressure Eviction"): the more a container has asked for, the less. `own` is ours, below which only a stronger
-/// process may go.
+/// Returns the container's `oom_score_adj` by Kubernetes' rule ("Node-pressure Eviction"): a larger request gives a lower score. `own` is
+/// the agent's score, because a lower one needs a capability that the monitor may lack.
 pub(super) fn oom_score_adj(spec: &PodSpec, container: &Container, machine_bytes: i64, own: i32) -> i32 {
     let all = || spec.containers.iter().chain(&spec.init_containers);
     let asked: Vec<Asked> = all().filter_map(|container| Asked::of(container).ok()).collect();
@@ -489,7 +490,7 @@ mod tests {
         assert_eq!(resources.cpu().clone().unwrap().quota(), Some(200_000));
         assert_eq!(resources.memory().unwrap().limit(), Some(1 << 30));
         assert_eq!(resources.pids().unwrap().limit(), 2 * PIDS_MAX);
-        // One without a limit: the pod has none.
+        // If one container has no limit, the pod has none.
         let spec = PodSpec {
             containers: vec![limited, Container::default()],
             ..PodSpec::default()

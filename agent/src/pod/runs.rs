@@ -30,7 +30,7 @@ const START_ERROR: i32 = 128;
 /// The exit code that replaces 0 for a container that was stopped before it had finished, as if SIGTERM had killed it.
 const ENDED_EARLY: i32 = 128 + libc::SIGTERM;
 /// The message for such a container, unless the fence stopped it.
-const EARLY: &str = "it was asked to end before its work was done, and ended with exit code 0";
+const EARLY: &str = "it was stopped before it had finished, and exited with code 0";
 /// The exit code of a container whose exit was not observed.
 const UNKNOWN: i32 = 137;
 
@@ -105,7 +105,7 @@ impl Actor {
             number, image, made, ..
         }) = prepared
         else {
-            return Ok(()); // its image was taken away since: the plan asks for it again
+            return Ok(()); // its image is no longer available, so the plan fetches it again
         };
         let id = record::run_id(&container.name, number);
         let Made {
@@ -125,7 +125,7 @@ impl Actor {
         }
         if built.unlinked > 0 {
             let message = format!(
-                "Container {} has no variables for {} Services: there is no room for more. Their names lead to them all the same",
+                "Container {} has no variables for {} Services: the environment's size limit is reached. They are still reachable by their DNS names",
                 container.name, built.unlinked
             );
             self.event("Warning", "TooManyServices", message);
@@ -142,7 +142,7 @@ impl Actor {
         };
         drop(built.held);
         match answer {
-            _ if hold::has_lapsed(&answer) => Ok(()), // the plan asks again
+            _ if hold::has_lapsed(&answer) => Ok(()), // the plan repeats the start
             Ok(state) => {
                 let started_ms = state
                     .containers
@@ -315,7 +315,7 @@ impl Actor {
         })
         .await?;
         let words = words.map_err(|error: std::io::Error| {
-            trouble("Failed", "failed to read a container's last words")(&error)
+            trouble("Failed", "failed to read a container's termination message")(&error)
         })?;
         let mut end = match self.run_state(&id) {
             Some(ContainerState { exit: Some(exit), .. }) => ended(&run, exit, words),
@@ -323,7 +323,7 @@ impl Actor {
                 number: run.number,
                 code: UNKNOWN,
                 reason: "ContainerStatusUnknown".to_owned(),
-                message: "the pod's monitor ended, and the container with it".to_owned(),
+                message: "the container was lost when the pod's monitor exited".to_owned(),
                 started_ms: run.started_ms,
                 finished_ms: now(),
                 image_id: run.image_id.clone(),
@@ -405,7 +405,9 @@ impl Actor {
             Ok(())
         });
         let removed = removed.await?;
-        removed.map_err(|error| trouble("Failed", "failed to remove what is left of a container")(&error))
+        removed.map_err(|error| {
+            trouble("Failed", "failed to remove the files of a terminated container")(&error)
+        })
     }
 }
 

@@ -1,4 +1,4 @@
-//! How runs end and what is kept of them.
+//! Tests the termination records of runs and the removal of old logs.
 
 use super::*;
 use runtime::monitor::protocol::OomKill;

@@ -205,7 +205,7 @@ pub(super) fn give_back(paths: &Paths) {
     let directories = volumes.map(|volume| volume.path()).chain([paths.data.clone()]);
     for project in BTreeSet::from_iter(directories.filter_map(|directory| quota::project(&directory))) {
         if let Err(error) = quota::give_back(&paths.data, project) {
-            tracing::warn!(project, %error, "a quota stays, though its pod goes");
+            tracing::warn!(project, %error, "failed to release the quota of a removed pod");
         }
     }
 }

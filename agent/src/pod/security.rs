@@ -348,6 +348,6 @@ mod tests {
         assert_eq!(profile.syscalls().as_ref().map(Vec::len), Some(1));
         assert!(of("absent.json").unwrap_err().to_string().contains("absent.json"));
         let default = seccomp(&PodSpec::default(), &Container::default(), temp.path());
-        assert_eq!(default.unwrap(), Filter::Default, "where nothing is said");
+        assert_eq!(default.unwrap(), Filter::Default, "no profile is set");
     }
 }

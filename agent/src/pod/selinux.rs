@@ -90,7 +90,7 @@ fn shared_of(spec: &PodSpec, categories: Option<(u16, u16)>) -> String {
 
 fn check(label: &str) -> Result<(), SecurityError> {
     let told = OpenOptions::new()
-        .write(true) // no more: creating is a right of its own
+        .write(true) // no O_CREAT, which needs a separate permission
         .open(CONTEXT)
         .and_then(|mut file| file.write_all(label.as_bytes()));
     match told {

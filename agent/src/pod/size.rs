@@ -143,7 +143,7 @@ impl Allotments {
                 ),
             };
             let (need, has) = (shown(need), shown(has));
-            let message = format!("the pod is to request {need} of {name}, and the node has {has}{rest}");
+            let message = format!("the pod requests {need} of {name}, and the node has {has}{rest}");
             return Err(Pending { reason, message });
         }
         all.insert(uid.to_owned(), wanted);
@@ -176,7 +176,7 @@ mod tests {
         all.set("a", room(500, 1 << 20));
         all.set("b", room(1_000, 1 << 30));
         let pending = all.change("a", room(1_500, 1 << 20), node).unwrap_err();
-        let message = "the pod is to request 1500m of cpu, and the node has 2, of which other pods request 1";
+        let message = "the pod requests 1500m of cpu, and the node has 2, of which other pods request 1";
         assert_eq!((pending.reason, pending.message.as_str()), ("Deferred", message));
         assert_eq!(
             all.change("a", room(500, 2 << 30), node).unwrap_err().reason,
@@ -186,7 +186,7 @@ mod tests {
         assert_eq!(
             all.change("a", room(1_000, 1 << 10), node),
             Ok(()),
-            "though memory is given out twice"
+            "memory is overcommitted, but the request shrinks"
         );
         all.release("b");
         assert_eq!(all.change("a", node, node), Ok(()));

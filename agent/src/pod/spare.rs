@@ -88,7 +88,7 @@ impl Spare {
     /// Makes the spare the monitor of a pod whose directory is ready. Returns `None` if the spare has died.
     pub(super) fn assign(mut self, uid: &str) -> Option<Child> {
         if let Err(error) = self.input.write_all(uid.as_bytes()) {
-            tracing::warn!(uid, %error, "the spare monitor has ended: the pod gets a new one");
+            tracing::warn!(uid, %error, "the spare monitor has exited; starting a new monitor for the pod");
             return None;
         }
         Some(self.child)
@@ -123,7 +123,7 @@ pub(crate) async fn keep(spares: &Spares, ledger: &Ledger, settings: &Settings, 
         if let Err(error) = renew(spares, ledger, settings, layout) {
             tracing::warn!(
                 cause = runtime::monitor::chain(&*error),
-                "no sandbox is kept warm"
+                "failed to start a spare monitor"
             );
         }
         spares.asked.notified().await;

@@ -1,4 +1,4 @@
-//! Pods that start in what was kept warm, and those that can't, with the real runtime.
+//! Tests pods that start in the spare and pods that cannot use it, with the real runtime.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ use runtime::cgroup::Cgroup;
 use super::real_test::{Ground, PATIENCE, delete, in_own_network, is_ready, output, pod, until};
 use super::{monitor, spare};
 
-/// What a pod finds of its namespaces.
+/// A script that prints a pod's view of its namespaces.
 const LOOK: &str = "hostname; cat /proc/sys/net/ipv4/ping_group_range /proc/sys/net/ipv4/ip_unprivileged_port_start \
                     /sys/class/net/lo/flags; ls /sys/class/net; grep -E '^(Cap|Seccomp|NoNew|Sig[BI])' /proc/1/status; ls /proc/1/fd; \
                     stat -c '%N %A %u %g %t %T' /dev /dev/*; grep -E ' /(dev|sys)' /proc/1/mounts | sort; cat /proc/1/cgroup; nproc";
@@ -26,7 +26,7 @@ fn new_spare(ground: &Ground) -> i32 {
     ground.node.spares.pid().unwrap()
 }
 
-/// From its start to its end: its monitor as the next agent would find it, and what it saw.
+/// Runs a pod until it is ready, then deletes it. Returns its monitor processes and the script's output.
 async fn life(ground: &Ground, pod: &Pod) -> (Vec<i32>, String) {
     let (sender, handle) = ground.start(pod);
     let status = until(&handle, "ready", is_ready).await;

@@ -51,7 +51,7 @@ impl Actor {
             .and_then(|live| live.probes.as_ref()?.results.borrow().dead.clone());
         let why = match (replaced, changed, dead) {
             (true, false, _) if run.failure().is_some() => {
-                format!("Container {name} failed its postStart hook, will be ended")
+                format!("Container {name} failed its postStart hook, will be stopped")
             }
             (true, true, _) => format!("Container {name} definition changed, will be restarted"),
             (true, false, Some(dead)) => {
@@ -109,7 +109,7 @@ impl Actor {
                 Ok(())
             }
             Err(MonitorError::Failed { reason, .. }) if reason == "NoSuchContainer" => Ok(()),
-            Err(error) => Err(trouble("FailedKillPod", "failed to end a container")(&error)),
+            Err(error) => Err(trouble("FailedKillPod", "failed to stop a container")(&error)),
         }
     }
 

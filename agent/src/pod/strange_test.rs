@@ -1,4 +1,4 @@
-//! Whatever pod a cluster has taken, its node goes on: others have their turn beside it, it says what is wrong, and it can be deleted.
+//! Tests that no pod, however extreme, blocks its node: other tasks keep running, and the pod reports a status and can be deleted.
 
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
@@ -15,16 +15,16 @@ use super::context::NodeContext;
 use super::{Desired, spawn};
 use crate::node_test::Light;
 
-/// Between two turns of somebody else on a busy machine; a heartbeat has longer.
+/// The longest time that another task may be starved on a busy machine. Heartbeats tolerate more.
 const TURN_MAX: Duration = Duration::from_secs(5);
-/// Until a pod has said something, or is gone: it waits a second after a failure.
+/// The timeout for a pod's first status or its removal. A pod backs off for a second after a failure.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 fn containers(count: usize, ports: usize, mounts: usize) -> Vec<Container> {
     let one = |number: usize| Container {
         name: format!("c{number}"),
         image: "absent:1".to_owned(),
-        // Nobody is asked for it.
+        // No registry is contacted.
         image_pull_policy: "Never".to_owned(),
         env: vec![EnvVar {
             name: "LONG".to_owned(),
@@ -93,7 +93,7 @@ fn pod() -> impl Strategy<Value = Pod> {
                     uid: "u1".to_owned(),
                     ..ObjectMeta::default()
                 }),
-                // Without one it is what a damaged ledger leaves.
+                // A damaged ledger entry yields a pod without a spec.
                 spec: whole.then_some(spec),
                 ..Pod::default()
             }
@@ -101,7 +101,7 @@ fn pod() -> impl Strategy<Value = Pod> {
     )
 }
 
-/// The lives of pods of one node on a thread of its own, which tells the caller of each turn that it has beside them.
+/// Runs the pods on a separate thread. Another task on that thread sends to `turns` whenever it is scheduled.
 fn live(pods: Vec<Pod>, turns: mpsc::Sender<()>) -> std::thread::JoinHandle<()> {
     std::thread::spawn(move || {
         let work = async {
@@ -131,7 +131,12 @@ async fn life(node: Arc<NodeContext>, uid: String, mut pod: Pod) {
     let handle = spawn(node, uid, desired);
     let mut report = handle.report();
     let said = tokio::time::timeout(PATIENCE, report.wait_for(|report| report.status.is_some())).await;
-    let status = said.expect("it says something").unwrap().status.clone().unwrap();
+    let status = said
+        .expect("the pod reports a status")
+        .unwrap()
+        .status
+        .clone()
+        .unwrap();
     let too_many = spec.containers.len() > CONTAINERS_MAX || spec.init_containers.len() > 4 * CONTAINERS_MAX;
     assert_eq!(
         status.reason == "TooManyContainers",
@@ -145,7 +150,7 @@ async fn life(node: Arc<NodeContext>, uid: String, mut pod: Pod) {
     assert!(gone.is_ok(), "it can be deleted");
 }
 
-/// Looking for an image that may not be pulled is a step that waits for nothing.
+/// Looking up an image with the pull policy Never is a step that does not await anything.
 #[tokio::test]
 async fn others_have_their_turn_between_steps_that_wait_for_nothing() {
     let light = Light::new();
@@ -174,7 +179,7 @@ async fn others_have_their_turn_between_steps_that_wait_for_nothing() {
         looked_for > 0
     });
     assert!(tokio::time::timeout(PATIENCE, first).await.is_ok());
-    assert!(looked_for <= 2, "{looked_for} steps before anybody else's turn");
+    assert!(looked_for <= 2, "{looked_for} steps ran without yielding");
     sender.send_modify(|desired| desired.pod = None);
     let gone = tokio::time::timeout(PATIENCE, report.wait_for(|report| report.gone)).await;
     assert!(gone.is_ok(), "it can be deleted");
@@ -191,7 +196,7 @@ proptest! {
             match turns.recv_timeout(TURN_MAX) {
                 Ok(()) => {}
                 Err(mpsc::RecvTimeoutError::Disconnected) => break,
-                Err(mpsc::RecvTimeoutError::Timeout) => prop_assert!(false, "nobody else has a turn"),
+                Err(mpsc::RecvTimeoutError::Timeout) => prop_assert!(false, "other tasks are starved"),
             }
         }
         prop_assert!(lives.join().is_ok());

@@ -1,4 +1,4 @@
-//! Paths in volumes that are written with variables of the container: `subPathExpr`. Pure.
+//! Expands a container's variables in `subPathExpr`. Pure.
 
 use std::borrow::Cow;
 use std::cell::Cell;
@@ -7,7 +7,7 @@ use proto::v1::Container;
 
 use super::env::{self, EnvError, Sources};
 
-/// The container with a `subPath` for each `subPathExpr`.
+/// Returns the container with each `subPathExpr` replaced by a `subPath`.
 pub(super) fn settled<'a>(
     container: &'a Container,
     sources: &Sources<'_>,
@@ -32,7 +32,7 @@ pub(super) fn settled<'a>(
         if !is_known.get() {
             return Err(EnvError::NoVariable { expression });
         }
-        // As in the manifest, where a variable might hide it.
+        // Repeat the validation of the manifest, because a variable could contain `..` or a leading slash.
         if path.starts_with('/') || path.split('/').any(|part| part == "..") {
             return Err(EnvError::Outside { expression, path });
         }

@@ -74,7 +74,7 @@ impl Inventory {
     }
 }
 
-/// Uids of which something is on the machine: monitors' directories, files, groups.
+/// Returns the uids of the pods that have a monitor directory, files or cgroups on the machine.
 fn leftovers(settings: &Settings, layout: &Layout) -> BTreeSet<String> {
     let mut uids: BTreeSet<String> = names(&settings.monitors_dir());
     uids.extend(names(&settings.pods_dir()));

@@ -1,5 +1,4 @@
-//! What a controller has said and what is to be done about it, in its order, while heartbeats go on: a ledger on a slow disk, or
-//! one that many pods write to, must not cost the node its lease.
+//! Applies a controller's messages in order, concurrently with heartbeats. A slow disk or a busy ledger must not cost the node its lease.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -19,20 +18,20 @@ use crate::link::Link;
 use crate::objects::Objects;
 use crate::pods::Pods;
 
-/// Bytes of messages that wait; beyond it the session is not read on. Several parts of the largest size.
+/// The maximum size of the queued messages; the session stops reading above it. It holds several messages of the largest size.
 const WAITING_BYTES_MAX: usize = 16 << 20;
-/// The least that a message counts for, so that their number has a limit too.
+/// The minimum size at which a message is counted, so that the number of messages is bounded too.
 const MESSAGE_BYTES_MIN: usize = 1 << 10;
 
-/// One thing to do.
+/// An update from a controller.
 #[derive(Debug)]
 pub(super) enum Deed {
-    /// What is true of the cluster.
+    /// The cluster's settings.
     Welcome(Welcome),
-    /// What is to be here: to the ledger, then to the actors.
+    /// Desired state. It is written to the ledger and then passed to the actors.
     Desired(Desired),
-    /// Until when what must not run twice may run here. In its order with the others, as whoever hears it relies on all that was
-    /// decided before.
+    /// The time until which at-most-once pods may run. It is queued with the other updates, because its receivers rely on all earlier
+    /// decisions having been applied.
     Lease(u64),
 }
 
@@ -47,7 +46,7 @@ impl Deed {
     }
 }
 
-/// Where deeds go.
+/// The destinations of updates.
 pub(crate) struct Reach {
     pub(crate) ledger: Arc<Ledger>,
     pub(crate) pods: Arc<Pods>,
@@ -55,21 +54,21 @@ pub(crate) struct Reach {
     pub(crate) facts: watch::Sender<Option<ClusterFacts>>,
     pub(crate) peers: watch::Sender<Vec<rpc::v1::Peer>>,
     pub(crate) objects: Arc<Objects>,
-    /// Until when what must not run twice may run here, in milliseconds since the machine started.
+    /// The time until which at-most-once pods may run, in milliseconds since boot.
     pub(crate) lease: watch::Sender<u64>,
 }
 
-/// What has been done.
+/// The kind of update that was applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Done {
-    /// Something that is to be here is in the ledger, and with the actors.
+    /// Desired state was written to the ledger and passed to the actors.
     Desired,
     Other,
 }
 
 type Doing = Pin<Box<dyn Future<Output = Result<Done, SessionError>> + Send>>;
 
-/// All of them. One that has begun outlives its session, as the ledger may take it at any time.
+/// The queue of updates. An update in progress outlives its session, because the ledger may commit it at any time.
 pub(super) struct Deeds {
     reach: Arc<Reach>,
     waiting: VecDeque<Deed>,
@@ -87,7 +86,7 @@ impl Deeds {
         }
     }
 
-    /// Revision of the items that a controller need not tell again.
+    /// Returns the revision up to which a controller need not resend items.
     pub(super) fn items_revision(&self) -> u64 {
         self.reach.objects.revision()
     }
@@ -101,14 +100,14 @@ impl Deeds {
         self.waiting.push_back(deed);
     }
 
-    /// Whether one takes so long that this agent can't be said to act.
+    /// Whether the current update has taken so long that the agent counts as stalled.
     pub(super) fn is_stuck(&self) -> bool {
         self.doing
             .as_ref()
             .is_some_and(|(since, _)| since.elapsed() >= STILL_MAX)
     }
 
-    /// Returns when the next one is done. May be dropped while it waits: nothing is lost.
+    /// Resolves when the next update is applied. Cancel-safe.
     pub(super) async fn next(&mut self) -> Result<Done, SessionError> {
         if self.doing.is_none() {
             let Some(deed) = self.waiting.pop_front() else {
@@ -120,7 +119,7 @@ impl Deeds {
         self.current().await
     }
 
-    /// A session is over: what waits comes again with the next one, what has begun is waited for.
+    /// Discards the queued updates of a closed session and waits for the one in progress. The next session resends the discarded ones.
     pub(super) async fn settle(&mut self) -> Result<(), SessionError> {
         self.waiting.clear();
         self.waiting_bytes = 0;
@@ -158,7 +157,7 @@ impl Reach {
         if self.facts.borrow().as_ref() != Some(&facts) {
             let ledger = self.ledger.clone();
             let kept = facts.clone();
-            // In the ledger first: addresses are handed out from there.
+            // Write to the ledger first, because it allocates addresses from these ranges.
             tokio::task::spawn_blocking(move || ledger.put_facts(&kept)).await??;
             self.facts.send_replace(Some(facts));
         }
@@ -170,7 +169,7 @@ impl Reach {
             if let Err(error) = noted.await? {
                 tracing::warn!(
                     cause = runtime::monitor::chain(&error),
-                    "failed to note where controllers are"
+                    "failed to save the controllers' addresses"
                 );
             }
         }
@@ -190,7 +189,7 @@ impl Reach {
             pods = change.pods.len(),
             removed = change.removed.len(),
             items = change.objects.items.len(),
-            "a change of what is desired"
+            "the desired state has changed"
         );
         let ledger = self.ledger.clone();
         let mut change =

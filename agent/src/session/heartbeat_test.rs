@@ -232,7 +232,7 @@ async fn heartbeats_wait_neither_for_pods_nor_for_the_ledger() {
     assert_eq!(
         *light.node.lease.borrow(),
         0,
-        "what was decided before the lease is not done yet"
+        "the lease waits for the earlier updates"
     );
     drop(writing);
     let mut lease = light.node.lease.clone();

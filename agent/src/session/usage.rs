@@ -64,7 +64,7 @@ impl Meter {
             let now = match looked {
                 Ok(now) => now,
                 Err(error) => {
-                    tracing::error!(%error, "failed to measure what pods use");
+                    tracing::error!(%error, "failed to measure the resource usage of pods");
                     continue;
                 }
             };
@@ -206,7 +206,7 @@ mod tests {
         };
         assert_eq!(usage.node, Some(one("", 500_000, 9)));
         let known: Vec<&str> = usage.pods.iter().map(|pod| pod.uid.as_str()).collect();
-        assert_eq!(known, ["a"], "a container began anew, and a pod is new");
+        assert_eq!(known, ["a"], "b has a restarted container, and c is new");
         assert_eq!(usage.pods[0].containers, [one("my-app", 250_000, 7)]);
     }
 }

@@ -1,4 +1,4 @@
-//! Volumes as images and as subvolumes, on the real kernel.
+//! Tests of image and subvolume volumes against the real kernel.
 
 use std::io::{ErrorKind, Write};
 use std::process::Command;
@@ -20,7 +20,7 @@ fn sh(script: &str) -> Option<String> {
         .then(|| String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// From now on what this thread mounts goes with it, also when the test fails.
+/// Moves this thread into a private mount namespace, so that its mounts disappear even if the test fails.
 fn has_own_mounts() -> bool {
     nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS).is_ok()
         && sh("mount --make-rprivate /; test -e /dev/loop-control").is_some()
@@ -75,11 +75,11 @@ fn an_image_holds_its_size_on_any_disk_and_is_never_attached_twice() {
     );
     assert!(node.volumes.told()[0].held);
 
-    // No pod has it, but somebody is still in it.
+    // No pod uses the volume, but a process still has it open.
     let inside = File::open(&data).unwrap();
     node.volumes.measure();
     assert!(node.volumes.told()[0].used > 8 * MIB);
-    assert!(!data.exists(), "nobody takes an empty directory for it");
+    assert!(!data.exists(), "no empty directory may replace the volume");
     publish(node, 16 * MIB, true).unwrap();
     let file = node.settings.volumes_dir().join(UID).join("image");
     let devices = sh(&format!("losetup --associated {}", file.display())).unwrap();
@@ -129,7 +129,7 @@ fn on_btrfs_a_volume_is_held_once_its_disk_has_quotas() {
     assert!(next_agent.told()[0].held);
     publish(node, 32 * MIB, false).unwrap();
     write(&data.join("much"), 16).unwrap();
-    // Full, and with a subvolume of a container's own.
+    // The volume is full and contains a subvolume that a container created.
     sh(&format!(
         "btrfs subvolume create {0}/own; echo > {0}/own/file",
         data.display()

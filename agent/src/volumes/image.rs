@@ -1,13 +1,14 @@
-//! Volumes that are a file system of their own in a file, and so have their size on any disk.
+//! Volumes that are a file system in an image file, which enforces their size on any disk.
 //!
-//! | in the volume's directory | |
-//! |---|---|
-//! | `image` | ext4, with all its room taken from the disk |
-//! | `mount` | where it is mounted while pods have it. They see `data` in it, and so no `lost+found` |
-//! | `data` | a link to that, for people. Where nothing is mounted there is no empty directory to be taken for the volume |
+//! The volume's directory contains:
 //!
-//! The kernel lets a file be attached and mounted twice, which ruins it. So a device that has it is looked for first, and the file is
-//! locked: the device holds the lock for as long as it has the file, whatever becomes of the agent.
+//! - `image`: an ext4 file system whose space is fully preallocated.
+//! - `mount`: its mount point while pods use it. Pods see only `data` inside it, and therefore no `lost+found`.
+//! - `data`: a link to `mount/data`, for operators. It dangles while nothing is mounted, so no empty directory can be mistaken for the
+//!   volume.
+//!
+//! The kernel allows attaching and mounting a file twice, which corrupts it. An existing loop device is therefore reused, and the file is
+//! locked. The device holds the lock as long as it is attached, even if the agent exits.
 
 use std::fs::{self, File};
 use std::io;
@@ -25,9 +26,9 @@ use crate::fs_util::is_mounted;
 
 const IMAGE: &str = "image";
 const MOUNT: &str = "mount";
-/// The smallest: below it the journal would take most.
+/// The minimum image size. In a smaller image the journal would use most of the space.
 const BYTES_MIN: u64 = 16 << 20;
-/// Free devices that are tried, where others take them at the same time.
+/// The number of free loop devices to try, because other processes may take them concurrently.
 const TRIES: usize = 16;
 
 /// Whether the volume in this directory is an image.
@@ -35,7 +36,7 @@ pub(super) fn is_one(volume: &Path) -> bool {
     volume.join(IMAGE).is_file()
 }
 
-/// What pods see of it.
+/// Returns the directory that pods see.
 pub(super) fn data(volume: &Path) -> PathBuf {
     volume.join(MOUNT).join(DATA)
 }
@@ -44,11 +45,11 @@ fn length(bytes: u64) -> u64 {
     bytes.max(BYTES_MIN).next_multiple_of(BLOCK_BYTES.into())
 }
 
-/// A write of a pod must not fail because others have filled the disk below.
+/// Preallocates the image, so that a pod's write cannot fail because the underlying disk is full.
 fn take_room(path: &Path, bytes: u64) -> Result<(), VolumeError> {
     let take = || -> io::Result<()> {
         let file = File::options().write(true).open(path)?;
-        // What a call takes before it fails stays taken, which would be all that the node has.
+        // Check first: a failed fallocate(2) keeps what it has allocated, which would be all of the node's free space.
         let (disk, has) = (rustix::fs::fstatvfs(&file)?, file.metadata()?.blocks() * 512);
         let (lacks, free) = (length(bytes).saturating_sub(has), disk.f_bavail * disk.f_frsize);
         if lacks > free {
@@ -62,10 +63,10 @@ fn take_room(path: &Path, bytes: u64) -> Result<(), VolumeError> {
         rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, length(bytes))?;
         file.sync_all()
     };
-    take().map_err(failed("take room for", path))
+    take().map_err(failed("allocate space for", path))
 }
 
-/// In an empty directory.
+/// Creates an image volume in an empty directory.
 pub(super) fn make(volume: &Path, bytes: u64) -> Result<(), VolumeError> {
     let path = volume.join(IMAGE);
     let file = File::options()
@@ -75,17 +76,17 @@ pub(super) fn make(volume: &Path, bytes: u64) -> Result<(), VolumeError> {
         .open(&path);
     file.map_err(failed("create", &path))?;
     take_room(&path, bytes)?;
-    // What the file system begins with stands where it will be mounted.
+    // The mount point temporarily holds the initial contents of the file system.
     make_directory(&volume.join(MOUNT), 0o711)?;
     make_directory(&data(volume), 0o777)?;
-    format(&path, &volume.join(MOUNT)).map_err(failed("make a file system in", &path))?;
+    format(&path, &volume.join(MOUNT)).map_err(failed("create a file system in", &path))?;
     fs::remove_dir(data(volume)).map_err(failed("remove", &data(volume)))?;
-    take_room(&path, bytes)?; // mke2fs writes zeros by making holes
+    take_room(&path, bytes)?; // mke2fs zeroes blocks by punching holes
     let link = volume.join(DATA);
     symlink(Path::new(MOUNT).join(DATA), &link).map_err(failed("create", &link))
 }
 
-/// mke2fs(8): nothing is kept for root, and what is zeros already is not written.
+/// Runs mke2fs(8), without reserved blocks for root and without rewriting blocks that are already zero.
 fn format(path: &Path, content: &Path) -> io::Result<()> {
     let mut command = Command::new("mkfs.ext4");
     command.args(["-q", "-F", "-m", "0", "-b", &BLOCK_BYTES.to_string()]);
@@ -96,24 +97,24 @@ fn format(path: &Path, content: &Path) -> io::Result<()> {
     match output.status.success() {
         true => Ok(()),
         false => Err(io::Error::other(format!(
-            "mkfs.ext4 ended with {}: {}",
+            "mkfs.ext4 exited with {}: {}",
             output.status,
             String::from_utf8_lossy(&output.stderr).trim()
         ))),
     }
 }
 
-/// Unless it is mounted.
+/// Mounts the image unless it is mounted.
 pub(super) fn mount(volume: &Path) -> Result<(), VolumeError> {
     let (path, place) = (volume.join(IMAGE), volume.join(MOUNT));
     let mount = || -> io::Result<()> {
         if is_mounted(&place)? {
             return Ok(());
         }
-        // A container may still have it: a second mount of the same device is the same file system.
+        // A container may still use the device. A second mount of the same device shares its file system.
         let (device, _open) = attached(&path)?.map_or_else(|| attach(&path), Ok)?;
         let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
-        // The tables of inodes are zeros; writing them so would make holes in the file.
+        // The inode tables are already zero, and zeroing them again would punch holes in the file.
         Ok(nix::mount::mount(
             Some(&device),
             &place,
@@ -125,11 +126,11 @@ pub(super) fn mount(volume: &Path) -> Result<(), VolumeError> {
     mount().map_err(failed("mount", &path))
 }
 
-/// The device that has a file, which it keeps while it is open (Documentation/ABI/testing/sysfs-block-loop).
+/// Finds and opens the loop device of a file. The device stays attached while it is open (Documentation/ABI/testing/sysfs-block-loop).
 fn attached(path: &Path) -> io::Result<Option<(PathBuf, File)>> {
     let (path, devices) = (path.canonicalize()?, Path::new("/sys/block"));
     let has_it = |name: &String| {
-        // Only loop devices that have a file have this one.
+        // Only attached loop devices have this attribute.
         let said = fs::read_to_string(devices.join(name).join("loop/backing_file"));
         said.is_ok_and(|said| Path::new(said.trim_end_matches('\n')) == path)
     };
@@ -138,14 +139,14 @@ fn attached(path: &Path) -> io::Result<Option<(PathBuf, File)>> {
     };
     let device = Path::new("/dev").join(&name);
     let open = File::open(&device)?;
-    Ok(has_it(&name).then_some((device, open))) // it may have let go meanwhile
+    Ok(has_it(&name).then_some((device, open))) // it may have been detached meanwhile
 }
 
 fn attach(path: &Path) -> io::Result<(PathBuf, File)> {
     let open = |path: &Path| File::options().read(true).write(true).open(path);
     let file = open(path)?;
     rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive)
-        .map_err(|error| io::Error::other(format!("somebody else has it in use: {error}")))?;
+        .map_err(|error| io::Error::other(format!("the image is in use by another process: {error}")))?;
     let control = open(Path::new("/dev/loop-control"))
         .map_err(|error| io::Error::other(format!("no loop devices (the module `loop`): {error}")))?;
     for _ in 0..TRIES {
@@ -157,16 +158,17 @@ fn attach(path: &Path) -> io::Result<(PathBuf, File)> {
         }
     }
     Err(io::Error::other(format!(
-        "others took {TRIES} free loop devices in a row"
+        "other processes took {TRIES} free loop devices in a row"
     )))
 }
 
-/// One that is mounted. Each step may be done again; after a failure the room stays taken, as ext4 may have grown into a part of it.
+/// Grows a mounted image. Each step is idempotent. After a failure the space stays allocated, because ext4 may have grown into part of it.
 pub(super) fn grow(volume: &Path, bytes: u64) -> Result<(), VolumeError> {
     let path = volume.join(IMAGE);
     take_room(&path, bytes)?;
     let grow = || {
-        let (_, device) = attached(&path)?.ok_or_else(|| io::Error::other("no device has it"))?;
+        let (_, device) =
+            attached(&path)?.ok_or_else(|| io::Error::other("the image is not attached to a loop device"))?;
         image::follow_size(device.as_fd())?;
         let top = File::open(volume.join(MOUNT))?;
         image::grow_ext4(top.as_fd(), length(bytes) / u64::from(BLOCK_BYTES))?;
@@ -175,7 +177,7 @@ pub(super) fn grow(volume: &Path, bytes: u64) -> Result<(), VolumeError> {
     grow().map_err(failed("grow", &path))
 }
 
-/// If it is mounted. Its device goes with the last container that has it.
+/// Unmounts the image if it is mounted. Its loop device is detached when the last container stops using it.
 pub(super) fn unmount(volume: &Path) -> Result<(), VolumeError> {
     let place = volume.join(MOUNT);
     let unmount = || match is_mounted(&place)? {
@@ -185,7 +187,7 @@ pub(super) fn unmount(volume: &Path) -> Result<(), VolumeError> {
     unmount().map_err(failed("unmount", &place))
 }
 
-/// What its files take; none while it is not mounted.
+/// Returns the bytes in use, or `None` if the image is not mounted.
 pub(super) fn used(volume: &Path) -> io::Result<Option<u64>> {
     if !is_mounted(&volume.join(MOUNT))? {
         return Ok(None);

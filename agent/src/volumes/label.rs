@@ -32,7 +32,7 @@ impl Label {
 
     pub(super) fn write(&self, volume: &Path) -> Result<(), VolumeError> {
         let path = volume.join(NAME);
-        let mut text = serde_json::to_vec(self).expect("a text and a number are JSON");
+        let mut text = serde_json::to_vec(self).expect("a label always serializes");
         text.push(b'\n');
         durable::replace(&path, &text, 0o600).map_err(failed("write", &path))
     }

@@ -1,9 +1,8 @@
-//! Volumes that the kernel holds to their size: each is a project of its file system, with a quota (ext4, XFS), or a subvolume
-//! (`subvolume.rs`).
+//! Enforces volume sizes with project quotas (ext4, XFS). On btrfs, `subvolume` does that instead.
 //!
-//! Kernels take limits that they never look at. So one is tried: only where a write beyond it was refused is any volume said to be held.
-//! A volume is given its project while it is empty, and keeps it on disk; one that has none is measured. What pods write beside
-//! claims is held in the same way (`crate::pod::scratch`).
+//! Some kernels accept limits without enforcing them. Each disk is therefore probed, and a size counts as enforced only if a write beyond a
+//! trial limit was rejected. A volume gets its project while it is empty, and the project is stored on disk. A volume without a project is
+//! measured instead. The ephemeral storage of pods is limited in the same way (`crate::pod::scratch`).
 
 use std::fs::{self, File};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -18,41 +17,44 @@ use sys::quota::{self, Quota};
 
 use super::{locked, subvolume};
 
-/// The first project of ours. People count theirs from 1 (projid(5)).
+/// The agent's first project id. Administrators number theirs from 1 (projid(5)).
 const PROJECTS_BEGIN: u32 = 1 << 30;
-/// So many that agents which share a disk do not meet: each volume begins to look at a place of its own.
+/// The number of project ids. It is large enough that agents on one disk do not collide, because each volume starts its search at a
+/// different id.
 const PROJECTS: u32 = 1 << 30;
-/// Projects that are looked at for one that nobody uses. That even two in a row are taken takes thousands of volumes.
+/// The number of project ids to check for a free one. Even two used ids in a row require thousands of volumes.
 const TRIES: u32 = 16;
-/// A volume may have a file for so many bytes, as ext4 makes room for (mke2fs.conf(5), `inode_ratio`): none takes those of the others.
+/// A volume may have one inode per this many bytes, as ext4 provides (mke2fs.conf(5), `inode_ratio`), so that it cannot use up the inodes
+/// of other volumes.
 const BYTES_A_FILE: u64 = 16 << 10;
-/// And so many whatever its size.
+/// The minimum inode limit of a volume.
 const FILES_MIN: u64 = 4096;
-/// XFS rounds a limit up to its blocks, which are no larger.
+/// The largest XFS block size. XFS rounds a limit up to whole blocks.
 const BLOCK_BYTES_MAX: u64 = 64 << 10;
-/// The directory in which a limit is tried. It is no uid.
+/// The directory for the enforcement probe. Its name is not a valid uid.
 const TRIAL: &str = ".trial";
-/// What is written there: once without a limit, so that a full disk is not taken for one, and once against a quarter.
+/// The size of the probe's file. It is written once without a limit, so that a full disk is not mistaken for enforcement, and once with a
+/// limit of a quarter of this size.
 const TRIAL_BYTES: usize = 256 << 10;
-/// CAP_SYS_RESOURCE, whose holders ext4 lets pass its limits (capabilities(7)). Containers with user ids of their own never have it here.
+/// CAP_SYS_RESOURCE, which lets a process exceed ext4 quotas (capabilities(7)). Containers in a user namespace never have it on the host.
 const SYS_RESOURCE: u64 = 1 << 24;
 
-/// What is known of a disk: which it is, and whether it keeps limits.
+/// The cached result of the probe: a disk's device number, and whether it enforces limits.
 #[derive(Debug, Default)]
 pub(crate) struct Disk(Mutex<Option<(u64, bool)>>);
 
 impl Disk {
-    /// Whether the kernel keeps to limits of projects, which any empty directory can be given.
+    /// Whether the kernel enforces project quotas, which can be set on any empty directory.
     pub(crate) fn has_projects(&self, directory: &Path) -> bool {
         !subvolume::is_btrfs(directory) && self.keeps_limits(directory)
     }
 
-    /// Whether the kernel keeps to limits in a directory. Tried once for each disk.
+    /// Whether the kernel enforces limits in a directory. Each disk is probed once.
     pub(super) fn keeps_limits(&self, directory: &Path) -> bool {
         let mut known = locked(&self.0);
         let device = match fs::metadata(directory) {
             Ok(found) => found.dev(),
-            Err(_) => return false, // nothing is there that could be held
+            Err(_) => return false, // there is no directory to limit
         };
         if let Some((of, keeps)) = *known
             && of == device
@@ -62,11 +64,13 @@ impl Disk {
         let tried = attempt(directory);
         let directory = directory.display();
         match &tried {
-            Ok(true) => tracing::info!(%directory, "the kernel holds what is on this disk to its size"),
+            Ok(true) => tracing::info!(%directory, "the kernel enforces volume sizes on this disk"),
             Ok(false) => {
-                tracing::info!(%directory, "sizes are measured: the kernel takes limits and does not keep to them")
+                tracing::info!(%directory, "volume sizes are only measured: the kernel accepts quotas but does not enforce them")
             }
-            Err(error) => tracing::info!(%directory, %error, "sizes are measured: this disk has no quotas"),
+            Err(error) => {
+                tracing::info!(%directory, %error, "volume sizes are only measured: this disk has no quotas")
+            }
         }
         let keeps = tried.unwrap_or(false);
         *known = Some((device, keeps));
@@ -76,7 +80,7 @@ impl Disk {
 
 fn attempt(directory: &Path) -> io::Result<bool> {
     let scratch = directory.join(TRIAL);
-    remove(&scratch)?; // of an agent that was killed
+    remove(&scratch)?; // left by an agent that was killed
     let found = match subvolume::is_btrfs(directory) {
         true => subvolume::make(&scratch)
             .and_then(|()| is_refused(&scratch, |bytes| subvolume::hold(&scratch, bytes))),
@@ -98,10 +102,10 @@ fn attempt_in(scratch: &Path) -> io::Result<bool> {
     let directory = File::open(scratch)?;
     let project = unused(&directory, scratch)?;
     quota::set_project(directory.as_fd(), project)?;
-    // ext4 that was mounted without `prjquota` counts and refuses nothing until it is told to. That it does so already, or is no ext4, is
-    // no failure: the write below tells.
+    // ext4 that was mounted without `prjquota` counts usage but enforces nothing until enforcement is enabled. An error is harmless if it
+    // is already enabled or the disk is not ext4; the write below decides.
     if let Err(error) = quota::enforce(directory.as_fd()) {
-        tracing::debug!(%error, "limits were not switched on");
+        tracing::debug!(%error, "failed to enable quota enforcement");
     }
     let limit = |bytes_max| {
         let limit = Quota {
@@ -115,7 +119,7 @@ fn attempt_in(scratch: &Path) -> io::Result<bool> {
     found
 }
 
-/// Whether a write is refused that goes beyond what `limit` sets for a directory.
+/// Whether a write beyond the limit that `limit` sets for a directory is rejected.
 fn is_refused(scratch: &Path, limit: impl Fn(u64) -> io::Result<()>) -> io::Result<bool> {
     let file = scratch.join("file");
     write_as_a_container(&file)?;
@@ -123,7 +127,7 @@ fn is_refused(scratch: &Path, limit: impl Fn(u64) -> io::Result<()>) -> io::Resu
     limit(TRIAL_BYTES as u64 / 4)?;
     match write_as_a_container(&file) {
         Ok(()) => Ok(false),
-        // XFS says that the disk is full.
+        // XFS reports a full disk instead.
         Err(error)
             if matches!(
                 error.kind(),
@@ -136,7 +140,7 @@ fn is_refused(scratch: &Path, limit: impl Fn(u64) -> io::Result<()>) -> io::Resu
     }
 }
 
-/// In a thread of its own, which can do without what lets the agent pass limits.
+/// Writes the file in a separate thread that drops CAP_SYS_RESOURCE, because that capability bypasses limits.
 fn write_as_a_container(file: &Path) -> io::Result<()> {
     let write = || {
         let mut own = cred::capget()?;
@@ -147,10 +151,10 @@ fn write_as_a_container(file: &Path) -> io::Result<()> {
         file.sync_all()
     };
     let written = std::thread::scope(|scope| scope.spawn(write).join());
-    written.unwrap_or_else(|_| Err(io::Error::other("the thread that tries a limit has died")))
+    written.unwrap_or_else(|_| Err(io::Error::other("the quota probe's thread panicked")))
 }
 
-/// A project that has nothing and no limit. `name`: where to begin to look.
+/// Finds a project without usage and limits. The search starts at the hash of `name`.
 fn unused(directory: &File, name: impl Hash) -> io::Result<u32> {
     let mut hasher = DefaultHasher::new();
     name.hash(&mut hasher);
@@ -160,7 +164,7 @@ fn unused(directory: &File, name: impl Hash) -> io::Result<u32> {
         match quota::get(directory.as_fd(), project) {
             Ok(found) if found != Quota::default() => {}
             Ok(_) => return Ok(project),
-            // XFS knows only those that had something (quotactl(2), ENOENT).
+            // XFS has entries only for projects that were used (quotactl(2), ENOENT).
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(project),
             Err(error) => return Err(error),
         }
@@ -172,8 +176,8 @@ fn is_ours(project: u32) -> bool {
     (PROJECTS_BEGIN..PROJECTS_BEGIN + PROJECTS).contains(&project)
 }
 
-/// Has a volume hold `bytes` at most from now on, whatever it holds. Whether the kernel keeps it to that: not where it had files before it
-/// had a project.
+/// Limits a volume to `bytes`, regardless of its current usage. Returns whether the kernel enforces the limit, which is impossible if the
+/// volume had files before it had a project.
 pub(super) fn hold(data: &Path, uid: &str, bytes: u64) -> io::Result<bool> {
     hold_to(data, uid, bytes, files_for(bytes))
 }
@@ -183,7 +187,7 @@ pub(crate) fn files_for(bytes: u64) -> u64 {
     FILES_MIN.max(bytes / BYTES_A_FILE)
 }
 
-/// The same of any directory, with any number of files.
+/// Limits any directory to `bytes`, without an inode limit.
 pub(crate) fn hold_bytes(directory: &Path, bytes: u64) -> io::Result<bool> {
     hold_to(directory, directory, bytes, 0)
 }
@@ -219,7 +223,7 @@ fn hold_to(data: &Path, name: impl Hash, bytes: u64, files_max: u64) -> io::Resu
     }
 }
 
-/// What the kernel counts of a volume that it holds to its size; none of others.
+/// Returns the usage that the kernel has counted, or `None` if the directory has no enforced limit.
 pub(crate) fn held(data: &Path) -> io::Result<Option<u64>> {
     let directory = File::open(data)?;
     let project = quota::project(directory.as_fd())?;
@@ -230,13 +234,13 @@ pub(crate) fn held(data: &Path) -> io::Result<Option<u64>> {
     Ok((found.bytes_max > 0).then_some(found.bytes))
 }
 
-/// The project of a volume, to be given back once its files are gone.
+/// Returns a volume's project, so that it can be released after the files are removed.
 pub(crate) fn project(data: &Path) -> Option<u32> {
     let project = quota::project(File::open(data).ok()?.as_fd()).ok()?;
     is_ours(project).then_some(project)
 }
 
-/// Nobody has this project any more.
+/// Clears a project's limits, which makes its id free.
 pub(crate) fn give_back(directory: &Path, project: u32) -> io::Result<()> {
     quota::set(File::open(directory)?.as_fd(), project, Quota::default())
 }

@@ -2,11 +2,11 @@ use std::process::Command;
 
 use super::*;
 
-/// An ext4 file system of the test's own in a file, with quotas of projects; none where the kernel mounts no such one.
+/// A loop-mounted ext4 file system with project quotas.
 struct Ext4(tempfile::TempDir);
 
 impl Ext4 {
-    /// With the mount options of mount(8).
+    /// Mounts it with these mount(8) options. Returns `None` if the kernel cannot mount it.
     fn mounted(options: &str) -> Option<Self> {
         let run = |program: &str, words: &[&str]| {
             let output = Command::new(program).args(words).output().ok()?;
@@ -50,7 +50,7 @@ fn a_disk_without_quotas_is_not_said_to_keep_limits() {
 
 #[test]
 fn a_volume_holds_what_it_was_asked_for_and_no_more_until_it_grows() {
-    // Without `prjquota` limits are counted, and refuse nothing until they are switched on.
+    // Without `prjquota`, usage is counted, but limits apply only after enforcement is enabled.
     for options in ["prjquota", "rw"] {
         let Some(disk) = Ext4::mounted(options) else {
             crate::skip::skip(
@@ -77,7 +77,7 @@ fn a_volume_holds_what_it_was_asked_for_and_no_more_until_it_grows() {
         fs::write(other.join("row"), "1").unwrap();
         assert!(
             !hold(&other, "b", 1 << 20).unwrap(),
-            "its first file would count for nobody"
+            "an existing file would not be counted"
         );
         assert_eq!(held(&other).unwrap(), None);
 

@@ -47,17 +47,17 @@ pub(super) async fn measure(volumes: &Arc<Volumes>, ledger: &Arc<Ledger>) {
 
 impl Volumes {
     pub(super) fn measure(&self) {
-        let there = names(&self.directory).unwrap_or_default(); // `told` says why not
+        let there = names(&self.directory).unwrap_or_default(); // `told` logs the error
         let sizes = there.into_iter().filter(|name| is_uid(name)).filter_map(|uid| {
             let size = self.size(&uid);
             if let Err(error) = self.put_away(&uid) {
                 let cause = runtime::monitor::chain(&error);
-                tracing::warn!(uid, cause, "an image that no pod has stays mounted");
+                tracing::warn!(uid, cause, "failed to unmount an unused volume image");
             }
             match size {
                 Ok(size) => Some((uid, size?)),
                 Err(error) => {
-                    tracing::warn!(uid, %error, "a volume was not measured");
+                    tracing::warn!(uid, %error, "failed to measure a volume");
                     None
                 }
             }

@@ -1,4 +1,4 @@
-//! Volumes on btrfs, which has no projects: each is a subvolume, whose group of quotas has the limit.
+//! Volumes on btrfs, which has no project quotas. Each volume is a subvolume whose qgroup has the limit.
 
 use std::fs::{self, File};
 use std::io;
@@ -11,7 +11,7 @@ use sys::btrfs;
 
 /// statfs(2), `BTRFS_SUPER_MAGIC`.
 const MAGIC: rustix::fs::FsWord = 0x9123_683e;
-/// The inode of the top of every subvolume (btrfs-subvolume(8), "Inode numbers").
+/// The inode number of every subvolume's root (btrfs-subvolume(8), "Inode numbers").
 const TOP: u64 = 256;
 
 /// Whether a directory is on btrfs.
@@ -37,14 +37,14 @@ pub(super) fn hold(path: &Path, bytes: u64) -> io::Result<()> {
     btrfs::limit(File::open(path)?.as_fd(), bytes)
 }
 
-/// If it is one. One that is full lets not even a file be removed, but goes as a whole.
+/// Deletes the path if it is a subvolume. In a full subvolume even unlinking a file fails, but it can be deleted as a whole.
 pub(super) fn remove(path: &Path) -> io::Result<()> {
     if !is_one(path) {
         return Ok(());
     }
     let (parent, name) = split(path)?;
     match btrfs::destroy(parent.as_fd(), name) {
-        // A container has made subvolumes of its own, which go as directories do once they are empty.
+        // A container has created nested subvolumes. They can be removed like directories once they are empty.
         Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => {
             hold(path, u64::MAX)?;
             fs::remove_dir_all(path)

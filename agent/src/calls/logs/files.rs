@@ -131,7 +131,7 @@ impl Files {
             self.offset += begin as u64;
             if self.rest.len() > LINE_BYTES_MAX {
                 self.offset += self.rest.len() as u64;
-                self.rest.clear(); // not of our writing
+                self.rest.clear(); // the monitor never writes such long lines
             }
             return Ok(true);
         }

@@ -1,4 +1,4 @@
-//! One question of a probe: by HTTP, gRPC or TCP to the pod's address from the node's network, or by a process in the container.
+//! Executes one probe attempt: by HTTP, gRPC or TCP from the node's network to the pod's address, or by a process in the container.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,14 +19,14 @@ use super::{grpc, http};
 use crate::pod::env;
 use crate::pod::monitor::{Client, MonitorError};
 
-/// How much of a process's output is looked at; Kubernetes' own limit.
+/// The maximum output of an exec probe that is read; Kubernetes' limit.
 const OUTPUT_BYTES_MAX: usize = 10 << 10;
-/// How much of it is told.
+/// The maximum output that is included in a failure message.
 const TOLD_BYTES_MAX: usize = 256;
-/// More than a probe's own time that its process may take to be ended and told of.
+/// The time beyond a probe's timeout for killing its process and reporting the exit.
 const END_WAIT: Duration = Duration::from_secs(5);
 
-/// The run that a probe is about.
+/// The container run to probe.
 #[derive(Clone, Debug)]
 pub(in crate::pod) struct Target {
     /// The pod's address.
@@ -37,20 +37,20 @@ pub(in crate::pod) struct Target {
     pub(in crate::pod) run: String,
 }
 
-/// What a question came to; with what a person wants to know.
+/// The result of a probe attempt, with a message for the user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Answer {
     Well,
-    /// It counts as well, and is told.
+    /// Counts as a success, and is reported as an event.
     Warning(String),
     Failed(String),
-    /// Nothing came out about the container, and nothing is counted (Kubernetes 1.34, pkg/kubelet/prober/worker.go, doProbe: "Prober
-    /// error, throw away the result"): it could not be asked, or the answer broke off.
+    /// The probe could not be executed, or the response was truncated. The result is not counted (Kubernetes 1.34,
+    /// pkg/kubelet/prober/worker.go, doProbe: "Prober error, throw away the result").
     Unasked(String),
 }
 
 impl Answer {
-    /// With what it is about before the reason.
+    /// Prefixes the message of a failure with its context.
     pub(super) fn about(self, what: &str) -> Self {
         match self {
             Self::Failed(reason) => Self::Failed(format!("{what}: {reason}")),
@@ -60,7 +60,7 @@ impl Answer {
     }
 }
 
-/// Why a connection could not be made: for want of something here, which is no fault of the container, or because nobody answers.
+/// Classifies a connection error. A lack of resources on the node is not a failure of the container.
 pub(super) fn unreached(error: &io::Error) -> Answer {
     match moment::passes(error) || error.kind() == io::ErrorKind::AddrNotAvailable {
         true => Answer::Unasked(error.to_string()),
@@ -68,7 +68,7 @@ pub(super) fn unreached(error: &io::Error) -> Answer {
     }
 }
 
-/// Asks once.
+/// Executes a probe once.
 pub(super) async fn ask(probe: &Probe, container: &Container, target: &Target, timeout: Duration) -> Answer {
     match &probe.handler {
         Some(Handler::Exec(exec)) => {
@@ -85,11 +85,12 @@ pub(super) async fn ask(probe: &Probe, container: &Container, target: &Target, t
             Err(reason) => Answer::Unasked(reason),
         },
         Some(Handler::Grpc(action)) => grpc::check(action, target.address, timeout).await,
-        None => Answer::Unasked("the probe says nothing of how to ask".to_owned()),
+        None => Answer::Unasked("the probe has no handler".to_owned()),
     }
 }
 
-/// Asks by HTTP for a hook: any answer is one (Kubernetes, pkg/kubelet/lifecycle/handlers.go, runHTTPHandler).
+/// Sends the HTTP request of a lifecycle hook. Any response counts as success (Kubernetes, pkg/kubelet/lifecycle/handlers.go,
+/// runHTTPHandler).
 pub(in crate::pod) async fn call(
     get: &HttpGetAction,
     container: &Container,
@@ -107,7 +108,7 @@ pub(super) fn timed_out(timeout: Duration) -> String {
     format!("no answer within {} s", timeout.as_secs())
 }
 
-/// A port by its number, or by its name among the container's.
+/// Resolves a port number, or the name of one of the container's ports.
 fn port(port: Option<&IntOrString>, container: &Container) -> Result<u16, String> {
     let number = match port.and_then(|port| port.value.as_ref()) {
         Some(Value::Number(number)) => *number,
@@ -116,11 +117,11 @@ fn port(port: Option<&IntOrString>, container: &Container) -> Result<u16, String
             .iter()
             .find(|port| port.name == *name)
             .map(|port| port.container_port)
-            .or_else(|| name.parse().ok()) // a number between quotes
+            .or_else(|| name.parse().ok()) // a quoted number
             .ok_or_else(|| format!("the container has no port named {name}"))?,
         None => return Err("no port".to_owned()),
     };
-    u16::try_from(number).map_err(|_| format!("{number} is no port"))
+    u16::try_from(number).map_err(|_| format!("{number} is not a valid port"))
 }
 
 async fn connect(host: &str, port: u16, target: &Target, timeout: Duration) -> Answer {
@@ -137,7 +138,7 @@ async fn connect(host: &str, port: u16, target: &Target, timeout: Duration) -> A
     answer.about(&format!("dial tcp {host}:{port}"))
 }
 
-/// A command with the variables that the manifest itself gives values (Kubernetes, ExpandContainerCommandOnlyStatic).
+/// Expands the variables in a command that have literal values in the manifest (Kubernetes, ExpandContainerCommandOnlyStatic).
 fn expanded(command: &[String], container: &Container) -> Vec<String> {
     let variables: BTreeMap<&str, &str> = container
         .env
@@ -153,7 +154,7 @@ fn expanded(command: &[String], container: &Container) -> Vec<String> {
 async fn run(command: &[String], target: &Target, timeout: Duration) -> Answer {
     match run_to_end(command, target, timeout).await {
         Ok(answer) => answer,
-        // No such program, say, or a container that has just ended.
+        // For example, the program does not exist or the container has just exited.
         Err(error) => Answer::Unasked(chain(&error)),
     }
 }

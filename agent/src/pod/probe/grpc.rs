@@ -1,5 +1,5 @@
-//! A question by gRPC, as Kubernetes asks it (1.34, pkg/probe/grpc/grpc.go): by gRPC's own health protocol (grpc/grpc,
-//! doc/health-checking.md), without TLS.
+//! The gRPC probe, as in Kubernetes (1.34, pkg/probe/grpc/grpc.go). It uses the gRPC health checking protocol (grpc/grpc,
+//! doc/health-checking.md) without TLS.
 
 use std::error::Error;
 use std::io;
@@ -18,7 +18,7 @@ use super::ask::{Answer, timed_out, unreached};
 
 const AGENT: &str = "kube-probe/1.34 bulkhead-probe";
 const CHECK: &str = "/grpc.health.v1.Health/Check";
-/// What a server answers that is well, of UNKNOWN, SERVING, NOT_SERVING and SERVICE_UNKNOWN.
+/// The status of a healthy server; an index into `STATUSES`.
 const SERVING: i32 = 1;
 const STATUSES: [&str; 4] = ["UNKNOWN", "SERVING", "NOT_SERVING", "SERVICE_UNKNOWN"];
 
@@ -34,10 +34,10 @@ struct HealthCheckResponse {
     status: i32,
 }
 
-/// Asks a container at `address`.
+/// Probes the container at `address`.
 pub(super) async fn check(action: &GrpcAction, address: IpAddr, timeout: Duration) -> Answer {
     let Ok(port) = u16::try_from(action.port) else {
-        return Answer::Unasked(format!("{} is no port", action.port));
+        return Answer::Unasked(format!("{} is not a valid port", action.port));
     };
     let server = SocketAddr::new(address, port);
     let asked = tokio::time::timeout(timeout, ask(server, &action.service)).await;
@@ -96,7 +96,7 @@ fn refused(status: &Status) -> String {
     }
 }
 
-/// What the kernel said, if the failure comes of that.
+/// Returns the I/O error in the chain of causes, if there is one.
 fn of_kernel<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a io::Error> {
     let mut cause = Some(error);
     while let Some(error) = cause {

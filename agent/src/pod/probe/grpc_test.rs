@@ -15,7 +15,7 @@ use super::*;
 const HERE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Serves what it is asked for, but for `slow`, which it never answers, and `ill`.
+/// A health server. The service `slow` never responds, `ill` is not serving, and `other` is unknown.
 #[derive(Clone)]
 struct Health;
 

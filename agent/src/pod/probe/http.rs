@@ -1,7 +1,7 @@
-//! A question by HTTP as Kubernetes asks it (1.34, pkg/probe/http: http.go and request.go): redirects on the same host are followed
-//! and the last answer counts, one to another host is well with a warning, and no certificate is looked at.
+//! The HTTP probe, as in Kubernetes (1.34, pkg/probe/http: http.go and request.go). Redirects to the same host are followed, and the last
+//! response decides. A redirect to another host is a success with a warning. Certificates are not verified.
 //!
-//! Deviation: HTTP/1.1 alone, which every server that speaks HTTP/2 over TLS speaks too.
+//! Deviation: only HTTP/1.1 is used, which every server with HTTP/2 over TLS also supports.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -28,27 +28,27 @@ use super::ask::{Answer, timed_out, unreached};
 use super::url::Url;
 use crate::unverified;
 
-/// Requests of one question: Go's client stops at the tenth redirect.
+/// The maximum number of requests per attempt. Go's client stops at the tenth redirect.
 const REQUESTS_MAX: usize = 10;
-/// How much of an answer's body is read.
+/// The maximum number of bytes that are read of a response body.
 const BODY_BYTES_MAX: usize = 10 << 10;
-/// Header lines of an answer; more is no answer.
+/// The maximum number of header lines in a response; more is an error.
 const HEADERS_MAX: usize = 1_000;
-/// Servers tell probes by the begin of it: they let them in without a password, and redirect others alone.
+/// Servers recognize probes by the prefix `kube-probe/`, and exempt them from authentication and redirects.
 const AGENT: HeaderValue = HeaderValue::from_static("kube-probe/1.34 bulkhead-probe");
 
-/// An answer's head, and the rest of it.
+/// A response whose body has not been read yet.
 pub(super) struct Head {
     status: StatusCode,
     location: Option<String>,
     body: Incoming,
-    /// The body ends with the connection: nothing else says how long it is.
+    /// The body has no declared length, so it ends when the connection closes.
     open_ended: bool,
     /// Drives the connection.
     _connection: AbortOnDropHandle<()>,
 }
 
-/// Asks a container at `address`, or the host that the probe names.
+/// Probes the container at `address`, or the host that the probe specifies.
 pub(super) async fn get(action: &HttpGetAction, port: u16, address: IpAddr, timeout: Duration) -> Answer {
     let deadline = Instant::now() + timeout;
     match last_answer(action, port, address, timeout).await {
@@ -57,7 +57,7 @@ pub(super) async fn get(action: &HttpGetAction, port: u16, address: IpAddr, time
     }
 }
 
-/// The answer to which redirects on the same host lead; or why there is none.
+/// Follows redirects to the same host, and returns the final response or the failure.
 pub(super) async fn last_answer(
     action: &HttpGetAction,
     port: u16,
@@ -89,7 +89,7 @@ pub(super) async fn last_answer(
         if next.host() != first.host() {
             return Ok(head);
         }
-        // A name that the probe has given is kept for as long as nobody names another place.
+        // The probe's own Host header is kept until a redirect has an absolute URL.
         if Url::is_absolute(location) {
             named = None;
         }
@@ -102,17 +102,17 @@ pub(super) async fn last_answer(
     )))
 }
 
-/// Go, net/http, redirectBehavior.
+/// Whether Go follows this redirect status (net/http, redirectBehavior).
 fn is_followed(status: StatusCode) -> bool {
     matches!(status.as_u16(), 301 | 302 | 303 | 307 | 308)
 }
 
-/// What the last answer says. An answer that breaks off says nothing.
+/// Evaluates the final response. A truncated response gives no result.
 async fn verdict(mut head: Head, deadline: Instant) -> Answer {
     let body = match timeout_at(deadline, read(&mut head.body, head.open_ended)).await {
         Ok(Ok(body)) => body,
-        Ok(Err(error)) => return Answer::Unasked(format!("the answer broke off: {}", chain(&error))),
-        Err(_) => return Answer::Unasked("the answer did not end in time".to_owned()),
+        Ok(Err(error)) => return Answer::Unasked(format!("the response was truncated: {}", chain(&error))),
+        Err(_) => return Answer::Unasked("timed out reading the response".to_owned()),
     };
     match head.status.as_u16() {
         200..=299 => Answer::Well,
@@ -130,7 +130,7 @@ async fn read(body: &mut Incoming, open_ended: bool) -> Result<Vec<u8>, hyper::E
         let data = match body.frame().await {
             None => break,
             Some(Ok(frame)) => frame.into_data().unwrap_or_default(),
-            // Many servers end a connection without TLS's word for it.
+            // Many servers close the connection without a TLS close_notify.
             Some(Err(error)) if open_ended && is_end(&error) => break,
             Some(Err(error)) => return Err(error),
         };
@@ -151,7 +151,7 @@ fn is_end(error: &hyper::Error) -> bool {
     false
 }
 
-/// Headers of all requests, and the name of the host if the probe gives one.
+/// Returns the headers for all requests, and the probe's own Host header if it has one.
 fn headers(given: &[HttpHeader]) -> Result<(HeaderMap, Option<HeaderValue>), String> {
     let mut headers = HeaderMap::new();
     for header in given {
@@ -161,7 +161,7 @@ fn headers(given: &[HttpHeader]) -> Result<(HeaderMap, Option<HeaderValue>), Str
         let value = value.map_err(|_| format!("invalid header field value for {:?}", header.name))?;
         headers.append(name, value);
     }
-    // Where there are several the first one counts; an empty one takes away what would be sent without it.
+    // The first of several values decides. An empty value suppresses the default header.
     for (name, default) in [(USER_AGENT, AGENT), (ACCEPT, HeaderValue::from_static("*/*"))] {
         match headers.get(&name) {
             None => drop(headers.insert(name, default)),
@@ -170,7 +170,7 @@ fn headers(given: &[HttpHeader]) -> Result<(HeaderMap, Option<HeaderValue>), Str
         }
     }
     let host = headers.remove(HOST).filter(|host| !host.is_empty());
-    // They would tell of a body, and there is none (Go, net/http, reqWriteExcludeHeader).
+    // These headers describe a body, and the request has none (Go, net/http, reqWriteExcludeHeader).
     for name in [CONTENT_LENGTH, TRANSFER_ENCODING, TRAILER] {
         headers.remove(name);
     }
@@ -207,7 +207,7 @@ async fn ask(
     exchange(stream.map_err(|error| failed(&error))?, request).await
 }
 
-/// What the server is told whom one wants; nothing for an address, or a name that is none.
+/// Returns the name for SNI. No SNI is sent for an IP address or an invalid name.
 fn server_name(url: &Url, peer: SocketAddr) -> ServerName<'static> {
     let name = ServerName::try_from(url.host().to_owned());
     name.unwrap_or_else(|_| ServerName::IpAddress(peer.ip().into()))
@@ -228,7 +228,7 @@ where
         .await
         .map_err(failed)?;
     let connection = tokio::spawn(async move {
-        // What it fails with, the request does too.
+        // The request fails with the same error.
         if let Err(error) = connection.await {
             tracing::trace!(%error, "a probe's connection ended");
         }
@@ -251,10 +251,10 @@ fn chain(error: &hyper::Error) -> String {
     runtime::monitor::chain(error)
 }
 
-/// As Kubernetes' probes (`InsecureSkipVerify`): they ask whether a container answers, not who it is.
+/// Like Kubernetes' probes (`InsecureSkipVerify`), this checks that a container responds, not its identity.
 static UNVERIFIED: LazyLock<Arc<rustls::ClientConfig>> = LazyLock::new(|| {
     let mut config = unverified::client();
-    config.resumption = rustls::client::Resumption::disabled(); // each question is a new one
+    config.resumption = rustls::client::Resumption::disabled(); // each probe does a full handshake
     Arc::new(config)
 });
 

@@ -12,7 +12,7 @@ use super::*;
 const HERE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Answers each request by what is given for its path, and keeps what was asked.
+/// A server that responds according to the request's path, and records the requests.
 struct Server {
     port: u16,
     asked: Arc<Mutex<Vec<String>>>,
@@ -72,7 +72,7 @@ async fn serve(
     let path = request.split(' ').nth(1).unwrap().to_owned();
     asked.lock().unwrap().push(request);
     let answer = answer(&path);
-    // Whoever has read enough closes first.
+    // The client may close the connection before it has read everything.
     drop(stream.write_all(answer.as_bytes()).await);
     if answer.contains("X-Hang") {
         std::future::pending::<()>().await;
@@ -100,7 +100,7 @@ async fn a_status_from_200_to_399_is_well_after_any_number_of_interim_ones() {
     for (answer, expected) in [
         ("HTTP/1.1 200 OK\r\n\r\n", Some(true)),
         ("HTTP/1.0 204\r\nContent-Length: 0\r\n\r\n", Some(true)),
-        ("HTTP/1.1 302 Found\r\n\r\n", Some(true)), // nowhere
+        ("HTTP/1.1 302 Found\r\n\r\n", Some(true)), // no Location
         ("HTTP/1.1 304 Not Modified\r\nLocation: /x\r\n\r\n", Some(true)),
         (
             "HTTP/1.1 103 Early Hints\r\nLink: </x>\r\n\r\nHTTP/1.1 200 OK\r\n\r\n",
@@ -115,7 +115,7 @@ async fn a_status_from_200_to_399_is_well_after_any_number_of_interim_ones() {
         ("HTTP/1.1 500\r\n\r\n", Some(false)),
         ("SSH-2.0-x\r\n", Some(false)),
         ("", Some(false)),
-        // It breaks off: nothing is known.
+        // A truncated response gives no result.
         ("HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nhalf", None),
     ] {
         let server = Server::new(move |_| answer.to_owned()).await;
@@ -148,7 +148,7 @@ async fn the_last_answer_on_the_same_host_counts() {
     assert_eq!(ask("/good").await, Answer::Well);
     assert!(
         matches!(ask("/away").await, Answer::Warning(_)),
-        "nobody is asked there"
+        "a redirect to another host is not followed"
     );
     assert!(is_failure(&ask("/ftp").await, "unsupported"));
     let before = server.asked().len();
@@ -223,7 +223,7 @@ async fn time_is_that_of_the_whole_question_and_a_long_body_is_not_waited_for() 
     ));
 }
 
-/// Signs with nonsense, as somebody whose key is too short for our library.
+/// Produces invalid signatures, to simulate a server whose key is too short for rustls.
 #[derive(Clone, Debug)]
 struct Nonsense(SignatureScheme);
 
@@ -265,7 +265,7 @@ async fn no_certificate_is_looked_at() {
             .unwrap()
             .with_no_client_auth()
             .with_cert_resolver(Arc::new(SingleCertAndKey::from(key)));
-        // Its end comes without TLS's word for it.
+        // The server closes the connection without a TLS close_notify.
         let server = Server::with(|_| "HTTP/1.1 200 OK\r\n\r\nfine".to_owned(), Some(tls)).await;
         for host in ["", "localhost"] {
             let action = HttpGetAction {

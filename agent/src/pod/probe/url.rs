@@ -1,10 +1,10 @@
-//! Where a question by HTTP goes, and where a redirect leads from there (RFC 3986, section 5.2). Pure.
+//! The URL of an HTTP probe, and the resolution of redirects against it (RFC 3986, section 5.2). Pure.
 
 use std::fmt::{self, Display, Formatter, Write};
 
 use http::Uri;
 
-/// An address of HTTP or HTTPS.
+/// An HTTP or HTTPS URL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Url {
     tls: bool,
@@ -16,7 +16,7 @@ pub(super) struct Url {
 }
 
 impl Url {
-    /// `path` as a person writes it, with a query or without.
+    /// `path` is the unencoded path from the manifest, with an optional query.
     pub(super) fn new(tls: bool, host: &str, port: u16, path: &str) -> Self {
         let slash = if path.starts_with('/') { "" } else { "/" };
         Self {
@@ -51,12 +51,12 @@ impl Url {
         }
     }
 
-    /// Whether a Location names a host.
+    /// Whether a Location has a scheme.
     pub(super) fn is_absolute(location: &str) -> bool {
         scheme(location).is_some()
     }
 
-    /// Where a Location leads from here.
+    /// Resolves a Location against this URL.
     pub(super) fn join(&self, location: &str) -> Result<Self, &'static str> {
         let own = if self.tls { "https" } else { "http" };
         let (scheme, rest) = match scheme(location) {
@@ -98,7 +98,7 @@ impl Display for Url {
     }
 }
 
-/// What stands before the first colon, if it is a scheme.
+/// Returns the text before the first colon if it is a valid scheme.
 fn scheme(location: &str) -> Option<&str> {
     let (scheme, _) = location.split_once(':')?;
     let letters = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'-' | b'.');
@@ -106,7 +106,7 @@ fn scheme(location: &str) -> Option<&str> {
         .then_some(scheme)
 }
 
-/// Path and query of a reference, seen from a path with a query.
+/// Resolves the path and query of a reference against those of the base.
 fn resolve(base: &str, reference: &str) -> String {
     let reference = reference.split('#').next().unwrap_or_default();
     let base_path = base.split('?').next().unwrap_or_default();
@@ -129,7 +129,7 @@ fn resolve(base: &str, reference: &str) -> String {
     })
 }
 
-/// RFC 3986, section 5.2.4, of a path that begins with a slash.
+/// Removes dot segments from an absolute path (RFC 3986, section 5.2.4).
 fn without_dots(path: &str) -> String {
     let mut parts: Vec<&str> = Vec::new();
     let mut directory = false;
@@ -145,7 +145,7 @@ fn without_dots(path: &str) -> String {
     format!("/{}{end}", parts.join("/"))
 }
 
-/// What a request line can't carry as it is, in percent signs; without the fragment, which is nobody's but the asker's.
+/// Percent-encodes the bytes that are invalid in a request line, and drops the fragment, which is never sent.
 fn encode(target: &str) -> String {
     let target = target.split('#').next().unwrap_or_default();
     let bytes = target.as_bytes();
@@ -159,7 +159,7 @@ fn encode(target: &str) -> String {
         };
         match plain {
             true => encoded.push(char::from(*byte)),
-            false => write!(encoded, "%{byte:02X}").expect("a String takes all"),
+            false => write!(encoded, "%{byte:02X}").expect("writing to a String cannot fail"),
         }
     }
     encoded

@@ -1,5 +1,5 @@
-//! Another size in the kernel. The pod's group is raised before those of its containers and lowered after them: none of them may have
-//! more than it has.
+//! Applies a new size to the cgroups. The pod's limits are raised before those of its containers and lowered after them, because a child's
+//! limit must not exceed its parent's.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -16,25 +16,25 @@ use runtime::spec::ContainerSpec;
 use super::resources;
 use crate::durable;
 
-/// The present run of a container.
+/// The current run of a container.
 pub(super) struct Run {
-    /// With the size that it is to have.
+    /// The container with its target size.
     pub(super) container: Container,
     pub(super) id: String,
-    /// It has ended, or is to: the next one has the new size.
+    /// The run has exited or is about to be stopped. The next run gets the new size.
     pub(super) ends: bool,
-    /// What it is held to, as isolation is compared with it.
+    /// The specification that is in force, which the isolation check compares with the kernel.
     pub(super) spec: Option<Arc<ContainerSpec>>,
-    /// Where that is put down for later agents.
+    /// The file in which `spec` is stored for later agents.
     pub(super) file: PathBuf,
 }
 
-/// Why the kernel has not got a size yet.
+/// The reason why a size has not been applied yet.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Hindrance {
     #[error("{0}")]
     Waits(String),
-    /// Its processes would be killed.
+    /// Lowering the limit would cause an OOM kill.
     #[error("{who} uses {} of memory, more than its new limit of {}: it keeps the old one until it uses less", shown(*.uses), shown(*.limit))]
     InUse { who: String, uses: u64, limit: u64 },
     #[error("{0}")]
@@ -46,7 +46,7 @@ fn shown(bytes: u64) -> String {
 }
 
 impl Hindrance {
-    /// That of the pod's condition.
+    /// Returns the reason for the pod's condition.
     pub(super) fn reason(&self) -> &'static str {
         match self {
             Hindrance::Waits(_) => "",
@@ -54,7 +54,7 @@ impl Hindrance {
         }
     }
 
-    /// The same but for what is in use, which would be news for the cluster's log with each try.
+    /// Compares without the current usage, which would otherwise cause a status update and a Raft entry at every retry.
     pub(super) fn is_like(&self, other: &Hindrance) -> bool {
         match (self, other) {
             (
@@ -74,7 +74,8 @@ fn failed(error: impl Error) -> Hindrance {
     Hindrance::Error(chain(&error))
 }
 
-/// Does all that can be done now, and notes in `seen` what the containers have then. Err: the first thing that could not.
+/// Applies every change that is possible now, and stores the containers' actual resources in `seen`. Returns the first change that was not
+/// possible as the error.
 pub(super) fn resize(
     layout: &Layout,
     path: &Path,
@@ -101,7 +102,7 @@ pub(super) fn resize(
     group.update(&whole).map_err(failed)
 }
 
-/// Writes those limits that are above what the group has.
+/// Writes only the limits that are higher than the cgroup's current ones.
 fn raise(group: &Cgroup, wanted: &LinuxResources) -> Result<(), Hindrance> {
     let has = group.values().map_err(failed)?;
     let is_above = |wanted: Option<i64>, has: Option<u64>| {
@@ -124,7 +125,7 @@ fn raise(group: &Cgroup, wanted: &LinuxResources) -> Result<(), Hindrance> {
     group.update(&more).map_err(failed)
 }
 
-/// Whether a group can do with a lower limit of memory; files that it has only cached the kernel takes back.
+/// Fails if a cgroup's working set exceeds the new memory limit. Page cache is not counted, because the kernel reclaims it.
 fn fits(group: &Cgroup, wanted: &LinuxResources, who: &str) -> Result<(), Hindrance> {
     let Some(limit) = wanted.memory().and_then(|memory| memory.limit()) else {
         return Ok(());
@@ -140,7 +141,7 @@ fn fits(group: &Cgroup, wanted: &LinuxResources, who: &str) -> Result<(), Hindra
     }
 }
 
-/// Cpu is written also where memory has to wait.
+/// Resizes one run. The CPU limit is applied even if the memory limit has to wait.
 fn resize_run(group: &Cgroup, run: &mut Run) -> Result<(), Hindrance> {
     let who = format!("container {}", run.container.name);
     if run.ends {

@@ -53,7 +53,7 @@ fn walk(directory: &OwnedFd, group: Option<u32>, owner: &Owner, depth: usize) ->
         }
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let found = match openat(directory, name, flags, Mode::empty()) {
-            Err(Errno::NOENT) => continue, // removed since
+            Err(Errno::NOENT) => continue, // removed since the listing
             found => found?,
         };
         if give_one(found.as_fd(), group, owner)? == FileType::Directory {
@@ -69,7 +69,7 @@ fn give_one(file: BorrowedFd<'_>, group: Option<u32>, owner: &Owner) -> io::Resu
     let found = fstat(file)?;
     let kind = FileType::from_raw_mode(found.st_mode);
     if kind == FileType::Symlink {
-        return Ok(kind); // whoever may read its directory may read it
+        return Ok(kind); // symbolic links have no permissions of their own
     }
     if let Some(group) = group {
         if found.st_gid != group {
@@ -110,7 +110,7 @@ mod tests {
             close(path);
         }
         std::os::unix::fs::symlink(&outside, data.join("link")).unwrap();
-        // Only root gives files to a group of others.
+        // Only root can assign files to an arbitrary group.
         let own = rustix::process::getegid().as_raw();
         let group = if rustix::process::geteuid().is_root() {
             2000

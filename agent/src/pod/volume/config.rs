@@ -180,7 +180,7 @@ pub(super) fn write(
         if name == Path::new(DATA) || name == target || names.contains(&name) {
             continue;
         }
-        let kind = entry.file_type().map_err(files::failed("look at", path))?;
+        let kind = entry.file_type().map_err(files::failed("inspect", path))?;
         if kind.is_symlink() {
             files::remove_file(&entry.path())?;
         } else if name.as_os_str().as_encoded_bytes().starts_with(b"..") {

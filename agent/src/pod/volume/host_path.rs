@@ -1,4 +1,4 @@
-//! Files and directories of the node.
+//! hostPath volumes.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io;
@@ -9,8 +9,8 @@ use proto::v1::HostPathVolumeSource;
 
 use super::VolumeError;
 
-/// Looks whether the path is what its type says, and makes it where the type says so (Kubernetes, "hostPath volume
-/// types"). Without a type nothing is looked at, and engines make a directory of what is not there.
+/// Checks that the path matches its type, and creates it if the type requests that (Kubernetes, "hostPath volume types"). Without a type
+/// nothing is checked, and a missing path is created as a directory, as container engines do.
 pub(super) fn prepare(source: &HostPathVolumeSource) -> Result<(), VolumeError> {
     let path = Path::new(&source.path);
     let failed = |action: &'static str| {
@@ -53,7 +53,7 @@ pub(super) fn prepare(source: &HostPathVolumeSource) -> Result<(), VolumeError> 
     let found = match fs::metadata(path) {
         Ok(found) => holds(&found.file_type()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => false,
-        Err(error) => return Err(failed("look at")(error)),
+        Err(error) => return Err(failed("inspect")(error)),
     };
     match found {
         true => Ok(()),

@@ -53,16 +53,16 @@ pub(super) enum VolumeError {
     },
     #[error("pvc/{claim} has no volume any more")]
     NoVolume { claim: String },
-    #[error("failed to give the files of pvc/{claim} to the pod's group")]
+    #[error("failed to apply the pod's fsGroup to pvc/{claim}")]
     Claim { claim: String, source: std::io::Error },
     #[error(transparent)]
     Label(#[from] SecurityError),
     #[error(
-        "mountPropagation: {propagation} needs a shared mount of the node, and {} is on none: `mount --make-rshared /` makes all shared",
+        "mountPropagation: {propagation} needs a shared mount of the node, but {} is not on one: run `mount --make-rshared /` on the node",
         .path.display()
     )]
     Propagation { path: PathBuf, propagation: String },
-    #[error("volumes of NFS are for pods with `hostUsers: true`: the kernel maps no ids of them")]
+    #[error("NFS volumes require `hostUsers: true`, because the kernel cannot idmap NFS mounts")]
     Users,
     #[error("the pod has no volume `{name}`")]
     Unknown { name: String },
@@ -149,7 +149,7 @@ impl Volumes<'_> {
     fn prepare_one(&self, volume: &Volume, account: &account::Content) -> Result<(), VolumeError> {
         match &volume.source {
             Some(Source::HostPath(host)) => host_path::prepare(host),
-            Some(Source::Nfs(_)) => Ok(()), // mounted before, by a process of its own
+            Some(Source::Nfs(_)) => Ok(()), // already mounted by a separate process
             Some(Source::ConfigMap(_) | Source::Secret(_)) => self.prepare_files(volume, account),
             Some(Source::DownwardApi(_) | Source::Projected(_)) => self.prepare_projected(volume, account),
             Some(Source::PersistentVolumeClaim(claim)) => self.prepare_claim(claim),
@@ -232,7 +232,7 @@ impl Volumes<'_> {
         let new = self.paths.volume(&format!(".{name}"));
         files::make_dir(&new, 0o777)?;
         self.own(&new, 0o777, self.fs_group())?;
-        Ok(fs::rename(&new, &path).map_err(files::failed("put in place", &path))?)
+        Ok(fs::rename(&new, &path).map_err(files::failed("finish creating", &path))?)
     }
 
     /// Sets the owner and mode of a volume's root. With `fsGroup`, its files belong to that group (Kubernetes, "Configure a Security

@@ -1,4 +1,4 @@
-//! Files of several sources in one directory, and fields of the pod as files. All of it changes at once, as a ConfigMap's files do.
+//! Projected and downwardAPI volumes. All their files are updated atomically, like those of a ConfigMap volume.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -14,21 +14,21 @@ use crate::configs::Content;
 use crate::node_status::Room;
 use crate::pod::{account, downward};
 
-/// Kubernetes has a ConfigMap of this name in each namespace, with the CA for who has a token. Here it comes with the token, unless
-/// somebody has made one.
+/// In Kubernetes, each namespace has a ConfigMap of this name with the cluster's CA. Here the CA arrives with the pod's token, unless a
+/// user has created this ConfigMap.
 const CA_MAP: &str = "kube-root-ca.crt";
 
 /// One of the sources of a volume.
 enum Part<'a> {
-    /// Of a ConfigMap or a Secret.
+    /// Keys of a ConfigMap or a Secret.
     Keys(config::Source<'a>),
     /// Fields of the pod.
     Fields(&'a [DownwardApiVolumeFile]),
-    /// A token of its service account.
+    /// A ServiceAccount token.
     Token(&'a ServiceAccountTokenProjection),
 }
 
-/// The sources of a volume that is put together here, and the mode of its files. None of others.
+/// Returns the sources and the default file mode of a projected or downwardAPI volume, and `None` for other volumes.
 fn parts(volume: &Volume) -> Option<(Vec<Part<'_>>, Option<i32>)> {
     match volume.source.as_ref()? {
         volume::Source::DownwardApi(it) => Some((vec![Part::Fields(&it.items)], it.default_mode)),
@@ -87,7 +87,7 @@ pub(in crate::pod) fn fields(volume: &Volume) -> impl Iterator<Item = &str> {
 }
 
 impl Volumes<'_> {
-    /// Makes the volume or brings it up to date. Where something of it has gone it stays as it is.
+    /// Creates or updates the volume. If a source was deleted, the volume stays unchanged.
     pub(super) fn prepare_projected(
         &self,
         volume: &Volume,
@@ -103,7 +103,7 @@ impl Volumes<'_> {
             Part::Fields(_) => false,
         };
         if parts.iter().any(is_secret) {
-            // Never on a disk.
+            // Secrets and tokens are never written to a disk.
             self.tmpfs(&path, None, 0o755, self.fs_group())?;
         }
         let payload = match self.payload(parts, mode, account) {
@@ -122,7 +122,7 @@ impl Volumes<'_> {
         )?)
     }
 
-    /// Of two sources with the same path the later one shows.
+    /// Collects the files of all sources. For equal paths, the later source wins.
     fn payload(
         &self,
         parts: Vec<Part<'_>>,
@@ -168,7 +168,7 @@ impl Volumes<'_> {
                         .meant_for(audience)
                         .cloned()
                         .ok_or_else(|| VolumeError::Account {
-                            reason: format!("the controller gave no token for `{audience}`"),
+                            reason: format!("the controller issued no token for `{audience}`"),
                         })?;
                     payload.insert(PathBuf::from(path), (token, config::mode(default_mode, group)));
                 }

@@ -1,6 +1,5 @@
-//! Whether mounts that are made in a volume later are passed on between the node and a container (Kubernetes, "Volumes", "Mount
-//! propagation"). The kernel passes on what is made in mounts of one peer group alone: a volume that lies in none would keep its mounts
-//! to itself in silence.
+//! Mount propagation between the node and a container (Kubernetes, "Volumes", "Mount propagation"). The kernel propagates only within a
+//! peer group, so a volume outside any peer group is rejected; it would otherwise silently propagate nothing.
 
 use std::fs::File;
 use std::io;
@@ -10,7 +9,7 @@ use std::path::Path;
 
 use super::VolumeError;
 
-/// The option of the bind mount; the reason where the volume's own mount passes nothing on.
+/// Returns the bind mount's option. Fails if the mount that contains the volume cannot propagate.
 pub(super) fn option(propagation: &str, source: &Path) -> Result<&'static str, VolumeError> {
     let (option, groups): (_, &[&str]) = match propagation {
         "HostToContainer" => ("rslave", &["shared:", "master:"][..]),
@@ -18,7 +17,7 @@ pub(super) fn option(propagation: &str, source: &Path) -> Result<&'static str, V
         _ => return Ok("rprivate"),
     };
     let fields = fields(source).map_err(|error| VolumeError::HostPath {
-        action: "look for the mount of",
+        action: "find the mount of",
         path: source.to_owned(),
         source: error,
     })?;
@@ -34,7 +33,7 @@ pub(super) fn option(propagation: &str, source: &Path) -> Result<&'static str, V
     }
 }
 
-/// The optional fields of the mount that a path is on, as `shared:1`.
+/// Returns the optional mountinfo fields, such as `shared:1`, of the mount that contains a path.
 fn fields(path: &Path) -> io::Result<Vec<String>> {
     let file = File::options()
         .read(true)
@@ -47,7 +46,7 @@ fn fields(path: &Path) -> io::Result<Vec<String>> {
     Ok(optional(&mounts, id))
 }
 
-/// Of a mount by its number, in the text of a mountinfo file (proc_pid_mountinfo(5)).
+/// Finds the optional fields of the mount with this id in a mountinfo file (proc_pid_mountinfo(5)).
 fn optional(mounts: &str, id: &str) -> Vec<String> {
     let line = mounts.lines().find(|line| line.split(' ').next() == Some(id));
     let fields = line.into_iter().flat_map(|line| line.split(' ').skip(6));

@@ -1,5 +1,5 @@
-//! A part of a volume. What lies in a volume is the container's, links too, so the way is walked with the volume as its root
-//! (CVE-2017-1002101, CVE-2021-25741); the mount's source is the descriptor that was opened, not its name.
+//! Opens a volume's `subPath` safely. A container controls the volume's contents, including symbolic links, so the path is resolved with
+//! the volume as its root (CVE-2017-1002101, CVE-2021-25741). The mount source is the opened descriptor, not the path.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
@@ -17,15 +17,15 @@ fn open_in(root: BorrowedFd<'_>, path: &Path) -> Result<OwnedFd, Errno> {
     openat2(root, path, flags, Mode::empty(), within)
 }
 
-/// Opens a part of a volume; directories that are missing are made where the volume may be written, with the mode of the
-/// volume's root, so that whoever may write there may write in them; as root's inside and of its group when `give` says so.
+/// Opens a path inside a volume. If `writable`, missing directories are created with the mode of the volume's root, so that they have the
+/// same writers. If `give` is set, they belong to the container's root user and to the group of the volume's root.
 pub(super) fn open(
     volume: &Path,
     sub_path: &str,
     writable: bool,
     give: Option<&Owner>,
 ) -> io::Result<OwnedFd> {
-    // By O_PATH: a hostPath may have become a FIFO, whose open(2) waits.
+    // Use O_PATH, because a hostPath may have become a FIFO, on which open(2) blocks.
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let root = rustix::fs::open(volume, flags, Mode::empty())?;
     let mut path = PathBuf::new();
@@ -38,12 +38,12 @@ pub(super) fn open(
             Err(Errno::NOENT) if writable => {
                 match mkdirat(&here, name, Mode::from_raw_mode(0o755)) {
                     Ok(()) => {
-                        // The new directory itself: somebody in the volume may have put a link in its place.
+                        // Do not follow links, because a container may have replaced the new directory with one.
                         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
                         let made = openat(&here, name, flags, Mode::empty())?;
                         make_like(root.as_fd(), made.as_fd(), give)?;
                     }
-                    // Made meanwhile, or a link into nowhere: the open below tells.
+                    // It was created meanwhile, or is a dangling link. The open below decides.
                     Err(Errno::EXIST) => {}
                     Err(error) => return Err(error.into()),
                 }
@@ -55,21 +55,21 @@ pub(super) fn open(
     Ok(here)
 }
 
-/// Gives a new directory what it has in common with its volume's root.
+/// Gives a new directory the mode and group of the volume's root.
 fn make_like(root: BorrowedFd<'_>, made: BorrowedFd<'_>, give: Option<&Owner>) -> io::Result<()> {
     let top = fstat(root)?;
     if let Some(owner) = give {
         let (uid, gid) = (Uid::from_raw(owner.root), Gid::from_raw(top.st_gid));
         chownat(made, "", Some(uid), Some(gid), AtFlags::EMPTY_PATH)?;
-        // A new file has its directory's type but its maker's level: ours, without the pod's categories.
+        // A new file inherits its directory's SELinux type but its creator's level, which lacks the pod's categories.
         owner.mark_open(made)?;
     }
-    // After the owner: chown(2) takes set-id bits away. By a name, as fchmod(2) does not take O_PATH.
+    // Set the mode after the owner, because chown(2) clears set-id bits. Use a path, because fchmod(2) rejects O_PATH descriptors.
     let name = format!("/proc/self/fd/{}", made.as_raw_fd());
     Ok(chmod(name, Mode::from_raw_mode(top.st_mode))?)
 }
 
-/// A name under which another process of root's finds what this process holds open.
+/// Returns a path through which another root process can open this descriptor.
 pub(super) fn name(fd: &OwnedFd) -> PathBuf {
     PathBuf::from(format!("/proc/{}/fd/{}", std::process::id(), fd.as_raw_fd()))
 }

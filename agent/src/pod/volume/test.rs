@@ -41,7 +41,7 @@ fn source(items: &[(&str, &str)]) -> ConfigMapVolumeSource {
     }
 }
 
-/// Brings a volume up to date with one map of that name, or without.
+/// Updates a volume from this ConfigMap, or with the ConfigMap missing.
 fn prepare(path: &Path, source: &ConfigMapVolumeSource, map: Option<ConfigMap>) -> Result<(), VolumeError> {
     let volume = Volume {
         source: Some(Source::ConfigMap(source.clone())),
@@ -91,7 +91,7 @@ fn a_config_map_shows_and_changes_at_once() {
     assert_eq!(fs::read_to_string(path.join("colour")).unwrap(), "red");
     assert_eq!(visible(&path), ["colour", "new"]);
     assert!(!path.join(before).exists(), "old content is removed");
-    // Gone from the cluster: the files stay.
+    // The files stay after the ConfigMap is deleted.
     prepare(&path, &source(&[]), None).unwrap();
     assert_eq!(visible(&path), ["colour", "new"]);
 }
@@ -118,7 +118,7 @@ fn places_for_other_mounts_outlive_changes() {
         prepare(&path, &source(&[("colour", "deep/colour")]), Some(map(entries))).unwrap();
     };
     update(&[("colour", "green")]);
-    // As the runtime makes them, with the volume as the container sees it.
+    // Create mount points as the runtime does.
     fs::create_dir(path.join("nested")).unwrap();
     fs::write(path.join("file"), "").unwrap();
     fs::write(path.join("deep/x.conf"), "").unwrap();
