@@ -25,23 +25,40 @@ type Running = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// All subsystems, with their names for logs.
 const ALL: &[(&str, Run)] = &[
-    ("connections", |node, services, reached| {
-        Box::pin(connections::run(node, services, reached))
+    ("connections", |_, services, reached| {
+        Box::pin(connections::run(services, reached))
     }),
     ("dns", |node, services, reached| {
-        Box::pin(dns::run(node, services, reached))
+        Box::pin(dns::run(
+            node.context.settings.run_dir.clone(),
+            node.context.cluster.clone(),
+            services,
+            reached,
+        ))
     }),
     ("encryption", |node, services, reached| {
-        Box::pin(encryption::run(node, services, reached))
+        Box::pin(encryption::run(
+            node.context.name.clone(),
+            node.context.network_changes(),
+            node.context.settled.clone(),
+            node.travel.clone(),
+            services,
+            reached,
+        ))
     }),
     ("ingress", |node, services, reached| {
         Box::pin(ingress::run(node, services, reached))
     }),
     ("policies", |node, services, reached| {
-        Box::pin(policy::run(node, services, reached))
+        Box::pin(policy::run(node.context.network_changes(), services, reached))
     }),
     ("services", |node, services, reached| {
-        Box::pin(services::run(node, services, reached))
+        Box::pin(services::run(
+            node.context.name.clone(),
+            node.context.network_changes(),
+            services,
+            reached,
+        ))
     }),
     ("volumes", |node, services, reached| {
         let context = &node.context;

@@ -357,6 +357,9 @@ pub(super) fn remove_all(paths: &Paths) -> Result<(), FileError> {
 
 #[cfg(test)]
 mod tests {
+    use std::error::Error;
+    use std::process::Command;
+
     use super::*;
     use proto::v1::{ObjectMeta, PodSpec};
     use rustix::process::{Resource, getrlimit, setrlimit};
@@ -434,12 +437,12 @@ mod tests {
     }
 
     #[test]
-    fn a_lack_of_open_files_is_not_taken_for_a_node_without_resolvers() {
+    fn emfile_is_not_mistaken_for_a_missing_resolv_conf() {
         // The limit applies to all threads, so the test runs again in its own process.
         const ALONE: &str = "BULKHEAD_TEST_ALONE";
         if std::env::var_os(ALONE).is_none() {
             let mut again = Command::new(std::env::current_exe().unwrap());
-            again.arg("a_lack_of_open_files_is_not_taken").env(ALONE, "1");
+            again.arg("emfile_is_not_mistaken").env(ALONE, "1");
             let said = String::from_utf8(again.output().unwrap().stdout).unwrap();
             assert!(said.contains("ok. 1 passed"), "{said}");
             return;
@@ -448,23 +451,8 @@ mod tests {
         limit.current = Some(0);
         setrlimit(Resource::Nofile, limit).unwrap();
         let error = node_resolver(false).expect_err("a transient error must be returned");
-        assert_eq!(error.source.raw_os_error(), Some(Errno::MFILE.raw_os_error()));
-    }
-
-    #[test]
-    fn a_tree_is_removed_however_deep_it_is_nested() {
-        let temp = tempfile::tempdir().unwrap();
-        let top = temp.path().join("top");
-        fs::create_dir(&top).unwrap();
-        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let mut here = rustix::fs::open(&top, flags, Mode::empty()).unwrap();
-        for _ in 0..2_000 {
-            rustix::fs::mkdirat(&here, "d", Mode::from_raw_mode(0o700)).unwrap();
-            here = rustix::fs::openat(&here, "d", flags, Mode::empty()).unwrap();
-        }
-        remove_tree(&top).unwrap();
-        assert!(!top.exists());
-        remove_tree(&top).unwrap();
+        let cause: &io::Error = error.source().unwrap().downcast_ref().unwrap();
+        assert_eq!(cause.raw_os_error(), Some(Errno::MFILE.raw_os_error()));
     }
 
     #[test]
