@@ -1,3 +1,5 @@
+//! Tests the reassembly and filtering of CRI log lines.
+
 use proptest::prelude::*;
 
 use super::*;

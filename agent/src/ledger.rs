@@ -2,10 +2,10 @@
 //!
 //! The ledger is one file, which is synced before the agent acts on a change. A second process cannot open it. From `allot` to
 //! `vacate` or `release`, a user id range, an address or a pair of SELinux categories has at most one holder, also across crashes.
-//! Each ledger claims its own partition of the machine's ranges and pairs (`claim`), so two agents on one machine never allocate the
+//! Each ledger claims its own partition of the machine's ranges and pairs (`partition`), so two agents on one machine never allocate the
 //! same one.
 //!
-//! The file is verified when it is opened (`integrity`), and a damaged file is rebuilt (`pod::recover`). An entry that cannot be
+//! The file is verified when it is opened (`integrity`), and a damaged file is rebuilt (`pod::state::recover`). An entry that cannot be
 //! decoded is skipped until a controller sends it again.
 
 mod allot;

@@ -1,3 +1,5 @@
+//! Tests the ledger's persistence, allocation and handling of damage.
+
 use super::*;
 use proto::v1::ObjectMeta;
 

@@ -1,7 +1,7 @@
 //! The agent's process, from start to stop.
 //!
 //! The agent loads the ledger before it connects, so a node starts its pods without a controller. On exit it leaves monitors and
-//! containers running, and the next agent adopts them. Only when the machine shuts down does `halt` terminate them.
+//! containers running, and the next agent adopts them. Only when the machine shuts down does `shutdown` terminate them.
 
 use std::future::Future;
 use std::io;
@@ -177,7 +177,7 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
         node: identity.name.clone(),
         told: objects.services(),
     };
-    // The network is opened before the pods' actors, which would otherwise wait for it. `wiring` retries after a failure.
+    // The network is opened before the pods' actors, which would otherwise wait for it. `network_reconciler` retries after a failure.
     let known = facts.borrow().clone();
     let told = peers.borrow().clone();
     let opened = match &known {

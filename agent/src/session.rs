@@ -4,7 +4,7 @@
 //! A session may break at any time: the desired state is written to the ledger before a pod's actor receives it, and every new
 //! session starts with a full report.
 //!
-//! The session has its own thread (`run`) and never waits for pods or the ledger (`deeds`), because a late heartbeat would cost the
+//! The session has its own thread (`run`) and never waits for pods or the ledger (`updates`), because a late heartbeat would cost the
 //! node its pods. A heartbeat asserts that the agent is responsive, so none is sent while the agent is stalled (`health`).
 
 mod deeds;

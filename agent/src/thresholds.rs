@@ -113,7 +113,7 @@ pub struct Thresholds {
 }
 
 impl Thresholds {
-    /// The kubelet's defaults. `garbage` covers `imagefs.available<15%`, because images are on the same disk.
+    /// The kubelet's defaults. `gc` covers `imagefs.available<15%`, because images are on the same disk.
     pub const USUAL: &str = "memory.available<100Mi,nodefs.available<10%,nodefs.inodesFree<5%";
 
     /// Sets how long pressure is still reported after a threshold was last crossed.

@@ -1,3 +1,5 @@
+//! Tests the creation, reporting and removal of volumes.
+
 use proto::v1::{ObjectMeta, PersistentVolumeClaimVolumeSource, Volume};
 use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
 

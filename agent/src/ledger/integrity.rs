@@ -4,7 +4,7 @@
 //! verified at every start. This needs no format of its own, so it also covers the files of earlier releases.
 //!
 //! A damaged file is renamed, and then a new one is created. A crash in between leaves no ledger, which the next start treats
-//! like an empty one. `pod::recover` refills an empty ledger.
+//! like an empty one. `pod::state::recover` refills an empty ledger.
 
 use std::any::Any;
 use std::fs;

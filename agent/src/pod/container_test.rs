@@ -1,3 +1,5 @@
+//! Tests the runtime specification of a container's run.
+
 use super::*;
 use crate::image::ImageConfig;
 use proto::v1::{ObjectMeta, SecurityContext, VolumeMount};

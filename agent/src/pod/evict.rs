@@ -1,7 +1,7 @@
 //! Fails a pod without removing it: when its Job gives it up, when it exceeds one of its limits, or under node pressure
 //! (`crate::pressure`).
 //!
-//! One limit is `activeDeadlineSeconds`. The others limit disk usage, which is measured (`scratch`).
+//! One limit is `activeDeadlineSeconds`. The others limit disk usage, which is measured (`ephemeral_storage`).
 
 use std::sync::Arc;
 

@@ -342,7 +342,7 @@ pub(super) fn remove_file(path: &Path) -> Result<(), FileError> {
     }
 }
 
-/// Removes all of a pod's files except its logs, which `garbage` removes later.
+/// Removes all of a pod's files except its logs, which `gc` removes later.
 pub(super) fn remove_all(paths: &Paths) -> Result<(), FileError> {
     for directory in [&paths.monitor, &paths.data] {
         if directory.exists() {

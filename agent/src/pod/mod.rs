@@ -1,10 +1,9 @@
 //! Runs each pod in its own task, the actor.
 //!
-//! `actor` observes the pod, gets the next step from `plan`, executes it (`execute`), and reports the result (`status`). `plan`,
-//! `status`, `env`, `resources`, `backoff` and the counting part of `probe` are pure. `spec` converts a pod to the runtime's input;
-//! `volume`, `files` and `image` prepare its files. `monitor` is the client of the process that owns the pod's containers, which
-//! survives the agent and is adopted by the next one. `evict` measures volumes that have a limit. `resize` changes the `size` of
-//! running containers.
+//! `actor` observes the pod, gets the next step from `plan`, which is pure, executes it (`lifecycle`), and records and reports the
+//! result (`state`). `oci` converts a pod to the runtime's input, and `volume`, `files` and `image` prepare its files. `monitor` is the
+//! client of the process that owns the pod's containers, which survives the agent and is adopted by the next one. `resize` changes the
+//! CPU and memory of running containers. `context` holds the node-wide handles that all actors share.
 //!
 //! Invariants: no step assumes that the previous one completed; the remains of a crash are adopted or removed; a pod is reported gone
 //! only when its logs are all that is left on the node.

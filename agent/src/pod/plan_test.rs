@@ -1,3 +1,5 @@
+//! Tests `plan` with simulated steps.
+
 use super::*;
 use crate::pod::actor::steps_max;
 

@@ -1,3 +1,5 @@
+//! Tests pod phases, conditions and container statuses.
+
 use super::*;
 use crate::pod::record::Eviction;
 use proto::v1::ObjectMeta;

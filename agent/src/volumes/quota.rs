@@ -2,7 +2,7 @@
 //!
 //! Some kernels accept limits without enforcing them. Each disk is therefore probed, and a size counts as enforced only if a write beyond a
 //! trial limit was rejected. A volume gets its project while it is empty, and the project is stored on disk. A volume without a project is
-//! measured instead. The ephemeral storage of pods is limited in the same way (`crate::pod::scratch`).
+//! measured instead. The ephemeral storage of pods is limited in the same way (`crate::pod::ephemeral_storage`).
 
 use std::fs::{self, File};
 use std::hash::{DefaultHasher, Hash, Hasher};

@@ -1,3 +1,5 @@
+//! Tests project quotas against the real kernel.
+
 use std::process::Command;
 
 use super::*;

@@ -1,3 +1,5 @@
+//! Tests gRPC probes against a local health server.
+
 use std::convert::Infallible;
 use std::task::{Context, Poll};
 

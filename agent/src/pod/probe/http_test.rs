@@ -1,3 +1,5 @@
+//! Tests HTTP probes against a local server.
+
 use std::sync::Mutex;
 
 use proto::v1::HttpHeader;

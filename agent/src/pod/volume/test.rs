@@ -1,3 +1,5 @@
+//! Tests ConfigMap, Secret and hostPath volumes, subPaths and mount options.
+
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 
