@@ -10,7 +10,6 @@ use std::time::{Duration, SystemTime};
 use proto::v1::PodStatus;
 
 use crate::image::{self, ImageError};
-use crate::node::Node;
 use crate::pods::Pods;
 
 /// Time between two collections, as in the kubelet.
@@ -30,46 +29,46 @@ const LOG_BYTES_MAX: u64 = 1 << 30;
 const LOG_DEPTH_MAX: usize = 4;
 
 /// Collects garbage now and at every interval, until the task is dropped.
-pub(crate) async fn run(node: Arc<Node>, pods: Arc<Pods>) {
+pub(crate) async fn run(store: Arc<image::Store>, logs_dir: PathBuf, pods: Arc<Pods>) {
     loop {
-        let (node, pods) = (node.clone(), pods.clone());
+        let (store, logs_dir, pods) = (store.clone(), logs_dir.clone(), pods.clone());
         let work = tokio::task::spawn_blocking(move || {
-            if let Err(error) = collect_images(&node, &pods) {
+            if let Err(error) = collect_images(&store, &pods) {
                 let cause = runtime::monitor::chain(&error);
                 tracing::warn!(cause, "failed to remove unused images");
             }
             let known = pods.uids().into_iter().collect();
-            if let Err(error) = collect_logs(&node.settings.logs_dir(), &known, SystemTime::now()) {
-                tracing::warn!(%error, "failed to remove logs of pods that are gone");
+            if let Err(error) = collect_logs(&logs_dir, &known, SystemTime::now()) {
+                tracing::warn!(%error, "failed to remove the logs of deleted pods");
             }
         });
         if let Err(error) = work.await {
-            tracing::error!(%error, "looking for garbage failed");
+            tracing::error!(%error, "garbage collection failed");
         }
         tokio::time::sleep(INTERVAL).await;
     }
 }
 
-fn collect_images(node: &Node, pods: &Pods) -> Result<(), ImageError> {
-    let store: &image::Store = &node.images;
+fn collect_images(store: &image::Store, pods: &Pods) -> Result<(), ImageError> {
     store.collect_partial()?;
     if store.disk_used_percent()? < DISK_HIGH {
         return Ok(());
     }
-    remove_images(node, pods, || Ok(store.disk_used_percent()? <= DISK_LOW))?;
+    remove_images(store, pods, || Ok(store.disk_used_percent()? <= DISK_LOW))?;
     if store.disk_used_percent()? >= DISK_HIGH {
-        tracing::warn!("the disk stays over {DISK_HIGH} percent: every image left is in use or new");
+        tracing::warn!(
+            "disk usage is still above {DISK_HIGH} percent: all remaining images are in use or new"
+        );
     }
     Ok(())
 }
 
 /// Removes unused images one by one, until `is_enough` returns true.
 pub(crate) fn remove_images(
-    node: &Node,
+    store: &image::Store,
     pods: &Pods,
     is_enough: impl Fn() -> Result<bool, ImageError>,
 ) -> Result<(), ImageError> {
-    let store: &image::Store = &node.images;
     let Some(statuses) = pods.statuses() else {
         return Ok(()); // the agent has just started
     };
@@ -96,7 +95,7 @@ pub(crate) fn remove_images(
         if image.is_some_and(|image| is_new(image.created_ms, now)) {
             continue;
         }
-        tracing::info!(reference, "the disk fills up: removing an unused image");
+        tracing::info!(reference, "the disk is filling up: removing an unused image");
         store.remove(&reference)?;
     }
     Ok(())
@@ -132,7 +131,7 @@ struct Log {
 
 fn collect_logs(directory: &Path, known: &BTreeSet<String>, now: SystemTime) -> io::Result<()> {
     for path in condemned(logs_but(directory, |uid| known.contains(uid))?, now) {
-        tracing::debug!(path = %path.display(), "removing logs of a pod that is gone");
+        tracing::debug!(path = %path.display(), "removing the logs of a deleted pod");
         fs::remove_dir_all(&path)?;
     }
     Ok(())
@@ -147,7 +146,7 @@ pub(crate) fn remove_logs(
     let mut logs = logs_but(directory, is_needed)?;
     logs.sort_by_key(|log| log.changed);
     for log in logs.iter().take_while(|_| !is_enough()) {
-        tracing::info!(path = %log.path.display(), "the disk fills up: removing logs of a pod that has ended");
+        tracing::info!(path = %log.path.display(), "the disk is filling up: removing the logs of a terminated pod");
         fs::remove_dir_all(&log.path)?;
     }
     Ok(())

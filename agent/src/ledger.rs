@@ -2,10 +2,10 @@
 //!
 //! The ledger is one file, which is synced before the agent acts on a change. A second process cannot open it. From `allot` to
 //! `vacate` or `release`, a user id range, an address or a pair of SELinux categories has at most one holder, also across crashes.
-//! Each ledger claims its own partition of the machine's ranges and pairs (`claim`), so two agents on one machine never allocate the
+//! Each ledger claims its own partition of the machine's ranges and pairs (`partition`), so two agents on one machine never allocate the
 //! same one.
 //!
-//! The file is verified when it is opened (`integrity`), and a damaged file is rebuilt (`pod::recover`). An entry that cannot be
+//! The file is verified when it is opened (`integrity`), and a damaged file is rebuilt (`pod::state::recover`). An entry that cannot be
 //! decoded is skipped until a controller sends it again.
 
 mod allot;
@@ -27,13 +27,14 @@ use runtime::spec::IdRange;
 use serde::{Deserialize, Serialize};
 
 pub use allot::Want;
-pub use change::Change;
+pub(crate) use change::key_of;
+pub use change::{Change, ItemChanges};
 pub use claim::{CLAIMS, ClaimError};
 pub use integrity::Damage;
 pub use volume::VolumeNote;
 
 use self::allot::{Pool, Taken};
-use crate::node::ClusterFacts;
+use crate::cluster::ClusterFacts;
 
 /// Single values by name.
 const VALUES: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("values");
@@ -89,7 +90,7 @@ pub enum LedgerError {
         /// The decoding error.
         reason: String,
     },
-    /// No part of the machine's ids could be claimed.
+    /// No partition of the machine's ids could be claimed.
     #[error("failed to claim user ids")]
     Claim(#[from] ClaimError),
     /// A resource is exhausted.
@@ -99,7 +100,7 @@ pub enum LedgerError {
         what: &'static str,
     },
     /// No controller has assigned the node's pod CIDR yet.
-    #[error("this node has no range of pod addresses yet: no controller has told it one")]
+    #[error("this node has no pod CIDR yet: no controller has assigned one")]
     NoRange,
 }
 
@@ -310,7 +311,7 @@ impl Ledger {
                 slots.insert(uid, &*to_json(SLOTS_NAME, &slot)?)?;
                 put_value(&transaction, ADDRESS, &u64::from(last).to_le_bytes())?;
             } else if slot != Slot::default() {
-                return Ok(slot); // it was synced, and the pod with it
+                return Ok(slot); // the slot and the pod are already synced
             }
             slot
         };
@@ -500,7 +501,7 @@ fn number(bytes: &[u8], what: &str) -> Result<u64, LedgerError> {
 fn unless_damaged<T>(read: Result<T, LedgerError>) -> Result<Option<T>, LedgerError> {
     match read {
         Err(error @ LedgerError::Damaged { .. }) => {
-            tracing::error!(%error, "going on without it until a controller tells it again");
+            tracing::error!(%error, "skipping the entry until a controller sends it again");
             Ok(None)
         }
         read => read.map(Some),

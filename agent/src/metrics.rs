@@ -4,16 +4,17 @@ use std::fmt::Write;
 use std::sync::Arc;
 
 use service::metrics::Source;
+use tokio::sync::watch;
 
 use crate::health::Health;
-use crate::node::Node;
+use crate::network::Network;
 use crate::node_status;
 use crate::pods::Pods;
 
 /// The sources of the metrics.
 #[derive(Clone)]
 pub(crate) struct Shown {
-    pub(crate) node: Arc<Node>,
+    pub(crate) network: watch::Receiver<Option<Arc<Network>>>,
     pub(crate) pods: Arc<Pods>,
     pub(crate) health: Arc<Health>,
 }
@@ -34,13 +35,13 @@ impl Source for Shown {
 /// Returns the metrics in Prometheus' text format.
 fn metrics(shown: &Shown) -> Result<String, std::fmt::Error> {
     let pods = shown.pods.counts();
-    let network = shown.node.network.borrow().is_some();
+    let network = shown.network.borrow().is_some();
     let (connections, connections_max) = node_status::connections();
     let rows = [
         (
             "pods",
             "gauge",
-            "Pods that are to be on this node",
+            "Pods that are assigned to this node",
             pods.desired as u64,
         ),
         (
@@ -58,7 +59,7 @@ fn metrics(shown: &Shown) -> Result<String, std::fmt::Error> {
         (
             "sessions_total",
             "counter",
-            "Sessions so far",
+            "Sessions opened with controllers",
             shown.health.sessions(),
         ),
         (
@@ -70,25 +71,25 @@ fn metrics(shown: &Shown) -> Result<String, std::fmt::Error> {
         (
             "calls_total",
             "counter",
-            "Calls carried out",
+            "Client calls executed, such as logs and exec",
             shown.health.calls(),
         ),
         (
             "network_up",
             "gauge",
-            "1 once the pods' network stands",
+            "1 once the pod network is set up",
             u64::from(network),
         ),
         (
             "connections",
             "gauge",
-            "Connections that the kernel follows",
+            "Entries in the conntrack table",
             connections,
         ),
         (
             "connections_max",
             "gauge",
-            "Connections that the kernel can follow; further ones are dropped",
+            "Size of the conntrack table; further connections are dropped",
             connections_max,
         ),
     ];

@@ -13,15 +13,13 @@ use rpc::v1::{Desired as Told, HeldPod, PodReport};
 use tokio::runtime::Handle as Runtime;
 use tokio::sync::{Notify, watch};
 
+pub(crate) use self::found::Inventory;
 use self::found::Remains;
-pub(crate) use self::found::{Inventory, names};
 use crate::configs::Configs;
 use crate::desired::{self, Held};
-use crate::ledger::{Change, LedgerError};
-use crate::network::policy::Tenant;
-use crate::node::Node;
-use crate::pod::{self, Desired, Finished, Handle, Leaving};
-use crate::wiring::tenants;
+use crate::ledger::{Change, Ledger, LedgerError};
+use crate::network::policy::{Identity, Tenant};
+use crate::pod::{self, Desired, Finished, Handle, Leaving, NodeContext};
 
 /// The pause before an actor that crashed is replaced.
 const RESPAWN_PAUSE: Duration = Duration::from_secs(5);
@@ -36,7 +34,7 @@ const REPORT_BYTES_MAX: usize = 1 << 20;
 /// The process has one instance.
 #[derive(Debug)]
 pub(crate) struct Pods {
-    node: Arc<Node>,
+    node: Arc<NodeContext>,
     /// The runtime of all actors. It is not the session's runtime, because heartbeats must not wait for actors.
     runtime: Runtime,
     inner: Mutex<Inner>,
@@ -79,7 +77,7 @@ pub(crate) struct Counts {
 
 impl Pods {
     /// Starts an actor on this runtime for every unfinished pod of the ledger, and for the remains of pods that are no longer desired.
-    pub(crate) fn adopt(node: Arc<Node>, found: Inventory) -> Result<Arc<Self>, LedgerError> {
+    pub(crate) fn adopt(node: Arc<NodeContext>, found: Inventory) -> Result<Arc<Self>, LedgerError> {
         let Inventory {
             held,
             left,
@@ -106,7 +104,7 @@ impl Pods {
             pods.resume(&mut inner, uid, Arc::new(pod));
         }
         for uid in left {
-            tracing::info!(uid, "clearing away what is left of a pod");
+            tracing::info!(uid, "cleaning up after a pod that is no longer desired");
             pods.start(&mut inner, uid, None);
         }
         drop(inner);
@@ -335,7 +333,7 @@ impl Pods {
                 continue;
             };
             if report.status.is_none() && !report.gone {
-                continue; // nothing is known yet
+                continue; // the actor has not reported yet
             }
             bytes += report.encoded_len();
             reports.push(report);
@@ -470,7 +468,7 @@ impl Pods {
         };
         let pod = entry.pod.clone();
         if !gone {
-            tracing::error!(uid, "the task of a pod ended by itself; starting another");
+            tracing::error!(uid, "a pod's actor exited unexpectedly; restarting it");
             self.start(&mut inner, uid.to_owned(), pod);
         } else if pod.is_none() {
             inner.entries.remove(uid);
@@ -506,9 +504,32 @@ async fn first_word(mut report: watch::Receiver<PodReport>) {
             .is_some_and(|status| status.phase != "Pending")
     };
     tokio::select! {
-        _ = report.wait_for(is_worth_it) => {} // also when its actor ends
+        _ = report.wait_for(is_worth_it) => {} // also returns when the actor exits
         () = tokio::time::sleep(FIRST_WORD_MAX) => {}
     }
+}
+
+/// Returns the pods that have an address in the ledger, with their identities. The other pods have no interface yet.
+pub(crate) fn tenants<'a>(
+    ledger: &Ledger,
+    pods: impl Iterator<Item = &'a Pod>,
+) -> Result<Vec<(String, Tenant)>, LedgerError> {
+    let mut tenants = Vec::new();
+    for pod in pods {
+        let uid = desired::uid(pod);
+        let slot = match ledger.slot(uid) {
+            // The pod gets a new slot.
+            Err(LedgerError::Damaged { .. }) => None,
+            slot => slot?,
+        };
+        let Some(address) = slot.and_then(|slot| slot.address) else {
+            continue;
+        };
+        // Only the uid is known of a pod whose entry was damaged.
+        let identity = pod.spec.is_some().then(|| Identity::of(pod));
+        tenants.push((uid.to_owned(), Tenant { address, identity }));
+    }
+    Ok(tenants)
 }
 
 #[cfg(test)]

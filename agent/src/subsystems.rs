@@ -25,26 +25,50 @@ type Running = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// All subsystems, with their names for logs.
 const ALL: &[(&str, Run)] = &[
-    ("connections", |node, services, reached| {
-        Box::pin(connections::run(node, services, reached))
+    ("connections", |_, services, reached| {
+        Box::pin(connections::run(services, reached))
     }),
     ("dns", |node, services, reached| {
-        Box::pin(dns::run(node, services, reached))
+        Box::pin(dns::run(
+            node.context.settings.run_dir.clone(),
+            node.context.cluster.clone(),
+            services,
+            reached,
+        ))
     }),
     ("encryption", |node, services, reached| {
-        Box::pin(encryption::run(node, services, reached))
+        Box::pin(encryption::run(
+            node.context.name.clone(),
+            node.context.network_changes(),
+            node.context.settled.clone(),
+            node.travel.clone(),
+            services,
+            reached,
+        ))
     }),
     ("ingress", |node, services, reached| {
         Box::pin(ingress::run(node, services, reached))
     }),
     ("policies", |node, services, reached| {
-        Box::pin(policy::run(node, services, reached))
+        Box::pin(policy::run(node.context.network_changes(), services, reached))
     }),
     ("services", |node, services, reached| {
-        Box::pin(services::run(node, services, reached))
+        Box::pin(services::run(
+            node.context.name.clone(),
+            node.context.network_changes(),
+            services,
+            reached,
+        ))
     }),
     ("volumes", |node, services, reached| {
-        Box::pin(volumes::run(node, services, reached))
+        let context = &node.context;
+        Box::pin(volumes::run(
+            context.name.clone(),
+            context.volumes.clone(),
+            context.ledger.clone(),
+            services,
+            reached,
+        ))
     }),
 ];
 
@@ -63,7 +87,7 @@ async fn run_these(
     mut services: watch::Receiver<Arc<Services>>,
     reached: watch::Sender<u64>,
 ) {
-    let mut tasks = tokio::task::JoinSet::new(); // they end with this call
+    let mut tasks = tokio::task::JoinSet::new(); // dropping the set cancels the tasks
     let mut each = Vec::new();
     for (name, run) in subsystems {
         let (sender, receiver) = watch::channel(0);
@@ -74,7 +98,7 @@ async fn run_these(
         let revision = services.borrow_and_update().revision;
         for subsystem in &mut each {
             if subsystem.wait_for(|at| *at >= revision).await.is_err() {
-                return; // the agent ends
+                return; // the agent is stopping
             }
         }
         reached.send_replace(revision);
@@ -97,7 +121,10 @@ async fn keep(
         let mut task = tokio::task::JoinSet::new();
         task.spawn(running);
         let ended = task.join_next().await;
-        tracing::error!(?ended, "the node's {name} ended by itself; starting it anew");
+        tracing::error!(
+            ?ended,
+            "the node's {name} subsystem exited unexpectedly; restarting it"
+        );
         tokio::time::sleep(PAUSE).await;
     }
 }
@@ -157,7 +184,7 @@ mod tests {
         let (sender, mut reached) = watch::channel(0);
         let running = run_these(
             &[("slow", slow), ("broken", broken)],
-            light.node.clone(),
+            light.full_node(),
             services,
             sender,
         );

@@ -1,9 +1,12 @@
+//! Tests the creation, reporting and removal of volumes.
+
 use proto::v1::{ObjectMeta, PersistentVolumeClaimVolumeSource, Volume};
 use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
 
 use super::*;
 use crate::ledger::Change;
 use crate::node_test::Light;
+use crate::pod::NodeContext;
 
 const UID: &str = "6d2e1f60-0000-4000-8000-000000000001";
 
@@ -19,11 +22,11 @@ fn orders() -> BTreeSet<String> {
     [UID.to_owned()].into()
 }
 
-fn data(node: &Node) -> PathBuf {
+fn data(node: &NodeContext) -> PathBuf {
     node.settings.volumes_dir().join(UID).join(DATA)
 }
 
-fn publish(node: &Node, made: bool) -> Result<(), VolumeError> {
+fn publish(node: &NodeContext, made: bool) -> Result<(), VolumeError> {
     node.volumes.publish(&node.ledger, "me", "shop/db", &volume(made))
 }
 
@@ -31,7 +34,7 @@ fn publish(node: &Node, made: bool) -> Result<(), VolumeError> {
 fn what_was_there_once_is_never_made_anew() {
     let light = Light::new();
     let node = &light.node;
-    // The controller knows of it, this machine does not: another disk.
+    // The controller has recorded the volume, but this disk does not have it.
     assert!(matches!(publish(node, true), Err(VolumeError::Missing { .. })));
     assert!(!data(node).exists());
     publish(node, false).unwrap();
@@ -41,7 +44,7 @@ fn what_was_there_once_is_never_made_anew() {
     publish(node, false).unwrap();
     publish(node, true).unwrap();
     assert_eq!(fs::read_to_string(data(node).join("rows")).unwrap(), "1");
-    // Gone before the controller has heard of it.
+    // The volume disappears before the controller has recorded it.
     let (there, elsewhere) = (
         node.settings.volumes_dir(),
         node.settings.data_dir.join("elsewhere"),
@@ -50,7 +53,7 @@ fn what_was_there_once_is_never_made_anew() {
     assert!(matches!(publish(node, false), Err(VolumeError::Missing { .. })));
     fs::rename(&elsewhere, there.join(UID)).unwrap();
     publish(node, true).unwrap();
-    // Half of it is not it.
+    // An incomplete volume counts as missing.
     fs::remove_dir_all(data(node)).unwrap();
     node.ledger.forget_volume(UID).unwrap();
     assert!(matches!(publish(node, false), Err(VolumeError::Missing { .. })));
@@ -62,7 +65,7 @@ fn while_their_disk_is_away_nothing_is_made_in_its_place_and_orders_are_kept() {
     let node = &light.node;
     publish(node, false).unwrap();
     fs::write(data(node).join("rows"), "1").unwrap();
-    // As when nobody has mounted it after a restart.
+    // Simulate a disk that was not mounted after a reboot.
     let (there, elsewhere) = (
         node.settings.volumes_dir(),
         node.settings.data_dir.join("elsewhere"),
@@ -77,13 +80,16 @@ fn while_their_disk_is_away_nothing_is_made_in_its_place_and_orders_are_kept() {
         let published = node.volumes.publish(&node.ledger, "me", "shop/db", volume);
         assert!(matches!(published, Err(VolumeError::Away { .. })));
     }
-    assert_eq!(carry_out(node, &orders()), Some(LOOK));
+    assert_eq!(carry_out(&node.volumes, &node.ledger, &orders()), Some(LOOK));
     assert_eq!(node.volumes.told().len(), 1);
-    // The controller has heard of it, and the disk is back.
-    assert_eq!(carry_out(node, &BTreeSet::new()), Some(LOOK));
+    // The controller has withdrawn the order, and then the disk is mounted again.
+    assert_eq!(
+        carry_out(&node.volumes, &node.ledger, &BTreeSet::new()),
+        Some(LOOK)
+    );
     fs::remove_dir(&there).unwrap();
     fs::rename(&elsewhere, &there).unwrap();
-    assert_eq!(carry_out(node, &BTreeSet::new()), None);
+    assert_eq!(carry_out(&node.volumes, &node.ledger, &BTreeSet::new()), None);
     assert!(!there.join(UID).exists());
     assert_eq!(node.ledger.volume(UID).unwrap(), None);
 }
@@ -106,9 +112,9 @@ fn a_new_disk_is_taken_when_somebody_says_so() {
         .publish(&node.ledger, "me", "shop/db", &other)
         .unwrap();
     assert_eq!(
-        carry_out(node, &orders()),
+        carry_out(&node.volumes, &node.ledger, &orders()),
         None,
-        "its data are gone with the old one"
+        "its data was lost with the old disk"
     );
 }
 
@@ -125,7 +131,7 @@ fn a_directory_that_others_have_made_is_neither_made_nor_removed() {
     assert!(matches!(publish(), Err(VolumeError::NoDirectory { .. })));
     fs::create_dir(&path).unwrap();
     publish().unwrap();
-    assert_eq!(carry_out(node, &orders()), None);
+    assert_eq!(carry_out(&node.volumes, &node.ledger, &orders()), None);
     assert!(path.exists());
 }
 
@@ -138,7 +144,7 @@ fn an_agent_that_was_killed_while_it_made_one_begins_again() {
     assert_eq!(node.volumes.told(), []);
     publish(node, false).unwrap();
     assert!(!new.exists());
-    // In place, and not in the ledger yet.
+    // The volume was renamed into place but is not in the ledger yet.
     node.ledger.forget_volume(UID).unwrap();
     publish(node, false).unwrap();
     assert_eq!(node.ledger.volume(UID).unwrap(), Some(VolumeNote::Made));
@@ -151,7 +157,7 @@ fn what_was_half_made_goes_though_nobody_asks_for_it_again() {
     let new = node.settings.volumes_dir().join(format!("{NEW}{UID}"));
     fs::create_dir_all(&new).unwrap();
     fs::write(new.join("image"), "all its room").unwrap();
-    assert_eq!(carry_out(node, &BTreeSet::new()), None);
+    assert_eq!(carry_out(&node.volumes, &node.ledger, &BTreeSet::new()), None);
     assert!(!new.exists());
 }
 
@@ -165,7 +171,7 @@ fn what_can_not_be_removed_keeps_nothing_else() {
         let file = File::create(stays.join("file")).unwrap();
         let flags = ioctl_getflags(&file).unwrap();
         ioctl_setflags(&file, flags | IFlags::IMMUTABLE).unwrap();
-        let again = carry_out(node, &BTreeSet::new());
+        let again = carry_out(&node.volumes, &node.ledger, &BTreeSet::new());
         ioctl_setflags(&file, flags).unwrap();
         assert_eq!((again, stays.exists(), goes.exists()), (Some(AGAIN), true, false));
     }
@@ -177,7 +183,7 @@ fn only_an_order_removes_a_volume_and_it_is_told_until_the_order_goes() {
     let node = &light.node;
     publish(node, false).unwrap();
     fs::write(data(node).join("rows"), "1").unwrap();
-    assert_eq!(carry_out(node, &BTreeSet::new()), None);
+    assert_eq!(carry_out(&node.volumes, &node.ledger, &BTreeSet::new()), None);
     let told = |removed| NodeVolume {
         uid: UID.to_owned(),
         removed,
@@ -185,14 +191,14 @@ fn only_an_order_removes_a_volume_and_it_is_told_until_the_order_goes() {
     };
     assert_eq!(node.volumes.told(), [told(false)]);
     assert!(data(node).join("rows").exists());
-    assert_eq!(carry_out(node, &orders()), None);
+    assert_eq!(carry_out(&node.volumes, &node.ledger, &orders()), None);
     assert_eq!(node.volumes.told(), [told(true)]);
     assert_eq!(names(&node.settings.volumes_dir()).unwrap(), [DISK]);
-    // A second time, as after a restart: there is nothing to remove, which is told too.
+    // A repeated removal, as after a restart, finds nothing and is also reported.
     let again = Volumes::new(&node.settings);
     again.remove(&node.ledger, UID).unwrap();
     assert_eq!(again.told(), [told(true)]);
-    assert_eq!(carry_out(node, &BTreeSet::new()), None);
+    assert_eq!(carry_out(&node.volumes, &node.ledger, &BTreeSet::new()), None);
     assert_eq!(node.volumes.told(), []);
 }
 
@@ -202,7 +208,7 @@ fn what_an_agent_had_begun_to_remove_is_removed_by_the_next() {
     let node = &light.node;
     let gone = node.settings.volumes_dir().join(format!("{GONE}{UID}"));
     fs::create_dir_all(gone.join(DATA).join("deep")).unwrap();
-    assert_eq!(carry_out(node, &BTreeSet::new()), None);
+    assert_eq!(carry_out(&node.volumes, &node.ledger, &BTreeSet::new()), None);
     assert!(!gone.exists());
 }
 
@@ -233,7 +239,7 @@ fn a_pod_that_is_to_go_lets_go_first() {
     };
     let directory = node.settings.monitor_dir("other");
     fs::create_dir_all(&directory).unwrap();
-    fs::write(directory.join(pod::SEEN), other.encode_to_vec()).unwrap();
+    fs::write(directory.join(SEEN), other.encode_to_vec()).unwrap();
     let commit = |pod: &Pod| {
         let change = Change {
             pods: vec![pod.clone()],
@@ -241,9 +247,9 @@ fn a_pod_that_is_to_go_lets_go_first() {
         };
         node.ledger.commit(&change).unwrap();
     };
-    // Nobody wants it here: it runs since before a restart.
+    // The other pod is not desired; it is left from before a restart.
     assert!(matches!(publish(node, true), Err(VolumeError::Held { .. })));
-    assert_eq!(carry_out(node, &orders()), Some(AGAIN));
+    assert_eq!(carry_out(&node.volumes, &node.ledger, &orders()), Some(AGAIN));
     assert!(data(node).exists());
     commit(&other);
     publish(node, true).unwrap();
@@ -253,7 +259,7 @@ fn a_pod_that_is_to_go_lets_go_first() {
     assert!(matches!(publish(node, true), Err(VolumeError::Held { .. })));
     fs::remove_dir_all(directory).unwrap();
     publish(node, true).unwrap();
-    assert_eq!(carry_out(node, &orders()), None);
+    assert_eq!(carry_out(&node.volumes, &node.ledger, &orders()), None);
 }
 
 #[test]
@@ -279,7 +285,7 @@ fn the_cluster_hears_of_a_new_volume_only_once_a_power_cut_would_leave_it() {
     let light = Light::new();
     let node = &light.node;
     assert!(node.volumes.has_disk(&node.ledger).unwrap());
-    // In its place, and that is not synced yet.
+    // The volume is renamed into place, but the rename is not synced yet.
     node.volumes.make("shop/db", &volume(false)).unwrap();
     assert!(data(node).is_dir());
     assert_eq!(node.volumes.told(), []);

@@ -15,6 +15,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::Desired;
 use super::backoff::Backoff;
+use super::context::NodeContext;
 use super::enter::Enter;
 use super::fence::Keeper;
 use super::files::Paths;
@@ -34,7 +35,6 @@ use super::{account, evict, resize};
 use crate::configs::Configs;
 use crate::image::Image;
 use crate::ledger::Slot;
-use crate::node::Node;
 
 /// The longest wait before the wall clock is read again, because the clock may have been changed.
 pub(super) const WAIT_MS_MAX: i64 = 60_000;
@@ -113,7 +113,7 @@ const ARRIVALS_MAX: usize = 64;
 /// The state of one pod's task.
 #[derive(Debug)]
 pub(super) struct Actor {
-    pub(super) node: Arc<Node>,
+    pub(super) node: Arc<NodeContext>,
     pub(super) uid: String,
     pub(super) desired: watch::Receiver<Desired>,
     pub(super) report: watch::Sender<PodReport>,
@@ -166,7 +166,7 @@ pub(super) fn now() -> i64 {
 
 impl Actor {
     pub(super) fn new(
-        node: Arc<Node>,
+        node: Arc<NodeContext>,
         uid: String,
         desired: watch::Receiver<Desired>,
         report: watch::Sender<PodReport>,
@@ -294,7 +294,7 @@ impl Actor {
             let others = lingers.into_iter().chain(enters).chain(self.resizing.waits());
             let pause = others.fold(pause, Duration::min);
             tokio::select! {
-                biased; // what is wanted comes first
+                biased; // changes of the desired state have priority
                 changed = self.desired.changed() => match changed {
                     Ok(()) => self.take_desired(),
                     // The agent is stopping; its pods keep running.
@@ -320,7 +320,7 @@ impl Actor {
         self.tend_at = Some(now().saturating_add(TEND_AGAIN_MS));
         let trouble = Trouble {
             reason: "FailedSync",
-            message: format!("the pod's steps lead nowhere; the last of them was {step:?}"),
+            message: format!("the pod's reconcile makes no progress; the last step was {step:?}"),
         };
         self.failed(None, trouble);
     }
@@ -392,7 +392,7 @@ impl Actor {
             .and_then(|pod| find(pod, &name))
             .is_some_and(|container| container.image == reference);
         if !wants {
-            return; // asked for before the image was changed
+            return; // requested before the image reference changed
         }
         let live = self.live.entry(name).or_default();
         match result {
@@ -496,7 +496,7 @@ impl Actor {
         let ledger = |error: &dyn std::error::Error| Trouble {
             reason: "FailedLedger",
             message: format!(
-                "failed to keep the pod's record: {}",
+                "failed to save the pod's record: {}",
                 runtime::monitor::chain(error)
             ),
         };

@@ -1,7 +1,7 @@
 //! Fails a pod without removing it: when its Job gives it up, when it exceeds one of its limits, or under node pressure
 //! (`crate::pressure`).
 //!
-//! One limit is `activeDeadlineSeconds`. The others limit disk usage, which is measured (`scratch`).
+//! One limit is `activeDeadlineSeconds`. The others limit disk usage, which is measured (`ephemeral_storage`).
 
 use std::sync::Arc;
 
@@ -113,7 +113,7 @@ impl Actor {
                     return now_ms;
                 }
                 Err(message) => {
-                    tracing::warn!(uid = self.uid, message, "a pod's volumes were not measured");
+                    tracing::warn!(uid = self.uid, message, "failed to measure a pod's volumes");
                     self.event("Warning", "FailedMeasureVolume", message);
                 }
             }

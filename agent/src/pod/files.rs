@@ -3,20 +3,19 @@
 use std::fs::{self, OpenOptions};
 use std::io::{self, Read, Write};
 use std::net::Ipv4Addr;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::os::fd::{AsRawFd, BorrowedFd};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use nix::mount::{MntFlags, MsFlags, umount2};
 use proto::v1::Pod;
 use runtime::moment;
-use rustix::fs::{Mode, OFlags, XattrFlags};
+use rustix::fs::XattrFlags;
 use rustix::io::Errno;
 
 use super::names::{self, ClusterNames, PodName};
-use crate::image::remove_entry;
-use crate::settings::Settings;
+pub(super) use crate::fs_util::{FileError, failed, is_mounted, remove_tree};
+use crate::settings::{SEEN, Settings};
 
 /// The extended attribute that SELinux reads.
 const SELINUX: &str = "security.selinux";
@@ -25,23 +24,6 @@ const SELINUX: &str = "security.selinux";
 const SMALL_BYTES: u64 = 4 << 20;
 /// The maximum size of a node's file that is copied into a pod.
 const NODE_FILE_BYTES_MAX: u64 = 64 << 10;
-
-/// The file in the monitor's directory that holds the last known pod.
-pub(crate) const SEEN: &str = "pod.pb";
-
-/// A failure to create or remove a pod's file.
-#[derive(Debug, thiserror::Error)]
-#[error("failed to {action} {}", .path.display())]
-pub(crate) struct FileError {
-    action: &'static str,
-    path: PathBuf,
-    source: io::Error,
-}
-
-pub(super) fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> FileError {
-    let path = path.to_owned();
-    move |source| FileError { action, path, source }
-}
 
 /// The locations of a pod's files.
 #[derive(Clone, Debug)]
@@ -189,7 +171,7 @@ fn write(path: &Path, text: &[u8], mode: u32) -> Result<(), FileError> {
     let mut file = OpenOptions::new()
         .write(true)
         .create(true)
-        .truncate(false) // at the end: a full disk would leave nothing of it
+        .truncate(false) // truncate after writing, or a full disk would leave the file empty
         .mode(mode)
         .open(path)
         .map_err(failed("write", path))?;
@@ -210,7 +192,7 @@ pub(super) fn prepare_small(paths: &Paths, owner: &Owner, fresh: bool) -> Result
     let small = paths.small();
     if fresh {
         remove_tree(&paths.runs())?;
-        if is_mounted(&small).map_err(failed("look at", &small))? {
+        if is_mounted(&small).map_err(failed("inspect", &small))? {
             unmount_below(&small)?;
         }
     }
@@ -323,15 +305,9 @@ pub(super) fn read_some(path: &Path, most: u64) -> io::Result<Option<Vec<u8>>> {
     }
 }
 
-/// Whether something is mounted on a directory.
-pub(crate) fn is_mounted(path: &Path) -> io::Result<bool> {
-    let above = path.parent().unwrap_or(path);
-    Ok(path.exists() && fs::metadata(path)?.dev() != fs::metadata(above)?.dev())
-}
-
 /// Creates a directory and mounts a tmpfs or a hugetlbfs on it. An existing mount is kept, because containers may be using it.
 pub(super) fn mount_memory(kind: &str, path: &Path, options: &str, owner: &Owner) -> Result<(), FileError> {
-    if is_mounted(path).map_err(failed("look at", path))? {
+    if is_mounted(path).map_err(failed("inspect", path))? {
         return Ok(());
     }
     make_dir(path, 0o755)?;
@@ -358,30 +334,6 @@ pub(super) fn unmount_below(directory: &Path) -> Result<(), FileError> {
     Ok(())
 }
 
-/// Removes a tree. A missing tree is not an error.
-pub(crate) fn remove_tree(path: &Path) -> Result<(), FileError> {
-    let name = path.file_name().unwrap_or_default();
-    let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-    let parent = rustix::fs::open(path.parent().unwrap_or(path), flags, Mode::empty());
-    match parent.and_then(|parent| remove_entry(parent.as_fd(), name, 0)) {
-        Ok(()) => return Ok(()),
-        Err(Errno::NOENT) if !path.exists() => return Ok(()),
-        Err(_) => {}
-    }
-    // Containers can nest directories deeper than the agent's stack and descriptors allow. rm(1) needs few of either.
-    let status = Command::new("rm")
-        .args(["-rf", "--one-file-system", "--"])
-        .arg(path)
-        .status()
-        .map_err(failed("remove", path))?;
-    match status.success() {
-        true => Ok(()),
-        false => Err(failed("remove", path)(io::Error::other(format!(
-            "rm ended with {status}"
-        )))),
-    }
-}
-
 /// Removes a file. A missing file is not an error.
 pub(super) fn remove_file(path: &Path) -> Result<(), FileError> {
     match fs::remove_file(path) {
@@ -390,7 +342,7 @@ pub(super) fn remove_file(path: &Path) -> Result<(), FileError> {
     }
 }
 
-/// Removes all of a pod's files except its logs, which `garbage` removes later.
+/// Removes all of a pod's files except its logs, which `gc` removes later.
 pub(super) fn remove_all(paths: &Paths) -> Result<(), FileError> {
     for directory in [&paths.monitor, &paths.data] {
         if directory.exists() {
@@ -405,6 +357,9 @@ pub(super) fn remove_all(paths: &Paths) -> Result<(), FileError> {
 
 #[cfg(test)]
 mod tests {
+    use std::error::Error;
+    use std::process::Command;
+
     use super::*;
     use proto::v1::{ObjectMeta, PodSpec};
     use rustix::process::{Resource, getrlimit, setrlimit};
@@ -482,12 +437,12 @@ mod tests {
     }
 
     #[test]
-    fn a_lack_of_open_files_is_not_taken_for_a_node_without_resolvers() {
+    fn emfile_is_not_mistaken_for_a_missing_resolv_conf() {
         // The limit applies to all threads, so the test runs again in its own process.
         const ALONE: &str = "BULKHEAD_TEST_ALONE";
         if std::env::var_os(ALONE).is_none() {
             let mut again = Command::new(std::env::current_exe().unwrap());
-            again.arg("a_lack_of_open_files_is_not_taken").env(ALONE, "1");
+            again.arg("emfile_is_not_mistaken").env(ALONE, "1");
             let said = String::from_utf8(again.output().unwrap().stdout).unwrap();
             assert!(said.contains("ok. 1 passed"), "{said}");
             return;
@@ -495,24 +450,9 @@ mod tests {
         let mut limit = getrlimit(Resource::Nofile);
         limit.current = Some(0);
         setrlimit(Resource::Nofile, limit).unwrap();
-        let error = node_resolver(false).expect_err("a pod would keep this for good");
-        assert_eq!(error.source.raw_os_error(), Some(Errno::MFILE.raw_os_error()));
-    }
-
-    #[test]
-    fn a_tree_is_removed_however_deep_it_is_nested() {
-        let temp = tempfile::tempdir().unwrap();
-        let top = temp.path().join("top");
-        fs::create_dir(&top).unwrap();
-        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let mut here = rustix::fs::open(&top, flags, Mode::empty()).unwrap();
-        for _ in 0..2_000 {
-            rustix::fs::mkdirat(&here, "d", Mode::from_raw_mode(0o700)).unwrap();
-            here = rustix::fs::openat(&here, "d", flags, Mode::empty()).unwrap();
-        }
-        remove_tree(&top).unwrap();
-        assert!(!top.exists());
-        remove_tree(&top).unwrap();
+        let error = node_resolver(false).expect_err("a transient error must be returned");
+        let cause: &io::Error = error.source().unwrap().downcast_ref().unwrap();
+        assert_eq!(cause.raw_os_error(), Some(Errno::MFILE.raw_os_error()));
     }
 
     #[test]

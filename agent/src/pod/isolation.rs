@@ -8,10 +8,10 @@ use runtime::cgroup::Cgroup;
 use runtime::inspect::{self, InspectError, Row};
 
 use super::actor::{Actor, WAIT_MS_MAX};
+use super::context::NodeContext;
 use super::rlimits;
 use super::view::{Limited, RunningContainer, Verdict, View};
 use crate::network::{Bandwidth, NetworkError};
-use crate::node::Node;
 
 /// The interval between two checks.
 const INSPECT_EVERY_MS: i64 = 60_000;
@@ -22,10 +22,10 @@ pub(super) const AFTER_START_MS: i64 = 5;
 #[derive(Debug, thiserror::Error)]
 pub enum IsolationError {
     /// No container is running.
-    #[error("no container of the pod runs")]
+    #[error("no container of the pod is running")]
     NothingRuns,
     /// A file of the kernel could not be read.
-    #[error("failed to look at container {container}")]
+    #[error("failed to inspect container {container}")]
     Inspect {
         /// The container's name.
         container: String,
@@ -33,10 +33,10 @@ pub enum IsolationError {
         source: InspectError,
     },
     /// The bandwidth limits could not be read.
-    #[error("failed to look at the pod's network")]
+    #[error("failed to inspect the pod's network")]
     Network(#[from] NetworkError),
     /// The reading task panicked or was cancelled.
-    #[error("the readback was interrupted")]
+    #[error("the isolation check was interrupted")]
     Interrupted,
 }
 
@@ -53,7 +53,7 @@ impl Actor {
             let uid = self.uid.clone();
             tokio::spawn(async move {
                 if let Err(error) = inspect(&node, &view).await {
-                    tracing::debug!(uid, %error, "isolation was not read back");
+                    tracing::debug!(uid, %error, "the isolation check failed");
                 }
             });
         }
@@ -62,7 +62,7 @@ impl Actor {
 }
 
 /// Reads the isolation of every running container. The verdict becomes part of the pod's status.
-pub(super) async fn inspect(node: &Node, view: &Arc<View>) -> Result<InspectResponse, IsolationError> {
+pub(super) async fn inspect(node: &NodeContext, view: &Arc<View>) -> Result<InspectResponse, IsolationError> {
     let (layout, sandbox, running, limited) = {
         let seen = view.lock();
         (
@@ -157,7 +157,10 @@ fn now() -> Timestamp {
 }
 
 /// One row for each bandwidth limit of the pod.
-async fn network_rows(node: &Node, limited: Option<Limited>) -> Result<Vec<IsolationRow>, IsolationError> {
+async fn network_rows(
+    node: &NodeContext,
+    limited: Option<Limited>,
+) -> Result<Vec<IsolationRow>, IsolationError> {
     let Some(Limited { uid, bandwidth }) =
         limited.filter(|limited| limited.bandwidth != Bandwidth::default())
     else {

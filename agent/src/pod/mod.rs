@@ -1,10 +1,9 @@
 //! Runs each pod in its own task, the actor.
 //!
-//! `actor` observes the pod, gets the next step from `plan`, executes it (`execute`), and reports the result (`status`). `plan`,
-//! `status`, `env`, `resources`, `backoff` and the counting part of `probe` are pure. `spec` converts a pod to the runtime's input;
-//! `volume`, `files` and `image` prepare its files. `monitor` is the client of the process that owns the pod's containers, which
-//! survives the agent and is adopted by the next one. `evict` measures volumes that have a limit. `resize` changes the `size` of
-//! running containers.
+//! `actor` observes the pod, gets the next step from `plan`, which is pure, executes it (`lifecycle`), and records and reports the
+//! result (`state`). `oci` converts a pod to the runtime's input, and `volume`, `files` and `image` prepare its files. `monitor` is the
+//! client of the process that owns the pod's containers, which survives the agent and is adopted by the next one. `resize` changes the
+//! CPU and memory of running containers. `context` holds the node-wide handles that all actors share.
 //!
 //! Invariants: no step assumes that the previous one completed; the remains of a crash are adopted or removed; a pod is reported gone
 //! only when its logs are all that is left on the node.
@@ -14,6 +13,7 @@ mod actor;
 mod adopt;
 mod backoff;
 mod container;
+mod context;
 mod credentials;
 mod downward;
 mod enter;
@@ -88,16 +88,14 @@ use rpc::v1::{ContainerEnd, InspectResponse, PodReport};
 use tokio::sync::watch;
 
 use crate::configs::Configs;
-use crate::node::Node;
 
-pub(crate) use files::{SEEN, is_mounted, remove_tree};
+pub use context::NodeContext;
 pub(crate) use finished::Finished;
 pub(crate) use history::has_terminal_phase;
 pub use isolation::IsolationError;
 pub(crate) use leave::Leaving;
 pub(crate) use size::{Allotments, requested};
 pub use view::ContainerHandle;
-pub(crate) use volume::usage::{Taken, bytes_in, taken_by};
 
 /// The mounts of a container other than its volumes: the default mounts, devices, one per cgroup controller, and the pod's files.
 const OWN_MOUNTS_MAX: usize = 64;
@@ -127,7 +125,7 @@ pub struct Desired {
 /// A handle to a pod on this node. Clones refer to the same pod.
 #[derive(Clone, Debug)]
 pub struct Handle {
-    node: Arc<Node>,
+    node: Arc<NodeContext>,
     report: watch::Receiver<PodReport>,
     view: Arc<view::View>,
     ended: watch::Receiver<bool>,
@@ -135,7 +133,7 @@ pub struct Handle {
 
 /// Starts the actor of a pod, which adopts an existing monitor or cleans up after a crash. The actor exits when the pod is removed or
 /// has stopped for a machine shutdown. It also exits, without touching the pod, when the sender of `desired` is dropped.
-pub fn spawn(node: Arc<Node>, uid: String, desired: watch::Receiver<Desired>) -> Handle {
+pub fn spawn(node: Arc<NodeContext>, uid: String, desired: watch::Receiver<Desired>) -> Handle {
     let (report_sender, report) = watch::channel(PodReport {
         uid: uid.clone(),
         status: None,

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use runtime::monitor::log::rotated;
 
-use crate::calls::cri::{LINE_BYTES_MAX, Place};
+use crate::cri::{LINE_BYTES_MAX, Place};
 
 /// Bytes of a file read at once.
 const READ_BYTES: usize = 64 << 10;
@@ -131,7 +131,7 @@ impl Files {
             self.offset += begin as u64;
             if self.rest.len() > LINE_BYTES_MAX {
                 self.offset += self.rest.len() as u64;
-                self.rest.clear(); // not of our writing
+                self.rest.clear(); // the monitor never writes such long lines
             }
             return Ok(true);
         }

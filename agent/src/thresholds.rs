@@ -1,12 +1,12 @@
-//! When a node is short of something, as a kubelet's `--eviction-hard` says it. Pure.
+//! Eviction thresholds in the syntax of the kubelet's `--eviction-hard`, and the pressure conditions that follow from them. Pure.
 
 use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-/// What a node can be short of, in the order in which that is relieved: memory ends processes by itself.
+/// An eviction signal. Pressure is relieved in this order; memory is first, because the OOM killer does not wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Signal {
+pub(crate) enum Signal {
     Memory,
     Disk,
     Inodes,
@@ -23,8 +23,8 @@ impl Signal {
         }
     }
 
-    /// What the kubelet calls that of which there is too little.
-    pub(super) fn resource(self) -> &'static str {
+    /// The kubelet's name for the signal's resource.
+    pub(crate) fn resource(self) -> &'static str {
         match self {
             Signal::Memory => "memory",
             Signal::Disk => "ephemeral-storage",
@@ -33,11 +33,11 @@ impl Signal {
     }
 }
 
-/// How much there is of something.
+/// The free and the total amount of a resource.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Supply {
-    pub(super) free: u64,
-    pub(super) all: u64,
+pub(crate) struct Supply {
+    pub(crate) free: u64,
+    pub(crate) all: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -46,17 +46,17 @@ enum Least {
     Percent(f64),
 }
 
-/// The least that is to be free of one thing.
+/// The minimum free amount of one resource.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Threshold {
-    pub(super) signal: Signal,
+pub(crate) struct Threshold {
+    pub(crate) signal: Signal,
     least: Least,
-    /// As it was written.
+    /// The amount as written in the flag.
     text: String,
 }
 
 impl Threshold {
-    pub(super) fn is_passed(&self, supply: Supply) -> bool {
+    pub(crate) fn is_passed(&self, supply: Supply) -> bool {
         match self.least {
             Least::Amount(least) => supply.free < least,
             Least::Percent(least) => (supply.free as f64) < supply.all as f64 * least / 100.0,
@@ -64,7 +64,7 @@ impl Threshold {
     }
 }
 
-/// As `memory.available is below 100Mi`.
+/// Formats as `memory.available is below 100Mi`.
 impl fmt::Display for Threshold {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} is below {}", self.signal.name(), self.text)
@@ -81,7 +81,7 @@ impl FromStr for Threshold {
         let signal = Signal::ALL.into_iter().find(|signal| signal.name() == name);
         let signal = signal.ok_or_else(|| {
             let names = Signal::ALL.map(Signal::name).join(", ");
-            format!("`{name}` is none of the signals {names}")
+            format!("`{name}` is not one of the signals {names}")
         })?;
         let least = match text.strip_suffix('%') {
             Some(number) => {
@@ -102,20 +102,21 @@ impl FromStr for Threshold {
     }
 }
 
-/// All thresholds of a node; by default it has none.
+/// The node's eviction thresholds. The default is empty.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Thresholds {
-    /// In the order of their signals, each once.
-    pub(super) all: Vec<Threshold>,
-    /// How long pressure is told after a threshold was last passed, so that a node near one does not take and evict pods in turn.
-    pub(super) lasts: Duration,
+    /// Sorted by signal, with at most one threshold per signal.
+    pub(crate) all: Vec<Threshold>,
+    /// How long pressure is still reported after a threshold was last crossed. This keeps a node near a threshold from alternately
+    /// admitting and evicting pods.
+    pub(crate) lasts: Duration,
 }
 
 impl Thresholds {
-    /// Those of a kubelet. Its `imagefs.available<15%` is `garbage`'s, as images lie on the same disk.
+    /// The kubelet's defaults. `gc` covers `imagefs.available<15%`, because images are on the same disk.
     pub const USUAL: &str = "memory.available<100Mi,nodefs.available<10%,nodefs.inodesFree<5%";
 
-    /// With pressure that is told for so long after one was passed.
+    /// Sets how long pressure is still reported after a threshold was last crossed.
     pub fn lasting(self, lasts: Duration) -> Self {
         Self { lasts, ..self }
     }
@@ -138,6 +139,29 @@ impl FromStr for Thresholds {
     }
 }
 
+/// The messages of the node's pressure conditions. They do not change while the pressure lasts.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Pressure {
+    pub(crate) memory: Option<String>,
+    /// Covers bytes and inodes.
+    pub(crate) disk: Option<String>,
+}
+
+impl Pressure {
+    /// Builds the conditions for the thresholds that are crossed.
+    pub(crate) fn of<'a>(passed: impl Iterator<Item = &'a Threshold>) -> Pressure {
+        let mut pressure = Pressure::default();
+        for threshold in passed {
+            let kind = match threshold.signal {
+                Signal::Memory => &mut pressure.memory,
+                Signal::Disk | Signal::Inodes => &mut pressure.disk,
+            };
+            kind.get_or_insert_with(|| format!("{threshold}, or was recently"));
+        }
+        pressure
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -156,7 +180,7 @@ mod tests {
             let passed = [least - 1, least].map(|free| threshold.is_passed(Supply { free, all }));
             assert_eq!(passed, [true, false], "{threshold}");
         }
-        // As btrfs says of its inodes, of which it makes as many as are needed.
+        // btrfs reports zero inodes, because it allocates them on demand.
         assert!(!inodes.is_passed(Supply { free: 0, all: 0 }));
         assert_eq!("".parse(), Ok(Thresholds::default()));
     }
@@ -164,7 +188,7 @@ mod tests {
     #[test]
     fn what_would_not_be_looked_at_is_refused() {
         for (text, part) in [
-            ("imagefs.available<15%", "none of the signals"),
+            ("imagefs.available<15%", "not one of the signals"),
             ("memory.available>1Gi", "is not SIGNAL<AMOUNT"),
             ("memory.available<101%", "from 0% to 100%"),
             ("memory.available<NaN%", "from 0% to 100%"),
