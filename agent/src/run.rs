@@ -12,11 +12,12 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use service::runtime_thread::Apart;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
 use crate::account::{self, Accounts};
-use crate::apart::Apart;
+
 use crate::calls::Calls;
 use crate::cluster::ClusterFacts;
 use crate::events::Events;
@@ -37,7 +38,7 @@ use crate::session::{Reach, Session};
 use crate::settings::Settings;
 use crate::volumes::Volumes;
 use crate::wiring::{Guarding, Wiring};
-use crate::{address, durable, garbage, halt, idmap, ledger, limits, pressure, renew, subsystems, wiring};
+use crate::{address, durable, garbage, halt, idmap, ledger, pressure, renew, subsystems, wiring};
 
 /// How long startup waits for the network, which usually exists already, before it starts the pods' actors.
 const NETWORK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -134,7 +135,7 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
         return Err(RunError::NotRoot);
     }
     dns::take_over();
-    if let Err(cause) = limits::raise_open_files() {
+    if let Err(cause) = service::open_files::raise_open_files() {
         tracing::warn!(%cause, "failed to raise the limit of open files");
     }
     let mut settings = options.settings;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use proto::state::v1::command_reply::Reply;
 use proto::state::v1::{Command, CommandReply, command};
 use state::State;
-use state::autoscaler::{self, Autoscalers, Decision, Figure, Figures};
+use reconcile::autoscaler::{self, Autoscalers, Decision, Figure, Figures};
 
 use crate::calls::Calls;
 use crate::clock;

@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use rpc::v1::relay_client::RelayClient;
 use rpc::v1::{RenewLeasesRequest, RenewLeasesResponse};
-use state::{LEASE_MS, Lease, State, World};
+use reconcile::{Lease, World};
+use state::{LEASE_MS, State};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
 

@@ -141,7 +141,7 @@ struct Run {
     #[arg(long, env = "BULKHEAD_METRICS_ADDRESS", default_value = "127.0.0.1:7480")]
     metrics_address: SocketAddr,
     /// Finished pods to keep in the cluster before the oldest are deleted; 0 keeps all
-    #[arg(long, env = "BULKHEAD_TERMINATED_POD_GC_THRESHOLD", default_value_t = state::TERMINATED_POD_GC_THRESHOLD)]
+    #[arg(long, env = "BULKHEAD_TERMINATED_POD_GC_THRESHOLD", default_value_t = reconcile::TERMINATED_POD_GC_THRESHOLD)]
     terminated_pod_gc_threshold: usize,
     /// Serve the Kubernetes API for kubectl and other clients, on the API port minus 1000
     #[arg(long, env = "BULKHEAD_KUBE_API", default_value_t = true, action = clap::ArgAction::Set, value_name = "true|false")]

@@ -16,8 +16,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::api::access;
-use crate::api::admit::check_again;
+use crate::admission::access;
+use crate::admission::authorization::check_again;
 use crate::api::status::reading;
 use crate::barrier::Barrier;
 use crate::calls::{Call, Calls};

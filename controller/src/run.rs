@@ -301,7 +301,7 @@ impl Parts {
     pub(crate) fn new(node: &Node) -> Self {
         let sessions = Sessions::new(Reports::default());
         Self {
-            terminated_pod_gc_threshold: state::TERMINATED_POD_GC_THRESHOLD,
+            terminated_pod_gc_threshold: reconcile::TERMINATED_POD_GC_THRESHOLD,
             leases: Leases::default(),
             barrier: Barrier::default(),
             events: Events::new(),
@@ -364,7 +364,7 @@ impl Parts {
         loops.spawn(self.events.clone().forward(node.clone()));
         let join = JoinServer::new(JoinService::new(node.clone(), authorities.clone(), audit.clone()))
             .max_decoding_message_size(join::MESSAGE_BYTES_MAX);
-        let join = api::intake::Bounded::new(join, join::MESSAGE_BYTES_MAX);
+        let join = api::guard::Guard::new(join, join::MESSAGE_BYTES_MAX);
         let (events, calls) = (self.events.clone(), self.calls.clone());
         let figures = self.figures.clone();
         api::routes(

@@ -14,7 +14,7 @@ use proto::v1::{
     PodTemplate, PodTemplateSpec, Quantity, ReplicaSet, ReplicaSetSpec, ResourceRequirements, StatefulSet,
     StatefulSetSpec,
 };
-use state::Board;
+use reconcile::Board;
 
 use super::*;
 use crate::clock::timestamp;

@@ -3,6 +3,7 @@
 use model::{object, read};
 use proto::state::v1::Key;
 use proto::v1::Object;
+use rpc::apply_mode::ApplyMode;
 use tonic::Code;
 
 use crate::cluster::Cluster;
@@ -13,11 +14,10 @@ use crate::verb::apply;
 
 /// Attempts of one update. Status updates cause conflicts too, several times during a rollout.
 const ATTEMPTS_MAX: u32 = 16;
-/// The apply mode that replaces a whole object.
-const REPLACE: &str = "REPLACE";
+
 
 /// An apply mode, and the verb that the history records.
-type How<'a> = (&'a str, &'a str);
+type How<'a> = (ApplyMode, &'a str);
 
 /// Applies `change` to the object and writes it. Returns whether the object changed.
 pub(crate) async fn one(
@@ -27,7 +27,7 @@ pub(crate) async fn one(
     dry_run: bool,
     change: impl Fn(&mut Object) -> Result<(), CtlError>,
 ) -> Result<bool, CtlError> {
-    in_mode(cluster, key, (REPLACE, verb), dry_run, change).await
+    in_mode(cluster, key, (ApplyMode::Replace, verb), dry_run, change).await
 }
 
 /// As [`one`], for resizing the CPU and memory of a pod's containers.
@@ -37,7 +37,7 @@ pub(crate) async fn size(
     dry_run: bool,
     change: impl Fn(&mut Object) -> Result<(), CtlError>,
 ) -> Result<bool, CtlError> {
-    in_mode(cluster, key, ("RESIZE", "resize"), dry_run, change).await
+    in_mode(cluster, key, (ApplyMode::Resize, "resize"), dry_run, change).await
 }
 
 async fn in_mode(
@@ -71,7 +71,7 @@ pub(crate) async fn replace(
     verb: &str,
     dry_run: bool,
 ) -> Result<bool, CtlError> {
-    write(cluster, object, (REPLACE, verb), dry_run).await
+    write(cluster, object, (ApplyMode::Replace, verb), dry_run).await
 }
 
 async fn write(

@@ -3,6 +3,7 @@
 use model::{object, write};
 use proto::state::v1::Key;
 use proto::v1::Object;
+use rpc::apply_mode::ApplyMode;
 
 use crate::cluster::Cluster;
 use crate::error::CtlError;
@@ -62,7 +63,7 @@ impl Made {
         let cluster = open()?;
         place(&cluster.namespace);
         let dry_run = self.is_for_server();
-        let answer = apply::send(&cluster, objects, "CREATE", verb, dry_run)
+        let answer = apply::send(&cluster, objects, ApplyMode::Create, verb, dry_run)
             .await
             .map_err(|status| cluster.error(status))?;
         apply::warn(&[], &answer, out);

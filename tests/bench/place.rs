@@ -18,7 +18,8 @@ use proto::state::v1::{
 use proto::v1::{
     Condition, Node, NodeStatus, NodeSystemInfo, Object, ObjectMeta, Pod, PodStatus, Quantity, Taint,
 };
-use state::{Board, Lease, Outcome, State, World};
+use reconcile::{Board, Lease, World};
+use state::{Outcome, State};
 
 /// The same allocator as in the controller.
 #[global_allocator]

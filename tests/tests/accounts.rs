@@ -192,7 +192,7 @@ fn a_token_opens_what_roles_give_its_account_and_ends_with_it() {
     let refused = cluster.ctl_as(&by_token, &["get", "configmap/app"]);
     assert_eq!(refused.code, 1);
     assert!(
-        refused.stderr.contains("does not accept the token") && refused.stderr.contains("no longer there"),
+        refused.stderr.contains("does not accept the token") && refused.stderr.contains("no longer exists"),
         "{}",
         refused.stderr
     );

@@ -8,10 +8,12 @@ use cargo_metadata::{DependencyKind, Metadata, MetadataCommand};
 /// Each crate of the workspace, with the workspace crates that it may import.
 const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("proto", &[]),
-    ("model", &["proto"]),
+    ("cel", &["proto"]),
+    ("model", &["cel", "proto"]),
     ("rpc", &["proto"]),
     ("service", &[]),
     ("state", &["model", "proto"]),
+    ("reconcile", &["model", "proto", "state"]),
     ("seal", &[]),
     ("backup", &["proto", "rpc", "seal"]),
     ("sys", &[]),
@@ -21,7 +23,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     (
         "controller",
         &[
-            "backup", "kube", "model", "proto", "rpc", "seal", "service", "state", "sys",
+            "backup", "kube", "model", "proto", "reconcile", "rpc", "seal", "service", "state", "sys",
         ],
     ),
     ("kube", &["model", "proto", "rpc"]),
@@ -35,9 +37,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
             "ctl",
             "model",
             "proto",
-            "rpc",
-            "runtime",
-            "state",
+            "reconcile", "rpc", "runtime", "state",
             "sys",
         ],
     ),
@@ -48,6 +48,11 @@ const MUST_NOT_REACH: &[(&str, &[&str])] = &[
     // Pure: the same commands must produce the same state on every member.
     (
         "state",
+        &["tokio", "openraft", "rand", "getrandom", "tonic", "nix"],
+    ),
+    // Pure: the leader's decisions depend only on the state and on what the caller passes in.
+    (
+        "reconcile",
         &["tokio", "openraft", "rand", "getrandom", "tonic", "nix"],
     ),
     // Single-threaded: a process with threads must not run Rust code after a fork.

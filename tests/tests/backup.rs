@@ -241,7 +241,7 @@ fn a_backup_made_while_writes_go_on_brings_a_cluster_back_in_another() {
         &other.display().to_string(),
     ]);
     assert_eq!(wrong.code, 1);
-    assert!(wrong.stderr.contains("sealed with key"), "{}", wrong.stderr);
+    assert!(wrong.stderr.contains("encrypted with key"), "{}", wrong.stderr);
     new.ok(&["cluster", "restore", &file_path, "--key-file", &key_path]);
     assert_eq!(kept(&new), was);
     assert_eq!(deployment(&new), web);

@@ -209,7 +209,7 @@ fn an_edit_keeps_what_came_between_and_opens_again_when_it_is_refused() {
     std::fs::write(&other, label).expect("an editor");
     let (code, text) = edit(&format!("sh {}", other.display()));
     assert!(
-        code == Some(1) && text.contains("was changed meanwhile"),
+        code == Some(1) && text.contains("was modified concurrently"),
         "{text}"
     );
     assert_eq!(shown(&cluster, "configmap/a", "/data/key"), "two");
@@ -324,9 +324,9 @@ fn patches_change_what_they_say_and_nothing_else() {
         (r#"{"spec": {"replica": 1}}"#, "did you mean `replicas`"),
         (
             r#"{"metadata": {"name": "other"}}"#,
-            "kind, namespace and name stay",
+            "the kind, namespace and name of",
         ),
-        (r#"{"status": {"replicas": 1}}"#, "the cluster's"),
+        (r#"{"status": {"replicas": 1}}"#, "only the cluster writes it"),
         ("[1", "neither JSON nor YAML"),
     ] {
         let refused = patch(&["-p", patch_text]);

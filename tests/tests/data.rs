@@ -79,7 +79,7 @@ fn a_database_keeps_its_data_until_its_claim_is_deleted() {
     // A drain evicts the pod, but its volume keeps it from moving to another node.
     let drained = cluster.ctl(&["drain", &nodes[1]]);
     let told = format!(
-        "pod/db-1 (namespace default) cannot move: the data of pvc/data-db-1 are on {}",
+        "pod/db-1 (namespace default) cannot move: the data of pvc/data-db-1 is on {}",
         nodes[1]
     );
     assert!(drained.code == 0 && drained.stderr.contains(&told), "{drained:?}");

@@ -357,7 +357,7 @@ fn a_dead_controller_is_replaced_by_a_new_one_of_its_name() {
     cluster.kill("controller-3");
     let refused = cluster.ctl(&["cluster", "remove", "controller-2"]);
     assert_eq!(refused.code, 1, "the removal would lose the quorum");
-    assert!(refused.stderr.contains("too few to decide"), "{}", refused.stderr);
+    assert!(refused.stderr.contains("not a quorum"), "{}", refused.stderr);
     cluster.ok(&["cluster", "remove", "controller-3"]);
     let members = cluster.ok(&["cluster", "members"]);
     assert!(
@@ -473,7 +473,7 @@ fn full_disks_cost_the_lead_then_writes_and_nothing_else() {
         Some(write(&value.to_string())).filter(|written| written.code != 0)
     });
     assert!(
-        refused.stderr.contains("the disk") && refused.stderr.contains("nothing is written before"),
+        refused.stderr.contains("the disk") && refused.stderr.contains("writes resume when"),
         "{refused:?}"
     );
     assert_ne!(value(), "");

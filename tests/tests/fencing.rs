@@ -227,7 +227,7 @@ fn one_that_nobody_replaces_starts_again_where_it_was_once_its_node_is_confirmed
     wait_for("the fencing event", PATIENCE, || {
         cluster
             .ok(&["events"])
-            .contains("so it was ended: the pod must not run twice")
+            .contains("so the container was terminated: the pod must not run twice")
             .then_some(())
     });
     let changed = cluster.ctl(&["annotate", "pod/alone", "bulkhead.io/at-most-once-"]);

@@ -236,7 +236,7 @@ fn a_running_agent_makes_the_way_to_a_pod_again() {
 }
 
 /// The layers that are fixed for a process's lifetime (namespaces, ids, seccomp, capabilities) cannot be weakened from outside.
-/// `agent/runtime/oci/tests/weakened.rs` tests their reporting, because it can build weaker containers.
+/// `agent/runtime/oci/tests/oci/library/weakened.rs` tests their reporting, because it can build weaker containers.
 #[test]
 fn each_layer_weakened_from_outside_is_named() {
     if !can_run(

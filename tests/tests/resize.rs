@@ -171,14 +171,14 @@ fn a_pod_is_resized_while_it_runs_and_never_below_what_it_uses() {
     let image = r#"{"spec": {"containers": [{"name": "main", "image": "other:1"}]}}"#;
     let label = r#"{"metadata": {"labels": {"a": "b"}}}"#;
     for (words, part) in [
-        (&["patch", "pod/box", "-p", other][..], "but by a resize"),
+        (&["patch", "pod/box", "-p", other][..], "except by a resize"),
         (
             &["patch", "pod/box", "--subresource", "resize", "-p", image],
-            "and nothing else",
+            "can change only the CPU and memory",
         ),
         (
             &["patch", "pod/box", "--subresource", "resize", "-p", label],
-            "and nothing else",
+            "can change only the CPU and memory",
         ),
         (
             &["set", "resources", "pod/box", "--limits", "ephemeral-storage=1Gi"],

@@ -25,7 +25,7 @@ fn said(container: &ContainerHandle) -> String {
 fn a_machine_that_stops_lets_containers_finish_and_has_them_again_at_its_next_start() {
     in_own_network("a_machine_that_stops", |program| async move {
         let ground = Ground::new(program).await;
-        crate::limits::raise_open_files().unwrap();
+        service::open_files::raise_open_files().unwrap();
         let files = runtime::defaults::open_files(u64::MAX).soft();
         // The TERM handler takes a while, but less than the grace period.
         let mut pod = pod(
@@ -89,7 +89,7 @@ fn a_pod_with_as_many_shells_as_it_takes_can_be_ended() {
                 Err(refused) => break refused.to_string(),
             }
         };
-        let told = format!("the pod runs {} exec'd processes already", shells.len());
+        let told = format!("the pod has reached the limit of {} exec processes", shells.len());
         assert_eq!(refused, told);
         delete(&sender, handle).await;
         ground.end();

@@ -17,7 +17,7 @@ use tonic::transport::{Certificate, Identity as Pem, Server, ServerTlsConfig};
 use tonic::{Request, Response};
 
 use super::*;
-use crate::apart::Apart;
+use service::runtime_thread::Apart;
 use crate::identity::Identity;
 use crate::node_test::Light;
 use crate::objects::Objects;

@@ -17,7 +17,7 @@ use crate::audit::{Audit, Entry, Touched};
 use crate::security::identity::Identity;
 use crate::security::listen::Caller;
 
-pub(crate) use crate::admission::authorization::check_again;
+
 
 /// The caller of an API call and its address.
 #[derive(Clone, Debug)]

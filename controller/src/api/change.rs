@@ -311,7 +311,7 @@ fn without_hash(template: &PodTemplateSpec) -> PodTemplateSpec {
 mod tests {
     use proto::state::v1::{ClusterSettings, Command, NodeJoin};
     use proto::v1::{Container, DeploymentSpec, LabelSelector, PodSpec, PodTemplate};
-    use state::Board;
+    use reconcile::Board;
     use tonic::Code;
 
     use super::*;

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tonic::Status;
 
-pub(crate) use super::guard::Guard as Bounded;
+
 
 /// The limit for all callers together.
 pub(super) const BYTES_MAX: usize = 256 << 20;

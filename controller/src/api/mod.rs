@@ -3,7 +3,7 @@
 //! A request passes `guard`, which authenticates and limits it. `dispatch` authorizes it and calls its handler. Writes pass
 //! `crate::admission` before they are proposed to Raft.
 
-pub(crate) mod admit;
+mod admit;
 mod apply;
 mod auth;
 pub(crate) mod authorize;
@@ -64,7 +64,7 @@ use guard::Guard;
 use read::Pages;
 use status::{proposing, reading};
 
-pub(crate) use crate::admission::access;
+
 
 /// Maximum size of a response: one page of a list plus one object.
 const ANSWER_BYTES_MAX: usize = 24 << 20;

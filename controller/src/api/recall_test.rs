@@ -6,7 +6,7 @@ use proto::state::v1::command::Kind as Body;
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{ClusterSettings, Command, DeleteOp, Operation, RaiseLevel, Scale, Transaction};
 use rpc::v1::{ApplyItem, Prune, UndoRequest};
-use state::Board;
+use reconcile::Board;
 
 use super::super::{change, history};
 use super::*;

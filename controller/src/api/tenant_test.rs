@@ -124,7 +124,7 @@ async fn system_priority_classes_are_judged_by_the_writer_of_the_template() {
     for manifest in [deployment("a", system), deployment("b", "")] {
         apply(&one, ADMIN, &manifest).await.unwrap();
         let state = one.service.node.stale();
-        for batch in state::Board::of(&state).plan(&state, crate::clock::now_ms()) {
+        for batch in reconcile::Board::of(&state).plan(&state, crate::clock::now_ms()) {
             one.service.node.propose(batch.command).await.unwrap();
         }
     }

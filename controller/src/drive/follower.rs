@@ -1,6 +1,7 @@
 //! Keeps the leader's reconciler up to date with the changes that this member applies.
 
-use state::{Board, State};
+use reconcile::Board;
+use state::State;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{broadcast, watch};
 

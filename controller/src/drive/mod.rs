@@ -12,7 +12,8 @@ use std::time::Duration;
 use futures_util::{FutureExt, StreamExt, stream};
 use proto::state::v1::command_reply::Reply;
 use proto::state::v1::{Command, CommandReply, RaiseLevel, StatusBatch, command};
-use state::{Batch, Lease, State, World};
+use reconcile::{Batch, Lease, World};
+use state::State;
 use tokio::sync::watch;
 use tokio::time::Instant;
 

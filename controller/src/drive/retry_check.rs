@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use state::Batch;
+use reconcile::Batch;
 use tokio::time::Instant;
 
 /// Backoff allows 8 attempts in this time. The rest is for objects whose backoff was reset because their conflict had passed.

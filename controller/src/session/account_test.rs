@@ -239,7 +239,7 @@ async fn a_token_that_is_not_good_alone_opens_nothing() {
     let mut root = connect(&ca, controller, true);
     let both = root.version(with(&good, VersionRequest {})).await.unwrap_err();
     assert_eq!(both.code(), Code::Unauthenticated);
-    assert!(both.message().contains("show one of them"), "{both}");
+    assert!(both.message().contains("send only one of them"), "{both}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

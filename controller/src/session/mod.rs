@@ -56,7 +56,7 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::api::intake::Bounded;
+use crate::api::guard::Guard;
 use crate::events::Events;
 use crate::leases::Renewals;
 use crate::raft::Node;
@@ -128,11 +128,11 @@ impl Desk {
 }
 
 /// The service, for the API's port.
-pub(crate) fn server(desk: Desk, authorities: Authorities) -> Bounded<NodeServer<impl NodeApi>> {
+pub(crate) fn server(desk: Desk, authorities: Authorities) -> Guard<NodeServer<impl NodeApi>> {
     let server = NodeServer::new(Service { desk, authorities })
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
-    Bounded::new(server, MESSAGE_BYTES_MAX)
+    Guard::new(server, MESSAGE_BYTES_MAX)
 }
 
 struct Service {

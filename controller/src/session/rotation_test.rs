@@ -231,7 +231,7 @@ async fn a_controller_that_joins_meanwhile_fetches_the_key_and_is_waited_for() {
     let (ca, mut controllers) = cluster(1).await;
     let mut root = Person::root(&ca).at(&controllers[0]);
     let refused = rotate(&mut root, "FINISH", false).await.unwrap_err();
-    assert!(refused.message().contains("no change of the CA"), "{refused}");
+    assert!(refused.message().contains("no CA rotation"), "{refused}");
     issuing(&controllers, &mut root).await;
     let new = Person::root(&ca).renewed(&controllers[0]).await;
     let mut root = new.at(&controllers[0]);

@@ -77,7 +77,7 @@ async fn write_first_entries(node: &Node, me: Member, settings: ClusterSettings)
     node.initialize(me).await?;
     let encryption = Transaction {
         operations: vec![Operation {
-            operation: Some(state::offer_encryption(crate::clock::now_ms())),
+            operation: Some(reconcile::offer_encryption(crate::clock::now_ms())),
         }],
         ..Default::default()
     };

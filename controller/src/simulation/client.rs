@@ -5,6 +5,7 @@ use std::future::Future;
 use model::object;
 use proto::state::v1::{DeleteOp, Key};
 use proto::v1::{ConfigMap, Object, ObjectMeta};
+use rpc::apply_mode::ApplyMode;
 use rpc::v1::api_client::ApiClient;
 use rpc::v1::{ApplyItem, ApplyRequest, DeleteRequest, GetRequest, ListRequest, WatchRequest};
 use tokio::sync::watch;
@@ -120,13 +121,13 @@ impl Client {
             })
             .collect();
         let mode = if self.random.below(4) == 0 {
-            "CREATE"
+            ApplyMode::Create
         } else {
-            "APPLY"
+            ApplyMode::Apply
         };
         let items = values.iter().map(|(name, value)| ApplyItem {
             object: Some(config_map(name, value)),
-            mode: mode.to_owned(),
+            mode: mode.as_str().to_owned(),
             ..Default::default()
         });
         let request = ApplyRequest {

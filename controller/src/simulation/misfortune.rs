@@ -7,7 +7,8 @@ use proto::state::v1::command::Kind as Body;
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{Bind, Command, Operation, Transaction};
 use proto::v1::object::Object as Any;
-use state::{Board, State};
+use reconcile::Board;
+use state::State;
 use tokio::time::Instant;
 
 use super::network::{CLIENTS, Host, Weather};

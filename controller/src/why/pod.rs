@@ -2,7 +2,7 @@
 
 use model::{Kind, object, resize, sidecar};
 use proto::v1::{Condition, ContainerStateWaiting, ContainerStatus, Event, Node, Pod, PodStatus};
-use state::place;
+use reconcile::scheduler;
 
 use super::{Cause, Look, Severity, cause, condition, end_text, holds, names, span, word};
 use crate::events::millis;
@@ -142,7 +142,7 @@ impl Look<'_> {
     fn unplaced(&self, subject: &str, pod: &Pod, status: &PodStatus) -> Vec<Cause> {
         let meta = pod.metadata.clone().unwrap_or_default();
         let key = object::key_of(Kind::Pod, &meta.namespace, &meta.name);
-        let reasons = place::explain(self.state, &key);
+        let reasons = scheduler::explain(self.state, &key);
         if reasons.is_empty() {
             let message = "it fits on a node and is about to be scheduled";
             return vec![cause(Severity::Waiting, subject, "NotPlacedYet", message)];

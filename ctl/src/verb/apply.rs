@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use model::read::Manifest;
 use model::{default, object};
 use proto::v1::Object;
+use rpc::apply_mode::ApplyMode;
 use rpc::v1::{ApplyItem, ApplyRequest, ApplyResponse, ApplyResult, Refusals, Warning};
 use state::advice::{self, Advice};
 
@@ -207,7 +208,7 @@ async fn look(
 pub(crate) async fn send(
     cluster: &Cluster,
     objects: Vec<Object>,
-    mode: &str,
+    mode: ApplyMode,
     verb: &str,
     dry_run: bool,
 ) -> Result<ApplyResponse, tonic::Status> {
@@ -215,7 +216,7 @@ pub(crate) async fn send(
         .into_iter()
         .map(|object| ApplyItem {
             object: Some(object),
-            mode: mode.to_owned(),
+            mode: mode.as_str().to_owned(),
             empty: Vec::new(),
         })
         .collect();

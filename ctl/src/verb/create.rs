@@ -16,6 +16,7 @@ use clap::Subcommand;
 use model::kinds::storage_class;
 use model::{Kind, object};
 use proto::v1::{Object, ObjectMeta};
+use rpc::apply_mode::ApplyMode;
 use rpc::v1::CreateServiceAccountTokenRequest;
 
 use crate::age;
@@ -209,7 +210,7 @@ async fn manifests(
         return made.show(&objects, out);
     }
     let cluster = open()?;
-    let answer = apply::send(&cluster, objects, "CREATE", "create", made.is_for_server()).await;
+    let answer = apply::send(&cluster, objects, ApplyMode::Create, "create", made.is_for_server()).await;
     let answer = answer.map_err(|status| apply::refuse(&cluster, &manifests, status))?;
     apply::warn(&manifests, &answer, out);
     let created: Vec<Object> = answer.results.into_iter().filter_map(|it| it.object).collect();

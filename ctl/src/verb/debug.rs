@@ -4,6 +4,7 @@ use model::rules::Progress;
 use model::{Kind, object};
 use proto::v1::object::Object as Any;
 use proto::v1::{Capabilities, Container, ContainerState, Object, Pod, SecurityContext};
+use rpc::apply_mode::ApplyMode;
 use rpc::v1::{ApplyItem, ApplyRequest, ExecStart, PodRef};
 
 use super::{apply, exec};
@@ -65,7 +66,7 @@ pub(crate) async fn run(args: Debug, cluster: &Cluster, out: &mut Output) -> Res
     let request = ApplyRequest {
         items: vec![ApplyItem {
             object: Some(pod),
-            mode: "DEBUG".to_owned(),
+            mode: ApplyMode::Debug.as_str().to_owned(),
             ..ApplyItem::default()
         }],
         request_id: id,

@@ -8,5 +8,7 @@ pub mod machine;
 pub mod manager;
 pub mod manual;
 pub mod metrics;
+pub mod open_files;
 pub mod owner;
+pub mod runtime_thread;
 pub mod waiting;

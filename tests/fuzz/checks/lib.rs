@@ -1,6 +1,6 @@
 //! The invariants that the fuzz targets check for arbitrary input. The crates' tests include the same files as modules.
 
-#[path = "../../../agent/runtime/oci/tests/filter/mod.rs"]
+#[path = "../../../agent/runtime/oci/tests/oci/support/filter.rs"]
 pub mod filter;
 pub mod frames;
 pub mod layer;

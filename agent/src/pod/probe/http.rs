@@ -26,7 +26,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::ask::{Answer, timed_out, unreached};
 use super::url::Url;
-use crate::unverified;
+
 
 /// The maximum number of requests per attempt. Go's client stops at the tenth redirect.
 const REQUESTS_MAX: usize = 10;
@@ -253,7 +253,7 @@ fn chain(error: &hyper::Error) -> String {
 
 /// Like Kubernetes' probes (`InsecureSkipVerify`), this checks that a container responds, not its identity.
 static UNVERIFIED: LazyLock<Arc<rustls::ClientConfig>> = LazyLock::new(|| {
-    let mut config = unverified::client();
+    let mut config = rpc::unverified_tls::client();
     config.resumption = rustls::client::Resumption::disabled(); // each probe does a full handshake
     Arc::new(config)
 });

@@ -280,7 +280,7 @@ fn a_limit_range_gives_and_bounds_huge_pages_and_their_request_stays_their_limit
             usual,
             "limits: {hugepages-1Gi: 1Gi}",
             volume,
-            "volume v: with the LimitRange defaults, the pod has pages of two sizes",
+            "volume v: with the LimitRange defaults, the pod has huge pages of two sizes",
         ),
         (
             "type: Container, min: {hugepages-2Mi: 2Mi}",
