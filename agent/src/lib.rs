@@ -48,9 +48,6 @@ pub mod run;
 mod session;
 pub mod settings;
 pub mod share;
-#[cfg(test)]
-#[path = "../runtime/oci/tests/skip/mod.rs"]
-mod skip;
 mod subsystems;
 mod thresholds;
 pub mod volumes;

@@ -64,6 +64,9 @@ enum Verb {
         #[arg(last = true)]
         options: Vec<String>,
     },
+    /// Print the reference of all commands and settings as Markdown
+    #[command(hide = true)]
+    Reference,
     /// Write the manual pages
     #[command(hide = true)]
     Manual {
@@ -289,6 +292,10 @@ async fn carry_out(verb: Verb, log: Log) -> anyhow::Result<()> {
             path,
             options,
         } => Ok(agent::share::mount_here(&target, &server, &path, &options)?),
+        Verb::Reference => {
+            print!("{}", service::markdown::render(Cli::command()));
+            Ok(())
+        }
         Verb::Manual { directory } => service::manual::write(Cli::command(), &directory)
             .with_context(|| format!("failed to write to {}", directory.display())),
     }

@@ -308,7 +308,7 @@ mod tests {
     #[test]
     fn a_share_that_can_not_be_had_says_what_to_do() {
         if !nix::unistd::geteuid().is_root() {
-            crate::skip::skip("a_share_that_can_not_be_had_says_what_to_do", "needs root");
+            skip::skip("a_share_that_can_not_be_had_says_what_to_do", "needs root");
             return;
         }
         // The mount runs in an empty network namespace.

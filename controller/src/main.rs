@@ -56,6 +56,9 @@ enum Verb {
     Recover(Recover),
     /// Write a backup from the data directory of a stopped controller, for `ctl cluster restore`
     Backup(Backup),
+    /// Print the reference of all commands and settings as Markdown
+    #[command(hide = true)]
+    Reference,
     /// Write the manual pages
     #[command(hide = true)]
     Manual {
@@ -337,6 +340,10 @@ async fn carry_out(verb: Verb, log: Log) -> anyhow::Result<()> {
         }
         Verb::Recover(options) => recover_member(options).await,
         Verb::Backup(options) => back_up(options).await,
+        Verb::Reference => {
+            print!("{}", service::markdown::render(Cli::command()));
+            Ok(())
+        }
         Verb::Manual { directory } => service::manual::write(Cli::command(), &directory)
             .with_context(|| format!("failed to write to {}", directory.display())),
     }

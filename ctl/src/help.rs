@@ -3,8 +3,6 @@
 //! Only the full command definition gets them. A valid command line is parsed without it, so they do not slow down start-up.
 
 #[cfg(test)]
-mod markdown;
-#[cfg(test)]
 mod tests;
 
 use clap::Command;

@@ -34,6 +34,7 @@ mod pods;
 mod policies;
 mod pressure;
 mod quickstart;
+mod reference;
 mod resize;
 mod restore;
 mod rights;

@@ -301,7 +301,7 @@ pub(super) fn in_own_network<F: Future<Output = ()>>(
     work: impl FnOnce(PathBuf) -> F + Send + 'static,
 ) {
     let Some(program) = program().filter(|_| nix::unistd::geteuid().is_root()) else {
-        crate::skip::skip(name, "needs root and a built bulkhead-runtime");
+        skip::skip(name, "needs root and a built bulkhead-runtime");
         return;
     };
     let thread = std::thread::spawn(move || {

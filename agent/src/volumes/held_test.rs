@@ -6,7 +6,7 @@ use std::process::Command;
 use super::*;
 use crate::node_test::Light;
 use crate::pod::NodeContext;
-use crate::skip::skip;
+use skip::skip;
 
 const UID: &str = "6d2e1f60-0000-4000-8000-000000000002";
 const MIB: i64 = 1 << 20;

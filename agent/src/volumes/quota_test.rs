@@ -55,7 +55,7 @@ fn a_volume_holds_what_it_was_asked_for_and_no_more_until_it_grows() {
     // Without `prjquota`, usage is counted, but limits apply only after enforcement is enabled.
     for options in ["prjquota", "rw"] {
         let Some(disk) = Ext4::mounted(options) else {
-            crate::skip::skip(
+            skip::skip(
                 "a_volume_holds_what_it_was_asked_for",
                 "needs root and a kernel with quotas (CONFIG_QFMT_V2)",
             );

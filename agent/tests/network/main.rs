@@ -26,8 +26,6 @@ mod names;
 mod policy;
 mod sctp;
 mod services;
-#[path = "../../runtime/oci/tests/skip/mod.rs"]
-mod skip;
 
 impl Node {
     /// Opens the network, adds a route to `peer` and attaches one pod. It does so twice, like a restarted agent.

@@ -3,8 +3,9 @@
 use std::ffi::OsString;
 
 use clap::Command;
+use service::markdown;
 
-use super::{EXAMPLES, GROUPS, examples, markdown};
+use super::{EXAMPLES, GROUPS, examples};
 
 /// Returns every subcommand below `parent`, at any depth, with its full path.
 fn descendants(parent: &Command, path: &str) -> Vec<(String, Command)> {

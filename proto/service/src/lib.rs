@@ -7,6 +7,7 @@ pub mod log;
 pub mod machine;
 pub mod manager;
 pub mod manual;
+pub mod markdown;
 pub mod metrics;
 pub mod open_files;
 pub mod owner;

@@ -35,7 +35,7 @@ struct Ground {
 /// Runs a test in a network namespace that has only loopback, with a paused clock.
 fn alone<F: Future<Output = ()>>(name: &str, work: impl FnOnce() -> F + Send + 'static) {
     if !nix::unistd::geteuid().is_root() {
-        crate::skip::skip(name, "needs root");
+        skip::skip(name, "needs root");
         return;
     }
     let thread = std::thread::spawn(move || {

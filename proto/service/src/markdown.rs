@@ -1,9 +1,9 @@
-//! Renders a clap command and its visible subcommands as Markdown. It depends only on clap, so it works for any program.
+//! Renders a clap command and its visible subcommands as Markdown.
 
 use clap::{Arg, ArgAction, Command};
 
 /// Returns one section for `root` and one for each visible subcommand, at any depth.
-pub(super) fn render(mut root: Command) -> String {
+pub fn render(mut root: Command) -> String {
     // Building adds the parents' names to each usage line.
     root.build();
     let (mut page, name) = (String::new(), root.get_name().to_owned());
