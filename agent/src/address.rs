@@ -7,13 +7,13 @@ use std::time::Duration;
 use rpc::tls::CONNECT_TIMEOUT;
 use tokio::net::TcpStream;
 
-use crate::link::Link;
+use crate::link::ControllerLink;
 
 /// How often the agent checks that the machine still has the address. DHCP may assign another one with a new lease.
-const LOOK_INTERVAL: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Returns the source address for the first controller to which a route exists.
-pub(crate) fn toward(endpoints: &[String]) -> Option<Ipv4Addr> {
+pub(crate) fn detect_source_address(endpoints: &[String]) -> Option<Ipv4Addr> {
     let mut found = endpoints.iter().filter_map(|endpoint| {
         let peer = host_port(endpoint);
         match service::machine::address_toward(peer) {
@@ -30,7 +30,7 @@ fn host_port(endpoint: &str) -> &str {
 
 /// Returns the local address of a successful connection to a controller. A route is not enough: while one interface waits for its
 /// next address, packets may leave through another interface that cannot reach a controller.
-async fn answered(endpoints: &[String]) -> Option<Ipv4Addr> {
+async fn connected_source_address(endpoints: &[String]) -> Option<Ipv4Addr> {
     for endpoint in endpoints {
         let connecting = TcpStream::connect(host_port(endpoint));
         if let Ok(Ok(stream)) = tokio::time::timeout(CONNECT_TIMEOUT, connecting).await
@@ -43,12 +43,12 @@ async fn answered(endpoints: &[String]) -> Option<Ipv4Addr> {
 }
 
 /// Resolves with the new address when the machine has lost `address`.
-pub(crate) async fn moved(link: &Link, address: Ipv4Addr) -> Ipv4Addr {
+pub(crate) async fn wait_for_change(link: &ControllerLink, address: Ipv4Addr) -> Ipv4Addr {
     loop {
-        tokio::time::sleep(LOOK_INTERVAL).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
         // The address stays valid while the machine has it, even if the route to the controllers now uses another one.
-        if !is_own(address)
-            && let Some(other) = answered(&link.identity().endpoints).await
+        if !is_local(address)
+            && let Some(other) = connected_source_address(&link.identity().endpoints).await
             && other != address
         {
             return other;
@@ -57,7 +57,7 @@ pub(crate) async fn moved(link: &Link, address: Ipv4Addr) -> Ipv4Addr {
 }
 
 /// Whether the machine has this address (ip(7), EADDRNOTAVAIL).
-fn is_own(address: Ipv4Addr) -> bool {
+fn is_local(address: Ipv4Addr) -> bool {
     let bound = UdpSocket::bind((address, 0));
     !matches!(bound, Err(cause) if cause.kind() == io::ErrorKind::AddrNotAvailable)
 }
@@ -69,22 +69,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_address_of_the_machine_is_its_own() {
-        assert!(is_own(Ipv4Addr::LOCALHOST));
+    fn only_assigned_addresses_are_local() {
+        assert!(is_local(Ipv4Addr::LOCALHOST));
         // TEST-NET-1 (RFC 5737) is never assigned.
-        assert!(!is_own(Ipv4Addr::new(192, 0, 2, 1)));
+        assert!(!is_local(Ipv4Addr::new(192, 0, 2, 1)));
         let endpoints = ["no port", "https://127.0.0.1:7443"].map(str::to_owned);
-        assert_eq!(toward(&endpoints), Some(Ipv4Addr::LOCALHOST));
+        assert_eq!(detect_source_address(&endpoints), Some(Ipv4Addr::LOCALHOST));
     }
 
     #[tokio::test]
-    async fn an_address_counts_once_a_controller_answers_there() {
+    async fn new_address_requires_a_reachable_controller() {
         let controller = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let at = controller.local_addr().unwrap();
         let endpoints = ["no port".to_owned(), format!("https://{at}")];
-        assert_eq!(answered(&endpoints).await, Some(Ipv4Addr::LOCALHOST));
+        assert_eq!(
+            connected_source_address(&endpoints).await,
+            Some(Ipv4Addr::LOCALHOST)
+        );
         drop(controller);
-        assert_eq!(toward(&endpoints), Some(Ipv4Addr::LOCALHOST));
-        assert_eq!(answered(&endpoints).await, None);
+        assert_eq!(detect_source_address(&endpoints), Some(Ipv4Addr::LOCALHOST));
+        assert_eq!(connected_source_address(&endpoints).await, None);
     }
 }

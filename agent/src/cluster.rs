@@ -4,7 +4,7 @@ use ipnet::Ipv4Net;
 
 /// The cluster settings that a node needs to run pods.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ClusterFacts {
+pub struct ClusterSettings {
     /// Addresses of this node's pods.
     pub pod_range: Ipv4Net,
     /// Addresses of all pods.

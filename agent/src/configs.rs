@@ -17,9 +17,9 @@ pub(crate) struct Configs {
     /// Includes the certificates of all Ingresses, so a copy must share its memory.
     secrets: OrdMap<String, Arc<Secret>>,
     /// The names of the image pull Secrets, by ServiceAccount.
-    pullers: BTreeMap<String, Vec<String>>,
+    pull_secrets: BTreeMap<String, Vec<String>>,
     /// The agent has received a message from a controller since it started.
-    told: bool,
+    has_synced: bool,
     /// The ledger was empty, and no controller has sent a complete revision since. A ConfigMap that is missing here may exist.
     lacks_maps: bool,
 }
@@ -36,8 +36,8 @@ impl Configs {
         Self {
             maps,
             secrets: OrdMap::new(),
-            pullers: BTreeMap::new(),
-            told: false,
+            pull_secrets: BTreeMap::new(),
+            has_synced: false,
             lacks_maps: false,
         }
     }
@@ -51,9 +51,9 @@ impl Configs {
     }
 
     /// Whether an object of this kind that is missing here is known not to exist.
-    pub(crate) fn knows(&self, kind: Kind) -> bool {
+    pub(crate) fn is_complete_for(&self, kind: Kind) -> bool {
         match kind {
-            Kind::Secret => self.told,
+            Kind::Secret => self.has_synced,
             _ => !self.lacks_maps,
         }
     }
@@ -84,28 +84,28 @@ impl Configs {
     }
 
     /// Returns the names of the image pull Secrets of the ServiceAccount NAMESPACE/NAME.
-    pub(crate) fn puller(&self, account: &str) -> &[String] {
-        self.pullers.get(account).map_or(&[], Vec::as_slice)
+    pub(crate) fn pull_secrets_of(&self, account: &str) -> &[String] {
+        self.pull_secrets.get(account).map_or(&[], Vec::as_slice)
     }
 
     /// Returns the objects after a change. Returns `None` if the change affects none of them and is not the first one from a controller.
-    pub(crate) fn after(&self, change: &Change) -> Option<Configs> {
-        let quiet = self.told
+    pub(crate) fn with_change(&self, change: &Change) -> Option<Configs> {
+        let quiet = self.has_synced
             && !self.lacks_maps
             && change.config_maps.is_empty()
             && change.removed_config_maps.is_empty()
             && change.secrets.is_empty()
             && change.removed_secrets.is_empty()
-            && change.pullers.is_none();
+            && change.pull_secrets.is_none();
         if quiet {
             return None;
         }
         let mut after = self.clone();
-        after.told = true;
+        after.has_synced = true;
         // Only the last part of a message carries its revision.
         after.lacks_maps &= change.revision.unwrap_or_default() == 0;
-        if let Some(pullers) = &change.pullers {
-            after.pullers.clone_from(pullers);
+        if let Some(pullers) = &change.pull_secrets {
+            after.pull_secrets.clone_from(pullers);
         }
         after
             .maps
@@ -127,7 +127,7 @@ impl Configs {
 
 impl<'a> Content<'a> {
     /// Wraps data that does not come from a ConfigMap or Secret.
-    pub(crate) fn of(bytes: &'a BTreeMap<String, Vec<u8>>) -> Self {
+    pub(crate) fn from_bytes(bytes: &'a BTreeMap<String, Vec<u8>>) -> Self {
         Self { text: None, bytes }
     }
 
@@ -150,7 +150,7 @@ impl<'a> Content<'a> {
 
     /// Returns a value for use as an environment variable: a ConfigMap's text data, or any Secret value that is UTF-8 (Kubernetes,
     /// kubelet_pods.go, makeEnvironmentVariables). A value with a NUL is rejected, because the kernel would truncate it there.
-    pub(crate) fn variable(&self, key: &str) -> Option<Result<&'a str, NotText>> {
+    pub(crate) fn env_value(&self, key: &str) -> Option<Result<&'a str, NotText>> {
         let bytes = match self.text {
             Some(text) => text.get(key).map(|text| text.as_bytes()),
             None => self.bytes.get(key).map(Vec::as_slice),
@@ -162,7 +162,7 @@ impl<'a> Content<'a> {
     }
 
     /// Returns the keys that can become environment variables.
-    pub(crate) fn variables(&self) -> impl Iterator<Item = &'a str> {
+    pub(crate) fn env_keys(&self) -> impl Iterator<Item = &'a str> {
         let text = self.text.into_iter().flat_map(|text| text.keys());
         let bytes = self.text.is_none().then_some(self.bytes);
         let bytes = bytes.into_iter().flat_map(|bytes| bytes.keys());

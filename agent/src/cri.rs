@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 /// Longest line of the file that is parsed: a piece of 16 KiB and its prefix, with a margin for other writers.
 pub(crate) const LINE_BYTES_MAX: usize = 64 << 10;
 /// Most buffered bytes of an unfinished line, per stream and call. Ordinary lines are far shorter.
-const HELD_BYTES_MAX: usize = 1 << 20;
+const BUFFERED_BYTES_MAX: usize = 1 << 20;
 
 /// One line of the file: a line of the container, or a piece of one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,7 +20,7 @@ pub(crate) struct Line<'a> {
     /// 0 for stdout, 1 for stderr.
     pub(crate) stream: usize,
     /// The last piece: the container's line ends here.
-    pub(crate) whole: bool,
+    pub(crate) is_last_piece: bool,
     pub(crate) text: &'a [u8],
 }
 
@@ -46,14 +46,14 @@ pub(crate) fn parse(line: &[u8]) -> Option<Line<'_>> {
     Some(Line {
         time,
         stream,
-        whole,
+        is_last_piece: whole,
         text,
     })
 }
 
 /// A position between two lines of a log's files.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Place {
+pub(crate) struct FileOffset {
     /// The time of the file's first line. It identifies the file, because rotation changes names and inodes are reused.
     pub(crate) file: String,
     pub(crate) offset: u64,
@@ -61,15 +61,15 @@ pub(crate) struct Place {
 
 /// Filters and formats lines, and tracks the progress.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Selection {
+pub(crate) struct LineFilter {
     since: Option<Timestamp>,
     /// Lines to skip before the first line of output.
     skip: u64,
     timestamps: bool,
-    held_max: usize,
+    buffered_max: usize,
     streams: [Stream; 2],
     /// The stream whose line is partly output, and whether that line is being skipped.
-    begun: Option<(usize, bool)>,
+    partial_line: Option<(usize, bool)>,
     /// Lines that were output or skipped.
     pub(crate) lines: u64,
 }
@@ -78,22 +78,22 @@ pub(crate) struct Selection {
 #[derive(Clone, Debug, Default)]
 struct Stream {
     /// The formatted pieces of an unfinished line.
-    held: Vec<u8>,
+    buffer: Vec<u8>,
     /// The number of buffered pieces.
     pieces: u64,
     /// The first buffered piece.
-    from: Option<First>,
+    first_piece: Option<FirstPiece>,
     /// Pieces that were read.
     read: u64,
     /// Pieces to discard after a resume, because the client has already received them.
-    again: u64,
-    mark: Mark,
+    pieces_to_discard: u64,
+    mark: LineState,
 }
 
 /// The position of the first buffered piece.
 #[derive(Clone, Debug)]
-struct First {
-    place: Place,
+struct FirstPiece {
+    place: FileOffset,
     /// The number of pieces read before it: of the other stream, and of both streams.
     others: u64,
     all: u64,
@@ -101,7 +101,7 @@ struct First {
 
 /// The state of a stream within its current line.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-enum Mark {
+enum LineState {
     /// Between two lines.
     #[default]
     Between,
@@ -115,19 +115,19 @@ enum Mark {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Position {
     /// Reading restarts here.
-    pub(crate) place: Place,
+    pub(crate) place: FileOffset,
     /// For each stream, the number of pieces after `place` that were already output, and its state.
-    streams: [(u64, Mark); 2],
+    streams: [(u64, LineState); 2],
     begun: Option<usize>,
 }
 
-impl Selection {
+impl LineFilter {
     pub(crate) fn new(since: Option<Timestamp>, skip: u64, timestamps: bool) -> Self {
         Self {
             since,
             skip,
             timestamps,
-            held_max: HELD_BYTES_MAX,
+            buffered_max: BUFFERED_BYTES_MAX,
             ..Self::default()
         }
     }
@@ -136,16 +136,16 @@ impl Selection {
     pub(crate) fn resume(since: Option<Timestamp>, timestamps: bool, position: Option<&Position>) -> Self {
         let mut selection = Self::new(since, 0, timestamps);
         if let Some(position) = position {
-            selection.begun = position.begun.map(|stream| (stream, false));
+            selection.partial_line = position.begun.map(|stream| (stream, false));
             for (stream, (again, mark)) in selection.streams.iter_mut().zip(position.streams) {
-                (stream.again, stream.mark) = (again, mark);
+                (stream.pieces_to_discard, stream.mark) = (again, mark);
             }
         }
         selection
     }
 
     /// Processes one line of the file, which is at `place`, and appends the resulting output to `into`.
-    pub(crate) fn take(&mut self, line: &[u8], place: impl FnOnce() -> Place, into: &mut Vec<u8>) {
+    pub(crate) fn push_line(&mut self, line: &[u8], place: impl FnOnce() -> FileOffset, into: &mut Vec<u8>) {
         let Some(line) = parse(line) else {
             return;
         };
@@ -154,55 +154,59 @@ impl Selection {
         let is_late_enough = || self.is_late_enough(line.time);
         let stream = &self.streams[line.stream];
         let mark = match stream.mark {
-            _ if stream.again > 0 => stream.mark,
-            Mark::Between if !is_late_enough() => Mark::Old,
-            Mark::Between => Mark::Shown,
+            _ if stream.pieces_to_discard > 0 => stream.mark,
+            LineState::Between if !is_late_enough() => LineState::Old,
+            LineState::Between => LineState::Shown,
             inside => inside,
         };
-        let goes_on = self.begun.is_some_and(|(begun, _)| begun == line.stream);
-        let (timestamps, held_max) = (self.timestamps, self.held_max);
+        let goes_on = self.partial_line.is_some_and(|(begun, _)| begun == line.stream);
+        let (timestamps, held_max) = (self.timestamps, self.buffered_max);
         let stream = &mut self.streams[line.stream];
         stream.read += 1;
-        if stream.again > 0 {
-            stream.again -= 1;
+        if stream.pieces_to_discard > 0 {
+            stream.pieces_to_discard -= 1;
             return;
         }
-        stream.mark = if line.whole { Mark::Between } else { mark };
-        if mark == Mark::Old {
+        stream.mark = if line.is_last_piece {
+            LineState::Between
+        } else {
+            mark
+        };
+        if mark == LineState::Old {
             return;
         }
-        if stream.from.is_none() {
-            stream.from = Some(First {
+        if stream.first_piece.is_none() {
+            stream.first_piece = Some(FirstPiece {
                 place: place(),
                 others,
                 all,
             });
             if timestamps && !goes_on {
-                stream.held.extend_from_slice(line.time.as_bytes());
-                stream.held.push(b' ');
+                stream.buffer.extend_from_slice(line.time.as_bytes());
+                stream.buffer.push(b' ');
             }
         }
         stream.pieces += 1;
-        stream.held.extend_from_slice(line.text);
-        if line.whole {
-            stream.held.push(b'\n');
+        stream.buffer.extend_from_slice(line.text);
+        if line.is_last_piece {
+            stream.buffer.push(b'\n');
         }
-        if line.whole || goes_on || stream.held.len() > held_max {
-            self.show(line.stream, line.whole, into);
+        if line.is_last_piece || goes_on || stream.buffer.len() > held_max {
+            self.emit(line.stream, line.is_last_piece, into);
         }
     }
 
     /// Outputs the buffered parts of unfinished lines, when no more input is expected soon.
-    pub(crate) fn rest(&mut self, into: &mut Vec<u8>) {
+    pub(crate) fn flush(&mut self, into: &mut Vec<u8>) {
         for stream in 0..self.streams.len() {
-            if self.streams[stream].from.is_some() {
-                self.show(stream, false, into);
+            if self.streams[stream].first_piece.is_some() {
+                self.emit(stream, false, into);
             }
         }
     }
 
-    fn show(&mut self, number: usize, ends: bool, into: &mut Vec<u8>) {
-        let passed = match self.begun {
+    fn emit(&mut self, number: usize, ends: bool, into: &mut Vec<u8>) {
+        let passed = match self.partial_line {
             Some((begun, passed)) if begun == number => passed,
             other => {
                 // The other stream's line is interrupted. Its remainder becomes a separate line.
@@ -215,29 +219,32 @@ impl Selection {
                 passed
             }
         };
-        self.begun = (!ends).then_some((number, passed));
+        self.partial_line = (!ends).then_some((number, passed));
         let stream = &mut self.streams[number];
         if !passed {
-            into.extend_from_slice(&stream.held);
+            into.extend_from_slice(&stream.buffer);
         }
-        stream.held = Vec::new();
-        (stream.pieces, stream.from) = (0, None);
+        stream.buffer = Vec::new();
+        (stream.pieces, stream.first_piece) = (0, None);
     }
 
     /// Returns the number of unfinished lines of which nothing was output.
-    pub(crate) fn held(&self) -> u64 {
-        self.streams.iter().filter(|stream| stream.from.is_some()).count() as u64
+    pub(crate) fn buffered_lines(&self) -> u64 {
+        self.streams
+            .iter()
+            .filter(|stream| stream.first_piece.is_some())
+            .count() as u64
     }
 
     /// Returns the position for resuming after the output so far. `here` is the position after the last line that was read.
-    pub(crate) fn position(&self, here: Place) -> Position {
+    pub(crate) fn position(&self, here: FileOffset) -> Position {
         let mut position = Position {
             place: here,
             streams: self.streams.each_ref().map(|stream| (0, stream.mark)),
-            begun: self.begun.map(|(stream, _)| stream),
+            begun: self.partial_line.map(|(stream, _)| stream),
         };
-        let held =
-            (0..self.streams.len()).filter_map(|number| Some((self.streams[number].from.as_ref()?, number)));
+        let held = (0..self.streams.len())
+            .filter_map(|number| Some((self.streams[number].first_piece.as_ref()?, number)));
         // Reading restarts at the earlier of the two buffered lines, when nothing of the other stream was buffered.
         if let Some((from, number)) = held.min_by_key(|(from, _)| from.all) {
             let other = &self.streams[1 - number];
@@ -245,8 +252,8 @@ impl Selection {
             position.streams[1 - number].0 = other.read - from.others - other.pieces;
         }
         for (stream, (_, mark)) in self.streams.iter().zip(&mut position.streams) {
-            if stream.from.is_some() {
-                *mark = Mark::Between;
+            if stream.first_piece.is_some() {
+                *mark = LineState::Between;
             }
         }
         position

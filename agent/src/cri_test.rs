@@ -13,60 +13,60 @@ const LOG: &[&str] = &[
     "2026-11-24T10:00:03.000000000Z stdout F three of  it",
 ];
 
-fn here(number: usize) -> Place {
-    Place {
+fn offset_at(number: usize) -> FileOffset {
+    FileOffset {
         file: "log".to_owned(),
         offset: number as u64,
     }
 }
 
 /// Reads the lines from `first` on, and returns the output for each.
-fn read(selection: &mut Selection, log: &[impl AsRef<str>], first: usize) -> Vec<String> {
+fn read(selection: &mut LineFilter, log: &[impl AsRef<str>], first: usize) -> Vec<String> {
     let mut shown = Vec::new();
     for (number, line) in log.iter().enumerate().skip(first) {
         let mut into = Vec::new();
-        selection.take(line.as_ref().as_bytes(), || here(number), &mut into);
+        selection.push_line(line.as_ref().as_bytes(), || offset_at(number), &mut into);
         shown.push(String::from_utf8(into).unwrap());
     }
     shown
 }
 
-fn shown(selection: Selection, log: &[impl AsRef<str>]) -> String {
+fn render(selection: LineFilter, log: &[impl AsRef<str>]) -> String {
     let mut selection = selection;
     let mut text = read(&mut selection, log, 0).concat().into_bytes();
-    selection.rest(&mut text);
+    selection.flush(&mut text);
     String::from_utf8(text).unwrap()
 }
 
 fn count(since: Option<Timestamp>) -> u64 {
-    let mut selection = Selection::new(since, u64::MAX, false);
+    let mut selection = LineFilter::new(since, u64::MAX, false);
     read(&mut selection, LOG, 0);
     selection.lines
 }
 
 #[test]
-fn pieces_are_joined_and_torn_lines_left_out() {
-    let text = shown(Selection::new(None, 0, false), LOG);
+fn pieces_are_joined_and_torn_lines_are_skipped() {
+    let text = render(LineFilter::new(None, 0, false), LOG);
     assert_eq!(text, "one\n\ntwo, in pieces\nthree of  it\n");
 }
 
 #[test]
-fn the_last_lines_are_counted_as_the_container_wrote_them() {
+fn tail_counts_reassembled_lines() {
     assert_eq!(count(None), 4);
-    let text = shown(Selection::new(None, 4 - 2, false), LOG);
+    let text = render(LineFilter::new(None, 4 - 2, false), LOG);
     assert_eq!(text, "two, in pieces\nthree of  it\n");
 }
 
 #[test]
-fn lines_before_the_time_are_left_out() {
+fn since_skips_older_lines() {
     let since = Some("2026-11-24T10:00:02Z".parse().unwrap());
     assert_eq!(count(since), 2);
-    assert_eq!(shown(Selection::new(since, 1, false), LOG), "three of  it\n");
+    assert_eq!(render(LineFilter::new(since, 1, false), LOG), "three of  it\n");
 }
 
 #[test]
-fn times_stand_before_whole_lines() {
-    let text = shown(Selection::new(None, 2, true), LOG);
+fn timestamps_prefix_whole_lines() {
+    let text = render(LineFilter::new(None, 2, true), LOG);
     assert_eq!(
         text,
         "2026-11-24T10:00:02.000000000Z two, in pieces\n2026-11-24T10:00:03.000000000Z three of  it\n"
@@ -74,7 +74,7 @@ fn times_stand_before_whole_lines() {
 }
 
 #[test]
-fn what_is_not_of_the_format_is_no_line() {
+fn malformed_lines_are_rejected() {
     for bad in [
         "",
         "x",
@@ -91,7 +91,7 @@ fn line(second: usize, stream: &str, tag: char, text: &str) -> String {
 }
 
 #[test]
-fn a_long_line_is_one_whatever_the_other_stream_says_meanwhile() {
+fn interleaved_streams_do_not_split_a_long_line() {
     let log = [
         line(1, "stdout", 'P', "a"),
         line(2, "stderr", 'F', "error"),
@@ -100,7 +100,7 @@ fn a_long_line_is_one_whatever_the_other_stream_says_meanwhile() {
         line(5, "stdout", 'F', "c"),
         line(6, "stderr", 'F', "error"),
     ];
-    let show = |skip, timestamps| shown(Selection::new(None, skip, timestamps), &log);
+    let show = |skip, timestamps| render(LineFilter::new(None, skip, timestamps), &log);
     assert_eq!(show(0, false), "error\nabc\nlong error\n");
     assert_eq!(show(1, false), "abc\nlong error\n");
     assert_eq!(
@@ -110,39 +110,47 @@ fn a_long_line_is_one_whatever_the_other_stream_says_meanwhile() {
     // `since` compares the time of a line's first piece.
     let since = Some("2026-11-24T10:00:02Z".parse().unwrap());
     assert_eq!(
-        shown(Selection::new(since, 0, false), &log),
+        render(LineFilter::new(since, 0, false), &log),
         "error\nlong error\n"
     );
 }
 
 #[test]
-fn lines_without_an_end_are_shown_at_the_end() {
+fn unfinished_lines_are_flushed() {
     let log = [line(1, "stdout", 'P', "a"), line(2, "stderr", 'P', "b")];
-    assert_eq!(shown(Selection::new(None, 0, false), &log), "a\nb");
-    assert_eq!(shown(Selection::new(None, 0, false), &log[..1]), "a");
+    assert_eq!(render(LineFilter::new(None, 0, false), &log), "a\nb");
+    assert_eq!(render(LineFilter::new(None, 0, false), &log[..1]), "a");
 }
 
 #[test]
-fn a_line_that_never_ends_is_shown_as_it_comes_and_held_no_further() {
+fn endless_line_is_streamed_with_a_bounded_buffer() {
     let piece = line(1, "stdout", 'P', &"x".repeat(16 << 10));
-    let mut selection = Selection::new(None, 0, false);
+    let mut selection = LineFilter::new(None, 0, false);
     let mut into = Vec::new();
     let mut bytes = 0;
     for _ in 0..200 {
-        selection.take(piece.as_bytes(), || here(0), &mut into);
+        selection.push_line(piece.as_bytes(), || offset_at(0), &mut into);
         bytes += into.len();
         into.clear();
-        assert!(selection.streams[0].held.len() <= HELD_BYTES_MAX);
+        assert!(selection.streams[0].buffer.len() <= BUFFERED_BYTES_MAX);
     }
     assert_eq!(bytes, 200 * (16 << 10));
-    selection.take(line(2, "stderr", 'F', "error").as_bytes(), || here(0), &mut into);
-    selection.take(line(3, "stdout", 'F', "end").as_bytes(), || here(0), &mut into);
+    selection.push_line(
+        line(2, "stderr", 'F', "error").as_bytes(),
+        || offset_at(0),
+        &mut into,
+    );
+    selection.push_line(
+        line(3, "stdout", 'F', "end").as_bytes(),
+        || offset_at(0),
+        &mut into,
+    );
     assert_eq!(into, b"\nerror\nend\n");
 }
 
 proptest! {
     #[test]
-    fn whoever_goes_on_at_any_place_sees_each_line_once(
+    fn resuming_at_any_position_yields_each_line_once(
         pieces in prop::collection::vec((0..2usize, any::<bool>()), 1..20),
         cut in 0..20usize,
         timestamps: bool,
@@ -157,14 +165,14 @@ proptest! {
             .collect();
         let cut = cut.min(log.len());
         // With a small buffer, some lines are output before they end.
-        let short = |selection: Selection| Selection { held_max: 9, ..selection };
+        let short = |selection: LineFilter| LineFilter { buffered_max: 9, ..selection };
         let since = Some("2026-11-24T10:00:03Z".parse().unwrap());
-        let mut selection = short(Selection::new(since, 0, timestamps));
+        let mut selection = short(LineFilter::new(since, 0, timestamps));
         let all = read(&mut selection, &log, 0);
-        let mut selection = short(Selection::new(since, 0, timestamps));
+        let mut selection = short(LineFilter::new(since, 0, timestamps));
         let before = read(&mut selection, &log[..cut], 0);
-        let position = selection.position(here(cut));
-        let mut selection = short(Selection::resume(since, timestamps, Some(&position)));
+        let position = selection.position(offset_at(cut));
+        let mut selection = short(LineFilter::resume(since, timestamps, Some(&position)));
         let after = read(&mut selection, &log, usize::try_from(position.place.offset).unwrap());
         prop_assert_eq!(before.concat() + &after.concat(), all.concat());
     }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use model::Kind;
-use model::uses::{self, Used};
+use model::uses::{self, ObjectRef};
 use proto::v1::Pod;
 use rpc::v1::Desired;
 
@@ -11,18 +11,18 @@ use crate::ledger::{Change, ItemChanges, key_of};
 
 /// The objects that the node has when a message arrives.
 #[derive(Debug, Default)]
-pub(crate) struct Held<'a> {
+pub(crate) struct CurrentObjects<'a> {
     /// Pods by uid.
     pub(crate) pods: BTreeMap<&'a str, &'a Pod>,
     /// ConfigMaps and Secrets, by NAMESPACE/NAME.
     pub(crate) configs: BTreeSet<(Kind, &'a str)>,
     /// ConfigMaps and Secrets that are kept although no pod uses them.
-    pub(crate) kept: BTreeSet<Used>,
+    pub(crate) pinned: BTreeSet<ObjectRef>,
 }
 
 /// Computes the change for a message. A complete message lists every pod of the node and carries every ConfigMap and Secret that they use,
 /// so unlisted objects are removed. Listed pods that the node does not have yet arrive in later parts.
-pub(crate) fn change(held: &Held<'_>, message: Desired) -> Change {
+pub(crate) fn compute_change(held: &CurrentObjects<'_>, message: Desired) -> Change {
     let mut removed = message.removed;
     let mut removed_config_maps = message.removed_config_maps;
     let mut removed_secrets = message.removed_secrets;
@@ -30,8 +30,8 @@ pub(crate) fn change(held: &Held<'_>, message: Desired) -> Change {
         let listed: BTreeSet<&str> = message.uids.iter().map(String::as_str).collect();
         let (stay, go): (Vec<_>, Vec<_>) = held.pods.iter().partition(|(uid, _)| listed.contains(**uid));
         removed.extend(go.iter().map(|(uid, _)| (**uid).to_owned()));
-        let used = stay.iter().flat_map(|(_, pod)| uses::of(pod));
-        let mut used: BTreeSet<Used> = used.chain(held.kept.iter().cloned()).collect();
+        let used = stay.iter().flat_map(|(_, pod)| uses::referenced_objects(pod));
+        let mut used: BTreeSet<ObjectRef> = used.chain(held.pinned.iter().cloned()).collect();
         for puller in &message.pullers {
             let namespace = puller.account.split('/').next().unwrap_or_default();
             let secrets = puller.secrets.iter();
@@ -74,9 +74,9 @@ pub(crate) fn change(held: &Held<'_>, message: Desired) -> Change {
         removed_config_maps,
         secrets: message.secrets,
         removed_secrets,
-        pullers: message.pullers_changed.then_some(pullers),
+        pull_secrets: message.pullers_changed.then_some(pullers),
         peers: message.peers_changed.then_some(message.peers),
-        leaving: leaving.collect(),
+        unrouted_revisions: leaving.collect(),
         objects: ItemChanges::default(),
     }
 }
@@ -126,16 +126,16 @@ mod tests {
         }
     }
 
-    fn held<'a>(pods: &'a [Pod], maps: &[&'a str]) -> Held<'a> {
-        Held {
+    fn held<'a>(pods: &'a [Pod], maps: &[&'a str]) -> CurrentObjects<'a> {
+        CurrentObjects {
             pods: pods.iter().map(|pod| (uid(pod), pod)).collect(),
             configs: maps.iter().map(|map| (Kind::ConfigMap, *map)).collect(),
-            ..Held::default()
+            ..CurrentObjects::default()
         }
     }
 
     #[test]
-    fn what_a_complete_message_does_not_list_goes() {
+    fn complete_message_removes_unlisted_objects() {
         let pods = [pod("a", "x"), pod("b", "y")];
         let message = Desired {
             revision: 9,
@@ -143,7 +143,7 @@ mod tests {
             uids: vec!["b".to_owned(), "c".to_owned()],
             ..Desired::default()
         };
-        let change = change(&held(&pods, &["default/x", "default/y"]), message);
+        let change = compute_change(&held(&pods, &["default/x", "default/y"]), message);
         assert_eq!(change.removed, ["a"]);
         assert_eq!(change.removed_config_maps, ["default/x"]);
         assert_eq!(change.revision, Some(9));
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn a_difference_takes_away_only_what_it_names() {
+    fn incremental_message_removes_only_named_objects() {
         let pods = [pod("a", "x"), pod("b", "y")];
         let message = Desired {
             removed: vec!["a".to_owned()],
@@ -160,7 +160,7 @@ mod tests {
             peers_changed: true,
             ..Desired::default()
         };
-        let change = change(&held(&pods, &["default/x", "default/y"]), message);
+        let change = compute_change(&held(&pods, &["default/x", "default/y"]), message);
         assert_eq!(change.removed, ["a"]);
         assert!(change.removed_config_maps.is_empty());
         assert_eq!(change.peers, Some(Vec::new()));
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_message_brings_stays() {
+    fn objects_in_the_message_are_not_removed() {
         let pods = [pod("a", "x")];
         let message = Desired {
             complete: true,
@@ -177,25 +177,32 @@ mod tests {
             config_maps: vec![map("x")],
             ..Desired::default()
         };
-        let change = change(&held(&pods, &["default/x"]), message);
+        let change = compute_change(&held(&pods, &["default/x"]), message);
         assert_eq!(change.removed, ["a"]);
         assert!(change.removed_config_maps.is_empty());
         let before = Configs::new([("default/x".to_owned(), ConfigMap::default())].into());
         let expected = Configs::new([("default/x".to_owned(), map("x"))].into());
-        assert_eq!(before.after(&change), expected.after(&Change::default()));
+        assert_eq!(
+            before.with_change(&change),
+            expected.with_change(&Change::default())
+        );
     }
 
     #[test]
-    fn a_pod_without_a_uid_is_not_taken() {
+    fn pod_without_a_uid_is_ignored() {
         let message = Desired {
             pods: vec![Pod::default()],
             ..Desired::default()
         };
-        assert!(change(&Held::default(), message).pods.is_empty());
+        assert!(
+            compute_change(&CurrentObjects::default(), message)
+                .pods
+                .is_empty()
+        );
     }
 
     #[test]
-    fn secrets_come_and_go_as_config_maps_do() {
+    fn secrets_are_added_and_removed_like_config_maps() {
         let secret = |value: &str| Secret {
             metadata: map("x").metadata,
             data: [("key".to_owned(), value.as_bytes().to_vec())].into(),
@@ -205,23 +212,23 @@ mod tests {
             secrets: vec![secret("1")],
             ..Desired::default()
         };
-        let brought = change(&Held::default(), message);
-        let configs = Configs::default().after(&brought).unwrap();
+        let brought = compute_change(&CurrentObjects::default(), message);
+        let configs = Configs::default().with_change(&brought).unwrap();
         let content = configs.content(Kind::Secret, "default/x").unwrap();
         assert_eq!(content.get("key"), Some(&b"1"[..]));
         assert!(configs.content(Kind::ConfigMap, "default/x").is_none());
-        let held = Held {
+        let held = CurrentObjects {
             configs: configs.keys().collect(),
-            ..Held::default()
+            ..CurrentObjects::default()
         };
         let message = Desired {
             complete: true,
             ..Desired::default()
         };
-        let gone = change(&held, message);
+        let gone = compute_change(&held, message);
         assert_eq!(gone.removed_secrets, ["default/x"]);
         assert!(gone.removed_config_maps.is_empty());
-        let none = Configs::default().after(&Change::default());
-        assert_eq!(configs.after(&gone), none);
+        let none = Configs::default().with_change(&Change::default());
+        assert_eq!(configs.with_change(&gone), none);
     }
 }

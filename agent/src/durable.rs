@@ -42,7 +42,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     #[test]
-    fn a_file_is_replaced_whole_and_closed_to_others() {
+    fn file_is_replaced_atomically_with_its_mode() {
         let top = tempfile::tempdir().unwrap();
         let path = top.path().join("node.json");
         fs::write(top.path().join("node.json.tmp"), "left by a crash").unwrap();

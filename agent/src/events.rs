@@ -12,13 +12,13 @@ use tokio::time::{Instant, timeout_at};
 
 /// Length of the queue. It holds most of a full node's burst (a dozen events for each of 110 pods is slightly more, but the
 /// oldest events are the least informative).
-const WAITING_MAX: usize = 1024;
+const QUEUED_MAX: usize = 1024;
 /// Longest message; Kubernetes' limit.
 const MESSAGE_BYTES_MAX: usize = 1024;
 /// How long an event is delayed, so that events are batched and the pod's status report is sent first.
-const GATHER: Duration = Duration::from_millis(4);
+const BATCH_DELAY: Duration = Duration::from_millis(4);
 /// The delay for startup events. Most pods are running by then.
-const START: Duration = Duration::from_millis(50);
+const STARTUP_BATCH_DELAY: Duration = Duration::from_millis(50);
 
 /// The event queue of this node. Clones share it.
 #[derive(Clone, Debug)]
@@ -53,27 +53,27 @@ impl Events {
     /// Records an event for a pod. `kind` is Normal or Warning.
     pub fn record(&self, pod: &Pod, kind: &str, reason: &str, message: String) {
         if let Some(meta) = &pod.metadata {
-            self.note("Pod", meta, kind, reason, message);
-            self.send_within(GATHER);
+            self.enqueue("Pod", meta, kind, reason, message);
+            self.send_within(BATCH_DELAY);
         }
     }
 
     /// Records a Normal event of a pod's startup. It is sent with the later startup events, unless the startup is slow.
-    pub(crate) fn mention(&self, pod: &Pod, reason: &str, message: String) {
+    pub(crate) fn record_startup(&self, pod: &Pod, reason: &str, message: String) {
         if let Some(meta) = &pod.metadata {
-            self.note("Pod", meta, "Normal", reason, message);
-            self.send_within(START);
+            self.enqueue("Pod", meta, "Normal", reason, message);
+            self.send_within(STARTUP_BATCH_DELAY);
         }
     }
 
     /// Records a Warning event for the node.
-    pub(crate) fn warn_of_node(&self, reason: &str, message: String) {
+    pub(crate) fn record_node_warning(&self, reason: &str, message: String) {
         let meta = ObjectMeta {
             name: self.node.to_string(),
             ..ObjectMeta::default()
         };
-        self.note("Node", &meta, "Warning", reason, message);
-        self.send_within(GATHER);
+        self.enqueue("Node", &meta, "Warning", reason, message);
+        self.send_within(BATCH_DELAY);
     }
 
     fn send_within(&self, wait: Duration) {
@@ -84,7 +84,7 @@ impl Events {
         }
     }
 
-    fn note(&self, of: &str, meta: &ObjectMeta, kind: &str, reason: &str, mut message: String) {
+    fn enqueue(&self, of: &str, meta: &ObjectMeta, kind: &str, reason: &str, mut message: String) {
         let now = now();
         truncate(&mut message, MESSAGE_BYTES_MAX);
         let mut queue = self.lock();
@@ -147,7 +147,7 @@ impl Events {
     }
 
     /// Resolves when the queued events must be sent. Cancel-safe.
-    pub(crate) async fn filled(&self) {
+    pub(crate) async fn wait_until_due(&self) {
         loop {
             let (due, sooner) = (self.lock().due, self.shared.filled.notified());
             match due {
@@ -167,7 +167,7 @@ impl Events {
 
 impl Queue {
     fn push(&mut self, event: Event) {
-        if self.waiting.len() == WAITING_MAX {
+        if self.waiting.len() == QUEUED_MAX {
             self.waiting.pop_front();
             self.dropped += 1;
         }
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn a_repeated_event_is_one_with_a_count() {
+    fn repeated_events_are_merged_with_a_count() {
         let events = Events::new("n1");
         for _ in 0..3 {
             events.record(&pod("web"), "Warning", "BackOff", "again".to_owned());
@@ -223,35 +223,35 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_are_dropped_when_nobody_takes_them() {
+    fn full_queue_drops_the_oldest_events() {
         let events = Events::new("n1");
-        for number in 0..WAITING_MAX + 5 {
+        for number in 0..QUEUED_MAX + 5 {
             events.record(&pod("web"), "Normal", "Started", format!("{number}"));
         }
         let taken = events.take(usize::MAX);
-        assert_eq!(taken.len(), WAITING_MAX);
+        assert_eq!(taken.len(), QUEUED_MAX);
         assert_eq!(taken[0].message, "5");
     }
 
     #[test]
-    fn messages_are_cut_between_characters() {
+    fn messages_are_truncated_at_a_character_boundary() {
         let mut text = "a".repeat(1023) + "\u{e9}";
         truncate(&mut text, 1024);
         assert_eq!(text.len(), 1023);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_is_mentioned_goes_with_the_next_event_or_by_itself() {
+    async fn startup_event_is_sent_with_the_next_event_or_after_a_delay() {
         let events = Events::new("n1");
         let pod = Pod {
             metadata: Some(ObjectMeta::default()),
             ..Pod::default()
         };
-        for (follows, wait) in [(true, GATHER), (false, START)] {
+        for (follows, wait) in [(true, BATCH_DELAY), (false, STARTUP_BATCH_DELAY)] {
             let began = Instant::now();
-            events.mention(&pod, "Pulled", String::new());
+            events.record_startup(&pod, "Pulled", String::new());
             let next = async { follows.then(|| events.record(&pod, "Normal", "Started", String::new())) };
-            tokio::join!(events.filled(), next);
+            tokio::join!(events.wait_until_due(), next);
             assert_eq!(
                 (began.elapsed(), events.take(9).len()),
                 (wait, 1 + usize::from(follows))

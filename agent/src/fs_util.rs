@@ -22,7 +22,7 @@ pub(crate) struct FileError {
     source: io::Error,
 }
 
-pub(crate) fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> FileError {
+pub(crate) fn file_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> FileError {
     let path = path.to_owned();
     move |source| FileError { action, path, source }
 }
@@ -48,17 +48,17 @@ pub(crate) fn remove_tree(path: &Path) -> Result<(), FileError> {
         .args(["-rf", "--one-file-system", "--"])
         .arg(path)
         .status()
-        .map_err(failed("remove", path))?;
+        .map_err(file_error("remove", path))?;
     match status.success() {
         true => Ok(()),
-        false => Err(failed("remove", path)(io::Error::other(format!(
+        false => Err(file_error("remove", path)(io::Error::other(format!(
             "rm exited with {status}"
         )))),
     }
 }
 
 /// Lists the subdirectories of a directory. A missing directory is empty.
-pub(crate) fn names(directory: &Path) -> BTreeSet<String> {
+pub(crate) fn list_subdirectories(directory: &Path) -> BTreeSet<String> {
     let entries = match fs::read_dir(directory) {
         Ok(entries) => entries,
         Err(error) => {
@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tree_is_removed_however_deep_it_is_nested() {
+    fn deeply_nested_tree_is_removed() {
         let temp = tempfile::tempdir().unwrap();
         let top = temp.path().join("top");
         fs::create_dir(&top).unwrap();

@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 use proto::v1::PodStatus;
 
 use crate::image::{self, ImageError};
-use crate::pods::Pods;
+use crate::pods::PodManager;
 
 /// Time between two collections, as in the kubelet.
 const INTERVAL: Duration = Duration::from_secs(300);
@@ -29,12 +29,12 @@ const LOG_BYTES_MAX: u64 = 1 << 30;
 const LOG_DEPTH_MAX: usize = 4;
 
 /// Collects garbage now and at every interval, until the task is dropped.
-pub(crate) async fn run(store: Arc<image::Store>, logs_dir: PathBuf, pods: Arc<Pods>) {
+pub(crate) async fn run(store: Arc<image::Store>, logs_dir: PathBuf, pods: Arc<PodManager>) {
     loop {
         let (store, logs_dir, pods) = (store.clone(), logs_dir.clone(), pods.clone());
         let work = tokio::task::spawn_blocking(move || {
             if let Err(error) = collect_images(&store, &pods) {
-                let cause = runtime::monitor::chain(&error);
+                let cause = runtime::monitor::error_chain(&error);
                 tracing::warn!(cause, "failed to remove unused images");
             }
             let known = pods.uids().into_iter().collect();
@@ -49,8 +49,8 @@ pub(crate) async fn run(store: Arc<image::Store>, logs_dir: PathBuf, pods: Arc<P
     }
 }
 
-fn collect_images(store: &image::Store, pods: &Pods) -> Result<(), ImageError> {
-    store.collect_partial()?;
+fn collect_images(store: &image::Store, pods: &PodManager) -> Result<(), ImageError> {
+    store.remove_stale_downloads()?;
     if store.disk_used_percent()? < DISK_HIGH {
         return Ok(());
     }
@@ -66,7 +66,7 @@ fn collect_images(store: &image::Store, pods: &Pods) -> Result<(), ImageError> {
 /// Removes unused images one by one, until `is_enough` returns true.
 pub(crate) fn remove_images(
     store: &image::Store,
-    pods: &Pods,
+    pods: &PodManager,
     is_enough: impl Fn() -> Result<bool, ImageError>,
 ) -> Result<(), ImageError> {
     let Some(statuses) = pods.statuses() else {
@@ -123,14 +123,14 @@ fn digest_of(image_id: &str) -> Option<String> {
 
 /// One pod's logs.
 #[derive(Debug, PartialEq, Eq)]
-struct Log {
+struct PodLogs {
     path: PathBuf,
     changed: SystemTime,
     bytes: u64,
 }
 
 fn collect_logs(directory: &Path, known: &BTreeSet<String>, now: SystemTime) -> io::Result<()> {
-    for path in condemned(logs_but(directory, |uid| known.contains(uid))?, now) {
+    for path in select_expired_logs(list_unneeded_logs(directory, |uid| known.contains(uid))?, now) {
         tracing::debug!(path = %path.display(), "removing the logs of a deleted pod");
         fs::remove_dir_all(&path)?;
     }
@@ -143,7 +143,7 @@ pub(crate) fn remove_logs(
     is_needed: impl Fn(&str) -> bool,
     is_enough: impl Fn() -> bool,
 ) -> io::Result<()> {
-    let mut logs = logs_but(directory, is_needed)?;
+    let mut logs = list_unneeded_logs(directory, is_needed)?;
     logs.sort_by_key(|log| log.changed);
     for log in logs.iter().take_while(|_| !is_enough()) {
         tracing::info!(path = %log.path.display(), "the disk is filling up: removing the logs of a terminated pod");
@@ -152,7 +152,7 @@ pub(crate) fn remove_logs(
     Ok(())
 }
 
-fn logs_but(directory: &Path, is_needed: impl Fn(&str) -> bool) -> io::Result<Vec<Log>> {
+fn list_unneeded_logs(directory: &Path, is_needed: impl Fn(&str) -> bool) -> io::Result<Vec<PodLogs>> {
     let entries = match fs::read_dir(directory) {
         Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -172,13 +172,13 @@ fn logs_but(directory: &Path, is_needed: impl Fn(&str) -> bool) -> io::Result<Ve
         }
         let (changed, bytes) = measure(&entry.path(), 0)?;
         let path = entry.path();
-        logs.push(Log { path, changed, bytes });
+        logs.push(PodLogs { path, changed, bytes });
     }
     Ok(logs)
 }
 
 /// Returns the logs that are too old, or are the oldest beyond the size limit. Pure.
-fn condemned(mut logs: Vec<Log>, now: SystemTime) -> Vec<PathBuf> {
+fn select_expired_logs(mut logs: Vec<PodLogs>, now: SystemTime) -> Vec<PathBuf> {
     logs.sort_by_key(|log| std::cmp::Reverse(log.changed));
     let mut bytes: u64 = 0;
     let mut paths = Vec::new();
@@ -212,15 +212,15 @@ mod tests {
     use proto::v1::ContainerStatus;
 
     #[test]
-    fn old_logs_go_and_the_oldest_beyond_the_size() {
+    fn logs_beyond_the_age_or_size_limit_are_removed() {
         let now = SystemTime::UNIX_EPOCH + Duration::from_secs(10_000_000);
-        let log = |name: &str, hours: u64, bytes: u64| Log {
+        let log = |name: &str, hours: u64, bytes: u64| PodLogs {
             path: name.into(),
             changed: now - Duration::from_secs(hours * 3600),
             bytes,
         };
         let half = LOG_BYTES_MAX / 2;
-        let gone = condemned(
+        let gone = select_expired_logs(
             vec![
                 log("old", 25, 1),
                 log("c", 3, half),
@@ -230,11 +230,11 @@ mod tests {
             now,
         );
         assert_eq!(gone, [PathBuf::from("c"), PathBuf::from("old")]);
-        assert!(condemned(vec![log("a", 23, half)], now).is_empty());
+        assert!(select_expired_logs(vec![log("a", 23, half)], now).is_empty());
     }
 
     #[test]
-    fn logs_of_known_pods_and_of_others_stay() {
+    fn logs_of_known_pods_and_foreign_entries_are_kept() {
         let top = tempfile::tempdir().unwrap();
         for name in ["default_web_uid-1/main", "default_web_uid-2/main", "not ours"] {
             fs::create_dir_all(top.path().join(name)).unwrap();
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn an_image_is_new_for_a_while_and_not_for_ever() {
+    fn image_is_new_only_within_the_minimum_age() {
         assert!(is_new(1_000, 1_000) && is_new(1_000, 1_000 + IMAGE_AGE_MIN_MS - 1));
         assert!(!is_new(1_000, 1_000 + IMAGE_AGE_MIN_MS) && !is_new(1_000, 999));
     }

@@ -9,15 +9,15 @@ use std::time::Instant;
 use tokio::process::Command;
 
 use crate::health::notify;
-use crate::pods::Pods;
+use crate::pods::PodManager;
 
 /// Seconds that a shutdown may take beyond the longest grace period, for killed containers and their monitors to exit.
-const BEYOND_GRACE_S: u64 = 30;
+const EXTRA_TIMEOUT_SECONDS: u64 = 30;
 
 /// Waits for the request to stop the agent. Pods keep running, unless the machine is shutting down: then it also waits for them to exit.
-pub(crate) async fn stop(asked: impl Future<Output = ()>, pods: Arc<Pods>) {
+pub(crate) async fn wait_for_stop(asked: impl Future<Output = ()>, pods: Arc<PodManager>) {
     asked.await;
-    if !machine_stops().await {
+    if !is_machine_shutting_down().await {
         tracing::info!("pods keep running");
         return;
     }
@@ -29,15 +29,15 @@ pub(crate) async fn stop(asked: impl Future<Output = ()>, pods: Arc<Pods>) {
             "the machine is shutting down: terminating its pods"
         );
         // sd_notify(3): the unit's own stop timeout may be shorter.
-        let microseconds = (grace + BEYOND_GRACE_S).saturating_mul(1_000_000);
+        let microseconds = (grace + EXTRA_TIMEOUT_SECONDS).saturating_mul(1_000_000);
         notify(&format!("EXTEND_TIMEOUT_USEC={microseconds}"));
     };
-    pods.halt(since, waits).await;
+    pods.stop_for_shutdown(since, waits).await;
     tracing::info!("all pods have terminated");
 }
 
 /// Whether systemd is present and is shutting down (systemctl(1), is-system-running).
-async fn machine_stops() -> bool {
+async fn is_machine_shutting_down() -> bool {
     let asked = Command::new("systemctl").arg("is-system-running").output().await;
     match asked {
         Ok(answer) => answer.stdout.trim_ascii() == b"stopping",

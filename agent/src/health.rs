@@ -5,10 +5,10 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 /// How often the pods' Tokio runtime records that it is executing tasks.
-const TURN: Duration = Duration::from_secs(1);
+const TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// The agent counts as stalled after this time without such a record. It equals the unit's `WatchdogSec`, after which systemd
 /// restarts the agent. No pod blocks the runtime for a noticeable part of this time.
-pub(crate) const STILL_MAX: Duration = Duration::from_secs(60);
+pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Counters and states; written by the session and the pods' runtime, read by metrics and the session.
 #[derive(Debug)]
@@ -19,8 +19,8 @@ pub(crate) struct Health {
     granted: AtomicI64,
     calls: AtomicU64,
     began: Instant,
-    /// When the pods' runtime last executed `turn`, in milliseconds since `began`.
-    turned_ms: AtomicU64,
+    /// When the pods' runtime last executed `run_ticker`, in milliseconds since `began`.
+    last_tick_ms: AtomicU64,
 }
 
 impl Default for Health {
@@ -31,7 +31,7 @@ impl Default for Health {
             granted: AtomicI64::default(),
             calls: AtomicU64::default(),
             began: Instant::now(),
-            turned_ms: AtomicU64::default(),
+            last_tick_ms: AtomicU64::default(),
         }
     }
 }
@@ -39,9 +39,9 @@ impl Default for Health {
 #[cfg(test)]
 impl Health {
     /// Returns the health of a stalled agent.
-    pub(crate) fn still() -> Self {
+    pub(crate) fn stalled() -> Self {
         Self {
-            began: Instant::now().checked_sub(2 * STILL_MAX).unwrap(),
+            began: Instant::now().checked_sub(2 * STALL_TIMEOUT).unwrap(),
             ..Self::default()
         }
     }
@@ -49,42 +49,42 @@ impl Health {
 
 impl Health {
     /// Records that the current runtime is executing tasks, until the future is dropped.
-    pub(crate) async fn turn(&self) {
+    pub(crate) async fn run_ticker(&self) {
         loop {
-            self.turned_ms.store(self.now_ms(), Ordering::Relaxed);
-            tokio::time::sleep(TURN).await;
+            self.last_tick_ms.store(self.now_ms(), Ordering::Relaxed);
+            tokio::time::sleep(TICK_INTERVAL).await;
         }
     }
 
-    /// Whether the pods' runtime has executed `turn` within `STILL_MAX`.
-    pub(crate) fn acts(&self) -> bool {
-        self.acts_at(self.now_ms())
+    /// Whether the pods' runtime has executed `run_ticker` within `STALL_TIMEOUT`.
+    pub(crate) fn is_responsive(&self) -> bool {
+        self.is_responsive_at(self.now_ms())
     }
 
-    fn acts_at(&self, now_ms: u64) -> bool {
-        let still_ms = now_ms.saturating_sub(self.turned_ms.load(Ordering::Relaxed));
-        Duration::from_millis(still_ms) < STILL_MAX
+    fn is_responsive_at(&self, now_ms: u64) -> bool {
+        let still_ms = now_ms.saturating_sub(self.last_tick_ms.load(Ordering::Relaxed));
+        Duration::from_millis(still_ms) < STALL_TIMEOUT
     }
 
     fn now_ms(&self) -> u64 {
         u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    pub(crate) fn connected(&self) {
+    pub(crate) fn record_connect(&self) {
         self.connected.store(true, Ordering::Relaxed);
         self.sessions.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(crate) fn disconnected(&self) {
+    pub(crate) fn record_disconnect(&self) {
         self.connected.store(false, Ordering::Relaxed);
     }
 
-    pub(crate) fn granted(&self) {
+    pub(crate) fn record_lease(&self) {
         self.granted
             .store(jiff::Timestamp::now().as_second(), Ordering::Relaxed);
     }
 
-    pub(crate) fn called(&self) {
+    pub(crate) fn record_call(&self) {
         self.calls.fetch_add(1, Ordering::Relaxed);
     }
 
@@ -107,11 +107,11 @@ impl Health {
 
 /// Notifies the service manager, if there is one.
 pub(crate) fn notify(state: &str) {
-    service::manager::notify(state).unwrap_or_else(untold);
+    service::manager::notify(state).unwrap_or_else(log_notify_failure);
 }
 
 /// Logs a failure to notify the service manager.
-pub(crate) fn untold(cause: io::Error) {
+pub(crate) fn log_notify_failure(cause: io::Error) {
     tracing::warn!(error = %cause, "failed to notify the service manager");
 }
 
@@ -120,12 +120,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_agent_whose_pods_wait_for_a_minute_can_not_act() {
+    fn agent_is_stalled_after_a_minute_without_a_tick() {
         let health = Health::default();
-        let still_ms = u64::try_from(STILL_MAX.as_millis()).unwrap();
-        assert!(health.acts() && health.acts_at(still_ms - 1));
-        assert!(!health.acts_at(still_ms));
-        health.turned_ms.store(still_ms, Ordering::Relaxed);
-        assert!(health.acts_at(still_ms + 1));
+        let still_ms = u64::try_from(STALL_TIMEOUT.as_millis()).unwrap();
+        assert!(health.is_responsive() && health.is_responsive_at(still_ms - 1));
+        assert!(!health.is_responsive_at(still_ms));
+        health.last_tick_ms.store(still_ms, Ordering::Relaxed);
+        assert!(health.is_responsive_at(still_ms + 1));
     }
 }

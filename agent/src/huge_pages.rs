@@ -3,12 +3,12 @@
 
 use std::{fs, io};
 
-use model::huge_pages::{SIZES, Size};
+use model::huge_pages::{PageSize, SIZES};
 use oci_spec::runtime::LinuxHugepageLimit;
 use runtime::cgroup::Layout;
 
 /// Returns the preallocated bytes of each page size that has any. They are unavailable as ordinary memory.
-pub(crate) fn set_aside() -> Vec<(Size, u64)> {
+pub(crate) fn preallocated() -> Vec<(PageSize, u64)> {
     let all = SIZES.into_iter().filter_map(|size| {
         let bytes = size.bytes.unsigned_abs();
         let path = format!(
@@ -29,15 +29,15 @@ pub(crate) fn set_aside() -> Vec<(Size, u64)> {
 }
 
 /// Returns the huge pages that pods can request: none without the hugetlb cgroup controller.
-pub(crate) fn offered() -> Vec<(Size, u64)> {
-    let all = set_aside();
-    match !all.is_empty() && are_counted() {
+pub(crate) fn allocatable() -> Vec<(PageSize, u64)> {
+    let all = preallocated();
+    match !all.is_empty() && has_hugetlb_controller() {
         true => all,
         false => Vec::new(),
     }
 }
 
-fn are_counted() -> bool {
+fn has_hugetlb_controller() -> bool {
     match Layout::detect() {
         Ok(Layout::V2 { mount }) => fs::read_to_string(mount.join("cgroup.controllers"))
             .is_ok_and(|all| all.split_whitespace().any(|name| name == "hugetlb")),
@@ -46,18 +46,18 @@ fn are_counted() -> bool {
     }
 }
 
-/// Returns the limits of a cgroup that requests `asked` bytes of each size. An `offered` size that is not requested is limited to 0.
+/// Returns the limits of a cgroup that requests `requested` bytes of each size. An `offered` size that is not requested is limited to 0.
 pub(crate) fn limits(
-    offered: &[(Size, u64)],
-    asked: impl Fn(Size) -> i64,
+    offered: &[(PageSize, u64)],
+    requested: impl Fn(PageSize) -> i64,
 ) -> Option<Vec<LinuxHugepageLimit>> {
-    let is_held = |size: &Size| asked(*size) > 0 || offered.iter().any(|(there, _)| there == size);
+    let is_held = |size: &PageSize| requested(*size) > 0 || offered.iter().any(|(there, _)| there == size);
     let limits = SIZES.into_iter().filter(is_held).map(|size| {
         let mut limit = LinuxHugepageLimit::default();
         // The kernel's name for 2Mi is 2MB.
         limit
-            .set_page_size(size.text().replace('i', "B"))
-            .set_limit(asked(size));
+            .set_page_size(size.as_str().replace('i', "B"))
+            .set_limit(requested(size));
         limit
     });
     Some(limits.collect::<Vec<_>>()).filter(|limits| !limits.is_empty())
@@ -68,9 +68,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_group_is_held_to_what_it_asks_for_and_to_none_of_the_rest() {
+    fn cgroup_is_limited_to_its_request_and_zero_for_other_sizes() {
         let [small, large] = SIZES;
-        let held = |offered: &[(Size, u64)], bytes: i64| -> Vec<(String, i64)> {
+        let held = |offered: &[(PageSize, u64)], bytes: i64| -> Vec<(String, i64)> {
             let all = limits(offered, |size| if size == small { bytes } else { 0 })
                 .into_iter()
                 .flatten();

@@ -87,7 +87,7 @@ pub(crate) struct Validity {
 
 impl Validity {
     /// Returns the renewal time, which is the middle of the period.
-    pub(crate) fn half(self) -> i64 {
+    pub(crate) fn renewal_time(self) -> i64 {
         self.begin + (self.end - self.begin) / 2
     }
 }
@@ -141,12 +141,12 @@ impl Identity {
 }
 
 /// A new key and its certificate signing request. The CA uses only the public key of the request.
-pub(crate) struct Request {
+pub(crate) struct SigningRequest {
     pub(crate) key: String,
     pub(crate) csr: Vec<u8>,
 }
 
-impl Request {
+impl SigningRequest {
     pub(crate) fn new() -> Result<Self, IdentityError> {
         let key = KeyPair::generate()?; // ECDSA P-256
         let request = CertificateParams::default().serialize_request(&key)?;
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_saved_is_loaded_and_a_missing_one_says_what_to_do() {
+    fn identity_round_trips_and_a_missing_one_suggests_join() {
         let top = tempfile::tempdir().unwrap();
         let missing = Identity::load(top.path()).unwrap_err().to_string();
         assert!(missing.contains("bulkhead-agent join"), "{missing}");
@@ -190,16 +190,16 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_is_renewed_in_the_middle_of_its_time() {
+    fn certificate_is_renewed_at_half_its_lifetime() {
         let validity = identity().validity().unwrap();
-        assert!(validity.begin < validity.half() && validity.half() < validity.end);
+        assert!(validity.begin < validity.renewal_time() && validity.renewal_time() < validity.end);
         let mut damaged = identity();
         damaged.certificate = "nothing".to_owned();
         assert!(damaged.validity().is_err());
     }
 
     #[test]
-    fn the_key_is_not_shown() {
+    fn debug_output_omits_the_key() {
         assert!(!format!("{:?}", identity()).contains("PRIVATE"));
     }
 }

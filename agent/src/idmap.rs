@@ -9,18 +9,18 @@ use std::process::{Child, Command, Stdio};
 use runtime::moment;
 
 /// First kernel whose overlayfs takes idmapped layers (Linux 5.19, "overlayfs: support idmapped layers").
-const OVERLAY: (u32, u32) = (5, 19);
+const OVERLAY_IDMAP_KERNEL: (u32, u32) = (5, 19);
 
 /// Returns whether a trial mount succeeds. After a transient failure it returns true, and each container then finds out at its
 /// own start.
 pub(crate) fn probe(directory: &Path) -> bool {
     let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-    if version(&release).is_none_or(|version| version < OVERLAY) {
+    if parse_kernel_version(&release).is_none_or(|version| version < OVERLAY_IDMAP_KERNEL) {
         return false;
     }
-    match try_it(directory) {
+    match try_idmapped_mount(directory) {
         Ok(()) => true,
-        Err(error) if moment::passes(&error) => {
+        Err(error) if moment::is_transient(&error) => {
             tracing::warn!(%error, "failed to probe for idmapped mounts in {}", directory.display());
             true
         }
@@ -31,7 +31,7 @@ pub(crate) fn probe(directory: &Path) -> bool {
     }
 }
 
-fn try_it(directory: &Path) -> io::Result<()> {
+fn try_idmapped_mount(directory: &Path) -> io::Result<()> {
     // A multithreaded process cannot create a user namespace, so util-linux's `unshare` provides one.
     let holder = Command::new("unshare")
         .args(["--user", "--map-root-user", "sh", "-c", "echo && read -r _"])
@@ -39,7 +39,7 @@ fn try_it(directory: &Path) -> io::Result<()> {
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
         .spawn()?;
-    let mut holder = Holder(holder);
+    let mut holder = NamespaceHolder(holder);
     let stdout = holder.0.stdout.as_mut();
     let mut ready = [0; 1];
     stdout.ok_or(io::ErrorKind::BrokenPipe)?.read_exact(&mut ready)?;
@@ -50,9 +50,9 @@ fn try_it(directory: &Path) -> io::Result<()> {
 }
 
 /// Terminates and reaps `unshare` when the probe returns.
-struct Holder(Child);
+struct NamespaceHolder(Child);
 
-impl Drop for Holder {
+impl Drop for NamespaceHolder {
     fn drop(&mut self) {
         drop(self.0.stdin.take()); // `read` returns, and the shell exits
         if let Err(error) = self.0.wait() {
@@ -61,7 +61,7 @@ impl Drop for Holder {
     }
 }
 
-fn version(release: &str) -> Option<(u32, u32)> {
+fn parse_kernel_version(release: &str) -> Option<(u32, u32)> {
     let mut numbers = release.split(|c: char| !c.is_ascii_digit());
     Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
 }
@@ -72,9 +72,9 @@ mod tests {
 
     #[test]
     fn releases_are_compared_by_number() {
-        assert_eq!(version("6.1.0-13-amd64\n"), Some((6, 1)));
-        assert!(version("5.4.0").unwrap() < OVERLAY);
-        assert!(version("5.19").unwrap() >= OVERLAY);
-        assert_eq!(version("strange"), None);
+        assert_eq!(parse_kernel_version("6.1.0-13-amd64\n"), Some((6, 1)));
+        assert!(parse_kernel_version("5.4.0").unwrap() < OVERLAY_IDMAP_KERNEL);
+        assert!(parse_kernel_version("5.19").unwrap() >= OVERLAY_IDMAP_KERNEL);
+        assert_eq!(parse_kernel_version("strange"), None);
     }
 }

@@ -11,20 +11,20 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use rpc::tls::TlsError;
-use rpc::token::{JoinToken, TokenError, is_untouched};
+use rpc::token::{JoinToken, TokenError, is_token_unused};
 use rpc::v1::JoinNodeRequest;
 use rpc::v1::join_client::JoinClient;
-use service::attempt::Attempt;
+use service::attempt::JoinAttempt;
 use tonic::{Code, Status};
 
-use crate::identity::{Identity, IdentityError, Request};
+use crate::identity::{Identity, IdentityError, SigningRequest};
 
 /// Time limit for one controller, which has to commit the join to a quorum.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The parameters of a join.
 #[derive(Clone, Debug)]
-pub struct Join {
+pub struct JoinOptions {
     /// HOST:PORT of controllers. The first one that responds is used.
     pub servers: Vec<String>,
     /// The token's text.
@@ -101,25 +101,25 @@ pub enum JoinError {
 }
 
 /// Registers this machine as a node.
-pub async fn join(join: &Join) -> Result<Identity, JoinError> {
+pub async fn join(join: &JoinOptions) -> Result<Identity, JoinError> {
     let token: JoinToken = join.token.parse()?;
     if join.servers.is_empty() {
         return Err(TlsError::Endpoints { count: 0 }.into());
     }
-    let request = Request::new()?;
+    let request = SigningRequest::new()?;
     // The directory is created before the token is used, because an identity that cannot be written would be lost.
-    directory(&join.config_dir, 0o755)?;
+    create_directory(&join.config_dir, 0o755)?;
     let noting = |source| JoinError::Attempt {
         path: join.config_dir.clone(),
         source,
     };
-    let attempt = Attempt::begin(&join.config_dir, &token.id).map_err(noting)?;
+    let attempt = JoinAttempt::begin(&join.config_dir, &token.id).map_err(noting)?;
     let message = JoinNodeRequest {
         token: join.token.trim().to_owned(),
         name: join.name.clone(),
         csr: request.csr.clone(),
         labels: join.labels.clone(),
-        machine: attempt.machine().to_owned(),
+        machine: attempt.secret().to_owned(),
     };
     let mut failures: Vec<String> = Vec::new();
     let mut untouched = true;
@@ -144,24 +144,24 @@ pub async fn join(join: &Join) -> Result<Identity, JoinError> {
                     key: request.key,
                 };
                 identity.save(&join.config_dir)?;
-                directory(&join.data_dir, 0o700)?;
+                create_directory(&join.data_dir, 0o700)?;
                 // The record of the attempt stays until the first session, because the certificate may still be refused.
                 return Ok(identity);
             }
             Ok(Err(status)) => status,
             Err(_) => Status::deadline_exceeded(format!("no answer within {} s", JOIN_TIMEOUT.as_secs())),
         };
-        untouched &= is_untouched(&status);
-        match judge(server, &status) {
-            Verdict::Final(error) => {
+        untouched &= is_token_unused(&status);
+        match classify_failure(server, &status) {
+            FailureAction::Abort(error) => {
                 refused = Some(error);
                 break;
             }
-            Verdict::Next(reason) => failures.push(reason),
+            FailureAction::TryNextServer(reason) => failures.push(reason),
         }
     }
     if untouched {
-        attempt.came_to_nothing().map_err(noting)?;
+        attempt.discard().map_err(noting)?;
     }
     Err(refused.unwrap_or_else(|| JoinError::Unreachable {
         reason: failures.join("; "),
@@ -169,34 +169,34 @@ pub async fn join(join: &Join) -> Result<Identity, JoinError> {
 }
 
 /// The consequence of a failed call.
-enum Verdict {
-    Final(JoinError),
+enum FailureAction {
+    Abort(JoinError),
     /// Another controller may succeed.
-    Next(String),
+    TryNextServer(String),
 }
 
-fn judge(server: &str, status: &Status) -> Verdict {
+fn classify_failure(server: &str, status: &Status) -> FailureAction {
     let causes = causes(status);
     // rustls::CertificateError::UnknownIssuer, wrapped in an io::Error. tonic preserves it only in the chain of sources.
     if causes.iter().any(|cause| cause.contains("UnknownIssuer")) {
         let server = server.to_owned();
-        return Verdict::Final(JoinError::ForeignCa { server });
+        return FailureAction::Abort(JoinError::ForeignCa { server });
     }
     let (server, message) = (server.to_owned(), status.message().to_owned());
     match status.code() {
         // A status with a source is a connection failure. A status without one is the controller's response.
         Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Unknown => {
             let reached = causes.iter().find(|cause| cause.starts_with("cannot reach"));
-            Verdict::Next(match (reached, causes.last()) {
+            FailureAction::TryNextServer(match (reached, causes.last()) {
                 (Some(reached), _) => reached.clone(),
                 (None, Some(cause)) => format!("{server}: {cause}"),
                 (None, None) => format!("{server}: {message}"),
             })
         }
         Code::Unauthenticated | Code::PermissionDenied => {
-            Verdict::Final(JoinError::TokenRefused { server, message })
+            FailureAction::Abort(JoinError::TokenRefused { server, message })
         }
-        _ => Verdict::Final(JoinError::Refused { server, message }),
+        _ => FailureAction::Abort(JoinError::Refused { server, message }),
     }
 }
 
@@ -211,7 +211,7 @@ pub(crate) fn causes(error: &dyn std::error::Error) -> Vec<String> {
     found
 }
 
-fn directory(path: &Path, mode: u32) -> Result<(), JoinError> {
+fn create_directory(path: &Path, mode: u32) -> Result<(), JoinError> {
     let made = DirBuilder::new().recursive(true).mode(mode).create(path);
     made.map_err(|source| JoinError::Directory {
         path: path.to_owned(),
@@ -233,9 +233,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn refusals_are_final_and_silence_is_not() {
-        let refused = judge("c1:7443", &Status::unauthenticated("the token has been used"));
-        let Verdict::Final(error) = refused else {
+    fn refusal_aborts_and_unavailability_tries_the_next_server() {
+        let refused = classify_failure("c1:7443", &Status::unauthenticated("the token has been used"));
+        let FailureAction::Abort(error) = refused else {
             panic!("a refusal is final")
         };
         assert_eq!(
@@ -243,18 +243,18 @@ mod tests {
             "c1:7443 refused the join token: the token has been used"
         );
         assert!(matches!(
-            judge("c1:7443", &Status::already_exists("there already is a node")),
-            Verdict::Final(JoinError::Refused { .. })
+            classify_failure("c1:7443", &Status::already_exists("there already is a node")),
+            FailureAction::Abort(JoinError::Refused { .. })
         ));
-        let silent = judge("c1:7443", &Status::unavailable("no leader"));
-        let Verdict::Next(reason) = silent else {
+        let silent = classify_failure("c1:7443", &Status::unavailable("no leader"));
+        let FailureAction::TryNextServer(reason) = silent else {
             panic!("another controller may answer")
         };
         assert_eq!(reason, "c1:7443: no leader");
     }
 
     #[test]
-    fn labels_are_key_and_value() {
+    fn label_parses_as_key_and_value() {
         assert_eq!(
             parse_label("zone=a").unwrap(),
             ("zone".to_owned(), "a".to_owned())
@@ -264,9 +264,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_machine_that_reaches_nobody_keeps_nothing() {
+    async fn join_without_a_reachable_controller_leaves_no_files() {
         let top = tempfile::tempdir().unwrap();
-        let request = Join {
+        let request = JoinOptions {
             servers: vec!["127.0.0.1:1".to_owned()],
             token: JoinToken {
                 id: "abcde01234".to_owned(),

@@ -1,7 +1,7 @@
 //! The agent's durable state: the node's desired state, and the resources that its pods hold.
 //!
-//! The ledger is one file, which is synced before the agent acts on a change. A second process cannot open it. From `allot` to
-//! `vacate` or `release`, a user id range, an address or a pair of SELinux categories has at most one holder, also across crashes.
+//! The ledger is one file, which is synced before the agent acts on a change. A second process cannot open it. From `allocate` to
+//! `release_slot` or `release`, a user id range, an address or a pair of SELinux categories has at most one holder, also across crashes.
 //! Each ledger claims its own partition of the machine's ranges and pairs (`partition`), so two agents on one machine never allocate the
 //! same one.
 //!
@@ -26,15 +26,15 @@ use rpc::v1::{Desired, Item, Peer};
 use runtime::spec::IdRange;
 use serde::{Deserialize, Serialize};
 
-pub use allot::Want;
+pub use allot::SlotRequest;
 pub(crate) use change::key_of;
 pub use change::{Change, ItemChanges};
-pub use claim::{CLAIMS, ClaimError};
+pub use claim::{CLAIMS_DIR, ClaimError};
 pub use integrity::Damage;
-pub use volume::VolumeNote;
+pub use volume::VolumeState;
 
-use self::allot::{Pool, Taken};
-use crate::cluster::ClusterFacts;
+use self::allot::{Pool, UsedResources};
+use crate::cluster::ClusterSettings;
 
 /// Single values by name.
 const VALUES: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("values");
@@ -52,13 +52,13 @@ const VOLUMES: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("volumes"
 const RECORDS: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("records");
 
 const REVISION: &str = "revision";
-const FACTS: &str = "facts";
+const CLUSTER_SETTINGS: &str = "facts";
 const PEERS: &str = "peers";
 const ITEMS_REVISION: &str = "items";
-const PART: &str = "part";
+const PARTITION: &str = "part";
 const CLUSTER: &str = "cluster";
 /// The last allocated address. The next search starts after it.
-const ADDRESS: &str = "address";
+const LAST_ADDRESS: &str = "address";
 
 /// A failed ledger operation. It has changed nothing.
 #[derive(Debug, thiserror::Error)]
@@ -124,11 +124,11 @@ pub struct Slot {
 
 /// The items of a ledger.
 #[derive(Clone, Debug, Default)]
-pub struct Items {
+pub struct StoredItems {
     /// The revision up to which all items were received.
     pub revision: u64,
     /// No item is damaged, and none was skipped by another version of the agent.
-    pub whole: bool,
+    pub is_complete: bool,
     /// The stored items.
     pub items: Vec<Item>,
 }
@@ -149,16 +149,16 @@ impl Ledger {
         for table in [VALUES, PODS, CONFIG_MAPS, ITEMS, SLOTS, RECORDS, VOLUMES] {
             transaction.open_table(table)?;
         }
-        let known = value(&transaction, PART)?
-            .map(|bytes| unless_damaged(number(&bytes, PART)))
+        let known = get_value(&transaction, PARTITION)?
+            .map(|bytes| skip_if_damaged(decode_u64(&bytes, PARTITION)))
             .transpose()?;
         let known = known.flatten().and_then(|part| u32::try_from(part).ok());
-        let part = claim::claim(claims, path, known)?;
-        put_value(&transaction, PART, &u64::from(part).to_le_bytes())?;
+        let part = claim::claim_partition(claims, path, known)?;
+        put_value(&transaction, PARTITION, &u64::from(part).to_le_bytes())?;
         transaction.commit()?;
         Ok(Self {
             database,
-            pool: Pool::of_part(part),
+            pool: Pool::for_partition(part),
             damage,
         })
     }
@@ -172,7 +172,7 @@ impl Ledger {
     /// inherited. The slots stay, so that the previous pods are cleaned up.
     pub fn enter_cluster(&self, id: &str) -> Result<(), LedgerError> {
         let transaction = self.database.begin_write()?;
-        let before = value(&transaction, CLUSTER)?;
+        let before = get_value(&transaction, CLUSTER)?;
         if before.as_deref() == Some(id.as_bytes()) {
             return Ok(());
         }
@@ -181,7 +181,7 @@ impl Ledger {
                 transaction.open_table(table)?.retain(|_, _| false)?;
             }
             let mut values = transaction.open_table(VALUES)?;
-            for name in [REVISION, FACTS, PEERS, ITEMS_REVISION] {
+            for name in [REVISION, CLUSTER_SETTINGS, PEERS, ITEMS_REVISION] {
                 values.remove(name)?;
             }
             volume::mark_inherited(&transaction)?;
@@ -215,7 +215,7 @@ impl Ledger {
     /// The revision of the stored desired state.
     pub fn revision(&self) -> Result<u64, LedgerError> {
         let bytes = self.read_value(REVISION)?;
-        let revision = bytes.map(|bytes| unless_damaged(number(&bytes, REVISION)));
+        let revision = bytes.map(|bytes| skip_if_damaged(decode_u64(&bytes, REVISION)));
         Ok(revision.transpose()?.flatten().unwrap_or_default())
     }
 
@@ -224,81 +224,85 @@ impl Ledger {
         let Some(bytes) = self.read_value(PEERS)? else {
             return Ok(Vec::new());
         };
-        let told = unless_damaged(decode::<Desired>(PEERS, &bytes))?;
-        Ok(told.unwrap_or_default().peers)
+        let message = skip_if_damaged(decode::<Desired>(PEERS, &bytes))?;
+        Ok(message.unwrap_or_default().peers)
     }
 
     /// The cluster-wide items, such as Services and NetworkPolicies.
-    pub fn items(&self) -> Result<Items, LedgerError> {
+    pub fn items(&self) -> Result<StoredItems, LedgerError> {
         let entries = self.messages::<Item>(ITEMS)?;
         let all = entries.len();
         let items: Vec<Item> = entries.into_iter().filter_map(|(_, item)| item).collect();
         let stored = self.read_value(ITEMS_REVISION)?;
-        let stored = stored.map(|bytes| unless_damaged(from_json::<StoredRevision>(ITEMS_REVISION, &bytes)));
+        let stored = stored.map(|bytes| skip_if_damaged(from_json::<StoredRevision>(ITEMS_REVISION, &bytes)));
         let stored = stored.transpose()?.flatten();
         let same_version = stored
             .as_ref()
             .is_some_and(|stored| stored.schema_level == proto::SCHEMA_LEVEL);
-        Ok(Items {
+        Ok(StoredItems {
             revision: stored.map_or(0, |stored| stored.revision),
-            whole: same_version && items.len() == all,
+            is_complete: same_version && items.len() == all,
             items,
         })
     }
 
     /// The cluster's address ranges and domain, as last received.
-    pub fn facts(&self) -> Result<Option<ClusterFacts>, LedgerError> {
-        let bytes = self.read_value(FACTS)?;
-        let facts = bytes.map(|bytes| unless_damaged(read_facts(&bytes)));
+    pub fn cluster_settings(&self) -> Result<Option<ClusterSettings>, LedgerError> {
+        let bytes = self.read_value(CLUSTER_SETTINGS)?;
+        let facts = bytes.map(|bytes| skip_if_damaged(decode_cluster_settings(&bytes)));
         Ok(facts.transpose()?.flatten())
     }
 
     /// Stores the cluster's address ranges and domain.
-    pub fn put_facts(&self, facts: &ClusterFacts) -> Result<(), LedgerError> {
-        let stored = StoredFacts {
+    pub fn put_cluster_settings(&self, facts: &ClusterSettings) -> Result<(), LedgerError> {
+        let stored = StoredClusterSettings {
             pod_range: facts.pod_range.to_string(),
             cluster_range: facts.cluster_range.to_string(),
             domain: facts.domain.clone(),
             service_range: facts.service_range.map(|range| range.to_string()),
         };
         let transaction = self.database.begin_write()?;
-        put_value(&transaction, FACTS, &to_json(FACTS, &stored)?)?;
+        put_value(
+            &transaction,
+            CLUSTER_SETTINGS,
+            &to_json(CLUSTER_SETTINGS, &stored)?,
+        )?;
         Ok(transaction.commit()?)
     }
 
     /// Allocates the wanted resources that a pod does not have yet. The pod keeps them until `release`.
-    pub fn allot(&self, uid: &str, want: Want) -> Result<Slot, LedgerError> {
-        self.allot_but(uid, want, BTreeSet::new(), None)
+    pub fn allocate(&self, uid: &str, want: SlotRequest) -> Result<Slot, LedgerError> {
+        self.allocate_with(uid, want, BTreeSet::new(), None)
     }
 
     /// The user ids that a pod would get now.
     pub(crate) fn next_ids(&self, preferred: Option<IdRange>) -> Result<IdRange, LedgerError> {
-        let mut taken = Taken::default();
-        holdings(&self.database.begin_read()?.open_table(SLOTS)?, "", &mut taken)?;
-        allot::ids(&taken, &self.pool, preferred)
+        let mut taken = UsedResources::default();
+        scan_slots(&self.database.begin_read()?.open_table(SLOTS)?, "", &mut taken)?;
+        allot::choose_ids(&taken, &self.pool, preferred)
     }
 
-    /// Like `allot`, but skips the `resting` addresses and uses the `preferred` ids if they are free.
-    pub fn allot_but(
+    /// Like `allocate`, but skips the `quarantined` addresses and uses the `preferred` ids if they are free.
+    pub fn allocate_with(
         &self,
         uid: &str,
-        want: Want,
-        resting: BTreeSet<Ipv4Addr>,
+        want: SlotRequest,
+        quarantined: BTreeSet<Ipv4Addr>,
         preferred: Option<IdRange>,
     ) -> Result<Slot, LedgerError> {
         let transaction = self.database.begin_write()?;
         let slot = {
             let mut slots = transaction.open_table(SLOTS)?;
-            let mut taken = Taken::resting(resting);
-            let have = holdings(&slots, uid, &mut taken)?;
-            let range = match value(&transaction, FACTS)? {
-                Some(bytes) => unless_damaged(read_facts(&bytes))?.map(|facts| facts.pod_range),
+            let mut taken = UsedResources::with_quarantined(quarantined);
+            let have = scan_slots(&slots, uid, &mut taken)?;
+            let range = match get_value(&transaction, CLUSTER_SETTINGS)? {
+                Some(bytes) => skip_if_damaged(decode_cluster_settings(&bytes))?.map(|facts| facts.pod_range),
                 None => None,
             };
-            let last = value(&transaction, ADDRESS)?;
-            let last = last.map(|bytes| unless_damaged(number(&bytes, ADDRESS)));
+            let last = get_value(&transaction, LAST_ADDRESS)?;
+            let last = last.map(|bytes| skip_if_damaged(decode_u64(&bytes, LAST_ADDRESS)));
             let last = last.transpose()?.flatten().unwrap_or_default();
-            let (slot, last) = allot::allot(
+            let (slot, last) = allot::allocate(
                 have,
                 want,
                 &taken,
@@ -309,7 +313,7 @@ impl Ledger {
             )?;
             if slot != have {
                 slots.insert(uid, &*to_json(SLOTS_NAME, &slot)?)?;
-                put_value(&transaction, ADDRESS, &u64::from(last).to_le_bytes())?;
+                put_value(&transaction, LAST_ADDRESS, &u64::from(last).to_le_bytes())?;
             } else if slot != Slot::default() {
                 return Ok(slot); // the slot and the pod are already synced
             }
@@ -321,13 +325,13 @@ impl Ledger {
 
     /// Blocks all other writes until the transaction is dropped.
     #[cfg(test)]
-    pub(crate) fn hold(&self) -> WriteTransaction {
+    pub(crate) fn block_writes(&self) -> WriteTransaction {
         self.database.begin_write().unwrap()
     }
 
     /// Whether a write has failed, after which redb rejects every operation until the file is reopened. This neither waits for other
     /// transactions nor touches the file.
-    pub fn is_stuck(&self) -> bool {
+    pub fn has_failed_write(&self) -> bool {
         let begun = self.database.try_begin_write().map_err(redb::Error::from);
         matches!(begun, Err(redb::Error::PreviousIo))
     }
@@ -339,7 +343,7 @@ impl Ledger {
     }
 
     /// Frees the slot of a finished pod and keeps its record.
-    pub fn vacate(&self, uid: &str) -> Result<(), LedgerError> {
+    pub fn release_slot(&self, uid: &str) -> Result<(), LedgerError> {
         let transaction = self.database.begin_write()?;
         transaction.open_table(SLOTS)?.remove(uid)?;
         Ok(transaction.commit()?)
@@ -367,13 +371,13 @@ impl Ledger {
     }
 
     /// Whether a pod is desired and not terminating.
-    pub fn wants(&self, uid: &str) -> Result<bool, LedgerError> {
+    pub fn is_desired(&self, uid: &str) -> Result<bool, LedgerError> {
         let pod = self.read(PODS, uid)?;
-        let pod = pod.map(|bytes| unless_damaged(decode::<Pod>(uid, &bytes)));
+        let pod = pod.map(|bytes| skip_if_damaged(decode::<Pod>(uid, &bytes)));
         // A pod with a damaged entry counts as desired until a controller removes it.
         let pod = pod.transpose()?.map(Option::unwrap_or_default);
-        let is_going = |pod: Pod| pod.metadata.is_some_and(|meta| meta.deletion_timestamp.is_some());
-        Ok(pod.is_some_and(|pod| !is_going(pod)))
+        let is_terminating = |pod: Pod| pod.metadata.is_some_and(|meta| meta.deletion_timestamp.is_some());
+        Ok(pod.is_some_and(|pod| !is_terminating(pod)))
     }
 
     /// The uids of the pods that have a slot or a record.
@@ -413,7 +417,7 @@ impl Ledger {
         let mut messages = Vec::new();
         for entry in transaction.open_table(table)?.iter()? {
             let (key, bytes) = entry?;
-            let message = unless_damaged(decode(key.value(), bytes.value()))?;
+            let message = skip_if_damaged(decode(key.value(), bytes.value()))?;
             messages.push((key.value().to_owned(), message));
         }
         Ok(messages)
@@ -423,16 +427,16 @@ impl Ledger {
 const SLOTS_NAME: &str = "slots";
 
 /// Returns a pod's slot, and adds the slots of all other pods to `taken`.
-fn holdings(
+fn scan_slots(
     slots: &impl ReadableTable<&'static str, &'static [u8]>,
     uid: &str,
-    taken: &mut Taken,
+    taken: &mut UsedResources,
 ) -> Result<Slot, LedgerError> {
     let mut have = Slot::default();
     for entry in slots.iter()? {
         let (holder, bytes) = entry?;
         // The pod of a damaged slot is restarted with a new one.
-        let Some(slot) = unless_damaged(from_json::<Slot>(SLOTS_NAME, bytes.value()))? else {
+        let Some(slot) = skip_if_damaged(from_json::<Slot>(SLOTS_NAME, bytes.value()))? else {
             continue;
         };
         if holder.value() == uid {
@@ -446,7 +450,7 @@ fn holdings(
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct StoredFacts {
+struct StoredClusterSettings {
     pod_range: String,
     cluster_range: String,
     domain: String,
@@ -462,15 +466,15 @@ struct StoredRevision {
     schema_level: u32,
 }
 
-fn read_facts(bytes: &[u8]) -> Result<ClusterFacts, LedgerError> {
-    let stored: StoredFacts = from_json(FACTS, bytes)?;
+fn decode_cluster_settings(bytes: &[u8]) -> Result<ClusterSettings, LedgerError> {
+    let stored: StoredClusterSettings = from_json(CLUSTER_SETTINGS, bytes)?;
     let range = |text: &str| {
         text.parse().map_err(|error| LedgerError::Damaged {
-            what: FACTS.to_owned(),
+            what: CLUSTER_SETTINGS.to_owned(),
             reason: format!("{text}: {error}"),
         })
     };
-    Ok(ClusterFacts {
+    Ok(ClusterSettings {
         pod_range: range(&stored.pod_range)?,
         cluster_range: range(&stored.cluster_range)?,
         domain: stored.domain,
@@ -478,7 +482,7 @@ fn read_facts(bytes: &[u8]) -> Result<ClusterFacts, LedgerError> {
     })
 }
 
-fn value(transaction: &WriteTransaction, name: &str) -> Result<Option<Vec<u8>>, LedgerError> {
+fn get_value(transaction: &WriteTransaction, name: &str) -> Result<Option<Vec<u8>>, LedgerError> {
     let table = transaction.open_table(VALUES)?;
     let bytes = table.get(name)?.map(|bytes| bytes.value().to_vec());
     Ok(bytes)
@@ -489,7 +493,7 @@ fn put_value(transaction: &WriteTransaction, name: &str, bytes: &[u8]) -> Result
     Ok(())
 }
 
-fn number(bytes: &[u8], what: &str) -> Result<u64, LedgerError> {
+fn decode_u64(bytes: &[u8], what: &str) -> Result<u64, LedgerError> {
     let bytes = bytes.try_into().map_err(|_| LedgerError::Damaged {
         what: what.to_owned(),
         reason: format!("{} bytes instead of 8", bytes.len()),
@@ -498,7 +502,7 @@ fn number(bytes: &[u8], what: &str) -> Result<u64, LedgerError> {
 }
 
 /// Logs a damaged entry and returns `None` for it.
-fn unless_damaged<T>(read: Result<T, LedgerError>) -> Result<Option<T>, LedgerError> {
+fn skip_if_damaged<T>(read: Result<T, LedgerError>) -> Result<Option<T>, LedgerError> {
     match read {
         Err(error @ LedgerError::Damaged { .. }) => {
             tracing::error!(%error, "skipping the entry until a controller sends it again");

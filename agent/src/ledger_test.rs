@@ -3,17 +3,17 @@
 use super::*;
 use proto::v1::ObjectMeta;
 
-const ALL: Want = Want {
+const ALL: SlotRequest = SlotRequest {
     ids: true,
     address: true,
     categories: true,
 };
 
-struct Place {
+struct LedgerDir {
     top: tempfile::TempDir,
 }
 
-impl Place {
+impl LedgerDir {
     fn new() -> Self {
         Self {
             top: tempfile::tempdir().unwrap(),
@@ -28,8 +28,8 @@ impl Place {
     }
 }
 
-fn facts() -> ClusterFacts {
-    ClusterFacts {
+fn cluster_settings() -> ClusterSettings {
+    ClusterSettings {
         pod_range: "10.244.3.0/24".parse().unwrap(),
         cluster_range: "10.244.0.0/16".parse().unwrap(),
         domain: "cluster.local".to_owned(),
@@ -60,10 +60,10 @@ fn map(name: &str) -> ConfigMap {
 }
 
 #[test]
-fn everything_is_there_after_the_next_opening() {
-    let place = Place::new();
+fn all_entries_survive_reopening() {
+    let place = LedgerDir::new();
     let ledger = place.open().unwrap();
-    ledger.put_facts(&facts()).unwrap();
+    ledger.put_cluster_settings(&cluster_settings()).unwrap();
     let change = Change {
         revision: Some(7),
         pods: vec![pod("a"), pod("b")],
@@ -76,41 +76,41 @@ fn everything_is_there_after_the_next_opening() {
         ..Change::default()
     };
     ledger.commit(&change).unwrap();
-    let slot = ledger.allot("a", ALL).unwrap();
+    let slot = ledger.allocate("a", ALL).unwrap();
     ledger.put_record("a", b"once").unwrap();
     drop(ledger);
 
     let ledger = place.open().unwrap();
     assert_eq!(ledger.pods().unwrap(), change.pods);
     assert_eq!(ledger.revision().unwrap(), 7);
-    assert_eq!(ledger.facts().unwrap(), Some(facts()));
+    assert_eq!(ledger.cluster_settings().unwrap(), Some(cluster_settings()));
     assert_eq!(Some(ledger.peers().unwrap()), change.peers);
     assert!(ledger.config_maps().unwrap().contains_key("default/settings"));
     assert_eq!(ledger.slot("a").unwrap(), Some(slot));
     assert_eq!(ledger.record("a").unwrap().as_deref(), Some(&b"once"[..]));
     assert_eq!(ledger.uids().unwrap(), ["a"]);
     // A repeated allocation returns the same slot.
-    assert_eq!(ledger.allot("a", ALL).unwrap(), slot);
+    assert_eq!(ledger.allocate("a", ALL).unwrap(), slot);
 }
 
 #[test]
 fn a_second_agent_on_one_directory_is_refused() {
-    let place = Place::new();
+    let place = LedgerDir::new();
     let _first = place.open().unwrap();
     assert!(matches!(place.open(), Err(LedgerError::InUse { .. })));
 }
 
 #[test]
-fn what_is_released_is_free_again() {
-    let place = Place::new();
+fn released_ids_are_reused_before_addresses() {
+    let place = LedgerDir::new();
     let ledger = place.open().unwrap();
-    ledger.put_facts(&facts()).unwrap();
-    let a = ledger.allot("a", ALL).unwrap();
-    let b = ledger.allot("b", ALL).unwrap();
+    ledger.put_cluster_settings(&cluster_settings()).unwrap();
+    let a = ledger.allocate("a", ALL).unwrap();
+    let b = ledger.allocate("b", ALL).unwrap();
     assert!(a.ids != b.ids && a.address != b.address && a.categories != b.categories);
     ledger.release("a").unwrap();
     assert_eq!(ledger.uids().unwrap(), ["b"]);
-    let c = ledger.allot("c", ALL).unwrap();
+    let c = ledger.allocate("c", ALL).unwrap();
     assert_eq!(c.ids, a.ids);
     assert!(
         c.address != a.address && c.address != b.address,
@@ -120,19 +120,19 @@ fn what_is_released_is_free_again() {
 
 #[test]
 fn a_pod_without_network_needs_no_range() {
-    let place = Place::new();
+    let place = LedgerDir::new();
     let ledger = place.open().unwrap();
-    assert!(matches!(ledger.allot("a", ALL), Err(LedgerError::NoRange)));
-    let want = Want {
+    assert!(matches!(ledger.allocate("a", ALL), Err(LedgerError::NoRange)));
+    let want = SlotRequest {
         address: false,
         ..ALL
     };
-    assert!(ledger.allot("a", want).unwrap().ids.is_some());
+    assert!(ledger.allocate("a", want).unwrap().ids.is_some());
 }
 
 #[test]
-fn removed_pods_and_maps_are_forgotten() {
-    let place = Place::new();
+fn removed_pods_and_config_maps_are_deleted() {
+    let place = LedgerDir::new();
     let ledger = place.open().unwrap();
     let change = Change {
         pods: vec![pod("a"), pod("b")],
@@ -155,41 +155,44 @@ fn removed_pods_and_maps_are_forgotten() {
 }
 
 #[test]
-fn another_cluster_begins_with_nothing_desired() {
-    let place = Place::new();
+fn joining_another_cluster_clears_the_desired_state() {
+    let place = LedgerDir::new();
     let ledger = place.open().unwrap();
     ledger.enter_cluster("one").unwrap();
-    ledger.put_facts(&facts()).unwrap();
+    ledger.put_cluster_settings(&cluster_settings()).unwrap();
     let change = Change {
         revision: Some(7),
         pods: vec![pod("a")],
         ..Change::default()
     };
     ledger.commit(&change).unwrap();
-    ledger.allot("a", ALL).unwrap();
+    ledger.allocate("a", ALL).unwrap();
     ledger.enter_cluster("one").unwrap();
     assert_eq!(ledger.revision().unwrap(), 7);
     ledger.enter_cluster("two").unwrap();
-    assert_eq!((ledger.revision().unwrap(), ledger.facts().unwrap()), (0, None));
+    assert_eq!(
+        (ledger.revision().unwrap(), ledger.cluster_settings().unwrap()),
+        (0, None)
+    );
     assert!(ledger.pods().unwrap().is_empty());
     assert_eq!(ledger.uids().unwrap(), ["a"], "its slot stays for the cleanup");
 }
 
 #[test]
-fn a_ledger_that_takes_changes_is_not_stuck() {
-    let place = Place::new();
+fn writable_ledger_reports_no_failed_write() {
+    let place = LedgerDir::new();
     let ledger = place.open().unwrap();
     ledger.put_record("a", b"1").unwrap();
-    assert!(!ledger.is_stuck());
+    assert!(!ledger.has_failed_write());
     ledger.put_record("a", b"2").unwrap();
     assert_eq!(ledger.record("a").unwrap().as_deref(), Some(&b"2"[..]));
 }
 
 #[test]
-fn a_damaged_entry_costs_itself_alone() {
-    let place = Place::new();
+fn damaged_entry_does_not_affect_other_entries() {
+    let place = LedgerDir::new();
     let ledger = place.open().unwrap();
-    ledger.put_facts(&facts()).unwrap();
+    ledger.put_cluster_settings(&cluster_settings()).unwrap();
     let change = Change {
         revision: Some(7),
         pods: vec![pod("a"), pod("b")],
@@ -197,8 +200,8 @@ fn a_damaged_entry_costs_itself_alone() {
         ..Change::default()
     };
     ledger.commit(&change).unwrap();
-    ledger.allot("a", ALL).unwrap();
-    let kept = ledger.allot("b", ALL).unwrap();
+    ledger.allocate("a", ALL).unwrap();
+    let kept = ledger.allocate("b", ALL).unwrap();
     let broken: &[u8] = b"\xff\xff\xff";
     let transaction = ledger.database.begin_write().unwrap();
     for (table, key) in [
@@ -207,8 +210,8 @@ fn a_damaged_entry_costs_itself_alone() {
         (SLOTS, "a"),
         (VALUES, REVISION),
         (VALUES, PEERS),
-        (VALUES, PART),
-        (VALUES, ADDRESS),
+        (VALUES, PARTITION),
+        (VALUES, LAST_ADDRESS),
     ] {
         transaction
             .open_table(table)
@@ -229,34 +232,34 @@ fn a_damaged_entry_costs_itself_alone() {
     assert_eq!((ledger.revision().unwrap(), ledger.peers().unwrap()), (0, vec![]));
     assert!(matches!(ledger.slot("a"), Err(LedgerError::Damaged { .. })));
     // Other pods keep their slots, and the pod with the damaged entry gets a new one.
-    assert_eq!(ledger.allot("b", ALL).unwrap(), kept);
-    let anew = ledger.allot("a", ALL).unwrap();
+    assert_eq!(ledger.allocate("b", ALL).unwrap(), kept);
+    let anew = ledger.allocate("a", ALL).unwrap();
     assert!(anew.ids.is_some() && anew.ids != kept.ids && anew.address != kept.address);
     assert_eq!(ledger.slot("a").unwrap(), Some(anew));
     let transaction = ledger.database.begin_write().unwrap();
     transaction
         .open_table(VALUES)
         .unwrap()
-        .insert(FACTS, broken)
+        .insert(CLUSTER_SETTINGS, broken)
         .unwrap();
     transaction.commit().unwrap();
-    assert_eq!(ledger.facts().unwrap(), None);
+    assert_eq!(ledger.cluster_settings().unwrap(), None);
 }
 
 #[test]
-fn a_new_pod_outlives_a_crash_from_its_allotment_on_and_any_other_change_at_once() {
-    let nothing = Want {
+fn new_pod_is_durable_after_allocation_and_other_changes_at_once() {
+    let nothing = SlotRequest {
         ids: false,
         address: false,
         categories: false,
     };
     for want in [ALL, nothing] {
-        let place = Place::new();
+        let place = LedgerDir::new();
         let ledger = place.open().unwrap();
-        ledger.put_facts(&facts()).unwrap();
+        ledger.put_cluster_settings(&cluster_settings()).unwrap();
         // Copy the file while it is still open, as a crash would leave it.
         let after_a_crash = || {
-            let other = Place::new();
+            let other = LedgerDir::new();
             let [from, to] = [&place, &other].map(|place| place.top.path().join("ledger.redb"));
             std::fs::copy(from, to).unwrap();
             let found = other.open().unwrap();
@@ -273,7 +276,7 @@ fn a_new_pod_outlives_a_crash_from_its_allotment_on_and_any_other_change_at_once
         };
         tell(7, "a", &[]);
         assert_eq!(after_a_crash(), (0, vec![]), "the controller resends it");
-        ledger.allot("a", want).unwrap();
+        ledger.allocate("a", want).unwrap();
         assert_eq!(after_a_crash(), (7, vec![pod("a")]));
         tell(8, "a", &[]);
         assert_eq!(after_a_crash().0, 8);
@@ -283,9 +286,9 @@ fn a_new_pod_outlives_a_crash_from_its_allotment_on_and_any_other_change_at_once
 }
 
 /// Fills a ledger with every kind of entry, closes it cleanly, and returns the bytes of its file.
-fn closed_ledger(place: &Place) -> Vec<u8> {
+fn closed_ledger(place: &LedgerDir) -> Vec<u8> {
     let ledger = place.open().unwrap();
-    ledger.put_facts(&facts()).unwrap();
+    ledger.put_cluster_settings(&cluster_settings()).unwrap();
     let change = Change {
         revision: Some(7),
         pods: vec![pod("a")],
@@ -293,7 +296,7 @@ fn closed_ledger(place: &Place) -> Vec<u8> {
         ..Change::default()
     };
     ledger.commit(&change).unwrap();
-    ledger.allot("a", ALL).unwrap();
+    ledger.allocate("a", ALL).unwrap();
     ledger.put_record("a", b"the record").unwrap();
     drop(ledger);
     std::fs::read(place.top.path().join("ledger.redb")).unwrap()
@@ -301,7 +304,7 @@ fn closed_ledger(place: &Place) -> Vec<u8> {
 
 #[test]
 fn a_flipped_bit_or_a_truncated_file_is_set_aside() {
-    let place = Place::new();
+    let place = LedgerDir::new();
     let whole = closed_ledger(&place);
     let flipped = |text: &[u8]| {
         let mut bytes = whole.clone();
@@ -333,8 +336,8 @@ fn a_flipped_bit_or_a_truncated_file_is_set_aside() {
 
 #[test]
 #[ignore = "takes minutes; run it after upgrading redb"]
-fn no_flipped_bit_in_a_page_header_is_believed_or_stops_the_agent() {
-    let place = Place::new();
+fn flipped_bit_in_a_page_header_is_detected_or_harmless() {
+    let place = LedgerDir::new();
     let whole = closed_ledger(&place);
     let path = place.top.path().join("ledger.redb");
     let contents = |ledger: &Ledger| {
@@ -345,7 +348,7 @@ fn no_flipped_bit_in_a_page_header_is_believed_or_stops_the_agent() {
         );
         (
             entries,
-            ledger.facts().unwrap(),
+            ledger.cluster_settings().unwrap(),
             ledger.config_maps().unwrap(),
             ledger.revision().unwrap(),
         )
@@ -375,13 +378,13 @@ fn no_flipped_bit_in_a_page_header_is_believed_or_stops_the_agent() {
 
 #[test]
 fn a_restored_slot_is_reserved_and_never_shared() {
-    let place = Place::new();
+    let place = LedgerDir::new();
     let ledger = place.open().unwrap();
-    ledger.put_facts(&facts()).unwrap();
-    let running = ledger.allot("a", ALL).unwrap();
+    ledger.put_cluster_settings(&cluster_settings()).unwrap();
+    let running = ledger.allocate("a", ALL).unwrap();
     assert!(!ledger.restore_slot("b", &running).unwrap());
     ledger.release("a").unwrap();
     assert!(ledger.restore_slot("b", &running).unwrap());
-    let new = ledger.allot("c", ALL).unwrap();
+    let new = ledger.allocate("c", ALL).unwrap();
     assert!(new.ids != running.ids && new.categories != running.categories);
 }

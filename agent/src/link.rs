@@ -4,7 +4,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
 
-use rpc::tls::{ENDPOINTS_MAX, Reached, TlsError};
+use rpc::tls::{ConnectedAddress, ENDPOINTS_MAX, TlsError};
 use service::attempt;
 use tokio::sync::watch;
 use tonic::transport::Channel;
@@ -13,23 +13,23 @@ use crate::identity::{Identity, IdentityError};
 
 /// The process has one instance, in an `Arc`.
 #[derive(Debug)]
-pub(crate) struct Link {
+pub(crate) struct ControllerLink {
     config_dir: PathBuf,
     identity: watch::Sender<Identity>,
     /// The certificate whose renewal a controller has requested.
-    unwanted: watch::Sender<String>,
+    to_renew: watch::Sender<String>,
     /// Serializes updates, so that none is lost.
-    changing: Mutex<()>,
+    update_lock: Mutex<()>,
 }
 
-impl Link {
+impl ControllerLink {
     pub(crate) fn load(config_dir: PathBuf) -> Result<Self, IdentityError> {
         let identity = Identity::load(&config_dir)?;
         Ok(Self {
             config_dir,
             identity: watch::Sender::new(identity),
-            unwanted: watch::Sender::new(String::new()),
-            changing: Mutex::new(()),
+            to_renew: watch::Sender::new(String::new()),
+            update_lock: Mutex::new(()),
         })
     }
 
@@ -38,13 +38,13 @@ impl Link {
     }
 
     /// Returns a receiver that is notified of certificate renewals and changed controller addresses.
-    pub(crate) fn changes(&self) -> watch::Receiver<Identity> {
+    pub(crate) fn watch_identity(&self) -> watch::Receiver<Identity> {
         self.identity.subscribe()
     }
 
     /// Requests early renewal of this certificate, because its CA is being retired.
-    pub(crate) fn replace(&self, certificate: &str) {
-        self.unwanted.send_if_modified(|unwanted| {
+    pub(crate) fn request_renewal(&self, certificate: &str) {
+        self.to_renew.send_if_modified(|unwanted| {
             let news = unwanted != certificate;
             if news {
                 certificate.clone_into(unwanted);
@@ -54,13 +54,13 @@ impl Link {
     }
 
     /// Whether early renewal of the current certificate was requested.
-    pub(crate) fn is_unwanted(&self) -> bool {
-        *self.unwanted.borrow() == self.identity.borrow().certificate
+    pub(crate) fn is_renewal_requested(&self) -> bool {
+        *self.to_renew.borrow() == self.identity.borrow().certificate
     }
 
     /// Returns a receiver that is notified of requests for early renewal.
-    pub(crate) fn unwanted(&self) -> watch::Receiver<String> {
-        self.unwanted.subscribe()
+    pub(crate) fn watch_renewal_requests(&self) -> watch::Receiver<String> {
+        self.to_renew.subscribe()
     }
 
     /// Creates a channel that tries the endpoint with index `first`, modulo their number, first.
@@ -75,16 +75,16 @@ impl Link {
     }
 
     /// Records that a controller has accepted the certificate, so the join needs no retry.
-    pub(crate) fn has_joined(&self) -> io::Result<()> {
-        attempt::succeeded(&self.config_dir)
+    pub(crate) fn confirm_join(&self) -> io::Result<()> {
+        attempt::remove_secret(&self.config_dir)
     }
 
     /// Like `channel`, and also returns a handle that reports which controller is connected.
-    pub(crate) fn channel_reaching(&self, first: usize) -> Result<(Channel, Reached), TlsError> {
+    pub(crate) fn channel_with_peer(&self, first: usize) -> Result<(Channel, ConnectedAddress), TlsError> {
         let identity = self.identity.borrow();
         let endpoints = rotated(&identity.endpoints, first);
         let own = (identity.certificate.as_str(), identity.key.as_str());
-        rpc::tls::channel_reaching(&endpoints, &identity.ca, Some(own))
+        rpc::tls::channel_with_address(&endpoints, &identity.ca, Some(own))
     }
 
     /// Creates a channel to one controller.
@@ -96,7 +96,7 @@ impl Link {
 
     /// Updates the identity, on disk first.
     pub(crate) fn update(&self, change: impl FnOnce(&mut Identity)) -> Result<(), IdentityError> {
-        let _changing = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _changing = self.update_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let mut identity = self.identity();
         change(&mut identity);
         if *self.identity.borrow() == identity {
@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_try_begins_at_another_controller() {
+    fn each_attempt_starts_with_another_controller() {
         let all: Vec<String> = ["a", "b", "c"].map(str::to_owned).into();
         assert_eq!(rotated(&all, 1), ["b", "c", "a"]);
         assert_eq!(rotated(&all, 5), ["c", "a", "b"]);

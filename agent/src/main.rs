@@ -6,14 +6,14 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use agent::join::{Join, join, parse_label};
+use agent::join::{JoinOptions, join, parse_label};
 use agent::network::Backend;
 use agent::pressure::Thresholds;
 use agent::run::{RunOptions, run};
 use agent::settings::Settings;
 use anyhow::Context;
 use clap::{Args, CommandFactory, Parser, Subcommand, ValueEnum};
-use service::log::Log;
+use service::log::LogReloader;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Threads for blocking disk work: pulls, imports and the ledger. Further work is queued.
@@ -30,11 +30,11 @@ const UNIT: &str = "bulkhead-agent.service";
 #[command(name = "bulkhead-agent", version)]
 struct Cli {
     #[command(subcommand)]
-    verb: Verb,
+    verb: AgentCommand,
 }
 
 #[derive(Subcommand)]
-enum Verb {
+enum AgentCommand {
     /// Join this machine to a cluster as a node, and start the agent if its systemd service is installed
     Join(JoinArgs),
     /// Run the agent
@@ -135,7 +135,7 @@ struct RunArgs {
     #[arg(long, env = "BULKHEAD_RESOURCE", value_name = "NAME=COUNT", value_parser = parse_resource, value_delimiter = ',')]
     resource: Vec<(String, u32)>,
     /// Hard eviction thresholds: below them the node accepts no new pods and evicts running ones; omitted signals are not checked
-    #[arg(long, env = "BULKHEAD_EVICTION_HARD", value_name = "SIGNAL<AMOUNT,...", default_value = Thresholds::USUAL)]
+    #[arg(long, env = "BULKHEAD_EVICTION_HARD", value_name = "SIGNAL<AMOUNT,...", default_value = Thresholds::DEFAULT)]
     eviction_hard: Thresholds,
     /// How long the node keeps refusing new pods after memory or disk pressure has ended
     #[arg(
@@ -173,7 +173,7 @@ fn parse_resource(text: &str) -> Result<(String, u32), String> {
     let (name, count) = text
         .split_once('=')
         .ok_or("expected NAME=COUNT, such as example.com/gpu=2")?;
-    model::extended::check(name).map_err(|why| format!("the name {why}"))?;
+    model::extended::validate_name(name).map_err(|why| format!("the name {why}"))?;
     let count = count
         .parse()
         .map_err(|_| format!("`{count}` is not an integer from 0 to {}", u32::MAX))?;
@@ -181,7 +181,7 @@ fn parse_resource(text: &str) -> Result<(String, u32), String> {
 }
 
 /// Collects the `--resource` flags. Fails on a duplicate name or too many resources.
-fn resources(given: Vec<(String, u32)>) -> anyhow::Result<BTreeMap<String, u32>> {
+fn validate_resources(given: Vec<(String, u32)>) -> anyhow::Result<BTreeMap<String, u32>> {
     let most = model::extended::KINDS_MAX;
     anyhow::ensure!(
         given.len() <= most,
@@ -224,8 +224,8 @@ fn parse_interface(text: &str) -> Result<String, String> {
 
 fn main() -> ExitCode {
     let cli = Cli::parse();
-    let log = service::log::begin("info");
-    if let Err(cause) = sys::memory::keep_small() {
+    let log = service::log::init("info");
+    if let Err(cause) = sys::memory::tune_allocator() {
         tracing::warn!(%cause, "failed to tune the allocator; the agent may use more memory");
     }
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -236,7 +236,7 @@ fn main() -> ExitCode {
     let done = runtime
         .context("failed to start the runtime")
         .and_then(|runtime| {
-            let done = runtime.block_on(carry_out(cli.verb, log));
+            let done = runtime.block_on(execute(cli.verb, log));
             // Do not wait for a pull that is blocked on the disk. The next start removes its partial files.
             runtime.shutdown_background();
             done
@@ -250,16 +250,15 @@ fn main() -> ExitCode {
     }
 }
 
-async fn carry_out(verb: Verb, log: Log) -> anyhow::Result<()> {
-    match verb {
-        Verb::Join(args) => {
+async fn execute(subcommand: AgentCommand, log: LogReloader) -> anyhow::Result<()> {
+    match subcommand {
+        AgentCommand::Join(args) => {
             let name = match args.name {
                 Some(name) => name,
-                None => {
-                    service::machine::name().context("failed to read the machine's host name; give --name")?
-                }
+                None => service::machine::hostname()
+                    .context("failed to read the machine's host name; give --name")?,
             };
-            let request = Join {
+            let request = JoinOptions {
                 servers: args
                     .server
                     .into_iter()
@@ -276,32 +275,32 @@ async fn carry_out(verb: Verb, log: Log) -> anyhow::Result<()> {
             // The systemd unit uses the default directories, so it cannot run an agent that joined with other ones.
             let installed =
                 request.data_dir == Path::new(DATA_DIR) && request.config_dir == Path::new(CONFIG_DIR);
-            if installed && service::manager::start(UNIT)? {
+            if installed && service::manager::enable_and_restart(UNIT)? {
                 println!("{UNIT} runs, and starts at each boot");
             } else {
                 println!("now run it: bulkhead-agent run");
             }
             Ok(())
         }
-        Verb::Run(args) => run_agent(args, log).await,
-        Verb::Ingress { directory } => Ok(agent_ingress::serve(&directory).await?),
-        Verb::Dns { directory } => Ok(agent::network::dns::serve(&directory).await?),
-        Verb::Share {
+        AgentCommand::Run(args) => run_agent(args, log).await,
+        AgentCommand::Ingress { directory } => Ok(agent_ingress::serve(&directory).await?),
+        AgentCommand::Dns { directory } => Ok(agent::network::dns::serve(&directory).await?),
+        AgentCommand::Share {
             target,
             server,
             path,
             options,
-        } => Ok(agent::share::mount_here(&target, &server, &path, &options)?),
-        Verb::Reference => {
+        } => Ok(agent::share::mount_in_process(&target, &server, &path, &options)?),
+        AgentCommand::Reference => {
             print!("{}", service::markdown::render(Cli::command()));
             Ok(())
         }
-        Verb::Manual { directory } => service::manual::write(Cli::command(), &directory)
+        AgentCommand::Manual { directory } => service::manual::write(Cli::command(), &directory)
             .with_context(|| format!("failed to write to {}", directory.display())),
     }
 }
 
-async fn run_agent(args: RunArgs, log: Log) -> anyhow::Result<()> {
+async fn run_agent(args: RunArgs, log: LogReloader) -> anyhow::Result<()> {
     let runtime = match args.runtime {
         Some(path) => path,
         None => {
@@ -324,10 +323,10 @@ async fn run_agent(args: RunArgs, log: Log) -> anyhow::Result<()> {
             BackendArg::HostGw => Backend::HostGateway,
         },
         metrics_address: args.metrics_address,
-        resources: resources(args.resource)?,
+        resources: validate_resources(args.resource)?,
         thresholds: args
             .eviction_hard
-            .lasting(Duration::from_secs(args.pressure_seconds.into())),
+            .with_transition_period(Duration::from_secs(args.pressure_seconds.into())),
     };
     let mut terminate = signal(SignalKind::terminate()).context("failed to listen for SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("failed to listen for SIGINT")?;
@@ -343,7 +342,7 @@ async fn run_agent(args: RunArgs, log: Log) -> anyhow::Result<()> {
     };
     tokio::select! {
         done = run(options, stop) => Ok(done?),
-        failed = log.follow() => failed.map(|never| match never {}).context("failed to listen for SIGHUP"),
+        failed = log.reload_on_sighup() => failed.map(|never| match never {}).context("failed to listen for SIGHUP"),
     }
 }
 
@@ -352,7 +351,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_resource_has_a_domain_and_a_count_and_is_given_once() {
+    fn resource_flag_needs_a_domain_a_count_and_a_unique_name() {
         let gpu = parse_resource("example.com/gpu=2").expect("a resource");
         assert_eq!(gpu, ("example.com/gpu".to_owned(), 2));
         for bad in [
@@ -363,18 +362,18 @@ mod tests {
         ] {
             assert!(parse_resource(bad).is_err(), "{bad}");
         }
-        assert!(resources(vec![gpu.clone(), gpu]).is_err());
+        assert!(validate_resources(vec![gpu.clone(), gpu]).is_err());
         let many = |count: usize| (0..count).map(|number| (format!("a.b/c{number}"), 1)).collect();
         let most = model::extended::KINDS_MAX;
-        assert!(resources(many(most)).is_ok() && resources(many(most + 1)).is_err());
+        assert!(validate_resources(many(most)).is_ok() && validate_resources(many(most + 1)).is_err());
     }
 
     #[test]
-    fn every_flag_is_a_setting_of_the_unit_too() {
+    fn every_flag_has_an_environment_variable() {
         let command = Cli::command();
         command.clone().debug_assert();
-        for verb in command.get_subcommands() {
-            for argument in verb
+        for subcommand in command.get_subcommands() {
+            for argument in subcommand
                 .get_arguments()
                 .filter(|argument| argument.get_long().is_some())
             {
@@ -390,14 +389,14 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_address_in_the_units_file_is_none() {
+    fn empty_node_address_means_unset() {
         assert!(parse_address("").is_ok_and(|address| address.0.is_none()));
         assert!(parse_address("10.0.0.1").is_ok_and(|address| address.0.is_some()));
         assert!(parse_address("host").is_err());
     }
 
     #[test]
-    fn groups_and_bridges_are_checked() {
+    fn cgroup_and_bridge_names_are_validated() {
         assert!(parse_cgroup("/bulkhead-x/node-1").is_ok());
         for bad in ["", "/", "bulkhead", "/a/../b", "/a//b", "/a/"] {
             assert!(parse_cgroup(bad).is_err(), "{bad}");

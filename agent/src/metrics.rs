@@ -9,17 +9,17 @@ use tokio::sync::watch;
 use crate::health::Health;
 use crate::network::Network;
 use crate::node_status;
-use crate::pods::Pods;
+use crate::pods::PodManager;
 
 /// The sources of the metrics.
 #[derive(Clone)]
-pub(crate) struct Shown {
+pub(crate) struct MetricsSource {
     pub(crate) network: watch::Receiver<Option<Arc<Network>>>,
-    pub(crate) pods: Arc<Pods>,
+    pub(crate) pods: Arc<PodManager>,
     pub(crate) health: Arc<Health>,
 }
 
-impl Source for Shown {
+impl Source for MetricsSource {
     fn ready(&self) -> Result<String, String> {
         match self.health.is_connected() {
             true => Ok("in session with a controller".to_owned()),
@@ -33,10 +33,10 @@ impl Source for Shown {
 }
 
 /// Returns the metrics in Prometheus' text format.
-fn metrics(shown: &Shown) -> Result<String, std::fmt::Error> {
-    let pods = shown.pods.counts();
-    let network = shown.network.borrow().is_some();
-    let (connections, connections_max) = node_status::connections();
+fn metrics(source: &MetricsSource) -> Result<String, std::fmt::Error> {
+    let pods = source.pods.counts();
+    let network = source.network.borrow().is_some();
+    let (connections, connections_max) = node_status::conntrack_usage();
     let rows = [
         (
             "pods",
@@ -48,31 +48,31 @@ fn metrics(shown: &Shown) -> Result<String, std::fmt::Error> {
             "pods_going",
             "gauge",
             "Pods that are being removed",
-            pods.going as u64,
+            pods.terminating as u64,
         ),
         (
             "session_connected",
             "gauge",
             "1 while in session with a controller",
-            u64::from(shown.health.is_connected()),
+            u64::from(source.health.is_connected()),
         ),
         (
             "sessions_total",
             "counter",
             "Sessions opened with controllers",
-            shown.health.sessions(),
+            source.health.sessions(),
         ),
         (
             "lease_granted_timestamp_seconds",
             "gauge",
             "When the leader last renewed this node's lease",
-            shown.health.last_granted(),
+            source.health.last_granted(),
         ),
         (
             "calls_total",
             "counter",
             "Client calls executed, such as logs and exec",
-            shown.health.calls(),
+            source.health.calls(),
         ),
         (
             "network_up",

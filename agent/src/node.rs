@@ -5,7 +5,7 @@ use std::sync::Arc;
 use proto::v1::Condition;
 use tokio::sync::watch;
 
-use crate::network::encryption::Travel;
+use crate::network::encryption::PodTransport;
 use crate::pod::NodeContext;
 use crate::thresholds::Pressure;
 
@@ -14,9 +14,9 @@ use crate::thresholds::Pressure;
 pub(crate) struct Node {
     pub(crate) context: Arc<NodeContext>,
     /// The condition `IngressUnavailable`, once it has been set.
-    pub(crate) entrance: watch::Sender<Option<Condition>>,
+    pub(crate) ingress_condition: watch::Sender<Option<Condition>>,
     /// The transport of pod traffic to other nodes.
-    pub(crate) travel: watch::Sender<Travel>,
+    pub(crate) pod_transport: watch::Sender<PodTransport>,
     /// The node's memory and disk pressure.
     pub(crate) pressure: watch::Sender<Pressure>,
 }
@@ -25,8 +25,8 @@ impl Node {
     pub(crate) fn new(context: Arc<NodeContext>, pressure: Pressure) -> Self {
         Self {
             context,
-            entrance: watch::Sender::new(None),
-            travel: watch::Sender::default(),
+            ingress_condition: watch::Sender::new(None),
+            pod_transport: watch::Sender::default(),
             pressure: watch::Sender::new(pressure),
         }
     }

@@ -28,20 +28,20 @@ const TASKS_PERCENT: u64 = 90;
 /// an error.
 const CONNECTIONS_PERCENT: u64 = 80;
 /// Least time between two changes of the image list. Each change writes the whole status, and a rollout makes all nodes pull.
-const IMAGES_STAY: Duration = Duration::from_secs(30);
+const IMAGE_LIST_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The node's allocatable resources.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Room {
+pub(crate) struct ResourceAmounts {
     pub(crate) cpu_millis: i64,
     pub(crate) memory_bytes: i64,
-    /// Set only by [`Room::with_disk`].
+    /// Set only by [`ResourceAmounts::with_disk`].
     pub(crate) disk_bytes: i64,
 }
 
-impl Room {
+impl ResourceAmounts {
     /// Returns this machine's allocatable CPU and memory.
-    pub(crate) fn here() -> Self {
+    pub(crate) fn node_allocatable() -> Self {
         let memory = memory_for_pods(meminfo("MemTotal").unwrap_or_default());
         Self {
             cpu_millis: i64::try_from(cpus().saturating_mul(1000)).unwrap_or(i64::MAX),
@@ -58,7 +58,7 @@ impl Room {
 }
 
 fn memory_for_pods(all: u64) -> u64 {
-    let pages = huge_pages::set_aside().into_iter().map(|(_, bytes)| bytes);
+    let pages = huge_pages::preallocated().into_iter().map(|(_, bytes)| bytes);
     pages.fold(all.saturating_sub(MEMORY_RESERVED), u64::saturating_sub)
 }
 
@@ -76,7 +76,7 @@ fn cpus() -> u64 {
 
 /// One sample of the machine's counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Measured {
+struct MachineSample {
     disk_bytes: u64,
     tasks: u64,
     tasks_max: u64,
@@ -86,40 +86,42 @@ struct Measured {
 
 /// The image list as last reported.
 #[derive(Debug, Default)]
-struct Images {
-    told: Vec<ContainerImage>,
+struct ReportedImages {
+    list: Vec<ContainerImage>,
     changed: Option<Instant>,
 }
 
-impl Images {
+impl ReportedImages {
     /// Returns the list to report. `there` is called only when the list may change; it returns `None` if it cannot list images now.
-    fn at(
+    fn refresh(
         &mut self,
         now: Instant,
         there: impl FnOnce() -> Option<Vec<ContainerImage>>,
     ) -> Vec<ContainerImage> {
-        if self.changed.is_none_or(|changed| now >= changed + IMAGES_STAY)
-            && let Some(there) = there().filter(|there| *there != self.told)
+        if self
+            .changed
+            .is_none_or(|changed| now >= changed + IMAGE_LIST_INTERVAL)
+            && let Some(there) = there().filter(|there| *there != self.list)
         {
-            (self.told, self.changed) = (there, Some(now));
+            (self.list, self.changed) = (there, Some(now));
         }
-        self.told.clone()
+        self.list.clone()
     }
 }
 
 /// Builds the node's status from the machine's state.
 #[derive(Debug)]
-pub(crate) struct NodeStatuses {
+pub(crate) struct NodeStatusBuilder {
     settings: Settings,
     info: NodeSystemInfo,
     addresses: Vec<NodeAddress>,
     cpus: u64,
     memory: u64,
     conditions: Vec<Condition>,
-    images: Images,
+    images: ReportedImages,
 }
 
-impl NodeStatuses {
+impl NodeStatusBuilder {
     pub(crate) fn new(name: &str, settings: Settings, info: NodeSystemInfo) -> Self {
         let address = |kind: &str, address: String| NodeAddress {
             r#type: kind.to_owned(),
@@ -135,16 +137,18 @@ impl NodeStatuses {
             cpus: cpus(),
             memory: meminfo("MemTotal").unwrap_or_default(),
             conditions: Vec::new(),
-            images: Images::default(),
+            images: ReportedImages::default(),
         }
     }
 
     /// Returns the current status.
-    pub(crate) async fn look(&mut self, pressure: &Pressure, store: &Store) -> NodeStatus {
-        let measured = measure(&self.settings.data_dir);
-        self.conditions = conditions(&self.conditions, &measured, pressure, now());
-        let images = self.images.at(Instant::now(), || store.listed());
-        let pages = huge_pages::offered();
+    pub(crate) async fn build(&mut self, pressure: &Pressure, store: &Store) -> NodeStatus {
+        let measured = sample_machine(&self.settings.data_dir);
+        self.conditions = build_conditions(&self.conditions, &measured, pressure, now());
+        let images = self
+            .images
+            .refresh(Instant::now(), || store.list_for_node_status());
+        let pages = huge_pages::allocatable();
         let quantities = |memory: u64, disk: u64| -> BTreeMap<String, Quantity> {
             let quantity = |text: String| Quantity { text };
             let besides = self.settings.resources.iter();
@@ -177,9 +181,9 @@ impl NodeStatuses {
 }
 
 /// Returns the conditions for a sample. An unchanged condition keeps its transition time.
-fn conditions(
+fn build_conditions(
     before: &[Condition],
-    measured: &Measured,
+    measured: &MachineSample,
     pressure: &Pressure,
     now: Timestamp,
 ) -> Vec<Condition> {
@@ -240,29 +244,29 @@ fn conditions(
         .collect()
 }
 
-fn measure(data_dir: &Path) -> Measured {
+fn sample_machine(data_dir: &Path) -> MachineSample {
     // proc_loadavg(5), fourth field: RUNNABLE/ALL.
-    let tasks = text("/proc/loadavg");
+    let tasks = read_or_empty("/proc/loadavg");
     let tasks = tasks
         .split_whitespace()
         .nth(3)
         .and_then(|field| field.split_once('/')?.1.parse().ok());
-    Measured {
+    MachineSample {
         disk_bytes: disk_bytes(data_dir),
         tasks: tasks.unwrap_or_default(),
-        tasks_max: text("/proc/sys/kernel/pid_max")
+        tasks_max: read_or_empty("/proc/sys/kernel/pid_max")
             .trim()
             .parse()
             .unwrap_or(u64::MAX),
-        connections: connections().0,
-        connections_max: connections().1,
+        connections: conntrack_usage().0,
+        connections_max: conntrack_usage().1,
     }
 }
 
 /// Returns the number of conntrack entries and their limit; 0 and `u64::MAX` without conntrack.
-pub(crate) fn connections() -> (u64, u64) {
+pub(crate) fn conntrack_usage() -> (u64, u64) {
     let figure = |name: &str| {
-        text(&format!("/proc/sys/net/netfilter/nf_conntrack_{name}"))
+        read_or_empty(&format!("/proc/sys/net/netfilter/nf_conntrack_{name}"))
             .trim()
             .parse()
             .ok()
@@ -281,7 +285,7 @@ pub(crate) fn memory_used() -> u64 {
 
 /// Returns the CPU time used since boot, in microseconds.
 pub(crate) fn cpu_us() -> u64 {
-    busy_us(&text("/proc/stat"))
+    busy_us(&read_or_empty("/proc/stat"))
 }
 
 /// proc_stat(5): `cpu USER NICE SYSTEM IDLE IOWAIT IRQ SOFTIRQ STEAL`, in hundredths of a second. The first two include guest time.
@@ -299,7 +303,7 @@ fn busy_us(stat: &str) -> u64 {
 
 /// A row of /proc/meminfo, in bytes.
 pub(crate) fn meminfo(row: &str) -> Option<u64> {
-    meminfo_row(&text("/proc/meminfo"), row)
+    meminfo_row(&read_or_empty("/proc/meminfo"), row)
 }
 
 fn meminfo_row(text: &str, row: &str) -> Option<u64> {
@@ -311,13 +315,13 @@ fn meminfo_row(text: &str, row: &str) -> Option<u64> {
 }
 
 /// Reads a small system file. The result is empty if the file cannot be read.
-fn text(path: &str) -> String {
+fn read_or_empty(path: &str) -> String {
     fs::read_to_string(path).unwrap_or_default()
 }
 
 /// Returns the system information, which does not change while the machine runs.
 pub(crate) fn system_info(layout: &runtime::cgroup::Layout, idmapped_mounts: bool) -> NodeSystemInfo {
-    let line = |path: &str| text(path).trim().to_owned();
+    let line = |path: &str| read_or_empty(path).trim().to_owned();
     let cgroup_mode = match layout {
         runtime::cgroup::Layout::V2 { .. } => "v2",
         runtime::cgroup::Layout::V1 { unified: Some(_), .. } => "hybrid",
@@ -333,7 +337,7 @@ pub(crate) fn system_info(layout: &runtime::cgroup::Layout, idmapped_mounts: boo
         machine_id: line("/etc/machine-id"),
         boot_id: line("/proc/sys/kernel/random/boot_id"),
         kernel_version: line("/proc/sys/kernel/osrelease"),
-        os_image: os_image(&text("/etc/os-release")),
+        os_image: os_image(&read_or_empty("/etc/os-release")),
         agent_version: env!("CARGO_PKG_VERSION").to_owned(),
         operating_system: "linux".to_owned(),
         architecture: architecture(std::env::consts::ARCH).to_owned(),
@@ -343,7 +347,7 @@ pub(crate) fn system_info(layout: &runtime::cgroup::Layout, idmapped_mounts: boo
         // The controller fills in both from the TLS handshake.
         certificate_issuer: String::new(),
         certificate_expires: None,
-        wireguard: encryption::is_there(),
+        wireguard: encryption::has_wireguard(),
         wireguard_keys: Vec::new(), // the session adds them
         pod_traffic: String::new(),
     }
@@ -368,7 +372,7 @@ fn architecture(name: &str) -> &str {
 mod tests {
     use super::*;
 
-    const CALM: Measured = Measured {
+    const IDLE: MachineSample = MachineSample {
         disk_bytes: 1000,
         tasks: 100,
         tasks_max: 32_768,
@@ -388,40 +392,40 @@ mod tests {
     }
 
     #[test]
-    fn a_processor_is_busy_when_it_is_not_idle() {
+    fn busy_time_excludes_idle_and_iowait() {
         let stat = "cpu  10 1 5 1000 50 2 3 4 7 0\ncpu0 10 1 5 1000 50 2 3 4 7 0\n";
         assert_eq!(busy_us(stat), 250_000);
         assert_eq!(busy_us(""), 0);
     }
 
     #[test]
-    fn pressure_is_seen_and_its_begin_kept() {
+    fn pressure_sets_conditions_and_keeps_transition_times() {
         let none = Pressure::default();
-        let calm = conditions(&[], &CALM, &none, at(1));
+        let calm = build_conditions(&[], &IDLE, &none, at(1));
         assert!(calm.iter().all(|condition| condition.status == "False"));
         let full = Pressure {
             disk: Some("full".to_owned()),
             memory: None,
         };
-        let first = conditions(&calm, &CALM, &full, at(2));
+        let first = build_conditions(&calm, &IDLE, &full, at(2));
         assert_eq!(status(&first, "DiskPressure").status, "True");
         assert_eq!(status(&first, "MemoryPressure").last_transition_time, Some(at(1)));
-        let second = conditions(&first, &CALM, &full, at(3));
+        let second = build_conditions(&first, &IDLE, &full, at(3));
         assert_eq!(second, first);
-        let forks = Measured {
+        let forks = MachineSample {
             tasks: 32_000,
-            ..CALM
+            ..IDLE
         };
         assert_eq!(
-            status(&conditions(&[], &forks, &none, at(1)), "PIDPressure").status,
+            status(&build_conditions(&[], &forks, &none, at(1)), "PIDPressure").status,
             "True"
         );
-        let busy = Measured {
+        let busy = MachineSample {
             connections: 60_000,
-            ..CALM
+            ..IDLE
         };
         assert_eq!(
-            status(&conditions(&[], &busy, &none, at(1)), "ConnectionPressure").status,
+            status(&build_conditions(&[], &busy, &none, at(1)), "ConnectionPressure").status,
             "True"
         );
         let small = Pressure {
@@ -429,17 +433,19 @@ mod tests {
             disk: None,
         };
         assert_eq!(
-            status(&conditions(&[], &CALM, &small, at(1)), "MemoryPressure").status,
+            status(&build_conditions(&[], &IDLE, &small, at(1)), "MemoryPressure").status,
             "True"
         );
     }
 
     #[test]
-    fn the_first_change_of_images_is_told_at_once_and_the_next_half_a_minute_later() {
-        let (mut images, begin) = (Images::default(), Instant::now());
+    fn image_list_changes_at_most_every_30_seconds() {
+        let (mut images, begin) = (ReportedImages::default(), Instant::now());
         let mut told = |seconds, there: Option<usize>| {
             let there = there.map(|count| vec![ContainerImage::default(); count]);
-            images.at(begin + Duration::from_secs(seconds), || there).len()
+            images
+                .refresh(begin + Duration::from_secs(seconds), || there)
+                .len()
         };
         assert_eq!([told(0, Some(0)), told(1, Some(1))], [0, 1]);
         assert_eq!(
@@ -450,7 +456,7 @@ mod tests {
     }
 
     #[test]
-    fn figures_are_read_as_the_kernel_writes_them() {
+    fn meminfo_and_os_release_are_parsed() {
         let text = "MemTotal:       16384 kB\nMemAvailable:    1024 kB\n";
         assert_eq!(meminfo_row(text, "MemTotal"), Some(16 << 20));
         assert_eq!(meminfo_row(text, "Mem"), None);

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use runtime::cgroup::Layout;
 use tokio::sync::watch;
 
-use crate::account::Accounts;
-use crate::cluster::ClusterFacts;
+use crate::account::TokenClient;
+use crate::cluster::ClusterSettings;
 use crate::events::Events;
 use crate::identity::Identity;
 use crate::image::{Registries, Store};
@@ -17,9 +17,9 @@ use crate::node::Node;
 use crate::pod::NodeContext;
 use crate::settings::Settings;
 
-pub(crate) struct Light {
+pub(crate) struct StubNode {
     pub(crate) node: Arc<NodeContext>,
-    pub(crate) facts: watch::Sender<Option<ClusterFacts>>,
+    pub(crate) cluster_settings: watch::Sender<Option<ClusterSettings>>,
     pub(crate) lease: watch::Sender<u64>,
     _network: watch::Sender<Option<Arc<Network>>>,
     _top: tempfile::TempDir,
@@ -42,7 +42,7 @@ fn settings(top: &Path) -> Settings {
     }
 }
 
-impl Light {
+impl StubNode {
     /// Wraps the context in a `Node`, as the session and the subsystems need it.
     pub(crate) fn full_node(&self) -> Arc<Node> {
         Arc::new(Node::new(self.node.clone(), Default::default()))
@@ -54,14 +54,14 @@ impl Light {
         for directory in [&settings.data_dir, &settings.config_dir, &settings.run_dir] {
             std::fs::create_dir_all(directory).unwrap();
         }
-        let known = ClusterFacts {
+        let known = ClusterSettings {
             pod_range: "10.244.9.0/24".parse().unwrap(),
             cluster_range: "10.244.0.0/16".parse().unwrap(),
             domain: "cluster.local".to_owned(),
             service_range: Some("10.96.0.0/16".parse().unwrap()),
         };
         let ledger = Ledger::open(&settings.ledger_file(), &top.path().join("claims")).unwrap();
-        ledger.put_facts(&known).unwrap();
+        ledger.put_cluster_settings(&known).unwrap();
         let (facts, cluster) = watch::channel(Some(known));
         let (_network, network) = watch::channel(None);
         let (lease, leased) = watch::channel(0);
@@ -71,7 +71,7 @@ impl Light {
                 mount: top.path().join("cgroup"),
             },
             idmapped_mounts: true,
-            volumes: Arc::new(crate::volumes::Volumes::new(&settings)),
+            volumes: Arc::new(crate::volumes::VolumeStore::new(&settings)),
             images: Arc::new(Store::open(&settings.images_dir()).unwrap()),
             registries: Registries {
                 dir: settings.registries_dir(),
@@ -81,17 +81,17 @@ impl Light {
             cluster,
             lease: leased,
             settled: watch::channel(0).1,
-            told: watch::channel(Arc::default()).1,
-            accounts: Accounts::new(watch::channel(Identity::default()).1).0,
-            allotments: Default::default(),
+            items: watch::channel(Arc::default()).1,
+            token_client: TokenClient::new(watch::channel(Identity::default()).1).0,
+            allocations: Default::default(),
             spares: Default::default(),
-            disk: Default::default(),
+            quota_support: Default::default(),
             network,
             settings,
         };
         Self {
             node: Arc::new(node),
-            facts,
+            cluster_settings: facts,
             lease,
             _network,
             _top: top,

@@ -12,35 +12,35 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use imbl::OrdMap;
 use model::Kind;
 use model::kinds::ingress::{TLS_SECRET, certificates};
-use model::uses::Used;
+use model::uses::ObjectRef;
 use proto::node::v1::{Encryption, Tunnel, VolumeRemoval};
 use proto::v1::object::Object as Any;
 use proto::v1::{Ingress, Secret};
 use rpc::v1::{Desired, Item, PolicyView, SelectedPods, Selection, ServiceView, item};
 use tokio::sync::watch;
 
-use crate::ledger::{ItemChanges, Items, Ledger, LedgerError, key_of};
+use crate::ledger::{ItemChanges, Ledger, LedgerError, StoredItems, key_of};
 
 /// A snapshot of the cluster-wide items: Services, policies, Ingresses, tunnels and volume removals.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Services {
+pub struct ClusterItems {
     /// The items reflect all changes up to this revision. It is 0 until a controller has sent them.
     pub revision: u64,
     /// Services by item key, `Service/NAMESPACE/NAME`. Copies share unchanged entries, so that with ten thousand Services the cost of
     /// creating and comparing snapshots depends only on the changes.
-    pub by_key: OrdMap<String, Arc<ServiceView>>,
+    pub services: OrdMap<String, Arc<ServiceView>>,
     /// The volume removal orders of all nodes, by item key.
     pub removals: BTreeMap<String, VolumeRemoval>,
     /// The addresses of terminating pods on all nodes, by item key. An entry disappears when its pod is deleted.
-    pub ending: BTreeMap<String, Ipv4Addr>,
+    pub terminating_pods: BTreeMap<String, Ipv4Addr>,
     /// The addresses and uids of pods that were deleted without a grace period, by item key.
-    pub gone: BTreeMap<String, (Ipv4Addr, String)>,
+    pub deleted_pods: BTreeMap<String, (Ipv4Addr, String)>,
     /// The zones of the nodes that have one, by item key, `Zone/NODE`.
     pub zones: Arc<BTreeMap<String, String>>,
     /// The Ingresses that nodes serve, by item key.
     pub ingresses: OrdMap<String, Arc<Ingress>>,
     /// `Node/NAME` of the nodes that serve no Ingress.
-    pub excluded: BTreeSet<String>,
+    pub excluded_nodes: BTreeSet<String>,
     /// TLS Secrets by NAMESPACE/NAME. `None` means that no such Secret exists; a missing key means that nothing was received about it since
     /// the agent started. They are kept only in memory.
     pub certificates: OrdMap<String, Option<Arc<Secret>>>,
@@ -55,7 +55,7 @@ pub struct Services {
 /// The key of the only item of its kind.
 const ENCRYPTION: &str = "Encryption";
 
-impl Services {
+impl ClusterItems {
     /// NAMESPACE/NAME of the Secrets that Ingresses name.
     pub fn secrets(&self) -> impl Iterator<Item = String> {
         self.ingresses.values().flat_map(|ingress| {
@@ -99,7 +99,7 @@ impl Policies {
     }
 
     /// Returns the pods on one node, for each selection that matches any.
-    pub fn on<'a>(&'a self, node: &'a str) -> impl Iterator<Item = &'a Arc<SelectedPods>> + 'a {
+    pub fn pods_on_node<'a>(&'a self, node: &'a str) -> impl Iterator<Item = &'a Arc<SelectedPods>> + 'a {
         let selections = self.selections.keys();
         selections.filter_map(move |key| self.selected.get(&format!("{key}/{node}")))
     }
@@ -115,67 +115,71 @@ impl Policies {
 
 /// The table of cluster-wide items. Only the current session writes to it.
 #[derive(Debug)]
-pub(crate) struct Objects {
-    services: watch::Sender<Arc<Services>>,
+pub(crate) struct ItemTable {
+    snapshot: watch::Sender<Arc<ClusterItems>>,
     /// The revision up to which no item is missing, or 0 if a controller must resend all items.
-    whole: AtomicU64,
+    complete_revision: AtomicU64,
 }
 
-impl Objects {
+impl ItemTable {
     /// Loads the table from the ledger.
-    pub(crate) fn of(ledger: &Ledger) -> Result<Self, LedgerError> {
-        let Items {
+    pub(crate) fn load(ledger: &Ledger) -> Result<Self, LedgerError> {
+        let StoredItems {
             revision,
-            whole,
+            is_complete: whole,
             items,
         } = ledger.items()?;
-        let mut services = Services {
+        let mut services = ClusterItems {
             revision,
-            ..Services::default()
+            ..ClusterItems::default()
         };
         for item in items {
-            put(&mut services, item);
+            insert_item(&mut services, item);
         }
         Ok(Self {
-            services: watch::Sender::new(Arc::new(services)),
-            whole: AtomicU64::new(if whole { revision } else { 0 }),
+            snapshot: watch::Sender::new(Arc::new(services)),
+            complete_revision: AtomicU64::new(if whole { revision } else { 0 }),
         })
     }
 
     /// Returns the revision up to which a controller need not resend items.
     pub(crate) fn revision(&self) -> u64 {
-        self.whole.load(Ordering::Relaxed)
+        self.complete_revision.load(Ordering::Relaxed)
     }
 
     /// Returns a receiver of the table's snapshots.
-    pub(crate) fn services(&self) -> watch::Receiver<Arc<Services>> {
-        self.services.subscribe()
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Arc<ClusterItems>> {
+        self.snapshot.subscribe()
     }
 
     /// Moves the item changes out of a message.
-    pub(crate) fn change(&self, message: &mut Desired) -> ItemChanges {
+    pub(crate) fn extract_changes(&self, message: &mut Desired) -> ItemChanges {
         let mut change = ItemChanges {
             revision: Some(message.items_revision).filter(|revision| *revision > 0),
             items: std::mem::take(&mut message.items)
                 .into_iter()
-                .filter(is_followed)
+                .filter(is_used_by_agent)
                 .collect(),
             removed: std::mem::take(&mut message.removed_items),
         };
         if message.items_complete {
             let listed: BTreeSet<String> = std::mem::take(&mut message.item_keys).into_iter().collect();
-            let services = self.services.borrow();
-            let there = services.by_key.keys().chain(services.removals.keys());
-            let there = there.chain(services.ending.keys());
-            let there = there.chain(services.gone.keys()).chain(services.zones.keys());
-            let there = there.chain(services.ingresses.keys()).chain(&services.excluded);
-            let there = there
+            let services = self.snapshot.borrow();
+            let existing = services.services.keys().chain(services.removals.keys());
+            let existing = existing.chain(services.terminating_pods.keys());
+            let existing = existing
+                .chain(services.deleted_pods.keys())
+                .chain(services.zones.keys());
+            let existing = existing
+                .chain(services.ingresses.keys())
+                .chain(&services.excluded_nodes);
+            let existing = existing
                 .chain(services.policies.keys())
                 .chain(services.tunnels.keys());
             let encryption = services.encryption.as_ref().map(|_| ENCRYPTION.to_owned());
-            let there = there.chain(&encryption);
-            let there = there.filter(|key| !listed.contains(*key));
-            change.removed.extend(there.cloned());
+            let existing = existing.chain(&encryption);
+            let existing = existing.filter(|key| !listed.contains(*key));
+            change.removed.extend(existing.cloned());
         }
         change
     }
@@ -187,20 +191,20 @@ impl Objects {
             return;
         }
         if let Some(revision) = change.revision {
-            self.whole.store(revision, Ordering::Relaxed);
+            self.complete_revision.store(revision, Ordering::Relaxed);
         }
-        self.services.send_if_modified(|services| {
+        self.snapshot.send_if_modified(|services| {
             let services = Arc::make_mut(services);
             for key in &change.removed {
-                services.by_key.remove(key);
+                services.services.remove(key);
                 services.removals.remove(key);
-                services.ending.remove(key);
-                services.gone.remove(key);
+                services.terminating_pods.remove(key);
+                services.deleted_pods.remove(key);
                 if services.zones.contains_key(key) {
                     Arc::make_mut(&mut services.zones).remove(key);
                 }
                 services.ingresses.remove(key);
-                services.excluded.remove(key);
+                services.excluded_nodes.remove(key);
                 services.tunnels.remove(key);
                 services.encryption.take_if(|_| key == ENCRYPTION);
                 if services.policies.has(key) {
@@ -208,7 +212,7 @@ impl Objects {
                 }
             }
             for item in change.items {
-                put(services, item);
+                insert_item(services, item);
             }
             if let Some(revision) = change.revision {
                 services.revision = revision;
@@ -218,36 +222,36 @@ impl Objects {
     }
 
     /// Returns the Secrets that Ingresses reference. They are kept although no pod uses them.
-    pub(crate) fn kept(&self) -> BTreeSet<Used> {
-        let services = self.services.borrow();
+    pub(crate) fn ingress_secrets(&self) -> BTreeSet<ObjectRef> {
+        let services = self.snapshot.borrow();
         services.secrets().map(|secret| (Kind::Secret, secret)).collect()
     }
 
     /// Updates the TLS certificates from new and removed Secrets.
-    pub(crate) fn certify(&self, new: &[Secret], gone: &[String]) {
+    pub(crate) fn update_certificates(&self, new: &[Secret], gone: &[String]) {
         let new = new.iter().map(|secret| {
             let certificate = (secret.r#type == TLS_SECRET).then(|| Arc::new(secret.clone()));
             (key_of(secret.metadata.as_ref()), certificate)
         });
-        let mut told: BTreeMap<_, _> = gone.iter().map(|key| (key.clone(), None)).collect();
+        let mut updates: BTreeMap<_, _> = gone.iter().map(|key| (key.clone(), None)).collect();
         // A Secret of another type matters only if it replaces a certificate.
-        let known = self.services.borrow().certificates.clone();
-        told.extend(new.filter(|(key, certificate)| certificate.is_some() || known.contains_key(key)));
-        self.services.send_if_modified(|services| {
-            let is_news = told
+        let known = self.snapshot.borrow().certificates.clone();
+        updates.extend(new.filter(|(key, certificate)| certificate.is_some() || known.contains_key(key)));
+        self.snapshot.send_if_modified(|services| {
+            let has_changed = updates
                 .iter()
                 .any(|(key, secret)| services.certificates.get(key) != Some(secret));
-            if is_news {
-                Arc::make_mut(services).certificates.extend(told);
+            if has_changed {
+                Arc::make_mut(services).certificates.extend(updates);
             }
-            is_news
+            has_changed
         });
     }
 }
 
 /// Whether a subsystem of this version uses an item. Other items are neither kept nor stored; a newer version requests them again
 /// (`Ledger::items`).
-fn is_followed(item: &Item) -> bool {
+fn is_used_by_agent(item: &Item) -> bool {
     match item.item {
         Some(item::Item::Service(_) | item::Item::Removal(_) | item::Item::Ending(_)) => true,
         Some(item::Item::Policy(_) | item::Item::Selection(_) | item::Item::Selected(_)) => true,
@@ -261,9 +265,9 @@ fn is_followed(item: &Item) -> bool {
     }
 }
 
-fn put(services: &mut Services, item: Item) {
+fn insert_item(services: &mut ClusterItems, item: Item) {
     match item.item {
-        Some(item::Item::Service(service)) => drop(services.by_key.insert(item.key, service.into())),
+        Some(item::Item::Service(service)) => drop(services.services.insert(item.key, service.into())),
         Some(item::Item::Removal(removal)) => drop(services.removals.insert(item.key, removal)),
         Some(item::Item::Encryption(encryption)) => services.encryption = Some(encryption),
         Some(item::Item::Tunnel(tunnel)) => drop(services.tunnels.insert(item.key, Arc::new(tunnel))),
@@ -280,11 +284,11 @@ fn put(services: &mut Services, item: Item) {
             policies.selected.insert(item.key, Arc::new(pods));
         }
         Some(item::Item::Ending(pod)) => match pod.address.parse() {
-            Ok(address) => drop(services.ending.insert(item.key, address)),
+            Ok(address) => drop(services.terminating_pods.insert(item.key, address)),
             Err(error) => tracing::warn!(%error, pod.address, "a terminating pod has an invalid address"),
         },
         Some(item::Item::Gone(pod)) => match pod.address.parse() {
-            Ok(address) => drop(services.gone.insert(item.key, (address, item.uid))),
+            Ok(address) => drop(services.deleted_pods.insert(item.key, (address, item.uid))),
             Err(error) => tracing::warn!(%error, pod.address, "a deleted pod has an invalid address"),
         },
         Some(item::Item::Zone(place)) => {
@@ -292,7 +296,7 @@ fn put(services: &mut Services, item: Item) {
         }
         Some(item::Item::Object(object)) => match object.object {
             Some(Any::Ingress(ingress)) => drop(services.ingresses.insert(item.key, Arc::new(*ingress))),
-            Some(Any::Node(_)) => drop(services.excluded.insert(item.key)),
+            Some(Any::Node(_)) => drop(services.excluded_nodes.insert(item.key)),
             _ => {}
         },
         None => {}
@@ -330,18 +334,18 @@ mod tests {
     struct Table {
         top: tempfile::TempDir,
         ledger: Ledger,
-        objects: Objects,
+        objects: ItemTable,
     }
 
     impl Table {
         fn open(top: tempfile::TempDir) -> Self {
             let ledger = Ledger::open(&top.path().join("ledger"), &top.path().join("claims")).unwrap();
-            let objects = Objects::of(&ledger).unwrap();
+            let objects = ItemTable::load(&ledger).unwrap();
             Self { top, ledger, objects }
         }
 
-        fn hear(&self, mut message: Desired) {
-            let objects = self.objects.change(&mut message);
+        fn receive(&self, mut message: Desired) {
+            let objects = self.objects.extract_changes(&mut message);
             let change = crate::ledger::Change {
                 objects,
                 ..Default::default()
@@ -357,10 +361,10 @@ mod tests {
         }
 
         fn names(&self) -> Vec<String> {
-            let services = self.objects.services();
+            let services = self.objects.subscribe();
             let services = services.borrow();
             services
-                .by_key
+                .services
                 .values()
                 .map(|service| service.name.clone())
                 .collect()
@@ -368,15 +372,15 @@ mod tests {
     }
 
     #[test]
-    fn a_node_serves_after_a_start_what_it_served_before() {
+    fn items_survive_a_restart() {
         let table = Table::open(tempfile::tempdir().unwrap());
-        let mut services = table.objects.services();
-        table.hear(Desired {
+        let mut services = table.objects.subscribe();
+        table.receive(Desired {
             items: vec![service("a", "10.96.0.1"), secret()],
             ..Desired::default()
         });
         assert!(!services.has_changed().unwrap(), "another part follows");
-        table.hear(Desired {
+        table.receive(Desired {
             items: vec![service("b", "10.96.0.2")],
             items_revision: 7,
             items_complete: true,
@@ -385,9 +389,9 @@ mod tests {
         });
         assert!(services.has_changed().unwrap());
         let before = services.borrow_and_update().clone();
-        assert_eq!((before.revision, before.by_key.len()), (7, 2));
+        assert_eq!((before.revision, before.services.len()), (7, 2));
         let table = table.restart();
-        assert_eq!(*table.objects.services().borrow(), before);
+        assert_eq!(*table.objects.subscribe().borrow(), before);
         assert_eq!(
             table.ledger.items().unwrap().items.len(),
             2,
@@ -396,25 +400,25 @@ mod tests {
     }
 
     #[test]
-    fn what_is_gone_or_not_listed_is_forgotten() {
+    fn removed_and_unlisted_items_are_deleted() {
         let table = Table::open(tempfile::tempdir().unwrap());
-        table.hear(Desired {
+        table.receive(Desired {
             items: ["a", "b", "c"].map(|name| service(name, "")).into(),
             items_revision: 7,
             ..Desired::default()
         });
-        table.hear(Desired {
+        table.receive(Desired {
             removed_items: vec!["Service/default/a".to_owned()],
             items_revision: 8,
             ..Desired::default()
         });
         assert_eq!(table.names(), ["b", "c"]);
         // A message with only pods leaves the items unchanged.
-        table.hear(Desired {
+        table.receive(Desired {
             complete: true,
             ..Desired::default()
         });
-        table.hear(Desired {
+        table.receive(Desired {
             items_complete: true,
             item_keys: vec!["Service/default/c".to_owned()],
             items_revision: 9,
@@ -425,10 +429,10 @@ mod tests {
     }
 
     #[test]
-    fn another_cluster_begins_with_nothing() {
+    fn joining_another_cluster_clears_the_items() {
         let table = Table::open(tempfile::tempdir().unwrap());
         table.ledger.enter_cluster("one").unwrap();
-        table.hear(Desired {
+        table.receive(Desired {
             items: vec![service("a", "")],
             items_revision: 7,
             ..Desired::default()
@@ -436,6 +440,6 @@ mod tests {
         table.ledger.enter_cluster("two").unwrap();
         let table = table.restart();
         assert_eq!(table.names(), Vec::<String>::new());
-        assert_eq!(table.objects.services().borrow().revision, 0);
+        assert_eq!(table.objects.subscribe().borrow().revision, 0);
     }
 }

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use model::uses::Used;
+use model::uses::ObjectRef;
 use proto::Message;
 use proto::v1::{Pod, PodStatus};
 use rpc::v1::{Desired as Told, HeldPod, PodReport};
@@ -14,18 +14,18 @@ use tokio::runtime::Handle as Runtime;
 use tokio::sync::{Notify, watch};
 
 pub(crate) use self::found::Inventory;
-use self::found::Remains;
+use self::found::Leftover;
 use crate::configs::Configs;
-use crate::desired::{self, Held};
+use crate::desired::{self, CurrentObjects};
 use crate::ledger::{Change, Ledger, LedgerError};
-use crate::network::policy::{Identity, Tenant};
-use crate::pod::{self, Desired, Finished, Handle, Leaving, NodeContext};
+use crate::network::policy::{Identity, LocalPod};
+use crate::pod::{self, DesiredPod, EndpointRemoval, FinishedPod, NodeContext, PodHandle};
 
 /// The pause before an actor that crashed is replaced.
 const RESPAWN_PAUSE: Duration = Duration::from_secs(5);
 /// The longest delay of a new pod's first report. Most pods run by then, and each intermediate report would cost a log entry and a
 /// watch event.
-const FIRST_WORD_MAX: Duration = Duration::from_millis(50);
+const FIRST_REPORT_DELAY_MAX: Duration = Duration::from_millis(50);
 /// The maximum number of reports in one message.
 const REPORTS_MAX: usize = 128;
 /// No report is added to a message beyond this size. With the largest status, the message stays below its limit of 4 MiB.
@@ -33,7 +33,7 @@ const REPORT_BYTES_MAX: usize = 1 << 20;
 
 /// The process has one instance.
 #[derive(Debug)]
-pub(crate) struct Pods {
+pub(crate) struct PodManager {
     node: Arc<NodeContext>,
     /// The runtime of all actors. It is not the session's runtime, because heartbeats must not wait for actors.
     runtime: Runtime,
@@ -46,8 +46,8 @@ struct Inner {
     /// The pods that have an actor. A uid is in at most one of the three maps.
     entries: BTreeMap<String, Entry>,
     /// There may be thousands: no work for a single pod or message may iterate over them.
-    finished: BTreeMap<String, Finished>,
-    unconfirmed: BTreeMap<String, Remains>,
+    finished: BTreeMap<String, FinishedPod>,
+    unconfirmed: BTreeMap<String, Leftover>,
     configs: Arc<Configs>,
     /// The time at which the machine's shutdown began.
     halted: Option<Instant>,
@@ -62,25 +62,25 @@ struct Entry {
     /// `None` if the pod is being removed.
     pod: Option<Arc<Pod>>,
     actor: u64,
-    desired: watch::Sender<Desired>,
-    handle: Handle,
+    desired: watch::Sender<DesiredPod>,
+    handle: PodHandle,
     /// The actor has removed the pod and exited.
     gone: bool,
 }
 
 /// How many pods there are, for metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Counts {
+pub(crate) struct PodCounts {
     pub(crate) desired: usize,
-    pub(crate) going: usize,
+    pub(crate) terminating: usize,
 }
 
-impl Pods {
+impl PodManager {
     /// Starts an actor on this runtime for every unfinished pod of the ledger, and for the remains of pods that are no longer desired.
     pub(crate) fn adopt(node: Arc<NodeContext>, found: Inventory) -> Result<Arc<Self>, LedgerError> {
         let Inventory {
-            held,
-            left,
+            desired: held,
+            orphaned: left,
             unconfirmed,
         } = found;
         let maps = node.ledger.config_maps()?;
@@ -112,12 +112,12 @@ impl Pods {
     }
 
     /// Computes the change for a controller's message. `kept` lists the ConfigMaps and Secrets that stay although no pod uses them.
-    pub(crate) fn change(&self, message: Told, kept: BTreeSet<Used>) -> Change {
+    pub(crate) fn compute_change(&self, message: Told, kept: BTreeSet<ObjectRef>) -> Change {
         let inner = self.lock();
         let uses_nothing = Pod::default();
-        let mut held = Held {
-            kept,
-            ..Held::default()
+        let mut held = CurrentObjects {
+            pinned: kept,
+            ..CurrentObjects::default()
         };
         // Only a complete message removes objects by omitting them.
         if message.complete {
@@ -128,7 +128,7 @@ impl Pods {
             held.pods.extend(inactive.map(|uid| (&**uid, &uses_nothing)));
             held.configs = inner.configs.keys().collect();
         }
-        let mut change = desired::change(&held, message);
+        let mut change = desired::compute_change(&held, message);
         let finished = change
             .removed
             .iter()
@@ -140,7 +140,7 @@ impl Pods {
     /// Passes a committed change to the actors.
     pub(crate) fn apply(self: &Arc<Self>, change: Change) {
         let mut inner = self.lock();
-        if let Some(configs) = inner.configs.after(&change) {
+        if let Some(configs) = inner.configs.with_change(&change) {
             inner.configs = Arc::new(configs);
             let configs = inner.configs.clone();
             for entry in inner.entries.values() {
@@ -152,7 +152,7 @@ impl Pods {
         for uid in &change.removed {
             // A pod that finished after `change` was computed still has its record.
             let has_record = inner.finished.remove(uid).is_some() && !change.released.contains(uid);
-            if inner.unconfirmed.remove(uid) == Some(Remains::Files) || has_record {
+            if inner.unconfirmed.remove(uid) == Some(Leftover::Files) || has_record {
                 self.start(&mut inner, uid.clone(), None);
             }
             let gone = match inner.entries.get_mut(uid) {
@@ -189,13 +189,16 @@ impl Pods {
                 }
                 Some(entry) if !entry.gone => {
                     entry.pod = pod.clone();
-                    let leaving = change.leaving.get(&uid).map(|revision| Leaving {
-                        revision: *revision,
-                        since: Instant::now(),
-                    });
+                    let leaving = change
+                        .unrouted_revisions
+                        .get(&uid)
+                        .map(|revision| EndpointRemoval {
+                            revision: *revision,
+                            since: Instant::now(),
+                        });
                     entry.desired.send_modify(|desired| {
                         desired.pod = pod;
-                        desired.leaving = desired.leaving.or(leaving);
+                        desired.endpoint_removal = desired.endpoint_removal.or(leaving);
                     });
                     inner.dirty.insert(uid);
                 }
@@ -208,8 +211,8 @@ impl Pods {
 
     /// Stops all containers for a machine shutdown, each with its grace period, and returns when none runs. The next boot restarts
     /// them. `grace` first receives the longest grace period, in seconds.
-    pub(crate) async fn halt(&self, since: Instant, grace: impl FnOnce(u64)) {
-        let handles: Vec<Handle> = {
+    pub(crate) async fn stop_for_shutdown(&self, since: Instant, grace: impl FnOnce(u64)) {
+        let handles: Vec<PodHandle> = {
             let mut inner = self.lock();
             inner.halted = Some(since);
             let entries = inner.entries.values();
@@ -217,7 +220,9 @@ impl Pods {
             grace(all.map(pod::grace_seconds).max().unwrap_or_default());
             let entries = inner.entries.values();
             let halted = entries.map(|entry| {
-                entry.desired.send_modify(|desired| desired.halted = Some(since));
+                entry
+                    .desired
+                    .send_modify(|desired| desired.shutdown_since = Some(since));
                 entry.handle.clone()
             });
             halted.collect()
@@ -228,12 +233,12 @@ impl Pods {
     }
 
     /// Whether the machine is shutting down.
-    pub(crate) fn halts(&self) -> bool {
+    pub(crate) fn is_shutting_down(&self) -> bool {
         self.lock().halted.is_some()
     }
 
     /// The handle of a pod, also of a finished one.
-    pub(crate) fn handle(&self, uid: &str) -> Option<Handle> {
+    pub(crate) fn handle(&self, uid: &str) -> Option<PodHandle> {
         let inner = self.lock();
         let active = inner.entries.get(uid).map(|entry| entry.handle.clone());
         active.or_else(|| Some(inner.finished.get(uid)?.handle(&self.node, uid)))
@@ -245,14 +250,14 @@ impl Pods {
     }
 
     /// Records a warning event for a problem that the pod's actor cannot observe.
-    pub(crate) fn tell(&self, uid: &str, reason: &str, message: String) {
+    pub(crate) fn record_warning(&self, uid: &str, reason: &str, message: String) {
         if let Some(pod) = self.pod(uid) {
             self.node.events.record(&pod, "Warning", reason, message);
         }
     }
 
     /// The versions of the ledger's pods, for `Hello`.
-    pub(crate) fn held(&self) -> Vec<HeldPod> {
+    pub(crate) fn pod_versions(&self) -> Vec<HeldPod> {
         let inner = self.lock();
         let pods = inner
             .entries
@@ -288,7 +293,7 @@ impl Pods {
     }
 
     /// The desired pods, as NetworkPolicies see them. A pod whose address cannot be read is isolated until it is attached again.
-    pub(crate) fn tenants(&self) -> Vec<(String, Tenant)> {
+    pub(crate) fn tenants(&self) -> Vec<(String, LocalPod)> {
         let pods = self.desired();
         let tenants = tenants(&self.node.ledger, pods.iter().map(AsRef::as_ref));
         tenants.unwrap_or_else(|error| {
@@ -312,12 +317,12 @@ impl Pods {
         Some(statuses)
     }
 
-    pub(crate) fn counts(&self) -> Counts {
+    pub(crate) fn counts(&self) -> PodCounts {
         let inner = self.lock();
         let desired = inner.entries.values().filter(|entry| entry.pod.is_some()).count();
-        Counts {
+        PodCounts {
             desired: desired + inner.finished.len(),
-            going: inner.entries.len() - desired,
+            terminating: inner.entries.len() - desired,
         }
     }
 
@@ -368,13 +373,13 @@ impl Pods {
     }
 
     /// Returns when reports may have changed.
-    pub(crate) async fn reported(&self) {
+    pub(crate) async fn wait_for_reports(&self) {
         self.reported.notified().await;
     }
 
     /// Takes over a pod that may have run on this node before. A finished pod gets no actor.
     fn resume(self: &Arc<Self>, inner: &mut Inner, uid: String, pod: Arc<Pod>) {
-        match Finished::load(&self.node, &uid, &pod) {
+        match FinishedPod::load(&self.node, &uid, &pod) {
             Some(finished) => {
                 inner.dirty.insert(uid.clone());
                 inner.finished.insert(uid, finished);
@@ -385,11 +390,11 @@ impl Pods {
 
     fn start(self: &Arc<Self>, inner: &mut Inner, uid: String, pod: Option<Arc<Pod>>) {
         let _entered = self.runtime.enter();
-        let (sender, receiver) = watch::channel(Desired {
+        let (sender, receiver) = watch::channel(DesiredPod {
             pod: pod.clone(),
             configs: inner.configs.clone(),
-            halted: inner.halted,
-            leaving: None,
+            shutdown_since: inner.halted,
+            endpoint_removal: None,
         });
         let handle = pod::spawn(self.node.clone(), uid.clone(), receiver);
         inner.actors += 1;
@@ -400,16 +405,16 @@ impl Pods {
             handle: handle.clone(),
             gone: false,
         };
-        tokio::spawn(self.clone().follow(uid.clone(), inner.actors, handle));
+        tokio::spawn(self.clone().forward_reports(uid.clone(), inner.actors, handle));
         inner.entries.insert(uid, entry);
     }
 
     /// Forwards an actor's reports until the actor exits or its pod has finished.
-    async fn follow(self: Arc<Self>, uid: String, actor: u64, handle: Handle) {
+    async fn forward_reports(self: Arc<Self>, uid: String, actor: u64, handle: PodHandle) {
         let mut report = handle.report();
         // With NetworkPolicies, other nodes need the pod's address before it starts, so its first report is not delayed.
-        if self.node.told.borrow().policies.selections.is_empty() {
-            first_word(report.clone()).await;
+        if self.node.items.borrow().policies.selections.is_empty() {
+            delay_first_report(report.clone()).await;
         }
         let mut may_retire = true;
         loop {
@@ -418,9 +423,9 @@ impl Pods {
                     if changed.is_err() || report.borrow_and_update().gone {
                         break;
                     }
-                    self.mark(&uid);
+                    self.mark_dirty(&uid);
                 }
-                () = handle.finished(), if may_retire => {
+                () = handle.wait_until_finished(), if may_retire => {
                     if self.retire(&uid, actor) {
                         return;
                     }
@@ -434,7 +439,7 @@ impl Pods {
             // The actor exited before its pod was removed. That is a bug, and the pod must survive it.
             tokio::time::sleep(RESPAWN_PAUSE).await;
         }
-        self.ended(&uid, actor, gone);
+        self.on_actor_exit(&uid, actor, gone);
     }
 
     /// Replaces the actor of a finished pod with its summary. Returns false if the actor is already removing the pod.
@@ -443,22 +448,22 @@ impl Pods {
         let entry = inner.entries.get(uid).filter(|entry| entry.actor == actor);
         let finished = entry.and_then(|entry| {
             let pod = entry.pod.as_deref().filter(|pod| !is_deleted(Some(pod)))?;
-            Some(Finished::from_handle(&entry.handle, pod))
+            Some(FinishedPod::from_handle(&entry.handle, pod))
         });
         let Some(finished) = finished else { return false };
         inner.entries.remove(uid); // drops the sender, which stops the actor
         inner.finished.insert(uid.to_owned(), finished);
         drop(inner);
-        self.mark(uid);
+        self.mark_dirty(uid);
         true
     }
 
-    fn mark(&self, uid: &str) {
+    fn mark_dirty(&self, uid: &str) {
         self.lock().dirty.insert(uid.to_owned());
         self.reported.notify_one();
     }
 
-    fn ended(self: &Arc<Self>, uid: &str, actor: u64, gone: bool) {
+    fn on_actor_exit(self: &Arc<Self>, uid: &str, actor: u64, gone: bool) {
         let mut inner = self.lock();
         if inner.halted.is_some() {
             return;
@@ -495,8 +500,8 @@ fn is_deleted(pod: Option<&Pod>) -> bool {
     meta.is_some_and(|meta| meta.deletion_timestamp.is_some())
 }
 
-/// Returns when a new pod has left the phase Pending, or after `FIRST_WORD_MAX`.
-async fn first_word(mut report: watch::Receiver<PodReport>) {
+/// Returns when a new pod has left the phase Pending, or after `FIRST_REPORT_DELAY_MAX`.
+async fn delay_first_report(mut report: watch::Receiver<PodReport>) {
     let is_worth_it = |report: &PodReport| {
         report
             .status
@@ -505,7 +510,7 @@ async fn first_word(mut report: watch::Receiver<PodReport>) {
     };
     tokio::select! {
         _ = report.wait_for(is_worth_it) => {} // also returns when the actor exits
-        () = tokio::time::sleep(FIRST_WORD_MAX) => {}
+        () = tokio::time::sleep(FIRST_REPORT_DELAY_MAX) => {}
     }
 }
 
@@ -513,7 +518,7 @@ async fn first_word(mut report: watch::Receiver<PodReport>) {
 pub(crate) fn tenants<'a>(
     ledger: &Ledger,
     pods: impl Iterator<Item = &'a Pod>,
-) -> Result<Vec<(String, Tenant)>, LedgerError> {
+) -> Result<Vec<(String, LocalPod)>, LedgerError> {
     let mut tenants = Vec::new();
     for pod in pods {
         let uid = desired::uid(pod);
@@ -526,8 +531,8 @@ pub(crate) fn tenants<'a>(
             continue;
         };
         // Only the uid is known of a pod whose entry was damaged.
-        let identity = pod.spec.is_some().then(|| Identity::of(pod));
-        tenants.push((uid.to_owned(), Tenant { address, identity }));
+        let identity = pod.spec.is_some().then(|| Identity::from_pod(pod));
+        tenants.push((uid.to_owned(), LocalPod { address, identity }));
     }
     Ok(tenants)
 }
@@ -538,26 +543,29 @@ mod tests {
 
     #[tokio::test]
     async fn config_maps_are_unknown_after_a_ledger_rebuild_until_a_revision_is_complete() {
-        let light = crate::node_test::Light::new();
-        let node = &light.node;
-        let found = Inventory::take(&node.ledger, &node.settings, &node.layout).unwrap();
-        let pods = Pods::adopt(node.clone(), found).unwrap();
+        let stub = crate::node_test::StubNode::new();
+        let node = &stub.node;
+        let found = Inventory::scan(&node.ledger, &node.settings, &node.layout).unwrap();
+        let pods = PodManager::adopt(node.clone(), found).unwrap();
         for (revision, expected) in [(0, false), (7, true)] {
             pods.apply(Change {
                 revision: Some(revision),
                 ..Change::default()
             });
-            assert_eq!(pods.lock().configs.knows(model::Kind::ConfigMap), expected);
+            assert_eq!(
+                pods.lock().configs.is_complete_for(model::Kind::ConfigMap),
+                expected
+            );
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_pod_is_first_reported_when_it_runs_or_takes_long() {
-        for (phase, wait) in [("Running", Duration::ZERO), ("Pending", FIRST_WORD_MAX)] {
+    async fn first_report_waits_until_running_or_timeout() {
+        for (phase, wait) in [("Running", Duration::ZERO), ("Pending", FIRST_REPORT_DELAY_MAX)] {
             let (sender, report) = watch::channel(PodReport::default());
             sender.send_modify(|report| report.status.get_or_insert_default().phase = phase.to_owned());
             let began = tokio::time::Instant::now();
-            first_word(report.clone()).await;
+            delay_first_report(report.clone()).await;
             assert_eq!(began.elapsed(), wait);
             assert!(report.has_changed().unwrap(), "it is still to be passed on");
         }

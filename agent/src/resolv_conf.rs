@@ -17,11 +17,11 @@ pub(crate) struct ResolvConf {
     /// As `ndots:5`.
     pub(crate) options: Vec<String>,
     /// Lines with other keywords, such as `sortlist`.
-    pub(crate) more: Vec<String>,
+    pub(crate) other_lines: Vec<String>,
 }
 
 impl ResolvConf {
-    pub(crate) fn read(text: &str) -> Self {
+    pub(crate) fn parse(text: &str) -> Self {
         let mut read = Self::default();
         for line in text.lines().map(str::trim) {
             if line.starts_with(['#', ';']) {
@@ -40,16 +40,16 @@ impl ResolvConf {
                 }
                 Some("options") => words.for_each(|word| {
                     let (name, value) = word.split_once(':').unwrap_or((word.as_str(), ""));
-                    read.set(name, value);
+                    read.set_option(name, value);
                 }),
-                Some(_) => read.more.push(line.to_owned()),
+                Some(_) => read.other_lines.push(line.to_owned()),
             }
         }
         read
     }
 
     /// Sets an option and replaces its previous value.
-    pub(crate) fn set(&mut self, name: &str, value: &str) {
+    pub(crate) fn set_option(&mut self, name: &str, value: &str) {
         self.options
             .retain(|option| option.split(':').next() != Some(name));
         self.options.push(match value {
@@ -59,28 +59,28 @@ impl ResolvConf {
     }
 
     /// Returns the text of the file, without duplicates and within the limits of C libraries.
-    pub(crate) fn write(&self) -> String {
-        let servers = once(&self.servers, SERVERS_MAX);
+    pub(crate) fn render(&self) -> String {
+        let servers = deduplicate(&self.servers, SERVERS_MAX);
         let mut lines: Vec<String> = servers
             .iter()
             .map(|server| format!("nameserver {server}"))
             .collect();
         for (word, list) in [
             ("search", self.search_list()),
-            ("options", once(&self.options, usize::MAX)),
+            ("options", deduplicate(&self.options, usize::MAX)),
         ] {
             if !list.is_empty() {
                 lines.push(format!("{word} {}", list.join(" ")));
             }
         }
-        lines.extend(self.more.iter().cloned());
+        lines.extend(self.other_lines.iter().cloned());
         lines.push(String::new());
         lines.join("\n")
     }
 
     /// Returns the search domains within the kubelet's limits (pkg/kubelet/network/dns, formDNSSearchFitsLimits).
     fn search_list(&self) -> Vec<&str> {
-        let mut list = once(&self.searches, SEARCHES_MAX);
+        let mut list = deduplicate(&self.searches, SEARCHES_MAX);
         list.retain(|domain| domain.len() <= DOMAIN_BYTES_MAX);
         while list.join(" ").len() > SEARCH_BYTES_MAX {
             list.pop();
@@ -96,7 +96,7 @@ fn search_domain(word: &str) -> Option<String> {
     (!domain.is_empty()).then(|| domain.to_owned())
 }
 
-fn once(list: &[String], most: usize) -> Vec<&str> {
+fn deduplicate(list: &[String], most: usize) -> Vec<&str> {
     let mut all: Vec<&str> = Vec::new();
     for item in list {
         if !all.contains(&item.as_str()) && all.len() < most {
@@ -111,20 +111,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_is_read_again_without_what_no_library_takes() {
+    fn output_round_trips_without_duplicate_or_excess_servers() {
         let text = "# x\n; y\nnameserver 192.0.2.1\nnameserver 192.0.2.1\nnameserver 2001:db8::1 # z\ndomain a\nsearch b  c\n\
                     options ndots:2 rotate\nsortlist 192.0.2.0\nnameserver 192.0.2.3\nnameserver 192.0.2.4\n";
-        let read = ResolvConf::read(text);
+        let read = ResolvConf::parse(text);
         assert_eq!(read.searches, ["b", "c"]);
         let written = "nameserver 192.0.2.1\nnameserver 2001:db8::1\nnameserver 192.0.2.3\nsearch b c\noptions ndots:2 rotate\n\
                        sortlist 192.0.2.0\n";
-        assert_eq!(read.write(), written);
-        assert_eq!(ResolvConf::read(written).write(), written);
+        assert_eq!(read.render(), written);
+        assert_eq!(ResolvConf::parse(written).render(), written);
     }
 
     #[test]
     fn root_domain_trailing_dots_comments_and_repeated_options_are_dropped() {
-        let rewritten = |text| ResolvConf::read(text).write();
+        let rewritten = |text| ResolvConf::parse(text).render();
         assert_eq!(
             rewritten("nameserver 192.0.2.1\nsearch .\n"),
             "nameserver 192.0.2.1\n"
@@ -150,10 +150,10 @@ mod tests {
     }
 
     #[test]
-    fn an_option_is_set_once() {
-        let mut file = ResolvConf::read("options ndots:5 timeout:1 edns0\n");
-        file.set("ndots", "2");
-        file.set("edns0", "");
+    fn setting_an_option_replaces_its_value() {
+        let mut file = ResolvConf::parse("options ndots:5 timeout:1 edns0\n");
+        file.set_option("ndots", "2");
+        file.set_option("edns0", "");
         assert_eq!(file.options, ["timeout:1", "ndots:2", "edns0"]);
     }
 }

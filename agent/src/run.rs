@@ -12,32 +12,32 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use service::runtime_thread::Apart;
+use service::runtime_thread::RuntimeThread;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
-use crate::account::{self, Accounts};
+use crate::account::{self, TokenClient};
 
-use crate::calls::Calls;
-use crate::cluster::ClusterFacts;
+use crate::calls::CallHandler;
+use crate::cluster::ClusterSettings;
 use crate::events::Events;
-use crate::health::{Health, notify, untold};
+use crate::health::{Health, log_notify_failure, notify};
 use crate::identity::IdentityError;
 use crate::image::{ImageError, Registries, Store};
 use crate::ledger::{Ledger, LedgerError};
-use crate::link::Link;
-use crate::metrics::Shown;
-use crate::network::policy::Tenant;
+use crate::link::ControllerLink;
+use crate::metrics::MetricsSource;
+use crate::network::policy::LocalPod;
 use crate::network::{Network, dns};
 use crate::node::Node;
-use crate::node_status::{NodeStatuses, system_info};
-use crate::objects::Objects;
-use crate::pod::{Allotments, NodeContext, recover, spare};
-use crate::pods::{Inventory, Pods, tenants};
-use crate::session::{Reach, Session};
+use crate::node_status::{NodeStatusBuilder, system_info};
+use crate::objects::ItemTable;
+use crate::pod::{Allocations, NodeContext, recover, spare};
+use crate::pods::{Inventory, PodManager, tenants};
+use crate::session::{Session, UpdateTargets};
 use crate::settings::Settings;
-use crate::volumes::Volumes;
-use crate::wiring::{Guarding, Wiring};
+use crate::volumes::VolumeStore;
+use crate::wiring::{NetworkReconciler, PolicyInputs};
 use crate::{address, durable, garbage, halt, idmap, ledger, pressure, renew, subsystems, wiring};
 
 /// How long startup waits for the network, which usually exists already, before it starts the pods' actors.
@@ -45,7 +45,7 @@ const NETWORK_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often the agent checks whether the ledger has stopped accepting writes.
 const LEDGER_INTERVAL: Duration = Duration::from_secs(10);
 /// Free space that the disk must have before a stuck ledger is reopened; more than the ledger itself needs.
-const LEDGER_ROOM_BYTES: usize = 1 << 20;
+const LEDGER_FREE_BYTES: usize = 1 << 20;
 
 /// Why the agent does not run.
 #[derive(Debug, thiserror::Error)]
@@ -92,7 +92,7 @@ pub enum RunError {
     Address,
     /// The node's address has changed. The next start uses the new one, and pods keep running meanwhile.
     #[error("this node's address is {now}, and was {before}: the agent has to start again")]
-    Moved {
+    AddressChanged {
         /// The address at the agent's start.
         before: Ipv4Addr,
         /// The new address.
@@ -100,7 +100,7 @@ pub enum RunError {
     },
     /// A write to the ledger failed, and the disk has free space again. The next start reopens it, and pods keep running meanwhile.
     #[error("the ledger rejects all writes since one failed: the agent has to start again")]
-    Stuck,
+    LedgerUnwritable,
     /// The session's thread cannot be started.
     #[error("failed to start a thread")]
     Thread(#[source] io::Error),
@@ -120,13 +120,13 @@ pub struct RunOptions {
 
 /// Runs the agent until `stop` resolves.
 pub async fn run(options: RunOptions, stop: impl Future<Output = ()> + 'static) -> Result<(), RunError> {
-    begin(options, Box::pin(stop)).await
+    run_boxed(options, Box::pin(stop)).await
 }
 
 type Boxed<T> = Pin<Box<dyn Future<Output = T>>>;
 
 /// Not generic and with a boxed future, so that the agent's code is compiled once, with this crate.
-fn begin(options: RunOptions, stop: Boxed<()>) -> Boxed<Result<(), RunError>> {
+fn run_boxed(options: RunOptions, stop: Boxed<()>) -> Boxed<Result<(), RunError>> {
     Box::pin(run_until(options, stop))
 }
 
@@ -134,15 +134,16 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
     if !rustix::process::geteuid().is_root() {
         return Err(RunError::NotRoot);
     }
-    dns::take_over();
+    dns::adopt_systemd_sockets();
     if let Err(cause) = service::open_files::raise_open_files() {
         tracing::warn!(%cause, "failed to raise the limit of open files");
     }
     let mut settings = options.settings;
-    let link = Arc::new(Link::load(settings.config_dir.clone())?);
+    let link = Arc::new(ControllerLink::load(settings.config_dir.clone())?);
     let identity = link.identity();
     if !options.address_given {
-        settings.node_address = address::toward(&identity.endpoints).ok_or(RunError::Address)?;
+        settings.node_address =
+            address::detect_source_address(&identity.endpoints).ok_or(RunError::Address)?;
     }
     if !settings.runtime.is_file() {
         let path = settings.runtime;
@@ -155,11 +156,11 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
         (&settings.logs_dir(), 0o755),
     ];
     for (path, mode) in directories {
-        directory(path, mode)?;
+        create_directory(path, mode)?;
     }
     let layout = runtime::cgroup::Layout::detect()?;
     // The ledger also locks the data directory against a second agent.
-    let ledger = Ledger::open(&settings.ledger_file(), Path::new(ledger::CLAIMS))?;
+    let ledger = Ledger::open(&settings.ledger_file(), Path::new(ledger::CLAIMS_DIR))?;
     let recovered = recover::rebuild_ledger(&ledger, &settings)?;
     ledger.enter_cluster(&identity.cluster_id)?;
     let images = Arc::new(Store::open(&settings.images_dir())?);
@@ -170,25 +171,32 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
         source,
     })?;
 
-    let (facts, cluster) = watch::channel(ledger.facts()?);
-    let (peers, peers_told) = watch::channel(ledger.peers()?);
-    let found = Inventory::take(&ledger, &settings, &layout)?;
-    let objects = Arc::new(Objects::of(&ledger)?);
-    let guarding = Guarding {
+    let (facts, cluster) = watch::channel(ledger.cluster_settings()?);
+    let (peers, peers_receiver) = watch::channel(ledger.peers()?);
+    let inventory = Inventory::scan(&ledger, &settings, &layout)?;
+    let objects = Arc::new(ItemTable::load(&ledger)?);
+    let guarding = PolicyInputs {
         node: identity.name.clone(),
-        told: objects.services(),
+        items: objects.subscribe(),
     };
     // The network is opened before the pods' actors, which would otherwise wait for it. `network_reconciler` retries after a failure.
-    let known = facts.borrow().clone();
-    let told = peers.borrow().clone();
-    let opened = match &known {
+    let stored_settings = facts.borrow().clone();
+    let stored_peers = peers.borrow().clone();
+    let opened = match &stored_settings {
         Some(facts) => {
-            let tenants = tenants(&ledger, found.pods().iter())?;
-            first_network(&settings, facts, (found.uids(), tenants), &told, &guarding).await
+            let tenants = tenants(&ledger, inventory.pods().iter())?;
+            open_initial_network(
+                &settings,
+                facts,
+                (inventory.uids(), tenants),
+                &stored_peers,
+                &guarding,
+            )
+            .await
         }
         None => None,
     };
-    let open = known.filter(|_| opened.is_some());
+    let open = stored_settings.filter(|_| opened.is_some());
     let (lease_sender, lease) = watch::channel(0);
     let (reached_sender, reached) = watch::channel(0);
     let (settled_sender, settled) = watch::channel(0);
@@ -202,13 +210,13 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
         selinux = info.selinux,
         "starting"
     );
-    let (accounts, asked) = Accounts::new(link.changes());
+    let (accounts, token_requests) = TokenClient::new(link.watch_identity());
     let node = Arc::new(NodeContext {
         name: identity.name.clone(),
         layout,
         idmapped_mounts,
         images,
-        volumes: Arc::new(Volumes::new(&settings)),
+        volumes: Arc::new(VolumeStore::new(&settings)),
         registries: Registries {
             dir: settings.registries_dir(),
         },
@@ -217,55 +225,55 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
         cluster: cluster.clone(),
         lease,
         settled,
-        told: objects.services(),
-        accounts,
-        allotments: Allotments::default(),
+        items: objects.subscribe(),
+        token_client: accounts,
+        allocations: Allocations::default(),
         spares: Default::default(),
-        disk: Default::default(),
+        quota_support: Default::default(),
         network,
         settings: settings.clone(),
     });
-    let shared = Arc::new(Node::new(node.clone(), pressure::at_start(&settings)));
+    let shared = Arc::new(Node::new(node.clone(), pressure::initial_pressure(&settings)));
     recover::report(&node.ledger, &node.events, recovered);
     node.volumes.find_inherited(&node.ledger);
-    let cluster_state = recover::wait_for_cluster_state(node.cluster.clone(), node.told.clone(), recovered);
-    let pods = Pods::adopt(node.clone(), found)?;
+    let cluster_state = recover::wait_for_cluster_state(node.cluster.clone(), node.items.clone(), recovered);
+    let pods = PodManager::adopt(node.clone(), inventory)?;
     let counts = pods.counts();
     tracing::info!(
         pods = counts.desired,
-        left = counts.going,
+        left = counts.terminating,
         "adopted the pods in the ledger"
     );
-    let wiring = Wiring {
+    let reconciler = NetworkReconciler {
         settings: settings.clone(),
         pods: pods.clone(),
-        facts: cluster,
-        peers: peers_told,
+        cluster_settings: cluster,
+        peers: peers_receiver,
         network: network_sender,
-        guarding,
+        policy_inputs: guarding,
     };
     let health = Arc::new(Health::default());
-    let reach = Reach {
+    let targets = UpdateTargets {
         ledger: node.ledger.clone(),
         pods: pods.clone(),
         link: link.clone(),
-        facts,
+        cluster_settings: facts,
         peers,
         objects: objects.clone(),
         lease: lease_sender,
     };
-    let calls = Calls::new(node.clone(), pods.clone(), health.clone());
-    let statuses = NodeStatuses::new(&node.name, settings, info);
+    let calls = CallHandler::new(node.clone(), pods.clone(), health.clone());
+    let statuses = NodeStatusBuilder::new(&node.name, settings, info);
     let session = Session::new(
         shared.clone(),
-        reach,
+        targets,
         calls,
         statuses,
         health.clone(),
         (reached, settled_sender),
     );
-    let mut session = Apart::start("session", move || session.run()).map_err(RunError::Thread)?;
-    let shown = Shown {
+    let mut session = RuntimeThread::start("session", move || session.run()).map_err(RunError::Thread)?;
+    let metrics_source = MetricsSource {
         network: node.network_changes(),
         pods: pods.clone(),
         health: health.clone(),
@@ -274,24 +282,24 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
     notify("READY=1");
     tokio::select! {
         biased;
-        () = halt::stop(stop, pods.clone()) => {}
-        now = address::moved(&link, before), if !options.address_given => {
-            return Err(RunError::Moved { before, now });
+        () = halt::wait_for_stop(stop, pods.clone()) => {}
+        now = address::wait_for_change(&link, before), if !options.address_given => {
+            return Err(RunError::AddressChanged { before, now });
         }
-        () = stuck(node.clone(), pods.clone()) => return Err(RunError::Stuck),
-        () = session.ended() => return Err(RunError::Session),
+        () = wait_until_ledger_needs_reopening(node.clone(), pods.clone()) => return Err(RunError::LedgerUnwritable),
+        () = session.finished() => return Err(RunError::Session),
         // None of these returns.
-        () = health.turn() => {}
-        () = async { cluster_state.await; wiring.run(open).await } => {}
-        () = subsystems::run(shared.clone(), objects.services(), reached_sender) => {}
-        () = account::answer(link.clone(), asked) => {}
+        () = health.run_ticker() => {}
+        () = async { cluster_state.await; reconciler.run(open).await } => {}
+        () = subsystems::run(shared.clone(), objects.subscribe(), reached_sender) => {}
+        () = account::forward_requests(link.clone(), token_requests) => {}
         () = renew::run(link.clone()) => {}
         () = pressure::run(node.clone(), pods.clone(), &shared.pressure) => {}
-        () = spare::keep(&node.spares, &node.ledger, &node.settings, &node.layout) => {}
+        () = spare::maintain(&node.spares, &node.ledger, &node.settings, &node.layout) => {}
         () = garbage::run(node.images.clone(), node.settings.logs_dir(), pods) => {}
-        () = service::metrics::serve(metrics_listener, shown) => {}
-        never = service::manager::stay_small(sys::memory::give_back, holds) => match never {},
-        never = service::manager::watchdog(untold) => match never {},
+        () = service::metrics::serve(metrics_listener, metrics_source) => {}
+        never = service::manager::release_memory_periodically(sys::memory::release_unused, log_trim_failure) => match never {},
+        never = service::manager::watchdog(log_notify_failure) => match never {},
     }
     notify("STOPPING=1");
     tracing::info!("stopping");
@@ -300,15 +308,15 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
 
 /// Resolves when the ledger refuses writes although the disk accepts them again; an earlier restart would fail. It does not resolve
 /// during a machine shutdown, because pods must terminate first.
-async fn stuck(node: Arc<NodeContext>, pods: Arc<Pods>) {
+async fn wait_until_ledger_needs_reopening(node: Arc<NodeContext>, pods: Arc<PodManager>) {
     loop {
         tokio::time::sleep(LEDGER_INTERVAL).await;
-        if pods.halts() || !node.ledger.is_stuck() {
+        if pods.is_shutting_down() || !node.ledger.has_failed_write() {
             continue;
         }
         let probe = node.settings.data_dir.join("room");
         let has_room = move || {
-            durable::replace(&probe, &vec![0u8; LEDGER_ROOM_BYTES], 0o600).is_ok()
+            durable::replace(&probe, &vec![0u8; LEDGER_FREE_BYTES], 0o600).is_ok()
                 && std::fs::remove_file(&probe).is_ok()
         };
         // If the task panicked, the next iteration repeats it.
@@ -318,19 +326,19 @@ async fn stuck(node: Arc<NodeContext>, pods: Arc<Pods>) {
     }
 }
 
-async fn first_network(
+async fn open_initial_network(
     settings: &Settings,
-    facts: &ClusterFacts,
-    pods: (Vec<String>, Vec<(String, Tenant)>),
+    facts: &ClusterSettings,
+    pods: (Vec<String>, Vec<(String, LocalPod)>),
     peers: &[rpc::v1::Peer],
-    guarding: &Guarding,
+    policy_inputs: &PolicyInputs,
 ) -> Option<Arc<Network>> {
-    let peers = wiring::routes(peers);
-    let opening = wiring::open(settings, facts, pods, &peers, guarding);
+    let peers = wiring::routable_peers(peers);
+    let opening = wiring::open(settings, facts, pods, &peers, policy_inputs);
     match tokio::time::timeout(NETWORK_TIMEOUT, opening).await {
         Ok(Ok(network)) => return Some(Arc::new(network)),
         Ok(Err(error)) => {
-            let cause = runtime::monitor::chain(&error);
+            let cause = runtime::monitor::error_chain(&error);
             tracing::warn!(cause, "the node's network is not up yet");
         }
         Err(_) => tracing::warn!("the node's network is not up yet: its setup timed out"),
@@ -338,7 +346,7 @@ async fn first_network(
     None
 }
 
-fn directory(path: &Path, mode: u32) -> Result<(), RunError> {
+fn create_directory(path: &Path, mode: u32) -> Result<(), RunError> {
     let made = std::fs::DirBuilder::new().recursive(true).mode(mode).create(path);
     made.map_err(|source| RunError::Directory {
         path: path.to_owned(),
@@ -346,6 +354,6 @@ fn directory(path: &Path, mode: u32) -> Result<(), RunError> {
     })
 }
 
-fn holds(cause: io::Error) {
+fn log_trim_failure(cause: io::Error) {
     tracing::warn!(error = %cause, "failed to return free memory to the kernel");
 }

@@ -74,12 +74,12 @@ impl Settings {
 
     /// Returns a pod's cgroup.
     pub fn pod_cgroup(&self, uid: &str) -> PathBuf {
-        self.cgroup_parent.join(format!("{POD_GROUP_PREFIX}{uid}"))
+        self.cgroup_parent.join(format!("{POD_CGROUP_PREFIX}{uid}"))
     }
 
     /// Returns the uid in the name of a pod's cgroup.
     pub fn uid_of_cgroup(name: &str) -> Option<&str> {
-        name.strip_prefix(POD_GROUP_PREFIX)
+        name.strip_prefix(POD_CGROUP_PREFIX)
     }
 
     /// Returns the image store's directory. The SELinux policy labels its `layers` by this path.
@@ -99,10 +99,10 @@ impl Settings {
 }
 
 /// The file in the monitor's directory that holds the last known pod.
-pub(crate) const SEEN: &str = "pod.pb";
+pub(crate) const LAST_POD_FILE: &str = "pod.pb";
 
 /// Prefix of the names of pod cgroups.
-const POD_GROUP_PREFIX: &str = "pod-";
+const POD_CGROUP_PREFIX: &str = "pod-";
 
 /// The ledger in a data directory.
 pub(crate) fn ledger_file(data_dir: &Path) -> PathBuf {

@@ -17,7 +17,7 @@ use tokio::process::Command;
 
 /// Time limit for the server. The kernel retries only after a minute (nfs(5), `timeo`). A server that has not responded by then is
 /// down, or a firewall drops the requests.
-const ANSWER_MAX: Duration = Duration::from_secs(20);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The port of NFS version 4 (RFC 7530, section 3.1).
 const PORT: u16 = 2049;
 /// The versions to try, the newest first, if the options specify none.
@@ -35,18 +35,18 @@ const FLAGS: [(&str, MsFlags); 7] = [
     ("strictatime", MsFlags::MS_STRICTATIME),
 ];
 /// Options that are the default, or that apply only to fstab(5).
-const NOTHING: [&str; 10] = [
+const IGNORED_OPTIONS: [&str; 10] = [
     "defaults", "rw", "async", "exec", "suid", "dev", "auto", "_netdev", "nofail", "hard",
 ];
 
 /// Why an NFS export cannot be mounted.
 #[derive(Debug, thiserror::Error)]
-pub enum ShareError {
+pub enum NfsError {
     /// The server's name does not resolve.
     #[error(
         "cannot resolve the NFS server {server}: check the name; it is resolved by the node, not by cluster DNS"
     )]
-    Unknown {
+    UnresolvedServer {
         /// The name as written in the manifest.
         server: String,
         /// The resolver's error.
@@ -56,7 +56,7 @@ pub enum ShareError {
     #[error(
         "NFS 3 locking needs daemons that the node does not run: add `nolock` to mountOptions, or set nfsvers=4"
     )]
-    Locks,
+    NeedsNolock,
     /// The kernel refused the mount.
     #[error("failed to mount {share}: {advice}")]
     Mount {
@@ -78,31 +78,31 @@ pub enum ShareError {
         source: io::Error,
     },
     /// The server does not respond in time.
-    #[error("{share} did not answer within {} s: check that the server is up and that no firewall blocks it", ANSWER_MAX.as_secs())]
-    Silent {
+    #[error("{share} did not answer within {} s: check that the server is up and that no firewall blocks it", RESPONSE_TIMEOUT.as_secs())]
+    Timeout {
         /// SERVER:PATH.
         share: String,
     },
     /// The mounting process reported an error.
     #[error("{message}")]
-    Told {
+    Helper {
         /// Its last line.
         message: String,
     },
 }
 
-fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> ShareError {
+fn file_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> NfsError {
     let path = path.to_owned();
-    move |source| ShareError::File { action, path, source }
+    move |source| NfsError::File { action, path, source }
 }
 
 /// Formats an export as SERVER:PATH.
-fn name(source: &NfsVolumeSource) -> String {
+fn export_name(source: &NfsVolumeSource) -> String {
     format!("{}:{}", source.server, source.path)
 }
 
 /// Mounts an export on a directory and checks that it responds. An existing mount is only checked.
-pub(crate) async fn mount(source: &NfsVolumeSource, target: &Path) -> Result<(), ShareError> {
+pub(crate) async fn mount(source: &NfsVolumeSource, target: &Path) -> Result<(), NfsError> {
     let mut command = Command::new("/proc/self/exe"); // works even if an upgrade has replaced the file
     command.arg0("bulkhead-agent").arg("share").arg(target);
     command
@@ -115,46 +115,52 @@ pub(crate) async fn mount(source: &NfsVolumeSource, target: &Path) -> Result<(),
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
         .kill_on_drop(true); // SIGKILL interrupts the kernel's wait for a server
-    let output = match tokio::time::timeout(ANSWER_MAX, command.output()).await {
-        Err(_) => return Err(ShareError::Silent { share: name(source) }),
-        Ok(output) => output.map_err(failed("start a process of", Path::new("/proc/self/exe")))?,
+    let output = match tokio::time::timeout(RESPONSE_TIMEOUT, command.output()).await {
+        Err(_) => {
+            return Err(NfsError::Timeout {
+                share: export_name(source),
+            });
+        }
+        Ok(output) => output.map_err(file_error("start a process of", Path::new("/proc/self/exe")))?,
     };
     if output.status.success() {
         return Ok(());
     }
-    let said = output.stderr.get(..MESSAGE_BYTES_MAX).unwrap_or(&output.stderr);
-    let said = String::from_utf8_lossy(said);
-    let message = said.lines().last().unwrap_or_default();
-    Err(ShareError::Told {
+    let stderr = output.stderr.get(..MESSAGE_BYTES_MAX).unwrap_or(&output.stderr);
+    let stderr = String::from_utf8_lossy(stderr);
+    let message = stderr.lines().last().unwrap_or_default();
+    Err(NfsError::Helper {
         message: message.strip_prefix("error: ").unwrap_or(message).to_owned(),
     })
 }
 
 /// Mounts and checks an export. Runs in the separate process.
-pub fn mount_here(target: &Path, server: &str, path: &str, options: &[String]) -> Result<(), ShareError> {
+pub fn mount_in_process(target: &Path, server: &str, path: &str, options: &[String]) -> Result<(), NfsError> {
     if !is_mounted(target)? {
-        fs::create_dir_all(target).map_err(failed("create", target))?;
-        let address = address(server)?;
+        fs::create_dir_all(target).map_err(file_error("create", target))?;
+        let address = resolve_server(server)?;
         let share = match server.contains(':') {
             true => format!("[{server}]:{path}"),
             false => format!("{server}:{path}"),
         };
-        attach(target, &share, address, &Options::of(options)?)?;
+        mount_export(target, &share, address, &MountOptions::parse(options)?)?;
     }
     // Blocks until the server responds.
-    fs::metadata(target).map(drop).map_err(failed("inspect", target))
+    fs::metadata(target)
+        .map(drop)
+        .map_err(file_error("inspect", target))
 }
 
 /// Reads the mount table, because an access to the directory itself would block on the server.
-fn is_mounted(target: &Path) -> Result<bool, ShareError> {
+fn is_mounted(target: &Path) -> Result<bool, NfsError> {
     let table = Path::new("/proc/self/mountinfo");
-    let text = fs::read_to_string(table).map_err(failed("read", table))?;
+    let text = fs::read_to_string(table).map_err(file_error("read", table))?;
     let mut points = text.lines().filter_map(|line| line.split(' ').nth(4));
     Ok(points.any(|point| Path::new(&runtime::inspect::unescape(point)) == target))
 }
 
-fn address(server: &str) -> Result<IpAddr, ShareError> {
-    let unknown = |source| ShareError::Unknown {
+fn resolve_server(server: &str) -> Result<IpAddr, NfsError> {
+    let unknown = |source| NfsError::UnresolvedServer {
         server: server.to_owned(),
         source,
     };
@@ -164,7 +170,7 @@ fn address(server: &str) -> Result<IpAddr, ShareError> {
 }
 
 /// Returns the node's source address for a server. No packet is sent.
-fn own_address(server: IpAddr) -> io::Result<IpAddr> {
+fn source_address(server: IpAddr) -> io::Result<IpAddr> {
     let any: SocketAddr = match server {
         IpAddr::V4(_) => ([0, 0, 0, 0], 0).into(),
         IpAddr::V6(_) => ([0_u16; 8], 0).into(),
@@ -176,15 +182,15 @@ fn own_address(server: IpAddr) -> io::Result<IpAddr> {
 
 /// The `mountOptions` of a volume, in the form that mount(2) needs.
 #[derive(Debug, PartialEq, Eq)]
-struct Options {
+struct MountOptions {
     flags: MsFlags,
     versions: Vec<String>,
     /// The remaining options.
     data: Vec<String>,
 }
 
-impl Options {
-    fn of(written: &[String]) -> Result<Self, ShareError> {
+impl MountOptions {
+    fn parse(written: &[String]) -> Result<Self, NfsError> {
         let mut options = Self {
             flags: MsFlags::MS_NOSUID | MsFlags::MS_NODEV,
             versions: Vec::new(),
@@ -198,7 +204,7 @@ impl Options {
                 options.versions = vec![version.to_owned()];
             } else if let Some((_, flag)) = FLAGS.iter().find(|(name, _)| name == option) {
                 options.flags |= *flag;
-            } else if !NOTHING.contains(&option.as_str()) {
+            } else if !IGNORED_OPTIONS.contains(&option.as_str()) {
                 options.data.push(option.clone());
             }
         }
@@ -207,7 +213,7 @@ impl Options {
         }
         let locks = !options.data.iter().any(|option| option == "nolock");
         match options.versions.iter().any(|version| version == "3") && locks {
-            true => Err(ShareError::Locks),
+            true => Err(NfsError::NeedsNolock),
             false => Ok(options),
         }
     }
@@ -224,8 +230,8 @@ impl Options {
     }
 }
 
-fn attach(target: &Path, share: &str, server: IpAddr, options: &Options) -> Result<(), ShareError> {
-    let own = own_address(server).map_err(|source| ShareError::Mount {
+fn mount_export(target: &Path, share: &str, server: IpAddr, options: &MountOptions) -> Result<(), NfsError> {
+    let own = source_address(server).map_err(|source| NfsError::Mount {
         share: share.to_owned(),
         advice: "the node has no route to the server",
         source,
@@ -247,7 +253,7 @@ fn attach(target: &Path, share: &str, server: IpAddr, options: &Options) -> Resu
         let is_older = matches!(error, Errno::EPROTONOSUPPORT | Errno::EPROTO | Errno::EINVAL);
         if !is_older || version == options.versions.last().unwrap_or(version) {
             let error = if is_older { first } else { error };
-            return Err(ShareError::Mount {
+            return Err(NfsError::Mount {
                 share: share.to_owned(),
                 advice: advice(error),
                 source: error.into(),
@@ -281,13 +287,14 @@ fn advice(error: Errno) -> &'static str {
 mod tests {
     use super::*;
 
-    fn words(text: &str) -> Vec<String> {
+    fn split_options(text: &str) -> Vec<String> {
         text.split_whitespace().map(str::to_owned).collect()
     }
 
     #[test]
-    fn options_are_flags_versions_or_words_for_the_kernels_client() {
-        let options = Options::of(&words("ro noatime _netdev soft timeo=30 nfsvers=4.1")).unwrap();
+    fn mount_options_split_into_flags_versions_and_data() {
+        let options =
+            MountOptions::parse(&split_options("ro noatime _netdev soft timeo=30 nfsvers=4.1")).unwrap();
         let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_RDONLY | MsFlags::MS_NOATIME;
         assert_eq!(options.flags, flags);
         let (server, own) = ([192, 0, 2, 1].into(), [192, 0, 2, 7].into());
@@ -296,9 +303,12 @@ mod tests {
             "vers=4.1,addr=192.0.2.1,clientaddr=192.0.2.7,soft,timeo=30"
         );
         assert_eq!(options.versions, ["4.1"]);
-        assert_eq!(Options::of(&[]).unwrap().versions, VERSIONS);
-        assert!(matches!(Options::of(&words("vers=3")), Err(ShareError::Locks)));
-        let third = Options::of(&words("vers=3 nolock")).unwrap();
+        assert_eq!(MountOptions::parse(&[]).unwrap().versions, VERSIONS);
+        assert!(matches!(
+            MountOptions::parse(&split_options("vers=3")),
+            Err(NfsError::NeedsNolock)
+        ));
+        let third = MountOptions::parse(&split_options("vers=3 nolock")).unwrap();
         assert_eq!(
             third.data("3", server, own),
             "vers=3,addr=192.0.2.1,mountproto=tcp,nolock"
@@ -306,9 +316,9 @@ mod tests {
     }
 
     #[test]
-    fn a_share_that_can_not_be_had_says_what_to_do() {
+    fn failed_mount_suggests_the_next_step() {
         if !nix::unistd::geteuid().is_root() {
-            skip::skip("a_share_that_can_not_be_had_says_what_to_do", "needs root");
+            skip::skip("failed_mount_suggests_the_next_step", "needs root");
             return;
         }
         // The mount runs in an empty network namespace.
@@ -319,10 +329,10 @@ mod tests {
                 .status();
             assert!(up.unwrap().success());
             let temp = tempfile::tempdir().unwrap();
-            mount_here(temp.path(), "127.0.0.1", "/files", &[]).unwrap_err()
+            mount_in_process(temp.path(), "127.0.0.1", "/files", &[]).unwrap_err()
         };
         let refused = std::thread::spawn(mount).join().unwrap();
-        let text = runtime::monitor::chain(&refused);
+        let text = runtime::monitor::error_chain(&refused);
         // The advice also covers a kernel without NFS.
         let helps = ["modprobe nfs", "the server refuses connections"]
             .iter()

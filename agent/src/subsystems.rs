@@ -12,19 +12,20 @@ use tokio::sync::watch;
 use crate::ingress;
 use crate::network::{connections, dns, encryption, policy, services};
 use crate::node::Node;
-use crate::objects::Services;
+use crate::objects::ClusterItems;
 use crate::volumes;
 
 /// Delay before a subsystem that exited is restarted.
-const PAUSE: Duration = Duration::from_secs(1);
+const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 /// Runs a subsystem until the future is dropped. It reports through the sender the revision of the table that it has applied. It
 /// must adopt or repair the state that an earlier run has left.
-type Run = fn(Arc<Node>, watch::Receiver<Arc<Services>>, watch::Sender<u64>) -> Running;
-type Running = Pin<Box<dyn Future<Output = ()> + Send>>;
+type StartSubsystem =
+    fn(Arc<Node>, watch::Receiver<Arc<ClusterItems>>, watch::Sender<u64>) -> SubsystemFuture;
+type SubsystemFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// All subsystems, with their names for logs.
-const ALL: &[(&str, Run)] = &[
+const ALL: &[(&str, StartSubsystem)] = &[
     ("connections", |_, services, reached| {
         Box::pin(connections::run(services, reached))
     }),
@@ -41,7 +42,7 @@ const ALL: &[(&str, Run)] = &[
             node.context.name.clone(),
             node.context.network_changes(),
             node.context.settled.clone(),
-            node.travel.clone(),
+            node.pod_transport.clone(),
             services,
             reached,
         ))
@@ -75,23 +76,23 @@ const ALL: &[(&str, Run)] = &[
 /// Runs all subsystems, and reports in `reached` the revision that all of them have applied. It does not return.
 pub(crate) async fn run(
     node: Arc<Node>,
-    services: watch::Receiver<Arc<Services>>,
+    services: watch::Receiver<Arc<ClusterItems>>,
     reached: watch::Sender<u64>,
 ) {
-    run_these(ALL, node, services, reached).await;
+    run_subsystems(ALL, node, services, reached).await;
 }
 
-async fn run_these(
-    subsystems: &'static [(&'static str, Run)],
+async fn run_subsystems(
+    subsystems: &'static [(&'static str, StartSubsystem)],
     node: Arc<Node>,
-    mut services: watch::Receiver<Arc<Services>>,
+    mut services: watch::Receiver<Arc<ClusterItems>>,
     reached: watch::Sender<u64>,
 ) {
     let mut tasks = tokio::task::JoinSet::new(); // dropping the set cancels the tasks
     let mut each = Vec::new();
     for (name, run) in subsystems {
         let (sender, receiver) = watch::channel(0);
-        tasks.spawn(keep(name, *run, node.clone(), services.clone(), sender));
+        tasks.spawn(supervise(name, *run, node.clone(), services.clone(), sender));
         each.push(receiver);
     }
     loop {
@@ -109,11 +110,11 @@ async fn run_these(
 }
 
 /// Restarts a subsystem when it exits or panics, without affecting the other subsystems.
-async fn keep(
+async fn supervise(
     name: &'static str,
-    run: Run,
+    run: StartSubsystem,
     node: Arc<Node>,
-    services: watch::Receiver<Arc<Services>>,
+    services: watch::Receiver<Arc<ClusterItems>>,
     reached: watch::Sender<u64>,
 ) {
     loop {
@@ -125,7 +126,7 @@ async fn keep(
             ?ended,
             "the node's {name} subsystem exited unexpectedly; restarting it"
         );
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RESTART_DELAY).await;
     }
 }
 
@@ -136,12 +137,12 @@ mod tests {
     use tokio::sync::Semaphore;
 
     use super::*;
-    use crate::node_test::Light;
+    use crate::node_test::StubNode;
 
-    static MAY_GO_ON: Semaphore = Semaphore::const_new(0);
+    static START_PERMIT: Semaphore = Semaphore::const_new(0);
     static HAS_FAILED: AtomicBool = AtomicBool::new(false);
 
-    async fn follow(mut services: watch::Receiver<Arc<Services>>, reached: watch::Sender<u64>) {
+    async fn follow(mut services: watch::Receiver<Arc<ClusterItems>>, reached: watch::Sender<u64>) {
         loop {
             let revision = services.borrow_and_update().revision;
             reached.send_replace(revision);
@@ -152,9 +153,13 @@ mod tests {
     }
 
     /// A subsystem that waits for the test's permission to start.
-    fn slow(_: Arc<Node>, services: watch::Receiver<Arc<Services>>, reached: watch::Sender<u64>) -> Running {
+    fn slow(
+        _: Arc<Node>,
+        services: watch::Receiver<Arc<ClusterItems>>,
+        reached: watch::Sender<u64>,
+    ) -> SubsystemFuture {
         Box::pin(async move {
-            let _permit = MAY_GO_ON.acquire().await.unwrap();
+            let _permit = START_PERMIT.acquire().await.unwrap();
             follow(services, reached).await;
         })
     }
@@ -162,9 +167,9 @@ mod tests {
     /// A subsystem that panics once.
     fn broken(
         _: Arc<Node>,
-        services: watch::Receiver<Arc<Services>>,
+        services: watch::Receiver<Arc<ClusterItems>>,
         reached: watch::Sender<u64>,
-    ) -> Running {
+    ) -> SubsystemFuture {
         Box::pin(async move {
             assert!(HAS_FAILED.swap(true, Ordering::Relaxed), "a bug");
             follow(services, reached).await;
@@ -172,26 +177,26 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_revision_is_reached_once_all_have_it_in_force_also_one_that_failed() {
-        let light = Light::new();
+    async fn revision_is_reached_only_after_every_subsystem_applied_it() {
+        let stub = StubNode::new();
         let at = |revision| {
-            Arc::new(Services {
+            Arc::new(ClusterItems {
                 revision,
-                ..Services::default()
+                ..ClusterItems::default()
             })
         };
         let (told, services) = watch::channel(at(5));
         let (sender, mut reached) = watch::channel(0);
-        let running = run_these(
+        let running = run_subsystems(
             &[("slow", slow), ("broken", broken)],
-            light.full_node(),
+            stub.full_node(),
             services,
             sender,
         );
         let running = tokio::spawn(running);
-        tokio::time::sleep(10 * PAUSE).await;
+        tokio::time::sleep(10 * RESTART_DELAY).await;
         assert_eq!(*reached.borrow(), 0);
-        MAY_GO_ON.add_permits(1);
+        START_PERMIT.add_permits(1);
         reached.wait_for(|reached| *reached == 5).await.unwrap();
         told.send_replace(at(9));
         reached.wait_for(|reached| *reached == 9).await.unwrap();

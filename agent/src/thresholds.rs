@@ -35,13 +35,13 @@ impl Signal {
 
 /// The free and the total amount of a resource.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Supply {
+pub(crate) struct Availability {
     pub(crate) free: u64,
-    pub(crate) all: u64,
+    pub(crate) total: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Least {
+enum MinimumFree {
     Amount(u64),
     Percent(f64),
 }
@@ -50,16 +50,16 @@ enum Least {
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Threshold {
     pub(crate) signal: Signal,
-    least: Least,
+    minimum: MinimumFree,
     /// The amount as written in the flag.
     text: String,
 }
 
 impl Threshold {
-    pub(crate) fn is_passed(&self, supply: Supply) -> bool {
-        match self.least {
-            Least::Amount(least) => supply.free < least,
-            Least::Percent(least) => (supply.free as f64) < supply.all as f64 * least / 100.0,
+    pub(crate) fn is_crossed(&self, supply: Availability) -> bool {
+        match self.minimum {
+            MinimumFree::Amount(least) => supply.free < least,
+            MinimumFree::Percent(least) => (supply.free as f64) < supply.total as f64 * least / 100.0,
         }
     }
 }
@@ -89,16 +89,20 @@ impl FromStr for Threshold {
                     .parse()
                     .ok()
                     .filter(|percent| (0.0..=100.0).contains(percent));
-                Least::Percent(percent.ok_or_else(|| format!("`{text}` is not from 0% to 100%"))?)
+                MinimumFree::Percent(percent.ok_or_else(|| format!("`{text}` is not from 0% to 100%"))?)
             }
             None => {
                 let amount = model::quantity::parse(text).map_err(|error| format!("{name}: {error}"))?;
                 let amount = u64::try_from(amount.bytes());
-                Least::Amount(amount.map_err(|_| format!("`{text}` is negative"))?)
+                MinimumFree::Amount(amount.map_err(|_| format!("`{text}` is negative"))?)
             }
         };
         let text = text.to_owned();
-        Ok(Threshold { signal, least, text })
+        Ok(Threshold {
+            signal,
+            minimum: least,
+            text,
+        })
     }
 }
 
@@ -109,16 +113,19 @@ pub struct Thresholds {
     pub(crate) all: Vec<Threshold>,
     /// How long pressure is still reported after a threshold was last crossed. This keeps a node near a threshold from alternately
     /// admitting and evicting pods.
-    pub(crate) lasts: Duration,
+    pub(crate) transition_period: Duration,
 }
 
 impl Thresholds {
     /// The kubelet's defaults. `gc` covers `imagefs.available<15%`, because images are on the same disk.
-    pub const USUAL: &str = "memory.available<100Mi,nodefs.available<10%,nodefs.inodesFree<5%";
+    pub const DEFAULT: &str = "memory.available<100Mi,nodefs.available<10%,nodefs.inodesFree<5%";
 
     /// Sets how long pressure is still reported after a threshold was last crossed.
-    pub fn lasting(self, lasts: Duration) -> Self {
-        Self { lasts, ..self }
+    pub fn with_transition_period(self, lasts: Duration) -> Self {
+        Self {
+            transition_period: lasts,
+            ..self
+        }
     }
 }
 
@@ -133,7 +140,7 @@ impl FromStr for Thresholds {
             Some(pair) => Err(format!("{} is named twice", pair[0].signal.name())),
             None => Ok(Self {
                 all,
-                lasts: Duration::ZERO,
+                transition_period: Duration::ZERO,
             }),
         }
     }
@@ -149,7 +156,7 @@ pub(crate) struct Pressure {
 
 impl Pressure {
     /// Builds the conditions for the thresholds that are crossed.
-    pub(crate) fn of<'a>(passed: impl Iterator<Item = &'a Threshold>) -> Pressure {
+    pub(crate) fn from_crossed<'a>(passed: impl Iterator<Item = &'a Threshold>) -> Pressure {
         let mut pressure = Pressure::default();
         for threshold in passed {
             let kind = match threshold.signal {
@@ -167,8 +174,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_threshold_is_passed_below_its_amount_or_its_part() {
-        let usual: Thresholds = Thresholds::USUAL.parse().unwrap();
+    fn threshold_is_crossed_below_its_amount_or_percentage() {
+        let usual: Thresholds = Thresholds::DEFAULT.parse().unwrap();
         let [memory, disk, inodes] = usual.all.as_slice() else {
             panic!("{usual:?}");
         };
@@ -177,16 +184,17 @@ mod tests {
             (disk, 100, 1_000),
             (inodes, 50, 1_000),
         ] {
-            let passed = [least - 1, least].map(|free| threshold.is_passed(Supply { free, all }));
+            let passed =
+                [least - 1, least].map(|free| threshold.is_crossed(Availability { free, total: all }));
             assert_eq!(passed, [true, false], "{threshold}");
         }
         // btrfs reports zero inodes, because it allocates them on demand.
-        assert!(!inodes.is_passed(Supply { free: 0, all: 0 }));
+        assert!(!inodes.is_crossed(Availability { free: 0, total: 0 }));
         assert_eq!("".parse(), Ok(Thresholds::default()));
     }
 
     #[test]
-    fn what_would_not_be_looked_at_is_refused() {
+    fn invalid_thresholds_are_rejected() {
         for (text, part) in [
             ("imagefs.available<15%", "not one of the signals"),
             ("memory.available>1Gi", "is not SIGNAL<AMOUNT"),

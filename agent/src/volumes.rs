@@ -32,29 +32,29 @@ use proto::v1::{BoundVolume, NodeVolume, Pod, PodSpec};
 use tokio::sync::{Notify, watch};
 
 use crate::fs_util::remove_tree;
-use crate::ledger::{Ledger, LedgerError, VolumeNote};
-use crate::objects::Services;
-use crate::settings::{SEEN, Settings};
+use crate::ledger::{Ledger, LedgerError, VolumeState};
+use crate::objects::ClusterItems;
+use crate::settings::{LAST_POD_FILE, Settings};
 
-use self::label::Label;
-use self::quota::Disk;
-pub(crate) use self::request::Request;
-use self::size::Size;
+use self::label::VolumeMetadata;
+use self::quota::QuotaSupport;
+pub(crate) use self::request::StorageRequest;
+use self::size::VolumeSize;
 
 /// The marker file of the volumes' disk. Its name is not a valid uid.
-const DISK: &str = ".disk";
+const DISK_MARKER: &str = ".disk";
 /// The name prefix of a volume that is being created.
-const NEW: &str = ".new-";
+const CREATING_PREFIX: &str = ".new-";
 /// The name prefix of a volume that is being removed.
-const GONE: &str = ".gone-";
+const REMOVING_PREFIX: &str = ".gone-";
 /// The part of a volume that pods see.
 const DATA: &str = "data";
 /// The maximum number of volumes in a node's status, which would otherwise be too large. Further volumes are kept but not reported.
-const TOLD_MAX: usize = 1_000;
+const REPORTED_MAX: usize = 1_000;
 /// The pause before a failed removal is retried.
-const AGAIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The interval for checking whether a disk with pending removals is back.
-const LOOK: Duration = Duration::from_secs(60);
+const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The reason why a volume is unavailable.
 #[derive(Debug, thiserror::Error)]
@@ -73,49 +73,49 @@ pub(crate) enum VolumeError {
     #[error(
         "the disk with this node's volumes is not mounted: mount it at {}; if it is lost, run `touch {}` to start with an empty one",
         .directory.display(),
-        .directory.join(DISK).display()
+        .directory.join(DISK_MARKER).display()
     )]
-    Away { directory: PathBuf },
+    DiskNotMounted { directory: PathBuf },
     #[error("{} is not a directory on this node: create it, or correct the PersistentVolume", .path.display())]
     NoDirectory { path: PathBuf },
     #[error("the volume is still in use by the terminating pod {pod}")]
-    Held { pod: String },
+    InUse { pod: String },
     #[error("`{uid}` is not a valid uid")]
     Uid { uid: String },
     #[error(transparent)]
     Ledger(#[from] LedgerError),
 }
 
-fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> VolumeError {
+fn file_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> VolumeError {
     let path = path.to_owned();
     move |source| VolumeError::File { action, path, source }
 }
 
 /// All volumes of the node.
 #[derive(Debug)]
-pub struct Volumes {
+pub struct VolumeStore {
     directory: PathBuf,
     monitors: PathBuf,
     /// Uids of the removed volumes whose removal order still exists.
     removed: Mutex<BTreeSet<String>>,
     /// Uids of the volumes whose creation the cluster may not have recorded yet.
-    new: Mutex<BTreeSet<String>>,
+    unrecorded: Mutex<BTreeSet<String>>,
     /// Uids of the volumes whose rename is not synced yet. They must not be reported: after a power failure, their pods would wait
     /// forever for a volume that may not be recreated.
     unsynced: Mutex<BTreeSet<String>>,
     /// The measured sizes, by uid.
-    sizes: Mutex<BTreeMap<String, Size>>,
+    sizes: Mutex<BTreeMap<String, VolumeSize>>,
     /// NAMESPACE/NAME of the claims of inherited volumes, by uid.
     inherited: Mutex<BTreeMap<String, String>>,
-    disk: Disk,
+    disk: QuotaSupport,
     /// The last error of each pending removal, by uid.
-    kept: Mutex<BTreeMap<String, String>>,
+    removal_errors: Mutex<BTreeMap<String, String>>,
     /// Serializes creation and removal, because two pods of one claim may start together.
-    turn: Mutex<()>,
-    news: Notify,
+    operation_lock: Mutex<()>,
+    changed: Notify,
 }
 
-impl Volumes {
+impl VolumeStore {
     /// Opens the volumes' directory of an agent with these settings.
     pub fn new(settings: &Settings) -> Self {
         let directory = settings.volumes_dir();
@@ -123,21 +123,21 @@ impl Volumes {
         if directory.exists()
             && let Err(error) = sync(&directory)
         {
-            let cause = runtime::monitor::chain(&error);
+            let cause = runtime::monitor::error_chain(&error);
             tracing::warn!(cause, "failed to sync the volumes' directory");
         }
         Self {
             directory,
             monitors: settings.monitors_dir(),
             removed: Mutex::default(),
-            new: Mutex::default(),
+            unrecorded: Mutex::default(),
             unsynced: Mutex::default(),
             sizes: Mutex::default(),
             inherited: Mutex::default(),
-            disk: Disk::default(),
-            kept: Mutex::default(),
-            turn: Mutex::default(),
-            news: Notify::new(),
+            disk: QuotaSupport::default(),
+            removal_errors: Mutex::default(),
+            operation_lock: Mutex::default(),
+            changed: Notify::new(),
         }
     }
 
@@ -146,23 +146,23 @@ impl Volumes {
     }
 
     /// The volumes for the node's status.
-    pub(crate) fn told(&self) -> Vec<NodeVolume> {
-        let mut there = names(&self.directory).unwrap_or_else(|error| {
+    pub(crate) fn statuses(&self) -> Vec<NodeVolume> {
+        let mut present = list_directory(&self.directory).unwrap_or_else(|error| {
             tracing::warn!(%error, "failed to list volumes");
             Vec::new()
         });
         let unsynced = locked(&self.unsynced).clone(); // read after the listing, so that it covers every listed volume
-        there.retain(|uid| !unsynced.contains(uid));
-        let new = locked(&self.new).clone();
-        there.sort_by_key(|uid| !new.contains(uid)); // pods are waiting for these
+        present.retain(|uid| !unsynced.contains(uid));
+        let new = locked(&self.unrecorded).clone();
+        present.sort_by_key(|uid| !new.contains(uid)); // pods are waiting for these
         let sizes = locked(&self.sizes).clone();
-        let there = there.into_iter().filter(|name| is_uid(name)).map(|uid| {
+        let present = present.into_iter().filter(|name| is_uid(name)).map(|uid| {
             let size = sizes.get(&uid).copied().unwrap_or_default();
             NodeVolume {
                 uid,
                 removed: false,
                 used: size.bytes,
-                held: size.is_held,
+                held: size.is_enforced,
                 claim: String::new(),
             }
         });
@@ -171,29 +171,29 @@ impl Volumes {
             removed: true,
             ..NodeVolume::default()
         });
-        let mut volumes: Vec<NodeVolume> = removed.chain(there).take(TOLD_MAX).collect();
+        let mut volumes: Vec<NodeVolume> = removed.chain(present).take(REPORTED_MAX).collect();
         self.add_inherited_claims(&mut volumes);
         volumes
     }
 
-    /// Returns when the result of `told` may have changed.
-    pub(crate) async fn news(&self) {
-        self.news.notified().await;
+    /// Returns when the result of `statuses` may have changed.
+    pub(crate) async fn wait_for_change(&self) {
+        self.changed.notified().await;
     }
 
     /// Whether the volumes' disk is mounted. The first call marks the directory as that disk.
     fn has_disk(&self, ledger: &Ledger) -> Result<bool, VolumeError> {
-        let mark = self.directory.join(DISK);
+        let mark = self.directory.join(DISK_MARKER);
         if !mark.exists() {
-            if ledger.volume(DISK)?.is_some() {
+            if ledger.volume_state(DISK_MARKER)?.is_some() {
                 return Ok(false);
             }
-            make_directory(&self.directory, 0o711)?;
-            fs::write(&mark, "").map_err(failed("write", &mark))?;
+            create_directory(&self.directory, 0o711)?;
+            fs::write(&mark, "").map_err(file_error("write", &mark))?;
             sync(&self.directory)?;
             sync(self.directory.parent().unwrap_or(&self.directory))?;
         }
-        ledger.note_volume(DISK, VolumeNote::Made)?;
+        ledger.set_volume_state(DISK_MARKER, VolumeState::Created)?;
         Ok(true)
     }
 
@@ -205,13 +205,13 @@ impl Volumes {
         claim: &str,
         volume: &BoundVolume,
     ) -> Result<(), VolumeError> {
-        let _turn = locked(&self.turn);
+        let _turn = locked(&self.operation_lock);
         let uid = &volume.uid;
         if !is_uid(uid) {
             return Err(VolumeError::Uid { uid: uid.clone() });
         }
-        if let Some(pod) = self.holder(ledger, uid, pod)? {
-            return Err(VolumeError::Held { pod });
+        if let Some(pod) = self.terminating_user(ledger, uid, pod)? {
+            return Err(VolumeError::InUse { pod });
         }
         if !volume.path.is_empty() {
             let path = PathBuf::from(&volume.path);
@@ -222,26 +222,26 @@ impl Volumes {
         }
         if !self.has_disk(ledger)? {
             let directory = self.directory.clone();
-            return Err(VolumeError::Away { directory });
+            return Err(VolumeError::DiskNotMounted { directory });
         }
         let path = self.directory.join(uid);
-        let note = ledger.volume(uid)?;
-        if !path.join(DATA).is_dir() && !image::is_one(&path) {
+        let note = ledger.volume_state(uid)?;
+        if !path.join(DATA).is_dir() && !image::is_image(&path) {
             // A partial directory is also an error, because a volume is renamed into place complete.
             if volume.made || note.is_some() || path.exists() {
                 return Err(VolumeError::Missing { path });
             }
-            self.make(claim, volume)?;
+            self.create(claim, volume)?;
         }
         if locked(&self.unsynced).contains(uid) {
             sync(&self.directory)?;
             locked(&self.unsynced).remove(uid);
-            self.news.notify_one();
+            self.changed.notify_one();
         }
-        if image::is_one(&path) {
+        if image::is_image(&path) {
             image::mount(&path)?;
         }
-        let mut new = locked(&self.new);
+        let mut new = locked(&self.unrecorded);
         if volume.made {
             new.remove(uid);
         } else {
@@ -249,17 +249,17 @@ impl Volumes {
         }
         drop(new);
         if locked(&self.inherited).remove(uid).is_some() {
-            self.news.notify_one();
+            self.changed.notify_one();
         }
-        Ok(ledger.note_volume(uid, VolumeNote::Made)?)
+        Ok(ledger.set_volume_state(uid, VolumeState::Created)?)
     }
 
-    fn make(&self, claim: &str, volume: &BoundVolume) -> Result<(), VolumeError> {
+    fn create(&self, claim: &str, volume: &BoundVolume) -> Result<(), VolumeError> {
         let uid = &volume.uid;
-        let new = self.directory.join(format!("{NEW}{uid}"));
-        remove_whole(&new)?; // no pod has ever used it
-        make_directory(&new, 0o711)?;
-        let mut label = Label {
+        let new = self.directory.join(format!("{CREATING_PREFIX}{uid}"));
+        remove_volume_dir(&new)?; // no pod has ever used it
+        create_directory(&new, 0o711)?;
+        let mut label = VolumeMetadata {
             claim: claim.to_owned(),
             held_bytes: None,
             requested_bytes: request::requested_bytes(volume),
@@ -269,31 +269,36 @@ impl Volumes {
             let bytes = volume.size.max(0).unsigned_abs();
             label.held_bytes = Some(bytes);
             // Free the space at once, because the next attempt may be much later.
-            image::make(&new, bytes).or_else(|error| remove_whole(&new).and(Err(error)))?;
+            image::create(&new, bytes).or_else(|error| remove_volume_dir(&new).and(Err(error)))?;
         } else {
-            if subvolume::is_btrfs(&new) && self.disk.keeps_limits(&self.directory) {
-                subvolume::make(&data).map_err(failed("create", &data))?;
+            if subvolume::is_btrfs(&new) && self.disk.enforces_limits(&self.directory) {
+                subvolume::create(&data).map_err(file_error("create", &data))?;
             }
-            make_directory(&data, 0o777)?;
+            create_directory(&data, 0o777)?;
         }
         label.write(&new)?; // syncs the directory too
         locked(&self.unsynced).insert(uid.clone());
         let path = self.directory.join(uid);
-        fs::rename(&new, &path).map_err(failed("finish creating", &path))
+        fs::rename(&new, &path).map_err(file_error("finish creating", &path))
     }
 
     /// Uids and names of this node's pods that use a volume.
     fn users(&self, uid: &str) -> Result<Vec<(String, String)>, VolumeError> {
         let mut users = Vec::new();
-        for pod in names(&self.monitors).map_err(failed("inspect", &self.monitors))? {
-            let path = self.monitors.join(&pod).join(SEEN);
+        for pod in list_directory(&self.monitors).map_err(file_error("inspect", &self.monitors))? {
+            let path = self.monitors.join(&pod).join(LAST_POD_FILE);
             let seen = match fs::read(&path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-                read => read.map_err(failed("read", &path))?,
+                read => read.map_err(file_error("read", &path))?,
             };
             // An unreadable file was written by an agent that was killed before the pod ran.
             let seen = Pod::decode(&seen).unwrap_or_default();
-            if seen.spec.iter().flat_map(of_pod).any(|volume| volume.uid == uid) {
+            if seen
+                .spec
+                .iter()
+                .flat_map(bound_volumes)
+                .any(|volume| volume.uid == uid)
+            {
                 let name = seen
                     .metadata
                     .map(|meta| meta.name)
@@ -305,9 +310,9 @@ impl Volumes {
     }
 
     /// Returns a terminating pod that still uses a volume. Desired pods may share a volume.
-    fn holder(&self, ledger: &Ledger, uid: &str, but: &str) -> Result<Option<String>, VolumeError> {
+    fn terminating_user(&self, ledger: &Ledger, uid: &str, but: &str) -> Result<Option<String>, VolumeError> {
         for (other, name) in self.users(uid)? {
-            if other != but && !ledger.wants(&other)? {
+            if other != but && !ledger.is_desired(&other)? {
                 return Ok(Some(name));
             }
         }
@@ -316,34 +321,34 @@ impl Volumes {
 
     /// Executes a removal order. The volume is renamed at once, and its files are deleted later.
     fn remove(&self, ledger: &Ledger, uid: &str) -> Result<(), VolumeError> {
-        let _turn = locked(&self.turn);
+        let _turn = locked(&self.operation_lock);
         if !is_uid(uid) {
             return Err(VolumeError::Uid { uid: uid.to_owned() });
         }
-        if let Some(pod) = self.holder(ledger, uid, "")? {
-            return Err(VolumeError::Held { pod });
+        if let Some(pod) = self.terminating_user(ledger, uid, "")? {
+            return Err(VolumeError::InUse { pod });
         }
-        if ledger.volume(uid)?.is_some() && !self.has_disk(ledger)? {
+        if ledger.volume_state(uid)?.is_some() && !self.has_disk(ledger)? {
             // Store the order, because the controller withdraws it before the disk is back.
-            ledger.note_volume(uid, VolumeNote::ToRemove)?;
+            ledger.set_volume_state(uid, VolumeState::PendingRemoval)?;
             tracing::warn!(uid, "deferring the removal of a volume until its disk is mounted");
         } else {
-            self.take_away(uid)?;
-            ledger.forget_volume(uid)?;
+            self.rename_for_removal(uid)?;
+            ledger.remove_volume_state(uid)?;
         }
         if self.removed().insert(uid.to_owned()) {
-            self.news.notify_one();
+            self.changed.notify_one();
         }
         Ok(())
     }
 
-    fn take_away(&self, uid: &str) -> Result<(), VolumeError> {
+    fn rename_for_removal(&self, uid: &str) -> Result<(), VolumeError> {
         let path = self.directory.join(uid);
-        let gone = self.directory.join(format!("{GONE}{uid}"));
+        let gone = self.directory.join(format!("{REMOVING_PREFIX}{uid}"));
         match fs::rename(&path, &gone) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             renamed => {
-                renamed.map_err(failed("remove", &path))?;
+                renamed.map_err(file_error("remove", &path))?;
                 tracing::info!(uid, "removed a volume, as its claim was deleted");
                 sync(&self.directory)
             }
@@ -352,34 +357,34 @@ impl Volumes {
 
     /// Executes the removals that waited for the disk, and deletes the files of removed or incomplete volumes, also those of an
     /// earlier agent. Returns whether removals still wait for the disk.
-    fn clear(&self, ledger: &Ledger) -> Result<bool, VolumeError> {
+    fn clean_up(&self, ledger: &Ledger) -> Result<bool, VolumeError> {
         let late = ledger.volumes_to_remove()?;
         let waits = !late.is_empty() && !self.has_disk(ledger)?;
         if !waits {
             for uid in late {
-                self.take_away(&uid)?;
-                ledger.forget_volume(&uid)?;
+                self.rename_for_removal(&uid)?;
+                ledger.remove_volume_state(&uid)?;
             }
         }
-        let there = names(&self.directory).map_err(failed("inspect", &self.directory))?;
+        let present = list_directory(&self.directory).map_err(file_error("inspect", &self.directory))?;
         // Try every entry, so that one failure does not keep the space of the others.
-        let cleared: Vec<_> = there.iter().map(|name| self.clear_one(name)).collect();
+        let cleared: Vec<_> = present.iter().map(|name| self.clean_up_entry(name)).collect();
         cleared.into_iter().collect::<Result<(), _>>()?;
         Ok(waits)
     }
 
     /// Deletes an entry of the volumes' directory if it is a removed or incomplete volume.
-    fn clear_one(&self, name: &str) -> Result<(), VolumeError> {
+    fn clean_up_entry(&self, name: &str) -> Result<(), VolumeError> {
         let path = self.directory.join(name);
-        if name.starts_with(NEW) {
-            let _turn = locked(&self.turn); // a creation in progress has renamed it by then
-            remove_whole(&path)?;
-        } else if name.starts_with(GONE) {
+        if name.starts_with(CREATING_PREFIX) {
+            let _turn = locked(&self.operation_lock); // a creation in progress has renamed it by then
+            remove_volume_dir(&path)?;
+        } else if name.starts_with(REMOVING_PREFIX) {
             let project = quota::project(&path.join(DATA));
-            remove_whole(&path)?;
+            remove_volume_dir(&path)?;
             if let Some(project) = project {
-                let given = quota::give_back(&self.directory, project);
-                given.map_err(failed("release the quota of", &path))?;
+                let given = quota::release_project(&self.directory, project);
+                given.map_err(file_error("release the quota of", &path))?;
             }
         }
         Ok(())
@@ -391,12 +396,12 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// The volumes of a pod's claims.
-pub(crate) fn of_pod(spec: &PodSpec) -> impl Iterator<Item = &BoundVolume> {
-    by_claim(spec).map(|(_, volume)| volume)
+pub(crate) fn bound_volumes(spec: &PodSpec) -> impl Iterator<Item = &BoundVolume> {
+    bound_volumes_by_claim(spec).map(|(_, volume)| volume)
 }
 
 /// The volumes of a pod's claims, each with the claim's name.
-pub(crate) fn by_claim(spec: &PodSpec) -> impl Iterator<Item = (&str, &BoundVolume)> {
+pub(crate) fn bound_volumes_by_claim(spec: &PodSpec) -> impl Iterator<Item = (&str, &BoundVolume)> {
     let sources = spec.volumes.iter().filter_map(|volume| volume.source.as_ref());
     sources.filter_map(|source| match source {
         Source::PersistentVolumeClaim(claim) => Some((claim.claim_name.as_str(), claim.volume.as_ref()?)),
@@ -405,9 +410,9 @@ pub(crate) fn by_claim(spec: &PodSpec) -> impl Iterator<Item = (&str, &BoundVolu
 }
 
 /// The directory that pods mount: below `volumes`, or the path of a static PersistentVolume.
-pub(crate) fn data_of(volumes: &Path, volume: &BoundVolume) -> PathBuf {
+pub(crate) fn data_dir(volumes: &Path, volume: &BoundVolume) -> PathBuf {
     match volume.path.as_str() {
-        "" if image::is_one(&volumes.join(&volume.uid)) => image::data(&volumes.join(&volume.uid)),
+        "" if image::is_image(&volumes.join(&volume.uid)) => image::data_dir(&volumes.join(&volume.uid)),
         "" => volumes.join(&volume.uid).join(DATA),
         path => PathBuf::from(path),
     }
@@ -420,7 +425,7 @@ fn is_uid(text: &str) -> bool {
 }
 
 /// Lists a directory. A missing directory is empty.
-fn names(directory: &Path) -> io::Result<Vec<String>> {
+fn list_directory(directory: &Path) -> io::Result<Vec<String>> {
     let entries = match fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries?,
@@ -434,55 +439,58 @@ fn names(directory: &Path) -> io::Result<Vec<String>> {
 }
 
 /// Creates a directory with this mode, regardless of the umask.
-fn make_directory(path: &Path, mode: u32) -> Result<(), VolumeError> {
-    fs::create_dir_all(path).map_err(failed("create", path))?;
-    fs::set_permissions(path, fs::Permissions::from_mode(mode)).map_err(failed("set the mode of", path))
+fn create_directory(path: &Path, mode: u32) -> Result<(), VolumeError> {
+    fs::create_dir_all(path).map_err(file_error("create", path))?;
+    fs::set_permissions(path, fs::Permissions::from_mode(mode)).map_err(file_error("set the mode of", path))
 }
 
 /// Removes the directory of a volume: a plain directory, a subvolume or an image.
-fn remove_whole(path: &Path) -> Result<(), VolumeError> {
+fn remove_volume_dir(path: &Path) -> Result<(), VolumeError> {
     image::unmount(path)?;
-    subvolume::remove(&path.join(DATA)).map_err(failed("remove", path))?;
-    remove_tree(path).map_err(|error| failed("remove", path)(io::Error::other(error)))
+    subvolume::remove(&path.join(DATA)).map_err(file_error("remove", path))?;
+    remove_tree(path).map_err(|error| file_error("remove", path)(io::Error::other(error)))
 }
 
 fn sync(directory: &Path) -> Result<(), VolumeError> {
     let synced = File::open(directory).and_then(|file| file.sync_all());
-    synced.map_err(failed("sync", directory))
+    synced.map_err(file_error("sync", directory))
 }
 
 /// Executes removal orders and measures the volumes until the task is dropped.
 pub(crate) async fn run(
     node_name: String,
-    volumes: Arc<Volumes>,
+    volumes: Arc<VolumeStore>,
     ledger: Arc<Ledger>,
-    services: watch::Receiver<Arc<Services>>,
+    services: watch::Receiver<Arc<ClusterItems>>,
     reached: watch::Sender<u64>,
 ) {
     tokio::select! {
-        () = follow(&node_name, &volumes, &ledger, services, reached) => {}
+        () = watch_removals(&node_name, &volumes, &ledger, services, reached) => {}
         () = size::measure(&volumes, &ledger) => {}
     }
 }
 
 /// Acknowledges each revision at once, because Services do not depend on removals.
-async fn follow(
+async fn watch_removals(
     node_name: &str,
-    volumes: &Arc<Volumes>,
+    volumes: &Arc<VolumeStore>,
     ledger: &Arc<Ledger>,
-    mut services: watch::Receiver<Arc<Services>>,
+    mut services: watch::Receiver<Arc<ClusterItems>>,
     reached: watch::Sender<u64>,
 ) {
     loop {
-        let told = services.borrow_and_update().clone();
-        reached.send_replace(told.revision);
-        let own = told.removals.values().filter(|removal| removal.node == node_name);
+        let items = services.borrow_and_update().clone();
+        reached.send_replace(items.revision);
+        let own = items
+            .removals
+            .values()
+            .filter(|removal| removal.node == node_name);
         let orders: BTreeSet<String> = own.map(|removal| removal.uid.clone()).collect();
         let (volumes, ledger) = (volumes.clone(), ledger.clone());
-        let done = tokio::task::spawn_blocking(move || carry_out(&volumes, &ledger, &orders)).await;
+        let done = tokio::task::spawn_blocking(move || execute_removals(&volumes, &ledger, &orders)).await;
         let again = done.unwrap_or_else(|error| {
             tracing::error!(%error, "removing volumes failed");
-            Some(AGAIN)
+            Some(RETRY_DELAY)
         });
         tokio::select! {
             changed = services.changed() => if changed.is_err() { return },
@@ -492,32 +500,32 @@ async fn follow(
 }
 
 /// Returns the delay before a retry, or `None` if all orders were executed.
-fn carry_out(volumes: &Volumes, ledger: &Ledger, orders: &BTreeSet<String>) -> Option<Duration> {
+fn execute_removals(volumes: &VolumeStore, ledger: &Ledger, orders: &BTreeSet<String>) -> Option<Duration> {
     // A withdrawn order means that the controller has recorded the removal.
     volumes.removed().retain(|uid| orders.contains(uid));
     let mut again = None;
     // Log each cause once, not at every attempt.
-    let mut kept = locked(&volumes.kept);
+    let mut kept = locked(&volumes.removal_errors);
     kept.retain(|uid, _| orders.contains(uid));
     for uid in orders {
         let Err(error) = volumes.remove(ledger, uid) else {
             kept.remove(uid);
             continue;
         };
-        let cause = runtime::monitor::chain(&error);
+        let cause = runtime::monitor::error_chain(&error);
         if kept.get(uid) != Some(&cause) {
             tracing::info!(uid, cause, "a volume is not removed yet");
             kept.insert(uid.clone(), cause);
         }
-        again = Some(AGAIN);
+        again = Some(RETRY_DELAY);
     }
     drop(kept);
-    match volumes.clear(ledger) {
-        Ok(waits) => again.or(waits.then_some(LOOK)),
+    match volumes.clean_up(ledger) {
+        Ok(waits) => again.or(waits.then_some(DISK_CHECK_INTERVAL)),
         Err(error) => {
-            let cause = runtime::monitor::chain(&error);
+            let cause = runtime::monitor::error_chain(&error);
             tracing::warn!(cause, "failed to delete the files of removed volumes");
-            Some(AGAIN)
+            Some(RETRY_DELAY)
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The admission pipeline. It runs outside Raft, in the controller that received the request, and turns a write into either one transaction
 //! or the list of all reasons for rejecting it.
 //!
-//! `access` lists the permissions that a call needs, and `authorization` checks them. [`decide`] then merges, defaults and validates each
+//! `access` lists the permissions that a call needs, and `authorization` checks them. [`admit`] then merges, defaults and validates each
 //! object, tries the transaction on a copy of the state, and enforces Pod Security. The checks that need serialization, such as
 //! preconditions and quotas, run again when Raft applies the transaction.
 //!
@@ -36,13 +36,13 @@ use proto::state::v1::{
 use rpc::v1::{ApplyItem, ApplyResult, Prune, Refusal};
 use state::{OPERATIONS_MAX, State, level};
 
-use item::{Admission, Admitted};
+use item::{Admission, AdmittedItem};
 pub(crate) use policy::Findings;
-use refusal::{Reason, by_state, refusal};
-pub(crate) use results::{made_suffix, made_uid, results};
+use refusal::{Reason, from_state_machine, refusal};
+pub(crate) use results::{derive_name_suffix, derive_uid, results_from_reply};
 
 /// Maximum number of rejections by the state machine that one request reports. Finding each costs a dry run of the whole transaction.
-const TRIALS_MAX: usize = 16;
+const DRY_RUNS_MAX: usize = 16;
 
 /// The result of admitting an apply.
 #[derive(Clone, Debug)]
@@ -61,7 +61,7 @@ pub(crate) struct Decision {
 
 /// The parts of an apply request that admission reads.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Asked<'a> {
+pub(crate) struct AdmissionRequest<'a> {
     pub(crate) items: &'a [ApplyItem],
     /// The request ID.
     pub(crate) id: &'a str,
@@ -71,12 +71,16 @@ pub(crate) struct Asked<'a> {
     /// Set for an undo: the items are earlier revisions, and these were the managers' last-applied configurations at that time.
     pub(crate) undo: Option<&'a [LastApply]>,
     /// The caller needs only the transaction, because it builds the response from Raft's reply. The dry run may then be skipped.
-    pub(crate) unseen: bool,
+    pub(crate) may_skip_dry_run: bool,
 }
 
 /// Admits all items of a request together against `state`.
-pub(crate) fn decide(state: &State, asked: &Asked<'_>, now: Timestamp) -> Result<Decision, Vec<Refusal>> {
-    let items = asked.items;
+pub(crate) fn admit(
+    state: &State,
+    request: &AdmissionRequest<'_>,
+    now: Timestamp,
+) -> Result<Decision, Vec<Refusal>> {
+    let items = request.items;
     if items.is_empty() {
         return Err(vec![refusal(
             0,
@@ -92,10 +96,10 @@ pub(crate) fn decide(state: &State, asked: &Asked<'_>, now: Timestamp) -> Result
         );
         return Err(vec![refusal(0, "", Reason::Invalid, message)]);
     }
-    let mut admission = Admission::new(state, asked);
+    let mut admission = Admission::new(state, request);
     let mut admitted = Vec::with_capacity(items.len());
     for (index, item) in items.iter().enumerate() {
-        admitted.extend(admission.item(index, item));
+        admitted.extend(admission.admit_item(index, item));
     }
     let (mut refusals, released) = (admission.refusals, admission.released);
     // Order dependencies first: an object needs its namespace, a pod gets its priority from its PriorityClass at creation, and a custom
@@ -105,16 +109,18 @@ pub(crate) fn decide(state: &State, asked: &Asked<'_>, now: Timestamp) -> Result
         Kind::PriorityClass | Kind::CustomResourceDefinition => 1,
         _ => 2,
     });
-    let pruned = match asked.prune {
+    let pruned = match request.prune {
         None => Vec::new(),
-        Some(prune) => prune::unwanted(state, prune, asked.manager, &admitted).unwrap_or_else(|reasons| {
-            refusals.extend(reasons);
-            Vec::new()
-        }),
+        Some(prune) => {
+            prune::select_objects(state, prune, request.manager, &admitted).unwrap_or_else(|reasons| {
+                refusals.extend(reasons);
+                Vec::new()
+            })
+        }
     };
 
     for one in &admitted {
-        let needed = level::of_object(&one.object);
+        let needed = level::for_object(&one.object);
         if needed > state.level() {
             let message = format!(
                 "needs schema level {needed}, but the cluster is at level {}: upgrade the controllers with a lower level in `ctl cluster members`",
@@ -125,18 +131,19 @@ pub(crate) fn decide(state: &State, asked: &Asked<'_>, now: Timestamp) -> Result
     }
     // A changed last-applied configuration is always written. A single such item skips the dry run, which would double the cost of
     // admission; the state machine checks the item when it applies the transaction.
-    let is_sure = asked.unseen && refusals.is_empty() && admitted.len() == 1;
+    let may_skip_dry_run = request.may_skip_dry_run && refusals.is_empty() && admitted.len() == 1;
     // The policy rules compare a namespace before and after the write, which needs the dry run.
-    let is_direct = |one: &mut Admitted| one.said.is_some() && object::kind(&one.object) != Kind::Namespace;
-    if let Some(one) = admitted.pop_if(|one| is_sure && is_direct(one)) {
-        let findings = policy::review(state, state, std::slice::from_ref(&one), &mut refusals);
+    let is_direct =
+        |one: &mut AdmittedItem| one.last_applied.is_some() && object::kind(&one.object) != Kind::Namespace;
+    if let Some(one) = admitted.pop_if(|one| may_skip_dry_run && is_direct(one)) {
+        let findings = policy::check_policies(state, state, std::slice::from_ref(&one), &mut refusals);
         if !refusals.is_empty() {
             return Err(refusals);
         }
         return Ok(Decision {
             transaction: Transaction {
-                preconditions: vec![one.as_decided()],
-                operations: vec![one.into_operation(asked)],
+                preconditions: vec![one.precondition()],
+                operations: vec![one.into_operation(request)],
                 ..Transaction::default()
             },
             results: Vec::new(),
@@ -145,8 +152,8 @@ pub(crate) fn decide(state: &State, asked: &Asked<'_>, now: Timestamp) -> Result
             findings,
         });
     }
-    let trial = try_out(state, &admitted, asked, now, &mut refusals);
-    let findings = policy::review(state, &trial.state, &admitted, &mut refusals);
+    let dry_run_result = dry_run(state, &admitted, request, now, &mut refusals);
+    let findings = policy::check_policies(state, &dry_run_result.state, &admitted, &mut refusals);
     if !refusals.is_empty() {
         refusals.sort_by(|a, b| (a.item, &a.path).cmp(&(b.item, &b.path)));
         return Err(refusals);
@@ -157,19 +164,19 @@ pub(crate) fn decide(state: &State, asked: &Asked<'_>, now: Timestamp) -> Result
         let key = object::key(&one.object);
         let outcome = match &one.live {
             None => "created",
-            Some(_) if trial.changed.contains(&place(&key)) => "configured",
+            Some(_) if dry_run_result.changed.contains(&object_id(&key)) => "configured",
             Some(_) => "unchanged",
         };
         if let Some(result) = results.get_mut(one.item) {
             *result = ApplyResult {
-                object: trial.state.get(&key),
+                object: dry_run_result.state.get(&key),
                 outcome: outcome.to_owned(),
             };
         }
         // The reply must contain a finalized namespace, which can be removed right after the transaction.
-        if outcome != "unchanged" || one.said.is_some() || !released.is_empty() {
-            transaction.preconditions.push(one.as_decided());
-            transaction.operations.push(one.operation(asked));
+        if outcome != "unchanged" || one.last_applied.is_some() || !released.is_empty() {
+            transaction.preconditions.push(one.precondition());
+            transaction.operations.push(one.to_operation(request));
         }
     }
     for mut object in released {
@@ -183,7 +190,7 @@ pub(crate) fn decide(state: &State, asked: &Asked<'_>, now: Timestamp) -> Result
         });
     }
     for object in pruned {
-        let (precondition, operation) = prune::removal(&object);
+        let (precondition, operation) = prune::delete_operation(&object);
         transaction.preconditions.push(precondition);
         transaction.operations.push(operation);
         results.push(ApplyResult {
@@ -194,15 +201,15 @@ pub(crate) fn decide(state: &State, asked: &Asked<'_>, now: Timestamp) -> Result
     Ok(Decision {
         transaction,
         results,
-        revision: trial.state.revision(),
-        after: Some(trial.state),
+        revision: dry_run_result.state.revision(),
+        after: Some(dry_run_result.state),
         findings,
     })
 }
 
-impl Admitted {
+impl AdmittedItem {
     /// Returns the precondition that the stored object is still the one that admission read.
-    fn as_decided(&self) -> Precondition {
+    fn precondition(&self) -> Precondition {
         let expect = match &self.live {
             None => Expect::Absent(true),
             Some(live) => Expect::ResourceVersion(object::meta(live).resource_version.clone()),
@@ -213,17 +220,17 @@ impl Admitted {
         }
     }
 
-    fn operation(&self, asked: &Asked<'_>) -> Operation {
-        let copy = Admitted {
+    fn to_operation(&self, request: &AdmissionRequest<'_>) -> Operation {
+        let copy = AdmittedItem {
             object: self.object.clone(),
             live: None,
-            said: self.said.clone(),
+            last_applied: self.last_applied.clone(),
             ..*self
         };
-        copy.into_operation(asked)
+        copy.into_operation(request)
     }
 
-    fn into_operation(self, asked: &Asked<'_>) -> Operation {
+    fn into_operation(self, request: &AdmissionRequest<'_>) -> Operation {
         let object = Some(self.object);
         if self.is_status {
             let remove_conditions = Vec::new();
@@ -234,15 +241,15 @@ impl Admitted {
                 }))),
             };
         }
-        let operation = match (self.said, asked.undo) {
-            (Some(said), _) => Op::Apply(Box::new(Apply {
+        let operation = match (self.last_applied, request.undo) {
+            (Some(last_applied), _) => Op::Apply(Box::new(Apply {
                 object,
-                manager: asked.manager.to_owned(),
-                said: Some(said),
+                manager: request.manager.to_owned(),
+                said: Some(last_applied),
             })),
-            (None, Some(said)) => Op::Undo(Box::new(Undo {
+            (None, Some(last_applied)) => Op::Undo(Box::new(Undo {
                 object,
-                said: said.to_vec(),
+                said: last_applied.to_vec(),
             })),
             (None, None) => Op::Put(Box::new(Put { object })),
         };
@@ -253,29 +260,32 @@ impl Admitted {
 }
 
 /// The result of applying the items to a copy of the state.
-struct Trial {
+struct DryRunResult {
     state: State,
-    changed: BTreeSet<Place>,
+    changed: BTreeSet<ObjectId>,
 }
 
-type Place = (String, String, String);
+type ObjectId = (String, String, String);
 
-fn place(key: &Key) -> Place {
+fn object_id(key: &Key) -> ObjectId {
     (key.kind.clone(), key.namespace.clone(), key.name.clone())
 }
 
 /// Applies the items to a copy of the state. After a rejection it repeats without the rejected item, so that each item gets its own reason.
-fn try_out(
+fn dry_run(
     state: &State,
-    admitted: &[Admitted],
-    asked: &Asked<'_>,
+    admitted: &[AdmittedItem],
+    request: &AdmissionRequest<'_>,
     now: Timestamp,
     refusals: &mut Vec<Refusal>,
-) -> Trial {
-    let mut left: Vec<&Admitted> = admitted.iter().collect();
-    for _ in 0..TRIALS_MAX {
+) -> DryRunResult {
+    let mut left: Vec<&AdmittedItem> = admitted.iter().collect();
+    for _ in 0..DRY_RUNS_MAX {
         let transaction = Transaction {
-            operations: left.iter().map(|admitted| admitted.operation(asked)).collect(),
+            operations: left
+                .iter()
+                .map(|admitted| admitted.to_operation(request))
+                .collect(),
             ..Transaction::default()
         };
         let command = Command {
@@ -288,17 +298,17 @@ fn try_out(
         match outcome.reply.reply {
             Some(Reply::Applied(_)) => {
                 let changed = outcome.changes.iter();
-                return Trial {
+                return DryRunResult {
                     state,
                     changed: changed
-                        .map(|change| place(&object::key(change.object())))
+                        .map(|change| object_id(&object::key(change.object())))
                         .collect(),
                 };
             }
             Some(Reply::Refused(refused)) => {
                 let index = refused.index as usize;
                 let item = left.get(index).map_or(0, |admitted| admitted.item);
-                refusals.push(by_state(item, &refused));
+                refusals.push(from_state_machine(item, &refused));
                 if index >= left.len() {
                     break;
                 }
@@ -307,7 +317,7 @@ fn try_out(
             None => break,
         }
     }
-    Trial {
+    DryRunResult {
         state: state.clone(),
         changed: BTreeSet::new(),
     }

@@ -2,14 +2,14 @@
 
 use proto::state::v1::DeleteOp;
 
-use super::tests::{Cluster, in_mode, item, map, namespace, outcomes, told};
+use super::tests::{Cluster, config_map, expected_refusal, item, item_with_mode, namespace, outcomes};
 use super::*;
 
 #[test]
-fn what_is_being_deleted_is_not_applied() {
+fn apply_to_terminating_object_is_rejected() {
     let mut cluster = Cluster::new();
-    cluster.apply(&[item(namespace("old")), item(map("a", "old", "1"))], "r1");
-    cluster.tell(Body::Transaction(Transaction {
+    cluster.apply(&[item(namespace("old")), item(config_map("a", "old", "1"))], "r1");
+    cluster.apply_command(Body::Transaction(Transaction {
         operations: vec![Operation {
             operation: Some(Op::Delete(DeleteOp {
                 key: Some(object::key(&namespace("old"))),
@@ -20,28 +20,28 @@ fn what_is_being_deleted_is_not_applied() {
     }));
     assert_eq!(
         cluster.refusals(&[item(namespace("old"))]),
-        [told(0, "metadata.name", "Conflict")]
+        [expected_refusal(0, "metadata.name", "Conflict")]
     );
     assert_eq!(
-        cluster.refusals(&[in_mode("CREATE", namespace("old"))]),
-        [told(0, "metadata.name", "AlreadyExists")]
+        cluster.refusals(&[item_with_mode("CREATE", namespace("old"))]),
+        [expected_refusal(0, "metadata.name", "AlreadyExists")]
     );
 }
 
 #[test]
-fn what_is_being_deleted_can_lose_finalizers_alone() {
+fn terminating_object_accepts_only_finalizer_removal() {
     let mut cluster = Cluster::new();
     let kept = |names: &[&str]| {
-        let mut object = map("a", "", "1");
+        let mut object = config_map("a", "", "1");
         object::meta_mut(&mut object).finalizers = names.iter().map(|name| (*name).to_owned()).collect();
         item(object)
     };
     let both = ["example.com/a", "example.com/b"];
     cluster.apply(&[kept(&both)], "r1");
-    cluster.tell(Body::Transaction(Transaction {
+    cluster.apply_command(Body::Transaction(Transaction {
         operations: vec![Operation {
             operation: Some(Op::Delete(DeleteOp {
-                key: Some(object::key(&map("a", "default", ""))),
+                key: Some(object::key(&config_map("a", "default", ""))),
                 ..Default::default()
             })),
         }],
@@ -52,7 +52,7 @@ fn what_is_being_deleted_can_lose_finalizers_alone() {
         kept(&["example.com/c"]),
         kept(&["example.com/a", "example.com/c"]),
     ] {
-        let refusals = cluster.decide(&[refused], "r").expect_err("it is refused");
+        let refusals = cluster.admit(&[refused], "r").expect_err("it is refused");
         assert_eq!(refusals[0].reason, "Conflict");
         assert!(refusals[0].message.contains("example.com/b"), "{refusals:?}");
     }
@@ -61,11 +61,20 @@ fn what_is_being_deleted_can_lose_finalizers_alone() {
         ["configured"]
     );
     // The manager that applied the finalizer now omits it.
-    let items = [item(map("a", "", "1"))];
-    let decision = cluster.decide(&items, "r3").unwrap();
-    let written = cluster.tell(Body::Transaction(decision.transaction));
-    let gone = results(&cluster.0, &items, "r3", written.clone());
+    let items = [item(config_map("a", "", "1"))];
+    let decision = cluster.admit(&items, "r3").unwrap();
+    let written = cluster.apply_command(Body::Transaction(decision.transaction));
+    let gone = results_from_reply(&cluster.0, &items, "r3", written.clone());
     assert_eq!(outcomes(&gone), ["configured"]);
-    assert!(cluster.0.get(&object::key(&map("a", "default", ""))).is_none());
-    assert_eq!(results(&cluster.0, &items, "r3", written), gone, "a retry");
+    assert!(
+        cluster
+            .0
+            .get(&object::key(&config_map("a", "default", "")))
+            .is_none()
+    );
+    assert_eq!(
+        results_from_reply(&cluster.0, &items, "r3", written),
+        gone,
+        "a retry"
+    );
 }

@@ -5,11 +5,11 @@ use proto::state::v1::Scale;
 use proto::v1::Object;
 use proto::v1::object::Object as Any;
 
-use super::tests::{Cluster, deployment, in_mode, item, map, outcomes, told};
+use super::tests::{Cluster, config_map, deployment, expected_refusal, item, item_with_mode, outcomes};
 use super::*;
 
 #[test]
-fn the_number_of_replicas_stays_where_a_manifest_leaves_it_out() {
+fn apply_keeps_replicas_that_the_manifest_omits() {
     let mut cluster = Cluster::new();
     let replicas = |cluster: &Cluster| {
         let Some(Any::Deployment(deployment)) = cluster.get(Kind::Deployment, "web").object else {
@@ -19,7 +19,7 @@ fn the_number_of_replicas_stays_where_a_manifest_leaves_it_out() {
     };
     let scale = |replicas| {
         let scale = Scale {
-            key: Some(object::key_of(Kind::Deployment, "default", "web")),
+            key: Some(object::make_key(Kind::Deployment, "default", "web")),
             uid: String::new(),
             replicas,
         };
@@ -32,7 +32,7 @@ fn the_number_of_replicas_stays_where_a_manifest_leaves_it_out() {
     };
     cluster.apply(&[item(deployment(None))], "r1");
     assert_eq!(replicas(&cluster), Some(1));
-    cluster.tell(scale(4));
+    cluster.apply_command(scale(4));
     assert_eq!(
         outcomes(&cluster.apply(&[item(deployment(None))], "r2")),
         ["unchanged"]
@@ -43,23 +43,28 @@ fn the_number_of_replicas_stays_where_a_manifest_leaves_it_out() {
     assert_eq!(replicas(&cluster), Some(3));
     cluster.apply(&[item(deployment(None))], "r4");
     assert_eq!(replicas(&cluster), Some(1));
-    cluster.tell(scale(4));
-    cluster.apply(&[in_mode("REPLACE", deployment(None))], "r5");
+    cluster.apply_command(scale(4));
+    cluster.apply(&[item_with_mode("REPLACE", deployment(None))], "r5");
     assert_eq!(replicas(&cluster), Some(1));
 }
 
 #[test]
-fn what_was_said_is_remembered_also_where_it_changes_nothing() {
+fn unchanged_apply_still_records_last_applied() {
     let mut cluster = Cluster::new();
-    cluster.apply(&[in_mode("CREATE", map("a", "", "1"))], "r1");
-    assert_eq!(cluster.0.said(&object::key(&map("a", "default", ""))), []);
+    cluster.apply(&[item_with_mode("CREATE", config_map("a", "", "1"))], "r1");
+    assert_eq!(
+        cluster
+            .0
+            .last_applied(&object::key(&config_map("a", "default", ""))),
+        []
+    );
     let revision = cluster.0.revision();
     assert_eq!(
-        outcomes(&cluster.apply(&[item(map("a", "", "1"))], "r2")),
+        outcomes(&cluster.apply(&[item(config_map("a", "", "1"))], "r2")),
         ["unchanged"]
     );
     assert_eq!(cluster.0.revision(), revision);
-    let mut without = map("a", "", "1");
+    let mut without = config_map("a", "", "1");
     if let Some(Any::ConfigMap(map)) = &mut without.object {
         map.data.clear();
     }
@@ -71,7 +76,7 @@ fn what_was_said_is_remembered_also_where_it_changes_nothing() {
 }
 
 #[test]
-fn a_field_that_is_mentioned_as_empty_has_to_be_one() {
+fn explicitly_empty_path_must_name_an_unset_field() {
     let cluster = Cluster::new();
     let with = |paths: &[&str]| {
         [ApplyItem {
@@ -81,50 +86,50 @@ fn a_field_that_is_mentioned_as_empty_has_to_be_one() {
     };
     assert!(
         cluster
-            .decide(&with(&["spec.paused", "spec.replicas"]), "r")
+            .admit(&with(&["spec.paused", "spec.replicas"]), "r")
             .is_ok()
     );
     let refusals = cluster.refusals(&with(&["spec.selector", "spec.pause"]));
     assert_eq!(
         refusals,
         [
-            told(0, "spec.pause", "Invalid"),
-            told(0, "spec.selector", "Invalid")
+            expected_refusal(0, "spec.pause", "Invalid"),
+            expected_refusal(0, "spec.selector", "Invalid")
         ]
     );
 }
 
 fn labelled(name: &str, set: &str) -> Object {
-    let mut map = map(name, "", "1");
+    let mut map = config_map(name, "", "1");
     let labels = &mut object::meta_mut(&mut map).labels;
     labels.insert("set".to_owned(), set.to_owned());
     map
 }
 
 #[test]
-fn prune_removes_what_this_manager_applied_of_the_set_and_nothing_else() {
+fn prune_deletes_only_selected_objects_of_this_manager() {
     let mut cluster = Cluster::new();
     cluster.apply(
         &[
             item(labelled("keep", "web")),
             item(labelled("go", "web")),
             item(labelled("other-set", "db")),
-            in_mode("CREATE", labelled("made", "web")),
+            item_with_mode("CREATE", labelled("made", "web")),
         ],
         "r1",
     );
     let items = [item(labelled("theirs", "web"))];
-    let theirs = cluster.decide_as("ci", &items, "r2", None).unwrap();
-    cluster.tell(Body::Transaction(theirs.transaction));
+    let theirs = cluster.admit_as("ci", &items, "r2", None).unwrap();
+    cluster.apply_command(Body::Transaction(theirs.transaction));
     let prune = Prune {
         label_selector: "set=web".to_owned(),
         namespaces: Vec::new(),
     };
     let items = [item(labelled("keep", "web"))];
-    let decision = cluster.decide_as("ctl", &items, "r3", Some(&prune)).unwrap();
+    let decision = cluster.admit_as("ctl", &items, "r3", Some(&prune)).unwrap();
     assert_eq!(outcomes(&decision.results), ["unchanged", "pruned"]);
-    let applied = cluster.tell(Body::Transaction(decision.transaction));
-    let answer = results(&cluster.0, &items, "r3", applied);
+    let applied = cluster.apply_command(Body::Transaction(decision.transaction));
+    let answer = results_from_reply(&cluster.0, &items, "r3", applied);
     assert_eq!(outcomes(&answer), ["unchanged", "pruned"]);
     assert_eq!(object::meta(answer[1].object.as_ref().unwrap()).name, "go");
     let left = cluster.0.list(Kind::ConfigMap, None, None);
@@ -133,7 +138,7 @@ fn prune_removes_what_this_manager_applied_of_the_set_and_nothing_else() {
 }
 
 #[test]
-fn prune_is_refused_without_a_set_and_for_what_is_outside_of_it() {
+fn prune_needs_a_selector_that_matches_all_items() {
     let cluster = Cluster::new();
     let refused = |selector: &str| {
         let prune = Prune {
@@ -141,7 +146,7 @@ fn prune_is_refused_without_a_set_and_for_what_is_outside_of_it() {
             namespaces: Vec::new(),
         };
         let items = [item(labelled("a", "web"))];
-        let refusals = cluster.decide_as("ctl", &items, "r", Some(&prune)).unwrap_err();
+        let refusals = cluster.admit_as("ctl", &items, "r", Some(&prune)).unwrap_err();
         refusals[0].message.clone()
     };
     assert!(refused("").contains("needs a label selector"));
@@ -150,15 +155,13 @@ fn prune_is_refused_without_a_set_and_for_what_is_outside_of_it() {
 }
 
 #[test]
-fn finalizers_of_others_stay() {
+fn apply_keeps_finalizers_of_other_managers() {
     let mut cluster = Cluster::new();
     let apply = |cluster: &mut Cluster, manager: &str, names: &[&str], request: &str| {
-        let mut object = map("a", "", "1");
+        let mut object = config_map("a", "", "1");
         object::meta_mut(&mut object).finalizers = names.iter().map(|name| (*name).to_owned()).collect();
-        let decision = cluster
-            .decide_as(manager, &[item(object)], request, None)
-            .unwrap();
-        cluster.tell(Body::Transaction(decision.transaction));
+        let decision = cluster.admit_as(manager, &[item(object)], request, None).unwrap();
+        cluster.apply_command(Body::Transaction(decision.transaction));
         let live = cluster.get(Kind::ConfigMap, "a");
         object::meta(&live).finalizers.join(" ")
     };
@@ -172,7 +175,7 @@ fn finalizers_of_others_stay() {
 }
 
 #[test]
-fn an_amount_in_another_notation_changes_nothing_and_starts_no_pods() {
+fn equal_quantity_in_another_notation_is_unchanged() {
     let with = |cpu: &str| {
         let mut object = deployment(Some(1));
         if let Some(Any::Deployment(deployment)) = &mut object.object {
@@ -190,7 +193,7 @@ fn an_amount_in_another_notation_changes_nothing_and_starts_no_pods() {
     let there = cluster.get(Kind::Deployment, "web");
     for (round, cpu) in ["1000m", "1.0", "1e0"].into_iter().enumerate() {
         for (mode, request) in [("", format!("a{round}")), ("REPLACE", format!("b{round}"))] {
-            let results = cluster.apply(&[in_mode(mode, with(cpu))], &request);
+            let results = cluster.apply(&[item_with_mode(mode, with(cpu))], &request);
             assert_eq!(outcomes(&results), ["unchanged"], "{mode} {cpu}");
         }
     }

@@ -20,7 +20,7 @@ pub(super) struct Cluster(pub(super) State);
 impl Cluster {
     pub(super) fn new() -> Self {
         let mut cluster = Self(State::new());
-        cluster.tell(Body::Settings(ClusterSettings {
+        cluster.apply_command(Body::Settings(ClusterSettings {
             cluster_id: "test".to_owned(),
             pod_cidr: "10.244.0.0/16".to_owned(),
             service_cidr: "10.96.0.0/16".to_owned(),
@@ -28,13 +28,13 @@ impl Cluster {
             node_prefix: 24,
             lease_ms: 0,
         }));
-        cluster.tell(Body::RaiseLevel(RaiseLevel {
+        cluster.apply_command(Body::RaiseLevel(RaiseLevel {
             level: proto::SCHEMA_LEVEL,
         }));
         cluster
     }
 
-    pub(super) fn tell(&mut self, kind: Body) -> Applied {
+    pub(super) fn apply_command(&mut self, kind: Body) -> Applied {
         let command = Command {
             time: Some(NOW),
             level: 1,
@@ -47,47 +47,47 @@ impl Cluster {
         }
     }
 
-    pub(super) fn decide(&self, items: &[ApplyItem], request: &str) -> Result<Decision, Vec<Refusal>> {
-        self.decide_as("ctl", items, request, None)
+    pub(super) fn admit(&self, items: &[ApplyItem], request: &str) -> Result<Decision, Vec<Refusal>> {
+        self.admit_as("ctl", items, request, None)
     }
 
-    pub(super) fn decide_as(
+    pub(super) fn admit_as(
         &self,
         manager: &str,
         items: &[ApplyItem],
         id: &str,
         prune: Option<&Prune>,
     ) -> Result<Decision, Vec<Refusal>> {
-        let asked = Asked {
+        let asked = AdmissionRequest {
             items,
             id,
             manager,
             prune,
             undo: None,
-            unseen: false,
+            may_skip_dry_run: false,
         };
-        decide(&self.0, &asked, NOW)
+        admit(&self.0, &asked, NOW)
     }
 
     /// Admits and applies the items, as the API does.
     pub(super) fn apply(&mut self, items: &[ApplyItem], request: &str) -> Vec<ApplyResult> {
-        let decision = self.decide(items, request).unwrap();
+        let decision = self.admit(items, request).unwrap();
         let written = if decision.transaction.operations.is_empty() {
             Applied::default()
         } else {
-            self.tell(Body::Transaction(decision.transaction))
+            self.apply_command(Body::Transaction(decision.transaction))
         };
-        results(&self.0, items, request, written)
+        results_from_reply(&self.0, items, request, written)
     }
 
     pub(super) fn refusals(&self, items: &[ApplyItem]) -> Vec<(u32, String, String)> {
-        let refusals = self.decide(items, "r").expect_err("it is refused");
+        let refusals = self.admit(items, "r").expect_err("it is refused");
         let told = |refusal: Refusal| (refusal.item, refusal.path, refusal.reason);
         refusals.into_iter().map(told).collect()
     }
 
     pub(super) fn get(&self, kind: Kind, name: &str) -> Object {
-        self.0.get(&object::key_of(kind, "default", name)).unwrap()
+        self.0.get(&object::make_key(kind, "default", name)).unwrap()
     }
 }
 
@@ -98,7 +98,7 @@ pub(super) fn item(object: Object) -> ApplyItem {
     }
 }
 
-pub(super) fn in_mode(mode: &str, object: Object) -> ApplyItem {
+pub(super) fn item_with_mode(mode: &str, object: Object) -> ApplyItem {
     ApplyItem {
         mode: mode.to_owned(),
         ..item(object)
@@ -113,7 +113,7 @@ fn meta(name: &str, namespace: &str) -> ObjectMeta {
     }
 }
 
-pub(super) fn map(name: &str, namespace: &str, value: &str) -> Object {
+pub(super) fn config_map(name: &str, namespace: &str, value: &str) -> Object {
     object::from(ConfigMap {
         metadata: Some(meta(name, namespace)),
         data: [("key".to_owned(), value.to_owned())].into(),
@@ -173,17 +173,17 @@ pub(super) fn outcomes(results: &[ApplyResult]) -> Vec<&str> {
     results.iter().map(|result| result.outcome.as_str()).collect()
 }
 
-pub(super) fn told(item: u32, path: &str, reason: &str) -> (u32, String, String) {
+pub(super) fn expected_refusal(item: u32, path: &str, reason: &str) -> (u32, String, String) {
     (item, path.to_owned(), reason.to_owned())
 }
 
 #[test]
-fn created_configured_unchanged() {
+fn apply_reports_created_configured_and_unchanged() {
     let mut cluster = Cluster::new();
-    let both = |value: &str| [item(map("a", "", value)), item(pod("p", "hello:1"))];
+    let both = |value: &str| [item(config_map("a", "", value)), item(pod("p", "hello:1"))];
     assert_eq!(outcomes(&cluster.apply(&both("1"), "r1")), ["created", "created"]);
     let revision = cluster.0.revision();
-    let again = cluster.decide(&both("1"), "r2").unwrap();
+    let again = cluster.admit(&both("1"), "r2").unwrap();
     assert!(again.transaction.operations.is_empty(), "nothing is written");
     assert_eq!(
         (outcomes(&again.results), again.revision),
@@ -196,11 +196,11 @@ fn created_configured_unchanged() {
 }
 
 #[test]
-fn what_was_got_is_applied_again_without_a_change() {
+fn reapplying_an_exported_object_changes_nothing() {
     let mut cluster = Cluster::new();
     cluster.apply(
         &[
-            item(map("a", "", "1")),
+            item(config_map("a", "", "1")),
             item(pod("p", "hello:1")),
             item(deployment(Some(3))),
         ],
@@ -216,7 +216,7 @@ fn what_was_got_is_applied_again_without_a_change() {
         let text = model::write::yaml(&whole);
         let read = model::read::manifests("a.yaml", text.as_bytes()).unwrap();
         for object in [whole.clone(), read[0].object.clone()] {
-            let decision = cluster.decide(&[item(object)], "r2").unwrap();
+            let decision = cluster.admit(&[item(object)], "r2").unwrap();
             assert_eq!(outcomes(&decision.results), ["unchanged"], "{text}");
             assert_eq!(decision.results[0].object.as_ref(), Some(&whole));
         }
@@ -224,7 +224,7 @@ fn what_was_got_is_applied_again_without_a_change() {
 }
 
 #[test]
-fn what_was_got_creates_it_again_where_it_is_not_there() {
+fn exported_object_can_be_created_under_a_new_name() {
     let mut cluster = Cluster::new();
     cluster.apply(&[item(deployment(Some(3)))], "r1");
     let mut copy = cluster.get(Kind::Deployment, "web");
@@ -236,51 +236,54 @@ fn what_was_got_creates_it_again_where_it_is_not_there() {
     }
     let results = cluster.apply(&[item(copy.clone())], "r2");
     assert_eq!(outcomes(&results), ["created"]);
-    let made = cluster.get(Kind::Deployment, "copy");
-    assert_ne!(object::meta(&made).uid, uid);
-    assert!(!object::status_equal(&made, &copy), "the status is the cluster's");
+    let created = cluster.get(Kind::Deployment, "copy");
+    assert_ne!(object::meta(&created).uid, uid);
+    assert!(
+        !object::status_equal(&created, &copy),
+        "the status is the cluster's"
+    );
     // The created object has a new uid, so the exported manifest no longer applies to it.
     assert_eq!(
         cluster.refusals(&[item(copy)]),
-        [told(0, "metadata.uid", "Conflict")]
+        [expected_refusal(0, "metadata.uid", "Conflict")]
     );
 }
 
 #[test]
-fn every_error_of_every_object_is_told_at_once() {
+fn all_errors_of_all_items_are_reported_together() {
     let cluster = Cluster::new();
     let items = [
-        item(map("Bad_Name", "", "1")),
-        item(map("a", "nowhere", "1")),
+        item(config_map("Bad_Name", "", "1")),
+        item(config_map("a", "nowhere", "1")),
         item(pod("p", "")),
-        item(map("good", "", "1")),
+        item(config_map("good", "", "1")),
     ];
     let refusals = cluster.refusals(&items);
     assert!(
-        refusals.contains(&told(0, "metadata.name", "Invalid")),
+        refusals.contains(&expected_refusal(0, "metadata.name", "Invalid")),
         "{refusals:?}"
     );
     assert!(
-        refusals.contains(&told(1, "metadata.namespace", "NotFound")),
+        refusals.contains(&expected_refusal(1, "metadata.namespace", "NotFound")),
         "{refusals:?}"
     );
     assert!(
-        refusals.contains(&told(2, "spec.containers[0].image", "Invalid")),
+        refusals.contains(&expected_refusal(2, "spec.containers[0].image", "Invalid")),
         "{refusals:?}"
     );
     assert!(refusals.iter().all(|(item, ..)| *item != 3), "{refusals:?}");
 }
 
 #[test]
-fn a_namespace_of_the_same_request_is_there_wherever_it_stands() {
+fn namespace_may_follow_its_objects_in_a_request() {
     let mut cluster = Cluster::new();
-    let items = [item(map("a", "new", "1")), item(namespace("new"))];
+    let items = [item(config_map("a", "new", "1")), item(namespace("new"))];
     let results = cluster.apply(&items, "r1");
     assert_eq!(outcomes(&results), ["created", "created"]);
     assert_eq!(object::meta(results[0].object.as_ref().unwrap()).name, "a");
     assert_eq!(object::meta(results[1].object.as_ref().unwrap()).name, "new");
     // Nothing can be created in a terminating namespace.
-    cluster.tell(Body::Transaction(Transaction {
+    cluster.apply_command(Body::Transaction(Transaction {
         operations: vec![Operation {
             operation: Some(Op::Delete(DeleteOp {
                 key: Some(object::key(&namespace("new"))),
@@ -289,32 +292,35 @@ fn a_namespace_of_the_same_request_is_there_wherever_it_stands() {
         }],
         ..Default::default()
     }));
-    let refusals = cluster.refusals(&[item(map("b", "new", "1"))]);
-    assert_eq!(refusals, [told(0, "metadata.namespace", "Forbidden")]);
+    let refusals = cluster.refusals(&[item(config_map("b", "new", "1"))]);
+    assert_eq!(refusals, [expected_refusal(0, "metadata.namespace", "Forbidden")]);
 }
 
 #[test]
-fn the_mode_says_whether_it_may_be_there() {
+fn create_and_replace_modes_check_existence() {
     let mut cluster = Cluster::new();
-    let refused =
-        |cluster: &Cluster, mode| cluster.refusals(&[in_mode(mode, map("a", "", "1"))])[0].2.clone();
+    let refused = |cluster: &Cluster, mode| {
+        cluster.refusals(&[item_with_mode(mode, config_map("a", "", "1"))])[0]
+            .2
+            .clone()
+    };
     assert_eq!(refused(&cluster, "REPLACE"), "NotFound");
     assert_eq!(refused(&cluster, "UPSERT"), "Invalid");
-    cluster.apply(&[in_mode("CREATE", map("a", "", "1"))], "r1");
+    cluster.apply(&[item_with_mode("CREATE", config_map("a", "", "1"))], "r1");
     assert_eq!(refused(&cluster, "CREATE"), "AlreadyExists");
-    let results = cluster.apply(&[in_mode("REPLACE", map("a", "", "2"))], "r2");
+    let results = cluster.apply(&[item_with_mode("REPLACE", config_map("a", "", "2"))], "r2");
     assert_eq!(outcomes(&results), ["configured"]);
 }
 
 #[test]
 fn an_older_resource_version_is_a_conflict() {
     let mut cluster = Cluster::new();
-    cluster.apply(&[item(map("a", "", "1"))], "r1");
+    cluster.apply(&[item(config_map("a", "", "1"))], "r1");
     let seen = cluster.get(Kind::ConfigMap, "a");
-    cluster.apply(&[item(map("a", "", "2"))], "r2");
+    cluster.apply(&[item(config_map("a", "", "2"))], "r2");
     assert_eq!(
         cluster.refusals(&[item(seen)]),
-        [told(0, "metadata.resourceVersion", "Conflict")]
+        [expected_refusal(0, "metadata.resourceVersion", "Conflict")]
     );
     let mut newest = cluster.get(Kind::ConfigMap, "a");
     object::meta_mut(&mut newest)
@@ -324,14 +330,14 @@ fn an_older_resource_version_is_a_conflict() {
 }
 
 #[test]
-fn what_a_decision_rests_on_is_a_precondition() {
+fn transaction_has_a_precondition_for_each_object() {
     let mut cluster = Cluster::new();
-    cluster.apply(&[item(map("a", "", "1"))], "r1");
+    cluster.apply(&[item(config_map("a", "", "1"))], "r1");
     let version = object::meta(&cluster.get(Kind::ConfigMap, "a"))
         .resource_version
         .clone();
-    let items = [item(map("a", "", "2")), item(map("b", "", "2"))];
-    let decision = cluster.decide(&items, "r2").unwrap();
+    let items = [item(config_map("a", "", "2")), item(config_map("b", "", "2"))];
+    let decision = cluster.admit(&items, "r2").unwrap();
     let expected: Vec<_> = decision
         .transaction
         .preconditions
@@ -342,7 +348,7 @@ fn what_a_decision_rests_on_is_a_precondition() {
 }
 
 #[test]
-fn fields_of_the_cluster_are_refused_with_other_values() {
+fn changing_server_set_fields_is_rejected() {
     let mut cluster = Cluster::new();
     cluster.apply(&[item(pod("p", "hello:1"))], "r1");
     let mut forged = pod("p", "hello:1");
@@ -355,9 +361,9 @@ fn fields_of_the_cluster_are_refused_with_other_values() {
         });
     }
     let mut expected = [
-        told(0, "metadata.creationTimestamp", "Invalid"),
-        told(0, "metadata.generation", "Invalid"),
-        told(0, "status", "Invalid"),
+        expected_refusal(0, "metadata.creationTimestamp", "Invalid"),
+        expected_refusal(0, "metadata.generation", "Invalid"),
+        expected_refusal(0, "status", "Invalid"),
     ];
     expected.sort();
     assert_eq!(cluster.refusals(&[item(forged)]), expected);
@@ -365,18 +371,18 @@ fn fields_of_the_cluster_are_refused_with_other_values() {
     object::meta_mut(&mut other).uid = "of another".to_owned();
     assert_eq!(
         cluster.refusals(&[item(other)]),
-        [told(0, "metadata.uid", "Conflict")]
+        [expected_refusal(0, "metadata.uid", "Conflict")]
     );
     // An empty status is ignored.
     let mut empty = pod("p", "hello:1");
     if let Some(Any::Pod(pod)) = &mut empty.object {
         pod.status = Some(PodStatus::default());
     }
-    assert!(cluster.decide(&[item(empty)], "r2").is_ok());
+    assert!(cluster.admit(&[item(empty)], "r2").is_ok());
 }
 
 #[test]
-fn what_may_not_change_does_not() {
+fn changing_immutable_fields_is_rejected() {
     let mut cluster = Cluster::new();
     cluster.apply(&[item(pod("p", "hello:1"))], "r1");
     let mut changed = pod("p", "hello:1");
@@ -385,7 +391,7 @@ fn what_may_not_change_does_not() {
     }
     assert_eq!(
         cluster.refusals(&[item(changed)]),
-        [told(0, "spec.restartPolicy", "Invalid")]
+        [expected_refusal(0, "spec.restartPolicy", "Invalid")]
     );
     assert_eq!(
         outcomes(&cluster.apply(&[item(pod("p", "hello:2"))], "r2")),
@@ -394,32 +400,38 @@ fn what_may_not_change_does_not() {
 }
 
 #[test]
-fn what_people_do_not_write_they_can_not_apply() {
+fn read_only_kinds_and_malformed_items_are_rejected() {
     let cluster = Cluster::new();
     let set = object::from(proto::v1::ReplicaSet::default());
-    assert_eq!(cluster.refusals(&[item(set)]), [told(0, "kind", "Forbidden")]);
+    assert_eq!(
+        cluster.refusals(&[item(set)]),
+        [expected_refusal(0, "kind", "Forbidden")]
+    );
     assert_eq!(
         cluster.refusals(&[ApplyItem::default()]),
-        [told(0, "", "Invalid")]
+        [expected_refusal(0, "", "Invalid")]
     );
-    assert_eq!(cluster.refusals(&[]), [told(0, "", "Invalid")]);
-    let mut liar = map("a", "", "1");
+    assert_eq!(cluster.refusals(&[]), [expected_refusal(0, "", "Invalid")]);
+    let mut liar = config_map("a", "", "1");
     if let Some(Any::ConfigMap(map)) = &mut liar.object {
         map.kind = "Pod".to_owned();
     }
-    assert_eq!(cluster.refusals(&[item(liar)]), [told(0, "kind", "Invalid")]);
+    assert_eq!(
+        cluster.refusals(&[item(liar)]),
+        [expected_refusal(0, "kind", "Invalid")]
+    );
     let node = object::from(Node {
         metadata: Some(meta("n1", "")),
         ..Default::default()
     });
     assert_eq!(
         cluster.refusals(&[item(node)]),
-        [told(0, "metadata.name", "Forbidden")]
+        [expected_refusal(0, "metadata.name", "Forbidden")]
     );
 }
 
 #[test]
-fn a_node_is_labelled_without_losing_what_it_has() {
+fn labelling_a_node_keeps_its_pod_cidr_and_labels() {
     let mut cluster = Cluster::new();
     let node = Node {
         metadata: Some(ObjectMeta {
@@ -428,7 +440,7 @@ fn a_node_is_labelled_without_losing_what_it_has() {
         }),
         ..Default::default()
     };
-    cluster.tell(Body::NodeJoin(NodeJoin { node: Some(node) }));
+    cluster.apply_command(Body::NodeJoin(NodeJoin { node: Some(node) }));
     let mut labelled = object::from(Node {
         metadata: Some(meta("n1", "")),
         ..Default::default()
@@ -449,12 +461,12 @@ fn a_node_is_labelled_without_losing_what_it_has() {
 }
 
 #[test]
-fn an_owner_has_to_be_there_and_stays_when_it_is_not_named() {
+fn owner_must_exist_and_is_kept_when_omitted() {
     let mut cluster = Cluster::new();
-    cluster.apply(&[item(map("owner", "", "1"))], "r1");
+    cluster.apply(&[item(config_map("owner", "", "1"))], "r1");
     let uid = object::meta(&cluster.get(Kind::ConfigMap, "owner")).uid.clone();
     let owned = |uid: &str, name: &str| {
-        let mut owned = map("owned", "", "1");
+        let mut owned = config_map("owned", "", "1");
         object::meta_mut(&mut owned).owner_references = vec![OwnerReference {
             api_version: "v1".to_owned(),
             kind: "ConfigMap".to_owned(),
@@ -464,39 +476,45 @@ fn an_owner_has_to_be_there_and_stays_when_it_is_not_named() {
         }];
         owned
     };
-    let wrong = [told(0, "metadata.ownerReferences[0].uid", "Invalid")];
+    let wrong = [expected_refusal(0, "metadata.ownerReferences[0].uid", "Invalid")];
     assert_eq!(cluster.refusals(&[item(owned("nobody", "owner"))]), wrong);
     assert_eq!(cluster.refusals(&[item(owned(&uid, "other"))]), wrong);
-    cluster.apply(&[item(map("owned", "", "1"))], "r2");
-    cluster.apply(&[in_mode("REPLACE", owned(&uid, "owner"))], "r2b");
+    cluster.apply(&[item(config_map("owned", "", "1"))], "r2");
+    cluster.apply(&[item_with_mode("REPLACE", owned(&uid, "owner"))], "r2b");
     assert_eq!(
-        outcomes(&cluster.apply(&[item(map("owned", "", "1"))], "r3")),
+        outcomes(&cluster.apply(&[item(config_map("owned", "", "1"))], "r3")),
         ["unchanged"]
     );
     let owners = |cluster: &Cluster| {
         let owned = cluster.get(Kind::ConfigMap, "owned");
         object::meta(&owned).owner_references.len()
     };
-    cluster.apply(&[in_mode("REPLACE", map("owned", "", "2"))], "r4");
+    cluster.apply(&[item_with_mode("REPLACE", config_map("owned", "", "2"))], "r4");
     assert_eq!(owners(&cluster), 1);
     let mut released = cluster.get(Kind::ConfigMap, "owned");
     object::meta_mut(&mut released).owner_references.clear();
-    cluster.apply(&[in_mode("REPLACE", released)], "r5");
+    cluster.apply(&[item_with_mode("REPLACE", released)], "r5");
     assert_eq!(owners(&cluster), 0, "it was read with its owner");
 }
 
 #[test]
-fn one_object_is_in_a_request_once() {
+fn duplicate_object_in_a_request_is_rejected() {
     let cluster = Cluster::new();
-    let items = [item(map("a", "", "1")), item(map("a", "default", "2"))];
-    assert_eq!(cluster.refusals(&items), [told(1, "metadata.name", "Invalid")]);
+    let items = [
+        item(config_map("a", "", "1")),
+        item(config_map("a", "default", "2")),
+    ];
+    assert_eq!(
+        cluster.refusals(&items),
+        [expected_refusal(1, "metadata.name", "Invalid")]
+    );
 }
 
 #[test]
-fn a_name_is_made_where_it_is_left_to_the_cluster() {
+fn generate_name_yields_distinct_names() {
     let mut cluster = Cluster::new();
     let unnamed = || {
-        let mut map = map("", "", "1");
+        let mut map = config_map("", "", "1");
         object::meta_mut(&mut map).generate_name = "job-".to_owned();
         item(map)
     };
@@ -515,32 +533,38 @@ fn a_name_is_made_where_it_is_left_to_the_cluster() {
 }
 
 #[test]
-fn a_retry_is_answered_as_the_first_was() {
+fn retry_gets_the_same_results() {
     let mut cluster = Cluster::new();
-    cluster.apply(&[item(map("there", "", "1")), item(map("same", "", "1"))], "r0");
-    let mut unnamed = map("", "", "1");
+    cluster.apply(
+        &[
+            item(config_map("there", "", "1")),
+            item(config_map("same", "", "1")),
+        ],
+        "r0",
+    );
+    let mut unnamed = config_map("", "", "1");
     object::meta_mut(&mut unnamed).generate_name = "job-".to_owned();
     let items = [
-        item(map("new", "", "1")),
-        item(map("there", "", "2")),
-        item(map("same", "", "1")),
+        item(config_map("new", "", "1")),
+        item(config_map("there", "", "2")),
+        item(config_map("same", "", "1")),
         item(unnamed),
     ];
-    let decision = cluster.decide(&items, "r1").unwrap();
-    let written = cluster.tell(Body::Transaction(decision.transaction));
-    let first = results(&cluster.0, &items, "r1", written.clone());
+    let decision = cluster.admit(&items, "r1").unwrap();
+    let written = cluster.apply_command(Body::Transaction(decision.transaction));
+    let first = results_from_reply(&cluster.0, &items, "r1", written.clone());
     assert_eq!(
         outcomes(&first),
         ["created", "configured", "unchanged", "created"]
     );
     assert_eq!(first, decision.results, "as it was decided");
     // A retry after another write still gets the stored reply.
-    cluster.apply(&[item(map("new", "", "3"))], "r2");
-    assert_eq!(results(&cluster.0, &items, "r1", written), first);
+    cluster.apply(&[item(config_map("new", "", "3"))], "r2");
+    assert_eq!(results_from_reply(&cluster.0, &items, "r1", written), first);
 }
 
 #[test]
-fn who_adds_ephemeral_containers_changes_nothing_else() {
+fn ephemeral_container_write_cannot_change_other_fields() {
     let mut cluster = Cluster::new();
     cluster.apply(&[item(pod("web", "web:1"))], "r1");
     let mut labelled = pod("web", "web:1");
@@ -549,8 +573,8 @@ fn who_adds_ephemeral_containers_changes_nothing_else() {
         .insert("trusted".to_owned(), "yes".to_owned());
     for (wanted, path) in [(pod("web", "other:1"), "spec"), (labelled, "metadata.labels")] {
         assert_eq!(
-            cluster.refusals(&[in_mode("DEBUG", wanted)]),
-            [told(0, path, "Invalid")]
+            cluster.refusals(&[item_with_mode("DEBUG", wanted)]),
+            [expected_refusal(0, path, "Invalid")]
         );
     }
 }

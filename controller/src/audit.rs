@@ -24,15 +24,15 @@ pub(crate) use file::{FILE_BYTES_MAX, FILES_MAX};
 /// The queue capacity in lines, about half a second of writes at the API's peak rate.
 const QUEUE_MAX: usize = 4096;
 /// How long a request waits for space in the queue.
-const ROOM_TIMEOUT: Duration = Duration::from_secs(1);
+const ENQUEUE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Lines that arrive within this interval are batched, because waking the writer costs more than writing a line.
-const GATHER: Duration = Duration::from_millis(10);
+const BATCH_INTERVAL: Duration = Duration::from_millis(10);
 /// The maximum number of objects listed in one line. The rest are only counted.
 const OBJECTS_MAX: usize = 100;
 /// The initial buffer capacity, which fits most lines.
 const LINE_BYTES: usize = 384;
 /// The maximum length of a string field, since callers control the names.
-const TEXT_BYTES_MAX: usize = 512;
+const STRING_BYTES_MAX: usize = 512;
 
 /// A handle to the audit log. Clones write to the same file.
 #[derive(Clone)]
@@ -57,7 +57,7 @@ pub(crate) struct Entry {
     #[serde(skip_serializing_if = "Option::is_none")]
     address: Option<SocketAddr>,
     call: String,
-    objects: Vec<Touched>,
+    objects: Vec<AuditedObject>,
     /// The number of objects omitted from `objects`.
     #[serde(skip_serializing_if = "is_zero")]
     more_objects: usize,
@@ -91,7 +91,7 @@ struct Impersonated {
 
 /// A verb and the object it applies to.
 #[derive(Debug, Serialize)]
-pub(crate) struct Touched {
+pub(crate) struct AuditedObject {
     verb: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     group: String,
@@ -108,22 +108,26 @@ fn is_zero(count: &usize) -> bool {
 }
 
 /// Truncates a user's groups to the limits of one line.
-fn some(groups: &[String]) -> Vec<String> {
-    groups.iter().take(OBJECTS_MAX).map(|group| cut(group)).collect()
+fn truncate_groups(groups: &[String]) -> Vec<String> {
+    groups
+        .iter()
+        .take(OBJECTS_MAX)
+        .map(|group| truncate(group))
+        .collect()
 }
 
-fn cut(text: &str) -> String {
-    text[..text.floor_char_boundary(TEXT_BYTES_MAX)].to_owned()
+fn truncate(text: &str) -> String {
+    text[..text.floor_char_boundary(STRING_BYTES_MAX)].to_owned()
 }
 
-impl Touched {
-    pub(crate) fn of(access: &Access) -> Self {
+impl AuditedObject {
+    pub(crate) fn from_access(access: &Access) -> Self {
         Self {
-            verb: cut(&access.verb),
-            group: cut(&access.group),
-            resource: cut(&access.resource),
-            namespace: cut(&access.namespace),
-            name: cut(&access.name),
+            verb: truncate(&access.verb),
+            group: truncate(&access.group),
+            resource: truncate(&access.resource),
+            namespace: truncate(&access.namespace),
+            name: truncate(&access.name),
         }
     }
 }
@@ -131,24 +135,24 @@ impl Touched {
 impl Entry {
     pub(crate) fn new(call: &str, user: &str, groups: &[String], address: Option<SocketAddr>) -> Self {
         Self {
-            user: cut(user),
-            groups: some(groups),
+            user: truncate(user),
+            groups: truncate_groups(groups),
             address,
-            call: cut(call),
+            call: truncate(call),
             ..Self::default()
         }
     }
 
     /// Records that the caller impersonated `user`.
-    pub(crate) fn acts_as(&mut self, user: &str, groups: &[String]) {
+    pub(crate) fn set_impersonated_user(&mut self, user: &str, groups: &[String]) {
         self.impersonated_user = Some(Impersonated {
-            username: cut(user),
-            groups: some(groups),
+            username: truncate(user),
+            groups: truncate_groups(groups),
         });
     }
 
     /// Records the objects that the request accesses.
-    pub(crate) fn touches(&mut self, objects: impl Iterator<Item = Touched>) {
+    pub(crate) fn add_objects(&mut self, objects: impl Iterator<Item = AuditedObject>) {
         for object in objects {
             if self.objects.len() < OBJECTS_MAX {
                 self.objects.push(object);
@@ -162,7 +166,7 @@ impl Entry {
 impl Audit {
     /// Returns a log that discards every line, for simulations without a file system.
     #[cfg(all(test, tokio_unstable))]
-    pub(crate) fn nowhere() -> Self {
+    pub(crate) fn discarding() -> Self {
         let (lines, mut queue) = mpsc::channel(QUEUE_MAX);
         tokio::spawn(async move { while queue.recv().await.is_some() {} });
         Self {
@@ -193,38 +197,42 @@ impl Audit {
         self.lost.load(Ordering::Relaxed)
     }
 
-    /// Records a request, waiting up to `ROOM_TIMEOUT` for space in the queue.
+    /// Records a request, waiting up to `ENQUEUE_TIMEOUT` for space in the queue.
     pub(crate) async fn record(&self, entry: Entry) {
-        let Some(line) = self.line(entry) else { return };
+        let Some(line) = self.encode_line(entry) else {
+            return;
+        };
         let line = match self.lines.try_send(line) {
             Ok(()) => return,
             Err(refused) => refused.into_inner(),
         };
-        if Box::pin(self.lines.send_timeout(line, ROOM_TIMEOUT))
+        if Box::pin(self.lines.send_timeout(line, ENQUEUE_TIMEOUT))
             .await
             .is_err()
         {
-            self.lose("the writer is too slow");
+            self.count_lost_line("the writer is too slow");
         }
     }
 
     /// Records an unauthenticated request. Drops the line instead of waiting if the queue is full.
-    pub(crate) fn record_stranger(&self, entry: Entry) {
-        let Some(line) = self.line(entry) else { return };
+    pub(crate) fn record_unauthenticated(&self, entry: Entry) {
+        let Some(line) = self.encode_line(entry) else {
+            return;
+        };
         if self.lines.try_send(line).is_err() {
-            self.lose("the writer is too slow");
+            self.count_lost_line("the writer is too slow");
         }
     }
 
-    fn line(&self, mut entry: Entry) -> Option<Vec<u8>> {
-        entry.time = clock::text(clock::now_ms());
+    fn encode_line(&self, mut entry: Entry) -> Option<Vec<u8>> {
+        entry.time = clock::format_rfc3339(clock::now_ms());
         entry.member = self.member.as_ref().to_owned();
         entry.decision = if entry.refused.is_some() {
             "refused"
         } else {
             "allowed"
         };
-        entry.refused = entry.refused.map(|reason| cut(&reason));
+        entry.refused = entry.refused.map(|reason| truncate(&reason));
         let mut line = Vec::with_capacity(LINE_BYTES);
         match serde_json::to_writer(&mut line, &entry) {
             Ok(()) => {
@@ -233,13 +241,13 @@ impl Audit {
             }
             Err(cause) => {
                 tracing::error!(error = %cause, "a line of the audit log can't be written");
-                self.lose("it has no JSON form");
+                self.count_lost_line("it has no JSON form");
                 None
             }
         }
     }
 
-    fn lose(&self, why: &str) {
+    fn count_lost_line(&self, why: &str) {
         let lost = self.lost.fetch_add(1, Ordering::Relaxed) + 1;
         tracing::error!(lost, why, "a line of the audit log was lost");
     }
@@ -254,7 +262,7 @@ fn write(mut file: File, mut queue: mpsc::Receiver<Vec<u8>>, lost: &AtomicU64) {
             tracing::error!(error = %cause, lost, "the audit log can't be written: lines were lost");
         }
         lines.clear();
-        thread::sleep(GATHER);
+        thread::sleep(BATCH_INTERVAL);
     }
 }
 
@@ -263,17 +271,19 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_line_says_who_did_what_and_how_it_ended() {
+    async fn line_records_user_objects_and_decision() {
         let directory = tempfile::tempdir().unwrap();
         let audit = Audit::open(directory.path(), "c1").unwrap();
         let mut entry = Entry::new("Apply", "ann", &["devs".to_owned()], None);
-        let access = Access::to("create", model::Kind::Secret, "shop", "db");
-        entry.touches(std::iter::repeat_n(access, OBJECTS_MAX + 2).map(|access| Touched::of(&access)));
+        let access = Access::for_object("create", model::Kind::Secret, "shop", "db");
+        entry.add_objects(
+            std::iter::repeat_n(access, OBJECTS_MAX + 2).map(|access| AuditedObject::from_access(&access)),
+        );
         entry.outcome = Some("Ok".to_owned());
         audit.record(entry).await;
         let mut refused = Entry::new("Get", &"x".repeat(10_000), &[], None);
         refused.refused = Some("user x may not".to_owned());
-        audit.record_stranger(refused);
+        audit.record_unauthenticated(refused);
         let path = directory.path().join("audit.log");
         let lines = loop {
             let text = std::fs::read_to_string(&path).unwrap();
@@ -292,12 +302,12 @@ mod tests {
         assert_eq!(lines[0]["objects"].as_array().unwrap().len(), OBJECTS_MAX);
         assert_eq!(lines[0]["moreObjects"], 2);
         assert_eq!(lines[1]["decision"], "refused");
-        assert_eq!(lines[1]["user"].as_str().unwrap().len(), TEXT_BYTES_MAX);
+        assert_eq!(lines[1]["user"].as_str().unwrap().len(), STRING_BYTES_MAX);
         assert_eq!(audit.lost(), 0);
     }
 
     #[tokio::test]
-    async fn a_writer_that_stands_still_holds_nobody_for_long_and_what_is_lost_is_counted() {
+    async fn stalled_writer_drops_and_counts_lines_after_timeout() {
         let (lines, _queue) = mpsc::channel(1);
         let audit = Audit {
             member: "c1".into(),
@@ -306,9 +316,9 @@ mod tests {
         };
         let entry = || Entry::new("Apply", "ann", &[], None);
         audit.record(entry()).await;
-        audit.record_stranger(entry());
+        audit.record_unauthenticated(entry());
         assert_eq!(audit.lost(), 1);
-        tokio::time::timeout(20 * ROOM_TIMEOUT, audit.record(entry()))
+        tokio::time::timeout(20 * ENQUEUE_TIMEOUT, audit.record(entry()))
             .await
             .unwrap();
         assert_eq!(audit.lost(), 2);

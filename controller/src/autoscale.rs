@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use proto::state::v1::command_reply::Reply;
 use proto::state::v1::{Command, CommandReply, command};
+use reconcile::autoscaler::{self, Autoscalers, ContainerUsage, Decision, PodUsages};
 use state::State;
-use reconcile::autoscaler::{self, Autoscalers, Decision, Figure, Figures};
 
-use crate::calls::Calls;
+use crate::calls::NodeCalls;
 use crate::clock;
 use crate::events::Events;
 use crate::raft::Node;
@@ -22,7 +22,7 @@ const ATTEMPTS_MAX: u32 = 4;
 const BACKOFF: Duration = Duration::from_millis(10);
 
 /// Runs the loop in every term that this member leads, until Raft stops.
-pub(crate) async fn run(node: Node, calls: Calls, events: Events) {
+pub(crate) async fn run(node: Node, calls: NodeCalls, events: Events) {
     let mut leadership = node.leadership();
     loop {
         let Ok(term) = leadership.wait_for(|now| now.is_me).await.map(|now| now.term) else {
@@ -32,7 +32,7 @@ pub(crate) async fn run(node: Node, calls: Calls, events: Events) {
         let ended = tokio::select! {
             biased;
             ended = deposed.wait_for(|now| !now.is_me || now.term != term) => ended.is_err(),
-            () = lead(&node, &calls, &events) => false,
+            () = run_as_leader(&node, &calls, &events) => false,
         };
         if ended {
             return;
@@ -40,18 +40,24 @@ pub(crate) async fn run(node: Node, calls: Calls, events: Events) {
     }
 }
 
-async fn lead(node: &Node, calls: &Calls, events: &Events) {
+async fn run_as_leader(node: &Node, calls: &NodeCalls, events: &Events) {
     let mut autoscalers = Autoscalers::default();
     loop {
         tokio::time::sleep(INTERVAL).await;
         match node.read().await {
-            Ok(state) => look(node, calls, events, &mut autoscalers, state).await,
+            Ok(state) => reconcile(node, calls, events, &mut autoscalers, state).await,
             Err(cause) => tracing::info!(%cause, "autoscaling is paused until there is a quorum"),
         }
     }
 }
 
-async fn look(node: &Node, calls: &Calls, events: &Events, autoscalers: &mut Autoscalers, state: State) {
+async fn reconcile(
+    node: &Node,
+    calls: &NodeCalls,
+    events: &Events,
+    autoscalers: &mut Autoscalers,
+    state: State,
+) {
     if state
         .list(model::Kind::HorizontalPodAutoscaler, None, None)
         .next()
@@ -59,7 +65,7 @@ async fn look(node: &Node, calls: &Calls, events: &Events, autoscalers: &mut Aut
     {
         return;
     }
-    let figures = figures(calls, autoscaler::measured(&state)).await;
+    let figures = fetch_pod_usage(calls, autoscaler::pods_to_measure(&state)).await;
     for attempt in 0..ATTEMPTS_MAX {
         let Ok(state) = node.read().await else { return };
         let now = clock::now_ms();
@@ -68,7 +74,7 @@ async fn look(node: &Node, calls: &Calls, events: &Events, autoscalers: &mut Aut
         for decision in decisions {
             match propose(node, &decision).await {
                 Some(true) => {
-                    autoscalers.done(&decision, now);
+                    autoscalers.record_applied(&decision, now);
                     events.record(decision.events);
                 }
                 Some(false) => is_done = false,
@@ -82,10 +88,10 @@ async fn look(node: &Node, calls: &Calls, events: &Events, autoscalers: &mut Aut
     }
 }
 
-async fn figures(calls: &Calls, uids: Vec<String>) -> Figures {
+async fn fetch_pod_usage(calls: &NodeCalls, uids: Vec<String>) -> PodUsages {
     let usage = calls.usage_of_pods(&uids).await;
     let pods = usage.pods.into_iter().map(|pod| {
-        let containers = pod.containers.into_iter().map(|container| Figure {
+        let containers = pod.containers.into_iter().map(|container| ContainerUsage {
             container: container.name,
             cpu: container.cpu,
             memory: container.memory,

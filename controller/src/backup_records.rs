@@ -87,7 +87,7 @@ mod tests {
             kind: Some(command::Kind::RaiseLevel(RaiseLevel { level: SCHEMA_LEVEL })),
             ..Default::default()
         };
-        assert!(state.apply(&raise).applied());
+        assert!(state.apply(&raise).is_applied());
         let (start, mut chunks) = (describe(&state), encode(&state).collect::<Vec<_>>());
         assert_eq!(start.schema_level, SCHEMA_LEVEL);
         assert_eq!(State::decode(&chunks).unwrap().level(), RECORD_FORMAT_LEVEL);
@@ -103,7 +103,7 @@ mod tests {
                 let mut bytes = Vec::new();
                 prost::encoding::encode_key(number, prost::encoding::WireType::LengthDelimited, &mut bytes);
                 bytes.push(0);
-                let level = model::level::of_encoded(&bytes, message);
+                let level = model::level::required_for_encoded(&bytes, message);
                 assert!(level <= RECORD_FORMAT_LEVEL, "{message}, field {number}");
             }
         }

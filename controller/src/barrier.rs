@@ -25,9 +25,9 @@ use crate::session::Sessions;
 /// The first schema level whose members implement the barrier RPC.
 const LEVEL: u32 = 8;
 /// Node reports within this interval are sent to the leader in one batch.
-const GATHER: Duration = Duration::from_millis(5);
+const BATCH_INTERVAL: Duration = Duration::from_millis(5);
 /// The delay before reconnecting to the leader, and between checks for expired leases of blocking nodes.
-const PAUSE: Duration = Duration::from_millis(250);
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A member's barrier. Clones share state.
 #[derive(Clone, Default)]
@@ -55,39 +55,41 @@ impl Default for Inner {
 struct Members {
     /// The number assigned to the most recently connected member.
     number: u64,
-    speaking: BTreeMap<u64, Speaker>,
+    reports: BTreeMap<u64, MemberReport>,
 }
 
 /// The latest report of a member.
 #[derive(Debug, Default)]
-struct Speaker {
+struct MemberReport {
     revision: u64,
     nodes: BTreeSet<String>,
 }
 
 impl Members {
     /// Returns the lowest revision among the nodes that members report on.
-    fn reached(&self) -> Option<u64> {
-        let all = || self.speaking.values();
-        let with_nodes = all().filter(|speaker| !speaker.nodes.is_empty());
-        let least = with_nodes.map(|speaker| speaker.revision).min();
-        least.or_else(|| all().map(|speaker| speaker.revision).max())
+    fn min_revision(&self) -> Option<u64> {
+        let all = || self.reports.values();
+        let with_nodes = all().filter(|member_report| !member_report.nodes.is_empty());
+        let least = with_nodes.map(|member_report| member_report.revision).min();
+        least.or_else(|| all().map(|member_report| member_report.revision).max())
     }
 
-    fn speak_for(&self, node: &str) -> bool {
-        self.speaking.values().any(|speaker| speaker.nodes.contains(node))
+    fn covers_node(&self, node: &str) -> bool {
+        self.reports
+            .values()
+            .any(|member_report| member_report.nodes.contains(node))
     }
 }
 
 /// Registers a reporting member until it is dropped.
-struct Place {
+struct Registration {
     barrier: Barrier,
     number: u64,
 }
 
-impl Drop for Place {
+impl Drop for Registration {
     fn drop(&mut self) {
-        self.barrier.members().speaking.remove(&self.number);
+        self.barrier.members().reports.remove(&self.number);
     }
 }
 
@@ -103,23 +105,23 @@ impl Barrier {
 
     fn settle(&self, revision: u64) {
         self.inner.settled.send_if_modified(|settled| {
-            let news = revision > *settled;
+            let has_advanced = revision > *settled;
             *settled = revision.max(*settled);
-            news
+            has_advanced
         });
     }
 
     /// On the leader, advances the barrier if all nodes have applied a higher revision.
-    fn look(&self, leases: &Leases) {
+    fn try_advance(&self, leases: &Leases) {
         let members = self.members();
-        let reached = members.reached().unwrap_or_default();
-        if reached > *self.inner.settled.borrow() && leases.all(|node| members.speak_for(node)) {
+        let reached = members.min_revision().unwrap_or_default();
+        if reached > *self.inner.settled.borrow() && leases.all_live_nodes(|node| members.covers_node(node)) {
             self.settle(reached);
         }
     }
 
     /// On the leader, processes a member's reports until the stream ends.
-    pub(crate) async fn hear(
+    pub(crate) async fn receive_reports(
         &self,
         leases: &Leases,
         mut reports: impl Stream<Item = Result<NodesReached, Status>> + Unpin,
@@ -127,7 +129,7 @@ impl Barrier {
         let place = {
             let mut members = self.members();
             members.number += 1;
-            Place {
+            Registration {
                 barrier: self.clone(),
                 number: members.number,
             }
@@ -139,26 +141,26 @@ impl Barrier {
             let report = tokio::select! {
                 biased;
                 report = reports.next() => report,
-                () = tokio::time::sleep(PAUSE), if held_up => {
-                    self.look(leases);
+                () = tokio::time::sleep(RETRY_INTERVAL), if held_up => {
+                    self.try_advance(leases);
                     continue;
                 }
             };
             let Some(Ok(report)) = report else { return };
             let mut members = self.members();
-            let speaker = members.speaking.entry(place.number).or_default();
+            let member_report = members.reports.entry(place.number).or_default();
             revision = report.revision;
-            speaker.revision = revision;
+            member_report.revision = revision;
             if report.nodes_changed {
-                speaker.nodes = report.nodes.into_iter().collect();
+                member_report.nodes = report.nodes.into_iter().collect();
             }
             drop(members);
-            self.look(leases);
+            self.try_advance(leases);
         }
     }
 
     /// Streams the settled revision to a member until it disconnects.
-    pub(crate) async fn answer(&self, answers: &mpsc::Sender<Result<Settled, Status>>) {
+    pub(crate) async fn stream_settled(&self, answers: &mpsc::Sender<Result<Settled, Status>>) {
         let mut settled = self.settled();
         settled.mark_changed();
         while settled.changed().await.is_ok() {
@@ -170,7 +172,7 @@ impl Barrier {
     }
 
     /// Reports this member's nodes to the current leader until the future is dropped.
-    pub(crate) async fn follow(
+    pub(crate) async fn run(
         self,
         node: Node,
         leases: Leases,
@@ -181,10 +183,11 @@ impl Barrier {
         loop {
             let leader = leadership.borrow_and_update().leader;
             let speaking = async {
-                if let Some(leader) = leader.filter(|_| node.stale().level() >= LEVEL) {
-                    self.speak(&node, leader, &leases, &sessions, &items).await;
+                if let Some(leader) = leader.filter(|_| node.local_state().level() >= LEVEL) {
+                    self.report_to_leader(&node, leader, &leases, &sessions, &items)
+                        .await;
                 }
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_INTERVAL).await;
             };
             tokio::select! {
                 biased;
@@ -194,7 +197,7 @@ impl Barrier {
         }
     }
 
-    async fn speak(
+    async fn report_to_leader(
         &self,
         node: &Node,
         leader: MemberId,
@@ -202,12 +205,12 @@ impl Barrier {
         sessions: &Sessions,
         items: &watch::Receiver<Items>,
     ) {
-        let (say, said) = mpsc::channel(1);
-        let reporting = report(sessions, items, say);
+        let (sender, receiver) = mpsc::channel(1);
+        let reporting = report(sessions, items, sender);
         if leader == node.id() {
             tokio::select! {
                 biased;
-                () = self.hear(leases, ReceiverStream::new(said).map(Ok)) => {}
+                () = self.receive_reports(leases, ReceiverStream::new(receiver).map(Ok)) => {}
                 () = reporting => {}
             }
             return;
@@ -216,8 +219,10 @@ impl Barrier {
             return;
         };
         let listening = async {
-            let answers = RelayClient::new(channel).barrier(ReceiverStream::new(said)).await;
-            self.listen(answers?.into_inner()).await
+            let answers = RelayClient::new(channel)
+                .barrier(ReceiverStream::new(receiver))
+                .await;
+            self.receive_settled(answers?.into_inner()).await
         };
         tokio::select! {
             biased;
@@ -230,7 +235,7 @@ impl Barrier {
         }
     }
 
-    async fn listen(&self, mut answers: Streaming<Settled>) -> Result<(), Status> {
+    async fn receive_settled(&self, mut answers: Streaming<Settled>) -> Result<(), Status> {
         while let Some(Settled { revision }) = answers.message().await? {
             self.settle(revision);
         }
@@ -239,16 +244,18 @@ impl Barrier {
 }
 
 /// Sends the revision that this member's nodes have applied whenever it changes, until the receiver is dropped.
-async fn report(sessions: &Sessions, items: &watch::Receiver<Items>, say: mpsc::Sender<NodesReached>) {
+async fn report(sessions: &Sessions, items: &watch::Receiver<Items>, sender: mpsc::Sender<NodesReached>) {
     let (mut last, mut known) = (None, None);
     loop {
         // Read the items first, so that a session that has not acknowledged them yet counts as behind.
         let (revision, changed) = {
             let items = items.borrow();
-            (items.revision(), items.changed())
+            (items.revision(), items.last_change())
         };
         let (version, nodes) = sessions.nodes(known);
-        let behind = sessions.reached().filter(|reached| *reached < changed);
+        let behind = sessions
+            .min_applied_revision()
+            .filter(|reached| *reached < changed);
         let report = NodesReached {
             revision: behind.unwrap_or(revision),
             nodes_changed: nodes.is_some(),
@@ -256,12 +263,12 @@ async fn report(sessions: &Sessions, items: &watch::Receiver<Items>, say: mpsc::
         };
         if report.nodes_changed || last != Some(report.revision) {
             (last, known) = (Some(report.revision), Some(version));
-            if say.send(report).await.is_err() {
+            if sender.send(report).await.is_err() {
                 return;
             }
         }
-        sessions.moved().await;
-        tokio::time::sleep(GATHER).await;
+        sessions.changed().await;
+        tokio::time::sleep(BATCH_INTERVAL).await;
     }
 }
 
@@ -287,57 +294,61 @@ mod tests {
 
     impl Member {
         fn new(barrier: &Barrier, leases: &Leases) -> Self {
-            let (say, said) = mpsc::channel(1);
+            let (sender, receiver) = mpsc::channel(1);
             let (barrier, leases) = (barrier.clone(), leases.clone());
-            let hearing = async move { barrier.hear(&leases, ReceiverStream::new(said).map(Ok)).await };
+            let hearing = async move {
+                barrier
+                    .receive_reports(&leases, ReceiverStream::new(receiver).map(Ok))
+                    .await
+            };
             Self {
-                say,
+                say: sender,
                 _hearing: tokio::spawn(hearing),
             }
         }
 
         /// Returns once the leader has processed the report.
-        async fn says(&self, report: NodesReached) {
+        async fn send_report(&self, report: NodesReached) {
             self.say.send(report).await.unwrap();
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn it_is_settled_once_every_node_with_a_lease_is_there() {
+    async fn revision_settles_once_all_leased_nodes_applied_it() {
         let (barrier, leases) = (Barrier::default(), Leases::default());
-        leases.begin();
+        leases.start_term();
         leases.renew(["n1", "n2", "n3"].map(str::to_owned).into());
         let settled = barrier.settled();
         let first = Member::new(&barrier, &leases);
         let second = Member::new(&barrier, &leases);
-        first.says(report(7, &["n1", "n2"])).await;
+        first.send_report(report(7, &["n1", "n2"])).await;
         assert_eq!(*settled.borrow(), 0, "no member reports n3");
-        second.says(report(5, &["n3"])).await;
+        second.send_report(report(5, &["n3"])).await;
         assert_eq!(*settled.borrow(), 5);
         second
-            .says(NodesReached {
+            .send_report(NodesReached {
                 revision: 9,
                 ..NodesReached::default()
             })
             .await;
         assert_eq!(*settled.borrow(), 7);
         let idle = Member::new(&barrier, &leases);
-        idle.says(report(2, &[])).await;
-        first.says(report(8, &["n1", "n2"])).await;
+        idle.send_report(report(2, &[])).await;
+        first.send_report(report(8, &["n1", "n2"])).await;
         assert_eq!(*settled.borrow(), 8, "a member without nodes is ignored");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_node_holds_it_up_for_as_long_as_it_has_a_lease() {
+    async fn node_blocks_barrier_until_its_lease_expires() {
         let (barrier, leases) = (Barrier::default(), Leases::default());
-        leases.begin();
+        leases.start_term();
         leases.renew(["n1", "n2"].map(str::to_owned).into());
         let mut settled = barrier.settled();
         let (first, second) = (Member::new(&barrier, &leases), Member::new(&barrier, &leases));
-        first.says(report(3, &["n1"])).await;
-        second.says(report(3, &["n2"])).await;
-        first.says(report(6, &["n1"])).await;
+        first.send_report(report(3, &["n1"])).await;
+        second.send_report(report(3, &["n2"])).await;
+        first.send_report(report(6, &["n1"])).await;
         assert_eq!(*settled.borrow_and_update(), 3);
         drop(second);
         let began = Instant::now();
@@ -345,14 +356,14 @@ mod tests {
         assert_eq!(*settled.borrow(), 6);
         let lease = Duration::from_millis(state::LEASE_MS.into());
         assert!(began.elapsed() + Duration::from_millis(10) >= lease);
-        assert!(began.elapsed() <= lease + PAUSE);
+        assert!(began.elapsed() <= lease + RETRY_INTERVAL);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_does_not_lead_settles_nothing() {
+    async fn follower_does_not_advance_barrier() {
         let (barrier, leases) = (Barrier::default(), Leases::default());
         let member = Member::new(&barrier, &leases);
-        member.says(report(3, &["n1"])).await;
+        member.send_report(report(3, &["n1"])).await;
         assert_eq!(*barrier.settled().borrow(), 0);
     }
 }

@@ -11,7 +11,7 @@ use futures_util::stream::{self, FuturesUnordered};
 use futures_util::{Stream, StreamExt};
 use rpc::v1::relay_client::RelayClient;
 use rpc::v1::{CallDown, CallOpen, CallerIdentity, CarryDown, CarryUp, Open, call_down, carry_up, open};
-use state::rbac::Who;
+use state::rbac::RbacUser;
 use tokio::sync::{mpsc, oneshot, watch};
 use tonic::{Code, Status, Streaming};
 
@@ -28,7 +28,7 @@ const FRAMES_MAX: usize = 16;
 
 /// Opens calls to nodes through whichever member holds their session.
 #[derive(Clone)]
-pub(crate) struct Calls {
+pub(crate) struct NodeCalls {
     node: Node,
     sessions: Sessions,
 }
@@ -42,7 +42,7 @@ pub(crate) struct Call {
     pub(crate) down: mpsc::Sender<CarryDown>,
 }
 
-impl Calls {
+impl NodeCalls {
     /// Uses this member's sessions and, through `node`, those of the other members.
     pub(crate) fn new(node: Node, sessions: Sessions) -> Self {
         Self { node, sessions }
@@ -51,7 +51,7 @@ impl Calls {
     /// Opens a call to a node. Fails with UNAVAILABLE if the node has no session or does not respond in time.
     pub(crate) async fn open(
         &self,
-        who: &Who,
+        who: &RbacUser,
         node: &str,
         call: open::Call,
         pod_uid: &str,
@@ -61,15 +61,15 @@ impl Calls {
             pod_uid: pod_uid.to_owned(),
             call: Some(call),
         };
-        match self.open_here(node, open.clone()).await {
-            Err(status) if status.code() == Code::NotFound => self.open_elsewhere(who, node, open).await,
+        match self.open_local(node, open.clone()).await {
+            Err(status) if status.code() == Code::NotFound => self.open_via_peers(who, node, open).await,
             opened => opened,
         }
     }
 
     /// Opens a call to a node whose session is on this member. Fails with NOT_FOUND otherwise.
-    pub(crate) async fn open_here(&self, node: &str, open: Open) -> Result<Call, Status> {
-        let carried = self.sessions.ask(node, open)?;
+    pub(crate) async fn open_local(&self, node: &str, open: Open) -> Result<Call, Status> {
+        let carried = self.sessions.request_call(node, open)?;
         match tokio::time::timeout(OPEN_TIMEOUT, carried).await {
             Ok(Ok(call)) => Ok(call),
             Ok(Err(_)) => Err(Status::unavailable(format!(
@@ -83,12 +83,12 @@ impl Calls {
     }
 
     /// Tries all other members concurrently, since any of them may hold the session.
-    async fn open_elsewhere(&self, who: &Who, node: &str, open: Open) -> Result<Call, Status> {
+    async fn open_via_peers(&self, who: &RbacUser, node: &str, open: Open) -> Result<Call, Status> {
         let members = self.node.members().into_iter().map(|info| info.id);
         let others: Vec<MemberId> = members.filter(|id| *id != self.node.id()).collect();
         let mut tries: FuturesUnordered<_> = others
             .into_iter()
-            .map(|id| self.open_at(id, who, node, open.clone()))
+            .map(|id| self.open_via_member(id, who, node, open.clone()))
             .collect();
         let mut failed = Status::unavailable(format!(
             "node {node} has no session with any controller: its agent is not running or can't reach them"
@@ -110,7 +110,13 @@ impl Calls {
         Err(failed)
     }
 
-    async fn open_at(&self, id: MemberId, who: &Who, node: &str, open: Open) -> Result<Call, Status> {
+    async fn open_via_member(
+        &self,
+        id: MemberId,
+        who: &RbacUser,
+        node: &str,
+        open: Open,
+    ) -> Result<Call, Status> {
         let unusable = || Status::not_found(format!("controller {id} can't be reached"));
         let channel: Channel = self
             .node
@@ -130,7 +136,7 @@ impl Calls {
         let calling = client.call(frames_to_member(open, begun));
         let answer = tokio::time::timeout(RELAY_TIMEOUT, calling).await;
         let answer = answer.map_err(|_| Status::unavailable(format!("controller {id} did not answer")))??;
-        let (call, downward) = join(answer.into_inner());
+        let (call, downward) = create_channels(answer.into_inner());
         if begin.send(downward).is_err() {
             return Err(Status::unavailable(format!("controller {id} ended the call")));
         }
@@ -139,71 +145,80 @@ impl Calls {
 }
 
 /// Builds the request stream for another member: `open`, the frames once the call has started, and `finish` unless the client cancelled.
-fn frames_to_member(open: CallOpen, begun: oneshot::Receiver<Downward>) -> impl Stream<Item = CallDown> {
-    enum Feed {
-        Waiting(oneshot::Receiver<Downward>),
-        Going(Downward),
-        Over,
+fn frames_to_member(open: CallOpen, begun: oneshot::Receiver<Downstream>) -> impl Stream<Item = CallDown> {
+    enum RequestStreamState {
+        Waiting(oneshot::Receiver<Downstream>),
+        Going(Downstream),
+        CallOutcome,
     }
     let frame = |frame| CallDown { frame: Some(frame) };
     let first = stream::iter([frame(call_down::Frame::Open(open))]);
-    first.chain(stream::unfold(Feed::Waiting(begun), move |feed| async move {
-        let mut downward = match feed {
-            Feed::Waiting(begun) => begun.await.ok()?, // the call never began
-            Feed::Going(downward) => downward,
-            Feed::Over => return None,
-        };
-        match downward.next().await {
-            Down::Frame(next) => Some((frame(call_down::Frame::Down(next)), Feed::Going(downward))),
-            Down::Finish => Some((frame(call_down::Frame::Finish(true)), Feed::Over)),
-            Down::GivenUp | Down::Ended => None,
-        }
-    }))
+    first.chain(stream::unfold(
+        RequestStreamState::Waiting(begun),
+        move |feed| async move {
+            let mut downward = match feed {
+                RequestStreamState::Waiting(begun) => begun.await.ok()?, // the call never began
+                RequestStreamState::Going(downward) => downward,
+                RequestStreamState::CallOutcome => return None,
+            };
+            match downward.next().await {
+                DownstreamEvent::Frame(next) => Some((
+                    frame(call_down::Frame::Down(next)),
+                    RequestStreamState::Going(downward),
+                )),
+                DownstreamEvent::Finish => Some((
+                    frame(call_down::Frame::Finish(true)),
+                    RequestStreamState::CallOutcome,
+                )),
+                DownstreamEvent::Cancelled | DownstreamEvent::Ended => None,
+            }
+        },
+    ))
 }
 
 /// How a call ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Over {
-    NotYet,
+enum CallOutcome {
+    Pending,
     /// The client cancelled.
-    Left,
+    Cancelled,
     /// The node finished its response.
     Ended,
 }
 
 /// The next event in the direction of the node.
-pub(crate) enum Down {
+pub(crate) enum DownstreamEvent {
     /// A frame to send.
     Frame(CarryDown),
     /// The client half-closed. The node may continue to respond.
     Finish,
     /// The client cancelled.
-    GivenUp,
+    Cancelled,
     /// The node's side has ended.
     Ended,
 }
 
 /// The frames that go to the node.
-pub(crate) struct Downward {
+pub(crate) struct Downstream {
     frames: mpsc::Receiver<CarryDown>,
     /// The sender of the opposite direction, used to detect whether the client is still connected.
     up: mpsc::WeakSender<Result<CarryUp, Status>>,
-    over: watch::Receiver<Over>,
+    over: watch::Receiver<CallOutcome>,
 }
 
-impl Downward {
-    pub(crate) async fn next(&mut self) -> Down {
+impl Downstream {
+    pub(crate) async fn next(&mut self) -> DownstreamEvent {
         tokio::select! {
             biased;
-            end = ended(&mut self.over) => end,
+            end = wait_for_end(&mut self.over) => end,
             frame = self.frames.recv() => match frame {
-                Some(frame) => Down::Frame(frame),
+                Some(frame) => DownstreamEvent::Frame(frame),
                 None => match self.up.upgrade() {
                     // A cancelling client drops both ends, which must not be mistaken for a half-close.
-                    Some(up) if up.is_closed() => Down::GivenUp,
-                    Some(_) => Down::Finish,
+                    Some(up) if up.is_closed() => DownstreamEvent::Cancelled,
+                    Some(_) => DownstreamEvent::Finish,
                     // The opposite direction has just ended and is about to publish its outcome.
-                    None => ended(&mut self.over).await,
+                    None => wait_for_end(&mut self.over).await,
                 },
             },
         }
@@ -211,40 +226,47 @@ impl Downward {
 }
 
 /// Waits for the opposite direction to end and returns its outcome.
-async fn ended(over: &mut watch::Receiver<Over>) -> Down {
-    match over.wait_for(|over| *over != Over::NotYet).await.as_deref() {
-        Ok(Over::Left) => Down::GivenUp,
-        Ok(Over::Ended | Over::NotYet) | Err(_) => Down::Ended,
+async fn wait_for_end(over: &mut watch::Receiver<CallOutcome>) -> DownstreamEvent {
+    match over
+        .wait_for(|over| *over != CallOutcome::Pending)
+        .await
+        .as_deref()
+    {
+        Ok(CallOutcome::Cancelled) => DownstreamEvent::Cancelled,
+        Ok(CallOutcome::Ended | CallOutcome::Pending) | Err(_) => DownstreamEvent::Ended,
     }
 }
 
 /// Creates both directions of a call whose responses arrive on `inbound`.
-pub(crate) fn join(inbound: Streaming<CarryUp>) -> (Call, Downward) {
+pub(crate) fn create_channels(inbound: Streaming<CarryUp>) -> (Call, Downstream) {
     let (down, frames) = mpsc::channel(FRAMES_MAX);
     let (answers, up) = mpsc::channel(FRAMES_MAX);
-    let (over, ended) = watch::channel(Over::NotYet);
-    let downward = Downward {
+    let (over, ended) = watch::channel(CallOutcome::Pending);
+    let downward = Downstream {
         frames,
         up: answers.downgrade(),
         over: ended,
     };
     tokio::spawn(async move {
-        let end = upward(inbound, answers).await;
+        let end = forward_responses(inbound, answers).await;
         over.send_replace(end);
     });
     (Call { up, down }, downward)
 }
 
-async fn upward(mut inbound: Streaming<CarryUp>, up: mpsc::Sender<Result<CarryUp, Status>>) -> Over {
+async fn forward_responses(
+    mut inbound: Streaming<CarryUp>,
+    up: mpsc::Sender<Result<CarryUp, Status>>,
+) -> CallOutcome {
     loop {
         let message = tokio::select! {
             biased;
-            () = up.closed() => return Over::Left,
+            () = up.closed() => return CallOutcome::Cancelled,
             message = inbound.message() => message,
         };
         let answer = match message {
-            Ok(None) => return Over::Ended,
-            Ok(Some(frame)) => answer(frame),
+            Ok(None) => return CallOutcome::Ended,
+            Ok(Some(frame)) => frame_to_result(frame),
             // Report a transport error as UNAVAILABLE, because a retry may reach the node through another member.
             Err(status) if std::error::Error::source(&status).is_some() => Err(Status::unavailable(format!(
                 "the connection to the node has ended: {}",
@@ -254,16 +276,16 @@ async fn upward(mut inbound: Streaming<CarryUp>, up: mpsc::Sender<Result<CarryUp
         };
         let last = answer.is_err();
         if up.send(answer).await.is_err() {
-            return Over::Left;
+            return CallOutcome::Cancelled;
         }
         if last {
-            return Over::Ended;
+            return CallOutcome::Ended;
         }
     }
 }
 
 /// Converts an agent's error frame into a `Status` and passes other frames through.
-fn answer(frame: CarryUp) -> Result<CarryUp, Status> {
+fn frame_to_result(frame: CarryUp) -> Result<CarryUp, Status> {
     match frame.frame {
         Some(carry_up::Frame::Error(error)) => Err(match Code::from_i32(error.code) {
             Code::Ok => Status::internal("the node failed without a reason"),
@@ -281,7 +303,7 @@ mod tests {
     use super::*;
 
     fn error(code: i32) -> Result<CarryUp, Status> {
-        answer(CarryUp {
+        frame_to_result(CarryUp {
             frame: Some(carry_up::Frame::Error(CallError {
                 code,
                 message: "why".to_owned(),
@@ -290,24 +312,24 @@ mod tests {
     }
 
     #[test]
-    fn a_nodes_failure_becomes_the_calls() {
+    fn node_error_frame_becomes_call_status() {
         let status = error(5).unwrap_err();
         assert_eq!((status.code(), status.message()), (Code::NotFound, "why"));
         assert_eq!(error(0).unwrap_err().code(), Code::Internal);
         assert_eq!(error(99).unwrap_err().code(), Code::Unknown);
-        assert!(answer(CarryUp { frame: None }).is_err());
+        assert!(frame_to_result(CarryUp { frame: None }).is_err());
     }
 
-    fn ends() -> (
+    fn call_channels() -> (
         Call,
-        Downward,
+        Downstream,
         mpsc::Sender<Result<CarryUp, Status>>,
-        watch::Sender<Over>,
+        watch::Sender<CallOutcome>,
     ) {
         let (down, frames) = mpsc::channel(FRAMES_MAX);
         let (answers, up) = mpsc::channel(FRAMES_MAX);
-        let (over, ended) = watch::channel(Over::NotYet);
-        let downward = Downward {
+        let (over, ended) = watch::channel(CallOutcome::Pending);
+        let downward = Downstream {
             frames,
             up: answers.downgrade(),
             over: ended,
@@ -316,35 +338,36 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_dropped_end_is_good_while_the_client_listens_and_given_up_otherwise() {
-        let (call, mut downward, _answers, _over) = ends();
+    async fn dropped_sender_half_closes_unless_client_disconnected() {
+        let (call, mut downward, _answers, _over) = call_channels();
         call.down.send(CarryDown::default()).await.unwrap();
         drop(call.down);
-        assert!(matches!(downward.next().await, Down::Frame(_)));
-        assert!(matches!(downward.next().await, Down::Finish));
+        assert!(matches!(downward.next().await, DownstreamEvent::Frame(_)));
+        assert!(matches!(downward.next().await, DownstreamEvent::Finish));
         drop(call.up);
 
-        let (call, mut downward, _answers, _over) = ends();
+        let (call, mut downward, _answers, _over) = call_channels();
         drop(call);
-        assert!(matches!(downward.next().await, Down::GivenUp));
+        assert!(matches!(downward.next().await, DownstreamEvent::Cancelled));
     }
 
     #[tokio::test]
-    async fn leaving_is_not_taken_for_a_good_end_before_it_is_told() {
-        let (call, mut downward, answers, over) = ends();
+    async fn cancellation_is_not_mistaken_for_half_close() {
+        let (call, mut downward, answers, over) = call_channels();
         drop(call);
-        drop(answers); // what `upward` does first when it returns
-        let (next, _) = tokio::join!(biased; downward.next(), async { over.send_replace(Over::Left) });
-        assert!(matches!(next, Down::GivenUp));
+        drop(answers); // what `forward_responses` does first when it returns
+        let (next, _) =
+            tokio::join!(biased; downward.next(), async { over.send_replace(CallOutcome::Cancelled) });
+        assert!(matches!(next, DownstreamEvent::Cancelled));
     }
 
     #[tokio::test]
-    async fn leaving_comes_before_frames_that_wait() {
-        let (call, mut downward, _answers, over) = ends();
+    async fn cancellation_overtakes_queued_frames() {
+        let (call, mut downward, _answers, over) = call_channels();
         call.down.send(CarryDown::default()).await.unwrap();
-        over.send_replace(Over::Left);
-        assert!(matches!(downward.next().await, Down::GivenUp));
-        over.send_replace(Over::Ended);
-        assert!(matches!(downward.next().await, Down::Ended));
+        over.send_replace(CallOutcome::Cancelled);
+        assert!(matches!(downward.next().await, DownstreamEvent::Cancelled));
+        over.send_replace(CallOutcome::Ended);
+        assert!(matches!(downward.next().await, DownstreamEvent::Ended));
     }
 }

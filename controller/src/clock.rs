@@ -53,7 +53,7 @@ impl TimeProvider for TlsClock {
 }
 
 /// Formats a time as RFC 3339: `2026-01-31T10:00:00.5Z`.
-pub(crate) fn text(now_ms: i64) -> String {
+pub(crate) fn format_rfc3339(now_ms: i64) -> String {
     jiff::Timestamp::from_millisecond(now_ms).map_or_else(|_| now_ms.to_string(), |time| time.to_string())
 }
 

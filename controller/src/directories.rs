@@ -14,7 +14,7 @@ pub fn service_user(users: &str) -> Option<(u32, u32)> {
 }
 
 /// Creates a directory for the service, like `deploy/controller/setup`. An existing directory is not changed.
-pub fn make_for((user, group): (u32, u32), directory: &Path) -> std::io::Result<()> {
+pub fn create_owned_by((user, group): (u32, u32), directory: &Path) -> std::io::Result<()> {
     if directory.exists() {
         return Ok(());
     }
@@ -34,27 +34,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_services_user_is_found_by_its_whole_name() {
+    fn service_user_is_matched_by_exact_name() {
         let users = "root:x:0:0:root:/root:/bin/sh\nbulkheads:x:7:7::/:/bin/sh\nbulkhead:x:998:997:Bulkhead:/var:/sbin/nologin\n";
         assert_eq!(service_user(users), Some((998, 997)));
         assert_eq!(service_user("root:x:0:0:root:/root:/bin/sh\n"), None);
     }
 
     #[test]
-    fn a_directory_that_was_removed_is_the_services_again() {
+    fn recreated_directory_is_owned_by_service_user() {
         if !rustix::process::geteuid().is_root() {
             return; // only root can chown
         }
         let top = tempfile::tempdir().unwrap();
         let directory = top.path().join("bulkhead/controller");
-        make_for((12_345, 12_346), &directory).unwrap();
+        create_owned_by((12_345, 12_346), &directory).unwrap();
         let seen = |path: &Path| {
             let seen = std::fs::metadata(path).unwrap();
             (seen.uid(), seen.gid(), seen.mode() & 0o777)
         };
         assert_eq!(seen(&directory), (12_345, 12_346, 0o700));
         assert_eq!(seen(&top.path().join("bulkhead")), (0, 0, 0o755));
-        make_for((1, 1), &directory).unwrap();
+        create_owned_by((1, 1), &directory).unwrap();
         assert_eq!(
             seen(&directory),
             (12_345, 12_346, 0o700),

@@ -12,36 +12,36 @@ use tokio::sync::broadcast;
 use tokio::sync::broadcast::error::RecvError;
 
 use crate::clock;
-use crate::raft::{Changed, Node};
+use crate::raft::{Node, StateChange};
 
 /// Histogram buckets from 0.1 ms to 6 s.
-pub(crate) const SECONDS: [f64; 17] = [
+pub(crate) const LATENCY_BUCKETS: [f64; 17] = [
     0.0001, 0.0002, 0.0004, 0.0008, 0.0016, 0.0032, 0.0064, 0.0128, 0.0256, 0.0512, 0.1024, 0.2048, 0.4096,
     0.8192, 1.6384, 3.2768, 6.5536,
 ];
 /// Histogram buckets from 10 ms to 5 minutes, for operations that include image pulls.
-const LONG_SECONDS: [f64; 16] = [
+const POD_START_BUCKETS: [f64; 16] = [
     0.01, 0.02, 0.04, 0.08, 0.16, 0.32, 0.64, 1.28, 2.56, 5.12, 10.24, 20.48, 40.96, 81.92, 163.84, 327.68,
 ];
 
 /// Labels for an API call.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub(crate) struct Call {
+pub(crate) struct RequestLabels {
     call: &'static str,
 }
 
 /// Labels for an API call and its status code.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub(crate) struct Answer {
+pub(crate) struct ResponseLabels {
     call: &'static str,
-    code: Outcome,
+    code: CodeLabel,
 }
 
 /// A gRPC status code, encoded by name.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Outcome(tonic::Code);
+struct CodeLabel(tonic::Code);
 
-impl EncodeLabelValue for Outcome {
+impl EncodeLabelValue for CodeLabel {
     fn encode(&self, encoder: &mut LabelValueEncoder<'_>) -> std::fmt::Result {
         EncodeLabelValue::encode(&format!("{:?}", self.0), encoder)
     }
@@ -49,90 +49,92 @@ impl EncodeLabelValue for Outcome {
 
 /// Labels for a stage of pod startup.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub(crate) struct Stage {
+pub(crate) struct PodStartLabels {
     until: &'static str,
 }
 
-type Timed<Labels> = Family<Labels, Histogram, fn() -> Histogram>;
+type HistogramFamily<Labels> = Family<Labels, Histogram, fn() -> Histogram>;
 
 /// The process's metrics. Clones share state.
 #[derive(Clone, Debug)]
-pub(crate) struct Figures {
-    pub(crate) answers: Family<Answer, Counter>,
-    pub(crate) answering: Timed<Call>,
-    pub(crate) pod_starts: Timed<Stage>,
+pub(crate) struct ProcessMetrics {
+    pub(crate) responses: Family<ResponseLabels, Counter>,
+    pub(crate) request_durations: HistogramFamily<RequestLabels>,
+    pub(crate) pod_starts: HistogramFamily<PodStartLabels>,
     /// Iterations of the leader's reconcile loop.
-    pub(crate) passes: Counter,
+    pub(crate) loop_iterations: Counter,
     /// The values from the last iteration of the leader's loop, or 0 on a follower.
-    lost: Arc<AtomicI64>,
-    unplaced: Arc<AtomicI64>,
+    lost_nodes: Arc<AtomicI64>,
+    unschedulable_pods: Arc<AtomicI64>,
 }
 
-impl Default for Figures {
+impl Default for ProcessMetrics {
     fn default() -> Self {
         Self {
-            answers: Family::default(),
-            answering: Family::new_with_constructor(|| Histogram::new(SECONDS)),
-            pod_starts: Family::new_with_constructor(|| Histogram::new(LONG_SECONDS)),
-            passes: Counter::default(),
-            lost: Arc::default(),
-            unplaced: Arc::default(),
+            responses: Family::default(),
+            request_durations: Family::new_with_constructor(|| Histogram::new(LATENCY_BUCKETS)),
+            pod_starts: Family::new_with_constructor(|| Histogram::new(POD_START_BUCKETS)),
+            loop_iterations: Counter::default(),
+            lost_nodes: Arc::default(),
+            unschedulable_pods: Arc::default(),
         }
     }
 }
 
-impl Figures {
+impl ProcessMetrics {
     /// Records a response or the start of a streaming response. `call` must be a method name from the schema, to bound the label
     /// cardinality.
-    pub(crate) fn answered(&self, call: &'static str, code: tonic::Code, took: Duration) {
-        let code = Outcome(code);
-        self.answers.get_or_create(&Answer { call, code }).inc();
-        let call = Call { call };
-        self.answering.get_or_create(&call).observe(took.as_secs_f64());
+    pub(crate) fn record_response(&self, call: &'static str, code: tonic::Code, took: Duration) {
+        let code = CodeLabel(code);
+        self.responses.get_or_create(&ResponseLabels { call, code }).inc();
+        let call = RequestLabels { call };
+        self.request_durations
+            .get_or_create(&call)
+            .observe(took.as_secs_f64());
     }
 
     /// Records one iteration of the leader's loop.
-    pub(crate) fn pass(&self, lost: usize, unplaced: usize) {
-        self.passes.inc();
-        self.lost.store(lost as i64, Ordering::Relaxed);
-        self.unplaced.store(unplaced as i64, Ordering::Relaxed);
+    pub(crate) fn record_iteration(&self, lost: usize, unplaced: usize) {
+        self.loop_iterations.inc();
+        self.lost_nodes.store(lost as i64, Ordering::Relaxed);
+        self.unschedulable_pods.store(unplaced as i64, Ordering::Relaxed);
     }
 
     /// Resets the leader's gauges when another member leads.
-    pub(crate) fn follow(&self) {
-        self.lost.store(0, Ordering::Relaxed);
-        self.unplaced.store(0, Ordering::Relaxed);
+    pub(crate) fn reset_leader_gauges(&self) {
+        self.lost_nodes.store(0, Ordering::Relaxed);
+        self.unschedulable_pods.store(0, Ordering::Relaxed);
     }
 
     /// Returns the number of unresponsive nodes.
-    pub(crate) fn lost(&self) -> i64 {
-        self.lost.load(Ordering::Relaxed)
+    pub(crate) fn lost_nodes(&self) -> i64 {
+        self.lost_nodes.load(Ordering::Relaxed)
     }
 
     /// Returns the number of unschedulable pods.
-    pub(crate) fn unplaced(&self) -> i64 {
-        self.unplaced.load(Ordering::Relaxed)
+    pub(crate) fn unschedulable_pods(&self) -> i64 {
+        self.unschedulable_pods.load(Ordering::Relaxed)
     }
 
     /// On the leader, measures each pod's time from creation to its first running container. Runs until consensus stops.
-    pub(crate) async fn follow_pods(self, node: Node) {
-        let mut changes: broadcast::Receiver<Changed> = node.changes();
+    pub(crate) async fn observe_pod_starts(self, node: Node) {
+        let mut changes: broadcast::Receiver<StateChange> = node.changes();
         loop {
             let set = match changes.recv().await {
-                Ok(Changed::By(set)) => set,
+                Ok(StateChange::Transactions(set)) => set,
                 // The metrics miss some pods in this case.
-                Ok(Changed::All) | Err(RecvError::Lagged(_)) => continue,
+                Ok(StateChange::Replaced) | Err(RecvError::Lagged(_)) => continue,
                 Err(RecvError::Closed) => return,
             };
             if !node.leadership().borrow().is_me {
                 continue;
             }
             let now = clock::now_ms();
-            for pod in set.iter().flatten().filter_map(state::Change::began) {
+            for pod in set.iter().flatten().filter_map(state::Change::pod_start_times) {
                 let scheduled = pod.scheduled_ms.saturating_sub(pod.created_ms).max(0);
                 let running = now.saturating_sub(pod.created_ms).max(0);
                 for (until, ms) in [("scheduled", scheduled), ("running", running)] {
-                    let stage = Stage { until };
+                    let stage = PodStartLabels { until };
                     self.pod_starts.get_or_create(&stage).observe(ms as f64 / 1000.0);
                 }
                 tracing::info!(

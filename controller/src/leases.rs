@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use reconcile::{Lease, NodeLiveness};
 use rpc::v1::relay_client::RelayClient;
 use rpc::v1::{RenewLeasesRequest, RenewLeasesResponse};
-use reconcile::{Lease, World};
 use state::{LEASE_MS, State};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
@@ -17,14 +17,14 @@ use tokio::time::Instant;
 use crate::raft::Node;
 
 /// How long a node counts as alive after its last heartbeat.
-pub(crate) fn lease(state: &State) -> Duration {
+pub(crate) fn lease_duration(state: &State) -> Duration {
     Duration::from_millis(state.lease_ms().into())
 }
 
 /// The heartbeat interval: a third of the lease, so that one lost heartbeat is harmless. It is also the timeout of a renewal and of the
 /// leader's quorum check, because the next heartbeat supersedes a slower one.
-pub(crate) fn heartbeat(state: &State) -> Duration {
-    lease(state) / 3
+pub(crate) fn heartbeat_interval(state: &State) -> Duration {
+    lease_duration(state) / 3
 }
 
 /// The capacity of a member's renewal queue: one per possible session. Further renewals are not granted.
@@ -34,75 +34,75 @@ const BATCH_MAX: usize = 4096;
 
 /// A node's last heartbeat in this leader's term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Heard {
+enum LastHeartbeat {
     /// No heartbeat since this instant. The node may be alive and hold a lease from the previous leader.
-    NotSince(Instant),
+    NoneSince(Instant),
     /// The time of the last heartbeat.
     At(Instant),
 }
 
-impl Heard {
-    fn end(self, lease: Duration) -> Instant {
+impl LastHeartbeat {
+    fn expiry(self, lease: Duration) -> Instant {
         match self {
-            Self::NotSince(at) | Self::At(at) => at + lease,
+            Self::NoneSince(at) | Self::At(at) => at + lease,
         }
     }
 }
 
 /// The leader's record of heartbeats. The caller supplies the time.
 #[derive(Debug)]
-struct Table {
+struct LeaseTable {
     /// When this member became the leader.
     began: Instant,
     /// Whether a snapshot was taken in this term. Nodes that appear after the first snapshot have joined since.
-    asked: bool,
+    was_queried: bool,
     /// The lease duration of the last snapshot, which decides when nodes are lost. The default before the first snapshot.
-    lease: Duration,
-    nodes: BTreeMap<String, Heard>,
+    lease_duration: Duration,
+    nodes: BTreeMap<String, LastHeartbeat>,
 }
 
-impl Table {
+impl LeaseTable {
     fn new(began: Instant) -> Self {
         Self {
             began,
-            asked: false,
-            lease: Duration::from_millis(LEASE_MS.into()),
+            was_queried: false,
+            lease_duration: Duration::from_millis(LEASE_MS.into()),
             nodes: BTreeMap::new(),
         }
     }
 
     /// Records heartbeats. Returns whether any node has become live.
     fn renew(&mut self, nodes: Vec<String>, now: Instant) -> bool {
-        let mut news = false;
+        let mut became_live = false;
         for node in nodes {
-            let before = self.nodes.insert(node, Heard::At(now));
-            news |= !matches!(before, Some(Heard::At(at)) if now < at + self.lease);
+            let before = self.nodes.insert(node, LastHeartbeat::At(now));
+            became_live |= !matches!(before, Some(LastHeartbeat::At(at)) if now < at + self.lease_duration);
         }
-        news
+        became_live
     }
 
     /// Returns the leases of `nodes` and forgets all other nodes. A node without a heartbeat in this term is omitted until it has had a
     /// full lease to send one.
-    fn world<'a>(
+    fn snapshot<'a>(
         &mut self,
         lease: Duration,
         nodes: impl Iterator<Item = &'a str>,
         now: Instant,
         now_ms: i64,
-    ) -> World {
-        self.lease = lease;
-        let mut there = BTreeMap::new();
-        let mut world = World::default();
-        let unheard = Heard::NotSince(if self.asked { now } else { self.began });
-        self.asked = true;
+    ) -> NodeLiveness {
+        self.lease_duration = lease;
+        let mut current = BTreeMap::new();
+        let mut world = NodeLiveness::default();
+        let unheard = LastHeartbeat::NoneSince(if self.was_queried { now } else { self.began });
+        self.was_queried = true;
         for name in nodes {
-            let heard = *self.nodes.get(name).unwrap_or(&unheard);
-            there.insert(name.to_owned(), heard);
-            let end = heard.end(lease);
-            let lease = match heard {
-                Heard::At(_) if now < end => Lease::Live,
-                Heard::NotSince(_) if now < end => continue,
-                Heard::At(_) | Heard::NotSince(_) => {
+            let last_heartbeat = *self.nodes.get(name).unwrap_or(&unheard);
+            current.insert(name.to_owned(), last_heartbeat);
+            let end = last_heartbeat.expiry(lease);
+            let lease = match last_heartbeat {
+                LastHeartbeat::At(_) if now < end => Lease::Live,
+                LastHeartbeat::NoneSince(_) if now < end => continue,
+                LastHeartbeat::At(_) | LastHeartbeat::NoneSince(_) => {
                     let past_ms = i64::try_from((now - end).as_millis()).unwrap_or(i64::MAX);
                     Lease::Lost {
                         since: now_ms.saturating_sub(past_ms),
@@ -112,13 +112,16 @@ impl Table {
             };
             world.leases.insert(name.to_owned(), lease);
         }
-        self.nodes = there;
+        self.nodes = current;
         world
     }
 
     /// Returns when the next lease expires.
-    fn next_end(&self, now: Instant) -> Option<Instant> {
-        let ends = self.nodes.values().map(|heard| heard.end(self.lease));
+    fn next_expiry(&self, now: Instant) -> Option<Instant> {
+        let ends = self
+            .nodes
+            .values()
+            .map(|last_heartbeat| last_heartbeat.expiry(self.lease_duration));
         ends.filter(|end| *end > now).min()
     }
 }
@@ -132,61 +135,66 @@ pub(crate) struct Leases {
 #[derive(Default)]
 struct Inner {
     /// `None` on a follower.
-    leading: Mutex<Option<Table>>,
+    leading: Mutex<Option<LeaseTable>>,
     changed: Notify,
 }
 
 impl Leases {
-    fn leading(&self) -> MutexGuard<'_, Option<Table>> {
+    fn leading(&self) -> MutexGuard<'_, Option<LeaseTable>> {
         self.inner.leading.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Starts an empty table when this member becomes the leader.
-    pub(crate) fn begin(&self) {
-        *self.leading() = Some(Table::new(Instant::now()));
+    pub(crate) fn start_term(&self) {
+        *self.leading() = Some(LeaseTable::new(Instant::now()));
     }
 
     /// Discards the table when this member loses leadership.
-    pub(crate) fn end(&self) {
+    pub(crate) fn end_term(&self) {
         *self.leading() = None;
     }
 
-    /// Records heartbeats of these nodes. Returns false on a follower. This does not grant the leases yet: see [`renew_here`].
+    /// Records heartbeats of these nodes. Returns false on a follower. This does not grant the leases yet: see [`renew_as_leader`].
     pub(crate) fn renew(&self, nodes: Vec<String>) -> bool {
-        let news = match self.leading().as_mut() {
+        let became_live = match self.leading().as_mut() {
             Some(table) => table.renew(nodes, Instant::now()),
             None => return false,
         };
-        if news {
+        if became_live {
             self.inner.changed.notify_one();
         }
         true
     }
 
     /// Returns the leases of the nodes in `state`, for the reconciler. Empty on a follower.
-    pub(crate) fn world(&self, state: &State, now_ms: i64) -> World {
+    pub(crate) fn snapshot(&self, state: &State, now_ms: i64) -> NodeLiveness {
         match self.leading().as_mut() {
-            Some(table) => table.world(lease(state), World::nodes(state), Instant::now(), now_ms),
-            None => World::default(),
+            Some(table) => table.snapshot(
+                lease_duration(state),
+                NodeLiveness::tracked_nodes(state),
+                Instant::now(),
+                now_ms,
+            ),
+            None => NodeLiveness::default(),
         }
     }
 
     /// Whether the predicate is true for every node with a live lease. False on a follower.
-    pub(crate) fn all(&self, mut holds: impl FnMut(&str) -> bool) -> bool {
+    pub(crate) fn all_live_nodes(&self, mut holds: impl FnMut(&str) -> bool) -> bool {
         let now = Instant::now();
         let leading = self.leading();
         leading.as_ref().is_some_and(|table| {
             let mut live = table
                 .nodes
                 .iter()
-                .filter(|(_, heard)| matches!(heard, Heard::At(at) if now < *at + table.lease));
+                .filter(|(_, last_heartbeat)| matches!(last_heartbeat, LastHeartbeat::At(at) if now < *at + table.lease_duration));
             live.all(|(node, _)| holds(node))
         })
     }
 
     /// Returns when the next lease expires, unless it is renewed.
-    pub(crate) fn next_end(&self) -> Option<Instant> {
-        self.leading().as_ref()?.next_end(Instant::now())
+    pub(crate) fn next_expiry(&self) -> Option<Instant> {
+        self.leading().as_ref()?.next_expiry(Instant::now())
     }
 
     /// Resolves once a node has become live since the last call.
@@ -239,11 +247,13 @@ pub(crate) async fn forward(mut renewals: mpsc::Receiver<Renewal>, node: Node, l
         names.sort_unstable();
         names.dedup();
         let state = match renew_at_leader(&node, &leases, names).await {
-            Some(renewed) => known_since(&node, renewed).await,
+            Some(renewed) => state_after_renewal(&node, renewed).await,
             None => None,
         };
         for renewal in batch.drain(..) {
-            let granted = state.as_ref().is_some_and(|state| state.is_heard(&renewal.node));
+            let granted = state
+                .as_ref()
+                .is_some_and(|state| state.is_node_alive(&renewal.node));
             if renewal.answer.send(granted).is_err() {
                 tracing::trace!(node = renewal.node, "the session has ended meanwhile");
             }
@@ -254,18 +264,20 @@ pub(crate) async fn forward(mut renewals: mpsc::Receiver<Renewal>, node: Node, l
 /// Proof that leases were renewed by a leader that a quorum confirmed afterwards.
 pub(crate) struct Renewed {
     /// The log index that covers everything committed before the renewal. `None` from a leader of an older version.
-    pub(crate) behind: Option<u64>,
+    pub(crate) read_index: Option<u64>,
 }
 
 /// Renews leases as the leader, then runs one ReadIndex round. That round proves that there is no newer leader (which would count one lease
 /// from its election), and yields the commit index. Returns `None` if this member is not the leader or cannot confirm it in time. No lease
 /// is granted then, and the recorded heartbeats only delay expiry.
-pub(crate) async fn renew_here(node: &Node, leases: &Leases, names: Vec<String>) -> Option<Renewed> {
+pub(crate) async fn renew_as_leader(node: &Node, leases: &Leases, names: Vec<String>) -> Option<Renewed> {
     if !leases.renew(names) {
         return None;
     }
-    let behind = node.leads_behind().await?;
-    Some(Renewed { behind: Some(behind) })
+    let behind = node.confirm_leadership().await?;
+    Some(Renewed {
+        read_index: Some(behind),
+    })
 }
 
 /// Returns a state with everything that was committed before the renewal.
@@ -273,14 +285,14 @@ pub(crate) async fn renew_here(node: &Node, leases: &Leases, names: Vec<String>)
 /// A node that is marked lost in this state gets no lease until it is marked ready, because its at-most-once pods may be moving to another
 /// node. A deleted node gets none either. The session sends this state to the agent before the grant, because the local state is never
 /// older.
-async fn known_since(node: &Node, renewed: Renewed) -> Option<State> {
+async fn state_after_renewal(node: &Node, renewed: Renewed) -> Option<State> {
     let known = async {
-        match renewed.behind {
-            Some(index) => node.read_behind(index).await,
+        match renewed.read_index {
+            Some(index) => node.read_at_index(index).await,
             None => node.read().await,
         }
     };
-    match tokio::time::timeout(heartbeat(&node.stale()), known).await {
+    match tokio::time::timeout(heartbeat_interval(&node.local_state()), known).await {
         Ok(Ok(state)) => Some(state),
         Ok(Err(cause)) => {
             tracing::info!(%cause, "leases are not granted: failed to read the committed state");
@@ -295,10 +307,10 @@ async fn known_since(node: &Node, renewed: Renewed) -> Option<State> {
 
 async fn renew_at_leader(node: &Node, leases: &Leases, names: Vec<String>) -> Option<Renewed> {
     let leadership = *node.leadership().borrow();
-    let in_time = heartbeat(&node.stale());
+    let in_time = heartbeat_interval(&node.local_state());
     let leader = match leadership.leader? {
         leader if leader == node.id() => {
-            let renewed = tokio::time::timeout(in_time, renew_here(node, leases, names)).await;
+            let renewed = tokio::time::timeout(in_time, renew_as_leader(node, leases, names)).await;
             return renewed.ok().flatten();
         }
         leader => leader,
@@ -315,7 +327,7 @@ async fn renew_at_leader(node: &Node, leases: &Leases, names: Vec<String>) -> Op
     match tokio::time::timeout(in_time, call).await {
         Ok(Ok(answer)) => {
             let RenewLeasesResponse { granted, behind } = answer.into_inner();
-            granted.then_some(Renewed { behind })
+            granted.then_some(Renewed { read_index: behind })
         }
         Ok(Err(status)) => {
             tracing::info!(leader, %status, "the leader did not renew leases");
@@ -339,7 +351,7 @@ mod tests {
 
     /// A leader's table with a manual clock.
     struct Leader {
-        table: Table,
+        table: LeaseTable,
         now: Instant,
     }
 
@@ -347,7 +359,7 @@ mod tests {
         fn new() -> Self {
             let now = Instant::now();
             Self {
-                table: Table::new(now),
+                table: LeaseTable::new(now),
                 now,
             }
         }
@@ -356,9 +368,9 @@ mod tests {
             self.table.renew(vec![node.to_owned()], self.now)
         }
 
-        fn world(&mut self, nodes: &[&str]) -> BTreeMap<String, Lease> {
+        fn snapshot(&mut self, nodes: &[&str]) -> BTreeMap<String, Lease> {
             self.table
-                .world(LEASE, nodes.iter().copied(), self.now, NOW_MS)
+                .snapshot(LEASE, nodes.iter().copied(), self.now, NOW_MS)
                 .leases
         }
 
@@ -370,77 +382,77 @@ mod tests {
     const BOTH: &[&str] = &["n1", "n2"];
 
     #[test]
-    fn a_new_leader_waits_a_full_lease_before_it_calls_a_node_lost() {
+    fn new_leader_waits_full_lease_before_marking_node_lost() {
         let mut leader = Leader::new();
         leader.advance(5999);
         leader.renew("n1");
-        assert_eq!(leader.world(BOTH), [("n1".to_owned(), Lease::Live)].into());
+        assert_eq!(leader.snapshot(BOTH), [("n1".to_owned(), Lease::Live)].into());
         leader.advance(1);
         let lost = Lease::Lost {
             since: NOW_MS,
             past_ms: 0,
         };
         let expected = [("n1".to_owned(), Lease::Live), ("n2".to_owned(), lost)];
-        assert_eq!(leader.world(BOTH), expected.into());
+        assert_eq!(leader.snapshot(BOTH), expected.into());
     }
 
     #[test]
-    fn a_node_is_lost_a_lease_after_its_last_heartbeat_and_live_at_the_next() {
+    fn lease_expires_without_heartbeats_and_the_next_one_renews_it() {
         let mut leader = Leader::new();
         assert!(leader.renew("n1"));
         leader.advance(2000);
         assert!(!leader.renew("n1"), "it was live before");
-        assert_eq!(leader.table.next_end(leader.now), Some(leader.now + LEASE));
+        assert_eq!(leader.table.next_expiry(leader.now), Some(leader.now + LEASE));
         leader.advance(6500);
         let lost = Lease::Lost {
             since: NOW_MS - 500,
             past_ms: 500,
         };
-        assert_eq!(leader.world(BOTH)["n1"], lost);
-        assert_eq!(leader.world(&["n1"]).len(), 1);
-        assert_eq!(leader.table.next_end(leader.now), None);
+        assert_eq!(leader.snapshot(BOTH)["n1"], lost);
+        assert_eq!(leader.snapshot(&["n1"]).len(), 1);
+        assert_eq!(leader.table.next_expiry(leader.now), None);
         assert!(leader.renew("n1"));
-        assert_eq!(leader.world(BOTH)["n1"], Lease::Live);
+        assert_eq!(leader.snapshot(BOTH)["n1"], Lease::Live);
     }
 
     #[test]
-    fn a_node_that_joins_later_has_a_lease_to_be_heard() {
+    fn new_node_gets_a_full_lease_for_its_first_heartbeat() {
         let mut leader = Leader::new();
         leader.renew("n1");
-        assert_eq!(leader.world(&["n1"]).len(), 1);
+        assert_eq!(leader.snapshot(&["n1"]).len(), 1);
         for _ in 0..5 {
             leader.advance(2000);
             leader.renew("n1");
         }
-        assert!(!leader.world(BOTH).contains_key("n2"));
+        assert!(!leader.snapshot(BOTH).contains_key("n2"));
         leader.advance(5999);
-        assert!(!leader.world(BOTH).contains_key("n2"));
+        assert!(!leader.snapshot(BOTH).contains_key("n2"));
         leader.advance(1);
-        assert!(matches!(leader.world(BOTH)["n2"], Lease::Lost { .. }));
-        assert!(!leader.world(&["n1"]).contains_key("n2"), "it was deleted");
+        assert!(matches!(leader.snapshot(BOTH)["n2"], Lease::Lost { .. }));
+        assert!(!leader.snapshot(&["n1"]).contains_key("n2"), "it was deleted");
     }
 
     #[tokio::test]
-    async fn who_does_not_lead_renews_nothing() {
+    async fn follower_renews_no_lease() {
         let leases = Leases::default();
         let renew = || leases.renew(vec!["n1".to_owned()]);
         let world = || match leases.leading().as_mut() {
             Some(table) => {
                 table
-                    .world(LEASE, ["n1"].into_iter(), Instant::now(), NOW_MS)
+                    .snapshot(LEASE, ["n1"].into_iter(), Instant::now(), NOW_MS)
                     .leases
             }
             None => BTreeMap::new(),
         };
         assert!(!renew());
-        leases.begin();
+        leases.start_term();
         assert!(renew());
         leases.changed().await;
         assert_eq!(world()["n1"], Lease::Live);
-        leases.end();
+        leases.end_term();
         assert!(!renew());
         assert_eq!(world(), BTreeMap::new());
-        leases.begin();
+        leases.start_term();
         assert_eq!(
             world(),
             BTreeMap::new(),
@@ -452,13 +464,13 @@ mod tests {
         #[test]
         fn a_node_is_lost_exactly_when_it_was_silent_for_a_lease(beats in prop::collection::vec(0_u64..9000, 0..12)) {
             let began = Instant::now();
-            let mut table = Table::new(began);
+            let mut table = LeaseTable::new(began);
             let mut now = began;
             let mut last = None;
             for pause in beats {
                 now += Duration::from_millis(pause);
                 let since = last.unwrap_or(began);
-                let lease = table.world(LEASE, ["n1"].into_iter(), now, NOW_MS).leases.get("n1").copied();
+                let lease = table.snapshot(LEASE, ["n1"].into_iter(), now, NOW_MS).leases.get("n1").copied();
                 match lease {
                     None => prop_assert!(last.is_none() && now < began + LEASE),
                     Some(Lease::Live) => prop_assert!(last.is_some() && now < since + LEASE),

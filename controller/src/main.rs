@@ -6,18 +6,18 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context;
-use backup::key::{self, Fresh};
+use backup::key::{self, GeneratedKey};
 use clap::{Args, CommandFactory, Parser, Subcommand};
-use controller::directories::{make_for, service_user};
+use controller::directories::{create_owned_by, service_user};
 use controller::raft::{ELECTION_MS, heartbeat_ms};
 use controller::run::{RunOptions, run};
 use controller::security::renewal;
 use controller::setup::{
-    NewCluster, OfflineBackup, Places, RecoveryMode, host_port, init, issue_admin, join, recover,
+    MemberPaths, NewCluster, OfflineBackup, RecoveryMode, host_port, init, issue_admin, join, recover,
 };
 use controller::storage_keys;
-use service::log::Log;
-use service::owner::work_as;
+use service::log::LogReloader;
+use service::owner::run_as_owner;
 use state::LEASE_MS;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -30,7 +30,7 @@ const DATA_DIR: &str = "/var/lib/bulkhead/controller";
 const CONFIG_DIR: &str = "/etc/bulkhead/controller";
 const UNIT: &str = "bulkhead-controller.service";
 /// A documentation address (RFC 5737). Looking up the route to it yields the source address of the default route.
-const ANYWHERE: &str = "192.0.2.1:7443";
+const ROUTE_PROBE_ADDRESS: &str = "192.0.2.1:7443";
 
 /// The controller of a Bulkhead cluster
 #[derive(Parser)]
@@ -78,7 +78,7 @@ struct Directories {
 }
 
 #[derive(Args)]
-struct Advertised {
+struct AdvertiseArgs {
     /// Name of this controller in the cluster [default: the machine's host name]
     #[arg(long, env = "BULKHEAD_NAME")]
     name: Option<String>,
@@ -98,7 +98,7 @@ struct Init {
     #[command(flatten)]
     directories: Directories,
     #[command(flatten)]
-    advertised: Advertised,
+    advertised: AdvertiseArgs,
     /// Address range for pods
     #[arg(long, env = "BULKHEAD_POD_CIDR", default_value = "10.244.0.0/16")]
     pod_cidr: String,
@@ -118,7 +118,7 @@ struct Join {
     #[command(flatten)]
     directories: Directories,
     #[command(flatten)]
-    advertised: Advertised,
+    advertised: AdvertiseArgs,
     /// HOST:PORT of the API of a controller that is already in the cluster
     #[arg(long, env = "BULKHEAD_SERVER")]
     server: String,
@@ -211,8 +211,8 @@ struct IssueAdmin {
 }
 
 impl Directories {
-    fn places(self) -> Places {
-        Places {
+    fn into_paths(self) -> MemberPaths {
+        MemberPaths {
             data: self.data_dir,
             config: self.config_dir,
         }
@@ -220,19 +220,19 @@ impl Directories {
 }
 
 /// The name and addresses that this controller advertises.
-struct Known {
+struct AdvertisedIdentity {
     name: String,
     address: String,
     peer_address: String,
 }
 
-impl Advertised {
+impl AdvertiseArgs {
     /// Defaults to the host name and to the local address that routes to `peer` (HOST:PORT).
-    fn known(self, peer: &str) -> anyhow::Result<Known> {
+    fn resolve(self, peer: &str) -> anyhow::Result<AdvertisedIdentity> {
         let name = match self.name {
             Some(name) => name,
             None => {
-                service::machine::name().context("failed to read the machine's host name; give --name")?
+                service::machine::hostname().context("failed to read the machine's host name; give --name")?
             }
         };
         let host = match self.address {
@@ -241,7 +241,7 @@ impl Advertised {
                 .context("failed to find this machine's own address; give --address")?
                 .to_string(),
         };
-        Ok(Known {
+        Ok(AdvertisedIdentity {
             name,
             address: host_port(&host, self.port),
             peer_address: host_port(&host, self.peer_port),
@@ -253,7 +253,7 @@ fn main() -> ExitCode {
     let cli = Cli::parse();
     // openraft warns at each heartbeat to an unreachable member, and h2 at each connection on which a client cancels calls. Both are
     // silenced, so that remote peers cannot flood the log. The controller logs leader changes itself.
-    let log = service::log::begin("info,openraft=error,h2=error");
+    let log = service::log::init("info,openraft=error,h2=error");
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     // Schedule tasks in FIFO order. With the LIFO slot, each response wakes its connection and is written alone, ahead of other responses
     // that are ready.
@@ -262,7 +262,7 @@ fn main() -> ExitCode {
     let runtime = runtime.worker_threads(2).enable_all().build();
     let done = runtime
         .context("failed to start the runtime")
-        .and_then(|runtime| runtime.block_on(carry_out(cli.verb, log)));
+        .and_then(|runtime| runtime.block_on(run_command(cli.verb, log)));
     match done {
         Ok(()) => ExitCode::SUCCESS,
         Err(cause) => {
@@ -272,7 +272,7 @@ fn main() -> ExitCode {
     }
 }
 
-async fn carry_out(verb: Verb, log: Log) -> anyhow::Result<()> {
+async fn run_command(verb: Verb, log: LogReloader) -> anyhow::Result<()> {
     match verb {
         Verb::Init(Init {
             directories,
@@ -282,22 +282,22 @@ async fn carry_out(verb: Verb, log: Log) -> anyhow::Result<()> {
             cluster_domain,
             lease_ms,
         }) => {
-            let known = advertised.known(ANYWHERE)?;
-            println!("{} creates a cluster at {}", known.name, known.address);
+            let member = advertised.resolve(ROUTE_PROBE_ADDRESS)?;
+            println!("{} creates a cluster at {}", member.name, member.address);
             let new = NewCluster {
-                name: known.name,
-                address: known.address,
-                peer_address: known.peer_address,
+                name: member.name,
+                address: member.address,
+                peer_address: member.peer_address,
                 pod_cidr,
                 service_cidr,
                 cluster_domain,
                 lease_ms,
             };
-            let places = directories.places();
-            make_again(&places)?;
-            let admin = work_as(&places.config, init(&places, &new)).await??;
+            let paths = directories.into_paths();
+            recreate_directories(&paths)?;
+            let admin = run_as_owner(&paths.config, init(&paths, &new)).await??;
             println!("client configuration of its administrator: {}", admin.display());
-            start(&places)
+            start_service(&paths)
         }
         Verb::Join(Join {
             directories,
@@ -305,24 +305,24 @@ async fn carry_out(verb: Verb, log: Log) -> anyhow::Result<()> {
             server,
             token,
         }) => {
-            let known = advertised.known(&server)?;
-            let places = directories.places();
-            make_again(&places)?;
+            let member = advertised.resolve(&server)?;
+            let paths = directories.into_paths();
+            recreate_directories(&paths)?;
             let joining = join(
-                &places,
+                &paths,
                 &server,
                 &token,
-                &known.name,
-                &known.address,
-                &known.peer_address,
+                &member.name,
+                &member.address,
+                &member.peer_address,
             );
-            let identity = work_as(&places.config, joining).await??;
+            let identity = run_as_owner(&paths.config, joining).await??;
             println!("joined as controller {} ({})", identity.name, identity.id);
-            start(&places)
+            start_service(&paths)
         }
         Verb::Run(options) => run_member(options, log).await,
         Verb::RotateStorageKey(RotateStorageKey { config_dir }) => {
-            let id = work_as(&config_dir, async { storage_keys::rotate(&config_dir) }).await??;
+            let id = run_as_owner(&config_dir, async { storage_keys::rotate(&config_dir) }).await??;
             println!("new files are encrypted with key {id} after this controller restarts");
             Ok(())
         }
@@ -331,7 +331,7 @@ async fn carry_out(verb: Verb, log: Log) -> anyhow::Result<()> {
             name,
             output,
         }) => {
-            issue_admin(&directories.places(), &name, &output)?;
+            issue_admin(&directories.into_paths(), &name, &output)?;
             println!(
                 "client configuration of administrator {name}: {}",
                 output.display()
@@ -350,12 +350,12 @@ async fn carry_out(verb: Verb, log: Log) -> anyhow::Result<()> {
 }
 
 async fn recover_member(options: Recover) -> anyhow::Result<()> {
-    let places = options.directories.places();
+    let paths = options.directories.into_paths();
     let mode = match options.force_new_cluster {
         true => RecoveryMode::ForceNewCluster,
         false => RecoveryMode::DryRun,
     };
-    let survivor = work_as(&places.config, recover(&places, mode)).await??;
+    let survivor = run_as_owner(&paths.config, recover(&paths, mode)).await??;
     println!(
         "{} has revision {}; its log ends at term {}, index {}",
         survivor.name, survivor.revision, survivor.term, survivor.index
@@ -377,13 +377,13 @@ async fn recover_member(options: Recover) -> anyhow::Result<()> {
 }
 
 async fn back_up(options: Backup) -> anyhow::Result<()> {
-    let (places, file) = (options.directories.places(), options.file);
+    let (paths, file) = (options.directories.into_paths(), options.file);
     anyhow::ensure!(!file.exists(), "{} exists; name another file", file.display());
-    let backup = work_as(&places.config, OfflineBackup::read(&places)).await??;
+    let backup = run_as_owner(&paths.config, OfflineBackup::read(&paths)).await??;
     let key = match (options.key.key_file, options.key.new_key_file) {
         (Some(path), _) => key::read(&path, |warning| eprintln!("warning: {warning}"))?,
         (None, Some(path)) => {
-            let fresh = Fresh::make();
+            let fresh = GeneratedKey::generate();
             fresh.write(&path)?;
             eprintln!(
                 "the key is in {}: store it separately from the backup",
@@ -404,26 +404,27 @@ async fn back_up(options: Backup) -> anyhow::Result<()> {
 }
 
 /// Whether these are the directories that the systemd unit uses.
-fn are_the_units(places: &Places) -> bool {
-    places.data == Path::new(DATA_DIR) && places.config == Path::new(CONFIG_DIR)
+fn uses_default_directories(paths: &MemberPaths) -> bool {
+    paths.data == Path::new(DATA_DIR) && paths.config == Path::new(CONFIG_DIR)
 }
 
 /// Recreates the service's directories if an operator deleted them to start over. The service's user cannot create them, and root would
 /// otherwise own them.
-fn make_again(places: &Places) -> anyhow::Result<()> {
+fn recreate_directories(paths: &MemberPaths) -> anyhow::Result<()> {
     let users = std::fs::read_to_string("/etc/passwd").unwrap_or_default();
-    let Some(owner) = service_user(&users).filter(|_| are_the_units(places)) else {
+    let Some(owner) = service_user(&users).filter(|_| uses_default_directories(paths)) else {
         return Ok(());
     };
-    for directory in [&places.data, &places.config] {
-        make_for(owner, directory).with_context(|| format!("failed to create {}", directory.display()))?;
+    for directory in [&paths.data, &paths.config] {
+        create_owned_by(owner, directory)
+            .with_context(|| format!("failed to create {}", directory.display()))?;
     }
     Ok(())
 }
 
 /// Starts the systemd service if it is installed.
-fn start(places: &Places) -> anyhow::Result<()> {
-    if are_the_units(places) && service::manager::start(UNIT)? {
+fn start_service(paths: &MemberPaths) -> anyhow::Result<()> {
+    if uses_default_directories(paths) && service::manager::enable_and_restart(UNIT)? {
         println!("{UNIT} runs, and starts at each boot");
     } else {
         println!("now run it: bulkhead-controller run");
@@ -431,12 +432,12 @@ fn start(places: &Places) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn run_member(options: Run, log: Log) -> anyhow::Result<()> {
+async fn run_member(options: Run, log: LogReloader) -> anyhow::Result<()> {
     std::fs::create_dir_all(&options.run_dir)
         .with_context(|| format!("failed to create {}", options.run_dir.display()))?;
-    let places = options.directories.places();
+    let places = options.directories.into_paths();
     if let Some(host) = options.address.filter(|host| !host.is_empty()) {
-        places.move_to(&host)?;
+        places.set_advertised_host(&host)?;
     }
     let identity = places.identity()?;
     let port = |address: &str| -> anyhow::Result<u16> {
@@ -450,11 +451,11 @@ async fn run_member(options: Run, log: Log) -> anyhow::Result<()> {
         peers: SocketAddr::new(options.listen, port(&identity.peer_address)?),
         metrics: options.metrics_address,
         terminated_pod_gc_threshold: options.terminated_pod_gc_threshold,
-        rest: options.kube_api,
+        serve_kube_api: options.kube_api,
         heartbeat: Duration::from_millis(heartbeat),
         election: (election, 2 * election),
         renewal_window: renewal::window(options.renew_expired_days),
-        places,
+        paths: places,
     };
     let mut terminate = signal(SignalKind::terminate()).context("failed to listen for SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("failed to listen for SIGINT")?;
@@ -466,6 +467,6 @@ async fn run_member(options: Run, log: Log) -> anyhow::Result<()> {
     };
     tokio::select! {
         done = run(run_options, stop) => Ok(done?),
-        failed = log.follow() => failed.map(|never| match never {}).context("failed to listen for SIGHUP"),
+        failed = log.reload_on_sighup() => failed.map(|never| match never {}).context("failed to listen for SIGHUP"),
     }
 }

@@ -9,7 +9,7 @@ use prometheus_client::registry::Registry;
 use service::metrics::Source;
 
 use crate::audit::Audit;
-use crate::figures::Figures;
+use crate::figures::ProcessMetrics;
 use crate::raft::Node;
 use crate::session::Sessions;
 
@@ -18,7 +18,7 @@ use crate::session::Sessions;
 pub(crate) struct Sources {
     pub(crate) node: Node,
     pub(crate) sessions: Sessions,
-    pub(crate) figures: Figures,
+    pub(crate) process_metrics: ProcessMetrics,
     pub(crate) audit: Audit,
 }
 
@@ -40,7 +40,7 @@ fn metrics(sources: &Sources) -> Result<String, std::fmt::Error> {
     let Sources {
         node,
         sessions,
-        figures,
+        process_metrics: figures,
         audit,
     } = sources;
     let mut registry = Registry::with_prefix("bulkhead");
@@ -49,7 +49,7 @@ fn metrics(sources: &Sources) -> Result<String, std::fmt::Error> {
     };
     let number = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
     let progress = node.progress();
-    let state = node.stale();
+    let state = node.local_state();
     for (name, help, value) in [
         ("raft_term", "Current term", number(progress.term)),
         (
@@ -100,12 +100,12 @@ fn metrics(sources: &Sources) -> Result<String, std::fmt::Error> {
         (
             "leases_lost",
             "Nodes whose lease has expired, on the leader",
-            figures.lost(),
+            figures.lost_nodes(),
         ),
         (
             "pods_unplaced",
             "Unschedulable pods, on the leader",
-            figures.unplaced(),
+            figures.unschedulable_pods(),
         ),
     ] {
         gauge(&mut registry, name, help, value);
@@ -125,17 +125,17 @@ fn metrics(sources: &Sources) -> Result<String, std::fmt::Error> {
     registry.register(
         "drive_passes",
         "Iterations of the leader's loop in this process",
-        figures.passes.clone(),
+        figures.loop_iterations.clone(),
     );
     registry.register(
         "api_requests",
         "API requests, by call and status code",
-        figures.answers.clone(),
+        figures.responses.clone(),
     );
     registry.register(
         "api_request_duration_seconds",
         "Time to the response of an API request, or to the start of a streaming response",
-        figures.answering.clone(),
+        figures.request_durations.clone(),
     );
     registry.register(
         "raft_proposal_duration_seconds",

@@ -10,17 +10,17 @@ use rpc::v1::{
     NodesReached, Open, RecordEventsResponse, RenewLeasesRequest, RenewLeasesResponse, Settled, UsageRequest,
     UsageResponse, call_down,
 };
-use state::rbac::Who;
+use state::rbac::RbacUser;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::admission::access;
-use crate::admission::authorization::check_again;
-use crate::api::status::reading;
+use crate::admission::authorization::check_forwarded;
+use crate::api::status::from_read_error;
 use crate::barrier::Barrier;
-use crate::calls::{Call, Calls};
+use crate::calls::{Call, NodeCalls};
 use crate::events::Events;
 use crate::leases::{self, Leases};
 use crate::raft::{MemberId, Node};
@@ -40,7 +40,7 @@ pub(crate) fn routes(
     leases: Leases,
     barrier: Barrier,
     events: Events,
-    calls: Calls,
+    calls: NodeCalls,
 ) -> Routes {
     Routes::new(RelayServer::new(Service {
         node,
@@ -58,12 +58,12 @@ struct Service {
     leases: Leases,
     barrier: Barrier,
     events: Events,
-    calls: Calls,
+    calls: NodeCalls,
 }
 
 impl Service {
     /// Requires a current member, because a removed member's certificate stays valid for a while.
-    fn member<T>(&self, request: &Request<T>) -> Result<MemberId, Status> {
+    fn require_member<T>(&self, request: &Request<T>) -> Result<MemberId, Status> {
         match identity_of(request)? {
             Identity::Member(id) if self.node.members().iter().any(|found| found.id == id) => Ok(id),
             other => Err(Status::permission_denied(format!(
@@ -75,25 +75,29 @@ impl Service {
 
 impl Service {
     /// Authorizes the original caller again, so that a member with stale permissions cannot be used to bypass a denial.
-    async fn authorize_again(&self, caller: Option<CallerIdentity>, asked: &Open) -> Result<(), Status> {
+    async fn authorize_again(
+        &self,
+        caller: Option<CallerIdentity>,
+        request_open: &Open,
+    ) -> Result<(), Status> {
         let Some(caller) = caller else {
             return Err(Status::permission_denied(
                 "the relaying controller did not identify the caller: upgrade it",
             ));
         };
-        let who = Who::authenticated(caller.name, &caller.groups);
+        let who = RbacUser::authenticated(caller.name, &caller.groups);
         if who.is_admin() {
             return Ok(());
         }
-        let call = asked
+        let call = request_open
             .call
             .as_ref()
             .ok_or_else(|| Status::invalid_argument("open has no call"))?;
-        let state = self.node.read().await.map_err(reading)?;
-        let Some(access) = access::passed_on(&state, call, &asked.pod_uid) else {
+        let state = self.node.read().await.map_err(from_read_error)?;
+        let Some(access) = access::forwarded_call_access(&state, call, &request_open.pod_uid) else {
             return Err(Status::unavailable("the pod of this call does not exist"));
         };
-        check_again(&state, &who, &access)
+        check_forwarded(&state, &who, &access)
     }
 }
 
@@ -106,11 +110,11 @@ impl Relay for Service {
         &self,
         request: Request<RenewLeasesRequest>,
     ) -> Result<Response<RenewLeasesResponse>, Status> {
-        self.member(&request)?;
-        let renewed = leases::renew_here(&self.node, &self.leases, request.into_inner().nodes).await;
+        self.require_member(&request)?;
+        let renewed = leases::renew_as_leader(&self.node, &self.leases, request.into_inner().nodes).await;
         Ok(Response::new(RenewLeasesResponse {
             granted: renewed.is_some(),
-            behind: renewed.and_then(|renewed| renewed.behind),
+            behind: renewed.and_then(|renewed| renewed.read_index),
         }))
     }
 
@@ -118,7 +122,7 @@ impl Relay for Service {
         &self,
         request: Request<Streaming<NodesReached>>,
     ) -> Result<Response<Self::BarrierStream>, Status> {
-        self.member(&request)?;
+        self.require_member(&request)?;
         let mut leadership = self.node.leadership();
         if !leadership.borrow_and_update().is_me {
             return Err(Status::unavailable("this controller does not lead"));
@@ -129,8 +133,8 @@ impl Relay for Service {
             tokio::select! {
                 biased;
                 _ = leadership.wait_for(|now| !now.is_me) => {}
-                () = barrier.hear(&leases, request.into_inner()) => {}
-                () = barrier.answer(&answers) => {}
+                () = barrier.receive_reports(&leases, request.into_inner()) => {}
+                () = barrier.stream_settled(&answers) => {}
                 () = answers.closed() => {}
             }
         });
@@ -141,7 +145,7 @@ impl Relay for Service {
         &self,
         request: Request<Streaming<CallDown>>,
     ) -> Result<Response<Self::CallStream>, Status> {
-        self.member(&request)?;
+        self.require_member(&request)?;
         let mut frames = request.into_inner();
         let first = tokio::time::timeout(FIRST_FRAME_TIMEOUT, frames.message()).await;
         let first =
@@ -149,13 +153,13 @@ impl Relay for Service {
         let Some(call_down::Frame::Open(open)) = first.and_then(|frame| frame.frame) else {
             return Err(Status::invalid_argument("the first frame has to be open"));
         };
-        let asked = open
+        let request_open = open
             .open
             .ok_or_else(|| Status::invalid_argument("open is empty"))?;
-        self.authorize_again(open.caller, &asked).await?;
-        let Call { up, down } = self.calls.open_here(&open.node, asked).await?;
+        self.authorize_again(open.caller, &request_open).await?;
+        let Call { up, down } = self.calls.open_local(&open.node, request_open).await?;
         let (give_up, given_up) = oneshot::channel();
-        tokio::spawn(feed(frames, down, give_up));
+        tokio::spawn(forward_frames(frames, down, give_up));
         let given_up = async move {
             if given_up.await.is_err() {
                 std::future::pending::<()>().await; // the client finished without cancelling
@@ -170,7 +174,7 @@ impl Relay for Service {
         &self,
         request: Request<EventReports>,
     ) -> Result<Response<RecordEventsResponse>, Status> {
-        self.member(&request)?;
+        self.require_member(&request)?;
         let mut events = request.into_inner().events;
         events.truncate(EVENTS_MAX);
         self.events.record_remote(events);
@@ -178,15 +182,15 @@ impl Relay for Service {
     }
 
     async fn usage(&self, request: Request<UsageRequest>) -> Result<Response<UsageResponse>, Status> {
-        self.member(&request)?;
-        Ok(Response::new(self.calls.usage_here(request.get_ref())))
+        self.require_member(&request)?;
+        Ok(Response::new(self.calls.local_usage(request.get_ref())))
     }
 
     /// Each member can fetch the key only once, because a stolen key of the old CA allows impersonating any member.
     async fn fetch_ca(&self, request: Request<FetchCaRequest>) -> Result<Response<FetchCaResponse>, Status> {
-        let member = self.member(&request)?;
+        let member = self.require_member(&request)?;
         let ca = request.into_inner().ca;
-        let state = self.node.read().await.map_err(reading)?;
+        let state = self.node.read().await.map_err(from_read_error)?;
         let rotation = state.ca_rotation().filter(|rotation| rotation.ca == ca);
         let (Some(rotation), Some(held)) = (rotation, self.authorities.get(&ca)) else {
             return Err(Status::not_found("this controller does not have that CA"));
@@ -205,7 +209,11 @@ impl Relay for Service {
 }
 
 /// Forwards a client's frames and signals `give_up` if the client cancels.
-async fn feed(mut frames: Streaming<CallDown>, down: mpsc::Sender<CarryDown>, give_up: oneshot::Sender<()>) {
+async fn forward_frames(
+    mut frames: Streaming<CallDown>,
+    down: mpsc::Sender<CarryDown>,
+    give_up: oneshot::Sender<()>,
+) {
     loop {
         match frames
             .message()

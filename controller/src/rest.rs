@@ -16,7 +16,7 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
-use kube::{Channel, Door, Held};
+use kube::{ByteCharge, Channel, KubeEndpoint};
 use model::custom::Definitions;
 use rpc::tls::Corked;
 use state::services;
@@ -27,21 +27,21 @@ use tonic::body::Body;
 use tonic::transport::server::Connected;
 use tower::ServiceExt;
 
-use crate::api::intake::Intake;
+use crate::api::intake::BufferQuota;
 use crate::clock;
 use crate::raft::Node;
-use crate::run::{RunError, bind, wait};
+use crate::run::{RunError, bind, wait_for_stop};
 use crate::security::authorities::Authorities;
-use crate::security::ca::{Authority, CaError, Issued, Subject};
+use crate::security::ca::{Authority, CaError, IssuedCertificate, Subject};
 use crate::security::listen::{self, Connection};
-use crate::security::live::{ClientAuth, LiveCertificate, is_due};
-use crate::security::revoked::Revoked;
+use crate::security::live::{ClientAuth, ReloadableCertificate, is_due};
+use crate::security::revoked::RevocationList;
 use crate::security::unix_now;
 
 /// The offset below the API port: 7443 gives Kubernetes' usual 6443. Members derive each other's ports from it.
-const BELOW_API: u16 = 1000;
+const PORT_OFFSET: u16 = 1000;
 /// From this schema level on every member has the port.
-const LEVEL: u32 = 10;
+const PORT_SCHEMA_LEVEL: u32 = 10;
 /// The connection limit. It is separate from the API port's limit, so dashboards cannot lock agents out.
 const CONNECTIONS_MAX: usize = 4096;
 /// Concurrent requests on one connection.
@@ -55,23 +55,23 @@ const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause between attempts to bind the port, which another program may have taken first.
 const BIND_PAUSE: Duration = Duration::from_secs(10);
 /// How often the certificate is checked for renewal.
-const LOOK_INTERVAL: Duration = Duration::from_secs(5);
+const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Returns the Kubernetes port for an API port, or `None` if the API port is too low.
 pub(crate) fn port(api: u16) -> Option<u16> {
-    api.checked_sub(BELOW_API).filter(|port| *port > 0)
+    api.checked_sub(PORT_OFFSET).filter(|port| *port > 0)
 }
 
 /// Returns the address that pods use for the member whose API is at `address`.
-pub(crate) fn beside(address: SocketAddr, level: u32) -> SocketAddr {
+pub(crate) fn address_for_pods(address: SocketAddr, level: u32) -> SocketAddr {
     match port(address.port()) {
-        Some(port) if level >= LEVEL => SocketAddr::new(address.ip(), port),
+        Some(port) if level >= PORT_SCHEMA_LEVEL => SocketAddr::new(address.ip(), port),
         _ => address,
     }
 }
 
 /// The dependencies of the Kubernetes endpoint.
-pub(crate) struct Rest {
+pub(crate) struct RestServer {
     pub(crate) node: Node,
     pub(crate) authorities: Authorities,
     /// The subject of this member's certificate.
@@ -82,7 +82,7 @@ pub(crate) struct Rest {
 
 struct Process {
     node: Node,
-    intake: Intake,
+    intake: BufferQuota,
 }
 
 impl kube::Process for Process {
@@ -98,37 +98,37 @@ impl kube::Process for Process {
     }
 
     fn definitions(&self) -> Definitions {
-        self.node.stale().definitions().clone()
+        self.node.local_state().definitions().clone()
     }
 
-    fn hold(&self, user: &str) -> Held {
-        let mut held = self.intake.hold(user.to_owned());
-        Box::new(move |bytes| held.more(bytes))
+    fn start_charge(&self, user: &str) -> ByteCharge {
+        let mut held = self.intake.start_charge(user.to_owned());
+        Box::new(move |bytes| held.add(bytes))
     }
 }
 
 /// Creates the Kubernetes endpoint on top of the gRPC API.
-pub(crate) fn door(node: Node, api: Channel) -> Door {
-    let intake = Intake::default();
-    Door::new(api, Process { node, intake })
+pub(crate) fn new_endpoint(node: Node, api: Channel) -> KubeEndpoint {
+    let intake = BufferQuota::default();
+    KubeEndpoint::new(api, Process { node, intake })
 }
 
-impl Rest {
+impl RestServer {
     /// Serves requests until this member stops.
     pub(crate) async fn serve(
         self,
         address: SocketAddr,
         stopped: watch::Receiver<bool>,
     ) -> Result<(), RunError> {
-        let mut stop = pin!(wait(stopped.clone()));
-        let mut said = false;
+        let mut stop = pin!(wait_for_stop(stopped.clone()));
+        let mut is_logged = false;
         let listener = loop {
             match bind(address).await {
                 Ok(listener) => break listener,
                 // The cluster works without this port.
-                Err(cause) if !said => {
-                    said = true;
-                    let cause = crate::chain(&cause);
+                Err(cause) if !is_logged => {
+                    is_logged = true;
+                    let cause = crate::error_chain(&cause);
                     tracing::error!(
                         cause,
                         "cannot bind the Kubernetes API port, so kubectl cannot use this controller; retrying"
@@ -141,26 +141,27 @@ impl Rest {
                 () = tokio::time::sleep(BIND_PAUSE) => {}
             }
         };
-        let mut certificate = Certificate::new(&self).map_err(|cause| RunError::Part(cause.to_string()))?;
+        let mut certificate =
+            Certificate::new(&self).map_err(|cause| RunError::TaskFailed(cause.to_string()))?;
         let tls = certificate
             .live
             .server_tls(self.authorities.trust(), ClientAuth::Optional)?;
-        let revoked = Revoked::new(self.node.revocations());
+        let revoked = RevocationList::new(self.node.revocations());
         let mut incoming = listen::accept(listener, tls.with_http1(), CONNECTIONS_MAX, revoked);
-        let door = door(self.node.clone(), self.api.clone());
+        let endpoint = new_endpoint(self.node.clone(), self.api.clone());
         let mut connections = JoinSet::new();
-        let mut look = tokio::time::interval(LOOK_INTERVAL);
+        let mut renewal_check = tokio::time::interval(RENEWAL_CHECK_INTERVAL);
         loop {
             tokio::select! {
                 () = &mut stop => break,
-                _ = look.tick() => certificate.look(&self),
+                _ = renewal_check.tick() => certificate.renew_if_needed(&self),
                 connection = incoming.next() => match connection {
                     Some(Ok(connection)) => {
-                        let answering = answer(connection, door.clone(), self.api.clone(), stopped.clone());
+                        let answering = serve_connection(connection, endpoint.clone(), self.api.clone(), stopped.clone());
                         connections.spawn(answering);
                     }
                     Some(Err(cause)) => tracing::debug!(%cause, "cannot accept a connection"),
-                    None => return Err(RunError::Part("the Kubernetes API listener stopped".to_owned())),
+                    None => return Err(RunError::TaskFailed("the Kubernetes API listener stopped".to_owned())),
                 },
                 Some(ended) = connections.join_next() => if let Err(cause) = ended {
                     tracing::error!(%cause, "a Kubernetes API connection task failed");
@@ -173,17 +174,22 @@ impl Rest {
     }
 }
 
-async fn answer(connection: Connection, door: Door, api: Channel, stopped: watch::Receiver<bool>) {
+async fn serve_connection(
+    connection: Connection,
+    endpoint: KubeEndpoint,
+    api: Channel,
+    stopped: watch::Receiver<bool>,
+) {
     let caller = connection.connect_info();
     let service = service_fn(move |request: Request<Incoming>| {
-        let (door, api, caller) = (door.clone(), api.clone(), caller.clone());
+        let (endpoint, api, caller) = (endpoint.clone(), api.clone(), caller.clone());
         async move {
             let mut request = request.map(Body::new);
             request.extensions_mut().insert(caller);
             let media_type = request.headers().get(CONTENT_TYPE);
             match media_type.is_some_and(|it| it.as_bytes().starts_with(b"application/grpc")) {
                 true => api.oneshot(request).await,
-                false => Ok::<_, Infallible>(door.answer(request).await),
+                false => Ok::<_, Infallible>(endpoint.serve(request).await),
             }
         }
     });
@@ -208,7 +214,7 @@ async fn answer(connection: Connection, door: Door, api: Channel, stopped: watch
     let mut serving = pin!(server.serve_connection_with_upgrades(TokioIo::new(connection), service));
     let served = tokio::select! {
         served = serving.as_mut() => served,
-        () = wait(stopped) => {
+        () = wait_for_stop(stopped) => {
             serving.as_mut().graceful_shutdown();
             serving.await
         }
@@ -221,40 +227,40 @@ async fn answer(connection: Connection, door: Door, api: Channel, stopped: watch
 /// A member certificate that also has the names and the address of the `kubernetes` Service. The address depends on the cluster's settings,
 /// which a joining member does not have yet.
 struct Certificate {
-    live: LiveCertificate,
-    shown: Shown,
+    live: ReloadableCertificate,
+    inputs: CertificateInputs,
 }
 
-struct Shown {
+struct CertificateInputs {
     authority: Arc<Authority>,
     address: Option<Ipv4Addr>,
-    made: u64,
+    issued_at: u64,
 }
 
 impl Certificate {
-    fn new(rest: &Rest) -> Result<Self, CertificateError> {
+    fn new(rest: &RestServer) -> Result<Self, CertificateError> {
         let (shown, issued) = issue(rest)?;
-        let live = LiveCertificate::new(&issued)?;
-        Ok(Self { live, shown })
+        let live = ReloadableCertificate::new(&issued)?;
+        Ok(Self { live, inputs: shown })
     }
 
     /// Renews the certificate if it is due, or if the CA or the Service's address has changed.
-    fn look(&mut self, rest: &Rest) {
-        let Shown {
+    fn renew_if_needed(&mut self, rest: &RestServer) {
+        let CertificateInputs {
             authority,
             address,
-            made,
-        } = &self.shown;
+            issued_at: made,
+        } = &self.inputs;
         let same_authority = Arc::ptr_eq(authority, &rest.authorities.newest());
-        if same_authority && *address == service(&rest.node) && !is_due(*made, unix_now()) {
+        if same_authority && *address == kubernetes_service_ip(&rest.node) && !is_due(*made, unix_now()) {
             return;
         }
-        let renewed = issue(rest).and_then(|(shown, issued)| {
+        let renewed = issue(rest).and_then(|(inputs, issued)| {
             self.live.replace(&issued)?;
-            Ok(shown)
+            Ok(inputs)
         });
         match renewed {
-            Ok(shown) => self.shown = shown,
+            Ok(inputs) => self.inputs = inputs,
             Err(cause) => {
                 tracing::error!(%cause, "failed to renew the certificate of Kubernetes' API; trying again")
             }
@@ -270,25 +276,31 @@ enum CertificateError {
     Tls(#[from] rpc::tls::TlsError),
 }
 
-fn issue(rest: &Rest) -> Result<(Shown, Issued), CertificateError> {
-    let (authority, address, made) = (rest.authorities.newest(), service(&rest.node), unix_now());
+fn issue(rest: &RestServer) -> Result<(CertificateInputs, IssuedCertificate), CertificateError> {
+    let (authority, address, made) = (
+        rest.authorities.newest(),
+        kubernetes_service_ip(&rest.node),
+        unix_now(),
+    );
     let mut subject = rest.subject.clone();
     if let Subject::Member { hosts, .. } = &mut subject {
         hosts.extend(address.map(|address| address.to_string()));
         hosts.extend(["", ".default", ".default.svc"].map(|end| format!("{}{end}", services::KUBERNETES)));
     }
     let issued = authority.issue(&subject, made)?;
-    let shown = Shown {
+    let inputs = CertificateInputs {
         authority,
         address,
-        made,
+        issued_at: made,
     };
-    Ok((shown, issued))
+    Ok((inputs, issued))
 }
 
 /// The address of `kubernetes.default`.
-fn service(node: &Node) -> Option<Ipv4Addr> {
-    node.stale().settings().and_then(services::kubernetes_address)
+fn kubernetes_service_ip(node: &Node) -> Option<Ipv4Addr> {
+    node.local_state()
+        .settings()
+        .and_then(services::kubernetes_address)
 }
 
 #[cfg(test)]
@@ -296,10 +308,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn programs_in_pods_are_led_to_the_port_once_every_member_has_it() {
+    fn pods_use_the_kubernetes_port_from_its_schema_level() {
         let at = |port: u16| SocketAddr::from(([192, 0, 2, 1], port));
-        assert_eq!(beside(at(7443), LEVEL), at(6443));
-        assert_eq!(beside(at(7443), LEVEL - 1), at(7443));
-        assert_eq!(beside(at(443), LEVEL), at(443));
+        assert_eq!(address_for_pods(at(7443), PORT_SCHEMA_LEVEL), at(6443));
+        assert_eq!(address_for_pods(at(7443), PORT_SCHEMA_LEVEL - 1), at(7443));
+        assert_eq!(address_for_pods(at(443), PORT_SCHEMA_LEVEL), at(443));
     }
 }

@@ -20,25 +20,25 @@ use tonic::transport::Server;
 
 use crate::audit::Audit;
 use crate::barrier::Barrier;
-use crate::calls::Calls;
-use crate::drive::Drive;
+use crate::calls::NodeCalls;
+use crate::drive::LeaderLoop;
 use crate::events::Events;
-use crate::figures::Figures;
+use crate::figures::ProcessMetrics;
 use crate::leases::{self, Leases, Renewals};
 use crate::metrics::Sources;
 use crate::raft::{Member, MemberId, Node, NodeConfig, StartError, log};
-use crate::rest::{self, Rest};
+use crate::rest::{self, RestServer};
 use crate::security::authorities::Authorities;
 use crate::security::join::{self, JoinService};
 use crate::security::listen::{self, CONNECTION_AGE_MAX};
 use crate::security::live::ClientAuth;
-use crate::security::revoked::Revoked;
-use crate::security::rotation::Follower;
+use crate::security::revoked::RevocationList;
+use crate::security::rotation::CaRotator;
 use crate::security::unix_now;
-use crate::session::{self, Desk, Sessions};
-use crate::setup::{Identity, Loaded, Places, SetupError, member_subject};
-use crate::status::Reports;
-use crate::thread::Thread;
+use crate::session::{self, SessionContext, Sessions};
+use crate::setup::{MemberConfig, MemberIdentity, MemberPaths, SetupError, member_subject};
+use crate::status::StatusQueue;
+use crate::thread::RuntimeThread;
 use crate::{api, autoscale, relay, storage_keys};
 
 /// The limit on API connections, enough for thousands of agents and some users.
@@ -52,7 +52,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The same for the peer port. Its streams never end by themselves, and members retry their calls elsewhere.
 const PEER_DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
 /// The retry interval for writing `member.json`, which fails while the disk is full.
-const NOTE_PAUSE: Duration = Duration::from_secs(10);
+const IDENTITY_WRITE_RETRY: Duration = Duration::from_secs(10);
 /// The retry interval of a learner's promotion request.
 const PROMOTE_INTERVAL: Duration = Duration::from_millis(500);
 /// A learner requests promotion once it lags by at most this many entries.
@@ -62,7 +62,7 @@ const PROMOTE_LAG_MAX: u64 = 100;
 #[derive(Clone, Debug)]
 pub struct RunOptions {
     /// Directories.
-    pub places: Places,
+    pub paths: MemberPaths,
     /// The listen address of the API.
     pub api: SocketAddr,
     /// The listen address of the peer port.
@@ -72,7 +72,7 @@ pub struct RunOptions {
     /// Finished pods that the cluster keeps while this member leads; 0: no limit.
     pub terminated_pod_gc_threshold: usize,
     /// Whether to serve the Kubernetes REST API too.
-    pub rest: bool,
+    pub serve_kube_api: bool,
     /// Raft's heartbeat.
     pub heartbeat: Duration,
     /// Raft's election timeouts, shortest and longest.
@@ -119,7 +119,7 @@ pub enum RunError {
     Ended(String),
     /// A background task exited; a restart recovers it.
     #[error("a background task of this controller exited: {0}")]
-    Part(String),
+    TaskFailed(String),
 }
 
 /// Runs a member until `stop` resolves or something essential fails.
@@ -127,32 +127,32 @@ pub async fn run(
     options: RunOptions,
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> Result<(), RunError> {
-    begin(options, Box::pin(stop)).await
+    run_boxed(options, Box::pin(stop)).await
 }
 
 type Boxed<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
 /// Returns a boxed future, so that the process is compiled once in this crate and not again in the binary.
-fn begin(options: RunOptions, stop: Boxed<()>) -> Boxed<Result<(), RunError>> {
+fn run_boxed(options: RunOptions, stop: Boxed<()>) -> Boxed<Result<(), RunError>> {
     Box::pin(run_until(options, stop))
 }
 
 async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError> {
-    let places = options.places.clone();
-    let Loaded {
+    let paths = options.paths.clone();
+    let MemberConfig {
         identity,
         authorities,
         live,
         keys,
-    } = places.load()?;
+    } = paths.load()?;
     identity.standing.check(&identity.name)?;
     authorities.set_renewal_window(options.renewal_window);
     let trust = authorities.trust();
     let api_listener = bind(options.api).await?;
     let peer_listener = bind(options.peers).await?;
     let metrics_listener = bind(options.metrics).await?;
-    let audit = places.open_audit(&identity.name)?;
-    let (log, snapshots) = places.open_store()?;
+    let audit = paths.open_audit(&identity.name)?;
+    let (log, snapshots) = paths.open_store()?;
     // Check before Raft starts, because Raft would treat a leftover snapshot as the complete state.
     let segments = log::segments(&log).map_err(StartError::from)?;
     if identity.began && segments.is_empty() {
@@ -164,65 +164,66 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
         ..NodeConfig::new(identity.id, keys.clone())
     };
     let failed = |cause: &dyn std::error::Error| StartError::Consensus(cause.to_string());
-    let consensus = Thread::start("consensus").map_err(|cause| failed(&cause))?;
+    let consensus = RuntimeThread::start("consensus").map_err(|cause| failed(&cause))?;
     let starting = consensus.spawn(Node::start(config, log, snapshots, live.client_config(trust)));
     let node = starting.await.map_err(|cause| failed(&cause))??;
     if identity.began && node.is_new().await? {
         return Err(RunError::LogLost { name: identity.name });
     }
 
-    let parts = Parts {
+    let components = Components {
         terminated_pod_gc_threshold: options.terminated_pod_gc_threshold,
-        ..Parts::new(&node)
+        ..Components::new(&node)
     };
     let (stopping, stopped) = watch::channel(false);
     let (leaving, left) = watch::channel(false);
     let peer_tls = live.server_tls(trust, ClientAuth::Required)?;
     let peers = {
-        let (node, left) = (node.clone(), wait(left));
-        let more = parts.relay(&node, &authorities);
+        let (node, left) = (node.clone(), wait_for_stop(left));
+        let more = components.relay_routes(&node, &authorities);
         consensus.spawn(async move { node.serve(peer_listener, peer_tls, more, left).await })
     };
-    node.recovered().await;
+    node.wait_for_recovery().await;
     if !identity.began {
-        tokio::spawn(note_beginning(node.clone(), places.clone(), identity.clone()));
+        tokio::spawn(record_log_started(node.clone(), paths.clone(), identity.clone()));
     }
     let subject = member_subject(&identity);
-    let follower = Follower::new(node.clone(), authorities.clone(), live.clone(), subject.clone());
+    let follower = CaRotator::new(node.clone(), authorities.clone(), live.clone(), subject.clone());
     let named = subject.clone();
     let renewal = tokio::spawn({
         let authorities = authorities.clone();
         live.clone()
-            .keep(move |now| authorities.newest().issue(&subject, now), unix_now)
+            .keep_renewed(move |now| authorities.newest().issue(&subject, now), unix_now)
     });
-    let promotion = tokio::spawn(ask_for_a_vote(node.clone()));
-    let moving = tokio::spawn(tell_where(node.clone(), identity.member()));
-    let dropping = tokio::spawn(storage_keys::drop_unused(places.clone(), keys));
+    let promotion = tokio::spawn(request_promotion(node.clone()));
+    let moving = tokio::spawn(advertise_address(node.clone(), identity.member()));
+    let dropping = tokio::spawn(storage_keys::drop_unused(paths.clone(), keys));
     let mut loops = JoinSet::new();
     loops.spawn(follower.run());
-    let routes = parts.start(&node, &authorities, audit.clone(), &mut loops, stopped.clone());
+    let routes = components.start(&node, &authorities, audit.clone(), &mut loops, stopped.clone());
     let sources = Sources {
         node: node.clone(),
-        sessions: parts.sessions.clone(),
-        figures: parts.figures.clone(),
+        sessions: components.sessions.clone(),
+        process_metrics: components.metrics.clone(),
         audit,
     };
     loops.spawn(service::metrics::serve(metrics_listener, sources));
-    let rest = Rest {
+    let rest = RestServer {
         node: node.clone(),
         authorities: authorities.clone(),
         subject: named,
         api: kube::Channel::new(routes.clone()),
     };
-    let rest_port = rest::port(options.api.port()).filter(|_| options.rest);
+    let rest_port = rest::port(options.api.port()).filter(|_| options.serve_kube_api);
     let rest = rest_port.map(|port| {
         let address = SocketAddr::new(options.api.ip(), port);
-        let thread = Thread::start("kubernetes").map_err(|cause| RunError::Part(cause.to_string()))?;
+        let thread =
+            RuntimeThread::start("kubernetes").map_err(|cause| RunError::TaskFailed(cause.to_string()))?;
         Ok::<_, RunError>((thread.spawn(rest.serve(address, stopped.clone())), thread))
     });
     let rest = rest.transpose()?;
     let api_tls = live.server_tls(trust, ClientAuth::Optional)?;
-    let revoked = Revoked::new(node.revocations());
+    let revoked = RevocationList::new(node.revocations());
     let incoming = listen::accept(api_listener, api_tls, API_CONNECTIONS_MAX, revoked);
     let api = tokio::spawn(
         Server::builder()
@@ -231,7 +232,7 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
             .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
             .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
             .add_routes(routes)
-            .serve_with_incoming_shutdown(incoming.map_ok(Corked::new), wait(stopped)),
+            .serve_with_incoming_shutdown(incoming.map_ok(Corked::new), wait_for_stop(stopped)),
     );
 
     notify("READY=1");
@@ -239,11 +240,11 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
     let ended = tokio::select! {
         biased;
         () = stop => None,
-        never = service::manager::stay_small(sys::memory::give_back, holds) => match never {},
-        never = service::manager::watchdog(untold) => match never {},
-        cause = node.ended() => Some(RunError::Ended(cause)),
-        () = node.superseded() => Some(places.record_superseded().into()),
-        part = loops.join_next() => Some(RunError::Part(match part {
+        never = service::manager::release_memory_periodically(sys::memory::release_unused, log_memory_release_error) => match never {},
+        never = service::manager::watchdog(log_notify_error) => match never {},
+        cause = node.wait_until_stopped() => Some(RunError::Ended(cause)),
+        () = node.superseded() => Some(paths.record_superseded().into()),
+        part = loops.join_next() => Some(RunError::TaskFailed(match part {
             Some(Err(cause)) => cause.to_string(),
             Some(Ok(())) | None => "it returned unexpectedly".to_owned(),
         })),
@@ -254,10 +255,10 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
     moving.abort();
     dropping.abort();
     if ended.is_none() {
-        hand_over(&node).await;
+        hand_over_leadership(&node).await;
     }
     // Close the sessions, so that agents move to another controller and the servers need not wait for them.
-    parts
+    components
         .sessions
         .close_all(Status::unavailable("this controller is stopping"));
     loops.abort_all();
@@ -287,32 +288,32 @@ where
 }
 
 /// The components that a member's listeners and loops share.
-pub(crate) struct Parts {
+pub(crate) struct Components {
     terminated_pod_gc_threshold: usize,
     leases: Leases,
     barrier: Barrier,
     events: Events,
     pub(crate) sessions: Sessions,
-    pub(crate) calls: Calls,
-    figures: Figures,
+    pub(crate) calls: NodeCalls,
+    metrics: ProcessMetrics,
 }
 
-impl Parts {
+impl Components {
     pub(crate) fn new(node: &Node) -> Self {
-        let sessions = Sessions::new(Reports::default());
+        let sessions = Sessions::new(StatusQueue::default());
         Self {
             terminated_pod_gc_threshold: reconcile::TERMINATED_POD_GC_THRESHOLD,
             leases: Leases::default(),
             barrier: Barrier::default(),
             events: Events::new(),
-            calls: Calls::new(node.clone(), sessions.clone()),
+            calls: NodeCalls::new(node.clone(), sessions.clone()),
             sessions,
-            figures: Figures::default(),
+            metrics: ProcessMetrics::default(),
         }
     }
 
     /// Returns the relay service for the peer port.
-    pub(crate) fn relay(&self, node: &Node, authorities: &Authorities) -> Routes {
+    pub(crate) fn relay_routes(&self, node: &Node, authorities: &Authorities) -> Routes {
         relay::routes(
             node.clone(),
             authorities.clone(),
@@ -333,24 +334,24 @@ impl Parts {
         stopped: watch::Receiver<bool>,
     ) -> Routes {
         let (renewals, renewed) = Renewals::new();
-        let (desk, dispatch) = Desk::new(
+        let (desk, dispatch) = SessionContext::new(
             node.clone(),
             self.sessions.clone(),
             renewals,
             self.events.clone(),
             self.barrier.settled(),
         );
-        let drive = Drive {
+        let drive = LeaderLoop {
             node: node.clone(),
             leases: self.leases.clone(),
             settled: self.barrier.settled(),
             events: self.events.clone(),
-            figures: self.figures.clone(),
+            metrics: self.metrics.clone(),
             terminated_pod_gc_threshold: self.terminated_pod_gc_threshold,
         };
         loops.spawn(dispatch);
         let (barrier, leases) = (self.barrier.clone(), self.leases.clone());
-        loops.spawn(barrier.follow(node.clone(), leases, self.sessions.clone(), desk.items()));
+        loops.spawn(barrier.run(node.clone(), leases, self.sessions.clone(), desk.items()));
         loops.spawn(drive.run());
         loops.spawn(crate::clock::guard(node.clone(), self.sessions.clone()));
         loops.spawn(autoscale::run(
@@ -358,7 +359,7 @@ impl Parts {
             self.calls.clone(),
             self.events.clone(),
         ));
-        loops.spawn(self.figures.clone().follow_pods(node.clone()));
+        loops.spawn(self.metrics.clone().observe_pod_starts(node.clone()));
         loops.spawn(leases::forward(renewed, node.clone(), self.leases.clone()));
         loops.spawn(self.sessions.reports().clone().propose(node.clone()));
         loops.spawn(self.events.clone().forward(node.clone()));
@@ -366,7 +367,7 @@ impl Parts {
             .max_decoding_message_size(join::MESSAGE_BYTES_MAX);
         let join = api::guard::Guard::new(join, join::MESSAGE_BYTES_MAX);
         let (events, calls) = (self.events.clone(), self.calls.clone());
-        let figures = self.figures.clone();
+        let figures = self.metrics.clone();
         api::routes(
             node.clone(),
             events,
@@ -384,7 +385,7 @@ impl Parts {
 /// Binds a listener. `[::]` is dual-stack, with a fallback to IPv4 on a machine without IPv6.
 pub(crate) async fn bind(address: SocketAddr) -> Result<TcpListener, RunError> {
     let bound = match TcpListener::bind(address).await {
-        Err(cause) if without_ipv6(&cause) && address.ip() == Ipv6Addr::UNSPECIFIED => {
+        Err(cause) if is_ipv6_unavailable(&cause) && address.ip() == Ipv6Addr::UNSPECIFIED => {
             TcpListener::bind((Ipv4Addr::UNSPECIFIED, address.port())).await
         }
         bound => bound,
@@ -392,19 +393,19 @@ pub(crate) async fn bind(address: SocketAddr) -> Result<TcpListener, RunError> {
     bound.map_err(|source| RunError::Listen { address, source })
 }
 
-fn without_ipv6(cause: &io::Error) -> bool {
+fn is_ipv6_unavailable(cause: &io::Error) -> bool {
     const EAFNOSUPPORT: i32 = 97; // Linux, include/uapi/asm-generic/errno.h
     cause.kind() == io::ErrorKind::AddrNotAvailable || cause.raw_os_error() == Some(EAFNOSUPPORT)
 }
 
-pub(crate) async fn wait(mut stopped: watch::Receiver<bool>) {
+pub(crate) async fn wait_for_stop(mut stopped: watch::Receiver<bool>) {
     if stopped.wait_for(|stopped| *stopped).await.is_err() {
         tracing::debug!("the sender of the stop signal was dropped");
     }
 }
 
 /// Transfers leadership before a graceful stop, so that the cluster does not wait for an election.
-async fn hand_over(node: &Node) {
+async fn hand_over_leadership(node: &Node) {
     if !node.leadership().borrow().is_me {
         return;
     }
@@ -433,10 +434,10 @@ async fn hand_over(node: &Node) {
 async fn successor(node: &Node) -> Option<MemberId> {
     let members = node.members().into_iter();
     let others = members.filter(|member| member.voter && member.id != node.id());
-    let mut asked: FuturesUnordered<_> = others
+    let mut queries: FuturesUnordered<_> = others
         .map(|other| async move { (other.id, node.progress_of(other.id).await) })
         .collect();
-    while let Some((id, progress)) = asked.next().await {
+    while let Some((id, progress)) = queries.next().await {
         if progress.is_some() {
             return Some(id);
         }
@@ -445,7 +446,7 @@ async fn successor(node: &Node) -> Option<MemberId> {
 }
 
 /// Records in `member.json` that the log has entries, so that a later loss of the log is detected.
-async fn note_beginning(node: Node, places: Places, identity: Identity) {
+async fn record_log_started(node: Node, paths: MemberPaths, identity: MemberIdentity) {
     let mut applied = node.applied();
     if applied
         .wait_for(|applied| applied.log_id.is_some())
@@ -455,24 +456,24 @@ async fn note_beginning(node: Node, places: Places, identity: Identity) {
         return; // Raft stopped before the first entry
     }
     drop((applied, node));
-    let identity = Identity {
+    let identity = MemberIdentity {
         began: true,
         ..identity
     };
-    while let Err(cause) = places.write_identity(&identity) {
+    while let Err(cause) = paths.write_identity(&identity) {
         tracing::error!(error = %cause, "failed to record in member.json that the log has entries; retrying");
-        tokio::time::sleep(NOTE_PAUSE).await;
+        tokio::time::sleep(IDENTITY_WRITE_RETRY).await;
     }
 }
 
 /// A new member starts as a learner, and requests promotion to voter once it has caught up.
-pub(crate) async fn ask_for_a_vote(node: Node) {
+pub(crate) async fn request_promotion(node: Node) {
     let me = |node: &Node| node.members().into_iter().find(|member| member.id == node.id());
     loop {
         match me(&node) {
             // In joint consensus, keep requesting: the leader may have failed before the second step.
-            Some(member) if member.voter && node.settled() => return,
-            Some(_) if caught_up(&node) => match node.promote(node.id()).await {
+            Some(member) if member.voter && node.is_membership_settled() => return,
+            Some(_) if has_caught_up(&node) => match node.promote(node.id()).await {
                 Ok(()) => tracing::info!("this controller has a vote now"),
                 Err(cause) => tracing::info!(%cause, "this controller has no vote yet"),
             },
@@ -484,8 +485,8 @@ pub(crate) async fn ask_for_a_vote(node: Node) {
 
 /// Publishes this member's current addresses in the membership. It queries the leader even if the local log agrees, because that log may
 /// lack the latest change. Unchanged addresses cause no write.
-async fn tell_where(node: Node, me: Member) {
-    let mut said = String::new();
+async fn advertise_address(node: Node, me: Member) {
+    let mut last_error = String::new();
     loop {
         match node.members().into_iter().find(|member| member.id == node.id()) {
             // A joining member is not in its own log yet.
@@ -499,13 +500,13 @@ async fn tell_where(node: Node, me: Member) {
                 }
                 Err(cause) => {
                     let cause = cause.to_string();
-                    if known.member != me && said != cause {
+                    if known.member != me && last_error != cause {
                         tracing::warn!(
                             cause,
                             address = me.address,
                             "failed to publish this controller's new address"
                         );
-                        said = cause;
+                        last_error = cause;
                     }
                 }
             },
@@ -514,7 +515,7 @@ async fn tell_where(node: Node, me: Member) {
     }
 }
 
-fn caught_up(node: &Node) -> bool {
+fn has_caught_up(node: &Node) -> bool {
     let progress = node.progress();
     let leader: Option<MemberId> = node.leadership().borrow().leader;
     leader.is_some() && progress.applied_index + PROMOTE_LAG_MAX >= progress.last_log_index
@@ -522,14 +523,14 @@ fn caught_up(node: &Node) -> bool {
 
 /// Notifies systemd, if it manages this process.
 fn notify(state: &str) {
-    service::manager::notify(state).unwrap_or_else(untold);
+    service::manager::notify(state).unwrap_or_else(log_notify_error);
 }
 
-fn holds(cause: io::Error) {
+fn log_memory_release_error(cause: io::Error) {
     tracing::warn!(error = %cause, "failed to release memory to the kernel");
 }
 
-fn untold(cause: io::Error) {
+fn log_notify_error(cause: io::Error) {
     tracing::warn!(error = %cause, "failed to notify the service manager");
 }
 
@@ -539,9 +540,9 @@ mod tests {
     use crate::setup::{NewCluster, init};
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_lost_log_is_noticed_whatever_is_left_of_snapshots() {
+    async fn lost_log_is_detected_even_if_a_snapshot_remains() {
         let tmp = tempfile::tempdir().unwrap();
-        let places = Places {
+        let places = MemberPaths {
             data: tmp.path().join("data"),
             config: tmp.path().join("config"),
         };
@@ -559,12 +560,12 @@ mod tests {
         std::fs::write(places.data.join("snapshots/snapshot"), "not even looked at").unwrap();
         let any: SocketAddr = "127.0.0.1:0".parse().unwrap();
         let options = RunOptions {
-            places,
+            paths: places,
             api: any,
             peers: any,
             metrics: any,
             terminated_pod_gc_threshold: 0,
-            rest: false,
+            serve_kube_api: false,
             heartbeat: Duration::from_millis(100),
             election: (Duration::from_millis(300), Duration::from_millis(600)),
             renewal_window: Duration::ZERO,

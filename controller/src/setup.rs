@@ -18,7 +18,7 @@ mod recover;
 pub use init::{init, issue_admin};
 pub use join::join;
 pub use offline_backup::OfflineBackup;
-pub use recover::{RecoveryMode, Standing, Survivor, recover};
+pub use recover::{RecoveryMode, RecoveryReport, RecoveryState, recover};
 
 use std::io::{self, Write};
 use std::net::IpAddr;
@@ -36,7 +36,7 @@ use crate::raft::{Member, MemberId, OfflineError, ProposeError, StartError};
 use crate::security::authorities::Authorities;
 use crate::security::ca::{CaError, Subject};
 use crate::security::identity::member_server_name;
-use crate::security::live::LiveCertificate;
+use crate::security::live::ReloadableCertificate;
 use crate::security::unix_now;
 use crate::storage_keys::StorageKeysError;
 use crate::store::Disk;
@@ -59,7 +59,7 @@ pub enum SetupError {
     },
     /// The output file exists.
     #[error("{} exists; name another file", .path.display())]
-    InTheWay {
+    OutputExists {
         /// The file.
         path: PathBuf,
     },
@@ -157,7 +157,7 @@ pub enum SetupError {
     },
     /// The CA in the response does not match the token.
     #[error("{server} answered with another CA than the token's")]
-    OtherCa {
+    CaMismatch {
         /// The controller that received the request.
         server: String,
     },
@@ -165,7 +165,7 @@ pub enum SetupError {
 
 /// Directories of a member.
 #[derive(Clone, Debug)]
-pub struct Places {
+pub struct MemberPaths {
     /// `--data-dir`.
     pub data: PathBuf,
     /// `--config-dir`.
@@ -174,7 +174,7 @@ pub struct Places {
 
 /// The contents of `member.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Identity {
+pub struct MemberIdentity {
     /// The cluster's id.
     pub cluster_id: String,
     /// The member's id.
@@ -189,13 +189,13 @@ pub struct Identity {
     pub began: bool,
     /// Whether it may run.
     #[serde(default)]
-    pub standing: Standing,
+    pub standing: RecoveryState,
     /// Its ids before recoveries, the latest first.
     #[serde(default)]
     pub former_ids: Vec<MemberId>,
 }
 
-impl Identity {
+impl MemberIdentity {
     /// Returns the member's entry in the Raft membership.
     pub fn member(&self) -> Member {
         Member {
@@ -225,7 +225,7 @@ pub struct NewCluster {
     pub lease_ms: u32,
 }
 
-impl Places {
+impl MemberPaths {
     fn member_file(&self) -> PathBuf {
         self.data.join("member.json")
     }
@@ -260,14 +260,14 @@ impl Places {
     }
 
     /// Reads `member.json`.
-    pub fn identity(&self) -> Result<Identity, SetupError> {
+    pub fn identity(&self) -> Result<MemberIdentity, SetupError> {
         let path = self.member_file();
         let text = read(&path)?;
         serde_json::from_str(&text).map_err(|source| SetupError::Damaged { path, source })
     }
 
     /// Writes `member.json`.
-    pub fn write_identity(&self, identity: &Identity) -> Result<(), SetupError> {
+    pub fn write_identity(&self, identity: &MemberIdentity) -> Result<(), SetupError> {
         let path = self.member_file();
         let bytes = serde_json::to_vec_pretty(identity);
         let bytes = bytes.map_err(|source| SetupError::Damaged {
@@ -278,7 +278,7 @@ impl Places {
     }
 
     /// Records a new host for this member and keeps its ports. The member reports the change to the cluster when it runs.
-    pub fn move_to(&self, host: &str) -> Result<(), SetupError> {
+    pub fn set_advertised_host(&self, host: &str) -> Result<(), SetupError> {
         let mut identity = self.identity()?;
         for address in [&mut identity.address, &mut identity.peer_address] {
             let port = address.rsplit_once(':').map_or("", |(_, port)| port);
@@ -300,7 +300,7 @@ impl Places {
     }
 
     /// Creates the directories. Fails if they contain a member.
-    fn begin(&self) -> Result<(), SetupError> {
+    fn create_directories(&self) -> Result<(), SetupError> {
         for path in [&self.data, &self.config] {
             let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(path);
             made.map_err(|source| SetupError::Io {
@@ -324,7 +324,7 @@ impl Places {
     }
 
     /// Removes the log and snapshots of a failed `init`.
-    fn undo(&self) {
+    fn remove_stores(&self) {
         for path in self.stores() {
             if let Err(cause) = fs::remove_dir_all(&path)
                 && cause.kind() != io::ErrorKind::NotFound
@@ -392,7 +392,7 @@ pub fn host_of(address: &str) -> String {
 }
 
 /// The subject of a member's certificate. The member has the CA's key and issues the certificate itself.
-pub fn member_subject(identity: &Identity) -> Subject {
+pub fn member_subject(identity: &MemberIdentity) -> Subject {
     let mut hosts = vec![host_of(&identity.address), host_of(&identity.peer_address)];
     hosts.dedup();
     // Members from before a recovery connect by a former id. They must complete the handshake to learn that they are superseded.
@@ -404,30 +404,30 @@ pub fn member_subject(identity: &Identity) -> Subject {
 }
 
 /// A boxed future. With an `impl Future`, the calling crate would compile it again, including all of Raft.
-type Setup<'a, T> = Pin<Box<dyn Future<Output = Result<T, SetupError>> + Send + 'a>>;
+type SetupFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, SetupError>> + Send + 'a>>;
 
 /// The configuration that `run` needs.
-pub struct Loaded {
+pub struct MemberConfig {
     /// The contents of `member.json`.
-    pub identity: Identity,
+    pub identity: MemberIdentity,
     /// The CA, or both CAs during a rotation.
     pub authorities: Authorities,
     /// A newly issued certificate for this member.
-    pub live: LiveCertificate,
+    pub live: ReloadableCertificate,
     /// The keys for encryption at rest.
     pub keys: Keys,
 }
 
-impl Places {
+impl MemberPaths {
     /// Reads the configuration and issues a new certificate for this member.
-    pub fn load(&self) -> Result<Loaded, SetupError> {
+    pub fn load(&self) -> Result<MemberConfig, SetupError> {
         let identity = self.identity()?;
         let authorities = self.authorities()?;
         let issued = authorities
             .newest()
             .issue(&member_subject(&identity), unix_now())?;
-        let live = LiveCertificate::new(&issued)?;
-        Ok(Loaded {
+        let live = ReloadableCertificate::new(&issued)?;
+        Ok(MemberConfig {
             identity,
             authorities,
             live,

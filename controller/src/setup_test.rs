@@ -17,7 +17,7 @@ use rpc::v1::{
     ChangeMembersRequest, JoinMemberRequest, JoinNodeRequest, JoinNodeResponse, ProposeRequest, RenewRequest,
     change_members_reply, propose_reply,
 };
-use service::attempt::Attempt;
+use service::attempt::JoinAttempt;
 use state::{LEASE_MS, SCHEMA_LEVEL};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -29,7 +29,7 @@ use crate::security::ca::{Authority, Subject};
 use crate::security::identity::{Authenticated, Identity};
 use crate::security::token::{Role, create};
 use crate::security::{new_uuid, unix_now};
-use crate::setup::{NewCluster, Places, SetupError, init, issue_admin, join};
+use crate::setup::{MemberPaths, NewCluster, SetupError, init, issue_admin, join};
 
 /// Returns a unique loopback address, so that controllers do not compete for ports.
 fn address() -> IpAddr {
@@ -39,7 +39,7 @@ fn address() -> IpAddr {
 }
 
 struct Controller {
-    places: Places,
+    places: MemberPaths,
     ip: IpAddr,
     _tmp: tempfile::TempDir,
 }
@@ -52,12 +52,12 @@ struct Running {
 impl Controller {
     fn new() -> Self {
         let tmp = tempfile::tempdir().unwrap();
-        let places = Places {
+        let paths = MemberPaths {
             data: tmp.path().join("data"),
             config: tmp.path().join("config"),
         };
         Self {
-            places,
+            places: paths,
             ip: address(),
             _tmp: tmp,
         }
@@ -71,7 +71,7 @@ impl Controller {
         SocketAddr::new(self.ip, 7444).to_string()
     }
 
-    async fn begun() -> Self {
+    async fn initialized() -> Self {
         let controller = Self::new();
         let new = NewCluster {
             name: "c1".into(),
@@ -88,12 +88,12 @@ impl Controller {
 
     fn options(&self) -> RunOptions {
         RunOptions {
-            places: self.places.clone(),
+            paths: self.places.clone(),
             api: SocketAddr::new(self.ip, 7443),
             peers: SocketAddr::new(self.ip, 7444),
             metrics: SocketAddr::new(self.ip, 7480),
             terminated_pod_gc_threshold: 0,
-            rest: true,
+            serve_kube_api: true,
             heartbeat: Duration::from_millis(100),
             election: (Duration::from_millis(300), Duration::from_millis(600)),
             renewal_window: Duration::ZERO,
@@ -144,12 +144,12 @@ impl Controller {
     }
 
     async fn token(&self, role: Role, name: &str) -> JoinToken {
-        let (token, stored) = self.token_that(role, name);
+        let (token, stored) = self.generate_token(role, name);
         self.write(token_change::Change::Create(stored)).await;
         token
     }
 
-    fn token_that(&self, role: Role, name: &str) -> (JoinToken, Token) {
+    fn generate_token(&self, role: Role, name: &str) -> (JoinToken, Token) {
         create(
             role,
             name,
@@ -219,8 +219,8 @@ async fn eventually<T>(ask: impl AsyncFn() -> Option<T>) -> T {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_token_lets_one_node_in_once() {
-    let controller = Controller::begun().await;
+async fn join_token_admits_one_node_once() {
+    let controller = Controller::initialized().await;
     let running = controller.run();
     let token = controller.token(Role::Node, "").await;
     let joined = controller.join_node(&token, "n1").await.unwrap();
@@ -253,9 +253,9 @@ async fn a_token_lets_one_node_in_once() {
     // Unauthenticated clients can send requests, so their size is limited.
     let large = "x".repeat(160 << 10);
     assert_eq!(refusal(&unbound, large.as_str()).await.0, Code::OutOfRange);
-    let (never_stored, _) = controller.token_that(Role::Node, "");
+    let (never_stored, _) = controller.generate_token(Role::Node, "");
     assert_eq!(refusal(&never_stored, "n4").await.0, Code::Unauthenticated);
-    let (expired, mut stored) = controller.token_that(Role::Node, "");
+    let (expired, mut stored) = controller.generate_token(Role::Node, "");
     stored.expires = Some(proto::Timestamp {
         seconds: unix_now() as i64 - 1,
         nanos: 0,
@@ -287,8 +287,8 @@ async fn a_token_lets_one_node_in_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_name_is_that_of_one_machine() {
-    let controller = Controller::begun().await;
+async fn node_name_belongs_to_one_machine() {
+    let controller = Controller::initialized().await;
     let running = controller.run();
     let first = controller.token(Role::Node, "").await;
     let second = controller.token(Role::Node, "").await;
@@ -317,21 +317,21 @@ async fn a_name_is_that_of_one_machine() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_second_controller_joins_gets_a_vote_and_leads() {
-    let first = Controller::begun().await;
+    let first = Controller::initialized().await;
     let running = first.run();
     let token = first.token(Role::Member, "").await.to_string();
     let second = Controller::new();
     // Simulate a lost response to the first join.
     std::fs::create_dir_all(&second.places.config).unwrap();
     let parsed: JoinToken = token.parse().unwrap();
-    let attempt = Attempt::begin(&second.places.config, &parsed.id).unwrap();
+    let attempt = JoinAttempt::begin(&second.places.config, &parsed.id).unwrap();
     let request = JoinMemberRequest {
         token: token.clone(),
         name: "c2".into(),
         address: second.api(),
         peer_address: second.peers(),
         schema_level: SCHEMA_LEVEL,
-        machine: attempt.machine().to_owned(),
+        machine: attempt.secret().to_owned(),
     };
     let lost = eventually(async || {
         let channel = rpc::tls::channel_pinned(&first.api(), parsed.ca_sha256).unwrap();
@@ -387,7 +387,7 @@ async fn a_second_controller_joins_gets_a_vote_and_leads() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_controller_is_set_up_once_and_notices_that_its_log_is_gone() {
-    let controller = Controller::begun().await;
+    let controller = Controller::initialized().await;
     let new = NewCluster {
         name: "c1".into(),
         address: controller.api(),
@@ -418,8 +418,8 @@ async fn a_controller_is_set_up_once_and_notices_that_its_log_is_gone() {
 }
 
 #[tokio::test]
-async fn a_cluster_that_was_begun_holds_none_of_its_directories() {
-    Controller::begun().await.places.open_store().unwrap();
+async fn init_releases_its_directory_locks() {
+    Controller::initialized().await.places.open_store().unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -460,8 +460,8 @@ async fn bad_networks_are_refused_and_leave_no_controller() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_administrator_is_made_on_a_controllers_machine_and_writes_over_nothing() {
-    let controller = Controller::begun().await;
+async fn issue_admin_writes_a_config_and_never_overwrites() {
+    let controller = Controller::initialized().await;
     let file = controller.places.config.join("rescue.yaml");
     issue_admin(&controller.places, "rescue", &file).unwrap();
     let text = std::fs::read_to_string(&file).unwrap();
@@ -477,6 +477,6 @@ async fn an_administrator_is_made_on_a_controllers_machine_and_writes_over_nothi
     assert!(made.identity.is_admin() && made.identity.to_string() == "rescue");
     let before = std::fs::read(&file).unwrap();
     let again = issue_admin(&controller.places, "rescue", &file).unwrap_err();
-    assert!(matches!(again, SetupError::InTheWay { .. }), "{again}");
+    assert!(matches!(again, SetupError::OutputExists { .. }), "{again}");
     assert_eq!(std::fs::read(&file).unwrap(), before);
 }

@@ -10,9 +10,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::time::Instant;
 
 /// The start of daylight saving time in Berlin, in seconds since 1970: 2026-03-29T01:00:00Z.
-pub(crate) const SUMMER_TIME: i64 = 1_774_746_000;
+pub(crate) const DST_START: i64 = 1_774_746_000;
 /// The start time of every simulation, chosen so that faults overlap the clock change.
-const EPOCH: Duration = Duration::from_secs(SUMMER_TIME.unsigned_abs() - 14);
+const EPOCH: Duration = Duration::from_secs(DST_START.unsigned_abs() - 14);
 
 thread_local! {
     static WORLD: RefCell<Option<World>> = const { RefCell::new(None) };
@@ -23,7 +23,7 @@ struct World {
     began: Instant,
     random: Random,
     /// The error of each host's wall clock, in milliseconds.
-    wrong_ms: BTreeMap<u64, i64>,
+    clock_offsets_ms: BTreeMap<u64, i64>,
     /// The time that each host's controller last set, and when.
     steady: BTreeMap<u64, (Instant, i64)>,
     /// The maximum duration of blocking work on each host.
@@ -63,29 +63,29 @@ impl Random {
 }
 
 /// Keeps the simulation active on this thread until it is dropped.
-pub(crate) struct Entered(());
+pub(crate) struct SimulationGuard(());
 
 /// Starts a simulation. The runtime's clock must be paused.
-pub(crate) fn enter(seed: u64) -> Entered {
+pub(crate) fn enter(seed: u64) -> SimulationGuard {
     let world = World {
         began: Instant::now(),
         random: Random::new(seed),
-        wrong_ms: BTreeMap::new(),
+        clock_offsets_ms: BTreeMap::new(),
         steady: BTreeMap::new(),
         busy: BTreeMap::new(),
     };
     WORLD.set(Some(world));
-    Entered(())
+    SimulationGuard(())
 }
 
-impl Drop for Entered {
+impl Drop for SimulationGuard {
     fn drop(&mut self) {
         WORLD.set(None);
     }
 }
 
 /// Whether a simulation is active on this thread.
-pub(crate) fn inside() -> bool {
+pub(crate) fn is_active() -> bool {
     WORLD.with_borrow(Option::is_some)
 }
 
@@ -108,10 +108,10 @@ pub(crate) fn as_host<T>(host: u64, work: impl FnOnce() -> T) -> T {
 }
 
 /// Steps a host's wall clock.
-pub(crate) fn jump(host: u64, by_ms: i64) {
+pub(crate) fn jump_clock(host: u64, by_ms: i64) {
     WORLD.with_borrow_mut(|world| {
         if let Some(world) = world {
-            *world.wrong_ms.entry(host).or_default() += by_ms;
+            *world.clock_offsets_ms.entry(host).or_default() += by_ms;
         }
     });
 }
@@ -121,7 +121,7 @@ pub(crate) fn now() -> Duration {
     WORLD.with_borrow(|world| match world {
         None => SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default(),
         Some(world) => {
-            let wrong = world.wrong_ms.get(&host()).copied().unwrap_or(0);
+            let wrong = world.clock_offsets_ms.get(&host()).copied().unwrap_or(0);
             let right = EPOCH + world.began.elapsed();
             match wrong {
                 0.. => right + Duration::from_millis(wrong.unsigned_abs()),
@@ -163,7 +163,7 @@ pub(crate) fn random_bytes<const N: usize>() -> [u8; N] {
 }
 
 /// Sets the maximum duration of blocking work on a host.
-pub(crate) fn set_busy(host: u64, max: Duration) {
+pub(crate) fn set_blocking_delay(host: u64, max: Duration) {
     WORLD.with_borrow_mut(|world| {
         if let Some(world) = world {
             world.busy.insert(host, max);
@@ -175,7 +175,7 @@ pub(crate) fn set_busy(host: u64, max: Duration) {
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, tokio::task::JoinError> {
-    if !inside() {
+    if !is_active() {
         return tokio::task::spawn_blocking(work).await;
     }
     let takes = WORLD.with_borrow_mut(|world| {

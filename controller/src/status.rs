@@ -27,9 +27,9 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// Reports waiting to be proposed. Sessions only accept reports for pods bound to their node, which bounds the size.
 #[derive(Debug, Default)]
-struct Pending {
+struct PendingReports {
     /// Nodes with a session on this member. A report from any other node would be older than those of its new session.
-    here: BTreeSet<String>,
+    connected: BTreeSet<String>,
     /// Keyed by node name and pod UID.
     pods: BTreeMap<(String, String), PodStatusUpdate>,
     nodes: BTreeMap<String, NodeStatus>,
@@ -37,8 +37,8 @@ struct Pending {
     after: (String, String),
 }
 
-impl Pending {
-    fn pods(&mut self, node: &str, reports: Vec<PodReport>) {
+impl PendingReports {
+    fn add_pods(&mut self, node: &str, reports: Vec<PodReport>) {
         for report in reports {
             let gone_before = |waiting: &PodStatusUpdate| waiting.gone;
             let key = (node.to_owned(), report.uid.clone());
@@ -54,7 +54,7 @@ impl Pending {
     }
 
     /// Removes and returns as many reports as fit into one entry.
-    fn batch(&mut self) -> StatusBatch {
+    fn take_batch(&mut self) -> StatusBatch {
         let mut batch = StatusBatch::default();
         let mut bytes = 0;
         let full = |batch: &StatusBatch, bytes: usize| {
@@ -86,9 +86,9 @@ impl Pending {
     }
 
     /// Requeues a failed batch, except for reports that were superseded or whose node's session has moved.
-    fn put_back(&mut self, batch: StatusBatch) {
+    fn requeue(&mut self, batch: StatusBatch) {
         for update in batch.pods {
-            if self.here.contains(&update.node) {
+            if self.connected.contains(&update.node) {
                 let gone = update.gone;
                 let key = (update.node.clone(), update.uid.clone());
                 self.pods.entry(key).or_insert(update).gone |= gone;
@@ -96,7 +96,7 @@ impl Pending {
         }
         for update in batch.nodes {
             if let Some(status) = update.status
-                && self.here.contains(&update.name)
+                && self.connected.contains(&update.name)
             {
                 self.nodes.entry(update.name).or_insert(status);
             }
@@ -106,36 +106,36 @@ impl Pending {
 
 /// The queue to which sessions submit their agents' reports. Clones share state.
 #[derive(Clone, Default)]
-pub(crate) struct Reports {
+pub(crate) struct StatusQueue {
     inner: Arc<Inner>,
 }
 
 #[derive(Default)]
 struct Inner {
-    pending: Mutex<Pending>,
+    pending: Mutex<PendingReports>,
     news: Notify,
 }
 
-impl Reports {
-    fn pending(&self) -> MutexGuard<'_, Pending> {
+impl StatusQueue {
+    fn pending(&self) -> MutexGuard<'_, PendingReports> {
         self.inner.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Registers a node whose session has started on this member.
-    pub(crate) fn enter(&self, node: &str) {
-        self.pending().here.insert(node.to_owned());
+    pub(crate) fn register_node(&self, node: &str) {
+        self.pending().connected.insert(node.to_owned());
     }
 
     /// Unregisters a node and drops its queued reports. The node resends everything in its next session.
-    pub(crate) fn leave(&self, node: &str) {
+    pub(crate) fn unregister_node(&self, node: &str) {
         let mut pending = self.pending();
-        pending.here.remove(node);
+        pending.connected.remove(node);
         pending.nodes.remove(node);
         pending.pods.retain(|(of, _), _| of != node);
     }
 
     /// Queues reports for pods that are bound to the node.
-    pub(crate) fn pods(&self, node: &str, mut reports: Vec<PodReport>) {
+    pub(crate) fn submit_pods(&self, node: &str, mut reports: Vec<PodReport>) {
         reports.retain(|report| {
             let bytes = report.status.as_ref().map_or(0, Message::encoded_len);
             if bytes > STATUS_BYTES_MAX {
@@ -149,13 +149,13 @@ impl Reports {
             bytes <= STATUS_BYTES_MAX
         });
         if !reports.is_empty() {
-            self.pending().pods(node, reports);
+            self.pending().add_pods(node, reports);
             self.inner.news.notify_one();
         }
     }
 
     /// Queues the node's own status.
-    pub(crate) fn node(&self, node: &str, status: NodeStatus) {
+    pub(crate) fn submit_node(&self, node: &str, status: NodeStatus) {
         let bytes = status.encoded_len();
         if bytes > STATUS_BYTES_MAX {
             tracing::warn!(node, bytes, "a node's status is too large; it is dropped");
@@ -168,17 +168,17 @@ impl Reports {
     /// Proposes queued reports until the future is dropped.
     pub(crate) async fn propose(self, node: Node) {
         // The revision that includes all reports proposed by this member.
-        let mut told = 0;
+        let mut applied_revision = 0;
         loop {
-            let mut batch = self.pending().batch();
+            let mut batch = self.pending().take_batch();
             if batch.pods.is_empty() && batch.nodes.is_empty() {
                 self.inner.news.notified().await;
                 continue;
             }
-            let state = node.stale();
+            let state = node.local_state();
             // Compared with an older state, a new report could be mistaken for a duplicate.
-            if state.revision() >= told {
-                keep_news(&state, &mut batch);
+            if state.revision() >= applied_revision {
+                drop_unchanged(&state, &mut batch);
             }
             drop(state); // a live clone forces the state machine to copy on write
             if batch.pods.is_empty() && batch.nodes.is_empty() {
@@ -193,7 +193,7 @@ impl Reports {
             match node.propose(command).await {
                 Ok(reply) => {
                     if let Some(Reply::Applied(applied)) = reply.reply {
-                        told = applied.revision; // a status batch is never rejected
+                        applied_revision = applied.revision; // a status batch is never rejected
                     }
                 }
                 Err(ProposeError::TooLarge { bytes }) => {
@@ -204,8 +204,8 @@ impl Reports {
                 }
                 Err(cause) => {
                     tracing::info!(%cause, "failed to propose status reports; retrying");
-                    told = u64::MAX; // the batch may still be applied at any time
-                    self.pending().put_back(batch);
+                    applied_revision = u64::MAX; // the batch may still be applied at any time
+                    self.pending().requeue(batch);
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }
             }
@@ -214,9 +214,9 @@ impl Reports {
 }
 
 /// Drops pod reports that would change nothing. Agents resend all of their reports periodically.
-fn keep_news(state: &State, batch: &mut StatusBatch) {
+fn drop_unchanged(state: &State, batch: &mut StatusBatch) {
     let time = clock::timestamp(clock::now_ms());
-    batch.pods.retain(|update| state.is_news(update, time));
+    batch.pods.retain(|update| state.changes_pod_status(update, time));
 }
 
 #[cfg(test)]
@@ -253,68 +253,68 @@ mod tests {
 
     #[test]
     fn the_latest_report_of_a_pod_wins_and_gone_stays_gone() {
-        let mut pending = Pending::default();
-        pending.pods(
+        let mut pending = PendingReports::default();
+        pending.add_pods(
             "n1",
             vec![report("a", "Pending", false), report("b", "Pending", false)],
         );
-        pending.pods("n1", vec![report("a", "Succeeded", true)]);
-        pending.pods("n1", vec![report("a", "Failed", false)]);
-        let batch = pending.batch();
+        pending.add_pods("n1", vec![report("a", "Succeeded", true)]);
+        pending.add_pods("n1", vec![report("a", "Failed", false)]);
+        let batch = pending.take_batch();
         assert_eq!(phases(&batch), [("a", "Failed"), ("b", "Pending")]);
         assert_eq!(batch.pods.iter().filter(|update| update.gone).count(), 1);
-        assert_eq!(pending.batch(), StatusBatch::default());
+        assert_eq!(pending.take_batch(), StatusBatch::default());
     }
 
     #[test]
-    fn a_batch_is_bounded_and_everyone_has_a_turn() {
-        let mut pending = Pending::default();
+    fn batches_are_bounded_and_no_pod_is_starved() {
+        let mut pending = PendingReports::default();
         let uids: Vec<String> = (0..2 * BATCH_MAX + 1)
             .map(|index| format!("{index:05}"))
             .collect();
-        pending.pods(
+        pending.add_pods(
             "n1",
             uids.iter().map(|uid| report(uid, "Running", false)).collect(),
         );
         let mut seen = BTreeSet::new();
         for expected in [BATCH_MAX, BATCH_MAX, 1] {
-            let batch = pending.batch();
+            let batch = pending.take_batch();
             assert_eq!(batch.pods.len(), expected);
             seen.extend(batch.pods.into_iter().map(|update| update.uid));
             // Pods that sort first keep reporting.
-            pending.pods("n0", vec![report("00000", "Running", false)]);
+            pending.add_pods("n0", vec![report("00000", "Running", false)]);
             pending.pods.retain(|(node, _), _| node == "n1");
         }
         assert_eq!(seen.len(), uids.len());
         let large = "x".repeat(STATUS_BYTES_MAX - 1000);
-        pending.pods(
+        pending.add_pods(
             "n1",
             uids.iter()
                 .take(100)
                 .map(|uid| report(uid, &large, false))
                 .collect(),
         );
-        assert!(pending.batch().encoded_len() <= BATCH_BYTES_MAX + STATUS_BYTES_MAX);
+        assert!(pending.take_batch().encoded_len() <= BATCH_BYTES_MAX + STATUS_BYTES_MAX);
     }
 
     #[test]
-    fn what_was_not_taken_waits_behind_newer_reports_and_goes_with_its_session() {
-        let mut pending = Pending {
-            here: ["n1".to_owned()].into(),
+    fn requeued_reports_yield_to_newer_ones_and_end_with_the_session() {
+        let mut pending = PendingReports {
+            connected: ["n1".to_owned()].into(),
             ..Default::default()
         };
-        pending.pods(
+        pending.add_pods(
             "n1",
             vec![report("a", "Pending", false), report("b", "Pending", true)],
         );
-        pending.pods("n2", vec![report("c", "Pending", false)]);
-        let batch = pending.batch();
-        pending.pods(
+        pending.add_pods("n2", vec![report("c", "Pending", false)]);
+        let batch = pending.take_batch();
+        pending.add_pods(
             "n1",
             vec![report("a", "Running", false), report("b", "Failed", false)],
         );
-        pending.put_back(batch);
-        let batch = pending.batch();
+        pending.requeue(batch);
+        let batch = pending.take_batch();
         assert_eq!(
             phases(&batch),
             [("a", "Running"), ("b", "Failed")],
@@ -322,35 +322,35 @@ mod tests {
         );
         assert!(batch.pods[1].gone);
 
-        let reports = Reports::default();
-        reports.enter("n1");
-        reports.pods("n1", vec![report("a", "Running", false)]);
-        reports.node("n1", NodeStatus::default());
-        reports.leave("n1");
-        assert_eq!(reports.pending().batch(), StatusBatch::default());
+        let reports = StatusQueue::default();
+        reports.register_node("n1");
+        reports.submit_pods("n1", vec![report("a", "Running", false)]);
+        reports.submit_node("n1", NodeStatus::default());
+        reports.unregister_node("n1");
+        assert_eq!(reports.pending().take_batch(), StatusBatch::default());
     }
 
     #[test]
     fn a_status_that_is_too_large_is_dropped() {
-        let reports = Reports::default();
-        reports.enter("n1");
+        let reports = StatusQueue::default();
+        reports.register_node("n1");
         let large = "x".repeat(STATUS_BYTES_MAX + 1);
-        reports.pods(
+        reports.submit_pods(
             "n1",
             vec![report("a", &large, false), report("b", "Running", false)],
         );
-        assert_eq!(phases(&reports.pending().batch()), [("b", "Running")]);
+        assert_eq!(phases(&reports.pending().take_batch()), [("b", "Running")]);
     }
 
     #[test]
-    fn reports_that_tell_nothing_new_are_not_written_again() {
+    fn unchanged_reports_are_not_proposed() {
         let mut state = State::new();
         let mut carry_out = |kind: command::Kind| {
             let outcome = state.apply(&Command {
                 kind: Some(kind),
                 ..Default::default()
             });
-            assert!(outcome.applied(), "{:?}", outcome.reply);
+            assert!(outcome.is_applied(), "{:?}", outcome.reply);
             state.clone()
         };
         let meta = |name: &str| {
@@ -398,20 +398,20 @@ mod tests {
             })));
         }
         let batch = |reports: Vec<PodReport>| {
-            let mut pending = Pending::default();
-            pending.pods("n1", reports);
-            pending.batch()
+            let mut pending = PendingReports::default();
+            pending.add_pods("n1", reports);
+            pending.take_batch()
         };
         let news = |state: State, mut batch: StatusBatch| {
-            keep_news(&state, &mut batch);
+            drop_unchanged(&state, &mut batch);
             batch
         };
         let all = || batch(vec![report("a", "Running", false), report("b", "Running", false)]);
         let untold = carry_out(command::Kind::Status(StatusBatch::default()));
         assert_eq!(news(untold, all()).pods.len(), 2);
-        let told = carry_out(command::Kind::Status(all()));
-        assert_eq!(news(told.clone(), all()), StatusBatch::default());
+        let applied_revision = carry_out(command::Kind::Status(all()));
+        assert_eq!(news(applied_revision.clone(), all()), StatusBatch::default());
         let changed = batch(vec![report("a", "Running", false), report("b", "Failed", false)]);
-        assert_eq!(phases(&news(told, changed)), [("b", "Failed")]);
+        assert_eq!(phases(&news(applied_revision, changed)), [("b", "Failed")]);
     }
 }

@@ -15,7 +15,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::setup::{Places, SetupError, read, write};
+use crate::setup::{MemberPaths, SetupError, read, write};
 use seal::{HEADER_BYTES, KEYS_MAX, Key, KeyId, Keys};
 
 /// How often a member checks for unused keys. Segments are removed after snapshots, which are at least minutes apart.
@@ -94,7 +94,7 @@ fn load(config: &Path) -> Result<Vec<Key>, SetupError> {
 }
 
 fn save(config: &Path, keys: &[Key]) -> Result<(), SetupError> {
-    let text: String = keys.iter().map(Key::line).collect();
+    let text: String = keys.iter().map(Key::to_line).collect();
     write(&path_in(config), text.as_bytes())
 }
 
@@ -130,7 +130,7 @@ pub fn rotate(config: &Path) -> Result<KeyId, SetupError> {
     Ok(id)
 }
 
-impl Places {
+impl MemberPaths {
     /// Loads this member's keys, or creates the first key if no file is encrypted.
     pub fn storage_keys(&self) -> Result<Keys, SetupError> {
         let path = path_in(&self.config);
@@ -174,7 +174,7 @@ impl Places {
                         read.map_err(failed)?;
                     }
                 }
-                found.extend(seal::key_of(&head).map(|id| (path, id)));
+                found.extend(seal::key_id_from_header(&head).map(|id| (path, id)));
             }
         }
         Ok(found)
@@ -185,7 +185,7 @@ impl Places {
         let _locked = lock(&self.config)?;
         let keys = load(&self.config)?;
         // The file's first key may come from a recent rotation, while the running process still writes with its own first key.
-        let mut needed = BTreeSet::from([keys[0].id(), running.writing().id()]);
+        let mut needed = BTreeSet::from([keys[0].id(), running.active().id()]);
         needed.extend(self.sealed_files()?.into_iter().map(|(_, id)| id));
         let (kept, dropped): (Vec<Key>, Vec<Key>) =
             keys.into_iter().partition(|key| needed.contains(&key.id()));
@@ -200,15 +200,15 @@ impl Places {
 }
 
 /// Removes keys as they become unused, until one is left.
-pub(crate) async fn drop_unused(places: Places, running: Keys) {
+pub(crate) async fn drop_unused(paths: MemberPaths, running: Keys) {
     if running.all().len() == 1 {
         return;
     }
     let mut ticks = tokio::time::interval(DROP_INTERVAL);
     loop {
         ticks.tick().await;
-        let (places, running) = (places.clone(), running.clone());
-        let dropped = tokio::task::spawn_blocking(move || places.drop_unused_storage_keys(&running));
+        let (paths, running) = (paths.clone(), running.clone());
+        let dropped = tokio::task::spawn_blocking(move || paths.drop_unused_storage_keys(&running));
         match dropped.await {
             Ok(Ok(1)) => return,
             Ok(Ok(_)) => {}

@@ -5,16 +5,16 @@ use std::os::unix::fs::PermissionsExt;
 
 use openraft::storage::RaftLogStorage;
 
-use crate::raft::log::{LogStore, WriteBy};
+use crate::raft::log::{LogStore, WriteMode};
 use crate::raft::types::{LogId, Vote};
-use crate::setup::{Places, SetupError};
+use crate::setup::{MemberPaths, SetupError};
 use crate::storage_keys::{StorageKeysError, rotate};
 use crate::store::Disk;
 use seal::{KEYS_MAX, Keys};
 
-fn places() -> (tempfile::TempDir, Places) {
+fn temporary_paths() -> (tempfile::TempDir, MemberPaths) {
     let tmp = tempfile::tempdir().unwrap();
-    let places = Places {
+    let places = MemberPaths {
         data: tmp.path().join("data"),
         config: tmp.path().join("config"),
     };
@@ -22,19 +22,19 @@ fn places() -> (tempfile::TempDir, Places) {
     (tmp, places)
 }
 
-fn log(places: &Places, keys: &Keys) -> LogStore<Disk> {
+fn log(places: &MemberPaths, keys: &Keys) -> LogStore<Disk> {
     let (log, _) = places.open_store().unwrap();
-    LogStore::open(log, 1 << 20, keys.clone(), WriteBy::Caller).unwrap()
+    LogStore::open(log, 1 << 20, keys.clone(), WriteMode::Caller).unwrap()
 }
 
-fn lines(places: &Places) -> usize {
+fn lines(places: &MemberPaths) -> usize {
     let text = fs::read_to_string(places.config.join("storage.keys")).unwrap();
     text.lines().count()
 }
 
 #[test]
-fn the_first_start_makes_a_key_for_its_owner_only_and_later_ones_find_it() {
-    let (_tmp, places) = places();
+fn first_start_creates_a_private_key_that_later_starts_reuse() {
+    let (_tmp, places) = temporary_paths();
     let made = places.storage_keys().unwrap();
     let mode = fs::metadata(places.config.join("storage.keys"))
         .unwrap()
@@ -43,27 +43,30 @@ fn the_first_start_makes_a_key_for_its_owner_only_and_later_ones_find_it() {
     assert_eq!(mode & 0o777, 0o600);
     let found = places.storage_keys().unwrap();
     assert_eq!(found.all().len(), 1);
-    assert_eq!(found.writing().line(), made.writing().line());
+    assert_eq!(found.active().to_line(), made.active().to_line());
 }
 
 #[test]
-fn a_lost_file_of_keys_is_not_made_anew_over_what_it_sealed() {
-    let (_tmp, places) = places();
+fn missing_key_file_is_an_error_if_encrypted_data_exists() {
+    let (_tmp, places) = temporary_paths();
     drop(log(&places, &places.storage_keys().unwrap()));
     fs::remove_file(places.config.join("storage.keys")).unwrap();
     let refused = places.storage_keys().unwrap_err();
     let SetupError::StorageKeys(cause @ StorageKeysError::Lost { .. }) = refused else {
         panic!("{refused}")
     };
-    let told = cause.to_string();
-    assert!(told.contains("config/storage.keys does not exist"), "{told}");
-    assert!(told.contains("log/00000000000000000001.log"), "{told}");
+    let message = cause.to_string();
+    assert!(
+        message.contains("config/storage.keys does not exist"),
+        "{message}"
+    );
+    assert!(message.contains("log/00000000000000000001.log"), "{message}");
     assert!(!places.config.join("storage.keys").exists());
 }
 
 #[tokio::test]
-async fn a_rotated_key_goes_when_no_file_needs_it() {
-    let (_tmp, places) = places();
+async fn old_key_is_dropped_once_no_file_needs_it() {
+    let (_tmp, places) = temporary_paths();
     let before = places.storage_keys().unwrap();
     let mut store = log(&places, &before);
     store.save_vote(&Vote::new(1, 7)).await.unwrap();
@@ -73,8 +76,8 @@ async fn a_rotated_key_goes_when_no_file_needs_it() {
     drop(store);
 
     let after = places.storage_keys().unwrap();
-    assert_eq!(after.writing().id(), id);
-    assert_eq!(after.all()[1].id(), before.writing().id());
+    assert_eq!(after.active().id(), id);
+    assert_eq!(after.all()[1].id(), before.active().id());
     let mut store = log(&places, &after);
     assert_eq!(
         places.drop_unused_storage_keys(&after).unwrap(),
@@ -91,8 +94,8 @@ async fn a_rotated_key_goes_when_no_file_needs_it() {
 }
 
 #[test]
-fn keys_pile_up_to_a_limit_and_a_bad_line_is_named() {
-    let (_tmp, places) = places();
+fn key_count_is_limited_and_malformed_lines_are_reported() {
+    let (_tmp, places) = temporary_paths();
     assert!(matches!(rotate(&places.config), Err(SetupError::Missing { .. })));
     places.storage_keys().unwrap();
     for _ in 1..KEYS_MAX {
@@ -107,15 +110,15 @@ fn keys_pile_up_to_a_limit_and_a_bad_line_is_named() {
     let path = places.config.join("storage.keys");
     let text = fs::read_to_string(&path).unwrap();
     let first = text.lines().next().unwrap();
-    for (bad, told) in [
+    for (bad, message) in [
         (format!("{first}\nnonsense\n"), "line 2: not `ID BASE64`"),
         (format!("{first}\n{first}\n"), "is listed twice"),
         (String::new(), "there is no key"),
     ] {
         fs::write(&path, bad).unwrap();
         let SetupError::StorageKeys(cause) = places.storage_keys().unwrap_err() else {
-            panic!("{told}")
+            panic!("{message}")
         };
-        assert!(cause.to_string().contains(told), "{cause}");
+        assert!(cause.to_string().contains(message), "{cause}");
     }
 }

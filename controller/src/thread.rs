@@ -12,13 +12,13 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
 /// Runs until it is dropped, which cancels its remaining tasks.
-pub(crate) struct Thread {
+pub(crate) struct RuntimeThread {
     runtime: Handle,
     stop: Option<oneshot::Sender<()>>,
     thread: Option<std::thread::JoinHandle<()>>,
 }
 
-impl Thread {
+impl RuntimeThread {
     pub(crate) fn start(name: &str) -> io::Result<Self> {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let handle = runtime.handle().clone();
@@ -41,7 +41,7 @@ impl Thread {
     }
 }
 
-impl Drop for Thread {
+impl Drop for RuntimeThread {
     /// Joins the thread. That closes the log, so another member can then be started on the same directory.
     fn drop(&mut self) {
         drop(self.stop.take());

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use model::Kind;
 use proto::v1::Object;
-use state::{Change, Happened};
+use state::{Change, ChangeType};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{broadcast, watch};
 use tokio::time::Instant;
 
-use crate::raft::{Applied, Changed};
+use crate::raft::{AppliedState, StateChange};
 
 /// Maximum number of retained changes. It exceeds the largest transaction, so one transaction cannot expire a watch.
 const CHANGES_MAX: usize = 16_384;
@@ -21,18 +21,18 @@ const CHANGES_MAX: usize = 16_384;
 const BYTES_MAX: usize = 8 << 20;
 /// From this many watches of one kind on, they are woken after a short delay, once for all changes until then. So writers and agents get
 /// the CPU first.
-const CROWD: usize = 32;
-const CROWD_WAIT: Duration = Duration::from_millis(2);
+const DELAYED_WAKEUP_WATCHERS: usize = 32;
+const WAKEUP_DELAY: Duration = Duration::from_millis(2);
 const _: () = assert!(CHANGES_MAX > state::OPERATIONS_MAX);
 
 /// Returns the event type of a change for a watch whose selector is `matches`, or none if the watch does not see the change.
-pub(crate) fn happened(change: &Change, matches: impl Fn(&Object) -> bool) -> Option<Happened> {
+pub(crate) fn event_type(change: &Change, matches: impl Fn(&Object) -> bool) -> Option<ChangeType> {
     let object = change.object();
-    match (change.happened, change.before()) {
-        (Happened::Modified, Some(before)) => match (matches(before), matches(object)) {
-            (true, true) => Some(Happened::Modified),
-            (false, true) => Some(Happened::Added),
-            (true, false) => Some(Happened::Deleted),
+    match (change.change_type, change.before()) {
+        (ChangeType::Modified, Some(before)) => match (matches(before), matches(object)) {
+            (true, true) => Some(ChangeType::Modified),
+            (false, true) => Some(ChangeType::Added),
+            (true, false) => Some(ChangeType::Deleted),
             (false, false) => None,
         },
         (happened, _) => matches(object).then_some(happened),
@@ -40,33 +40,33 @@ pub(crate) fn happened(change: &Change, matches: impl Fn(&Object) -> bool) -> Op
 }
 
 /// Returns the object of such an event. An object that stops matching is reported in its last matching state.
-pub(crate) fn shown(change: &Change, happened: Happened) -> &Object {
-    let left = change.before().filter(|_| happened == Happened::Deleted);
+pub(crate) fn event_object(change: &Change, happened: ChangeType) -> &Object {
+    let left = change.before().filter(|_| happened == ChangeType::Deleted);
     left.unwrap_or_else(|| change.object())
 }
 
 /// Some changes after the requested revision are no longer retained.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("what came after revision {after} is no longer kept (the oldest is {oldest}): list again")]
-pub(crate) struct TooOld {
+pub(crate) struct RevisionTooOld {
     after: u64,
     oldest: u64,
 }
 
 /// The ring; clones share it. A watch names its kind, or `None` for all kinds.
 #[derive(Clone)]
-pub(crate) struct Ring {
-    kept: Arc<Mutex<Kept>>,
+pub(crate) struct ChangeRing {
+    kept: Arc<Mutex<RingState>>,
 }
 
-struct Kept {
+struct RingState {
     changes: VecDeque<Entry>,
     bytes: usize,
     /// The revision at which the ring was empty.
     began: u64,
     /// The latest revision.
     head: u64,
-    kinds: BTreeMap<Option<Kind>, Track>,
+    kinds: BTreeMap<Option<Kind>, KindTracker>,
 }
 
 struct Entry {
@@ -78,27 +78,30 @@ struct Entry {
 
 /// The changes of one kind. Changes of other kinds neither wake nor expire its watches.
 #[derive(Default)]
-struct Track {
+struct KindTracker {
     /// The latest revision that is no longer retained.
-    gone: u64,
+    evicted: u64,
     newest: u64,
     news: watch::Sender<u64>,
     /// The time of the next or the last delayed wakeup.
     wakes: Option<Instant>,
 }
 
-impl Track {
-    fn reach(&mut self, revision: u64) {
+impl KindTracker {
+    fn advance(&mut self, revision: u64) {
         self.newest = revision;
         match self.news.receiver_count() {
             0 => {}
-            1..CROWD => self.news.send_modify(|told| *told = revision),
+            1..DELAYED_WAKEUP_WATCHERS => self.news.send_modify(|notified| *notified = revision),
             _ if self.wakes.is_some_and(|at| Instant::now() < at) => {}
             _ => {
-                let (at, news) = (*self.wakes.insert(Instant::now() + CROWD_WAIT), self.news.clone());
+                let (at, news) = (
+                    *self.wakes.insert(Instant::now() + WAKEUP_DELAY),
+                    self.news.clone(),
+                );
                 tokio::spawn(async move {
                     tokio::time::sleep_until(at).await;
-                    news.send_modify(|told| *told = revision.max(*told));
+                    news.send_modify(|notified| *notified = revision.max(*notified));
                 });
             }
         }
@@ -107,16 +110,16 @@ impl Track {
 
 /// A batch of consecutive changes.
 #[derive(Debug)]
-pub(crate) struct Part {
+pub(crate) struct ChangeBatch {
     pub(crate) changes: Vec<Change>,
     /// The batch contains all changes of its kind up to this revision.
     pub(crate) reached: u64,
 }
 
-impl Ring {
+impl ChangeRing {
     /// Creates an empty ring at this revision.
     pub(crate) fn new(revision: u64) -> Self {
-        let kept = Kept {
+        let ring_state = RingState {
             changes: VecDeque::new(),
             bytes: 0,
             began: revision,
@@ -124,68 +127,74 @@ impl Ring {
             kinds: BTreeMap::new(),
         };
         Self {
-            kept: Arc::new(Mutex::new(kept)),
+            kept: Arc::new(Mutex::new(ring_state)),
         }
     }
 
     /// Atomically appends changes in revision order, and drops the oldest ones.
     pub(crate) fn push(&self, changes: impl IntoIterator<Item = Change>) {
-        let mut kept = self.lock();
+        let mut ring_state = self.lock();
         for change in changes {
             let (kind, bytes) = (change.kind(), change.bytes());
-            kept.head = change.revision;
+            ring_state.head = change.revision;
             for kind in [kind, None] {
-                kept.kinds.entry(kind).or_default().reach(change.revision);
+                ring_state.kinds.entry(kind).or_default().advance(change.revision);
             }
-            kept.bytes += bytes;
-            kept.changes.push_back(Entry { change, kind, bytes });
+            ring_state.bytes += bytes;
+            ring_state.changes.push_back(Entry { change, kind, bytes });
         }
-        while kept.changes.len() > CHANGES_MAX || kept.bytes > BYTES_MAX {
-            let Some(oldest) = kept.changes.pop_front() else {
+        while ring_state.changes.len() > CHANGES_MAX || ring_state.bytes > BYTES_MAX {
+            let Some(oldest) = ring_state.changes.pop_front() else {
                 break;
             };
-            kept.bytes -= oldest.bytes;
+            ring_state.bytes -= oldest.bytes;
             for kind in [oldest.kind, None] {
-                kept.kinds.entry(kind).or_default().gone = oldest.change.revision;
+                ring_state.kinds.entry(kind).or_default().evicted = oldest.change.revision;
             }
         }
     }
 
     /// Drops all changes. Every watch behind this revision must list again.
     pub(crate) fn reset(&self, revision: u64) {
-        let mut kept = self.lock();
-        kept.changes.clear();
-        (kept.bytes, kept.began, kept.head) = (0, revision, revision);
-        for track in kept.kinds.values_mut() {
-            track.gone = revision;
-            track.reach(revision);
+        let mut ring_state = self.lock();
+        ring_state.changes.clear();
+        (ring_state.bytes, ring_state.began, ring_state.head) = (0, revision, revision);
+        for track in ring_state.kinds.values_mut() {
+            track.evicted = revision;
+            track.advance(revision);
         }
     }
 
     /// Returns up to `count` changes after a revision. The result is empty for the latest or a future revision.
-    pub(crate) fn after(&self, revision: u64, kind: Option<Kind>, count: usize) -> Result<Part, TooOld> {
-        let kept = self.lock();
-        let track = kept.kinds.get(&kind);
-        let oldest = kept.began.max(track.map_or(0, |track| track.gone));
+    pub(crate) fn after(
+        &self,
+        revision: u64,
+        kind: Option<Kind>,
+        count: usize,
+    ) -> Result<ChangeBatch, RevisionTooOld> {
+        let ring_state = self.lock();
+        let track = ring_state.kinds.get(&kind);
+        let oldest = ring_state.began.max(track.map_or(0, |track| track.evicted));
         if revision < oldest {
-            return Err(TooOld {
+            return Err(RevisionTooOld {
                 after: revision,
                 oldest,
             });
         }
         let behind = |revision| {
-            kept.changes
+            ring_state
+                .changes
                 .partition_point(|entry| entry.change.revision <= revision)
         };
         let newest = track.map_or(0, |track| track.newest).max(revision);
-        let next = kept.changes.range(behind(revision)..behind(newest));
+        let next = ring_state.changes.range(behind(revision)..behind(newest));
         let next = next.filter(|entry| kind.is_none() || entry.kind == kind);
         let changes: Vec<_> = next.take(count).map(|entry| entry.change.clone()).collect();
         let reached = match changes.last() {
             Some(last) if changes.len() == count => last.revision,
-            _ => kept.head.max(revision),
+            _ => ring_state.head.max(revision),
         };
-        Ok(Part { changes, reached })
+        Ok(ChangeBatch { changes, reached })
     }
 
     /// Returns the latest revision.
@@ -194,36 +203,36 @@ impl Ring {
     }
 
     /// Returns a receiver that is notified of new changes.
-    pub(crate) fn news(&self, kind: Option<Kind>) -> watch::Receiver<u64> {
+    pub(crate) fn subscribe(&self, kind: Option<Kind>) -> watch::Receiver<u64> {
         self.lock().kinds.entry(kind).or_default().news.subscribe()
     }
 
-    fn lock(&self) -> MutexGuard<'_, Kept> {
+    fn lock(&self) -> MutexGuard<'_, RingState> {
         self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Feeds the changes that this member applies into a ring, until the member stops.
 pub(crate) async fn feed(
-    ring: Ring,
-    applied: watch::Receiver<Applied>,
-    mut changes: broadcast::Receiver<Changed>,
+    ring: ChangeRing,
+    applied: watch::Receiver<AppliedState>,
+    mut changes: broadcast::Receiver<StateChange>,
 ) {
     // Changes up to this revision are already part of the initial state.
-    let mut head = begin(&ring, &applied);
+    let mut head = reset_to_current(&ring, &applied);
     loop {
         match changes.recv().await {
-            Ok(Changed::By(set)) => {
+            Ok(StateChange::Transactions(set)) => {
                 let news = set.iter().flatten().filter(|change| change.revision > head);
                 ring.push(news.cloned());
             }
-            Ok(Changed::All) | Err(RecvError::Lagged(_)) => head = begin(&ring, &applied),
+            Ok(StateChange::Replaced) | Err(RecvError::Lagged(_)) => head = reset_to_current(&ring, &applied),
             Err(RecvError::Closed) => return,
         }
     }
 }
 
-fn begin(ring: &Ring, applied: &watch::Receiver<Applied>) -> u64 {
+fn reset_to_current(ring: &ChangeRing, applied: &watch::Receiver<AppliedState>) -> u64 {
     let head = applied.borrow().state.revision();
     ring.reset(head);
     head

@@ -11,7 +11,7 @@ use state::State;
 use super::*;
 
 fn put(revision: u64, object: Object, before: Option<Object>) -> Change {
-    Change::of_put(revision, before.map(Arc::new), Arc::new(object))
+    Change::for_external_put(revision, before.map(Arc::new), Arc::new(object))
 }
 
 fn map(name: &str, colour: &str) -> Object {
@@ -36,28 +36,28 @@ fn red(object: &Object) -> bool {
 
 #[test]
 fn an_object_that_begins_to_match_is_added_and_one_that_stops_is_deleted() {
-    let happened = |change: &Change| happened(change, red);
+    let happened = |change: &Change| event_type(change, red);
     let added = |colour: &str| happened(&put(7, map("a", colour), None));
     let modified = |before: &str, now: &str| happened(&put(7, map("a", now), Some(map("a", before))));
-    let deleted = |colour: &str| happened(&Change::of_erased(7, Arc::new(map("a", colour))));
-    assert_eq!(added("red"), Some(Happened::Added));
+    let deleted = |colour: &str| happened(&Change::for_external_delete(7, Arc::new(map("a", colour))));
+    assert_eq!(added("red"), Some(ChangeType::Added));
     assert_eq!(added("blue"), None);
-    assert_eq!(modified("red", "red"), Some(Happened::Modified));
-    assert_eq!(modified("blue", "red"), Some(Happened::Added));
-    assert_eq!(modified("red", "blue"), Some(Happened::Deleted));
+    assert_eq!(modified("red", "red"), Some(ChangeType::Modified));
+    assert_eq!(modified("blue", "red"), Some(ChangeType::Added));
+    assert_eq!(modified("red", "blue"), Some(ChangeType::Deleted));
     assert_eq!(modified("blue", "blue"), None);
-    assert_eq!(deleted("red"), Some(Happened::Deleted));
+    assert_eq!(deleted("red"), Some(ChangeType::Deleted));
     assert_eq!(deleted("blue"), None);
     let left = put(9, map("a", "blue"), Some(map("a", "red")));
     assert!(
-        red(shown(&left, Happened::Deleted)),
+        red(event_object(&left, ChangeType::Deleted)),
         "the event has the last matching state"
     );
 }
 
 #[test]
 fn a_reader_behind_the_oldest_change_lists_again() {
-    let ring = Ring::new(10);
+    let ring = ChangeRing::new(10);
     assert!(ring.after(10, None, 100).unwrap().changes.is_empty());
     assert!(ring.after(9, None, 100).is_err());
     ring.push([put(11, map("a", "red"), None)]);
@@ -70,7 +70,7 @@ fn a_reader_behind_the_oldest_change_lists_again() {
     ring.reset(20);
     assert_eq!(
         ring.after(11, None, 100).unwrap_err(),
-        TooOld {
+        RevisionTooOld {
             after: 11,
             oldest: 20
         }
@@ -79,7 +79,7 @@ fn a_reader_behind_the_oldest_change_lists_again() {
 
 #[test]
 fn the_ring_is_bounded() {
-    let ring = Ring::new(0);
+    let ring = ChangeRing::new(0);
     let many = CHANGES_MAX as u64 + 100;
     ring.push((1..=many).map(|revision| put(revision, map("a", "red"), None)));
     assert!(ring.after(99, None, 1).is_err());
@@ -99,16 +99,16 @@ fn the_ring_is_bounded() {
 }
 
 #[test]
-fn who_follows_a_kind_is_neither_woken_nor_left_behind_by_others() {
-    let (ring, secrets) = (Ring::new(0), Some(Kind::Secret));
-    let secret = |revision| put(revision, object::named(Kind::Secret, "default", "a"), None);
+fn watch_is_not_woken_or_expired_by_other_kinds() {
+    let (ring, secrets) = (ChangeRing::new(0), Some(Kind::Secret));
+    let secret = |revision| put(revision, object::with_key(Kind::Secret, "default", "a"), None);
     let read = |from, count| {
         let part = ring.after(from, secrets, count)?;
         let revisions: Vec<_> = part.changes.iter().map(|change| change.revision).collect();
-        Ok::<_, TooOld>((revisions, part.reached))
+        Ok::<_, RevisionTooOld>((revisions, part.reached))
     };
     ring.push([secret(1)]);
-    let news = ring.news(secrets);
+    let news = ring.subscribe(secrets);
     let last = CHANGES_MAX as u64 + 100;
     ring.push((2..=last).map(|revision| put(revision, map("a", "red"), None)));
     assert!(!news.has_changed().unwrap());
@@ -122,24 +122,24 @@ fn who_follows_a_kind_is_neither_woken_nor_left_behind_by_others() {
     assert!(news.has_changed().unwrap());
     assert_eq!(read(1, 1), Ok((vec![last + 1], last + 1)));
     assert_eq!(read(1, 10), Ok((vec![last + 1, last + 2], last + 3)));
-    let news = ring.news(Some(Kind::Node));
+    let news = ring.subscribe(Some(Kind::Node));
     ring.reset(last + 9);
     assert!(news.has_changed().unwrap() && ring.after(last, Some(Kind::Node), 1).is_err());
 }
 
 /// A state, with the changes and the resulting state of each command.
-struct Told {
+struct RecordedState {
     state: State,
     sets: Vec<(Arc<[Change]>, State)>,
 }
 
-impl Told {
+impl RecordedState {
     fn new() -> Self {
-        let mut told = Self {
+        let mut recorded = Self {
             state: State::new(),
             sets: Vec::new(),
         };
-        told.tell(Body::Settings(ClusterSettings {
+        recorded.apply_command(Body::Settings(ClusterSettings {
             cluster_id: "test".to_owned(),
             pod_cidr: "10.244.0.0/16".to_owned(),
             service_cidr: "10.96.0.0/16".to_owned(),
@@ -147,16 +147,16 @@ impl Told {
             node_prefix: 24,
             lease_ms: 0,
         }));
-        told
+        recorded
     }
 
-    fn tell(&mut self, kind: Body) {
+    fn apply_command(&mut self, kind: Body) {
         let outcome = self.state.apply(&Command {
             level: 1,
             kind: Some(kind),
             ..Default::default()
         });
-        assert!(outcome.applied(), "{:?}", outcome.reply);
+        assert!(outcome.is_applied(), "{:?}", outcome.reply);
         self.sets.push((outcome.changes.into(), self.state.clone()));
     }
 
@@ -164,7 +164,7 @@ impl Told {
         let operations = operations.into_iter().map(|operation| Operation {
             operation: Some(operation),
         });
-        self.tell(Body::Transaction(Transaction {
+        self.apply_command(Body::Transaction(Transaction {
             operations: operations.collect(),
             ..Default::default()
         }));
@@ -185,26 +185,26 @@ impl Told {
 }
 
 #[test]
-fn what_was_before_is_known() {
-    let mut told = Told::new();
-    told.put("a", "red");
-    told.put("a", "blue");
-    told.put("b", "red");
-    told.delete("a");
-    told.put("a", "green");
-    for (index, (set, after)) in told.sets.iter().enumerate() {
+fn changes_carry_the_previous_object() {
+    let mut recorded = RecordedState::new();
+    recorded.put("a", "red");
+    recorded.put("a", "blue");
+    recorded.put("b", "red");
+    recorded.delete("a");
+    recorded.put("a", "green");
+    for (index, (set, after)) in recorded.sets.iter().enumerate() {
         for change in set.iter() {
             let key = object::key(change.object());
             let before = index
                 .checked_sub(1)
-                .and_then(|index| told.sets[index].1.get(&key));
+                .and_then(|index| recorded.sets[index].1.get(&key));
             let happened = match (&before, after.get(&key)) {
-                (None, Some(_)) => Happened::Added,
-                (Some(_), Some(_)) => Happened::Modified,
-                (_, None) => Happened::Deleted,
+                (None, Some(_)) => ChangeType::Added,
+                (Some(_), Some(_)) => ChangeType::Modified,
+                (_, None) => ChangeType::Deleted,
             };
-            assert_eq!(change.happened, happened, "set {index}");
-            let before = before.filter(|_| happened == Happened::Modified);
+            assert_eq!(change.change_type, happened, "set {index}");
+            let before = before.filter(|_| happened == ChangeType::Modified);
             assert_eq!(change.before(), before.as_ref(), "set {index}");
         }
     }
@@ -212,28 +212,30 @@ fn what_was_before_is_known() {
 
 #[tokio::test]
 async fn a_ring_follows_what_is_applied() {
-    let mut told = Told::new();
-    let (applied, receiver) = watch::channel(Applied {
-        state: told.state.clone(),
+    let mut recorded = RecordedState::new();
+    let (applied, receiver) = watch::channel(AppliedState {
+        state: recorded.state.clone(),
         log_id: None,
     });
     let (changes, _) = broadcast::channel(2);
-    let ring = Ring::new(0);
+    let ring = ChangeRing::new(0);
     let feeding = tokio::spawn(feed(ring.clone(), receiver, changes.subscribe()));
-    let mut head = ring.news(None);
-    let start = told.state.revision();
+    let mut head = ring.subscribe(None);
+    let start = recorded.state.revision();
     head.wait_for(|head| *head == start).await.unwrap();
-    told.put("a", "red");
-    let (set, state) = told.sets.last().unwrap();
-    applied.send_replace(Applied {
+    recorded.put("a", "red");
+    let (set, state) = recorded.sets.last().unwrap();
+    applied.send_replace(AppliedState {
         state: state.clone(),
         log_id: None,
     });
-    changes.send(Changed::By([set.to_vec()].into())).unwrap();
+    changes
+        .send(StateChange::Transactions([set.to_vec()].into()))
+        .unwrap();
     head.wait_for(|head| *head == start + 1).await.unwrap();
     assert_eq!(ring.after(start, None, 10).unwrap().changes.len(), 1);
     // A snapshot replaces the whole state.
-    changes.send(Changed::All).unwrap();
+    changes.send(StateChange::Replaced).unwrap();
     drop(changes);
     feeding.await.unwrap();
     assert!(ring.after(start, None, 10).is_err());
@@ -241,10 +243,13 @@ async fn a_ring_follows_what_is_applied() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_few_readers_are_woken_at_once_and_a_crowd_a_moment_later() {
-    for (readers, wait) in [(CROWD - 1, Duration::ZERO), (CROWD, CROWD_WAIT)] {
-        let ring = Ring::new(0);
-        let mut all = vec![ring.news(Some(Kind::ConfigMap)); readers];
+async fn wakeups_are_delayed_only_with_many_watchers() {
+    for (readers, wait) in [
+        (DELAYED_WAKEUP_WATCHERS - 1, Duration::ZERO),
+        (DELAYED_WAKEUP_WATCHERS, WAKEUP_DELAY),
+    ] {
+        let ring = ChangeRing::new(0);
+        let mut all = vec![ring.subscribe(Some(Kind::ConfigMap)); readers];
         for revision in [1, 3] {
             let began = Instant::now();
             ring.push([put(revision, map("a", "red"), None)]);

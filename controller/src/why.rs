@@ -52,7 +52,7 @@ impl Severity {
 }
 
 /// The inputs of a diagnosis.
-pub(crate) struct Look<'a> {
+pub(crate) struct Diagnoser<'a> {
     pub(crate) state: &'a State,
     /// Returns the events about the object with a UID, oldest first.
     pub(crate) events: &'a dyn Fn(&str) -> Vec<Event>,
@@ -86,66 +86,69 @@ impl Cause {
     }
 }
 
-impl Look<'_> {
+impl Diagnoser<'_> {
     /// Returns at least one reason. A healthy object gets the reason `Fine`.
     pub(crate) fn reasons(&self, object: &Object) -> Vec<Reason> {
         let mut causes = self.causes(object);
         if causes.is_empty() {
             let subject = object::display(object);
-            causes.push(cause(Severity::Info, &subject, "Fine", fine(object)));
+            causes.push(cause(Severity::Info, &subject, "Fine", healthy_message(object)));
         }
         causes.iter_mut().for_each(admission::add_pod_security_hint);
-        causes.extend(self.policies(object));
+        causes.extend(self.selecting_policies(object));
         causes.sort_by_key(|cause| cause.severity); // a stable sort keeps the order within each severity
-        let told = causes.into_iter().map(|cause| Reason {
+        let converted = causes.into_iter().map(|cause| Reason {
             severity: cause.severity.as_str().to_owned(),
             subject: cause.subject,
             reason: cause.reason,
             message: cause.message,
             hint: cause.hint,
         });
-        told.collect()
+        converted.collect()
     }
 
     fn causes(&self, object: &Object) -> Vec<Cause> {
         let mut causes = match &object.object {
-            Some(Any::Pod(pod)) => self.pod(pod),
-            Some(Any::Deployment(deployment)) => self.deployment(deployment),
-            Some(Any::ReplicaSet(set)) => self.replica_set(Kind::ReplicaSet, set),
+            Some(Any::Pod(pod)) => self.diagnose_pod(pod),
+            Some(Any::Deployment(deployment)) => self.diagnose_deployment(deployment),
+            Some(Any::ReplicaSet(set)) => self.diagnose_replica_set(Kind::ReplicaSet, set),
             Some(Any::ReplicationController(it)) => {
-                self.replica_set(Kind::ReplicationController, &as_replica_set(it))
+                self.diagnose_replica_set(Kind::ReplicationController, &as_replica_set(it))
             }
-            Some(Any::Job(job)) => self.job(job),
-            Some(Any::CronJob(cron)) => self.cron_job(cron),
-            Some(Any::StatefulSet(set)) => self.stateful_set(set),
-            Some(Any::DaemonSet(set)) => self.daemon_set(set),
+            Some(Any::Job(job)) => self.diagnose_job(job),
+            Some(Any::CronJob(cron)) => self.diagnose_cron_job(cron),
+            Some(Any::StatefulSet(set)) => self.diagnose_stateful_set(set),
+            Some(Any::DaemonSet(set)) => self.diagnose_daemon_set(set),
             Some(Any::Node(node)) => {
-                let causes = self.node_certificate(node).into_iter().chain(self.node(node));
+                let causes = self
+                    .node_certificate(node)
+                    .into_iter()
+                    .chain(self.diagnose_node(node));
                 let causes = causes.chain(self.oversized_volumes(node));
-                let causes = causes.chain(self.left_volumes(node));
-                causes.chain(self.kept_on(node)).collect()
+                let causes = causes.chain(self.orphaned_volumes(node));
+                causes.chain(self.blocked_evictions(node)).collect()
             }
-            Some(Any::Service(service)) => self.service(service),
+            Some(Any::Service(service)) => self.diagnose_service(service),
             Some(Any::Ingress(ingress)) => self
                 .blocked_ingress(ingress)
-                .unwrap_or_else(|| self.ingress(ingress)),
-            Some(Any::PersistentVolumeClaim(claim)) => self.claim(claim),
-            Some(Any::PersistentVolume(volume)) => self.volume(volume),
-            Some(Any::PodDisruptionBudget(budget)) => self.budget(budget),
-            Some(Any::ResourceQuota(quota)) => self.quota(quota),
-            Some(Any::HorizontalPodAutoscaler(autoscaler)) => self.autoscaler(autoscaler),
-            Some(Any::Namespace(namespace)) => self.namespace(namespace),
-            _ => self.any(object),
+                .unwrap_or_else(|| self.diagnose_ingress(ingress)),
+            Some(Any::PersistentVolumeClaim(claim)) => self.diagnose_claim(claim),
+            Some(Any::PersistentVolume(volume)) => self.diagnose_volume(volume),
+            Some(Any::PodDisruptionBudget(budget)) => self.diagnose_disruption_budget(budget),
+            Some(Any::ResourceQuota(quota)) => self.diagnose_quota(quota),
+            Some(Any::HorizontalPodAutoscaler(autoscaler)) => self.diagnose_autoscaler(autoscaler),
+            Some(Any::Namespace(namespace)) => self.diagnose_namespace(namespace),
+            _ => self.generic_causes(object),
         };
-        causes.extend(self.kept(object));
-        causes.extend(self.leaving_namespace(object));
+        causes.extend(self.blocked_by_finalizers(object));
+        causes.extend(self.terminating_namespace(object));
         causes
     }
 
     /// Reports a deletion that is blocked by finalizers.
-    fn kept(&self, object: &Object) -> Option<Cause> {
+    fn blocked_by_finalizers(&self, object: &Object) -> Option<Cause> {
         let meta = object::meta(object);
-        let asked = meta.deletion_timestamp.as_ref()?;
+        let requested_at = meta.deletion_timestamp.as_ref()?;
         let finalizers = meta.finalizers.iter().map(String::as_str);
         let others: Vec<&str> = finalizers.filter(|finalizer| *finalizer != FOREGROUND).collect();
         if others.is_empty() {
@@ -153,7 +156,7 @@ impl Look<'_> {
         }
         let message = format!(
             "deletion was requested {} ago; it waits until {} is removed from metadata.finalizers",
-            self.ago(Some(asked)),
+            self.ago(Some(requested_at)),
             others.join(" and ")
         );
         Some(cause(
@@ -165,12 +168,12 @@ impl Look<'_> {
     }
 
     /// Reports that the object's namespace is being deleted.
-    fn leaving_namespace(&self, object: &Object) -> Option<Cause> {
+    fn terminating_namespace(&self, object: &Object) -> Option<Cause> {
         if !object::try_kind(object)?.namespaced() {
             return None;
         }
         let namespace = &object::meta(object).namespace;
-        let key = object::key_of(Kind::Namespace, "", namespace);
+        let key = object::make_key(Kind::Namespace, "", namespace);
         let namespace = self.state.get(&key)?;
         object::meta(&namespace).deletion_timestamp.as_ref()?;
         let subject = object::display(&namespace);
@@ -180,11 +183,11 @@ impl Look<'_> {
 
     /// Formats the time elapsed since `time`, for example `3m`.
     fn ago(&self, time: Option<&Timestamp>) -> String {
-        span(self.now_ms.saturating_sub(millis(time)))
+        format_duration(self.now_ms.saturating_sub(millis(time)))
     }
 }
 
-fn fine(object: &Object) -> String {
+fn healthy_message(object: &Object) -> String {
     match &object.object {
         Some(Any::Pod(pod)) => {
             let phase = pod.status.as_ref().map_or("", |status| status.phase.as_str());
@@ -207,17 +210,17 @@ fn condition<'a>(conditions: &'a [Condition], name: &str) -> Option<&'a Conditio
     conditions.iter().find(|condition| condition.r#type == name)
 }
 
-fn holds(conditions: &[Condition], name: &str) -> bool {
+fn is_condition_true(conditions: &[Condition], name: &str) -> bool {
     condition(conditions, name).is_some_and(|condition| condition.status == "True")
 }
 
 /// Returns `given`, or `otherwise` if it is empty.
-fn word<'a>(given: &'a str, otherwise: &'a str) -> &'a str {
+fn non_empty_or<'a>(given: &'a str, otherwise: &'a str) -> &'a str {
     if given.is_empty() { otherwise } else { given }
 }
 
 /// Formats a duration in the largest unit that gives at least 2: `45s`, `3m`, `2h`, `5d`.
-fn span(millis: i64) -> String {
+fn format_duration(millis: i64) -> String {
     let seconds = (millis / 1000).max(0);
     match seconds {
         0..120 => format!("{seconds}s"),
@@ -228,8 +231,8 @@ fn span(millis: i64) -> String {
 }
 
 /// Summarizes how a container terminated.
-fn end_text(ended: &ContainerStateTerminated) -> String {
-    let reason = word(&ended.reason, "Error");
+fn termination_summary(ended: &ContainerStateTerminated) -> String {
+    let reason = non_empty_or(&ended.reason, "Error");
     let mut text = match ended.signal {
         0 => format!("{reason} (exit code {})", ended.exit_code),
         signal => format!("{reason} (signal {signal})"),
@@ -249,7 +252,7 @@ fn end_text(ended: &ContainerStateTerminated) -> String {
 }
 
 /// Lists the first five names and counts the rest, as in `n1, n2, n3, n4, n5 and 4 more`.
-fn names(all: &[String]) -> String {
+fn format_names(all: &[String]) -> String {
     const SHOWN: usize = 5;
     let shown = all.get(..SHOWN.min(all.len())).unwrap_or_default().join(", ");
     match all.len().saturating_sub(SHOWN) {

@@ -14,7 +14,7 @@ use proto::v1::{
     PodTemplate, PodTemplateSpec, Quantity, ReplicaSet, ReplicaSetSpec, ResourceRequirements, StatefulSet,
     StatefulSetSpec,
 };
-use reconcile::Board;
+use reconcile::Reconciler;
 
 use super::*;
 use crate::clock::timestamp;
@@ -30,7 +30,7 @@ impl Cluster {
     /// Creates a cluster with one ready node of 1 GiB.
     fn new() -> Self {
         let mut cluster = Self(State::new());
-        cluster.tell(Body::Settings(ClusterSettings {
+        cluster.apply_command(Body::Settings(ClusterSettings {
             cluster_id: "test".to_owned(),
             pod_cidr: "10.244.0.0/16".to_owned(),
             service_cidr: "10.96.0.0/16".to_owned(),
@@ -46,7 +46,7 @@ impl Cluster {
             }),
             ..Default::default()
         };
-        cluster.tell(Body::NodeJoin(NodeJoin { node: Some(node) }));
+        cluster.apply_command(Body::NodeJoin(NodeJoin { node: Some(node) }));
         let quantity = |text: &str| Quantity {
             text: text.to_owned(),
         };
@@ -58,29 +58,29 @@ impl Cluster {
             .into(),
             ..Default::default()
         };
-        cluster.tell(Body::Status(StatusBatch {
+        cluster.apply_command(Body::Status(StatusBatch {
             nodes: vec![NodeStatusUpdate {
                 name: "n1".to_owned(),
                 status: Some(status),
             }],
             ..Default::default()
         }));
-        cluster.node_is("True", "AgentReady", "the agent answers");
+        cluster.set_node_ready("True", "AgentReady", "the agent answers");
         cluster
     }
 
-    fn tell(&mut self, kind: Body) {
+    fn apply_command(&mut self, kind: Body) {
         let outcome = self.0.apply(&Command {
             time: Some(timestamp(NOW_MS)),
             level: 1,
             kind: Some(kind),
             ..Default::default()
         });
-        assert!(outcome.applied(), "{:?}", outcome.reply);
+        assert!(outcome.is_applied(), "{:?}", outcome.reply);
     }
 
     fn transaction(&mut self, operation: Op) {
-        self.tell(Body::Transaction(Transaction {
+        self.apply_command(Body::Transaction(Transaction {
             operations: vec![Operation {
                 operation: Some(operation),
             }],
@@ -88,7 +88,7 @@ impl Cluster {
         }));
     }
 
-    fn node_is(&mut self, ready: &str, reason: &str, message: &str) {
+    fn set_node_ready(&mut self, ready: &str, reason: &str, message: &str) {
         let node = Node {
             metadata: Some(ObjectMeta {
                 name: "n1".to_owned(),
@@ -115,15 +115,15 @@ impl Cluster {
     fn put(&mut self, mut object: Object) {
         let meta = object::meta_mut(&mut object);
         meta.uid = format!("uid-{}", meta.name);
-        model::default::object(&mut object);
+        model::default::apply_defaults(&mut object);
         self.transaction(Op::Put(Box::new(Put { object: Some(object) })));
     }
 
     fn settle(&mut self) {
         for _ in 0..5 {
-            let mut board = Board::of(&self.0);
-            let mut batches = board.plan(&self.0, NOW_MS);
-            batches.extend(board.place(&self.0, NOW_MS));
+            let mut reconciler = Reconciler::from_state(&self.0);
+            let mut batches = reconciler.reconcile_due(&self.0, NOW_MS);
+            batches.extend(reconciler.schedule(&self.0, NOW_MS));
             for batch in batches {
                 self.0.apply(&batch.command);
             }
@@ -132,7 +132,7 @@ impl Cluster {
 
     fn report(&mut self, pod: &str, status: PodStatus) {
         let uid = object::meta(&self.get(Kind::Pod, pod)).uid.clone();
-        self.tell(Body::Status(StatusBatch {
+        self.apply_command(Body::Status(StatusBatch {
             pods: vec![PodStatusUpdate {
                 uid,
                 node: "n1".to_owned(),
@@ -163,7 +163,7 @@ impl Cluster {
     }
 
     fn get(&self, kind: Kind, name: &str) -> Object {
-        self.0.get(&object::key_of(kind, "default", name)).unwrap()
+        self.0.get(&object::make_key(kind, "default", name)).unwrap()
     }
 
     fn why(&self, kind: Kind, name: &str) -> Vec<Reason> {
@@ -171,12 +171,12 @@ impl Cluster {
     }
 
     fn why_with(&self, kind: Kind, name: &str, events: Vec<Event>) -> Vec<Reason> {
-        let look = Look {
+        let diagnoser = Diagnoser {
             state: &self.0,
             events: &|_: &str| events.clone(),
             now_ms: NOW_MS + 60_000,
         };
-        look.reasons(&self.get(kind, name))
+        diagnoser.reasons(&self.get(kind, name))
     }
 }
 
@@ -224,7 +224,7 @@ fn waiting(reason: &str, message: &str) -> ContainerStatus {
 }
 
 #[test]
-fn a_pod_that_fits_nowhere_says_what_each_node_lacks() {
+fn unschedulable_pod_reports_what_each_node_lacks() {
     let mut cluster = Cluster::new();
     cluster.put(pod("huge", "900Ti"));
     cluster.settle();
@@ -237,7 +237,7 @@ fn a_pod_that_fits_nowhere_says_what_each_node_lacks() {
 }
 
 #[test]
-fn a_crash_loop_tells_the_last_end_and_the_next_try() {
+fn crash_loop_reports_last_exit_and_next_restart() {
     let mut cluster = Cluster::new();
     let mut crashing = waiting("CrashLoopBackOff", "back-off 10s restarting failed container");
     crashing.last_state = Some(ContainerState {
@@ -277,7 +277,7 @@ fn a_missing_image_and_its_remedy_are_named() {
 }
 
 #[test]
-fn a_failing_probe_is_told_with_its_last_warning() {
+fn failing_probe_is_reported_with_its_last_warning() {
     let mut cluster = Cluster::new();
     let unready = ContainerStatus {
         state: Some(ContainerState {
@@ -323,7 +323,7 @@ fn a_weak_isolation_is_an_error() {
 }
 
 #[test]
-fn a_pod_that_its_node_does_not_run_says_why() {
+fn pod_rejected_by_its_node_reports_the_reason() {
     let mut cluster = Cluster::new();
     cluster.running("vast", ContainerStatus::default());
     let unready = Condition {
@@ -347,10 +347,10 @@ fn a_pod_that_its_node_does_not_run_says_why() {
 }
 
 #[test]
-fn a_lost_node_comes_before_what_its_pods_say() {
+fn lost_node_is_reported_before_pod_reasons() {
     let mut cluster = Cluster::new();
     cluster.running("web", waiting("ContainerCreating", ""));
-    cluster.node_is(
+    cluster.set_node_ready(
         "Unknown",
         "NodeStatusUnknown",
         "the agent stopped sending heartbeats",
@@ -363,7 +363,7 @@ fn a_lost_node_comes_before_what_its_pods_say() {
 }
 
 #[test]
-fn a_deletion_that_waits_says_how_long_it_may() {
+fn overdue_pod_deletion_is_an_error_with_a_hint() {
     let mut cluster = Cluster::new();
     cluster.running("polite", ContainerStatus::default());
     cluster.report(
@@ -392,7 +392,7 @@ fn a_deletion_that_waits_says_how_long_it_may() {
 }
 
 #[test]
-fn a_deployment_tells_the_reasons_of_its_pods_once() {
+fn deployment_deduplicates_the_reasons_of_its_pods() {
     let mut cluster = Cluster::new();
     let labels = [("app".to_owned(), "web".to_owned())];
     let Some(Any::Pod(template)) = pod("", "900Ti").object else {
@@ -433,7 +433,7 @@ fn a_deployment_tells_the_reasons_of_its_pods_once() {
 }
 
 #[test]
-fn a_namespace_that_goes_names_what_is_left() {
+fn terminating_namespace_reports_remaining_objects() {
     let mut cluster = Cluster::new();
     cluster.put(object::from(Namespace {
         metadata: Some(ObjectMeta {
@@ -446,7 +446,7 @@ fn a_namespace_that_goes_names_what_is_left() {
     object::meta_mut(&mut there).namespace = "old".to_owned();
     cluster.put(there);
     cluster.transaction(Op::Delete(DeleteOp {
-        key: Some(object::key_of(Kind::Namespace, "", "old")),
+        key: Some(object::make_key(Kind::Namespace, "", "old")),
         ..Default::default()
     }));
     let reasons = cluster.why(Kind::Namespace, "old");
@@ -454,14 +454,14 @@ fn a_namespace_that_goes_names_what_is_left() {
 }
 
 #[test]
-fn of_what_is_as_it_should_be_that_is_said() {
+fn healthy_object_gets_one_info_reason() {
     let cluster = Cluster::new();
     let reasons = cluster.why(Kind::Node, "n1");
     assert_eq!((reasons.len(), reasons[0].severity.as_str()), (1, "info"));
 }
 
 #[test]
-fn what_is_kept_by_finalizers_says_whose() {
+fn blocked_deletion_names_its_finalizers() {
     let mut cluster = Cluster::new();
     let mut kept = pod("kept", "");
     object::meta_mut(&mut kept).finalizers = vec!["example.com/backup".to_owned()];
@@ -472,20 +472,20 @@ fn what_is_kept_by_finalizers_says_whose() {
         ..Default::default()
     }));
     let reasons = cluster.why(Kind::Pod, "kept");
-    let told = reasons
+    let found = reasons
         .iter()
         .find(|reason| reason.message.contains("example.com/backup"));
     assert_eq!(
-        told.map(|reason| reason.reason.as_str()),
+        found.map(|reason| reason.reason.as_str()),
         Some("Terminating"),
         "{reasons:?}"
     );
 }
 
 #[test]
-fn a_set_says_whom_its_next_pod_waits_for() {
+fn stateful_set_names_the_pod_that_blocks_the_next() {
     let mut cluster = Cluster::new();
-    cluster.tell(Body::RaiseLevel(RaiseLevel {
+    cluster.apply_command(Body::RaiseLevel(RaiseLevel {
         level: state::SCHEMA_LEVEL,
     }));
     let labels: BTreeMap<String, String> = [("app".to_owned(), "db".to_owned())].into();
@@ -514,17 +514,17 @@ fn a_set_says_whom_its_next_pod_waits_for() {
     }));
     cluster.settle();
     let reasons = cluster.why(Kind::StatefulSet, "db");
-    let told = reasons.iter().find(|reason| reason.reason == "Ordered");
-    let told = told.unwrap_or_else(|| panic!("{reasons:?}"));
+    let found = reasons.iter().find(|reason| reason.reason == "Ordered");
+    let found = found.unwrap_or_else(|| panic!("{reasons:?}"));
     assert!(
-        told.message.starts_with("db-1 is created once db-0 is ready"),
-        "{told:?}"
+        found.message.starts_with("db-1 is created once db-0 is ready"),
+        "{found:?}"
     );
-    assert_eq!(told.hint, "`ctl why pod/db-0`");
+    assert_eq!(found.hint, "`ctl why pod/db-0`");
 }
 
 #[test]
-fn a_kind_without_words_of_its_own_says_how_far_it_is_and_what_keeps_its_pods() {
+fn generic_diagnosis_reports_progress_and_pod_reasons() {
     let mut cluster = Cluster::new();
     let labels: BTreeMap<String, String> = [("app".to_owned(), "big".to_owned())].into();
     cluster.put(object::from(ReplicaSet {
@@ -550,12 +550,12 @@ fn a_kind_without_words_of_its_own_says_how_far_it_is_and_what_keeps_its_pods() 
         ..Default::default()
     }));
     cluster.settle();
-    let look = Look {
+    let diagnoser = Diagnoser {
         state: &cluster.0,
         events: &|_: &str| Vec::new(),
         now_ms: NOW_MS,
     };
-    let causes = look.any(&cluster.get(Kind::ReplicaSet, "big"));
+    let causes = diagnoser.generic_causes(&cluster.get(Kind::ReplicaSet, "big"));
     let lack = |cause: &Cause| cause.message.contains("lack memory");
     assert!(causes.iter().any(lack), "{causes:?}");
 
@@ -567,10 +567,10 @@ fn a_kind_without_words_of_its_own_says_how_far_it_is_and_what_keeps_its_pods() 
         reason: "BackoffLimitExceeded".to_owned(),
         ..Default::default()
     });
-    let causes = look.any(&object::from(failed));
-    let [told] = causes.as_slice() else {
+    let causes = diagnoser.generic_causes(&object::from(failed));
+    let [found] = causes.as_slice() else {
         panic!("{causes:?}");
     };
-    assert_eq!(told.severity, Severity::Error);
-    assert!(told.message.contains("BackoffLimitExceeded"), "{told:?}");
+    assert_eq!(found.severity, Severity::Error);
+    assert!(found.message.contains("BackoffLimitExceeded"), "{found:?}");
 }

@@ -3,10 +3,10 @@
 use model::age;
 use proto::Timestamp;
 
-pub(crate) use model::age::stamp;
+pub(crate) use model::age::format_timestamp;
 
 /// One year in seconds, which stands for no timeout.
-const FOR_EVER: u64 = 365 * 86400;
+const NO_TIMEOUT_SECONDS: u64 = 365 * 86400;
 
 /// Returns the current Unix time in seconds.
 pub(crate) fn now() -> i64 {
@@ -24,15 +24,15 @@ pub(crate) fn until(then: Option<&Timestamp>) -> String {
 }
 
 /// Parses `90`, `90s`, `5m`, `1h30m` or `2d` into seconds.
-pub(crate) fn parse(text: &str) -> Result<u64, String> {
+pub(crate) fn parse_duration(text: &str) -> Result<u64, String> {
     let mut total = 0u64;
     let mut digits = String::new();
-    for letter in text.chars() {
-        if letter.is_ascii_digit() {
-            digits.push(letter);
+    for character in text.chars() {
+        if character.is_ascii_digit() {
+            digits.push(character);
             continue;
         }
-        let unit = match letter {
+        let unit = match character {
             's' => 1,
             'm' => 60,
             'h' => 3600,
@@ -41,7 +41,7 @@ pub(crate) fn parse(text: &str) -> Result<u64, String> {
         };
         let number: u64 = digits
             .parse()
-            .map_err(|_| format!("`{text}`: a number is missing before `{letter}`"))?;
+            .map_err(|_| format!("`{text}`: a number is missing before `{character}`"))?;
         total = total.saturating_add(number.saturating_mul(unit));
         digits.clear();
     }
@@ -59,8 +59,8 @@ pub(crate) fn parse(text: &str) -> Result<u64, String> {
 }
 
 /// Parses a timeout. As in kubectl, 0 means no timeout.
-pub(crate) fn patience(text: &str) -> Result<u64, String> {
-    parse(text).map(|seconds| if seconds == 0 { FOR_EVER } else { seconds })
+pub(crate) fn parse_timeout(text: &str) -> Result<u64, String> {
+    parse_duration(text).map(|seconds| if seconds == 0 { NO_TIMEOUT_SECONDS } else { seconds })
 }
 
 #[cfg(test)]
@@ -69,9 +69,12 @@ mod tests {
 
     #[test]
     fn durations_parse() {
-        assert_eq!(parse("90"), Ok(90));
-        assert_eq!(parse("1h30m"), Ok(5400));
-        assert_eq!((patience("0s"), patience("5m")), (Ok(FOR_EVER), Ok(300)));
-        assert!(parse("").is_err() && parse("x").is_err() && parse("m").is_err());
+        assert_eq!(parse_duration("90"), Ok(90));
+        assert_eq!(parse_duration("1h30m"), Ok(5400));
+        assert_eq!(
+            (parse_timeout("0s"), parse_timeout("5m")),
+            (Ok(NO_TIMEOUT_SECONDS), Ok(300))
+        );
+        assert!(parse_duration("").is_err() && parse_duration("x").is_err() && parse_duration("m").is_err());
     }
 }

@@ -7,7 +7,7 @@ mod pack;
 mod unpack;
 
 pub(crate) use pack::pack;
-pub(crate) use unpack::{Target, Unpacked, unpack};
+pub(crate) use unpack::{Destination, UnpackReport, unpack};
 
 #[cfg(test)]
 mod tests {
@@ -18,15 +18,15 @@ mod tests {
 
     use super::*;
 
-    fn into(directory: &Path) -> Target {
-        Target {
+    fn target_in(directory: &Path) -> Destination {
+        Destination {
             directory: directory.to_owned(),
             name: Some("copy".into()),
         }
     }
 
     #[test]
-    fn a_tree_comes_back_as_it_was() {
+    fn directory_tree_survives_pack_and_unpack() {
         let here = tempfile::tempdir().unwrap();
         let tree = here.path().join("tree");
         fs::create_dir_all(tree.join("a/b")).unwrap();
@@ -41,8 +41,8 @@ mod tests {
         sparse.write_all(b"begin").unwrap();
         let mut bytes = Vec::new();
         pack(&tree, "tree", &mut bytes).unwrap();
-        let unpacked = unpack(&bytes[..], Some("tree"), &into(here.path())).unwrap();
-        assert_eq!(unpacked, Unpacked::default());
+        let unpacked = unpack(&bytes[..], Some("tree"), &target_in(here.path())).unwrap();
+        assert_eq!(unpacked, UnpackReport::default());
         let copy = here.path().join("copy");
         assert_eq!(fs::read_to_string(copy.join("a/b").join(&long)).unwrap(), "text");
         let odd = fs::metadata(copy.join("a/-rf ; *")).unwrap();
@@ -56,7 +56,7 @@ mod tests {
     }
 
     /// Builds an archive with entries that a regular tar would refuse to write.
-    fn hostile(entries: &[(&str, tar::EntryType, &str)]) -> Vec<u8> {
+    fn malicious_archive(entries: &[(&str, tar::EntryType, &str)]) -> Vec<u8> {
         let mut builder = tar::Builder::new(Vec::new());
         for (name, kind, link) in entries {
             let mut header = tar::Header::new_gnu();
@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn no_name_and_no_link_leads_out_of_the_target() {
+    fn paths_and_links_cannot_escape_the_destination() {
         use tar::EntryType::{Directory, Link, Regular, Symlink};
         let here = tempfile::tempdir().unwrap();
         let outside = here.path().join("outside");
@@ -90,7 +90,7 @@ mod tests {
             &[("other/a", Regular, "")],
             &[("x", Directory, ""), ("x/h", Link, "../../outside/secret")],
         ] {
-            let refused = unpack(&hostile(entries)[..], Some("x"), &into(&target));
+            let refused = unpack(&malicious_archive(entries)[..], Some("x"), &target_in(&target));
             assert!(refused.is_err(), "{entries:?}");
         }
         let outside_path = outside.display().to_string();
@@ -101,27 +101,37 @@ mod tests {
             ("x/here", Symlink, "."),
             ("x/detour", Symlink, "here/../../outside"),
         ];
-        let unpacked = unpack(&hostile(&links)[..], Some("x"), &into(&target)).unwrap();
-        assert_eq!(unpacked.left_out.len(), 3, "{unpacked:?}");
+        let unpacked = unpack(&malicious_archive(&links)[..], Some("x"), &target_in(&target)).unwrap();
+        assert_eq!(unpacked.skipped.len(), 3, "{unpacked:?}");
         let link = unpack(
-            &hostile(&[("x", Symlink, "/etc/passwd")])[..],
+            &malicious_archive(&[("x", Symlink, "/etc/passwd")])[..],
             Some("x"),
-            &into(&target),
+            &target_in(&target),
         )
         .unwrap();
-        assert_eq!(link.is_link_to.as_deref(), Some(Path::new("/etc/passwd")));
+        assert_eq!(
+            link.root_symlink_target.as_deref(),
+            Some(Path::new("/etc/passwd"))
+        );
         // An existing symlink is replaced, not followed.
         fs::remove_dir_all(target.join("copy")).unwrap();
         fs::create_dir(target.join("copy")).unwrap();
         symlink(&outside, target.join("copy/d")).unwrap();
         symlink(outside.join("f"), target.join("copy/f")).unwrap();
         unpack(
-            &hostile(&[("x", Directory, ""), ("x/f", Regular, "")])[..],
+            &malicious_archive(&[("x", Directory, ""), ("x/f", Regular, "")])[..],
             Some("x"),
-            &into(&target),
+            &target_in(&target),
         )
         .unwrap();
-        assert!(unpack(&hostile(&[("x/d/a", Regular, "")])[..], Some("x"), &into(&target)).is_err());
+        assert!(
+            unpack(
+                &malicious_archive(&[("x/d/a", Regular, "")])[..],
+                Some("x"),
+                &target_in(&target)
+            )
+            .is_err()
+        );
         assert_eq!(fs::read_dir(&outside).unwrap().count(), 0);
         assert!(fs::symlink_metadata(target.join("copy/f")).unwrap().is_file());
     }

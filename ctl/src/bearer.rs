@@ -13,7 +13,7 @@ const TOKEN_BYTES_MAX: u64 = 4 << 10;
 
 /// The source of a token.
 #[derive(Clone)]
-pub(crate) enum Token {
+pub(crate) enum TokenSource {
     /// The token itself.
     Text(String),
     /// A file. It is read for each call, because a renewal replaces it.
@@ -22,9 +22,9 @@ pub(crate) enum Token {
 
 /// Adds the token, if there is one, to each call.
 #[derive(Clone)]
-pub(crate) struct Bearer(pub(crate) Option<Token>);
+pub(crate) struct BearerInterceptor(pub(crate) Option<TokenSource>);
 
-impl Token {
+impl TokenSource {
     fn read(&self) -> Result<String, Status> {
         let text = match self {
             Self::Text(text) => text.clone(),
@@ -53,7 +53,7 @@ impl Token {
     }
 }
 
-impl Interceptor for Bearer {
+impl Interceptor for BearerInterceptor {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
         let Some(token) = &self.0 else {
             return Ok(request);
@@ -74,17 +74,17 @@ impl Interceptor for Bearer {
 mod tests {
     use super::*;
 
-    fn shown(token: Token) -> Result<String, Status> {
-        let request = Bearer(Some(token)).call(Request::new(()))?;
+    fn authorization_header(token: TokenSource) -> Result<String, Status> {
+        let request = BearerInterceptor(Some(token)).call(Request::new(()))?;
         let value = request.metadata().get("authorization").unwrap();
         Ok(value.to_str().unwrap().to_owned())
     }
 
     #[test]
-    fn a_file_is_read_for_each_call() {
+    fn token_file_is_read_for_each_call() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("token");
-        let file = || shown(Token::File(path.clone()));
+        let file = || authorization_header(TokenSource::File(path.clone()));
         assert!(file().unwrap_err().message().contains("failed to read"));
         for text in ["one", "two\n"] {
             std::fs::write(&path, text).unwrap();
@@ -94,6 +94,9 @@ mod tests {
             std::fs::write(&path, text).unwrap();
             assert!(file().is_err());
         }
-        assert_eq!(shown(Token::Text("three".to_owned())).unwrap(), "Bearer three");
+        assert_eq!(
+            authorization_header(TokenSource::Text("three".to_owned())).unwrap(),
+            "Bearer three"
+        );
     }
 }

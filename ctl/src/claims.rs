@@ -1,6 +1,6 @@
 //! Describes PersistentVolumeClaims for other subcommands: the pods that use a claim, and the data that a deletion destroys.
 
-use model::kinds::persistent_volume::home;
+use model::kinds::persistent_volume::node_name;
 use model::kinds::persistent_volume_claim::{BOUND, STORAGE};
 use model::{Kind, object};
 use proto::v1::volume::Source;
@@ -10,10 +10,14 @@ use crate::cluster::{Cluster, Query};
 use crate::error::CtlError;
 
 /// Claims that a message lists by name.
-const TOLD_MAX: usize = 10;
+const LISTED_CLAIMS_MAX: usize = 10;
 
 /// Returns the names of the pods that use a claim. The claim is not deleted while they exist.
-pub(crate) async fn users(cluster: &Cluster, namespace: &str, claim: &str) -> Result<Vec<String>, CtlError> {
+pub(crate) async fn pods_using_claim(
+    cluster: &Cluster,
+    namespace: &str,
+    claim: &str,
+) -> Result<Vec<String>, CtlError> {
     let query = Query {
         kind: Kind::Pod.as_str().to_owned(),
         namespace: namespace.to_owned(),
@@ -21,11 +25,11 @@ pub(crate) async fn users(cluster: &Cluster, namespace: &str, claim: &str) -> Re
     };
     let pods = cluster.list(&query).await?.items;
     let pods = pods.into_iter().filter_map(object::into::<Pod>);
-    let users = pods.filter(|pod| has(pod, claim));
+    let users = pods.filter(|pod| uses_claim(pod, claim));
     Ok(users.filter_map(|pod| Some(pod.metadata?.name)).collect())
 }
 
-fn has(pod: &Pod, claim: &str) -> bool {
+fn uses_claim(pod: &Pod, claim: &str) -> bool {
     let phase = pod.status.as_ref().map_or("", |status| status.phase.as_str());
     let Some(spec) = pod.spec.as_ref().filter(|spec| !spec.node_name.is_empty()) else {
         return false;
@@ -36,7 +40,10 @@ fn has(pod: &Pod, claim: &str) -> bool {
 }
 
 /// Returns a line for each pod with a node-local volume, because its replacement cannot run on another node.
-pub(crate) async fn held_by_data(cluster: &Cluster, pods: &[Object]) -> Result<Vec<String>, CtlError> {
+pub(crate) async fn local_volume_warnings(
+    cluster: &Cluster,
+    pods: &[Object],
+) -> Result<Vec<String>, CtlError> {
     let query = Query {
         kind: Kind::PersistentVolume.as_str().to_owned(),
         ..Query::default()
@@ -44,16 +51,17 @@ pub(crate) async fn held_by_data(cluster: &Cluster, pods: &[Object]) -> Result<V
     let volumes = match cluster.list(&query).await {
         Ok(list) => list.items,
         // A user who may drain a node may lack permission to list volumes, and an older cluster has none.
-        Err(CtlError::Refused(_)) => Vec::new(),
+        Err(CtlError::Rejected(_)) => Vec::new(),
         Err(failed) => return Err(failed),
     };
     let volumes = volumes.iter().filter_map(object::of::<PersistentVolume>);
-    let homes = volumes.filter_map(|volume| Some((home(volume)?, volume.spec.as_ref()?.claim_ref.as_ref()?)));
+    let homes =
+        volumes.filter_map(|volume| Some((node_name(volume)?, volume.spec.as_ref()?.claim_ref.as_ref()?)));
     let homes: Vec<_> = homes.collect();
     let lines = pods.iter().filter_map(|object| {
         let (meta, pod) = (object::meta(object), object::of::<Pod>(object)?);
         let mut own = homes.iter().filter(|(_, claim)| claim.namespace == meta.namespace);
-        let (node, claim) = own.find(|(_, claim)| has(pod, &claim.name))?;
+        let (node, claim) = own.find(|(_, claim)| uses_claim(pod, &claim.name))?;
         Some(format!(
             "pod/{} (namespace {}) cannot move: the data of pvc/{} is on {node}, so its replacement stays pending until `ctl uncordon {node}`",
             meta.name, meta.namespace, claim.name
@@ -63,7 +71,10 @@ pub(crate) async fn held_by_data(cluster: &Cluster, pods: &[Object]) -> Result<V
 }
 
 /// Describes the data that deleting an object destroys: that of a claim, or of all claims of a namespace.
-pub(crate) async fn lost_with(cluster: &Cluster, object: &Object) -> Result<Option<String>, CtlError> {
+pub(crate) async fn data_loss_warning(
+    cluster: &Cluster,
+    object: &Object,
+) -> Result<Option<String>, CtlError> {
     let claims: Vec<PersistentVolumeClaim> = match object::try_kind(object) {
         Some(Kind::PersistentVolumeClaim) => object::into(object.clone()).into_iter().collect(),
         Some(Kind::Namespace) => {
@@ -75,7 +86,7 @@ pub(crate) async fn lost_with(cluster: &Cluster, object: &Object) -> Result<Opti
             match cluster.list(&query).await {
                 Ok(list) => list.items.into_iter().filter_map(object::into).collect(),
                 // A user who may delete a namespace may lack permission to list its claims, and an older cluster has none.
-                Err(CtlError::Refused(_)) => Vec::new(),
+                Err(CtlError::Rejected(_)) => Vec::new(),
                 Err(failed) => return Err(failed),
             }
         }
@@ -87,14 +98,14 @@ pub(crate) async fn lost_with(cluster: &Cluster, object: &Object) -> Result<Opti
         Some(format!("pvc/{} ({size})", claim.metadata.as_ref()?.name))
     });
     let sizes: Vec<String> = sizes.collect();
-    let more = match sizes.len().saturating_sub(TOLD_MAX) {
+    let more = match sizes.len().saturating_sub(LISTED_CLAIMS_MAX) {
         0 => String::new(),
         more => format!(" and {more} more"),
     };
-    let told = sizes
-        .get(..TOLD_MAX.min(sizes.len()))
+    let listed = sizes
+        .get(..LISTED_CLAIMS_MAX.min(sizes.len()))
         .unwrap_or_default()
         .join(", ");
-    Ok((!told.is_empty())
-        .then(|| format!("volume data is deleted too, unless its reclaim policy is Retain: {told}{more}")))
+    Ok((!listed.is_empty())
+        .then(|| format!("volume data is deleted too, unless its reclaim policy is Retain: {listed}{more}")))
 }

@@ -19,47 +19,47 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use self::ask::{Changes, Member};
+use self::ask::{Connection, WatchStream};
 use crate::age;
-use crate::bearer::Bearer;
+use crate::bearer::BearerInterceptor;
 use crate::config::{Config, Context, Credentials};
 use crate::error::{self, CtlError};
 
 /// The size limit of a response: the server's own limit for a list, plus a margin.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
 /// Objects per page. All pages of a list have the same revision.
-const PAGE: u32 = 500;
+const PAGE_SIZE: u32 = 500;
 
 /// How often a list restarts because its revision has expired.
-const LISTS_MAX: u32 = 4;
+const LIST_RESTARTS_MAX: u32 = 4;
 
 /// The delay before the first retry. It doubles with each retry.
-const CALL_PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The rustls error for a client certificate that has expired by the server's clock.
-const THEIR_TIME: [&str; 1] = ["CertificateExpired"];
+const CLIENT_CERT_TIME_ERRORS: [&str; 1] = ["CertificateExpired"];
 /// The rustls errors for a server certificate that is not valid by the client's clock.
-const OUR_TIME: [&str; 2] = ["certificate expired", "certificate not valid yet"];
+const SERVER_CERT_TIME_ERRORS: [&str; 2] = ["certificate expired", "certificate not valid yet"];
 
 /// The API client. It adds the context's bearer token, if any, to each call.
-pub(crate) type Api = ApiClient<InterceptedService<Channel, Bearer>>;
+pub(crate) type Api = ApiClient<InterceptedService<Channel, BearerInterceptor>>;
 
 /// A cluster and the default namespace for this command.
 pub(crate) struct Cluster {
     controllers: Controllers,
-    bearer: Bearer,
+    bearer: BearerInterceptor,
     /// The controller that receives calls first.
-    member: RefCell<Member>,
+    member: RefCell<Connection>,
     /// The number of connections that were opened.
-    connected: Cell<u32>,
-    has_others: bool,
+    connections_opened: Cell<u32>,
+    has_multiple_endpoints: bool,
     /// From `-n`, else `default`.
     pub(crate) namespace: String,
     endpoints: String,
     /// The name of the context.
     pub(crate) context: String,
     /// The type of credential, for messages: `certificate` or `token`.
-    shows: &'static str,
+    credential_type: &'static str,
 }
 
 /// Selects objects of one kind.
@@ -79,8 +79,8 @@ impl Cluster {
         context: Option<&str>,
         namespace: Option<&str>,
     ) -> Result<Self, CtlError> {
-        let known = Config::read(config)?;
-        Self::connect(known.context(context, config)?, namespace)
+        let loaded = Config::read(config)?;
+        Self::connect(loaded.context(context, config)?, namespace)
     }
 
     /// Creates a client for `context`.
@@ -90,67 +90,76 @@ impl Cluster {
             Credentials::Token(token) => (None, Some(token)),
         };
         let shows = if token.is_some() { "token" } else { "certificate" };
-        let controllers = Controllers::new(&context.endpoints, &context.ca, identity)
-            .map_err(|error| CtlError::refused(format!("context {}: {}", context.name, chain(&error))))?;
-        let bearer = Bearer(token);
+        let controllers = Controllers::new(&context.endpoints, &context.ca, identity).map_err(|error| {
+            CtlError::rejected(format!(
+                "context {}: {}",
+                context.name,
+                format_error_chain(&error)
+            ))
+        })?;
+        let bearer = BearerInterceptor(token);
         Ok(Self {
-            member: RefCell::new(Member::first(&controllers, &bearer)),
+            member: RefCell::new(Connection::first(&controllers, &bearer)),
             controllers,
             bearer,
-            connected: Cell::new(0),
-            has_others: context.endpoints.len() > 1,
+            connections_opened: Cell::new(0),
+            has_multiple_endpoints: context.endpoints.len() > 1,
             namespace: namespace.unwrap_or("default").to_owned(),
             endpoints: context.endpoints.join(", "),
             context: context.name.clone(),
-            shows,
+            credential_type: shows,
         })
     }
 
     /// Converts the status of a failed call into an error for the user.
-    pub(crate) fn error(&self, status: Status) -> CtlError {
-        if of_another_ca(&status) {
-            return CtlError::refused(format!(
+    pub(crate) fn convert_status(&self, status: Status) -> CtlError {
+        if is_unknown_ca(&status) {
+            return CtlError::rejected(format!(
                 "{} and context {} do not have the same CA: either the address belongs to another cluster, or the CA was rotated. \
                  After a rotation, ask an administrator for a new certificate (`ctl auth issue`), or issue one on a controller's machine \
                  (`bulkhead-controller issue-admin`)",
                 self.endpoints, self.context
             ));
         }
-        if says(&status, &THEIR_TIME) {
-            return CtlError::refused(format!(
+        if error_contains(&status, &CLIENT_CERT_TIME_ERRORS) {
+            return CtlError::rejected(format!(
                 "{} does not accept the certificate of context {}: it has expired, or the clock of this machine or the controller is wrong. Request a \
                  new one (`ctl auth issue`), or issue one on a controller's machine (`bulkhead-controller issue-admin`)",
                 self.endpoints, self.context
             ));
         }
-        if says(&status, &OUR_TIME) {
+        if error_contains(&status, &SERVER_CERT_TIME_ERRORS) {
             let now = Timestamp {
                 seconds: age::now(),
                 nanos: 0,
             };
-            return CtlError::refused(format!(
+            return CtlError::rejected(format!(
                 "the certificate of {} is not valid at this machine's time, {}: check the clocks of this machine and the controller",
                 self.endpoints,
-                age::stamp(&now)
+                age::format_timestamp(&now)
             ));
         }
         if error::is_unreachable(&status) {
             return CtlError::Unreachable {
                 endpoints: self.endpoints.clone(),
                 context: self.context.clone(),
-                cause: chain(&status).trim_start_matches("status: ").to_owned(),
+                cause: format_error_chain(&status)
+                    .trim_start_matches("status: ")
+                    .to_owned(),
             };
         }
         match status.code() {
-            Code::Unauthenticated => CtlError::refused(format!(
+            Code::Unauthenticated => CtlError::rejected(format!(
                 "{} does not accept the {} of context {}: {}",
                 self.endpoints,
-                self.shows,
+                self.credential_type,
                 self.context,
                 status.message()
             )),
-            Code::DeadlineExceeded => CtlError::refused(format!("{} did not answer in time", self.endpoints)),
-            _ => CtlError::Refused(error::lines(&status)),
+            Code::DeadlineExceeded => {
+                CtlError::rejected(format!("{} did not answer in time", self.endpoints))
+            }
+            _ => CtlError::Rejected(error::status_messages(&status)),
         }
     }
 
@@ -159,13 +168,15 @@ impl Cluster {
         match self.fetch(key).await {
             Ok(object) => Ok(Some(object)),
             Err(status) if status.code() == Code::NotFound => Ok(None),
-            Err(status) => Err(self.error(status)),
+            Err(status) => Err(self.convert_status(status)),
         }
     }
 
     /// Returns an object. A missing object is an error.
     pub(crate) async fn get(&self, key: Key) -> Result<Object, CtlError> {
-        self.fetch(key).await.map_err(|status| self.error(status))
+        self.fetch(key)
+            .await
+            .map_err(|status| self.convert_status(status))
     }
 
     async fn fetch(&self, key: Key) -> Result<Object, Status> {
@@ -180,7 +191,7 @@ impl Cluster {
     /// Returns all matching objects at one revision.
     pub(crate) async fn list(&self, query: &Query) -> Result<ListResponse, CtlError> {
         let mut all = ListResponse::default();
-        let mut begun = 0;
+        let mut restarts = 0;
         loop {
             let later_page = !all.r#continue.is_empty();
             let request = ListRequest {
@@ -189,7 +200,7 @@ impl Cluster {
                 label_selector: query.labels.clone(),
                 field_selector: query.fields.clone(),
                 stale: false,
-                limit: PAGE,
+                limit: PAGE_SIZE,
                 r#continue: std::mem::take(&mut all.r#continue),
             };
             let page = self
@@ -198,12 +209,14 @@ impl Cluster {
             let page = match page {
                 Ok(page) => page,
                 // The continue token has expired, or another member is responding now.
-                Err(status) if status.code() == Code::OutOfRange && later_page && begun < LISTS_MAX => {
-                    begun += 1;
+                Err(status)
+                    if status.code() == Code::OutOfRange && later_page && restarts < LIST_RESTARTS_MAX =>
+                {
+                    restarts += 1;
                     all = ListResponse::default();
                     continue;
                 }
-                Err(status) => return Err(self.error(status)),
+                Err(status) => return Err(self.convert_status(status)),
             };
             all.items.extend(page.items);
             all.revision = page.revision;
@@ -215,7 +228,7 @@ impl Cluster {
     }
 
     /// Watches the changes after a revision. With revision 0 the watch begins with the existing objects.
-    pub(crate) async fn watch(&self, query: &Query, revision: u64) -> Result<Changes<'_>, CtlError> {
+    pub(crate) async fn watch(&self, query: &Query, revision: u64) -> Result<WatchStream<'_>, CtlError> {
         let request = WatchRequest {
             kind: query.kind.clone(),
             namespace: query.namespace.clone(),
@@ -226,20 +239,20 @@ impl Cluster {
         let stream = self
             .call(request, async |mut api, request| api.watch(request).await)
             .await
-            .map_err(|status| self.error(status))?;
-        Ok(Changes::new(self, stream))
+            .map_err(|status| self.convert_status(status))?;
+        Ok(WatchStream::new(self, stream))
     }
 
     /// Calls `show` for each change after `revision`, with a flag for deletions, until an error occurs. `listed` has been shown already.
     /// A deletion is missed if it happens while no member can report it.
-    pub(crate) async fn follow(
+    pub(crate) async fn watch_forever(
         &self,
         query: &Query,
         listed: &[Object],
         revision: u64,
         mut show: impl FnMut(Object, bool) -> Result<(), CtlError>,
     ) -> Result<(), CtlError> {
-        let mut shown: HashMap<String, (i64, i32)> = listed.iter().map(version).collect();
+        let mut shown: HashMap<String, (i64, i32)> = listed.iter().map(uid_and_version).collect();
         let mut revision = revision;
         loop {
             let mut changes = self.watch(query, revision).await?;
@@ -248,38 +261,38 @@ impl Cluster {
                     Ok(Some(change)) => change,
                     // The controller has stopped or crashed. Another one resumes at the same revision.
                     Ok(None) => break,
-                    Err(status) if error::is_lost(&status) => break,
+                    Err(status) if error::is_connection_lost(&status) => break,
                     // The revision is too old, or for events it belongs to another member. The next watch lists all objects again.
                     Err(status) if status.code() == Code::OutOfRange => {
                         revision = 0;
                         break;
                     }
-                    Err(status) => return Err(self.error(status)),
+                    Err(status) => return Err(self.convert_status(status)),
                 };
                 revision = revision.max(change.revision);
                 let Some(object) = change.object else {
                     continue;
                 };
-                let gone = change.r#type == "DELETED";
-                let (uid, now) = version(&object);
-                let before = if gone {
+                let is_deleted = change.r#type == "DELETED";
+                let (uid, now) = uid_and_version(&object);
+                let before = if is_deleted {
                     shown.remove(&uid)
                 } else {
                     shown.insert(uid, now)
                 };
                 // Only the objects of the initial list have no revision.
                 if change.revision > 0 || before < Some(now) {
-                    show(object, gone)?;
+                    show(object, is_deleted)?;
                 }
             }
             // A terminating controller may still accept each watch and close it immediately.
-            tokio::time::sleep(CALL_PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 }
 
 /// Returns an object's uid, and a version that increases with each change and is equal on all members.
-fn version(object: &Object) -> (String, (i64, i32)) {
+fn uid_and_version(object: &Object) -> (String, (i64, i32)) {
     let meta = object::meta(object);
     let version = match &object.object {
         // The revisions of events are local to each member.
@@ -292,7 +305,7 @@ fn version(object: &Object) -> (String, (i64, i32)) {
 }
 
 /// Formats an error and all its causes as one line.
-pub(crate) fn chain(error: &dyn std::error::Error) -> String {
+pub(crate) fn format_error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut next = error.source();
     while let Some(cause) = next {
@@ -308,18 +321,20 @@ pub(crate) fn chain(error: &dyn std::error::Error) -> String {
 
 /// Returns whether either side rejected the other's certificate because of an unknown CA. Some connections that fail for this
 /// reason report only that they were closed.
-fn of_another_ca(status: &Status) -> bool {
+fn is_unknown_ca(status: &Status) -> bool {
     // The rustls error for the server's certificate, and the TLS alert for the client's.
-    says(status, &["UnknownIssuer", "UnknownCA"])
+    error_contains(status, &["UnknownIssuer", "UnknownCA"])
 }
 
 /// Returns whether either side rejected the TLS handshake. A retry cannot fix that.
-fn is_refused(status: &Status) -> bool {
-    of_another_ca(status) || says(status, &THEIR_TIME) || says(status, &OUR_TIME)
+fn is_tls_rejection(status: &Status) -> bool {
+    is_unknown_ca(status)
+        || error_contains(status, &CLIENT_CERT_TIME_ERRORS)
+        || error_contains(status, &SERVER_CERT_TIME_ERRORS)
 }
 
 /// Returns whether a status or its causes contain one of the strings. tonic preserves only the chain of errors.
-fn says(status: &Status, words: &[&str]) -> bool {
-    let cause = chain(status);
-    words.iter().any(|word| cause.contains(word))
+fn error_contains(status: &Status, needles: &[&str]) -> bool {
+    let cause = format_error_chain(status);
+    needles.iter().any(|word| cause.contains(word))
 }

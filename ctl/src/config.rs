@@ -7,14 +7,14 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::bearer::Token;
+use crate::bearer::TokenSource;
 use crate::error::CtlError;
 
 /// The size limit of the file. It is many times the size of the keys and certificates of dozens of clusters.
 const CONFIG_BYTES_MAX: u64 = 4 << 20;
 
 /// The file that `bulkhead-controller init` writes in a service installation. Only root can read it.
-const ADMINISTRATOR: &str = "/etc/bulkhead/controller/admin.yaml";
+const ADMIN_CONFIG_PATH: &str = "/etc/bulkhead/controller/admin.yaml";
 
 /// The credentials of a context.
 pub(crate) enum Credentials<'a> {
@@ -26,7 +26,7 @@ pub(crate) enum Credentials<'a> {
         key: &'a str,
     },
     /// A bearer token.
-    Token(Token),
+    Token(TokenSource),
 }
 
 /// All contexts, and the default for commands without `--context`.
@@ -69,7 +69,7 @@ impl Context {
     /// Returns the credentials. A context must have exactly one type.
     pub(crate) fn credentials(&self) -> Result<Credentials<'_>, CtlError> {
         let refused = |why: &str| {
-            Err(CtlError::refused(format!(
+            Err(CtlError::rejected(format!(
                 "context {}: {why}: set exactly one of cert and key, token, or tokenFile",
                 self.name
             )))
@@ -77,13 +77,13 @@ impl Context {
         let (cert, key) = (self.cert.as_str(), self.key.as_str());
         match (cert, key, self.token.as_str(), self.token_file.as_str()) {
             ("", "", "", "") => refused("it has no credentials"),
-            ("", "", token, "") => Ok(Credentials::Token(Token::Text(token.to_owned()))),
+            ("", "", token, "") => Ok(Credentials::Token(TokenSource::Text(token.to_owned()))),
             // A relative path would depend on the working directory.
-            ("", "", "", file) if !Path::new(file).is_absolute() => Err(CtlError::refused(format!(
+            ("", "", "", file) if !Path::new(file).is_absolute() => Err(CtlError::rejected(format!(
                 "context {}: tokenFile `{file}` is not an absolute path",
                 self.name
             ))),
-            ("", "", "", file) => Ok(Credentials::Token(Token::File(file.into()))),
+            ("", "", "", file) => Ok(Credentials::Token(TokenSource::File(file.into()))),
             ("", _, "", "") => refused("it has a key and no certificate"),
             (_, "", "", "") => refused("it has a certificate and no key"),
             (cert, key, "", "") => Ok(Credentials::Certificate { cert, key }),
@@ -106,20 +106,20 @@ pub(crate) fn path(flag: Option<&Path>) -> Result<PathBuf, CtlError> {
 }
 
 /// Returns the configuration for API calls: `own`, or the administrator's if `own` was not named explicitly and selects no cluster.
-pub(crate) fn for_calls<'a>(own: &'a Path, named: bool, context: Option<&str>) -> &'a Path {
+pub(crate) fn effective_path<'a>(own: &'a Path, named: bool, context: Option<&str>) -> &'a Path {
     if named {
         own
     } else {
-        first_that_knows(own, Path::new(ADMINISTRATOR), context)
+        user_or_admin_path(own, Path::new(ADMIN_CONFIG_PATH), context)
     }
 }
 
 /// Returns `administrator` only if `own` has no contexts, or if it has no current context and none was named. The latter happens after
 /// `ctl auth issue --add-context`. An unreadable `own` is returned, so that its error is reported.
-fn first_that_knows<'a>(own: &'a Path, administrator: &'a Path, context: Option<&str>) -> &'a Path {
-    let knows_none = Config::read(own)
+fn user_or_admin_path<'a>(own: &'a Path, administrator: &'a Path, context: Option<&str>) -> &'a Path {
+    let selects_no_cluster = Config::read(own)
         .is_ok_and(|config| config.contexts.is_empty() || (context.is_none() && config.current.is_empty()));
-    if knows_none && administrator.exists() {
+    if selects_no_cluster && administrator.exists() {
         administrator
     } else {
         own
@@ -134,14 +134,14 @@ impl Config {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Self::default()),
             Err(error) => return Err(CtlError::io(format!("failed to read {shown}"))(error)),
             Ok(meta) if meta.len() > CONFIG_BYTES_MAX => {
-                return Err(CtlError::refused(format!(
+                return Err(CtlError::rejected(format!(
                     "{shown}: larger than {CONFIG_BYTES_MAX} bytes"
                 )));
             }
             Ok(_) => {}
         }
         let text = std::fs::read_to_string(path).map_err(CtlError::io(format!("failed to read {shown}")))?;
-        serde_saphyr::from_str(&text).map_err(|error| CtlError::refused(format!("{shown}: {error}")))
+        serde_saphyr::from_str(&text).map_err(|error| CtlError::rejected(format!("{shown}: {error}")))
     }
 
     /// Replaces the file atomically. Its mode is 0600, because it contains a private key.
@@ -152,7 +152,7 @@ impl Config {
             what: format!("failed to write {}", path.display()),
             source,
         };
-        let text = serde_saphyr::to_string(self).map_err(|error| CtlError::refused(error.to_string()))?;
+        let text = serde_saphyr::to_string(self).map_err(|error| CtlError::rejected(error.to_string()))?;
         let directory = path
             .parent()
             .filter(|parent| !parent.as_os_str().is_empty())
@@ -206,14 +206,14 @@ impl Config {
     }
 
     /// Adds or replaces a context, and makes it the current one.
-    pub(crate) fn adopt(&mut self, context: Context) {
+    pub(crate) fn set_current_context(&mut self, context: Context) {
         self.current.clone_from(&context.name);
         self.contexts.retain(|known| known.name != context.name);
         self.contexts.push(context);
     }
 
     /// Removes a context. If it was the current one, the first remaining context becomes current.
-    pub(crate) fn forget(&mut self, name: &str) {
+    pub(crate) fn remove_context(&mut self, name: &str) {
         self.contexts.retain(|known| known.name != name);
         if self.current == name {
             self.current = self
@@ -235,7 +235,7 @@ mod tests {
         Ok(config.contexts[0].clone())
     }
 
-    fn refused(credentials: &str) -> String {
+    fn credentials_error(credentials: &str) -> String {
         match context(credentials).unwrap().credentials() {
             Ok(_) => panic!("{credentials} was accepted"),
             Err(error) => error.to_string(),
@@ -243,18 +243,20 @@ mod tests {
     }
 
     #[test]
-    fn a_context_says_in_one_way_who_calls() {
+    fn context_needs_exactly_one_credential_type() {
         let certificate = context("cert: C, key: K").unwrap();
         assert!(matches!(
             certificate.credentials(),
             Ok(Credentials::Certificate { cert: "C", key: "K" })
         ));
         let token = context("token: t").unwrap();
-        assert!(matches!(token.credentials(), Ok(Credentials::Token(Token::Text(text))) if text == "t"));
+        assert!(
+            matches!(token.credentials(), Ok(Credentials::Token(TokenSource::Text(text))) if text == "t")
+        );
         let file = context("tokenFile: /run/token").unwrap();
         assert!(matches!(
             file.credentials(),
-            Ok(Credentials::Token(Token::File(path))) if path == Path::new("/run/token")
+            Ok(Credentials::Token(TokenSource::File(path))) if path == Path::new("/run/token")
         ));
         for (credentials, why) in [
             ("", "no credentials"),
@@ -265,22 +267,22 @@ mod tests {
             ("token: t, tokenFile: /t", "more than one"),
             ("tokenFile: run/token", "not an absolute path"),
         ] {
-            let message = refused(credentials);
+            let message = credentials_error(credentials);
             assert!(message.contains(why), "{credentials}: {message}");
         }
         assert!(context("tokenfile: /t").is_err(), "an unknown field was accepted");
     }
 
     #[test]
-    fn the_administrators_configuration_is_used_while_ones_own_has_no_context() {
+    fn admin_config_is_used_while_the_user_has_no_context() {
         let home = tempfile::tempdir().unwrap();
         let (own, administrator) = (home.path().join("config.yaml"), home.path().join("admin.yaml"));
-        let first = |context| first_that_knows(&own, &administrator, context);
+        let first = |context| user_or_admin_path(&own, &administrator, context);
         assert_eq!(first(None), own, "neither file exists");
         std::fs::write(&administrator, "").unwrap();
         assert_eq!(first(None), administrator);
         let mut config = Config::default();
-        config.adopt(context("token: t").unwrap());
+        config.set_current_context(context("token: t").unwrap());
         config.write(&own).unwrap();
         assert_eq!(first(None), own);
         config.current.clear();
@@ -294,7 +296,7 @@ mod tests {
             "c",
             "a single context is the default"
         );
-        config.forget("c");
+        config.remove_context("c");
         config.write(&own).unwrap();
         assert_eq!(first(None), administrator);
         std::fs::write(&own, "contexts: 1").unwrap();
@@ -302,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_context_does_not_have_is_not_written() {
+    fn empty_credentials_are_not_serialized() {
         let text = serde_saphyr::to_string(&context("token: t").unwrap()).unwrap();
         assert!(text.contains("token") && !text.contains("cert"), "{text}");
         assert!(!text.contains("tokenFile"), "{text}");

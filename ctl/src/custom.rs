@@ -12,30 +12,34 @@ use crate::cluster::{Cluster, Query};
 use crate::error::CtlError;
 
 /// The fetched CRDs. One cache is enough, because a command uses one cluster.
-static KNOWN: OnceLock<Definitions> = OnceLock::new();
+static CRD_CACHE: OnceLock<Definitions> = OnceLock::new();
 
 /// Returns the CRDs that have been fetched.
-pub(crate) fn known() -> Definitions {
-    KNOWN.get().cloned().unwrap_or_default()
+pub(crate) fn cached_crds() -> Definitions {
+    CRD_CACHE.get().cloned().unwrap_or_default()
 }
 
 /// Fetches the CRDs if an argument names a kind that is not built in.
-pub(crate) async fn learn(words: &[String], cluster: &Cluster) -> Result<(), CtlError> {
-    let named = words.iter().take_while(|word| word.contains('/')).count().max(1);
-    let kinds = words.iter().take(named).flat_map(|word| {
+pub(crate) async fn fetch_crds_if_needed(arguments: &[String], cluster: &Cluster) -> Result<(), CtlError> {
+    let named = arguments
+        .iter()
+        .take_while(|word| word.contains('/'))
+        .count()
+        .max(1);
+    let kinds = arguments.iter().take(named).flat_map(|word| {
         let kinds = word.split('/').next().unwrap_or_default();
         kinds.split(',')
     });
-    let is_strange = |kind: &str| Kind::parse(kind).is_err() && Kind::of_category(kind).is_empty();
-    match kinds.into_iter().any(is_strange) {
-        true => ask(cluster).await,
+    let is_unknown = |kind: &str| Kind::parse(kind).is_err() && Kind::in_category(kind).is_empty();
+    match kinds.into_iter().any(is_unknown) {
+        true => fetch_crds(cluster).await,
         false => Ok(()),
     }
 }
 
 /// Fetches all CRDs. Without permission to list them, the result is empty.
-pub(crate) async fn ask(cluster: &Cluster) -> Result<(), CtlError> {
-    if KNOWN.get().is_some() {
+pub(crate) async fn fetch_crds(cluster: &Cluster) -> Result<(), CtlError> {
+    if CRD_CACHE.get().is_some() {
         return Ok(());
     }
     let query = Query {
@@ -44,7 +48,7 @@ pub(crate) async fn ask(cluster: &Cluster) -> Result<(), CtlError> {
     };
     let list = match cluster.list(&query).await {
         Ok(list) => list.items,
-        Err(CtlError::Refused(_)) => Vec::new(),
+        Err(CtlError::Rejected(_)) => Vec::new(),
         Err(failed) => return Err(failed),
     };
     let mut known = Definitions::default();
@@ -52,33 +56,33 @@ pub(crate) async fn ask(cluster: &Cluster) -> Result<(), CtlError> {
         let name = object::meta(&object).name.clone();
         known.put(&name, Definition::new(object.into()));
     }
-    KNOWN.get_or_init(|| known);
+    CRD_CACHE.get_or_init(|| known);
     Ok(())
 }
 
 /// Converts an object to its user-facing JSON.
-pub(crate) fn json(object: &Object) -> Value {
-    let known = known();
-    let definition = known.get(custom::split(&object::meta(object).name).0);
+pub(crate) fn to_json(object: &Object) -> Value {
+    let known = cached_crds();
+    let definition = known.get(custom::split_name(&object::meta(object).name).0);
     let definition = definition.filter(|_| object::kind(object).is_custom());
     let version = definition.and_then(|definition| definition.versions().into_iter().next());
-    version.map_or_else(|| write::json(object), |version| version.shown(object))
+    version.map_or_else(|| write::json(object), |version| version.to_client_json(object))
 }
 
 /// Converts an object to its user-facing YAML.
-pub(crate) fn yaml(object: &Object) -> String {
-    write::value_yaml(&json(object))
+pub(crate) fn to_yaml(object: &Object) -> String {
+    write::value_yaml(&to_json(object))
 }
 
 /// Returns the column headings and cells of a custom resource; `None` for a built-in kind.
-pub(crate) fn row(object: &Object, wide: bool) -> Option<Vec<(String, String)>> {
+pub(crate) fn table_row(object: &Object, wide: bool) -> Option<Vec<(String, String)>> {
     if !object::kind(object).is_custom() {
         return None;
     }
-    let known = known();
-    let definition = known.get(custom::split(&object::meta(object).name).0)?;
+    let known = cached_crds();
+    let definition = known.get(custom::split_name(&object::meta(object).name).0)?;
     let version = definition.versions().into_iter().next()?;
-    let shown = version.shown(object);
+    let shown = version.to_client_json(object);
     let text = |value: &Value| match value {
         Value::Null => String::new(),
         Value::String(text) => text.clone(),

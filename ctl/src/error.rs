@@ -11,7 +11,7 @@ use tonic::{Code, Status};
 pub(crate) enum CtlError {
     /// The cluster or the manifest parser rejected the request. Each line is a separate error.
     #[error("{}", .0.join("\n"))]
-    Refused(Vec<String>),
+    Rejected(Vec<String>),
     /// The command line is invalid.
     #[error("{0}")]
     Usage(String),
@@ -56,8 +56,8 @@ pub(crate) enum CtlError {
 
 impl CtlError {
     /// Creates a rejection with one line.
-    pub(crate) fn refused(text: impl Into<String>) -> Self {
-        Self::Refused(vec![text.into()])
+    pub(crate) fn rejected(text: impl Into<String>) -> Self {
+        Self::Rejected(vec![text.into()])
     }
 
     /// Returns a function that wraps an I/O error of the operation `what`.
@@ -69,7 +69,7 @@ impl CtlError {
     /// Returns 1 for a rejection or failure, 2 for a usage error, 3 for an unreachable cluster and 4 for a timeout. Success is 0.
     pub(crate) fn exit_code(&self) -> i32 {
         match self {
-            Self::Refused(_) | Self::Io { .. } => 1,
+            Self::Rejected(_) | Self::Io { .. } => 1,
             Self::Usage(_) | Self::NoCluster { .. } => 2,
             Self::Unreachable { .. } => 3,
             Self::TimedOut { .. } => 4,
@@ -79,7 +79,7 @@ impl CtlError {
 }
 
 /// Returns one line for each reason of a rejected call.
-pub(crate) fn lines(status: &Status) -> Vec<String> {
+pub(crate) fn status_messages(status: &Status) -> Vec<String> {
     match Refusals::decode(status.details()) {
         Ok(refusals) if !refusals.refusals.is_empty() => refusals
             .refusals
@@ -101,7 +101,7 @@ pub(crate) fn lines(status: &Status) -> Vec<String> {
 }
 
 /// Returns whether a stream closed because its member terminated or the connection failed. Another member can resume it.
-pub(crate) fn is_lost(status: &Status) -> bool {
+pub(crate) fn is_connection_lost(status: &Status) -> bool {
     // A status that a member sent has no source; a transport error has one.
     status.code() == Code::Unavailable || std::error::Error::source(status).is_some()
 }
@@ -112,7 +112,7 @@ pub(crate) fn is_unreachable(status: &Status) -> bool {
 }
 
 /// Returns whether an older controller rejected an unknown field. The call had no effect then.
-pub(crate) fn is_older(status: &Status) -> bool {
+pub(crate) fn is_older_controller(status: &Status) -> bool {
     let words = "this version of the controller does not know";
     status.code() == Code::InvalidArgument && status.message().contains(words)
 }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use model::Kind;
 use model::custom::Definitions;
-use model::read::{self, Manifest, Refusals};
+use model::read::{self, Manifest, ManifestErrors};
 
 use crate::custom;
 use crate::error::CtlError;
@@ -16,11 +16,11 @@ const FILE_BYTES_MAX: u64 = read::TEXT_BYTES_MAX as u64;
 const FILES_MAX: usize = 10_000;
 
 /// The end of the parser's error message for an unknown kind.
-const STRANGE: &str = "take this object out to apply the rest";
+const UNKNOWN_KIND_SUFFIX: &str = "take this object out to apply the rest";
 
 /// The flags of commands that read manifests.
 #[derive(clap::Args, Clone, Default)]
-pub(crate) struct Files {
+pub(crate) struct ManifestFiles {
     /// Manifest file, directory (its .yaml, .yml and .json files), or - for standard input; may be repeated
     #[arg(short = 'f', long = "filename", value_name = "FILE|DIR|-")]
     pub(crate) filename: Vec<PathBuf>,
@@ -29,55 +29,57 @@ pub(crate) struct Files {
     pub(crate) recursive: bool,
 }
 
-impl Files {
-    /// Reads the manifests of the `-f` paths and of `further`. On failure, returns the errors of all files.
-    pub(crate) fn read(&self, further: &[PathBuf]) -> Result<Vec<Manifest>, CtlError> {
-        parse(&self.load(further)?, read::manifests_with)
+impl ManifestFiles {
+    /// Reads the manifests of the `-f` paths and of `extra_paths`. On failure, returns the errors of all files.
+    pub(crate) fn read(&self, extra_paths: &[PathBuf]) -> Result<Vec<Manifest>, CtlError> {
+        parse(&self.load(extra_paths)?, read::manifests_with)
     }
 
-    /// As [`Self::read`], but if a kind is unknown, calls `ask` to fetch the CRDs and parses again.
-    pub(crate) async fn read_with(
+    /// As [`Self::read`], but if a kind is unknown, calls `fetch_crds` to fetch the CRDs and parses again.
+    pub(crate) async fn read_with_crds(
         &self,
-        further: &[PathBuf],
-        ask: impl AsyncFnOnce() -> Result<(), CtlError>,
+        extra_paths: &[PathBuf],
+        fetch_crds: impl AsyncFnOnce() -> Result<(), CtlError>,
     ) -> Result<Vec<Manifest>, CtlError> {
-        let files = self.load(further)?;
+        let files = self.load(extra_paths)?;
         let refused = match parse(&files, read::manifests_with) {
-            Err(CtlError::Refused(lines)) if lines.iter().any(|line| line.contains(STRANGE)) => lines,
+            Err(CtlError::Rejected(lines)) if lines.iter().any(|line| line.contains(UNKNOWN_KIND_SUFFIX)) => {
+                lines
+            }
             read => return read,
         };
         // Manifest errors are reported even if the cluster is unreachable.
-        match ask().await {
+        match fetch_crds().await {
             Ok(()) => parse(&files, read::manifests_with),
-            Err(_) => Err(CtlError::Refused(refused)),
+            Err(_) => Err(CtlError::Rejected(refused)),
         }
     }
 
-    /// As [`Self::read_with`], but skips objects whose kind the cluster does not support, and reports each to `left_out`.
-    pub(crate) async fn read_known(
+    /// As [`Self::read_with_crds`], but skips objects whose kind the cluster does not support, and reports each to `on_skipped`.
+    pub(crate) async fn read_supported(
         &self,
-        further: &[PathBuf],
-        ask: impl AsyncFnOnce() -> Result<(), CtlError>,
-        mut left_out: impl FnMut(&str),
+        extra_paths: &[PathBuf],
+        fetch_crds: impl AsyncFnOnce() -> Result<(), CtlError>,
+        mut on_skipped: impl FnMut(&str),
     ) -> Result<Vec<Manifest>, CtlError> {
-        let files = self.load(further)?;
-        let is_strange = |lines: &[String]| lines.iter().any(|line| line.contains(STRANGE));
-        if let Err(CtlError::Refused(lines)) = parse(&files, read::manifests_with)
-            && is_strange(&lines)
+        let files = self.load(extra_paths)?;
+        let has_unknown_kind = |lines: &[String]| lines.iter().any(|line| line.contains(UNKNOWN_KIND_SUFFIX));
+        if let Err(CtlError::Rejected(lines)) = parse(&files, read::manifests_with)
+            && has_unknown_kind(&lines)
         {
-            ask().await?;
+            fetch_crds().await?;
         }
         parse(&files, |name, bytes, definitions| {
-            let (known, others) = read::of_known_kinds(name, bytes, definitions)?;
-            others.to_string().lines().for_each(&mut left_out);
+            let (known, others) = read::supported_manifests(name, bytes, definitions)?;
+            others.to_string().lines().for_each(&mut on_skipped);
             Ok(known)
         })
     }
 
     /// Returns the name and content of each file.
-    fn load(&self, further: &[PathBuf]) -> Result<Vec<(String, Vec<u8>)>, CtlError> {
+    fn load(&self, extra_paths: &[PathBuf]) -> Result<Vec<(String, Vec<u8>)>, CtlError> {
         let mut paths = Vec::new();
-        for path in self.filename.iter().chain(further) {
+        for path in self.filename.iter().chain(extra_paths) {
             self.expand(path, true, &mut paths)?;
         }
         let mut files = Vec::new();
@@ -85,20 +87,20 @@ impl Files {
         for path in &paths {
             match load(path) {
                 Ok(loaded) => files.push(loaded),
-                Err(CtlError::Refused(lines)) => refusals.extend(lines),
+                Err(CtlError::Rejected(lines)) => refusals.extend(lines),
                 Err(error) => return Err(error),
             }
         }
         match refusals.is_empty() {
             true => Ok(files),
-            false => Err(CtlError::Refused(refusals)),
+            false => Err(CtlError::Rejected(refusals)),
         }
     }
 
     fn expand(&self, path: &Path, named: bool, paths: &mut Vec<PathBuf>) -> Result<(), CtlError> {
         let failed = || format!("failed to read {}", path.display());
         if paths.len() >= FILES_MAX {
-            return Err(CtlError::refused(format!(
+            return Err(CtlError::rejected(format!(
                 "more than {FILES_MAX} manifest files; split them across several commands"
             )));
         }
@@ -108,7 +110,7 @@ impl Files {
         }
         let text = path.to_string_lossy();
         if named && (text.starts_with("http://") || text.starts_with("https://")) {
-            return Err(CtlError::refused(format!(
+            return Err(CtlError::rejected(format!(
                 "{text}: URLs are not fetched; download it, or pipe it: `curl -fsSL {text} | ctl apply -f -`"
             )));
         }
@@ -146,14 +148,14 @@ impl Files {
 /// Parses all files. Custom kinds come from the fetched CRDs and from CRDs in the files themselves.
 fn parse(
     files: &[(String, Vec<u8>)],
-    mut manifests: impl FnMut(&str, &[u8], &Definitions) -> Result<Vec<Manifest>, Refusals>,
+    mut manifests: impl FnMut(&str, &[u8], &Definitions) -> Result<Vec<Manifest>, ManifestErrors>,
 ) -> Result<Vec<Manifest>, CtlError> {
-    let mut definitions = custom::known();
+    let mut definitions = custom::cached_crds();
     let word = Kind::CustomResourceDefinition.as_str().as_bytes();
     for (name, bytes) in files {
         // The search avoids parsing a file twice.
         if bytes.windows(word.len()).any(|part| part == word) {
-            read::definitions(name, bytes, &mut definitions);
+            read::collect_definitions(name, bytes, &mut definitions);
         }
     }
     let mut all = Vec::new();
@@ -165,10 +167,10 @@ fn parse(
         }
     }
     if !refusals.is_empty() {
-        return Err(CtlError::Refused(refusals));
+        return Err(CtlError::Rejected(refusals));
     }
     if all.is_empty() {
-        return Err(CtlError::refused("no manifests were found"));
+        return Err(CtlError::rejected("no manifests were found"));
     }
     Ok(all)
 }
@@ -192,7 +194,7 @@ pub(crate) fn load(path: &Path) -> Result<(String, Vec<u8>), CtlError> {
         .map_err(CtlError::io(failed()))?;
     if bytes.len() as u64 > FILE_BYTES_MAX {
         let limit = FILE_BYTES_MAX >> 20;
-        return Err(CtlError::refused(format!(
+        return Err(CtlError::rejected(format!(
             "{name}:1:1: larger than {limit} MiB; split it into several files"
         )));
     }
@@ -204,7 +206,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_a_directory_the_manifests_are_read_in_order_and_nothing_else() {
+    fn directory_expands_to_sorted_manifest_files() {
         let directory = std::env::temp_dir().join(format!("ctl-files-{}", std::process::id()));
         let inner = directory.join("inner");
         std::fs::create_dir_all(&inner).unwrap();
@@ -214,7 +216,7 @@ mod tests {
         std::fs::write(inner.join("e.yaml"), "").unwrap();
         std::os::unix::fs::symlink(&directory, inner.join("circle.yaml")).unwrap();
         let read = |recursive| {
-            let files = Files {
+            let files = ManifestFiles {
                 filename: Vec::new(),
                 recursive,
             };
@@ -229,8 +231,9 @@ mod tests {
     }
 
     #[test]
-    fn a_url_is_no_file() {
-        let error = Files::default().expand(Path::new("https://example.com/a.yaml"), true, &mut Vec::new());
+    fn url_is_rejected() {
+        let error =
+            ManifestFiles::default().expand(Path::new("https://example.com/a.yaml"), true, &mut Vec::new());
         assert!(error.unwrap_err().to_string().contains("URLs are not fetched"));
     }
 }

@@ -13,7 +13,7 @@ use crate::{rows, target};
 
 /// The flags of commands that create an object from their arguments.
 #[derive(clap::Args, Default)]
-pub(crate) struct Made {
+pub(crate) struct CreateOptions {
     /// Do not create the object: `client` only builds it locally, `server` also validates it in the cluster
     #[arg(long, value_name = "WHERE", value_parser = ["client", "server", "none"], default_value = "none")]
     dry_run: String,
@@ -25,14 +25,14 @@ pub(crate) struct Made {
     pub(crate) is_silent: bool,
 }
 
-impl Made {
+impl CreateOptions {
     /// Returns whether `--dry-run=client` is set.
-    pub(crate) fn is_for_client(&self) -> bool {
+    pub(crate) fn is_client_dry_run(&self) -> bool {
         self.dry_run == "client"
     }
 
     /// Returns whether `--dry-run=server` is set.
-    pub(crate) fn is_for_server(&self) -> bool {
+    pub(crate) fn is_server_dry_run(&self) -> bool {
         self.dry_run == "server"
     }
 
@@ -54,40 +54,40 @@ impl Made {
                 namespace.clone_into(&mut object::meta_mut(object).namespace);
             }
         };
-        if self.is_for_client() {
+        if self.is_client_dry_run() {
             // The namespace is omitted unless it was given, so the manifest can be applied to any namespace.
             namespace.into_iter().for_each(place);
-            self.show(&objects, out)?;
+            self.print(&objects, out)?;
             return Ok(None);
         }
         let cluster = open()?;
         place(&cluster.namespace);
-        let dry_run = self.is_for_server();
-        let answer = apply::send(&cluster, objects, ApplyMode::Create, verb, dry_run)
+        let dry_run = self.is_server_dry_run();
+        let response = apply::apply_objects(&cluster, objects, ApplyMode::Create, verb, dry_run)
             .await
-            .map_err(|status| cluster.error(status))?;
-        apply::warn(&[], &answer, out);
-        let created: Vec<Object> = answer
+            .map_err(|status| cluster.convert_status(status))?;
+        apply::print_warnings(&[], &response, out);
+        let created: Vec<Object> = response
             .results
             .into_iter()
             .filter_map(|result| result.object)
             .collect();
         if !self.is_silent {
-            self.show(&created, out)?;
+            self.print(&created, out)?;
         }
         let first = created.first().map(object::key);
         Ok(first.filter(|_| !dry_run).map(|key| (cluster, key)))
     }
 
     /// Prints the objects that were created, or that a dry run would create.
-    pub(crate) fn show(&self, objects: &[Object], out: &mut Output) -> Result<(), CtlError> {
+    pub(crate) fn print(&self, objects: &[Object], out: &mut Output) -> Result<(), CtlError> {
         let suffix = match self.dry_run.as_str() {
             "client" => " (dry run)",
             "server" => " (server dry run)",
             _ => "",
         };
         for (index, object) in objects.iter().enumerate() {
-            let shown = target::shown(&object::key(object));
+            let shown = target::display_key(&object::key(object));
             match self.output.as_deref() {
                 Some("yaml") => {
                     let between = if index > 0 { "---\n" } else { "" };
@@ -103,7 +103,7 @@ impl Made {
 }
 
 /// Derives a container or pod name from the last path segment of an image reference.
-pub(crate) fn image_name(image: &str) -> String {
+pub(crate) fn name_from_image(image: &str) -> String {
     // Only the last path segment counts, because a registry's port also has a colon.
     let last = image.rsplit('/').next().unwrap_or_default();
     let base = last.split(['@', ':']).next().unwrap_or_default();

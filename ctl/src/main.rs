@@ -40,15 +40,15 @@ use crate::output::Output;
 /// Command-line client for Bulkhead clusters
 #[derive(Parser)]
 #[command(name = "ctl", version, disable_help_subcommand = true)]
-struct Arguments {
+struct Cli {
     #[command(flatten)]
-    global: Global,
+    global: GlobalArgs,
     #[command(subcommand)]
-    verb: Verb,
+    verb: CtlCommand,
 }
 
 #[derive(clap::Args)]
-struct Global {
+struct GlobalArgs {
     /// Namespace for this command (`default` if omitted)
     #[arg(short, long, global = true, value_name = "NAMESPACE")]
     namespace: Option<String>,
@@ -60,116 +60,116 @@ struct Global {
     config: Option<PathBuf>,
 }
 
-/// Defines the `Verb` enum and the `VERBS` table from one list. With the table, start-up builds only the subcommands that the command line
+/// Defines the `CtlCommand` enum and the `SUBCOMMANDS` table from one list. With the table, start-up builds only the subcommands that the command line
 /// names.
-macro_rules! verbs {
+macro_rules! commands {
     ($($(#[$($attribute:tt)*])* $name:ident($($arguments:tt)*),)*) => {
         #[derive(Subcommand)]
-        enum Verb {
+        enum CtlCommand {
             $($(#[$($attribute)*])* $name($($arguments)*),)*
         }
 
         /// The name of each variant, and the function that adds its arguments to a command.
-        const VERBS: &[(&str, fn(clap::Command) -> clap::Command)] =
+        const SUBCOMMANDS: &[(&str, fn(clap::Command) -> clap::Command)] =
             &[$((stringify!($name), <$($arguments)* as clap::Args>::augment_args),)*];
     };
 }
 
-verbs! {
+commands! {
     /// Create or update objects from manifests, in one transaction
-    Apply(verb::apply::Apply),
+    Apply(verb::apply::ApplyArgs),
     /// Show the differences between manifests and the live objects
-    Diff(verb::diff::Diff),
+    Diff(verb::diff::DiffArgs),
     /// List objects, or print them as YAML or JSON
-    Get(verb::get::Get),
+    Get(verb::get::GetArgs),
     /// Show the details and recent events of objects
-    Describe(verb::describe::Describe),
+    Describe(verb::describe::DescribeArgs),
     /// Delete objects by name, label selector or manifest
-    Delete(verb::delete::Delete),
+    Delete(verb::delete::DeleteArgs),
     /// Print the logs of a container
-    Logs(verb::logs::Logs),
+    Logs(verb::logs::LogsArgs),
     /// Run a command in a container
-    Exec(verb::exec::Exec),
+    Exec(verb::exec::ExecArgs),
     /// Add an ephemeral debug container to a running pod
-    Debug(verb::debug::Debug),
+    Debug(verb::debug::DebugArgs),
     /// Copy files and directories to and from containers
-    Cp(verb::cp::Copy),
+    Cp(verb::cp::CopyArgs),
     /// Forward local ports to a pod
-    PortForward(verb::port_forward::PortForward),
+    PortForward(verb::port_forward::PortForwardArgs),
     /// Attach to the main process of a running container
-    Attach(verb::attach::Attach),
+    Attach(verb::attach::AttachArgs),
     /// Run an image in a new pod
-    Run(verb::run::Run),
+    Run(verb::run::RunArgs),
     /// Create a Service for a Deployment, ReplicaSet, Pod or Service
-    Expose(verb::expose::Expose),
+    Expose(verb::expose::ExposeArgs),
     /// Set or remove labels of objects
-    Label(verb::label::Change),
+    Label(verb::label::MetadataArgs),
     /// Set or remove annotations of objects
-    Annotate(verb::label::Change),
+    Annotate(verb::label::MetadataArgs),
     /// Edit an object in a text editor
-    Edit(verb::edit::Edit),
+    Edit(verb::edit::EditArgs),
     /// Update fields of an object with a patch
-    Patch(verb::patch::Patch),
+    Patch(verb::patch::PatchArgs),
     /// Set the images or the resource requests and limits of containers
-    Set(verb::set::Set),
+    Set(verb::set::SetArgs),
     /// Set the number of replicas of a workload
-    Scale(verb::scale::Scale),
+    Scale(verb::scale::ScaleArgs),
     /// Create a HorizontalPodAutoscaler for a workload
-    Autoscale(verb::autoscale::Autoscale),
+    Autoscale(verb::autoscale::AutoscaleArgs),
     /// Show the CPU and memory usage of pods or nodes
-    Top(verb::top::Top),
+    Top(verb::top::TopArgs),
     /// List the changes to an object, with their author and time
-    History(verb::history::History),
+    History(verb::history::HistoryArgs),
     /// Restore an earlier revision of any object
-    Undo(verb::history::Undo),
+    Undo(verb::history::UndoArgs),
     /// Manage rollouts of Deployments, StatefulSets and DaemonSets
-    Rollout(verb::rollout::Rollout),
+    Rollout(verb::rollout::RolloutArgs),
     /// Wait until objects reach a condition
-    Wait(verb::wait::Wait),
+    Wait(verb::wait::WaitArgs),
     /// List events, the oldest first
-    Events(verb::events::Events),
+    Events(verb::events::EventsArgs),
     /// Diagnose why an object is not ready, and suggest a fix
-    Why(verb::why::Why),
+    Why(verb::why::WhyArgs),
     /// Mark nodes as unschedulable
-    Cordon(verb::cordon::Cordon),
+    Cordon(verb::cordon::CordonArgs),
     /// Mark nodes as schedulable
-    Uncordon(verb::cordon::Uncordon),
+    Uncordon(verb::cordon::UncordonArgs),
     /// Add or remove taints of nodes
-    Taint(verb::taint::Taints),
+    Taint(verb::taint::TaintArgs),
     /// Cordon nodes and evict their pods
-    Drain(verb::drain::Drain),
+    Drain(verb::drain::DrainArgs),
     /// Verify a pod's isolation against the state of the kernel
-    Inspect(verb::inspect::Inspect),
+    Inspect(verb::inspect::InspectArgs),
     /// Import images to nodes without a registry, and list them
-    Image(verb::image::Image),
+    Image(verb::image::ImageArgs),
     /// Create objects from manifests or from arguments
-    Create(verb::create::Create),
+    Create(verb::create::CreateArgs),
     /// Manage the join tokens of nodes and controllers
-    Token(verb::token::Token),
+    Token(verb::token::TokenArgs),
     /// Manage user certificates and the CA, and check permissions
-    Auth(verb::auth::Auth),
+    Auth(verb::auth::AuthArgs),
     /// List or remove controllers; back up or restore the cluster
-    Cluster(verb::members::ClusterVerb),
+    Cluster(verb::members::ClusterArgs),
     /// Manage the contexts in the client configuration
-    Config(verb::contexts::ConfigVerb),
+    Config(verb::contexts::ConfigArgs),
     /// Run a development cluster on this machine
-    Dev(dev::Dev),
+    Dev(dev::DevArgs),
     /// List the built-in resource types and their short names
-    ApiResources(verb::kinds::Kinds),
+    ApiResources(verb::kinds::ApiResourcesArgs),
     /// Show the documentation of a kind or field
-    Explain(verb::explain::Explain),
+    Explain(verb::explain::ExplainArgs),
     /// Print a shell completion script
-    Completion(verb::completion::Completion),
+    Completion(verb::completion::CompletionArgs),
     /// Generate the manual pages
     #[command(hide = true)]
-    Manual(verb::manual::Manual),
+    Manual(verb::manual::ManualArgs),
     /// Print the client and controller versions
-    Version(verb::version::Version),
+    Version(verb::version::VersionArgs),
 }
 
 fn main() -> ExitCode {
-    let words: Vec<_> = std::env::args_os().collect();
-    let arguments = match words::read(&words) {
+    let argv: Vec<_> = std::env::args_os().collect();
+    let arguments = match words::parse(&argv) {
         Ok(arguments) => arguments,
         Err(error) => {
             // clap also returns `--help` and `--version` as errors, and prints each to the right stream.
@@ -202,74 +202,76 @@ fn main() -> ExitCode {
     }
 }
 
-async fn run(arguments: Arguments, out: &mut Output) -> Result<(), CtlError> {
-    let Arguments { global, verb } = arguments;
+async fn run(arguments: Cli, out: &mut Output) -> Result<(), CtlError> {
+    let Cli { global, verb } = arguments;
     let path = match verb {
         // These subcommands need no configuration, and package builds run them without HOME.
-        Verb::ApiResources(_) | Verb::Completion(_) | Verb::Manual(_) => PathBuf::new(),
-        Verb::Explain(ref args) if args.is_known() => PathBuf::new(),
+        CtlCommand::ApiResources(_) | CtlCommand::Completion(_) | CtlCommand::Manual(_) => PathBuf::new(),
+        CtlCommand::Explain(ref args) if args.is_builtin_kind() => PathBuf::new(),
         _ => config::path(global.config.as_deref())?,
     };
-    let used = config::for_calls(&path, global.config.is_some(), global.context.as_deref());
+    let used = config::effective_path(&path, global.config.is_some(), global.context.as_deref());
     let open = || Cluster::open(used, global.context.as_deref(), global.namespace.as_deref());
     match verb {
-        Verb::Apply(args) => verb::apply::run(args, open, global.namespace.as_deref(), out).await,
-        Verb::Diff(args) => verb::diff::run(args, open, global.namespace.as_deref(), out).await,
-        Verb::Get(args) => verb::get::run(args, &open()?, global.namespace.as_deref(), out).await,
-        Verb::Describe(args) => verb::describe::run(args, &open()?, out).await,
-        Verb::Delete(args) => verb::delete::run(args, &open()?, global.namespace.as_deref(), out).await,
-        Verb::Logs(args) => verb::logs::run(args, &open()?, out).await,
-        Verb::Exec(args) => verb::exec::run(args, &open()?, out).await,
-        Verb::Debug(args) => verb::debug::run(args, &open()?, out).await,
-        Verb::Cp(args) => verb::cp::run(args, &open()?, out).await,
-        Verb::PortForward(args) => verb::port_forward::run(args, &open()?, out).await,
-        Verb::Attach(args) => verb::attach::run(args, &open()?, out).await,
-        Verb::Run(args) => verb::run::run(args, open, global.namespace.as_deref(), out).await,
-        Verb::Expose(args) => verb::expose::run(args, open, global.namespace.as_deref(), out).await,
-        Verb::Label(args) => verb::label::label(args, &open()?, out).await,
-        Verb::Annotate(args) => verb::label::annotate(args, &open()?, out).await,
-        Verb::Edit(args) => verb::edit::run(args, &open()?, out).await,
-        Verb::Patch(args) => verb::patch::run(args, &open()?, out).await,
-        Verb::Set(args) => verb::set::run(args, &open()?, out).await,
-        Verb::History(args) => verb::history::run(args, &open()?, out).await,
-        Verb::Undo(args) => verb::history::undo(args, &open()?, out).await,
-        Verb::Scale(args) => verb::scale::run(args, &open()?, out).await,
-        Verb::Autoscale(args) => verb::autoscale::run(args, open, global.namespace.as_deref(), out).await,
-        Verb::Top(args) => verb::top::run(args, &open()?, out).await,
-        Verb::Rollout(args) => verb::rollout::run(args, &open()?, out).await,
-        Verb::Wait(args) => verb::wait::run(args, &open()?, out).await,
-        Verb::Events(args) => verb::events::run(args, &open()?, out).await,
-        Verb::Why(args) => verb::why::run(args, &open()?, out).await,
-        Verb::Cordon(args) => verb::cordon::cordon(args, &open()?, out).await,
-        Verb::Uncordon(args) => verb::cordon::uncordon(args, &open()?, out).await,
-        Verb::Taint(args) => verb::taint::run(args, &open()?, out).await,
-        Verb::Drain(args) => verb::drain::run(args, &open()?, out).await,
-        Verb::Inspect(args) => verb::inspect::run(args, &open()?, out).await,
-        Verb::Image(args) => verb::image::run(args, &open()?, out).await,
-        Verb::Create(args) => verb::create::run(args, open, global.namespace.as_deref(), out).await,
-        Verb::Token(args) => verb::token::run(args, &open()?, out).await,
-        Verb::Auth(args) => verb::auth::run(args, &open()?, &path, used, out).await,
-        Verb::Cluster(args) => verb::members::run(args, open, out).await,
-        Verb::Config(args) => verb::contexts::run(args, &path, used, out),
-        Verb::Dev(args) => dev::run(args, path, out).await,
-        Verb::ApiResources(args) => verb::kinds::run(&args, out),
-        Verb::Explain(args) => verb::explain::run(&args, open, out).await,
-        Verb::Completion(args) => verb::completion::run(&args),
-        Verb::Manual(args) => verb::manual::run(&args),
-        Verb::Version(args) => verb::version::run(args, open, out).await,
+        CtlCommand::Apply(args) => verb::apply::run(args, open, global.namespace.as_deref(), out).await,
+        CtlCommand::Diff(args) => verb::diff::run(args, open, global.namespace.as_deref(), out).await,
+        CtlCommand::Get(args) => verb::get::run(args, &open()?, global.namespace.as_deref(), out).await,
+        CtlCommand::Describe(args) => verb::describe::run(args, &open()?, out).await,
+        CtlCommand::Delete(args) => verb::delete::run(args, &open()?, global.namespace.as_deref(), out).await,
+        CtlCommand::Logs(args) => verb::logs::run(args, &open()?, out).await,
+        CtlCommand::Exec(args) => verb::exec::run(args, &open()?, out).await,
+        CtlCommand::Debug(args) => verb::debug::run(args, &open()?, out).await,
+        CtlCommand::Cp(args) => verb::cp::run(args, &open()?, out).await,
+        CtlCommand::PortForward(args) => verb::port_forward::run(args, &open()?, out).await,
+        CtlCommand::Attach(args) => verb::attach::run(args, &open()?, out).await,
+        CtlCommand::Run(args) => verb::run::run(args, open, global.namespace.as_deref(), out).await,
+        CtlCommand::Expose(args) => verb::expose::run(args, open, global.namespace.as_deref(), out).await,
+        CtlCommand::Label(args) => verb::label::label(args, &open()?, out).await,
+        CtlCommand::Annotate(args) => verb::label::annotate(args, &open()?, out).await,
+        CtlCommand::Edit(args) => verb::edit::run(args, &open()?, out).await,
+        CtlCommand::Patch(args) => verb::patch::run(args, &open()?, out).await,
+        CtlCommand::Set(args) => verb::set::run(args, &open()?, out).await,
+        CtlCommand::History(args) => verb::history::run(args, &open()?, out).await,
+        CtlCommand::Undo(args) => verb::history::undo(args, &open()?, out).await,
+        CtlCommand::Scale(args) => verb::scale::run(args, &open()?, out).await,
+        CtlCommand::Autoscale(args) => {
+            verb::autoscale::run(args, open, global.namespace.as_deref(), out).await
+        }
+        CtlCommand::Top(args) => verb::top::run(args, &open()?, out).await,
+        CtlCommand::Rollout(args) => verb::rollout::run(args, &open()?, out).await,
+        CtlCommand::Wait(args) => verb::wait::run(args, &open()?, out).await,
+        CtlCommand::Events(args) => verb::events::run(args, &open()?, out).await,
+        CtlCommand::Why(args) => verb::why::run(args, &open()?, out).await,
+        CtlCommand::Cordon(args) => verb::cordon::cordon(args, &open()?, out).await,
+        CtlCommand::Uncordon(args) => verb::cordon::uncordon(args, &open()?, out).await,
+        CtlCommand::Taint(args) => verb::taint::run(args, &open()?, out).await,
+        CtlCommand::Drain(args) => verb::drain::run(args, &open()?, out).await,
+        CtlCommand::Inspect(args) => verb::inspect::run(args, &open()?, out).await,
+        CtlCommand::Image(args) => verb::image::run(args, &open()?, out).await,
+        CtlCommand::Create(args) => verb::create::run(args, open, global.namespace.as_deref(), out).await,
+        CtlCommand::Token(args) => verb::token::run(args, &open()?, out).await,
+        CtlCommand::Auth(args) => verb::auth::run(args, &open()?, &path, used, out).await,
+        CtlCommand::Cluster(args) => verb::members::run(args, open, out).await,
+        CtlCommand::Config(args) => verb::contexts::run(args, &path, used, out),
+        CtlCommand::Dev(args) => dev::run(args, path, out).await,
+        CtlCommand::ApiResources(args) => verb::kinds::run(&args, out),
+        CtlCommand::Explain(args) => verb::explain::run(&args, open, out).await,
+        CtlCommand::Completion(args) => verb::completion::run(&args),
+        CtlCommand::Manual(args) => verb::manual::run(&args),
+        CtlCommand::Version(args) => verb::version::run(args, open, out).await,
     }
 }
 
 /// Builds the full command definition, for help, usage errors, completion scripts and manual pages.
-fn command() -> clap::Command {
-    help::extend(<Arguments as clap::CommandFactory>::command())
+fn full_command() -> clap::Command {
+    help::extend(<Cli as clap::CommandFactory>::command())
 }
 
 #[cfg(test)]
 mod tests {
     #[test]
     fn every_flag_is_consistent_and_has_help() {
-        super::command().debug_assert();
+        super::full_command().debug_assert();
         fn walk(command: &clap::Command) {
             for argument in command.get_arguments() {
                 let described = argument.get_help().is_some() || argument.is_hide_set();
@@ -282,6 +284,6 @@ mod tests {
             }
             command.get_subcommands().for_each(walk);
         }
-        walk(&super::command());
+        walk(&super::full_command());
     }
 }

@@ -40,7 +40,7 @@ impl Output {
 
     /// Prints one line to standard output.
     pub(crate) fn line(&mut self, text: impl std::fmt::Display) -> Result<(), CtlError> {
-        closed_is_fine(writeln!(self.stdout, "{}", escape(&text.to_string())))
+        exit_on_broken_pipe(writeln!(self.stdout, "{}", escape(&text.to_string())))
     }
 
     /// Prints a line whose first word is coloured if colours are enabled.
@@ -53,7 +53,7 @@ impl Output {
         let Some(colour) = colour.filter(|_| self.colours) else {
             return self.line(format_args!("{word}{rest}"));
         };
-        closed_is_fine(write!(
+        exit_on_broken_pipe(write!(
             self.stdout,
             "\x1b[{}m{}\x1b[0m",
             colour as u8,
@@ -83,7 +83,7 @@ impl Output {
 
     /// Prints and flushes unmodified bytes. Use it only for a container's own streams, which the user requested.
     pub(crate) fn bytes(&mut self, bytes: &[u8]) -> Result<(), CtlError> {
-        closed_is_fine(self.stdout.write_all(bytes).and_then(|()| self.stdout.flush()))
+        exit_on_broken_pipe(self.stdout.write_all(bytes).and_then(|()| self.stdout.flush()))
     }
 
     /// Prints one line to standard error.
@@ -94,7 +94,7 @@ impl Output {
 
     /// Prints one unaligned row after its table, as a watch does.
     pub(crate) fn row(&mut self, cells: Vec<String>) -> Result<(), CtlError> {
-        let cells: Vec<String> = cells.into_iter().map(|cell| clean(&cell)).collect();
+        let cells: Vec<String> = cells.into_iter().map(|cell| sanitize_cell(&cell)).collect();
         self.line(cells.join("   "))
     }
 
@@ -108,7 +108,7 @@ impl Output {
 }
 
 /// Converts a broken pipe into a silent exit with code 0, because a reader such as `head` may close the pipe early.
-fn closed_is_fine(result: io::Result<()>) -> Result<(), CtlError> {
+fn exit_on_broken_pipe(result: io::Result<()>) -> Result<(), CtlError> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Err(CtlError::Exited(0)),
         other => other.map_err(CtlError::io("failed to write to standard output")),
@@ -134,7 +134,7 @@ impl Table {
     /// Adds a row.
     pub(crate) fn row(&mut self, cells: Vec<String>) {
         self.rows
-            .push(cells.into_iter().map(|cell| clean(&cell)).collect());
+            .push(cells.into_iter().map(|cell| sanitize_cell(&cell)).collect());
     }
 
     /// Returns the width of the widest cell in each column.
@@ -159,7 +159,7 @@ impl Table {
 
 /// Replaces an empty cell with `-` and line breaks with spaces, so that each object takes one line. Escapes control characters, because
 /// users and containers control the content of cells.
-fn clean(cell: &str) -> String {
+fn sanitize_cell(cell: &str) -> String {
     if cell.is_empty() {
         return "-".to_owned();
     }
@@ -173,12 +173,12 @@ fn escape(text: &str) -> Cow<'_, str> {
 }
 
 fn replace_controls(text: &str, replacement: fn(char) -> String) -> Cow<'_, str> {
-    if !text.contains(controls_terminal) {
+    if !text.contains(is_terminal_control) {
         return Cow::Borrowed(text);
     }
     let mut safe = String::with_capacity(text.len());
     for c in text.chars() {
-        match controls_terminal(c) {
+        match is_terminal_control(c) {
             true => safe.push_str(&replacement(c)),
             false => safe.push(c),
         }
@@ -187,7 +187,7 @@ fn replace_controls(text: &str, replacement: fn(char) -> String) -> Cow<'_, str>
 }
 
 /// Returns whether `c` is a C0 or C1 control (ECMA-48) other than line feed and tab, or a bidirectional override (UAX #9).
-fn controls_terminal(c: char) -> bool {
+fn is_terminal_control(c: char) -> bool {
     (c.is_control() && !matches!(c, '\n' | '\t'))
         || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
@@ -209,13 +209,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_cell_gives_orders_to_the_terminal() {
-        assert_eq!(clean("a\u{1b}[2J\u{9b}\nb"), "a\\u{1b}[2J\\u{9b} b");
-        assert_eq!(clean("gr\u{fc}n \"a\""), "gr\u{fc}n \"a\"");
+    fn control_characters_in_cells_are_escaped() {
+        assert_eq!(sanitize_cell("a\u{1b}[2J\u{9b}\nb"), "a\\u{1b}[2J\\u{9b} b");
+        assert_eq!(sanitize_cell("gr\u{fc}n \"a\""), "gr\u{fc}n \"a\"");
     }
 
     #[test]
-    fn columns_line_up_and_empty_cells_show() {
+    fn columns_are_aligned_and_empty_cells_show_a_dash() {
         let mut table = Table::new(["NAME", "AGE", "REASON"]);
         table.row(vec!["a".into(), "3m".into(), String::new()]);
         table.row(vec!["longer".into(), String::new(), "two\nlines".into()]);

@@ -10,22 +10,26 @@ use crate::output::Output;
 use crate::target;
 
 /// Returns the pod for `web-1` or `pod/web-1`. For `deploy/web` it selects a ready pod and prints its name.
-pub(crate) async fn find(cluster: &Cluster, word: &str, out: &mut Output) -> Result<String, CtlError> {
-    let (kind, name) = target::pod_or_workload(word)?;
+pub(crate) async fn resolve_pod(
+    cluster: &Cluster,
+    reference: &str,
+    out: &mut Output,
+) -> Result<String, CtlError> {
+    let (kind, name) = target::parse_pod_or_workload(reference)?;
     if kind == Kind::Pod {
         return Ok(name);
     }
     let workload = cluster
         .get(target::key(kind, &cluster.namespace, name.clone()))
         .await?;
-    let pods = of_workload(cluster, &workload).await?;
+    let pods = workload_pods(cluster, &workload).await?;
     let chosen = pods
         .iter()
         .find(|pod| is_ready(pod))
         // For a finished Job, the last attempt.
-        .or_else(|| pods.iter().rev().max_by_key(|pod| made(pod)))
+        .or_else(|| pods.iter().rev().max_by_key(|pod| creation_time(pod)))
         .and_then(|pod| pod.metadata.as_ref())
-        .ok_or_else(|| CtlError::refused(format!("{word} has no pods")))?;
+        .ok_or_else(|| CtlError::rejected(format!("{reference} has no pods")))?;
     if pods.len() > 1 {
         out.note(format_args!(
             "found {} pods, using pod/{}",
@@ -37,7 +41,7 @@ pub(crate) async fn find(cluster: &Cluster, word: &str, out: &mut Output) -> Res
 }
 
 /// Returns the named container, or an empty name if the cluster selects the default. The default is printed in kubectl's wording.
-pub(crate) async fn container(
+pub(crate) async fn resolve_container(
     cluster: &Cluster,
     pod: &str,
     named: Option<String>,
@@ -49,7 +53,7 @@ pub(crate) async fn container(
     let key = target::key(Kind::Pod, &cluster.namespace, pod.to_owned());
     // A user who may read logs may lack permission to read pods. The actual call reports all other errors.
     if let Ok(Some(pod)) = cluster.get(key).await.map(object::into::<Pod>)
-        && let Some(chosen) = defaulted(&pod)
+        && let Some(chosen) = default_container_notice(&pod)
     {
         out.note(chosen);
     }
@@ -57,7 +61,7 @@ pub(crate) async fn container(
 }
 
 /// Returns the notice about the default container of a pod that has several.
-fn defaulted(pod: &Pod) -> Option<String> {
+fn default_container_notice(pod: &Pod) -> Option<String> {
     let (name, annotated) = wellknown::default_container(pod)?;
     let spec = pod.spec.as_ref()?;
     let main = spec.containers.iter().map(|container| container.name.clone());
@@ -69,9 +73,9 @@ fn defaulted(pod: &Pod) -> Option<String> {
         .then(|| format!("Defaulted container \"{name}\" out of: {}", all.join(", ")))
 }
 
-async fn of_workload(cluster: &Cluster, workload: &Object) -> Result<Vec<Pod>, CtlError> {
+async fn workload_pods(cluster: &Cluster, workload: &Object) -> Result<Vec<Pod>, CtlError> {
     if let Some(Any::Service(service)) = &workload.object {
-        return of_service(cluster, service).await;
+        return service_pods(cluster, service).await;
     }
     let mut owners = vec![object::meta(workload).uid.clone()];
     let query = |kind: Kind| Query {
@@ -93,7 +97,7 @@ async fn of_workload(cluster: &Cluster, workload: &Object) -> Result<Vec<Pod>, C
     Ok(owned.filter_map(object::into).collect())
 }
 
-async fn of_service(cluster: &Cluster, service: &Service) -> Result<Vec<Pod>, CtlError> {
+async fn service_pods(cluster: &Cluster, service: &Service) -> Result<Vec<Pod>, CtlError> {
     let selector = service.spec.iter().flat_map(|spec| &spec.selector);
     let labels: Vec<String> = selector.map(|(key, value)| format!("{key}={value}")).collect();
     if labels.is_empty() {
@@ -116,7 +120,7 @@ fn is_owned(object: &Object, owners: &[String]) -> bool {
         .any(|reference| reference.controller == Some(true) && owners.contains(&reference.uid))
 }
 
-fn made(pod: &Pod) -> Option<(i64, i32)> {
+fn creation_time(pod: &Pod) -> Option<(i64, i32)> {
     let time = pod.metadata.as_ref()?.creation_timestamp.as_ref()?;
     Some((time.seconds, time.nanos))
 }
@@ -138,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_choice_of_a_container_is_told_unless_the_pod_says_it() {
+    fn default_container_is_reported_unless_annotated() {
         let pod = |annotation: &str, more: &str| {
             let text = format!(
                 "{{apiVersion: v1, kind: Pod, metadata: {{name: p, annotations: {{kubectl.kubernetes.io/default-container: {annotation}}}}}, \
@@ -150,9 +154,12 @@ mod tests {
             object::into::<Pod>(read.object).unwrap()
         };
         let two = ", {name: log, image: i}], initContainers: [{name: setup, image: i}";
-        let told = defaulted(&pod("other", two)).unwrap();
-        assert_eq!(told, "Defaulted container \"web\" out of: web, log, setup (init)");
-        assert_eq!(defaulted(&pod("log", two)), None);
-        assert_eq!(defaulted(&pod("other", "")), None);
+        let notice = default_container_notice(&pod("other", two)).unwrap();
+        assert_eq!(
+            notice,
+            "Defaulted container \"web\" out of: web, log, setup (init)"
+        );
+        assert_eq!(default_container_notice(&pod("log", two)), None);
+        assert_eq!(default_container_notice(&pod("other", "")), None);
     }
 }

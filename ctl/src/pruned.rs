@@ -7,11 +7,11 @@ use rpc::v1::Prune;
 use crate::error::CtlError;
 
 /// The label that identifies the objects of a named set.
-const APPLYSET: &str = "bulkhead.io/applyset";
+const APPLYSET_LABEL: &str = "bulkhead.io/applyset";
 
 /// Selects the set of objects to prune.
 #[derive(clap::Args)]
-pub(crate) struct Pruned {
+pub(crate) struct PruneArgs {
     /// Delete objects that this field manager applied earlier and that the manifests omit; requires -l or --applyset
     #[arg(long)]
     prune: bool,
@@ -23,9 +23,9 @@ pub(crate) struct Pruned {
     applyset: Option<String>,
 }
 
-impl Pruned {
+impl PruneArgs {
     /// Builds the prune options of the request. For a named set, also adds its label to the manifests.
-    pub(crate) fn request(&self, manifests: &mut [Manifest]) -> Result<Option<Prune>, CtlError> {
+    pub(crate) fn build_request(&self, manifests: &mut [Manifest]) -> Result<Option<Prune>, CtlError> {
         let given = self.selector.is_some() || self.applyset.is_some();
         if self.prune != given {
             let words = match self.prune {
@@ -41,9 +41,9 @@ impl Pruned {
             (None, Some(name)) => {
                 for manifest in manifests {
                     let labels = &mut object::meta_mut(&mut manifest.object).labels;
-                    labels.insert(APPLYSET.to_owned(), name.clone());
+                    labels.insert(APPLYSET_LABEL.to_owned(), name.clone());
                 }
-                format!("{APPLYSET}={name}")
+                format!("{APPLYSET_LABEL}={name}")
             }
             (None, None) => return Ok(None),
         };

@@ -10,7 +10,7 @@ use crate::target::{self, Targets};
 
 /// The flags that select objects instead of names.
 #[derive(clap::Args)]
-pub(crate) struct Selected {
+pub(crate) struct SelectionArgs {
     /// Select objects by label, such as app=web,tier!=db
     #[arg(
         short = 'l',
@@ -25,17 +25,21 @@ pub(crate) struct Selected {
     all: bool,
 }
 
-impl Selected {
+impl SelectionArgs {
     /// Returns whether `-l` or `--all` is set.
-    pub(crate) fn is_given(&self) -> bool {
+    pub(crate) fn is_set(&self) -> bool {
         self.all || !self.selector.is_empty()
     }
 
     /// Returns the keys of the named objects, or of the objects of the named kinds that the flags select.
-    pub(crate) async fn keys(&self, words: &[String], cluster: &Cluster) -> Result<Vec<Key>, CtlError> {
-        let chosen = self.is_given();
-        custom::learn(words, cluster).await?;
-        let kinds = match target::parse(words)? {
+    pub(crate) async fn resolve_keys(
+        &self,
+        arguments: &[String],
+        cluster: &Cluster,
+    ) -> Result<Vec<Key>, CtlError> {
+        let chosen = self.is_set();
+        custom::fetch_crds_if_needed(arguments, cluster).await?;
+        let kinds = match target::parse(arguments)? {
             Targets::Named(_) if chosen => {
                 let message = "name objects, or give -l SELECTOR or --all, not both";
                 return Err(CtlError::Usage(message.to_owned()));
@@ -64,7 +68,7 @@ impl Selected {
                     false => String::new(),
                 },
                 labels: self.selector.clone(),
-                fields: kind.fields(""),
+                fields: kind.field_selector(""),
             };
             keys.extend(cluster.list(&query).await?.items.iter().map(object::key));
         }

@@ -11,25 +11,25 @@ pub(crate) enum Targets {
     /// Objects by name.
     Named(Vec<(Kind, String)>),
     /// All objects of these kinds.
-    Kinds(Vec<Of>),
+    Kinds(Vec<ResourceType>),
 }
 
 /// A built-in kind or the kind of a custom resource.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Of {
+pub(crate) struct ResourceType {
     kind: Kind,
     /// The name of the CRD; empty for a built-in kind.
     definition: String,
 }
 
-impl From<Kind> for Of {
+impl From<Kind> for ResourceType {
     fn from(kind: Kind) -> Self {
         let definition = String::new();
         Self { kind, definition }
     }
 }
 
-impl std::ops::Deref for Of {
+impl std::ops::Deref for ResourceType {
     type Target = Kind;
 
     fn deref(&self) -> &Kind {
@@ -37,7 +37,7 @@ impl std::ops::Deref for Of {
     }
 }
 
-impl Of {
+impl ResourceType {
     /// Returns the plural name.
     pub(crate) fn plural(&self) -> &str {
         match self.definition.as_str() {
@@ -47,7 +47,7 @@ impl Of {
     }
 
     /// Returns the kind and the name under which the cluster stores an object.
-    fn named(&self, name: &str) -> (Kind, String) {
+    fn stored_name(&self, name: &str) -> (Kind, String) {
         let name = match self.definition.as_str() {
             "" => name.to_owned(),
             definition => custom::name(definition, name),
@@ -56,25 +56,25 @@ impl Of {
     }
 
     /// Extends a field selector so that it excludes the custom resources of other CRDs.
-    pub(crate) fn fields(&self, asked: &str) -> String {
+    pub(crate) fn field_selector(&self, selector: &str) -> String {
         if self.definition.is_empty() {
-            return asked.to_owned();
+            return selector.to_owned();
         }
         let own = format!("metadata.name={}", custom::name(&self.definition, ""));
-        match asked {
+        match selector {
             "" => own,
-            asked => format!("{own},{asked}"),
+            selector => format!("{own},{selector}"),
         }
     }
 }
 
 /// Finds a kind by any of its names, including custom resources.
-fn of(text: &str) -> Result<Of, CtlError> {
-    let found = kind(text).map(Of::from);
+fn parse_resource_type(text: &str) -> Result<ResourceType, CtlError> {
+    let found = parse_kind(text).map(ResourceType::from);
     found.or_else(|error| {
-        let known = crate::custom::known();
-        let definition = known.typed(text).ok_or(error)?;
-        Ok(Of {
+        let known = crate::custom::cached_crds();
+        let definition = known.resolve_name(text).ok_or(error)?;
+        Ok(ResourceType {
             kind: definition.kind(),
             definition: definition.name().to_owned(),
         })
@@ -82,48 +82,58 @@ fn of(text: &str) -> Result<Of, CtlError> {
 }
 
 /// Finds a built-in kind by any of its names.
-pub(crate) fn kind(text: &str) -> Result<Kind, CtlError> {
+pub(crate) fn parse_kind(text: &str) -> Result<Kind, CtlError> {
     Kind::parse(text).map_err(|error| CtlError::Usage(error.to_string()))
 }
 
 /// Parses `KIND`, `KIND,KIND`, `KIND NAME...` or `KIND/NAME...`.
-pub(crate) fn parse(words: &[String]) -> Result<Targets, CtlError> {
-    let Some(first) = words.first() else {
+pub(crate) fn parse(arguments: &[String]) -> Result<Targets, CtlError> {
+    let Some(first) = arguments.first() else {
         return Err(CtlError::Usage("name a kind, or KIND/NAME".to_owned()));
     };
     if first.contains('/') {
-        let named = words.iter().map(|word| split(word)).collect::<Result<_, _>>()?;
+        let named = arguments
+            .iter()
+            .map(|argument| parse_kind_and_name(argument))
+            .collect::<Result<_, _>>()?;
         return Ok(Targets::Named(named));
     }
-    if words.len() == 1 {
-        let together = Kind::of_category(first);
+    if arguments.len() == 1 {
+        let together = Kind::in_category(first);
         if !together.is_empty() {
-            return Ok(Targets::Kinds(together.into_iter().map(Of::from).collect()));
+            return Ok(Targets::Kinds(
+                together.into_iter().map(ResourceType::from).collect(),
+            ));
         }
         return Ok(Targets::Kinds(
-            first.split(',').map(of).collect::<Result<_, _>>()?,
+            first
+                .split(',')
+                .map(parse_resource_type)
+                .collect::<Result<_, _>>()?,
         ));
     }
-    let of = of(first)?;
-    let names = words.iter().skip(1).map(|name| match name.contains('/') {
+    let of = parse_resource_type(first)?;
+    let names = arguments.iter().skip(1).map(|name| match name.contains('/') {
         true => Err(CtlError::Usage(format!(
             "`{name}`: either KIND NAME... or KIND/NAME..., not both"
         ))),
-        false => Ok(of.named(name)),
+        false => Ok(of.stored_name(name)),
     });
     Ok(Targets::Named(names.collect::<Result<_, _>>()?))
 }
 
-fn split(word: &str) -> Result<(Kind, String), CtlError> {
-    match word.split_once('/') {
-        Some((kind, name)) if !name.is_empty() && !name.contains('/') => Ok(of(kind)?.named(name)),
-        _ => Err(CtlError::Usage(format!("`{word}` is not KIND/NAME"))),
+fn parse_kind_and_name(argument: &str) -> Result<(Kind, String), CtlError> {
+    match argument.split_once('/') {
+        Some((kind, name)) if !name.is_empty() && !name.contains('/') => {
+            Ok(parse_resource_type(kind)?.stored_name(name))
+        }
+        _ => Err(CtlError::Usage(format!("`{argument}` is not KIND/NAME"))),
     }
 }
 
 /// Parses exactly one object: `KIND/NAME` or `KIND NAME`.
-pub(crate) fn one(words: &[String], namespace: &str) -> Result<Key, CtlError> {
-    match parse(words)? {
+pub(crate) fn parse_single(arguments: &[String], namespace: &str) -> Result<Key, CtlError> {
+    match parse(arguments)? {
         Targets::Named(named) => match <[_; 1]>::try_from(named) {
             Ok([(kind, name)]) => Ok(key(kind, namespace, name)),
             Err(named) => Err(CtlError::Usage(format!(
@@ -136,21 +146,21 @@ pub(crate) fn one(words: &[String], namespace: &str) -> Result<Key, CtlError> {
 }
 
 /// Parses a pod, with or without its kind, or an object that has pods: a workload or a Service.
-pub(crate) fn pod_or_workload(word: &str) -> Result<(Kind, String), CtlError> {
-    let (kind, name) = match word.contains('/') {
-        false => (Kind::Pod, word.to_owned()),
-        true => split(word)?,
+pub(crate) fn parse_pod_or_workload(argument: &str) -> Result<(Kind, String), CtlError> {
+    let (kind, name) = match argument.contains('/') {
+        false => (Kind::Pod, argument.to_owned()),
+        true => parse_kind_and_name(argument)?,
     };
-    match matches!(kind, Kind::Pod | Kind::Service) || kind.makes_pods() {
+    match matches!(kind, Kind::Pod | Kind::Service) || kind.creates_pods() {
         true => Ok((kind, name)),
         false => Err(CtlError::Usage(format!(
-            "`{word}`: expected a pod, workload or Service, not a {kind}"
+            "`{argument}`: expected a pod, workload or Service, not a {kind}"
         ))),
     }
 }
 
 /// A resource as RBAC rules name it.
-pub(crate) struct Resource {
+pub(crate) struct RbacResource {
     /// Empty for the core group.
     pub(crate) group: String,
     /// The lower-case plural.
@@ -159,9 +169,9 @@ pub(crate) struct Resource {
 }
 
 /// Parses any name of a kind, or else `RESOURCE.GROUP` as RBAC rules spell it.
-pub(crate) fn resource(text: &str) -> Resource {
+pub(crate) fn parse_rbac_resource(text: &str) -> RbacResource {
     if let Ok(kind) = Kind::parse(text) {
-        return Resource {
+        return RbacResource {
             group: kind.group().to_owned(),
             resource: kind.plural().to_owned(),
             namespaced: kind.namespaced(),
@@ -172,7 +182,7 @@ pub(crate) fn resource(text: &str) -> Resource {
         "*" => ("*", "*"),
         _ => text.split_once('.').unwrap_or((text, "")),
     };
-    Resource {
+    RbacResource {
         group: group.to_owned(),
         resource: resource.to_owned(),
         namespaced: !group.ends_with("bulkhead.io") && !["users", "groups"].contains(&resource),
@@ -194,9 +204,9 @@ pub(crate) fn key(kind: Kind, namespace: &str, name: String) -> Key {
 }
 
 /// Formats a key as `kind/name`.
-pub(crate) fn shown(key: &Key) -> String {
-    if Kind::named(&key.kind).is_some_and(Kind::is_custom) {
-        let (definition, name) = custom::split(&key.name);
+pub(crate) fn display_key(key: &Key) -> String {
+    if Kind::from_name(&key.kind).is_some_and(Kind::is_custom) {
+        let (definition, name) = custom::split_name(&key.name);
         return format!("{definition}/{name}");
     }
     format!("{}/{}", key.kind.to_lowercase(), key.name)
@@ -206,26 +216,29 @@ pub(crate) fn shown(key: &Key) -> String {
 mod tests {
     use super::*;
 
-    fn words(text: &str) -> Vec<String> {
+    fn split_line(text: &str) -> Vec<String> {
         text.split(' ').map(str::to_owned).collect()
     }
 
     #[test]
-    fn both_ways_of_naming_mean_the_same() {
+    fn slash_and_space_forms_are_equivalent() {
         let expected = Targets::Named(vec![(Kind::Pod, "a".into()), (Kind::Pod, "b".into())]);
-        assert_eq!(parse(&words("pods a b")).unwrap(), expected);
-        assert_eq!(parse(&words("pod/a po/b")).unwrap(), expected);
+        assert_eq!(parse(&split_line("pods a b")).unwrap(), expected);
+        assert_eq!(parse(&split_line("pod/a po/b")).unwrap(), expected);
         assert_eq!(
-            parse(&words("deploy,po")).unwrap(),
+            parse(&split_line("deploy,po")).unwrap(),
             Targets::Kinds(vec![Kind::Deployment.into(), Kind::Pod.into()])
         );
-        assert!(parse(&words("pods a/b")).is_err() && parse(&words("pod/a/b")).is_err());
-        assert!(parse(&words("nonsense")).is_err());
-        assert_eq!(one(&words("node/n1"), "default").unwrap().namespace, "");
+        assert!(parse(&split_line("pods a/b")).is_err() && parse(&split_line("pod/a/b")).is_err());
+        assert!(parse(&split_line("nonsense")).is_err());
+        assert_eq!(
+            parse_single(&split_line("node/n1"), "default").unwrap().namespace,
+            ""
+        );
     }
 
     #[test]
-    fn resources_are_named_as_people_name_them() {
+    fn rbac_resources_accept_short_and_qualified_names() {
         for (text, group, name, namespaced) in [
             ("po", "", "pods", true),
             ("deployments.apps", "apps", "deployments", true),
@@ -236,7 +249,7 @@ mod tests {
             ("*", "*", "*", true),
             ("things.example.com", "example.com", "things", true),
         ] {
-            let meant = resource(text);
+            let meant = parse_rbac_resource(text);
             let found = (meant.group.as_str(), meant.resource.as_str(), meant.namespaced);
             assert_eq!(found, (group, name, namespaced), "{text}");
         }

@@ -10,33 +10,33 @@ use rpc::v1::ListResponse;
 use tokio::time::{Instant, timeout_at};
 
 use crate::cluster::{Cluster, Query};
-use crate::error::{CtlError, is_lost};
+use crate::error::{CtlError, is_connection_lost};
 use crate::output::Output;
 use crate::{age, target};
 
 const READY: &str = "to be ready";
 
-/// Watches one object until `judge` accepts it. `judge` receives `None` while the object does not exist.
+/// Watches one object until `evaluate` accepts it. `evaluate` receives `None` while the object does not exist.
 pub(crate) async fn until(
     cluster: &Cluster,
     key: &Key,
-    what: &str,
+    description: &str,
     seconds: u64,
     out: &mut Output,
-    judge: impl FnMut(Option<&Object>) -> Progress,
+    evaluate: impl FnMut(Option<&Object>) -> Progress,
 ) -> Result<(), CtlError> {
-    until_from(None, cluster, key, what, seconds, out, judge).await
+    until_from(None, cluster, key, description, seconds, out, evaluate).await
 }
 
-/// As [`until`]. If `known` is set, it replaces the initial list.
+/// As [`until`]. If `initial_list` is set, it replaces the initial list.
 async fn until_from(
-    mut known: Option<ListResponse>,
+    mut initial_list: Option<ListResponse>,
     cluster: &Cluster,
     key: &Key,
-    what: &str,
+    description: &str,
     seconds: u64,
     out: &mut Output,
-    mut judge: impl FnMut(Option<&Object>) -> Progress,
+    mut evaluate: impl FnMut(Option<&Object>) -> Progress,
 ) -> Result<(), CtlError> {
     let end = Instant::now() + Duration::from_secs(seconds);
     let query = Query {
@@ -45,26 +45,28 @@ async fn until_from(
         labels: String::new(),
         fields: format!("metadata.name={}", key.name),
     };
-    let mut said = String::new();
-    let mut say = |text: String, out: &mut Output| {
-        if !text.is_empty() && text != said {
+    let mut last_message = String::new();
+    let mut report = |text: String, out: &mut Output| {
+        if !text.is_empty() && text != last_message {
             out.note(&text);
-            said = text;
+            last_message = text;
         }
     };
     let timed_out = || CtlError::TimedOut {
-        what: format!("{} {what}", target::shown(key)),
+        what: format!("{} {description}", target::display_key(key)),
         seconds,
     };
     loop {
-        let now = match known.take() {
-            Some(known) => known,
+        let now = match initial_list.take() {
+            Some(initial_list) => initial_list,
             None => cluster.list(&query).await?,
         };
-        match judge(now.items.first()) {
+        match evaluate(now.items.first()) {
             Progress::Reached => return Ok(()),
-            Progress::Failed(why) => return Err(CtlError::refused(format!("{}: {why}", target::shown(key)))),
-            Progress::Waiting(text) => say(text, out),
+            Progress::Failed(why) => {
+                return Err(CtlError::rejected(format!("{}: {why}", target::display_key(key))));
+            }
+            Progress::Waiting(text) => report(text, out),
         }
         let mut events = cluster.watch(&query, now.revision).await?;
         loop {
@@ -73,19 +75,23 @@ async fn until_from(
                 Ok(Ok(Some(event))) => event,
                 // The stream has closed, for example because the member terminated. List and watch again.
                 Ok(Ok(None)) => break,
-                Ok(Err(status)) if is_lost(&status) || status.code() == tonic::Code::OutOfRange => break,
-                Ok(Err(status)) => return Err(cluster.error(status)),
+                Ok(Err(status))
+                    if is_connection_lost(&status) || status.code() == tonic::Code::OutOfRange =>
+                {
+                    break;
+                }
+                Ok(Err(status)) => return Err(cluster.convert_status(status)),
             };
             if event.r#type == "BOOKMARK" {
                 continue;
             }
             let object = event.object.filter(|_| event.r#type != "DELETED");
-            match judge(object.as_ref()) {
+            match evaluate(object.as_ref()) {
                 Progress::Reached => return Ok(()),
                 Progress::Failed(why) => {
-                    return Err(CtlError::refused(format!("{}: {why}", target::shown(key))));
+                    return Err(CtlError::rejected(format!("{}: {why}", target::display_key(key))));
                 }
-                Progress::Waiting(text) => say(text, out),
+                Progress::Waiting(text) => report(text, out),
             }
         }
         if Instant::now() >= end {
@@ -116,12 +122,12 @@ pub(crate) async fn until_all_ready(
         let key = object::key(&object);
         // The first object is still current, because no wait has happened since the write.
         let is_current = place == 0 && object::meta(&object).resource_version.parse() == Ok(revision);
-        let known = is_current.then(|| ListResponse {
+        let initial_list = is_current.then(|| ListResponse {
             items: vec![object],
             revision,
             ..ListResponse::default()
         });
-        until_from(known, cluster, &key, READY, seconds, out, readiness).await?;
+        until_from(initial_list, cluster, &key, READY, seconds, out, readiness).await?;
     }
     Ok(())
 }
@@ -134,7 +140,7 @@ fn readiness(object: Option<&Object>) -> Progress {
 }
 
 /// Waits until an object is deleted. A new object with the same name counts as a deletion.
-pub(crate) async fn until_gone(
+pub(crate) async fn until_deleted(
     cluster: &Cluster,
     key: &Key,
     uid: &str,
@@ -157,5 +163,5 @@ pub(crate) async fn until_gone(
 
 /// Returns the kind of a key that the cluster sent.
 pub(crate) fn kind_of(key: &Key) -> Result<Kind, CtlError> {
-    target::kind(&key.kind)
+    target::parse_kind(&key.kind)
 }

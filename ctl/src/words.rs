@@ -8,15 +8,15 @@ use clap::error::{ContextKind, ContextValue, Error, ErrorKind};
 use clap::{ArgAction, Args, Command, FromArgMatches, Subcommand};
 use model::{Kind, KindError};
 
-use crate::{Arguments, Global, VERBS, Verb};
+use crate::{Cli, CtlCommand, GlobalArgs, SUBCOMMANDS};
 
-const KUSTOMIZE: &str = "run `kustomize build DIR | ctl apply -f -`";
-const SELECTOR: &str = "name one pod or workload, such as `ctl logs deploy/NAME`";
+const KUSTOMIZE_HINT: &str = "run `kustomize build DIR | ctl apply -f -`";
+const SELECTOR_HINT: &str = "name one pod or workload, such as `ctl logs deploy/NAME`";
 /// Unsupported kubectl commands and flags, as (parent command or empty for any, command or flag, hint).
-const INSTEAD: &[(&str, &str, &str)] = &[
-    ("", "-k", KUSTOMIZE),
-    ("", "--kustomize", KUSTOMIZE),
-    ("", "kustomize", KUSTOMIZE),
+const KUBECTL_HINTS: &[(&str, &str, &str)] = &[
+    ("", "-k", KUSTOMIZE_HINT),
+    ("", "--kustomize", KUSTOMIZE_HINT),
+    ("", "kustomize", KUSTOMIZE_HINT),
     (
         "",
         "api-versions",
@@ -34,8 +34,8 @@ const INSTEAD: &[(&str, &str, &str)] = &[
         "contexts have no default namespace; select one for each command with -n",
     ),
     ("config", "set-cluster", "use `ctl config import FILE`"),
-    ("logs", "-l", SELECTOR),
-    ("logs", "--selector", SELECTOR),
+    ("logs", "-l", SELECTOR_HINT),
+    ("logs", "--selector", SELECTOR_HINT),
     (
         "",
         "--server-side",
@@ -58,38 +58,40 @@ const INSTEAD: &[(&str, &str, &str)] = &[
 ];
 
 /// Parses a command line. The first element is the program name.
-pub(crate) fn read(words: &[OsString]) -> Result<Arguments, Error> {
-    let by = |command| Arguments::from_arg_matches(&with_values(command).try_get_matches_from(words)?);
+pub(crate) fn parse(argv: &[OsString]) -> Result<Cli, Error> {
+    let by = |command| Cli::from_arg_matches(&allow_boolean_values(command).try_get_matches_from(argv)?);
     // Help and errors need the command definition with all subcommands.
-    let read = by(of_named_verbs(words)).or_else(|_| by(crate::command()));
+    let read = by(minimal_command(argv)).or_else(|_| by(crate::full_command()));
     read.or_else(|error| match error.kind() {
         // Help shows plain flags, without the `=true` form.
         ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
-            Arguments::from_arg_matches(&crate::command().try_get_matches_from(words)?)
+            Cli::from_arg_matches(&crate::full_command().try_get_matches_from(argv)?)
         }
         ErrorKind::UnknownArgument | ErrorKind::InvalidSubcommand => {
-            Err(instead(&error, words).unwrap_or(error))
+            Err(kubectl_hint(&error, argv).unwrap_or(error))
         }
         _ => Err(error),
     })
 }
 
 /// Builds a command with only the subcommands that the arguments name. Building all of them takes as long as an API call.
-fn of_named_verbs(words: &[OsString]) -> Command {
-    let words = words.iter().filter_map(|word| word.to_str());
-    let named: BTreeSet<&str> = words.filter(|word| Verb::has_subcommand(word)).collect();
+fn minimal_command(argv: &[OsString]) -> Command {
+    let argv = argv.iter().filter_map(|word| word.to_str());
+    let named: BTreeSet<&str> = argv.filter(|word| CtlCommand::has_subcommand(word)).collect();
     let verbs = named.into_iter().filter_map(|word| {
         let case = word.replace('-', "");
-        let (_, arguments) = VERBS.iter().find(|(name, _)| name.eq_ignore_ascii_case(&case))?;
+        let (_, arguments) = SUBCOMMANDS
+            .iter()
+            .find(|(name, _)| name.eq_ignore_ascii_case(&case))?;
         Some(arguments(Command::new(&*word.to_owned().leak())))
     });
-    Global::augment_args(Command::new("ctl"))
+    GlobalArgs::augment_args(Command::new("ctl"))
         .disable_help_subcommand(true)
         .subcommands(verbs)
 }
 
 /// Lets each boolean flag take a value. The value requires `=`, so `-it` and `--wait pod/web` keep their meaning.
-fn with_values(command: Command) -> Command {
+fn allow_boolean_values(command: Command) -> Command {
     let command = command.mut_args(|argument| {
         if matches!(argument.get_action(), ArgAction::SetTrue) {
             argument
@@ -100,11 +102,11 @@ fn with_values(command: Command) -> Command {
             argument
         }
     });
-    command.mut_subcommands(with_values)
+    command.mut_subcommands(allow_boolean_values)
 }
 
 /// Replaces clap's error for an unknown argument with a hint, if the argument is an unsupported kubectl command, flag or kind.
-fn instead(error: &Error, words: &[OsString]) -> Option<Error> {
+fn kubectl_hint(error: &Error, argv: &[OsString]) -> Option<Error> {
     let unknown = error
         .get(ContextKind::InvalidArg)
         .or_else(|| error.get(ContextKind::InvalidSubcommand))?;
@@ -112,16 +114,16 @@ fn instead(error: &Error, words: &[OsString]) -> Option<Error> {
         return None;
     };
     let flag = error.kind() == ErrorKind::UnknownArgument;
-    let creates = words.iter().any(|word| word == "create");
+    let creates = argv.iter().any(|word| word == "create");
     if let (false, true, Err(known @ KindError::Unsupported { .. })) = (flag, creates, Kind::parse(unknown)) {
         return Some(Error::raw(error.kind(), format!("{known}\n")));
     }
-    let (_, word, what) = INSTEAD.iter().find(|(verb, word, _)| {
+    let (_, word, hint) = KUBECTL_HINTS.iter().find(|(verb, word, _)| {
         word == unknown
             && word.starts_with('-') == flag
-            && (verb.is_empty() || words.iter().any(|given| given.to_str() == Some(*verb)))
+            && (verb.is_empty() || argv.iter().any(|given| given.to_str() == Some(*verb)))
     })?;
-    let message = format!("`{word}` is not supported: {what}\n");
+    let message = format!("`{word}` is not supported: {hint}\n");
     Some(Error::raw(error.kind(), message))
 }
 
@@ -129,15 +131,15 @@ fn instead(error: &Error, words: &[OsString]) -> Option<Error> {
 mod tests {
     use super::*;
 
-    fn words(line: &str) -> Vec<OsString> {
+    fn split_line(line: &str) -> Vec<OsString> {
         line.split(' ').map(OsString::from).collect()
     }
 
     #[test]
-    fn flags_take_true_and_false_and_stay_flags() {
-        with_values(crate::command()).debug_assert();
+    fn boolean_flags_accept_optional_true_or_false() {
+        allow_boolean_values(crate::full_command()).debug_assert();
         let flag = |line: &str, name: &str| {
-            let matches = with_values(crate::command()).try_get_matches_from(words(line));
+            let matches = allow_boolean_values(crate::full_command()).try_get_matches_from(split_line(line));
             let matches = matches.unwrap_or_else(|error| panic!("{line}: {error}"));
             let (_, verb) = matches.subcommand().unwrap();
             verb.get_flag(name)
@@ -154,9 +156,9 @@ mod tests {
     }
 
     #[test]
-    fn nothing_that_is_here_is_called_missing() {
-        let command = crate::command();
-        for (verb, word, _) in INSTEAD.iter().filter(|(_, word, _)| !word.starts_with('-')) {
+    fn no_hint_names_an_existing_subcommand() {
+        let command = crate::full_command();
+        for (verb, word, _) in KUBECTL_HINTS.iter().filter(|(_, word, _)| !word.starts_with('-')) {
             let place = match *verb {
                 "" => Some(&command),
                 verb => command.find_subcommand(verb),
@@ -167,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn what_kubectl_has_is_answered_with_what_does_it_here() {
+    fn unsupported_kubectl_usage_produces_a_hint() {
         for (line, answer) in [
             ("ctl apply -k dir", "kustomize build"),
             ("ctl replace -f web.yaml", "ctl apply -f FILE"),
@@ -176,20 +178,20 @@ mod tests {
             ("ctl help apply", "ctl COMMAND --help"),
             ("ctl get events --sort-by=.lastTimestamp", "newest last"),
         ] {
-            let Err(error) = read(&words(line)) else {
+            let Err(error) = parse(&split_line(line)) else {
                 panic!("`{line}` was accepted")
             };
             assert!(error.to_string().contains(answer), "{line}: {error}");
             assert!(error.use_stderr(), "{line}");
         }
-        let Err(help) = read(&words("ctl get --help")) else {
+        let Err(help) = parse(&split_line("ctl get --help")) else {
             panic!("--help was parsed as a command")
         };
         assert!(!help.to_string().contains("true|false"), "{help}");
     }
 
     #[test]
-    fn a_verb_that_is_made_alone_is_what_it_is_among_all() {
+    fn minimal_command_matches_the_full_definition() {
         let shape = |verb: &Command| {
             verb.clone()
                 .about(None)
@@ -198,8 +200,8 @@ mod tests {
                 .render_long_help()
                 .to_string()
         };
-        for verb in crate::command().get_subcommands() {
-            let alone = of_named_verbs(&words(&format!("ctl -n shop {0} {0}", verb.get_name())));
+        for verb in crate::full_command().get_subcommands() {
+            let alone = minimal_command(&split_line(&format!("ctl -n shop {0} {0}", verb.get_name())));
             let alone: Vec<_> = alone.get_subcommands().map(shape).collect();
             assert_eq!(alone, [shape(verb)]);
         }

@@ -26,7 +26,10 @@ pub(crate) fn compile(
         .include_imports(true)
         .open_files(files)?;
     let commented = compiler.file_descriptor_set();
-    std::fs::write(out.join("comments.txt"), comments(&compiler.descriptor_pool())?)?;
+    std::fs::write(
+        out.join("comments.txt"),
+        collect_comments(&compiler.descriptor_pool())?,
+    )?;
     // Encode with protox, because prost's types drop custom options. Omit the source locations, which account for most of the descriptors'
     // memory.
     let descriptors = compiler.include_source_info(false).encode_file_descriptor_set();
@@ -60,7 +63,7 @@ pub(crate) fn compile(
         )?;
         writeln!(debug, "        f.debug_struct({name:?})")?;
         for field in message.fields() {
-            let member = member(field.name());
+            let member = field_name(field.name());
             let value = match (is_secret(&field), field.is_map()) {
                 (false, _) => format!("&self.{member}"),
                 (true, true) => format!("&self.{member}.keys()"),
@@ -81,7 +84,7 @@ pub(crate) fn compile(
 }
 
 /// Returns one line for each documented Bulkhead message and field: its full name, a space and its comment.
-fn comments(pool: &DescriptorPool) -> Result<String, std::fmt::Error> {
+fn collect_comments(pool: &DescriptorPool) -> Result<String, std::fmt::Error> {
     let mut lines = String::new();
     for message in pool
         .all_messages()
@@ -107,7 +110,7 @@ fn comments(pool: &DescriptorPool) -> Result<String, std::fmt::Error> {
 
 /// Returns prost's Rust name for a message.
 fn type_name(name: &str) -> String {
-    let snake = member(name);
+    let snake = field_name(name);
     let parts = snake.split('_').map(|part| match part.split_at_checked(1) {
         Some((first, rest)) => first.to_uppercase() + rest,
         None => String::new(),
@@ -116,7 +119,7 @@ fn type_name(name: &str) -> String {
 }
 
 /// Returns prost's Rust name for a field.
-fn member(name: &str) -> String {
+fn field_name(name: &str) -> String {
     if name == "type" {
         return "r#type".to_owned();
     }

@@ -27,7 +27,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     all.sort_by(|one, other| one.full_name().cmp(other.full_name()));
     let mut code = String::new();
     for one in &all {
-        writeln!(code, "{},", message(one, &all)?)?;
+        writeln!(code, "{},", generate_message(one, &all)?)?;
     }
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
     Ok(std::fs::write(
@@ -36,11 +36,11 @@ fn main() -> Result<(), Box<dyn Error>> {
     )?)
 }
 
-fn message(message: &MessageDescriptor, all: &[MessageDescriptor]) -> Code {
+fn generate_message(message: &MessageDescriptor, all: &[MessageDescriptor]) -> Code {
     let (full_name, options) = (message.full_name(), message.options());
     let mut fields = String::new();
     for one in message.fields() {
-        writeln!(fields, "{},", field(&one, all)?)?;
+        writeln!(fields, "{},", generate_field(&one, all)?)?;
     }
     let mut nothing = String::new();
     for word in option(&options, "nothing")
@@ -61,10 +61,10 @@ fn message(message: &MessageDescriptor, all: &[MessageDescriptor]) -> Code {
     let is_whole = is_true(&options, "whole") || full_name == TIMESTAMP;
     let is_union = message.oneofs().any(|oneof| !oneof.is_synthetic())
         || message.fields().any(|field| is_true(&field.options(), "decides"));
-    let has_levels = anywhere(message, &mut Vec::new(), |options| {
-        option(options, "since").is_some() || words(options, "values").any(|word| word.contains('@'))
+    let has_levels = any_nested_field(message, &mut Vec::new(), |options| {
+        option(options, "since").is_some() || option_values(options, "values").any(|word| word.contains('@'))
     });
-    let has_rules = anywhere(message, &mut Vec::new(), |options| {
+    let has_rules = any_nested_field(message, &mut Vec::new(), |options| {
         is_true(options, "required") || option(options, "values").is_some()
     });
     Ok(format!(
@@ -73,7 +73,7 @@ fn message(message: &MessageDescriptor, all: &[MessageDescriptor]) -> Code {
     ))
 }
 
-fn field(field: &FieldDescriptor, all: &[MessageDescriptor]) -> Code {
+fn generate_field(field: &FieldDescriptor, all: &[MessageDescriptor]) -> Code {
     let (name, number, has_presence) = (field.name(), field.number(), field.supports_presence());
     let holds = match field.kind() {
         Kind::String => "String".to_owned(),
@@ -105,11 +105,11 @@ fn field(field: &FieldDescriptor, all: &[MessageDescriptor]) -> Code {
     Ok(format!(
         "Field {{ name: {name:?}, number: {number}, value_type: Type::{holds}, cardinality: Cardinality::{count}, oneof: {oneof:?}, \
          has_presence: {has_presence}, options: {} }}",
-        facts(field)?
+        generate_field_options(field)?
     ))
 }
 
-fn facts(field: &FieldDescriptor) -> Code {
+fn generate_field_options(field: &FieldDescriptor) -> Code {
     let options = field.options();
     let since = match option(&options, "since").and_then(Value::as_u32) {
         None if field.parent_message().full_name() == OBJECT => "Some(UNSUPPORTED_LEVEL)".to_owned(),
@@ -117,11 +117,11 @@ fn facts(field: &FieldDescriptor) -> Code {
         since => format!("{since:?}"),
     };
     let mut values = String::new();
-    for word in words(&options, "values") {
+    for word in option_values(&options, "values") {
         let (text, since) = word.split_once('@').unwrap_or((word, "0"));
         write!(values, "AllowedValue {{ text: {text:?}, since: {since} }},")?;
     }
-    let keys: Vec<_> = words(&options, "key").collect();
+    let keys: Vec<_> = option_values(&options, "key").collect();
     let unsaid = option(&options, "unsaid").and_then(Value::as_str);
     let flags =
         ["set", "always", "required", "atomic"].map(|name| format!("{name}: {}", is_true(&options, name)));
@@ -132,7 +132,7 @@ fn facts(field: &FieldDescriptor) -> Code {
 }
 
 /// Whether any field of the message, or of a nested message, has options that satisfy `counts`.
-fn anywhere(
+fn any_nested_field(
     message: &MessageDescriptor,
     seen: &mut Vec<MessageDescriptor>,
     counts: fn(&DynamicMessage) -> bool,
@@ -146,7 +146,7 @@ fn anywhere(
             || field
                 .kind()
                 .as_message()
-                .is_some_and(|inner| anywhere(inner, seen, counts))
+                .is_some_and(|inner| any_nested_field(inner, seen, counts))
     })
 }
 
@@ -160,7 +160,7 @@ fn is_true(options: &DynamicMessage, name: &str) -> bool {
     option(options, name) == Some(&Value::Bool(true))
 }
 
-fn words<'a>(options: &'a DynamicMessage, name: &str) -> impl Iterator<Item = &'a str> {
+fn option_values<'a>(options: &'a DynamicMessage, name: &str) -> impl Iterator<Item = &'a str> {
     let text = option(options, name).and_then(Value::as_str).unwrap_or_default();
     text.split(',').filter(|word| !word.is_empty())
 }

@@ -7,7 +7,7 @@ mod tests {
     use crate::v1::Secret;
 
     #[test]
-    fn a_debug_print_has_the_keys_and_no_values() {
+    fn debug_output_shows_secret_keys_but_not_values() {
         let secret = Secret {
             data: [("password".to_owned(), b"hunter2".to_vec())].into(),
             string_data: [("token".to_owned(), "hunter3".to_owned())].into(),

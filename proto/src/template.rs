@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_copy_is_the_same_in_memory_until_it_is_changed() {
+    fn clones_share_memory_until_modified() {
         let one = PodTemplateSpec::default();
         let mut other = one.clone();
         assert!(std::ptr::eq(&*one, &*other));
@@ -100,7 +100,7 @@ mod tests {
 
     /// This type is hand-written, so a field that is added only to the schema would be dropped.
     #[test]
-    fn it_has_the_fields_of_the_schema() {
+    fn hand_written_type_matches_the_schema() {
         let files: prost_types::FileDescriptorSet = prost::Message::decode(crate::DESCRIPTORS).unwrap();
         let mut messages = files.file.iter().flat_map(|file| &file.message_type);
         let message = messages.find(|it| it.name() == "PodTemplateSpec").unwrap();

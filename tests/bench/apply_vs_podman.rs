@@ -14,9 +14,9 @@ const ROUNDS: usize = 41;
 const BUDGET: f64 = 0.3;
 const BUDGET_MS: u32 = 25;
 /// The idle period before CPU time and memory are read. An agent returns freed memory to the kernel every 30 seconds.
-const QUIET: Duration = Duration::from_secs(35);
+const IDLE_PERIOD: Duration = Duration::from_secs(35);
 /// A monitor returns its freed memory after one second.
-const MONITOR_QUIET: Duration = Duration::from_secs(3);
+const MONITOR_IDLE_PERIOD: Duration = Duration::from_secs(3);
 /// The number of monitors that share their program's pages.
 const MONITORS: usize = 4;
 
@@ -25,20 +25,20 @@ fn main() {
         return;
     }
     let cluster = Cluster::up(1, 1);
-    idle(&cluster);
+    measure_idle(&cluster);
     let Some(podman) = Podman::new(&cluster) else {
         return;
     };
     let (mut ours, mut theirs) = (Vec::new(), Vec::new());
     for round in 0..=ROUNDS {
-        let (own, other) = (apply(&cluster, round), podman.run(round));
+        let (own, other) = (time_apply(&cluster, round), podman.time_run(round));
         // The first round warms the caches.
         if round > 0 {
             ours.push(own);
             theirs.push(other);
         }
     }
-    let (own, other) = (Figures::of(ours), Figures::of(theirs));
+    let (own, other) = (Timings::from_durations(ours), Timings::from_durations(theirs));
     println!("ctl apply to running   {own} (budget {BUDGET_MS} ms)");
     println!("podman run -d          {other}");
     let ratio = own.median / other.median;
@@ -46,14 +46,14 @@ fn main() {
 }
 
 /// The durations of many starts, in milliseconds.
-struct Figures {
+struct Timings {
     median: f64,
-    least: f64,
-    most: f64,
+    min: f64,
+    max: f64,
 }
 
-impl Figures {
-    fn of(times: Vec<Duration>) -> Self {
+impl Timings {
+    fn from_durations(times: Vec<Duration>) -> Self {
         let mut times: Vec<f64> = times
             .into_iter()
             .map(|time| time.as_secs_f64() * 1000.0)
@@ -61,24 +61,24 @@ impl Figures {
         times.sort_by(f64::total_cmp);
         Self {
             median: times[times.len() / 2],
-            least: times[0],
-            most: times[times.len() - 1],
+            min: times[0],
+            max: times[times.len() - 1],
         }
     }
 }
 
-impl std::fmt::Display for Figures {
+impl std::fmt::Display for Timings {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(
             out,
             "median {:.1} ms, {:.0} to {:.0}",
-            self.median, self.least, self.most
+            self.median, self.min, self.max
         )
     }
 }
 
-fn apply(cluster: &Cluster, round: usize) -> Duration {
-    let path = cluster.manifest(
+fn time_apply(cluster: &Cluster, round: usize) -> Duration {
+    let path = cluster.write_file(
         "bench.yaml",
         &format!(
             "apiVersion: v1\nkind: Pod\nmetadata:\n  name: bench-{round}\nspec:\n  terminationGracePeriodSeconds: 0\n  \
@@ -97,7 +97,7 @@ fn apply(cluster: &Cluster, round: usize) -> Duration {
     let output = ctl.output().expect("ctl");
     let time = started.elapsed();
     assert!(output.status.success(), "{output:?}");
-    cluster.ok(&["delete", &format!("pod/bench-{round}")]);
+    cluster.ctl_ok(&["delete", &format!("pod/bench-{round}")]);
     time
 }
 
@@ -171,7 +171,7 @@ impl Podman {
             .unwrap_or_else(|error| panic!("podman {}: {error}", words.join(" ")))
     }
 
-    fn run(&self, round: usize) -> Duration {
+    fn time_run(&self, round: usize) -> Duration {
         let name = format!("bench-{round}");
         let words = ["run", "-d", "--name", &name, "--cpus", "0.5", "--memory", "64m"];
         let rest = [
@@ -188,13 +188,13 @@ impl Podman {
         self.ok(&words);
         let time = started.elapsed();
         self.ok(&["rm", "-f", "-t", "0", &name]);
-        self.settle();
+        self.wait_for_cleanup();
         time
     }
 
     /// When a container exits, its conmon starts `podman container cleanup`. `podman rm` waits for neither process, and they would take
     /// CPU time from the next start.
-    fn settle(&self) {
+    fn wait_for_cleanup(&self) {
         let ours = self.directory.path().display().to_string();
         let is_ours = |pid| kernel::command_line(pid).iter().any(|word| word.contains(&ours));
         wait_for("podman's last process", Duration::from_secs(30), || {
@@ -233,14 +233,14 @@ impl Drop for Podman {
             }
         }
         // podman leaves the parent cgroup of its containers behind.
-        for (_, root) in kernel::hierarchies() {
+        for (_, root) in kernel::cgroup_hierarchies() {
             let top = root.join("libpod_parent");
             if top.is_dir()
-                && kernel::groups_below(&top)
+                && kernel::cgroups_below(&top)
                     .iter()
-                    .all(|group| kernel::members(group).is_empty())
+                    .all(|group| kernel::cgroup_procs(group).is_empty())
             {
-                for group in kernel::groups_below(&top).iter().rev() {
+                for group in kernel::cgroups_below(&top).iter().rev() {
                     if let Err(error) = std::fs::remove_dir(group) {
                         eprintln!("{}: {error}", group.display());
                     }
@@ -251,13 +251,13 @@ impl Drop for Podman {
 }
 
 /// The memory of a process in KiB: its proportional set size, and its private pages.
-struct Held {
+struct MemoryUsage {
     shared_out: u64,
     private: u64,
 }
 
-impl Held {
-    fn of(pid: i32) -> Self {
+impl MemoryUsage {
+    fn read(pid: i32) -> Self {
         let text = std::fs::read_to_string(format!("/proc/{pid}/smaps_rollup"))
             .expect("smaps_rollup of a running process");
         let of = |key: &str| {
@@ -274,8 +274,8 @@ impl Held {
 }
 
 /// Starts a pod and returns the pid of its monitor.
-fn monitor(cluster: &Cluster, pod: &str) -> i32 {
-    cluster.ok(&[
+fn start_pod(cluster: &Cluster, pod: &str) -> i32 {
+    cluster.ctl_ok(&[
         "run",
         "--name",
         pod,
@@ -285,7 +285,7 @@ fn monitor(cluster: &Cluster, pod: &str) -> i32 {
         "sleep",
         "3600",
     ]);
-    let pod = cluster.ready(pod);
+    let pod = cluster.wait_ready(pod);
     let uid = pod["metadata"]["uid"].as_str().expect("a uid");
     wait_for("the pod's monitor", Duration::from_secs(5), || {
         kernel::processes().into_iter().find(|pid| {
@@ -298,28 +298,28 @@ fn monitor(cluster: &Cluster, pod: &str) -> i32 {
 }
 
 /// Measures the memory of each idle process with one pod on the node, then that of one monitor among several.
-fn idle(cluster: &Cluster) {
-    let first = monitor(cluster, "idle-0");
+fn measure_idle(cluster: &Cluster) {
+    let first = start_pod(cluster, "idle-0");
     let processes = [
         ("agent", cluster.process("node-1").pid, 12 << 10),
         ("controller", cluster.process("controller-1").pid, 25 << 10),
         ("monitor", first, 300),
     ];
-    let busy = kernel::idle_percent(&processes.map(|(_, pid, _)| pid), QUIET);
+    let busy = kernel::idle_cpu_percent(&processes.map(|(_, pid, _)| pid), IDLE_PERIOD);
     for ((what, pid, budget), busy) in processes.into_iter().zip(busy) {
-        let Held { shared_out, private } = Held::of(pid);
+        let MemoryUsage { shared_out, private } = MemoryUsage::read(pid);
         println!(
             "{what:<10} holds {shared_out:>6} KiB (PSS; private {private}), budget {budget} KiB: {:.2}; uses {busy:.2} % of a core",
             shared_out as f64 / f64::from(budget)
         );
     }
     for number in 1..MONITORS {
-        monitor(cluster, &format!("idle-{number}"));
+        start_pod(cluster, &format!("idle-{number}"));
     }
-    std::thread::sleep(MONITOR_QUIET);
-    let Held { shared_out, private } = Held::of(first);
+    std::thread::sleep(MONITOR_IDLE_PERIOD);
+    let MemoryUsage { shared_out, private } = MemoryUsage::read(first);
     println!("monitor    holds {shared_out:>6} KiB (PSS; private {private}) as one of {MONITORS}");
     for number in 0..MONITORS {
-        cluster.ok(&["delete", &format!("pod/idle-{number}")]);
+        cluster.ctl_ok(&["delete", &format!("pod/idle-{number}")]);
     }
 }

@@ -23,25 +23,25 @@ fn main() {
         return;
     }
     let cluster = Cluster::up(1, 1);
-    let pods = Pods::new(&cluster);
+    let pods = PodStarter::new(&cluster);
     cluster.apply(&claim("kept"));
     // These starts warm the caches and create the volume.
-    pods.start(None);
-    pods.start(Some("kept"));
+    pods.time_start(None);
+    pods.time_start(Some("kept"));
     let (mut without, mut with, mut first) = (Vec::new(), Vec::new(), Vec::new());
     for round in 0..ROUNDS {
         // Alternate the order, so that neither variant always runs second.
         for has_claim in [round % 2 == 0, round % 2 == 1] {
             match has_claim {
-                true => with.push(pods.start(Some("kept"))),
-                false => without.push(pods.start(None)),
+                true => with.push(pods.time_start(Some("kept"))),
+                false => without.push(pods.time_start(None)),
             }
         }
     }
     for _ in 0..ROUNDS / 10 {
         cluster.apply(&claim("new"));
-        first.push(pods.start(Some("new")));
-        cluster.ok(&["delete", "pvc/new"]);
+        first.push(pods.time_start(Some("new")));
+        cluster.ctl_ok(&["delete", "pvc/new"]);
         wait_for("the volume to be deleted", LIMIT, || {
             (cluster.list("pv", "").len() == 1).then_some(())
         });
@@ -95,13 +95,13 @@ fn claim(name: &str) -> String {
 }
 
 /// Starts pods that connect back when they run.
-struct Pods<'a> {
+struct PodStarter<'a> {
     cluster: &'a Cluster,
     port: u16,
-    calls: Receiver<Instant>,
+    connections: Receiver<Instant>,
 }
 
-impl<'a> Pods<'a> {
+impl<'a> PodStarter<'a> {
     fn new(cluster: &'a Cluster) -> Self {
         let listener = TcpListener::bind((HOST, 0)).expect("a port");
         let port = listener.local_addr().expect("a port").port();
@@ -113,11 +113,15 @@ impl<'a> Pods<'a> {
                 sender.send(now).expect("the receiver exists");
             }
         });
-        Self { cluster, port, calls }
+        Self {
+            cluster,
+            port,
+            connections: calls,
+        }
     }
 
     /// Returns the milliseconds until a pod runs, and deletes the pod.
-    fn start(&self, claim: Option<&str>) -> f64 {
+    fn time_start(&self, claim: Option<&str>) -> f64 {
         let (mounts, volumes) = claim.map_or_else(Default::default, |claim| {
             let volume = format!("{{name: data, persistentVolumeClaim: {{claimName: {claim}}}}}");
             ("{name: data, mountPath: /data}", volume)
@@ -127,14 +131,14 @@ impl<'a> Pods<'a> {
              volumes: [{volumes}], containers: [{{name: main, image: 'hello:1', command: [nc, {HOST}, '{}'], volumeMounts: [{mounts}]}}]}}}}",
             self.port
         );
-        let path = self.cluster.manifest("bench.yaml", &manifest);
+        let path = self.cluster.write_file("bench.yaml", &manifest);
         let mut apply = self
             .cluster
             .command(&["apply", "-f", &path.display().to_string()]);
         let started = Instant::now();
         assert!(apply.stdout(Stdio::null()).status().expect("ctl").success());
-        let called = self.calls.recv_timeout(LIMIT).expect("the pod connects");
-        self.cluster.ok(&["delete", "pod/bench"]);
+        let called = self.connections.recv_timeout(LIMIT).expect("the pod connects");
+        self.cluster.ctl_ok(&["delete", "pod/bench"]);
         (called - started).as_secs_f64() * 1000.0
     }
 }

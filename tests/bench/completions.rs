@@ -31,9 +31,9 @@ fn main() -> ExitCode {
     let controller = cluster.process("controller-1").pid;
     let [among_few, among_many] = [few, many].map(|finished| {
         let first = wait_for_completions(&cluster, finished);
-        let before = kernel::processor_time(controller);
+        let before = kernel::cpu_time(controller);
         let last = wait_for_completions(&cluster, first + window);
-        let cost = (kernel::processor_time(controller) - before).as_secs_f64() * 1e3 / (last - first) as f64;
+        let cost = (kernel::cpu_time(controller) - before).as_secs_f64() * 1e3 / (last - first) as f64;
         println!(
             "completions            one among {finished} finished pods: {cost:.2} ms of the controller's CPU"
         );

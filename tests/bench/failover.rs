@@ -23,11 +23,11 @@ const WRITERS: usize = 4;
 const MEDIAN_BUDGET: f64 = 1.0;
 const WORST_BUDGET: f64 = 2.0;
 /// A longer outage fails the benchmark.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The results of the writers.
 #[derive(Default)]
-struct Seen {
+struct WriterStats {
     /// The start time of the latest acknowledged write.
     acknowledged: Mutex<Option<Instant>>,
     writes: AtomicUsize,
@@ -42,33 +42,33 @@ fn main() {
         return;
     }
     let cluster = Cluster::up_with(3, 1, &[]);
-    let seen = Seen::default();
+    let stats = WriterStats::default();
     thread::scope(|scope| {
         for writer in 0..WRITERS {
-            let (cluster, seen) = (&cluster, &seen);
-            scope.spawn(move || write(cluster, seen, writer));
+            let (cluster, stats) = (&cluster, &stats);
+            scope.spawn(move || run_writer(cluster, stats, writer));
         }
         // The writers also stop if a step below panics.
-        let _stop = StopAtEnd(&seen.stop);
-        let (kills, refused) = kills(&cluster, &seen);
+        let _stop = StopOnDrop(&stats.stop);
+        let (kills, refused) = measure_kills(&cluster, &stats);
         println!(
             "failover               {KILLS} leaders killed: next write after {:.2} s in the median, {:.2} s at worst \
              (budget {MEDIAN_BUDGET} and {WORST_BUDGET}); {refused} writes of {} failed",
             kills[kills.len() / 2],
             kills[kills.len() - 1],
-            seen.writes.load(Ordering::Relaxed),
+            stats.writes.load(Ordering::Relaxed),
         );
-        seen.tell_reasons();
-        let (writes, refused) = stops(&cluster, &seen);
+        stats.print_failure_reasons();
+        let (writes, refused) = measure_graceful_stops(&cluster, &stats);
         println!(
             "planned stop           {STOPS} leaders stopped: {refused} of {writes} writes failed (budget 0)"
         );
-        seen.tell_reasons();
+        stats.print_failure_reasons();
     });
 }
 
-impl Seen {
-    fn tell_reasons(&self) {
+impl WriterStats {
+    fn print_failure_reasons(&self) {
         let reasons = std::mem::take(&mut *self.reasons.lock().expect("the lock is not poisoned"));
         for (reason, count) in reasons {
             println!("                       {count} times: {}", reason.trim_end());
@@ -76,83 +76,83 @@ impl Seen {
     }
 }
 
-struct StopAtEnd<'a>(&'a AtomicBool);
+struct StopOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for StopAtEnd<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
-fn write(cluster: &Cluster, seen: &Seen, writer: usize) {
+fn run_writer(cluster: &Cluster, stats: &WriterStats, writer: usize) {
     for value in 0.. {
-        if seen.stop.load(Ordering::Relaxed) {
+        if stats.stop.load(Ordering::Relaxed) {
             return;
         }
         let text = format!(
             "apiVersion: v1\nkind: ConfigMap\nmetadata:\n  name: writer-{writer}\ndata:\n  value: \"{value}\"\n"
         );
-        let path = cluster.manifest(&format!("writer-{writer}.yaml"), &text);
+        let path = cluster.write_file(&format!("writer-{writer}.yaml"), &text);
         let began = Instant::now();
         let output = cluster.ctl(&["apply", "-f", &path.display().to_string()]);
-        seen.writes.fetch_add(1, Ordering::Relaxed);
+        stats.writes.fetch_add(1, Ordering::Relaxed);
         if output.code == 0 {
-            let mut latest = seen.acknowledged.lock().expect("the lock is not poisoned");
+            let mut latest = stats.acknowledged.lock().expect("the lock is not poisoned");
             *latest = (*latest).max(Some(began));
         } else {
-            seen.failures.fetch_add(1, Ordering::Relaxed);
-            let mut reasons = seen.reasons.lock().expect("the lock is not poisoned");
+            stats.failures.fetch_add(1, Ordering::Relaxed);
+            let mut reasons = stats.reasons.lock().expect("the lock is not poisoned");
             *reasons.entry(output.stderr).or_default() += 1;
         }
     }
 }
 
 /// Waits for a write that began after `after`, and returns the time since then.
-fn next_write(seen: &Seen, after: Instant) -> Duration {
-    wait_for("a write", PATIENCE, || {
-        let latest = *seen.acknowledged.lock().expect("the lock is not poisoned");
+fn wait_for_next_write(stats: &WriterStats, after: Instant) -> Duration {
+    wait_for("a write", TIMEOUT, || {
+        let latest = *stats.acknowledged.lock().expect("the lock is not poisoned");
         latest.is_some_and(|began| began > after).then(|| after.elapsed())
     })
 }
 
 /// Returns the sorted outages in seconds, and the number of failed writes.
-fn kills(cluster: &Cluster, seen: &Seen) -> (Vec<f64>, usize) {
+fn measure_kills(cluster: &Cluster, stats: &WriterStats) -> (Vec<f64>, usize) {
     let mut gaps = Vec::with_capacity(KILLS);
     for _ in 0..KILLS {
-        let leader = whole(cluster);
+        let leader = wait_for_healthy_members(cluster);
         let pid = Pid::from_raw(cluster.process(&leader).pid);
         let killed = Instant::now();
         kill(pid, Signal::SIGKILL).expect("it runs");
-        gaps.push(next_write(seen, killed).as_secs_f64());
+        gaps.push(wait_for_next_write(stats, killed).as_secs_f64());
         cluster.bring_up();
     }
     gaps.sort_by(f64::total_cmp);
-    (gaps, seen.failures.load(Ordering::Relaxed))
+    (gaps, stats.failures.load(Ordering::Relaxed))
 }
 
 /// Returns the number of writes and of failed writes.
-fn stops(cluster: &Cluster, seen: &Seen) -> (usize, usize) {
-    whole(cluster);
-    let before = [&seen.writes, &seen.failures].map(|count| count.load(Ordering::Relaxed));
+fn measure_graceful_stops(cluster: &Cluster, stats: &WriterStats) -> (usize, usize) {
+    wait_for_healthy_members(cluster);
+    let before = [&stats.writes, &stats.failures].map(|count| count.load(Ordering::Relaxed));
     for _ in 0..STOPS {
-        let leader = whole(cluster);
+        let leader = wait_for_healthy_members(cluster);
         let pid = cluster.process(&leader).pid;
         let stopped = Instant::now();
         kill(Pid::from_raw(pid), Signal::SIGTERM).expect("it runs");
-        wait_for("the leader to exit", PATIENCE, || {
-            (!kernel::runs(pid)).then_some(())
+        wait_for("the leader to exit", TIMEOUT, || {
+            (!kernel::is_running(pid)).then_some(())
         });
-        next_write(seen, stopped);
+        wait_for_next_write(stats, stopped);
         cluster.bring_up();
     }
-    next_write(seen, Instant::now());
-    let after = [&seen.writes, &seen.failures].map(|count| count.load(Ordering::Relaxed));
+    wait_for_next_write(stats, Instant::now());
+    let after = [&stats.writes, &stats.failures].map(|count| count.load(Ordering::Relaxed));
     (after[0] - before[0], after[1] - before[1])
 }
 
 /// Waits until all three members have caught up, and returns the leader.
-fn whole(cluster: &Cluster) -> String {
-    wait_for("three members without lag", PATIENCE, || {
+fn wait_for_healthy_members(cluster: &Cluster) -> String {
+    wait_for("three members without lag", TIMEOUT, || {
         let members = cluster.ctl(&["cluster", "members"]).stdout;
         // The column LAG precedes HEALTH.
         let lags: Vec<&str> = members

@@ -1,5 +1,5 @@
 //! Measures the cost of the Kubernetes API: the memory of an idle controller, a long list compared with `ctl`, and the effect of informers
-//! on agents and writers. Arguments select among `memory`, `list` and `watches`.
+//! on agents and writers. Arguments select among `measure_memory`, `measure_list` and `measure_watches`.
 
 use std::process::{Command, Stdio};
 use std::sync::Arc;
@@ -10,17 +10,17 @@ use anyhow::{Context, ensure};
 use rpc::v1::ApplyRequest;
 use rpc::v1::api_client::ApiClient;
 use tests::access::config_map;
-use tests::rest::Rest;
+use tests::rest::RestClient;
 use tests::{Access, Cluster, Release, Tools, can_run, kernel, wait_for};
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
-const PATIENCE: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(300);
 /// Each result is the median of this many rounds, which alternate with the rounds of its comparison.
 const ROUNDS: usize = 5;
 /// A controller counts as idle after this time.
-const QUIET: Duration = Duration::from_secs(3);
+const IDLE_PERIOD: Duration = Duration::from_secs(3);
 const MEMORY_BUDGET_MIB: f64 = 3.0;
 const PODS: usize = 10_000;
 const LIST_BUDGET: f64 = 1.3;
@@ -40,12 +40,12 @@ const KINDS: [&str; 10] = [
 ];
 /// The writes of one round, and the interval between their starts.
 const WRITES: usize = 60;
-const PACE: Duration = Duration::from_millis(50);
+const WRITE_INTERVAL: Duration = Duration::from_millis(50);
 /// The Accept header with which `kubectl get` requests a table.
 const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io";
 
 fn main() -> anyhow::Result<()> {
-    if !can_run("kubectl", &["ip", "nft", "python3"]) || !Release::New.is_fetched("kubectl") {
+    if !can_run("kubectl", &["ip", "nft", "python3"]) || !Release::New.ensure_downloaded("kubectl") {
         return Ok(());
     }
     let chosen: Vec<String> = std::env::args()
@@ -53,9 +53,9 @@ fn main() -> anyhow::Result<()> {
         .filter(|word| !word.starts_with('-'))
         .collect();
     let parts = [
-        ("memory", memory as fn() -> _),
-        ("list", list),
-        ("watches", watches),
+        ("memory", measure_memory as fn() -> _),
+        ("list", measure_list),
+        ("watches", measure_watches),
     ];
     for (name, part) in parts {
         if chosen.is_empty() || chosen.iter().any(|word| word == name) {
@@ -66,17 +66,17 @@ fn main() -> anyhow::Result<()> {
 }
 
 #[derive(Default)]
-struct Figures(Vec<f64>);
+struct Samples(Vec<f64>);
 
-impl Figures {
-    fn at(&self, share: f64) -> f64 {
+impl Samples {
+    fn quantile(&self, share: f64) -> f64 {
         let mut sorted = self.0.clone();
         sorted.sort_by(f64::total_cmp);
         sorted[((sorted.len() - 1) as f64 * share).round() as usize]
     }
 
     fn median(&self) -> f64 {
-        self.at(0.5)
+        self.quantile(0.5)
     }
 
     fn add_since(&mut self, begin: Instant) {
@@ -84,14 +84,14 @@ impl Figures {
     }
 }
 
-impl std::fmt::Display for Figures {
+impl std::fmt::Display for Samples {
     fn fmt(&self, f: &mut std::fmt::Formatter) -> std::fmt::Result {
         write!(
             f,
             "{:.1} ({:.1} to {:.1})",
             self.median(),
-            self.at(0.0),
-            self.at(1.0)
+            self.quantile(0.0),
+            self.quantile(1.0)
         )
     }
 }
@@ -102,30 +102,30 @@ fn runtime() -> std::io::Result<Runtime> {
     builder.worker_threads(1).enable_all().build()
 }
 
-fn memory() -> anyhow::Result<()> {
+fn measure_memory() -> anyhow::Result<()> {
     let cluster = Cluster::up_with(1, 1, &[]);
-    let tools = Tools::of(&cluster, Release::New);
-    let idle = |figures: &mut Figures| {
+    let tools = Tools::new(&cluster, Release::New);
+    let idle = |samples: &mut Samples| {
         let pid = cluster.process("controller-1").pid;
-        std::thread::sleep(QUIET);
+        std::thread::sleep(IDLE_PERIOD);
         let kib: f64 = kernel::status(pid)["VmRSS"].trim_end_matches(" kB").parse()?;
-        figures.0.push(kib / 1024.0);
+        samples.0.push(kib / 1024.0);
         anyhow::Ok(())
     };
-    let [mut without, mut with, mut used] = <[Figures; 3]>::default();
+    let [mut without, mut with, mut used] = <[Samples; 3]>::default();
     for round in 0..ROUNDS {
-        for (setting, figures) in [("false", &mut without), ("true", &mut with)] {
+        for (setting, samples) in [("false", &mut without), ("true", &mut with)] {
             cluster.stop("controller-1");
             let up = cluster.bring_up_with(&[("BULKHEAD_KUBE_API", setting)]);
             ensure!(up.code == 0, "{up:?}");
-            idle(figures)?;
+            idle(samples)?;
             let answers = tools.run("get --raw /livez").code == 0;
             ensure!(answers.to_string() == setting, "the setting has no effect");
         }
         // With a new cache directory, kubectl requests discovery and schemas.
         let map =
             format!("apiVersion: v1\nkind: ConfigMap\nmetadata: {{name: a}}\ndata: {{round: '{round}'}}\n");
-        tools.told(&format!("apply -f - --cache-dir=cache-{round}"), &map);
+        tools.kubectl_with_input(&format!("apply -f - --cache-dir=cache-{round}"), &map);
         idle(&mut used)?;
     }
     println!(
@@ -136,37 +136,37 @@ fn memory() -> anyhow::Result<()> {
 }
 
 /// The pods stay pending, because this machine cannot run so many.
-fn list() -> anyhow::Result<()> {
+fn measure_list() -> anyhow::Result<()> {
     let cluster = Cluster::up_with(1, 1, &[]);
-    let tools = Tools::of(&cluster, Release::New);
+    let tools = Tools::new(&cluster, Release::New);
     cluster.apply(&format!(
         "apiVersion: apps/v1\nkind: Deployment\nmetadata: {{name: many}}\nspec:\n  replicas: {PODS}\n  \
          selector: {{matchLabels: {{app: many}}}}\n  template:\n    metadata: {{labels: {{app: many}}}}\n    \
          spec: {{nodeSelector: {{size: none}}, containers: [{{name: main, image: 'hello:1'}}]}}\n"
     ));
     let pid = cluster.process("controller-1").pid;
-    wait_for("all pods, and an idle controller", PATIENCE, || {
-        let rests = kernel::idle_percent(&[pid], Duration::from_secs(1))[0] < 5.0;
-        (rests && cluster.ok(&["get", "pods"]).lines().count() == PODS + 1).then_some(())
+    wait_for("all pods, and an idle controller", TIMEOUT, || {
+        let rests = kernel::idle_cpu_percent(&[pid], Duration::from_secs(1))[0] < 5.0;
+        (rests && cluster.ctl_ok(&["get", "pods"]).lines().count() == PODS + 1).then_some(())
     });
     ensure!(tools.kubectl("get pods").lines().count() == PODS + 1);
     let runtime = runtime()?;
-    let rest = runtime.block_on(Rest::connect(&Access::of(&cluster)))?;
-    let timed = |mut command: Command, figures: &mut Figures| {
+    let rest = runtime.block_on(RestClient::connect(&Access::for_admin(&cluster)))?;
+    let timed = |mut command: Command, samples: &mut Samples| {
         let begin = Instant::now();
         ensure!(command.stdout(Stdio::null()).status()?.success());
-        figures.add_since(begin);
+        samples.add_since(begin);
         Ok(())
     };
-    let [mut kubectl, mut ctl, mut start, mut served, mut own] = <[Figures; 5]>::default();
+    let [mut kubectl, mut ctl, mut start, mut served, mut own] = <[Samples; 5]>::default();
     for _ in 0..ROUNDS {
-        let before = childrens_ms()?;
+        let before = children_cpu_ms()?;
         timed(tools.command("kubectl", "get pods"), &mut kubectl)?;
-        own.0.push(childrens_ms()? - before);
+        own.0.push(children_cpu_ms()? - before);
         timed(cluster.command(&["get", "pods"]), &mut ctl)?;
         timed(tools.command("kubectl", "get nodes"), &mut start)?;
         let begin = Instant::now();
-        runtime.block_on(pages(&rest))?;
+        runtime.block_on(fetch_all_pages(&rest))?;
         served.add_since(begin);
     }
     println!(
@@ -179,7 +179,7 @@ fn list() -> anyhow::Result<()> {
 }
 
 /// Returns the CPU time of reaped child processes: proc_pid_stat(5), fields 16 and 17, which count hundredths of a second.
-fn childrens_ms() -> anyhow::Result<f64> {
+fn children_cpu_ms() -> anyhow::Result<f64> {
     let stat = std::fs::read_to_string("/proc/self/stat")?;
     let (_, from_third) = stat.rsplit_once(") ").context("a name in brackets")?;
     let ticks = from_third.split(' ').skip(16 - 3).take(2);
@@ -187,10 +187,10 @@ fn childrens_ms() -> anyhow::Result<f64> {
 }
 
 /// Sends kubectl's requests without its processing of the responses.
-async fn pages(rest: &Rest) -> anyhow::Result<()> {
-    let mut go_on = String::new();
+async fn fetch_all_pages(rest: &RestClient) -> anyhow::Result<()> {
+    let mut continue_token = String::new();
     loop {
-        let path = format!("/api/v1/namespaces/default/pods?limit=500&continue={go_on}");
+        let path = format!("/api/v1/namespaces/default/pods?limit=500&continue={continue_token}");
         let headers = [("accept", TABLE), ("kubectl-command", "kubectl get")];
         let page = rest.get_with(&path, &headers).await?.bytes().await?;
         let head = String::from_utf8_lossy(&page[..page.len().min(1024)]);
@@ -198,21 +198,21 @@ async fn pages(rest: &Rest) -> anyhow::Result<()> {
             return Ok(());
         };
         let token = token.bytes().take_while(|byte| *byte != b'"');
-        go_on = token.map(|byte| format!("%{byte:02X}")).collect();
+        continue_token = token.map(|byte| format!("%{byte:02X}")).collect();
     }
 }
 
 /// The latencies that other clients see under one kind of load.
 #[derive(Default)]
-struct Felt {
-    writes: Figures,
+struct Latencies {
+    writes: Samples,
     /// From the apply of a pod until `ctl` sees it ready, which involves Raft and an agent.
-    starts: Figures,
+    starts: Samples,
 }
 
-fn watches() -> anyhow::Result<()> {
+fn measure_watches() -> anyhow::Result<()> {
     let cluster = Cluster::up(3, 2);
-    let access = Access::of(&cluster);
+    let access = Access::for_admin(&cluster);
     // The writer has its own runtime. On the readers' thread, its responses would queue behind their events.
     let (runtime, writer) = (runtime()?, runtime()?);
     let mut api = writer.block_on(async { access.channel(0).map(ApiClient::new) })?;
@@ -222,40 +222,40 @@ fn watches() -> anyhow::Result<()> {
         ("of ten kinds", &KINDS),
         ("all on the written kind", &[KINDS[0]; 10]),
     ];
-    let mut felt = <[Felt; 3]>::default();
+    let mut latencies = <[Latencies; 3]>::default();
     for round in 0..ROUNDS {
         for (place, (_, kinds)) in loads.iter().enumerate() {
             let (name, seen) = (format!("n{round}-{place}"), Arc::new(AtomicUsize::new(0)));
-            let mut readers = runtime.block_on(open(&access, kinds, &seen))?;
-            let Felt { writes, starts } = &mut felt[place];
+            let mut readers = runtime.block_on(start_informers(&access, kinds, &seen))?;
+            let Latencies { writes, starts } = &mut latencies[place];
             std::thread::scope(|scope| {
-                let writing = scope.spawn(|| writer.block_on(write(&mut api, &name, writes)));
-                start(&cluster, &name, starts);
+                let writing = scope.spawn(|| writer.block_on(time_writes(&mut api, &name, writes)));
+                time_pod_start(&cluster, &name, starts);
                 writing.join().expect("the writer")
             })?;
             let watchers = kinds.iter().filter(|kind| **kind == KINDS[0]).count() * WATCHES / KINDS.len();
-            wait_for("every change at every watcher", PATIENCE, || {
+            wait_for("every change at every watcher", TIMEOUT, || {
                 (seen.load(Ordering::Relaxed) == watchers * WRITES).then_some(())
             });
             ensure!(readers.try_join_next().is_none(), "a watch has ended");
             runtime.block_on(readers.shutdown());
-            cluster.ok(&["delete", &format!("pod/{name}")]);
+            cluster.ctl_ok(&["delete", &format!("pod/{name}")]);
         }
     }
     ensure!(cluster.leader() == leader, "the leader has changed");
     ensure!(
-        !cluster.ok(&["events", "-A"]).contains("NodeNotReady"),
+        !cluster.ctl_ok(&["events", "-A"]).contains("NodeNotReady"),
         "a node was lost"
     );
-    for ((load, _), Felt { writes, starts }) in loads.iter().zip(&felt).skip(1) {
-        let quiet = &felt[0];
+    for ((load, _), Latencies { writes, starts }) in loads.iter().zip(&latencies).skip(1) {
+        let quiet = &latencies[0];
         println!(
             "beside_{WATCHES}_watches_vs_none     {load}: a write {:.1} ms against {:.1}, 99th percentile {:.1} against {:.1}; a pod ready \
              after {starts} ms against {}; watches at controller-1, {leader} led throughout",
             writes.median(),
             quiet.writes.median(),
-            writes.at(0.99),
-            quiet.writes.at(0.99),
+            writes.quantile(0.99),
+            quiet.writes.quantile(0.99),
             quiet.starts,
         );
     }
@@ -263,14 +263,14 @@ fn watches() -> anyhow::Result<()> {
 }
 
 /// Starts clients that list these kinds and then watch them. They count the changes of ConfigMaps.
-async fn open(
+async fn start_informers(
     access: &Access,
     kinds: &[&str],
     seen: &Arc<AtomicUsize>,
 ) -> anyhow::Result<JoinSet<anyhow::Error>> {
     let mut readers = JoinSet::new();
     while !kinds.is_empty() && readers.len() < WATCHES {
-        let rest = Rest::connect(access).await?;
+        let rest = RestClient::connect(access).await?;
         for kind in kinds {
             let list = rest
                 .get(&format!("/{kind}?limit=1"), "application/json")
@@ -285,7 +285,7 @@ async fn open(
             let (seen, counts) = (seen.clone(), usize::from(*kind == KINDS[0]));
             readers.spawn(async move {
                 loop {
-                    match events.line().await {
+                    match events.next_line().await {
                         Ok(_) => seen.fetch_add(counts, Ordering::Relaxed),
                         Err(cause) => return cause,
                     };
@@ -296,8 +296,8 @@ async fn open(
     Ok(readers)
 }
 
-async fn write(api: &mut ApiClient<Channel>, name: &str, figures: &mut Figures) -> anyhow::Result<()> {
-    let mut pace = tokio::time::interval(PACE);
+async fn time_writes(api: &mut ApiClient<Channel>, name: &str, samples: &mut Samples) -> anyhow::Result<()> {
+    let mut pace = tokio::time::interval(WRITE_INTERVAL);
     for number in 0..WRITES {
         pace.tick().await;
         let request = ApplyRequest {
@@ -306,17 +306,17 @@ async fn write(api: &mut ApiClient<Channel>, name: &str, figures: &mut Figures) 
         };
         let begin = Instant::now();
         api.apply(request).await?;
-        figures.add_since(begin);
+        samples.add_since(begin);
     }
     Ok(())
 }
 
-fn start(cluster: &Cluster, name: &str, figures: &mut Figures) {
+fn time_pod_start(cluster: &Cluster, name: &str, samples: &mut Samples) {
     let begin = Instant::now();
     cluster.apply(&format!(
         "apiVersion: v1\nkind: Pod\nmetadata: {{name: {name}}}\nspec:\n  terminationGracePeriodSeconds: 0\n  \
          containers: [{{name: main, image: 'hello:1', command: [sleep, '3600']}}]\n"
     ));
-    cluster.ready(name);
-    figures.add_since(begin);
+    cluster.wait_ready(name);
+    samples.add_since(begin);
 }

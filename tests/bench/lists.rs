@@ -6,8 +6,8 @@
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use tests::cluster::text;
-use tests::rest::Rest;
+use tests::cluster::string_at;
+use tests::rest::RestClient;
 use tests::{Access, Cluster, can_run, kernel, wait_for};
 
 const GROWTH: usize = 10;
@@ -16,7 +16,7 @@ const RATIO_MAX: f64 = 2.0;
 const ROUND_CPU_TIME: Duration = Duration::from_millis(300);
 const PAGE_SIZE: usize = 50;
 const PODS_ON_NODE: usize = 10;
-const PATIENCE: Duration = Duration::from_secs(600);
+const TIMEOUT: Duration = Duration::from_secs(600);
 const JSON: &str = "application/json";
 const PODS: &str = "/api/v1/namespaces/default/pods";
 const SLICES: &str = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices";
@@ -54,7 +54,7 @@ fn main() -> anyhow::Result<()> {
     let (pid, mut results) = (cluster.process("controller-1").pid, Vec::new());
     for (existing, count) in [(0, few), (few, many)] {
         populate(&cluster, existing, count);
-        results.push(runtime.block_on(measure(&Access::of(&cluster), pid, count))?);
+        results.push(runtime.block_on(measure(&Access::for_admin(&cluster), pid, count))?);
     }
     let mut missed = Vec::new();
     for ((name, small), (_, large)) in results[0].iter().zip(&results[1]) {
@@ -96,15 +96,15 @@ fn populate(cluster: &Cluster, existing: usize, count: usize) {
         cluster.apply(&batch.join("---\n"));
     }
     let pids = ["controller-1", "node-1"].map(|name| cluster.process(name).pid);
-    wait_for("all pods, and idle processes", PATIENCE, || {
-        let is_idle = kernel::idle_percent(&pids, Duration::from_secs(1))
+    wait_for("all pods, and idle processes", TIMEOUT, || {
+        let is_idle = kernel::idle_cpu_percent(&pids, Duration::from_secs(1))
             .iter()
             .all(|percent| *percent < 10.0);
-        (is_idle && cluster.ok(&["get", "pods"]).lines().count() > count + PODS_ON_NODE).then_some(())
+        (is_idle && cluster.ctl_ok(&["get", "pods"]).lines().count() > count + PODS_ON_NODE).then_some(())
     });
 }
 
-async fn queries(rest: &Rest, count: usize) -> anyhow::Result<Vec<Query>> {
+async fn queries(rest: &RestClient, count: usize) -> anyhow::Result<Vec<Query>> {
     let query = |name, path: String, items| Query { name, path, items };
     let half = async |path: &str| {
         rest.get(&format!("{path}?limit={}", count / 2), JSON)
@@ -113,11 +113,11 @@ async fn queries(rest: &Rest, count: usize) -> anyhow::Result<Vec<Query>> {
             .await
     };
     let (pods, slices) = (half(PODS).await?, half(SLICES).await?);
-    let pod = text(&pods["items"][count / 2 - 1], "/metadata/name");
+    let pod = string_at(&pods["items"][count / 2 - 1], "/metadata/name");
     let middle = |path: &str, list| {
         format!(
             "{path}?limit={PAGE_SIZE}&continue={}",
-            text(list, "/metadata/continue")
+            string_at(list, "/metadata/continue")
         )
     };
     let of_service = "labelSelector=kubernetes.io/service-name=s7";
@@ -158,19 +158,19 @@ async fn queries(rest: &Rest, count: usize) -> anyhow::Result<Vec<Query>> {
 }
 
 async fn measure(access: &Access, pid: i32, count: usize) -> anyhow::Result<Vec<(&'static str, Cost)>> {
-    let (rest, mut results) = (Rest::connect(access).await?, Vec::new());
+    let (rest, mut results) = (RestClient::connect(access).await?, Vec::new());
     for Query { name, path, items } in queries(&rest, count).await? {
         let list = rest.get(&path, JSON).await?.json().await?;
         let returned = list["items"].as_array().context("a list")?.len();
         ensure!(returned == items, "{name}: {returned} items, expected {items}");
         let mut rounds = [0.0; 3];
         for cost in &mut rounds {
-            let (before, mut requests) = (kernel::processor_time(pid), 0);
-            while kernel::processor_time(pid) - before < ROUND_CPU_TIME {
+            let (before, mut requests) = (kernel::cpu_time(pid), 0);
+            while kernel::cpu_time(pid) - before < ROUND_CPU_TIME {
                 rest.get(&path, JSON).await?.bytes().await?;
                 requests += 1;
             }
-            *cost = (kernel::processor_time(pid) - before).as_secs_f64() * 1e3 / f64::from(requests);
+            *cost = (kernel::cpu_time(pid) - before).as_secs_f64() * 1e3 / f64::from(requests);
         }
         rounds.sort_by(f64::total_cmp);
         results.push((name, Cost(rounds)));

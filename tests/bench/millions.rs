@@ -32,19 +32,19 @@ use tonic::transport::Channel;
 const NODES: u32 = 6_100;
 const PODS: u64 = 2_000_000;
 /// Pods per Deployment.
-const EACH: u64 = 2_000;
+const PODS_PER_DEPLOYMENT: u64 = 2_000;
 /// Deployments per call.
-const APPLIED: usize = 100;
+const DEPLOYMENTS_PER_CALL: usize = 100;
 /// Nodes per join token.
-const USES: u32 = 1_000;
+const USES_PER_TOKEN: u32 = 1_000;
 /// Concurrent joins.
-const JOINING: usize = 64;
+const CONCURRENT_JOINS: usize = 64;
 /// The longest lease that the controller allows.
 const LEASE: Duration = Duration::from_secs(180);
 /// The polling interval for the controller's progress.
 const POLL: Duration = Duration::from_millis(100);
 /// After this long without a change, the work is considered finished.
-const QUIET: Duration = Duration::from_secs(5);
+const IDLE_PERIOD: Duration = Duration::from_secs(5);
 const BUDGET: Duration = Duration::from_secs(60);
 
 type Api = ApiClient<Channel>;
@@ -57,7 +57,10 @@ fn main() -> anyhow::Result<ExitCode> {
         Ok(text) => text.parse().context("BULKHEAD_PODS")?,
         Err(_) => PODS,
     };
-    ensure!(pods % EACH == 0, "BULKHEAD_PODS is no multiple of {EACH}");
+    ensure!(
+        pods % PODS_PER_DEPLOYMENT == 0,
+        "BULKHEAD_PODS is no multiple of {PODS_PER_DEPLOYMENT}"
+    );
     nix::sched::unshare(CloneFlags::CLONE_NEWNET)?;
     ensure!(
         Command::new("ip")
@@ -73,8 +76,8 @@ fn main() -> anyhow::Result<ExitCode> {
     let took = runtime.block_on(measure(directory.path(), &controller, pods));
     if took.is_err() {
         let log = std::fs::read_to_string(directory.path().join("log"))?;
-        let told = log.lines().filter(|line| !line.contains(" INFO "));
-        told.take(50).for_each(|line| eprintln!("{line}"));
+        let problems = log.lines().filter(|line| !line.contains(" INFO "));
+        problems.take(50).for_each(|line| eprintln!("{line}"));
     }
     Ok(if took? <= BUDGET {
         ExitCode::SUCCESS
@@ -84,46 +87,46 @@ fn main() -> anyhow::Result<ExitCode> {
 }
 
 async fn measure(directory: &Path, controller: &Controller, pods: u64) -> anyhow::Result<Duration> {
-    let access = Access::in_file(&directory.join("config/admin.yaml"));
+    let access = Access::from_file(&directory.join("config/admin.yaml"));
     let mut api = ApiClient::new(access.channel(0)?).max_decoding_message_size(usize::MAX);
     let up = Instant::now();
     while let Err(cause) = revision(&mut api).await {
         ensure!(up.elapsed() < LEASE, "the controller does not answer: {cause}");
         tokio::time::sleep(POLL).await;
     }
-    let leases_end = bring_nodes(&access, &mut api).await?;
-    let items = (0..pods / EACH)
+    let leases_end = register_nodes(&access, &mut api).await?;
+    let items = (0..pods / PODS_PER_DEPLOYMENT)
         .map(deployment)
         .collect::<anyhow::Result<Vec<_>>>()?;
 
     let first = revision(&mut api).await?;
-    let (began, busy) = (Instant::now(), kernel::processor_time(controller.pid()));
-    for items in items.chunks(APPLIED) {
+    let (began, busy) = (Instant::now(), kernel::cpu_time(controller.pid()));
+    for items in items.chunks(DEPLOYMENTS_PER_CALL) {
         let request = ApplyRequest {
             items: items.to_vec(),
             ..Default::default()
         };
         api.apply(request).await?;
     }
-    // A pod costs one revision if it is created with its node, otherwise two. So only silence shows the end, and `check` verifies the result.
+    // A pod costs one revision if it is created with its node, otherwise two. So only silence shows the end, and `assert_all_bound` verifies the result.
     let (mut seen, mut took, mut longest) = (first, Duration::ZERO, Duration::ZERO);
-    while seen < first + pods || began.elapsed() < took + QUIET {
+    while seen < first + pods || began.elapsed() < took + IDLE_PERIOD {
         ensure!(
             Instant::now() < leases_end,
             "the nodes are lost after {} steps for {pods} pods",
             seen - first
         );
         tokio::time::sleep(POLL).await;
-        let asked = Instant::now();
+        let requested_at = Instant::now();
         let now = revision(&mut api).await?;
-        longest = longest.max(asked.elapsed());
+        longest = longest.max(requested_at.elapsed());
         if now != seen {
             (seen, took) = (now, began.elapsed());
         }
     }
-    let busy = kernel::processor_time(controller.pid()) - busy;
+    let busy = kernel::cpu_time(controller.pid()) - busy;
     let peak = kernel::peak_mib(controller.pid());
-    check(&mut api, pods).await?;
+    assert_all_bound(&mut api, pods).await?;
     println!(
         "millions               {pods} pods on {NODES} nodes in {:.1} s (budget {}{}), {:.1} s of CPU; at most {peak} MiB; a read \
          meanwhile took at most {} ms",
@@ -137,7 +140,7 @@ async fn measure(directory: &Path, controller: &Controller, pods: u64) -> anyhow
 }
 
 /// Verifies that this many pods exist and that all are bound.
-async fn check(api: &mut Api, pods: u64) -> anyhow::Result<()> {
+async fn assert_all_bound(api: &mut Api, pods: u64) -> anyhow::Result<()> {
     let sets = list(api, "ReplicaSet", "").await?.into_iter();
     let sets = sets.filter_map(model::object::into::<proto::v1::ReplicaSet>);
     let there: i32 = sets.filter_map(|set| Some(set.status?.replicas)).sum();
@@ -174,7 +177,7 @@ async fn revision(api: &mut Api) -> Result<u64, tonic::Status> {
 
 fn deployment(number: u64) -> anyhow::Result<ApplyItem> {
     let text = format!(
-        "{{apiVersion: apps/v1, kind: Deployment, metadata: {{name: app-{number}, namespace: default}}, spec: {{replicas: {EACH}, \
+        "{{apiVersion: apps/v1, kind: Deployment, metadata: {{name: app-{number}, namespace: default}}, spec: {{replicas: {PODS_PER_DEPLOYMENT}, \
          selector: {{matchLabels: {{app: app-{number}}}}}, template: {{metadata: {{labels: {{app: app-{number}}}}}, \
          spec: {{containers: [{{name: main, image: 'app:1', resources: {{requests: {{cpu: 100m, memory: 128Mi}}}}}}]}}}}}}}}"
     );
@@ -188,21 +191,21 @@ fn deployment(number: u64) -> anyhow::Result<ApplyItem> {
 }
 
 /// Joins all nodes, then reports their status. Returns the time at which the first lease expires.
-async fn bring_nodes(access: &Access, api: &mut Api) -> anyhow::Result<Instant> {
+async fn register_nodes(access: &Access, api: &mut Api) -> anyhow::Result<Instant> {
     let key = rcgen::KeyPair::generate()?;
     let csr = rcgen::CertificateParams::default().serialize_request(&key)?;
     let mut tokens = Vec::new();
-    for _ in 0..NODES.div_ceil(USES) {
+    for _ in 0..NODES.div_ceil(USES_PER_TOKEN) {
         let request = CreateTokenRequest {
             role: "node".to_owned(),
-            uses: USES,
+            uses: USES_PER_TOKEN,
             ..Default::default()
         };
         tokens.push(api.create_token(request).await?.into_inner().token);
     }
-    let certificates = each((0..NODES).map(|number| {
+    let certificates = run_concurrently((0..NODES).map(|number| {
         let request = JoinNodeRequest {
-            token: tokens[(number / USES) as usize].clone(),
+            token: tokens[(number / USES_PER_TOKEN) as usize].clone(),
             name: format!("node-{number}"),
             csr: csr.der().to_vec(),
             ..Default::default()
@@ -215,10 +218,10 @@ async fn bring_nodes(access: &Access, api: &mut Api) -> anyhow::Result<Instant> 
     }));
     let (certificates, key) = (certificates.await?, key.serialize_pem());
     let leases_end = Instant::now() + LEASE;
-    each(certificates.iter().map(|(number, certificate)| {
+    run_concurrently(certificates.iter().map(|(number, certificate)| {
         let channel = rpc::tls::channel(&access.endpoints, &access.ca, Some((certificate, &key)));
         let (number, api) = (*number, api.clone());
-        async move { speak(channel?, number, api).await }
+        async move { report_capacity(channel?, number, api).await }
     }))
     .await?;
     loop {
@@ -237,7 +240,7 @@ async fn bring_nodes(access: &Access, api: &mut Api) -> anyhow::Result<Instant> 
 }
 
 /// Keeps a session open until the cluster has stored the node's capacity.
-async fn speak(channel: Channel, number: u32, mut api: Api) -> anyhow::Result<()> {
+async fn report_capacity(channel: Channel, number: u32, mut api: Api) -> anyhow::Result<()> {
     let has = [("cpu", "64"), ("memory", "256Gi"), ("pods", "500")];
     let has: BTreeMap<_, _> = has
         .map(|(name, text)| {
@@ -262,10 +265,10 @@ async fn speak(channel: Channel, number: u32, mut api: Api) -> anyhow::Result<()
     let hello = AgentMessage {
         message: Some(Up::Hello(hello)),
     };
-    let (say, said) = mpsc::channel(1);
-    say.send(hello).await?;
-    let _told = NodeClient::new(channel)
-        .session(ReceiverStream::new(said))
+    let (sender, receiver) = mpsc::channel(1);
+    sender.send(hello).await?;
+    let _session = NodeClient::new(channel)
+        .session(ReceiverStream::new(receiver))
         .await?;
     let request = GetRequest {
         key: Some(Key {
@@ -290,13 +293,13 @@ async fn speak(channel: Channel, number: u32, mut api: Api) -> anyhow::Result<()
 }
 
 /// Runs calls with limited concurrency. The results are unordered.
-async fn each<T: Send + 'static>(
+async fn run_concurrently<T: Send + 'static>(
     calls: impl Iterator<Item = impl Future<Output = anyhow::Result<T>> + Send + 'static>,
 ) -> anyhow::Result<Vec<T>> {
     let (mut running, mut done) = (JoinSet::new(), Vec::new());
     for call in calls {
         running.spawn(call);
-        if running.len() == JOINING
+        if running.len() == CONCURRENT_JOINS
             && let Some(one) = running.join_next().await
         {
             done.push(one??);

@@ -18,7 +18,7 @@ use proto::state::v1::{
 use proto::v1::{
     Condition, Node, NodeStatus, NodeSystemInfo, Object, ObjectMeta, Pod, PodStatus, Quantity, Taint,
 };
-use reconcile::{Board, Lease, World};
+use reconcile::{Lease, NodeLiveness, Reconciler};
 use state::{Outcome, State};
 
 /// The same allocator as in the controller.
@@ -28,23 +28,28 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 const NODES: usize = 5_000;
 const ZONES: usize = 3;
 /// The number of Deployments, and the pods of each.
-const FULL: (usize, usize) = (15, 10_000);
+const INITIAL_DEPLOYMENTS: (usize, usize) = (15, 10_000);
 /// The number of timed reports and single pods. The mean is printed.
-const SINGLE: usize = 1_000;
+const SAMPLES: usize = 1_000;
 /// Pods per status batch.
-const REPORTED: usize = 50;
+const PODS_PER_STATUS_BATCH: usize = 50;
 
 /// The scheduled workloads, in order: kind, number of objects, pods per object, and scheduling rules.
-const PLACED: [(Workload, usize, usize, &[Rule]); 9] = [
+const WORKLOADS: [(Workload, usize, usize, &[Rule]); 9] = [
     (DEPLOYMENT, 1, 20_000, &[]),
     (DEPLOYMENT, 2_000, 10, &[]),
     (DEPLOYMENT, 1, 20_000, &[SPREAD]),
-    (DEPLOYMENT, 1, 4_000, &[APART]),
-    (DEPLOYMENT, 2_000, 10, &[SPREAD, APART]),
+    (DEPLOYMENT, 1, 4_000, &[ANTI_AFFINITY]),
+    (DEPLOYMENT, 2_000, 10, &[SPREAD, ANTI_AFFINITY]),
     (STATEFUL_SET, 2_000, 10, &[]),
     (JOB, 1, 20_000, &[]),
     (DAEMON_SET, 4, NODES, &[]),
-    (DEPLOYMENT, 20, 1_000, &[SPREAD, APART, IMPORTANT]),
+    (
+        DEPLOYMENT,
+        20,
+        1_000,
+        &[SPREAD, ANTI_AFFINITY, PRIORITY_AND_TOLERATION],
+    ),
 ];
 
 /// The budget for a report without a relevant change, in microseconds.
@@ -52,60 +57,69 @@ const REPORT_BUDGET: f64 = 100.0;
 /// The budget for one more pod, in microseconds.
 const POD_BUDGET: f64 = 1_000.0;
 /// The minimum number of pods created and scheduled per second.
-const PLACED_BUDGET: f64 = 20_000.0;
+const SCHEDULING_RATE_MIN: f64 = 20_000.0;
 
 fn main() -> ExitCode {
     let mut leader = Leader::new();
-    for number in 0..FULL.0 {
-        leader.put(DEPLOYMENT.object(&format!("full-{number}"), FULL.1, &[]));
+    for number in 0..INITIAL_DEPLOYMENTS.0 {
+        leader.put(DEPLOYMENT.object(&format!("full-{number}"), INITIAL_DEPLOYMENTS.1, &[]));
     }
-    leader.rest();
+    leader.reconcile_until_idle();
     leader.run_pods();
-    let all = FULL.0 * FULL.1;
+    let all = INITIAL_DEPLOYMENTS.0 * INITIAL_DEPLOYMENTS.1;
     assert_eq!(leader.state.count(Kind::Pod), all);
     println!("place                  {all} running pods on {NODES} nodes; CPU time of one thread");
 
-    let mut kept = true;
-    let mut tell = |what: &str, is: f64, unit: &str, budget: f64, good: bool| {
+    let mut within_budget = true;
+    let mut print_result = |what: &str, is: f64, unit: &str, budget: f64, good: bool| {
         let verdict = if good { "" } else { ", MISSED" };
         println!("place                  {what}: {is:.1} {unit} (budget {budget}{verdict})");
-        kept &= good;
+        within_budget &= good;
     };
-    let report = leader.report();
-    tell(
+    let report = leader.measure_status_report();
+    print_result(
         "a status report that needs no reconcile",
         report,
         "us",
         REPORT_BUDGET,
         report <= REPORT_BUDGET,
     );
-    let pod = leader.one_more();
-    tell(
+    let pod = leader.measure_scale_up();
+    print_result(
         "scaling a Deployment by one pod",
         pod,
         "us",
         POD_BUDGET,
         pod <= POD_BUDGET,
     );
-    for (place, (kind, count, each, rules)) in PLACED.into_iter().enumerate() {
-        if rules.contains(&IMPORTANT) {
-            leader.rank_and_taint();
+    for (place, (kind, count, each, rules)) in WORKLOADS.into_iter().enumerate() {
+        if rules.contains(&PRIORITY_AND_TOLERATION) {
+            leader.add_priority_class_and_taints();
         }
         let objects = (0..count).map(|number| kind.object(&format!("app{place}-{number}"), each, rules));
         let objects: Vec<Object> = objects.collect();
-        let (before, began) = (leader.state.count(Kind::Pod), processor_ms());
+        let (before, began) = (leader.state.count(Kind::Pod), thread_cpu_ms());
         objects.into_iter().for_each(|object| leader.put(object));
-        leader.rest();
-        let took = processor_ms() - began;
+        leader.reconcile_until_idle();
+        let took = thread_cpu_ms() - began;
         assert_eq!(leader.state.count(Kind::Pod) - before, count * each);
         assert!(!leader.state.has_unbound_pods());
-        let about: String = rules.iter().map(|rule| format!(", {}", rule.about)).collect();
+        let about: String = rules
+            .iter()
+            .map(|rule| format!(", {}", rule.description))
+            .collect();
         let what = format!("{count} {}s of {each}{about}", kind.kind);
         let rate = (count * each) as f64 / took * 1e3;
-        tell(&what, rate, "pods/s", PLACED_BUDGET, rate >= PLACED_BUDGET);
+        print_result(
+            &what,
+            rate,
+            "pods/s",
+            SCHEDULING_RATE_MIN,
+            rate >= SCHEDULING_RATE_MIN,
+        );
         leader.run_pods();
     }
-    if kept {
+    if within_budget {
         ExitCode::SUCCESS
     } else {
         ExitCode::FAILURE
@@ -147,22 +161,22 @@ const JOB: Workload = Workload {
 /// A scheduling constraint of pods.
 #[derive(PartialEq)]
 struct Rule {
-    about: &'static str,
+    description: &'static str,
     spec: &'static str,
 }
 
 const SPREAD: Rule = Rule {
-    about: "spread over zones",
+    description: "spread over zones",
     spec: "topologySpreadConstraints: [{maxSkew: 1, topologyKey: topology.kubernetes.io/zone, whenUnsatisfiable: DoNotSchedule, \
            labelSelector: {matchLabels: {app: NAME}}}]",
 };
-const APART: Rule = Rule {
-    about: "one per node",
+const ANTI_AFFINITY: Rule = Rule {
+    description: "one per node",
     spec: "affinity: {podAntiAffinity: {requiredDuringSchedulingIgnoredDuringExecution: [{topologyKey: kubernetes.io/hostname, \
            labelSelector: {matchLabels: {app: NAME}}}]}}",
 };
-const IMPORTANT: Rule = Rule {
-    about: "with priority and a toleration",
+const PRIORITY_AND_TOLERATION: Rule = Rule {
+    description: "with priority and a toleration",
     spec: "priorityClassName: important, tolerations: [{key: pool, value: a, effect: NoSchedule}]",
 };
 
@@ -180,24 +194,24 @@ impl Workload {
              metadata: {{labels: {{app: NAME}}}}, spec: {{restartPolicy: {restart}{rules}, containers: [{{name: main, \
              image: 'registry.example/app:1', resources: {{requests: {{cpu: 100m, memory: 128Mi}}}}}}]}}}}}}}}"
         );
-        read(&text.replace("NAME", name).replace("PODS", &pods.to_string()))
+        parse_manifest(&text.replace("NAME", name).replace("PODS", &pods.to_string()))
     }
 }
 
 /// Parses a manifest into the object that admission would produce.
-fn read(text: &str) -> Object {
+fn parse_manifest(text: &str) -> Object {
     let mut manifests = model::read::manifests("place.yaml", text.as_bytes()).expect("a manifest");
     let mut object = manifests.remove(0).object;
     let meta = model::object::meta_mut(&mut object);
     meta.uid = uid(&meta.name);
-    model::default::object(&mut object);
+    model::default::apply_defaults(&mut object);
     object
 }
 
 /// Returns the CPU time of this thread. The kernel updates it at its ticks, so short operations must be repeated.
-fn processor_ms() -> f64 {
-    let told = fs::read_to_string("/proc/thread-self/schedstat").expect("procfs");
-    let ns: f64 = told
+fn thread_cpu_ms() -> f64 {
+    let schedstat = fs::read_to_string("/proc/thread-self/schedstat").expect("procfs");
+    let ns: f64 = schedstat
         .split(' ')
         .next()
         .and_then(|ns| ns.parse().ok())
@@ -207,7 +221,7 @@ fn processor_ms() -> f64 {
 
 struct Leader {
     state: State,
-    board: Board,
+    reconciler: Reconciler,
     now: i64,
 }
 
@@ -215,7 +229,7 @@ impl Leader {
     fn new() -> Self {
         let mut leader = Self {
             state: State::new(),
-            board: Board::default(),
+            reconciler: Reconciler::default(),
             now: 1_700_000_000_000,
         };
         leader.apply(Body::Settings(ClusterSettings {
@@ -232,11 +246,13 @@ impl Leader {
         for number in 0..NODES {
             leader.join(&format!("node-{number}"), &format!("zone-{}", number % ZONES));
         }
-        leader.board = Board::of(&leader.state);
-        let leases = World::nodes(&leader.state).map(|name| (name.to_owned(), Lease::Live));
+        leader.reconciler = Reconciler::from_state(&leader.state);
+        let leases = NodeLiveness::tracked_nodes(&leader.state).map(|name| (name.to_owned(), Lease::Live));
         let leases = leases.collect();
-        leader.board.hear(World { leases, settled: 0 });
-        leader.rest();
+        leader
+            .reconciler
+            .update_liveness(NodeLiveness { leases, settled: 0 });
+        leader.reconcile_until_idle();
         leader
     }
 
@@ -281,11 +297,11 @@ impl Leader {
     }
 
     fn follow(&mut self, outcome: &Outcome) {
-        assert!(outcome.applied(), "{:?}", outcome.reply);
+        assert!(outcome.is_applied(), "{:?}", outcome.reply);
         outcome
             .changes
             .iter()
-            .for_each(|change| self.board.follow(change));
+            .for_each(|change| self.reconciler.observe(change));
     }
 
     fn run(&mut self, operation: Op) {
@@ -303,8 +319,8 @@ impl Leader {
     }
 
     /// Creates a PriorityClass. Gives every tenth node a taint that the pods tolerate, and the next node one that they do not.
-    fn rank_and_taint(&mut self) {
-        self.put(read("{apiVersion: scheduling.k8s.io/v1, kind: PriorityClass, metadata: {name: important}, value: 1000}"));
+    fn add_priority_class_and_taints(&mut self) {
+        self.put(parse_manifest("{apiVersion: scheduling.k8s.io/v1, kind: PriorityClass, metadata: {name: important}, value: 1000}"));
         let nodes: Vec<Node> = self.state.nodes().cloned().collect();
         for (mut node, pool) in nodes
             .chunks(10)
@@ -318,15 +334,15 @@ impl Leader {
             });
             self.put(model::object::from(node));
         }
-        self.rest();
+        self.reconcile_until_idle();
     }
 
     /// Runs the reconcilers until only timed work remains.
-    fn rest(&mut self) {
-        while self.board.due().is_some_and(|due| due <= self.now) {
-            for batch in self.board.next(&self.state, self.now) {
+    fn reconcile_until_idle(&mut self) {
+        while self.reconciler.next_due().is_some_and(|due| due <= self.now) {
+            for batch in self.reconciler.next_batches(&self.state, self.now) {
                 // The leader applies the commands of its reconcilers in the same way.
-                let outcome = self.state.apply_unanswered(&batch.command);
+                let outcome = self.state.apply_without_objects(&batch.command);
                 self.follow(&outcome);
                 batch.into_events().for_each(|event| drop(black_box(event)));
             }
@@ -343,19 +359,19 @@ impl Leader {
             .filter_map(model::object::into::<Pod>);
         let waiting = pods.filter(|pod| pod.status.as_ref().is_none_or(|status| status.phase != "Running"));
         let reports: Vec<_> = waiting.map(|pod| report(&pod, "")).collect();
-        for pods in reports.chunks(REPORTED) {
+        for pods in reports.chunks(PODS_PER_STATUS_BATCH) {
             self.apply(Body::Status(StatusBatch {
                 pods: pods.to_vec(),
                 nodes: Vec::new(),
             }));
         }
         self.now += 1_000;
-        self.rest();
+        self.reconcile_until_idle();
     }
 
     /// Returns the cost of following a report and finding no work, without the cost of applying it.
-    fn report(&mut self) -> f64 {
-        let pods = self.state.list(Kind::Pod, None, None).take(50 * SINGLE);
+    fn measure_status_report(&mut self) -> f64 {
+        let pods = self.state.list(Kind::Pod, None, None).take(50 * SAMPLES);
         let pods: Vec<Pod> = pods.filter_map(model::object::into).collect();
         let mut changes = Vec::new();
         for pod in &pods {
@@ -370,22 +386,22 @@ impl Leader {
             changes.extend(outcome.changes);
         }
         assert_eq!(changes.len(), pods.len());
-        let began = processor_ms();
+        let began = thread_cpu_ms();
         for change in &changes {
-            self.board.follow(change);
+            self.reconciler.observe(change);
             assert!(
-                self.board.due().is_none_or(|due| due > self.now),
+                self.reconciler.next_due().is_none_or(|due| due > self.now),
                 "a reconcile became due"
             );
         }
-        (processor_ms() - began) * 1e3 / pods.len() as f64
+        (thread_cpu_ms() - began) * 1e3 / pods.len() as f64
     }
 
-    fn one_more(&mut self) -> f64 {
+    fn measure_scale_up(&mut self) -> f64 {
         self.put(DEPLOYMENT.object("single", 1, &[]));
-        self.rest();
-        let began = processor_ms();
-        for replicas in 2..SINGLE + 2 {
+        self.reconcile_until_idle();
+        let began = thread_cpu_ms();
+        for replicas in 2..SAMPLES + 2 {
             self.run(Op::Scale(Scale {
                 key: Some(Key {
                     kind: "Deployment".to_owned(),
@@ -395,9 +411,9 @@ impl Leader {
                 uid: String::new(),
                 replicas: replicas as i32,
             }));
-            self.rest();
+            self.reconcile_until_idle();
         }
-        (processor_ms() - began) * 1e3 / SINGLE as f64
+        (thread_cpu_ms() - began) * 1e3 / SAMPLES as f64
     }
 }
 

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use tests::cluster::run;
 use tests::registry::{self, Layout, Registry, succeed};
-use tests::{Cluster, ImageRoot, SetAtEnd, can_run, wait_for};
+use tests::{Cluster, ImageRoot, SetOnDrop, can_run, wait_for};
 
 const ROUNDS: usize = 5;
 /// The highest allowed ratio to the faster peer.
@@ -81,7 +81,7 @@ fn podman(directory: &Path) -> Command {
 }
 
 /// Times a command on a synced disk; with `neighbour`, while that file is being rewritten.
-fn seconds(command: &mut Command, neighbour: Option<&Path>) -> f64 {
+fn time_command(command: &mut Command, neighbour: Option<&Path>) -> f64 {
     nix::unistd::sync();
     let write = |path: &Path| {
         let mut dd = Command::new("dd");
@@ -95,7 +95,7 @@ fn seconds(command: &mut Command, neighbour: Option<&Path>) -> f64 {
     };
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        let _stop = SetAtEnd(&stop);
+        let _stop = SetOnDrop(&stop);
         if let Some(path) = neighbour {
             write(path);
             let stop = &stop;
@@ -130,7 +130,7 @@ fn main() -> ExitCode {
         return ExitCode::SUCCESS;
     }
     let cluster = Cluster::up_with(1, 1, &[]);
-    let (layout, registry) = (Layout::new(&cluster, "layout"), Registry::beside_nodes(&cluster));
+    let (layout, registry) = (Layout::new(&cluster, "layout"), Registry::on_host(&cluster));
     layout.add_layer(ImageRoot::new(&cluster, "base").path(), &["."]);
     for directory in LAYERS
         .into_iter()
@@ -156,7 +156,7 @@ fn main() -> ExitCode {
         "{{apiVersion: v1, kind: Pod, metadata: {{name: bench}}, spec: {{terminationGracePeriodSeconds: 0, \
          containers: [{{name: main, image: '{image}', command: [sleep, '3600']}}]}}}}"
     );
-    let pod = cluster.manifest("pod.yaml", &pod).display().to_string();
+    let pod = cluster.write_file("pod.yaml", &pod).display().to_string();
     // On the file system of the agent's store.
     let peers = tempfile::tempdir_in("/var/lib").expect("a directory for the peers");
     let containerd = Containerd::start(peers.path());
@@ -168,18 +168,18 @@ fn main() -> ExitCode {
     ] {
         let mut times: [Vec<f64>; 3] = Default::default();
         for _ in 0..ROUNDS {
-            times[0].push(seconds(
+            times[0].push(time_command(
                 &mut cluster.command(&["apply", "--wait", "-f", &pod]),
                 neighbour,
             ));
-            cluster.ok(&["delete", "pod/bench"]);
-            registry::empty_store(&cluster, "node-1");
-            times[1].push(seconds(
+            cluster.ctl_ok(&["delete", "pod/bench"]);
+            registry::clear_image_store(&cluster, "node-1");
+            times[1].push(time_command(
                 containerd.ctr().args(["images", "pull", "--plain-http", &image]),
                 neighbour,
             ));
             succeed(containerd.ctr().args(["images", "rm", "--sync", &image]));
-            times[2].push(seconds(
+            times[2].push(time_command(
                 podman(peers.path()).args(["pull", "-q", "--tls-verify=false", &image]),
                 neighbour,
             ));

@@ -1,4 +1,4 @@
-//! Compares Bulkhead's runtime with crun and runc, alternately: one `run` of `/bin/true` until it exits, `exec` into a running
+//! Compares Bulkhead's runtime with crun and runc, alternately: one `run` of `/bin/true` until it exits, `measure_exec` into a running
 //! container, and runs per second with one and with four at a time.
 //!
 //! Prints the medians, ratios and budgets for each configuration. A peer that refuses a configuration on this machine is skipped
@@ -89,20 +89,20 @@ fn main() {
     std::os::unix::fs::symlink("true", rootfs.join("bin/sleep")).expect("a link");
     let ours = machine::binaries().join("bulkhead-runtime");
     let runtimes = [ours, PathBuf::from("crun"), PathBuf::from("runc")];
-    without_hybrid();
-    let profile = profile();
+    hide_unified_hierarchy();
+    let profile = seccomp_profile();
     for configuration in CONFIGURATIONS {
         prepare(configuration, directory.path(), &profile);
         measure(configuration, directory.path(), &runtimes);
     }
-    exec(directory.path(), &runtimes);
+    measure_exec(directory.path(), &runtimes);
     for at_once in [1, 4] {
-        rate(at_once, directory.path(), &runtimes);
+        measure_rate(at_once, directory.path(), &runtimes);
     }
 }
 
 /// Returns podman's profile as a runtime receives it on this architecture, for a container with `CAPABILITIES`.
-fn profile() -> Value {
+fn seccomp_profile() -> Value {
     let text = std::fs::read(PROFILE).expect("podman's seccomp profile is installed");
     let whole: Value = serde_json::from_slice(&text).expect("JSON");
     let list = |value: &Value| -> Vec<String> {
@@ -137,7 +137,7 @@ fn profile() -> Value {
 }
 
 /// crun refuses a hybrid layout whose v2 hierarchy has a controller, so this hides that hierarchy.
-fn without_hybrid() {
+fn hide_unified_hierarchy() {
     let unified = Path::new("/sys/fs/cgroup/unified");
     if !unified.exists() {
         return;
@@ -171,43 +171,44 @@ fn measure(configuration: &Configuration, directory: &Path, runtimes: &[PathBuf]
     } else {
         BUDGET
     };
-    in_turns(configuration.name, budget, runtimes, |runtime| {
-        call(
+    compare_alternately(configuration.name, budget, runtimes, |runtime| {
+        time_runtime(
             runtime,
             directory,
-            &["run", "--bundle", &text(directory), "bench"],
+            &["run", "--bundle", &path_string(directory), "bench"],
         )
     });
 }
 
-/// Measures `exec` into one container of each runtime, with the fullest configuration.
-fn exec(directory: &Path, runtimes: &[PathBuf]) {
+/// Measures `measure_exec` into one container of each runtime, with the fullest configuration.
+fn measure_exec(directory: &Path, runtimes: &[PathBuf]) {
     let everything = CONFIGURATIONS.last().expect("there are some");
-    let config = config(everything, &profile(), &["/bin/sleep", "1000"]);
+    let config = config(everything, &seccomp_profile(), &["/bin/sleep", "1000"]);
     std::fs::write(directory.join("config.json"), config.to_string()).expect("a configuration");
     let id = |runtime: &Path| format!("exec-{}", runtime.file_name().unwrap_or_default().display());
     for runtime in runtimes {
-        let bundle = text(directory);
+        let bundle = path_string(directory);
         let run = ["run", "--detach", "--bundle", &bundle, &id(runtime)];
-        if let Err(why) = call(runtime, directory, &run) {
+        if let Err(why) = time_runtime(runtime, directory, &run) {
             println!("exec: {} is left out: {why}", runtime.display());
         }
     }
-    in_turns("exec", BUDGET_SECCOMP, runtimes, |runtime| {
-        call(runtime, directory, &["exec", &id(runtime), "/bin/true"])
+    compare_alternately("exec", BUDGET_SECCOMP, runtimes, |runtime| {
+        time_runtime(runtime, directory, &["exec", &id(runtime), "/bin/true"])
     });
     for runtime in runtimes {
         // A skipped runtime has no container, which a forced deletion accepts.
-        call(runtime, directory, &["delete", "--force", &id(runtime)]).expect("its container is deleted");
+        time_runtime(runtime, directory, &["delete", "--force", &id(runtime)])
+            .expect("its container is deleted");
     }
 }
 
 /// Measures runs per second at this concurrency, with the fullest configuration.
-fn rate(at_once: usize, directory: &Path, runtimes: &[PathBuf]) {
+fn measure_rate(at_once: usize, directory: &Path, runtimes: &[PathBuf]) {
     prepare(
         CONFIGURATIONS.last().expect("there are some"),
         directory,
-        &profile(),
+        &seccomp_profile(),
     );
     let mut rates: Vec<Vec<f64>> = vec![Vec::new(); runtimes.len()];
     for _ in 0..5 {
@@ -218,8 +219,12 @@ fn rate(at_once: usize, directory: &Path, runtimes: &[PathBuf]) {
                     scope.spawn(move || {
                         for life in 0..BATCH / at_once {
                             let id = format!("bench-{worker}-{life}");
-                            call(runtime, directory, &["run", "--bundle", &text(directory), &id])
-                                .expect("it ran before");
+                            time_runtime(
+                                runtime,
+                                directory,
+                                &["run", "--bundle", &path_string(directory), &id],
+                            )
+                            .expect("it ran before");
                         }
                     });
                 }
@@ -227,7 +232,7 @@ fn rate(at_once: usize, directory: &Path, runtimes: &[PathBuf]) {
             rates.push(BATCH as f64 / started.elapsed().as_secs_f64());
         }
     }
-    let medians: Vec<f64> = rates.into_iter().map(middle).collect();
+    let medians: Vec<f64> = rates.into_iter().map(median).collect();
     println!(
         "{at_once} at once              ours {:.0}/s, crun {:.0}/s, runc {:.0}/s; {:.2} of crun (budget {BUDGET_RATE} at \
          least), {:.2} of runc",
@@ -239,7 +244,12 @@ fn rate(at_once: usize, directory: &Path, runtimes: &[PathBuf]) {
     );
 }
 
-fn in_turns(name: &str, budget: f64, runtimes: &[PathBuf], once: impl Fn(&Path) -> Result<Duration, String>) {
+fn compare_alternately(
+    name: &str,
+    budget: f64,
+    runtimes: &[PathBuf],
+    once: impl Fn(&Path) -> Result<Duration, String>,
+) {
     let mut times: Vec<Vec<f64>> = vec![Vec::new(); runtimes.len()];
     let mut refused = vec![false; runtimes.len()];
     for round in 0..=ROUNDS {
@@ -258,7 +268,7 @@ fn in_turns(name: &str, budget: f64, runtimes: &[PathBuf], once: impl Fn(&Path) 
             }
         }
     }
-    let medians: Vec<f64> = times.into_iter().map(middle).collect();
+    let medians: Vec<f64> = times.into_iter().map(median).collect();
     println!(
         "{name:<24} ours {:.1} ms, crun {:.1} ms, runc {:.1} ms; {:.2} of crun (budget {budget}), {:.2} of runc",
         medians[0],
@@ -270,16 +280,16 @@ fn in_turns(name: &str, budget: f64, runtimes: &[PathBuf], once: impl Fn(&Path) 
 }
 
 /// Returns the median; NaN without values.
-fn middle(mut values: Vec<f64>) -> f64 {
+fn median(mut values: Vec<f64>) -> f64 {
     values.sort_by(f64::total_cmp);
     values.get(values.len() / 2).copied().unwrap_or(f64::NAN)
 }
 
-fn text(path: &Path) -> String {
+fn path_string(path: &Path) -> String {
     path.display().to_string()
 }
 
-fn call(runtime: &Path, directory: &Path, arguments: &[&str]) -> Result<Duration, String> {
+fn time_runtime(runtime: &Path, directory: &Path, arguments: &[&str]) -> Result<Duration, String> {
     let mut command = Command::new(runtime);
     command.arg("--root").arg(directory.join("state"));
     let started = Instant::now();

@@ -27,7 +27,7 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 const PODS: usize = 150_000;
 const NODES: usize = 5_000;
 /// Pods per ReplicaSet.
-const EACH: usize = 10_000;
+const PODS_PER_REPLICA_SET: usize = 10_000;
 /// Pods per command, as the leader proposes them.
 const BATCH: usize = 500;
 /// Pods per status batch.
@@ -39,7 +39,7 @@ const READ_BUDGET: Duration = Duration::from_secs(3);
 
 fn main() {
     let mut state = State::new();
-    carry_out(
+    apply_command(
         &mut state,
         Body::Settings(ClusterSettings {
             cluster_id: "scale".to_owned(),
@@ -51,7 +51,7 @@ fn main() {
         }),
     );
     // At lower schema levels, binding does not check the node's capacity.
-    carry_out(
+    apply_command(
         &mut state,
         Body::RaiseLevel(RaiseLevel {
             level: state::SCHEMA_LEVEL,
@@ -59,17 +59,17 @@ fn main() {
     );
     // The leader normally creates the ServiceAccount that every pod needs, and there is no leader here.
     put(&mut state, account());
-    let begin = processor_time();
+    let begin = thread_cpu_time();
     for number in 0..NODES {
         join(&mut state, number);
     }
-    let joined = processor_time() - begin;
-    let before = resident();
+    let joined = thread_cpu_time() - begin;
+    let before = resident_bytes();
     let mut costs = Costs::default();
-    for set in 0..PODS / EACH {
-        pods(&mut state, set, &mut costs);
+    for set in 0..PODS / PODS_PER_REPLICA_SET {
+        add_replica_set(&mut state, set, &mut costs);
     }
-    let a_pod = (resident() - before) / PODS as f64;
+    let a_pod = (resident_bytes() - before) / PODS as f64;
 
     let begin = Instant::now();
     let chunks: Vec<_> = state.encode().collect();
@@ -83,11 +83,11 @@ fn main() {
         "scale                  {PODS} pods on {NODES} nodes: {a_pod:.0} bytes per pod (budget {MEMORY_BUDGET}); applied in {:.1} us \
          per pod (create {:.1}, bind {:.1}, report {:.1}), {:.0} us per join; snapshot of {} MiB written in {:.1} s, read in {:.1} s \
          (budget {})",
-        a_piece(costs.create + costs.bind + costs.report, PODS),
-        a_piece(costs.create, PODS),
-        a_piece(costs.bind, PODS),
-        a_piece(costs.report, PODS),
-        a_piece(joined, NODES),
+        micros_per_item(costs.create + costs.bind + costs.report, PODS),
+        micros_per_item(costs.create, PODS),
+        micros_per_item(costs.bind, PODS),
+        micros_per_item(costs.report, PODS),
+        micros_per_item(joined, NODES),
         bytes >> 20,
         written.as_secs_f64(),
         took.as_secs_f64(),
@@ -104,19 +104,19 @@ struct Costs {
 }
 
 /// Returns the microseconds per item.
-fn a_piece(time: Duration, pieces: usize) -> f64 {
+fn micros_per_item(time: Duration, pieces: usize) -> f64 {
     time.as_secs_f64() * 1e6 / pieces as f64
 }
 
 /// Returns the CPU time of this thread.
-fn processor_time() -> Duration {
+fn thread_cpu_time() -> Duration {
     let text = fs::read_to_string("/proc/thread-self/schedstat").expect("procfs");
     let spent = text.split(' ').next().and_then(|nanos| nanos.parse().ok());
     Duration::from_nanos(spent.expect("nanoseconds come first"))
 }
 
 /// Returns the resident memory of this process, in bytes.
-fn resident() -> f64 {
+fn resident_bytes() -> f64 {
     let status = fs::read_to_string("/proc/self/status").expect("procfs");
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
     let kib: f64 = line
@@ -137,9 +137,9 @@ fn command(kind: Body) -> Command {
     }
 }
 
-fn carry_out(state: &mut State, kind: Body) {
+fn apply_command(state: &mut State, kind: Body) {
     let outcome = state.apply(&command(kind));
-    assert!(outcome.applied(), "{:?}", outcome.reply);
+    assert!(outcome.is_applied(), "{:?}", outcome.reply);
 }
 
 fn transaction(operations: impl IntoIterator<Item = Op>) -> Command {
@@ -155,7 +155,7 @@ fn transaction(operations: impl IntoIterator<Item = Op>) -> Command {
 fn put(state: &mut State, object: object::Object) {
     let object = Some(Object { object: Some(object) });
     let outcome = state.apply(&transaction([Op::Put(Box::new(Put { object }))]));
-    assert!(outcome.applied(), "{:?}", outcome.reply);
+    assert!(outcome.is_applied(), "{:?}", outcome.reply);
 }
 
 fn meta(name: String) -> ObjectMeta {
@@ -184,7 +184,7 @@ fn join(state: &mut State, number: usize) {
         status,
         ..Default::default()
     };
-    carry_out(
+    apply_command(
         state,
         Body::NodeJoin(NodeJoin {
             node: Some(node(None)),
@@ -192,11 +192,11 @@ fn join(state: &mut State, number: usize) {
     );
     let status = NodeStatus {
         allocatable: [("cpu", "32"), ("memory", "128Gi"), ("pods", "110")]
-            .map(amount)
+            .map(quantity_entry)
             .into(),
         ..Default::default()
     };
-    carry_out(
+    apply_command(
         state,
         Body::Status(StatusBatch {
             pods: Vec::new(),
@@ -220,10 +220,10 @@ fn join(state: &mut State, number: usize) {
         remove_conditions: Vec::new(),
     };
     let outcome = state.apply(&transaction([Op::SetStatus(Box::new(set))]));
-    assert!(outcome.applied(), "{:?}", outcome.reply);
+    assert!(outcome.is_applied(), "{:?}", outcome.reply);
 }
 
-fn amount((name, text): (&str, &str)) -> (String, Quantity) {
+fn quantity_entry((name, text): (&str, &str)) -> (String, Quantity) {
     (
         name.to_owned(),
         Quantity {
@@ -237,13 +237,13 @@ fn node_name(number: usize) -> String {
 }
 
 /// Adds a ReplicaSet and its running pods.
-fn pods(state: &mut State, set: usize, costs: &mut Costs) {
+fn add_replica_set(state: &mut State, set: usize, costs: &mut Costs) {
     let labels = [("app".to_owned(), format!("app-{set}"))];
     let name = format!("app-{set}-5d4f8c7b9");
     let owner = ReplicaSet {
         metadata: Some(meta(name.clone())),
         spec: Some(ReplicaSetSpec {
-            replicas: Some(EACH as i32),
+            replicas: Some(PODS_PER_REPLICA_SET as i32),
             template: Some(PodTemplateSpec::from(PodTemplate {
                 metadata: Some(ObjectMeta {
                     labels: labels.into(),
@@ -254,7 +254,7 @@ fn pods(state: &mut State, set: usize, costs: &mut Costs) {
                         name: "main".to_owned(),
                         image: "registry.example/app:1".to_owned(),
                         resources: Some(ResourceRequirements {
-                            requests: [("cpu", "100m"), ("memory", "128Mi")].map(amount).into(),
+                            requests: [("cpu", "100m"), ("memory", "128Mi")].map(quantity_entry).into(),
                             ..Default::default()
                         }),
                         ..Default::default()
@@ -269,7 +269,7 @@ fn pods(state: &mut State, set: usize, costs: &mut Costs) {
     };
     let uid = format!("{name:0>36}");
     put(state, object::Object::ReplicaSet(Box::new(owner)));
-    let named: Vec<NewPod> = (0..EACH)
+    let named: Vec<NewPod> = (0..PODS_PER_REPLICA_SET)
         .map(|number| {
             let name = format!("{name}-{number:05}");
             NewPod {
@@ -291,7 +291,7 @@ fn pods(state: &mut State, set: usize, costs: &mut Costs) {
             transaction([Op::CreatePods(Box::new(create))])
         })
         .collect();
-    let place = |number: usize| node_name((set * EACH + number) % NODES);
+    let place = |number: usize| node_name((set * PODS_PER_REPLICA_SET + number) % NODES);
     let binds: Vec<Op> = named
         .iter()
         .enumerate()
@@ -313,7 +313,7 @@ fn pods(state: &mut State, set: usize, costs: &mut Costs) {
         .map(|(number, pod)| PodStatusUpdate {
             uid: pod.uid.clone(),
             node: place(number),
-            status: Some(running(number)),
+            status: Some(running_status(number)),
             gone: false,
         })
         .collect();
@@ -326,18 +326,18 @@ fn pods(state: &mut State, set: usize, costs: &mut Costs) {
             }))
         })
         .collect();
-    costs.create += cost(state, &creates);
-    costs.bind += cost(state, &binds);
-    costs.report += cost(state, &reports);
+    costs.create += time_commands(state, &creates);
+    costs.bind += time_commands(state, &binds);
+    costs.report += time_commands(state, &reports);
 }
 
-fn cost(state: &mut State, commands: &[Command]) -> Duration {
-    let begin = processor_time();
+fn time_commands(state: &mut State, commands: &[Command]) -> Duration {
+    let begin = thread_cpu_time();
     for command in commands {
         let outcome = state.apply(command);
-        assert!(outcome.applied(), "{:?}", outcome.reply);
+        assert!(outcome.is_applied(), "{:?}", outcome.reply);
     }
-    processor_time() - begin
+    thread_cpu_time() - begin
 }
 
 fn key(kind: &str, name: &str) -> Key {
@@ -348,7 +348,7 @@ fn key(kind: &str, name: &str) -> Key {
     }
 }
 
-fn running(number: usize) -> PodStatus {
+fn running_status(number: usize) -> PodStatus {
     let since = Timestamp {
         seconds: 1_700_000_001,
         nanos: 0,

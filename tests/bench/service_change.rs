@@ -48,7 +48,7 @@ fn main() -> ExitCode {
     let small = large / 10;
     let cluster = Cluster::up(1, 1);
     cluster.apply(PODS);
-    cluster.all_ready("app=web", 10, LIMIT);
+    cluster.wait_all_ready("app=web", 10, LIMIT);
     let node =
         File::open(format!("/proc/{}/ns/net", cluster.process("node-1").pid)).expect("the node's network");
     let mut bench = Bench {

@@ -14,17 +14,17 @@ const NODES: [&str; 3] = ["10.89.0.11:30080", "10.89.0.12:30080", "10.89.0.13:30
 const CHANGES: usize = 41;
 const NAMES: usize = 10_000;
 /// Services of one apply.
-const APPLIED: usize = 1_000;
-const QUESTIONS: usize = 200_000;
+const SERVICES_PER_APPLY: usize = 1_000;
+const QUERIES: usize = 200_000;
 /// The number of queries in flight.
 const WINDOW: usize = 32;
 const LIMIT: Duration = Duration::from_secs(60);
 
-const KNOWN_BUDGET_MS: f64 = 100.0;
-const ANSWER_BUDGET_US: f64 = 15.0;
+const PROPAGATION_BUDGET_MS: f64 = 100.0;
+const QUERY_BUDGET_US: f64 = 15.0;
 
 /// A Service whose endpoint is a port of the machine that hosts the nodes.
-const MOVING: &str = "
+const CHANGING_SERVICE: &str = "
 apiVersion: v1
 kind: Service
 metadata: {name: moving}
@@ -43,28 +43,28 @@ fn main() -> ExitCode {
         return ExitCode::SUCCESS;
     }
     let cluster = Cluster::up_with(3, 3, &[]);
-    for first in (0..NAMES).step_by(APPLIED) {
+    for first in (0..NAMES).step_by(SERVICES_PER_APPLY) {
         let service = |number| {
             format!(
                 "{{apiVersion: v1, kind: Service, metadata: {{name: s{number}}}, spec: {{ports: [{{port: 80}}]}}}}"
             )
         };
         cluster.apply(
-            &(first..first + APPLIED)
+            &(first..first + SERVICES_PER_APPLY)
                 .map(service)
                 .collect::<Vec<_>>()
                 .join("\n---\n"),
         );
     }
-    let (median, longest) = until_known(&cluster);
+    let (median, longest) = measure_propagation(&cluster);
     println!(
-        "services               from `ctl apply` until three nodes route to the new endpoint: {median:.0} ms, at most {longest:.0} (budget {KNOWN_BUDGET_MS})"
+        "services               from `ctl apply` until three nodes route to the new endpoint: {median:.0} ms, at most {longest:.0} (budget {PROPAGATION_BUDGET_MS})"
     );
-    let (ours, theirs) = answers(&cluster);
+    let (ours, theirs) = measure_dns(&cluster);
     println!(
-        "services               CPU time per DNS query: {ours:.1} us (budget {ANSWER_BUDGET_US}); dnsmasq {theirs:.1}"
+        "services               CPU time per DNS query: {ours:.1} us (budget {QUERY_BUDGET_US}); dnsmasq {theirs:.1}"
     );
-    if median <= KNOWN_BUDGET_MS && ours <= ANSWER_BUDGET_US {
+    if median <= PROPAGATION_BUDGET_MS && ours <= QUERY_BUDGET_US {
         ExitCode::SUCCESS
     } else {
         ExitCode::FAILURE
@@ -72,7 +72,7 @@ fn main() -> ExitCode {
 }
 
 /// Returns the median and the maximum time until all nodes route to a changed endpoint, in milliseconds.
-fn until_known(cluster: &Cluster) -> (f64, f64) {
+fn measure_propagation(cluster: &Cluster) -> (f64, f64) {
     let ports = [0, 1].map(|side: u8| {
         let listener = TcpListener::bind("10.89.0.1:0").expect("a port");
         let port = listener.local_addr().expect("its number").port();
@@ -84,7 +84,7 @@ fn until_known(cluster: &Cluster) -> (f64, f64) {
         });
         port
     });
-    let leads_to = |node: &str| {
+    let backend_of = |node: &str| {
         let node: SocketAddr = node.parse().ok()?;
         let mut side = [0];
         let mut stream = TcpStream::connect_timeout(&node, Duration::from_millis(100)).ok()?;
@@ -92,9 +92,9 @@ fn until_known(cluster: &Cluster) -> (f64, f64) {
     };
     let change = |turn: usize| {
         let began = Instant::now();
-        cluster.apply(&MOVING.replace("PORT", &ports[turn % 2].to_string()));
+        cluster.apply(&CHANGING_SERVICE.replace("PORT", &ports[turn % 2].to_string()));
         for node in NODES {
-            while leads_to(node) != Some(turn % 2) {
+            while backend_of(node) != Some(turn % 2) {
                 assert!(began.elapsed() < LIMIT, "{node} does not apply the change");
             }
         }
@@ -107,7 +107,7 @@ fn until_known(cluster: &Cluster) -> (f64, f64) {
 }
 
 /// Returns the CPU time per query of the first node's DNS process and of dnsmasq, in microseconds.
-fn answers(cluster: &Cluster) -> (f64, f64) {
+fn measure_dns(cluster: &Cluster) -> (f64, f64) {
     let agent = cluster.process("node-1").pid;
     let directory = format!("/{}/node-1/", cluster.name);
     let is_dns = |pid: &i32| matches!(&kernel::command_line(*pid)[..], [_, verb, path] if verb == "dns" && path.contains(&directory));
@@ -122,11 +122,11 @@ fn answers(cluster: &Cluster) -> (f64, f64) {
             number % 250
         )
     };
-    let hosts = cluster.manifest("hosts", &(0..NAMES).map(host).collect::<String>());
+    let hosts = cluster.write_file("hosts", &(0..NAMES).map(host).collect::<String>());
     let inside = move || {
         let node = File::open(format!("/proc/{agent}/ns/net")).expect("the node's network");
         nix::sched::setns(node, CloneFlags::CLONE_NEWNET).expect("the node's network");
-        let ours = cost(server, "10.96.0.10:53");
+        let ours = cpu_us_per_query(server, "10.96.0.10:53");
         let mut dnsmasq = Command::new("dnsmasq")
             .args([
                 "--keep-in-foreground",
@@ -145,14 +145,14 @@ fn answers(cluster: &Cluster) -> (f64, f64) {
             .spawn()
             .expect("dnsmasq");
         let pid = dnsmasq.id().cast_signed();
-        let theirs = std::panic::catch_unwind(|| cost(pid, "127.0.0.1:5353"));
+        let theirs = std::panic::catch_unwind(|| cpu_us_per_query(pid, "127.0.0.1:5353"));
         dnsmasq.kill().and_then(|()| dnsmasq.wait()).expect("it runs");
         (ours, theirs.expect("dnsmasq answers"))
     };
     std::thread::spawn(inside).join().expect("both answer")
 }
 
-fn cost(pid: i32, server: &str) -> f64 {
+fn cpu_us_per_query(pid: i32, server: &str) -> f64 {
     let socket = UdpSocket::bind("0.0.0.0:0").expect("a socket");
     socket.connect(server).expect("a route");
     socket
@@ -166,20 +166,22 @@ fn cost(pid: i32, server: &str) -> f64 {
             .is_ok_and(|bytes| bytes > 8 && answer[7] == 1)
     };
     wait_for("a first answer", LIMIT, || {
-        (socket.send(&question(NAMES - 1)).is_ok() && is_answered()).then_some(())
+        (socket.send(&dns_query(NAMES - 1)).is_ok() && is_answered()).then_some(())
     });
-    let before = kernel::processor_time(pid);
-    for number in 0..QUESTIONS + WINDOW {
-        if number < QUESTIONS {
-            socket.send(&question(number % NAMES)).expect("space for a query");
+    let before = kernel::cpu_time(pid);
+    for number in 0..QUERIES + WINDOW {
+        if number < QUERIES {
+            socket
+                .send(&dns_query(number % NAMES))
+                .expect("space for a query");
         }
         assert!(number < WINDOW || is_answered(), "{server} did not answer");
     }
-    (kernel::processor_time(pid) - before).as_secs_f64() * 1e6 / QUESTIONS as f64
+    (kernel::cpu_time(pid) - before).as_secs_f64() * 1e6 / QUERIES as f64
 }
 
 /// Builds an A query for a Service (RFC 1035, section 4.1).
-fn question(number: usize) -> Vec<u8> {
+fn dns_query(number: usize) -> Vec<u8> {
     let mut bytes = vec![0, 1, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     for label in [
         format!("s{number}").as_str(),

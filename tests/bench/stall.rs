@@ -26,8 +26,8 @@ const BATCH: usize = 20;
 /// The number of snapshots to wait for. A snapshot is taken every 20,000 log entries, and each write is one entry.
 const SNAPSHOTS: usize = 1;
 /// The polling interval for a snapshot in progress. A shorter snapshot can be missed.
-const LOOK: Duration = Duration::from_millis(2);
-const PATIENCE: Duration = Duration::from_secs(600);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+const TIMEOUT: Duration = Duration::from_secs(600);
 /// The budget for a write during a snapshot.
 const BUDGET_MS: f64 = 50.0;
 
@@ -42,7 +42,7 @@ impl Span {
         self.to.duration_since(self.from).as_secs_f64() * 1e3
     }
 
-    fn meets(self, other: Span) -> bool {
+    fn overlaps(self, other: Span) -> bool {
         self.from < other.to && other.from < self.to
     }
 }
@@ -52,27 +52,27 @@ fn main() -> anyhow::Result<()> {
         return Ok(());
     }
     let cluster = Cluster::up(1, 1);
-    let access = Access::of(&cluster);
+    let access = Access::for_admin(&cluster);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
     let mut api = runtime.block_on(async { access.channel(0).map(ApiClient::new) })?;
-    runtime.block_on(fill(&mut api))?;
+    runtime.block_on(create_config_maps(&mut api))?;
 
     let arguments = kernel::command_line(cluster.process("controller-1").pid);
     let data = arguments.iter().skip_while(|word| *word != "--data-dir").nth(1);
     let data = Path::new(data.context("the controller has no --data-dir")?);
     let directory = data.join("snapshots");
     ensure!(
-        !making(&directory)?,
+        !is_snapshot_in_progress(&directory)?,
         "a snapshot is in progress before the first write"
     );
     let (snapshots, over) = (Mutex::new(Vec::new()), AtomicBool::new(false));
     let writes = thread::scope(|scope| {
-        let looking = scope.spawn(|| {
+        let poller = scope.spawn(|| {
             let mut since = None;
             while !over.load(Ordering::Relaxed) {
-                match (making(&directory)?, since) {
+                match (is_snapshot_in_progress(&directory)?, since) {
                     (true, None) => since = Some(Instant::now()),
                     (false, Some(from)) => {
                         let to = Instant::now();
@@ -84,21 +84,21 @@ fn main() -> anyhow::Result<()> {
                     }
                     _ => {}
                 }
-                thread::sleep(LOOK);
+                thread::sleep(POLL_INTERVAL);
             }
             anyhow::Ok(())
         });
-        let made = || snapshots.lock().expect("the lock is not poisoned").len();
-        let writes = runtime.block_on(write_until(&mut api, || made() >= SNAPSHOTS));
+        let snapshot_count = || snapshots.lock().expect("the lock is not poisoned").len();
+        let writes = runtime.block_on(write_until(&mut api, || snapshot_count() >= SNAPSHOTS));
         over.store(true, Ordering::Relaxed);
-        looking.join().expect("it does not panic")?;
+        poller.join().expect("it does not panic")?;
         writes
     })?;
 
     let snapshots = snapshots.into_inner()?;
     let (during, quiet): (Vec<Span>, Vec<Span>) = writes
         .into_iter()
-        .partition(|write| snapshots.iter().any(|snapshot| snapshot.meets(*write)));
+        .partition(|write| snapshots.iter().any(|snapshot| snapshot.overlaps(*write)));
     let longest = slowest(&snapshots);
     println!(
         "snapshot               {} of {} MiB, the longest {longest:.0} ms: {} writes meanwhile, {:.1} ms in the median, {:.1} \
@@ -115,7 +115,7 @@ fn main() -> anyhow::Result<()> {
 }
 
 /// Returns whether a snapshot is in progress. Its file has a temporary name until it is complete.
-fn making(directory: &Path) -> anyhow::Result<bool> {
+fn is_snapshot_in_progress(directory: &Path) -> anyhow::Result<bool> {
     for file in fs::read_dir(directory)? {
         if file?.file_name().to_string_lossy().ends_with(".snapshot.tmp") {
             return Ok(true);
@@ -134,7 +134,7 @@ fn median(spans: &[Span]) -> f64 {
     all.get(all.len() / 2).copied().unwrap_or(f64::NAN)
 }
 
-async fn fill(api: &mut ApiClient<Channel>) -> anyhow::Result<()> {
+async fn create_config_maps(api: &mut ApiClient<Channel>) -> anyhow::Result<()> {
     for batch in 0..OBJECTS / BATCH {
         let names = (0..BATCH).map(|number| format!("large-{}", batch * BATCH + number));
         apply(api, names, &"x".repeat(BYTES)).await?;
@@ -147,7 +147,7 @@ async fn write_until(api: &mut ApiClient<Channel>, done: impl Fn() -> bool) -> a
     let mut writes = Vec::new();
     while !done() {
         ensure!(
-            begin.elapsed() < PATIENCE,
+            begin.elapsed() < TIMEOUT,
             "no snapshot after {} writes",
             writes.len()
         );

@@ -17,9 +17,10 @@ use std::time::{Duration, Instant};
 use nix::libc;
 use runtime::cgroup::{Cgroup, Layout};
 use runtime::monitor::client::Client;
-use runtime::monitor::{ALLOCATOR, READY, SECCOMP_CACHE, SPEC, spare};
+use runtime::monitor::{ALLOCATOR_ENV, READY, SECCOMP_CACHE_ENV, SPEC_FILE, spare};
 use runtime::spec::{
-    CgroupSpec, ContainerSpec, IdRange, LogSpec, PidShare, Rootfs, SandboxSpec, Share, WarmSpec,
+    CgroupSpec, ContainerSpec, IdRange, LogSpec, NamespaceMode, PidNamespaceMode, Rootfs, SandboxSpec,
+    WarmSpec,
 };
 use serde_json::json;
 use sys::mount::{self, FsContext};
@@ -36,9 +37,9 @@ const IDS: IdRange = IdRange {
     count: 65_536,
 };
 /// The pause before every start. The kernel destroys the previous namespaces in the background, and the spare needs time to prepare.
-const QUIET: Duration = Duration::from_millis(60);
+const SETTLE_TIME: Duration = Duration::from_millis(60);
 /// The time limit after which the processes of a stuck pod are terminated.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 fn main() {
     if !nix::unistd::geteuid().is_root() {
@@ -54,21 +55,21 @@ fn main() {
         fs::create_dir_all(image.join(path)).expect("a directory");
     }
     fs::copy("/usr/bin/busybox", image.join("bin/sleep")).expect("busybox-static is installed");
-    let bare_plan = Bare::new(&image);
+    let bare_plan = Baseline::new(&image);
     // A node also has one cgroup above all its pods.
-    let top = Top::new();
+    let top = ParentCgroup::new();
     let mut times = <[Vec<Duration>; 4]>::default();
     for round in 0..=ROUNDS {
         let pod = |kind| pod(run.path(), directory.path(), &image, &top.0, kind, round);
         let ((warm, further), (cold, _)) = (pod(Kind::Warm), pod(Kind::Cold));
-        std::thread::sleep(QUIET);
-        let bare = bare_plan.once().expect("a bare clone3");
+        std::thread::sleep(SETTLE_TIME);
+        let bare = bare_plan.time_start().expect("a bare clone3");
         // The first round warms the caches.
         for (all, one) in times.iter_mut().zip([bare, warm, cold, further]) {
             all.extend((round > 0).then_some(one));
         }
     }
-    let [bare, warm, cold, further] = times.map(middle);
+    let [bare, warm, cold, further] = times.map(median_ms);
     println!(
         "start                    bare clone3 {bare:.1} ms; pod and container {warm:.1} ms, {:.2} of it (budget {BUDGET}); \
          without a spare {cold:.1} ms, {:.2}; container in a pod {further:.1} ms, {:.2}",
@@ -86,9 +87,9 @@ enum Kind {
 }
 
 /// The parent cgroup of the pods, which is removed on drop.
-struct Top(Cgroup);
+struct ParentCgroup(Cgroup);
 
-impl Top {
+impl ParentCgroup {
     fn new() -> Self {
         let spec = CgroupSpec {
             path: format!("/bulkhead-bench-{}", std::process::id()).into(),
@@ -98,36 +99,36 @@ impl Top {
     }
 }
 
-impl Drop for Top {
+impl Drop for ParentCgroup {
     fn drop(&mut self) {
-        if let Err(error) = self.0.end(PATIENCE) {
+        if let Err(error) = self.0.kill_and_remove(TIMEOUT) {
             eprintln!("start: {error}");
         }
     }
 }
 
-fn middle(mut times: Vec<Duration>) -> f64 {
+fn median_ms(mut times: Vec<Duration>) -> f64 {
     times.sort();
     times[times.len() / 2].as_secs_f64() * 1000.0
 }
 
 /// The inputs of a baseline start, prepared in advance.
-struct Bare {
+struct Baseline {
     image: CString,
     arguments: CStrings,
     environment: CStrings,
 }
 
-impl Bare {
-    fn new(image: &Path) -> Bare {
-        Bare {
+impl Baseline {
+    fn new(image: &Path) -> Baseline {
+        Baseline {
             image: CString::new(image.as_os_str().as_encoded_bytes()).expect("no NUL"),
             arguments: CStrings::new(vec![c"sleep".into(), c"1000".into()]),
             environment: CStrings::new(Vec::new()),
         }
     }
 
-    fn once(&self) -> io::Result<Duration> {
+    fn time_start(&self) -> io::Result<Duration> {
         let started = Instant::now();
         let (ours, theirs) = socket::seqpacket_pair()?;
         let flags = libc::CLONE_NEWUSER
@@ -157,7 +158,7 @@ impl Bare {
         process::kill(pid, libc::SIGKILL)?;
         let ended = process::wait_pid(pid)?;
         match (told, ended) {
-            (0, process::Ended::Signaled(libc::SIGKILL)) => Ok(took),
+            (0, process::Termination::Signaled(libc::SIGKILL)) => Ok(took),
             _ => Err(io::Error::other(format!("the bare child ended early: {ended:?}"))),
         }
     }
@@ -167,7 +168,7 @@ impl Bare {
         cred::setgid(0)?;
         cred::setuid(0)?;
         mount::mount(None, c"/", None, libc::MS_REC | libc::MS_PRIVATE, None)?;
-        let root = mount::clone_tree(path::here(), &self.image, false)?;
+        let root = mount::clone_tree(path::cwd(), &self.image, false)?;
         mount::attach_at(root.as_fd(), &self.image)?;
         for (kind, place) in [(c"proc", c"proc"), (c"tmpfs", c"dev"), (c"sysfs", c"sys")] {
             let tree = FsContext::open(kind)?.mount(0)?;
@@ -175,7 +176,7 @@ impl Bare {
             mount::attach(tree.as_fd(), target.as_fd())?;
         }
         path::fchdir(root.as_fd())?;
-        mount::pivot_here()?;
+        mount::pivot_root_to_cwd()?;
         mount::detach(c".")?;
         Err(process::execve(c"/bin/sleep", &self.arguments, &self.environment))
     }
@@ -195,19 +196,19 @@ fn pod(
     let first = container(&home, image, top, "first");
     let second = container(&home, image, top, "second");
     let spare = (kind == Kind::Warm).then(|| {
-        above.make_ahead().expect("groups");
+        above.precreate_children().expect("groups");
         let spec = WarmSpec {
             users: IDS,
             sysctls: Default::default(),
         };
         let spec = serde_json::to_string(&spec).expect("JSON");
-        Monitor::start(run, [spare::VERB.as_ref(), run.as_ref(), spec.as_ref()])
+        Monitor::start(run, [spare::SUBCOMMAND.as_ref(), run.as_ref(), spec.as_ref()])
     });
-    std::thread::sleep(QUIET);
+    std::thread::sleep(SETTLE_TIME);
     let started = Instant::now();
     fs::create_dir(&monitor_home).expect("a directory");
     let text = serde_json::to_vec(&sandbox(top)).expect("JSON");
-    fs::write(monitor_home.join(SPEC), text).expect("the specification");
+    fs::write(monitor_home.join(SPEC_FILE), text).expect("the specification");
     let mut monitor = match spare {
         Some(mut spare) => {
             let mut input = spare.0.stdin.take().expect("a pipe");
@@ -229,7 +230,7 @@ fn pod(
         client.kill(id).expect("it runs");
     }
     client.shutdown().expect("the monitor ends");
-    monitor.end();
+    monitor.wait_for_exit();
     (pod, container)
 }
 
@@ -238,9 +239,9 @@ fn sandbox(top: &Path) -> SandboxSpec {
         id: "bench".into(),
         hostname: Some("bench".into()),
         users: Some(IDS),
-        network: Share::Pod,
-        ipc: Share::Pod,
-        pid: PidShare::Container,
+        network: NamespaceMode::Pod,
+        ipc: NamespaceMode::Pod,
+        pid: PidNamespaceMode::Container,
         cgroup: CgroupSpec {
             path: top.join("pod"),
             resources: Default::default(),
@@ -263,8 +264,8 @@ impl Monitor {
         Command::new(program)
             .args(words)
             .env_clear()
-            .env(SECCOMP_CACHE, run.join("cache"))
-            .envs([ALLOCATOR])
+            .env(SECCOMP_CACHE_ENV, run.join("cache"))
+            .envs([ALLOCATOR_ENV])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
@@ -272,7 +273,7 @@ impl Monitor {
             .expect("the monitor")
     }
 
-    fn end(&mut self) {
+    fn wait_for_exit(&mut self) {
         let status = self.0.wait().expect("our child");
         assert!(status.success(), "the monitor: {status}");
     }
@@ -293,7 +294,7 @@ fn container(home: &Path, image: &Path, top: &Path, id: &str) -> ContainerSpec {
     for path in ["upper", "work", "log"] {
         fs::create_dir_all(base.join(path)).expect("a directory");
     }
-    let mut config = runtime::defaults::spec_with(None);
+    let mut config = runtime::defaults::spec_with_seccomp(None);
     let mut process = config.process().clone().unwrap_or_default();
     process.set_args(Some(vec!["/bin/sleep".into(), "1000".into()]));
     process.set_cwd("/".into());

@@ -19,7 +19,7 @@ const REPLICAS: usize = 100;
 const ROUNDS: usize = 3;
 /// The largest allowed fraction of Docker's time.
 const BUDGET: f64 = 0.3;
-const PATIENCE: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(300);
 /// The polling interval for Docker. Each poll starts a process, which competes with Docker for CPU.
 const POLL: Duration = Duration::from_millis(250);
 /// Debian's client. Another one may come first on PATH.
@@ -33,8 +33,8 @@ fn main() -> anyhow::Result<ExitCode> {
     let swarm = Swarm::new(&cluster.directory().join("hello-image"))?;
     let (mut ours, mut theirs) = (Vec::new(), Vec::new());
     for _ in 0..ROUNDS {
-        ours.push(apply(&cluster).as_secs_f64());
-        theirs.push(swarm.create()?.as_secs_f64());
+        ours.push(time_apply(&cluster).as_secs_f64());
+        theirs.push(swarm.time_service_create()?.as_secs_f64());
     }
     let [ours, theirs] = [ours, theirs].map(|mut times| {
         times.sort_by(f64::total_cmp);
@@ -62,25 +62,25 @@ fn main() -> anyhow::Result<ExitCode> {
     })
 }
 
-fn apply(cluster: &Cluster) -> Duration {
+fn time_apply(cluster: &Cluster) -> Duration {
     let text = format!(
         "{{apiVersion: apps/v1, kind: Deployment, metadata: {{name: bench}}, spec: {{replicas: {REPLICAS}, \
          selector: {{matchLabels: {{app: bench}}}}, template: {{metadata: {{labels: {{app: bench}}}}, spec: {{\
          terminationGracePeriodSeconds: 0, containers: [{{name: main, image: 'hello:1', command: [sleep, '3600']}}]}}}}}}}}"
     );
-    let path = cluster.manifest("bench.yaml", &text).display().to_string();
+    let path = cluster.write_file("bench.yaml", &text).display().to_string();
     let began = Instant::now();
-    cluster.ok(&["apply", "--wait", "-f", &path]);
+    cluster.ctl_ok(&["apply", "--wait", "-f", &path]);
     let took = began.elapsed();
     let pods = cluster.list("pods", "app=bench");
     assert_eq!(
         pods.iter().filter(|pod| tests::cluster::is_ready(pod)).count(),
         REPLICAS
     );
-    let groups: Vec<_> = pods.iter().map(|pod| cluster.pod_group(pod, "pids")).collect();
-    cluster.ok(&["delete", "deployment/bench"]);
+    let groups: Vec<_> = pods.iter().map(|pod| cluster.pod_cgroup(pod, "pids")).collect();
+    cluster.ctl_ok(&["delete", "deployment/bench"]);
     // Without a grace period, pods are deleted from the API before the node has removed them.
-    wait_for("the end of the pods", PATIENCE, || {
+    wait_for("the end of the pods", TIMEOUT, || {
         groups.iter().all(|group| !group.exists()).then_some(())
     });
     took
@@ -149,13 +149,13 @@ impl Swarm {
             .arg(".")
             .status()?;
         ensure!(packed.success(), "tar: {packed}");
-        swarm.until("it answers", |swarm| Ok(swarm.call(&["version"]).is_ok()))?;
-        swarm.image = swarm.call(&["import", &archive.display().to_string()])?;
-        swarm.call(&["swarm", "init", "--advertise-addr", "127.0.0.1"])?;
+        swarm.wait_until("it answers", |swarm| Ok(swarm.docker(&["version"]).is_ok()))?;
+        swarm.image = swarm.docker(&["import", &archive.display().to_string()])?;
+        swarm.docker(&["swarm", "init", "--advertise-addr", "127.0.0.1"])?;
         Ok(swarm)
     }
 
-    fn create(&self) -> anyhow::Result<Duration> {
+    fn time_service_create(&self) -> anyhow::Result<Duration> {
         let (replicas, all) = (REPLICAS.to_string(), format!("{REPLICAS}/{REPLICAS}"));
         let create = [
             "service",
@@ -175,19 +175,19 @@ impl Swarm {
             "3600",
         ];
         let began = Instant::now();
-        self.call(&[&create[..], &what].concat())?;
-        self.until("all tasks run", |swarm| {
-            Ok(swarm.call(&["service", "ls", "--format", "{{.Replicas}}"])? == all)
+        self.docker(&[&create[..], &what].concat())?;
+        self.wait_until("all tasks run", |swarm| {
+            Ok(swarm.docker(&["service", "ls", "--format", "{{.Replicas}}"])? == all)
         })?;
         let took = began.elapsed();
-        self.call(&["service", "rm", "bench"])?;
-        self.until("all containers are gone", |swarm| {
-            Ok(swarm.call(&["ps", "-aq"])?.is_empty())
+        self.docker(&["service", "rm", "bench"])?;
+        self.wait_until("all containers are gone", |swarm| {
+            Ok(swarm.docker(&["ps", "-aq"])?.is_empty())
         })?;
         Ok(took)
     }
 
-    fn call(&self, words: &[&str]) -> anyhow::Result<String> {
+    fn docker(&self, words: &[&str]) -> anyhow::Result<String> {
         let host = format!("unix://{}", self.directory.path().join("socket").display());
         let mut client = Command::new(CLIENT);
         client
@@ -195,15 +195,15 @@ impl Swarm {
             .args(words)
             .env("HOME", self.directory.path());
         let output = client.output().context(CLIENT)?;
-        let said = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "docker {}: {said}", words.join(" "));
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success(), "docker {}: {stderr}", words.join(" "));
         Ok(String::from_utf8(output.stdout)?.trim().to_owned())
     }
 
-    fn until(&self, what: &str, holds: impl Fn(&Self) -> anyhow::Result<bool>) -> anyhow::Result<()> {
+    fn wait_until(&self, what: &str, holds: impl Fn(&Self) -> anyhow::Result<bool>) -> anyhow::Result<()> {
         let began = Instant::now();
         while !holds(self)? {
-            if began.elapsed() > PATIENCE {
+            if began.elapsed() > TIMEOUT {
                 let log = fs::read_to_string(self.directory.path().join("log"))?;
                 let last: Vec<&str> = log.lines().rev().take(20).collect();
                 anyhow::bail!(
@@ -216,7 +216,7 @@ impl Swarm {
         Ok(())
     }
 
-    fn end(&mut self) -> anyhow::Result<()> {
+    fn shut_down(&mut self) -> anyhow::Result<()> {
         let unshare = self.unshare.id();
         let children = fs::read_to_string(format!("/proc/{unshare}/task/{unshare}/children"))?;
         for pid in children.split_whitespace() {
@@ -224,8 +224,8 @@ impl Swarm {
         }
         // Pid 1 of the namespace is reaped only after all its other processes.
         self.unshare.wait()?;
-        for (_, root) in kernel::hierarchies() {
-            let groups = kernel::groups_below(&root.join(&self.parent));
+        for (_, root) in kernel::cgroup_hierarchies() {
+            let groups = kernel::cgroups_below(&root.join(&self.parent));
             for group in groups.iter().rev().filter(|group| group.is_dir()) {
                 fs::remove_dir(group).with_context(|| group.display().to_string())?;
             }
@@ -236,7 +236,7 @@ impl Swarm {
 
 impl Drop for Swarm {
     fn drop(&mut self) {
-        if let Err(cause) = self.end() {
+        if let Err(cause) = self.shut_down() {
             eprintln!("cannot clean up after dockerd: {cause:#}");
         }
     }

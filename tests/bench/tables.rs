@@ -15,10 +15,10 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use agent::network::services::keep;
+use agent::network::services::reconcile_services;
 use agent::network::{Backend, Network};
-use agent::objects::{Policies, Services};
-use lab::{Netns, Node, nodes, pod};
+use agent::objects::{ClusterItems, Policies};
+use lab::{Netns, Node, pod, two_nodes};
 use nix::sched::CloneFlags;
 use proto::v1::LabelSelector;
 use rpc::v1::{Endpoint, PeerRule, PolicyView, ServiceView, ServiceViewPort};
@@ -44,58 +44,65 @@ const THROUGHPUT_BUDGET: f64 = 0.95;
 const CLIENT: Ipv4Addr = Ipv4Addr::new(10, 244, 1, 2);
 const SERVER: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 244, 2, 2), 8080);
 /// The address of the Service that routes to the server.
-const FRONT: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 96, 0, 20), 80);
+const SERVICE_ADDRESS: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 96, 0, 20), 80);
 
 fn main() -> ExitCode {
     if !nix::unistd::geteuid().is_root() {
         println!("skipped: tables: needs root");
         return ExitCode::SUCCESS;
     }
-    let mut kept = true;
-    let mut tell = |what: String, good: bool| {
+    let mut within_budget = true;
+    let mut print_result = |what: String, good: bool| {
         println!(
             "tables                 {what}{}",
             if good { "" } else { " MISSED" }
         );
-        kept &= good;
+        within_budget &= good;
     };
-    let (bare, full) = (Pair::new(false), Pair::new(true));
-    let (ours, theirs) = (change(&full.nodes[0]), proxy_change());
-    tell(
+    let (bare, full) = (NodePair::new(false), NodePair::new(true));
+    let (ours, theirs) = (
+        measure_endpoint_change(&full.nodes[0]),
+        measure_kube_proxy_change(),
+    );
+    print_result(
         format!(
             "one endpoint changed: {ours:.1} us (budget {CHANGE_BUDGET_US}); a chain for each Service {theirs:.0} us"
         ),
         ours <= CHANGE_BUDGET_US,
     );
-    let [without, with] = medians(usize::from(PODS), |turn, side| [&bare, &full][side].start(turn));
-    tell(
+    let [without, with] = medians(usize::from(PODS), |turn, side| {
+        [&bare, &full][side].time_pod_attach(turn)
+    });
+    print_result(
         format!(
             "a pod's network: {with:.0} us under a policy, {without:.0} without (budget {START_BUDGET_US} more)"
         ),
         with - without <= START_BUDGET_US,
     );
-    let [direct, led] = medians(CONNECTIONS, |_, side| full.connect([SERVER, FRONT][side]));
-    tell(
+    let [direct, via_service] = medians(CONNECTIONS, |_, side| {
+        full.time_connect([SERVER, SERVICE_ADDRESS][side])
+    });
+    print_result(
         format!(
-            "a connection: {led:.1} us through a Service, {direct:.1} direct (budget {CONNECTION_BUDGET_US} more)"
+            "a connection: {via_service:.1} us through a Service, {direct:.1} direct (budget {CONNECTION_BUDGET_US} more)"
         ),
-        led - direct <= CONNECTION_BUDGET_US,
+        via_service - direct <= CONNECTION_BUDGET_US,
     );
-    let [direct, led] = medians(TRANSFERS, |_, side| {
-        [&bare, &full][side].send([SERVER, FRONT][side])
+    let [direct, via_service] = medians(TRANSFERS, |_, side| {
+        [&bare, &full][side].time_transfer([SERVER, SERVICE_ADDRESS][side])
     });
     let gbit = |us: f64| TRANSFER_BYTES as f64 * 8.0 / us / 1e3;
-    tell(
+    print_result(
         format!(
             "throughput: {:.1} Gbit/s through a Service under a policy, {:.1} between nodes that have neither: {:.2} (budget \
              {THROUGHPUT_BUDGET})",
-            gbit(led),
+            gbit(via_service),
             gbit(direct),
-            direct / led
+            direct / via_service
         ),
-        direct / led >= THROUGHPUT_BUDGET,
+        direct / via_service >= THROUGHPUT_BUDGET,
     );
-    if kept {
+    if within_budget {
         ExitCode::SUCCESS
     } else {
         ExitCode::FAILURE
@@ -114,16 +121,16 @@ fn median(mut times: Vec<Duration>) -> f64 {
 }
 
 /// Two nodes, with a client on the first and a server on the second.
-struct Pair {
+struct NodePair {
     nodes: [Node; 2],
     networks: [Arc<Network>; 2],
     client: Netns,
     _others: [Netns; 2],
 }
 
-impl Pair {
+impl NodePair {
     fn new(has_policy: bool) -> Self {
-        let (link, nodes) = nodes(Backend::Vxlan);
+        let (link, nodes) = two_nodes(Backend::Vxlan);
         let (client, server) = (Netns::new(), Netns::new());
         let pods = [
             pod(&client, "client", CLIENT),
@@ -136,8 +143,11 @@ impl Pair {
             nodes[own].netns.block_on(move || async move {
                 let network = Network::open(config).await.unwrap();
                 if has_policy {
-                    let (_, told) = watch::channel(Arc::new(policy()));
-                    network.guard(Vec::new(), told, "node").await.unwrap();
+                    let (_, receiver) = watch::channel(Arc::new(allow_all_policy()));
+                    network
+                        .start_policies(Vec::new(), receiver, "node")
+                        .await
+                        .unwrap();
                 }
                 network.set_peers(&[peer]).await.unwrap();
                 network.attach(&pod).await.unwrap();
@@ -161,7 +171,7 @@ impl Pair {
     }
 
     /// Times the network setup of one more pod.
-    fn start(&self, number: usize) -> Duration {
+    fn time_pod_attach(&self, number: usize) -> Duration {
         let address = Ipv4Addr::new(10, 244, 1, 10 + number as u8);
         let new = pod(&Netns::new(), &format!("pod-{number}"), address);
         let network = self.networks[0].clone();
@@ -172,7 +182,7 @@ impl Pair {
         })
     }
 
-    fn connect(&self, to: SocketAddrV4) -> Duration {
+    fn time_connect(&self, to: SocketAddrV4) -> Duration {
         nix::sched::setns(&self.client.0, CloneFlags::CLONE_NEWNET).unwrap();
         let began = Instant::now();
         let _open = TcpStream::connect(to).unwrap();
@@ -180,7 +190,7 @@ impl Pair {
     }
 
     /// Times a transfer until the server has read all of it.
-    fn send(&self, to: SocketAddrV4) -> Duration {
+    fn time_transfer(&self, to: SocketAddrV4) -> Duration {
         self.client.run(move || {
             let (mut stream, bytes) = (TcpStream::connect(to).unwrap(), vec![0; 1 << 20]);
             let began = Instant::now();
@@ -195,7 +205,7 @@ impl Pair {
 }
 
 /// Returns a policy that selects all pods and allows all ingress.
-fn policy() -> Services {
+fn allow_all_policy() -> ClusterItems {
     let view = PolicyView {
         pod_selector: Some(LabelSelector::default()),
         ingress: true,
@@ -209,10 +219,10 @@ fn policy() -> Services {
         by_key: [("NetworkPolicy//all".to_owned(), Arc::new(view))].into(),
         ..Policies::default()
     };
-    Services {
+    ClusterItems {
         revision: 1,
         policies: Arc::new(policies),
-        ..Services::default()
+        ..ClusterItems::default()
     }
 }
 
@@ -226,7 +236,7 @@ fn service(address: Ipv4Addr, endpoints: impl Iterator<Item = Ipv4Addr>) -> (Str
         cluster_ip: address.to_string(),
         ports: vec![ServiceViewPort {
             protocol: "TCP".to_owned(),
-            port: FRONT.port().into(),
+            port: SERVICE_ADDRESS.port().into(),
             ..ServiceViewPort::default()
         }],
         endpoints: endpoints.map(endpoint).collect(),
@@ -236,7 +246,7 @@ fn service(address: Ipv4Addr, endpoints: impl Iterator<Item = Ipv4Addr>) -> (Str
 }
 
 /// Returns the address and endpoints of Service `number`. One endpoint changes in each round.
-fn numbered(number: u32, round: u32) -> (Ipv4Addr, impl Iterator<Item = Ipv4Addr>) {
+fn numbered_service(number: u32, round: u32) -> (Ipv4Addr, impl Iterator<Item = Ipv4Addr>) {
     let (services, pods) = (Ipv4Addr::new(10, 96, 1, 0), Ipv4Addr::new(10, 244, 3, 0));
     let endpoints = (round..round + ENDPOINTS).map(move |own| pods.to_bits() + number + own);
     (
@@ -246,22 +256,22 @@ fn numbered(number: u32, round: u32) -> (Ipv4Addr, impl Iterator<Item = Ipv4Addr
 }
 
 /// Returns the median time from a change of the agent's Service table until the kernel has it. The Services stay installed.
-fn change(node: &Node) -> f64 {
+fn measure_endpoint_change(node: &Node) -> f64 {
     let config = node.config.clone();
     let of = |number, round| {
-        let (address, endpoints) = numbered(number, round);
+        let (address, endpoints) = numbered_service(number, round);
         service(address, endpoints)
     };
     node.netns.block_on(move || async move {
         let all = (0..SERVICES).map(|number| of(number, 0));
-        let all = Services {
+        let all = ClusterItems {
             revision: 1,
-            by_key: all
-                .chain([service(*FRONT.ip(), [*SERVER.ip()].into_iter())])
+            services: all
+                .chain([service(*SERVICE_ADDRESS.ip(), [*SERVER.ip()].into_iter())])
                 .collect(),
-            ..Services::default()
+            ..ClusterItems::default()
         };
-        let ((table, told), (reach, mut reached)) = (watch::channel(Arc::new(all)), watch::channel(0));
+        let ((table, receiver), (reach, mut reached)) = (watch::channel(Arc::new(all)), watch::channel(0));
         let changes = async move {
             reached.wait_for(|reached| *reached == 1).await.unwrap();
             let mut times = Vec::new();
@@ -273,7 +283,7 @@ fn change(node: &Node) -> f64 {
                 let began = Instant::now();
                 table.send_modify(|services| {
                     let services = Arc::make_mut(services);
-                    services.by_key.insert(key, view);
+                    services.services.insert(key, view);
                     services.revision = revision;
                 });
                 reached.wait_for(|reached| *reached == revision).await.unwrap();
@@ -281,14 +291,14 @@ fn change(node: &Node) -> f64 {
             }
             median(times)
         };
-        tokio::join!(changes, keep(&config, "node", told, &reach)).0
+        tokio::join!(changes, reconcile_services(&config, "node", receiver, &reach)).0
     })
 }
 
 /// Times the same change in the way of kube-proxy's nftables mode: `nft` rewrites the Service's chain.
-fn proxy_change() -> f64 {
+fn measure_kube_proxy_change() -> f64 {
     let chain = |number, round| {
-        let endpoints = numbered(number, round).1.enumerate();
+        let endpoints = numbered_service(number, round).1.enumerate();
         let endpoints: Vec<_> = endpoints
             .map(|(index, address)| format!("{index} : {address} . 8080"))
             .collect();
@@ -300,7 +310,7 @@ fn proxy_change() -> f64 {
     };
     let mut all = "add table ip proxy\nadd map ip proxy services { type ipv4_addr : verdict; }\n".to_owned();
     for number in 0..SERVICES {
-        let (address, chain) = (numbered(number, 0).0, chain(number, 0));
+        let (address, chain) = (numbered_service(number, 0).0, chain(number, 0));
         writeln!(
             all,
             "{chain}add element ip proxy services {{ {address} : goto service-{number} }}"

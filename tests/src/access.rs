@@ -31,12 +31,12 @@ struct Config {
 
 impl Access {
     /// Returns the administrator's context.
-    pub fn of(cluster: &Cluster) -> Self {
-        Self::in_file(&cluster.directory().join("config.yaml"))
+    pub fn for_admin(cluster: &Cluster) -> Self {
+        Self::from_file(&cluster.directory().join("config.yaml"))
     }
 
     /// Returns the first context of a configuration file.
-    pub fn in_file(path: &Path) -> Self {
+    pub fn from_file(path: &Path) -> Self {
         let text = fs::read_to_string(path).expect("the configuration");
         let config: Config = serde_saphyr::from_str(&text).expect("the configuration");
         config.contexts.into_iter().next().expect("a context")

@@ -13,7 +13,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
 
-use crate::leaks::{self, Traces};
+use crate::leaks::{self, HostResources};
 use crate::{kernel, machine, wait_for};
 
 /// The number of lines of each log that are printed after a failure.
@@ -22,7 +22,7 @@ const LOG_LINES: usize = 60;
 /// The time limit of a `ctl` call. The slowest call is a deletion that waits for its pods.
 const CTL_SECONDS_MAX: &str = "180";
 
-static COUNT: AtomicU32 = AtomicU32::new(0);
+static CLUSTER_COUNT: AtomicU32 = AtomicU32::new(0);
 
 /// The exit code and output of a finished command.
 #[derive(Debug)]
@@ -59,8 +59,8 @@ pub struct Cluster {
     programs: PathBuf,
     directory: tempfile::TempDir,
     /// The thread's network namespace before the cluster was created.
-    outside: OwnedFd,
-    before: Traces,
+    original_netns: OwnedFd,
+    initial_resources: HostResources,
 }
 
 impl Cluster {
@@ -73,13 +73,13 @@ impl Cluster {
 
     /// Starts a cluster with additional arguments for `ctl dev up`, and imports no image.
     pub fn up_with(controllers: u32, nodes: u32, arguments: &[&str]) -> Self {
-        Self::up_of(&machine::binaries(), controllers, nodes, arguments)
+        Self::up_from(&machine::binaries(), controllers, nodes, arguments)
     }
 
     /// As [`Cluster::up_with`], with the binaries in `programs`, including its `ctl`.
-    pub fn up_of(programs: &Path, controllers: u32, nodes: u32, arguments: &[&str]) -> Self {
+    pub fn up_from(programs: &Path, controllers: u32, nodes: u32, arguments: &[&str]) -> Self {
         // One process may create several clusters, so the name ends with a counter of up to two base-36 digits.
-        let count = COUNT.fetch_add(1, Ordering::Relaxed) % 1296;
+        let count = CLUSTER_COUNT.fetch_add(1, Ordering::Relaxed) % 1296;
         let name = format!("{}{}", base36(std::process::id()), base36(count));
         let outside = File::open("/proc/thread-self/ns/net").expect("own network namespace");
         nix::sched::unshare(CloneFlags::CLONE_NEWNET).expect("a network namespace (run as root)");
@@ -89,16 +89,16 @@ impl Cluster {
             .expect("ip");
         assert!(status.success(), "loopback: {status}");
         let cluster = Self {
-            before: Traces::of(&name),
+            initial_resources: HostResources::scan(&name),
             name,
             controllers,
             nodes,
             arguments: arguments.iter().map(|&word| word.to_owned()).collect(),
             programs: programs.canonicalize().expect("the programs"),
             directory: tempfile::tempdir().expect("a directory"),
-            outside: outside.into(),
+            original_netns: outside.into(),
         };
-        let output = cluster.up_by(programs, &[]);
+        let output = cluster.run_dev_up(programs, &[]);
         assert_eq!(output.code, 0, "ctl dev up\n{}{}", output.stdout, output.stderr);
         cluster
     }
@@ -117,14 +117,14 @@ impl Cluster {
 
     /// As [`Cluster::try_bring_up`], with additional environment variables for the restarted processes.
     pub fn bring_up_with(&self, settings: &[(&str, &str)]) -> Output {
-        self.up_by(&machine::binaries(), settings)
+        self.run_dev_up(&machine::binaries(), settings)
     }
 
-    fn up_by(&self, ctl: &Path, settings: &[(&str, &str)]) -> Output {
+    fn run_dev_up(&self, ctl: &Path, settings: &[(&str, &str)]) -> Output {
         let (controllers, nodes) = (self.controllers.to_string(), self.nodes.to_string());
         let binaries = self.programs.display().to_string();
-        let mut words = vec!["dev", "up", "--name", &self.name, "--bin-dir", &binaries];
-        words.extend([
+        let mut args = vec!["dev", "up", "--name", &self.name, "--bin-dir", &binaries];
+        args.extend([
             "--controllers",
             &controllers,
             "--nodes",
@@ -132,8 +132,8 @@ impl Cluster {
             "--timeout",
             "120",
         ]);
-        words.extend(self.arguments.iter().map(String::as_str));
-        run(self.command_of(ctl, &words).envs(settings.iter().copied()))
+        args.extend(self.arguments.iter().map(String::as_str));
+        run(self.command_from(ctl, &args).envs(settings.iter().copied()))
     }
 
     /// Upgrades one process: stops it with SIGTERM and restarts it from the binaries in `programs`.
@@ -167,18 +167,18 @@ impl Cluster {
     }
 
     /// Returns a `ctl` command that uses this cluster's context.
-    pub fn command(&self, words: &[&str]) -> Command {
-        self.command_of(&machine::binaries(), words)
+    pub fn command(&self, args: &[&str]) -> Command {
+        self.command_from(&machine::binaries(), args)
     }
 
     /// As [`Cluster::command`], with the `ctl` in `programs`.
-    pub fn command_of(&self, programs: &Path, words: &[&str]) -> Command {
+    pub fn command_from(&self, programs: &Path, args: &[&str]) -> Command {
         // `timeout` turns a hanging call into a test failure with logs.
         let mut command = Command::new("timeout");
         command
             .args(["--foreground", "--kill-after", "5", CTL_SECONDS_MAX])
             .arg(programs.join("ctl"))
-            .args(words)
+            .args(args)
             .env("BULKHEAD_CONFIG", self.directory().join("config.yaml"))
             .env("HOME", self.directory())
             .current_dir(self.directory())
@@ -187,14 +187,14 @@ impl Cluster {
     }
 
     /// Runs `ctl` to completion.
-    pub fn ctl(&self, words: &[&str]) -> Output {
-        run(&mut self.command(words))
+    pub fn ctl(&self, args: &[&str]) -> Output {
+        run(&mut self.command(args))
     }
 
     /// Runs `ctl` as another user, whose configuration file is in the test's directory.
-    pub fn ctl_as(&self, config: impl AsRef<Path>, words: &[&str]) -> Output {
+    pub fn ctl_as(&self, config: impl AsRef<Path>, args: &[&str]) -> Output {
         let config = self.directory().join(config);
-        run(self.command(words).env("BULKHEAD_CONFIG", config))
+        run(self.command(args).env("BULKHEAD_CONFIG", config))
     }
 
     /// Runs `bulkhead-agent join` against the first controller, with new data and configuration directories.
@@ -211,13 +211,13 @@ impl Cluster {
 
     /// Runs `ctl`, which must succeed, and returns its standard output.
     #[track_caller]
-    pub fn ok(&self, words: &[&str]) -> String {
-        let output = self.ctl(words);
+    pub fn ctl_ok(&self, args: &[&str]) -> String {
+        let output = self.ctl(args);
         assert_eq!(
             output.code,
             0,
             "ctl {}\n{}{}",
-            words.join(" "),
+            args.join(" "),
             output.stdout,
             output.stderr
         );
@@ -225,7 +225,7 @@ impl Cluster {
     }
 
     /// Writes the file `name` in the test's directory and returns its path.
-    pub fn manifest(&self, name: &str, text: &str) -> PathBuf {
+    pub fn write_file(&self, name: &str, text: &str) -> PathBuf {
         let path = self.directory().join(name);
         let mut file = File::create(&path).expect("a manifest");
         file.write_all(text.as_bytes()).expect("a manifest");
@@ -235,15 +235,15 @@ impl Cluster {
     /// Applies a manifest given as text.
     #[track_caller]
     pub fn apply(&self, text: &str) -> String {
-        let path = self.manifest("manifest.yaml", text);
-        self.ok(&["apply", "-f", &path.display().to_string()])
+        let path = self.write_file("manifest.yaml", text);
+        self.ctl_ok(&["apply", "-f", &path.display().to_string()])
     }
 
     /// Applies a manifest from `deploy/examples`.
     #[track_caller]
     pub fn apply_example(&self, name: &str) -> String {
         let path = machine::root().join("deploy/examples").join(name);
-        self.ok(&["apply", "-f", &path.display().to_string()])
+        self.ctl_ok(&["apply", "-f", &path.display().to_string()])
     }
 
     /// Imports the examples' image, `hello:1`, on every node.
@@ -256,7 +256,7 @@ impl Cluster {
             .status()
             .expect("deploy/hello-image");
         assert!(status.success(), "deploy/hello-image: {status}");
-        self.ok(&["image", "import", &image.display().to_string(), "hello:1"]);
+        self.ctl_ok(&["image", "import", &image.display().to_string(), "hello:1"]);
     }
 
     /// Returns an object as JSON, or null if `ctl get` fails.
@@ -271,7 +271,7 @@ impl Cluster {
     /// Returns all objects of a kind that match a label selector.
     #[track_caller]
     pub fn list(&self, kind: &str, selector: &str) -> Vec<Value> {
-        let text = self.ok(&["get", kind, "-l", selector, "-o", "json"]);
+        let text = self.ctl_ok(&["get", kind, "-l", selector, "-o", "json"]);
         let list: Value = serde_json::from_str(&text).expect("JSON");
         match &list["items"] {
             Value::Array(items) => items.clone(),
@@ -282,7 +282,7 @@ impl Cluster {
 
     /// Waits until a pod is ready and returns it.
     #[track_caller]
-    pub fn ready(&self, pod: &str) -> Value {
+    pub fn wait_ready(&self, pod: &str) -> Value {
         wait_for(&format!("{pod} ready"), Duration::from_secs(60), || {
             let pod = self.get(&format!("pod/{pod}"));
             is_ready(&pod).then_some(pod)
@@ -291,7 +291,7 @@ impl Cluster {
 
     /// Waits until exactly `count` pods match the selector and all are ready and not terminating. Returns them.
     #[track_caller]
-    pub fn all_ready(&self, selector: &str, count: usize, limit: Duration) -> Vec<Value> {
+    pub fn wait_all_ready(&self, selector: &str, count: usize, limit: Duration) -> Vec<Value> {
         wait_for(&format!("{count} ready pods {selector}"), limit, || {
             let pods = self.list("pods", selector);
             let whole = pods.len() == count && pods.iter().all(is_ready);
@@ -302,7 +302,7 @@ impl Cluster {
     /// Returns all controller and agent processes.
     #[track_caller]
     pub fn processes(&self) -> Vec<Process> {
-        let text = self.ok(&["dev", "status", "--name", &self.name, "-o", "json"]);
+        let text = self.ctl_ok(&["dev", "status", "--name", &self.name, "-o", "json"]);
         let mut status: Value = serde_json::from_str(&text).expect("JSON");
         serde_json::from_value(status["processes"].take()).expect("processes")
     }
@@ -321,7 +321,7 @@ impl Cluster {
         let pid = self.process(name).pid;
         kill(Pid::from_raw(pid), Signal::SIGTERM).expect("it runs");
         wait_for("the stopped process to exit", Duration::from_secs(30), || {
-            (!kernel::runs(pid)).then_some(())
+            (!kernel::is_running(pid)).then_some(())
         });
     }
 
@@ -338,11 +338,11 @@ impl Cluster {
         let run = format!("{}/{name}", leaks::directories(&self.name)[0]);
         for pid in kernel::processes() {
             let line = kernel::command_line(pid);
-            if line.iter().any(|word| word.contains(&run)) && kernel::runs(pid) {
+            if line.iter().any(|word| word.contains(&run)) && kernel::is_running(pid) {
                 kill_and_wait(pid);
             }
         }
-        for pid in self.members(&format!("/bulkhead-{}/{name}", self.name)) {
+        for pid in self.cgroup_pids(&format!("/bulkhead-{}/{name}", self.name)) {
             kill_and_wait(pid);
         }
     }
@@ -363,23 +363,23 @@ impl Cluster {
     }
 
     /// Returns the processes in a cgroup and its descendants, on cgroup v1 and v2.
-    pub fn members(&self, group: &str) -> Vec<i32> {
-        let Some(directory) = kernel::group("pids", group) else {
+    pub fn cgroup_pids(&self, group: &str) -> Vec<i32> {
+        let Some(directory) = kernel::cgroup_dir("pids", group) else {
             return Vec::new();
         };
-        kernel::groups_below(&directory)
+        kernel::cgroups_below(&directory)
             .iter()
-            .flat_map(|below| kernel::members(below))
+            .flat_map(|below| kernel::cgroup_procs(below))
             .collect()
     }
 
     /// Returns the directory of a pod's cgroup in the hierarchy of `controller`.
     #[track_caller]
-    pub fn pod_group(&self, pod: &Value, controller: &str) -> PathBuf {
+    pub fn pod_cgroup(&self, pod: &Value, controller: &str) -> PathBuf {
         let uid = pod["metadata"]["uid"].as_str().expect("a uid");
-        let top =
-            kernel::group(controller, &format!("/bulkhead-{}", self.name)).expect("the cluster's cgroup");
-        let all = kernel::groups_below(&top);
+        let top = kernel::cgroup_dir(controller, &format!("/bulkhead-{}", self.name))
+            .expect("the cluster's cgroup");
+        let all = kernel::cgroups_below(&top);
         let found = all.into_iter().find(|path| {
             let name = path.file_name().unwrap_or_default().to_string_lossy();
             name.contains(uid)
@@ -389,8 +389,8 @@ impl Cluster {
 
     /// Returns the directory of a container's cgroup in the hierarchy of `controller`.
     #[track_caller]
-    pub fn container_group(&self, pod: &Value, container: &str, controller: &str) -> PathBuf {
-        let group = self.pod_group(pod, controller);
+    pub fn container_cgroup(&self, pod: &Value, container: &str, controller: &str) -> PathBuf {
+        let group = self.pod_cgroup(pod, controller);
         // Each restart of a container gets a new, numbered cgroup.
         let prefix = format!("{container}-");
         let runs = std::fs::read_dir(&group).expect("the pod's cgroup").flatten();
@@ -402,15 +402,15 @@ impl Cluster {
     }
 
     /// Returns the sorted host pids of a pod's containers, which are the processes with pid 1 in their pid namespace.
-    pub fn first_processes(&self, pod: &Value) -> Vec<i32> {
+    pub fn container_pids(&self, pod: &Value) -> Vec<i32> {
         let uid = pod["metadata"]["uid"].as_str().expect("a uid");
-        let Some(top) = kernel::group("pids", &format!("/bulkhead-{}", self.name)) else {
+        let Some(top) = kernel::cgroup_dir("pids", &format!("/bulkhead-{}", self.name)) else {
             return Vec::new();
         };
-        let mut found: Vec<i32> = kernel::groups_below(&top)
+        let mut found: Vec<i32> = kernel::cgroups_below(&top)
             .iter()
             .filter(|path| path.display().to_string().contains(uid))
-            .flat_map(|path| kernel::members(path))
+            .flat_map(|path| kernel::cgroup_procs(path))
             .filter(|pid| {
                 let status = kernel::status(*pid);
                 let ids: Vec<&str> = status
@@ -425,24 +425,24 @@ impl Cluster {
     }
 
     /// Returns the resources that the cluster currently holds on this machine.
-    pub fn traces(&self) -> Traces {
-        Traces::of(&self.name)
+    pub fn host_resources(&self) -> HostResources {
+        HostResources::scan(&self.name)
     }
 
     /// Returns the resources that existed before the cluster started.
-    pub fn traces_before(&self) -> &Traces {
-        &self.before
+    pub fn initial_host_resources(&self) -> &HostResources {
+        &self.initial_resources
     }
 
-    fn print_all(&self) {
-        for words in [
+    fn print_diagnostics(&self) {
+        for args in [
             &["get", "pods,deployments,nodes", "-A", "-o", "wide"][..],
             &["events", "-A"],
             &["cluster", "members"],
             &["dev", "status", "--name", &self.name],
         ] {
-            let output = self.ctl(words);
-            eprintln!("--- ctl {}\n{}{}", words.join(" "), output.stdout, output.stderr);
+            let output = self.ctl(args);
+            eprintln!("--- ctl {}\n{}{}", args.join(" "), output.stdout, output.stderr);
         }
         let logs = &leaks::directories(&self.name)[2];
         let mut files: Vec<PathBuf> = std::fs::read_dir(logs)
@@ -466,11 +466,11 @@ impl Drop for Cluster {
     fn drop(&mut self) {
         let failed = std::thread::panicking();
         if failed {
-            self.print_all();
+            self.print_diagnostics();
         }
         let down = self.ctl(&["dev", "down", "--name", &self.name]);
-        let after = self.traces();
-        let back = nix::sched::setns(&self.outside, CloneFlags::CLONE_NEWNET);
+        let after = self.host_resources();
+        let back = nix::sched::setns(&self.original_netns, CloneFlags::CLONE_NEWNET);
         if failed {
             if down.code != 0 {
                 eprintln!("--- ctl dev down\n{}", down.stderr);
@@ -478,7 +478,7 @@ impl Drop for Cluster {
             return;
         }
         assert_eq!(down.code, 0, "ctl dev down: {}", down.stderr);
-        let left: Vec<&String> = after.0.difference(&self.before.0).collect();
+        let left: Vec<&String> = after.0.difference(&self.initial_resources.0).collect();
         assert!(left.is_empty(), "leaked resources: {left:#?}");
         back.expect("the original network namespace");
     }
@@ -496,7 +496,7 @@ pub fn is_ready(pod: &Value) -> bool {
 }
 
 /// Returns the string at a JSON pointer, or an empty string if there is none.
-pub fn text(object: &Value, pointer: &str) -> String {
+pub fn string_at(object: &Value, pointer: &str) -> String {
     let value = object.pointer(pointer).and_then(Value::as_str);
     value.unwrap_or_default().to_owned()
 }
@@ -518,7 +518,7 @@ fn kill_and_wait(pid: i32) {
         Err(error) => panic!("kill {pid}: {error}"),
     }
     wait_for("the killed process to exit", Duration::from_secs(10), || {
-        (!kernel::runs(pid)).then_some(())
+        (!kernel::is_running(pid)).then_some(())
     });
 }
 

@@ -9,7 +9,7 @@ pub struct SmallDisk(PathBuf);
 
 impl SmallDisk {
     /// Mounts the tmpfs and copies the directory's content into it. `size` has the syntax of tmpfs(5).
-    pub fn over(directory: &Path, size: &str) -> Self {
+    pub fn mount_over(directory: &Path, size: &str) -> Self {
         let kept = tempfile::tempdir().expect("a directory");
         let copy = |from: &Path, to: &Path| run(Command::new("cp").arg("-a").arg(from.join(".")).arg(to));
         copy(directory, kept.path());
@@ -22,23 +22,23 @@ impl SmallDisk {
     }
 
     /// Returns the free bytes.
-    pub fn free(&self) -> u64 {
+    pub fn free_bytes(&self) -> u64 {
         let disk = nix::sys::statvfs::statvfs(&self.0).expect("a disk");
         disk.blocks_available() * disk.fragment_size()
     }
 
     /// Writes a filler file, so that `left` bytes remain free.
     pub fn fill(&self, left: u64) {
-        let more = self.free().saturating_sub(left);
-        fs::write(self.filler(), vec![0; more as usize]).expect("space for the filler file");
+        let more = self.free_bytes().saturating_sub(left);
+        fs::write(self.filler_path(), vec![0; more as usize]).expect("space for the filler file");
     }
 
     /// Removes the filler file.
     pub fn clear(&self) {
-        fs::remove_file(self.filler()).expect("the filler file");
+        fs::remove_file(self.filler_path()).expect("the filler file");
     }
 
-    fn filler(&self) -> PathBuf {
+    fn filler_path(&self) -> PathBuf {
         self.0.join("filler")
     }
 }

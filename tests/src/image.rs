@@ -48,6 +48,6 @@ impl ImageRoot {
     /// Imports the image on every node.
     #[track_caller]
     pub fn import(&self, cluster: &Cluster, reference: &str) {
-        cluster.ok(&["image", "import", &self.0.display().to_string(), reference]);
+        cluster.ctl_ok(&["image", "import", &self.0.display().to_string(), reference]);
     }
 }

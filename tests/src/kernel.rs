@@ -39,7 +39,7 @@ pub fn peak_mib(pid: i32) -> u64 {
 }
 
 /// Returns whether a process exists and is no zombie. A process whose main thread has exited still runs while it has other threads.
-pub fn runs(pid: i32) -> bool {
+pub fn is_running(pid: i32) -> bool {
     let status = status(pid);
     let ended = |state: &String| state.starts_with(['Z', 'X']);
     let threads: u32 = status
@@ -53,7 +53,7 @@ pub fn runs(pid: i32) -> bool {
 
 /// Returns the CPU time of all threads of a process; zero if it has exited. The resolution is 10 ms, because the kernel reports
 /// it in USER_HZ (proc_pid_stat(5), utime and stime), which is 100 on x86-64.
-pub fn processor_time(pid: i32) -> Duration {
+pub fn cpu_time(pid: i32) -> Duration {
     let text = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     // The name is in parentheses and may contain any character. The state follows as field 3.
     let fields = text.rsplit_once(')').map_or("", |(_, fields)| fields);
@@ -62,12 +62,12 @@ pub fn processor_time(pid: i32) -> Duration {
 }
 
 /// Returns the CPU usage of each process, in percent of one core, during an idle period of this length.
-pub fn idle_percent(pids: &[i32], quiet: Duration) -> Vec<f64> {
-    let before: Vec<Duration> = pids.iter().map(|pid| processor_time(*pid)).collect();
+pub fn idle_cpu_percent(pids: &[i32], quiet: Duration) -> Vec<f64> {
+    let before: Vec<Duration> = pids.iter().map(|pid| cpu_time(*pid)).collect();
     std::thread::sleep(quiet); // the idle period is the measurement
     let taken = pids.iter().zip(before);
     taken
-        .map(|(pid, before)| 100.0 * (processor_time(*pid) - before).as_secs_f64() / quiet.as_secs_f64())
+        .map(|(pid, before)| 100.0 * (cpu_time(*pid) - before).as_secs_f64() / quiet.as_secs_f64())
         .collect()
 }
 
@@ -79,7 +79,7 @@ pub fn namespace(pid: i32, kind: &str) -> String {
 }
 
 /// Returns the mount point of each cgroup hierarchy, with its v1 controllers or `unified`.
-pub fn hierarchies() -> Vec<(String, PathBuf)> {
+pub fn cgroup_hierarchies() -> Vec<(String, PathBuf)> {
     let mounts = std::fs::read_to_string("/proc/self/mountinfo").expect("/proc/self/mountinfo");
     let mut found: Vec<(String, PathBuf)> = Vec::new();
     for line in mounts.lines() {
@@ -101,8 +101,8 @@ pub fn hierarchies() -> Vec<(String, PathBuf)> {
 }
 
 /// Returns the directory of a cgroup in the hierarchy of `controller`, on v1 and v2.
-pub fn group(controller: &str, path: &str) -> Option<PathBuf> {
-    let hierarchies = hierarchies();
+pub fn cgroup_dir(controller: &str, path: &str) -> Option<PathBuf> {
+    let hierarchies = cgroup_hierarchies();
     let of_v1 = hierarchies
         .iter()
         .find(|(options, _)| options.split(',').any(|option| option == controller));
@@ -113,24 +113,24 @@ pub fn group(controller: &str, path: &str) -> Option<PathBuf> {
 
 /// Returns whether `controller` is attached to a v1 hierarchy.
 pub fn is_v1(controller: &str) -> bool {
-    hierarchies()
+    cgroup_hierarchies()
         .iter()
         .any(|(options, _)| options.split(',').any(|option| option == controller))
 }
 
 /// Returns `directory` and all cgroups below it.
-pub fn groups_below(directory: &Path) -> Vec<PathBuf> {
+pub fn cgroups_below(directory: &Path) -> Vec<PathBuf> {
     let mut all = vec![directory.to_owned()];
     for child in std::fs::read_dir(directory).into_iter().flatten().flatten() {
         if child.file_type().is_ok_and(|kind| kind.is_dir()) {
-            all.extend(groups_below(&child.path()));
+            all.extend(cgroups_below(&child.path()));
         }
     }
     all
 }
 
 /// Returns the processes that are direct members of a cgroup.
-pub fn members(directory: &Path) -> Vec<i32> {
+pub fn cgroup_procs(directory: &Path) -> Vec<i32> {
     let text = std::fs::read_to_string(directory.join("cgroup.procs")).unwrap_or_default();
     text.lines().filter_map(|line| line.parse().ok()).collect()
 }

@@ -8,11 +8,11 @@ use crate::kernel;
 
 /// One line for each resource, so that a difference is readable.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Traces(pub BTreeSet<String>);
+pub struct HostResources(pub BTreeSet<String>);
 
-impl Traces {
+impl HostResources {
     /// Finds the resources of the cluster `name`. Interfaces and nftables tables come from the calling thread's network namespace.
-    pub fn of(name: &str) -> Self {
+    pub fn scan(name: &str) -> Self {
         let mut found = BTreeSet::new();
         let group = format!("/bulkhead-{name}");
         let directories = directories(name);
@@ -27,7 +27,7 @@ impl Traces {
                 path == group || path.starts_with(&format!("{group}/"))
             });
             let own = pid == std::process::id().cast_signed();
-            if (ours || inside) && !own && kernel::runs(pid) {
+            if (ours || inside) && !own && kernel::is_running(pid) {
                 found.insert(format!("process {pid}: {}", line.join(" ")));
             }
         }
@@ -40,10 +40,10 @@ impl Traces {
                 found.insert(format!("mount {line}"));
             }
         }
-        for (_, root) in kernel::hierarchies() {
+        for (_, root) in kernel::cgroup_hierarchies() {
             let top = root.join(group.trim_start_matches('/'));
             if top.is_dir() {
-                for below in kernel::groups_below(&top) {
+                for below in kernel::cgroups_below(&top) {
                     found.insert(format!("cgroup {}", below.display()));
                 }
             }

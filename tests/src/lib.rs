@@ -20,7 +20,7 @@ pub use access::Access;
 pub use cluster::{Cluster, Output, Process};
 pub use disk::SmallDisk;
 pub use image::ImageRoot;
-pub use machine::{SetAtEnd, can_run, wait_for};
+pub use machine::{SetOnDrop, can_run, wait_for};
 pub use memory_cap::MemoryCap;
 pub use power::PowerCut;
 pub use tools::{Release, Tools};

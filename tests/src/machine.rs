@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 /// The initial polling interval. Most conditions depend on other processes, which send no notification.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The longest polling interval. Most polls start `ctl`, so frequent polls in a long wait take CPU time from concurrent tests.
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(500);
 /// The polling interval grows to the time waited so far divided by this number. It stays at its initial value for two seconds.
@@ -83,14 +83,14 @@ pub fn wait_for<T>(what: &str, limit: Duration, mut condition: impl FnMut() -> O
             "timed out after {} s waiting for: {what}",
             limit.as_secs()
         );
-        std::thread::sleep((started.elapsed() / BACK_OFF_DIVISOR).clamp(LOOK_EVERY, POLL_INTERVAL_MAX));
+        std::thread::sleep((started.elapsed() / BACK_OFF_DIVISOR).clamp(POLL_INTERVAL, POLL_INTERVAL_MAX));
     }
 }
 
 /// Sets a flag when it is dropped, so that threads which poll the flag also stop after a panic.
-pub struct SetAtEnd<'a>(pub &'a AtomicBool);
+pub struct SetOnDrop<'a>(pub &'a AtomicBool);
 
-impl Drop for SetAtEnd<'_> {
+impl Drop for SetOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }

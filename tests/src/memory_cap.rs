@@ -24,7 +24,7 @@ impl MemoryCap {
         // On cgroup v2, only the root may contain both processes and children with controllers.
         let parent = match is_v1 {
             true => previous.clone(),
-            false => kernel::group("memory", "/").expect("a cgroup hierarchy"),
+            false => kernel::cgroup_dir("memory", "/").expect("a cgroup hierarchy"),
         };
         let directory = parent.join(format!("bulkhead-memory-cap-{pid}"));
         fs::create_dir(&directory).expect("a new memory cgroup");
@@ -48,14 +48,14 @@ impl MemoryCap {
     }
 
     /// Returns whether the process still runs, which means that it has stayed below the limit.
-    pub fn process_runs(&self) -> bool {
-        kernel::runs(self.pid)
+    pub fn is_process_running(&self) -> bool {
+        kernel::is_running(self.pid)
     }
 }
 
 impl Drop for MemoryCap {
     fn drop(&mut self) {
-        for pid in kernel::members(&self.directory) {
+        for pid in kernel::cgroup_procs(&self.directory) {
             // The process may exit meanwhile. If it stays in the cgroup, the removal below fails.
             if let Err(cause) = fs::write(self.previous.join("cgroup.procs"), pid.to_string()) {
                 eprintln!("cannot move process {pid} out of its memory cap: {cause}");
@@ -78,7 +78,7 @@ fn memory_cgroup(pid: i32) -> PathBuf {
         let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
         controllers.split(',').any(|name| name == wanted).then_some(path)
     });
-    let directory = path.and_then(|path| kernel::group("memory", path));
+    let directory = path.and_then(|path| kernel::cgroup_dir("memory", path));
     directory.expect("the memory cgroup of the process")
 }
 

@@ -21,12 +21,12 @@ use crate::{Cluster, can_run, kernel, leaks, machine, wait_for};
 /// The size of a disk. Its backing file is sparse.
 const DISK_BYTES: u64 = 4 << 30;
 /// How long the kernel may take to terminate killed processes and release their resources.
-const LIMIT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 /// The name and content of a file that is written at each cut and never synced.
-const WITNESS: &str = "unsynced";
+const CANARY: &str = "unsynced";
 
 /// As [`can_run`], for a test that cuts the power and also needs these programs.
-pub fn can_cut(test: &str, programs: &[&str]) -> bool {
+pub fn can_cut_power(test: &str, programs: &[&str]) -> bool {
     let own = [
         "ip",
         "nft",
@@ -41,22 +41,24 @@ pub fn can_cut(test: &str, programs: &[&str]) -> bool {
 }
 
 /// Moves the data of these machines to their own disks. Call it before they run pods. `ctl dev down` removes the disks.
-pub fn give_disks(cluster: &Cluster, names: &[&str]) {
+pub fn move_to_loop_disks(cluster: &Cluster, names: &[&str]) {
     for name in names {
         cluster.stop(name);
         let machine = Machine { cluster, name };
-        let made = File::create(machine.disk()).and_then(|file| file.set_len(DISK_BYTES));
+        let made = File::create(machine.disk_file()).and_then(|file| file.set_len(DISK_BYTES));
         made.expect("the file of a disk");
         // A new file reads as zeros, so mkfs need not initialize it.
-        ok(Command::new("mkfs.ext4")
-            .args([
-                "-q",
-                "-E",
-                "lazy_itable_init=1,lazy_journal_init=1,nodiscard",
-                "-d",
-            ])
-            .args([machine.data(), machine.disk()]));
-        fs::remove_dir_all(machine.data()).expect("the original data directory");
+        run_ok(
+            Command::new("mkfs.ext4")
+                .args([
+                    "-q",
+                    "-E",
+                    "lazy_itable_init=1,lazy_journal_init=1,nodiscard",
+                    "-d",
+                ])
+                .args([machine.data_dir(), machine.disk_file()]),
+        );
+        fs::remove_dir_all(machine.data_dir()).expect("the original data directory");
         machine.mount();
     }
     cluster.bring_up();
@@ -85,7 +87,7 @@ impl<'a> PowerCut<'a> {
         moment();
         // Stop the processes first. None may report the failing disk, and an exiting container would sync the disk through its overlay.
         signal(&stopped, Signal::SIGSTOP);
-        wait_for("all processes to stop", LIMIT, || {
+        wait_for("all processes to stop", TIMEOUT, || {
             let new = &processes() - &stopped;
             signal(&new, Signal::SIGSTOP);
             stopped.extend(&new);
@@ -95,18 +97,18 @@ impl<'a> PowerCut<'a> {
             machine.shut_disk_down();
             machine.unplug(); // before the kill, which would close connections
         }
-        wait_for("all processes to exit", LIMIT, || {
+        wait_for("all processes to exit", TIMEOUT, || {
             stopped.extend(processes());
-            stopped.retain(|pid| kernel::runs(*pid));
+            stopped.retain(|pid| kernel::is_running(*pid));
             signal(&stopped, Signal::SIGKILL);
             stopped.is_empty().then_some(())
         });
         let mut has_lost_writes = true;
         for machine in &machines {
-            machine.forget();
+            machine.clear_volatile_state();
             machine.unmount();
             machine.mount();
-            has_lost_writes &= machine.has_lost_its_witness();
+            has_lost_writes &= machine.has_lost_canary();
         }
         Self {
             cluster,
@@ -116,7 +118,7 @@ impl<'a> PowerCut<'a> {
     }
 
     /// Powers the machines on again.
-    pub fn end(self) {
+    pub fn power_on(self) {
         self.machines.iter().for_each(Machine::plug_in);
         self.cluster.bring_up();
     }
@@ -129,87 +131,91 @@ struct Machine<'a> {
 }
 
 impl Machine<'_> {
-    fn run(&self) -> PathBuf {
+    fn run_dir(&self) -> PathBuf {
         Path::new(&leaks::directories(&self.cluster.name)[0]).join(self.name)
     }
 
-    fn data(&self) -> PathBuf {
+    fn data_dir(&self) -> PathBuf {
         Path::new(&leaks::directories(&self.cluster.name)[1]).join(self.name)
     }
 
-    fn disk(&self) -> PathBuf {
-        self.data().with_extension("disk")
+    fn disk_file(&self) -> PathBuf {
+        self.data_dir().with_extension("disk")
     }
 
-    fn group(&self) -> String {
+    fn cgroup_path(&self) -> String {
         format!("bulkhead-{}/{}", self.cluster.name, self.name)
     }
 
     /// Returns the bind mount of a node's network namespace, and its address. Controllers use the test's namespace.
     fn network(&self) -> Option<(PathBuf, String)> {
         let number: u8 = self.name.strip_prefix("node-")?.parse().expect("a node's number");
-        let namespace = self.run().with_file_name("netns").join(self.name);
+        let namespace = self.run_dir().with_file_name("netns").join(self.name);
         Some((namespace, format!("10.89.0.{}/24", 10 + number)))
     }
 
     /// Returns its containers, and the processes that have one of its directories in their arguments.
     fn processes(&self) -> Vec<i32> {
-        let directories = [self.run(), self.data()];
+        let directories = [self.run_dir(), self.data_dir()];
         let is_own = |word: &String| directories.iter().any(|own| Path::new(word).starts_with(own));
         let mut all = kernel::processes();
         all.retain(|pid| kernel::command_line(*pid).iter().any(is_own));
-        all.extend(self.cluster.members(&self.group()));
+        all.extend(self.cluster.cgroup_pids(&self.cgroup_path()));
         all
     }
 
     fn mount(&self) {
-        fs::create_dir(self.data()).expect("the mount point");
-        ok(Command::new("mount")
-            .args(["-t", "ext4", "-o", "loop,noinit_itable"])
-            .args([self.disk(), self.data()]));
+        fs::create_dir(self.data_dir()).expect("the mount point");
+        run_ok(
+            Command::new("mount")
+                .args(["-t", "ext4", "-o", "loop,noinit_itable"])
+                .args([self.disk_file(), self.data_dir()]),
+        );
     }
 
     fn shut_disk_down(&self) {
-        fs::write(self.data().join(WITNESS), WITNESS).expect("a write that is not synced");
+        fs::write(self.data_dir().join(CANARY), CANARY).expect("a write that is not synced");
         // xfs_io(8): without `-f` the log is not flushed. The ioctl is the same for ext4.
-        ok(Command::new("xfs_io")
-            .args(["-x", "-c", "shutdown"])
-            .arg(self.data()));
-        let written = File::create(self.data().join("too-late"));
+        run_ok(
+            Command::new("xfs_io")
+                .args(["-x", "-c", "shutdown"])
+                .arg(self.data_dir()),
+        );
+        let written = File::create(self.data_dir().join("too-late"));
         assert!(written.is_err(), "the disk of {} is not shut down", self.name);
     }
 
-    fn has_lost_its_witness(&self) -> bool {
-        let path = self.data().join(WITNESS);
+    fn has_lost_canary(&self) -> bool {
+        let path = self.data_dir().join(CANARY);
         if !path.exists() {
             return true;
         }
         let found = fs::read(&path).expect("the canary file");
         fs::remove_file(path).expect("the canary file");
-        found != WITNESS.as_bytes()
+        found != CANARY.as_bytes()
     }
 
     /// Waits until the kernel has released the file system. Otherwise a new mount would reuse the old superblock.
     fn unmount(&self) {
-        detach_below(&self.data());
+        detach_below(&self.data_dir());
         // mount_namespaces(7): this also unmounts it in the namespaces that other tests have copied meanwhile.
-        fs::remove_dir(self.data()).expect("the mount point");
-        wait_for("the loop device to be released", LIMIT, || {
-            let devices = ok(Command::new("losetup").arg("--associated").arg(self.disk()));
+        fs::remove_dir(self.data_dir()).expect("the mount point");
+        wait_for("the loop device to be released", TIMEOUT, || {
+            let devices = run_ok(Command::new("losetup").arg("--associated").arg(self.disk_file()));
             devices.is_empty().then_some(())
         });
     }
 
     /// Removes the machine's volatile state, except its network.
-    fn forget(&self) {
-        detach_below(&self.run());
-        if self.run().exists() {
-            fs::remove_dir_all(self.run()).expect("the run directory");
+    fn clear_volatile_state(&self) {
+        detach_below(&self.run_dir());
+        if self.run_dir().exists() {
+            fs::remove_dir_all(self.run_dir()).expect("the run directory");
         }
-        for (_, root) in kernel::hierarchies() {
-            for group in kernel::groups_below(&root.join(self.group())).iter().rev() {
+        for (_, root) in kernel::cgroup_hierarchies() {
+            for group in kernel::cgroups_below(&root.join(self.cgroup_path())).iter().rev() {
                 // A cgroup stays busy for a moment after its last process has exited.
-                wait_for("a cgroup to be removed", LIMIT, || {
+                wait_for("a cgroup to be removed", TIMEOUT, || {
                     (fs::remove_dir(group).is_ok() || !group.exists()).then_some(())
                 });
             }
@@ -224,7 +230,7 @@ impl Machine<'_> {
         let next = namespace.with_extension("next");
         File::create(&next).expect("the namespace's mount point");
         let shown = next.display().to_string();
-        ok(Command::new("unshare").arg(format!("--net={shown}")).arg("true"));
+        run_ok(Command::new("unshare").arg(format!("--net={shown}")).arg("true"));
         ip(&namespace, &["link", "set", "eth0", "netns", &shown]);
         umount2(&namespace, MntFlags::MNT_DETACH).expect("the old namespace");
         let bound = mount(
@@ -265,15 +271,17 @@ fn detach_below(directory: &Path) {
     }
 }
 
-fn ip(namespace: &Path, words: &[&str]) {
-    ok(Command::new("nsenter")
-        .arg(format!("--net={}", namespace.display()))
-        .arg("ip")
-        .args(words));
+fn ip(namespace: &Path, args: &[&str]) {
+    run_ok(
+        Command::new("nsenter")
+            .arg(format!("--net={}", namespace.display()))
+            .arg("ip")
+            .args(args),
+    );
 }
 
 #[track_caller]
-fn ok(command: &mut Command) -> String {
+fn run_ok(command: &mut Command) -> String {
     let output = run(command);
     assert_eq!(output.code, 0, "{command:?}: {}", output.stderr);
     output.stdout

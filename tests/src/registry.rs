@@ -29,7 +29,7 @@ pub fn settings_directory(cluster: &Cluster, node: &str) -> PathBuf {
 }
 
 /// Restarts a node without pods with an empty image store.
-pub fn empty_store(cluster: &Cluster, node: &str) {
+pub fn clear_image_store(cluster: &Cluster, node: &str) {
     let [_, data, _] = leaks::directories(&cluster.name);
     cluster.stop(node);
     // At its start, the agent deletes the layers that no image refers to.
@@ -104,7 +104,7 @@ impl Registry {
     }
 
     /// Starts a plain HTTP server in the test's network namespace, where all nodes reach it.
-    pub fn beside_nodes(cluster: &Cluster) -> Self {
+    pub fn on_host(cluster: &Cluster) -> Self {
         let netns = PathBuf::from("/proc/thread-self/ns/net");
         Self::start(cluster, netns, format!("{GATEWAY}:5000"), "")
     }
@@ -118,7 +118,7 @@ impl Registry {
             directory.join("storage").display()
         );
         std::fs::write(&config, lines).expect("the registry's configuration");
-        let child = enter(&netns, "docker-registry")
+        let child = command_in_netns(&netns, "docker-registry")
             .arg("serve")
             .arg(&config)
             .stdout(Stdio::null())
@@ -127,7 +127,8 @@ impl Registry {
         let registry = Self { host, child, netns };
         wait_for("the registry to listen", Duration::from_secs(20), || {
             let url = format!("http://{}/", registry.host);
-            let code = run(enter(&registry.netns, "curl").args(["-s", "--noproxy", "*", &url])).code;
+            let code =
+                run(command_in_netns(&registry.netns, "curl").args(["-s", "--noproxy", "*", &url])).code;
             // 52: a TLS server closed the connection.
             (code == 0 || code == 52).then_some(())
         });
@@ -136,7 +137,7 @@ impl Registry {
 
     /// A skopeo command in the server's network namespace.
     pub fn skopeo(&self) -> Command {
-        enter(&self.netns, "skopeo")
+        command_in_netns(&self.netns, "skopeo")
     }
 
     /// Pushes an image as `REPOSITORY:TAG`, with further flags of `skopeo copy`.
@@ -167,7 +168,7 @@ impl Drop for Registry {
     }
 }
 
-fn enter(netns: &Path, program: &str) -> Command {
+fn command_in_netns(netns: &Path, program: &str) -> Command {
     let mut command = Command::new("nsenter");
     command
         .arg(format!("--net={}", netns.display()))

@@ -17,31 +17,31 @@ use tokio_rustls::client::TlsStream;
 use crate::Access;
 
 /// The Kubernetes API's port is the gRPC API's port minus this offset.
-const BELOW_API: u16 = 1000;
+const PORT_OFFSET: u16 = 1000;
 /// The connection's flow-control window. It is as large as in Go's client, so that unread streams do not block other streams.
 const WINDOW_BYTES: u32 = 1 << 30;
 
 /// An HTTP/2 connection to the first member. Clones share the connection.
 #[derive(Clone)]
-pub struct Rest(SendRequest<Bytes>);
+pub struct RestClient(SendRequest<Bytes>);
 
 /// Opens a TLS connection to the first member's Kubernetes API, with the client certificate of `access` and without ALPN.
-pub async fn tls(access: &Access) -> anyhow::Result<TlsStream<TcpStream>> {
+pub async fn connect_tls(access: &Access) -> anyhow::Result<TlsStream<TcpStream>> {
     let mut config = rpc::tls::client_config(&access.ca, Some((&access.cert, &access.key)))?;
     config.alpn_protocols.clear();
     let api: SocketAddr = access.endpoints[0].parse()?;
-    let stream = TcpStream::connect((api.ip(), api.port() - BELOW_API)).await?;
+    let stream = TcpStream::connect((api.ip(), api.port() - PORT_OFFSET)).await?;
     stream.set_nodelay(true)?;
     let connector = TlsConnector::from(Arc::new(config));
     Ok(connector.connect(CONTROLLER_NAME.try_into()?, stream).await?)
 }
 
-impl Rest {
+impl RestClient {
     /// Opens a new connection.
     pub async fn connect(access: &Access) -> anyhow::Result<Self> {
         let mut builder = h2::client::Builder::new();
         builder.initial_connection_window_size(WINDOW_BYTES);
-        let (requests, connection) = builder.handshake(tls(access).await?).await?;
+        let (requests, connection) = builder.handshake(connect_tls(access).await?).await?;
         tokio::spawn(async move {
             if let Err(cause) = connection.await {
                 println!("a connection closed: {cause}");
@@ -51,7 +51,7 @@ impl Rest {
     }
 
     /// Sends the request headers. Returns the pending response and the stream for the request body.
-    pub async fn begin(
+    pub async fn start_request(
         &self,
         method: &str,
         path: &str,
@@ -68,37 +68,37 @@ impl Rest {
     }
 
     /// Sends a GET, which must return 200, and returns the response with its body unread.
-    pub async fn get(&self, path: &str, accept: &str) -> anyhow::Result<Answer> {
+    pub async fn get(&self, path: &str, accept: &str) -> anyhow::Result<RestResponse> {
         self.get_with(path, &[("accept", accept)]).await
     }
 
-    /// As [`Rest::get`], with arbitrary headers.
-    pub async fn get_with(&self, path: &str, headers: &[(&str, &str)]) -> anyhow::Result<Answer> {
-        let (response, _) = self.begin("GET", path, headers).await?;
-        let answer = Answer::new(response.await?);
+    /// As [`RestClient::get`], with arbitrary headers.
+    pub async fn get_with(&self, path: &str, headers: &[(&str, &str)]) -> anyhow::Result<RestResponse> {
+        let (response, _) = self.start_request("GET", path, headers).await?;
+        let answer = RestResponse::new(response.await?);
         ensure!(answer.code == 200, "GET {path}: {}", answer.code);
         Ok(answer)
     }
 
     /// Sends a POST with a JSON body and returns the response.
-    pub async fn post(&self, path: &str, body: &Value) -> anyhow::Result<Answer> {
-        let (response, mut stream) = self.begin("POST", path, &[]).await?;
+    pub async fn post(&self, path: &str, body: &Value) -> anyhow::Result<RestResponse> {
+        let (response, mut stream) = self.start_request("POST", path, &[]).await?;
         stream.send_data(body.to_string().into(), true)?;
-        Ok(Answer::new(response.await?))
+        Ok(RestResponse::new(response.await?))
     }
 }
 
 /// A response whose body is read on demand.
-pub struct Answer {
+pub struct RestResponse {
     /// The HTTP status code.
     pub code: u16,
     /// The response headers.
     pub headers: http::HeaderMap,
     body: RecvStream,
-    read: Vec<u8>,
+    buffer: Vec<u8>,
 }
 
-impl Answer {
+impl RestResponse {
     /// Wraps a response whose headers have arrived.
     pub fn new(response: Response<RecvStream>) -> Self {
         let (parts, body) = response.into_parts();
@@ -106,24 +106,24 @@ impl Answer {
             code: parts.status.as_u16(),
             headers: parts.headers,
             body,
-            read: Vec::new(),
+            buffer: Vec::new(),
         }
     }
 
     /// Appends the next chunk of the body to the buffer. Returns false at the end of the body.
-    async fn more(&mut self) -> anyhow::Result<bool> {
+    async fn read_chunk(&mut self) -> anyhow::Result<bool> {
         let Some(bytes) = self.body.data().await.transpose()? else {
             return Ok(false);
         };
         self.body.flow_control().release_capacity(bytes.len())?;
-        self.read.extend_from_slice(&bytes);
+        self.buffer.extend_from_slice(&bytes);
         Ok(true)
     }
 
     /// Reads the whole body.
     pub async fn bytes(mut self) -> anyhow::Result<Vec<u8>> {
-        while self.more().await? {}
-        Ok(self.read)
+        while self.read_chunk().await? {}
+        Ok(self.buffer)
     }
 
     /// Reads the whole body and parses it as JSON.
@@ -132,20 +132,20 @@ impl Answer {
     }
 
     /// Reads the next watch event. Fails if the watch closes first.
-    pub async fn event(&mut self) -> anyhow::Result<Value> {
-        serde_json::from_slice(&self.line().await?).context("an event is JSON")
+    pub async fn next_event(&mut self) -> anyhow::Result<Value> {
+        serde_json::from_slice(&self.next_line().await?).context("an event is JSON")
     }
 
     /// Reads the next watch event without parsing it.
-    pub async fn line(&mut self) -> anyhow::Result<Vec<u8>> {
+    pub async fn next_line(&mut self) -> anyhow::Result<Vec<u8>> {
         let mut seen = 0;
         loop {
-            if let Some(end) = self.read[seen..].iter().position(|byte| *byte == b'\n') {
-                let rest = self.read.split_off(seen + end + 1);
-                return Ok(std::mem::replace(&mut self.read, rest));
+            if let Some(end) = self.buffer[seen..].iter().position(|byte| *byte == b'\n') {
+                let rest = self.buffer.split_off(seen + end + 1);
+                return Ok(std::mem::replace(&mut self.buffer, rest));
             }
-            seen = self.read.len();
-            ensure!(self.more().await?, "the watch has closed");
+            seen = self.buffer.len();
+            ensure!(self.read_chunk().await?, "the watch has closed");
         }
     }
 }

@@ -13,7 +13,7 @@ use crate::cluster::run;
 use crate::{Cluster, Output, machine};
 
 /// The time limit of one call. It turns a hang into a failure with logs.
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// A kubectl version and the helm version of the same period. `tests/clients/kubectl` has their download locations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -28,11 +28,11 @@ pub enum Release {
 
 impl Release {
     /// Downloads the programs if necessary, and returns whether they are available. If not, `test` is recorded as skipped.
-    pub fn is_fetched(self, test: &str) -> bool {
+    pub fn ensure_downloaded(self, test: &str) -> bool {
         let minor = (self as u8).to_string();
         let mut script = Command::new(machine::root().join("tests/clients/kubectl"));
         let what = format!("kubectl 1.{minor}");
-        fetches(test, &what, script.arg(self.programs()).arg(minor))
+        download_or_skip(test, &what, script.arg(self.programs()).arg(minor))
     }
 
     /// Returns the directory of `kubectl` and `helm`.
@@ -42,7 +42,7 @@ impl Release {
 }
 
 /// Runs a download script, and returns whether it succeeded. If not, `test` is recorded as skipped.
-pub fn fetches(test: &str, what: &str, script: &mut Command) -> bool {
+pub fn download_or_skip(test: &str, what: &str, script: &mut Command) -> bool {
     let fetched = run(script);
     let last = fetched.stderr.lines().last().unwrap_or_default();
     fetched.code == 0 || machine::skip(test, &format!("{what} can't be fetched: {last}"))
@@ -50,7 +50,7 @@ pub fn fetches(test: &str, what: &str, script: &mut Command) -> bool {
 
 /// Writes the administrator's kubeconfig to the test's directory, and returns its path.
 pub fn kubeconfig(cluster: &Cluster) -> PathBuf {
-    cluster.manifest("kubeconfig", &cluster.ok(&["config", "kubeconfig"]))
+    cluster.write_file("kubeconfig", &cluster.ctl_ok(&["config", "kubeconfig"]))
 }
 
 /// kubectl and helm with a cluster's kubeconfig. Arguments are split at spaces, except inside single quotes.
@@ -63,7 +63,7 @@ pub struct Tools {
 
 impl Tools {
     /// The release must have been downloaded.
-    pub fn of(cluster: &Cluster, release: Release) -> Self {
+    pub fn new(cluster: &Cluster, release: Release) -> Self {
         Self {
             release,
             directory: cluster.directory().to_owned(),
@@ -82,16 +82,16 @@ impl Tools {
     }
 
     /// Returns a command for `kubectl` or `helm`, with a time limit.
-    pub fn command(&self, program: &str, words: &str) -> Command {
+    pub fn command(&self, program: &str, args: &str) -> Command {
         let mut command = Command::new("timeout");
-        command.arg(PATIENCE.as_secs().to_string());
+        command.arg(TIMEOUT.as_secs().to_string());
         command.arg(self.release.programs().join(program));
-        self.configured(command, words)
+        self.configure(command, args)
     }
 
-    fn configured(&self, mut command: Command, words: &str) -> Command {
+    fn configure(&self, mut command: Command, args: &str) -> Command {
         command
-            .args(parted(words))
+            .args(split_arguments(args))
             .env("KUBECONFIG", &self.config)
             .env("HOME", &self.directory)
             .current_dir(&self.directory)
@@ -100,44 +100,44 @@ impl Tools {
     }
 
     /// Runs kubectl to completion.
-    pub fn run(&self, words: &str) -> Output {
-        run(&mut self.command("kubectl", words))
+    pub fn run(&self, args: &str) -> Output {
+        run(&mut self.command("kubectl", args))
     }
 
     /// Runs kubectl, which must succeed, and returns its output.
     #[track_caller]
-    pub fn kubectl(&self, words: &str) -> String {
-        succeeded(&mut self.command("kubectl", words))
+    pub fn kubectl(&self, args: &str) -> String {
+        run_checked(&mut self.command("kubectl", args))
     }
 
     /// Runs helm, which must succeed, and returns its output.
     #[track_caller]
-    pub fn helm(&self, words: &str) -> String {
-        succeeded(&mut self.command("helm", words))
+    pub fn helm(&self, args: &str) -> String {
+        run_checked(&mut self.command("helm", args))
     }
 
     /// As [`Tools::kubectl`], with `input` on standard input.
     #[track_caller]
-    pub fn told(&self, words: &str, input: &str) -> String {
+    pub fn kubectl_with_input(&self, args: &str, input: &str) -> String {
         self.write("input", input);
         let input = File::open(self.directory.join("input")).expect("a file");
-        succeeded(self.command("kubectl", words).stdin(input))
+        run_checked(self.command("kubectl", args).stdin(input))
     }
 
     /// Asserts that kubectl's output contains `wanted`.
     #[track_caller]
-    pub fn says(&self, words: &str, wanted: &str) {
-        let said = self.kubectl(words);
-        assert!(said.contains(wanted), "kubectl {words}: no `{wanted}` in\n{said}");
+    pub fn assert_prints(&self, args: &str, wanted: &str) {
+        let said = self.kubectl(args);
+        assert!(said.contains(wanted), "kubectl {args}: no `{wanted}` in\n{said}");
     }
 
     /// Asserts that kubectl fails and that its error output contains `wanted`.
     #[track_caller]
-    pub fn refuses(&self, words: &str, wanted: &str) {
-        let output = self.run(words);
+    pub fn assert_fails(&self, args: &str, wanted: &str) {
+        let output = self.run(args);
         assert!(
             output.code != 0 && output.stderr.contains(wanted),
-            "kubectl {words}: no `{wanted}` in {output:?}"
+            "kubectl {args}: no `{wanted}` in {output:?}"
         );
     }
 
@@ -148,9 +148,9 @@ impl Tools {
     }
 
     /// Starts kubectl in the background. Its standard error is merged into its output.
-    pub fn follow(&self, words: &str) -> Following {
+    pub fn spawn(&self, args: &str) -> BackgroundProcess {
         // No `timeout` wrapper: a kill would terminate the wrapper instead of kubectl.
-        let mut command = self.configured(Command::new(self.release.programs().join("kubectl")), words);
+        let mut command = self.configure(Command::new(self.release.programs().join("kubectl")), args);
         let (said, says) = std::io::pipe().expect("a pipe");
         command
             .stdout(says.try_clone().expect("a descriptor"))
@@ -159,21 +159,21 @@ impl Tools {
         let (sender, lines) = channel();
         // The thread exits at the end of the output, or when the receiver is dropped.
         std::thread::spawn(move || said.lines().try_for_each(|line| sender.send(line)).is_ok());
-        Following { child, lines }
+        BackgroundProcess { child, lines }
     }
 }
 
 /// A program that runs until this value is dropped.
-pub struct Following {
+pub struct BackgroundProcess {
     child: Child,
     lines: Receiver<std::io::Result<String>>,
 }
 
-impl Following {
+impl BackgroundProcess {
     /// Returns the next line that contains `wanted`.
     #[track_caller]
-    pub fn until(&self, wanted: &str) -> String {
-        let (end, mut others) = (Instant::now() + PATIENCE, Vec::new());
+    pub fn wait_for_line(&self, wanted: &str) -> String {
+        let (end, mut others) = (Instant::now() + TIMEOUT, Vec::new());
         loop {
             match self
                 .lines
@@ -187,7 +187,7 @@ impl Following {
     }
 }
 
-impl Drop for Following {
+impl Drop for BackgroundProcess {
     fn drop(&mut self) {
         if let Err(cause) = self.child.kill().and_then(|()| self.child.wait()) {
             eprintln!("cannot terminate kubectl: {cause}");
@@ -197,15 +197,15 @@ impl Drop for Following {
 
 /// Runs a program, which must succeed, and returns its output.
 #[track_caller]
-pub fn succeeded(command: &mut Command) -> String {
+pub fn run_checked(command: &mut Command) -> String {
     let output = run(command);
-    let words: Vec<_> = command.get_args().collect();
-    assert_eq!(output.code, 0, "{words:?}\n{}{}", output.stdout, output.stderr);
+    let args: Vec<_> = command.get_args().collect();
+    assert_eq!(output.code, 0, "{args:?}\n{}{}", output.stdout, output.stderr);
     output.stdout
 }
 
-fn parted(words: &str) -> Vec<&str> {
-    let parts = words.split('\'').enumerate();
+fn split_arguments(args: &str) -> Vec<&str> {
+    let parts = args.split('\'').enumerate();
     let parts = parts.flat_map(|(place, part)| match place % 2 {
         0 => part.split_whitespace().collect(),
         _ => vec![part],

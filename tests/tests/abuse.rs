@@ -20,7 +20,7 @@ use tokio_rustls::client::TlsStream;
 
 /// The limit for the controller's peak resident memory under every attack.
 const MEMORY_MIB_MAX: u64 = 384;
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 type Failure = Box<dyn std::error::Error + Send + Sync>;
 
@@ -34,7 +34,7 @@ struct Target {
 impl Target {
     fn new() -> Self {
         let cluster = Cluster::up_with(1, 1, &[]);
-        let access = Access::of(&cluster);
+        let access = Access::for_admin(&cluster);
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(2)
             .enable_all()
@@ -48,40 +48,40 @@ impl Target {
     }
 
     /// Runs an attack while `ctl` calls must keep succeeding.
-    fn survives<T>(&self, what: &str, attack: impl Future<Output = T> + Send + 'static) -> T
+    fn run_while_serving<T>(&self, what: &str, attack: impl Future<Output = T> + Send + 'static) -> T
     where
         T: Send + 'static,
     {
         let attack = self.runtime.spawn(attack);
         let mut served = 0;
         while !attack.is_finished() || served == 0 {
-            self.cluster.ok(&["get", "nodes"]);
+            self.cluster.ctl_ok(&["get", "nodes"]);
             served += 1;
         }
         println!("{what}: {served} calls were served meanwhile");
         let outcome = self.runtime.block_on(attack).expect("the attack itself");
-        self.is_well(what);
+        self.assert_healthy(what);
         outcome
     }
 
     /// Runs an attack that exhausts the user's connection limit, so `ctl` is checked only afterwards. Agents must stay connected.
-    fn outlives<T>(&self, what: &str, attack: impl Future<Output = T>) -> T {
+    fn run_then_check<T>(&self, what: &str, attack: impl Future<Output = T>) -> T {
         let outcome = self.runtime.block_on(attack);
-        self.is_well(what);
+        self.assert_healthy(what);
         outcome
     }
 
     /// Asserts that the node stayed ready, that `ctl` works, and that memory stayed below the limit.
-    fn is_well(&self, what: &str) {
-        wait_for("the attack's connections to close", PATIENCE, || {
+    fn assert_healthy(&self, what: &str) {
+        wait_for("the attack's connections to close", TIMEOUT, || {
             (self.cluster.ctl(&["get", "nodes"]).code == 0).then_some(())
         });
-        let text = self.cluster.ok(&["get", "nodes"]);
+        let text = self.cluster.ctl_ok(&["get", "nodes"]);
         assert!(
             text.contains("Ready") && !text.contains("Unknown"),
             "{what}: {text}"
         );
-        let events = self.cluster.ok(&["events", "-A"]);
+        let events = self.cluster.ctl_ok(&["events", "-A"]);
         assert!(!events.contains("NodeNotReady"), "{what}: {events}");
         let peak = kernel::peak_mib(self.cluster.process("controller-1").pid);
         println!("{what}: peak of the controller's memory so far {peak} MiB");
@@ -98,7 +98,7 @@ async fn connect(access: &Access, certificate: bool) -> Result<TlsStream<TcpStre
     Ok(TlsConnector::from(Arc::new(config)).connect(name, stream).await?)
 }
 
-async fn session(access: &Access) -> Result<SendRequest<Bytes>, Failure> {
+async fn connect_h2(access: &Access) -> Result<SendRequest<Bytes>, Failure> {
     let (requests, connection) = h2::client::handshake(connect(access, true).await?).await?;
     tokio::spawn(async move {
         // The attack is expected to make the controller close the connection.
@@ -109,7 +109,7 @@ async fn session(access: &Access) -> Result<SendRequest<Bytes>, Failure> {
     Ok(requests)
 }
 
-fn call(method: &str) -> http::request::Builder {
+fn grpc_request(method: &str) -> http::request::Builder {
     Request::post(format!("https://{CONTROLLER_NAME}/bulkhead.rpc.v1.Api/{method}"))
         .header("content-type", "application/grpc")
         .header("te", "trailers")
@@ -120,13 +120,13 @@ async fn rapid_reset(access: Access) -> usize {
     let mut reset = 0;
     let mut ended = 0;
     while reset < 20_000 {
-        let Ok(mut requests) = session(&access).await else {
+        let Ok(mut requests) = connect_h2(&access).await else {
             continue;
         };
         loop {
             let Ok(ready) = requests.ready().await else { break };
             requests = ready;
-            let request = call("List").body(()).expect("a request");
+            let request = grpc_request("List").body(()).expect("a request");
             let Ok((_, mut stream)) = requests.send_request(request, false) else {
                 break;
             };
@@ -148,13 +148,13 @@ async fn rapid_reset(access: Access) -> usize {
 async fn header_flood(access: Access) -> usize {
     let mut refused = 0;
     for _ in 0..50 {
-        let Ok(requests) = session(&access).await else {
+        let Ok(requests) = connect_h2(&access).await else {
             continue;
         };
         let Ok(mut requests) = requests.ready().await else {
             continue;
         };
-        let mut request = call("List");
+        let mut request = grpc_request("List");
         for number in 0..4_000 {
             request = request.header(format!("x-flood-{number}"), "x".repeat(200));
         }
@@ -172,10 +172,10 @@ async fn header_flood(access: Access) -> usize {
 
 /// Announces a message of 1 GiB and returns the number of bytes that the controller accepts.
 async fn endless_message(access: Access) -> u64 {
-    let requests = session(&access).await.expect("a session");
+    let requests = connect_h2(&access).await.expect("a session");
     let mut requests = requests.ready().await.expect("a session");
     let (response, mut stream) = requests
-        .send_request(call("Apply").body(()).expect("a request"), false)
+        .send_request(grpc_request("Apply").body(()).expect("a request"), false)
         .expect("a stream");
     let mut prefix = BytesMut::new();
     prefix.put_u8(0);
@@ -200,7 +200,7 @@ async fn endless_message(access: Access) -> u64 {
             }
         }
     };
-    let answered = tokio::time::timeout(PATIENCE, async { tokio::join!(sending, response).1 }).await;
+    let answered = tokio::time::timeout(TIMEOUT, async { tokio::join!(sending, response).1 }).await;
     match answered.expect("an answer in time") {
         Ok(response) => assert_ne!(
             response.headers().get("grpc-status").map(|code| code.as_bytes()),
@@ -212,7 +212,7 @@ async fn endless_message(access: Access) -> u64 {
 }
 
 /// Opens idle connections and returns the number that stay open.
-async fn idle(access: Access, certificate: bool, count: usize) -> usize {
+async fn open_idle_connections(access: Access, certificate: bool, count: usize) -> usize {
     let kept = Arc::new(AtomicUsize::new(0));
     let mut tasks = JoinSet::new();
     for _ in 0..count {
@@ -251,7 +251,7 @@ async fn idle(access: Access, certificate: bool, count: usize) -> usize {
     checks.join_all().await.into_iter().filter(|open| *open).count()
 }
 
-async fn watches(access: &Access, count: usize) -> Vec<tonic::Streaming<rpc::v1::WatchEvent>> {
+async fn open_watches(access: &Access, count: usize) -> Vec<tonic::Streaming<rpc::v1::WatchEvent>> {
     let mut channels = Vec::new();
     let mut open = Vec::with_capacity(count);
     for number in 0..count {
@@ -296,12 +296,12 @@ async fn write(access: &Access, name: &str, bytes: usize) {
 
 /// Opens 10,000 watches of one kind, and returns the number that receive a change.
 async fn many_watches(access: Access) -> usize {
-    let mut open = watches(&access, 10_000).await;
+    let mut open = open_watches(&access, 10_000).await;
     write(&access, "seen-by-all", 100).await;
     let mut seen = 0;
     for events in &mut open {
         loop {
-            let event = tokio::time::timeout(PATIENCE, events.message())
+            let event = tokio::time::timeout(TIMEOUT, events.message())
                 .await
                 .expect("an event in time");
             let Some(event) = event.expect("an event") else {
@@ -318,7 +318,7 @@ async fn many_watches(access: Access) -> usize {
 
 /// Writes 80 MiB while 400 watches are never read.
 async fn slow_watches(access: Access) {
-    let open = watches(&access, 400).await;
+    let open = open_watches(&access, 400).await;
     for number in 0..400 {
         write(&access, &format!("large-{number}"), 200 << 10).await;
     }
@@ -326,38 +326,41 @@ async fn slow_watches(access: Access) {
 }
 
 #[test]
-fn a_hostile_client_takes_nothing_from_others() {
-    if !can_run("a_hostile_client_takes_nothing_from_others", &["ip", "nft"]) {
-        return;
-    }
-    let target = Target::new();
-    let access = || target.access.clone();
-    let ended = target.survives("rapid reset", rapid_reset(access()));
-    assert!(ended > 0, "no connection was closed for its resets");
-    let refused = target.survives("header flood", header_flood(access()));
-    assert_eq!(refused, 50, "requests with 800 KiB of headers were accepted");
-    let sent = target.survives("a message of 1 GiB", endless_message(access()));
-    assert!(sent < 64 << 20, "{sent} bytes were accepted");
-    let kept = target.outlives("idle connections", idle(access(), true, 5_000));
-    assert!(kept < 1_100, "{kept} idle connections of one caller are kept");
-    let kept = target.outlives("anonymous idle connections", idle(access(), false, 5_000));
-    assert!(kept < 600, "{kept} anonymous idle connections stay open");
-}
-
-#[test]
-fn ten_thousand_watches_and_readers_that_do_not_read_are_bounded() {
+fn abusive_grpc_client_does_not_starve_other_clients() {
     if !can_run(
-        "ten_thousand_watches_and_readers_that_do_not_read_are_bounded",
+        "abusive_grpc_client_does_not_starve_other_clients",
         &["ip", "nft"],
     ) {
         return;
     }
     let target = Target::new();
-    let seen = target.survives("10,000 watches", many_watches(target.access.clone()));
+    let access = || target.access.clone();
+    let ended = target.run_while_serving("rapid reset", rapid_reset(access()));
+    assert!(ended > 0, "no connection was closed for its resets");
+    let refused = target.run_while_serving("header flood", header_flood(access()));
+    assert_eq!(refused, 50, "requests with 800 KiB of headers were accepted");
+    let sent = target.run_while_serving("a message of 1 GiB", endless_message(access()));
+    assert!(sent < 64 << 20, "{sent} bytes were accepted");
+    let kept = target.run_then_check("idle connections", open_idle_connections(access(), true, 5_000));
+    assert!(kept < 1_100, "{kept} idle connections of one caller are kept");
+    let kept = target.run_then_check(
+        "anonymous idle connections",
+        open_idle_connections(access(), false, 5_000),
+    );
+    assert!(kept < 600, "{kept} anonymous idle connections stay open");
+}
+
+#[test]
+fn many_and_slow_watches_use_bounded_memory() {
+    if !can_run("many_and_slow_watches_use_bounded_memory", &["ip", "nft"]) {
+        return;
+    }
+    let target = Target::new();
+    let seen = target.run_while_serving("10,000 watches", many_watches(target.access.clone()));
     assert_eq!(seen, 10_000);
-    target.survives("readers that do not read", slow_watches(target.access.clone()));
-    wait_for("the last write to be listed", PATIENCE, || {
-        let text = target.cluster.ok(&["get", "configmaps"]);
+    target.run_while_serving("readers that do not read", slow_watches(target.access.clone()));
+    wait_for("the last write to be listed", TIMEOUT, || {
+        let text = target.cluster.ctl_ok(&["get", "configmaps"]);
         text.contains("large-399").then_some(())
     });
 }

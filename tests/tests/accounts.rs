@@ -8,9 +8,9 @@ use serde_json::{Value, json};
 use tests::{Cluster, can_run, wait_for};
 
 /// Longer than any step takes on a busy machine.
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-const RIGHTS: &str = "\
+const RBAC_MANIFEST: &str = "\
 apiVersion: v1
 kind: ServiceAccount
 metadata: {name: robot}
@@ -39,7 +39,7 @@ metadata: {name: login}
 stringData: {password: hunter2}
 ";
 
-const PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
+const TOKEN_DIR: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
 fn pod(name: &str, automount: &str) -> String {
     format!(
@@ -50,7 +50,7 @@ fn pod(name: &str, automount: &str) -> String {
 }
 
 /// Writes a configuration that authenticates with a token instead of a certificate.
-fn config(cluster: &Cluster, name: &str, credential: &str, value: &str) -> PathBuf {
+fn write_config(cluster: &Cluster, name: &str, credential: &str, value: &str) -> PathBuf {
     let own = fs::read_to_string(cluster.directory().join("config.yaml")).expect("the configuration");
     let own: Value = serde_saphyr::from_str(&own).expect("YAML");
     let context = &own["contexts"][0];
@@ -65,7 +65,7 @@ fn config(cluster: &Cluster, name: &str, credential: &str, value: &str) -> PathB
 }
 
 /// Asserts that the account has exactly the permissions of its role.
-fn opens_config_maps_alone(cluster: &Cluster, config: &Path) {
+fn assert_can_only_read_config_maps(cluster: &Cluster, config: &Path) {
     let robot = |words: &[&str]| cluster.ctl_as(config, words);
     let who = robot(&["auth", "whoami"]);
     assert_eq!(who.code, 0, "{}", who.stderr);
@@ -100,20 +100,17 @@ fn opens_config_maps_alone(cluster: &Cluster, config: &Path) {
 }
 
 #[test]
-fn a_token_opens_what_roles_give_its_account_and_ends_with_it() {
-    if !can_run(
-        "a_token_opens_what_roles_give_its_account_and_ends_with_it",
-        &["ip", "nft"],
-    ) {
+fn token_has_its_accounts_permissions_until_revoked() {
+    if !can_run("token_has_its_accounts_permissions_until_revoked", &["ip", "nft"]) {
         return;
     }
     let cluster = Cluster::up(1, 1);
-    cluster.apply(RIGHTS);
-    let token = cluster.ok(&["create", "token", "robot", "--duration", "10m"]);
+    cluster.apply(RBAC_MANIFEST);
+    let token = cluster.ctl_ok(&["create", "token", "robot", "--duration", "10m"]);
     let token = token.trim();
     assert_eq!(token.split('.').count(), 3, "the token and nothing else: {token}");
-    let by_token = config(&cluster, "token.yaml", "token", token);
-    opens_config_maps_alone(&cluster, &by_token);
+    let by_token = write_config(&cluster, "token.yaml", "token", token);
+    assert_can_only_read_config_maps(&cluster, &by_token);
 
     for (name, automount) in [
         ("asking", "automountServiceAccountToken: true"),
@@ -127,26 +124,26 @@ fn a_token_opens_what_roles_give_its_account_and_ends_with_it() {
     cluster.apply(&(pod("vaulted", vault) + "    volumeMounts: [{name: v, mountPath: /vault}]\n"));
     cluster.apply(&pod("silent", "").replace("serviceAccountName: robot", ""));
     let inside = |pod: &str, script: &str| {
-        let output = cluster.ok(&["exec", pod, "--", "sh", "-c", script]);
+        let output = cluster.ctl_ok(&["exec", pod, "--", "sh", "-c", script]);
         output.trim().to_owned()
     };
     for name in ["silent", "declining"] {
-        cluster.ready(name);
+        cluster.wait_ready(name);
         assert_eq!(
-            inside(name, &format!("ls {PATH} 2>/dev/null || echo none")),
+            inside(name, &format!("ls {TOKEN_DIR} 2>/dev/null || echo none")),
             "none"
         );
     }
     for name in ["asking", "naming", "vaulted"] {
-        cluster.ready(name);
+        cluster.wait_ready(name);
         assert_eq!(
-            inside(name, &format!("ls {PATH}")),
+            inside(name, &format!("ls {TOKEN_DIR}")),
             "ca.crt\nnamespace\ntoken",
             "{name}"
         );
     }
     // A token for another audience cannot be used to act as the pod.
-    let for_vault = config(
+    let for_vault = write_config(
         &cluster,
         "vault.yaml",
         "token",
@@ -154,41 +151,44 @@ fn a_token_opens_what_roles_give_its_account_and_ends_with_it() {
     );
     let refused = cluster.ctl_as(&for_vault, &["get", "configmap/app"]);
     assert!(refused.stderr.contains("another audience"), "{refused:?}");
-    assert_eq!(inside("asking", &format!("cat {PATH}/namespace")), "default");
-    assert!(inside("asking", &format!("cat {PATH}/ca.crt")).contains("BEGIN CERTIFICATE"));
-    let mount = inside("asking", &format!("grep ' {PATH} \\| /run/secrets' /proc/mounts"));
+    assert_eq!(inside("asking", &format!("cat {TOKEN_DIR}/namespace")), "default");
+    assert!(inside("asking", &format!("cat {TOKEN_DIR}/ca.crt")).contains("BEGIN CERTIFICATE"));
+    let mount = inside(
+        "asking",
+        &format!("grep ' {TOKEN_DIR} \\| /run/secrets' /proc/mounts"),
+    );
     assert!(
         mount.contains("tmpfs") && mount.contains("ro,"),
         "the token is not on a read-only tmpfs: {mount}"
     );
     let read = || {
-        let shown = cluster.ctl(&["exec", "asking", "--", "cat", &format!("{PATH}/token")]);
+        let shown = cluster.ctl(&["exec", "asking", "--", "cat", &format!("{TOKEN_DIR}/token")]);
         (shown.code == 0).then(|| shown.stdout.trim().to_owned())
     };
     let own = read().expect("the pod's token");
     let file = cluster.directory().join("token");
-    let by_file = config(&cluster, "file.yaml", "tokenFile", &file.display().to_string());
+    let by_file = write_config(&cluster, "file.yaml", "tokenFile", &file.display().to_string());
     fs::write(&file, &own).expect("a file");
-    opens_config_maps_alone(&cluster, &by_file);
+    assert_can_only_read_config_maps(&cluster, &by_file);
 
     // The restarted agent has no token in memory.
     cluster.kill("node-1");
     cluster.bring_up();
-    let renewed = wait_for("a new token in the volume", LIMIT, || {
+    let renewed = wait_for("a new token in the volume", TIMEOUT, || {
         read().filter(|token| *token != own)
     });
     fs::write(&file, &renewed).expect("a file");
-    opens_config_maps_alone(&cluster, &by_file);
+    assert_can_only_read_config_maps(&cluster, &by_file);
 
     // A pod's token is revoked with the pod. A token that is bound to no pod stays valid.
-    cluster.ok(&["delete", "pod/asking", "--force"]);
-    let refused = wait_for("the pod's token is refused", LIMIT, || {
+    cluster.ctl_ok(&["delete", "pod/asking", "--force"]);
+    let refused = wait_for("the pod's token is refused", TIMEOUT, || {
         let refused = cluster.ctl_as(&by_file, &["get", "configmap/app"]);
         (refused.code != 0).then_some(refused.stderr)
     });
     assert!(refused.contains("the pod asking, which has ended"), "{refused}");
-    opens_config_maps_alone(&cluster, &by_token);
-    cluster.ok(&["delete", "serviceaccount/robot"]);
+    assert_can_only_read_config_maps(&cluster, &by_token);
+    cluster.ctl_ok(&["delete", "serviceaccount/robot"]);
     let refused = cluster.ctl_as(&by_token, &["get", "configmap/app"]);
     assert_eq!(refused.code, 1);
     assert!(
@@ -201,7 +201,7 @@ fn a_token_opens_what_roles_give_its_account_and_ends_with_it() {
     let at = command.iter().position(|word| word == "--data-dir");
     let at = at.expect("--data-dir");
     let audit = Path::new(&command[at + 1]).join("audit/audit.log");
-    let text = wait_for("the token's creation in the audit log", LIMIT, || {
+    let text = wait_for("the token's creation in the audit log", TIMEOUT, || {
         let text = fs::read_to_string(&audit).expect("the audit log");
         text.contains("CreateServiceAccountToken").then_some(text)
     });
@@ -212,25 +212,28 @@ fn a_token_opens_what_roles_give_its_account_and_ends_with_it() {
 }
 
 #[test]
-fn a_pod_waits_for_its_account_and_says_so() {
-    if !can_run("a_pod_waits_for_its_account_and_says_so", &["ip", "nft"]) {
+fn pod_waits_for_missing_service_account_and_reports_it() {
+    if !can_run(
+        "pod_waits_for_missing_service_account_and_reports_it",
+        &["ip", "nft"],
+    ) {
         return;
     }
     let cluster = Cluster::up(1, 1);
-    cluster.apply(RIGHTS);
-    cluster.ok(&["cordon", "node-1"]);
+    cluster.apply(RBAC_MANIFEST);
+    cluster.ctl_ok(&["cordon", "node-1"]);
     cluster.apply(&pod("late", "automountServiceAccountToken: true"));
-    cluster.ok(&["delete", "serviceaccount/robot"]);
-    cluster.ok(&["uncordon", "node-1"]);
-    wait_for("the pod to report the missing ServiceAccount", LIMIT, || {
-        let why = cluster.ok(&["why", "pod/late"]);
+    cluster.ctl_ok(&["delete", "serviceaccount/robot"]);
+    cluster.ctl_ok(&["uncordon", "node-1"]);
+    wait_for("the pod to report the missing ServiceAccount", TIMEOUT, || {
+        let why = cluster.ctl_ok(&["why", "pod/late"]);
         why.contains("serviceaccount \"robot\" not found").then_some(())
     });
-    let events = cluster.ok(&["events"]);
+    let events = cluster.ctl_ok(&["events"]);
     assert!(events.contains("FailedMount"), "{events}");
-    cluster.apply(RIGHTS);
-    cluster.ready("late");
-    let token = cluster.ok(&["exec", "late", "--", "cat", &format!("{PATH}/token")]);
-    let by_token = config(&cluster, "token.yaml", "token", token.trim());
-    opens_config_maps_alone(&cluster, &by_token);
+    cluster.apply(RBAC_MANIFEST);
+    cluster.wait_ready("late");
+    let token = cluster.ctl_ok(&["exec", "late", "--", "cat", &format!("{TOKEN_DIR}/token")]);
+    let by_token = write_config(&cluster, "token.yaml", "token", token.trim());
+    assert_can_only_read_config_maps(&cluster, &by_token);
 }

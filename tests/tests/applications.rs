@@ -3,7 +3,7 @@
 use std::process::Command;
 use std::time::Duration;
 
-use tests::cluster::{run, text};
+use tests::cluster::{run, string_at};
 use tests::{Cluster, can_run, wait_for};
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -17,9 +17,9 @@ fn fetch(cluster: &Cluster, pod: &str, place: &str) -> Option<String> {
 }
 
 #[test]
-fn a_guestbook_and_a_vote_reach_all_their_parts_and_no_others() {
+fn guestbook_and_vote_examples_work_under_network_policies() {
     if !can_run(
-        "a_guestbook_and_a_vote_reach_all_their_parts_and_no_others",
+        "guestbook_and_vote_examples_work_under_network_policies",
         &["ip", "nft"],
     ) {
         return;
@@ -37,10 +37,10 @@ fn a_guestbook_and_a_vote_reach_all_their_parts_and_no_others() {
         ("tally", 1),
         ("result", 1),
     ] {
-        cluster.all_ready(&format!("app={app}"), count, MINUTE);
+        cluster.wait_all_ready(&format!("app={app}"), count, MINUTE);
     }
     // The client is a pod of another application, and uses the node ports like an external client.
-    let name = |app: &str| text(&cluster.list("pods", &format!("app={app}"))[0], "/metadata/name");
+    let name = |app: &str| string_at(&cluster.list("pods", &format!("app={app}"))[0], "/metadata/name");
     let (visitor, guest) = (name("guestbook"), name("vote"));
 
     let [one, two] = NODES;
@@ -74,7 +74,7 @@ fn a_guestbook_and_a_vote_reach_all_their_parts_and_no_others() {
 }
 
 /// The response of the store's front end when every component has reached its dependencies.
-const STORE: &str = "\
+const STORE_PAGE: &str = "\
 storefront
   catalog
   cart
@@ -93,15 +93,15 @@ storefront
 ";
 
 #[test]
-fn the_ten_parts_of_a_store_reach_those_that_they_need_and_no_others() {
-    let name = "the_ten_parts_of_a_store_reach_those_that_they_need_and_no_others";
+fn store_example_works_under_network_policies() {
+    let name = "store_example_works_under_network_policies";
     if !can_run(name, &["ip", "nft", "curl"]) {
         return;
     }
     let cluster = Cluster::up(1, 2);
     cluster.apply_example("store.yaml");
-    for part in STORE.split_whitespace() {
-        cluster.ok(&[
+    for part in STORE_PAGE.split_whitespace() {
+        cluster.ctl_ok(&[
             "rollout",
             "status",
             "-n",
@@ -120,10 +120,10 @@ fn the_ten_parts_of_a_store_reach_those_that_they_need_and_no_others() {
             "30",
             &format!("http://{node}:30084/"),
         ]));
-        assert_eq!(page.stdout, STORE, "{}", page.stderr);
+        assert_eq!(page.stdout, STORE_PAGE, "{}", page.stderr);
     }
     let script = "timeout 1 wget -q -O - http://payment/ || echo nobody";
-    let stranger = cluster.ok(&[
+    let stranger = cluster.ctl_ok(&[
         "exec",
         "-n",
         "store",

@@ -5,10 +5,10 @@ use std::time::Duration;
 use tests::{Cluster, can_run, wait_for};
 
 /// A pod's CPU usage counts after 30 s. Nodes measure and the leader reconciles every 15 s.
-const SCALED_MAX: Duration = Duration::from_secs(150);
+const SCALE_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// A pod that uses its whole CPU limit, which is twice its request.
-const BUSY: &str = "
+const BUSY_DEPLOYMENT: &str = "
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: busy}
@@ -26,18 +26,18 @@ spec:
 ";
 
 #[test]
-fn a_busy_deployment_grows_to_its_most_and_top_shows_why() {
+fn hpa_scales_busy_deployment_to_max_and_top_shows_usage() {
     if !can_run(
-        "a_busy_deployment_grows_to_its_most_and_top_shows_why",
+        "hpa_scales_busy_deployment_to_max_and_top_shows_usage",
         &["ip", "nft"],
     ) {
         return;
     }
     let cluster = Cluster::up(1, 1);
-    cluster.apply(BUSY);
-    cluster.ok(&["autoscale", "deployment", "busy", "--max", "3", "--cpu", "10%"]);
+    cluster.apply(BUSY_DEPLOYMENT);
+    cluster.ctl_ok(&["autoscale", "deployment", "busy", "--max", "3", "--cpu", "10%"]);
 
-    let row = wait_for("the pod's metrics", SCALED_MAX, || {
+    let row = wait_for("the pod's metrics", SCALE_TIMEOUT, || {
         let top = cluster.ctl(&["top", "pods", "--no-headers"]);
         (top.code == 0).then_some(top.stdout)
     });
@@ -49,7 +49,7 @@ fn a_busy_deployment_grows_to_its_most_and_top_shows_why() {
         "{row}"
     );
 
-    cluster.all_ready("app=busy", 3, SCALED_MAX);
+    cluster.wait_all_ready("app=busy", 3, SCALE_TIMEOUT);
     assert_eq!(cluster.get("deployment/busy")["spec"]["replicas"], 3);
     let status = &cluster.get("hpa/busy")["status"];
     assert_eq!(status["desiredReplicas"], 3, "{status}");

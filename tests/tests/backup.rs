@@ -17,7 +17,7 @@ const MINUTE: Duration = Duration::from_secs(60);
 
 /// A unique value, and the part of its base64 encoding that does not depend on the neighbouring bytes, for each of the three
 /// alignments.
-const WORDS: [&str; 4] = [
+const SECRET_PATTERNS: [&str; 4] = [
     "zq9-hidden-zq9",
     "enE5LWhpZGRlbi16",
     "cTktaGlkZGVuLXpx",
@@ -77,8 +77,8 @@ const KINDS: [&str; 6] = [
     "rolebindings",
 ];
 
-fn kept(cluster: &Cluster) -> Vec<String> {
-    let yaml = |kind: &&str| cluster.ok(&["get", kind, "-A", "-l", "part=kept", "-o", "yaml"]);
+fn dump_objects(cluster: &Cluster) -> Vec<String> {
+    let yaml = |kind: &&str| cluster.ctl_ok(&["get", kind, "-A", "-l", "part=kept", "-o", "yaml"]);
     KINDS.iter().map(yaml).collect()
 }
 
@@ -88,14 +88,14 @@ fn deployment(cluster: &Cluster) -> (Value, Value) {
     (web["metadata"]["uid"].take(), web["spec"].take())
 }
 
-fn map(name: &str) -> String {
+fn config_map(name: &str) -> String {
     format!(
         "apiVersion: v1\nkind: ConfigMap\nmetadata: {{name: {name}, labels: {{part: written}}}}\ndata: {{key: value}}\n"
     )
 }
 
 /// Returns the sorted numbers of the ConfigMaps that the writer created.
-fn written(cluster: &Cluster) -> Vec<usize> {
+fn written_numbers(cluster: &Cluster) -> Vec<usize> {
     let maps = cluster.list("configmaps", "part=written");
     let number = |map: &Value| map["metadata"]["name"].as_str()?.strip_prefix("w-")?.parse().ok();
     let mut numbers: Vec<usize> = maps.iter().filter_map(number).collect();
@@ -103,7 +103,7 @@ fn written(cluster: &Cluster) -> Vec<usize> {
     numbers
 }
 
-fn is_noted(cluster: &Cluster, call: &str) -> bool {
+fn is_audited(cluster: &Cluster, call: &str) -> bool {
     (1..=3).any(|number| {
         let command = cluster.process(&format!("controller-{number}")).command;
         let at = command
@@ -112,7 +112,7 @@ fn is_noted(cluster: &Cluster, call: &str) -> bool {
             .expect("--data-dir");
         let log = PathBuf::from(&command[at + 1]).join("audit/audit.log");
         let text = fs::read_to_string(log).unwrap_or_default();
-        for word in WORDS {
+        for word in SECRET_PATTERNS {
             assert!(!text.contains(word), "a secret is in the audit log");
         }
         text.lines()
@@ -122,7 +122,7 @@ fn is_noted(cluster: &Cluster, call: &str) -> bool {
 }
 
 /// Asserts that each kind of damage to a backup is rejected, with its position.
-fn damage_is_found(cluster: &Cluster, file: &Path, key: &Path) {
+fn assert_corruption_is_detected(cluster: &Cluster, file: &Path, key: &Path) {
     let bytes = fs::read(file).expect("the backup");
     let damaged = cluster.directory().join("damaged");
     let damaged_path = damaged.display().to_string();
@@ -148,9 +148,9 @@ fn damage_is_found(cluster: &Cluster, file: &Path, key: &Path) {
 }
 
 #[test]
-fn a_backup_made_while_writes_go_on_brings_a_cluster_back_in_another() {
+fn backup_taken_during_writes_restores_into_a_new_cluster() {
     if !can_run(
-        "a_backup_made_while_writes_go_on_brings_a_cluster_back_in_another",
+        "backup_taken_during_writes_restores_into_a_new_cluster",
         &["ip", "nft"],
     ) {
         return;
@@ -160,8 +160,8 @@ fn a_backup_made_while_writes_go_on_brings_a_cluster_back_in_another() {
     let (file_path, key_path) = (file.display().to_string(), key.display().to_string());
     let old = Cluster::up(3, 1);
     old.apply(OBJECTS);
-    old.all_ready("app=web", 2, MINUTE);
-    old.ok(&["label", "deployment/web", "team=red"]);
+    old.wait_all_ready("app=web", 2, MINUTE);
+    old.ctl_ok(&["label", "deployment/web", "team=red"]);
 
     let without_key = old.ctl(&["cluster", "backup", &file_path]);
     assert_eq!(without_key.code, 2);
@@ -178,8 +178,8 @@ fn a_backup_made_while_writes_go_on_brings_a_cluster_back_in_another() {
         scope.spawn(|| {
             while !stop.load(Ordering::Relaxed) {
                 let number = count.load(Ordering::Relaxed);
-                let path = old.manifest("written.yaml", &map(&format!("w-{number}")));
-                old.ok(&["apply", "-f", &path.display().to_string()]);
+                let path = old.write_file("written.yaml", &config_map(&format!("w-{number}")));
+                old.ctl_ok(&["apply", "-f", &path.display().to_string()]);
                 count.store(number + 1, Ordering::Relaxed);
             }
         });
@@ -204,7 +204,7 @@ fn a_backup_made_while_writes_go_on_brings_a_cluster_back_in_another() {
         "a temporary file was left behind"
     );
     let bytes = fs::read(&file).expect("the backup");
-    for word in WORDS {
+    for word in SECRET_PATTERNS {
         let found = bytes.windows(word.len()).any(|window| window == word.as_bytes());
         assert!(!found, "{word} is in the backup");
     }
@@ -212,22 +212,25 @@ fn a_backup_made_while_writes_go_on_brings_a_cluster_back_in_another() {
     assert_eq!(again.code, 1);
     assert!(again.stderr.contains("--force"), "{}", again.stderr);
 
-    let told = old.ok(&["cluster", "verify", &file_path, "--key-file", &key_path]);
+    let report = old.ctl_ok(&["cluster", "verify", &file_path, "--key-file", &key_path]);
     assert!(
-        told.contains("The backup is whole") && told.contains("Secret"),
-        "{told}"
+        report.contains("The backup is whole") && report.contains("Secret"),
+        "{report}"
     );
-    assert!(old.ok(&["cluster", "verify", &file_path]).contains("Cluster:"));
-    damage_is_found(&old, &file, &key);
+    assert!(
+        old.ctl_ok(&["cluster", "verify", &file_path])
+            .contains("Cluster:")
+    );
+    assert_corruption_is_detected(&old, &file, &key);
     let occupied = old.ctl(&["cluster", "restore", &file_path, "--key-file", &key_path]);
     assert_eq!(occupied.code, 1);
     assert!(occupied.stderr.contains("not empty"), "{}", occupied.stderr);
-    assert!(is_noted(&old, "Backup"));
+    assert!(is_audited(&old, "Backup"));
 
-    let was = kept(&old);
+    let was = dump_objects(&old);
     assert!(was[1].contains("enE5LWhpZGRlbi16cTk="), "{}", was[1]);
     let web = deployment(&old);
-    let history = old.ok(&["history", "deployment/web"]);
+    let history = old.ctl_ok(&["history", "deployment/web"]);
     drop(old);
 
     let new = Cluster::up(3, 1);
@@ -242,11 +245,11 @@ fn a_backup_made_while_writes_go_on_brings_a_cluster_back_in_another() {
     ]);
     assert_eq!(wrong.code, 1);
     assert!(wrong.stderr.contains("encrypted with key"), "{}", wrong.stderr);
-    new.ok(&["cluster", "restore", &file_path, "--key-file", &key_path]);
-    assert_eq!(kept(&new), was);
+    new.ctl_ok(&["cluster", "restore", &file_path, "--key-file", &key_path]);
+    assert_eq!(dump_objects(&new), was);
     assert_eq!(deployment(&new), web);
-    assert_eq!(new.ok(&["history", "deployment/web"]), history);
-    let numbers = written(&new);
+    assert_eq!(new.ctl_ok(&["history", "deployment/web"]), history);
+    let numbers = written_numbers(&new);
     assert!(
         numbers.len() >= acknowledged,
         "{numbers:?}: {acknowledged} were acknowledged before"
@@ -256,22 +259,22 @@ fn a_backup_made_while_writes_go_on_brings_a_cluster_back_in_another() {
         (0..numbers.len()).collect::<Vec<_>>(),
         "the backup has a write but lacks an earlier one"
     );
-    every_member_has_it(&new);
+    wait_for_secret_on_all_members(&new);
     // The restored pods run on the new cluster's node.
-    for pod in new.all_ready("app=web", 2, MINUTE) {
+    for pod in new.wait_all_ready("app=web", 2, MINUTE) {
         assert_eq!(pod["spec"]["nodeName"], "node-1");
     }
     let twice = new.ctl(&["cluster", "restore", &file_path, "--key-file", &key_path]);
     assert_eq!(twice.code, 1);
-    assert!(is_noted(&new, "Restore"));
+    assert!(is_audited(&new, "Restore"));
     // The restored cluster works normally.
-    new.apply(&map("later"));
-    new.ok(&["scale", "deployment/web", "--replicas", "1"]);
-    new.all_ready("app=web", 1, MINUTE);
+    new.apply(&config_map("later"));
+    new.ctl_ok(&["scale", "deployment/web", "--replicas", "1"]);
+    new.wait_all_ready("app=web", 1, MINUTE);
 }
 
-fn every_member_has_it(cluster: &Cluster) {
-    let access = Access::of(cluster);
+fn wait_for_secret_on_all_members(cluster: &Cluster) {
+    let access = Access::for_admin(cluster);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()

@@ -5,14 +5,17 @@ use std::time::Duration;
 use tests::{Cluster, can_run, wait_for};
 
 #[test]
-fn a_quota_is_told_wherever_somebody_asks() {
-    if !can_run("a_quota_is_told_wherever_somebody_asks", &["ip", "nft"]) {
+fn exceeded_quota_is_reported_by_apply_describe_and_why() {
+    if !can_run(
+        "exceeded_quota_is_reported_by_apply_describe_and_why",
+        &["ip", "nft"],
+    ) {
         return;
     }
     let cluster = Cluster::up(1, 1);
-    cluster.ok(&["create", "quota", "team", "--hard", "pods=1,configmaps=1"]);
+    cluster.ctl_ok(&["create", "quota", "team", "--hard", "pods=1,configmaps=1"]);
     let map = |name: &str| format!("apiVersion: v1\nkind: ConfigMap\nmetadata: {{name: {name}}}\n---\n");
-    let both = cluster.manifest("both.yaml", &(map("a") + &map("b")));
+    let both = cluster.write_file("both.yaml", &(map("a") + &map("b")));
     let refused = cluster.ctl(&["apply", "-f", &both.display().to_string()]);
     assert_eq!(refused.code, 1);
     assert!(
@@ -21,11 +24,11 @@ fn a_quota_is_told_wherever_somebody_asks() {
         refused.stderr
     );
     assert!(
-        !cluster.ok(&["get", "configmaps"]).contains('a'),
+        !cluster.ctl_ok(&["get", "configmaps"]).contains('a'),
         "the rejected apply created an object"
     );
     cluster.apply(&map("a"));
-    let described = cluster.ok(&["describe", "quota/team"]);
+    let described = cluster.ctl_ok(&["describe", "quota/team"]);
     assert!(
         described
             .lines()

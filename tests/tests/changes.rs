@@ -8,7 +8,7 @@ use tests::{Cluster, can_run, kernel, wait_for};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-fn web(further: &str) -> String {
+fn web_deployment(further: &str) -> String {
     format!(
         "apiVersion: apps/v1\nkind: Deployment\nmetadata: {{name: web}}\nspec:\n{further}  \
          selector: {{matchLabels: {{app: web}}}}\n  template:\n    metadata: {{labels: {{app: web}}}}\n    \
@@ -16,42 +16,42 @@ fn web(further: &str) -> String {
     )
 }
 
-fn map(name: &str, value: &str) -> String {
+fn config_map(name: &str, value: &str) -> String {
     format!("apiVersion: v1\nkind: ConfigMap\nmetadata: {{name: {name}}}\ndata: {{key: {value}}}\n---\n")
 }
 
 /// Returns a field of an object; null if it is absent.
-fn shown(cluster: &Cluster, object: &str, path: &str) -> Value {
-    let json = cluster.ok(&["get", object, "-o", "json"]);
+fn get_field(cluster: &Cluster, object: &str, path: &str) -> Value {
+    let json = cluster.ctl_ok(&["get", object, "-o", "json"]);
     let json: Value = serde_json::from_str(&json).expect("JSON");
     json.pointer(path).cloned().unwrap_or_default()
 }
 
 #[test]
-fn an_apply_leaves_what_other_verbs_set_and_the_history_names_each() {
+fn apply_preserves_fields_of_other_commands_and_history_lists_each() {
     if !can_run(
-        "an_apply_leaves_what_other_verbs_set_and_the_history_names_each",
+        "apply_preserves_fields_of_other_commands_and_history_lists_each",
         &["ip", "nft"],
     ) {
         return;
     }
     let cluster = Cluster::up_with(1, 1, &[]);
-    cluster.apply(&web("  minReadySeconds: 1\n"));
-    cluster.ok(&["scale", "deployment/web", "--replicas", "3"]);
+    cluster.apply(&web_deployment("  minReadySeconds: 1\n"));
+    cluster.ctl_ok(&["scale", "deployment/web", "--replicas", "3"]);
     assert!(
         cluster
-            .ok(&["label", "deployment/web", "team=red"])
+            .ctl_ok(&["label", "deployment/web", "team=red"])
             .contains("deployment/web labeled")
     );
     let again = cluster.ctl(&["label", "deployment/web", "team=blue"]);
     assert_eq!(again.code, 1, "{}{}", again.stdout, again.stderr);
-    cluster.ok(&["annotate", "deployment/web", "note=kept"]);
-    cluster.ok(&["rollout", "restart", "deployment/web"]);
+    cluster.ctl_ok(&["annotate", "deployment/web", "note=kept"]);
+    cluster.ctl_ok(&["rollout", "restart", "deployment/web"]);
     let restarted = "/spec/template/metadata/annotations/kubectl.kubernetes.io~1restartedAt";
-    let at = shown(&cluster, "deployment/web", restarted);
+    let at = get_field(&cluster, "deployment/web", restarted);
     assert!(at.is_string(), "{at}");
-    cluster.ok(&["set", "image", "deployment/web", "main=hello:2"]);
-    cluster.apply(&web(""));
+    cluster.ctl_ok(&["set", "image", "deployment/web", "main=hello:2"]);
+    cluster.apply(&web_deployment(""));
     for (path, expected) in [
         ("/spec/replicas", Value::from(3)),
         ("/spec/minReadySeconds", Value::Null),
@@ -61,9 +61,9 @@ fn an_apply_leaves_what_other_verbs_set_and_the_history_names_each() {
         // The manifest sets this field, so the apply takes it over.
         ("/spec/template/spec/containers/0/image", Value::from("hello:1")),
     ] {
-        assert_eq!(shown(&cluster, "deployment/web", path), expected, "{path}");
+        assert_eq!(get_field(&cluster, "deployment/web", path), expected, "{path}");
     }
-    let history = cluster.ok(&["history", "deployment/web"]);
+    let history = cluster.ctl_ok(&["history", "deployment/web"]);
     let lines: Vec<&str> = history.lines().skip(1).collect();
     let verbs = [
         "apply",
@@ -83,36 +83,40 @@ fn an_apply_leaves_what_other_verbs_set_and_the_history_names_each() {
     }
     assert!(lines[1].ends_with("spec.replicas"), "{history}");
     let scaled = lines[1].split_whitespace().next().expect("a revision");
-    let then = cluster.ok(&["history", "deployment/web", "--revision", scaled, "-o", "json"]);
+    let then = cluster.ctl_ok(&["history", "deployment/web", "--revision", scaled, "-o", "json"]);
     let then: Value = serde_json::from_str(&then).expect("JSON");
     assert_eq!(then.pointer("/spec/minReadySeconds"), Some(&Value::from(1)));
-    cluster.ok(&["undo", "deployment/web", "--to-revision", scaled]);
-    assert_eq!(shown(&cluster, "deployment/web", "/spec/minReadySeconds"), 1);
-    cluster.ok(&["undo", "deployment/web"]);
+    cluster.ctl_ok(&["undo", "deployment/web", "--to-revision", scaled]);
+    assert_eq!(get_field(&cluster, "deployment/web", "/spec/minReadySeconds"), 1);
+    cluster.ctl_ok(&["undo", "deployment/web"]);
     assert_eq!(
-        shown(&cluster, "deployment/web", "/spec/minReadySeconds"),
+        get_field(&cluster, "deployment/web", "/spec/minReadySeconds"),
         Value::Null
     );
-    cluster.ok(&["delete", "deployment/web"]);
-    assert!(cluster.ok(&["undo", "deployment/web"]).contains("created again"));
-    assert_eq!(shown(&cluster, "deployment/web", "/spec/replicas"), 3);
-    cluster.ok(&["delete", "deployment/web"]);
+    cluster.ctl_ok(&["delete", "deployment/web"]);
+    assert!(
+        cluster
+            .ctl_ok(&["undo", "deployment/web"])
+            .contains("created again")
+    );
+    assert_eq!(get_field(&cluster, "deployment/web", "/spec/replicas"), 3);
+    cluster.ctl_ok(&["delete", "deployment/web"]);
     wait_for("the pods to be deleted", MINUTE, || {
         cluster.list("pods", "app=web").is_empty().then_some(())
     });
 }
 
 #[test]
-fn what_an_apply_would_do_is_shown_and_what_is_left_out_is_pruned() {
+fn diff_previews_an_apply_and_prune_deletes_omitted_objects() {
     if !can_run(
-        "what_an_apply_would_do_is_shown_and_what_is_left_out_is_pruned",
+        "diff_previews_an_apply_and_prune_deletes_omitted_objects",
         &["ip", "nft"],
     ) {
         return;
     }
     let cluster = Cluster::up_with(1, 1, &[]);
     let both = cluster
-        .manifest("both.yaml", &(map("a", "one") + &map("b", "one")))
+        .write_file("both.yaml", &(config_map("a", "one") + &config_map("b", "one")))
         .display()
         .to_string();
     let new = cluster.ctl(&["diff", "-f", &both]);
@@ -121,15 +125,15 @@ fn what_an_apply_would_do_is_shown_and_what_is_left_out_is_pruned() {
     let nothing = cluster.ctl(&["get", "configmap/a"]);
     assert_eq!(nothing.code, 1, "a diff changes nothing");
     let set = ["--prune", "--applyset", "maps"];
-    cluster.ok(&[&["apply", "-f", &both][..], &set].concat());
-    cluster.ok(&["label", "configmap/a", "by=hand"]);
+    cluster.ctl_ok(&[&["apply", "-f", &both][..], &set].concat());
+    cluster.ctl_ok(&["label", "configmap/a", "by=hand"]);
     assert_eq!(
         cluster.ctl(&["diff", "-f", &both]).code,
         1,
         "the label of the set is not in the manifest"
     );
     let changed = cluster
-        .manifest("changed.yaml", &map("a", "two"))
+        .write_file("changed.yaml", &config_map("a", "two"))
         .display()
         .to_string();
     let diff = cluster.ctl(&["diff", "-f", &changed]);
@@ -139,18 +143,18 @@ fn what_an_apply_would_do_is_shown_and_what_is_left_out_is_pruned() {
         diff.stdout
     );
     let bad = cluster
-        .manifest("bad.yaml", &map("a", "two").replace("data", "dta"))
+        .write_file("bad.yaml", &config_map("a", "two").replace("data", "dta"))
         .display()
         .to_string();
     assert!(cluster.ctl(&["diff", "-f", &bad]).code > 1);
 
     let without = cluster.ctl(&["apply", "-f", &changed, "--prune"]);
     assert_eq!(without.code, 2, "{}{}", without.stdout, without.stderr);
-    let server = cluster.ok(&[&["apply", "-f", &changed, "--dry-run=server"][..], &set].concat());
+    let server = cluster.ctl_ok(&[&["apply", "-f", &changed, "--dry-run=server"][..], &set].concat());
     assert!(server.contains("configmap/b pruned (server dry run)"), "{server}");
-    let client = cluster.ok(&["apply", "-f", &changed, "--dry-run=client"]);
+    let client = cluster.ctl_ok(&["apply", "-f", &changed, "--dry-run=client"]);
     assert!(client.contains("configmap/a configured (dry run)"), "{client}");
-    assert_eq!(shown(&cluster, "configmap/a", "/data/key"), "one");
+    assert_eq!(get_field(&cluster, "configmap/a", "/data/key"), "one");
     let diff = cluster.ctl(&[&["diff", "-f", &changed][..], &set].concat());
     assert_eq!(diff.code, 1, "{}{}", diff.stdout, diff.stderr);
     assert!(
@@ -158,26 +162,26 @@ fn what_an_apply_would_do_is_shown_and_what_is_left_out_is_pruned() {
         "{}",
         diff.stdout
     );
-    assert_eq!(shown(&cluster, "configmap/b", "/data/key"), "one");
-    let applied = cluster.ok(&[&["apply", "-f", &changed][..], &set].concat());
+    assert_eq!(get_field(&cluster, "configmap/b", "/data/key"), "one");
+    let applied = cluster.ctl_ok(&[&["apply", "-f", &changed][..], &set].concat());
     assert!(
         applied.contains("configmap/a configured") && applied.contains("configmap/b pruned"),
         "{applied}"
     );
     assert_eq!(cluster.ctl(&["get", "configmap/b"]).code, 1);
-    assert_eq!(shown(&cluster, "configmap/a", "/metadata/labels/by"), "hand");
+    assert_eq!(get_field(&cluster, "configmap/a", "/metadata/labels/by"), "hand");
 }
 
 #[test]
-fn an_edit_keeps_what_came_between_and_opens_again_when_it_is_refused() {
+fn edit_reopens_on_error_and_never_overwrites_concurrent_changes() {
     if !can_run(
-        "an_edit_keeps_what_came_between_and_opens_again_when_it_is_refused",
+        "edit_reopens_on_error_and_never_overwrites_concurrent_changes",
         &["ip", "nft"],
     ) {
         return;
     }
     let cluster = Cluster::up_with(1, 1, &[]);
-    cluster.apply(&map("a", "one"));
+    cluster.apply(&config_map("a", "one"));
     let edit = |editor: &str| {
         let mut command: Command = cluster.command(&["edit", "configmap/a"]);
         let output = command
@@ -192,14 +196,14 @@ fn an_edit_keeps_what_came_between_and_opens_again_when_it_is_refused() {
     assert!(code == Some(0) && text.contains("no changes made"), "{text}");
     let (code, text) = edit("sed -i 's/key: one/key: two/'");
     assert!(code == Some(0) && text.contains("configmap/a edited"), "{text}");
-    assert_eq!(shown(&cluster, "configmap/a", "/data/key"), "two");
+    assert_eq!(get_field(&cluster, "configmap/a", "/data/key"), "two");
     // The edit is rejected, and the second attempt changes nothing.
     let (code, text) = edit("sed -i 's/^data:/dta:/'");
     assert!(
         code == Some(1) && text.contains("did you mean") && text.contains("your changes are in"),
         "{text}"
     );
-    assert_eq!(shown(&cluster, "configmap/a", "/data/key"), "two");
+    assert_eq!(get_field(&cluster, "configmap/a", "/data/key"), "two");
     // Another writer changes the object while the editor is open.
     let other = cluster.directory().join("other");
     let label = format!(
@@ -212,27 +216,27 @@ fn an_edit_keeps_what_came_between_and_opens_again_when_it_is_refused() {
         code == Some(1) && text.contains("was modified concurrently"),
         "{text}"
     );
-    assert_eq!(shown(&cluster, "configmap/a", "/data/key"), "two");
-    assert_eq!(shown(&cluster, "configmap/a", "/metadata/labels/by"), "other");
+    assert_eq!(get_field(&cluster, "configmap/a", "/data/key"), "two");
+    assert_eq!(get_field(&cluster, "configmap/a", "/metadata/labels/by"), "other");
 }
 
 #[test]
-fn an_object_waits_for_its_finalizers() {
-    if !can_run("an_object_waits_for_its_finalizers", &["ip", "nft"]) {
+fn deletion_waits_for_finalizers() {
+    if !can_run("deletion_waits_for_finalizers", &["ip", "nft"]) {
         return;
     }
     let cluster = Cluster::up_with(1, 1, &[]);
-    let kept = map("a", "one").replace("name: a", "name: a, finalizers: [example.com/backup]");
+    let kept = config_map("a", "one").replace("name: a", "name: a, finalizers: [example.com/backup]");
     cluster.apply(&kept);
-    cluster.ok(&["delete", "configmap/a", "--no-wait"]);
-    let why = cluster.ok(&["why", "configmap/a"]);
+    cluster.ctl_ok(&["delete", "configmap/a", "--no-wait"]);
+    let why = cluster.ctl_ok(&["why", "configmap/a"]);
     assert!(why.contains("example.com/backup"), "{why}");
-    let described = cluster.ok(&["describe", "configmap/a"]);
+    let described = cluster.ctl_ok(&["describe", "configmap/a"]);
     assert!(described.contains("example.com/backup"), "{described}");
-    let before = shown(&cluster, "configmap/a", "/metadata/deletionTimestamp");
+    let before = get_field(&cluster, "configmap/a", "/metadata/deletionTimestamp");
     assert!(before.is_string(), "{before}");
     // The writer that added the finalizer removes it.
-    cluster.apply(&map("a", "one"));
+    cluster.apply(&config_map("a", "one"));
     let gone = |object: &str| {
         let gone = cluster.ctl(&["get", object]);
         assert!(
@@ -250,12 +254,12 @@ fn an_object_waits_for_its_finalizers() {
         "apiVersion: v1\nkind: Pod\nmetadata: {name: kept, finalizers: [example.com/backup]}\nspec:\n  \
          terminationGracePeriodSeconds: 1\n  containers: [{name: main, image: 'hello:1', command: [sleep, '3600']}]\n",
     );
-    let processes = cluster.first_processes(&cluster.ready("kept"));
-    cluster.ok(&["delete", "pod/kept", "--no-wait"]);
+    let processes = cluster.container_pids(&cluster.wait_ready("kept"));
+    cluster.ctl_ok(&["delete", "pod/kept", "--no-wait"]);
     let ended = || {
         wait_for("the pod to terminate", MINUTE, || {
-            let failed = shown(&cluster, "pod/kept", "/status/phase") == "Failed";
-            let runs = processes.iter().any(|pid| kernel::runs(*pid));
+            let failed = get_field(&cluster, "pod/kept", "/status/phase") == "Failed";
+            let runs = processes.iter().any(|pid| kernel::is_running(*pid));
             (failed && !runs).then_some(())
         });
     };
@@ -264,17 +268,17 @@ fn an_object_waits_for_its_finalizers() {
     cluster.bring_up();
     ended();
     let word = r#"{"metadata": {"finalizers": null}}"#;
-    cluster.ok(&["patch", "pod/kept", "-p", word]);
+    cluster.ctl_ok(&["patch", "pod/kept", "-p", word]);
     gone("pod/kept");
 }
 
 #[test]
-fn patches_change_what_they_say_and_nothing_else() {
-    if !can_run("patches_change_what_they_say_and_nothing_else", &["ip", "nft"]) {
+fn patch_changes_only_the_given_fields() {
+    if !can_run("patch_changes_only_the_given_fields", &["ip", "nft"]) {
         return;
     }
     let cluster = Cluster::up_with(1, 1, &[]);
-    cluster.apply(&web("  replicas: 0\n"));
+    cluster.apply(&web_deployment("  replicas: 0\n"));
     let patch = |words: &[&str]| cluster.ctl(&[&["patch", "deployment/web"], words].concat());
     let strategic = r#"{"spec": {"template": {"spec": {"containers": [{"name": "main", "env": [{"name": "A", "value": "1"}]}]}}}}"#;
     let patched = patch(&["-p", strategic]);
@@ -286,11 +290,11 @@ fn patches_change_what_they_say_and_nothing_else() {
     );
     let container = "/spec/template/spec/containers/0";
     assert_eq!(
-        shown(&cluster, "deployment/web", &format!("{container}/image")),
+        get_field(&cluster, "deployment/web", &format!("{container}/image")),
         "hello:1"
     );
     assert_eq!(
-        shown(&cluster, "deployment/web", &format!("{container}/env/0/name")),
+        get_field(&cluster, "deployment/web", &format!("{container}/env/0/name")),
         "A"
     );
     assert!(patch(&["-p", strategic]).stdout.contains("no change"));
@@ -302,14 +306,14 @@ fn patches_change_what_they_say_and_nothing_else() {
             .contains("dry run")
     );
     assert_eq!(
-        shown(&cluster, "deployment/web", &format!("{container}/image")),
+        get_field(&cluster, "deployment/web", &format!("{container}/image")),
         "hello:1"
     );
-    let file = cluster.manifest(
+    let file = cluster.write_file(
         "patch.yaml",
         "metadata:\n  labels: {team: red}\nspec: {minReadySeconds: 2}\n",
     );
-    cluster.ok(&[
+    cluster.ctl_ok(&[
         "patch",
         "deployment",
         "web",
@@ -318,8 +322,11 @@ fn patches_change_what_they_say_and_nothing_else() {
         "--patch-file",
         &file.display().to_string(),
     ]);
-    assert_eq!(shown(&cluster, "deployment/web", "/metadata/labels/team"), "red");
-    assert_eq!(shown(&cluster, "deployment/web", "/spec/minReadySeconds"), 2);
+    assert_eq!(
+        get_field(&cluster, "deployment/web", "/metadata/labels/team"),
+        "red"
+    );
+    assert_eq!(get_field(&cluster, "deployment/web", "/spec/minReadySeconds"), 2);
     for (patch_text, words) in [
         (r#"{"spec": {"replica": 1}}"#, "did you mean `replicas`"),
         (
@@ -333,40 +340,49 @@ fn patches_change_what_they_say_and_nothing_else() {
         assert_ne!(refused.code, 0, "{patch_text}");
         assert!(refused.stderr.contains(words), "{patch_text}: {}", refused.stderr);
     }
-    let history = cluster.ok(&["history", "deployment/web"]);
+    let history = cluster.ctl_ok(&["history", "deployment/web"]);
     assert!(history.contains("patch"), "{history}");
 }
 
 #[test]
-fn what_people_know_from_kubectl_does_the_same() {
-    if !can_run("what_people_know_from_kubectl_does_the_same", &["ip", "nft"]) {
+fn common_kubectl_invocations_work_with_ctl() {
+    if !can_run("common_kubectl_invocations_work_with_ctl", &["ip", "nft"]) {
         return;
     }
     let cluster = Cluster::up_with(1, 1, &[]);
-    cluster.ok(&["create", "namespace", "shop"]);
+    cluster.ctl_ok(&["create", "namespace", "shop"]);
     let literal = "--from-literal=key=one";
-    cluster.ok(&["create", "configmap", "a", literal, "-n", "shop"]);
+    cluster.ctl_ok(&["create", "configmap", "a", literal, "-n", "shop"]);
     // An exported object can be used to get, delete and recreate it in its own namespace.
-    let whole = cluster.ok(&["get", "configmap/a", "-n", "shop", "-o", "yaml"]);
-    let file = cluster.manifest("whole.yaml", &whole).display().to_string();
-    assert_eq!(cluster.ok(&["get", "-f", &file, "-o", "name"]), "configmap/a\n");
-    cluster.ok(&["delete", "-f", &file]);
-    cluster.ok(&["apply", "-f", &file]);
+    let whole = cluster.ctl_ok(&["get", "configmap/a", "-n", "shop", "-o", "yaml"]);
+    let file = cluster.write_file("whole.yaml", &whole).display().to_string();
+    assert_eq!(
+        cluster.ctl_ok(&["get", "-f", &file, "-o", "name"]),
+        "configmap/a\n"
+    );
+    cluster.ctl_ok(&["delete", "-f", &file]);
+    cluster.ctl_ok(&["apply", "-f", &file]);
     let path = "jsonpath={.data.key}";
-    assert_eq!(cluster.ok(&["get", "cm", "a", "-n", "shop", "-o", path]), "one");
+    assert_eq!(
+        cluster.ctl_ok(&["get", "cm", "a", "-n", "shop", "-o", path]),
+        "one"
+    );
 
     let deleted = cluster.ctl(&["delete", "configmap", "a", "b", "-n", "shop"]);
-    let said = format!("{}{}", deleted.stdout, deleted.stderr);
-    assert_eq!(deleted.code, 1, "{said}");
+    let output = format!("{}{}", deleted.stdout, deleted.stderr);
+    assert_eq!(deleted.code, 1, "{output}");
     assert!(
-        said.contains("configmap/a deleted") && said.contains("configmap b not found"),
-        "{said}"
+        output.contains("configmap/a deleted") && output.contains("configmap b not found"),
+        "{output}"
     );
     let waited = cluster.ctl(&["wait", "pod/none", "--for=condition=Ready"]);
     assert_eq!(waited.code, 1, "waiting for a missing pod must fail");
 
     let run = ["run", "web", "--image=hello:1", "--dry-run=client", "-o", "yaml"];
-    let pod = cluster.manifest("pod.yaml", &cluster.ok(&run));
-    cluster.ok(&["create", "-f", &pod.display().to_string()]);
-    assert_eq!(shown(&cluster, "pod/web", "/spec/containers/0/image"), "hello:1");
+    let pod = cluster.write_file("pod.yaml", &cluster.ctl_ok(&run));
+    cluster.ctl_ok(&["create", "-f", &pod.display().to_string()]);
+    assert_eq!(
+        get_field(&cluster, "pod/web", "/spec/containers/0/image"),
+        "hello:1"
+    );
 }

@@ -3,16 +3,16 @@
 use std::time::Duration;
 
 use serde_json::Value;
-use tests::cluster::text as text_of;
+use tests::cluster::string_at as text_of;
 use tests::{Cluster, can_run, kernel, wait_for};
 
 /// Kills per round.
 const KILLS: usize = 24;
 
 /// A small random number generator. The same seed gives the same kills.
-struct Seeded(u64);
+struct SeededRng(u64);
 
-impl Seeded {
+impl SeededRng {
     fn below(&mut self, limit: usize) -> usize {
         // xorshift64 is good enough to select victims
         self.0 ^= self.0 << 13;
@@ -36,7 +36,7 @@ fn victims(cluster: &Cluster) -> Vec<(String, i32)> {
     let mut all: Vec<(String, i32)> = cluster
         .processes()
         .into_iter()
-        .filter(|process| kernel::runs(process.pid))
+        .filter(|process| kernel::is_running(process.pid))
         .map(|process| (process.name, process.pid))
         .collect();
     let run = format!("/run/bulkhead/{}/", cluster.name);
@@ -46,14 +46,14 @@ fn victims(cluster: &Cluster) -> Vec<(String, i32)> {
             .first()
             .is_some_and(|word| word.ends_with("bulkhead-runtime"))
             && line.iter().any(|word| word.contains(&run));
-        if monitor && kernel::runs(pid) {
+        if monitor && kernel::is_running(pid) {
             all.push(("a monitor".to_owned(), pid));
         }
     }
     let group = format!("/bulkhead-{}", cluster.name);
     all.extend(
         cluster
-            .members(&group)
+            .cgroup_pids(&group)
             .into_iter()
             .map(|pid| ("a container".to_owned(), pid)),
     );
@@ -61,16 +61,14 @@ fn victims(cluster: &Cluster) -> Vec<(String, i32)> {
 }
 
 /// Returns the number of running containers of each pod.
-fn containers(cluster: &Cluster, pods: &[Value]) -> Vec<usize> {
-    pods.iter()
-        .map(|pod| cluster.first_processes(pod).len())
-        .collect()
+fn container_counts(cluster: &Cluster, pods: &[Value]) -> Vec<usize> {
+    pods.iter().map(|pod| cluster.container_pids(pod).len()).collect()
 }
 
 #[test]
-fn whatever_is_killed_what_was_asked_for_is_there_in_the_end() {
+fn cluster_converges_to_desired_state_after_random_kills() {
     if !can_run(
-        "whatever_is_killed_what_was_asked_for_is_there_in_the_end",
+        "cluster_converges_to_desired_state_after_random_kills",
         &["ip", "nft"],
     ) {
         return;
@@ -79,18 +77,18 @@ fn whatever_is_killed_what_was_asked_for_is_there_in_the_end() {
     let rounds = std::env::var("BULKHEAD_CHAOS_ROUNDS").map_or(1, |rounds| rounds.parse().expect("a number"));
     for round in 0..rounds {
         println!("round {round}");
-        one_round(Seeded(0x5eed_b01d + round));
+        run_round(SeededRng(0x5eed_b01d + round));
     }
 }
 
-fn one_round(mut seeded: Seeded) {
+fn run_round(mut seeded: SeededRng) {
     let cluster = Cluster::up(3, 2);
     cluster.apply(&deployment("calm", 3));
-    cluster.all_ready("app=calm", 3, Duration::from_secs(60));
+    cluster.wait_all_ready("app=calm", 3, Duration::from_secs(60));
     for kill in 0..KILLS {
         // Pods are created, replaced and deleted meanwhile. A write may fail while there is no leader.
         let replicas = u32::try_from(2 + kill % 5).expect("a few");
-        let path = cluster.manifest("churn.yaml", &deployment("churn", replicas));
+        let path = cluster.write_file("churn.yaml", &deployment("churn", replicas));
         let written = cluster.ctl(&["apply", "-f", &path.display().to_string()]);
         assert!([0, 1, 3].contains(&written.code), "{}", written.stderr);
         let victims = victims(&cluster);
@@ -108,28 +106,28 @@ fn one_round(mut seeded: Seeded) {
         }
         // Restart it as a service manager would, and retry until its port is free.
         wait_for("all processes to restart", Duration::from_secs(30), || {
-            let pid = (!kernel::runs(*pid)).then_some(*pid)?;
+            let pid = (!kernel::is_running(*pid)).then_some(*pid)?;
             let up = cluster.try_bring_up();
             (up.code == 0).then_some(pid)
         });
     }
     wait_for("a write after the last kill", Duration::from_secs(30), || {
-        let path = cluster.manifest("churn.yaml", &deployment("churn", 4));
+        let path = cluster.write_file("churn.yaml", &deployment("churn", 4));
         (cluster.ctl(&["apply", "-f", &path.display().to_string()]).code == 0).then_some(())
     });
-    let calm = cluster.all_ready("app=calm", 3, Duration::from_secs(120));
-    let churn = cluster.all_ready("app=churn", 4, Duration::from_secs(120));
+    let calm = cluster.wait_all_ready("app=calm", 3, Duration::from_secs(120));
+    let churn = cluster.wait_all_ready("app=churn", 4, Duration::from_secs(120));
     let pods: Vec<Value> = calm.into_iter().chain(churn).collect();
     wait_for("one container for each pod", Duration::from_secs(60), || {
-        (containers(&cluster, &pods) == vec![1; pods.len()]).then_some(())
+        (container_counts(&cluster, &pods) == vec![1; pods.len()]).then_some(())
     });
     let wanted: Vec<String> = pods.iter().map(|pod| text_of(pod, "/metadata/uid")).collect();
     wait_for(
         "the removal of deleted pods' cgroups",
         Duration::from_secs(60),
         || {
-            let top = kernel::group("pids", &format!("/bulkhead-{}", cluster.name))?;
-            let left = kernel::groups_below(&top)
+            let top = kernel::cgroup_dir("pids", &format!("/bulkhead-{}", cluster.name))?;
+            let left = kernel::cgroups_below(&top)
                 .into_iter()
                 .filter_map(|group| group.file_name().map(|name| name.to_string_lossy().into_owned()))
                 .filter(|name| name.starts_with("pod-"))
@@ -138,11 +136,11 @@ fn one_round(mut seeded: Seeded) {
             (left == 0).then_some(())
         },
     );
-    every_member_has_the_same(&cluster);
+    assert_members_agree(&cluster);
 }
 
 /// Queries each controller separately. Each responds from its own state after it has applied all committed entries.
-fn every_member_has_the_same(cluster: &Cluster) {
+fn assert_members_agree(cluster: &Cluster) {
     let config =
         std::fs::read_to_string(cluster.directory().join("config.yaml")).expect("the client's config");
     let endpoints: Vec<&str> = config
@@ -156,18 +154,18 @@ fn every_member_has_the_same(cluster: &Cluster) {
     let of_one = |own: &&str| {
         let others = |line: &&str| line == own || !endpoints.contains(line);
         let text: Vec<&str> = config.lines().filter(others).collect();
-        let path = cluster.manifest("one.yaml", &text.join("\n"));
-        let asked = cluster
+        let path = cluster.write_file("one.yaml", &text.join("\n"));
+        let output = cluster
             .command(&["get", "pods,deployments,replicasets", "-o", "json"])
             .env("BULKHEAD_CONFIG", path)
             .output()
             .expect("ctl");
         assert!(
-            asked.status.success(),
+            output.status.success(),
             "{own}: {}",
-            String::from_utf8_lossy(&asked.stderr)
+            String::from_utf8_lossy(&output.stderr)
         );
-        let list: Value = serde_json::from_slice(&asked.stdout).expect("JSON");
+        let list: Value = serde_json::from_slice(&output.stdout).expect("JSON");
         let items = list["items"].as_array().cloned().unwrap_or_default();
         assert!(!items.is_empty(), "{own}: {list}");
         let versions = items.iter().map(|item| {

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use tests::tools::{kubeconfig, succeeded};
+use tests::tools::{kubeconfig, run_checked};
 use tests::{Cluster, can_run, machine};
 
 const ECHO: &str = "\
@@ -19,7 +19,7 @@ spec:
 ";
 
 #[test]
-fn the_rust_client_works() {
+fn kube_rs_client_works() {
     let test = "the_rust_client_works";
     let Some(program) = std::env::var_os("BULKHEAD_KUBE_CLIENT") else {
         machine::skip(
@@ -33,11 +33,11 @@ fn the_rust_client_works() {
     }
     let cluster = Cluster::up(1, 1);
     cluster.apply(ECHO);
-    cluster.ready("echo");
+    cluster.wait_ready("echo");
     let mut command = Command::new("timeout");
     command
         .arg("120")
         .arg(program)
         .env("KUBECONFIG", kubeconfig(&cluster));
-    assert_eq!(succeeded(&mut command), "done\n");
+    assert_eq!(run_checked(&mut command), "done\n");
 }

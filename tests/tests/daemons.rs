@@ -8,7 +8,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use serde_json::Value;
-use tests::cluster::text;
+use tests::cluster::string_at;
 use tests::{Cluster, ImageRoot, can_run, machine, wait_for};
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -53,8 +53,8 @@ spec:
 }
 
 /// Joins a deleted node again. Its agent starts with the next `bring_up`.
-fn join(cluster: &Cluster, node: &str) {
-    let token = cluster.ok(&["token", "create", "--name", node]);
+fn rejoin_node(cluster: &Cluster, node: &str) {
+    let token = cluster.ctl_ok(&["token", "create", "--name", node]);
     let command = cluster.process(node).command;
     let own = command
         .chunks(2)
@@ -66,33 +66,33 @@ fn join(cluster: &Cluster, node: &str) {
         .args(own.flatten())
         .output()
         .expect("bulkhead-agent");
-    let told = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{told}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{stderr}");
 }
 
-fn names(pods: &[Value]) -> Vec<String> {
-    pods.iter().map(|pod| text(pod, "/metadata/name")).collect()
+fn pod_names(pods: &[Value]) -> Vec<String> {
+    pods.iter().map(|pod| string_at(pod, "/metadata/name")).collect()
 }
 
 #[test]
-fn every_node_has_a_pod_that_knows_its_place_and_one_that_joins_later_too() {
-    let name = "every_node_has_a_pod_that_knows_its_place_and_one_that_joins_later_too";
+fn daemon_set_runs_a_pod_on_every_node_including_new_ones() {
+    let name = "daemon_set_runs_a_pod_on_every_node_including_new_ones";
     if !can_run(name, &["ip", "nft"]) {
         return;
     }
     let cluster = Cluster::up(1, 3);
     let logs = format!("/var/log/bulkhead/{}", cluster.name);
     cluster.kill_node("node-3");
-    cluster.ok(&["delete", "node/node-3"]);
+    cluster.ctl_ok(&["delete", "node/node-3"]);
     cluster.apply(&manifest(1, &logs));
-    cluster.all_ready("app=shipper", 2, MINUTE);
-    join(&cluster, "node-3");
+    cluster.wait_all_ready("app=shipper", 2, MINUTE);
+    rejoin_node(&cluster, "node-3");
     cluster.bring_up();
-    let first = cluster.all_ready("app=shipper", 3, MINUTE);
+    let first = cluster.wait_all_ready("app=shipper", 3, MINUTE);
     for pod in &first {
-        let (name, node) = (text(pod, "/metadata/name"), text(pod, "/spec/nodeName"));
-        let look = "echo $NODE $MEBIBYTES; cat /etc/account/namespace; echo; grep -rh revision /logs/$NODE; ls /etc/account";
-        let seen = cluster.ok(&["exec", &name, "--", "sh", "-c", look]);
+        let (name, node) = (string_at(pod, "/metadata/name"), string_at(pod, "/spec/nodeName"));
+        let script = "echo $NODE $MEBIBYTES; cat /etc/account/namespace; echo; grep -rh revision /logs/$NODE; ls /etc/account";
+        let seen = cluster.ctl_ok(&["exec", &name, "--", "sh", "-c", script]);
         for expected in [
             format!("{node} 64\ndefault\n"),
             format!("revision 1 on {node}\n"),
@@ -102,27 +102,31 @@ fn every_node_has_a_pod_that_knows_its_place_and_one_that_joins_later_too() {
         }
     }
     // Downward API files are updated while the pod runs.
-    let pod = &names(&first)[0];
-    cluster.ok(&["label", "pod", pod, "stage=live"]);
+    let pod = &pod_names(&first)[0];
+    cluster.ctl_ok(&["label", "pod", pod, "stage=live"]);
     wait_for("the new label in the pod", MINUTE, || {
-        let labels = cluster.ok(&["exec", pod, "--", "cat", "/etc/pod/labels"]);
+        let labels = cluster.ctl_ok(&["exec", pod, "--", "cat", "/etc/pod/labels"]);
         labels.lines().any(|line| line == "stage=\"live\"").then_some(())
     });
 
     cluster.apply(&manifest(2, &logs));
-    cluster.ok(&["rollout", "status", "ds/shipper", "--timeout", "60s"]);
-    let second = cluster.all_ready("app=shipper", 3, MINUTE);
-    assert!(names(&second).iter().all(|name| !names(&first).contains(name)));
+    cluster.ctl_ok(&["rollout", "status", "ds/shipper", "--timeout", "60s"]);
+    let second = cluster.wait_all_ready("app=shipper", 3, MINUTE);
+    assert!(
+        pod_names(&second)
+            .iter()
+            .all(|name| !pod_names(&first).contains(name))
+    );
     assert!(
         cluster
-            .ok(&["logs", "ds/shipper"])
+            .ctl_ok(&["logs", "ds/shipper"])
             .starts_with("revision 2 on node-")
     );
-    cluster.ok(&["rollout", "undo", "ds/shipper"]);
-    cluster.ok(&["rollout", "status", "ds/shipper", "--timeout", "60s"]);
+    cluster.ctl_ok(&["rollout", "undo", "ds/shipper"]);
+    cluster.ctl_ok(&["rollout", "status", "ds/shipper", "--timeout", "60s"]);
     assert!(
         cluster
-            .ok(&["logs", "ds/shipper"])
+            .ctl_ok(&["logs", "ds/shipper"])
             .starts_with("revision 1 on node-")
     );
 
@@ -133,8 +137,8 @@ fn every_node_has_a_pod_that_knows_its_place_and_one_that_joins_later_too() {
         "{}",
         refused.stderr
     );
-    cluster.ok(&["drain", "node-1", "--ignore-daemonsets"]);
-    assert_eq!(cluster.all_ready("app=shipper", 3, MINUTE).len(), 3);
+    cluster.ctl_ok(&["drain", "node-1", "--ignore-daemonsets"]);
+    assert_eq!(cluster.wait_all_ready("app=shipper", 3, MINUTE).len(), 3);
 }
 
 /// rsyslog tails the logs of its node's talker pods and forwards each line with the node's name. It stores its read position on the node.
@@ -198,7 +202,7 @@ struct Collector {
 
 impl Collector {
     /// Returns the numbers of the lines that have arrived from a node.
-    fn lines(&mut self, node: &str) -> BTreeSet<usize> {
+    fn received_line_numbers(&mut self, node: &str) -> BTreeSet<usize> {
         let is_for_now = |error: std::io::Error| assert_eq!(error.kind(), ErrorKind::WouldBlock, "{error}");
         while let Ok((stream, _)) = self.listener.accept().map_err(is_for_now) {
             stream.set_nonblocking(true).expect("a connection");
@@ -224,8 +228,8 @@ impl Collector {
 }
 
 #[test]
-fn rsyslog_on_every_node_ships_every_line_though_it_is_replaced() {
-    let name = "rsyslog_on_every_node_ships_every_line_though_it_is_replaced";
+fn rsyslog_daemon_set_loses_no_line_during_a_rolling_update() {
+    let name = "rsyslog_daemon_set_loses_no_line_during_a_rolling_update";
     if !can_run(name, &["ip", "nft", "ldd", "rsyslogd"]) {
         return;
     }
@@ -252,23 +256,25 @@ fn rsyslog_on_every_node_ships_every_line_though_it_is_replaced() {
     };
     // Waits until all lines logged so far have arrived, and at least one more.
     let mut all_arrives = || {
-        for pod in cluster.all_ready("app=talker", 3, MINUTE) {
-            let node = text(&pod, "/spec/nodeName");
-            let said = cluster
-                .ok(&["logs", &text(&pod, "/metadata/name")])
+        for pod in cluster.wait_all_ready("app=talker", 3, MINUTE) {
+            let node = string_at(&pod, "/spec/nodeName");
+            let line_count = cluster
+                .ctl_ok(&["logs", &string_at(&pod, "/metadata/name")])
                 .lines()
                 .count();
-            wait_for(&format!("{said} lines of {node}"), MINUTE, || {
-                let lines = collector.lines(&node);
-                (0..=said).all(|number| lines.contains(&number)).then_some(())
+            wait_for(&format!("{line_count} lines of {node}"), MINUTE, || {
+                let lines = collector.received_line_numbers(&node);
+                (0..=line_count)
+                    .all(|number| lines.contains(&number))
+                    .then_some(())
             });
         }
     };
     all_arrives();
-    let first = names(&cluster.all_ready("app=rsyslog", 3, MINUTE));
-    cluster.ok(&["rollout", "restart", "ds/rsyslog"]);
-    cluster.ok(&["rollout", "status", "ds/rsyslog", "--timeout", "60s"]);
-    let second = names(&cluster.all_ready("app=rsyslog", 3, MINUTE));
+    let first = pod_names(&cluster.wait_all_ready("app=rsyslog", 3, MINUTE));
+    cluster.ctl_ok(&["rollout", "restart", "ds/rsyslog"]);
+    cluster.ctl_ok(&["rollout", "status", "ds/rsyslog", "--timeout", "60s"]);
+    let second = pod_names(&cluster.wait_all_ready("app=rsyslog", 3, MINUTE));
     assert!(second.iter().all(|name| !first.contains(name)), "{second:?}");
     all_arrives();
 }

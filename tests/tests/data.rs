@@ -4,11 +4,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use tests::cluster::text;
+use tests::cluster::string_at;
 use tests::{Cluster, can_run, wait_for};
 
 /// Each pod appends a line to its volume when it starts.
-const SET: &str = "
+const STATEFUL_SET: &str = "
 apiVersion: apps/v1
 kind: StatefulSet
 metadata: {name: db}
@@ -30,11 +30,11 @@ spec:
     - metadata: {name: data}
       spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
 ";
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Waits until a pod's volume has at least `count` lines, and returns them.
 fn rows(cluster: &Cluster, pod: &str, count: usize) -> Vec<String> {
-    wait_for("the pod's rows", LIMIT, || {
+    wait_for("the pod's rows", TIMEOUT, || {
         let read = cluster.ctl(&["exec", pod, "--", "cat", "/data/rows"]);
         let rows: Vec<String> = read.stdout.lines().map(str::to_owned).collect();
         (read.code == 0 && rows.len() >= count).then_some(rows)
@@ -42,50 +42,53 @@ fn rows(cluster: &Cluster, pod: &str, count: usize) -> Vec<String> {
 }
 
 /// Returns the directory on the node that holds a claim's data.
-fn directory(cluster: &Cluster, claim: &str) -> PathBuf {
-    let volume = text(&cluster.get(&format!("pvc/{claim}")), "/spec/volumeName");
+fn claim_directory(cluster: &Cluster, claim: &str) -> PathBuf {
+    let volume = string_at(&cluster.get(&format!("pvc/{claim}")), "/spec/volumeName");
     let volume = cluster.get(&format!("pv/{volume}"));
     let node = "/spec/nodeAffinity/required/nodeSelectorTerms/0/matchExpressions/0/values/0";
-    let (node, path) = (text(&volume, node), text(&volume, "/spec/local/path"));
+    let (node, path) = (string_at(&volume, node), string_at(&volume, "/spec/local/path"));
     PathBuf::from(format!("/var/lib/bulkhead/{}/{node}/data/{path}", cluster.name))
 }
 
 #[test]
-fn a_database_keeps_its_data_until_its_claim_is_deleted() {
+fn stateful_set_data_persists_until_its_claim_is_deleted() {
     if !can_run(
-        "a_database_keeps_its_data_until_its_claim_is_deleted",
+        "stateful_set_data_persists_until_its_claim_is_deleted",
         &["ip", "nft"],
     ) {
         return;
     }
     let cluster = Cluster::up(1, 2);
-    cluster.apply(&SET.replace("RELEASE", "one"));
-    let pods = cluster.all_ready("app=db", 2, LIMIT);
-    let nodes = [0, 1].map(|pod| text(&pods[pod], "/spec/nodeName"));
+    cluster.apply(&STATEFUL_SET.replace("RELEASE", "one"));
+    let pods = cluster.wait_all_ready("app=db", 2, TIMEOUT);
+    let nodes = [0, 1].map(|pod| string_at(&pods[pod], "/spec/nodeName"));
     assert_ne!(nodes[0], nodes[1], "the pods must run on different nodes");
     assert_eq!(rows(&cluster, "db-1", 1), ["db-1 one"]);
 
-    cluster.apply(&SET.replace("RELEASE", "two"));
-    cluster.ok(&["rollout", "status", "sts/db", "--timeout", "60s"]);
+    cluster.apply(&STATEFUL_SET.replace("RELEASE", "two"));
+    cluster.ctl_ok(&["rollout", "status", "sts/db", "--timeout", "60s"]);
     assert_eq!(rows(&cluster, "db-0", 2), ["db-0 one", "db-0 two"]);
 
     // Kill the agent while the pod is terminating. The restarted agent completes the replacement.
-    cluster.ok(&["delete", "pod/db-0", "--no-wait"]);
+    cluster.ctl_ok(&["delete", "pod/db-0", "--no-wait"]);
     cluster.kill(&nodes[0]);
     cluster.bring_up();
     assert_eq!(rows(&cluster, "db-0", 3), ["db-0 one", "db-0 two", "db-0 two"]);
-    assert_eq!(text(&cluster.get("pod/db-0"), "/spec/nodeName"), nodes[0]);
+    assert_eq!(string_at(&cluster.get("pod/db-0"), "/spec/nodeName"), nodes[0]);
 
     // A drain evicts the pod, but its volume keeps it from moving to another node.
     let drained = cluster.ctl(&["drain", &nodes[1]]);
-    let told = format!(
+    let warning = format!(
         "pod/db-1 (namespace default) cannot move: the data of pvc/data-db-1 is on {}",
         nodes[1]
     );
-    assert!(drained.code == 0 && drained.stderr.contains(&told), "{drained:?}");
-    cluster.ok(&["uncordon", &nodes[1]]);
+    assert!(
+        drained.code == 0 && drained.stderr.contains(&warning),
+        "{drained:?}"
+    );
+    cluster.ctl_ok(&["uncordon", &nodes[1]]);
     assert_eq!(rows(&cluster, "db-1", 3), ["db-1 one", "db-1 two", "db-1 two"]);
-    let described = cluster.ok(&["describe", "pvc/data-db-1"]);
+    let described = cluster.ctl_ok(&["describe", "pvc/data-db-1"]);
     for part in [
         &format!("its data are on {}", nodes[1]),
         "1Gi",
@@ -95,21 +98,21 @@ fn a_database_keeps_its_data_until_its_claim_is_deleted() {
         assert!(described.contains(part), "{part} in {described}");
     }
 
-    let data = ["data-db-0", "data-db-1"].map(|claim| directory(&cluster, claim));
+    let data = ["data-db-0", "data-db-1"].map(|claim| claim_directory(&cluster, claim));
     assert!(data.iter().all(|data| data.join("rows").exists()), "{data:?}");
     let deleted = cluster.ctl(&["delete", "pvc/data-db-0", "--no-wait"]);
     assert!(
         deleted.code == 0 && deleted.stderr.contains("pvc/data-db-0 (1Gi)"),
         "{deleted:?}"
     );
-    let why = cluster.ok(&["why", "pvc/data-db-0"]);
+    let why = cluster.ctl_ok(&["why", "pvc/data-db-0"]);
     assert!(why.contains("pod/db-0"), "{why}");
     assert!(data[0].join("rows").exists(), "the data was deleted while in use");
-    cluster.ok(&["delete", "sts/db"]);
-    wait_for("the data to be deleted with its claim", LIMIT, || {
+    cluster.ctl_ok(&["delete", "sts/db"]);
+    wait_for("the data to be deleted with its claim", TIMEOUT, || {
         (!data[0].exists()).then_some(())
     });
-    wait_for("the volume to be deleted", LIMIT, || {
+    wait_for("the volume to be deleted", TIMEOUT, || {
         (cluster.list("pv", "").len() == 1).then_some(())
     });
     assert!(
@@ -119,8 +122,8 @@ fn a_database_keeps_its_data_until_its_claim_is_deleted() {
 }
 
 #[test]
-fn an_older_backup_on_a_replaced_disk_makes_no_volume_anew_and_removes_none() {
-    let test = "an_older_backup_on_a_replaced_disk_makes_no_volume_anew_and_removes_none";
+fn restoring_an_old_backup_neither_recreates_nor_deletes_volumes() {
+    let test = "restoring_an_old_backup_neither_recreates_nor_deletes_volumes";
     if !can_run(test, &["ip", "nft"]) {
         return;
     }
@@ -133,15 +136,16 @@ fn an_older_backup_on_a_replaced_disk_makes_no_volume_anew_and_removes_none() {
     };
     let old = Cluster::up(1, 1);
     old.apply(
-        &SET.replace("RELEASE", "one")
+        &STATEFUL_SET
+            .replace("RELEASE", "one")
             .replace("replicas: 2", "replicas: 1"),
     );
-    old.all_ready("app=db", 1, LIMIT);
-    old.ok(&["cluster", "backup", &backup, "--new-key-file", &key]);
-    old.ok(&["scale", "sts/db", "--replicas", "2"]);
-    old.all_ready("app=db", 2, LIMIT);
+    old.wait_all_ready("app=db", 1, TIMEOUT);
+    old.ctl_ok(&["cluster", "backup", &backup, "--new-key-file", &key]);
+    old.ctl_ok(&["scale", "sts/db", "--replicas", "2"]);
+    old.wait_all_ready("app=db", 2, TIMEOUT);
     let volumes = |cluster: &Cluster| format!("/var/lib/bulkhead/{}/node-1/data/volumes", cluster.name);
-    let later = directory(&old, "data-db-1");
+    let later = claim_directory(&old, "data-db-1");
     let later = later
         .strip_prefix(volumes(&old))
         .expect("a path below the volumes directory");
@@ -149,12 +153,12 @@ fn an_older_backup_on_a_replaced_disk_makes_no_volume_anew_and_removes_none() {
     drop(old);
 
     let new = Cluster::up(1, 1);
-    new.ok(&["cluster", "restore", &backup, "--key-file", &key]);
-    wait_for("the pod to report its missing volume", LIMIT, || {
+    new.ctl_ok(&["cluster", "restore", &backup, "--key-file", &key]);
+    wait_for("the pod to report its missing volume", TIMEOUT, || {
         let why = new.ctl(&["why", "pod/db-0"]);
         why.stdout.contains("was the disk replaced?").then_some(())
     });
-    assert!(!directory(&new, "data-db-0").exists());
+    assert!(!claim_directory(&new, "data-db-0").exists());
     new.stop("node-1");
     copy(&disk, &volumes(&new));
     new.bring_up();
@@ -162,17 +166,17 @@ fn an_older_backup_on_a_replaced_disk_makes_no_volume_anew_and_removes_none() {
 
     // The second volume is newer than the backup. It stays on the node, and its recreated claim is reattached to it.
     let uid = later.parent().expect("its uid").display().to_string();
-    wait_for("the node to report the orphaned volume", LIMIT, || {
-        new.ok(&["why", "node/node-1"]).contains(&uid).then_some(())
+    wait_for("the node to report the orphaned volume", TIMEOUT, || {
+        new.ctl_ok(&["why", "node/node-1"]).contains(&uid).then_some(())
     });
-    new.ok(&["scale", "sts/db", "--replicas", "2"]);
+    new.ctl_ok(&["scale", "sts/db", "--replicas", "2"]);
     assert_eq!(rows(&new, "db-1", 2), ["db-1 one", "db-1 one"]);
     assert!(Path::new(&volumes(&new)).join(later).join("rows").exists());
 }
 
 #[test]
-fn a_volume_that_is_an_image_has_its_size_and_outlives_its_agent() {
-    let test = "a_volume_that_is_an_image_has_its_size_and_outlives_its_agent";
+fn image_backed_volume_enforces_its_size_and_survives_agent_restart() {
+    let test = "image_backed_volume_enforces_its_size_and_survives_agent_restart";
     if !can_run(test, &["ip", "nft", "mkfs.ext4"]) {
         return;
     }
@@ -181,28 +185,28 @@ fn a_volume_that_is_an_image_has_its_size_and_outlives_its_agent() {
         "{apiVersion: storage.k8s.io/v1, kind: StorageClass, metadata: {name: hard}, provisioner: bulkhead.io/local, \
          parameters: {backing: image}}",
     );
-    let set = SET
+    let set = STATEFUL_SET
         .replace("replicas: 2", "replicas: 1")
         .replace("1Gi}}", "16Mi}}, storageClassName: hard");
     cluster.apply(&set.replace("RELEASE", "one"));
     assert_eq!(rows(&cluster, "db-0", 1), ["db-0 one"]);
     let fill = "dd if=/dev/zero of=/data/much bs=1M count=17 2>&1; rm /data/much";
-    let filled = cluster.ok(&["exec", "db-0", "--", "sh", "-c", fill]);
+    let filled = cluster.ctl_ok(&["exec", "db-0", "--", "sh", "-c", fill]);
     assert!(filled.contains("No space left"), "{filled}");
     cluster.kill("node-1");
     cluster.bring_up();
     cluster.apply(&set.replace("RELEASE", "two"));
     assert_eq!(rows(&cluster, "db-0", 2), ["db-0 one", "db-0 two"]);
-    wait_for("the size limit to be reported", LIMIT, || {
+    wait_for("the size limit to be reported", TIMEOUT, || {
         cluster
-            .ok(&["describe", "pvc/data-db-0"])
+            .ctl_ok(&["describe", "pvc/data-db-0"])
             .contains("enforced (image)")
             .then_some(())
     });
-    let data = directory(&cluster, "data-db-0");
+    let data = claim_directory(&cluster, "data-db-0");
     assert!(data.join("rows").exists());
-    cluster.ok(&["delete", "sts/db", "pvc/data-db-0"]);
-    wait_for("the image to be deleted with its claim", LIMIT, || {
+    cluster.ctl_ok(&["delete", "sts/db", "pvc/data-db-0"]);
+    wait_for("the image to be deleted with its claim", TIMEOUT, || {
         (!data.with_file_name("image").exists()).then_some(())
     });
 }

@@ -11,15 +11,15 @@ mod writer;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use tests::cluster::{is_ready, text};
+use tests::cluster::{is_ready, string_at};
 use tests::{Cluster, wait_for};
 
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A small random number generator. The same seed gives the same faults.
-struct Seeded(u64);
+struct SeededRng(u64);
 
-impl Seeded {
+impl SeededRng {
     fn below(&mut self, limit: u64) -> u64 {
         // xorshift64 is good enough to select faults
         self.0 ^= self.0 << 13;
@@ -30,13 +30,13 @@ impl Seeded {
 }
 
 /// Returns a node's volume directory.
-fn volumes_of(cluster: &Cluster, node: &str) -> PathBuf {
+fn volumes_root(cluster: &Cluster, node: &str) -> PathBuf {
     PathBuf::from(format!("/var/lib/bulkhead/{}/{node}/data/volumes", cluster.name))
 }
 
 /// Returns the sorted directories in the first node's volume directory, including temporary ones.
-fn volumes(cluster: &Cluster) -> Vec<PathBuf> {
-    let entries = std::fs::read_dir(volumes_of(cluster, "node-1")).expect("the volumes");
+fn list_volumes(cluster: &Cluster) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(volumes_root(cluster, "node-1")).expect("the volumes");
     let paths = entries.flatten().map(|entry| entry.path());
     let mut all: Vec<PathBuf> = paths.filter(|path| path.is_dir()).collect();
     all.sort();
@@ -44,44 +44,48 @@ fn volumes(cluster: &Cluster) -> Vec<PathBuf> {
 }
 
 /// Returns the directory that is mounted into the pods of a claim.
-fn data_of(cluster: &Cluster, claim: &str) -> PathBuf {
-    let volume = text(&cluster.get(&format!("pvc/{claim}")), "/spec/volumeName");
+fn claim_data_dir(cluster: &Cluster, claim: &str) -> PathBuf {
+    let volume = string_at(&cluster.get(&format!("pvc/{claim}")), "/spec/volumeName");
     let volume = cluster.get(&format!("pv/{volume}"));
     let node = "/spec/nodeAffinity/required/nodeSelectorTerms/0/matchExpressions/0/values/0";
-    let volumes = volumes_of(cluster, &text(&volume, node));
-    volumes.join(text(&volume, "/metadata/uid")).join("data")
+    let volumes = volumes_root(cluster, &string_at(&volume, node));
+    volumes.join(string_at(&volume, "/metadata/uid")).join("data")
 }
 
 /// Returns a patch that sets a claim's storage request.
-fn size(gibibytes: usize) -> String {
+fn resize_patch(gibibytes: usize) -> String {
     format!(r#"{{"spec": {{"resources": {{"requests": {{"storage": "{gibibytes}Gi"}}}}}}}}"#)
 }
 
-fn field(cluster: &Cluster, pod: &str, pointer: &str) -> String {
-    text(&cluster.get(&format!("pod/{pod}")), pointer)
+fn pod_field(cluster: &Cluster, pod: &str, pointer: &str) -> String {
+    string_at(&cluster.get(&format!("pod/{pod}")), pointer)
 }
 
 /// Applies a changed StatefulSet, and waits until all its pods have been replaced.
 fn roll_out(cluster: &Cluster, name: &str, manifest: &str) {
     let uids = || -> Vec<String> {
         let pods = cluster.list("pods", &format!("app={name}"));
-        pods.iter().map(|pod| text(pod, "/metadata/uid")).collect()
+        pods.iter().map(|pod| string_at(pod, "/metadata/uid")).collect()
     };
     let before = uids();
     cluster.apply(manifest);
-    cluster.ok(&["rollout", "status", &format!("sts/{name}"), "--timeout", "120s"]);
+    cluster.ctl_ok(&["rollout", "status", &format!("sts/{name}"), "--timeout", "120s"]);
     let after = uids();
     assert_eq!(after.len(), before.len());
     assert!(!after.iter().any(|uid| before.contains(uid)), "{after:?}");
 }
 
 /// Waits until the node of a pod with a claim counts as lost. The pod must stay bound, and the user must be shown the options.
-fn is_missed(cluster: &Cluster, pod: &str, uid: &str, node: &str) {
-    wait_for("the node to be lost", LIMIT, || {
+fn wait_for_lost_node(cluster: &Cluster, pod: &str, uid: &str, node: &str) {
+    wait_for("the node to be lost", TIMEOUT, || {
         let pod = cluster.get(&format!("pod/{pod}"));
         (!pod.is_null() && !is_ready(&pod)).then_some(())
     });
-    assert_eq!(field(cluster, pod, "/metadata/uid"), uid, "the pod was replaced");
+    assert_eq!(
+        pod_field(cluster, pod, "/metadata/uid"),
+        uid,
+        "the pod was replaced"
+    );
     let why = cluster.ctl(&["why", &format!("pod/{pod}")]).stdout;
     let remedy = format!("ctl delete node/{node} pvc/data-{pod}");
     assert!(why.contains(&remedy), "{remedy} in {why}");

@@ -10,20 +10,20 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
-use tests::cluster::{is_ready, text};
-use tests::{Cluster, SetAtEnd, SmallDisk, can_run, kernel, wait_for};
+use tests::cluster::{is_ready, string_at};
+use tests::{Cluster, SetOnDrop, SmallDisk, can_run, kernel, wait_for};
 
 /// Returns the names, uids and resourceVersions of the objects that a restart must preserve.
-fn objects(cluster: &Cluster) -> Vec<(String, String, String)> {
+fn object_versions(cluster: &Cluster) -> Vec<(String, String, String)> {
     let mut all = Vec::new();
     for kind in ["deployments", "replicasets", "configmaps", "namespaces"] {
         let list: Value =
-            serde_json::from_str(&cluster.ok(&["get", kind, "-A", "-o", "json"])).expect("JSON");
+            serde_json::from_str(&cluster.ctl_ok(&["get", kind, "-A", "-o", "json"])).expect("JSON");
         for object in list["items"].as_array().expect("items") {
             all.push((
-                format!("{kind}/{}", text(object, "/metadata/name")),
-                text(object, "/metadata/uid"),
-                text(object, "/metadata/resourceVersion"),
+                format!("{kind}/{}", string_at(object, "/metadata/name")),
+                string_at(object, "/metadata/uid"),
+                string_at(object, "/metadata/resourceVersion"),
             ));
         }
     }
@@ -31,30 +31,30 @@ fn objects(cluster: &Cluster) -> Vec<(String, String, String)> {
     all
 }
 
-fn containers(cluster: &Cluster, selector: &str) -> Vec<i32> {
+fn sorted_container_pids(cluster: &Cluster, selector: &str) -> Vec<i32> {
     let mut pids: Vec<i32> = cluster
         .list("pods", selector)
         .iter()
-        .flat_map(|pod| cluster.first_processes(pod))
+        .flat_map(|pod| cluster.container_pids(pod))
         .collect();
     pids.sort_unstable();
     pids
 }
 
 #[test]
-fn a_write_succeeds_within_two_seconds_of_the_leaders_death() {
+fn write_succeeds_within_two_seconds_of_killing_the_leader() {
     if !can_run(
-        "a_write_succeeds_within_two_seconds_of_the_leaders_death",
+        "write_succeeds_within_two_seconds_of_killing_the_leader",
         &["ip", "nft"],
     ) {
         return;
     }
     let cluster = Cluster::up(3, 1);
     cluster.apply_example("hello.yaml");
-    cluster.all_ready("app=hello", 2, Duration::from_secs(60));
-    let before = containers(&cluster, "app=hello");
+    cluster.wait_all_ready("app=hello", 2, Duration::from_secs(60));
+    let before = sorted_container_pids(&cluster, "app=hello");
     assert_eq!(before.len(), 2);
-    let manifest = cluster.manifest(
+    let manifest = cluster.write_file(
         "after.yaml",
         "apiVersion: v1\nkind: ConfigMap\nmetadata:\n  name: after\ndata:\n  key: value\n",
     );
@@ -67,26 +67,30 @@ fn a_write_succeeds_within_two_seconds_of_the_leaders_death() {
         (output.code == 0).then_some(())
     });
     println!("write after {} ms", started.elapsed().as_millis());
-    assert_eq!(text(&cluster.get("configmap/after"), "/data/key"), "value");
-    assert_eq!(containers(&cluster, "app=hello"), before, "containers restarted");
+    assert_eq!(string_at(&cluster.get("configmap/after"), "/data/key"), "value");
+    assert_eq!(
+        sorted_container_pids(&cluster, "app=hello"),
+        before,
+        "containers restarted"
+    );
 }
 
 /// A pod that logs consecutive numbers, and a `ctl logs -f` that reads them.
-struct Counted {
+struct LogFollower {
     reader: Child,
     lines: BufReader<ChildStdout>,
     read: String,
 }
 
-impl Counted {
+impl LogFollower {
     /// Returns after the first line has arrived, because `ctl logs` fails instead of waiting if the agent or controller is down at its start.
-    fn begin(cluster: &Cluster) -> Self {
+    fn start(cluster: &Cluster) -> Self {
         let script = "i=0; while :; do i=$((i+1)); echo $i; [ $((i % 20)) -ne 0 ] || sleep 1; done";
         cluster.apply(&format!(
             "apiVersion: v1\nkind: Pod\nmetadata:\n  name: count\nspec:\n  terminationGracePeriodSeconds: 1\n  \
              containers:\n    - name: main\n      image: hello:1\n      command: [sh, -c, '{script}']\n"
         ));
-        cluster.ready("count");
+        cluster.wait_ready("count");
         let mut logs = cluster.command(&["logs", "-f", "count"]);
         let mut reader = logs.stdout(Stdio::piped()).spawn().expect("ctl logs");
         let mut lines = BufReader::new(reader.stdout.take().expect("piped"));
@@ -98,13 +102,13 @@ impl Counted {
 
     /// Asserts that each line was read exactly once, and that the reader exits with the container.
     #[track_caller]
-    fn end(mut self, cluster: &Cluster) {
+    fn assert_complete(mut self, cluster: &Cluster) {
         let last: usize = cluster
-            .ok(&["logs", "--tail", "1", "count"])
+            .ctl_ok(&["logs", "--tail", "1", "count"])
             .trim()
             .parse()
             .expect("a number");
-        cluster.ok(&["delete", "pod/count"]);
+        cluster.ctl_ok(&["delete", "pod/count"]);
         self.lines.read_to_string(&mut self.read).expect("text");
         self.reader.wait().expect("ctl logs");
         let read = self.read;
@@ -115,59 +119,64 @@ impl Counted {
 }
 
 #[test]
-fn a_killed_agent_finds_its_containers_again() {
-    if !can_run("a_killed_agent_finds_its_containers_again", &["ip", "nft"]) {
+fn restarted_agent_adopts_its_containers() {
+    if !can_run("restarted_agent_adopts_its_containers", &["ip", "nft"]) {
         return;
     }
     let cluster = Cluster::up(1, 1);
     cluster.apply_example("hello.yaml");
-    let pods = cluster.all_ready("app=hello", 2, Duration::from_secs(60));
-    let before = containers(&cluster, "app=hello");
+    let pods = cluster.wait_all_ready("app=hello", 2, Duration::from_secs(60));
+    let before = sorted_container_pids(&cluster, "app=hello");
     assert_eq!(before.len(), 2);
-    let counted = Counted::begin(&cluster);
+    let log_follower = LogFollower::start(&cluster);
     let agent = cluster.process("node-1").pid;
     cluster.kill("node-1");
     assert!(
-        before.iter().all(|pid| kernel::runs(*pid)),
+        before.iter().all(|pid| kernel::is_running(*pid)),
         "containers exited with the agent"
     );
     cluster.bring_up();
     assert_ne!(cluster.process("node-1").pid, agent);
     // The new agent must also have adopted the containers: it serves exec for them and can terminate them.
-    let name = text(&pods[0], "/metadata/name");
+    let name = string_at(&pods[0], "/metadata/name");
     wait_for("exec through the new agent", Duration::from_secs(30), || {
         (cluster.ctl(&["exec", &name, "--", "true"]).code == 0).then_some(())
     });
-    cluster.all_ready("app=hello", 2, Duration::from_secs(30));
-    assert_eq!(containers(&cluster, "app=hello"), before, "containers restarted");
+    cluster.wait_all_ready("app=hello", 2, Duration::from_secs(30));
+    assert_eq!(
+        sorted_container_pids(&cluster, "app=hello"),
+        before,
+        "containers restarted"
+    );
     for pod in cluster.list("pods", "app=hello") {
         let restarts = pod.pointer("/status/containerStatuses/0/restartCount");
         assert!(restarts.is_none_or(|count| count == 0), "restarts: {restarts:?}");
     }
     // An agent reports its images immediately, by digest and by tag.
-    let image = model::image::in_full(&text(&pods[0], "/spec/containers/0/image")).expect("a reference");
+    let image =
+        model::image::normalize(&string_at(&pods[0], "/spec/containers/0/image")).expect("a reference");
     wait_for("the node to list its image", Duration::from_secs(30), || {
         let node = cluster.get("node/node-1");
         let mut images = node.pointer("/status/images")?.as_array()?.iter();
         let listed = images.find(|listed| listed["names"][1] == image)?;
-        (listed["sizeBytes"].as_i64() > Some(0) && text(listed, "/names/0").contains("@sha256:"))
+        (listed["sizeBytes"].as_i64() > Some(0) && string_at(listed, "/names/0").contains("@sha256:"))
             .then_some(())
     });
-    counted.end(&cluster);
-    cluster.ok(&["delete", "deployment/hello", "--cascade", "foreground"]);
+    log_follower.assert_complete(&cluster);
+    cluster.ctl_ok(&["delete", "deployment/hello", "--cascade", "foreground"]);
     wait_for("the adopted containers to exit", Duration::from_secs(30), || {
-        before.iter().all(|pid| !kernel::runs(*pid)).then_some(())
+        before.iter().all(|pid| !kernel::is_running(*pid)).then_some(())
     });
 }
 
 #[test]
-fn pods_of_a_dead_node_run_elsewhere() {
-    if !can_run("pods_of_a_dead_node_run_elsewhere", &["ip", "nft"]) {
+fn pods_of_a_lost_node_are_replaced_on_other_nodes() {
+    if !can_run("pods_of_a_lost_node_are_replaced_on_other_nodes", &["ip", "nft"]) {
         return;
     }
     let cluster = Cluster::up(1, 3);
     cluster.apply_example("web.yaml");
-    cluster.all_ready("app=web", 6, Duration::from_secs(60));
+    cluster.wait_all_ready("app=web", 6, Duration::from_secs(60));
     let started = Instant::now();
     cluster.kill_node("node-2");
     // The documented limit is 10 s on a dedicated machine, but this machine also runs other tests.
@@ -178,12 +187,12 @@ fn pods_of_a_dead_node_run_elsewhere() {
             let pods = cluster.list("pods", "app=web");
             let elsewhere = pods
                 .iter()
-                .filter(|pod| text(pod, "/spec/nodeName") != "node-2" && is_ready(pod));
+                .filter(|pod| string_at(pod, "/spec/nodeName") != "node-2" && is_ready(pod));
             (elsewhere.count() == 6).then_some(())
         },
     );
     println!("replaced after {} ms", started.elapsed().as_millis());
-    let nodes = cluster.ok(&["get", "nodes"]);
+    let nodes = cluster.ctl_ok(&["get", "nodes"]);
     let row = nodes
         .lines()
         .find(|line| line.starts_with("node-2"))
@@ -192,25 +201,22 @@ fn pods_of_a_dead_node_run_elsewhere() {
 }
 
 #[test]
-fn every_object_survives_the_death_of_all_controllers() {
-    if !can_run(
-        "every_object_survives_the_death_of_all_controllers",
-        &["ip", "nft"],
-    ) {
+fn objects_survive_killing_all_controllers() {
+    if !can_run("objects_survive_killing_all_controllers", &["ip", "nft"]) {
         return;
     }
     let cluster = Cluster::up(3, 1);
     cluster.apply_example("hello.yaml");
-    cluster.all_ready("app=hello", 2, Duration::from_secs(60));
+    cluster.wait_all_ready("app=hello", 2, Duration::from_secs(60));
     cluster.apply("apiVersion: v1\nkind: ConfigMap\nmetadata:\n  name: kept\ndata:\n  key: value\n");
-    let pids = containers(&cluster, "app=hello");
+    let pids = sorted_container_pids(&cluster, "app=hello");
     let uids = |cluster: &Cluster| -> Vec<String> {
         let pods = cluster.list("pods", "app=hello");
-        let mut uids: Vec<String> = pods.iter().map(|pod| text(pod, "/metadata/uid")).collect();
+        let mut uids: Vec<String> = pods.iter().map(|pod| string_at(pod, "/metadata/uid")).collect();
         uids.sort();
         uids
     };
-    let (before, pods) = (objects(&cluster), uids(&cluster));
+    let (before, pods) = (object_versions(&cluster), uids(&cluster));
     for number in 1..=3 {
         cluster.kill(&format!("controller-{number}"));
     }
@@ -218,23 +224,27 @@ fn every_object_survives_the_death_of_all_controllers() {
     wait_for("an answer after the restart", Duration::from_secs(30), || {
         (cluster.ctl(&["get", "nodes"]).code == 0).then_some(())
     });
-    assert_eq!(objects(&cluster), before);
+    assert_eq!(object_versions(&cluster), before);
     assert_eq!(uids(&cluster), pods);
-    assert_eq!(containers(&cluster, "app=hello"), pids, "containers restarted");
-    cluster.ok(&["scale", "deployment/hello", "--replicas", "3"]);
-    cluster.all_ready("app=hello", 3, Duration::from_secs(60));
+    assert_eq!(
+        sorted_container_pids(&cluster, "app=hello"),
+        pids,
+        "containers restarted"
+    );
+    cluster.ctl_ok(&["scale", "deployment/hello", "--replicas", "3"]);
+    cluster.wait_all_ready("app=hello", 3, Duration::from_secs(60));
 }
 
 #[test]
-fn a_killed_container_starts_again() {
-    if !can_run("a_killed_container_starts_again", &["ip", "nft"]) {
+fn killed_container_is_restarted() {
+    if !can_run("killed_container_is_restarted", &["ip", "nft"]) {
         return;
     }
     let cluster = Cluster::up(1, 1);
     cluster.apply_example("hello.yaml");
-    let pods = cluster.all_ready("app=hello", 2, Duration::from_secs(60));
-    let name = text(&pods[0], "/metadata/name");
-    let first = cluster.first_processes(&pods[0]);
+    let pods = cluster.wait_all_ready("app=hello", 2, Duration::from_secs(60));
+    let name = string_at(&pods[0], "/metadata/name");
+    let first = cluster.container_pids(&pods[0]);
     kill(Pid::from_raw(first[0]), Signal::SIGKILL).expect("kill");
     let pod = wait_for("a restart", Duration::from_secs(30), || {
         let pod = cluster.get(&format!("pod/{name}"));
@@ -247,21 +257,21 @@ fn a_killed_container_starts_again() {
         pod.pointer("/status/containerStatuses/0/lastState/terminated/exitCode"),
         Some(&Value::from(137))
     );
-    assert_eq!(text(&pod, "/status/podIP"), text(&pods[0], "/status/podIP"));
+    assert_eq!(
+        string_at(&pod, "/status/podIP"),
+        string_at(&pods[0], "/status/podIP")
+    );
 }
 
 #[test]
-fn a_killed_monitor_costs_a_restart_and_nothing_else() {
-    if !can_run(
-        "a_killed_monitor_costs_a_restart_and_nothing_else",
-        &["ip", "nft"],
-    ) {
+fn killed_monitor_only_restarts_its_pod() {
+    if !can_run("killed_monitor_only_restarts_its_pod", &["ip", "nft"]) {
         return;
     }
     let cluster = Cluster::up(1, 1);
     cluster.apply_example("hello.yaml");
-    let pods = cluster.all_ready("app=hello", 2, Duration::from_secs(60));
-    let uid = text(&pods[0], "/metadata/uid");
+    let pods = cluster.wait_all_ready("app=hello", 2, Duration::from_secs(60));
+    let uid = string_at(&pods[0], "/metadata/uid");
     let monitor = kernel::processes().into_iter().find(|pid| {
         let line = kernel::command_line(*pid);
         line.first()
@@ -269,21 +279,21 @@ fn a_killed_monitor_costs_a_restart_and_nothing_else() {
             && line.iter().any(|word| word.contains(&uid))
     });
     let monitor = monitor.expect("a monitor that names its pod");
-    let first = cluster.first_processes(&pods[0]);
+    let first = cluster.container_pids(&pods[0]);
     kill(Pid::from_raw(monitor), Signal::SIGKILL).expect("kill");
     wait_for("the orphaned container to exit", Duration::from_secs(20), || {
-        first.iter().all(|pid| !kernel::runs(*pid)).then_some(())
+        first.iter().all(|pid| !kernel::is_running(*pid)).then_some(())
     });
-    cluster.all_ready("app=hello", 2, Duration::from_secs(60));
+    cluster.wait_all_ready("app=hello", 2, Duration::from_secs(60));
 }
 
 #[test]
-fn a_planned_stop_of_the_leader_fails_no_write() {
-    if !can_run("a_planned_stop_of_the_leader_fails_no_write", &["ip", "nft"]) {
+fn graceful_leader_shutdown_fails_no_write() {
+    if !can_run("graceful_leader_shutdown_fails_no_write", &["ip", "nft"]) {
         return;
     }
     let cluster = Cluster::up(3, 1);
-    let counted = Counted::begin(&cluster);
+    let log_follower = LogFollower::start(&cluster);
     let (stop, writes) = (AtomicBool::new(false), AtomicUsize::new(0));
     let write = |writer: usize| {
         let mut failures = Vec::new();
@@ -294,16 +304,16 @@ fn a_planned_stop_of_the_leader_fails_no_write() {
             let manifest = format!(
                 "apiVersion: v1\nkind: ConfigMap\nmetadata:\n  name: writer-{writer}\ndata:\n  value: \"{value}\"\n"
             );
-            let path = cluster.manifest(&format!("writer-{writer}.yaml"), &manifest);
+            let path = cluster.write_file(&format!("writer-{writer}.yaml"), &manifest);
             let output = cluster.ctl(&["apply", "-f", &path.display().to_string()]);
             if output.code != 0 {
                 failures.push(output.stderr);
             } else {
-                let stored = cluster.ok(&["get", &format!("configmap/writer-{writer}"), "-o", "json"]);
+                let stored = cluster.ctl_ok(&["get", &format!("configmap/writer-{writer}"), "-o", "json"]);
                 let stored: Value = serde_json::from_str(&stored).expect("JSON");
                 let wanted = value.to_string();
                 assert_eq!(
-                    text(&stored, "/data/value"),
+                    string_at(&stored, "/data/value"),
                     wanted,
                     "an acknowledged write was lost"
                 );
@@ -314,7 +324,7 @@ fn a_planned_stop_of_the_leader_fails_no_write() {
     };
     let write = &write;
     thread::scope(|scope| {
-        let _end = SetAtEnd(&stop);
+        let _end = SetOnDrop(&stop);
         let writers: Vec<_> = (0..4).map(|writer| scope.spawn(move || write(writer))).collect();
         let more = |count: usize| {
             let wanted = writes.load(Ordering::Relaxed) + count;
@@ -334,19 +344,19 @@ fn a_planned_stop_of_the_leader_fails_no_write() {
             assert_eq!(failures, Vec::<String>::new());
         }
     });
-    counted.end(&cluster);
+    log_follower.assert_complete(&cluster);
 }
 
 #[test]
-fn a_dead_controller_is_replaced_by_a_new_one_of_its_name() {
+fn removed_member_can_be_replaced_under_the_same_name() {
     if !can_run(
-        "a_dead_controller_is_replaced_by_a_new_one_of_its_name",
+        "removed_member_can_be_replaced_under_the_same_name",
         &["ip", "nft"],
     ) {
         return;
     }
     let cluster = Cluster::up_with(3, 1, &[]);
-    let before = cluster.ok(&["cluster", "members"]);
+    let before = cluster.ctl_ok(&["cluster", "members"]);
     let refused = cluster.ctl(&["cluster", "remove", "controller-9"]);
     assert_eq!(refused.code, 1);
     assert!(
@@ -358,8 +368,8 @@ fn a_dead_controller_is_replaced_by_a_new_one_of_its_name() {
     let refused = cluster.ctl(&["cluster", "remove", "controller-2"]);
     assert_eq!(refused.code, 1, "the removal would lose the quorum");
     assert!(refused.stderr.contains("not a quorum"), "{}", refused.stderr);
-    cluster.ok(&["cluster", "remove", "controller-3"]);
-    let members = cluster.ok(&["cluster", "members"]);
+    cluster.ctl_ok(&["cluster", "remove", "controller-3"]);
+    let members = cluster.ctl_ok(&["cluster", "members"]);
     assert!(
         members.lines().count() == 3 && !members.contains("controller-3"),
         "{members}"
@@ -368,7 +378,7 @@ fn a_dead_controller_is_replaced_by_a_new_one_of_its_name() {
     let [_, data, _] = tests::leaks::directories(&cluster.name);
     let home = format!("{data}/controller-3");
     std::fs::remove_dir_all(&home).expect("its directory");
-    let token = cluster.ok(&["token", "create", "--role", "member"]);
+    let token = cluster.ctl_ok(&["token", "create", "--role", "member"]);
     let of = |number: u32, column: usize| {
         let line = before.lines().nth(number as usize).expect("a line for each");
         line.split_whitespace().nth(column).expect("a column").to_owned()
@@ -406,7 +416,7 @@ fn a_dead_controller_is_replaced_by_a_new_one_of_its_name() {
     assert!(joined.status.success(), "{joined:?}");
     cluster.bring_up();
     wait_for("the new member's vote", Duration::from_secs(60), || {
-        let members = cluster.ok(&["cluster", "members"]);
+        let members = cluster.ctl_ok(&["cluster", "members"]);
         let new = members.lines().find(|line| line.contains("controller-3"))?;
         let other_id = new.split_whitespace().next() != Some(&*of(3, 0));
         (other_id && new.contains("follower")).then_some(())
@@ -416,9 +426,9 @@ fn a_dead_controller_is_replaced_by_a_new_one_of_its_name() {
 }
 
 #[test]
-fn full_disks_cost_the_lead_then_writes_and_nothing_else() {
+fn full_disk_moves_leadership_and_all_full_disks_block_only_writes() {
     if !can_run(
-        "full_disks_cost_the_lead_then_writes_and_nothing_else",
+        "full_disk_moves_leadership_and_all_full_disks_block_only_writes",
         &["ip", "nft"],
     ) {
         return;
@@ -428,17 +438,17 @@ fn full_disks_cost_the_lead_then_writes_and_nothing_else() {
     let names = ["controller-1", "controller-2", "controller-3"];
     names.iter().for_each(|name| cluster.kill(name));
     let [_, data, _] = tests::leaks::directories(&cluster.name);
-    let disks = names.map(|name| SmallDisk::over(&Path::new(&data).join(name).join("data"), "128m"));
+    let disks = names.map(|name| SmallDisk::mount_over(&Path::new(&data).join(name).join("data"), "128m"));
     cluster.bring_up();
     let write = |value: &str| {
         let text =
             format!("apiVersion: v1\nkind: ConfigMap\nmetadata:\n  name: a\ndata:\n  value: \"{value}\"\n");
-        let path = cluster.manifest("a.yaml", &text);
+        let path = cluster.write_file("a.yaml", &text);
         cluster.ctl(&["apply", "-f", &path.display().to_string()])
     };
-    let value = || text(&cluster.get("configmap/a"), "/data/value");
+    let value = || string_at(&cluster.get("configmap/a"), "/data/value");
     let health = |name: &str| {
-        let table = cluster.ok(&["cluster", "members"]);
+        let table = cluster.ctl_ok(&["cluster", "members"]);
         let row = table.lines().find(|line| line.contains(name)).map(str::to_owned);
         row.unwrap_or_else(|| panic!("no {name} in {table}"))
     };

@@ -10,17 +10,17 @@ use std::time::Duration;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
-use tests::cluster::{is_ready, text};
+use tests::cluster::{is_ready, string_at};
 use tests::{Cluster, can_run, kernel, wait_for};
 
 /// The time limit for a termination, a replacement or a recovery on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A file in a directory that all nodes on this machine share. Each running container repeatedly appends a line with the id of
 /// its run.
-struct Shared(PathBuf);
+struct HeartbeatFile(PathBuf);
 
-impl Shared {
+impl HeartbeatFile {
     fn new(cluster: &Cluster) -> Self {
         let path = cluster.directory().join("shared");
         fs::create_dir(&path).expect("a directory");
@@ -31,29 +31,29 @@ impl Shared {
     }
 
     /// Returns the run ids in file order. Each appears once unless two runs overlapped.
-    fn runs(&self) -> Vec<String> {
+    fn run_ids(&self) -> Vec<String> {
         let text = fs::read_to_string(self.0.join("beats")).expect("the file");
         let mut runs: Vec<String> = text.lines().map(str::to_owned).collect();
         runs.dedup();
         runs
     }
 
-    fn nobody_ran_beside_another(&self) {
-        let runs = self.runs();
-        assert!(are_apart(&runs), "two ran at the same time: {runs:?}");
+    fn assert_no_overlap(&self) {
+        let runs = self.run_ids();
+        assert!(has_no_overlap(&runs), "two ran at the same time: {runs:?}");
     }
 }
 
-fn are_apart(runs: &[String]) -> bool {
+fn has_no_overlap(runs: &[String]) -> bool {
     let each: BTreeSet<&String> = runs.iter().collect();
     each.len() == runs.len()
 }
 
 #[test]
-fn two_that_run_at_the_same_time_are_seen() {
+fn overlap_check_detects_interleaved_runs() {
     let runs = |names: &[&str]| -> Vec<String> { names.iter().map(|&name| name.to_owned()).collect() };
-    assert!(are_apart(&runs(&["a", "b", "c"])));
-    assert!(!are_apart(&runs(&["a", "b", "a"])));
+    assert!(has_no_overlap(&runs(&["a", "b", "c"])));
+    assert!(!has_no_overlap(&runs(&["a", "b", "a"])));
 }
 
 /// Returns a pod template whose program appends to the shared file and ignores SIGTERM.
@@ -79,7 +79,7 @@ fn deployment(shared: &Path) -> String {
 }
 
 /// Sets the link between a node and the controllers up or down.
-fn way(cluster: &Cluster, node: &str, state: &str) {
+fn set_link_state(cluster: &Cluster, node: &str, state: &str) {
     let number = node.trim_start_matches("node-");
     let port = format!("bhb-{}-{number}", cluster.name);
     let set = Command::new("ip").args(["link", "set", &port, state]).status();
@@ -91,108 +91,116 @@ fn signal(pid: i32, signal: Signal) {
 }
 
 /// Waits for the single ready pod, and returns it with the pid of its container.
-fn one(cluster: &Cluster) -> (Value, i32) {
-    let pod = cluster.all_ready("app=only", 1, PATIENCE).remove(0);
-    let processes = cluster.first_processes(&pod);
+fn wait_for_single_pod(cluster: &Cluster) -> (Value, i32) {
+    let pod = cluster.wait_all_ready("app=only", 1, TIMEOUT).remove(0);
+    let processes = cluster.container_pids(&pod);
     assert_eq!(processes.len(), 1, "{processes:?}");
     (pod, processes[0])
 }
 
 fn node_of(pod: &Value) -> String {
-    text(pod, "/spec/nodeName")
+    string_at(pod, "/spec/nodeName")
 }
 
 /// Injects a fault into the pod's node. The container must terminate itself before its replacement starts elsewhere.
-fn another_follows(cluster: &Cluster, shared: &Shared, what: &str, hurt: impl FnOnce(&str)) -> String {
+fn assert_fenced_then_replaced(
+    cluster: &Cluster,
+    shared: &HeartbeatFile,
+    what: &str,
+    inject_fault: impl FnOnce(&str),
+) -> String {
     println!("{what}");
-    let (first, process) = one(cluster);
-    let (node, begun) = (node_of(&first), shared.runs().len());
-    hurt(&node);
-    wait_for(&format!("{what}: the container to exit"), PATIENCE, || {
-        (!kernel::runs(process)).then_some(())
+    let (first, process) = wait_for_single_pod(cluster);
+    let (node, begun) = (node_of(&first), shared.run_ids().len());
+    inject_fault(&node);
+    wait_for(&format!("{what}: the container to exit"), TIMEOUT, || {
+        (!kernel::is_running(process)).then_some(())
     });
-    let second = wait_for(&format!("{what}: another pod elsewhere"), PATIENCE, || {
+    let second = wait_for(&format!("{what}: another pod elsewhere"), TIMEOUT, || {
         let pods = cluster.list("pods", "app=only");
         assert!(pods.len() <= 1, "{what}: two pods exist at once");
         pods.into_iter().find(|pod| is_ready(pod) && node_of(pod) != node)
     });
-    assert_ne!(text(&second, "/metadata/uid"), text(&first, "/metadata/uid"));
+    assert_ne!(
+        string_at(&second, "/metadata/uid"),
+        string_at(&first, "/metadata/uid")
+    );
     wait_for(
         &format!("{what}: a heartbeat of the replacement"),
-        PATIENCE,
-        || (shared.runs().len() > begun).then_some(()),
+        TIMEOUT,
+        || (shared.run_ids().len() > begun).then_some(()),
     );
-    shared.nobody_ran_beside_another();
+    shared.assert_no_overlap();
     node
 }
 
-fn all_nodes_ready(cluster: &Cluster) {
-    wait_for("all nodes ready", PATIENCE, || {
-        let nodes: Value = serde_json::from_str(&cluster.ok(&["get", "nodes", "-o", "json"])).ok()?;
+fn wait_for_ready_nodes(cluster: &Cluster) {
+    wait_for("all nodes ready", TIMEOUT, || {
+        let nodes: Value = serde_json::from_str(&cluster.ctl_ok(&["get", "nodes", "-o", "json"])).ok()?;
         nodes["items"].as_array()?.iter().all(is_ready).then_some(())
     });
 }
 
 #[test]
-fn one_that_must_not_run_twice_ends_by_itself_and_is_followed_only_then() {
+fn at_most_once_pod_is_fenced_before_its_replacement_starts() {
     if !can_run(
-        "one_that_must_not_run_twice_ends_by_itself_and_is_followed_only_then",
+        "at_most_once_pod_is_fenced_before_its_replacement_starts",
         &["ip", "nft"],
     ) {
         return;
     }
     let cluster = Cluster::up(1, 2);
-    let shared = Shared::new(&cluster);
+    let shared = HeartbeatFile::new(&cluster);
     cluster.apply(&deployment(&shared.0));
 
-    let node = another_follows(&cluster, &shared, "the node is cut off", |node| {
-        way(&cluster, node, "down");
+    let node = assert_fenced_then_replaced(&cluster, &shared, "the node is cut off", |node| {
+        set_link_state(&cluster, node, "down");
     });
-    way(&cluster, &node, "up");
-    all_nodes_ready(&cluster);
+    set_link_state(&cluster, &node, "up");
+    wait_for_ready_nodes(&cluster);
 
-    another_follows(&cluster, &shared, "its agent is killed", |node| {
+    assert_fenced_then_replaced(&cluster, &shared, "its agent is killed", |node| {
         cluster.kill(node)
     });
     cluster.bring_up();
-    all_nodes_ready(&cluster);
+    wait_for_ready_nodes(&cluster);
 
     let mut agent = 0;
-    another_follows(&cluster, &shared, "its agent is stopped", |node| {
+    assert_fenced_then_replaced(&cluster, &shared, "its agent is stopped", |node| {
         agent = cluster.process(node).pid;
         signal(agent, Signal::SIGSTOP);
     });
     signal(agent, Signal::SIGCONT);
-    all_nodes_ready(&cluster);
+    wait_for_ready_nodes(&cluster);
 
     println!("the node reboots");
-    let (_, process) = one(&cluster);
-    let begun = shared.runs().len();
-    cluster.kill_node(&node_of(&one(&cluster).0));
+    let (_, process) = wait_for_single_pod(&cluster);
+    let begun = shared.run_ids().len();
+    cluster.kill_node(&node_of(&wait_for_single_pod(&cluster).0));
     cluster.bring_up();
-    wait_for("a new container", PATIENCE, || {
-        (shared.runs().len() > begun).then_some(())
+    wait_for("a new container", TIMEOUT, || {
+        (shared.run_ids().len() > begun).then_some(())
     });
-    let (_, after) = one(&cluster);
+    let (_, after) = wait_for_single_pod(&cluster);
     assert_ne!(after, process);
-    shared.nobody_ran_beside_another();
+    shared.assert_no_overlap();
 
     println!("the pod is force-deleted while its agent is down");
-    let name = text(&one(&cluster).0, "/metadata/name");
-    another_follows(&cluster, &shared, "deleted by force", |node| {
+    let name = string_at(&wait_for_single_pod(&cluster).0, "/metadata/name");
+    assert_fenced_then_replaced(&cluster, &shared, "deleted by force", |node| {
         signal(cluster.process(node).pid, Signal::SIGKILL);
-        cluster.ok(&["delete", "pod", &name, "--force", "--no-wait"]);
+        cluster.ctl_ok(&["delete", "pod", &name, "--force", "--no-wait"]);
     });
     cluster.bring_up();
-    all_nodes_ready(&cluster);
-    one(&cluster);
-    shared.nobody_ran_beside_another();
+    wait_for_ready_nodes(&cluster);
+    wait_for_single_pod(&cluster);
+    shared.assert_no_overlap();
 }
 
 #[test]
-fn one_that_nobody_replaces_starts_again_where_it_was_once_its_node_is_confirmed() {
+fn fenced_bare_pod_restarts_in_place_when_the_lease_is_renewed() {
     if !can_run(
-        "one_that_nobody_replaces_starts_again_where_it_was_once_its_node_is_confirmed",
+        "fenced_bare_pod_restarts_in_place_when_the_lease_is_renewed",
         &["ip", "nft"],
     ) {
         return;
@@ -203,15 +211,15 @@ fn one_that_nobody_replaces_starts_again_where_it_was_once_its_node_is_confirmed
                containers:\n    - name: main\n      image: hello:1\n      command: [sh, -c]\n      \
                args: [\"trap 'exit 0' TERM; while :; do sleep 0.1; done\"]\n";
     cluster.apply(pod);
-    let first = cluster.first_processes(&cluster.ready("alone"));
+    let first = cluster.container_pids(&cluster.wait_ready("alone"));
     let agent = cluster.process("node-1").pid;
     signal(agent, Signal::SIGSTOP);
     // The container exits cleanly, long before its grace period expires.
-    wait_for("the container to exit", PATIENCE, || {
-        (!kernel::runs(first[0])).then_some(())
+    wait_for("the container to exit", TIMEOUT, || {
+        (!kernel::is_running(first[0])).then_some(())
     });
     signal(agent, Signal::SIGCONT);
-    let again = wait_for("the container to restart", PATIENCE, || {
+    let again = wait_for("the container to restart", TIMEOUT, || {
         let pod = cluster.get("pod/alone");
         let restarts = pod
             .pointer("/status/containerStatuses/0/restartCount")?
@@ -219,14 +227,18 @@ fn one_that_nobody_replaces_starts_again_where_it_was_once_its_node_is_confirmed
         (restarts == 1 && is_ready(&pod)).then_some(pod)
     });
     let ended = "/status/containerStatuses/0/lastState/terminated";
-    assert_eq!(text(&again, &format!("{ended}/reason")), "Fenced", "{again:#}");
+    assert_eq!(
+        string_at(&again, &format!("{ended}/reason")),
+        "Fenced",
+        "{again:#}"
+    );
     assert_eq!(
         again.pointer(&format!("{ended}/exitCode")),
         Some(&Value::from(143))
     );
-    wait_for("the fencing event", PATIENCE, || {
+    wait_for("the fencing event", TIMEOUT, || {
         cluster
-            .ok(&["events"])
+            .ctl_ok(&["events"])
             .contains("so the container was terminated: the pod must not run twice")
             .then_some(())
     });

@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use serde_json::Value;
-use tests::cluster::text;
+use tests::cluster::string_at;
 use tests::registry::{self, Layout, Registry, succeed as run};
 use tests::{Cluster, ImageRoot, PowerCut, SmallDisk, can_run, wait_for};
 
@@ -20,7 +20,7 @@ const TOOLS: &[&str] = &[
 ];
 
 /// Builds the examples' image with umoci.
-fn layout(cluster: &Cluster) -> Layout {
+fn hello_layout(cluster: &Cluster) -> Layout {
     let (tree, layout) = (cluster.directory().join("tree"), Layout::new(cluster, "layout"));
     run(Command::new(tests::machine::root().join("deploy/hello-image")).arg(&tree));
     run(layout.umoci(&["insert"]).arg(&tree).arg("/"));
@@ -44,47 +44,53 @@ fn pod(name: &str, image: &str) -> String {
 }
 
 /// Waits until a pod's image pull has failed, and returns the error message.
-fn refusal(cluster: &Cluster, name: &str) -> String {
+fn wait_for_pull_error(cluster: &Cluster, name: &str) -> String {
     wait_for("the pull error", Duration::from_secs(60), || {
         let pod = cluster.get(&format!("pod/{name}"));
         let waiting = pod.pointer("/status/containerStatuses/0/state/waiting").cloned();
         let waiting = waiting.unwrap_or(Value::Null);
         ["ErrImagePull", "ImagePullBackOff"]
-            .contains(&&*text(&waiting, "/reason"))
-            .then(|| text(&waiting, "/message"))
+            .contains(&&*string_at(&waiting, "/reason"))
+            .then(|| string_at(&waiting, "/message"))
     })
 }
 
 #[test]
-fn a_plain_registry_on_loopback_serves_by_tag_and_digest() {
-    if !can_run("a_plain_registry_on_loopback_serves_by_tag_and_digest", TOOLS) {
+fn image_is_pulled_by_tag_and_digest_from_a_loopback_http_registry() {
+    if !can_run(
+        "image_is_pulled_by_tag_and_digest_from_a_loopback_http_registry",
+        TOOLS,
+    ) {
         return;
     }
     let cluster = Cluster::up_with(1, 1, &[]);
-    let layout = layout(&cluster);
+    let layout = hello_layout(&cluster);
     let registry = Registry::on_node(&cluster, 5000, "", "");
     registry.push(&layout, &[], "team/hello:1");
     cluster.apply(&pod("tag", "127.0.0.1:5000/team/hello:1"));
-    let ready = cluster.ready("tag");
-    let id = text(&ready, "/status/containerStatuses/0/imageID");
+    let ready = cluster.wait_ready("tag");
+    let id = string_at(&ready, "/status/containerStatuses/0/imageID");
     let mut inspect = registry.skopeo();
     inspect.args(["inspect", "--tls-verify=false", "--format", "{{.Digest}}"]);
     let digest = run(inspect.arg("docker://127.0.0.1:5000/team/hello:1"));
     assert_eq!(id, format!("127.0.0.1:5000/team/hello@{digest}"));
     cluster.apply(&pod("digest", &format!("127.0.0.1:5000/team/hello@{digest}")));
-    cluster.ready("digest");
+    cluster.wait_ready("digest");
     cluster.apply(&pod("absent", "127.0.0.1:5000/team/absent:1"));
-    let message = refusal(&cluster, "absent");
+    let message = wait_for_pull_error(&cluster, "absent");
     assert!(message.contains("team/absent"), "{message}");
 }
 
 #[test]
-fn a_registry_over_tls_wants_its_ca_and_credentials() {
-    if !can_run("a_registry_over_tls_wants_its_ca_and_credentials", TOOLS) {
+fn pull_from_a_private_tls_registry_needs_its_ca_and_credentials() {
+    if !can_run(
+        "pull_from_a_private_tls_registry_needs_its_ca_and_credentials",
+        TOOLS,
+    ) {
         return;
     }
     let cluster = Cluster::up_with(1, 1, &[]);
-    let layout = layout(&cluster);
+    let layout = hello_layout(&cluster);
     let directory = cluster.directory();
     let (key, certificate) = (directory.join("key.pem"), directory.join("certificate.pem"));
     let mut openssl = Command::new("openssl");
@@ -126,7 +132,7 @@ fn a_registry_over_tls_wants_its_ca_and_credentials() {
     let image = "127.0.0.1:5443/hello:1";
 
     cluster.apply(&pod("stranger", image));
-    let message = refusal(&cluster, "stranger");
+    let message = wait_for_pull_error(&cluster, "stranger");
     assert!(message.contains("certificate"), "without its CA: {message}");
 
     let trusted = registry::settings_directory(&cluster, "node-1");
@@ -134,7 +140,7 @@ fn a_registry_over_tls_wants_its_ca_and_credentials() {
     std::fs::create_dir_all(&host).expect("a directory");
     std::fs::copy(&certificate, host.join("ca.crt")).expect("a copy");
     cluster.apply(&pod("nobody", image));
-    let message = refusal(&cluster, "nobody");
+    let message = wait_for_pull_error(&cluster, "nobody");
     assert!(
         ["401", "nauthori", "credentials"]
             .iter()
@@ -151,10 +157,10 @@ fn a_registry_over_tls_wants_its_ca_and_credentials() {
         "127.0.0.1:5443",
     ];
     let login = ["--docker-username", "ali", "--docker-password", "open sesame"];
-    cluster.ok(&[&secret[..], &login].concat());
+    cluster.ctl_ok(&[&secret[..], &login].concat());
     let account = |secrets: &str| {
         let patch = format!(r#"{{"imagePullSecrets": {secrets}}}"#);
-        cluster.ok(&[
+        cluster.ctl_ok(&[
             "patch",
             "serviceaccount",
             "default",
@@ -166,54 +172,51 @@ fn a_registry_over_tls_wants_its_ca_and_credentials() {
     };
     account(r#"[{"name": "cave"}]"#);
     // The failed pod retries by itself, with the ServiceAccount's new pull secret.
-    cluster.ready("nobody");
+    cluster.wait_ready("nobody");
     account("null");
     // The image is cached now, but `imagePullPolicy: Always` still requires valid credentials.
     let always = |name: &str| pod(name, image) + "      imagePullPolicy: Always\n";
     cluster.apply(&always("other"));
-    refusal(&cluster, "other");
+    wait_for_pull_error(&cluster, "other");
     cluster.apply(&(always("named") + "  imagePullSecrets: [{name: lost}, {name: cave}]\n"));
-    cluster.ready("named");
-    let events = cluster.ok(&["describe", "pod/named"]);
+    cluster.wait_ready("named");
+    let events = cluster.ctl_ok(&["describe", "pod/named"]);
     assert!(events.contains("lost: there is no such Secret"), "{events}");
 
     let config = r#"{"auths": {"127.0.0.1:5443": {"username": "ali", "password": "open sesame"}}}"#;
     std::fs::write(trusted.join("config.json"), config).expect("a file");
-    cluster.ready("other");
+    cluster.wait_ready("other");
     drop(registry);
 }
 
 #[test]
-fn archives_of_other_tools_are_imported() {
-    if !can_run("archives_of_other_tools_are_imported", TOOLS) {
+fn oci_and_docker_archives_are_imported() {
+    if !can_run("oci_and_docker_archives_are_imported", TOOLS) {
         return;
     }
     let cluster = Cluster::up_with(1, 1, &[]);
-    let layout = layout(&cluster);
+    let layout = hello_layout(&cluster);
     for (name, transport) in [("oci", "oci-archive"), ("docker", "docker-archive")] {
         let archive = cluster.directory().join(format!("{name}.tar"));
         let target = format!("{transport}:{}:{name}.example/hello:1", archive.display());
         run(skopeo().arg(format!("oci:{}:1", layout.0.display())).arg(target));
         let reference = format!("{name}.example/hello:1");
-        cluster.ok(&["image", "import", &archive.display().to_string(), &reference]);
-        assert!(cluster.ok(&["image", "ls"]).contains(&reference));
+        cluster.ctl_ok(&["image", "import", &archive.display().to_string(), &reference]);
+        assert!(cluster.ctl_ok(&["image", "ls"]).contains(&reference));
         cluster.apply(&pod(name, &reference));
-        cluster.ready(name);
+        cluster.wait_ready(name);
     }
 }
 
 #[test]
-fn a_layer_that_fills_the_disk_is_refused_and_the_rest_goes_on() {
-    if !can_run(
-        "a_layer_that_fills_the_disk_is_refused_and_the_rest_goes_on",
-        TOOLS,
-    ) {
+fn layer_that_fills_the_disk_fails_without_affecting_pods() {
+    if !can_run("layer_that_fills_the_disk_fails_without_affecting_pods", TOOLS) {
         return;
     }
     let cluster = Cluster::up_with(1, 1, &[]);
     cluster.kill("node-1");
     let [_, data, _] = tests::leaks::directories(&cluster.name);
-    let disk = SmallDisk::over(&Path::new(&data).join("node-1/data"), "32m");
+    let disk = SmallDisk::mount_over(&Path::new(&data).join("node-1/data"), "32m");
     cluster.bring_up();
     wait_for("the node to accept images", Duration::from_secs(30), || {
         let image = cluster.directory().join("hello-image");
@@ -223,11 +226,11 @@ fn a_layer_that_fills_the_disk_is_refused_and_the_rest_goes_on() {
     });
     let sleeping = |name: &str| pod(name, "hello:1") + "      command: [sleep, \"3600\"]\n";
     cluster.apply(&sleeping("before"));
-    cluster.ready("before");
-    let free = disk.free();
+    cluster.wait_ready("before");
+    let free = disk.free_bytes();
 
     // The compressed archive has a few MiB and fits on the disk. The unpacked layer does not.
-    let (layout, big) = (layout(&cluster), cluster.directory().join("big"));
+    let (layout, big) = (hello_layout(&cluster), cluster.directory().join("big"));
     std::fs::create_dir(&big).expect("a directory");
     let dice = std::fs::read("/proc/sys/kernel/random/uuid").expect("random bytes");
     let noise: Vec<u8> = (0..4u32 << 20)
@@ -252,26 +255,26 @@ fn a_layer_that_fills_the_disk_is_refused_and_the_rest_goes_on() {
         "{}",
         refused.stderr
     );
-    assert!(!cluster.ok(&["image", "ls"]).contains("big"));
+    assert!(!cluster.ctl_ok(&["image", "ls"]).contains("big"));
     // The complete base layer may stay for the next attempt. The partial layer must be removed.
     wait_for("the partial layer to be removed", Duration::from_secs(20), || {
-        (disk.free() + (3 << 20) >= free).then_some(())
+        (disk.free_bytes() + (3 << 20) >= free).then_some(())
     });
 
     cluster.apply(&sleeping("after"));
-    cluster.ready("after");
-    let before = cluster.ready("before");
+    cluster.wait_ready("after");
+    let before = cluster.wait_ready("before");
     assert_eq!(
         before.pointer("/status/containerStatuses/0/restartCount"),
         Some(&0.into())
     );
-    cluster.ok(&["delete", "pods", "before", "after"]);
+    cluster.ctl_ok(&["delete", "pods", "before", "after"]);
     cluster.kill("node-1");
 }
 
 /// The script of [`official_image`], and its output.
-const START: &str = "echo $(id -u) $PWD $JAVA_HOME $(stat -c %a / /tmp) $(ls /var/lib/lists) $(ls webapps) $(cat $JAVA_HOME/bin/java version)";
-const STARTED: &str = "1000 /usr/local/server /opt/java 755 1777 lock ROOT java 1\n";
+const START_SCRIPT: &str = "echo $(id -u) $PWD $JAVA_HOME $(stat -c %a / /tmp) $(ls /var/lib/lists) $(ls webapps) $(cat $JAVA_HOME/bin/java version)";
+const START_OUTPUT: &str = "1000 /usr/local/server /opt/java 755 1777 lock ROOT java 1\n";
 
 /// An image with the layer structure of `tomcat:latest` and of other official images: a root file system packed from a private
 /// directory, whiteouts, hard links, layers without their parent directories, and the same layers several times.
@@ -323,60 +326,60 @@ fn official_image(cluster: &Cluster) -> Layout {
         "--config.env=JAVA_HOME=/opt/java",
     ]);
     config.args(["--config.entrypoint=", "--config.cmd=sh", "--config.cmd=-c"]);
-    run(config.arg(format!("--config.cmd={START}; exec sleep 3600")));
+    run(config.arg(format!("--config.cmd={START_SCRIPT}; exec sleep 3600")));
     layout
 }
 
 #[track_caller]
-fn first_log(cluster: &Cluster, pod: &str) -> String {
-    cluster.ready(pod);
+fn wait_for_first_log(cluster: &Cluster, pod: &str) -> String {
+    cluster.wait_ready(pod);
     wait_for("the pod's first line", Duration::from_secs(60), || {
         Some(cluster.ctl(&["logs", pod]).stdout).filter(|log| log.ends_with('\n'))
     })
 }
 
 #[test]
-fn images_shaped_like_official_ones_run_from_a_mirror_and_from_an_archive() {
+fn official_style_image_runs_from_a_mirror_and_from_an_archive() {
     if !can_run(
-        "images_shaped_like_official_ones_run_from_a_mirror_and_from_an_archive",
+        "official_style_image_runs_from_a_mirror_and_from_an_archive",
         TOOLS,
     ) {
         return;
     }
     let cluster = Cluster::up_with(1, 1, &[]);
-    let (layout, registry) = (official_image(&cluster), Registry::beside_nodes(&cluster));
+    let (layout, registry) = (official_image(&cluster), Registry::on_host(&cluster));
     registry.push(&layout, &["--format=v2s2"], "library/tomcat:latest");
 
     cluster.apply(&pod("plain", &format!("{}/library/tomcat", registry.host)));
-    let message = refusal(&cluster, "plain");
+    let message = wait_for_pull_error(&cluster, "plain");
     assert!(message.contains("does not use TLS"), "{message}");
-    cluster.ok(&["delete", "pod/plain"]);
+    cluster.ctl_ok(&["delete", "pod/plain"]);
 
     registry.configure_as_endpoint(&cluster, "node-1", "docker.io");
     cluster.apply(&pod("pulled", "tomcat:latest"));
-    assert_eq!(first_log(&cluster, "pulled"), STARTED);
-    cluster.ok(&["delete", "pod/pulled"]);
-    registry::empty_store(&cluster, "node-1");
+    assert_eq!(wait_for_first_log(&cluster, "pulled"), START_OUTPUT);
+    cluster.ctl_ok(&["delete", "pod/pulled"]);
+    registry::clear_image_store(&cluster, "node-1");
 
     let archive = cluster.directory().join("saved.tar");
     let target = format!("docker-archive:{}:saved.example/tomcat:1", archive.display());
     run(skopeo().arg(format!("oci:{}:1", layout.0.display())).arg(target));
-    cluster.ok(&["image", "import", &archive.display().to_string()]);
+    cluster.ctl_ok(&["image", "import", &archive.display().to_string()]);
     cluster.apply(&pod("imported", "saved.example/tomcat:1"));
-    assert_eq!(first_log(&cluster, "imported"), STARTED);
+    assert_eq!(wait_for_first_log(&cluster, "imported"), START_OUTPUT);
 }
 
 #[test]
 fn an_image_is_intact_after_a_power_cut_at_the_end_of_its_pull() {
-    if !tests::power::can_cut(
+    if !tests::power::can_cut_power(
         "an_image_is_intact_after_a_power_cut_at_the_end_of_its_pull",
         TOOLS,
     ) {
         return;
     }
     let cluster = Cluster::up_with(1, 1, &[]);
-    tests::power::give_disks(&cluster, &["node-1"]);
-    let (layout, registry) = (layout(&cluster), Registry::beside_nodes(&cluster));
+    tests::power::move_to_loop_disks(&cluster, &["node-1"]);
+    let (layout, registry) = (hello_layout(&cluster), Registry::on_host(&cluster));
     // Many small files, so that the sync takes longer than the cut.
     let files = cluster.directory().join("files");
     std::fs::create_dir(&files).expect("a directory");
@@ -401,7 +404,7 @@ fn an_image_is_intact_after_a_power_cut_at_the_end_of_its_pull() {
             .and_then(|directory| directory.sync_all())
             .expect("a sync");
     });
-    cut.end();
+    cut.power_on();
     let check = "cd /data && md5sum -c /sums | grep -c OK";
     let intact = wait_for("the pod to run again", Duration::from_secs(60), || {
         Some(cluster.ctl(&["exec", "files", "--", "sh", "-c", check]))

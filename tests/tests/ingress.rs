@@ -11,8 +11,8 @@ use std::process::{ChildStdin, ChildStdout, Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use tests::cluster::{run, text};
-use tests::{Cluster, SetAtEnd, can_run, kernel, leaks, wait_for};
+use tests::cluster::{run, string_at};
+use tests::{Cluster, SetOnDrop, can_run, kernel, leaks, wait_for};
 
 const MINUTE: Duration = Duration::from_secs(60);
 const HOST: &str = "hello.example.com";
@@ -43,7 +43,7 @@ spec:
 ";
 
 /// Returns the pids of the ingress proxies of the first node.
-fn proxies(cluster: &Cluster) -> Vec<i32> {
+fn proxy_pids(cluster: &Cluster) -> Vec<i32> {
     let directory = format!("{}/node-1", leaks::directories(&cluster.name)[0]);
     let is_proxy = |pid: &i32| matches!(&kernel::command_line(*pid)[..], [_, verb, path] if verb == "ingress" && path.starts_with(&directory));
     kernel::processes().into_iter().filter(is_proxy).collect()
@@ -60,9 +60,9 @@ fn wait_until_served(scheme: &str, path: &str, options: &[&str]) {
 }
 
 /// Creates a self-signed certificate for `HOST`, applies it as the Secret `hello-tls`, and returns its path.
-fn certify(cluster: &Cluster, number: u32) -> PathBuf {
+fn apply_certificate(cluster: &Cluster, number: u32) -> PathBuf {
     let [certificate, key] = ["crt", "key"].map(|end| cluster.directory().join(format!("{number}.{end}")));
-    let made = run(Command::new("openssl")
+    let output = run(Command::new("openssl")
         .args([
             "req",
             "-x509",
@@ -78,7 +78,7 @@ fn certify(cluster: &Cluster, number: u32) -> PathBuf {
         .arg(&key)
         .arg("-out")
         .arg(&certificate));
-    assert_eq!(made.code, 0, "openssl req: {}", made.stderr);
+    assert_eq!(output.code, 0, "openssl req: {}", output.stderr);
     let lines = |path: &PathBuf| {
         let text = std::fs::read_to_string(path).expect("openssl's output");
         let lines = text.lines().map(|line| format!("    {line}\n"));
@@ -94,13 +94,13 @@ fn certify(cluster: &Cluster, number: u32) -> PathBuf {
 }
 
 /// A TLS connection that stays open across requests.
-struct Kept {
+struct KeepAliveConnection {
     process: std::process::Child,
     write: ChildStdin,
     read: BufReader<ChildStdout>,
 }
 
-impl Kept {
+impl KeepAliveConnection {
     fn open(node: &str, trusted: &PathBuf) -> Self {
         let mut process = Command::new("openssl")
             .args([
@@ -128,7 +128,7 @@ impl Kept {
     }
 
     /// Sends a request, and returns the status line and the body.
-    fn ask(&mut self) -> std::io::Result<(String, String)> {
+    fn request(&mut self) -> std::io::Result<(String, String)> {
         write!(self.write, "GET / HTTP/1.1\r\nHost: {HOST}\r\n\r\n")?;
         self.write.flush()?;
         let (mut status, mut length) = (String::new(), 0);
@@ -150,7 +150,7 @@ impl Kept {
     }
 }
 
-impl Drop for Kept {
+impl Drop for KeepAliveConnection {
     fn drop(&mut self) {
         // An error means that the process has exited.
         drop(self.process.kill());
@@ -170,22 +170,22 @@ fn curl(node: &str, scheme: &str, path: &str, more: &[&str]) -> (i32, String) {
 }
 
 #[test]
-fn a_kept_connection_notices_neither_a_rollout_nor_a_new_certificate_nor_a_new_agent() {
-    let name = "a_kept_connection_notices_neither_a_rollout_nor_a_new_certificate_nor_a_new_agent";
+fn connection_survives_rollout_certificate_change_and_agent_restart() {
+    let name = "connection_survives_rollout_certificate_change_and_agent_restart";
     if !can_run(name, &["ip", "nft", "curl", "openssl"]) {
         return;
     }
     let cluster = Cluster::up(1, 2);
-    let first = certify(&cluster, 1);
+    let first = apply_certificate(&cluster, 1);
     let example = tests::machine::root().join("deploy/examples/ingress.yaml");
     let example = std::fs::read_to_string(example).expect("the example");
     let tls = "name: hello\nspec:\n  tls:\n    - secretName: hello-tls\n";
     cluster.apply(&example.replacen("name: hello\nspec:\n", tls, 1));
-    cluster.all_ready("app=web", 2, MINUTE);
-    cluster.all_ready("app=clock", 1, MINUTE);
+    cluster.wait_all_ready("app=web", 2, MINUTE);
+    cluster.wait_all_ready("app=clock", 1, MINUTE);
     let nodes = wait_for("two nodes that serve it", MINUTE, || {
         let ingress = cluster.get("ingress/hello");
-        let at = |index| text(&ingress, &format!("/status/loadBalancer/ingress/{index}/ip"));
+        let at = |index| string_at(&ingress, &format!("/status/loadBalancer/ingress/{index}/ip"));
         let nodes = [at(0), at(1)];
         nodes.iter().all(|node| !node.is_empty()).then_some(nodes)
     });
@@ -200,23 +200,23 @@ fn a_kept_connection_notices_neither_a_rollout_nor_a_new_certificate_nor_a_new_a
         assert!(curl(node, "http", "/", &[]).1.ends_with(" 308"));
     }
 
-    let (ends, asked) = (AtomicBool::new(false), AtomicUsize::new(0));
-    let mut kept = Kept::open(&nodes[0], &first);
+    let (stop, request_count) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let mut connection = KeepAliveConnection::open(&nodes[0], &first);
     std::thread::scope(|scope| {
-        let visitor = scope.spawn(|| {
-            while !ends.load(Ordering::Relaxed) {
-                let (status, page) = kept.ask().expect("the connection stays open");
+        let client = scope.spawn(|| {
+            while !stop.load(Ordering::Relaxed) {
+                let (status, page) = connection.request().expect("the connection stays open");
                 assert!(
                     status.contains(" 200 ") && page.starts_with("web-"),
                     "{status}{page}"
                 );
-                asked.fetch_add(1, Ordering::Relaxed);
+                request_count.fetch_add(1, Ordering::Relaxed);
             }
         });
-        let _ends = SetAtEnd(&ends);
-        cluster.ok(&["rollout", "restart", "deployment/web"]);
-        cluster.ok(&["rollout", "status", "deployment/web", "--timeout", "60s"]);
-        let second = certify(&cluster, 2);
+        let _ends = SetOnDrop(&stop);
+        cluster.ctl_ok(&["rollout", "restart", "deployment/web"]);
+        cluster.ctl_ok(&["rollout", "status", "deployment/web", "--timeout", "60s"]);
+        let second = apply_certificate(&cluster, 2);
         wait_for("the new certificate", MINUTE, || {
             let (code, _) = curl(
                 &nodes[0],
@@ -227,17 +227,21 @@ fn a_kept_connection_notices_neither_a_rollout_nor_a_new_certificate_nor_a_new_a
             (code == 0).then_some(())
         });
         cluster.stop("node-1");
-        let before = asked.load(Ordering::Relaxed);
+        let before = request_count.load(Ordering::Relaxed);
         wait_for("responses while the agent is down", MINUTE, || {
-            (asked.load(Ordering::Relaxed) > before + 10).then_some(())
+            (request_count.load(Ordering::Relaxed) > before + 10).then_some(())
         });
         cluster.bring_up();
-        assert!(!visitor.is_finished(), "the client has failed");
+        assert!(!client.is_finished(), "the client has failed");
     });
-    assert!(cluster.ok(&["why", "ingress/hello"]).contains("nothing is wrong"));
+    assert!(
+        cluster
+            .ctl_ok(&["why", "ingress/hello"])
+            .contains("nothing is wrong")
+    );
 
     // Without an Ingress, the nodes close the ports.
-    cluster.ok(&["delete", "ingress/hello"]);
+    cluster.ctl_ok(&["delete", "ingress/hello"]);
     wait_for("closed ports", MINUTE, || {
         let closed = |node: &String| curl(node, "http", "/", &[]).0 == 7; // "failed to connect"
         nodes.iter().all(closed).then_some(())

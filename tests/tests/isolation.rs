@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
-use tests::cluster::text;
+use tests::cluster::string_at;
 use tests::{Cluster, can_run, kernel, wait_for};
 
-const LIMITED: &str = r#"
+const LIMITED_POD: &str = r#"
 apiVersion: v1
 kind: Pod
 metadata:
@@ -29,15 +29,15 @@ fn read(path: &std::path::Path) -> String {
 }
 
 #[test]
-fn limits_stand_in_the_cgroup_files() {
-    if !can_run("limits_stand_in_the_cgroup_files", &["ip", "nft"]) {
+fn limits_are_written_to_cgroup_files() {
+    if !can_run("limits_are_written_to_cgroup_files", &["ip", "nft"]) {
         return;
     }
     let cluster = Cluster::up(1, 1);
-    cluster.apply(LIMITED);
-    let pod = cluster.ready("limited");
-    let cpu = cluster.container_group(&pod, "main", "cpu");
-    let memory = cluster.container_group(&pod, "main", "memory");
+    cluster.apply(LIMITED_POD);
+    let pod = cluster.wait_ready("limited");
+    let cpu = cluster.container_cgroup(&pod, "main", "cpu");
+    let memory = cluster.container_cgroup(&pod, "main", "memory");
     if kernel::is_v1("cpu") {
         assert_eq!(read(&cpu.join("cpu.cfs_quota_us")), "50000");
         assert_eq!(read(&cpu.join("cpu.cfs_period_us")), "100000");
@@ -58,29 +58,32 @@ fn limits_stand_in_the_cgroup_files() {
         assert_eq!(read(&memory.join("memory.max")), (1_u64 << 30).to_string());
         assert_eq!(read(&memory.join("memory.low")), (500_u64 << 20).to_string());
     }
-    let pids = cluster.container_group(&pod, "main", "pids");
+    let pids = cluster.container_cgroup(&pod, "main", "pids");
     assert_ne!(
         read(&pids.join("pids.max")),
         "max",
         "without a pids limit, a fork bomb exhausts the node"
     );
-    let own = cluster.first_processes(&pod);
+    let own = cluster.container_pids(&pod);
     assert_eq!(own.len(), 1);
     assert!(
-        kernel::members(&memory).contains(&own[0]),
+        kernel::cgroup_procs(&memory).contains(&own[0]),
         "the process is in its group"
     );
 }
 
 #[test]
-fn root_inside_is_nobody_outside_and_alone() {
-    if !can_run("root_inside_is_nobody_outside_and_alone", &["ip", "nft"]) {
+fn container_root_is_unprivileged_and_has_its_own_namespaces() {
+    if !can_run(
+        "container_root_is_unprivileged_and_has_its_own_namespaces",
+        &["ip", "nft"],
+    ) {
         return;
     }
     let cluster = Cluster::up(1, 1);
-    cluster.apply(LIMITED);
-    let pod = cluster.ready("limited");
-    let pid = cluster.first_processes(&pod)[0];
+    cluster.apply(LIMITED_POD);
+    let pod = cluster.wait_ready("limited");
+    let pid = cluster.container_pids(&pod)[0];
     let status = kernel::status(pid);
     let outside: u32 = status["Uid"]
         .split_whitespace()
@@ -89,14 +92,14 @@ fn root_inside_is_nobody_outside_and_alone() {
         .parse()
         .expect("a uid");
     assert!(outside >= 65_536, "root inside is uid {outside} outside");
-    assert_eq!(cluster.ok(&["exec", "limited", "--", "id", "-u"]).trim(), "0");
+    assert_eq!(cluster.ctl_ok(&["exec", "limited", "--", "id", "-u"]).trim(), "0");
     assert_eq!(status["Seccomp"], "2");
     assert_eq!(status["NoNewPrivs"], "1");
     for kind in ["user", "pid", "net", "ipc", "uts", "mnt", "cgroup"] {
         let own = kernel::namespace(std::process::id().cast_signed(), kind);
         assert_ne!(kernel::namespace(pid, kind), own, "shares the {kind} namespace");
     }
-    let inside = |script: &str| cluster.ok(&["exec", "limited", "--", "sh", "-c", script]);
+    let inside = |script: &str| cluster.ctl_ok(&["exec", "limited", "--", "sh", "-c", script]);
     assert_eq!(inside("hostname").trim(), "limited");
     let processes = inside("ps -o pid,args");
     assert!(
@@ -115,13 +118,13 @@ fn root_inside_is_nobody_outside_and_alone() {
 }
 
 #[test]
-fn privileged_calls_fail_inside() {
-    if !can_run("privileged_calls_fail_inside", &["ip", "nft"]) {
+fn privileged_operations_fail_in_a_container() {
+    if !can_run("privileged_operations_fail_in_a_container", &["ip", "nft"]) {
         return;
     }
     let cluster = Cluster::up(1, 1);
-    cluster.apply(LIMITED);
-    cluster.ready("limited");
+    cluster.apply(LIMITED_POD);
+    cluster.wait_ready("limited");
     for (what, script) in [
         (
             "set the clock",
@@ -146,7 +149,7 @@ fn privileged_calls_fail_inside() {
     }
     // The container itself is unaffected.
     assert_eq!(
-        cluster.ok(&["exec", "limited", "--", "echo", "alive"]).trim(),
+        cluster.ctl_ok(&["exec", "limited", "--", "echo", "alive"]).trim(),
         "alive"
     );
 }
@@ -157,11 +160,11 @@ fn inspect_shows_the_kernels_values() {
         return;
     }
     let cluster = Cluster::up(1, 1);
-    cluster.apply(LIMITED);
-    let pod = cluster.ready("limited");
-    let table = cluster.ok(&["inspect", "pod/limited"]);
+    cluster.apply(LIMITED_POD);
+    let pod = cluster.wait_ready("limited");
+    let table = cluster.ctl_ok(&["inspect", "pod/limited"]);
     println!("{table}");
-    let pid = cluster.first_processes(&pod)[0];
+    let pid = cluster.container_pids(&pod)[0];
     assert!(table.contains(&format!("pid {pid}")), "{table}");
     let rows: Vec<&str> = table.lines().skip(2).collect();
     assert!(rows.len() >= 10, "few layers:\n{table}");
@@ -169,7 +172,7 @@ fn inspect_shows_the_kernels_values() {
 }
 
 /// A pod with every kind of limit, so that the test can lift each.
-const HELD: &str = r#"
+const FULLY_LIMITED_POD: &str = r#"
 apiVersion: v1
 kind: Pod
 metadata:
@@ -191,13 +194,13 @@ spec:
 type Weakening<'a> = (&'static str, Box<dyn Fn() + 'a>);
 
 /// Remounts a mount of the calling thread as writable.
-fn writable(point: &str) {
+fn remount_writable(point: &str) {
     let flags = MsFlags::MS_REMOUNT | MsFlags::MS_BIND;
     mount(None::<&str>, point, None::<&str>, flags, None::<&str>).expect("a remount");
 }
 
 /// Runs a program in the network namespace of a process, and returns its output.
-fn on_node(pid: i32, command: &[&str]) -> String {
+fn run_in_netns(pid: i32, command: &[&str]) -> String {
     let output = std::process::Command::new("nsenter")
         .args(["--net", "--target", &pid.to_string(), "--"])
         .args(command)
@@ -210,24 +213,24 @@ fn on_node(pid: i32, command: &[&str]) -> String {
 
 /// Here the agent must detect the damage by itself. The agent's network tests cover all the repairs.
 #[test]
-fn a_running_agent_makes_the_way_to_a_pod_again() {
+fn running_agent_restores_a_deleted_pod_route() {
     if !can_run(
-        "a_running_agent_makes_the_way_to_a_pod_again",
+        "running_agent_restores_a_deleted_pod_route",
         &["ip", "nft", "tc", "nsenter"],
     ) {
         return;
     }
     let cluster = Cluster::up(1, 1);
-    cluster.apply(HELD);
-    let address = text(&cluster.ready("held"), "/status/podIP");
+    cluster.apply(FULLY_LIMITED_POD);
+    let address = string_at(&cluster.wait_ready("held"), "/status/podIP");
     let agent = cluster.process("node-1").pid;
-    let route = || on_node(agent, &["ip", "route", "show", &address]);
+    let route = || run_in_netns(agent, &["ip", "route", "show", &address]);
     let before = route();
     let mut words = before.split_whitespace().skip_while(|word| *word != "dev");
     let bridge = words.nth(1).expect("a route to the pod");
     // A restart of the machine's network does the same, and the kernel drops the bridge's routes.
     for state in ["down", "up"] {
-        on_node(agent, &["ip", "link", "set", bridge, state]);
+        run_in_netns(agent, &["ip", "link", "set", bridge, state]);
     }
     // The documented limit is 10 s on a dedicated machine, but this machine also runs other tests.
     wait_for("the route to the pod", Duration::from_secs(20), || {
@@ -238,18 +241,18 @@ fn a_running_agent_makes_the_way_to_a_pod_again() {
 /// The layers that are fixed for a process's lifetime (namespaces, ids, seccomp, capabilities) cannot be weakened from outside.
 /// `agent/runtime/oci/tests/oci/library/weakened.rs` tests their reporting, because it can build weaker containers.
 #[test]
-fn each_layer_weakened_from_outside_is_named() {
+fn inspect_reports_each_weakened_isolation_layer() {
     if !can_run(
-        "each_layer_weakened_from_outside_is_named",
+        "inspect_reports_each_weakened_isolation_layer",
         &["ip", "nft", "tc", "nsenter"],
     ) {
         return;
     }
     let cluster = Cluster::up(1, 1);
-    cluster.apply(HELD);
-    let pod = cluster.ready("held");
-    let pid = cluster.first_processes(&pod)[0];
-    let group = |controller: &str| cluster.container_group(&pod, "main", controller);
+    cluster.apply(FULLY_LIMITED_POD);
+    let pod = cluster.wait_ready("held");
+    let pid = cluster.container_pids(&pod)[0];
+    let group = |controller: &str| cluster.container_cgroup(&pod, "main", controller);
     let write = |path: std::path::PathBuf, text: &str| {
         std::fs::write(&path, text).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
     };
@@ -272,7 +275,7 @@ fn each_layer_weakened_from_outside_is_named() {
     };
     let agent = cluster.process("node-1").pid;
     let device = |prefix: &str| {
-        let links = on_node(agent, &["ip", "-o", "link"]);
+        let links = run_in_netns(agent, &["ip", "-o", "link"]);
         let names = links
             .split_whitespace()
             .map(|word| word.split([':', '@']).next().unwrap_or(word));
@@ -323,13 +326,13 @@ fn each_layer_weakened_from_outside_is_named() {
         (
             "network ingress",
             Box::new(|| {
-                on_node(agent, &["tc", "qdisc", "del", "dev", &device("bh-"), "root"]);
+                run_in_netns(agent, &["tc", "qdisc", "del", "dev", &device("bh-"), "root"]);
             }),
         ),
         (
             "network egress",
             Box::new(|| {
-                on_node(agent, &["tc", "qdisc", "del", "dev", &device("bh-"), "ingress"]);
+                run_in_netns(agent, &["tc", "qdisc", "del", "dev", &device("bh-"), "ingress"]);
             }),
         ),
         (
@@ -345,8 +348,11 @@ fn each_layer_weakened_from_outside_is_named() {
                 });
             }),
         ),
-        ("read-only paths", Box::new(|| inside(|| writable("/proc/sys")))),
-        ("root file system", Box::new(|| inside(|| writable("/")))),
+        (
+            "read-only paths",
+            Box::new(|| inside(|| remount_writable("/proc/sys"))),
+        ),
+        ("root file system", Box::new(|| inside(|| remount_writable("/")))),
         (
             "cgroup",
             Box::new(|| {
@@ -389,7 +395,7 @@ fn each_layer_weakened_from_outside_is_named() {
                 let isolated = conditions
                     .into_iter()
                     .find(|condition| condition["type"] == "Isolated")?;
-                let message = text(&isolated, "/message");
+                let message = string_at(&isolated, "/message");
                 (isolated["status"] == "False" && message.contains(layer)).then_some(())
             },
         );
@@ -397,15 +403,12 @@ fn each_layer_weakened_from_outside_is_named() {
 }
 
 #[test]
-fn a_quick_container_has_a_random_id_as_its_hostname() {
-    if !can_run(
-        "a_quick_container_has_a_random_id_as_its_hostname",
-        &["ip", "nft"],
-    ) {
+fn docker_style_run_sets_a_random_hostname() {
+    if !can_run("docker_style_run_sets_a_random_hostname", &["ip", "nft"]) {
         return;
     }
     let cluster = Cluster::up(1, 1);
-    cluster.ok(&[
+    cluster.ctl_ok(&[
         "run",
         "--name",
         "web",
@@ -415,8 +418,8 @@ fn a_quick_container_has_a_random_id_as_its_hostname() {
         "sleep",
         "3600",
     ]);
-    cluster.ready("web");
-    let name = cluster.ok(&["exec", "web", "--", "hostname"]);
+    cluster.wait_ready("web");
+    let name = cluster.ctl_ok(&["exec", "web", "--", "hostname"]);
     let name = name.trim();
     assert_eq!(name.len(), 12, "{name}");
     assert!(name.bytes().all(|byte| byte.is_ascii_hexdigit()), "{name}");
@@ -431,6 +434,6 @@ fn a_quick_container_has_a_random_id_as_its_hostname() {
         "sleep",
         "3600",
     ];
-    cluster.ok(&words);
-    cluster.ready("named");
+    cluster.ctl_ok(&words);
+    cluster.wait_ready("named");
 }

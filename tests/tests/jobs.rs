@@ -4,14 +4,14 @@ use std::process::Command;
 use std::time::Duration;
 
 use serde_json::Value;
-use tests::cluster::{run, text};
+use tests::cluster::{run, string_at};
 use tests::{Cluster, can_run, machine, wait_for};
 
 const MINUTE: Duration = Duration::from_secs(60);
 /// The completions of the Indexed Job. Every tenth index fails.
-const PIECES: usize = 20;
+const COMPLETIONS: usize = 20;
 /// The completions for each round of the chaos lane.
-const PIECES_A_ROUND: usize = 100;
+const COMPLETIONS_PER_ROUND: usize = 100;
 
 fn job(name: &str, restart: &str, more: &str, script: &str) -> String {
     format!(
@@ -30,19 +30,19 @@ spec:
 }
 
 /// Waits until a Job is complete or has failed, and returns the condition's reason.
-fn end(cluster: &Cluster, name: &str) -> String {
+fn wait_for_job_end(cluster: &Cluster, name: &str) -> String {
     wait_for("the Job to finish", 2 * MINUTE, || {
         let job = cluster.get(&format!("job/{name}"));
         let conditions = job["status"]["conditions"].as_array()?.clone();
         let is_end = |it: &&Value| ["Complete", "Failed"].contains(&it["type"].as_str().unwrap_or_default());
         let end = conditions.iter().find(is_end)?;
-        Some(text(end, "/reason"))
+        Some(string_at(end, "/reason"))
     })
 }
 
 #[test]
-fn a_failed_job_can_be_asked_why_and_a_cron_job_can_be_run_now() {
-    let name = "a_failed_job_can_be_asked_why_and_a_cron_job_can_be_run_now";
+fn failed_job_keeps_its_logs_and_cron_job_can_be_triggered() {
+    let name = "failed_job_keeps_its_logs_and_cron_job_can_be_triggered";
     if !can_run(name, &["ip", "nft"]) {
         return;
     }
@@ -59,19 +59,22 @@ fn a_failed_job_can_be_asked_why_and_a_cron_job_can_be_run_now() {
         "activeDeadlineSeconds: 2",
         "echo begun; sleep 3600",
     ));
-    for (name, reason, said) in [
+    for (name, reason, last_line) in [
         ("broken", "BackoffLimitExceeded", "no such table"),
         ("slow", "DeadlineExceeded", "begun"),
     ] {
-        assert_eq!(end(&cluster, name), reason);
-        assert_eq!(cluster.ok(&["logs", &format!("job/{name}")]).trim(), said);
+        assert_eq!(wait_for_job_end(&cluster, name), reason);
+        assert_eq!(
+            cluster.ctl_ok(&["logs", &format!("job/{name}")]).trim(),
+            last_line
+        );
         let pods = cluster.list("pods", &format!("job-name={name}"));
         let [pod] = &pods[..] else { panic!("{pods:?}") };
         assert_eq!(
-            (text(pod, "/status/phase"), text(pod, "/status/reason")),
+            (string_at(pod, "/status/phase"), string_at(pod, "/status/reason")),
             ("Failed".into(), reason.into())
         );
-        assert!(cluster.first_processes(pod).is_empty(), "{name} still runs");
+        assert!(cluster.container_pids(pod).is_empty(), "{name} still runs");
     }
 
     // Trigger the CronJob manually instead of waiting for its schedule.
@@ -81,20 +84,20 @@ fn a_failed_job_can_be_asked_why_and_a_cron_job_can_be_run_now() {
         "apiVersion: batch/v1\nkind: CronJob\nmetadata: {{name: dump}}\nspec:\n  schedule: '30 2 * * *'\n  jobTemplate:\n{}\n",
         template.join("\n")
     ));
-    cluster.ok(&["create", "job", "now", "--from", "cronjob/dump"]);
-    assert_eq!(end(&cluster, "now"), "CompletionsReached");
-    assert_eq!(cluster.ok(&["logs", "job/now"]).trim(), "dumped");
+    cluster.ctl_ok(&["create", "job", "now", "--from", "cronjob/dump"]);
+    assert_eq!(wait_for_job_end(&cluster, "now"), "CompletionsReached");
+    assert_eq!(cluster.ctl_ok(&["logs", "job/now"]).trim(), "dumped");
 }
 
 #[test]
-fn each_piece_is_done_once_and_those_that_fail_hold_up_no_others() {
-    let name = "each_piece_is_done_once_and_those_that_fail_hold_up_no_others";
+fn indexed_job_runs_each_index_once_despite_failed_indexes() {
+    let name = "indexed_job_runs_each_index_once_despite_failed_indexes";
     if !can_run(name, &["ip", "nft"]) {
         return;
     }
     let cluster = Cluster::up(1, 2);
-    let pieces = machine::chaos_rounds().map_or(PIECES, |rounds| PIECES_A_ROUND * rounds);
-    let ran = cluster.manifest("ran", "");
+    let pieces = machine::chaos_rounds().map_or(COMPLETIONS, |rounds| COMPLETIONS_PER_ROUND * rounds);
+    let ran = cluster.write_file("ran", "");
     cluster.apply(&format!(
         "apiVersion: batch/v1
 kind: Job
@@ -124,15 +127,15 @@ spec:
             .collect()
     };
     // Limit the time between steps of progress, because the total time depends on the number of completions.
-    for count in (0..=pieces).step_by(PIECES) {
+    for count in (0..=pieces).step_by(COMPLETIONS) {
         wait_for("more completions", MINUTE, || {
             (indexes().len() >= count).then_some(())
         });
     }
-    assert_eq!(end(&cluster, "pieces"), "FailedIndexes");
+    assert_eq!(wait_for_job_end(&cluster, "pieces"), "FailedIndexes");
     let status = &cluster.get("job/pieces")["status"];
     let failed: Vec<String> = (7..pieces).step_by(10).map(|index| index.to_string()).collect();
-    assert_eq!(text(status, "/failedIndexes"), failed.join(","));
+    assert_eq!(string_at(status, "/failedIndexes"), failed.join(","));
     assert_eq!(status["succeeded"], pieces - failed.len());
     assert_eq!(status["failed"], failed.len());
     let mut indexes = indexes();
@@ -149,15 +152,15 @@ spec:
     }
     cluster.bring_up();
     cluster.apply(&job("next", "Never", "completions: 4", "true"));
-    assert_eq!(end(&cluster, "next"), "CompletionsReached");
+    assert_eq!(wait_for_job_end(&cluster, "next"), "CompletionsReached");
     let pods = cluster.list("pods", "job-name=pieces");
-    let has_failed = |pod: &&Value| text(pod, "/status/phase") == "Failed";
+    let has_failed = |pod: &&Value| string_at(pod, "/status/phase") == "Failed";
     assert_eq!(
         (pods.len(), pods.iter().filter(has_failed).count()),
         (pieces, failed.len())
     );
-    assert!(pods.iter().all(|pod| !text(pod, "/status/podIP").is_empty()));
-    cluster.ok(&["logs", &text(&pods[0], "/metadata/name")]);
+    assert!(pods.iter().all(|pod| !string_at(pod, "/status/podIP").is_empty()));
+    cluster.ctl_ok(&["logs", &string_at(&pods[0], "/metadata/name")]);
     assert_eq!(
         std::fs::read_to_string(&ran)
             .expect("the file of executed indexes")
@@ -178,9 +181,9 @@ fn job_readopts_its_pod_and_counts_pods_that_the_garbage_collector_deletes() {
     let output = cluster.bring_up_with(&[("BULKHEAD_TERMINATED_POD_GC_THRESHOLD", "3")]);
     assert_eq!(output.code, 0, "{output:?}");
     cluster.apply(&job("long", "Never", "", "sleep 3600"));
-    let pods = cluster.all_ready("job-name=long", 1, MINUTE);
-    let pod = format!("pod/{}", text(&pods[0], "/metadata/name"));
-    cluster.ok(&[
+    let pods = cluster.wait_all_ready("job-name=long", 1, MINUTE);
+    let pod = format!("pod/{}", string_at(&pods[0], "/metadata/name"));
+    cluster.ctl_ok(&[
         "patch",
         &pod,
         "--type",
@@ -194,7 +197,7 @@ fn job_readopts_its_pod_and_counts_pods_that_the_garbage_collector_deletes() {
     assert_eq!(cluster.list("pods", "job-name=long").len(), 1);
 
     cluster.apply(&job("many", "Never", "completions: 12\n  parallelism: 4", "true"));
-    assert_eq!(end(&cluster, "many"), "CompletionsReached");
+    assert_eq!(wait_for_job_end(&cluster, "many"), "CompletionsReached");
     wait_for("3 finished pods", MINUTE / 4, || {
         (cluster.list("pods", "job-name=many").len() == 3).then_some(())
     });
@@ -227,7 +230,7 @@ int clock_gettime(clockid_t clock, struct timespec *time) {
 /// Restarts the controllers so that the clock of each jumps once the test's directory has a file with that controller's name.
 fn preload_clock_shim(cluster: &Cluster) {
     let (source, library) = (
-        cluster.manifest("clock.c", CLOCK_SHIM),
+        cluster.write_file("clock.c", CLOCK_SHIM),
         cluster.directory().join("clock.so"),
     );
     let compiled = run(Command::new("gcc")
@@ -267,9 +270,9 @@ fn leader_whose_clock_jumps_ahead_loses_no_node_and_runs_nothing_early() {
         "--",
         "true",
     ];
-    cluster.ok(&words);
+    cluster.ctl_ok(&words);
     cluster.apply(&job("witness", "Never", "activeDeadlineSeconds: 3600", "sleep 9"));
-    cluster.all_ready("job-name=witness", 1, MINUTE);
+    cluster.wait_all_ready("job-name=witness", 1, MINUTE);
     let readiness = || -> Vec<Value> {
         let nodes = cluster.list("nodes", "");
         let conditions = nodes
@@ -280,9 +283,9 @@ fn leader_whose_clock_jumps_ahead_loses_no_node_and_runs_nothing_early() {
     };
     let before = readiness();
     let leader = cluster.leader();
-    cluster.manifest(&leader, "");
+    cluster.write_file(&leader, "");
 
-    assert_eq!(end(&cluster, "witness"), "CompletionsReached");
+    assert_eq!(wait_for_job_end(&cluster, "witness"), "CompletionsReached");
     assert_eq!(readiness(), before);
     assert_eq!(cluster.list("jobs", "").len(), 1, "the CronJob ran early");
     let path = format!("/var/log/bulkhead/{}/{leader}.log", cluster.name);

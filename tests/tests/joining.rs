@@ -5,14 +5,17 @@ use std::process::Command;
 use tests::{Cluster, can_run, machine};
 
 #[test]
-fn a_token_lets_one_machine_in_and_no_other() {
-    if !can_run("a_token_lets_one_machine_in_and_no_other", &["ip", "nft"]) {
+fn join_token_enforces_its_use_count_name_role_and_ca() {
+    if !can_run(
+        "join_token_enforces_its_use_count_name_role_and_ca",
+        &["ip", "nft"],
+    ) {
         return;
     }
     let cluster = Cluster::up_with(1, 1, &[]);
     let create = |words: &[&str]| {
         let words = [&["token", "create"], words].concat();
-        cluster.ok(&words).trim().to_owned()
+        cluster.ctl_ok(&words).trim().to_owned()
     };
     let token = create(&[]);
     let first = cluster.join("first", &token);
@@ -52,8 +55,8 @@ fn a_token_lets_one_machine_in_and_no_other() {
 }
 
 #[test]
-fn an_agent_without_root_says_so() {
-    if !can_run("an_agent_without_root_says_so", &["setpriv"]) {
+fn agent_reports_that_it_needs_root() {
+    if !can_run("agent_reports_that_it_needs_root", &["setpriv"]) {
         return;
     }
     // Copy the binary to a world-readable place, because the repository may be in a home directory.

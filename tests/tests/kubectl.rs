@@ -17,11 +17,11 @@ use tests::{Cluster, Release, Tools, can_run};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// A named check of one command or a few related ones. [`THERE`] is running before the check and must be unchanged after it.
-type Row = (&'static str, fn(&Tools));
+/// A named check of one command or a few related ones. [`FIXTURES`] is running before the check and must be unchanged after it.
+type Check = (&'static str, fn(&Tools));
 
 /// The pod `echo` echoes the data that it receives on its port, and sends `end` after the end of the input.
-const THERE: &str = "\
+const FIXTURES: &str = "\
 apiVersion: v1
 kind: Pod
 metadata: {name: echo, labels: {app: echo}}
@@ -41,7 +41,7 @@ spec:
   ports: [{port: 80, targetPort: 8080}]
 ";
 
-const KINDS: &str = include_str!("../clients/kinds.yaml");
+const ALL_KINDS_MANIFEST: &str = include_str!("../clients/kinds.yaml");
 
 /// Returns a Deployment of web servers.
 fn deployment(name: &str, replicas: u32) -> String {
@@ -66,26 +66,26 @@ spec:
     )
 }
 
-/// Returns a cluster that runs [`THERE`] and the Deployment `web`.
-fn inhabited() -> Cluster {
+/// Returns a cluster that runs [`FIXTURES`] and the Deployment `web`.
+fn cluster_with_fixtures() -> Cluster {
     let cluster = Cluster::up(1, 1);
-    cluster.apply(&format!("{THERE}---\n{}", deployment("web", 1)));
-    cluster.ready("echo");
-    cluster.all_ready("app=web", 1, MINUTE);
+    cluster.apply(&format!("{FIXTURES}---\n{}", deployment("web", 1)));
+    cluster.wait_ready("echo");
+    cluster.wait_all_ready("app=web", 1, MINUTE);
     cluster
 }
 
 /// Runs all checks, and reports the failures together.
-fn all_work(test: &str, release: Release, rows: &[&[Row]]) {
-    if !can_run(test, &["ip", "nft", "python3"]) || !release.is_fetched(test) {
+fn run_checks(test: &str, release: Release, checks: &[&[Check]]) {
+    if !can_run(test, &["ip", "nft", "python3"]) || !release.ensure_downloaded(test) {
         return;
     }
-    let cluster = inhabited();
-    let tools = Tools::of(&cluster, release);
+    let cluster = cluster_with_fixtures();
+    let tools = Tools::new(&cluster, release);
     let mut failed = Vec::new();
-    for (name, row) in rows.concat() {
+    for (name, check) in checks.concat() {
         let begin = Instant::now();
-        if catch_unwind(AssertUnwindSafe(|| row(&tools))).is_err() {
+        if catch_unwind(AssertUnwindSafe(|| check(&tools))).is_err() {
             failed.push(name);
         }
         println!("{name}: {:.1} s", begin.elapsed().as_secs_f64());
@@ -94,25 +94,25 @@ fn all_work(test: &str, release: Release, rows: &[&[Row]]) {
 }
 
 /// `top` needs pods that have run for a while, and `drain` must be last because it evicts all pods.
-const ALL: &[&[Row]] = &[
-    reading::ROWS,
-    writing::ROWS,
-    streams::ROWS,
-    &[("top", reading::top), ("drain", writing::drain)],
+const ALL_CHECKS: &[&[Check]] = &[
+    reading::CHECKS,
+    writing::CHECKS,
+    streams::CHECKS,
+    &[("top", reading::check_top), ("drain", writing::check_drain)],
 ];
 
 #[test]
 fn every_command_of_an_old_kubectl_works() {
-    all_work("every_command_of_an_old_kubectl_works", Release::Old, ALL);
+    run_checks("every_command_of_an_old_kubectl_works", Release::Old, ALL_CHECKS);
 }
 
 #[test]
 fn every_command_of_a_new_kubectl_works() {
-    all_work("every_command_of_a_new_kubectl_works", Release::New, ALL);
+    run_checks("every_command_of_a_new_kubectl_works", Release::New, ALL_CHECKS);
 }
 
 #[test]
-fn a_kubectl_between_spdy_and_websockets_talks_to_pods() {
-    let test = "a_kubectl_between_spdy_and_websockets_talks_to_pods";
-    all_work(test, Release::Middle, &[streams::ROWS]);
+fn kubectl_that_mixes_spdy_and_websocket_streams_to_pods() {
+    let test = "kubectl_that_mixes_spdy_and_websocket_streams_to_pods";
+    run_checks(test, Release::Middle, &[streams::CHECKS]);
 }

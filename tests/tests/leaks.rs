@@ -6,7 +6,7 @@ use tests::{Cluster, can_run, kernel, wait_for};
 
 /// The numbers of the kernel objects and files that pods use.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Counts {
+struct ResourceCounts {
     processes: usize,
     mounts: usize,
     cgroups: usize,
@@ -15,8 +15,8 @@ struct Counts {
     files: usize,
 }
 
-fn counts(cluster: &Cluster) -> Counts {
-    let traces = cluster.traces();
+fn count_resources(cluster: &Cluster) -> ResourceCounts {
+    let traces = cluster.host_resources();
     let of = |kind: &str| traces.0.iter().filter(|trace| trace.starts_with(kind)).count();
     let agent = cluster.process("node-1");
     let descriptors = std::fs::read_dir(format!("/proc/{}/fd", agent.pid))
@@ -25,13 +25,13 @@ fn counts(cluster: &Cluster) -> Counts {
     // The node's interfaces are in its own network namespace, which is that of its agent.
     let interfaces = std::fs::read_to_string(format!("/proc/{}/net/dev", agent.pid)).expect("the agent");
     let run = format!("/run/bulkhead/{}", cluster.name);
-    Counts {
+    ResourceCounts {
         processes: of("process"),
         mounts: of("mount"),
         cgroups: of("cgroup"),
         interfaces: interfaces.lines().count(),
         descriptors,
-        files: files_below(run.as_ref()),
+        files: count_files(run.as_ref()),
     }
 }
 
@@ -39,7 +39,7 @@ fn counts(cluster: &Cluster) -> Counts {
 fn has_pods(cluster: &Cluster) -> bool {
     let agent = cluster.process("node-1").pid;
     let interfaces = std::fs::read_to_string(format!("/proc/{agent}/net/dev")).expect("the agent");
-    let traces = cluster.traces();
+    let traces = cluster.host_resources();
     interfaces.contains("bh-")
         || traces
             .0
@@ -47,12 +47,12 @@ fn has_pods(cluster: &Cluster) -> bool {
             .any(|trace| trace.contains("/pod-") || trace.contains("bulkhead-runtime monitor"))
 }
 
-fn files_below(directory: &std::path::Path) -> usize {
+fn count_files(directory: &std::path::Path) -> usize {
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     entries
         .map(|entry| {
             let below = entry.file_type().is_ok_and(|kind| kind.is_dir());
-            1 + if below { files_below(&entry.path()) } else { 0 }
+            1 + if below { count_files(&entry.path()) } else { 0 }
         })
         .sum()
 }
@@ -67,9 +67,9 @@ fn deployment(replicas: u32) -> String {
 }
 
 #[test]
-fn two_hundred_pods_in_ten_rounds_leave_every_count_as_it_was() {
+fn creating_and_deleting_200_pods_leaks_no_resources() {
     if !can_run(
-        "two_hundred_pods_in_ten_rounds_leave_every_count_as_it_was",
+        "creating_and_deleting_200_pods_leaks_no_resources",
         &["ip", "nft"],
     ) {
         return;
@@ -80,8 +80,8 @@ fn two_hundred_pods_in_ten_rounds_leave_every_count_as_it_was() {
         // The first round is a warm-up: it opens connections and unpacks the image, and both persist.
         let replicas = if round == 0 { 2 } else { 20 };
         cluster.apply(&deployment(replicas));
-        cluster.all_ready("app=many", replicas as usize, Duration::from_secs(120));
-        cluster.ok(&[
+        cluster.wait_all_ready("app=many", replicas as usize, Duration::from_secs(120));
+        cluster.ctl_ok(&[
             "delete",
             "deployment/many",
             "--cascade",
@@ -100,13 +100,13 @@ fn two_hundred_pods_in_ten_rounds_leave_every_count_as_it_was() {
         );
         if before.is_none() {
             wait_for("exactly one spare monitor", Duration::from_secs(20), || {
-                let traces = cluster.traces().0;
+                let traces = cluster.host_resources().0;
                 let mut spares = traces
                     .iter()
                     .filter(|trace| trace.contains("bulkhead-runtime spare"));
                 spares.next().filter(|_| spares.next().is_none()).map(drop)
             });
-            before = Some(counts(&cluster));
+            before = Some(count_resources(&cluster));
         }
     }
     let before = before.expect("a first round");
@@ -114,12 +114,12 @@ fn two_hundred_pods_in_ten_rounds_leave_every_count_as_it_was() {
     let mut last = None;
     let same = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
         wait_for("the initial resource counts", Duration::from_secs(20), || {
-            let now = counts(&cluster);
+            let now = count_resources(&cluster);
             let same = now == before;
             last = Some(now);
             same.then_some(())
         });
     }));
     assert!(same.is_ok(), "before {before:?}, after {last:?}");
-    assert!(kernel::runs(cluster.process("node-1").pid));
+    assert!(kernel::is_running(cluster.process("node-1").pid));
 }

@@ -2,19 +2,19 @@
 
 use std::collections::BTreeSet;
 
-use tests::leaks::Traces;
+use tests::leaks::HostResources;
 use tests::{Cluster, can_run};
 
 #[test]
-fn up_and_down_leave_nothing() {
-    if !can_run("up_and_down_leave_nothing", &["ip", "nft"]) {
+fn dev_down_removes_all_host_resources() {
+    if !can_run("dev_down_removes_all_host_resources", &["ip", "nft"]) {
         return;
     }
     let cluster = Cluster::up(1, 2);
     cluster.apply_example("web.yaml");
-    cluster.ok(&["rollout", "status", "deployment/web", "--timeout", "60s"]);
+    cluster.ctl_ok(&["rollout", "status", "deployment/web", "--timeout", "60s"]);
     let name = cluster.name.clone();
-    let during = cluster.traces();
+    let during = cluster.host_resources();
     for kind in ["process", "mount", "cgroup", "interface", "directory"] {
         let seen = during.0.iter().any(|trace| trace.starts_with(kind));
         assert!(
@@ -22,18 +22,18 @@ fn up_and_down_leave_nothing() {
             "the search finds no {kind} of a running cluster, so it proves nothing"
         );
     }
-    cluster.ok(&["dev", "down", "--name", &name]);
-    let left: BTreeSet<String> = Traces::of(&name)
+    cluster.ctl_ok(&["dev", "down", "--name", &name]);
+    let left: BTreeSet<String> = HostResources::scan(&name)
         .0
-        .difference(&cluster.traces_before().0)
+        .difference(&cluster.initial_host_resources().0)
         .cloned()
         .collect();
     assert!(left.is_empty(), "left behind: {left:#?}");
 }
 
 #[test]
-fn a_second_up_changes_nothing() {
-    if !can_run("a_second_up_changes_nothing", &["ip", "nft"]) {
+fn dev_up_is_idempotent() {
+    if !can_run("dev_up_is_idempotent", &["ip", "nft"]) {
         return;
     }
     let cluster = Cluster::up(1, 1);
@@ -44,11 +44,11 @@ fn a_second_up_changes_nothing() {
     let before = ids(&cluster);
     cluster.bring_up();
     assert_eq!(ids(&cluster), before);
-    a_cluster_beside_it_is_one_of_its_own(&cluster);
+    assert_second_cluster_is_independent(&cluster);
     assert_eq!(ids(&cluster), before);
 }
 
-fn a_cluster_beside_it_is_one_of_its_own(cluster: &Cluster) {
+fn assert_second_cluster_is_independent(cluster: &Cluster) {
     let name = format!("{}b", cluster.name);
     let binaries = tests::machine::binaries().display().to_string();
     let up = [
@@ -63,17 +63,17 @@ fn a_cluster_beside_it_is_one_of_its_own(cluster: &Cluster) {
     ];
     let refused = cluster.ctl(&up);
     assert!(refused.stderr.contains("--subnet"), "{}", refused.stderr);
-    cluster.ok(&[&up[..], &["--subnet", "10.90.0.0"]].concat());
+    cluster.ctl_ok(&[&up[..], &["--subnet", "10.90.0.0"]].concat());
     let range = |context: &str| {
-        let node = cluster.ok(&["--context", context, "get", "node/node-1", "-o", "json"]);
+        let node = cluster.ctl_ok(&["--context", context, "get", "node/node-1", "-o", "json"]);
         let node: serde_json::Value = serde_json::from_str(&node).expect("JSON");
         node["spec"]["podCIDR"].as_str().expect("a range").to_owned()
     };
     assert_ne!(range(&cluster.name), range(&name));
-    cluster.ok(&["dev", "down", "--name", &name]);
-    let left = Traces::of(&name).0;
+    cluster.ctl_ok(&["dev", "down", "--name", &name]);
+    let left = HostResources::scan(&name).0;
     let own = |trace: &String| trace.contains(&name);
     assert!(!left.iter().any(own), "left behind: {left:#?}");
     // The cluster's context is the current one again.
-    cluster.ok(&["get", "nodes"]);
+    cluster.ctl_ok(&["get", "nodes"]);
 }

@@ -2,15 +2,18 @@
 
 use std::time::{Duration, Instant};
 
-use tests::cluster::text;
+use tests::cluster::string_at;
 use tests::{Cluster, can_run, wait_for};
 
 /// The allowed relative deviation.
 const TOLERANCE: f64 = 0.15;
 
 #[test]
-fn block_writes_are_held_within_fifteen_percent() {
-    if !can_run("block_writes_are_held_within_fifteen_percent", &["ip", "nft"]) {
+fn block_write_limit_is_enforced_within_fifteen_percent() {
+    if !can_run(
+        "block_write_limit_is_enforced_within_fifteen_percent",
+        &["ip", "nft"],
+    ) {
         return;
     }
     let cluster = Cluster::up(1, 1);
@@ -35,11 +38,11 @@ spec:
       emptyDir: {}
 "#,
     );
-    cluster.ready("writer");
+    cluster.wait_ready("writer");
     let write = |mebibytes: u32| {
         let script = format!("dd if=/dev/zero of=/data/file bs=1M count={mebibytes} oflag=direct");
         let started = Instant::now();
-        cluster.ok(&["exec", "writer", "--", "sh", "-c", &script]);
+        cluster.ctl_ok(&["exec", "writer", "--", "sh", "-c", &script]);
         started.elapsed().as_secs_f64()
     };
     // The difference of two runs cancels out the startup time and the token bucket's initial burst.
@@ -53,8 +56,8 @@ spec:
 }
 
 #[test]
-fn a_taken_host_port_keeps_the_second_pod_waiting() {
-    if !can_run("a_taken_host_port_keeps_the_second_pod_waiting", &["ip", "nft"]) {
+fn host_port_conflict_keeps_the_second_pod_pending() {
+    if !can_run("host_port_conflict_keeps_the_second_pod_pending", &["ip", "nft"]) {
         return;
     }
     let cluster = Cluster::up(1, 1);
@@ -74,8 +77,8 @@ fn a_taken_host_port_keeps_the_second_pod_waiting() {
     });
     let other = if one == "one" { "two" } else { "one" };
     let why = cluster.ctl(&["why", &format!("pod/{other}")]);
-    let said = format!("{}{}", why.stdout, why.stderr);
-    assert!(said.contains("8080") || said.contains("port"), "{said}");
+    let output = format!("{}{}", why.stdout, why.stderr);
+    assert!(output.contains("8080") || output.contains("port"), "{output}");
     // The host port routes to its pod.
     let node = cluster.get("node/node-1");
     let addresses = node["status"]["addresses"]
@@ -85,7 +88,7 @@ fn a_taken_host_port_keeps_the_second_pod_waiting() {
     let address = addresses
         .iter()
         .find(|address| address["type"] == "InternalIP")
-        .map(|address| text(address, "/address"))
+        .map(|address| string_at(address, "/address"))
         .expect("the node's address");
     let page = std::process::Command::new("curl")
         .args([
@@ -101,8 +104,8 @@ fn a_taken_host_port_keeps_the_second_pod_waiting() {
         String::from_utf8_lossy(&page.stdout).contains("Hello"),
         "{page:?}"
     );
-    cluster.ok(&["delete", &format!("pod/{one}")]);
-    cluster.ready(other);
+    cluster.ctl_ok(&["delete", &format!("pod/{one}")]);
+    cluster.wait_ready(other);
 }
 
 #[test]
@@ -130,30 +133,33 @@ spec:
       emptyDir: {sizeLimit: 1Mi}
 "#,
     );
-    let first = cluster.first_processes(&cluster.ready("hoarder"));
+    let first = cluster.container_pids(&cluster.wait_ready("hoarder"));
     assert!(!first.is_empty(), "a container that is ready has a process");
     let script = "dd if=/dev/zero of=/data/file bs=1M count=3";
-    cluster.ok(&["exec", "hoarder", "--", "sh", "-c", script]);
+    cluster.ctl_ok(&["exec", "hoarder", "--", "sh", "-c", script]);
     let pod = wait_for("the eviction", Duration::from_secs(60), || {
         let pod = cluster.get("pod/hoarder");
-        (text(&pod, "/status/phase") == "Failed").then_some(pod)
+        (string_at(&pod, "/status/phase") == "Failed").then_some(pod)
     });
-    assert_eq!(text(&pod, "/status/reason"), "Evicted");
+    assert_eq!(string_at(&pod, "/status/reason"), "Evicted");
     let message = "Usage of EmptyDir volume \"data\" exceeds the limit \"1Mi\".";
-    assert_eq!(text(&pod, "/status/message"), message);
+    assert_eq!(string_at(&pod, "/status/message"), message);
     for pid in first {
-        assert!(!tests::kernel::runs(pid), "{pid} runs in a pod that has failed");
+        assert!(
+            !tests::kernel::is_running(pid),
+            "{pid} runs in a pod that has failed"
+        );
     }
     let ended = &pod["status"]["containerStatuses"][0];
     assert!(ended["state"]["terminated"].is_object(), "{ended}");
     let restarts = ended["restartCount"].as_i64().unwrap_or_default();
     assert_eq!(restarts, 0, "an evicted pod does not restart");
     wait_for("the eviction event", Duration::from_secs(30), || {
-        let events = cluster.ok(&["events"]);
-        let told = events
+        let events = cluster.ctl_ok(&["events"]);
+        let has_event = events
             .lines()
             .any(|line| line.contains("Evicted") && line.contains(message));
-        told.then_some(())
+        has_event.then_some(())
     });
-    cluster.ok(&["delete", "pod/hoarder"]);
+    cluster.ctl_ok(&["delete", "pod/hoarder"]);
 }

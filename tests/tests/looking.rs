@@ -7,17 +7,17 @@ use std::time::Duration;
 use tests::{Cluster, ImageRoot, can_run, wait_for};
 
 /// An idle pod to debug.
-const IDLE: &str = "apiVersion: v1\nkind: Pod\nmetadata: {name: box}\nspec:\n  terminationGracePeriodSeconds: 1\n  containers:\n  \
+const IDLE_POD: &str = "apiVersion: v1\nkind: Pod\nmetadata: {name: box}\nspec:\n  terminationGracePeriodSeconds: 1\n  containers:\n  \
                     - {name: main, image: 'hello:1', command: [sh, -c, 'trap exit TERM; while :; do sleep 1; done']}\n";
 
 #[test]
-fn files_go_both_ways() {
+fn cp_copies_files_to_and_from_a_container() {
     if !can_run("files_go_both_ways", &["ip", "nft"]) {
         return;
     }
     let cluster = Cluster::up(1, 1);
-    cluster.apply(IDLE);
-    cluster.ready("box");
+    cluster.apply(IDLE_POD);
+    cluster.wait_ready("box");
     let here = cluster.directory().join("copies");
     let tree = here.join("tree");
     fs::create_dir_all(tree.join("a b")).expect("directories");
@@ -25,9 +25,9 @@ fn files_go_both_ways() {
     fs::write(tree.join("a b/large"), &bytes).expect("a file");
     symlink("a b/large", tree.join("link")).expect("a link");
     let path = |name: &str| here.join(name).display().to_string();
-    cluster.ok(&["cp", &path("tree"), "box:/tmp/there"]);
-    cluster.ok(&["cp", &path("tree"), "box:/tmp"]);
-    let listed = cluster.ok(&[
+    cluster.ctl_ok(&["cp", &path("tree"), "box:/tmp/there"]);
+    cluster.ctl_ok(&["cp", &path("tree"), "box:/tmp"]);
+    let listed = cluster.ctl_ok(&[
         "exec",
         "box",
         "--",
@@ -39,20 +39,20 @@ fn files_go_both_ways() {
         listed,
         "there:\na b\nlink\n\ntree:\na b\nlink\na b/large\n3000000\n"
     );
-    cluster.ok(&["cp", "box:/tmp/there", &path("back")]);
+    cluster.ctl_ok(&["cp", "box:/tmp/there", &path("back")]);
     assert_eq!(fs::read(here.join("back/a b/large")).expect("a file"), bytes);
     assert!(
         fs::symlink_metadata(here.join("back/link"))
             .expect("a link")
             .is_symlink()
     );
-    cluster.ok(&["cp", "box:/tmp/there/link", &path("single")]);
+    cluster.ctl_ok(&["cp", "box:/tmp/there/link", &path("single")]);
     assert_eq!(
         fs::read(here.join("single")).expect("a file"),
         bytes,
         "a symlink given as the source is followed"
     );
-    cluster.ok(&["exec", "box", "--", "ln", "-s", "/etc", "/tmp/there/out"]);
+    cluster.ctl_ok(&["exec", "box", "--", "ln", "-s", "/etc", "/tmp/there/out"]);
     let output = cluster.ctl(&["cp", "box:/tmp/there", &path("again")]);
     assert!(
         output.code == 0 && output.stderr.contains("left out"),
@@ -69,9 +69,9 @@ fn files_go_both_ways() {
 }
 
 #[test]
-fn a_copy_needs_no_tar_and_can_do_what_the_container_can_and_no_more() {
+fn cp_needs_no_tar_and_has_only_the_containers_permissions() {
     if !can_run(
-        "a_copy_needs_no_tar_and_can_do_what_the_container_can_and_no_more",
+        "cp_needs_no_tar_and_has_only_the_containers_permissions",
         &["ip", "nft"],
     ) {
         return;
@@ -109,13 +109,13 @@ fn a_copy_needs_no_tar_and_can_do_what_the_container_can_and_no_more() {
         );
     };
     for (pod, ids) in [("user", "1000:1001\n"), ("root", "0:0\n")] {
-        cluster.ready(pod);
-        cluster.ok(&["cp", &file, &format!("{pod}:/etc/up")]);
+        cluster.wait_ready(pod);
+        cluster.ctl_ok(&["cp", &file, &format!("{pod}:/etc/up")]);
         assert_eq!(
-            cluster.ok(&["exec", pod, "--", "stat", "-c", "%u:%g", "/tmp/file"]),
+            cluster.ctl_ok(&["exec", pod, "--", "stat", "-c", "%u:%g", "/tmp/file"]),
             ids
         );
-        cluster.ok(&["cp", &format!("{pod}:/tmp/file"), &back]);
+        cluster.ctl_ok(&["cp", &format!("{pod}:/tmp/file"), &back]);
         assert_eq!(fs::read_to_string(&back).expect("the copy"), "the node's");
         fs::remove_file(&back).expect("the copy");
         refused(&format!("{pod}:/out/file"), &back, "No such file");
@@ -128,23 +128,20 @@ fn a_copy_needs_no_tar_and_can_do_what_the_container_can_and_no_more() {
 }
 
 #[test]
-fn a_container_that_is_added_sees_the_processes_of_another() {
-    if !can_run(
-        "a_container_that_is_added_sees_the_processes_of_another",
-        &["ip", "nft"],
-    ) {
+fn ephemeral_container_sees_its_targets_processes() {
+    if !can_run("ephemeral_container_sees_its_targets_processes", &["ip", "nft"]) {
         return;
     }
     let cluster = Cluster::up(1, 1);
-    cluster.apply(IDLE);
-    cluster.ready("box");
-    cluster.ok(&["exec", "box", "--", "sh", "-c", "echo mine > /tmp/mark"]);
-    let look = "tr '\\0' ' ' < /proc/1/cmdline; echo; cat /proc/1/root/tmp/mark; exit 3";
+    cluster.apply(IDLE_POD);
+    cluster.wait_ready("box");
+    cluster.ctl_ok(&["exec", "box", "--", "sh", "-c", "echo mine > /tmp/mark"]);
+    let script = "tr '\\0' ' ' < /proc/1/cmdline; echo; cat /proc/1/root/tmp/mark; exit 3";
     let words = [
-        "debug", "box", "--image", "hello:1", "--target", "main", "-c", "look", "--", "sh", "-c", look,
+        "debug", "box", "--image", "hello:1", "--target", "main", "-c", "look", "--", "sh", "-c", script,
     ];
-    cluster.ok(&words);
-    let said = wait_for(
+    cluster.ctl_ok(&words);
+    let printed = wait_for(
         "the ephemeral container's output",
         Duration::from_secs(20),
         || {
@@ -152,7 +149,7 @@ fn a_container_that_is_added_sees_the_processes_of_another() {
             logs.stdout.contains("mine").then_some(logs.stdout)
         },
     );
-    assert!(said.contains("trap exit TERM"), "{said}");
+    assert!(printed.contains("trap exit TERM"), "{printed}");
     let ended = wait_for("the ephemeral container to exit", Duration::from_secs(20), || {
         let pod = cluster.get("pod/box");
         let state = pod.pointer("/status/ephemeralContainerStatuses/0/state/terminated/exitCode");
@@ -167,5 +164,5 @@ fn a_container_that_is_added_sees_the_processes_of_another() {
         output.stderr
     );
     // Applying the pod again keeps the ephemeral container.
-    cluster.apply(IDLE);
+    cluster.apply(IDLE_POD);
 }

@@ -2,7 +2,7 @@
 
 use tests::{Cluster, can_run};
 
-const GOOD: &str = "apiVersion: v1\nkind: ConfigMap\nmetadata:\n  name: good\n---\n";
+const VALID_CONFIG_MAP: &str = "apiVersion: v1\nkind: ConfigMap\nmetadata:\n  name: good\n---\n";
 
 fn pod_with(line: &str) -> String {
     format!(
@@ -12,8 +12,11 @@ fn pod_with(line: &str) -> String {
 }
 
 #[test]
-fn bad_manifests_are_refused_with_their_place() {
-    if !can_run("bad_manifests_are_refused_with_their_place", &["ip", "nft"]) {
+fn invalid_manifests_are_rejected_with_line_and_column() {
+    if !can_run(
+        "invalid_manifests_are_rejected_with_line_and_column",
+        &["ip", "nft"],
+    ) {
         return;
     }
     let cluster = Cluster::up_with(1, 1, &[]);
@@ -54,7 +57,7 @@ fn bad_manifests_are_refused_with_their_place() {
         ),
     ];
     for (what, text, expected) in cases {
-        let path = cluster.manifest("bad.yaml", &text);
+        let path = cluster.write_file("bad.yaml", &text);
         let output = cluster.ctl(&["apply", "-f", &path.display().to_string()]);
         assert_eq!(output.code, 1, "{what}: {}{}", output.stdout, output.stderr);
         for part in expected {
@@ -65,7 +68,7 @@ fn bad_manifests_are_refused_with_their_place() {
             );
         }
     }
-    let path = cluster.manifest("bad.yaml", "");
+    let path = cluster.write_file("bad.yaml", "");
     std::fs::write(&path, b"apiVersion: v1\nkind: \xff\xfe\n").expect("a file");
     let output = cluster.ctl(&["apply", "-f", &path.display().to_string()]);
     assert_eq!(output.code, 1);
@@ -73,16 +76,20 @@ fn bad_manifests_are_refused_with_their_place() {
 }
 
 #[test]
-fn a_refused_apply_changes_nothing_and_names_every_error() {
+fn rejected_apply_changes_nothing_and_reports_every_error() {
     if !can_run(
-        "a_refused_apply_changes_nothing_and_names_every_error",
+        "rejected_apply_changes_nothing_and_reports_every_error",
         &["ip", "nft"],
     ) {
         return;
     }
     let cluster = Cluster::up_with(1, 1, &[]);
-    let text = format!("{GOOD}{}---\n{}", pod_with("imge: x"), pod_with("portz: []"));
-    let path = cluster.manifest("mixed.yaml", &text);
+    let text = format!(
+        "{VALID_CONFIG_MAP}{}---\n{}",
+        pod_with("imge: x"),
+        pod_with("portz: []")
+    );
+    let path = cluster.write_file("mixed.yaml", &text);
     let output = cluster.ctl(&["apply", "-f", &path.display().to_string()]);
     assert_eq!(output.code, 1);
     assert!(output.stderr.contains("mixed.yaml:14:7"), "{}", output.stderr);
@@ -93,9 +100,10 @@ fn a_refused_apply_changes_nothing_and_names_every_error() {
         "the manifest was partly applied"
     );
     // An object that the server rejects also fails the other objects of the apply.
-    let text =
-        format!("{GOOD}apiVersion: v1\nkind: ConfigMap\nmetadata:\n  name: lost\n  namespace: nowhere\n");
-    let path = cluster.manifest("nowhere.yaml", &text);
+    let text = format!(
+        "{VALID_CONFIG_MAP}apiVersion: v1\nkind: ConfigMap\nmetadata:\n  name: lost\n  namespace: nowhere\n"
+    );
+    let path = cluster.write_file("nowhere.yaml", &text);
     let output = cluster.ctl(&["apply", "-f", &path.display().to_string()]);
     assert_eq!(output.code, 1);
     assert!(
@@ -111,12 +119,15 @@ fn a_refused_apply_changes_nothing_and_names_every_error() {
 }
 
 #[test]
-fn a_huge_file_is_refused_without_being_read() {
-    if !can_run("a_huge_file_is_refused_without_being_read", &["ip", "nft"]) {
+fn oversized_manifest_is_rejected_without_being_read() {
+    if !can_run(
+        "oversized_manifest_is_rejected_without_being_read",
+        &["ip", "nft"],
+    ) {
         return;
     }
     let cluster = Cluster::up_with(1, 1, &[]);
-    let path = cluster.manifest("huge.yaml", "");
+    let path = cluster.write_file("huge.yaml", "");
     // A sparse file of 100 MiB.
     let file = std::fs::OpenOptions::new()
         .write(true)
@@ -134,13 +145,13 @@ fn a_dry_run_changes_nothing() {
         return;
     }
     let cluster = Cluster::up_with(1, 1, &[]);
-    let path = cluster.manifest("good.yaml", GOOD);
+    let path = cluster.write_file("good.yaml", VALID_CONFIG_MAP);
     let path = path.display().to_string();
-    cluster.ok(&["apply", "--dry-run=server", &path]);
+    cluster.ctl_ok(&["apply", "--dry-run=server", &path]);
     assert_ne!(cluster.ctl(&["get", "configmap/good"]).code, 0);
-    cluster.ok(&["apply", &path]);
-    let whole = cluster.ok(&["get", "configmap/good", "-o", "yaml"]);
-    let again = cluster.manifest("again.yaml", &whole);
-    let answer = cluster.ok(&["apply", "-f", &again.display().to_string()]);
+    cluster.ctl_ok(&["apply", &path]);
+    let whole = cluster.ctl_ok(&["get", "configmap/good", "-o", "yaml"]);
+    let again = cluster.write_file("again.yaml", &whole);
+    let answer = cluster.ctl_ok(&["apply", "-f", &again.display().to_string()]);
     assert!(answer.contains("unchanged"), "{answer}");
 }

@@ -13,15 +13,15 @@ use tests::{Cluster, Process, can_run, wait_for};
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// The default metrics address.
-const USUAL: &str = "127.0.0.1:7481";
+const DEFAULT_ADDRESS: &str = "127.0.0.1:7481";
 
 /// Requests the metrics from inside the process's network namespace, and returns the raw response.
-fn ask(process: &Process) -> String {
-    let said = process
+fn fetch_metrics(process: &Process) -> String {
+    let from_flag = process
         .command
         .iter()
         .skip_while(|word| *word != "--metrics-address");
-    let address = said.clone().nth(1).map_or(USUAL, String::as_str);
+    let address = from_flag.clone().nth(1).map_or(DEFAULT_ADDRESS, String::as_str);
     let namespace = File::open(format!("/proc/{}/ns/net", process.pid)).expect("a namespace");
     thread::scope(|scope| {
         let asking = scope.spawn(|| {
@@ -42,7 +42,7 @@ fn ask(process: &Process) -> String {
 
 /// Returns the samples by name and labels. Every sample must belong to a declared metric.
 fn scrape(cluster: &Cluster, process: &str) -> BTreeMap<String, f64> {
-    let answer = ask(&cluster.process(process));
+    let answer = fetch_metrics(&cluster.process(process));
     let (head, body) = answer.split_once("\r\n\r\n").expect("a head");
     assert!(head.starts_with("HTTP/1.1 200"), "{head}");
     let kind = "content-type: text/plain; version=0.0.4";
@@ -67,8 +67,8 @@ fn scrape(cluster: &Cluster, process: &str) -> BTreeMap<String, f64> {
 }
 
 /// Returns the help text of a process's metrics as rows of a Markdown table.
-fn explained(cluster: &Cluster, process: &str) -> String {
-    let answer = ask(&cluster.process(process));
+fn help_rows(cluster: &Cluster, process: &str) -> String {
+    let answer = fetch_metrics(&cluster.process(process));
     let about = answer.lines().filter_map(|line| line.strip_prefix("# HELP "));
     let mut rows: Vec<String> = about
         .filter_map(|about| about.split_once(' '))
@@ -79,8 +79,11 @@ fn explained(cluster: &Cluster, process: &str) -> String {
 }
 
 #[test]
-fn controllers_and_agents_tell_what_they_do() {
-    if !can_run("controllers_and_agents_tell_what_they_do", &["ip", "nft"]) {
+fn controller_and_agent_export_the_documented_metrics() {
+    if !can_run(
+        "controller_and_agent_export_the_documented_metrics",
+        &["ip", "nft"],
+    ) {
         return;
     }
     let cluster = Cluster::up(1, 1);
@@ -88,7 +91,7 @@ fn controllers_and_agents_tell_what_they_do() {
         "apiVersion: v1\nkind: Pod\nmetadata: {name: one}\nspec:\n  terminationGracePeriodSeconds: 1\n  \
          containers: [{name: main, image: 'hello:1', command: [sleep, '3600']}]\n",
     );
-    cluster.ready("one");
+    cluster.wait_ready("one");
     let missing = cluster.ctl(&["get", "pod/nobody"]);
     assert_eq!(missing.code, 1);
     let of = wait_for("the pod's start in the metrics", MINUTE, || {
@@ -114,7 +117,7 @@ fn controllers_and_agents_tell_what_they_do() {
     let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference.md"));
     let page = page.expect("the page");
     for process in ["controller-1", "node-1"] {
-        let rows = explained(&cluster, process);
+        let rows = help_rows(&cluster, process);
         assert!(
             page.contains(&rows),
             "docs/reference.md is to say of {process}:\n{rows}"

@@ -6,8 +6,11 @@ use std::time::Duration;
 use tests::{Cluster, can_run, wait_for};
 
 #[test]
-fn a_controller_that_has_moved_is_found_there() {
-    if !can_run("a_controller_that_has_moved_is_found_there", &["ip", "nft"]) {
+fn members_and_nodes_learn_a_controllers_new_address() {
+    if !can_run(
+        "members_and_nodes_learn_a_controllers_new_address",
+        &["ip", "nft"],
+    ) {
         return;
     }
     let cluster = Cluster::up_with(3, 1, &[]);
@@ -27,7 +30,7 @@ fn a_controller_that_has_moved_is_found_there() {
     let again = cluster.bring_up_with(&settings);
     assert_eq!(again.code, 0, "{}{}", again.stdout, again.stderr);
     wait_for("its new address", Duration::from_secs(60), || {
-        let members = cluster.ok(&["cluster", "members"]);
+        let members = cluster.ctl_ok(&["cluster", "members"]);
         let line = members.lines().find(|line| line.contains(&moved))?;
         line.contains("10.89.0.9:").then_some(())
     });

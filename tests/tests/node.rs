@@ -8,11 +8,11 @@ mod security;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use tests::cluster::text;
+use tests::cluster::string_at;
 use tests::{Cluster, leaks, wait_for};
 
 const TOOLS: &[&str] = &["ip", "nft"];
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The data directory of the agent of `node-1`.
 fn data_dir(cluster: &Cluster) -> PathBuf {
@@ -30,7 +30,9 @@ fn pod(name: &str, spec: &str, container: &str, script: &str) -> String {
 
 #[track_caller]
 fn wait_for_field(cluster: &Cluster, object: &str, pointer: &str, expected: &str) {
-    wait_for(&format!("{pointer} of {object} to be {expected}"), LIMIT, || {
-        (text(&cluster.get(object), pointer) == expected).then_some(())
-    });
+    wait_for(
+        &format!("{pointer} of {object} to be {expected}"),
+        TIMEOUT,
+        || (string_at(&cluster.get(object), pointer) == expected).then_some(()),
+    );
 }

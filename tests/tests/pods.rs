@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde_json::Value;
-use tests::cluster::text;
+use tests::cluster::string_at;
 use tests::{Cluster, can_run, kernel, wait_for};
 
 /// Returns a pod with one container, `main`, that runs a script. `more` holds further YAML lines of the container.
@@ -31,13 +31,16 @@ fn wait_for_pod(cluster: &Cluster, name: &str, what: &str, holds: impl Fn(&Value
 }
 
 #[test]
-fn exec_has_streams_and_an_exit_code() {
-    if !can_run("exec_has_streams_and_an_exit_code", &["ip", "nft", "script"]) {
+fn exec_forwards_streams_and_the_exit_code() {
+    if !can_run(
+        "exec_forwards_streams_and_the_exit_code",
+        &["ip", "nft", "script"],
+    ) {
         return;
     }
     let cluster = Cluster::up(1, 1);
     cluster.apply(&pod("box", "exec sleep 3600", "Always", ""));
-    cluster.ready("box");
+    cluster.wait_ready("box");
     let output = cluster.ctl(&["exec", "box", "--", "sh", "-c", "echo out; echo err >&2; exit 7"]);
     assert_eq!((output.code, &*output.stdout), (7, "out\n"));
     assert!(output.stderr.contains("err"), "{}", output.stderr);
@@ -89,8 +92,8 @@ fn exec_has_streams_and_an_exit_code() {
 }
 
 #[test]
-fn logs_follow_a_container_to_its_end() {
-    if !can_run("logs_follow_a_container_to_its_end", &["ip", "nft"]) {
+fn logs_are_complete_after_the_container_exits() {
+    if !can_run("logs_are_complete_after_the_container_exits", &["ip", "nft"]) {
         return;
     }
     let cluster = Cluster::up(1, 1);
@@ -99,27 +102,30 @@ fn logs_follow_a_container_to_its_end() {
                   echo between >&2; sleep 1; head -c 40000 /dev/zero | tr '\\0' a; echo; echo last words >&2";
     cluster.apply(&pod("talk", script, "Never", ""));
     let done = wait_for_pod(&cluster, "talk", "the pod to succeed", |pod| {
-        text(pod, "/status/phase") == "Succeeded"
+        string_at(pod, "/status/phase") == "Succeeded"
     });
     assert_eq!(
         container(&done).pointer("/state/terminated/exitCode"),
         Some(&Value::from(0))
     );
-    let logs = cluster.ok(&["logs", "talk"]);
+    let logs = cluster.ctl_ok(&["logs", "talk"]);
     let lines: Vec<&str> = logs.lines().collect();
     assert_eq!(lines.len(), 8, "{logs}");
     let long = "a".repeat(80_000);
     for line in ["line 5", "between", &long, "last words"] {
         assert!(lines.contains(&line), "{logs}");
     }
-    assert_eq!(cluster.ok(&["logs", "-f", "talk"]), logs);
-    assert_eq!(cluster.ok(&["logs", "--tail", "2", "talk"]).lines().count(), 2);
+    assert_eq!(cluster.ctl_ok(&["logs", "-f", "talk"]), logs);
+    assert_eq!(
+        cluster.ctl_ok(&["logs", "--tail", "2", "talk"]).lines().count(),
+        2
+    );
 }
 
 #[test]
-fn a_crash_keeps_its_reason_and_waits_longer_each_time() {
+fn crashing_container_backs_off_and_reports_its_last_exit() {
     if !can_run(
-        "a_crash_keeps_its_reason_and_waits_longer_each_time",
+        "crashing_container_backs_off_and_reports_its_last_exit",
         &["ip", "nft"],
     ) {
         return;
@@ -134,7 +140,7 @@ fn a_crash_keeps_its_reason_and_waits_longer_each_time() {
     let crashed = wait_for_pod(&cluster, "crash", "three restarts", |pod| {
         let container = container(pod);
         container["restartCount"].as_i64().unwrap_or_default() >= 3
-            && text(&container, "/state/waiting/reason") == "CrashLoopBackOff"
+            && string_at(&container, "/state/waiting/reason") == "CrashLoopBackOff"
     });
     let container = container(&crashed);
     assert_eq!(
@@ -142,43 +148,43 @@ fn a_crash_keeps_its_reason_and_waits_longer_each_time() {
         Some(&Value::from(3))
     );
     assert!(
-        !text(&container, "/state/waiting/message").is_empty(),
+        !string_at(&container, "/state/waiting/message").is_empty(),
         "no back-off message: {container}"
     );
-    let shown = cluster.ok(&["describe", "pod/crash"]);
+    let shown = cluster.ctl_ok(&["describe", "pod/crash"]);
     assert!(shown.contains("the disk is on fire"), "{shown}");
-    let table = cluster.ok(&["get", "pods"]);
+    let table = cluster.ctl_ok(&["get", "pods"]);
     assert!(table.contains("CrashLoopBackOff"), "{table}");
-    let events = cluster.ok(&["events"]);
+    let events = cluster.ctl_ok(&["events"]);
     assert!(events.contains("BackOff"), "{events}");
 }
 
 #[test]
-fn a_missing_image_says_so() {
-    if !can_run("a_missing_image_says_so", &["ip", "nft"]) {
+fn missing_image_is_reported_in_the_status() {
+    if !can_run("missing_image_is_reported_in_the_status", &["ip", "nft"]) {
         return;
     }
     let cluster = Cluster::up(1, 1);
     let manifest = pod("absent", "true", "Always", "").replace("hello:1", "127.0.0.1:1/absent:1");
     cluster.apply(&manifest);
     let waiting = wait_for_pod(&cluster, "absent", "the reason", |pod| {
-        let reason = text(&container(pod), "/state/waiting/reason");
+        let reason = string_at(&container(pod), "/state/waiting/reason");
         ["ErrImagePull", "ImagePullBackOff"].contains(&&*reason)
     });
-    let message = text(&container(&waiting), "/state/waiting/message");
+    let message = string_at(&container(&waiting), "/state/waiting/message");
     assert!(message.contains("127.0.0.1:1"), "{message}");
     let never =
         pod("never", "true", "Always", "      imagePullPolicy: Never\n").replace("hello:1", "absent:1");
     cluster.apply(&never);
     let waiting = wait_for_pod(&cluster, "never", "the reason", |pod| {
-        text(&container(pod), "/state/waiting/reason") == "ErrImageNeverPull"
+        string_at(&container(pod), "/state/waiting/reason") == "ErrImageNeverPull"
     });
-    assert!(text(&container(&waiting), "/state/waiting/message").contains("absent:1"));
+    assert!(string_at(&container(&waiting), "/state/waiting/message").contains("absent:1"));
 }
 
 #[test]
-fn a_missing_command_says_so() {
-    if !can_run("a_missing_command_says_so", &["ip", "nft"]) {
+fn missing_command_is_reported_in_the_status() {
+    if !can_run("missing_command_is_reported_in_the_status", &["ip", "nft"]) {
         return;
     }
     let cluster = Cluster::up(1, 1);
@@ -188,13 +194,13 @@ fn a_missing_command_says_so() {
         container(pod).to_string().contains("no-such-program")
     });
     println!("{}", container(&ended));
-    let shown = cluster.ok(&["describe", "pod/nocmd"]);
+    let shown = cluster.ctl_ok(&["describe", "pod/nocmd"]);
     assert!(shown.contains("no-such-program"), "{shown}");
 }
 
 #[test]
-fn memory_over_the_limit_ends_as_oom() {
-    if !can_run("memory_over_the_limit_ends_as_oom", &["ip", "nft"]) {
+fn container_over_its_memory_limit_is_oom_killed() {
+    if !can_run("container_over_its_memory_limit_is_oom_killed", &["ip", "nft"]) {
         return;
     }
     let cluster = Cluster::up(1, 1);
@@ -205,8 +211,8 @@ fn memory_over_the_limit_ends_as_oom() {
         !container(pod)["state"]["terminated"].is_null()
     });
     let ended = container(&ended)["state"]["terminated"].clone();
-    assert_eq!(text(&ended, "/reason"), "OOMKilled", "{ended}");
-    assert_eq!(cluster.ok(&["get", "nodes"]).matches("Ready").count(), 1);
+    assert_eq!(string_at(&ended, "/reason"), "OOMKilled", "{ended}");
+    assert_eq!(cluster.ctl_ok(&["get", "nodes"]).matches("Ready").count(), 1);
 }
 
 #[test]
@@ -223,9 +229,9 @@ fn a_fork_bomb_stays_inside_its_pids_limit() {
         "      resources:\n        limits: {memory: 2Gi}\n",
     ));
     let bomb = wait_for_pod(&cluster, "bomb", "the bomb", |pod| {
-        text(pod, "/status/phase") == "Running"
+        string_at(pod, "/status/phase") == "Running"
     });
-    let group = cluster.container_group(&bomb, "main", "pids");
+    let group = cluster.container_cgroup(&bomb, "main", "pids");
     let number = |file: &str| -> Option<u64> {
         std::fs::read_to_string(group.join(file))
             .ok()?
@@ -240,21 +246,21 @@ fn a_fork_bomb_stays_inside_its_pids_limit() {
         || {
             let refused =
                 std::fs::read_to_string(group.join("pids.events")).is_ok_and(|text| !text.contains("max 0"));
-            let ended = text(&cluster.get("pod/bomb"), "/status/phase") != "Running";
+            let ended = string_at(&cluster.get("pod/bomb"), "/status/phase") != "Running";
             (refused || ended).then_some(())
         },
     );
     assert!(number("pids.current").is_none_or(|count| count <= limit));
     cluster.apply(&pod("beside", "exec sleep 3600", "Always", ""));
-    cluster.ready("beside");
-    cluster.ok(&["delete", "pod/bomb", "--timeout", "60s"]);
+    cluster.wait_ready("beside");
+    cluster.ctl_ok(&["delete", "pod/bomb", "--timeout", "60s"]);
     assert!(!group.exists(), "the fork bomb's cgroup was not removed");
 }
 
 #[test]
-fn a_config_map_reaches_environment_and_files_and_changes() {
+fn config_map_provides_env_and_files_and_updates_the_files() {
     if !can_run(
-        "a_config_map_reaches_environment_and_files_and_changes",
+        "config_map_provides_env_and_files_and_updates_the_files",
         &["ip", "nft"],
     ) {
         return;
@@ -290,10 +296,10 @@ spec:
       configMap: {name: settings}
 "#,
     );
-    cluster.ready("reader");
+    cluster.wait_ready("reader");
     let inside = |script: &str| {
         cluster
-            .ok(&["exec", "reader", "--", "sh", "-c", script])
+            .ctl_ok(&["exec", "reader", "--", "sh", "-c", script])
             .trim()
             .to_owned()
     };
@@ -316,27 +322,24 @@ fn deletion_is_graceful_and_complete() {
     let script = "trap 'echo bye; exit 0' TERM; echo up; while true; do sleep 1; done";
     let manifest = pod("polite", script, "Always", "").replace("Seconds: 1", "Seconds: 20");
     cluster.apply(&manifest);
-    let polite = cluster.ready("polite");
+    let polite = cluster.wait_ready("polite");
     wait_for("its first line", Duration::from_secs(20), || {
-        cluster.ok(&["logs", "polite"]).contains("up").then_some(())
+        cluster.ctl_ok(&["logs", "polite"]).contains("up").then_some(())
     });
-    let pids = cluster.first_processes(&polite);
+    let pids = cluster.container_pids(&polite);
     let started = std::time::Instant::now();
-    cluster.ok(&["delete", "pod/polite"]);
+    cluster.ctl_ok(&["delete", "pod/polite"]);
     assert!(
         started.elapsed() < Duration::from_secs(15),
         "SIGTERM did not arrive: the grace period ran out"
     );
-    assert!(pids.iter().all(|pid| !kernel::runs(*pid)));
+    assert!(pids.iter().all(|pid| !kernel::is_running(*pid)));
     assert_eq!(cluster.get("pod/polite"), Value::Null);
 }
 
 #[test]
-fn who_is_attached_talks_with_the_containers_own_program() {
-    if !can_run(
-        "who_is_attached_talks_with_the_containers_own_program",
-        &["ip", "nft"],
-    ) {
+fn attach_connects_to_the_main_process() {
+    if !can_run("attach_connects_to_the_main_process", &["ip", "nft"]) {
         return;
     }
     let cluster = Cluster::up(1, 1);
@@ -350,7 +353,7 @@ fn who_is_attached_talks_with_the_containers_own_program() {
         "Never",
         "      tty: true\n",
     ));
-    cluster.ready("asks");
+    cluster.wait_ready("asks");
     let mut child = cluster
         .command(&["attach", "-i", "asks"])
         .stdin(std::process::Stdio::piped())
@@ -361,15 +364,18 @@ fn who_is_attached_talks_with_the_containers_own_program() {
     std::io::Write::write_all(&mut stdin, b"one\ntwo\n").expect("stdin");
     drop(stdin);
     let output = child.wait_with_output().expect("ctl attach");
-    let said = String::from_utf8_lossy(&output.stdout).into_owned();
+    let output_text = String::from_utf8_lossy(&output.stdout).into_owned();
     assert_eq!(
-        (output.status.code(), &*said),
+        (output.status.code(), &*output_text),
         (Some(7), "heard one\nheard two\n")
     );
 
-    cluster.ready("waits");
+    cluster.wait_ready("waits");
     wait_for("the pod's output", Duration::from_secs(20), || {
-        cluster.ok(&["logs", "waits"]).contains("terminal").then_some(())
+        cluster
+            .ctl_ok(&["logs", "waits"])
+            .contains("terminal")
+            .then_some(())
     });
     let refused = cluster.ctl(&["attach", "-i", "waits"]);
     assert!(
@@ -377,13 +383,13 @@ fn who_is_attached_talks_with_the_containers_own_program() {
         "{}",
         refused.stderr
     );
-    assert_eq!(text(&cluster.get("pod/waits"), "/status/phase"), "Running");
+    assert_eq!(string_at(&cluster.get("pod/waits"), "/status/phase"), "Running");
 }
 
 #[test]
-fn a_pod_ends_at_its_deadline_and_with_its_last_lines() {
+fn active_deadline_and_termination_message_fallback_apply() {
     if !can_run(
-        "a_pod_ends_at_its_deadline_and_with_its_last_lines",
+        "active_deadline_and_termination_message_fallback_apply",
         &["ip", "nft"],
     ) {
         return;
@@ -394,19 +400,19 @@ fn a_pod_ends_at_its_deadline_and_with_its_last_lines() {
     let policy = "      terminationMessagePolicy: FallbackToLogsOnError\n";
     cluster.apply(&pod("words", "echo first; echo last; exit 3", "Never", policy));
     let words = wait_for_pod(&cluster, "words", "the pod to fail", |pod| {
-        text(pod, "/status/phase") == "Failed"
+        string_at(pod, "/status/phase") == "Failed"
     });
-    let message = text(&container(&words), "/state/terminated/message");
+    let message = string_at(&container(&words), "/state/terminated/message");
     assert_eq!(message, "first\nlast");
     // Workflow engines terminate a pod in this way without deleting it.
     let later = pod("later", "sleep 3600", "Always", "");
     cluster.apply(&later);
-    cluster.ready("later");
+    cluster.wait_ready("later");
     cluster.apply(&(later + "  activeDeadlineSeconds: 1\n"));
     for name in ["late", "later"] {
         let ended = wait_for_pod(&cluster, name, "its deadline", |pod| {
-            text(pod, "/status/phase") == "Failed"
+            string_at(pod, "/status/phase") == "Failed"
         });
-        assert_eq!(text(&ended, "/status/reason"), "DeadlineExceeded");
+        assert_eq!(string_at(&ended, "/status/reason"), "DeadlineExceeded");
     }
 }

@@ -4,11 +4,11 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use tests::cluster::text;
+use tests::cluster::string_at;
 use tests::{Cluster, can_run, wait_for};
 
 /// A server on each node behind a Service. Policies deny all traffic except from pods labelled `is: friend` to the servers.
-const CLOSED: &str = r#"
+const PROTECTED_SERVERS: &str = r#"
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {name: deny-all}
@@ -53,7 +53,7 @@ spec:
 
 /// Returns a pod that requests the server once, immediately after its start. It also reaches DNS over UDP and TCP, which no policy
 /// mentions.
-fn client(name: &str, node: &str, is: &str) -> String {
+fn client_pod(name: &str, node: &str, is: &str) -> String {
     format!(
         "---\napiVersion: v1\nkind: Pod\nmetadata: {{name: {name}, labels: {{is: {is}}}}}\nspec:\n  restartPolicy: Never\n  \
          terminationGracePeriodSeconds: 1\n  nodeSelector: {{kubernetes.io/hostname: {node}}}\n  containers:\n  - name: main\n    image: hello:1\n    \
@@ -62,24 +62,21 @@ fn client(name: &str, node: &str, is: &str) -> String {
 }
 
 /// Waits until a client pod has finished, and returns its phase.
-fn end(cluster: &Cluster, name: &str) -> String {
+fn wait_for_final_phase(cluster: &Cluster, name: &str) -> String {
     wait_for("the client pod to finish", Duration::from_secs(30), || {
-        let phase = text(&cluster.get(&format!("pod/{name}")), "/status/phase");
+        let phase = string_at(&cluster.get(&format!("pod/{name}")), "/status/phase");
         matches!(phase.as_str(), "Succeeded" | "Failed").then_some(phase)
     })
 }
 
 #[test]
-fn friends_are_let_in_from_their_first_packet_on_and_strangers_never() {
-    if !can_run(
-        "friends_are_let_in_from_their_first_packet_on_and_strangers_never",
-        &["ip", "nft"],
-    ) {
+fn policies_apply_from_a_pods_first_packet() {
+    if !can_run("policies_apply_from_a_pods_first_packet", &["ip", "nft"]) {
         return;
     }
     let cluster = Cluster::up(1, 2);
-    cluster.apply(CLOSED);
-    cluster.all_ready("app=server", 2, Duration::from_secs(60));
+    cluster.apply(PROTECTED_SERVERS);
+    cluster.wait_all_ready("app=server", 2, Duration::from_secs(60));
     let nodes = ["node-1", "node-2"];
     let clients = |round: &str| {
         let all = nodes.iter().flat_map(|node| {
@@ -90,32 +87,32 @@ fn friends_are_let_in_from_their_first_packet_on_and_strangers_never() {
         let all: Vec<_> = all.collect();
         cluster.apply(
             &all.iter()
-                .map(|(name, node, is)| client(name, node, is))
+                .map(|(name, node, is)| client_pod(name, node, is))
                 .collect::<String>(),
         );
         for (name, _, is) in &all {
             let wanted = if *is == "friend" { "Succeeded" } else { "Failed" };
             assert_eq!(
-                end(&cluster, name),
+                wait_for_final_phase(&cluster, name),
                 wanted,
                 "{name}: {}",
-                cluster.ok(&["logs", name])
+                cluster.ctl_ok(&["logs", name])
             );
         }
         for (name, ..) in &all {
-            cluster.ok(&["delete", &format!("pod/{name}")]);
+            cluster.ctl_ok(&["delete", &format!("pod/{name}")]);
         }
     };
     clients("one");
-    let server = text(&cluster.list("pods", "app=server")[0], "/metadata/name");
-    let why = cluster.ok(&["why", &format!("pod/{server}")]);
+    let server = string_at(&cluster.list("pods", "app=server")[0], "/metadata/name");
+    let why = cluster.ctl_ok(&["why", &format!("pod/{server}")]);
     assert!(why.contains("deny-all") && why.contains("friends-in"), "{why}");
-    let shown = cluster.ok(&["describe", "networkpolicy/friends-in"]);
+    let shown = cluster.ctl_ok(&["describe", "networkpolicy/friends-in"]);
     assert!(
         shown.contains(&server) && shown.contains("pods is=friend"),
         "{shown}"
     );
-    let table = cluster.ok(&["get", "netpol"]);
+    let table = cluster.ctl_ok(&["get", "netpol"]);
     assert!(
         table.contains("POD-SELECTOR") && table.contains("app=server"),
         "{table}"
@@ -176,7 +173,7 @@ fn documented_policies_admit_the_ingress_controller_of_every_node() {
     }
     let cluster = Cluster::up(1, 2);
     cluster.apply(SITE);
-    cluster.ready("web");
+    cluster.wait_ready("web");
     let limit = Duration::from_secs(30);
     let (far_ingress, far_node_port, near_ingress) = ("10.89.0.11:80", "10.89.0.11:30080", "10.89.0.12:80");
     let manual = std::fs::read_to_string(tests::machine::root().join("docs/policy.md")).expect("the manual");
@@ -195,7 +192,7 @@ fn documented_policies_admit_the_ingress_controller_of_every_node() {
         cluster.apply(&policy("{namespaceSelector: {}}"));
         wait_for("the policy", limit, || (!is_served(far_node_port)).then_some(()));
         for target in ["ingress/web", "service/web"] {
-            let why = cluster.ok(&["why", target]);
+            let why = cluster.ctl_ok(&["why", target]);
             assert!(
                 why.contains("NetworkPolicy allow-ingress blocks") && why.contains("node-1"),
                 "{why}"
@@ -206,7 +203,7 @@ fn documented_policies_admit_the_ingress_controller_of_every_node() {
             wait_for(address, limit, || is_served(address).then_some(()));
         }
         for target in ["ingress/web", "service/web"] {
-            let why = cluster.ok(&["why", target]);
+            let why = cluster.ctl_ok(&["why", target]);
             assert!(why.contains("nothing is wrong"), "{why}");
         }
     }

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::process::{Command, Output};
 
 use nix::sched::CloneFlags;
-use tests::leaks::Traces;
+use tests::leaks::HostResources;
 use tests::{can_run, machine};
 
 /// The default cluster name of `ctl dev`.
@@ -45,7 +45,7 @@ fn quickstart_ends_with_the_example_running_and_runs_again() {
     nix::sched::unshare(CloneFlags::CLONE_NEWNET).expect("a network namespace");
     let up = Command::new("ip").args(["link", "set", "lo", "up"]).status();
     assert!(up.expect("ip").success());
-    let before = Traces::of(NAME);
+    let before = HostResources::scan(NAME);
     if before.0.iter().any(|trace| trace.starts_with("directory")) {
         machine::skip(
             "quickstart_ends_with_the_example_running_and_runs_again",
@@ -61,7 +61,7 @@ fn quickstart_ends_with_the_example_running_and_runs_again() {
         .env("BULKHEAD_CONFIG", home.path().join("config.yaml"))
         .output()
         .expect("ctl");
-    let after = Traces::of(NAME);
+    let after = HostResources::scan(NAME);
     nix::sched::setns(&outside, CloneFlags::CLONE_NEWNET).expect("the network before");
     cut.expect("the cluster's record");
     for run in &runs {

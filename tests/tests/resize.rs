@@ -7,11 +7,11 @@ use std::time::Duration;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
-use tests::cluster::{run, text};
+use tests::cluster::{run, string_at};
 use tests::{Cluster, can_run, kernel, wait_for};
 
 const TOOLS: &[&str] = &["ip", "nft"];
-const SOON: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Returns a pod whose container `main` has these additional fields.
 fn pod(name: &str, fields: &str) -> String {
@@ -23,7 +23,7 @@ fn pod(name: &str, fields: &str) -> String {
 }
 
 /// Returns the kernel's CPU and memory limits for a pod and for its container.
-fn limits(cluster: &Cluster, name: &str) -> [[u64; 2]; 2] {
+fn cgroup_limits(cluster: &Cluster, name: &str) -> [[u64; 2]; 2] {
     let pod = cluster.get(&format!("pod/{name}"));
     let files = [
         ("cpu", "cpu.cfs_quota_us", "cpu.max"),
@@ -31,8 +31,8 @@ fn limits(cluster: &Cluster, name: &str) -> [[u64; 2]; 2] {
     ];
     files.map(|(controller, v1, v2)| {
         let groups = [
-            cluster.pod_group(&pod, controller),
-            cluster.container_group(&pod, "main", controller),
+            cluster.pod_cgroup(&pod, controller),
+            cluster.container_cgroup(&pod, "main", controller),
         ];
         groups.map(|group| {
             let file = group.join(if kernel::is_v1(controller) { v1 } else { v2 });
@@ -46,37 +46,39 @@ fn limits(cluster: &Cluster, name: &str) -> [[u64; 2]; 2] {
 }
 
 /// Returns the condition that explains a pending resize.
-fn waits(pod: &Value) -> Option<&Value> {
+fn resize_condition(pod: &Value) -> Option<&Value> {
     let mut conditions = pod["status"]["conditions"].as_array()?.iter();
-    conditions.find(|condition| text(condition, "/type").starts_with("PodResize"))
+    conditions.find(|condition| string_at(condition, "/type").starts_with("PodResize"))
 }
 
 /// Waits until the node has processed the current spec and the resize waits for `what`, or for nothing if that is empty. Returns the pod.
 #[track_caller]
-fn looked_at(cluster: &Cluster, name: &str, what: &str) -> Value {
-    wait_for(&format!("the resize of {name}: {what}"), SOON, || {
+fn wait_for_resize(cluster: &Cluster, name: &str, what: &str) -> Value {
+    wait_for(&format!("the resize of {name}: {what}"), TIMEOUT, || {
         let pod = cluster.get(&format!("pod/{name}"));
-        let said = waits(&pod).map(|condition| text(condition, "/message"));
-        let is_so = said.map_or(what.is_empty(), |said| !what.is_empty() && said.contains(what));
+        let message = resize_condition(&pod).map(|condition| string_at(condition, "/message"));
+        let is_so = message.map_or(what.is_empty(), |message| {
+            !what.is_empty() && message.contains(what)
+        });
         (is_so && pod["status"]["observedGeneration"] == pod["metadata"]["generation"]).then_some(pod)
     })
 }
 
 /// Patches `pods/resize` as Kubernetes clients do, and returns the response.
 fn patch_by_rest(cluster: &Cluster, name: &str, patch: &Value) -> Value {
-    let config: Value = serde_saphyr::from_str(&cluster.ok(&["config", "kubeconfig"])).expect("YAML");
+    let config: Value = serde_saphyr::from_str(&cluster.ctl_ok(&["config", "kubeconfig"])).expect("YAML");
     let mut curl = Command::new("curl");
     for (flag, pointer) in [
         ("cacert", "/clusters/0/cluster/certificate-authority-data"),
         ("cert", "/users/0/user/client-certificate-data"),
         ("key", "/users/0/user/client-key-data"),
     ] {
-        let encoded = cluster.manifest("encoded", &text(&config, pointer));
+        let encoded = cluster.write_file("encoded", &string_at(&config, pointer));
         let decoded = run(Command::new("base64").arg("-d").arg(encoded));
         curl.arg(format!("--{flag}"))
-            .arg(cluster.manifest(flag, &decoded.stdout));
+            .arg(cluster.write_file(flag, &decoded.stdout));
     }
-    let server = text(&config, "/clusters/0/cluster/server");
+    let server = string_at(&config, "/clusters/0/cluster/server");
     curl.args([
         "-sS",
         "--noproxy",
@@ -95,9 +97,9 @@ fn patch_by_rest(cluster: &Cluster, name: &str, patch: &Value) -> Value {
 }
 
 #[test]
-fn a_pod_is_resized_while_it_runs_and_never_below_what_it_uses() {
+fn running_pod_is_resized_but_not_below_its_memory_usage() {
     if !can_run(
-        "a_pod_is_resized_while_it_runs_and_never_below_what_it_uses",
+        "running_pod_is_resized_but_not_below_its_memory_usage",
         &["ip", "nft", "curl"],
     ) {
         return;
@@ -107,11 +109,11 @@ fn a_pod_is_resized_while_it_runs_and_never_below_what_it_uses() {
         "box",
         "resources: {requests: {cpu: 50m, memory: 16Mi}, limits: {cpu: 200m, memory: 32Mi}}",
     ));
-    let before = cluster.ready("box");
+    let before = cluster.wait_ready("box");
     assert!(before["status"]["containerStatuses"][0]["resources"].is_null());
-    let first = cluster.first_processes(&before);
+    let first = cluster.container_pids(&before);
 
-    cluster.ok(&[
+    cluster.ctl_ok(&[
         "set",
         "resources",
         "pod/box",
@@ -120,7 +122,7 @@ fn a_pod_is_resized_while_it_runs_and_never_below_what_it_uses() {
         "--requests",
         "cpu=100m",
     ]);
-    let grown = &looked_at(&cluster, "box", "")["status"]["containerStatuses"][0];
+    let grown = &wait_for_resize(&cluster, "box", "")["status"]["containerStatuses"][0];
     assert_eq!(
         grown["resources"]["limits"],
         json!({"cpu": "1", "memory": "128Mi"})
@@ -130,8 +132,8 @@ fn a_pod_is_resized_while_it_runs_and_never_below_what_it_uses() {
         json!({"cpu": "100m", "memory": "16Mi"})
     );
     assert_eq!(grown["resources"]["requests"], grown["allocatedResources"]);
-    assert_eq!(limits(&cluster, "box"), [[100_000; 2], [128 << 20; 2]]);
-    cluster.ok(&[
+    assert_eq!(cgroup_limits(&cluster, "box"), [[100_000; 2], [128 << 20; 2]]);
+    cluster.ctl_ok(&[
         "exec",
         "box",
         "--",
@@ -145,23 +147,26 @@ fn a_pod_is_resized_while_it_runs_and_never_below_what_it_uses() {
     let less = json!({"spec": {"containers": [{"name": "main", "resources": {"limits": {"cpu": "300m", "memory": "48Mi"}}}]}});
     let answer = patch_by_rest(&cluster, "box", &less);
     assert_eq!(answer["metadata"]["generation"], 3, "{answer}");
-    let held = looked_at(&cluster, "box", "more than its new limit of 48Mi");
-    assert_eq!(waits(&held).expect("a condition")["type"], "PodResizeInProgress");
+    let held = wait_for_resize(&cluster, "box", "more than its new limit of 48Mi");
+    assert_eq!(
+        resize_condition(&held).expect("a condition")["type"],
+        "PodResizeInProgress"
+    );
     let has = &held["status"]["containerStatuses"][0]["resources"]["limits"];
     assert_eq!(*has, json!({"cpu": "300m", "memory": "128Mi"}));
     // A restarted agent continues the resize.
     cluster.kill("node-1");
     cluster.bring_up();
-    wait_for("the agent", SOON, || {
+    wait_for("the agent", TIMEOUT, || {
         (cluster
             .ctl(&["exec", "box", "--", "rm", "-f", "/memory/file"])
             .code
             == 0)
             .then_some(())
     });
-    let after = looked_at(&cluster, "box", "");
-    assert_eq!(limits(&cluster, "box"), [[30_000; 2], [48 << 20; 2]]);
-    assert_eq!(cluster.first_processes(&after), first);
+    let after = wait_for_resize(&cluster, "box", "");
+    assert_eq!(cgroup_limits(&cluster, "box"), [[30_000; 2], [48 << 20; 2]]);
+    assert_eq!(cluster.container_pids(&after), first);
     // `ctl inspect` compares against the new size. One row shows both the expected and the observed value.
     let rows = cluster.ctl(&["inspect", "pod/box"]).stdout;
     let counts = ["30000/100000", "50331648"].map(|limit| rows.matches(limit).count());
@@ -204,12 +209,12 @@ fn a_pod_is_resized_while_it_runs_and_never_below_what_it_uses() {
 }
 
 #[test]
-fn a_resize_waits_for_room_and_restarts_who_asks_for_that() {
-    if !can_run("a_resize_waits_for_room_and_restarts_who_asks_for_that", TOOLS) {
+fn resize_waits_for_capacity_and_honours_the_restart_policy() {
+    if !can_run("resize_waits_for_capacity_and_honours_the_restart_policy", TOOLS) {
         return;
     }
     let cluster = Cluster::up(1, 1);
-    let cpus = text(&cluster.get("node/node-1"), "/status/allocatable/cpu");
+    let cpus = string_at(&cluster.get("node/node-1"), "/status/allocatable/cpu");
     cluster.apply(&pod("neighbour", "resources: {requests: {cpu: 100m}}"));
     cluster.apply(&pod(
         "heap",
@@ -217,10 +222,10 @@ fn a_resize_waits_for_room_and_restarts_who_asks_for_that() {
          resizePolicy: [{resourceName: memory, restartPolicy: RestartContainer}], \
          env: [{name: MOST, valueFrom: {resourceFieldRef: {resource: limits.memory, divisor: 1Mi}}}]",
     ));
-    cluster.ready("neighbour");
-    let first = cluster.first_processes(&cluster.ready("heap"));
+    cluster.wait_ready("neighbour");
+    let first = cluster.container_pids(&cluster.wait_ready("heap"));
     let (all, more) = (format!("cpu={cpus}"), format!("cpu={cpus},memory=64Mi"));
-    cluster.ok(&[
+    cluster.ctl_ok(&[
         "set",
         "resources",
         "pod/heap",
@@ -229,9 +234,11 @@ fn a_resize_waits_for_room_and_restarts_who_asks_for_that() {
         "--limits",
         &more,
     ]);
-    let deferred = looked_at(&cluster, "heap", "of which other pods request 100m");
+    let deferred = wait_for_resize(&cluster, "heap", "of which other pods request 100m");
     assert_eq!(
-        waits(&deferred).map(|it| text(it, "/reason")).as_deref(),
+        resize_condition(&deferred)
+            .map(|it| string_at(it, "/reason"))
+            .as_deref(),
         Some("Deferred")
     );
     assert!(
@@ -246,39 +253,39 @@ fn a_resize_waits_for_room_and_restarts_who_asks_for_that() {
     kill(Pid::from_raw(first[0]), Signal::SIGKILL).expect("it runs");
     cluster.bring_up();
     let started = |count: u32| {
-        wait_for("a start of the container", SOON, || {
+        wait_for("a start of the container", TIMEOUT, || {
             let pod = cluster.get("pod/heap");
             let is_so = pod["status"]["containerStatuses"][0]["restartCount"] == count;
             (is_so && tests::cluster::is_ready(&pod)).then_some(())
         });
-        cluster.ok(&["exec", "heap", "--", "sh", "-c", "echo $MOST"])
+        cluster.ctl_ok(&["exec", "heap", "--", "sh", "-c", "echo $MOST"])
     };
     assert_eq!(started(1), "32\n");
-    assert_eq!(limits(&cluster, "heap"), [[20_000; 2], [32 << 20; 2]]);
+    assert_eq!(cgroup_limits(&cluster, "heap"), [[20_000; 2], [32 << 20; 2]]);
 
-    cluster.ok(&["delete", "pod/neighbour"]);
+    cluster.ctl_ok(&["delete", "pod/neighbour"]);
     assert_eq!(started(2), "64\n");
-    looked_at(&cluster, "heap", "");
+    wait_for_resize(&cluster, "heap", "");
     let quota = cpus.parse::<u64>().expect("a whole number of CPUs") * 100_000;
-    assert_eq!(limits(&cluster, "heap"), [[quota; 2], [64 << 20; 2]]);
+    assert_eq!(cgroup_limits(&cluster, "heap"), [[quota; 2], [64 << 20; 2]]);
 }
 
 #[test]
-fn what_an_agent_says_that_its_node_has_is_given_out_once() {
-    if !can_run("what_an_agent_says_that_its_node_has_is_given_out_once", TOOLS) {
+fn extended_resource_is_allocated_to_one_pod_at_a_time() {
+    if !can_run("extended_resource_is_allocated_to_one_pod_at_a_time", TOOLS) {
         return;
     }
     let cluster = Cluster::up_with(1, 1, &["--agent-arg=--resource=example.com/gpu=1"]);
     cluster.import_hello();
     let asks = "resources: {limits: {example.com/gpu: 1}}";
     cluster.apply(&pod("one", asks));
-    cluster.ready("one");
+    cluster.wait_ready("one");
     cluster.apply(&pod("two", asks));
     let why = cluster.ctl(&["why", "pod/two"]).stdout;
     assert!(
         why.contains("lack example.com/gpu (need 1, most free 0)"),
         "{why}"
     );
-    cluster.ok(&["delete", "pod/one"]);
-    cluster.ready("two");
+    cluster.ctl_ok(&["delete", "pod/one"]);
+    cluster.wait_ready("two");
 }

@@ -26,8 +26,8 @@ fn runtime() -> tokio::runtime::Runtime {
         .expect("a runtime")
 }
 
-fn fill(cluster: &Cluster) {
-    let access = Access::of(cluster);
+fn create_config_maps(cluster: &Cluster) {
+    let access = Access::for_admin(cluster);
     runtime().block_on(async {
         let mut api = ApiClient::new(access.channel(0).expect("a channel"));
         for batch in 0..OBJECTS / BATCH {
@@ -42,7 +42,7 @@ fn fill(cluster: &Cluster) {
 }
 
 /// Returns the number of objects in a member's own state, or `None` if it does not respond.
-fn count(access: &Access, member: usize) -> Option<usize> {
+fn count_on_member(access: &Access, member: usize) -> Option<usize> {
     runtime().block_on(async {
         let mut api = ApiClient::new(access.channel(member).ok()?);
         let (mut count, mut next) = (0, String::new());
@@ -68,11 +68,11 @@ fn count(access: &Access, member: usize) -> Option<usize> {
 
 /// Waits until every member has this many objects.
 #[track_caller]
-fn all_have(cluster: &Cluster, wanted: usize) {
-    let access = Access::of(cluster);
+fn wait_for_count_on_all_members(cluster: &Cluster, wanted: usize) {
+    let access = Access::for_admin(cluster);
     for member in 0..access.endpoints.len() {
         wait_for("each member to have the restored objects", MINUTE, || {
-            (count(&access, member)? == wanted).then_some(())
+            (count_on_member(&access, member)? == wanted).then_some(())
         });
     }
 }
@@ -98,7 +98,7 @@ fn log_bytes(cluster: &Cluster, controller: &str) -> u64 {
 }
 
 /// Starts a restore, and waits until a large part of it is in the leader's log.
-fn begun(cluster: &Cluster, words: &[&str], leader: &str) -> Child {
+fn start_restore(cluster: &Cluster, words: &[&str], leader: &str) -> Child {
     let before = log_bytes(cluster, leader);
     let mut restore = cluster
         .command(words)
@@ -115,26 +115,23 @@ fn begun(cluster: &Cluster, words: &[&str], leader: &str) -> Child {
 }
 
 #[test]
-fn a_restore_that_is_interrupted_brings_back_all_or_nothing() {
-    if !can_run(
-        "a_restore_that_is_interrupted_brings_back_all_or_nothing",
-        &["ip", "nft"],
-    ) {
+fn interrupted_restore_is_atomic() {
+    if !can_run("interrupted_restore_is_atomic", &["ip", "nft"]) {
         return;
     }
     let directory = tempfile::tempdir().expect("a directory");
     let (file, key) = (directory.path().join("backup"), directory.path().join("key"));
     let (file, key) = (file.display().to_string(), key.display().to_string());
     let old = Cluster::up_with(1, 1, &[]);
-    fill(&old);
-    old.ok(&["cluster", "backup", &file, "--new-key-file", &key]);
+    create_config_maps(&old);
+    old.ctl_ok(&["cluster", "backup", &file, "--new-key-file", &key]);
     drop(old);
 
     let new = Cluster::up_with(3, 1, &[]);
     let words = ["cluster", "restore", &file, "--key-file", &key];
     for fault in ["ctl", "leader", "follower"] {
         let leader = new.leader();
-        let mut restore = begun(&new, &words, &leader);
+        let mut restore = start_restore(&new, &words, &leader);
         match fault {
             "ctl" => {
                 // `ctl` runs under `timeout`, which forwards the signal.
@@ -154,7 +151,7 @@ fn a_restore_that_is_interrupted_brings_back_all_or_nothing() {
         // This linearizable read is ordered after the outcome of the restore.
         let there = new.list("configmaps", "").len();
         let expected = if done || there > 0 { OBJECTS } else { 0 };
-        all_have(&new, expected);
+        wait_for_count_on_all_members(&new, expected);
         assert!(
             done || fault != "follower",
             "the restore failed although a quorum was available"
@@ -163,5 +160,5 @@ fn a_restore_that_is_interrupted_brings_back_all_or_nothing() {
             break;
         }
     }
-    all_have(&new, OBJECTS);
+    wait_for_count_on_all_members(&new, OBJECTS);
 }

@@ -8,9 +8,9 @@ use serde_json::Value;
 use tests::{Cluster, can_run, wait_for};
 
 /// Longer than the leader needs on a busy machine.
-const LIMIT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-const RIGHTS: &str = "\
+const RBAC_MANIFEST: &str = "\
 apiVersion: v1
 kind: Namespace
 metadata: {name: shop}
@@ -41,16 +41,16 @@ fn audit_log(cluster: &Cluster, controller: &str) -> PathBuf {
 }
 
 #[test]
-fn a_user_does_in_a_namespace_what_a_role_allows_and_all_of_it_is_noted() {
+fn role_binding_limits_a_user_and_every_request_is_audited() {
     if !can_run(
-        "a_user_does_in_a_namespace_what_a_role_allows_and_all_of_it_is_noted",
+        "role_binding_limits_a_user_and_every_request_is_audited",
         &["ip", "nft"],
     ) {
         return;
     }
     let cluster = Cluster::up_with(1, 1, &[]);
-    cluster.apply(RIGHTS);
-    cluster.ok(&["auth", "issue", "ann", "--group", "devs", "--ttl", "1h"]);
+    cluster.apply(RBAC_MANIFEST);
+    cluster.ctl_ok(&["auth", "issue", "ann", "--group", "devs", "--ttl", "1h"]);
     let again = cluster.ctl(&["auth", "issue", "ann"]);
     assert_eq!(again.code, 1, "a configuration was overwritten");
     let ann = |words: &[&str]| cluster.ctl_as("ann.yaml", words);
@@ -64,7 +64,7 @@ fn a_user_does_in_a_namespace_what_a_role_allows_and_all_of_it_is_noted() {
     );
     // The binding refers to a default role, which the leader creates shortly after the start.
     let can = |words: &[&str]| ann(&[&["auth", "can-i"], words].concat());
-    wait_for("the role edit to take effect", LIMIT, || {
+    wait_for("the role edit to take effect", TIMEOUT, || {
         (can(&["create", "secrets", "-n", "shop"]).code == 0).then_some(())
     });
     for (code, words) in [
@@ -88,11 +88,11 @@ fn a_user_does_in_a_namespace_what_a_role_allows_and_all_of_it_is_noted() {
         "--as-group",
         "devs",
     ];
-    assert!(cluster.ok(&as_ann).starts_with("yes"));
+    assert!(cluster.ctl_ok(&as_ann).starts_with("yes"));
 
-    let secret = cluster.manifest("secret.yaml", SECRET).display().to_string();
-    let made = ann(&["apply", "-n", "shop", "-f", &secret]);
-    assert_eq!(made.code, 0, "{}", made.stderr);
+    let secret = cluster.write_file("secret.yaml", SECRET).display().to_string();
+    let created = ann(&["apply", "-n", "shop", "-f", &secret]);
+    assert_eq!(created.code, 0, "{}", created.stderr);
     let refused = ann(&["apply", "-f", &secret]);
     assert_eq!(refused.code, 1);
     assert!(
@@ -102,7 +102,10 @@ fn a_user_does_in_a_namespace_what_a_role_allows_and_all_of_it_is_noted() {
         "{}",
         refused.stderr
     );
-    let rights = cluster.manifest("rights.yaml", RIGHTS).display().to_string();
+    let rights = cluster
+        .write_file("rights.yaml", RBAC_MANIFEST)
+        .display()
+        .to_string();
     assert_eq!(
         ann(&["apply", "-f", &rights]).code,
         1,
@@ -111,7 +114,7 @@ fn a_user_does_in_a_namespace_what_a_role_allows_and_all_of_it_is_noted() {
     assert_eq!(ann(&["get", "nodes"]).code, 1);
 
     let log = audit_log(&cluster, "controller-1");
-    let lines = wait_for("the denials in the audit log", LIMIT, || {
+    let lines = wait_for("the denials in the audit log", TIMEOUT, || {
         let text = fs::read_to_string(&log).ok()?;
         let lines: Vec<Value> = text
             .lines()

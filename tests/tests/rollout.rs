@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde_json::Value;
-use tests::cluster::{is_ready, text};
+use tests::cluster::{is_ready, string_at};
 use tests::{Cluster, can_run, wait_for};
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -17,36 +17,37 @@ fn manifest(greeting: &str) -> String {
 
 fn template_hashes(pods: &[Value]) -> BTreeSet<String> {
     pods.iter()
-        .map(|pod| text(pod, "/metadata/labels/pod-template-hash"))
+        .map(|pod| string_at(pod, "/metadata/labels/pod-template-hash"))
         .collect()
 }
 
 #[test]
-fn a_rollout_replaces_pods_and_undo_brings_them_back() {
+fn rollout_replaces_pods_and_undo_restores_the_old_revision() {
     if !can_run(
-        "a_rollout_replaces_pods_and_undo_brings_them_back",
+        "rollout_replaces_pods_and_undo_restores_the_old_revision",
         &["ip", "nft"],
     ) {
         return;
     }
     let cluster = Cluster::up(1, 1);
     cluster.apply(&manifest("One"));
-    let first = template_hashes(&cluster.all_ready("app=hello", 2, MINUTE));
+    let first = template_hashes(&cluster.wait_all_ready("app=hello", 2, MINUTE));
     cluster.apply(&manifest("Two"));
-    cluster.ok(&["rollout", "status", "deployment/hello", "--timeout", "60s"]);
-    let second = template_hashes(&cluster.all_ready("app=hello", 2, MINUTE));
+    cluster.ctl_ok(&["rollout", "status", "deployment/hello", "--timeout", "60s"]);
+    let second = template_hashes(&cluster.wait_all_ready("app=hello", 2, MINUTE));
     assert!(first.is_disjoint(&second), "{first:?} {second:?}");
     // A workload in place of a pod selects one of its pods.
-    let name = cluster.ok(&["exec", "deploy/hello", "--", "hostname"]);
+    let name = cluster.ctl_ok(&["exec", "deploy/hello", "--", "hostname"]);
     let pods = cluster.list("pods", "app=hello");
     assert!(
-        pods.iter().any(|pod| text(pod, "/metadata/name") == name.trim()),
+        pods.iter()
+            .any(|pod| string_at(pod, "/metadata/name") == name.trim()),
         "{name}"
     );
-    cluster.ok(&["logs", "deployment/hello"]);
-    let history = cluster.ok(&["rollout", "history", "deployment/hello"]);
+    cluster.ctl_ok(&["logs", "deployment/hello"]);
+    let history = cluster.ctl_ok(&["rollout", "history", "deployment/hello"]);
     assert!(history.contains('1') && history.contains('2'), "{history}");
-    cluster.ok(&["rollout", "undo", "deployment/hello"]);
+    cluster.ctl_ok(&["rollout", "undo", "deployment/hello"]);
     wait_for("the first revision again", MINUTE, || {
         let pods = cluster.list("pods", "app=hello");
         let back = pods.len() == 2 && pods.iter().all(is_ready) && template_hashes(&pods) == first;
@@ -64,7 +65,7 @@ fn a_rollout_that_cannot_start_leaves_the_old_pods_serving() {
     }
     let cluster = Cluster::up(1, 1);
     cluster.apply(&manifest("One"));
-    cluster.all_ready("app=hello", 2, MINUTE);
+    cluster.wait_all_ready("app=hello", 2, MINUTE);
     cluster.apply(&manifest("One").replace("hello:1", "127.0.0.1:1/absent:1"));
     wait_for("a pod of the broken revision", MINUTE, || {
         (cluster.list("pods", "app=hello").len() > 2).then_some(())
@@ -87,30 +88,30 @@ fn scale_goes_up_and_down() {
     }
     let cluster = Cluster::up(1, 2);
     cluster.apply(&manifest("Hello from"));
-    cluster.all_ready("app=hello", 2, MINUTE);
-    cluster.ok(&["scale", "deployment/hello", "--replicas", "6"]);
-    let pods = cluster.all_ready("app=hello", 6, MINUTE);
-    let nodes: BTreeSet<String> = pods.iter().map(|pod| text(pod, "/spec/nodeName")).collect();
+    cluster.wait_all_ready("app=hello", 2, MINUTE);
+    cluster.ctl_ok(&["scale", "deployment/hello", "--replicas", "6"]);
+    let pods = cluster.wait_all_ready("app=hello", 6, MINUTE);
+    let nodes: BTreeSet<String> = pods.iter().map(|pod| string_at(pod, "/spec/nodeName")).collect();
     assert_eq!(nodes.len(), 2);
-    cluster.ok(&["scale", "deployment/hello", "--replicas", "0"]);
+    cluster.ctl_ok(&["scale", "deployment/hello", "--replicas", "0"]);
     wait_for("no pods", MINUTE, || {
         cluster.list("pods", "app=hello").is_empty().then_some(())
     });
-    cluster.ok(&["scale", "deployment/hello", "--replicas", "1"]);
-    cluster.all_ready("app=hello", 1, MINUTE);
+    cluster.ctl_ok(&["scale", "deployment/hello", "--replicas", "1"]);
+    cluster.wait_all_ready("app=hello", 1, MINUTE);
 }
 
 #[test]
-fn a_node_is_drained_as_budgets_let_its_pods_go() {
-    if !can_run("a_node_is_drained_as_budgets_let_its_pods_go", &["ip", "nft"]) {
+fn drain_respects_pod_disruption_budgets() {
+    if !can_run("drain_respects_pod_disruption_budgets", &["ip", "nft"]) {
         return;
     }
     let cluster = Cluster::up(1, 2);
     cluster.apply(&manifest("Hello from"));
-    cluster.ok(&["scale", "deployment/hello", "--replicas", "4"]);
-    cluster.all_ready("app=hello", 4, MINUTE);
+    cluster.ctl_ok(&["scale", "deployment/hello", "--replicas", "4"]);
+    cluster.wait_all_ready("app=hello", 4, MINUTE);
     let budget = ["create", "pdb", "hello", "--selector", "app=hello"];
-    cluster.ok(&[&budget[..], &["--min-available", "4"]].concat());
+    cluster.ctl_ok(&[&budget[..], &["--min-available", "4"]].concat());
     let refused = cluster.ctl(&["drain", "node-1"]);
     assert_eq!(refused.code, 1, "{}{}", refused.stdout, refused.stderr);
     assert!(
@@ -123,8 +124,8 @@ fn a_node_is_drained_as_budgets_let_its_pods_go() {
         4,
         "no pod may be evicted"
     );
-    cluster.ok(&["delete", "pdb/hello"]);
-    cluster.ok(&[&budget[..], &["--max-unavailable", "1"]].concat());
+    cluster.ctl_ok(&["delete", "pdb/hello"]);
+    cluster.ctl_ok(&[&budget[..], &["--max-unavailable", "1"]].concat());
     let drained = cluster.ctl(&["drain", "node-1"]);
     assert_eq!(drained.code, 0, "{}{}", drained.stdout, drained.stderr);
     assert!(
@@ -137,15 +138,15 @@ fn a_node_is_drained_as_budgets_let_its_pods_go() {
         let moved = pods.len() == 4
             && pods
                 .iter()
-                .all(|pod| is_ready(pod) && text(pod, "/spec/nodeName") == "node-2");
+                .all(|pod| is_ready(pod) && string_at(pod, "/spec/nodeName") == "node-2");
         moved.then_some(())
     });
-    cluster.ok(&["uncordon", "node-1"]);
+    cluster.ctl_ok(&["uncordon", "node-1"]);
 }
 
 #[test]
-fn what_fits_nowhere_says_why() {
-    if !can_run("what_fits_nowhere_says_why", &["ip", "nft"]) {
+fn unschedulable_pod_reports_the_reason() {
+    if !can_run("unschedulable_pod_reports_the_reason", &["ip", "nft"]) {
         return;
     }
     let cluster = Cluster::up(1, 1);
@@ -155,8 +156,8 @@ fn what_fits_nowhere_says_why() {
     );
     wait_for("the reason", MINUTE, || {
         let why = cluster.ctl(&["why", "pod/huge"]);
-        let said = format!("{}{}", why.stdout, why.stderr);
-        said.contains("memory").then_some(())
+        let output = format!("{}{}", why.stdout, why.stderr);
+        output.contains("memory").then_some(())
     });
-    assert_eq!(text(&cluster.get("pod/huge"), "/status/phase"), "Pending");
+    assert_eq!(string_at(&cluster.get("pod/huge"), "/status/phase"), "Pending");
 }

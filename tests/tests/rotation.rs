@@ -8,13 +8,13 @@ use std::thread;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use tests::cluster::text;
+use tests::cluster::string_at;
 use tests::{Cluster, can_run, machine, wait_for};
 
 /// Nodes renew within 30 seconds of the request. The rest is a margin for a busy machine.
-const LIMIT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
-const CALM: &str = "\
+const IDLE_DEPLOYMENT: &str = "\
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: calm}
@@ -29,12 +29,12 @@ spec:
       - {name: main, image: 'hello:1', command: [sleep, '3600']}
 ";
 
-fn map(number: usize) -> String {
+fn config_map(number: usize) -> String {
     format!("apiVersion: v1\nkind: ConfigMap\nmetadata: {{name: written}}\ndata: {{number: '{number}'}}\n")
 }
 
 /// Returns the value of a flag in a controller's command line.
-fn argument(cluster: &Cluster, controller: &str, word: &str) -> PathBuf {
+fn flag_value(cluster: &Cluster, controller: &str, word: &str) -> PathBuf {
     let command = cluster.process(controller).command;
     let place = command.iter().position(|known| known == word);
     PathBuf::from(&command[place.expect("the argument") + 1])
@@ -53,14 +53,14 @@ fn issue_admin(cluster: &Cluster, config: &Path, data: &Path, output: &str) {
     assert!(status.success(), "issue-admin: {status}");
 }
 
-fn context(file: &Path) -> Value {
+fn read_context(file: &Path) -> Value {
     let text = fs::read_to_string(file).expect("a configuration");
     let config: Value = serde_saphyr::from_str(&text).expect("YAML");
     config["contexts"][0].clone()
 }
 
 /// Writes a configuration with one context, after overriding some of its fields.
-fn configured(cluster: &Cluster, name: &str, mut context: Value, fields: &[(&str, &Value)]) -> PathBuf {
+fn write_config(cluster: &Cluster, name: &str, mut context: Value, fields: &[(&str, &Value)]) -> PathBuf {
     for (field, value) in fields {
         context[*field] = (*value).clone();
     }
@@ -71,7 +71,7 @@ fn configured(cluster: &Cluster, name: &str, mut context: Value, fields: &[(&str
 }
 
 /// Starts `ctl get configmaps -w` with its output in a file.
-fn watch(cluster: &Cluster, config: &str, file: &str) -> Child {
+fn start_watch(cluster: &Cluster, config: &str, file: &str) -> Child {
     let shown = File::create(cluster.directory().join(file)).expect("a file");
     cluster
         .command(&["get", "configmaps", "-w", "-o", "yaml"])
@@ -82,11 +82,11 @@ fn watch(cluster: &Cluster, config: &str, file: &str) -> Child {
 }
 
 /// Waits until the watch shows the current value or a later one. A new watch starts with a list, so it can skip values.
-fn sees(cluster: &Cluster, watching: &mut Child, file: &str) {
-    let latest: u64 = text(&cluster.get("configmap/written"), "/data/number")
+fn wait_for_watch_event(cluster: &Cluster, watching: &mut Child, file: &str) {
+    let latest: u64 = string_at(&cluster.get("configmap/written"), "/data/number")
         .parse()
         .expect("a number");
-    wait_for("the watch to deliver the latest value", LIMIT, || {
+    wait_for("the watch to deliver the latest value", TIMEOUT, || {
         let ended = watching.try_wait().expect("ctl");
         assert!(ended.is_none(), "the watch has ended: {ended:?}");
         let shown = fs::read_to_string(cluster.directory().join(file)).expect("a file");
@@ -96,30 +96,34 @@ fn sees(cluster: &Cluster, watching: &mut Child, file: &str) {
     });
 }
 
-fn containers(cluster: &Cluster) -> Vec<i32> {
+fn sorted_container_pids(cluster: &Cluster) -> Vec<i32> {
     let pods = cluster.list("pods", "app=calm");
-    let mut pids: Vec<i32> = pods.iter().flat_map(|pod| cluster.first_processes(pod)).collect();
+    let mut pids: Vec<i32> = pods.iter().flat_map(|pod| cluster.container_pids(pod)).collect();
     pids.sort_unstable();
     pids
 }
 
 #[test]
-fn a_change_of_the_ca_stops_nothing_and_its_end_shuts_the_old_one_out() {
-    let name = "a_change_of_the_ca_stops_nothing_and_its_end_shuts_the_old_one_out";
+fn ca_rotation_has_no_downtime_and_revokes_the_old_ca() {
+    let name = "ca_rotation_has_no_downtime_and_revokes_the_old_ca";
     if !can_run(name, &["ip", "nft"]) {
         return;
     }
     let cluster = Cluster::up(3, 2);
-    cluster.apply(CALM);
-    cluster.all_ready("app=calm", 4, LIMIT);
-    let before = containers(&cluster);
+    cluster.apply(IDLE_DEPLOYMENT);
+    cluster.wait_all_ready("app=calm", 4, TIMEOUT);
+    let before = sorted_container_pids(&cluster);
     assert_eq!(before.len(), 4);
-    let (written, done) = (cluster.manifest("written.yaml", &map(0)), AtomicBool::new(false));
-    cluster.ok(&["apply", "-f", &written.display().to_string()]);
-    let token = cluster.ok(&["token", "create", "--uses", "2"]);
+    let (written, done) = (
+        cluster.write_file("written.yaml", &config_map(0)),
+        AtomicBool::new(false),
+    );
+    cluster.ctl_ok(&["apply", "-f", &written.display().to_string()]);
+    let token = cluster.ctl_ok(&["token", "create", "--uses", "2"]);
 
     // An attacker has copies of the CA's key and of an administrator's key.
-    let [config, data] = ["--config-dir", "--data-dir"].map(|word| argument(&cluster, "controller-1", word));
+    let [config, data] =
+        ["--config-dir", "--data-dir"].map(|word| flag_value(&cluster, "controller-1", word));
     let stolen = cluster.directory().join("stolen");
     fs::create_dir(&stolen).expect("a directory");
     for file in [
@@ -133,44 +137,44 @@ fn a_change_of_the_ca_stops_nothing_and_its_end_shuts_the_old_one_out() {
     fs::copy(&own, cluster.directory().join("old.yaml")).expect("a copy");
 
     thread::scope(|scope| {
-        let end = Ending(&done);
+        let end = StopOnDrop(&done);
         let writer = scope.spawn(|| {
             let mut count = 0;
             while !done.load(Ordering::Relaxed) {
                 count += 1;
-                let path = cluster.manifest("written.yaml", &map(count));
+                let path = cluster.write_file("written.yaml", &config_map(count));
                 let written = cluster.ctl(&["apply", "-f", &path.display().to_string()]);
                 assert_eq!(written.code, 0, "write {count}: {}", written.stderr);
             }
             count
         });
-        change(&cluster, &token, &stolen);
+        rotate_ca(&cluster, &token, &stolen);
         assert!(!writer.is_finished(), "the writer has exited");
         drop(end);
         let count = writer.join().expect("every write succeeds");
         println!("{count} writes");
     });
-    assert_eq!(containers(&cluster), before, "containers restarted");
+    assert_eq!(sorted_container_pids(&cluster), before, "containers restarted");
     for pod in cluster.list("pods", "app=calm") {
-        let name = text(&pod, "/metadata/name");
-        cluster.ok(&["exec", &name, "--", "true"]); // proves that its agent has a session
+        let name = string_at(&pod, "/metadata/name");
+        cluster.ctl_ok(&["exec", &name, "--", "true"]); // proves that its agent has a session
     }
     issue_admin(&cluster, &config, &data, "again.yaml");
     assert_eq!(cluster.ctl_as("again.yaml", &["get", "nodes"]).code, 0);
 }
 
 /// Stops the writer on drop, also after a panic.
-struct Ending<'a>(&'a AtomicBool);
+struct StopOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for Ending<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
-fn change(cluster: &Cluster, token: &str, stolen: &Path) {
-    let mut watching = watch(cluster, "old.yaml", "old.watch");
-    sees(cluster, &mut watching, "old.watch");
+fn rotate_ca(cluster: &Cluster, token: &str, stolen: &Path) {
+    let mut watching = start_watch(cluster, "old.yaml", "old.watch");
+    wait_for_watch_event(cluster, &mut watching, "old.watch");
 
     // The rotation waits for a controller that is down, and names it.
     let leader = cluster.leader();
@@ -184,18 +188,18 @@ fn change(cluster: &Cluster, token: &str, stolen: &Path) {
     assert_eq!(waits.code, 4, "{}{}", waits.stdout, waits.stderr);
     assert!(waits.stderr.contains(away), "{}", waits.stderr);
     cluster.bring_up();
-    cluster.ok(&["auth", "rotate-ca"]);
-    sees(cluster, &mut watching, "old.watch");
+    cluster.ctl_ok(&["auth", "rotate-ca"]);
+    wait_for_watch_event(cluster, &mut watching, "old.watch");
 
     // A controller that has received the new key may be down for the remaining steps.
     cluster.kill(other);
     let refused = cluster.ctl(&["auth", "rotate-ca", "--finish"]);
     assert!(refused.stderr.contains("ctl auth renew"), "{}", refused.stderr);
-    cluster.ok(&["auth", "renew"]);
+    cluster.ctl_ok(&["auth", "renew"]);
     let joined = cluster.join("by-old-token", token.trim());
     assert_eq!(joined.code, 0, "{}", joined.stderr);
-    let mut renewed = watch(cluster, "config.yaml", "new.watch");
-    wait_for("certificates of all nodes", LIMIT, || {
+    let mut renewed = start_watch(cluster, "config.yaml", "new.watch");
+    wait_for("certificates of all nodes", TIMEOUT, || {
         let finished = cluster.ctl(&["auth", "rotate-ca", "--finish"]);
         assert!(
             finished.code == 0 || finished.stderr.contains("node-"),
@@ -205,26 +209,26 @@ fn change(cluster: &Cluster, token: &str, stolen: &Path) {
         (finished.code == 0).then_some(())
     });
 
-    let ended = wait_for("the end of the old certificate's watch", LIMIT, || {
+    let ended = wait_for("the end of the old certificate's watch", TIMEOUT, || {
         watching.try_wait().expect("ctl")
     });
     assert!(!ended.success());
-    sees(cluster, &mut renewed, "new.watch");
+    wait_for_watch_event(cluster, &mut renewed, "new.watch");
     cluster.bring_up();
-    let own = context(&cluster.directory().join("config.yaml"));
+    let own = read_context(&cluster.directory().join("config.yaml"));
     issue_admin(cluster, stolen, stolen, "thief.yaml");
-    let forged = context(&cluster.directory().join("thief.yaml"));
+    let forged = read_context(&cluster.directory().join("thief.yaml"));
     for endpoint in own["endpoints"].as_array().expect("endpoints") {
         let at = json!([endpoint]);
-        let mine = configured(cluster, "mine.yaml", own.clone(), &[("endpoints", &at)]);
-        wait_for("each controller", LIMIT, || {
+        let mine = write_config(cluster, "mine.yaml", own.clone(), &[("endpoints", &at)]);
+        wait_for("each controller", TIMEOUT, || {
             (cluster.ctl_as(&mine, &["get", "nodes"]).code == 0).then_some(())
         });
         // The client trusts the new CA, which is public, so the rejection comes from the controller.
         let theirs = [("endpoints", &at), ("ca", &own["ca"])];
-        let old = context(&cluster.directory().join("old.yaml"));
+        let old = read_context(&cluster.directory().join("old.yaml"));
         for (what, stolen) in [("the old certificate", &old), ("a forged one", &forged)] {
-            let theirs = configured(cluster, "theirs.yaml", stolen.clone(), &theirs);
+            let theirs = write_config(cluster, "theirs.yaml", stolen.clone(), &theirs);
             let refused = cluster.ctl_as(&theirs, &["get", "nodes"]);
             assert_ne!(refused.code, 0, "{what} is accepted: {}", refused.stdout);
             assert!(refused.stderr.contains("CA"), "{what}: {}", refused.stderr);

@@ -56,7 +56,7 @@ spec:
 "#;
 
 /// Collects the files below a directory, on the same file system, that contain one of the strings.
-fn containing(directory: &Path, words: &[&str], found: &mut Vec<String>) {
+fn find_files_containing(directory: &Path, words: &[&str], found: &mut Vec<String>) {
     let device = |path: &Path| fs::symlink_metadata(path).map(|meta| meta.dev());
     let Ok(own) = device(directory) else { return };
     for entry in fs::read_dir(directory).expect("a directory").flatten() {
@@ -66,7 +66,7 @@ fn containing(directory: &Path, words: &[&str], found: &mut Vec<String>) {
             continue;
         };
         if meta.is_dir() && device(&path).is_ok_and(|device| device == own) {
-            containing(&path, words, found);
+            find_files_containing(&path, words, found);
         } else if meta.is_file() {
             let bytes = fs::read(&path).unwrap_or_default();
             let has = |word: &&&str| bytes.windows(word.len()).any(|window| window == word.as_bytes());
@@ -92,15 +92,15 @@ fn a_secret_reaches_its_containers_and_no_disk() {
         "the pod to report the missing Secret",
         Duration::from_secs(60),
         || {
-            let why = cluster.ok(&["why", "pod/reader"]);
+            let why = cluster.ctl_ok(&["why", "pod/reader"]);
             why.contains("secret \"login\" not found").then_some(why)
         },
     );
     assert!(why.contains("login"), "{why}");
     cluster.apply(&manifest(first));
-    cluster.ready("reader");
+    cluster.wait_ready("reader");
     let inside = |script: &str| {
-        let output = cluster.ok(&["exec", "reader", "--", "sh", "-c", script]);
+        let output = cluster.ctl_ok(&["exec", "reader", "--", "sh", "-c", script]);
         output.trim().to_owned()
     };
     assert_eq!(inside("echo $PASSWORD $LOGIN_user"), format!("{first} {other}"));
@@ -118,7 +118,7 @@ fn a_secret_reaches_its_containers_and_no_disk() {
     // Running containers keep their Secrets across an agent restart.
     cluster.kill("node-1");
     cluster.bring_up();
-    cluster.ready("reader");
+    cluster.wait_ready("reader");
     cluster.apply(&manifest(later));
     wait_for("the new value in the volume", Duration::from_secs(90), || {
         // exec fails until the agent has a session again.
@@ -138,7 +138,7 @@ fn a_secret_reaches_its_containers_and_no_disk() {
     assert!(rotated.status.success(), "{rotated:?}");
     cluster.kill("controller-1");
     cluster.bring_up();
-    let shown = cluster.ok(&["get", "secret/login", "-o", "yaml"]);
+    let shown = cluster.ctl_ok(&["get", "secret/login", "-o", "yaml"]);
     assert!(
         shown.contains("user: eHE3LW90aGVyLXhxNw==") && !shown.contains("stringData"),
         "{shown}"
@@ -148,7 +148,7 @@ fn a_secret_reaches_its_containers_and_no_disk() {
         ["describe", "secret/login"],
         ["describe", "pod/reader"],
     ] {
-        let shown = cluster.ok(&words);
+        let shown = cluster.ctl_ok(&words);
         let told = VALUES
             .iter()
             .chain(&ENCODED)
@@ -159,22 +159,22 @@ fn a_secret_reaches_its_containers_and_no_disk() {
     for top in ["/var/lib", "/var/log"] {
         let directory = Path::new(top).join("bulkhead").join(&cluster.name);
         assert!(directory.is_dir(), "{}", directory.display());
-        containing(&directory, &[&VALUES[..], &ENCODED[..]].concat(), &mut found);
+        find_files_containing(&directory, &[&VALUES[..], &ENCODED[..]].concat(), &mut found);
     }
     assert_eq!(found, Vec::<String>::new());
 }
 
 #[test]
-fn what_a_secret_may_not_be_is_refused_without_its_values() {
+fn invalid_secret_is_rejected_without_printing_its_values() {
     if !can_run(
-        "what_a_secret_may_not_be_is_refused_without_its_values",
+        "invalid_secret_is_rejected_without_printing_its_values",
         &["ip", "nft"],
     ) {
         return;
     }
     let cluster = Cluster::up_with(1, 1, &[]);
     let refused = |text: &str, told: &str| {
-        let path = cluster.manifest("secret.yaml", text);
+        let path = cluster.write_file("secret.yaml", text);
         let output = cluster.ctl(&["apply", "-f", &path.display().to_string()]);
         assert_eq!(output.code, 1, "{}{}", output.stdout, output.stderr);
         assert!(output.stderr.contains(told), "{}", output.stderr);
@@ -195,5 +195,5 @@ fn what_a_secret_may_not_be_is_refused_without_its_values() {
         &format!("{plain}immutable: true\ntype: mine\n"),
         "type: cannot change",
     );
-    cluster.ok(&["delete", "secret/login"]);
+    cluster.ctl_ok(&["delete", "secret/login"]);
 }

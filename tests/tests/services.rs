@@ -6,16 +6,16 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use tests::cluster::{run, text};
+use tests::cluster::{run, string_at};
 use tests::{Cluster, ImageRoot, can_run, kernel, machine, wait_for};
 
 /// The response of the shop's front end when it has reached its backends.
-const PAGE: &str = "apples: 12\npears: 7";
+const SHOP_PAGE: &str = "apples: 12\npears: 7";
 
 #[test]
-fn a_shop_of_three_deployments_finds_its_parts_by_name() {
+fn services_are_reachable_by_dns_name_and_cluster_ip() {
     if !can_run(
-        "a_shop_of_three_deployments_finds_its_parts_by_name",
+        "services_are_reachable_by_dns_name_and_cluster_ip",
         &["ip", "nft"],
     ) {
         return;
@@ -23,25 +23,25 @@ fn a_shop_of_three_deployments_finds_its_parts_by_name() {
     let cluster = Cluster::up(3, 3);
     cluster.apply_example("shop.yaml");
     for part in ["front", "catalog", "stock"] {
-        cluster.all_ready(&format!("app={part}"), 2, Duration::from_secs(60));
+        cluster.wait_all_ready(&format!("app={part}"), 2, Duration::from_secs(60));
     }
     let fronts = cluster.list("pods", "app=front");
-    let address = text(&cluster.get("service/front"), "/spec/clusterIP");
+    let address = string_at(&cluster.get("service/front"), "/spec/clusterIP");
     // Use the short name, the fully qualified name and the cluster IP.
     for place in ["front", "front.default.svc.cluster.local", &address] {
         for pod in &fronts {
-            let name = text(pod, "/metadata/name");
+            let name = string_at(pod, "/metadata/name");
             let script = format!("timeout 10 wget -q -O - http://{place}/");
-            let page = cluster.ok(&["exec", &name, "--", "sh", "-c", &script]);
-            assert_eq!(page.trim(), PAGE, "http://{place}/ as {name} sees it");
+            let page = cluster.ctl_ok(&["exec", &name, "--", "sh", "-c", &script]);
+            assert_eq!(page.trim(), SHOP_PAGE, "http://{place}/ as {name} sees it");
         }
     }
     // Service addresses are also available as environment variables.
-    let name = text(&fronts[0], "/metadata/name");
+    let name = string_at(&fronts[0], "/metadata/name");
     let script = "echo $FRONT_SERVICE_HOST $KUBERNETES_SERVICE_PORT";
-    let places = cluster.ok(&["exec", &name, "--", "sh", "-c", script]);
+    let places = cluster.ctl_ok(&["exec", &name, "--", "sh", "-c", script]);
     assert_eq!(places, format!("{address} 443\n"));
-    let table = cluster.ok(&["get", "services"]);
+    let table = cluster.ctl_ok(&["get", "services"]);
     let row = table.lines().find(|line| line.starts_with("front"));
     let row: Vec<&str> = row.unwrap_or_default().split_whitespace().collect();
     assert_eq!(
@@ -51,15 +51,15 @@ fn a_shop_of_three_deployments_finds_its_parts_by_name() {
     );
 
     // `ctl why` reports a Service without endpoints.
-    cluster.ok(&["scale", "deployment/stock", "--replicas", "0"]);
+    cluster.ctl_ok(&["scale", "deployment/stock", "--replicas", "0"]);
     wait_for("a reason", Duration::from_secs(30), || {
-        let why = cluster.ok(&["why", "service/stock"]);
+        let why = cluster.ctl_ok(&["why", "service/stock"]);
         why.contains("no endpoint").then_some(())
     });
 }
 
 /// One web server per node, and three Services without a selector.
-const OUTSIDE: &str = r#"
+const SELECTORLESS_SERVICES: &str = r#"
 apiVersion: apps/v1
 kind: DaemonSet
 metadata: {name: old}
@@ -92,18 +92,18 @@ spec: {clusterIP: None, ports: [{port: 8080}]}
 "#;
 
 #[test]
-fn a_service_that_selects_no_pods_leads_where_people_say() {
+fn service_without_selector_routes_to_manual_endpoints() {
     if !can_run(
-        "a_service_that_selects_no_pods_leads_where_people_say",
+        "service_without_selector_routes_to_manual_endpoints",
         &["ip", "nft"],
     ) {
         return;
     }
     let cluster = Cluster::up(1, 2);
-    cluster.apply(OUTSIDE);
-    cluster.all_ready("app=old", 2, Duration::from_secs(60));
+    cluster.apply(SELECTORLESS_SERVICES);
+    cluster.wait_all_ready("app=old", 2, Duration::from_secs(60));
     let pods = cluster.list("pods", "app=old");
-    let address = text(&pods[0], "/status/podIP");
+    let address = string_at(&pods[0], "/status/podIP");
     let slice = |name: &str, service: &str, port: &str| {
         format!(
             "apiVersion: discovery.k8s.io/v1\nkind: EndpointSlice\nmetadata: {{name: {name}, labels: {{kubernetes.io/service-name: {service}}}}}\n\
@@ -116,9 +116,9 @@ fn a_service_that_selects_no_pods_leads_where_people_say() {
     );
     let slices = slice("a", "sliced", "{name: web, port: 8080}") + &slice("b", "bare", "{port: 8080}");
     cluster.apply(&(slices + &endpoints));
-    let expected = text(&pods[0], "/metadata/name");
+    let expected = string_at(&pods[0], "/metadata/name");
     for pod in &pods {
-        let name = text(pod, "/metadata/name");
+        let name = string_at(pod, "/metadata/name");
         for place in ["sliced", "listed", "bare:8080", "one.bare:8080"] {
             let script = format!("timeout 5 wget -q -O - http://{place}/");
             let page = wait_for(place, Duration::from_secs(20), || {
@@ -128,7 +128,7 @@ fn a_service_that_selects_no_pods_leads_where_people_say() {
             assert_eq!(page.trim(), expected, "http://{place}/ as {name} sees it");
         }
     }
-    let table = cluster.ok(&["get", "endpointslices"]);
+    let table = cluster.ctl_ok(&["get", "endpointslices"]);
     let of_listed = table.lines().find(|line| line.starts_with("listed-"));
     assert!(of_listed.is_some_and(|line| line.contains(&address)), "{table}");
 }
@@ -156,7 +156,7 @@ spec:
 "#;
 
 /// Sends `bytes`, half-closes the connection, and returns the response.
-fn talk(port: u16, bytes: &[u8]) -> std::io::Result<Vec<u8>> {
+fn round_trip(port: u16, bytes: &[u8]) -> std::io::Result<Vec<u8>> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
     stream.set_read_timeout(Some(Duration::from_secs(20)))?;
     let mut answer = Vec::new();
@@ -173,17 +173,14 @@ fn talk(port: u16, bytes: &[u8]) -> std::io::Result<Vec<u8>> {
 }
 
 #[test]
-fn ports_of_this_machine_lead_to_a_pod_until_it_is_gone() {
-    if !can_run(
-        "ports_of_this_machine_lead_to_a_pod_until_it_is_gone",
-        &["ip", "nft"],
-    ) {
+fn port_forward_reaches_a_pod_until_it_is_deleted() {
+    if !can_run("port_forward_reaches_a_pod_until_it_is_deleted", &["ip", "nft"]) {
         return;
     }
     // The connections rotate over the controllers, and only one controller has the node's session.
     let cluster = Cluster::up(3, 1);
     cluster.apply(ECHO);
-    cluster.ready("echo");
+    cluster.wait_ready("echo");
     let forward = |words: &[&str]| {
         let mut command = cluster.command(&[&["port-forward", "--address", "127.0.0.1"], words].concat());
         let mut child = command
@@ -205,36 +202,36 @@ fn ports_of_this_machine_lead_to_a_pod_until_it_is_gone() {
     let (child, ports, _lines) = forward(&["service/echo", ":speak", ":70"]);
     let long = vec![b'.'; 4 << 20];
     for port in &ports {
-        let answer = talk(*port, &long).expect("an answer");
+        let answer = round_trip(*port, &long).expect("an answer");
         assert_eq!(answer.len(), long.len() + 4);
         assert!(answer.ends_with(b".end\n"));
     }
-    cluster.ok(&["delete", "pod", "echo"]);
-    drop(talk(ports[0], b"hello"));
+    cluster.ctl_ok(&["delete", "pod", "echo"]);
+    drop(round_trip(ports[0], b"hello"));
     let ended = child.wait_with_output().expect("ctl exits");
-    let said = String::from_utf8_lossy(&ended.stderr);
-    assert!(said.contains("lost connection to pod echo"), "{said}");
+    let output = String::from_utf8_lossy(&ended.stderr);
+    assert!(output.contains("lost connection to pod echo"), "{output}");
 
     cluster.apply(ECHO);
-    cluster.ready("echo");
+    cluster.wait_ready("echo");
     let (mut child, ports, mut lines) = forward(&["pod/echo", ":7001", ":talk"]);
-    let nothing = talk(ports[0], b"hello").unwrap_or_default();
+    let nothing = round_trip(ports[0], b"hello").unwrap_or_default();
     assert!(nothing.is_empty(), "the closed port returned data");
     assert_eq!(
-        talk(ports[1], b"hello ").expect("the other port is still forwarded"),
+        round_trip(ports[1], b"hello ").expect("the other port is still forwarded"),
         b"hello end\n"
     );
     let line = lines.next().expect("a line").expect("text");
     assert_eq!(line, format!("Handling connection for {}", ports[0]));
-    let mut said = BufReader::new(child.stderr.take().expect("a pipe")).lines();
-    let line = said.next().expect("a line").expect("text");
+    let mut output = BufReader::new(child.stderr.take().expect("a pipe")).lines();
+    let line = output.next().expect("a line").expect("text");
     assert!(line.contains("-> 7001") && line.contains("refused"), "{line}");
-    cluster.ok(&["delete", "pod", "echo"]);
-    drop(talk(ports[1], b"hello"));
+    cluster.ctl_ok(&["delete", "pod", "echo"]);
+    drop(round_trip(ports[1], b"hello"));
     assert_eq!(child.wait().expect("ctl exits").code(), Some(1));
 }
 
-const ASKER: &str = "
+const DNS_CLIENT: &str = "
 apiVersion: v1
 kind: Service
 metadata: {name: near}
@@ -256,8 +253,8 @@ spec:
 /// Both libraries query A and AAAA records at once. musl abandons the search list at the first response that is neither an address nor
 /// NXDOMAIN.
 #[test]
-fn programs_of_glibc_and_of_musl_find_short_and_long_names_and_miss_the_others() {
-    let name = "programs_of_glibc_and_of_musl_find_short_and_long_names_and_miss_the_others";
+fn glibc_and_musl_resolve_short_and_qualified_service_names() {
+    let name = "glibc_and_musl_resolve_short_and_qualified_service_names";
     if !can_run(name, &["ip", "nft", "ldd", "gcc", "musl-gcc"]) {
         return;
     }
@@ -278,8 +275,8 @@ fn programs_of_glibc_and_of_musl_find_short_and_long_names_and_miss_the_others()
         image.add_program(&program, &Path::new("/by").join(words[0]));
     }
     image.import(&cluster, "asker:1");
-    cluster.apply(ASKER);
-    cluster.ready("asker");
+    cluster.apply(DNS_CLIENT);
+    cluster.wait_ready("asker");
     for program in ["/by/gcc", "/by/musl-gcc"] {
         for (name, found) in [
             ("near", "10.96.0.21"),
@@ -290,8 +287,8 @@ fn programs_of_glibc_and_of_musl_find_short_and_long_names_and_miss_the_others()
             ("far.kube-public.svc.cluster.local.", "10.96.0.22"),
             ("nobody.default.svc.cluster.local.", "no such name"),
         ] {
-            let said = cluster.ok(&["exec", "asker", "--", program, name]);
-            assert_eq!(said.trim(), found, "{program} {name}");
+            let output = cluster.ctl_ok(&["exec", "asker", "--", program, name]);
+            assert_eq!(output.trim(), found, "{program} {name}");
         }
     }
 }
@@ -319,15 +316,19 @@ fn local_load_balancer_lists_only_nodes_with_a_ready_pod() {
             || {
                 let service = cluster.get("service/local");
                 let listed = service["status"]["loadBalancer"]["ingress"].as_array();
-                let listed: Vec<String> = listed.into_iter().flatten().map(|one| text(one, "/ip")).collect();
+                let listed: Vec<String> = listed
+                    .into_iter()
+                    .flatten()
+                    .map(|one| string_at(one, "/ip"))
+                    .collect();
                 (listed == expected).then_some(())
             },
         );
     };
     cluster.apply(LOCAL_BALANCER);
     cluster.apply(ECHO);
-    wait_until_listed(&[&text(&cluster.ready("echo"), "/status/hostIP")]);
-    cluster.ok(&["delete", "pod", "echo"]);
+    wait_until_listed(&[&string_at(&cluster.wait_ready("echo"), "/status/hostIP")]);
+    cluster.ctl_ok(&["delete", "pod", "echo"]);
     wait_until_listed(&[]);
 }
 
@@ -335,7 +336,7 @@ fn local_load_balancer_lists_only_nodes_with_a_ready_pod() {
 fn dns_processes(cluster: &Cluster, node: &str) -> Vec<i32> {
     let directory = format!("/{}/{node}/", cluster.name);
     let is_dns = |pid: &i32| match kernel::command_line(*pid).as_slice() {
-        [_, verb, path] => verb == "dns" && path.contains(&directory) && kernel::runs(*pid),
+        [_, verb, path] => verb == "dns" && path.contains(&directory) && kernel::is_running(*pid),
         _ => false,
     };
     kernel::processes().into_iter().filter(is_dns).collect()
@@ -383,8 +384,8 @@ fn pods_keep_dns_while_the_agent_is_down_and_one_process_serves_it() {
     }
     let cluster = Cluster::up(1, 1);
     start_upstream(cluster.process("node-1").pid);
-    cluster.apply(&ASKER.replace("asker:1", "hello:1"));
-    let container = cluster.first_processes(&cluster.ready("asker"))[0].to_string();
+    cluster.apply(&DNS_CLIENT.replace("asker:1", "hello:1"));
+    let container = cluster.container_pids(&cluster.wait_ready("asker"))[0].to_string();
     let limit = Duration::from_secs(30);
     // `ctl exec` needs the agent.
     let resolves = |name: &str, address: &str| {

@@ -14,13 +14,13 @@ use std::time::Duration;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
-use tests::cluster::{is_ready, run, text};
-use tests::{Cluster, Output, SetAtEnd, can_run, kernel, machine, wait_for};
+use tests::cluster::{is_ready, run, string_at};
+use tests::{Cluster, Output, SetOnDrop, can_run, kernel, machine, wait_for};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// The workloads that must survive the upgrade: web servers on both nodes, and one with a host port.
-const KEPT: &str = "\
+const WORKLOADS: &str = "\
 apiVersion: v1
 kind: ConfigMap
 metadata: {name: words}
@@ -63,8 +63,8 @@ spec:
     command: [sh, -c, 'hostname > /www/index.html; exec httpd -f -p 80 -h /www']
     ports: [{containerPort: 80, hostPort: 8080}]
 ";
-/// The number of pods with the label `kept`.
-const KEPT_PODS: usize = 5;
+/// The number of pods with the label `restored_data`.
+const WORKLOAD_PODS: usize = 5;
 
 const SERVICE: &str = "\
 apiVersion: v1
@@ -74,13 +74,13 @@ spec: {selector: {app: web}, ports: [{port: 80}]}
 ";
 
 /// An object that needs the newest schema level.
-const NEWEST: &str =
+const NEWEST_LEVEL_OBJECT: &str =
     "{apiVersion: v1, kind: Namespace, metadata: {name: newest}, spec: {finalizers: [example.com/keep]}}";
 
 /// The schema level of `hostAliases`.
 const ALIASES_LEVEL: u64 = 8;
 /// A pod that agents below [`ALIASES_LEVEL`] cannot run.
-const ALIASES: &str = "\
+const HOST_ALIASES_POD: &str = "\
 apiVersion: v1
 kind: Pod
 metadata: {name: aliases}
@@ -91,7 +91,7 @@ spec:
 ";
 
 /// Returns the directory of the last release's programs, or `None` if they have not been built.
-fn released(test: &str) -> Option<PathBuf> {
+fn released_binaries(test: &str) -> Option<PathBuf> {
     let Some(directory) = std::env::var_os("BULKHEAD_RELEASED") else {
         machine::skip(
             test,
@@ -111,7 +111,7 @@ fn agent_level(cluster: &Cluster, node: &str) -> u64 {
 }
 
 /// Returns a directory with the controller and `ctl` of one version and the agent of another.
-fn mixture(controllers: &Path, agents: &Path) -> tempfile::TempDir {
+fn mix_binaries(controllers: &Path, agents: &Path) -> tempfile::TempDir {
     let directory = tempfile::tempdir().expect("a directory");
     for (programs, name) in [
         (controllers, "bulkhead-controller"),
@@ -133,7 +133,7 @@ struct Ctl<'a> {
 
 impl Ctl<'_> {
     fn run(self, words: &[&str]) -> Output {
-        run(&mut self.cluster.command_of(self.programs, words))
+        run(&mut self.cluster.command_from(self.programs, words))
     }
 
     #[track_caller]
@@ -154,7 +154,7 @@ impl Ctl<'_> {
     }
 
     fn try_apply(self, manifest: &str) -> Output {
-        let path = self.cluster.manifest("upgrade.yaml", manifest);
+        let path = self.cluster.write_file("upgrade.yaml", manifest);
         self.run(&["apply", "-f", &path.display().to_string()])
     }
 
@@ -167,9 +167,9 @@ impl Ctl<'_> {
 
     /// Runs the usual commands on a Deployment.
     #[track_caller]
-    fn rolls_out(self, name: &str) {
+    fn check_rollout_commands(self, name: &str) {
         let target = format!("deployment/{name}");
-        let says = |word: &str| {
+        let assert_prints = |word: &str| {
             self.ok(&["rollout", "status", &target, "--timeout", "60s"]);
             let pods = self.json(&["get", "pods", "-l", &format!("app={name}")]);
             let pods = pods["items"]
@@ -177,7 +177,7 @@ impl Ctl<'_> {
                 .expect("a list of pods")
                 .iter()
                 .filter(|pod| is_ready(pod));
-            let pods: Vec<String> = pods.map(|pod| text(pod, "/metadata/name")).collect();
+            let pods: Vec<String> = pods.map(|pod| string_at(pod, "/metadata/name")).collect();
             assert_eq!(pods.len(), 2, "{pods:?}");
             for pod in pods {
                 assert_eq!(self.ok(&["logs", &pod]), format!("{word}\n"));
@@ -189,10 +189,10 @@ impl Ctl<'_> {
         };
         for word in ["first", "second"] {
             self.apply(&deployment(name, word));
-            says(word);
+            assert_prints(word);
         }
         self.ok(&["rollout", "undo", &target]);
-        says("first");
+        assert_prints("first");
         self.ok(&["scale", &target, "--replicas", "1"]);
         self.ok(&["delete", &target]);
     }
@@ -207,14 +207,14 @@ fn deployment(name: &str, word: &str) -> String {
 }
 
 /// Returns the container pids of all kept pods, by pod name.
-fn containers(cluster: &Cluster) -> BTreeMap<String, Vec<i32>> {
+fn pids_by_pod(cluster: &Cluster) -> BTreeMap<String, Vec<i32>> {
     let pods = cluster.list("pods", "kept=yes");
-    let one = |pod: &Value| (text(pod, "/metadata/name"), cluster.first_processes(pod));
+    let one = |pod: &Value| (string_at(pod, "/metadata/name"), cluster.container_pids(pod));
     pods.iter().map(one).collect()
 }
 
 /// Fetches the page at HOST:PORT from this machine.
-fn page(address: &str) -> Option<String> {
+fn fetch_page(address: &str) -> Option<String> {
     let mut stream =
         TcpStream::connect_timeout(&address.parse().expect("an address"), Duration::from_secs(1)).ok()?;
     stream.set_read_timeout(Some(Duration::from_secs(5))).ok()?;
@@ -226,41 +226,44 @@ fn page(address: &str) -> Option<String> {
 
 /// Asserts that no kept container has restarted, and that each is reachable from the other node and through its agent.
 #[track_caller]
-fn goes_on(cluster: &Cluster, before: &BTreeMap<String, Vec<i32>>) {
-    let pods = cluster.all_ready("kept=yes", KEPT_PODS, MINUTE);
-    assert_eq!(&containers(cluster), before, "containers restarted");
+fn assert_workloads_undisturbed(cluster: &Cluster, before: &BTreeMap<String, Vec<i32>>) {
+    let pods = cluster.wait_all_ready("kept=yes", WORKLOAD_PODS, MINUTE);
+    assert_eq!(&pids_by_pod(cluster), before, "containers restarted");
     let web_on = |node: &str| {
-        let found = pods
-            .iter()
-            .find(|pod| text(pod, "/metadata/labels/app") == "web" && text(pod, "/spec/nodeName") == node);
+        let found = pods.iter().find(|pod| {
+            string_at(pod, "/metadata/labels/app") == "web" && string_at(pod, "/spec/nodeName") == node
+        });
         found.expect("a pod on each node")
     };
     for (from, to) in [("node-1", "node-2"), ("node-2", "node-1")] {
         let (from, to) = (web_on(from), web_on(to));
-        let script = format!("timeout 5 wget -q -O - http://{}/", text(to, "/status/podIP"));
-        let name = text(from, "/metadata/name");
+        let script = format!(
+            "timeout 5 wget -q -O - http://{}/",
+            string_at(to, "/status/podIP")
+        );
+        let name = string_at(from, "/metadata/name");
         // The agent may have only just reconnected.
         let answer = wait_for("a page from the other node", Duration::from_secs(30), || {
             let answer = cluster.ctl(&["exec", &name, "--", "sh", "-c", &script]);
             (answer.code == 0).then_some(answer.stdout)
         });
-        assert_eq!(answer.trim(), text(to, "/metadata/name"));
-        assert_eq!(cluster.ok(&["logs", &name]), "begun\n");
+        assert_eq!(answer.trim(), string_at(to, "/metadata/name"));
+        assert_eq!(cluster.ctl_ok(&["logs", &name]), "begun\n");
     }
-    assert_eq!(page("10.89.0.11:8080").as_deref(), Some("door"));
+    assert_eq!(fetch_page("10.89.0.11:8080").as_deref(), Some("door"));
 }
 
 /// Asserts that a running pod sees a ConfigMap update.
 #[track_caller]
-fn shows(cluster: &Cluster, word: &str) {
-    cluster.ok(&[
+fn assert_config_map_propagates(cluster: &Cluster, word: &str) {
+    cluster.ctl_ok(&[
         "patch",
         "configmap/words",
         "-p",
         &format!("{{\"data\": {{\"word\": \"{word}\"}}}}"),
     ]);
     for pod in cluster.list("pods", "app=web") {
-        let name = text(&pod, "/metadata/name");
+        let name = string_at(&pod, "/metadata/name");
         wait_for("the new value in each volume", MINUTE, || {
             let read = cluster.ctl(&["exec", &name, "--", "cat", "/words/word"]);
             (read.stdout == word).then_some(())
@@ -269,13 +272,13 @@ fn shows(cluster: &Cluster, word: &str) {
 }
 
 /// Returns whether `new` contains every field of `old` with the same value.
-fn says_all(new: &Value, old: &Value) -> bool {
+fn is_superset(new: &Value, old: &Value) -> bool {
     match (new, old) {
         (Value::Object(new), Value::Object(old)) => old
             .iter()
-            .all(|(key, old)| new.get(key).is_some_and(|new| says_all(new, old))),
+            .all(|(key, old)| new.get(key).is_some_and(|new| is_superset(new, old))),
         (Value::Array(new), Value::Array(old)) => {
-            new.len() == old.len() && new.iter().zip(old).all(|(new, old)| says_all(new, old))
+            new.len() == old.len() && new.iter().zip(old).all(|(new, old)| is_superset(new, old))
         }
         _ => new == old,
     }
@@ -283,7 +286,7 @@ fn says_all(new: &Value, old: &Value) -> bool {
 
 /// Asserts that the output which scripts read is unchanged.
 #[track_caller]
-fn reads_the_same(old: Ctl, new: Ctl) {
+fn assert_same_output(old: Ctl, new: Ctl) {
     // A terminating pod could disappear between the two reads.
     wait_for("terminating pods to be deleted", MINUTE, || {
         let pods = new.json(&["get", "pods", "-A"]);
@@ -321,13 +324,13 @@ fn reads_the_same(old: Ctl, new: Ctl) {
             list
         };
         let (new, old) = (objects(new), objects(old));
-        assert!(says_all(&new, &old), "{kind}: {new:#}\nwas {old:#}");
+        assert!(is_superset(&new, &old), "{kind}: {new:#}\nwas {old:#}");
     }
 }
 
 /// Waits until all controllers are healthy and up to date.
 #[track_caller]
-fn members_are_well(ctl: Ctl) {
+fn wait_for_healthy_members(ctl: Ctl) {
     wait_for("all members to be up to date", MINUTE, || {
         let table = ctl.run(&["cluster", "members"]).stdout;
         let well = table
@@ -366,14 +369,14 @@ fn upgrade_controllers(cluster: &Cluster, old: Ctl, new: Ctl) {
     };
     old.ok(&["create", "configmap", "worked"]);
     thread::scope(|scope| {
-        let _end = SetAtEnd(&stop);
+        let _end = SetOnDrop(&stop);
         let worker = scope.spawn(work);
         for number in 1..=3 {
             // While any controller is old, objects of the new schema level are rejected.
-            let refused = new.try_apply(NEWEST);
+            let refused = new.try_apply(NEWEST_LEVEL_OBJECT);
             assert_ne!(refused.code, 0, "{refused:?}");
             cluster.upgrade(&format!("controller-{number}"), new.programs);
-            members_are_well(new);
+            wait_for_healthy_members(new);
             more();
         }
         stop.store(true, Ordering::Relaxed);
@@ -382,91 +385,94 @@ fn upgrade_controllers(cluster: &Cluster, old: Ctl, new: Ctl) {
 }
 
 #[test]
-fn a_cluster_of_the_last_release_goes_on_while_it_is_upgraded() {
-    let Some(released) = released("a_cluster_of_the_last_release_goes_on_while_it_is_upgraded") else {
+fn rolling_upgrade_fails_no_write_and_restarts_no_container() {
+    let Some(released) = released_binaries("rolling_upgrade_fails_no_write_and_restarts_no_container") else {
         return;
     };
-    let today = machine::binaries();
-    let cluster = Cluster::up_of(&released, 3, 2, &[]);
+    let current = machine::binaries();
+    let cluster = Cluster::up_from(&released, 3, 2, &[]);
     let ctl = |programs| Ctl {
         cluster: &cluster,
         programs,
     };
-    let (old, new) = (ctl(released.as_path()), ctl(today.as_path()));
+    let (old, new) = (ctl(released.as_path()), ctl(current.as_path()));
     cluster.import_hello();
-    old.apply(KEPT);
-    cluster.all_ready("kept=yes", KEPT_PODS, MINUTE);
-    let before = containers(&cluster);
+    old.apply(WORKLOADS);
+    cluster.wait_all_ready("kept=yes", WORKLOAD_PODS, MINUTE);
+    let before = pids_by_pod(&cluster);
     // Create two revisions, to roll back to the first after the upgrade.
     for word in ["first", "second"] {
         old.apply(&deployment("changed", word));
         old.ok(&["rollout", "status", "deployment/changed"]);
     }
-    new.rolls_out("early");
+    new.check_rollout_commands("early");
 
     // A node that is newer than its controllers.
-    cluster.upgrade("node-2", &today);
-    goes_on(&cluster, &before);
-    shows(&cluster, "pear");
-    old.rolls_out("ahead");
+    cluster.upgrade("node-2", &current);
+    assert_workloads_undisturbed(&cluster, &before);
+    assert_config_map_propagates(&cluster, "pear");
+    old.check_rollout_commands("ahead");
 
     upgrade_controllers(&cluster, old, new);
     wait_for("the cluster to raise its schema level", MINUTE, || {
-        (new.try_apply(NEWEST).code == 0).then_some(())
+        (new.try_apply(NEWEST_LEVEL_OBJECT).code == 0).then_some(())
     });
     new.apply(SERVICE);
 
     // A node that is older than its controllers.
-    goes_on(&cluster, &before);
-    shows(&cluster, "plum");
-    old.rolls_out("behind");
-    reads_the_same(old, new);
+    assert_workloads_undisturbed(&cluster, &before);
+    assert_config_map_propagates(&cluster, "plum");
+    old.check_rollout_commands("behind");
+    assert_same_output(old, new);
     if agent_level(&cluster, "node-1") < ALIASES_LEVEL {
-        new.apply(ALIASES);
-        assert_eq!(text(&cluster.ready("aliases"), "/spec/nodeName"), "node-2");
+        new.apply(HOST_ALIASES_POD);
+        assert_eq!(
+            string_at(&cluster.wait_ready("aliases"), "/spec/nodeName"),
+            "node-2"
+        );
     }
 
-    cluster.upgrade("node-1", &today);
-    goes_on(&cluster, &before);
-    shows(&cluster, "apple");
-    let applied = new.apply(KEPT);
+    cluster.upgrade("node-1", &current);
+    assert_workloads_undisturbed(&cluster, &before);
+    assert_config_map_propagates(&cluster, "apple");
+    let applied = new.apply(WORKLOADS);
     assert!(
         applied.lines().all(|line| line.ends_with("unchanged")),
         "{applied}"
     );
-    let service = text(&cluster.get("service/web"), "/spec/clusterIP");
+    let service = string_at(&cluster.get("service/web"), "/spec/clusterIP");
     let script = format!("timeout 5 wget -q -O - http://{service}/");
     for pod in cluster.list("pods", "app=web") {
-        let name = text(&pod, "/metadata/name");
+        let name = string_at(&pod, "/metadata/name");
         wait_for("the Service on each node", MINUTE, || {
             let answer = cluster.ctl(&["exec", &name, "--", "sh", "-c", &script]);
             answer.stdout.starts_with("web-").then_some(())
         });
     }
-    cluster.ok(&["rollout", "undo", "deployment/changed"]);
-    cluster.ok(&["rollout", "status", "deployment/changed"]);
+    cluster.ctl_ok(&["rollout", "undo", "deployment/changed"]);
+    cluster.ctl_ok(&["rollout", "status", "deployment/changed"]);
     let changed = cluster.get("deployment/changed");
-    let word = text(&changed, "/spec/template/spec/containers/0/env/0/value");
+    let word = string_at(&changed, "/spec/template/spec/containers/0/env/0/value");
     assert_eq!(word, "first");
-    assert_eq!(containers(&cluster), before, "containers restarted");
-    starts_again_with_a_filter(&cluster, "door", before["door"][0]);
+    assert_eq!(pids_by_pod(&cluster), before, "containers restarted");
+    assert_restarts_with_seccomp(&cluster, "door", before["door"][0]);
 }
 
 /// Restarts a container whose monitor is still from the last release, which does not accept a seccomp profile by name.
-fn starts_again_with_a_filter(cluster: &Cluster, pod: &str, first: i32) {
+fn assert_restarts_with_seccomp(cluster: &Cluster, pod: &str, first: i32) {
     kill(Pid::from_raw(first), Signal::SIGKILL).expect("it runs");
     wait_for("the container's next run", MINUTE, || {
         let pod = cluster.get(&format!("pod/{pod}"));
         (is_ready(&pod) && pod["status"]["containerStatuses"][0]["restartCount"] == 1).then_some(())
     });
-    assert_eq!(kernel::status(containers(cluster)[pod][0])["Seccomp"], "2");
+    assert_eq!(kernel::status(pids_by_pod(cluster)[pod][0])["Seccomp"], "2");
 }
 
 /// After an upgrade, a pod may still wait for its first container. Its old monitor closes the connection on a request to hold a container.
 #[test]
-fn a_monitor_of_the_last_release_starts_its_first_container_for_an_agent_of_today() {
+fn released_monitor_starts_its_first_container_for_the_current_agent() {
     let Some(released) =
-        released("a_monitor_of_the_last_release_starts_its_first_container_for_an_agent_of_today")
+        released_binaries("released_monitor_starts_its_first_container_for_the_current_agent")
     else {
         return;
     };
@@ -478,9 +484,9 @@ fn a_monitor_of_the_last_release_starts_its_first_container_for_an_agent_of_toda
         copy(&machine::binaries(), name);
     }
     copy(&released, "bulkhead-runtime");
-    let cluster = Cluster::up_of(programs.path(), 1, 1, &[]);
+    let cluster = Cluster::up_from(programs.path(), 1, 1, &[]);
     cluster.import_hello();
-    cluster.ok(&[
+    cluster.ctl_ok(&[
         "run",
         "--name",
         "first",
@@ -490,17 +496,17 @@ fn a_monitor_of_the_last_release_starts_its_first_container_for_an_agent_of_toda
         "sleep",
         "3600",
     ]);
-    let pod = cluster.ready("first");
+    let pod = cluster.wait_ready("first");
     assert_eq!(pod["status"]["containerStatuses"][0]["restartCount"], 0);
-    let events = cluster.ok(&["events"]);
+    let events = cluster.ctl_ok(&["events"]);
     assert!(!events.contains("Warning"), "{events}");
-    let monitor = &kernel::status(cluster.first_processes(&pod)[0])["PPid"];
+    let monitor = &kernel::status(cluster.container_pids(&pod)[0])["PPid"];
     let program = std::fs::read(format!("/proc/{monitor}/exe")).expect("its program");
     assert!(program == std::fs::read(released.join("bulkhead-runtime")).expect("the runtime"));
 }
 
 /// Returns the data that a restore must bring back.
-fn kept(cluster: &Cluster) -> [Value; 4] {
+fn restored_data(cluster: &Cluster) -> [Value; 4] {
     let [mut words, mut login, mut web] =
         ["configmap/words", "secret/login", "deployment/web"].map(|name| cluster.get(name));
     [
@@ -512,39 +518,37 @@ fn kept(cluster: &Cluster) -> [Value; 4] {
 }
 
 #[test]
-fn a_backup_of_the_last_release_comes_back_and_agents_join_controllers_of_the_other_version() {
-    let Some(released) =
-        released("a_backup_of_the_last_release_comes_back_and_agents_join_controllers_of_the_other_version")
-    else {
+fn released_backup_restores_and_agents_join_across_versions() {
+    let Some(released) = released_binaries("released_backup_restores_and_agents_join_across_versions") else {
         return;
     };
-    let today = machine::binaries();
+    let current = machine::binaries();
     let directory = tempfile::tempdir().expect("a directory");
     let [file, key] = ["backup", "key"].map(|name| directory.path().join(name).display().to_string());
 
-    let programs = mixture(&released, &today);
-    let cluster = Cluster::up_of(programs.path(), 1, 1, &[]);
+    let programs = mix_binaries(&released, &current);
+    let cluster = Cluster::up_from(programs.path(), 1, 1, &[]);
     let old = Ctl {
         cluster: &cluster,
         programs: &released,
     };
     cluster.import_hello();
-    old.apply(KEPT);
-    cluster.all_ready("kept=yes", KEPT_PODS, MINUTE);
-    let was = kept(&cluster);
+    old.apply(WORKLOADS);
+    cluster.wait_all_ready("kept=yes", WORKLOAD_PODS, MINUTE);
+    let was = restored_data(&cluster);
     old.ok(&["cluster", "backup", &file, "--new-key-file", &key]);
     drop(cluster);
 
-    let programs = mixture(&today, &released);
-    let cluster = Cluster::up_of(programs.path(), 1, 1, &[]);
+    let programs = mix_binaries(&current, &released);
+    let cluster = Cluster::up_from(programs.path(), 1, 1, &[]);
     cluster.import_hello();
-    cluster.ok(&["cluster", "verify", &file, "--key-file", &key]);
-    cluster.ok(&["cluster", "restore", &file, "--key-file", &key]);
-    assert_eq!(kept(&cluster), was);
-    cluster.all_ready("kept=yes", KEPT_PODS, MINUTE);
+    cluster.ctl_ok(&["cluster", "verify", &file, "--key-file", &key]);
+    cluster.ctl_ok(&["cluster", "restore", &file, "--key-file", &key]);
+    assert_eq!(restored_data(&cluster), was);
+    cluster.wait_all_ready("kept=yes", WORKLOAD_PODS, MINUTE);
     let old = Ctl {
         cluster: &cluster,
         programs: &released,
     };
-    old.rolls_out("later");
+    old.check_rollout_commands("later");
 }

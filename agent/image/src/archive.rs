@@ -13,11 +13,11 @@ use std::path::Path;
 
 use tar::{EntryType, GnuExtSparseHeader, Header};
 
-use super::bounded::TooLarge;
+use super::bounded::LimitExceeded;
 
 /// Size limit of an entry's metadata: name, link target, extension headers and sparse map. The metadata is held in memory. File
 /// systems allow at most 4 KiB for a path and 64 KiB for an extended attribute.
-const HEAD_BYTES_MAX: u64 = 2 << 20;
+const METADATA_BYTES_MAX: u64 = 2 << 20;
 /// The tar block size. Every header and file content starts at a block boundary.
 const BLOCK_BYTES: usize = 512;
 
@@ -27,7 +27,7 @@ pub(super) fn walk<R: Read, E>(
     failed: impl Fn(io::Error) -> E,
     mut visit: impl FnMut(&mut Entry<R>) -> Result<ControlFlow<()>, E>,
 ) -> Result<(), E> {
-    let mut blocks = Blocks { stream, position: 0 };
+    let mut blocks = BlockReader { stream, position: 0 };
     loop {
         let Some(mut entry) = Entry::next(&mut blocks).map_err(&failed)? else {
             return Ok(());
@@ -35,27 +35,27 @@ pub(super) fn walk<R: Read, E>(
         if visit(&mut entry)?.is_break() {
             return Ok(());
         }
-        let left = entry.left;
-        let padding = entry.stored.next_multiple_of(BLOCK_BYTES as u64) - entry.stored;
+        let left = entry.unread_bytes;
+        let padding = entry.stored_bytes.next_multiple_of(BLOCK_BYTES as u64) - entry.stored_bytes;
         blocks.skip(left.saturating_add(padding)).map_err(&failed)?;
     }
 }
 
-struct Blocks<R> {
+struct BlockReader<R> {
     stream: R,
     position: u64,
 }
 
-impl<R: Read> Blocks<R> {
+impl<R: Read> BlockReader<R> {
     /// Reads the next block. Returns `None` at the end of the stream.
-    fn next(&mut self) -> io::Result<Option<[u8; BLOCK_BYTES]>> {
+    fn next_block(&mut self) -> io::Result<Option<[u8; BLOCK_BYTES]>> {
         let mut block = [0; BLOCK_BYTES];
-        let mut came = 0;
-        while let Some(rest) = block.get_mut(came..).filter(|rest| !rest.is_empty()) {
+        let mut filled = 0;
+        while let Some(rest) = block.get_mut(filled..).filter(|rest| !rest.is_empty()) {
             match self.stream.read(rest) {
-                Ok(0) if came == 0 => return Ok(None),
+                Ok(0) if filled == 0 => return Ok(None),
                 Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
-                Ok(count) => came += count,
+                Ok(count) => filled += count,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),
             }
@@ -74,11 +74,11 @@ impl<R: Read> Blocks<R> {
     }
 
     /// Reads the content of an extension header, which describes the next entry.
-    fn extension(&mut self, size: u64, head: &mut u64) -> io::Result<Vec<u8>> {
+    fn read_extension(&mut self, size: u64, head: &mut u64) -> io::Result<Vec<u8>> {
         *head = head.saturating_add(size);
-        if *head > HEAD_BYTES_MAX {
-            let reason = format!("an entry's name and extensions take more than {HEAD_BYTES_MAX} bytes");
-            return Err(TooLarge::error(reason));
+        if *head > METADATA_BYTES_MAX {
+            let reason = format!("an entry's name and extensions take more than {METADATA_BYTES_MAX} bytes");
+            return Err(LimitExceeded::error(reason));
         }
         let mut content = Vec::new();
         (&mut self.stream).take(size).read_to_end(&mut content)?;
@@ -93,7 +93,7 @@ impl<R: Read> Blocks<R> {
 
 /// An archive entry. Reading from it yields its content.
 pub(super) struct Entry<'a, R> {
-    blocks: &'a mut Blocks<R>,
+    blocks: &'a mut BlockReader<R>,
     header: Header,
     path: Vec<u8>,
     link: Option<Vec<u8>>,
@@ -102,23 +102,26 @@ pub(super) struct Entry<'a, R> {
     pub(super) size: u64,
     /// The offset of the content in the archive.
     pub(super) position: u64,
-    /// The number of content bytes stored in the archive. `left` counts the unread ones.
-    stored: u64,
-    left: u64,
+    /// The number of content bytes stored in the archive. `unread_bytes` counts the unread ones.
+    stored_bytes: u64,
+    unread_bytes: u64,
     /// The data regions of a sparse file, as offset and length. The rest reads as zeros.
-    pieces: Option<VecDeque<(u64, u64)>>,
-    at: u64,
+    data_regions: Option<VecDeque<(u64, u64)>>,
+    read_offset: u64,
 }
 
 impl<'a, R: Read> Entry<'a, R> {
-    fn next(blocks: &'a mut Blocks<R>) -> io::Result<Option<Self>> {
+    fn next(blocks: &'a mut BlockReader<R>) -> io::Result<Option<Self>> {
         let (mut name, mut link, mut records) = (None, None, Vec::new());
         let mut head = 0;
         let header = loop {
-            let Some(block) = blocks.next()?.filter(|block| block.iter().any(|byte| *byte != 0)) else {
+            let Some(block) = blocks
+                .next_block()?
+                .filter(|block| block.iter().any(|byte| *byte != 0))
+            else {
                 return match head {
                     0 => Ok(None),
-                    _ => Err(damaged("the archive ends after an extension header")),
+                    _ => Err(invalid_data("the archive ends after an extension header")),
                 };
             };
             let header = Header::from_byte_slice(&block).clone();
@@ -129,15 +132,19 @@ impl<'a, R: Read> Entry<'a, R> {
             };
             let sums = [sum(i64::from), sum(|byte| byte.cast_signed().into())];
             if !sums.contains(&header.cksum()?.into()) {
-                return Err(damaged("the checksum of a header is wrong"));
+                return Err(invalid_data("the checksum of a header is wrong"));
             }
             match header.entry_type() {
-                EntryType::GNULongName => name = Some(blocks.extension(header.entry_size()?, &mut head)?),
-                EntryType::GNULongLink => link = Some(blocks.extension(header.entry_size()?, &mut head)?),
-                EntryType::XHeader => records = blocks.extension(header.entry_size()?, &mut head)?,
+                EntryType::GNULongName => {
+                    name = Some(blocks.read_extension(header.entry_size()?, &mut head)?)
+                }
+                EntryType::GNULongLink => {
+                    link = Some(blocks.read_extension(header.entry_size()?, &mut head)?)
+                }
+                EntryType::XHeader => records = blocks.read_extension(header.entry_size()?, &mut head)?,
                 // A global header applies to the whole archive. Tools such as git store a comment in it.
                 EntryType::XGlobalHeader => {
-                    blocks.extension(header.entry_size()?, &mut head)?;
+                    blocks.read_extension(header.entry_size()?, &mut head)?;
                 }
                 _ => break header,
             }
@@ -154,17 +161,17 @@ impl<'a, R: Read> Entry<'a, R> {
             blocks,
             header,
             records,
-            stored: 0,
-            left: 0,
-            pieces: None,
-            at: 0,
+            stored_bytes: 0,
+            unread_bytes: 0,
+            data_regions: None,
+            read_offset: 0,
         };
-        entry.extend(name, link)?;
+        entry.apply_extensions(name, link)?;
         Ok(Some(entry))
     }
 
     /// Applies the extension headers that precede the entry's own header.
-    fn extend(&mut self, name: Option<Vec<u8>>, link: Option<Vec<u8>>) -> io::Result<()> {
+    fn apply_extensions(&mut self, name: Option<Vec<u8>>, link: Option<Vec<u8>>) -> io::Result<()> {
         let terminated = |mut text: Vec<u8>| {
             while text.last() == Some(&0) {
                 text.pop();
@@ -175,9 +182,9 @@ impl<'a, R: Read> Entry<'a, R> {
             match record? {
                 (b"path", value) => self.path = value.to_vec(),
                 (b"linkpath", value) => self.link = Some(value.to_vec()),
-                (b"size", value) => self.size = number(value)?,
-                (b"uid", value) => self.header.set_uid(number(value)?),
-                (b"gid", value) => self.header.set_gid(number(value)?),
+                (b"size", value) => self.size = parse_number(value)?,
+                (b"uid", value) => self.header.set_uid(parse_number(value)?),
+                (b"gid", value) => self.header.set_gid(parse_number(value)?),
                 _ => {}
             }
         }
@@ -195,17 +202,17 @@ impl<'a, R: Read> Entry<'a, R> {
         if matches!(self.header.as_old().linkflag, [b'1'..=b'6']) {
             self.size = 0;
         }
-        self.stored = self.size;
-        self.left = self.stored;
+        self.stored_bytes = self.size;
+        self.unread_bytes = self.stored_bytes;
         match self.kind() {
-            EntryType::GNUSparse => self.sparse(),
-            EntryType::Regular => self.pax_sparse(),
+            EntryType::GNUSparse => self.read_gnu_sparse_map(),
+            EntryType::Regular => self.read_pax_sparse_map(),
             _ => Ok(()),
         }
     }
 
     /// Reads the table of a sparse file in the pax formats 0.0, 0.1 and 1.0 (GNU tar's manual, "Storing Sparse Files").
-    fn pax_sparse(&mut self) -> io::Result<()> {
+    fn read_pax_sparse_map(&mut self) -> io::Result<()> {
         let (mut size, mut is_in_content) = (None, false);
         let mut table: Vec<u64> = Vec::new();
         for record in records(&self.records) {
@@ -213,10 +220,10 @@ impl<'a, R: Read> Entry<'a, R> {
             match key.strip_prefix(b"GNU.sparse.") {
                 Some(b"major") => is_in_content = value != b"0",
                 Some(b"name") => self.path = value.to_vec(),
-                Some(b"size" | b"realsize") => size = Some(number(value)?),
+                Some(b"size" | b"realsize") => size = Some(parse_number(value)?),
                 Some(b"offset" | b"numbytes" | b"map") if !value.is_empty() => {
                     for item in value.split(|byte| *byte == b',') {
-                        table.push(number(item)?);
+                        table.push(parse_number(item)?);
                     }
                 }
                 _ => {}
@@ -224,35 +231,36 @@ impl<'a, R: Read> Entry<'a, R> {
         }
         let Some(size) = size else {
             return match is_in_content || !table.is_empty() {
-                true => Err(damaged("a sparse file has no size")),
+                true => Err(invalid_data("a sparse file has no size")),
                 false => Ok(()),
             };
         };
         if is_in_content {
-            table = self.sparse_table_in_content()?;
+            table = self.read_inline_sparse_map()?;
         }
         let (pairs, []) = table.as_chunks() else {
-            return Err(damaged("the table of a sparse file is incomplete"));
+            return Err(invalid_data("the table of a sparse file is incomplete"));
         };
-        self.set_pieces(
+        self.set_data_regions(
             size,
             pairs.iter().map(|[offset, length]| (*offset, *length)).collect(),
         )
     }
 
     /// Format 1.0: whole blocks of decimal lines, first the number of pieces and then the offset and length of each.
-    fn sparse_table_in_content(&mut self) -> io::Result<Vec<u64>> {
+    fn read_inline_sparse_map(&mut self) -> io::Result<Vec<u64>> {
         let (mut count, mut head): (Option<u64>, u64) = (None, 0);
         let (mut table, mut line): (Vec<u64>, Vec<u8>) = (Vec::new(), Vec::new());
         loop {
-            let left = self.left.checked_sub(BLOCK_BYTES as u64);
-            self.left = left.ok_or_else(|| damaged("the table of a sparse file is incomplete"))?;
-            for byte in self.blocks.extension(BLOCK_BYTES as u64, &mut head)? {
+            let left = self.unread_bytes.checked_sub(BLOCK_BYTES as u64);
+            self.unread_bytes =
+                left.ok_or_else(|| invalid_data("the table of a sparse file is incomplete"))?;
+            for byte in self.blocks.read_extension(BLOCK_BYTES as u64, &mut head)? {
                 if byte != b'\n' {
                     line.push(byte);
                     continue;
                 }
-                let value = number(&std::mem::take(&mut line))?;
+                let value = parse_number(&std::mem::take(&mut line))?;
                 match count {
                     None => count = Some(value),
                     Some(_) => table.push(value),
@@ -265,28 +273,28 @@ impl<'a, R: Read> Entry<'a, R> {
     }
 
     /// Validates the offsets and lengths of a sparse file's content, which follows in the archive.
-    fn set_pieces(&mut self, size: u64, pieces: VecDeque<(u64, u64)>) -> io::Result<()> {
+    fn set_data_regions(&mut self, size: u64, pieces: VecDeque<(u64, u64)>) -> io::Result<()> {
         let (mut end, mut stored) = (0u64, 0u64);
         for (offset, length) in &pieces {
             let next = offset.checked_add(*length).filter(|_| *offset >= end);
-            end = next.ok_or_else(|| damaged("the parts of a sparse file overlap"))?;
+            end = next.ok_or_else(|| invalid_data("the parts of a sparse file overlap"))?;
             stored += length;
         }
-        if end > size || stored != self.left {
-            return Err(damaged("the parts of a sparse file do not match its header"));
+        if end > size || stored != self.unread_bytes {
+            return Err(invalid_data("the parts of a sparse file do not match its header"));
         }
         self.size = size;
         self.position = self.blocks.position;
-        self.pieces = Some(pieces);
+        self.data_regions = Some(pieces);
         Ok(())
     }
 
     /// Reads the table of a sparse file (GNU tar's manual, "Storing Sparse Files", the old GNU format).
-    fn sparse(&mut self) -> io::Result<()> {
+    fn read_gnu_sparse_map(&mut self) -> io::Result<()> {
         let gnu = self
             .header
             .as_gnu()
-            .ok_or_else(|| damaged("a sparse file without a GNU header"))?;
+            .ok_or_else(|| invalid_data("a sparse file without a GNU header"))?;
         let size = gnu.real_size()?;
         let mut pieces = VecDeque::new();
         let mut take = |piece: &tar::GnuSparseHeader| -> io::Result<()> {
@@ -298,13 +306,13 @@ impl<'a, R: Read> Entry<'a, R> {
         gnu.sparse.iter().try_for_each(&mut take)?;
         let (mut more, mut head) = (gnu.is_extended(), 0);
         while more {
-            let bytes = self.blocks.extension(BLOCK_BYTES as u64, &mut head)?;
+            let bytes = self.blocks.read_extension(BLOCK_BYTES as u64, &mut head)?;
             let mut table = GnuExtSparseHeader::new();
             table.as_mut_bytes().copy_from_slice(&bytes);
             table.sparse.iter().try_for_each(&mut take)?;
             more = table.is_extended();
         }
-        self.set_pieces(size, pieces)
+        self.set_data_regions(size, pieces)
     }
 
     pub(super) fn kind(&self) -> EntryType {
@@ -332,25 +340,25 @@ impl<'a, R: Read> Entry<'a, R> {
 
 impl<R: Read> Read for Entry<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let mut most = self.left;
-        if let Some(pieces) = &mut self.pieces {
+        let mut limit = self.unread_bytes;
+        if let Some(pieces) = &mut self.data_regions {
             while pieces
                 .front()
-                .is_some_and(|(offset, length)| offset + length <= self.at)
+                .is_some_and(|(offset, length)| offset + length <= self.read_offset)
             {
                 pieces.pop_front();
             }
             let next = pieces.front().copied().unwrap_or((self.size, 0));
-            if self.at < next.0 {
-                let hole = usize::try_from(next.0 - self.at).unwrap_or(usize::MAX);
+            if self.read_offset < next.0 {
+                let hole = usize::try_from(next.0 - self.read_offset).unwrap_or(usize::MAX);
                 let count = buffer.len().min(hole);
                 buffer.iter_mut().take(count).for_each(|byte| *byte = 0);
-                self.at += count as u64;
+                self.read_offset += count as u64;
                 return Ok(count);
             }
-            most = next.0 + next.1 - self.at;
+            limit = next.0 + next.1 - self.read_offset;
         }
-        let count = buffer.len().min(usize::try_from(most).unwrap_or(usize::MAX));
+        let count = buffer.len().min(usize::try_from(limit).unwrap_or(usize::MAX));
         let buffer = buffer.get_mut(..count).unwrap_or_default();
         if buffer.is_empty() {
             return Ok(0);
@@ -360,20 +368,20 @@ impl<R: Read> Read for Entry<'_, R> {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         self.blocks.position = self.blocks.position.saturating_add(count as u64);
-        self.left -= count as u64;
-        self.at += count as u64;
+        self.unread_bytes -= count as u64;
+        self.read_offset += count as u64;
         Ok(count)
     }
 }
 
-fn damaged(reason: &str) -> io::Error {
+fn invalid_data(reason: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, reason)
 }
 
-fn number(value: &[u8]) -> io::Result<u64> {
+fn parse_number(value: &[u8]) -> io::Result<u64> {
     let text = str::from_utf8(value).ok();
     text.and_then(|text| text.parse().ok())
-        .ok_or_else(|| damaged("a pax header contains an invalid number"))
+        .ok_or_else(|| invalid_data("a pax header contains an invalid number"))
 }
 
 /// Parses the records of a pax header.
@@ -394,7 +402,7 @@ fn records(mut bytes: &[u8]) -> impl Iterator<Item = io::Result<(&[u8], &[u8])>>
         if record.is_none() {
             bytes = &[];
         }
-        Some(record.ok_or_else(|| damaged("a record of a pax header is malformed")))
+        Some(record.ok_or_else(|| invalid_data("a record of a pax header is malformed")))
     })
 }
 

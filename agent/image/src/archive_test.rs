@@ -4,7 +4,7 @@ use tar::Builder;
 
 use super::*;
 
-fn entry(builder: &mut Builder<Vec<u8>>, kind: EntryType, content: &[u8]) {
+fn append_entry(builder: &mut Builder<Vec<u8>>, kind: EntryType, content: &[u8]) {
     let mut header = Header::new_gnu();
     header.set_entry_type(kind);
     header.set_path("name").unwrap();
@@ -13,7 +13,7 @@ fn entry(builder: &mut Builder<Vec<u8>>, kind: EntryType, content: &[u8]) {
     builder.append(&header, content).unwrap();
 }
 
-fn walked(archive: &[u8]) -> io::Result<u64> {
+fn total_size(archive: &[u8]) -> io::Result<u64> {
     let mut sizes = 0;
     walk(
         archive,
@@ -27,30 +27,30 @@ fn walked(archive: &[u8]) -> io::Result<u64> {
 }
 
 #[test]
-fn a_name_larger_than_any_is_not_held() {
+fn oversized_entry_metadata_is_rejected() {
     for kind in [EntryType::GNULongName, EntryType::GNULongLink, EntryType::XHeader] {
         let mut builder = Builder::new(Vec::new());
-        entry(&mut builder, EntryType::Regular, &vec![7; 5 << 20]);
-        entry(&mut builder, kind, &vec![b'x'; 1 + HEAD_BYTES_MAX as usize]);
-        entry(&mut builder, EntryType::Regular, b"content");
-        let refused = walked(&builder.into_inner().unwrap()).unwrap_err();
-        assert!(TooLarge::of(&refused).is_some(), "{refused}");
+        append_entry(&mut builder, EntryType::Regular, &vec![7; 5 << 20]);
+        append_entry(&mut builder, kind, &vec![b'x'; 1 + METADATA_BYTES_MAX as usize]);
+        append_entry(&mut builder, EntryType::Regular, b"content");
+        let refused = total_size(&builder.into_inner().unwrap()).unwrap_err();
+        assert!(LimitExceeded::find_in(&refused).is_some(), "{refused}");
     }
 }
 
 #[test]
-fn content_has_no_such_bound() {
+fn metadata_limit_does_not_apply_to_content() {
     let mut builder = Builder::new(Vec::new());
     for _ in 0..3 {
-        entry(&mut builder, EntryType::Regular, &vec![7; 3 << 20]);
-        entry(&mut builder, EntryType::GNULongName, &[b'x'; 100 << 10]);
-        entry(&mut builder, EntryType::Regular, &vec![7; 3 << 20]);
+        append_entry(&mut builder, EntryType::Regular, &vec![7; 3 << 20]);
+        append_entry(&mut builder, EntryType::GNULongName, &[b'x'; 100 << 10]);
+        append_entry(&mut builder, EntryType::Regular, &vec![7; 3 << 20]);
     }
-    assert_eq!(walked(&builder.into_inner().unwrap()).unwrap(), 6 * (3 << 20));
+    assert_eq!(total_size(&builder.into_inner().unwrap()).unwrap(), 6 * (3 << 20));
 }
 
 #[test]
-fn a_record_ends_where_its_length_says() {
+fn pax_record_is_delimited_by_its_length() {
     let mut builder = Builder::new(Vec::new());
     let name = "long/".repeat(50) + "name";
     let records: [(&str, &[u8]); 4] = [
@@ -85,7 +85,7 @@ fn a_record_ends_where_its_length_says() {
 }
 
 #[test]
-fn a_record_that_is_cut_is_damage() {
+fn malformed_pax_record_is_an_error() {
     for bytes in [
         &b"5 a=b\n"[..],
         b"7 a=b\n",
@@ -101,7 +101,7 @@ fn a_record_that_is_cut_is_damage() {
 }
 
 #[test]
-fn the_holes_of_a_sparse_file_are_zeros() {
+fn sparse_file_holes_read_as_zeros() {
     let mut header = Header::new_gnu();
     header.set_entry_type(EntryType::GNUSparse);
     header.set_path("sparse").unwrap();

@@ -12,37 +12,37 @@ use rustix::fs::{
 use rustix::io::Errno;
 
 /// The name and value of the extended attribute that marks an opaque directory, which hides the same directory in lower layers.
-const OPAQUE: (&str, &[u8]) = ("trusted.overlay.opaque", b"y");
+const OPAQUE_XATTR: (&str, &[u8]) = ("trusted.overlay.opaque", b"y");
 /// Set with an empty value, this attribute makes overlayfs check a directory for whiteouts. Without it, a directory that exists
 /// in only one layer lists its whiteouts as dangling entries (fs/overlayfs/inode.c, `ovl_get_inode`, "non-merge dir that may have
 /// whiteouts").
-const HAS_WHITEOUTS: &str = "trusted.overlay.origin";
+const HAS_WHITEOUTS_XATTR: &str = "trusted.overlay.origin";
 /// Flags that open a directory without following a symlink.
-pub(super) const DIRECTORY: OFlags = OFlags::RDONLY
+pub(super) const DIRECTORY_FLAGS: OFlags = OFlags::RDONLY
     .union(OFlags::DIRECTORY)
     .union(OFlags::NOFOLLOW)
     .union(OFlags::CLOEXEC);
 
 /// Returns the directories of complete layers, topmost first; `None` if one of them failed.
-type Wait = Box<dyn FnOnce() -> Option<Vec<PathBuf>> + Send>;
+type WaitForLayers = Box<dyn FnOnce() -> Option<Vec<PathBuf>> + Send>;
 
 /// The lower layers of a layer or an image.
-pub(super) struct Below(LazyLock<Option<Vec<PathBuf>>, Wait>);
+pub(super) struct LowerLayers(LazyLock<Option<Vec<PathBuf>>, WaitForLayers>);
 
-impl Default for Below {
+impl Default for LowerLayers {
     fn default() -> Self {
         Self::new(Vec::new())
     }
 }
 
 /// A file or directory of a layer.
-pub(super) struct Found {
+pub(super) struct LayerEntry {
     pub parent: OwnedFd,
     pub name: OsString,
     pub kind: FileType,
 }
 
-impl Below {
+impl LowerLayers {
     /// Takes complete layers, topmost first.
     pub(super) fn new(layers: Vec<PathBuf>) -> Self {
         Self::deferred(|| Some(layers))
@@ -54,9 +54,9 @@ impl Below {
     }
 
     /// Looks up a normalized path in the merged view. Does not follow symlinks.
-    pub(super) fn find(&self, path: &Path) -> Result<Option<Found>, Errno> {
+    pub(super) fn find(&self, path: &Path) -> Result<Option<LayerEntry>, Errno> {
         'layers: for layer in self.0.as_ref().ok_or(Errno::CANCELED)? {
-            let mut at = openat(CWD, layer, DIRECTORY, Mode::empty())?;
+            let mut at = openat(CWD, layer, DIRECTORY_FLAGS, Mode::empty())?;
             let mut parts = path.components().peekable();
             let mut hides = is_opaque(&at)?;
             while let Some(part) = parts.next() {
@@ -73,12 +73,12 @@ impl Below {
                 }
                 if parts.peek().is_none() {
                     let (parent, name) = (at, name.to_owned());
-                    return Ok(Some(Found { parent, name, kind }));
+                    return Ok(Some(LayerEntry { parent, name, kind }));
                 }
                 if kind != FileType::Directory {
                     return Ok(None);
                 }
-                at = openat(&at, name, DIRECTORY, Mode::empty())?;
+                at = openat(&at, name, DIRECTORY_FLAGS, Mode::empty())?;
                 hides |= is_opaque(&at)?;
             }
         }
@@ -89,26 +89,26 @@ impl Below {
 /// Whether a directory hides the content of the lower layers.
 pub(super) fn is_opaque(directory: impl AsFd) -> Result<bool, Errno> {
     let mut value = [0; 2];
-    match fgetxattr(directory, OPAQUE.0, &mut value) {
-        Ok(length) => Ok(value.get(..length) == Some(OPAQUE.1)),
+    match fgetxattr(directory, OPAQUE_XATTR.0, &mut value) {
+        Ok(length) => Ok(value.get(..length) == Some(OPAQUE_XATTR.1)),
         Err(Errno::NODATA | Errno::RANGE | Errno::OPNOTSUPP) => Ok(false),
         Err(error) => Err(error),
     }
 }
 
 /// Creates a whiteout, which hides `name` in the lower layers.
-pub(super) fn white_out(directory: impl AsFd, name: &OsStr) -> Result<(), Errno> {
+pub(super) fn create_whiteout(directory: impl AsFd, name: &OsStr) -> Result<(), Errno> {
     mknodat(&directory, name, FileType::CharacterDevice, Mode::empty(), 0)?;
-    fsetxattr(directory, HAS_WHITEOUTS, b"", XattrFlags::empty())
+    fsetxattr(directory, HAS_WHITEOUTS_XATTR, b"", XattrFlags::empty())
 }
 
 /// Hides the content of the same directory in the lower layers.
-pub(super) fn make_opaque(directory: impl AsFd) -> Result<(), Errno> {
-    fsetxattr(directory, OPAQUE.0, OPAQUE.1, XattrFlags::empty())
+pub(super) fn mark_opaque(directory: impl AsFd) -> Result<(), Errno> {
+    fsetxattr(directory, OPAQUE_XATTR.0, OPAQUE_XATTR.1, XattrFlags::empty())
 }
 
 /// Normalizes a path lexically. `..` cannot escape the root.
-pub(super) fn plain(path: &Path) -> PathBuf {
+pub(super) fn normalize_path(path: &Path) -> PathBuf {
     let mut plain = PathBuf::new();
     for part in path.components() {
         match part {

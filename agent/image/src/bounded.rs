@@ -5,48 +5,51 @@ use std::io::{self, Read};
 /// A size limit was exceeded. A bounded reader wraps this error in its `io::Error`.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub(super) struct TooLarge(String);
+pub(super) struct LimitExceeded(String);
 
-impl TooLarge {
+impl LimitExceeded {
     pub(super) fn error(reason: String) -> io::Error {
-        io::Error::new(io::ErrorKind::InvalidData, TooLarge(reason))
+        io::Error::new(io::ErrorKind::InvalidData, LimitExceeded(reason))
     }
 
     /// Returns the description of the exceeded limit, if a limit caused `error`.
-    pub(super) fn of(error: &io::Error) -> Option<&str> {
-        let inner = error.get_ref()?.downcast_ref::<TooLarge>()?;
+    pub(super) fn find_in(error: &io::Error) -> Option<&str> {
+        let inner = error.get_ref()?.downcast_ref::<LimitExceeded>()?;
         Some(&inner.0)
     }
 }
 
 /// A reader that fails if the stream is longer than a limit.
-pub(super) struct Capped<R> {
+pub(super) struct LimitedReader<R> {
     stream: R,
-    most: u64,
+    limit: u64,
     left: u64,
 }
 
-impl<R: Read> Capped<R> {
+impl<R: Read> LimitedReader<R> {
     pub(super) fn new(stream: R, most: u64) -> Self {
         let left = most;
-        Self { stream, most, left }
+        Self {
+            stream,
+            limit: most,
+            left,
+        }
     }
 }
 
-impl<R: Read> Read for Capped<R> {
+impl<R: Read> Read for LimitedReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.stream.read(buffer)?;
-        self.left = self
-            .left
-            .checked_sub(count as u64)
-            .ok_or_else(|| TooLarge::error(format!("more than {} bytes when decompressed", self.most)))?;
+        self.left = self.left.checked_sub(count as u64).ok_or_else(|| {
+            LimitExceeded::error(format!("more than {} bytes when decompressed", self.limit))
+        })?;
         Ok(count)
     }
 }
 
 /// Pads a tar stream with zeros to a whole block. Some tools (umoci's `insert`) omit the padding of the last entry, and Docker
 /// and Podman accept such archives.
-pub(super) struct Padded<R> {
+pub(super) struct PaddedReader<R> {
     stream: R,
     bytes: u64,
 }
@@ -54,13 +57,13 @@ pub(super) struct Padded<R> {
 /// The tar block size.
 const BLOCK_BYTES: u64 = 512;
 
-impl<R: Read> Padded<R> {
+impl<R: Read> PaddedReader<R> {
     pub(super) fn new(stream: R) -> Self {
         Self { stream, bytes: 0 }
     }
 }
 
-impl<R: Read> Read for Padded<R> {
+impl<R: Read> Read for PaddedReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let mut count = self.stream.read(buffer)?;
         if count == 0 {
@@ -80,10 +83,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_capped_stream_ends_with_its_last_byte_or_fails() {
-        let read =
-            |bytes: u64, most| io::copy(&mut Capped::new(io::repeat(1).take(bytes), most), &mut io::sink());
+    fn reader_fails_only_above_its_limit() {
+        let read = |bytes: u64, limit| {
+            io::copy(
+                &mut LimitedReader::new(io::repeat(1).take(bytes), limit),
+                &mut io::sink(),
+            )
+        };
         assert_eq!(read(100, 100).unwrap(), 100);
-        assert!(TooLarge::of(&read(101, 100).unwrap_err()).is_some());
+        assert!(LimitExceeded::find_in(&read(101, 100).unwrap_err()).is_some());
     }
 }

@@ -70,16 +70,21 @@ impl ImageConfig {
             variables.retain(|variable| variable.find('=').is_some_and(|at| at > 0));
         }
         // Relative paths start at the root (containerd, internal/cri/server, `volumeMounts`).
-        self.working_dir = self.working_dir.filter(|path| !path.is_empty()).map(absolute);
+        self.working_dir = self
+            .working_dir
+            .filter(|path| !path.is_empty())
+            .map(make_absolute);
         self.volumes = self.volumes.map(|volumes| {
             let volumes = volumes.into_iter().filter(|(path, _)| !path.is_empty());
-            volumes.map(|(path, value)| (absolute(path), value)).collect()
+            volumes
+                .map(|(path, value)| (make_absolute(path), value))
+                .collect()
         });
         self
     }
 }
 
-fn absolute(path: String) -> String {
+fn make_absolute(path: String) -> String {
     match path.starts_with('/') {
         true => path,
         false => format!("/{path}"),
@@ -93,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn configurations_are_read_as_containerd_reads_them() {
+    fn config_is_parsed_as_by_containerd() {
         let written = json!({
             "Entrypoint": [""], "cmd": ["sh"], "Env": ["A=1", "UNSET", "", "=x", null, "B="], "WorkingDir": "app",
             "Volumes": {"data": {}, "/cache": null}, "Labels": {"a": null}, "Healthcheck": {"Test": ["NONE"]}, "User": null,

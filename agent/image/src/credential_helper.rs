@@ -61,7 +61,8 @@ async fn run(program: &Path, server: &str) -> Result<Login, String> {
     {
         return Err(error.to_string());
     }
-    let (output, errors) = tokio::try_join!(read(child.stdout.take()), read(child.stderr.take()))?;
+    let (output, errors) =
+        tokio::try_join!(read_output(child.stdout.take()), read_output(child.stderr.take()))?;
     let status = child.wait().await.map_err(|error| error.to_string())?;
     if !status.success() {
         if output.trim() == NOT_FOUND {
@@ -85,7 +86,7 @@ async fn run(program: &Path, server: &str) -> Result<Login, String> {
     })
 }
 
-async fn read(stream: Option<impl AsyncRead + Unpin>) -> Result<String, String> {
+async fn read_output(stream: Option<impl AsyncRead + Unpin>) -> Result<String, String> {
     let mut bytes: Vec<u8> = Vec::new();
     if let Some(stream) = stream {
         let mut stream = stream.take(OUTPUT_BYTES_MAX + 1);

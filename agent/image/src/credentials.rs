@@ -96,7 +96,7 @@ impl Credentials {
     }
 
     /// Adds the credentials from a Secret in the legacy `.dockercfg` format, which lacks the enclosing `auths` object.
-    pub fn add_places(&mut self, json: &[u8]) -> Result<(), String> {
+    pub fn add_dockercfg(&mut self, json: &[u8]) -> Result<(), String> {
         self.add(serde_json::from_slice(json).map_err(|error| error.to_string())?)
     }
 
@@ -117,8 +117,8 @@ impl Credentials {
         let mut found: Vec<(String, &Login)> = self
             .0
             .iter()
-            .map(|(place, login)| (plain(place), login))
-            .filter(|(place, _)| is_for(place, image))
+            .map(|(place, login)| (normalize_key(place), login))
+            .filter(|(place, _)| key_matches(place, image))
             .collect();
         // Kubernetes' own order (pkg/credentialprovider, keyring.go).
         found.sort_by(|(one, _), (other, _)| other.cmp(one));
@@ -133,7 +133,7 @@ impl Credentials {
 }
 
 /// Normalizes a key to HOST or HOST/PATH. Docker writes keys such as `https://index.docker.io/v1/`.
-fn plain(place: &str) -> String {
+fn normalize_key(place: &str) -> String {
     let place = place.trim_start_matches("https://").trim_start_matches("http://");
     let (host, path) = place.split_once('/').unwrap_or((place, ""));
     let path = match path.split_once('/') {
@@ -146,10 +146,10 @@ fn plain(place: &str) -> String {
     }
 }
 
-/// Whether a key (see [`plain`]) matches an image under Kubernetes' rules ("Images", "Interpretation of config.json"). The hosts
+/// Whether a key (see [`normalize_key`]) matches an image under Kubernetes' rules ("Images", "Interpretation of config.json"). The hosts
 /// must have the same port and number of labels, `*` is a wildcard within a label, and the path must be a prefix of the image's
 /// path.
-fn is_for(place: &str, image: &Reference) -> bool {
+fn key_matches(place: &str, image: &Reference) -> bool {
     let (host, path) = place.split_once('/').unwrap_or((place, ""));
     let host = match host {
         "index.docker.io" | "registry-1.docker.io" => "docker.io",
@@ -160,12 +160,15 @@ fn is_for(place: &str, image: &Reference) -> bool {
     let (wanted, parts): (Vec<&str>, Vec<&str>) = (host.split('.').collect(), name.split('.').collect());
     port == own_port
         && wanted.len() == parts.len()
-        && wanted.iter().zip(&parts).all(|(wanted, part)| fits(wanted, part))
+        && wanted
+            .iter()
+            .zip(&parts)
+            .all(|(wanted, part)| glob_matches(wanted, part))
         && image.repository.starts_with(path)
 }
 
 /// Whether one label of a host name matches a pattern with `*` wildcards.
-fn fits<'a>(pattern: &str, text: &'a str) -> bool {
+fn glob_matches<'a>(pattern: &str, text: &'a str) -> bool {
     let Some((first, rest)) = pattern.split_once('*') else {
         return pattern.eq_ignore_ascii_case(text);
     };
@@ -192,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn credentials_are_for_images_of_their_place_and_the_nearest_go_first() {
+    fn credentials_match_by_prefix_most_specific_first() {
         let config = r#"{"auths": {
             "https://index.docker.io/v1/": {"username": "hub", "password": "x"},
             "a.example": {"username": "all", "password": "x"},
@@ -218,10 +221,10 @@ mod tests {
     }
 
     #[test]
-    fn the_older_form_has_no_frame_and_what_is_unusable_is_named() {
+    fn dockercfg_is_accepted_and_invalid_entry_is_named() {
         let mut credentials = Credentials::default();
         let places = br#"{"a.example": {"username": "me", "password": "word", "email": "me@a.example"}}"#;
-        credentials.add_places(places).unwrap();
+        credentials.add_dockercfg(places).unwrap();
         let image = Reference::parse("a.example/x").unwrap();
         assert_eq!(credentials.logins(&image).len(), 1);
         let refused = credentials.add_config(br#"{"auths": {"b.example": {"auth": "bm90aGluZw=="}}}"#);
@@ -230,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn a_star_stands_for_anything_in_one_part_of_a_name() {
+    fn wildcard_matches_within_one_label() {
         for (pattern, text, expected) in [
             ("*", "", true),
             ("*", "abc", true),
@@ -244,7 +247,7 @@ mod tests {
             ("*a*b*", "ba", false),
             (&format!("{}x", "*".repeat(40)), &"a".repeat(63), false),
         ] {
-            assert_eq!(fits(pattern, text), expected, "{pattern} {text}");
+            assert_eq!(glob_matches(pattern, text), expected, "{pattern} {text}");
         }
     }
 }

@@ -19,7 +19,7 @@ impl Digest {
     }
 
     /// Computes the digest of `bytes`.
-    pub fn of(bytes: &[u8]) -> Self {
+    pub fn sha256(bytes: &[u8]) -> Self {
         Self(hex::encode(ring::digest::digest(&SHA256, bytes)))
     }
 }
@@ -54,14 +54,14 @@ impl fmt::Display for Digest {
 }
 
 /// A reader that hashes the bytes that pass through it.
-pub(super) struct Digesting<R> {
+pub(super) struct HashingReader<R> {
     inner: R,
     hash: Context,
     /// Bytes read so far.
     pub(super) count: u64,
 }
 
-impl<R: Read> Digesting<R> {
+impl<R: Read> HashingReader<R> {
     pub(super) fn new(inner: R) -> Self {
         Self {
             inner,
@@ -77,7 +77,7 @@ impl<R: Read> Digesting<R> {
     }
 }
 
-impl<R: Read> Read for Digesting<R> {
+impl<R: Read> Read for HashingReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.inner.read(buffer)?;
         self.hash.update(buffer.get(..count).unwrap_or_default());

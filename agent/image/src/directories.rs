@@ -18,7 +18,7 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 
-use super::below::{Below, DIRECTORY, is_opaque, make_opaque, plain};
+use super::below::{DIRECTORY_FLAGS, LowerLayers, is_opaque, mark_opaque, normalize_path};
 use super::unpack::UnpackError;
 
 /// Maximum number of entries in a layer. The largest public images have about 300,000.
@@ -36,35 +36,35 @@ const LINKS_MAX: usize = 40;
 /// Maximum size of an extended attribute's value, and of a file's list of attribute names (xattr(7), "Filesystem differences").
 const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
 
-pub(super) struct Directories<'a> {
+pub(super) struct DirectoryTracker<'a> {
     root: BorrowedFd<'a>,
     /// The path of `root`.
-    place: PathBuf,
-    below: &'a Below,
+    root_path: PathBuf,
+    lower_layers: &'a LowerLayers,
     /// The number of archive entries plus implicit directories.
     entries: u64,
     /// Explicit directories and their timestamps. The timestamps are set last, because creating a child changes them.
-    times: Vec<(PathBuf, Timespec)>,
+    timestamps: Vec<(PathBuf, Timespec)>,
     /// Implicit directories by inode. Their metadata is also set last, when all whiteouts are known.
-    left_out: BTreeMap<u64, PathBuf>,
+    implicit: BTreeMap<u64, PathBuf>,
     bytes: usize,
 }
 
-impl<'a> Directories<'a> {
-    pub(super) fn new(root: BorrowedFd<'a>, below: &'a Below) -> io::Result<Self> {
+impl<'a> DirectoryTracker<'a> {
+    pub(super) fn new(root: BorrowedFd<'a>, below: &'a LowerLayers) -> io::Result<Self> {
         Ok(Self {
             root,
-            place: place(root)?,
-            below,
+            root_path: fd_path(root)?,
+            lower_layers: below,
             entries: 0,
-            times: Vec::new(),
-            left_out: BTreeMap::new(),
+            timestamps: Vec::new(),
+            implicit: BTreeMap::new(),
             bytes: 0,
         })
     }
 
     /// Counts a new entry and enforces the entry limit.
-    pub(super) fn count(&mut self) -> Result<(), UnpackError> {
+    pub(super) fn count_entry(&mut self) -> Result<(), UnpackError> {
         self.entries += 1;
         if self.entries > ENTRIES_MAX {
             return Err(UnpackError::TooLarge {
@@ -75,20 +75,20 @@ impl<'a> Directories<'a> {
     }
 
     /// Records an explicit directory, so that `finish` sets its timestamps.
-    pub(super) fn remember(
+    pub(super) fn record_explicit(
         &mut self,
         directory: BorrowedFd,
         path: PathBuf,
         time: Timespec,
     ) -> Result<(), UnpackError> {
-        self.states_itself(directory)
-            .map_err(|source| write(&path, source))?;
-        self.remember_bytes(&path)?;
-        self.times.push((path, time));
+        self.stop_inheriting(directory)
+            .map_err(|source| write_error(&path, source))?;
+        self.count_path_bytes(&path)?;
+        self.timestamps.push((path, time));
         Ok(())
     }
 
-    fn remember_bytes(&mut self, path: &Path) -> Result<(), UnpackError> {
+    fn count_path_bytes(&mut self, path: &Path) -> Result<(), UnpackError> {
         self.bytes += path.as_os_str().len() + size_of::<(PathBuf, Timespec)>();
         if self.bytes > DIRECTORIES_BYTES_MAX {
             return Err(UnpackError::TooLarge {
@@ -99,95 +99,107 @@ impl<'a> Directories<'a> {
     }
 
     /// Stops a directory from inheriting metadata, because it has its own entry or the lower directory was deleted.
-    pub(super) fn states_itself(&mut self, directory: BorrowedFd) -> Result<(), Errno> {
-        if !self.left_out.is_empty() {
-            self.left_out.remove(&fstat(directory)?.st_ino);
+    pub(super) fn stop_inheriting(&mut self, directory: BorrowedFd) -> Result<(), Errno> {
+        if !self.implicit.is_empty() {
+            self.implicit.remove(&fstat(directory)?.st_ino);
         }
         Ok(())
     }
 
     /// Creates a directory. If it replaces a whiteout or a file, it is marked opaque.
-    pub(super) fn make(
+    pub(super) fn create(
         &self,
         parent: BorrowedFd,
         name: &OsStr,
         replaces: bool,
-        shown: &Path,
+        display_path: &Path,
     ) -> Result<OwnedFd, UnpackError> {
-        self.real_path(parent, name, shown)?;
+        self.real_path(parent, name, display_path)?;
         let make = || {
             mkdirat(parent, name, Mode::from_raw_mode(0o755))?;
-            let directory = openat(parent, name, DIRECTORY, Mode::empty())?;
+            let directory = openat(parent, name, DIRECTORY_FLAGS, Mode::empty())?;
             // mkdir(2) applies the umask.
             fchmod(&directory, Mode::from_raw_mode(0o755))?;
             if replaces {
-                make_opaque(&directory)?;
+                mark_opaque(&directory)?;
             }
             Ok(directory)
         };
-        make().map_err(|source| write(shown, source))
+        make().map_err(|source| write_error(display_path, source))
     }
 
     /// Opens the parent directory of an entry and creates any missing ancestors.
-    pub(super) fn parent(&mut self, path: &Path, shown: &Path) -> Result<OwnedFd, UnpackError> {
+    pub(super) fn open_parent(&mut self, path: &Path, display_path: &Path) -> Result<OwnedFd, UnpackError> {
         let mut path = path.to_owned();
         'links: for _ in 0..LINKS_MAX {
             match open_directory(self.root, &path) {
                 Err(Errno::NOENT | Errno::NOTDIR) => {}
-                other => return other.map_err(|source| write(shown, source)),
+                other => return other.map_err(|source| write_error(display_path, source)),
             }
             let mut so_far = PathBuf::new();
-            let mut above = open_directory(self.root, &so_far).map_err(|source| write(shown, source))?;
+            let mut parent =
+                open_directory(self.root, &so_far).map_err(|source| write_error(display_path, source))?;
             let mut parts = path.components();
             while let Some(part) = parts.next() {
                 so_far.push(part);
-                above = match open_directory(self.root, &so_far) {
+                parent = match open_directory(self.root, &so_far) {
                     Err(Errno::NOENT | Errno::NOTDIR) => {
                         let name = part.as_os_str();
                         // The symlink's target may exist only in a lower layer. Follow it, as extracting over the lower layers
                         // would.
-                        if let Ok(target) = readlinkat(&above, name, Vec::<u8>::new()) {
+                        if let Ok(target) = readlinkat(&parent, name, Vec::<u8>::new()) {
                             so_far.pop();
                             so_far.push(OsStr::from_bytes(target.as_bytes()));
-                            path = plain(&so_far.join(parts.as_path()));
+                            path = normalize_path(&so_far.join(parts.as_path()));
                             continue 'links;
                         }
-                        self.leave_out(above.as_fd(), name, shown)?
+                        self.create_implicit(parent.as_fd(), name, display_path)?
                     }
-                    other => other.map_err(|source| write(shown, source))?,
+                    other => other.map_err(|source| write_error(display_path, source))?,
                 };
             }
-            return Ok(above);
+            return Ok(parent);
         }
-        Err(write(shown, Errno::LOOP))
+        Err(write_error(display_path, Errno::LOOP))
     }
 
     /// Creates an implicit directory. The archive may still contain its entry later.
-    fn leave_out(&mut self, above: BorrowedFd, name: &OsStr, shown: &Path) -> Result<OwnedFd, UnpackError> {
-        self.count()?;
-        let removed = match statat(above, name, AtFlags::SYMLINK_NOFOLLOW) {
+    fn create_implicit(
+        &mut self,
+        parent: BorrowedFd,
+        name: &OsStr,
+        display_path: &Path,
+    ) -> Result<OwnedFd, UnpackError> {
+        self.count_entry()?;
+        let removed = match statat(parent, name, AtFlags::SYMLINK_NOFOLLOW) {
             Ok(stat) if FileType::from_raw_mode(stat.st_mode) == FileType::CharacterDevice => {
-                unlinkat(above, name, AtFlags::empty()).map_err(|source| write(shown, source))?;
+                unlinkat(parent, name, AtFlags::empty())
+                    .map_err(|source| write_error(display_path, source))?;
                 true
             }
-            Ok(_) => return Err(write(shown, Errno::NOTDIR)),
+            Ok(_) => return Err(write_error(display_path, Errno::NOTDIR)),
             Err(Errno::NOENT) => false,
-            Err(source) => return Err(write(shown, source)),
+            Err(source) => return Err(write_error(display_path, source)),
         };
-        let directory = self.make(above, name, removed, shown)?;
+        let directory = self.create(parent, name, removed, display_path)?;
         if !removed {
-            let path = self.real_path(above, name, shown)?;
-            self.remember_bytes(&path)?;
-            let stat = fstat(&directory).map_err(|source| write(shown, source))?;
-            self.left_out.insert(stat.st_ino, path);
+            let path = self.real_path(parent, name, display_path)?;
+            self.count_path_bytes(&path)?;
+            let stat = fstat(&directory).map_err(|source| write_error(display_path, source))?;
+            self.implicit.insert(stat.st_ino, path);
         }
         Ok(directory)
     }
 
     /// Returns a directory's path relative to the root, with symlinks resolved. Fails if the path is too deep or too long.
-    fn real_path(&self, parent: BorrowedFd, name: &OsStr, shown: &Path) -> Result<PathBuf, UnpackError> {
+    fn real_path(
+        &self,
+        parent: BorrowedFd,
+        name: &OsStr,
+        display_path: &Path,
+    ) -> Result<PathBuf, UnpackError> {
         let refused = |reason: String| UnpackError::Refused {
-            path: shown.to_owned(),
+            path: display_path.to_owned(),
             reason,
         };
         let too_long = || {
@@ -195,17 +207,17 @@ impl<'a> Directories<'a> {
                 "its directory's path is longer than {PATH_BYTES_MAX} bytes"
             ))
         };
-        let parent = match place(parent) {
+        let parent = match fd_path(parent) {
             // readlink(2) on `/proc/self/fd/N` fails like this if the path is longer than a page.
             Err(error) if error.raw_os_error() == Some(Errno::NAMETOOLONG.raw_os_error()) => {
                 return Err(too_long());
             }
             parent => parent.map_err(|source| UnpackError::Write {
-                path: shown.to_owned(),
+                path: display_path.to_owned(),
                 source,
             })?,
         };
-        let below = parent.strip_prefix(&self.place).unwrap_or(&parent);
+        let below = parent.strip_prefix(&self.root_path).unwrap_or(&parent);
         if below.components().count() >= DEPTH_MAX {
             return Err(refused(format!("deeper than {DEPTH_MAX} directories")));
         }
@@ -218,29 +230,29 @@ impl<'a> Directories<'a> {
     /// Sets the final metadata of all directories. Returns true if any are implicit; the layer is then valid only on these lower
     /// layers.
     pub(super) fn finish(&self) -> Result<bool, UnpackError> {
-        for (path, time) in self.times.iter().rev() {
-            let set = |directory: OwnedFd| futimens(&directory, &times(*time));
+        for (path, time) in self.timestamps.iter().rev() {
+            let set = |directory: OwnedFd| futimens(&directory, &timestamps(*time));
             match open_directory(self.root, path).and_then(set) {
                 // A later entry replaced it.
                 Ok(()) | Err(Errno::NOENT | Errno::NOTDIR) => {}
-                Err(source) => return Err(write(path, source)),
+                Err(source) => return Err(write_error(path, source)),
             }
         }
-        for (inode, path) in &self.left_out {
-            self.take_over(*inode, path)
-                .map_err(|source| write(path, source))?;
+        for (inode, path) in &self.implicit {
+            self.inherit_metadata(*inode, path)
+                .map_err(|source| write_error(path, source))?;
         }
-        Ok(!self.left_out.is_empty())
+        Ok(!self.implicit.is_empty())
     }
 
-    fn take_over(&self, inode: u64, path: &Path) -> Result<(), Errno> {
+    fn inherit_metadata(&self, inode: u64, path: &Path) -> Result<(), Errno> {
         let mut directory = open_directory(self.root, Path::new("."))?;
         for part in path.components() {
             // The lower directory was deleted, so this one is new and inherits nothing.
             if is_opaque(&directory)? {
                 return Ok(());
             }
-            directory = match openat(&directory, part.as_os_str(), DIRECTORY, Mode::empty()) {
+            directory = match openat(&directory, part.as_os_str(), DIRECTORY_FLAGS, Mode::empty()) {
                 Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => return Ok(()), // a later entry replaced it
                 other => other?,
             };
@@ -248,9 +260,9 @@ impl<'a> Directories<'a> {
         if fstat(&directory)?.st_ino != inode {
             return Ok(());
         }
-        match self.below.find(path)? {
-            Some(found) if found.kind == FileType::Directory => copy(
-                openat(&found.parent, &found.name, DIRECTORY, Mode::empty())?,
+        match self.lower_layers.find(path)? {
+            Some(found) if found.kind == FileType::Directory => copy_metadata(
+                openat(&found.parent, &found.name, DIRECTORY_FLAGS, Mode::empty())?,
                 directory,
             ),
             _ => Ok(()),
@@ -259,7 +271,7 @@ impl<'a> Directories<'a> {
 }
 
 /// Copies the owner, mode, extended attributes and timestamps of a directory.
-fn copy(from: OwnedFd, to: OwnedFd) -> Result<(), Errno> {
+fn copy_metadata(from: OwnedFd, to: OwnedFd) -> Result<(), Errno> {
     let stat = fstat(&from)?;
     fchown(
         &to,
@@ -271,7 +283,7 @@ fn copy(from: OwnedFd, to: OwnedFd) -> Result<(), Errno> {
     let length = flistxattr(&from, &mut names[..])?;
     let names = names.get(..length).unwrap_or_default();
     for name in names.split(|byte| *byte == 0).map(OsStr::from_bytes) {
-        if is_taken(name.as_bytes()) {
+        if is_allowed_xattr(name.as_bytes()) {
             let length = fgetxattr(&from, name, &mut value[..])?;
             let value = value.get(..length).unwrap_or_default();
             fsetxattr(&to, name, value, XattrFlags::empty())?;
@@ -289,12 +301,12 @@ fn copy(from: OwnedFd, to: OwnedFd) -> Result<(), Errno> {
 }
 
 /// Whether an extended attribute is allowed in a layer: only file capabilities and `user.*` are.
-pub(super) fn is_taken(attribute: &[u8]) -> bool {
+pub(super) fn is_allowed_xattr(attribute: &[u8]) -> bool {
     attribute == b"security.capability" || attribute.starts_with(b"user.")
 }
 
 /// Returns the path of an open directory.
-fn place(directory: BorrowedFd) -> io::Result<PathBuf> {
+fn fd_path(directory: BorrowedFd) -> io::Result<PathBuf> {
     std::fs::read_link(format!("/proc/self/fd/{}", directory.as_raw_fd()))
 }
 
@@ -315,14 +327,14 @@ pub(super) fn open_directory(root: BorrowedFd, path: &Path) -> Result<OwnedFd, E
     )
 }
 
-pub(super) fn times(time: Timespec) -> Timestamps {
+pub(super) fn timestamps(time: Timespec) -> Timestamps {
     Timestamps {
         last_access: time,
         last_modification: time,
     }
 }
 
-fn write(path: &Path, source: Errno) -> UnpackError {
+fn write_error(path: &Path, source: Errno) -> UnpackError {
     UnpackError::Write {
         path: path.to_owned(),
         source: source.into(),

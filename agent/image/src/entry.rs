@@ -12,7 +12,7 @@ use rustix::fs::{Gid, Mode, Timespec, Uid};
 /// The largest valid user or group ID. chown(2) treats the next value as "leave unchanged".
 const ID_MAX: u32 = u32::MAX - 1;
 /// Maximum length of an entry's name in an error message.
-const SHOWN_CHARACTERS_MAX: usize = 256;
+const DISPLAY_CHARACTERS_MAX: usize = 256;
 
 /// Owner, mode and time of an entry.
 #[derive(Clone, Copy)]
@@ -29,12 +29,15 @@ impl Attributes {
     }
 }
 
-pub(super) fn attributes<R: io::Read>(entry: &Entry<R>, shown: &Path) -> Result<Attributes, UnpackError> {
+pub(super) fn parse_attributes<R: io::Read>(
+    entry: &Entry<R>,
+    display_path: &Path,
+) -> Result<Attributes, UnpackError> {
     let header = entry.header();
     let id = |id: u64| match u32::try_from(id) {
         Ok(id) if id <= ID_MAX => Ok(id),
         _ => Err(UnpackError::Refused {
-            path: shown.to_owned(),
+            path: display_path.to_owned(),
             reason: format!("its owner ID {id} exceeds the maximum, {ID_MAX}"),
         }),
     };
@@ -61,23 +64,23 @@ pub(super) fn attributes<R: io::Read>(entry: &Entry<R>, shown: &Path) -> Result<
 }
 
 /// Escapes and truncates an entry's name to one short line for error messages.
-pub(super) fn shown(path: &Path) -> PathBuf {
+pub(super) fn escape_for_display(path: &Path) -> PathBuf {
     let text = path.to_string_lossy();
-    let mut shown: String = text
+    let mut display_path: String = text
         .chars()
-        .take(SHOWN_CHARACTERS_MAX)
+        .take(DISPLAY_CHARACTERS_MAX)
         .flat_map(char::escape_debug)
         .collect();
-    if text.chars().nth(SHOWN_CHARACTERS_MAX).is_some() {
-        shown.push_str("...");
+    if text.chars().nth(DISPLAY_CHARACTERS_MAX).is_some() {
+        display_path.push_str("...");
     }
-    PathBuf::from(shown)
+    PathBuf::from(display_path)
 }
 
 /// Returns the entry's path relative to the root, cleaned lexically as containerd does. A path that leaves the root is refused.
-pub(super) fn inside(path: &Path, shown: &Path) -> Result<PathBuf, UnpackError> {
+pub(super) fn sanitize_path(path: &Path, display_path: &Path) -> Result<PathBuf, UnpackError> {
     let refused = |reason: &str| UnpackError::Refused {
-        path: shown.to_owned(),
+        path: display_path.to_owned(),
         reason: reason.to_owned(),
     };
     if path.as_os_str().as_bytes().contains(&0) {
@@ -97,11 +100,14 @@ pub(super) fn inside(path: &Path, shown: &Path) -> Result<PathBuf, UnpackError> 
     Ok(clean)
 }
 
-pub(super) fn link_name<R: io::Read>(entry: &Entry<R>, shown: &Path) -> Result<OsString, UnpackError> {
+pub(super) fn link_target<R: io::Read>(
+    entry: &Entry<R>,
+    display_path: &Path,
+) -> Result<OsString, UnpackError> {
     match entry.link() {
         Some(name) if !name.is_empty() && !name.as_bytes().contains(&0) => Ok(name.to_owned()),
         _ => Err(UnpackError::Refused {
-            path: shown.to_owned(),
+            path: display_path.to_owned(),
             reason: "its link target is empty or invalid".to_owned(),
         }),
     }

@@ -59,7 +59,7 @@ pub enum HttpError {
     },
     /// The connection closed prematurely.
     #[error("the connection to {host} was interrupted")]
-    Broken {
+    ConnectionLost {
         /// Host and port.
         host: String,
         /// Cause.
@@ -67,7 +67,7 @@ pub enum HttpError {
     },
     /// The response timed out or arrived too slowly.
     #[error("{host} took more than {seconds} s to respond")]
-    Slow {
+    Timeout {
         /// Host and port.
         host: String,
         /// The timeout.
@@ -83,13 +83,13 @@ pub enum HttpError {
     },
     /// The request exceeded the redirect limit.
     #[error("too many redirects for {url}")]
-    Redirects {
+    TooManyRedirects {
         /// The original URL.
         url: Uri,
     },
     /// A URL is not a valid HTTP URL.
     #[error("`{url}` is not a valid HTTP URL")]
-    Url {
+    InvalidUrl {
         /// The invalid URL.
         url: String,
     },
@@ -97,14 +97,14 @@ pub enum HttpError {
 
 /// A request that can be sent again.
 #[derive(Clone, Debug)]
-pub(super) struct Call {
+pub(super) struct HttpRequest {
     pub method: Method,
     pub url: Uri,
     pub headers: HeaderMap,
     pub body: Bytes,
 }
 
-impl Call {
+impl HttpRequest {
     pub(super) fn new(method: Method, url: Uri) -> Self {
         Self {
             method,
@@ -116,20 +116,20 @@ impl Call {
 }
 
 /// A response with an unread body, and the URL that returned it.
-pub(super) struct Answer {
+pub(super) struct HttpResponse {
     pub response: Response<Incoming>,
     pub url: Uri,
 }
 
 /// A client for one registry and the targets of its redirects.
-pub(super) struct Http {
+pub(super) struct HttpClient {
     tls: TlsConnector,
     proxies: Matcher,
     tcp: HttpConnector,
     /// Connections by origin, oldest first. Some may still be receiving a response.
     pool: Mutex<Vec<(String, Connection)>>,
     /// Timeout for a buffered response, or for the next part of a streamed one.
-    pub patience: Duration,
+    pub response_timeout: Duration,
 }
 
 struct Connection {
@@ -141,7 +141,7 @@ struct Connection {
 trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 
-impl Http {
+impl HttpClient {
     pub(super) fn new(tls: rustls::ClientConfig, patience: Duration) -> Self {
         let mut tcp = HttpConnector::new();
         tcp.enforce_http(false);
@@ -151,62 +151,62 @@ impl Http {
             proxies: Matcher::from_env(),
             tcp,
             pool: Mutex::default(),
-            patience,
+            response_timeout: patience,
         }
     }
 
     /// Sends a request. Follows redirects only for read-only methods.
-    pub(super) async fn send(&self, mut call: Call) -> Result<Answer, HttpError> {
-        let began = call.url.clone();
+    pub(super) async fn send(&self, mut request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let began = request.url.clone();
         for _ in 0..=REDIRECTS_MAX {
-            let response = match timeout(self.patience, self.once(&call)).await {
+            let response = match timeout(self.response_timeout, self.send_once(&request)).await {
                 Ok(response) => response?,
-                Err(_) => return Err(self.slow(&call.url)),
+                Err(_) => return Err(self.timeout_error(&request.url)),
             };
             let location = response.headers().get(LOCATION);
             let (Some(location), true, true) = (
                 location,
                 response.status().is_redirection(),
-                matches!(call.method, Method::GET | Method::HEAD),
+                matches!(request.method, Method::GET | Method::HEAD),
             ) else {
-                let url = call.url;
-                return Ok(Answer { response, url });
+                let url = request.url;
+                return Ok(HttpResponse { response, url });
             };
-            let url = resolve(&call.url, location)?;
+            let url = resolve_location(&request.url, location)?;
             // CVE-2020-15157: a registry's blob storage must not receive the registry's credentials.
-            if !same_origin(&call.url, &url) {
-                call.headers.remove(AUTHORIZATION);
+            if !same_origin(&request.url, &url) {
+                request.headers.remove(AUTHORIZATION);
             }
-            call.url = url;
+            request.url = url;
         }
-        Err(HttpError::Redirects { url: began })
+        Err(HttpError::TooManyRedirects { url: began })
     }
 
-    fn slow(&self, url: &Uri) -> HttpError {
-        HttpError::Slow {
+    fn timeout_error(&self, url: &Uri) -> HttpError {
+        HttpError::Timeout {
             host: host(url),
-            seconds: self.patience.as_secs(),
+            seconds: self.response_timeout.as_secs(),
         }
     }
 
-    async fn once(&self, call: &Call) -> Result<Response<Incoming>, HttpError> {
-        let name = origin(&call.url);
+    async fn send_once(&self, request: &HttpRequest) -> Result<Response<Incoming>, HttpError> {
+        let name = origin(&request.url);
         // A connection becomes ready only after its task has seen the end of the previous response.
         tokio::task::yield_now().await;
         if let Some(mut connection) = self.take_ready(&name)
             // The server may have just closed the pooled connection. In that case, open a new one.
-            && let Ok(response) = connection.exchange(call).await
+            && let Ok(response) = connection.send(request).await
         {
-            self.keep(name, connection);
+            self.return_to_pool(name, connection);
             return Ok(response);
         }
-        let connecting = timeout(CONNECT_TIMEOUT, self.connect(&call.url)).await;
+        let connecting = timeout(CONNECT_TIMEOUT, self.connect(&request.url)).await;
         let mut connection = connecting.map_err(|_| HttpError::Connect {
-            host: host(&call.url),
+            host: host(&request.url),
             source: io::Error::from(io::ErrorKind::TimedOut).into(),
         })??;
-        let response = connection.exchange(call).await?;
-        self.keep(name, connection);
+        let response = connection.send(request).await?;
+        self.return_to_pool(name, connection);
         Ok(response)
     }
 
@@ -219,7 +219,7 @@ impl Http {
         Some(pool.remove(position).1)
     }
 
-    fn keep(&self, origin: String, connection: Connection) {
+    fn return_to_pool(&self, origin: String, connection: Connection) {
         let mut pool = self.pool.lock().unwrap_or_else(PoisonError::into_inner);
         if pool.len() >= POOL_MAX {
             pool.remove(0);
@@ -236,7 +236,7 @@ impl Http {
             .filter(|_| !is_loopback(url.host().unwrap_or_default()));
         let first = proxy.as_ref().map_or(url, Intercept::uri);
         if !matches!(first.scheme_str(), Some("http" | "https")) {
-            return Err(HttpError::Url {
+            return Err(HttpError::InvalidUrl {
                 url: first.to_string(),
             });
         }
@@ -248,24 +248,24 @@ impl Http {
         let mut stream: Box<dyn Io> = Box::new(stream.into_inner());
         if let Some(proxy) = &proxy {
             if first.scheme() == Some(&Scheme::HTTPS) {
-                stream = self.secure(stream, first).await?;
+                stream = self.tls_handshake(stream, first).await?;
             }
             if secure {
-                stream = tunnel(stream, proxy, url).await?;
+                stream = open_tunnel(stream, proxy, url).await?;
             }
         }
         if secure {
-            stream = self.secure(stream, url).await?;
+            stream = self.tls_handshake(stream, url).await?;
         }
-        let sender = speak(stream, url).await?;
+        let sender = http_handshake(stream, url).await?;
         let proxy = proxy.filter(|_| !secure);
         Ok(Connection { sender, proxy })
     }
 
-    async fn secure(&self, stream: Box<dyn Io>, url: &Uri) -> Result<Box<dyn Io>, HttpError> {
+    async fn tls_handshake(&self, stream: Box<dyn Io>, url: &Uri) -> Result<Box<dyn Io>, HttpError> {
         let name = url.host().unwrap_or_default().trim_matches(['[', ']']);
-        let name =
-            ServerName::try_from(name.to_owned()).map_err(|_| HttpError::Url { url: url.to_string() })?;
+        let name = ServerName::try_from(name.to_owned())
+            .map_err(|_| HttpError::InvalidUrl { url: url.to_string() })?;
         match self.tls.connect(name, stream).await {
             Ok(stream) => Ok(Box::new(stream)),
             Err(source) => Err(HttpError::Tls {
@@ -276,23 +276,23 @@ impl Http {
     }
 
     /// Reads a response body. Fails if it exceeds `most` bytes.
-    pub(super) async fn read(&self, answer: Answer, most: u64) -> Result<Vec<u8>, HttpError> {
-        let (bytes, whole) = self.begin(answer, most).await?;
+    pub(super) async fn read_body(&self, response: HttpResponse, most: u64) -> Result<Vec<u8>, HttpError> {
+        let (bytes, whole) = self.read_body_prefix(response, most).await?;
         whole.map(|()| bytes)
     }
 
     /// Reads up to `most` bytes of a response body. The inner result reports whether the body is complete.
-    pub(super) async fn begin(
+    pub(super) async fn read_body_prefix(
         &self,
-        answer: Answer,
+        answer: HttpResponse,
         most: u64,
     ) -> Result<(Vec<u8>, Result<(), HttpError>), HttpError> {
-        let Answer { response, url } = answer;
+        let HttpResponse { response, url } = answer;
         let mut body = response.into_body();
         let mut bytes = Vec::new();
         let reading = async {
             while let Some(frame) = body.frame().await {
-                let frame = frame.map_err(|source| HttpError::Broken {
+                let frame = frame.map_err(|source| HttpError::ConnectionLost {
                     host: host(&url),
                     source,
                 })?;
@@ -308,15 +308,15 @@ impl Http {
             }
             Ok::<_, HttpError>(Ok(()))
         };
-        let whole = timeout(self.patience, reading).await;
-        let whole = whole.map_err(|_| self.slow(&url))??;
+        let whole = timeout(self.response_timeout, reading).await;
+        let whole = whole.map_err(|_| self.timeout_error(&url))??;
         Ok((bytes, whole))
     }
 }
 
 impl Connection {
-    async fn exchange(&mut self, call: &Call) -> Result<Response<Incoming>, HttpError> {
-        let invalid = || HttpError::Url {
+    async fn send(&mut self, call: &HttpRequest) -> Result<Response<Incoming>, HttpError> {
+        let invalid = || HttpError::InvalidUrl {
             url: call.url.to_string(),
         };
         let mut request = Request::new(Full::new(call.body.clone()));
@@ -334,16 +334,16 @@ impl Connection {
         if let Some(login) = self.proxy.as_ref().and_then(Intercept::basic_auth) {
             request.headers_mut().insert(PROXY_AUTHORIZATION, login.clone());
         }
-        let answer = self.sender.send_request(request).await;
-        answer.map_err(|source| HttpError::Broken {
+        let response = self.sender.send_request(request).await;
+        response.map_err(|source| HttpError::ConnectionLost {
             host: host(&call.url),
             source,
         })
     }
 }
 
-async fn speak(stream: Box<dyn Io>, url: &Uri) -> Result<SendRequest<Full<Bytes>>, HttpError> {
-    let broken = |source| HttpError::Broken {
+async fn http_handshake(stream: Box<dyn Io>, url: &Uri) -> Result<SendRequest<Full<Bytes>>, HttpError> {
+    let broken = |source| HttpError::ConnectionLost {
         host: host(url),
         source,
     };
@@ -354,11 +354,11 @@ async fn speak(stream: Box<dyn Io>, url: &Uri) -> Result<SendRequest<Full<Bytes>
 }
 
 /// Opens a CONNECT tunnel through a proxy (RFC 9110, 9.3.6).
-async fn tunnel(stream: Box<dyn Io>, proxy: &Intercept, url: &Uri) -> Result<Box<dyn Io>, HttpError> {
+async fn open_tunnel(stream: Box<dyn Io>, proxy: &Intercept, url: &Uri) -> Result<Box<dyn Io>, HttpError> {
     let port = url.port_u16().unwrap_or(443);
     let target = format!("{}:{port}", url.host().unwrap_or_default());
     let authority = Authority::try_from(&*target);
-    let invalid = || HttpError::Url { url: url.to_string() };
+    let invalid = || HttpError::InvalidUrl { url: url.to_string() };
     let mut request = Request::new(Full::new(Bytes::new()));
     *request.method_mut() = Method::CONNECT;
     *request.uri_mut() = Uri::from(authority.map_err(|_| invalid())?);
@@ -367,11 +367,11 @@ async fn tunnel(stream: Box<dyn Io>, proxy: &Intercept, url: &Uri) -> Result<Box
     if let Some(login) = proxy.basic_auth() {
         request.headers_mut().insert(PROXY_AUTHORIZATION, login.clone());
     }
-    let broken = |source| HttpError::Broken {
+    let broken = |source| HttpError::ConnectionLost {
         host: host(proxy.uri()),
         source,
     };
-    let mut sender = speak(stream, proxy.uri()).await?;
+    let mut sender = http_handshake(stream, proxy.uri()).await?;
     let response = sender.send_request(request).await.map_err(broken)?;
     if !response.status().is_success() {
         return Err(HttpError::Proxy {
@@ -416,7 +416,7 @@ pub(super) fn same_origin(one: &Uri, other: &Uri) -> bool {
 }
 
 /// Resolves a `Location` header, which may be relative (RFC 9110, 10.2.2).
-fn resolve(base: &Uri, location: &HeaderValue) -> Result<Uri, HttpError> {
+fn resolve_location(base: &Uri, location: &HeaderValue) -> Result<Uri, HttpError> {
     let text = String::from_utf8_lossy(location.as_bytes()).into_owned();
     let scheme = base.scheme_str().unwrap_or_default();
     let directory = base
@@ -434,7 +434,7 @@ fn resolve(base: &Uri, location: &HeaderValue) -> Result<Uri, HttpError> {
     };
     match full.parse::<Uri>() {
         Ok(url) if url.host().is_some() && matches!(url.scheme_str(), Some("http" | "https")) => Ok(url),
-        _ => Err(HttpError::Url { url: text }),
+        _ => Err(HttpError::InvalidUrl { url: text }),
     }
 }
 
@@ -446,7 +446,7 @@ pub(super) fn is_loopback(host: &str) -> bool {
 
 /// Whether a handshake failure indicates a server without TLS: it sent non-TLS data or closed the connection. An untrusted
 /// certificate does not count.
-pub(super) fn speaks_no_tls(error: &HttpError) -> bool {
+pub(super) fn is_plain_http_server(error: &HttpError) -> bool {
     let HttpError::Tls { source, .. } = error else {
         return false;
     };

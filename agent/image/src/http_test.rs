@@ -7,22 +7,22 @@ use super::*;
 use crate::Registries;
 
 #[test]
-fn a_certificate_that_is_not_trusted_is_no_plain_registry() {
-    let told = |source| {
-        speaks_no_tls(&HttpError::Tls {
+fn untrusted_certificate_is_not_mistaken_for_plain_http() {
+    let is_plain = |source| {
+        is_plain_http_server(&HttpError::Tls {
             host: String::new(),
             source,
         })
     };
     let corrupt = rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType);
-    assert!(told(io::Error::other(corrupt)));
-    assert!(told(io::ErrorKind::UnexpectedEof.into()));
+    assert!(is_plain(io::Error::other(corrupt)));
+    assert!(is_plain(io::ErrorKind::UnexpectedEof.into()));
     let unknown = rustls::Error::InvalidCertificate(rustls::CertificateError::UnknownIssuer);
-    assert!(!told(io::Error::other(unknown)));
+    assert!(!is_plain(io::Error::other(unknown)));
 }
 
 #[test]
-fn only_this_machine_is_loopback() {
+fn only_localhost_and_loopback_addresses_are_loopback() {
     for host in ["localhost", "127.0.0.1", "127.1.2.3", "[::1]"] {
         assert!(is_loopback(host), "{host}");
     }
@@ -32,7 +32,7 @@ fn only_this_machine_is_loopback() {
 }
 
 #[test]
-fn a_location_may_be_relative() {
+fn relative_location_is_resolved() {
     let base = "https://a.example:444/v2/x/blobs/y?z".parse().unwrap();
     for (location, url) in [
         ("http://b.example/c?d=%2F&e=f", "http://b.example/c?d=%2F&e=f"),
@@ -41,13 +41,13 @@ fn a_location_may_be_relative() {
         ("c?d", "https://a.example:444/v2/x/blobs/c?d"),
     ] {
         let location = HeaderValue::from_static(location);
-        assert_eq!(resolve(&base, &location).unwrap(), url);
+        assert_eq!(resolve_location(&base, &location).unwrap(), url);
     }
-    assert!(resolve(&base, &HeaderValue::from_static("file:///etc/passwd")).is_err());
+    assert!(resolve_location(&base, &HeaderValue::from_static("file:///etc/passwd")).is_err());
 }
 
 #[test]
-fn credentials_are_for_one_port_of_one_host() {
+fn origin_includes_scheme_host_and_port() {
     let url = |text: &str| text.parse::<Uri>().unwrap();
     let one = url("https://a.example/x");
     assert!(same_origin(&one, &url("https://A.example:443/y")));
@@ -61,7 +61,7 @@ fn credentials_are_for_one_port_of_one_host() {
 }
 
 /// Reads the head of a request.
-async fn head(stream: &mut (impl AsyncRead + Unpin)) -> String {
+async fn read_request_head(stream: &mut (impl AsyncRead + Unpin)) -> String {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
         head.push(stream.read_u8().await.unwrap());
@@ -70,8 +70,8 @@ async fn head(stream: &mut (impl AsyncRead + Unpin)) -> String {
 }
 
 #[tokio::test]
-async fn a_proxy_of_the_environment_is_gone_through() {
-    const ANSWER: &[u8] = b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok";
+async fn requests_use_the_configured_proxy() {
+    const RESPONSE: &[u8] = b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok";
     let temp = tempfile::tempdir().unwrap();
     let own = rcgen::generate_simple_self_signed(["registry.test".to_owned()]).unwrap();
     std::fs::create_dir(temp.path().join("registry.test")).unwrap();
@@ -90,28 +90,28 @@ async fn a_proxy_of_the_environment_is_gone_through() {
     let proxy = format!("http://me:word@{}", listener.local_addr().unwrap());
     let proxied = tokio::spawn(async move {
         let (mut plain, _) = listener.accept().await.unwrap();
-        let first = head(&mut plain).await;
-        plain.write_all(ANSWER).await.unwrap();
+        let first = read_request_head(&mut plain).await;
+        plain.write_all(RESPONSE).await.unwrap();
         let (mut stream, _) = listener.accept().await.unwrap();
-        let second = head(&mut stream).await;
+        let second = read_request_head(&mut stream).await;
         stream.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.unwrap();
         let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(server));
         let mut stream = acceptor.accept(stream).await.unwrap();
-        let third = head(&mut stream).await;
-        stream.write_all(ANSWER).await.unwrap();
+        let third = read_request_head(&mut stream).await;
+        stream.write_all(RESPONSE).await.unwrap();
         [first, second, third]
     });
 
     let dir = temp.path().to_owned();
-    let tls = Registries { dir }.tls("registry.test").unwrap();
-    let mut http = Http::new(tls, Duration::from_secs(20));
+    let tls = Registries { dir }.tls_config("registry.test").unwrap();
+    let mut http = HttpClient::new(tls, Duration::from_secs(20));
     http.proxies = Matcher::builder().all(proxy).build();
     for url in ["http://registry.test/a", "https://registry.test/b?c"] {
         let answer = http
-            .send(Call::new(Method::GET, url.parse().unwrap()))
+            .send(HttpRequest::new(Method::GET, url.parse().unwrap()))
             .await
             .unwrap();
-        assert_eq!(http.read(answer, 2).await.unwrap(), b"ok");
+        assert_eq!(http.read_body(answer, 2).await.unwrap(), b"ok");
     }
     let [first, second, third] = proxied.await.unwrap();
     assert!(

@@ -10,13 +10,15 @@ use std::path::{Path, PathBuf};
 use serde::Deserialize;
 use serde_json::json;
 
-use super::below::Below;
-use super::bounded::Capped;
-use super::layer::{Compression, decompress, kind_of};
-use super::layers::{Expected, Stack, all_places, check_layers};
-use super::manifest::{DEPTH_MAX, Descriptor, Manifest, Platform, TRIED_MAX, candidates};
-use super::parts::{Part, Parts, blob_path, rewound};
-use super::{Digest, Document, Image, ImageError, Record, Store, document, normalize, now_ms, unpack};
+use super::below::LowerLayers;
+use super::bounded::LimitedReader;
+use super::layer::{Compression, decompress, detect_compression};
+use super::layers::{ExpectedLayer, LayerStack, all_directory_names, check_layer_count};
+use super::manifest::{Descriptor, INDEX_DEPTH_MAX, MANIFESTS_MAX, Manifest, Platform, compatible_entries};
+use super::parts::{ArchiveFile, ArchiveIndex, blob_path, clone_and_rewind};
+use super::{
+    ConfigDocument, Digest, Image, ImageError, ImageRecord, Store, normalize, now_ms, parse_document, unpack,
+};
 
 /// An import failed. It leaves nothing behind.
 #[derive(Debug, thiserror::Error)]
@@ -29,10 +31,10 @@ pub enum ImportError {
     },
     /// Neither the archive nor the caller names the image.
     #[error("the archive names no image; give a name: `ctl image import FILE NAME`")]
-    Nameless,
+    NoName,
     /// A name from the caller or the archive is not a valid image reference.
     #[error("`{name}` is not an image name: {reason}")]
-    Name {
+    InvalidName {
         /// The invalid name.
         name: String,
         /// The reason why it is invalid.
@@ -51,7 +53,7 @@ pub enum ImportError {
 
 /// The container defaults for an image imported from a root file system.
 #[derive(Clone, Debug, Default)]
-pub struct RootDefaults {
+pub struct RootfsDefaults {
     /// The default command.
     pub cmd: Vec<String>,
 }
@@ -59,7 +61,7 @@ pub struct RootDefaults {
 impl Store {
     /// Creates a temporary file in the store for spooling an archive. Dropping it removes the file.
     pub fn spool(&self) -> Result<Spool, ImageError> {
-        let path = self.temporary();
+        let path = self.temporary_path();
         let file = File::options()
             .read(true)
             .write(true)
@@ -76,19 +78,19 @@ impl Store {
         &self,
         archive: &File,
         name: Option<&str>,
-        defaults: &RootDefaults,
+        defaults: &RootfsDefaults,
     ) -> Result<Vec<Image>, ImportError> {
         let failed = |source| ImportError::Archive { source };
         let plain;
-        let archive = match compression(archive).map_err(failed)? {
+        let archive = match detect_file_compression(archive).map_err(failed)? {
             Compression::None => archive,
             _ => {
                 let size = archive.metadata().map_err(failed)?.len();
-                plain = self.decompressed(archive, unpack::bytes_max(size))?;
+                plain = self.decompress_to_spool(archive, unpack::unpacked_bytes_max(size))?;
                 &plain.file
             }
         };
-        let parts = Parts::read(archive)?;
+        let parts = ArchiveIndex::read(archive)?;
         if parts.files.contains_key(Path::new("oci-layout"))
             && parts.files.contains_key(Path::new("index.json"))
         {
@@ -97,26 +99,26 @@ impl Store {
         if parts.files.contains_key(Path::new("manifest.json")) {
             return self.import_docker(&parts, name);
         }
-        Ok(vec![self.import_root(
+        Ok(vec![self.import_rootfs(
             archive,
-            name.ok_or(ImportError::Nameless)?,
+            name.ok_or(ImportError::NoName)?,
             defaults,
         )?])
     }
 
-    /// Decompresses an archive to a temporary file. Fails if the result exceeds `most` bytes.
-    pub(super) fn decompressed(&self, archive: &File, most: u64) -> Result<Spool, ImportError> {
+    /// Decompresses an archive to a temporary file. Fails if the result exceeds `limit` bytes.
+    pub(super) fn decompress_to_spool(&self, archive: &File, limit: u64) -> Result<Spool, ImportError> {
         let failed = |source| ImportError::Archive { source };
-        let reader = decompress(rewound(archive).map_err(failed)?).map_err(failed)?;
+        let reader = decompress(clone_and_rewind(archive).map_err(failed)?).map_err(failed)?;
         let plain = self.spool()?;
-        io::copy(&mut Capped::new(reader, most), &mut &plain.file)
+        io::copy(&mut LimitedReader::new(reader, limit), &mut &plain.file)
             .map_err(ImageError::io("write", &plain.path))?;
         Ok(plain)
     }
 
-    fn import_oci(&self, parts: &Parts, name: Option<&str>) -> Result<Vec<Image>, ImportError> {
+    fn import_oci(&self, parts: &ArchiveIndex, name: Option<&str>) -> Result<Vec<Image>, ImportError> {
         let what = || "index.json".to_owned();
-        let Manifest::Index(entries) = Manifest::parse(&parts.bytes("index.json")?, "", what)? else {
+        let Manifest::Index(entries) = Manifest::parse(&parts.read_file("index.json")?, "", what)? else {
             return Err(ImageError::Invalid {
                 what: what(),
                 reason: "it is not an image index".to_owned(),
@@ -126,7 +128,7 @@ impl Store {
         // Entries with the same name are platform variants of one image.
         let mut found: Vec<(Option<String>, Vec<Descriptor>)> = Vec::new();
         for entry in entries {
-            let own = own_name(&entry);
+            let own = annotated_name(&entry);
             match found.iter_mut().find(|(name, _)| *name == own) {
                 Some((_, same)) => same.push(entry),
                 None => found.push((own, vec![entry])),
@@ -136,93 +138,103 @@ impl Store {
         let mut images = Vec::new();
         for (own, entries) in found {
             let reference = match (name, own) {
-                (Some(name), own) if !several || own.as_deref() == Some(name) => name_of(name)?,
+                (Some(name), own) if !several || own.as_deref() == Some(name) => normalize_name(name)?,
                 (Some(_), _) => continue,
-                (None, Some(own)) => name_of(&own)?,
+                (None, Some(own)) => normalize_name(&own)?,
                 (None, None) if several => continue,
-                (None, None) => return Err(ImportError::Nameless),
+                (None, None) => return Err(ImportError::NoName),
             };
-            images.push(self.import_one(parts, &reference, entries)?);
+            images.push(self.import_oci_image(parts, &reference, entries)?);
         }
         if images.is_empty() {
-            Err(ImportError::Nameless)
+            Err(ImportError::NoName)
         } else {
             Ok(images)
         }
     }
 
     /// Imports the image for this platform from the entries of an index, including nested indexes.
-    fn import_one(
+    fn import_oci_image(
         &self,
-        parts: &Parts,
+        parts: &ArchiveIndex,
         reference: &str,
         entries: Vec<Descriptor>,
     ) -> Result<Image, ImportError> {
         // The name resolves to the top-level entry's digest, as in a registry. A single entry is accepted without a platform.
         let (entries, only) = match entries.len() {
             1 => (entries, true),
-            _ => (candidates(entries), false),
+            _ => (compatible_entries(entries), false),
         };
         let mut left: Vec<_> = entries
             .into_iter()
             .rev()
             .map(|entry| (entry.digest.clone(), entry, 0))
             .collect();
-        for _ in 0..TRIED_MAX {
+        for _ in 0..MANIFESTS_MAX {
             let Some((digest, entry, depth)) = left.pop() else {
                 break;
             };
-            let bytes = parts.blob(&entry)?;
+            let bytes = parts.read_blob(&entry)?;
             match Manifest::parse(&bytes, &entry.media_type, || format!("manifest {}", entry.digest))? {
-                Manifest::Index(entries) if depth < DEPTH_MAX => {
-                    let entries = candidates(entries).into_iter().rev();
+                Manifest::Index(entries) if depth < INDEX_DEPTH_MAX => {
+                    let entries = compatible_entries(entries).into_iter().rev();
                     left.extend(entries.map(|entry| (digest.clone(), entry, depth + 1)));
                 }
                 Manifest::Index(_) => {}
                 Manifest::Image(manifest) => {
-                    let config = parts.blob(&manifest.config)?;
-                    let says = entry.platform.is_some() || (only && depth == 0);
-                    if !says
-                        && !document::<Platform>(&config, || format!("configuration of {reference}"))?.fits()
+                    let config = parts.read_blob(&manifest.config)?;
+                    let has_platform = entry.platform.is_some() || (only && depth == 0);
+                    if !has_platform
+                        && !parse_document::<Platform>(&config, || format!("configuration of {reference}"))?
+                            .is_compatible()
                     {
                         continue;
                     }
-                    let layers: Vec<Part> = manifest
+                    let layers: Vec<ArchiveFile> = manifest
                         .layers
                         .iter()
-                        .map(|layer| parts.part(&blob_path(&layer.digest)))
+                        .map(|layer| parts.file(&blob_path(&layer.digest)))
                         .collect::<Result<_, _>>()?;
                     let expected: Vec<Digest> =
                         manifest.layers.into_iter().map(|layer| layer.digest).collect();
-                    return self.take(reference, digest.to_string(), &config, &layers, Some(&expected));
+                    return self.import_layers(
+                        reference,
+                        digest.to_string(),
+                        &config,
+                        &layers,
+                        Some(&expected),
+                    );
                 }
             }
         }
-        Err(not_for_this_machine(reference).into())
+        Err(no_matching_platform(reference).into())
     }
 
-    fn import_docker(&self, parts: &Parts, name: Option<&str>) -> Result<Vec<Image>, ImportError> {
-        let manifests: Vec<DockerManifest> = parts.document("manifest.json")?;
+    fn import_docker(&self, parts: &ArchiveIndex, name: Option<&str>) -> Result<Vec<Image>, ImportError> {
+        let manifests: Vec<DockerManifest> = parts.read_json("manifest.json")?;
         let several = manifests.len() > 1;
         let mut images = Vec::new();
         for manifest in &manifests {
             let own = manifest.repo_tags.clone().unwrap_or_default();
             let names: Vec<String> = match name {
-                Some(name) if !several || own.iter().any(|own| own == name) => vec![name_of(name)?],
+                Some(name) if !several || own.iter().any(|own| own == name) => vec![normalize_name(name)?],
                 Some(_) => continue,
-                None => own.iter().map(|own| name_of(own)).collect::<Result<_, _>>()?,
+                None => own
+                    .iter()
+                    .map(|own| normalize_name(own))
+                    .collect::<Result<_, _>>()?,
             };
-            let config = parts.bytes(&manifest.config)?;
-            let layers: Vec<Part> = manifest
+            let config = parts.read_file(&manifest.config)?;
+            let layers: Vec<ArchiveFile> = manifest
                 .layers
                 .iter()
-                .map(|layer| parts.part(Path::new(layer)))
+                .map(|layer| parts.file(Path::new(layer)))
                 .collect::<Result<_, _>>()?;
             for reference in names {
                 // The format has no manifest digest, so the configuration's digest identifies the image, like Docker's image ID.
-                images.push(self.take(
+                images.push(self.import_layers(
                     &reference,
-                    Digest::of(&config).to_string(),
+                    Digest::sha256(&config).to_string(),
                     &config,
                     &layers,
                     None,
@@ -230,27 +242,32 @@ impl Store {
             }
         }
         if images.is_empty() {
-            Err(ImportError::Nameless)
+            Err(ImportError::NoName)
         } else {
             Ok(images)
         }
     }
 
     /// Imports a root file system as an image with one layer.
-    fn import_root(&self, archive: &File, name: &str, defaults: &RootDefaults) -> Result<Image, ImportError> {
-        let reference = name_of(name)?;
+    fn import_rootfs(
+        &self,
+        archive: &File,
+        name: &str,
+        defaults: &RootfsDefaults,
+    ) -> Result<Image, ImportError> {
+        let reference = normalize_name(name)?;
         let failed = |source| ImportError::Archive { source };
         let size = archive.metadata().map_err(failed)?.len();
-        let layer = self.add_layer(rewound(archive).map_err(failed)?, size, None)?;
-        let _hold = self.hold(std::slice::from_ref(&layer.name));
+        let layer = self.add_layer(clone_and_rewind(archive).map_err(failed)?, size, None)?;
+        let _hold = self.pin_layers(std::slice::from_ref(&layer.name));
         let config = json!({
             "architecture": "amd64", "os": "linux",
             "config": { "Cmd": defaults.cmd, "Env": ["PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"] },
             "rootfs": { "type": "layers", "diff_ids": [layer.name] },
         });
         let config = config.to_string().into_bytes();
-        let digest = Digest::of(&config);
-        let record = Record {
+        let digest = Digest::sha256(&config);
+        let record = ImageRecord {
             digest: digest.to_string(),
             config: digest,
             layers: vec![layer.name],
@@ -263,19 +280,19 @@ impl Store {
     }
 
     /// Unpacks an image's layers from the archive and records the image.
-    fn take(
+    fn import_layers(
         &self,
         reference: &str,
         digest: String,
         config: &[u8],
-        layers: &[Part],
+        layers: &[ArchiveFile],
         expected: Option<&[Digest]>,
     ) -> Result<Image, ImportError> {
-        let parsed: Document = document(config, || format!("configuration of {reference}"))?;
+        let parsed: ConfigDocument = parse_document(config, || format!("configuration of {reference}"))?;
         let diff_ids = parsed.rootfs.diff_ids;
-        check_layers(reference, diff_ids.len(), layers.len())?;
-        let _hold = self.hold(&all_places(&diff_ids));
-        let mut stack = Stack::default();
+        check_layer_count(reference, diff_ids.len(), layers.len())?;
+        let _hold = self.pin_layers(&all_directory_names(&diff_ids));
+        let mut stack = LayerStack::default();
         for (number, part) in layers.iter().enumerate() {
             let blob = expected.and_then(|expected| expected.get(number));
             let upto = diff_ids.get(..=number).unwrap_or_default();
@@ -283,18 +300,18 @@ impl Store {
                 Some(layer) => layer,
                 None => {
                     let reader = part.open().map_err(|source| ImportError::Archive { source })?;
-                    let below = stack.names.iter().rev().map(|name| self.layer(name));
-                    let expected = Expected {
+                    let below = stack.names.iter().rev().map(|name| self.layer_path(name));
+                    let expected = ExpectedLayer {
                         blob,
                         diff_ids: upto,
-                        below: &Below::new(below.collect()),
+                        lower_layers: &LowerLayers::new(below.collect()),
                     };
                     self.add_layer(reader, part.size, Some(expected))?
                 }
             };
             stack.push(layer);
         }
-        let record = self.record(digest, Digest::of(config), stack)?;
+        let record = self.build_record(digest, Digest::sha256(config), stack)?;
         // An imported image cannot be fetched again, so it must be durable before the import is acknowledged.
         self.sync_layers()?;
         Ok(self.add(reference, record, config)?)
@@ -318,34 +335,34 @@ impl Drop for Spool {
 }
 
 /// Returns the image name from an index entry's annotations: containerd's, or the standard one (annotations.md).
-fn own_name(entry: &Descriptor) -> Option<String> {
+fn annotated_name(entry: &Descriptor) -> Option<String> {
     let annotations = entry.annotations.as_ref()?;
     ["io.containerd.image.name", "org.opencontainers.image.ref.name"]
         .iter()
         .find_map(|key| annotations.get(*key))
-        .filter(|own| name_of(own).is_ok())
+        .filter(|own| normalize_name(own).is_ok())
         .cloned()
 }
 
 /// Builds the error for an index that has no image for this platform.
-pub(super) fn not_for_this_machine(reference: &str) -> ImageError {
+pub(super) fn no_matching_platform(reference: &str) -> ImageError {
     ImageError::Invalid {
         what: reference.to_owned(),
         reason: "it has no image for linux/amd64".to_owned(),
     }
 }
 
-fn name_of(name: &str) -> Result<String, ImportError> {
-    normalize(name).map_err(|reason| ImportError::Name {
+fn normalize_name(name: &str) -> Result<String, ImportError> {
+    normalize(name).map_err(|reason| ImportError::InvalidName {
         name: name.to_owned(),
         reason,
     })
 }
 
-fn compression(file: &File) -> io::Result<Compression> {
+fn detect_file_compression(file: &File) -> io::Result<Compression> {
     let mut magic = Vec::new();
-    rewound(file)?.take(4).read_to_end(&mut magic)?;
-    Ok(kind_of(&magic))
+    clone_and_rewind(file)?.take(4).read_to_end(&mut magic)?;
+    Ok(detect_compression(&magic))
 }
 
 #[derive(Deserialize)]

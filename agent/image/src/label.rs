@@ -11,7 +11,7 @@ const LABEL: &[u8] = b"system_u:object_r:container_ro_file_t:s0";
 const DIRECTORIES: [&str; 3] = ["layers", "shifted", "tmp"];
 
 /// Labels the store's directories if SELinux is enabled and the policy defines the type.
-pub(super) fn label(store: &Path) -> Result<(), ImageError> {
+pub(super) fn label_store(store: &Path) -> Result<(), ImageError> {
     if !Path::new("/sys/fs/selinux/enforce").exists() {
         return Ok(());
     }

@@ -3,54 +3,54 @@
 use std::io::{self, BufReader, Read};
 use std::os::fd::BorrowedFd;
 
-use super::below::Below;
-use super::bounded::{Capped, Padded};
-use super::digest::{Digest, Digesting};
+use super::below::LowerLayers;
+use super::bounded::{LimitedReader, PaddedReader};
+use super::digest::{Digest, HashingReader};
 use super::read_ahead;
-use super::unpack::{self, UnpackError, Unpacked};
+use super::unpack::{self, UnpackError, UnpackSummary};
 
 /// The result of reading a layer.
 #[derive(Debug)]
 pub(super) struct Layer {
     /// The digest of the blob as received.
-    pub blob: Digest,
+    pub blob_digest: Digest,
     /// The digest of the uncompressed archive.
     pub diff_id: Digest,
     /// A summary of the unpacked content.
-    pub unpacked: Unpacked,
+    pub unpacked: UnpackSummary,
 }
 
-/// Decompresses a layer and unpacks it into the empty directory `root`, on top of the layers `below`. After an error, the caller
+/// Decompresses a layer and unpacks it into the empty directory `root`, on top of the layers `lower_layers`. After an error, the caller
 /// must remove the partial content. Set `checked` if the digests will be verified. The last entry's padding may then be missing,
 /// because the digests detect truncation.
 pub(super) fn read(
     root: BorrowedFd,
-    below: &Below,
+    lower_layers: &LowerLayers,
     compressed: impl Read + Send,
     compressed_bytes: u64,
     checked: bool,
 ) -> Result<Layer, UnpackError> {
-    read_at_most(
+    read_with_limit(
         root,
-        below,
+        lower_layers,
         compressed,
         compressed_bytes,
-        unpack::bytes_max(compressed_bytes),
+        unpack::unpacked_bytes_max(compressed_bytes),
         checked,
     )
 }
 
-fn read_at_most(
+fn read_with_limit(
     root: BorrowedFd,
-    below: &Below,
+    lower_layers: &LowerLayers,
     compressed: impl Read + Send,
     compressed_bytes: u64,
-    most: u64,
+    limit: u64,
     checked: bool,
 ) -> Result<Layer, UnpackError> {
     let (producer, consumer) = read_ahead::channel();
     let inflate = move || -> io::Result<Digest> {
-        let mut blob = Digesting::new(compressed);
+        let mut blob = HashingReader::new(compressed);
         match producer.forward(decompress(BufReader::with_capacity(64 << 10, &mut blob))) {
             true => blob.finish(),
             false => Err(io::ErrorKind::BrokenPipe.into()), // the consumer reports the cause
@@ -63,18 +63,23 @@ fn read_at_most(
             .spawn_scoped(scope, inflate)
             .map_err(UnpackError::archive)?;
         // The limit covers the padding after the archive's end, which is part of the digest and could be endless.
-        let mut content = Digesting::new(Capped::new(consumer, most));
+        let mut content = HashingReader::new(LimitedReader::new(consumer, limit));
         let unpacked = if checked {
-            unpack::unpack(root, below, Padded::new(&mut content), compressed_bytes)?
+            unpack::unpack(
+                root,
+                lower_layers,
+                PaddedReader::new(&mut content),
+                compressed_bytes,
+            )?
         } else {
-            unpack::unpack(root, below, &mut content, compressed_bytes)?
+            unpack::unpack(root, lower_layers, &mut content, compressed_bytes)?
         };
         let diff_id = content.finish().map_err(UnpackError::archive)?;
         let blob = thread
             .join()
             .unwrap_or_else(|panic| std::panic::resume_unwind(panic));
         Ok(Layer {
-            blob: blob.map_err(UnpackError::archive)?,
+            blob_digest: blob.map_err(UnpackError::archive)?,
             diff_id,
             unpacked,
         })
@@ -88,7 +93,7 @@ pub(super) enum Compression {
 }
 
 /// Detects the compression format from the magic bytes.
-pub(super) fn kind_of(magic: &[u8]) -> Compression {
+pub(super) fn detect_compression(magic: &[u8]) -> Compression {
     match magic {
         [0x1f, 0x8b, ..] => Compression::Gzip,
         [0x28, 0xb5, 0x2f, 0xfd, ..] => Compression::Zstd,
@@ -102,7 +107,7 @@ pub(super) fn kind_of(magic: &[u8]) -> Compression {
 pub(super) fn decompress<'a>(mut reader: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
     let mut magic = Vec::new();
     (&mut reader).take(4).read_to_end(&mut magic)?;
-    let kind = kind_of(&magic);
+    let kind = detect_compression(&magic);
     let whole = io::Cursor::new(magic).chain(reader);
     Ok(match kind {
         Compression::None => Box::new(whole),
@@ -119,15 +124,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stream_that_goes_on_after_its_archive_is_refused() {
+    fn excessive_data_after_the_archive_is_rejected() {
         let temp = tempfile::tempdir().unwrap();
         let root = File::open(temp.path()).unwrap();
         let plain = tar::Builder::new(Vec::new()).into_inner().unwrap();
         for (zeros, good) in [(1 << 20, true), (4 << 20, false)] {
             let compressed = zstd::stream::encode_all(plain.chain(io::repeat(0).take(zeros)), 1).unwrap();
-            let read = read_at_most(
+            let read = read_with_limit(
                 root.as_fd(),
-                &Below::default(),
+                &LowerLayers::default(),
                 &compressed[..],
                 compressed.len() as u64,
                 2 << 20,
@@ -142,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn zstd_may_begin_with_frames_to_be_skipped() {
+    fn zstd_stream_may_start_with_skippable_frames() {
         let mut stream = vec![0x5d, 0x2a, 0x4d, 0x18, 3, 0, 0, 0, 1, 2, 3];
         stream.extend(zstd::encode_all(&b"content"[..], 1).unwrap());
         stream.extend([0x50, 0x2a, 0x4d, 0x18, 0, 0, 0, 0]);

@@ -11,14 +11,14 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use super::below::{Below, is_opaque};
+use super::below::{LowerLayers, is_opaque};
 use super::layer::{self, Layer};
 use super::recovery::mark_unsynced;
-use super::{Digest, ImageError, LAYERS_MAX, Record, Store, now_ms, sync_directory};
+use super::{Digest, ImageError, ImageRecord, LAYERS_MAX, Store, now_ms, sync_directory};
 
 /// An unpacked layer in the store.
 #[derive(Debug)]
-pub(super) struct Unpacked {
+pub(super) struct StoredLayer {
     /// The name of its directory.
     pub name: Digest,
     pub bytes: u64,
@@ -28,24 +28,24 @@ pub(super) struct Unpacked {
 
 /// The digests that a layer must match.
 #[derive(Clone, Copy)]
-pub(super) struct Expected<'a> {
+pub(super) struct ExpectedLayer<'a> {
     /// The digest of the blob, if known.
     pub blob: Option<&'a Digest>,
     /// The diff IDs of all lower layers, followed by this layer's.
     pub diff_ids: &'a [Digest],
-    pub below: &'a Below,
+    pub lower_layers: &'a LowerLayers,
 }
 
 /// Accumulates the layers of an image, lowest first.
 #[derive(Debug, Default)]
-pub(super) struct Stack {
+pub(super) struct LayerStack {
     pub names: Vec<Digest>,
     bytes: u64,
     id_max: u32,
 }
 
-impl Stack {
-    pub(super) fn push(&mut self, layer: Unpacked) {
+impl LayerStack {
+    pub(super) fn push(&mut self, layer: StoredLayer) {
         self.names.push(layer.name);
         self.bytes += layer.bytes;
         self.id_max = self.id_max.max(layer.id_max);
@@ -53,12 +53,12 @@ impl Stack {
 }
 
 /// Returns the two possible directory names of the last layer: the self-contained name, and the name tied to these lower layers.
-fn places(diff_ids: &[Digest]) -> [Digest; 2] {
+fn directory_names(diff_ids: &[Digest]) -> [Digest; 2] {
     match diff_ids {
         [.., last] if diff_ids.len() > 1 => {
             let all: Vec<String> = diff_ids.iter().map(Digest::to_string).collect();
-            let on_any = format!("layer {last}");
-            [on_any, all.join(" ")].map(|text| Digest::of(text.as_bytes()))
+            let self_contained = format!("layer {last}");
+            [self_contained, all.join(" ")].map(|text| Digest::sha256(text.as_bytes()))
         }
         [only] => [only.clone(), only.clone()],
         _ => unreachable!("callers pass at least one diff ID"),
@@ -66,26 +66,26 @@ fn places(diff_ids: &[Digest]) -> [Digest; 2] {
 }
 
 /// Returns every possible directory name of an image's layers.
-pub(super) fn all_places(diff_ids: &[Digest]) -> Vec<Digest> {
+pub(super) fn all_directory_names(diff_ids: &[Digest]) -> Vec<Digest> {
     (1..=diff_ids.len())
         .filter_map(|count| diff_ids.get(..count))
-        .flat_map(places)
+        .flat_map(directory_names)
         .collect()
 }
 
 impl Store {
     /// Returns the last layer of `diff_ids` if the store has it.
-    pub(super) fn find_layer(&self, diff_ids: &[Digest]) -> Result<Option<Unpacked>, ImageError> {
-        let found = places(diff_ids)
+    pub(super) fn find_layer(&self, diff_ids: &[Digest]) -> Result<Option<StoredLayer>, ImageError> {
+        let found = directory_names(diff_ids)
             .into_iter()
-            .find(|name| self.layer(name).is_dir());
-        found.map(|name| self.measure(name)).transpose()
+            .find(|name| self.layer_path(name).is_dir());
+        found.map(|name| self.measure_layer(name)).transpose()
     }
 
     /// Recomputes the size and the largest owner ID of an unpacked layer.
-    fn measure(&self, name: Digest) -> Result<Unpacked, ImageError> {
+    fn measure_layer(&self, name: Digest) -> Result<StoredLayer, ImageError> {
         let (mut bytes, mut id_max) = (0, 0);
-        let mut directories = vec![self.layer(&name)];
+        let mut directories = vec![self.layer_path(&name)];
         while let Some(directory) = directories.pop() {
             for entry in fs::read_dir(&directory).map_err(ImageError::io("list", &directory))? {
                 let entry = entry.map_err(ImageError::io("list", &directory))?;
@@ -98,7 +98,7 @@ impl Store {
                 }
             }
         }
-        Ok(Unpacked { name, bytes, id_max })
+        Ok(StoredLayer { name, bytes, id_max })
     }
 
     /// Unpacks a layer under `tmp`, verifies it and publishes it atomically. It is durable only after [`Store::sync_layers`].
@@ -107,11 +107,11 @@ impl Store {
         &self,
         compressed: impl Read + Send,
         compressed_bytes: u64,
-        expected: Option<Expected>,
-    ) -> Result<Unpacked, ImageError> {
-        let temporary = self.temporary();
+        expected: Option<ExpectedLayer>,
+    ) -> Result<StoredLayer, ImageError> {
+        let temporary = self.temporary_path();
         fs::create_dir(&temporary).map_err(ImageError::io("create", &temporary))?;
-        let result = self.fill_layer(&temporary, compressed, compressed_bytes, expected);
+        let result = self.unpack_and_publish(&temporary, compressed, compressed_bytes, expected);
         if result.is_err() {
             // Return the original error. The next `Store::open` removes any leftovers.
             if let Err(error) = fs::remove_dir_all(&temporary) {
@@ -121,13 +121,13 @@ impl Store {
         result
     }
 
-    fn fill_layer(
+    fn unpack_and_publish(
         &self,
         directory: &Path,
         compressed: impl Read + Send,
         compressed_bytes: u64,
-        expected: Option<Expected>,
-    ) -> Result<Unpacked, ImageError> {
+        expected: Option<ExpectedLayer>,
+    ) -> Result<StoredLayer, ImageError> {
         let shown = || match expected.and_then(|expected| expected.diff_ids.last()) {
             Some(diff_id) => diff_id.to_string(),
             None => "of the archive".to_owned(),
@@ -136,10 +136,10 @@ impl Store {
         rustix::fs::fchmod(&root, rustix::fs::Mode::from_raw_mode(0o755))
             .map_err(|error| ImageError::io("set the mode of", directory)(error.into()))?;
         let is_marked = mark_unsynced(&root).map_err(ImageError::io("mark", directory))?;
-        let no_layers = Below::default();
+        let no_layers = LowerLayers::default();
         let read = layer::read(
             root.as_fd(),
-            expected.map_or(&no_layers, |expected| expected.below),
+            expected.map_or(&no_layers, |expected| expected.lower_layers),
             compressed,
             compressed_bytes,
             expected.is_some(),
@@ -148,15 +148,15 @@ impl Store {
             digest: shown(),
             source,
         })?;
-        let name = check(&read, expected)?;
+        let name = verify_digests(&read, expected)?;
         let unpacked = read.unpacked;
-        if unpacked.devices_left_out > 0 {
-            tracing::info!(layer = %read.diff_id, devices = unpacked.devices_left_out, "skipped the device nodes of a layer");
+        if unpacked.skipped_devices > 0 {
+            tracing::info!(layer = %read.diff_id, devices = unpacked.skipped_devices, "skipped the device nodes of a layer");
         }
         if !is_marked {
             rustix::fs::syncfs(&root).map_err(|error| ImageError::io("sync", directory)(error.into()))?;
         }
-        let path = self.layer(&name);
+        let path = self.layer_path(&name);
         match fs::rename(directory, &path) {
             // A concurrent pull has already published the same content.
             Err(error)
@@ -173,7 +173,7 @@ impl Store {
             true => self.unsynced.insert(name.clone()),
             false => sync_directory(&path)?,
         }
-        Ok(Unpacked {
+        Ok(StoredLayer {
             name,
             bytes: unpacked.bytes,
             id_max: unpacked.id_max,
@@ -181,13 +181,18 @@ impl Store {
     }
 
     /// Builds the `images.json` record of an image whose layers are all unpacked.
-    pub(super) fn record(&self, digest: String, config: Digest, stack: Stack) -> Result<Record, ImageError> {
+    pub(super) fn build_record(
+        &self,
+        digest: String,
+        config: Digest,
+        stack: LayerStack,
+    ) -> Result<ImageRecord, ImageError> {
         let mut layers = stack.names;
         // overlayfs ignores the opaque mark on a layer's root, so drop the layers below such a layer here.
         for number in (1..layers.len()).rev() {
             let path = layers
                 .get(number)
-                .map(|name| self.layer(name))
+                .map(|name| self.layer_path(name))
                 .unwrap_or_default();
             let root = File::open(&path).map_err(ImageError::io("open", &path))?;
             if is_opaque(&root).map_err(|error| ImageError::io("read", &path)(error.into()))? {
@@ -195,7 +200,7 @@ impl Store {
                 break;
             }
         }
-        Ok(Record {
+        Ok(ImageRecord {
             digest,
             config,
             layers,
@@ -207,7 +212,7 @@ impl Store {
 }
 
 /// Verifies the digests of a layer and returns its directory name.
-fn check(read: &Layer, expected: Option<Expected>) -> Result<Digest, ImageError> {
+fn verify_digests(read: &Layer, expected: Option<ExpectedLayer>) -> Result<Digest, ImageError> {
     let Some(expected) = expected else {
         return Ok(read.diff_id.clone());
     };
@@ -219,13 +224,17 @@ fn check(read: &Layer, expected: Option<Expected>) -> Result<Digest, ImageError>
         }),
         _ => Ok(()),
     };
-    same("the layer's blob", &read.blob, expected.blob)?;
+    same("the layer's blob", &read.blob_digest, expected.blob)?;
     same("the unpacked layer", &read.diff_id, expected.diff_ids.last())?;
-    let [on_any, on_these] = places(expected.diff_ids);
-    Ok(if read.unpacked.leans { on_these } else { on_any })
+    let [self_contained, dependent] = directory_names(expected.diff_ids);
+    Ok(if read.unpacked.depends_on_lower_layers {
+        dependent
+    } else {
+        self_contained
+    })
 }
 
-pub(super) fn check_layers(what: &str, diff_ids: usize, layers: usize) -> Result<(), ImageError> {
+pub(super) fn check_layer_count(what: &str, diff_ids: usize, layers: usize) -> Result<(), ImageError> {
     if diff_ids != layers || layers > LAYERS_MAX {
         let reason = format!(
             "{layers} layers and {diff_ids} diff ids; the counts must be equal and at most {LAYERS_MAX}"

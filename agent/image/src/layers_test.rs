@@ -30,7 +30,7 @@ enum Node {
 type Tree = BTreeMap<String, Node>;
 type Changes = Vec<(String, Change)>;
 
-fn above(path: &str) -> impl Iterator<Item = &str> {
+fn ancestors(path: &str) -> impl Iterator<Item = &str> {
     path.match_indices('/').map(|(at, _)| &path[..at])
 }
 
@@ -52,19 +52,20 @@ fn apply(tree: &mut Tree, changes: Changes) -> Changes {
         let twice = taken.iter().any(|(other, before)| {
             path == other && std::mem::discriminant(change) == std::mem::discriminant(before)
         });
-        let in_a_file = above(path).any(|directory| files.contains(directory));
+        let in_a_file = ancestors(path).any(|directory| files.contains(directory));
         let clashes = match is_directory {
             true => files.contains(path),
             false => !removes && (files.contains(path) || directories.contains(path)),
         };
         let links = |target: &String| {
-            let replaced = directories.contains(target) || above(path).any(|directory| directory == target);
+            let replaced =
+                directories.contains(target) || ancestors(path).any(|directory| directory == target);
             files.contains(target) || !replaced && matches!(lower.get(target), Some(Node::File(_)))
         };
         if twice || in_a_file || clashes || matches!(change, Change::Link(target) if !links(target)) {
             continue;
         }
-        directories.extend(above(path).map(str::to_owned));
+        directories.extend(ancestors(path).map(str::to_owned));
         if is_directory {
             directories.insert(path.clone());
         } else if !removes {
@@ -81,7 +82,7 @@ fn apply(tree: &mut Tree, changes: Changes) -> Changes {
     }
     let mut here = Tree::new();
     for (path, change) in &taken {
-        let mut parents: Vec<&str> = above(path).collect();
+        let mut parents: Vec<&str> = ancestors(path).collect();
         if matches!(change, Change::Opaque) {
             parents.push(path);
         }
@@ -105,7 +106,7 @@ fn apply(tree: &mut Tree, changes: Changes) -> Changes {
     taken
 }
 
-fn archive(changes: &Changes) -> Vec<u8> {
+fn build_archive(changes: &Changes) -> Vec<u8> {
     let mut builder = Builder::new(Vec::new());
     for (path, change) in changes {
         let (directory, name) = path
@@ -143,7 +144,7 @@ fn archive(changes: &Changes) -> Vec<u8> {
 }
 
 /// Mounts the layers (topmost first) with overlayfs and returns the merged tree.
-fn merged(layers: &[PathBuf], empty: &Path) -> Tree {
+fn mount_overlay(layers: &[PathBuf], empty: &Path) -> Tree {
     let mut all: Vec<String> = layers.iter().map(|layer| layer.display().to_string()).collect();
     all.push(empty.display().to_string()); // overlayfs needs two lower directories
     let overlay = sys::mount::FsContext::open(c"overlay").unwrap();
@@ -172,27 +173,27 @@ fn merged(layers: &[PathBuf], empty: &Path) -> Tree {
     tree
 }
 
-fn check(layers: Vec<Changes>) {
+fn assert_overlay_matches_model(layers: Vec<Changes>) {
     let temp = tempfile::tempdir().unwrap();
     let empty = temp.path().join("0");
     fs::create_dir(&empty).unwrap();
-    let (mut tree, mut unpacked, mut told) = (Tree::new(), Vec::new(), Vec::new());
+    let (mut tree, mut unpacked, mut applied) = (Tree::new(), Vec::new(), Vec::new());
     for (number, changes) in layers.into_iter().enumerate() {
         let changes = apply(&mut tree, changes);
-        let bytes = archive(&changes);
-        told.push(changes);
+        let bytes = build_archive(&changes);
+        applied.push(changes);
         let path = temp.path().join((number + 1).to_string());
         fs::create_dir(&path).unwrap();
         let root = File::open(&path).unwrap();
-        let below = Below::new(unpacked.clone());
+        let below = LowerLayers::new(unpacked.clone());
         let read = layer::read(root.as_fd(), &below, &bytes[..], bytes.len() as u64, true);
-        read.unwrap_or_else(|error| panic!("{error:?}: {told:#?}"));
+        read.unwrap_or_else(|error| panic!("{error:?}: {applied:#?}"));
         unpacked.insert(0, path);
-        assert_eq!(merged(&unpacked, &empty), tree, "{told:#?}");
+        assert_eq!(mount_overlay(&unpacked, &empty), tree, "{applied:#?}");
     }
 }
 
-fn change() -> impl Strategy<Value = (String, Change)> {
+fn arbitrary_change() -> impl Strategy<Value = (String, Change)> {
     let path = || proptest::collection::vec("[abc]", 1..=3).prop_map(|names| names.join("/"));
     let change = prop_oneof![
         3 => proptest::sample::select(vec![0o700, 0o755, 0o1777]).prop_map(Change::Directory),
@@ -207,15 +208,15 @@ fn change() -> impl Strategy<Value = (String, Change)> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
     #[test]
-    fn layers_show_what_the_specification_says(
-        layers in proptest::collection::vec(proptest::collection::vec(change(), 1..8), 1..4)
+    fn overlay_matches_the_oci_changeset_model(
+        layers in proptest::collection::vec(proptest::collection::vec(arbitrary_change(), 1..8), 1..4)
     ) {
-        check(layers);
+        assert_overlay_matches_model(layers);
     }
 }
 
 #[test]
-fn a_directory_that_is_made_anew_shows_nothing_of_the_old_one() {
+fn recreated_directory_hides_its_old_content() {
     let at = |path: &str, change: &Change| (path.to_owned(), change.clone());
     let (directory, file) = (Change::Directory(0o700), Change::File(1));
     let lower = vec![at("d", &Change::Directory(0o1777)), at("d/old", &file)];
@@ -229,12 +230,12 @@ fn a_directory_that_is_made_anew_shows_nothing_of_the_old_one() {
         vec![at("e", &Change::Link("d/old".to_owned())), removed.clone()],
         vec![removed, at("e", &Change::Link("d/old".to_owned()))],
     ] {
-        check(vec![lower.clone(), upper]);
+        assert_overlay_matches_model(vec![lower.clone(), upper]);
     }
 }
 
 #[test]
-fn a_directory_without_an_entry_is_the_one_below() {
+fn implicit_directory_inherits_lower_metadata() {
     use std::os::unix::fs::MetadataExt;
     let temp = tempfile::tempdir().unwrap();
     let [lower, upper] = ["lower", "upper"].map(|name| temp.path().join(name));
@@ -250,17 +251,20 @@ fn a_directory_without_an_entry_is_the_one_below() {
         .set_times(time)
         .unwrap();
 
-    let bytes = archive(&vec![("home/app/x/y".to_owned(), Change::File(1))]);
+    let bytes = build_archive(&vec![("home/app/x/y".to_owned(), Change::File(1))]);
     let root = File::open(&upper).unwrap();
     let read = layer::read(
         root.as_fd(),
-        &Below::new(vec![lower]),
+        &LowerLayers::new(vec![lower]),
         &bytes[..],
         bytes.len() as u64,
         true,
     )
     .unwrap();
-    assert!(read.unpacked.leans, "the result depends on the lower layer");
+    assert!(
+        read.unpacked.depends_on_lower_layers,
+        "the result depends on the lower layer"
+    );
     let of = |path: &str| {
         let meta = fs::metadata(upper.join(path)).unwrap();
         (meta.mode() & 0o7777, meta.uid(), meta.gid())
@@ -281,7 +285,7 @@ fn a_directory_without_an_entry_is_the_one_below() {
 }
 
 #[test]
-fn an_entry_goes_where_a_link_of_its_layer_leads_below() {
+fn entry_follows_a_symlink_to_a_lower_directory() {
     let temp = tempfile::tempdir().unwrap();
     let [lower, upper] = ["lower", "upper"].map(|name| temp.path().join(name));
     fs::create_dir_all(lower.join("usr/lib")).unwrap();
@@ -301,7 +305,7 @@ fn an_entry_goes_where_a_link_of_its_layer_leads_below() {
     let root = File::open(&upper).unwrap();
     layer::read(
         root.as_fd(),
-        &Below::new(vec![lower]),
+        &LowerLayers::new(vec![lower]),
         &bytes[..],
         bytes.len() as u64,
         true,
@@ -312,7 +316,7 @@ fn an_entry_goes_where_a_link_of_its_layer_leads_below() {
 }
 
 #[test]
-fn a_device_in_the_place_of_a_file_shows_neither() {
+fn skipped_device_still_hides_the_lower_file() {
     let temp = tempfile::tempdir().unwrap();
     let [empty, lower, upper] = ["0", "1", "2"].map(|name| temp.path().join(name));
     for directory in [&empty, &lower, &upper] {
@@ -330,17 +334,20 @@ fn a_device_in_the_place_of_a_file_shows_neither() {
     builder.append_data(&mut header, "x", &[][..]).unwrap();
     let bytes = builder.into_inner().unwrap();
     let root = File::open(&upper).unwrap();
-    let below = Below::new(vec![lower.clone()]);
+    let below = LowerLayers::new(vec![lower.clone()]);
     let read = layer::read(root.as_fd(), &below, &bytes[..], bytes.len() as u64, true).unwrap();
-    assert!(read.unpacked.leans);
-    assert_eq!(merged(&[upper, lower], &empty), Tree::new());
+    assert!(read.unpacked.depends_on_lower_layers);
+    assert_eq!(mount_overlay(&[upper, lower], &empty), Tree::new());
 }
 
 #[test]
-fn a_layer_has_one_name_on_any_others_and_one_on_each() {
-    let [a, b, c] = [b"a", b"b", b"c"].map(|text| Digest::of(text));
-    assert_eq!(places(std::slice::from_ref(&a)), [a.clone(), a.clone()]);
-    let (on_a, on_c) = (places(&[a.clone(), b.clone()]), places(&[c, b.clone()]));
+fn only_the_dependent_layer_name_varies_with_lower_layers() {
+    let [a, b, c] = [b"a", b"b", b"c"].map(|text| Digest::sha256(text));
+    assert_eq!(directory_names(std::slice::from_ref(&a)), [a.clone(), a.clone()]);
+    let (on_a, on_c) = (
+        directory_names(&[a.clone(), b.clone()]),
+        directory_names(&[c, b.clone()]),
+    );
     assert_eq!(on_a[0], on_c[0]);
     assert_ne!(on_a[1], on_c[1]);
     assert!(!on_a.contains(&b) && on_a[0] != on_a[1]);

@@ -64,7 +64,7 @@ use serde::{Deserialize, Serialize};
 pub use config::ImageConfig;
 pub use credentials::Credentials;
 pub use digest::Digest;
-pub use import::{ImportError, RootDefaults, Spool};
+pub use import::{ImportError, RootfsDefaults, Spool};
 pub use pull::PullError;
 pub use reference::normalize;
 pub use registries::Registries;
@@ -149,13 +149,13 @@ pub struct Image {
 /// One image in `images.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Record {
+struct ImageRecord {
     digest: String,
     config: Digest,
     /// The directory names of the layers, lowest first.
     layers: Vec<Digest>,
     size_bytes: u64,
-    #[serde(default, skip_serializing_if = "is_common")]
+    #[serde(default, skip_serializing_if = "is_in_default_id_range")]
     id_max: u32,
     created_ms: i64,
 }
@@ -166,16 +166,16 @@ struct Record {
 pub struct Store {
     dir: PathBuf,
     /// The images, keyed by normalized reference.
-    index: Mutex<BTreeMap<String, Record>>,
+    index: Mutex<BTreeMap<String, ImageRecord>>,
     /// Reference counts of the layers that running pulls and imports need. Garbage collection skips these layers.
-    held: Mutex<BTreeMap<String, usize>>,
+    pinned_layers: Mutex<BTreeMap<String, usize>>,
     /// One lock for each reference or blob, so that concurrent pulls download it only once.
-    turns: tokio::sync::Mutex<BTreeMap<String, pull::Turn>>,
+    pull_locks: tokio::sync::Mutex<BTreeMap<String, pull::PullLock>>,
     /// Registries that have rate-limited this node.
-    later: Mutex<BTreeMap<String, pull::Later>>,
-    unsynced: recovery::Unsynced,
+    rate_limits: Mutex<BTreeMap<String, pull::RateLimit>>,
+    unsynced: recovery::UnsyncedLayers,
     /// The counter for file names in `tmp`.
-    next: std::sync::atomic::AtomicU64,
+    next_temporary: std::sync::atomic::AtomicU64,
 }
 
 impl Store {
@@ -189,19 +189,19 @@ impl Store {
             let path = dir.join(part);
             fs::create_dir_all(&path).map_err(ImageError::io("create", &path))?;
         }
-        label::label(dir)?;
+        label::label_store(dir)?;
         let store = Self {
             dir: dir.to_owned(),
             index: Mutex::default(),
-            held: Mutex::default(),
-            turns: tokio::sync::Mutex::default(),
-            later: Mutex::default(),
-            unsynced: recovery::Unsynced::default(),
-            next: 0.into(),
+            pinned_layers: Mutex::default(),
+            pull_locks: tokio::sync::Mutex::default(),
+            rate_limits: Mutex::default(),
+            unsynced: recovery::UnsyncedLayers::default(),
+            next_temporary: 0.into(),
         };
         store.recover()?;
-        store.collect_layers()?;
-        store.collect_partial()?;
+        store.remove_unused_layers()?;
+        store.remove_stale_downloads()?;
         Ok(store)
     }
 
@@ -211,7 +211,7 @@ impl Store {
             return Ok(None);
         };
         let record = lock(&self.index).get(&name).cloned();
-        record.map(|record| self.image(name, &record)).transpose()
+        record.map(|record| self.load_image(name, &record)).transpose()
     }
 
     /// Returns all images.
@@ -219,13 +219,13 @@ impl Store {
         let records = lock(&self.index).clone();
         records
             .iter()
-            .map(|(reference, record)| self.image(reference.clone(), record))
+            .map(|(reference, record)| self.load_image(reference.clone(), record))
             .collect()
     }
 
     /// Lists the images for the Node status, each with its digest and tags. Returns `None` while the index is locked, because
     /// that can last seconds and the caller must keep sending heartbeats.
-    pub fn listed(&self) -> Option<Vec<ContainerImage>> {
+    pub fn list_for_node_status(&self) -> Option<Vec<ContainerImage>> {
         let index = match self.index.try_lock() {
             Ok(index) => index,
             Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
@@ -239,7 +239,9 @@ impl Store {
             image.names.push(format!("{name}@{}", record.digest));
             image.names.push(reference.clone());
         }
-        Some(model::image::listed(by_digest.into_values().collect()))
+        Some(model::image::node_status_images(
+            by_digest.into_values().collect(),
+        ))
     }
 
     /// Removes a reference and the layers that no other image needs. Succeeds if the reference does not exist.
@@ -256,7 +258,7 @@ impl Store {
                 return Err(error);
             }
         }
-        self.collect_layers()
+        self.remove_unused_layers()
     }
 
     /// Returns the references whose image is not in `digests`, oldest first. They are the candidates for removal under disk
@@ -286,10 +288,10 @@ impl Store {
         Ok(u8::try_from(percent).unwrap_or(100))
     }
 
-    fn image(&self, reference: String, record: &Record) -> Result<Image, ImageError> {
-        let path = self.blob(&record.config);
+    fn load_image(&self, reference: String, record: &ImageRecord) -> Result<Image, ImageError> {
+        let path = self.blob_path(&record.config);
         let bytes = fs::read(&path).map_err(ImageError::io("read", &path))?;
-        let document: Document = document(&bytes, || path.display().to_string())?;
+        let document: ConfigDocument = parse_document(&bytes, || path.display().to_string())?;
         // Builders repeat layers, above all the empty one, but overlayfs refuses a repeated lower directory (ELOOP). The topmost
         // occurrence shadows every entry of the lower ones, so leaving those out does not change the merged tree.
         let mut seen: BTreeSet<&Digest> = BTreeSet::new();
@@ -298,7 +300,7 @@ impl Store {
             reference,
             digest: record.digest.clone(),
             config: document.config,
-            layers: layers.map(|layer| self.layer(layer)).collect(),
+            layers: layers.map(|layer| self.layer_path(layer)).collect(),
             size_bytes: record.size_bytes,
             id_max: record.id_max,
             created_ms: record.created_ms,
@@ -307,18 +309,18 @@ impl Store {
 
     /// Records an image whose layers are all unpacked. A previous image with the same reference is kept as NAME@DIGEST, because
     /// containers may still use it. It is garbage-collected like any other unused image.
-    fn add(&self, reference: &str, record: Record, config: &[u8]) -> Result<Image, ImageError> {
-        self.write(&self.blob(&record.config), config)?;
+    fn add(&self, reference: &str, record: ImageRecord, config: &[u8]) -> Result<Image, ImageError> {
+        self.write_atomically(&self.blob_path(&record.config), config)?;
         let mut index = lock(&self.index);
         let before = index.insert(reference.to_owned(), record.clone());
-        let differs = |before: &Record| before.config != record.config || before.layers != record.layers;
+        let differs = |before: &ImageRecord| before.config != record.config || before.layers != record.layers;
         if let Some(before) = before.filter(differs) {
             let name = reference.split('@').next().unwrap_or(reference);
             index.entry(format!("{name}@{}", before.digest)).or_insert(before);
         }
         self.write_index(&index)?;
         drop(index);
-        self.image(reference.to_owned(), &record)
+        self.load_image(reference.to_owned(), &record)
     }
 
     /// Adds `reference` for a complete local image that has one of `digests`. The new record gets the first digest, which is the
@@ -330,20 +332,21 @@ impl Store {
         let record = {
             let index = lock(&self.index);
             let mut all = index.get(reference).into_iter().chain(index.values());
-            let known = |record: &&Record| digests.iter().any(|digest| record.digest == digest.to_string());
+            let known =
+                |record: &&ImageRecord| digests.iter().any(|digest| record.digest == digest.to_string());
             all.find(known).cloned()
         };
         let Some(record) = record else {
             return Ok(None);
         };
-        let _hold = self.hold(&record.layers);
-        let config = fs::read(self.blob(&record.config)).unwrap_or_default();
-        let whole = Digest::of(&config) == record.config
-            && record.layers.iter().all(|layer| self.layer(layer).is_dir());
+        let _pin = self.pin_layers(&record.layers);
+        let config = fs::read(self.blob_path(&record.config)).unwrap_or_default();
+        let whole = Digest::sha256(&config) == record.config
+            && record.layers.iter().all(|layer| self.layer_path(layer).is_dir());
         if !whole {
             return Ok(None); // the pull fetches the missing content
         }
-        let record = Record {
+        let record = ImageRecord {
             digest: digest.to_string(),
             created_ms: now_ms(),
             ..record
@@ -351,16 +354,16 @@ impl Store {
         self.add(reference, record, &config).map(Some)
     }
 
-    fn write_index(&self, index: &BTreeMap<String, Record>) -> Result<(), ImageError> {
+    fn write_index(&self, index: &BTreeMap<String, ImageRecord>) -> Result<(), ImageError> {
         let path = self.dir.join("images.json");
         let bytes = serde_json::to_vec_pretty(index)
             .map_err(|error| ImageError::io("encode", &path)(error.into()))?;
-        self.write(&path, &bytes)
+        self.write_atomically(&path, &bytes)
     }
 
     /// Replaces a file atomically: a crash leaves either the old or the new content.
-    fn write(&self, path: &Path, bytes: &[u8]) -> Result<(), ImageError> {
-        let temporary = self.temporary();
+    fn write_atomically(&self, path: &Path, bytes: &[u8]) -> Result<(), ImageError> {
+        let temporary = self.temporary_path();
         let mut file = File::create(&temporary).map_err(ImageError::io("create", &temporary))?;
         let written = file.write_all(bytes).and_then(|()| file.sync_all());
         if let Err(error) = written {
@@ -372,35 +375,37 @@ impl Store {
         sync_directory(path)
     }
 
-    fn blob(&self, digest: &Digest) -> PathBuf {
+    fn blob_path(&self, digest: &Digest) -> PathBuf {
         self.dir.join("blobs/sha256").join(digest.hex())
     }
 
-    fn layer(&self, diff_id: &Digest) -> PathBuf {
+    fn layer_path(&self, diff_id: &Digest) -> PathBuf {
         self.dir.join("layers").join(diff_id.hex())
     }
 
     /// Returns a unique path in `tmp`.
-    fn temporary(&self) -> PathBuf {
-        let number = self.next.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+    fn temporary_path(&self) -> PathBuf {
+        let number = self
+            .next_temporary
+            .fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         self.dir.join("tmp").join(number.to_string())
     }
 
     /// Protects layers from garbage collection until the guard is dropped.
-    fn hold(&self, layers: &[Digest]) -> Hold<'_> {
+    fn pin_layers(&self, layers: &[Digest]) -> LayerPin<'_> {
         let names: Vec<String> = layers.iter().map(|layer| layer.hex().to_owned()).collect();
-        let mut held = lock(&self.held);
+        let mut pinned = lock(&self.pinned_layers);
         for name in &names {
-            *held.entry(name.clone()).or_default() += 1;
+            *pinned.entry(name.clone()).or_default() += 1;
         }
-        drop(held);
-        Hold { store: self, names }
+        drop(pinned);
+        LayerPin { store: self, names }
     }
 
     /// Removes the layers and configurations that no image references.
-    fn collect_layers(&self) -> Result<(), ImageError> {
+    fn remove_unused_layers(&self) -> Result<(), ImageError> {
         let index = lock(&self.index);
-        let held = lock(&self.held);
+        let pinned = lock(&self.pinned_layers);
         let layers: BTreeSet<&str> = index
             .values()
             .flat_map(|record| record.layers.iter().map(Digest::hex))
@@ -422,10 +427,10 @@ impl Store {
                 }
                 Ok(paths)
             };
-        let wanted_layer = |name: &str| layers.contains(name) || held.contains_key(name);
+        let wanted_layer = |name: &str| layers.contains(name) || pinned.contains_key(name);
         for path in unwanted(self.dir.join("layers"), &wanted_layer)? {
             // Rename first, so that a lookup never finds a partly removed layer.
-            let temporary = self.temporary();
+            let temporary = self.temporary_path();
             fs::rename(&path, &temporary).map_err(ImageError::io("remove", &path))?;
             fs::remove_dir_all(&temporary).map_err(ImageError::io("remove", &temporary))?;
         }
@@ -437,19 +442,19 @@ impl Store {
 }
 
 /// A guard that protects the layers of a running pull or import from garbage collection.
-struct Hold<'a> {
+struct LayerPin<'a> {
     store: &'a Store,
     names: Vec<String>,
 }
 
-impl Drop for Hold<'_> {
+impl Drop for LayerPin<'_> {
     fn drop(&mut self) {
-        let mut held = lock(&self.store.held);
+        let mut pinned = lock(&self.store.pinned_layers);
         for name in &self.names {
-            if let Some(count) = held.get_mut(name) {
+            if let Some(count) = pinned.get_mut(name) {
                 *count -= 1;
                 if *count == 0 {
-                    held.remove(name);
+                    pinned.remove(name);
                 }
             }
         }
@@ -458,7 +463,7 @@ impl Drop for Hold<'_> {
 
 /// The fields of an image configuration that the agent reads. The stored blob keeps all fields.
 #[derive(Debug, Deserialize)]
-struct Document {
+struct ConfigDocument {
     #[serde(default, alias = "Config", deserialize_with = "config::deserialize")]
     config: ImageConfig,
     #[serde(alias = "RootFS")]
@@ -470,7 +475,10 @@ struct RootFs {
     diff_ids: Vec<Digest>,
 }
 
-fn document<T: for<'a> Deserialize<'a>>(bytes: &[u8], what: impl Fn() -> String) -> Result<T, ImageError> {
+fn parse_document<T: for<'a> Deserialize<'a>>(
+    bytes: &[u8],
+    what: impl Fn() -> String,
+) -> Result<T, ImageError> {
     serde_json::from_slice(bytes).map_err(|error| ImageError::Invalid {
         what: what(),
         reason: error.to_string(),
@@ -478,7 +486,7 @@ fn document<T: for<'a> Deserialize<'a>>(bytes: &[u8], what: impl Fn() -> String)
 }
 
 /// Whether the ID is in the range that every pod has. `images.json` then omits the field, which earlier releases would reject.
-fn is_common(id_max: &u32) -> bool {
+fn is_in_default_id_range(id_max: &u32) -> bool {
     *id_max < 65_536
 }
 

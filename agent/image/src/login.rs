@@ -11,7 +11,7 @@ use http::uri::Uri;
 use http::{HeaderMap, HeaderValue, Method};
 use serde::Deserialize;
 
-use super::http::Call;
+use super::http::HttpRequest;
 
 /// The credentials for a registry.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -51,7 +51,7 @@ pub(super) struct Challenge {
 pub(super) fn challenges(headers: &HeaderMap) -> Vec<Challenge> {
     let mut found: Vec<Challenge> = Vec::new();
     for value in headers.get_all(WWW_AUTHENTICATE) {
-        for item in items(&String::from_utf8_lossy(value.as_bytes())) {
+        for item in split_list(&String::from_utf8_lossy(value.as_bytes())) {
             let item = item.trim();
             // A parameter, or a scheme with its first one.
             let (scheme, parameter) = match item.split_once(' ') {
@@ -78,7 +78,7 @@ pub(super) fn challenges(headers: &HeaderMap) -> Vec<Challenge> {
 }
 
 /// Splits at commas outside quoted strings.
-fn items(text: &str) -> Vec<String> {
+fn split_list(text: &str) -> Vec<String> {
     let mut items = vec![String::new()];
     let (mut quoted, mut escaped) = (false, false);
     for character in text.chars() {
@@ -95,18 +95,18 @@ fn items(text: &str) -> Vec<String> {
     items
 }
 
-pub(super) fn basic(name: &str, password: &str) -> Result<HeaderValue, String> {
-    header(&format!(
+pub(super) fn basic_header(name: &str, password: &str) -> Result<HeaderValue, String> {
+    sensitive_header(&format!(
         "Basic {}",
         STANDARD.encode(format!("{name}:{password}"))
     ))
 }
 
-pub(super) fn bearer(token: &str) -> Result<HeaderValue, String> {
-    header(&format!("Bearer {token}"))
+pub(super) fn bearer_header(token: &str) -> Result<HeaderValue, String> {
+    sensitive_header(&format!("Bearer {token}"))
 }
 
-fn header(text: &str) -> Result<HeaderValue, String> {
+fn sensitive_header(text: &str) -> Result<HeaderValue, String> {
     let mut value =
         HeaderValue::from_str(text).map_err(|_| "the token contains invalid characters".to_owned())?;
     value.set_sensitive(true);
@@ -114,7 +114,11 @@ fn header(text: &str) -> Result<HeaderValue, String> {
 }
 
 /// Builds the request for a pull token for one repository, addressed to the token service in the challenge.
-pub(super) fn token_call(challenge: &Challenge, repository: &str, login: &Login) -> Result<Call, String> {
+pub(super) fn token_request(
+    challenge: &Challenge,
+    repository: &str,
+    login: &Login,
+) -> Result<HttpRequest, String> {
     let parameter = |name: &str| {
         let value = challenge.parameters.get(name).map(String::as_str);
         value.filter(|value| !value.is_empty())
@@ -128,30 +132,30 @@ pub(super) fn token_call(challenge: &Challenge, repository: &str, login: &Login)
     let scope = parameter("scope").unwrap_or(&own);
     let service = parameter("service").map(|service| ("service", service));
     if let Login::Refresh(token) = login {
-        let mut call = Call::new(Method::POST, url(realm)?);
+        let mut call = HttpRequest::new(Method::POST, url(realm)?);
         let form = [
             ("grant_type", "refresh_token"),
             ("client_id", "bulkhead"),
             ("scope", scope),
             ("refresh_token", token),
         ];
-        call.body = encode(form.into_iter().chain(service)).into();
+        call.body = form_encode(form.into_iter().chain(service)).into();
         let kind = HeaderValue::from_static("application/x-www-form-urlencoded");
         call.headers.insert(CONTENT_TYPE, kind);
         return Ok(call);
     }
     let scopes = scope.split_whitespace().map(|scope| ("scope", scope));
     let join = if realm.contains('?') { '&' } else { '?' };
-    let query = encode(service.into_iter().chain(scopes));
-    let mut call = Call::new(Method::GET, url(&format!("{realm}{join}{query}"))?);
+    let query = form_encode(service.into_iter().chain(scopes));
+    let mut call = HttpRequest::new(Method::GET, url(&format!("{realm}{join}{query}"))?);
     if let Login::Basic { name, password } = login {
-        call.headers.insert(AUTHORIZATION, basic(name, password)?);
+        call.headers.insert(AUTHORIZATION, basic_header(name, password)?);
     }
     Ok(call)
 }
 
 /// Percent-encodes key-value pairs for a form body or query string.
-fn encode<'a>(pairs: impl Iterator<Item = (&'a str, &'a str)>) -> String {
+fn form_encode<'a>(pairs: impl Iterator<Item = (&'a str, &'a str)>) -> String {
     let mut text = String::new();
     for (key, value) in pairs {
         if !text.is_empty() {
@@ -170,23 +174,23 @@ fn encode<'a>(pairs: impl Iterator<Item = (&'a str, &'a str)>) -> String {
 }
 
 /// Extracts the token from a token service's response.
-pub(super) fn token_of(answer: &[u8]) -> Result<HeaderValue, String> {
+pub(super) fn parse_token(response: &[u8]) -> Result<HeaderValue, String> {
     #[derive(Deserialize)]
-    struct Answer {
+    struct TokenResponse {
         token: Option<String>,
         access_token: Option<String>,
     }
-    let answer: Answer = serde_json::from_slice(answer).map_err(|error| error.to_string())?;
-    let mut tokens = [answer.access_token, answer.token].into_iter().flatten();
+    let response: TokenResponse = serde_json::from_slice(response).map_err(|error| error.to_string())?;
+    let mut tokens = [response.access_token, response.token].into_iter().flatten();
     let token = tokens.find(|token| !token.is_empty());
-    bearer(&token.ok_or("it contains no token")?)
+    bearer_header(&token.ok_or("it contains no token")?)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn of(values: &[&str]) -> Vec<Challenge> {
+    fn parse(values: &[&str]) -> Vec<Challenge> {
         let mut headers = HeaderMap::new();
         for value in values {
             headers.append(WWW_AUTHENTICATE, HeaderValue::from_str(value).unwrap());
@@ -195,10 +199,10 @@ mod tests {
     }
 
     #[test]
-    fn challenges_are_taken_apart() {
+    fn challenges_are_parsed() {
         let text =
             r#"Bearer realm="https://a.example/t?x=1,2",service="a \"b\"", scope="repository:x:pull,push""#;
-        let [challenge] = &of(&[text])[..] else {
+        let [challenge] = &parse(&[text])[..] else {
             panic!("one challenge");
         };
         let expected = [
@@ -212,7 +216,7 @@ mod tests {
             ("bearer", &expected.into())
         );
         let schemes =
-            |values: &[&str]| -> Vec<String> { of(values).into_iter().map(|one| one.scheme).collect() };
+            |values: &[&str]| -> Vec<String> { parse(values).into_iter().map(|one| one.scheme).collect() };
         assert_eq!(
             schemes(&["Basic realm=\"x\", Bearer realm=y"]),
             ["basic", "bearer"]
@@ -222,9 +226,9 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_asked_for_as_the_login_wants_it() {
-        let challenge = &of(&[r#"Bearer realm="https://a.example/token",service="b c""#])[0];
-        let call = |login: &Login| token_call(challenge, "team/app", login).unwrap();
+    fn token_request_depends_on_the_login_type() {
+        let challenge = &parse(&[r#"Bearer realm="https://a.example/token",service="b c""#])[0];
+        let call = |login: &Login| token_request(challenge, "team/app", login).unwrap();
         let anonymous = call(&Login::Anonymous);
         let url = "https://a.example/token?service=b%20c&scope=repository%3Ateam%2Fapp%3Apull";
         assert_eq!(
@@ -244,12 +248,12 @@ mod tests {
     }
 
     #[test]
-    fn tokens_have_two_names() {
-        for answer in [r#"{"token": "t"}"#, r#"{"access_token": "t", "token": ""}"#] {
-            assert_eq!(token_of(answer.as_bytes()).unwrap(), "Bearer t");
+    fn token_and_access_token_fields_are_accepted() {
+        for response in [r#"{"token": "t"}"#, r#"{"access_token": "t", "token": ""}"#] {
+            assert_eq!(parse_token(response.as_bytes()).unwrap(), "Bearer t");
         }
-        for answer in ["{}", "<html>", r#"{"token": ""}"#, r#"{"token": "a\nb"}"#] {
-            assert!(token_of(answer.as_bytes()).is_err(), "{answer}");
+        for response in ["{}", "<html>", r#"{"token": ""}"#, r#"{"token": "a\nb"}"#] {
+            assert!(parse_token(response.as_bytes()).is_err(), "{response}");
         }
     }
 }

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use super::{Digest, ImageError, document};
+use super::{Digest, ImageError, parse_document};
 
 /// Limits on the nesting depth of indexes, and on the number of manifests examined to find an image.
-pub(super) const DEPTH_MAX: u32 = 4;
-pub(super) const TRIED_MAX: usize = 16;
+pub(super) const INDEX_DEPTH_MAX: u32 = 4;
+pub(super) const MANIFESTS_MAX: usize = 16;
 
 /// The document that an image reference resolves to.
 #[derive(Debug)]
@@ -54,7 +54,7 @@ pub(super) struct Platform {
 /// The union of the fields of all manifest formats.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Either {
+struct RawManifest {
     #[serde(default)]
     media_type: String,
     manifests: Option<Vec<Descriptor>>,
@@ -74,7 +74,7 @@ impl Manifest {
         media_type: &str,
         what: impl Fn() -> String,
     ) -> Result<Self, ImageError> {
-        let read: Either = document(bytes, &what)?;
+        let read: RawManifest = parse_document(bytes, &what)?;
         let refused = |reason: &str| {
             Err(ImageError::Invalid {
                 what: what(),
@@ -82,8 +82,8 @@ impl Manifest {
             })
         };
         let is_index = read.manifests.is_some();
-        let told = [&*read.media_type, media_type].map(is_index_type);
-        if told.contains(&Some(!is_index)) {
+        let declared = [&*read.media_type, media_type].map(is_index_type);
+        if declared.contains(&Some(!is_index)) {
             return refused(
                 "its media type and its content disagree on whether it is an index or an image manifest",
             );
@@ -129,7 +129,7 @@ fn is_index_type(media_type: &str) -> Option<bool> {
 /// Returns the index entries that can run on this machine, best first: amd64, then 386, then entries without a platform, for
 /// which the configuration decides. As in containerd (`images/image.go`, `Manifest`; `platforms.Only`), an entry for a newer CPU
 /// `variant` is never selected. Attestations have the platform `unknown/unknown`.
-pub(super) fn candidates(index: Vec<Descriptor>) -> Vec<Descriptor> {
+pub(super) fn compatible_entries(index: Vec<Descriptor>) -> Vec<Descriptor> {
     let mut fitting: Vec<(u32, Descriptor)> = index
         .into_iter()
         // image-index.md, `manifests`: a media type that is not known "MUST be ignored".
@@ -160,7 +160,7 @@ impl Platform {
     }
 
     /// Whether an image configuration is compatible with this machine. One without an architecture is accepted.
-    pub(super) fn fits(&self) -> bool {
+    pub(super) fn is_compatible(&self) -> bool {
         self.architecture.is_empty() || self.rank().is_some()
     }
 }
@@ -178,7 +178,7 @@ mod tests {
         format!("sha256:{number:064}")
     }
 
-    fn chosen(platforms: &[serde_json::Value]) -> Vec<usize> {
+    fn selected_entries(platforms: &[serde_json::Value]) -> Vec<usize> {
         let entries: Vec<_> = platforms
             .iter()
             .enumerate()
@@ -188,14 +188,14 @@ mod tests {
         let Ok(Manifest::Index(index)) = Manifest::parse(bytes.as_bytes(), INDEX, String::new) else {
             panic!("{bytes} is an index");
         };
-        let all = candidates(index);
+        let all = compatible_entries(index);
         all.iter()
             .map(|entry| entry.digest.hex().parse().unwrap())
             .collect()
     }
 
     #[test]
-    fn the_entry_of_this_machine_is_chosen() {
+    fn compatible_platforms_are_selected_best_first() {
         let linux = |architecture: &str, variant: &str| json!({"os": "linux", "architecture": architecture, "variant": variant});
         let own = json!({"os": "linux", "architecture": "amd64"});
         for (platforms, expected) in [
@@ -225,16 +225,16 @@ mod tests {
             ),
             (vec![own.clone(), own.clone()], vec![0, 1]),
         ] {
-            assert_eq!(chosen(&platforms), expected, "{platforms:?}");
+            assert_eq!(selected_entries(&platforms), expected, "{platforms:?}");
         }
     }
 
     #[test]
-    fn an_entry_of_an_unknown_kind_is_ignored() {
+    fn entry_with_unknown_media_type_is_ignored() {
         let entry = |media_type: &str| json!({"mediaType": media_type, "digest": digest(1)});
         let index = [entry("application/x"), entry(INDEX), entry("")];
         let index = index.map(|entry| serde_json::from_value(entry).unwrap());
-        assert_eq!(candidates(index.into()).len(), 2);
+        assert_eq!(compatible_entries(index.into()).len(), 2);
     }
 
     #[test]
@@ -250,12 +250,12 @@ mod tests {
     }
 
     #[test]
-    fn a_document_is_of_one_kind() {
+    fn ambiguous_or_mislabelled_manifest_is_rejected() {
         let entry = json!({"digest": digest(1), "size": 1});
         let (config, layers) = (entry.clone(), json!([entry]));
         let image = json!({"config": config, "layers": layers});
         let named = |media_type: &str| json!({"mediaType": media_type, "config": config, "layers": layers});
-        for (document, media_type, taken) in [
+        for (document, media_type, is_accepted) in [
             (image.clone(), "", true),
             (image.clone(), "text/plain; charset=utf-8", true),
             (image.clone(), &*format!("{IMAGE}; charset=utf-8"), true),
@@ -281,7 +281,7 @@ mod tests {
             (json!({}), "", false),
         ] {
             let read = Manifest::parse(document.to_string().as_bytes(), media_type, String::new);
-            assert_eq!(read.is_ok(), taken, "{document} as {media_type}: {read:?}");
+            assert_eq!(read.is_ok(), is_accepted, "{document} as {media_type}: {read:?}");
         }
     }
 }

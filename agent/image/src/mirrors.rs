@@ -95,13 +95,17 @@ impl RegistrySettings {
     }
 
     pub(super) fn host(&self, host: &str) -> Option<&HostSettings> {
-        find(self.configs.as_ref()?, host)
+        find_host_entry(self.configs.as_ref()?, host)
     }
 
     /// Returns the mirrors of an image in order, and its registry, which is tried last.
     pub(super) fn endpoints(&self, image: &Reference) -> Result<(Vec<Endpoint>, Endpoint), String> {
         let (mut mirrors, mut origin) = (Vec::new(), Endpoint::origin(image));
-        let Some(mirror) = self.mirrors.as_ref().and_then(|all| find(all, &image.registry)) else {
+        let Some(mirror) = self
+            .mirrors
+            .as_ref()
+            .and_then(|all| find_host_entry(all, &image.registry))
+        else {
             return Ok((mirrors, origin));
         };
         let in_entry = |reason: String| format!("mirrors of {}: {reason}", image.registry);
@@ -149,7 +153,7 @@ pub(super) fn is_same_registry(one: &str, other: &str) -> bool {
 }
 
 /// The entry of a host, or else the entry `*`.
-fn find<'a, T>(entries: &'a BTreeMap<String, Option<T>>, host: &str) -> Option<&'a T> {
+fn find_host_entry<'a, T>(entries: &'a BTreeMap<String, Option<T>>, host: &str) -> Option<&'a T> {
     let exact = entries.iter().find(|(name, _)| is_same_registry(name, host));
     exact.map(|(_, entry)| entry).or(entries.get("*"))?.as_ref()
 }
@@ -216,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_settings_are_refused_with_their_place() {
+    fn error_names_the_invalid_setting() {
         for (settings, expected) in [
             ("mirrors: {docker.io: {endpoints: []}}", "endpoints"),
             ("mirrors: {docker.io: {endpoint: ['ftp://a']}}", "ftp://a"),

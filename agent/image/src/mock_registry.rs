@@ -21,7 +21,7 @@ pub(super) struct Reply {
     pub headers: Vec<(&'static str, String)>,
     pub body: Vec<u8>,
     /// Closes the connection after this many bytes of the body.
-    pub breaks_at: Option<usize>,
+    pub disconnect_after: Option<usize>,
     pub endless: bool,
 }
 
@@ -31,32 +31,32 @@ impl Reply {
             status,
             headers: Vec::new(),
             body: body.into(),
-            breaks_at: None,
+            disconnect_after: None,
             endless: false,
         }
     }
 
-    pub(super) fn with(mut self, name: &'static str, value: impl Into<String>) -> Self {
+    pub(super) fn with_header(mut self, name: &'static str, value: impl Into<String>) -> Self {
         self.headers.push((name, value.into()));
         self
     }
 }
 
 /// A request that the server received.
-pub(super) struct Received {
+pub(super) struct ReceivedRequest {
     /// `GET /v2/x/blobs/sha256:...`
     pub line: String,
     pub headers: HeaderMap,
     pub body: String,
 }
 
-impl Received {
+impl ReceivedRequest {
     pub(super) fn header(&self, name: &str) -> &str {
         self.headers.get(name).map_or("", |value| value.to_str().unwrap())
     }
 }
 
-pub(super) type Answers = Box<dyn Fn(&Received) -> Reply + Send + Sync>;
+pub(super) type Handler = Box<dyn Fn(&ReceivedRequest) -> Reply + Send + Sync>;
 
 /// A plain HTTP server on loopback. It stops with the test's runtime.
 pub(super) struct Server {
@@ -65,17 +65,17 @@ pub(super) struct Server {
 }
 
 impl Server {
-    pub(super) async fn start(answers: Answers) -> Self {
+    pub(super) async fn start(handler: Handler) -> Self {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let host = listener.local_addr().unwrap().to_string();
         let received: Arc<Mutex<Vec<String>>> = Arc::default();
-        let (answers, log) = (Arc::new(answers), Arc::clone(&received));
+        let (handler, log) = (Arc::new(handler), Arc::clone(&received));
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                let (answers, log) = (Arc::clone(&answers), Arc::clone(&log));
+                let (handler, log) = (Arc::clone(&handler), Arc::clone(&log));
                 let service = service_fn(move |request| {
-                    let (answers, log) = (Arc::clone(&answers), Arc::clone(&log));
-                    async move { Ok::<_, io::Error>(answer(request, &answers, &log).await) }
+                    let (handler, log) = (Arc::clone(&handler), Arc::clone(&log));
+                    async move { Ok::<_, io::Error>(handle_request(request, &handler, &log).await) }
                 });
                 let connection = hyper::server::conn::http1::Builder::new();
                 // Ignore connection errors: some tests deliberately disconnect or attempt TLS.
@@ -92,10 +92,14 @@ impl Server {
 
 type Body = StreamBody<stream::BoxStream<'static, io::Result<Frame<Bytes>>>>;
 
-async fn answer(request: Request<Incoming>, answers: &Answers, log: &Mutex<Vec<String>>) -> Response<Body> {
+async fn handle_request(
+    request: Request<Incoming>,
+    handler: &Handler,
+    log: &Mutex<Vec<String>>,
+) -> Response<Body> {
     let (parts, body) = request.into_parts();
     let body = body.collect().await.unwrap().to_bytes();
-    let received = Received {
+    let received = ReceivedRequest {
         line: format!("{} {}", parts.method, parts.uri),
         headers: parts.headers,
         body: String::from_utf8(body.to_vec()).unwrap(),
@@ -104,12 +108,12 @@ async fn answer(request: Request<Incoming>, answers: &Answers, log: &Mutex<Vec<S
     log.lock()
         .unwrap()
         .push(format!("{} {range}", received.line).trim().to_owned());
-    let reply = answers(&received);
+    let reply = handler(&received);
     let mut response = Response::builder().status(reply.status);
     for (name, value) in &reply.headers {
         response = response.header(*name, value);
     }
-    let parts: Vec<io::Result<Frame<Bytes>>> = match reply.breaks_at {
+    let parts: Vec<io::Result<Frame<Bytes>>> = match reply.disconnect_after {
         Some(at) => vec![
             Ok(Frame::data(reply.body[..at].to_vec().into())),
             Err(io::ErrorKind::BrokenPipe.into()),
@@ -130,7 +134,7 @@ async fn answer(request: Request<Incoming>, answers: &Answers, log: &Mutex<Vec<S
     response.body(StreamBody::new(body)).unwrap()
 }
 
-pub(super) fn tar_of(files: &[(&str, &[u8])]) -> Vec<u8> {
+pub(super) fn build_tar(files: &[(&str, &[u8])]) -> Vec<u8> {
     let mut builder = tar::Builder::new(Vec::new());
     for (path, content) in files {
         let mut header = tar::Header::new_gnu();
@@ -150,7 +154,7 @@ pub(super) struct Content(pub BTreeMap<String, Vec<u8>>);
 
 impl Content {
     pub(super) fn add(&mut self, kind: &str, bytes: Vec<u8>) -> Value {
-        let digest = Digest::of(&bytes).to_string();
+        let digest = Digest::sha256(&bytes).to_string();
         let descriptor = json!({"digest": digest, "size": bytes.len()});
         self.0.insert(format!("{kind}/{digest}"), bytes);
         descriptor
@@ -158,7 +162,7 @@ impl Content {
 
     /// Adds an image with these layers and returns the descriptor of its manifest.
     pub(super) fn image(&mut self, layers: &[Vec<u8>]) -> Value {
-        let diff_ids: Vec<Digest> = layers.iter().map(|layer| Digest::of(layer)).collect();
+        let diff_ids: Vec<Digest> = layers.iter().map(|layer| Digest::sha256(layer)).collect();
         let config =
             json!({"architecture": "amd64", "os": "linux", "config": {}, "rootfs": {"diff_ids": diff_ids}});
         let config = self.add("blobs", config.to_string().into_bytes());
@@ -184,7 +188,7 @@ impl Content {
     }
 
     /// Returns the response of a conforming registry.
-    pub(super) fn reply(&self, received: &Received) -> Reply {
+    pub(super) fn reply(&self, received: &ReceivedRequest) -> Reply {
         let path = received
             .line
             .split("/v2/x/")
@@ -193,21 +197,21 @@ impl Content {
             .unwrap_or_default();
         match self.0.get(path) {
             Some(bytes) => {
-                let digest = Digest::of(bytes).to_string();
-                Reply::new(200, bytes.clone()).with("docker-content-digest", digest)
+                let digest = Digest::sha256(bytes).to_string();
+                Reply::new(200, bytes.clone()).with_header("docker-content-digest", digest)
             }
             None => Reply::new(404, r#"{"errors":[{"code":"MANIFEST_UNKNOWN"}]}"#),
         }
     }
 }
 
-pub(super) struct Node {
+pub(super) struct TestNode {
     pub dir: tempfile::TempDir,
     pub store: Arc<Store>,
     pub registries: Registries,
 }
 
-impl Node {
+impl TestNode {
     pub(super) fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let store = Arc::new(Store::open(&dir.path().join("images")).unwrap());
@@ -221,7 +225,7 @@ impl Node {
         }
     }
 
-    pub(super) fn logins(&self, logins: Value) {
+    pub(super) fn write_logins(&self, logins: Value) {
         fs::write(
             self.dir.path().join("config.json"),
             json!({"auths": logins}).to_string(),
@@ -230,10 +234,10 @@ impl Node {
     }
 
     pub(super) async fn pull(&self, server: &Server) -> Result<Image, PullError> {
-        self.pull_by(server, &Credentials::default()).await
+        self.pull_with(server, &Credentials::default()).await
     }
 
-    pub(super) async fn pull_by(
+    pub(super) async fn pull_with(
         &self,
         server: &Server,
         credentials: &Credentials,
@@ -242,13 +246,13 @@ impl Node {
         self.store.pull(&reference, &self.registries, credentials).await
     }
 
-    pub(super) async fn refusal(&self, server: &Server) -> String {
-        runtime::monitor::chain(&self.pull(server).await.unwrap_err())
+    pub(super) async fn pull_error(&self, server: &Server) -> String {
+        runtime::monitor::error_chain(&self.pull(server).await.unwrap_err())
     }
 }
 
 /// Returns registry content in which the tag `latest` is an image with these layers.
-pub(super) fn content_of(layers: &[Vec<u8>]) -> Content {
+pub(super) fn content_with_layers(layers: &[Vec<u8>]) -> Content {
     let mut content = Content::default();
     let image = content.image(layers);
     content.tag("latest", &image);

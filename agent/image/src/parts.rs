@@ -10,16 +10,16 @@ use serde::Deserialize;
 
 use super::import::ImportError;
 use super::manifest::Descriptor;
-use super::{DOCUMENT_BYTES_MAX, Digest, ImageError, archive, document};
+use super::{DOCUMENT_BYTES_MAX, Digest, ImageError, archive, parse_document};
 
 /// Maximum number of indexed files in an archive. The largest images have a few hundred.
-const PARTS_MAX: usize = 100_000;
+const FILES_MAX: usize = 100_000;
 /// Maximum length of an indexed file name. Names in an OCI layout have about 80 bytes, and files of a root file system are never
 /// looked up.
-const PART_NAME_BYTES_MAX: usize = 512;
+const FILE_NAME_BYTES_MAX: usize = 512;
 
 /// The offset and size of each file in an archive.
-pub(super) struct Parts {
+pub(super) struct ArchiveIndex {
     archive: File,
     pub(super) files: BTreeMap<PathBuf, (u64, u64)>,
     /// Older versions of `docker save` store a duplicate layer as a link to another layer's file.
@@ -27,16 +27,16 @@ pub(super) struct Parts {
 }
 
 /// One file of an archive.
-pub(super) struct Part {
+pub(super) struct ArchiveFile {
     archive: File,
     offset: u64,
     pub(super) size: u64,
 }
 
-impl Part {
+impl ArchiveFile {
     /// Returns a reader for the file that is independent of other readers of the archive.
     pub(super) fn open(&self) -> io::Result<impl Read + Send> {
-        Ok(At {
+        Ok(OffsetReader {
             file: self.archive.try_clone()?,
             offset: self.offset,
         }
@@ -45,12 +45,12 @@ impl Part {
 }
 
 /// A reader with its own file offset.
-struct At {
+struct OffsetReader {
     file: File,
     offset: u64,
 }
 
-impl Read for At {
+impl Read for OffsetReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         use std::os::unix::fs::FileExt;
         let count = self.file.read_at(buffer, self.offset)?;
@@ -59,18 +59,18 @@ impl Read for At {
     }
 }
 
-impl Parts {
+impl ArchiveIndex {
     pub(super) fn read(archive: &File) -> Result<Self, ImportError> {
         let failed = |source| ImportError::Archive { source };
         let mut files = BTreeMap::new();
         let mut links = BTreeMap::new();
-        let reader = BufReader::new(rewound(archive).map_err(failed)?);
+        let reader = BufReader::new(clone_and_rewind(archive).map_err(failed)?);
         archive::walk(reader, failed, |entry| {
-            if files.len() + links.len() >= PARTS_MAX {
+            if files.len() + links.len() >= FILES_MAX {
                 return Ok(ControlFlow::Break(())); // a root file system: no OCI layout has this many files
             }
-            let path = clean(entry.path());
-            if path.as_os_str().len() > PART_NAME_BYTES_MAX {
+            let path = clean_path(entry.path());
+            if path.as_os_str().len() > FILE_NAME_BYTES_MAX {
                 return Ok(ControlFlow::Continue(()));
             }
             match entry.kind() {
@@ -79,9 +79,9 @@ impl Parts {
                 }
                 tar::EntryType::Symlink | tar::EntryType::Link => {
                     let target = entry.link();
-                    if let Some(target) = target.filter(|target| target.len() <= PART_NAME_BYTES_MAX) {
+                    if let Some(target) = target.filter(|target| target.len() <= FILE_NAME_BYTES_MAX) {
                         let base = path.parent().unwrap_or(Path::new(""));
-                        links.insert(path.clone(), clean(&base.join(target)));
+                        links.insert(path.clone(), clean_path(&base.join(target)));
                     }
                 }
                 _ => {}
@@ -99,7 +99,7 @@ impl Parts {
         })
     }
 
-    pub(super) fn part(&self, path: &Path) -> Result<Part, ImportError> {
+    pub(super) fn file(&self, path: &Path) -> Result<ArchiveFile, ImportError> {
         let path = self.links.get(path).map_or(path, PathBuf::as_path);
         let missing = || ImportError::Missing {
             part: path.display().to_string(),
@@ -109,15 +109,15 @@ impl Parts {
             .archive
             .try_clone()
             .map_err(|source| ImportError::Archive { source })?;
-        Ok(Part {
+        Ok(ArchiveFile {
             archive,
             offset,
             size,
         })
     }
 
-    pub(super) fn bytes(&self, path: &str) -> Result<Vec<u8>, ImportError> {
-        let part = self.part(Path::new(path))?;
+    pub(super) fn read_file(&self, path: &str) -> Result<Vec<u8>, ImportError> {
+        let part = self.file(Path::new(path))?;
         if part.size > DOCUMENT_BYTES_MAX {
             let reason = format!("larger than {DOCUMENT_BYTES_MAX} bytes");
             return Err(ImageError::Invalid {
@@ -132,15 +132,15 @@ impl Parts {
         Ok(bytes)
     }
 
-    pub(super) fn document<T: for<'a> Deserialize<'a>>(&self, path: &str) -> Result<T, ImportError> {
-        Ok(document(&self.bytes(path)?, || path.to_owned())?)
+    pub(super) fn read_json<T: for<'a> Deserialize<'a>>(&self, path: &str) -> Result<T, ImportError> {
+        Ok(parse_document(&self.read_file(path)?, || path.to_owned())?)
     }
 
     /// Reads a blob and verifies its digest.
-    pub(super) fn blob(&self, descriptor: &Descriptor) -> Result<Vec<u8>, ImportError> {
+    pub(super) fn read_blob(&self, descriptor: &Descriptor) -> Result<Vec<u8>, ImportError> {
         let path = blob_path(&descriptor.digest);
-        let bytes = self.bytes(&path.display().to_string())?;
-        let found = Digest::of(&bytes);
+        let bytes = self.read_file(&path.display().to_string())?;
+        let found = Digest::sha256(&bytes);
         if found != descriptor.digest {
             let (what, expected) = (path.display().to_string(), descriptor.digest.to_string());
             return Err(ImageError::Mismatch {
@@ -158,7 +158,7 @@ pub(super) fn blob_path(digest: &Digest) -> PathBuf {
     Path::new("blobs/sha256").join(digest.hex())
 }
 
-fn clean(path: &Path) -> PathBuf {
+fn clean_path(path: &Path) -> PathBuf {
     let mut clean = PathBuf::new();
     for part in path.components() {
         match part {
@@ -172,7 +172,7 @@ fn clean(path: &Path) -> PathBuf {
     clean
 }
 
-pub(super) fn rewound(file: &File) -> io::Result<File> {
+pub(super) fn clone_and_rewind(file: &File) -> io::Result<File> {
     let mut file = file.try_clone()?;
     file.seek(SeekFrom::Start(0))?;
     Ok(file)

@@ -14,11 +14,11 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::{OwnedMutexGuard, oneshot};
 
-use super::below::Below;
-use super::layers::{Expected, Stack, Unpacked, all_places};
+use super::below::LowerLayers;
+use super::layers::{ExpectedLayer, LayerStack, StoredLayer, all_directory_names};
 use super::login::Login;
 use super::manifest::Descriptor;
-use super::pull::{Pull, PullError, announced, blocking};
+use super::pull::{Pull, PullError, declared_size, run_blocking};
 use super::registry::RegistryError;
 use super::{Digest, ImageError, Store};
 
@@ -33,7 +33,7 @@ const PARTIAL_AGE_MAX: Duration = Duration::from_secs(60 * 60);
 struct Progress {
     diff_ids: Vec<Digest>,
     /// Every directory name that the layers can have.
-    places: Vec<Digest>,
+    directory_names: Vec<Digest>,
     /// The directory name of each finished layer; `None` if it failed.
     names: Vec<OnceLock<Option<Digest>>>,
 }
@@ -60,12 +60,12 @@ impl LayerTask {
         self.progress.diff_ids.get(..=self.position).unwrap_or_default()
     }
 
-    fn below(&self, store: &Arc<Store>) -> Below {
+    fn lower_layers(&self, store: &Arc<Store>) -> LowerLayers {
         let (progress, position, store) = (Arc::clone(&self.progress), self.position, Arc::clone(store));
-        Below::deferred(move || {
+        LowerLayers::deferred(move || {
             let names = progress.names.iter().take(position).rev();
             names
-                .map(|name| Some(store.layer(name.wait().as_ref()?)))
+                .map(|name| Some(store.layer_path(name.wait().as_ref()?)))
                 .collect()
         })
     }
@@ -76,41 +76,41 @@ impl LayerTask {
         mut file: File,
         blob: &Digest,
         size: u64,
-    ) -> Result<Unpacked, ImageError> {
+    ) -> Result<StoredLayer, ImageError> {
         // This thread can outlive a cancelled pull, so it pins the layers itself.
-        let _hold = store.hold(&self.progress.places);
-        let path = store.partial(blob);
+        let _pin = store.pin_layers(&self.progress.directory_names);
+        let path = store.partial_path(blob);
         file.rewind().map_err(ImageError::io("read", &path))?;
-        let expected = Expected {
+        let expected = ExpectedLayer {
             blob: Some(blob),
             diff_ids: self.diff_ids(),
-            below: &self.below(store),
+            lower_layers: &self.lower_layers(store),
         };
         let layer = store.add_layer(file, size, Some(expected));
-        remove(&path)?;
+        remove_if_exists(&path)?;
         layer
     }
 }
 
 impl Pull<'_> {
     /// Brings all layers of an image into the store. The caller pins them against garbage collection.
-    pub(super) async fn layers(
+    pub(super) async fn pull_layers(
         &self,
         layers: &[Descriptor],
         diff_ids: Vec<Digest>,
-    ) -> Result<Stack, PullError> {
+    ) -> Result<LayerStack, PullError> {
         let progress = Arc::new(Progress {
-            places: all_places(&diff_ids),
+            directory_names: all_directory_names(&diff_ids),
             names: layers.iter().map(|_| OnceLock::new()).collect(),
             diff_ids,
         });
-        let mut finished: Vec<(usize, Unpacked)> = Vec::new();
+        let mut finished: Vec<(usize, StoredLayer)> = Vec::new();
         let mut running = FuturesUnordered::new();
         for (position, descriptor) in layers.iter().enumerate() {
             let blob = descriptor.digest.to_string();
             let blob_lock = loop {
                 tokio::select! {
-                    lock = self.store.turn(&blob), if running.len() < CONCURRENT_LAYERS_MAX => break lock,
+                    lock = self.store.lock_pull(&blob), if running.len() < CONCURRENT_LAYERS_MAX => break lock,
                     Some(layer) = running.next() => finished.push(layer?),
                 }
             };
@@ -120,25 +120,33 @@ impl Pull<'_> {
                 name: None,
                 _blob_lock: blob_lock,
             };
-            running.push(async move { self.layer(descriptor, task).await.map(|layer| (position, layer)) });
+            running.push(async move {
+                self.pull_layer(descriptor, task)
+                    .await
+                    .map(|layer| (position, layer))
+            });
         }
         while let Some(layer) = running.next().await {
             finished.push(layer?);
         }
         finished.sort_by_key(|(position, _)| *position);
-        let mut stack = Stack::default();
+        let mut stack = LayerStack::default();
         finished.into_iter().for_each(|(_, layer)| stack.push(layer));
         Ok(stack)
     }
 
-    async fn layer(&self, descriptor: &Descriptor, mut task: LayerTask) -> Result<Unpacked, PullError> {
+    async fn pull_layer(
+        &self,
+        descriptor: &Descriptor,
+        mut task: LayerTask,
+    ) -> Result<StoredLayer, PullError> {
         let (store, diff_ids) = (Arc::clone(self.store), task.diff_ids().to_vec());
-        if let Some(layer) = blocking(self.store, move || store.find_layer(&diff_ids)).await? {
+        if let Some(layer) = run_blocking(self.store, move || store.find_layer(&diff_ids)).await? {
             task.name = Some(layer.name.clone());
             drop(task);
             return Ok(layer);
         }
-        let size = announced(descriptor, LAYER_BYTES_MAX)?;
+        let size = declared_size(descriptor, LAYER_BYTES_MAX)?;
         let file = self.download(descriptor, size).await?;
         let (store, blob) = (Arc::clone(self.store), descriptor.digest.clone());
         let (sender, receiver) = oneshot::channel();
@@ -158,45 +166,48 @@ impl Pull<'_> {
     }
 
     async fn download(&self, descriptor: &Descriptor, size: u64) -> Result<File, PullError> {
-        let path = self.store.partial(&descriptor.digest);
+        let path = self.store.partial_path(&descriptor.digest);
         let mut options = tokio::fs::File::options();
         options.read(true).write(true).create(true).truncate(false);
         let mut file = options
             .open(&path)
             .await
             .map_err(ImageError::io("create", &path))?;
-        if let Err(error) = self.registry.blob(descriptor, size, &mut file).await {
+        if let Err(error) = self.registry.download_blob(descriptor, size, &mut file).await {
             // A full disk needs the space, and a blob of the wrong size cannot be resumed.
-            if matches!(error, RegistryError::Write { .. } | RegistryError::Size { .. }) {
-                remove(&path)?;
+            if matches!(
+                error,
+                RegistryError::Write { .. } | RegistryError::SizeMismatch { .. }
+            ) {
+                remove_if_exists(&path)?;
             }
-            return Err(self.failure(error));
+            return Err(self.to_pull_error(error));
         }
         Ok(file.into_std().await)
     }
 }
 
 impl Store {
-    fn partial(&self, blob: &Digest) -> PathBuf {
+    fn partial_path(&self, blob: &Digest) -> PathBuf {
         self.dir.join("partial").join(blob.hex())
     }
 
     /// Removes interrupted downloads that no pull has resumed.
-    pub fn collect_partial(&self) -> Result<(), ImageError> {
+    pub fn remove_stale_downloads(&self) -> Result<(), ImageError> {
         let directory = self.dir.join("partial");
         for entry in fs::read_dir(&directory).map_err(ImageError::io("list", &directory))? {
             let path = entry.map_err(ImageError::io("list", &directory))?.path();
             let changed = fs::metadata(&path).and_then(|meta| meta.modified());
             let age = changed.map(|changed| SystemTime::now().duration_since(changed).unwrap_or_default());
             if age.is_ok_and(|age| age > PARTIAL_AGE_MAX) {
-                remove(&path)?;
+                remove_if_exists(&path)?;
             }
         }
         Ok(())
     }
 }
 
-fn remove(path: &Path) -> Result<(), ImageError> {
+fn remove_if_exists(path: &Path) -> Result<(), ImageError> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(ImageError::io("remove", path)(error)),
         _ => Ok(()),

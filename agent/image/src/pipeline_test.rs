@@ -10,18 +10,18 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Barrier;
 
-use super::mock_registry::{Node, Reply, Server, content_of, tar_of};
+use super::mock_registry::{Reply, Server, TestNode, build_tar, content_with_layers};
 use super::{Digest, Store};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 async fn serve(layers: &[Vec<u8>]) -> Server {
-    let content = content_of(layers);
+    let content = content_with_layers(layers);
     Server::start(Box::new(move |request| content.reply(request))).await
 }
 
 /// A layer with only a directory.
-fn directory(path: &str, mode: u32) -> Vec<u8> {
+fn directory_layer(path: &str, mode: u32) -> Vec<u8> {
     let mut header = tar::Header::new_gnu();
     header.set_entry_type(tar::EntryType::Directory);
     header.set_mode(mode);
@@ -36,10 +36,13 @@ fn mode(path: &Path) -> u32 {
 }
 
 /// Forwards connections to a registry, but holds the requests for these layers until all of them have arrived.
-async fn gate(registry: String, layers: &[Vec<u8>]) -> String {
+async fn start_barrier_proxy(registry: String, layers: &[Vec<u8>]) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let host = listener.local_addr().unwrap().to_string();
-    let digests: Vec<String> = layers.iter().map(|layer| Digest::of(layer).to_string()).collect();
+    let digests: Vec<String> = layers
+        .iter()
+        .map(|layer| Digest::sha256(layer).to_string())
+        .collect();
     let barrier = Arc::new(Barrier::new(layers.len()));
     tokio::spawn(async move {
         while let Ok((client, _)) = listener.accept().await {
@@ -65,14 +68,14 @@ async fn gate(registry: String, layers: &[Vec<u8>]) -> String {
 #[tokio::test]
 async fn layers_are_downloaded_concurrently_and_still_inherit_from_those_below() {
     let layers = [
-        directory("tmp", 0o1777),
-        tar_of(&[("a", b"1")]),
-        tar_of(&[("tmp/b", b"1")]),
+        directory_layer("tmp", 0o1777),
+        build_tar(&[("a", b"1")]),
+        build_tar(&[("tmp/b", b"1")]),
     ];
     let mut server = serve(&layers).await;
-    server.host = gate(server.host.clone(), &layers).await;
-    let node = Node::new();
-    let image = tokio::time::timeout(PATIENCE, node.pull(&server)).await;
+    server.host = start_barrier_proxy(server.host.clone(), &layers).await;
+    let node = TestNode::new();
+    let image = tokio::time::timeout(TIMEOUT, node.pull(&server)).await;
     let image = image.expect("all three layers are requested at once").unwrap();
     assert_eq!(mode(&image.layers[0].join("tmp")), 0o1777);
     assert!(image.layers[1].join("a").is_file());
@@ -81,19 +84,19 @@ async fn layers_are_downloaded_concurrently_and_still_inherit_from_those_below()
 #[tokio::test]
 async fn a_repeated_layer_is_mounted_once_at_its_topmost_position() {
     let (empty, old, new) = (
-        tar_of(&[]),
-        tar_of(&[("word", b"old")]),
-        tar_of(&[("word", b"new")]),
+        build_tar(&[]),
+        build_tar(&[("word", b"old")]),
+        build_tar(&[("word", b"new")]),
     );
     let layers = [
-        directory("bin", 0o755),
+        directory_layer("bin", 0o755),
         empty.clone(),
         old.clone(),
         empty,
         new,
         old,
     ];
-    let node = Node::new();
+    let node = TestNode::new();
     let image = node.pull(&serve(&layers).await).await.unwrap();
     let words = image
         .layers
@@ -106,42 +109,45 @@ async fn a_repeated_layer_is_mounted_once_at_its_topmost_position() {
 async fn pulls_of_the_same_layers_in_opposite_order_do_not_deadlock() {
     // Each layer lacks its directory's entry, so it waits for all layers below.
     let mut layers: Vec<Vec<u8>> = (0..8)
-        .map(|number| tar_of(&[(&format!("d/{number}"), b"1")]))
+        .map(|number| build_tar(&[(&format!("d/{number}"), b"1")]))
         .collect();
     let forward = serve(&layers).await;
     layers.reverse();
     let backward = serve(&layers).await;
-    let node = Node::new();
+    let node = TestNode::new();
     let both = async { tokio::try_join!(node.pull(&forward), node.pull(&backward)) };
-    let (one, other) = tokio::time::timeout(PATIENCE, both).await.unwrap().unwrap();
+    let (one, other) = tokio::time::timeout(TIMEOUT, both).await.unwrap().unwrap();
     assert!(one.layers[0].join("d/7").is_file() && other.layers[0].join("d/0").is_file());
 }
 
 #[tokio::test]
 async fn a_failed_layer_is_reported_and_releases_the_layers_that_wait_for_it() {
-    let layers = [directory("tmp", 0o1777), tar_of(&[("tmp/b", b"1")])];
-    let (content, lowest) = (content_of(&layers), Digest::of(&layers[0]).to_string());
-    let other = directory("tmp", 0o700);
+    let layers = [directory_layer("tmp", 0o1777), build_tar(&[("tmp/b", b"1")])];
+    let (content, lowest) = (
+        content_with_layers(&layers),
+        Digest::sha256(&layers[0]).to_string(),
+    );
+    let other = directory_layer("tmp", 0o700);
     let broken = Server::start(Box::new(move |request| match request.line.ends_with(&lowest) {
         true => Reply::new(200, other.clone()),
         false => content.reply(request),
     }))
     .await;
-    let node = Node::new();
-    let error = node.refusal(&broken).await;
+    let node = TestNode::new();
+    let error = node.pull_error(&broken).await;
     assert!(error.contains("has the digest"), "{error}");
-    let image = tokio::time::timeout(PATIENCE, node.pull(&serve(&layers).await)).await;
+    let image = tokio::time::timeout(TIMEOUT, node.pull(&serve(&layers).await)).await;
     assert_eq!(mode(&image.unwrap().unwrap().layers[0].join("tmp")), 0o1777);
 }
 
 #[tokio::test]
 async fn a_layer_that_was_not_synced_is_not_used_after_a_restart() {
-    let (base, top) = (tar_of(&[("base", b"1")]), tar_of(&[("top", b"1")]));
+    let (base, top) = (build_tar(&[("base", b"1")]), build_tar(&[("top", b"1")]));
     let (synced, unsynced) = (
         serve(std::slice::from_ref(&base)).await,
         serve(&[base, top]).await,
     );
-    let node = Node::new();
+    let node = TestNode::new();
     node.pull(&synced).await.unwrap();
     node.store.sync_layers().unwrap();
     // The agent crashes before the sync of the second pull.
@@ -165,15 +171,15 @@ async fn a_layer_that_was_not_synced_is_not_used_after_a_restart() {
         1,
         "containers may still use it"
     );
-    let node = Node { store, ..node };
+    let node = TestNode { store, ..node };
     let image = node.pull(&unsynced).await.unwrap();
     assert_eq!(fs::read(image.layers[0].join("top")).unwrap(), b"1");
 }
 
 #[tokio::test]
 async fn a_damaged_index_is_set_aside_without_deleting_layers() {
-    let server = serve(&[tar_of(&[("file", b"1")])]).await;
-    let node = Node::new();
+    let server = serve(&[build_tar(&[("file", b"1")])]).await;
+    let node = TestNode::new();
     let image = node.pull(&server).await.unwrap();
     node.store.sync_layers().unwrap();
     // As a container's mount does, this keeps the directory.
@@ -188,8 +194,11 @@ async fn a_damaged_index_is_set_aside_without_deleting_layers() {
 
 #[tokio::test]
 async fn the_root_of_a_layer_from_an_earlier_release_becomes_accessible() {
-    let node = Node::new();
-    let image = node.pull(&serve(&[directory("./", 0o700)]).await).await.unwrap();
+    let node = TestNode::new();
+    let image = node
+        .pull(&serve(&[directory_layer("./", 0o700)]).await)
+        .await
+        .unwrap();
     assert_eq!(mode(&image.layers[0]), 0o755);
     node.store.sync_layers().unwrap();
     fs::set_permissions(&image.layers[0], fs::Permissions::from_mode(0o700)).unwrap();

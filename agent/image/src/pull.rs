@@ -10,32 +10,36 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use http::StatusCode;
-use runtime::monitor::chain;
+use runtime::monitor::error_chain;
 use tokio::sync::OwnedMutexGuard;
 
 use super::credentials::Credentials;
-use super::http::{Http, HttpError, speaks_no_tls};
-use super::import::not_for_this_machine;
-use super::layers::{all_places, check_layers};
+use super::http::{HttpClient, HttpError, is_plain_http_server};
+use super::import::no_matching_platform;
+use super::layers::{all_directory_names, check_layer_count};
 use super::login::Login;
-use super::manifest::{self, DEPTH_MAX, Descriptor, Manifest, Platform, TRIED_MAX, candidates};
+use super::manifest::{
+    self, Descriptor, INDEX_DEPTH_MAX, MANIFESTS_MAX, Manifest, Platform, compatible_entries,
+};
 use super::mirrors::{Endpoint, Transport};
 use super::reference::Reference;
 use super::registries::Registries;
-use super::registry::{Registry, RegistryError};
-use super::{DOCUMENT_BYTES_MAX, Digest, Document, Image, ImageError, Store, document, lock, now_ms};
+use super::registry::{RegistryClient, RegistryError};
+use super::{
+    ConfigDocument, DOCUMENT_BYTES_MAX, Digest, Image, ImageError, Store, lock, now_ms, parse_document,
+};
 
 /// Timeout for a buffered response (manifest, token or error), and for the next part of a blob.
-const PATIENCE: Duration = Duration::from_secs(90);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(90);
 /// Upper limit on a registry's `Retry-After`. It equals the longest rate-limit window that a registry uses.
-const LATER_MAX: Duration = Duration::from_secs(6 * 60 * 60);
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(6 * 60 * 60);
 
 /// A pull failed. It leaves behind only complete layers and partial downloads, which later pulls can reuse.
 #[derive(Debug, thiserror::Error)]
 pub enum PullError {
     /// The image reference is invalid.
     #[error("`{reference}` is not an image name: {reason}")]
-    Name {
+    InvalidName {
         /// The invalid reference.
         reference: String,
         /// The reason why it is invalid.
@@ -43,7 +47,7 @@ pub enum PullError {
     },
     /// A file of the node's registry settings is invalid.
     #[error("{}: {reason}", .path.display())]
-    Credentials {
+    InvalidSettings {
         /// The file.
         path: PathBuf,
         /// The reason why it is invalid.
@@ -116,21 +120,21 @@ impl PullError {
     /// Returns the Kubernetes reason for the container status.
     pub fn reason(&self) -> &'static str {
         match self {
-            Self::Name { .. } => "InvalidImageName",
+            Self::InvalidName { .. } => "InvalidImageName",
             _ => "ErrImagePull",
         }
     }
 
     /// Whether other credentials may succeed. Some registries answer 404 to hide private images.
-    fn is_refusal(&self) -> bool {
+    fn is_access_denied(&self) -> bool {
         matches!(self, Self::Unauthorized { .. } | Self::NotFound { .. })
     }
 
     /// Attributes a refusal to the credential helper, if that failed.
     fn or_helper_failure(self, helper_failure: Option<Self>) -> Self {
         match helper_failure {
-            Some(cause) if self.is_refusal() => Self::HelperFailed {
-                refusal: chain(&self),
+            Some(cause) if self.is_access_denied() => Self::HelperFailed {
+                refusal: error_chain(&self),
                 source: Box::new(cause),
             },
             _ => self,
@@ -140,18 +144,18 @@ impl PullError {
 
 /// The time until which a registry has rate-limited requests with this login.
 #[derive(Debug)]
-pub(super) struct Later {
+pub(super) struct RateLimit {
     until: Instant,
     login: Login,
 }
 
 /// The lock of a reference or blob. For a reference, it stores the credentials of the last successful pull.
-pub(super) type Turn = Arc<tokio::sync::Mutex<Vec<Login>>>;
+pub(super) type PullLock = Arc<tokio::sync::Mutex<Vec<Login>>>;
 
 /// A pull in progress.
 pub(super) struct Pull<'a> {
     pub store: &'a Arc<Store>,
-    pub registry: Registry,
+    pub registry: RegistryClient,
     /// The registry or mirror, as errors name it.
     server: &'a str,
     reference: &'a Reference,
@@ -166,7 +170,7 @@ impl Store {
         registries: &Registries,
         credentials: &Credentials,
     ) -> Result<Image, PullError> {
-        let parsed = Reference::parse(reference).map_err(|reason| PullError::Name {
+        let parsed = Reference::parse(reference).map_err(|reason| PullError::InvalidName {
             reference: reference.to_owned(),
             reason,
         })?;
@@ -179,9 +183,9 @@ impl Store {
             logins.push(own.login);
         }
         let began = now_ms();
-        let mut turn = self.turn(&name).await;
+        let mut pull_lock = self.lock_pull(&name).await;
         // The previous holder of the lock has just pulled the image with the same credentials.
-        if *turn == logins
+        if *pull_lock == logins
             && let Ok(Some(image)) = self.resolve(&name)
             && image.created_ms >= began
         {
@@ -191,11 +195,11 @@ impl Store {
         for mirror in &mirrors {
             match self.pull_from_mirror(&parsed, registries, mirror).await {
                 Ok(image) => {
-                    *turn = logins;
+                    *pull_lock = logins;
                     return Ok(image);
                 }
                 Err(error) => {
-                    let error = chain(&error);
+                    let error = error_chain(&error);
                     tracing::warn!(
                         image = name,
                         mirror = mirror.host,
@@ -206,10 +210,10 @@ impl Store {
                 }
             }
         }
-        let pulled = self.pull_with_any(&parsed, registries, &origin, &logins).await;
+        let pulled = self.pull_with_logins(&parsed, registries, &origin, &logins).await;
         match pulled.map_err(|error| error.or_helper_failure(own.helper_failure)) {
             Ok(image) => {
-                *turn = logins;
+                *pull_lock = logins;
                 Ok(image)
             }
             Err(error) if failures.is_empty() => Err(error),
@@ -228,12 +232,14 @@ impl Store {
         mirror: &Endpoint,
     ) -> Result<Image, PullError> {
         let own = registries.login(&mirror.host).await?;
-        let pulled = self.pull_as(reference, registries, mirror, &own.login).await;
+        let pulled = self
+            .pull_with_login(reference, registries, mirror, &own.login)
+            .await;
         pulled.map_err(|error| error.or_helper_failure(own.helper_failure))
     }
 
     /// Tries the credentials in order until the registry accepts one.
-    async fn pull_with_any(
+    async fn pull_with_logins(
         self: &Arc<Self>,
         reference: &Reference,
         registries: &Registries,
@@ -242,15 +248,15 @@ impl Store {
     ) -> Result<Image, PullError> {
         let (last, earlier) = logins.split_last().unwrap_or((&Login::Anonymous, &[]));
         for login in earlier {
-            match self.pull_as(reference, registries, endpoint, login).await {
-                Err(error) if error.is_refusal() => {}
+            match self.pull_with_login(reference, registries, endpoint, login).await {
+                Err(error) if error.is_access_denied() => {}
                 result => return result,
             }
         }
-        self.pull_as(reference, registries, endpoint, last).await
+        self.pull_with_login(reference, registries, endpoint, last).await
     }
 
-    async fn pull_as(
+    async fn pull_with_login(
         self: &Arc<Self>,
         reference: &Reference,
         registries: &Registries,
@@ -263,13 +269,18 @@ impl Store {
             None => &reference.registry,
         };
         self.check_rate_limit(server, login)
-            .map_err(|error| failure(server, reference, error))?;
+            .map_err(|error| to_pull_error(server, reference, error))?;
         // Reading the machine's CAs takes several milliseconds.
         let (settings, host) = (registries.clone(), server.clone());
-        let tls = blocking(self, move || Ok(settings.tls(&host))).await??;
+        let tls = run_blocking(self, move || Ok(settings.tls_config(&host))).await??;
         let attempt = |scheme: &str| Pull {
             store: self,
-            registry: Registry::new(Http::new(tls.clone(), PATIENCE), scheme, endpoint, login.clone()),
+            registry: RegistryClient::new(
+                HttpClient::new(tls.clone(), RESPONSE_TIMEOUT),
+                scheme,
+                endpoint,
+                login.clone(),
+            ),
             server,
             reference,
         };
@@ -292,32 +303,32 @@ impl Store {
         // Also after a failure, which may leave complete layers for the next attempt.
         self.sync_layers_in_background();
         if let Err(PullError::Registry { source, .. }) = &pulled
-            && let RegistryError::Later { wait, .. } = **source
+            && let RegistryError::RateLimited { wait, .. } = **source
         {
-            let until = Instant::now() + wait.min(LATER_MAX);
+            let until = Instant::now() + wait.min(RETRY_AFTER_MAX);
             let login = login.clone();
-            lock(&self.later).insert(server.clone(), Later { until, login });
+            lock(&self.rate_limits).insert(server.clone(), RateLimit { until, login });
         }
         pulled
     }
 
     /// Locks a reference or a blob.
-    pub(super) async fn turn(&self, name: &str) -> OwnedMutexGuard<Vec<Login>> {
-        let turn = {
-            let mut turns = self.turns.lock().await;
-            turns.retain(|_, turn| Arc::strong_count(turn) > 1);
+    pub(super) async fn lock_pull(&self, name: &str) -> OwnedMutexGuard<Vec<Login>> {
+        let pull_lock = {
+            let mut turns = self.pull_locks.lock().await;
+            turns.retain(|_, pull_lock| Arc::strong_count(pull_lock) > 1);
             Arc::clone(turns.entry(name.to_owned()).or_default())
         };
-        turn.lock_owned().await
+        pull_lock.lock_owned().await
     }
 
     /// Fails until the `Retry-After` time of a server's last 429 response has passed.
     fn check_rate_limit(&self, server: &str, login: &Login) -> Result<(), RegistryError> {
         let now = Instant::now();
-        let mut later = lock(&self.later);
+        let mut later = lock(&self.rate_limits);
         later.retain(|_, later| later.until > now);
         match later.get(server).filter(|later| later.login == *login) {
-            Some(later) => Err(RegistryError::Later {
+            Some(later) => Err(RegistryError::RateLimited {
                 host: server.to_owned(),
                 wait: later.until - now,
             }),
@@ -334,10 +345,10 @@ fn lacks_tls(endpoint: &Endpoint, error: &RegistryError) -> bool {
     // Away from the loopback, a closed connection is more likely a firewall than a server without TLS.
     let is_certain =
         endpoint.transport == Transport::HttpsOrHttp || source.kind() == io::ErrorKind::InvalidData;
-    speaks_no_tls(error) && is_certain && *host == endpoint.host
+    is_plain_http_server(error) && is_certain && *host == endpoint.host
 }
 
-fn failure(server: &str, reference: &Reference, error: RegistryError) -> PullError {
+fn to_pull_error(server: &str, reference: &Reference, error: RegistryError) -> PullError {
     let registry = server.to_owned();
     let (reference, status) = (reference.to_string(), error.status());
     let source = Box::new(error);
@@ -357,7 +368,7 @@ fn failure(server: &str, reference: &Reference, error: RegistryError) -> PullErr
 }
 
 /// Runs work that would block the agent's other tasks.
-pub(super) async fn blocking<T: Send + 'static>(
+pub(super) async fn run_blocking<T: Send + 'static>(
     store: &Store,
     work: impl FnOnce() -> Result<T, ImageError> + Send + 'static,
 ) -> Result<T, ImageError> {
@@ -368,102 +379,103 @@ pub(super) async fn blocking<T: Send + 'static>(
 impl Pull<'_> {
     async fn run(&self) -> Result<Image, PullError> {
         let name = self.reference.to_string();
-        let wanted = self.reference.wanted();
-        let told = self
+        let wanted = self.reference.digest_or_tag();
+        let resolved = self
             .registry
-            .digest(wanted)
+            .resolve_digest(wanted)
             .await
-            .map_err(|error| self.failure(error))?;
-        if let Some(digest) = &told
+            .map_err(|error| self.to_pull_error(error))?;
+        if let Some(digest) = &resolved
             && let Some(image) = self.reuse(vec![digest.clone()]).await?
         {
             return Ok(image);
         }
         // Fetch by digest, so that the tag cannot move in between. A digest in the reference is used and verified as written.
-        let wanted = match (&self.reference.digest, &told) {
+        let wanted = match (&self.reference.digest, &resolved) {
             (None, Some(digest)) => digest.to_string(),
             _ => wanted.to_owned(),
         };
-        let (bytes, media_type) = self.manifest(&wanted).await?;
-        let digest = Digest::of(&bytes);
+        let (bytes, media_type) = self.fetch_manifest(&wanted).await?;
+        let digest = Digest::sha256(&bytes);
         let manifest = Manifest::parse(&bytes, &media_type, || format!("manifest of {name}"))?;
         let (own, manifest, config) = match manifest {
             Manifest::Image(image) => {
-                let config = self.config(&image.config).await?;
+                let config = self.fetch_config(&image.config).await?;
                 (digest.clone(), image, config)
             }
-            Manifest::Index(entries) => self.choose(entries).await?,
+            Manifest::Index(entries) => self.select_platform_image(entries).await?,
         };
         // Earlier releases recorded the digest of the platform's manifest, and other tags may resolve to the same manifest.
         if let Some(image) = self.reuse(vec![digest.clone(), own]).await? {
             return Ok(image);
         }
-        let parsed: Document = document(&config, || format!("configuration of {name}"))?;
+        let parsed: ConfigDocument = parse_document(&config, || format!("configuration of {name}"))?;
         let diff_ids = parsed.rootfs.diff_ids;
-        check_layers(&name, diff_ids.len(), manifest.layers.len())?;
-        let _hold = self.store.hold(&all_places(&diff_ids));
-        let stack = self.layers(&manifest.layers, diff_ids).await?;
+        check_layer_count(&name, diff_ids.len(), manifest.layers.len())?;
+        let _pin = self.store.pin_layers(&all_directory_names(&diff_ids));
+        let stack = self.pull_layers(&manifest.layers, diff_ids).await?;
         let store = Arc::clone(self.store);
         let add = move || {
             // Cancelling the pull releases its own pin while this closure still runs.
-            let _hold = store.hold(&stack.names);
-            let record = store.record(digest.to_string(), Digest::of(&config), stack)?;
+            let _pin = store.pin_layers(&stack.names);
+            let record = store.build_record(digest.to_string(), Digest::sha256(&config), stack)?;
             store.add(&name, record, &config)
         };
-        Ok(blocking(self.store, add).await?)
+        Ok(run_blocking(self.store, add).await?)
     }
 
     async fn reuse(&self, digests: Vec<Digest>) -> Result<Option<Image>, ImageError> {
         let (store, name) = (Arc::clone(self.store), self.reference.to_string());
-        blocking(self.store, move || store.reuse(&name, &digests)).await
+        run_blocking(self.store, move || store.reuse(&name, &digests)).await
     }
 
     /// Selects this platform's image from an index, including nested indexes. Returns its manifest digest, manifest and
     /// configuration.
-    async fn choose(
+    async fn select_platform_image(
         &self,
         entries: Vec<Descriptor>,
     ) -> Result<(Digest, manifest::Image, Vec<u8>), PullError> {
         let below = |entries, depth| {
-            candidates(entries)
+            compatible_entries(entries)
                 .into_iter()
                 .rev()
                 .map(move |entry| (entry, depth))
         };
         let mut left: Vec<_> = below(entries, 1).collect();
-        for _ in 0..TRIED_MAX {
+        for _ in 0..MANIFESTS_MAX {
             let Some((entry, depth)) = left.pop() else {
                 break;
             };
-            let (bytes, _) = self.manifest(&entry.digest.to_string()).await?;
+            let (bytes, _) = self.fetch_manifest(&entry.digest.to_string()).await?;
             let what = || format!("manifest {}", entry.digest);
             match Manifest::parse(&bytes, &entry.media_type, what)? {
-                Manifest::Index(entries) if depth < DEPTH_MAX => left.extend(below(entries, depth + 1)),
+                Manifest::Index(entries) if depth < INDEX_DEPTH_MAX => left.extend(below(entries, depth + 1)),
                 Manifest::Index(_) => {}
                 Manifest::Image(image) => {
-                    let config = self.config(&image.config).await?;
-                    if entry.platform.is_some() || document::<Platform>(&config, what)?.fits() {
+                    let config = self.fetch_config(&image.config).await?;
+                    if entry.platform.is_some() || parse_document::<Platform>(&config, what)?.is_compatible()
+                    {
                         return Ok((entry.digest, image, config));
                     }
                 }
             }
         }
-        Err(not_for_this_machine(&self.reference.to_string()).into())
+        Err(no_matching_platform(&self.reference.to_string()).into())
     }
 
     /// Fetches a manifest. If `wanted` is a digest, verifies the manifest against it.
-    async fn manifest(&self, wanted: &str) -> Result<(Vec<u8>, String), PullError> {
+    async fn fetch_manifest(&self, wanted: &str) -> Result<(Vec<u8>, String), PullError> {
         let (bytes, media_type) = self
             .registry
-            .manifest(wanted)
+            .fetch_manifest(wanted)
             .await
-            .map_err(|error| self.failure(error))?;
+            .map_err(|error| self.to_pull_error(error))?;
         let found = match wanted.split_once(':') {
             Some(("sha512", _)) => format!(
                 "sha512:{}",
                 hex::encode(<sha2::Sha512 as sha2::Digest>::digest(&bytes))
             ),
-            Some(_) => Digest::of(&bytes).to_string(),
+            Some(_) => Digest::sha256(&bytes).to_string(),
             None => return Ok((bytes, media_type)),
         };
         if found != wanted {
@@ -479,26 +491,26 @@ impl Pull<'_> {
     }
 
     /// Returns an image configuration from the store or the registry, verified against its digest.
-    async fn config(&self, descriptor: &Descriptor) -> Result<Vec<u8>, PullError> {
-        let known = fs::read(self.store.blob(&descriptor.digest)).unwrap_or_default();
-        if Digest::of(&known) == descriptor.digest {
-            return Ok(known);
+    async fn fetch_config(&self, descriptor: &Descriptor) -> Result<Vec<u8>, PullError> {
+        let cached = fs::read(self.store.blob_path(&descriptor.digest)).unwrap_or_default();
+        if Digest::sha256(&cached) == descriptor.digest {
+            return Ok(cached);
         }
-        let size = announced(descriptor, DOCUMENT_BYTES_MAX)?;
+        let size = declared_size(descriptor, DOCUMENT_BYTES_MAX)?;
         let spool = self.store.spool()?;
         let file = spool
             .file
             .try_clone()
             .map_err(ImageError::io("open", &self.store.dir))?;
         let mut file = tokio::fs::File::from_std(file);
-        let fetched = self.registry.blob(descriptor, size, &mut file).await;
-        fetched.map_err(|error| self.failure(error))?;
+        let fetched = self.registry.download_blob(descriptor, size, &mut file).await;
+        fetched.map_err(|error| self.to_pull_error(error))?;
         let mut bytes = Vec::new();
         let mut file = &spool.file;
         file.rewind()
             .and_then(|()| io::Read::read_to_end(&mut file, &mut bytes))
             .map_err(ImageError::io("read", &self.store.dir))?;
-        let found = Digest::of(&bytes);
+        let found = Digest::sha256(&bytes);
         if found != descriptor.digest {
             return Err(ImageError::Mismatch {
                 what: "the configuration".to_owned(),
@@ -510,13 +522,13 @@ impl Pull<'_> {
         Ok(bytes)
     }
 
-    pub(super) fn failure(&self, error: RegistryError) -> PullError {
-        failure(self.server, self.reference, error)
+    pub(super) fn to_pull_error(&self, error: RegistryError) -> PullError {
+        to_pull_error(self.server, self.reference, error)
     }
 }
 
 /// Returns the size in a descriptor. Fails if it is negative or exceeds `limit`.
-pub(super) fn announced(descriptor: &Descriptor, limit: u64) -> Result<u64, ImageError> {
+pub(super) fn declared_size(descriptor: &Descriptor, limit: u64) -> Result<u64, ImageError> {
     let size = u64::try_from(descriptor.size).ok().filter(|size| *size <= limit);
     size.ok_or_else(|| ImageError::Invalid {
         what: format!("blob {}", descriptor.digest),

@@ -4,20 +4,20 @@ use std::sync::Mutex;
 
 use serde_json::{Value, json};
 
-use super::super::mock_registry::{Content, Node, Reply, Server, tar_of};
+use super::super::mock_registry::{Content, Reply, Server, TestNode, build_tar};
 use super::*;
 
 #[tokio::test]
-async fn only_what_is_missing_is_fetched() {
-    let base = tar_of(&[("base", b"1")]);
+async fn only_missing_content_is_downloaded() {
+    let base = build_tar(&[("base", b"1")]);
     let mut content = Content::default();
-    let first = content.image(&[base.clone(), tar_of(&[("a", b"1")])]);
+    let first = content.image(&[base.clone(), build_tar(&[("a", b"1")])]);
     let index = content.index(std::slice::from_ref(&first));
     let first_digest = content.tag("latest", &index);
     let content = Arc::new(Mutex::new(content));
     let held = Arc::clone(&content);
-    let server = Server::start(Box::new(move |asked| held.lock().unwrap().reply(asked))).await;
-    let node = Node::new();
+    let server = Server::start(Box::new(move |request| held.lock().unwrap().reply(request))).await;
+    let node = TestNode::new();
     let image = node.pull(&server).await.unwrap();
     assert_eq!(image.digest, first_digest, "the tag resolves to the index");
     assert_eq!(
@@ -29,35 +29,35 @@ async fn only_what_is_missing_is_fetched() {
     assert_eq!(node.pull(&server).await.unwrap().layers, image.layers);
     assert_eq!(server.received(), ["HEAD /v2/x/manifests/latest"]);
 
-    let top = tar_of(&[("a", b"2")]);
+    let top = build_tar(&[("a", b"2")]);
     let (second, moved) = {
         let mut content = content.lock().unwrap();
         let second = content.image(&[base, top.clone()]);
-        (content.tag("latest", &second), Digest::of(&top))
+        (content.tag("latest", &second), Digest::sha256(&top))
     };
     let image = node.pull(&server).await.unwrap();
     assert_eq!((&image.digest, image.layers.len()), (&second, 2));
-    let asked = server.received();
-    assert_eq!(asked.len(), 4, "{asked:?}");
-    assert_eq!(asked[1], format!("GET /v2/x/manifests/{second}"));
-    assert_eq!(asked[3], format!("GET /v2/x/blobs/{moved}"));
+    let request = server.received();
+    assert_eq!(request.len(), 4, "{request:?}");
+    assert_eq!(request[1], format!("GET /v2/x/manifests/{second}"));
+    assert_eq!(request[3], format!("GET /v2/x/blobs/{moved}"));
 }
 
 #[tokio::test]
-async fn an_image_of_the_last_release_is_found_again() {
+async fn image_stored_by_an_earlier_release_is_reused() {
     let mut content = Content::default();
-    let layers = [tar_of(&[("a", b"1")]), tar_of(&[("b", b"1")])];
+    let layers = [build_tar(&[("a", b"1")]), build_tar(&[("b", b"1")])];
     let image = content.image(&layers);
     let index = content.index(std::slice::from_ref(&image));
     let digest = content.tag("latest", &index);
     let known = content.clone();
-    let server = Server::start(Box::new(move |asked| content.reply(asked))).await;
-    let node = Node::new();
+    let server = Server::start(Box::new(move |request| content.reply(request))).await;
+    let node = TestNode::new();
     let pulled = node.pull(&server).await.unwrap();
     node.store.sync_layers().unwrap();
     // Recreate the format of earlier releases: the platform manifest's digest, and layers named by diff ID.
     let path = node.dir.path().join("images");
-    let diff_ids = layers.map(|layer| Digest::of(&layer));
+    let diff_ids = layers.map(|layer| Digest::sha256(&layer));
     for (layer, diff_id) in pulled.layers.iter().rev().zip(&diff_ids) {
         fs::rename(layer, path.join("layers").join(diff_id.hex())).unwrap();
     }
@@ -71,23 +71,23 @@ async fn an_image_of_the_last_release_is_found_again() {
     let found = store.resolve(&format!("{}/x", server.host)).unwrap().unwrap();
     assert!(found.layers.iter().all(|layer| layer.is_dir()));
     server.received();
-    let node = Node { store, ..node };
+    let node = TestNode { store, ..node };
     let again = node.pull(&server).await.unwrap();
     assert_eq!((&again.layers, again.digest), (&found.layers, digest));
     let blobs = server
         .received()
         .iter()
-        .filter(|asked| asked.contains("/blobs/"))
+        .filter(|request| request.contains("/blobs/"))
         .count();
     let images = node.store.list().unwrap().len();
     assert_eq!((blobs, images), (0, 1), "{} parts", known.0.len());
 }
 
 #[tokio::test]
-async fn the_image_of_this_machine_is_pulled() {
+async fn image_for_this_platform_is_pulled() {
     let mut content = Content::default();
     let mut image = |name: &str, platform: Value| {
-        let mut entry = content.image(&[tar_of(&[(name, b"1")])]);
+        let mut entry = content.image(&[build_tar(&[(name, b"1")])]);
         entry["platform"] = platform;
         entry
     };
@@ -102,64 +102,64 @@ async fn the_image_of_this_machine_is_pulled() {
     content.tag("latest", &index);
     let none = content.index(&[attestation, newer]);
     let held = Mutex::new((content, none));
-    let server = Server::start(Box::new(move |asked| {
+    let server = Server::start(Box::new(move |request| {
         let (content, none) = &mut *held.lock().unwrap();
-        let reply = content.reply(asked);
-        if asked.line.ends_with(own["digest"].as_str().unwrap()) {
+        let reply = content.reply(request);
+        if request.line.ends_with(own["digest"].as_str().unwrap()) {
             content.tag("latest", none); // for the next pull
         }
         reply
     }))
     .await;
-    let node = Node::new();
+    let node = TestNode::new();
     let image = node.pull(&server).await.unwrap();
     assert!(image.layers[0].join("own").is_file());
-    let refused = node.refusal(&server).await;
-    assert!(refused.contains("no image for linux/amd64"), "{refused}");
+    let error = node.pull_error(&server).await;
+    assert!(error.contains("no image for linux/amd64"), "{error}");
 }
 
 #[tokio::test]
-async fn a_download_that_broke_goes_on_where_it_was() {
+async fn interrupted_download_is_resumed() {
     for heeds_range in [true, false] {
-        let layer = tar_of(&[("file", &vec![7; 300_000])]);
+        let layer = build_tar(&[("file", &vec![7; 300_000])]);
         let mut content = Content::default();
         let image = content.image(std::slice::from_ref(&layer));
         content.tag("latest", &image);
-        let blob = format!("GET /v2/x/blobs/{}", Digest::of(&layer));
+        let blob = format!("GET /v2/x/blobs/{}", Digest::sha256(&layer));
         let (line, size) = (blob.clone(), layer.len());
-        let server = Server::start(Box::new(move |asked| {
-            let mut reply = content.reply(asked);
-            let from = asked.header("range").strip_prefix("bytes=");
+        let server = Server::start(Box::new(move |request| {
+            let mut reply = content.reply(request);
+            let from = request.header("range").strip_prefix("bytes=");
             let from: Option<usize> = from.map(|range| range.trim_end_matches('-').parse().unwrap());
-            if asked.line != line {
+            if request.line != line {
                 return reply;
             }
             match from {
-                None => reply.breaks_at = Some(100_000),
+                None => reply.disconnect_after = Some(100_000),
                 Some(from) if heeds_range => {
                     reply.status = 206;
                     reply.body.drain(..from);
                     if from < 200_000 {
-                        reply.breaks_at = Some(100_000);
+                        reply.disconnect_after = Some(100_000);
                     }
-                    return reply.with("content-range", format!("bytes {from}-{}/{size}", size - 1));
+                    return reply.with_header("content-range", format!("bytes {from}-{}/{size}", size - 1));
                 }
                 Some(_) => {}
             }
             reply
         }))
         .await;
-        let node = Node::new();
+        let node = TestNode::new();
         let image = node.pull(&server).await.unwrap();
         assert_eq!(fs::read(image.layers[0].join("file")).unwrap(), vec![7; 300_000]);
-        let asked: Vec<String> = server
+        let request: Vec<String> = server
             .received()
             .into_iter()
-            .filter(|asked| asked.starts_with(&blob))
+            .filter(|request| request.starts_with(&blob))
             .collect();
         let ranges = [" bytes=100000-", " bytes=200000-"].map(|range| format!("{blob}{range}"));
         let expected = if heeds_range { &ranges[..] } else { &ranges[..1] };
-        assert_eq!(asked[1..], *expected);
+        assert_eq!(request[1..], *expected);
         assert_eq!(
             fs::read_dir(node.dir.path().join("images/partial"))
                 .unwrap()
@@ -170,63 +170,63 @@ async fn a_download_that_broke_goes_on_where_it_was() {
 }
 
 #[tokio::test]
-async fn credentials_reach_their_registry_and_its_token_service_alone() {
+async fn credentials_reach_only_the_registry_and_its_token_service() {
     let mut content = Content::default();
-    let image = content.image(&[tar_of(&[("a", b"1")])]);
+    let image = content.image(&[build_tar(&[("a", b"1")])]);
     content.tag("latest", &image);
     let blobs = content.clone();
-    let storage = Server::start(Box::new(move |asked| {
-        assert_eq!(asked.header("authorization"), "");
-        blobs.reply(asked)
+    let storage = Server::start(Box::new(move |request| {
+        assert_eq!(request.header("authorization"), "");
+        blobs.reply(request)
     }))
     .await;
-    let tokens = Server::start(Box::new(|asked| {
-        let good = asked.line == "POST /token" && asked.body.contains("grant_type=refresh_token");
-        match good && asked.body.contains("refresh_token=secret%2B") {
+    let tokens = Server::start(Box::new(|request| {
+        let good = request.line == "POST /token" && request.body.contains("grant_type=refresh_token");
+        match good && request.body.contains("refresh_token=secret%2B") {
             true => Reply::new(200, r#"{"access_token": "let-me-in"}"#),
             false => Reply::new(401, r#"{"details": "who is that"}"#),
         }
     }))
     .await;
     let (realm, elsewhere) = (tokens.host.clone(), storage.host.clone());
-    let server = Server::start(Box::new(move |asked| {
-        if asked.header("authorization") != "Bearer let-me-in" {
+    let server = Server::start(Box::new(move |request| {
+        if request.header("authorization") != "Bearer let-me-in" {
             let challenge =
                 format!(r#"Bearer realm="http://{realm}/token",service="here",scope="repository:x:pull""#);
-            return Reply::new(401, "{}").with("www-authenticate", challenge);
+            return Reply::new(401, "{}").with_header("www-authenticate", challenge);
         }
-        match asked
+        match request
             .line
             .strip_prefix("GET ")
             .filter(|path| path.contains("/blobs/"))
         {
-            Some(path) => Reply::new(307, "").with("location", format!("http://{elsewhere}{path}")),
-            None => content.reply(asked),
+            Some(path) => Reply::new(307, "").with_header("location", format!("http://{elsewhere}{path}")),
+            None => content.reply(request),
         }
     }))
     .await;
-    let node = Node::new();
-    node.logins(json!({&server.host: {"auth": "MDA6", "identitytoken": "secret+"}}));
+    let node = TestNode::new();
+    node.write_logins(json!({&server.host: {"auth": "MDA6", "identitytoken": "secret+"}}));
     node.pull(&server).await.unwrap();
     assert_eq!(tokens.received().len(), 1, "one token for all of the pull");
 
-    let node = Node::new();
-    node.logins(json!({&server.host: {"identitytoken": "old"}}));
-    let refused = node.refusal(&server).await;
+    let node = TestNode::new();
+    node.write_logins(json!({&server.host: {"identitytoken": "old"}}));
+    let error = node.pull_error(&server).await;
     assert!(
-        refused.contains("not authorized") && refused.contains("who is that"),
-        "{refused}"
+        error.contains("not authorized") && error.contains("who is that"),
+        "{error}"
     );
 }
 
 #[tokio::test]
-async fn a_pods_credentials_go_before_the_nodes_and_each_is_tried() {
+async fn pod_credentials_are_tried_before_node_credentials() {
     let mut content = Content::default();
-    let image = content.image(&[tar_of(&[("a", b"1")])]);
+    let image = content.image(&[build_tar(&[("a", b"1")])]);
     content.tag("latest", &image);
-    let server = Server::start(Box::new(move |asked| match asked.header("authorization") {
-        "Basic Z29vZDp3b3Jk" => content.reply(asked), // good:word
-        _ => Reply::new(401, "{}").with("www-authenticate", r#"Basic realm="here""#),
+    let server = Server::start(Box::new(move |request| match request.header("authorization") {
+        "Basic Z29vZDp3b3Jk" => content.reply(request), // good:word
+        _ => Reply::new(401, "{}").with_header("www-authenticate", r#"Basic realm="here""#),
     }))
     .await;
     let login = |name: &str| json!({&server.host: {"username": name, "password": "word"}});
@@ -234,25 +234,22 @@ async fn a_pods_credentials_go_before_the_nodes_and_each_is_tried() {
         let mut credentials = Credentials::default();
         for name in names {
             credentials
-                .add_places(login(name).to_string().as_bytes())
+                .add_dockercfg(login(name).to_string().as_bytes())
                 .unwrap();
         }
         credentials
     };
-    let node = Node::new();
-    node.pull_by(&server, &of(&["bad", "good"])).await.unwrap();
-    let refused = node.pull_by(&server, &of(&["bad"])).await;
-    assert!(
-        refused.is_err(),
-        "a cached image still requires valid credentials"
-    );
-    node.logins(login("good"));
-    node.pull_by(&server, &of(&["bad"])).await.unwrap();
+    let node = TestNode::new();
+    node.pull_with(&server, &of(&["bad", "good"])).await.unwrap();
+    let error = node.pull_with(&server, &of(&["bad"])).await;
+    assert!(error.is_err(), "a cached image still requires valid credentials");
+    node.write_logins(login("good"));
+    node.pull_with(&server, &of(&["bad"])).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_token_service_that_fails_is_named() {
-    for (status, body, told) in [
+async fn error_names_the_failing_token_service() {
+    for (status, body, expected) in [
         (
             500,
             "out of order",
@@ -264,86 +261,77 @@ async fn a_token_service_that_fails_is_named() {
         let tokens = Server::start(Box::new(move |_| Reply::new(status, body))).await;
         let realm = tokens.host.clone();
         let server = Server::start(Box::new(move |_| {
-            Reply::new(401, "").with("www-authenticate", format!("Bearer realm=\"http://{realm}/t\""))
+            Reply::new(401, "").with_header("www-authenticate", format!("Bearer realm=\"http://{realm}/t\""))
         }))
         .await;
-        let refused = Node::new().refusal(&server).await;
+        let error = TestNode::new().pull_error(&server).await;
         assert!(
-            refused.contains(told) && refused.contains(&tokens.host),
-            "{refused}"
+            error.contains(expected) && error.contains(&tokens.host),
+            "{error}"
         );
     }
 }
 
 #[tokio::test]
-async fn a_registry_is_asked_again_when_it_said() {
+async fn retry_after_is_honoured() {
     let mut content = Content::default();
-    let image = content.image(&[tar_of(&[("a", b"1")])]);
+    let image = content.image(&[build_tar(&[("a", b"1")])]);
     content.tag("latest", &image);
     let waits = Mutex::new(vec!["3600", "0"]);
-    let server = Server::start(Box::new(move |asked| match waits.lock().unwrap().pop() {
-        Some(wait) => Reply::new(429, "slow down").with("retry-after", wait),
-        None => content.reply(asked),
+    let server = Server::start(Box::new(move |request| match waits.lock().unwrap().pop() {
+        Some(wait) => Reply::new(429, "slow down").with_header("retry-after", wait),
+        None => content.reply(request),
     }))
     .await;
-    let node = Node::new();
-    let refused = node.refusal(&server).await;
-    assert!(refused.contains("retry in 3600 s"), "{refused}");
+    let node = TestNode::new();
+    let error = node.pull_error(&server).await;
+    assert!(error.contains("retry in 3600 s"), "{error}");
     assert_eq!(server.received().len(), 2);
-    let refused = node.refusal(&server).await;
-    assert!(refused.contains("rate limit"), "{refused}");
+    let error = node.pull_error(&server).await;
+    assert!(error.contains("rate limit"), "{error}");
     assert_eq!(server.received(), Vec::<String>::new());
     // The rate limit for anonymous pulls does not apply to an authenticated pull.
-    node.logins(json!({&server.host: {"username": "me", "password": "word"}}));
+    node.write_logins(json!({&server.host: {"username": "me", "password": "word"}}));
     node.pull(&server).await.unwrap();
 }
 
 #[tokio::test]
-async fn answers_without_an_end_are_given_up() {
+async fn endless_response_is_aborted() {
     let endless = |status| Reply {
         endless: true,
         ..Reply::new(status, "")
     };
     let server = Server::start(Box::new(move |_| endless(200))).await;
-    let refused = Node::new().refusal(&server).await;
-    assert!(
-        refused.contains("exceeds the limit of 4194304 bytes"),
-        "{refused}"
-    );
+    let error = TestNode::new().pull_error(&server).await;
+    assert!(error.contains("exceeds the limit of 4194304 bytes"), "{error}");
 
     let server = Server::start(Box::new(move |_| endless(500))).await;
-    let refused = Node::new().refusal(&server).await;
-    assert!(refused.contains("500 Internal Server Error"), "{refused}");
+    let error = TestNode::new().pull_error(&server).await;
+    assert!(error.contains("500 Internal Server Error"), "{error}");
 
     let tokens = Server::start(Box::new(move |_| endless(200))).await;
     let realm = tokens.host.clone();
     let server = Server::start(Box::new(move |_| {
-        Reply::new(401, "").with("www-authenticate", format!("Bearer realm=\"http://{realm}/t\""))
+        Reply::new(401, "").with_header("www-authenticate", format!("Bearer realm=\"http://{realm}/t\""))
     }))
     .await;
-    let refused = Node::new().refusal(&server).await;
-    assert!(
-        refused.contains("exceeds the limit of 1048576 bytes"),
-        "{refused}"
-    );
+    let error = TestNode::new().pull_error(&server).await;
+    assert!(error.contains("exceeds the limit of 1048576 bytes"), "{error}");
 
     let mut content = Content::default();
-    let image = content.image(&[tar_of(&[("a", b"1")])]);
+    let image = content.image(&[build_tar(&[("a", b"1")])]);
     content.tag("latest", &image);
-    let server = Server::start(Box::new(move |asked| match asked.line.contains("/blobs/") {
+    let server = Server::start(Box::new(move |request| match request.line.contains("/blobs/") {
         true => endless(200),
-        false => content.reply(asked),
+        false => content.reply(request),
     }))
     .await;
-    let refused = Node::new().refusal(&server).await;
-    assert!(
-        refused.contains("differs from the size in its manifest"),
-        "{refused}"
-    );
+    let error = TestNode::new().pull_error(&server).await;
+    assert!(error.contains("differs from the size in its manifest"), "{error}");
 }
 
 #[tokio::test]
-async fn an_answer_that_does_not_go_on_is_given_up() {
+async fn stalled_response_times_out() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let host = listener.local_addr().unwrap().to_string();
     tokio::spawn(async move {
@@ -357,22 +345,25 @@ async fn an_answer_that_does_not_go_on_is_given_up() {
             open.push(stream);
         }
     });
-    let node = Node::new();
-    let http = Http::new(node.registries.tls(&host).unwrap(), Duration::from_millis(100));
+    let node = TestNode::new();
+    let http = HttpClient::new(
+        node.registries.tls_config(&host).unwrap(),
+        Duration::from_millis(100),
+    );
     let endpoint = Endpoint::origin(&Reference::parse(&format!("{host}/x")).unwrap());
-    let mut registry = Registry::new(http, "http", &endpoint, Login::Anonymous);
-    registry.pause = Duration::ZERO;
-    let refused = registry.manifest("latest").await.unwrap_err();
+    let mut registry = RegistryClient::new(http, "http", &endpoint, Login::Anonymous);
+    registry.retry_delay = Duration::ZERO;
+    let error = registry.fetch_manifest("latest").await.unwrap_err();
     assert!(
-        matches!(refused, RegistryError::Http(HttpError::Slow { .. })),
-        "{refused:?}"
+        matches!(error, RegistryError::Http(HttpError::Timeout { .. })),
+        "{error:?}"
     );
     let blob = json!({"digest": format!("sha256:{}", "0f".repeat(32)), "size": 1000});
     let mut file = tokio::fs::File::from_std(tempfile::tempfile().unwrap());
     let blob = serde_json::from_value(blob).unwrap();
-    let refused = registry.blob(&blob, 1000, &mut file).await.unwrap_err();
+    let error = registry.download_blob(&blob, 1000, &mut file).await.unwrap_err();
     assert!(
-        matches!(refused, RegistryError::Http(HttpError::Slow { .. })),
-        "{refused:?}"
+        matches!(error, RegistryError::Http(HttpError::Timeout { .. })),
+        "{error:?}"
     );
 }

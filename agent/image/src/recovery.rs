@@ -1,7 +1,7 @@
 //! Crash safety of the image store.
 //!
 //! A pull does not wait for its layers to reach the disk, because syncfs(2) also waits for the writes of every other program. Instead,
-//! a layer's directory carries the [`UNSYNCED`] attribute from its creation until a later sync has completed. File systems journal
+//! a layer's directory carries the [`UNSYNCED_XATTR`] attribute from its creation until a later sync has completed. File systems journal
 //! metadata in order, so a layer's name never becomes durable without that attribute.
 //!
 //! | crash | state on disk | at the next start |
@@ -23,21 +23,21 @@ use std::sync::{Arc, Mutex};
 use rustix::fs::XattrFlags;
 use rustix::io::Errno;
 
-use super::{Digest, ImageError, Record, Store, lock};
+use super::{Digest, ImageError, ImageRecord, Store, lock};
 
 /// Marks a layer whose content may not be on disk yet.
-const UNSYNCED: &str = "trusted.bulkhead.unsynced";
+const UNSYNCED_XATTR: &str = "trusted.bulkhead.unsynced";
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 
 /// The layers that wait for a sync.
 #[derive(Debug, Default)]
-pub(super) struct Unsynced {
+pub(super) struct UnsyncedLayers {
     layers: Mutex<BTreeSet<Digest>>,
     /// Held during a sync, so that a caller cannot return while another one still syncs its layers.
     pub syncing: Mutex<()>,
 }
 
-impl Unsynced {
+impl UnsyncedLayers {
     /// Registers a complete layer that is already under its final name.
     pub(super) fn insert(&self, layer: Digest) {
         lock(&self.layers).insert(layer);
@@ -47,7 +47,7 @@ impl Unsynced {
 /// Marks the empty directory of a new layer. Returns false if the file system has no extended attributes; the caller must then sync
 /// the layer before publishing it.
 pub(super) fn mark_unsynced(layer: &File) -> io::Result<bool> {
-    match rustix::fs::fsetxattr(layer, UNSYNCED, b"1", XattrFlags::empty()) {
+    match rustix::fs::fsetxattr(layer, UNSYNCED_XATTR, b"1", XattrFlags::empty()) {
         Ok(()) => Ok(true),
         Err(Errno::OPNOTSUPP | Errno::PERM) => Ok(false),
         Err(error) => Err(error.into()),
@@ -61,7 +61,7 @@ impl Store {
         let layers: BTreeSet<Digest> = std::mem::take(&mut lock(&self.unsynced.layers));
         // Open them first: a layer that is removed and unpacked again during the sync must keep its new mark.
         let mut roots: Vec<(PathBuf, File)> = Vec::new();
-        for path in layers.iter().map(|layer| self.layer(layer)) {
+        for path in layers.iter().map(|layer| self.layer_path(layer)) {
             match File::open(&path) {
                 Ok(root) => roots.push((path, root)),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {} // garbage-collected
@@ -73,7 +73,7 @@ impl Store {
             rustix::fs::syncfs(root).map_err(|error| ImageError::io("sync", path)(error.into()))?;
         }
         for (path, root) in &roots {
-            match rustix::fs::fremovexattr(root, UNSYNCED) {
+            match rustix::fs::fremovexattr(root, UNSYNCED_XATTR) {
                 Ok(()) | Err(Errno::NODATA) => {}
                 Err(error) => return Err(ImageError::io("unmark", path)(error.into())),
             }
@@ -92,7 +92,7 @@ impl Store {
         let thread = std::thread::Builder::new().name("image-sync".to_owned());
         let started = thread.spawn(move || {
             if let Err(error) = store.sync_layers() {
-                let error = runtime::monitor::chain(&error);
+                let error = runtime::monitor::error_chain(&error);
                 tracing::warn!(
                     error,
                     "image layers are not durable and will be pulled again after a restart"
@@ -108,17 +108,17 @@ impl Store {
     pub(super) fn recover(&self) -> Result<(), ImageError> {
         let quarantine = self.prepare_quarantine()?;
         let stored = self.read_index(&quarantine)?;
-        for layer in entries(&self.dir.join("layers"))? {
+        for layer in list_directory(&self.dir.join("layers"))? {
             if stored.is_none() || is_unsynced(&layer)? {
                 move_into(&quarantine, &layer)?;
             } else {
-                reset_root(&layer).map_err(ImageError::io("set the mode of", &layer))?;
+                reset_root_mode(&layer).map_err(ImageError::io("set the mode of", &layer))?;
             }
         }
         let mut index = stored.unwrap_or_default();
         let count = index.len();
         index.retain(|image, record| {
-            let is_complete = record.layers.iter().all(|layer| self.layer(layer).is_dir());
+            let is_complete = record.layers.iter().all(|layer| self.layer_path(layer).is_dir());
             if !is_complete {
                 tracing::warn!(
                     image,
@@ -140,7 +140,7 @@ impl Store {
         let all = self.dir.join("quarantine");
         let current = all.join(boot.trim());
         if all.exists() {
-            for earlier in entries(&all)?.iter().filter(|path| **path != current) {
+            for earlier in list_directory(&all)?.iter().filter(|path| **path != current) {
                 fs::remove_dir_all(earlier).map_err(ImageError::io("remove", earlier))?;
             }
         }
@@ -148,7 +148,7 @@ impl Store {
     }
 
     /// Returns `None` if the index is damaged. It is then unknown which layers are in use.
-    fn read_index(&self, quarantine: &Path) -> Result<Option<BTreeMap<String, Record>>, ImageError> {
+    fn read_index(&self, quarantine: &Path) -> Result<Option<BTreeMap<String, ImageRecord>>, ImageError> {
         let path = self.dir.join("images.json");
         let bytes = match fs::read(&path) {
             Ok(bytes) => bytes,
@@ -168,14 +168,14 @@ impl Store {
     }
 }
 
-fn entries(directory: &Path) -> Result<Vec<PathBuf>, ImageError> {
+fn list_directory(directory: &Path) -> Result<Vec<PathBuf>, ImageError> {
     fs::read_dir(directory)
         .and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect())
         .map_err(ImageError::io("list", directory))
 }
 
 fn is_unsynced(layer: &Path) -> Result<bool, ImageError> {
-    match rustix::fs::lgetxattr(layer, UNSYNCED, &mut [0; 1]) {
+    match rustix::fs::lgetxattr(layer, UNSYNCED_XATTR, &mut [0; 1]) {
         Ok(_) => Ok(true),
         Err(Errno::NODATA | Errno::OPNOTSUPP) => Ok(false),
         Err(error) => Err(ImageError::io("read the attributes of", layer)(error.into())),
@@ -193,7 +193,7 @@ fn move_into(quarantine: &Path, path: &Path) -> Result<(), ImageError> {
 }
 
 /// Earlier releases applied the mode of an archive's `./` entry, which can lock out non-root users.
-fn reset_root(layer: &Path) -> io::Result<()> {
+fn reset_root_mode(layer: &Path) -> io::Result<()> {
     let metadata = fs::symlink_metadata(layer)?;
     if metadata.is_dir() && metadata.mode() & 0o7777 != 0o755 {
         fs::set_permissions(layer, fs::Permissions::from_mode(0o755))?;

@@ -15,7 +15,7 @@ impl Reference {
     /// Parses a reference with Docker's defaults: docker.io, `library/` and `latest`.
     pub(super) fn parse(text: &str) -> Result<Self, String> {
         let parts = model::image::parse(text)?;
-        let (registry, repository) = parts.home();
+        let (registry, repository) = parts.registry_and_repository();
         let tag = match (parts.tag, parts.digest) {
             (None, None) => Some("latest"),
             (tag, _) => tag,
@@ -29,7 +29,7 @@ impl Reference {
     }
 
     /// Returns the digest to request from the registry, or the tag if there is no digest.
-    pub(super) fn wanted(&self) -> &str {
+    pub(super) fn digest_or_tag(&self) -> &str {
         let tag = self.tag.as_deref().unwrap_or("latest");
         self.digest.as_deref().unwrap_or(tag)
     }
@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_filled_in_as_docker_does() {
+    fn references_get_dockers_defaults() {
         let digest = format!("sha256:{}", "0f".repeat(32));
         for (name, full) in [
             ("busybox", "docker.io/library/busybox:latest"),
@@ -91,9 +91,9 @@ mod tests {
     }
 
     #[test]
-    fn a_digest_is_asked_for_before_a_tag() {
+    fn digest_takes_precedence_over_tag() {
         let digest = format!("sha256:{}", "0f".repeat(32));
-        let wanted = |name: &str| Reference::parse(name).unwrap().wanted().to_owned();
+        let wanted = |name: &str| Reference::parse(name).unwrap().digest_or_tag().to_owned();
         assert_eq!(wanted("x"), "latest");
         assert_eq!(wanted("x:1"), "1");
         assert_eq!(wanted(&format!("x:1@{digest}")), digest);

@@ -42,7 +42,7 @@ impl Registries {
     pub(super) fn endpoints(&self, image: &Reference) -> Result<(Vec<Endpoint>, Endpoint), PullError> {
         self.settings()?
             .endpoints(image)
-            .map_err(invalid(&self.dir.join(SETTINGS)))
+            .map_err(invalid_settings(&self.dir.join(SETTINGS)))
     }
 
     /// Looks for credentials in `registries.yaml`, then in `credHelpers`, `auths` and `credsStore` of `config.json`.
@@ -53,7 +53,7 @@ impl Registries {
             let login = auth
                 .login()
                 .map_err(in_entry)
-                .map_err(invalid(&self.dir.join(SETTINGS)))?;
+                .map_err(invalid_settings(&self.dir.join(SETTINGS)))?;
             return Ok(NodeLogin {
                 login,
                 helper_failure: None,
@@ -61,7 +61,9 @@ impl Registries {
         }
         let path = self.dir.join(DOCKER_CONFIG);
         let config: DockerConfig = match read_optional(&path)? {
-            Some(text) => serde_json::from_str(&text).map_err(|error| invalid(&path)(error.to_string()))?,
+            Some(text) => {
+                serde_json::from_str(&text).map_err(|error| invalid_settings(&path)(error.to_string()))?
+            }
             None => DockerConfig::default(),
         };
         let is_for_host = |key: &str| {
@@ -69,7 +71,7 @@ impl Registries {
             is_same_registry(key.split('/').next().unwrap_or(key), host)
         };
         let stored = match config.auths.iter().find(|(key, _)| is_for_host(key)) {
-            Some((_, auth)) => auth.login().map_err(in_entry).map_err(invalid(&path))?,
+            Some((_, auth)) => auth.login().map_err(in_entry).map_err(invalid_settings(&path))?,
             None => Login::Anonymous,
         };
         let own_helper = config.helpers.iter().flatten().find(|(key, _)| is_for_host(key));
@@ -92,7 +94,7 @@ impl Registries {
             Ok(login) => (login, None),
             Err(reason) => {
                 tracing::warn!(host, reason, "a credential helper failed; pulling without it");
-                (stored, Some(invalid(&path)(reason)))
+                (stored, Some(invalid_settings(&path)(reason)))
             }
         };
         Ok(NodeLogin {
@@ -102,7 +104,7 @@ impl Registries {
     }
 
     /// Builds the TLS configuration for a host. It trusts the machine's CAs, `HOST/ca.crt` and the host's `ca_file`.
-    pub(super) fn tls(&self, host: &str) -> Result<ClientConfig, PullError> {
+    pub(super) fn tls_config(&self, host: &str) -> Result<ClientConfig, PullError> {
         let settings_path = self.dir.join(SETTINGS);
         let settings = self.settings()?;
         let tls = settings
@@ -117,26 +119,29 @@ impl Registries {
         let own = self.dir.join(host).join("ca.crt");
         let ca_file = tls.ca_file.map(|path| self.dir.join(path));
         for path in own.exists().then_some(own).into_iter().chain(ca_file) {
-            trusted.extend(certificates(&path)?);
+            trusted.extend(read_certificates(&path)?);
         }
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let trusted = (!tls.insecure_skip_verify).then_some(trusted);
         let verifier = RegistryVerifier::new(trusted, provider.signature_verification_algorithms);
         let builder = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
-            .map_err(|error| invalid(&self.dir)(error.to_string()))?
+            .map_err(|error| invalid_settings(&self.dir)(error.to_string()))?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier));
         match (tls.cert_file, tls.key_file) {
             (None, None) => Ok(builder.with_no_client_auth()),
             (Some(certificate), Some(key)) => {
-                let (chain, path) = (certificates(&self.dir.join(certificate))?, self.dir.join(key));
+                let (chain, path) = (
+                    read_certificates(&self.dir.join(certificate))?,
+                    self.dir.join(key),
+                );
                 let key = PrivateKeyDer::from_pem_slice(read_required(&path)?.as_bytes())
-                    .map_err(|error| invalid(&path)(format!("not a private key in PEM: {error}")))?;
+                    .map_err(|error| invalid_settings(&path)(format!("not a private key in PEM: {error}")))?;
                 let config = builder.with_client_auth_cert(chain, key);
-                config.map_err(|error| invalid(&path)(error.to_string()))
+                config.map_err(|error| invalid_settings(&path)(error.to_string()))
             }
-            _ => Err(invalid(&settings_path)(format!(
+            _ => Err(invalid_settings(&settings_path)(format!(
                 "tls of {host}: set both cert_file and key_file"
             ))),
         }
@@ -145,49 +150,49 @@ impl Registries {
     fn settings(&self) -> Result<RegistrySettings, PullError> {
         let path = self.dir.join(SETTINGS);
         match read_optional(&path)? {
-            Some(text) => RegistrySettings::parse(&text).map_err(invalid(&path)),
+            Some(text) => RegistrySettings::parse(&text).map_err(invalid_settings(&path)),
             None => Ok(RegistrySettings::default()),
         }
     }
 }
 
-fn invalid(path: &Path) -> impl FnOnce(String) -> PullError {
+fn invalid_settings(path: &Path) -> impl FnOnce(String) -> PullError {
     let path = path.to_owned();
-    move |reason| PullError::Credentials { path, reason }
+    move |reason| PullError::InvalidSettings { path, reason }
 }
 
 fn read_optional(path: &Path) -> Result<Option<String>, PullError> {
     let mut bytes: Vec<u8> = Vec::new();
     match std::fs::File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)) {
-        Ok(size) if size as u64 > FILE_BYTES_MAX => {
-            Err(invalid(path)(format!("larger than {FILE_BYTES_MAX} bytes")))
-        }
+        Ok(size) if size as u64 > FILE_BYTES_MAX => Err(invalid_settings(path)(format!(
+            "larger than {FILE_BYTES_MAX} bytes"
+        ))),
         Ok(_) => Ok(Some(
             String::from_utf8_lossy(&bytes)
                 .trim_start_matches('\u{feff}')
                 .to_owned(),
         )),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(invalid(path)(error.to_string())),
+        Err(error) => Err(invalid_settings(path)(error.to_string())),
     }
 }
 
 fn read_required(path: &Path) -> Result<String, PullError> {
-    read_optional(path)?.ok_or_else(|| invalid(path)("no such file".to_owned()))
+    read_optional(path)?.ok_or_else(|| invalid_settings(path)("no such file".to_owned()))
 }
 
-fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, PullError> {
+fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, PullError> {
     let text = read_required(path)?;
     let certificates: Vec<CertificateDer<'static>> = CertificateDer::pem_slice_iter(text.as_bytes())
         .collect::<Result<_, _>>()
-        .map_err(|error| invalid(path)(format!("not a certificate in PEM: {error}")))?;
+        .map_err(|error| invalid_settings(path)(format!("not a certificate in PEM: {error}")))?;
     for certificate in &certificates {
         let parsed = RootCertStore::empty().add(certificate.clone());
-        parsed.map_err(|error| invalid(path)(format!("not a certificate: {error}")))?;
+        parsed.map_err(|error| invalid_settings(path)(format!("not a certificate: {error}")))?;
     }
     if certificates.is_empty() {
         let reason = "it contains no certificate (PEM begins with -----BEGIN CERTIFICATE-----)";
-        return Err(invalid(path)(reason.to_owned()));
+        return Err(invalid_settings(path)(reason.to_owned()));
     }
     Ok(certificates)
 }
@@ -215,22 +220,22 @@ mod tests {
     }
 
     #[test]
-    fn an_unusable_ca_is_named() {
+    fn error_names_the_invalid_ca_file() {
         let temp = tempfile::tempdir().unwrap();
         let registries = Registries {
             dir: temp.path().to_owned(),
         };
-        assert!(registries.tls("a.example").is_ok(), "it needs none");
+        assert!(registries.tls_config("a.example").is_ok(), "it needs none");
         let file = temp.path().join("a.example/ca.crt");
         std::fs::create_dir(file.parent().unwrap()).unwrap();
         let broken = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
         for content in ["", "nonsense", broken, "-----BEGIN CERTIFICATE-----\n*\n"] {
             std::fs::write(&file, content).unwrap();
-            let refused = registries.tls("a.example").unwrap_err().to_string();
+            let refused = registries.tls_config("a.example").unwrap_err().to_string();
             assert!(refused.contains("a.example/ca.crt: "), "{refused}");
         }
         let own = rcgen::generate_simple_self_signed(["a.example".to_owned()]).unwrap();
         std::fs::write(&file, own.cert.pem()).unwrap();
-        registries.tls("a.example").unwrap();
+        registries.tls_config("a.example").unwrap();
     }
 }

@@ -16,21 +16,21 @@ use serde_json::Value;
 use tokio::fs::File;
 use tokio::io::{AsyncSeekExt, AsyncWriteExt};
 
-use super::http::{Answer, Call, Http, HttpError, host, origin, same_origin};
-use super::login::{Login, basic, bearer, challenges, token_call, token_of};
+use super::http::{HttpClient, HttpError, HttpRequest, HttpResponse, host, origin, same_origin};
+use super::login::{Login, basic_header, bearer_header, challenges, parse_token, token_request};
 use super::manifest::Descriptor;
 use super::mirrors::Endpoint;
 use super::{DOCUMENT_BYTES_MAX, Digest, lock};
 
 /// The `Accept` header: the supported manifest and index media types.
-const MANIFESTS: &str = "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, \
+const MANIFEST_MEDIA_TYPES: &str = "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, \
      application/vnd.docker.distribution.manifest.list.v2+json, application/vnd.docker.distribution.manifest.v2+json";
 /// Size limit of a token service's response. Tokens have about 4 KiB.
 const TOKEN_BYTES_MAX: u64 = 1 << 20;
 /// Limits on the bytes read from an error response, and on the characters reported from it.
 const ERROR_BYTES_MAX: u64 = 64 << 10;
-const ERROR_SHOWN_MAX: usize = 400;
-/// The minimum progress of a blob download in each `Http::patience` period. Otherwise a trickle of bytes would block this pull
+const ERROR_CHARACTERS_MAX: usize = 400;
+/// The minimum progress of a blob download in each `Http::response_timeout` period. Otherwise a trickle of bytes would block this pull
 /// and all other pulls of the image forever. The value is low enough for a slow link that many pulls share.
 const PROGRESS_BYTES_MIN: u64 = 64 << 10;
 /// Maximum number of consecutive connections that make less than the minimum progress.
@@ -52,7 +52,7 @@ pub enum RegistryError {
     Http(#[from] HttpError),
     /// The registry returned an error status.
     #[error("{host} returned {status}{message}")]
-    Refused {
+    ErrorStatus {
         /// The server.
         host: String,
         /// The response status.
@@ -62,7 +62,7 @@ pub enum RegistryError {
     },
     /// The registry requires credentials, but none are available.
     #[error("{host} requires credentials")]
-    Stranger {
+    CredentialsRequired {
         /// The server.
         host: String,
     },
@@ -84,7 +84,7 @@ pub enum RegistryError {
     },
     /// The registry has rate-limited this node.
     #[error("the rate limit of {host} is exceeded; retry in {} s", .wait.as_secs())]
-    Later {
+    RateLimited {
         /// The server.
         host: String,
         /// The time until the next request is allowed.
@@ -92,7 +92,7 @@ pub enum RegistryError {
     },
     /// A blob's size differs from the size in the manifest.
     #[error("the size of blob {blob} from {host} differs from the size in its manifest")]
-    Size {
+    SizeMismatch {
         /// The server.
         host: String,
         /// The blob.
@@ -110,8 +110,8 @@ impl RegistryError {
     /// Returns the HTTP status that the error corresponds to, whether it came from the registry or its token service.
     pub(super) fn status(&self) -> Option<StatusCode> {
         match self {
-            Self::Refused { status, .. } => Some(*status),
-            Self::Stranger { .. } => Some(StatusCode::UNAUTHORIZED),
+            Self::ErrorStatus { status, .. } => Some(*status),
+            Self::CredentialsRequired { .. } => Some(StatusCode::UNAUTHORIZED),
             // Other errors of the token service do not mean that access was denied.
             Self::TokenService { status, .. } => {
                 Some(*status).filter(|status| matches!(status.as_u16(), 401 | 403))
@@ -121,13 +121,13 @@ impl RegistryError {
     }
 
     /// Whether the error is transient, so that a retry may succeed.
-    fn passes(&self) -> bool {
+    fn is_transient(&self) -> bool {
         match self {
             Self::Http(error) => !matches!(
                 error,
-                HttpError::Tls { .. } | HttpError::Redirects { .. } | HttpError::Url { .. }
+                HttpError::Tls { .. } | HttpError::TooManyRedirects { .. } | HttpError::InvalidUrl { .. }
             ),
-            Self::Refused { status, .. } => {
+            Self::ErrorStatus { status, .. } => {
                 status.is_server_error() || *status == StatusCode::RANGE_NOT_SATISFIABLE
             }
             _ => false,
@@ -135,8 +135,8 @@ impl RegistryError {
     }
 }
 
-pub(super) struct Registry {
-    http: Http,
+pub(super) struct RegistryClient {
+    http: HttpClient,
     /// `https://HOST/v2/REPOSITORY`
     base: String,
     repository: String,
@@ -146,15 +146,15 @@ pub(super) struct Registry {
     /// The latest `Authorization` header, by origin.
     authorizations: Mutex<BTreeMap<String, HeaderValue>>,
     /// The base delay of the exponential backoff between attempts to resume a blob.
-    pub pause: Duration,
+    pub retry_delay: Duration,
 }
 
-impl Registry {
-    pub(super) fn new(http: Http, scheme: &str, endpoint: &Endpoint, login: Login) -> Self {
+impl RegistryClient {
+    pub(super) fn new(http: HttpClient, scheme: &str, endpoint: &Endpoint, login: Login) -> Self {
         let origin = format!("{scheme}://{}", endpoint.host);
         // Some registries accept a bearer token without ever sending a challenge.
         let token = match &login {
-            Login::Bearer(token) => bearer(token).ok(),
+            Login::Bearer(token) => bearer_header(token).ok(),
             _ => None,
         };
         let query = endpoint
@@ -168,39 +168,44 @@ impl Registry {
             login,
             query: query.unwrap_or_default(),
             authorizations: Mutex::new(token.map(|token| (origin, token)).into_iter().collect()),
-            pause: Duration::from_secs(1),
+            retry_delay: Duration::from_secs(1),
         }
     }
 
     /// Resolves a tag to its digest. Returns `None` if the registry does not report one. Uses HEAD, which does not count towards
     /// pull rate limits (Docker Hub, "Docker Hub pull usage and limits").
-    pub(super) async fn digest(&self, reference: &str) -> Result<Option<Digest>, RegistryError> {
+    pub(super) async fn resolve_digest(&self, reference: &str) -> Result<Option<Digest>, RegistryError> {
         let path = format!("manifests/{reference}");
-        match self.ask(Method::HEAD, &path, ACCEPT, MANIFESTS).await {
+        match self
+            .request(Method::HEAD, &path, ACCEPT, MANIFEST_MEDIA_TYPES)
+            .await
+        {
             Ok(answer) => {
-                let told = answer.response.headers().get("docker-content-digest");
-                let told = told.and_then(|digest| digest.to_str().ok());
-                Ok(told.and_then(|digest| Digest::try_from(digest.to_owned()).ok()))
+                let reported = answer.response.headers().get("docker-content-digest");
+                let reported = reported.and_then(|digest| digest.to_str().ok());
+                Ok(reported.and_then(|digest| Digest::try_from(digest.to_owned()).ok()))
             }
             // Fall back to GET: a HEAD response has no error message, and some registries do not support HEAD.
-            Err(RegistryError::Refused { .. }) => Ok(None),
+            Err(RegistryError::ErrorStatus { .. }) => Ok(None),
             Err(error) => Err(error),
         }
     }
 
     /// Fetches a manifest by tag or digest, and returns it with its media type.
-    pub(super) async fn manifest(&self, reference: &str) -> Result<(Vec<u8>, String), RegistryError> {
+    pub(super) async fn fetch_manifest(&self, reference: &str) -> Result<(Vec<u8>, String), RegistryError> {
         let path = format!("manifests/{reference}");
-        let answer = self.ask(Method::GET, &path, ACCEPT, MANIFESTS).await?;
+        let answer = self
+            .request(Method::GET, &path, ACCEPT, MANIFEST_MEDIA_TYPES)
+            .await?;
         let media_type = answer.response.headers().get(CONTENT_TYPE);
         let media_type = media_type.and_then(|value| value.to_str().ok());
         let media_type = media_type.unwrap_or_default().to_owned();
-        Ok((self.http.read(answer, DOCUMENT_BYTES_MAX).await?, media_type))
+        Ok((self.http.read_body(answer, DOCUMENT_BYTES_MAX).await?, media_type))
     }
 
     /// Downloads a blob into `file`, which may already hold a prefix of it. Resumes after interruptions. The caller verifies the
     /// digest.
-    pub(super) async fn blob(
+    pub(super) async fn download_blob(
         &self,
         blob: &Descriptor,
         size: u64,
@@ -214,13 +219,13 @@ impl Registry {
             have = 0;
         }
         while have < size {
-            let came = self.part(blob, have, size, file).await;
+            let result = self.download_remainder(blob, have, size, file).await;
             file.flush().await.map_err(write)?;
             let before = std::mem::replace(&mut have, file.metadata().await.map_err(write)?.len());
-            match came {
-                Err(error) if !error.passes() => return Err(error),
+            match result {
+                Err(error) if !error.is_transient() => return Err(error),
                 Ok(()) if have == size => break,
-                came => {
+                result => {
                     attempts = if have >= before + PROGRESS_BYTES_MIN {
                         1
                     } else {
@@ -228,20 +233,20 @@ impl Registry {
                     };
                     if attempts >= ATTEMPTS_MAX {
                         let (host, blob) = (self.host(), blob.digest.to_string());
-                        return Err(came.err().unwrap_or(RegistryError::Size { host, blob }));
+                        return Err(result.err().unwrap_or(RegistryError::SizeMismatch { host, blob }));
                     }
                     tracing::debug!(blob = %blob.digest, have, size, "resuming an interrupted download");
                 }
             }
             // The first retry is immediate, because most failures affect only one connection.
-            tokio::time::sleep(self.pause * ((1 << (attempts - 1)) - 1)).await;
+            tokio::time::sleep(self.retry_delay * ((1 << (attempts - 1)) - 1)).await;
         }
         Ok(())
     }
 
     /// Downloads the rest of a blob with one request (distribution specification, "Pulling blobs": registries SHOULD support
     /// `Range`).
-    async fn part(
+    async fn download_remainder(
         &self,
         blob: &Descriptor,
         have: u64,
@@ -249,7 +254,7 @@ impl Registry {
         file: &mut File,
     ) -> Result<(), RegistryError> {
         let write = |source| RegistryError::Write { source };
-        let Answer { response, url } = match self.begin_blob(blob, have).await {
+        let HttpResponse { response, url } = match self.request_blob(blob, have).await {
             Err(error) if error.status() == Some(StatusCode::RANGE_NOT_SATISFIABLE) => {
                 file.set_len(0).await.map_err(write)?; // the server rejects the range, so restart
                 return Err(error);
@@ -258,10 +263,12 @@ impl Registry {
         };
         // A server that ignores `Range` responds with 200 and sends the blob from the start.
         let from = match response.status() {
-            StatusCode::PARTIAL_CONTENT => begins_at(response.headers()).filter(|from| *from <= have),
+            StatusCode::PARTIAL_CONTENT => {
+                content_range_start(response.headers()).filter(|from| *from <= have)
+            }
             _ => Some(0),
         };
-        let other_size = || RegistryError::Size {
+        let other_size = || RegistryError::SizeMismatch {
             host: host(&url),
             blob: blob.digest.to_string(),
         };
@@ -276,7 +283,7 @@ impl Registry {
                     let Some(frame) = body.frame().await else {
                         return Ok(true);
                     };
-                    let frame = frame.map_err(|source| HttpError::Broken {
+                    let frame = frame.map_err(|source| HttpError::ConnectionLost {
                         host: host(&url),
                         source,
                     })?;
@@ -289,9 +296,9 @@ impl Registry {
                 }
                 Ok(false)
             };
-            let Ok(ended) = tokio::time::timeout(self.http.patience, some).await else {
-                let (host, seconds) = (host(&url), self.http.patience.as_secs());
-                return Err(HttpError::Slow { host, seconds }.into());
+            let Ok(ended) = tokio::time::timeout(self.http.response_timeout, some).await else {
+                let (host, seconds) = (host(&url), self.http.response_timeout.as_secs());
+                return Err(HttpError::Timeout { host, seconds }.into());
             };
             if ended? {
                 return Ok(());
@@ -299,13 +306,13 @@ impl Registry {
         }
     }
 
-    async fn begin_blob(&self, blob: &Descriptor, have: u64) -> Result<Answer, RegistryError> {
+    async fn request_blob(&self, blob: &Descriptor, have: u64) -> Result<HttpResponse, RegistryError> {
         let range = match have {
             0 => String::new(),
             _ => format!("bytes={have}-"),
         };
         let path = format!("blobs/{}", blob.digest);
-        let mut answer = self.ask(Method::GET, &path, RANGE, &range).await;
+        let mut answer = self.request(Method::GET, &path, RANGE, &range).await;
         // Non-distributable layers are hosted elsewhere. Those hosts never receive the credentials.
         for url in blob
             .urls
@@ -313,14 +320,14 @@ impl Registry {
             .flatten()
             .filter_map(|url| url.parse::<Uri>().ok())
         {
-            if !matches!(&answer, Err(RegistryError::Refused { .. })) {
+            if !matches!(&answer, Err(RegistryError::ErrorStatus { .. })) {
                 break;
             }
-            let mut call = Call::new(Method::GET, url);
-            insert(&mut call.headers, RANGE, &range);
-            answer = self.patiently(call).await;
+            let mut request = HttpRequest::new(Method::GET, url);
+            insert_header(&mut request.headers, RANGE, &range);
+            answer = self.send_with_retries(request).await;
             answer = match answer {
-                Ok(answer) if !answer.response.status().is_success() => Err(self.refusal(answer).await),
+                Ok(answer) if !answer.response.status().is_success() => Err(self.status_error(answer).await),
                 answer => answer,
             };
         }
@@ -328,18 +335,18 @@ impl Registry {
     }
 
     /// Sends a request for a path in the repository, and authenticates if the registry sends a challenge.
-    async fn ask(
+    async fn request(
         &self,
         method: Method,
         path: &str,
         header: HeaderName,
         value: &str,
-    ) -> Result<Answer, RegistryError> {
+    ) -> Result<HttpResponse, RegistryError> {
         let url = format!("{}/{path}{}", self.base, self.query);
-        let url: Uri = url.parse().map_err(|_| HttpError::Url { url })?;
-        let mut call = Call::new(method, url.clone());
-        insert(&mut call.headers, header, value);
-        let mut answer = self.send_authorized(call.clone()).await?;
+        let url: Uri = url.parse().map_err(|_| HttpError::InvalidUrl { url })?;
+        let mut request = HttpRequest::new(method, url.clone());
+        insert_header(&mut request.headers, header, value);
+        let mut answer = self.send_authorized(request.clone()).await?;
         // The registry and the target of its redirect may each send a challenge.
         let mut refreshed: Vec<String> = Vec::new();
         let mut exchanges: usize = 0;
@@ -348,8 +355,8 @@ impl Registry {
             if refreshed.contains(&server) {
                 break;
             }
-            let was_redirected = !same_origin(&answer.url, &call.url);
-            call.url = answer.url.clone();
+            let was_redirected = !same_origin(&answer.url, &request.url);
+            request.url = answer.url.clone();
             // A redirect drops the header, so an earlier token for its target has not been tried yet.
             if !(was_redirected && self.authorizations().contains_key(&server)) {
                 // The credentials belong to the registry. The target of a redirect gets an anonymous token (CVE-2020-15157).
@@ -364,12 +371,12 @@ impl Registry {
             }
             // Frees the connection.
             drop(answer);
-            answer = self.send_authorized(call.clone()).await?;
+            answer = self.send_authorized(request.clone()).await?;
             exchanges += 1;
         }
         match answer.response.status().is_success() {
             true => Ok(answer),
-            false => Err(self.refusal(answer).await),
+            false => Err(self.status_error(answer).await),
         }
     }
 
@@ -377,77 +384,78 @@ impl Registry {
         lock(&self.authorizations)
     }
 
-    async fn send_authorized(&self, mut call: Call) -> Result<Answer, RegistryError> {
-        let authorization = self.authorizations().get(&origin(&call.url)).cloned();
-        call.headers
+    async fn send_authorized(&self, mut request: HttpRequest) -> Result<HttpResponse, RegistryError> {
+        let authorization = self.authorizations().get(&origin(&request.url)).cloned();
+        request
+            .headers
             .extend(authorization.map(|value| (AUTHORIZATION, value)));
-        self.patiently(call).await
+        self.send_with_retries(request).await
     }
 
     /// Answers the challenge of a 401 response.
-    async fn authorize(&self, refusal: &Answer, login: &Login) -> Result<HeaderValue, RegistryError> {
+    async fn authorize(&self, refusal: &HttpResponse, login: &Login) -> Result<HeaderValue, RegistryError> {
         let token = |reason| RegistryError::Token { reason };
         let challenges = challenges(refusal.response.headers());
         let Some(challenge) = challenges.iter().find(|one| one.scheme == "bearer") else {
             return match login {
-                Login::Basic { name, password } => basic(name, password).map_err(token),
-                _ => Err(RegistryError::Stranger {
+                Login::Basic { name, password } => basic_header(name, password).map_err(token),
+                _ => Err(RegistryError::CredentialsRequired {
                     host: host(&refusal.url),
                 }),
             };
         };
         if let Login::Bearer(known) = login {
-            return bearer(known).map_err(token);
+            return bearer_header(known).map_err(token);
         }
-        let call = token_call(challenge, &self.repository, login).map_err(token)?;
-        let answer = self.patiently(call).await?;
+        let request = token_request(challenge, &self.repository, login).map_err(token)?;
+        let answer = self.send_with_retries(request).await?;
         let (host, status) = (host(&answer.url), answer.response.status());
         if !status.is_success() {
-            let message = self.message(answer).await;
+            let message = self.read_error_message(answer).await;
             return Err(RegistryError::TokenService {
                 host,
                 status,
                 message,
             });
         }
-        let bytes = self.http.read(answer, TOKEN_BYTES_MAX).await?;
-        token_of(&bytes).map_err(|reason| token(format!("invalid response from {host}: {reason}")))
+        let bytes = self.http.read_body(answer, TOKEN_BYTES_MAX).await?;
+        parse_token(&bytes).map_err(|reason| token(format!("invalid response from {host}: {reason}")))
     }
 
     /// Sends a request, and retries after a 429 or 503 response if the requested wait is short (RFC 6585, 4; RFC 9110, 10.2.3).
-    async fn patiently(&self, call: Call) -> Result<Answer, RegistryError> {
+    async fn send_with_retries(&self, request: HttpRequest) -> Result<HttpResponse, RegistryError> {
         let mut waits = 0;
         loop {
-            let answer = self.http.send(call.clone()).await?;
-            let told = retry_after(answer.response.headers());
+            let answer = self.http.send(request.clone()).await?;
+            let reported = retry_after(answer.response.headers());
             let wait = match answer.response.status() {
-                StatusCode::TOO_MANY_REQUESTS => told.unwrap_or(WAIT_DEFAULT),
-                StatusCode::SERVICE_UNAVAILABLE if told.is_some() => told.unwrap_or_default(),
+                StatusCode::TOO_MANY_REQUESTS => reported.unwrap_or(WAIT_DEFAULT),
+                StatusCode::SERVICE_UNAVAILABLE if reported.is_some() => reported.unwrap_or_default(),
                 _ => return Ok(answer),
             };
             waits += 1;
             if waits > WAITS_MAX || wait > WAIT_MAX {
                 let host = host(&answer.url);
-                return Err(RegistryError::Later { host, wait });
+                return Err(RegistryError::RateLimited { host, wait });
             }
             tokio::time::sleep(wait).await;
         }
     }
 
-    async fn refusal(&self, answer: Answer) -> RegistryError {
-        RegistryError::Refused {
+    async fn status_error(&self, answer: HttpResponse) -> RegistryError {
+        RegistryError::ErrorStatus {
             host: host(&answer.url),
             status: answer.response.status(),
-            message: self.message(answer).await,
+            message: self.read_error_message(answer).await,
         }
     }
 
     /// Returns the message of an error response, prefixed with a colon. Returns an empty string if the body times out.
-    async fn message(&self, answer: Answer) -> String {
-        let Ok((bytes, _)) = self.http.begin(answer, ERROR_BYTES_MAX).await else {
+    async fn read_error_message(&self, answer: HttpResponse) -> String {
+        let Ok((bytes, _)) = self.http.read_body_prefix(answer, ERROR_BYTES_MAX).await else {
             return String::new();
         };
-        match said(&bytes) {
+        match parse_error_message(&bytes) {
             text if text.is_empty() => text,
             text => format!(": {text}"),
         }
@@ -460,7 +468,7 @@ impl Registry {
     }
 }
 
-fn insert(headers: &mut HeaderMap, name: HeaderName, value: &str) {
+fn insert_header(headers: &mut HeaderMap, name: HeaderName, value: &str) {
     if let Some(value) = HeaderValue::from_str(value)
         .ok()
         .filter(|value| !value.is_empty())
@@ -471,12 +479,12 @@ fn insert(headers: &mut HeaderMap, name: HeaderName, value: &str) {
 
 /// Extracts the message from an error body: a registry's JSON (distribution specification, "Error Codes"), a token service's
 /// JSON, or plain text.
-fn said(body: &[u8]) -> String {
+fn parse_error_message(body: &[u8]) -> String {
     let body = String::from_utf8_lossy(body);
     let text = match serde_json::from_str::<Value>(&body) {
         Ok(read) => {
             let first = read.pointer("/errors/0").unwrap_or(&read);
-            let told = [
+            let reported = [
                 "message",
                 "error_description",
                 "details",
@@ -484,14 +492,14 @@ fn said(body: &[u8]) -> String {
                 "error",
                 "code",
             ];
-            let told = told.iter().find_map(|key| first.get(key)?.as_str());
-            told.unwrap_or_default().to_owned()
+            let reported = reported.iter().find_map(|key| first.get(key)?.as_str());
+            reported.unwrap_or_default().to_owned()
         }
         Err(_) if body.trim_start().starts_with('<') => String::new(), // an HTML page
         Err(_) => body.trim().to_owned(),
     };
     text.chars()
-        .take(ERROR_SHOWN_MAX)
+        .take(ERROR_CHARACTERS_MAX)
         .map(|character| if character.is_control() { ' ' } else { character })
         .collect()
 }
@@ -510,7 +518,7 @@ fn retry_after(headers: &HeaderMap) -> Option<Duration> {
 }
 
 /// Returns the start offset from a `Content-Range` such as `bytes 100-199/200`.
-fn begins_at(headers: &HeaderMap) -> Option<u64> {
+fn content_range_start(headers: &HeaderMap) -> Option<u64> {
     let range = headers.get(CONTENT_RANGE)?.to_str().ok()?;
     range
         .strip_prefix("bytes ")?
@@ -526,7 +534,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_are_told_in_their_own_words() {
+    fn error_message_is_extracted_from_the_body() {
         for (body, text) in [
             (
                 r#"{"errors":[{"code":"DENIED","message":"no access"}]}"#,
@@ -542,16 +550,16 @@ mod tests {
             ("<html>x</html>", ""),
             ("  busy\u{1b}[2J\n", "busy [2J"),
         ] {
-            assert_eq!(said(body.as_bytes()), text);
+            assert_eq!(parse_error_message(body.as_bytes()), text);
         }
-        assert_eq!(said(&[b'x'; 5000]).len(), ERROR_SHOWN_MAX);
+        assert_eq!(parse_error_message(&[b'x'; 5000]).len(), ERROR_CHARACTERS_MAX);
     }
 
     #[test]
-    fn later_is_a_number_or_a_date() {
+    fn retry_after_is_seconds_or_a_date() {
         let later = |text: &str| {
             let mut headers = HeaderMap::new();
-            insert(&mut headers, RETRY_AFTER, text);
+            insert_header(&mut headers, RETRY_AFTER, text);
             retry_after(&headers)
         };
         assert_eq!(later("120"), Some(Duration::from_secs(120)));

@@ -18,7 +18,7 @@ const DEPTH_MAX: usize = 1_000;
 
 impl Store {
     /// Returns a copy of a layer in which the IDs `0..count` are shifted to `start..start + count`.
-    pub fn shifted(&self, layer: &Path, start: u32, count: u32) -> Result<PathBuf, ImageError> {
+    pub fn shifted_copy(&self, layer: &Path, start: u32, count: u32) -> Result<PathBuf, ImageError> {
         let name = layer.file_name().unwrap_or_default();
         let range = self.dir.join("shifted").join(format!("{start}-{count}"));
         let target = range.join(name);
@@ -26,7 +26,7 @@ impl Store {
             return Ok(target);
         }
         fs::create_dir_all(&range).map_err(ImageError::io("create", &range))?;
-        let temporary = self.temporary();
+        let temporary = self.temporary_path();
         // cp(1) preserves hard links, extended attributes, sparse files and timestamps, and copies whiteouts as device nodes.
         let status = Command::new("cp")
             .args(["--archive", "--no-target-directory"])
@@ -35,12 +35,12 @@ impl Store {
             .status();
         let status = status.map_err(ImageError::io("copy", layer))?;
         if !status.success() {
-            remove(&temporary)?;
+            remove_tree(&temporary)?;
             return Err(ImageError::io("copy", layer)(io::Error::other(format!(
                 "cp failed with {status}"
             ))));
         }
-        shift(&temporary, start, count, 0)?;
+        shift_owners(&temporary, start, count, 0)?;
         // A pod keeps its range of ids across a power cut, and would reuse a copy that lost content.
         fs::File::open(&temporary)
             .and_then(|copy| Ok(rustix::fs::syncfs(copy)?))
@@ -51,11 +51,11 @@ impl Store {
 
     /// Removes the copies for an ID range. Succeeds if there are none.
     pub fn remove_shifted(&self, start: u32, count: u32) -> Result<(), ImageError> {
-        remove(&self.dir.join("shifted").join(format!("{start}-{count}")))
+        remove_tree(&self.dir.join("shifted").join(format!("{start}-{count}")))
     }
 }
 
-fn remove(path: &Path) -> Result<(), ImageError> {
+fn remove_tree(path: &Path) -> Result<(), ImageError> {
     match fs::remove_dir_all(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(ImageError::io("remove", path)(error)),
         _ => Ok(()),
@@ -69,7 +69,7 @@ const REVISION_2_BYTES: usize = 20;
 const REVISION_3_BYTES: usize = 24;
 
 /// Returns a file's capabilities, converted for the user namespace whose root is `root`. Returns `None` if it has none.
-fn capabilities(path: &Path, root: u32) -> io::Result<Option<[u8; REVISION_3_BYTES]>> {
+fn shifted_capabilities(path: &Path, root: u32) -> io::Result<Option<[u8; REVISION_3_BYTES]>> {
     let mut value = [0; REVISION_3_BYTES];
     match lgetxattr(path, CAPABILITIES, &mut value) {
         Ok(REVISION_2_BYTES) => {
@@ -84,7 +84,7 @@ fn capabilities(path: &Path, root: u32) -> io::Result<Option<[u8; REVISION_3_BYT
 }
 
 /// Shifts the owners of a tree. The tree is private to the store, so it cannot change during the walk.
-fn shift(path: &Path, start: u32, count: u32, depth: usize) -> Result<(), ImageError> {
+fn shift_owners(path: &Path, start: u32, count: u32, depth: usize) -> Result<(), ImageError> {
     let failed = || ImageError::io("shift the owner of", path);
     let meta = fs::symlink_metadata(path).map_err(failed())?;
     if depth > DEPTH_MAX {
@@ -99,7 +99,7 @@ fn shift(path: &Path, start: u32, count: u32, depth: usize) -> Result<(), ImageE
     // Skip a hard link to a file that has already been shifted: its IDs are in the target range.
     let (uid, gid) = (shifted(meta.uid()), shifted(meta.gid()));
     if (uid, gid) != (meta.uid(), meta.gid()) {
-        let capabilities = capabilities(path, start).map_err(failed())?;
+        let capabilities = shifted_capabilities(path, start).map_err(failed())?;
         lchown(path, Some(uid), Some(gid)).map_err(failed())?;
         // Restore the setuid and setgid bits and the capabilities, which chown(2) clears.
         if meta.is_file() {
@@ -112,7 +112,7 @@ fn shift(path: &Path, start: u32, count: u32, depth: usize) -> Result<(), ImageE
     }
     if meta.is_dir() {
         for entry in fs::read_dir(path).map_err(ImageError::io("list", path))? {
-            shift(
+            shift_owners(
                 &entry.map_err(ImageError::io("list", path))?.path(),
                 start,
                 count,

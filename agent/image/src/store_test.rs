@@ -4,7 +4,7 @@ use std::io::Write;
 
 use super::*;
 
-fn tar_of(files: &[(&str, &[u8])]) -> Vec<u8> {
+fn build_tar(files: &[(&str, &[u8])]) -> Vec<u8> {
     let mut builder = tar::Builder::new(Vec::new());
     for (path, content) in files {
         let mut header = tar::Header::new_gnu();
@@ -31,15 +31,15 @@ fn oci_layout(layers: &[(Vec<u8>, Compressor)], wrong_diff_id: bool) -> Vec<u8> 
     let mut files: Vec<(String, Vec<u8>)> =
         vec![("oci-layout".into(), br#"{"imageLayoutVersion":"1.0.0"}"#.to_vec())];
     let mut blob = |bytes: Vec<u8>| {
-        let digest = Digest::of(&bytes);
+        let digest = Digest::sha256(&bytes);
         let descriptor = serde_json::json!({"mediaType": "x", "digest": digest, "size": bytes.len()});
         files.push((format!("blobs/sha256/{}", digest.hex()), bytes));
         descriptor
     };
     let descriptors: Vec<_> = layers.iter().map(|(layer, pack)| blob(pack(layer))).collect();
     let diff_ids: Vec<Digest> = match wrong_diff_id {
-        true => layers.iter().map(|_| Digest::of(b"something else")).collect(),
-        false => layers.iter().map(|(layer, _)| Digest::of(layer)).collect(),
+        true => layers.iter().map(|_| Digest::sha256(b"something else")).collect(),
+        false => layers.iter().map(|(layer, _)| Digest::sha256(layer)).collect(),
     };
     let config = serde_json::json!({
         "config": {"Cmd": ["/bin/app"], "User": "web", "Env": ["A=1"]}, "rootfs": {"type": "layers", "diff_ids": diff_ids},
@@ -56,14 +56,14 @@ fn oci_layout(layers: &[(Vec<u8>, Compressor)], wrong_diff_id: bool) -> Vec<u8> 
         .iter()
         .map(|(path, bytes)| (path.as_str(), bytes.as_slice()))
         .collect();
-    tar_of(&files)
+    build_tar(&files)
 }
 
-fn plain(bytes: &[u8]) -> Vec<u8> {
+fn uncompressed(bytes: &[u8]) -> Vec<u8> {
     bytes.to_vec()
 }
 
-fn zstd_of(bytes: &[u8]) -> Vec<u8> {
+fn zstd_compress(bytes: &[u8]) -> Vec<u8> {
     zstd::encode_all(bytes, 1).unwrap()
 }
 
@@ -82,7 +82,7 @@ impl Fixture {
     fn import(&self, bytes: &[u8], name: Option<&str>) -> Result<Vec<Image>, ImportError> {
         let spool = self.store.spool().unwrap();
         (&spool.file).write_all(bytes).unwrap();
-        self.store.import(&spool.file, name, &RootDefaults::default())
+        self.store.import(&spool.file, name, &RootfsDefaults::default())
     }
 
     fn count(&self, part: &str) -> usize {
@@ -91,22 +91,22 @@ impl Fixture {
 }
 
 fn two_layers(wrong: bool) -> Vec<u8> {
-    let lower = tar_of(&[
+    let lower = build_tar(&[
         (
             "etc/passwd",
             b"root:x:0:0::/root:/bin/sh\nweb:x:33:34::/srv:/bin/sh\n",
         ),
         ("old", b"1"),
     ]);
-    let upper = tar_of(&[
+    let upper = build_tar(&[
         ("etc/group", b"web:x:34:\nlogs:x:40:root,web\n"),
         ("bin/app", b"program"),
     ]);
-    oci_layout(&[(lower, gzip), (upper, zstd_of)], wrong)
+    oci_layout(&[(lower, gzip), (upper, zstd_compress)], wrong)
 }
 
 #[test]
-fn an_oci_layout_becomes_an_image() {
+fn oci_layout_is_imported() {
     let fixture = Fixture::new();
     let images = fixture
         .import(&two_layers(false), Some("example.com/app:1"))
@@ -127,7 +127,7 @@ fn an_oci_layout_becomes_an_image() {
 }
 
 #[test]
-fn an_image_is_listed_once_with_its_digest_and_its_tags_and_nobody_waits_for_that() {
+fn node_status_lists_each_image_once_without_blocking() {
     let fixture = Fixture::new();
     let import = |name| fixture.import(&two_layers(false), Some(name)).unwrap().remove(0);
     let (image, _) = (import("example.com/app:1"), import("example.com/app:2"));
@@ -136,14 +136,14 @@ fn an_image_is_listed_once_with_its_digest_and_its_tags_and_nobody_waits_for_tha
         names: vec![by_digest, "example.com/app:1".into(), "example.com/app:2".into()],
         size_bytes: image.size_bytes.try_into().unwrap(),
     };
-    assert_eq!(fixture.store.listed(), Some(vec![listed]));
+    assert_eq!(fixture.store.list_for_node_status(), Some(vec![listed]));
     let _changing = lock(&fixture.store.index);
-    assert_eq!(fixture.store.listed(), None);
+    assert_eq!(fixture.store.list_for_node_status(), None);
 }
 
 #[test]
-fn a_layer_without_its_last_padding_is_taken_and_a_cut_one_refused() {
-    let whole = tar_of(&[("bin/app", b"program")]);
+fn missing_padding_is_accepted_and_truncation_rejected() {
+    let whole = build_tar(&[("bin/app", b"program")]);
     // The header and content, without the block padding and the end-of-archive marker.
     let unpadded = whole[..512 + 7].to_vec();
     let image = Fixture::new()
@@ -157,10 +157,10 @@ fn a_layer_without_its_last_padding_is_taken_and_a_cut_one_refused() {
 }
 
 #[test]
-fn users_are_those_of_the_image() {
+fn users_resolve_from_the_images_passwd_and_group() {
     let fixture = Fixture::new();
     let image = fixture.import(&two_layers(false), Some("app")).unwrap().remove(0);
-    let user = |spec: &str| image.user(spec).unwrap();
+    let user = |spec: &str| image.resolve_user(spec).unwrap();
     assert_eq!(
         (user("web").uid, user("web").gid, user("web").additional_gids),
         (33, 34, vec![40])
@@ -170,37 +170,40 @@ fn users_are_those_of_the_image() {
         (34, 40, 8)
     );
     assert_eq!((user("").uid, user("1000").uid, user("1000").gid), (0, 1000, 0));
-    assert!(image.user("nobody-here").is_err() && image.user("web:nothing").is_err());
+    assert!(image.resolve_user("nobody-here").is_err() && image.resolve_user("web:nothing").is_err());
 }
 
 #[test]
-fn a_user_whom_a_layer_has_taken_away_is_not_found() {
-    let lower = tar_of(&[("etc/passwd", b"web:x:33:34::/srv:/bin/sh\n")]);
-    let upper = tar_of(&[("etc/.wh.passwd", b"")]);
-    let layout = oci_layout(&[(lower, plain), (upper, plain)], false);
+fn user_in_a_deleted_passwd_is_not_found() {
+    let lower = build_tar(&[("etc/passwd", b"web:x:33:34::/srv:/bin/sh\n")]);
+    let upper = build_tar(&[("etc/.wh.passwd", b"")]);
+    let layout = oci_layout(&[(lower, uncompressed), (upper, uncompressed)], false);
     let fixture = Fixture::new();
     let image = fixture.import(&layout, Some("app")).unwrap().remove(0);
-    assert!(image.user("web").is_err());
+    assert!(image.resolve_user("web").is_err());
 }
 
 #[test]
-fn a_user_of_a_directory_that_was_made_anew_is_not_found() {
-    let lower = tar_of(&[("etc/passwd", b"web:x:33:34::/srv:/bin/sh\n")]);
+fn user_is_not_found_after_etc_is_recreated() {
+    let lower = build_tar(&[("etc/passwd", b"web:x:33:34::/srv:/bin/sh\n")]);
     for upper in [
         &[(".wh.etc", &b""[..])][..],
         &[(".wh.etc", b""), ("etc/new", b"1")],
         &[("etc/.wh..wh..opq", b"")],
     ] {
-        let layout = oci_layout(&[(lower.clone(), plain), (tar_of(upper), plain)], false);
+        let layout = oci_layout(
+            &[(lower.clone(), uncompressed), (build_tar(upper), uncompressed)],
+            false,
+        );
         let image = Fixture::new().import(&layout, Some("app")).unwrap().remove(0);
-        assert!(image.user("web").is_err(), "{upper:?}");
+        assert!(image.resolve_user("web").is_err(), "{upper:?}");
     }
 }
 
 #[test]
-fn a_layout_for_several_platforms_gives_the_image_of_this_machine() {
+fn multi_platform_layout_imports_this_platforms_image() {
     let entry = |name: &str, platform: serde_json::Value| {
-        let layout = oci_layout(&[(tar_of(&[(name, b"1")]), plain)], false);
+        let layout = oci_layout(&[(build_tar(&[(name, b"1")]), uncompressed)], false);
         let mut files = BTreeMap::new();
         for file in tar::Archive::new(&layout[..]).entries().unwrap() {
             let mut file = file.unwrap();
@@ -222,7 +225,7 @@ fn a_layout_for_several_platforms_gives_the_image_of_this_machine() {
     let inner = serde_json::json!({"manifests": [newer, own]})
         .to_string()
         .into_bytes();
-    let digest = Digest::of(&inner);
+    let digest = Digest::sha256(&inner);
     files.insert(format!("blobs/sha256/{}", digest.hex()), inner);
     // Platform variants listed side by side, as some tools write them, and in a nested index.
     for (entries, expected) in [
@@ -235,13 +238,16 @@ fn a_layout_for_several_platforms_gives_the_image_of_this_machine() {
         let index = serde_json::json!({"manifests": entries}).to_string();
         files.insert("index.json".to_owned(), index.into_bytes());
         let all: Vec<(&str, &[u8])> = files.iter().map(|(path, bytes)| (&**path, &**bytes)).collect();
-        let image = Fixture::new().import(&tar_of(&all), Some("x")).unwrap().remove(0);
+        let image = Fixture::new()
+            .import(&build_tar(&all), Some("x"))
+            .unwrap()
+            .remove(0);
         assert_eq!(image.digest, expected);
     }
 }
 
 #[test]
-fn a_user_is_found_where_passwd_is_a_link_into_another_layer() {
+fn passwd_may_be_a_symlink_into_another_layer() {
     use std::os::unix::fs::symlink;
     let dir = tempfile::tempdir().unwrap();
     let layers = ["upper", "lower"].map(|name| dir.path().join(name));
@@ -264,11 +270,11 @@ fn a_user_is_found_where_passwd_is_a_link_into_another_layer() {
         id_max: 0,
         created_ms: 0,
     };
-    assert_eq!(image.user("web").unwrap().uid, 33);
+    assert_eq!(image.resolve_user("web").unwrap().uid, 33);
 }
 
 /// Builds an archive with one entry owned by `uid`. A trailing slash makes the entry a directory.
-fn owned(path: &str, uid: u64) -> Vec<u8> {
+fn archive_owned_by(path: &str, uid: u64) -> Vec<u8> {
     let mut builder = tar::Builder::new(Vec::new());
     let mut header = tar::Header::new_gnu();
     if path.ends_with('/') {
@@ -284,12 +290,18 @@ fn owned(path: &str, uid: u64) -> Vec<u8> {
 }
 
 #[test]
-fn a_layer_without_its_directories_is_another_one_on_each_base() {
+fn layer_with_implicit_directories_is_unpacked_per_base() {
     use std::os::unix::fs::MetadataExt;
     let fixture = Fixture::new();
-    let upper = tar_of(&[("home/file", b"1")]);
+    let upper = build_tar(&[("home/file", b"1")]);
     let [one, two] = [1000, 70_000].map(|uid| {
-        let layout = oci_layout(&[(owned("home/", uid), plain), (upper.clone(), plain)], false);
+        let layout = oci_layout(
+            &[
+                (archive_owned_by("home/", uid), uncompressed),
+                (upper.clone(), uncompressed),
+            ],
+            false,
+        );
         let image = fixture
             .import(&layout, Some(&format!("on:{uid}")))
             .unwrap()
@@ -302,9 +314,15 @@ fn a_layer_without_its_directories_is_another_one_on_each_base() {
     let again = Store::open(fixture.dir.path()).unwrap();
     assert_eq!(again.resolve("on:70000").unwrap(), Some(two));
     // A layer without implicit directories is shared between images.
-    let whole = owned("x", 7);
+    let whole = archive_owned_by("x", 7);
     let layers = ["a", "b"].map(|base| {
-        let layout = oci_layout(&[(tar_of(&[(base, b"1")]), plain), (whole.clone(), plain)], false);
+        let layout = oci_layout(
+            &[
+                (build_tar(&[(base, b"1")]), uncompressed),
+                (whole.clone(), uncompressed),
+            ],
+            false,
+        );
         fixture
             .import(&layout, Some(base))
             .unwrap()
@@ -316,19 +334,25 @@ fn a_layer_without_its_directories_is_another_one_on_each_base() {
 }
 
 #[test]
-fn a_layer_that_hides_all_below_is_the_lowest() {
-    let upper = tar_of(&[(".wh..wh..opq", b""), ("new", b"1")]);
-    let layout = oci_layout(&[(tar_of(&[("old", b"1")]), plain), (upper, plain)], false);
+fn opaque_root_drops_the_lower_layers() {
+    let upper = build_tar(&[(".wh..wh..opq", b""), ("new", b"1")]);
+    let layout = oci_layout(
+        &[(build_tar(&[("old", b"1")]), uncompressed), (upper, uncompressed)],
+        false,
+    );
     let image = Fixture::new().import(&layout, Some("x")).unwrap().remove(0);
     assert_eq!(image.layers.len(), 1);
 }
 
 #[test]
-fn a_layer_shared_by_two_images_stays_until_both_have_gone() {
+fn shared_layer_is_kept_until_both_images_are_removed() {
     let fixture = Fixture::new();
-    let base = tar_of(&[("base", b"1")]);
-    let one = oci_layout(&[(base.clone(), plain)], false);
-    let two = oci_layout(&[(base, gzip), (tar_of(&[("more", b"2")]), plain)], false);
+    let base = build_tar(&[("base", b"1")]);
+    let one = oci_layout(&[(base.clone(), uncompressed)], false);
+    let two = oci_layout(
+        &[(base, gzip), (build_tar(&[("more", b"2")]), uncompressed)],
+        false,
+    );
     fixture.import(&one, Some("one")).unwrap();
     fixture.import(&two, Some("two")).unwrap();
     assert_eq!(fixture.count("layers"), 2);
@@ -342,7 +366,7 @@ fn a_layer_shared_by_two_images_stays_until_both_have_gone() {
 fn an_image_whose_removal_failed_can_be_removed_later() {
     let fixture = Fixture::new();
     fixture.import(&two_layers(false), Some("one")).unwrap();
-    let tmp = fixture.store.temporary().parent().unwrap().to_owned();
+    let tmp = fixture.store.temporary_path().parent().unwrap().to_owned();
     fs::remove_dir_all(&tmp).unwrap(); // simulates an unwritable disk
     assert!(fixture.store.remove("one").is_err());
     assert!(fixture.store.resolve("one").unwrap().is_some());
@@ -352,10 +376,10 @@ fn an_image_whose_removal_failed_can_be_removed_later() {
 }
 
 #[test]
-fn an_image_whose_tag_has_moved_stays_until_nobody_uses_it() {
+fn image_is_kept_by_digest_after_its_tag_moves() {
     let fixture = Fixture::new();
     let image = |content: &[u8]| {
-        let layout = oci_layout(&[(tar_of(&[("file", content)]), plain)], false);
+        let layout = oci_layout(&[(build_tar(&[("file", content)]), uncompressed)], false);
         fixture.import(&layout, Some("app:1")).unwrap().remove(0)
     };
     let (old, new) = (image(b"1"), image(b"2"));
@@ -371,7 +395,7 @@ fn an_image_whose_tag_has_moved_stays_until_nobody_uses_it() {
 }
 
 #[test]
-fn a_wrong_diff_id_leaves_nothing() {
+fn wrong_diff_id_fails_and_leaves_no_files() {
     let fixture = Fixture::new();
     let refused = fixture.import(&two_layers(true), Some("app"));
     assert!(
@@ -383,7 +407,7 @@ fn a_wrong_diff_id_leaves_nothing() {
 }
 
 #[test]
-fn a_blob_that_is_not_its_digest_is_refused() {
+fn blob_with_a_wrong_digest_is_rejected() {
     let mut bytes = two_layers(false);
     let at = bytes.windows(4).position(|window| window == b"\"A=1").unwrap();
     bytes[at + 1] = b'B';
@@ -395,21 +419,21 @@ fn a_blob_that_is_not_its_digest_is_refused() {
 }
 
 #[test]
-fn a_root_file_system_becomes_one_layer() {
+fn rootfs_tarball_is_imported_as_one_layer() {
     let fixture = Fixture::new();
-    let root = gzip(&tar_of(&[("./bin/sh", b"shell")]));
-    assert!(matches!(fixture.import(&root, None), Err(ImportError::Nameless)));
+    let root = gzip(&build_tar(&[("./bin/sh", b"shell")]));
+    assert!(matches!(fixture.import(&root, None), Err(ImportError::NoName)));
     let image = fixture.import(&root, Some("root:1")).unwrap().remove(0);
     assert_eq!(image.reference, "docker.io/library/root:1");
     assert_eq!(fs::read(image.layers[0].join("bin/sh")).unwrap(), b"shell");
 }
 
 #[test]
-fn what_docker_saves_is_read() {
-    let layer = tar_of(&[("file", b"1")]);
-    let config = serde_json::json!({"config": {"Entrypoint": ["/file"]}, "rootfs": {"diff_ids": [Digest::of(&layer)]}});
+fn docker_save_archive_is_imported() {
+    let layer = build_tar(&[("file", b"1")]);
+    let config = serde_json::json!({"config": {"Entrypoint": ["/file"]}, "rootfs": {"diff_ids": [Digest::sha256(&layer)]}});
     let manifest = r#"[{"Config":"c.json","RepoTags":["a/b:2","a/b:3"],"Layers":["l/layer.tar"]}]"#;
-    let bytes = tar_of(&[
+    let bytes = build_tar(&[
         ("c.json", config.to_string().as_bytes()),
         ("l/layer.tar", &layer),
         ("manifest.json", manifest.as_bytes()),
@@ -425,7 +449,7 @@ fn what_docker_saves_is_read() {
 }
 
 #[test]
-fn nonsense_is_refused() {
+fn invalid_archive_is_rejected() {
     for bytes in [
         &b""[..],
         b"hello",
@@ -439,17 +463,17 @@ fn nonsense_is_refused() {
 }
 
 #[test]
-fn an_archive_that_grows_beyond_its_limit_is_refused_and_not_cut() {
+fn archive_above_the_decompression_limit_is_rejected() {
     let fixture = Fixture::new();
     let archive = fixture.store.spool().unwrap();
     (&archive.file).write_all(&gzip(&[0; 4096])).unwrap();
-    assert!(fixture.store.decompressed(&archive.file, 4096).is_ok());
-    assert!(fixture.store.decompressed(&archive.file, 4095).is_err());
+    assert!(fixture.store.decompress_to_spool(&archive.file, 4096).is_ok());
+    assert!(fixture.store.decompress_to_spool(&archive.file, 4095).is_err());
     assert_eq!(fixture.count("tmp"), 1, "the archive itself");
 }
 
 #[test]
-fn what_a_crash_left_is_removed() {
+fn open_removes_leftovers_of_a_crash() {
     let fixture = Fixture::new();
     fs::create_dir_all(fixture.dir.path().join("tmp/7/half")).unwrap();
     fs::create_dir_all(fixture.dir.path().join("layers").join("0".repeat(64))).unwrap();
@@ -458,18 +482,24 @@ fn what_a_crash_left_is_removed() {
 }
 
 #[test]
-fn shifted_copies_have_the_owners_of_their_range() {
+fn shifted_copy_has_owners_in_its_id_range() {
     use std::os::unix::fs::MetadataExt;
     let fixture = Fixture::new();
     let image = fixture
-        .import(&tar_of(&[("a/file", b"1")]), Some("x"))
+        .import(&build_tar(&[("a/file", b"1")]), Some("x"))
         .unwrap()
         .remove(0);
-    let copy = fixture.store.shifted(&image.layers[0], 200_000, 65_536).unwrap();
+    let copy = fixture
+        .store
+        .shifted_copy(&image.layers[0], 200_000, 65_536)
+        .unwrap();
     assert_eq!(fs::metadata(copy.join("a/file")).unwrap().uid(), 200_000);
     assert_eq!(fs::metadata(image.layers[0].join("a/file")).unwrap().uid(), 0);
     assert_eq!(
-        fixture.store.shifted(&image.layers[0], 200_000, 65_536).unwrap(),
+        fixture
+            .store
+            .shifted_copy(&image.layers[0], 200_000, 65_536)
+            .unwrap(),
         copy
     );
     fixture.store.remove_shifted(200_000, 65_536).unwrap();
@@ -477,11 +507,11 @@ fn shifted_copies_have_the_owners_of_their_range() {
 }
 
 #[test]
-fn shifted_copies_keep_their_capabilities_for_the_root_of_their_range() {
+fn shifted_copy_has_namespaced_file_capabilities() {
     const NAME: &str = "security.capability";
     let fixture = Fixture::new();
     let layer = fixture
-        .import(&tar_of(&[("ping", b"1")]), Some("x"))
+        .import(&build_tar(&[("ping", b"1")]), Some("x"))
         .unwrap()
         .remove(0)
         .layers
@@ -491,7 +521,7 @@ fn shifted_copies_keep_their_capabilities_for_the_root_of_their_range() {
     value[..6].copy_from_slice(&[1, 0, 0, 2, 0, 0x20]);
     let flags = rustix::fs::XattrFlags::empty();
     rustix::fs::lsetxattr(layer.join("ping"), NAME, &value[..20], flags).unwrap();
-    let copy = fixture.store.shifted(&layer, 200_000, 65_536).unwrap();
+    let copy = fixture.store.shifted_copy(&layer, 200_000, 65_536).unwrap();
     let mut shifted = [0u8; 24];
     assert_eq!(
         rustix::fs::lgetxattr(copy.join("ping"), NAME, &mut shifted),

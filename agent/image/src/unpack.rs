@@ -21,10 +21,10 @@ use rustix::io::Errno;
 use tar::EntryType;
 
 use super::archive::{self, Entry};
-use super::below::{Below, DIRECTORY, make_opaque, white_out};
-use super::bounded::TooLarge;
-use super::directories::{DEPTH_MAX, Directories, is_taken, open_directory, times};
-use super::entry::{Attributes, attributes, inside, link_name, shown};
+use super::below::{DIRECTORY_FLAGS, LowerLayers, create_whiteout, mark_opaque};
+use super::bounded::LimitExceeded;
+use super::directories::{DEPTH_MAX, DirectoryTracker, is_allowed_xattr, open_directory, timestamps};
+use super::entry::{Attributes, escape_for_display, link_target, parse_attributes, sanitize_path};
 
 /// Size limit of an unpacked layer.
 const BYTES_MAX: u64 = 64 << 30;
@@ -73,7 +73,7 @@ pub enum UnpackError {
 impl UnpackError {
     /// Classifies an error from reading the archive.
     pub(super) fn archive(source: io::Error) -> Self {
-        match TooLarge::of(&source) {
+        match LimitExceeded::find_in(&source) {
             Some(reason) => Self::TooLarge {
                 reason: reason.to_owned(),
             },
@@ -84,15 +84,15 @@ impl UnpackError {
 
 /// A summary of an unpacked layer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Unpacked {
+pub(super) struct UnpackSummary {
     /// Bytes of file content.
     pub bytes: u64,
     /// The number of skipped device nodes.
-    pub devices_left_out: u64,
+    pub skipped_devices: u64,
     /// The largest user or group ID that owns a file.
     pub id_max: u32,
     /// Whether the result depends on the lower layers, and is therefore valid only on top of them.
-    pub leans: bool,
+    pub depends_on_lower_layers: bool,
 }
 
 /// Unpacks a layer's uncompressed tar stream into the empty directory `root`, on top of the layers `below`. `compressed_bytes` is
@@ -100,22 +100,22 @@ pub(super) struct Unpacked {
 /// content.
 pub(super) fn unpack(
     root: BorrowedFd,
-    below: &Below,
+    below: &LowerLayers,
     layer: impl Read,
     compressed_bytes: u64,
-) -> Result<Unpacked, UnpackError> {
-    let directories = Directories::new(root, below).map_err(|source| UnpackError::Write {
+) -> Result<UnpackSummary, UnpackError> {
+    let directories = DirectoryTracker::new(root, below).map_err(|source| UnpackError::Write {
         path: PathBuf::from("/"),
         source,
     })?;
-    let mut target = Target {
+    let mut target = Unpacker {
         root,
-        below,
-        done: Unpacked::default(),
+        lower_layers: below,
+        summary: UnpackSummary::default(),
         directories,
         buffer: vec![0; COPY_BYTES],
     };
-    let limit = bytes_max(compressed_bytes);
+    let limit = unpacked_bytes_max(compressed_bytes);
     let mut bytes = 0u64;
     archive::walk(layer, UnpackError::archive, |entry| {
         // Count every entry: skipped content must still be read, and the holes of a sparse file also take time.
@@ -125,39 +125,39 @@ pub(super) fn unpack(
                 reason: format!("it expands from {compressed_bytes} bytes to at least {bytes} bytes"),
             });
         }
-        target.directories.count()?;
-        target.entry(entry)?;
+        target.directories.count_entry()?;
+        target.unpack_entry(entry)?;
         Ok(ControlFlow::Continue(()))
     })?;
-    target.done.leans |= target.directories.finish()?;
-    Ok(target.done)
+    target.summary.depends_on_lower_layers |= target.directories.finish()?;
+    Ok(target.summary)
 }
 
 /// Returns the limit on the unpacked size for a compressed size.
-pub(super) fn bytes_max(compressed_bytes: u64) -> u64 {
+pub(super) fn unpacked_bytes_max(compressed_bytes: u64) -> u64 {
     compressed_bytes
         .saturating_mul(RATIO_MAX)
         .saturating_add(RATIO_FREE_BYTES)
         .min(BYTES_MAX)
 }
 
-struct Target<'a> {
+struct Unpacker<'a> {
     root: BorrowedFd<'a>,
-    below: &'a Below,
-    done: Unpacked,
-    directories: Directories<'a>,
+    lower_layers: &'a LowerLayers,
+    summary: UnpackSummary,
+    directories: DirectoryTracker<'a>,
     buffer: Vec<u8>,
 }
 
-impl Target<'_> {
-    fn entry(&mut self, entry: &mut Entry<impl Read>) -> Result<(), UnpackError> {
-        let shown = shown(entry.path());
+impl Unpacker<'_> {
+    fn unpack_entry(&mut self, entry: &mut Entry<impl Read>) -> Result<(), UnpackError> {
+        let display_path = escape_for_display(entry.path());
         let kind = entry.kind();
-        let path = inside(entry.path(), &shown)?;
-        let attributes = attributes(entry, &shown)?;
-        self.done.id_max = self.done.id_max.max(attributes.id_max());
+        let path = sanitize_path(entry.path(), &display_path)?;
+        let attributes = parse_attributes(entry, &display_path)?;
+        self.summary.id_max = self.summary.id_max.max(attributes.id_max());
         let failed = |source: Errno| UnpackError::Write {
-            path: shown.clone(),
+            path: display_path.clone(),
             source: source.into(),
         };
         let Some(name) = path.file_name().map(OsStr::to_owned) else {
@@ -167,11 +167,11 @@ impl Target<'_> {
         };
         let parent = self
             .directories
-            .parent(path.parent().unwrap_or(Path::new("")), &shown)?;
+            .open_parent(path.parent().unwrap_or(Path::new("")), &display_path)?;
         if let Some(hidden) = name.as_bytes().strip_prefix(b".wh.") {
-            return self.whiteout(parent.as_fd(), hidden, &shown);
+            return self.apply_whiteout(parent.as_fd(), hidden, &display_path);
         }
-        let existing = kind_of(parent.as_fd(), &name).map_err(failed)?;
+        let existing = file_type_at(parent.as_fd(), &name).map_err(failed)?;
         let keeps = existing == Some(FileType::Directory) && kind == EntryType::Directory;
         if existing.is_some() && !keeps {
             remove(parent.as_fd(), &name, 0).map_err(failed)?;
@@ -179,44 +179,47 @@ impl Target<'_> {
         match kind {
             EntryType::Directory => {
                 let directory = if keeps {
-                    openat(&parent, &name, DIRECTORY, Mode::empty()).map_err(failed)?
+                    openat(&parent, &name, DIRECTORY_FLAGS, Mode::empty()).map_err(failed)?
                 } else {
                     self.directories
-                        .make(parent.as_fd(), &name, existing.is_some(), &shown)?
+                        .create(parent.as_fd(), &name, existing.is_some(), &display_path)?
                 };
-                set(directory.as_fd(), attributes).map_err(failed)?;
-                self.xattrs(entry, directory.as_fd(), &shown)?;
+                set_owner_and_mode(directory.as_fd(), attributes).map_err(failed)?;
+                self.set_xattrs(entry, directory.as_fd(), &display_path)?;
                 self.directories
-                    .remember(directory.as_fd(), path, attributes.time)?;
+                    .record_explicit(directory.as_fd(), path, attributes.time)?;
             }
             EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => {
-                self.file(entry, parent.as_fd(), &name, attributes, &shown)?;
+                self.create_file(entry, parent.as_fd(), &name, attributes, &display_path)?;
             }
             EntryType::Symlink => {
-                let link = link_name(entry, &shown)?;
+                let link = link_target(entry, &display_path)?;
                 symlinkat(&link, &parent, &name).map_err(failed)?;
-                own(parent.as_fd(), &name, attributes).map_err(failed)?;
+                set_owner(parent.as_fd(), &name, attributes).map_err(failed)?;
                 let flags = AtFlags::SYMLINK_NOFOLLOW;
-                utimensat(&parent, &name, &times(attributes.time), flags).map_err(failed)?;
+                utimensat(&parent, &name, &timestamps(attributes.time), flags).map_err(failed)?;
             }
-            EntryType::Link => self.link(entry, parent.as_fd(), &name, &shown)?,
+            EntryType::Link => self.create_hard_link(entry, parent.as_fd(), &name, &display_path)?,
             EntryType::Fifo => {
                 mknodat(&parent, &name, FileType::Fifo, attributes.mode, 0).map_err(failed)?;
-                own(parent.as_fd(), &name, attributes).map_err(failed)?;
+                set_owner(parent.as_fd(), &name, attributes).map_err(failed)?;
                 // mknod(2) applies the umask. The name cannot be a link: only this thread writes to the layer.
                 chmodat(&parent, &name, attributes.mode, AtFlags::empty()).map_err(failed)?;
             }
             EntryType::Char | EntryType::Block => {
-                self.done.devices_left_out += 1;
+                self.summary.skipped_devices += 1;
                 // The skipped device node still hides any earlier file at this path.
-                self.done.leans = true;
-                if existing.is_some() || self.below.find(&path).map_err(failed)?.is_some() {
-                    white_out(parent.as_fd(), &name).map_err(failed)?;
+                self.summary.depends_on_lower_layers = true;
+                if existing.is_some() || self.lower_layers.find(&path).map_err(failed)?.is_some() {
+                    create_whiteout(parent.as_fd(), &name).map_err(failed)?;
                 }
             }
             other => {
                 let reason = format!("its type {:?} is not supported", char::from(other.as_byte()));
-                return Err(UnpackError::Refused { path: shown, reason });
+                return Err(UnpackError::Refused {
+                    path: display_path,
+                    reason,
+                });
             }
         }
         Ok(())
@@ -225,16 +228,16 @@ impl Target<'_> {
     /// Creates a hard link. The target may be in this layer or in a lower one, where most tools would fail (OCI image
     /// specification 1.1, layer.md, "Hardlinks": "may fail"). The same layer may also delete the target, which is how a layer
     /// moves a file.
-    fn link(
+    fn create_hard_link(
         &mut self,
         entry: &Entry<impl Read>,
         parent: BorrowedFd,
         name: &OsStr,
-        shown: &Path,
+        display_path: &Path,
     ) -> Result<(), UnpackError> {
-        let link = inside(Path::new(&link_name(entry, shown)?), shown)?;
+        let link = sanitize_path(Path::new(&link_target(entry, display_path)?), display_path)?;
         let refused = |reason: String| UnpackError::Refused {
-            path: shown.to_owned(),
+            path: display_path.to_owned(),
             reason,
         };
         let Some(file) = link.file_name() else {
@@ -243,29 +246,29 @@ impl Target<'_> {
         let failed = |error: Errno| refused(format!("a hard link to {}: {error}", link.display()));
         // No AT_SYMLINK_FOLLOW: a hard link to a symlink refers to the symlink itself.
         match open_directory(self.root, link.parent().unwrap_or(Path::new(""))) {
-            Ok(source) => match kind_of(source.as_fd(), file).map_err(failed)? {
+            Ok(source) => match file_type_at(source.as_fd(), file).map_err(failed)? {
                 None | Some(FileType::CharacterDevice) => {}
                 Some(_) => return linkat(&source, file, parent, name, AtFlags::empty()).map_err(failed),
             },
             Err(Errno::NOENT | Errno::NOTDIR) => {}
             Err(error) => return Err(failed(error)),
         }
-        let found = self.below.find(&link).map_err(failed)?;
+        let found = self.lower_layers.find(&link).map_err(failed)?;
         let found = found.ok_or_else(|| failed(Errno::NOENT))?;
-        self.done.leans = true;
+        self.summary.depends_on_lower_layers = true;
         linkat(&found.parent, &found.name, parent, name, AtFlags::empty()).map_err(failed)
     }
 
-    fn file(
+    fn create_file(
         &mut self,
         entry: &mut Entry<impl Read>,
         parent: BorrowedFd,
         name: &OsStr,
         attributes: Attributes,
-        shown: &Path,
+        display_path: &Path,
     ) -> Result<(), UnpackError> {
         let failed = |source: Errno| UnpackError::Write {
-            path: shown.to_owned(),
+            path: display_path.to_owned(),
             source: source.into(),
         };
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
@@ -284,38 +287,41 @@ impl Target<'_> {
                 io::Write::write_all(&mut file, chunk)
             };
             written.map_err(|source| UnpackError::Write {
-                path: shown.to_owned(),
+                path: display_path.to_owned(),
                 source,
             })?;
-            self.done.bytes += chunk.len() as u64;
+            self.summary.bytes += chunk.len() as u64;
             size += chunk.len() as u64;
         }
         if hole {
             rustix::fs::ftruncate(&file, size).map_err(failed)?;
         }
         // Set the owner before the mode and extended attributes, because chown(2) clears setuid bits and file capabilities.
-        set(file.as_fd(), attributes).map_err(failed)?;
-        self.xattrs(entry, file.as_fd(), shown)?;
-        futimens(&file, &times(attributes.time)).map_err(failed)
+        set_owner_and_mode(file.as_fd(), attributes).map_err(failed)?;
+        self.set_xattrs(entry, file.as_fd(), display_path)?;
+        futimens(&file, &timestamps(attributes.time)).map_err(failed)
     }
 
     /// Sets capabilities and `user.*` attributes. The rest is ignored: `trusted.overlay.*` would control overlayfs and `security.*` the
     /// host's security modules. containerd ignores `trusted.*` and unsupported attributes too (pkg/archive, `setxattr`).
-    fn xattrs(
+    fn set_xattrs(
         &self,
         entry: &mut Entry<impl Read>,
         file: BorrowedFd,
-        shown: &Path,
+        display_path: &Path,
     ) -> Result<(), UnpackError> {
         for record in entry.records() {
             let (key, value) = record.map_err(UnpackError::archive)?;
-            let Some(name) = key.strip_prefix(b"SCHILY.xattr.").filter(|name| is_taken(name)) else {
+            let Some(name) = key
+                .strip_prefix(b"SCHILY.xattr.")
+                .filter(|name| is_allowed_xattr(name))
+            else {
                 continue;
             };
             match fsetxattr(file, OsStr::from_bytes(name), value, XattrFlags::empty()) {
                 Ok(()) | Err(Errno::OPNOTSUPP) => {}
                 Err(source) => {
-                    let (path, source) = (shown.to_owned(), source.into());
+                    let (path, source) = (display_path.to_owned(), source.into());
                     return Err(UnpackError::Write { path, source });
                 }
             }
@@ -326,13 +332,18 @@ impl Target<'_> {
     /// Applies a whiteout. `.wh.NAME` hides NAME in the lower layers, and `.wh..wh..opq` hides all lower content of its
     /// directory. Neither hides entries of the same layer, whatever their order (OCI image specification 1.1, layer.md,
     /// "Whiteouts").
-    fn whiteout(&mut self, parent: BorrowedFd, hidden: &[u8], shown: &Path) -> Result<(), UnpackError> {
+    fn apply_whiteout(
+        &mut self,
+        parent: BorrowedFd,
+        hidden: &[u8],
+        display_path: &Path,
+    ) -> Result<(), UnpackError> {
         let failed = |source: Errno| UnpackError::Write {
-            path: shown.to_owned(),
+            path: display_path.to_owned(),
             source: source.into(),
         };
         if hidden == b".wh..opq" {
-            return make_opaque(parent).map_err(failed);
+            return mark_opaque(parent).map_err(failed);
         }
         if hidden.starts_with(b".wh.") {
             return Ok(()); // aufs metadata, such as .wh..wh.plnk
@@ -341,24 +352,26 @@ impl Target<'_> {
         if hidden.is_empty() || hidden == "." || hidden == ".." {
             let reason = "the whiteout names no file".to_owned();
             return Err(UnpackError::Refused {
-                path: shown.to_owned(),
+                path: display_path.to_owned(),
                 reason,
             });
         }
-        match kind_of(parent, hidden).map_err(failed)? {
-            None => white_out(parent, hidden).map_err(failed),
+        match file_type_at(parent, hidden).map_err(failed)? {
+            None => create_whiteout(parent, hidden).map_err(failed),
             // This layer's directory replaces the deleted lower one.
             Some(FileType::Directory) => {
-                let directory = openat(parent, hidden, DIRECTORY, Mode::empty()).map_err(failed)?;
-                make_opaque(&directory).map_err(failed)?;
-                self.directories.states_itself(directory.as_fd()).map_err(failed)
+                let directory = openat(parent, hidden, DIRECTORY_FLAGS, Mode::empty()).map_err(failed)?;
+                mark_opaque(&directory).map_err(failed)?;
+                self.directories
+                    .stop_inheriting(directory.as_fd())
+                    .map_err(failed)
             }
             Some(_) => Ok(()),
         }
     }
 }
 
-fn kind_of(parent: BorrowedFd, name: &OsStr) -> Result<Option<FileType>, Errno> {
+fn file_type_at(parent: BorrowedFd, name: &OsStr) -> Result<Option<FileType>, Errno> {
     match statat(parent, name, AtFlags::SYMLINK_NOFOLLOW) {
         Ok(stat) => Ok(Some(FileType::from_raw_mode(stat.st_mode))),
         Err(Errno::NOENT) => Ok(None),
@@ -366,12 +379,12 @@ fn kind_of(parent: BorrowedFd, name: &OsStr) -> Result<Option<FileType>, Errno> 
     }
 }
 
-fn own(parent: BorrowedFd, name: &OsStr, attributes: Attributes) -> Result<(), Errno> {
+fn set_owner(parent: BorrowedFd, name: &OsStr, attributes: Attributes) -> Result<(), Errno> {
     let (user, group) = (Some(attributes.uid), Some(attributes.gid));
     chownat(parent, name, user, group, AtFlags::SYMLINK_NOFOLLOW)
 }
 
-fn set(file: BorrowedFd, attributes: Attributes) -> Result<(), Errno> {
+fn set_owner_and_mode(file: BorrowedFd, attributes: Attributes) -> Result<(), Errno> {
     fchown(file, Some(attributes.uid), Some(attributes.gid))?;
     fchmod(file, attributes.mode)
 }
@@ -386,7 +399,13 @@ pub fn remove(parent: BorrowedFd, name: &OsStr, depth: usize) -> Result<(), Errn
     if depth >= DEPTH_MAX {
         return Err(Errno::NAMETOOLONG);
     }
-    let directory = openat2(parent, name, DIRECTORY, Mode::empty(), ResolveFlags::NO_XDEV)?;
+    let directory = openat2(
+        parent,
+        name,
+        DIRECTORY_FLAGS,
+        Mode::empty(),
+        ResolveFlags::NO_XDEV,
+    )?;
     let mut entries = rustix::fs::Dir::read_from(&directory)?;
     while let Some(entry) = entries.read() {
         let entry = entry?;

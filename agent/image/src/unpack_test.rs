@@ -9,7 +9,7 @@ use super::*;
 
 /// Builds an archive from (name, type, content or link target). Names are written without validation, as a malicious tool would
 /// write them.
-fn archive(entries: &[(&str, EntryType, &str)]) -> Vec<u8> {
+fn build_archive(entries: &[(&str, EntryType, &str)]) -> Vec<u8> {
     let mut builder = Builder::new(Vec::new());
     for (name, kind, content) in entries {
         let mut header = Header::new_gnu();
@@ -34,12 +34,12 @@ fn archive(entries: &[(&str, EntryType, &str)]) -> Vec<u8> {
     builder.into_inner().unwrap()
 }
 
-struct Layer {
+struct TestLayer {
     /// Contains `root` and its sibling `outside`, which no archive may modify.
     dir: tempfile::TempDir,
 }
 
-impl Layer {
+impl TestLayer {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("root")).unwrap();
@@ -47,9 +47,9 @@ impl Layer {
         Self { dir }
     }
 
-    fn unpack(&self, bytes: &[u8]) -> Result<Unpacked, UnpackError> {
+    fn unpack(&self, bytes: &[u8]) -> Result<UnpackSummary, UnpackError> {
         let root = File::open(self.root("")).unwrap();
-        let result = unpack(root.as_fd(), &Below::default(), bytes, bytes.len() as u64);
+        let result = unpack(root.as_fd(), &LowerLayers::default(), bytes, bytes.len() as u64);
         assert_eq!(
             fs::read_to_string(self.dir.path().join("outside")).unwrap(),
             "untouched"
@@ -71,9 +71,9 @@ use EntryType::{Block, Char, Directory, Fifo, Link, Regular, Symlink};
 
 #[test]
 fn files_keep_owner_mode_time_and_content() {
-    let layer = Layer::new();
+    let layer = TestLayer::new();
     let done = layer
-        .unpack(&archive(&[
+        .unpack(&build_archive(&[
             ("bin/", Directory, ""),
             ("bin/sh", Regular, "shell"),
             ("bin/ash", Link, "bin/sh"),
@@ -84,11 +84,11 @@ fn files_keep_owner_mode_time_and_content() {
         .unwrap();
     assert_eq!(
         done,
-        Unpacked {
+        UnpackSummary {
             bytes: 6,
-            devices_left_out: 0,
+            skipped_devices: 0,
             id_max: 8,
-            leans: true, // `not` and `listed`
+            depends_on_lower_layers: true, // `not` and `listed`
         }
     );
     let sh = fs::metadata(layer.root("bin/sh")).unwrap();
@@ -104,9 +104,9 @@ fn files_keep_owner_mode_time_and_content() {
 }
 
 #[test]
-fn names_that_climb_are_refused() {
+fn paths_that_escape_the_root_are_rejected() {
     for name in ["../outside", "a/../../outside", "/../outside"] {
-        let refused = Layer::new().unpack(&archive(&[(name, Regular, "bad")]));
+        let refused = TestLayer::new().unpack(&build_archive(&[(name, Regular, "bad")]));
         assert!(
             matches!(refused, Err(UnpackError::Refused { .. })),
             "{name}: {refused:?}"
@@ -115,20 +115,20 @@ fn names_that_climb_are_refused() {
 }
 
 #[test]
-fn absolute_names_stay_inside() {
-    let layer = Layer::new();
+fn absolute_paths_stay_inside_the_root() {
+    let layer = TestLayer::new();
     layer
-        .unpack(&archive(&[("/etc/passwd", Regular, "inside")]))
+        .unpack(&build_archive(&[("/etc/passwd", Regular, "inside")]))
         .unwrap();
     assert_eq!(fs::read_to_string(layer.root("etc/passwd")).unwrap(), "inside");
 }
 
 #[test]
-fn links_lead_nowhere_outside() {
+fn symlinks_cannot_escape_the_root() {
     // Write through an absolute symlink, through a symlink with `..`, and over a symlink that stands in place of a file.
-    let layer = Layer::new();
+    let layer = TestLayer::new();
     layer
-        .unpack(&archive(&[
+        .unpack(&build_archive(&[
             ("absolute", Symlink, "/tmp"),
             ("tmp/", Directory, ""),
             ("absolute/file", Regular, "1"),
@@ -146,7 +146,10 @@ fn links_lead_nowhere_outside() {
 #[test]
 fn hard_links_out_of_the_layer_are_refused() {
     for target in ["../outside", "/../outside", "nowhere", "up/outside", "/"] {
-        let refused = Layer::new().unpack(&archive(&[("up", Symlink, "../.."), ("stolen", Link, target)]));
+        let refused = TestLayer::new().unpack(&build_archive(&[
+            ("up", Symlink, "../.."),
+            ("stolen", Link, target),
+        ]));
         assert!(
             matches!(refused, Err(UnpackError::Refused { .. })),
             "{target}: {refused:?}"
@@ -155,10 +158,10 @@ fn hard_links_out_of_the_layer_are_refused() {
 }
 
 #[test]
-fn a_link_of_proc_does_not_lead_out() {
-    let layer = Layer::new();
+fn proc_magic_link_cannot_escape_the_root() {
+    let layer = TestLayer::new();
     // Following this magic link would reach the host's root.
-    let result = layer.unpack(&archive(&[
+    let result = layer.unpack(&build_archive(&[
         ("p", Symlink, "/proc/self/root"),
         ("p/tmp/bulkhead-escape", Regular, "bad"),
     ]));
@@ -170,20 +173,20 @@ fn a_link_of_proc_does_not_lead_out() {
 }
 
 #[test]
-fn devices_are_left_out() {
-    let layer = Layer::new();
+fn device_nodes_are_skipped() {
+    let layer = TestLayer::new();
     let done = layer
-        .unpack(&archive(&[("dev/sda", Block, ""), ("dev/null", Char, "")]))
+        .unpack(&build_archive(&[("dev/sda", Block, ""), ("dev/null", Char, "")]))
         .unwrap();
-    assert_eq!(done.devices_left_out, 2);
+    assert_eq!(done.skipped_devices, 2);
     assert!(!layer.root("dev/sda").exists());
 }
 
 #[test]
-fn whiteouts_become_those_of_overlayfs() {
-    let layer = Layer::new();
+fn whiteouts_are_converted_to_overlayfs_format() {
+    let layer = TestLayer::new();
     layer
-        .unpack(&archive(&[
+        .unpack(&build_archive(&[
             ("a/.wh.gone", Regular, ""),
             ("b/.wh..wh..opq", Regular, ""),
             ("c/kept", Regular, "1"),
@@ -199,12 +202,12 @@ fn whiteouts_become_those_of_overlayfs() {
         Ok(1)
     );
     assert_eq!(fs::read_to_string(layer.root("c/kept")).unwrap(), "1");
-    let refused = Layer::new().unpack(&archive(&[("a/.wh...", Regular, "")]));
+    let refused = TestLayer::new().unpack(&build_archive(&[("a/.wh...", Regular, "")]));
     assert!(matches!(refused, Err(UnpackError::Refused { .. })));
 }
 
 /// An archive of one empty file with a pax record.
-fn extended(key: &str, value: &[u8]) -> Vec<u8> {
+fn archive_with_pax_record(key: &str, value: &[u8]) -> Vec<u8> {
     let mut builder = Builder::new(Vec::new());
     builder.append_pax_extensions([(key, value)]).unwrap();
     let mut header = Header::new_ustar();
@@ -221,11 +224,11 @@ fn extended(key: &str, value: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn attributes_of_the_builders_system_are_left_out() {
+fn host_specific_xattrs_are_skipped() {
     for name in ["com.apple.provenance", "security.ima", "trusted.overlay.redirect"] {
-        let layer = Layer::new();
+        let layer = TestLayer::new();
         layer
-            .unpack(&extended(&format!("SCHILY.xattr.{name}"), b"1"))
+            .unpack(&archive_with_pax_record(&format!("SCHILY.xattr.{name}"), b"1"))
             .unwrap();
         let mut value = [0; 4];
         let found = rustix::fs::lgetxattr(layer.root("file"), name, &mut value);
@@ -256,7 +259,7 @@ fn sparse_files_of_gnu_tar_are_unpacked_in_every_format() {
             packed.status.success() && packed.stdout.len() < 1 << 20,
             "{format}"
         );
-        let layer = Layer::new();
+        let layer = TestLayer::new();
         layer.unpack(&packed.stdout).unwrap();
         for name in ["lastlog", "next"] {
             let original = fs::read(source.path().join(name)).unwrap();
@@ -266,21 +269,21 @@ fn sparse_files_of_gnu_tar_are_unpacked_in_every_format() {
             );
         }
     }
-    let result = Layer::new().unpack(&extended("GNU.sparse.major", b"1"));
+    let result = TestLayer::new().unpack(&archive_with_pax_record("GNU.sparse.major", b"1"));
     assert!(matches!(result, Err(UnpackError::Archive { .. })), "{result:?}");
 }
 
 #[test]
-fn the_entry_of_the_root_is_ignored() {
+fn root_directory_entry_is_ignored() {
     for name in ["./", ".", "/", "a/.."] {
-        let layer = Layer::new();
-        layer.unpack(&archive(&[(name, Directory, "")])).unwrap();
+        let layer = TestLayer::new();
+        layer.unpack(&build_archive(&[(name, Directory, "")])).unwrap();
         assert_ne!(fs::metadata(layer.root("")).unwrap().uid(), 7, "{name}");
     }
 }
 
 #[test]
-fn headers_that_go_accepts_are_accepted() {
+fn lenient_headers_are_accepted_as_by_go_archive_tar() {
     let mut bytes = Vec::new();
     // A pre-POSIX directory, a directory and a link with a size but no content, and blank owner and time fields throughout.
     for (name, flag, size) in [
@@ -300,7 +303,7 @@ fn headers_that_go_accepts_are_accepted() {
         header.set_cksum();
         bytes.extend(header.as_bytes());
     }
-    let layer = Layer::new();
+    let layer = TestLayer::new();
     layer.unpack(&bytes).unwrap();
     assert!(layer.root("old").is_dir() && layer.root("sized").is_dir());
     assert_eq!(fs::metadata(layer.root("link")).unwrap().nlink(), 2);
@@ -309,9 +312,9 @@ fn headers_that_go_accepts_are_accepted() {
 
 #[test]
 fn a_later_entry_replaces_an_earlier_one() {
-    let layer = Layer::new();
+    let layer = TestLayer::new();
     layer
-        .unpack(&archive(&[
+        .unpack(&build_archive(&[
             ("x/deep/file", Regular, "1"),
             ("x", Regular, "a file now"),
             ("y", Regular, "1"),
@@ -324,10 +327,10 @@ fn a_later_entry_replaces_an_earlier_one() {
 }
 
 #[test]
-fn owners_may_be_any_that_a_file_has() {
+fn every_valid_uid_is_accepted() {
     for (owner, taken) in [(65_536, true), (u32::MAX - 1, true), (u32::MAX, false)] {
-        let layer = Layer::new();
-        let done = layer.unpack(&extended("uid", owner.to_string().as_bytes()));
+        let layer = TestLayer::new();
+        let done = layer.unpack(&archive_with_pax_record("uid", owner.to_string().as_bytes()));
         match done {
             Ok(done) if taken => assert_eq!(done.id_max, owner),
             Err(UnpackError::Refused { .. }) if !taken => continue,
@@ -338,24 +341,29 @@ fn owners_may_be_any_that_a_file_has() {
 }
 
 #[test]
-fn attributes_keep_newlines() {
-    let layer = Layer::new();
+fn xattr_values_may_contain_newlines() {
+    let layer = TestLayer::new();
     let value = b"\n\x00a\n\n7 a=b\n";
-    layer.unpack(&extended("SCHILY.xattr.user.note", value)).unwrap();
+    layer
+        .unpack(&archive_with_pax_record("SCHILY.xattr.user.note", value))
+        .unwrap();
     let mut found = [0; 64];
     let length = rustix::fs::lgetxattr(layer.root("file"), "user.note", &mut found).unwrap();
     assert_eq!(&found[..length], value);
     // CAP_NET_BIND_SERVICE, plus capabilities whose bits encode a newline byte.
     let capability = [1, 0, 0, 2, 0, 4, 0, 0, 0, 0, 0, 0, 10, 0, 0, 0, 0, 0, 0, 0];
     layer
-        .unpack(&extended("SCHILY.xattr.security.capability", &capability))
+        .unpack(&archive_with_pax_record(
+            "SCHILY.xattr.security.capability",
+            &capability,
+        ))
         .unwrap();
     let length = rustix::fs::lgetxattr(layer.root("file"), "security.capability", &mut found).unwrap();
     assert_eq!(&found[..length], capability);
 }
 
 #[test]
-fn a_bomb_is_refused_by_its_growth() {
+fn decompression_bomb_is_rejected() {
     // 65 GiB of zeros that take a few bytes: refused by the header alone.
     let mut header = Header::new_gnu();
     header.set_entry_type(Regular);
@@ -363,7 +371,7 @@ fn a_bomb_is_refused_by_its_growth() {
     header.set_mode(0o644);
     header.set_size(65 << 30);
     header.set_cksum();
-    let refused = Layer::new().unpack(header.as_bytes());
+    let refused = TestLayer::new().unpack(header.as_bytes());
     assert!(
         matches!(refused, Err(UnpackError::TooLarge { .. })),
         "{refused:?}"
@@ -371,14 +379,14 @@ fn a_bomb_is_refused_by_its_growth() {
 }
 
 #[test]
-fn bytes_of_entries_that_are_no_files_count_too() {
+fn whiteout_content_counts_towards_the_size_limit() {
     // The content of a whiteout is skipped, but must still be read.
     let mut header = Header::new_gnu();
     header.set_entry_type(Regular);
     header.set_path(".wh.file").unwrap();
     header.set_size(65 << 30);
     header.set_cksum();
-    let refused = Layer::new().unpack(header.as_bytes());
+    let refused = TestLayer::new().unpack(header.as_bytes());
     assert!(
         matches!(refused, Err(UnpackError::TooLarge { .. })),
         "{refused:?}"
@@ -386,11 +394,14 @@ fn bytes_of_entries_that_are_no_files_count_too() {
 }
 
 #[test]
-fn zeros_take_no_room() {
-    let layer = Layer::new();
+fn zeros_are_written_as_holes() {
+    let layer = TestLayer::new();
     let content = format!("a{}b{}", "\0".repeat(1 << 20), "\0".repeat(1 << 20));
     layer
-        .unpack(&archive(&[("file", Regular, &content), ("empty", Regular, "")]))
+        .unpack(&build_archive(&[
+            ("file", Regular, &content),
+            ("empty", Regular, ""),
+        ]))
         .unwrap();
     assert_eq!(fs::read_to_string(layer.root("file")).unwrap(), content);
     let meta = fs::metadata(layer.root("file")).unwrap();
@@ -399,7 +410,7 @@ fn zeros_take_no_room() {
 }
 
 #[test]
-fn directories_deeper_than_anybody_can_remove_are_refused() {
+fn directories_above_the_depth_limit_are_rejected() {
     // Each link leads 40 directories further down.
     let down = "d/".repeat(40);
     let names: Vec<(String, String)> = (0..8)
@@ -425,8 +436,8 @@ fn directories_deeper_than_anybody_can_remove_are_refused() {
             })
             .collect()
     };
-    Layer::new().unpack(&archive(&entries(6))).unwrap();
-    let refused = Layer::new().unpack(&archive(&entries(8)));
+    TestLayer::new().unpack(&build_archive(&entries(6))).unwrap();
+    let refused = TestLayer::new().unpack(&build_archive(&entries(8)));
     assert!(
         matches!(&refused, Err(UnpackError::Refused { reason, .. }) if reason.contains("deeper")),
         "{refused:?}"
@@ -434,30 +445,33 @@ fn directories_deeper_than_anybody_can_remove_are_refused() {
 }
 
 #[test]
-fn a_refused_name_is_shown_on_one_short_line() {
-    let refused = Layer::new()
-        .unpack(&archive(&[("../\u{1b}[2J\n", Regular, "")]))
+fn rejected_path_is_escaped_and_truncated_in_errors() {
+    let refused = TestLayer::new()
+        .unpack(&build_archive(&[("../\u{1b}[2J\n", Regular, "")]))
         .unwrap_err();
     assert!(
         refused.to_string().chars().all(|c| !c.is_control()),
         "{refused:?}"
     );
-    assert_eq!(shown(Path::new(&"n".repeat(5000))).as_os_str().len(), 259);
+    assert_eq!(
+        escape_for_display(Path::new(&"n".repeat(5000))).as_os_str().len(),
+        259
+    );
 }
 
 #[test]
-fn damage_is_told_from_a_short_read() {
-    let bytes = archive(&[("file", Regular, "some content")]);
+fn truncated_archive_fails_and_empty_archive_succeeds() {
+    let bytes = build_archive(&[("file", Regular, "some content")]);
     for cut in [100, 511, 513, 515] {
         assert!(
             matches!(
-                Layer::new().unpack(&bytes[..cut]),
+                TestLayer::new().unpack(&bytes[..cut]),
                 Err(UnpackError::Archive { .. })
             ),
             "cut at {cut}"
         );
     }
-    assert!(Layer::new().unpack(&[]).is_ok_and(|done| done.bytes == 0));
+    assert!(TestLayer::new().unpack(&[]).is_ok_and(|done| done.bytes == 0));
 }
 
 #[path = "../../../tests/fuzz/checks/layer.rs"]
@@ -467,11 +481,12 @@ mod replay;
 
 /// Replays the fuzzer's corpus, so that every input that `tests/fuzz` has found remains a regression test.
 #[test]
-fn no_layer_of_the_corpus_reaches_out_or_brings_what_it_may_not() {
+fn fuzz_corpus_never_escapes_or_creates_forbidden_files() {
     let corpora = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/fuzz/corpus");
     replay::replay(corpora, "layer", |bytes| {
         layer_checks::layer(bytes, |root, bytes| {
-            let read = super::super::layer::read(root, &Below::default(), bytes, bytes.len() as u64, true);
+            let read =
+                super::super::layer::read(root, &LowerLayers::default(), bytes, bytes.len() as u64, true);
             read.map(|layer| layer.unpacked.bytes)
                 .map_err(|error| error.to_string())
         });
@@ -479,7 +494,7 @@ fn no_layer_of_the_corpus_reaches_out_or_brings_what_it_may_not() {
 }
 
 #[test]
-fn nothing_is_removed_of_what_is_mounted_in_a_tree() {
+fn remove_stops_at_a_mount_point() {
     if !nix::unistd::geteuid().is_root() {
         skip::skip("remove_stops_at_a_mount_point", "needs root");
         return;

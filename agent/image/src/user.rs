@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{FileType, Mode, OFlags, openat, readlinkat};
 
 use super::Image;
-use super::below::{Below, Found, plain};
+use super::below::{LayerEntry, LowerLayers, normalize_path};
 
 /// Size limit for reading /etc/passwd or /etc/group.
 const BYTES_MAX: u64 = 1 << 20;
@@ -54,11 +54,14 @@ pub enum UserError {
 
 impl Image {
     /// Resolves `USER[:GROUP]` in this image. An empty `spec` means root.
-    pub fn user(&self, spec: &str) -> Result<User, UserError> {
+    pub fn resolve_user(&self, spec: &str) -> Result<User, UserError> {
         let (name, group) = spec.split_once(':').unwrap_or((spec, ""));
         let name = if name.is_empty() { "0" } else { name };
-        let passwd = self.file("/etc/passwd")?;
-        let entry = passwd.lines().map(fields).find(|fields| matches(fields, name));
+        let passwd = self.read_file("/etc/passwd")?;
+        let entry = passwd
+            .lines()
+            .map(split_fields)
+            .find(|fields| entry_matches(fields, name));
         let number = |entry: &Option<Vec<&str>>, at: usize| {
             entry.as_ref().and_then(|entry| entry.get(at)?.parse().ok())
         };
@@ -76,9 +79,12 @@ impl Image {
             .as_ref()
             .and_then(|entry| entry.get(5))
             .map(|home| (*home).to_owned());
-        let groups = self.file("/etc/group")?;
+        let groups = self.read_file("/etc/group")?;
         if !group.is_empty() {
-            let entry = groups.lines().map(fields).find(|fields| matches(fields, group));
+            let entry = groups
+                .lines()
+                .map(split_fields)
+                .find(|fields| entry_matches(fields, group));
             let gid = number(&entry, 2).or_else(|| group.parse().ok());
             user.gid = gid.ok_or_else(|| UserError::Unknown {
                 file: "/etc/group",
@@ -94,7 +100,7 @@ impl Image {
             };
             let gids = groups
                 .lines()
-                .map(fields)
+                .map(split_fields)
                 .filter(member)
                 .filter_map(|entry| entry.get(2)?.parse().ok());
             user.additional_gids = gids.filter(|gid| *gid != user.gid).take(GROUPS_MAX).collect();
@@ -103,12 +109,12 @@ impl Image {
     }
 
     /// Reads a file of the image. Returns an empty string if the file does not exist or a layer has deleted it.
-    fn file(&self, path: &'static str) -> Result<String, UserError> {
+    fn read_file(&self, path: &'static str) -> Result<String, UserError> {
         let failed = |source| UserError::Read { file: path, source };
         let read = || -> io::Result<String> {
-            let layers = Below::new(self.layers.clone());
+            let layers = LowerLayers::new(self.layers.clone());
             let Some(found) =
-                follow(&layers, Path::new(path))?.filter(|found| found.kind == FileType::RegularFile)
+                resolve_path(&layers, Path::new(path))?.filter(|found| found.kind == FileType::RegularFile)
             else {
                 return Ok(String::new());
             };
@@ -124,8 +130,8 @@ impl Image {
 
 /// Resolves a path in the merged layers, following symlinks as the container would. A symlink may point into another layer, as in
 /// images built by Nix.
-fn follow(layers: &Below, path: &Path) -> io::Result<Option<Found>> {
-    let mut path = plain(path);
+fn resolve_path(layers: &LowerLayers, path: &Path) -> io::Result<Option<LayerEntry>> {
+    let mut path = normalize_path(path);
     'links: for _ in 0..=LINKS_MAX {
         let (mut so_far, mut found) = (PathBuf::new(), None);
         let mut parts = path.components();
@@ -138,7 +144,7 @@ fn follow(layers: &Below, path: &Path) -> io::Result<Option<Found>> {
                 let target = readlinkat(&here.parent, &here.name, Vec::<u8>::new())?;
                 so_far.pop();
                 so_far.push(OsStr::from_bytes(target.as_bytes()));
-                path = plain(&so_far.join(parts.as_path()));
+                path = normalize_path(&so_far.join(parts.as_path()));
                 continue 'links;
             }
             found = Some(here);
@@ -148,12 +154,12 @@ fn follow(layers: &Below, path: &Path) -> io::Result<Option<Found>> {
     Ok(None)
 }
 
-fn fields(line: &str) -> Vec<&str> {
+fn split_fields(line: &str) -> Vec<&str> {
     line.trim().split(':').collect()
 }
 
 /// Whether an entry matches `wanted` by name, or by ID if `wanted` is numeric.
-fn matches(fields: &[&str], wanted: &str) -> bool {
+fn entry_matches(fields: &[&str], wanted: &str) -> bool {
     let number = wanted.parse::<u32>().is_ok();
     fields.first() == Some(&wanted) || (number && fields.get(2) == Some(&wanted))
 }

@@ -14,7 +14,7 @@ use tokio::net::UnixStream;
 /// The size limit of a message. It fits all Ingresses, Services and certificates of a large cluster.
 const MESSAGE_BYTES_MAX: usize = 256 << 20;
 /// The acknowledgement of a message.
-const DONE: u8 = b'.';
+const ACK: u8 = b'.';
 /// The number of listening sockets in a handover: HTTP and HTTPS.
 const PORTS: usize = 2;
 
@@ -24,56 +24,60 @@ pub enum Greeting {
     /// Serve the attached listening sockets.
     Serve,
     /// Keep serving the current sockets.
-    GoOn,
+    Continue,
     /// Return the listening sockets, and exit after the last connection.
     HandOver,
 }
 
 impl Greeting {
-    fn letter(self) -> u8 {
+    fn to_byte(self) -> u8 {
         match self {
             Self::Serve => b's',
-            Self::GoOn => b'g',
+            Self::Continue => b'g',
             Self::HandOver => b'h',
         }
     }
 
-    fn of(letter: u8) -> io::Result<Self> {
-        let all = [Self::Serve, Self::GoOn, Self::HandOver];
-        let found = all.into_iter().find(|greeting| greeting.letter() == letter);
+    fn from_byte(byte: u8) -> io::Result<Self> {
+        let all = [Self::Serve, Self::Continue, Self::HandOver];
+        let found = all.into_iter().find(|greeting| greeting.to_byte() == byte);
         found.ok_or_else(|| io::Error::other("unknown greeting; the peer may run another version"))
     }
 }
 
 /// Sends a greeting, with `ports` attached as file descriptors.
-pub async fn greet(stream: &UnixStream, greeting: Greeting, ports: &[BorrowedFd<'_>]) -> io::Result<()> {
-    let letter = [greeting.letter()];
+pub async fn send_greeting(
+    stream: &UnixStream,
+    greeting: Greeting,
+    ports: &[BorrowedFd<'_>],
+) -> io::Result<()> {
+    let byte = [greeting.to_byte()];
     let send = || match ports.is_empty() {
-        true => sys::socket::send(stream.as_fd(), &letter),
-        false => sys::socket::send_fds(stream.as_fd(), &letter, ports),
+        true => sys::socket::send(stream.as_fd(), &byte),
+        false => sys::socket::send_fds(stream.as_fd(), &byte, ports),
     };
     stream.async_io(Interest::WRITABLE, send).await
 }
 
 /// Receives a greeting and its attached sockets.
-pub async fn greeted(stream: &UnixStream) -> io::Result<(Greeting, Vec<OwnedFd>)> {
-    let mut letter = [0];
-    let receive = || sys::socket::recv_fds(stream.as_fd(), &mut letter);
+pub async fn receive_greeting(stream: &UnixStream) -> io::Result<(Greeting, Vec<OwnedFd>)> {
+    let mut byte = [0];
+    let receive = || sys::socket::recv_fds(stream.as_fd(), &mut byte);
     let (count, ports) = stream.async_io(Interest::READABLE, receive).await?;
     if count == 0 {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
-    Ok((Greeting::of(letter[0])?, ports))
+    Ok((Greeting::from_byte(byte[0])?, ports))
 }
 
 /// Returns the sockets for HTTP and HTTPS, in this order.
-pub fn both(ports: Vec<OwnedFd>) -> io::Result<[OwnedFd; PORTS]> {
+pub fn listener_pair(ports: Vec<OwnedFd>) -> io::Result<[OwnedFd; PORTS]> {
     <[OwnedFd; PORTS]>::try_from(ports)
         .map_err(|_| io::Error::other("the handover did not contain exactly two sockets"))
 }
 
 /// Sends a message, and waits for its acknowledgement.
-pub async fn tell(stream: &mut UnixStream, message: &Desired) -> io::Result<()> {
+pub async fn send_message(stream: &mut UnixStream, message: &Desired) -> io::Result<()> {
     let bytes = message.encode_to_vec();
     let length = u32::try_from(bytes.len()).ok();
     let length = length.filter(|_| bytes.len() <= MESSAGE_BYTES_MAX);
@@ -89,7 +93,7 @@ pub async fn tell(stream: &mut UnixStream, message: &Desired) -> io::Result<()> 
 }
 
 /// Receives the next message. Returns `None` if the agent has closed the connection.
-pub async fn hear(stream: &mut UnixStream) -> io::Result<Option<Desired>> {
+pub async fn receive_message(stream: &mut UnixStream) -> io::Result<Option<Desired>> {
     let length = match stream.read_u32().await {
         Ok(length) => length as usize,
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
@@ -105,6 +109,6 @@ pub async fn hear(stream: &mut UnixStream) -> io::Result<Option<Desired>> {
 }
 
 /// Acknowledges a message that the proxy has applied.
-pub async fn done(stream: &mut UnixStream) -> io::Result<()> {
-    stream.write_u8(DONE).await
+pub async fn acknowledge(stream: &mut UnixStream) -> io::Result<()> {
+    stream.write_u8(ACK).await
 }

@@ -10,15 +10,15 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStringExt;
 
-use sys::mount::{self, Change};
+use sys::mount::{self, AttributeChange};
 use sys::path::{self, Resolve};
 use sys::process::{self, CStrings};
 
 /// Special program name for an exec in a pod's container. It runs the runtime itself, to pack and unpack the container's files.
-pub const FILES: &str = "bulkhead:files";
+pub const COPY_HELPER: &str = "bulkhead:files";
 
 /// Returns a sealed in-memory copy of the executable, to run in a container. Opening the copy gives no access to a host file.
-pub(crate) fn copy() -> io::Result<OwnedFd> {
+pub(crate) fn sealed_copy() -> io::Result<OwnedFd> {
     let mut copy = File::from(sys::fd::memfd(c"bulkhead-runtime")?);
     io::copy(&mut File::open("/proc/self/exe")?, &mut copy)?;
     sys::fd::seal(copy.as_fd())?;
@@ -29,21 +29,21 @@ pub(crate) fn copy() -> io::Result<OwnedFd> {
 /// already runs from one. Call it before any side effect that the re-execution would repeat.
 pub fn protect() -> io::Result<()> {
     let file = path::open(
-        path::here(),
+        path::cwd(),
         c"/proc/self/exe",
         nix::libc::O_PATH,
         0,
-        Resolve::Free,
+        Resolve::Unrestricted,
     )?;
     if path::is_readonly(file.as_fd())? {
         return Ok(());
     }
     let tree = mount::clone_tree(file.as_fd(), c"", false)?;
-    mount::change(
+    mount::set_attributes(
         tree.as_fd(),
-        Change {
+        AttributeChange {
             set: mount::MOUNT_ATTR_RDONLY,
-            ..Change::default()
+            ..AttributeChange::default()
         },
         false,
     )?;

@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_the_kernels() {
+    fn capability_numbers_match_the_kernel() {
         for (capability, bit) in [
             (Capability::Chown, 0),
             (Capability::Setpcap, 8),
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn grantable_is_the_bounding_set_of_ours() {
+    fn grantable_equals_the_process_bounding_set() {
         let status = std::fs::read_to_string("/proc/self/status").unwrap();
         let bounding = status
             .lines()
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn default_set_has_none_of_the_dangerous() {
+    fn default_set_excludes_dangerous_capabilities() {
         for capability in [
             Capability::NetRaw,
             Capability::Mknod,

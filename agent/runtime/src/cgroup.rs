@@ -3,7 +3,7 @@
 //!
 //! This module uses the cgroup files directly. `Layout` detects the hierarchies once, and a `Cgroup` is a path below all of them.
 //! `limits` writes limits, `stats` reads them back, and `lifecycle` kills, freezes and removes. A process enters its cgroup by
-//! writing to `tasks` (v1, see `Entry`) or through clone3 (v2).
+//! writing to `tasks` (v1, see `EntryFds`) or through clone3 (v2).
 
 mod ahead;
 mod block;
@@ -23,13 +23,13 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Component, Path, PathBuf};
 
-pub(crate) use ahead::Next;
-pub(crate) use devices::examine;
+pub(crate) use ahead::PrecreatedCgroup;
+pub(crate) use devices::validate_resources;
 pub use layout::{Hierarchy, Layout};
-pub use limits::weight_of_shares;
+pub use limits::shares_to_weight;
+pub use owner::delegation_owner;
 pub(crate) use owner::host_id;
-pub use owner::wanted_owner;
-pub use values::{IoThrottle, Stats, Values};
+pub use values::{EffectiveLimits, IoThrottle, Stats};
 
 use crate::spec::CgroupSpec;
 
@@ -70,7 +70,7 @@ pub enum CgroupError {
     },
     /// The cgroup contains unrelated processes, or is frozen so that the container could not start.
     #[error("{reason}: {}", .path.display())]
-    Taken {
+    Unusable {
         /// The cgroup path.
         path: PathBuf,
         /// The reason why the cgroup is unusable.
@@ -111,7 +111,7 @@ const CONTROLLERS: [&str; 5] = ["cpuset", "cpu", "io", "memory", "pids"];
 
 /// The descriptors that a process needs to enter a cgroup: the `tasks` files for v1, and the directory for clone3 for v2.
 #[derive(Debug)]
-pub struct Entry {
+pub struct EntryFds {
     /// Open for writing. The single-threaded child writes "0" to each file, which avoids a kernel lock.
     pub tasks: Vec<OwnedFd>,
     /// For `CLONE_INTO_CGROUP`.
@@ -130,24 +130,24 @@ impl Cgroup {
     /// Creates the cgroup and its parents if they are missing, and sets its limits. On error, removes the directories that this
     /// call created.
     pub fn create(layout: &Layout, spec: &CgroupSpec) -> Result<Cgroup, CgroupError> {
-        Self::create_of(layout, spec, None)
+        Self::create_or_claim(layout, spec, None)
     }
 
     /// Like `create`, but uses a pre-created cgroup if one is available.
-    pub(crate) fn create_of(
+    pub(crate) fn create_or_claim(
         layout: &Layout,
         spec: &CgroupSpec,
-        next: Option<Next>,
+        next: Option<PrecreatedCgroup>,
     ) -> Result<Cgroup, CgroupError> {
         let group = Self::open(layout, &spec.path)?;
-        let mut made = Vec::new();
+        let mut created = Vec::new();
         let result = group
-            .make(next, &mut made)
-            .and_then(|()| group.set(&spec.resources, limits::When::Creation));
+            .create_directories(next, &mut created)
+            .and_then(|()| group.set_limits(&spec.resources, limits::LimitPhase::Creation));
         match result {
             Ok(()) => Ok(group),
             Err(error) => {
-                for path in made.iter().rev() {
+                for path in created.iter().rev() {
                     // Report the original error. These directories are new and empty, so removal fails only if another process
                     // has started to use them, and that process then owns them.
                     drop(fs::remove_dir(path));
@@ -164,7 +164,7 @@ impl Cgroup {
             return Self::create(layout, spec);
         }
         let group = Self::open(layout, &spec.path)?;
-        group.set(&spec.resources, limits::When::Creation)?;
+        group.set_limits(&spec.resources, limits::LimitPhase::Creation)?;
         Ok(group)
     }
 
@@ -226,17 +226,25 @@ impl Cgroup {
         self.layout.unified().map(|mount| mount.join(&self.path))
     }
 
-    fn make(&self, next: Option<Next>, made: &mut Vec<PathBuf>) -> Result<(), CgroupError> {
+    fn create_directories(
+        &self,
+        next: Option<PrecreatedCgroup>,
+        created: &mut Vec<PathBuf>,
+    ) -> Result<(), CgroupError> {
         for mount in self.layout.mounts() {
             let cpuset = !self.layout.is_v2() && self.layout.controller("cpuset") == Some(mount);
             // Fast path: the ancestors usually exist. With v2, every ancestor must enable its controllers; the loop below checks
             // that.
             let own = mount.join(&self.path);
-            let taken = next.filter(|next| Some(mount) != self.layout.unified() && next.take(&own));
+            let taken = next.filter(|next| Some(mount) != self.layout.unified() && next.claim(&own));
             if taken.is_some() || (!self.layout.is_v2() && fs::create_dir(&own).is_ok()) {
-                made.push(own.clone());
-                made.extend(taken.and_then(Next::below).map(|below| own.join(below)));
-                if !cpuset || begin_cpuset(&own)? {
+                created.push(own.clone());
+                created.extend(
+                    taken
+                        .and_then(PrecreatedCgroup::child_name)
+                        .map(|below| own.join(below)),
+                );
+                if !cpuset || init_cpuset(&own)? {
                     continue;
                 }
             }
@@ -248,7 +256,7 @@ impl Cgroup {
                 let parent = directory.clone();
                 directory.push(part);
                 match fs::create_dir(&directory) {
-                    Ok(()) => made.push(directory.clone()),
+                    Ok(()) => created.push(directory.clone()),
                     Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
                     Err(source) => {
                         return Err(CgroupError::File {
@@ -268,7 +276,7 @@ impl Cgroup {
     }
 
     /// Enables a rarely used v2 controller, if available, in every ancestor of this cgroup. Does nothing on v1.
-    fn enable(&self, controller: &str) -> Result<(), CgroupError> {
+    fn enable_controller(&self, controller: &str) -> Result<(), CgroupError> {
         let Layout::V2 { mount } = &self.layout else {
             return Ok(());
         };
@@ -282,11 +290,11 @@ impl Cgroup {
 
     /// Updates the limits of an existing cgroup. Unspecified limits stay unchanged.
     pub fn update(&self, resources: &oci_spec::runtime::LinuxResources) -> Result<(), CgroupError> {
-        self.set(resources, limits::When::Later)
+        self.set_limits(resources, limits::LimitPhase::Update)
     }
 
     /// Opens the descriptors that a new process needs to enter the cgroup.
-    pub fn entry(&self) -> Result<Entry, CgroupError> {
+    pub fn open_entry_fds(&self) -> Result<EntryFds, CgroupError> {
         let unified = match self.unified() {
             Some(path) => {
                 Some(open(&path, fs::OpenOptions::new().read(true).custom_flags(O_DIRECTORY))?.into())
@@ -300,23 +308,23 @@ impl Cgroup {
                 tasks.push(open(&path, fs::OpenOptions::new().write(true))?.into());
             }
         }
-        Ok(Entry { tasks, unified })
+        Ok(EntryFds { tasks, unified })
     }
 
     /// Returns the cgroup for an exec process. v2 forbids processes in a cgroup that has enabled controllers for its children
     /// (cgroup-v2.rst, No Internal Process Constraint), as an init system in a container does. In that case, the result is the
     /// current cgroup of `member`, the container's init process. The same applies if this cgroup was removed: a container that
     /// sees the host's cgroups may have moved itself.
-    pub fn place_beside(&self, member: i32) -> Result<Cgroup, CgroupError> {
+    pub fn exec_cgroup(&self, member: i32) -> Result<Cgroup, CgroupError> {
         let Layout::V2 { mount } = &self.layout else {
             return Ok(self.clone());
         };
         let control = mount.join(&self.path).join("cgroup.subtree_control");
-        let divided = read_if_there(&control)?;
+        let divided = read_if_exists(&control)?;
         if divided.as_ref().is_some_and(|on| on.trim().is_empty()) {
             return Ok(self.clone());
         }
-        let text = read_if_there(Path::new(&format!("/proc/{member}/cgroup")))?.unwrap_or_default();
+        let text = read_if_exists(Path::new(&format!("/proc/{member}/cgroup")))?.unwrap_or_default();
         let own = text.lines().find_map(|line| line.strip_prefix("0::"));
         let follows = |own: &&Path| divided.is_none() || own.starts_with(self.path());
         match own.map(Path::new).filter(follows) {
@@ -335,8 +343,8 @@ impl Cgroup {
         let Some(directory) = self.controller("memory") else {
             return Ok(0);
         };
-        let text = read_if_there(&directory.join(file))?.unwrap_or_default();
-        Ok(values::keyed(&text, key).unwrap_or(0))
+        let text = read_if_exists(&directory.join(file))?.unwrap_or_default();
+        Ok(values::parse_keyed_value(&text, key).unwrap_or(0))
     }
 
     /// Returns a v1 eventfd that becomes readable on an OOM event. It also fires when the cgroup is removed, so check
@@ -359,13 +367,13 @@ impl Cgroup {
         let control = fs::File::open(directory.join("memory.oom_control")).map_err(fail)?;
         write(
             &directory.join("cgroup.event_control"),
-            &format!("{} {}", number(event.as_fd()), number(control.as_fd())),
+            &format!("{} {}", raw_fd(event.as_fd()), raw_fd(control.as_fd())),
         )?;
         Ok(Some(event))
     }
 }
 
-fn number(fd: BorrowedFd<'_>) -> i32 {
+fn raw_fd(fd: BorrowedFd<'_>) -> i32 {
     std::os::fd::AsRawFd::as_raw_fd(&fd)
 }
 
@@ -395,7 +403,7 @@ fn enable_controllers(directory: &Path, controllers: &[&str]) -> Result<(), Cgro
 const CPUSET: [&str; 2] = ["cpuset.cpus", "cpuset.mems"];
 
 /// Copies the parent's cpuset to a new v1 cpuset, which is empty and accepts no task. Returns false if the parent is also empty.
-fn begin_cpuset(directory: &Path) -> Result<bool, CgroupError> {
+fn init_cpuset(directory: &Path) -> Result<bool, CgroupError> {
     for file in CPUSET {
         match read(&directory.with_file_name(file))?.trim() {
             "" => return Ok(false),
@@ -427,18 +435,21 @@ fn open(path: &Path, options: &fs::OpenOptions) -> Result<fs::File, CgroupError>
 
 /// Reads a cgroup file of unknown size. The initial buffer fits most files, because every additional read makes the kernel
 /// generate the content again.
-fn text(path: &Path) -> io::Result<String> {
-    const ROOM: usize = 8 << 10;
-    let mut text = String::with_capacity(ROOM);
-    io::Read::read_to_string(&mut io::Read::take(fs::File::open(path)?, TEXT_MAX), &mut text)?;
+fn read_bounded(path: &Path) -> io::Result<String> {
+    const INITIAL_BUFFER_BYTES: usize = 8 << 10;
+    let mut text = String::with_capacity(INITIAL_BUFFER_BYTES);
+    io::Read::read_to_string(
+        &mut io::Read::take(fs::File::open(path)?, FILE_BYTES_MAX),
+        &mut text,
+    )?;
     Ok(text)
 }
 
 /// Maximum size of a cgroup file. Enough for a million PIDs, or as many as a container could put into its cgroups.
-const TEXT_MAX: u64 = 16 << 20;
+const FILE_BYTES_MAX: u64 = 16 << 20;
 
 fn read(path: &Path) -> Result<String, CgroupError> {
-    text(path).map_err(|source| CgroupError::File {
+    read_bounded(path).map_err(|source| CgroupError::File {
         action: "read",
         path: path.to_owned(),
         value: None,
@@ -446,8 +457,8 @@ fn read(path: &Path) -> Result<String, CgroupError> {
     })
 }
 
-fn read_if_there(path: &Path) -> Result<Option<String>, CgroupError> {
-    match text(path) {
+fn read_if_exists(path: &Path) -> Result<Option<String>, CgroupError> {
+    match read_bounded(path) {
         Ok(text) => Ok(Some(text)),
         // ENODEV: the group was removed between open and read.
         Err(error) if error.kind() == io::ErrorKind::NotFound || error.raw_os_error() == Some(ENODEV) => {
@@ -466,11 +477,11 @@ const ENODEV: i32 = nix::errno::Errno::ENODEV as i32;
 
 /// Writes the value in a single write(2), as the kernel requires. Never creates the file.
 fn write(path: &Path, value: &str) -> Result<(), CgroupError> {
-    write_by(&mut None, path, value)
+    write_reusing_file(&mut None, path, value)
 }
 
 /// Like `write`, but keeps the file open for the next value.
-fn write_by(file: &mut Option<fs::File>, path: &Path, value: &str) -> Result<(), CgroupError> {
+fn write_reusing_file(file: &mut Option<fs::File>, path: &Path, value: &str) -> Result<(), CgroupError> {
     let fail = |source| CgroupError::File {
         action: "write",
         path: path.to_owned(),
@@ -487,7 +498,7 @@ fn write_by(file: &mut Option<fs::File>, path: &Path, value: &str) -> Result<(),
 }
 
 /// Like `write`, but returns false if the file does not exist.
-fn write_if_there(path: &Path, value: &str) -> Result<bool, CgroupError> {
+fn write_if_exists(path: &Path, value: &str) -> Result<bool, CgroupError> {
     match write(path, value) {
         Ok(()) => Ok(true),
         Err(CgroupError::File { source, .. })
@@ -504,7 +515,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn groups_above_a_delegated_one_need_not_be_ours() {
+    fn unwritable_ancestor_of_a_delegated_cgroup_is_tolerated() {
         let directory = tempfile::tempdir().unwrap();
         fs::write(directory.path().join("cgroup.controllers"), "cpu memory\n").unwrap();
         // A file that not even root may write to.

@@ -38,7 +38,7 @@ use nix::libc;
 
 pub use sys::tty::Size;
 
-pub use examine::examine;
+pub use examine::validate_config;
 pub use mounts::MOUNTS_MAX;
 pub use options::mount_options;
 pub use options::{MountOptions, parse as parse_options};
@@ -46,10 +46,10 @@ pub use places::DEPTH_MAX;
 pub use program::selinux_enabled;
 pub use scheduling::personality;
 
-pub(crate) use explain::Names;
+pub(crate) use explain::ProcessNames;
 pub(crate) use launch::launch;
-pub(crate) use mounts::dev_ahead;
-pub(crate) use program::{Within, has_variable, home, open_proc, plan_process};
+pub(crate) use mounts::precreate_dev;
+pub(crate) use program::{UserNamespaceKind, has_variable, home_directory, open_proc, plan_process};
 pub(crate) use recipe::Plan;
 pub(crate) use scheduling::exec_cpus;
 
@@ -58,7 +58,7 @@ use crate::sandbox::Sandbox;
 use crate::spec::{ContainerSpec, Rootfs};
 
 /// A directory that exists on every host. It is a temporary mount point in the container's own mount namespace.
-pub(crate) const PLACE: &std::ffi::CStr = c"/usr";
+pub(crate) const STAGING_MOUNT_POINT: &std::ffi::CStr = c"/usr";
 
 /// Standard streams of a process.
 #[derive(Debug)]
@@ -117,7 +117,7 @@ pub struct Options<'a> {
     pub bundle: Option<&'a Path>,
     /// Make /proc/PID/mountinfo list the mounts in configuration order. This costs about 0.1 ms for each bind mount that follows
     /// a new file system. Mounts are always attached in that order.
-    pub in_order: bool,
+    pub ordered_mountinfo: bool,
     /// Use only the configured environment, and do not add HOME from the image.
     pub bare_environment: bool,
     /// For an exec process: the container's personality, as a kernel value.
@@ -127,13 +127,13 @@ pub struct Options<'a> {
     /// Send SIGKILL to the process when its parent, the caller, dies.
     pub die_with_parent: bool,
     /// The caller is already in the container's user namespace, and in a mount namespace owned by that user namespace.
-    pub inside_user: bool,
+    pub inside_user_namespace: bool,
     /// The configuration specifies no program, so the container waits and is never released.
     pub no_program: bool,
     /// The file to execute instead of the first argument. As in execv(3), the path is separate from `argv[0]`.
     pub program: Option<&'a str>,
     /// Execute a copy of the caller's executable instead of a file in the container.
-    pub own_program: bool,
+    pub exec_runtime_binary: bool,
     /// The container's OCI state, which is sent to the supervisor of a seccomp profile with notifications. A `pid` of 0 is
     /// replaced by the new PID. With `None`, such profiles are rejected.
     pub state: Option<&'a serde_json::Value>,
@@ -141,7 +141,7 @@ pub struct Options<'a> {
 
 /// A running child process.
 #[derive(Debug)]
-pub struct Running {
+pub struct RunningProcess {
     /// The PID in the caller's PID namespace.
     pub pid: i32,
     /// Identifies the process even after it exits, and becomes readable at exit. `sys::process::wait` reaps the process.
@@ -150,9 +150,9 @@ pub struct Running {
 
 /// A container that is built and waits for `release`.
 #[derive(Debug)]
-pub struct Created {
+pub struct CreatedContainer {
     /// The container's init process.
-    pub running: Running,
+    pub running: RunningProcess,
     /// The FIFO whose other end the process waits on.
     pub fifo: PathBuf,
 }
@@ -239,7 +239,7 @@ pub enum StartError {
     Cgroup(#[from] crate::cgroup::CgroupError),
     /// The container's user namespace could not be created.
     #[error("failed to create the user namespace")]
-    Users(#[source] crate::sandbox::SandboxError),
+    UserNamespace(#[source] crate::sandbox::SandboxError),
 }
 
 impl StartError {
@@ -253,7 +253,7 @@ impl StartError {
     }
 }
 
-fn host(action: &'static str) -> impl FnOnce(io::Error) -> StartError {
+fn host_error(action: &'static str) -> impl FnOnce(io::Error) -> StartError {
     move |source| StartError::Host {
         action,
         path: None,
@@ -263,7 +263,7 @@ fn host(action: &'static str) -> impl FnOnce(io::Error) -> StartError {
 
 /// A callback that receives the PID after the namespaces exist and before the root is entered (`createRuntime`). An error
 /// terminates the container.
-pub type Hooks<'a> = dyn FnMut(i32) -> Result<(), String> + 'a;
+pub type HookCallback<'a> = dyn FnMut(i32) -> Result<(), String> + 'a;
 
 /// Creates a container and runs its process. Returns after a successful exec, or with the error that prevented it.
 pub fn start(
@@ -272,21 +272,21 @@ pub fn start(
     cgroup: &Cgroup,
     stdio: Stdio,
     options: &Options<'_>,
-) -> Result<Running, StartError> {
-    run(spec, sandbox, cgroup, stdio, options, None)
+) -> Result<RunningProcess, StartError> {
+    start_with_hooks(spec, sandbox, cgroup, stdio, options, None)
 }
 
 /// Like `start`, but runs hooks before the root is entered.
-pub fn run(
+pub fn start_with_hooks(
     spec: &ContainerSpec,
     sandbox: Option<&Sandbox>,
     cgroup: &Cgroup,
     stdio: Stdio,
     options: &Options<'_>,
-    hooks: Option<&mut Hooks<'_>>,
-) -> Result<Running, StartError> {
+    hooks: Option<&mut HookCallback<'_>>,
+) -> Result<RunningProcess, StartError> {
     let plan = plan::plan(spec, sandbox, cgroup, stdio, options)?;
-    launch_with(plan, spec, options, hooks)
+    launch_with_hooks(plan, spec, options, hooks)
 }
 
 /// Creates a container whose process waits until `release` is called on `fifo`, possibly by another process.
@@ -297,8 +297,8 @@ pub fn create(
     stdio: Stdio,
     options: &Options<'_>,
     fifo: &Path,
-    hooks: Option<&mut Hooks<'_>>,
-) -> Result<Created, StartError> {
+    hooks: Option<&mut HookCallback<'_>>,
+) -> Result<CreatedContainer, StartError> {
     let mut plan = plan::plan(spec, sandbox, cgroup, stdio, options)?;
     let fail = |action| {
         move |source| StartError::Host {
@@ -321,10 +321,10 @@ pub fn create(
             .open(fifo)
             .map_err(fail("open the FIFO"))?;
         plan.process.release = Some(release.into());
-        launch_with(plan, spec, options, hooks)
+        launch_with_hooks(plan, spec, options, hooks)
     })();
     match result {
-        Ok(running) => Ok(Created {
+        Ok(running) => Ok(CreatedContainer {
             running,
             fifo: fifo.to_owned(),
         }),
@@ -336,14 +336,14 @@ pub fn create(
 }
 
 /// Runs a container's plan, with its hooks.
-fn launch_with(
+fn launch_with_hooks(
     mut plan: Plan,
     spec: &ContainerSpec,
     options: &Options<'_>,
-    hooks: Option<&mut Hooks<'_>>,
-) -> Result<Running, StartError> {
+    hooks: Option<&mut HookCallback<'_>>,
+) -> Result<RunningProcess, StartError> {
     let Some(hooks) = hooks else {
-        return launch(plan, &describe(spec), &mut |_| Ok(()));
+        return launch(plan, &process_names(spec), &mut |_| Ok(()));
     };
     if let Some(root) = &mut plan.root {
         root.hooks = true;
@@ -351,10 +351,10 @@ fn launch_with(
             // Hooks in the container's mount namespace expect the root at the configured path, and their own executables at the
             // host paths.
             let bundle = options.bundle.unwrap_or(Path::new("."));
-            root.place = rootfs::c_path(&bundle.join(told.path()))?;
+            root.staging_path = rootfs::c_path(&bundle.join(told.path()))?;
         }
     }
-    launch(plan, &describe(spec), hooks)
+    launch(plan, &process_names(spec), hooks)
 }
 
 /// An error from releasing a created container.
@@ -363,7 +363,7 @@ fn launch_with(
 pub enum ReleaseError {
     /// The container has exited or was already released.
     #[error("cannot start a container that has stopped or is already running")]
-    Gone,
+    NotWaiting,
     /// An operation on the FIFO failed.
     #[error("failed to write {}", .path.display())]
     Fifo {
@@ -376,9 +376,9 @@ pub enum ReleaseError {
 
 /// A released container. Holds the write end of the FIFO; the container's exec closes the read end.
 #[derive(Debug)]
-pub struct Released(fs::File);
+pub struct ReleasedContainer(fs::File);
 
-impl Released {
+impl ReleasedContainer {
     /// Waits until the process has executed its program or has exited.
     pub fn wait(&self) -> io::Result<()> {
         use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -396,7 +396,7 @@ impl Released {
 }
 
 /// Lets a created container execute its program, and removes the FIFO.
-pub fn release(fifo: &Path) -> Result<Released, ReleaseError> {
+pub fn release(fifo: &Path) -> Result<ReleasedContainer, ReleaseError> {
     let fail = |source| ReleaseError::Fifo {
         path: fifo.to_owned(),
         source,
@@ -409,30 +409,30 @@ pub fn release(fifo: &Path) -> Result<Released, ReleaseError> {
         Ok(file) => file,
         // ENXIO: the FIFO has no reader.
         Err(error) if matches!(error.raw_os_error(), Some(libc::ENXIO | libc::ENOENT)) => {
-            return Err(ReleaseError::Gone);
+            return Err(ReleaseError::NotWaiting);
         }
         Err(error) => return Err(fail(error)),
     };
     // Remove the FIFO first, so that only one of two concurrent callers proceeds.
     fs::remove_file(fifo).map_err(|error| match error.kind() {
-        io::ErrorKind::NotFound => ReleaseError::Gone,
+        io::ErrorKind::NotFound => ReleaseError::NotWaiting,
         _ => fail(error),
     })?;
     sys::fd::write(file.as_fd(), b"0").map_err(fail)?;
-    Ok(Released(file))
+    Ok(ReleasedContainer(file))
 }
 
-impl Created {
+impl CreatedContainer {
     /// Calls `release` from the process that created the container.
-    pub fn start(self) -> Result<Running, ReleaseError> {
+    pub fn start(self) -> Result<RunningProcess, ReleaseError> {
         release(&self.fifo)?;
         Ok(self.running)
     }
 }
 
-fn describe(spec: &ContainerSpec) -> Names {
+fn process_names(spec: &ContainerSpec) -> ProcessNames {
     let process = spec.config.process().as_ref();
-    Names {
+    ProcessNames {
         program: process
             .and_then(|process| process.args().as_ref()?.first().cloned())
             .unwrap_or_default(),

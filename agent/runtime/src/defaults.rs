@@ -10,7 +10,7 @@ use oci_spec::runtime::{
 use crate::capability;
 
 /// Paths that are masked because they expose host information or hardware.
-pub const MASKED: [&str; 13] = [
+pub const MASKED_PATHS: [&str; 13] = [
     "/proc/acpi",
     "/proc/asound",
     "/proc/interrupts",
@@ -27,7 +27,7 @@ pub const MASKED: [&str; 13] = [
 ];
 
 /// Paths that are read-only, even for root.
-pub const READONLY: [&str; 5] = [
+pub const READONLY_PATHS: [&str; 5] = [
     "/proc/bus",
     "/proc/fs",
     "/proc/irq",
@@ -55,7 +55,7 @@ const OPEN_FILES_MAX: u64 = 524_288;
 
 /// Returns RLIMIT_NOFILE as systemd sets it for services (systemd-system.conf(5), DefaultLimitNOFILE=) and as engines pass it to
 /// containers, instead of inheriting the caller's limit. Both values are capped at `most`.
-pub fn open_files(most: u64) -> PosixRlimit {
+pub fn open_files_rlimit(most: u64) -> PosixRlimit {
     let limit = PosixRlimitBuilder::default()
         .typ(PosixRlimitType::RlimitNofile)
         .soft(OPEN_FILES.min(most))
@@ -112,7 +112,7 @@ fn mount(destination: &str, kind: &str, options: &[&str]) -> Mount {
     mount
 }
 
-pub(crate) fn dev() -> Mount {
+pub(crate) fn dev_mount() -> Mount {
     mount(
         "/dev",
         "tmpfs",
@@ -124,7 +124,7 @@ pub(crate) fn dev() -> Mount {
 pub fn mounts() -> Vec<Mount> {
     vec![
         mount("/proc", "proc", &["nosuid", "noexec", "nodev"]),
-        dev(),
+        dev_mount(),
         mount(
             "/dev/pts",
             "devpts",
@@ -156,11 +156,11 @@ pub fn mounts() -> Vec<Mount> {
 /// namespaces. It has the default mounts, masked paths, capabilities and seccomp profile, and no_new_privs. The agent sets
 /// arguments, environment, user, resources and volumes, and removes `LinuxNamespaceType::Pid` if the pod shares a PID namespace.
 pub fn spec() -> Spec {
-    spec_with(Some(crate::seccomp::default_profile(&capability::DEFAULT)))
+    spec_with_seccomp(Some(crate::seccomp::default_profile(&capability::DEFAULT)))
 }
 
 /// Like `spec`, with a different seccomp profile or none.
-pub fn spec_with(seccomp: Option<LinuxSeccomp>) -> Spec {
+pub fn spec_with_seccomp(seccomp: Option<LinuxSeccomp>) -> Spec {
     let namespace = |kind| {
         let mut namespace = LinuxNamespace::default();
         namespace.set_typ(kind).set_path(None);
@@ -177,8 +177,8 @@ pub fn spec_with(seccomp: Option<LinuxSeccomp>) -> Spec {
             .map(namespace)
             .into(),
         ))
-        .set_masked_paths(Some(MASKED.map(str::to_owned).into()))
-        .set_readonly_paths(Some(READONLY.map(str::to_owned).into()))
+        .set_masked_paths(Some(MASKED_PATHS.map(str::to_owned).into()))
+        .set_readonly_paths(Some(READONLY_PATHS.map(str::to_owned).into()))
         .set_devices(None)
         .set_resources(None)
         .set_uid_mappings(None)

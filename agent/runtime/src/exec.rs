@@ -10,7 +10,7 @@ use oci_spec::runtime::{LinuxSeccomp, Process};
 use sys::schedule::Cpus;
 
 use crate::cgroup::Cgroup;
-use crate::container::{self, Names, Options, Running, StartError, Stdio, Within};
+use crate::container::{self, Options, ProcessNames, RunningProcess, StartError, Stdio, UserNamespaceKind};
 
 /// The container to enter.
 #[derive(Clone, Copy, Debug)]
@@ -31,20 +31,20 @@ pub fn exec(
     cgroup: &Cgroup,
     stdio: Stdio,
     options: &Options<'_>,
-) -> Result<Running, StartError> {
-    let cgroup = cgroup.place_beside(target.pid)?;
-    exec_within(target, process, seccomp, &cgroup, stdio, options)
+) -> Result<RunningProcess, StartError> {
+    let cgroup = cgroup.exec_cgroup(target.pid)?;
+    exec_in_cgroup(target, process, seccomp, &cgroup, stdio, options)
 }
 
 /// Like `exec`, but enters exactly this cgroup, without a fallback.
-pub fn exec_within(
+pub fn exec_in_cgroup(
     target: ExecTarget<'_>,
     process: &Process,
     seccomp: Option<&LinuxSeccomp>,
     cgroup: &Cgroup,
     stdio: Stdio,
     options: &Options<'_>,
-) -> Result<Running, StartError> {
+) -> Result<RunningProcess, StartError> {
     let host = |action| {
         move |source| StartError::Host {
             action,
@@ -52,7 +52,8 @@ pub fn exec_within(
             source,
         }
     };
-    let (kinds, user) = kinds(target.pid).map_err(host("inspect the container's namespaces"))?;
+    let (kinds, user) =
+        differing_namespaces(target.pid).map_err(host("inspect the container's namespaces"))?;
     if kinds & libc::CLONE_NEWNS == 0 && !options.shared_mounts {
         // Otherwise the process would get the caller's root.
         return Err(host("enter the container's mount namespace")(
@@ -64,10 +65,10 @@ pub fn exec_within(
     } else {
         let path = format!("/proc/{}/root", target.pid);
         let root = fs::File::open(path).map_err(host("open the container's root"))?;
-        Some(container::home(root.as_fd(), process.user().uid())?)
+        Some(container::home_directory(root.as_fd(), process.user().uid())?)
     };
-    let within =
-        Within::of(&target.pid.to_string(), user).map_err(host("inspect the container's user namespace"))?;
+    let within = UserNamespaceKind::detect(&target.pid.to_string(), user)
+        .map_err(host("inspect the container's user namespace"))?;
     let mut plan = container::plan_process(process, seccomp, cgroup, stdio, options, within, home)?;
     plan.joins_user = user;
     plan.process.personality = options.personality;
@@ -90,7 +91,7 @@ pub fn exec_within(
             .open(format!("/proc/{}/root", target.pid));
         plan.chroot = Some(root.map_err(host("open the container's root"))?.into());
     }
-    let names = Names {
+    let names = ProcessNames {
         program: options
             .program
             .or_else(|| Some(process.args().as_ref()?.first()?.as_str()))
@@ -105,7 +106,7 @@ const CLONE_NEWTIME: i32 = 0x80;
 
 /// Returns the `CLONE_NEW*` flags of the namespaces in which `pid` differs from the caller, and whether they include the user
 /// namespace. setns(2) rejects joining the caller's own user namespace.
-pub fn kinds(pid: i32) -> io::Result<(i32, bool)> {
+pub fn differing_namespaces(pid: i32) -> io::Result<(i32, bool)> {
     let mut kinds = 0;
     for (name, flag) in [
         ("user", libc::CLONE_NEWUSER),
@@ -132,7 +133,7 @@ pub fn kinds(pid: i32) -> io::Result<(i32, bool)> {
 
 impl<'a> ExecTarget<'a> {
     /// Returns the target for a running container.
-    pub fn of(running: &'a Running) -> ExecTarget<'a> {
+    pub fn new(running: &'a RunningProcess) -> ExecTarget<'a> {
         ExecTarget {
             pid: running.pid,
             pidfd: running.pidfd.as_fd(),

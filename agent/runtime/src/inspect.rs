@@ -15,9 +15,9 @@ use std::path::{Path, PathBuf};
 
 use sys::path::Resolve;
 
-pub use compare::{Row, compare};
+pub use compare::{LayerComparison, compare};
 
-use crate::cgroup::{Cgroup, CgroupError, Values};
+use crate::cgroup::{Cgroup, CgroupError, EffectiveLimits};
 use crate::spec::ContainerSpec;
 
 /// An error from inspecting a container.
@@ -26,7 +26,7 @@ use crate::spec::ContainerSpec;
 pub enum InspectError {
     /// The process has exited.
     #[error("process {pid} has exited")]
-    Gone {
+    Exited {
         /// The PID.
         pid: i32,
     },
@@ -70,7 +70,7 @@ pub struct MountLine {
 
 /// The kernel's state of a container's init process.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Observed {
+pub struct ObservedIsolation {
     /// The namespaces, by type.
     pub namespaces: BTreeMap<&'static str, Namespace>,
     /// Ranges of first container ID, first host ID and count.
@@ -92,7 +92,7 @@ pub struct Observed {
     /// The security module's label; none where there is no module.
     pub label: Option<String>,
     /// The specification's SELinux label in the kernel's canonical form; `None` if the kernel rejects it.
-    pub label_specified: Option<String>,
+    pub canonical_spec_label: Option<String>,
     /// The cgroup paths of the process in all hierarchies.
     pub cgroups: BTreeSet<String>,
     /// The expected cgroup path.
@@ -100,22 +100,23 @@ pub struct Observed {
     /// Whether limits use cgroup v2.
     pub cgroup_v2: bool,
     /// The effective limits.
-    pub limits: Values,
+    pub limits: EffectiveLimits,
     /// All mounts of the process.
     pub mounts: Vec<MountLine>,
     /// The specification's masked and read-only paths that do not exist in the container.
-    pub absent: BTreeSet<String>,
+    pub absent_paths: BTreeSet<String>,
 }
 
 /// Reads the state of a container's init process.
-pub fn observe(pid: i32, cgroup: &Cgroup, spec: &ContainerSpec) -> Result<Observed, InspectError> {
+pub fn observe(pid: i32, cgroup: &Cgroup, spec: &ContainerSpec) -> Result<ObservedIsolation, InspectError> {
     let file = |name: &str| PathBuf::from(format!("/proc/{pid}/{name}"));
-    let read = |name: &str| fs::read_to_string(file(name)).map_err(|source| gone_or(pid, file(name), source));
+    let read =
+        |name: &str| fs::read_to_string(file(name)).map_err(|source| read_error(pid, file(name), source));
     let mut namespaces = BTreeMap::new();
     for kind in NAMESPACES {
         let inode = |path: PathBuf| match fs::metadata(&path) {
             Ok(namespace) => Ok(namespace.ino()),
-            Err(source) => Err(gone_or(pid, path, source)),
+            Err(source) => Err(read_error(pid, path, source)),
         };
         let its = inode(file(&format!("ns/{kind}")))?;
         namespaces.insert(
@@ -143,10 +144,10 @@ pub fn observe(pid: i32, cgroup: &Cgroup, spec: &ContainerSpec) -> Result<Observ
         // EINVAL: no security module is active.
         Err(_) => None,
     };
-    Ok(Observed {
+    Ok(ObservedIsolation {
         namespaces,
-        uid_map: id_map(&read("uid_map")?),
-        gid_map: id_map(&read("gid_map")?),
+        uid_map: parse_id_map(&read("uid_map")?),
+        gid_map: parse_id_map(&read("gid_map")?),
         seccomp_mode: field("Seccomp").and_then(|text| text.parse().ok()).unwrap_or(0),
         seccomp_filters: field("Seccomp_filters").and_then(|text| text.parse().ok()),
         no_new_privs: field("NoNewPrivs") == Some("1"),
@@ -154,27 +155,27 @@ pub fn observe(pid: i32, cgroup: &Cgroup, spec: &ContainerSpec) -> Result<Observ
         permitted: mask("CapPrm"),
         bounding: mask("CapBnd"),
         label,
-        label_specified: spec
+        canonical_spec_label: spec
             .config
             .process()
             .as_ref()
             .and_then(|process| process.selinux_label().as_deref())
-            .and_then(spelled),
+            .and_then(canonical_label),
         cgroups: read("cgroup")?
             .lines()
             .filter_map(|line| line.splitn(3, ':').nth(2).map(str::to_owned))
             .collect(),
         cgroup_expected: cgroup.path(),
         cgroup_v2: cgroup.layout().is_v2(),
-        limits: cgroup.values()?,
-        mounts: mount_lines(&read("mountinfo")?),
-        absent: absent(pid, spec)?,
+        limits: cgroup.effective_limits()?,
+        mounts: parse_mountinfo(&read("mountinfo")?),
+        absent_paths: find_absent_paths(pid, spec)?,
     })
 }
 
 /// Returns the kernel's canonical form of a label, for example `s0:c1.c3` for `s0:c3,c2,c1`. Returns `None` if the label is
 /// invalid or SELinux is disabled.
-fn spelled(label: &str) -> Option<String> {
+fn canonical_label(label: &str) -> Option<String> {
     // The response is read from the same open file (Linux, security/selinux/selinuxfs.c, selinux_transaction_write).
     let mut file = fs::OpenOptions::new()
         .read(true)
@@ -190,16 +191,16 @@ fn spelled(label: &str) -> Option<String> {
 /// The kernel's response is at most one page.
 const LABEL_BYTES_MAX: u64 = 4096;
 
-fn gone_or(pid: i32, path: PathBuf, source: io::Error) -> InspectError {
+fn read_error(pid: i32, path: PathBuf, source: io::Error) -> InspectError {
     const ESRCH: i32 = nix::libc::ESRCH;
     if source.kind() == io::ErrorKind::NotFound || source.raw_os_error() == Some(ESRCH) {
-        InspectError::Gone { pid }
+        InspectError::Exited { pid }
     } else {
         InspectError::File { path, source }
     }
 }
 
-fn id_map(text: &str) -> Vec<(u32, u32, u32)> {
+fn parse_id_map(text: &str) -> Vec<(u32, u32, u32)> {
     text.lines()
         .filter_map(|line| {
             let mut numbers = line.split_whitespace().map(str::parse);
@@ -213,7 +214,7 @@ fn id_map(text: &str) -> Vec<(u32, u32, u32)> {
 }
 
 /// The lines of a mountinfo file.
-pub(crate) fn mount_lines(text: &str) -> Vec<MountLine> {
+pub(crate) fn parse_mountinfo(text: &str) -> Vec<MountLine> {
     text.lines()
         .filter_map(|line| {
             let (left, right) = line.split_once(" - ")?;
@@ -229,13 +230,13 @@ pub(crate) fn mount_lines(text: &str) -> Vec<MountLine> {
 }
 
 /// Returns the masked and read-only paths that do not exist in the container.
-fn absent(pid: i32, spec: &ContainerSpec) -> Result<BTreeSet<String>, InspectError> {
+fn find_absent_paths(pid: i32, spec: &ContainerSpec) -> Result<BTreeSet<String>, InspectError> {
     let mut absent = BTreeSet::new();
     let Some(linux) = spec.config.linux() else {
         return Ok(absent);
     };
     let path = PathBuf::from(format!("/proc/{pid}/root"));
-    let root = fs::File::open(&path).map_err(|source| gone_or(pid, path, source))?;
+    let root = fs::File::open(&path).map_err(|source| read_error(pid, path, source))?;
     for covered in linux
         .masked_paths()
         .iter()
@@ -287,10 +288,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mountinfo_is_read_with_its_escapes() {
+    fn mountinfo_escapes_are_decoded() {
         let text = "36 35 98:0 /a\\040b /mnt\\134x ro,nosuid master:1 - ext4 /dev/root rw,errors=continue\n\
                     37 35 0:5 / /dev rw - devtmpfs none rw\nnonsense\n";
-        let lines = mount_lines(text);
+        let lines = parse_mountinfo(text);
         assert_eq!(lines.len(), 2);
         assert_eq!(lines[0].root, "/a b");
         assert_eq!(lines[0].point, Path::new("/mnt\\x"));

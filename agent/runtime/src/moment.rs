@@ -7,11 +7,11 @@ use std::path::Path;
 use nix::libc;
 
 /// Whether the error is transient, so that a retry may succeed.
-pub fn passes(error: &io::Error) -> bool {
-    error.raw_os_error().is_some_and(passes_errno)
+pub fn is_transient(error: &io::Error) -> bool {
+    error.raw_os_error().is_some_and(is_transient_errno)
 }
 
-pub(crate) fn passes_errno(errno: i32) -> bool {
+pub(crate) fn is_transient_errno(errno: i32) -> bool {
     matches!(
         errno,
         libc::EMFILE
@@ -27,10 +27,10 @@ pub(crate) fn passes_errno(errno: i32) -> bool {
 }
 
 /// Reads a file. Returns `None` if it is missing or permanently unreadable; only transient errors are returned as errors.
-pub fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
+pub fn read_if_available(path: &Path) -> io::Result<Option<Vec<u8>>> {
     match std::fs::read(path) {
         Ok(bytes) => Ok(Some(bytes)),
-        Err(error) if passes(&error) => Err(error),
+        Err(error) if is_transient(&error) => Err(error),
         Err(_) => Ok(None),
     }
 }
@@ -40,10 +40,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lack_of_files_passes_and_a_missing_one_does_not() {
+    fn emfile_is_transient_and_enoent_is_not() {
         let error = io::Error::from_raw_os_error;
-        assert!(passes(&error(libc::EMFILE)) && !passes(&error(libc::ENOENT)));
-        assert!(!passes(&io::Error::other("words")));
-        assert_eq!(read("/no/such/file".as_ref()).unwrap(), None);
+        assert!(is_transient(&error(libc::EMFILE)) && !is_transient(&error(libc::ENOENT)));
+        assert!(!is_transient(&io::Error::other("words")));
+        assert_eq!(read_if_available("/no/such/file".as_ref()).unwrap(), None);
     }
 }

@@ -44,31 +44,31 @@ use nix::libc;
 use sys::fd::SignalFd;
 
 pub use cleanup::{CleanupError, cleanup};
-pub use container::{NEEDS_COPY, SECCOMP_CACHE};
+pub use container::{NEEDS_COPY, SECCOMP_CACHE_ENV};
 pub use fence::FENCED;
 pub use hold::NOT_RELEASED;
 pub use request::EXECS_AND_PROBES_MAX;
 pub use server::{CONTAINERS_MAX, MonitorError};
 
 use crate::cgroup::Layout;
-use crate::sandbox::{Sandbox, Warm};
+use crate::sandbox::{Sandbox, WarmNamespaces};
 use crate::spec::SandboxSpec;
 use fence::Fence;
 use server::{Server, step};
 
 /// An environment variable that reduces a monitor's memory use (mallopt(3) has no equivalent). It disables glibc's cache of freed
 /// chunks, each of which keeps its page resident.
-pub const ALLOCATOR: (&str, &str) = ("GLIBC_TUNABLES", "glibc.malloc.tcache_count=0");
+pub const ALLOCATOR_ENV: (&str, &str) = ("GLIBC_TUNABLES", "glibc.malloc.tcache_count=0");
 /// The pod's specification file, in the monitor's directory.
-pub const SPEC: &str = "sandbox.json";
+pub const SPEC_FILE: &str = "sandbox.json";
 /// The monitor's socket, in its directory.
 pub const SOCKET: &str = "monitor.sock";
 /// The socket's temporary name until it accepts connections.
-const SOCKET_NEW: &str = "monitor.sock.new";
+const SOCKET_TEMP: &str = "monitor.sock.new";
 /// Written once to standard output when the monitor is ready to serve requests.
 pub const READY: &[u8] = b"ready\n";
 /// The monitor's own log file.
-pub const LOG: &str = "monitor.log";
+pub const LOG_FILE: &str = "monitor.log";
 /// Maximum size of `sandbox.json`. A pod's names, limits and sysctls take a few hundred bytes.
 const SPEC_BYTES_MAX: u64 = 1 << 20;
 
@@ -79,17 +79,17 @@ pub fn run(directory: &Path) -> Result<(), MonitorError> {
     if spec.users.is_none() {
         crate::binary::protect().map_err(step("run from a read-only mount"))?;
     }
-    Process::new()?.serve(directory, spec, None)
+    MonitorProcess::new()?.serve(directory, spec, None)
 }
 
 /// The monitor's state before it has a pod.
-struct Process {
+struct MonitorProcess {
     /// The descriptor that receives `READY`.
-    told: OwnedFd,
+    ready_fd: OwnedFd,
     layout: Layout,
 }
 
-impl Process {
+impl MonitorProcess {
     fn new() -> Result<Self, MonitorError> {
         // Drop supplementary groups inherited from the agent. An exec process keeps the monitor's groups if the container's init
         // process has created a user namespace that denies setgroups.
@@ -105,11 +105,22 @@ impl Process {
         }
         let told = sys::fd::dup_above(io::stdout().as_fd(), 3).map_err(step("duplicate standard output"))?;
         let layout = Layout::detect()?;
-        Ok(Self { told, layout })
+        Ok(Self {
+            ready_fd: told,
+            layout,
+        })
     }
 
-    fn serve(self, directory: &Path, spec: SandboxSpec, warm: Option<Warm>) -> Result<(), MonitorError> {
-        let Self { told, layout } = self;
+    fn serve(
+        self,
+        directory: &Path,
+        spec: SandboxSpec,
+        warm: Option<WarmNamespaces>,
+    ) -> Result<(), MonitorError> {
+        let Self {
+            ready_fd: told,
+            layout,
+        } = self;
         become_daemon(directory)?;
         let signals = [libc::SIGCHLD, libc::SIGTERM, libc::SIGINT];
         sys::process::block_signals(&signals).map_err(step("block signals"))?;
@@ -118,7 +129,7 @@ impl Process {
         let fence = spec.fence.map(Fence::new).transpose();
         let fence = fence.map_err(step("create the fence timers"))?;
         let sandbox = match warm {
-            Some(warm) => Sandbox::of_warm(warm, &spec, &layout)?,
+            Some(warm) => Sandbox::from_warm(warm, &spec, &layout)?,
             None => Sandbox::create(&spec, &layout)?,
         };
         drop(spec);
@@ -131,7 +142,7 @@ impl Process {
 }
 
 fn read_spec(directory: &Path) -> Result<SandboxSpec, MonitorError> {
-    let path = directory.join(SPEC);
+    let path = directory.join(SPEC_FILE);
     let fail = |source| MonitorError::File {
         action: "read",
         path: path.clone(),
@@ -145,7 +156,7 @@ fn read_spec(directory: &Path) -> Result<SandboxSpec, MonitorError> {
 
 /// Detaches from the agent's standard streams and working directory.
 fn become_daemon(directory: &Path) -> Result<(), MonitorError> {
-    let path = directory.join(LOG);
+    let path = directory.join(LOG_FILE);
     let fail = |source| MonitorError::File {
         action: "open",
         path: path.clone(),
@@ -193,27 +204,27 @@ pub(crate) fn short_path(directory: &Path) -> io::Result<ShortPath> {
         });
     }
     let file = File::open(directory)?;
-    let path = PathBuf::from(format!("/proc/self/fd/{}", raw(file.as_fd())));
+    let path = PathBuf::from(format!("/proc/self/fd/{}", raw_fd(file.as_fd())));
     Ok(ShortPath {
         path,
         _directory: Some(file),
     })
 }
 
-fn raw(fd: BorrowedFd<'_>) -> i32 {
+fn raw_fd(fd: BorrowedFd<'_>) -> i32 {
     fd.as_raw_fd()
 }
 
 /// Formats an error and its causes on one line.
-pub fn chain<E: std::error::Error + ?Sized>(error: &E) -> String {
+pub fn error_chain<E: std::error::Error + ?Sized>(error: &E) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {
-        let said = error.to_string();
+        let message = error.to_string();
         // Some libraries already append the cause to their message.
-        if !text.ends_with(&said) {
+        if !text.ends_with(&message) {
             text.push_str(": ");
-            text.push_str(&said);
+            text.push_str(&message);
         }
         cause = error.source();
     }

@@ -4,7 +4,7 @@
 const BYTES_MAX: usize = 200;
 
 /// Accepts letters, digits and `_ + - .`, without a leading dot or dash. Otherwise returns the reason.
-pub fn check(id: &str) -> Result<(), &'static str> {
+pub fn validate(id: &str) -> Result<(), &'static str> {
     if id.is_empty() {
         return Err("is empty");
     }
@@ -25,15 +25,15 @@ pub fn check(id: &str) -> Result<(), &'static str> {
 
 #[cfg(test)]
 mod tests {
-    use super::check;
+    use super::validate;
 
     #[test]
-    fn ids_that_could_leave_their_directory_are_refused() {
+    fn ids_unsafe_as_file_names_are_rejected() {
         for id in ["", ".", "..", "a/b", "../x", "a\0", "-x", "a b", "\u{e4}"] {
-            assert!(check(id).is_err(), "{id:?}");
+            assert!(validate(id).is_err(), "{id:?}");
         }
         for id in ["a", "web-1.2_x+y", "0123456789ab"] {
-            assert!(check(id).is_ok(), "{id:?}");
+            assert!(validate(id).is_ok(), "{id:?}");
         }
     }
 }

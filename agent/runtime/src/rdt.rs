@@ -1,7 +1,7 @@
 //! Intel RDT: a container's class of service (CLOS), which is a directory in the resctrl file system. This module uses the files
 //! described in the kernel's Documentation/arch/x86/resctrl.rst.
 //!
-//! `Group::find` resolves the class, `make` creates missing directories, `enter` adds a process, and `remove` undoes `make`.
+//! `ServiceClass::find` resolves the class, `create` creates missing directories, `add_process` adds a process, and `remove` undoes `create`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use oci_spec::runtime::LinuxIntelRdt;
 use serde::{Deserialize, Serialize};
 
-use crate::inspect::mount_lines;
+use crate::inspect::parse_mountinfo;
 
 /// An error from setting up a class of service.
 #[derive(Debug, thiserror::Error)]
@@ -52,7 +52,7 @@ fn invalid(field: &'static str, reason: impl Into<String>) -> RdtError {
 /// A container's class of service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Group {
+pub struct ServiceClass {
     /// The directory of the class.
     directory: PathBuf,
     /// The class did not exist before, so the runtime must remove it.
@@ -62,11 +62,11 @@ pub struct Group {
 }
 
 /// Rejects a configuration that is invalid on any host.
-pub fn examine(rdt: &LinuxIntelRdt) -> Result<(), RdtError> {
+pub fn validate(rdt: &LinuxIntelRdt) -> Result<(), RdtError> {
     if let Some(name) = rdt.clos_id() {
         check_name("closID", name)?;
     }
-    lines(rdt).map(drop)
+    schemata_lines(rdt).map(drop)
 }
 
 /// Validates a resctrl directory name. `info`, `mon_data` and `mon_groups` are reserved.
@@ -82,7 +82,7 @@ fn check_name(field: &'static str, name: &str) -> Result<(), RdtError> {
 }
 
 /// Returns the lines for `schemata` in write order. An empty list leaves the file unchanged.
-fn lines(rdt: &LinuxIntelRdt) -> Result<Vec<String>, RdtError> {
+fn schemata_lines(rdt: &LinuxIntelRdt) -> Result<Vec<String>, RdtError> {
     let bandwidth = rdt.mem_bw_schema().as_deref();
     // runtime-spec 1.2, config-linux.md, IntelRdt: `memBwSchema` "MUST start with `MB:` and MUST NOT contain newlines".
     if bandwidth.is_some_and(|text| !text.starts_with("MB:") || text.contains('\n')) {
@@ -104,7 +104,7 @@ fn lines(rdt: &LinuxIntelRdt) -> Result<Vec<String>, RdtError> {
     // The `schemata` field (since 1.3) is written last, as specified. Of two values for one cache, the later one wins.
     lines.extend(rdt.schemata().iter().flatten().cloned());
     for line in &lines {
-        if line.contains('\n') || parse(line).is_none() {
+        if line.contains('\n') || parse_schemata_line(line).is_none() {
             return Err(invalid(
                 "schemata",
                 format!("{line:?} is not RESOURCE:ID=VALUE;..."),
@@ -116,7 +116,7 @@ fn lines(rdt: &LinuxIntelRdt) -> Result<Vec<String>, RdtError> {
 
 /// Parses a `schemata` line into the resource and the value per cache or domain. Masks are hexadecimal, and bandwidth percentages
 /// and rates are decimal. The kernel pads both.
-fn parse(line: &str) -> Option<(String, BTreeMap<u32, u64>)> {
+fn parse_schemata_line(line: &str) -> Option<(String, BTreeMap<u32, u64>)> {
     let (resource, list) = line.split_once(':')?;
     let radix = if resource.trim() == "MB" || resource.trim() == "SMBA" {
         10
@@ -135,9 +135,9 @@ fn parse(line: &str) -> Option<(String, BTreeMap<u32, u64>)> {
 }
 
 /// Returns the first wanted line that differs from the current schemata, if any.
-fn differs<'a>(wanted: &'a [String], holds: &str) -> Option<&'a String> {
+fn first_mismatch<'a>(wanted: &'a [String], holds: &str) -> Option<&'a String> {
     let mut now: BTreeMap<(String, u32), u64> = BTreeMap::new();
-    for (resource, values) in holds.lines().filter_map(parse) {
+    for (resource, values) in holds.lines().filter_map(parse_schemata_line) {
         now.extend(
             values
                 .into_iter()
@@ -145,7 +145,7 @@ fn differs<'a>(wanted: &'a [String], holds: &str) -> Option<&'a String> {
         );
     }
     wanted.iter().find(|line| {
-        let Some((resource, values)) = parse(line) else {
+        let Some((resource, values)) = parse_schemata_line(line) else {
             return true;
         };
         let same = |(id, value): (&u32, &u64)| now.get(&(resource.clone(), *id)) == Some(value);
@@ -154,25 +154,25 @@ fn differs<'a>(wanted: &'a [String], holds: &str) -> Option<&'a String> {
 }
 
 /// Finds the resctrl mount point in the content of a mountinfo file.
-fn mounted(mountinfo: &str) -> Option<PathBuf> {
-    let lines = mount_lines(mountinfo);
+fn find_resctrl_mount(mountinfo: &str) -> Option<PathBuf> {
+    let lines = parse_mountinfo(mountinfo);
     lines
         .into_iter()
         .find(|line| line.fstype == "resctrl")
         .map(|line| line.point)
 }
 
-impl Group {
+impl ServiceClass {
     /// Resolves the configured class for the container `id`. Creates nothing.
-    pub fn find(rdt: &LinuxIntelRdt, id: &str) -> Result<Group, RdtError> {
+    pub fn find(rdt: &LinuxIntelRdt, id: &str) -> Result<ServiceClass, RdtError> {
         let path = Path::new("/proc/self/mountinfo");
-        let text = fs::read_to_string(path).map_err(fail("read", path))?;
+        let text = fs::read_to_string(path).map_err(file_error("read", path))?;
         // "If no mounted `resctrl` pseudo-filesystem is available [...] the runtime MUST generate an error".
-        Self::below(&mounted(&text).ok_or(RdtError::NotMounted)?, rdt, id)
+        Self::resolve_in(&find_resctrl_mount(&text).ok_or(RdtError::NotMounted)?, rdt, id)
     }
 
-    fn below(root: &Path, rdt: &LinuxIntelRdt, id: &str) -> Result<Group, RdtError> {
-        examine(rdt)?;
+    fn resolve_in(root: &Path, rdt: &LinuxIntelRdt, id: &str) -> Result<ServiceClass, RdtError> {
+        validate(rdt)?;
         let name = match rdt.clos_id() {
             Some(name) => name,
             // "If `closID` is not set, runtimes MUST use the container ID".
@@ -184,11 +184,11 @@ impl Group {
         let directory = root.join(name);
         let there = match fs::metadata(&directory) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => false,
-            found => found.map_err(fail("stat", &directory))?.is_dir(),
+            found => found.map_err(file_error("stat", &directory))?.is_dir(),
         };
         match (rdt.clos_id(), there) {
             // "MUST assign container to this `closID` and generate an error if directory does not exist".
-            (Some(name), false) if lines(rdt)?.is_empty() => {
+            (Some(name), false) if schemata_lines(rdt)?.is_empty() => {
                 return Err(invalid(
                     "closID",
                     format!("class {name:?} does not exist, and no schema is given to create it"),
@@ -203,7 +203,7 @@ impl Group {
             _ => {}
         }
         let monitored = rdt.enable_monitoring() == &Some(true);
-        Ok(Group {
+        Ok(ServiceClass {
             monitoring: monitored.then(|| directory.join("mon_groups").join(id)),
             directory,
             made: !there,
@@ -211,24 +211,24 @@ impl Group {
     }
 
     /// Creates the directories that `find` found missing. On error, the caller must call `remove`.
-    pub fn make(&self, rdt: &LinuxIntelRdt) -> Result<(), RdtError> {
-        let lines = lines(rdt)?;
+    pub fn create(&self, rdt: &LinuxIntelRdt) -> Result<(), RdtError> {
+        let lines = schemata_lines(rdt)?;
         let schemata = self.directory.join("schemata");
         if self.made {
-            fs::create_dir(&self.directory).map_err(fail("create", &self.directory))?;
+            fs::create_dir(&self.directory).map_err(file_error("create", &self.directory))?;
             self.write_schemata(&lines)?;
         } else if !lines.is_empty() {
             // "MUST compare `l3CacheSchema` and/or `memBwSchema` value with `schemata` file, and generate an error if
             // doesn't match".
-            let holds = fs::read_to_string(&schemata).map_err(fail("read", &schemata))?;
-            if let Some(line) = differs(&lines, &holds) {
+            let holds = fs::read_to_string(&schemata).map_err(file_error("read", &schemata))?;
+            if let Some(line) = first_mismatch(&lines, &holds) {
                 let reason = format!("{} does not match {line:?}", schemata.display());
                 return Err(invalid("closID", reason));
             }
         }
         if let Some(path) = &self.monitoring {
             // This fails if the file system has no monitoring support, because the class then has no `mon_groups` directory.
-            fs::create_dir(path).map_err(fail("create", path))?;
+            fs::create_dir(path).map_err(file_error("create", path))?;
         }
         Ok(())
     }
@@ -243,7 +243,7 @@ impl Group {
         let text = format!("{}\n", lines.join("\n"));
         fs::write(&path, text).map_err(|source| RdtError::File {
             action: "write",
-            detail: self.told(),
+            detail: self.last_command_status(),
             path,
             source,
         })
@@ -251,11 +251,11 @@ impl Group {
 
     /// Changes a container's schemata.
     pub fn update(&self, rdt: &LinuxIntelRdt) -> Result<(), RdtError> {
-        self.write_schemata(&lines(rdt)?)
+        self.write_schemata(&schemata_lines(rdt)?)
     }
 
     /// Adds a process to the class. Its future children inherit the class.
-    pub fn enter(&self, pid: i32) -> Result<(), RdtError> {
+    pub fn add_process(&self, pid: i32) -> Result<(), RdtError> {
         for directory in [Some(&self.directory), self.monitoring.as_ref()]
             .into_iter()
             .flatten()
@@ -263,7 +263,7 @@ impl Group {
             let path = directory.join("tasks");
             fs::write(&path, pid.to_string()).map_err(|source| RdtError::File {
                 action: "write",
-                detail: self.told(),
+                detail: self.last_command_status(),
                 path,
                 source,
             })?;
@@ -271,7 +271,7 @@ impl Group {
         Ok(())
     }
 
-    /// Removes the directories that `make` created, if they exist. Keeps a named class that other processes have joined.
+    /// Removes the directories that `create` created, if they exist. Keeps a named class that other processes have joined.
     pub fn remove(&self) -> Result<(), RdtError> {
         if let Some(path) = &self.monitoring {
             remove_dir(path)?;
@@ -282,7 +282,7 @@ impl Group {
         let tasks = self.directory.join("tasks");
         let others = match fs::read_to_string(&tasks) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => false,
-            text => !text.map_err(fail("read", &tasks))?.trim().is_empty(),
+            text => !text.map_err(file_error("read", &tasks))?.trim().is_empty(),
         };
         if others {
             return Ok(());
@@ -291,7 +291,7 @@ impl Group {
     }
 
     /// Returns resctrl's description of the last error, from `info/last_cmd_status`.
-    fn told(&self) -> String {
+    fn last_command_status(&self) -> String {
         let root = self.directory.parent().unwrap_or(&self.directory);
         let text = fs::read_to_string(root.join("info/last_cmd_status"));
         match text.as_deref().map(str::trim) {
@@ -304,11 +304,11 @@ impl Group {
 fn remove_dir(path: &Path) -> Result<(), RdtError> {
     match fs::remove_dir(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed.map_err(fail("remove", path)),
+        removed => removed.map_err(file_error("remove", path)),
     }
 }
 
-fn fail<'a>(action: &'static str, path: &'a Path) -> impl FnOnce(io::Error) -> RdtError + use<'a> {
+fn file_error<'a>(action: &'static str, path: &'a Path) -> impl FnOnce(io::Error) -> RdtError + use<'a> {
     move |source| RdtError::File {
         action,
         path: path.to_owned(),

@@ -19,12 +19,12 @@ use sys::mount::FsContext;
 use sys::process::CloneArgs;
 use sys::{cred, fd, mount, path, process, socket};
 
-use crate::cgroup::{Cgroup, CgroupError, Layout, Next};
-use crate::spec::{IdRange, PidShare, SandboxSpec, Share};
-use namespaces::{Making, Namespaces};
+use crate::cgroup::{Cgroup, CgroupError, Layout, PrecreatedCgroup};
+use crate::spec::{IdRange, NamespaceMode, PidNamespaceMode, SandboxSpec};
+use namespaces::{Namespaces, PendingNamespaces};
 pub(crate) use sysctl::{sysctl_namespace, sysctl_path};
-pub(crate) use users::{IdMaps, make_user_namespace, root_of};
-pub(crate) use warm::Warm;
+pub(crate) use users::{IdMaps, create_user_namespace, root_host_ids};
+pub(crate) use warm::WarmNamespaces;
 
 /// An error from creating a sandbox. The failed creation leaves no resources behind.
 #[derive(Debug, thiserror::Error)]
@@ -70,7 +70,7 @@ fn step(action: &'static str) -> impl FnOnce(io::Error) -> SandboxError {
 }
 
 /// How long `destroy` waits for the last processes of a pod.
-pub const DESTROY_WAIT: Duration = Duration::from_secs(10);
+pub const DESTROY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A pod's shared namespaces and cgroup.
 #[derive(Debug)]
@@ -88,24 +88,24 @@ pub struct Sandbox {
 impl Sandbox {
     /// Creates the sandbox.
     pub fn create(spec: &SandboxSpec, layout: &Layout) -> Result<Sandbox, SandboxError> {
-        check(spec)?;
+        validate(spec)?;
         // Creating the namespaces and the cgroups takes about equally long, so they are created concurrently.
-        let making = Making::start(spec)?;
-        let cgroup = Cgroup::create_of(layout, &spec.cgroup, Some(Next::Pod));
-        let namespaces = making.map_or(Ok(Namespaces::default()), Making::finish);
+        let pending = PendingNamespaces::start(spec)?;
+        let cgroup = Cgroup::create_or_claim(layout, &spec.cgroup, Some(PrecreatedCgroup::Pod));
+        let namespaces = pending.map_or(Ok(Namespaces::default()), PendingNamespaces::finish);
         Self::finish(spec, namespaces, cgroup?)
     }
 
     /// Creates the sandbox from pre-created namespaces.
-    pub(crate) fn of_warm(
-        mut warm: Warm,
+    pub(crate) fn from_warm(
+        mut warm: WarmNamespaces,
         spec: &SandboxSpec,
         layout: &Layout,
     ) -> Result<Sandbox, SandboxError> {
-        check(spec)?;
+        validate(spec)?;
         let dev = RefCell::new(warm.dev.take());
-        let cgroup = Cgroup::create_of(layout, &spec.cgroup, Some(Next::Pod))?;
-        Self::finish(spec, warm.take(spec), cgroup).map(|sandbox| Sandbox { dev, ..sandbox })
+        let cgroup = Cgroup::create_or_claim(layout, &spec.cgroup, Some(PrecreatedCgroup::Pod))?;
+        Self::finish(spec, warm.assign_to(spec), cgroup).map(|sandbox| Sandbox { dev, ..sandbox })
     }
 
     /// Takes the pre-created /dev. The first container either uses or drops it.
@@ -121,7 +121,7 @@ impl Sandbox {
         match namespaces.and_then(|namespaces| Self::build(spec, namespaces, cgroup.clone())) {
             Ok(sandbox) => Ok(sandbox),
             Err(error) => {
-                cgroup.remove(DESTROY_WAIT)?;
+                cgroup.remove(DESTROY_TIMEOUT)?;
                 Err(error)
             }
         }
@@ -136,11 +136,11 @@ impl Sandbox {
             dev: RefCell::default(),
             cgroup,
         };
-        sysctl::set(&sandbox, spec)?;
-        if spec.pid == PidShare::Pod
+        sysctl::apply_remaining(&sandbox, spec)?;
+        if spec.pid == PidNamespaceMode::Pod
             && let Err(error) = sandbox.start_init()
         {
-            sandbox.end_init()?;
+            sandbox.kill_init()?;
             return Err(error);
         }
         Ok(sandbox)
@@ -157,7 +157,7 @@ impl Sandbox {
                 resources: Default::default(),
             },
         )?;
-        let entry = leaf.entry()?;
+        let entry = leaf.open_entry_fds()?;
         let (ours, theirs) = socket::seqpacket_pair().map_err(step("create a socket pair"))?;
         let user = self.user();
         let highest = (0..64)
@@ -165,13 +165,13 @@ impl Sandbox {
             .last()
             .unwrap_or(0);
         let init = || {
-            let ready = empty_root()
-                .and_then(|()| give_up_rights(highest))
+            let ready = pivot_to_empty_root()
+                .and_then(|()| drop_privileges(highest))
                 .and_then(|()| process::reset_signals());
             // wait(2): with SIGCHLD ignored, children leave no zombies. That includes the orphans that init adopts.
-            let ready = ready.and_then(|()| process::ignore_children());
+            let ready = ready.and_then(|()| process::ignore_sigchld());
             let failed = ready.is_err();
-            if tell(theirs.as_fd(), ready).is_err() || failed || fd::close_from(0).is_err() {
+            if send_status(theirs.as_fd(), ready).is_err() || failed || fd::close_from(0).is_err() {
                 return 127;
             }
             loop {
@@ -186,7 +186,7 @@ impl Sandbox {
                 .try_for_each(|tasks| fd::write(tasks.as_fd(), b"0").map(drop));
             let made = entered
                 .and_then(|()| process::set_dumpable(false))
-                .and_then(|()| join_user(user))
+                .and_then(|()| join_user_namespace(user))
                 .and_then(|()| {
                     let flags = (libc::CLONE_NEWPID | libc::CLONE_NEWNS | libc::CLONE_PARENT) as u64;
                     process::spawn(
@@ -200,7 +200,7 @@ impl Sandbox {
                 });
             match made {
                 Ok(pid) => i32::from(socket::send(theirs.as_fd(), &pid.to_le_bytes()).is_err()),
-                Err(error) => i32::from(tell(theirs.as_fd(), Err(error)).is_err()),
+                Err(error) => i32::from(send_status(theirs.as_fd(), Err(error)).is_err()),
             }
         };
         let args = CloneArgs {
@@ -222,7 +222,7 @@ impl Sandbox {
                         message[0], message[1], message[2], message[3],
                     ]))
                 }
-                8 => match errno_of(message) {
+                8 => match decode_errno(message) {
                     0 => ready = true,
                     errno => failure = Some(io::Error::from_raw_os_error(errno)),
                 },
@@ -251,7 +251,7 @@ impl Sandbox {
         }
     }
 
-    fn end_init(&mut self) -> Result<(), SandboxError> {
+    fn kill_init(&mut self) -> Result<(), SandboxError> {
         self.pid = None;
         let Some((_, pidfd)) = self.init.take() else {
             return Ok(());
@@ -312,8 +312,8 @@ impl Sandbox {
     /// the first error.
     pub fn destroy(mut self) -> Result<(), SandboxError> {
         let killed = self.cgroup.kill();
-        let ended = self.end_init();
-        let removed = self.cgroup.remove(DESTROY_WAIT);
+        let ended = self.kill_init();
+        let removed = self.cgroup.remove(DESTROY_TIMEOUT);
         killed?;
         ended?;
         Ok(removed?)
@@ -321,8 +321,10 @@ impl Sandbox {
 }
 
 /// Rejects settings that the kernel cannot provide.
-fn check(spec: &SandboxSpec) -> Result<(), SandboxError> {
-    let host = spec.network == Share::Host || spec.ipc == Share::Host || spec.pid == PidShare::Host;
+fn validate(spec: &SandboxSpec) -> Result<(), SandboxError> {
+    let host = spec.network == NamespaceMode::Host
+        || spec.ipc == NamespaceMode::Host
+        || spec.pid == PidNamespaceMode::Host;
     if spec.users.is_some() && host {
         return Err(SandboxError::Unsupported {
             reason: "a pod with a user namespace of its own cannot use the host's network, IPC or PID namespace",
@@ -338,8 +340,8 @@ fn check(spec: &SandboxSpec) -> Result<(), SandboxError> {
     for name in spec.sysctls.keys() {
         let namespaced = sysctl_namespace(name);
         let own = match namespaced {
-            Some(libc::CLONE_NEWNET) => spec.network == Share::Pod,
-            Some(libc::CLONE_NEWIPC) => spec.ipc == Share::Pod,
+            Some(libc::CLONE_NEWNET) => spec.network == NamespaceMode::Pod,
+            Some(libc::CLONE_NEWIPC) => spec.ipc == NamespaceMode::Pod,
             _ => false,
         };
         if !own {
@@ -360,25 +362,25 @@ fn c_string(what: &'static str, value: &str) -> Result<CString, SandboxError> {
 }
 
 /// Encodes a helper's message: an errno (0 for success) and an index.
-fn message(errno: i32, index: u32) -> [u8; 8] {
+fn encode_status(errno: i32, index: u32) -> [u8; 8] {
     let mut bytes = [0; 8];
     bytes[..4].copy_from_slice(&errno.to_le_bytes());
     bytes[4..].copy_from_slice(&index.to_le_bytes());
     bytes
 }
 
-fn errno_of(message: [u8; 8]) -> i32 {
+fn decode_errno(message: [u8; 8]) -> i32 {
     i32::from_le_bytes([message[0], message[1], message[2], message[3]])
 }
 
-fn tell(socket: BorrowedFd<'_>, result: io::Result<()>) -> io::Result<()> {
+fn send_status(socket: BorrowedFd<'_>, result: io::Result<()>) -> io::Result<()> {
     let errno = result
         .err()
         .map_or(0, |error| error.raw_os_error().unwrap_or(libc::EIO));
-    socket::send(socket, &message(errno, 0))
+    socket::send(socket, &encode_status(errno, 0))
 }
 
-fn join_user(user: Option<BorrowedFd<'_>>) -> io::Result<()> {
+fn join_user_namespace(user: Option<BorrowedFd<'_>>) -> io::Result<()> {
     let Some(user) = user else { return Ok(()) };
     process::setns(user, libc::CLONE_NEWUSER)?;
     become_root()
@@ -391,21 +393,21 @@ fn become_root() -> io::Result<()> {
 }
 
 /// Switches to an empty root, so that the pod's init cannot reach the host's file system.
-fn empty_root() -> io::Result<()> {
+fn pivot_to_empty_root() -> io::Result<()> {
     mount::mount(None, c"/", None, libc::MS_REC | libc::MS_PRIVATE, None)?;
     let attributes = mount::MOUNT_ATTR_RDONLY
         | mount::MOUNT_ATTR_NOSUID
         | mount::MOUNT_ATTR_NODEV
         | mount::MOUNT_ATTR_NOEXEC;
     let root = FsContext::open(c"tmpfs")?.mount(attributes)?;
-    mount::attach_at(root.as_fd(), crate::container::PLACE)?;
+    mount::attach_at(root.as_fd(), crate::container::STAGING_MOUNT_POINT)?;
     path::fchdir(root.as_fd())?;
-    mount::pivot_here()?;
+    mount::pivot_root_to_cwd()?;
     mount::detach(c".")?;
     path::chdir(c"/")
 }
 
-fn give_up_rights(highest: u32) -> io::Result<()> {
+fn drop_privileges(highest: u32) -> io::Result<()> {
     process::set_name(c"pod-init")?;
     process::setsid()?;
     for capability in 0..=highest {

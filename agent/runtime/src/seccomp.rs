@@ -18,7 +18,7 @@ use oci_spec::runtime::{Capability, LinuxSeccomp};
 use sys::seccomp::Instruction;
 
 pub use profile::{DEFAULT_EDITION, default_profile};
-pub use table::table;
+pub use table::render_docs;
 
 /// An error from validating or compiling a profile.
 #[derive(Debug, thiserror::Error)]
@@ -51,13 +51,13 @@ pub enum SeccompError {
 }
 
 /// Validates a profile without compiling it.
-pub fn examine(profile: &LinuxSeccomp) -> Result<(), SeccompError> {
-    compile::examine(profile)
+pub fn validate(profile: &LinuxSeccomp) -> Result<(), SeccompError> {
+    compile::validate(profile)
 }
 
 /// Returns the supervisor's socket path, or `None` if the profile does not use notifications.
-pub fn listener(profile: &LinuxSeccomp) -> Result<Option<&Path>, SeccompError> {
-    compile::listener(profile)
+pub fn listener_path(profile: &LinuxSeccomp) -> Result<Option<&Path>, SeccompError> {
+    compile::listener_path(profile)
 }
 
 /// Returns the compiled filter, from `cache` if possible, and the flags to load it with.
@@ -75,13 +75,13 @@ pub fn prepare(
 
 /// Like `prepare`, for the default profile, which has no flags. The profile is built only on a cache miss.
 pub(crate) fn prepare_default(
-    held: &[Capability],
+    capabilities: &[Capability],
     cache: Option<&Path>,
 ) -> Result<(Vec<Instruction>, u32), SeccompError> {
-    let compile = || compile::compile(&default_profile(held));
+    let compile = || compile::compile(&default_profile(capabilities));
     let program = match cache {
-        Some(directory) => cache::get_or(
-            format!("default {DEFAULT_EDITION} {held:?}").as_bytes(),
+        Some(directory) => cache::get_or_insert_with(
+            format!("default {DEFAULT_EDITION} {capabilities:?}").as_bytes(),
             directory,
             compile,
         )?,

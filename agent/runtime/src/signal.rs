@@ -31,7 +31,7 @@ mod tests {
     use super::parse;
 
     #[test]
-    fn signals_are_read_by_number_and_name() {
+    fn signals_parse_by_number_and_name() {
         for text in ["9", "KILL", "SIGKILL", "sigkill"] {
             assert_eq!(parse(text), Some(9));
         }

@@ -23,11 +23,11 @@ pub struct SandboxSpec {
     /// The ID range of the pod's user namespace; `None` if it uses the host's (`hostUsers: true`).
     pub users: Option<IdRange>,
     /// Whether the pod has its own network namespace.
-    pub network: Share,
+    pub network: NamespaceMode,
     /// Whether the pod has its own IPC namespace.
-    pub ipc: Share,
+    pub ipc: NamespaceMode,
     /// A PID namespace for each container, one for the pod, or the host's.
-    pub pid: PidShare,
+    pub pid: PidNamespaceMode,
     /// The pod's cgroup.
     pub cgroup: CgroupSpec,
     /// Sysctls of the pod's own network and IPC namespaces, by dotted name.
@@ -69,7 +69,7 @@ pub struct IdRange {
 /// Whether a namespace is the pod's own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub enum Share {
+pub enum NamespaceMode {
     /// A namespace of the pod's own.
     Pod,
     /// The host's namespace.
@@ -79,7 +79,7 @@ pub enum Share {
 /// The PID namespace that a container uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub enum PidShare {
+pub enum PidNamespaceMode {
     /// Each container has its own PID namespace and runs as its PID 1.
     Container,
     /// The pod shares one PID namespace (`shareProcessNamespace`). Its PID 1 is the runtime's minimal init.
@@ -128,7 +128,7 @@ pub struct ContainerSpec {
 impl ContainerSpec {
     /// Replaces `default_seccomp` with the explicit default profile, for a monitor whose built-in profile is different or
     /// missing.
-    pub fn spell_out_seccomp(&mut self) {
+    pub fn inline_default_seccomp(&mut self) {
         if std::mem::take(&mut self.default_seccomp) {
             let held = self.config.process().as_ref().map(capability::bounding);
             let linux = self.config.linux_mut().get_or_insert_default();
@@ -141,15 +141,15 @@ impl ContainerSpec {
 
 /// A container annotation that lists directories, one per line, that stay writable when the root is read-only. They remain part
 /// of the root file system, so writes go to its upper layer.
-pub const WRITABLE: &str = "io.bulkhead.writable";
+pub const WRITABLE_ANNOTATION: &str = "io.bulkhead.writable";
 
 /// A container annotation that lists read-only bind mounts by destination, one per line, in which missing mount points may be
 /// created. These mounts become read-only after all other mounts are attached.
-pub const NESTING: &str = "io.bulkhead.nesting";
+pub const NESTING_ANNOTATION: &str = "io.bulkhead.nesting";
 
 /// A container annotation with the value `true`: an OOM kill of one process terminates all processes of the container. A
 /// container that lost a worker could otherwise look healthy while doing nothing.
-pub const OOM_GROUP: &str = "io.bulkhead.oom-group";
+pub const OOM_GROUP_ANNOTATION: &str = "io.bulkhead.oom-group";
 
 /// A container's root file system.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,12 +5,12 @@ use std::pin::pin;
 use rpc::v1::exec_input::Input;
 use rpc::v1::exec_output::Output;
 use rpc::v1::{ExecEnd, ExecOutput, ExecStart, carry_down, carry_up};
-use runtime::monitor::frame::Stream;
-use runtime::monitor::protocol::{Ended, Request, TerminalSize};
+use runtime::monitor::frame::StreamFrame;
+use runtime::monitor::protocol::{ExecExit, Request, TerminalSize};
 use tonic::Status;
 
-use super::{Down, Stop, Up};
-use crate::pod::Handle;
+use super::{CallAbort, FromClient, ToClient};
+use crate::pod::PodHandle;
 use crate::pod::monitor::{Client, MonitorError, SessionReceiver, SessionSender};
 
 /// The exit code that shells use for a command that cannot be executed.
@@ -20,20 +20,25 @@ const INPUT_BYTES_MAX: usize = 64 << 10;
 
 /// What to do with the process's stdin when the client's input ends.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum AtEnd {
+enum StdinOnEof {
     Close,
     /// Keep it open for later clients.
     Keep,
 }
 
 /// Runs the call until the process exits. If it is cancelled, the monitor hangs up an exec process; an attached container keeps running.
-pub(super) async fn run(pod: &Handle, start: ExecStart, up: &Up, down: &mut Down) -> Result<(), Stop> {
+pub(super) async fn run(
+    pod: &PodHandle,
+    start: ExecStart,
+    up: &ToClient,
+    down: &mut FromClient,
+) -> Result<(), CallAbort> {
     if start.command.is_empty() != start.attach {
         return Err(Status::invalid_argument("exec requires a command, and attach must not have one").into());
     }
     let target = start.pod.unwrap_or_default();
     let container = pod.container(&target.container);
-    let container = container.ok_or_else(|| no_container(&target.container))?;
+    let container = container.ok_or_else(|| container_not_found(&target.container))?;
     let id = match (&container.id, container.running) {
         (Some(id), true) => id.clone(),
         _ => {
@@ -44,7 +49,7 @@ pub(super) async fn run(pod: &Handle, start: ExecStart, up: &Up, down: &mut Down
             return Err(Status::failed_precondition(message).into());
         }
     };
-    let size = start.size.and_then(size);
+    let size = start.size.and_then(terminal_size);
     let request = match start.attach {
         true => Request::Attach { id },
         false => Request::Exec {
@@ -57,8 +62,8 @@ pub(super) async fn run(pod: &Handle, start: ExecStart, up: &Up, down: &mut Down
         },
     };
     let at_end = match start.attach && !(start.stdin && container.stdin_once) {
-        true => AtEnd::Keep,
-        false => AtEnd::Close,
+        true => StdinOnEof::Keep,
+        false => StdinOnEof::Close,
     };
     let client = Client::connect(&container.monitor_dir)
         .await
@@ -68,20 +73,20 @@ pub(super) async fn run(pod: &Handle, start: ExecStart, up: &Up, down: &mut Down
         Ok(session) => session,
         // The process could not be started. That is reported as an exit code, not as a failed call.
         Err(MonitorError::Failed { message, .. }) => {
-            return end(up, CANNOT_RUN, message).await;
+            return send_exit(up, CANNOT_RUN, message).await;
         }
         Err(error) => return Err(unavailable(&error).into()),
     };
     let (mut input, mut output) = session.split();
     if let Some(TerminalSize { columns, rows }) = size.filter(|_| start.attach) {
-        pass(&mut input, &Stream::Resize { columns, rows }).await?;
+        send_to_monitor(&mut input, &StreamFrame::Resize { columns, rows }).await?;
     }
-    match talk(&mut input, &mut output, up, down, at_end).await {
-        Ok(ended) => end(up, ended.code, ended.error.unwrap_or_default()).await,
+    match relay(&mut input, &mut output, up, down, at_end).await {
+        Ok(ended) => send_exit(up, ended.code, ended.error.unwrap_or_default()).await,
         Err(stop) => {
             // The monitor hangs up an exec process, but not a container.
-            if start.attach && at_end == AtEnd::Close {
-                pass(&mut input, &Stream::Stdin(Vec::new())).await?;
+            if start.attach && at_end == StdinOnEof::Close {
+                send_to_monitor(&mut input, &StreamFrame::Stdin(Vec::new())).await?;
             }
             Err(stop)
         }
@@ -89,24 +94,24 @@ pub(super) async fn run(pod: &Handle, start: ExecStart, up: &Up, down: &mut Down
 }
 
 /// Forwards input and output until the process exits.
-async fn talk(
+async fn relay(
     input: &mut SessionSender,
     output: &mut SessionReceiver,
-    up: &Up,
-    down: &mut Down,
-    at_end: AtEnd,
-) -> Result<Ended, Stop> {
+    up: &ToClient,
+    down: &mut FromClient,
+    at_end: StdinOnEof,
+) -> Result<ExecExit, CallAbort> {
     // Input is sent concurrently, because a process that is blocked on writing output reads no more input.
-    let mut feeding = pin!(feed_all(input, down, at_end));
+    let mut feeding = pin!(forward_input(input, down, at_end));
     let mut open = true;
     loop {
         tokio::select! {
             frame = output.receive() => {
                 let bytes = match frame.map_err(|error| unavailable(&error))? {
-                    Stream::Stdout(bytes) => Output::Stdout(bytes),
-                    Stream::Stderr(bytes) => Output::Stderr(bytes),
-                    Stream::Exit(ended) => return Ok(ended),
-                    Stream::Stdin(_) | Stream::Resize { .. } => continue, // not in this direction
+                    StreamFrame::Stdout(bytes) => Output::Stdout(bytes),
+                    StreamFrame::Stderr(bytes) => Output::Stderr(bytes),
+                    StreamFrame::Exit(ended) => return Ok(ended),
+                    StreamFrame::Stdin(_) | StreamFrame::Resize { .. } => continue, // not in this direction
                 };
                 send(up, bytes).await?;
             }
@@ -114,13 +119,17 @@ async fn talk(
                 fed?;
                 open = false;
             }
-            () = up.closed() => return Err(Stop::Left),
+            () = up.closed() => return Err(CallAbort::Disconnected),
         }
     }
 }
 
 /// Forwards the client's input until it ends.
-async fn feed_all(input: &mut SessionSender, down: &mut Down, at_end: AtEnd) -> Result<(), Stop> {
+async fn forward_input(
+    input: &mut SessionSender,
+    down: &mut FromClient,
+    at_end: StdinOnEof,
+) -> Result<(), CallAbort> {
     loop {
         let frame = down.next().await?;
         let last = frame.is_none();
@@ -129,8 +138,8 @@ async fn feed_all(input: &mut SessionSender, down: &mut Down, at_end: AtEnd) -> 
             Some(carry_down::Frame::Exec(frame)) => matches!(frame.input, Some(Input::CloseStdin(true))),
             Some(carry_down::Frame::ImportImage(_) | carry_down::Frame::PortForward(_)) => false,
         };
-        if !closes || at_end == AtEnd::Close {
-            feed(input, frame).await?;
+        if !closes || at_end == StdinOnEof::Close {
+            forward_frame(input, frame).await?;
         }
         if last {
             return Ok(());
@@ -139,20 +148,20 @@ async fn feed_all(input: &mut SessionSender, down: &mut Down, at_end: AtEnd) -> 
 }
 
 /// Forwards one input frame. `None` closes stdin.
-async fn feed(input: &mut SessionSender, frame: Option<carry_down::Frame>) -> Result<(), Stop> {
+async fn forward_frame(input: &mut SessionSender, frame: Option<carry_down::Frame>) -> Result<(), CallAbort> {
     let frame = match frame {
-        None => Stream::Stdin(Vec::new()),
+        None => StreamFrame::Stdin(Vec::new()),
         Some(carry_down::Frame::Exec(frame)) => match frame.input {
             Some(Input::Stdin(bytes)) => {
                 // An empty frame would close stdin.
                 for piece in bytes.chunks(INPUT_BYTES_MAX) {
-                    pass(input, &Stream::Stdin(piece.to_vec())).await?;
+                    send_to_monitor(input, &StreamFrame::Stdin(piece.to_vec())).await?;
                 }
                 return Ok(());
             }
-            Some(Input::CloseStdin(true)) => Stream::Stdin(Vec::new()),
-            Some(Input::Resize(new)) => match size(new) {
-                Some(TerminalSize { columns, rows }) => Stream::Resize { columns, rows },
+            Some(Input::CloseStdin(true)) => StreamFrame::Stdin(Vec::new()),
+            Some(Input::Resize(new)) => match terminal_size(new) {
+                Some(TerminalSize { columns, rows }) => StreamFrame::Resize { columns, rows },
                 None => return Ok(()),
             },
             Some(Input::Start(_) | Input::CloseStdin(false)) | None => return Ok(()),
@@ -161,11 +170,11 @@ async fn feed(input: &mut SessionSender, frame: Option<carry_down::Frame>) -> Re
             return Err(Status::invalid_argument("unexpected frame type in an exec call").into());
         }
     };
-    pass(input, &frame).await
+    send_to_monitor(input, &frame).await
 }
 
 /// Returns `None` if the client does not know its terminal size, so that programs use their default instead of 0.
-fn size(size: rpc::v1::TerminalSize) -> Option<TerminalSize> {
+fn terminal_size(size: rpc::v1::TerminalSize) -> Option<TerminalSize> {
     let most = |count: u32| u16::try_from(count).unwrap_or(u16::MAX);
     (size.columns > 0 && size.rows > 0).then(|| TerminalSize {
         columns: most(size.columns),
@@ -174,24 +183,24 @@ fn size(size: rpc::v1::TerminalSize) -> Option<TerminalSize> {
 }
 
 /// Sends a frame to the monitor. An exited process refuses input; that is no failure, because its exit status follows.
-async fn pass(input: &mut SessionSender, frame: &Stream) -> Result<(), Stop> {
+async fn send_to_monitor(input: &mut SessionSender, frame: &StreamFrame) -> Result<(), CallAbort> {
     match input.send(frame).await {
-        Err(error) if !error.is_gone() => Err(unavailable(&error).into()),
+        Err(error) if !error.has_monitor_exited() => Err(unavailable(&error).into()),
         _ => Ok(()),
     }
 }
 
-async fn send(up: &Up, output: Output) -> Result<(), Stop> {
+async fn send(up: &ToClient, output: Output) -> Result<(), CallAbort> {
     let frame = ExecOutput { output: Some(output) };
     up.send(carry_up::Frame::Exec(frame)).await
 }
 
-async fn end(up: &Up, exit_code: i32, error: String) -> Result<(), Stop> {
+async fn send_exit(up: &ToClient, exit_code: i32, error: String) -> Result<(), CallAbort> {
     send(up, Output::End(ExecEnd { exit_code, error })).await
 }
 
 /// Returns the error for a container that the pod does not have.
-pub(super) fn no_container(name: &str) -> Status {
+pub(super) fn container_not_found(name: &str) -> Status {
     match name {
         "" => Status::failed_precondition("the pod has no container yet"),
         name => Status::not_found(format!("the pod has no container {name}")),
@@ -199,5 +208,5 @@ pub(super) fn no_container(name: &str) -> Status {
 }
 
 fn unavailable(error: &MonitorError) -> Status {
-    Status::unavailable(runtime::monitor::chain(error))
+    Status::unavailable(runtime::monitor::error_chain(error))
 }

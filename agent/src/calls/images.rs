@@ -8,8 +8,8 @@ use rpc::v1::import_input::Input;
 use rpc::v1::{ImageInfo, ImportProgress, ImportStart, NodeImages, carry_down, carry_up};
 use tonic::Status;
 
-use super::{Down, Stop, Up};
-use crate::image::{Image, ImportError, RootDefaults};
+use super::{CallAbort, FromClient, ToClient};
+use crate::image::{Image, ImportError, RootfsDefaults};
 use crate::pod::NodeContext;
 
 /// Largest archive. The client gets an error beyond it.
@@ -21,17 +21,17 @@ const WRITE_BYTES: usize = 1 << 20;
 pub(super) async fn import(
     node: &Arc<NodeContext>,
     start: ImportStart,
-    up: &Up,
-    down: &mut Down,
-) -> Result<(), Stop> {
-    let told = match receive(node, up, down).await {
+    up: &ToClient,
+    down: &mut FromClient,
+) -> Result<(), CallAbort> {
+    let result = match receive_archive(node, up, down).await {
         Ok(spool) => {
-            progress(node, up, "unpacking", String::new(), Vec::new()).await?;
+            send_progress(node, up, "unpacking", String::new(), Vec::new()).await?;
             let (store, reference) = (node.images.clone(), start.reference);
             let work = move || {
                 let name = Some(&*reference).filter(|name| !name.is_empty());
                 // As with `docker import`, the default command is an interactive shell.
-                let defaults = RootDefaults {
+                let defaults = RootfsDefaults {
                     cmd: vec!["/bin/sh".to_owned()],
                 };
                 store.import(&spool.file, name, &defaults)
@@ -40,43 +40,47 @@ pub(super) async fn import(
             done.map_err(|error| Status::internal(format!("a task of the agent failed: {error}")))?
                 .map_err(|error| import_failed(&error))
         }
-        Err(Stop::Failed(status)) => Err(status.message().to_owned()),
-        Err(Stop::Left) => return Err(Stop::Left),
+        Err(CallAbort::Failed(status)) => Err(status.message().to_owned()),
+        Err(CallAbort::Disconnected) => return Err(CallAbort::Disconnected),
     };
-    match told {
+    match result {
         Ok(images) => {
             let references: Vec<String> = images.into_iter().map(|image| image.reference).collect();
             tracing::info!(?references, "images were imported");
-            progress(node, up, "done", String::new(), references).await
+            send_progress(node, up, "done", String::new(), references).await
         }
         Err(message) => {
             tracing::info!(message, "an import failed");
-            progress(node, up, "failed", message, Vec::new()).await
+            send_progress(node, up, "failed", message, Vec::new()).await
         }
     }
 }
 
 fn import_failed(error: &ImportError) -> String {
-    runtime::monitor::chain(error)
+    runtime::monitor::error_chain(error)
 }
 
-async fn receive(node: &Arc<NodeContext>, up: &Up, down: &mut Down) -> Result<crate::image::Spool, Stop> {
+async fn receive_archive(
+    node: &Arc<NodeContext>,
+    up: &ToClient,
+    down: &mut FromClient,
+) -> Result<crate::image::Spool, CallAbort> {
     let failed = |error: String| {
-        Stop::Failed(Status::unavailable(format!(
+        CallAbort::Failed(Status::unavailable(format!(
             "failed to store the archive: {error}"
         )))
     };
     let mut spool = node
         .images
         .spool()
-        .map_err(|error| failed(runtime::monitor::chain(&error)))?;
-    progress(node, up, "receiving", String::new(), Vec::new()).await?;
+        .map_err(|error| failed(runtime::monitor::error_chain(&error)))?;
+    send_progress(node, up, "receiving", String::new(), Vec::new()).await?;
     let mut bytes: u64 = 0;
     let mut gathered = Vec::new();
     loop {
         let frame = tokio::select! {
             frame = down.next() => frame?,
-            () = up.closed() => return Err(Stop::Left),
+            () = up.closed() => return Err(CallAbort::Disconnected),
         };
         let last = frame.is_none();
         match frame {
@@ -111,13 +115,13 @@ async fn receive(node: &Arc<NodeContext>, up: &Up, down: &mut Down) -> Result<cr
     }
 }
 
-async fn progress(
+async fn send_progress(
     node: &NodeContext,
-    up: &Up,
+    up: &ToClient,
     state: &str,
     message: String,
     references: Vec<String>,
-) -> Result<(), Stop> {
+) -> Result<(), CallAbort> {
     let step = ImportProgress {
         node: node.name.clone(),
         state: state.to_owned(),
@@ -128,7 +132,7 @@ async fn progress(
 }
 
 /// Sends the list of the node's images.
-pub(super) async fn list(node: &Arc<NodeContext>, up: &Up) -> Result<(), Stop> {
+pub(super) async fn list(node: &Arc<NodeContext>, up: &ToClient) -> Result<(), CallAbort> {
     let store = node.images.clone();
     let listed = tokio::task::spawn_blocking(move || store.list()).await;
     let listed = listed.map_err(|error| Status::internal(format!("a task of the agent failed: {error}")))?;
@@ -136,18 +140,18 @@ pub(super) async fn list(node: &Arc<NodeContext>, up: &Up) -> Result<(), Stop> {
         Ok(images) => NodeImages {
             node: node.name.clone(),
             error: String::new(),
-            images: images.into_iter().map(info).collect(),
+            images: images.into_iter().map(image_info).collect(),
         },
         Err(error) => NodeImages {
             node: node.name.clone(),
-            error: runtime::monitor::chain(&error),
+            error: runtime::monitor::error_chain(&error),
             images: Vec::new(),
         },
     };
     up.send(carry_up::Frame::Images(answer)).await
 }
 
-fn info(image: Image) -> ImageInfo {
+fn image_info(image: Image) -> ImageInfo {
     ImageInfo {
         reference: image.reference,
         digest: image.digest,

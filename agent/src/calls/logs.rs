@@ -14,17 +14,17 @@ use serde::{Deserialize, Serialize};
 use tokio::net::unix::pipe;
 use tonic::Status;
 
-use self::files::Files;
-use super::exec::no_container;
-use super::{Stop, Up};
-use crate::cri::{Position, Selection};
-use crate::pod::Handle;
+use self::files::LogReader;
+use super::exec::container_not_found;
+use super::{CallAbort, ToClient};
+use crate::cri::{LineFilter, Position};
+use crate::pod::PodHandle;
 
 /// Bytes after which a frame is sent.
 const FRAME_BYTES: usize = 64 << 10;
 /// The polling interval for file systems that report no changes. A line that does not end within this time is sent
 /// incomplete.
-const LOOK_INTERVAL: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A position in the log of one container run.
 #[derive(Serialize, Deserialize)]
@@ -37,14 +37,14 @@ struct Cursor {
 
 /// Sends the requested log of a container of the pod with this uid.
 pub(super) async fn send(
-    pod: &Handle,
+    pod: &PodHandle,
     uid: &str,
     name: &str,
     request: &LogsRequest,
-    up: &Up,
-) -> Result<(), Stop> {
-    let container = pod.container(name).ok_or_else(|| no_container(name))?;
-    let cursor = cursor(request, uid)?;
+    up: &ToClient,
+) -> Result<(), CallAbort> {
+    let container = pod.container(name).ok_or_else(|| container_not_found(name))?;
+    let cursor = parse_cursor(request, uid)?;
     let run = match &cursor {
         Some(cursor) => cursor.run,
         None if request.previous => {
@@ -57,26 +57,26 @@ pub(super) async fn send(
             container.run.ok_or_else(none)?
         }
     };
-    let since = since(request)?;
+    let since = parse_since(request)?;
     let path = container.log(run);
     let mut watch = None;
     if request.follow && !request.previous {
         // The watch starts before the first read, so that no change is missed.
-        watch = Some(Watch::new(&container.log_dir).map_err(failed)?);
+        watch = Some(DirectoryWatcher::new(&container.log_dir).map_err(read_error)?);
     }
     let (tail, timestamps) = (u64::try_from(request.tail_lines).ok(), request.timestamps);
     let (files, selection) = blocking(move || match cursor {
         Some(cursor) => {
-            let (files, is_there) = Files::at(path, &cursor.at.place)?;
+            let (files, is_there) = LogReader::resume_at(path, &cursor.at.place)?;
             let at = is_there.then_some(&cursor.at);
-            Ok((files, Selection::resume(since, timestamps, at)))
+            Ok((files, LineFilter::resume(since, timestamps, at)))
         }
         None => {
             let skip = match tail {
-                Some(tail) => before(&path, since, tail)?,
+                Some(tail) => count_lines_before_tail(&path, since, tail)?,
                 None => 0,
             };
-            Ok((Files::new(path), Selection::new(since, skip, timestamps)))
+            Ok((LogReader::new(path), LineFilter::new(since, skip, timestamps)))
         }
     })
     .await?;
@@ -84,41 +84,41 @@ pub(super) async fn send(
         files,
         selection,
         frame: Vec::new(),
-        of: (uid.to_owned(), run),
+        pod_and_run: (uid.to_owned(), run),
     };
     let mut report = pod.report();
     // A following client gets a position even before there is new output.
-    let mut told = watch.is_none();
+    let mut position_sent = watch.is_none();
     loop {
         // Checked before the read, so that the read includes all output of an exited run.
-        let goes_on = |pod: &Handle| {
+        let is_running = |pod: &PodHandle| {
             let now = pod.container(&container.name);
             now.is_some_and(|now| now.run == Some(run) && now.running)
         };
-        let more = watch.is_some() && goes_on(pod);
+        let more = watch.is_some() && is_running(pod);
         follower = drain(follower, up).await?;
         let Some(watch) = watch.as_mut().filter(|_| more) else {
-            return follower.rest(up).await;
+            return follower.flush(up).await;
         };
-        if !std::mem::replace(&mut told, true) {
+        if !std::mem::replace(&mut position_sent, true) {
             follower.send(up).await?;
         }
         tokio::select! {
-            changed = watch.changed() => changed.map_err(failed)?,
+            changed = watch.changed() => changed.map_err(read_error)?,
             changed = report.changed() => if changed.is_err() {
                 // The pod's actor has exited, because the pod was deleted or will be adopted again. The remaining output is sent.
-                return drain(follower, up).await?.rest(up).await;
+                return drain(follower, up).await?.flush(up).await;
             },
-            () = tokio::time::sleep(LOOK_INTERVAL) => {
+            () = tokio::time::sleep(POLL_INTERVAL) => {
                 follower = drain(follower, up).await?;
-                follower.rest(up).await?;
+                follower.flush(up).await?;
             }
         }
     }
 }
 
 /// Returns the position at which the client resumes, if the request has one.
-fn cursor(request: &LogsRequest, uid: &str) -> Result<Option<Cursor>, Status> {
+fn parse_cursor(request: &LogsRequest, uid: &str) -> Result<Option<Cursor>, Status> {
     if request.position.is_empty() {
         return Ok(None);
     }
@@ -134,16 +134,16 @@ fn cursor(request: &LogsRequest, uid: &str) -> Result<Option<Cursor>, Status> {
 }
 
 /// Returns the number of lines before the last `tail` lines.
-fn before(path: &Path, since: Option<Timestamp>, tail: u64) -> io::Result<u64> {
-    let mut selection = Selection::new(since, u64::MAX, false);
-    let mut files = Files::new(path.to_owned());
-    while files.read(|line, place| selection.take(line, place, &mut Vec::new()))? {}
+fn count_lines_before_tail(path: &Path, since: Option<Timestamp>, tail: u64) -> io::Result<u64> {
+    let mut selection = LineFilter::new(since, u64::MAX, false);
+    let mut files = LogReader::new(path.to_owned());
+    while files.read(|line, place| selection.push_line(line, place, &mut Vec::new()))? {}
     // Unfinished lines come last whenever they end, so they are never skipped.
-    let all = selection.lines + selection.held();
+    let all = selection.lines + selection.buffered_lines();
     Ok(all.saturating_sub(tail).min(selection.lines))
 }
 
-fn since(request: &LogsRequest) -> Result<Option<Timestamp>, Status> {
+fn parse_since(request: &LogsRequest) -> Result<Option<Timestamp>, Status> {
     let since = request.since.as_ref();
     let time = since
         .map(|since| Timestamp::new(since.seconds, since.nanos))
@@ -151,7 +151,7 @@ fn since(request: &LogsRequest) -> Result<Option<Timestamp>, Status> {
     time.map_err(|error| Status::invalid_argument(format!("since: {error}")))
 }
 
-fn failed(error: io::Error) -> Status {
+fn read_error(error: io::Error) -> Status {
     match error.kind() {
         io::ErrorKind::NotFound => Status::not_found("the log does not exist or was removed"),
         _ => Status::internal(format!("failed to read the log: {error}")),
@@ -160,15 +160,15 @@ fn failed(error: io::Error) -> Status {
 
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> Result<T, Stop> {
+) -> Result<T, CallAbort> {
     match tokio::task::spawn_blocking(work).await {
-        Ok(done) => Ok(done.map_err(failed)?),
+        Ok(done) => Ok(done.map_err(read_error)?),
         Err(error) => Err(Status::internal(format!("a task of the agent failed: {error}")).into()),
     }
 }
 
 /// Sends everything that can be read now.
-async fn drain(follower: Follower, up: &Up) -> Result<Follower, Stop> {
+async fn drain(follower: Follower, up: &ToClient) -> Result<Follower, CallAbort> {
     let mut follower = follower;
     loop {
         let (next, done) = blocking(move || {
@@ -189,11 +189,11 @@ async fn drain(follower: Follower, up: &Up) -> Result<Follower, Stop> {
 
 /// Reads and filters a log, and tracks the position.
 struct Follower {
-    files: Files,
-    selection: Selection,
+    files: LogReader,
+    selection: LineFilter,
     frame: Vec<u8>,
     /// The pod's uid and the run.
-    of: (String, u32),
+    pod_and_run: (String, u32),
 }
 
 impl Follower {
@@ -203,7 +203,7 @@ impl Follower {
             let (selection, frame) = (&mut self.selection, &mut self.frame);
             if !self
                 .files
-                .read(|line, place| selection.take(line, place, frame))?
+                .read(|line, place| selection.push_line(line, place, frame))?
             {
                 return Ok(true);
             }
@@ -212,8 +212,8 @@ impl Follower {
     }
 
     /// Sends the buffered parts of unfinished lines.
-    async fn rest(&mut self, up: &Up) -> Result<(), Stop> {
-        self.selection.rest(&mut self.frame);
+    async fn flush(&mut self, up: &ToClient) -> Result<(), CallAbort> {
+        self.selection.flush(&mut self.frame);
         if self.frame.is_empty() {
             return Ok(());
         }
@@ -221,10 +221,10 @@ impl Follower {
     }
 
     /// Sends the frame with the position after it.
-    async fn send(&mut self, up: &Up) -> Result<(), Stop> {
+    async fn send(&mut self, up: &ToClient) -> Result<(), CallAbort> {
         let cursor = Cursor {
-            pod: self.of.0.clone(),
-            run: self.of.1,
+            pod: self.pod_and_run.0.clone(),
+            run: self.pod_and_run.1,
             at: self.selection.position(self.files.place()),
         };
         let position = serde_json::to_vec(&cursor)
@@ -235,9 +235,9 @@ impl Follower {
 }
 
 /// Watches a directory for changes (inotify(7)).
-struct Watch(pipe::Receiver);
+struct DirectoryWatcher(pipe::Receiver);
 
-impl Watch {
+impl DirectoryWatcher {
     fn new(directory: &Path) -> io::Result<Self> {
         let fd = inotify::init(inotify::CreateFlags::CLOEXEC | inotify::CreateFlags::NONBLOCK)?;
         let flags = inotify::WatchFlags::MODIFY | inotify::WatchFlags::CREATE | inotify::WatchFlags::MOVED_TO;

@@ -22,9 +22,9 @@ use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
 use crate::health::Health;
-use crate::link::Link;
-use crate::pod::{Handle, NodeContext};
-use crate::pods::Pods;
+use crate::link::ControllerLink;
+use crate::pod::{NodeContext, PodHandle};
+use crate::pods::PodManager;
 
 /// Concurrent calls; further calls are refused. Followed logs and interactive shells last long.
 const CALLS_MAX: usize = 128;
@@ -39,25 +39,25 @@ const END_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Executes calls. Clones share the limits.
 #[derive(Clone)]
-pub(crate) struct Calls {
+pub(crate) struct CallHandler {
     node: Arc<NodeContext>,
-    pods: Arc<Pods>,
+    pods: Arc<PodManager>,
     health: Arc<Health>,
-    places: Arc<Semaphore>,
-    connections: Arc<Semaphore>,
+    call_permits: Arc<Semaphore>,
+    connection_permits: Arc<Semaphore>,
     /// The runtime for calls. It is not the session's runtime, because calls must not delay heartbeats.
     runtime: Runtime,
 }
 
 /// Why a call stops.
-pub(crate) enum Stop {
+pub(crate) enum CallAbort {
     /// A failure to report to the client.
     Failed(Status),
     /// The client has disconnected, or the connection is closed.
-    Left,
+    Disconnected,
 }
 
-impl From<Status> for Stop {
+impl From<Status> for CallAbort {
     fn from(status: Status) -> Self {
         Self::Failed(status)
     }
@@ -65,13 +65,13 @@ impl From<Status> for Stop {
 
 /// Frames to the client.
 #[derive(Clone)]
-pub(crate) struct Up(mpsc::Sender<CarryUp>);
+pub(crate) struct ToClient(mpsc::Sender<CarryUp>);
 
-impl Up {
+impl ToClient {
     /// Sends a frame, and waits while the queue is full.
-    async fn send(&self, frame: carry_up::Frame) -> Result<(), Stop> {
+    async fn send(&self, frame: carry_up::Frame) -> Result<(), CallAbort> {
         let frame = CarryUp { frame: Some(frame) };
-        self.0.send(frame).await.map_err(|_| Stop::Left)
+        self.0.send(frame).await.map_err(|_| CallAbort::Disconnected)
     }
 
     /// Resolves when the connection is closed.
@@ -81,32 +81,32 @@ impl Up {
 }
 
 /// Frames from the client.
-pub(crate) struct Down {
+pub(crate) struct FromClient {
     frames: Streaming<CarryDown>,
     ended: bool,
 }
 
-impl Down {
+impl FromClient {
     /// Returns the next frame, or `None` at the end of the stream.
-    async fn next(&mut self) -> Result<Option<carry_down::Frame>, Stop> {
+    async fn next(&mut self) -> Result<Option<carry_down::Frame>, CallAbort> {
         while !self.ended {
             match self.frames.message().await {
                 Ok(Some(CarryDown { frame: Some(frame) })) => return Ok(Some(frame)),
                 Ok(Some(_)) => {}
                 Ok(None) => self.ended = true,
-                Err(_) => return Err(Stop::Left),
+                Err(_) => return Err(CallAbort::Disconnected),
             }
         }
         Ok(None)
     }
 
     /// Discards frames until the controller closes the call.
-    async fn rest(&mut self) {
+    async fn drain(&mut self) {
         while let Ok(Some(_)) = self.next().await {}
     }
 
     /// Resolves when the client disconnects. For calls that take no input.
-    async fn left(&mut self, up: &Up) {
+    async fn wait_for_disconnect(&mut self, up: &ToClient) {
         loop {
             tokio::select! {
                 () = up.closed() => return,
@@ -116,15 +116,15 @@ impl Down {
     }
 }
 
-impl Calls {
+impl CallHandler {
     /// Calls run on the current Tokio runtime.
-    pub(crate) fn new(node: Arc<NodeContext>, pods: Arc<Pods>, health: Arc<Health>) -> Self {
+    pub(crate) fn new(node: Arc<NodeContext>, pods: Arc<PodManager>, health: Arc<Health>) -> Self {
         Self {
             node,
             pods,
             health,
-            places: Arc::new(Semaphore::new(CALLS_MAX)),
-            connections: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
+            call_permits: Arc::new(Semaphore::new(CALLS_MAX)),
+            connection_permits: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
             runtime: Runtime::current(),
         }
     }
@@ -132,17 +132,17 @@ impl Calls {
     /// Starts a call that the controller at `address` requested, as a separate task. The call gets its own connection: unread data fills
     /// the flow-control window of all streams of a connection (RFC 9113, section 5.2.1), so a slow reader of a log would otherwise
     /// block the session's heartbeats.
-    pub(crate) fn open(&self, link: Arc<Link>, address: Option<String>, open: Open) {
+    pub(crate) fn open(&self, link: Arc<ControllerLink>, address: Option<String>, open: Open) {
         let calls = self.clone();
         self.runtime.spawn(async move {
             let call_id = open.call_id.clone();
             let channel = address.ok_or_else(|| Status::unavailable("the session has no connection"));
             let channel = channel.and_then(|address| {
                 let made = link.channel_to(address);
-                made.map_err(|error| Status::internal(runtime::monitor::chain(&error)))
+                made.map_err(|error| Status::internal(runtime::monitor::error_chain(&error)))
             });
             let carried = match channel {
-                Ok(channel) => calls.carry(channel, open).await,
+                Ok(channel) => calls.serve_stream(channel, open).await,
                 Err(status) => Err(status),
             };
             if let Err(error) = carried {
@@ -151,10 +151,10 @@ impl Calls {
         });
     }
 
-    async fn carry(&self, channel: Channel, open: Open) -> Result<(), Status> {
-        self.health.called();
+    async fn serve_stream(&self, channel: Channel, open: Open) -> Result<(), Status> {
+        self.health.record_call();
         let (sender, frames) = mpsc::channel(FRAMES_MAX);
-        let up = Up(sender);
+        let up = ToClient(sender);
         let first = carry_up::Frame::CallId(open.call_id);
         if up.send(first).await.is_err() {
             return Err(Status::cancelled("the connection is gone"));
@@ -164,15 +164,15 @@ impl Calls {
         let opened = tokio::time::timeout(OPEN_TIMEOUT, opening).await;
         let frames =
             opened.map_err(|_| Status::deadline_exceeded("the controller did not respond to Carry"))??;
-        let mut down = Down {
+        let mut down = FromClient {
             frames: frames.into_inner(),
             ended: false,
         };
-        let (places, most) = match &open.call {
-            Some(open::Call::PortForward(_)) => (&self.connections, CONNECTIONS_MAX),
-            _ => (&self.places, CALLS_MAX),
+        let (permits, most) = match &open.call {
+            Some(open::Call::PortForward(_)) => (&self.connection_permits, CONNECTIONS_MAX),
+            _ => (&self.call_permits, CALLS_MAX),
         };
-        let done = match (open.call, places.try_acquire()) {
+        let done = match (open.call, permits.try_acquire()) {
             (None, _) => {
                 Err(Status::unimplemented("this agent does not support the call; upgrade the node").into())
             }
@@ -181,9 +181,9 @@ impl Calls {
                 self.node.name
             ))
             .into()),
-            (Some(call), Ok(_place)) => self.carry_out(call, &open.pod_uid, &up, &mut down).await,
+            (Some(call), Ok(_place)) => self.dispatch(call, &open.pod_uid, &up, &mut down).await,
         };
-        if let Err(Stop::Failed(status)) = done {
+        if let Err(CallAbort::Failed(status)) = done {
             let error = CallError {
                 code: status.code().into(),
                 message: status.message().to_owned(),
@@ -194,13 +194,19 @@ impl Calls {
         }
         // Dropping one half of a stream early resets the stream and loses the frames in flight.
         drop(up);
-        if tokio::time::timeout(END_TIMEOUT, down.rest()).await.is_err() {
+        if tokio::time::timeout(END_TIMEOUT, down.drain()).await.is_err() {
             tracing::debug!("the controller did not close a finished call");
         }
         Ok(())
     }
 
-    async fn carry_out(&self, call: open::Call, uid: &str, up: &Up, down: &mut Down) -> Result<(), Stop> {
+    async fn dispatch(
+        &self,
+        call: open::Call,
+        uid: &str,
+        up: &ToClient,
+        down: &mut FromClient,
+    ) -> Result<(), CallAbort> {
         match call {
             open::Call::Logs(request) => {
                 let name = request
@@ -210,28 +216,33 @@ impl Calls {
                     .unwrap_or_default();
                 let pod = self.pod(uid)?;
                 let sending = logs::send(&pod, uid, name, &request, up);
-                unless_left(sending, up, down).await
+                cancel_on_disconnect(sending, up, down).await
             }
             open::Call::Exec(start) => exec::run(&self.pod(uid)?, start, up, down).await,
             open::Call::PortForward(start) => {
-                let pod = self.pods.pod(uid).ok_or_else(|| self.no_pod())?;
+                let pod = self.pods.pod(uid).ok_or_else(|| self.pod_not_found())?;
                 port_forward::run(&self.node, &pod, start.port, up, down).await
             }
             open::Call::Inspect(target) => {
                 let pod = self.pod(uid)?;
                 let reading = async {
                     let read = pod.inspect().await;
-                    let read = read.map_err(|error| Status::unavailable(runtime::monitor::chain(&error)))?;
+                    let read =
+                        read.map_err(|error| Status::unavailable(runtime::monitor::error_chain(&error)))?;
                     let answer = InspectResponse {
-                        containers: only(read.containers, &target.container, |one| &one.container),
+                        containers: filter_by_container(read.containers, &target.container, |one| {
+                            &one.container
+                        }),
                     };
                     up.send(carry_up::Frame::Inspect(answer)).await
                 };
-                unless_left(reading, up, down).await
+                cancel_on_disconnect(reading, up, down).await
             }
             open::Call::Describe(target) => {
                 let answer = DescribeResponse {
-                    ends: only(self.pod(uid)?.ends(), &target.container, |end| &end.container),
+                    ends: filter_by_container(self.pod(uid)?.terminations(), &target.container, |end| {
+                        &end.container
+                    }),
                 };
                 up.send(carry_up::Frame::Describe(answer)).await
             }
@@ -240,11 +251,11 @@ impl Calls {
         }
     }
 
-    fn pod(&self, uid: &str) -> Result<Handle, Status> {
-        self.pods.handle(uid).ok_or_else(|| self.no_pod())
+    fn pod(&self, uid: &str) -> Result<PodHandle, Status> {
+        self.pods.handle(uid).ok_or_else(|| self.pod_not_found())
     }
 
-    fn no_pod(&self) -> Status {
+    fn pod_not_found(&self) -> Status {
         Status::not_found(format!(
             "the pod is not on node {}, or was removed from it",
             self.node.name
@@ -253,19 +264,19 @@ impl Calls {
 }
 
 /// Runs `work`, and cancels it if the client disconnects.
-async fn unless_left(
-    work: impl Future<Output = Result<(), Stop>>,
-    up: &Up,
-    down: &mut Down,
-) -> Result<(), Stop> {
+async fn cancel_on_disconnect(
+    work: impl Future<Output = Result<(), CallAbort>>,
+    up: &ToClient,
+    down: &mut FromClient,
+) -> Result<(), CallAbort> {
     tokio::select! {
         done = work => done,
-        () = down.left(up) => Err(Stop::Left),
+        () = down.wait_for_disconnect(up) => Err(CallAbort::Disconnected),
     }
 }
 
 /// Keeps the entries of one container, or all entries if `container` is empty.
-fn only<T>(all: Vec<T>, container: &str, name: impl Fn(&T) -> &String) -> Vec<T> {
+fn filter_by_container<T>(all: Vec<T>, container: &str, name: impl Fn(&T) -> &String) -> Vec<T> {
     let wanted = |one: &T| container.is_empty() || name(one) == container;
     all.into_iter().filter(wanted).collect()
 }

@@ -8,8 +8,8 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tonic::Status;
 
-use super::{Down, Stop, Up};
-use crate::network::{NetworkError, connect_here};
+use super::{CallAbort, FromClient, ToClient};
+use crate::network::{NetworkError, connect_on_host};
 use crate::pod::NodeContext;
 
 /// Most bytes from the pod per frame.
@@ -20,9 +20,9 @@ pub(super) async fn run(
     node: &NodeContext,
     pod: &Pod,
     port: u32,
-    up: &Up,
-    down: &mut Down,
-) -> Result<(), Stop> {
+    up: &ToClient,
+    down: &mut FromClient,
+) -> Result<(), CallAbort> {
     let port = u16::try_from(port).ok().filter(|port| *port > 0);
     let port = port.ok_or_else(|| Status::invalid_argument("a port is a number from 1 to 65535"))?;
     let mut stream = connect(node, pod, port).await?;
@@ -31,15 +31,15 @@ pub(super) async fn run(
     }
     let (from, to) = stream.split();
     tokio::select! {
-        done = pass(from, to, up, down) => done,
-        () = up.closed() => Err(Stop::Left),
+        done = copy_bidirectional(from, to, up, down) => done,
+        () = up.closed() => Err(CallAbort::Disconnected),
     }
 }
 
 async fn connect(node: &NodeContext, pod: &Pod, port: u16) -> Result<TcpStream, Status> {
-    let refused = |error: NetworkError| Status::unavailable(runtime::monitor::chain(&error));
+    let refused = |error: NetworkError| Status::unavailable(runtime::monitor::error_chain(&error));
     if pod.spec.as_ref().is_some_and(|spec| spec.host_network) {
-        return connect_here(node.address(), port).await.map_err(refused);
+        return connect_on_host(node.address(), port).await.map_err(refused);
     }
     let uid = pod.metadata.as_ref().map_or("", |meta| &meta.uid);
     let connected = match node.network().await {
@@ -49,20 +49,20 @@ async fn connect(node: &NodeContext, pod: &Pod, port: u16) -> Result<TcpStream, 
     connected.ok_or_else(|| Status::unavailable("the pod has no network: it is not running"))
 }
 
-async fn pass(
+async fn copy_bidirectional(
     from: impl AsyncRead + Unpin,
     to: impl AsyncWrite + Unpin,
-    up: &Up,
-    down: &mut Down,
-) -> Result<(), Stop> {
-    let mut receiving = std::pin::pin!(receive(from, up));
-    let mut sending = std::pin::pin!(send(to, down));
+    up: &ToClient,
+    down: &mut FromClient,
+) -> Result<(), CallAbort> {
+    let mut receiving = std::pin::pin!(copy_to_client(from, up));
+    let mut sending = std::pin::pin!(copy_to_pod(to, down));
     tokio::select! {
         received = &mut receiving => {
             received?;
             match sending.await {
                 // The pod has finished sending, so its refusal of further input is no failure.
-                Err(Stop::Failed(_)) => Ok(()),
+                Err(CallAbort::Failed(_)) => Ok(()),
                 sent => sent,
             }
         }
@@ -74,10 +74,13 @@ async fn pass(
 }
 
 /// Copies from the pod to the client.
-async fn receive(mut from: impl AsyncRead + Unpin, up: &Up) -> Result<(), Stop> {
+async fn copy_to_client(mut from: impl AsyncRead + Unpin, up: &ToClient) -> Result<(), CallAbort> {
     let mut buffer = vec![0; OUTPUT_BYTES];
     loop {
-        let length = from.read(&mut buffer).await.map_err(|error| broken(&error))?;
+        let length = from
+            .read(&mut buffer)
+            .await
+            .map_err(|error| connection_error(&error))?;
         let output = match buffer.get(..length) {
             Some([]) | None => Output::Closed(PortForwardClosed {}),
             Some(bytes) => Output::Data(bytes.to_vec()),
@@ -92,18 +95,22 @@ async fn receive(mut from: impl AsyncRead + Unpin, up: &Up) -> Result<(), Stop> 
 }
 
 /// Copies from the client to the pod, and then shuts down the write half.
-async fn send(mut to: impl AsyncWrite + Unpin, down: &mut Down) -> Result<(), Stop> {
+async fn copy_to_pod(mut to: impl AsyncWrite + Unpin, down: &mut FromClient) -> Result<(), CallAbort> {
     while let Some(frame) = down.next().await? {
         let carry_down::Frame::PortForward(PortForwardInput { input }) = frame else {
             return Err(Status::invalid_argument("unexpected frame type in a port-forward call").into());
         };
         if let Some(Input::Data(bytes)) = input {
-            to.write_all(&bytes).await.map_err(|error| broken(&error))?;
+            to.write_all(&bytes)
+                .await
+                .map_err(|error| connection_error(&error))?;
         }
     }
-    to.shutdown().await.map_err(|error| broken(&error).into())
+    to.shutdown()
+        .await
+        .map_err(|error| connection_error(&error).into())
 }
 
-fn broken(error: &std::io::Error) -> Status {
+fn connection_error(error: &std::io::Error) -> Status {
     Status::aborted(format!("the process in the pod closed the connection: {error}"))
 }

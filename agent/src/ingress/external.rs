@@ -11,7 +11,7 @@ use imbl::OrdMap;
 use rpc::external_name::{cluster_service, is_allowed};
 use rpc::v1::{Endpoint, ServiceView};
 
-use crate::objects::{Policies, Services};
+use crate::objects::{ClusterItems, Policies};
 
 /// ExternalName Services in one chain. The limit ends a cycle.
 const ALIASES_MAX: usize = 8;
@@ -33,7 +33,7 @@ pub(super) enum Dependency {
 /// Returns `service` as the proxy needs it, and the inputs of that result. A Service of another type is returned unchanged.
 pub(super) fn resolve(
     service: &Arc<ServiceView>,
-    cluster: &Services,
+    cluster: &ClusterItems,
     addresses: &Addresses,
     domain: &str,
 ) -> (Arc<ServiceView>, Vec<Dependency>) {
@@ -47,7 +47,7 @@ pub(super) fn resolve(
         let Some(found) = cluster_service(name, domain) else {
             dependencies.push(Dependency::Name(name.to_owned()));
             return (
-                Arc::new(outside(service, name, addresses.get(name))),
+                Arc::new(external_view(service, name, addresses.get(name))),
                 dependencies,
             );
         };
@@ -59,11 +59,14 @@ pub(super) fn resolve(
             }
         }
         let key = service_key(found.namespace, found.name);
-        let target = cluster.by_key.get(&key);
+        let target = cluster.services.get(&key);
         dependencies.push(Dependency::Service(key));
         match target {
             Some(target) if target.external_name.is_empty() => {
-                return (Arc::new(inside(service, target, found.hostname)), dependencies);
+                return (
+                    Arc::new(in_cluster_view(service, target, found.hostname)),
+                    dependencies,
+                );
             }
             Some(target) => alias = target,
             None => break,
@@ -80,7 +83,7 @@ pub(super) fn has_policy(policies: &Policies, namespace: &str) -> bool {
 }
 
 /// Returns the endpoints of a cluster Service under the port names of `alias`.
-fn inside(alias: &ServiceView, target: &ServiceView, hostname: Option<&str>) -> ServiceView {
+fn in_cluster_view(alias: &ServiceView, target: &ServiceView, hostname: Option<&str>) -> ServiceView {
     let mut view = target.clone();
     view.endpoints
         .retain(|endpoint| hostname.is_none_or(|hostname| endpoint.hostname == hostname));
@@ -95,7 +98,7 @@ fn inside(alias: &ServiceView, target: &ServiceView, hostname: Option<&str>) -> 
 }
 
 /// Returns `alias` with one endpoint for each allowed address. `addresses` is `None` until the first lookup has finished.
-fn outside(alias: &ServiceView, name: &str, addresses: Option<&Vec<IpAddr>>) -> ServiceView {
+fn external_view(alias: &ServiceView, name: &str, addresses: Option<&Vec<IpAddr>>) -> ServiceView {
     let allowed = addresses
         .into_iter()
         .flatten()

@@ -23,7 +23,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use model::kinds::ingress::NODE_TROUBLE;
+use model::kinds::ingress::NODE_UNAVAILABLE_CONDITION;
 use proto::v1::Condition;
 use rpc::v1::{Desired, item};
 use tokio::sync::watch;
@@ -31,44 +31,44 @@ use tokio::time::{sleep, timeout};
 
 use crate::events::now;
 use crate::node::Node;
-use crate::objects::Services;
-use process::Process;
+use crate::objects::ClusterItems;
+use process::ProxyProcess;
 use resolver::Resolver;
-use updates::Updates;
+use updates::UpdateTracker;
 
 /// The delay between two attempts to open the ports or to start the proxy.
-const PAUSE: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// The delay before a proxy that has exited is replaced. It prevents a tight crash loop.
-const RESTART: Duration = Duration::from_millis(100);
+const RESTART_DELAY: Duration = Duration::from_millis(100);
 /// The time limit for the proxy to apply a message. Terminating pods wait for the proxy, so the limit is short.
-const ANSWER_MAX: Duration = Duration::from_secs(2);
+const ACK_TIMEOUT: Duration = Duration::from_secs(2);
 /// The additional time for each object of a message: the first message contains all of them.
-const ANSWER_EACH_MAX: Duration = Duration::from_millis(1);
+const ACK_TIMEOUT_PER_OBJECT: Duration = Duration::from_millis(1);
 
-/// Keeps the node's proxy up to date, and reports in `reached` the revision that the proxy has applied.
+/// Keeps the node's proxy up to date, and reports in `applied` the revision that the proxy has applied.
 pub(crate) async fn run(
     node: Arc<Node>,
-    mut services: watch::Receiver<Arc<Services>>,
-    reached: watch::Sender<u64>,
+    mut services: watch::Receiver<Arc<ClusterItems>>,
+    applied: watch::Sender<u64>,
 ) {
     let directory = node.context.settings.run_dir.join("ingress");
     loop {
-        let cause = match follow(&node, &directory, &mut services, &reached).await {
+        let cause = match sync_proxy(&node, &directory, &mut services, &applied).await {
             Ok(()) => return, // the agent exits, and the proxy keeps running
             Err(cause) => cause.to_string(),
         };
-        if trouble(&node, Some(&cause)) {
+        if set_unavailable_condition(&node, Some(&cause)) {
             tracing::error!(cause, "the ingress proxy is unavailable on this node; retrying");
-            node.context.events.warn_of_node(
-                NODE_TROUBLE,
+            node.context.events.record_node_warning(
+                NODE_UNAVAILABLE_CONDITION,
                 format!("the ingress proxy is unavailable on this node: {cause}"),
             );
         }
         // No requests are routed, so terminating pods need not wait for the proxy.
         let begun = tokio::time::Instant::now();
-        while let Some(left) = PAUSE.checked_sub(begun.elapsed()) {
+        while let Some(left) = RETRY_DELAY.checked_sub(begun.elapsed()) {
             let revision = services.borrow_and_update().revision;
-            reached.send_replace(revision);
+            applied.send_replace(revision);
             match timeout(left, services.changed()).await {
                 Ok(Ok(())) => {}
                 Ok(Err(_)) => return,
@@ -79,32 +79,37 @@ pub(crate) async fn run(
 }
 
 /// Sends changes to the proxy until the agent exits or an operation fails.
-async fn follow(
+async fn sync_proxy(
     node: &Node,
     directory: &Path,
-    services: &mut watch::Receiver<Arc<Services>>,
-    reached: &watch::Sender<u64>,
+    services: &mut watch::Receiver<Arc<ClusterItems>>,
+    applied: &watch::Sender<u64>,
 ) -> io::Result<()> {
-    let mut proxy: Option<(Process, Updates)> = None;
+    let mut proxy: Option<(ProxyProcess, UpdateTracker)> = None;
     let mut resolver = Resolver::default();
     let mut lease = node.context.lease.clone();
     loop {
         // A controller grants the first lease after it has sent all certificates, so this is read before them.
         let has_certificates = *lease.borrow_and_update() > 0;
         let now = services.borrow_and_update().clone();
-        let is_out = now.excluded.contains(&format!("Node/{}", node.context.name));
+        let is_excluded = now
+            .excluded_nodes
+            .contains(&format!("Node/{}", node.context.name));
         // At revision 0 the Ingresses are unknown, and a running proxy keeps serving.
         if now.revision > 0 {
-            if now.ingresses.is_empty() || is_out {
+            if now.ingresses.is_empty() || is_excluded {
                 proxy = None;
-                Process::end(directory).await?;
+                ProxyProcess::stop(directory).await?;
             } else {
                 let (mut process, mut updates) = match proxy.take() {
                     Some(connected) => connected,
-                    None => (Process::open(directory).await?, Updates::default()),
+                    None => (
+                        ProxyProcess::adopt_or_start(directory).await?,
+                        UpdateTracker::default(),
+                    ),
                 };
                 if process.is_outdated() && has_certificates {
-                    (process, updates) = (process.replace(directory).await?, Updates::default());
+                    (process, updates) = (process.replace(directory).await?, UpdateTracker::default());
                 }
                 let facts = node.context.cluster.borrow().clone();
                 if let Some(facts) = &facts {
@@ -112,7 +117,9 @@ async fn follow(
                     resolver.cluster_ranges.extend(facts.service_range);
                 }
                 let domain = facts.map(|facts| facts.domain);
-                if let Some(message) = updates.next(&now, &resolver.addresses, &domain.unwrap_or_default()) {
+                if let Some(message) =
+                    updates.next_message(&now, &resolver.addresses, &domain.unwrap_or_default())
+                {
                     external_names(&message).for_each(|name| resolver.add(name));
                     send(&mut process, &message).await?;
                     if message.items_complete {
@@ -124,35 +131,43 @@ async fn follow(
                 }
                 proxy = Some((process, updates));
             }
-            trouble(node, None);
+            set_unavailable_condition(node, None);
         }
-        reached.send_replace(now.revision);
+        applied.send_replace(now.revision);
         let exited = async {
             match &proxy {
-                Some((process, _)) => process.ended().await,
+                Some((process, _)) => process.exited().await,
                 None => std::future::pending().await,
             }
         };
-        let is_needed = |name: &str| proxy.as_ref().is_some_and(|(_, updates)| updates.needs(name));
+        let is_needed = |name: &str| {
+            proxy
+                .as_ref()
+                .is_some_and(|(_, updates)| updates.needs_name(name))
+        };
         tokio::select! {
             changed = services.changed() => if changed.is_err() { return Ok(()) },
             Ok(()) = lease.changed(), if !has_certificates => {}
             warning = resolver.refresh(is_needed) => if let Some(warning) = warning {
                 tracing::warn!("{warning}");
-                node.context.events.warn_of_node("ExternalNameUnresolved", warning);
+                node.context.events.record_node_warning("ExternalNameUnresolved", warning);
             },
             () = exited => {
                 tracing::warn!("the ingress proxy has exited; restarting it");
                 proxy = None;
-                sleep(RESTART).await;
+                sleep(RESTART_DELAY).await;
             }
         }
     }
 }
 
-async fn send(process: &mut Process, message: &Desired) -> io::Result<()> {
+async fn send(process: &mut ProxyProcess, message: &Desired) -> io::Result<()> {
     let objects = u32::try_from(message.items.len() + message.secrets.len()).unwrap_or(u32::MAX);
-    let sent = timeout(ANSWER_MAX + ANSWER_EACH_MAX * objects, process.tell(message)).await;
+    let sent = timeout(
+        ACK_TIMEOUT + ACK_TIMEOUT_PER_OBJECT * objects,
+        process.send(message),
+    )
+    .await;
     sent.map_err(|_| io::Error::other("the ingress proxy does not respond"))?
 }
 
@@ -168,20 +183,20 @@ fn external_names(message: &Desired) -> impl Iterator<Item = &str> {
 
 /// Sets the node condition `IngressUnavailable`, which removes the node from the addresses of Ingresses. Returns whether the
 /// condition changed.
-fn trouble(node: &Node, cause: Option<&str>) -> bool {
+fn set_unavailable_condition(node: &Node, cause: Option<&str>) -> bool {
     let (status, reason) = match cause {
         Some(_) => ("True", "NotServed"),
         None => ("False", "Served"),
     };
     let message = cause.unwrap_or_default();
-    node.entrance.send_if_modified(|said| {
-        let is_known = match said {
-            Some(said) => said.status == status && said.message == message,
+    node.ingress_condition.send_if_modified(|condition| {
+        let is_unchanged = match condition {
+            Some(condition) => condition.status == status && condition.message == message,
             None => cause.is_none(), // the condition appears with the first failure
         };
-        if !is_known {
-            *said = Some(Condition {
-                r#type: NODE_TROUBLE.to_owned(),
+        if !is_unchanged {
+            *condition = Some(Condition {
+                r#type: NODE_UNAVAILABLE_CONDITION.to_owned(),
                 status: status.to_owned(),
                 reason: reason.to_owned(),
                 message: message.to_owned(),
@@ -189,6 +204,6 @@ fn trouble(node: &Node, cause: Option<&str>) -> bool {
                 ..Condition::default()
             });
         }
-        !is_known
+        !is_unchanged
     })
 }

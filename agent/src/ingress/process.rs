@@ -24,24 +24,25 @@ use crate::network::dns;
 /// The name of the proxy's control socket in its directory.
 const SOCKET: &str = "socket";
 /// The time limit for a handover of the ports. A working proxy responds immediately.
-const HANDOVER_MAX: Duration = Duration::from_secs(5);
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The environment variables that the proxy inherits. They configure logging.
 const ENVIRONMENT: [&str; 2] = ["BULKHEAD_LOG", "JOURNAL_STREAM"];
 
 /// A control connection to the proxy.
-pub(super) struct Process {
+pub(super) struct ProxyProcess {
     stream: UnixStream,
     is_outdated: bool,
 }
 
-impl Process {
+impl ProxyProcess {
     /// Adopts the running proxy, of any version, or starts one.
-    pub(super) async fn open(directory: &Path) -> io::Result<Self> {
+    pub(super) async fn adopt_or_start(directory: &Path) -> io::Result<Self> {
         let Ok(stream) = UnixStream::connect(directory.join(SOCKET)).await else {
-            return Self::serve(directory, [port(PORTS[0])?, port(PORTS[1])?]).await;
+            return Self::start_with_ports(directory, [listen_on_port(PORTS[0])?, listen_on_port(PORTS[1])?])
+                .await;
         };
-        let is_outdated = !is_of_this_program(&stream)?;
-        words::greet(&stream, Greeting::GoOn, &[]).await?;
+        let is_outdated = !runs_same_executable(&stream)?;
+        words::send_greeting(&stream, Greeting::Continue, &[]).await?;
         Ok(Self { stream, is_outdated })
     }
 
@@ -54,12 +55,12 @@ impl Process {
     pub(super) async fn replace(self, directory: &Path) -> io::Result<Self> {
         drop(self); // the proxy reads one connection at a time
         let stream = UnixStream::connect(directory.join(SOCKET)).await?;
-        Self::serve(directory, hand_over(&stream).await?).await
+        Self::start_with_ports(directory, hand_over(&stream).await?).await
     }
 
-    async fn serve(directory: &Path, ports: [OwnedFd; 2]) -> io::Result<Self> {
+    async fn start_with_ports(directory: &Path, ports: [OwnedFd; 2]) -> io::Result<Self> {
         let stream = start(directory).await?;
-        words::greet(&stream, Greeting::Serve, &[ports[0].as_fd(), ports[1].as_fd()]).await?;
+        words::send_greeting(&stream, Greeting::Serve, &[ports[0].as_fd(), ports[1].as_fd()]).await?;
         Ok(Self {
             stream,
             is_outdated: false,
@@ -67,7 +68,7 @@ impl Process {
     }
 
     /// Makes a running proxy close its ports and exit after its last connection.
-    pub(super) async fn end(directory: &Path) -> io::Result<()> {
+    pub(super) async fn stop(directory: &Path) -> io::Result<()> {
         if let Ok(stream) = UnixStream::connect(directory.join(SOCKET)).await {
             hand_over(&stream).await?;
             fs::remove_file(directory.join(SOCKET))?;
@@ -76,12 +77,12 @@ impl Process {
     }
 
     /// Sends a message, and returns when the proxy has applied it.
-    pub(super) async fn tell(&mut self, message: &Desired) -> io::Result<()> {
-        words::tell(&mut self.stream, message).await
+    pub(super) async fn send(&mut self, message: &Desired) -> io::Result<()> {
+        words::send_message(&mut self.stream, message).await
     }
 
     /// Returns when the proxy has exited. The proxy sends nothing unprompted, so any readable event means that.
-    pub(super) async fn ended(&self) {
+    pub(super) async fn exited(&self) {
         while self.stream.readable().await.is_ok() {
             match self.stream.try_read(&mut [0]) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
@@ -93,11 +94,11 @@ impl Process {
 
 async fn hand_over(stream: &UnixStream) -> io::Result<[OwnedFd; 2]> {
     let given = async {
-        words::greet(stream, Greeting::HandOver, &[]).await?;
-        let (_, ports) = words::greeted(stream).await?;
-        words::both(ports)
+        words::send_greeting(stream, Greeting::HandOver, &[]).await?;
+        let (_, ports) = words::receive_greeting(stream).await?;
+        words::listener_pair(ports)
     };
-    let given = timeout(HANDOVER_MAX, given).await;
+    let given = timeout(HANDOVER_TIMEOUT, given).await;
     given.map_err(|_| io::Error::other("timed out waiting for the ingress proxy to hand over its ports"))?
 }
 
@@ -105,7 +106,7 @@ async fn hand_over(stream: &UnixStream) -> io::Result<[OwnedFd; 2]> {
 ///
 /// The peer's pid is that of the last process that called `listen` (unix(7), `SO_PEERCRED`), so the proxy repeats that call. A proxy of
 /// schema level 15 does not: the pid is that of the agent that started it, which has exited.
-fn is_of_this_program(stream: &UnixStream) -> io::Result<bool> {
+fn runs_same_executable(stream: &UnixStream) -> io::Result<bool> {
     let file = |process: &str| {
         let file = fs::metadata(format!("/proc/{process}/exe"))?; // the running file, even if its path was replaced
         io::Result::Ok((file.dev(), file.ino()))
@@ -147,10 +148,10 @@ async fn start(directory: &Path) -> io::Result<UnixStream> {
 }
 
 /// Listens on a port on all addresses of the node.
-fn port(number: u16) -> io::Result<OwnedFd> {
-    let opened = match listening(SocketAddr::from((Ipv6Addr::UNSPECIFIED, number))) {
+fn listen_on_port(number: u16) -> io::Result<OwnedFd> {
+    let opened = match bind_listener(SocketAddr::from((Ipv6Addr::UNSPECIFIED, number))) {
         Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
-            listening(SocketAddr::from((Ipv4Addr::UNSPECIFIED, number))) // a machine without IPv6
+            bind_listener(SocketAddr::from((Ipv4Addr::UNSPECIFIED, number))) // a machine without IPv6
         }
         opened => opened,
     };
@@ -161,7 +162,7 @@ fn port(number: u16) -> io::Result<OwnedFd> {
                 format!("failed to listen on port {number}: {error}"),
             );
         }
-        let holders = dns::holders(number);
+        let holders = dns::tcp_port_owners(number);
         let by = match holders.is_empty() {
             true => "another program".to_owned(),
             false => holders.join(", "),
@@ -173,7 +174,7 @@ fn port(number: u16) -> io::Result<OwnedFd> {
     })
 }
 
-fn listening(address: SocketAddr) -> io::Result<OwnedFd> {
+fn bind_listener(address: SocketAddr) -> io::Result<OwnedFd> {
     let family = match address {
         SocketAddr::V4(_) => AddressFamily::Inet,
         SocketAddr::V6(_) => AddressFamily::Inet6,

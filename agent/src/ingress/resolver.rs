@@ -17,9 +17,9 @@ const LOOKUPS_MAX: usize = 4;
 /// Addresses that are used for one name.
 const ADDRESSES_MAX: usize = 32;
 /// `getaddrinfo` returns no TTL. This is the TTL of CoreDNS's cache in Kubernetes.
-const REFRESH: Duration = Duration::from_secs(30);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 /// The delay after a failed lookup.
-const RETRY: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// The names that are being resolved, and their addresses.
 #[derive(Debug, Default)]
@@ -97,12 +97,12 @@ impl Resolver {
                 let is_usable = addresses.iter().any(|address| is_allowed(*address));
                 self.addresses.insert(name.clone(), addresses);
                 let refused = "it resolves only to loopback, link-local, metadata, pod or Service addresses";
-                (REFRESH, (!is_usable).then(|| refused.to_owned()))
+                (REFRESH_INTERVAL, (!is_usable).then(|| refused.to_owned()))
             }
             // The last addresses stay in use while DNS fails (RFC 8767).
             Err(error) => {
                 self.addresses.entry(name.clone()).or_default();
-                (RETRY, Some(error.to_string()))
+                (RETRY_DELAY, Some(error.to_string()))
             }
         };
         self.queue.insert((Instant::now() + delay, name.clone()));

@@ -13,11 +13,11 @@ use proto::v1::{Ingress, Object, Secret};
 use rpc::v1::{Desired, Item, ServiceView, item};
 
 use super::external::{self, Addresses, Dependency};
-use crate::objects::{Policies, Services};
+use crate::objects::{ClusterItems, Policies};
 
 /// The state that one connection has sent to the proxy.
 #[derive(Debug, Default)]
-pub(super) struct Updates {
+pub(super) struct UpdateTracker {
     is_started: bool,
     /// The inputs of the last message.
     ingresses: OrdMap<String, Arc<Ingress>>,
@@ -35,18 +35,23 @@ pub(super) struct Updates {
     dependents: BTreeMap<Dependency, BTreeSet<String>>,
 }
 
-impl Updates {
+impl UpdateTracker {
     /// Returns the next message, or `None` if the proxy is up to date. `domain` is the cluster's DNS domain.
     ///
     /// The first message is complete except for certificates: the proxy may hold some that this agent has not received yet.
-    pub(super) fn next(&mut self, now: &Services, addresses: &Addresses, domain: &str) -> Option<Desired> {
+    pub(super) fn next_message(
+        &mut self,
+        now: &ClusterItems,
+        addresses: &Addresses,
+        domain: &str,
+    ) -> Option<Desired> {
         let mut message = Desired {
             items_complete: !std::mem::replace(&mut self.is_started, true),
             ..Desired::default()
         };
         let (mut backends, mut secrets) = self.add_ingresses(&mut message, now);
         let dependents = |dependency| self.dependents.get(&dependency).into_iter().flatten().cloned();
-        for key in changed_keys(&self.services, &now.by_key) {
+        for key in changed_keys(&self.services, &now.services) {
             backends.insert(key.clone());
             backends.extend(dependents(Dependency::Service(key.clone())));
         }
@@ -65,7 +70,7 @@ impl Updates {
         }
         secrets.extend(changed_keys(&self.certificates, &now.certificates).cloned());
         for key in backends {
-            let service = now.by_key.get(&key).filter(|_| self.backends.contains(&key));
+            let service = now.services.get(&key).filter(|_| self.backends.contains(&key));
             let resolved = service.map(|service| external::resolve(service, now, addresses, domain));
             let (view, dependencies) = resolved.unzip();
             self.set_dependencies(&key, dependencies.unwrap_or_default());
@@ -75,7 +80,7 @@ impl Updates {
             self.add_secret(&mut message, key, now);
         }
         self.ingresses = now.ingresses.clone();
-        self.services = now.by_key.clone();
+        self.services = now.services.clone();
         self.certificates = now.certificates.clone();
         self.addresses = addresses.clone();
         self.policies = Arc::clone(&now.policies);
@@ -83,7 +88,7 @@ impl Updates {
     }
 
     /// Returns whether a backend needs the addresses of this DNS name.
-    pub(super) fn needs(&self, name: &str) -> bool {
+    pub(super) fn needs_name(&self, name: &str) -> bool {
         self.dependents.contains_key(&Dependency::Name(name.to_owned()))
     }
 
@@ -91,7 +96,7 @@ impl Updates {
     fn add_ingresses(
         &mut self,
         message: &mut Desired,
-        now: &Services,
+        now: &ClusterItems,
     ) -> (BTreeSet<String>, BTreeSet<String>) {
         let (mut backends, mut secrets) = (BTreeSet::new(), BTreeSet::new());
         for key in changed_keys(&self.ingresses, &now.ingresses) {
@@ -131,7 +136,7 @@ impl Updates {
         self.sent_backends.insert(key, view);
     }
 
-    fn add_secret(&mut self, message: &mut Desired, key: String, now: &Services) {
+    fn add_secret(&mut self, message: &mut Desired, key: String, now: &ClusterItems) {
         // The proxy drops an unreferenced Secret by itself, and keeps one of which this agent knows nothing.
         let Some(secret) = now.certificates.get(&key).filter(|_| self.secrets.contains(&key)) else {
             self.sent_secrets.remove(&key);
@@ -228,11 +233,11 @@ mod tests {
         }
     }
 
-    fn set_service(now: &mut Services, name: &str, view: ServiceView) {
-        now.by_key.insert(service_key("default", name), Arc::new(view));
+    fn set_service(now: &mut ClusterItems, name: &str, view: ServiceView) {
+        now.services.insert(service_key("default", name), Arc::new(view));
     }
 
-    fn set_ingress(now: &mut Services, name: &str) {
+    fn set_ingress(now: &mut ClusterItems, name: &str) {
         let ingress = Arc::new(ingress(name));
         now.ingresses.insert(format!("Ingress/default/{name}"), ingress);
     }
@@ -267,8 +272,8 @@ mod tests {
 
     #[test]
     fn only_referenced_services_and_certificates_are_sent_and_each_once() {
-        let (mut now, mut updates) = (Services::default(), Updates::default());
-        let mut next = |now: &Services| updates.next(now, &Addresses::new(), "cluster.local");
+        let (mut now, mut updates) = (ClusterItems::default(), UpdateTracker::default());
+        let mut next = |now: &ClusterItems| updates.next_message(now, &Addresses::new(), "cluster.local");
         set_ingress(&mut now, "web");
         for (service, name) in [("web", "tls"), ("other", "other")] {
             set_service(&mut now, service, ServiceView::default());
@@ -294,7 +299,7 @@ mod tests {
         set_ingress(&mut now, "web");
         assert_eq!(next(&now).unwrap().secrets, [secret("tls")]);
 
-        now.by_key.remove("Service/default/web");
+        now.services.remove("Service/default/web");
         now.certificates.insert("default/tls".to_owned(), None);
         let last = next(&now).unwrap();
         assert_eq!(last.removed_items, ["Service/default/web"]);
@@ -304,8 +309,9 @@ mod tests {
 
     #[test]
     fn external_name_follows_the_endpoints_of_a_cluster_service() {
-        let (mut now, mut updates) = (Services::default(), Updates::default());
-        let mut next = |now: &Services| backend(updates.next(now, &Addresses::new(), "cluster.local"));
+        let (mut now, mut updates) = (ClusterItems::default(), UpdateTracker::default());
+        let mut next =
+            |now: &ClusterItems| backend(updates.next_message(now, &Addresses::new(), "cluster.local"));
         set_ingress(&mut now, "web");
         set_service(&mut now, "web", alias("target.default.svc.cluster.local."));
         assert_eq!(next(&now).endpoints, []);
@@ -331,12 +337,12 @@ mod tests {
 
     #[test]
     fn external_name_never_yields_loopback_link_local_or_metadata_addresses() {
-        let (mut now, mut updates) = (Services::default(), Updates::default());
+        let (mut now, mut updates) = (ClusterItems::default(), UpdateTracker::default());
         set_ingress(&mut now, "web");
         set_service(&mut now, "web", alias("a.test"));
-        let pending = backend(updates.next(&now, &Addresses::new(), "cluster.local"));
+        let pending = backend(updates.next_message(&now, &Addresses::new(), "cluster.local"));
         assert_eq!((&*pending.external_name, pending.endpoints.len()), ("a.test", 0));
-        assert!(updates.needs("a.test"));
+        assert!(updates.needs_name("a.test"));
         let answer = "127.0.0.1 127.8.8.8 0.0.0.0 169.254.169.254 224.0.0.1 255.255.255.255 100.100.100.200 \
                       :: ::1 ::ffff:127.0.0.1 ::ffff:169.254.0.1 fe80::1 fd00:ec2::254 192.0.2.1";
         let answer = answer
@@ -344,11 +350,11 @@ mod tests {
             .map(|address| address.parse().unwrap())
             .collect();
         let addresses = Addresses::unit("a.test".to_owned(), answer);
-        let view = backend(updates.next(&now, &addresses, "cluster.local"));
+        let view = backend(updates.next_message(&now, &addresses, "cluster.local"));
         let sent: Vec<&str> = view.endpoints.iter().map(|endpoint| &*endpoint.address).collect();
         assert_eq!(sent, ["192.0.2.1"]);
         now.ingresses.clear();
-        updates.next(&now, &addresses, "cluster.local");
-        assert!(!updates.needs("a.test"));
+        updates.next_message(&now, &addresses, "cluster.local");
+        assert!(!updates.needs_name("a.test"));
     }
 }

@@ -13,13 +13,14 @@ use super::{LedgerError, Slot};
 /// users.
 const IDS_BEGIN: u32 = 1_000_000_000;
 /// Ids of one pod.
-pub(super) const IDS: u32 = 65_536;
+pub(super) const IDS_PER_POD: u32 = 65_536;
 /// The maximum number of ledgers on one machine. `ctl dev up` creates at most 100 nodes.
-pub(super) const PARTS: u32 = 128;
+pub(super) const PARTITIONS: u32 = 128;
 /// The id ranges of one ledger: twice the pods of a full node, to allow for terminating pods.
-const RANGES: u32 = 256;
+const RANGES_PER_PARTITION: u32 = 256;
 const _: () = assert!(
-    (IDS_BEGIN as u64) + (PARTS as u64) * (RANGES as u64) * (IDS as u64) < u32::MAX as u64,
+    (IDS_BEGIN as u64) + (PARTITIONS as u64) * (RANGES_PER_PARTITION as u64) * (IDS_PER_POD as u64)
+        < u32::MAX as u64,
     "u32::MAX is the kernel's invalid id"
 );
 /// SELinux categories: c0 to c1023.
@@ -29,7 +30,7 @@ const PAIRS: u32 = CATEGORIES * (CATEGORIES - 1) / 2;
 
 /// The resources that a pod needs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Want {
+pub struct SlotRequest {
     /// User ids of its own.
     pub ids: bool,
     /// An address.
@@ -48,12 +49,12 @@ pub(super) struct Pool {
 }
 
 impl Pool {
-    /// Returns one of the machine's `PARTS` equal partitions.
-    pub(super) fn of_part(part: u32) -> Self {
-        assert!(part < PARTS, "the partition number is out of range");
-        let pairs = PAIRS / PARTS;
+    /// Returns one of the machine's `PARTITIONS` equal partitions.
+    pub(super) fn for_partition(part: u32) -> Self {
+        assert!(part < PARTITIONS, "the partition number is out of range");
+        let pairs = PAIRS / PARTITIONS;
         Self {
-            ranges: part * RANGES..(part + 1) * RANGES,
+            ranges: part * RANGES_PER_PARTITION..(part + 1) * RANGES_PER_PARTITION,
             pairs: part * pairs..(part + 1) * pairs,
         }
     }
@@ -61,15 +62,15 @@ impl Pool {
 
 /// The resources that other pods hold.
 #[derive(Debug, Default)]
-pub(super) struct Taken {
+pub(super) struct UsedResources {
     starts: BTreeSet<u32>,
     addresses: BTreeSet<Ipv4Addr>,
     categories: BTreeSet<(u16, u16)>,
 }
 
-impl Taken {
+impl UsedResources {
     /// Starts with the addresses that are free but must not be reused yet.
-    pub(super) fn resting(addresses: BTreeSet<Ipv4Addr>) -> Self {
+    pub(super) fn with_quarantined(addresses: BTreeSet<Ipv4Addr>) -> Self {
         Self {
             addresses,
             ..Self::default()
@@ -95,10 +96,10 @@ impl Taken {
 
 /// Returns `have` with the missing resources of `want` added. `last` is the number of the last allocated address; its new value is
 /// returned too.
-pub(super) fn allot(
+pub(super) fn allocate(
     have: Slot,
-    want: Want,
-    taken: &Taken,
+    want: SlotRequest,
+    taken: &UsedResources,
     pool: &Pool,
     preferred: Option<IdRange>,
     range: Option<Ipv4Net>,
@@ -107,13 +108,13 @@ pub(super) fn allot(
     let mut slot = have;
     let mut last = last;
     if want.ids && slot.ids.is_none() {
-        slot.ids = Some(ids(taken, pool, preferred)?);
+        slot.ids = Some(choose_ids(taken, pool, preferred)?);
     }
     if want.address {
         let range = range.ok_or(LedgerError::NoRange)?;
         // An address outside the range belongs to a cluster that the node has left.
         if !slot.address.is_some_and(|address| range.contains(&address)) {
-            let (address, number) = address(range, &taken.addresses, last)?;
+            let (address, number) = choose_address(range, &taken.addresses, last)?;
             slot.address = Some(address);
             last = number;
         }
@@ -122,7 +123,7 @@ pub(super) fn allot(
         let free = pool
             .pairs
             .clone()
-            .map(pair)
+            .map(category_pair)
             .find(|pair| !taken.categories.contains(pair));
         slot.categories = Some(free.ok_or(LedgerError::Exhausted {
             what: "pair of SELinux categories",
@@ -133,10 +134,14 @@ pub(super) fn allot(
 
 /// Returns the preferred range if it is free. Otherwise returns the lowest free range, so that cached layers with shifted owners are
 /// reused.
-pub(super) fn ids(taken: &Taken, pool: &Pool, preferred: Option<IdRange>) -> Result<IdRange, LedgerError> {
+pub(super) fn choose_ids(
+    taken: &UsedResources,
+    pool: &Pool,
+    preferred: Option<IdRange>,
+) -> Result<IdRange, LedgerError> {
     let all = pool.ranges.clone().map(|number| IdRange {
-        start: IDS_BEGIN + number * IDS,
-        count: IDS,
+        start: IDS_BEGIN + number * IDS_PER_POD,
+        count: IDS_PER_POD,
     });
     let free = all.filter(|ids| !taken.starts.contains(&ids.start));
     free.min_by_key(|ids| Some(*ids) != preferred)
@@ -146,7 +151,11 @@ pub(super) fn ids(taken: &Taken, pool: &Pool, preferred: Option<IdRange>) -> Res
 }
 
 /// Returns the next free address after the last one. This delays the reuse of a freed address, which peers may still have cached.
-fn address(range: Ipv4Net, taken: &BTreeSet<Ipv4Addr>, last: u32) -> Result<(Ipv4Addr, u32), LedgerError> {
+fn choose_address(
+    range: Ipv4Net,
+    taken: &BTreeSet<Ipv4Addr>,
+    last: u32,
+) -> Result<(Ipv4Addr, u32), LedgerError> {
     let first = range.network().to_bits();
     // 0 is the network's own, 1 the bridge's, the last one the broadcast address.
     let end = range.broadcast().to_bits() - first;
@@ -160,7 +169,7 @@ fn address(range: Ipv4Net, taken: &BTreeSet<Ipv4Addr>, last: u32) -> Result<(Ipv
 }
 
 /// Returns the pair of categories with this index, the smaller category first.
-fn pair(number: u32) -> (u16, u16) {
+fn category_pair(number: u32) -> (u16, u16) {
     let mut rest = number;
     for small in 0..CATEGORIES - 1 {
         let row = CATEGORIES - 1 - small;
@@ -177,7 +186,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    const ALL: Want = Want {
+    const ALL: SlotRequest = SlotRequest {
         ids: true,
         address: true,
         categories: true,
@@ -189,28 +198,28 @@ mod tests {
 
     #[test]
     fn pairs_are_different_and_in_order() {
-        let all: BTreeSet<(u16, u16)> = (0..PAIRS).map(pair).collect();
+        let all: BTreeSet<(u16, u16)> = (0..PAIRS).map(category_pair).collect();
         assert_eq!(all.len(), PAIRS as usize);
         assert!(all.iter().all(|(a, b)| a < b && *b < 1024));
     }
 
     #[test]
-    fn parts_share_nothing() {
-        for part in 1..PARTS {
-            let (before, this) = (Pool::of_part(part - 1), Pool::of_part(part));
+    fn partitions_do_not_overlap() {
+        for part in 1..PARTITIONS {
+            let (before, this) = (Pool::for_partition(part - 1), Pool::for_partition(part));
             assert_eq!(before.ranges.end, this.ranges.start);
             assert_eq!(before.pairs.end, this.pairs.start);
         }
-        assert!(Pool::of_part(PARTS - 1).pairs.end <= PAIRS);
+        assert!(Pool::for_partition(PARTITIONS - 1).pairs.end <= PAIRS);
     }
 
     #[test]
-    fn the_first_range_is_that_of_the_documents() {
-        let (slot, _) = allot(
+    fn first_allocation_matches_the_documented_values() {
+        let (slot, _) = allocate(
             Slot::default(),
             ALL,
-            &Taken::default(),
-            &Pool::of_part(0),
+            &UsedResources::default(),
+            &Pool::for_partition(0),
             None,
             Some(net("10.244.1.0/24")),
             0,
@@ -233,22 +242,31 @@ mod tests {
             address: Some(Ipv4Addr::new(10, 1, 0, 5)),
             ..Slot::default()
         };
-        let want = Want {
+        let want = SlotRequest {
             address: true,
-            ..Want::default()
+            ..SlotRequest::default()
         };
         let range = Some(net("10.244.1.0/24"));
-        let (slot, _) = allot(have, want, &Taken::default(), &Pool::of_part(0), None, range, 0).unwrap();
+        let (slot, _) = allocate(
+            have,
+            want,
+            &UsedResources::default(),
+            &Pool::for_partition(0),
+            None,
+            range,
+            0,
+        )
+        .unwrap();
         assert_eq!(slot.address, Some(Ipv4Addr::new(10, 244, 1, 2)));
     }
 
     #[test]
-    fn an_address_that_was_given_back_rests_until_all_others_had_their_turn() {
+    fn addresses_are_allocated_round_robin() {
         let range = net("10.0.0.0/29"); // 2 to 6 are for pods
         let mut last = 0;
         let mut seen = Vec::new();
         for _ in 0..6 {
-            let (address, number) = address(range, &BTreeSet::new(), last).unwrap();
+            let (address, number) = choose_address(range, &BTreeSet::new(), last).unwrap();
             seen.push(address.octets()[3]);
             last = number;
         }
@@ -258,7 +276,8 @@ mod tests {
     #[test]
     fn a_range_without_hosts_is_exhausted_at_once() {
         for text in ["10.0.0.0/30", "10.0.0.0/31", "10.0.0.0/32"] {
-            let found = address(net(text), &BTreeSet::new(), 0).map(|(address, _)| address.octets()[3]);
+            let found =
+                choose_address(net(text), &BTreeSet::new(), 0).map(|(address, _)| address.octets()[3]);
             match text {
                 "10.0.0.0/30" => assert_eq!(found.unwrap(), 2),
                 _ => assert!(matches!(found, Err(LedgerError::Exhausted { .. })), "{text}"),
@@ -268,10 +287,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_comes_and_goes_nothing_has_two_holders(
+        fn no_resource_is_allocated_twice(
             steps in prop::collection::vec((0u8..40, any::<bool>(), any::<[bool; 3]>()), 1..300)
         ) {
-            let pool = Pool::of_part(3);
+            let pool = Pool::for_partition(3);
             let range = Some(net("10.0.7.0/27"));
             let mut held: std::collections::BTreeMap<u8, Slot> = std::collections::BTreeMap::new();
             let mut last = 0;
@@ -280,13 +299,13 @@ mod tests {
                     held.remove(&pod);
                     continue;
                 }
-                let want = Want { ids, address, categories };
+                let want = SlotRequest { ids, address, categories };
                 let have = held.get(&pod).copied().unwrap_or_default();
-                let mut taken = Taken::default();
+                let mut taken = UsedResources::default();
                 held.iter().filter(|(other, _)| **other != pod).for_each(|(_, slot)| taken.add(slot));
                 // A preferred range is never allocated if another pod holds it or if it is outside the pool.
-                let preferred = held.values().find_map(|slot: &Slot| slot.ids).or(Some(IdRange { start: 1, count: IDS }));
-                match allot(have, want, &taken, &pool, preferred, range, last) {
+                let preferred = held.values().find_map(|slot: &Slot| slot.ids).or(Some(IdRange { start: 1, count: IDS_PER_POD }));
+                match allocate(have, want, &taken, &pool, preferred, range, last) {
                     Ok((slot, number)) => {
                         last = number;
                         prop_assert!(have.ids.is_none() || have.ids == slot.ids);
@@ -298,7 +317,7 @@ mod tests {
                     Err(LedgerError::Exhausted { what }) => prop_assert_eq!(what, "address"),
                     Err(error) => prop_assert!(false, "{error}"),
                 }
-                let mut all = Taken::default();
+                let mut all = UsedResources::default();
                 held.values().for_each(|slot| all.add(slot));
                 let count = |has: fn(&Slot) -> bool| held.values().filter(|slot| has(slot)).count();
                 prop_assert_eq!(all.starts.len(), count(|slot| slot.ids.is_some()));

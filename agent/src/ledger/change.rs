@@ -32,18 +32,18 @@ pub struct Change {
     /// NAMESPACE/NAME of the removed Secrets.
     pub removed_secrets: Vec<String>,
     /// The complete list of image pull Secrets by ServiceAccount. It is not written to the ledger either.
-    pub pullers: Option<BTreeMap<String, Vec<String>>>,
+    pub pull_secrets: Option<BTreeMap<String, Vec<String>>>,
     /// All other nodes.
     pub peers: Option<Vec<Peer>>,
     /// For terminating pods that back a Service: the revision from which no node routes to the pod.
-    pub leaving: BTreeMap<String, u64>,
+    pub unrouted_revisions: BTreeMap<String, u64>,
     /// Changes of cluster-wide items, such as Services.
     pub objects: ItemChanges,
 }
 
 impl Change {
     /// Whether the ledger stores only pods and revisions for this change.
-    fn is_of_pods_alone(&self) -> bool {
+    fn has_only_pods(&self) -> bool {
         let removes = [&self.removed, &self.removed_config_maps, &self.objects.removed];
         !self.pods.is_empty()
             && removes.iter().all(|keys| keys.is_empty())
@@ -58,7 +58,7 @@ impl Ledger {
     /// have only directories, and after a crash a controller sends them again.
     pub fn commit(&self, change: &Change) -> Result<(), LedgerError> {
         let mut transaction = self.database.begin_write()?;
-        let mut can_wait = change.is_of_pods_alone();
+        let mut can_wait = change.has_only_pods();
         {
             let mut pods = transaction.open_table(PODS)?;
             for pod in &change.pods {

@@ -4,8 +4,8 @@ use proto::Message;
 use proto::v1::Pod;
 use redb::ReadableTable;
 
-use super::allot::Taken;
-use super::{Ledger, LedgerError, PODS, RECORDS, SLOTS, SLOTS_NAME, Slot, holdings, to_json};
+use super::allot::UsedResources;
+use super::{Ledger, LedgerError, PODS, RECORDS, SLOTS, SLOTS_NAME, Slot, scan_slots, to_json};
 
 impl Ledger {
     /// Records the user ids, address and categories that a running pod already uses. Returns false and changes nothing if
@@ -14,8 +14,8 @@ impl Ledger {
         let transaction = self.database.begin_write()?;
         {
             let mut slots = transaction.open_table(SLOTS)?;
-            let mut taken = Taken::default();
-            holdings(&slots, uid, &mut taken)?;
+            let mut taken = UsedResources::default();
+            scan_slots(&slots, uid, &mut taken)?;
             if taken.overlaps(slot) {
                 return Ok(false);
             }

@@ -6,20 +6,20 @@ use super::{Ledger, LedgerError, VOLUMES};
 
 /// The state of a volume whose directory may be missing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum VolumeNote {
+pub enum VolumeState {
     /// It was created on this node and must never be recreated.
-    Made,
+    Created,
     /// Its deletion was ordered while its disk was not mounted, and runs when the disk is back.
-    ToRemove,
+    PendingRemoval,
     /// It was created before the node joined its present cluster, and no pod of this cluster has used it.
     Inherited,
 }
 
-impl VolumeNote {
+impl VolumeState {
     fn bytes(self) -> &'static [u8] {
         match self {
-            Self::Made => b"",
-            Self::ToRemove => b"to remove",
+            Self::Created => b"",
+            Self::PendingRemoval => b"to remove",
             Self::Inherited => b"inherited",
         }
     }
@@ -27,8 +27,8 @@ impl VolumeNote {
 
 impl Ledger {
     /// Replaces the note of a volume.
-    pub fn note_volume(&self, uid: &str, note: VolumeNote) -> Result<(), LedgerError> {
-        if self.volume(uid)? == Some(note) {
+    pub fn set_volume_state(&self, uid: &str, note: VolumeState) -> Result<(), LedgerError> {
+        if self.volume_state(uid)? == Some(note) {
             return Ok(()); // nothing to sync
         }
         let transaction = self.database.begin_write()?;
@@ -37,20 +37,20 @@ impl Ledger {
     }
 
     /// Returns the note of a volume.
-    pub fn volume(&self, uid: &str) -> Result<Option<VolumeNote>, LedgerError> {
+    pub fn volume_state(&self, uid: &str) -> Result<Option<VolumeState>, LedgerError> {
         let bytes = self.read(VOLUMES, uid)?;
         // A damaged note still proves that the volume existed.
         Ok(bytes.map(|bytes| {
-            let mut notes = [VolumeNote::ToRemove, VolumeNote::Inherited].into_iter();
+            let mut notes = [VolumeState::PendingRemoval, VolumeState::Inherited].into_iter();
             notes
                 .find(|note| note.bytes() == bytes)
-                .unwrap_or(VolumeNote::Made)
+                .unwrap_or(VolumeState::Created)
         }))
     }
 
     /// Removes the note of a volume whose data was deleted.
-    pub fn forget_volume(&self, uid: &str) -> Result<(), LedgerError> {
-        if self.volume(uid)?.is_none() {
+    pub fn remove_volume_state(&self, uid: &str) -> Result<(), LedgerError> {
+        if self.volume_state(uid)?.is_none() {
             return Ok(()); // nothing to sync
         }
         let transaction = self.database.begin_write()?;
@@ -64,7 +64,7 @@ impl Ledger {
         let mut uids = Vec::new();
         for entry in transaction.open_table(VOLUMES)?.iter()? {
             let (uid, note) = entry?;
-            if note.value() == VolumeNote::ToRemove.bytes() {
+            if note.value() == VolumeState::PendingRemoval.bytes() {
                 uids.push(uid.value().to_owned());
             }
         }
@@ -78,12 +78,12 @@ pub(super) fn mark_inherited(transaction: &WriteTransaction) -> Result<(), Ledge
     let mut uids = Vec::new();
     for entry in volumes.iter()? {
         let (uid, note) = entry?;
-        if note.value() == VolumeNote::Made.bytes() {
+        if note.value() == VolumeState::Created.bytes() {
             uids.push(uid.value().to_owned());
         }
     }
     for uid in uids {
-        volumes.insert(&*uid, VolumeNote::Inherited.bytes())?;
+        volumes.insert(&*uid, VolumeState::Inherited.bytes())?;
     }
     Ok(())
 }

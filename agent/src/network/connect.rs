@@ -17,19 +17,19 @@ impl Network {
     pub async fn connect(&self, uid: &str, port: u16) -> Result<Option<TcpStream>, NetworkError> {
         let pod = self.state.lock().await.pods.get(uid).cloned();
         let Some(pod) = pod else { return Ok(None) };
-        let sockets = in_netns(&pod.netns, move || sockets(pod.address, port)).await?;
+        let sockets = in_netns(&pod.netns, move || candidate_sockets(pod.address, port)).await?;
         connect(sockets, port).await.map(Some)
     }
 }
 
 /// Connects to a TCP port of a `hostNetwork` pod.
-pub(crate) async fn connect_here(node: Ipv4Addr, port: u16) -> Result<TcpStream, NetworkError> {
-    connect(sockets(node, port), port).await
+pub(crate) async fn connect_on_host(node: Ipv4Addr, port: u16) -> Result<TcpStream, NetworkError> {
+    connect(candidate_sockets(node, port), port).await
 }
 
 /// Returns a socket for each address on which a program may listen: both loopback addresses and the pod's address. A socket stays in
 /// the network namespace in which it was created, whichever thread uses it.
-fn sockets(own: Ipv4Addr, port: u16) -> Vec<(SocketAddr, io::Result<TcpSocket>)> {
+fn candidate_sockets(own: Ipv4Addr, port: u16) -> Vec<(SocketAddr, io::Result<TcpSocket>)> {
     let addresses = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into(), own.into()];
     let addresses = addresses.map(|address| SocketAddr::new(address, port));
     let socket = |address: SocketAddr| match address.is_ipv4() {

@@ -15,62 +15,62 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use ipnet::Ipv4Net;
-use model::encryption::{DEFAULT_PORTS, NAMESPACE, PORT};
+use model::encryption::{DEFAULT_PORTS, NAMESPACE, PORT_ANNOTATION};
 use proto::v1::{Condition, NodeStatus};
 use tokio::sync::watch;
 
 use super::Network;
-use super::wireguard::{Change, Device, Key, Peer, Secret, Wireguard};
+use super::wireguard::{Device, DeviceChange, Peer, PrivateKey, PublicKey, Wireguard};
 use super::{Backend, NetworkError};
-use crate::objects::Services;
+use crate::objects::ClusterItems;
 
 /// What WireGuard adds to a packet: outer IPv4 and UDP headers, its own header of 16 bytes, and an authentication tag of 16.
 pub(super) const OVERHEAD: u32 = 60;
 /// Pause after a failure.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Returns the names of the two WireGuard interfaces that belong to a bridge.
-pub(super) fn interfaces(bridge: &str) -> [String; 2] {
+pub(super) fn wireguard_interfaces(bridge: &str) -> [String; 2] {
     // Interface names have at most fifteen characters.
     let bridge: String = bridge.chars().take(12).collect();
     [format!("{bridge}-w1"), format!("{bridge}-w2")]
 }
 
 /// Whether the kernel supports WireGuard.
-pub(crate) fn is_there() -> bool {
+pub(crate) fn has_wireguard() -> bool {
     matches!(Wireguard::open(), Ok(Some(_)))
 }
 
 /// The cluster's encryption settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum Said {
+pub enum EncryptionMode {
     /// Not known yet. Nothing may be sent that might have to be encrypted.
     #[default]
-    Nothing,
+    Unknown,
     /// Packets use the agent's configured backend.
     Plain,
     /// Encryption is enabled or being enabled.
-    Encrypted(Told),
+    Encrypted(EncryptionConfig),
 }
 
 /// The encryption phase and the other nodes' keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Told {
+pub struct EncryptionConfig {
     /// Packets leave encrypted or not at all.
-    pub sends: bool,
+    pub sends_encrypted: bool,
     /// Unencrypted packets are dropped on arrival.
-    pub closed: bool,
+    pub drops_plaintext: bool,
     /// The index of the interface through which packets are sent.
-    pub key: usize,
+    pub active_interface: usize,
     /// The UDP port of every node's first interface; `None` for the default ports.
     pub port: Option<u16>,
     /// The other nodes.
-    pub nodes: Vec<Far>,
+    pub nodes: Vec<RemoteNode>,
 }
 
-impl Told {
+impl EncryptionConfig {
     /// Returns the UDP port of the interface with this index, which is the same on all nodes.
-    fn port_of(&self, index: usize) -> u16 {
+    fn listen_port(&self, index: usize) -> u16 {
         let ports = self.port.map(|first| [first, first.saturating_add(1)]);
         ports.unwrap_or(DEFAULT_PORTS)[index]
     }
@@ -78,7 +78,7 @@ impl Told {
 
 /// Another node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Far {
+pub struct RemoteNode {
     /// Its address.
     pub address: Ipv4Addr,
     /// Addresses of its pods.
@@ -87,21 +87,21 @@ pub struct Far {
     pub keys: Vec<[u8; 32]>,
 }
 
-impl Said {
+impl EncryptionMode {
     /// Reads the settings from the node's items. `node` is the name of this node.
-    pub(crate) fn of(services: &Services, node: &str) -> Self {
-        let Some(told) = &services.encryption else {
+    pub(crate) fn from_services(services: &ClusterItems, node: &str) -> Self {
+        let Some(config) = &services.encryption else {
             return match services.revision {
-                0 => Self::Nothing,
+                0 => Self::Unknown,
                 _ => Self::Plain,
             };
         };
-        let far = |tunnel: &proto::node::v1::Tunnel| {
+        let remote = |tunnel: &proto::node::v1::Tunnel| {
             let keys = tunnel
                 .keys
                 .iter()
                 .map(|key| STANDARD.decode(key).ok()?.try_into().ok());
-            Some(Far {
+            Some(RemoteNode {
                 address: tunnel.address.parse().ok()?,
                 range: tunnel.pod_cidr.parse().ok()?,
                 keys: keys.collect::<Option<_>>()?,
@@ -109,7 +109,7 @@ impl Said {
         };
         let others = services.tunnels.values().filter(|tunnel| tunnel.node != node);
         let nodes = others.filter_map(|tunnel| {
-            let found = far(tunnel);
+            let found = remote(tunnel);
             if found.is_none() {
                 tracing::warn!(
                     node = tunnel.node,
@@ -118,72 +118,78 @@ impl Said {
             }
             found
         });
-        Self::Encrypted(Told {
-            sends: told.sends,
-            closed: told.closed,
-            key: usize::from(told.key > 0),
-            port: u16::try_from(told.port).ok().filter(|port| *port > 0),
+        Self::Encrypted(EncryptionConfig {
+            sends_encrypted: config.sends,
+            drops_plaintext: config.closed,
+            active_interface: usize::from(config.key > 0),
+            port: u16::try_from(config.port).ok().filter(|port| *port > 0),
             nodes: nodes.collect(),
         })
     }
 
     /// Returns the settings if encryption is enabled or being enabled.
-    pub(super) fn told(&self) -> Option<&Told> {
+    pub(super) fn config(&self) -> Option<&EncryptionConfig> {
         match self {
-            Self::Encrypted(told) => Some(told),
-            Self::Nothing | Self::Plain => None,
+            Self::Encrypted(config) => Some(config),
+            Self::Unknown | Self::Plain => None,
         }
     }
 }
 
 /// The last known state of an interface.
 #[derive(Clone, Debug, Default)]
-struct Known {
-    secret: Option<Secret>,
-    key: Option<Key>,
+struct InterfaceState {
+    secret: Option<PrivateKey>,
+    key: Option<PublicKey>,
     /// The peers as last written. The kernel updates the endpoint of a roaming peer by itself.
-    peers: BTreeMap<Key, Peer>,
+    desired_peers: BTreeMap<PublicKey, Peer>,
 }
 
 /// The two interfaces' keys and peers.
 #[derive(Debug, Default)]
-pub(super) struct Keys {
-    known: [Known; 2],
+pub(super) struct WireguardKeys {
+    interfaces: [InterfaceState; 2],
     /// All nodes send through the selected interface.
     is_settled: bool,
 }
 
-impl Keys {
+impl WireguardKeys {
     /// Records whether all nodes send through the selected interface. Returns whether that changed.
-    pub(super) fn settle(&mut self, is_settled: bool) -> bool {
+    pub(super) fn set_settled(&mut self, is_settled: bool) -> bool {
         std::mem::replace(&mut self.is_settled, is_settled) != is_settled
     }
 
     /// Writes the keys and peers of a bridge's existing interfaces. Returns the number of changes.
-    pub(super) fn write(&mut self, bridge: &str, told: &Told) -> Result<usize, NetworkError> {
+    pub(super) fn write(&mut self, bridge: &str, config: &EncryptionConfig) -> Result<usize, NetworkError> {
         let failed = |name: &str| NetworkError::io(format!("set up the encryption of {name}"));
         let wireguard = Wireguard::open().map_err(failed(bridge))?;
         let wireguard = wireguard.ok_or(NetworkError::NoWireguard)?;
         let mut changes = 0;
-        for (index, name) in interfaces(bridge).iter().enumerate() {
+        for (index, name) in wireguard_interfaces(bridge).iter().enumerate() {
             let found = wireguard.device(name).map_err(failed(name))?;
-            let known = &mut self.known[index];
-            let wanted = peers(told, index);
-            let is_idle = told.closed && self.is_settled && index != told.key;
+            let known = &mut self.interfaces[index];
+            let wanted = desired_peers(config, index);
+            let is_idle = config.drops_plaintext && self.is_settled && index != config.active_interface;
             let is_spent = is_idle && found.peers.values().any(|peer| peer.is_used);
             // The known key wins over a key that another program wrote, because the other nodes have its public key.
             let secret = match known.secret.or(found.secret) {
                 Some(secret) if !is_spent => secret,
-                _ => Secret::random().map_err(failed(name))?,
+                _ => PrivateKey::random().map_err(failed(name))?,
             };
-            let mut change = change(&found, secret, told.port_of(index), &wanted, &known.peers);
-            change.greets = told.sends && index == told.key;
+            let mut change = diff_device(
+                &found,
+                secret,
+                config.listen_port(index),
+                &wanted,
+                &known.desired_peers,
+            );
+            change.starts_handshake = config.sends_encrypted && index == config.active_interface;
             if !change.is_empty() {
                 changes += 1;
-                wireguard.change(name, &change).map_err(|error| match error.kind() {
+                wireguard.apply(name, &change).map_err(|error| match error.kind() {
                     std::io::ErrorKind::AddrInUse => NetworkError::io(format!(
-                        "listen for WireGuard on UDP port {}; choose other ports with the annotation {PORT} of namespace {NAMESPACE}",
-                        told.port_of(index)
+                        "listen for WireGuard on UDP port {}; choose other ports with the annotation {PORT_ANNOTATION} of namespace {NAMESPACE}",
+                        config.listen_port(index)
                     ))(error),
                     _ => failed(name)(error),
                 })?;
@@ -192,18 +198,18 @@ impl Keys {
                 Some(_) => wireguard.device(name).map_err(failed(name))?.key,
                 None => found.key,
             };
-            *known = Known {
+            *known = InterfaceState {
                 secret: Some(secret),
                 key,
-                peers: wanted,
+                desired_peers: wanted,
             };
         }
         Ok(changes)
     }
 
     /// Returns the public keys to report; empty until both exist.
-    fn public(&self) -> Vec<String> {
-        let keys: Option<Vec<Key>> = self.known.iter().map(|known| known.key).collect();
+    fn public_keys(&self) -> Vec<String> {
+        let keys: Option<Vec<PublicKey>> = self.interfaces.iter().map(|known| known.key).collect();
         keys.unwrap_or_default()
             .iter()
             .map(|key| STANDARD.encode(key))
@@ -212,27 +218,27 @@ impl Keys {
 }
 
 /// The peers of an interface, by their keys.
-fn peers(told: &Told, index: usize) -> BTreeMap<Key, Peer> {
-    let peer = |far: &Far| {
+fn desired_peers(config: &EncryptionConfig, index: usize) -> BTreeMap<PublicKey, Peer> {
+    let peer = |remote: &RemoteNode| {
         let peer = Peer {
-            endpoint: SocketAddrV4::new(far.address, told.port_of(index)),
-            range: far.range.trunc(),
+            endpoint: SocketAddrV4::new(remote.address, config.listen_port(index)),
+            range: remote.range.trunc(),
         };
-        Some((*far.keys.get(index)?, peer))
+        Some((*remote.keys.get(index)?, peer))
     };
-    told.nodes.iter().filter_map(peer).collect()
+    config.nodes.iter().filter_map(peer).collect()
 }
 
 /// Computes the change from `found` to the desired state. `before` holds the peers as last written.
-fn change(
+fn diff_device(
     found: &Device,
-    secret: Secret,
+    secret: PrivateKey,
     port: u16,
-    wanted: &BTreeMap<Key, Peer>,
-    before: &BTreeMap<Key, Peer>,
-) -> Change {
+    wanted: &BTreeMap<PublicKey, Peer>,
+    before: &BTreeMap<PublicKey, Peer>,
+) -> DeviceChange {
     let is_new = found.secret != Some(secret);
-    let stands = |(key, peer): &(&Key, &Peer)| {
+    let is_current = |(key, peer): &(&PublicKey, &Peer)| {
         let there = found.peers.get(*key).filter(|_| !is_new);
         there.is_some_and(|there| {
             // A peer that has roamed keeps the endpoint that the kernel learned.
@@ -244,40 +250,45 @@ fn change(
         .peers
         .keys()
         .filter(|key| !is_new && !wanted.contains_key(*key));
-    let new = wanted.iter().filter(|peer| !stands(peer));
-    Change {
+    let new = wanted.iter().filter(|peer| !is_current(peer));
+    DeviceChange {
         secret: Some(secret).filter(|_| is_new),
         port: Some(port).filter(|port| found.port != *port),
-        gone: gone.copied().collect(),
-        new: new.map(|(key, peer)| (*key, *peer)).collect(),
-        greets: false,
+        removed_peers: gone.copied().collect(),
+        added_peers: new.map(|(key, peer)| (*key, *peer)).collect(),
+        starts_handshake: false,
     }
 }
 
 /// The transport of pod traffic between nodes, for the node's status.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Travel {
+pub struct PodTransport {
     keys: Vec<String>,
-    how: &'static str,
+    name: &'static str,
     /// The cluster requires encryption and this kernel has no WireGuard, so pods cannot reach other nodes.
     is_cut_off: bool,
 }
 
-impl Travel {
-    pub(super) fn of(said: &Said, keys: &Keys, backend: Backend, is_able: bool) -> Self {
-        let sends = said.told().is_some_and(|told| told.sends);
+impl PodTransport {
+    pub(super) fn new(
+        mode: &EncryptionMode,
+        keys: &WireguardKeys,
+        backend: Backend,
+        has_wireguard: bool,
+    ) -> Self {
+        let sends = mode.config().is_some_and(|config| config.sends_encrypted);
         Self {
-            keys: match said {
-                Said::Encrypted(_) => keys.public(),
+            keys: match mode {
+                EncryptionMode::Encrypted(_) => keys.public_keys(),
                 _ => Vec::new(),
             },
-            how: match (sends, backend) {
-                (true, _) if !is_able => "",
+            name: match (sends, backend) {
+                (true, _) if !has_wireguard => "",
                 (true, _) => "WireGuard",
                 (false, Backend::Vxlan) => "VXLAN",
                 (false, Backend::HostGateway) => "Routes",
             },
-            is_cut_off: sends && !is_able,
+            is_cut_off: sends && !has_wireguard,
         }
     }
 
@@ -287,10 +298,10 @@ impl Travel {
     }
 
     /// Adds the transport and the keys to the node's status.
-    pub(crate) fn tell(&self, status: &mut NodeStatus) {
+    pub(crate) fn add_to_status(&self, status: &mut NodeStatus) {
         let info = status.node_info.get_or_insert_default();
         info.wireguard_keys.clone_from(&self.keys);
-        self.how.clone_into(&mut info.pod_traffic);
+        self.name.clone_into(&mut info.pod_traffic);
         if self.is_cut_off {
             // Kubernetes' own name for a node whose pods have no network.
             status.conditions.push(Condition {
@@ -311,51 +322,61 @@ pub(crate) async fn run(
     node_name: String,
     mut network: watch::Receiver<Option<Arc<Network>>>,
     mut settled: watch::Receiver<u64>,
-    transport: watch::Sender<Travel>,
-    mut services: watch::Receiver<Arc<Services>>,
-    reached: watch::Sender<u64>,
+    transport: watch::Sender<PodTransport>,
+    mut services: watch::Receiver<Arc<ClusterItems>>,
+    applied: watch::Sender<u64>,
 ) {
-    let mut trouble = None;
+    let mut last_error = None;
     // The selected interface, and the revision at which it was selected.
     let mut sends_by = (None, 0);
     loop {
-        let (said, revision) = {
+        let (mode, revision) = {
             let services = services.borrow_and_update();
-            (Said::of(&services, &node_name), services.revision)
+            (
+                EncryptionMode::from_services(&services, &node_name),
+                services.revision,
+            )
         };
-        let way = said.told().map(|told| (told.key, told.closed));
+        let way = mode
+            .config()
+            .map(|config| (config.active_interface, config.drops_plaintext));
         if sends_by.0 != way {
             sends_by = (way, revision);
         }
         let is_settled = *settled.borrow_and_update() >= sends_by.1;
         let current = network.borrow_and_update().clone();
         let done = match &current {
-            Some(network) => network.encrypt(said, is_settled).await.map(Some),
+            Some(network) => network.set_encryption(mode, is_settled).await.map(Some),
             None => Ok(None),
         };
         let failed = match done {
-            Ok(travel) => {
-                if let Some(travel) = travel {
-                    transport.send_if_modified(|known| std::mem::replace(known, travel.clone()) != travel);
-                    reached.send_replace(revision);
+            Ok(current_transport) => {
+                if let Some(current_transport) = current_transport {
+                    transport.send_if_modified(|known| {
+                        std::mem::replace(known, current_transport.clone()) != current_transport
+                    });
+                    applied.send_replace(revision);
                 }
                 None
             }
-            Err(error) => Some(runtime::monitor::chain(&error)),
+            Err(error) => Some(runtime::monitor::error_chain(&error)),
         };
-        if let Some(cause) = failed.as_ref().filter(|cause| trouble.as_ref() != Some(*cause)) {
+        if let Some(cause) = failed
+            .as_ref()
+            .filter(|cause| last_error.as_ref() != Some(*cause))
+        {
             tracing::warn!(
                 cause,
                 "failed to apply the encryption settings; pods may not reach other nodes; retrying"
             );
         }
         let has_failed = failed.is_some();
-        trouble = failed;
+        last_error = failed;
         tokio::select! {
             changed = services.changed() => if changed.is_err() { return },
             changed = network.changed() => if changed.is_err() { return },
             Ok(()) = settled.changed(), if !is_settled => {}
-            () = tokio::time::sleep(PAUSE), if has_failed => {}
+            () = tokio::time::sleep(RETRY_DELAY), if has_failed => {}
         }
     }
 }

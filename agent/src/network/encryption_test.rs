@@ -1,32 +1,32 @@
 //! Tests of WireGuard changes, of the routes in each encryption mode, and of the reported status.
 
-use super::super::node::{Others, wanted};
-use super::super::plan::{Entry, Way};
-use super::super::wireguard::Found;
+use super::super::node::{RemoteNodes, desired_state};
+use super::super::plan::{Entry, NextHop};
+use super::super::wireguard::ObservedPeer;
 use super::super::{NetworkConfig, Peer as OtherNode};
 use super::*;
 
-fn far(number: u8) -> Far {
-    Far {
+fn remote_node(number: u8) -> RemoteNode {
+    RemoteNode {
         address: Ipv4Addr::new(192, 0, 2, number),
         range: Ipv4Net::new_assert(Ipv4Addr::new(10, 244, number, 0), 24),
         keys: vec![[number; 32], [number + 100; 32]],
     }
 }
 
-fn told(sends: bool, closed: bool) -> Told {
-    Told {
-        sends,
-        closed,
-        key: 0,
+fn encryption_config(sends: bool, closed: bool) -> EncryptionConfig {
+    EncryptionConfig {
+        sends_encrypted: sends,
+        drops_plaintext: closed,
+        active_interface: 0,
         port: None,
-        nodes: vec![far(7), far(8)],
+        nodes: vec![remote_node(7), remote_node(8)],
     }
 }
 
 /// Returns the kernel's state of an interface after it was configured.
-fn made(secret: Secret, peers: &BTreeMap<Key, Peer>) -> Device {
-    let found = |peer: &Peer| Found {
+fn configured_device(secret: PrivateKey, peers: &BTreeMap<PublicKey, Peer>) -> Device {
+    let found = |peer: &Peer| ObservedPeer {
         endpoint: Some(peer.endpoint.into()),
         ranges: vec![peer.range],
         is_used: false,
@@ -40,28 +40,34 @@ fn made(secret: Secret, peers: &BTreeMap<Key, Peer>) -> Device {
 }
 
 #[test]
-fn only_what_is_other_than_told_is_changed() {
-    let secret = Secret::random().unwrap();
-    let wanted = peers(&told(true, true), 0);
+fn only_differing_settings_are_changed() {
+    let secret = PrivateKey::random().unwrap();
+    let wanted = desired_peers(&encryption_config(true, true), 0);
     let nothing = BTreeMap::new();
-    let first = change(&Device::default(), secret, DEFAULT_PORTS[0], &wanted, &nothing);
+    let first = diff_device(&Device::default(), secret, DEFAULT_PORTS[0], &wanted, &nothing);
     assert_eq!(
-        (first.secret, first.port, first.new.len()),
+        (first.secret, first.port, first.added_peers.len()),
         (Some(secret), Some(DEFAULT_PORTS[0]), 2)
     );
-    let there = made(secret, &wanted);
-    assert!(change(&there, secret, DEFAULT_PORTS[0], &wanted, &nothing).is_empty());
+    let there = configured_device(secret, &wanted);
+    assert!(diff_device(&there, secret, DEFAULT_PORTS[0], &wanted, &nothing).is_empty());
 
     // One peer was removed, and one has a new key.
-    let mut others = told(true, true);
-    others.nodes = vec![Far {
+    let mut others = encryption_config(true, true);
+    others.nodes = vec![RemoteNode {
         keys: vec![[9; 32]; 2],
-        ..far(7)
+        ..remote_node(7)
     }];
-    let other = change(&there, secret, DEFAULT_PORTS[0], &peers(&others, 0), &wanted);
-    assert_eq!(other.gone, [[7; 32], [8; 32]]);
+    let other = diff_device(
+        &there,
+        secret,
+        DEFAULT_PORTS[0],
+        &desired_peers(&others, 0),
+        &wanted,
+    );
+    assert_eq!(other.removed_peers, [[7; 32], [8; 32]]);
     assert_eq!(
-        other.new.iter().map(|(key, _)| *key).collect::<Vec<_>>(),
+        other.added_peers.iter().map(|(key, _)| *key).collect::<Vec<_>>(),
         [[9; 32]]
     );
     assert_eq!((other.secret, other.port), (None, None));
@@ -70,39 +76,45 @@ fn only_what_is_other_than_told_is_changed() {
     let mut harmed = there.clone();
     harmed.peers.get_mut(&[8; 32]).unwrap().ranges.clear();
     assert_eq!(
-        change(&harmed, secret, DEFAULT_PORTS[0], &wanted, &wanted)
-            .new
+        diff_device(&harmed, secret, DEFAULT_PORTS[0], &wanted, &wanted)
+            .added_peers
             .len(),
         1
     );
 
     // A new private key rewrites all peers.
-    let renewed = change(
+    let renewed = diff_device(
         &there,
-        Secret::random().unwrap(),
+        PrivateKey::random().unwrap(),
         DEFAULT_PORTS[0],
         &wanted,
         &wanted,
     );
-    assert_eq!((renewed.gone.len(), renewed.new.len()), (0, 2));
+    assert_eq!((renewed.removed_peers.len(), renewed.added_peers.len()), (0, 2));
 }
 
 #[test]
-fn a_node_that_moves_by_itself_is_followed_until_another_address_is_told() {
-    let secret = Secret::random().unwrap();
-    let before = peers(&told(true, true), 0);
-    let mut there = made(secret, &before);
+fn roamed_endpoint_is_kept_until_the_node_address_changes() {
+    let secret = PrivateKey::random().unwrap();
+    let before = desired_peers(&encryption_config(true, true), 0);
+    let mut there = configured_device(secret, &before);
     there.peers.get_mut(&[7; 32]).unwrap().endpoint = Some("198.51.100.7:4000".parse().unwrap());
-    assert!(change(&there, secret, DEFAULT_PORTS[0], &before, &before).is_empty());
-    let mut moved = told(true, true);
+    assert!(diff_device(&there, secret, DEFAULT_PORTS[0], &before, &before).is_empty());
+    let mut moved = encryption_config(true, true);
     moved.nodes[0].address = Ipv4Addr::new(192, 0, 2, 77);
-    let change = change(&there, secret, DEFAULT_PORTS[0], &peers(&moved, 0), &before);
-    assert_eq!(change.new.len(), 1);
-    assert_eq!(change.new[0].1.endpoint.to_string(), "192.0.2.77:51820");
+    let change = diff_device(
+        &there,
+        secret,
+        DEFAULT_PORTS[0],
+        &desired_peers(&moved, 0),
+        &before,
+    );
+    assert_eq!(change.added_peers.len(), 1);
+    assert_eq!(change.added_peers[0].1.endpoint.to_string(), "192.0.2.77:51820");
 }
 
 /// Returns the routes to other nodes as text, and the interfaces other than the bridge.
-fn ways(said: &Said, is_able: bool, backend: Backend) -> (Vec<String>, Vec<String>) {
+fn routes_and_links(mode: &EncryptionMode, is_able: bool, backend: Backend) -> (Vec<String>, Vec<String>) {
     let config = NetworkConfig {
         bridge: "bulkhead0".to_owned(),
         backend,
@@ -111,24 +123,25 @@ fn ways(said: &Said, is_able: bool, backend: Backend) -> (Vec<String>, Vec<Strin
         services: None,
         node_address: Ipv4Addr::new(192, 0, 2, 1),
     };
-    let peers = [7, 8].map(far).map(|far| OtherNode {
+    let peers = [7, 8].map(remote_node).map(|far| OtherNode {
         address: far.address,
         range: far.range,
     });
-    let others = Others {
+    let others = RemoteNodes {
         peers: Some(&peers)
-            .filter(|_| *said != Said::Nothing)
+            .filter(|_| *mode != EncryptionMode::Unknown)
             .map(|peers| &peers[..]),
-        told: said.told(),
-        is_able,
+        encryption: mode.config(),
+        has_wireguard: is_able,
     };
-    let wanted = wanted(&config, 1440, others, std::iter::empty(), false);
+    let wanted = desired_state(&config, 1440, others, std::iter::empty(), false);
     let ways = wanted.entries.iter().filter_map(|entry| match entry {
         Entry::Route {
-            way: Way::Nowhere, ..
+            way: NextHop::Unreachable,
+            ..
         } => None,
         Entry::Route { way, .. } => Some(match way {
-            Way::Served { link, .. } | Way::Tunnel { link, .. } => link.clone(),
+            NextHop::Device { link, .. } | NextHop::Tunnel { link, .. } => link.clone(),
             other => format!("{other:?}"),
         }),
         _ => None,
@@ -140,12 +153,12 @@ fn ways(said: &Said, is_able: bool, backend: Backend) -> (Vec<String>, Vec<Strin
 }
 
 #[test]
-fn packets_leave_as_the_cluster_says_or_not_at_all() {
-    let encrypted = |sends, closed| Said::Encrypted(told(sends, closed));
+fn routes_follow_the_encryption_mode_and_fail_closed() {
+    let encrypted = |sends, closed| EncryptionMode::Encrypted(encryption_config(sends, closed));
     let (vxlan, first, second) = ("bulkhead0-vx", "bulkhead0-w1", "bulkhead0-w2");
-    for (said, is_able, way, links) in [
-        (Said::Nothing, true, None, vec![vxlan]),
-        (Said::Plain, true, Some(vxlan), vec![vxlan]),
+    for (mode, has_wireguard, way, links) in [
+        (EncryptionMode::Unknown, true, None, vec![vxlan]),
+        (EncryptionMode::Plain, true, Some(vxlan), vec![vxlan]),
         (
             encrypted(false, false),
             true,
@@ -162,27 +175,31 @@ fn packets_leave_as_the_cluster_says_or_not_at_all() {
         (encrypted(true, false), false, None, vec![vxlan]),
         (encrypted(true, true), false, None, vec![]),
     ] {
-        let (ways, there) = ways(&said, is_able, Backend::Vxlan);
-        assert_eq!(ways, Vec::from_iter(way), "{said:?}");
-        assert_eq!(there, links, "{said:?}");
+        let (ways, there) = routes_and_links(&mode, has_wireguard, Backend::Vxlan);
+        assert_eq!(ways, Vec::from_iter(way), "{mode:?}");
+        assert_eq!(there, links, "{mode:?}");
     }
-    let (ways, _) = ways(&encrypted(true, true), true, Backend::HostGateway);
+    let (ways, _) = routes_and_links(&encrypted(true, true), true, Backend::HostGateway);
     assert_eq!(ways, [first]);
 }
 
 #[test]
-fn people_are_told_how_packets_travel_and_why_pods_are_cut_off() {
-    let travel = |said: &Said, is_able| {
+fn node_status_reports_the_transport_and_missing_wireguard() {
+    let travel = |mode: &EncryptionMode, has_wireguard| {
         let mut status = NodeStatus::default();
-        Travel::of(said, &Keys::default(), Backend::Vxlan, is_able).tell(&mut status);
+        PodTransport::new(mode, &WireguardKeys::default(), Backend::Vxlan, has_wireguard)
+            .add_to_status(&mut status);
         let reasons = status.conditions.iter().map(|condition| condition.reason.clone());
         (
             status.node_info.clone().unwrap().pod_traffic,
             reasons.collect::<Vec<_>>(),
         )
     };
-    let closed = Said::Encrypted(told(true, true));
-    assert_eq!(travel(&Said::Plain, false), ("VXLAN".to_owned(), vec![]));
+    let closed = EncryptionMode::Encrypted(encryption_config(true, true));
+    assert_eq!(
+        travel(&EncryptionMode::Plain, false),
+        ("VXLAN".to_owned(), vec![])
+    );
     assert_eq!(travel(&closed, true), ("WireGuard".to_owned(), vec![]));
     assert_eq!(
         travel(&closed, false),
@@ -191,11 +208,17 @@ fn people_are_told_how_packets_travel_and_why_pods_are_cut_off() {
 }
 
 #[test]
-fn nothing_is_sent_before_the_cluster_has_said_how() {
-    let mut services = Services::default();
-    assert_eq!(Said::of(&services, "n1"), Said::Nothing);
+fn mode_is_unknown_until_the_first_revision() {
+    let mut services = ClusterItems::default();
+    assert_eq!(
+        EncryptionMode::from_services(&services, "n1"),
+        EncryptionMode::Unknown
+    );
     services.revision = 7;
-    assert_eq!(Said::of(&services, "n1"), Said::Plain);
+    assert_eq!(
+        EncryptionMode::from_services(&services, "n1"),
+        EncryptionMode::Plain
+    );
     let tunnel = |node: &str, key: String| proto::node::v1::Tunnel {
         node: node.to_owned(),
         address: "192.0.2.7".to_owned(),
@@ -215,11 +238,11 @@ fn nothing_is_sent_before_the_cluster_has_said_how() {
             .tunnels
             .insert(format!("Tunnel/{name}"), Arc::new(tunnel));
     }
-    let Said::Encrypted(told) = Said::of(&services, "n1") else {
+    let EncryptionMode::Encrypted(told) = EncryptionMode::from_services(&services, "n1") else {
         panic!("encryption is enabled");
     };
     assert_eq!(
-        (told.key, told.nodes.len()),
+        (told.active_interface, told.nodes.len()),
         (1, 1),
         "this node and the node with invalid keys are omitted"
     );
@@ -228,25 +251,29 @@ fn nothing_is_sent_before_the_cluster_has_said_how() {
 
 #[test]
 fn configured_port_moves_both_listeners_and_all_peers_and_keeps_the_keys() {
-    let secret = Secret::random().unwrap();
-    let default = told(true, true);
-    assert_eq!([0, 1].map(|index| default.port_of(index)), [51820, 51821]);
-    let moved = Told {
+    let secret = PrivateKey::random().unwrap();
+    let default = encryption_config(true, true);
+    assert_eq!([0, 1].map(|index| default.listen_port(index)), [51820, 51821]);
+    let moved = EncryptionConfig {
         port: Some(51900),
         ..default.clone()
     };
     for (index, port) in [(0, 51900), (1, 51901)] {
-        let before = peers(&default, index);
-        let found = made(secret, &before);
-        let change = change(
+        let before = desired_peers(&default, index);
+        let found = configured_device(secret, &before);
+        let change = diff_device(
             &found,
             secret,
-            moved.port_of(index),
-            &peers(&moved, index),
+            moved.listen_port(index),
+            &desired_peers(&moved, index),
             &before,
         );
         assert_eq!((change.secret, change.port), (None, Some(port)));
-        let ports: Vec<u16> = change.new.iter().map(|(_, peer)| peer.endpoint.port()).collect();
+        let ports: Vec<u16> = change
+            .added_peers
+            .iter()
+            .map(|(_, peer)| peer.endpoint.port())
+            .collect();
         assert_eq!(ports, [port; 2]);
     }
 }

@@ -11,12 +11,12 @@ use std::{fmt, io};
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
-use super::encryption::interfaces;
-use super::front::{EVERY, Flow, Front, endpoint_key, read_endpoint};
-use super::nft::{Data, Entry, NODE, Netfilter, News, Table};
+use super::encryption::wireguard_interfaces;
+use super::front::{ANY_ADDRESS, Flow, Frontend, decode_endpoint, endpoint_key};
+use super::nft::{ChangeSubscription, Data, Entry, NODE_TABLE, Netfilter, Table};
 use super::node::{VXLAN_PORT, tunnel_name};
 use super::pod::HOST_PREFIX;
-use super::ports::{Map, Ports};
+use super::ports::{HostPorts, PortMap};
 use super::{NetworkConfig, NetworkError, gateway, name_server};
 
 /// A host port: a port of the node that is forwarded to a pod.
@@ -55,12 +55,12 @@ impl Protocol {
         }
     }
 
-    pub(super) fn of_number(number: u8) -> Option<Self> {
+    pub(super) fn from_number(number: u8) -> Option<Self> {
         Self::ALL.into_iter().find(|protocol| protocol.number() == number)
     }
 
     /// Parses a protocol name from a manifest.
-    pub(super) fn of_name(name: &str) -> Option<Self> {
+    pub(super) fn from_name(name: &str) -> Option<Self> {
         Self::ALL
             .into_iter()
             .find(|protocol| name.eq_ignore_ascii_case(&protocol.to_string()))
@@ -78,116 +78,123 @@ impl fmt::Display for Protocol {
 }
 
 /// The text before the pod's address in the rules of the first release, which had one rule per host port.
-const TO_POD: &str = " dnat ip to ";
+const LEGACY_DNAT: &str = " dnat ip to ";
 /// The name of the map of host ports.
-const PORTS: &str = "ports";
+const PORTS_MAP: &str = "ports";
 
 /// Manages the table `inet bulkhead` and its host ports.
 #[derive(Debug)]
 pub(super) struct Firewall {
-    pub(super) ports: Ports,
+    pub(super) ports: HostPorts,
     netfilter: Netfilter,
-    news: News,
+    notifications: ChangeSubscription,
     /// The table is unchanged since the last write.
-    stands: bool,
+    is_intact: bool,
     /// Another program has changed its own tables.
     others_changed: bool,
     /// Unencrypted pod traffic from and to other nodes is dropped.
-    is_closed: bool,
+    drops_plaintext: bool,
 }
 
 impl Firewall {
     /// Adopts the host ports of an earlier agent.
     pub(super) async fn open() -> Result<Self, NetworkError> {
         let failed = || NetworkError::io("read the host ports from nftables");
-        let news = News::open().map_err(failed())?;
+        let news = ChangeSubscription::open().map_err(failed())?;
         let mut netfilter = Netfilter::open().map_err(failed())?;
-        let mut ports = Ports::default();
-        let mut left = standing().await?;
-        left.extend(read(&mut netfilter).map_err(failed())?);
+        let mut ports = HostPorts::default();
+        let mut left = read_legacy_ports().await?;
+        left.extend(read_port_map(&mut netfilter).map_err(failed())?);
         ports.inherit(left);
         Ok(Self {
             ports,
             netfilter,
-            news,
-            stands: false,
+            notifications: news,
+            is_intact: false,
             others_changed: true,
-            is_closed: false,
+            drops_plaintext: false,
         })
     }
 
     /// Whether the table is unchanged since the last write.
-    pub(super) fn stands(&mut self) -> Result<bool, NetworkError> {
+    pub(super) fn check_intact(&mut self) -> Result<bool, NetworkError> {
         let changed = self
-            .hear(0)
+            .read_foreign_changes(0)
             .map_err(NetworkError::io("read nftables notifications"))?;
-        self.stands &= !changed;
-        Ok(self.stands)
+        self.is_intact &= !changed;
+        Ok(self.is_intact)
     }
 
     /// Sets whether unencrypted pod traffic between nodes is dropped. It takes effect with the next `write`.
-    pub(super) fn close(&mut self, is_closed: bool) {
-        self.stands &= self.is_closed == is_closed;
-        self.is_closed = is_closed;
+    pub(super) fn set_drops_plaintext(&mut self, drops_plaintext: bool) {
+        self.is_intact &= self.drops_plaintext == drops_plaintext;
+        self.drops_plaintext = drops_plaintext;
     }
 
     /// Whether another program has changed its own tables since the last call.
-    pub(super) fn others_changed(&mut self) -> bool {
+    pub(super) fn take_others_changed(&mut self) -> bool {
         std::mem::take(&mut self.others_changed)
     }
 
     /// Whether a program other than this process and `child` has changed the table.
-    fn hear(&mut self, child: u32) -> io::Result<bool> {
-        let changed = self.news.read([self.netfilter.port(), child])?;
-        self.others_changed |= changed.has_others();
-        Ok(changed.has(NODE))
+    fn read_foreign_changes(&mut self, child: u32) -> io::Result<bool> {
+        let changed = self.notifications.read([self.netfilter.port(), child])?;
+        self.others_changed |= changed.contains_foreign();
+        Ok(changed.contains(NODE_TABLE))
     }
 
     /// Writes the host ports, and first the rules if they have changed.
     pub(super) async fn write(&mut self, config: &NetworkConfig) -> Result<(), NetworkError> {
         let failed = || NetworkError::io("write the host ports to nftables");
-        let mut stands = self.stands;
+        let mut is_intact = self.is_intact;
         // The flag stays false if this future is cancelled.
-        self.stands = false;
-        if !stands {
-            let child = replace(NODE, &rules(config, self.is_closed)).await?;
-            stands = !self.hear(child).map_err(failed())?;
-            self.ports.found(read(&mut self.netfilter).map_err(failed())?);
+        self.is_intact = false;
+        if !is_intact {
+            let child = replace_rules(NODE_TABLE, &rules(config, self.drops_plaintext)).await?;
+            is_intact = !self.read_foreign_changes(child).map_err(failed())?;
+            self.ports
+                .set_observed(read_port_map(&mut self.netfilter).map_err(failed())?);
         }
-        let change = self.ports.change();
-        let entry = |front: &Front, data| Entry {
-            set: PORTS,
-            key: front.key(),
+        let change = self.ports.take_change();
+        let entry = |frontend: &Frontend, data| Entry {
+            set: PORTS_MAP,
+            key: frontend.key(),
             data,
         };
-        let gone = change.gone.iter().map(|front| entry(front, Data::None)).collect();
-        let new = change
-            .new
+        let gone = change
+            .deleted
             .iter()
-            .map(|(front, endpoint)| entry(front, Data::Value(endpoint_key(*endpoint))));
+            .map(|frontend| entry(frontend, Data::None))
+            .collect();
+        let new = change
+            .added
+            .iter()
+            .map(|(frontend, endpoint)| entry(frontend, Data::Value(endpoint_key(*endpoint))));
         self.netfilter
-            .commit(NODE, gone, new.collect())
+            .commit(NODE_TABLE, gone, new.collect())
             .map_err(failed())?;
-        self.stands = stands;
-        let mut fronts = change.fronts();
-        fronts.retain(|front| front.protocol != Protocol::Tcp);
+        self.is_intact = is_intact;
+        let mut frontends = change.frontends();
+        frontends.retain(|frontend| frontend.protocol != Protocol::Tcp);
         let is_stale = |flow: &Flow| self.ports.is_stale(config.node_address, flow);
-        self.netfilter.lead_anew(&fronts, is_stale).map_err(failed())
+        self.netfilter
+            .delete_stale_flows(&frontends, is_stale)
+            .map_err(failed())
     }
 }
 
 /// Reads the map of host ports from the kernel.
-fn read(netfilter: &mut Netfilter) -> io::Result<Map> {
-    let entries = netfilter.elements(NODE, PORTS)?;
+fn read_port_map(netfilter: &mut Netfilter) -> io::Result<PortMap> {
+    let entries = netfilter.elements(NODE_TABLE, PORTS_MAP)?;
     let read = |entry: &Entry| match &entry.data {
-        Data::Value(endpoint) => Some((Front::read(&entry.key)?.0, read_endpoint(endpoint)?)),
+        Data::Value(endpoint) => Some((Frontend::decode(&entry.key)?.0, decode_endpoint(endpoint)?)),
         _ => None,
     };
     Ok(entries.iter().filter_map(read).collect())
 }
 
 /// Returns the rules of the table. Host ports are elements of its map.
-fn rules(config: &NetworkConfig, is_closed: bool) -> String {
+fn rules(config: &NetworkConfig, drops_plaintext: bool) -> String {
     let NetworkConfig {
         bridge,
         cluster,
@@ -195,9 +202,9 @@ fn rules(config: &NetworkConfig, is_closed: bool) -> String {
         ..
     } = config;
     let (tunnel, gateway) = (tunnel_name(bridge), gateway(*range));
-    let (mut guard, mut chains) = names(config);
-    if is_closed {
-        let [one, other] = interfaces(bridge);
+    let (mut guard, mut chains) = dns_rules(config);
+    if drops_plaintext {
+        let [one, other] = wireguard_interfaces(bridge);
         let ours = format!("{{ \"{bridge}\", \"{one}\", \"{other}\", \"lo\" }}");
         guard += &format!("    iifname != {ours} ip saddr {cluster} drop\n");
         // The unreachable route is not enough. A program that flushes the routes to other nodes, as systemd-networkd does with foreign
@@ -218,7 +225,7 @@ fn rules(config: &NetworkConfig, is_closed: bool) -> String {
     // they could become the node's router (CVE-2020-13401). The VXLAN port accepts packets with any source for any pod, so only nodes
     // may send to it; pods may not, even through a tunnel. Between pods it is an ordinary port.
     format!(
-        "  map {PORTS} {{ type ipv4_addr . inet_proto . inet_service : ipv4_addr . inet_service; }}
+        "  map {PORTS_MAP} {{ type ipv4_addr . inet_proto . inet_service : ipv4_addr . inet_service; }}
   set self {{ type ipv4_addr . ipv4_addr; flags dynamic; size 65536; }}
   chain guard {{
     type filter hook prerouting priority -300;
@@ -230,8 +237,8 @@ fn rules(config: &NetworkConfig, is_closed: bool) -> String {
 {guard}  }}
 {chains}  chain ports {{
     fib daddr type != local return
-    dnat ip to ip daddr . meta l4proto . th dport map @{PORTS}
-    dnat ip to ip daddr & 0.0.0.0 . meta l4proto . th dport map @{PORTS}
+    dnat ip to ip daddr . meta l4proto . th dport map @{PORTS_MAP}
+    dnat ip to ip daddr & 0.0.0.0 . meta l4proto . th dport map @{PORTS_MAP}
   }}
   chain prerouting {{
     type nat hook prerouting priority -100;
@@ -254,7 +261,7 @@ fn rules(config: &NetworkConfig, is_closed: bool) -> String {
 
 /// Returns the rules for the end of `guard` that restrict DNS to this node and its pods, and one more chain. UDP queries and
 /// responses bypass conntrack, because they need no NAT.
-fn names(config: &NetworkConfig) -> (String, String) {
+fn dns_rules(config: &NetworkConfig) -> (String, String) {
     let Some(services) = config.services else {
         return Default::default();
     };
@@ -277,43 +284,47 @@ fn names(config: &NetworkConfig) -> (String, String) {
 
 /// Replaces all rules of a table in one transaction, and keeps the elements of its sets. Returns the process id of the `nft` that
 /// wrote them.
-pub(super) async fn replace(table: Table, rules: &str) -> Result<u32, NetworkError> {
-    let anew = format!("table {table}\nflush table {table}\ntable {table} {{\n{rules}}}\n");
-    if let Ok(child) = run("nft", &anew).await {
+pub(super) async fn replace_rules(table: Table, rules: &str) -> Result<u32, NetworkError> {
+    let script = format!("table {table}\nflush table {table}\ntable {table} {{\n{rules}}}\n");
+    if let Ok(child) = run_batch("nft", &script).await {
         return Ok(child);
     }
     // The table is recreated, for example because another version's sets have other types.
-    run("nft", &format!("{}table {table} {{\n{rules}}}\n", removal(table))).await
+    run_batch(
+        "nft",
+        &format!("{}table {table} {{\n{rules}}}\n", delete_table_script(table)),
+    )
+    .await
 }
 
 /// Reads the host ports that an agent of the first release has left.
-async fn standing() -> Result<Map, NetworkError> {
-    let shown = listed(query("nft", &["list", "chain", "inet", "bulkhead", "ports"]).await)?;
-    Ok(String::from_utf8_lossy(&shown.unwrap_or_default())
+async fn read_legacy_ports() -> Result<PortMap, NetworkError> {
+    let listing = none_if_missing(run_command("nft", &["list", "chain", "inet", "bulkhead", "ports"]).await)?;
+    Ok(String::from_utf8_lossy(&listing.unwrap_or_default())
         .lines()
-        .filter_map(port_of_rule)
+        .filter_map(parse_legacy_rule)
         .collect())
 }
 
 /// `fib daddr type local [ip daddr ADDRESS] PROTOCOL dport PORT dnat ip to ADDRESS:PORT`.
-fn port_of_rule(rule: &str) -> Option<(Front, SocketAddrV4)> {
-    let (from, to) = rule.trim().split_once(TO_POD)?;
+fn parse_legacy_rule(rule: &str) -> Option<(Frontend, SocketAddrV4)> {
+    let (from, to) = rule.trim().split_once(LEGACY_DNAT)?;
     let (from, port) = from.rsplit_once(" dport ")?;
     let (from, protocol) = from.rsplit_once(' ')?;
-    let front = Front {
+    let frontend = Frontend {
         address: from
             .split_once("ip daddr ")
-            .map_or(Some(EVERY), |(_, address)| address.parse().ok())?,
-        protocol: Protocol::of_name(protocol)?,
+            .map_or(Some(ANY_ADDRESS), |(_, address)| address.parse().ok())?,
+        protocol: Protocol::from_name(protocol)?,
         port: port.parse().ok()?,
     };
-    Some((front, to.parse().ok()?))
+    Some((frontend, to.parse().ok()?))
 }
 
 /// Distinguishes a missing object (`None`) from a failed query, after which the state is unknown.
-fn listed(answer: Result<Vec<u8>, NetworkError>) -> Result<Option<Vec<u8>>, NetworkError> {
+fn none_if_missing(answer: Result<Vec<u8>, NetworkError>) -> Result<Option<Vec<u8>>, NetworkError> {
     match answer {
-        Ok(shown) => Ok(Some(shown)),
+        Ok(listing) => Ok(Some(listing)),
         // ENOENT, which nft prints with strerror(3).
         Err(NetworkError::Rules { message, .. }) if message.contains("No such file or directory") => Ok(None),
         Err(error) => Err(error),
@@ -321,12 +332,12 @@ fn listed(answer: Result<Vec<u8>, NetworkError>) -> Result<Option<Vec<u8>>, Netw
 }
 
 /// Returns the transaction that deletes a table. It declares the table first, because deleting a missing table fails.
-pub(super) fn removal(table: Table) -> String {
+pub(super) fn delete_table_script(table: Table) -> String {
     format!("table {table}\ndelete table {table}\n")
 }
 
 /// Runs `nft -f -` or `tc -batch -` with `rules` as its input. Returns the process id.
-pub(super) async fn run(program: &'static str, rules: &str) -> Result<u32, NetworkError> {
+pub(super) async fn run_batch(program: &'static str, rules: &str) -> Result<u32, NetworkError> {
     let flag = if program == "nft" { "-f" } else { "-batch" };
     let what = || format!("run {program} (is it installed?)");
     let mut child = Command::new(program)
@@ -349,11 +360,11 @@ pub(super) async fn run(program: &'static str, rules: &str) -> Result<u32, Netwo
         }
     }
     let output = child.wait_with_output().await.map_err(NetworkError::io(what()))?;
-    answer(program, output).map(|_| id)
+    check_output(program, output).map(|_| id)
 }
 
 /// Runs a program and returns its standard output.
-pub(super) async fn query(program: &'static str, arguments: &[&str]) -> Result<Vec<u8>, NetworkError> {
+pub(super) async fn run_command(program: &'static str, arguments: &[&str]) -> Result<Vec<u8>, NetworkError> {
     let output = Command::new(program)
         .args(arguments)
         .env("LC_ALL", "C")
@@ -362,10 +373,10 @@ pub(super) async fn query(program: &'static str, arguments: &[&str]) -> Result<V
         .output()
         .await
         .map_err(NetworkError::io(format!("run {program} (is it installed?)")))?;
-    answer(program, output)
+    check_output(program, output)
 }
 
-fn answer(program: &'static str, output: Output) -> Result<Vec<u8>, NetworkError> {
+fn check_output(program: &'static str, output: Output) -> Result<Vec<u8>, NetworkError> {
     if output.status.success() {
         return Ok(output.stdout);
     }
@@ -382,14 +393,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ports_of_the_first_version_are_read_as_it_had_them() {
+    fn legacy_host_port_rules_are_parsed() {
         let read = |rule| {
-            port_of_rule(rule).map(|(front, endpoint)| (front.address, front.protocol, endpoint.to_string()))
+            parse_legacy_rule(rule)
+                .map(|(frontend, endpoint)| (frontend.address, frontend.protocol, endpoint.to_string()))
         };
         let pod = "10.244.0.2:80".to_owned();
         assert_eq!(
             read("\t\tfib daddr type local udp dport 53 dnat ip to 10.244.0.2:80"),
-            Some((EVERY, Protocol::Udp, pod.clone()))
+            Some((ANY_ADDRESS, Protocol::Udp, pod.clone()))
         );
         assert_eq!(
             read("fib daddr type local ip daddr 10.0.0.1 tcp dport 8080 dnat ip to 10.244.0.2:80"),

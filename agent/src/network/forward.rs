@@ -8,10 +8,10 @@
 use std::io;
 
 use super::NetworkError;
-use super::firewall::query;
+use super::firewall::run_command;
 
 /// The bit of the packet mark that the table of Services sets on the connections that it forwards.
-pub(super) const FORWARDED: u32 = 0x0400_0000;
+pub(super) const FORWARDED_MARK: u32 = 0x0400_0000;
 
 /// Chain and rule, as `iptables -S` shows them.
 fn rules(bridge: &str) -> [String; 6] {
@@ -22,13 +22,13 @@ fn rules(bridge: &str) -> [String; 6] {
         format!("INPUT -i {bridge} -p tcp -m tcp --dport 53 -j ACCEPT"),
         // TCP responses belong to established connections, which such chains accept.
         format!("OUTPUT -o {bridge} -p udp -m udp --sport 53 -j ACCEPT"),
-        format!("FORWARD -m mark --mark {FORWARDED:#x}/{FORWARDED:#x} -j ACCEPT"),
+        format!("FORWARD -m mark --mark {FORWARDED_MARK:#x}/{FORWARDED_MARK:#x} -j ACCEPT"),
     ]
 }
 
 /// Inserts the missing rules.
-pub(super) async fn open(bridge: &str) -> Result<(), NetworkError> {
-    for rule in missing(&shown().await?, bridge) {
+pub(super) async fn insert_rules(bridge: &str) -> Result<(), NetworkError> {
+    for rule in missing_rules(&list_rules().await?, bridge) {
         iptables("-I", &rule).await?;
     }
     Ok(())
@@ -41,18 +41,18 @@ pub(super) fn is_legacy() -> bool {
 }
 
 /// Removes the rules.
-pub(super) async fn close(bridge: &str) -> Result<(), NetworkError> {
-    let shown = shown().await?;
-    for rule in rules(bridge).iter().filter(|rule| has(&shown, rule)) {
+pub(super) async fn remove_rules(bridge: &str) -> Result<(), NetworkError> {
+    let listing = list_rules().await?;
+    for rule in rules(bridge).iter().filter(|rule| has_rule(&listing, rule)) {
         iptables("-D", rule).await?;
     }
     Ok(())
 }
 
 /// Returns all chains, one rule per line. The result is empty if `iptables` is not installed.
-async fn shown() -> Result<String, NetworkError> {
+async fn list_rules() -> Result<String, NetworkError> {
     match iptables("-S", "").await {
-        Ok(shown) => Ok(String::from_utf8_lossy(&shown).into_owned()),
+        Ok(listing) => Ok(String::from_utf8_lossy(&listing).into_owned()),
         Err(NetworkError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => Ok(String::new()),
         Err(error) => Err(error),
     }
@@ -62,24 +62,26 @@ async fn iptables(verb: &str, rule: &str) -> Result<Vec<u8>, NetworkError> {
     // Other programs hold its lock briefly.
     let mut arguments = vec!["-w", "1", verb];
     arguments.extend(rule.split_whitespace());
-    query("iptables", &arguments).await
+    run_command("iptables", &arguments).await
 }
 
 /// Returns the rules to insert. A chain that accepts everything needs none.
-fn missing(shown: &str, bridge: &str) -> Vec<String> {
+fn missing_rules(listing: &str, bridge: &str) -> Vec<String> {
     let may_drop = |rule: &String| {
         let chain = rule.split(' ').next().unwrap_or_default();
         let (policy, rules) = (format!("-P {chain} "), format!("-A {chain} "));
-        let mut lines = shown.lines();
+        let mut lines = listing.lines();
         lines.any(|line| line.starts_with(&rules) || line.starts_with(&policy) && !line.ends_with(" ACCEPT"))
     };
     let rules = rules(bridge).into_iter();
-    rules.filter(|rule| may_drop(rule) && !has(shown, rule)).collect()
+    rules
+        .filter(|rule| may_drop(rule) && !has_rule(listing, rule))
+        .collect()
 }
 
-fn has(shown: &str, rule: &str) -> bool {
+fn has_rule(listing: &str, rule: &str) -> bool {
     let line = format!("-A {rule}");
-    shown.lines().any(|shown| shown == line)
+    listing.lines().any(|listing| listing == line)
 }
 
 #[cfg(test)]
@@ -87,8 +89,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_chain_that_could_drop_packets_gets_rules_and_gets_them_once() {
-        let added = |shown: &str| missing(shown, "bulkhead0").len();
+    fn only_chains_that_can_drop_get_rules_and_only_once() {
+        let added = |listing: &str| missing_rules(listing, "bulkhead0").len();
         assert_eq!(added(""), 0);
         assert_eq!(added("-P INPUT ACCEPT\n-P FORWARD ACCEPT\n-P OUTPUT ACCEPT\n"), 0);
         assert_eq!(added("-P FORWARD DROP\n"), 3);
@@ -96,7 +98,10 @@ mod tests {
         assert_eq!(added("-P INPUT DROP\n-P FORWARD ACCEPT\n-P OUTPUT ACCEPT\n"), 2);
         assert_eq!(added("-P OUTPUT DROP\n"), 1);
         let one = "-P FORWARD DROP\n-A FORWARD -i bulkhead0 -j ACCEPT\n-A FORWARD -m mark --mark 0x4000000/0x4000000 -j ACCEPT\n";
-        assert_eq!(missing(one, "bulkhead0"), ["FORWARD -o bulkhead0 -j ACCEPT"]);
+        assert_eq!(
+            missing_rules(one, "bulkhead0"),
+            ["FORWARD -o bulkhead0 -j ACCEPT"]
+        );
         assert_eq!(added(&format!("{one}-A FORWARD -o bulkhead0 -j ACCEPT\n")), 0);
     }
 }

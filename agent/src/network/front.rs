@@ -5,21 +5,21 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 use super::Protocol;
 
 /// As the address of a frontend: every address of this node.
-pub(super) const EVERY: Ipv4Addr = Ipv4Addr::UNSPECIFIED;
+pub(super) const ANY_ADDRESS: Ipv4Addr = Ipv4Addr::UNSPECIFIED;
 
 /// The address, protocol and port to which clients of a Service or a host port connect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Front {
+pub(super) struct Frontend {
     pub(super) address: Ipv4Addr,
     pub(super) protocol: Protocol,
     pub(super) port: u16,
 }
 
-impl Front {
+impl Frontend {
     /// The same protocol and port at each address of the node.
-    pub(super) fn everywhere(self) -> Self {
+    pub(super) fn with_any_address(self) -> Self {
         Self {
-            address: EVERY,
+            address: ANY_ADDRESS,
             ..self
         }
     }
@@ -35,16 +35,16 @@ impl Front {
     }
 
     /// Decodes the result of `key`, and returns the remaining bytes.
-    pub(super) fn read(key: &[u8]) -> Option<(Self, &[u8])> {
+    pub(super) fn decode(key: &[u8]) -> Option<(Self, &[u8])> {
         let (address, rest) = key.split_first_chunk::<4>()?;
         let (protocol, rest) = rest.split_first_chunk::<4>()?;
         let (port, rest) = rest.split_first_chunk::<4>()?;
-        let front = Self {
+        let frontend = Self {
             address: Ipv4Addr::from(*address),
-            protocol: Protocol::of_number(protocol[0])?,
+            protocol: Protocol::from_number(protocol[0])?,
             port: u16::from_be_bytes([port[0], port[1]]),
         };
-        Some((front, rest))
+        Some((frontend, rest))
     }
 }
 
@@ -55,7 +55,7 @@ pub(super) fn endpoint_key(endpoint: SocketAddrV4) -> Vec<u8> {
 }
 
 /// Decodes the result of `endpoint_key`.
-pub(super) fn read_endpoint(key: &[u8]) -> Option<SocketAddrV4> {
+pub(super) fn decode_endpoint(key: &[u8]) -> Option<SocketAddrV4> {
     let (address, rest) = key.split_first_chunk::<4>()?;
     let port = rest.first_chunk::<2>()?;
     Some(SocketAddrV4::new(
@@ -69,20 +69,20 @@ pub(super) fn read_endpoint(key: &[u8]) -> Option<SocketAddrV4> {
 pub(super) struct Flow {
     pub(super) client: Ipv4Addr,
     /// The original destination.
-    pub(super) front: Front,
+    pub(super) frontend: Frontend,
     pub(super) endpoint: SocketAddrV4,
 }
 
 impl Flow {
     /// Whether the destination was not translated.
-    pub(super) fn is_led_nowhere(&self) -> bool {
-        SocketAddrV4::new(self.front.address, self.front.port) == self.endpoint
+    pub(super) fn is_untranslated(&self) -> bool {
+        SocketAddrV4::new(self.frontend.address, self.frontend.port) == self.endpoint
     }
 
     /// Looks up the flow's frontend with `at`, and falls back to the wildcard frontend. `node` is this node's address.
-    pub(super) fn find<T>(&self, node: Ipv4Addr, at: impl Fn(Front) -> Option<T>) -> Option<T> {
+    pub(super) fn lookup_frontend<T>(&self, node: Ipv4Addr, at: impl Fn(Frontend) -> Option<T>) -> Option<T> {
         // Only the kernel knows the node's other addresses. A flow that it translated was addressed to one of them.
-        let is_own = self.front.address == node || !self.is_led_nowhere();
-        at(self.front).or_else(|| at(self.front.everywhere()).filter(|_| is_own))
+        let is_own = self.frontend.address == node || !self.is_untranslated();
+        at(self.frontend).or_else(|| at(self.frontend.with_any_address()).filter(|_| is_own))
     }
 }

@@ -24,15 +24,18 @@ use rtnetlink::{
 };
 
 use super::node::{VXLAN_ID, VXLAN_PORT};
-use super::plan::{Entry, Found, Gate, Kind, Link, Mac, Step, Wanted, Way, is_ours, steps};
-use super::policy::SEEN;
+use super::plan::{
+    DesiredNetwork, Entry, FailClosedRule, Link, LinkKind, Mac, NextHop, ObservedNetwork, Step, is_agent_mac,
+    plan_steps,
+};
+use super::policy::POLICY_CHECKED_MARK;
 use super::{NetworkError, link, pod};
 
 /// Marks the agent's routes, except routes to pods, so that leftovers can be found (rtnetlink(7), rtm_protocol;
 /// above RTPROT_STATIC).
 const ROUTE_PROTOCOL: RouteProtocol = RouteProtocol::Other(84);
 /// The pods' routing table, and the priority of its rule: just before the main table.
-const PODS: u8 = 84;
+const PODS_TABLE: u8 = 84;
 const PODS_PRIORITY: u32 = 32_700;
 /// The priority of the fail-closed rules: before every table except `local`.
 const GATES_PRIORITY: u32 = 32_690;
@@ -41,17 +44,20 @@ const GATES_PRIORITY: u32 = 32_690;
 const LAST_METRIC: u32 = 4_278_198_272;
 
 /// Reads the whole observed state.
-pub(super) async fn look(handle: &Handle, wanted: &Wanted) -> Result<Found, NetworkError> {
-    let mut found = Found::default();
-    let messages = link::all(handle).await?;
+pub(super) async fn observe(
+    handle: &Handle,
+    desired: &DesiredNetwork,
+) -> Result<ObservedNetwork, NetworkError> {
+    let mut found = ObservedNetwork::default();
+    let messages = link::list(handle).await?;
     let names: BTreeMap<u32, &str> = messages
         .iter()
         .filter_map(|message| Some((message.header.index, link::name(message)?)))
         .collect();
     for message in &messages {
         let name = link::name(message).unwrap_or_default();
-        if wanted.links.contains_key(name) || wanted.unwanted.contains(name) {
-            found.links.insert(name.to_owned(), interface(message, &names));
+        if desired.links.contains_key(name) || desired.obsolete_links.contains(name) {
+            found.links.insert(name.to_owned(), parse_link(message, &names));
         }
     }
     let ours: BTreeMap<u32, &str> = names
@@ -59,23 +65,25 @@ pub(super) async fn look(handle: &Handle, wanted: &Wanted) -> Result<Found, Netw
         .filter(|(_, name)| found.links.contains_key(**name) || name.starts_with(pod::HOST_PREFIX))
         .map(|(index, name)| (*index, *name))
         .collect();
-    addresses(handle, &ours, &mut found.entries).await?;
+    read_addresses(handle, &ours, &mut found.entries).await?;
     for family in [AddressFamily::Inet, AddressFamily::Bridge] {
         let request = handle.neighbours().get().set_address_family(family);
-        let messages = all("list neighbours", request.execute()).await?;
-        let entries = messages.iter().filter_map(|message| neighbour(message, &ours));
+        let messages = collect_dump("list neighbours", request.execute()).await?;
+        let entries = messages
+            .iter()
+            .filter_map(|message| parse_neighbour(message, &ours));
         found.entries.extend(entries);
     }
     let request = handle.route().get(RouteMessageBuilder::<Ipv4Addr>::new().build());
-    let messages = all("list routes", request.execute()).await?;
+    let messages = collect_dump("list routes", request.execute()).await?;
     found
         .entries
-        .extend(messages.iter().filter_map(|message| route(message, &ours)));
-    let messages = all("list routing rules", handle.rule().get(IpVersion::V4).execute()).await?;
-    found.entries.extend(messages.iter().filter_map(rule));
-    for entry in &wanted.entries {
-        if let Entry::Setting { link, name, value } = entry
-            && std::fs::read_to_string(setting(link.as_deref(), name))
+        .extend(messages.iter().filter_map(|message| parse_route(message, &ours)));
+    let messages = collect_dump("list routing rules", handle.rule().get(IpVersion::V4).execute()).await?;
+    found.entries.extend(messages.iter().filter_map(parse_rule));
+    for entry in &desired.entries {
+        if let Entry::Sysctl { link, name, value } = entry
+            && std::fs::read_to_string(sysctl_path(link.as_deref(), name))
                 .is_ok_and(|found| found.trim() == *value)
         {
             found.entries.insert(entry.clone());
@@ -84,15 +92,15 @@ pub(super) async fn look(handle: &Handle, wanted: &Wanted) -> Result<Found, Netw
     Ok(found)
 }
 
-async fn all<T>(
+async fn collect_dump<T>(
     what: &str,
     answers: impl Stream<Item = Result<T, rtnetlink::Error>>,
 ) -> Result<Vec<T>, NetworkError> {
     answers.try_collect().await.map_err(NetworkError::netlink(what))
 }
 
-fn interface(message: &LinkMessage, names: &BTreeMap<u32, &str>) -> Link {
-    let mut kind = Kind::Other;
+fn parse_link(message: &LinkMessage, names: &BTreeMap<u32, &str>) -> Link {
+    let mut kind = LinkKind::Other;
     let (mut master, mut address, mut infos) = (None, Mac::default(), [].as_slice());
     for attribute in &message.attributes {
         match attribute {
@@ -105,31 +113,31 @@ fn interface(message: &LinkMessage, names: &BTreeMap<u32, &str>) -> Link {
     let mut closed = false;
     for info in infos {
         match info {
-            LinkInfo::Kind(InfoKind::Bridge) => kind = Kind::Bridge { mac: address },
-            LinkInfo::Kind(InfoKind::Wireguard) => kind = Kind::Encrypted,
+            LinkInfo::Kind(InfoKind::Bridge) => kind = LinkKind::Bridge { mac: address },
+            LinkInfo::Kind(InfoKind::Wireguard) => kind = LinkKind::Wireguard,
             LinkInfo::Kind(InfoKind::Vxlan) => {
-                kind = Kind::Tunnel {
+                kind = LinkKind::Tunnel {
                     mac: address,
                     local: None,
                 }
             }
             LinkInfo::Kind(InfoKind::Veth) => {
-                kind = Kind::Port {
+                kind = LinkKind::Port {
                     bridge: master.clone(),
                     closed: false,
                 }
             }
             LinkInfo::Data(InfoData::Vxlan(found)) => {
-                kind = Kind::Tunnel {
+                kind = LinkKind::Tunnel {
                     mac: address,
-                    local: local_end(found),
+                    local: vxlan_local_address(found),
                 }
             }
-            LinkInfo::PortData(InfoPortData::BridgePort(found)) => closed = is_closed(found),
+            LinkInfo::PortData(InfoPortData::BridgePort(found)) => closed = is_isolated(found),
             _ => {}
         }
     }
-    if let Kind::Port { closed: of_port, .. } = &mut kind {
+    if let LinkKind::Port { closed: of_port, .. } = &mut kind {
         *of_port = closed;
     }
     Link {
@@ -140,7 +148,7 @@ fn interface(message: &LinkMessage, names: &BTreeMap<u32, &str>) -> Link {
 }
 
 /// Returns the tunnel's local address, if its other attributes match the agent's.
-fn local_end(found: &[InfoVxlan]) -> Option<Ipv4Addr> {
+fn vxlan_local_address(found: &[InfoVxlan]) -> Option<Ipv4Addr> {
     let fixed = [
         InfoVxlan::Id(VXLAN_ID),
         InfoVxlan::Port(VXLAN_PORT),
@@ -155,7 +163,7 @@ fn local_end(found: &[InfoVxlan]) -> Option<Ipv4Addr> {
 
 /// The flags that restrict a port to its own pod's traffic. Isolation forces traffic between two pods of one node through routing,
 /// where policies apply.
-pub(super) const CLOSED: [InfoBridgePort; 5] = [
+pub(super) const ISOLATED_PORT_FLAGS: [InfoBridgePort; 5] = [
     InfoBridgePort::Isolated(true),
     InfoBridgePort::Learning(false),
     InfoBridgePort::UnicastFlood(false),
@@ -163,16 +171,16 @@ pub(super) const CLOSED: [InfoBridgePort; 5] = [
     InfoBridgePort::BroadcastFlood(false),
 ];
 
-fn is_closed(found: &[InfoBridgePort]) -> bool {
-    CLOSED.iter().all(|flag| found.contains(flag))
+fn is_isolated(found: &[InfoBridgePort]) -> bool {
+    ISOLATED_PORT_FLAGS.iter().all(|flag| found.contains(flag))
 }
 
-async fn addresses(
+async fn read_addresses(
     handle: &Handle,
     ours: &BTreeMap<u32, &str>,
     entries: &mut BTreeSet<Entry>,
 ) -> Result<(), NetworkError> {
-    for message in all("list addresses", handle.address().get().execute()).await? {
+    for message in collect_dump("list addresses", handle.address().get().execute()).await? {
         let Some(link) = ours.get(&message.header.index) else {
             continue;
         };
@@ -180,7 +188,7 @@ async fn addresses(
             if let AddressAttribute::Local(IpAddr::V4(address)) = attribute {
                 let link = (*link).to_owned();
                 entries.insert(match message.header.scope {
-                    AddressScope::Host => Entry::Shared { link, address },
+                    AddressScope::Host => Entry::AnycastAddress { link, address },
                     _ => Entry::Address { link, address },
                 });
             }
@@ -190,7 +198,7 @@ async fn addresses(
 }
 
 /// Parses a neighbour or forwarding entry that an agent created, recognized by its MAC address.
-fn neighbour(message: &NeighbourMessage, ours: &BTreeMap<u32, &str>) -> Option<Entry> {
+fn parse_neighbour(message: &NeighbourMessage, ours: &BTreeMap<u32, &str>) -> Option<Entry> {
     let link = (*ours.get(&message.header.ifindex)?).to_owned();
     let (mut mac, mut to) = (None, None);
     for attribute in &message.attributes {
@@ -204,18 +212,18 @@ fn neighbour(message: &NeighbourMessage, ours: &BTreeMap<u32, &str>) -> Option<E
             _ => {}
         }
     }
-    let mac = mac.filter(|mac| is_ours(mac))?;
+    let mac = mac.filter(|mac| is_agent_mac(mac))?;
     if message.header.family == AddressFamily::Bridge {
         // The bridge lists its own addresses too.
         let is_entry = to.is_some() || link.starts_with(pod::HOST_PREFIX);
-        return is_entry.then_some(Entry::Forward { link, mac, node: to });
+        return is_entry.then_some(Entry::Fdb { link, mac, node: to });
     }
     let address = to.filter(|_| message.header.state == NeighbourState::Permanent)?;
     Some(Entry::Neighbour { link, address, mac })
 }
 
-fn route(message: &RouteMessage, ours: &BTreeMap<u32, &str>) -> Option<Entry> {
-    let is_pods = message.header.table == PODS;
+fn parse_route(message: &RouteMessage, ours: &BTreeMap<u32, &str>) -> Option<Entry> {
+    let is_pods = message.header.table == PODS_TABLE;
     if message.header.table != RouteHeader::RT_TABLE_MAIN && !is_pods {
         return None;
     }
@@ -231,30 +239,32 @@ fn route(message: &RouteMessage, ours: &BTreeMap<u32, &str>) -> Option<Entry> {
     }
     let to = Ipv4Net::new(to?, message.header.destination_prefix_length).ok()?;
     if is_pods {
-        let way = Way::Port(link?);
+        let way = NextHop::Port(link?);
         return Some(Entry::Route { to, way });
     }
     let way = match (message.header.protocol == ROUTE_PROTOCOL, gateway, link) {
-        (true, ..) if message.header.kind == RouteType::Unreachable => Way::Nowhere,
-        (true, Some(far), Some(link)) => Way::Tunnel { link, far },
-        (true, Some(node), None) => Way::Node(node),
-        (true, None, Some(link)) => Way::Served {
+        (true, ..) if message.header.kind == RouteType::Unreachable => NextHop::Unreachable,
+        (true, Some(far), Some(link)) => NextHop::Tunnel { link, far },
+        (true, Some(node), None) => NextHop::Node(node),
+        (true, None, Some(link)) => NextHop::Device {
             link,
             source: source?,
         },
         // Routes to pods have no mark, because an older agent would mistake them for routes to deleted nodes.
-        (false, None, Some(link)) if to.prefix_len() == 32 => Way::Link(link),
+        (false, None, Some(link)) if to.prefix_len() == 32 => NextHop::Bridge(link),
         _ => return None,
     };
     Some(Entry::Route { to, way })
 }
 
 /// Parses a routing rule that an agent created.
-fn rule(message: &RuleMessage) -> Option<Entry> {
-    gate(message).map(Entry::Gate).or_else(|| pods_table(message))
+fn parse_rule(message: &RuleMessage) -> Option<Entry> {
+    parse_gate(message)
+        .map(Entry::FailClosedRule)
+        .or_else(|| parse_pods_rule(message))
 }
 
-fn gate(message: &RuleMessage) -> Option<Gate> {
+fn parse_gate(message: &RuleMessage) -> Option<FailClosedRule> {
     let has = |attribute| message.attributes.contains(&attribute);
     let (mut link, mut to) = (None, None);
     for attribute in &message.attributes {
@@ -265,51 +275,54 @@ fn gate(message: &RuleMessage) -> Option<Gate> {
         }
     }
     let to = to.and_then(|to| Ipv4Net::new(to, message.header.dst_len).ok());
-    let is_closed = has(RuleAttribute::FwMask(SEEN)) && message.header.action == RuleAction::Blackhole;
+    let is_closed =
+        has(RuleAttribute::FwMask(POLICY_CHECKED_MARK)) && message.header.action == RuleAction::Blackhole;
     let gate = match (link, to) {
-        (Some(_), Some(to)) => Gate::Node(to),
-        (Some(link), None) if is_closed => Gate::From(link),
-        (None, Some(to)) if is_closed => Gate::To(to),
+        (Some(_), Some(to)) => FailClosedRule::Node(to),
+        (Some(link), None) if is_closed => FailClosedRule::From(link),
+        (None, Some(to)) if is_closed => FailClosedRule::To(to),
         _ => return None,
     };
-    has(RuleAttribute::Priority(priority(&gate))).then_some(gate)
+    has(RuleAttribute::Priority(gate_priority(&gate))).then_some(gate)
 }
 
-fn priority(gate: &Gate) -> u32 {
+fn gate_priority(gate: &FailClosedRule) -> u32 {
     GATES_PRIORITY
         + match gate {
-            Gate::Node(_) => 0,
-            Gate::From(_) => 1,
-            Gate::To(_) => 2,
+            FailClosedRule::Node(_) => 0,
+            FailClosedRule::From(_) => 1,
+            FailClosedRule::To(_) => 2,
         }
 }
 
-fn gate_rule(handle: &Handle, gate: &Gate) -> RuleAddRequest<Ipv4Addr> {
-    let request = handle.rule().add().v4().priority(priority(gate));
+fn gate_rule(handle: &Handle, gate: &FailClosedRule) -> RuleAddRequest<Ipv4Addr> {
+    let request = handle.rule().add().v4().priority(gate_priority(gate));
     let mut request = match gate {
-        Gate::Node(range) => {
+        FailClosedRule::Node(range) => {
             let request = request.input_interface("lo").action(RuleAction::ToTable);
             return request.destination_prefix(range.network(), range.prefix_len());
         }
-        Gate::From(link) => request.input_interface(link),
-        Gate::To(range) => request.destination_prefix(range.network(), range.prefix_len()),
+        FailClosedRule::From(link) => request.input_interface(link),
+        FailClosedRule::To(range) => request.destination_prefix(range.network(), range.prefix_len()),
     };
     // A mask without a mark value matches packets that have none of these bits.
     let message = request.message_mut();
-    message.attributes.push(RuleAttribute::FwMask(SEEN));
+    message
+        .attributes
+        .push(RuleAttribute::FwMask(POLICY_CHECKED_MARK));
     request.table_id(0).action(RuleAction::Blackhole)
 }
 
-fn pods_table(message: &RuleMessage) -> Option<Entry> {
+fn parse_pods_rule(message: &RuleMessage) -> Option<Entry> {
     let has = |attribute| message.attributes.contains(&attribute);
-    let is_ours = message.header.table == PODS && has(RuleAttribute::Priority(PODS_PRIORITY));
+    let is_ours = message.header.table == PODS_TABLE && has(RuleAttribute::Priority(PODS_PRIORITY));
     message.attributes.iter().find_map(|attribute| match attribute {
         RuleAttribute::Iifname(link) if is_ours => Some(Entry::Rule { link: link.clone() }),
         _ => None,
     })
 }
 
-fn setting(link: Option<&str>, name: &str) -> String {
+fn sysctl_path(link: Option<&str>, name: &str) -> String {
     match link {
         Some(link) => format!("/proc/sys/net/ipv4/conf/{link}/{name}"),
         None => format!("/proc/sys/net/ipv4/{name}"),
@@ -317,30 +330,30 @@ fn setting(link: Option<&str>, name: &str) -> String {
 }
 
 /// Creates the bridge or a tunnel.
-pub(super) async fn make(handle: &Handle, name: &str, wanted: &Link) -> Result<(), NetworkError> {
-    let message = match &wanted.kind {
-        Kind::Bridge { mac } => LinkBridge::new(name).address(mac.to_vec()).build(),
-        Kind::Tunnel { mac, local } => LinkVxlan::new(name, VXLAN_ID)
+pub(super) async fn create_link(handle: &Handle, name: &str, desired: &Link) -> Result<(), NetworkError> {
+    let message = match &desired.kind {
+        LinkKind::Bridge { mac } => LinkBridge::new(name).address(mac.to_vec()).build(),
+        LinkKind::Tunnel { mac, local } => LinkVxlan::new(name, VXLAN_ID)
             .local(local.unwrap_or(Ipv4Addr::UNSPECIFIED))
             .port(VXLAN_PORT)
             .learning(false)
             .address(mac.to_vec())
             .build(),
-        Kind::Encrypted => LinkWireguard::new(name).build(),
-        Kind::Port { .. } | Kind::Other => {
+        LinkKind::Wireguard => LinkWireguard::new(name).build(),
+        LinkKind::Port { .. } | LinkKind::Other => {
             unreachable!("veth pairs are created when their pods are attached")
         }
     };
     let made = handle.link().add(message).execute().await;
     made.map_err(NetworkError::netlink(format!("create interface {name}")))?;
-    set(handle, name, wanted).await
+    update_link(handle, name, desired).await
 }
 
 /// Sets the mutable attributes of the bridge or a tunnel.
-pub(super) async fn set(handle: &Handle, name: &str, wanted: &Link) -> Result<(), NetworkError> {
+pub(super) async fn update_link(handle: &Handle, name: &str, desired: &Link) -> Result<(), NetworkError> {
     let index = link::index(name)?;
-    let mut message = LinkUnspec::new_with_index(index).mtu(wanted.mtu).up();
-    if let Kind::Bridge { mac } = &wanted.kind {
+    let mut message = LinkUnspec::new_with_index(index).mtu(desired.mtu).up();
+    if let LinkKind::Bridge { mac } = &desired.kind {
         message = message.address(mac.to_vec());
     }
     let done = handle.link().set(message.build()).execute().await;
@@ -348,11 +361,11 @@ pub(super) async fn set(handle: &Handle, name: &str, wanted: &Link) -> Result<()
 }
 
 /// Creates or replaces an entry. `index` is the index of its interface, if it has one.
-pub(super) async fn add(handle: &Handle, entry: &Entry, index: u32) -> Result<(), NetworkError> {
-    let what = || format!("add {}", shown(entry));
+pub(super) async fn add_entry(handle: &Handle, entry: &Entry, index: u32) -> Result<(), NetworkError> {
+    let what = || format!("add {}", describe(entry));
     let done = match entry {
-        Entry::Setting { link, name, value } => {
-            let path = setting(link.as_deref(), name);
+        Entry::Sysctl { link, name, value } => {
+            let path = sysctl_path(link.as_deref(), name);
             return std::fs::write(&path, value).map_err(NetworkError::io(format!("set {path} to {value}")));
         }
         Entry::Address { address, .. } => {
@@ -360,7 +373,7 @@ pub(super) async fn add(handle: &Handle, entry: &Entry, index: u32) -> Result<()
             let request = handle.address().add(index, IpAddr::V4(*address), 32);
             request.replace().execute().await
         }
-        Entry::Shared { address, .. } => {
+        Entry::AnycastAddress { address, .. } => {
             let mut request = handle.address().add(index, IpAddr::V4(*address), 32).replace();
             // ip-address(8): an address with host scope is never chosen as the source of outgoing packets.
             request.message_mut().header.scope = AddressScope::Host;
@@ -370,13 +383,13 @@ pub(super) async fn add(handle: &Handle, entry: &Entry, index: u32) -> Result<()
             let request = handle.neighbours().add(index, IpAddr::V4(*address));
             request.link_layer_address(mac).replace().execute().await
         }
-        Entry::Forward { mac, node, .. } => frames(handle, index, mac, *node).replace().execute().await,
+        Entry::Fdb { mac, node, .. } => fdb_request(handle, index, mac, *node).replace().execute().await,
         Entry::Route { to, way } => {
             let message = route_message(*to, way, index);
             handle.route().add(message).replace().execute().await
         }
         Entry::Rule { link } => pods_rule(handle, link).execute().await,
-        Entry::Gate(gate) => match gate_rule(handle, gate).execute().await {
+        Entry::FailClosedRule(gate) => match gate_rule(handle, gate).execute().await {
             // An earlier agent created the rule.
             Err(rtnetlink::Error::NetlinkError(error)) if error.raw_code() == -libc::EEXIST => Ok(()),
             done => done,
@@ -386,7 +399,7 @@ pub(super) async fn add(handle: &Handle, entry: &Entry, index: u32) -> Result<()
 }
 
 /// Deletes an entry. A missing entry is not an error.
-pub(super) async fn delete(handle: &Handle, entry: &Entry) -> Result<(), NetworkError> {
+pub(super) async fn delete_entry(handle: &Handle, entry: &Entry) -> Result<(), NetworkError> {
     let index = match entry.link() {
         Some(name) => match link::find(handle, name).await? {
             Some(found) => found.header.index,
@@ -397,13 +410,13 @@ pub(super) async fn delete(handle: &Handle, entry: &Entry) -> Result<(), Network
     let neighbours = handle.neighbours();
     let done = match entry {
         // These entries are removed with their interface.
-        Entry::Setting { .. } | Entry::Address { .. } | Entry::Shared { .. } => return Ok(()),
+        Entry::Sysctl { .. } | Entry::Address { .. } | Entry::AnycastAddress { .. } => return Ok(()),
         Entry::Neighbour { address, .. } => {
             let message = neighbours.add(index, IpAddr::V4(*address)).message_mut().clone();
             neighbours.del(message).execute().await
         }
-        Entry::Forward { mac, node, .. } => {
-            let message = frames(handle, index, mac, *node).message_mut().clone();
+        Entry::Fdb { mac, node, .. } => {
+            let message = fdb_request(handle, index, mac, *node).message_mut().clone();
             neighbours.del(message).execute().await
         }
         Entry::Route { to, way } => {
@@ -416,7 +429,7 @@ pub(super) async fn delete(handle: &Handle, entry: &Entry) -> Result<(), Network
             let message = pods_rule(handle, link).message_mut().clone();
             handle.rule().del(message).execute().await
         }
-        Entry::Gate(gate) => {
+        Entry::FailClosedRule(gate) => {
             let message = gate_rule(handle, gate).message_mut().clone();
             handle.rule().del(message).execute().await
         }
@@ -428,20 +441,20 @@ pub(super) async fn delete(handle: &Handle, entry: &Entry) -> Result<(), Network
         {
             Ok(())
         }
-        other => other.map_err(NetworkError::netlink(format!("remove {}", shown(entry)))),
+        other => other.map_err(NetworkError::netlink(format!("remove {}", describe(entry)))),
     }
 }
 
 fn pods_rule(handle: &Handle, link: &str) -> RuleAddRequest<Ipv4Addr> {
     let request = handle.rule().add().v4().input_interface(link);
     request
-        .table_id(PODS.into())
+        .table_id(PODS_TABLE.into())
         .priority(PODS_PRIORITY)
         .action(RuleAction::ToTable)
 }
 
 /// Builds a forwarding entry for a MAC address: of the tunnel if `node` is set, otherwise of a bridge port.
-fn frames(handle: &Handle, index: u32, mac: &Mac, node: Option<Ipv4Addr>) -> NeighbourAddRequest {
+fn fdb_request(handle: &Handle, index: u32, mac: &Mac, node: Option<Ipv4Addr>) -> NeighbourAddRequest {
     let request = handle.neighbours().add_bridge(index, mac);
     match node {
         // NTF_SELF: the entry belongs to the tunnel itself, not to a bridge above it.
@@ -451,41 +464,41 @@ fn frames(handle: &Handle, index: u32, mac: &Mac, node: Option<Ipv4Addr>) -> Nei
 }
 
 /// Removes the agent's routes that are not removed with one of its interfaces.
-pub(super) async fn forget_routes(handle: &Handle) -> Result<(), NetworkError> {
-    let nothing = Wanted {
+pub(super) async fn delete_own_routes(handle: &Handle) -> Result<(), NetworkError> {
+    let nothing = DesiredNetwork {
         peers_known: true,
-        ..Wanted::default()
+        ..DesiredNetwork::default()
     };
-    for step in steps(&nothing, &look(handle, &nothing).await?) {
+    for step in plan_steps(&nothing, &observe(handle, &nothing).await?) {
         if let Step::Delete(entry) = step {
-            delete(handle, &entry).await?;
+            delete_entry(handle, &entry).await?;
         }
     }
     Ok(())
 }
 
-fn route_message(to: Ipv4Net, way: &Way, index: u32) -> RouteMessage {
+fn route_message(to: Ipv4Net, way: &NextHop, index: u32) -> RouteMessage {
     let route = RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(to.network(), to.prefix_len());
     match way {
-        Way::Link(_) => route.output_interface(index).scope(RouteScope::Link).build(),
-        Way::Port(_) => {
-            let route = route.table_id(PODS.into()).output_interface(index);
+        NextHop::Bridge(_) => route.output_interface(index).scope(RouteScope::Link).build(),
+        NextHop::Port(_) => {
+            let route = route.table_id(PODS_TABLE.into()).output_interface(index);
             route.scope(RouteScope::Link).build()
         }
-        Way::Tunnel { far, .. } => route
+        NextHop::Tunnel { far, .. } => route
             .protocol(ROUTE_PROTOCOL)
             .gateway(*far)
             .output_interface(index)
             .onlink()
             .build(),
-        Way::Node(node) => route.protocol(ROUTE_PROTOCOL).gateway(*node).build(),
-        Way::Served { source, .. } => route
+        NextHop::Node(node) => route.protocol(ROUTE_PROTOCOL).gateway(*node).build(),
+        NextHop::Device { source, .. } => route
             .protocol(ROUTE_PROTOCOL)
             .output_interface(index)
             .scope(RouteScope::Link)
             .pref_source(*source)
             .build(),
-        Way::Nowhere => route
+        NextHop::Unreachable => route
             .protocol(ROUTE_PROTOCOL)
             .kind(RouteType::Unreachable)
             .priority(LAST_METRIC)
@@ -493,16 +506,18 @@ fn route_message(to: Ipv4Net, way: &Way, index: u32) -> RouteMessage {
     }
 }
 
-fn shown(entry: &Entry) -> String {
+fn describe(entry: &Entry) -> String {
     match entry {
-        Entry::Setting { name, .. } => format!("the setting {name}"),
-        Entry::Address { link, address } | Entry::Shared { link, address } => {
+        Entry::Sysctl { name, .. } => format!("the setting {name}"),
+        Entry::Address { link, address } | Entry::AnycastAddress { link, address } => {
             format!("the address {address} of {link}")
         }
         Entry::Neighbour { link, address, .. } => format!("the neighbour {address} on {link}"),
-        Entry::Forward { link, .. } => format!("a forwarding database entry of {link}"),
+        Entry::Fdb { link, .. } => format!("a forwarding database entry of {link}"),
         Entry::Route { to, .. } => format!("the route to {to}"),
         Entry::Rule { link } => format!("the routing rule for packets from {link}"),
-        Entry::Gate(_) => "the routing rule that drops packets which bypass NetworkPolicies".to_owned(),
+        Entry::FailClosedRule(_) => {
+            "the routing rule that drops packets which bypass NetworkPolicies".to_owned()
+        }
     }
 }

@@ -14,7 +14,7 @@ use super::NetworkError;
 
 /// The kernel processes a carrier change within a second.
 const CARRIER_WAIT_MAX: Duration = Duration::from_secs(2);
-const CARRIER_PAUSE: Duration = Duration::from_millis(1);
+const CARRIER_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Opens a netlink connection in the calling thread's network namespace. It closes with its last handle.
 pub(super) fn connect() -> Result<Handle, NetworkError> {
@@ -42,7 +42,7 @@ pub(super) fn index(name: &str) -> Result<u32, NetworkError> {
 /// Waits until an interface that has just got its carrier passes packets. It drops them until a kernel worker has processed the change
 /// (net/core/link_watch.c), which on a busy machine happens after a program's first packet. Since Linux 6.8, querying the
 /// interface triggers that processing.
-pub(super) async fn carries(
+pub(super) async fn wait_for_carrier(
     handle: &Handle,
     name: &str,
     is_up: fn(State) -> bool,
@@ -53,7 +53,7 @@ pub(super) async fn carries(
     while Instant::now() < end {
         match find(handle, name).await? {
             Some(link) if link.header.flags.contains(LinkFlags::Up) && !link.attributes.iter().any(is_up) => {
-                tokio::time::sleep(CARRIER_PAUSE).await;
+                tokio::time::sleep(CARRIER_POLL_INTERVAL).await;
             }
             // Waiting is also pointless if the interface was removed or set down.
             _ => return Ok(()),
@@ -67,7 +67,7 @@ pub(super) async fn carries(
 }
 
 /// Returns all interfaces.
-pub(super) async fn all(handle: &Handle) -> Result<Vec<LinkMessage>, NetworkError> {
+pub(super) async fn list(handle: &Handle) -> Result<Vec<LinkMessage>, NetworkError> {
     let request = handle
         .link()
         .get()
@@ -77,8 +77,8 @@ pub(super) async fn all(handle: &Handle) -> Result<Vec<LinkMessage>, NetworkErro
 }
 
 /// Returns the names of all interfaces.
-pub(super) async fn names(handle: &Handle) -> Result<Vec<String>, NetworkError> {
-    let links = all(handle).await?;
+pub(super) async fn list_names(handle: &Handle) -> Result<Vec<String>, NetworkError> {
+    let links = list(handle).await?;
     Ok(links
         .iter()
         .filter_map(|link| Some(name(link)?.to_owned()))
@@ -86,8 +86,8 @@ pub(super) async fn names(handle: &Handle) -> Result<Vec<String>, NetworkError> 
 }
 
 /// Returns the indices of the interfaces that are up, by name.
-pub(super) async fn indices_of_up(handle: &Handle) -> Result<BTreeMap<String, u32>, NetworkError> {
-    let links = all(handle).await?;
+pub(super) async fn up_indices(handle: &Handle) -> Result<BTreeMap<String, u32>, NetworkError> {
+    let links = list(handle).await?;
     let up = links
         .iter()
         .filter(|link| link.header.flags.contains(LinkFlags::Up));

@@ -36,15 +36,15 @@ use std::sync::{Arc, Once};
 use ipnet::Ipv4Net;
 use tokio::sync::{Mutex, watch};
 
-pub(crate) use connect::connect_here;
+pub(crate) use connect::connect_on_host;
 pub use firewall::{HostPort, Protocol};
-pub use mend::Mended;
+pub use mend::RepairReport;
 
-use crate::objects::Services;
-use encryption::{Keys, Said, Travel};
+use crate::objects::ClusterItems;
+use encryption::{EncryptionMode, PodTransport, WireguardKeys};
 use firewall::Firewall;
-use pod::Attached;
-use policy::{Guard, Identity, Tenant};
+use pod::AttachedPod;
+use policy::{Identity, LocalPod, PolicyEnforcer};
 
 /// The address ranges of the node and the cluster, and the transport between nodes.
 #[derive(Clone, Debug)]
@@ -172,11 +172,11 @@ impl NetworkError {
 pub struct Network {
     config: NetworkConfig,
     /// MTU of the interface that has the node's address.
-    underlay: u32,
+    underlay_mtu: u32,
     /// The kernel has WireGuard.
-    is_able: bool,
+    has_wireguard: bool,
     state: Mutex<State>,
-    guard: Guard,
+    enforcer: PolicyEnforcer,
     /// The warning that the host's firewall may drop pod traffic is logged only once.
     warned: Once,
 }
@@ -185,114 +185,129 @@ pub struct Network {
 #[derive(Debug)]
 struct State {
     /// By uid.
-    pods: BTreeMap<String, Attached>,
+    pods: BTreeMap<String, AttachedPod>,
     firewall: Firewall,
     /// `None` until the other nodes are known; existing routes are kept until then.
     peers: Option<Vec<Peer>>,
-    said: Said,
-    keys: Keys,
+    encryption: EncryptionMode,
+    keys: WireguardKeys,
     /// The kernel has the current encryption settings.
-    is_obeyed: bool,
+    is_encryption_applied: bool,
 }
 
 impl Network {
     /// Creates the bridge, the tunnel and the table, or takes over existing ones.
     pub async fn open(config: NetworkConfig) -> Result<Self, NetworkError> {
-        Self::open_as(config, Said::Plain).await
+        Self::open_with_encryption(config, EncryptionMode::Plain).await
     }
 
     /// Like `open`, with the cluster's encryption settings.
-    pub async fn open_as(config: NetworkConfig, said: Said) -> Result<Self, NetworkError> {
+    pub async fn open_with_encryption(
+        config: NetworkConfig,
+        mode: EncryptionMode,
+    ) -> Result<Self, NetworkError> {
         let handle = link::connect()?;
         let underlay = node::underlay_mtu(&handle, config.node_address).await?;
         let state = State {
             pods: BTreeMap::new(),
             firewall: Firewall::open().await?,
             peers: None,
-            said,
-            keys: Keys::default(),
-            is_obeyed: false,
+            encryption: mode,
+            keys: WireguardKeys::default(),
+            is_encryption_applied: false,
         };
         let network = Self {
             config,
-            underlay,
-            is_able: encryption::is_there(),
+            underlay_mtu: underlay,
+            has_wireguard: encryption::has_wireguard(),
             state: Mutex::new(state),
-            guard: Guard::open().map_err(NetworkError::io("open a netfilter socket"))?,
+            enforcer: PolicyEnforcer::open().map_err(NetworkError::io("open a netfilter socket"))?,
             warned: Once::new(),
         };
         let mut state = network.state.lock().await;
-        network.put_right(&handle, &mut state, &[]).await?.whole()?;
-        state.is_obeyed = true;
+        network.reconcile(&handle, &mut state, &[]).await?.into_result()?;
+        state.is_encryption_applied = true;
         drop(state);
-        room::make(); // writing the NAT rules has loaded the conntrack module
+        room::raise_limits(); // writing the NAT rules has loaded the conntrack module
         Ok(network)
     }
 
     /// MTU of pods and bridge.
     fn mtu(&self, state: &State) -> u32 {
-        node::mtu(self.underlay, self.config.backend, state.said.told().is_some())
+        node::pod_mtu(
+            self.underlay_mtu,
+            self.config.backend,
+            state.encryption.config().is_some(),
+        )
     }
 
     /// Applies the cluster's encryption settings. `is_settled` means that all nodes already send through the interface that the
     /// settings name.
-    pub async fn encrypt(&self, said: Said, is_settled: bool) -> Result<Travel, NetworkError> {
+    pub async fn set_encryption(
+        &self,
+        mode: EncryptionMode,
+        is_settled: bool,
+    ) -> Result<PodTransport, NetworkError> {
         let mut state = self.state.lock().await;
-        let are_keys_due = state.keys.settle(is_settled) && said.told().is_some();
-        if state.said != said || are_keys_due {
-            state.is_obeyed = false;
-            state.said = said;
+        let are_keys_due = state.keys.set_settled(is_settled) && mode.config().is_some();
+        if state.encryption != mode || are_keys_due {
+            state.is_encryption_applied = false;
+            state.encryption = mode;
         }
-        if !state.is_obeyed {
-            let mended = self.put_right(&link::connect()?, &mut state, &[]).await?;
+        if !state.is_encryption_applied {
+            let report = self.reconcile(&link::connect()?, &mut state, &[]).await?;
             // An unreachable pod is not a failure of encryption.
-            if let Some(error) = mended.failed.into_iter().next() {
+            if let Some(error) = report.errors.into_iter().next() {
                 return Err(error);
             }
-            state.is_obeyed = true;
+            state.is_encryption_applied = true;
         }
-        Ok(Travel::of(
-            &state.said,
+        Ok(PodTransport::new(
+            &state.encryption,
             &state.keys,
             self.config.backend,
-            self.is_able,
+            self.has_wireguard,
         ))
     }
 
-    /// Starts enforcing the policies of `told`: at once for `pods`, which an earlier agent attached, and for every later pod before it
+    /// Starts enforcing the policies of `services`: at once for `pods`, which an earlier agent attached, and for every later pod before it
     /// has an interface. `node` is the name of this node.
-    pub async fn guard(
+    pub async fn start_policies(
         &self,
-        pods: Vec<(String, Tenant)>,
-        told: watch::Receiver<Arc<Services>>,
+        pods: Vec<(String, LocalPod)>,
+        services: watch::Receiver<Arc<ClusterItems>>,
         node: &str,
     ) -> Result<(), NetworkError> {
-        let begins = self.guard.begin(&self.config, pods, told, node).await?;
-        self.shut_gates(&link::connect()?, begins).await
+        let is_first_write = self.enforcer.start(&self.config, pods, services, node).await?;
+        self.add_gates(&link::connect()?, is_first_write).await
     }
 
     /// Adds the routing rules that drop every packet that the policy tables have not checked.
-    async fn shut_gates(&self, handle: &rtnetlink::Handle, begins: bool) -> Result<(), NetworkError> {
-        for gate in node::gates(&self.config).into_iter().filter(|_| begins) {
-            kernel::add(handle, &plan::Entry::Gate(gate), 0).await?;
+    async fn add_gates(&self, handle: &rtnetlink::Handle, is_first_write: bool) -> Result<(), NetworkError> {
+        for gate in node::gates(&self.config).into_iter().filter(|_| is_first_write) {
+            kernel::add_entry(handle, &plan::Entry::FailClosedRule(gate), 0).await?;
         }
         Ok(())
     }
 
     /// Returns addresses of deleted pods that some node's policies may still admit. `settled` is the revision that all nodes have reached.
-    pub async fn resting(&self, settled: u64) -> BTreeSet<Ipv4Addr> {
-        self.guard.resting(settled).await
+    pub async fn quarantined_addresses(&self, settled: u64) -> BTreeSet<Ipv4Addr> {
+        self.enforcer.quarantined_addresses(settled).await
     }
 
-    /// Enforces policies and repairs foreign changes until the sender of `told` is dropped. `reached` receives the revision that the
+    /// Enforces policies and repairs foreign changes until the sender of `services` is dropped. `applied` receives the revision that the
     /// kernel enforces.
-    pub async fn enforce(&self, told: &mut watch::Receiver<Arc<Services>>, reached: &watch::Sender<u64>) {
-        self.guard.keep(&self.config, told, reached).await;
+    pub async fn enforce_policies(
+        &self,
+        services: &mut watch::Receiver<Arc<ClusterItems>>,
+        applied: &watch::Sender<u64>,
+    ) {
+        self.enforcer.enforce(&self.config, services, applied).await;
     }
 
     /// Returns a guard that blocks `attach` until it is dropped.
     #[cfg(test)]
-    pub(crate) async fn hold(&self) -> impl Sized {
+    pub(crate) async fn block_attach(&self) -> impl Sized {
         self.state.lock().await
     }
 
@@ -309,50 +324,50 @@ impl Network {
         }
         let handle = link::connect()?;
         let netns = pod.netns.try_clone();
-        let attached = Attached {
+        let attached = AttachedPod {
             netns: Arc::new(netns.map_err(NetworkError::io("copy a descriptor"))?),
             address: pod.address,
             bandwidth: pod.bandwidth,
         };
         let known = self
-            .guard
-            .admit(&self.config, &pod.uid, pod.address, &pod.identity);
-        self.shut_gates(&handle, known.await?).await?;
-        let plugged = pod::plug(&handle, &self.config, self.mtu(&state), &pod.uid, &attached).await?;
-        let port = pod::host_name(&pod.uid);
+            .enforcer
+            .add_pod(&self.config, &pod.uid, pod.address, &pod.identity);
+        self.add_gates(&handle, known.await?).await?;
+        let plugged = pod::ensure_veth(&handle, &self.config, self.mtu(&state), &pod.uid, &attached).await?;
+        let port = pod::host_veth_name(&pod.uid);
         for entry in pod::entries(&self.config.bridge, &port, pod.address) {
             let index = match entry.link() == Some(&port) {
                 true => plugged.port,
                 false => plugged.bridge,
             };
-            kernel::add(&handle, &entry, index).await?;
+            kernel::add_entry(&handle, &entry, index).await?;
         }
         state.pods.insert(pod.uid.clone(), attached);
-        let before = match plugged.fresh {
+        let before = match plugged.is_new {
             true => Bandwidth::default(),
             false => shape::read(&handle, &[&pod.uid]).await?.swap_remove(0),
         };
         shape::apply(&handle, &pod.uid, before, pod.bandwidth).await?;
-        state.firewall.ports.give(&pod.uid, pod.address, &pod.ports);
+        state.firewall.ports.assign(&pod.uid, pod.address, &pod.ports);
         state.firewall.write(&self.config).await
     }
 
     /// Removes the objects that outlive the pod's network namespace: host ports, routes and the egress limiter.
     pub async fn detach(&self, uid: &str) -> Result<(), NetworkError> {
         let mut state = self.state.lock().await;
-        state.firewall.ports.take(uid);
+        state.firewall.ports.release(uid);
         state.firewall.write(&self.config).await?;
         let handle = link::connect()?;
         if let Some(pod) = state.pods.get(uid) {
             // The route is removed first, so that no packet triggers a neighbour lookup.
-            let entries = pod::entries(&self.config.bridge, &pod::host_name(uid), pod.address);
+            let entries = pod::entries(&self.config.bridge, &pod::host_veth_name(uid), pod.address);
             for entry in entries.iter().rev() {
-                kernel::delete(&handle, entry).await?;
+                kernel::delete_entry(&handle, entry).await?;
             }
             state.pods.remove(uid);
         }
-        let gone = pod::host_name(uid);
-        self.guard.retain(&self.config, &|link| link != gone).await?;
+        let gone = pod::host_veth_name(uid);
+        self.enforcer.retain(&self.config, &|link| link != gone).await?;
         link::remove(&handle, &shape::limiter_name(uid)).await
     }
 
@@ -363,16 +378,18 @@ impl Network {
 
     /// Makes policies aware of the other nodes before [`Network::guard`] first writes them, so that a restart does not interrupt
     /// the connections of those nodes.
-    pub async fn expect_peers(&self, peers: &[Peer]) -> Result<(), NetworkError> {
-        self.guard.set_peers(&self.config, peers).await
+    pub async fn set_policy_peers(&self, peers: &[Peer]) -> Result<(), NetworkError> {
+        self.enforcer.set_peers(&self.config, peers).await
     }
 
     /// Sets the routes to the other nodes, and removes the routes to nodes that are not in `peers`.
     pub async fn set_peers(&self, peers: &[Peer]) -> Result<(), NetworkError> {
         let mut state = self.state.lock().await;
         state.peers = Some(peers.to_vec());
-        self.guard.set_peers(&self.config, peers).await?;
-        self.put_right(&link::connect()?, &mut state, &[]).await?.whole()
+        self.enforcer.set_peers(&self.config, peers).await?;
+        self.reconcile(&link::connect()?, &mut state, &[])
+            .await?
+            .into_result()
     }
 
     /// Removes the interfaces of pods that are not in `uids`, left by an agent that was killed at the wrong moment.
@@ -384,22 +401,22 @@ impl Network {
         let handle = link::connect()?;
         let keep: Vec<String> = uids
             .iter()
-            .flat_map(|uid| [pod::host_name(uid), shape::limiter_name(uid)])
+            .flat_map(|uid| [pod::host_veth_name(uid), shape::limiter_name(uid)])
             .collect();
-        for name in link::names(&handle).await? {
+        for name in link::list_names(&handle).await? {
             let ours = name.starts_with(pod::HOST_PREFIX) || name.starts_with(shape::LIMITER_PREFIX);
             if ours && !keep.contains(&name) {
                 link::remove(&handle, &name).await?;
             }
         }
         let stays = |link: &str| keep.iter().any(|kept| kept == link);
-        self.guard.retain(&self.config, &stays).await
+        self.enforcer.retain(&self.config, &stays).await
     }
 
     /// Removes the host ports of pods that have not been attached since `open`.
-    pub async fn settle(&self) -> Result<(), NetworkError> {
+    pub async fn drop_inherited_ports(&self) -> Result<(), NetworkError> {
         let mut state = self.state.lock().await;
-        state.firewall.ports.settle();
+        state.firewall.ports.drop_inherited();
         state.firewall.write(&self.config).await
     }
 
@@ -409,19 +426,19 @@ impl Network {
         let handle = link::connect()?;
         link::remove(&handle, &self.config.bridge).await?;
         link::remove(&handle, &node::tunnel_name(&self.config.bridge)).await?;
-        for encrypted in encryption::interfaces(&self.config.bridge) {
+        for encrypted in encryption::wireguard_interfaces(&self.config.bridge) {
             link::remove(&handle, &encrypted).await?;
         }
         let link = self.config.bridge.clone();
-        kernel::delete(&handle, &plan::Entry::Rule { link }).await?;
+        kernel::delete_entry(&handle, &plan::Entry::Rule { link }).await?;
         for gate in node::gates(&self.config) {
-            kernel::delete(&handle, &plan::Entry::Gate(gate)).await?;
+            kernel::delete_entry(&handle, &plan::Entry::FailClosedRule(gate)).await?;
         }
-        kernel::forget_routes(&handle).await?;
+        kernel::delete_own_routes(&handle).await?;
         for table in nft::TABLES {
-            firewall::run("nft", &firewall::removal(table)).await?;
+            firewall::run_batch("nft", &firewall::delete_table_script(table)).await?;
         }
-        forward::close(&self.config.bridge).await
+        forward::remove_rules(&self.config.bridge).await
     }
 
     /// The bridge's address, where the node's services for pods listen.
@@ -441,12 +458,12 @@ pub fn name_server(services: Ipv4Net) -> Ipv4Addr {
 }
 
 /// Eight hexadecimal digits that stand for a uid in interface names, which have at most fifteen characters.
-fn short(uid: &str) -> String {
+fn uid_hash(uid: &str) -> String {
     use sha2::{Digest, Sha256};
     hex::encode(Sha256::digest(uid.as_bytes()).get(..4).unwrap_or_default())
 }
 
 /// Name of the node's end of a pod's veth pair.
 pub(crate) fn pod_interface(uid: &str) -> String {
-    pod::host_name(uid)
+    pod::host_veth_name(uid)
 }

@@ -7,7 +7,7 @@
 mod chains;
 mod news;
 
-pub(super) use news::{Alarm, News};
+pub(super) use news::{ChangeSubscription, ChangeWaiter};
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -20,7 +20,7 @@ use nix::sys::socket::{
 };
 
 use super::Protocol;
-use super::front::{Flow, Front};
+use super::front::{Flow, Frontend};
 
 /// Message types: the subsystem (linux/netfilter/nfnetlink.h), then the operation (nf_tables.h, nfnetlink_conntrack.h).
 const BATCH_BEGIN: u16 = 16;
@@ -34,17 +34,17 @@ const DELETE_ELEMENT: u16 = NFTABLES | 14;
 const NEW_GENERATION: u16 = NFTABLES | 15;
 
 /// NFNLGRP_NFTABLES, as a bit.
-const GROUP: u32 = 1 << (7 - 1);
+const NFTABLES_GROUP: u32 = 1 << (7 - 1);
 
 /// Flags of netlink(7): request, acknowledge, dump and create.
 const REQUEST: u16 = libc::NLM_F_REQUEST as u16;
-const ANSWER: u16 = libc::NLM_F_ACK as u16;
-const LIST: u16 = REQUEST | libc::NLM_F_DUMP as u16;
+const ACK: u16 = libc::NLM_F_ACK as u16;
+const DUMP: u16 = REQUEST | libc::NLM_F_DUMP as u16;
 const CREATE: u16 = REQUEST | libc::NLM_F_CREATE as u16;
 /// Set in a dump that a concurrent change has interrupted (NLM_F_DUMP_INTR).
-const CHANGED: u16 = 0x10;
+const DUMP_INTERRUPTED: u16 = 0x10;
 /// Maximum number of attempts of an interrupted dump.
-const LISTS_MAX: usize = 20;
+const DUMP_ATTEMPTS_MAX: usize = 20;
 
 /// The size of a netlink header: length, type, flags, sequence number and port id.
 const HEADER_BYTES: usize = 16;
@@ -54,9 +54,9 @@ const MESSAGE_ELEMENTS: usize = 600;
 /// A transaction is one datagram. Replacing 65,536 elements takes 7 MiB.
 const TRANSACTION_BYTES_MAX: usize = 16 << 20;
 /// Receive buffer for notifications. The kernel reports an overflow.
-const NEWS_BYTES: usize = 4 << 20;
+const NOTIFICATION_BUFFER_BYTES: usize = 4 << 20;
 /// Largest response datagram. An error response quotes at most one message of the request.
-const ANSWER_BYTES: usize = 64 << 10;
+const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
 /// A table's family, as NFPROTO_INET, NFPROTO_IPV4 and NFPROTO_BRIDGE (linux/netfilter.h), and its name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,31 +66,31 @@ pub(super) struct Table {
 }
 
 /// The node's own rules.
-pub(super) const NODE: Table = Table {
+pub(super) const NODE_TABLE: Table = Table {
     family: 1,
     name: "bulkhead",
 };
 
 /// The table of Services.
-pub(super) const SERVICES: Table = Table {
+pub(super) const SERVICES_TABLE: Table = Table {
     family: 2,
     name: "bh-svc",
 };
 
 /// The table of NetworkPolicies.
-pub(super) const POLICY: Table = Table {
+pub(super) const POLICY_TABLE: Table = Table {
     family: 1,
     name: "bh-pol",
 };
 
 /// The table that prevents pods from spoofing their source address.
-pub(super) const OWN: Table = Table {
+pub(super) const ANTI_SPOOF_TABLE: Table = Table {
     family: 7,
     name: "bh-own",
 };
 
 /// All tables of the agent.
-pub(super) const TABLES: [Table; 4] = [NODE, SERVICES, POLICY, OWN];
+pub(super) const TABLES: [Table; 4] = [NODE_TABLE, SERVICES_TABLE, POLICY_TABLE, ANTI_SPOOF_TABLE];
 
 impl fmt::Display for Table {
     fn fmt(&self, f: &mut fmt::Formatter) -> fmt::Result {
@@ -121,7 +121,7 @@ pub(super) enum Data {
 }
 
 /// An element as set name, key and value.
-pub(super) type Named<'a> = (&'a str, &'a [u8], &'a Data);
+pub(super) type ElementRef<'a> = (&'a str, &'a [u8], &'a Data);
 
 /// The verdict of a map element.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -144,7 +144,7 @@ impl Verdict {
 }
 
 /// A conntrack entry.
-struct Connection {
+struct ConntrackEntry {
     flow: Flow,
     /// Attributes by which the kernel finds it.
     handle: Vec<u8>,
@@ -152,9 +152,9 @@ struct Connection {
 
 /// A buffer of encoded messages.
 #[derive(Debug, Default)]
-struct Messages(Vec<u8>);
+struct MessageBuffer(Vec<u8>);
 
-impl Messages {
+impl MessageBuffer {
     fn message(&mut self, kind: u16, flags: u16, family: u8, fill: impl FnOnce(&mut Self)) {
         let start = self.0.len();
         // Batch messages name their subsystem in this field. Other messages ignore it.
@@ -173,7 +173,7 @@ impl Messages {
         self.attributes(kind, |messages| messages.0.extend(value));
     }
 
-    fn text(&mut self, kind: u16, text: &str) {
+    fn string(&mut self, kind: u16, text: &str) {
         self.attributes(kind, |messages| {
             messages.0.extend(text.as_bytes());
             messages.0.push(0);
@@ -196,7 +196,7 @@ impl Messages {
     }
 
     /// NFTA_LIST_ELEM with NFTA_SET_ELEM_KEY and NFTA_SET_ELEM_DATA.
-    fn element(&mut self, (_, key, data): Named) {
+    fn element(&mut self, (_, key, data): ElementRef) {
         self.nest(1, |element| {
             element.nest(1, |value| value.attribute(1, key));
             match data {
@@ -206,7 +206,7 @@ impl Messages {
                     data.nest(2, |data| {
                         data.attribute(1, &verdict.number().to_be_bytes());
                         if *verdict != Verdict::Return {
-                            data.text(2, chain);
+                            data.string(2, chain);
                         }
                     });
                 }),
@@ -275,7 +275,7 @@ impl Netfilter {
         Ok(Self {
             socket,
             port,
-            buffer: vec![0; ANSWER_BYTES],
+            buffer: vec![0; RESPONSE_BYTES_MAX],
         })
     }
 
@@ -285,7 +285,7 @@ impl Netfilter {
     }
 
     /// Sends messages and reads all responses. Returns the first error that the kernel reports.
-    fn ask(&mut self, request: &Messages, mut take: impl FnMut(&Message)) -> io::Result<()> {
+    fn request(&mut self, request: &MessageBuffer, mut take: impl FnMut(&Message)) -> io::Result<()> {
         let socket = self.socket.as_raw_fd();
         sendto(socket, &request.0, &NetlinkAddr::new(0, 0), MsgFlags::empty())?;
         let mut answer = Ok(());
@@ -300,7 +300,7 @@ impl Netfilter {
                 let error = message.body.first_chunk().filter(|_| is_end);
                 // An acknowledgement has the error number 0.
                 let error = error.map_or(0, |error| i32::from_ne_bytes(*error).saturating_neg());
-                let error = match message.flags & CHANGED {
+                let error = match message.flags & DUMP_INTERRUPTED {
                     0 => error,
                     _ => libc::EINTR,
                 };
@@ -312,34 +312,39 @@ impl Netfilter {
         }
     }
 
-    /// Deletes `gone` and adds `new` in one transaction. Fails with `NotFound` if an element of `gone` does not exist.
-    pub(super) fn commit(&mut self, table: Table, gone: Vec<Entry>, new: Vec<Entry>) -> io::Result<()> {
-        self.commit_named(table, named(&gone), named(&new))
+    /// Deletes `deleted` and adds `new` in one transaction. Fails with `NotFound` if an element of `deleted` does not exist.
+    pub(super) fn commit(&mut self, table: Table, deleted: Vec<Entry>, new: Vec<Entry>) -> io::Result<()> {
+        self.commit_refs(table, element_refs(&deleted), element_refs(&new))
     }
 
     /// Like `commit`, with borrowed elements.
-    pub(super) fn commit_named(&mut self, table: Table, gone: Vec<Named>, new: Vec<Named>) -> io::Result<()> {
-        let mut request = Messages::default();
+    pub(super) fn commit_refs(
+        &mut self,
+        table: Table,
+        deleted: Vec<ElementRef>,
+        new: Vec<ElementRef>,
+    ) -> io::Result<()> {
+        let mut request = MessageBuffer::default();
         request.message(BATCH_BEGIN, REQUEST, 0, |_| {});
         let mut last = None;
-        for (kind, flags, mut entries) in [(DELETE_ELEMENT, REQUEST, gone), (NEW_ELEMENT, CREATE, new)] {
+        for (kind, flags, mut entries) in [(DELETE_ELEMENT, REQUEST, deleted), (NEW_ELEMENT, CREATE, new)] {
             entries.sort_by_key(|(set, ..)| *set);
             let sets = entries.chunk_by(|one, other| one.0 == other.0);
             for entries in sets.flat_map(|entries| entries.chunks(MESSAGE_ELEMENTS)) {
                 last = Some((request.0.len() + 6, flags));
                 request.message(kind, flags, table.family, |message| {
-                    message.text(1, table.name);
-                    message.text(2, entries[0].0);
+                    message.string(1, table.name);
+                    message.string(2, entries[0].0);
                     message.nest(3, |list| entries.iter().for_each(|entry| list.element(*entry)));
                 });
             }
         }
         let Some((place, flags)) = last else { return Ok(()) };
         // The flag is set on the last message, because Linux 6.1 does not acknowledge the end of a batch.
-        request.0[place..place + 2].copy_from_slice(&(flags | ANSWER).to_ne_bytes());
+        request.0[place..place + 2].copy_from_slice(&(flags | ACK).to_ne_bytes());
         request.message(BATCH_END, REQUEST, 0, |_| {});
         let mut answered = false;
-        self.ask(&request, |_| answered = true)?;
+        self.request(&request, |_| answered = true)?;
         match answered {
             true => Ok(()),
             false => Err(io::Error::other("the kernel did not acknowledge the transaction")),
@@ -348,16 +353,16 @@ impl Netfilter {
 
     /// Returns the elements of a set; empty if the set does not exist.
     pub(super) fn elements(&mut self, table: Table, set: &'static str) -> io::Result<Vec<Entry>> {
-        let mut request = Messages::default();
-        request.message(GET_ELEMENT, LIST, table.family, |message| {
-            message.text(1, table.name);
-            message.text(2, set);
+        let mut request = MessageBuffer::default();
+        request.message(GET_ELEMENT, DUMP, table.family, |message| {
+            message.string(1, table.name);
+            message.string(2, set);
         });
-        let found = self.list(&request, |message, elements| {
+        let found = self.dump(&request, |message, elements| {
             let list = attribute(message, 3).unwrap_or_default();
             elements.extend(attributes(list).filter_map(|(_, element)| {
                 let key = attribute(attribute(element, 1)?, 1)?.to_vec();
-                let data = attribute(element, 2).map_or(Some(Data::None), data)?;
+                let data = attribute(element, 2).map_or(Some(Data::None), parse_data)?;
                 Some(Entry { set, key, data })
             }));
         });
@@ -368,80 +373,82 @@ impl Netfilter {
     }
 
     /// Collects the responses of a dump, and repeats an interrupted dump.
-    fn list<T>(
+    fn dump<T>(
         &mut self,
-        request: &Messages,
+        request: &MessageBuffer,
         mut read: impl FnMut(&[u8], &mut Vec<T>),
     ) -> io::Result<Vec<T>> {
         let mut tries = 0;
         loop {
             let mut found = Vec::new();
-            let done = self.ask(request, |message| {
+            let done = self.request(request, |message| {
                 read(message.body.get(4..).unwrap_or_default(), &mut found);
             });
             tries += 1;
             match done {
-                Err(error) if error.kind() == io::ErrorKind::Interrupted && tries < LISTS_MAX => {}
+                Err(error) if error.kind() == io::ErrorKind::Interrupted && tries < DUMP_ATTEMPTS_MAX => {}
                 done => return done.map(|()| found),
             }
         }
     }
 
-    /// Deletes stale conntrack entries for `fronts`, so that the next packet chooses an endpoint again. TCP connections keep their
+    /// Deletes stale conntrack entries for `frontends`, so that the next packet chooses an endpoint again. TCP connections keep their
     /// endpoint, unless they were never translated and therefore cannot get a response.
-    pub(super) fn lead_anew(
+    pub(super) fn delete_stale_flows(
         &mut self,
-        fronts: &BTreeSet<Front>,
+        frontends: &BTreeSet<Frontend>,
         is_stale: impl Fn(&Flow) -> bool,
     ) -> io::Result<()> {
         for protocol in Protocol::ALL {
-            if !fronts.iter().any(|front| front.protocol == protocol) {
+            if !frontends.iter().any(|front| front.protocol == protocol) {
                 continue;
             }
-            let connections = match self.connections(protocol) {
+            let connections = match self.list_conntrack(protocol) {
                 // The kernel lacks conntrack's netlink interface, so the entries must expire by themselves.
                 Err(error) if error.kind() == io::ErrorKind::InvalidInput => return Ok(()),
                 connections => connections?,
             };
-            for Connection { flow, handle } in connections {
-                let is_meant = fronts.contains(&flow.front) || fronts.contains(&flow.front.everywhere());
-                let may_end = protocol != Protocol::Tcp || flow.is_led_nowhere();
+            for ConntrackEntry { flow, handle } in connections {
+                let is_meant = frontends.contains(&flow.frontend)
+                    || frontends.contains(&flow.frontend.with_any_address());
+                let may_end = protocol != Protocol::Tcp || flow.is_untranslated();
                 if is_meant && may_end && is_stale(&flow) {
-                    self.forget(&handle)?;
+                    self.delete_conntrack(&handle)?;
                 }
             }
         }
         Ok(())
     }
 
-    fn connections(&mut self, protocol: Protocol) -> io::Result<Vec<Connection>> {
-        let mut request = Messages::default();
-        request.message(GET_CONNECTION, LIST, SERVICES.family, |message| {
-            message.nest(1, |asked| {
-                asked.nest(2, |ports| ports.attribute(1, &[protocol.number()]))
+    fn list_conntrack(&mut self, protocol: Protocol) -> io::Result<Vec<ConntrackEntry>> {
+        let mut request = MessageBuffer::default();
+        request.message(GET_CONNECTION, DUMP, SERVICES_TABLE.family, |message| {
+            message.nest(1, |original| {
+                original.nest(2, |ports| ports.attribute(1, &[protocol.number()]))
             });
             // CTA_FILTER: match the protocol number of the preceding attribute.
             message.nest(25, |filter| filter.attribute(1, &8u32.to_ne_bytes()));
         });
-        self.list(&request, |message, connections| {
+        self.dump(&request, |message, connections| {
             // Before Linux 5.8 all are listed.
-            connections.extend(connection(message).filter(|found| found.flow.front.protocol == protocol));
+            connections
+                .extend(parse_conntrack(message).filter(|found| found.flow.frontend.protocol == protocol));
         })
     }
 
     /// Deletes all conntrack entries whose server has this address.
-    pub(super) fn forget_answers_of(&mut self, address: Ipv4Addr) -> io::Result<()> {
-        let mut request = Messages::default();
-        request.message(GET_CONNECTION, LIST, SERVICES.family, |message| {
+    pub(super) fn delete_flows_to(&mut self, address: Ipv4Addr) -> io::Result<()> {
+        let mut request = MessageBuffer::default();
+        request.message(GET_CONNECTION, DUMP, SERVICES_TABLE.family, |message| {
             // CTA_TUPLE_REPLY with the source address, and CTA_FILTER to match that address.
             message.nest(2, |reply| {
                 reply.nest(1, |addresses| addresses.attribute(1, &address.octets()));
             });
             message.nest(25, |filter| filter.attribute(2, &1u32.to_ne_bytes()));
         });
-        let found = self.list(&request, |message, connections| {
+        let found = self.dump(&request, |message, connections| {
             // Before Linux 5.8 all are listed.
-            connections.extend(connection(message).filter(|found| *found.flow.endpoint.ip() == address));
+            connections.extend(parse_conntrack(message).filter(|found| *found.flow.endpoint.ip() == address));
         });
         let connections = match found {
             // The kernel lacks conntrack's netlink interface.
@@ -450,25 +457,30 @@ impl Netfilter {
         };
         connections
             .iter()
-            .try_for_each(|connection| self.forget(&connection.handle))
+            .try_for_each(|connection| self.delete_conntrack(&connection.handle))
     }
 
-    fn forget(&mut self, handle: &[u8]) -> io::Result<()> {
-        let mut request = Messages::default();
-        request.message(DELETE_CONNECTION, REQUEST | ANSWER, SERVICES.family, |message| {
-            message.0.extend(handle);
-        });
-        unless_gone(self.ask(&request, |_| {}))
+    fn delete_conntrack(&mut self, handle: &[u8]) -> io::Result<()> {
+        let mut request = MessageBuffer::default();
+        request.message(
+            DELETE_CONNECTION,
+            REQUEST | ACK,
+            SERVICES_TABLE.family,
+            |message| {
+                message.0.extend(handle);
+            },
+        );
+        ignore_not_found(self.request(&request, |_| {}))
     }
 }
 
-fn named(entries: &[Entry]) -> Vec<Named<'_>> {
+fn element_refs(entries: &[Entry]) -> Vec<ElementRef<'_>> {
     let named = entries.iter().map(|entry| (entry.set, &*entry.key, &entry.data));
     named.collect()
 }
 
 /// Treats the deletion of a missing object as success.
-pub(super) fn unless_gone(done: io::Result<()>) -> io::Result<()> {
+pub(super) fn ignore_not_found(done: io::Result<()>) -> io::Result<()> {
     match done {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         done => done,
@@ -485,7 +497,7 @@ fn open(flags: SockFlag) -> io::Result<OwnedFd> {
     )?)
 }
 
-fn data(bytes: &[u8]) -> Option<Data> {
+fn parse_data(bytes: &[u8]) -> Option<Data> {
     if let Some(value) = attribute(bytes, 1) {
         return Some(Data::Value(value.to_vec()));
     }
@@ -498,8 +510,8 @@ fn data(bytes: &[u8]) -> Option<Data> {
     Some(Data::Verdict(kind, std::str::from_utf8(chain).ok()?.to_owned()))
 }
 
-fn connection(message: &[u8]) -> Option<Connection> {
-    let (asked, reply) = (attribute(message, 1)?, attribute(message, 2)?);
+fn parse_conntrack(message: &[u8]) -> Option<ConntrackEntry> {
+    let (original, reply) = (attribute(message, 1)?, attribute(message, 2)?);
     // An address of CTA_TUPLE_IP and a port of CTA_TUPLE_PROTO: the source's or the destination's.
     let address = |tuple, end| {
         Some(Ipv4Addr::from(
@@ -510,19 +522,19 @@ fn connection(message: &[u8]) -> Option<Connection> {
         let port = attribute(attribute(tuple, 2)?, end + 1)?;
         Some(u16::from_be_bytes(port.try_into().ok()?))
     };
-    let mut handle = Messages::default();
-    handle.nest(1, |handle| handle.0.extend(asked));
+    let mut handle = MessageBuffer::default();
+    handle.nest(1, |handle| handle.0.extend(original));
     // CTA_ID prevents deleting a newer entry with the same tuple.
     handle.attribute(12, attribute(message, 12)?);
     let flow = Flow {
-        client: address(asked, 1)?,
-        front: Front {
-            address: address(asked, 2)?,
-            protocol: Protocol::of_number(*attribute(attribute(asked, 2)?, 1)?.first()?)?,
-            port: port(asked, 2)?,
+        client: address(original, 1)?,
+        frontend: Frontend {
+            address: address(original, 2)?,
+            protocol: Protocol::from_number(*attribute(attribute(original, 2)?, 1)?.first()?)?,
+            port: port(original, 2)?,
         },
         endpoint: SocketAddrV4::new(address(reply, 1)?, port(reply, 1)?),
     };
     let handle = handle.0;
-    Some(Connection { flow, handle })
+    Some(ConntrackEntry { flow, handle })
 }

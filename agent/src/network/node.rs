@@ -8,8 +8,8 @@ use ipnet::Ipv4Net;
 use netlink_packet_route::address::AddressAttribute;
 use rtnetlink::Handle;
 
-use super::encryption::{OVERHEAD, Told, interfaces};
-use super::plan::{Entry, Gate, Kind, Link, Wanted, Way, mac};
+use super::encryption::{EncryptionConfig, OVERHEAD, wireguard_interfaces};
+use super::plan::{DesiredNetwork, Entry, FailClosedRule, Link, LinkKind, NextHop, mac};
 use super::{Backend, NetworkConfig, NetworkError, Peer, gateway, link, name_server, pod};
 
 /// What VXLAN adds to a packet: outer IPv4, UDP and VXLAN headers and the inner Ethernet header (RFC 7348, section 5).
@@ -27,89 +27,94 @@ pub(super) fn tunnel_name(bridge: &str) -> String {
 
 /// The other nodes.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Others<'a> {
+pub(super) struct RemoteNodes<'a> {
     /// `None` until both the other nodes and the encryption settings are known.
     pub(super) peers: Option<&'a [Peer]>,
     /// The encryption settings, if encryption is enabled or being enabled.
-    pub(super) told: Option<&'a Told>,
+    pub(super) encryption: Option<&'a EncryptionConfig>,
     /// The kernel supports WireGuard.
-    pub(super) is_able: bool,
+    pub(super) has_wireguard: bool,
 }
 
 /// Returns the desired kernel state, except for nftables, WireGuard keys and bandwidth limits. `pods` yields uids and addresses.
-/// `guarded` means that the policy tables have been written.
-pub(super) fn wanted<'a>(
+/// `has_policy_tables` means that the policy tables have been written.
+pub(super) fn desired_state<'a>(
     config: &NetworkConfig,
     mtu: u32,
-    others: Others,
+    others: RemoteNodes,
     pods: impl Iterator<Item = (&'a str, Ipv4Addr)>,
-    guarded: bool,
-) -> Wanted {
+    has_policy_tables: bool,
+) -> DesiredNetwork {
     let bridge = &config.bridge;
     let link = |kind| Link { kind, mtu, up: true };
     let own = gateway(config.range);
-    let mut wanted = Wanted {
+    let mut desired = DesiredNetwork {
         cluster: config.cluster,
         peers_known: others.peers.is_some(),
-        ..Wanted::default()
+        ..DesiredNetwork::default()
     };
-    wanted
+    desired
         .links
-        .insert(bridge.clone(), link(Kind::Bridge { mac: mac(own) }));
-    wanted.entries.extend(settings(bridge));
-    wanted.entries.insert(Entry::Address {
+        .insert(bridge.clone(), link(LinkKind::Bridge { mac: mac(own) }));
+    desired.entries.extend(sysctls(bridge));
+    desired.entries.insert(Entry::Address {
         link: bridge.clone(),
         address: own,
     });
     if let Some(services) = config.services {
-        wanted.entries.insert(Entry::Shared {
+        desired.entries.insert(Entry::AnycastAddress {
             link: bridge.clone(),
             address: name_server(services),
         });
     }
-    wanted.entries.insert(Entry::Rule { link: bridge.clone() });
-    if guarded {
-        wanted.entries.extend(gates(config).map(Entry::Gate));
+    desired.entries.insert(Entry::Rule { link: bridge.clone() });
+    if has_policy_tables {
+        desired.entries.extend(gates(config).map(Entry::FailClosedRule));
     }
     // Packets for an unassigned pod address must not follow the default route.
-    wanted.entries.insert(Entry::Route {
+    desired.entries.insert(Entry::Route {
         to: config.cluster.trunc(),
-        way: Way::Nowhere,
+        way: NextHop::Unreachable,
     });
     if let Some(services) = config.services {
         let link = bridge.clone();
-        wanted.entries.insert(Entry::Route {
+        desired.entries.insert(Entry::Route {
             to: services.trunc(),
-            way: Way::Served { link, source: own },
+            way: NextHop::Device { link, source: own },
         });
     }
     let tunnel = tunnel_name(bridge);
     let own_end = config.range.network();
-    for name in interfaces(bridge) {
-        if others.told.is_none() {
-            wanted.unwanted.insert(name);
-        } else if others.is_able {
-            wanted.links.insert(name.clone(), link(Kind::Encrypted));
+    for name in wireguard_interfaces(bridge) {
+        if others.encryption.is_none() {
+            desired.obsolete_links.insert(name);
+        } else if others.has_wireguard {
+            desired.links.insert(name.clone(), link(LinkKind::Wireguard));
             let address = own_end;
             let link = name.clone();
-            wanted.entries.insert(Entry::Address { link, address });
-            wanted.entries.insert(from_either(name));
+            desired.entries.insert(Entry::Address { link, address });
+            desired.entries.insert(loose_rp_filter(name));
         }
     }
     match config.backend {
-        _ if others.told.is_some_and(|told| told.closed) => drop(wanted.unwanted.insert(tunnel.clone())),
-        Backend::HostGateway => drop(wanted.unwanted.insert(tunnel.clone())),
+        _ if others
+            .encryption
+            .is_some_and(|encryption| encryption.drops_plaintext) =>
+        {
+            drop(desired.obsolete_links.insert(tunnel.clone()))
+        }
+        Backend::HostGateway => drop(desired.obsolete_links.insert(tunnel.clone())),
         Backend::Vxlan => {
-            if others.told.is_some() {
-                wanted.entries.insert(from_either(tunnel.clone()));
+            if others.encryption.is_some() {
+                desired.entries.insert(loose_rp_filter(tunnel.clone()));
             }
             let address = config.range.network();
-            let kind = Kind::Tunnel {
+            let kind = LinkKind::Tunnel {
                 mac: mac(address),
                 local: Some(config.node_address),
             };
-            wanted.links.insert(tunnel.clone(), link(kind));
-            wanted.entries.insert(Entry::Address {
+            desired.links.insert(tunnel.clone(), link(kind));
+            desired.entries.insert(Entry::Address {
                 link: tunnel.clone(),
                 address,
             });
@@ -119,54 +124,60 @@ pub(super) fn wanted<'a>(
     let peers = others.peers.unwrap_or_default().iter();
     let peers: BTreeMap<Ipv4Net, &Peer> = peers.map(|peer| (peer.range.trunc(), peer)).collect();
     for (to, peer) in peers.into_iter().filter(|(to, _)| *to != config.range.trunc()) {
-        match others.told.filter(|told| told.sends) {
-            None => wanted.entries.extend(way_to(peer, config.backend, &tunnel)),
-            Some(told) if others.is_able => {
-                let [first, second] = interfaces(bridge);
-                let link = if told.key == 0 { first } else { second };
-                let way = Way::Served {
+        match others.encryption.filter(|encryption| encryption.sends_encrypted) {
+            None => desired
+                .entries
+                .extend(entries_for_peer(peer, config.backend, &tunnel)),
+            Some(encryption) if others.has_wireguard => {
+                let [first, second] = wireguard_interfaces(bridge);
+                let link = if encryption.active_interface == 0 {
+                    first
+                } else {
+                    second
+                };
+                let way = NextHop::Device {
                     link,
                     source: own_end,
                 };
-                wanted.entries.insert(Entry::Route { to, way });
+                desired.entries.insert(Entry::Route { to, way });
             }
             // Without WireGuard there is no route, so that nothing is sent unencrypted.
             Some(_) => {}
         }
     }
     for (uid, address) in pods {
-        let port = pod::host_name(uid);
-        wanted.entries.extend(pod::entries(bridge, &port, address));
+        let port = pod::host_veth_name(uid);
+        desired.entries.extend(pod::entries(bridge, &port, address));
         let bridge = Some(bridge.clone());
-        wanted
+        desired
             .links
-            .insert(port, link(Kind::Port { bridge, closed: true }));
+            .insert(port, link(LinkKind::Port { bridge, closed: true }));
     }
-    wanted
+    desired
 }
 
 /// Returns the routing rules that isolate pods while the policy tables are missing.
-pub(super) fn gates(config: &NetworkConfig) -> [Gate; 3] {
+pub(super) fn gates(config: &NetworkConfig) -> [FailClosedRule; 3] {
     let range = config.range.trunc();
     [
-        Gate::Node(range),
-        Gate::From(config.bridge.clone()),
-        Gate::To(range),
+        FailClosedRule::Node(range),
+        FailClosedRule::From(config.bridge.clone()),
+        FailClosedRule::To(range),
     ]
 }
 
 /// Sets loose reverse-path filtering. While nodes switch transports, packets arrive on another interface than the route to their
 /// sender uses, and strict filtering would drop them (ip-sysctl, rp_filter: the higher of `all` and the interface's value applies).
-fn from_either(link: String) -> Entry {
-    Entry::Setting {
+fn loose_rp_filter(link: String) -> Entry {
+    Entry::Sysctl {
         link: Some(link),
         name: "rp_filter",
         value: "2",
     }
 }
 
-fn settings(bridge: &str) -> [Entry; 5] {
-    let setting = |link: Option<&str>, name, value| Entry::Setting {
+fn sysctls(bridge: &str) -> [Entry; 5] {
+    let setting = |link: Option<&str>, name, value| Entry::Sysctl {
         link: link.map(str::to_owned),
         name,
         value,
@@ -184,16 +195,16 @@ fn settings(bridge: &str) -> [Entry; 5] {
     ]
 }
 
-fn way_to(peer: &Peer, backend: Backend, tunnel: &str) -> Vec<Entry> {
+fn entries_for_peer(peer: &Peer, backend: Backend, tunnel: &str) -> Vec<Entry> {
     let to = peer.range.trunc();
     let (link, far) = (tunnel.to_owned(), to.network());
     match backend {
         Backend::HostGateway => vec![Entry::Route {
             to,
-            way: Way::Node(peer.address),
+            way: NextHop::Node(peer.address),
         }],
         Backend::Vxlan => vec![
-            Entry::Forward {
+            Entry::Fdb {
                 link: link.clone(),
                 mac: mac(far),
                 node: Some(peer.address),
@@ -205,14 +216,14 @@ fn way_to(peer: &Peer, backend: Backend, tunnel: &str) -> Vec<Entry> {
             },
             Entry::Route {
                 to,
-                way: Way::Tunnel { link, far },
+                way: NextHop::Tunnel { link, far },
             },
         ],
     }
 }
 
 /// Returns the MTU of pods from the MTU of the interface that has the node's address.
-pub(super) fn mtu(underlay: u32, backend: Backend, is_encrypted: bool) -> u32 {
+pub(super) fn pod_mtu(underlay: u32, backend: Backend, is_encrypted: bool) -> u32 {
     underlay.saturating_sub(match backend {
         _ if is_encrypted => OVERHEAD,
         Backend::Vxlan => VXLAN_OVERHEAD,

@@ -8,15 +8,15 @@ use netlink_packet_route::link::{InfoData, InfoVeth, LinkAttribute, LinkMessage,
 use nix::sched::CloneFlags;
 use rtnetlink::{Handle, LinkBridgePort, LinkMessageBuilder, LinkUnspec, LinkVeth, RouteMessageBuilder};
 
-use super::plan::{Entry, Mac, Way, mac};
-use super::{Bandwidth, NetworkConfig, NetworkError, gateway, kernel, link, short};
+use super::plan::{Entry, Mac, NextHop, mac};
+use super::{Bandwidth, NetworkConfig, NetworkError, gateway, kernel, link, uid_hash};
 
 /// Prefix of the names of the node's ends of veth pairs.
 pub(super) const HOST_PREFIX: &str = "bh-";
 
 /// Returns the name of the node's end of a pod's veth pair.
-pub(super) fn host_name(uid: &str) -> String {
-    format!("{HOST_PREFIX}{}", short(uid))
+pub(super) fn host_veth_name(uid: &str) -> String {
+    format!("{HOST_PREFIX}{}", uid_hash(uid))
 }
 
 /// Returns the node's neighbour, forwarding and route entries for a pod.
@@ -29,7 +29,7 @@ pub(super) fn entries(bridge: &str, port: &str, address: Ipv4Addr) -> [Entry; 5]
             mac,
         },
         // MAC learning is disabled on the bridge's ports.
-        Entry::Forward {
+        Entry::Fdb {
             link: port.to_owned(),
             mac,
             node: None,
@@ -41,18 +41,18 @@ pub(super) fn entries(bridge: &str, port: &str, address: Ipv4Addr) -> [Entry; 5]
         },
         Entry::Route {
             to: address.into(),
-            way: Way::Port(port.to_owned()),
+            way: NextHop::Port(port.to_owned()),
         },
         Entry::Route {
             to: address.into(),
-            way: Way::Link(bridge.to_owned()),
+            way: NextHop::Bridge(bridge.to_owned()),
         },
     ]
 }
 
 /// A pod that is attached to the network.
 #[derive(Clone, Debug)]
-pub(super) struct Attached {
+pub(super) struct AttachedPod {
     /// Keeps the pod's network namespace alive, so that its interface can be restored.
     pub(super) netns: Arc<OwnedFd>,
     pub(super) address: Ipv4Addr,
@@ -60,35 +60,35 @@ pub(super) struct Attached {
 }
 
 /// The interface indices at the node's end of a pod's veth pair.
-pub(super) struct Plugged {
+pub(super) struct VethIndices {
     /// The pair was just created.
-    pub(super) fresh: bool,
+    pub(super) is_new: bool,
     pub(super) bridge: u32,
     pub(super) port: u32,
 }
 
 /// Creates a pod's veth pair, or repairs the existing one.
-pub(super) async fn plug(
+pub(super) async fn ensure_veth(
     handle: &Handle,
     config: &NetworkConfig,
     mtu: u32,
     uid: &str,
-    pod: &Attached,
-) -> Result<Plugged, NetworkError> {
-    let host = host_name(uid);
+    pod: &AttachedPod,
+) -> Result<VethIndices, NetworkError> {
+    let host = host_veth_name(uid);
     let what = || format!("link pod {uid} to the bridge");
-    let inside = Inside::new(config, mtu, pod.address);
+    let inside = PodInterface::new(config, mtu, pod.address);
     let bridge = link::index(&config.bridge)?;
     let port = link::find(handle, &host).await?;
     if let Some(found) = port {
         let has_mtu = link::mtu(&found) == Some(mtu);
-        if in_netns(&pod.netns, move || inside.mend(has_mtu)).await?? {
+        if in_netns(&pod.netns, move || inside.repair(has_mtu)).await?? {
             let port = found.header.index;
             // A pair outlives its bridge, so it is attached again.
-            let joined = join(handle, port, bridge, mtu).await;
+            let joined = attach_to_bridge(handle, port, bridge, mtu).await;
             joined.map_err(NetworkError::netlink(what()))?;
-            return Ok(Plugged {
-                fresh: false,
+            return Ok(VethIndices {
+                is_new: false,
                 bridge,
                 port,
             });
@@ -105,18 +105,18 @@ pub(super) async fn plug(
     let pair = LinkVeth::new(&host, "eth0")
         .set_info_data(InfoData::Veth(InfoVeth::Peer(with_one_queue(peer))))
         .mtu(mtu);
-    let made = handle.link().add(with_one_queue(pair)).execute().await;
-    made.map_err(NetworkError::netlink(what()))?;
+    let created = handle.link().add(with_one_queue(pair)).execute().await;
+    created.map_err(NetworkError::netlink(what()))?;
     let port = link::index(&host)?;
-    let joined = join(handle, port, bridge, mtu).await;
+    let joined = attach_to_bridge(handle, port, bridge, mtu).await;
     joined.map_err(NetworkError::netlink(what()))?;
     in_netns(&pod.netns, move || inside.set_up()).await??;
     // A port's state is unknown until the kernel first checks it. A bridge's state is unknown until it first loses its carrier.
-    link::carries(handle, &host, |state| state == State::Up).await?;
+    link::wait_for_carrier(handle, &host, |state| state == State::Up).await?;
     let is_up = |state| matches!(state, State::Up | State::Unknown);
-    link::carries(handle, &config.bridge, is_up).await?;
-    Ok(Plugged {
-        fresh: true,
+    link::wait_for_carrier(handle, &config.bridge, is_up).await?;
+    Ok(VethIndices {
+        is_new: true,
         bridge,
         port,
     })
@@ -130,10 +130,15 @@ fn with_one_queue<T>(end: LinkMessageBuilder<T>) -> LinkMessage {
 }
 
 /// Attaches an interface to the bridge as an isolated port, and then sets it up.
-async fn join(handle: &Handle, index: u32, bridge: u32, mtu: u32) -> Result<(), rtnetlink::Error> {
+async fn attach_to_bridge(
+    handle: &Handle,
+    index: u32,
+    bridge: u32,
+    mtu: u32,
+) -> Result<(), rtnetlink::Error> {
     let set = LinkUnspec::new_with_index(index).controller(bridge).mtu(mtu);
     handle.link().set(set.build()).execute().await?;
-    let flags = kernel::CLOSED.into_iter();
+    let flags = kernel::ISOLATED_PORT_FLAGS.into_iter();
     let port = flags.fold(LinkBridgePort::new(index), |port, flag| {
         port.append_info_data(flag)
     });
@@ -141,16 +146,16 @@ async fn join(handle: &Handle, index: u32, bridge: u32, mtu: u32) -> Result<(), 
 }
 
 /// Returns the uids of pods whose own end of the pair has changed. One thread enters all their namespaces in turn.
-pub(super) async fn unplugged(
+pub(super) async fn find_broken_pods(
     config: &NetworkConfig,
-    pods: Vec<(String, Attached)>,
+    pods: Vec<(String, AttachedPod)>,
 ) -> Result<Vec<String>, NetworkError> {
     let config = config.clone();
-    let look = move || {
-        let is_whole = |pod: &Attached| {
+    let check = move || {
+        let is_whole = |pod: &AttachedPod| {
             let entered = nix::sched::setns(&pod.netns, CloneFlags::CLONE_NEWNET);
             entered.is_ok()
-                && Inside::new(&config, 0, pod.address)
+                && PodInterface::new(&config, 0, pod.address)
                     .is_complete()
                     .unwrap_or(false)
         };
@@ -160,19 +165,19 @@ pub(super) async fn unplugged(
             .map(|(uid, _)| uid)
             .collect()
     };
-    on_thread("check the pods' interfaces", move || Ok(look())).await
+    on_thread("check the pods' interfaces", move || Ok(check())).await
 }
 
 /// The desired state inside the pod's namespace.
 #[derive(Clone, Copy)]
-struct Inside {
+struct PodInterface {
     mac: Mac,
     mtu: u32,
     address: Ipv4Addr,
     gateway: Ipv4Addr,
 }
 
-impl Inside {
+impl PodInterface {
     fn new(config: &NetworkConfig, mtu: u32, address: Ipv4Addr) -> Self {
         Self {
             mac: mac(address),
@@ -189,20 +194,20 @@ impl Inside {
             let path = format!("/proc/thread-self/net/{name}");
             std::fs::read_to_string(&path).map_err(NetworkError::io(format!("read {path}")))
         };
-        Ok(has_way_out(&read("route")?, self.gateway) && has_address(&read("fib_trie")?, self.address))
+        Ok(has_default_route(&read("route")?, self.gateway) && has_address(&read("fib_trie")?, self.address))
     }
 
     /// Repairs the pod's end. Returns false if the pair must be recreated, which then reports any error.
-    fn mend(self, has_mtu: bool) -> Result<bool, NetworkError> {
+    fn repair(self, has_mtu: bool) -> Result<bool, NetworkError> {
         match self.is_complete()? {
-            true => Ok(has_mtu || self.resize().is_ok()),
+            true => Ok(has_mtu || self.set_mtu().is_ok()),
             false => Ok(self.set_up().is_ok()),
         }
     }
 
     /// Sets the MTU of `eth0`. The node's end silently drops packets above its own MTU.
-    fn resize(self) -> Result<(), NetworkError> {
-        runtime()?.block_on(async {
+    fn set_mtu(self) -> Result<(), NetworkError> {
+        build_runtime()?.block_on(async {
             let handle = link::connect()?;
             let index = link::index("eth0")?;
             let set = LinkUnspec::new_with_index(index).mtu(self.mtu).build();
@@ -212,7 +217,7 @@ impl Inside {
     }
 
     fn set_up(self) -> Result<(), NetworkError> {
-        runtime()?.block_on(async {
+        build_runtime()?.block_on(async {
             let handle = link::connect()?;
             let what = || NetworkError::netlink("set up eth0 in the pod");
             let lo = link::index("lo")?;
@@ -257,13 +262,13 @@ impl Inside {
     }
 }
 
-fn runtime() -> Result<tokio::runtime::Runtime, NetworkError> {
+fn build_runtime() -> Result<tokio::runtime::Runtime, NetworkError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.map_err(NetworkError::io("start a runtime"))
 }
 
 /// Whether /proc/net/route has a default route through `eth0` and this gateway, or through another interface.
-fn has_way_out(routes: &str, gateway: Ipv4Addr) -> bool {
+fn has_default_route(routes: &str, gateway: Ipv4Addr) -> bool {
     // Destination and gateway in network byte order, read as a native number, in hexadecimal (proc(5)).
     let gateway = format!("{:08X}", u32::from_ne_bytes(gateway.octets()));
     routes.lines().any(|line| {
@@ -315,10 +320,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pod_may_have_a_way_out_of_its_own() {
+    fn default_route_may_use_the_pods_own_interface() {
         let gateway = Ipv4Addr::new(10, 244, 1, 1);
         let routes = |line: &str| format!("Iface\tDestination\tGateway \tFlags\n{line}\n");
-        let has = |line: &str| has_way_out(&routes(line), gateway);
+        let has = |line: &str| has_default_route(&routes(line), gateway);
         assert!(has("eth0\t00000000\t0101F40A\t0003"));
         assert!(has("tun0\t00000000\t00000000\t0001"));
         assert!(!has("eth0\t00000000\t0102F40A\t0003"));
@@ -327,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_of_the_pod_is_a_local_one() {
+    fn only_local_fib_entries_count_as_pod_addresses() {
         let trie = "Main:\n  +-- 0.0.0.0/0 3 0 5\n     |-- 0.0.0.0\n        /0 universe UNICAST\n     |-- 10.244.1.2\n        /32 host LOCAL\n";
         assert!(has_address(trie, Ipv4Addr::new(10, 244, 1, 2)));
         assert!(!has_address(trie, Ipv4Addr::new(0, 0, 0, 0)));

@@ -23,15 +23,15 @@ use proto::v1::{LabelSelector, Pod};
 use rpc::v1::{PolicyView, SelectedPods};
 use sha2::{Digest, Sha256};
 
-use super::front::Front;
+use super::front::Frontend;
 use super::nft::{Data, Verdict};
-use super::pod::host_name;
+use super::pod::host_veth_name;
 use super::{Peer, Protocol};
 use crate::objects::Policies;
 
-pub(super) use keeper::Guard;
+pub(super) use keeper::PolicyEnforcer;
 pub(crate) use keeper::run;
-use rules::{Rules, Uses};
+use rules::{ReferencedSets, Rules};
 
 /// The properties of a pod that policies match.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -46,13 +46,13 @@ pub struct Identity {
 
 impl Identity {
     /// Reads the identity from a pod object.
-    pub fn of(pod: &Pod) -> Self {
+    pub fn from_pod(pod: &Pod) -> Self {
         let meta = pod.metadata.clone().unwrap_or_default();
-        let containers = pod.spec.iter().flat_map(model::sidecar::lasting);
+        let containers = pod.spec.iter().flat_map(model::sidecar::long_running);
         let ports = containers.flat_map(|container| &container.ports);
         let ports = ports.filter(|port| !port.name.is_empty()).filter_map(|port| {
             let number = u16::try_from(port.container_port).ok()?;
-            Some((port.name.clone(), Protocol::of_name(&port.protocol)?, number))
+            Some((port.name.clone(), Protocol::from_name(&port.protocol)?, number))
         });
         Self {
             namespace: meta.namespace,
@@ -64,7 +64,7 @@ impl Identity {
 
 /// A pod of this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Tenant {
+pub struct LocalPod {
     /// Its address.
     pub address: Ipv4Addr,
     /// `None` if only the pod's existence is known.
@@ -75,44 +75,44 @@ pub struct Tenant {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Key {
     Address(Ipv4Addr),
-    Port(Front),
+    Port(Frontend),
     /// An address at an interface.
-    At(String, Ipv4Addr),
+    InterfaceAddress(String, Ipv4Addr),
     /// A connection from an address to itself.
-    Itself(Ipv4Addr),
+    Hairpin(Ipv4Addr),
 }
 
 impl Key {
     /// Encodes the key for the kernel: each field is padded to four bytes, an interface name to sixteen.
-    fn bytes(&self) -> Vec<u8> {
+    fn encode(&self) -> Vec<u8> {
         match self {
             Self::Address(address) => address.octets().into(),
             Self::Port(front) => front.key(),
-            Self::At(link, address) => {
+            Self::InterfaceAddress(link, address) => {
                 let mut key = link.clone().into_bytes();
-                key.resize(LINK_BYTES, 0);
+                key.resize(INTERFACE_NAME_BYTES, 0);
                 key.extend(address.octets());
                 key
             }
-            Self::Itself(address) => [address.octets(), address.octets()].concat(),
+            Self::Hairpin(address) => [address.octets(), address.octets()].concat(),
         }
     }
 
     /// Reads the address at an interface.
-    fn read_at(bytes: &[u8]) -> Option<(String, Ipv4Addr)> {
-        let (link, address) = bytes.split_at_checked(LINK_BYTES)?;
+    fn decode_interface_address(bytes: &[u8]) -> Option<(String, Ipv4Addr)> {
+        let (link, address) = bytes.split_at_checked(INTERFACE_NAME_BYTES)?;
         let link = std::str::from_utf8(link).ok()?.trim_end_matches('\0');
         Some((link.to_owned(), Ipv4Addr::from(*address.first_chunk::<4>()?)))
     }
 }
 
-/// Bits of the packet mark. `SEEN`: the policy rules have checked the packet. `OWNED`: its source address belongs to its sender.
-/// `plan::Gate` drops packets without `SEEN`, and the policy rules drop packets without `OWNED`.
-pub(super) const SEEN: u32 = 0x0100_0000;
-const OWNED: u32 = 0x0200_0000;
+/// Bits of the packet mark. `POLICY_CHECKED_MARK`: the policy rules have checked the packet. `SOURCE_VERIFIED_MARK`: its source address belongs to its sender.
+/// `plan::FailClosedRule` drops packets without `POLICY_CHECKED_MARK`, and the policy rules drop packets without `SOURCE_VERIFIED_MARK`.
+pub(super) const POLICY_CHECKED_MARK: u32 = 0x0100_0000;
+const SOURCE_VERIFIED_MARK: u32 = 0x0200_0000;
 
 /// IFNAMSIZ (linux/if.h).
-const LINK_BYTES: usize = 16;
+const INTERFACE_NAME_BYTES: usize = 16;
 
 /// The elements of one set, with their values.
 type Elements = BTreeMap<Key, Data>;
@@ -122,22 +122,22 @@ type Elements = BTreeMap<Key, Data>;
 struct Set {
     /// The element type, in the syntax of `nft`.
     kind: &'static str,
-    elements: Arc<Elements>,
+    selection_elements: Arc<Elements>,
 }
 
-const ADDRESSES: &str = "ipv4_addr";
-const PORTS: &str = "ipv4_addr . inet_proto . inet_service";
+const ADDRESS_SET_TYPE: &str = "ipv4_addr";
+const PORT_SET_TYPE: &str = "ipv4_addr . inet_proto . inet_service";
 
 /// The desired kernel state, except for the fixed rules.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Wanted {
+struct DesiredTables {
     sets: BTreeMap<String, Set>,
     /// The rules of chains, by their names.
     chains: BTreeMap<String, String>,
     /// The source address that each pod's interface may use.
-    own: Arc<Elements>,
+    allowed_sources: Arc<Elements>,
     /// Each pod's connections to itself, to which no policy applies.
-    itself: Arc<Elements>,
+    hairpin: Arc<Elements>,
     /// The verdicts for each pod's incoming and outgoing connections.
     ingress: Arc<Elements>,
     egress: Arc<Elements>,
@@ -149,8 +149,8 @@ struct Policy {
     view: Arc<PolicyView>,
     /// `None` if the selector is invalid. The policy then applies to all pods of its namespace.
     labels: Option<Labels>,
-    from: Rules,
-    to: Rules,
+    ingress: Rules,
+    egress: Rules,
 }
 
 impl Policy {
@@ -159,13 +159,13 @@ impl Policy {
         let selector = view.pod_selector.as_ref().unwrap_or(&all);
         Self {
             labels: Labels::from_selector(selector).ok(),
-            from: Rules::new(&view.from, true),
-            to: Rules::new(&view.to, false),
+            ingress: Rules::new(&view.from, true),
+            egress: Rules::new(&view.to, false),
             view,
         }
     }
 
-    fn holds_for(&self, identity: &Identity) -> bool {
+    fn selects(&self, identity: &Identity) -> bool {
         let labels = self.labels.as_ref();
         labels.is_none_or(|labels| labels.matches(&identity.labels))
     }
@@ -173,12 +173,12 @@ impl Policy {
 
 /// The pods of this node, and the policies of the cluster.
 #[derive(Debug, Default)]
-struct Table {
+struct PolicyPlanner {
     /// By uid.
-    pods: BTreeMap<String, Tenant>,
+    pods: BTreeMap<String, LocalPod>,
     /// Addresses, by interface, of pods that an earlier agent attached and that this agent does not know yet.
-    left: BTreeMap<String, Ipv4Addr>,
-    told: Arc<Policies>,
+    inherited_pods: BTreeMap<String, Ipv4Addr>,
+    source: Arc<Policies>,
     /// By namespace, then by key.
     policies: BTreeMap<String, BTreeMap<String, Policy>>,
     /// Cached sets of selected pods, with the items that they were built from.
@@ -189,7 +189,7 @@ struct Table {
     node_sets: BTreeMap<String, Set>,
 }
 
-impl Table {
+impl PolicyPlanner {
     /// Replaces the list of other nodes. Returns whether it changed.
     fn set_peers(&mut self, peers: &[Peer]) -> bool {
         if self.peers == peers {
@@ -201,21 +201,21 @@ impl Table {
     }
 
     /// Replaces the policies. Returns whether they may have changed.
-    fn want(&mut self, told: &Arc<Policies>) -> bool {
-        if Arc::ptr_eq(&self.told, told) {
+    fn set_policies(&mut self, received: &Arc<Policies>) -> bool {
+        if Arc::ptr_eq(&self.source, received) {
             return false;
         }
         let is_known = |key: &String, view: &Arc<PolicyView>| {
-            let before = self.told.by_key.get(key);
+            let before = self.source.by_key.get(key);
             before.is_some_and(|before| Arc::ptr_eq(before, view) || before == view)
         };
-        let new: Vec<_> = told
+        let new: Vec<_> = received
             .by_key
             .iter()
             .filter(|(key, view)| !is_known(key, view))
             .collect();
-        for (key, view) in &self.told.by_key {
-            if !told.by_key.contains_key(key)
+        for (key, view) in &self.source.by_key {
+            if !received.by_key.contains_key(key)
                 && let Some(policies) = self.policies.get_mut(&view.namespace)
             {
                 policies.remove(key);
@@ -226,35 +226,38 @@ impl Table {
             policies.insert(key.clone(), Policy::new(view.clone()));
         }
         self.policies.retain(|_, policies| !policies.is_empty());
-        self.told = told.clone();
+        self.source = received.clone();
         true
     }
 
     /// Computes the desired kernel state.
-    fn wanted(&mut self) -> Wanted {
-        let mut wanted = Wanted::default();
+    fn desired_tables(&mut self) -> DesiredTables {
+        let mut desired = DesiredTables::default();
         let (mut own, mut itself) = (Elements::new(), Elements::new());
         let (mut ingress, mut egress) = (Elements::new(), Elements::new());
-        let mut uses = Uses::default();
+        let mut uses = ReferencedSets::default();
         // Pods with the same rules share a chain, which is built once.
-        let mut judged = BTreeMap::<(bool, Vec<*const Rules>), Data>::new();
+        let mut verdicts = BTreeMap::<(bool, Vec<*const Rules>), Data>::new();
         let here = self
             .pods
             .iter()
-            .map(|(uid, pod)| (host_name(uid), pod.address, pod.identity.as_ref()));
+            .map(|(uid, pod)| (host_veth_name(uid), pod.address, pod.identity.as_ref()));
         let left = self
-            .left
+            .inherited_pods
             .iter()
             .map(|(link, address)| (link.clone(), *address, None));
         for (link, address, identity) in left.chain(here) {
-            own.insert(Key::At(link, address), Data::None);
-            itself.insert(Key::Itself(address), Data::None);
-            for (map, from) in [(&mut ingress, true), (&mut egress, false)] {
-                let verdict = match identity.map(|identity| self.holding(identity, from)) {
-                    Some(holding) => {
-                        let same = (from, holding.iter().map(|rules| ptr::from_ref(*rules)).collect());
-                        let judge = || verdict(&holding, from, &mut wanted.chains, &mut uses);
-                        Some(judged.entry(same).or_insert_with(judge).clone())
+            own.insert(Key::InterfaceAddress(link, address), Data::None);
+            itself.insert(Key::Hairpin(address), Data::None);
+            for (map, is_ingress) in [(&mut ingress, true), (&mut egress, false)] {
+                let verdict = match identity.map(|identity| self.applicable_rules(identity, is_ingress)) {
+                    Some(applicable) => {
+                        let same = (
+                            is_ingress,
+                            applicable.iter().map(|rules| ptr::from_ref(*rules)).collect(),
+                        );
+                        let judge = || build_verdict(&applicable, is_ingress, &mut desired.chains, &mut uses);
+                        Some(verdicts.entry(same).or_insert_with(judge).clone())
                     }
                     // Any policy might select an unknown pod.
                     None => self
@@ -268,54 +271,60 @@ impl Table {
                 }
             }
         }
-        (wanted.own, wanted.itself) = (own.into(), itself.into());
-        (wanted.ingress, wanted.egress) = (ingress.into(), egress.into());
-        wanted.sets = self.sets(&uses);
-        wanted
+        (desired.allowed_sources, desired.hairpin) = (own.into(), itself.into());
+        (desired.ingress, desired.egress) = (ingress.into(), egress.into());
+        desired.sets = self.build_sets(&uses);
+        desired
     }
 
-    /// Returns the rules that apply to a pod: ingress rules if `from` is set, egress rules otherwise.
-    fn holding(&self, identity: &Identity, from: bool) -> Vec<&Rules> {
+    /// Returns the rules that apply to a pod: ingress rules if `is_ingress` is set, egress rules otherwise.
+    fn applicable_rules(&self, identity: &Identity, is_ingress: bool) -> Vec<&Rules> {
         let policies = self.policies.get(&identity.namespace).into_iter();
         let all = policies.flat_map(BTreeMap::values);
-        let holding = all.filter(|policy| {
-            let is_about = if from {
+        let applicable = all.filter(|policy| {
+            let is_about = if is_ingress {
                 policy.view.ingress
             } else {
                 policy.view.egress
             };
-            is_about && policy.holds_for(identity)
+            is_about && policy.selects(identity)
         });
-        holding
-            .map(|policy| if from { &policy.from } else { &policy.to })
+        applicable
+            .map(|policy| {
+                if is_ingress {
+                    &policy.ingress
+                } else {
+                    &policy.egress
+                }
+            })
             .collect()
     }
 
     /// Returns the sets that the rules refer to.
-    fn sets(&mut self, uses: &Uses) -> BTreeMap<String, Set> {
+    fn build_sets(&mut self, uses: &ReferencedSets) -> BTreeMap<String, Set> {
         let before = std::mem::take(&mut self.selected);
         let mut sets = BTreeMap::new();
         for (name, (id, kind)) in uses.selections() {
-            let told: Vec<Arc<SelectedPods>> = self.told.pods_of(id).cloned().collect();
+            let received: Vec<Arc<SelectedPods>> = self.source.pods_of(id).cloned().collect();
             let is_same = |known: &&(Vec<Arc<SelectedPods>>, Set)| {
-                let mut both = known.0.iter().zip(&told);
-                known.0.len() == told.len() && both.all(|(one, other)| Arc::ptr_eq(one, other))
+                let mut both = known.0.iter().zip(&received);
+                known.0.len() == received.len() && both.all(|(one, other)| Arc::ptr_eq(one, other))
             };
             let set = match before.get(&name).filter(is_same) {
                 Some((_, set)) => set.clone(),
                 None => Set {
                     kind,
-                    elements: Arc::new(elements(&told)),
+                    selection_elements: Arc::new(selection_elements(&received)),
                 },
             };
-            self.selected.insert(name.clone(), (told, set.clone()));
+            self.selected.insert(name.clone(), (received, set.clone()));
             sets.insert(name, set);
         }
         let mut cached = std::mem::take(&mut self.node_sets);
         for (name, nodes) in uses.nodes() {
             let set = cached.remove(name).unwrap_or_else(|| Set {
-                kind: ADDRESSES,
-                elements: Arc::new(nodes.elements(&self.peers)),
+                kind: ADDRESS_SET_TYPE,
+                selection_elements: Arc::new(nodes.elements(&self.peers)),
             });
             self.node_sets.insert(name.clone(), set.clone());
             sets.insert(name.clone(), set);
@@ -324,15 +333,15 @@ impl Table {
             let named = self.pods.values().flat_map(|pod| {
                 let ports = pod.identity.iter().flat_map(|identity| &identity.ports);
                 let meant = ports.filter(move |(name, of, _)| name == port && *of == protocol);
-                meant.map(move |(_, protocol, port)| Front {
+                meant.map(move |(_, protocol, port)| Frontend {
                     address: pod.address,
                     protocol: *protocol,
                     port: *port,
                 })
             });
             let set = Set {
-                kind: PORTS,
-                elements: Arc::new(named.map(|front| (Key::Port(front), Data::None)).collect()),
+                kind: PORT_SET_TYPE,
+                selection_elements: Arc::new(named.map(|front| (Key::Port(front), Data::None)).collect()),
             };
             sets.insert(name, set);
         }
@@ -344,9 +353,9 @@ impl Table {
 const DIGEST_BYTES: usize = 16;
 
 /// Returns the pods of a selection, with their ports if the selection has a named port.
-fn elements(told: &[Arc<SelectedPods>]) -> Elements {
-    let all = told.iter().flat_map(|pods| {
-        let protocol = Protocol::of_name(&pods.protocol);
+fn selection_elements(received: &[Arc<SelectedPods>]) -> Elements {
+    let all = received.iter().flat_map(|pods| {
+        let protocol = Protocol::from_name(&pods.protocol);
         pods.addresses
             .iter()
             .enumerate()
@@ -356,7 +365,7 @@ fn elements(told: &[Arc<SelectedPods>]) -> Elements {
                     return Some(Key::Address(address));
                 };
                 let port = u16::try_from(*pods.ports.get(index)?).ok()?;
-                Some(Key::Port(Front {
+                Some(Key::Port(Frontend {
                     address,
                     protocol,
                     port,
@@ -367,20 +376,27 @@ fn elements(told: &[Arc<SelectedPods>]) -> Elements {
 }
 
 /// Returns the verdict for connections under these rules, and adds the required chain to `chains`.
-fn verdict(holding: &[&Rules], from: bool, chains: &mut BTreeMap<String, String>, uses: &mut Uses) -> Data {
-    if holding.is_empty() {
+fn build_verdict(
+    applicable: &[&Rules],
+    is_ingress: bool,
+    chains: &mut BTreeMap<String, String>,
+    uses: &mut ReferencedSets,
+) -> Data {
+    if applicable.is_empty() {
         return Data::Verdict(Verdict::Return, String::new());
     }
     // Policies are additive, so order does not matter and duplicates are dropped.
-    let lines: BTreeSet<&str> = holding.iter().flat_map(|rules| rules.lines()).collect();
+    let lines: BTreeSet<&str> = applicable.iter().flat_map(|rules| rules.lines()).collect();
     let mut text: String = lines
         .into_iter()
         .map(|line| format!("    {line} return\n"))
         .collect();
     text.push_str("    drop\n");
     let digest = hex::encode(&Sha256::digest(&text)[..DIGEST_BYTES]);
-    let name = format!("{}-{digest}", if from { "in" } else { "out" });
-    holding.iter().for_each(|rules| uses.add(&rules.uses));
+    let name = format!("{}-{digest}", if is_ingress { "in" } else { "out" });
+    applicable
+        .iter()
+        .for_each(|rules| uses.add(&rules.referenced_sets));
     chains.insert(name.clone(), text);
     Data::Verdict(Verdict::Goto, name)
 }

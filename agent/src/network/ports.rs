@@ -4,130 +4,139 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddrV4};
 
 use super::HostPort;
-use super::front::{EVERY, Flow, Front};
+use super::front::{ANY_ADDRESS, Flow, Frontend};
 
 /// The endpoint of each host port.
-pub(super) type Map = BTreeMap<Front, SocketAddrV4>;
+pub(super) type PortMap = BTreeMap<Frontend, SocketAddrV4>;
 
 /// The node's host ports.
 #[derive(Debug, Default)]
-pub(super) struct Ports {
+pub(super) struct HostPorts {
     /// Each pod's address and host ports, by uid.
-    held: BTreeMap<String, (Ipv4Addr, Vec<HostPort>)>,
+    by_pod: BTreeMap<String, (Ipv4Addr, Vec<HostPort>)>,
     /// Entries of an earlier agent for pods that have not been attached again. They do not block other pods.
-    inherited: Map,
+    inherited: PortMap,
     /// The kernel's map as last written or read.
-    kernel: Map,
+    kernel: PortMap,
 }
 
 /// A change of the kernel's map.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Change {
+pub(super) struct PortMapChange {
     /// To be deleted, before the new ones are added.
-    pub(super) gone: Vec<Front>,
-    pub(super) new: Vec<(Front, SocketAddrV4)>,
+    pub(super) deleted: Vec<Frontend>,
+    pub(super) added: Vec<(Frontend, SocketAddrV4)>,
 }
 
-fn front(port: &HostPort) -> Front {
-    Front {
-        address: port.host_ip.unwrap_or(EVERY),
+fn to_frontend(port: &HostPort) -> Frontend {
+    Frontend {
+        address: port.host_ip.unwrap_or(ANY_ADDRESS),
         protocol: port.protocol,
         port: port.host_port,
     }
 }
 
 /// Whether one packet could match both frontends.
-fn overlap(one: Front, other: Front) -> bool {
-    let same_address = one.address == EVERY || other.address == EVERY || one.address == other.address;
-    same_address && one.everywhere() == other.everywhere()
+fn overlaps(one: Frontend, other: Frontend) -> bool {
+    let same_address =
+        one.address == ANY_ADDRESS || other.address == ANY_ADDRESS || one.address == other.address;
+    same_address && one.with_any_address() == other.with_any_address()
 }
 
-impl Ports {
+impl HostPorts {
     /// Returns the first of `wanted` that another pod holds, with that pod's uid.
     pub(super) fn conflict(&self, uid: &str, wanted: &[HostPort]) -> Option<(HostPort, String)> {
         wanted.iter().find_map(|port| {
-            let mut others = self.held.iter().filter(|(other, _)| *other != uid);
-            let holds = |ports: &[HostPort]| ports.iter().any(|other| overlap(front(port), front(other)));
+            let mut others = self.by_pod.iter().filter(|(other, _)| *other != uid);
+            let holds = |ports: &[HostPort]| {
+                ports
+                    .iter()
+                    .any(|other| overlaps(to_frontend(port), to_frontend(other)))
+            };
             let holder = others.find(|(_, (_, theirs))| holds(theirs))?;
             Some((port.clone(), holder.0.clone()))
         })
     }
 
     /// Replaces a pod's host ports.
-    pub(super) fn give(&mut self, uid: &str, address: Ipv4Addr, ports: &[HostPort]) {
+    pub(super) fn assign(&mut self, uid: &str, address: Ipv4Addr, ports: &[HostPort]) {
         self.inherited.retain(|_, endpoint| *endpoint.ip() != address);
-        self.take(uid);
+        self.release(uid);
         if !ports.is_empty() {
-            self.held.insert(uid.to_owned(), (address, ports.to_vec()));
+            self.by_pod.insert(uid.to_owned(), (address, ports.to_vec()));
         }
     }
 
     /// Releases a pod's host ports.
-    pub(super) fn take(&mut self, uid: &str) {
-        self.held.remove(uid);
+    pub(super) fn release(&mut self, uid: &str) {
+        self.by_pod.remove(uid);
     }
 
     /// Releases the host ports of all pods except `uids`.
     pub(super) fn retain(&mut self, uids: &[String]) {
-        self.held.retain(|uid, _| uids.contains(uid));
+        self.by_pod.retain(|uid, _| uids.contains(uid));
     }
 
     /// Records the entries that an earlier agent has left.
-    pub(super) fn inherit(&mut self, map: Map) {
+    pub(super) fn inherit(&mut self, map: PortMap) {
         self.inherited = map;
     }
 
     /// Drops the inherited entries, once all remaining pods have been attached again.
-    pub(super) fn settle(&mut self) {
+    pub(super) fn drop_inherited(&mut self) {
         self.inherited.clear();
     }
 
     /// Replaces the record of the kernel's map with the map that was read.
-    pub(super) fn found(&mut self, kernel: Map) {
+    pub(super) fn set_observed(&mut self, kernel: PortMap) {
         self.kernel = kernel;
     }
 
-    /// Returns the pending change and records it as written. After a failed write the caller must call `found`.
-    pub(super) fn change(&mut self) -> Change {
-        let held = self.held.values().flat_map(|(address, ports)| {
+    /// Returns the pending change and records it as written. After a failed write the caller must call `set_observed`.
+    pub(super) fn take_change(&mut self) -> PortMapChange {
+        let held = self.by_pod.values().flat_map(|(address, ports)| {
             let endpoint = |port: &HostPort| SocketAddrV4::new(*address, port.container_port);
-            ports.iter().map(move |port| (front(port), endpoint(port)))
+            ports.iter().map(move |port| (to_frontend(port), endpoint(port)))
         });
-        let held: Map = held.collect();
-        let is_free = |front: &Front| !held.keys().any(|other| overlap(*front, *other));
-        let inherited = self.inherited.iter().filter(|(front, _)| is_free(front));
-        let mut wanted: Map = inherited.map(|(front, endpoint)| (*front, *endpoint)).collect();
+        let held: PortMap = held.collect();
+        let is_free = |frontend: &Frontend| !held.keys().any(|other| overlaps(*frontend, *other));
+        let inherited = self.inherited.iter().filter(|(frontend, _)| is_free(frontend));
+        let mut wanted: PortMap = inherited
+            .map(|(frontend, endpoint)| (*frontend, *endpoint))
+            .collect();
         wanted.extend(held);
-        let others = |map: &Map, than: &Map| -> Vec<(Front, SocketAddrV4)> {
+        let others = |map: &PortMap, than: &PortMap| -> Vec<(Frontend, SocketAddrV4)> {
             let others = map
                 .iter()
-                .filter(|(front, endpoint)| than.get(front) != Some(endpoint));
-            others.map(|(front, endpoint)| (*front, *endpoint)).collect()
+                .filter(|(frontend, endpoint)| than.get(frontend) != Some(endpoint));
+            others
+                .map(|(frontend, endpoint)| (*frontend, *endpoint))
+                .collect()
         };
         let gone = others(&self.kernel, &wanted);
         let new = others(&wanted, &self.kernel);
         self.kernel = wanted;
-        Change {
-            gone: gone.into_iter().map(|(front, _)| front).collect(),
-            new,
+        PortMapChange {
+            deleted: gone.into_iter().map(|(frontend, _)| frontend).collect(),
+            added: new,
         }
     }
 
     /// Whether a flow's endpoint differs from the current map. `node` is this node's address.
     pub(super) fn is_stale(&self, node: Ipv4Addr, flow: &Flow) -> bool {
-        match flow.find(node, |front| self.kernel.get(&front)) {
+        match flow.lookup_frontend(node, |frontend| self.kernel.get(&frontend)) {
             Some(endpoint) => *endpoint != flow.endpoint,
-            None => !flow.is_led_nowhere(),
+            None => !flow.is_untranslated(),
         }
     }
 }
 
-impl Change {
+impl PortMapChange {
     /// Returns the frontends whose existing flows may be stale.
-    pub(super) fn fronts(&self) -> BTreeSet<Front> {
-        self.gone
+    pub(super) fn frontends(&self) -> BTreeSet<Frontend> {
+        self.deleted
             .iter()
-            .chain(self.new.iter().map(|(front, _)| front))
+            .chain(self.added.iter().map(|(frontend, _)| frontend))
             .copied()
             .collect()
     }
@@ -156,8 +165,8 @@ mod tests {
 
     #[test]
     fn ports_conflict_on_any_shared_address() {
-        let mut ports = Ports::default();
-        ports.give("a", pod(2), &[port(ONE, 8080)]);
+        let mut ports = HostPorts::default();
+        ports.assign("a", pod(2), &[port(ONE, 8080)]);
         assert!(ports.conflict("b", &[port(None, 8080)]).is_some());
         assert!(ports.conflict("b", &[port(ONE, 8080)]).is_some());
         assert!(ports.conflict("b", &[port(OTHER, 8080)]).is_none());
@@ -171,21 +180,24 @@ mod tests {
     }
 
     #[test]
-    fn what_an_earlier_agent_left_stays_until_its_pod_or_another_comes() {
-        let mut earlier = Ports::default();
-        earlier.give("a", pod(2), &[port(None, 1), port(ONE, 2)]);
-        earlier.give("b", pod(3), &[port(None, 3)]);
-        earlier.change();
-        let mut ports = Ports::default();
+    fn inherited_port_stays_until_reattached_or_claimed() {
+        let mut earlier = HostPorts::default();
+        earlier.assign("a", pod(2), &[port(None, 1), port(ONE, 2)]);
+        earlier.assign("b", pod(3), &[port(None, 3)]);
+        earlier.take_change();
+        let mut ports = HostPorts::default();
         ports.inherit(earlier.kernel.clone());
-        ports.found(earlier.kernel);
-        assert_eq!(ports.change(), Change::default());
-        ports.give("a", pod(2), &[port(None, 1), port(ONE, 2)]);
-        assert_eq!(ports.change(), Change::default());
-        ports.give("c", pod(4), &[port(OTHER, 3)]);
-        let change = ports.change();
-        assert_eq!((change.gone, change.new.len()), (vec![front(&port(None, 3))], 1));
-        ports.settle();
-        assert_eq!(ports.change(), Change::default());
+        ports.set_observed(earlier.kernel);
+        assert_eq!(ports.take_change(), PortMapChange::default());
+        ports.assign("a", pod(2), &[port(None, 1), port(ONE, 2)]);
+        assert_eq!(ports.take_change(), PortMapChange::default());
+        ports.assign("c", pod(4), &[port(OTHER, 3)]);
+        let change = ports.take_change();
+        assert_eq!(
+            (change.deleted, change.added.len()),
+            (vec![to_frontend(&port(None, 3))], 1)
+        );
+        ports.drop_inherited();
+        assert_eq!(ports.take_change(), PortMapChange::default());
     }
 }

@@ -7,14 +7,14 @@ use std::{fs, io};
 /// The same minimum as kube-proxy's `--conntrack-min`. Only existing entries use memory, about 300 bytes each.
 const CONNECTIONS_MIN: u64 = 131_072;
 /// Kernel settings (Documentation/networking/nf_conntrack-sysctl.rst) and their minimums. More buckets keep the hash chains short.
-const LEAST: [(&str, u64); 2] = [
+const SYSCTL_MINIMUMS: [(&str, u64); 2] = [
     ("nf_conntrack_max", CONNECTIONS_MIN),
     ("nf_conntrack_buckets", CONNECTIONS_MIN / 2),
 ];
 
 /// Raises the settings that are below their minimum. A failure is only logged; the node reports a nearly full table as a condition.
-pub(super) fn make() {
-    match raise(Path::new("/proc/sys/net/netfilter")) {
+pub(super) fn raise_limits() {
+    match raise_sysctls(Path::new("/proc/sys/net/netfilter")) {
         Ok(()) => {}
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
             tracing::info!(
@@ -27,16 +27,16 @@ pub(super) fn make() {
     }
 }
 
-fn raise(settings: &Path) -> io::Result<()> {
-    for (name, least) in LEAST {
+fn raise_sysctls(settings: &Path) -> io::Result<()> {
+    for (name, minimum) in SYSCTL_MINIMUMS {
         let path = settings.join(name);
         let now: u64 = fs::read_to_string(&path)?
             .trim()
             .parse()
             .map_err(io::Error::other)?;
         // Older kernels treat 0 as no limit.
-        if (1..least).contains(&now) {
-            fs::write(&path, least.to_string())?;
+        if (1..minimum).contains(&now) {
+            fs::write(&path, minimum.to_string())?;
         }
     }
     Ok(())
@@ -47,12 +47,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_too_little_is_raised_and_nothing_is_lowered() {
+    fn low_limits_are_raised_and_high_limits_kept() {
         let settings = tempfile::tempdir().unwrap();
-        let [max, buckets] = LEAST.map(|(name, _)| settings.path().join(name));
+        let [max, buckets] = SYSCTL_MINIMUMS.map(|(name, _)| settings.path().join(name));
         fs::write(&max, "1000000\n").unwrap();
         fs::write(&buckets, "8192\n").unwrap();
-        raise(settings.path()).unwrap();
+        raise_sysctls(settings.path()).unwrap();
         assert_eq!(
             [max, buckets].map(|path| fs::read_to_string(path).unwrap()),
             ["1000000\n", "65536"]

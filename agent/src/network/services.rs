@@ -19,48 +19,49 @@ use imbl::ordmap::DiffItem;
 use ipnet::Ipv4Net;
 use rpc::v1::{Endpoint, ServiceView};
 
-use super::front::{EVERY, Flow, Front};
+use super::front::{ANY_ADDRESS, Flow, Frontend};
 use super::{NetworkConfig, Protocol};
 
-pub use keeper::keep;
+pub use keeper::reconcile_services;
 pub(crate) use keeper::run;
 
-use element::{Element, NEAR, NEAR_MAX, Part, Value};
+use element::{Element, ElementKind, LOCAL_ENDPOINTS_MAX, LOCAL_OFFSET, Value};
 use rules::SharedChain;
 
 /// Services by their keys.
 type Views = OrdMap<String, Arc<ServiceView>>;
 
 /// Maximum number of endpoints of one frontend; further endpoints receive no traffic. Higher numbers are reserved for this node's endpoints.
-const ENDPOINTS_MAX: usize = NEAR as usize;
+const ENDPOINTS_MAX: usize = LOCAL_OFFSET as usize;
 
 /// The changed elements of one frontend. They must be written in one transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Change {
-    front: Front,
+struct FrontendChange {
+    frontend: Frontend,
     /// To be deleted, before the new ones are added.
-    gone: Vec<Element>,
-    new: Vec<(Element, Value)>,
+    deleted: Vec<Element>,
+    added: Vec<(Element, Value)>,
     /// The frontend has session affinity, or had it before this change.
-    is_sticky: bool,
+    has_affinity: bool,
 }
 
-impl Change {
+impl FrontendChange {
     /// Whether existing clients may be using a removed endpoint, or may have bypassed this frontend.
-    fn moves_clients(&self) -> bool {
-        let is_new = |part| self.new.iter().any(|(element, _)| element.part == part);
-        let is_gone = |part| self.gone.iter().any(|element| element.part == part);
-        let loses = |element: &Element| matches!(element.part, Part::Endpoint(_) | Part::Sticky);
-        is_new(Part::Frontend) && !is_gone(Part::Frontend)
-            || is_new(Part::Outside) && !is_gone(Part::Outside)
-            || is_new(Part::Silent)
-            || self.gone.iter().any(loses)
+    fn invalidates_flows(&self) -> bool {
+        let is_new = |part| self.added.iter().any(|(element, _)| element.kind == part);
+        let is_gone = |part| self.deleted.iter().any(|element| element.kind == part);
+        let loses =
+            |element: &Element| matches!(element.kind, ElementKind::Endpoint(_) | ElementKind::Affinity);
+        is_new(ElementKind::HasEndpoints) && !is_gone(ElementKind::HasEndpoints)
+            || is_new(ElementKind::ExternalLocal) && !is_gone(ElementKind::ExternalLocal)
+            || is_new(ElementKind::DropExternal)
+            || self.deleted.iter().any(loses)
     }
 }
 
 /// The desired Services and the kernel's copy of them.
 #[derive(Debug)]
-struct Table {
+struct ServicePlanner {
     /// This node's name and address.
     node: String,
     address: Ipv4Addr,
@@ -70,18 +71,18 @@ struct Table {
     /// By `Zone/NODE`.
     zones: Arc<BTreeMap<String, String>>,
     /// The frontends that each Service claims. The first claim wins if two Services have the same external address.
-    claims: BTreeSet<(Front, String)>,
+    claims: BTreeSet<(Frontend, String)>,
     /// Frontends whose elements may differ from the desired ones.
-    due: BTreeSet<Front>,
+    dirty: BTreeSet<Frontend>,
     /// The elements as last written or read, by frontend, so that a change needs one lookup.
-    kernel: BTreeMap<Front, BTreeMap<Element, Value>>,
+    kernel: BTreeMap<Frontend, BTreeMap<Element, Value>>,
     /// The number of Services that need each chain.
     chain_users: BTreeMap<SharedChain, usize>,
     /// Chains that gained their first user or lost their last one since they were last written.
-    chains_due: BTreeSet<SharedChain>,
+    dirty_chains: BTreeSet<SharedChain>,
 }
 
-impl Table {
+impl ServicePlanner {
     fn new(node: &str, config: &NetworkConfig) -> Self {
         Self {
             node: node.to_owned(),
@@ -90,35 +91,36 @@ impl Table {
             views: Views::new(),
             zones: Arc::default(),
             claims: BTreeSet::new(),
-            due: BTreeSet::new(),
+            dirty: BTreeSet::new(),
             kernel: BTreeMap::new(),
             chain_users: BTreeMap::new(),
-            chains_due: BTreeSet::new(),
+            dirty_chains: BTreeSet::new(),
         }
     }
 
     /// Replaces the record of the kernel's elements with the elements that were read.
-    fn found(&mut self, kernel: BTreeMap<Element, Value>) {
+    fn set_observed(&mut self, kernel: BTreeMap<Element, Value>) {
         self.kernel.clear();
         for (element, value) in kernel {
             self.kernel
-                .entry(element.front)
+                .entry(element.frontend)
                 .or_default()
                 .insert(element, value);
         }
-        self.due.extend(self.kernel.keys());
-        self.due.extend(self.claims.iter().map(|(front, _)| *front));
+        self.dirty.extend(self.kernel.keys());
+        self.dirty
+            .extend(self.claims.iter().map(|(frontend, _)| *frontend));
     }
 
     /// Updates the zones of the nodes.
-    fn place(&mut self, zones: &Arc<BTreeMap<String, String>>) {
+    fn set_zones(&mut self, zones: &Arc<BTreeMap<String, String>>) {
         if self.zones == *zones {
             return;
         }
         self.zones.clone_from(zones);
-        let choosy = self.views.values().filter(|view| view.prefers_zone);
-        let fronts = choosy.flat_map(|view| fronts(view, self.address));
-        self.due.extend(fronts.map(|(front, _)| front));
+        let zone_aware = self.views.values().filter(|view| view.prefers_zone);
+        let fronts = zone_aware.flat_map(|view| service_frontends(view, self.address));
+        self.dirty.extend(fronts.map(|(frontend, _)| frontend));
     }
 
     /// Returns a node's zone, if it has one.
@@ -127,7 +129,7 @@ impl Table {
     }
 
     /// Updates the desired Services.
-    fn want(&mut self, views: &Views) {
+    fn set_services(&mut self, views: &Views) {
         let before = std::mem::replace(&mut self.views, views.clone());
         for change in before.diff(views) {
             let (key, old, new) = match change {
@@ -136,17 +138,20 @@ impl Table {
                 DiffItem::Remove(key, old) => (key, Some(old), None),
             };
             let [was, is] = [old, new].map(|side| {
-                let all = side.into_iter().flat_map(|view| fronts(view, self.address));
-                all.map(|(front, _)| front).collect::<Vec<_>>()
+                let all = side
+                    .into_iter()
+                    .flat_map(|view| service_frontends(view, self.address));
+                all.map(|(frontend, _)| frontend).collect::<Vec<_>>()
             });
             // Usually only the endpoints change.
             if was != is {
-                for front in &was {
-                    self.claims.remove(&(*front, key.clone()));
+                for frontend in &was {
+                    self.claims.remove(&(*frontend, key.clone()));
                 }
-                self.claims.extend(is.iter().map(|front| (*front, key.clone())));
+                self.claims
+                    .extend(is.iter().map(|frontend| (*frontend, key.clone())));
             }
-            self.due.extend(was.into_iter().chain(is));
+            self.dirty.extend(was.into_iter().chain(is));
             self.count_chain_users(old.map(Arc::as_ref), new.map(Arc::as_ref));
         }
     }
@@ -156,7 +161,7 @@ impl Table {
             let users = self.chain_users.entry(chain.clone()).or_default();
             *users += 1;
             if *users == 1 {
-                self.chains_due.insert(chain);
+                self.dirty_chains.insert(chain);
             }
         }
         for chain in old.into_iter().flat_map(shared_chains) {
@@ -164,25 +169,33 @@ impl Table {
                 Some(users) if *users > 1 => *users -= 1,
                 _ => {
                     self.chain_users.remove(&chain);
-                    self.chains_due.insert(chain);
+                    self.dirty_chains.insert(chain);
                 }
             }
         }
     }
 
-    /// Returns the pending changes and records them as written. After a failed write the caller must call `found`.
-    fn changes(&mut self) -> Vec<Change> {
-        let due = std::mem::take(&mut self.due);
-        due.into_iter().filter_map(|front| self.change(front)).collect()
+    /// Returns the pending changes and records them as written. After a failed write the caller must call `set_observed`.
+    fn take_changes(&mut self) -> Vec<FrontendChange> {
+        let due = std::mem::take(&mut self.dirty);
+        due.into_iter()
+            .filter_map(|frontend| self.diff_frontend(frontend))
+            .collect()
     }
 
-    fn change(&mut self, front: Front) -> Option<Change> {
+    fn diff_frontend(&mut self, front: Frontend) -> Option<FrontendChange> {
         let endpoints = self.endpoints(front);
         let kernel = self.kernel.entry(front).or_default();
         let before = std::mem::take(kernel);
         if let Some(endpoints) = endpoints {
             endpoints.elements(&before, |part, value| {
-                kernel.insert(Element { front, part }, value);
+                kernel.insert(
+                    Element {
+                        frontend: front,
+                        kind: part,
+                    },
+                    value,
+                );
             });
         }
         let gone = before
@@ -193,57 +206,60 @@ impl Table {
             .iter()
             .filter(|(element, value)| before.get(element) != Some(value));
         let new: Vec<(Element, Value)> = new.map(|(element, value)| (*element, *value)).collect();
-        let part = Part::Sticky;
-        let sticky = Element { front, part };
+        let part = ElementKind::Affinity;
+        let sticky = Element {
+            frontend: front,
+            kind: part,
+        };
         let is_sticky = before.contains_key(&sticky) || kernel.contains_key(&sticky);
         if kernel.is_empty() {
             self.kernel.remove(&front);
         }
-        (!gone.is_empty() || !new.is_empty()).then_some(Change {
-            front,
-            gone,
-            new,
-            is_sticky,
+        (!gone.is_empty() || !new.is_empty()).then_some(FrontendChange {
+            frontend: front,
+            deleted: gone,
+            added: new,
+            has_affinity: is_sticky,
         })
     }
 
     /// Returns the endpoints of a frontend, or `None` if no Service claims it.
-    fn endpoints(&self, front: Front) -> Option<Endpoints> {
+    fn endpoints(&self, frontend: Frontend) -> Option<Endpoints> {
         let (_, key) = self
             .claims
-            .range((front, String::new())..)
+            .range((frontend, String::new())..)
             .next()
-            .filter(|claim| claim.0 == front)?;
+            .filter(|claim| claim.0 == frontend)?;
         let view = self.views.get(key)?;
-        let (_, place) = fronts(view, self.address).find(|(other, _)| *other == front)?;
+        let (_, place) = service_frontends(view, self.address).find(|(other, _)| *other == frontend)?;
         Some(Endpoints::new(view, place, self))
     }
 
     /// Returns all claimed frontends.
-    fn fronts(&self) -> impl Iterator<Item = Front> {
-        self.claims.iter().map(|(front, _)| *front)
+    fn frontends(&self) -> impl Iterator<Item = Frontend> {
+        self.claims.iter().map(|(frontend, _)| *frontend)
     }
 
     /// Whether a flow to a frontend goes to an address that is not one of the frontend's endpoints.
     fn is_stale(&self, flow: &Flow) -> bool {
-        match self.endpoints_of(flow) {
+        match self.endpoints_for_flow(flow) {
             Some(endpoints) => {
                 let is_inside = self.pods.contains(&flow.client) || flow.client == self.address;
-                !endpoints.of_client(is_inside).contains(&flow.endpoint)
+                !endpoints.for_client(is_inside).contains(&flow.endpoint)
             }
             // The flow may be unrelated to Services.
-            None => !flow.is_led_nowhere(),
+            None => !flow.is_untranslated(),
         }
     }
 
     /// Whether a client's affinity to its endpoint is still valid.
-    fn stays(&self, choice: &Flow) -> bool {
-        let endpoints = self.endpoints_of(choice);
-        endpoints.is_some_and(|endpoints| endpoints.affinity_seconds > 0) && !self.is_stale(choice)
+    fn is_affinity_valid(&self, affinity: &Flow) -> bool {
+        let endpoints = self.endpoints_for_flow(affinity);
+        endpoints.is_some_and(|endpoints| endpoints.affinity_seconds > 0) && !self.is_stale(affinity)
     }
 
-    fn endpoints_of(&self, flow: &Flow) -> Option<Endpoints> {
-        flow.find(self.address, |front| self.endpoints(front))
+    fn endpoints_for_flow(&self, flow: &Flow) -> Option<Endpoints> {
+        flow.lookup_frontend(self.address, |frontend| self.endpoints(frontend))
     }
 }
 
@@ -252,34 +268,34 @@ impl Table {
 struct Endpoints {
     all: BTreeSet<SocketAddrV4>,
     /// The endpoints for external traffic, with `externalTrafficPolicy: Local`.
-    near: Option<BTreeSet<SocketAddrV4>>,
+    local: Option<BTreeSet<SocketAddrV4>>,
     /// The session affinity timeout; 0 without affinity.
     affinity_seconds: u32,
     /// Some endpoints are outside the pod network.
-    abroad: bool,
+    has_external: bool,
     /// The hash of `loadBalancerSourceRanges`, if they apply.
-    guard: Option<u64>,
+    source_ranges_hash: Option<u64>,
 }
 
 /// The Service port and the kind of address of a frontend.
 #[derive(Clone, Copy, Debug)]
-struct Place {
+struct FrontendOrigin {
     port: usize,
-    at: At,
+    address_kind: AddressKind,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum At {
+enum AddressKind {
     /// The cluster IP.
-    Service,
+    ClusterIp,
     /// The node's address, with the Service's port.
-    Node,
+    NodeAddress,
     /// An external IP, or a node port on every address of the node.
-    Outside,
+    External,
 }
 
 impl Endpoints {
-    fn new(view: &ServiceView, place: Place, table: &Table) -> Self {
+    fn new(view: &ServiceView, place: FrontendOrigin, table: &ServicePlanner) -> Self {
         let serves = |endpoint: &Endpoint| {
             let port = u16::try_from(*endpoint.ports.get(place.port)?)
                 .ok()
@@ -291,68 +307,73 @@ impl Endpoints {
                 .endpoints
                 .iter()
                 .filter(|endpoint| endpoint.node == table.node);
-            near.filter_map(serves).take(NEAR_MAX as usize).collect()
+            near.filter_map(serves)
+                .take(LOCAL_ENDPOINTS_MAX as usize)
+                .collect()
         };
-        let is_inside = place.at == At::Service;
+        let is_inside = place.address_kind == AddressKind::ClusterIp;
         let all = match is_inside && view.internal_local {
             true => near(),
             false => {
-                let all = preferred(view, table, |endpoint| serves(endpoint).is_some());
+                let all = preferred_endpoints(view, table, |endpoint| serves(endpoint).is_some());
                 all.into_iter().filter_map(serves).take(ENDPOINTS_MAX).collect()
             }
         };
         Self {
-            near: (!is_inside && view.external_local).then(near),
-            guard: guard(view)
-                .filter(|_| place.at == At::Node)
+            local: (!is_inside && view.external_local).then(near),
+            source_ranges_hash: source_ranges(view)
+                .filter(|_| place.address_kind == AddressKind::NodeAddress)
                 .map(|(guard, _)| guard),
             affinity_seconds: view.affinity_seconds,
-            abroad: all.iter().any(|endpoint| !table.pods.contains(endpoint.ip())),
+            has_external: all.iter().any(|endpoint| !table.pods.contains(endpoint.ip())),
             all,
         }
     }
 
-    fn of_client(&self, is_inside: bool) -> &BTreeSet<SocketAddrV4> {
-        self.near.as_ref().filter(|_| !is_inside).unwrap_or(&self.all)
+    fn for_client(&self, is_inside: bool) -> &BTreeSet<SocketAddrV4> {
+        self.local.as_ref().filter(|_| !is_inside).unwrap_or(&self.all)
     }
 
     /// Passes all desired elements to `put`. `before` holds the current elements.
-    fn elements(&self, before: &BTreeMap<Element, Value>, mut put: impl FnMut(Part, Value)) {
+    fn elements(&self, before: &BTreeMap<Element, Value>, mut put: impl FnMut(ElementKind, Value)) {
         if self.all.is_empty() {
-            return put(Part::Refused, Value::Present);
+            return put(ElementKind::Reject, Value::Present);
         }
         let size = |endpoints: &BTreeSet<SocketAddrV4>| endpoints.len().next_power_of_two() as u32;
-        put(Part::Frontend, Value::Present);
-        put(Part::Size(size(&self.all)), Value::Present);
+        put(ElementKind::HasEndpoints, Value::Present);
+        put(ElementKind::Size(size(&self.all)), Value::Present);
         for (first, endpoints) in [(0, &self.all)]
             .into_iter()
-            .chain(self.near.iter().map(|near| (NEAR, near)))
+            .chain(self.local.iter().map(|near| (LOCAL_OFFSET, near)))
         {
-            for (number, endpoint) in (first..).zip(numbered(before, first, endpoints)) {
-                put(Part::Endpoint(number), Value::To(endpoint));
+            for (number, endpoint) in (first..).zip(assign_numbers(before, first, endpoints)) {
+                put(ElementKind::Endpoint(number), Value::Endpoint(endpoint));
             }
         }
-        match &self.near {
-            Some(near) if near.is_empty() => put(Part::Silent, Value::Present),
-            Some(near) => put(Part::Outside, Value::Among(size(near))),
+        match &self.local {
+            Some(near) if near.is_empty() => put(ElementKind::DropExternal, Value::Present),
+            Some(near) => put(ElementKind::ExternalLocal, Value::ChooseAmong(size(near))),
             None => {}
         }
         if self.affinity_seconds > 0 {
-            put(Part::Sticky, Value::Learn(self.affinity_seconds));
+            put(
+                ElementKind::Affinity,
+                Value::AffinitySeconds(self.affinity_seconds),
+            );
         }
-        if self.abroad {
-            put(Part::Abroad, Value::Present);
+        if self.has_external {
+            put(ElementKind::Masquerade, Value::Present);
         }
-        if let Some(guard) = self.guard {
-            put(Part::Guarded, Value::Guard(guard));
+        if let Some(guard) = self.source_ranges_hash {
+            put(ElementKind::SourceRanges, Value::SourceRangesHash(guard));
         }
     }
 }
 
 /// Returns the endpoints for this node's clients, according to `trafficDistribution`.
-fn preferred<'a>(
+fn preferred_endpoints<'a>(
     view: &'a ServiceView,
-    table: &Table,
+    table: &ServicePlanner,
     serves: impl Fn(&Endpoint) -> bool,
 ) -> Vec<&'a Endpoint> {
     let all = view.endpoints.iter().filter(|endpoint| !endpoint.near_only);
@@ -371,12 +392,12 @@ fn preferred<'a>(
 /// Returns the chains that a Service needs besides the fixed ones.
 fn shared_chains(view: &ServiceView) -> impl Iterator<Item = SharedChain> {
     let affinity = (view.affinity_seconds > 0).then_some(SharedChain::Affinity(view.affinity_seconds));
-    let ranges = guard(view).map(|(hash, ranges)| SharedChain::SourceRanges(hash, ranges));
+    let ranges = source_ranges(view).map(|(hash, ranges)| SharedChain::SourceRanges(hash, ranges));
     affinity.into_iter().chain(ranges)
 }
 
 /// Returns a Service's source ranges and their hash, or `None` if it admits all clients.
-fn guard(view: &ServiceView) -> Option<(u64, Vec<Ipv4Net>)> {
+fn source_ranges(view: &ServiceView) -> Option<(u64, Vec<Ipv4Net>)> {
     if view.source_ranges.is_empty() {
         return None;
     }
@@ -390,7 +411,7 @@ fn guard(view: &ServiceView) -> Option<(u64, Vec<Ipv4Net>)> {
 }
 
 /// Orders endpoints by their numbers, which start at `first`. Endpoints keep their current numbers where possible.
-fn numbered(
+fn assign_numbers(
     before: &BTreeMap<Element, Value>,
     first: u32,
     endpoints: &BTreeSet<SocketAddrV4>,
@@ -399,7 +420,7 @@ fn numbered(
     let mut others: Vec<_> = sorted.iter().copied().map(Some).collect();
     let mut places = vec![None; endpoints.len()];
     for (element, value) in before {
-        if let (Part::Endpoint(number), Value::To(endpoint)) = (element.part, value)
+        if let (ElementKind::Endpoint(number), Value::Endpoint(endpoint)) = (element.kind, value)
             && let Some(place) = number.checked_sub(first)
             && let Some(place) = places.get_mut(place as usize)
             && let Ok(found) = sorted.binary_search(endpoint)
@@ -415,34 +436,42 @@ fn numbered(
 }
 
 /// Returns the frontends of a Service on the node with this address.
-fn fronts(view: &ServiceView, node: Ipv4Addr) -> impl Iterator<Item = (Front, Place)> {
+fn service_frontends(view: &ServiceView, node: Ipv4Addr) -> impl Iterator<Item = (Frontend, FrontendOrigin)> {
     // Headless and ExternalName Services have no cluster IP.
-    let inside = view.cluster_ip.parse().ok().map(|address| (address, At::Service));
+    let inside = view
+        .cluster_ip
+        .parse()
+        .ok()
+        .map(|address| (address, AddressKind::ClusterIp));
     let outside = view
         .external_i_ps
         .iter()
         .filter_map(|address| address.parse().ok());
-    let outside = outside.map(|address| (address, At::Outside));
-    let outside = outside.chain(view.at_nodes.then_some((node, At::Node)));
+    let outside = outside.map(|address| (address, AddressKind::External));
+    let outside = outside.chain(view.at_nodes.then_some((node, AddressKind::NodeAddress)));
     let addresses = inside
         .into_iter()
         .chain(outside)
-        .filter(|(address, _)| *address != EVERY);
-    let addresses: Vec<(Ipv4Addr, At)> = addresses.collect();
+        .filter(|(address, _)| *address != ANY_ADDRESS);
+    let addresses: Vec<(Ipv4Addr, AddressKind)> = addresses.collect();
     let ports = view.ports.iter().enumerate();
     ports.flat_map(move |(index, port)| {
-        let front = |address, number: u32| {
-            Some(Front {
+        let frontend = |address, number: u32| {
+            Some(Frontend {
                 address,
-                protocol: Protocol::of_name(&port.protocol)?,
+                protocol: Protocol::from_name(&port.protocol)?,
                 port: u16::try_from(number).ok().filter(|number| *number > 0)?,
             })
         };
-        let place = |at| Place { port: index, at };
+        let place = |at| FrontendOrigin {
+            port: index,
+            address_kind: at,
+        };
         let own = addresses
             .iter()
-            .filter_map(|(address, at)| Some((front(*address, port.port)?, place(*at))));
-        let everywhere = front(EVERY, port.node_port).map(|front| (front, place(At::Outside)));
+            .filter_map(|(address, at)| Some((frontend(*address, port.port)?, place(*at))));
+        let everywhere =
+            frontend(ANY_ADDRESS, port.node_port).map(|frontend| (frontend, place(AddressKind::External)));
         own.chain(everywhere).collect::<Vec<_>>()
     })
 }

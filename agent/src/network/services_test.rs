@@ -9,7 +9,7 @@ use crate::network::nft::{Data, Entry};
 
 const NODE: &str = "n1";
 
-fn table() -> Table {
+fn table() -> ServicePlanner {
     let config = NetworkConfig {
         bridge: "bulkhead0".to_owned(),
         backend: Backend::Vxlan,
@@ -18,7 +18,7 @@ fn table() -> Table {
         services: Some("10.96.0.0/16".parse().unwrap()),
         node_address: Ipv4Addr::new(192, 0, 2, 1),
     };
-    Table::new(NODE, &config)
+    ServicePlanner::new(NODE, &config)
 }
 
 fn endpoint(address: &str, node: &str) -> Endpoint {
@@ -55,8 +55,8 @@ fn views(services: impl IntoIterator<Item = (&'static str, ServiceView)>) -> Vie
         .collect()
 }
 
-fn front(address: &str, protocol: Protocol, port: u16) -> Front {
-    Front {
+fn frontend_at(address: &str, protocol: Protocol, port: u16) -> Frontend {
+    Frontend {
         address: address.parse().unwrap(),
         protocol,
         port,
@@ -68,13 +68,13 @@ fn front(address: &str, protocol: Protocol, port: u16) -> Front {
 struct Kernel(BTreeMap<(&'static str, Vec<u8>), Data>);
 
 impl Kernel {
-    fn commit(&mut self, change: &Change) {
-        for element in &change.gone {
-            let Entry { set, key, .. } = element.entry(None);
+    fn commit(&mut self, change: &FrontendChange) {
+        for element in &change.deleted {
+            let Entry { set, key, .. } = element.encode(None);
             assert!(self.0.remove(&(set, key)).is_some(), "{element:?} is not there");
         }
-        for (element, value) in &change.new {
-            let Entry { set, key, data } = element.entry(Some(*value));
+        for (element, value) in &change.added {
+            let Entry { set, key, data } = element.encode(Some(*value));
             let before = self.0.insert((set, key), data);
             assert_eq!(before, None, "{element:?} is there");
         }
@@ -86,30 +86,37 @@ impl Kernel {
             .clone()
             .into_iter()
             .map(|((set, key), data)| Entry { set, key, data });
-        entries.map(|entry| Element::read(&entry).unwrap()).collect()
+        entries.map(|entry| Element::decode(&entry).unwrap()).collect()
     }
 
     /// Returns the table's content without endpoint numbers, and asserts that the numbers have no gaps.
-    fn meaning(&self) -> BTreeSet<String> {
+    fn normalized(&self) -> BTreeSet<String> {
         let elements = self.elements();
         let has = |front, number| {
             elements.contains_key(&Element {
-                front,
-                part: Part::Endpoint(number),
+                frontend: front,
+                kind: ElementKind::Endpoint(number),
             })
         };
-        let said = elements.iter().map(|(element, value)| {
-            let Element { front, part } = *element;
+        let lines = elements.iter().map(|(element, value)| {
+            let Element {
+                frontend: front,
+                kind: part,
+            } = *element;
             match (part, value) {
-                (Part::Endpoint(number), _) => {
+                (ElementKind::Endpoint(number), _) => {
                     assert!(
-                        number % NEAR == 0 || has(front, number - 1),
+                        number % LOCAL_OFFSET == 0 || has(front, number - 1),
                         "{front:?} has a gap before {number}"
                     );
-                    format!("{front:?} {} {value:?}", number / NEAR)
+                    format!("{front:?} {} {value:?}", number / LOCAL_OFFSET)
                 }
-                (Part::Size(count), _) | (Part::Outside, &Value::Among(count)) => {
-                    let first = if part == Part::Outside { NEAR } else { 0 };
+                (ElementKind::Size(count), _) | (ElementKind::ExternalLocal, &Value::ChooseAmong(count)) => {
+                    let first = if part == ElementKind::ExternalLocal {
+                        LOCAL_OFFSET
+                    } else {
+                        0
+                    };
                     // Every number of the lower half has an endpoint.
                     assert!(has(front, first) && has(front, first + count / 2));
                     assert!(!has(front, first + count));
@@ -118,7 +125,7 @@ impl Kernel {
                 _ => format!("{element:?} {value:?}"),
             }
         });
-        said.collect()
+        lines.collect()
     }
 }
 
@@ -195,7 +202,7 @@ fn any_views() -> impl Strategy<Value = Views> {
 
 proptest! {
     #[test]
-    fn whatever_came_before_the_kernel_has_what_a_new_table_has(
+    fn incremental_updates_match_a_fresh_table(
         steps in prop::collection::vec((any_views(), any::<bool>()), 1..8),
     ) {
         let mut kernel = Kernel::default();
@@ -203,78 +210,78 @@ proptest! {
         for (wanted, restarts) in steps {
             if restarts {
                 followed = table();
-                followed.found(kernel.elements());
+                followed.set_observed(kernel.elements());
             }
-            followed.want(&wanted);
-            for change in followed.changes() {
+            followed.set_services(&wanted);
+            for change in followed.take_changes() {
                 kernel.commit(&change);
                 // The table is consistent after every single transaction.
-                kernel.meaning();
+                kernel.normalized();
             }
-            prop_assert_eq!(followed.changes(), []);
-            let (mut new, mut anew) = (Kernel::default(), table());
-            anew.want(&wanted);
-            anew.changes().iter().for_each(|change| new.commit(change));
-            prop_assert_eq!(kernel.meaning(), new.meaning());
+            prop_assert_eq!(followed.take_changes(), []);
+            let (mut new, mut fresh) = (Kernel::default(), table());
+            fresh.set_services(&wanted);
+            fresh.take_changes().iter().for_each(|change| new.commit(change));
+            prop_assert_eq!(kernel.normalized(), new.normalized());
         }
     }
 }
 
 #[test]
-fn one_endpoint_less_is_three_elements() {
+fn removing_one_endpoint_changes_three_elements() {
     let endpoints = |but: u8| {
         (2..12)
             .filter(move |n| *n != but)
             .map(|n| endpoint(&format!("10.244.2.{n}"), "n2"))
     };
     let mut table = table();
-    table.want(&views([("a", service("10.96.0.1", endpoints(0)))]));
-    table.changes();
-    table.want(&views([("a", service("10.96.0.1", endpoints(4)))]));
-    let changes = table.changes();
+    table.set_services(&views([("a", service("10.96.0.1", endpoints(0)))]));
+    table.take_changes();
+    table.set_services(&views([("a", service("10.96.0.1", endpoints(4)))]));
+    let changes = table.take_changes();
     assert_eq!(
-        (changes.len(), changes[0].gone.len(), changes[0].new.len()),
+        (changes.len(), changes[0].deleted.len(), changes[0].added.len()),
         (1, 2, 1),
         "{changes:?}"
     );
-    table.want(&views([("a", service("10.96.0.1", endpoints(0)))]));
-    let changes = table.changes();
+    table.set_services(&views([("a", service("10.96.0.1", endpoints(0)))]));
+    let changes = table.take_changes();
     assert_eq!(
-        (changes[0].gone.len(), changes[0].new.len()),
+        (changes[0].deleted.len(), changes[0].added.len()),
         (0, 1),
         "{changes:?}"
     );
 }
 
 #[test]
-fn of_two_services_at_one_address_the_first_is_served_until_it_goes() {
+fn first_service_wins_a_shared_address_until_deleted() {
     let at = |address| service("10.96.0.1", [endpoint(address, "n2")]);
     let mut table = table();
-    let served = |table: &Table| {
+    let served = |table: &ServicePlanner| {
         table
-            .endpoints(front("10.96.0.1", Protocol::Tcp, 80))
+            .endpoints(frontend_at("10.96.0.1", Protocol::Tcp, 80))
             .unwrap()
             .all
     };
-    table.want(&views([("b", at("10.244.2.2"))]));
-    table.want(&views([("a", at("10.244.2.1")), ("b", at("10.244.2.2"))]));
+    table.set_services(&views([("b", at("10.244.2.2"))]));
+    table.set_services(&views([("a", at("10.244.2.1")), ("b", at("10.244.2.2"))]));
     assert_eq!(served(&table), ["10.244.2.1:8080".parse().unwrap()].into());
-    table.want(&views([("b", at("10.244.2.2"))]));
+    table.set_services(&views([("b", at("10.244.2.2"))]));
     assert_eq!(served(&table), ["10.244.2.2:8080".parse().unwrap()].into());
 }
 
 #[test]
-fn clients_of_what_has_gone_are_led_anew_and_others_are_not() {
+fn only_flows_to_removed_endpoints_are_stale() {
     let mut table = table();
     let dns = ServiceView {
         ports: vec![port("UDP", 53, 30053)],
         ..service("10.96.0.10", [endpoint("10.244.2.2", "n2")])
     };
-    table.want(&views([("dns", dns)]));
+    table.set_services(&views([("dns", dns)]));
     let stale = |to: &str, port, endpoint: &str| {
         table.is_stale(&Flow {
             client: Ipv4Addr::new(10, 244, 1, 2),
-            front: front(to, Protocol::Udp, port),
+            frontend: frontend_at(to, Protocol::Udp, port),
             endpoint: endpoint.parse().unwrap(),
         })
     };
@@ -294,9 +301,9 @@ fn clients_of_what_has_gone_are_led_anew_and_others_are_not() {
 }
 
 #[test]
-fn clients_are_led_to_the_nearest_endpoints_that_there_are() {
+fn traffic_distribution_prefers_the_nearest_endpoints() {
     let all = [("10.244.1.2", NODE), ("10.244.2.2", "n2"), ("10.244.3.2", "n3")];
-    let led = |prefers_node, prefers_zone, without: &[&str]| -> Vec<String> {
+    let selected = |prefers_node, prefers_zone, without: &[&str]| -> Vec<String> {
         let there = all.iter().filter(|(_, node)| !without.contains(node));
         let mut table = table();
         let zones = [(NODE, "a"), ("n2", "a"), ("n3", "b")];
@@ -306,23 +313,25 @@ fn clients_are_led_to_the_nearest_endpoints_that_there_are() {
             prefers_zone,
             ..service("10.96.0.1", there.map(|(address, node)| endpoint(address, node)))
         };
-        table.want(&views([("a", view)]));
-        table.changes();
+        table.set_services(&views([("a", view)]));
+        table.take_changes();
         // The nodes' zones may arrive after the endpoints.
-        table.place(&Arc::new(zones.into()));
-        table.changes();
-        let endpoints = table.endpoints(front("10.96.0.1", Protocol::Tcp, 80)).unwrap();
-        let led = endpoints.all.iter().map(|endpoint| endpoint.ip().to_string());
+        table.set_zones(&Arc::new(zones.into()));
+        table.take_changes();
+        let endpoints = table
+            .endpoints(frontend_at("10.96.0.1", Protocol::Tcp, 80))
+            .unwrap();
+        let selected = endpoints.all.iter().map(|endpoint| endpoint.ip().to_string());
         assert_eq!(table.kernel.values().flatten().count(), endpoints.all.len() + 2);
-        led.collect()
+        selected.collect()
     };
     let [own, beside, far] = all.map(|(address, _)| address);
-    assert_eq!(led(false, false, &[]), [own, beside, far]);
-    assert_eq!(led(true, true, &[]), [own]);
-    assert_eq!(led(true, true, &[NODE]), [beside]);
-    assert_eq!(led(false, true, &[]), [own, beside]);
+    assert_eq!(selected(false, false, &[]), [own, beside, far]);
+    assert_eq!(selected(true, true, &[]), [own]);
+    assert_eq!(selected(true, true, &[NODE]), [beside]);
+    assert_eq!(selected(false, true, &[]), [own, beside]);
     assert_eq!(
-        led(false, true, &[NODE, "n2"]),
+        selected(false, true, &[NODE, "n2"]),
         [far],
         "falls back to another zone"
     );

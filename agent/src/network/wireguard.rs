@@ -23,16 +23,16 @@ use nix::sys::socket::{
 /// Peers per message. With their attributes they must fit the 16 bits of an attribute's length.
 const MESSAGE_PEERS: usize = 200;
 /// Largest response datagram of the kernel.
-const ANSWER_BYTES: usize = 64 << 10;
+const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
 /// A public key.
-pub(super) type Key = [u8; 32];
+pub(super) type PublicKey = [u8; 32];
 
 /// A private key. It is never printed, and is sent only to the kernel.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) struct Secret([u8; 32]);
+pub(super) struct PrivateKey([u8; 32]);
 
-impl Secret {
+impl PrivateKey {
     /// Generates a key. The kernel derives the public key from it.
     pub(super) fn random() -> io::Result<Self> {
         let mut bytes = [0; 32];
@@ -44,7 +44,7 @@ impl Secret {
     }
 }
 
-impl fmt::Debug for Secret {
+impl fmt::Debug for PrivateKey {
     fn fmt(&self, f: &mut fmt::Formatter) -> fmt::Result {
         f.write_str("Secret")
     }
@@ -53,15 +53,15 @@ impl fmt::Debug for Secret {
 /// The observed state of an interface.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Device {
-    pub(super) secret: Option<Secret>,
-    pub(super) key: Option<Key>,
+    pub(super) secret: Option<PrivateKey>,
+    pub(super) key: Option<PublicKey>,
     pub(super) port: u16,
-    pub(super) peers: BTreeMap<Key, Found>,
+    pub(super) peers: BTreeMap<PublicKey, ObservedPeer>,
 }
 
 /// The observed state of a peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Found {
+pub(super) struct ObservedPeer {
     pub(super) endpoint: Option<SocketAddr>,
     pub(super) ranges: Vec<Ipv4Net>,
     /// Traffic was sent or received.
@@ -78,31 +78,37 @@ pub(super) struct Peer {
 
 /// A change of an interface.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Change {
+pub(super) struct DeviceChange {
     /// A new private key. All peers are removed first.
-    pub(super) secret: Option<Secret>,
+    pub(super) secret: Option<PrivateKey>,
     pub(super) port: Option<u16>,
-    pub(super) gone: Vec<Key>,
-    pub(super) new: Vec<(Key, Peer)>,
+    pub(super) removed_peers: Vec<PublicKey>,
+    pub(super) added_peers: Vec<(PublicKey, Peer)>,
     /// New peers are contacted at once, so the node that learns of the other last starts the handshake without waiting for a retry.
-    pub(super) greets: bool,
+    pub(super) starts_handshake: bool,
 }
 
-impl Change {
+impl DeviceChange {
     pub(super) fn is_empty(&self) -> bool {
-        self.secret.is_none() && self.port.is_none() && self.gone.is_empty() && self.new.is_empty()
+        self.secret.is_none()
+            && self.port.is_none()
+            && self.removed_peers.is_empty()
+            && self.added_peers.is_empty()
     }
 
     /// Returns the netlink messages in order.
     fn messages(&self, name: &str) -> Vec<WireguardMessage> {
         let mut head = vec![WireguardAttribute::IfName(name.to_owned())];
-        if let Some(Secret(secret)) = self.secret {
+        if let Some(PrivateKey(secret)) = self.secret {
             head.push(WireguardAttribute::Flags(WireguardDeviceFlags::ReplacePeers));
             head.push(WireguardAttribute::PrivateKey(secret));
         }
         head.extend(self.port.map(WireguardAttribute::ListenPort));
-        let gone = self.gone.iter().map(|key| vec![removed(*key)]);
-        let new = self.new.iter().map(|(key, peer)| added(*key, peer, self.greets));
+        let gone = self.removed_peers.iter().map(|key| vec![peer_removal(*key)]);
+        let new = self
+            .added_peers
+            .iter()
+            .map(|(key, peer)| peer_addition(*key, peer, self.starts_handshake));
         let peers: Vec<_> = gone.chain(new).collect();
         let mut messages = vec![head];
         for peers in peers.chunks(MESSAGE_PEERS) {
@@ -117,14 +123,14 @@ impl Change {
     }
 }
 
-fn removed(key: Key) -> WireguardPeer {
+fn peer_removal(key: PublicKey) -> WireguardPeer {
     WireguardPeer(vec![
         WireguardPeerAttribute::PublicKey(key),
         WireguardPeerAttribute::Flags(WireguardPeerFlags::RemoveMe),
     ])
 }
 
-fn added(key: Key, peer: &Peer, greets: bool) -> Vec<WireguardPeer> {
+fn peer_addition(key: PublicKey, peer: &Peer, starts_handshake: bool) -> Vec<WireguardPeer> {
     let range = WireguardAllowedIp(vec![
         WireguardAllowedIpAttr::Family(WireguardAddressFamily::Ipv4),
         WireguardAllowedIpAttr::IpAddr(IpAddr::V4(peer.range.network())),
@@ -136,7 +142,7 @@ fn added(key: Key, peer: &Peer, greets: bool) -> Vec<WireguardPeer> {
         WireguardPeerAttribute::Endpoint(peer.endpoint.into()),
         WireguardPeerAttribute::AllowedIps(vec![range]),
     ];
-    if !greets {
+    if !starts_handshake {
         return vec![WireguardPeer(attributes)];
     }
     // Setting a keepalive interval sends an empty packet; resetting it to 0 stops further ones.
@@ -167,17 +173,17 @@ impl Wireguard {
             SockProtocol::NetlinkGeneric,
         )?;
         bind(socket.as_raw_fd(), &NetlinkAddr::new(0, 0))?;
-        let question = GenlMessage::from_payload(GenlCtrl {
+        let query = GenlMessage::from_payload(GenlCtrl {
             cmd: GenlCtrlCmd::GetFamily,
             nlas: vec![GenlCtrlAttrs::FamilyName(
                 WireguardMessage::family_name().to_owned(),
             )],
         });
-        let answers = match ask(&socket, question, NLM_F_ACK) {
+        let responses = match netlink_request(&socket, query, NLM_F_ACK) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            answers => answers?,
+            responses => responses?,
         };
-        let mut attributes = answers.iter().flat_map(|answer| &answer.nlas);
+        let mut attributes = responses.iter().flat_map(|response| &response.nlas);
         let family = attributes.find_map(|attribute| match attribute {
             GenlCtrlAttrs::FamilyId(family) => Some(*family),
             _ => None,
@@ -187,41 +193,43 @@ impl Wireguard {
         Ok(Some(Self { socket, family }))
     }
 
-    fn ask(&self, message: WireguardMessage, flags: u16) -> io::Result<Vec<WireguardMessage>> {
+    fn request(&self, message: WireguardMessage, flags: u16) -> io::Result<Vec<WireguardMessage>> {
         let mut message = GenlMessage::from_payload(message);
         message.set_resolved_family_id(self.family);
-        ask(&self.socket, message, flags)
+        netlink_request(&self.socket, message, flags)
     }
 
     /// Reads an existing WireGuard interface.
     pub(super) fn device(&self, name: &str) -> io::Result<Device> {
-        let question = WireguardMessage {
+        let query = WireguardMessage {
             cmd: WireguardCmd::GetDevice,
             attributes: vec![WireguardAttribute::IfName(name.to_owned())],
         };
-        let answers = self.ask(question, NLM_F_DUMP)?;
-        Ok(read(answers.into_iter().flat_map(|answer| answer.attributes)))
+        let responses = self.request(query, NLM_F_DUMP)?;
+        Ok(parse_device(
+            responses.into_iter().flat_map(|response| response.attributes),
+        ))
     }
 
-    pub(super) fn change(&self, name: &str, change: &Change) -> io::Result<()> {
+    pub(super) fn apply(&self, name: &str, change: &DeviceChange) -> io::Result<()> {
         for message in change.messages(name) {
-            self.ask(message, NLM_F_ACK)?;
+            self.request(message, NLM_F_ACK)?;
         }
         Ok(())
     }
 }
 
 /// Parses an interface. A response with many peers spans several messages, and one peer may continue in the next message.
-fn read(attributes: impl Iterator<Item = WireguardAttribute>) -> Device {
+fn parse_device(attributes: impl Iterator<Item = WireguardAttribute>) -> Device {
     let mut device = Device::default();
     for attribute in attributes {
         match attribute {
-            WireguardAttribute::PrivateKey(secret) => device.secret = Some(Secret(secret)),
+            WireguardAttribute::PrivateKey(secret) => device.secret = Some(PrivateKey(secret)),
             WireguardAttribute::PublicKey(key) => device.key = Some(key),
             WireguardAttribute::ListenPort(port) => device.port = port,
             WireguardAttribute::Peers(peers) => {
                 for WireguardPeer(attributes) in peers {
-                    read_peer(&mut device.peers, &attributes);
+                    parse_peer(&mut device.peers, &attributes);
                 }
             }
             _ => {}
@@ -230,7 +238,7 @@ fn read(attributes: impl Iterator<Item = WireguardAttribute>) -> Device {
     device
 }
 
-fn read_peer(peers: &mut BTreeMap<Key, Found>, attributes: &[WireguardPeerAttribute]) {
+fn parse_peer(peers: &mut BTreeMap<PublicKey, ObservedPeer>, attributes: &[WireguardPeerAttribute]) {
     let key = attributes.iter().find_map(|attribute| match attribute {
         WireguardPeerAttribute::PublicKey(key) => Some(*key),
         _ => None,
@@ -243,13 +251,15 @@ fn read_peer(peers: &mut BTreeMap<Key, Found>, attributes: &[WireguardPeerAttrib
             WireguardPeerAttribute::RxBytes(bytes) | WireguardPeerAttribute::TxBytes(bytes) => {
                 peer.is_used |= *bytes > 0;
             }
-            WireguardPeerAttribute::AllowedIps(ranges) => peer.ranges.extend(ranges.iter().filter_map(range)),
+            WireguardPeerAttribute::AllowedIps(ranges) => {
+                peer.ranges.extend(ranges.iter().filter_map(parse_allowed_ip))
+            }
             _ => {}
         }
     }
 }
 
-fn range(WireguardAllowedIp(attributes): &WireguardAllowedIp) -> Option<Ipv4Net> {
+fn parse_allowed_ip(WireguardAllowedIp(attributes): &WireguardAllowedIp) -> Option<Ipv4Net> {
     let (mut address, mut length) = (None, None);
     for attribute in attributes {
         match attribute {
@@ -263,7 +273,7 @@ fn range(WireguardAllowedIp(attributes): &WireguardAllowedIp) -> Option<Ipv4Net>
 
 /// Sends a message and reads all responses. The kernel executes it and queues the response before `sendto` returns; a long dump is
 /// generated while it is read.
-fn ask<F>(socket: &OwnedFd, message: GenlMessage<F>, flags: u16) -> io::Result<Vec<F>>
+fn netlink_request<F>(socket: &OwnedFd, message: GenlMessage<F>, flags: u16) -> io::Result<Vec<F>>
 where
     F: GenlFamily + Emitable + ParseableParametrized<[u8], GenlHeader> + fmt::Debug,
 {
@@ -274,21 +284,21 @@ where
     message.serialize(&mut request);
     let socket = socket.as_raw_fd();
     sendto(socket, &request, &NetlinkAddr::new(0, 0), MsgFlags::empty())?;
-    let (mut answers, mut buffer) = (Vec::new(), vec![0; ANSWER_BYTES]);
+    let (mut responses, mut buffer) = (Vec::new(), vec![0; RESPONSE_BYTES_MAX]);
     let mut failed = None;
     loop {
         let length = match recv(socket, &mut buffer, MsgFlags::MSG_DONTWAIT) {
             Ok(length) => length,
-            Err(nix::Error::EAGAIN) => return failed.map_or(Ok(answers), Err),
+            Err(nix::Error::EAGAIN) => return failed.map_or(Ok(responses), Err),
             Err(error) => return Err(error.into()),
         };
         let mut rest = &buffer[..length];
         while !rest.is_empty() {
-            let answer = NetlinkMessage::<GenlMessage<F>>::deserialize(rest).map_err(io::Error::other)?;
-            let length = (answer.header.length as usize).next_multiple_of(4);
+            let response = NetlinkMessage::<GenlMessage<F>>::deserialize(rest).map_err(io::Error::other)?;
+            let length = (response.header.length as usize).next_multiple_of(4);
             rest = rest.get(length..).unwrap_or_default();
-            match answer.payload {
-                NetlinkPayload::InnerMessage(answer) => answers.push(answer.payload),
+            match response.payload {
+                NetlinkPayload::InnerMessage(response) => responses.push(response.payload),
                 NetlinkPayload::Error(error) if error.code.is_some() => {
                     failed = Some(io::Error::from_raw_os_error(error.raw_code().saturating_neg()));
                 }
@@ -302,7 +312,7 @@ where
 mod tests {
     use super::*;
 
-    fn peer(number: u8) -> (Key, Peer) {
+    fn peer(number: u8) -> (PublicKey, Peer) {
         let peer = Peer {
             endpoint: SocketAddrV4::new([192, 0, 2, number].into(), 51820),
             range: Ipv4Net::new_assert([10, 244, number, 0].into(), 24),
@@ -311,7 +321,7 @@ mod tests {
     }
 
     /// Returns the messages as the kernel would parse them.
-    fn sent(change: &Change) -> Vec<WireguardMessage> {
+    fn round_trip(change: &DeviceChange) -> Vec<WireguardMessage> {
         let messages = change.messages("bulkhead0-w1").into_iter();
         let bytes = messages.map(|message| {
             let mut message = NetlinkMessage::from(GenlMessage::from_payload(message));
@@ -332,20 +342,20 @@ mod tests {
     }
 
     #[test]
-    fn what_is_sent_is_what_is_read_back() {
-        let secret = Secret::random().unwrap();
-        let change = Change {
+    fn device_change_round_trips_through_netlink() {
+        let secret = PrivateKey::random().unwrap();
+        let change = DeviceChange {
             secret: Some(secret),
             port: Some(51820),
-            new: (1..=250).map(peer).collect(),
-            ..Change::default()
+            added_peers: (1..=250).map(peer).collect(),
+            ..DeviceChange::default()
         };
-        let messages = sent(&change);
+        let messages = round_trip(&change);
         assert_eq!(messages.len(), 3, "a head, and peers in parts");
-        let device = read(messages.into_iter().flat_map(|message| message.attributes));
+        let device = parse_device(messages.into_iter().flat_map(|message| message.attributes));
         assert_eq!((device.secret, device.port), (Some(secret), 51820));
         assert_eq!(device.peers.len(), 250);
-        for (key, peer) in &change.new {
+        for (key, peer) in &change.added_peers {
             let found = &device.peers[key];
             assert_eq!(found.endpoint, Some(peer.endpoint.into()));
             assert_eq!(found.ranges, [peer.range]);
@@ -353,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn a_greeted_peer_hears_one_packet_and_not_one_each_second() {
+    fn handshake_trigger_resets_the_keepalive() {
         let (key, wanted) = peer(7);
         let last = |peers: &[WireguardPeer]| {
             let attributes = peers.iter().flat_map(|peer| &peer.0);
@@ -363,22 +373,22 @@ mod tests {
             });
             set.collect::<Vec<u16>>()
         };
-        assert_eq!(last(&added(key, &wanted, true)), [1, 0]);
-        assert_eq!(last(&added(key, &wanted, false)), [0_u16; 0]);
+        assert_eq!(last(&peer_addition(key, &wanted, true)), [1, 0]);
+        assert_eq!(last(&peer_addition(key, &wanted, false)), [0_u16; 0]);
     }
 
     #[test]
-    fn no_log_has_a_private_key() {
-        let secret = Secret([7; 32]);
-        let change = Change {
+    fn debug_output_hides_the_private_key() {
+        let secret = PrivateKey([7; 32]);
+        let change = DeviceChange {
             secret: Some(secret),
-            ..Change::default()
+            ..DeviceChange::default()
         };
         assert!(!format!("{change:?}").contains('7'));
     }
 
     #[test]
-    fn a_kernel_without_the_module_is_told_from_a_failure() {
+    fn missing_kernel_module_is_not_an_error() {
         // Opening loads the module if it is available.
         let found = Wireguard::open().unwrap().is_some();
         assert_eq!(found, std::path::Path::new("/sys/module/wireguard").exists());

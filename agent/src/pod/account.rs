@@ -15,7 +15,7 @@ use tokio::sync::{Notify, watch};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::actor::Actor;
-use crate::account::{Accounts, Given, NotGiven};
+use crate::account::{IssuedTokens, TokenClient, TokenError};
 use crate::link::random;
 
 /// The volume's name. It is not a DNS label, so it cannot collide with a volume of a manifest.
@@ -23,7 +23,7 @@ pub(super) const VOLUME: &str = "serviceaccount.token";
 /// The mount path that programs expect (Kubernetes, "Accessing the Kubernetes API from a Pod").
 const PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 /// The interval for reading the boot-time clock. A sleep alone would miss the time that the machine was suspended.
-const LOOK_INTERVAL: Duration = Duration::from_secs(60);
+const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// The first and the longest pause between rejected requests.
 const PAUSE_FIRST: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
@@ -31,7 +31,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(30);
 const FIRST_WAIT: Duration = Duration::from_secs(2);
 
 /// A pod's tokens, or the reason why it has none.
-pub(super) type Content = Result<Arc<Tokens>, String>;
+pub(super) type TokenResult = Result<Arc<Tokens>, String>;
 
 /// A pod's tokens.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -43,8 +43,8 @@ pub(super) struct Tokens {
 }
 
 impl Tokens {
-    pub(super) fn meant_for(&self, audience: &str) -> Option<&Vec<u8>> {
-        match model::audience::is_own(audience) {
+    pub(super) fn for_audience(&self, audience: &str) -> Option<&Vec<u8>> {
+        match model::audience::is_cluster_audience(audience) {
             true => self.files.get(TOKEN),
             false => self.others.get(audience),
         }
@@ -59,13 +59,13 @@ pub(super) const CA: &str = "ca.crt";
 /// requested lifetime.
 fn life_seconds(pod: &Pod) -> Option<u32> {
     let usual = u32::try_from(model::default::TOKEN_SECONDS).unwrap_or_default();
-    let projected = pod.spec.as_ref().and_then(uses::token_seconds);
-    let mounted = is_asked(pod).then_some(usual);
+    let projected = pod.spec.as_ref().and_then(uses::shortest_token_lifetime);
+    let mounted = is_automounted(pod).then_some(usual);
     projected.into_iter().chain(mounted).min()
 }
 
 /// Whether the token is mounted at the default path. The controller has filled in the field if the pod omits it.
-pub(super) fn is_asked(pod: &Pod) -> bool {
+pub(super) fn is_automounted(pod: &Pod) -> bool {
     let spec = pod.spec.as_ref();
     spec.is_some_and(|spec| spec.automount_service_account_token == Some(true))
 }
@@ -73,7 +73,7 @@ pub(super) fn is_asked(pod: &Pod) -> bool {
 /// Adds the token's volume and mounts if the pod requests them. A container that has its own mount at that path keeps it, as in
 /// Kubernetes.
 pub(super) fn with_volume(pod: Arc<Pod>) -> Arc<Pod> {
-    if !is_asked(&pod) {
+    if !is_automounted(&pod) {
         return pod;
     }
     let mut pod = Arc::unwrap_or_clone(pod);
@@ -108,13 +108,13 @@ pub(super) fn with_volume(pod: Arc<Pod>) -> Arc<Pod> {
 
 impl Actor {
     /// Starts requesting tokens if the pod needs them.
-    pub(super) fn keep_account(&mut self, pod: &Pod) {
-        let Some(life_seconds) = life_seconds(pod).filter(|_| self.account.is_none()) else {
+    pub(super) fn start_token_renewal(&mut self, pod: &Pod) {
+        let Some(life_seconds) = life_seconds(pod).filter(|_| self.token_renewer.is_none()) else {
             return;
         };
         let namespace = pod.metadata.as_ref().map(|meta| meta.namespace.clone());
-        self.account = Some(Keeper::start(
-            self.node.accounts.clone(),
+        self.token_renewer = Some(TokenRenewer::start(
+            self.node.token_client.clone(),
             self.uid.clone(),
             life_seconds,
             namespace.unwrap_or_default(),
@@ -125,22 +125,22 @@ impl Actor {
 
 /// Obtains one pod's token and renews it before it expires, until this is dropped.
 #[derive(Debug)]
-pub(super) struct Keeper {
-    content: watch::Receiver<Option<Content>>,
+pub(super) struct TokenRenewer {
+    content: watch::Receiver<Option<TokenResult>>,
     _task: AbortOnDropHandle<()>,
 }
 
-impl Keeper {
+impl TokenRenewer {
     /// Sends the first request at once. `wake` is notified of each new token.
     pub(super) fn start(
-        accounts: Accounts,
+        accounts: TokenClient,
         uid: String,
         life_seconds: u32,
         namespace: String,
         wake: Arc<Notify>,
     ) -> Self {
         let (sender, content) = watch::channel(None);
-        let task = tokio::spawn(keep(accounts, uid, life_seconds, namespace, sender, wake));
+        let task = tokio::spawn(run_renewal(accounts, uid, life_seconds, namespace, sender, wake));
         Self {
             content,
             _task: AbortOnDropHandle::new(task),
@@ -148,7 +148,7 @@ impl Keeper {
     }
 
     /// Whether a new token has arrived since the last call.
-    pub(super) fn has_news(&mut self) -> bool {
+    pub(super) fn take_renewed(&mut self) -> bool {
         match self.content.has_changed() {
             Ok(true) => matches!(&*self.content.borrow_and_update(), Some(Ok(_))),
             Ok(false) | Err(_) => false,
@@ -156,7 +156,7 @@ impl Keeper {
     }
 
     /// Returns the current tokens, after a short wait for the first one.
-    pub(super) async fn content(&mut self) -> Content {
+    pub(super) async fn current_tokens(&mut self) -> TokenResult {
         let first = self.content.wait_for(Option::is_some);
         let late = || Err("no controller has issued a token yet".to_owned());
         match tokio::time::timeout(FIRST_WAIT, first).await {
@@ -166,40 +166,43 @@ impl Keeper {
     }
 }
 
-async fn keep(
-    accounts: Accounts,
+async fn run_renewal(
+    accounts: TokenClient,
     uid: String,
     life_seconds: u32,
     namespace: String,
-    content: watch::Sender<Option<Content>>,
+    content: watch::Sender<Option<TokenResult>>,
     wake: Arc<Notify>,
 ) {
     let mut pause = PAUSE_FIRST;
-    let mut said = String::new();
+    let mut last_reason = String::new();
     loop {
         let asked_ms = boottime_ms();
-        match accounts.ask(&uid, life_seconds).await {
+        match accounts.request_token(&uid, life_seconds).await {
             Ok(given) => {
-                let due = due_after(given.life, random());
+                let due = renewal_delay(given.lifetime, random());
                 let ca = given.ca.clone();
-                content.send_replace(Some(Ok(Arc::new(tokens(given, &namespace)))));
+                content.send_replace(Some(Ok(Arc::new(build_tokens(given, &namespace)))));
                 wake.notify_one();
                 pause = PAUSE_FIRST;
-                said.clear();
+                last_reason.clear();
                 let ageing = async {
                     while !is_due(asked_ms, boottime_ms(), due) {
-                        tokio::time::sleep(LOOK_INTERVAL.min(due)).await;
+                        tokio::time::sleep(CLOCK_CHECK_INTERVAL.min(due)).await;
                     }
                 };
                 tokio::select! {
                     () = ageing => {}
-                    () = accounts.other_ca(&ca) => {}
+                    () = accounts.wait_for_ca_change(&ca) => {}
                 }
             }
-            Err(NotGiven { reason, for_good }) => {
-                if said != reason {
+            Err(TokenError {
+                reason,
+                is_permanent: for_good,
+            }) => {
+                if last_reason != reason {
                     tracing::warn!(uid, reason, "failed to get a token for a pod; trying again");
-                    said.clone_from(&reason);
+                    last_reason.clone_from(&reason);
                 }
                 content.send_if_modified(|known| {
                     // Keep the current token, which may still be valid.
@@ -221,7 +224,7 @@ async fn keep(
 
 /// Renews at 60 to 75 % of the lifetime. With the next clock check, that is before Kubernetes' 80 %, and the jitter spreads the node's
 /// pods.
-fn due_after(life: Duration, random: u32) -> Duration {
+fn renewal_delay(life: Duration, random: u32) -> Duration {
     life * (600 + random % 150) / 1000
 }
 
@@ -230,13 +233,13 @@ fn is_due(asked_ms: u64, now_ms: u64, due: Duration) -> bool {
     Duration::from_millis(now_ms.saturating_sub(asked_ms)) >= due
 }
 
-fn tokens(given: Given, namespace: &str) -> Tokens {
+fn build_tokens(given: IssuedTokens, namespace: &str) -> Tokens {
     let files = [
         (TOKEN, given.token),
         (CA, given.ca),
         ("namespace", namespace.to_owned()),
     ];
-    let others = given.others.into_iter();
+    let others = given.other_audiences.into_iter();
     Tokens {
         files: files
             .map(|(name, text)| (name.to_owned(), text.into_bytes()))
@@ -288,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn each_container_of_a_pod_that_asks_has_the_files_unless_it_has_its_own_there() {
+    fn token_is_mounted_unless_the_path_has_another_mount() {
         for automount in [None, Some(false)] {
             let before = pod(automount, "");
             assert_eq!(with_volume(before.clone()), before);
@@ -299,20 +302,20 @@ mod tests {
         assert_eq!(with_volume(with.clone()), with, "a second time changes nothing");
         let own = with_volume(pod(Some(true), PATH));
         assert_eq!(mounts(&own), [vec![VOLUME], vec!["own"]]);
-        assert!(model::name::dns1123_label(VOLUME).is_err());
+        assert!(model::name::validate_dns1123_label(VOLUME).is_err());
     }
 
     #[test]
-    fn a_token_is_renewed_before_four_fifths_of_its_life() {
+    fn token_is_renewed_before_80_percent_of_its_lifetime() {
         let life = Duration::from_secs(3600);
-        assert_eq!(due_after(life, 0), Duration::from_secs(2160));
-        assert!(due_after(life, 149) + LOOK_INTERVAL < life / 10 * 8);
+        assert_eq!(renewal_delay(life, 0), Duration::from_secs(2160));
+        assert!(renewal_delay(life, 149) + CLOCK_CHECK_INTERVAL < life / 10 * 8);
         let due = Duration::from_secs(2160);
         assert!(!is_due(1_000, 1_000, due) && !is_due(1_000, 2_160_999, due));
         assert!(is_due(1_000, 2_161_000, due));
     }
 
-    fn of_ca(ca: &str) -> Identity {
+    fn identity_with_ca(ca: &str) -> Identity {
         Identity {
             ca: ca.to_owned(),
             ..Identity::default()
@@ -320,28 +323,29 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_refusal_is_told_and_the_token_that_follows_takes_its_place() {
-        let node = watch::Sender::new(of_ca("CA"));
-        let (accounts, mut asked) = Accounts::new(node.subscribe());
+    async fn refusal_is_reported_until_a_token_arrives() {
+        let node = watch::Sender::new(identity_with_ca("CA"));
+        let (accounts, mut requests) = TokenClient::new(node.subscribe());
         let wake = Arc::new(Notify::new());
-        let mut keeper = Keeper::start(accounts, "u".to_owned(), 3600, "shop".to_owned(), wake.clone());
-        let next = asked.recv().await.unwrap();
+        let mut renewer =
+            TokenRenewer::start(accounts, "u".to_owned(), 3600, "shop".to_owned(), wake.clone());
+        let next = requests.recv().await.unwrap();
         assert_eq!(next.pod_uid, "u");
         let refusal = "serviceaccount \"x\" not found".to_owned();
-        assert!(next.answer.send(Err(refusal.clone().into())).is_ok());
-        assert_eq!(keeper.content().await, Err(refusal));
-        assert!(!keeper.has_news());
-        let next = asked.recv().await.unwrap();
-        let given = Given {
+        assert!(next.reply.send(Err(refusal.clone().into())).is_ok());
+        assert_eq!(renewer.current_tokens().await, Err(refusal));
+        assert!(!renewer.take_renewed());
+        let next = requests.recv().await.unwrap();
+        let given = IssuedTokens {
             token: "t".to_owned(),
-            others: Vec::new(),
-            life: Duration::from_secs(3600),
+            other_audiences: Vec::new(),
+            lifetime: Duration::from_secs(3600),
             ca: "CA".to_owned(),
         };
-        assert!(next.answer.send(Ok(given)).is_ok());
+        assert!(next.reply.send(Ok(given)).is_ok());
         wake.notified().await;
-        assert!(keeper.has_news() && !keeper.has_news());
-        let files = keeper.content().await.unwrap().files.clone();
+        assert!(renewer.take_renewed() && !renewer.take_renewed());
+        let files = renewer.current_tokens().await.unwrap().files.clone();
         let file = |name: &str| std::str::from_utf8(&files[name]).unwrap();
         assert_eq!(
             (file("token"), file("ca.crt"), file("namespace")),
@@ -349,24 +353,27 @@ mod tests {
         );
         assert_eq!(files.len(), 3);
         // A CA rotation triggers a renewal at once. The current token stays valid until the rotation completes.
-        assert!(asked.try_recv().is_err());
-        node.send_replace(of_ca("another CA"));
-        assert_eq!(asked.recv().await.unwrap().pod_uid, "u");
+        assert!(requests.try_recv().is_err());
+        node.send_replace(identity_with_ca("another CA"));
+        assert_eq!(requests.recv().await.unwrap().pod_uid, "u");
     }
 
     #[tokio::test]
-    async fn nobody_asks_on_for_a_pod_that_has_ended() {
-        let (accounts, mut asked) = Accounts::new(watch::channel(of_ca("CA")).1);
+    async fn renewal_stops_for_a_terminated_pod() {
+        let (accounts, mut requests) = TokenClient::new(watch::channel(identity_with_ca("CA")).1);
         let wake = Arc::new(Notify::new());
-        let mut keeper = Keeper::start(accounts, "u".to_owned(), 3600, "shop".to_owned(), wake);
-        let next = asked.recv().await.unwrap();
-        let refusal = NotGiven {
+        let mut renewer = TokenRenewer::start(accounts, "u".to_owned(), 3600, "shop".to_owned(), wake);
+        let next = requests.recv().await.unwrap();
+        let refusal = TokenError {
             reason: "pod web has ended".to_owned(),
-            for_good: true,
+            is_permanent: true,
         };
-        assert!(next.answer.send(Err(refusal)).is_ok());
-        assert!(asked.recv().await.is_none(), "the renewal task has exited");
-        assert_eq!(keeper.content().await, Err("pod web has ended".to_owned()));
-        assert!(!keeper.has_news());
+        assert!(next.reply.send(Err(refusal)).is_ok());
+        assert!(requests.recv().await.is_none(), "the renewal task has exited");
+        assert_eq!(
+            renewer.current_tokens().await,
+            Err("pod web has ended".to_owned())
+        );
+        assert!(!renewer.take_renewed());
     }
 }

@@ -13,21 +13,21 @@ use tokio::sync::oneshot::error::TryRecvError;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::Desired;
+use super::DesiredPod;
 use super::backoff::Backoff;
 use super::context::NodeContext;
-use super::enter::Enter;
-use super::fence::Keeper;
+use super::enter::StartGate;
+use super::fence::LeaseForwarder;
 use super::files::Paths;
-use super::groundwork::Groundwork;
-use super::hook::{Asked, When};
-use super::image::{Fetched, ImageFailure};
-use super::leave::Leave;
+use super::groundwork::EarlyFiles;
+use super::hook::{HookKind, HttpHookTask};
+use super::image::{ImageFailure, ImageState};
+use super::leave::StopGate;
 use super::monitor::{Client, MonitorError};
-use super::plan::{self, Next, Observed, Sandbox, Step, Wanted};
-use super::prepare::Prepared;
-use super::probe::Results;
-use super::record::Record;
+use super::plan::{self, DesiredState, NextAction, ObservedState, Sandbox, Step};
+use super::prepare::PreparedRun;
+use super::probe::ProbeResults;
+use super::record::PodRecord;
 use super::recover::Checkpoint;
 use super::refusal::Refusal;
 use super::view::View;
@@ -46,11 +46,11 @@ const STEPS_OF_CONTAINER_MAX: usize = 12;
 const STEPS_OF_POD_MAX: usize = 32;
 /// The retry delay after a failed step for one container. It is short because a deadline may be near, and not zero to avoid a busy
 /// loop.
-pub(super) const TEND_AGAIN_MS: i64 = 1_000;
+pub(super) const CONTAINER_RETRY_MS: i64 = 1_000;
 
 /// The reason and message of the event for a failed step.
 #[derive(Debug)]
-pub(super) struct Trouble {
+pub(super) struct StepError {
     pub(super) reason: &'static str,
     pub(super) message: String,
 }
@@ -63,9 +63,9 @@ pub(super) enum Monitor {
     Starting(oneshot::Receiver<Result<(), MonitorError>>),
     Up {
         state: PodState,
-        states: watch::Receiver<Heard>,
+        states: watch::Receiver<MonitorUpdate>,
         /// Renews the lease of an at-most-once pod.
-        keeper: Option<Keeper>,
+        keeper: Option<LeaseForwarder>,
         _watcher: AbortOnDropHandle<()>,
     },
     Dead,
@@ -73,49 +73,49 @@ pub(super) enum Monitor {
 
 /// The latest update from a monitor.
 #[derive(Clone, Debug)]
-pub(super) enum Heard {
+pub(super) enum MonitorUpdate {
     State(PodState),
     Gone,
 }
 
 /// The state of a container that is not stored in its record.
 #[derive(Debug, Default)]
-pub(super) struct Live {
-    pub(super) image: Fetched,
-    pub(super) pull: Backoff,
+pub(super) struct ContainerRuntimeState {
+    pub(super) image: ImageState,
+    pub(super) pull_backoff: Backoff,
     /// The reason and message of the last failure to create it.
-    pub(super) unmade: Option<(String, String)>,
-    pub(super) make: Backoff,
+    pub(super) create_error: Option<(String, String)>,
+    pub(super) create_backoff: Backoff,
     /// The specification of its current run.
     pub(super) spec: Option<Arc<ContainerSpec>>,
     pub(super) probes: Option<Probes>,
     /// The HTTP hooks of that run.
-    pub(super) asked: BTreeMap<When, Asked>,
+    pub(super) http_hooks: BTreeMap<HookKind, HttpHookTask>,
     /// A slow postStart hook has been reported.
-    pub(super) slow: bool,
+    pub(super) slow_hook_reported: bool,
     /// Idmapped mounts of its layers failed, so it uses copies with shifted owners.
-    pub(super) shifted: bool,
+    pub(super) needs_shifted_layers: bool,
 }
 
 /// Probes of a run.
 #[derive(Debug)]
 pub(super) struct Probes {
-    pub(super) results: watch::Receiver<Results>,
+    pub(super) results: watch::Receiver<ProbeResults>,
     pub(super) _task: Option<AbortOnDropHandle<()>>,
 }
 
 /// The container's name, the requested image reference, and the result of the pull.
-pub(super) type Arrival = (String, String, Result<Image, ImageFailure>);
+pub(super) type PullResult = (String, String, Result<Image, ImageFailure>);
 
 /// The capacity of the channel for pull results: one for each container that can request a pull before the first result is read.
-const ARRIVALS_MAX: usize = 64;
+const PULL_RESULTS_MAX: usize = 64;
 
 /// The state of one pod's task.
 #[derive(Debug)]
 pub(super) struct Actor {
     pub(super) node: Arc<NodeContext>,
     pub(super) uid: String,
-    pub(super) desired: watch::Receiver<Desired>,
+    pub(super) desired: watch::Receiver<DesiredPod>,
     pub(super) report: watch::Sender<PodReport>,
     pub(super) view: Arc<View>,
     pub(super) paths: Paths,
@@ -127,8 +127,8 @@ pub(super) struct Actor {
     pub(super) refused: Option<Refusal>,
     pub(super) configs: Arc<Configs>,
     /// Renews the ServiceAccount token of a pod that has one.
-    pub(super) account: Option<account::Keeper>,
-    pub(super) record: Record,
+    pub(super) token_renewer: Option<account::TokenRenewer>,
+    pub(super) record: PodRecord,
     /// The encoded record that the ledger has.
     pub(super) saved: Vec<u8>,
     /// The last contents that were written to the monitor's directory for ledger recovery.
@@ -139,24 +139,24 @@ pub(super) struct Actor {
     /// This agent process has attached the pod's network.
     pub(super) attached: bool,
     /// The node's network may still have entries for the pod.
-    pub(super) traces: bool,
+    pub(super) has_network_entries: bool,
     /// A container that was prepared in advance. It is valid only for the next step, because the pod may change during a wait.
-    pub(super) ahead: Option<Prepared>,
+    pub(super) prepared: Option<PreparedRun>,
     /// Set from the allocation of the slot until the sandbox starts.
-    pub(super) groundwork: Option<Groundwork>,
-    pub(super) volumes: bool,
-    pub(super) files: bool,
-    pub(super) trouble: Option<Trouble>,
+    pub(super) early_files: Option<EarlyFiles>,
+    pub(super) volumes_ready: bool,
+    pub(super) has_files: bool,
+    pub(super) last_error: Option<StepError>,
     pub(super) backoff: Backoff,
-    pub(super) tend_at: Option<i64>,
-    pub(super) live: BTreeMap<String, Live>,
+    pub(super) container_retry_at: Option<i64>,
+    pub(super) live: BTreeMap<String, ContainerRuntimeState>,
     pub(super) strays_killed: BTreeMap<String, i64>,
-    pub(super) arrivals: (mpsc::Sender<Arrival>, mpsc::Receiver<Arrival>),
+    pub(super) pull_results: (mpsc::Sender<PullResult>, mpsc::Receiver<PullResult>),
     pub(super) inspect_at: i64,
-    pub(super) measuring: evict::Measuring,
-    pub(super) resizing: resize::Resizing,
-    pub(super) leave: Leave,
-    pub(super) enter: Enter,
+    pub(super) measuring: evict::UsageMeasurement,
+    pub(super) resizing: resize::ResizeState,
+    pub(super) stop_gate: StopGate,
+    pub(super) start_gate: StartGate,
 }
 
 /// The wall-clock time in Unix milliseconds.
@@ -168,14 +168,14 @@ impl Actor {
     pub(super) fn new(
         node: Arc<NodeContext>,
         uid: String,
-        desired: watch::Receiver<Desired>,
+        desired: watch::Receiver<DesiredPod>,
         report: watch::Sender<PodReport>,
         view: Arc<View>,
     ) -> Self {
         let paths = Paths::new(&node.settings, &uid);
         view.lock().layout = Some(Arc::new(node.layout.clone()));
-        let leave = Leave::new(node.settled.clone());
-        let enter = Enter::new(node.told.clone(), node.settled.clone());
+        let leave = StopGate::new(node.settled.clone());
+        let enter = StartGate::new(node.items.clone(), node.settled.clone());
         Self {
             node,
             uid,
@@ -187,30 +187,30 @@ impl Actor {
             containers: Arc::new([]),
             refused: None,
             configs: Arc::default(),
-            account: None,
-            record: Record::default(),
+            token_renewer: None,
+            record: PodRecord::default(),
             saved: Vec::new(),
             checkpoint: None,
             slot: None,
             sandbox: None,
             monitor: Monitor::Absent,
             attached: false,
-            traces: false,
-            ahead: None,
-            groundwork: None,
-            volumes: false,
-            files: false,
-            trouble: None,
+            has_network_entries: false,
+            prepared: None,
+            early_files: None,
+            volumes_ready: false,
+            has_files: false,
+            last_error: None,
             backoff: Backoff::default(),
-            tend_at: None,
+            container_retry_at: None,
             live: BTreeMap::new(),
             strays_killed: BTreeMap::new(),
-            arrivals: mpsc::channel(ARRIVALS_MAX),
+            pull_results: mpsc::channel(PULL_RESULTS_MAX),
             inspect_at: 0,
-            measuring: evict::Measuring::default(),
-            resizing: resize::Resizing::default(),
-            leave,
-            enter,
+            measuring: evict::UsageMeasurement::default(),
+            resizing: resize::ResizeState::default(),
+            stop_gate: leave,
+            start_gate: enter,
         }
     }
 
@@ -222,143 +222,150 @@ impl Actor {
         cluster.mark_unchanged();
         network.mark_unchanged();
         let wake = Arc::clone(&self.view.wake);
-        self.take_desired();
+        self.apply_desired();
         // Do nothing until the ledger is readable, because the pod's history is unknown.
-        while let Err(trouble) = self.adopt().await {
-            self.failed(None, trouble);
+        while let Err(failure) = self.adopt().await {
+            self.on_step_failure(None, failure);
             let wait = self.backoff.delay_ms.unsigned_abs();
             tokio::select! {
                 () = tokio::time::sleep(Duration::from_millis(wait)) => {}
                 changed = self.desired.changed() => match changed {
-                    Ok(()) => self.take_desired(),
+                    Ok(()) => self.apply_desired(),
                     Err(_) => return,
                 },
             }
         }
         let mut steps = 0;
         loop {
-            self.take_in().await;
+            self.process_events().await;
             // Resize before a new generation is reported, and before a container starts in a cgroup that is too small.
             self.resize().await;
-            let (now_ms, looked) = (now(), Instant::now());
-            self.not_after(now_ms);
-            let wanted = self.wanted(now_ms);
+            let (now_ms, pass_start) = (now(), Instant::now());
+            self.adjust_for_clock_change(now_ms);
+            let wanted = self.desired_state(now_ms);
             let mut observed = self.observe(&wanted, now_ms);
-            self.publish(&wanted, &observed, now_ms);
+            self.publish_status(&wanted, &observed, now_ms);
             // The pod's address has been reported by now.
-            let enters = self.waits_to_enter();
-            observed.may_start &= enters.is_none();
+            let start_delay = self.start_delay();
+            observed.may_start &= start_delay.is_none();
             let wait = match plan::plan(&wanted, &observed, now_ms) {
-                Next::Do(step) => {
-                    let then = plan::beside(&step, &wanted, observed, now_ms);
-                    if let Err(trouble) = self.execute(&step, then).await {
-                        self.forgo().await;
-                        self.failed(Some(&step), trouble);
+                NextAction::Do(step) => {
+                    let then = plan::overlapping_container(&step, &wanted, observed, now_ms);
+                    if let Err(failure) = self.execute(&step, then).await {
+                        self.discard_prepared().await;
+                        self.on_step_failure(Some(&step), failure);
                     }
                     steps += 1;
                     // Stray runs are also killed one per step.
                     if steps >= steps_max(self.containers.len() + CONTAINERS_MAX) {
-                        self.circles(&step);
+                        self.report_no_progress(&step);
                         steps = 0;
                     }
                     // Yield to other actors, also after a step that did not wait.
                     tokio::task::yield_now().await;
                     continue;
                 }
-                Next::Wait(until) => until,
-                Next::Gone => {
+                NextAction::Wait(until) => until,
+                NextAction::Removed => {
                     self.report.send_modify(|report| report.gone = true);
                     return;
                 }
             };
             steps = 0;
-            self.forgo().await;
+            self.discard_prepared().await;
             // Let the report be sent first: the ledger's worker thread would compete with the session for the CPU.
             tokio::task::yield_now().await;
             // A new pod has nothing worth saving yet, and its monitor responds faster than a disk.
             let is_new = self.saved.is_empty() && observed.sandbox == Sandbox::Starting;
-            if !is_new && let Err(trouble) = self.save().await {
-                self.failed(None, trouble);
+            if !is_new && let Err(failure) = self.save_record().await {
+                self.on_step_failure(None, failure);
             }
             self.write_checkpoint();
             // Exit even if saving failed on a full disk: the shutdown must not wait.
-            if self.desired.borrow().halted.is_some() && observed.sandbox == Sandbox::Absent {
+            if self.desired.borrow().shutdown_since.is_some() && observed.sandbox == Sandbox::Absent {
                 return;
             }
             let until = self.inspect(wait, now_ms);
-            let until = self.watch_limits(&wanted, &observed, until, now_ms).await;
+            let until = self.enforce_limits(&wanted, &observed, until, now_ms).await;
             self.signal_if_finished(&wanted, &observed);
             let pause = until.saturating_sub(now_ms).clamp(0, WAIT_MS_MAX).unsigned_abs();
             let pause = Duration::from_millis(pause);
-            let lingers = self.lingers();
-            let others = lingers.into_iter().chain(enters).chain(self.resizing.waits());
+            let stop_delay = self.stop_delay();
+            let others = stop_delay
+                .into_iter()
+                .chain(start_delay)
+                .chain(self.resizing.time_until_retry());
             let pause = others.fold(pause, Duration::min);
             tokio::select! {
                 biased; // changes of the desired state have priority
                 changed = self.desired.changed() => match changed {
-                    Ok(()) => self.take_desired(),
+                    Ok(()) => self.apply_desired(),
                     // The agent is stopping; its pods keep running.
                     Err(_) => return,
                 },
                 () = wake.notified() => {}
-                Some(arrival) = self.arrivals.1.recv() => self.arrived(arrival),
+                Some(arrival) = self.pull_results.1.recv() => self.on_pull_result(arrival),
                 Ok(()) = cluster.changed() => self.retry_soon(),
                 Ok(()) = network.changed() => {
                     // A new network does not know this pod.
                     self.attached = false;
                     self.retry_soon();
                 }
-                () = self.leave.nodes(), if lingers.is_some() => {}
-                () = self.enter.news(), if enters.is_some() => {}
-                () = tokio::time::sleep_until((looked + pause).into()) => {}
+                () = self.stop_gate.changed(), if stop_delay.is_some() => {}
+                () = self.start_gate.changed(), if start_delay.is_some() => {}
+                () = tokio::time::sleep_until((pass_start + pause).into()) => {}
             }
         }
     }
 
     /// Reports that the steps make no progress, and backs off as after a failure.
-    fn circles(&mut self, step: &Step) {
-        self.tend_at = Some(now().saturating_add(TEND_AGAIN_MS));
-        let trouble = Trouble {
+    fn report_no_progress(&mut self, step: &Step) {
+        self.container_retry_at = Some(now().saturating_add(CONTAINER_RETRY_MS));
+        let failure = StepError {
             reason: "FailedSync",
             message: format!("the pod's reconcile makes no progress; the last step was {step:?}"),
         };
-        self.failed(None, trouble);
+        self.on_step_failure(None, failure);
     }
 
     /// Processes the events since the last pass.
-    async fn take_in(&mut self) {
-        while let Ok(arrival) = self.arrivals.1.try_recv() {
-            self.arrived(arrival);
+    async fn process_events(&mut self) {
+        while let Ok(arrival) = self.pull_results.1.try_recv() {
+            self.on_pull_result(arrival);
         }
         if let Monitor::Starting(ready) = &mut self.monitor {
             match ready.try_recv() {
                 Ok(Ok(())) => {
                     if let Err(error) = self.connect().await {
-                        self.sandbox_failed(&error);
+                        self.on_sandbox_failure(&error);
                     }
                 }
-                Ok(Err(error)) => self.sandbox_failed(&error),
+                Ok(Err(error)) => self.on_sandbox_failure(&error),
                 Err(TryRecvError::Empty) => {}
                 Err(TryRecvError::Closed) => self.monitor = Monitor::Dead,
             }
         }
         if let Monitor::Up { state, states, .. } = &mut self.monitor {
-            let heard = states.borrow_and_update().clone();
-            match heard {
-                Heard::State(newer) if newer.revision > state.revision => *state = newer,
-                Heard::State(_) => {}
-                Heard::Gone => self.monitor = Monitor::Dead,
+            let update = states.borrow_and_update().clone();
+            match update {
+                MonitorUpdate::State(newer) if newer.revision > state.revision => *state = newer,
+                MonitorUpdate::State(_) => {}
+                MonitorUpdate::Gone => self.monitor = Monitor::Dead,
             }
         }
-        if self.account.as_mut().is_some_and(account::Keeper::has_news) {
-            self.volumes = false;
+        if self
+            .token_renewer
+            .as_mut()
+            .is_some_and(account::TokenRenewer::take_renewed)
+        {
+            self.volumes_ready = false;
             self.retry_soon();
         }
-        self.take_in_probes();
-        self.take_in_hooks();
+        self.process_probe_results();
+        self.process_hook_results();
     }
 
-    pub(super) fn take_in_probes(&mut self) {
+    pub(super) fn process_probe_results(&mut self) {
         for (name, live) in &self.live {
             let Some(probes) = &live.probes else { continue };
             let Some(container) = self.record.containers.get_mut(name) else {
@@ -373,23 +380,23 @@ impl Actor {
         }
     }
 
-    fn sandbox_failed(&mut self, error: &MonitorError) {
+    fn on_sandbox_failure(&mut self, error: &MonitorError) {
         self.monitor = Monitor::Dead;
-        let message = runtime::monitor::chain(error);
-        self.failed(
+        let message = runtime::monitor::error_chain(error);
+        self.on_step_failure(
             None,
-            Trouble {
+            StepError {
                 reason: "FailedCreatePodSandBox",
                 message: format!("Failed to create pod sandbox: {message}"),
             },
         );
     }
 
-    fn arrived(&mut self, (name, reference, result): Arrival) {
+    fn on_pull_result(&mut self, (name, reference, result): PullResult) {
         let wants = self
             .pod
             .as_ref()
-            .and_then(|pod| find(pod, &name))
+            .and_then(|pod| find_container(pod, &name))
             .is_some_and(|container| container.image == reference);
         if !wants {
             return; // requested before the image reference changed
@@ -397,12 +404,12 @@ impl Actor {
         let live = self.live.entry(name).or_default();
         match result {
             Ok(image) => {
-                live.pull.reset();
-                live.image = Fetched::Here(Arc::new(image));
+                live.pull_backoff.reset();
+                live.image = ImageState::Present(Arc::new(image));
             }
             Err(failure) => {
-                live.pull.failed(now());
-                live.image = Fetched::Failed(failure);
+                live.pull_backoff.record_failure(now());
+                live.image = ImageState::Failed(failure);
             }
         }
     }
@@ -411,31 +418,31 @@ impl Actor {
     pub(super) async fn connect(&mut self) -> Result<(), MonitorError> {
         let mut client = Client::connect(&self.paths.monitor).await?;
         let state = client.state(None, Duration::ZERO).await?;
-        let (sender, states) = watch::channel(Heard::State(state.clone()));
+        let (sender, states) = watch::channel(MonitorUpdate::State(state.clone()));
         let wake = Arc::clone(&self.view.wake);
         let mut seen = state.revision;
         let directory = self.paths.monitor.clone();
         let watcher = tokio::spawn(async move {
             loop {
-                let heard = match client.state(Some(seen), STATE_WAIT).await {
+                let update = match client.state(Some(seen), STATE_WAIT).await {
                     Ok(state) if state.revision == seen => continue,
                     Ok(state) => {
                         seen = state.revision;
-                        Heard::State(state)
+                        MonitorUpdate::State(state)
                     }
                     Err(error) => {
                         tracing::debug!(directory = %directory.display(), %error, "a monitor's connection ended");
-                        match Client::connect_again(&directory).await {
+                        match Client::reconnect(&directory).await {
                             Some(fresh) => {
                                 client = fresh;
                                 continue;
                             }
-                            None => Heard::Gone,
+                            None => MonitorUpdate::Gone,
                         }
                     }
                 };
-                let gone = matches!(heard, Heard::Gone);
-                sender.send_replace(heard);
+                let gone = matches!(update, MonitorUpdate::Gone);
+                sender.send_replace(update);
                 wake.notify_one();
                 if gone {
                     return;
@@ -447,7 +454,7 @@ impl Actor {
             .as_ref()
             .is_some_and(|sandbox| sandbox.fence.is_some());
         let keeper = fenced.then(|| {
-            Keeper::start(
+            LeaseForwarder::start(
                 self.paths.monitor.clone(),
                 self.node.lease.clone(),
                 self.desired.clone(),
@@ -464,9 +471,9 @@ impl Actor {
     }
 
     /// Reports a failed step and schedules its retry.
-    pub(super) fn failed(&mut self, step: Option<&Step>, trouble: Trouble) {
+    pub(super) fn on_step_failure(&mut self, step: Option<&Step>, failure: StepError) {
         let now_ms = now();
-        let Trouble { reason, message } = &trouble;
+        let StepError { reason, message } = &failure;
         tracing::warn!(uid = self.uid, ?step, reason, message, "a step of a pod failed");
         if let Some(pod) = &self.pod {
             self.node.events.record(pod, "Warning", reason, message.clone());
@@ -484,20 +491,20 @@ impl Actor {
             )
         );
         if of_container {
-            self.tend_at = Some(now_ms.saturating_add(TEND_AGAIN_MS));
+            self.container_retry_at = Some(now_ms.saturating_add(CONTAINER_RETRY_MS));
         } else {
-            self.backoff.failed(now_ms);
-            self.trouble = Some(trouble);
+            self.backoff.record_failure(now_ms);
+            self.last_error = Some(failure);
         }
     }
 
     /// Writes the record to the ledger if it has changed.
-    pub(super) async fn save(&mut self) -> Result<(), Trouble> {
-        let ledger = |error: &dyn std::error::Error| Trouble {
+    pub(super) async fn save_record(&mut self) -> Result<(), StepError> {
+        let ledger = |error: &dyn std::error::Error| StepError {
             reason: "FailedLedger",
             message: format!(
                 "failed to save the pod's record: {}",
-                runtime::monitor::chain(error)
+                runtime::monitor::error_chain(error)
             ),
         };
         let bytes = serde_json::to_vec(&self.record).map_err(|error| ledger(&error))?;
@@ -542,19 +549,19 @@ impl Actor {
     }
 
     /// The observed state, as input for `plan`.
-    pub(super) fn observe(&self, wanted: &Wanted, now_ms: i64) -> Observed {
+    pub(super) fn observe(&self, wanted: &DesiredState, now_ms: i64) -> ObservedState {
         let containers = self.containers();
-        Observed {
+        ObservedState {
             slot: self.slot.is_some() || (wanted.stop.is_some() && !self.saved.is_empty()),
             sandbox: self.sandbox_state(),
-            network: match wanted.ending() {
-                Some(_) => self.traces,
+            network: match wanted.earliest_stop() {
+                Some(_) => self.has_network_entries,
                 None => self.attached,
             },
-            volumes: self.volumes,
-            files: self.files,
+            volumes: self.volumes_ready,
+            files: self.has_files,
             retry_at: self.backoff.waits_until(now_ms),
-            tend_at: self.tend_at,
+            container_retry_at: self.container_retry_at,
             may_start: match &self.monitor {
                 Monitor::Up {
                     keeper: Some(keeper), ..
@@ -565,7 +572,7 @@ impl Actor {
             strays: self.strays(&containers),
             containers: containers
                 .iter()
-                .map(|(init, container)| self.observe_one(*init, container, now_ms))
+                .map(|(init, container)| self.observe_container(*init, container, now_ms))
                 .collect(),
         }
     }
@@ -577,7 +584,7 @@ pub(super) fn steps_max(containers: usize) -> usize {
 }
 
 /// A container of a pod by its name.
-pub(super) fn find<'a>(pod: &'a Pod, name: &str) -> Option<&'a Container> {
+pub(super) fn find_container<'a>(pod: &'a Pod, name: &str) -> Option<&'a Container> {
     let spec = pod.spec.as_ref()?;
     let all = spec.init_containers.iter().chain(&spec.containers);
     all.chain(&spec.ephemeral_containers)

@@ -9,58 +9,61 @@ use model::sidecar;
 use proto::Message;
 use proto::v1::{Container, Pod};
 use runtime::moment;
-use runtime::monitor::SPEC;
+use runtime::monitor::SPEC_FILE;
 use runtime::monitor::protocol::ContainerState;
-use runtime::spec::{CgroupSpec, ContainerSpec, PidShare, SandboxSpec, Share};
+use runtime::spec::{CgroupSpec, ContainerSpec, NamespaceMode, PidNamespaceMode, SandboxSpec};
 
-use super::actor::{Actor, Monitor, Probes, TEND_AGAIN_MS, Trouble};
-use super::execute::{blocking, protect};
+use super::actor::{Actor, CONTAINER_RETRY_MS, Monitor, Probes, StepError};
+use super::execute::{blocking, set_memory_protection};
 use super::fence;
-use super::hook::{self, When};
-use super::image::{self, Fetched};
+use super::hook::{self, HookKind};
+use super::image::{self, ImageState};
 use super::monitor::{self, MonitorError};
-use super::plan::{self, Hook, Image, Observed, Role, State, Stopping, Stray, Wanted};
+use super::plan::{self, DesiredState, Hook, Image, ObservedState, Role, State, Stopping, Stray};
 use super::record::{self, ContainerRecord};
-use super::status::{self, Fact, Facts};
-use super::view::{ContainerHandle, Limited, RunningContainer};
-use super::volume::Volumes;
+use super::status::{self, ContainerInput, StatusInputs};
+use super::view::{BandwidthLimits, ContainerHandle, RunningContainer};
+use super::volume::PodVolumes;
 use super::{container, downward, probe, selinux};
 use crate::durable;
 
 /// Reads a JSON specification. Returns `None` if it is missing or invalid.
 fn read_json<T: serde::de::DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
-    let bytes = moment::read(path)?;
+    let bytes = moment::read_if_available(path)?;
     Ok(bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok()))
 }
 
 impl Actor {
     /// Adopts what an earlier agent left: the record, the slot, and a running monitor or its remains.
-    pub(super) async fn adopt(&mut self) -> Result<(), Trouble> {
-        let trouble = |error: &dyn std::error::Error| Trouble {
+    pub(super) async fn adopt(&mut self) -> Result<(), StepError> {
+        let trouble = |error: &dyn std::error::Error| StepError {
             reason: "FailedAdopt",
-            message: format!("failed to adopt the pod: {}", runtime::monitor::chain(error)),
+            message: format!(
+                "failed to adopt the pod: {}",
+                runtime::monitor::error_chain(error)
+            ),
         };
         self.load_history().map_err(|error| trouble(&error))?;
-        self.files = self.paths.exist();
+        self.has_files = self.paths.exist();
         if self.pod.as_ref().is_none_or(|pod| pod.spec.is_none()) {
-            let bytes = moment::read(&self.paths.pod()).map_err(|error| trouble(&error))?;
+            let bytes = moment::read_if_available(&self.paths.pod()).map_err(|error| trouble(&error))?;
             let pod = Pod::decode(&bytes.unwrap_or_default()).ok();
             if let Some(pod) = pod.filter(|pod| pod.metadata.is_some()) {
                 self.set_pod(Arc::new(pod));
             }
         }
-        self.traces = self.slot.is_some_and(|slot| slot.address.is_some());
-        let path = self.paths.monitor.join(SPEC);
+        self.has_network_entries = self.slot.is_some_and(|slot| slot.address.is_some());
+        let path = self.paths.monitor.join(SPEC_FILE);
         if !path.exists() {
-            self.record.forgive_runs(); // a crashed monitor would have left the file
+            self.record.reset_backoff_of_running(); // a crashed monitor would have left the file
             return Ok(());
         }
         let sandbox = read_json(&path).map_err(|error| trouble(&error))?;
-        let sandbox = sandbox.unwrap_or_else(|| self.remains());
+        let sandbox = sandbox.unwrap_or_else(|| self.minimal_sandbox_spec());
         self.set_sandbox(sandbox);
         let connected = self.connect().await;
         if let Err(MonitorError::Io(error)) = &connected
-            && moment::passes(error)
+            && moment::is_transient(error)
         {
             return Err(trouble(error)); // a transient error is no reason to kill the monitor
         }
@@ -74,7 +77,7 @@ impl Actor {
                 self.slot = None; // the next allocation completes the slot
                 return Ok(());
             }
-            let asked = self.pod.as_ref().is_some_and(|pod| fence::is_asked(pod));
+            let asked = self.pod.as_ref().is_some_and(|pod| fence::is_at_most_once(pod));
             if asked
                 && self
                     .sandbox
@@ -88,19 +91,19 @@ impl Actor {
                 return self.shutdown().await;
             }
             // An earlier version did not set the memory protection.
-            protect(Arc::clone(&self.node), self.uid.clone(), self.pod.clone()).await;
+            set_memory_protection(Arc::clone(&self.node), self.uid.clone(), self.pod.clone()).await;
             // The volumes are ready if a run was started; an agent may have been killed before that. An older agent kept the files of
             // /etc elsewhere, so they are created before a container restarts. Volumes with a ConfigMap, a Secret or pod fields may be
             // outdated and are refreshed.
-            self.volumes = self.paths.etc("hosts").exists()
+            self.volumes_ready = self.paths.etc("hosts").exists()
                 && matches!(&self.monitor, Monitor::Up { state, .. } if !state.containers.is_empty())
-                && !self.shows_known();
+                && !self.has_updatable_volumes();
             return self.adopt_runs().map_err(|error| trouble(&error));
         }
         // An agent may have been killed while it started this monitor, which could be about to respond.
         let directory = self.paths.monitor.clone();
         // This reads /proc for every process, and one of those reads can block.
-        let processes = blocking(move || monitor::processes(&directory)).await?;
+        let processes = blocking(move || monitor::find_processes(&directory)).await?;
         for pid in processes.map_err(|error| trouble(&error))? {
             tracing::info!(uid = self.uid, pid, "killing a monitor that does not respond");
             let pid = nix::unistd::Pid::from_raw(pid);
@@ -114,23 +117,23 @@ impl Actor {
     }
 
     /// Whether a volume contains pod fields, or a ConfigMap or Secret that this agent has.
-    fn shows_known(&self) -> bool {
+    fn has_updatable_volumes(&self) -> bool {
         let Some(pod) = &self.pod else { return false };
         let namespace = pod.metadata.as_ref().map_or("", |meta| &*meta.namespace);
-        let shown = |spec| Volumes::shown(spec, namespace, &self.configs);
+        let shown = |spec| PodVolumes::config_contents(spec, namespace, &self.configs);
         let mut shown = pod.spec.as_ref().map(shown).into_iter().flatten();
-        !downward::shown(pod).is_empty() || shown.any(|(_, content)| content.is_some())
+        !downward::exposed_fields(pod).is_empty() || shown.any(|(_, content)| content.is_some())
     }
 
     /// A minimal sandbox specification, which is enough to find the pod's cgroup.
-    pub(super) fn remains(&self) -> SandboxSpec {
+    pub(super) fn minimal_sandbox_spec(&self) -> SandboxSpec {
         SandboxSpec {
             id: self.uid.clone(),
             hostname: None,
             users: None,
-            network: Share::Host,
-            ipc: Share::Host,
-            pid: PidShare::Host,
+            network: NamespaceMode::Host,
+            ipc: NamespaceMode::Host,
+            pid: PidNamespaceMode::Host,
             cgroup: CgroupSpec {
                 path: self.node.settings.pod_cgroup(&self.uid),
                 resources: Default::default(),
@@ -181,13 +184,13 @@ impl Actor {
             let before = Some((current.started, current.ready));
             let path = self.paths.spec(&run.id);
             let spec: Option<ContainerSpec> = read_json(&path)?;
-            let kept = spec.as_ref().map(container::without_words);
+            let kept = spec.as_ref().map(container::without_args_and_env);
             if let Some(kept) = kept.as_ref().filter(|kept| spec.as_ref() != Some(kept)) {
                 // An older agent stored the arguments and the environment too.
                 durable::replace(&path, &serde_json::to_vec(kept)?, 0o600)?;
             }
             self.live.entry(container.name.clone()).or_default().spec = kept.map(Arc::new);
-            if run.exit.is_none() && current.has_begun(container) {
+            if run.exit.is_none() && current.is_post_start_done(container) {
                 self.start_probes(container, &run.id, run.started_ms, before);
             }
         }
@@ -213,7 +216,7 @@ impl Actor {
         started_ms: i64,
         before: Option<(bool, bool)>,
     ) {
-        let results = probe::at_start(container, before);
+        let results = probe::initial_results(container, before);
         let (sender, receiver) = tokio::sync::watch::channel(results);
         let task = match (&self.pod, probe::has_probes(container)) {
             (Some(pod), true) => {
@@ -221,7 +224,7 @@ impl Actor {
                     .saturating_sub(started_ms)
                     .max(0)
                     .unsigned_abs();
-                let watch = probe::Watch {
+                let watch = probe::Prober {
                     events: self.node.events.clone(),
                     pod: Arc::clone(pod),
                     container: container.clone(),
@@ -278,26 +281,31 @@ impl Actor {
     }
 
     /// Adjusts the stored times after a change of the wall clock, so that waits keep about their intended length.
-    pub(super) fn not_after(&mut self, now_ms: i64) {
-        let skipped_ms = self.record.follow_clock(now_ms);
+    pub(super) fn adjust_for_clock_change(&mut self, now_ms: i64) {
+        let skipped_ms = self.record.adjust_for_clock_change(now_ms);
         for killed in self.strays_killed.values_mut() {
             *killed = killed.saturating_add(skipped_ms).min(now_ms);
         }
         self.backoff.shift(skipped_ms);
         for live in self.live.values_mut() {
-            live.pull.shift(skipped_ms);
-            live.make.shift(skipped_ms);
+            live.pull_backoff.shift(skipped_ms);
+            live.create_backoff.shift(skipped_ms);
         }
-        let latest = now_ms.saturating_add(TEND_AGAIN_MS);
-        self.tend_at = self.tend_at.map(|at| at.min(latest));
+        let latest = now_ms.saturating_add(CONTAINER_RETRY_MS);
+        self.container_retry_at = self.container_retry_at.map(|at| at.min(latest));
     }
 
     /// The state of one container, as input for `plan`.
-    pub(super) fn observe_one(&self, init: bool, container: &Container, now_ms: i64) -> plan::Container {
+    pub(super) fn observe_container(
+        &self,
+        init: bool,
+        container: &Container,
+        now_ms: i64,
+    ) -> plan::Container {
         let default = ContainerRecord::default();
         let record = self.record.containers.get(&container.name).unwrap_or(&default);
         let live = self.live.get(&container.name);
-        let retry_at = match live.and_then(|live| live.make.waits_until(now_ms)) {
+        let retry_at = match live.and_then(|live| live.create_backoff.waits_until(now_ms)) {
             Some(at) => Some(at),
             None => record.backoff.waits_until(now_ms),
         };
@@ -312,7 +320,7 @@ impl Actor {
                     Monitor::Starting(_) | Monitor::Dead => true,
                 };
                 if runs {
-                    must_stop = self.must_stop(container, run, live);
+                    must_stop = self.restart_grace_ms(container, run, live);
                     State::Running {
                         stop: run.stop.as_ref().map(|stop| Stopping {
                             since: stop.since_ms,
@@ -325,7 +333,7 @@ impl Actor {
                     State::Ended
                 }
             }
-            None => match record.last() {
+            None => match record.last_termination() {
                 Some(end) if record.in_sandbox || !init => State::Finished {
                     ok: end.code == 0,
                     retry_at,
@@ -333,21 +341,21 @@ impl Actor {
                 _ => State::New { retry_at },
             },
         };
-        let image = match live.map(|live| (&live.image, &live.pull)) {
-            None | Some((Fetched::Wanted, _)) => Image::Wanted,
-            Some((Fetched::Pulling { .. }, _)) => Image::Pulling,
-            Some((Fetched::Here(_), _)) => Image::Here,
-            Some((Fetched::Failed(_), pull)) => Image::Failed {
+        let image = match live.map(|live| (&live.image, &live.pull_backoff)) {
+            None | Some((ImageState::Needed, _)) => Image::Needed,
+            Some((ImageState::Pulling { .. }, _)) => Image::Pulling,
+            Some((ImageState::Present(_), _)) => Image::Present,
+            Some((ImageState::Failed(_), pull)) => Image::Failed {
                 retry_at: pull.waits_until(now_ms).unwrap_or(now_ms),
             },
         };
         let hook = |when| match &record.current {
-            Some(run) => self.see_hook(when, container, run),
-            None => Hook::Over,
+            Some(run) => self.observe_hook(when, container, run),
+            None => Hook::Done,
         };
         plan::Container {
             role: match init {
-                true if sidecar::is_one(container) => Role::Sidecar,
+                true if sidecar::is_sidecar(container) => Role::Sidecar,
                 true => Role::Init,
                 false if self.is_ephemeral(&container.name) => Role::Ephemeral,
                 false => Role::Main,
@@ -356,8 +364,8 @@ impl Actor {
             state,
             must_stop,
             has_started: record.has_started,
-            post_start: hook(When::PostStart),
-            pre_stop: hook(When::PreStop),
+            post_start: hook(HookKind::PostStart),
+            pre_stop: hook(HookKind::PreStop),
         }
     }
 
@@ -368,29 +376,30 @@ impl Actor {
     }
 
     /// Reports the pod's status and updates its `View`.
-    pub(super) fn publish(&mut self, wanted: &Wanted, observed: &Observed, now_ms: i64) {
+    pub(super) fn publish_status(&mut self, wanted: &DesiredState, observed: &ObservedState, now_ms: i64) {
         let Some(pod) = self.pod.clone() else { return };
-        self.show(&pod);
+        self.update_view(&pod);
         if let Some(refusal) = &self.refused {
             let host_ip = self.node.settings.node_address.to_string();
-            let status = status::refused(&pod, refusal, host_ip, &mut self.record, now_ms);
+            let status = status::build_refused_status(&pod, refusal, host_ip, &mut self.record, now_ms);
             return self.send_report(status);
         }
         let containers = self.containers();
         // A machine shutdown does not finish the pod, which continues after the next boot.
-        let finished = self.record.evicted.is_some() || plan::outcome(wanted.restart, observed).is_some();
+        let finished =
+            self.record.evicted.is_some() || plan::final_result(wanted.restart, observed).is_some();
         let initialized = observed
             .containers
             .iter()
             .filter(|container| container.is_init())
-            .all(plan::Container::lets_on);
-        let facts: Vec<Fact> = containers
+            .all(plan::Container::unblocks_next);
+        let facts: Vec<ContainerInput> = containers
             .iter()
             .zip(&observed.containers)
-            .map(|((_, container), seen)| Fact {
+            .map(|((_, container), seen)| ContainerInput {
                 role: seen.role,
-                passed: seen.lets_on(),
-                live: self.live_state(container, seen, wanted, finished, initialized, observed.may_start),
+                unblocks_next: seen.unblocks_next(),
+                state: self.live_state(container, seen, wanted, finished, initialized, observed.may_start),
                 image_id: self.image_id(&container.name),
             })
             .collect();
@@ -401,7 +410,7 @@ impl Actor {
             true => own.filter(|_| self.record.addressed).map(|own| own.to_string()),
         };
         let verdict = self.view.verdict();
-        let facts = Facts {
+        let facts = StatusInputs {
             uid: &self.uid,
             pod: &pod,
             containers: &facts,
@@ -411,14 +420,14 @@ impl Actor {
             restart: wanted.restart,
             now_ms,
         };
-        let mut status = status::status(&facts, &mut self.record);
-        self.tell_size(&mut status, now_ms);
+        let mut status = status::build_status(&facts, &mut self.record);
+        self.add_resize_status(&mut status, now_ms);
         self.send_report(status);
     }
 
     fn image_id(&self, name: &str) -> Option<String> {
         match &self.live.get(name)?.image {
-            Fetched::Here(image) => Some(image::id(image)),
+            ImageState::Present(image) => Some(image::id(image)),
             _ => None,
         }
     }
@@ -428,59 +437,59 @@ impl Actor {
         &self,
         container: &Container,
         seen: &plan::Container,
-        wanted: &Wanted,
+        wanted: &DesiredState,
         finished: bool,
         initialized: bool,
         may_start: bool,
-    ) -> status::Live {
+    ) -> status::CurrentState {
         let default = ContainerRecord::default();
         let record = self.record.containers.get(&container.name).unwrap_or(&default);
-        let waits = |reason: &str, message: String, next_try: Option<i64>| status::Live::Waiting {
+        let waits = |reason: &str, message: String, next_try: Option<i64>| status::CurrentState::Waiting {
             reason: reason.to_owned(),
             message,
             next_try,
         };
         if let Some(run) = &record.current {
-            let waiting = hook::waiting(container, run).filter(|_| wanted.ending().is_none());
+            let waiting = hook::waiting_reason(container, run).filter(|_| wanted.earliest_stop().is_none());
             return match waiting {
                 Some((reason, message)) => waits(reason, message, None),
-                None => status::Live::Running(run.clone()),
+                None => status::CurrentState::Running(run.clone()),
             };
         }
-        if let (State::Finished { ok, .. }, Some(end)) = (seen.state, record.last())
-            && (!seen.again(wanted.restart, ok) || finished || wanted.stop.is_some())
+        if let (State::Finished { ok, .. }, Some(end)) = (seen.state, record.last_termination())
+            && (!seen.should_restart(wanted.restart, ok) || finished || wanted.stop.is_some())
         {
-            return status::Live::Ended(end.clone());
+            return status::CurrentState::Terminated(end.clone());
         }
         let live = self.live.get(&container.name);
         if let Some(live) = live {
-            if let Fetched::Failed(failure) = &live.image {
-                let (reason, message) = image::waiting(&container.image, failure, &live.pull);
-                return waits(&reason, message, Some(live.pull.retry_at_ms));
+            if let ImageState::Failed(failure) = &live.image {
+                let (reason, message) = image::waiting_reason(&container.image, failure, &live.pull_backoff);
+                return waits(&reason, message, Some(live.pull_backoff.retry_at_ms));
             }
-            if let Some((reason, message)) = &live.unmade {
-                return waits(reason, message.clone(), Some(live.make.retry_at_ms));
+            if let Some((reason, message)) = &live.create_error {
+                return waits(reason, message.clone(), Some(live.create_backoff.retry_at_ms));
             }
         }
         if seen.role == Role::Main && !initialized {
-            return waits("PodInitializing", self.trouble_text(), None);
+            return waits("PodInitializing", self.last_error_message(), None);
         }
         if !may_start {
-            return waits(fence::FENCED, fence::WAITS.to_owned(), None);
+            return waits(fence::FENCED, fence::WAITING_MESSAGE.to_owned(), None);
         }
         if matches!(seen.state, State::Finished { .. }) && record.backoff.delay_ms > 0 {
-            let message = back_off(record.backoff.delay_ms, record.backoff.retry_at_ms);
+            let message = back_off_message(record.backoff.delay_ms, record.backoff.retry_at_ms);
             return waits("CrashLoopBackOff", message, Some(record.backoff.retry_at_ms));
         }
-        waits("ContainerCreating", self.trouble_text(), None)
+        waits("ContainerCreating", self.last_error_message(), None)
     }
 
-    fn trouble_text(&self) -> String {
-        let trouble = self.trouble.as_ref();
+    fn last_error_message(&self) -> String {
+        let trouble = self.last_error.as_ref();
         trouble.map(|trouble| trouble.message.clone()).unwrap_or_default()
     }
 
-    fn show(&mut self, pod: &Pod) {
+    fn update_view(&mut self, pod: &Pod) {
         let mut handles = Vec::new();
         let mut running = Vec::new();
         let containers = self.containers();
@@ -492,9 +501,9 @@ impl Actor {
         for (_, container) in main_first {
             let record = self.record.containers.get(&container.name);
             let current = record.and_then(|record| record.current.as_ref());
-            let newest = current
-                .map(|run| run.number)
-                .or(record.and_then(|record| record.last()).map(|end| end.number));
+            let newest = current.map(|run| run.number).or(record
+                .and_then(|record| record.last_termination())
+                .map(|end| end.number));
             let id = newest.map(|number| record::run_id(&container.name, number));
             let state = id.as_deref().and_then(|id| self.run_state(id));
             let pid = state.filter(|run| run.exit.is_none()).map(|run| run.pid);
@@ -507,7 +516,7 @@ impl Actor {
                     unenforced_label: pod
                         .spec
                         .as_ref()
-                        .and_then(|pod| selinux::unenforced(pod, container)),
+                        .and_then(|pod| selinux::unenforced_label(pod, container)),
                 });
             }
             handles.push(ContainerHandle {
@@ -522,7 +531,7 @@ impl Actor {
             });
         }
         let addressed = self.record.addressed && pod.spec.as_ref().is_none_or(|spec| !spec.host_network);
-        let limited = addressed.then(|| Limited {
+        let limited = addressed.then(|| BandwidthLimits {
             uid: self.uid.clone(),
             bandwidth: super::spec::bandwidth(pod),
         });
@@ -530,15 +539,15 @@ impl Actor {
         if running.is_empty() {
             seen.verdict = None; // it described containers that have exited
         }
-        seen.ends = self.record.ends_of(&handles);
+        seen.terminations = self.record.terminations_of(&handles);
         seen.containers = handles;
         seen.running = running;
-        seen.limited = limited;
+        seen.bandwidth_limits = limited;
     }
 }
 
 /// `back-off 2s restarting failed container; next try at 12:00:03` (UTC).
-fn back_off(delay_ms: i64, retry_at_ms: i64) -> String {
+fn back_off_message(delay_ms: i64, retry_at_ms: i64) -> String {
     let seconds = delay_ms / 1_000;
     let at = jiff::Timestamp::from_millisecond(retry_at_ms).map(|at| at.strftime("%H:%M:%S").to_string());
     match at {
@@ -549,12 +558,12 @@ fn back_off(delay_ms: i64, retry_at_ms: i64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::back_off;
+    use super::back_off_message;
 
     #[test]
-    fn a_back_off_tells_the_time_of_the_next_try() {
+    fn back_off_message_has_the_next_retry_time() {
         assert_eq!(
-            back_off(2_000, 43_203_000),
+            back_off_message(2_000, 43_203_000),
             "back-off 2s restarting failed container; next try at 12:00:03"
         );
     }

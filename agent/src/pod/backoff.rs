@@ -5,9 +5,9 @@ use serde::{Deserialize, Serialize};
 /// Wait after the first failure.
 const FIRST_MS: i64 = 1_000;
 /// The longest delay, so that a recovery is noticed within a minute.
-pub(super) const MOST_MS: i64 = 60_000;
+pub(super) const DELAY_MS_MAX: i64 = 60_000;
 /// A container's back-off is reset after it has run for this long.
-pub(super) const WELL_AFTER_MS: i64 = 10 * 60_000;
+pub(super) const RESET_AFTER_MS: i64 = 10 * 60_000;
 
 /// The back-off after consecutive failures. Times are Unix milliseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,20 +21,20 @@ pub(super) struct Backoff {
 
 impl Backoff {
     /// Records a failure.
-    pub(super) fn failed(&mut self, now_ms: i64) {
+    pub(super) fn record_failure(&mut self, now_ms: i64) {
         self.delay_ms = match self.delay_ms {
             0 => FIRST_MS,
-            delay => delay.saturating_mul(2).min(MOST_MS),
+            delay => delay.saturating_mul(2).min(DELAY_MS_MAX),
         };
         self.retry_at_ms = now_ms.saturating_add(self.delay_ms);
     }
 
     /// Records the exit of a container that ran for `ran_ms`.
-    pub(super) fn ended(&mut self, ran_ms: i64, now_ms: i64) {
-        if ran_ms >= WELL_AFTER_MS {
+    pub(super) fn record_exit(&mut self, ran_ms: i64, now_ms: i64) {
+        if ran_ms >= RESET_AFTER_MS {
             self.reset();
         }
-        self.failed(now_ms);
+        self.record_failure(now_ms);
     }
 
     /// Adjusts the retry time after a change of the wall clock.
@@ -62,34 +62,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waits_double_to_a_minute() {
+    fn delay_doubles_up_to_a_minute() {
         let mut backoff = Backoff::default();
         let mut delays = Vec::new();
         for _ in 0..9 {
-            backoff.failed(0);
+            backoff.record_failure(0);
             delays.push(backoff.delay_ms / 1000);
         }
         assert_eq!(delays, [1, 2, 4, 8, 16, 32, 60, 60, 60]);
     }
 
     #[test]
-    fn ten_minutes_of_running_forgive() {
+    fn ten_minutes_of_running_reset_the_delay() {
         let mut backoff = Backoff::default();
         for _ in 0..5 {
-            backoff.ended(1_000, 0);
+            backoff.record_exit(1_000, 0);
         }
         assert_eq!(backoff.delay_ms, 16_000);
-        backoff.ended(WELL_AFTER_MS - 1, 0);
+        backoff.record_exit(RESET_AFTER_MS - 1, 0);
         assert_eq!(backoff.delay_ms, 32_000);
-        backoff.ended(WELL_AFTER_MS, 0);
+        backoff.record_exit(RESET_AFTER_MS, 0);
         assert_eq!(backoff.delay_ms, 1_000);
     }
 
     #[test]
-    fn a_wait_ends_and_is_never_stretched_by_the_clock() {
+    fn clock_change_never_extends_a_wait() {
         let mut backoff = Backoff::default();
         assert_eq!(backoff.waits_until(5), None);
-        backoff.failed(100_000);
+        backoff.record_failure(100_000);
         assert_eq!(backoff.waits_until(100_500), Some(101_000));
         assert_eq!(backoff.waits_until(101_000), None);
         // The clock is set back by a minute, which must not extend the wait.

@@ -6,7 +6,9 @@ use std::os::unix::fs::MetadataExt;
 use proto::v1::volume::Source;
 use proto::v1::{BoundVolume, PersistentVolumeClaimVolumeSource, Pod, PodStatus, Volume, VolumeMount};
 
-use super::real_test::{Ground, PATIENCE, delete, in_own_network, is_ready, output, pod, until};
+use super::real_test::{
+    TIMEOUT, TestNode, delete, exec_output, is_ready, pod, run_in_netns, wait_for_status,
+};
 
 const UID: &str = "6d2e1f60-0000-4000-9000-000000000001";
 /// A script that appends a line and then creates `/data/up`.
@@ -37,23 +39,23 @@ fn with_claim(script: &str, made: bool) -> Pod {
 }
 
 #[test]
-fn data_of_a_claim_outlive_pods_and_agents() {
-    in_own_network("data_of_a_claim", |program| async move {
-        let ground = Ground::new(program).await;
-        let data = ground.node.settings.volumes_dir().join(UID).join("data");
+fn claim_data_outlives_pods_and_agents() {
+    run_in_netns("data_of_a_claim", |program| async move {
+        let fixture = TestNode::new(program).await;
+        let data = fixture.node.settings.volumes_dir().join(UID).join("data");
         // The pod must not write before the cluster has recorded the volume.
-        let (sender, handle) = ground.start(&with_claim(WRITES, false));
+        let (sender, handle) = fixture.start(&with_claim(WRITES, false));
         let waits = |status: &PodStatus| format!("{status:?}").contains("until a controller has recorded");
-        until(&handle, "waits for the controller", waits).await;
+        wait_for_status(&handle, "waits for the controller", waits).await;
         assert_eq!(fs::read_dir(&data).unwrap().count(), 0);
         delete(&sender, handle).await;
         // Restart the agent after 0 to 4 status reports.
         for words in 0..5 {
             let wanted = with_claim(WRITES, true);
-            let (sender, handle) = ground.start(&wanted);
+            let (sender, handle) = fixture.start(&wanted);
             let mut report = handle.report();
             for _ in 0..words {
-                let changed = tokio::time::timeout(PATIENCE, report.changed());
+                let changed = tokio::time::timeout(TIMEOUT, report.changed());
                 changed.await.unwrap().unwrap();
                 if report.borrow().status.as_ref().is_some_and(is_ready) {
                     break;
@@ -61,38 +63,38 @@ fn data_of_a_claim_outlive_pods_and_agents() {
             }
             drop(sender);
             handle.join().await;
-            let (sender, handle) = ground.start(&wanted);
-            until(&handle, "runs", is_ready).await;
+            let (sender, handle) = fixture.start(&wanted);
+            wait_for_status(&handle, "runs", is_ready).await;
             let rows = "while [ ! -e /data/up ]; do sleep 0.1; done; cat /data/rows";
-            let rows = output(&handle, &["sh", "-c", rows]).await;
+            let rows = exec_output(&handle, &["sh", "-c", rows]).await;
             assert_eq!(rows.lines().count(), words + 1, "each pod adds one");
             delete(&sender, handle).await;
             fs::remove_file(data.join("up")).unwrap();
         }
         // Each pod had different host ids, and all of them map to root in the volume.
         assert_eq!(fs::metadata(data.join("rows")).unwrap().uid(), 0);
-        ground.end();
+        fixture.assert_clean();
     });
 }
 
 #[test]
-fn a_pod_waits_for_data_that_are_missing_and_no_empty_ones_are_made() {
-    in_own_network("a_pod_waits_for_data", |program| async move {
-        let ground = Ground::new(program).await;
+fn pod_waits_for_a_missing_volume_instead_of_recreating_it() {
+    run_in_netns("a_pod_waits_for_data", |program| async move {
+        let fixture = TestNode::new(program).await;
         let wanted = with_claim(WRITES, true);
-        let (sender, handle) = ground.start(&wanted);
+        let (sender, handle) = fixture.start(&wanted);
         let told = |status: &PodStatus| format!("{status:?}").contains("was the disk replaced?");
-        until(&handle, "says what is missing", told).await;
-        let data = ground.node.settings.volumes_dir().join(UID).join("data");
+        wait_for_status(&handle, "says what is missing", told).await;
+        let data = fixture.node.settings.volumes_dir().join(UID).join("data");
         assert!(!data.exists());
         // Restore the data.
         fs::create_dir_all(&data).unwrap();
         fs::write(data.join("rows"), "old\n").unwrap();
-        until(&handle, "runs", is_ready).await;
+        wait_for_status(&handle, "runs", is_ready).await;
         let rows = "while [ ! -e /data/up ]; do sleep 0.1; done; cat /data/rows";
-        assert_eq!(output(&handle, &["sh", "-c", rows]).await, "old\nrow");
+        assert_eq!(exec_output(&handle, &["sh", "-c", rows]).await, "old\nrow");
         delete(&sender, handle).await;
         assert!(data.join("rows").exists());
-        ground.end();
+        fixture.assert_clean();
     });
 }

@@ -10,27 +10,29 @@ use oci_spec::runtime::{
     LinuxDevice, LinuxDeviceCgroup, LinuxDeviceType, LinuxNamespaceType, Mount, Root, Spec, User,
 };
 use proto::v1::{Container, Pod, PodSpec};
-use runtime::spec::{ContainerSpec, LogSpec, NESTING, OOM_GROUP, Rootfs, WRITABLE};
+use runtime::spec::{
+    ContainerSpec, LogSpec, NESTING_ANNOTATION, OOM_GROUP_ANNOTATION, Rootfs, WRITABLE_ANNOTATION,
+};
 use runtime::{capability, defaults, moment, signal};
 
-use super::env::{self, EnvError, Sources};
+use super::env::{self, EnvError, EnvSources};
 use super::fence;
 use super::files::{self, FileError, Owner, Paths};
-use super::links::Links;
-use super::names::PodName;
+use super::links::ServiceLinks;
+use super::names::PodHostname;
 use super::record;
 use super::resources::{self, ResourceError};
 use super::rlimits;
-use super::security::{self, Filter, Ids, SecurityError};
+use super::security::{self, Ids, SeccompFilter, SecurityError};
 use super::selinux::{self, Labels};
 use super::spec;
 use super::sub_paths;
-use super::volume::{self, VolumeError, Volumes};
+use super::volume::{self, PodVolumes, VolumeError};
 use crate::configs::Configs;
 use crate::image::Image;
 use crate::ledger::Slot;
-use crate::node_status::Room;
-use crate::objects::Services;
+use crate::node_status::ResourceAmounts;
+use crate::objects::ClusterItems;
 use crate::settings::Settings;
 
 /// The size at which a container's log is rotated. It is Kubernetes' default.
@@ -70,7 +72,7 @@ impl BuildError {
 }
 
 /// The inputs of a run.
-pub(super) struct Build<'a> {
+pub(super) struct RunBuilder<'a> {
     pub(super) settings: &'a Settings,
     pub(super) node_name: &'a str,
     /// The cluster's DNS domain.
@@ -79,7 +81,7 @@ pub(super) struct Build<'a> {
     pub(super) pod: &'a Pod,
     pub(super) container: &'a Container,
     pub(super) configs: &'a Configs,
-    pub(super) services: &'a Services,
+    pub(super) services: &'a ClusterItems,
     pub(super) image: &'a Image,
     /// The image's layers, or their copies that are owned by the pod's ids.
     pub(super) lowers: Vec<PathBuf>,
@@ -91,32 +93,32 @@ pub(super) struct Build<'a> {
 }
 
 /// A run ready to be started.
-pub(super) struct Built {
+pub(super) struct BuiltRun {
     pub(super) spec: ContainerSpec,
     /// Descriptors that must stay open until the run has started.
-    pub(super) held: Vec<OwnedFd>,
+    pub(super) open_fds: Vec<OwnedFd>,
     pub(super) stop_signal: i32,
     /// Keys of ConfigMaps and Secrets that are not valid variable names.
-    pub(super) skipped: Vec<String>,
+    pub(super) skipped_env_keys: Vec<String>,
     /// The number of Services for which it has no variables.
-    pub(super) unlinked: usize,
+    pub(super) omitted_services: usize,
 }
 
-impl Built {
+impl BuiltRun {
     /// Stores the specification for later agents. This must happen before the run starts.
-    pub(super) fn keep(&self, paths: &Paths) -> Result<ContainerSpec, BuildError> {
-        let (kept, path) = (without_words(&self.spec), paths.spec(&self.spec.id));
-        fs::write(&path, serde_json::to_vec(&kept)?).map_err(files::failed("write", &path))?;
+    pub(super) fn store_spec(&self, paths: &Paths) -> Result<ContainerSpec, BuildError> {
+        let (kept, path) = (without_args_and_env(&self.spec), paths.spec(&self.spec.id));
+        fs::write(&path, serde_json::to_vec(&kept)?).map_err(files::file_error("write", &path))?;
         Ok(kept)
     }
 }
 
 /// The owner of a pod's files.
 pub(super) fn owner(spec: &PodSpec, slot: &Slot) -> Result<Owner, SecurityError> {
-    let users = slot.ids.filter(|_| spec::has_users(spec));
+    let users = slot.ids.filter(|_| spec::has_user_namespace(spec));
     Ok(Owner {
         root: users.map_or(0, |range| range.start),
-        label: selinux::shared(spec, slot.categories)?,
+        label: selinux::shared_files_label(spec, slot.categories)?,
     })
 }
 
@@ -128,9 +130,9 @@ pub(super) fn log_dir(settings: &Settings, pod: &Pod, uid: &str, container: &str
         .join(container)
 }
 
-impl Build<'_> {
+impl RunBuilder<'_> {
     /// Creates the run's directories and files, and builds its specification.
-    pub(super) fn build(self) -> Result<Built, BuildError> {
+    pub(super) fn build(self) -> Result<BuiltRun, BuildError> {
         let default = PodSpec::default();
         let pod_spec = self.pod.spec.as_ref().unwrap_or(&default);
         let id = record::run_id(&self.container.name, self.number);
@@ -146,22 +148,22 @@ impl Build<'_> {
             Some(address) => address.to_string(),
             None => host_ip.clone(),
         };
-        let links = Links::new(self.pod, self.services);
-        let sources = Sources {
+        let links = ServiceLinks::new(self.pod, self.services);
+        let sources = EnvSources {
             pod: self.pod,
             configs: self.configs,
-            links: &links.variables,
+            service_variables: &links.variables,
             host_ip,
             pod_ip,
             node_name: self.node_name,
-            room: &|| Room::here().with_disk(&self.settings.data_dir),
+            allocatable: &|| ResourceAmounts::node_allocatable().with_disk(&self.settings.data_dir),
         };
-        let name = PodName::new(self.pod, self.domain, files::node_name);
+        let name = PodHostname::new(self.pod, self.domain, files::node_hostname);
         let (args, environment) =
-            env::process(self.container, &self.image.config, name.hostname(), &sources)?;
+            env::build_command_and_env(self.container, &self.image.config, name.hostname(), &sources)?;
         let image_user = self.image.config.user.clone().unwrap_or_default();
-        let ids = security::ids(pod_spec, self.container, &image_user, |user| {
-            self.image.user(user)
+        let ids = security::resolve_ids(pod_spec, self.container, &image_user, |user| {
+            self.image.resolve_user(user)
         })?;
         let namespace = self
             .pod
@@ -169,49 +171,52 @@ impl Build<'_> {
             .as_ref()
             .map(|meta| meta.namespace.clone())
             .unwrap_or_default();
-        let volumes = Volumes {
+        let volumes = PodVolumes {
             pod: self.pod,
             spec: pod_spec,
             namespace: &namespace,
             configs: self.configs,
             paths: self.paths,
             owner: &owner,
-            users: self.slot.ids.is_some() && spec::has_users(pod_spec),
+            has_user_namespace: self.slot.ids.is_some() && spec::has_user_namespace(pod_spec),
         };
-        let settled = sub_paths::settled(self.container, &sources)?;
+        let settled = sub_paths::expand_sub_paths(self.container, &sources)?;
         let (volume_mounts, held) = volumes.mounts(&settled)?;
 
         let directory = self.paths.run(&id);
         // Remove the remains of a failed attempt, because overlayfs needs both directories empty.
         files::remove_tree(&directory)?;
         let (upper, work) = (directory.join("upper"), directory.join("work"));
-        files::make_dir(&directory, 0o711)?;
-        files::make_dir(&upper, 0o755)?;
-        files::make_dir(&work, 0o700)?;
-        own.mark(&upper)?;
-        own.mark(&work)?;
+        files::create_dir(&directory, 0o711)?;
+        files::create_dir(&upper, 0o755)?;
+        files::create_dir(&work, 0o700)?;
+        own.set_label(&upper)?;
+        own.set_label(&work)?;
         let message = self.paths.termination(&id);
-        files::message_file(&message, &own, ids.uid, ids.gid)?;
+        files::create_message_file(&message, &own, ids.uid, ids.gid)?;
         let logs = log_dir(self.settings, self.pod, self.uid, &self.container.name);
-        fs::create_dir_all(&logs).map_err(files::failed("create", &logs))?;
+        fs::create_dir_all(&logs).map_err(files::file_error("create", &logs))?;
 
         let mut mounts = shared_files(self.paths, self.container, &message);
         mounts.extend(volume_mounts);
-        let cwd = self.directory();
+        let cwd = self.working_dir();
         if let Some(cwd) = &cwd
             && !mounts.iter().any(|mount| cwd.starts_with(mount.destination()))
         {
-            make_cwd(&self.lowers, &upper, cwd, &own)?;
+            create_working_dir(&self.lowers, &upper, cwd, &own)?;
         }
-        let (mut config, default_seccomp) = self.filtered(pod_spec)?;
+        let (mut config, default_seccomp) = self.base_config(pod_spec)?;
         let mut lines = environment.lines();
         if self.container.tty && !lines.iter().any(|line| line.starts_with("TERM=")) {
             lines.push("TERM=xterm".to_owned()); // as container engines do
         }
-        self.process(&mut config, pod_spec, args, lines, &ids, cwd)?;
-        self.rights(&mut config, pod_spec, &id)?;
-        label(&mut config, labels);
-        config.set_mounts(Some(merge(config.mounts().clone().unwrap_or_default(), mounts)));
+        self.configure_process(&mut config, pod_spec, args, lines, &ids, cwd)?;
+        self.configure_isolation(&mut config, pod_spec, &id)?;
+        set_selinux_labels(&mut config, labels);
+        config.set_mounts(Some(merge_mounts(
+            config.mounts().clone().unwrap_or_default(),
+            mounts,
+        )));
         config.set_annotations(Some(self.annotations(&config, &volumes)));
         let lifecycle = self.container.lifecycle.as_ref();
         let own = lifecycle.map(|lifecycle| lifecycle.stop_signal.as_str());
@@ -231,37 +236,37 @@ impl Build<'_> {
                 files_max: LOG_FILES_MAX,
             }),
             stdin: self.container.stdin,
-            stop_signal: fence::is_asked(self.pod).then_some(stop_signal),
+            stop_signal: fence::is_at_most_once(self.pod).then_some(stop_signal),
             default_seccomp,
         };
-        Ok(Built {
+        Ok(BuiltRun {
             spec,
-            held,
+            open_fds: held,
             stop_signal,
-            skipped: environment.skipped,
-            unlinked: links.left_out,
+            skipped_env_keys: environment.skipped,
+            omitted_services: links.omitted,
         })
     }
 
     /// The annotations that pass settings to the runtime for which OCI has no field.
-    fn annotations(&self, config: &Spec, volumes: &Volumes<'_>) -> HashMap<String, String> {
+    fn annotations(&self, config: &Spec, volumes: &PodVolumes<'_>) -> HashMap<String, String> {
         let lists = [
-            (WRITABLE, self.writable(config)),
-            (NESTING, volumes.nesting(self.container)),
+            (WRITABLE_ANNOTATION, self.writable_image_volumes(config)),
+            (NESTING_ANNOTATION, volumes.nestable_mounts(self.container)),
         ];
         let lists = lists.into_iter().filter(|(_, list)| !list.is_empty());
         let mut all: HashMap<String, String> = lists
             .map(|(name, list)| (name.to_owned(), list.join("\n")))
             .collect();
         let meta = self.pod.metadata.as_ref();
-        if !meta.is_some_and(|meta| model::oom_kill::is_of_process(&meta.annotations)) {
-            all.insert(OOM_GROUP.to_owned(), "true".to_owned());
+        if !meta.is_some_and(|meta| model::oom_kill::kills_only_process(&meta.annotations)) {
+            all.insert(OOM_GROUP_ANNOTATION.to_owned(), "true".to_owned());
         }
         all
     }
 
     /// As in containerd, an image's volumes stay writable under a read-only root, unless a mount covers them.
-    fn writable(&self, config: &Spec) -> Vec<&str> {
+    fn writable_image_volumes(&self, config: &Spec) -> Vec<&str> {
         if config.root().as_ref().and_then(Root::readonly) != Some(true) {
             return Vec::new();
         }
@@ -274,14 +279,14 @@ impl Build<'_> {
         volumes.map(|(path, _)| path.as_str()).filter(is_free).collect()
     }
 
-    fn directory(&self) -> Option<PathBuf> {
+    fn working_dir(&self) -> Option<PathBuf> {
         let own = Some(self.container.working_dir.as_str()).filter(|path| !path.is_empty());
         let image = self.image.config.working_dir.as_deref();
         own.or(image.filter(|path| path.starts_with('/')))
             .map(PathBuf::from)
     }
 
-    fn process(
+    fn configure_process(
         &self,
         config: &mut Spec,
         pod_spec: &PodSpec,
@@ -293,8 +298,8 @@ impl Build<'_> {
         let held = security::capabilities(self.container)?;
         let context = self.container.security_context.as_ref();
         let escalation = context.and_then(|context| context.allow_privilege_escalation);
-        let mut limits = vec![defaults::open_files(own_open_files())];
-        if spec::has_users(pod_spec) {
+        let mut limits = vec![defaults::open_files_rlimit(own_open_files())];
+        if spec::has_user_namespace(pod_spec) {
             limits.extend(rlimits::for_capabilities(&held));
         }
         let mut user = User::default();
@@ -330,19 +335,19 @@ impl Build<'_> {
     }
 
     /// Returns the initial OCI configuration, and whether the default seccomp filter applies.
-    fn filtered(&self, pod_spec: &PodSpec) -> Result<(Spec, bool), SecurityError> {
+    fn base_config(&self, pod_spec: &PodSpec) -> Result<(Spec, bool), SecurityError> {
         let profiles = self.settings.data_dir.join("seccomp");
         Ok(match security::seccomp(pod_spec, self.container, &profiles)? {
-            Filter::None => (defaults::spec_with(None), false),
-            Filter::Default => (defaults::spec_with(None), true),
-            Filter::Own(profile) => (defaults::spec_with(Some(profile)), false),
+            SeccompFilter::None => (defaults::spec_with_seccomp(None), false),
+            SeccompFilter::Default => (defaults::spec_with_seccomp(None), true),
+            SeccompFilter::Localhost(profile) => (defaults::spec_with_seccomp(Some(profile)), false),
         })
     }
 
-    fn rights(&self, config: &mut Spec, pod_spec: &PodSpec, id: &str) -> Result<(), BuildError> {
+    fn configure_isolation(&self, config: &mut Spec, pod_spec: &PodSpec, id: &str) -> Result<(), BuildError> {
         let privileged = security::is_privileged(self.container);
         let mut resources =
-            resources::container(self.container, || resources::device_of(&self.settings.data_dir))?;
+            resources::container_resources(self.container, || resources::device_of(&self.settings.data_dir))?;
         let mut linux = config.linux_mut().take().unwrap_or_default();
         if privileged {
             let mut all = LinuxDeviceCgroup::default();
@@ -362,7 +367,7 @@ impl Build<'_> {
         if privileged || unmasked {
             linux.set_masked_paths(None).set_readonly_paths(None);
         }
-        if pod_spec.host_pid || spec::shares_processes(pod_spec) {
+        if pod_spec.host_pid || spec::shares_process_namespace(pod_spec) {
             let mut namespaces = linux.namespaces().clone().unwrap_or_default();
             namespaces.retain(|namespace| namespace.typ() != LinuxNamespaceType::Pid);
             linux.set_namespaces(Some(namespaces));
@@ -397,7 +402,7 @@ impl Build<'_> {
 
 /// Returns the specification without the arguments and the environment. They can contain values of Secrets, which later readers do not
 /// need and which would reach a disk if the run directory is not a tmpfs.
-pub(super) fn without_words(spec: &ContainerSpec) -> ContainerSpec {
+pub(super) fn without_args_and_env(spec: &ContainerSpec) -> ContainerSpec {
     let mut spec = spec.clone();
     if let Some(process) = spec.config.process_mut() {
         process.set_args(None).set_env(None);
@@ -406,7 +411,7 @@ pub(super) fn without_words(spec: &ContainerSpec) -> ContainerSpec {
 }
 
 /// Sets the SELinux labels, if any, in the OCI configuration.
-fn label(config: &mut Spec, labels: Option<Labels>) {
+fn set_selinux_labels(config: &mut Spec, labels: Option<Labels>) {
     let Some(labels) = labels else { return };
     let mut process = config.process_mut().take().unwrap_or_default();
     process.set_selinux_label(Some(labels.process));
@@ -433,7 +438,7 @@ fn shared_files(paths: &Paths, container: &Container, message: &Path) -> Vec<Mou
 }
 
 /// Merges the mounts and sorts them by depth. For equal destinations, the later mount wins.
-fn merge(defaults: Vec<Mount>, own: Vec<Mount>) -> Vec<Mount> {
+fn merge_mounts(defaults: Vec<Mount>, own: Vec<Mount>) -> Vec<Mount> {
     let mut all: Vec<Mount> = Vec::new();
     for mount in defaults.into_iter().chain(own) {
         // Paths are compared by their components.
@@ -446,7 +451,7 @@ fn merge(defaults: Vec<Mount>, own: Vec<Mount>) -> Vec<Mount> {
 
 /// Creates the working directory if the image lacks it, as other runtimes do. A path through anything but plain directories is left to
 /// the runtime, which resolves it inside the container's root.
-fn make_cwd(lowers: &[PathBuf], upper: &Path, cwd: &Path, owner: &Owner) -> Result<(), FileError> {
+fn create_working_dir(lowers: &[PathBuf], upper: &Path, cwd: &Path, owner: &Owner) -> Result<(), FileError> {
     let mut path = PathBuf::new();
     let mut missing = Vec::new();
     for part in cwd.components() {
@@ -463,16 +468,16 @@ fn make_cwd(lowers: &[PathBuf], upper: &Path, cwd: &Path, owner: &Owner) -> Resu
             Some(meta) if missing.iter().all(|(_, known)| *known) => {
                 missing.push((path.clone(), true));
                 let place = upper.join(&path);
-                fs::create_dir(&place).map_err(files::failed("create", &place))?;
-                owner.give(&place, meta.uid(), meta.gid())?;
+                fs::create_dir(&place).map_err(files::file_error("create", &place))?;
+                owner.assign(&place, meta.uid(), meta.gid())?;
                 let mode = fs::Permissions::from_mode(meta.mode() & 0o7777);
-                fs::set_permissions(&place, mode).map_err(files::failed("set the mode of", &place))?;
+                fs::set_permissions(&place, mode).map_err(files::file_error("set the mode of", &place))?;
             }
             _ => {
                 missing.push((path.clone(), false));
                 let place = upper.join(&path);
-                files::make_dir(&place, 0o755)?;
-                owner.give(&place, 0, 0)?;
+                files::create_dir(&place, 0o755)?;
+                owner.assign(&place, 0, 0)?;
             }
         }
     }
@@ -495,7 +500,9 @@ fn node_devices() -> Result<Vec<LinuxDevice>, FileError> {
 fn walk_devices(directory: &Path, depth: u32, found: &mut Vec<LinuxDevice>) -> Result<(), FileError> {
     let entries = match fs::read_dir(directory) {
         Ok(entries) => entries,
-        Err(error) if moment::passes(&error) => return Err(files::failed("list", directory)(error)),
+        Err(error) if moment::is_transient(&error) => {
+            return Err(files::file_error("list", directory)(error));
+        }
         // A directory that has vanished or is unreadable has no devices to pass on.
         Err(_) => return Ok(()),
     };
@@ -541,7 +548,7 @@ fn stop_signal(name: Option<&str>) -> i32 {
 }
 
 fn memory_bytes() -> Result<i64, FileError> {
-    let text = of_kernel("/proc/meminfo")?;
+    let text = read_proc_file("/proc/meminfo")?;
     let total = text.lines().find_map(|line| line.strip_prefix("MemTotal:"));
     let kibibytes = total.and_then(|rest| rest.split_whitespace().next()?.parse::<i64>().ok());
     Ok(kibibytes.unwrap_or(0).saturating_mul(1024))
@@ -554,12 +561,15 @@ fn own_open_files() -> u64 {
 }
 
 fn own_oom_score_adj() -> Result<i32, FileError> {
-    Ok(of_kernel("/proc/self/oom_score_adj")?.trim().parse().unwrap_or(0))
+    Ok(read_proc_file("/proc/self/oom_score_adj")?
+        .trim()
+        .parse()
+        .unwrap_or(0))
 }
 
 /// Reads a small file of the kernel. A missing file is empty.
-fn of_kernel(path: &str) -> Result<String, FileError> {
-    let text = moment::read(path.as_ref()).map_err(files::failed("read", path.as_ref()))?;
+fn read_proc_file(path: &str) -> Result<String, FileError> {
+    let text = moment::read_if_available(path.as_ref()).map_err(files::file_error("read", path.as_ref()))?;
     Ok(String::from_utf8_lossy(&text.unwrap_or_default()).into_owned())
 }
 

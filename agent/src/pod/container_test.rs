@@ -6,12 +6,12 @@ use proto::v1::{ObjectMeta, SecurityContext, VolumeMount};
 use runtime::spec::IdRange;
 use serde_json::json;
 
-struct Ground {
+struct Fixture {
     temp: tempfile::TempDir,
     settings: Settings,
 }
 
-impl Ground {
+impl Fixture {
     fn new() -> Self {
         let temp = tempfile::tempdir().unwrap();
         let settings = Settings {
@@ -35,7 +35,7 @@ impl Ground {
         Self { temp, settings }
     }
 
-    fn build(&self, container: &Container, spec: PodSpec) -> Result<Built, BuildError> {
+    fn build(&self, container: &Container, spec: PodSpec) -> Result<BuiltRun, BuildError> {
         let pod = Pod {
             metadata: Some(ObjectMeta {
                 name: "web".into(),
@@ -63,7 +63,7 @@ impl Ground {
             id_max: 0,
             created_ms: 0,
         };
-        Build {
+        RunBuilder {
             target: None,
             settings: &self.settings,
             node_name: "n1",
@@ -91,7 +91,7 @@ fn web() -> Container {
     }
 }
 
-fn destinations(built: &Built) -> Vec<String> {
+fn destinations(built: &BuiltRun) -> Vec<String> {
     let mounts = built.spec.config.mounts().clone().unwrap();
     mounts
         .iter()
@@ -100,9 +100,9 @@ fn destinations(built: &Built) -> Vec<String> {
 }
 
 #[test]
-fn a_plain_container_has_the_defaults_and_a_group_of_its_run() {
-    let ground = Ground::new();
-    let built = ground.build(&web(), PodSpec::default()).unwrap();
+fn plain_container_has_the_defaults_and_a_cgroup_per_run() {
+    let fixture = Fixture::new();
+    let built = fixture.build(&web(), PodSpec::default()).unwrap();
     assert_eq!(built.spec.id, "web-3");
     assert_eq!(built.stop_signal, SIGTERM);
     let linux = built.spec.config.linux().clone().unwrap();
@@ -116,7 +116,10 @@ fn a_plain_container_has_the_defaults_and_a_group_of_its_run() {
     assert_eq!(process.args().clone().unwrap(), ["sh"]);
     assert_eq!(process.rlimits().clone().unwrap()[0].soft(), 1_024);
     let annotations = built.spec.config.annotations().clone().unwrap();
-    assert_eq!(annotations, [(OOM_GROUP.to_owned(), "true".to_owned())].into());
+    assert_eq!(
+        annotations,
+        [(OOM_GROUP_ANNOTATION.to_owned(), "true".to_owned())].into()
+    );
     let places = destinations(&built);
     for place in [
         "/proc",
@@ -129,15 +132,15 @@ fn a_plain_container_has_the_defaults_and_a_group_of_its_run() {
     }
     let log = built.spec.log.clone().unwrap().path;
     assert!(log.ends_with("default_web_u1/web/3.log"), "{}", log.display());
-    let paths = Paths::new(&ground.settings, "u1");
-    let kept = built.keep(&paths).unwrap();
+    let paths = Paths::new(&fixture.settings, "u1");
+    let kept = built.store_spec(&paths).unwrap();
     let written = fs::read(paths.spec("web-3")).unwrap();
     assert_eq!(serde_json::from_slice::<ContainerSpec>(&written).unwrap(), kept);
 }
 
 #[test]
-fn what_a_program_is_told_is_written_down_nowhere() {
-    let ground = Ground::new();
+fn stored_spec_omits_arguments_and_environment() {
+    let fixture = Fixture::new();
     let container = Container {
         command: vec!["sh".into(), "$(WORD)".into()],
         env: vec![proto::v1::EnvVar {
@@ -147,11 +150,11 @@ fn what_a_program_is_told_is_written_down_nowhere() {
         }],
         ..web()
     };
-    let built = ground.build(&container, PodSpec::default()).unwrap();
+    let built = fixture.build(&container, PodSpec::default()).unwrap();
     let process = built.spec.config.process().clone().unwrap();
     assert_eq!(process.args().clone().unwrap(), ["sh", "sesame"]);
-    let paths = Paths::new(&ground.settings, "u1");
-    built.keep(&paths).unwrap();
+    let paths = Paths::new(&fixture.settings, "u1");
+    built.store_spec(&paths).unwrap();
     let kept = fs::read_to_string(paths.spec("web-3")).unwrap();
     assert!(
         !kept.contains("sesame") && kept.contains("defaultSeccomp"),
@@ -160,8 +163,8 @@ fn what_a_program_is_told_is_written_down_nowhere() {
 }
 
 #[test]
-fn a_privileged_container_has_no_walls() {
-    let ground = Ground::new();
+fn privileged_container_has_no_masked_paths_and_a_writable_sys() {
+    let fixture = Fixture::new();
     let container = Container {
         security_context: Some(SecurityContext {
             privileged: Some(true),
@@ -179,7 +182,7 @@ fn a_privileged_container_has_no_walls() {
         host_pid: true,
         ..PodSpec::default()
     };
-    let built = ground.build(&container, spec).unwrap();
+    let built = fixture.build(&container, spec).unwrap();
     let linux = built.spec.config.linux().clone().unwrap();
     assert!(!built.spec.default_seccomp && linux.seccomp().is_none() && linux.masked_paths().is_none());
     let namespaces = linux.namespaces().clone().unwrap();
@@ -193,8 +196,8 @@ fn a_privileged_container_has_no_walls() {
 }
 
 #[test]
-fn mounts_come_outermost_first_and_a_manifests_own_win() {
-    let ground = Ground::new();
+fn mounts_are_sorted_by_depth_and_override_defaults() {
+    let fixture = Fixture::new();
     let volumes = vec![proto::v1::Volume {
         name: "v".into(),
         ..Default::default()
@@ -213,7 +216,7 @@ fn mounts_come_outermost_first_and_a_manifests_own_win() {
         volumes,
         ..PodSpec::default()
     };
-    let places = destinations(&ground.build(&container, spec).unwrap());
+    let places = destinations(&fixture.build(&container, spec).unwrap());
     let at = |place: &str| places.iter().position(|one| one == place).unwrap();
     assert!(at("/data") < at("/data/deep"));
     assert_eq!(places.iter().filter(|place| *place == "/etc/hosts").count(), 1);
@@ -221,7 +224,7 @@ fn mounts_come_outermost_first_and_a_manifests_own_win() {
 
 #[test]
 fn volumes_of_the_image_stay_writable_under_a_read_only_root() {
-    let ground = Ground::new();
+    let fixture = Fixture::new();
     let writable = |read_only: bool| {
         let container = Container {
             security_context: Some(SecurityContext {
@@ -242,9 +245,9 @@ fn volumes_of_the_image_stay_writable_under_a_read_only_root() {
             }],
             ..PodSpec::default()
         };
-        let built = ground.build(&container, spec).unwrap();
+        let built = fixture.build(&container, spec).unwrap();
         let annotations = built.spec.config.annotations().clone().unwrap_or_default();
-        annotations.get(WRITABLE).cloned()
+        annotations.get(WRITABLE_ANNOTATION).cloned()
     };
     assert_eq!(
         writable(true).as_deref(),
@@ -255,9 +258,9 @@ fn volumes_of_the_image_stay_writable_under_a_read_only_root() {
 }
 
 #[test]
-fn a_missing_working_directory_is_made_and_links_are_left_alone() {
-    let ground = Ground::new();
-    let layer = ground.temp.path().join("layer");
+fn missing_working_dir_is_created_without_following_links() {
+    let fixture = Fixture::new();
+    let layer = fixture.temp.path().join("layer");
     std::os::unix::fs::symlink("/etc", layer.join("link")).unwrap();
     fs::create_dir(layer.join("srv")).unwrap();
     fs::set_permissions(layer.join("srv"), fs::Permissions::from_mode(0o750)).unwrap();
@@ -266,7 +269,7 @@ fn a_missing_working_directory_is_made_and_links_are_left_alone() {
             working_dir: cwd.into(),
             ..web()
         };
-        let built = ground.build(&container, PodSpec::default()).unwrap();
+        let built = fixture.build(&container, PodSpec::default()).unwrap();
         match built.spec.rootfs {
             Rootfs::Overlay { upper, .. } => upper,
             Rootfs::Bundle => panic!("an image has layers"),
@@ -281,7 +284,7 @@ fn a_missing_working_directory_is_made_and_links_are_left_alone() {
 }
 
 #[test]
-fn owners_are_the_pods_own_ids() {
+fn files_belong_to_the_pods_root_user() {
     let slot = Slot {
         ids: Some(IdRange {
             start: 100_000,

@@ -5,18 +5,18 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-use super::size::Allotments;
-use super::spare::Spares;
-use crate::account::Accounts;
-use crate::cluster::ClusterFacts;
+use super::size::Allocations;
+use super::spare::SpareSlot;
+use crate::account::TokenClient;
+use crate::cluster::ClusterSettings;
 use crate::events::Events;
 use crate::image;
 use crate::ledger::Ledger;
 use crate::network::Network;
-use crate::objects::Services;
+use crate::objects::ClusterItems;
 use crate::settings::Settings;
-use crate::volumes::Volumes;
-use crate::volumes::quota::Disk;
+use crate::volumes::VolumeStore;
+use crate::volumes::quota::QuotaSupport;
 
 /// The handles that all pod actors share. The process has one instance, in an `Arc`.
 #[derive(Debug)]
@@ -32,7 +32,7 @@ pub struct NodeContext {
     /// Images on this node.
     pub images: Arc<image::Store>,
     /// The data of PersistentVolumeClaims on this node.
-    pub volumes: Arc<Volumes>,
+    pub volumes: Arc<VolumeStore>,
     /// Credentials and certificates of registries; read again for each pull.
     pub registries: image::Registries,
     /// The state that survives a restart of the agent.
@@ -40,22 +40,22 @@ pub struct NodeContext {
     /// The queue of events for the controllers.
     pub events: Events,
     /// The cluster's settings, from the controller or, before the first session, from the ledger.
-    pub cluster: watch::Receiver<Option<ClusterFacts>>,
+    pub cluster: watch::Receiver<Option<ClusterSettings>>,
     /// The expiry of the last granted lease, in milliseconds since boot. Fenced pods may run until then. It is 0 until this agent
     /// receives its first lease.
     pub(crate) lease: watch::Receiver<u64>,
     /// The last reported revision of the items that all nodes have applied.
     pub(crate) settled: watch::Receiver<u64>,
     /// The items that all nodes receive: Services, policies and Ingresses.
-    pub(crate) told: watch::Receiver<Arc<Services>>,
+    pub(crate) items: watch::Receiver<Arc<ClusterItems>>,
     /// The handle through which pods request ServiceAccount tokens.
-    pub(crate) accounts: Accounts,
+    pub(crate) token_client: TokenClient,
     /// The CPU and memory that are allocated to each pod.
-    pub(crate) allotments: Allotments,
+    pub(crate) allocations: Allocations,
     /// The spare: a monitor that waits for the next pod.
-    pub(crate) spares: Spares,
+    pub(crate) spares: SpareSlot,
     /// The disk that holds the pods' ephemeral storage.
-    pub(crate) disk: Disk,
+    pub(crate) quota_support: QuotaSupport,
     /// The node's network, once its range is known and it was set up.
     pub(crate) network: watch::Receiver<Option<Arc<Network>>>,
 }

@@ -7,14 +7,14 @@ use crate::configs::Configs;
 use crate::image::Credentials;
 
 /// Returns a pod's credentials and the problems with its Secrets. Problems do not prevent the pull, because the image may be public.
-pub(super) fn of(pod: &Pod, configs: &Configs) -> (Credentials, Vec<String>) {
+pub(super) fn collect(pod: &Pod, configs: &Configs) -> (Credentials, Vec<String>) {
     let mut credentials = Credentials::default();
-    let mut wrong = Vec::new();
+    let mut problems = Vec::new();
     let namespace = pod.metadata.as_ref().map_or("", |meta| &*meta.namespace);
-    for name in names(pod, namespace, configs) {
+    for name in pull_secret_names(pod, namespace, configs) {
         let added = match configs.secret(&format!("{namespace}/{name}")) {
             // The Secret may exist, because no controller has sent Secrets yet.
-            None if !configs.knows(Kind::Secret) => continue,
+            None if !configs.is_complete_for(Kind::Secret) => continue,
             None => Err("there is no such Secret".to_owned()),
             Some(secret) => match &*secret.r#type {
                 "kubernetes.io/dockerconfigjson" => {
@@ -23,7 +23,7 @@ pub(super) fn of(pod: &Pod, configs: &Configs) -> (Credentials, Vec<String>) {
                 }
                 "kubernetes.io/dockercfg" => {
                     let places = secret.data.get(".dockercfg");
-                    credentials.add_places(places.map_or(&b""[..], Vec::as_slice))
+                    credentials.add_dockercfg(places.map_or(&b""[..], Vec::as_slice))
                 }
                 other => Err(format!(
                     "its type is {other}: create it with `ctl create secret docker-registry`"
@@ -31,20 +31,24 @@ pub(super) fn of(pod: &Pod, configs: &Configs) -> (Credentials, Vec<String>) {
             },
         };
         if let Err(reason) = added {
-            wrong.push(format!("{name}: {reason}"));
+            problems.push(format!("{name}: {reason}"));
         }
     }
-    (credentials, wrong)
+    (credentials, problems)
 }
 
 /// Returns the names of the pull Secrets. Those of the ServiceAccount apply only if the pod lists none.
-fn names<'a>(pod: &'a Pod, namespace: &str, configs: &'a Configs) -> Vec<&'a str> {
+fn pull_secret_names<'a>(pod: &'a Pod, namespace: &str, configs: &'a Configs) -> Vec<&'a str> {
     let Some(spec) = &pod.spec else {
         return Vec::new();
     };
     if spec.image_pull_secrets.is_empty() {
         let account = format!("{namespace}/{}", spec.service_account_name);
-        return configs.puller(&account).iter().map(String::as_str).collect();
+        return configs
+            .pull_secrets_of(&account)
+            .iter()
+            .map(String::as_str)
+            .collect();
     }
     let secrets = spec.image_pull_secrets.iter();
     secrets
@@ -92,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn those_of_the_account_count_where_the_pod_names_none() {
+    fn service_account_secrets_apply_if_the_pod_lists_none() {
         let config = r#"{"auths": {"a.example": {"username": "me", "password": "x"}}}"#;
         let places = r#"{"b.example": {"username": "me", "password": "x"}}"#;
         let change = Change {
@@ -106,25 +110,25 @@ mod tests {
                 secret("old", "kubernetes.io/dockercfg", ".dockercfg", places),
                 secret("other", "Opaque", "key", "value"),
             ],
-            pullers: Some([("shop/robot".to_owned(), vec!["old".to_owned()])].into()),
+            pull_secrets: Some([("shop/robot".to_owned(), vec!["old".to_owned()])].into()),
             ..Change::default()
         };
-        let configs = Configs::default().after(&change).unwrap();
+        let configs = Configs::default().with_change(&change).unwrap();
         let places = |pod: &Pod| {
-            let (credentials, wrong) = of(pod, &configs);
-            (format!("{credentials:?}"), wrong)
+            let (credentials, problems) = collect(pod, &configs);
+            (format!("{credentials:?}"), problems)
         };
-        let (found, wrong) = places(&pod(&[]));
-        assert!(found.contains("b.example") && !found.contains("a.example") && wrong.is_empty());
-        let (found, wrong) = places(&pod(&["new"]));
-        assert!(found.contains("a.example") && !found.contains("b.example") && wrong.is_empty());
-        let (found, wrong) = places(&pod(&["none", "new", "other"]));
-        assert!(found.contains("a.example") && wrong.len() == 2, "{wrong:?}");
+        let (found, problems) = places(&pod(&[]));
+        assert!(found.contains("b.example") && !found.contains("a.example") && problems.is_empty());
+        let (found, problems) = places(&pod(&["new"]));
+        assert!(found.contains("a.example") && !found.contains("b.example") && problems.is_empty());
+        let (found, problems) = places(&pod(&["none", "new", "other"]));
+        assert!(found.contains("a.example") && problems.len() == 2, "{problems:?}");
         assert!(
-            wrong[0].starts_with("none: ") && wrong[1].contains("Opaque"),
-            "{wrong:?}"
+            problems[0].starts_with("none: ") && problems[1].contains("Opaque"),
+            "{problems:?}"
         );
-        let early = of(&pod(&["new"]), &Configs::default()).1;
+        let early = collect(&pod(&["new"]), &Configs::default()).1;
         assert!(early.is_empty(), "no controller has sent Secrets yet");
     }
 }

@@ -2,15 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use model::huge_pages::Size;
+use model::huge_pages::PageSize;
 use model::quantity::{self, Amount};
 use proto::v1::{ObjectMeta, Pod, PodSpec, ResourceFieldSelector};
 
 use super::volume::projected;
-use crate::node_status::Room;
+use crate::node_status::ResourceAmounts;
 
 /// Returns a metadata field as a string, or `None` for any other path.
-pub(super) fn field(meta: &ObjectMeta, path: &str) -> Option<String> {
+pub(super) fn field_value(meta: &ObjectMeta, path: &str) -> Option<String> {
     let one = |map: &BTreeMap<String, String>, prefix: &str| {
         let key = path.strip_prefix(prefix)?.strip_suffix("']")?;
         Some(map.get(key).cloned().unwrap_or_default())
@@ -19,21 +19,23 @@ pub(super) fn field(meta: &ObjectMeta, path: &str) -> Option<String> {
         "metadata.name" => Some(meta.name.clone()),
         "metadata.namespace" => Some(meta.namespace.clone()),
         "metadata.uid" => Some(meta.uid.clone()),
-        "metadata.labels" => Some(listed(&meta.labels)),
-        "metadata.annotations" => Some(listed(&meta.annotations)),
+        "metadata.labels" => Some(format_map(&meta.labels)),
+        "metadata.annotations" => Some(format_map(&meta.annotations)),
         _ => one(&meta.labels, "metadata.labels['")
             .or_else(|| one(&meta.annotations, "metadata.annotations['")),
     }
 }
 
 /// Formats a map as `KEY="VALUE"` lines with Go's escapes (Kubernetes, pkg/fieldpath, `FormatMap`).
-fn listed(map: &BTreeMap<String, String>) -> String {
-    let lines = map.iter().map(|(key, value)| format!("{key}={}", quoted(value)));
+fn format_map(map: &BTreeMap<String, String>) -> String {
+    let lines = map
+        .iter()
+        .map(|(key, value)| format!("{key}={}", quote_like_go(value)));
     lines.collect::<Vec<_>>().join("\n")
 }
 
 /// Quotes a string like Go's `%q`.
-fn quoted(text: &str) -> String {
+fn quote_like_go(text: &str) -> String {
     let mut quoted = String::with_capacity(text.len() + 2);
     quoted.push('"');
     for char in text.chars() {
@@ -58,11 +60,11 @@ fn quoted(text: &str) -> String {
 /// Returns a container's request or limit, divided by the divisor and rounded up. A missing limit defaults to the node's allocatable
 /// amount. `own` is the container to use if the selector names none. Returns `None` for an unknown container or an invalid quantity, which
 /// validation has already rejected.
-pub(super) fn resource(
+pub(super) fn resource_value(
     spec: &PodSpec,
     own: &str,
     from: &ResourceFieldSelector,
-    room: Room,
+    allocatable: ResourceAmounts,
 ) -> Option<String> {
     let name = match from.container_name.as_str() {
         "" => own,
@@ -72,16 +74,18 @@ pub(super) fn resource(
     let container = containers.find(|container| container.name == name)?;
     let (whose, resource) = from.resource.split_once('.')?;
     let (units, all): (fn(Amount) -> i64, i64) = match resource {
-        "cpu" => (Amount::cpu_millis, room.cpu_millis),
-        "memory" => (Amount::bytes, room.memory_bytes),
-        "ephemeral-storage" => (Amount::bytes, room.disk_bytes),
-        pages => Size::of(pages).map(|_| (Amount::bytes as _, 0))?,
+        "cpu" => (Amount::cpu_millis, allocatable.cpu_millis),
+        "memory" => (Amount::bytes, allocatable.memory_bytes),
+        "ephemeral-storage" => (Amount::bytes, allocatable.disk_bytes),
+        pages => PageSize::from_resource(pages).map(|_| (Amount::bytes as _, 0))?,
     };
     let written = container.resources.as_ref().and_then(|resources| match whose {
         "limits" => resources.limits.get(resource),
         _ => resources.requests.get(resource),
     });
-    let amount = written.map_or(Some(0), |written| Some(units(quantity::of(written).ok()?)))?;
+    let amount = written.map_or(Some(0), |written| {
+        Some(units(quantity::from_proto(written).ok()?))
+    })?;
     let amount = match amount {
         0 if whose == "limits" => all,
         amount => amount,
@@ -90,7 +94,7 @@ pub(super) fn resource(
     let divisor = from
         .divisor
         .as_ref()
-        .and_then(|divisor| quantity::of(divisor).ok());
+        .and_then(|divisor| quantity::from_proto(divisor).ok());
     // Kubernetes serializes an unset divisor as `"0"`.
     let divisor = divisor.map(units).filter(|divisor| *divisor > 0).unwrap_or(one);
     let rounded = amount / divisor + i64::from(amount % divisor > 0);
@@ -98,12 +102,12 @@ pub(super) fn resource(
 }
 
 /// Returns the current values of all fields that the pod's volumes expose. The volumes are updated when these change.
-pub(super) fn shown(pod: &Pod) -> Vec<String> {
+pub(super) fn exposed_fields(pod: &Pod) -> Vec<String> {
     let none = ObjectMeta::default();
     let meta = pod.metadata.as_ref().unwrap_or(&none);
     let volumes = pod.spec.iter().flat_map(|spec| &spec.volumes);
-    let fields = volumes.flat_map(projected::fields);
-    fields.filter_map(|path| field(meta, path)).collect()
+    let fields = volumes.flat_map(projected::field_paths);
+    fields.filter_map(|path| field_value(meta, path)).collect()
 }
 
 #[cfg(test)]
@@ -113,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn labels_are_lines_with_gos_escapes() {
+    fn labels_are_formatted_with_go_escapes() {
         let label = |key: &str, value: &str| (key.to_owned(), value.to_owned());
         let meta = ObjectMeta {
             name: "log-1".to_owned(),
@@ -133,12 +137,12 @@ mod tests {
             ("metadata.annotations['n']", Some("a \"b\"\\\n\t\x01\u{85}é")),
             ("status.podIP", None),
         ] {
-            assert_eq!(field(&meta, path).as_deref(), text, "{path}");
+            assert_eq!(field_value(&meta, path).as_deref(), text, "{path}");
         }
     }
 
     #[test]
-    fn what_a_container_may_use_is_rounded_up_and_without_a_limit_it_is_the_nodes() {
+    fn resources_round_up_and_limits_default_to_allocatable() {
         let quantity = |text: &str| Quantity {
             text: text.to_owned(),
         };
@@ -164,7 +168,7 @@ mod tests {
             ],
             ..PodSpec::default()
         };
-        let room = Room {
+        let allocatable = ResourceAmounts {
             cpu_millis: 4000,
             memory_bytes: 8 << 30,
             disk_bytes: 50 << 30,
@@ -188,7 +192,7 @@ mod tests {
                 resource: name.to_owned(),
                 divisor: (!divisor.is_empty()).then(|| quantity(divisor)),
             };
-            let found = resource(&spec, "limited", &from, room);
+            let found = resource_value(&spec, "limited", &from, allocatable);
             assert_eq!(found.as_deref(), text, "{container} {name} {divisor}");
         }
     }

@@ -9,7 +9,7 @@ use proto::v1::{Container, EnvVarSource, ObjectMeta, Pod, PodSpec, env_from_sour
 use super::downward;
 use crate::configs::{Configs, NotText};
 use crate::image::ImageConfig;
-use crate::node_status::Room;
+use crate::node_status::ResourceAmounts;
 
 /// The reason why a container's configuration cannot be resolved yet. The messages follow Kubernetes.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -43,21 +43,21 @@ pub(super) enum EnvError {
 }
 
 /// The sources that variables can reference.
-pub(super) struct Sources<'a> {
+pub(super) struct EnvSources<'a> {
     pub(super) pod: &'a Pod,
     pub(super) configs: &'a Configs,
     /// The Service environment variables. The container's own variables override them.
-    pub(super) links: &'a BTreeMap<String, String>,
+    pub(super) service_variables: &'a BTreeMap<String, String>,
     pub(super) host_ip: String,
     pub(super) pod_ip: String,
     pub(super) node_name: &'a str,
     /// Returns the node's allocatable resources. It is lazy, because it reads a dozen files and few pods need it.
-    pub(super) room: &'a dyn Fn() -> Room,
+    pub(super) allocatable: &'a dyn Fn() -> ResourceAmounts,
 }
 
-impl Sources<'_> {
-    fn link(&self, name: &str) -> Option<&str> {
-        self.links.get(name).map(String::as_str)
+impl EnvSources<'_> {
+    fn service_variable(&self, name: &str) -> Option<&str> {
+        self.service_variables.get(name).map(String::as_str)
     }
 }
 
@@ -95,7 +95,10 @@ impl Environment {
 }
 
 /// Resolves the container's own variables, which `$(NAME)` can reference.
-pub(super) fn own(container: &Container, sources: &Sources<'_>) -> Result<Environment, EnvError> {
+pub(super) fn container_variables(
+    container: &Container,
+    sources: &EnvSources<'_>,
+) -> Result<Environment, EnvError> {
     let mut environment = Environment::default();
     let namespace = sources
         .pod
@@ -111,16 +114,16 @@ pub(super) fn own(container: &Container, sources: &Sources<'_>) -> Result<Enviro
         };
         let place = format!("{namespace}/{name}");
         let Some(content) = sources.configs.content(kind, &place) else {
-            if optional == Some(true) && sources.configs.knows(kind) {
+            if optional == Some(true) && sources.configs.is_complete_for(kind) {
                 continue;
             }
             let name = name.clone();
             return Err(EnvError::NotFound { kind, name });
         };
-        for key in content.variables() {
+        for key in content.env_keys() {
             let name = format!("{}{key}", from.prefix);
-            match content.variable(key) {
-                Some(Ok(value)) if model::name::env(&name).is_ok() => {
+            match content.env_value(key) {
+                Some(Ok(value)) if model::name::validate_env_name(&name).is_ok() => {
                     environment.set(&name, value.to_owned())
                 }
                 _ => environment.skipped.push(format!("{place}: {key}")),
@@ -130,9 +133,9 @@ pub(super) fn own(container: &Container, sources: &Sources<'_>) -> Result<Enviro
     for variable in &container.env {
         let value = match &variable.value_from {
             None => Some(expand(&variable.value, |name| {
-                environment.get(name).or_else(|| sources.link(name))
+                environment.get(name).or_else(|| sources.service_variable(name))
             })),
-            Some(source) => referred(source, namespace, &container.name, sources)?,
+            Some(source) => resolve_reference(source, namespace, &container.name, sources)?,
         };
         if let Some(value) = value {
             environment.set(&variable.name, value);
@@ -141,20 +144,20 @@ pub(super) fn own(container: &Container, sources: &Sources<'_>) -> Result<Enviro
     Ok(environment)
 }
 
-fn referred(
+fn resolve_reference(
     from: &EnvVarSource,
     namespace: &str,
     container: &str,
-    sources: &Sources<'_>,
+    sources: &EnvSources<'_>,
 ) -> Result<Option<String>, EnvError> {
     let (kind, name, key, optional) = match &from.source {
         Some(Source::ConfigMapKeyRef(it)) => (Kind::ConfigMap, &it.name, &it.key, it.optional),
         Some(Source::SecretKeyRef(it)) => (Kind::Secret, &it.name, &it.key, it.optional),
-        Some(Source::FieldRef(it)) => return field(&it.field_path, sources).map(Some),
+        Some(Source::FieldRef(it)) => return resolve_field(&it.field_path, sources).map(Some),
         Some(Source::ResourceFieldRef(it)) => {
             let default = PodSpec::default();
             let spec = sources.pod.spec.as_ref().unwrap_or(&default);
-            let amount = downward::resource(spec, container, it, (sources.room)());
+            let amount = downward::resource_value(spec, container, it, (sources.allocatable)());
             let path = it.resource.clone();
             return amount.map(Some).ok_or(EnvError::Field { path });
         }
@@ -162,7 +165,7 @@ fn referred(
     };
     let optional = optional == Some(true);
     let Some(content) = sources.configs.content(kind, &format!("{namespace}/{name}")) else {
-        return match optional && sources.configs.knows(kind) {
+        return match optional && sources.configs.is_complete_for(kind) {
             true => Ok(None),
             false => Err(EnvError::NotFound {
                 kind,
@@ -171,7 +174,7 @@ fn referred(
         };
     };
     let (key, namespace, name) = (key.clone(), namespace.to_owned(), name.clone());
-    match content.variable(&key) {
+    match content.env_value(&key) {
         Some(Ok(value)) => Ok(Some(value.to_owned())),
         None if optional => Ok(None),
         None => Err(EnvError::NoKey {
@@ -189,7 +192,7 @@ fn referred(
     }
 }
 
-fn field(path: &str, sources: &Sources<'_>) -> Result<String, EnvError> {
+fn resolve_field(path: &str, sources: &EnvSources<'_>) -> Result<String, EnvError> {
     let none = ObjectMeta::default();
     Ok(match path {
         "spec.nodeName" => sources.node_name.to_owned(),
@@ -204,7 +207,7 @@ fn field(path: &str, sources: &Sources<'_>) -> Result<String, EnvError> {
         "status.hostIP" | "status.hostIPs" => sources.host_ip.clone(),
         "status.podIP" | "status.podIPs" => sources.pod_ip.clone(),
         _ => {
-            let field = downward::field(sources.pod.metadata.as_ref().unwrap_or(&none), path);
+            let field = downward::field_value(sources.pod.metadata.as_ref().unwrap_or(&none), path);
             field.ok_or_else(|| EnvError::Field {
                 path: path.to_owned(),
             })?
@@ -214,16 +217,20 @@ fn field(path: &str, sources: &Sources<'_>) -> Result<String, EnvError> {
 
 /// Returns the command line and the environment. Later sources override earlier ones: the host name, the image's variables, Service
 /// variables, the container's own variables.
-pub(super) fn process(
+pub(super) fn build_command_and_env(
     container: &Container,
     image: &ImageConfig,
     hostname: &str,
-    sources: &Sources<'_>,
+    sources: &EnvSources<'_>,
 ) -> Result<(Vec<String>, Environment), EnvError> {
-    let own = own(container, sources)?;
+    let own = container_variables(container, sources)?;
     let words = |list: &[String]| -> Vec<String> {
         list.iter()
-            .map(|word| expand(word, |name| own.get(name).or_else(|| sources.link(name))))
+            .map(|word| {
+                expand(word, |name| {
+                    own.get(name).or_else(|| sources.service_variable(name))
+                })
+            })
             .collect()
     };
     // Kubernetes, "Define a Command and Arguments for a Container": `command` replaces the image's entrypoint and arguments, and `args`
@@ -247,7 +254,7 @@ pub(super) fn process(
         all.set(name, value.to_owned());
     }
     // There may be thousands of Service variables, so avoid a linear search for each.
-    let mut links = sources.links.clone();
+    let mut links = sources.service_variables.clone();
     for (name, _) in &own.variables {
         links.remove(name);
     }

@@ -53,7 +53,7 @@ fn configs() -> Configs {
         secrets: vec![secret],
         ..Change::default()
     };
-    Configs::default().after(&change).unwrap()
+    Configs::default().with_change(&change).unwrap()
 }
 
 fn plain(name: &str, value: &str) -> EnvVar {
@@ -80,7 +80,7 @@ fn key(name: &str, key: &str, optional: bool) -> Source {
     })
 }
 
-fn of_pod(path: &str) -> Source {
+fn field_ref(path: &str) -> Source {
     Source::FieldRef(ObjectFieldSelector {
         api_version: "v1".into(),
         field_path: path.into(),
@@ -91,20 +91,20 @@ fn run(container: &Container, image: &ImageConfig) -> Result<(Vec<String>, Vec<S
     let (pod, configs) = (pod(), configs());
     let links =
         ["STOCK_PORT", "COLOUR", "CATALOG_SERVICE_HOST"].map(|name| (name.to_owned(), "link".to_owned()));
-    let sources = Sources {
+    let sources = EnvSources {
         pod: &pod,
         configs: &configs,
-        links: &links.into(),
+        service_variables: &links.into(),
         host_ip: "10.0.0.1".into(),
         pod_ip: "10.244.0.2".into(),
         node_name: "n1",
-        room: &Room::default,
+        allocatable: &ResourceAmounts::default,
     };
-    process(container, image, "web", &sources).map(|(line, env)| (line, env.lines()))
+    build_command_and_env(container, image, "web", &sources).map(|(line, env)| (line, env.lines()))
 }
 
 #[test]
-fn command_and_args_replace_what_kubernetes_says() {
+fn command_and_args_override_the_image_like_kubernetes() {
     let image = ImageConfig {
         entrypoint: Some(vec!["/entry".into()]),
         cmd: Some(vec!["default".into()]),
@@ -144,8 +144,8 @@ fn variables_come_from_all_their_sources_and_later_ones_win() {
             plain("LATER", "x"),
             plain("PLACE", "http://$(CATALOG_SERVICE_HOST)/"),
             plain("PATH", "/only"),
-            from("APP", of_pod("metadata.labels['app']")),
-            from("IP", of_pod("status.podIP")),
+            from("APP", field_ref("metadata.labels['app']")),
+            from("IP", field_ref("status.podIP")),
             from("GONE", key("settings", "absent", true)),
         ],
         ..Container::default()
@@ -180,7 +180,7 @@ fn variables_come_from_all_their_sources_and_later_ones_win() {
 }
 
 #[test]
-fn what_is_missing_is_named() {
+fn error_names_the_missing_object_or_key() {
     let with = |selector| Container {
         command: vec!["x".into()],
         env: vec![from("A", selector)],
@@ -202,7 +202,7 @@ fn what_is_missing_is_named() {
 }
 
 #[test]
-fn expansion_is_kubernetes_own() {
+fn expansion_matches_kubernetes() {
     let get = |name: &str| match name {
         "A" => Some("1"),
         "B" => Some("$(A)"),
@@ -223,7 +223,7 @@ fn expansion_is_kubernetes_own() {
 }
 
 #[test]
-fn secrets_become_variables_where_they_are_text() {
+fn only_text_secrets_become_variables() {
     let secret = |name: &str, key: &str, optional: bool| EnvVar {
         name: "X".into(),
         value_from: Some(EnvVarSource {
@@ -288,7 +288,7 @@ fn secrets_become_variables_where_they_are_text() {
 }
 
 #[test]
-fn an_optional_secret_is_waited_for_until_a_controller_has_spoken() {
+fn optional_secret_is_required_until_the_first_sync() {
     let container = Container {
         command: vec!["sh".into()],
         env_from: vec![EnvFromSource {
@@ -302,19 +302,22 @@ fn an_optional_secret_is_waited_for_until_a_controller_has_spoken() {
     };
     let pod = pod();
     let line = |configs: &Configs| {
-        let sources = Sources {
+        let sources = EnvSources {
             pod: &pod,
             configs,
-            links: &BTreeMap::new(),
+            service_variables: &BTreeMap::new(),
             host_ip: String::new(),
             pod_ip: String::new(),
             node_name: "n1",
-            room: &Room::default,
+            allocatable: &ResourceAmounts::default,
         };
-        process(&container, &ImageConfig::default(), "web", &sources).map(|(line, _)| line)
+        build_command_and_env(&container, &ImageConfig::default(), "web", &sources).map(|(line, _)| line)
     };
     let untold = Configs::default();
     let refused = line(&untold).unwrap_err();
     assert_eq!(refused.to_string(), "secret \"nope\" not found");
-    assert_eq!(line(&untold.after(&Change::default()).unwrap()).unwrap(), ["sh"]);
+    assert_eq!(
+        line(&untold.with_change(&Change::default()).unwrap()).unwrap(),
+        ["sh"]
+    );
 }

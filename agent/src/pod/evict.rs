@@ -13,75 +13,79 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::actor::{Actor, now};
 use super::container;
-use super::execute::{KILL, blocking};
-use super::plan::{self, Observed, Sandbox, Wanted};
+use super::execute::{FAILED_KILL, blocking};
+use super::plan::{self, DesiredState, ObservedState, Sandbox};
 use super::record::{self, Eviction};
-use super::scratch::{Limit, limits, measure};
+use super::scratch::{StorageLimit, find_exceeded_limit, limits};
 use super::status::EVICTED;
 
 /// The interval between two measurements of a pod's volumes. It equals the kubelet's.
 const MEASURE_EVERY_MS: i64 = 10_000;
 /// The maximum number of pods that are measured concurrently, so that many large volumes do not saturate the disk.
-const MEASURED_AT_ONCE: usize = 2;
+const CONCURRENT_MEASUREMENTS_MAX: usize = 2;
 /// The kubelet's reason and message for a pod that exceeded `activeDeadlineSeconds`.
 const DEADLINE: (&str, &str) = (
     "DeadlineExceeded",
     "Pod was active on the node longer than the specified deadline",
 );
 
-static MEASURED: Semaphore = Semaphore::const_new(MEASURED_AT_ONCE);
+static MEASUREMENT_PERMITS: Semaphore = Semaphore::const_new(CONCURRENT_MEASUREMENTS_MAX);
 
 /// Measurements of a pod.
 #[derive(Debug, Default)]
-pub(super) struct Measuring {
+pub(super) struct UsageMeasurement {
     /// The time of the next measurement.
     at: i64,
     /// The result of the measurement in progress: an eviction message if a limit is exceeded, or an error.
-    answer: Option<oneshot::Receiver<Result<Option<String>, String>>>,
+    result: Option<oneshot::Receiver<Result<Option<String>, String>>>,
     _task: Option<AbortOnDropHandle<()>>,
 }
 
 /// Returns the reason and message if the pod's Job has given it up.
-fn given_up(pod: &Pod) -> Option<(String, String)> {
+fn job_termination_reason(pod: &Pod) -> Option<(String, String)> {
     let conditions = &pod.status.as_ref()?.conditions;
-    let said = conditions
+    let condition = conditions
         .iter()
         .find(|it| it.r#type == GIVEN_UP && it.status == "True")?;
-    Some((said.reason.clone(), said.message.clone()))
+    Some((condition.reason.clone(), condition.message.clone()))
 }
 
 impl Actor {
     /// Fails the pod if its Job gives it up or its deadline passes. Measures its volumes when due, and evicts it if they exceed a
     /// limit. Returns the time of the next check.
-    pub(super) async fn watch_limits(
+    pub(super) async fn enforce_limits(
         &mut self,
-        wanted: &Wanted,
-        observed: &Observed,
+        wanted: &DesiredState,
+        observed: &ObservedState,
         until: i64,
         now_ms: i64,
     ) -> i64 {
-        let is_over = plan::outcome(wanted.restart, observed).is_some();
-        let asked = self.view.lock().eviction.clone();
-        let is_yielding = self
+        let is_over = plan::final_result(wanted.restart, observed).is_some();
+        let requested_eviction = self.view.lock().eviction.clone();
+        let is_evicted_by_pressure = self
             .record
             .evicted
             .as_ref()
             .is_some_and(|evicted| evicted.by_pressure);
-        if let Some(message) = asked.clone().filter(|_| !is_over && !is_yielding) {
-            self.yield_to_pressure(message).await;
+        if let Some(message) = requested_eviction
+            .clone()
+            .filter(|_| !is_over && !is_evicted_by_pressure)
+        {
+            self.evict_for_pressure(message).await;
             return now_ms;
         }
         if (is_over || self.record.evicted.is_some()) && observed.sandbox == Sandbox::Absent {
-            self.let_go(is_yielding || asked.is_some(), now_ms).await;
+            self.release_finished(is_evicted_by_pressure || requested_eviction.is_some(), now_ms)
+                .await;
             let again = self.backoff.waits_until(now());
             return again.map_or(until, |again| until.min(again));
         }
         // A terminating or finished pod is not evicted.
-        if wanted.ending().is_some() || is_over {
-            self.measuring = Measuring::default();
+        if wanted.earliest_stop().is_some() || is_over {
+            self.measuring = UsageMeasurement::default();
             return until;
         }
-        if let Some((reason, message)) = self.pod.as_ref().and_then(|pod| given_up(pod)) {
+        if let Some((reason, message)) = self.pod.as_ref().and_then(|pod| job_termination_reason(pod)) {
             self.evict(&reason, message).await;
             return now_ms;
         }
@@ -94,7 +98,7 @@ impl Actor {
             return now_ms;
         }
         let until = deadline.map_or(until, |deadline| until.min(deadline));
-        if let Some(answer) = &mut self.measuring.answer {
+        if let Some(answer) = &mut self.measuring.result {
             let found = match answer.try_recv() {
                 Ok(found) => found,
                 Err(TryRecvError::Empty) => return until, // it wakes the actor
@@ -102,9 +106,9 @@ impl Actor {
                     Err("failed to measure volumes: a worker of the agent died".into())
                 }
             };
-            self.measuring = Measuring {
+            self.measuring = UsageMeasurement {
                 at: now_ms.saturating_add(MEASURE_EVERY_MS),
-                ..Measuring::default()
+                ..UsageMeasurement::default()
             };
             match found {
                 Ok(None) => {}
@@ -114,7 +118,7 @@ impl Actor {
                 }
                 Err(message) => {
                     tracing::warn!(uid = self.uid, message, "failed to measure a pod's volumes");
-                    self.event("Warning", "FailedMeasureVolume", message);
+                    self.record_event("Warning", "FailedMeasureVolume", message);
                 }
             }
         }
@@ -128,8 +132,8 @@ impl Actor {
         let (sender, answer) = oneshot::channel();
         let wake = Arc::clone(&self.view.wake);
         let task = tokio::spawn(async move {
-            let found = match MEASURED.acquire().await {
-                Ok(_permit) => match blocking(move || measure(&limits)).await {
+            let found = match MEASUREMENT_PERMITS.acquire().await {
+                Ok(_permit) => match blocking(move || find_exceeded_limit(&limits)).await {
                     Ok(found) => found,
                     Err(trouble) => Err(trouble.message),
                 },
@@ -139,12 +143,12 @@ impl Actor {
             drop(sender.send(found));
             wake.notify_one();
         });
-        self.measuring.answer = Some(answer);
+        self.measuring.result = Some(answer);
         self.measuring._task = Some(AbortOnDropHandle::new(task));
         until
     }
 
-    fn storage_limits(&self) -> Vec<Limit> {
+    fn storage_limits(&self) -> Vec<StorageLimit> {
         let Some((pod, spec)) = self.pod.as_ref().and_then(|pod| Some((pod, pod.spec.as_ref()?))) else {
             return Vec::new();
         };
@@ -163,7 +167,7 @@ impl Actor {
 
     /// Evicts the pod even if the record cannot be saved, because the cause may be the full disk that the eviction is meant to
     /// relieve.
-    async fn yield_to_pressure(&mut self, message: String) {
+    async fn evict_for_pressure(&mut self, message: String) {
         let before = self.record.evicted.take();
         let evicted = before.unwrap_or_else(|| Eviction {
             since_ms: now(),
@@ -175,31 +179,31 @@ impl Actor {
             by_pressure: true,
             ..evicted
         });
-        self.event("Warning", EVICTED, message);
-        if let Err(trouble) = self.save().await {
-            self.failed(None, trouble);
+        self.record_event("Warning", EVICTED, message);
+        if let Err(trouble) = self.save_record().await {
+            self.on_step_failure(None, trouble);
         }
     }
 
     /// Releases the CPU and memory of a finished pod, and its files if the node needs the space.
-    async fn let_go(&mut self, is_evicted: bool, now_ms: i64) {
-        self.measuring = Measuring::default();
-        self.forget_size();
-        let is_needed = is_evicted || self.view.lock().is_to_be_cleared;
+    async fn release_finished(&mut self, is_evicted: bool, now_ms: i64) {
+        self.measuring = UsageMeasurement::default();
+        self.release_allocation();
+        let is_needed = is_evicted || self.view.lock().is_cleanup_requested;
         // A ledger failure on a full disk does not delay the removal. Only a failed removal waits for its back-off.
         let has_failed = self
-            .trouble
+            .last_error
             .as_ref()
-            .is_some_and(|trouble| trouble.reason == KILL);
+            .is_some_and(|trouble| trouble.reason == FAILED_KILL);
         let waits = has_failed && self.backoff.waits_until(now_ms).is_some();
-        if self.files
+        if self.has_files
             && is_needed
             && !waits
             && let Err(trouble) = self.remove_files().await
         {
-            self.failed(None, trouble);
+            self.on_step_failure(None, trouble);
         }
-        self.view.cleared.send_replace(!self.files);
+        self.view.cleared.send_replace(!self.has_files);
     }
 
     /// Saves the eviction before it is executed or reported. If saving fails, the next check finds the same cause.
@@ -210,11 +214,11 @@ impl Actor {
             message: message.clone(),
             by_pressure: false,
         });
-        match self.save().await {
-            Ok(()) => self.event("Warning", reason, message),
+        match self.save_record().await {
+            Ok(()) => self.record_event("Warning", reason, message),
             Err(trouble) => {
                 self.record.evicted = None;
-                self.failed(None, trouble);
+                self.on_step_failure(None, trouble);
             }
         }
     }

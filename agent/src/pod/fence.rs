@@ -9,44 +9,50 @@ use sys::time::boottime_ms;
 use tokio::sync::{Notify, watch};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::Desired;
+use super::DesiredPod;
 use super::monitor::{Client, MonitorError};
 
 /// The reason of a container that the fence has stopped or is blocking.
 pub(super) use runtime::monitor::FENCED;
 
 /// The message of a blocked container.
-pub(super) const WAITS: &str =
+pub(super) const WAITING_MESSAGE: &str =
     "the pod must not run twice: it starts once a controller has renewed this node's lease";
 /// The message of a stopped container.
-pub(super) const ENDED: &str =
+pub(super) const TERMINATED_MESSAGE: &str =
     "the node's lease expired, so the container was terminated: the pod must not run twice";
 
 /// Whether a pod is annotated as at-most-once.
-pub(super) fn is_asked(pod: &Pod) -> bool {
+pub(super) fn is_at_most_once(pod: &Pod) -> bool {
     let meta = pod.metadata.as_ref();
-    meta.is_some_and(|meta| model::at_most_once::is_asked(&meta.annotations))
+    meta.is_some_and(|meta| model::at_most_once::is_requested(&meta.annotations))
 }
 
 /// Forwards the node's leases to one monitor while the pod is desired. It is a separate task, because the monitor must receive them in
 /// time whatever step the actor is executing.
 #[derive(Debug)]
-pub(super) struct Keeper {
+pub(super) struct LeaseForwarder {
     /// The last deadline that the monitor received, in milliseconds since boot.
     until_ms: Arc<AtomicU64>,
     _task: AbortOnDropHandle<()>,
 }
 
-impl Keeper {
+impl LeaseForwarder {
     /// `directory` is the monitor's directory. `wake` is notified when blocked containers may start.
     pub(super) fn start(
         directory: PathBuf,
         lease: watch::Receiver<u64>,
-        desired: watch::Receiver<Desired>,
+        desired: watch::Receiver<DesiredPod>,
         wake: Arc<Notify>,
     ) -> Self {
         let until_ms = Arc::new(AtomicU64::new(0));
-        let task = tokio::spawn(keep(directory, lease, desired, wake, Arc::clone(&until_ms)));
+        let task = tokio::spawn(forward_leases(
+            directory,
+            lease,
+            desired,
+            wake,
+            Arc::clone(&until_ms),
+        ));
         Self {
             until_ms,
             _task: AbortOnDropHandle::new(task),
@@ -59,30 +65,30 @@ impl Keeper {
     }
 }
 
-async fn keep(
+async fn forward_leases(
     directory: PathBuf,
     mut lease: watch::Receiver<u64>,
-    desired: watch::Receiver<Desired>,
+    desired: watch::Receiver<DesiredPod>,
     wake: Arc<Notify>,
-    told_ms: Arc<AtomicU64>,
+    sent_ms: Arc<AtomicU64>,
 ) {
     let mut client = None;
     loop {
         // Read the lease first: every earlier decision, including the pod's removal, was written before it.
         let until_ms = *lease.borrow_and_update();
         let wanted = desired.borrow().pod.is_some();
-        let before = told_ms.load(Ordering::Relaxed);
+        let before = sent_ms.load(Ordering::Relaxed);
         if wanted && until_ms > before {
             match renew(&mut client, &directory, until_ms).await {
                 Ok(()) => {
-                    told_ms.store(until_ms, Ordering::Relaxed);
+                    sent_ms.store(until_ms, Ordering::Relaxed);
                     if before <= boottime_ms() {
                         wake.notify_one();
                     }
                 }
                 Err(error) => {
                     client = None;
-                    let cause = runtime::monitor::chain(&error);
+                    let cause = runtime::monitor::error_chain(&error);
                     tracing::warn!(
                         cause,
                         "failed to renew the lease of a monitor: {}",

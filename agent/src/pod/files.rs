@@ -13,15 +13,15 @@ use runtime::moment;
 use rustix::fs::XattrFlags;
 use rustix::io::Errno;
 
-use super::names::{self, ClusterNames, PodName};
-pub(super) use crate::fs_util::{FileError, failed, is_mounted, remove_tree};
-use crate::settings::{SEEN, Settings};
+use super::names::{self, ClusterDns, PodHostname};
+pub(super) use crate::fs_util::{FileError, file_error, is_mounted, remove_tree};
+use crate::settings::{LAST_POD_FILE, Settings};
 
 /// The extended attribute that SELinux reads.
 const SELINUX: &str = "security.selinux";
 /// The size of the tmpfs for the files that a pod's containers share with the node. It is many times what resolv.conf and termination
 /// messages need.
-const SMALL_BYTES: u64 = 4 << 20;
+const TMPFS_BYTES: u64 = 4 << 20;
 /// The maximum size of a node's file that is copied into a pod.
 const NODE_FILE_BYTES_MAX: u64 = 64 << 10;
 
@@ -47,7 +47,7 @@ impl Paths {
 
     /// The last known pod, for an agent that must stop it after it is no longer desired.
     pub(super) fn pod(&self) -> PathBuf {
-        self.monitor.join(SEEN)
+        self.monitor.join(LAST_POD_FILE)
     }
 
     /// The pod's resolver configuration as chosen for its sandbox. It is a separate copy, because containers can write to the mounted
@@ -58,13 +58,13 @@ impl Paths {
 
     /// The pod's files that its containers can write. They are on a size-limited tmpfs, because containers could otherwise fill the
     /// node's disk or /run and keep other pods from starting.
-    fn small(&self) -> PathBuf {
+    fn tmpfs_dir(&self) -> PathBuf {
         self.data.join("small")
     }
 
     /// One of hosts, hostname, resolv.conf.
     pub(super) fn etc(&self, name: &str) -> PathBuf {
-        self.small().join(name)
+        self.tmpfs_dir().join(name)
     }
 
     /// The location that an earlier version used. Containers that it started still mount those files.
@@ -84,7 +84,7 @@ impl Paths {
 
     /// A run's termination message file.
     pub(super) fn termination(&self, run: &str) -> PathBuf {
-        self.small().join(format!("{run}.message"))
+        self.tmpfs_dir().join(format!("{run}.message"))
     }
 
     /// The termination message file of a run that an earlier version started.
@@ -131,21 +131,21 @@ pub(super) struct Owner {
 
 impl Owner {
     /// Sets the owner of a file or directory to ids inside the container, and labels it.
-    pub(super) fn give(&self, path: &Path, uid: u32, gid: u32) -> Result<(), FileError> {
+    pub(super) fn assign(&self, path: &Path, uid: u32, gid: u32) -> Result<(), FileError> {
         let host = |id: u32| self.root.saturating_add(id);
         std::os::unix::fs::lchown(path, Some(host(uid)), Some(host(gid)))
-            .map_err(failed("set the owner of", path))?;
-        self.mark(path)
+            .map_err(file_error("set the owner of", path))?;
+        self.set_label(path)
     }
 
     /// Labels a file or directory.
-    pub(super) fn mark(&self, path: &Path) -> Result<(), FileError> {
+    pub(super) fn set_label(&self, path: &Path) -> Result<(), FileError> {
         self.label_by(|label, flags| rustix::fs::lsetxattr(path, SELINUX, label, flags))
-            .map_err(failed("label", path))
+            .map_err(file_error("label", path))
     }
 
     /// Labels an open file. This also works for an O_PATH descriptor, which fsetxattr(2) rejects.
-    pub(super) fn mark_open(&self, fd: BorrowedFd<'_>) -> io::Result<()> {
+    pub(super) fn set_label_on_fd(&self, fd: BorrowedFd<'_>) -> io::Result<()> {
         let path = format!("/proc/self/fd/{}", fd.as_raw_fd());
         self.label_by(|label, flags| rustix::fs::setxattr(path, SELINUX, label, flags))
     }
@@ -161,9 +161,9 @@ impl Owner {
 }
 
 /// Creates a directory and its parents. An existing directory is not an error.
-pub(super) fn make_dir(path: &Path, mode: u32) -> Result<(), FileError> {
-    fs::create_dir_all(path).map_err(failed("create", path))?;
-    fs::set_permissions(path, fs::Permissions::from_mode(mode)).map_err(failed("set the mode of", path))
+pub(super) fn create_dir(path: &Path, mode: u32) -> Result<(), FileError> {
+    fs::create_dir_all(path).map_err(file_error("create", path))?;
+    fs::set_permissions(path, fs::Permissions::from_mode(mode)).map_err(file_error("set the mode of", path))
 }
 
 /// Writes a file in place, so that bind mounts in containers keep referring to it.
@@ -174,56 +174,57 @@ fn write(path: &Path, text: &[u8], mode: u32) -> Result<(), FileError> {
         .truncate(false) // truncate after writing, or a full disk would leave the file empty
         .mode(mode)
         .open(path)
-        .map_err(failed("write", path))?;
+        .map_err(file_error("write", path))?;
     file.write_all(text)
         .and_then(|()| file.set_len(text.len() as u64))
-        .map_err(failed("write", path))
+        .map_err(file_error("write", path))
 }
 
 /// Creates an empty file that any user in the container can write.
-pub(super) fn message_file(path: &Path, owner: &Owner, uid: u32, gid: u32) -> Result<(), FileError> {
+pub(super) fn create_message_file(path: &Path, owner: &Owner, uid: u32, gid: u32) -> Result<(), FileError> {
     write(path, b"", 0o666)?;
-    fs::set_permissions(path, fs::Permissions::from_mode(0o666)).map_err(failed("set the mode of", path))?;
-    owner.give(path, uid, gid)
+    fs::set_permissions(path, fs::Permissions::from_mode(0o666))
+        .map_err(file_error("set the mode of", path))?;
+    owner.assign(path, uid, gid)
 }
 
 /// Mounts the tmpfs for the pod's small files. Existing files are kept unless `fresh`, which means that no container runs.
-pub(super) fn prepare_small(paths: &Paths, owner: &Owner, fresh: bool) -> Result<(), FileError> {
-    let small = paths.small();
+pub(super) fn mount_pod_tmpfs(paths: &Paths, owner: &Owner, fresh: bool) -> Result<(), FileError> {
+    let small = paths.tmpfs_dir();
     if fresh {
         remove_tree(&paths.runs())?;
-        if is_mounted(&small).map_err(failed("inspect", &small))? {
+        if is_mounted(&small).map_err(file_error("inspect", &small))? {
             unmount_below(&small)?;
         }
     }
-    mount_memory("tmpfs", &small, &format!("mode=755,size={SMALL_BYTES}"), owner)
+    mount_memory("tmpfs", &small, &format!("mode=755,size={TMPFS_BYTES}"), owner)
 }
 
 /// Chooses a new pod's resolver configuration for the lifetime of its sandbox. Without cluster DNS, `write_etc` chooses it as an
 /// earlier version did, so that pods keep their configuration during an upgrade.
-pub(super) fn settle_resolver(
+pub(super) fn store_resolv_conf(
     paths: &Paths,
     pod: &Pod,
-    names: Option<&ClusterNames>,
+    names: Option<&ClusterDns>,
 ) -> Result<(), FileError> {
     let path = paths.resolver();
     let Some(names) = names else {
         return remove_file(&path);
     };
-    let text = names::resolver(pod, names, &node_resolver(is_on_node(pod))?);
-    fs::write(&path, text).map_err(failed("write", &path))
+    let text = names::build_resolv_conf(pod, names, &node_resolv_conf(uses_host_network(pod))?);
+    fs::write(&path, text).map_err(file_error("write", &path))
 }
 
-fn is_on_node(pod: &Pod) -> bool {
+fn uses_host_network(pod: &Pod) -> bool {
     pod.spec.as_ref().is_some_and(|spec| spec.host_network)
 }
 
 /// The node's resolv.conf, with name servers that a pod can reach.
-fn node_resolver(on_node: bool) -> Result<String, FileError> {
-    let resolver = node_file(Path::new("/etc/resolv.conf"))?.unwrap_or_default();
+fn node_resolv_conf(on_node: bool) -> Result<String, FileError> {
+    let resolver = read_node_file(Path::new("/etc/resolv.conf"))?.unwrap_or_default();
     // systemd-resolved listens on the node's loopback, which pods cannot reach. Use its list of upstream servers.
-    Ok(match !on_node && names::names_loopback(&resolver) {
-        true => node_file(Path::new("/run/systemd/resolve/resolv.conf"))?.unwrap_or(resolver),
+    Ok(match !on_node && names::has_loopback_server(&resolver) {
+        true => read_node_file(Path::new("/run/systemd/resolve/resolv.conf"))?.unwrap_or(resolver),
         false => resolver,
     })
 }
@@ -236,15 +237,15 @@ pub(super) fn write_etc(
     domain: &str,
     owner: &Owner,
 ) -> Result<(), FileError> {
-    let (name, default) = (PodName::new(pod, domain, node_name), Default::default());
-    let of_node = match (is_on_node(pod), address) {
+    let (name, default) = (PodHostname::new(pod, domain, node_hostname), Default::default());
+    let of_node = match (uses_host_network(pod), address) {
         (false, Some(_)) => None,
-        _ => node_file(Path::new("/etc/hosts"))?,
+        _ => read_node_file(Path::new("/etc/hosts"))?,
     };
-    let hosts = names::hosts(pod.spec.as_ref().unwrap_or(&default), &name, address, of_node);
-    let resolver = match node_file(&paths.resolver())? {
+    let hosts = names::build_hosts(pod.spec.as_ref().unwrap_or(&default), &name, address, of_node);
+    let resolver = match read_node_file(&paths.resolver())? {
         Some(settled) => settled,
-        None => node_resolver(is_on_node(pod))?,
+        None => node_resolv_conf(uses_host_network(pod))?,
     };
     let files = [
         ("hosts", hosts),
@@ -253,7 +254,7 @@ pub(super) fn write_etc(
     ];
     for (name, text) in &files {
         // Truncate all files before writing any, because a container may have filled their tmpfs.
-        shorten(&paths.etc(name), text.len() as u64)?;
+        truncate_to(&paths.etc(name), text.len() as u64)?;
     }
     for (name, text) in &files {
         let (new, old) = (paths.etc(name), paths.old_etc(name));
@@ -262,66 +263,66 @@ pub(super) fn write_etc(
             .flatten()
         {
             write(&path, text.as_bytes(), 0o644)?;
-            owner.give(&path, 0, 0)?;
+            owner.assign(&path, 0, 0)?;
         }
     }
     Ok(())
 }
 
 /// Truncates a file to at most `bytes`. A missing file is not an error.
-fn shorten(path: &Path, bytes: u64) -> Result<(), FileError> {
+fn truncate_to(path: &Path, bytes: u64) -> Result<(), FileError> {
     let cut = |file: fs::File| match file.metadata()?.len() > bytes {
         true => file.set_len(bytes),
         false => Ok(()),
     };
     match OpenOptions::new().write(true).open(path).and_then(cut) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(failed("write", path)(error)),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(file_error("write", path)(error)),
         _ => Ok(()),
     }
 }
 
 /// The node's host name, which hostNetwork pods share. It is empty only if the name is not UTF-8.
-pub(super) fn node_name() -> String {
+pub(super) fn node_hostname() -> String {
     let name = nix::unistd::gethostname().unwrap_or_default();
     name.into_string().unwrap_or_default()
 }
 
 /// Reads a file of the node. Returns `None` if it is missing or permanently unreadable. A transient error is returned, because the pod
 /// would otherwise lack the contents permanently.
-fn node_file(path: &Path) -> Result<Option<String>, FileError> {
-    let text = read_some(path, NODE_FILE_BYTES_MAX).map_err(failed("read", path))?;
+fn read_node_file(path: &Path) -> Result<Option<String>, FileError> {
+    let text = read_prefix(path, NODE_FILE_BYTES_MAX).map_err(file_error("read", path))?;
     Ok(text.map(|text| String::from_utf8_lossy(&text).into_owned()))
 }
 
 /// Reads the first bytes of a file. Returns `None` if it is missing or permanently unreadable, and an error only for a transient
 /// failure.
-pub(super) fn read_some(path: &Path, most: u64) -> io::Result<Option<Vec<u8>>> {
+pub(super) fn read_prefix(path: &Path, most: u64) -> io::Result<Option<Vec<u8>>> {
     let mut bytes = Vec::new();
     let read = fs::File::open(path).and_then(|file| file.take(most).read_to_end(&mut bytes));
     match read {
         Ok(_) => Ok(Some(bytes)),
-        Err(error) if moment::passes(&error) => Err(error),
+        Err(error) if moment::is_transient(&error) => Err(error),
         Err(_) => Ok(None),
     }
 }
 
 /// Creates a directory and mounts a tmpfs or a hugetlbfs on it. An existing mount is kept, because containers may be using it.
 pub(super) fn mount_memory(kind: &str, path: &Path, options: &str, owner: &Owner) -> Result<(), FileError> {
-    if is_mounted(path).map_err(failed("inspect", path))? {
+    if is_mounted(path).map_err(file_error("inspect", path))? {
         return Ok(());
     }
-    make_dir(path, 0o755)?;
+    create_dir(path, 0o755)?;
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
     let label = owner.label.as_ref().map(|label| format!(",context=\"{label}\""));
     let options = format!("{options}{}", label.unwrap_or_default());
     let mounted = nix::mount::mount(Some(kind), path, Some(kind), flags, Some(options.as_str()));
-    mounted.map_err(|error| failed("mount memory on", path)(error.into()))
+    mounted.map_err(|error| file_error("mount memory on", path)(error.into()))
 }
 
 /// Unmounts whatever is mounted below a directory, the innermost first.
 pub(super) fn unmount_below(directory: &Path) -> Result<(), FileError> {
     let table = Path::new("/proc/self/mountinfo");
-    let text = fs::read_to_string(table).map_err(failed("read", table))?;
+    let text = fs::read_to_string(table).map_err(file_error("read", table))?;
     let mut points: Vec<PathBuf> = text
         .lines()
         .filter_map(|line| Some(PathBuf::from(runtime::inspect::unescape(line.split(' ').nth(4)?))))
@@ -329,7 +330,7 @@ pub(super) fn unmount_below(directory: &Path) -> Result<(), FileError> {
         .collect();
     points.reverse(); // later lines lie on top
     for point in points {
-        umount2(&point, MntFlags::MNT_DETACH).map_err(|error| failed("unmount", &point)(error.into()))?;
+        umount2(&point, MntFlags::MNT_DETACH).map_err(|error| file_error("unmount", &point)(error.into()))?;
     }
     Ok(())
 }
@@ -337,7 +338,7 @@ pub(super) fn unmount_below(directory: &Path) -> Result<(), FileError> {
 /// Removes a file. A missing file is not an error.
 pub(super) fn remove_file(path: &Path) -> Result<(), FileError> {
     match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(failed("remove", path)(error)),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(file_error("remove", path)(error)),
         _ => Ok(()),
     }
 }
@@ -349,7 +350,7 @@ pub(super) fn remove_all(paths: &Paths) -> Result<(), FileError> {
             unmount_below(directory)?;
         }
     }
-    super::scratch::give_back(paths);
+    super::scratch::release_quotas(paths);
     // Remove the monitor's directory last, because a retry needs the last known pod in it.
     remove_tree(&paths.data)?;
     remove_tree(&paths.monitor)
@@ -372,7 +373,7 @@ mod tests {
         }
     }
 
-    fn me() -> Owner {
+    fn current_user() -> Owner {
         Owner {
             root: rustix::process::getuid().as_raw(),
             label: None,
@@ -380,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_finds_itself_in_its_hosts() {
+    fn hosts_file_lists_the_pods_address() {
         let temp = tempfile::tempdir().unwrap();
         let paths = paths(temp.path());
         let pod = Pod {
@@ -391,14 +392,14 @@ mod tests {
             spec: Some(PodSpec::default()),
             ..Pod::default()
         };
-        make_dir(&paths.small(), 0o755).unwrap();
+        create_dir(&paths.tmpfs_dir(), 0o755).unwrap();
         let written = || {
             write_etc(
                 &paths,
                 &pod,
                 Some(Ipv4Addr::new(10, 244, 0, 2)),
                 "cluster.local",
-                &me(),
+                &current_user(),
             )
             .unwrap()
         };
@@ -408,14 +409,14 @@ mod tests {
         assert_eq!(fs::read_to_string(paths.etc("hostname")).unwrap(), "web\n");
         // Containers of an earlier version use another location.
         let old = paths.old_etc("hosts");
-        make_dir(old.parent().unwrap(), 0o755).unwrap();
+        create_dir(old.parent().unwrap(), 0o755).unwrap();
         fs::write(&old, "x".repeat(10_000)).unwrap();
         written();
         assert_eq!(fs::read_to_string(old).unwrap(), hosts);
     }
 
     #[test]
-    fn on_the_nodes_network_the_host_name_is_the_nodes() {
+    fn host_network_pod_has_the_nodes_hostname() {
         let temp = tempfile::tempdir().unwrap();
         let paths = paths(temp.path());
         let pod = Pod {
@@ -430,8 +431,8 @@ mod tests {
             }),
             ..Pod::default()
         };
-        make_dir(&paths.small(), 0o755).unwrap();
-        write_etc(&paths, &pod, None, "cluster.local", &me()).unwrap();
+        create_dir(&paths.tmpfs_dir(), 0o755).unwrap();
+        write_etc(&paths, &pod, None, "cluster.local", &current_user()).unwrap();
         let node = fs::read_to_string("/proc/sys/kernel/hostname").unwrap();
         assert_eq!(fs::read_to_string(paths.etc("hostname")).unwrap(), node);
     }
@@ -450,13 +451,13 @@ mod tests {
         let mut limit = getrlimit(Resource::Nofile);
         limit.current = Some(0);
         setrlimit(Resource::Nofile, limit).unwrap();
-        let error = node_resolver(false).expect_err("a transient error must be returned");
+        let error = node_resolv_conf(false).expect_err("a transient error must be returned");
         let cause: &io::Error = error.source().unwrap().downcast_ref().unwrap();
         assert_eq!(cause.raw_os_error(), Some(Errno::MFILE.raw_os_error()));
     }
 
     #[test]
-    fn all_of_a_pod_is_removed_but_its_logs() {
+    fn removal_keeps_only_the_logs() {
         let temp = tempfile::tempdir().unwrap();
         let paths = paths(temp.path());
         for path in [

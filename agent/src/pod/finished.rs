@@ -14,14 +14,14 @@ use super::actor::{Actor, now};
 use super::context::NodeContext;
 use super::files::Paths;
 use super::history::{has_terminal_phase, is_terminal};
-use super::plan::{self, Observed, Sandbox, Wanted};
-use super::record::Record;
+use super::plan::{self, DesiredState, ObservedState, Sandbox};
+use super::record::PodRecord;
 use super::view::{ContainerHandle, View};
-use super::{Desired, Handle};
+use super::{DesiredPod, PodHandle};
 
 /// A finished pod without an actor.
 #[derive(Debug)]
-pub(crate) struct Finished {
+pub(crate) struct FinishedPod {
     /// The encoded `PodStatus`. `None` if the record was lost: the controller then has the more accurate status.
     status: Option<Box<[u8]>>,
     containers: Box<[ContainerHandle]>,
@@ -30,9 +30,9 @@ pub(crate) struct Finished {
     is_deleted: bool,
 }
 
-impl Finished {
-    /// Summarizes a pod after [`Handle::finished`] has returned.
-    pub(crate) fn from_handle(handle: &Handle, pod: &Pod) -> Self {
+impl FinishedPod {
+    /// Summarizes a pod after [`PodHandle::wait_until_finished`] has returned.
+    pub(crate) fn from_handle(handle: &PodHandle, pod: &Pod) -> Self {
         Self::new(handle.report.borrow().status.as_ref(), &handle.view, pod)
     }
 
@@ -41,9 +41,9 @@ impl Finished {
         if Paths::new(&node.settings, uid).exist() {
             return None;
         }
-        let (_desired, receiver) = watch::channel(Desired {
+        let (_desired, receiver) = watch::channel(DesiredPod {
             pod: Some(Arc::clone(pod)),
-            ..Desired::default()
+            ..DesiredPod::default()
         });
         let (sender, report) = watch::channel(PodReport::default());
         let view = Arc::new(View::default());
@@ -57,11 +57,11 @@ impl Finished {
         actor.set_pod(Arc::clone(pod));
         // After a ledger error the caller starts an actor, which retries and reports the error.
         let is_loaded = actor.load_history().is_ok();
-        actor.forget_size();
+        actor.release_allocation();
         let now_ms = now();
-        let wanted = actor.wanted(now_ms);
+        let wanted = actor.desired_state(now_ms);
         let observed = actor.observe(&wanted, now_ms);
-        actor.publish(&wanted, &observed, now_ms);
+        actor.publish_status(&wanted, &observed, now_ms);
         let has_record = !actor.saved.is_empty();
         let is_finished =
             is_loaded && actor.is_finished(&wanted, &observed) && (has_record || has_terminal_phase(pod));
@@ -106,22 +106,22 @@ impl Finished {
     }
 
     /// Builds a handle that serves the pod's logs and termination details.
-    pub(crate) fn handle(&self, node: &Arc<NodeContext>, uid: &str) -> Handle {
+    pub(crate) fn handle(&self, node: &Arc<NodeContext>, uid: &str) -> PodHandle {
         let record = node.ledger.record(uid).unwrap_or_else(|error| {
             tracing::warn!(uid, %error, "failed to read the record of a finished pod");
             None
         });
-        let record = record.and_then(|bytes| serde_json::from_slice::<Record>(&bytes).ok());
+        let record = record.and_then(|bytes| serde_json::from_slice::<PodRecord>(&bytes).ok());
         let view = View::default();
         view.cleared.send_replace(true);
         {
             let mut seen = view.lock();
             seen.containers = self.containers.to_vec();
-            seen.ends = record
-                .map(|record| record.ends_of(&self.containers))
+            seen.terminations = record
+                .map(|record| record.terminations_of(&self.containers))
                 .unwrap_or_default();
         }
-        Handle {
+        PodHandle {
             node: Arc::clone(node),
             report: watch::channel(self.report(uid)).1,
             view: Arc::new(view),
@@ -131,21 +131,23 @@ impl Finished {
 }
 
 impl Actor {
-    /// Signals [`Handle::finished`] once the pod has finished and the ledger has its final record.
-    pub(super) fn signal_if_finished(&self, wanted: &Wanted, observed: &Observed) {
+    /// Signals [`PodHandle::wait_until_finished`] once the pod has finished and the ledger has its final record.
+    pub(super) fn signal_if_finished(&self, wanted: &DesiredState, observed: &ObservedState) {
         let is_saved = || serde_json::to_vec(&self.record).is_ok_and(|bytes| bytes == self.saved);
         if self.is_finished(wanted, observed) && is_saved() {
             self.view.finished.send_replace(true);
         }
     }
 
-    fn is_finished(&self, wanted: &Wanted, observed: &Observed) -> bool {
+    fn is_finished(&self, wanted: &DesiredState, observed: &ObservedState) -> bool {
         let report = self.report.borrow();
-        let holds_nothing =
-            observed.sandbox == Sandbox::Absent && !self.files && !self.traces && self.slot.is_none();
+        let holds_nothing = observed.sandbox == Sandbox::Absent
+            && !self.has_files
+            && !self.has_network_entries
+            && self.slot.is_none();
         holds_nothing
             && wanted.stop.is_none()
-            && (observed.evicted || plan::outcome(wanted.restart, observed).is_some())
+            && (observed.evicted || plan::final_result(wanted.restart, observed).is_some())
             && report
                 .status
                 .as_ref()

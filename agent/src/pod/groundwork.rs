@@ -10,34 +10,37 @@ use proto::v1::Pod;
 
 use super::actor::Actor;
 use super::files::{self, FileError};
-use super::names::ClusterNames;
-use crate::cluster::ClusterFacts;
+use super::names::ClusterDns;
+use crate::cluster::ClusterSettings;
 
 /// The inputs from which the files were created.
 #[derive(Debug, PartialEq)]
-pub(super) struct Groundwork {
+pub(super) struct EarlyFiles {
     pod: Arc<Pod>,
-    facts: Option<ClusterFacts>,
+    cluster_settings: Option<ClusterSettings>,
 }
 
 impl Actor {
     /// Creates the files, unless they were just created from the same inputs.
-    pub(super) fn lay_ground(&mut self, pod: &Arc<Pod>) -> Result<Groundwork, FileError> {
-        let wanted = Groundwork {
+    pub(super) fn create_early_files(&mut self, pod: &Arc<Pod>) -> Result<EarlyFiles, FileError> {
+        let wanted = EarlyFiles {
             pod: Arc::clone(pod),
-            facts: self.node.cluster.borrow().clone(),
+            cluster_settings: self.node.cluster.borrow().clone(),
         };
-        if self.groundwork.take().is_some_and(|laid| laid == wanted) {
+        if self.early_files.take().is_some_and(|laid| laid == wanted) {
             return Ok(wanted);
         }
-        self.files = true;
+        self.has_files = true;
         let paths = &self.paths;
-        files::make_dir(&files::seccomp_cache(&self.node.settings), 0o700)?;
-        files::make_dir(&paths.monitor, 0o700)?;
-        let names = wanted.facts.as_ref().and_then(ClusterNames::of);
-        files::settle_resolver(paths, pod, names.as_ref())?;
-        fs::write(paths.pod(), pod.encode_to_vec()).map_err(files::failed("write", &paths.pod()))?;
-        files::make_dir(&paths.data, 0o711)?;
+        files::create_dir(&files::seccomp_cache(&self.node.settings), 0o700)?;
+        files::create_dir(&paths.monitor, 0o700)?;
+        let names = wanted
+            .cluster_settings
+            .as_ref()
+            .and_then(ClusterDns::from_settings);
+        files::store_resolv_conf(paths, pod, names.as_ref())?;
+        fs::write(paths.pod(), pod.encode_to_vec()).map_err(files::file_error("write", &paths.pod()))?;
+        files::create_dir(&paths.data, 0o711)?;
         Ok(wanted)
     }
 }

@@ -5,73 +5,73 @@ use std::time::Instant;
 use runtime::monitor::protocol::Request;
 
 use super::monitor::Client;
-use super::real_test::{Ground, PATIENCE, delete, in_own_network, is_ready, pod, until};
+use super::real_test::{TIMEOUT, TestNode, delete, is_ready, pod, run_in_netns, wait_for_status};
 use super::view::ContainerHandle;
 
 /// Waits until the first process has installed its trap. Before that, the kernel discards SIGTERM for PID 1.
-async fn listens(container: &ContainerHandle) {
+async fn wait_for_trap(container: &ContainerHandle) {
     let began = Instant::now();
-    while !said(container).contains("begun") {
-        assert!(began.elapsed() < PATIENCE, "it does not begin");
+    while !read_log(container).contains("begun") {
+        assert!(began.elapsed() < TIMEOUT, "it does not begin");
         tokio::task::yield_now().await;
     }
 }
 
-fn said(container: &ContainerHandle) -> String {
+fn read_log(container: &ContainerHandle) -> String {
     std::fs::read_to_string(container.log(container.run.unwrap())).unwrap()
 }
 
 #[test]
-fn a_machine_that_stops_lets_containers_finish_and_has_them_again_at_its_next_start() {
-    in_own_network("a_machine_that_stops", |program| async move {
-        let ground = Ground::new(program).await;
+fn shutdown_stops_containers_gracefully_and_boot_restarts_them() {
+    run_in_netns("a_machine_that_stops", |program| async move {
+        let fixture = TestNode::new(program).await;
         service::open_files::raise_open_files().unwrap();
-        let files = runtime::defaults::open_files(u64::MAX).soft();
+        let files = runtime::defaults::open_files_rlimit(u64::MAX).soft();
         // The TERM handler takes a while, but less than the grace period.
         let mut pod = pod(
             "trap 'sleep 0.5; echo saved; exit 0' TERM; ulimit -n; echo begun; while :; do sleep 0.1; done",
         );
         pod.spec.as_mut().unwrap().termination_grace_period_seconds = Some(30);
-        let (sender, handle) = ground.start(&pod);
-        until(&handle, "ready", is_ready).await;
+        let (sender, handle) = fixture.start(&pod);
+        wait_for_status(&handle, "ready", is_ready).await;
         let container = handle.container("").unwrap();
-        listens(&container).await;
+        wait_for_trap(&container).await;
         let own = format!(" {files}\n");
         assert!(
-            said(&container).contains(&own),
+            read_log(&container).contains(&own),
             "not the agent's: {}",
-            said(&container)
+            read_log(&container)
         );
-        sender.send_modify(|desired| desired.halted = Some(Instant::now()));
+        sender.send_modify(|desired| desired.shutdown_since = Some(Instant::now()));
         handle.clone().join().await;
         // The monitor responds before it exits.
         let began = Instant::now();
-        while !super::monitor::processes(&container.monitor_dir)
+        while !super::monitor::find_processes(&container.monitor_dir)
             .unwrap()
             .is_empty()
         {
-            assert!(began.elapsed() < PATIENCE, "the pod's monitor does not end");
+            assert!(began.elapsed() < TIMEOUT, "the pod's monitor does not end");
             tokio::task::yield_now().await;
         }
-        assert!(said(&container).contains("saved"), "{}", said(&container));
+        assert!(read_log(&container).contains("saved"), "{}", read_log(&container));
         assert!(!handle.report().borrow().gone, "the pod stays the node's");
         drop(sender);
 
-        let (sender, handle) = ground.start(&pod);
-        let again = until(&handle, "ready again", is_ready).await;
+        let (sender, handle) = fixture.start(&pod);
+        let again = wait_for_status(&handle, "ready again", is_ready).await;
         assert_eq!(again.container_statuses[0].restart_count, 1);
-        listens(&handle.container("").unwrap()).await;
+        wait_for_trap(&handle.container("").unwrap()).await;
         delete(&sender, handle).await;
-        ground.end();
+        fixture.assert_clean();
     });
 }
 
 #[test]
-fn a_pod_with_as_many_shells_as_it_takes_can_be_ended() {
-    in_own_network("a_pod_with_as_many_shells", |program| async move {
-        let ground = Ground::new(program).await;
-        let (sender, handle) = ground.start(&pod("exec sleep 1000"));
-        until(&handle, "ready", is_ready).await;
+fn pod_at_its_exec_limit_can_be_deleted() {
+    run_in_netns("a_pod_with_as_many_shells", |program| async move {
+        let fixture = TestNode::new(program).await;
+        let (sender, handle) = fixture.start(&pod("exec sleep 1000"));
+        wait_for_status(&handle, "ready", is_ready).await;
         let container = handle.container("").unwrap();
         let request = Request::Exec {
             id: container.id.unwrap(),
@@ -92,6 +92,6 @@ fn a_pod_with_as_many_shells_as_it_takes_can_be_ended() {
         let told = format!("the pod has reached the limit of {} exec processes", shells.len());
         assert_eq!(refused, told);
         delete(&sender, handle).await;
-        ground.end();
+        fixture.assert_clean();
     });
 }

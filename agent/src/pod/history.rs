@@ -4,11 +4,11 @@
 
 use proto::Timestamp;
 use proto::v1::{Container, ContainerStateTerminated, ContainerStatus, Pod};
-use runtime::spec::Share;
+use runtime::spec::NamespaceMode;
 
 use super::actor::{Actor, now};
-use super::hook::Progress;
-use super::record::{ContainerRecord, End, Eviction, Record, Run, Since};
+use super::hook::HookProgress;
+use super::record::{ConditionRecord, ContainerRecord, Eviction, PodRecord, Run, Termination};
 use super::selinux;
 use crate::ledger::LedgerError;
 
@@ -23,14 +23,14 @@ impl Actor {
             slot => slot?,
         };
         self.saved = self.node.ledger.record(&self.uid)?.unwrap_or_default();
-        let stored = (!self.saved.is_empty()).then(|| serde_json::from_slice::<Record>(&self.saved));
+        let stored = (!self.saved.is_empty()).then(|| serde_json::from_slice::<PodRecord>(&self.saved));
         if let Some(Err(error)) = &stored {
             tracing::error!(uid = self.uid, %error, "a pod's record is damaged");
         }
         let stored = stored.and_then(Result::ok);
         if let Some(record) = stored.or_else(|| from_status(self.pod.as_ref()?)) {
             self.record = record;
-            self.recall_size();
+            self.reapply_allocated_size();
         }
         if self.record.seen_ms == 0 {
             self.record.seen_ms = now();
@@ -44,7 +44,7 @@ impl Actor {
         let slot = self.slot.unwrap_or_default();
         self.sandbox.as_ref().is_none_or(|sandbox| {
             (sandbox.users.is_none() || sandbox.users == slot.ids)
-                && (sandbox.network != Share::Pod || slot.address.is_some())
+                && (sandbox.network != NamespaceMode::Pod || slot.address.is_some())
                 && (slot.categories.is_some() || !selinux::is_enabled())
         })
     }
@@ -68,14 +68,14 @@ impl Actor {
         let seen_ms = self.record.seen_ms;
         for (_, container) in containers.iter().filter(|(init, _)| *init) {
             let record = self.record.container(&container.name);
-            if model::sidecar::is_one(container) {
+            if model::sidecar::is_sidecar(container) {
                 record.has_started = true;
             } else if record.current.is_none() && record.ends.is_empty() {
-                let end = End {
+                let end = Termination {
                     reason: "Completed".to_owned(),
                     started_ms: seen_ms,
                     finished_ms: seen_ms,
-                    ..End::default()
+                    ..Termination::default()
                 };
                 (record.ends, record.next, record.in_sandbox) = (vec![end], 1, true);
             }
@@ -95,14 +95,14 @@ pub(super) fn is_terminal(phase: &str) -> bool {
 }
 
 /// Reconstructs a record from the status that this node reported earlier. Returns `None` if the pod has never started.
-fn from_status(pod: &Pod) -> Option<Record> {
+fn from_status(pod: &Pod) -> Option<PodRecord> {
     let (spec, status) = (pod.spec.as_ref()?, pod.status.as_ref()?);
     let seen_ms = millis(Some(status.start_time.as_ref()?));
-    let mut record = Record {
+    let mut record = PodRecord {
         seen_ms,
         addressed: !status.pod_ip.is_empty(),
         last_address: status.pod_ip.parse().ok().filter(|_| !spec.host_network),
-        ..Record::default()
+        ..PodRecord::default()
     };
     for (containers, statuses) in [
         (&spec.init_containers, &status.init_container_statuses),
@@ -118,7 +118,7 @@ fn from_status(pod: &Pod) -> Option<Record> {
         }
     }
     for condition in &status.conditions {
-        let since = Since {
+        let since = ConditionRecord {
             status: condition.status.clone(),
             since_ms: millis(condition.last_transition_time.as_ref()),
         };
@@ -140,7 +140,7 @@ fn from_status(pod: &Pod) -> Option<Record> {
 fn container_record(status: &ContainerStatus) -> ContainerRecord {
     let number = u32::try_from(status.restart_count).unwrap_or_default();
     let state = status.state.clone().unwrap_or_default();
-    let end = |number, terminated: &ContainerStateTerminated| End {
+    let end = |number, terminated: &ContainerStateTerminated| Termination {
         number,
         code: terminated.exit_code,
         signal: Some(terminated.signal).filter(|signal| *signal != 0),
@@ -149,7 +149,7 @@ fn container_record(status: &ContainerStatus) -> ContainerRecord {
         started_ms: millis(terminated.started_at.as_ref()),
         finished_ms: millis(terminated.finished_at.as_ref()),
         image_id: status.image_id.clone(),
-        ..End::default()
+        ..Termination::default()
     };
     // The last state of a waiting container is its newest run. Otherwise it is the run before.
     let last_number = match state.waiting {
@@ -175,7 +175,7 @@ fn container_record(status: &ContainerStatus) -> ContainerRecord {
         stop_signal: libc::SIGTERM,
         started: status.started == Some(true),
         ready: status.ready,
-        post_start: Progress::Done,
+        post_start: HookProgress::Done,
         ..Run::default()
     });
     let has_run = current.is_some() || !ends.is_empty();

@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 
-use super::tests::{RUN, pod, settle};
+use super::tests::{RUN, pod, run_until_idle};
 use super::*;
 
 #[derive(Clone, Debug)]
@@ -42,15 +42,15 @@ proptest! {
     /// For any events, the plan converges (`settle`), starts no container twice, stops only running containers (`apply`), kills none before
     /// its grace period expires, and a deletion leaves nothing.
     #[test]
-    fn every_history_comes_to_rest_and_a_deletion_leaves_nothing(
+    fn plan_always_converges_and_deletion_leaves_nothing(
         init in 0usize..3,
         main in 1usize..3,
-        restart in prop_oneof![Just(Restart::Always), Just(Restart::OnFailure), Just(Restart::Never)],
+        restart in prop_oneof![Just(RestartPolicy::Always), Just(RestartPolicy::OnFailure), Just(RestartPolicy::Never)],
         network: bool,
         sidecars: [bool; 3],
         history in prop::collection::vec(event(), 0..40),
     ) {
-        let mut wanted = Wanted { restart, network, ..RUN };
+        let mut wanted = DesiredState { restart, network, ..RUN };
         let mut observed = pod(init, main);
         for (container, is_sidecar) in observed.containers[..init].iter_mut().zip(sidecars) {
             if is_sidecar {
@@ -84,8 +84,8 @@ proptest! {
                     let at = index % observed.containers.len();
                     let container = &mut observed.containers[at];
                     for hook in [&mut container.post_start, &mut container.pre_stop] {
-                        if matches!(hook, Hook::Runs { .. }) {
-                            *hook = Hook::Over;
+                        if matches!(hook, Hook::Running { .. }) {
+                            *hook = Hook::Done;
                         }
                     }
                 }
@@ -101,39 +101,39 @@ proptest! {
                     observed.strays.push(Stray { id: "old-7".into(), running: true, killed: None });
                 }
                 Event::Delete(grace) => {
-                    let stop = wanted.stop.get_or_insert(Stop { since: now, grace });
+                    let stop = wanted.stop.get_or_insert(StopRequest { since: now, grace });
                     stop.grace = stop.grace.min(grace);
                     stopped_at.get_or_insert(now);
                 }
                 Event::Evict(grace) if wanted.stop.is_none() => {
-                    wanted.rest.get_or_insert(Stop { since: now, grace });
+                    wanted.suspend.get_or_insert(StopRequest { since: now, grace });
                     observed.evicted = grace % 2 == 0; // otherwise the machine is shutting down
                 }
                 _ => {}
             }
             // The sidecars of a finished pod are already terminating.
-            let is_over = outcome(wanted.restart, &observed).is_some();
-            let (steps, _) = settle(&wanted, &mut observed, now);
+            let is_over = final_result(wanted.restart, &observed).is_some();
+            let (steps, _) = run_until_idle(&wanted, &mut observed, now);
             let killed = steps.iter().any(|step| matches!(step, Step::Kill(_)));
             let started = steps.iter().any(|step| match step {
                 Step::Start(index) => observed.containers[*index].role != Role::Sidecar,
                 step => *step == Step::StartSandbox,
             });
-            prop_assert!(!started || wanted.ending().is_none(), "nothing but sidecars begins in a pod that ends");
-            if let (true, Some(stop)) = (killed, wanted.ending()) {
+            prop_assert!(!started || wanted.earliest_stop().is_none(), "nothing but sidecars begins in a pod that ends");
+            if let (true, Some(stop)) = (killed, wanted.earliest_stop()) {
                 let own = observed.containers.iter().any(|container| container.must_stop.is_some());
                 prop_assert!(own || is_over || now >= stop.since + stop.grace, "killed before the grace's end");
             }
         }
         // A terminating container exits, at the latest when it is killed.
         for _ in 0..50 {
-            match settle(&wanted, &mut observed, now).1 {
-                Next::Gone => {
-                    prop_assert_eq!(plan(&wanted, &observed, now), Next::Gone, "no step after the end");
+            match run_until_idle(&wanted, &mut observed, now).1 {
+                NextAction::Removed => {
+                    prop_assert_eq!(plan(&wanted, &observed, now), NextAction::Removed, "no step after the end");
                     prop_assert!(!observed.slot && !observed.files && !observed.network);
                     return Ok(());
                 }
-                Next::Wait(until) => {
+                NextAction::Wait(until) => {
                     if observed.sandbox == Sandbox::Starting {
                         observed.sandbox = Sandbox::Up;
                     }
@@ -147,7 +147,7 @@ proptest! {
                     }
                     now = until.map_or(now, |until| until.max(now));
                 }
-                Next::Do(_) => unreachable!("settle ends without a step"),
+                NextAction::Do(_) => unreachable!("settle ends without a step"),
             }
         }
         prop_assert!(false, "the pod never goes: {observed:?}");

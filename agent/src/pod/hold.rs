@@ -2,26 +2,26 @@
 //! `plan` chooses to start it.
 
 use runtime::monitor::NOT_RELEASED;
-use runtime::monitor::protocol::{HOLDS, PodState, Request};
+use runtime::monitor::protocol::{HOLD_MIN_VERSION, PodState, Request};
 use runtime::seccomp::DEFAULT_EDITION;
 
-use super::actor::{Actor, Monitor, Trouble};
+use super::actor::{Actor, Monitor, StepError};
 use super::monitor::{Client, MonitorError};
-use super::prepare::Prepared;
+use super::prepare::PreparedRun;
 
 /// The monitor discards the container when this is dropped, which includes the agent's death.
 #[derive(Debug)]
-pub(super) struct Hold(Client);
+pub(super) struct HeldContainer(Client);
 
-impl Hold {
+impl HeldContainer {
     /// Starts the program, and returns the same response as an ordinary start.
     pub(super) async fn release(mut self) -> Result<PodState, MonitorError> {
-        self.0.state_after(&Request::Release).await
+        self.0.call_expecting_state(&Request::Release).await
     }
 }
 
 /// Whether the monitor discarded the container after its timeout of a few seconds. An ordinary start must follow.
-pub(super) fn has_lapsed(answer: &Result<PodState, MonitorError>) -> bool {
+pub(super) fn has_expired(answer: &Result<PodState, MonitorError>) -> bool {
     matches!(answer, Err(MonitorError::Failed { reason, .. }) if reason == NOT_RELEASED)
 }
 
@@ -34,28 +34,33 @@ impl Actor {
         else {
             return false;
         };
-        state.version >= HOLDS && state.seccomp_edition == DEFAULT_EDITION && state.containers.is_empty()
+        state.version >= HOLD_MIN_VERSION
+            && state.seccomp_edition == DEFAULT_EDITION
+            && state.containers.is_empty()
     }
 
     /// Prepares a container and has the monitor build it, if the monitor can hold one. If the request fails, the ordinary start
     /// reports the cause.
-    pub(super) async fn hold(&mut self, index: usize) -> Result<(), Trouble> {
+    pub(super) async fn build_and_hold(&mut self, index: usize) -> Result<(), StepError> {
         if !self.can_hold() {
             return Ok(());
         }
-        self.ahead = self.prepare(index).await?;
-        let Some(Prepared { made: Ok(made), .. }) = &mut self.ahead else {
+        self.prepared = self.prepare(index).await?;
+        let Some(PreparedRun { result: Ok(made), .. }) = &mut self.prepared else {
             return Ok(());
         };
         // A monitor opens the agent's descriptors by number. After a discarded hold, it could do so when they are already closed, and
         // get another pod's files.
-        if !made.built.held.is_empty() {
+        if !made.built.open_fds.is_empty() {
             return Ok(());
         }
         let spec = Box::new(made.built.spec.clone());
         let ask = async {
             let mut client = Client::connect(&self.paths.monitor).await?;
-            client.tell(&Request::Hold { spec }).await.map(|()| Hold(client))
+            client
+                .send_without_reply(&Request::Hold { spec })
+                .await
+                .map(|()| HeldContainer(client))
         };
         match ask.await {
             Ok(hold) => made.hold = Some(hold),
@@ -65,12 +70,12 @@ impl Actor {
     }
 
     /// Discards the prepared container. The next attempt removes its files, so this waits until the monitor has released them.
-    pub(super) async fn forgo(&mut self) {
-        let Some(hold) = self.ahead.take().and_then(|ahead| ahead.made.ok()?.hold) else {
+    pub(super) async fn discard_prepared(&mut self) {
+        let Some(hold) = self.prepared.take().and_then(|ahead| ahead.result.ok()?.hold) else {
             return;
         };
         // The monitor responds after it has removed the container from the kernel.
-        if let Err(error) = hold.0.leave().await {
+        if let Err(error) = hold.0.close_and_read_reply().await {
             // The watcher reports a monitor that has died.
             tracing::warn!(uid = self.uid, %error, "a monitor did not confirm that it discarded a held container");
         }

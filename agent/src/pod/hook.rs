@@ -10,14 +10,14 @@ use std::time::Duration;
 
 use proto::v1::lifecycle_handler::Handler;
 use proto::v1::{Container, HttpGetAction, LifecycleHandler};
-use runtime::monitor::protocol::{self, ContainerState, HOOKS};
+use runtime::monitor::protocol::{self, ContainerState, HOOKS_MIN_VERSION};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::actor::{Actor, Monitor, Trouble, now};
-use super::execute::trouble;
+use super::actor::{Actor, Monitor, StepError, now};
+use super::execute::step_error;
 use super::monitor::MonitorError;
 use super::plan::{self, Millis};
 use super::probe;
@@ -26,22 +26,22 @@ use super::record::{self, Run};
 /// A postStart hook that runs for this long causes a warning event.
 const SLOW_MS: Millis = 60_000;
 /// The time that a server has to start listening. An HTTP hook begins a few milliseconds after the container's start.
-const LISTENS_WITHIN: Duration = Duration::from_secs(10);
+const LISTEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause between two attempts of an HTTP hook.
-const AGAIN: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The timeout of an HTTP hook that no grace period limits.
-const ANSWER_MAX: Duration = Duration::from_secs(300);
+const HTTP_TIMEOUT: Duration = Duration::from_secs(300);
 /// The maximum length of a stored failure reason.
 const REASON_CHARS_MAX: usize = 512;
 
 /// The kind of a hook.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum When {
+pub(super) enum HookKind {
     PostStart,
     PreStop,
 }
 
-impl When {
+impl HookKind {
     pub(super) const ALL: [Self; 2] = [Self::PostStart, Self::PreStop];
 
     /// The hook's name in a container's `lifecycle` and in requests to the monitor.
@@ -53,14 +53,14 @@ impl When {
     }
 
     /// Kubernetes' reasons (pkg/kubelet/events).
-    fn failed(self) -> &'static str {
+    fn failure_reason(self) -> &'static str {
         match self {
             Self::PostStart => "FailedPostStartHook",
             Self::PreStop => "FailedPreStopHook",
         }
     }
 
-    fn of(self, container: &Container) -> Option<&Handler> {
+    fn handler(self, container: &Container) -> Option<&Handler> {
         let lifecycle = container.lifecycle.as_ref()?;
         let hook: Option<&LifecycleHandler> = match self {
             Self::PostStart => lifecycle.post_start.as_ref(),
@@ -70,7 +70,7 @@ impl When {
     }
 }
 
-impl Display for When {
+impl Display for HookKind {
     fn fmt(&self, formatter: &mut Formatter<'_>) -> fmt::Result {
         formatter.write_str(self.name())
     }
@@ -79,7 +79,7 @@ impl Display for When {
 /// The progress of a run's hook.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
-pub(super) enum Progress {
+pub(super) enum HookProgress {
     /// The hook has not started, or does not exist.
     #[default]
     Ahead,
@@ -94,46 +94,46 @@ pub(super) enum Progress {
 
 /// An HTTP hook in progress.
 #[derive(Debug)]
-pub(super) struct Asked {
-    answer: oneshot::Receiver<Result<(), String>>,
+pub(super) struct HttpHookTask {
+    result: oneshot::Receiver<Result<(), String>>,
     _task: AbortOnDropHandle<()>,
 }
 
 impl Run {
-    pub(super) fn hook(&self, when: When) -> &Progress {
+    pub(super) fn hook(&self, when: HookKind) -> &HookProgress {
         match when {
-            When::PostStart => &self.post_start,
-            When::PreStop => &self.pre_stop,
+            HookKind::PostStart => &self.post_start,
+            HookKind::PreStop => &self.pre_stop,
         }
     }
 
-    fn hook_mut(&mut self, when: When) -> &mut Progress {
+    fn hook_mut(&mut self, when: HookKind) -> &mut HookProgress {
         match when {
-            When::PostStart => &mut self.post_start,
-            When::PreStop => &mut self.pre_stop,
+            HookKind::PostStart => &mut self.post_start,
+            HookKind::PreStop => &mut self.pre_stop,
         }
     }
 
     /// Whether the postStart hook has succeeded or does not exist. Probes start only afterwards.
-    pub(super) fn has_begun(&self, container: &Container) -> bool {
-        When::PostStart.of(container).is_none() || self.post_start == Progress::Done
+    pub(super) fn is_post_start_done(&self, container: &Container) -> bool {
+        HookKind::PostStart.handler(container).is_none() || self.post_start == HookProgress::Done
     }
 
     /// The message of a failed postStart hook.
-    pub(super) fn failure(&self) -> Option<String> {
+    pub(super) fn post_start_failure(&self) -> Option<String> {
         match &self.post_start {
-            Progress::Failed { reason } => Some(format!("its postStart hook failed: {reason}")),
+            HookProgress::Failed { reason } => Some(format!("its postStart hook failed: {reason}")),
             _ => None,
         }
     }
 }
 
 /// The waiting reason and message of a running container whose postStart hook has not succeeded.
-pub(super) fn waiting(container: &Container, run: &Run) -> Option<(&'static str, String)> {
-    if run.has_begun(container) {
+pub(super) fn waiting_reason(container: &Container, run: &Run) -> Option<(&'static str, String)> {
+    if run.is_post_start_done(container) {
         return None;
     }
-    match run.failure() {
+    match run.post_start_failure() {
         Some(reason) => Some(("PostStartHookError", reason)),
         None => Some((
             "ContainerCreating",
@@ -143,7 +143,7 @@ pub(super) fn waiting(container: &Container, run: &Run) -> Option<(&'static str,
 }
 
 /// The result of an exec hook, or `None` while it runs.
-fn outcome(hook: &protocol::Hook) -> Option<Result<(), String>> {
+fn exec_result(hook: &protocol::Hook) -> Option<Result<(), String>> {
     let ended = hook.ended.as_ref()?;
     Some(match (&ended.error, ended.code) {
         (Some(error), _) if error == "timeout" => Err("it timed out".to_owned()),
@@ -154,19 +154,19 @@ fn outcome(hook: &protocol::Hook) -> Option<Result<(), String>> {
     })
 }
 
-/// Sends an HTTP hook's request, with the timeout `within`. Failures are retried until `patience` has elapsed.
-async fn ask(
+/// Sends an HTTP hook's request, with the timeout `within`. Failures are retried until `retry_for` has elapsed.
+async fn send_http_hook(
     get: HttpGetAction,
     container: Container,
     address: IpAddr,
     within: Duration,
-    patience: Duration,
+    retry_for: Duration,
 ) -> Result<(), String> {
     let began = tokio::time::Instant::now();
     loop {
         let left = within.saturating_sub(began.elapsed());
-        match probe::call(&get, &container, address, left).await {
-            Err(_) if began.elapsed() < patience => tokio::time::sleep(AGAIN).await,
+        match probe::call_http_hook(&get, &container, address, left).await {
+            Err(_) if began.elapsed() < retry_for => tokio::time::sleep(RETRY_DELAY).await,
             answer => return answer,
         }
     }
@@ -174,67 +174,70 @@ async fn ask(
 
 impl Actor {
     /// The state of a run's hook, as input for `plan`.
-    pub(super) fn see_hook(&self, when: When, container: &Container, run: &Run) -> plan::Hook {
-        let Some(handler) = when.of(container) else {
-            return plan::Hook::Over;
+    pub(super) fn observe_hook(&self, when: HookKind, container: &Container, run: &Run) -> plan::Hook {
+        let Some(handler) = when.handler(container) else {
+            return plan::Hook::Done;
         };
-        let Progress::Runs { since_ms } = run.hook(when) else {
+        let HookProgress::Runs { since_ms } = run.hook(when) else {
             return match run.hook(when) {
-                Progress::Ahead => plan::Hook::Due,
-                _ => plan::Hook::Over,
+                HookProgress::Ahead => plan::Hook::Due,
+                _ => plan::Hook::Done,
             };
         };
         let is_known = match handler {
             Handler::Exec(_) => {
                 let state = self.run_state(&record::run_id(&container.name, run.number));
-                state.is_some_and(|state| of(state, when).is_some())
+                state.is_some_and(|state| find_hook(state, when).is_some())
             }
             Handler::HttpGet(_) => {
                 let live = self.live.get(&container.name);
-                live.is_some_and(|live| live.asked.contains_key(&when))
+                live.is_some_and(|live| live.http_hooks.contains_key(&when))
             }
             Handler::Sleep(sleep) => {
                 let until = since_ms.saturating_add(i64::from(sleep.seconds) * 1_000);
-                return plan::Hook::Runs { until: Some(until) };
+                return plan::Hook::Running { until: Some(until) };
             }
         };
         match is_known {
-            true => plan::Hook::Runs { until: None },
+            true => plan::Hook::Running { until: None },
             false => plan::Hook::Due,
         }
     }
 
     /// Starts a hook. The monitor does not repeat an exec hook that it has already run.
-    pub(super) async fn begin_hook(&mut self, index: usize, when: When) -> Result<(), Trouble> {
-        let container = self.one(index)?;
+    pub(super) async fn begin_hook(&mut self, index: usize, when: HookKind) -> Result<(), StepError> {
+        let container = self.container_at(index)?;
         let name = container.name.clone();
-        let (Some(run), Some(handler)) = (self.record.container(&name).current.clone(), when.of(&container))
-        else {
+        let (Some(run), Some(handler)) = (
+            self.record.container(&name).current.clone(),
+            when.handler(&container),
+        ) else {
             return Ok(());
         };
         let now_ms = now();
         let since_ms = match run.hook(when) {
-            Progress::Runs { since_ms } => *since_ms,
+            HookProgress::Runs { since_ms } => *since_ms,
             _ => now_ms,
         };
         // A preStop hook is limited by the grace period. A postStart hook has no limit, as in Kubernetes.
-        let ends = run.stop.as_ref().filter(|_| when == When::PreStop);
+        let ends = run.stop.as_ref().filter(|_| when == HookKind::PreStop);
         let left_ms = ends.map(|stop| (stop.since_ms + stop.grace_ms - now_ms).max(0).unsigned_abs());
         match handler {
             Handler::Exec(exec) => {
                 let id = record::run_id(&name, run.number);
                 if let Some(result) = self.run_hook(&id, when, &exec.command, left_ms).await? {
-                    self.hook_over(&container, when, result);
+                    self.finish_hook(&container, when, result);
                     return Ok(());
                 }
             }
             Handler::HttpGet(get) => {
-                let within = left_ms.map_or(ANSWER_MAX, Duration::from_millis);
-                let patience = match when {
-                    When::PostStart => LISTENS_WITHIN,
-                    When::PreStop => Duration::ZERO,
+                let within = left_ms.map_or(HTTP_TIMEOUT, Duration::from_millis);
+                let retry_for = match when {
+                    HookKind::PostStart => LISTEN_TIMEOUT,
+                    HookKind::PreStop => Duration::ZERO,
                 };
-                let asking = ask(get.clone(), container.clone(), self.address(), within, patience);
+                let asking =
+                    send_http_hook(get.clone(), container.clone(), self.address(), within, retry_for);
                 let (sender, answer) = oneshot::channel();
                 let wake = Arc::clone(&self.view.wake);
                 let task = tokio::spawn(async move {
@@ -242,20 +245,20 @@ impl Actor {
                     drop(sender.send(asking.await));
                     wake.notify_one();
                 });
-                let asked = Asked {
-                    answer,
+                let asked = HttpHookTask {
+                    result: answer,
                     _task: AbortOnDropHandle::new(task),
                 };
                 self.live
                     .entry(name.clone())
                     .or_default()
-                    .asked
+                    .http_hooks
                     .insert(when, asked);
             }
             Handler::Sleep(_) => {}
         }
         if let Some(run) = &mut self.record.container(&name).current {
-            *run.hook_mut(when) = Progress::Runs { since_ms };
+            *run.hook_mut(when) = HookProgress::Runs { since_ms };
         }
         Ok(())
     }
@@ -264,11 +267,11 @@ impl Actor {
     async fn run_hook(
         &mut self,
         id: &str,
-        when: When,
+        when: HookKind,
         command: &[String],
         timeout_ms: Option<u64>,
-    ) -> Result<Option<Result<(), String>>, Trouble> {
-        if matches!(&self.monitor, Monitor::Up { state, .. } if state.version < HOOKS) {
+    ) -> Result<Option<Result<(), String>>, StepError> {
+        if matches!(&self.monitor, Monitor::Up { state, .. } if state.version < HOOKS_MIN_VERSION) {
             let reason = "the pod's monitor is too old to run hooks: delete the pod so that it is recreated";
             return Ok(Some(Err(reason.to_owned())));
         }
@@ -279,10 +282,10 @@ impl Actor {
         };
         match asked {
             Ok(state) => {
-                self.hear(state);
+                self.update_monitor_state(state);
                 Ok(None)
             }
-            Err(error) if error.is_gone() => {
+            Err(error) if error.has_monitor_exited() => {
                 self.monitor = Monitor::Dead;
                 Ok(None)
             }
@@ -291,23 +294,25 @@ impl Actor {
                 "ContainerNotRunning" | "NoSuchContainer" => Ok(()),
                 _ => Err(message),
             })),
-            Err(error) => Err(trouble(when.failed(), "failed to start a hook")(&error)),
+            Err(error) => Err(step_error(when.failure_reason(), "failed to start a hook")(
+                &error,
+            )),
         }
     }
 
     /// Processes the hooks that have finished.
-    pub(super) fn take_in_hooks(&mut self) {
+    pub(super) fn process_hook_results(&mut self) {
         let now_ms = now();
         for (_, container) in self.containers().iter() {
-            for when in When::ALL {
-                let Some(handler) = when.of(container) else {
+            for when in HookKind::ALL {
+                let Some(handler) = when.handler(container) else {
                     continue;
                 };
                 let current = self.record.containers.get(&container.name);
                 let Some(run) = current.and_then(|record| record.current.clone()) else {
                     continue;
                 };
-                let Progress::Runs { since_ms } = *run.hook(when) else {
+                let HookProgress::Runs { since_ms } = *run.hook(when) else {
                     continue;
                 };
                 let id = record::run_id(&container.name, run.number);
@@ -316,18 +321,18 @@ impl Actor {
                         let state = self.run_state(&id);
                         // A hook that is killed together with its container has not failed.
                         let runs = state.filter(|state| state.pid != 0);
-                        runs.and_then(|state| outcome(of(state, when)?))
+                        runs.and_then(|state| exec_result(find_hook(state, when)?))
                     }
-                    Handler::HttpGet(_) => self.answered(&container.name, when),
+                    Handler::HttpGet(_) => self.take_http_result(&container.name, when),
                     Handler::Sleep(sleep) => {
                         let until = since_ms.saturating_add(i64::from(sleep.seconds) * 1_000);
                         (now_ms >= until).then_some(Ok(()))
                     }
                 };
                 match result {
-                    Some(result) => self.hook_over(container, when, result),
-                    None if when == When::PostStart && now_ms - since_ms >= SLOW_MS => {
-                        self.tell_slow(&container.name);
+                    Some(result) => self.finish_hook(container, when, result),
+                    None if when == HookKind::PostStart && now_ms - since_ms >= SLOW_MS => {
+                        self.report_slow_hook(&container.name);
                     }
                     None => {}
                 }
@@ -335,9 +340,9 @@ impl Actor {
         }
     }
 
-    fn answered(&mut self, name: &str, when: When) -> Option<Result<(), String>> {
-        let asked = &mut self.live.get_mut(name)?.asked;
-        let answer = match asked.get_mut(&when)?.answer.try_recv() {
+    fn take_http_result(&mut self, name: &str, when: HookKind) -> Option<Result<(), String>> {
+        let asked = &mut self.live.get_mut(name)?.http_hooks;
+        let answer = match asked.get_mut(&when)?.result.try_recv() {
             Ok(answer) => Some(answer),
             Err(TryRecvError::Empty) => return None,
             // The task has died, so the request is sent again.
@@ -348,24 +353,24 @@ impl Actor {
     }
 
     /// Reports a slow postStart hook, once per run.
-    fn tell_slow(&mut self, name: &str) {
+    fn report_slow_hook(&mut self, name: &str) {
         let live = self.live.entry(name.to_owned()).or_default();
-        if !std::mem::replace(&mut live.slow, true) {
+        if !std::mem::replace(&mut live.slow_hook_reported, true) {
             let message = format!(
                 "postStart hook of container {name} has not finished after {} s; until then the container is not ready, and containers after \
                  it do not start",
                 SLOW_MS / 1_000
             );
-            self.event("Warning", "SlowPostStartHook", message);
+            self.record_event("Warning", "SlowPostStartHook", message);
         }
     }
 
     /// Records a hook's result, and starts the probes after a successful postStart hook.
-    pub(super) fn hook_over(&mut self, container: &Container, when: When, result: Result<(), String>) {
+    pub(super) fn finish_hook(&mut self, container: &Container, when: HookKind, result: Result<(), String>) {
         let name = &container.name;
         let progress = match &result {
-            Ok(()) => Progress::Done,
-            Err(reason) => Progress::Failed {
+            Ok(()) => HookProgress::Done,
+            Err(reason) => HookProgress::Failed {
                 reason: reason.chars().take(REASON_CHARS_MAX).collect(),
             },
         };
@@ -376,26 +381,26 @@ impl Actor {
         let (id, started_ms) = (record::run_id(name, run.number), run.started_ms);
         if let Err(reason) = result {
             let message = format!("{when} hook of container {name} failed: {reason}");
-            self.event("Warning", when.failed(), message);
-        } else if when == When::PostStart {
+            self.record_event("Warning", when.failure_reason(), message);
+        } else if when == HookKind::PostStart {
             self.start_probes(container, &id, started_ms, None);
-            self.take_in_probes();
+            self.process_probe_results();
         }
     }
 
     /// Fails a preStop hook whose grace period has expired. Its process is killed with the container.
-    pub(super) fn cut_hook(&mut self, container: &Container) {
+    pub(super) fn expire_pre_stop_hook(&mut self, container: &Container) {
         let current = self.record.container(&container.name).current.as_ref();
-        let Some(run) = current.filter(|run| matches!(run.pre_stop, Progress::Runs { .. })) else {
+        let Some(run) = current.filter(|run| matches!(run.pre_stop, HookProgress::Runs { .. })) else {
             return;
         };
         let seconds = run.stop.as_ref().map_or(0, |stop| stop.grace_ms / 1_000);
         let reason = format!("it did not finish within the container's grace period of {seconds} s");
-        self.hook_over(container, When::PreStop, Err(reason));
+        self.finish_hook(container, HookKind::PreStop, Err(reason));
     }
 }
 
-fn of(state: &ContainerState, when: When) -> Option<&protocol::Hook> {
+fn find_hook(state: &ContainerState, when: HookKind) -> Option<&protocol::Hook> {
     state.hooks.iter().find(|hook| hook.name == when.name())
 }
 
@@ -406,7 +411,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_container_is_called_running_once_its_hook_after_the_start_is_over() {
+    fn container_is_waiting_until_post_start_succeeds() {
         let sleep = Handler::Sleep(SleepAction { seconds: 1 });
         let container = Container {
             lifecycle: Some(Lifecycle {
@@ -420,37 +425,40 @@ mod tests {
             post_start,
             ..Run::default()
         };
-        let reason = |run: &Run| waiting(&container, run).map(|(reason, _)| reason);
-        assert_eq!(reason(&with(Progress::Ahead)), Some("ContainerCreating"));
+        let reason = |run: &Run| waiting_reason(&container, run).map(|(reason, _)| reason);
+        assert_eq!(reason(&with(HookProgress::Ahead)), Some("ContainerCreating"));
         assert_eq!(
-            reason(&with(Progress::Runs { since_ms: 0 })),
+            reason(&with(HookProgress::Runs { since_ms: 0 })),
             Some("ContainerCreating")
         );
-        assert_eq!(reason(&with(Progress::Done)), None);
-        let failed = with(Progress::Failed {
+        assert_eq!(reason(&with(HookProgress::Done)), None);
+        let failed = with(HookProgress::Failed {
             reason: "exit code 1".to_owned(),
         });
         assert_eq!(reason(&failed), Some("PostStartHookError"));
-        assert_eq!(waiting(&Container::default(), &with(Progress::Ahead)), None);
+        assert_eq!(
+            waiting_reason(&Container::default(), &with(HookProgress::Ahead)),
+            None
+        );
     }
 
     #[test]
-    fn a_program_that_fails_is_told_with_its_last_line() {
+    fn failed_exec_hook_reports_its_last_line() {
         let hook = |code, error: Option<&str>, last_line: &str| protocol::Hook {
             name: "preStop".to_owned(),
-            ended: Some(protocol::Ended {
+            ended: Some(protocol::ExecExit {
                 code,
                 error: error.map(str::to_owned),
             }),
             last_line: last_line.to_owned(),
         };
-        assert_eq!(outcome(&hook(0, None, "bye")), Some(Ok(())));
+        assert_eq!(exec_result(&hook(0, None, "bye")), Some(Ok(())));
         assert_eq!(
-            outcome(&hook(2, None, "no lock")),
+            exec_result(&hook(2, None, "no lock")),
             Some(Err("exit code 2: no lock".to_owned()))
         );
         assert_eq!(
-            outcome(&hook(137, Some("timeout"), "")),
+            exec_result(&hook(137, Some("timeout"), "")),
             Some(Err("it timed out".to_owned()))
         );
     }

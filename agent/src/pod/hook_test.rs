@@ -9,7 +9,9 @@ use proto::v1::{
     Volume, VolumeMount, volume,
 };
 
-use super::real_test::{Ground, PATIENCE, delete, in_own_network, is_ready, output, pod, until};
+use super::real_test::{
+    TIMEOUT, TestNode, delete, exec_output, is_ready, pod, run_in_netns, wait_for_status,
+};
 use super::view::ContainerHandle;
 
 fn sh(script: &str) -> Option<LifecycleHandler> {
@@ -20,7 +22,7 @@ fn sh(script: &str) -> Option<LifecycleHandler> {
 }
 
 /// A pod whose containers share `/notes`.
-fn noting(script: &str, lifecycle: Lifecycle) -> Pod {
+fn pod_with_notes(script: &str, lifecycle: Lifecycle) -> Pod {
     let mut pod = pod(script);
     let spec = pod.spec.as_mut().unwrap();
     spec.termination_grace_period_seconds = Some(20);
@@ -38,31 +40,31 @@ fn noting(script: &str, lifecycle: Lifecycle) -> Pod {
 }
 
 /// Returns a container's log lines without timestamps.
-fn said(container: &ContainerHandle) -> Vec<String> {
+fn log_lines(container: &ContainerHandle) -> Vec<String> {
     let log = std::fs::read_to_string(container.log(container.run.unwrap())).unwrap();
     let words = log.lines().filter_map(|line| line.split(" F ").nth(1));
     words.map(str::to_owned).collect()
 }
 
 /// Returns the message of the first event with this reason.
-fn told(ground: &Ground, reason: &str) -> String {
-    let mut events = ground.node.events.take(usize::MAX).into_iter();
+fn event_message(fixture: &TestNode, reason: &str) -> String {
+    let mut events = fixture.node.events.take(usize::MAX).into_iter();
     events.find(|event| event.reason == reason).expect(reason).message
 }
 
-async fn notes(handle: &super::Handle, wanted: &str) {
+async fn wait_for_notes(handle: &super::PodHandle, wanted: &str) {
     let began = Instant::now();
-    while output(handle, &["cat", "/notes/all"]).await != wanted {
-        assert!(began.elapsed() < PATIENCE, "{wanted:?} is not noted");
+    while exec_output(handle, &["cat", "/notes/all"]).await != wanted {
+        assert!(began.elapsed() < TIMEOUT, "{wanted:?} is not noted");
     }
 }
 
 #[test]
-fn hooks_come_after_the_start_and_before_the_signal_and_once_though_the_agent_restarts() {
-    in_own_network("hooks_come", |program| async move {
-        let ground = Ground::new(program).await;
+fn hooks_run_in_order_and_once_across_an_agent_restart() {
+    run_in_netns("hooks_come", |program| async move {
+        let fixture = TestNode::new(program).await;
         let script = "trap 'cat /notes/all; exit 0' TERM; while :; do sleep 0.05; done";
-        let wanted = noting(
+        let wanted = pod_with_notes(
             script,
             Lifecycle {
                 post_start: sh("echo post >> /notes/all"),
@@ -70,39 +72,39 @@ fn hooks_come_after_the_start_and_before_the_signal_and_once_though_the_agent_re
                 ..Lifecycle::default()
             },
         );
-        let (sender, handle) = ground.start(&wanted);
-        until(&handle, "ready", is_ready).await;
-        notes(&handle, "post").await;
+        let (sender, handle) = fixture.start(&wanted);
+        wait_for_status(&handle, "ready", is_ready).await;
+        wait_for_notes(&handle, "post").await;
         let container = handle.container("").unwrap();
         let mut deleted = wanted.clone();
         deleted.metadata.as_mut().unwrap().deletion_timestamp = Some(crate::events::now());
         sender.send_modify(|desired| desired.pod = Some(Arc::new(deleted.clone())));
-        notes(&handle, "post\npre").await;
-        until(&handle, "the hook is told of", |status| {
+        wait_for_notes(&handle, "post\npre").await;
+        wait_for_status(&handle, "the hook is told of", |status| {
             status.message.contains("preStop")
         })
         .await;
         // Restart the agent while the hook runs.
         drop(sender);
         handle.join().await;
-        let (sender, handle) = ground.start(&deleted);
-        until(&handle, "adopted", |status| status.message.contains("preStop")).await;
-        assert_eq!(output(&handle, &["sh", "-c", "echo > /notes/go"]).await, "");
+        let (sender, handle) = fixture.start(&deleted);
+        wait_for_status(&handle, "adopted", |status| status.message.contains("preStop")).await;
+        assert_eq!(exec_output(&handle, &["sh", "-c", "echo > /notes/go"]).await, "");
         delete(&sender, handle).await;
         assert_eq!(
-            said(&container),
+            log_lines(&container),
             ["post", "pre"],
             "each once, and before the signal"
         );
-        ground.end();
+        fixture.assert_clean();
     });
 }
 
 #[test]
-fn a_hook_that_fails_after_the_start_ends_the_container_with_its_reason() {
-    in_own_network("a_hook_that_fails", |program| async move {
-        let ground = Ground::new(program).await;
-        let wanted = noting(
+fn failed_post_start_hook_stops_the_container() {
+    run_in_netns("a_hook_that_fails", |program| async move {
+        let fixture = TestNode::new(program).await;
+        let wanted = pod_with_notes(
             "trap 'exit 0' TERM; while :; do sleep 0.05; done",
             Lifecycle {
                 post_start: sh("echo no lock >&2; exit 4"),
@@ -112,8 +114,8 @@ fn a_hook_that_fails_after_the_start_ends_the_container_with_its_reason() {
                 ..Lifecycle::default()
             },
         );
-        let (sender, handle) = ground.start(&wanted);
-        let again = until(&handle, "started again", |status| {
+        let (sender, handle) = fixture.start(&wanted);
+        let again = wait_for_status(&handle, "started again", |status| {
             status.container_statuses[0].restart_count > 0
                 && status.container_statuses[0].last_state.is_some()
         });
@@ -122,38 +124,38 @@ fn a_hook_that_fails_after_the_start_ends_the_container_with_its_reason() {
         assert_eq!(last.message, "its postStart hook failed: exit code 4: no lock");
         assert_ne!(last.exit_code, 0, "it never did its work");
         delete(&sender, handle).await;
-        assert!(told(&ground, "FailedPostStartHook").ends_with("exit code 4: no lock"));
-        ground.end();
+        assert!(event_message(&fixture, "FailedPostStartHook").ends_with("exit code 4: no lock"));
+        fixture.assert_clean();
     });
 }
 
 #[test]
-fn a_hook_that_fails_before_the_stop_is_an_event_and_the_signal_comes() {
-    in_own_network("a_hook_that_fails_before", |program| async move {
-        let ground = Ground::new(program).await;
-        let wanted = noting(
+fn failed_pre_stop_hook_is_reported_and_the_signal_is_sent() {
+    run_in_netns("a_hook_that_fails_before", |program| async move {
+        let fixture = TestNode::new(program).await;
+        let wanted = pod_with_notes(
             "trap 'echo signal; exit 0' TERM; echo up > /notes/all; while :; do sleep 0.05; done",
             Lifecycle {
                 pre_stop: sh("echo no drain >&2; exit 5"),
                 ..Lifecycle::default()
             },
         );
-        let (sender, handle) = ground.start(&wanted);
-        until(&handle, "ready", is_ready).await;
-        notes(&handle, "up").await;
+        let (sender, handle) = fixture.start(&wanted);
+        wait_for_status(&handle, "ready", is_ready).await;
+        wait_for_notes(&handle, "up").await;
         let container = handle.container("").unwrap();
         delete(&sender, handle).await;
-        assert_eq!(said(&container), ["signal"]);
-        assert!(told(&ground, "FailedPreStopHook").ends_with("exit code 5: no drain"));
-        ground.end();
+        assert_eq!(log_lines(&container), ["signal"]);
+        assert!(event_message(&fixture, "FailedPreStopHook").ends_with("exit code 5: no drain"));
+        fixture.assert_clean();
     });
 }
 
 #[test]
-fn a_sidecar_serves_from_before_the_program_until_after_it_and_does_not_keep_its_pod() {
-    in_own_network("a_sidecar_serves", |program| async move {
-        let ground = Ground::new(program).await;
-        let mut wanted = noting("cat /notes/all; echo main >> /notes/all", Lifecycle::default());
+fn sidecar_starts_first_stops_last_and_lets_its_pod_succeed() {
+    run_in_netns("a_sidecar_serves", |program| async move {
+        let fixture = TestNode::new(program).await;
+        let mut wanted = pod_with_notes("cat /notes/all; echo main >> /notes/all", Lifecycle::default());
         let spec = wanted.spec.as_mut().unwrap();
         spec.restart_policy = "Never".into();
         let script =
@@ -171,24 +173,27 @@ fn a_sidecar_serves_from_before_the_program_until_after_it_and_does_not_keep_its
             ..spec.containers[0].clone()
         };
         spec.init_containers = vec![sidecar];
-        let (sender, handle) = ground.start(&wanted);
+        let (sender, handle) = fixture.start(&wanted);
         let ended = |status: &PodStatus| matches!(&*status.phase, "Succeeded" | "Failed");
-        let status = until(&handle, "done", ended).await;
+        let status = wait_for_status(&handle, "done", ended).await;
         assert_eq!(status.phase, "Succeeded", "{status:#?}");
-        assert_eq!(said(&handle.container("main").unwrap()), ["sidecar"]);
-        assert_eq!(said(&handle.container("sidecar").unwrap()), ["sidecar", "main"]);
+        assert_eq!(log_lines(&handle.container("main").unwrap()), ["sidecar"]);
+        assert_eq!(
+            log_lines(&handle.container("sidecar").unwrap()),
+            ["sidecar", "main"]
+        );
         delete(&sender, handle).await;
-        ground.end();
+        fixture.assert_clean();
     });
 }
 
 #[test]
-fn a_sidecar_that_crashes_while_its_pod_ends_comes_back_for_the_program() {
-    in_own_network("a_sidecar_that_crashes", |program| async move {
-        let ground = Ground::new(program).await;
+fn sidecar_that_crashes_during_termination_is_restarted() {
+    run_in_netns("a_sidecar_that_crashes", |program| async move {
+        let fixture = TestNode::new(program).await;
         let ends = "echo > /notes/crash; until test -e /notes/back; do sleep 0.05; done; echo served; exit 0";
         let script = format!("trap '{ends}' TERM; echo up > /notes/all; while :; do sleep 0.05; done");
-        let mut wanted = noting(&script, Lifecycle::default());
+        let mut wanted = pod_with_notes(&script, Lifecycle::default());
         let spec = wanted.spec.as_mut().unwrap();
         let script = "trap 'exit 0' TERM; if test -e /notes/crash; then echo > /notes/back; fi; \
                       while test -e /notes/back || ! test -e /notes/crash; do sleep 0.05; done; exit 1";
@@ -198,23 +203,23 @@ fn a_sidecar_that_crashes_while_its_pod_ends_comes_back_for_the_program() {
             restart_policy: model::sidecar::ALWAYS.into(),
             ..spec.containers[0].clone()
         }];
-        let (sender, handle) = ground.start(&wanted);
-        until(&handle, "ready", is_ready).await;
-        notes(&handle, "up").await;
+        let (sender, handle) = fixture.start(&wanted);
+        wait_for_status(&handle, "ready", is_ready).await;
+        wait_for_notes(&handle, "up").await;
         let main = handle.container("main").unwrap();
         delete(&sender, handle).await;
-        assert_eq!(said(&main), ["served"]);
-        ground.end();
+        assert_eq!(log_lines(&main), ["served"]);
+        fixture.assert_clean();
     });
 }
 
 /// Each agent exits after its first report, so that a restart hits every step of both hooks.
 #[test]
-fn hooks_come_once_and_in_order_at_whichever_step_agents_end() {
-    in_own_network("hooks_come_once", |program| async move {
-        let ground = Ground::new(program).await;
+fn hooks_run_once_if_the_agent_restarts_at_every_step() {
+    run_in_netns("hooks_come_once", |program| async move {
+        let fixture = TestNode::new(program).await;
         let script = "trap 'cat /notes/all; exit 0' TERM; echo > /notes/up; while :; do sleep 0.05; done";
-        let mut wanted = noting(
+        let mut wanted = pod_with_notes(
             script,
             Lifecycle {
                 post_start: sh("until test -e /notes/up; do sleep 0.05; done; echo post >> /notes/all"),
@@ -227,11 +232,11 @@ fn hooks_come_once_and_in_order_at_whichever_step_agents_end() {
             wanted.metadata.as_mut().unwrap().deletion_timestamp = is_deleted.then(crate::events::now);
             let (began, mut is_there) = (Instant::now(), false);
             while !is_there {
-                assert!(began.elapsed() < PATIENCE, "the pod makes no progress");
-                let (sender, handle) = ground.start(&wanted);
+                assert!(began.elapsed() < TIMEOUT, "the pod makes no progress");
+                let (sender, handle) = fixture.start(&wanted);
                 let mut report = handle.report();
-                let said = tokio::time::timeout(PATIENCE, report.changed());
-                said.await.unwrap().unwrap();
+                let actual = tokio::time::timeout(TIMEOUT, report.changed());
+                actual.await.unwrap().unwrap();
                 drop(sender);
                 container = handle.container("").filter(|it| it.run.is_some()).or(container);
                 handle.join().await;
@@ -239,7 +244,7 @@ fn hooks_come_once_and_in_order_at_whichever_step_agents_end() {
                 is_there = report.gone || !is_deleted && report.status.as_ref().is_some_and(is_ready);
             }
         }
-        assert_eq!(said(&container.unwrap()), ["post", "pre", "over"]);
-        ground.end();
+        assert_eq!(log_lines(&container.unwrap()), ["post", "pre", "over"]);
+        fixture.assert_clean();
     });
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use proto::v1::Pod;
-use runtime::monitor::chain;
+use runtime::monitor::error_chain;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::backoff::Backoff;
@@ -21,51 +21,51 @@ pub(super) struct ImageFailure {
 
 /// The state of a container's image in the pod's actor.
 #[derive(Debug, Default)]
-pub(super) enum Fetched {
+pub(super) enum ImageState {
     #[default]
-    Wanted,
+    Needed,
     Pulling {
         /// Dropping the handle cancels the pull.
         _task: AbortOnDropHandle<()>,
     },
-    Here(Arc<Image>),
+    Present(Arc<Image>),
     Failed(ImageFailure),
 }
 
 /// The result of looking up an image on the node.
-pub(super) enum Look {
-    Here(Box<Image>),
+pub(super) enum ImageLookup {
+    Present(Box<Image>),
     Pull,
     Failed(ImageFailure),
 }
 
 /// Looks up an image on the node according to its pull policy.
-pub(super) fn look(node: &NodeContext, pod: &Pod, reference: &str, policy: &str) -> Look {
+pub(super) fn look_up(node: &NodeContext, pod: &Pod, reference: &str, policy: &str) -> ImageLookup {
     if let Err(reason) = normalize(reference) {
-        return Look::Failed(ImageFailure {
+        return ImageLookup::Failed(ImageFailure {
             reason: "InvalidImageName",
             message: format!("Failed to apply default image tag \"{reference}\": {reason}"),
         });
     }
     if policy == "Always" {
-        return Look::Pull;
+        return ImageLookup::Pull;
     }
     match node.images.resolve(reference) {
         Ok(Some(image)) => {
             let message = format!("Container image \"{reference}\" already present on machine");
-            node.events.mention(pod, "Pulled", message);
-            Look::Here(Box::new(image))
+            node.events.record_startup(pod, "Pulled", message);
+            ImageLookup::Present(Box::new(image))
         }
-        Ok(None) if policy == "Never" => Look::Failed(ImageFailure {
+        Ok(None) if policy == "Never" => ImageLookup::Failed(ImageFailure {
             reason: "ErrImageNeverPull",
             message: format!("Container image \"{reference}\" is not present with pull policy of Never"),
         }),
-        Err(error) if policy == "Never" => Look::Failed(ImageFailure {
+        Err(error) if policy == "Never" => ImageLookup::Failed(ImageFailure {
             reason: "ErrImagePull",
-            message: chain(&error),
+            message: error_chain(&error),
         }),
         // Pulling again repairs a damaged image.
-        Ok(None) | Err(_) => Look::Pull,
+        Ok(None) | Err(_) => ImageLookup::Pull,
     }
 }
 
@@ -87,7 +87,7 @@ pub(super) async fn pull(
             Ok(image)
         }
         Err(error) => {
-            let message = format!("Failed to pull image \"{reference}\": {}", chain(&error));
+            let message = format!("Failed to pull image \"{reference}\": {}", error_chain(&error));
             let reason = error.reason();
             node.events.record(pod, "Warning", "Failed", message.clone());
             node.events
@@ -98,7 +98,7 @@ pub(super) async fn pull(
 }
 
 /// Returns the waiting reason and message of a container without its image: first the failure itself, then ImagePullBackOff.
-pub(super) fn waiting(reference: &str, failure: &ImageFailure, backoff: &Backoff) -> (String, String) {
+pub(super) fn waiting_reason(reference: &str, failure: &ImageFailure, backoff: &Backoff) -> (String, String) {
     if failure.reason == "ErrImagePull" && backoff.delay_ms > 1_000 {
         let seconds = backoff.delay_ms / 1_000;
         let message = format!(
@@ -119,7 +119,7 @@ pub(super) fn id(image: &Image) -> String {
 }
 
 /// Returns an error message if the image has files whose owner is outside a user namespace with this many ids.
-pub(super) fn beyond(image: &Image, ids: u32) -> Option<String> {
+pub(super) fn check_id_range(image: &Image, ids: u32) -> Option<String> {
     let (reference, id, most) = (&image.reference, image.id_max, ids.saturating_sub(1));
     (id > most).then(|| {
         format!("files of {reference} belong to user or group {id}, and the pod has 0 to {most}: run it with `hostUsers: true`")
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn files_of_ids_that_a_pod_lacks_are_refused_with_a_way_out() {
+    fn image_with_ids_outside_the_user_namespace_is_rejected() {
         let image = |id_max| Image {
             reference: "x".into(),
             digest: "sha256:ab".into(),
@@ -164,8 +164,8 @@ mod tests {
             id_max,
             created_ms: 0,
         };
-        assert_eq!(beyond(&image(65_535), 65_536), None);
-        let refused = beyond(&image(65_536), 65_536).unwrap();
+        assert_eq!(check_id_range(&image(65_535), 65_536), None);
+        let refused = check_id_range(&image(65_536), 65_536).unwrap();
         assert!(
             refused.contains("65536") && refused.contains("hostUsers: true"),
             "{refused}"
@@ -173,22 +173,22 @@ mod tests {
     }
 
     #[test]
-    fn a_pull_that_fails_again_says_that_it_backs_off() {
+    fn repeated_pull_failure_reports_image_pull_back_off() {
         let failure = ImageFailure {
             reason: "ErrImagePull",
             message: "registry 127.0.0.1:1 refused".into(),
         };
         let mut backoff = Backoff::default();
-        backoff.failed(0);
-        assert_eq!(waiting("x", &failure, &backoff).0, "ErrImagePull");
-        backoff.failed(0);
-        let (reason, message) = waiting("x", &failure, &backoff);
+        backoff.record_failure(0);
+        assert_eq!(waiting_reason("x", &failure, &backoff).0, "ErrImagePull");
+        backoff.record_failure(0);
+        let (reason, message) = waiting_reason("x", &failure, &backoff);
         assert_eq!(reason, "ImagePullBackOff");
         assert!(message.starts_with("back-off 2s") && message.contains("127.0.0.1:1"));
         let never = ImageFailure {
             reason: "ErrImageNeverPull",
             ..failure
         };
-        assert_eq!(waiting("x", &never, &backoff).0, "ErrImageNeverPull");
+        assert_eq!(waiting_reason("x", &never, &backoff).0, "ErrImageNeverPull");
     }
 }

@@ -2,7 +2,7 @@
 
 use tar::EntryType;
 
-use crate::image::{RootDefaults, Store};
+use crate::image::{RootfsDefaults, Store};
 
 const FILES: [&str; 4] = [
     "usr/bin/busybox",
@@ -47,7 +47,7 @@ pub(super) fn import(store: &Store) {
         .append_data(&mut regular, "etc/nsswitch.conf", order.as_slice())
         .unwrap();
     archive.finish().unwrap();
-    let defaults = RootDefaults {
+    let defaults = RootfsDefaults {
         cmd: vec!["sh".into()],
     };
     store.import(&file.file, Some("hello:1"), &defaults).unwrap();

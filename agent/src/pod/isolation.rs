@@ -5,12 +5,12 @@ use std::sync::Arc;
 use proto::Timestamp;
 use rpc::v1::{ContainerIsolation, InspectResponse, IsolationRow};
 use runtime::cgroup::Cgroup;
-use runtime::inspect::{self, InspectError, Row};
+use runtime::inspect::{self, InspectError, LayerComparison};
 
 use super::actor::{Actor, WAIT_MS_MAX};
 use super::context::NodeContext;
 use super::rlimits;
-use super::view::{Limited, RunningContainer, Verdict, View};
+use super::view::{BandwidthLimits, IsolationVerdict, RunningContainer, View};
 use crate::network::{Bandwidth, NetworkError};
 
 /// The interval between two checks.
@@ -69,7 +69,7 @@ pub(super) async fn inspect(node: &NodeContext, view: &Arc<View>) -> Result<Insp
             seen.layout.clone(),
             seen.sandbox.clone(),
             seen.running.clone(),
-            seen.limited.clone(),
+            seen.bandwidth_limits.clone(),
         )
     };
     let Some(layout) = layout.filter(|_| !running.is_empty()) else {
@@ -79,10 +79,10 @@ pub(super) async fn inspect(node: &NodeContext, view: &Arc<View>) -> Result<Insp
     let read = tokio::task::spawn_blocking(move || {
         let mut containers = Vec::new();
         for container in running {
-            let rows = match read_one(&container, &layout, sandbox.as_deref()) {
+            let rows = match inspect_container(&container, &layout, sandbox.as_deref()) {
                 Ok(rows) => rows,
                 // The container has exited meanwhile.
-                Err(InspectError::Gone { .. }) => continue,
+                Err(InspectError::Exited { .. }) => continue,
                 Err(source) => {
                     return Err(IsolationError::Inspect {
                         container: container.name,
@@ -116,7 +116,7 @@ pub(super) async fn inspect(node: &NodeContext, view: &Arc<View>) -> Result<Insp
     if containers.is_empty() {
         return Err(IsolationError::NothingRuns);
     }
-    let verdict = Some(verdict(&containers));
+    let verdict = Some(find_weak_layers(&containers));
     let changed = {
         let mut seen = view.lock();
         let changed = seen.verdict != verdict;
@@ -129,11 +129,11 @@ pub(super) async fn inspect(node: &NodeContext, view: &Arc<View>) -> Result<Insp
     Ok(InspectResponse { containers })
 }
 
-fn read_one(
+fn inspect_container(
     container: &RunningContainer,
     layout: &runtime::cgroup::Layout,
     sandbox: Option<&runtime::spec::SandboxSpec>,
-) -> Result<Vec<Row>, InspectError> {
+) -> Result<Vec<LayerComparison>, InspectError> {
     let linux = container.spec.config.linux().as_ref();
     let path = linux
         .and_then(|linux| linux.cgroups_path().clone())
@@ -143,7 +143,7 @@ fn read_one(
     Ok(inspect::compare(&container.spec, sandbox, &observed))
 }
 
-fn row(row: Row) -> IsolationRow {
+fn row(row: LayerComparison) -> IsolationRow {
     IsolationRow {
         layer: row.layer.to_owned(),
         expected: row.expected,
@@ -159,9 +159,9 @@ fn now() -> Timestamp {
 /// One row for each bandwidth limit of the pod.
 async fn network_rows(
     node: &NodeContext,
-    limited: Option<Limited>,
+    limited: Option<BandwidthLimits>,
 ) -> Result<Vec<IsolationRow>, IsolationError> {
-    let Some(Limited { uid, bandwidth }) =
+    let Some(BandwidthLimits { uid, bandwidth }) =
         limited.filter(|limited| limited.bandwidth != Bandwidth::default())
     else {
         return Ok(Vec::new());
@@ -170,10 +170,10 @@ async fn network_rows(
         Some(network) => network.bandwidth(&uid).await?,
         None => Bandwidth::default(),
     };
-    Ok(compare(bandwidth, observed))
+    Ok(compare_bandwidth(bandwidth, observed))
 }
 
-fn compare(wanted: Bandwidth, observed: Bandwidth) -> Vec<IsolationRow> {
+fn compare_bandwidth(wanted: Bandwidth, observed: Bandwidth) -> Vec<IsolationRow> {
     let text = |bps: Option<u64>| bps.map_or("unlimited".to_owned(), |bps| format!("{bps} bit/s"));
     let row = |layer: &str, wanted: Option<u64>, observed: Option<u64>| {
         let wanted = wanted?;
@@ -195,7 +195,7 @@ fn compare(wanted: Bandwidth, observed: Bandwidth) -> Vec<IsolationRow> {
 }
 
 /// Which layers are weaker than they should be.
-fn verdict(containers: &[ContainerIsolation]) -> Verdict {
+fn find_weak_layers(containers: &[ContainerIsolation]) -> IsolationVerdict {
     let weak = containers.iter().flat_map(|container| {
         let rows = container.rows.iter().filter(|row| !row.isolated);
         rows.map(|row| {
@@ -205,7 +205,7 @@ fn verdict(containers: &[ContainerIsolation]) -> Verdict {
             )
         })
     });
-    Verdict { weak: weak.collect() }
+    IsolationVerdict { weak: weak.collect() }
 }
 
 #[cfg(test)]
@@ -224,20 +224,20 @@ mod tests {
             }],
             ..ContainerIsolation::default()
         };
-        assert_eq!(verdict(&[of(true)]), Verdict::default());
+        assert_eq!(find_weak_layers(&[of(true)]), IsolationVerdict::default());
         assert_eq!(
-            verdict(&[of(false)]).weak,
+            find_weak_layers(&[of(false)]).weak,
             ["web: pids: expected 4096, observed max"]
         );
     }
 
     #[test]
-    fn limits_of_the_network_are_rows_of_their_own() {
+    fn each_bandwidth_limit_has_a_row() {
         let limits = |ingress_bps, egress_bps| Bandwidth {
             ingress_bps,
             egress_bps,
         };
-        let rows = compare(
+        let rows = compare_bandwidth(
             limits(Some(10_000_001), Some(1_000)),
             limits(Some(10_000_000), None),
         );
@@ -252,6 +252,9 @@ mod tests {
                 ("network egress", "unlimited", false)
             ]
         );
-        assert_eq!(compare(limits(None, None), limits(Some(1), Some(1))), []);
+        assert_eq!(
+            compare_bandwidth(limits(None, None), limits(Some(1), Some(1))),
+            []
+        );
     }
 }

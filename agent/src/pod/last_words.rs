@@ -16,13 +16,13 @@ const LOG_BYTES_MAX: usize = 2_048;
 const LOG_READ_BYTES: u64 = 64 << 10;
 
 /// Reads the termination message, if the container wrote one. The contents are treated as plain text.
-pub(super) fn message(path: &Path) -> io::Result<Option<String>> {
-    let bytes = files::read_some(path, MESSAGE_BYTES_MAX)?.unwrap_or_default();
-    Ok(text(&bytes))
+pub(super) fn read_message(path: &Path) -> io::Result<Option<String>> {
+    let bytes = files::read_prefix(path, MESSAGE_BYTES_MAX)?.unwrap_or_default();
+    Ok(non_empty_text(&bytes))
 }
 
 /// Returns the last lines of both streams, or `None` if the log is empty or was just rotated.
-pub(super) fn lines(log: &Path) -> io::Result<Option<String>> {
+pub(super) fn read_log_tail(log: &Path) -> io::Result<Option<String>> {
     let mut file = match File::open(log) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         file => file?,
@@ -39,7 +39,7 @@ pub(super) fn lines(log: &Path) -> io::Result<Option<String>> {
         if let Some(line) = lines.last_mut() {
             line.extend_from_slice(piece.text);
         }
-        if piece.whole {
+        if piece.is_last_piece {
             lines.push(Vec::new());
         }
     }
@@ -47,10 +47,10 @@ pub(super) fn lines(log: &Path) -> io::Result<Option<String>> {
     let most = LOG_LINES_MAX + usize::from(begun);
     let lines = lines.split_off(lines.len().saturating_sub(most)).join(&b'\n');
     let end = lines.get(lines.len().saturating_sub(LOG_BYTES_MAX)..);
-    Ok(text(end.unwrap_or_default()))
+    Ok(non_empty_text(end.unwrap_or_default()))
 }
 
-fn text(bytes: &[u8]) -> Option<String> {
+fn non_empty_text(bytes: &[u8]) -> Option<String> {
     let text = String::from_utf8_lossy(bytes).trim_end().to_owned();
     (!text.is_empty()).then_some(text)
 }
@@ -59,11 +59,11 @@ fn text(bytes: &[u8]) -> Option<String> {
 mod tests {
     use super::*;
 
-    fn told(log: &str) -> Option<String> {
+    fn tail_of(log: &str) -> Option<String> {
         let temp = tempfile::tempdir().unwrap();
         let path = temp.path().join("0.log");
         std::fs::write(&path, log).unwrap();
-        lines(&path).unwrap()
+        read_log_tail(&path).unwrap()
     }
 
     fn line(stream: &str, tag: &str, text: &str) -> String {
@@ -71,24 +71,24 @@ mod tests {
     }
 
     #[test]
-    fn the_last_lines_of_both_streams_are_told() {
+    fn log_tail_includes_both_streams() {
         let log =
             line("stdout", "F", "going on") + &line("stderr", "P", "no ") + &line("stderr", "F", "disk");
-        assert_eq!(told(&log).unwrap(), "going on\nno disk");
-        assert_eq!(told(""), None);
-        assert_eq!(lines(Path::new("/nowhere/0.log")).unwrap(), None);
+        assert_eq!(tail_of(&log).unwrap(), "going on\nno disk");
+        assert_eq!(tail_of(""), None);
+        assert_eq!(read_log_tail(Path::new("/nowhere/0.log")).unwrap(), None);
     }
 
     #[test]
-    fn no_more_is_told_than_people_read() {
+    fn log_tail_is_limited_in_lines_and_bytes() {
         let short: String = (0..100)
             .map(|number| line("stdout", "F", &number.to_string()))
             .collect();
-        let short = told(&short).unwrap();
+        let short = tail_of(&short).unwrap();
         assert_eq!((short.lines().count(), short.lines().next()), (80, Some("20")));
         let long: String = (0..2_000).map(|_| line("stdout", "F", &"x".repeat(99))).collect();
         assert_eq!(
-            told(&long).unwrap().len(),
+            tail_of(&long).unwrap().len(),
             LOG_BYTES_MAX - 1,
             "without its last newline"
         );

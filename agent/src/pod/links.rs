@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use proto::v1::Pod;
 use rpc::v1::ServiceView;
 
-use crate::objects::Services;
+use crate::objects::ClusterItems;
 
 /// The Service of the API server. Every pod gets its variables.
 const KUBERNETES: &str = "Service/default/kubernetes";
@@ -15,36 +15,36 @@ const BYTES_MAX: usize = 256 << 10;
 
 /// The variables of one container.
 #[derive(Debug, Default)]
-pub(super) struct Links {
+pub(super) struct ServiceLinks {
     pub(super) variables: BTreeMap<String, String>,
     /// The number of Services that were omitted because of the size limit.
-    pub(super) left_out: usize,
+    pub(super) omitted: usize,
 }
 
-impl Links {
+impl ServiceLinks {
     /// Builds the variables from the current Services. A container keeps the variables that it started with.
-    pub(super) fn new(pod: &Pod, services: &Services) -> Self {
+    pub(super) fn new(pod: &Pod, services: &ClusterItems) -> Self {
         let mut links = Self::default();
-        let mut room = BYTES_MAX;
+        let mut bytes_left = BYTES_MAX;
         let namespace = pod.metadata.as_ref().map_or("", |meta| &meta.namespace);
         let all = pod.spec.as_ref().and_then(|spec| spec.enable_service_links) != Some(false);
         let first = format!("Service/{namespace}/");
-        let beside = services.by_key.range(first.clone()..);
+        let beside = services.services.range(first.clone()..);
         let beside = beside.take_while(|(key, _)| all && key.starts_with(&first));
         // A Service named `kubernetes` in the pod's namespace overrides the default one.
-        let views = services.by_key.get(KUBERNETES).into_iter();
+        let views = services.services.get(KUBERNETES).into_iter();
         for view in views.chain(beside.map(|(_, view)| view)) {
-            let variables = variables(view);
+            let variables = service_variables(view);
             let bytes = variables
                 .iter()
                 .map(|(name, value)| name.len() + value.len() + 2)
                 .sum();
-            match room.checked_sub(bytes) {
+            match bytes_left.checked_sub(bytes) {
                 Some(left) => {
-                    room = left;
+                    bytes_left = left;
                     links.variables.extend(variables);
                 }
-                None => links.left_out += 1,
+                None => links.omitted += 1,
             }
         }
         links
@@ -52,12 +52,12 @@ impl Links {
 }
 
 /// Returns the variables of one Service. A headless Service has none.
-fn variables(service: &ServiceView) -> Vec<(String, String)> {
+fn service_variables(service: &ServiceView) -> Vec<(String, String)> {
     let address = &service.cluster_ip;
     let (false, Some(first)) = (address.is_empty(), service.ports.first()) else {
         return Vec::new();
     };
-    let prefix = word(&service.name);
+    let prefix = to_env_name(&service.name);
     let mut all = vec![
         (format!("{prefix}_SERVICE_HOST"), address.clone()),
         (format!("{prefix}_SERVICE_PORT"), first.port.to_string()),
@@ -67,7 +67,7 @@ fn variables(service: &ServiceView) -> Vec<(String, String)> {
         let place = format!("{protocol}://{address}:{number}");
         if !port.name.is_empty() {
             all.push((
-                format!("{prefix}_SERVICE_PORT_{}", word(&port.name)),
+                format!("{prefix}_SERVICE_PORT_{}", to_env_name(&port.name)),
                 number.clone(),
             ));
         }
@@ -86,7 +86,7 @@ fn variables(service: &ServiceView) -> Vec<(String, String)> {
     all
 }
 
-fn word(name: &str) -> String {
+fn to_env_name(name: &str) -> String {
     let word = name.to_uppercase().replace(['-', '.'], "_");
     match word.starts_with(|first: char| first.is_ascii_digit()) {
         true => format!("_{word}"),
@@ -118,12 +118,12 @@ mod tests {
         })
     }
 
-    fn services(all: impl IntoIterator<Item = (String, Arc<ServiceView>)>) -> Services {
+    fn services(all: impl IntoIterator<Item = (String, Arc<ServiceView>)>) -> ClusterItems {
         let kubernetes = service("10.96.0.1", "kubernetes", &[("https", 443, "TCP")]);
         let all = all.into_iter().chain([(KUBERNETES.to_owned(), kubernetes)]);
-        Services {
-            by_key: all.collect(),
-            ..Services::default()
+        ClusterItems {
+            services: all.collect(),
+            ..ClusterItems::default()
         }
     }
 
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn variables_are_those_of_kubernetes() {
+    fn variables_match_kubernetes() {
         let ports = [("web", 80, "TCP"), ("dns-tcp", 53, "UDP")];
         let services = services([
             (
@@ -158,7 +158,7 @@ mod tests {
                 service("10.96.0.8", "other", &ports),
             ),
         ]);
-        let links = Links::new(&pod(None), &services);
+        let links = ServiceLinks::new(&pod(None), &services);
         let lines = links
             .variables
             .iter()
@@ -182,7 +182,7 @@ mod tests {
                 "MY_CATALOG_SERVICE_PORT_WEB=80",
             ]
         );
-        let none = Links::new(&pod(Some(false)), &services).variables;
+        let none = ServiceLinks::new(&pod(Some(false)), &services).variables;
         assert_eq!(none["KUBERNETES_SERVICE_HOST"], "10.96.0.1");
         assert_eq!(none["KUBERNETES_SERVICE_PORT_HTTPS"], "443");
         assert!(
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn thousands_of_services_leave_room_for_everything_else() {
+    fn variables_of_thousands_of_services_stay_within_the_limit() {
         let many = (0..5_000).map(|number| {
             let name = format!("service-{number:04}");
             (
@@ -200,14 +200,14 @@ mod tests {
                 service("10.96.255.255", &name, &[("", 80, "TCP")]),
             )
         });
-        let links = Links::new(&pod(None), &services(many));
+        let links = ServiceLinks::new(&pod(None), &services(many));
         let bytes: usize = links
             .variables
             .iter()
             .map(|(name, value)| name.len() + value.len() + 2)
             .sum();
         assert!(bytes <= BYTES_MAX && bytes > BYTES_MAX / 2, "{bytes}");
-        assert!(links.left_out > 1_000);
+        assert!(links.omitted > 1_000);
         assert!(links.variables.contains_key("KUBERNETES_SERVICE_HOST"));
         assert!(links.variables.contains_key("SERVICE_0000_SERVICE_HOST"));
     }

@@ -90,11 +90,11 @@ use tokio::sync::watch;
 use crate::configs::Configs;
 
 pub use context::NodeContext;
-pub(crate) use finished::Finished;
+pub(crate) use finished::FinishedPod;
 pub(crate) use history::has_terminal_phase;
 pub use isolation::IsolationError;
-pub(crate) use leave::Leaving;
-pub(crate) use size::{Allotments, requested};
+pub(crate) use leave::EndpointRemoval;
+pub(crate) use size::{Allocations, requested};
 pub use view::ContainerHandle;
 
 /// The mounts of a container other than its volumes: the default mounts, devices, one per cgroup controller, and the pod's files.
@@ -110,21 +110,21 @@ const _: () = {
 
 /// The desired state of one pod, as stored in the ledger.
 #[derive(Clone, Debug, Default)]
-pub struct Desired {
+pub struct DesiredPod {
     /// `None` if the pod is to be removed. Its removal is reported with `gone`.
     pub pod: Option<Arc<Pod>>,
     /// ConfigMaps and Secrets of the node's pods.
     pub(crate) configs: Arc<Configs>,
     /// The monotonic time at which the machine's shutdown began. The containers are stopped with the pod's grace period, and then the
     /// actor exits. Everything else is kept for the next boot.
-    pub(crate) halted: Option<Instant>,
+    pub(crate) shutdown_since: Option<Instant>,
     /// Set if the pod is terminating and other nodes may still route to it.
-    pub(crate) leaving: Option<Leaving>,
+    pub(crate) endpoint_removal: Option<EndpointRemoval>,
 }
 
 /// A handle to a pod on this node. Clones refer to the same pod.
 #[derive(Clone, Debug)]
-pub struct Handle {
+pub struct PodHandle {
     node: Arc<NodeContext>,
     report: watch::Receiver<PodReport>,
     view: Arc<view::View>,
@@ -133,7 +133,7 @@ pub struct Handle {
 
 /// Starts the actor of a pod, which adopts an existing monitor or cleans up after a crash. The actor exits when the pod is removed or
 /// has stopped for a machine shutdown. It also exits, without touching the pod, when the sender of `desired` is dropped.
-pub fn spawn(node: Arc<NodeContext>, uid: String, desired: watch::Receiver<Desired>) -> Handle {
+pub fn spawn(node: Arc<NodeContext>, uid: String, desired: watch::Receiver<DesiredPod>) -> PodHandle {
     let (report_sender, report) = watch::channel(PodReport {
         uid: uid.clone(),
         status: None,
@@ -143,7 +143,7 @@ pub fn spawn(node: Arc<NodeContext>, uid: String, desired: watch::Receiver<Desir
     let view = Arc::new(view::View::default());
     // Register the size before any actor runs, because a resize checks the allocations of all other pods.
     if let Some(spec) = desired.borrow().pod.as_ref().and_then(|pod| pod.spec.as_ref()) {
-        node.allotments.set(&uid, size::room(spec));
+        node.allocations.set(&uid, size::pod_requests(spec));
     }
     let actor = actor::Actor::new(
         Arc::clone(&node),
@@ -155,11 +155,11 @@ pub fn spawn(node: Arc<NodeContext>, uid: String, desired: watch::Receiver<Desir
     let (of_actor, view_of_actor) = (Arc::clone(&node), Arc::clone(&view));
     tokio::spawn(async move {
         actor.run().await;
-        of_actor.allotments.release(&uid);
+        of_actor.allocations.release(&uid);
         view_of_actor.cleared.send_replace(true);
         ended_sender.send_replace(true);
     });
-    Handle {
+    PodHandle {
         node,
         report,
         view,
@@ -172,7 +172,7 @@ pub(crate) fn grace_seconds(spec: &PodSpec) -> u64 {
     spec::grace_ms(spec).unsigned_abs() / 1_000
 }
 
-impl Handle {
+impl PodHandle {
     /// The pod's status, and finally its removal. The status is `None` until the actor has observed the pod.
     pub fn report(&self) -> watch::Receiver<PodReport> {
         self.report.clone()
@@ -189,8 +189,8 @@ impl Handle {
     }
 
     /// The final stderr output of terminated containers, the oldest first.
-    pub fn ends(&self) -> Vec<ContainerEnd> {
-        self.view.ends()
+    pub fn terminations(&self) -> Vec<ContainerEnd> {
+        self.view.terminations()
     }
 
     /// Evicts the pod because of node pressure: it terminates at once and fails, and its files are removed.
@@ -205,21 +205,21 @@ impl Handle {
     }
 
     /// Requests the removal of a finished pod's files.
-    pub(crate) fn clear(&self) {
-        if !std::mem::replace(&mut self.view.lock().is_to_be_cleared, true) {
+    pub(crate) fn request_cleanup(&self) {
+        if !std::mem::replace(&mut self.view.lock().is_cleanup_requested, true) {
             self.view.wake.notify_one();
         }
     }
 
     /// Returns when the pod has terminated and only its logs are left on the node.
-    pub(crate) async fn cleared(&self) {
+    pub(crate) async fn wait_for_cleanup(&self) {
         let mut cleared = self.view.cleared.subscribe();
         let waited = cleared.wait_for(|is_cleared| *is_cleared).await.is_ok();
         assert!(waited, "the view has the sender");
     }
 
-    /// Returns when the pod has finished and needs no actor any more; see [`Finished`].
-    pub(crate) async fn finished(&self) {
+    /// Returns when the pod has finished and needs no actor any more; see [`FinishedPod`].
+    pub(crate) async fn wait_until_finished(&self) {
         let mut finished = self.view.finished.subscribe();
         let waited = finished.wait_for(|is_finished| *is_finished).await.is_ok();
         assert!(waited, "the view has the sender");

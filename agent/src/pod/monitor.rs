@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
-use runtime::monitor::frame::{self, Decoder, FrameError, HEADER_BYTES, Stream};
+use runtime::monitor::frame::{self, Decoder, FrameError, HEADER_BYTES, StreamFrame};
 use runtime::monitor::protocol::{PodState, Reply, Request};
-use runtime::monitor::{ALLOCATOR, LOG, READY, SECCOMP_CACHE, SOCKET, SPEC};
+use runtime::monitor::{ALLOCATOR_ENV, LOG_FILE, READY, SECCOMP_CACHE_ENV, SOCKET, SPEC_FILE};
 use runtime::spec::{ContainerSpec, SandboxSpec};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
@@ -22,13 +22,13 @@ use super::spare::Spare;
 
 /// The timeout of a request that is not a long poll. The monitor may be starting or removing containers meanwhile, and each removal
 /// waits up to ten seconds for processes.
-const ANSWER_WAIT: Duration = Duration::from_secs(120);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 /// The timeout for a new monitor to become ready, which includes creating namespaces and cgroups on a loaded machine.
-const START_WAIT: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// The pause between attempts to reconnect to a monitor.
 const CONNECT_PAUSE: Duration = Duration::from_secs(1);
 /// The number of bytes at the end of a monitor's log that are read to explain a failed start.
-const WORDS_BYTES_MAX: u64 = 1024;
+const LOG_TAIL_BYTES_MAX: u64 = 1024;
 /// The longest directory path that leaves room for the socket's name (unix(7): 108 bytes).
 const DIRECTORY_BYTES_MAX: usize = 80;
 /// The size of one read from a stream: slightly more than one frame of output.
@@ -56,7 +56,7 @@ pub enum MonitorError {
     Unexpected,
     /// The request timed out.
     #[error("the pod's monitor does not respond")]
-    Silent,
+    Timeout,
     /// A new monitor exited before it was ready.
     #[error("the pod's monitor did not start: {words}")]
     NotStarted {
@@ -85,7 +85,7 @@ impl MonitorError {
     }
 
     /// Whether the error shows that the monitor has exited.
-    pub fn is_gone(&self) -> bool {
+    pub fn has_monitor_exited(&self) -> bool {
         match self {
             Self::Io(error) => matches!(
                 error.kind(),
@@ -122,22 +122,24 @@ impl Client {
 
     /// Reconnects after a connection was closed. Returns `None` if the monitor has exited. Other errors, such as too many open files
     /// or a busy monitor, are retried: they do not concern the pod, which must not be stopped for them.
-    pub(super) async fn connect_again(directory: &Path) -> Option<Self> {
+    pub(super) async fn reconnect(directory: &Path) -> Option<Self> {
         loop {
             match Self::connect(directory).await.map_err(MonitorError::from) {
                 Ok(client) => return Some(client),
-                Err(error) if error.is_gone() => return None,
+                Err(error) if error.has_monitor_exited() => return None,
                 Err(_) => tokio::time::sleep(CONNECT_PAUSE).await,
             }
         }
     }
 
-    async fn ask_within(&mut self, request: &Request, wait: Duration) -> Result<Reply, MonitorError> {
+    async fn call_with_timeout(&mut self, request: &Request, wait: Duration) -> Result<Reply, MonitorError> {
         let exchange = async {
             self.write(request).await?;
             self.read().await
         };
-        timeout(wait, exchange).await.unwrap_or(Err(MonitorError::Silent))
+        timeout(wait, exchange)
+            .await
+            .unwrap_or(Err(MonitorError::Timeout))
     }
 
     async fn write(&mut self, request: &Request) -> Result<(), MonitorError> {
@@ -155,34 +157,34 @@ impl Client {
     }
 
     /// Sends `Request::Hold`, whose response arrives with that of the next request.
-    pub(super) async fn tell(&mut self, request: &Request) -> Result<(), MonitorError> {
-        let written = timeout(ANSWER_WAIT, self.write(request)).await;
-        written.unwrap_or(Err(MonitorError::Silent))
+    pub(super) async fn send_without_reply(&mut self, request: &Request) -> Result<(), MonitorError> {
+        let written = timeout(RESPONSE_TIMEOUT, self.write(request)).await;
+        written.unwrap_or(Err(MonitorError::Timeout))
     }
 
-    /// Closes the sending side, and waits for the response to the request that `tell` sent.
-    pub(super) async fn leave(mut self) -> Result<Reply, MonitorError> {
+    /// Closes the sending side, and waits for the response to the request that `send_without_reply` sent.
+    pub(super) async fn close_and_read_reply(mut self) -> Result<Reply, MonitorError> {
         self.stream.shutdown().await?;
-        let answer = timeout(ANSWER_WAIT, self.read()).await;
-        answer.unwrap_or(Err(MonitorError::Silent))
+        let answer = timeout(RESPONSE_TIMEOUT, self.read()).await;
+        answer.unwrap_or(Err(MonitorError::Timeout))
     }
 
     /// Sends a request and waits for the response.
-    pub async fn ask(&mut self, request: &Request) -> Result<Reply, MonitorError> {
-        self.ask_within(request, ANSWER_WAIT).await
+    pub async fn call(&mut self, request: &Request) -> Result<Reply, MonitorError> {
+        self.call_with_timeout(request, RESPONSE_TIMEOUT).await
     }
 
-    async fn done(&mut self, request: &Request) -> Result<(), MonitorError> {
-        match self.ask(request).await? {
+    async fn call_expecting_done(&mut self, request: &Request) -> Result<(), MonitorError> {
+        match self.call(request).await? {
             Reply::Done => Ok(()),
-            reply => Err(refused(reply)),
+            reply => Err(reply_to_error(reply)),
         }
     }
 
-    pub(super) async fn state_after(&mut self, request: &Request) -> Result<PodState, MonitorError> {
-        match self.ask(request).await? {
+    pub(super) async fn call_expecting_state(&mut self, request: &Request) -> Result<PodState, MonitorError> {
+        match self.call(request).await? {
             Reply::State(state) => Ok(state),
-            reply => Err(refused(reply)),
+            reply => Err(reply_to_error(reply)),
         }
     }
 
@@ -191,28 +193,30 @@ impl Client {
         let wait_ms = u32::try_from(wait.as_millis()).unwrap_or(u32::MAX);
         let request = Request::State { seen, wait_ms };
         match self
-            .ask_within(&request, wait.saturating_add(ANSWER_WAIT))
+            .call_with_timeout(&request, wait.saturating_add(RESPONSE_TIMEOUT))
             .await?
         {
             Reply::State(state) => Ok(state),
-            reply => Err(refused(reply)),
+            reply => Err(reply_to_error(reply)),
         }
     }
 
     /// Starts a container.
     pub async fn start(&mut self, spec: ContainerSpec) -> Result<PodState, MonitorError> {
-        self.state_after(&Request::Start { spec: Box::new(spec) }).await
+        self.call_expecting_state(&Request::Start { spec: Box::new(spec) })
+            .await
     }
 
     /// Signals a container's first process.
     pub async fn signal(&mut self, id: &str, signal: i32) -> Result<(), MonitorError> {
         let id = id.to_owned();
-        self.done(&Request::Signal { id, signal }).await
+        self.call_expecting_done(&Request::Signal { id, signal }).await
     }
 
     /// Kills a container.
     pub async fn kill(&mut self, id: &str) -> Result<(), MonitorError> {
-        self.done(&Request::Kill { id: id.to_owned() }).await
+        self.call_expecting_done(&Request::Kill { id: id.to_owned() })
+            .await
     }
 
     /// Runs a hook's process in a container, at most once for each name.
@@ -229,27 +233,28 @@ impl Client {
             args: command.to_vec(),
             timeout_ms,
         };
-        self.state_after(&request).await
+        self.call_expecting_state(&request).await
     }
 
     /// Removes a terminated container.
     pub async fn remove(&mut self, id: &str) -> Result<(), MonitorError> {
-        self.done(&Request::Remove { id: id.to_owned() }).await
+        self.call_expecting_done(&Request::Remove { id: id.to_owned() })
+            .await
     }
 
     /// Lets the containers of a fenced pod run until this time, in milliseconds since boot.
     pub async fn renew(&mut self, until_ms: u64) -> Result<(), MonitorError> {
-        self.done(&Request::Renew { until_ms }).await
+        self.call_expecting_done(&Request::Renew { until_ms }).await
     }
 
     /// Stops the monitor, which removes all its resources.
     pub async fn shutdown(&mut self) -> Result<(), MonitorError> {
-        self.done(&Request::Shutdown).await
+        self.call_expecting_done(&Request::Shutdown).await
     }
 
     /// Turns this connection into the stream of an exec'd process or of a container (`Request::Exec`, `Request::Attach`).
     pub async fn stream(mut self, request: &Request) -> Result<Session, MonitorError> {
-        match self.ask(request).await? {
+        match self.call(request).await? {
             Reply::Streaming => {
                 let (read, write) = self.stream.into_split();
                 Ok(Session {
@@ -260,12 +265,12 @@ impl Client {
                     sender: SessionSender { write },
                 })
             }
-            reply => Err(refused(reply)),
+            reply => Err(reply_to_error(reply)),
         }
     }
 }
 
-fn refused(reply: Reply) -> MonitorError {
+fn reply_to_error(reply: Reply) -> MonitorError {
     match reply {
         Reply::Failed { reason, message } => MonitorError::Failed { reason, message },
         _ => MonitorError::Unexpected,
@@ -281,12 +286,12 @@ pub struct Session {
 
 impl Session {
     /// Sends input or a new terminal size. Empty input closes stdin.
-    pub async fn send(&mut self, frame: &Stream) -> Result<(), MonitorError> {
+    pub async fn send(&mut self, frame: &StreamFrame) -> Result<(), MonitorError> {
         self.sender.send(frame).await
     }
 
-    /// Receives the next frame; `Stream::Exit` is the last. This is cancellation safe.
-    pub async fn receive(&mut self) -> Result<Stream, MonitorError> {
+    /// Receives the next frame; `StreamFrame::Exit` is the last. This is cancellation safe.
+    pub async fn receive(&mut self) -> Result<StreamFrame, MonitorError> {
         self.receiver.receive().await
     }
 
@@ -304,7 +309,7 @@ pub struct SessionSender {
 
 impl SessionSender {
     /// Sends input or a new terminal size. Empty input closes stdin.
-    pub async fn send(&mut self, frame: &Stream) -> Result<(), MonitorError> {
+    pub async fn send(&mut self, frame: &StreamFrame) -> Result<(), MonitorError> {
         let mut bytes = Vec::new();
         frame.encode(&mut bytes)?;
         Ok(self.write.write_all(&bytes).await?)
@@ -319,11 +324,11 @@ pub struct SessionReceiver {
 }
 
 impl SessionReceiver {
-    /// Receives the next frame; `Stream::Exit` is the last. This is cancellation safe.
-    pub async fn receive(&mut self) -> Result<Stream, MonitorError> {
+    /// Receives the next frame; `StreamFrame::Exit` is the last. This is cancellation safe.
+    pub async fn receive(&mut self) -> Result<StreamFrame, MonitorError> {
         loop {
             if let Some(payload) = self.decoder.next()? {
-                return Ok(Stream::decode(&payload)?);
+                return Ok(StreamFrame::decode(&payload)?);
             }
             let mut bytes = Vec::with_capacity(READ_BYTES);
             if self.read.read_buf(&mut bytes).await? == 0 {
@@ -336,12 +341,12 @@ impl SessionReceiver {
 
 /// A monitor that is starting.
 #[derive(Debug)]
-pub(super) struct Starting {
+pub(super) struct StartingMonitor {
     directory: PathBuf,
     child: Child,
     /// The monitor writes to this pipe when it is ready, and closes it when it exits. Watching for its socket with inotify would work
     /// too, but closing an inotify descriptor takes the kernel 10 to 20 ms.
-    told: ChildStdout,
+    ready_pipe: ChildStdout,
 }
 
 /// The command that starts monitors and spares. `cache` is their directory for compiled seccomp filters.
@@ -349,8 +354,8 @@ pub(super) fn command(program: &Path, cache: &Path) -> Command {
     let mut command = Command::new(program);
     command
         .env_clear()
-        .env(SECCOMP_CACHE, cache)
-        .envs([ALLOCATOR])
+        .env(SECCOMP_CACHE_ENV, cache)
+        .envs([ALLOCATOR_ENV])
         .current_dir("/")
         .stdout(Stdio::piped());
     command
@@ -363,11 +368,11 @@ pub(super) fn start(
     cache: &Path,
     spec: &SandboxSpec,
     spare: Option<Spare>,
-) -> Result<Starting, MonitorError> {
-    let path = directory.join(SPEC);
+) -> Result<StartingMonitor, MonitorError> {
+    let path = directory.join(SPEC_FILE);
     let text = serde_json::to_vec(spec).map_err(MonitorError::Json)?;
     fs::write(&path, text).map_err(MonitorError::file("write", &path))?;
-    let log = directory.join(LOG);
+    let log = directory.join(LOG_FILE);
     let words = OpenOptions::new()
         .create(true)
         .append(true)
@@ -386,32 +391,32 @@ pub(super) fn start(
     };
     let told = child.as_mut().ok().and_then(|child| child.stdout.take());
     match (child, told) {
-        (Ok(child), Some(told)) => Ok(Starting {
+        (Ok(child), Some(told)) => Ok(StartingMonitor {
             directory: directory.to_owned(),
             child,
-            told,
+            ready_pipe: told,
         }),
         (Err(error), _) => Err(failed(error)),
         (Ok(_), None) => Err(failed(io::ErrorKind::BrokenPipe.into())),
     }
 }
 
-impl Starting {
+impl StartingMonitor {
     /// Returns once the monitor is ready. A monitor that exited instead has cleaned up. One that takes too long is killed.
     pub(super) async fn ready(self) -> Result<(), MonitorError> {
-        self.ready_within(START_WAIT).await
+        self.ready_within(START_TIMEOUT).await
     }
 
     async fn ready_within(mut self, time: Duration) -> Result<(), MonitorError> {
         let wait = async {
             let mut word = [0; READY.len()];
-            match self.told.read_exact(&mut word).await {
+            match self.ready_pipe.read_exact(&mut word).await {
                 Ok(_) => return Ok(()),
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {}
                 Err(error) => return Err(error.into()),
             }
             self.child.wait().await?;
-            let words = last_words(&self.directory.join(LOG));
+            let words = last_log_line(&self.directory.join(LOG_FILE));
             Err(MonitorError::NotStarted { words })
         };
         match timeout(time, wait).await {
@@ -420,21 +425,21 @@ impl Starting {
             Err(_) => {
                 // Otherwise it could create its cgroups and namespaces after the cleanup has run.
                 self.child.kill().await?;
-                Err(MonitorError::Silent)
+                Err(MonitorError::Timeout)
             }
         }
     }
 }
 
 /// The last line of a monitor's log, without the program's name.
-fn last_words(log: &Path) -> String {
+fn last_log_line(log: &Path) -> String {
     use std::io::{Read, Seek, SeekFrom};
     let read = || -> io::Result<String> {
         let mut file = File::open(log)?;
         let length = file.metadata()?.len();
-        file.seek(SeekFrom::Start(length.saturating_sub(WORDS_BYTES_MAX)))?;
+        file.seek(SeekFrom::Start(length.saturating_sub(LOG_TAIL_BYTES_MAX)))?;
         let mut bytes = Vec::new();
-        file.take(WORDS_BYTES_MAX).read_to_end(&mut bytes)?;
+        file.take(LOG_TAIL_BYTES_MAX).read_to_end(&mut bytes)?;
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     };
     match read() {
@@ -449,7 +454,7 @@ fn last_words(log: &Path) -> String {
 
 /// Finds the monitor processes of a directory. An agent that was killed while starting one may have left a process that does not
 /// respond yet.
-pub(super) fn processes(directory: &Path) -> io::Result<Vec<i32>> {
+pub(super) fn find_processes(directory: &Path) -> io::Result<Vec<i32>> {
     let mut found = Vec::new();
     for entry in fs::read_dir("/proc")? {
         let entry = entry?;
@@ -479,7 +484,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_monitor_that_fails_explains_itself() {
+    fn start_failure_is_read_from_the_monitors_log() {
         let temp = tempfile::tempdir().unwrap();
         let log = temp.path().join("monitor.log");
         fs::write(
@@ -487,9 +492,9 @@ mod tests {
             "old\nbulkhead-runtime monitor: failed to set up: no space\n\n",
         )
         .unwrap();
-        assert_eq!(last_words(&log), "failed to set up: no space");
+        assert_eq!(last_log_line(&log), "failed to set up: no space");
         fs::write(&log, "").unwrap();
-        assert_eq!(last_words(&log), "it exited without logging an error");
+        assert_eq!(last_log_line(&log), "it exited without logging an error");
     }
 
     fn sandbox() -> SandboxSpec {
@@ -497,9 +502,9 @@ mod tests {
             id: "x".into(),
             hostname: None,
             users: None,
-            network: runtime::spec::Share::Host,
-            ipc: runtime::spec::Share::Host,
-            pid: runtime::spec::PidShare::Host,
+            network: runtime::spec::NamespaceMode::Host,
+            ipc: runtime::spec::NamespaceMode::Host,
+            pid: runtime::spec::PidNamespaceMode::Host,
             cgroup: runtime::spec::CgroupSpec {
                 path: "/x".into(),
                 resources: Default::default(),
@@ -510,7 +515,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_monitor_that_ends_at_once_is_told_of() {
+    async fn monitor_that_exits_at_once_is_reported() {
         let temp = tempfile::tempdir().unwrap();
         let starting = start(
             Path::new("/bin/false"),
@@ -523,12 +528,12 @@ mod tests {
         let error = starting.ready().await.unwrap_err();
         assert!(matches!(error, MonitorError::NotStarted { .. }), "{error}");
         let error = Client::connect(temp.path()).await.unwrap_err();
-        assert!(MonitorError::from(error).is_gone());
-        assert!(Client::connect_again(temp.path()).await.is_none());
+        assert!(MonitorError::from(error).has_monitor_exited());
+        assert!(Client::reconnect(temp.path()).await.is_none());
     }
 
     #[tokio::test]
-    async fn a_monitor_that_takes_too_long_is_ended() {
+    async fn monitor_that_starts_too_slowly_is_killed() {
         let temp = tempfile::tempdir().unwrap();
         let program = temp.path().join("slow");
         // Written by another process: a file that this one has open for writing cannot be executed.
@@ -544,14 +549,14 @@ mod tests {
             .ready_within(Duration::from_millis(50))
             .await
             .unwrap_err();
-        assert!(matches!(error, MonitorError::Silent), "{error}");
+        assert!(matches!(error, MonitorError::Timeout), "{error}");
         assert!(!Path::new("/proc").join(pid.to_string()).exists());
     }
 
     #[test]
     fn only_the_monitor_of_this_directory_is_found() {
         assert_eq!(
-            processes(Path::new("/nonexistent/pod")).unwrap(),
+            find_processes(Path::new("/nonexistent/pod")).unwrap(),
             Vec::<i32>::new()
         );
     }

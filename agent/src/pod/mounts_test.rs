@@ -8,12 +8,12 @@ use proto::v1::{
     ConfigMapVolumeSource, EmptyDirVolumeSource, HostPathVolumeSource, SecurityContext, Volume, VolumeMount,
 };
 
-use super::real_test::{Ground, delete, in_own_network, is_ready, output, pod, until};
+use super::real_test::{TestNode, delete, exec_output, is_ready, pod, run_in_netns, wait_for_status};
 
 #[test]
 fn a_container_has_nested_volumes_small_files_and_the_usual_defaults() {
-    in_own_network("nested volumes", |program| async move {
-        let ground = Ground::new(program).await;
+    run_in_netns("nested volumes", |program| async move {
+        let fixture = TestNode::new(program).await;
         let mut wanted = pod("exec sleep 1000");
         let absent = tempfile::tempdir().unwrap();
         if let Some(spec) = &mut wanted.spec {
@@ -53,11 +53,11 @@ fn a_container_has_nested_volumes_small_files_and_the_usual_defaults() {
                 mount("above", "/etc/nginx", ""),
                 mount("node", "/node", ""),
             ];
-            model::default::pod_spec(spec);
+            model::default::default_pod_spec(spec);
         }
-        let (sender, handle) = ground.start(&wanted);
-        until(&handle, "ready", is_ready).await;
-        let sh = async |script: &str| output(&handle, &["sh", "-c", script]).await;
+        let (sender, handle) = fixture.start(&wanted);
+        wait_for_status(&handle, "ready", is_ready).await;
+        let sh = async |script: &str| exec_output(&handle, &["sh", "-c", script]).await;
         let nested = "cat /etc/nginx/colour /etc/nginx/extra.conf /etc/nginx/conf.d/again/colour";
         assert_eq!(sh(nested).await, "greengreengreen");
         assert_eq!(
@@ -90,7 +90,7 @@ fn a_container_has_nested_volumes_small_files_and_the_usual_defaults() {
         let began = std::time::Instant::now();
         while sh("cat /etc/nginx/colour").await != "red" {
             assert!(
-                began.elapsed() < super::real_test::PATIENCE,
+                began.elapsed() < super::real_test::TIMEOUT,
                 "the volume does not change"
             );
         }
@@ -103,14 +103,14 @@ fn a_container_has_nested_volumes_small_files_and_the_usual_defaults() {
             "/etc/hosts is rewritten"
         );
         delete(&sender, handle).await;
-        ground.end();
+        fixture.assert_clean();
     });
 }
 
 /// A directory with shared mount propagation. Dropping it unmounts it.
-struct Shared(tempfile::TempDir);
+struct SharedMount(tempfile::TempDir);
 
-impl Shared {
+impl SharedMount {
     fn new() -> Self {
         let shared = Self(tempfile::tempdir().unwrap());
         let none: Option<&str> = None;
@@ -125,7 +125,7 @@ impl Shared {
     }
 }
 
-impl Drop for Shared {
+impl Drop for SharedMount {
     fn drop(&mut self) {
         if let Err(error) = super::files::unmount_below(self.0.path()) {
             eprintln!("{}: {error}", self.0.path().display());
@@ -134,10 +134,10 @@ impl Drop for Shared {
 }
 
 #[test]
-fn later_mounts_are_passed_on_as_far_as_a_pod_asks_for_it() {
-    in_own_network("mount propagation", |program| async move {
-        let ground = Ground::new(program).await;
-        let shared = Shared::new();
+fn mounts_propagate_as_mount_propagation_specifies() {
+    run_in_netns("mount propagation", |program| async move {
+        let fixture = TestNode::new(program).await;
+        let shared = SharedMount::new();
         for name in ["of-node", "of-container"] {
             std::fs::create_dir(shared.below(name)).unwrap();
         }
@@ -167,11 +167,11 @@ fn later_mounts_are_passed_on_as_far_as_a_pod_asks_for_it() {
                 privileged: Some(true),
                 ..SecurityContext::default()
             });
-            model::default::pod_spec(spec);
+            model::default::default_pod_spec(spec);
         }
-        let (sender, handle) = ground.start(&wanted);
-        until(&handle, "ready", is_ready).await;
-        let sh = async |script: &str| output(&handle, &["sh", "-c", script]).await;
+        let (sender, handle) = fixture.start(&wanted);
+        wait_for_status(&handle, "ready", is_ready).await;
+        let sh = async |script: &str| exec_output(&handle, &["sh", "-c", script]).await;
 
         let place = shared.below("of-node");
         nix::mount::mount(
@@ -200,6 +200,6 @@ fn later_mounts_are_passed_on_as_far_as_a_pod_asks_for_it() {
             "HostToContainer propagates in one direction"
         );
         delete(&sender, handle).await;
-        ground.end();
+        fixture.assert_clean();
     });
 }

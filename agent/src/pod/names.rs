@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use proto::v1::{Pod, PodSpec};
 
-use crate::cluster::ClusterFacts;
+use crate::cluster::ClusterSettings;
 use crate::network::gateway;
 use crate::resolv_conf::ResolvConf;
 
@@ -18,15 +18,15 @@ const DOMAIN: &str = "cluster.local";
 
 /// The cluster DNS settings for this node's pods.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct ClusterNames {
+pub(super) struct ClusterDns {
     /// The node's own DNS server. It is the nearest one and needs no address translation.
     pub(super) server: Ipv4Addr,
     pub(super) domain: String,
 }
 
-impl ClusterNames {
+impl ClusterDns {
     /// Returns `None` if the cluster does not support Services yet.
-    pub(super) fn of(facts: &ClusterFacts) -> Option<Self> {
+    pub(super) fn from_settings(facts: &ClusterSettings) -> Option<Self> {
         facts.service_range.map(|_| Self {
             server: gateway(facts.pod_range),
             domain: facts.domain.clone(),
@@ -36,51 +36,51 @@ impl ClusterNames {
 
 /// A pod's host name.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct PodName {
+pub(super) struct PodHostname {
     /// A single label, unless it is the node's host name.
     pub(super) host: String,
     /// The fully qualified name, if the pod has a `subdomain`.
-    pub(super) whole: Option<String>,
+    pub(super) fqdn: Option<String>,
     /// The fully qualified name is the host name (`setHostnameAsFQDN`).
-    whole_is_host: bool,
+    hostname_as_fqdn: bool,
 }
 
-impl PodName {
+impl PodHostname {
     /// `of_node` returns the node's host name, which hostNetwork pods share, as with the kubelet and container engines.
     pub(super) fn new(pod: &Pod, domain: &str, of_node: impl FnOnce() -> String) -> Self {
         let spec = pod.spec.as_ref();
         if spec.is_some_and(|spec| spec.host_network) {
             return Self {
                 host: of_node(),
-                whole: None,
-                whole_is_host: false,
+                fqdn: None,
+                hostname_as_fqdn: false,
             };
         }
         let (default, none) = (PodSpec::default(), Default::default());
         let (spec, meta) = (spec.unwrap_or(&default), pod.metadata.as_ref().unwrap_or(&none));
-        let host = label(match spec.hostname.as_str() {
+        let host = truncate_to_label(match spec.hostname.as_str() {
             "" => &meta.name,
             given => given,
         });
         let below = |subdomain: &str| format!("{host}.{subdomain}.{}.svc.{domain}", meta.namespace);
         let whole = Some(spec.subdomain.as_str()).filter(|subdomain| !subdomain.is_empty());
         Self {
-            whole: whole.map(below),
-            whole_is_host: spec.set_hostname_as_fqdn,
+            fqdn: whole.map(below),
+            hostname_as_fqdn: spec.set_hostname_as_fqdn,
             host,
         }
     }
 
     /// Returns the host name that programs see.
     pub(super) fn hostname(&self) -> &str {
-        match &self.whole {
-            Some(whole) if self.whole_is_host => whole,
+        match &self.fqdn {
+            Some(whole) if self.hostname_as_fqdn => whole,
             _ => &self.host,
         }
     }
 
     /// Returns an error message if the host name is too long for the kernel.
-    pub(super) fn refusal(&self) -> Option<String> {
+    pub(super) fn length_error(&self) -> Option<String> {
         let name = self.hostname();
         (name.len() > HOSTNAME_BYTES_MAX).then(|| {
             format!(
@@ -93,7 +93,7 @@ impl PodName {
 }
 
 /// Truncates a name to one label, without a trailing dash or dot, as Kubernetes does.
-fn label(name: &str) -> String {
+fn truncate_to_label(name: &str) -> String {
     let mut end = name.len().min(LABEL_BYTES_MAX);
     while !name.is_char_boundary(end) {
         end -= 1;
@@ -102,28 +102,28 @@ fn label(name: &str) -> String {
 }
 
 /// Returns the cluster domain, or the default if it is not known yet.
-pub(super) fn domain(facts: Option<&ClusterFacts>) -> String {
+pub(super) fn domain(facts: Option<&ClusterSettings>) -> String {
     let told = facts.map(|facts| facts.domain.clone());
     told.filter(|domain| !domain.is_empty())
         .unwrap_or_else(|| DOMAIN.to_owned())
 }
 
 /// Builds /etc/hosts. `of_node` is the node's file, for hostNetwork pods.
-pub(super) fn hosts(
+pub(super) fn build_hosts(
     spec: &PodSpec,
-    name: &PodName,
+    name: &PodHostname,
     address: Option<Ipv4Addr>,
     of_node: Option<String>,
 ) -> String {
     let own = address
         .filter(|_| !spec.host_network)
-        .map(|address| match &name.whole {
+        .map(|address| match &name.fqdn {
             Some(whole) => format!("{address}\t{whole}\t{}\n", name.host),
             None => format!("{address}\t{}\n", name.host),
         });
     let mut text = match own {
-        Some(own) => standard(&own),
-        None => of_node.unwrap_or_else(|| standard("")),
+        Some(own) => default_hosts(&own),
+        None => of_node.unwrap_or_else(|| default_hosts("")),
     };
     if !spec.host_aliases.is_empty() && !text.ends_with('\n') {
         text.push('\n');
@@ -135,7 +135,7 @@ pub(super) fn hosts(
     text
 }
 
-fn standard(own: &str) -> String {
+fn default_hosts(own: &str) -> String {
     format!(
         "# Made for this pod.\n127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\n\
          fe00::0\tip6-localnet\nfe00::0\tip6-mcastprefix\nfe00::1\tip6-allnodes\nfe00::2\tip6-allrouters\n{own}"
@@ -143,50 +143,50 @@ fn standard(own: &str) -> String {
 }
 
 /// Builds /etc/resolv.conf. `of_node` is the node's resolv.conf, with name servers that pods can reach.
-pub(super) fn resolver(pod: &Pod, names: &ClusterNames, of_node: &str) -> String {
+pub(super) fn build_resolv_conf(pod: &Pod, names: &ClusterDns, of_node: &str) -> String {
     let default = PodSpec::default();
     let spec = pod.spec.as_ref().unwrap_or(&default);
     let namespace = pod.metadata.as_ref().map(|meta| meta.namespace.as_str());
     let mut resolver = match spec.dns_policy.as_str() {
         "None" => ResolvConf::default(),
-        "Default" => ResolvConf::read(of_node),
-        "" | "ClusterFirst" if spec.host_network => ResolvConf::read(of_node),
+        "Default" => ResolvConf::parse(of_node),
+        "" | "ClusterFirst" if spec.host_network => ResolvConf::parse(of_node),
         _ => {
-            let ClusterNames { server, domain } = names;
+            let ClusterDns { server, domain } = names;
             let namespace = namespace.unwrap_or_default();
             let mut searches = vec![
                 format!("{namespace}.svc.{domain}"),
                 format!("svc.{domain}"),
                 domain.clone(),
             ];
-            searches.extend(ResolvConf::read(of_node).searches);
+            searches.extend(ResolvConf::parse(of_node).searches);
             ResolvConf {
                 servers: vec![server.to_string()],
                 searches,
                 options: vec!["ndots:5".to_owned()],
-                more: Vec::new(),
+                other_lines: Vec::new(),
             }
         }
     };
     // Pods cannot reach the node's loopback or IPv6 resolvers. The node's DNS server forwards queries to them.
     let is_ipv6 = |server: &String| server.contains(':');
     let is_ipv6_only = !resolver.servers.is_empty() && resolver.servers.iter().all(is_ipv6);
-    if !spec.host_network && (is_ipv6_only || names_loopback(&resolver.write())) {
+    if !spec.host_network && (is_ipv6_only || has_loopback_server(&resolver.render())) {
         resolver.servers = vec![names.server.to_string()];
     }
     if let Some(config) = &spec.dns_config {
         resolver.servers.extend(config.nameservers.iter().cloned());
         resolver.searches.extend(config.searches.iter().cloned());
         for option in &config.options {
-            resolver.set(&option.name, &option.value);
+            resolver.set_option(&option.name, &option.value);
         }
     }
-    resolver.write()
+    resolver.render()
 }
 
 /// Whether a resolv.conf lists a loopback name server, which only the node can reach.
-pub(super) fn names_loopback(resolver: &str) -> bool {
-    let servers = ResolvConf::read(resolver).servers;
+pub(super) fn has_loopback_server(resolver: &str) -> bool {
+    let servers = ResolvConf::parse(resolver).servers;
     let mut addresses = servers.iter().filter_map(|server| server.parse().ok());
     addresses.any(|address: IpAddr| address.is_loopback())
 }
@@ -199,8 +199,8 @@ mod tests {
 
     const NODE: &str = "nameserver 192.0.2.53\nsearch corp.example\noptions timeout:1\n";
 
-    fn names() -> ClusterNames {
-        ClusterNames {
+    fn cluster_dns() -> ClusterDns {
+        ClusterDns {
             server: Ipv4Addr::new(10, 244, 1, 1),
             domain: "cluster.local".to_owned(),
         }
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn each_policy_has_its_resolvers() {
+    fn each_dns_policy_selects_its_name_servers() {
         let cluster = "nameserver 10.244.1.1\nsearch shop.svc.cluster.local svc.cluster.local cluster.local corp.example\n\
                        options ndots:5\n";
         let table = [
@@ -237,7 +237,7 @@ mod tests {
                 ..PodSpec::default()
             };
             assert_eq!(
-                resolver(&pod("web", spec), &names(), NODE),
+                build_resolv_conf(&pod("web", spec), &cluster_dns(), NODE),
                 wanted,
                 "{policy}, {host_network}"
             );
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pods_own_settings_are_added_to_those_of_its_policy() {
+    fn dns_config_is_merged_with_the_policy() {
         let option = |name: &str, value: &str| PodDnsConfigOption {
             name: name.to_owned(),
             value: value.to_owned(),
@@ -259,7 +259,7 @@ mod tests {
             }),
             ..PodSpec::default()
         };
-        let text = |policy| resolver(&pod("web", spec(policy)), &names(), NODE);
+        let text = |policy| build_resolv_conf(&pod("web", spec(policy)), &cluster_dns(), NODE);
         assert_eq!(
             text(""),
             "nameserver 10.244.1.1\nnameserver 192.0.2.7\nnameserver 192.0.2.53\n\
@@ -276,18 +276,18 @@ mod tests {
     }
 
     #[test]
-    fn a_resolver_on_the_nodes_loopback_is_not_the_pods() {
-        assert!(names_loopback("# x\nnameserver 127.0.0.53\n") && names_loopback("nameserver ::1"));
-        assert!(!names_loopback("nameserver 192.0.2.1\nsearch example\n"));
+    fn loopback_name_server_is_replaced_by_the_nodes_dns() {
+        assert!(has_loopback_server("# x\nnameserver 127.0.0.53\n") && has_loopback_server("nameserver ::1"));
+        assert!(!has_loopback_server("nameserver 192.0.2.1\nsearch example\n"));
         let spec = |host_network| PodSpec {
             dns_policy: "Default".to_owned(),
             host_network,
             ..PodSpec::default()
         };
         let text = |host_network| {
-            resolver(
+            build_resolv_conf(
                 &pod("web", spec(host_network)),
-                &names(),
+                &cluster_dns(),
                 "nameserver 127.0.0.1\n",
             )
         };
@@ -300,9 +300,10 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_is_called_as_it_says() {
-        let named =
-            |name: &str, spec: PodSpec| PodName::new(&pod(name, spec), "cluster.local", || "node".to_owned());
+    fn hostname_follows_the_pods_spec() {
+        let named = |name: &str, spec: PodSpec| {
+            PodHostname::new(&pod(name, spec), "cluster.local", || "node".to_owned())
+        };
         let long = format!("{}-b", "a".repeat(62));
         assert_eq!(named(&long, PodSpec::default()).hostname(), "a".repeat(62));
         let mut spec = PodSpec {
@@ -312,14 +313,14 @@ mod tests {
         };
         let name = named("web", spec.clone());
         assert_eq!(name.hostname(), "own");
-        assert_eq!(name.whole.as_deref(), Some("own.db.shop.svc.cluster.local"));
+        assert_eq!(name.fqdn.as_deref(), Some("own.db.shop.svc.cluster.local"));
         spec.set_hostname_as_fqdn = true;
         let name = named("web", spec.clone());
         assert_eq!(
-            (name.hostname(), name.refusal()),
+            (name.hostname(), name.length_error()),
             ("own.db.shop.svc.cluster.local", None)
         );
-        let hosts = hosts(&spec, &name, Some([10, 244, 1, 7].into()), None);
+        let hosts = build_hosts(&spec, &name, Some([10, 244, 1, 7].into()), None);
         assert!(
             hosts.ends_with("10.244.1.7\town.db.shop.svc.cluster.local\town\n"),
             "{hosts}"
@@ -327,7 +328,7 @@ mod tests {
         spec.hostname = String::new();
         assert!(
             named(&long, spec.clone())
-                .refusal()
+                .length_error()
                 .is_some_and(|why| why.contains("64"))
         );
         spec.host_network = true;
@@ -335,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn aliases_stand_behind_what_is_there() {
+    fn host_aliases_are_appended() {
         let alias = |ip: &str, hostnames: &[&str]| HostAlias {
             ip: ip.to_owned(),
             hostnames: hostnames.iter().map(|name| (*name).to_owned()).collect(),
@@ -345,8 +346,8 @@ mod tests {
             host_aliases: vec![alias("192.0.2.1", &["a", "b.example"]), alias("::1", &["c"])],
             ..PodSpec::default()
         };
-        let name = PodName::new(&pod("web", spec.clone()), "cluster.local", || "node".to_owned());
-        let text = hosts(&spec, &name, None, Some("127.0.0.1 localhost".to_owned()));
+        let name = PodHostname::new(&pod("web", spec.clone()), "cluster.local", || "node".to_owned());
+        let text = build_hosts(&spec, &name, None, Some("127.0.0.1 localhost".to_owned()));
         assert_eq!(text, "127.0.0.1 localhost\n192.0.2.1\ta\tb.example\n::1\tc\n");
     }
 }

@@ -7,21 +7,21 @@ mod tend;
 
 use serde::{Deserialize, Serialize};
 
-use self::tend::{revive, tend};
-use super::hook::When;
+use self::tend::{plan_containers, plan_sidecar_restart};
+use super::hook::HookKind;
 
 /// Milliseconds since 1970.
 pub(super) type Millis = i64;
 
 /// The interval for repeating SIGKILL. A process in an uninterruptible wait exits later, but the signal must not be lost.
-const KILL_AGAIN_MS: Millis = 10_000;
+const KILL_RETRY_MS: Millis = 10_000;
 /// The minimum time from the stop signal to SIGKILL if a hook or another wait has used up the grace period (Kubernetes,
 /// pkg/kubelet/kuberuntime, minimumGracePeriodInSeconds).
-const LAST_WORDS_MS: Millis = 2_000;
+const GRACE_MS_MIN: Millis = 2_000;
 
 /// The pod's restart policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Restart {
+pub(super) enum RestartPolicy {
     Always,
     OnFailure,
     Never,
@@ -29,36 +29,36 @@ pub(super) enum Restart {
 
 /// The desired state.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Wanted {
-    pub(super) restart: Restart,
+pub(super) struct DesiredState {
+    pub(super) restart: RestartPolicy,
     /// The pod has its own network namespace.
     pub(super) network: bool,
     /// Set if the pod is being removed.
-    pub(super) stop: Option<Stop>,
+    pub(super) stop: Option<StopRequest>,
     /// Set if the containers must stop and none may start: the pod was evicted, or the machine is shutting down.
-    pub(super) rest: Option<Stop>,
+    pub(super) suspend: Option<StopRequest>,
     /// The default grace period of its containers.
     pub(super) grace: Millis,
 }
 
-impl Wanted {
+impl DesiredState {
     /// The request to stop all containers. If there are two, the one with the earlier deadline applies.
-    pub(super) fn ending(&self) -> Option<Stop> {
-        let reasons = self.stop.into_iter().chain(self.rest);
+    pub(super) fn earliest_stop(&self) -> Option<StopRequest> {
+        let reasons = self.stop.into_iter().chain(self.suspend);
         reasons.min_by_key(|stop| stop.since.saturating_add(stop.grace))
     }
 }
 
 /// A request to stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Stop {
+pub(super) struct StopRequest {
     pub(super) since: Millis,
     pub(super) grace: Millis,
 }
 
 /// The observed state.
 #[derive(Clone, Debug)]
-pub(super) struct Observed {
+pub(super) struct ObservedState {
     /// Ids and an address are allocated, or the ledger has a record to remove.
     pub(super) slot: bool,
     pub(super) sandbox: Sandbox,
@@ -70,7 +70,7 @@ pub(super) struct Observed {
     /// The earliest retry after a failed step for the whole pod.
     pub(super) retry_at: Option<Millis>,
     /// The earliest retry after a failed step for a container or a stray run.
-    pub(super) tend_at: Option<Millis>,
+    pub(super) container_retry_at: Option<Millis>,
     /// The pod is not at-most-once, or its monitor has a valid lease.
     pub(super) may_start: bool,
     /// The pod was failed permanently, regardless of its restart policy.
@@ -131,11 +131,11 @@ pub(super) enum Role {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Hook {
     /// The hook does not exist or is finished.
-    Over,
+    Done,
     /// The hook must be started or resumed.
     Due,
     /// The hook is running. A sleep hook has an end time.
-    Runs { until: Option<Millis> },
+    Running { until: Option<Millis> },
 }
 
 impl Container {
@@ -144,28 +144,28 @@ impl Container {
     }
 
     /// Whether the container restarts after a successful (`ok`) or failed exit.
-    pub(super) fn again(&self, restart: Restart, ok: bool) -> bool {
+    pub(super) fn should_restart(&self, restart: RestartPolicy, ok: bool) -> bool {
         match (self.role, restart) {
             (Role::Sidecar, _) => true,
-            (Role::Ephemeral, _) | (Role::Init, Restart::Never) => false,
+            (Role::Ephemeral, _) | (Role::Init, RestartPolicy::Never) => false,
             (Role::Init, _) => !ok,
-            (Role::Main, restart) => again(restart, ok),
+            (Role::Main, restart) => policy_restarts(restart, ok),
         }
     }
 
     /// Whether the following containers may start.
-    pub(super) fn lets_on(&self) -> bool {
+    pub(super) fn unblocks_next(&self) -> bool {
         match self.role {
             Role::Init => matches!(self.state, State::Finished { ok: true, .. }),
             Role::Sidecar => self.has_started,
             // Kubernetes starts containers one at a time, and each start includes the postStart hook (pkg/kubelet/kuberuntime,
             // startContainer). Service meshes use this to delay a program until their proxy is ready.
-            Role::Main => self.post_start == Hook::Over,
+            Role::Main => self.post_start == Hook::Done,
             Role::Ephemeral => true,
         }
     }
 
-    fn runs(&self) -> bool {
+    fn is_running(&self) -> bool {
         matches!(self.state, State::Running { .. })
     }
 }
@@ -174,9 +174,9 @@ impl Container {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Image {
     /// Not requested yet, or to be requested again.
-    Wanted,
+    Needed,
     Pulling,
-    Here,
+    Present,
     Failed {
         retry_at: Millis,
     },
@@ -245,7 +245,7 @@ pub(super) enum Step {
     /// Starts or resumes a hook.
     Hook {
         container: usize,
-        when: When,
+        when: HookKind,
     },
     Kill(usize),
     /// Records a container's termination and removes the run's remains.
@@ -265,22 +265,22 @@ pub(super) enum Step {
 
 /// The result of planning.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Next {
+pub(super) enum NextAction {
     Do(Step),
     /// Wait until this time, or until something changes.
     Wait(Option<Millis>),
     /// Nothing of the pod is left.
-    Gone,
+    Removed,
 }
 
 /// Returns the next step that moves `observed` towards `wanted`, or the time to check again.
-pub(super) fn plan(wanted: &Wanted, observed: &Observed, now: Millis) -> Next {
-    let mut wait = Wait::default();
-    if let Some(next) = tend(wanted, observed, now, &mut wait) {
+pub(super) fn plan(wanted: &DesiredState, observed: &ObservedState, now: Millis) -> NextAction {
+    let mut wait = EarliestWakeup::default();
+    if let Some(next) = plan_containers(wanted, observed, now, &mut wait) {
         return next;
     }
-    if let Some(step) = revive(wanted, observed, now, &mut wait) {
-        return Next::Do(step);
+    if let Some(step) = plan_sidecar_restart(wanted, observed, now, &mut wait) {
+        return NextAction::Do(step);
     }
     // The remaining steps concern the whole pod, and back off after a failure.
     if let Some(at) = observed.retry_at.filter(|at| *at > now) {
@@ -288,34 +288,39 @@ pub(super) fn plan(wanted: &Wanted, observed: &Observed, now: Millis) -> Next {
         return wait.next();
     }
     if wanted.stop.is_some() {
-        return clear(observed, wait, Step::Release).unwrap_or(Next::Gone);
+        return plan_teardown(observed, wait, Step::Release).unwrap_or(NextAction::Removed);
     }
-    if observed.evicted || outcome(wanted.restart, observed).is_some() {
-        return clear(observed, wait, Step::Vacate).unwrap_or(Next::Wait(None));
+    if observed.evicted || final_result(wanted.restart, observed).is_some() {
+        return plan_teardown(observed, wait, Step::Vacate).unwrap_or(NextAction::Wait(None));
     }
-    if wanted.rest.is_some() {
-        return take_down(observed, wait).unwrap_or(Next::Wait(None)); // the machine is shutting down; the pod restarts after boot
+    if wanted.suspend.is_some() {
+        return plan_sandbox_stop(observed, wait).unwrap_or(NextAction::Wait(None)); // the machine is shutting down; the pod restarts after boot
     }
-    bring_up(wanted, observed, now, wait)
+    plan_startup(wanted, observed, now, wait)
 }
 
 /// Returns the container that the following step will concern, so that the work can overlap with this step. Its image is fetched
 /// during `Allot`, and it is built during `AttachNetwork`.
-pub(super) fn beside(step: &Step, wanted: &Wanted, mut observed: Observed, now: Millis) -> Option<usize> {
+pub(super) fn overlapping_container(
+    step: &Step,
+    wanted: &DesiredState,
+    mut observed: ObservedState,
+    now: Millis,
+) -> Option<usize> {
     match step {
         Step::Allot => (observed.slot, observed.sandbox) = (true, Sandbox::Starting),
         Step::AttachNetwork => observed.network = true,
         _ => return None,
     }
     match (step, plan(wanted, &observed, now)) {
-        (Step::Allot, Next::Do(Step::FetchImage(index))) => Some(index),
-        (Step::AttachNetwork, Next::Do(Step::Start(index))) => Some(index),
+        (Step::Allot, NextAction::Do(Step::FetchImage(index))) => Some(index),
+        (Step::AttachNetwork, NextAction::Do(Step::Start(index))) => Some(index),
         _ => None,
     }
 }
 
 /// Returns whether a finished pod has succeeded, or `None` while a container may still run.
-pub(super) fn outcome(restart: Restart, observed: &Observed) -> Option<bool> {
+pub(super) fn final_result(restart: RestartPolicy, observed: &ObservedState) -> Option<bool> {
     let of = |role| {
         observed
             .containers
@@ -323,7 +328,7 @@ pub(super) fn outcome(restart: Restart, observed: &Observed) -> Option<bool> {
             .filter(move |container| container.role == role)
     };
     let failed_init = of(Role::Init).any(|container| {
-        matches!(container.state, State::Finished { ok: false, .. }) && restart == Restart::Never
+        matches!(container.state, State::Finished { ok: false, .. }) && restart == RestartPolicy::Never
     });
     let main_started = of(Role::Main).any(|container| !matches!(container.state, State::New { .. }));
     if failed_init && !main_started {
@@ -331,36 +336,36 @@ pub(super) fn outcome(restart: Restart, observed: &Observed) -> Option<bool> {
     }
     let ends: Option<Vec<bool>> = of(Role::Main)
         .map(|container| match container.state {
-            State::Finished { ok, .. } if !again(restart, ok) => Some(ok),
+            State::Finished { ok, .. } if !policy_restarts(restart, ok) => Some(ok),
             _ => None,
         })
         .collect();
     Some(ends?.into_iter().all(|ok| ok))
 }
 
-fn again(restart: Restart, ok: bool) -> bool {
+fn policy_restarts(restart: RestartPolicy, ok: bool) -> bool {
     match restart {
-        Restart::Always => true,
-        Restart::OnFailure => !ok,
-        Restart::Never => false,
+        RestartPolicy::Always => true,
+        RestartPolicy::OnFailure => !ok,
+        RestartPolicy::Never => false,
     }
 }
 
 /// The earliest of several times.
 #[derive(Clone, Copy, Debug, Default)]
-struct Wait(Option<Millis>);
+struct EarliestWakeup(Option<Millis>);
 
-impl Wait {
+impl EarliestWakeup {
     fn until(&mut self, at: Millis) {
         self.0 = Some(self.0.map_or(at, |before| before.min(at)));
     }
 
-    fn next(self) -> Next {
-        Next::Wait(self.0)
+    fn next(self) -> NextAction {
+        NextAction::Wait(self.0)
     }
 }
 
-fn runs(observed: &Observed) -> bool {
+fn has_runs(observed: &ObservedState) -> bool {
     let containers = observed
         .containers
         .iter()
@@ -370,68 +375,73 @@ fn runs(observed: &Observed) -> bool {
 
 /// Returns the next teardown step, or `None` when the teardown is complete. It also applies to finished pods that are not deleted: a
 /// node has ids and addresses only for running pods, and a Job leaves thousands.
-fn clear(observed: &Observed, wait: Wait, last: Step) -> Option<Next> {
-    take_down(observed, wait).or(match observed.files {
-        true => Some(Next::Do(Step::RemoveFiles)),
-        false => observed.slot.then_some(Next::Do(last)),
+fn plan_teardown(observed: &ObservedState, wait: EarliestWakeup, last: Step) -> Option<NextAction> {
+    plan_sandbox_stop(observed, wait).or(match observed.files {
+        true => Some(NextAction::Do(Step::RemoveFiles)),
+        false => observed.slot.then_some(NextAction::Do(last)),
     })
 }
 
 /// Returns `None` once the monitor and the network are removed.
-fn take_down(observed: &Observed, wait: Wait) -> Option<Next> {
+fn plan_sandbox_stop(observed: &ObservedState, wait: EarliestWakeup) -> Option<NextAction> {
     match observed.sandbox {
         Sandbox::Starting => return Some(wait.next()),
-        Sandbox::Dead => return Some(Next::Do(Step::CleanUp)),
-        Sandbox::Up if runs(observed) => return Some(wait.next()),
+        Sandbox::Dead => return Some(NextAction::Do(Step::CleanUp)),
+        Sandbox::Up if has_runs(observed) => return Some(wait.next()),
         Sandbox::Up | Sandbox::Absent => {}
     }
     if observed.network {
-        return Some(Next::Do(Step::DetachNetwork));
+        return Some(NextAction::Do(Step::DetachNetwork));
     }
-    (observed.sandbox == Sandbox::Up).then_some(Next::Do(Step::Shutdown))
+    (observed.sandbox == Sandbox::Up).then_some(NextAction::Do(Step::Shutdown))
 }
 
-fn bring_up(wanted: &Wanted, observed: &Observed, now: Millis, mut wait: Wait) -> Next {
+fn plan_startup(
+    wanted: &DesiredState,
+    observed: &ObservedState,
+    now: Millis,
+    mut wait: EarliestWakeup,
+) -> NextAction {
     if observed.sandbox == Sandbox::Dead {
-        return Next::Do(Step::CleanUp);
+        return NextAction::Do(Step::CleanUp);
     }
     if !observed.slot {
-        return Next::Do(Step::Allot);
+        return NextAction::Do(Step::Allot);
     }
     if observed.sandbox == Sandbox::Absent {
         // Remove the previous sandbox's network first.
         if observed.network {
-            return Next::Do(Step::DetachNetwork);
+            return NextAction::Do(Step::DetachNetwork);
         }
-        return Next::Do(Step::StartSandbox);
+        return NextAction::Do(Step::StartSandbox);
     }
     // Fetch images and prepare volumes while the monitor creates the namespaces.
     for (index, container) in observed.containers.iter().enumerate() {
-        if !is_due(wanted.restart, container) {
+        if !needs_start(wanted.restart, container) {
             continue;
         }
         match container.image {
-            Image::Wanted => return Next::Do(Step::FetchImage(index)),
-            Image::Failed { retry_at } if retry_at <= now => return Next::Do(Step::FetchImage(index)),
+            Image::Needed => return NextAction::Do(Step::FetchImage(index)),
+            Image::Failed { retry_at } if retry_at <= now => return NextAction::Do(Step::FetchImage(index)),
             Image::Failed { retry_at } => wait.until(retry_at),
-            Image::Pulling | Image::Here => {}
+            Image::Pulling | Image::Present => {}
         }
     }
     if !observed.volumes {
-        return Next::Do(Step::PrepareVolumes);
+        return NextAction::Do(Step::PrepareVolumes);
     }
     if observed.sandbox == Sandbox::Starting {
         return wait.next();
     }
     if wanted.network && !observed.network {
-        return Next::Do(Step::AttachNetwork);
+        return NextAction::Do(Step::AttachNetwork);
     }
     // Start ephemeral containers first, because the pod may be stuck.
     let all = || observed.containers.iter().enumerate();
     let is_ephemeral = |(_, container): &(usize, &Container)| container.role == Role::Ephemeral;
     let first = all().filter(is_ephemeral);
     for (index, container) in first.chain(all().filter(|one| !is_ephemeral(one))) {
-        if is_due(wanted.restart, container) {
+        if needs_start(wanted.restart, container) {
             let retry_at = match container.state {
                 State::New { retry_at } | State::Finished { retry_at, .. } => retry_at,
                 State::Running { .. } | State::Ended => None,
@@ -439,13 +449,13 @@ fn bring_up(wanted: &Wanted, observed: &Observed, now: Millis, mut wait: Wait) -
             match retry_at {
                 Some(at) if at > now => wait.until(at),
                 // The actor is woken when the monitor receives a lease.
-                _ if container.image == Image::Here && observed.may_start => {
-                    return Next::Do(Step::Start(index));
+                _ if container.image == Image::Present && observed.may_start => {
+                    return NextAction::Do(Step::Start(index));
                 }
                 _ => {}
             }
         }
-        if !container.lets_on() {
+        if !container.unblocks_next() {
             break;
         }
     }
@@ -453,10 +463,10 @@ fn bring_up(wanted: &Wanted, observed: &Observed, now: Millis, mut wait: Wait) -
 }
 
 /// Whether a container must be started, now or after a back-off.
-fn is_due(restart: Restart, container: &Container) -> bool {
+fn needs_start(restart: RestartPolicy, container: &Container) -> bool {
     match container.state {
         State::New { .. } => true,
-        State::Finished { ok, .. } => container.again(restart, ok),
+        State::Finished { ok, .. } => container.should_restart(restart, ok),
         State::Running { .. } | State::Ended => false,
     }
 }

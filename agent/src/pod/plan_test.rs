@@ -6,25 +6,25 @@ use crate::pod::actor::steps_max;
 fn container(init: bool) -> Container {
     Container {
         role: if init { Role::Init } else { Role::Main },
-        image: Image::Wanted,
+        image: Image::Needed,
         state: State::New { retry_at: None },
         must_stop: None,
         has_started: false,
-        post_start: Hook::Over,
-        pre_stop: Hook::Over,
+        post_start: Hook::Done,
+        pre_stop: Hook::Done,
     }
 }
 
-pub(super) fn pod(init: usize, main: usize) -> Observed {
+pub(super) fn pod(init: usize, main: usize) -> ObservedState {
     let containers = (0..init + main).map(|index| container(index < init));
-    Observed {
+    ObservedState {
         slot: false,
         sandbox: Sandbox::Absent,
         network: false,
         volumes: false,
         files: false,
         retry_at: None,
-        tend_at: None,
+        container_retry_at: None,
         may_start: true,
         evicted: false,
         strays: Vec::new(),
@@ -32,16 +32,16 @@ pub(super) fn pod(init: usize, main: usize) -> Observed {
     }
 }
 
-pub(super) const RUN: Wanted = Wanted {
-    restart: Restart::Always,
+pub(super) const RUN: DesiredState = DesiredState {
+    restart: RestartPolicy::Always,
     network: true,
     stop: None,
-    rest: None,
+    suspend: None,
     grace: 3_000,
 };
 
 /// Simulates a successful step of `execute`.
-pub(super) fn apply(observed: &mut Observed, step: &Step, now: Millis) {
+pub(super) fn apply(observed: &mut ObservedState, step: &Step, now: Millis) {
     match step {
         Step::Allot => observed.slot = true,
         Step::StartSandbox => {
@@ -66,7 +66,7 @@ pub(super) fn apply(observed: &mut Observed, step: &Step, now: Millis) {
             );
             observed.network = true;
         }
-        Step::FetchImage(index) => observed.containers[*index].image = Image::Here,
+        Step::FetchImage(index) => observed.containers[*index].image = Image::Present,
         Step::Start(index) => {
             let state = &mut observed.containers[*index].state;
             assert!(
@@ -83,12 +83,12 @@ pub(super) fn apply(observed: &mut Observed, step: &Step, now: Millis) {
                 panic!("only what runs has hooks");
             };
             let hook = match when {
-                When::PostStart => &mut container.post_start,
-                When::PreStop => &mut container.pre_stop,
+                HookKind::PostStart => &mut container.post_start,
+                HookKind::PreStop => &mut container.pre_stop,
             };
             assert_eq!(*hook, Hook::Due);
-            assert_eq!(stop.is_some(), *when == When::PreStop);
-            *hook = Hook::Runs { until: None };
+            assert_eq!(stop.is_some(), *when == HookKind::PreStop);
+            *hook = Hook::Running { until: None };
         }
         Step::Signal(index) => {
             let State::Running { stop: Some(stop) } = &mut observed.containers[*index].state else {
@@ -125,7 +125,7 @@ pub(super) fn apply(observed: &mut Observed, step: &Step, now: Millis) {
             observed.containers[*index].state = State::Finished { ok: false, retry_at };
             let container = &mut observed.containers[*index];
             container.must_stop = None;
-            (container.post_start, container.pre_stop) = (Hook::Over, Hook::Over);
+            (container.post_start, container.pre_stop) = (Hook::Done, Hook::Done);
         }
         Step::KillStray(id) => {
             for stray in observed.strays.iter_mut().filter(|stray| stray.id == *id) {
@@ -135,7 +135,7 @@ pub(super) fn apply(observed: &mut Observed, step: &Step, now: Millis) {
         Step::RemoveStray(id) => observed.strays.retain(|stray| stray.id != *id),
         Step::DetachNetwork => observed.network = false,
         Step::Shutdown => {
-            assert!(!runs(observed), "a monitor goes after its containers");
+            assert!(!has_runs(observed), "a monitor goes after its containers");
             observed.sandbox = Sandbox::Absent;
             observed.strays.clear();
         }
@@ -162,13 +162,17 @@ pub(super) fn apply(observed: &mut Observed, step: &Step, now: Millis) {
 }
 
 /// Applies steps until the plan waits or the pod is removed.
-pub(super) fn settle(wanted: &Wanted, observed: &mut Observed, now: Millis) -> (Vec<Step>, Next) {
+pub(super) fn run_until_idle(
+    wanted: &DesiredState,
+    observed: &mut ObservedState,
+    now: Millis,
+) -> (Vec<Step>, NextAction) {
     let mut steps = Vec::new();
     // Half of the actor's limit.
     let most = steps_max(observed.containers.len() + observed.strays.len()) / 2;
     loop {
         match plan(wanted, observed, now) {
-            Next::Do(step) => {
+            NextAction::Do(step) => {
                 apply(observed, &step, now);
                 steps.push(step);
                 assert!(steps.len() <= most, "the plan does not converge: {steps:?}");
@@ -179,26 +183,26 @@ pub(super) fn settle(wanted: &Wanted, observed: &mut Observed, now: Millis) -> (
 }
 
 #[test]
-fn a_pod_with_as_many_containers_as_a_monitor_holds_comes_and_goes_in_bounded_steps() {
+fn largest_pod_starts_and_stops_in_bounded_steps() {
     let mut observed = pod(0, runtime::monitor::CONTAINERS_MAX);
-    settle(&RUN, &mut observed, 0);
+    run_until_idle(&RUN, &mut observed, 0);
     observed.sandbox = Sandbox::Up;
-    settle(&RUN, &mut observed, 0);
+    run_until_idle(&RUN, &mut observed, 0);
     let runs = |container: &Container| matches!(container.state, State::Running { .. });
     assert!(observed.containers.iter().all(runs));
-    let stop = Some(Stop { since: 0, grace: 0 });
-    let wanted = Wanted { stop, ..RUN };
-    settle(&wanted, &mut observed, 0);
+    let stop = Some(StopRequest { since: 0, grace: 0 });
+    let wanted = DesiredState { stop, ..RUN };
+    run_until_idle(&wanted, &mut observed, 0);
     for container in &mut observed.containers {
         container.state = State::Ended;
     }
-    assert_eq!(settle(&wanted, &mut observed, 1).1, Next::Gone);
+    assert_eq!(run_until_idle(&wanted, &mut observed, 1).1, NextAction::Removed);
 }
 
 #[test]
-fn a_pod_comes_up_in_order_and_images_come_while_the_monitor_starts() {
+fn images_are_fetched_while_the_monitor_starts() {
     let mut observed = pod(1, 1);
-    let (steps, next) = settle(&RUN, &mut observed, 0);
+    let (steps, next) = run_until_idle(&RUN, &mut observed, 0);
     assert_eq!(
         steps,
         [
@@ -209,30 +213,30 @@ fn a_pod_comes_up_in_order_and_images_come_while_the_monitor_starts() {
             Step::PrepareVolumes
         ]
     );
-    assert_eq!(next, Next::Wait(None));
+    assert_eq!(next, NextAction::Wait(None));
     observed.sandbox = Sandbox::Up;
-    let (steps, _) = settle(&RUN, &mut observed, 0);
+    let (steps, _) = run_until_idle(&RUN, &mut observed, 0);
     assert_eq!(steps, [Step::AttachNetwork, Step::Start(0)]);
     observed.containers[0].state = State::Finished {
         ok: true,
         retry_at: None,
     };
-    let (steps, next) = settle(&RUN, &mut observed, 0);
-    assert_eq!((steps, next), (vec![Step::Start(1)], Next::Wait(None)));
+    let (steps, next) = run_until_idle(&RUN, &mut observed, 0);
+    assert_eq!((steps, next), (vec![Step::Start(1)], NextAction::Wait(None)));
 }
 
-pub(super) fn running(stop: Option<Stop>) -> (Wanted, Observed) {
+pub(super) fn running(stop: Option<StopRequest>) -> (DesiredState, ObservedState) {
     let mut observed = pod(0, 1);
-    settle(&RUN, &mut observed, 0);
+    run_until_idle(&RUN, &mut observed, 0);
     observed.sandbox = Sandbox::Up;
-    settle(&RUN, &mut observed, 0);
+    run_until_idle(&RUN, &mut observed, 0);
     assert_eq!(observed.containers[0].state, State::Running { stop: None });
-    (Wanted { stop, ..RUN }, observed)
+    (DesiredState { stop, ..RUN }, observed)
 }
 
 #[test]
-fn a_stop_waits_for_its_grace_then_kills() {
-    let (wanted, mut observed) = running(Some(Stop {
+fn stop_kills_after_the_grace_period() {
+    let (wanted, mut observed) = running(Some(StopRequest {
         since: 100,
         grace: 2_000,
     }));
@@ -243,14 +247,14 @@ fn a_stop_waits_for_its_grace_then_kills() {
         signal: Signal::AtOnce,
     };
     assert_eq!(
-        settle(&wanted, &mut observed, 100),
-        (vec![stop], Next::Wait(Some(2_100)))
+        run_until_idle(&wanted, &mut observed, 100),
+        (vec![stop], NextAction::Wait(Some(2_100)))
     );
-    assert_eq!(plan(&wanted, &observed, 2_099), Next::Wait(Some(2_100)));
-    assert_eq!(plan(&wanted, &observed, 2_100), Next::Do(Step::Kill(0)));
-    settle(&wanted, &mut observed, 2_100);
+    assert_eq!(plan(&wanted, &observed, 2_099), NextAction::Wait(Some(2_100)));
+    assert_eq!(plan(&wanted, &observed, 2_100), NextAction::Do(Step::Kill(0)));
+    run_until_idle(&wanted, &mut observed, 2_100);
     observed.containers[0].state = State::Ended;
-    let (steps, next) = settle(&wanted, &mut observed, 2_200);
+    let (steps, next) = run_until_idle(&wanted, &mut observed, 2_200);
     assert_eq!(
         steps,
         [
@@ -261,13 +265,13 @@ fn a_stop_waits_for_its_grace_then_kills() {
             Step::Release
         ]
     );
-    assert_eq!(next, Next::Gone);
+    assert_eq!(next, NextAction::Removed);
 }
 
 #[test]
-fn no_grace_kills_at_once() {
-    let (wanted, mut observed) = running(Some(Stop { since: 5, grace: 0 }));
-    let (steps, _) = settle(&wanted, &mut observed, 5);
+fn zero_grace_period_kills_at_once() {
+    let (wanted, mut observed) = running(Some(StopRequest { since: 5, grace: 0 }));
+    let (steps, _) = run_until_idle(&wanted, &mut observed, 5);
     assert!(
         matches!(steps[..], [Step::Stop { .. }, Step::Kill(0)]),
         "{steps:?}"
@@ -275,44 +279,47 @@ fn no_grace_kills_at_once() {
 }
 
 #[test]
-fn a_shortened_grace_holds_from_the_first_word() {
-    let (mut wanted, mut observed) = running(Some(Stop {
+fn shortened_grace_period_counts_from_the_first_request() {
+    let (mut wanted, mut observed) = running(Some(StopRequest {
         since: 0,
         grace: 30_000,
     }));
-    settle(&wanted, &mut observed, 0);
-    wanted.stop = Some(Stop {
+    run_until_idle(&wanted, &mut observed, 0);
+    wanted.stop = Some(StopRequest {
         since: 0,
         grace: 1_000,
     });
-    assert_eq!(plan(&wanted, &observed, 999), Next::Wait(Some(1_000)));
-    assert_eq!(plan(&wanted, &observed, 1_000), Next::Do(Step::Kill(0)));
+    assert_eq!(plan(&wanted, &observed, 999), NextAction::Wait(Some(1_000)));
+    assert_eq!(plan(&wanted, &observed, 1_000), NextAction::Do(Step::Kill(0)));
 }
 
 #[test]
-fn a_container_that_ended_waits_for_its_time() {
+fn exited_container_restarts_after_its_back_off() {
     let (wanted, mut observed) = running(None);
     observed.containers[0].state = State::Ended;
-    let (steps, next) = settle(&wanted, &mut observed, 10);
-    assert_eq!((steps, next), (vec![Step::Collect(0)], Next::Wait(Some(1_010))));
-    let (steps, _) = settle(&wanted, &mut observed, 1_010);
+    let (steps, next) = run_until_idle(&wanted, &mut observed, 10);
+    assert_eq!(
+        (steps, next),
+        (vec![Step::Collect(0)], NextAction::Wait(Some(1_010)))
+    );
+    let (steps, _) = run_until_idle(&wanted, &mut observed, 1_010);
     assert_eq!(steps, [Step::Start(0)]);
 }
 
 #[test]
-fn a_pod_that_has_finished_by_its_policy_gives_up_its_sandbox() {
+fn finished_pod_releases_its_sandbox() {
     for (restart, ok, finished) in [
-        (Restart::Never, false, Some(false)),
-        (Restart::Never, true, Some(true)),
-        (Restart::OnFailure, true, Some(true)),
-        (Restart::OnFailure, false, None),
-        (Restart::Always, true, None),
+        (RestartPolicy::Never, false, Some(false)),
+        (RestartPolicy::Never, true, Some(true)),
+        (RestartPolicy::OnFailure, true, Some(true)),
+        (RestartPolicy::OnFailure, false, None),
+        (RestartPolicy::Always, true, None),
     ] {
         let (_, mut observed) = running(None);
-        let wanted = Wanted { restart, ..RUN };
+        let wanted = DesiredState { restart, ..RUN };
         observed.containers[0].state = State::Finished { ok, retry_at: None };
-        assert_eq!(outcome(restart, &observed), finished, "{restart:?} {ok}");
-        let (steps, _) = settle(&wanted, &mut observed, 0);
+        assert_eq!(final_result(restart, &observed), finished, "{restart:?} {ok}");
+        let (steps, _) = run_until_idle(&wanted, &mut observed, 0);
         if finished.is_some() {
             assert_eq!(steps[..2], [Step::DetachNetwork, Step::Shutdown]);
             assert!(!observed.files && !observed.slot);
@@ -323,21 +330,21 @@ fn a_pod_that_has_finished_by_its_policy_gives_up_its_sandbox() {
 }
 
 #[test]
-fn a_failed_init_container_ends_a_pod_that_never_restarts() {
+fn failed_init_container_fails_a_pod_that_never_restarts() {
     let mut observed = pod(2, 1);
     let failed = State::Finished {
         ok: false,
         retry_at: Some(1_000),
     };
     observed.containers[0].state = failed;
-    assert_eq!(outcome(Restart::Never, &observed), Some(false));
-    assert_eq!(outcome(Restart::OnFailure, &observed), None);
+    assert_eq!(final_result(RestartPolicy::Never, &observed), Some(false));
+    assert_eq!(final_result(RestartPolicy::OnFailure, &observed), None);
 }
 
 #[test]
-fn a_pod_whose_machine_stops_ends_its_containers_and_keeps_what_it_has() {
+fn shutdown_stops_containers_and_keeps_files_and_slot() {
     let (mut wanted, mut observed) = running(None);
-    wanted.rest = Some(Stop {
+    wanted.suspend = Some(StopRequest {
         since: 100,
         grace: 2_000,
     });
@@ -347,85 +354,88 @@ fn a_pod_whose_machine_stops_ends_its_containers_and_keeps_what_it_has() {
         replaced: false,
         signal: Signal::AtOnce,
     };
-    let waits = Next::Wait(Some(2_100));
-    assert_eq!(settle(&wanted, &mut observed, 100), (vec![stop], waits));
-    assert_eq!(plan(&wanted, &observed, 2_100), Next::Do(Step::Kill(0)));
+    let waits = NextAction::Wait(Some(2_100));
+    assert_eq!(run_until_idle(&wanted, &mut observed, 100), (vec![stop], waits));
+    assert_eq!(plan(&wanted, &observed, 2_100), NextAction::Do(Step::Kill(0)));
     observed.containers[0].state = State::Ended;
-    let (steps, next) = settle(&wanted, &mut observed, 200);
+    let (steps, next) = run_until_idle(&wanted, &mut observed, 200);
     assert_eq!(steps, [Step::Collect(0), Step::DetachNetwork, Step::Shutdown]);
-    assert_eq!(next, Next::Wait(None));
+    assert_eq!(next, NextAction::Wait(None));
     // The pod stays stopped, regardless of its restart policy and the elapsed time.
-    let later = settle(&wanted, &mut observed, 1_000_000);
-    assert_eq!(later, (vec![], Next::Wait(None)));
+    let later = run_until_idle(&wanted, &mut observed, 1_000_000);
+    assert_eq!(later, (vec![], NextAction::Wait(None)));
     assert!(observed.files && observed.slot);
-    wanted.stop = Some(Stop {
+    wanted.stop = Some(StopRequest {
         since: 2_000_000,
         grace: 2_000,
     });
-    let (steps, next) = settle(&wanted, &mut observed, 2_000_000);
+    let (steps, next) = run_until_idle(&wanted, &mut observed, 2_000_000);
     assert_eq!(
         (steps, next),
-        (vec![Step::RemoveFiles, Step::Release], Next::Gone)
+        (vec![Step::RemoveFiles, Step::Release], NextAction::Removed)
     );
 }
 
 #[test]
-fn a_pod_that_has_finished_or_was_evicted_gives_back_its_ids_and_address() {
-    for (restart, evicted) in [(Restart::Never, false), (Restart::Always, true)] {
+fn finished_or_evicted_pod_releases_its_ids_and_address() {
+    for (restart, evicted) in [(RestartPolicy::Never, false), (RestartPolicy::Always, true)] {
         let (mut wanted, mut observed) = running(None);
         wanted.restart = restart;
-        wanted.rest = evicted.then_some(Stop { since: 0, grace: 0 });
+        wanted.suspend = evicted.then_some(StopRequest { since: 0, grace: 0 });
         observed.evicted = evicted;
         observed.containers[0].state = State::Ended;
-        let (steps, next) = settle(&wanted, &mut observed, 200);
+        let (steps, next) = run_until_idle(&wanted, &mut observed, 200);
         assert_eq!(steps[2..], [Step::Shutdown, Step::RemoveFiles, Step::Vacate]);
-        assert_eq!(next, Next::Wait(None));
-        assert_eq!(plan(&wanted, &observed, 1_000_000), Next::Wait(None));
+        assert_eq!(next, NextAction::Wait(None));
+        assert_eq!(plan(&wanted, &observed, 1_000_000), NextAction::Wait(None));
     }
 }
 
 #[test]
-fn an_evicted_pod_that_is_deleted_has_what_is_left_of_the_shorter_grace() {
+fn deleted_evicted_pod_is_killed_at_the_earlier_deadline() {
     for (deleted_at, grace, kill_at) in [(4_000, 500, 4_500), (1_000, 30_000, 5_000), (2_000, 0, 2_000)] {
         let (mut wanted, mut observed) = running(None);
-        wanted.rest = Some(Stop {
+        wanted.suspend = Some(StopRequest {
             since: 0,
             grace: 5_000,
         });
-        settle(&wanted, &mut observed, 0);
-        wanted.stop = Some(Stop {
+        run_until_idle(&wanted, &mut observed, 0);
+        wanted.stop = Some(StopRequest {
             since: deleted_at,
             grace,
         });
         assert_eq!(
             plan(&wanted, &observed, kill_at - 1),
-            Next::Wait(Some(kill_at)),
+            NextAction::Wait(Some(kill_at)),
             "{deleted_at}"
         );
-        assert_eq!(plan(&wanted, &observed, kill_at), Next::Do(Step::Kill(0)));
+        assert_eq!(plan(&wanted, &observed, kill_at), NextAction::Do(Step::Kill(0)));
     }
 }
 
 #[test]
-fn a_pod_that_is_evicted_before_it_began_never_begins() {
+fn pod_evicted_before_its_start_never_starts() {
     let mut observed = pod(1, 1);
-    settle(&RUN, &mut observed, 0);
+    run_until_idle(&RUN, &mut observed, 0);
     assert_eq!(observed.sandbox, Sandbox::Starting);
-    let wanted = Wanted {
-        rest: Some(Stop { since: 0, grace: 0 }),
+    let wanted = DesiredState {
+        suspend: Some(StopRequest { since: 0, grace: 0 }),
         ..RUN
     };
-    assert_eq!(settle(&wanted, &mut observed, 0), (vec![], Next::Wait(None)));
+    assert_eq!(
+        run_until_idle(&wanted, &mut observed, 0),
+        (vec![], NextAction::Wait(None))
+    );
     observed.sandbox = Sandbox::Up;
-    let (steps, next) = settle(&wanted, &mut observed, 0);
-    assert_eq!((steps, next), (vec![Step::Shutdown], Next::Wait(None)));
+    let (steps, next) = run_until_idle(&wanted, &mut observed, 0);
+    assert_eq!((steps, next), (vec![Step::Shutdown], NextAction::Wait(None)));
 }
 
 #[test]
-fn a_dead_monitor_is_cleaned_up_and_all_starts_again() {
+fn dead_monitor_is_cleaned_up_and_the_pod_restarts() {
     let (wanted, mut observed) = running(None);
     observed.sandbox = Sandbox::Dead;
-    let (steps, _) = settle(&wanted, &mut observed, 0);
+    let (steps, _) = run_until_idle(&wanted, &mut observed, 0);
     assert_eq!(
         steps,
         [
@@ -436,16 +446,16 @@ fn a_dead_monitor_is_cleaned_up_and_all_starts_again() {
         ]
     );
     observed.sandbox = Sandbox::Up;
-    let (steps, _) = settle(&wanted, &mut observed, 5_000);
+    let (steps, _) = run_until_idle(&wanted, &mut observed, 5_000);
     assert_eq!(steps, [Step::AttachNetwork, Step::Start(0)]);
 }
 
 #[test]
-fn a_changed_container_is_replaced_and_the_others_go_on() {
+fn only_the_changed_container_is_restarted() {
     let mut observed = pod(0, 2);
-    settle(&RUN, &mut observed, 0);
+    run_until_idle(&RUN, &mut observed, 0);
     observed.sandbox = Sandbox::Up;
-    settle(&RUN, &mut observed, 0);
+    run_until_idle(&RUN, &mut observed, 0);
     observed.containers[1].must_stop = Some(3_000);
     let stop = Step::Stop {
         container: 1,
@@ -454,50 +464,50 @@ fn a_changed_container_is_replaced_and_the_others_go_on() {
         signal: Signal::AtOnce,
     };
     assert_eq!(
-        settle(&RUN, &mut observed, 50),
-        (vec![stop], Next::Wait(Some(3_050)))
+        run_until_idle(&RUN, &mut observed, 50),
+        (vec![stop], NextAction::Wait(Some(3_050)))
     );
 }
 
 #[test]
-fn strays_are_ended_and_removed() {
+fn stray_runs_are_killed_and_removed() {
     let (wanted, mut observed) = running(None);
     observed.strays.push(Stray {
         id: "old-3".into(),
         running: true,
         killed: None,
     });
-    let (steps, next) = settle(&wanted, &mut observed, 0);
+    let (steps, next) = run_until_idle(&wanted, &mut observed, 0);
     assert_eq!(steps, [Step::KillStray("old-3".into())]);
-    assert_eq!(next, Next::Wait(Some(KILL_AGAIN_MS)));
+    assert_eq!(next, NextAction::Wait(Some(KILL_RETRY_MS)));
     observed.strays[0].running = false;
-    let (steps, _) = settle(&wanted, &mut observed, 1);
+    let (steps, _) = run_until_idle(&wanted, &mut observed, 1);
     assert_eq!(steps, [Step::RemoveStray("old-3".into())]);
 }
 
 #[test]
-fn a_pod_that_failed_waits_but_its_containers_are_looked_after() {
-    let (wanted, mut observed) = running(Some(Stop { since: 0, grace: 0 }));
+fn pod_back_off_does_not_delay_stopping_containers() {
+    let (wanted, mut observed) = running(Some(StopRequest { since: 0, grace: 0 }));
     observed.retry_at = Some(9_000);
-    let (steps, next) = settle(&wanted, &mut observed, 0);
+    let (steps, next) = run_until_idle(&wanted, &mut observed, 0);
     assert_eq!(steps.len(), 2, "stop and kill: {steps:?}");
-    assert_eq!(next, Next::Wait(Some(9_000)));
+    assert_eq!(next, NextAction::Wait(Some(9_000)));
 }
 
 #[test]
-fn what_must_not_run_twice_is_made_ready_and_waits_for_its_monitor_to_be_told() {
+fn at_most_once_pod_is_prepared_but_waits_for_a_lease() {
     let mut observed = pod(1, 1);
     observed.may_start = false;
-    let (steps, next) = settle(&RUN, &mut observed, 0);
+    let (steps, next) = run_until_idle(&RUN, &mut observed, 0);
     assert!(
         !steps.iter().any(|step| matches!(step, Step::Start(_))),
         "{steps:?}"
     );
-    assert_eq!(next, Next::Wait(None));
+    assert_eq!(next, NextAction::Wait(None));
     observed.sandbox = Sandbox::Up;
-    let (steps, next) = settle(&RUN, &mut observed, 0);
-    assert_eq!((steps, next), (vec![Step::AttachNetwork], Next::Wait(None)));
+    let (steps, next) = run_until_idle(&RUN, &mut observed, 0);
+    assert_eq!((steps, next), (vec![Step::AttachNetwork], NextAction::Wait(None)));
     observed.may_start = true;
-    let (steps, _) = settle(&RUN, &mut observed, 0);
+    let (steps, _) = run_until_idle(&RUN, &mut observed, 0);
     assert_eq!(steps, [Step::Start(0)]);
 }

@@ -9,12 +9,12 @@ use proto::v1::{
     VolumeMount, env_from_source, volume,
 };
 use runtime::cgroup::Cgroup;
-use runtime::monitor::SPEC;
+use runtime::monitor::SPEC_FILE;
 
 use super::files::Paths;
 use super::monitor::Client;
 use super::real_test::{
-    Ground, PATIENCE, delete, in_own_network, is_ready, output, pod, settings_map, until,
+    TIMEOUT, TestNode, delete, exec_output, is_ready, pod, run_in_netns, settings_map, wait_for_status,
 };
 use super::{container, record};
 use crate::configs::Configs;
@@ -24,20 +24,20 @@ fn uid(pod: &Pod) -> &str {
 }
 
 /// Returns the log of the container's first run.
-fn log(ground: &Ground, pod: &Pod) -> String {
-    let directory = container::log_dir(&ground.node.settings, pod, uid(pod), "main");
+fn log(fixture: &TestNode, pod: &Pod) -> String {
+    let directory = container::log_dir(&fixture.node.settings, pod, uid(pod), "main");
     fs::read_to_string(directory.join("0.log")).unwrap()
 }
 
 /// Whether the first run has a cgroup.
-fn is_built(ground: &Ground, pod: &Pod) -> bool {
-    let path = ground.node.settings.pod_cgroup(uid(pod));
-    let group = Cgroup::open(&ground.node.layout, &path.join(record::run_id("main", 0)));
+fn is_built(fixture: &TestNode, pod: &Pod) -> bool {
+    let path = fixture.node.settings.pod_cgroup(uid(pod));
+    let group = Cgroup::open(&fixture.node.layout, &path.join(record::run_id("main", 0)));
     group.unwrap().exists()
 }
 
-async fn comes(what: &str, holds: impl Fn() -> bool) {
-    let end = Instant::now() + PATIENCE;
+async fn wait_until(what: &str, holds: impl Fn() -> bool) {
+    let end = Instant::now() + TIMEOUT;
     while !holds() {
         assert!(Instant::now() < end, "{what}");
         tokio::time::sleep(Duration::from_millis(2)).await;
@@ -45,61 +45,61 @@ async fn comes(what: &str, holds: impl Fn() -> bool) {
 }
 
 #[test]
-fn files_are_made_while_the_ledger_waits_and_a_monitor_only_afterwards() {
-    in_own_network("files_are_made", |program| async move {
-        let ground = Ground::new(program).await;
-        let (wanted, writing) = (pod("exec sleep 3600"), ground.node.ledger.hold());
-        let paths = Paths::new(&ground.node.settings, uid(&wanted));
-        let (sender, handle) = ground.start(&wanted);
-        comes("its directories", || paths.data.exists()).await;
-        assert!(!paths.monitor.join(SPEC).exists());
+fn files_are_created_during_the_ledger_sync_and_the_monitor_after() {
+    run_in_netns("files_are_made", |program| async move {
+        let fixture = TestNode::new(program).await;
+        let (wanted, writing) = (pod("exec sleep 3600"), fixture.node.ledger.block_writes());
+        let paths = Paths::new(&fixture.node.settings, uid(&wanted));
+        let (sender, handle) = fixture.start(&wanted);
+        wait_until("its directories", || paths.data.exists()).await;
+        assert!(!paths.monitor.join(SPEC_FILE).exists());
         drop(writing);
-        until(&handle, "ready", is_ready).await;
-        let resolver = output(&handle, &["cat", "/etc/resolv.conf"]).await;
+        wait_for_status(&handle, "ready", is_ready).await;
+        let resolver = exec_output(&handle, &["cat", "/etc/resolv.conf"]).await;
         assert!(resolver.contains("default.svc.cluster.local"), "{resolver}");
         delete(&sender, handle).await;
-        ground.end();
+        fixture.assert_clean();
     });
 }
 
 #[test]
-fn a_container_is_built_while_its_network_waits_and_runs_with_it_however_long_that_takes() {
-    in_own_network("a_container_is_built", |program| async move {
-        let ground = Ground::new(program).await;
-        let network = ground.node.network().await.unwrap();
+fn container_is_built_during_network_setup_and_starts_after_it() {
+    run_in_netns("a_container_is_built", |program| async move {
+        let fixture = TestNode::new(program).await;
+        let network = fixture.node.network().await.unwrap();
         for outlasts_the_monitors_patience in [false, true] {
             let wanted = pod("cat /proc/net/route; echo end; exec sleep 3600");
-            let attaching = network.hold().await;
-            let (sender, handle) = ground.start(&wanted);
-            comes("its group", || is_built(&ground, &wanted)).await;
+            let attaching = network.block_attach().await;
+            let (sender, handle) = fixture.start(&wanted);
+            wait_until("its group", || is_built(&fixture, &wanted)).await;
             if outlasts_the_monitors_patience {
-                let directory = ground.node.settings.monitor_dir(uid(&wanted));
+                let directory = fixture.node.settings.monitor_dir(uid(&wanted));
                 let mut client = Client::connect(&directory).await.unwrap();
                 assert_eq!(client.state(None, Duration::ZERO).await.unwrap().containers, []);
-                assert!(!is_built(&ground, &wanted));
+                assert!(!is_built(&fixture, &wanted));
             }
             drop(attaching);
-            let status = until(&handle, "ready", |status| {
+            let status = wait_for_status(&handle, "ready", |status| {
                 assert!(!format!("{status:?}").contains("Error"), "{status:?}");
                 is_ready(status)
             })
             .await;
             assert_eq!(status.container_statuses[0].restart_count, 0);
-            comes("its output", || log(&ground, &wanted).contains("F end")).await;
-            let routes = log(&ground, &wanted);
+            wait_until("its output", || log(&fixture, &wanted).contains("F end")).await;
+            let routes = log(&fixture, &wanted);
             assert_eq!(routes.matches("eth0\t00000000").count(), 1, "{routes}");
             delete(&sender, handle).await;
         }
-        ground.end();
+        fixture.assert_clean();
     });
 }
 
 #[test]
-fn a_container_that_is_made_of_our_descriptors_is_not_held() {
-    in_own_network("made_of_our_descriptors", |program| async move {
-        let ground = Ground::new(program).await;
-        let (first_sender, first) = ground.start(&with_port());
-        until(&first, "ready", is_ready).await;
+fn container_that_needs_agent_descriptors_is_not_held() {
+    run_in_netns("made_of_our_descriptors", |program| async move {
+        let fixture = TestNode::new(program).await;
+        let (first_sender, first) = fixture.start(&with_port());
+        wait_for_status(&first, "ready", is_ready).await;
         let mut wanted = with_port();
         let spec = wanted.spec.as_mut().unwrap();
         spec.volumes = vec![Volume {
@@ -112,30 +112,30 @@ fn a_container_that_is_made_of_our_descriptors_is_not_held() {
             sub_path: "part".into(),
             ..VolumeMount::default()
         }];
-        let (sender, handle) = ground.start(&wanted);
+        let (sender, handle) = fixture.start(&wanted);
         // A hold would be requested before the network is attached and answered before the failure is reported. The monitor opens the log
         // first, so a hold would leave a log file.
-        until(&handle, "the port is taken", |status| {
+        wait_for_status(&handle, "the port is taken", |status| {
             format!("{status:?}").contains("of the node is taken")
         })
         .await;
-        let settings = &ground.node.settings;
+        let settings = &fixture.node.settings;
         let paths = Paths::new(settings, uid(&wanted));
         assert!(paths.spec(&record::run_id("main", 0)).exists(), "it was prepared");
         let logs = container::log_dir(settings, &wanted, uid(&wanted), "main");
         assert!(!logs.join("0.log").exists(), "it was held");
         delete(&first_sender, first).await;
-        until(&handle, "ready", is_ready).await;
+        wait_for_status(&handle, "ready", is_ready).await;
         delete(&sender, handle).await;
-        ground.end();
+        fixture.assert_clean();
     });
 }
 
 #[test]
-fn a_pod_that_is_resized_while_its_container_is_held_runs_once_and_with_the_new_size() {
-    in_own_network("resized_while", |program| async move {
-        let ground = Ground::new(program).await;
-        let network = ground.node.network().await.unwrap();
+fn resize_during_a_hold_starts_once_with_the_new_size() {
+    run_in_netns("resized_while", |program| async move {
+        let fixture = TestNode::new(program).await;
+        let network = fixture.node.network().await.unwrap();
         let small = pod("echo ran; exec sleep 3600");
         let sized = |memory: &str| {
             let mut pod = small.clone();
@@ -146,12 +146,12 @@ fn a_pod_that_is_resized_while_its_container_is_held_runs_once_and_with_the_new_
             });
             pod
         };
-        let attaching = network.hold().await;
-        let (sender, handle) = ground.start(&sized("32Mi"));
-        comes("its group", || is_built(&ground, &small)).await;
+        let attaching = network.block_attach().await;
+        let (sender, handle) = fixture.start(&sized("32Mi"));
+        wait_until("its group", || is_built(&fixture, &small)).await;
         sender.send_modify(|desired| desired.pod = Some(Arc::new(sized("48Mi"))));
         drop(attaching);
-        let status = until(&handle, "ready, and larger", |status| {
+        let status = wait_for_status(&handle, "ready, and larger", |status| {
             let has = status
                 .container_statuses
                 .first()
@@ -161,20 +161,20 @@ fn a_pod_that_is_resized_while_its_container_is_held_runs_once_and_with_the_new_
         .await;
         assert_eq!(status.container_statuses[0].restart_count, 0);
         let script = "cat /sys/fs/cgroup/memory.max || cat /sys/fs/cgroup/memory/memory.limit_in_bytes";
-        let limit = output(&handle, &["sh", "-c", &format!("({script}) 2>/dev/null")]).await;
+        let limit = exec_output(&handle, &["sh", "-c", &format!("({script}) 2>/dev/null")]).await;
         assert_eq!(limit, (48 << 20).to_string());
-        comes("its output", || !log(&ground, &small).is_empty()).await;
-        assert_eq!(log(&ground, &small).lines().count(), 1);
+        wait_until("its output", || !log(&fixture, &small).is_empty()).await;
+        assert_eq!(log(&fixture, &small).lines().count(), 1);
         delete(&sender, handle).await;
-        ground.end();
+        fixture.assert_clean();
     });
 }
 
 #[test]
-fn a_container_that_is_longer_than_a_socket_takes_at_once_is_held_too() {
-    in_own_network("longer_than_a_socket", |program| async move {
-        let ground = Ground::new(program).await;
-        let network = ground.node.network().await.unwrap();
+fn spec_larger_than_the_socket_buffer_is_held() {
+    run_in_netns("longer_than_a_socket", |program| async move {
+        let fixture = TestNode::new(program).await;
+        let network = fixture.node.network().await.unwrap();
         let mut wanted = pod("exec sleep 3600");
         let variable = |number| EnvVar {
             name: format!("V{number}"),
@@ -182,14 +182,14 @@ fn a_container_that_is_longer_than_a_socket_takes_at_once_is_held_too() {
             ..EnvVar::default()
         };
         wanted.spec.as_mut().unwrap().containers[0].env = (0..8).map(variable).collect();
-        let attaching = network.hold().await;
-        let (sender, handle) = ground.start(&wanted);
-        comes("its group", || is_built(&ground, &wanted)).await;
+        let attaching = network.block_attach().await;
+        let (sender, handle) = fixture.start(&wanted);
+        wait_until("its group", || is_built(&fixture, &wanted)).await;
         drop(attaching);
-        until(&handle, "ready", is_ready).await;
-        assert_eq!(output(&handle, &["sh", "-c", "echo ${#V7}"]).await, "100000");
+        wait_for_status(&handle, "ready", is_ready).await;
+        assert_eq!(exec_output(&handle, &["sh", "-c", "echo ${#V7}"]).await, "100000");
         delete(&sender, handle).await;
-        ground.end();
+        fixture.assert_clean();
     });
 }
 
@@ -209,36 +209,36 @@ fn with_port() -> Pod {
         })),
         ..EnvFromSource::default()
     }];
-    model::default::pod_spec(spec);
+    model::default::default_pod_spec(spec);
     pod
 }
 
 #[test]
-fn what_was_prepared_for_a_network_that_failed_does_not_start_and_is_prepared_anew() {
-    in_own_network("what_was_prepared", |program| async move {
-        let ground = Ground::new(program).await;
-        let (first_sender, first) = ground.start(&with_port());
-        until(&first, "ready", is_ready).await;
+fn prepared_container_is_discarded_if_network_setup_fails() {
+    run_in_netns("what_was_prepared", |program| async move {
+        let fixture = TestNode::new(program).await;
+        let (first_sender, first) = fixture.start(&with_port());
+        wait_for_status(&first, "ready", is_ready).await;
 
         let second = with_port();
-        let paths = Paths::new(&ground.node.settings, uid(&second));
-        let (sender, handle) = ground.start(&second);
-        let status = until(&handle, "the port is taken", |status| {
+        let paths = Paths::new(&fixture.node.settings, uid(&second));
+        let (sender, handle) = fixture.start(&second);
+        let status = wait_for_status(&handle, "the port is taken", |status| {
             format!("{status:?}").contains("of the node is taken")
         })
         .await;
         assert!(!is_ready(&status), "{status:?}");
         assert!(paths.spec(&record::run_id("main", 0)).exists(), "it was prepared");
-        assert!(!is_built(&ground, &second));
-        assert_eq!(log(&ground, &second), "");
+        assert!(!is_built(&fixture, &second));
+        assert_eq!(log(&fixture, &second), "");
 
         let configs = Configs::new([("default/settings".to_owned(), settings_map("red"))].into());
         sender.send_modify(|desired| desired.configs = Arc::new(configs));
         delete(&first_sender, first).await;
-        let status = until(&handle, "ready", is_ready).await;
+        let status = wait_for_status(&handle, "ready", is_ready).await;
         assert_eq!(status.container_statuses[0].restart_count, 0);
-        assert_eq!(output(&handle, &["sh", "-c", "echo $colour"]).await, "red");
+        assert_eq!(exec_output(&handle, &["sh", "-c", "echo $colour"]).await, "red");
         delete(&sender, handle).await;
-        ground.end();
+        fixture.assert_clean();
     });
 }

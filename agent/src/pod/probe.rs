@@ -1,4 +1,4 @@
-//! The startup, liveness and readiness probes of a run. `Watch` executes them, and `Tally` counts their results.
+//! The startup, liveness and readiness probes of a run. `Prober` executes them, and `ResultCounter` counts their results.
 
 mod ask;
 mod grpc;
@@ -12,29 +12,29 @@ use proto::v1::{Container, Pod, Probe};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use ask::Answer;
-pub(super) use ask::{Target, call};
+use ask::ProbeOutcome;
+pub(super) use ask::{Target, call_http_hook};
 
 use crate::events::Events;
 
 /// The first retry delay of a probe that fails right after the start, because a program opens its port a few milliseconds late. The
 /// delay doubles up to the probe's period. These failures are not counted (Kubernetes, "Configure Liveness, Readiness and Startup
 /// Probes": a readiness probe may run outside its period to make a pod ready faster).
-const FIRST_AGAIN: Duration = Duration::from_millis(10);
+const FIRST_RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// The results of a run's probes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Results {
+pub(super) struct ProbeResults {
     /// The startup probe has succeeded, or there is none.
     pub(super) started: bool,
     pub(super) ready: bool,
     /// The failed probe, if the container must be stopped.
-    pub(super) dead: Option<Dead>,
+    pub(super) failure: Option<ProbeFailure>,
 }
 
 /// A probe that reached its failure threshold.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Dead {
+pub(super) struct ProbeFailure {
     /// Liveness or Startup.
     pub(super) kind: &'static str,
     /// The probe's own termination grace period.
@@ -43,22 +43,22 @@ pub(super) struct Dead {
 
 /// Counts consecutive results.
 #[derive(Clone, Copy, Debug, Default)]
-struct Tally {
+struct ResultCounter {
     successes: i32,
     failures: i32,
 }
 
-impl Tally {
+impl ResultCounter {
     /// Counts a result. Returns the probe's verdict if a threshold is reached.
     fn count(&mut self, probe: &Probe, success: bool) -> Option<bool> {
         if success {
-            *self = Tally {
+            *self = ResultCounter {
                 successes: self.successes.saturating_add(1),
                 failures: 0,
             };
             (self.successes >= probe.success_threshold.max(1)).then_some(true)
         } else {
-            *self = Tally {
+            *self = ResultCounter {
                 successes: 0,
                 failures: self.failures.saturating_add(1),
             };
@@ -68,14 +68,14 @@ impl Tally {
 }
 
 /// The results before any probe has run. `before` is the started and ready state that an earlier agent recorded.
-pub(super) fn at_start(container: &Container, before: Option<(bool, bool)>) -> Results {
+pub(super) fn initial_results(container: &Container, before: Option<(bool, bool)>) -> ProbeResults {
     let (started, ready) = before.unwrap_or((container.startup_probe.is_none(), false));
-    Results {
+    ProbeResults {
         started,
         // A container without a readiness probe is ready at once. This also covers a run that was started just before an agent died
         // and has no recorded state.
         ready: started && (ready || container.readiness_probe.is_none()),
-        dead: None,
+        failure: None,
     }
 }
 
@@ -88,29 +88,29 @@ pub(super) fn has_probes(container: &Container) -> bool {
 
 /// Whether a failure is early and therefore not counted. Slow attempts also use up the first period, so that a hanging container
 /// cannot outlive its startup probe's limit.
-fn is_early(again: Duration, since_first: Duration, period: Duration) -> bool {
-    again < period && since_first < period
+fn is_early(retry_delay: Duration, since_first: Duration, period: Duration) -> bool {
+    retry_delay < period && since_first < period
 }
 
 /// Executes the probes of one run until it is dropped.
-pub(super) struct Watch {
+pub(super) struct Prober {
     pub(super) events: Events,
     pub(super) pod: Arc<Pod>,
     pub(super) container: Container,
     pub(super) target: Target,
-    pub(super) results: watch::Sender<Results>,
+    pub(super) results: watch::Sender<ProbeResults>,
     pub(super) wake: Arc<Notify>,
     /// How long ago the run began.
     pub(super) age: Duration,
 }
 
-impl Watch {
+impl Prober {
     pub(super) async fn run(self) {
         let began = Instant::now().checked_sub(self.age).unwrap_or_else(Instant::now);
         if let Some(probe) = &self.container.startup_probe
             && !self.results.borrow().started
         {
-            self.follow("Startup", probe, began, |results, success| {
+            self.run_probe("Startup", probe, began, |results, success| {
                 results.started = success;
                 results.ready = success && self.container.readiness_probe.is_none();
             })
@@ -121,12 +121,12 @@ impl Watch {
         }
         let liveness = async {
             if let Some(probe) = &self.container.liveness_probe {
-                self.follow("Liveness", probe, began, |_, _| {}).await;
+                self.run_probe("Liveness", probe, began, |_, _| {}).await;
             }
         };
         let readiness = async {
             if let Some(probe) = &self.container.readiness_probe {
-                self.follow("Readiness", probe, began, |results, success| {
+                self.run_probe("Readiness", probe, began, |results, success| {
                     results.ready = success
                 })
                 .await;
@@ -136,51 +136,51 @@ impl Watch {
     }
 
     /// Records an event with Kubernetes' wording (pkg/kubelet/prober/prober.go).
-    fn tell(&self, kind: &str, answer: &Answer) {
+    fn record_event(&self, kind: &str, answer: &ProbeOutcome) {
         let (reason, message) = match answer {
-            Answer::Well => return,
-            Answer::Warning(message) => ("ProbeWarning", format!("{kind} probe warning: {message}")),
-            Answer::Failed(message) => ("Unhealthy", format!("{kind} probe failed: {message}")),
-            Answer::Unasked(message) => ("Unhealthy", format!("{kind} probe errored: {message}")),
+            ProbeOutcome::Success => return,
+            ProbeOutcome::Warning(message) => ("ProbeWarning", format!("{kind} probe warning: {message}")),
+            ProbeOutcome::Failed(message) => ("Unhealthy", format!("{kind} probe failed: {message}")),
+            ProbeOutcome::Unknown(message) => ("Unhealthy", format!("{kind} probe errored: {message}")),
         };
         self.events.record(&self.pod, "Warning", reason, message);
     }
 
     /// Executes one probe periodically. Returns when a startup probe has a verdict or the container must be stopped.
-    async fn follow(
+    async fn run_probe(
         &self,
         kind: &'static str,
         probe: &Probe,
         began: Instant,
-        note: impl Fn(&mut Results, bool),
+        note: impl Fn(&mut ProbeResults, bool),
     ) {
         let seconds = |number: i32| Duration::from_secs(u64::try_from(number).unwrap_or(0));
         let period = seconds(probe.period_seconds.max(1));
         let timeout = seconds(probe.timeout_seconds.max(1));
         tokio::time::sleep_until(began + seconds(probe.initial_delay_seconds)).await;
-        let mut tally = Tally::default();
-        let hasty = kind != "Liveness" && self.age < period;
-        let mut again = if hasty { FIRST_AGAIN } else { period };
+        let mut tally = ResultCounter::default();
+        let retries_early = kind != "Liveness" && self.age < period;
+        let mut retry_delay = if retries_early { FIRST_RETRY_DELAY } else { period };
         let first = Instant::now();
         loop {
-            let asked = Instant::now();
-            let answer = ask::ask(probe, &self.container, &self.target, timeout).await;
-            let success = matches!(answer, Answer::Well | Answer::Warning(_));
-            if !success && is_early(again, first.elapsed(), period) {
-                tokio::time::sleep_until(asked + again).await;
-                again = again.saturating_mul(2);
+            let attempt_start = Instant::now();
+            let answer = ask::probe_once(probe, &self.container, &self.target, timeout).await;
+            let success = matches!(answer, ProbeOutcome::Success | ProbeOutcome::Warning(_));
+            if !success && is_early(retry_delay, first.elapsed(), period) {
+                tokio::time::sleep_until(attempt_start + retry_delay).await;
+                retry_delay = retry_delay.saturating_mul(2);
                 continue;
             }
-            again = period;
-            self.tell(kind, &answer);
-            let counted = !matches!(answer, Answer::Unasked(_));
+            retry_delay = period;
+            self.record_event(kind, &answer);
+            let counted = !matches!(answer, ProbeOutcome::Unknown(_));
             if let Some(verdict) = counted.then(|| tally.count(probe, success)).flatten() {
                 let ends = !verdict && kind != "Readiness";
                 let changed = self.results.send_if_modified(|results| {
                     let before = results.clone();
                     note(results, verdict);
                     if ends {
-                        results.dead = Some(Dead {
+                        results.failure = Some(ProbeFailure {
                             kind,
                             grace_ms: probe
                                 .termination_grace_period_seconds
@@ -196,7 +196,7 @@ impl Watch {
                     return;
                 }
             }
-            tokio::time::sleep_until(asked + period).await;
+            tokio::time::sleep_until(attempt_start + period).await;
         }
     }
 }
@@ -214,9 +214,9 @@ mod tests {
     }
 
     #[test]
-    fn only_outcomes_in_a_row_count() {
+    fn only_consecutive_results_count() {
         let probe = probe(2, 3);
-        let mut tally = Tally::default();
+        let mut tally = ResultCounter::default();
         let said: Vec<Option<bool>> = [false, false, true, false, false, false, true, true]
             .map(|success| tally.count(&probe, success))
             .into();
@@ -229,35 +229,35 @@ mod tests {
     #[test]
     fn failures_count_after_the_first_period_however_long_each_attempt_took() {
         let seconds = Duration::from_secs;
-        assert!(is_early(FIRST_AGAIN, seconds(1), seconds(10)));
-        assert!(!is_early(FIRST_AGAIN, seconds(10), seconds(10)));
+        assert!(is_early(FIRST_RETRY_DELAY, seconds(1), seconds(10)));
+        assert!(!is_early(FIRST_RETRY_DELAY, seconds(10), seconds(10)));
         assert!(!is_early(seconds(10), seconds(1), seconds(10)));
     }
 
     #[test]
     fn thresholds_are_at_least_one() {
         let probe = probe(0, 0);
-        assert_eq!(Tally::default().count(&probe, true), Some(true));
-        assert_eq!(Tally::default().count(&probe, false), Some(false));
+        assert_eq!(ResultCounter::default().count(&probe, true), Some(true));
+        assert_eq!(ResultCounter::default().count(&probe, false), Some(false));
     }
 
     #[test]
-    fn what_has_no_probe_is_ready_at_once_and_an_adopted_run_is_what_it_was() {
+    fn run_without_probes_is_ready_and_adopted_run_keeps_its_state() {
         let plain = Container::default();
         for before in [None, Some((true, false)), Some((true, true))] {
-            let results = at_start(&plain, before);
+            let results = initial_results(&plain, before);
             assert!(results.started && results.ready, "{before:?}");
         }
         let probed = Container {
             readiness_probe: Some(Probe::default()),
             ..Container::default()
         };
-        assert!(!at_start(&probed, None).ready && at_start(&probed, None).started);
-        assert!(at_start(&probed, Some((true, true))).ready);
+        assert!(!initial_results(&probed, None).ready && initial_results(&probed, None).started);
+        assert!(initial_results(&probed, Some((true, true))).ready);
         let slow = Container {
             startup_probe: Some(Probe::default()),
             ..Container::default()
         };
-        assert_eq!(at_start(&slow, None), Results::default());
+        assert_eq!(initial_results(&slow, None), ProbeResults::default());
     }
 }

@@ -13,15 +13,15 @@ use proto::v1::{
     ConfigMap, ConfigMapVolumeSource, Container, EmptyDirVolumeSource, ExecAction, ObjectMeta, Pod, PodSpec,
     PodStatus, Probe, Volume, VolumeMount, probe, volume,
 };
-use runtime::monitor::frame::Stream;
+use runtime::monitor::frame::StreamFrame;
 use runtime::monitor::protocol::Request;
 use tokio::sync::watch;
 
 use super::context::NodeContext;
 use super::monitor::Client;
-use super::{Desired, Handle, image_test, spawn};
-use crate::account::Accounts;
-use crate::cluster::ClusterFacts;
+use super::{DesiredPod, PodHandle, image_test, spawn};
+use crate::account::TokenClient;
+use crate::cluster::ClusterSettings;
 use crate::configs::Configs;
 use crate::identity::Identity;
 use crate::image::{Registries, Store};
@@ -30,12 +30,12 @@ use crate::network::{Backend, Network, NetworkConfig};
 use crate::settings::Settings;
 
 /// The timeout of a wait, long enough for a busy machine.
-pub(super) const PATIENCE: Duration = Duration::from_secs(60);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
 
 static NUMBER: AtomicU32 = AtomicU32::new(0);
 
 /// Returns the path of the runtime's executable, or `None` if it was not built.
-fn program() -> Option<PathBuf> {
+fn runtime_path() -> Option<PathBuf> {
     let test = std::env::current_exe().ok()?;
     let target = test.parent()?.parent()?;
     let beside = [
@@ -46,11 +46,11 @@ fn program() -> Option<PathBuf> {
 }
 
 /// A node with an image and a network, in temporary directories.
-pub(super) struct Ground {
+pub(super) struct TestNode {
     pub(super) node: Arc<NodeContext>,
     top: PathBuf,
     temp: tempfile::TempDir,
-    _cluster: watch::Sender<Option<ClusterFacts>>,
+    _cluster: watch::Sender<Option<ClusterSettings>>,
     _network: watch::Sender<Option<Arc<Network>>>,
     lease: watch::Sender<u64>,
 }
@@ -60,7 +60,7 @@ fn sh(words: &str) {
     assert!(status.success(), "{words}");
 }
 
-impl Ground {
+impl TestNode {
     pub(super) async fn new(runtime: PathBuf) -> Self {
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
         let temp = tempfile::Builder::new()
@@ -86,7 +86,7 @@ impl Ground {
         fs::create_dir_all(&settings.data_dir).unwrap();
         fs::set_permissions(&settings.data_dir, fs::Permissions::from_mode(0o711)).unwrap();
         let range = "10.244.9.0/24".parse().unwrap();
-        let facts = ClusterFacts {
+        let facts = ClusterSettings {
             pod_range: range,
             cluster_range: "10.244.0.0/16".parse().unwrap(),
             domain: "cluster.local".into(),
@@ -104,7 +104,7 @@ impl Ground {
         let store = Store::open(&settings.data_dir.join("images")).unwrap();
         image_test::import(&store);
         let ledger = Ledger::open(&settings.ledger_file(), &temp.path().join("claims")).unwrap();
-        ledger.put_facts(&facts).unwrap();
+        ledger.put_cluster_settings(&facts).unwrap();
         let (cluster_sender, cluster) = watch::channel(Some(facts));
         let (network_sender, network) = watch::channel(Some(network));
         let (lease_sender, lease) = watch::channel(0);
@@ -112,7 +112,7 @@ impl Ground {
             name: "n1".into(),
             layout: runtime::cgroup::Layout::detect().unwrap(),
             idmapped_mounts: true,
-            volumes: Arc::new(crate::volumes::Volumes::new(&settings)),
+            volumes: Arc::new(crate::volumes::VolumeStore::new(&settings)),
             images: Arc::new(store),
             registries: Registries {
                 dir: settings.registries_dir(),
@@ -122,11 +122,11 @@ impl Ground {
             cluster,
             lease,
             settled: watch::channel(0).1,
-            told: watch::channel(Arc::default()).1,
-            accounts: Accounts::new(watch::channel(Identity::default()).1).0,
-            allotments: Default::default(),
+            items: watch::channel(Arc::default()).1,
+            token_client: TokenClient::new(watch::channel(Identity::default()).1).0,
+            allocations: Default::default(),
             spares: Default::default(),
-            disk: Default::default(),
+            quota_support: Default::default(),
             network,
             settings,
         };
@@ -140,14 +140,14 @@ impl Ground {
         }
     }
 
-    pub(super) fn start(&self, pod: &Pod) -> (watch::Sender<Desired>, Handle) {
-        let (sender, receiver) = watch::channel(Desired {
+    pub(super) fn start(&self, pod: &Pod) -> (watch::Sender<DesiredPod>, PodHandle) {
+        let (sender, receiver) = watch::channel(DesiredPod {
             pod: Some(Arc::new(pod.clone())),
             configs: Arc::new(Configs::new(
                 [("default/settings".to_owned(), settings_map("green"))].into(),
             )),
-            halted: None,
-            leaving: None,
+            shutdown_since: None,
+            endpoint_removal: None,
         });
         let uid = pod.metadata.as_ref().unwrap().uid.clone();
         let handle = spawn(Arc::clone(&self.node), uid, receiver);
@@ -155,7 +155,7 @@ impl Ground {
     }
 
     /// Tears the node down, and asserts that pods left nothing except logs.
-    pub(super) fn end(self) {
+    pub(super) fn assert_clean(self) {
         let settings = &self.node.settings;
         for directory in [settings.pods_dir(), settings.monitors_dir()] {
             let left: Vec<_> = fs::read_dir(&directory).into_iter().flatten().flatten().collect();
@@ -171,11 +171,11 @@ impl Ground {
                 .collect();
             assert!(left.is_empty(), "{left:?}");
         }
-        group.remove(PATIENCE).unwrap();
+        group.remove(TIMEOUT).unwrap();
     }
 }
 
-impl Drop for Ground {
+impl Drop for TestNode {
     /// Kills the test's monitors and containers after a failure.
     fn drop(&mut self) {
         if !std::thread::panicking() {
@@ -185,7 +185,7 @@ impl Drop for Ground {
             .into_iter()
             .flatten();
         for directory in directories.flatten().map(|entry| entry.path()) {
-            for pid in super::monitor::processes(&directory).unwrap_or_default() {
+            for pid in super::monitor::find_processes(&directory).unwrap_or_default() {
                 eprintln!("ending monitor {pid}");
                 let pid = nix::unistd::Pid::from_raw(pid);
                 if let Err(error) = nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGKILL) {
@@ -233,14 +233,18 @@ pub(super) fn pod(script: &str) -> Pod {
         ..Pod::default()
     };
     if let Some(spec) = &mut pod.spec {
-        model::default::pod_spec(spec);
+        model::default::default_pod_spec(spec);
     }
     pod
 }
 
-pub(super) async fn until(handle: &Handle, what: &str, holds: impl Fn(&PodStatus) -> bool) -> PodStatus {
+pub(super) async fn wait_for_status(
+    handle: &PodHandle,
+    what: &str,
+    holds: impl Fn(&PodStatus) -> bool,
+) -> PodStatus {
     let mut report = handle.report();
-    let waited = tokio::time::timeout(PATIENCE, async {
+    let waited = tokio::time::timeout(TIMEOUT, async {
         let found = report
             .wait_for(|report| report.status.as_ref().is_some_and(&holds))
             .await;
@@ -260,7 +264,7 @@ pub(super) fn is_ready(status: &PodStatus) -> bool {
     ready.is_some_and(|condition| condition.status == "True")
 }
 
-pub(super) async fn output(handle: &Handle, words: &[&str]) -> String {
+pub(super) async fn exec_output(handle: &PodHandle, words: &[&str]) -> String {
     let container = handle.container("").unwrap();
     let client = Client::connect(&container.monitor_dir).await.unwrap();
     let request = Request::Exec {
@@ -275,14 +279,14 @@ pub(super) async fn output(handle: &Handle, words: &[&str]) -> String {
     let mut text = Vec::new();
     loop {
         match session.receive().await.unwrap() {
-            Stream::Stdout(bytes) => text.extend(bytes),
-            Stream::Exit(_) => return String::from_utf8(text).unwrap().trim().to_owned(),
+            StreamFrame::Stdout(bytes) => text.extend(bytes),
+            StreamFrame::Exit(_) => return String::from_utf8(text).unwrap().trim().to_owned(),
             _ => {}
         }
     }
 }
 
-pub(super) async fn delete(sender: &watch::Sender<Desired>, handle: Handle) {
+pub(super) async fn delete(sender: &watch::Sender<DesiredPod>, handle: PodHandle) {
     sender.send_modify(|desired| {
         let mut pod = desired.pod.as_deref().cloned().unwrap();
         let meta = pod.metadata.as_mut().unwrap();
@@ -290,17 +294,17 @@ pub(super) async fn delete(sender: &watch::Sender<Desired>, handle: Handle) {
         desired.pod = Some(Arc::new(pod));
     });
     let mut report = handle.report();
-    let gone = tokio::time::timeout(PATIENCE, report.wait_for(|report| report.gone));
+    let gone = tokio::time::timeout(TIMEOUT, report.wait_for(|report| report.gone));
     assert!(gone.await.is_ok(), "not gone: {:#?}", handle.report().borrow());
     handle.join().await;
 }
 
 /// Runs a test in a new network namespace, on a single-threaded runtime inside it.
-pub(super) fn in_own_network<F: Future<Output = ()>>(
+pub(super) fn run_in_netns<F: Future<Output = ()>>(
     name: &str,
     work: impl FnOnce(PathBuf) -> F + Send + 'static,
 ) {
-    let Some(program) = program().filter(|_| nix::unistd::geteuid().is_root()) else {
+    let Some(program) = runtime_path().filter(|_| nix::unistd::geteuid().is_root()) else {
         skip::skip(name, "needs root and a built bulkhead-runtime");
         return;
     };
@@ -319,9 +323,9 @@ pub(super) fn in_own_network<F: Future<Output = ()>>(
 }
 
 #[test]
-fn a_pod_comes_up_is_adopted_survives_its_monitor_and_goes_without_a_trace() {
-    in_own_network("a_pod_comes_up", |program| async move {
-        let ground = Ground::new(program).await;
+fn pod_survives_agent_and_monitor_restarts_and_is_removed_cleanly() {
+    run_in_netns("a_pod_comes_up", |program| async move {
+        let fixture = TestNode::new(program).await;
         let mut wanted = pod("trap 'exit 0' TERM; echo up; while true; do sleep 0.1; done");
         if let Some(spec) = &mut wanted.spec {
             spec.volumes = vec![
@@ -358,21 +362,21 @@ fn a_pod_comes_up_is_adopted_survives_its_monitor_and_goes_without_a_trace() {
                 period_seconds: 1,
                 ..Probe::default()
             });
-            model::default::pod_spec(spec);
+            model::default::default_pod_spec(spec);
         }
         let began = Instant::now();
-        let (sender, handle) = ground.start(&wanted);
-        let running = until(&handle, "running", |status| status.phase == "Running").await;
+        let (sender, handle) = fixture.start(&wanted);
+        let running = wait_for_status(&handle, "running", |status| status.phase == "Running").await;
         eprintln!("running after {} ms", began.elapsed().as_millis());
-        let status = until(&handle, "ready", is_ready).await;
+        let status = wait_for_status(&handle, "ready", is_ready).await;
         assert!(running.pod_ip.starts_with("10.244.9."), "{running:#?}");
         assert!(status.container_statuses[0].image_id.contains("sha256:"));
-        assert_eq!(output(&handle, &["id", "-u"]).await, "0");
-        assert_eq!(output(&handle, &["hostname"]).await, "web");
-        assert_eq!(output(&handle, &["cat", "/settings/colour"]).await, "green");
+        assert_eq!(exec_output(&handle, &["id", "-u"]).await, "0");
+        assert_eq!(exec_output(&handle, &["hostname"]).await, "web");
+        assert_eq!(exec_output(&handle, &["cat", "/settings/colour"]).await, "green");
         let script = "echo x > /scratch/x && echo y > /memory/y && echo z > /dev/termination-log && cat /scratch/x /memory/y";
-        assert_eq!(output(&handle, &["sh", "-c", script]).await, "x\ny");
-        let hosts = output(&handle, &["cat", "/etc/hosts"]).await;
+        assert_eq!(exec_output(&handle, &["sh", "-c", script]).await, "x\ny");
+        let hosts = exec_output(&handle, &["cat", "/etc/hosts"]).await;
         assert!(hosts.contains(&format!("{}\tweb", running.pod_ip)), "{hosts}");
 
         let isolation = handle.inspect().await.unwrap();
@@ -382,7 +386,7 @@ fn a_pod_comes_up_is_adopted_survives_its_monitor_and_goes_without_a_trace() {
             .filter(|row| !row.isolated)
             .collect();
         assert!(weak.is_empty(), "{weak:#?}");
-        until(&handle, "isolated", |status| {
+        wait_for_status(&handle, "isolated", |status| {
             status
                 .conditions
                 .iter()
@@ -397,36 +401,36 @@ fn a_pod_comes_up_is_adopted_survives_its_monitor_and_goes_without_a_trace() {
             ));
         });
         let began = Instant::now();
-        while output(&handle, &["cat", "/settings/colour"]).await != "red" {
-            assert!(began.elapsed() < PATIENCE, "the volume does not change");
+        while exec_output(&handle, &["cat", "/settings/colour"]).await != "red" {
+            assert!(began.elapsed() < TIMEOUT, "the volume does not change");
         }
 
         // Restart the agent. The new agent adopts the pod and has a ConfigMap with the original colour.
         drop(sender);
-        tokio::time::timeout(PATIENCE, handle.join()).await.unwrap();
-        let (sender, handle) = ground.start(&wanted);
-        let adopted = until(&handle, "adopted", is_ready).await;
+        tokio::time::timeout(TIMEOUT, handle.join()).await.unwrap();
+        let (sender, handle) = fixture.start(&wanted);
+        let adopted = wait_for_status(&handle, "adopted", is_ready).await;
         assert_eq!(adopted.container_statuses[0].restart_count, 0);
         assert_eq!(handle.inspect().await.unwrap().containers[0].pid, pid);
         let began = Instant::now();
-        while output(&handle, &["cat", "/settings/colour"]).await != "green" {
-            assert!(began.elapsed() < PATIENCE, "the volume stays as it was");
+        while exec_output(&handle, &["cat", "/settings/colour"]).await != "green" {
+            assert!(began.elapsed() < TIMEOUT, "the volume stays as it was");
         }
 
         // Killing the monitor causes one restart.
         let uid = &wanted.metadata.as_ref().unwrap().uid;
-        let directory = ground.node.settings.monitor_dir(uid);
+        let directory = fixture.node.settings.monitor_dir(uid);
         let began = Instant::now();
         // A forked child that has not yet executed its probe has the monitor's command line.
         let monitor = loop {
-            match super::monitor::processes(&directory).unwrap().as_slice() {
+            match super::monitor::find_processes(&directory).unwrap().as_slice() {
                 [monitor] => break nix::unistd::Pid::from_raw(*monitor),
-                monitors => assert!(began.elapsed() < PATIENCE, "{monitors:?}"),
+                monitors => assert!(began.elapsed() < TIMEOUT, "{monitors:?}"),
             }
             tokio::task::yield_now().await;
         };
         nix::sys::signal::kill(monitor, nix::sys::signal::Signal::SIGKILL).unwrap();
-        let back = until(&handle, "back again", |status| {
+        let back = wait_for_status(&handle, "back again", |status| {
             is_ready(status) && status.container_statuses[0].restart_count == 1
         })
         .await;
@@ -437,28 +441,32 @@ fn a_pod_comes_up_is_adopted_survives_its_monitor_and_goes_without_a_trace() {
             let state = status.lines().find_map(|line| line.strip_prefix("State:"));
             state.is_some_and(|state| !state.trim_start().starts_with(['Z', 'X']))
         }) {
-            assert!(began.elapsed() < PATIENCE, "the orphaned container goes on");
+            assert!(began.elapsed() < TIMEOUT, "the orphaned container goes on");
             tokio::task::yield_now().await;
         }
-        assert_eq!(output(&handle, &["cat", "/scratch/x"]).await, "x", "volumes stay");
+        assert_eq!(
+            exec_output(&handle, &["cat", "/scratch/x"]).await,
+            "x",
+            "volumes stay"
+        );
 
         let began = Instant::now();
         delete(&sender, handle).await;
         eprintln!("gone after {} ms", began.elapsed().as_millis());
-        ground.end();
+        fixture.assert_clean();
     });
 }
 
 #[test]
-fn an_end_keeps_its_reason_and_a_finished_pod_holds_no_process() {
-    in_own_network("an_end_keeps_its_reason", |program| async move {
-        let ground = Ground::new(program).await;
+fn termination_reason_is_kept_and_finished_pod_has_no_monitor() {
+    run_in_netns("an_end_keeps_its_reason", |program| async move {
+        let fixture = TestNode::new(program).await;
         let mut wanted = pod("echo the disk is on fire >&2; exit 3");
         if let Some(spec) = &mut wanted.spec {
             spec.restart_policy = "Never".into();
         }
-        let (sender, handle) = ground.start(&wanted);
-        let failed = until(&handle, "failed", |status| status.phase == "Failed").await;
+        let (sender, handle) = fixture.start(&wanted);
+        let failed = wait_for_status(&handle, "failed", |status| status.phase == "Failed").await;
         let state = failed.container_statuses[0]
             .state
             .clone()
@@ -467,16 +475,16 @@ fn an_end_keeps_its_reason_and_a_finished_pod_holds_no_process() {
             .unwrap();
         assert_eq!((state.exit_code, &*state.reason), (3, "Error"));
         assert_eq!(state.message, "the disk is on fire");
-        assert_eq!(handle.ends()[0].stderr_tail, "the disk is on fire\n");
+        assert_eq!(handle.terminations()[0].stderr_tail, "the disk is on fire\n");
         let log = handle.container("main").unwrap().log(0);
         assert!(fs::read_to_string(log).unwrap().contains("the disk is on fire"));
-        let directory = ground
+        let directory = fixture
             .node
             .settings
             .monitor_dir(&wanted.metadata.as_ref().unwrap().uid);
         let began = Instant::now();
-        while !super::monitor::processes(&directory).unwrap().is_empty() {
-            assert!(began.elapsed() < PATIENCE, "a finished pod has a monitor");
+        while !super::monitor::find_processes(&directory).unwrap().is_empty() {
+            assert!(began.elapsed() < TIMEOUT, "a finished pod has a monitor");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         delete(&sender, handle).await;
@@ -486,8 +494,8 @@ fn an_end_keeps_its_reason_and_a_finished_pod_holds_no_process() {
         if let Some(spec) = &mut wanted.spec {
             spec.containers[0].command = vec!["/bin/no-such-program".into()];
         }
-        let (sender, handle) = ground.start(&wanted);
-        let crashed = until(&handle, "a second crash", |status| {
+        let (sender, handle) = fixture.start(&wanted);
+        let crashed = wait_for_status(&handle, "a second crash", |status| {
             status.container_statuses[0].restart_count >= 1
         })
         .await;
@@ -499,20 +507,20 @@ fn an_end_keeps_its_reason_and_a_finished_pod_holds_no_process() {
         assert_eq!((last.exit_code, &*last.reason), (128, "StartError"));
         assert!(last.message.contains("no-such-program"), "{}", last.message);
         delete(&sender, handle).await;
-        ground.end();
+        fixture.assert_clean();
     });
 }
 
 #[test]
-fn what_is_missing_is_waited_for() {
-    in_own_network("what_is_missing", |program| async move {
-        let ground = Ground::new(program).await;
+fn pod_waits_for_a_missing_image() {
+    run_in_netns("what_is_missing", |program| async move {
+        let fixture = TestNode::new(program).await;
         let mut wanted = pod("exec sleep 1000");
         if let Some(spec) = &mut wanted.spec {
             spec.containers[0].image = "absent:1".into();
         }
-        let (sender, handle) = ground.start(&wanted);
-        let waiting = until(&handle, "the refusal", |status| {
+        let (sender, handle) = fixture.start(&wanted);
+        let waiting = wait_for_status(&handle, "the refusal", |status| {
             let state = status.container_statuses[0].state.clone().unwrap_or_default();
             state
                 .waiting
@@ -526,26 +534,26 @@ fn what_is_missing_is_waited_for() {
             pod.spec.as_mut().unwrap().containers[0].image = "hello:1".into();
             desired.pod = Some(Arc::new(pod));
         });
-        until(&handle, "running", |status| status.phase == "Running").await;
+        wait_for_status(&handle, "running", |status| status.phase == "Running").await;
         delete(&sender, handle).await;
-        ground.end();
+        fixture.assert_clean();
     });
 }
 
 #[test]
-fn what_must_not_run_twice_runs_only_while_its_node_is_confirmed() {
-    in_own_network("fenced", |program| async move {
-        let ground = Ground::new(program).await;
+fn at_most_once_pod_runs_only_while_the_lease_is_valid() {
+    run_in_netns("fenced", |program| async move {
+        let fixture = TestNode::new(program).await;
         let mut pod = pod("sleep 1000");
-        let asked = (model::at_most_once::ANNOTATION, model::at_most_once::ASKED);
+        let asked = (model::at_most_once::ANNOTATION, model::at_most_once::ENABLED);
         let annotations = &mut pod.metadata.as_mut().unwrap().annotations;
         annotations.insert(asked.0.to_owned(), asked.1.to_owned());
-        let (sender, handle) = ground.start(&pod);
+        let (sender, handle) = fixture.start(&pod);
         let reason = |status: &PodStatus| {
             let state = status.container_statuses[0].state.clone().unwrap_or_default();
             state.waiting.map(|waiting| waiting.reason)
         };
-        until(&handle, "waits", |status| {
+        wait_for_status(&handle, "waits", |status| {
             reason(status).as_deref() == Some("Fenced")
         })
         .await;
@@ -554,20 +562,20 @@ fn what_must_not_run_twice_runs_only_while_its_node_is_confirmed() {
         let confirmed = async {
             loop {
                 beats.tick().await;
-                ground.lease.send_replace(sys::time::boottime_ms() + 3000);
+                fixture.lease.send_replace(sys::time::boottime_ms() + 3000);
             }
         };
         tokio::select! {
             () = confirmed => {}
-            _ = until(&handle, "ready", is_ready) => {}
+            _ = wait_for_status(&handle, "ready", is_ready) => {}
         }
         // The lease is no longer renewed.
-        let ended = until(&handle, "ended", |status| {
+        let ended = wait_for_status(&handle, "ended", |status| {
             status.container_statuses[0].last_state.is_some() && !is_ready(status)
         });
         let last = ended.await.container_statuses[0].last_state.clone().unwrap();
         assert_eq!(last.terminated.unwrap().reason, "Fenced");
         delete(&sender, handle).await;
-        ground.end();
+        fixture.assert_clean();
     });
 }

@@ -10,20 +10,20 @@ use serde::{Deserialize, Serialize};
 
 use super::backoff::Backoff;
 use super::fence;
-use super::hook::Progress;
+use super::hook::HookProgress;
 use super::plan::Signal;
 use super::size::Sizes;
 use super::view::ContainerHandle;
 
 /// The number of terminations kept per container. The status shows the last two.
-const ENDS_MAX: usize = 2;
+const TERMINATIONS_MAX: usize = 2;
 /// A smaller difference between the two clocks is not a clock change, because they are never read at the same instant.
-const SKIPPED_MS_MIN: i64 = 1_000;
+const CLOCK_JUMP_MS_MIN: i64 = 1_000;
 
 /// The record of one pod.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub(super) struct Record {
+pub(super) struct PodRecord {
     /// When the pod was first seen here.
     pub(super) seen_ms: i64,
     /// When its termination was first requested on this node. The grace period starts then.
@@ -38,7 +38,7 @@ pub(super) struct Record {
     /// By name.
     pub(super) containers: BTreeMap<String, ContainerRecord>,
     /// The status of each condition and its transition time, by type.
-    pub(super) conditions: BTreeMap<String, Since>,
+    pub(super) conditions: BTreeMap<String, ConditionRecord>,
     /// The CPU and memory that this node has allocated to the containers. They may differ from the desired amounts.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) allotted: Option<Sizes>,
@@ -66,7 +66,7 @@ pub(super) struct Eviction {
 /// A condition's status and its transition time.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Since {
+pub(super) struct ConditionRecord {
     pub(super) status: String,
     pub(super) since_ms: i64,
 }
@@ -80,7 +80,7 @@ pub(super) struct ContainerRecord {
     /// The run that was started and whose termination is not recorded yet.
     pub(super) current: Option<Run>,
     /// Its terminations, the newest last.
-    pub(super) ends: Vec<End>,
+    pub(super) ends: Vec<Termination>,
     /// The last termination happened in the current sandbox. Init containers run once per sandbox.
     pub(super) in_sandbox: bool,
     /// For a sidecar: it has started at least once in the current sandbox.
@@ -104,8 +104,8 @@ pub(super) struct Run {
     /// Its startup probe has succeeded, or there is none.
     pub(super) started: bool,
     pub(super) ready: bool,
-    pub(super) post_start: Progress,
-    pub(super) pre_stop: Progress,
+    pub(super) post_start: HookProgress,
+    pub(super) pre_stop: HookProgress,
     /// Set once its termination was requested.
     pub(super) stop: Option<Stopping>,
 }
@@ -127,7 +127,7 @@ pub(super) struct Stopping {
 /// How a run ended.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub(super) struct End {
+pub(super) struct Termination {
     pub(super) number: u32,
     pub(super) code: i32,
     pub(super) signal: Option<i32>,
@@ -142,14 +142,14 @@ pub(super) struct End {
     pub(super) image_id: String,
 }
 
-impl Record {
+impl PodRecord {
     /// The container's entry.
     pub(super) fn container(&mut self, name: &str) -> &mut ContainerRecord {
         self.containers.entry(name.to_owned()).or_default()
     }
 
     /// The recorded terminations of these containers, the oldest run of each first.
-    pub(super) fn ends_of(&self, containers: &[ContainerHandle]) -> Vec<ContainerEnd> {
+    pub(super) fn terminations_of(&self, containers: &[ContainerHandle]) -> Vec<ContainerEnd> {
         let ends = containers.iter().flat_map(|container| {
             let record = self.containers.get(&container.name);
             record
@@ -166,13 +166,13 @@ impl Record {
 
     /// Keeps grace periods and back-offs correct across a change of the wall clock, which is common soon after boot. Returns the size
     /// of the change, for other stored times.
-    pub(super) fn follow_clock(&mut self, now_ms: i64) -> i64 {
+    pub(super) fn adjust_for_clock_change(&mut self, now_ms: i64) -> i64 {
         let before = self.looked.replace((now_ms, Instant::now()));
         let skipped_ms = before.map(|(before_ms, at)| {
             let passed_ms = i64::try_from(at.elapsed().as_millis()).unwrap_or(i64::MAX);
             now_ms.saturating_sub(before_ms).saturating_sub(passed_ms)
         });
-        let skipped_ms = skipped_ms.filter(|skipped| skipped.abs() >= SKIPPED_MS_MIN);
+        let skipped_ms = skipped_ms.filter(|skipped| skipped.abs() >= CLOCK_JUMP_MS_MIN);
         let skipped_ms = skipped_ms.unwrap_or_default();
         self.shift(skipped_ms, now_ms);
         skipped_ms
@@ -191,7 +191,7 @@ impl Record {
             .filter_map(|container| container.current.as_mut())
         {
             for hook in [&mut run.post_start, &mut run.pre_stop] {
-                if let Progress::Runs { since_ms } = hook {
+                if let HookProgress::Runs { since_ms } = hook {
                     times.push(since_ms);
                 }
             }
@@ -208,13 +208,13 @@ impl Record {
     }
 
     /// Resets the back-off of containers that a reboot stopped.
-    pub(super) fn forgive_runs(&mut self) {
+    pub(super) fn reset_backoff_of_running(&mut self) {
         let ran = self.containers.values_mut().filter(|one| one.current.is_some());
         ran.for_each(|container| container.backoff.reset());
     }
 
     /// When the termination of the whole pod began, by deletion or by eviction.
-    pub(super) fn ends_since(&self) -> Option<i64> {
+    pub(super) fn terminating_since(&self) -> Option<i64> {
         let evicted = self.evicted.as_ref().map(|evicted| evicted.since_ms);
         self.stop_ms.into_iter().chain(evicted).min()
     }
@@ -222,7 +222,7 @@ impl Record {
 
 impl ContainerRecord {
     /// Records the termination of the current run.
-    pub(super) fn end(&mut self, end: End, now_ms: i64) {
+    pub(super) fn record_termination(&mut self, end: Termination, now_ms: i64) {
         let stop = self.current.take().and_then(|run| run.stop);
         self.next = self.next.max(end.number.saturating_add(1));
         self.in_sandbox = true;
@@ -231,11 +231,11 @@ impl ContainerRecord {
             self.backoff.reset();
         } else {
             self.backoff
-                .ended(end.finished_ms.saturating_sub(end.started_ms), now_ms);
+                .record_exit(end.finished_ms.saturating_sub(end.started_ms), now_ms);
         }
         self.ends.retain(|known| known.number != end.number);
         self.ends.push(end);
-        let surplus = self.ends.len().saturating_sub(ENDS_MAX);
+        let surplus = self.ends.len().saturating_sub(TERMINATIONS_MAX);
         self.ends.drain(..surplus);
     }
 
@@ -244,7 +244,7 @@ impl ContainerRecord {
         self.next.saturating_sub(1)
     }
 
-    pub(super) fn last(&self) -> Option<&End> {
+    pub(super) fn last_termination(&self) -> Option<&Termination> {
         self.ends.last()
     }
 }
@@ -264,20 +264,20 @@ pub(super) fn parse_run_id(id: &str) -> Option<(&str, u32)> {
 mod tests {
     use super::*;
 
-    fn end(number: u32, ran_ms: i64) -> End {
-        End {
+    fn end(number: u32, ran_ms: i64) -> Termination {
+        Termination {
             number,
             started_ms: 0,
             finished_ms: ran_ms,
-            ..End::default()
+            ..Termination::default()
         }
     }
 
     #[test]
-    fn two_ends_are_kept_and_runs_counted() {
+    fn last_two_terminations_are_kept_and_restarts_counted() {
         let mut record = ContainerRecord::default();
         for number in 0..4 {
-            record.end(end(number, 5), 100);
+            record.record_termination(end(number, 5), 100);
         }
         let kept: Vec<u32> = record.ends.iter().map(|end| end.number).collect();
         assert_eq!(kept, [2, 3]);
@@ -286,15 +286,15 @@ mod tests {
     }
 
     #[test]
-    fn an_end_that_is_told_twice_is_one() {
+    fn recording_a_termination_is_idempotent() {
         let mut record = ContainerRecord::default();
-        record.end(end(0, 5), 100);
-        record.end(end(0, 5), 100);
+        record.record_termination(end(0, 5), 100);
+        record.record_termination(end(0, 5), 100);
         assert_eq!((record.ends.len(), record.next), (1, 1));
     }
 
     #[test]
-    fn a_run_that_was_replaced_is_no_fault() {
+    fn replaced_run_causes_no_back_off() {
         let mut record = ContainerRecord {
             current: Some(Run {
                 stop: Some(Stopping {
@@ -305,16 +305,16 @@ mod tests {
             }),
             ..ContainerRecord::default()
         };
-        record.end(end(0, 5), 100);
+        record.record_termination(end(0, 5), 100);
         assert_eq!(record.backoff, Backoff::default());
     }
 
     #[test]
-    fn a_run_that_the_fence_ended_is_no_fault() {
+    fn fenced_run_causes_no_back_off() {
         let mut record = ContainerRecord::default();
-        record.end(end(0, 5), 100);
-        record.end(
-            End {
+        record.record_termination(end(0, 5), 100);
+        record.record_termination(
+            Termination {
                 reason: fence::FENCED.to_owned(),
                 ..end(1, 5)
             },
@@ -325,8 +325,8 @@ mod tests {
 
     #[test]
     fn records_survive_json_and_unknown_or_missing_fields() {
-        let mut record = Record::default();
-        record.container("web").end(end(0, 5), 100);
+        let mut record = PodRecord::default();
+        record.container("web").record_termination(end(0, 5), 100);
         record.evicted = Some(Eviction {
             since_ms: 7,
             reason: "Evicted".into(),
@@ -334,8 +334,8 @@ mod tests {
             by_pressure: true,
         });
         let text = serde_json::to_vec(&record).unwrap();
-        assert_eq!(serde_json::from_slice::<Record>(&text).unwrap(), record);
-        let older: Record = serde_json::from_str(r#"{"seenMs": 5, "later": true}"#).unwrap();
+        assert_eq!(serde_json::from_slice::<PodRecord>(&text).unwrap(), record);
+        let older: PodRecord = serde_json::from_str(r#"{"seenMs": 5, "later": true}"#).unwrap();
         assert_eq!((older.seen_ms, older.evicted), (5, None));
         let stopping = r#"{"sinceMs": 5, "graceMs": 6, "killedMs": null, "replaced": false}"#;
         let stopping: Stopping = serde_json::from_str(stopping).unwrap();
@@ -343,26 +343,26 @@ mod tests {
     }
 
     #[test]
-    fn an_end_counts_from_the_first_reason_for_it() {
-        let mut record = Record::default();
-        assert_eq!(record.ends_since(), None);
+    fn termination_starts_at_the_earliest_request() {
+        let mut record = PodRecord::default();
+        assert_eq!(record.terminating_since(), None);
         record.stop_ms = Some(9);
-        assert_eq!(record.ends_since(), Some(9));
+        assert_eq!(record.terminating_since(), Some(9));
         record.evicted = Some(Eviction {
             since_ms: 7,
             ..Eviction::default()
         });
-        assert_eq!(record.ends_since(), Some(7));
+        assert_eq!(record.terminating_since(), Some(7));
     }
 
     #[test]
-    fn a_clock_that_is_set_neither_cuts_grace_short_nor_stretches_it() {
-        let mut record = Record {
+    fn clock_change_does_not_alter_the_grace_period() {
+        let mut record = PodRecord {
             stop_ms: Some(90),
-            ..Record::default()
+            ..PodRecord::default()
         };
         record.container("web").current = Some(Run {
-            pre_stop: Progress::Runs { since_ms: 91 },
+            pre_stop: HookProgress::Runs { since_ms: 91 },
             stop: Some(Stopping {
                 since_ms: 90,
                 signal: Signal::Late(92),
@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn run_ids_come_apart_again() {
+    fn run_ids_round_trip() {
         assert_eq!(parse_run_id(&run_id("a-1", 0)), Some(("a-1", 0)));
         assert_eq!(parse_run_id(&run_id("a", 1)), Some(("a", 1)));
         assert_eq!(parse_run_id("nonsense"), None);

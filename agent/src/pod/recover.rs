@@ -20,18 +20,18 @@ use std::time::Duration;
 
 use proto::Message;
 use proto::v1::Pod;
-use runtime::monitor::SPEC;
-use runtime::spec::{SandboxSpec, Share};
+use runtime::monitor::SPEC_FILE;
+use runtime::spec::{NamespaceMode, SandboxSpec};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::actor::{Actor, Monitor};
 use super::files::Paths;
-use super::record::Record;
-use crate::cluster::ClusterFacts;
+use super::record::PodRecord;
+use crate::cluster::ClusterSettings;
 use crate::events::Events;
-use crate::ledger::{Ledger, LedgerError, Slot, VolumeNote};
-use crate::objects::Services;
+use crate::ledger::{Ledger, LedgerError, Slot, VolumeState};
+use crate::objects::ClusterItems;
 use crate::settings::Settings;
 use crate::{fs_util, network};
 
@@ -48,7 +48,7 @@ const CLUSTER_STATE_WAIT: Duration = Duration::from_secs(10);
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct Checkpoint {
     slot: Option<Slot>,
-    record: Record,
+    record: PodRecord,
 }
 
 impl Actor {
@@ -59,7 +59,7 @@ impl Actor {
         };
         let checkpoint = Checkpoint {
             slot: self.slot,
-            record: Record {
+            record: PodRecord {
                 looked: None, // changes in every pass and is not stored
                 ..self.record.clone()
             },
@@ -89,18 +89,18 @@ pub(crate) fn rebuild_ledger(ledger: &Ledger, settings: &Settings) -> Result<usi
     let addresses = read(Path::new(NEIGHBOURS)).map(|table| pod_addresses(&String::from_utf8_lossy(&table)));
     let addresses = addresses.unwrap_or_default();
     let mut recovered = 0;
-    for uid in fs_util::names(&settings.monitors_dir()) {
+    for uid in fs_util::list_subdirectories(&settings.monitors_dir()) {
         let address = addresses.get(&network::pod_interface(&uid)).copied();
         recovered += usize::from(rebuild_pod(ledger, &uid, &Paths::new(settings, &uid), address)?);
     }
     if ledger.damage().is_some() || recovered > 0 {
         // The volumes belong to this cluster. Without a note they would be offered for reattachment.
-        for uid in fs_util::names(&settings.volumes_dir())
+        for uid in fs_util::list_subdirectories(&settings.volumes_dir())
             .iter()
             .filter(|name| !name.starts_with('.'))
         {
-            if ledger.volume(uid)?.is_none() {
-                ledger.note_volume(uid, VolumeNote::Made)?;
+            if ledger.volume_state(uid)?.is_none() {
+                ledger.set_volume_state(uid, VolumeState::Created)?;
             }
         }
     }
@@ -121,14 +121,14 @@ pub(crate) fn report(ledger: &Ledger, events: &Events, recovered: usize) {
     let message =
         format!("The agent's ledger {cause}. The agent rebuilt it and adopted {recovered} running pods.");
     tracing::warn!("{message}");
-    events.warn_of_node("LedgerRebuilt", message);
+    events.record_node_warning("LedgerRebuilt", message);
 }
 
 /// Delays the network setup after a rebuild until a controller has sent Services and NetworkPolicies again. The kernel keeps
 /// enforcing the previous rules meanwhile; a setup from the empty ledger would remove them.
 pub(crate) async fn wait_for_cluster_state(
-    mut facts: watch::Receiver<Option<ClusterFacts>>,
-    mut services: watch::Receiver<Arc<Services>>,
+    mut facts: watch::Receiver<Option<ClusterSettings>>,
+    mut services: watch::Receiver<Arc<ClusterItems>>,
     recovered: usize,
 ) {
     if recovered == 0 || services.borrow().revision > 0 || facts.wait_for(Option::is_some).await.is_err() {
@@ -157,7 +157,7 @@ fn rebuild_pod(
     if has_slot && has_record {
         return Ok(false);
     }
-    let Some(sandbox) = read_json::<SandboxSpec>(&paths.monitor.join(SPEC)) else {
+    let Some(sandbox) = read_json::<SandboxSpec>(&paths.monitor.join(SPEC_FILE)) else {
         return Ok(false);
     };
     let checkpoint = read_json::<Checkpoint>(&paths.monitor.join(CHECKPOINT));
@@ -169,7 +169,7 @@ fn rebuild_pod(
         ids: sandbox.users,
         address: address
             .or(copied.address)
-            .filter(|_| sandbox.network == Share::Pod),
+            .filter(|_| sandbox.network == NamespaceMode::Pod),
         categories: copied.categories,
     };
     if !has_slot && slot != Slot::default() && !ledger.restore_slot(uid, &slot)? {
@@ -207,7 +207,7 @@ fn pod_addresses(table: &str) -> BTreeMap<String, Ipv4Addr> {
 
 /// Returns `None` for a missing or unreadable file: recovery continues with its other sources.
 fn read(path: &Path) -> Option<Vec<u8>> {
-    runtime::moment::read(path).unwrap_or_else(|error| {
+    runtime::moment::read_if_available(path).unwrap_or_else(|error| {
         tracing::warn!(%error, "failed to read {}", path.display());
         None
     })

@@ -5,7 +5,7 @@ use proto::v1::Pod;
 use runtime::monitor::CONTAINERS_MAX;
 
 /// The maximum number of containers including init containers. Those run one at a time, but each pass iterates over all of them.
-const ALL_MAX: usize = 4 * CONTAINERS_MAX;
+const ALL_CONTAINERS_MAX: usize = 4 * CONTAINERS_MAX;
 
 /// The reason why a pod is not run.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -15,7 +15,7 @@ pub(super) struct Refusal {
 }
 
 /// Returns `None` if the pod can run.
-pub(super) fn of(pod: &Pod) -> Option<Refusal> {
+pub(super) fn check(pod: &Pod) -> Option<Refusal> {
     let Some(spec) = &pod.spec else {
         return Some(Refusal {
             reason: "LedgerDamaged",
@@ -26,12 +26,12 @@ pub(super) fn of(pod: &Pod) -> Option<Refusal> {
     };
     let main = spec.containers.len() + spec.ephemeral_containers.len();
     let init = spec.init_containers.len();
-    let too_many = main > CONTAINERS_MAX || main + init > ALL_MAX;
+    let too_many = main > CONTAINERS_MAX || main + init > ALL_CONTAINERS_MAX;
     too_many.then(|| Refusal {
         reason: "TooManyContainers",
         message: format!(
             "the pod has {main} containers and {init} init containers; a node runs up to {CONTAINERS_MAX} containers of a pod, and \
-             {ALL_MAX} together with its init containers"
+             {ALL_CONTAINERS_MAX} together with its init containers"
         ),
     })
 }
@@ -54,13 +54,16 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_with_more_than_its_monitor_holds_is_refused() {
-        assert_eq!(of(&pod(CONTAINERS_MAX, ALL_MAX - CONTAINERS_MAX)), None);
-        for (main, init) in [(CONTAINERS_MAX + 1, 0), (5_000, 0), (1, ALL_MAX)] {
-            let refusal = of(&pod(main, init)).unwrap();
+    fn pod_with_too_many_containers_is_refused() {
+        assert_eq!(
+            check(&pod(CONTAINERS_MAX, ALL_CONTAINERS_MAX - CONTAINERS_MAX)),
+            None
+        );
+        for (main, init) in [(CONTAINERS_MAX + 1, 0), (5_000, 0), (1, ALL_CONTAINERS_MAX)] {
+            let refusal = check(&pod(main, init)).unwrap();
             assert_eq!(refusal.reason, "TooManyContainers");
             assert!(refusal.message.contains(&main.to_string()), "{}", refusal.message);
         }
-        assert_eq!(of(&Pod::default()).unwrap().reason, "LedgerDamaged");
+        assert_eq!(check(&Pod::default()).unwrap().reason, "LedgerDamaged");
     }
 }

@@ -13,7 +13,7 @@ use oci_spec::runtime::{
     LinuxThrottleDeviceBuilder,
 };
 use proto::v1::{Container, PodSpec, Quantity, ResourceRequirements};
-use runtime::cgroup::{Values, weight_of_shares};
+use runtime::cgroup::{EffectiveLimits, shares_to_weight};
 
 use crate::huge_pages;
 
@@ -22,7 +22,7 @@ const PERIOD_US: u64 = 100_000;
 /// The smallest CFS quota that the kernel accepts.
 const QUOTA_US_MIN: i64 = 1_000;
 /// The shares of one CPU.
-const SHARES_OF_CPU: i64 = 1_024;
+const SHARES_PER_CPU: i64 = 1_024;
 /// The range of shares that the kernel accepts.
 const SHARES_MIN: i64 = 2;
 const SHARES_MAX: i64 = 262_144;
@@ -54,7 +54,7 @@ fn amount(amounts: Option<&BTreeMap<String, Quantity>>, name: &str) -> Result<Op
     let Some(quantity) = amounts.and_then(|amounts| amounts.get(name)) else {
         return Ok(None);
     };
-    match model::quantity::of(quantity) {
+    match model::quantity::from_proto(quantity) {
         Ok(amount) if amount.is_zero() => Ok(None),
         Ok(amount) => Ok(Some(amount)),
         Err(source) => Err(ResourceError::Quantity {
@@ -66,15 +66,15 @@ fn amount(amounts: Option<&BTreeMap<String, Quantity>>, name: &str) -> Result<Op
 
 /// A container's requests and limits in millicores and bytes. Unset values are `None` or 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Asked {
+struct Requirements {
     cpu_request_m: i64,
     cpu_limit_m: Option<i64>,
     memory_request: Option<i64>,
     memory_limit: Option<i64>,
 }
 
-impl Asked {
-    fn of(container: &Container) -> Result<Self, ResourceError> {
+impl Requirements {
+    fn from_container(container: &Container) -> Result<Self, ResourceError> {
         let resources = container.resources.as_ref();
         let limits = resources.map(|resources| &resources.limits);
         let requests = resources.map(|resources| &resources.requests);
@@ -92,7 +92,7 @@ impl Asked {
     }
 
     /// Returns the sum.
-    fn and(self, other: Self) -> Self {
+    fn sum(self, other: Self) -> Self {
         let both = |a: Option<i64>, b: Option<i64>| Some(a?.saturating_add(b?));
         Self {
             cpu_request_m: self.cpu_request_m.saturating_add(other.cpu_request_m),
@@ -103,7 +103,7 @@ impl Asked {
     }
 
     /// Returns the maximum of each value. A missing limit counts as the largest.
-    fn or_more(self, other: Self) -> Self {
+    fn max_with(self, other: Self) -> Self {
         let most = |a: Option<i64>, b: Option<i64>| Some(a?.max(b?));
         Self {
             cpu_request_m: self.cpu_request_m.max(other.cpu_request_m),
@@ -114,7 +114,7 @@ impl Asked {
     }
 
     fn cpu(self) -> LinuxCpu {
-        let shares = self.cpu_request_m.saturating_mul(SHARES_OF_CPU) / 1_000;
+        let shares = self.cpu_request_m.saturating_mul(SHARES_PER_CPU) / 1_000;
         let mut cpu = LinuxCpu::default();
         cpu.set_shares(u64::try_from(shares.clamp(SHARES_MIN, SHARES_MAX)).ok());
         if let Some(limit) = self.cpu_limit_m {
@@ -132,14 +132,14 @@ fn pids(limit: i64) -> LinuxPids {
 }
 
 /// Returns a container's cgroup settings. `device` returns the disk of its writable layer, and is called only for I/O limits.
-pub(super) fn container(
+pub(super) fn container_resources(
     container: &Container,
     device: impl FnOnce() -> Result<Device, ResourceError>,
 ) -> Result<LinuxResources, ResourceError> {
-    let mut resources = sized(container)?;
+    let mut resources = cpu_and_memory(container)?;
     resources.set_pids(Some(pids(PIDS_MAX)));
-    resources.set_hugepage_limits(huge_pages::limits(&huge_pages::offered(), |size| {
-        size.of_container(container)
+    resources.set_hugepage_limits(huge_pages::limits(&huge_pages::allocatable(), |size| {
+        size.container_limit(container)
     }));
     if let Some(block) = block_io(container, device)? {
         resources.set_block_io(Some(block));
@@ -148,18 +148,18 @@ pub(super) fn container(
 }
 
 /// Returns only the CPU and memory settings, which a resize can change.
-pub(super) fn sized(container: &Container) -> Result<LinuxResources, ResourceError> {
-    let asked = Asked::of(container)?;
+pub(super) fn cpu_and_memory(container: &Container) -> Result<LinuxResources, ResourceError> {
+    let requirements = Requirements::from_container(container)?;
     let mut resources = LinuxResources::default();
-    resources.set_cpu(Some(asked.cpu()));
-    if asked.memory_limit.is_some() || asked.memory_request.is_some() {
+    resources.set_cpu(Some(requirements.cpu()));
+    if requirements.memory_limit.is_some() || requirements.memory_request.is_some() {
         let mut memory = LinuxMemory::default();
         memory
-            .set_limit(asked.memory_limit)
-            .set_reservation(asked.memory_request);
+            .set_limit(requirements.memory_limit)
+            .set_reservation(requirements.memory_request);
         // Set the combined limit too, so that swap cannot extend the memory limit (if the kernel accounts for swap).
-        if asked.memory_limit.is_some() && Path::new("/proc/swaps").exists() {
-            memory.set_swap(asked.memory_limit);
+        if requirements.memory_limit.is_some() && Path::new("/proc/swaps").exists() {
+            memory.set_swap(requirements.memory_limit);
         }
         resources.set_memory(Some(memory));
     }
@@ -168,16 +168,19 @@ pub(super) fn sized(container: &Container) -> Result<LinuxResources, ResourceErr
 
 /// Returns a container's actual resources from its cgroup's values. The kernel rounds, so a value that matches the manifest after rounding
 /// is returned as written.
-pub(super) fn read_back(container: &Container, seen: &Values) -> Result<ResourceRequirements, ResourceError> {
-    let asked = Asked::of(container)?;
-    let cpu = asked.cpu();
+pub(super) fn read_back(
+    container: &Container,
+    seen: &EffectiveLimits,
+) -> Result<ResourceRequirements, ResourceError> {
+    let requirements = Requirements::from_container(container)?;
+    let cpu = requirements.cpu();
     let signed = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
     let pages = |bytes: Option<i64>| bytes.map(|bytes| bytes / PAGE_BYTES);
     let millis = |millis: i64| Amount::from_millis(millis).to_decimal();
     let bytes = |bytes: u64| Amount::from_units(signed(bytes)).to_binary();
     let (has_shares, shares) = match seen.cpu_weight {
         Some(weight) => (
-            cpu.shares().map(weight_of_shares) == Some(weight),
+            cpu.shares().map(shares_to_weight) == Some(weight),
             Some(shares_of_weight(weight)),
         ),
         None => (cpu.shares() == seen.cpu_shares, seen.cpu_shares),
@@ -192,15 +195,15 @@ pub(super) fn read_back(container: &Container, seen: &Values) -> Result<Resource
                 amounts.extend(seen.map(|seen| (name.to_owned(), seen)));
             }
         };
-    let request = shares.map(|shares| millis(signed(shares).saturating_mul(1_000) / SHARES_OF_CPU));
+    let request = shares.map(|shares| millis(signed(shares).saturating_mul(1_000) / SHARES_PER_CPU));
     correct(&mut has.requests, "cpu", has_shares, request);
     let limit = quota.map(|quota| millis(quota.saturating_mul(1_000) / period));
     correct(&mut has.limits, "cpu", cpu.quota() == quota, limit);
     // Newer kernels have no soft limit in cgroup v1. The request then only reserves capacity on the node.
     let low = seen.memory_low.map(signed);
-    let is_kept = low.is_none() || pages(low) == pages(asked.memory_request);
+    let is_kept = low.is_none() || pages(low) == pages(requirements.memory_request);
     correct(&mut has.requests, "memory", is_kept, seen.memory_low.map(bytes));
-    let is_held = pages(seen.memory_max.map(signed)) == pages(asked.memory_limit);
+    let is_held = pages(seen.memory_max.map(signed)) == pages(requirements.memory_limit);
     correct(&mut has.limits, "memory", is_held, seen.memory_max.map(bytes));
     Ok(has)
 }
@@ -210,7 +213,7 @@ fn shares_of_weight(weight: u64) -> u64 {
     let (mut least, mut most) = (SHARES_MIN.unsigned_abs(), SHARES_MAX.unsigned_abs());
     while least < most {
         let middle = least.midpoint(most);
-        match weight_of_shares(middle) < weight {
+        match shares_to_weight(middle) < weight {
             true => least = middle + 1,
             false => most = middle,
         }
@@ -254,17 +257,17 @@ fn block_io(
 
 /// Returns the settings of the pod's cgroup: the sum of its containers, and at least the sum of each init container and the sidecars before
 /// it.
-pub(super) fn pod(spec: &PodSpec) -> Result<LinuxResources, ResourceError> {
-    let mut all: Option<Asked> = None;
-    let together = sidecar::together(spec);
+pub(super) fn pod_resources(spec: &PodSpec) -> Result<LinuxResources, ResourceError> {
+    let mut all: Option<Requirements> = None;
+    let together = sidecar::concurrent_sets(spec);
     for containers in &together {
-        let mut sum: Option<Asked> = None;
+        let mut sum: Option<Requirements> = None;
         for container in containers {
-            let asked = Asked::of(container)?;
-            sum = Some(sum.map_or(asked, |sum| sum.and(asked)));
+            let requirements = Requirements::from_container(container)?;
+            sum = Some(sum.map_or(requirements, |sum| sum.sum(requirements)));
         }
         let sum = sum.unwrap_or_default();
-        all = Some(all.map_or(sum, |most| most.or_more(sum)));
+        all = Some(all.map_or(sum, |most| most.max_with(sum)));
     }
     let all = all.unwrap_or_default();
     let mut resources = LinuxResources::default();
@@ -283,26 +286,28 @@ pub(super) fn pod(spec: &PodSpec) -> Result<LinuxResources, ResourceError> {
 
 /// Returns the settings for a new pod cgroup. They also limit huge pages, because files in a volume keep their pages after the writing
 /// container has exited.
-pub(super) fn new_pod(spec: &PodSpec) -> Result<LinuxResources, ResourceError> {
-    let mut resources = pod(spec)?;
-    resources.set_hugepage_limits(huge_pages::limits(&huge_pages::offered(), |size| {
-        size.of_pod(spec)
+pub(super) fn initial_pod_resources(spec: &PodSpec) -> Result<LinuxResources, ResourceError> {
+    let mut resources = pod_resources(spec)?;
+    resources.set_hugepage_limits(huge_pages::limits(&huge_pages::allocatable(), |size| {
+        size.pod_limit(spec)
     }));
     Ok(resources)
 }
 
 /// Returns the pod's protected memory: the sum of its containers' requests, and at least the sum of each init container and the sidecars
 /// before it.
-pub(super) fn protected(spec: &PodSpec) -> Result<u64, ResourceError> {
-    let asked = |container: &Container| -> Result<u64, ResourceError> {
-        let request = Asked::of(container)?.memory_request.unwrap_or(0);
+pub(super) fn protected_memory(spec: &PodSpec) -> Result<u64, ResourceError> {
+    let requirements = |container: &Container| -> Result<u64, ResourceError> {
+        let request = Requirements::from_container(container)?
+            .memory_request
+            .unwrap_or(0);
         Ok(u64::try_from(request).unwrap_or(0))
     };
     let mut most: u64 = 0;
-    for containers in sidecar::together(spec) {
+    for containers in sidecar::concurrent_sets(spec) {
         let mut sum: u64 = 0;
         for container in containers {
-            sum = sum.saturating_add(asked(container)?);
+            sum = sum.saturating_add(requirements(container)?);
         }
         most = most.max(sum);
     }
@@ -340,22 +345,29 @@ pub(super) fn device_of(path: &Path) -> Result<Device, ResourceError> {
 /// the agent's score, because a lower one needs a capability that the monitor may lack.
 pub(super) fn oom_score_adj(spec: &PodSpec, container: &Container, machine_bytes: i64, own: i32) -> i32 {
     let all = || spec.containers.iter().chain(&spec.init_containers);
-    let asked: Vec<Asked> = all().filter_map(|container| Asked::of(container).ok()).collect();
-    let nothing = |asked: &Asked| {
-        asked.cpu_request_m == 0 && asked.memory_request.is_none() && asked.memory_limit.is_none()
+    let requirements: Vec<Requirements> = all()
+        .filter_map(|container| Requirements::from_container(container).ok())
+        .collect();
+    let nothing = |requirements: &Requirements| {
+        requirements.cpu_request_m == 0
+            && requirements.memory_request.is_none()
+            && requirements.memory_limit.is_none()
     };
-    if asked.iter().all(nothing) {
+    if requirements.iter().all(nothing) {
         return 1_000;
     }
-    let guaranteed = asked.iter().all(|asked| {
-        asked.cpu_limit_m == Some(asked.cpu_request_m)
-            && asked.memory_limit.is_some()
-            && asked.memory_request.unwrap_or_default() == asked.memory_limit.unwrap_or_default()
+    let guaranteed = requirements.iter().all(|requirements| {
+        requirements.cpu_limit_m == Some(requirements.cpu_request_m)
+            && requirements.memory_limit.is_some()
+            && requirements.memory_request.unwrap_or_default()
+                == requirements.memory_limit.unwrap_or_default()
     });
     if guaranteed {
         return own.max(-997);
     }
-    let request = Asked::of(container).ok().and_then(|asked| asked.memory_request);
+    let request = Requirements::from_container(container)
+        .ok()
+        .and_then(|requirements| requirements.memory_request);
     let part = request
         .unwrap_or(0)
         .saturating_mul(1_000)
@@ -370,7 +382,7 @@ pub(super) fn oom_score_adj(spec: &PodSpec, container: &Container, machine_bytes
 mod tests {
     use super::*;
 
-    fn with(limits: &[(&str, &str)], requests: &[(&str, &str)]) -> Container {
+    fn container_with(limits: &[(&str, &str)], requests: &[(&str, &str)]) -> Container {
         let map = |list: &[(&str, &str)]| {
             list.iter()
                 .map(|(name, text)| {
@@ -393,9 +405,9 @@ mod tests {
     }
 
     #[test]
-    fn half_a_cpu_and_memory_are_the_kernels_figures() {
-        let resources = container(
-            &with(
+    fn cpu_and_memory_convert_to_cgroup_values() {
+        let resources = container_resources(
+            &container_with(
                 &[("cpu", "500m"), ("memory", "1Gi")],
                 &[("cpu", "50m"), ("memory", "500Mi")],
             ),
@@ -417,45 +429,45 @@ mod tests {
     }
 
     #[test]
-    fn what_is_read_back_is_as_it_was_written_where_the_kernel_has_that() {
-        let asked = with(
+    fn read_back_keeps_quantities_that_match_the_cgroup() {
+        let requirements = container_with(
             &[("cpu", "0.5"), ("memory", "100M")],
             &[("cpu", "333m"), ("memory", "50M")],
         );
-        let v1 = Values {
+        let v1 = EffectiveLimits {
             cpu_quota_us: Some(50_000),
             cpu_period_us: Some(100_000),
             cpu_shares: Some(340),
             memory_max: Some(99_999_744),
             memory_low: Some(49_999_872),
-            ..Values::default()
+            ..EffectiveLimits::default()
         };
-        let v2 = Values {
+        let v2 = EffectiveLimits {
             cpu_shares: None,
-            cpu_weight: Some(weight_of_shares(340)),
+            cpu_weight: Some(shares_to_weight(340)),
             ..v1.clone()
         };
-        let without_soft_limit = Values {
+        let without_soft_limit = EffectiveLimits {
             memory_low: None,
             ..v1.clone()
         };
         for seen in [&v1, &v2, &without_soft_limit] {
-            assert_eq!(read_back(&asked, seen).ok(), asked.resources);
+            assert_eq!(read_back(&requirements, seen).ok(), requirements.resources);
         }
-        let other = Values {
+        let other = EffectiveLimits {
             cpu_quota_us: None,
             cpu_weight: Some(1),
             memory_max: Some(1 << 30),
             ..v2
         };
-        let has = with(&[("memory", "1Gi")], &[("cpu", "1m"), ("memory", "50M")]);
-        assert_eq!(read_back(&asked, &other).ok(), has.resources);
-        assert_eq!(weight_of_shares(shares_of_weight(100)), 100);
+        let has = container_with(&[("memory", "1Gi")], &[("cpu", "1m"), ("memory", "50M")]);
+        assert_eq!(read_back(&requirements, &other).ok(), has.resources);
+        assert_eq!(shares_to_weight(shares_of_weight(100)), 100);
     }
 
     #[test]
-    fn nothing_asked_for_still_bounds_processes() {
-        let resources = container(&Container::default(), no_device).unwrap();
+    fn container_without_limits_has_a_pids_limit() {
+        let resources = container_resources(&Container::default(), no_device).unwrap();
         assert_eq!(resources.pids().unwrap().limit(), PIDS_MAX);
         assert_eq!(resources.cpu().clone().unwrap().shares(), Some(2));
         assert!(resources.memory().is_none());
@@ -467,7 +479,7 @@ mod tests {
             ("bulkhead.io/write-bps", "10Mi"),
             ("bulkhead.io/read-iops", "100"),
         ];
-        let resources = container(&with(&limits, &[]), || Ok((254, 16))).unwrap();
+        let resources = container_resources(&container_with(&limits, &[]), || Ok((254, 16))).unwrap();
         let block = resources.block_io().clone().unwrap();
         let write = block.throttle_write_bps_device().clone().unwrap();
         assert_eq!(
@@ -479,14 +491,14 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_may_use_what_its_containers_may_together() {
-        let limited = with(&[("cpu", "1"), ("memory", "64Mi")], &[]);
+    fn pod_limit_is_the_sum_of_its_containers() {
+        let limited = container_with(&[("cpu", "1"), ("memory", "64Mi")], &[]);
         let spec = PodSpec {
             containers: vec![limited.clone(), limited.clone()],
-            init_containers: vec![with(&[("cpu", "500m"), ("memory", "1Gi")], &[])],
+            init_containers: vec![container_with(&[("cpu", "500m"), ("memory", "1Gi")], &[])],
             ..PodSpec::default()
         };
-        let resources = pod(&spec).unwrap();
+        let resources = pod_resources(&spec).unwrap();
         assert_eq!(resources.cpu().clone().unwrap().quota(), Some(200_000));
         assert_eq!(resources.memory().unwrap().limit(), Some(1 << 30));
         assert_eq!(resources.pids().unwrap().limit(), 2 * PIDS_MAX);
@@ -495,25 +507,25 @@ mod tests {
             containers: vec![limited, Container::default()],
             ..PodSpec::default()
         };
-        assert!(pod(&spec).unwrap().memory().is_none());
-        assert_eq!(pod(&spec).unwrap().cpu().clone().unwrap().quota(), None);
+        assert!(pod_resources(&spec).unwrap().memory().is_none());
+        assert_eq!(pod_resources(&spec).unwrap().cpu().clone().unwrap().quota(), None);
     }
 
     #[test]
-    fn what_is_protected_for_a_pod_is_what_its_containers_ask_for() {
-        let asking = |memory| with(&[], &[("memory", memory)]);
+    fn protected_memory_is_the_sum_of_the_requests() {
+        let asking = |memory| container_with(&[], &[("memory", memory)]);
         let mut spec = PodSpec {
             containers: vec![asking("64Mi"), Container::default(), asking("32Mi")],
             init_containers: vec![asking("16Mi")],
             ..PodSpec::default()
         };
-        assert_eq!(protected(&spec).unwrap(), 96 << 20);
+        assert_eq!(protected_memory(&spec).unwrap(), 96 << 20);
         spec.init_containers.push(asking("1Gi"));
-        assert_eq!(protected(&spec).unwrap(), 1 << 30);
+        assert_eq!(protected_memory(&spec).unwrap(), 1 << 30);
     }
 
     #[test]
-    fn those_who_asked_for_nothing_go_first() {
+    fn oom_score_follows_the_qos_class() {
         let score = |container: Container, own| {
             let spec = PodSpec {
                 containers: vec![container.clone()],
@@ -522,12 +534,12 @@ mod tests {
             oom_score_adj(&spec, &container, 10 << 30, own)
         };
         assert_eq!(score(Container::default(), 0), 1_000);
-        let guaranteed = with(
+        let guaranteed = container_with(
             &[("cpu", "1"), ("memory", "1Gi")],
             &[("cpu", "1"), ("memory", "1Gi")],
         );
         assert_eq!(score(guaranteed.clone(), -999), -997);
         assert_eq!(score(guaranteed, 0), 0);
-        assert_eq!(score(with(&[], &[("memory", "1Gi")]), -999), 900);
+        assert_eq!(score(container_with(&[], &[("memory", "1Gi")]), -999), 900);
     }
 }

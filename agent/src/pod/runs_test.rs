@@ -17,16 +17,22 @@ fn exit(code: i32) -> Exit {
 }
 
 #[test]
-fn the_termination_message_comes_before_the_last_line() {
+fn termination_message_overrides_the_last_output_line() {
     let run = Run::default();
-    assert_eq!(ended(&run, &exit(3), None).message, "the disk is on fire");
-    assert_eq!(ended(&run, &exit(3), Some("own".into())).message, "own");
-    assert_eq!(ended(&run, &exit(0), None).message, "");
-    assert_eq!(ended(&run, &exit(0), None).reason, "Completed");
+    assert_eq!(
+        build_termination(&run, &exit(3), None).message,
+        "the disk is on fire"
+    );
+    assert_eq!(
+        build_termination(&run, &exit(3), Some("own".into())).message,
+        "own"
+    );
+    assert_eq!(build_termination(&run, &exit(0), None).message, "");
+    assert_eq!(build_termination(&run, &exit(0), None).reason, "Completed");
 }
 
 #[test]
-fn an_oom_kill_is_the_reason_unless_it_ended_well_all_the_same() {
+fn oom_kill_is_the_reason_unless_the_exit_code_is_zero() {
     let oom = Some(OomKill {
         kills: 1,
         victim: None,
@@ -36,35 +42,41 @@ fn an_oom_kill_is_the_reason_unless_it_ended_well_all_the_same() {
         oom: oom.clone(),
         ..exit(code)
     };
-    assert_eq!(ended(&Run::default(), &with(137), None).reason, "OOMKilled");
-    assert_eq!(ended(&Run::default(), &with(0), None).reason, "Completed");
+    assert_eq!(
+        build_termination(&Run::default(), &with(137), None).reason,
+        "OOMKilled"
+    );
+    assert_eq!(
+        build_termination(&Run::default(), &with(0), None).reason,
+        "Completed"
+    );
 }
 
 #[test]
-fn what_the_fence_ended_has_failed_whatever_it_says() {
+fn fenced_run_fails_regardless_of_its_exit_code() {
     for (code, shown) in [(0, 143), (3, 3), (137, 137)] {
         let fenced = Exit {
             fenced: true,
             ..exit(code)
         };
-        let end = ended(&Run::default(), &fenced, Some("own".into()));
+        let end = build_termination(&Run::default(), &fenced, Some("own".into()));
         assert_eq!(
             (end.code, &*end.reason, &*end.message),
-            (shown, "Fenced", fence::ENDED)
+            (shown, "Fenced", fence::TERMINATED_MESSAGE)
         );
     }
 }
 
 #[test]
-fn a_program_that_was_asked_to_end_has_not_done_its_work() {
+fn run_that_was_stopped_early_counts_as_failed() {
     for (code, shown) in [(0, 143), (3, 3)] {
-        let end = cut_short(ended(&Run::default(), &exit(code), None));
+        let end = mark_stopped_early(build_termination(&Run::default(), &exit(code), None));
         assert_eq!((end.code, &*end.reason), (shown, "Error"));
     }
 }
 
 #[test]
-fn logs_of_earlier_runs_go_and_rotated_ones_with_them() {
+fn logs_of_earlier_runs_are_removed_with_their_rotations() {
     let temp = tempfile::tempdir().unwrap();
     for name in ["0.log", "1.log", "1.log.20260101-000000", "2.log", "other"] {
         std::fs::write(temp.path().join(name), "").unwrap();

@@ -15,8 +15,8 @@ use proto::v1::{Container, EmptyDirVolumeSource, PodSpec, Quantity};
 
 use super::files::{self, FileError, Paths};
 use super::spec;
-use crate::disk_usage::{self, Usage};
-use crate::volumes::quota::{self, Disk};
+use crate::disk_usage::{self, LimitCheck};
+use crate::volumes::quota::{self, QuotaSupport};
 
 /// A quota is a tenth above its limit, so that a pod can exceed the limit and is evicted, as in Kubernetes. This is the minimum
 /// margin, because creating a container already takes a few blocks.
@@ -26,36 +26,42 @@ const BYTES_MAX: u64 = 1 << 60;
 
 /// A limit on the total size of some directories.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Limit {
+pub(super) struct StorageLimit {
     paths: Vec<PathBuf>,
     bytes: u64,
     /// The eviction message, with the kubelet's wording.
     message: String,
     /// A description of the directories for messages.
-    what: String,
+    description: String,
     /// Their quota project also covers other directories.
-    shares: bool,
+    shares_project: bool,
 }
 
-impl Limit {
+impl StorageLimit {
     /// Returns `None` if there is no limit. As in the kubelet, a limit of zero means none.
-    fn new(paths: Vec<PathBuf>, quantity: Option<&Quantity>, what: String, message: String) -> Option<Limit> {
+    fn new(
+        paths: Vec<PathBuf>,
+        quantity: Option<&Quantity>,
+        what: String,
+        message: String,
+    ) -> Option<StorageLimit> {
         // Validation has already rejected invalid quantities.
-        let bytes = u64::try_from(model::quantity::of(quantity?).ok()?.bytes()).ok()?;
-        (bytes > 0).then_some(Limit {
+        let bytes = u64::try_from(model::quantity::from_proto(quantity?).ok()?.bytes()).ok()?;
+        (bytes > 0).then_some(StorageLimit {
             paths,
             bytes,
             message,
-            what,
-            shares: false,
+            description: what,
+            shares_project: false,
         })
     }
 
-    fn usage(&self) -> io::Result<Usage> {
+    fn usage(&self) -> io::Result<LimitCheck> {
         let (mut projects, mut counted, mut others) = (BTreeSet::new(), 0, Vec::new());
         for path in &self.paths {
             // A disk that was remounted without quotas still has projects, but counts nothing.
-            let held = quota::project(path).and_then(|project| Some((project, quota::held(path).ok()??)));
+            let held =
+                quota::project(path).and_then(|project| Some((project, quota::enforced_usage(path).ok()??)));
             match held {
                 Some((project, bytes)) if projects.insert(project) => counted += bytes,
                 Some(_) => {}
@@ -63,18 +69,23 @@ impl Limit {
             }
         }
         let found = match self.bytes.checked_sub(counted) {
-            Some(left) => disk_usage::measure(&others, left)?,
-            None => Usage::Above,
+            Some(left) => disk_usage::check_limit(&others, left)?,
+            None => LimitCheck::Above,
         };
         match found {
-            Usage::Above if self.shares && counted > 0 => disk_usage::measure(&self.paths, self.bytes),
+            LimitCheck::Above if self.shares_project && counted > 0 => {
+                disk_usage::check_limit(&self.paths, self.bytes)
+            }
             found => Ok(found),
         }
     }
 }
 
 /// The pod's emptyDir volumes on disk, with their limits.
-fn volumes<'a>(spec: &'a PodSpec, paths: &'a Paths) -> impl Iterator<Item = (PathBuf, Option<Limit>)> + 'a {
+fn volumes<'a>(
+    spec: &'a PodSpec,
+    paths: &'a Paths,
+) -> impl Iterator<Item = (PathBuf, Option<StorageLimit>)> + 'a {
     spec.volumes.iter().filter_map(move |volume| {
         let none = EmptyDirVolumeSource::default();
         let source = match &volume.source {
@@ -99,7 +110,7 @@ fn volumes<'a>(spec: &'a PodSpec, paths: &'a Paths) -> impl Iterator<Item = (Pat
         let what = format!("EmptyDir volume \"{}\"", volume.name);
         let text = limit.map_or("", |limit| &limit.text);
         let message = format!("Usage of {what} exceeds the limit \"{text}\".");
-        Some((path.clone(), Limit::new(vec![path], limit, what, message)))
+        Some((path.clone(), StorageLimit::new(vec![path], limit, what, message)))
     })
 }
 
@@ -110,25 +121,29 @@ fn storage_limit(container: &Container) -> Option<&Quantity> {
 
 /// The limit for all of a pod's containers together.
 fn pod_bytes(spec: &PodSpec) -> Option<i64> {
-    let sums = sidecar::together(spec).into_iter().map(|together| {
+    let sums = sidecar::concurrent_sets(spec).into_iter().map(|together| {
         let limits = together.into_iter().filter_map(storage_limit);
-        let bytes = limits.filter_map(|limit| Some(model::quantity::of(limit).ok()?.bytes()));
+        let bytes = limits.filter_map(|limit| Some(model::quantity::from_proto(limit).ok()?.bytes()));
         bytes.fold(0, i64::saturating_add)
     });
     sums.max().filter(|sum| *sum > 0)
 }
 
 /// Returns all limits of a pod. `written` maps a container's name to its writable layer and its log directory.
-pub(super) fn limits(spec: &PodSpec, paths: &Paths, written: impl Fn(&str) -> Vec<PathBuf>) -> Vec<Limit> {
-    let (all, mut limits): (Vec<PathBuf>, Vec<Option<Limit>>) = volumes(spec, paths).unzip();
+pub(super) fn limits(
+    spec: &PodSpec,
+    paths: &Paths,
+    written: impl Fn(&str) -> Vec<PathBuf>,
+) -> Vec<StorageLimit> {
+    let (all, mut limits): (Vec<PathBuf>, Vec<Option<StorageLimit>>) = volumes(spec, paths).unzip();
     let containers = spec.init_containers.iter().chain(&spec.containers);
     for container in containers.clone() {
         let (name, limit) = (&container.name, storage_limit(container));
         let text = limit.map_or("", |limit| &limit.text);
         let message = format!("Container {name} exceeded its local ephemeral storage limit \"{text}\".");
-        let limit = Limit::new(written(name), limit, format!("Container {name}"), message);
-        limits.push(limit.map(|limit| Limit {
-            shares: true,
+        let limit = StorageLimit::new(written(name), limit, format!("Container {name}"), message);
+        limits.push(limit.map(|limit| StorageLimit {
+            shares_project: true,
             ..limit
         }));
     }
@@ -140,30 +155,35 @@ pub(super) fn limits(spec: &PodSpec, paths: &Paths, written: impl Fn(&str) -> Ve
     let all = all
         .into_iter()
         .chain(containers.flat_map(|container| written(&container.name)));
-    limits.push(Limit::new(all.collect(), sum.as_ref(), "Pod".to_owned(), message));
+    limits.push(StorageLimit::new(
+        all.collect(),
+        sum.as_ref(),
+        "Pod".to_owned(),
+        message,
+    ));
     limits.into_iter().flatten().collect()
 }
 
 /// The eviction message for this usage, if any.
-fn verdict(limit: &Limit, usage: Usage) -> Option<String> {
+fn eviction_message(limit: &StorageLimit, usage: LimitCheck) -> Option<String> {
     match usage {
-        Usage::Within => None,
-        Usage::Above => Some(limit.message.clone()),
+        LimitCheck::Within => None,
+        LimitCheck::Above => Some(limit.message.clone()),
         // The kubelet differs: it counts for as long as it takes. A limit that cannot be checked would not be enforced.
-        Usage::Uncounted => Some(format!(
+        LimitCheck::Uncounted => Some(format!(
             "{} has more files than can be counted against its limit of {} bytes.",
-            limit.what, limit.bytes
+            limit.description, limit.bytes
         )),
     }
 }
 
 /// Returns the eviction message of the first limit that is exceeded.
-pub(super) fn measure(limits: &[Limit]) -> Result<Option<String>, String> {
+pub(super) fn find_exceeded_limit(limits: &[StorageLimit]) -> Result<Option<String>, String> {
     for limit in limits {
         let usage = limit
             .usage()
-            .map_err(|error| format!("failed to measure {}: {error}", limit.what))?;
-        if let Some(message) = verdict(limit, usage) {
+            .map_err(|error| format!("failed to measure {}: {error}", limit.description))?;
+        if let Some(message) = eviction_message(limit, usage) {
             return Ok(Some(message));
         }
     }
@@ -171,40 +191,42 @@ pub(super) fn measure(limits: &[Limit]) -> Result<Option<String>, String> {
 }
 
 /// Sets the quota of the pod's directory, which must still be empty.
-pub(super) fn hold_pod(disk: &Disk, spec: &PodSpec, paths: &Paths) -> Result<(), FileError> {
+pub(super) fn set_pod_quota(disk: &QuotaSupport, spec: &PodSpec, paths: &Paths) -> Result<(), FileError> {
     pod_bytes(spec).map_or(Ok(()), |bytes| {
-        hold(disk, spec, &paths.data, bytes.unsigned_abs())
+        set_quota(disk, spec, &paths.data, bytes.unsigned_abs())
     })
 }
 
 /// Sets the quota of each limited volume, which thereby leaves the pod's project.
-pub(super) fn hold_volumes(disk: &Disk, spec: &PodSpec, paths: &Paths) -> Result<(), FileError> {
+pub(super) fn set_volume_quotas(disk: &QuotaSupport, spec: &PodSpec, paths: &Paths) -> Result<(), FileError> {
     let most = pod_bytes(spec).map_or(u64::MAX, i64::unsigned_abs);
     let mut limited = volumes(spec, paths).filter_map(|(path, limit)| Some((path, limit?.bytes)));
-    limited.try_for_each(|(path, bytes)| hold(disk, spec, &path, bytes.min(most)))
+    limited.try_for_each(|(path, bytes)| set_quota(disk, spec, &path, bytes.min(most)))
 }
 
 /// Sets a quota, except for a pod in the host's user namespace, where a file's owner can move it to another project (Linux,
 /// `fileattr_set_prepare`).
-fn hold(disk: &Disk, spec: &PodSpec, directory: &Path, bytes: u64) -> Result<(), FileError> {
+fn set_quota(disk: &QuotaSupport, spec: &PodSpec, directory: &Path, bytes: u64) -> Result<(), FileError> {
     let held = || {
         // A directory with files either has its project from an earlier start or gets none.
-        if spec::has_users(spec) && fs::read_dir(directory)?.next().is_none() && disk.has_projects(directory)
+        if spec::has_user_namespace(spec)
+            && fs::read_dir(directory)?.next().is_none()
+            && disk.has_project_quotas(directory)
         {
             let most = bytes.saturating_add(LEEWAY_BYTES_MIN.max(bytes / 10));
-            quota::hold_bytes(directory, most.min(BYTES_MAX))?;
+            quota::limit_directory(directory, most.min(BYTES_MAX))?;
         }
         Ok(())
     };
-    held().map_err(files::failed("set the quota of", directory))
+    held().map_err(files::file_error("set the quota of", directory))
 }
 
 /// Clears the limits of the pod's projects, so that they are free once its files are removed. A failure does not prevent that removal.
-pub(super) fn give_back(paths: &Paths) {
+pub(super) fn release_quotas(paths: &Paths) {
     let volumes = fs::read_dir(paths.volumes()).into_iter().flatten().flatten();
     let directories = volumes.map(|volume| volume.path()).chain([paths.data.clone()]);
     for project in BTreeSet::from_iter(directories.filter_map(|directory| quota::project(&directory))) {
-        if let Err(error) = quota::give_back(&paths.data, project) {
+        if let Err(error) = quota::release_project(&paths.data, project) {
             tracing::warn!(project, %error, "failed to release the quota of a removed pod");
         }
     }
@@ -249,7 +271,7 @@ mod tests {
             ..PodSpec::default()
         };
         let found = limits(&spec, &paths("/data".as_ref()), nothing);
-        let names: Vec<&str> = found.iter().map(|limit| limit.what.as_str()).collect();
+        let names: Vec<&str> = found.iter().map(|limit| limit.description.as_str()).collect();
         assert_eq!(
             (names, found[0].bytes),
             (vec!["EmptyDir volume \"data\""], 5 << 20)
@@ -257,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn the_volume_above_its_limit_is_named_with_it() {
+    fn eviction_message_names_the_volume_and_its_limit() {
         let temp = tempfile::tempdir().unwrap();
         let paths = paths(temp.path());
         let spec = PodSpec {
@@ -272,14 +294,14 @@ mod tests {
             fs::create_dir_all(&limit.paths[0]).unwrap();
             fs::write(limit.paths[0].join("file"), vec![1; 50 << 10]).unwrap();
         }
-        assert_eq!(measure(&limits), Ok(None));
+        assert_eq!(find_exceeded_limit(&limits), Ok(None));
         fs::write(paths.volume("data").join("more"), vec![1; 90 << 10]).unwrap();
         let message = "Usage of EmptyDir volume \"data\" exceeds the limit \"100Ki\".";
-        assert_eq!(measure(&limits), Ok(Some(message.to_owned())));
+        assert_eq!(find_exceeded_limit(&limits), Ok(Some(message.to_owned())));
     }
 
     #[test]
-    fn containers_are_held_to_what_they_may_write_each_and_together() {
+    fn container_and_pod_storage_limits_are_enforced() {
         let temp = tempfile::tempdir().unwrap();
         let paths = paths(temp.path());
         let container = |name: &str, limit: &str| Container {
@@ -300,7 +322,7 @@ mod tests {
             fs::create_dir_all(&place).unwrap();
             fs::write(place.join("file"), vec![1; size]).unwrap();
         };
-        let found = || measure(&limits(&spec, &paths, written)).unwrap();
+        let found = || find_exceeded_limit(&limits(&spec, &paths, written)).unwrap();
         write(temp.path().join("a"), 150 << 10);
         assert_eq!(found(), None);
         write(temp.path().join("b"), 150 << 10);
@@ -313,15 +335,15 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_that_cannot_be_checked_is_broken() {
-        let limit = Limit {
+    fn unmeasurable_usage_counts_as_exceeded() {
+        let limit = StorageLimit {
             paths: Vec::new(),
             bytes: 1,
             message: String::new(),
-            what: "data".into(),
-            shares: false,
+            description: "data".into(),
+            shares_project: false,
         };
-        assert_eq!(verdict(&limit, Usage::Within), None);
-        assert!(verdict(&limit, Usage::Uncounted).is_some());
+        assert_eq!(eviction_message(&limit, LimitCheck::Within), None);
+        assert!(eviction_message(&limit, LimitCheck::Uncounted).is_some());
     }
 }

@@ -53,7 +53,7 @@ pub(super) struct Ids {
 }
 
 /// Resolves the container's user and groups. `lookup` finds `USER[:GROUP]` in the image.
-pub(super) fn ids(
+pub(super) fn resolve_ids(
     spec: &PodSpec,
     container: &Container,
     image_user: &str,
@@ -151,11 +151,11 @@ pub(super) fn capabilities(container: &Container) -> Result<Vec<Capability>, Sec
 
 /// A container's seccomp filter.
 #[derive(Debug, PartialEq)]
-pub(super) enum Filter {
+pub(super) enum SeccompFilter {
     None,
     /// The runtime's default filter, adjusted to the container's capabilities.
     Default,
-    Own(LinuxSeccomp),
+    Localhost(LinuxSeccomp),
 }
 
 /// Chooses the seccomp filter. `directory` contains the Localhost profiles.
@@ -163,7 +163,7 @@ pub(super) fn seccomp(
     spec: &PodSpec,
     container: &Container,
     directory: &Path,
-) -> Result<Filter, SecurityError> {
+) -> Result<SeccompFilter, SecurityError> {
     let own = container
         .security_context
         .as_ref()
@@ -175,7 +175,7 @@ pub(super) fn seccomp(
     let default = SeccompProfile::default();
     let profile = own.or(pod).unwrap_or(&default);
     match profile.r#type.as_str() {
-        "Unconfined" => Ok(Filter::None),
+        "Unconfined" => Ok(SeccompFilter::None),
         "Localhost" => {
             let path = directory.join(&profile.localhost_profile);
             let read = || -> io::Result<Vec<u8>> {
@@ -192,10 +192,10 @@ pub(super) fn seccomp(
             })?;
             let parsed = serde_json::from_slice(&bytes);
             parsed
-                .map(Filter::Own)
+                .map(SeccompFilter::Localhost)
                 .map_err(|source| SecurityError::Malformed { path, source })
         }
-        _ => Ok(Filter::Default),
+        _ => Ok(SeccompFilter::Default),
     }
 }
 
@@ -233,7 +233,7 @@ mod tests {
     use super::*;
     use proto::v1::{Capabilities, PodSecurityContext, SecurityContext};
 
-    fn with(context: SecurityContext) -> Container {
+    fn container_with(context: SecurityContext) -> Container {
         Container {
             security_context: Some(context),
             ..Container::default()
@@ -262,7 +262,7 @@ mod tests {
             ..PodSpec::default()
         };
         let plain = Container::default();
-        let of_image = ids(&PodSpec::default(), &plain, "www", lookup).unwrap();
+        let of_image = resolve_ids(&PodSpec::default(), &plain, "www", lookup).unwrap();
         assert_eq!((of_image.uid, of_image.gid, of_image.groups), (33, 33, vec![7]));
         let spec = pod(PodSecurityContext {
             run_as_user: Some(1000),
@@ -271,16 +271,16 @@ mod tests {
             supplemental_groups_policy: "Strict".into(),
             ..PodSecurityContext::default()
         });
-        let of_pod = ids(&spec, &plain, "www", lookup).unwrap();
+        let of_pod = resolve_ids(&spec, &plain, "www", lookup).unwrap();
         assert_eq!((of_pod.uid, of_pod.groups), (1000, vec![2000, 3000]));
-        let own = with(SecurityContext {
+        let own = container_with(SecurityContext {
             run_as_user: Some(5),
             run_as_group: Some(6),
             ..SecurityContext::default()
         });
-        let of_container = ids(&spec, &own, "www", lookup).unwrap();
+        let of_container = resolve_ids(&spec, &own, "www", lookup).unwrap();
         assert_eq!((of_container.uid, of_container.gid), (5, 6));
-        let far = ids(&spec, &plain, "0", |_| {
+        let far = resolve_ids(&spec, &plain, "0", |_| {
             Ok(User {
                 uid: 70_000,
                 ..User::default()
@@ -290,24 +290,24 @@ mod tests {
     }
 
     #[test]
-    fn root_is_refused_to_those_who_must_not_be() {
-        let container = with(SecurityContext {
+    fn run_as_non_root_rejects_root() {
+        let container = container_with(SecurityContext {
             run_as_non_root: Some(true),
             ..SecurityContext::default()
         });
-        let refused = ids(&PodSpec::default(), &container, "", lookup).unwrap_err();
+        let refused = resolve_ids(&PodSpec::default(), &container, "", lookup).unwrap_err();
         assert_eq!(
             refused.to_string(),
             "container has runAsNonRoot and image will run as root"
         );
-        assert!(ids(&PodSpec::default(), &container, "www", lookup).is_ok());
+        assert!(resolve_ids(&PodSpec::default(), &container, "www", lookup).is_ok());
     }
 
     #[test]
     fn capabilities_are_added_and_dropped_as_kubernetes_does() {
         let sets = |add: &[&str], drop: &[&str]| {
             let words = |list: &[&str]| list.iter().map(|word| (*word).to_owned()).collect();
-            capabilities(&with(SecurityContext {
+            capabilities(&container_with(SecurityContext {
                 capabilities: Some(Capabilities {
                     add: words(add),
                     drop: words(drop),
@@ -328,12 +328,12 @@ mod tests {
     }
 
     #[test]
-    fn a_profile_of_a_file_is_read_and_a_missing_one_named() {
+    fn localhost_profile_is_loaded_and_a_missing_one_is_named() {
         let temp = tempfile::tempdir().unwrap();
         let text = r#"{"defaultAction": "SCMP_ACT_ALLOW", "syscalls": [{"names": ["mkdir"], "action": "SCMP_ACT_ERRNO"}]}"#;
         std::fs::write(temp.path().join("own.json"), text).unwrap();
         let of = |name: &str| {
-            let container = with(SecurityContext {
+            let container = container_with(SecurityContext {
                 seccomp_profile: Some(SeccompProfile {
                     r#type: "Localhost".into(),
                     localhost_profile: name.into(),
@@ -342,12 +342,12 @@ mod tests {
             });
             seccomp(&PodSpec::default(), &container, temp.path())
         };
-        let Filter::Own(profile) = of("own.json").unwrap() else {
+        let SeccompFilter::Localhost(profile) = of("own.json").unwrap() else {
             panic!("the file's is not taken");
         };
         assert_eq!(profile.syscalls().as_ref().map(Vec::len), Some(1));
         assert!(of("absent.json").unwrap_err().to_string().contains("absent.json"));
         let default = seccomp(&PodSpec::default(), &Container::default(), temp.path());
-        assert_eq!(default.unwrap(), Filter::Default, "no profile is set");
+        assert_eq!(default.unwrap(), SeccompFilter::Default, "no profile is set");
     }
 }

@@ -38,11 +38,13 @@ pub(super) fn labels(
     if !is_enabled() {
         return Ok(None);
     }
-    let labels = of(spec, Some(container), categories);
+    let labels = build_labels(spec, Some(container), categories);
     for label in [&labels.process, &labels.files] {
-        check(label)?;
+        validate_label(label)?;
     }
-    if asked(spec, Some(container)).is_some() && matches!(may_enter(&labels.process), Ok(false)) {
+    if requested_options(spec, Some(container)).is_some()
+        && matches!(may_transition_to(&labels.process), Ok(false))
+    {
         return Err(SecurityError::Domain {
             label: labels.process,
         });
@@ -52,48 +54,48 @@ pub(super) fn labels(
 
 /// Returns the label that a container requests on a node without SELinux. The container runs without it, as in Kubernetes, and
 /// its pod reports `Isolated=False`.
-pub(super) fn unenforced(spec: &PodSpec, container: &Container) -> Option<String> {
+pub(super) fn unenforced_label(spec: &PodSpec, container: &Container) -> Option<String> {
     // Many charts write `seLinuxOptions: {}`, which requests nothing.
     let is_requested =
-        asked(spec, Some(container)).is_some_and(|options| *options != SeLinuxOptions::default());
-    (is_requested && !is_enabled()).then(|| of(spec, Some(container), None).process)
+        requested_options(spec, Some(container)).is_some_and(|options| *options != SeLinuxOptions::default());
+    (is_requested && !is_enabled()).then(|| build_labels(spec, Some(container), None).process)
 }
 
 /// The label of the files that the pod's containers share: volumes, /etc/hosts. None where SELinux is off.
-pub(super) fn shared(
+pub(super) fn shared_files_label(
     spec: &PodSpec,
     categories: Option<(u16, u16)>,
 ) -> Result<Option<String>, SecurityError> {
     if !is_enabled() {
         return Ok(None);
     }
-    let label = shared_of(spec, categories);
-    check(&label)?;
+    let label = choose_shared_label(spec, categories);
+    validate_label(&label)?;
     Ok(Some(label))
 }
 
 /// Returns the containers' label if they all have the same one, and the pod's label otherwise. Privileged containers are ignored,
 /// because no label restricts them.
-fn shared_of(spec: &PodSpec, categories: Option<(u16, u16)>) -> String {
+fn choose_shared_label(spec: &PodSpec, categories: Option<(u16, u16)>) -> String {
     let mut own = spec
         .containers
         .iter()
         .chain(&spec.init_containers)
         .filter(|container| !is_privileged(container))
-        .map(|container| of(spec, Some(container), categories).files);
+        .map(|container| build_labels(spec, Some(container), categories).files);
     let first = own.next();
     match first {
         Some(first) if own.all(|label| label == first) => first,
-        _ => of(spec, None, categories).files,
+        _ => build_labels(spec, None, categories).files,
     }
 }
 
-fn check(label: &str) -> Result<(), SecurityError> {
-    let told = OpenOptions::new()
+fn validate_label(label: &str) -> Result<(), SecurityError> {
+    let written = OpenOptions::new()
         .write(true) // no O_CREAT, which needs a separate permission
         .open(CONTEXT)
         .and_then(|mut file| file.write_all(label.as_bytes()));
-    match told {
+    match written {
         Err(error) if error.raw_os_error() == Some(libc::EINVAL) => Err(SecurityError::Label {
             label: label.to_owned(),
         }),
@@ -103,7 +105,7 @@ fn check(label: &str) -> Result<(), SecurityError> {
 }
 
 /// Whether the policy allows starting a process with this label. A failed exec would not reveal the cause.
-fn may_enter(label: &str) -> io::Result<bool> {
+fn may_transition_to(label: &str) -> io::Result<bool> {
     let number = |path: &str| -> io::Result<u32> {
         let text = fs::read_to_string(path)?;
         text.trim().parse().map_err(|_| io::ErrorKind::InvalidData.into())
@@ -118,12 +120,12 @@ fn may_enter(label: &str) -> io::Result<bool> {
     file.write_all(format!("{} {label} {class}", own.trim_end_matches('\0')).as_bytes())?;
     let mut answer = String::new();
     file.take(ACCESS_BYTES_MAX).read_to_string(&mut answer)?;
-    allows(&answer, transition).ok_or_else(|| io::ErrorKind::InvalidData.into())
+    parse_access_decision(&answer, transition).ok_or_else(|| io::ErrorKind::InvalidData.into())
 }
 
 /// Reads `ALLOWED DECIDED AUDITALLOW AUDITDENY SEQNO FLAGS`; permissions count from 1 (Linux, security/selinux/selinuxfs.c,
 /// sel_write_access). Flag 1: the domain that asks is permissive.
-fn allows(answer: &str, permission: u32) -> Option<bool> {
+fn parse_access_decision(answer: &str, permission: u32) -> Option<bool> {
     let words: Vec<&str> = answer.trim_end_matches('\0').split_whitespace().collect();
     let allowed = u32::from_str_radix(words.first()?, 16).ok()?;
     let flags = u32::from_str_radix(words.get(5)?, 16).ok()?;
@@ -132,7 +134,7 @@ fn allows(answer: &str, permission: u32) -> Option<bool> {
 }
 
 /// The manifest's options. A container's options replace the pod's as a whole.
-fn asked<'a>(spec: &'a PodSpec, container: Option<&'a Container>) -> Option<&'a SeLinuxOptions> {
+fn requested_options<'a>(spec: &'a PodSpec, container: Option<&'a Container>) -> Option<&'a SeLinuxOptions> {
     let of_pod = spec
         .security_context
         .as_ref()
@@ -144,8 +146,8 @@ fn asked<'a>(spec: &'a PodSpec, container: Option<&'a Container>) -> Option<&'a 
 }
 
 /// Builds the labels. The default is `container_t` with the pod's own pair of categories.
-fn of(spec: &PodSpec, container: Option<&Container>, categories: Option<(u16, u16)>) -> Labels {
-    let given = asked(spec, container);
+fn build_labels(spec: &PodSpec, container: Option<&Container>, categories: Option<(u16, u16)>) -> Labels {
+    let given = requested_options(spec, container);
     let or = |field: fn(&SeLinuxOptions) -> &String, default: &str| {
         let text = given.map(field).filter(|text| !text.is_empty());
         text.cloned().unwrap_or_else(|| default.to_owned())
@@ -203,10 +205,10 @@ mod tests {
 
     #[test]
     fn labels_carry_the_pods_own_categories() {
-        let labels = of(&PodSpec::default(), None, Some((5, 900)));
+        let labels = build_labels(&PodSpec::default(), None, Some((5, 900)));
         assert_eq!(labels.process, "system_u:system_r:container_t:s0:c5,c900");
         assert_eq!(labels.files, "system_u:object_r:container_file_t:s0:c5,c900");
-        let labels = of(&PodSpec::default(), Some(&privileged()), Some((5, 900)));
+        let labels = build_labels(&PodSpec::default(), Some(&privileged()), Some((5, 900)));
         assert_eq!(labels.process, "system_u:system_r:spc_t:s0");
     }
 
@@ -221,7 +223,7 @@ mod tests {
                 containers,
                 ..PodSpec::default()
             };
-            let label = shared_of(&spec, Some((5, 900)));
+            let label = choose_shared_label(&spec, Some((5, 900)));
             let level = label.strip_prefix("system_u:object_r:container_file_t:");
             level.unwrap().to_owned()
         };
@@ -240,16 +242,19 @@ mod tests {
     }
 
     #[test]
-    fn the_policys_answer_is_read() {
-        assert_eq!(allows("2 ffffffff 0 ffffffff 1 0", 2), Some(true));
-        assert_eq!(allows("2 ffffffff 0 ffffffff 1 0\0", 1), Some(false));
-        assert_eq!(allows("0 ffffffff 0 ffffffff 1 1", 32), Some(true));
-        assert_eq!(allows("nothing", 1), None);
-        assert_eq!(allows("2 ffffffff 0 ffffffff 1 0", 0), None);
+    fn access_decision_is_parsed() {
+        assert_eq!(parse_access_decision("2 ffffffff 0 ffffffff 1 0", 2), Some(true));
+        assert_eq!(
+            parse_access_decision("2 ffffffff 0 ffffffff 1 0\0", 1),
+            Some(false)
+        );
+        assert_eq!(parse_access_decision("0 ffffffff 0 ffffffff 1 1", 32), Some(true));
+        assert_eq!(parse_access_decision("nothing", 1), None);
+        assert_eq!(parse_access_decision("2 ffffffff 0 ffffffff 1 0", 0), None);
     }
 
     #[test]
-    fn an_unknown_label_is_refused_with_selinux_and_reported_as_unenforced_without() {
+    fn unknown_label_is_rejected_with_selinux_and_unenforced_without() {
         let (spec, container) = (PodSpec::default(), container_at("no level"));
         let label = "system_u:system_r:container_t:no level";
         let given = labels(&spec, &container, None);
@@ -262,7 +267,7 @@ mod tests {
             );
         } else {
             assert_eq!(given.unwrap(), None);
-            assert_eq!(unenforced(&spec, &container).as_deref(), Some(label));
+            assert_eq!(unenforced_label(&spec, &container).as_deref(), Some(label));
         }
     }
 }

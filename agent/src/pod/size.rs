@@ -9,7 +9,7 @@ use model::sidecar;
 use proto::v1::{Container, PodSpec, Quantity};
 use serde::{Deserialize, Serialize};
 
-use crate::node_status::Room;
+use crate::node_status::ResourceAmounts;
 
 /// The sizes of the containers and sidecars that specify any, by name.
 pub(super) type Sizes = BTreeMap<String, Size>;
@@ -23,7 +23,7 @@ pub(super) struct Size {
 }
 
 impl Size {
-    fn of(container: &Container) -> Size {
+    fn from_container(container: &Container) -> Size {
         let some = |amounts: &BTreeMap<String, Quantity>| {
             let found = RESOURCES.iter().filter_map(|name| amounts.get_key_value(*name));
             found
@@ -39,15 +39,18 @@ impl Size {
 }
 
 /// The sizes in a spec.
-pub(super) fn of(spec: &PodSpec) -> Sizes {
-    let all = sidecar::lasting(spec).map(|container| (&container.name, Size::of(container)));
+pub(super) fn sizes_of(spec: &PodSpec) -> Sizes {
+    let all = sidecar::long_running(spec).map(|container| (&container.name, Size::from_container(container)));
     let some = all.filter(|(_, size)| *size != Size::default());
     some.map(|(name, size)| (name.clone(), size)).collect()
 }
 
 /// Writes the sizes into a spec.
-pub(super) fn put(spec: &mut PodSpec, sizes: &Sizes) {
-    let sidecars = spec.init_containers.iter_mut().filter(|one| sidecar::is_one(one));
+pub(super) fn apply_sizes(spec: &mut PodSpec, sizes: &Sizes) {
+    let sidecars = spec
+        .init_containers
+        .iter_mut()
+        .filter(|one| sidecar::is_sidecar(one));
     for container in sidecars.chain(&mut spec.containers) {
         let size = sizes.get(&container.name).cloned().unwrap_or_default();
         let resources = container.resources.get_or_insert_default();
@@ -66,9 +69,9 @@ pub(crate) fn requested(spec: &PodSpec, name: &str) -> Amount {
     let one = |container: &Container| {
         let resources = container.resources.as_ref()?;
         // Validation has already rejected invalid quantities.
-        quantity::of(resources.requests.get(name).or(resources.limits.get(name))?).ok()
+        quantity::from_proto(resources.requests.get(name).or(resources.limits.get(name))?).ok()
     };
-    let sums = sidecar::together(spec).into_iter().map(|containers| {
+    let sums = sidecar::concurrent_sets(spec).into_iter().map(|containers| {
         let amounts = containers.into_iter().filter_map(one);
         amounts.fold(Amount::default(), |sum, amount| sum + amount)
     });
@@ -76,17 +79,17 @@ pub(crate) fn requested(spec: &PodSpec, name: &str) -> Amount {
 }
 
 /// The CPU and memory that a pod requests from its node.
-pub(super) fn room(spec: &PodSpec) -> Room {
-    Room {
+pub(super) fn pod_requests(spec: &PodSpec) -> ResourceAmounts {
+    ResourceAmounts {
         cpu_millis: requested(spec, "cpu").cpu_millis(),
         memory_bytes: requested(spec, "memory").bytes(),
-        ..Room::default()
+        ..ResourceAmounts::default()
     }
 }
 
 /// The reason why a pod's desired size is not allocated.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Pending {
+pub(super) struct PendingResize {
     /// `Deferred`, or `Infeasible` if the pod would not fit even on the empty node.
     pub(super) reason: &'static str,
     pub(super) message: String,
@@ -94,15 +97,15 @@ pub(super) struct Pending {
 
 /// The allocation of each pod on the node, by uid.
 #[derive(Debug, Default)]
-pub(crate) struct Allotments(Mutex<BTreeMap<String, Room>>);
+pub(crate) struct Allocations(Mutex<BTreeMap<String, ResourceAmounts>>);
 
-impl Allotments {
-    pub(crate) fn of(&self, uid: &str) -> Room {
+impl Allocations {
+    pub(crate) fn get(&self, uid: &str) -> ResourceAmounts {
         self.lock().get(uid).copied().unwrap_or_default()
     }
 
     /// Sets an allocation without checking capacity, because the scheduler has already done that.
-    pub(super) fn set(&self, uid: &str, room: Room) {
+    pub(super) fn set(&self, uid: &str, room: ResourceAmounts) {
         self.lock().insert(uid.to_owned(), room);
     }
 
@@ -111,18 +114,23 @@ impl Allotments {
     }
 
     /// Changes a pod's allocation if each growing resource fits beside the other pods. `node` is the node's total capacity.
-    pub(super) fn change(&self, uid: &str, wanted: Room, node: Room) -> Result<(), Pending> {
-        type Part = (&'static str, fn(&Room) -> i64, fn(i64) -> String);
+    pub(super) fn try_resize(
+        &self,
+        uid: &str,
+        wanted: ResourceAmounts,
+        node: ResourceAmounts,
+    ) -> Result<(), PendingResize> {
+        type Part = (&'static str, fn(&ResourceAmounts) -> i64, fn(i64) -> String);
         const PARTS: [Part; 2] = [
             (
                 "cpu",
                 |room| room.cpu_millis,
-                |millis| Amount::from_millis(millis).decimal(),
+                |millis| Amount::from_millis(millis).format_decimal(),
             ),
             (
                 "memory",
                 |room| room.memory_bytes,
-                |bytes| Amount::from_units(bytes).binary(),
+                |bytes| Amount::from_units(bytes).format_binary(),
             ),
         ];
         let mut all = self.lock();
@@ -144,13 +152,13 @@ impl Allotments {
             };
             let (need, has) = (shown(need), shown(has));
             let message = format!("the pod requests {need} of {name}, and the node has {has}{rest}");
-            return Err(Pending { reason, message });
+            return Err(PendingResize { reason, message });
         }
         all.insert(uid.to_owned(), wanted);
         Ok(())
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Room>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, ResourceAmounts>> {
         // A panic leaves the map consistent, because each change is one insertion or removal.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -162,39 +170,41 @@ mod tests {
 
     use super::*;
 
-    fn room(cpu_millis: i64, memory_bytes: i64) -> Room {
-        Room {
+    fn amounts(cpu_millis: i64, memory_bytes: i64) -> ResourceAmounts {
+        ResourceAmounts {
             cpu_millis,
             memory_bytes,
-            ..Room::default()
+            ..ResourceAmounts::default()
         }
     }
 
     #[test]
-    fn a_pod_grows_once_others_have_left_room_and_shrinks_in_any_case() {
-        let (all, node) = (Allotments::default(), room(2_000, 1 << 30));
-        all.set("a", room(500, 1 << 20));
-        all.set("b", room(1_000, 1 << 30));
-        let pending = all.change("a", room(1_500, 1 << 20), node).unwrap_err();
+    fn growing_needs_free_capacity_and_shrinking_does_not() {
+        let (all, node) = (Allocations::default(), amounts(2_000, 1 << 30));
+        all.set("a", amounts(500, 1 << 20));
+        all.set("b", amounts(1_000, 1 << 30));
+        let pending = all.try_resize("a", amounts(1_500, 1 << 20), node).unwrap_err();
         let message = "the pod requests 1500m of cpu, and the node has 2, of which other pods request 1";
         assert_eq!((pending.reason, pending.message.as_str()), ("Deferred", message));
         assert_eq!(
-            all.change("a", room(500, 2 << 30), node).unwrap_err().reason,
+            all.try_resize("a", amounts(500, 2 << 30), node)
+                .unwrap_err()
+                .reason,
             "Infeasible"
         );
-        assert_eq!(all.of("a"), room(500, 1 << 20));
+        assert_eq!(all.get("a"), amounts(500, 1 << 20));
         assert_eq!(
-            all.change("a", room(1_000, 1 << 10), node),
+            all.try_resize("a", amounts(1_000, 1 << 10), node),
             Ok(()),
             "memory is overcommitted, but the request shrinks"
         );
         all.release("b");
-        assert_eq!(all.change("a", node, node), Ok(()));
-        assert_eq!(all.of("a"), node);
+        assert_eq!(all.try_resize("a", node, node), Ok(()));
+        assert_eq!(all.get("a"), node);
     }
 
     #[test]
-    fn a_spec_gets_back_the_cpu_and_memory_that_it_had_and_keeps_the_rest() {
+    fn applying_sizes_changes_only_cpu_and_memory() {
         let spec = |limits: &[(&str, &str)]| {
             let amount = |(name, text): &(&str, &str)| {
                 (
@@ -218,8 +228,8 @@ mod tests {
         };
         let before = spec(&[("cpu", "1"), ("a.b/c", "1")]);
         let mut wished = spec(&[("cpu", "2"), ("memory", "1Gi"), ("a.b/c", "1")]);
-        put(&mut wished, &of(&before));
+        apply_sizes(&mut wished, &sizes_of(&before));
         assert_eq!(wished, before);
-        assert!(of(&spec(&[("a.b/c", "1")])).is_empty());
+        assert!(sizes_of(&spec(&[("a.b/c", "1")])).is_empty());
     }
 }

@@ -11,7 +11,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use runtime::cgroup::{Cgroup, Layout};
-use runtime::monitor::spare::{NAME_BYTES_MAX, VERB};
+use runtime::monitor::spare::{NAME_BYTES_MAX, SUBCOMMAND};
 use runtime::spec::{IdRange, SandboxSpec, WarmSpec};
 use tokio::process::Child;
 use tokio::sync::Notify;
@@ -21,14 +21,14 @@ use crate::ledger::Ledger;
 use crate::settings::Settings;
 
 /// The delay from the last sandbox start until a spare is created. That pod is running by then.
-const QUIET: Duration = Duration::from_millis(50);
+const IDLE_DELAY: Duration = Duration::from_millis(50);
 
 /// Holds the spare.
 #[derive(Debug, Default)]
-pub(crate) struct Spares {
-    kept: Mutex<Option<Spare>>,
+pub(crate) struct SpareSlot {
+    spare: Mutex<Option<Spare>>,
     /// A sandbox was started.
-    asked: Notify,
+    sandbox_started: Notify,
 }
 
 /// The process exits when this is dropped or the agent dies.
@@ -41,38 +41,38 @@ pub(super) struct Spare {
     program: (u64, u64),
 }
 
-impl Spares {
-    fn kept(&self) -> MutexGuard<'_, Option<Spare>> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+impl SpareSlot {
+    fn lock(&self) -> MutexGuard<'_, Option<Spare>> {
+        self.spare.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The user ids that a pod needs in order to use the spare.
     pub(super) fn ids(&self) -> Option<IdRange> {
-        self.kept().as_ref().map(|spare| spare.spec.users)
+        self.lock().as_ref().map(|spare| spare.spec.users)
     }
 
     #[cfg(test)]
     pub(super) fn pid(&self) -> Option<i32> {
-        self.kept().as_ref()?.child.id()?.try_into().ok()
+        self.lock().as_ref()?.child.id()?.try_into().ok()
     }
 
     /// Takes the spare if it matches this sandbox.
     pub(super) fn take(&self, program: &Path, sandbox: &SandboxSpec) -> Option<Spare> {
-        self.asked.notify_one();
+        self.sandbox_started.notify_one();
         let spare = self
-            .kept()
+            .lock()
             .take_if(|spare| sandbox.users == Some(spare.spec.users))?;
-        let is_current = file(program).is_ok_and(|now| now == spare.program);
-        (is_current && spare.spec.suits(sandbox) && sandbox.id.len() <= NAME_BYTES_MAX).then_some(spare)
+        let is_current = file_identity(program).is_ok_and(|now| now == spare.program);
+        (is_current && spare.spec.matches(sandbox) && sandbox.id.len() <= NAME_BYTES_MAX).then_some(spare)
     }
 }
 
 impl Spare {
     fn start(settings: &Settings, spec: WarmSpec) -> io::Result<Self> {
-        let (program, cache) = (file(&settings.runtime)?, files::seccomp_cache(settings));
+        let (program, cache) = (file_identity(&settings.runtime)?, files::seccomp_cache(settings));
         let (theirs, input) = io::pipe()?;
         let child = monitor::command(&settings.runtime, &cache)
-            .arg(VERB)
+            .arg(SUBCOMMAND)
             .arg(settings.monitors_dir())
             .arg(serde_json::to_string(&spec)?)
             .stdin(theirs)
@@ -95,14 +95,14 @@ impl Spare {
     }
 }
 
-fn file(path: &Path) -> io::Result<(u64, u64)> {
+fn file_identity(path: &Path) -> io::Result<(u64, u64)> {
     fs::metadata(path).map(|found| (found.dev(), found.ino()))
 }
 
 /// Ensures that a spare with free ids and its cgroups exist. After a failure, pods start without a spare, and the next start triggers
 /// a retry.
-pub(super) fn renew(
-    spares: &Spares,
+pub(super) fn ensure_spare(
+    spares: &SpareSlot,
     ledger: &Ledger,
     settings: &Settings,
     layout: &Layout,
@@ -110,22 +110,25 @@ pub(super) fn renew(
     let had = spares.ids();
     let ids = ledger.next_ids(had)?;
     if had != Some(ids) {
-        files::make_dir(&files::seccomp_cache(settings), 0o700)?;
-        *spares.kept() = Some(Spare::start(settings, spec::warm(ids))?);
+        files::create_dir(&files::seccomp_cache(settings), 0o700)?;
+        *spares.lock() = Some(Spare::start(settings, spec::spare_spec(ids))?);
     }
-    Ok(Cgroup::open(layout, &settings.cgroup_parent)?.make_ahead()?)
+    Ok(Cgroup::open(layout, &settings.cgroup_parent)?.precreate_children()?)
 }
 
 /// Maintains a spare. Never returns.
-pub(crate) async fn keep(spares: &Spares, ledger: &Ledger, settings: &Settings, layout: &Layout) {
+pub(crate) async fn maintain(spares: &SpareSlot, ledger: &Ledger, settings: &Settings, layout: &Layout) {
     loop {
-        while tokio::time::timeout(QUIET, spares.asked.notified()).await.is_ok() {}
-        if let Err(error) = renew(spares, ledger, settings, layout) {
+        while tokio::time::timeout(IDLE_DELAY, spares.sandbox_started.notified())
+            .await
+            .is_ok()
+        {}
+        if let Err(error) = ensure_spare(spares, ledger, settings, layout) {
             tracing::warn!(
-                cause = runtime::monitor::chain(&*error),
+                cause = runtime::monitor::error_chain(&*error),
                 "failed to start a spare monitor"
             );
         }
-        spares.asked.notified().await;
+        spares.sandbox_started.notified().await;
     }
 }

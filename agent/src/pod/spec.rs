@@ -6,12 +6,12 @@ use std::path::PathBuf;
 
 use model::sidecar;
 use proto::v1::{Pod, PodSpec};
-use runtime::spec::{CgroupSpec, FenceSpec, IdRange, PidShare, SandboxSpec, Share, WarmSpec};
+use runtime::spec::{CgroupSpec, FenceSpec, IdRange, NamespaceMode, PidNamespaceMode, SandboxSpec, WarmSpec};
 
 use super::fence;
-use super::plan::Restart;
+use super::plan::RestartPolicy;
 use super::resources::{self, ResourceError};
-use crate::ledger::{Slot, Want};
+use crate::ledger::{Slot, SlotRequest};
 use crate::network::{Bandwidth, HostPort, Protocol};
 
 /// The annotations for a pod's bandwidth limits, in bits per second.
@@ -19,29 +19,29 @@ const INGRESS: &str = "kubernetes.io/ingress-bandwidth";
 const EGRESS: &str = "kubernetes.io/egress-bandwidth";
 
 /// The ids, address and categories that the pod needs from the node.
-pub(super) fn want(spec: &PodSpec, selinux: bool) -> Want {
-    Want {
-        ids: has_users(spec),
+pub(super) fn slot_request(spec: &PodSpec, selinux: bool) -> SlotRequest {
+    SlotRequest {
+        ids: has_user_namespace(spec),
         address: !spec.host_network,
         categories: selinux,
     }
 }
 
 /// Whether the pod has a user namespace of its own.
-pub(super) fn has_users(spec: &PodSpec) -> bool {
+pub(super) fn has_user_namespace(spec: &PodSpec) -> bool {
     spec.host_users != Some(true)
 }
 
 /// Whether containers see each other's processes.
-pub(super) fn shares_processes(spec: &PodSpec) -> bool {
+pub(super) fn shares_process_namespace(spec: &PodSpec) -> bool {
     spec.share_process_namespace == Some(true)
 }
 
-pub(super) fn restart(spec: &PodSpec) -> Restart {
+pub(super) fn restart_policy(spec: &PodSpec) -> RestartPolicy {
     match spec.restart_policy.as_str() {
-        "Never" => Restart::Never,
-        "OnFailure" => Restart::OnFailure,
-        _ => Restart::Always,
+        "Never" => RestartPolicy::Never,
+        "OnFailure" => RestartPolicy::OnFailure,
+        _ => RestartPolicy::Always,
     }
 }
 
@@ -71,7 +71,7 @@ fn sysctls(spec: &PodSpec, groups: u32) -> BTreeMap<String, String> {
 const GROUPS_MAX: u32 = 1 << 31;
 
 /// The namespaces of a pod with default settings.
-pub(super) fn warm(users: IdRange) -> WarmSpec {
+pub(super) fn spare_spec(users: IdRange) -> WarmSpec {
     let sysctls = sysctls(&PodSpec::default(), users.count);
     WarmSpec { users, sysctls }
 }
@@ -85,25 +85,31 @@ pub(super) fn sandbox(
     cgroup: PathBuf,
 ) -> Result<SandboxSpec, ResourceError> {
     let spec = pod.spec.clone().unwrap_or_default();
-    let share = |host: bool| if host { Share::Host } else { Share::Pod };
-    let users = slot.ids.filter(|_| has_users(&spec));
+    let share = |host: bool| {
+        if host {
+            NamespaceMode::Host
+        } else {
+            NamespaceMode::Pod
+        }
+    };
+    let users = slot.ids.filter(|_| has_user_namespace(&spec));
     Ok(SandboxSpec {
         id: uid.to_owned(),
         hostname: (!spec.host_network).then(|| hostname.to_owned()),
         users,
         network: share(spec.host_network),
         ipc: share(spec.host_ipc),
-        pid: match (spec.host_pid, shares_processes(&spec)) {
-            (true, _) => PidShare::Host,
-            (false, true) => PidShare::Pod,
-            (false, false) => PidShare::Container,
+        pid: match (spec.host_pid, shares_process_namespace(&spec)) {
+            (true, _) => PidNamespaceMode::Host,
+            (false, true) => PidNamespaceMode::Pod,
+            (false, false) => PidNamespaceMode::Container,
         },
         cgroup: CgroupSpec {
             path: cgroup,
-            resources: resources::new_pod(&spec)?,
+            resources: resources::initial_pod_resources(&spec)?,
         },
         sysctls: sysctls(&spec, users.map_or(GROUPS_MAX, |range| range.count)),
-        fence: fence::is_asked(pod).then(|| FenceSpec {
+        fence: fence::is_at_most_once(pod).then(|| FenceSpec {
             grace_ms: grace_ms(&spec).unsigned_abs(),
         }),
     })
@@ -111,7 +117,7 @@ pub(super) fn sandbox(
 
 /// The pod's host ports.
 pub(super) fn host_ports(spec: &PodSpec) -> Vec<HostPort> {
-    let ports = sidecar::lasting(spec).flat_map(|container| &container.ports);
+    let ports = sidecar::long_running(spec).flat_map(|container| &container.ports);
     ports
         .filter_map(|port| {
             let host_port = u16::try_from(port.host_port).ok().filter(|port| *port != 0)?;
@@ -173,13 +179,13 @@ mod tests {
         categories: None,
     };
 
-    fn made(spec: PodSpec) -> SandboxSpec {
+    fn sandbox_of(spec: PodSpec) -> SandboxSpec {
         sandbox("u1", &pod(spec), "web", &SLOT, "/bulkhead/pod-u1".into()).unwrap()
     }
 
     #[test]
     fn a_plain_pod_shares_nothing_with_the_host() {
-        let plain = made(PodSpec {
+        let plain = sandbox_of(PodSpec {
             host_users: Some(false),
             ..PodSpec::default()
         });
@@ -190,13 +196,17 @@ mod tests {
         assert_eq!(sysctl("net.ipv4.ping_group_range"), Some("0 65535"));
         assert_eq!(
             (plain.network, plain.ipc, plain.pid),
-            (Share::Pod, Share::Pod, PidShare::Container)
+            (
+                NamespaceMode::Pod,
+                NamespaceMode::Pod,
+                PidNamespaceMode::Container
+            )
         );
     }
 
     #[test]
-    fn what_is_shared_is_what_was_asked_for() {
-        let host = made(PodSpec {
+    fn namespaces_are_shared_as_specified() {
+        let host = sandbox_of(PodSpec {
             host_users: Some(true),
             host_network: true,
             host_pid: true,
@@ -207,9 +217,9 @@ mod tests {
         assert!(host.sysctls.is_empty(), "the node's stay as they are");
         assert_eq!(
             (host.network, host.ipc, host.pid),
-            (Share::Host, Share::Host, PidShare::Host)
+            (NamespaceMode::Host, NamespaceMode::Host, PidNamespaceMode::Host)
         );
-        let together = made(PodSpec {
+        let together = sandbox_of(PodSpec {
             share_process_namespace: Some(true),
             security_context: Some(PodSecurityContext {
                 sysctls: vec![Sysctl {
@@ -220,7 +230,7 @@ mod tests {
             }),
             ..PodSpec::default()
         });
-        assert_eq!(together.pid, PidShare::Pod);
+        assert_eq!(together.pid, PidNamespaceMode::Pod);
         assert_eq!(
             together
                 .sysctls
@@ -231,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_of_the_node_and_bandwidth_are_read() {
+    fn host_ports_and_bandwidth_are_parsed() {
         let spec = PodSpec {
             containers: vec![Container {
                 ports: vec![

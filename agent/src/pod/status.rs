@@ -6,11 +6,11 @@ use proto::v1::{
     ContainerStateWaiting, ContainerStatus, HostIp, Pod, PodIp, PodSpec, PodStatus,
 };
 
-use super::hook::Progress;
-use super::plan::{Restart, Role};
-use super::record::{self, ContainerRecord, End, Record, Run, Since};
+use super::hook::HookProgress;
+use super::plan::{RestartPolicy, Role};
+use super::record::{self, ConditionRecord, ContainerRecord, PodRecord, Run, Termination};
 use super::refusal::Refusal;
-use super::view::Verdict;
+use super::view::IsolationVerdict;
 
 /// The longest message of a container or condition. The status is replicated, so it must stay small.
 const MESSAGE_BYTES_MAX: usize = 4_096;
@@ -19,18 +19,18 @@ pub(super) const EVICTED: &str = "Evicted";
 
 /// The current state of a container.
 #[derive(Clone, Debug)]
-pub(super) struct Fact {
+pub(super) struct ContainerInput {
     pub(super) role: Role,
     /// The following containers may start. For an init container, this means that its part of the initialization is complete.
-    pub(super) passed: bool,
-    pub(super) live: Live,
+    pub(super) unblocks_next: bool,
+    pub(super) state: CurrentState,
     /// The id of its image, if the image is on the node.
     pub(super) image_id: Option<String>,
 }
 
 /// Whether a container is waiting, running or terminated.
 #[derive(Clone, Debug)]
-pub(super) enum Live {
+pub(super) enum CurrentState {
     Waiting {
         reason: String,
         message: String,
@@ -38,19 +38,19 @@ pub(super) enum Live {
     },
     Running(Run),
     /// It will not be restarted.
-    Ended(End),
+    Terminated(Termination),
 }
 
 /// The inputs of a status.
-pub(super) struct Facts<'a> {
+pub(super) struct StatusInputs<'a> {
     pub(super) uid: &'a str,
     pub(super) pod: &'a Pod,
     /// Init containers first, as in the pod.
-    pub(super) containers: &'a [Fact],
+    pub(super) containers: &'a [ContainerInput],
     pub(super) host_ip: String,
     pub(super) pod_ip: Option<String>,
-    pub(super) verdict: Option<&'a Verdict>,
-    pub(super) restart: Restart,
+    pub(super) verdict: Option<&'a IsolationVerdict>,
+    pub(super) restart: RestartPolicy,
     pub(super) now_ms: i64,
 }
 
@@ -62,7 +62,7 @@ pub(super) fn timestamp(ms: i64) -> Timestamp {
 }
 
 /// Builds the status, and stores the transition time of each condition in the record.
-pub(super) fn status(facts: &Facts<'_>, record: &mut Record) -> PodStatus {
+pub(super) fn build_status(facts: &StatusInputs<'_>, record: &mut PodRecord) -> PodStatus {
     let default = Default::default();
     let spec = facts.pod.spec.as_ref().unwrap_or(&default);
     let statuses = |containers: &[Container], roles: &[Role]| -> Vec<ContainerStatus> {
@@ -71,18 +71,20 @@ pub(super) fn status(facts: &Facts<'_>, record: &mut Record) -> PodStatus {
         containers
             .iter()
             .zip(of_kind)
-            .map(|(container, fact)| one(facts.uid, container, fact, record.containers.get(&container.name)))
+            .map(|(container, fact)| {
+                container_status(facts.uid, container, fact, record.containers.get(&container.name))
+            })
             .collect()
     };
     let init = statuses(&spec.init_containers, &[Role::Init, Role::Sidecar]);
     let main = statuses(&spec.containers, &[Role::Main]);
     let ephemeral = statuses(&spec.ephemeral_containers, &[Role::Ephemeral]);
-    let all = All {
+    let all = ContainerStatuses {
         init: init.iter().zip(facts.containers).collect(),
         main: &main,
     };
     // As in the kubelet, an evicted pod is Failed only when none of its containers runs.
-    let gone = !init.iter().chain(&main).chain(&ephemeral).any(runs);
+    let gone = !init.iter().chain(&main).chain(&ephemeral).any(is_running);
     let evicted = record.evicted.clone().filter(|_| gone);
     let phase = match evicted {
         Some(_) => "Failed".to_owned(),
@@ -91,11 +93,12 @@ pub(super) fn status(facts: &Facts<'_>, record: &mut Record) -> PodStatus {
     let mut conditions = conditions(facts, &phase, &all);
     // A Job uses this condition to recognize a pod that was not at fault.
     let disrupted = record.evicted.as_ref().filter(|evicted| evicted.by_pressure);
-    conditions
-        .extend(disrupted.map(|evicted| holds("DisruptionTarget", "TerminationByKubelet", &evicted.message)));
+    conditions.extend(
+        disrupted.map(|evicted| true_condition("DisruptionTarget", "TerminationByKubelet", &evicted.message)),
+    );
     let conditions = conditions
         .into_iter()
-        .map(|condition| since(record, condition, facts.now_ms))
+        .map(|condition| with_transition_time(record, condition, facts.now_ms))
         .collect();
     let ips = facts.pod_ip.iter().map(|ip| PodIp { ip: ip.clone() });
     PodStatus {
@@ -107,8 +110,8 @@ pub(super) fn status(facts: &Facts<'_>, record: &mut Record) -> PodStatus {
             None => String::new(),
         },
         message: match evicted {
-            Some(evicted) => cut(&evicted.message),
-            None => ending(spec, facts),
+            Some(evicted) => truncate_message(&evicted.message),
+            None => terminating_message(spec, facts),
         },
         host_ip: facts.host_ip.clone(),
         pod_ip: facts.pod_ip.clone().unwrap_or_default(),
@@ -128,16 +131,16 @@ pub(super) fn status(facts: &Facts<'_>, record: &mut Record) -> PodStatus {
 }
 
 /// The Pending status of a pod that this node refuses, with the reason. It lists no containers, because there may be any number.
-pub(super) fn refused(
+pub(super) fn build_refused_status(
     pod: &Pod,
     refusal: &Refusal,
     host_ip: String,
-    record: &mut Record,
+    record: &mut PodRecord,
     now_ms: i64,
 ) -> PodStatus {
     let conditions = ["Initialized", "ContainersReady", "Ready"].map(|kind| {
         let condition = condition(kind, false, refusal.reason, refusal.message.clone());
-        since(record, condition, now_ms)
+        with_transition_time(record, condition, now_ms)
     });
     PodStatus {
         phase: "Pending".to_owned(),
@@ -152,7 +155,12 @@ pub(super) fn refused(
     }
 }
 
-fn one(uid: &str, container: &Container, fact: &Fact, record: Option<&ContainerRecord>) -> ContainerStatus {
+fn container_status(
+    uid: &str,
+    container: &Container,
+    fact: &ContainerInput,
+    record: Option<&ContainerRecord>,
+) -> ContainerStatus {
     let default = ContainerRecord::default();
     let record = record.unwrap_or(&default);
     let mut status = ContainerStatus {
@@ -163,8 +171,8 @@ fn one(uid: &str, container: &Container, fact: &Fact, record: Option<&ContainerR
         started: Some(false),
         ..ContainerStatus::default()
     };
-    let last = match &fact.live {
-        Live::Waiting {
+    let last = match &fact.state {
+        CurrentState::Waiting {
             reason,
             message,
             next_try,
@@ -172,14 +180,14 @@ fn one(uid: &str, container: &Container, fact: &Fact, record: Option<&ContainerR
             status.state = Some(ContainerState {
                 waiting: Some(ContainerStateWaiting {
                     reason: reason.clone(),
-                    message: cut(message),
+                    message: truncate_message(message),
                     next_try_at: next_try.map(timestamp),
                 }),
                 ..ContainerState::default()
             });
-            record.last()
+            record.last_termination()
         }
-        Live::Running(run) => {
+        CurrentState::Running(run) => {
             status.state = Some(ContainerState {
                 running: Some(ContainerStateRunning {
                     started_at: Some(timestamp(run.started_ms)),
@@ -190,9 +198,9 @@ fn one(uid: &str, container: &Container, fact: &Fact, record: Option<&ContainerR
             status.image_id.clone_from(&run.image_id);
             status.started = Some(run.started);
             status.ready = run.ready && run.started;
-            record.last()
+            record.last_termination()
         }
-        Live::Ended(end) => {
+        CurrentState::Terminated(end) => {
             status.state = Some(terminated(uid, &container.name, end));
             status.container_id = container_id(uid, &container.name, end.number);
             status.image_id.clone_from(&end.image_id);
@@ -214,14 +222,14 @@ fn container_id(uid: &str, name: &str, number: u32) -> String {
     format!("bulkhead://{uid}/{}", record::run_id(name, number))
 }
 
-fn terminated(uid: &str, name: &str, end: &End) -> ContainerState {
+fn terminated(uid: &str, name: &str, end: &Termination) -> ContainerState {
     let peak = end.memory_peak.and_then(|bytes| i64::try_from(bytes).ok());
     ContainerState {
         terminated: Some(ContainerStateTerminated {
             exit_code: end.code,
             signal: end.signal.unwrap_or(0),
             reason: end.reason.clone(),
-            message: cut(&end.message),
+            message: truncate_message(&end.message),
             started_at: Some(timestamp(end.started_ms)),
             finished_at: Some(timestamp(end.finished_ms)),
             container_id: container_id(uid, name, end.number),
@@ -237,7 +245,7 @@ fn terminated(uid: &str, name: &str, end: &End) -> ContainerState {
 }
 
 /// Truncates a message at a character boundary.
-fn cut(text: &str) -> String {
+fn truncate_message(text: &str) -> String {
     let mut end = text.len().min(MESSAGE_BYTES_MAX);
     while !text.is_char_boundary(end) {
         end -= 1;
@@ -245,37 +253,37 @@ fn cut(text: &str) -> String {
     text[..end].to_owned()
 }
 
-fn is_done(status: &ContainerStatus) -> Option<i32> {
+fn exit_code(status: &ContainerStatus) -> Option<i32> {
     let ended = status.state.as_ref()?.terminated.as_ref()?;
     Some(ended.exit_code)
 }
 
-fn runs(status: &ContainerStatus) -> bool {
+fn is_running(status: &ContainerStatus) -> bool {
     status.state.as_ref().is_some_and(|state| state.running.is_some())
 }
 
 /// The status message of a terminating pod, which names the containers whose preStop hook is running.
-fn ending(spec: &PodSpec, facts: &Facts<'_>) -> String {
+fn terminating_message(spec: &PodSpec, facts: &StatusInputs<'_>) -> String {
     let names = spec.init_containers.iter().chain(&spec.containers);
     let hooked = names.zip(facts.containers).filter(
-        |(_, fact)| matches!(&fact.live, Live::Running(run) if matches!(run.pre_stop, Progress::Runs { .. })),
+        |(_, fact)| matches!(&fact.state, CurrentState::Running(run) if matches!(run.pre_stop, HookProgress::Runs { .. })),
     );
     let names: Vec<&str> = hooked.map(|(container, _)| container.name.as_str()).collect();
     match names.is_empty() {
         true => String::new(),
-        false => cut(&format!("preStop hook runs: {}", names.join(", "))),
+        false => truncate_message(&format!("preStop hook runs: {}", names.join(", "))),
     }
 }
 
 /// Containers of a pod.
-struct All<'a> {
+struct ContainerStatuses<'a> {
     /// Includes the sidecars.
-    init: Vec<(&'a ContainerStatus, &'a Fact)>,
+    init: Vec<(&'a ContainerStatus, &'a ContainerInput)>,
     main: &'a [ContainerStatus],
 }
 
-impl<'a> All<'a> {
-    fn of(&self, role: Role) -> impl Iterator<Item = &'a ContainerStatus> + '_ {
+impl<'a> ContainerStatuses<'a> {
+    fn with_role(&self, role: Role) -> impl Iterator<Item = &'a ContainerStatus> + '_ {
         let init = self.init.iter().filter(move |(_, fact)| fact.role == role);
         init.map(|(status, _)| *status)
     }
@@ -283,26 +291,26 @@ impl<'a> All<'a> {
 
 /// Computes the phase as Kubernetes does ("Pod Lifecycle", getPhase of the kubelet). A sidecar's exit code is ignored, but while a
 /// sidecar runs, its pod has not terminated and keeps its resources.
-fn phase(all: &All<'_>, restart: Restart) -> String {
+fn phase(all: &ContainerStatuses<'_>, restart: RestartPolicy) -> String {
     let main = all.main;
-    let serves = all.of(Role::Sidecar).any(runs);
+    let serves = all.with_role(Role::Sidecar).any(is_running);
     let failed_init = all
-        .of(Role::Init)
-        .any(|status| is_done(status).is_some_and(|code| code != 0));
-    if failed_init && restart == Restart::Never && !serves {
+        .with_role(Role::Init)
+        .any(|status| exit_code(status).is_some_and(|code| code != 0));
+    if failed_init && restart == RestartPolicy::Never && !serves {
         return "Failed".into();
     }
     let has_run = |status: &ContainerStatus| status.last_state.is_some();
-    let initialized = all.init.iter().all(|(_, fact)| fact.passed);
+    let initialized = all.init.iter().all(|(_, fact)| fact.unblocks_next);
     let waits = main
         .iter()
-        .any(|status| !runs(status) && is_done(status).is_none() && !has_run(status));
-    let began = main.iter().any(|status| runs(status) || has_run(status));
+        .any(|status| !is_running(status) && exit_code(status).is_none() && !has_run(status));
+    let began = main.iter().any(|status| is_running(status) || has_run(status));
     if waits || (!initialized && !began) {
         return "Pending".into();
     }
-    if !serves && main.iter().all(|status| is_done(status).is_some()) {
-        let well = main.iter().all(|status| is_done(status) == Some(0));
+    if !serves && main.iter().all(|status| exit_code(status).is_some()) {
+        let well = main.iter().all(|status| exit_code(status) == Some(0));
         return if well { "Succeeded" } else { "Failed" }.into();
     }
     "Running".into()
@@ -313,27 +321,31 @@ fn condition(kind: &str, holds: bool, reason: &str, message: String) -> Conditio
         r#type: kind.to_owned(),
         status: if holds { "True" } else { "False" }.to_owned(),
         reason: if holds { String::new() } else { reason.to_owned() },
-        message: if holds { String::new() } else { cut(&message) },
+        message: if holds {
+            String::new()
+        } else {
+            truncate_message(&message)
+        },
         ..Condition::default()
     }
 }
 
 /// A true condition with a reason and a message.
-pub(super) fn holds(kind: &str, reason: &str, message: &str) -> Condition {
+pub(super) fn true_condition(kind: &str, reason: &str, message: &str) -> Condition {
     Condition {
         status: "True".to_owned(),
         ..condition(kind, false, reason, message.to_owned())
     }
 }
 
-fn conditions(facts: &Facts<'_>, phase: &str, all: &All<'_>) -> Vec<Condition> {
+fn conditions(facts: &StatusInputs<'_>, phase: &str, all: &ContainerStatuses<'_>) -> Vec<Condition> {
     let names = |list: Vec<&ContainerStatus>| -> String {
         let names: Vec<&str> = list.iter().map(|status| status.name.as_str()).collect();
         names.join(" ")
     };
-    let incomplete = all.init.iter().filter(|(_, fact)| !fact.passed);
+    let incomplete = all.init.iter().filter(|(_, fact)| !fact.unblocks_next);
     let incomplete: Vec<_> = incomplete.map(|(status, _)| *status).collect();
-    let lasting = all.of(Role::Sidecar).chain(all.main);
+    let lasting = all.with_role(Role::Sidecar).chain(all.main);
     let unready: Vec<_> = lasting.filter(|status| !status.ready).collect();
     let (reason, message) = match phase {
         "Succeeded" => ("PodCompleted", String::new()),
@@ -366,10 +378,14 @@ fn conditions(facts: &Facts<'_>, phase: &str, all: &All<'_>) -> Vec<Condition> {
 }
 
 /// Sets a condition's transition time from the record, and updates the record if the status has changed.
-pub(super) fn since(record: &mut Record, mut condition: Condition, now_ms: i64) -> Condition {
+pub(super) fn with_transition_time(
+    record: &mut PodRecord,
+    mut condition: Condition,
+    now_ms: i64,
+) -> Condition {
     let known = record.conditions.entry(condition.r#type.clone()).or_default();
     if known.status != condition.status {
-        *known = Since {
+        *known = ConditionRecord {
             status: condition.status.clone(),
             since_ms: now_ms,
         };

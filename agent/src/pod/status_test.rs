@@ -31,17 +31,17 @@ fn pod(init: &[&str], main: &[&str]) -> Pod {
     }
 }
 
-fn fact(init: bool, live: Live) -> Fact {
-    Fact {
+fn input(init: bool, live: CurrentState) -> ContainerInput {
+    ContainerInput {
         role: if init { Role::Init } else { Role::Main },
-        passed: matches!(&live, Live::Ended(end) if end.code == 0),
-        live,
+        unblocks_next: matches!(&live, CurrentState::Terminated(end) if end.code == 0),
+        state: live,
         image_id: None,
     }
 }
 
-fn running(ready: bool) -> Live {
-    Live::Running(Run {
+fn running(ready: bool) -> CurrentState {
+    CurrentState::Running(Run {
         number: 0,
         started_ms: 1_500,
         image_id: "hello@sha256:ab".into(),
@@ -51,25 +51,30 @@ fn running(ready: bool) -> Live {
     })
 }
 
-fn waiting(reason: &str) -> Live {
-    Live::Waiting {
+fn waiting(reason: &str) -> CurrentState {
+    CurrentState::Waiting {
         reason: reason.into(),
         message: "m".into(),
         next_try: Some(9_000),
     }
 }
 
-fn end(number: u32, code: i32) -> End {
-    End {
+fn end(number: u32, code: i32) -> Termination {
+    Termination {
         number,
         code,
         reason: if code == 0 { "Completed" } else { "Error" }.into(),
-        ..End::default()
+        ..Termination::default()
     }
 }
 
-fn of(pod: &Pod, containers: &[Fact], restart: Restart, record: &mut Record) -> PodStatus {
-    let facts = Facts {
+fn status_of(
+    pod: &Pod,
+    containers: &[ContainerInput],
+    restart: RestartPolicy,
+    record: &mut PodRecord,
+) -> PodStatus {
+    let facts = StatusInputs {
         uid: "u1",
         pod,
         containers,
@@ -79,7 +84,7 @@ fn of(pod: &Pod, containers: &[Fact], restart: Restart, record: &mut Record) -> 
         restart,
         now_ms: 10_000,
     };
-    status(&facts, record)
+    build_status(&facts, record)
 }
 
 fn condition_of(status: &PodStatus, kind: &str) -> Condition {
@@ -93,9 +98,9 @@ fn condition_of(status: &PodStatus, kind: &str) -> Condition {
 #[test]
 fn a_pod_is_running_and_ready_when_its_containers_are() {
     let pod = pod(&[], &["a", "b"]);
-    let mut record = Record::default();
-    let facts = [fact(false, running(true)), fact(false, running(false))];
-    let status = of(&pod, &facts, Restart::Always, &mut record);
+    let mut record = PodRecord::default();
+    let facts = [input(false, running(true)), input(false, running(false))];
+    let status = status_of(&pod, &facts, RestartPolicy::Always, &mut record);
     assert_eq!(status.phase, "Running");
     assert_eq!(status.observed_generation, 2);
     let ready = condition_of(&status, "Ready");
@@ -105,29 +110,29 @@ fn a_pod_is_running_and_ready_when_its_containers_are() {
     let first = &status.container_statuses[0];
     assert_eq!(first.container_id, "bulkhead://u1/a-0");
     assert_eq!(first.image_id, "hello@sha256:ab");
-    let facts = [fact(false, running(true)), fact(false, running(true))];
-    let status = of(&pod, &facts, Restart::Always, &mut record);
+    let facts = [input(false, running(true)), input(false, running(true))];
+    let status = status_of(&pod, &facts, RestartPolicy::Always, &mut record);
     assert_eq!(condition_of(&status, "Ready").status, "True");
 }
 
 #[test]
-fn a_condition_keeps_the_time_of_its_change() {
+fn condition_keeps_its_transition_time() {
     let pod = pod(&[], &["a"]);
-    let mut record = Record::default();
-    let facts = |ready| [fact(false, running(ready))];
-    let at = |record: &mut Record, ready, now_ms| {
+    let mut record = PodRecord::default();
+    let facts = |ready| [input(false, running(ready))];
+    let at = |record: &mut PodRecord, ready, now_ms| {
         let containers = facts(ready);
-        let facts = Facts {
+        let facts = StatusInputs {
             uid: "u1",
             pod: &pod,
             containers: &containers,
             host_ip: String::new(),
             pod_ip: None,
             verdict: None,
-            restart: Restart::Always,
+            restart: RestartPolicy::Always,
             now_ms,
         };
-        let status = status(&facts, record);
+        let status = build_status(&facts, record);
         condition_of(&status, "Ready")
             .last_transition_time
             .map(|time| time.seconds)
@@ -138,65 +143,84 @@ fn a_condition_keeps_the_time_of_its_change() {
 }
 
 #[test]
-fn phases_are_kubernetes_own() {
+fn phases_match_kubernetes() {
     let one = pod(&[], &["a"]);
     let with_end = |code| {
-        let mut record = Record::default();
-        record.container("a").end(end(0, code), 0);
+        let mut record = PodRecord::default();
+        record.container("a").record_termination(end(0, code), 0);
         record
     };
     for (live, restart, record, phase) in [
         (
             waiting("ContainerCreating"),
-            Restart::Always,
-            Record::default(),
+            RestartPolicy::Always,
+            PodRecord::default(),
             "Pending",
         ),
         (
             waiting("ErrImagePull"),
-            Restart::Never,
-            Record::default(),
+            RestartPolicy::Never,
+            PodRecord::default(),
             "Pending",
         ),
         (
             waiting("CrashLoopBackOff"),
-            Restart::Always,
+            RestartPolicy::Always,
             with_end(1),
             "Running",
         ),
-        (Live::Ended(end(0, 0)), Restart::Never, with_end(0), "Succeeded"),
-        (Live::Ended(end(0, 3)), Restart::Never, with_end(3), "Failed"),
-        (running(true), Restart::Never, Record::default(), "Running"),
+        (
+            CurrentState::Terminated(end(0, 0)),
+            RestartPolicy::Never,
+            with_end(0),
+            "Succeeded",
+        ),
+        (
+            CurrentState::Terminated(end(0, 3)),
+            RestartPolicy::Never,
+            with_end(3),
+            "Failed",
+        ),
+        (
+            running(true),
+            RestartPolicy::Never,
+            PodRecord::default(),
+            "Running",
+        ),
     ] {
         let mut record = record;
-        let status = of(&one, &[fact(false, live)], restart, &mut record);
+        let status = status_of(&one, &[input(false, live)], restart, &mut record);
         assert_eq!(status.phase, phase);
     }
     let two = pod(&["i"], &["a"]);
     for (live, restart, phase) in [
-        (running(true), Restart::Always, "Pending"),
-        (Live::Ended(end(0, 1)), Restart::Never, "Failed"),
+        (running(true), RestartPolicy::Always, "Pending"),
+        (
+            CurrentState::Terminated(end(0, 1)),
+            RestartPolicy::Never,
+            "Failed",
+        ),
     ] {
-        let facts = [fact(true, live), fact(false, waiting("PodInitializing"))];
-        let status = of(&two, &facts, restart, &mut Record::default());
+        let facts = [input(true, live), input(false, waiting("PodInitializing"))];
+        let status = status_of(&two, &facts, restart, &mut PodRecord::default());
         assert_eq!(status.phase, phase);
         assert_eq!(condition_of(&status, "Initialized").status, "False");
     }
 }
 
 #[test]
-fn a_sidecar_counts_for_readiness_and_keeps_its_pod_from_having_ended_while_it_runs() {
+fn running_sidecar_affects_readiness_and_delays_completion() {
     let pod = pod(&["s"], &["a"]);
-    let sidecar = |live, passed| Fact {
+    let sidecar = |live, passed| ContainerInput {
         role: Role::Sidecar,
-        passed,
-        ..fact(true, live)
+        unblocks_next: passed,
+        ..input(true, live)
     };
     for (sidecar, main, restart, phase, ready, initialized) in [
         (
             sidecar(running(true), false),
             waiting("PodInitializing"),
-            Restart::Always,
+            RestartPolicy::Always,
             "Pending",
             "False",
             "False",
@@ -204,7 +228,7 @@ fn a_sidecar_counts_for_readiness_and_keeps_its_pod_from_having_ended_while_it_r
         (
             sidecar(running(false), true),
             running(true),
-            Restart::Always,
+            RestartPolicy::Always,
             "Running",
             "False",
             "True",
@@ -212,7 +236,7 @@ fn a_sidecar_counts_for_readiness_and_keeps_its_pod_from_having_ended_while_it_r
         (
             sidecar(running(true), true),
             running(true),
-            Restart::Always,
+            RestartPolicy::Always,
             "Running",
             "True",
             "True",
@@ -220,37 +244,37 @@ fn a_sidecar_counts_for_readiness_and_keeps_its_pod_from_having_ended_while_it_r
         (
             sidecar(waiting("CrashLoopBackOff"), true),
             running(true),
-            Restart::Always,
+            RestartPolicy::Always,
             "Running",
             "False",
             "True",
         ),
         (
             sidecar(running(true), true),
-            Live::Ended(end(0, 0)),
-            Restart::Never,
+            CurrentState::Terminated(end(0, 0)),
+            RestartPolicy::Never,
             "Running",
             "False",
             "True",
         ),
         (
-            sidecar(Live::Ended(end(0, 9)), true),
-            Live::Ended(end(0, 0)),
-            Restart::Never,
+            sidecar(CurrentState::Terminated(end(0, 9)), true),
+            CurrentState::Terminated(end(0, 0)),
+            RestartPolicy::Never,
             "Succeeded",
             "False",
             "True",
         ),
     ] {
-        let status = of(
+        let status = status_of(
             &pod,
-            &[sidecar, fact(false, main)],
+            &[sidecar, input(false, main)],
             restart,
-            &mut Record::default(),
+            &mut PodRecord::default(),
         );
-        let said = ["Ready", "Initialized"].map(|kind| condition_of(&status, kind).status);
+        let actual = ["Ready", "Initialized"].map(|kind| condition_of(&status, kind).status);
         assert_eq!(
-            (&*status.phase, &*said[0], &*said[1]),
+            (&*status.phase, &*actual[0], &*actual[1]),
             (phase, ready, initialized),
             "{status:#?}"
         );
@@ -258,42 +282,48 @@ fn a_sidecar_counts_for_readiness_and_keeps_its_pod_from_having_ended_while_it_r
 }
 
 #[test]
-fn a_pod_says_whose_hook_it_waits_for_on_its_way_out() {
-    let live = Live::Running(Run {
-        pre_stop: Progress::Runs { since_ms: 5 },
+fn terminating_pod_names_its_running_pre_stop_hooks() {
+    let live = CurrentState::Running(Run {
+        pre_stop: HookProgress::Runs { since_ms: 5 },
         ..Run::default()
     });
-    let facts = [fact(false, live), fact(false, running(true))];
-    let status = of(
+    let facts = [input(false, live), input(false, running(true))];
+    let status = status_of(
         &pod(&[], &["a", "b"]),
         &facts,
-        Restart::Always,
-        &mut Record::default(),
+        RestartPolicy::Always,
+        &mut PodRecord::default(),
     );
     assert_eq!(status.message, "preStop hook runs: a");
 }
 
 #[test]
-fn an_evicted_pod_has_failed_once_nothing_of_it_runs() {
+fn evicted_pod_is_failed_once_no_container_runs() {
     let pod = pod(&[], &["a", "b"]);
     let message = "Usage of EmptyDir volume \"data\" exceeds the limit \"5Mi\".";
-    let mut record = Record {
+    let mut record = PodRecord {
         evicted: Some(Eviction {
             since_ms: 5,
             message: message.into(),
             ..Eviction::default()
         }),
-        ..Record::default()
+        ..PodRecord::default()
     };
-    let facts = [fact(false, Live::Ended(end(0, 0))), fact(false, running(false))];
-    let status = of(&pod, &facts, Restart::Always, &mut record);
+    let facts = [
+        input(false, CurrentState::Terminated(end(0, 0))),
+        input(false, running(false)),
+    ];
+    let status = status_of(&pod, &facts, RestartPolicy::Always, &mut record);
     assert_eq!((&*status.phase, &*status.reason), ("Running", ""));
     // However they ended, and those too that never began.
-    for live in [Live::Ended(end(0, 0)), waiting("ContainerCreating")] {
-        let facts = [fact(false, Live::Ended(end(0, 0))), fact(false, live)];
-        let status = of(&pod, &facts, Restart::Always, &mut record);
-        let said = (&*status.phase, &*status.reason, &*status.message);
-        assert_eq!(said, ("Failed", "Evicted", message));
+    for live in [CurrentState::Terminated(end(0, 0)), waiting("ContainerCreating")] {
+        let facts = [
+            input(false, CurrentState::Terminated(end(0, 0))),
+            input(false, live),
+        ];
+        let status = status_of(&pod, &facts, RestartPolicy::Always, &mut record);
+        let actual = (&*status.phase, &*status.reason, &*status.message);
+        assert_eq!(actual, ("Failed", "Evicted", message));
         let ready = condition_of(&status, "Ready");
         assert_eq!((&*ready.status, &*ready.reason), ("False", "PodFailed"));
     }
@@ -302,9 +332,9 @@ fn an_evicted_pod_has_failed_once_nothing_of_it_runs() {
 #[test]
 fn a_crash_keeps_its_reason() {
     let pod = pod(&[], &["a"]);
-    let mut record = Record::default();
-    record.container("a").end(
-        End {
+    let mut record = PodRecord::default();
+    record.container("a").record_termination(
+        Termination {
             number: 4,
             code: 137,
             signal: Some(9),
@@ -316,12 +346,12 @@ fn a_crash_keeps_its_reason() {
                 limit: Some(1 << 24),
             }),
             memory_peak: Some(16 << 20),
-            ..End::default()
+            ..Termination::default()
         },
         0,
     );
-    let facts = [fact(false, waiting("CrashLoopBackOff"))];
-    let status = of(&pod, &facts, Restart::Always, &mut record);
+    let facts = [input(false, waiting("CrashLoopBackOff"))];
+    let status = status_of(&pod, &facts, RestartPolicy::Always, &mut record);
     let container = &status.container_statuses[0];
     assert_eq!(container.restart_count, 4);
     let state = container.state.clone().unwrap().waiting.unwrap();
@@ -335,24 +365,24 @@ fn a_crash_keeps_its_reason() {
 #[test]
 fn a_weak_layer_is_a_condition_and_messages_are_bounded() {
     let pod = pod(&[], &["a"]);
-    let verdict = Verdict {
+    let verdict = IsolationVerdict {
         weak: vec![
             "a: pids: expected 4096, observed max".into(),
             "\u{e4}".repeat(5_000),
         ],
     };
-    let containers = [fact(false, running(true))];
-    let facts = Facts {
+    let containers = [input(false, running(true))];
+    let facts = StatusInputs {
         uid: "u1",
         pod: &pod,
         containers: &containers,
         host_ip: String::new(),
         pod_ip: None,
         verdict: Some(&verdict),
-        restart: Restart::Always,
+        restart: RestartPolicy::Always,
         now_ms: 0,
     };
-    let status = status(&facts, &mut Record::default());
+    let status = build_status(&facts, &mut PodRecord::default());
     let isolated = condition_of(&status, "Isolated");
     assert_eq!(isolated.status, "False");
     assert!(isolated.message.contains("pids") && isolated.message.len() <= MESSAGE_BYTES_MAX);

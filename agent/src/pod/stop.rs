@@ -2,8 +2,8 @@
 
 use proto::v1::Container;
 
-use super::actor::{Actor, Live, Monitor, Trouble, now};
-use super::execute::trouble;
+use super::actor::{Actor, ContainerRuntimeState, Monitor, StepError, now};
+use super::execute::step_error;
 use super::monitor::MonitorError;
 use super::plan::Signal;
 use super::record::{self, Run, Stopping};
@@ -11,19 +11,24 @@ use super::record::{self, Run, Stopping};
 impl Actor {
     /// Whether a run differs from its container's spec in a way that needs a restart.
     fn is_outdated(&self, container: &Container, run: &Run) -> bool {
-        run.image != container.image || self.restarts_for_size(container)
+        run.image != container.image || self.needs_restart_for_resize(container)
     }
 
     /// Returns the grace period if a container must stop while its pod continues.
-    pub(super) fn must_stop(&self, container: &Container, run: &Run, live: Option<&Live>) -> Option<i64> {
+    pub(super) fn restart_grace_ms(
+        &self,
+        container: &Container,
+        run: &Run,
+        live: Option<&ContainerRuntimeState>,
+    ) -> Option<i64> {
         let default = Default::default();
         let pod_spec = self.pod.as_ref().and_then(|pod| pod.spec.as_ref());
         let own = super::spec::grace_ms(pod_spec.unwrap_or(&default));
-        if self.is_outdated(container, run) || run.failure().is_some() {
+        if self.is_outdated(container, run) || run.post_start_failure().is_some() {
             return Some(own);
         }
         let probes = live.and_then(|live| live.probes.as_ref());
-        let dead = probes.and_then(|probes| probes.results.borrow().dead.clone());
+        let dead = probes.and_then(|probes| probes.results.borrow().failure.clone());
         match dead {
             Some(dead) => Some(dead.grace_ms.unwrap_or(own)),
             // An earlier agent requested the stop, and its probe results are lost. The request must still be completed.
@@ -31,16 +36,20 @@ impl Actor {
         }
     }
 
-    pub(super) async fn stop(
+    pub(super) async fn stop_container(
         &mut self,
         index: usize,
         grace_ms: i64,
         replaced: bool,
         signal: Signal,
-    ) -> Result<(), Trouble> {
-        let container = self.one(index)?;
+    ) -> Result<(), StepError> {
+        let container = self.container_at(index)?;
         let name = container.name.clone();
-        let since_ms = self.record.ends_since().filter(|_| !replaced).unwrap_or_else(now);
+        let since_ms = self
+            .record
+            .terminating_since()
+            .filter(|_| !replaced)
+            .unwrap_or_else(now);
         let Some(run) = self.record.container(&name).current.clone() else {
             return Ok(());
         };
@@ -48,9 +57,9 @@ impl Actor {
         let dead = self
             .live
             .get(&name)
-            .and_then(|live| live.probes.as_ref()?.results.borrow().dead.clone());
+            .and_then(|live| live.probes.as_ref()?.results.borrow().failure.clone());
         let why = match (replaced, changed, dead) {
-            (true, false, _) if run.failure().is_some() => {
+            (true, false, _) if run.post_start_failure().is_some() => {
                 format!("Container {name} failed its postStart hook, will be stopped")
             }
             (true, true, _) => format!("Container {name} definition changed, will be restarted"),
@@ -60,9 +69,9 @@ impl Actor {
             }
             _ => format!("Stopping container {name}"),
         };
-        self.event("Normal", "Killing", why);
+        self.record_event("Normal", "Killing", why);
         if grace_ms > 0 && signal == Signal::AtOnce {
-            self.ask_to_end(&name, &run).await?;
+            self.send_stop_signal(&name, &run).await?;
         }
         if let Some(run) = &mut self.record.container(&name).current {
             run.stop = Some(Stopping {
@@ -76,23 +85,23 @@ impl Actor {
         Ok(())
     }
 
-    async fn ask_to_end(&mut self, name: &str, run: &Run) -> Result<(), Trouble> {
+    async fn send_stop_signal(&mut self, name: &str, run: &Run) -> Result<(), StepError> {
         let id = record::run_id(name, run.number);
         let sent = match self.client().await {
             Ok(mut client) => client.signal(&id, run.stop_signal).await,
             Err(error) => Err(error),
         };
-        self.unless_gone(sent)
+        self.ignore_if_exited(sent)
     }
 
     /// Sends a delayed stop signal.
-    pub(super) async fn signal(&mut self, index: usize) -> Result<(), Trouble> {
-        let container = self.one(index)?;
-        self.cut_hook(&container);
+    pub(super) async fn send_delayed_signal(&mut self, index: usize) -> Result<(), StepError> {
+        let container = self.container_at(index)?;
+        self.expire_pre_stop_hook(&container);
         let Some(run) = self.record.container(&container.name).current.clone() else {
             return Ok(());
         };
-        self.ask_to_end(&container.name, &run).await?;
+        self.send_stop_signal(&container.name, &run).await?;
         let run = self.record.container(&container.name).current.as_mut();
         if let Some(stop) = run.and_then(|run| run.stop.as_mut()) {
             stop.signal = Signal::Late(now());
@@ -101,20 +110,20 @@ impl Actor {
     }
 
     /// Ignores the error of a signal if the monitor or the run no longer exists.
-    pub(super) fn unless_gone(&mut self, result: Result<(), MonitorError>) -> Result<(), Trouble> {
+    pub(super) fn ignore_if_exited(&mut self, result: Result<(), MonitorError>) -> Result<(), StepError> {
         match result {
             Ok(()) => Ok(()),
-            Err(error) if error.is_gone() => {
+            Err(error) if error.has_monitor_exited() => {
                 self.monitor = Monitor::Dead;
                 Ok(())
             }
             Err(MonitorError::Failed { reason, .. }) if reason == "NoSuchContainer" => Ok(()),
-            Err(error) => Err(trouble("FailedKillPod", "failed to stop a container")(&error)),
+            Err(error) => Err(step_error("FailedKillPod", "failed to stop a container")(&error)),
         }
     }
 
-    pub(super) async fn kill(&mut self, index: usize) -> Result<(), Trouble> {
-        let name = self.one(index)?.name;
+    pub(super) async fn kill(&mut self, index: usize) -> Result<(), StepError> {
+        let name = self.container_at(index)?.name;
         let Some(number) = self
             .record
             .container(&name)
@@ -128,7 +137,7 @@ impl Actor {
             Ok(mut client) => client.kill(&record::run_id(&name, number)).await,
             Err(error) => Err(error),
         };
-        self.unless_gone(killed)?;
+        self.ignore_if_exited(killed)?;
         if let Some(stop) = self
             .record
             .container(&name)
@@ -141,12 +150,12 @@ impl Actor {
         Ok(())
     }
 
-    pub(super) async fn kill_stray(&mut self, id: &str) -> Result<(), Trouble> {
+    pub(super) async fn kill_stray(&mut self, id: &str) -> Result<(), StepError> {
         let killed = match self.client().await {
             Ok(mut client) => client.kill(id).await,
             Err(error) => Err(error),
         };
-        self.unless_gone(killed)?;
+        self.ignore_if_exited(killed)?;
         self.strays_killed.insert(id.to_owned(), now());
         Ok(())
     }

@@ -12,13 +12,13 @@ use runtime::monitor::CONTAINERS_MAX;
 use tokio::sync::watch;
 
 use super::context::NodeContext;
-use super::{Desired, spawn};
-use crate::node_test::Light;
+use super::{DesiredPod, spawn};
+use crate::node_test::StubNode;
 
 /// The longest time that another task may be starved on a busy machine. Heartbeats tolerate more.
-const TURN_MAX: Duration = Duration::from_secs(5);
+const STARVATION_MAX: Duration = Duration::from_secs(5);
 /// The timeout for a pod's first status or its removal. A pod backs off for a second after a failure.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn containers(count: usize, ports: usize, mounts: usize) -> Vec<Container> {
     let one = |number: usize| Container {
@@ -102,17 +102,17 @@ fn pod() -> impl Strategy<Value = Pod> {
 }
 
 /// Runs the pods on a separate thread. Another task on that thread sends to `turns` whenever it is scheduled.
-fn live(pods: Vec<Pod>, turns: mpsc::Sender<()>) -> std::thread::JoinHandle<()> {
+fn spawn_pods(pods: Vec<Pod>, turns: mpsc::Sender<()>) -> std::thread::JoinHandle<()> {
     std::thread::spawn(move || {
         let work = async {
-            let light = Light::new();
+            let stub = StubNode::new();
             let beside = tokio::spawn(async move {
                 while turns.send(()).is_ok() {
                     tokio::time::sleep(Duration::from_millis(20)).await;
                 }
             });
             let lives = pods.into_iter().enumerate();
-            let lives = lives.map(|(number, pod)| life(light.node.clone(), format!("u{number}"), pod));
+            let lives = lives.map(|(number, pod)| run_pod(stub.node.clone(), format!("u{number}"), pod));
             futures_util::future::join_all(lives).await;
             beside.abort();
         };
@@ -121,17 +121,17 @@ fn live(pods: Vec<Pod>, turns: mpsc::Sender<()>) -> std::thread::JoinHandle<()> 
     })
 }
 
-async fn life(node: Arc<NodeContext>, uid: String, mut pod: Pod) {
+async fn run_pod(node: Arc<NodeContext>, uid: String, mut pod: Pod) {
     pod.metadata.as_mut().unwrap().uid.clone_from(&uid);
     let spec = pod.spec.clone().unwrap_or_default();
-    let (sender, desired) = watch::channel(Desired {
+    let (sender, desired) = watch::channel(DesiredPod {
         pod: Some(Arc::new(pod)),
-        ..Desired::default()
+        ..DesiredPod::default()
     });
     let handle = spawn(node, uid, desired);
     let mut report = handle.report();
-    let said = tokio::time::timeout(PATIENCE, report.wait_for(|report| report.status.is_some())).await;
-    let status = said
+    let actual = tokio::time::timeout(TIMEOUT, report.wait_for(|report| report.status.is_some())).await;
+    let status = actual
         .expect("the pod reports a status")
         .unwrap()
         .status
@@ -146,14 +146,14 @@ async fn life(node: Arc<NodeContext>, uid: String, mut pod: Pod) {
     );
     sender.send_modify(|desired| desired.pod = None);
     let mut report = handle.report();
-    let gone = tokio::time::timeout(PATIENCE, report.wait_for(|report| report.gone)).await;
+    let gone = tokio::time::timeout(TIMEOUT, report.wait_for(|report| report.gone)).await;
     assert!(gone.is_ok(), "it can be deleted");
 }
 
 /// Looking up an image with the pull policy Never is a step that does not await anything.
 #[tokio::test]
-async fn others_have_their_turn_between_steps_that_wait_for_nothing() {
-    let light = Light::new();
+async fn actor_yields_between_non_blocking_steps() {
+    let stub = StubNode::new();
     let pod = Pod {
         metadata: Some(ObjectMeta {
             name: "many".to_owned(),
@@ -166,11 +166,11 @@ async fn others_have_their_turn_between_steps_that_wait_for_nothing() {
         }),
         ..Pod::default()
     };
-    let (sender, desired) = watch::channel(Desired {
+    let (sender, desired) = watch::channel(DesiredPod {
         pod: Some(Arc::new(pod)),
-        ..Desired::default()
+        ..DesiredPod::default()
     });
-    let handle = spawn(light.node.clone(), "u1".to_owned(), desired);
+    let handle = spawn(stub.node.clone(), "u1".to_owned(), desired);
     let (mut report, mut looked_for) = (handle.report(), 0);
     let first = report.wait_for(|report| {
         let all = report.status.iter().flat_map(|status| &status.container_statuses);
@@ -178,10 +178,10 @@ async fn others_have_their_turn_between_steps_that_wait_for_nothing() {
         looked_for = waiting.filter(|it| it.reason == "ErrImageNeverPull").count();
         looked_for > 0
     });
-    assert!(tokio::time::timeout(PATIENCE, first).await.is_ok());
+    assert!(tokio::time::timeout(TIMEOUT, first).await.is_ok());
     assert!(looked_for <= 2, "{looked_for} steps ran without yielding");
     sender.send_modify(|desired| desired.pod = None);
-    let gone = tokio::time::timeout(PATIENCE, report.wait_for(|report| report.gone)).await;
+    let gone = tokio::time::timeout(TIMEOUT, report.wait_for(|report| report.gone)).await;
     assert!(gone.is_ok(), "it can be deleted");
 }
 
@@ -189,11 +189,11 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 2, ..ProptestConfig::default() })]
 
     #[test]
-    fn whatever_pod_comes_others_have_their_turn_and_it_can_be_deleted(pods in prop::collection::vec(pod(), 8)) {
+    fn no_pod_starves_other_tasks_or_resists_deletion(pods in prop::collection::vec(pod(), 8)) {
         let (sender, turns) = mpsc::channel();
-        let lives = live(pods, sender);
+        let lives = spawn_pods(pods, sender);
         loop {
-            match turns.recv_timeout(TURN_MAX) {
+            match turns.recv_timeout(STARVATION_MAX) {
                 Ok(()) => {}
                 Err(mpsc::RecvTimeoutError::Disconnected) => break,
                 Err(mpsc::RecvTimeoutError::Timeout) => prop_assert!(false, "other tasks are starved"),

@@ -5,18 +5,18 @@ use std::cell::Cell;
 
 use proto::v1::Container;
 
-use super::env::{self, EnvError, Sources};
+use super::env::{self, EnvError, EnvSources};
 
 /// Returns the container with each `subPathExpr` replaced by a `subPath`.
-pub(super) fn settled<'a>(
+pub(super) fn expand_sub_paths<'a>(
     container: &'a Container,
-    sources: &Sources<'_>,
+    sources: &EnvSources<'_>,
 ) -> Result<Cow<'a, Container>, EnvError> {
     let mut mounts = container.volume_mounts.iter();
     if mounts.all(|mount| mount.sub_path_expr.is_empty()) {
         return Ok(Cow::Borrowed(container));
     }
-    let own = env::own(container, sources)?;
+    let own = env::container_variables(container, sources)?;
     let mut container = container.clone();
     for mount in &mut container.volume_mounts {
         let expression = std::mem::take(&mut mount.sub_path_expr);
@@ -49,9 +49,9 @@ mod tests {
 
     use super::*;
     use crate::configs::Configs;
-    use crate::node_status::Room;
+    use crate::node_status::ResourceAmounts;
 
-    fn settle(expression: &str) -> Result<String, String> {
+    fn expand_one(expression: &str) -> Result<String, String> {
         let variable = |name: &str, value: &str| EnvVar {
             name: name.to_owned(),
             value: value.to_owned(),
@@ -69,30 +69,30 @@ mod tests {
             }],
             ..Container::default()
         };
-        let sources = Sources {
+        let sources = EnvSources {
             pod: &Pod::default(),
             configs: &Configs::default(),
-            links: &BTreeMap::new(),
+            service_variables: &BTreeMap::new(),
             host_ip: String::new(),
             pod_ip: String::new(),
             node_name: "n1",
-            room: &Room::default,
+            allocatable: &ResourceAmounts::default,
         };
-        let settled = settled(&container, &sources).map_err(|error| error.to_string())?;
+        let settled = expand_sub_paths(&container, &sources).map_err(|error| error.to_string())?;
         let mount = &settled.volume_mounts[0];
         assert!(mount.sub_path_expr.is_empty());
         Ok(mount.sub_path.clone())
     }
 
     #[test]
-    fn variables_of_the_container_stand_in_paths_and_lead_nowhere_else() {
-        assert_eq!(settle("logs/$(POD)/a").unwrap(), "logs/web-1/a");
-        assert_eq!(settle("$(EMPTY)").unwrap(), "", "the whole volume");
-        assert_eq!(settle("$$(POD)").unwrap(), "$(POD)");
-        let refused = settle("a/$(NONE)").unwrap_err();
+    fn sub_path_expr_expands_variables_and_stays_in_the_volume() {
+        assert_eq!(expand_one("logs/$(POD)/a").unwrap(), "logs/web-1/a");
+        assert_eq!(expand_one("$(EMPTY)").unwrap(), "", "the whole volume");
+        assert_eq!(expand_one("$$(POD)").unwrap(), "$(POD)");
+        let refused = expand_one("a/$(NONE)").unwrap_err();
         assert!(refused.contains("a/$(NONE)"), "{refused}");
         for expression in ["$(UP)", "a/$(UP)", "$(EMPTY)/etc"] {
-            let refused = settle(expression).unwrap_err();
+            let refused = expand_one(expression).unwrap_err();
             assert!(refused.contains("out of the volume"), "{refused}");
         }
     }

@@ -50,38 +50,38 @@ pub(super) struct RunningContainer {
 
 /// The bandwidth limits of a pod's network.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Limited {
+pub(super) struct BandwidthLimits {
     pub(super) uid: String,
     pub(super) bandwidth: Bandwidth,
 }
 
 /// The result of the last isolation check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Verdict {
+pub(super) struct IsolationVerdict {
     /// One `CONTAINER: LAYER: expected X, observed Y` for each layer that is weaker than specified.
     pub(super) weak: Vec<String>,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Seen {
+pub(super) struct ViewState {
     pub(super) containers: Vec<ContainerHandle>,
-    pub(super) ends: Vec<ContainerEnd>,
+    pub(super) terminations: Vec<ContainerEnd>,
     pub(super) layout: Option<Arc<Layout>>,
     pub(super) sandbox: Option<Arc<SandboxSpec>>,
     pub(super) running: Vec<RunningContainer>,
     /// Its bandwidth limits, if it has its own network.
-    pub(super) limited: Option<Limited>,
-    pub(super) verdict: Option<Verdict>,
+    pub(super) bandwidth_limits: Option<BandwidthLimits>,
+    pub(super) verdict: Option<IsolationVerdict>,
     /// The message of a requested node-pressure eviction.
     pub(super) eviction: Option<String>,
     /// The node needs the space of the pod's files once the pod has finished.
-    pub(super) is_to_be_cleared: bool,
+    pub(super) is_cleanup_requested: bool,
 }
 
 /// Shared by a pod's actor and its handles.
 #[derive(Debug, Default)]
 pub(super) struct View {
-    seen: Mutex<Seen>,
+    state: Mutex<ViewState>,
     /// Wakes the actor.
     pub(super) wake: Arc<Notify>,
     /// The pod has terminated, and its files are removed.
@@ -91,9 +91,9 @@ pub(super) struct View {
 }
 
 impl View {
-    pub(super) fn lock(&self) -> MutexGuard<'_, Seen> {
+    pub(super) fn lock(&self) -> MutexGuard<'_, ViewState> {
         // A panic leaves the state consistent, because each change is one assignment.
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn container(&self, name: &str) -> Option<ContainerHandle> {
@@ -106,11 +106,11 @@ impl View {
         found.cloned()
     }
 
-    pub(super) fn ends(&self) -> Vec<ContainerEnd> {
-        self.lock().ends.clone()
+    pub(super) fn terminations(&self) -> Vec<ContainerEnd> {
+        self.lock().terminations.clone()
     }
 
-    pub(super) fn verdict(&self) -> Option<Verdict> {
+    pub(super) fn verdict(&self) -> Option<IsolationVerdict> {
         self.lock().verdict.clone()
     }
 }

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use proto::v1::{Pod, VolumeMount};
 
-use super::actor::{Actor, find};
-use super::image::Fetched;
-use super::plan::{Stop, Wanted};
-use super::volume::Volumes;
+use super::actor::{Actor, find_container};
+use super::image::ImageState;
+use super::plan::{DesiredState, StopRequest};
+use super::volume::PodVolumes;
 use super::{account, downward, refusal, spec};
 use crate::network::policy::Identity;
 use crate::volumes;
@@ -21,8 +21,8 @@ const PRESSURE_GRACE_MS: i64 = 2_000;
 impl Actor {
     /// Sets the pod and caches the data that each pass needs. The pod gets the size that this node has allocated to it.
     pub(super) fn set_pod(&mut self, pod: Arc<Pod>) {
-        self.refused = refusal::of(&pod);
-        let pod = self.with_allotted(pod);
+        self.refused = refusal::check(&pod);
+        let pod = self.with_allocated_size(pod);
         let spec = pod.spec.as_ref().filter(|_| self.refused.is_none());
         let init = spec.into_iter().flat_map(|spec| &spec.init_containers);
         let main = spec.into_iter().flat_map(|spec| &spec.containers);
@@ -34,47 +34,48 @@ impl Actor {
     }
 
     /// Takes over the desired state, and retries failed steps because they may succeed now.
-    pub(super) fn take_desired(&mut self) {
+    pub(super) fn apply_desired(&mut self) {
         let desired = self.desired.borrow_and_update().clone();
         let configs_before = std::mem::replace(&mut self.configs, desired.configs);
         let before = self.pod.clone();
         // If the ledger's entry is damaged, keep the last known pod until a controller sends it again.
-        let told = desired.pod.filter(|pod| pod.spec.is_some() || before.is_none());
-        if let Some(pod) = told.map(with_absolute_mounts).map(account::with_volume) {
+        let desired_pod = desired.pod.filter(|pod| pod.spec.is_some() || before.is_none());
+        if let Some(pod) = desired_pod.map(with_absolute_mounts).map(account::with_volume) {
             self.set_pod(Arc::clone(&pod));
             let spec = pod.spec.clone().unwrap_or_default();
             for (_, container) in self.containers().iter() {
                 let changed = before
                     .as_ref()
-                    .and_then(|before| find(before, &container.name))
+                    .and_then(|before| find_container(before, &container.name))
                     .is_some_and(|before| before.image != container.image);
                 let live = self.live.entry(container.name.clone()).or_default();
                 // The change may fix a container that could not be created.
-                live.make.retry_at_ms = 0;
+                live.create_backoff.retry_at_ms = 0;
                 if changed {
-                    live.image = Fetched::Wanted;
-                    live.pull.reset();
-                    live.make.reset();
+                    live.image = ImageState::Needed;
+                    live.pull_backoff.reset();
+                    live.create_backoff.reset();
                     self.record.container(&container.name).backoff.reset();
                 }
             }
             let namespace = pod.metadata.as_ref().map(|meta| meta.namespace.clone());
             let namespace = namespace.unwrap_or_default();
-            let shown = |configs| Volumes::shown(&spec, &namespace, configs);
-            let said = before.as_ref().map(|before| downward::shown(before));
-            let is_said_anew = said.is_some_and(|said| said != downward::shown(&pod));
+            let shown = |configs| PodVolumes::config_contents(&spec, &namespace, configs);
+            let fields_before = before.as_ref().map(|before| downward::exposed_fields(before));
+            let fields_changed =
+                fields_before.is_some_and(|fields_before| fields_before != downward::exposed_fields(&pod));
             // A claim may have been expanded.
             let sizes = |pod: &Pod| -> Vec<i64> {
-                let volumes = pod.spec.iter().flat_map(volumes::of_pod);
+                let volumes = pod.spec.iter().flat_map(volumes::bound_volumes);
                 volumes.map(|volume| volume.size).collect()
             };
             let has_grown = before.as_ref().is_some_and(|before| sizes(before) != sizes(&pod));
-            if is_said_anew || has_grown || shown(&configs_before) != shown(&self.configs) {
-                self.volumes = false;
+            if fields_changed || has_grown || shown(&configs_before) != shown(&self.configs) {
+                self.volumes_ready = false;
             }
-            self.keep_account(&pod);
+            self.start_token_renewal(&pod);
             // The pod's properties that the network depends on.
-            let known = |pod: &Pod| (spec::bandwidth(pod), Identity::of(pod));
+            let known = |pod: &Pod| (spec::bandwidth(pod), Identity::from_pod(pod));
             if before.is_some_and(|before| known(&before) != known(&pod)) {
                 self.attached = false;
             }
@@ -87,29 +88,33 @@ impl Actor {
     }
 
     /// Builds the input of `plan`. `stop` is set if the pod is being deleted or is no longer desired.
-    pub(super) fn wanted(&mut self, now_ms: i64) -> Wanted {
+    pub(super) fn desired_state(&mut self, now_ms: i64) -> DesiredState {
         let default = Default::default();
         let pod = self.pod.clone();
         let pod_spec = pod.as_ref().and_then(|pod| pod.spec.as_ref()).unwrap_or(&default);
         let meta = pod.as_ref().and_then(|pod| pod.metadata.as_ref());
-        let is_yielding = self
+        let is_evicted_by_pressure = self
             .record
             .evicted
             .as_ref()
             .is_some_and(|evicted| evicted.by_pressure);
-        let most = if is_yielding { PRESSURE_GRACE_MS } else { i64::MAX };
+        let most = if is_evicted_by_pressure {
+            PRESSURE_GRACE_MS
+        } else {
+            i64::MAX
+        };
         let own = spec::grace_ms(pod_spec).min(most);
         let removed = self.desired.borrow().pod.is_none();
         let grace = match meta.filter(|meta| meta.deletion_timestamp.is_some()) {
             _ if removed => Some(own.min(REMOVED_GRACE_MS)),
-            Some(_) if self.lingers().is_some() => None,
+            Some(_) if self.stop_delay().is_some() => None,
             Some(meta) => Some(
                 meta.deletion_grace_period_seconds
                     .map_or(own, |seconds| i64::from(seconds).max(0) * 1_000),
             ),
             None => None,
         };
-        let stop = grace.map(|grace| Stop {
+        let stop = grace.map(|grace| StopRequest {
             since: *self.record.stop_ms.get_or_insert(now_ms),
             grace,
         });
@@ -117,14 +122,14 @@ impl Actor {
             self.record.stop_ms = None;
         }
         let evicted = self.record.evicted.as_ref().map(|evicted| evicted.since_ms);
-        let halted = self.desired.borrow().halted;
+        let halted = self.desired.borrow().shutdown_since;
         let halted = halted.map(|since| since_ms(since.elapsed(), now_ms));
         let rest = evicted.into_iter().chain(halted).min();
-        Wanted {
-            restart: spec::restart(pod_spec),
+        DesiredState {
+            restart: spec::restart_policy(pod_spec),
             network: !pod_spec.host_network,
             stop,
-            rest: rest.map(|since| Stop { since, grace: own }),
+            suspend: rest.map(|since| StopRequest { since, grace: own }),
             grace: own,
         }
     }
@@ -173,24 +178,24 @@ mod tests {
 
     use tokio::sync::watch;
 
-    use super::super::Desired;
+    use super::super::DesiredPod;
     use super::super::actor::now;
     use super::*;
-    use crate::node_test::Light;
+    use crate::node_test::StubNode;
 
     #[tokio::test]
-    async fn a_machine_that_stops_leaves_containers_their_grace_whatever_its_clock_says() {
-        let light = Light::new();
+    async fn shutdown_grace_period_ignores_clock_changes() {
+        let stub = StubNode::new();
         let halted = Instant::now() - Duration::from_secs(5);
-        let desired = watch::Sender::new(Desired {
-            halted: Some(halted),
-            ..Desired::default()
+        let desired = watch::Sender::new(DesiredPod {
+            shutdown_since: Some(halted),
+            ..DesiredPod::default()
         });
-        let (node, report) = (light.node.clone(), watch::Sender::default());
+        let (node, report) = (stub.node.clone(), watch::Sender::default());
         let mut actor = Actor::new(node, "u1".to_owned(), desired.subscribe(), report, Arc::default());
         for step_ms in [0, 3_600_000, -60_000] {
             let now_ms = now() + step_ms;
-            let used_ms = now_ms - actor.wanted(now_ms).rest.unwrap().since;
+            let used_ms = now_ms - actor.desired_state(now_ms).suspend.unwrap().since;
             let passed_ms = i64::try_from(halted.elapsed().as_millis()).unwrap();
             assert!(
                 (5_000..=passed_ms).contains(&used_ms),

@@ -7,24 +7,24 @@ use proto::v1::Pod;
 use runtime::cgroup::Layout;
 
 use crate::desired;
-use crate::fs_util::names;
+use crate::fs_util::list_subdirectories;
 use crate::ledger::{Ledger, LedgerError};
 use crate::settings::Settings;
 
 /// The pods and pod remains that exist when the agent starts.
 pub(crate) struct Inventory {
     /// Pods of the ledger.
-    pub(super) held: Vec<Pod>,
+    pub(super) desired: Vec<Pod>,
     /// Pods that left something on the machine and are no longer desired.
-    pub(super) left: BTreeSet<String>,
+    pub(super) orphaned: BTreeSet<String>,
     /// Pods that left something on the machine while the ledger is empty. They may still be desired, so their emptyDir volumes and
     /// logs stay until a controller has listed the node's pods.
-    pub(super) unconfirmed: BTreeMap<String, Remains>,
+    pub(super) unconfirmed: BTreeMap<String, Leftover>,
 }
 
 /// The traces of an unconfirmed pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Remains {
+pub(super) enum Leftover {
     /// Only logs, which garbage collection removes.
     Logs,
     /// Files or cgroups, which an actor must remove.
@@ -34,50 +34,50 @@ pub(super) enum Remains {
 impl Inventory {
     /// Pods of the ledger.
     pub(crate) fn pods(&self) -> &[Pod] {
-        &self.held
+        &self.desired
     }
 
     /// Reads the ledger and searches the machine.
-    pub(crate) fn take(ledger: &Ledger, settings: &Settings, layout: &Layout) -> Result<Self, LedgerError> {
+    pub(crate) fn scan(ledger: &Ledger, settings: &Settings, layout: &Layout) -> Result<Self, LedgerError> {
         let held = ledger.pods()?;
         let mut left: BTreeSet<String> = ledger.uids()?.into_iter().collect();
         let mut unconfirmed = BTreeMap::new();
         if ledger.revision()? == 0 {
-            let logs = names(&settings.logs_dir());
+            let logs = list_subdirectories(&settings.logs_dir());
             let logs = logs.iter().filter_map(|name| Some(name.rsplit_once('_')?.1));
-            unconfirmed.extend(logs.map(|uid| (uid.to_owned(), Remains::Logs)));
+            unconfirmed.extend(logs.map(|uid| (uid.to_owned(), Leftover::Logs)));
             unconfirmed.extend(
-                leftovers(settings, layout)
+                find_leftovers(settings, layout)
                     .into_iter()
-                    .map(|uid| (uid, Remains::Files)),
+                    .map(|uid| (uid, Leftover::Files)),
             );
             unconfirmed.retain(|uid, _| !left.contains(uid));
         } else {
-            left.extend(leftovers(settings, layout));
+            left.extend(find_leftovers(settings, layout));
         }
         for pod in &held {
             left.remove(desired::uid(pod));
             unconfirmed.remove(desired::uid(pod));
         }
         Ok(Self {
-            held,
-            left,
+            desired: held,
+            orphaned: left,
             unconfirmed,
         })
     }
 
     /// The uids of all pods that were found.
     pub(crate) fn uids(&self) -> Vec<String> {
-        let held = self.held.iter().map(|pod| desired::uid(pod).to_owned());
-        held.chain(self.left.iter().chain(self.unconfirmed.keys()).cloned())
+        let held = self.desired.iter().map(|pod| desired::uid(pod).to_owned());
+        held.chain(self.orphaned.iter().chain(self.unconfirmed.keys()).cloned())
             .collect()
     }
 }
 
 /// Returns the uids of the pods that have a monitor directory, files or cgroups on the machine.
-fn leftovers(settings: &Settings, layout: &Layout) -> BTreeSet<String> {
-    let mut uids: BTreeSet<String> = names(&settings.monitors_dir());
-    uids.extend(names(&settings.pods_dir()));
+fn find_leftovers(settings: &Settings, layout: &Layout) -> BTreeSet<String> {
+    let mut uids: BTreeSet<String> = list_subdirectories(&settings.monitors_dir());
+    uids.extend(list_subdirectories(&settings.pods_dir()));
     let below = settings
         .cgroup_parent
         .strip_prefix("/")
@@ -90,7 +90,7 @@ fn leftovers(settings: &Settings, layout: &Layout) -> BTreeSet<String> {
         }
     };
     for mount in mounts {
-        let groups = names(&mount.join(below));
+        let groups = list_subdirectories(&mount.join(below));
         uids.extend(
             groups
                 .iter()
@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn leftovers_are_found_by_directory_and_group() {
+    fn leftovers_are_found_by_directory_and_cgroup() {
         let top = tempfile::tempdir().unwrap();
         let settings = Settings {
             data_dir: top.path().join("data"),
@@ -127,12 +127,12 @@ mod tests {
         let layout = Layout::V2 {
             mount: top.path().join("cgroup"),
         };
-        assert!(leftovers(&settings, &layout).is_empty());
+        assert!(find_leftovers(&settings, &layout).is_empty());
         fs::create_dir_all(settings.monitor_dir("a")).unwrap();
         fs::create_dir_all(settings.pod_dir("b")).unwrap();
         fs::create_dir_all(top.path().join("cgroup/bulkhead/pod-c/main")).unwrap();
         fs::create_dir_all(top.path().join("cgroup/bulkhead/somebody-else")).unwrap();
-        let found: Vec<String> = leftovers(&settings, &layout).into_iter().collect();
+        let found: Vec<String> = find_leftovers(&settings, &layout).into_iter().collect();
         assert_eq!(found, ["a", "b", "c"]);
     }
 }

@@ -9,24 +9,24 @@ use std::sync::Arc;
 use proto::v1::volume::Source;
 use proto::v1::{Pod, PodSpec};
 
-use super::victim::Overuse;
+use super::victim::OversizedClaim;
 use crate::thresholds::Signal;
-use crate::volumes::{self, Request, Volumes, quota};
+use crate::volumes::{self, StorageRequest, VolumeStore, quota};
 use crate::{desired, disk_usage};
 
 /// Measures the volumes on the file system of `data_dir`. `requests` accumulates the requests of pods' volumes, because a volume
 /// without a stored request still fills the disk after its pod was evicted.
-pub(super) fn overuse(
-    volumes: &Volumes,
+pub(super) fn find_oversized_claims(
+    volumes: &VolumeStore,
     data_dir: &Path,
     pods: &[Arc<Pod>],
-    requests: &mut BTreeMap<String, Request>,
+    requests: &mut BTreeMap<String, StorageRequest>,
     signal: Signal,
-) -> Vec<Overuse> {
+) -> Vec<OversizedClaim> {
     requests.extend(volumes.stored_requests());
     for pod in pods {
         let namespace = pod.metadata.as_ref().map_or("", |meta| &meta.namespace);
-        for (name, volume) in pod.spec.iter().flat_map(volumes::by_claim) {
+        for (name, volume) in pod.spec.iter().flat_map(volumes::bound_volumes_by_claim) {
             let request = volumes.request_of(format!("{namespace}/{name}"), volume);
             requests.extend(request.map(|request| (volume.uid.clone(), request)));
         }
@@ -35,18 +35,18 @@ pub(super) fn overuse(
     let disk = device(data_dir);
     requests.retain(|_, request| disk.is_some() && device(&request.data) == disk);
     let oversized = requests.iter().filter_map(|(uid, request)| {
-        let taken = disk_usage::taken_by(&[&request.data]);
+        let taken = disk_usage::total_usage(&[&request.data]);
         let taken = taken.inspect_err(|error| tracing::warn!(uid, %error, "failed to measure a volume"));
         let taken = taken.ok()?;
         volumes.record_size(uid, taken.bytes);
         let (uses, requests) = match signal {
-            Signal::Inodes => (taken.files, quota::files_for(request.bytes)),
+            Signal::Inodes => (taken.files, quota::inode_limit(request.bytes)),
             Signal::Disk | Signal::Memory => (taken.bytes, request.bytes),
         };
         let writers = pods
             .iter()
             .filter(|pod| pod.spec.as_ref().is_some_and(|spec| can_write(spec, uid)));
-        (uses > requests).then(|| Overuse {
+        (uses > requests).then(|| OversizedClaim {
             claim: request.claim.clone(),
             uses,
             requests,

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use model::kinds::priority_class::CRITICAL;
 use model::quantity::Amount;
 
-use crate::thresholds::{Signal, Supply, Threshold};
+use crate::thresholds::{Availability, Signal, Threshold};
 
 /// Even an idle pod uses up to this much disk space, so its eviction is pointless. The kubelet differs: it evicts such pods too, and
 /// therefore all pods if claims or other files fill the disk.
@@ -26,7 +26,7 @@ pub(super) struct Candidate {
 
 /// A PersistentVolumeClaim that uses more than it requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Overuse {
+pub(super) struct OversizedClaim {
     /// NAMESPACE/NAME.
     pub(super) claim: String,
     pub(super) uses: u64,
@@ -35,7 +35,7 @@ pub(super) struct Overuse {
     pub(super) writers: Vec<String>,
 }
 
-impl Overuse {
+impl OversizedClaim {
     fn excess(&self) -> u64 {
         self.uses.saturating_sub(self.requests)
     }
@@ -55,15 +55,15 @@ pub(super) struct Victim {
 /// filling the remaining space, that is, if it has grown by more than is still free.
 pub(super) fn choose(
     threshold: &Threshold,
-    supply: Supply,
+    supply: Availability,
     mut candidates: Vec<Candidate>,
-    mut overuse: Vec<Overuse>,
+    mut overuse: Vec<OversizedClaim>,
     baselines: &mut BTreeMap<String, u64>,
 ) -> Option<Victim> {
     overuse.sort_by_key(|volume| Reverse(volume.excess()));
     let mut without_excess = supply;
     for volume in &overuse {
-        if !threshold.is_passed(without_excess) {
+        if !threshold.is_crossed(without_excess) {
             break;
         }
         let writers = candidates.iter().filter(|pod| volume.writers.contains(&pod.uid));
@@ -71,19 +71,19 @@ pub(super) fn choose(
             .filter(|pod| pod.priority < CRITICAL)
             .min_by_key(|pod| pod.priority)
         {
-            return Some(victim(threshold, writer, Some(volume)));
+            return Some(describe_victim(threshold, writer, Some(volume)));
         }
         without_excess.free = without_excess.free.saturating_add(volume.excess());
     }
-    let written_by = |uid: &str| -> Vec<&Overuse> {
-        let writes = |volume: &&Overuse| volume.writers.iter().any(|writer| writer == uid);
+    let written_by = |uid: &str| -> Vec<&OversizedClaim> {
+        let writes = |volume: &&OversizedClaim| volume.writers.iter().any(|writer| writer == uid);
         overuse.iter().filter(writes).collect()
     };
-    if !threshold.is_passed(without_excess) {
-        let growth_max = supply.free.max(least(threshold.signal));
+    if !threshold.is_crossed(without_excess) {
+        let growth_max = supply.free.max(minimum_usage(threshold.signal));
         let mut current = BTreeMap::new();
         candidates.retain_mut(|pod| {
-            let excess: u64 = written_by(&pod.uid).into_iter().map(Overuse::excess).sum();
+            let excess: u64 = written_by(&pod.uid).into_iter().map(OversizedClaim::excess).sum();
             pod.uses = pod.uses.saturating_add(excess);
             let baseline = baselines.get(&pod.uid).copied().unwrap_or(pod.uses);
             current.insert(pod.uid.clone(), baseline);
@@ -91,12 +91,16 @@ pub(super) fn choose(
         });
         *baselines = current;
     }
-    let pod = next(threshold.signal, candidates)?;
-    Some(victim(threshold, &pod, written_by(&pod.uid).first().copied()))
+    let pod = rank_first(threshold.signal, candidates)?;
+    Some(describe_victim(
+        threshold,
+        &pod,
+        written_by(&pod.uid).first().copied(),
+    ))
 }
 
 /// The smallest usage that makes an eviction worthwhile.
-fn least(signal: Signal) -> u64 {
+fn minimum_usage(signal: Signal) -> u64 {
     match signal {
         Signal::Memory => 1,
         Signal::Disk => BYTES_MIN,
@@ -105,9 +109,9 @@ fn least(signal: Signal) -> u64 {
 }
 
 /// Ranks like the kubelet: pods above their request first, then by lowest priority, then by largest excess.
-fn next(signal: Signal, candidates: Vec<Candidate>) -> Option<Candidate> {
+fn rank_first(signal: Signal, candidates: Vec<Candidate>) -> Option<Candidate> {
     let candidates = candidates.into_iter();
-    let possible = candidates.filter(|pod| pod.priority < CRITICAL && pod.uses >= least(signal));
+    let possible = candidates.filter(|pod| pod.priority < CRITICAL && pod.uses >= minimum_usage(signal));
     possible.min_by_key(|pod| {
         let above = i128::from(pod.uses) - i128::from(pod.requests);
         (above <= 0, pod.priority, Reverse(above))
@@ -115,10 +119,10 @@ fn next(signal: Signal, candidates: Vec<Candidate>) -> Option<Candidate> {
 }
 
 /// The message begins like the kubelet's. `volume` is the oversized claim that the pod writes to.
-fn victim(threshold: &Threshold, pod: &Candidate, volume: Option<&Overuse>) -> Victim {
+fn describe_victim(threshold: &Threshold, pod: &Candidate, volume: Option<&OversizedClaim>) -> Victim {
     let kib = |bytes: u64| {
         let rounded = i64::try_from(bytes.div_ceil(1 << 10) << 10).unwrap_or(i64::MAX);
-        Amount::from_units(rounded).binary()
+        Amount::from_units(rounded).format_binary()
     };
     let usage = |uses: u64, requests: u64| match threshold.signal {
         Signal::Inodes => format!("had {uses} files"),
@@ -152,7 +156,7 @@ mod tests {
         };
         let mut left: Vec<Candidate> = pods.iter().map(candidate).collect();
         let mut order = Vec::new();
-        while let Some(victim) = next(signal, left.clone()) {
+        while let Some(victim) = rank_first(signal, left.clone()) {
             left.retain(|pod| *pod != victim);
             order.push(victim.uid);
         }
@@ -160,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_above_its_request_goes_first_then_the_least_important_then_who_is_most_above() {
+    fn pods_are_ranked_by_exceeding_requests_then_priority_then_excess() {
         let pods = [
             ("within, low", -5, 900, 1_000),
             ("at its request", 0, 10, 10),
@@ -194,15 +198,15 @@ mod tests {
             uses: uses << 20,
             requests: 0,
         });
-        let overuse = claims.iter().map(|(writer, excess)| Overuse {
+        let overuse = claims.iter().map(|(writer, excess)| OversizedClaim {
             claim: format!("default/{writer}"),
             uses: (excess + 1) << 20,
             requests: 1 << 20,
             writers: vec![(*writer).to_owned()],
         });
-        let supply = Supply {
+        let supply = Availability {
             free: free << 20,
-            all: 1 << 30,
+            total: 1 << 30,
         };
         let threshold = "nodefs.available<100Mi".parse().unwrap();
         choose(
@@ -216,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn others_are_spared_while_an_oversized_claim_explains_the_shortage_unless_they_fill_the_rest() {
+    fn only_growing_pods_are_evicted_if_a_claim_explains_the_shortage() {
         let claims = [("slightly-over", 2), ("writer", 500)];
         let mut baselines = BTreeMap::new();
         let mut round = |free, pods: &[_]| chosen(free, pods, &claims, &mut baselines);
@@ -234,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_goes_for_a_disk_that_it_does_not_fill() {
+    fn idle_pods_are_not_evicted_for_disk_pressure() {
         let disk = [("idle", 0, BYTES_MIN - 1, 0), ("writer", 9, BYTES_MIN, 0)];
         assert_eq!(order(Signal::Disk, &disk), ["writer"]);
         let inodes = [("idle", 0, INODES_MIN - 1, 0), ("writer", 9, INODES_MIN, 0)];

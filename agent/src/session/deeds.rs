@@ -10,22 +10,22 @@ use rpc::v1::{Desired, Welcome};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::{SessionError, facts};
-use crate::cluster::ClusterFacts;
-use crate::health::STILL_MAX;
+use super::{SessionError, parse_cluster_settings};
+use crate::cluster::ClusterSettings;
+use crate::health::STALL_TIMEOUT;
 use crate::ledger::{Change, Ledger};
-use crate::link::Link;
-use crate::objects::Objects;
-use crate::pods::Pods;
+use crate::link::ControllerLink;
+use crate::objects::ItemTable;
+use crate::pods::PodManager;
 
 /// The maximum size of the queued messages; the session stops reading above it. It holds several messages of the largest size.
-const WAITING_BYTES_MAX: usize = 16 << 20;
+const QUEUED_BYTES_MAX: usize = 16 << 20;
 /// The minimum size at which a message is counted, so that the number of messages is bounded too.
 const MESSAGE_BYTES_MIN: usize = 1 << 10;
 
 /// An update from a controller.
 #[derive(Debug)]
-pub(super) enum Deed {
+pub(super) enum Update {
     /// The cluster's settings.
     Welcome(Welcome),
     /// Desired state. It is written to the ledger and then passed to the actors.
@@ -35,7 +35,7 @@ pub(super) enum Deed {
     Lease(u64),
 }
 
-impl Deed {
+impl Update {
     fn bytes(&self) -> usize {
         let bytes = match self {
             Self::Welcome(welcome) => welcome.encoded_len(),
@@ -47,119 +47,122 @@ impl Deed {
 }
 
 /// The destinations of updates.
-pub(crate) struct Reach {
+pub(crate) struct UpdateTargets {
     pub(crate) ledger: Arc<Ledger>,
-    pub(crate) pods: Arc<Pods>,
-    pub(crate) link: Arc<Link>,
-    pub(crate) facts: watch::Sender<Option<ClusterFacts>>,
+    pub(crate) pods: Arc<PodManager>,
+    pub(crate) link: Arc<ControllerLink>,
+    pub(crate) cluster_settings: watch::Sender<Option<ClusterSettings>>,
     pub(crate) peers: watch::Sender<Vec<rpc::v1::Peer>>,
-    pub(crate) objects: Arc<Objects>,
+    pub(crate) objects: Arc<ItemTable>,
     /// The time until which at-most-once pods may run, in milliseconds since boot.
     pub(crate) lease: watch::Sender<u64>,
 }
 
 /// The kind of update that was applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Done {
+pub(super) enum UpdateKind {
     /// Desired state was written to the ledger and passed to the actors.
     Desired,
     Other,
 }
 
-type Doing = Pin<Box<dyn Future<Output = Result<Done, SessionError>> + Send>>;
+type UpdateFuture = Pin<Box<dyn Future<Output = Result<UpdateKind, SessionError>> + Send>>;
 
 /// The queue of updates. An update in progress outlives its session, because the ledger may commit it at any time.
-pub(super) struct Deeds {
-    reach: Arc<Reach>,
-    waiting: VecDeque<Deed>,
+pub(super) struct UpdateQueue {
+    targets: Arc<UpdateTargets>,
+    waiting: VecDeque<Update>,
     waiting_bytes: usize,
-    doing: Option<(Instant, Doing)>,
+    in_progress: Option<(Instant, UpdateFuture)>,
 }
 
-impl Deeds {
-    pub(super) fn new(reach: Reach) -> Self {
+impl UpdateQueue {
+    pub(super) fn new(targets: UpdateTargets) -> Self {
         Self {
-            reach: Arc::new(reach),
+            targets: Arc::new(targets),
             waiting: VecDeque::new(),
             waiting_bytes: 0,
-            doing: None,
+            in_progress: None,
         }
     }
 
     /// Returns the revision up to which a controller need not resend items.
     pub(super) fn items_revision(&self) -> u64 {
-        self.reach.objects.revision()
+        self.targets.objects.revision()
     }
 
-    pub(super) fn has_room(&self) -> bool {
-        self.waiting_bytes < WAITING_BYTES_MAX
+    pub(super) fn has_capacity(&self) -> bool {
+        self.waiting_bytes < QUEUED_BYTES_MAX
     }
 
-    pub(super) fn push(&mut self, deed: Deed) {
-        self.waiting_bytes += deed.bytes();
-        self.waiting.push_back(deed);
+    pub(super) fn push(&mut self, update: Update) {
+        self.waiting_bytes += update.bytes();
+        self.waiting.push_back(update);
     }
 
     /// Whether the current update has taken so long that the agent counts as stalled.
     pub(super) fn is_stuck(&self) -> bool {
-        self.doing
+        self.in_progress
             .as_ref()
-            .is_some_and(|(since, _)| since.elapsed() >= STILL_MAX)
+            .is_some_and(|(since, _)| since.elapsed() >= STALL_TIMEOUT)
     }
 
     /// Resolves when the next update is applied. Cancel-safe.
-    pub(super) async fn next(&mut self) -> Result<Done, SessionError> {
-        if self.doing.is_none() {
-            let Some(deed) = self.waiting.pop_front() else {
+    pub(super) async fn apply_next(&mut self) -> Result<UpdateKind, SessionError> {
+        if self.in_progress.is_none() {
+            let Some(update) = self.waiting.pop_front() else {
                 return std::future::pending().await;
             };
-            self.waiting_bytes -= deed.bytes();
-            self.doing = Some((Instant::now(), Box::pin(carry_out(self.reach.clone(), deed))));
+            self.waiting_bytes -= update.bytes();
+            self.in_progress = Some((
+                Instant::now(),
+                Box::pin(apply_update(self.targets.clone(), update)),
+            ));
         }
-        self.current().await
+        self.finish_current().await
     }
 
     /// Discards the queued updates of a closed session and waits for the one in progress. The next session resends the discarded ones.
-    pub(super) async fn settle(&mut self) -> Result<(), SessionError> {
+    pub(super) async fn reset(&mut self) -> Result<(), SessionError> {
         self.waiting.clear();
         self.waiting_bytes = 0;
-        self.current().await.map(drop)
+        self.finish_current().await.map(drop)
     }
 
-    async fn current(&mut self) -> Result<Done, SessionError> {
-        let Some((_, doing)) = &mut self.doing else {
-            return Ok(Done::Other);
+    async fn finish_current(&mut self) -> Result<UpdateKind, SessionError> {
+        let Some((_, doing)) = &mut self.in_progress else {
+            return Ok(UpdateKind::Other);
         };
         let done = doing.await;
-        self.doing = None;
+        self.in_progress = None;
         done
     }
 }
 
-async fn carry_out(reach: Arc<Reach>, deed: Deed) -> Result<Done, SessionError> {
-    match deed {
-        Deed::Welcome(welcome) => reach.welcome(welcome).await.map(|()| Done::Other),
-        Deed::Desired(desired) => reach.desired(desired).await.map(|()| Done::Desired),
-        Deed::Lease(until_ms) => {
-            reach.lease.send_if_modified(|lease| {
+async fn apply_update(targets: Arc<UpdateTargets>, update: Update) -> Result<UpdateKind, SessionError> {
+    match update {
+        Update::Welcome(welcome) => targets.apply_welcome(welcome).await.map(|()| UpdateKind::Other),
+        Update::Desired(desired) => targets.apply_desired(desired).await.map(|()| UpdateKind::Desired),
+        Update::Lease(until_ms) => {
+            targets.lease.send_if_modified(|lease| {
                 let later = until_ms > *lease;
                 *lease = until_ms.max(*lease);
                 later
             });
-            Ok(Done::Other)
+            Ok(UpdateKind::Other)
         }
     }
 }
 
-impl Reach {
-    async fn welcome(&self, welcome: Welcome) -> Result<(), SessionError> {
-        let facts = facts(&welcome).map_err(SessionError::Facts)?;
-        if self.facts.borrow().as_ref() != Some(&facts) {
+impl UpdateTargets {
+    async fn apply_welcome(&self, welcome: Welcome) -> Result<(), SessionError> {
+        let facts = parse_cluster_settings(&welcome).map_err(SessionError::InvalidClusterSettings)?;
+        if self.cluster_settings.borrow().as_ref() != Some(&facts) {
             let ledger = self.ledger.clone();
             let kept = facts.clone();
             // Write to the ledger first, because it allocates addresses from these ranges.
-            tokio::task::spawn_blocking(move || ledger.put_facts(&kept)).await??;
-            self.facts.send_replace(Some(facts));
+            tokio::task::spawn_blocking(move || ledger.put_cluster_settings(&kept)).await??;
+            self.cluster_settings.send_replace(Some(facts));
         }
         if !welcome.endpoints.is_empty() {
             let link = self.link.clone();
@@ -168,7 +171,7 @@ impl Reach {
             });
             if let Err(error) = noted.await? {
                 tracing::warn!(
-                    cause = runtime::monitor::chain(&error),
+                    cause = runtime::monitor::error_chain(&error),
                     "failed to save the controllers' addresses"
                 );
             }
@@ -176,13 +179,13 @@ impl Reach {
         Ok(())
     }
 
-    async fn desired(&self, mut desired: Desired) -> Result<(), SessionError> {
-        let objects = self.objects.change(&mut desired);
+    async fn apply_desired(&self, mut desired: Desired) -> Result<(), SessionError> {
+        let objects = self.objects.extract_changes(&mut desired);
         // Only a complete message removes unlisted Secrets, and listing them reads every Ingress.
-        let kept = desired.complete.then(|| self.objects.kept());
+        let kept = desired.complete.then(|| self.objects.ingress_secrets());
         let change = Change {
             objects,
-            ..self.pods.change(desired, kept.unwrap_or_default())
+            ..self.pods.compute_change(desired, kept.unwrap_or_default())
         };
         tracing::debug!(
             revision = change.revision,
@@ -194,7 +197,8 @@ impl Reach {
         let ledger = self.ledger.clone();
         let mut change =
             tokio::task::spawn_blocking(move || ledger.commit(&change).map(|()| change)).await??;
-        self.objects.certify(&change.secrets, &change.removed_secrets);
+        self.objects
+            .update_certificates(&change.secrets, &change.removed_secrets);
         self.objects.apply(std::mem::take(&mut change.objects));
         if let Some(peers) = &change.peers {
             self.peers.send_replace(peers.clone());

@@ -17,36 +17,39 @@ use tonic::transport::{Certificate, Identity as Pem, Server, ServerTlsConfig};
 use tonic::{Request, Response};
 
 use super::*;
-use service::runtime_thread::Apart;
 use crate::identity::Identity;
-use crate::node_test::Light;
-use crate::objects::Objects;
+use crate::node_test::StubNode;
+use crate::objects::ItemTable;
 use crate::pods::Inventory;
+use service::runtime_thread::RuntimeThread;
 
 /// A timeout that is long enough for a busy machine.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-type Answers = ReceiverStream<Result<ControllerMessage, Status>>;
+type ResponseStream = ReceiverStream<Result<ControllerMessage, Status>>;
 
 /// A controller that grants and reports every heartbeat, assigns one pod, and opens one call.
-struct Controller {
+struct MockController {
     beats: heard::Sender<u64>,
     /// The source addresses of the session and of the call.
     callers: heard::Sender<SocketAddr>,
 }
 
-fn down(message: controller_message::Message) -> Result<ControllerMessage, Status> {
+fn controller_frame(message: controller_message::Message) -> Result<ControllerMessage, Status> {
     Ok(ControllerMessage {
         message: Some(message),
     })
 }
 
 #[tonic::async_trait]
-impl Api for Controller {
-    type SessionStream = Answers;
+impl Api for MockController {
+    type SessionStream = ResponseStream;
     type CarryStream = ReceiverStream<Result<CarryDown, Status>>;
 
-    async fn session(&self, request: Request<Streaming<AgentMessage>>) -> Result<Response<Answers>, Status> {
+    async fn session(
+        &self,
+        request: Request<Streaming<AgentMessage>>,
+    ) -> Result<Response<ResponseStream>, Status> {
         let (answers, stream) = mpsc::channel(16);
         let beats = self.beats.clone();
         self.callers.send(request.remote_addr().unwrap()).unwrap();
@@ -72,7 +75,7 @@ impl Api for Controller {
                 controller_message::Message::Desired(desired),
                 controller_message::Message::Open(Open::default()),
             ] {
-                answers.send(down(message)).await.unwrap();
+                answers.send(controller_frame(message)).await.unwrap();
             }
             while let Ok(Some(said)) = inbound.message().await {
                 if let Some(agent_message::Message::Heartbeat(beat)) = said.message {
@@ -82,7 +85,7 @@ impl Api for Controller {
                         ..HeartbeatReply::default()
                     };
                     let answered = answers
-                        .send(down(controller_message::Message::Heartbeat(reply)))
+                        .send(controller_frame(controller_message::Message::Heartbeat(reply)))
                         .await;
                     if answered.is_err() || beats.send(beat.sequence).is_err() {
                         return; // the test is over
@@ -148,18 +151,18 @@ fn certificates() -> (Identity, ServerTlsConfig) {
 }
 
 /// An agent's session with the mock controller, and the receiver of its heartbeats.
-struct Ground {
-    light: Light,
-    pods: Arc<Pods>,
+struct Fixture {
+    stub: StubNode,
+    pods: Arc<PodManager>,
     session: Session,
     beats: heard::Receiver<u64>,
     callers: heard::Receiver<SocketAddr>,
-    _controller: Apart,
+    _controller: RuntimeThread,
 }
 
-impl Ground {
+impl Fixture {
     async fn new(health: Arc<Health>) -> Self {
-        let light = Light::new();
+        let light = StubNode::new();
         let (mut identity, tls) = certificates();
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         listener.set_nonblocking(true).unwrap();
@@ -167,12 +170,12 @@ impl Ground {
         identity.save(&light.node.settings.config_dir).unwrap();
         let (sender, beats) = heard::channel();
         let (told, callers) = heard::channel();
-        let controller = Apart::start("controller", move || async move {
+        let controller = RuntimeThread::start("controller", move || async move {
             let listener = TcpListener::from_std(listener).unwrap();
             let served = Server::builder()
                 .tls_config(tls)
                 .unwrap()
-                .add_service(NodeServer::new(Controller {
+                .add_service(NodeServer::new(MockController {
                     beats: sender,
                     callers: told,
                 }))
@@ -180,19 +183,19 @@ impl Ground {
             served.await.unwrap();
         });
         let node = light.node.clone();
-        let found = Inventory::take(&node.ledger, &node.settings, &node.layout).unwrap();
-        let pods = Pods::adopt(node.clone(), found).unwrap();
-        let reach = Reach {
+        let found = Inventory::scan(&node.ledger, &node.settings, &node.layout).unwrap();
+        let pods = PodManager::adopt(node.clone(), found).unwrap();
+        let reach = UpdateTargets {
             ledger: node.ledger.clone(),
             pods: pods.clone(),
-            link: Arc::new(Link::load(node.settings.config_dir.clone()).unwrap()),
-            facts: light.facts.clone(),
+            link: Arc::new(ControllerLink::load(node.settings.config_dir.clone()).unwrap()),
+            cluster_settings: light.cluster_settings.clone(),
             peers: watch::Sender::new(Vec::new()),
-            objects: Arc::new(Objects::of(&node.ledger).unwrap()),
+            objects: Arc::new(ItemTable::load(&node.ledger).unwrap()),
             lease: light.lease.clone(),
         };
-        let calls = Calls::new(node.clone(), pods.clone(), health.clone());
-        let statuses = NodeStatuses::new("n1", node.settings.clone(), NodeSystemInfo::default());
+        let calls = CallHandler::new(node.clone(), pods.clone(), health.clone());
+        let statuses = NodeStatusBuilder::new("n1", node.settings.clone(), NodeSystemInfo::default());
         Self {
             session: Session::new(
                 light.full_node(),
@@ -202,7 +205,7 @@ impl Ground {
                 health,
                 (watch::channel(0).1, watch::Sender::new(0)),
             ),
-            light,
+            stub: light,
             pods,
             beats,
             callers,
@@ -213,20 +216,20 @@ impl Ground {
 
 #[tokio::test]
 async fn heartbeats_wait_neither_for_pods_nor_for_the_ledger() {
-    let Ground {
-        light,
+    let Fixture {
+        stub: light,
         pods,
         session,
         beats,
         callers: _callers,
         _controller,
-    } = Ground::new(Arc::default()).await;
+    } = Fixture::new(Arc::default()).await;
     // The next write to the ledger blocks on this transaction.
-    let writing = light.node.ledger.hold();
-    let _session = Apart::start("session", move || session.run()).unwrap();
+    let writing = light.node.ledger.block_writes();
+    let _session = RuntimeThread::start("session", move || session.run()).unwrap();
     // This blocks the thread on which pods run.
     for sequence in 1..=10 {
-        assert_eq!(beats.recv_timeout(PATIENCE), Ok(sequence));
+        assert_eq!(beats.recv_timeout(TIMEOUT), Ok(sequence));
     }
     assert_eq!(pods.counts().desired, 0);
     assert_eq!(
@@ -236,7 +239,7 @@ async fn heartbeats_wait_neither_for_pods_nor_for_the_ledger() {
     );
     drop(writing);
     let mut lease = light.node.lease.clone();
-    let leased = tokio::time::timeout(PATIENCE, lease.wait_for(|lease| *lease > 0));
+    let leased = tokio::time::timeout(TIMEOUT, lease.wait_for(|lease| *lease > 0));
     assert!(leased.await.is_ok(), "the ledger is free again");
     assert_eq!(
         (pods.counts().desired, light.node.ledger.revision().unwrap()),
@@ -247,32 +250,32 @@ async fn heartbeats_wait_neither_for_pods_nor_for_the_ledger() {
 /// On a shared connection, a paused reader of a log would block the session.
 #[tokio::test]
 async fn a_call_has_a_connection_of_its_own() {
-    let Ground {
-        light: _light,
+    let Fixture {
+        stub: _light,
         session,
         beats: _beats,
         callers,
         _controller,
         ..
-    } = Ground::new(Arc::default()).await;
-    let _session = Apart::start("session", move || session.run()).unwrap();
+    } = Fixture::new(Arc::default()).await;
+    let _session = RuntimeThread::start("session", move || session.run()).unwrap();
     // Calls run on this thread, so it must not block.
-    let both = tokio::task::spawn_blocking(move || [(); 2].map(|()| callers.recv_timeout(PATIENCE).unwrap()));
+    let both = tokio::task::spawn_blocking(move || [(); 2].map(|()| callers.recv_timeout(TIMEOUT).unwrap()));
     let [session, call] = both.await.unwrap();
     assert_eq!(session.ip(), call.ip());
     assert_ne!(session.port(), call.port());
 }
 
 #[tokio::test]
-async fn an_agent_that_can_not_act_sends_none() {
-    let health = Arc::new(Health::still());
-    let mut ground = Ground::new(health.clone()).await;
-    let refused = ground.session.open(0).await;
-    assert!(matches!(refused, Err(SessionError::Still)));
+async fn stalled_agent_opens_no_session() {
+    let health = Arc::new(Health::stalled());
+    let mut fixture = Fixture::new(health.clone()).await;
+    let refused = fixture.session.open(0).await;
+    assert!(matches!(refused, Err(SessionError::Stalled)));
     tokio::select! {
         biased;
-        () = health.turn() => {}
+        () = health.run_ticker() => {}
         () = std::future::ready(()) => {}
     }
-    assert!(ground.session.open(0).await.is_ok());
+    assert!(fixture.session.open(0).await.is_ok());
 }

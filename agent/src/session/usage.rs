@@ -9,7 +9,7 @@ use runtime::cgroup::Cgroup;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::fs_util::names;
+use crate::fs_util::list_subdirectories;
 use crate::node_status;
 use crate::pod::NodeContext;
 use crate::settings::Settings;
@@ -20,23 +20,23 @@ const INTERVAL: Duration = Duration::from_secs(15);
 const FIRST_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Takes samples only while `next` is being awaited.
-pub(super) struct Meter {
+pub(super) struct UsageMeter {
     node: Arc<NodeContext>,
     /// The time of the next sample.
     due: Instant,
-    looking: Option<JoinHandle<Look>>,
-    before: Option<Look>,
+    sampling: Option<JoinHandle<Sample>>,
+    previous: Option<Sample>,
     /// The usage between the last two samples.
     last: Option<Usage>,
 }
 
-impl Meter {
+impl UsageMeter {
     pub(super) fn new(node: Arc<NodeContext>) -> Self {
         Self {
             node,
             due: Instant::now(),
-            looking: None,
-            before: None,
+            sampling: None,
+            previous: None,
             last: None,
         }
     }
@@ -49,18 +49,18 @@ impl Meter {
     /// Waits for the next measurement. Cancel-safe.
     pub(super) async fn next(&mut self) -> Usage {
         loop {
-            let looking = match &mut self.looking {
+            let looking = match &mut self.sampling {
                 Some(looking) => looking,
                 none => {
                     tokio::time::sleep_until(self.due).await;
                     self.due = Instant::now() + INTERVAL;
                     let node = self.node.clone();
                     // Reading thousands of cgroup files must not delay heartbeats.
-                    none.insert(tokio::task::spawn_blocking(move || Look::now(&node)))
+                    none.insert(tokio::task::spawn_blocking(move || Sample::take(&node)))
                 }
             };
             let looked = looking.await;
-            self.looking = None;
+            self.sampling = None;
             let now = match looked {
                 Ok(now) => now,
                 Err(error) => {
@@ -68,11 +68,11 @@ impl Meter {
                     continue;
                 }
             };
-            let Some(before) = self.before.replace(now) else {
+            let Some(before) = self.previous.replace(now) else {
                 self.due = Instant::now() + FIRST_INTERVAL;
                 continue;
             };
-            if let Some(now) = &self.before {
+            if let Some(now) = &self.previous {
                 let usage = now.since(&before);
                 self.last = Some(usage.clone());
                 return usage;
@@ -82,7 +82,7 @@ impl Meter {
 }
 
 /// One sample.
-struct Look {
+struct Sample {
     at: Instant,
     /// The node's cumulative CPU time in microseconds, and its memory usage.
     node: (u64, u64),
@@ -90,21 +90,21 @@ struct Look {
     pods: BTreeMap<String, HashMap<String, (u64, u64)>>,
 }
 
-impl Look {
-    fn now(node: &NodeContext) -> Look {
+impl Sample {
+    fn take(node: &NodeContext) -> Sample {
         let group = Cgroup::open(&node.layout, &node.settings.cgroup_parent).ok();
         let below = group.and_then(|group| group.controller("memory"));
-        let groups = below.as_deref().map(names).unwrap_or_default();
+        let groups = below.as_deref().map(list_subdirectories).unwrap_or_default();
         let uids = groups.iter().filter_map(|name| Settings::uid_of_cgroup(name));
         let pods = uids.map(|uid| {
             let path = node.settings.pod_cgroup(uid);
             let runs = below
                 .as_deref()
                 .zip(path.file_name())
-                .map(|(below, pod)| names(&below.join(pod)))
+                .map(|(below, pod)| list_subdirectories(&below.join(pod)))
                 .unwrap_or_default();
             let used = runs.into_iter().filter_map(|run| {
-                container(&run)?;
+                container_name(&run)?;
                 // A run that has just exited may have no cgroup or no processes.
                 let stats = Cgroup::open(&node.layout, &path.join(&run)).ok()?.stats().ok()?;
                 let used = (stats.cpu_usage_us, stats.memory_working_set);
@@ -112,7 +112,7 @@ impl Look {
             });
             (uid.to_owned(), used.collect())
         });
-        Look {
+        Sample {
             pods: pods.collect(),
             node: (node_status::cpu_us(), node_status::memory_used()),
             at: Instant::now(),
@@ -120,7 +120,7 @@ impl Look {
     }
 
     /// Returns the usage since `before`. A pod is included only if all of its running containers are in both samples.
-    fn since(&self, before: &Look) -> Usage {
+    fn since(&self, before: &Sample) -> Usage {
         let micros = self.at.duration_since(before.at).as_micros().max(1);
         let rate = |was: u64, is: u64| {
             let rate = u128::from(is.saturating_sub(was)) * 1_000_000 / micros;
@@ -132,7 +132,7 @@ impl Look {
                 .iter()
                 .map(|(run, (cpu, memory))| {
                     Some(ContainerUsage {
-                        name: container(run)?.to_owned(),
+                        name: container_name(run)?.to_owned(),
                         cpu: rate(old.get(run)?.0, *cpu),
                         memory: *memory,
                     })
@@ -157,7 +157,7 @@ impl Look {
 }
 
 /// Returns the container's name from the name of a run, NAME-NUMBER.
-fn container(run: &str) -> Option<&str> {
+fn container_name(run: &str) -> Option<&str> {
     let (name, number) = run.rsplit_once('-')?;
     number.bytes().all(|byte| byte.is_ascii_digit()).then_some(name)
 }
@@ -166,13 +166,13 @@ fn container(run: &str) -> Option<&str> {
 mod tests {
     use super::*;
 
-    fn look(at: Instant, node: u64, runs: &[(&str, &str, u64)]) -> Look {
+    fn sample(at: Instant, node: u64, runs: &[(&str, &str, u64)]) -> Sample {
         let mut pods: BTreeMap<String, HashMap<String, (u64, u64)>> = BTreeMap::new();
         for (uid, run, cpu) in runs {
             let runs = pods.entry((*uid).to_owned()).or_default();
             runs.insert((*run).to_owned(), (*cpu, 7));
         }
-        Look {
+        Sample {
             at,
             node: (node, 9),
             pods,
@@ -180,15 +180,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn use_is_what_the_counters_grew_by_in_a_second() {
+    async fn cpu_usage_is_the_counter_growth_per_second() {
         let began = Instant::now();
-        let before = look(
+        let before = sample(
             began,
             1_000_000,
             &[("a", "my-app-0", 500_000), ("b", "x-0", 1), ("b", "y-0", 1)],
         );
         let later = began + Duration::from_secs(10);
-        let now = look(
+        let now = sample(
             later,
             6_000_000,
             &[

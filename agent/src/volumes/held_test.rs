@@ -4,7 +4,7 @@ use std::io::{ErrorKind, Write};
 use std::process::Command;
 
 use super::*;
-use crate::node_test::Light;
+use crate::node_test::StubNode;
 use crate::pod::NodeContext;
 use skip::skip;
 
@@ -21,7 +21,7 @@ fn sh(script: &str) -> Option<String> {
 }
 
 /// Moves this thread into a private mount namespace, so that its mounts disappear even if the test fails.
-fn has_own_mounts() -> bool {
+fn enter_mount_namespace() -> bool {
     nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS).is_ok()
         && sh("mount --make-rprivate /; test -e /dev/loop-control").is_some()
 }
@@ -34,8 +34,8 @@ fn publish(node: &NodeContext, size: i64, image: bool) -> Result<PathBuf, Volume
         ..BoundVolume::default()
     };
     node.volumes.publish(&node.ledger, "me", "shop/db", &volume)?;
-    node.volumes.hold(&volume)?;
-    Ok(data_of(&node.settings.volumes_dir(), &volume))
+    node.volumes.enforce_size(&volume)?;
+    Ok(data_dir(&node.settings.volumes_dir(), &volume))
 }
 
 fn write(file: &Path, mib: usize) -> io::Result<()> {
@@ -46,39 +46,45 @@ fn write(file: &Path, mib: usize) -> io::Result<()> {
 
 fn remove(node: &NodeContext) {
     assert_eq!(
-        carry_out(&node.volumes, &node.ledger, &[UID.to_owned()].into()),
+        execute_removals(&node.volumes, &node.ledger, &[UID.to_owned()].into()),
         None
     );
-    assert_eq!(names(&node.settings.volumes_dir()).unwrap(), [DISK]);
+    assert_eq!(
+        list_directory(&node.settings.volumes_dir()).unwrap(),
+        [DISK_MARKER]
+    );
 }
 
 #[test]
-fn an_image_holds_its_size_on_any_disk_and_is_never_attached_twice() {
-    if !has_own_mounts() || sh("command -v mkfs.ext4").is_none() {
+fn image_enforces_its_size_and_is_never_attached_twice() {
+    if !enter_mount_namespace() || sh("command -v mkfs.ext4").is_none() {
         return skip("an_image_holds_its_size", IMAGES_NEED);
     }
-    let light = Light::new();
-    let node = &light.node;
+    let stub = StubNode::new();
+    let node = &stub.node;
     let refused = publish(node, i64::MAX >> 8, true).unwrap_err();
     assert!(
-        runtime::monitor::chain(&refused).contains("its disk has"),
+        runtime::monitor::error_chain(&refused).contains("its disk has"),
         "{refused:?}"
     );
-    assert_eq!(names(&node.settings.volumes_dir()).unwrap(), [DISK]);
+    assert_eq!(
+        list_directory(&node.settings.volumes_dir()).unwrap(),
+        [DISK_MARKER]
+    );
 
     let data = publish(node, 16 * MIB, true).unwrap();
-    assert_eq!(names(&data).unwrap(), [""; 0], "databases want it empty");
+    assert_eq!(list_directory(&data).unwrap(), [""; 0], "databases want it empty");
     fs::write(data.join("rows"), "1").unwrap();
     assert_eq!(
         write(&data.join("much"), 17).unwrap_err().kind(),
         ErrorKind::StorageFull
     );
-    assert!(node.volumes.told()[0].held);
+    assert!(node.volumes.statuses()[0].held);
 
     // No pod uses the volume, but a process still has it open.
     let inside = File::open(&data).unwrap();
     node.volumes.measure();
-    assert!(node.volumes.told()[0].used > 8 * MIB);
+    assert!(node.volumes.statuses()[0].used > 8 * MIB);
     assert!(!data.exists(), "no empty directory may replace the volume");
     publish(node, 16 * MIB, true).unwrap();
     let file = node.settings.volumes_dir().join(UID).join("image");
@@ -92,29 +98,29 @@ fn an_image_holds_its_size_on_any_disk_and_is_never_attached_twice() {
 #[test]
 fn an_image_grows_while_it_is_mounted() {
     let may_grow = sh("setpriv --dump | grep -q 'bounding set:.*sys_resource'").is_some();
-    if !may_grow || !has_own_mounts() || sh("command -v mkfs.ext4").is_none() {
+    if !may_grow || !enter_mount_namespace() || sh("command -v mkfs.ext4").is_none() {
         return skip("an_image_grows", &format!("{IMAGES_NEED}, and CAP_SYS_RESOURCE"));
     }
-    let light = Light::new();
-    let data = publish(&light.node, 16 * MIB, true).unwrap();
-    publish(&light.node, 64 * MIB, true).unwrap();
+    let stub = StubNode::new();
+    let data = publish(&stub.node, 16 * MIB, true).unwrap();
+    publish(&stub.node, 64 * MIB, true).unwrap();
     write(&data.join("much"), 40).unwrap();
-    remove(&light.node);
+    remove(&stub.node);
 }
 
 #[test]
-fn on_btrfs_a_volume_is_held_once_its_disk_has_quotas() {
-    let (light, disk) = (Light::new(), tempfile::NamedTempFile::new().unwrap());
-    let node = &light.node;
+fn btrfs_enforces_the_size_once_quotas_are_enabled() {
+    let (stub, disk) = (StubNode::new(), tempfile::NamedTempFile::new().unwrap());
+    let node = &stub.node;
     let directory = node.settings.volumes_dir();
     let (file, place) = (disk.path().display(), directory.display());
     let mount = format!(
         "truncate -s 256M {file}; mkfs.btrfs -q {file}; mkdir -p {place}; mount -o loop {file} {place}"
     );
-    if !has_own_mounts() || sh(&mount).is_none() {
+    if !enter_mount_namespace() || sh(&mount).is_none() {
         return skip("on_btrfs_a_volume_is_held", "needs root, btrfs and its programs");
     }
-    assert!(!Disk::default().keeps_limits(&directory));
+    assert!(!QuotaSupport::default().enforces_limits(&directory));
     sh(&format!(
         "btrfs quota enable {place}; btrfs quota rescan -W {place}"
     ))
@@ -124,9 +130,9 @@ fn on_btrfs_a_volume_is_held_once_its_disk_has_quotas() {
         write(&data.join("much"), 9).unwrap_err().kind(),
         ErrorKind::QuotaExceeded
     );
-    let next_agent = Volumes::new(&node.settings);
+    let next_agent = VolumeStore::new(&node.settings);
     next_agent.measure();
-    assert!(next_agent.told()[0].held);
+    assert!(next_agent.statuses()[0].held);
     publish(node, 32 * MIB, false).unwrap();
     write(&data.join("much"), 16).unwrap();
     // The volume is full and contains a subvolume that a container created.

@@ -3,8 +3,8 @@
 //! The volume's directory contains:
 //!
 //! - `image`: an ext4 file system whose space is fully preallocated.
-//! - `mount`: its mount point while pods use it. Pods see only `data` inside it, and therefore no `lost+found`.
-//! - `data`: a link to `mount/data`, for operators. It dangles while nothing is mounted, so no empty directory can be mistaken for the
+//! - `mount`: its mount point while pods use it. Pods see only `data_dir` inside it, and therefore no `lost+found`.
+//! - `data_dir`: a link to `mount/data`, for operators. It dangles while nothing is mounted, so no empty directory can be mistaken for the
 //!   volume.
 //!
 //! The kernel allows attaching and mounting a file twice, which corrupts it. An existing loop device is therefore reused, and the file is
@@ -21,7 +21,7 @@ use nix::mount::{MntFlags, MsFlags};
 use rustix::fs::{FallocateFlags, FlockOperation};
 use sys::image::{self, BLOCK_BYTES};
 
-use super::{DATA, VolumeError, failed, make_directory, names};
+use super::{DATA, VolumeError, create_directory, file_error, list_directory};
 use crate::fs_util::is_mounted;
 
 const IMAGE: &str = "image";
@@ -29,29 +29,32 @@ const MOUNT: &str = "mount";
 /// The minimum image size. In a smaller image the journal would use most of the space.
 const BYTES_MIN: u64 = 16 << 20;
 /// The number of free loop devices to try, because other processes may take them concurrently.
-const TRIES: usize = 16;
+const ATTACH_ATTEMPTS_MAX: usize = 16;
 
 /// Whether the volume in this directory is an image.
-pub(super) fn is_one(volume: &Path) -> bool {
+pub(super) fn is_image(volume: &Path) -> bool {
     volume.join(IMAGE).is_file()
 }
 
 /// Returns the directory that pods see.
-pub(super) fn data(volume: &Path) -> PathBuf {
+pub(super) fn data_dir(volume: &Path) -> PathBuf {
     volume.join(MOUNT).join(DATA)
 }
 
-fn length(bytes: u64) -> u64 {
+fn image_length(bytes: u64) -> u64 {
     bytes.max(BYTES_MIN).next_multiple_of(BLOCK_BYTES.into())
 }
 
 /// Preallocates the image, so that a pod's write cannot fail because the underlying disk is full.
-fn take_room(path: &Path, bytes: u64) -> Result<(), VolumeError> {
+fn preallocate(path: &Path, bytes: u64) -> Result<(), VolumeError> {
     let take = || -> io::Result<()> {
         let file = File::options().write(true).open(path)?;
         // Check first: a failed fallocate(2) keeps what it has allocated, which would be all of the node's free space.
         let (disk, has) = (rustix::fs::fstatvfs(&file)?, file.metadata()?.blocks() * 512);
-        let (lacks, free) = (length(bytes).saturating_sub(has), disk.f_bavail * disk.f_frsize);
+        let (lacks, free) = (
+            image_length(bytes).saturating_sub(has),
+            disk.f_bavail * disk.f_frsize,
+        );
         if lacks > free {
             let message = format!(
                 "it needs {} MiB, and its disk has {} free",
@@ -60,30 +63,30 @@ fn take_room(path: &Path, bytes: u64) -> Result<(), VolumeError> {
             );
             return Err(io::Error::new(io::ErrorKind::StorageFull, message));
         }
-        rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, length(bytes))?;
+        rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, image_length(bytes))?;
         file.sync_all()
     };
-    take().map_err(failed("allocate space for", path))
+    take().map_err(file_error("allocate space for", path))
 }
 
 /// Creates an image volume in an empty directory.
-pub(super) fn make(volume: &Path, bytes: u64) -> Result<(), VolumeError> {
+pub(super) fn create(volume: &Path, bytes: u64) -> Result<(), VolumeError> {
     let path = volume.join(IMAGE);
     let file = File::options()
         .write(true)
         .create_new(true)
         .mode(0o600)
         .open(&path);
-    file.map_err(failed("create", &path))?;
-    take_room(&path, bytes)?;
+    file.map_err(file_error("create", &path))?;
+    preallocate(&path, bytes)?;
     // The mount point temporarily holds the initial contents of the file system.
-    make_directory(&volume.join(MOUNT), 0o711)?;
-    make_directory(&data(volume), 0o777)?;
-    format(&path, &volume.join(MOUNT)).map_err(failed("create a file system in", &path))?;
-    fs::remove_dir(data(volume)).map_err(failed("remove", &data(volume)))?;
-    take_room(&path, bytes)?; // mke2fs zeroes blocks by punching holes
+    create_directory(&volume.join(MOUNT), 0o711)?;
+    create_directory(&data_dir(volume), 0o777)?;
+    format(&path, &volume.join(MOUNT)).map_err(file_error("create a file system in", &path))?;
+    fs::remove_dir(data_dir(volume)).map_err(file_error("remove", &data_dir(volume)))?;
+    preallocate(&path, bytes)?; // mke2fs zeroes blocks by punching holes
     let link = volume.join(DATA);
-    symlink(Path::new(MOUNT).join(DATA), &link).map_err(failed("create", &link))
+    symlink(Path::new(MOUNT).join(DATA), &link).map_err(file_error("create", &link))
 }
 
 /// Runs mke2fs(8), without reserved blocks for root and without rewriting blocks that are already zero.
@@ -112,7 +115,7 @@ pub(super) fn mount(volume: &Path) -> Result<(), VolumeError> {
             return Ok(());
         }
         // A container may still use the device. A second mount of the same device shares its file system.
-        let (device, _open) = attached(&path)?.map_or_else(|| attach(&path), Ok)?;
+        let (device, _open) = find_loop_device(&path)?.map_or_else(|| attach_loop_device(&path), Ok)?;
         let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
         // The inode tables are already zero, and zeroing them again would punch holes in the file.
         Ok(nix::mount::mount(
@@ -123,18 +126,18 @@ pub(super) fn mount(volume: &Path) -> Result<(), VolumeError> {
             Some("noinit_itable"),
         )?)
     };
-    mount().map_err(failed("mount", &path))
+    mount().map_err(file_error("mount", &path))
 }
 
 /// Finds and opens the loop device of a file. The device stays attached while it is open (Documentation/ABI/testing/sysfs-block-loop).
-fn attached(path: &Path) -> io::Result<Option<(PathBuf, File)>> {
+fn find_loop_device(path: &Path) -> io::Result<Option<(PathBuf, File)>> {
     let (path, devices) = (path.canonicalize()?, Path::new("/sys/block"));
     let has_it = |name: &String| {
         // Only attached loop devices have this attribute.
-        let said = fs::read_to_string(devices.join(name).join("loop/backing_file"));
-        said.is_ok_and(|said| Path::new(said.trim_end_matches('\n')) == path)
+        let backing_file = fs::read_to_string(devices.join(name).join("loop/backing_file"));
+        backing_file.is_ok_and(|backing_file| Path::new(backing_file.trim_end_matches('\n')) == path)
     };
-    let Some(name) = names(devices)?.into_iter().find(has_it) else {
+    let Some(name) = list_directory(devices)?.into_iter().find(has_it) else {
         return Ok(None);
     };
     let device = Path::new("/dev").join(&name);
@@ -142,15 +145,15 @@ fn attached(path: &Path) -> io::Result<Option<(PathBuf, File)>> {
     Ok(has_it(&name).then_some((device, open))) // it may have been detached meanwhile
 }
 
-fn attach(path: &Path) -> io::Result<(PathBuf, File)> {
+fn attach_loop_device(path: &Path) -> io::Result<(PathBuf, File)> {
     let open = |path: &Path| File::options().read(true).write(true).open(path);
     let file = open(path)?;
     rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive)
         .map_err(|error| io::Error::other(format!("the image is in use by another process: {error}")))?;
     let control = open(Path::new("/dev/loop-control"))
         .map_err(|error| io::Error::other(format!("no loop devices (the module `loop`): {error}")))?;
-    for _ in 0..TRIES {
-        let device = PathBuf::from(format!("/dev/loop{}", image::free_device(control.as_fd())?));
+    for _ in 0..ATTACH_ATTEMPTS_MAX {
+        let device = PathBuf::from(format!("/dev/loop{}", image::find_free_device(control.as_fd())?));
         let opened = open(&device)?;
         match image::attach(opened.as_fd(), file.as_fd()) {
             Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {}
@@ -158,23 +161,23 @@ fn attach(path: &Path) -> io::Result<(PathBuf, File)> {
         }
     }
     Err(io::Error::other(format!(
-        "other processes took {TRIES} free loop devices in a row"
+        "other processes took {ATTACH_ATTEMPTS_MAX} free loop devices in a row"
     )))
 }
 
 /// Grows a mounted image. Each step is idempotent. After a failure the space stays allocated, because ext4 may have grown into part of it.
 pub(super) fn grow(volume: &Path, bytes: u64) -> Result<(), VolumeError> {
     let path = volume.join(IMAGE);
-    take_room(&path, bytes)?;
+    preallocate(&path, bytes)?;
     let grow = || {
-        let (_, device) =
-            attached(&path)?.ok_or_else(|| io::Error::other("the image is not attached to a loop device"))?;
-        image::follow_size(device.as_fd())?;
+        let (_, device) = find_loop_device(&path)?
+            .ok_or_else(|| io::Error::other("the image is not attached to a loop device"))?;
+        image::refresh_capacity(device.as_fd())?;
         let top = File::open(volume.join(MOUNT))?;
-        image::grow_ext4(top.as_fd(), length(bytes) / u64::from(BLOCK_BYTES))?;
+        image::grow_ext4(top.as_fd(), image_length(bytes) / u64::from(BLOCK_BYTES))?;
         Ok(rustix::fs::syncfs(&top)?)
     };
-    grow().map_err(failed("grow", &path))
+    grow().map_err(file_error("grow", &path))
 }
 
 /// Unmounts the image if it is mounted. Its loop device is detached when the last container stops using it.
@@ -184,11 +187,11 @@ pub(super) fn unmount(volume: &Path) -> Result<(), VolumeError> {
         true => Ok(nix::mount::umount2(&place, MntFlags::MNT_DETACH)?),
         false => Ok(()),
     };
-    unmount().map_err(failed("unmount", &place))
+    unmount().map_err(file_error("unmount", &place))
 }
 
 /// Returns the bytes in use, or `None` if the image is not mounted.
-pub(super) fn used(volume: &Path) -> io::Result<Option<u64>> {
+pub(super) fn used_bytes(volume: &Path) -> io::Result<Option<u64>> {
     if !is_mounted(&volume.join(MOUNT))? {
         return Ok(None);
     }

@@ -7,21 +7,21 @@ use std::collections::BTreeMap;
 
 use proto::v1::NodeVolume;
 
-use super::label::Label;
-use super::{Volumes, is_uid, locked, names};
-use crate::ledger::{Ledger, VolumeNote};
+use super::label::VolumeMetadata;
+use super::{VolumeStore, is_uid, list_directory, locked};
+use crate::ledger::{Ledger, VolumeState};
 
 /// The total size of the claim names in one node status, which is dropped whole above 64 KiB. Volumes beyond the limit are offered
 /// after others have been reattached.
 const CLAIM_BYTES_MAX: usize = 16 << 10;
 
-impl Volumes {
+impl VolumeStore {
     /// Updates the list of inherited volumes from the disk and the ledger.
     pub(crate) fn find_inherited(&self, ledger: &Ledger) {
-        let _turn = locked(&self.turn); // a volume that is being created has no note yet
-        let uids = names(&self.directory).unwrap_or_default(); // `told` logs the error
-        let is_inherited = |uid: &String| match ledger.volume(uid) {
-            Ok(note) => matches!(note, None | Some(VolumeNote::Inherited)),
+        let _turn = locked(&self.operation_lock); // a volume that is being created has no note yet
+        let uids = list_directory(&self.directory).unwrap_or_default(); // `told` logs the error
+        let is_inherited = |uid: &String| match ledger.volume_state(uid) {
+            Ok(note) => matches!(note, None | Some(VolumeState::Inherited)),
             Err(error) => {
                 tracing::warn!(uid, %error, "failed to read the note of a volume");
                 false
@@ -29,14 +29,14 @@ impl Volumes {
         };
         let inherited = uids.into_iter().filter(|name| is_uid(name)).filter(is_inherited);
         let with_claim = |uid: String| {
-            let claim = Label::of(&self.directory.join(&uid)).claim;
+            let claim = VolumeMetadata::read(&self.directory.join(&uid)).claim;
             (uid, claim)
         };
         let claims: BTreeMap<String, String> = inherited.map(with_claim).collect();
         let mut known = locked(&self.inherited);
         if *known != claims {
             *known = claims;
-            self.news.notify_one();
+            self.changed.notify_one();
         }
     }
 

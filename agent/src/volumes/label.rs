@@ -5,14 +5,14 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use super::{VolumeError, failed};
+use super::{VolumeError, file_error};
 use crate::durable;
 
 const NAME: &str = "volume.json";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub(super) struct Label {
+pub(super) struct VolumeMetadata {
     /// NAMESPACE/NAME of the claim that the volume was created for.
     pub(super) claim: String,
     /// The last size that was set for an image or a subvolume. The kernel itself reports the size of a project quota.
@@ -23,9 +23,9 @@ pub(super) struct Label {
     pub(super) requested_bytes: Option<u64>,
 }
 
-impl Label {
+impl VolumeMetadata {
     /// Reads the label of a volume. If it is unreadable, the size is set again, which is harmless.
-    pub(super) fn of(volume: &Path) -> Self {
+    pub(super) fn read(volume: &Path) -> Self {
         let text = fs::read(volume.join(NAME)).unwrap_or_default();
         serde_json::from_slice(&text).unwrap_or_default()
     }
@@ -34,6 +34,6 @@ impl Label {
         let path = volume.join(NAME);
         let mut text = serde_json::to_vec(self).expect("a label always serializes");
         text.push(b'\n');
-        durable::replace(&path, &text, 0o600).map_err(failed("write", &path))
+        durable::replace(&path, &text, 0o600).map_err(file_error("write", &path))
     }
 }

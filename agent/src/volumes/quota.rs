@@ -23,34 +23,34 @@ const PROJECTS_BEGIN: u32 = 1 << 30;
 /// different id.
 const PROJECTS: u32 = 1 << 30;
 /// The number of project ids to check for a free one. Even two used ids in a row require thousands of volumes.
-const TRIES: u32 = 16;
+const SEARCH_ATTEMPTS_MAX: u32 = 16;
 /// A volume may have one inode per this many bytes, as ext4 provides (mke2fs.conf(5), `inode_ratio`), so that it cannot use up the inodes
 /// of other volumes.
-const BYTES_A_FILE: u64 = 16 << 10;
+const BYTES_PER_INODE: u64 = 16 << 10;
 /// The minimum inode limit of a volume.
 const FILES_MIN: u64 = 4096;
 /// The largest XFS block size. XFS rounds a limit up to whole blocks.
 const BLOCK_BYTES_MAX: u64 = 64 << 10;
 /// The directory for the enforcement probe. Its name is not a valid uid.
-const TRIAL: &str = ".trial";
+const PROBE_DIR: &str = ".trial";
 /// The size of the probe's file. It is written once without a limit, so that a full disk is not mistaken for enforcement, and once with a
 /// limit of a quarter of this size.
-const TRIAL_BYTES: usize = 256 << 10;
+const PROBE_BYTES: usize = 256 << 10;
 /// CAP_SYS_RESOURCE, which lets a process exceed ext4 quotas (capabilities(7)). Containers in a user namespace never have it on the host.
 const SYS_RESOURCE: u64 = 1 << 24;
 
 /// The cached result of the probe: a disk's device number, and whether it enforces limits.
 #[derive(Debug, Default)]
-pub(crate) struct Disk(Mutex<Option<(u64, bool)>>);
+pub(crate) struct QuotaSupport(Mutex<Option<(u64, bool)>>);
 
-impl Disk {
+impl QuotaSupport {
     /// Whether the kernel enforces project quotas, which can be set on any empty directory.
-    pub(crate) fn has_projects(&self, directory: &Path) -> bool {
-        !subvolume::is_btrfs(directory) && self.keeps_limits(directory)
+    pub(crate) fn has_project_quotas(&self, directory: &Path) -> bool {
+        !subvolume::is_btrfs(directory) && self.enforces_limits(directory)
     }
 
     /// Whether the kernel enforces limits in a directory. Each disk is probed once.
-    pub(super) fn keeps_limits(&self, directory: &Path) -> bool {
+    pub(super) fn enforces_limits(&self, directory: &Path) -> bool {
         let mut known = locked(&self.0);
         let device = match fs::metadata(directory) {
             Ok(found) => found.dev(),
@@ -61,7 +61,7 @@ impl Disk {
         {
             return keeps;
         }
-        let tried = attempt(directory);
+        let tried = probe_enforcement(directory);
         let directory = directory.display();
         match &tried {
             Ok(true) => tracing::info!(%directory, "the kernel enforces volume sizes on this disk"),
@@ -78,13 +78,13 @@ impl Disk {
     }
 }
 
-fn attempt(directory: &Path) -> io::Result<bool> {
-    let scratch = directory.join(TRIAL);
+fn probe_enforcement(directory: &Path) -> io::Result<bool> {
+    let scratch = directory.join(PROBE_DIR);
     remove(&scratch)?; // left by an agent that was killed
     let found = match subvolume::is_btrfs(directory) {
-        true => subvolume::make(&scratch)
-            .and_then(|()| is_refused(&scratch, |bytes| subvolume::hold(&scratch, bytes))),
-        false => fs::create_dir(&scratch).and_then(|()| attempt_in(&scratch)),
+        true => subvolume::create(&scratch)
+            .and_then(|()| is_write_rejected(&scratch, |bytes| subvolume::set_limit(&scratch, bytes))),
+        false => fs::create_dir(&scratch).and_then(|()| probe_project_quota(&scratch)),
     };
     remove(&scratch)?;
     found
@@ -98,9 +98,9 @@ fn remove(scratch: &Path) -> io::Result<()> {
     }
 }
 
-fn attempt_in(scratch: &Path) -> io::Result<bool> {
+fn probe_project_quota(scratch: &Path) -> io::Result<bool> {
     let directory = File::open(scratch)?;
-    let project = unused(&directory, scratch)?;
+    let project = find_free_project(&directory, scratch)?;
     quota::set_project(directory.as_fd(), project)?;
     // ext4 that was mounted without `prjquota` counts usage but enforces nothing until enforcement is enabled. An error is harmless if it
     // is already enabled or the disk is not ext4; the write below decides.
@@ -114,17 +114,17 @@ fn attempt_in(scratch: &Path) -> io::Result<bool> {
         };
         quota::set(directory.as_fd(), project, limit)
     };
-    let found = is_refused(scratch, limit);
+    let found = is_write_rejected(scratch, limit);
     limit(0)?;
     found
 }
 
 /// Whether a write beyond the limit that `limit` sets for a directory is rejected.
-fn is_refused(scratch: &Path, limit: impl Fn(u64) -> io::Result<()>) -> io::Result<bool> {
+fn is_write_rejected(scratch: &Path, limit: impl Fn(u64) -> io::Result<()>) -> io::Result<bool> {
     let file = scratch.join("file");
     write_as_a_container(&file)?;
     fs::remove_file(&file)?;
-    limit(TRIAL_BYTES as u64 / 4)?;
+    limit(PROBE_BYTES as u64 / 4)?;
     match write_as_a_container(&file) {
         Ok(()) => Ok(false),
         // XFS reports a full disk instead.
@@ -147,7 +147,7 @@ fn write_as_a_container(file: &Path) -> io::Result<()> {
         own.effective &= !SYS_RESOURCE;
         cred::capset(own)?;
         let mut file = File::create(file)?;
-        file.write_all(&[1; TRIAL_BYTES])?;
+        file.write_all(&[1; PROBE_BYTES])?;
         file.sync_all()
     };
     let written = std::thread::scope(|scope| scope.spawn(write).join());
@@ -155,11 +155,11 @@ fn write_as_a_container(file: &Path) -> io::Result<()> {
 }
 
 /// Finds a project without usage and limits. The search starts at the hash of `name`.
-fn unused(directory: &File, name: impl Hash) -> io::Result<u32> {
+fn find_free_project(directory: &File, name: impl Hash) -> io::Result<u32> {
     let mut hasher = DefaultHasher::new();
     name.hash(&mut hasher);
     let begin = u32::try_from(hasher.finish() % u64::from(PROJECTS)).unwrap_or(0);
-    for number in 0..TRIES {
+    for number in 0..SEARCH_ATTEMPTS_MAX {
         let project = PROJECTS_BEGIN + (begin + number) % PROJECTS;
         match quota::get(directory.as_fd(), project) {
             Ok(found) if found != Quota::default() => {}
@@ -169,38 +169,40 @@ fn unused(directory: &File, name: impl Hash) -> io::Result<u32> {
             Err(error) => return Err(error),
         }
     }
-    Err(io::Error::other(format!("{TRIES} projects in a row are in use")))
+    Err(io::Error::other(format!(
+        "{SEARCH_ATTEMPTS_MAX} projects in a row are in use"
+    )))
 }
 
-fn is_ours(project: u32) -> bool {
+fn is_agent_project(project: u32) -> bool {
     (PROJECTS_BEGIN..PROJECTS_BEGIN + PROJECTS).contains(&project)
 }
 
 /// Limits a volume to `bytes`, regardless of its current usage. Returns whether the kernel enforces the limit, which is impossible if the
 /// volume had files before it had a project.
-pub(super) fn hold(data: &Path, uid: &str, bytes: u64) -> io::Result<bool> {
-    hold_to(data, uid, bytes, files_for(bytes))
+pub(super) fn limit_volume(data: &Path, uid: &str, bytes: u64) -> io::Result<bool> {
+    set_limits(data, uid, bytes, inode_limit(bytes))
 }
 
 /// The number of inodes that a volume of this size may use.
-pub(crate) fn files_for(bytes: u64) -> u64 {
-    FILES_MIN.max(bytes / BYTES_A_FILE)
+pub(crate) fn inode_limit(bytes: u64) -> u64 {
+    FILES_MIN.max(bytes / BYTES_PER_INODE)
 }
 
 /// Limits any directory to `bytes`, without an inode limit.
-pub(crate) fn hold_bytes(directory: &Path, bytes: u64) -> io::Result<bool> {
-    hold_to(directory, directory, bytes, 0)
+pub(crate) fn limit_directory(directory: &Path, bytes: u64) -> io::Result<bool> {
+    set_limits(directory, directory, bytes, 0)
 }
 
-fn hold_to(data: &Path, name: impl Hash, bytes: u64, files_max: u64) -> io::Result<bool> {
+fn set_limits(data: &Path, name: impl Hash, bytes: u64, files_max: u64) -> io::Result<bool> {
     let directory = File::open(data)?;
     let mut project = quota::project(directory.as_fd())?;
     let is_inherited = data.parent().and_then(self::project) == Some(project);
-    if !is_ours(project) || is_inherited {
+    if !is_agent_project(project) || is_inherited {
         if fs::read_dir(data)?.next().is_some() {
             return Ok(false);
         }
-        project = unused(&directory, name)?;
+        project = find_free_project(&directory, name)?;
         quota::set_project(directory.as_fd(), project)?;
     }
     let wanted = Quota {
@@ -224,10 +226,10 @@ fn hold_to(data: &Path, name: impl Hash, bytes: u64, files_max: u64) -> io::Resu
 }
 
 /// Returns the usage that the kernel has counted, or `None` if the directory has no enforced limit.
-pub(crate) fn held(data: &Path) -> io::Result<Option<u64>> {
+pub(crate) fn enforced_usage(data: &Path) -> io::Result<Option<u64>> {
     let directory = File::open(data)?;
     let project = quota::project(directory.as_fd())?;
-    if !is_ours(project) {
+    if !is_agent_project(project) {
         return Ok(None);
     }
     let found = quota::get(directory.as_fd(), project)?;
@@ -237,11 +239,11 @@ pub(crate) fn held(data: &Path) -> io::Result<Option<u64>> {
 /// Returns a volume's project, so that it can be released after the files are removed.
 pub(crate) fn project(data: &Path) -> Option<u32> {
     let project = quota::project(File::open(data).ok()?.as_fd()).ok()?;
-    is_ours(project).then_some(project)
+    is_agent_project(project).then_some(project)
 }
 
 /// Clears a project's limits, which makes its id free.
-pub(crate) fn give_back(directory: &Path, project: u32) -> io::Result<()> {
+pub(crate) fn release_project(directory: &Path, project: u32) -> io::Result<()> {
     quota::set(File::open(directory)?.as_fd(), project, Quota::default())
 }
 

@@ -40,9 +40,9 @@ impl Drop for Ext4 {
 }
 
 #[test]
-fn a_disk_without_quotas_is_not_said_to_keep_limits() {
+fn disk_without_quotas_does_not_enforce_limits() {
     let temp = tempfile::tempdir_in("/dev/shm").unwrap();
-    assert!(!Disk::default().keeps_limits(temp.path()));
+    assert!(!QuotaSupport::default().enforces_limits(temp.path()));
     assert_eq!(
         fs::read_dir(temp.path()).unwrap().count(),
         0,
@@ -51,7 +51,7 @@ fn a_disk_without_quotas_is_not_said_to_keep_limits() {
 }
 
 #[test]
-fn a_volume_holds_what_it_was_asked_for_and_no_more_until_it_grows() {
+fn quota_limits_a_volume_until_it_is_expanded() {
     // Without `prjquota`, usage is counted, but limits apply only after enforcement is enabled.
     for options in ["prjquota", "rw"] {
         let Some(disk) = Ext4::mounted(options) else {
@@ -62,30 +62,30 @@ fn a_volume_holds_what_it_was_asked_for_and_no_more_until_it_grows() {
             return;
         };
         let root = disk.root();
-        assert!(Disk::default().keeps_limits(&root), "{options}");
+        assert!(QuotaSupport::default().enforces_limits(&root), "{options}");
         let volume = root.join("volume");
         fs::create_dir(&volume).unwrap();
-        assert!(hold(&volume, "a", 1 << 20).unwrap());
+        assert!(limit_volume(&volume, "a", 1 << 20).unwrap());
         let write = |name: &str| {
             (0..4).try_for_each(|part| write_as_a_container(&volume.join(format!("{name}{part}"))))
         };
         assert_eq!(write("a").unwrap_err().kind(), io::ErrorKind::QuotaExceeded);
-        assert!(held(&volume).unwrap().unwrap() <= 1 << 20);
-        assert!(hold(&volume, "a", 4 << 20).unwrap());
+        assert!(enforced_usage(&volume).unwrap().unwrap() <= 1 << 20);
+        assert!(limit_volume(&volume, "a", 4 << 20).unwrap());
         write("b").unwrap();
 
         let other = root.join("other");
         fs::create_dir(&other).unwrap();
         fs::write(other.join("row"), "1").unwrap();
         assert!(
-            !hold(&other, "b", 1 << 20).unwrap(),
+            !limit_volume(&other, "b", 1 << 20).unwrap(),
             "an existing file would not be counted"
         );
-        assert_eq!(held(&other).unwrap(), None);
+        assert_eq!(enforced_usage(&other).unwrap(), None);
 
         let project = project(&volume).unwrap();
         fs::remove_dir_all(&volume).unwrap();
-        give_back(&root, project).unwrap();
+        release_project(&root, project).unwrap();
         assert_eq!(
             quota::get(File::open(&root).unwrap().as_fd(), project).unwrap(),
             Quota::default()

@@ -5,12 +5,12 @@ use std::path::PathBuf;
 
 use proto::v1::BoundVolume;
 
-use super::label::Label;
-use super::{DATA, Volumes, data_of, image, is_uid, names};
+use super::label::VolumeMetadata;
+use super::{DATA, VolumeStore, data_dir, image, is_uid, list_directory};
 
 /// The requested size of a volume that is a plain directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Request {
+pub(crate) struct StorageRequest {
     /// NAMESPACE/NAME of the claim.
     pub(crate) claim: String,
     pub(crate) bytes: u64,
@@ -18,16 +18,16 @@ pub(crate) struct Request {
     pub(crate) data: PathBuf,
 }
 
-impl Volumes {
+impl VolumeStore {
     /// Returns the requests that are stored beside the volumes, by uid. This includes volumes that no pod uses.
-    pub(crate) fn stored_requests(&self) -> BTreeMap<String, Request> {
-        let uids = names(&self.directory).unwrap_or_default(); // `told` logs the error
+    pub(crate) fn stored_requests(&self) -> BTreeMap<String, StorageRequest> {
+        let uids = list_directory(&self.directory).unwrap_or_default(); // `told` logs the error
         let requests = uids.into_iter().filter(|name| is_uid(name)).filter_map(|uid| {
             let path = self.directory.join(&uid);
-            let label = Label::of(&path);
-            let request = Request {
+            let label = VolumeMetadata::read(&path);
+            let request = StorageRequest {
                 claim: label.claim,
-                bytes: label.requested_bytes.filter(|_| !image::is_one(&path))?,
+                bytes: label.requested_bytes.filter(|_| !image::is_image(&path))?,
                 data: path.join(DATA),
             };
             Some((uid, request))
@@ -36,12 +36,12 @@ impl Volumes {
     }
 
     /// Returns the request of a pod's volume. An image has none, because it cannot outgrow its size.
-    pub(crate) fn request_of(&self, claim: String, volume: &BoundVolume) -> Option<Request> {
-        let is_image = volume.path.is_empty() && image::is_one(&self.directory.join(&volume.uid));
-        Some(Request {
+    pub(crate) fn request_of(&self, claim: String, volume: &BoundVolume) -> Option<StorageRequest> {
+        let is_image = volume.path.is_empty() && image::is_image(&self.directory.join(&volume.uid));
+        Some(StorageRequest {
             claim,
             bytes: requested_bytes(volume).filter(|_| !is_image)?,
-            data: data_of(&self.directory, volume),
+            data: data_dir(&self.directory, volume),
         })
     }
 }

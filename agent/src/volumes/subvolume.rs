@@ -12,15 +12,15 @@ use sys::btrfs;
 /// statfs(2), `BTRFS_SUPER_MAGIC`.
 const MAGIC: rustix::fs::FsWord = 0x9123_683e;
 /// The inode number of every subvolume's root (btrfs-subvolume(8), "Inode numbers").
-const TOP: u64 = 256;
+const ROOT_INODE: u64 = 256;
 
 /// Whether a directory is on btrfs.
 pub(super) fn is_btrfs(directory: &Path) -> bool {
     rustix::fs::statfs(directory).is_ok_and(|found| found.f_type == MAGIC)
 }
 
-pub(super) fn is_one(path: &Path) -> bool {
-    is_btrfs(path) && fs::symlink_metadata(path).is_ok_and(|found| found.ino() == TOP)
+pub(super) fn is_subvolume(path: &Path) -> bool {
+    is_btrfs(path) && fs::symlink_metadata(path).is_ok_and(|found| found.ino() == ROOT_INODE)
 }
 
 fn split(path: &Path) -> io::Result<(File, &[u8])> {
@@ -28,25 +28,25 @@ fn split(path: &Path) -> io::Result<(File, &[u8])> {
     Ok((File::open(path.parent().unwrap_or(path))?, name.as_bytes()))
 }
 
-pub(super) fn make(path: &Path) -> io::Result<()> {
+pub(super) fn create(path: &Path) -> io::Result<()> {
     let (parent, name) = split(path)?;
     btrfs::create(parent.as_fd(), name)
 }
 
-pub(super) fn hold(path: &Path, bytes: u64) -> io::Result<()> {
-    btrfs::limit(File::open(path)?.as_fd(), bytes)
+pub(super) fn set_limit(path: &Path, bytes: u64) -> io::Result<()> {
+    btrfs::set_limit(File::open(path)?.as_fd(), bytes)
 }
 
 /// Deletes the path if it is a subvolume. In a full subvolume even unlinking a file fails, but it can be deleted as a whole.
 pub(super) fn remove(path: &Path) -> io::Result<()> {
-    if !is_one(path) {
+    if !is_subvolume(path) {
         return Ok(());
     }
     let (parent, name) = split(path)?;
     match btrfs::destroy(parent.as_fd(), name) {
         // A container has created nested subvolumes. They can be removed like directories once they are empty.
         Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => {
-            hold(path, u64::MAX)?;
+            set_limit(path, u64::MAX)?;
             fs::remove_dir_all(path)
         }
         removed => removed,

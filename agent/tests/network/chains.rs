@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use rpc::v1::ServiceView;
 
-use super::services::{AT_A, Agent, Cluster, VIP, at, service};
+use super::services::{Agent, Cluster, POD_A, VIP, service, socket_address};
 use super::*;
 
 /// Returns all rules with their handles.
@@ -20,33 +20,33 @@ fn rules(node: &Node) -> BTreeSet<String> {
 fn affinity_source_ranges_and_restarts_rewrite_only_the_chains_that_differ() {
     let cluster = Cluster::new(Backend::Vxlan);
     let one = &cluster.one;
-    let web = service("TCP", &[(AT_A, one)]);
+    let web = service("TCP", &[(POD_A, one)]);
     let special = ServiceView {
         affinity_seconds: 777,
         at_nodes: true,
         source_ranges: vec!["192.0.2.0/24".to_owned()],
-        ..service("UDP", &[(AT_A, one)])
+        ..service("UDP", &[(POD_A, one)])
     };
     let mut agent = Agent::start(one);
-    agent.serve(&[&web]);
+    agent.set_services(&[&web]);
     let plain = rules(one);
-    agent.serve(&[&web, &special]);
+    agent.set_services(&[&web, &special]);
     let extended = rules(one);
     assert!(extended.is_superset(&plain));
     assert_eq!(extended.len(), plain.len() + 3);
 
     drop(agent);
     let mut agent = Agent::start(one);
-    agent.serve(&[&web, &special]);
+    agent.set_services(&[&web, &special]);
     assert_eq!(rules(one), extended, "a restart changes no rule");
-    agent.serve(&[&web]);
+    agent.set_services(&[&web]);
     assert_eq!(rules(one), plain, "unused chains are removed");
 
     drop(agent);
     one.netns.sh(
         "nft 'insert rule ip bh-svc deny accept; add chain ip bh-svc stray; add rule ip bh-svc stray drop'",
     );
-    Agent::start(one).serve(&[&web]);
+    Agent::start(one).set_services(&[&web]);
     let repaired = rules(one);
     assert_eq!(repaired.len(), plain.len());
     assert_eq!(
@@ -63,7 +63,7 @@ fn table_of_a_level_15_agent_is_converted() {
     one.netns.sh("nft 'table ip bh-svc { chain any-1 { drop; }; \
          map frontends { type ipv4_addr . inet_proto . inet_service : verdict; elements = { 10.96.0.20 . tcp . 80 : goto any-1 }; }; \
          chain lead { ip daddr . meta l4proto . th dport vmap @frontends; }; }'");
-    Agent::start(one).serve(&[&service("TCP", &[(AT_A, one)])]);
-    ask(&cluster.c, at(VIP, 80)).expect("the Service is reachable");
+    Agent::start(one).set_services(&[&service("TCP", &[(POD_A, one)])]);
+    tcp_request(&cluster.c, socket_address(VIP, 80)).expect("the Service is reachable");
     assert!(!one.netns.sh("nft list table ip bh-svc").contains("frontends"));
 }

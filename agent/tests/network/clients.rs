@@ -6,26 +6,26 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent::network::{Backend, connections};
-use agent::objects::Services;
+use agent::objects::ClusterItems;
 use rpc::v1::ServiceView;
 use tokio::sync::watch;
 
-use super::ask;
-use super::services::{AT_A, AT_B, AT_C, Agent, Cluster, VIP, at, service};
+use super::services::{Agent, Cluster, POD_A, POD_B, POD_C, VIP, service, socket_address};
+use super::tcp_request;
 
 #[test]
-fn who_is_not_from_where_a_service_is_for_gets_no_answer_at_its_own_port() {
+fn clients_outside_source_ranges_are_dropped() {
     let cluster = Cluster::new(Backend::Vxlan);
     let one = &cluster.one;
     let mut agent = Agent::start(one);
     let only_for = |ranges: &[&str]| ServiceView {
         at_nodes: true,
         source_ranges: ranges.iter().map(|range| (*range).to_owned()).collect(),
-        ..service("TCP", &[(AT_A, one)])
+        ..service("TCP", &[(POD_A, one)])
     };
-    let to = at(one.config.node_address, 80);
+    let to = socket_address(one.config.node_address, 80);
     let is_let_in = || {
-        cluster.outsider.run(move || {
+        cluster.external_host.run(move || {
             match TcpStream::connect_timeout(&to.into(), Duration::from_millis(300)) {
                 Ok(_) => true,
                 Err(error) => {
@@ -35,62 +35,64 @@ fn who_is_not_from_where_a_service_is_for_gets_no_answer_at_its_own_port() {
             }
         })
     };
-    agent.serve(&[&only_for(&[])]);
+    agent.set_services(&[&only_for(&[])]);
     assert!(is_let_in());
-    agent.serve(&[&only_for(&["198.51.100.0/24"])]);
+    agent.set_services(&[&only_for(&["198.51.100.0/24"])]);
     assert!(!is_let_in());
     // The ranges apply neither to the cluster IP nor to the node itself.
-    ask(&cluster.c, at(VIP, 80)).expect("from inside");
-    ask(&one.netns, to).expect("from the node");
+    tcp_request(&cluster.c, socket_address(VIP, 80)).expect("from inside");
+    tcp_request(&one.netns, to).expect("from the node");
     // Users may write overlapping ranges.
-    agent.serve(&[&only_for(&["198.51.100.0/24", "192.0.0.0/16", "192.0.2.9/24"])]);
+    agent.set_services(&[&only_for(&["198.51.100.0/24", "192.0.0.0/16", "192.0.2.9/24"])]);
     assert!(is_let_in());
-    agent.serve(&[&only_for(&["198.51.100.0/24"])]);
+    agent.set_services(&[&only_for(&["198.51.100.0/24"])]);
     assert!(!is_let_in());
-    agent.serve(&[&only_for(&[])]);
+    agent.set_services(&[&only_for(&[])]);
     assert!(is_let_in());
 }
 
 #[test]
-fn a_client_that_uses_its_port_again_is_not_led_to_a_pod_that_has_ended() {
-    let ending = Services {
+fn reused_source_port_avoids_a_terminated_pod() {
+    let ending = ClusterItems {
         revision: 1,
-        ending: [("Pod/default/a".to_owned(), AT_A)].into(),
-        ..Services::default()
+        terminating_pods: [("Pod/default/a".to_owned(), POD_A)].into(),
+        ..ClusterItems::default()
     };
-    let ended = Services {
+    let ended = ClusterItems {
         revision: 2,
-        ..Services::default()
+        ..ClusterItems::default()
     };
-    forgets_the_first_pod(ending, ended);
+    assert_conntrack_is_flushed(ending, ended);
 }
 
 #[test]
-fn a_client_that_uses_its_port_again_is_not_led_to_a_pod_that_went_at_once() {
-    let before = Services {
+fn reused_source_port_avoids_a_force_deleted_pod() {
+    let before = ClusterItems {
         revision: 1,
-        ..Services::default()
+        ..ClusterItems::default()
     };
-    let gone = (AT_A, "uid-a".to_owned());
-    let gone = Services {
+    let gone = (POD_A, "uid-a".to_owned());
+    let gone = ClusterItems {
         revision: 2,
-        gone: [("Gone/10.244.1.2".to_owned(), gone)].into(),
-        ..Services::default()
+        deleted_pods: [("Gone/10.244.1.2".to_owned(), gone)].into(),
+        ..ClusterItems::default()
     };
-    forgets_the_first_pod(before, gone);
+    assert_conntrack_is_flushed(before, gone);
 }
 
 /// Sends the two states in order, and checks that the nodes have deleted the first pod's conntrack entries.
-fn forgets_the_first_pod(before: Services, gone: Services) {
+fn assert_conntrack_is_flushed(before: ClusterItems, gone: ClusterItems) {
     let cluster = Cluster::new(Backend::Vxlan);
     let (one, two) = (&cluster.one, &cluster.two);
     let mut agent = Agent::start(one);
-    let (told, services) = watch::channel(Arc::new(before));
+    let (sender, services) = watch::channel(Arc::new(before));
     let (reach, mut reached) = watch::channel(0);
     let forgetting = one.netns.run(move || {
         std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().build();
-            runtime.unwrap().block_on(connections::keep(services, &reach));
+            runtime
+                .unwrap()
+                .block_on(connections::delete_stale_entries(services, &reach));
         })
     });
     let mut wait = |revision| {
@@ -104,7 +106,7 @@ fn forgets_the_first_pod(before: Services, gone: Services) {
     wait(1);
     // The server resets each connection by closing it with unread data.
     cluster.a.run(|| {
-        let listener = TcpListener::bind((AT_A, 9000)).unwrap();
+        let listener = TcpListener::bind((POD_A, 9000)).unwrap();
         std::thread::spawn(move || {
             for stream in listener.incoming() {
                 stream.unwrap().peek(&mut [0]).unwrap();
@@ -115,7 +117,7 @@ fn forgets_the_first_pod(before: Services, gone: Services) {
         cluster.c.block_on(|| async {
             let socket = tokio::net::TcpSocket::new_v4()?;
             socket.set_reuseaddr(true)?;
-            socket.bind((AT_C, 40_000).into())?;
+            socket.bind((POD_C, 40_000).into())?;
             let connecting = socket.connect((VIP, 80).into());
             let connected = tokio::time::timeout(Duration::from_secs(5), connecting).await;
             let mut stream = connected
@@ -128,16 +130,16 @@ fn forgets_the_first_pod(before: Services, gone: Services) {
             Ok::<_, io::Error>(text[0])
         })
     };
-    let mut old = service("TCP", &[(AT_A, one)]);
+    let mut old = service("TCP", &[(POD_A, one)]);
     old.endpoints[0].ports = vec![9000];
-    agent.serve(&[&old]);
+    agent.set_services(&[&old]);
     let reset = from_the_same_port().expect_err("a reset");
     assert_eq!(reset.kind(), ErrorKind::ConnectionReset);
-    agent.serve(&[&service("TCP", &[(AT_B, two)])]);
+    agent.set_services(&[&service("TCP", &[(POD_B, two)])]);
     from_the_same_port().expect_err("the stale conntrack entry still points to the old pod");
-    told.send_replace(Arc::new(gone));
+    sender.send_replace(Arc::new(gone));
     wait(2);
     assert_eq!(from_the_same_port().expect("the other pod answers"), b'b');
-    drop(told);
+    drop(sender);
     forgetting.join().unwrap();
 }

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use super::*;
 
 /// Starts a server that sends `name` to each client.
-fn greet(netns: &Netns, address: IpAddr, port: u16, name: &'static str) {
+fn start_named_server(netns: &Netns, address: IpAddr, port: u16, name: &'static str) {
     netns.run(move || {
         let listener = TcpListener::bind((address, port)).expect("listen");
         std::thread::spawn(move || {
@@ -17,30 +17,30 @@ fn greet(netns: &Netns, address: IpAddr, port: u16, name: &'static str) {
 }
 
 #[test]
-fn programs_are_found_wherever_in_their_pod_they_listen() {
-    let (_link, [one, two]) = nodes(Backend::Vxlan);
+fn connect_reaches_loopback_and_pod_address_listeners() {
+    let (_link, [one, two]) = two_nodes(Backend::Vxlan);
     let netns = Netns::new();
     let address = Ipv4Addr::new(10, 244, 1, 2);
     one.bring_up(two.peer(), pod(&netns, "uid-a", address));
-    greet(&netns, Ipv4Addr::LOCALHOST.into(), 8001, "local");
-    greet(
+    start_named_server(&netns, Ipv4Addr::LOCALHOST.into(), 8001, "local");
+    start_named_server(
         &netns,
         std::net::Ipv6Addr::LOCALHOST.into(),
         8002,
         "local of IPv6",
     );
-    greet(&netns, address.into(), 8003, "own");
+    start_named_server(&netns, address.into(), 8003, "own");
     // A server of the node on the same port must not be reached.
-    greet(&one.netns, Ipv4Addr::UNSPECIFIED.into(), 8004, "node");
+    start_named_server(&one.netns, Ipv4Addr::UNSPECIFIED.into(), 8004, "node");
     let spec = pod(&netns, "uid-a", address);
     let config = one.config.clone();
-    let heard = one.netns.block_on(move || async move {
+    let responses = one.netns.block_on(move || async move {
         let network = Network::open(config).await.expect("open");
         assert!(network.connect("uid-a", 8001).await.expect("no error").is_none());
         network.attach(&spec).await.expect("attach");
-        let mut heard = Vec::new();
+        let mut responses = Vec::new();
         for port in 8001..=8004 {
-            heard.push(match network.connect("uid-a", port).await {
+            responses.push(match network.connect("uid-a", port).await {
                 Ok(stream) => {
                     let mut stream = stream.expect("it is attached").into_std().unwrap();
                     stream.set_nonblocking(false).unwrap();
@@ -51,8 +51,8 @@ fn programs_are_found_wherever_in_their_pod_they_listen() {
                 Err(error) => std::error::Error::source(&error).expect("a cause").to_string(),
             });
         }
-        heard
+        responses
     });
-    assert_eq!(heard[..3], ["local", "local of IPv6", "own"]);
-    assert!(heard[3].contains("refused"), "{heard:?}");
+    assert_eq!(responses[..3], ["local", "local of IPv6", "own"]);
+    assert!(responses[3].contains("refused"), "{responses:?}");
 }

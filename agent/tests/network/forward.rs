@@ -1,6 +1,6 @@
 //! Services beside a host firewall such as Docker's or ufw.
 
-use super::services::{AT_B, Agent, Cluster, NODE_PORT, at, service};
+use super::services::{Agent, Cluster, NODE_PORT, POD_B, service, socket_address};
 use super::*;
 
 #[test]
@@ -21,9 +21,12 @@ fn node_port_reaches_other_machines_when_the_forward_policy_is_drop() {
             });
         }
         let mut agent = Agent::start(one);
-        for (endpoint, name) in [(AT_B, "b "), (two.config.node_address, "two ")] {
-            agent.serve(&[&service("TCP", &[(endpoint, two)])]);
-            let answer = ask(&cluster.outsider, at(one.config.node_address, NODE_PORT));
+        for (endpoint, name) in [(POD_B, "b "), (two.config.node_address, "two ")] {
+            agent.set_services(&[&service("TCP", &[(endpoint, two)])]);
+            let answer = tcp_request(
+                &cluster.external_host,
+                socket_address(one.config.node_address, NODE_PORT),
+            );
             assert!(answer.expect("an answer").starts_with(name));
         }
     }

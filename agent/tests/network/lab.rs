@@ -32,13 +32,13 @@ impl Netns {
     }
 
     /// Runs a shell command in the namespace and returns its output.
-    pub(crate) fn sh(&self, words: &str) -> String {
-        let words = words.to_owned();
+    pub(crate) fn sh(&self, script: &str) -> String {
+        let script = script.to_owned();
         self.run(move || {
-            let output = Command::new("sh").args(["-ec", &words]).output().expect("sh");
+            let output = Command::new("sh").args(["-ec", &script]).output().expect("sh");
             assert!(
                 output.status.success(),
-                "{words}: {}",
+                "{script}: {}",
                 String::from_utf8_lossy(&output.stderr)
             );
             String::from_utf8_lossy(&output.stdout).into_owned()
@@ -72,7 +72,7 @@ pub(crate) struct Node {
 }
 
 /// Two nodes on one link: 192.0.2.1 and .2, pods in 10.244.1.0/24 and 10.244.2.0/24.
-pub(crate) fn nodes(backend: Backend) -> (Netns, [Node; 2]) {
+pub(crate) fn two_nodes(backend: Backend) -> (Netns, [Node; 2]) {
     let link = Netns::new();
     link.sh("ip link add br0 type bridge; ip link set br0 up");
     let node = |number: u8| {

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use agent::network::policy::Identity;
 use agent::network::{Backend, Bandwidth, HostPort, Network, Peer, PodNet, Protocol};
-use lab::{Netns, Node, nodes, pod};
+use lab::{Netns, Node, pod, two_nodes};
 use nix::mount::MsFlags;
 use nix::sched::CloneFlags;
 
@@ -55,7 +55,7 @@ fn web_port() -> HostPort {
 }
 
 /// Starts a TCP server in the namespace that sends each client its own address, for the rest of the test.
-fn serve(netns: &Netns, port: u16) {
+fn start_address_echo(netns: &Netns, port: u16) {
     netns.run(move || {
         let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).expect("listen");
         std::thread::spawn(move || {
@@ -70,7 +70,7 @@ fn serve(netns: &Netns, port: u16) {
 }
 
 /// Connects to `to` and returns the server's response.
-fn ask(netns: &Netns, to: SocketAddrV4) -> std::io::Result<String> {
+fn tcp_request(netns: &Netns, to: SocketAddrV4) -> std::io::Result<String> {
     netns.run(move || {
         let mut stream = TcpStream::connect_timeout(&to.into(), Duration::from_secs(5))?;
         let mut answer = String::new();
@@ -80,7 +80,7 @@ fn ask(netns: &Netns, to: SocketAddrV4) -> std::io::Result<String> {
 }
 
 fn pods_reach_each_other(backend: Backend) {
-    let (_link, [one, two]) = nodes(backend);
+    let (_link, [one, two]) = two_nodes(backend);
     let (a, b, c) = (Netns::new(), Netns::new(), Netns::new());
     let (at_a, at_b, at_c) = (
         Ipv4Addr::new(10, 244, 1, 2),
@@ -91,7 +91,7 @@ fn pods_reach_each_other(backend: Backend) {
     one.bring_up(two.peer(), pod(&c, "uid-c", at_c));
     two.bring_up(one.peer(), pod(&b, "uid-b", at_b));
     for netns in [&a, &b, &c] {
-        serve(netns, 80);
+        start_address_echo(netns, 80);
     }
     for (from, own, to) in [
         (&a, at_a, at_b),
@@ -102,13 +102,13 @@ fn pods_reach_each_other(backend: Backend) {
     ] {
         // The server sees the pod's own address: nothing between pods is masqueraded.
         assert_eq!(
-            ask(from, SocketAddrV4::new(to, 80)).expect("an answer"),
+            tcp_request(from, SocketAddrV4::new(to, 80)).expect("an answer"),
             own.to_string(),
             "{own} to {to}"
         );
     }
     // The node itself reaches its pods.
-    assert!(ask(&one.netns, SocketAddrV4::new(at_a, 80)).is_ok());
+    assert!(tcp_request(&one.netns, SocketAddrV4::new(at_a, 80)).is_ok());
     let mtu = if backend == Backend::Vxlan {
         "mtu 1450"
     } else {
@@ -123,52 +123,54 @@ fn pods_reach_each_other_over_vxlan() {
 }
 
 #[test]
-fn pods_reach_each_other_by_routes() {
+fn pods_reach_each_other_over_host_gateway() {
     pods_reach_each_other(Backend::HostGateway);
 }
 
 #[test]
-fn a_port_of_the_node_leads_to_its_pod() {
-    let (_link, [one, two]) = nodes(Backend::Vxlan);
+fn host_port_forwards_to_its_pod() {
+    let (_link, [one, two]) = two_nodes(Backend::Vxlan);
     let a = Netns::new();
     let spec = PodNet {
         ports: vec![web_port()],
         ..pod(&a, "uid-a", Ipv4Addr::new(10, 244, 1, 2))
     };
     one.bring_up(two.peer(), spec);
-    serve(&a, 80);
+    start_address_echo(&a, 80);
     let from_outside =
-        ask(&two.netns, SocketAddrV4::new(one.config.node_address, 8080)).expect("from another host");
+        tcp_request(&two.netns, SocketAddrV4::new(one.config.node_address, 8080)).expect("from another host");
     assert_eq!(from_outside, "192.0.2.2", "the caller's address is kept");
-    ask(&one.netns, SocketAddrV4::new(one.config.node_address, 8080)).expect("from the node by its address");
-    ask(&one.netns, SocketAddrV4::new(Ipv4Addr::LOCALHOST, 8080)).expect("from the node by 127.0.0.1");
-    ask(&a, SocketAddrV4::new(one.config.node_address, 8080))
+    tcp_request(&one.netns, SocketAddrV4::new(one.config.node_address, 8080))
+        .expect("from the node by its address");
+    tcp_request(&one.netns, SocketAddrV4::new(Ipv4Addr::LOCALHOST, 8080))
+        .expect("from the node by 127.0.0.1");
+    tcp_request(&a, SocketAddrV4::new(one.config.node_address, 8080))
         .expect("the pod reaches itself by the node's port");
 }
 
 #[test]
-fn a_port_stays_until_a_new_agent_has_looked_after_its_pod() {
-    let (_link, [one, two]) = nodes(Backend::Vxlan);
+fn host_port_survives_a_restart_until_pods_are_reattached() {
+    let (_link, [one, two]) = two_nodes(Backend::Vxlan);
     let a = Netns::new();
     let spec = PodNet {
         ports: vec![web_port()],
         ..pod(&a, "uid-a", Ipv4Addr::new(10, 244, 1, 2))
     };
     one.bring_up(two.peer(), spec);
-    serve(&a, 80);
+    start_address_echo(&a, 80);
     let at = SocketAddrV4::new(one.config.node_address, 8080);
     let config = one.config.clone();
     let network = one
         .netns
         .block_on(move || async move { Network::open(config).await.expect("open") });
-    ask(&two.netns, at).expect("a restarted agent keeps the host port");
+    tcp_request(&two.netns, at).expect("a restarted agent keeps the host port");
     one.netns
-        .block_on(move || async move { network.settle().await.expect("settle") });
-    ask(&two.netns, at).expect_err("its pod was not attached again");
+        .block_on(move || async move { network.drop_inherited_ports().await.expect("settle") });
+    tcp_request(&two.netns, at).expect_err("its pod was not attached again");
 }
 
 /// The host port rules of the first release.
-const TABLE_OF_THE_FIRST_VERSION: &str = "
+const LEGACY_TABLE: &str = "
 table inet bulkhead
 delete table inet bulkhead
 table inet bulkhead {
@@ -188,18 +190,20 @@ table inet bulkhead {
 ";
 
 #[test]
-fn a_port_stays_when_the_agent_of_the_first_version_is_replaced() {
-    let (_link, [one, two]) = nodes(Backend::Vxlan);
+fn host_port_survives_an_upgrade_from_the_first_release() {
+    let (_link, [one, two]) = two_nodes(Backend::Vxlan);
     let a = Netns::new();
     one.bring_up(two.peer(), pod(&a, "uid-a", Ipv4Addr::new(10, 244, 1, 2)));
-    serve(&a, 80);
-    one.netns
-        .sh(&format!("nft -f - <<'END'{TABLE_OF_THE_FIRST_VERSION}END"));
+    start_address_echo(&a, 80);
+    one.netns.sh(&format!("nft -f - <<'END'{LEGACY_TABLE}END"));
     let config = one.config.clone();
     one.netns
         .block_on(move || async move { Network::open(config).await.expect("open") });
     let at = SocketAddrV4::new(one.config.node_address, 8080);
-    assert_eq!(ask(&two.netns, at).expect("it leads to its pod"), "192.0.2.2");
+    assert_eq!(
+        tcp_request(&two.netns, at).expect("it leads to its pod"),
+        "192.0.2.2"
+    );
     let map = one.netns.sh("nft list map inet bulkhead ports");
     assert!(map.contains("192.0.2.1 . udp . 53 : 10.244.1.2 . 53"), "{map}");
 }
@@ -215,14 +219,14 @@ fn replace_program(path: &str, other: &Path) {
 }
 
 #[test]
-fn a_port_ends_although_the_kernel_did_not_take_it_at_first() {
-    let (_link, [one, two]) = nodes(Backend::Vxlan);
+fn host_port_removal_succeeds_on_retry() {
+    let (_link, [one, two]) = two_nodes(Backend::Vxlan);
     let a = Netns::new();
     let spec = PodNet {
         ports: vec![web_port()],
         ..pod(&a, "uid-a", Ipv4Addr::new(10, 244, 1, 2))
     };
-    serve(&a, 80);
+    start_address_echo(&a, 80);
     let at = SocketAddrV4::new(one.config.node_address, 8080);
     let config = one.config.clone();
     let network = one.netns.block_on(move || async move {
@@ -240,15 +244,15 @@ fn a_port_ends_although_the_kernel_did_not_take_it_at_first() {
     });
     one.netns
         .sh("nft 'add element inet bulkhead ports { 0.0.0.0 . tcp . 8080 : 10.244.1.2 . 80 }'");
-    ask(&two.netns, at).expect("the port leads to the pod still");
+    tcp_request(&two.netns, at).expect("the port leads to the pod still");
     one.netns
         .block_on(move || async move { network.detach("uid-a").await.expect("detach") });
-    ask(&two.netns, at).expect_err("the host port was removed");
+    tcp_request(&two.netns, at).expect_err("the host port was removed");
 }
 
 #[test]
-fn a_node_with_another_range_than_before_has_a_network() {
-    let (_link, [mut one, two]) = nodes(Backend::Vxlan);
+fn network_works_after_the_pod_cidr_changes() {
+    let (_link, [mut one, two]) = two_nodes(Backend::Vxlan);
     let (old, new) = (Netns::new(), Netns::new());
     let at_old = Ipv4Addr::new(10, 244, 1, 2);
     one.bring_up(two.peer(), pod(&old, "uid-old", at_old));
@@ -256,16 +260,17 @@ fn a_node_with_another_range_than_before_has_a_network() {
     one.bring_up(two.peer(), pod(&new, "uid-new", Ipv4Addr::new(10, 244, 3, 2)));
     // The pod keeps its address.
     one.bring_up(two.peer(), pod(&old, "uid-old", at_old));
-    serve(&one.netns, 9000);
+    start_address_echo(&one.netns, 9000);
     for netns in [&new, &old] {
-        ask(netns, SocketAddrV4::new(one.config.node_address, 9000)).expect("the pod reaches its node");
+        tcp_request(netns, SocketAddrV4::new(one.config.node_address, 9000))
+            .expect("the pod reaches its node");
     }
 }
 
 #[test]
-fn pods_reach_neither_the_nodes_loopback_nor_its_end_of_tunnels() {
+fn pods_cannot_reach_the_nodes_loopback_or_vxlan_port() {
     // Without VXLAN, so that the test can listen on its port.
-    let (_link, [one, two]) = nodes(Backend::HostGateway);
+    let (_link, [one, two]) = two_nodes(Backend::HostGateway);
     let a = Netns::new();
     one.bring_up(two.peer(), pod(&a, "uid-a", Ipv4Addr::new(10, 244, 1, 2)));
     let listen = |port: u16| {
@@ -297,7 +302,7 @@ fn pods_reach_neither_the_nodes_loopback_nor_its_end_of_tunnels() {
 }
 
 #[test]
-fn a_firewall_that_drops_what_is_forwarded_spares_pods() {
+fn pod_traffic_passes_an_iptables_drop_policy() {
     if Command::new("iptables").arg("--version").output().is_err() {
         skip::skip(
             "pod_traffic_passes_an_iptables_drop_policy",
@@ -305,15 +310,16 @@ fn a_firewall_that_drops_what_is_forwarded_spares_pods() {
         );
         return;
     }
-    let (_link, [one, two]) = nodes(Backend::Vxlan);
+    let (_link, [one, two]) = two_nodes(Backend::Vxlan);
     one.netns
         .sh("iptables -w -P FORWARD DROP; iptables -w -P INPUT DROP");
     let a = Netns::new();
     one.bring_up(two.peer(), pod(&a, "uid-a", Ipv4Addr::new(10, 244, 1, 2)));
-    serve(&one.netns, 53);
-    ask(&a, SocketAddrV4::new(Ipv4Addr::new(10, 244, 1, 1), 53)).expect("the node's name server answers");
-    serve(&two.netns, 9000);
-    ask(&a, SocketAddrV4::new(two.config.node_address, 9000)).expect("an answer");
+    start_address_echo(&one.netns, 53);
+    tcp_request(&a, SocketAddrV4::new(Ipv4Addr::new(10, 244, 1, 1), 53))
+        .expect("the node's name server answers");
+    start_address_echo(&two.netns, 9000);
+    tcp_request(&a, SocketAddrV4::new(two.config.node_address, 9000)).expect("an answer");
     let rules = one.netns.sh("iptables -w -S FORWARD");
     assert_eq!(
         rules.lines().count(),
@@ -323,19 +329,19 @@ fn a_firewall_that_drops_what_is_forwarded_spares_pods() {
 }
 
 #[test]
-fn what_leaves_the_cluster_has_the_nodes_address() {
-    let (_link, [one, two]) = nodes(Backend::Vxlan);
+fn traffic_leaving_the_cluster_is_masqueraded() {
+    let (_link, [one, two]) = two_nodes(Backend::Vxlan);
     let a = Netns::new();
     one.bring_up(two.peer(), pod(&a, "uid-a", Ipv4Addr::new(10, 244, 1, 2)));
-    serve(&two.netns, 9000);
-    let seen = ask(&a, SocketAddrV4::new(two.config.node_address, 9000)).expect("an answer");
+    start_address_echo(&two.netns, 9000);
+    let seen = tcp_request(&a, SocketAddrV4::new(two.config.node_address, 9000)).expect("an answer");
     assert_eq!(seen, "192.0.2.1");
 }
 
 #[test]
-fn bandwidth_is_held_within_fifteen_percent() {
+fn bandwidth_limit_is_accurate_within_15_percent() {
     const BPS: u64 = 40_000_000;
-    let (_link, [one, two]) = nodes(Backend::Vxlan);
+    let (_link, [one, two]) = two_nodes(Backend::Vxlan);
     let (a, b) = (Netns::new(), Netns::new());
     let limited = PodNet {
         bandwidth: Bandwidth {
@@ -380,8 +386,8 @@ fn throughput(server: &Netns, client: &Netns, to: SocketAddrV4) -> f64 {
 }
 
 #[test]
-fn nothing_is_left_after_the_pods_and_the_node_have_gone() {
-    let (_link, [one, two]) = nodes(Backend::Vxlan);
+fn detach_and_close_leave_no_kernel_state() {
+    let (_link, [one, two]) = two_nodes(Backend::Vxlan);
     let before = one
         .netns
         .sh("ip -o link | wc -l; ip route; nft list ruleset; bridge fdb | wc -l");

@@ -3,16 +3,16 @@
 use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
 
-use agent::network::Mended;
+use agent::network::RepairReport;
 
 use super::*;
 
 /// A network that the test controls from outside its node's namespace.
-struct Opened {
+struct TestNetwork {
     network: Arc<Network>,
 }
 
-impl Opened {
+impl TestNetwork {
     fn new(node: &Node, peer: Peer, pods: Vec<PodNet>) -> Self {
         let config = node.config.clone();
         let network = node.netns.block_on(move || async move {
@@ -28,17 +28,21 @@ impl Opened {
     }
 
     /// Runs one repair pass.
-    fn mend(&self, node: &Node) -> Mended {
+    fn repair(&self, node: &Node) -> RepairReport {
         let network = self.network.clone();
-        let mended = node.netns.block_on(move || async move { network.mend().await });
-        assert!(mended.failed.is_empty(), "{:?}", mended.failed);
-        assert!(mended.cut_off.is_empty(), "{:?}", mended.cut_off);
-        mended
+        let report = node.netns.block_on(move || async move { network.repair().await });
+        assert!(report.errors.is_empty(), "{:?}", report.errors);
+        assert!(
+            report.disconnected_pods.is_empty(),
+            "{:?}",
+            report.disconnected_pods
+        );
+        report
     }
 }
 
 /// Returns the node's end of a pod's veth pair.
-fn port_to(node: &Node, address: Ipv4Addr) -> String {
+fn host_veth(node: &Node, address: Ipv4Addr) -> String {
     let [_, _, third, fourth] = address.octets();
     let mac = format!("0a:62:0a:f4:{third:02x}:{fourth:02x}");
     node.netns
@@ -48,8 +52,8 @@ fn port_to(node: &Node, address: Ipv4Addr) -> String {
 }
 
 #[test]
-fn whatever_is_taken_away_is_there_after_one_look() {
-    let (_link, [one, two]) = nodes(Backend::Vxlan);
+fn one_repair_pass_restores_any_removed_object() {
+    let (_link, [one, two]) = two_nodes(Backend::Vxlan);
     let (a, b, c) = (Netns::new(), Netns::new(), Netns::new());
     let (at_a, at_b, at_c) = (
         Ipv4Addr::new(10, 244, 1, 2),
@@ -65,15 +69,15 @@ fn whatever_is_taken_away_is_there_after_one_look() {
         },
         ..pod(&a, "uid-a", at_a)
     };
-    let opened = Opened::new(&one, two.peer(), vec![limited, pod(&c, "uid-c", at_c)]);
+    let opened = TestNetwork::new(&one, two.peer(), vec![limited, pod(&c, "uid-c", at_c)]);
     for netns in [&a, &b, &c] {
-        serve(netns, 80);
+        start_address_echo(netns, 80);
     }
     one.netns.sh("nft add table ip mine; ip route add 203.0.113.0/24 via 192.0.2.2; ip neigh add 192.0.2.9 lladdr 0a:62:00:00:00:01 dev eth0");
     let mine = "nft list table ip mine; ip route show 203.0.113.0/24; ip neigh show 192.0.2.9";
-    let (others, port) = (one.netns.sh(mine), port_to(&one, at_a));
-    opened.mend(&one);
-    assert_eq!(opened.mend(&one).steps, 0, "nothing is wrong");
+    let (others, port) = (one.netns.sh(mine), host_veth(&one, at_a));
+    opened.repair(&one);
+    assert_eq!(opened.repair(&one).steps, 0, "nothing is wrong");
     let on_node = [
         "ip link set bulkhead0 down; ip link set bulkhead0 up",
         "ip link delete bulkhead0",
@@ -107,36 +111,41 @@ fn whatever_is_taken_away_is_there_after_one_look() {
         "ip address flush dev eth0",
         "ip route delete default",
     ];
-    let harms = on_node.iter().map(|words| (&one.netns, words));
-    for (netns, words) in harms.chain(in_pod.iter().map(|words| (&a, words))) {
-        netns.sh(&words.replace("PORT", &port));
-        let mended = opened.mend(&one);
-        assert!(mended.steps > 0, "{words}: not seen");
-        let of_pod = in_pod.contains(words) || *words == "ip link delete PORT";
-        assert_eq!(mended.pods, ["uid-a"][..usize::from(of_pod)], "{words}");
+    let damages = on_node.iter().map(|command| (&one.netns, command));
+    for (netns, command) in damages.chain(in_pod.iter().map(|command| (&a, command))) {
+        netns.sh(&command.replace("PORT", &port));
+        let report = opened.repair(&one);
+        assert!(report.steps > 0, "{command}: not seen");
+        let of_pod = in_pod.contains(command) || *command == "ip link delete PORT";
+        assert_eq!(
+            report.restored_pods,
+            ["uid-a"][..usize::from(of_pod)],
+            "{command}"
+        );
         for (from, to) in [(&a, at_b), (&b, at_a), (&a, at_c), (&c, at_a)] {
-            ask(from, SocketAddrV4::new(to, 80)).unwrap_or_else(|error| panic!("{words}: {to}: {error}"));
+            tcp_request(from, SocketAddrV4::new(to, 80))
+                .unwrap_or_else(|error| panic!("{command}: {to}: {error}"));
         }
-        ask(&two.netns, SocketAddrV4::new(one.config.node_address, 8080)).expect(words);
-        assert_eq!(opened.mend(&one).steps, 0, "{words}: once is enough");
+        tcp_request(&two.netns, SocketAddrV4::new(one.config.node_address, 8080)).expect(command);
+        assert_eq!(opened.repair(&one).steps, 0, "{command}: once is enough");
         assert_eq!(
             one.netns.sh(mine),
             others,
-            "{words}: objects of other programs are unchanged"
+            "{command}: objects of other programs are unchanged"
         );
     }
 }
 
 /// Packets that a namespace's `eth0` has received.
-fn received(netns: &Netns) -> u64 {
+fn received_packets(netns: &Netns) -> u64 {
     let line = netns.sh("grep eth0: /proc/thread-self/net/dev");
     let count = line.split_whitespace().nth(2).expect("a count");
     count.parse().expect("a number")
 }
 
 #[test]
-fn the_address_of_a_pod_that_has_gone_leads_to_nobody() {
-    let (_link, [one, two]) = nodes(Backend::Vxlan);
+fn deleted_pods_address_is_unreachable() {
+    let (_link, [one, two]) = two_nodes(Backend::Vxlan);
     let (a, b, c, gone) = (Netns::new(), Netns::new(), Netns::new(), Netns::new());
     let at = |number| Ipv4Addr::new(10, 244, 1, number);
     two.bring_up(one.peer(), pod(&b, "uid-b", Ipv4Addr::new(10, 244, 2, 2)));
@@ -145,7 +154,7 @@ fn the_address_of_a_pod_that_has_gone_leads_to_nobody() {
         pod(&c, "c", at(3)),
         pod(&gone, "gone", at(4)),
     ];
-    let opened = Opened::new(&one, two.peer(), pods);
+    let opened = TestNetwork::new(&one, two.peer(), pods);
     let network = opened.network.clone();
     one.netns
         .block_on(move || async move { network.detach("gone").await.expect("detach") });
@@ -156,7 +165,7 @@ fn the_address_of_a_pod_that_has_gone_leads_to_nobody() {
         (&a, at(99)),
         (&c, Ipv4Addr::new(10, 244, 77, 2)),
     ] {
-        let refused = ask(from, SocketAddrV4::new(to, 80)).expect_err("no pod has this address");
+        let refused = tcp_request(from, SocketAddrV4::new(to, 80)).expect_err("no pod has this address");
         assert_eq!(
             refused.raw_os_error(),
             Some(libc::EHOSTUNREACH),
@@ -168,7 +177,7 @@ fn the_address_of_a_pod_that_has_gone_leads_to_nobody() {
     one.netns.sh(
         "ip route add 10.244.1.4 dev bulkhead0 scope link; ip neigh add 10.244.1.4 lladdr 0a:62:0a:f4:01:04 dev bulkhead0",
     );
-    let before = (received(&a), received(&c));
+    let before = (received_packets(&a), received_packets(&c));
     one.netns.run(move || {
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).expect("bind");
         for _ in 0..10 {
@@ -176,7 +185,7 @@ fn the_address_of_a_pod_that_has_gone_leads_to_nobody() {
         }
     });
     for (netns, before) in [(&a, before.0), (&c, before.1)] {
-        let more = received(netns) - before;
+        let more = received_packets(netns) - before;
         assert!(
             more < 10,
             "the packets were flooded to another pod: {more} packets"
@@ -195,15 +204,15 @@ fn the_address_of_a_pod_that_has_gone_leads_to_nobody() {
 }
 
 #[test]
-fn an_agent_that_cannot_read_its_rules_leaves_them() {
-    let (_link, [one, two]) = nodes(Backend::Vxlan);
+fn unreadable_rules_are_left_unchanged() {
+    let (_link, [one, two]) = two_nodes(Backend::Vxlan);
     let a = Netns::new();
     let spec = PodNet {
         ports: vec![web_port()],
         ..pod(&a, "uid-a", Ipv4Addr::new(10, 244, 1, 2))
     };
     one.bring_up(two.peer(), spec);
-    serve(&a, 80);
+    start_address_echo(&a, 80);
     let config = one.config.clone();
     one.netns.block_on(move || async move {
         // Processes that this thread starts get an `nft` that can write rules but cannot list them.
@@ -226,5 +235,6 @@ fn an_agent_that_cannot_read_its_rules_leaves_them() {
             .await
             .expect_err("the host ports cannot be read");
     });
-    ask(&two.netns, SocketAddrV4::new(one.config.node_address, 8080)).expect("the port leads to its pod");
+    tcp_request(&two.netns, SocketAddrV4::new(one.config.node_address, 8080))
+        .expect("the port leads to its pod");
 }

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use agent::network::Backend;
 
-use super::{Netns, nodes, pod};
+use super::{Netns, pod, two_nodes};
 
 #[test]
-fn pods_reach_their_nodes_name_server_at_both_addresses_and_nobody_else_does() {
-    let (_link, [one, two]) = nodes(Backend::HostGateway);
+fn only_the_node_and_its_pods_reach_its_dns_addresses() {
+    let (_link, [one, two]) = two_nodes(Backend::HostGateway);
     let (a, b) = (Netns::new(), Netns::new());
     one.bring_up(two.peer(), pod(&a, "uid-a", Ipv4Addr::new(10, 244, 1, 2)));
     two.bring_up(one.peer(), pod(&b, "uid-b", Ipv4Addr::new(10, 244, 2, 2)));
@@ -29,20 +29,20 @@ fn pods_reach_their_nodes_name_server_at_both_addresses_and_nobody_else_does() {
             }
         });
     };
-    let heard = |socket: &UdpSocket| {
+    let receive = |socket: &UdpSocket| {
         let mut text = [0; 32];
         let length = socket.recv(&mut text).expect("what was sent");
         String::from_utf8_lossy(&text[..length]).into_owned()
     };
     for netns in [&two.netns, &b] {
         send(netns, &[("10.244.1.1", 53), ("10.244.1.1", 9000)]);
-        assert_eq!(heard(&other), "10.244.1.1");
+        assert_eq!(receive(&other), "10.244.1.1");
     }
     names.set_nonblocking(true).unwrap();
     names.recv(&mut [0; 32]).expect_err("nothing came before it");
     names.set_nonblocking(false).unwrap();
     for netns in [&a, &one.netns] {
         send(netns, &[("10.244.1.1", 53), ("10.96.0.10", 53)]);
-        assert_eq!([heard(&names), heard(&names)], ["10.244.1.1", "10.96.0.10"]);
+        assert_eq!([receive(&names), receive(&names)], ["10.244.1.1", "10.96.0.10"]);
     }
 }

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
-use agent::network::policy::Tenant;
-use agent::objects::{Policies, Services};
+use agent::network::policy::LocalPod;
+use agent::objects::{ClusterItems, Policies};
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
 use proto::v1::int_or_string::Value;
@@ -16,14 +16,14 @@ use tokio::sync::watch;
 use super::*;
 
 /// How long to wait for a packet that must not arrive.
-const UNDER_WAY: Duration = Duration::from_millis(60);
+const NO_PACKET_WAIT: Duration = Duration::from_millis(60);
 /// How long to wait for a packet that must arrive.
-const PATIENCE: Duration = Duration::from_secs(5);
+const PACKET_TIMEOUT: Duration = Duration::from_secs(5);
 const PORTS: [u16; 3] = [5001, 5002, 5003];
 
 /// The policy task of an agent. It stops when this value is dropped.
 pub(super) struct Agent {
-    told: Option<watch::Sender<Arc<Services>>>,
+    services: Option<watch::Sender<Arc<ClusterItems>>>,
     reached: watch::Receiver<u64>,
     network: Arc<Network>,
     thread: Option<JoinHandle<()>>,
@@ -36,19 +36,19 @@ impl Agent {
     }
 
     /// Starts the task. An earlier agent has attached `pods`.
-    fn start(node: &Node, peer: Peer, pods: Vec<(String, Tenant)>, policies: Policies) -> Self {
-        let first = Services {
+    fn start(node: &Node, peer: Peer, pods: Vec<(String, LocalPod)>, policies: Policies) -> Self {
+        let first = ClusterItems {
             revision: 1,
             policies: Arc::new(policies),
-            ..Services::default()
+            ..ClusterItems::default()
         };
-        let (told, mut receiver) = watch::channel(Arc::new(first));
+        let (sender, mut receiver) = watch::channel(Arc::new(first));
         let (reach, reached) = watch::channel(0);
         let config = node.config.clone();
-        let heard = receiver.clone();
+        let received = receiver.clone();
         let network = node.netns.block_on(move || async move {
             let network = Network::open(config).await.expect("open");
-            network.guard(pods, heard, "n").await.expect("guard");
+            network.start_policies(pods, received, "n").await.expect("guard");
             network.set_peers(&[peer]).await.expect("peers");
             Arc::new(network)
         });
@@ -56,11 +56,13 @@ impl Agent {
         let thread = node.netns.run(move || {
             std::thread::spawn(move || {
                 let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-                runtime.unwrap().block_on(kept.enforce(&mut receiver, &reach));
+                runtime
+                    .unwrap()
+                    .block_on(kept.enforce_policies(&mut receiver, &reach));
             })
         });
         Self {
-            told: Some(told),
+            services: Some(sender),
             reached,
             network,
             thread: Some(thread),
@@ -74,13 +76,13 @@ impl Agent {
     }
 
     /// Sends policies, and waits until the kernel enforces them.
-    fn tell(&mut self, policies: Policies) {
-        let sender = self.told.as_ref().unwrap();
+    fn set_policies(&mut self, policies: Policies) {
+        let sender = self.services.as_ref().unwrap();
         let revision = sender.borrow().revision + 1;
-        sender.send_replace(Arc::new(Services {
+        sender.send_replace(Arc::new(ClusterItems {
             revision,
             policies: Arc::new(policies),
-            ..Services::default()
+            ..ClusterItems::default()
         }));
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         runtime.unwrap().block_on(async {
@@ -95,7 +97,7 @@ impl Agent {
 
 impl Drop for Agent {
     fn drop(&mut self) {
-        drop(self.told.take());
+        drop(self.services.take());
         let ended = self.thread.take().unwrap().join();
         assert!(ended.is_ok() || std::thread::panicking());
     }
@@ -155,19 +157,19 @@ fn policies(views: Vec<PolicyView>, selected: &BTreeMap<&str, Vec<(Ipv4Addr, u16
 }
 
 /// Received packets: source, destination and port.
-type Heard = BTreeSet<(Ipv4Addr, Ipv4Addr, u16)>;
+type ReceivedPackets = BTreeSet<(Ipv4Addr, Ipv4Addr, u16)>;
 
 /// Four pods, two on each node. Two have the labels `a` and `c`, and the other two have `b`.
-struct Ground {
+struct TestCluster {
     nodes: [Node; 2],
     agents: Vec<Agent>,
     pods: Vec<(Ipv4Addr, &'static str, Netns)>,
     _link: Netns,
 }
 
-impl Ground {
+impl TestCluster {
     fn new() -> Self {
-        let (link, nodes) = nodes(Backend::HostGateway);
+        let (link, nodes) = two_nodes(Backend::HostGateway);
         let agents = [(0, 1), (1, 0)].map(|(own, other): (usize, usize)| {
             Agent::start(&nodes[own], nodes[other].peer(), Vec::new(), Policies::default())
         });
@@ -189,14 +191,14 @@ impl Ground {
         }
     }
 
-    fn tell(&mut self, policies: &Policies) {
+    fn set_policies(&mut self, policies: &Policies) {
         self.agents
             .iter_mut()
-            .for_each(|agent| agent.tell(policies.clone()));
+            .for_each(|agent| agent.set_policies(policies.clone()));
     }
 
     /// Sends UDP from each pod to every port of every other pod, and returns the received packets. It waits for the `wanted` ones.
-    fn heard(&self, wanted: &Heard) -> Heard {
+    fn probe_all(&self, wanted: &ReceivedPackets) -> ReceivedPackets {
         let bound = self.pods.iter().flat_map(|(address, _, netns)| {
             let address = *address;
             PORTS.map(|port| {
@@ -218,12 +220,12 @@ impl Ground {
                 }
             });
         }
-        let (sent, mut heard) = (Instant::now(), Heard::new());
+        let (sent, mut received) = (Instant::now(), ReceivedPackets::new());
         for (to, port, socket) in &bound {
             loop {
-                let mut due = wanted.difference(&heard);
+                let mut due = wanted.difference(&received);
                 let is_due = due.any(|(_, at, at_port)| (at, at_port) == (to, port));
-                let longest = if is_due { PATIENCE } else { UNDER_WAY };
+                let longest = if is_due { PACKET_TIMEOUT } else { NO_PACKET_WAIT };
                 let left = longest.saturating_sub(sent.elapsed());
                 socket.set_nonblocking(left.is_zero()).unwrap();
                 socket
@@ -233,11 +235,11 @@ impl Ground {
                     break;
                 };
                 if from.ip() != to {
-                    heard.insert((*from.ip(), *to, *port));
+                    received.insert((*from.ip(), *to, *port));
                 }
             }
         }
-        heard
+        received
     }
 }
 
@@ -324,7 +326,7 @@ fn any_view() -> impl Strategy<Value = PolicyView> {
 }
 
 /// Returns a policy for which every pod of a selection affects some packet. The selection `n` has named ports.
-fn naming(id: &str) -> PolicyView {
+fn policy_using_selection(id: &str) -> PolicyView {
     let (mut rule, mut view) = (PeerRule::default(), view(if id == "n" { "b" } else { "c" }));
     if id == "n" {
         rule.named.push(id.to_owned());
@@ -339,7 +341,13 @@ fn naming(id: &str) -> PolicyView {
 type Selected = BTreeMap<&'static str, Vec<(Ipv4Addr, u16)>>;
 
 /// The reference model: whether a rule allows a UDP packet, according to the schema.
-fn lets(rule: &PeerRule, from: bool, peer: Ipv4Addr, to: (Ipv4Addr, u16), selected: &Selected) -> bool {
+fn rule_allows(
+    rule: &PeerRule,
+    from: bool,
+    peer: Ipv4Addr,
+    to: (Ipv4Addr, u16),
+    selected: &Selected,
+) -> bool {
     let in_blocks = rule.blocks.iter().any(|block| in_block(block, peer));
     let is_selected = |id: &String| selected[id.as_str()].iter().any(|(address, _)| *address == peer);
     let has_peer = rule.anybody || in_blocks || rule.selections.iter().any(is_selected);
@@ -361,8 +369,8 @@ fn lets(rule: &PeerRule, from: bool, peer: Ipv4Addr, to: (Ipv4Addr, u16), select
 }
 
 #[test]
-fn the_kernel_lets_through_what_policies_say_and_nothing_else() {
-    let mut ground = Ground::new();
+fn kernel_allows_exactly_what_the_policies_allow() {
+    let mut cluster = TestCluster::new();
     let at = |third, last| Ipv4Addr::new(10, 244, third, last);
     let selected: Selected = [
         ("x", vec![(at(1, 2), 0), (at(2, 3), 0)]),
@@ -377,10 +385,10 @@ fn the_kernel_lets_through_what_policies_say_and_nothing_else() {
         failure_persistence: None,
         ..Config::default()
     };
-    let ground = std::cell::RefCell::new(&mut ground);
+    let cluster = std::cell::RefCell::new(&mut cluster);
     let agrees = |views: Vec<PolicyView>| {
-        let mut ground = ground.borrow_mut();
-        ground.tell(&policies(views.clone(), &selected));
+        let mut cluster = cluster.borrow_mut();
+        cluster.set_policies(&policies(views.clone(), &selected));
         let is_open = |app: &str, from: bool, peer, to| {
             let about = views
                 .iter()
@@ -392,11 +400,11 @@ fn the_kernel_lets_through_what_policies_say_and_nothing_else() {
                 || rules
                     .into_iter()
                     .flatten()
-                    .any(|rule| lets(rule, from, peer, to, &selected))
+                    .any(|rule| rule_allows(rule, from, peer, to, &selected))
         };
         let mut wanted = BTreeSet::new();
-        for (from, from_app, _) in &ground.pods {
-            for (to, to_app, _) in ground.pods.iter().filter(|(to, ..)| to != from) {
+        for (from, from_app, _) in &cluster.pods {
+            for (to, to_app, _) in cluster.pods.iter().filter(|(to, ..)| to != from) {
                 for port in PORTS {
                     if is_open(from_app, false, *to, (*to, port)) && is_open(to_app, true, *from, (*to, port))
                     {
@@ -405,10 +413,10 @@ fn the_kernel_lets_through_what_policies_say_and_nothing_else() {
                 }
             }
         }
-        let heard = ground.heard(&wanted);
+        let received = cluster.probe_all(&wanted);
         let (more, less): (Vec<_>, Vec<_>) = (
-            heard.difference(&wanted).collect(),
-            wanted.difference(&heard).collect(),
+            received.difference(&wanted).collect(),
+            wanted.difference(&received).collect(),
         );
         prop_assert!(
             more.is_empty() && less.is_empty(),
@@ -419,14 +427,14 @@ fn the_kernel_lets_through_what_policies_say_and_nothing_else() {
     agrees(Vec::new()).expect("without policies");
     // Random cases may miss some element of a selection.
     for id in selected.keys() {
-        agrees(vec![naming(id)]).unwrap();
+        agrees(vec![policy_using_selection(id)]).unwrap();
     }
     let tried = TestRunner::new(config).run(&strategy, agrees);
     tried.unwrap_or_else(|failed| panic!("{failed}"));
 }
 
 /// Returns a policy that denies all ingress to pods with this label.
-fn closed(app: &str) -> PolicyView {
+fn deny_ingress(app: &str) -> PolicyView {
     PolicyView {
         ingress: true,
         ..view(app)
@@ -434,9 +442,9 @@ fn closed(app: &str) -> PolicyView {
 }
 
 #[test]
-fn an_open_connection_stands_still_as_soon_as_a_policy_forbids_it() {
-    let mut ground = Ground::new();
-    let (from, to) = (&ground.pods[0], &ground.pods[2]);
+fn new_policy_blocks_an_established_connection() {
+    let mut cluster = TestCluster::new();
+    let (from, to) = (&cluster.pods[0], &cluster.pods[2]);
     let at = SocketAddrV4::new(to.0, 80);
     let server = to.2.run(move || TcpListener::bind(at).expect("listen"));
     let mut client = from.2.run(move || TcpStream::connect(at).expect("connect"));
@@ -447,14 +455,14 @@ fn an_open_connection_stands_still_as_soon_as_a_policy_forbids_it() {
     let mut text = [0; 1];
     client.write_all(b"1").unwrap();
     served.read_exact(&mut text).expect("it is open");
-    ground.tell(&policies(vec![closed("c")], &BTreeMap::new()));
+    cluster.set_policies(&policies(vec![deny_ingress("c")], &BTreeMap::new()));
     client.write_all(b"2").unwrap();
     served.write_all(b"3").unwrap();
     served
         .read_exact(&mut text)
         .expect_err("nothing arrives any more");
     client.read_exact(&mut text).expect_err("in neither direction");
-    ground.tell(&Policies::default());
+    cluster.set_policies(&Policies::default());
     for stream in [&mut served, &mut client] {
         stream.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
         stream.read_exact(&mut text).expect("the connection resumes");
@@ -462,12 +470,12 @@ fn an_open_connection_stands_still_as_soon_as_a_policy_forbids_it() {
 }
 
 #[test]
-fn a_pod_sends_as_itself_alone() {
-    let ground = Ground::new();
-    let (victim, forger, target) = (&ground.pods[1], &ground.pods[0], &ground.pods[2]);
+fn pod_cannot_spoof_its_source_address() {
+    let cluster = TestCluster::new();
+    let (victim, forger, target) = (&cluster.pods[1], &cluster.pods[0], &cluster.pods[2]);
     let to = SocketAddrV4::new(target.0, PORTS[0]);
-    let heard = target.2.run(move || UdpSocket::bind(to).expect("bind"));
-    heard.set_read_timeout(Some(UNDER_WAY)).unwrap();
+    let received = target.2.run(move || UdpSocket::bind(to).expect("bind"));
+    received.set_read_timeout(Some(NO_PACKET_WAIT)).unwrap();
     let own = forger.0;
     let forged = victim.0;
     forger.2.sh(&format!("ip addr add {forged}/32 dev eth0"));
@@ -476,32 +484,32 @@ fn a_pod_sends_as_itself_alone() {
             let socket = UdpSocket::bind((address, 0)).expect("bind");
             socket.send_to(b"?", to).expect("send");
         });
-        heard.recv_from(&mut [0; 8]).map(|(_, from)| from.ip())
+        received.recv_from(&mut [0; 8]).map(|(_, from)| from.ip())
     };
     send(forged).expect_err("the spoofed packet is dropped");
-    heard.set_read_timeout(Some(PATIENCE)).unwrap();
+    received.set_read_timeout(Some(PACKET_TIMEOUT)).unwrap();
     assert_eq!(send(own).expect("its own address"), own);
     // The pod's own node does not receive it either.
-    let node = &ground.nodes[0];
+    let node = &cluster.nodes[0];
     let to = SocketAddrV4::new(node.config.node_address, PORTS[0]);
-    let heard = node.netns.run(move || UdpSocket::bind(to).expect("bind"));
-    heard.set_read_timeout(Some(UNDER_WAY)).unwrap();
+    let received = node.netns.run(move || UdpSocket::bind(to).expect("bind"));
+    received.set_read_timeout(Some(NO_PACKET_WAIT)).unwrap();
     forger.2.run(move || {
         let socket = UdpSocket::bind((forged, 0)).expect("bind");
         socket.send_to(b"?", to).expect("send");
     });
-    heard.recv_from(&mut [0; 8]).expect_err("nor does the node");
+    received.recv_from(&mut [0; 8]).expect_err("nor does the node");
 }
 
 #[test]
-fn nothing_passes_while_the_tables_are_gone_and_they_come_back() {
-    let mut ground = Ground::new();
-    ground.tell(&policies(vec![closed("c")], &BTreeMap::new()));
-    let (from, to, other) = (&ground.pods[0], &ground.pods[2], &ground.pods[3]);
+fn flushed_tables_fail_closed_and_are_restored() {
+    let mut cluster = TestCluster::new();
+    cluster.set_policies(&policies(vec![deny_ingress("c")], &BTreeMap::new()));
+    let (from, to, other) = (&cluster.pods[0], &cluster.pods[2], &cluster.pods[3]);
     let at = SocketAddrV4::new(to.0, PORTS[0]);
-    let heard = to.2.run(move || UdpSocket::bind(at).expect("bind"));
-    heard.set_nonblocking(true).unwrap();
-    serve(&other.2, 80);
+    let received = to.2.run(move || UdpSocket::bind(at).expect("bind"));
+    received.set_nonblocking(true).unwrap();
+    start_address_echo(&other.2, 80);
     let (stop, stopped) = std::sync::mpsc::channel::<()>();
     let sends = from.2.run(move || {
         std::thread::spawn(move || {
@@ -516,40 +524,41 @@ fn nothing_passes_while_the_tables_are_gone_and_they_come_back() {
     });
     let open = SocketAddrV4::new(other.0, 80);
     for _ in 0..5 {
-        for node in &ground.nodes {
+        for node in &cluster.nodes {
             node.netns.sh("nft flush ruleset");
         }
-        ask(&from.2, open).expect("allowed traffic resumes");
+        tcp_request(&from.2, open).expect("allowed traffic resumes");
     }
     drop(stop);
     assert!(sends.join().expect("it sends") > 100);
-    assert!(heard.recv_from(&mut [0; 8]).is_err(), "a packet came through");
+    assert!(received.recv_from(&mut [0; 8]).is_err(), "a packet came through");
 }
 
 #[test]
-fn what_holds_goes_on_when_an_agent_is_replaced() {
-    let mut ground = Ground::new();
-    let closed = policies(vec![closed("c")], &BTreeMap::new());
-    ground.tell(&closed);
-    let (from, to, other) = (&ground.pods[0], &ground.pods[2], &ground.pods[3]);
-    serve(&to.2, 80);
-    serve(&other.2, 80);
+fn policies_stay_enforced_across_an_agent_restart() {
+    let mut cluster = TestCluster::new();
+    let closed = policies(vec![deny_ingress("c")], &BTreeMap::new());
+    cluster.set_policies(&closed);
+    let (from, to, other) = (&cluster.pods[0], &cluster.pods[2], &cluster.pods[3]);
+    start_address_echo(&to.2, 80);
+    start_address_echo(&other.2, 80);
     let tenants = [(to, "uid-2-2"), (other, "uid-2-3")].map(|((address, app, _), uid)| {
-        let tenant = Tenant {
+        let tenant = LocalPod {
             address: *address,
             identity: Some(identity(app)),
         };
         (uid.to_owned(), tenant)
     });
-    drop(ground.agents.pop());
-    let agent = Agent::start(&ground.nodes[1], ground.nodes[0].peer(), tenants.into(), closed);
-    ask(&from.2, SocketAddrV4::new(other.0, 80)).expect("its pods are reached without being attached again");
+    drop(cluster.agents.pop());
+    let agent = Agent::start(&cluster.nodes[1], cluster.nodes[0].peer(), tenants.into(), closed);
+    tcp_request(&from.2, SocketAddrV4::new(other.0, 80))
+        .expect("its pods are reached without being attached again");
     let at = SocketAddrV4::new(to.0, 80);
     let refused = from
         .2
         .run(move || TcpStream::connect_timeout(&at.into(), Duration::from_millis(300)));
     refused.expect_err("and closed as before");
     // Traffic between a node and its own pods is always allowed.
-    ask(&ground.nodes[1].netns, at).expect("from its own node");
+    tcp_request(&cluster.nodes[1].netns, at).expect("from its own node");
     drop(agent);
 }

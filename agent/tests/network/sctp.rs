@@ -10,7 +10,7 @@ fn socket() -> io::Result<Socket> {
     Socket::new(Domain::IPV4, Type::STREAM, Some(Protocol::SCTP))
 }
 
-pub(super) fn is_there() -> bool {
+pub(super) fn is_supported() -> bool {
     socket().is_ok()
 }
 
@@ -23,7 +23,7 @@ pub(super) fn listen(at: SocketAddrV4) -> Option<TcpListener> {
 }
 
 /// Connects and returns the server's greeting.
-pub(super) fn ask(netns: &Netns, to: SocketAddrV4) -> io::Result<String> {
+pub(super) fn request(netns: &Netns, to: SocketAddrV4) -> io::Result<String> {
     netns.run(move || {
         // Binds only the route's source address. An association advertises all bound addresses, and NAT does not translate them.
         let route = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;

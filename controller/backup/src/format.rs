@@ -34,7 +34,7 @@ pub const CHUNK_BYTES_MAX: usize = 8 << 20;
 pub enum FormatError {
     /// The file is not a backup.
     #[error("it is not a cluster backup")]
-    Other,
+    NotABackup,
     /// The bytes differ from the bytes that were written.
     #[error("it is damaged at byte {offset}: {what}")]
     Damaged {
@@ -71,7 +71,7 @@ fn damaged<T>(offset: u64, what: &'static str) -> Result<T, FormatError> {
 }
 
 /// The associated data of a chunk.
-fn place(head: &[u8; 32], last: bool) -> [u8; 33] {
+fn associated_data(head: &[u8; 32], last: bool) -> [u8; 33] {
     let mut place = [u8::from(last); 33];
     place[..32].copy_from_slice(head);
     place
@@ -152,7 +152,9 @@ impl<W: Write> Writer<W> {
         let number = self.next;
         let next = number.checked_add(1);
         self.next = next.ok_or_else(|| io::Error::other("the backup has too many chunks"))?;
-        Ok(self.sealer.seal(number, &place(&self.head, last), bytes))
+        Ok(self
+            .sealer
+            .seal(number, &associated_data(&self.head, last), bytes))
     }
 
     fn put(&mut self, bytes: &[u8]) -> io::Result<()> {
@@ -186,9 +188,9 @@ impl<R: Read> Reader<R> {
     /// Reads and verifies the header. Without a key, chunks are not decrypted.
     pub fn open(mut input: R, key: Option<&Key>) -> Result<Self, FormatError> {
         let mut head = vec![0; HEADER_BYTES + 8];
-        fill(&mut input, &mut head, 0)?;
+        read_exact_at(&mut input, &mut head, 0)?;
         if !head.starts_with(MAGIC) {
-            return Err(FormatError::Other);
+            return Err(FormatError::NotABackup);
         }
         let header = head[..HEADER_BYTES].to_vec();
         let number =
@@ -198,15 +200,15 @@ impl<R: Read> Reader<R> {
             return damaged(0, "the header is corrupt");
         }
         head.resize(HEADER_BYTES + 8 + len + SALT_BYTES + 4, 0);
-        fill(
+        read_exact_at(
             &mut input,
             &mut head[HEADER_BYTES + 8..],
             (HEADER_BYTES + 8) as u64,
         )?;
         let salt_at = HEADER_BYTES + 8 + len;
         let crc_at = salt_at + SALT_BYTES;
-        let Some(id) =
-            seal::key_of(&header).filter(|_| crc32c::crc32c(&head[..crc_at]) == number(&head, crc_at))
+        let Some(id) = seal::key_id_from_header(&header)
+            .filter(|_| crc32c::crc32c(&head[..crc_at]) == number(&head, crc_at))
         else {
             return damaged(0, "the header is corrupt");
         };
@@ -257,7 +259,7 @@ impl<R: Read> Reader<R> {
         let len = self.take(4)?;
         let number = u32::from_le_bytes(len[..].try_into().expect("four bytes")) as usize;
         if number == 0 {
-            return self.end(begin).map(|()| None);
+            return self.verify_trailer(begin).map(|()| None);
         }
         if number <= TAG_BYTES || number > CHUNK_BYTES_MAX + TAG_BYTES {
             return damaged(begin, "a chunk has an invalid length");
@@ -267,24 +269,24 @@ impl<R: Read> Reader<R> {
         if crc32c::crc32c_append(crc32c::crc32c(&len), &sealed).to_le_bytes() != crc[..] {
             return damaged(begin, "a chunk has a wrong checksum");
         }
-        let number = self.number(begin)?;
+        let number = self.next_chunk_number(begin)?;
         let Some(opener) = &self.opener else {
             return Ok(Some(Chunk::Sealed));
         };
-        match opener.open(number, &place(&self.head, false), &mut sealed) {
+        match opener.open(number, &associated_data(&self.head, false), &mut sealed) {
             Ok(()) => Ok(Some(Chunk::Records(sealed))),
             Err(_) => damaged(begin, "a chunk fails authentication: it was altered or moved"),
         }
     }
 
-    fn end(&mut self, begin: u64) -> Result<(), FormatError> {
+    fn verify_trailer(&mut self, begin: u64) -> Result<(), FormatError> {
         let mut tag = self.take(TAG_BYTES)?;
         let expected: [u8; 32] = self.hash.clone().finalize().into();
-        let number = self.number(begin)?;
+        let number = self.next_chunk_number(begin)?;
         if self.take(32)? != expected {
             return damaged(begin, "the checksum of the whole file does not match");
         }
-        let mut opened = |opener: &Opener| opener.open(number, &place(&self.head, true), &mut tag);
+        let mut opened = |opener: &Opener| opener.open(number, &associated_data(&self.head, true), &mut tag);
         if self.opener.as_ref().is_some_and(|opener| opened(opener).is_err()) {
             return damaged(begin, "the trailer fails authentication: it was altered or moved");
         }
@@ -300,7 +302,7 @@ impl<R: Read> Reader<R> {
     }
 
     /// Returns the number of the chunk at offset `begin`.
-    fn number(&mut self, begin: u64) -> Result<u32, FormatError> {
+    fn next_chunk_number(&mut self, begin: u64) -> Result<u32, FormatError> {
         let number = self.next;
         match number.checked_add(1) {
             Some(next) => self.next = next,
@@ -311,7 +313,7 @@ impl<R: Read> Reader<R> {
 
     fn take(&mut self, len: usize) -> Result<Vec<u8>, FormatError> {
         let mut bytes = vec![0; len];
-        fill(&mut self.input, &mut bytes, self.offset)?;
+        read_exact_at(&mut self.input, &mut bytes, self.offset)?;
         self.hash.update(&bytes);
         self.offset += len as u64;
         Ok(bytes)
@@ -331,7 +333,7 @@ fn opener(header: &[u8], key: &Key, needed: KeyId, salt: &[u8; SALT_BYTES]) -> R
     }
 }
 
-fn fill(input: &mut impl Read, bytes: &mut [u8], offset: u64) -> Result<(), FormatError> {
+fn read_exact_at(input: &mut impl Read, bytes: &mut [u8], offset: u64) -> Result<(), FormatError> {
     input.read_exact(bytes).map_err(|cause| match cause.kind() {
         io::ErrorKind::UnexpectedEof => FormatError::Damaged {
             offset,

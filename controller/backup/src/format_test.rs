@@ -18,7 +18,7 @@ fn start() -> BackupStart {
     }
 }
 
-fn written(key: &Key, chunks: &[Vec<u8>]) -> Vec<u8> {
+fn write_backup(key: &Key, chunks: &[Vec<u8>]) -> Vec<u8> {
     let mut writer = Writer::begin(Vec::new(), key, &start()).unwrap();
     for chunk in chunks {
         writer.chunk(chunk.clone()).unwrap();
@@ -37,7 +37,7 @@ fn read(bytes: &[u8], key: Option<&Key>) -> Result<(BackupStart, Vec<Chunk>), Fo
 }
 
 /// Returns the byte ranges of the two chunks in the file.
-fn chunks_of(bytes: &[u8], sizes: [usize; 2]) -> [std::ops::Range<usize>; 2] {
+fn chunk_ranges(bytes: &[u8], sizes: [usize; 2]) -> [std::ops::Range<usize>; 2] {
     let ends = bytes.len() - (4 + TAG_BYTES + 32);
     let whole = sizes.map(|size| 4 + size + TAG_BYTES + 4);
     let second = ends - whole[1]..ends;
@@ -45,9 +45,9 @@ fn chunks_of(bytes: &[u8], sizes: [usize; 2]) -> [std::ops::Range<usize>; 2] {
 }
 
 #[test]
-fn every_flipped_bit_is_found_with_the_key_and_without() {
+fn every_bit_flip_is_detected_with_and_without_key() {
     let key = Key::generate();
-    let bytes = written(&key, &[b"some records".to_vec(), vec![7; 90]]);
+    let bytes = write_backup(&key, &[b"some records".to_vec(), vec![7; 90]]);
     for at in 0..bytes.len() {
         for bit in 0..8 {
             let mut flipped = bytes.clone();
@@ -64,9 +64,9 @@ fn every_flipped_bit_is_found_with_the_key_and_without() {
 }
 
 #[test]
-fn every_cut_and_everything_that_is_added_is_found() {
+fn truncation_and_trailing_bytes_are_detected() {
     let key = Key::generate();
-    let bytes = written(&key, &[b"some records".to_vec(), vec![7; 90]]);
+    let bytes = write_backup(&key, &[b"some records".to_vec(), vec![7; 90]]);
     for key in [None, Some(&key)] {
         for len in 0..bytes.len() {
             assert!(read(&bytes[..len], key).is_err(), "cut at {len}");
@@ -77,10 +77,10 @@ fn every_cut_and_everything_that_is_added_is_found() {
 }
 
 #[test]
-fn whoever_makes_the_checksums_anew_is_found_by_the_key() {
+fn tampering_with_recomputed_checksums_fails_authentication() {
     let key = Key::generate();
-    let bytes = written(&key, &[vec![1; 40], vec![2; 40]]);
-    let [first, second] = chunks_of(&bytes, [40, 40]);
+    let bytes = write_backup(&key, &[vec![1; 40], vec![2; 40]]);
+    let [first, second] = chunk_ranges(&bytes, [40, 40]);
     let (head, body) = (&bytes[..first.start], bytes.len() - 32);
     let with_hash = |parts: &[&[u8]]| {
         let mut forged = parts.concat();
@@ -108,8 +108,8 @@ fn whoever_makes_the_checksums_anew_is_found_by_the_key() {
         assert!(read(&forged, Some(&key)).is_err(), "{what}");
     }
     // A chunk of another backup under the same key.
-    let other = written(&key, &[vec![1; 40], vec![2; 40]]);
-    let [of_other, _] = chunks_of(&other, [40, 40]);
+    let other = write_backup(&key, &[vec![1; 40], vec![2; 40]]);
+    let [of_other, _] = chunk_ranges(&other, [40, 40]);
     let moved = with_hash(&[head, &other[of_other], two, end]);
     assert!(read(&moved, Some(&key)).is_err());
     // The header is authenticated by the chunks.
@@ -123,9 +123,9 @@ fn whoever_makes_the_checksums_anew_is_found_by_the_key() {
 }
 
 #[test]
-fn another_key_is_told_from_damage() {
+fn wrong_key_is_distinguished_from_corruption() {
     let (key, other) = (Key::generate(), Key::generate());
-    let bytes = written(&key, &[vec![1; 40]]);
+    let bytes = write_backup(&key, &[vec![1; 40]]);
     match read(&bytes, Some(&other)) {
         Err(FormatError::Key { needed, given }) => assert_eq!((needed, given), (key.id(), other.id())),
         other => panic!("{other:?}"),
@@ -133,9 +133,9 @@ fn another_key_is_told_from_damage() {
 }
 
 #[test]
-fn something_else_is_no_backup() {
+fn other_file_types_are_rejected() {
     for bytes in [&[0; 200][..], &b"apiVersion: v1\n".repeat(20)] {
-        assert!(matches!(read(bytes, None), Err(FormatError::Other)));
+        assert!(matches!(read(bytes, None), Err(FormatError::NotABackup)));
     }
     assert!(matches!(
         read(b"", None),
@@ -144,14 +144,14 @@ fn something_else_is_no_backup() {
 }
 
 #[test]
-fn nothing_of_the_content_is_in_the_clear() {
+fn backup_contains_no_plaintext_records() {
     let secret = b"zq9-hidden-zq9";
-    let bytes = written(&Key::generate(), &[secret.repeat(20)]);
+    let bytes = write_backup(&Key::generate(), &[secret.repeat(20)]);
     assert!(!bytes.windows(6).any(|some| some == &secret[..6]));
 }
 
 #[test]
-fn a_part_that_is_none_is_not_written() {
+fn empty_and_oversized_chunks_are_rejected() {
     let mut writer = Writer::begin(Vec::new(), &Key::generate(), &start()).unwrap();
     assert!(writer.chunk(Vec::new()).is_err());
     assert!(writer.chunk(vec![0; CHUNK_BYTES_MAX + 1]).is_err());
@@ -163,7 +163,7 @@ proptest! {
     #[test]
     fn what_was_written_is_read(chunks in prop::collection::vec(prop::collection::vec(any::<u8>(), 1..500), 0..8)) {
         let key = Key::generate();
-        let bytes = written(&key, &chunks);
+        let bytes = write_backup(&key, &chunks);
         let (was, read_chunks) = read(&bytes, Some(&key)).unwrap();
         prop_assert_eq!(was, start());
         prop_assert_eq!(read(&bytes, None).unwrap().1.len(), chunks.len());
@@ -178,7 +178,7 @@ proptest! {
         flips in prop::collection::vec(1..=255_u8, 1..9),
     ) {
         let key = Key::generate();
-        let mut bytes = written(&key, &chunks);
+        let mut bytes = write_backup(&key, &chunks);
         let at = at.index(bytes.len());
         for (byte, flip) in bytes[at..].iter_mut().zip(flips) {
             *byte ^= flip;

@@ -38,15 +38,15 @@ pub enum KeyFileError {
     },
 }
 
-fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> KeyFileError {
+fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> KeyFileError {
     let path = path.to_owned();
     move |source| KeyFileError::Io { action, path, source }
 }
 
 /// Reads a key. Calls `warn` if other users can read the file too.
 pub fn read(path: &Path, warn: impl FnOnce(String)) -> Result<Key, KeyFileError> {
-    let file = File::open(path).map_err(failed("read", path))?;
-    let meta = file.metadata().map_err(failed("read", path))?;
+    let file = File::open(path).map_err(io_error("read", path))?;
+    let meta = file.metadata().map_err(io_error("read", path))?;
     if meta.is_file() && meta.mode() & 0o077 != 0 {
         warn(format!(
             "other users can read {}; run `chmod 600` on it",
@@ -55,7 +55,7 @@ pub fn read(path: &Path, warn: impl FnOnce(String)) -> Result<Key, KeyFileError>
     }
     let mut text = String::new();
     let read = file.take(FILE_BYTES_MAX).read_to_string(&mut text);
-    read.map_err(failed("read", path))?;
+    read.map_err(io_error("read", path))?;
     parse(text.trim()).ok_or_else(|| KeyFileError::Invalid {
         path: path.to_owned(),
     })
@@ -66,17 +66,17 @@ fn parse(text: &str) -> Option<Key> {
         64 => hex::decode(text).ok()?,
         _ => BASE64.decode(text).ok()?,
     };
-    bytes.try_into().ok().map(Key::of_secret)
+    bytes.try_into().ok().map(Key::from_secret)
 }
 
 /// A key that is not in a file yet.
-pub struct Fresh {
+pub struct GeneratedKey {
     secret: [u8; SECRET_BYTES],
 }
 
-impl Fresh {
+impl GeneratedKey {
     /// Generates a key from the kernel's random bytes.
-    pub fn make() -> Self {
+    pub fn generate() -> Self {
         let mut secret = [0; SECRET_BYTES];
         getrandom::fill(&mut secret).expect("the kernel has random bytes once it has booted");
         Self { secret }
@@ -84,7 +84,7 @@ impl Fresh {
 
     /// Returns the key.
     pub fn key(&self) -> Key {
-        Key::of_secret(self.secret)
+        Key::from_secret(self.secret)
     }
 
     /// Writes it into a new file that only its owner reads.
@@ -94,12 +94,12 @@ impl Fresh {
             .create_new(true)
             .mode(0o600)
             .open(path);
-        let mut file = file.map_err(failed("write", path))?;
+        let mut file = file.map_err(io_error("write", path))?;
         let line = format!("{}\n", BASE64.encode(self.secret));
         let written = file.write_all(line.as_bytes()).and_then(|()| file.sync_all());
         written
             .and_then(|()| sync_directory_of(path))
-            .map_err(failed("write", path))
+            .map_err(io_error("write", path))
     }
 }
 
@@ -108,9 +108,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_read_in_hex_and_in_base64_and_nothing_else_is() {
+    fn key_parses_only_from_hex_or_base64() {
         let secret = [0xa5; SECRET_BYTES];
-        let id = Key::of_secret(secret).id();
+        let id = Key::from_secret(secret).id();
         assert_eq!(parse(&hex::encode(secret)).unwrap().id(), id);
         assert_eq!(parse(&hex::encode_upper(secret)).unwrap().id(), id);
         assert_eq!(parse(&BASE64.encode(secret)).unwrap().id(), id);
@@ -126,14 +126,14 @@ mod tests {
     }
 
     #[test]
-    fn a_fresh_key_is_its_owners_alone_and_replaces_none() {
+    fn new_key_file_is_private_and_never_overwrites() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("key");
-        let fresh = Fresh::make();
+        let fresh = GeneratedKey::generate();
         fresh.write(&path).unwrap();
         assert_eq!(std::fs::metadata(&path).unwrap().mode() & 0o777, 0o600);
         assert_eq!(read(&path, drop).unwrap().id(), fresh.key().id());
-        assert!(Fresh::make().write(&path).is_err());
+        assert!(GeneratedKey::generate().write(&path).is_err());
         assert_eq!(read(&path, drop).unwrap().id(), fresh.key().id());
     }
 }

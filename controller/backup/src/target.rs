@@ -13,13 +13,13 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
 /// The temporary file. It is removed if it is dropped before the rename.
-pub struct Target {
+pub struct AtomicFile {
     path: PathBuf,
     temporary: PathBuf,
     done: bool,
 }
 
-impl Target {
+impl AtomicFile {
     /// Creates a temporary file beside `path` that only its owner can read.
     pub fn create(path: &Path) -> io::Result<(Self, File)> {
         let name = path
@@ -53,14 +53,14 @@ impl Target {
     }
 
     /// As [`Self::replace`], but fails if the file exists.
-    pub fn place(mut self) -> io::Result<()> {
+    pub fn persist_noclobber(mut self) -> io::Result<()> {
         renameat_with(CWD, &self.temporary, CWD, &self.path, RenameFlags::NOREPLACE)?;
         self.done = true;
         sync_directory_of(&self.path)
     }
 }
 
-impl Drop for Target {
+impl Drop for AtomicFile {
     fn drop(&mut self) {
         if !self.done
             && let Err(cause) = fs::remove_file(&self.temporary)
@@ -85,26 +85,26 @@ mod tests {
 
     use super::*;
 
-    fn made(path: &Path, text: &str) -> Target {
-        let (target, mut file) = Target::create(path).unwrap();
+    fn write_temporary(path: &Path, text: &str) -> AtomicFile {
+        let (target, mut file) = AtomicFile::create(path).unwrap();
         file.write_all(text.as_bytes()).unwrap();
         target
     }
 
     #[test]
-    fn a_file_is_replaced_only_where_that_is_asked_for() {
+    fn only_replace_overwrites_an_existing_file() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("a");
         let names = || fs::read_dir(directory.path()).unwrap().count();
-        drop(made(&path, "given up"));
+        drop(write_temporary(&path, "given up"));
         assert_eq!(names(), 0, "a dropped file is removed");
-        made(&path, "first").place().unwrap();
-        assert!(made(&path, "second").place().is_err());
+        write_temporary(&path, "first").persist_noclobber().unwrap();
+        assert!(write_temporary(&path, "second").persist_noclobber().is_err());
         assert_eq!(
             (fs::read_to_string(&path).unwrap().as_str(), names()),
             ("first", 1)
         );
-        made(&path, "third").replace().unwrap();
+        write_temporary(&path, "third").replace().unwrap();
         assert_eq!(
             (fs::read_to_string(&path).unwrap().as_str(), names()),
             ("third", 1)

@@ -158,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shares_are_found_in_their_bucket() {
+    fn percentiles_round_down_to_their_bucket() {
         let mut histogram = Histogram::<()>::new();
         assert_eq!(histogram.percentile_stats().p99, 0);
         histogram.record_n(0, 10);
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn counts_end_at_the_largest_number() {
+    fn counts_saturate() {
         let mut histogram = Histogram::<()>::new();
         histogram.record_n(1, u64::MAX);
         histogram.record(1);

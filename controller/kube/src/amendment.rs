@@ -11,7 +11,7 @@ use crate::VERSION;
 pub(crate) const RUNTIME: &str = concat!("bulkhead://", env!("CARGO_PKG_VERSION"));
 
 /// Returns the function that adds such fields, for the few kinds that need one. Other kinds are serialized without building a JSON tree.
-pub(crate) fn amendment(object: &Object) -> Option<fn(&mut Value)> {
+pub(crate) fn amendment_for(object: &Object) -> Option<fn(&mut Value)> {
     match object::try_kind(object)? {
         Kind::Node => Some(amend_node),
         Kind::PodDisruptionBudget => Some(amend_conditions),
@@ -48,15 +48,15 @@ fn amend_service(service: &mut Value) {
 
 /// A Service that a client reads and writes back without `clusterIP` still has the copy in `clusterIPs`. That copy then sets the address,
 /// unless the type is ExternalName.
-pub(crate) fn read_back_service(service: &mut Value) {
+pub(crate) fn restore_cluster_ip(service: &mut Value) {
     let Some(Value::Object(spec)) = service.get_mut("spec") else {
         return;
     };
-    let is_said = spec
+    let has_cluster_ip = spec
         .get("clusterIP")
-        .is_some_and(|said| said != "" && !said.is_null());
+        .is_some_and(|value| value != "" && !value.is_null());
     let copies = spec.get("clusterIPs").and_then(Value::as_array);
-    if let (false, Some([address])) = (is_said, copies.map(Vec::as_slice)) {
+    if let (false, Some([address])) = (has_cluster_ip, copies.map(Vec::as_slice)) {
         let address = address.clone();
         spec.remove("clusterIPs");
         if spec.get("type").is_none_or(|kind| kind != "ExternalName") {
@@ -69,24 +69,24 @@ pub(crate) fn read_back_service(service: &mut Value) {
 fn amend_job(job: &mut Value) {
     let uid = job.pointer("/metadata/uid").cloned();
     if let (Some(uid), Some(Value::Object(spec))) = (uid, job.get_mut("spec")) {
-        let made = json!({ "matchLabels": { CONTROLLER_UID: uid } });
-        spec.entry("selector").or_insert(made);
+        let default_value = json!({ "matchLabels": { CONTROLLER_UID: uid } });
+        spec.entry("selector").or_insert(default_value);
     }
 }
 
 /// Fills in the fields that Kubernetes' `metav1.Condition` requires.
 fn amend_conditions(object: &mut Value) {
-    let made = object["metadata"]["creationTimestamp"].clone();
+    let default_value = object["metadata"]["creationTimestamp"].clone();
     let conditions = object
         .pointer_mut("/status/conditions")
         .and_then(Value::as_array_mut);
     for condition in conditions.into_iter().flatten().filter_map(Value::as_object_mut) {
-        for (name, unsaid) in [
+        for (name, default) in [
             ("reason", "".into()),
             ("message", "".into()),
-            ("lastTransitionTime", made.clone()),
+            ("lastTransitionTime", default_value.clone()),
         ] {
-            condition.entry(name).or_insert(unsaid);
+            condition.entry(name).or_insert(default);
         }
     }
 }

@@ -7,11 +7,11 @@ use http::{HeaderMap, HeaderValue, Request, StatusCode};
 use http_body_util::BodyExt;
 use model::json_size::{JsonSize, NODES_MAX};
 use model::patch;
-use rpc::load::{self, COST_OF_SENT_BYTE, LIGHT_BYTES_MAX, USER_BYTES_MAX};
+use rpc::load::{self, COST_PER_REQUEST_BYTE, LIGHT_BYTES_MAX, USER_BYTES_MAX};
 use serde_json::Value;
 use tonic::body::Body;
 
-use crate::Held;
+use crate::ByteCharge;
 use crate::failure::{self, Failure};
 use crate::protobuf;
 
@@ -34,44 +34,44 @@ enum Format {
 }
 
 /// A complete body, and its charge against the user's limit for bodies in progress.
-struct Collected {
+struct BufferedBody {
     bytes: Vec<u8>,
-    hold: Held,
+    hold: ByteCharge,
 }
 
 /// A patch and its type.
 pub(crate) struct Patch {
-    pub(crate) how: How,
+    pub(crate) patch_type: PatchType,
     pub(crate) value: Value,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) enum How {
-    Patch(patch::Patch),
+pub(crate) enum PatchType {
+    Patch(patch::PatchType),
     /// Server-side apply.
     Apply,
 }
 
 impl Patch {
-    pub(crate) async fn read(request: Request<Body>, hold: Held) -> Result<Self, Failure> {
+    pub(crate) async fn read(request: Request<Body>, hold: ByteCharge) -> Result<Self, Failure> {
         let media_type = media_type(request.headers());
         let how = match media_type.as_str() {
-            "application/strategic-merge-patch+json" => How::Patch(patch::Patch::Strategic),
-            "application/merge-patch+json" => How::Patch(patch::Patch::Merge),
-            "application/json-patch+json" => How::Patch(patch::Patch::Json),
-            "application/apply-patch+yaml" => How::Apply,
+            "application/strategic-merge-patch+json" => PatchType::Patch(patch::PatchType::Strategic),
+            "application/merge-patch+json" => PatchType::Patch(patch::PatchType::Merge),
+            "application/json-patch+json" => PatchType::Patch(patch::PatchType::Json),
+            "application/apply-patch+yaml" => PatchType::Apply,
             other => {
-                return Err(failure::media_type(format!(
+                return Err(failure::unsupported_media_type(format!(
                     "unsupported patch content type `{other}`"
                 )));
             }
         };
         let (format, least) = match how {
-            How::Apply => (Format::Yaml, 0),
-            How::Patch(_) => (Format::Json, PATCH_BYTES_MIN),
+            PatchType::Apply => (Format::Yaml, 0),
+            PatchType::Patch(_) => (Format::Json, PATCH_BYTES_MIN),
         };
         let value = parse(collect(request.into_body(), hold).await?, format, least).await?;
-        if let (How::Patch(patch::Patch::Json), Value::Array(operations)) = (how, &value) {
+        if let (PatchType::Patch(patch::PatchType::Json), Value::Array(operations)) = (how, &value) {
             if operations.len() > patch::OPERATIONS_MAX {
                 let (count, limit) = (operations.len(), patch::OPERATIONS_MAX);
                 return Err(failure::too_large(format!(
@@ -82,18 +82,24 @@ impl Patch {
                 load::reserve(USER_BYTES_MAX).await?;
             }
         }
-        Ok(Self { how, value })
+        Ok(Self {
+            patch_type: how,
+            value,
+        })
     }
 }
 
 /// Reads a body that must contain an object.
-pub(crate) async fn read(request: Request<Body>, hold: Held) -> Result<Value, Failure> {
-    let value = optional(request, hold).await?;
-    value.ok_or_else(|| failure::bad("the request has no body"))
+pub(crate) async fn read(request: Request<Body>, hold: ByteCharge) -> Result<Value, Failure> {
+    let value = read_optional(request, hold).await?;
+    value.ok_or_else(|| failure::bad_request("the request has no body"))
 }
 
 /// Reads a body that is empty or contains an object.
-pub(crate) async fn optional(request: Request<Body>, hold: Held) -> Result<Option<Value>, Failure> {
+pub(crate) async fn read_optional(
+    request: Request<Body>,
+    hold: ByteCharge,
+) -> Result<Option<Value>, Failure> {
     let media_type = media_type(request.headers());
     let body = collect(request.into_body(), hold).await?;
     if body.bytes.is_empty() {
@@ -105,7 +111,7 @@ pub(crate) async fn optional(request: Request<Body>, hold: Held) -> Result<Optio
         "application/yaml" => Format::Yaml,
         "application/vnd.kubernetes.protobuf" => Format::Protobuf,
         other => {
-            return Err(failure::media_type(format!(
+            return Err(failure::unsupported_media_type(format!(
                 "the content type must be application/json, application/yaml or application/vnd.kubernetes.protobuf, not `{other}`"
             )));
         }
@@ -113,7 +119,7 @@ pub(crate) async fn optional(request: Request<Body>, hold: Held) -> Result<Optio
     let value = parse(body, format, 0).await?;
     match value.is_object() {
         true => Ok(Some(value)),
-        false => Err(failure::bad("the body is not an object")),
+        false => Err(failure::bad_request("the body is not an object")),
     }
 }
 
@@ -124,11 +130,12 @@ fn media_type(headers: &HeaderMap<HeaderValue>) -> String {
     text.trim().to_ascii_lowercase()
 }
 
-async fn collect(mut body: Body, mut hold: Held) -> Result<Collected, Failure> {
+async fn collect(mut body: Body, mut hold: ByteCharge) -> Result<BufferedBody, Failure> {
     let collecting = async {
         let mut bytes = Vec::new();
         while let Some(frame) = body.frame().await {
-            let frame = frame.map_err(|cause| failure::bad(format!("cannot read the body: {cause}")))?;
+            let frame =
+                frame.map_err(|cause| failure::bad_request(format!("cannot read the body: {cause}")))?;
             let Ok(more) = frame.into_data() else { continue };
             if bytes.len() + more.len() > BYTES_MAX {
                 return Err(failure::too_large(format!(
@@ -150,20 +157,20 @@ async fn collect(mut body: Body, mut hold: Held) -> Result<Collected, Failure> {
         )
     };
     let bytes = collected.map_err(late)??;
-    Ok(Collected { bytes, hold })
+    Ok(BufferedBody { bytes, hold })
 }
 
 /// Reserves the memory for the request and parses its body. `least` is the minimum reservation if the request needs one.
-async fn parse(body: Collected, format: Format, least: usize) -> Result<Value, Failure> {
-    let Collected { bytes, mut hold } = body;
-    let copies = bytes.len() * COST_OF_SENT_BYTE;
+async fn parse(body: BufferedBody, format: Format, least: usize) -> Result<Value, Failure> {
+    let BufferedBody { bytes, mut hold } = body;
+    let copies = bytes.len() * COST_PER_REQUEST_BYTE;
     if copies > LIGHT_BYTES_MAX {
         load::leave_serving_thread().await;
     }
     let values = match format {
         Format::Json => {
-            let size = JsonSize::of_text(&bytes);
-            check(size)?;
+            let size = JsonSize::from_text(&bytes);
+            check_size(size)?;
             size.nodes * COST_OF_NODE + size.path_bytes
         }
         // An alias can repeat any amount of text.
@@ -177,27 +184,27 @@ async fn parse(body: Collected, format: Format, least: usize) -> Result<Value, F
     }
     load::hold_until_done(hold);
     let value = match format {
-        Format::Json => return json(&bytes),
-        Format::Yaml => yaml(&bytes)?,
-        Format::Protobuf => protobuf::object(&bytes)?,
+        Format::Json => return parse_json(&bytes),
+        Format::Yaml => parse_yaml(&bytes)?,
+        Format::Protobuf => protobuf::to_json(&bytes)?,
     };
-    check(JsonSize::of_value(&value))?;
+    check_size(JsonSize::from_value(&value))?;
     Ok(value)
 }
 
-fn check(size: JsonSize) -> Result<(), Failure> {
+fn check_size(size: JsonSize) -> Result<(), Failure> {
     size.check()
         .map_err(|cause| failure::too_large(format!("the body {cause}")))
 }
 
-fn json(bytes: &[u8]) -> Result<Value, Failure> {
+fn parse_json(bytes: &[u8]) -> Result<Value, Failure> {
     serde_json::from_slice(bytes)
-        .map_err(|cause| failure::bad(format!("the body is not valid JSON: {cause}")))
+        .map_err(|cause| failure::bad_request(format!("the body is not valid JSON: {cause}")))
 }
 
-fn yaml(bytes: &[u8]) -> Result<Value, Failure> {
+fn parse_yaml(bytes: &[u8]) -> Result<Value, Failure> {
     let text = std::str::from_utf8(bytes)
-        .map_err(|cause| failure::bad(format!("the body is not valid UTF-8: {cause}")))?;
+        .map_err(|cause| failure::bad_request(format!("the body is not valid UTF-8: {cause}")))?;
     // Both limits count the expansion of aliases too.
     let options = serde_saphyr::options! {
         budget: serde_saphyr::budget! {
@@ -206,7 +213,7 @@ fn yaml(bytes: &[u8]) -> Result<Value, Failure> {
         },
     };
     let value = serde_saphyr::from_str_with_options(text, options);
-    value.map_err(|cause| failure::bad(format!("the body is not valid YAML: {cause}")))
+    value.map_err(|cause| failure::bad_request(format!("the body is not valid YAML: {cause}")))
 }
 
 #[cfg(test)]
@@ -216,7 +223,7 @@ mod tests {
     #[test]
     fn yaml_aliases_cannot_expand_beyond_the_body_limit() {
         let aliases = |count: usize| format!("a: &a {}\nb: [{}]", "x".repeat(100 << 10), "*a,".repeat(count));
-        assert!(yaml(aliases(5).as_bytes()).is_ok());
-        assert!(yaml(aliases(90).as_bytes()).is_err());
+        assert!(parse_yaml(aliases(5).as_bytes()).is_ok());
+        assert!(parse_yaml(aliases(90).as_bytes()).is_err());
     }
 }

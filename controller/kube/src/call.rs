@@ -10,10 +10,10 @@ use tonic::metadata::MetadataMap;
 
 use crate::convert::Converter;
 use crate::failure::{self, Failure};
-use crate::lines::Lines;
+use crate::lines::LineCache;
 use crate::query::Query;
-use crate::shown::Form;
-use crate::{Channel, Door};
+use crate::shown::ResponseFormat;
+use crate::{Channel, KubeEndpoint};
 
 /// The prefix of impersonation headers. The gRPC API enforces them, and rejects unsupported ones.
 const IMPERSONATION: &str = "impersonate-";
@@ -21,62 +21,62 @@ const IMPERSONATION: &str = "impersonate-";
 pub(crate) const COMMAND: &str = "kubectl-command";
 
 /// One request, without its body.
-pub(crate) struct Call {
+pub(crate) struct RequestContext {
     pub(crate) query: Query,
     /// The format of objects in the response.
-    pub(crate) form: Form,
+    pub(crate) format: ResponseFormat,
     headers: HeaderMap<HeaderValue>,
     /// The listener's information about the connection, passed on to the gRPC API.
     extensions: Extensions,
-    door: Door,
+    endpoint: KubeEndpoint,
 }
 
-impl Call {
+impl RequestContext {
     /// `older`: the response uses the earlier API version of the kind.
     pub(crate) fn new(
-        door: &Door,
+        endpoint: &KubeEndpoint,
         request: Request<Body>,
         older: bool,
     ) -> Result<(Arc<Self>, Request<Body>), Failure> {
         let (parts, body) = request.into_parts();
         let query = Query::parse(parts.uri.query().unwrap_or_default());
-        let form = match Form::parse(&parts.headers, &query)? {
-            Form::Whole if older => Form::Older,
+        let form = match ResponseFormat::parse(&parts.headers, &query)? {
+            ResponseFormat::Full if older => ResponseFormat::OlderVersion,
             form => form,
         };
         let call = Self {
-            form,
+            format: form,
             query,
             headers: parts.headers.clone(),
             extensions: parts.extensions.clone(),
-            door: door.clone(),
+            endpoint: endpoint.clone(),
         };
         Ok((Arc::new(call), Request::from_parts(parts, body)))
     }
 
     pub(crate) fn api(&self) -> ApiClient<Channel> {
-        self.door.api.clone()
+        self.endpoint.api.clone()
     }
 
     pub(crate) fn channel(&self) -> Channel {
-        self.door.channel.clone()
+        self.endpoint.channel.clone()
     }
 
     pub(crate) fn converter(&self) -> &Converter {
-        &self.door.converter
+        &self.endpoint.converter
     }
 
-    pub(crate) fn lines(&self) -> &Lines {
-        &self.door.lines
+    pub(crate) fn line_cache(&self) -> &LineCache {
+        &self.endpoint.line_cache
     }
 
     /// Seconds since 1970.
     pub(crate) fn now(&self) -> i64 {
-        self.door.process.now()
+        self.endpoint.process.now()
     }
 
     /// Wraps a gRPC message with the credentials of this request.
-    pub(crate) fn ask<T>(&self, message: T) -> tonic::Request<T> {
+    pub(crate) fn grpc_request<T>(&self, message: T) -> tonic::Request<T> {
         let is_about_caller =
             |name: &HeaderName| *name == AUTHORIZATION || name.as_str().starts_with(IMPERSONATION);
         let about_caller = self.headers.iter().filter(|(name, _)| is_about_caller(name));
@@ -94,17 +94,21 @@ impl Call {
             match value {
                 "All" => dry = true,
                 "" => {}
-                other => return Err(failure::bad(format!("dryRun must be All, is `{other}`"))),
+                other => return Err(failure::bad_request(format!("dryRun must be All, is `{other}`"))),
             }
         }
         Ok(dry)
     }
 
     /// Returns the verb for the object's history: kubectl's command if the request names one.
-    pub(crate) fn verb(&self, otherwise: &str) -> String {
-        let said = self.headers.get(COMMAND).and_then(|said| said.to_str().ok());
+    pub(crate) fn history_verb(&self, otherwise: &str) -> String {
+        let command = self
+            .headers
+            .get(COMMAND)
+            .and_then(|command| command.to_str().ok());
         let plain = |c: char| c.is_ascii_lowercase() || matches!(c, ' ' | '-');
-        let said = said.filter(|said| said.len() <= 64 && !said.is_empty() && said.chars().all(plain));
-        said.unwrap_or(otherwise).to_owned()
+        let command = command
+            .filter(|command| command.len() <= 64 && !command.is_empty() && command.chars().all(plain));
+        command.unwrap_or(otherwise).to_owned()
     }
 }

@@ -6,7 +6,7 @@ use tokio::sync::Semaphore;
 use tonic::Status;
 
 /// Objects of up to this encoded size are converted on the serving thread.
-const IN_PLACE_BYTES_MAX: usize = 64 << 10;
+const INLINE_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of concurrent conversions. The JSON tree of one custom resource can take 50 times its stored size.
 const CONVERSIONS_MAX: usize = 2;
 
@@ -27,7 +27,7 @@ impl Converter {
         bytes: usize,
         convert: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Status> {
-        if bytes <= IN_PLACE_BYTES_MAX {
+        if bytes <= INLINE_BYTES_MAX {
             return Ok(convert());
         }
         // The conversion continues if the client disconnects, so it holds the permit.

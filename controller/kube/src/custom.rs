@@ -12,29 +12,29 @@ use proto::v1::Object;
 use rpc::v1::Warning;
 use serde_json::{Value, json};
 
-use crate::call::Call;
+use crate::call::RequestContext;
 use crate::failure::{self, Failure};
 use crate::part::{self as parts};
-use crate::place::{Place, Target};
-use crate::query::decode;
-use crate::shown::{self, Form, Included, META};
-use crate::write::{WARNINGS_MAX, fit};
+use crate::place::{Route, Target};
+use crate::query::percent_decode;
+use crate::shown::{self, IncludeObject, META_API_VERSION, ResponseFormat};
+use crate::write::{WARNINGS_MAX, normalize_body};
 
-pub(crate) use discovery::{answer, with_groups};
-pub(crate) use part::{read_scale, rescale, strategic, write_status};
+pub(crate) use discovery::{add_crd_groups, serve_discovery};
+pub(crate) use part::{read_scale, strategic_merge_unsupported, write_scale, write_status};
 
 /// A CRD in the version that the client requested.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Custom {
+pub(crate) struct CrdVersion {
     definition: Arc<Definition>,
     version: String,
 }
 
 /// Resolves the path of a custom resource.
-pub(crate) fn place(definitions: &Definitions, path: &str) -> Option<Place> {
-    let steps: Vec<String> = path.trim_matches('/').split('/').map(decode).collect();
-    let steps: Vec<&str> = steps.iter().map(String::as_str).collect();
-    let ["apis", group, version, rest @ ..] = steps.as_slice() else {
+pub(crate) fn resolve_path(definitions: &Definitions, path: &str) -> Option<Route> {
+    let segments: Vec<String> = path.trim_matches('/').split('/').map(percent_decode).collect();
+    let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
+    let ["apis", group, version, rest @ ..] = segments.as_slice() else {
         return None;
     };
     let (namespace, rest) = match rest {
@@ -49,8 +49,8 @@ pub(crate) fn place(definitions: &Definitions, path: &str) -> Option<Place> {
     let (name, part) = match rest {
         [] => ("", None),
         [name] => (*name, None),
-        [name, "status"] if found.has_status() => (*name, parts::named("status")),
-        [name, "scale"] if found.scale().is_some() => (*name, parts::named("scale")),
+        [name, "status"] if found.has_status() => (*name, parts::find_by_name("status")),
+        [name, "scale"] if found.scale().is_some() => (*name, parts::find_by_name("scale")),
         _ => return None,
     };
     let kind = definition.kind();
@@ -59,21 +59,21 @@ pub(crate) fn place(definitions: &Definitions, path: &str) -> Option<Place> {
         false => namespace.is_empty(),
     };
     is_right.then(|| {
-        Place::Objects(Target {
+        Route::Objects(Target {
             kind,
-            custom: Some(Arc::new(Custom {
+            crd: Some(Arc::new(CrdVersion {
                 definition: definition.clone(),
                 version: (*version).to_owned(),
             })),
             namespace: namespace.to_owned(),
             name: name.to_owned(),
-            part,
-            older: false,
+            subresource: part,
+            is_older_version: false,
         })
     })
 }
 
-impl Custom {
+impl CrdVersion {
     pub(crate) fn version(&self) -> Version<'_> {
         let version = self.definition.version(&self.version);
         version.expect("the version was found in this definition when the path was resolved")
@@ -96,12 +96,12 @@ impl Custom {
     }
 
     /// Returns the stored name of an object. For an empty name, it returns the prefix that all objects of the CRD share.
-    pub(crate) fn name(&self, own: &str) -> String {
+    pub(crate) fn stored_name(&self, own: &str) -> String {
         custom::name(self.definition.name(), own)
     }
 
     /// Translates a field selector for the gRPC API. The result always selects this CRD.
-    pub(crate) fn fields(&self, text: &str) -> Result<String, Failure> {
+    pub(crate) fn translate_field_selector(&self, text: &str) -> Result<String, Failure> {
         let mut terms = Vec::new();
         let mut is_named = false;
         for term in text.split(',').map(str::trim).filter(|term| !term.is_empty()) {
@@ -112,7 +112,7 @@ impl Custom {
             terms.push(match path {
                 "metadata.name" => {
                     is_named |= !sign.starts_with('!');
-                    format!("{path}{sign}{}", self.name(value))
+                    format!("{path}{sign}{}", self.stored_name(value))
                 }
                 "metadata.namespace" => term.to_owned(),
                 path if self.version().is_selectable(path) => match path.strip_prefix("status.") {
@@ -120,30 +120,30 @@ impl Custom {
                     _ => format!("spec.{path}{sign}{value}"),
                 },
                 path => {
-                    return Err(failure::bad(format!(
+                    return Err(failure::bad_request(format!(
                         "field label not supported: {path}: the CustomResourceDefinition does not have it among its selectableFields"
                     )));
                 }
             });
         }
         if !is_named {
-            terms.insert(0, format!("metadata.name={}", self.name("")));
+            terms.insert(0, format!("metadata.name={}", self.stored_name("")));
         }
         Ok(terms.join(","))
     }
 
     /// Parses an object from a client and returns it with its warnings. Unknown fields are pruned, or rejected with
     /// `fieldValidation=Strict`.
-    pub(crate) fn read(
+    pub(crate) fn parse_object(
         &self,
-        call: &Call,
+        call: &RequestContext,
         target: &Target,
         body: Value,
     ) -> Result<(Object, Vec<Warning>), Failure> {
-        let mut body = fit(target, body)?;
+        let mut body = normalize_body(target, body)?;
         let metadata = write::value_json(&body["metadata"].take());
         let metadata = read::metadata("body", metadata.as_bytes());
-        let metadata = metadata.map_err(|refusals| target.subject().refused(&refusals))?;
+        let metadata = metadata.map_err(|refusals| target.subject().translate_parse_errors(&refusals))?;
         let mut unknown = self.version().prune(&mut body);
         unknown.truncate(WARNINGS_MAX);
         let named = |path: &String| format!("unknown field \"{path}\"");
@@ -151,7 +151,10 @@ impl Custom {
             "Ignore" => Vec::new(),
             "Strict" if !unknown.is_empty() => {
                 let all: Vec<String> = unknown.iter().map(named).collect();
-                return Err(failure::bad(format!("strict decoding error: {}", all.join(", "))));
+                return Err(failure::bad_request(format!(
+                    "strict decoding error: {}",
+                    all.join(", ")
+                )));
             }
             _ => unknown,
         };
@@ -166,60 +169,62 @@ impl Custom {
             message,
             ..Warning::default()
         }));
-        Ok((self.version().written(metadata, body), warnings))
+        Ok((self.version().to_stored(metadata, body), warnings))
     }
 
     /// Formats a single object.
-    pub(crate) fn object(&self, form: Form, object: &Object, now: i64) -> Value {
+    pub(crate) fn format_object(&self, form: ResponseFormat, object: &Object, now: i64) -> Value {
         match form {
-            Form::Whole | Form::Older => self.version().shown(object),
-            Form::Metadata => shown::metadata(&self.version().shown(object)),
-            Form::Table(_) => json!({
-                "kind": "Table", "apiVersion": META,
+            ResponseFormat::Full | ResponseFormat::OlderVersion => self.version().to_client_json(object),
+            ResponseFormat::Metadata => {
+                shown::partial_object_metadata(&self.version().to_client_json(object))
+            }
+            ResponseFormat::Table(_) => json!({
+                "kind": "Table", "apiVersion": META_API_VERSION,
                 "metadata": { "resourceVersion": object::meta(object).resource_version },
-                "columnDefinitions": table::columns(&self.version()), "rows": [self.item(form, object, now)],
+                "columnDefinitions": table::columns(&self.version()), "rows": [self.format_item(form, object, now)],
             }),
         }
     }
 
     /// Formats an item of a list.
-    pub(crate) fn item(&self, form: Form, object: &Object, now: i64) -> Value {
-        let Form::Table(included) = form else {
-            return self.object(form, object, now);
+    pub(crate) fn format_item(&self, form: ResponseFormat, object: &Object, now: i64) -> Value {
+        let ResponseFormat::Table(included) = form else {
+            return self.format_object(form, object, now);
         };
-        let whole = self.version().shown(object);
+        let whole = self.version().to_client_json(object);
         let cells = table::cells(&self.version(), &whole, now);
         let object = match included {
-            Included::Nothing => Value::Null,
-            Included::Labels | Included::Metadata => shown::metadata(&whole),
-            Included::Object => whole,
+            IncludeObject::Nothing => Value::Null,
+            IncludeObject::Labels | IncludeObject::Metadata => shown::partial_object_metadata(&whole),
+            IncludeObject::Object => whole,
         };
         json!({ "cells": cells, "object": object })
     }
 
-    /// Returns the text before the items of a list, like [`Form::opening`].
-    pub(crate) fn opening(&self, form: Form, revision: u64, go_on: &str) -> String {
+    /// Returns the text before the items of a list, like [`ResponseFormat::list_prefix`].
+    pub(crate) fn list_prefix(&self, form: ResponseFormat, revision: u64, continue_token: &str) -> String {
         let names = self.definition.names();
         let kind = (custom::list_kind(names), self.api_version());
-        form.open(kind, revision, go_on, || table::columns(&self.version()))
+        form.list_prefix_for(kind, revision, continue_token, || table::columns(&self.version()))
     }
 
     /// Formats a watch bookmark.
-    pub(crate) fn bookmark(&self, form: Form, revision: u64, over: bool) -> Value {
-        let mark = form.mark(self.kind(), &self.api_version(), revision, over);
+    pub(crate) fn bookmark(&self, form: ResponseFormat, revision: u64, ends_initial_events: bool) -> Value {
+        let mark = form.bookmark_object(self.kind(), &self.api_version(), revision, ends_initial_events);
         match form {
-            Form::Whole | Form::Older => mark,
-            Form::Metadata => shown::metadata(&mark),
-            Form::Table(_) => json!({
-                "kind": "Table", "apiVersion": META, "metadata": { "resourceVersion": revision.to_string() },
+            ResponseFormat::Full | ResponseFormat::OlderVersion => mark,
+            ResponseFormat::Metadata => shown::partial_object_metadata(&mark),
+            ResponseFormat::Table(_) => json!({
+                "kind": "Table", "apiVersion": META_API_VERSION, "metadata": { "resourceVersion": revision.to_string() },
                 "columnDefinitions": table::columns(&self.version()),
-                "rows": [{ "cells": table::cells(&self.version(), &mark, 0), "object": shown::metadata(&mark) }],
+                "rows": [{ "cells": table::cells(&self.version(), &mark, 0), "object": shown::partial_object_metadata(&mark) }],
             }),
         }
     }
 }
 
 /// Strips the CRD's name from a stored name.
-pub(crate) fn own_name(name: &str) -> &str {
+pub(crate) fn strip_crd_prefix(name: &str) -> &str {
     name.split_once(SEPARATOR).map_or(name, |(_, own)| own)
 }

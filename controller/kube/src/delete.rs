@@ -12,7 +12,7 @@ use rpc::v1::{DeleteRequest, EvictRequest, ListRequest, Refusals};
 use serde_json::{Value, json};
 use tonic::body::Body;
 
-use crate::call::Call;
+use crate::call::RequestContext;
 use crate::failure::{self, Failure};
 use crate::place::Target;
 use crate::{list, shown};
@@ -35,7 +35,7 @@ const RETURNED_WHEN_DELETED: [Kind; 4] = [
 
 /// Kubernetes' `DeleteOptions`.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Options {
+pub(crate) struct DeleteOptions {
     grace_seconds: Option<i32>,
     propagation: String,
     uid: String,
@@ -43,9 +43,9 @@ pub(crate) struct Options {
     dry_run: bool,
 }
 
-impl Options {
+impl DeleteOptions {
     /// Reads the options from the body and the query.
-    pub(crate) fn read(call: &Call, body: Option<Value>) -> Result<Self, Failure> {
+    pub(crate) fn read(call: &RequestContext, body: Option<Value>) -> Result<Self, Failure> {
         let body = body.unwrap_or_default();
         let text = |name: &str| match body[name].as_str() {
             None | Some("") => call.query.text(name).to_owned(),
@@ -58,7 +58,7 @@ impl Options {
             value => Some(
                 value
                     .as_i64()
-                    .ok_or_else(|| failure::bad("gracePeriodSeconds must be a number"))?,
+                    .ok_or_else(|| failure::bad_request("gracePeriodSeconds must be a number"))?,
             ),
         };
         let grace_seconds = match grace.map(i32::try_from) {
@@ -105,7 +105,7 @@ impl Options {
         })
     }
 
-    fn of(&self, key: proto::state::v1::Key, uid: &str) -> DeleteOp {
+    fn operation(&self, key: proto::state::v1::Key, uid: &str) -> DeleteOp {
         DeleteOp {
             key: Some(key),
             uid: uid.to_owned(),
@@ -117,29 +117,35 @@ impl Options {
 
 /// Deletes one object. As in Kubernetes (apiserver/pkg/registry/generic/registry/store.go, `Delete`), the response is the object if it is
 /// terminating or if its kind always returns it. Otherwise it is a `Status` with the uid, which `kubectl delete` waits for.
-pub(crate) async fn one(call: &Call, target: &Target, options: &Options) -> Result<Response<Body>, Failure> {
+pub(crate) async fn delete_one(
+    call: &RequestContext,
+    target: &Target,
+    options: &DeleteOptions,
+) -> Result<Response<Body>, Failure> {
     // A missing object is reported only after the permission to delete it was checked.
-    let before = readable(list::get(call, target, false).await)?;
+    let before = ignore_unreadable(list::get(call, target, false).await)?;
     delete(call, target, options).await?;
     let Some(before) = before else {
-        return Ok(without_content(target));
+        return Ok(response_without_content(target));
     };
     let uid = object::meta(&before).uid.clone();
     let after = match options.dry_run {
         true => None,
-        false => readable(list::get(call, target, false).await)?,
+        false => ignore_unreadable(list::get(call, target, false).await)?,
     };
     let terminating = after.filter(|after| object::meta(after).uid == uid);
     Ok(
-        match terminating.or_else(|| last_state(before, options, call.now())) {
-            Some(object) => shown::response(StatusCode::OK, "application/json", target.shown(call, object)),
-            None => deleted(target, &uid),
+        match terminating.or_else(|| final_object(before, options, call.now())) {
+            Some(object) => {
+                shown::with_content(StatusCode::OK, "application/json", target.serialize(call, object))
+            }
+            None => deleted_status(target, &uid),
         },
     )
 }
 
 /// Returns the object for the response to a deletion that is already complete, or was a dry run. None: the response is a `Status`.
-fn last_state(mut object: Object, options: &Options, now: i64) -> Option<Object> {
+fn final_object(mut object: Object, options: &DeleteOptions, now: i64) -> Option<Object> {
     let kind = object::kind(&object);
     let meta = object::meta_mut(&mut object);
     let has_finalizer =
@@ -162,9 +168,9 @@ fn last_state(mut object: Object, options: &Options, now: i64) -> Option<Object>
 }
 
 /// The response for a user who may delete the object but not read it. Typed clients still need the right kind.
-fn without_content(target: &Target) -> Response<Body> {
+fn response_without_content(target: &Target) -> Response<Body> {
     if !DELETED_IN_TWO_STEPS.contains(&target.kind) && !RETURNED_WHEN_DELETED.contains(&target.kind) {
-        return deleted(target, "");
+        return deleted_status(target, "");
     }
     let mut object = json!({
         "kind": target.kind.as_str(), "apiVersion": target.kind.api_version(), "metadata": { "name": target.name },
@@ -175,14 +181,14 @@ fn without_content(target: &Target) -> Response<Body> {
     shown::json(StatusCode::OK, &object)
 }
 
-fn deleted(target: &Target, uid: &str) -> Response<Body> {
+fn deleted_status(target: &Target, uid: &str) -> Response<Body> {
     let subject = target.subject();
     let details =
         json!({ "name": target.name, "group": subject.group(), "kind": subject.plural(), "uid": uid });
-    success(StatusCode::OK, details)
+    success_status(StatusCode::OK, details)
 }
 
-fn readable(object: Result<Object, Failure>) -> Result<Option<Object>, Failure> {
+fn ignore_unreadable(object: Result<Object, Failure>) -> Result<Option<Object>, Failure> {
     match object {
         Err(failure) if matches!(failure.code(), StatusCode::FORBIDDEN | StatusCode::NOT_FOUND) => Ok(None),
         object => object.map(Some),
@@ -190,22 +196,30 @@ fn readable(object: Result<Object, Failure>) -> Result<Option<Object>, Failure> 
 }
 
 /// Deletes one object without building a response.
-pub(crate) async fn delete(call: &Call, target: &Target, options: &Options) -> Result<(), Failure> {
+pub(crate) async fn delete(
+    call: &RequestContext,
+    target: &Target,
+    options: &DeleteOptions,
+) -> Result<(), Failure> {
     let request = DeleteRequest {
-        targets: vec![options.of(target.key(), &options.uid)],
+        targets: vec![options.operation(target.key(), &options.uid)],
         dry_run: options.dry_run,
         resource_version: options.resource_version.clone(),
         ..DeleteRequest::default()
     };
-    let answer = call.api().delete(call.ask(request)).await;
-    answer.map_err(|status| target.subject().failure(status))?;
+    let response = call.api().delete(call.grpc_request(request)).await;
+    response.map_err(|status| target.subject().translate_error(status))?;
     Ok(())
 }
 
 /// Evicts a pod if its PodDisruptionBudgets allow it. After a rejection, clients such as `kubectl drain` retry.
-pub(crate) async fn evict(call: &Call, target: &Target, options: &Options) -> Result<(), Failure> {
+pub(crate) async fn evict(
+    call: &RequestContext,
+    target: &Target,
+    options: &DeleteOptions,
+) -> Result<(), Failure> {
     if !options.resource_version.is_empty() {
-        return Err(failure::bad(
+        return Err(failure::bad_request(
             "the `preconditions` of an eviction support only uid, not resourceVersion",
         ));
     }
@@ -217,49 +231,57 @@ pub(crate) async fn evict(call: &Call, target: &Target, options: &Options) -> Re
         }),
         dry_run: options.dry_run,
     };
-    let answer = call.api().evict(call.ask(request)).await;
-    let answer = answer
-        .map_err(|status| target.subject().failure(status))?
+    let response = call.api().evict(call.grpc_request(request)).await;
+    let response = response
+        .map_err(|status| target.subject().translate_error(status))?
         .into_inner();
-    match answer.kept.is_empty() {
+    match response.kept.is_empty() {
         true => Ok(()),
-        false => Err(failure::kept(&answer.kept)),
+        false => Err(failure::eviction_blocked(&response.kept)),
     }
 }
 
 /// Deletes a collection page by page. The response lists the objects as they were, like Kubernetes' `DeleteCollection`. For more than
 /// one page it is a `Status`, so that the request never holds more than one page.
-pub(crate) async fn many(call: &Call, target: &Target, options: &Options) -> Result<Response<Body>, Failure> {
+pub(crate) async fn delete_collection(
+    call: &RequestContext,
+    target: &Target,
+    options: &DeleteOptions,
+) -> Result<Response<Body>, Failure> {
     if target.kind.namespaced() && target.namespace.is_empty() {
-        return Err(failure::method(&http::Method::DELETE)); // as in Kubernetes, the path must name a namespace
+        return Err(failure::method_not_allowed(&http::Method::DELETE)); // as in Kubernetes, the path must name a namespace
     }
     let limit = call.query.number("limit")?.unwrap_or_default();
     let mut request = ListRequest {
         limit: u32::try_from(limit).unwrap_or(u32::MAX),
         r#continue: call.query.text("continue").to_owned(),
-        ..list::request(call, target)?
+        ..list::list_request(call, target)?
     };
-    let first = list::page(call, target, request.clone()).await?;
+    let first = list::fetch_page(call, target, request.clone()).await?;
     delete_all(call, &first.get_ref().items, options).await?;
     if limit > 0 || first.get_ref().r#continue.is_empty() {
-        return list::one_page(call, target, first).await;
+        return list::page_response(call, target, first).await;
     }
     request.r#continue = first.into_inner().r#continue;
     while !request.r#continue.is_empty() {
-        let page = list::page(call, target, request.clone()).await?;
+        let page = list::fetch_page(call, target, request.clone()).await?;
         delete_all(call, &page.get_ref().items, options).await?;
         request.r#continue = page.into_inner().r#continue;
     }
     let subject = target.subject();
-    Ok(success(
+    Ok(success_status(
         StatusCode::OK,
         json!({ "group": subject.group(), "kind": subject.plural() }),
     ))
 }
 
 /// Deletes objects in one transaction. Objects that were deleted or recreated since they were listed are skipped.
-async fn delete_all(call: &Call, objects: &[Object], options: &Options) -> Result<(), Failure> {
-    let operation = |object| options.of(object::key(object), &object::meta(object).uid);
+async fn delete_all(
+    call: &RequestContext,
+    objects: &[Object],
+    options: &DeleteOptions,
+) -> Result<(), Failure> {
+    let operation = |object| options.operation(object::key(object), &object::meta(object).uid);
     let mut targets: Vec<DeleteOp> = objects.iter().map(operation).collect();
     // Each further attempt has fewer targets.
     while !targets.is_empty() {
@@ -268,7 +290,7 @@ async fn delete_all(call: &Call, objects: &[Object], options: &Options) -> Resul
             dry_run: options.dry_run,
             ..DeleteRequest::default()
         };
-        let Err(status) = call.api().delete(call.ask(request)).await else {
+        let Err(status) = call.api().delete(call.grpc_request(request)).await else {
             break;
         };
         let refusals = Refusals::decode(status.details()).unwrap_or_default().refusals;
@@ -289,7 +311,7 @@ async fn delete_all(call: &Call, objects: &[Object], options: &Options) -> Resul
 }
 
 /// A successful `Status` response.
-pub(crate) fn success(code: StatusCode, details: Value) -> Response<Body> {
+pub(crate) fn success_status(code: StatusCode, details: Value) -> Response<Body> {
     let status = json!({
         "kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success", "details": details, "code": code.as_u16(),
     });

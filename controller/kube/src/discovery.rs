@@ -5,14 +5,14 @@ use http::header::CACHE_CONTROL;
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
 use model::Kind;
 use model::custom::Definitions;
-use model::kinds::horizontal_pod_autoscaler::OLDER_VERSION;
-use model::rules::MadeBy;
+use model::kinds::horizontal_pod_autoscaler::LEGACY_API_VERSION;
+use model::rules::CreatedBy;
 use serde_json::{Value, json};
 use tonic::body::Body;
 
 use crate::failure::{self, Failure};
-use crate::part::PARTS;
-use crate::place::Place;
+use crate::part::SUBRESOURCES;
+use crate::place::Route;
 use crate::query::Query;
 use crate::review::REVIEWS;
 use crate::{custom, metrics, openapi, shown};
@@ -31,10 +31,10 @@ pub(crate) const VERBS: &[&str] = &[
 /// The verbs of kinds that the cluster creates and users may change.
 const WITHOUT_CREATE: &[&str] = VERBS.split_at(1).1;
 /// The verbs of kinds that only the cluster writes.
-const READING: &[&str] = &["get", "list", "watch"];
+const READ_ONLY_VERBS: &[&str] = &["get", "list", "watch"];
 
 /// Lets a client cache a response for a year, which kubectl does.
-const FOR_EVER: &str = "private, max-age=31536000, immutable";
+const CACHE_IMMUTABLE: &str = "private, max-age=31536000, immutable";
 
 /// Both versions of aggregated discovery have the same body (Kubernetes, staging/src/k8s.io/api/apidiscovery).
 const AGGREGATED: [(&str, &str); 2] = [
@@ -48,25 +48,25 @@ const AGGREGATED: [(&str, &str); 2] = [
     ),
 ];
 
-pub(crate) fn answer(
-    place: &Place,
+pub(crate) fn serve(
+    place: &Route,
     query: &Query,
     headers: &HeaderMap<HeaderValue>,
     definitions: &Definitions,
 ) -> Result<Response<Body>, Failure> {
-    if let Some(answer) = custom::answer(place, definitions) {
-        return Ok(answer);
+    if let Some(document) = custom::serve_discovery(place, definitions) {
+        return Ok(document);
     }
     let known = |version: &String| versions().any(|own| own == version);
-    let answer = match place {
-        Place::Core | Place::Groups => {
-            let is_core = *place == Place::Core;
-            if let Some((version, media_type)) = aggregated(headers) {
-                let mut all = everything(is_core, version);
+    let document = match place {
+        Route::Core | Route::Groups => {
+            let is_core = *place == Route::Core;
+            if let Some((version, media_type)) = negotiate_aggregated_format(headers) {
+                let mut all = aggregated_document(is_core, version);
                 if !is_core {
-                    custom::with_groups(&mut all, definitions);
+                    custom::add_crd_groups(&mut all, definitions);
                 }
-                return Ok(shown::response(StatusCode::OK, media_type, all.to_string()));
+                return Ok(shown::with_content(StatusCode::OK, media_type, all.to_string()));
             }
             match is_core {
                 true => {
@@ -79,43 +79,43 @@ pub(crate) fn answer(
                         .map(group)
                         .collect();
                     let mut all = json!({ "kind": "APIGroupList", "apiVersion": "v1", "groups": groups });
-                    custom::with_groups(&mut all, definitions);
+                    custom::add_crd_groups(&mut all, definitions);
                     all
                 }
             }
         }
-        Place::Root => json!({ "paths": paths() }),
-        Place::Group(name) if groups().contains(&name.as_str()) => {
+        Route::Root => json!({ "paths": paths() }),
+        Route::Group(name) if groups().contains(&name.as_str()) => {
             let mut group = group(name);
             (group["kind"], group["apiVersion"]) = ("APIGroup".into(), "v1".into());
             group
         }
-        Place::Resources(version) if known(version) => resources(version),
-        Place::OldSchema => return Ok(openapi::old(headers)),
-        Place::Schemas => {
-            let mut all = openapi::list(versions());
-            custom::with_groups(&mut all, definitions);
+        Route::Resources(version) if known(version) => legacy_resource_list(version),
+        Route::OpenApiV2 => return Ok(openapi::serve_v2(headers)),
+        Route::OpenApiV3Index => {
+            let mut all = openapi::v3_index(versions());
+            custom::add_crd_groups(&mut all, definitions);
             all
         }
-        Place::Schema(version) if known(version) => {
-            let text = openapi::of(version).to_string();
-            let mut answer = shown::packed(headers, "application/json", text);
+        Route::OpenApiV3(version) if known(version) => {
+            let text = openapi::v3_document(version).to_string();
+            let mut document = shown::compressed(headers, "application/json", text);
             // The URL contains a hash of the schema, so its content never changes.
-            if query.text("hash") == openapi::sum() {
-                answer
+            if query.text("hash") == openapi::schema_hash() {
+                document
                     .headers_mut()
-                    .insert(CACHE_CONTROL, HeaderValue::from_static(FOR_EVER));
+                    .insert(CACHE_CONTROL, HeaderValue::from_static(CACHE_IMMUTABLE));
             }
-            return Ok(answer);
+            return Ok(document);
         }
-        _ => return Err(failure::no_path()),
+        _ => return Err(failure::path_not_found()),
     };
-    Ok(shown::json(StatusCode::OK, &answer))
+    Ok(shown::json(StatusCode::OK, &document))
 }
 
 /// Returns the aggregated format that the client prefers, if any.
-fn aggregated(headers: &HeaderMap<HeaderValue>) -> Option<(&'static str, &'static str)> {
-    shown::accepted(headers).iter().find_map(|parameters| {
+fn negotiate_aggregated_format(headers: &HeaderMap<HeaderValue>) -> Option<(&'static str, &'static str)> {
+    shown::parse_accept(headers).iter().find_map(|parameters| {
         let value = |name: &str| {
             let found = parameters.iter().find(|(known, _)| known == name);
             found.map(|(_, value)| value.as_str())
@@ -132,7 +132,7 @@ fn versions() -> impl Iterator<Item = &'static str> {
     let kinds = kinds.map(Kind::api_version);
     let mut versions: Vec<&str> = kinds
         .chain(REVIEWS.iter().map(|review| review.api_version))
-        .chain([metrics::VERSION, OLDER_VERSION])
+        .chain([metrics::VERSION, LEGACY_API_VERSION])
         .collect();
     versions.sort_unstable();
     versions.dedup();
@@ -160,45 +160,45 @@ fn paths() -> Vec<String> {
 }
 
 /// Splits an `apiVersion` into group and version.
-fn split(version: &str) -> (&str, &str) {
+fn split_api_version(version: &str) -> (&str, &str) {
     version.split_once('/').unwrap_or(("", version))
 }
 
 fn groups() -> Vec<&'static str> {
-    let mut groups: Vec<&str> = versions().map(|version| split(version).0).collect();
+    let mut groups: Vec<&str> = versions().map(|version| split_api_version(version).0).collect();
     groups.dedup();
     groups
 }
 
 fn group(name: &str) -> Value {
-    let own = versions().filter(|version| split(version).0 == name);
-    let own = own.map(|version| json!({ "groupVersion": version, "version": split(version).1 }));
+    let own = versions().filter(|version| split_api_version(version).0 == name);
+    let own = own.map(|version| json!({ "groupVersion": version, "version": split_api_version(version).1 }));
     let own: Vec<Value> = own.collect();
     json!({ "name": name, "versions": own, "preferredVersion": own.last() })
 }
 
 fn verbs(kind: Kind) -> &'static [&'static str] {
-    match kind.about().made_by {
-        MadeBy::People => VERBS,
-        MadeBy::Joining => WITHOUT_CREATE,
-        MadeBy::Cluster { .. } => READING,
+    match kind.about().created_by {
+        CreatedBy::Users => VERBS,
+        CreatedBy::NodeJoin => WITHOUT_CREATE,
+        CreatedBy::Cluster { .. } => READ_ONLY_VERBS,
     }
 }
 
-fn resources(version: &str) -> Value {
+fn legacy_resource_list(version: &str) -> Value {
     let mut resources = Vec::new();
-    for kind in shown::kinds(version) {
+    for kind in shown::kinds_in_version(version) {
         resources.push(json!({
             "name": kind.plural(), "singularName": kind.singular(), "namespaced": kind.namespaced(),
             "kind": kind.as_str(), "verbs": verbs(kind), "shortNames": kind.short_names(),
             "categories": kind.about().categories,
         }));
-        for part in PARTS.iter().filter(|part| (part.of)(kind)) {
+        for part in SUBRESOURCES.iter().filter(|part| (part.applies_to)(kind)) {
             let mut resource = json!({
                 "name": format!("{}/{}", kind.plural(), part.name), "singularName": "",
                 "namespaced": kind.namespaced(), "kind": kind.as_str(), "verbs": part.verbs,
             });
-            if let Some((group, version, kind)) = part.shows {
+            if let Some((group, version, kind)) = part.content_type {
                 resource["kind"] = kind.into();
                 if !group.is_empty() {
                     (resource["group"], resource["version"]) = (group.into(), version.into());
@@ -213,9 +213,9 @@ fn resources(version: &str) -> Value {
             "kind": review.kind, "verbs": ["create"],
         }));
     }
-    for (kind, called) in measured(version) {
+    for (kind, metrics_kind) in metrics_kinds(version) {
         resources.push(json!({
-            "name": kind.plural(), "singularName": "", "namespaced": kind.namespaced(), "kind": called,
+            "name": kind.plural(), "singularName": "", "namespaced": kind.namespaced(), "kind": metrics_kind,
             "verbs": metrics::VERBS,
         }));
     }
@@ -223,18 +223,18 @@ fn resources(version: &str) -> Value {
 }
 
 /// Returns the kinds for which this group version has metrics, with the kinds of those metrics.
-fn measured(version: &str) -> impl Iterator<Item = (Kind, &'static str)> {
+fn metrics_kinds(version: &str) -> impl Iterator<Item = (Kind, &'static str)> {
     let is_it = version == metrics::VERSION;
-    metrics::MEASURED.into_iter().filter(move |_| is_it)
+    metrics::METRICS_KINDS.into_iter().filter(move |_| is_it)
 }
 
 /// Builds the aggregated discovery document, for the core group or for all other groups.
-fn everything(is_core: bool, form: &str) -> Value {
+fn aggregated_document(is_core: bool, form: &str) -> Value {
     let groups = groups().into_iter().filter(|name| name.is_empty() == is_core);
     let items = groups.map(|name| {
-        let own = versions().filter(|version| split(version).0 == name);
+        let own = versions().filter(|version| split_api_version(version).0 == name);
         let own = own.map(|version| {
-            json!({ "version": split(version).1, "freshness": "Current", "resources": all_at_once(version) })
+            json!({ "version": split_api_version(version).1, "freshness": "Current", "resources": aggregated_resources(version) })
         });
         let mut own = Vec::from_iter(own);
         own.reverse(); // clients prefer the first
@@ -246,16 +246,16 @@ fn everything(is_core: bool, form: &str) -> Value {
     })
 }
 
-fn all_at_once(version: &str) -> Vec<Value> {
-    let (group, number) = split(version);
+fn aggregated_resources(version: &str) -> Vec<Value> {
+    let (group, number) = split_api_version(version);
     let of = |(group, version, kind): (&str, &str, &str)| json!({ "group": group, "version": version, "kind": kind });
     let scope = |namespaced: bool| if namespaced { "Namespaced" } else { "Cluster" };
-    let mut resources: Vec<Value> = shown::kinds(version)
+    let mut resources: Vec<Value> = shown::kinds_in_version(version)
         .map(|kind| {
             let own = (group, number, kind.as_str());
-            let parts = PARTS.iter().filter(|part| (part.of)(kind));
+            let parts = SUBRESOURCES.iter().filter(|part| (part.applies_to)(kind));
             let parts = parts.map(|part| {
-                json!({ "subresource": part.name, "responseKind": of(part.shows.unwrap_or(own)), "verbs": part.verbs })
+                json!({ "subresource": part.name, "responseKind": of(part.content_type.unwrap_or(own)), "verbs": part.verbs })
             });
             json!({
                 "resource": kind.plural(), "responseKind": of(own), "scope": scope(kind.namespaced()),
@@ -272,9 +272,9 @@ fn all_at_once(version: &str) -> Vec<Value> {
             "singularResource": review.kind.to_lowercase(), "verbs": ["create"],
         })
     }));
-    resources.extend(measured(version).map(|(kind, called)| {
+    resources.extend(metrics_kinds(version).map(|(kind, metrics_kind)| {
         json!({
-            "resource": kind.plural(), "responseKind": of((group, number, called)),
+            "resource": kind.plural(), "responseKind": of((group, number, metrics_kind)),
             "scope": scope(kind.namespaced()), "singularResource": "", "verbs": metrics::VERBS,
         })
     }));
@@ -287,28 +287,28 @@ mod tests {
 
     use super::*;
 
-    fn named<'a>(list: &'a Value, key: &str, name: &str) -> &'a Value {
+    fn find_by_key<'a>(list: &'a Value, key: &str, name: &str) -> &'a Value {
         let found = list.as_array().unwrap().iter().find(|item| item[key] == name);
         found.unwrap_or_else(|| panic!("no {name}"))
     }
 
     #[test]
-    fn kubectl_finds_where_to_scale_evict_and_give_tokens() {
-        let core = resources("v1");
-        let eviction = named(&core["resources"], "name", "pods/eviction");
+    fn discovery_lists_scale_eviction_and_token_subresources() {
+        let core = legacy_resource_list("v1");
+        let eviction = find_by_key(&core["resources"], "name", "pods/eviction");
         assert_eq!(
             (&eviction["group"], &eviction["version"]),
             (&json!("policy"), &json!("v1"))
         );
-        let token = named(&core["resources"], "name", "serviceaccounts/token");
+        let token = find_by_key(&core["resources"], "name", "serviceaccounts/token");
         assert_eq!(token["group"], "authentication.k8s.io");
-        let apps = resources("apps/v1");
-        let scale = named(&apps["resources"], "name", "deployments/scale");
+        let apps = legacy_resource_list("apps/v1");
+        let scale = find_by_key(&apps["resources"], "name", "deployments/scale");
         assert_eq!(
             (&scale["group"], &scale["kind"]),
             (&json!("autoscaling"), &json!("Scale"))
         );
-        let sets = named(&apps["resources"], "name", "replicasets");
+        let sets = find_by_key(&apps["resources"], "name", "replicasets");
         assert_eq!(
             sets["verbs"],
             json!(["get", "list", "watch"]),
@@ -317,20 +317,20 @@ mod tests {
     }
 
     #[test]
-    fn both_forms_tell_the_same() {
+    fn legacy_and_aggregated_discovery_agree() {
         for (is_core, version) in versions().map(|version| (!version.contains('/'), version)) {
-            let all = everything(is_core, "v2");
-            let (group, number) = split(version);
+            let all = aggregated_document(is_core, "v2");
+            let (group, number) = split_api_version(version);
             let items = all["items"].as_array().unwrap().iter();
             let mut item = items.filter(|item| item["metadata"]["name"] == group);
             let versions = &item.next().unwrap()["versions"];
-            let newer = &named(versions, "version", number)["resources"];
-            let older = resources(version);
+            let newer = &find_by_key(versions, "version", number)["resources"];
+            let older = legacy_resource_list(version);
             let older = older["resources"].as_array().unwrap().iter();
             for resource in older.filter(|resource| !resource["name"].as_str().unwrap().contains('/')) {
                 let name = resource["name"].as_str().unwrap();
                 assert_eq!(
-                    named(newer, "resource", name)["verbs"],
+                    find_by_key(newer, "resource", name)["verbs"],
                     resource["verbs"],
                     "{name}"
                 );
@@ -339,11 +339,11 @@ mod tests {
     }
 
     #[test]
-    fn the_answer_is_in_the_form_that_was_asked_for() {
+    fn accept_header_selects_the_discovery_format() {
         let ask = |accept: &'static str| {
             let mut headers = HeaderMap::new();
             headers.insert(ACCEPT, HeaderValue::from_static(accept));
-            aggregated(&headers).map(|(version, _)| version)
+            negotiate_aggregated_format(&headers).map(|(version, _)| version)
         };
         let kubectl = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList,\
                        application/json;g=apidiscovery.k8s.io;v=v2beta1;as=APIGroupDiscoveryList,application/json";

@@ -8,16 +8,16 @@ use rpc::v1::RecordEventRequest;
 use serde_json::Value;
 use tonic::body::Body;
 
-use crate::body::{self, How, Patch};
-use crate::call::Call;
+use crate::body::{self, Patch, PatchType};
+use crate::call::RequestContext;
 use crate::failure::{self, Failure};
 use crate::place::Target;
-use crate::{Held, shown, write};
+use crate::{ByteCharge, shown, write};
 
 /// The newer API group of Events.
-pub(crate) const NEWER: &str = "events.k8s.io/v1";
+pub(crate) const EVENTS_GROUP_VERSION: &str = "events.k8s.io/v1";
 /// The field names in the newer group and in the core group (Kubernetes, pkg/apis/events/v1/conversion.go).
-const NAMES: [(&str, &str); 7] = [
+const RENAMED_FIELDS: [(&str, &str); 7] = [
     ("regarding", "involvedObject"),
     ("note", "message"),
     ("reportingController", "reportingComponent"),
@@ -28,34 +28,34 @@ const NAMES: [(&str, &str); 7] = [
 ];
 
 /// Serves a write to `events.k8s.io`.
-pub(crate) async fn write_newer(
-    call: &Call,
+pub(crate) async fn write_events_group(
+    call: &RequestContext,
     target: &Target,
     request: Request<Body>,
-    hold: Held,
+    hold: ByteCharge,
 ) -> Result<Response<Body>, Failure> {
-    let (code, mut event) = record(call, target, request, hold, in_older_words).await?;
-    rename(&mut event, NAMES.map(|(newer, older)| (older, newer)));
-    event["apiVersion"] = NEWER.into();
+    let (code, mut event) = record(call, target, request, hold, to_core_group).await?;
+    rename(&mut event, RENAMED_FIELDS.map(|(newer, older)| (older, newer)));
+    event["apiVersion"] = EVENTS_GROUP_VERSION.into();
     Ok(shown::json(code, &event))
 }
 
 /// Serves a write to the core group.
 pub(crate) async fn write(
-    call: &Call,
+    call: &RequestContext,
     target: &Target,
     request: Request<Body>,
-    hold: Held,
+    hold: ByteCharge,
 ) -> Result<Response<Body>, Failure> {
     let (code, event) = record(call, target, request, hold, |_| {}).await?;
     Ok(shown::json(code, &event))
 }
 
 async fn record(
-    call: &Call,
+    call: &RequestContext,
     target: &Target,
     request: Request<Body>,
-    hold: Held,
+    hold: ByteCharge,
     translate: fn(&mut Value),
 ) -> Result<(StatusCode, Value), Failure> {
     let (code, event, patch) = match (request.method(), target.name.as_str()) {
@@ -64,46 +64,55 @@ async fn record(
             translate(&mut body);
             (
                 StatusCode::CREATED,
-                write::part(target, body)?.object,
+                write::parse_unvalidated(target, body)?.object,
                 String::new(),
             )
         }
         (&Method::PATCH, name) if !name.is_empty() => {
-            let Patch { how, mut value } = Patch::read(request, hold).await?;
+            let Patch {
+                patch_type: how,
+                mut value,
+            } = Patch::read(request, hold).await?;
             // An Event has no lists, so both patch types have the same effect.
-            if !matches!(how, How::Patch(patch::Patch::Merge | patch::Patch::Strategic)) {
-                return Err(failure::media_type(
+            if !matches!(
+                how,
+                PatchType::Patch(patch::PatchType::Merge | patch::PatchType::Strategic)
+            ) {
+                return Err(failure::unsupported_media_type(
                     "a patch of an Event must be merge-patch+json or strategic-merge-patch+json",
                 ));
             }
             translate(&mut value);
             (
                 StatusCode::OK,
-                object::named(Kind::Event, &target.namespace, name),
+                object::with_key(Kind::Event, &target.namespace, name),
                 value.to_string(),
             )
         }
-        (&Method::GET, _) => return Err(failure::no_path()),
-        (method, _) => return Err(failure::method(method)),
+        (&Method::GET, _) => return Err(failure::path_not_found()),
+        (method, _) => return Err(failure::method_not_allowed(method)),
     };
     let request = RecordEventRequest {
         event: object::into(event),
         patch,
         dry_run: call.dry_run(std::iter::empty())?,
     };
-    let kept = call.api().record_event(call.ask(request)).await;
-    let kept = kept.map_err(|status| target.subject().failure(status))?;
-    Ok((code, shown::object(kept.into_inner())))
+    let recorded = call.api().record_event(call.grpc_request(request)).await;
+    let recorded = recorded.map_err(|status| target.subject().translate_error(status))?;
+    Ok((code, shown::object(recorded.into_inner())))
 }
 
-fn in_older_words(event: &mut Value) {
-    rename(event, NAMES);
-    if let Some(version) = event.get_mut("apiVersion").filter(|version| **version == NEWER) {
+fn to_core_group(event: &mut Value) {
+    rename(event, RENAMED_FIELDS);
+    if let Some(version) = event
+        .get_mut("apiVersion")
+        .filter(|version| **version == EVENTS_GROUP_VERSION)
+    {
         *version = Kind::Event.api_version().into();
     }
 }
 
-fn rename(event: &mut Value, names: [(&str, &str); NAMES.len()]) {
+fn rename(event: &mut Value, names: [(&str, &str); RENAMED_FIELDS.len()]) {
     let Value::Object(fields) = event else { return };
     for (from, to) in names {
         if let Some(value) = fields.remove(from) {

@@ -15,11 +15,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 use tonic::body::Body;
 
-use crate::call::Call;
+use crate::call::RequestContext;
 use crate::failure::{self, Failure};
 use crate::place::Target;
-use crate::spdy::{self, Frame, Replies};
-use crate::upgrade::{Agreed, Incoming, Outgoing};
+use crate::spdy::{self, Frame, ReplyEncoder};
+use crate::upgrade::{Incoming, Negotiated, Outgoing};
 
 /// The channels of the protocol (apimachinery, pkg/util/remotecommand).
 const STDIN: u8 = 0;
@@ -30,7 +30,7 @@ const RESIZE: u8 = 4;
 /// The `streamtype` header of the SPDY stream for each channel.
 const STREAMS: [&str; 5] = ["stdin", "stdout", "stderr", "error", "resize"];
 /// Closes the channel whose number follows. Only version 5 of the protocol has it.
-const ENDED: u8 = 255;
+const CLOSE_CHANNEL: u8 = 255;
 /// The supported protocol versions, the preferred one first. They are equivalent over SPDY, whose streams can be closed.
 const PROTOCOLS: [&str; 2] = ["v5.channel.k8s.io", "v4.channel.k8s.io"];
 
@@ -44,14 +44,14 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 const STREAMS_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Starts a command in the pod, or with `attach` connects to the container's main process.
-pub(crate) async fn begin(
-    call: &Arc<Call>,
+pub(crate) async fn serve_exec(
+    call: &Arc<RequestContext>,
     target: &Target,
     attach: bool,
     mut request: Request<Body>,
 ) -> Result<Response<Body>, Failure> {
     let what = if attach { "attach" } else { "exec" };
-    let agreed = Agreed::on(request.headers(), what, &PROTOCOLS, &PROTOCOLS[1..])?;
+    let negotiated = Negotiated::from_headers(request.headers(), what, &PROTOCOLS, &PROTOCOLS[1..])?;
     let query = &call.query;
     let start = ExecStart {
         pod: Some(PodRef {
@@ -65,7 +65,7 @@ pub(crate) async fn begin(
         size: None,
         attach,
     };
-    let wanted = Wanted {
+    let wanted = RequestedStreams {
         stdin: start.stdin,
         stdout: query.flag("stdout")?,
         stderr: query.flag("stderr")? && !start.tty,
@@ -76,33 +76,38 @@ pub(crate) async fn begin(
         input: Some(Input::Start(start)),
     };
     if sender.send(first).await.is_err() {
-        return Err(failure::bad("the exec was closed before it started"));
+        return Err(failure::bad_request("the exec was closed before it started"));
     }
     // Start the call before the upgrade, while an error can still be returned as an HTTP response.
-    let answer = call.api().exec(call.ask(ReceiverStream::new(receiver))).await;
-    let outputs = answer
-        .map_err(|status| target.subject().failure(status))?
+    let reply = call
+        .api()
+        .exec(call.grpc_request(ReceiverStream::new(receiver)))
+        .await;
+    let outputs = reply
+        .map_err(|status| target.subject().translate_error(status))?
         .into_inner();
     let upgraded = hyper::upgrade::on(&mut request);
-    let response = agreed.response();
+    let response = negotiated.response();
     tokio::spawn(async move {
         let upgraded = match upgraded.await {
             Ok(upgraded) => upgraded,
             Err(cause) => return tracing::debug!(%cause, "a client disconnected before its exec started"),
         };
-        let (mut incoming, outgoing) = agreed.split(upgraded);
-        let speech = match agreed.is_socket() {
-            true => Some((Heard::Messages, Said::Messages)),
+        let (mut incoming, outgoing) = negotiated.split(upgraded);
+        let framing = match negotiated.is_websocket() {
+            true => Some((InputFraming::Messages, OutputFraming::Messages)),
             false => {
-                let gathering = gather(&mut incoming, &outgoing, wanted);
+                let gathering = accept_streams(&mut incoming, &outgoing, wanted);
                 tokio::time::timeout(STREAMS_TIMEOUT, gathering)
                     .await
                     .ok()
                     .flatten()
             }
         };
-        match speech {
-            Some((heard, said)) => converse(incoming, heard, outgoing, said, outputs, sender).await,
+        match framing {
+            Some((input, output_framing)) => {
+                relay(incoming, input, outgoing, output_framing, outputs, sender).await
+            }
             None => tracing::debug!("a client did not open the streams of its exec"),
         }
     });
@@ -111,16 +116,16 @@ pub(crate) async fn begin(
 
 /// The streams that a client requested.
 #[derive(Clone, Copy, Debug)]
-struct Wanted {
+struct RequestedStreams {
     stdin: bool,
     stdout: bool,
     stderr: bool,
     resize: bool,
 }
 
-impl Wanted {
+impl RequestedStreams {
     /// Returns whether all requested streams and the error stream are open.
-    fn is_there(self, streams: &[u32; 5]) -> bool {
+    fn are_open(self, streams: &[u32; 5]) -> bool {
         let wanted = [self.stdin, self.stdout, self.stderr, true, self.resize];
         wanted
             .iter()
@@ -130,7 +135,7 @@ impl Wanted {
 }
 
 /// The framing of the client's input.
-enum Heard {
+enum InputFraming {
     Messages,
     Streams {
         reader: Box<spdy::Reader>,
@@ -140,17 +145,21 @@ enum Heard {
 
 /// The framing of the output.
 #[derive(Clone, Copy)]
-enum Said {
+enum OutputFraming {
     Messages,
     /// The SPDY stream of each channel, or 0 if it has none.
     Streams([u32; 5]),
 }
 
 /// Waits for a SPDY client to open its streams, which it does in any order.
-async fn gather(incoming: &mut Incoming, outgoing: &Outgoing, wanted: Wanted) -> Option<(Heard, Said)> {
+async fn accept_streams(
+    incoming: &mut Incoming,
+    outgoing: &Outgoing,
+    wanted: RequestedStreams,
+) -> Option<(InputFraming, OutputFraming)> {
     let mut reader = Box::new(spdy::Reader::default());
-    let (mut replies, mut streams) = (Replies::default(), [0; 5]);
-    while !wanted.is_there(&streams) {
+    let (mut replies, mut streams) = (ReplyEncoder::default(), [0; 5]);
+    while !wanted.are_open(&streams) {
         let frame = match reader.next() {
             Ok(Some(frame)) => frame,
             Ok(None) => {
@@ -162,14 +171,14 @@ async fn gather(incoming: &mut Incoming, outgoing: &Outgoing, wanted: Wanted) ->
                 return None;
             }
         };
-        let answer = match frame {
+        let reply = match frame {
             Frame::Open { stream, headers, .. } => {
                 let kind = headers.iter().find(|(name, _)| name == "streamtype");
                 let kind = kind.and_then(|(_, kind)| STREAMS.iter().position(|known| known == kind));
                 match kind.filter(|kind| streams[*kind] == 0) {
                     Some(kind) => {
                         streams[kind] = stream;
-                        replies.take(stream)
+                        replies.accept(stream)
                     }
                     None => spdy::refuse(stream),
                 }
@@ -179,52 +188,60 @@ async fn gather(incoming: &mut Incoming, outgoing: &Outgoing, wanted: Wanted) ->
             // Clients send no data before all streams are open.
             Frame::Data { .. } | Frame::Reset(_) => continue,
         };
-        if !outgoing.put(&answer).await {
+        if !outgoing.send(&reply).await {
             return None;
         }
     }
-    Some((Heard::Streams { reader, streams }, Said::Streams(streams)))
+    Some((
+        InputFraming::Streams { reader, streams },
+        OutputFraming::Streams(streams),
+    ))
 }
 
 /// Relays both directions independently, because a command that is blocked on its output reads no input.
-async fn converse(
+async fn relay(
     incoming: Incoming,
-    heard: Heard,
+    input: InputFraming,
     outgoing: Outgoing,
-    said: Said,
+    output_framing: OutputFraming,
     outputs: Streaming<ExecOutput>,
     inputs: mpsc::Sender<ExecInput>,
 ) {
-    let mut receiving = pin!(receive(incoming, heard, &outgoing, inputs));
+    let mut receiving = pin!(relay_input(incoming, input, &outgoing, inputs));
     let status = tokio::select! {
         () = &mut receiving => return, // the client disconnected; dropping the call terminates the command
-        status = send(outputs, &outgoing, said) => status,
+        status = relay_output(outputs, &outgoing, output_framing) => status,
     };
     let Some(status) = status else { return };
-    let told = said.put(&outgoing, ERROR, status.to_string().as_bytes()).await;
-    if told && said.end(&outgoing).await && tokio::time::timeout(CLOSE_TIMEOUT, receiving).await.is_err() {
+    let is_sent = output_framing
+        .send(&outgoing, ERROR, status.to_string().as_bytes())
+        .await;
+    if is_sent
+        && output_framing.close(&outgoing).await
+        && tokio::time::timeout(CLOSE_TIMEOUT, receiving).await.is_err()
+    {
         tracing::debug!("a client did not close its exec");
     }
 }
 
-impl Said {
-    async fn put(self, outgoing: &Outgoing, channel: u8, data: &[u8]) -> bool {
+impl OutputFraming {
+    async fn send(self, outgoing: &Outgoing, channel: u8, data: &[u8]) -> bool {
         match self {
-            Self::Messages => outgoing.put(&[&[channel][..], data].concat()).await,
+            Self::Messages => outgoing.send(&[&[channel][..], data].concat()).await,
             // Output on a channel that the client did not open is discarded.
             Self::Streams(streams) => match streams[usize::from(channel)] {
                 0 => true,
-                stream => outgoing.put(&spdy::data(stream, data, false)).await,
+                stream => outgoing.send(&spdy::data(stream, data, false)).await,
             },
         }
     }
 
     /// Closes the output streams.
-    async fn end(self, outgoing: &Outgoing) -> bool {
+    async fn close(self, outgoing: &Outgoing) -> bool {
         if let Self::Streams(streams) = self {
             for channel in [STDOUT, STDERR, ERROR] {
                 let stream = streams[usize::from(channel)];
-                if stream > 0 && !outgoing.put(&spdy::data(stream, &[], true)).await {
+                if stream > 0 && !outgoing.send(&spdy::data(stream, &[], true)).await {
                     return false;
                 }
             }
@@ -234,46 +251,56 @@ impl Said {
 }
 
 /// Relays the command's output and returns its final status, or none if the client disconnected.
-async fn send(mut outputs: Streaming<ExecOutput>, outgoing: &Outgoing, said: Said) -> Option<Value> {
+async fn relay_output(
+    mut outputs: Streaming<ExecOutput>,
+    outgoing: &Outgoing,
+    output_framing: OutputFraming,
+) -> Option<Value> {
     loop {
         let output = match outputs.message().await {
             Ok(Some(ExecOutput { output })) => output,
-            Ok(None) => return Some(failed("the node did not report the command's exit status")),
+            Ok(None) => {
+                return Some(internal_error_status(
+                    "the node did not report the command's exit status",
+                ));
+            }
             Err(status) => return Some(Failure::from(status).status()),
         };
-        let is_heard = match output {
-            Some(Output::Stdout(bytes)) => said.put(outgoing, STDOUT, &bytes).await,
-            Some(Output::Stderr(bytes)) => said.put(outgoing, STDERR, &bytes).await,
-            Some(Output::End(end)) => return Some(ended(&end)),
+        let is_sent = match output {
+            Some(Output::Stdout(bytes)) => output_framing.send(outgoing, STDOUT, &bytes).await,
+            Some(Output::Stderr(bytes)) => output_framing.send(outgoing, STDERR, &bytes).await,
+            Some(Output::End(end)) => return Some(exit_status(&end)),
             None => continue,
         };
-        if !is_heard {
+        if !is_sent {
             return None;
         }
     }
 }
 
 /// Relays the client's input until it disconnects.
-async fn receive(
+async fn relay_input(
     mut incoming: Incoming,
-    mut heard: Heard,
+    mut input: InputFraming,
     outgoing: &Outgoing,
     inputs: mpsc::Sender<ExecInput>,
 ) {
     loop {
-        let bytes = match &mut heard {
-            Heard::Streams { reader, streams } => match reader.next() {
+        let bytes = match &mut input {
+            InputFraming::Streams { reader, streams } => match reader.next() {
                 Ok(Some(frame)) => {
-                    let meant = match frame {
-                        Frame::Data { stream, data, ended } => of_stream(streams, stream, data, ended),
-                        Frame::Ping(id) => match outgoing.put(&spdy::pong(id)).await {
+                    let parsed = match frame {
+                        Frame::Data { stream, data, ended } => {
+                            parse_stream_data(streams, stream, data, ended)
+                        }
+                        Frame::Ping(id) => match outgoing.send(&spdy::pong(id)).await {
                             true => continue,
                             false => return,
                         },
                         Frame::GoAway => return,
                         Frame::Open { .. } | Frame::Reset(_) => continue,
                     };
-                    pass(meant, &inputs).await;
+                    forward_inputs(parsed, &inputs).await;
                     continue;
                 }
                 Ok(None) => incoming.next().await,
@@ -281,18 +308,18 @@ async fn receive(
                     return tracing::debug!(cause = broken.0, "closing an exec after a SPDY protocol error");
                 }
             },
-            Heard::Messages => incoming.next().await,
+            InputFraming::Messages => incoming.next().await,
         };
         let Some(bytes) = bytes else { return };
-        match &mut heard {
-            Heard::Messages => pass(meant(&bytes), &inputs).await,
-            Heard::Streams { reader, .. } => reader.push(&bytes),
+        match &mut input {
+            InputFraming::Messages => forward_inputs(parse_channel_message(&bytes), &inputs).await,
+            InputFraming::Streams { reader, .. } => reader.push(&bytes),
         }
     }
 }
 
-async fn pass(meant: Vec<Input>, inputs: &mpsc::Sender<ExecInput>) {
-    for input in meant {
+async fn forward_inputs(parsed: Vec<Input>, inputs: &mpsc::Sender<ExecInput>) {
+    for input in parsed {
         // The send fails once the command has exited.
         if inputs.send(ExecInput { input: Some(input) }).await.is_err() {
             return;
@@ -301,14 +328,14 @@ async fn pass(meant: Vec<Input>, inputs: &mpsc::Sender<ExecInput>) {
 }
 
 /// Converts data from a SPDY stream to inputs of the call.
-fn of_stream(streams: &[u32; 5], stream: u32, data: Vec<u8>, ended: bool) -> Vec<Input> {
+fn parse_stream_data(streams: &[u32; 5], stream: u32, data: Vec<u8>, ended: bool) -> Vec<Input> {
     let channel = streams.iter().position(|own| *own == stream);
     let Some(channel) = channel.and_then(|channel| u8::try_from(channel).ok()) else {
         return Vec::new();
     };
     let mut inputs = match data.is_empty() {
         true => Vec::new(),
-        false => meant(&[&[channel][..], &data].concat()),
+        false => parse_channel_message(&[&[channel][..], &data].concat()),
     };
     if ended && channel == STDIN {
         inputs.push(Input::CloseStdin(true));
@@ -317,7 +344,7 @@ fn of_stream(streams: &[u32; 5], stream: u32, data: Vec<u8>, ended: bool) -> Vec
 }
 
 /// Converts a channel message to inputs of the call.
-fn meant(message: &[u8]) -> Vec<Input> {
+fn parse_channel_message(message: &[u8]) -> Vec<Input> {
     match message {
         [STDIN, data @ ..] => data
             .chunks(INPUT_BYTES_MAX)
@@ -330,13 +357,13 @@ fn meant(message: &[u8]) -> Vec<Input> {
             let size = size.map(|(columns, rows)| TerminalSize { columns, rows });
             size.map(Input::Resize).into_iter().collect()
         }
-        [ENDED, STDIN] => vec![Input::CloseStdin(true)],
+        [CLOSE_CHANNEL, STDIN] => vec![Input::CloseStdin(true)],
         _ => Vec::new(),
     }
 }
 
 /// Builds the final `Status`, from which clients take their own exit code.
-fn ended(end: &ExecEnd) -> Value {
+fn exit_status(end: &ExecEnd) -> Value {
     match (end.exit_code, end.error.as_str()) {
         (0, "") => json!({ "metadata": {}, "status": "Success" }),
         (code, "") => json!({
@@ -344,11 +371,11 @@ fn ended(end: &ExecEnd) -> Value {
             "message": format!("command terminated with non-zero exit code: {code}"),
             "details": { "causes": [{ "reason": "ExitCode", "message": code.to_string() }] },
         }),
-        (_, error) => failed(error),
+        (_, error) => internal_error_status(error),
     }
 }
 
-fn failed(message: &str) -> Value {
+fn internal_error_status(message: &str) -> Value {
     json!({ "metadata": {}, "status": "Failure", "reason": "InternalError", "message": message, "code": 500 })
 }
 
@@ -357,39 +384,42 @@ mod tests {
     use super::*;
 
     #[test]
-    fn channels_mean_what_clients_mean() {
-        assert_eq!(meant(b"\0ls"), [Input::Stdin(b"ls".to_vec())]);
-        assert_eq!(meant(&[255, 0]), [Input::CloseStdin(true)]);
+    fn channel_messages_map_to_exec_inputs() {
+        assert_eq!(parse_channel_message(b"\0ls"), [Input::Stdin(b"ls".to_vec())]);
+        assert_eq!(parse_channel_message(&[255, 0]), [Input::CloseStdin(true)]);
         let size = TerminalSize {
             columns: 80,
             rows: 24,
         };
-        assert_eq!(meant(b"\x04{\"Width\":80,\"Height\":24}"), [Input::Resize(size)]);
+        assert_eq!(
+            parse_channel_message(b"\x04{\"Width\":80,\"Height\":24}"),
+            [Input::Resize(size)]
+        );
         for nothing in [&b""[..], b"\0", b"\x04x", b"\x07x", &[255, 1]] {
-            assert!(meant(nothing).is_empty(), "{nothing:?}");
+            assert!(parse_channel_message(nothing).is_empty(), "{nothing:?}");
         }
     }
 
     #[test]
-    fn streams_mean_the_same_and_have_an_end() {
+    fn spdy_streams_map_to_exec_inputs_and_fin_closes_stdin() {
         let streams = [3, 5, 7, 1, 0];
-        let heard = |stream, data: &[u8], ended| of_stream(&streams, stream, data.to_vec(), ended);
+        let input = |stream, data: &[u8], ended| parse_stream_data(&streams, stream, data.to_vec(), ended);
         let typed = Input::Stdin(b"ls".to_vec());
-        assert_eq!(heard(3, b"ls", true), [typed, Input::CloseStdin(true)]);
-        assert!(heard(1, b"", true).is_empty() && heard(9, b"x", false).is_empty());
-        let wanted = Wanted {
+        assert_eq!(input(3, b"ls", true), [typed, Input::CloseStdin(true)]);
+        assert!(input(1, b"", true).is_empty() && input(9, b"x", false).is_empty());
+        let wanted = RequestedStreams {
             stdin: true,
             stdout: true,
             stderr: true,
             resize: false,
         };
-        assert!(wanted.is_there(&streams) && !wanted.is_there(&[3, 5, 7, 0, 0]));
+        assert!(wanted.are_open(&streams) && !wanted.are_open(&[3, 5, 7, 0, 0]));
     }
 
     #[test]
-    fn the_exit_code_is_where_kubectl_looks_for_it() {
+    fn exit_code_is_reported_in_the_status_causes() {
         let end = |exit_code, error: &str| {
-            ended(&ExecEnd {
+            exit_status(&ExecEnd {
                 exit_code,
                 error: error.to_owned(),
             })

@@ -9,7 +9,7 @@ use serde_json::{Map, Value, json};
 use tonic::body::Body;
 use tonic::{Code, Status};
 
-use crate::custom::Custom;
+use crate::custom::CrdVersion;
 use crate::shown;
 
 /// Clients search the message of a conflict for this (Kubernetes, apiserver/pkg/registry/generic/registry/store.go,
@@ -19,10 +19,10 @@ const MODIFIED: &str =
 
 /// The error of a failed request.
 #[derive(Debug)]
-pub(crate) struct Failure(Box<Said>);
+pub(crate) struct Failure(Box<StatusFields>);
 
 #[derive(Debug)]
-struct Said {
+struct StatusFields {
     code: StatusCode,
     reason: &'static str,
     message: String,
@@ -33,7 +33,7 @@ struct Said {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Subject<'a> {
     pub(crate) kind: Kind,
-    pub(crate) custom: Option<&'a Custom>,
+    pub(crate) custom: Option<&'a CrdVersion>,
     pub(crate) namespace: &'a str,
     /// Empty for a collection, and for an object that has no name yet.
     pub(crate) name: &'a str,
@@ -41,7 +41,7 @@ pub(crate) struct Subject<'a> {
 
 impl Failure {
     pub(crate) fn new(code: StatusCode, reason: &'static str, message: impl Into<String>) -> Self {
-        Self(Box::new(Said {
+        Self(Box::new(StatusFields {
             code,
             reason,
             message: message.into(),
@@ -55,7 +55,7 @@ impl Failure {
 
     /// Returns the `Status` object, which is also the content of a watch's `ERROR` event.
     pub(crate) fn status(&self) -> Value {
-        let Said {
+        let StatusFields {
             code,
             reason,
             message,
@@ -86,13 +86,13 @@ impl Failure {
         response
     }
 
-    fn with(mut self, name: &str, value: impl Into<Value>) -> Self {
+    fn with_detail(mut self, name: &str, value: impl Into<Value>) -> Self {
         self.0.details.insert(name.to_owned(), value.into());
         self
     }
 }
 
-pub(crate) fn bad(message: impl Into<String>) -> Failure {
+pub(crate) fn bad_request(message: impl Into<String>) -> Failure {
     Failure::new(StatusCode::BAD_REQUEST, "BadRequest", message)
 }
 
@@ -117,26 +117,26 @@ pub(crate) fn expired(message: impl Into<String>) -> Failure {
 }
 
 /// An eviction that would violate a PodDisruptionBudget.
-pub(crate) fn kept(why: &str) -> Failure {
+pub(crate) fn eviction_blocked(why: &str) -> Failure {
     let message = format!("Cannot evict pod as it would violate the pod's disruption budget: {why}");
-    Failure::new(StatusCode::TOO_MANY_REQUESTS, "TooManyRequests", message).with(
+    Failure::new(StatusCode::TOO_MANY_REQUESTS, "TooManyRequests", message).with_detail(
         "causes",
         json!([{ "reason": "DisruptionBudget", "message": why }]),
     )
 }
 
 /// An unknown path.
-pub(crate) fn no_path() -> Failure {
+pub(crate) fn path_not_found() -> Failure {
     let message = "the server could not find the requested resource";
     Failure::new(StatusCode::NOT_FOUND, "NotFound", message)
 }
 
-pub(crate) fn method(method: &Method) -> Failure {
+pub(crate) fn method_not_allowed(method: &Method) -> Failure {
     let message = format!("{method} is not supported here");
     Failure::new(StatusCode::METHOD_NOT_ALLOWED, "MethodNotAllowed", message)
 }
 
-pub(crate) fn media_type(message: impl Into<String>) -> Failure {
+pub(crate) fn unsupported_media_type(message: impl Into<String>) -> Failure {
     Failure::new(
         StatusCode::UNSUPPORTED_MEDIA_TYPE,
         "UnsupportedMediaType",
@@ -145,12 +145,12 @@ pub(crate) fn media_type(message: impl Into<String>) -> Failure {
 }
 
 /// A resourceVersion that this controller has not reached. It comes from another cluster or another member.
-pub(crate) fn ahead(asked: u64, newest: u64) -> Failure {
-    let message = format!("Too large resource version: {asked}, current: {newest}");
+pub(crate) fn resource_version_too_large(requested: u64, newest: u64) -> Failure {
+    let message = format!("Too large resource version: {requested}, current: {newest}");
     let cause = json!([{ "reason": "ResourceVersionTooLarge", "message": "Too large resource version" }]);
     Failure::new(StatusCode::GATEWAY_TIMEOUT, "Timeout", message)
-        .with("causes", cause)
-        .with("retryAfterSeconds", 1)
+        .with_detail("causes", cause)
+        .with_detail("retryAfterSeconds", 1)
 }
 
 impl From<Status> for Failure {
@@ -178,7 +178,7 @@ impl From<Status> for Failure {
             .iter()
             .any(|refusal| !refusal.path.is_empty() || refusal.reason.starts_with("FieldValue"))
         {
-            true => failure.with("causes", refusals.iter().map(cause).collect::<Vec<_>>()),
+            true => failure.with_detail("causes", refusals.iter().map(status_cause).collect::<Vec<_>>()),
             false => failure,
         }
     }
@@ -193,16 +193,16 @@ fn is_outdated(refusals: &[Refusal]) -> bool {
     })
 }
 
-fn cause(refusal: &Refusal) -> Value {
-    let says = |words: &str| refusal.message.contains(words);
+fn status_cause(refusal: &Refusal) -> Value {
+    let contains = |words: &str| refusal.message.contains(words);
     let reason = match refusal.reason.as_str() {
         own if own.starts_with("FieldValue") => own,
         "Forbidden" => "FieldValueForbidden",
-        "Conflict" if says("conflict with") => "FieldManagerConflict",
+        "Conflict" if contains("conflict with") => "FieldManagerConflict",
         "NotFound" => "FieldValueNotFound",
         "AlreadyExists" => "FieldValueDuplicate",
-        _ if says("required") || says("is missing") => "FieldValueRequired",
-        _ if says("not supported") => "FieldValueNotSupported",
+        _ if contains("required") || contains("is missing") => "FieldValueRequired",
+        _ if contains("not supported") => "FieldValueNotSupported",
         _ => "FieldValueInvalid",
     };
     json!({ "reason": reason, "message": refusal.message, "field": refusal.path })
@@ -210,20 +210,20 @@ fn cause(refusal: &Refusal) -> Value {
 
 impl Subject<'_> {
     pub(crate) fn group(&self) -> &str {
-        self.custom.map_or(self.kind.group(), Custom::group)
+        self.custom.map_or(self.kind.group(), CrdVersion::group)
     }
 
     pub(crate) fn plural(&self) -> &str {
-        self.custom.map_or(self.kind.plural(), Custom::plural)
+        self.custom.map_or(self.kind.plural(), CrdVersion::plural)
     }
 
     /// Returns the value of the object's `kind` field.
     pub(crate) fn kind(&self) -> &str {
-        self.custom.map_or(self.kind.as_str(), Custom::kind)
+        self.custom.map_or(self.kind.as_str(), CrdVersion::kind)
     }
 
     /// Formats the subject like `deployments.apps "web"`.
-    fn words(&self) -> String {
+    fn describe(&self) -> String {
         let plural = self.plural();
         match (self.group(), self.name) {
             ("", "") => plural.to_owned(),
@@ -234,83 +234,85 @@ impl Subject<'_> {
     }
 
     /// Translates a gRPC error about this object into Kubernetes' wording, which users know and clients match.
-    pub(crate) fn failure(&self, status: Status) -> Failure {
+    pub(crate) fn translate_error(&self, status: Status) -> Failure {
         let refusals = Refusals::decode(status.details()).unwrap_or_default().refusals;
         let code = status.code();
-        let said = status.message().to_owned();
+        let detail = status.message().to_owned();
         let mut failure = Failure::from(status);
         let of_namespace = |refusal: &Refusal| refusal.path == "metadata.namespace";
         if code == Code::NotFound && refusals.iter().any(of_namespace) {
             failure.0.message = format!("namespaces {:?} not found", self.namespace);
-            return failure.with("name", self.namespace).with("kind", "namespaces");
+            return failure
+                .with_detail("name", self.namespace)
+                .with_detail("kind", "namespaces");
         }
-        let what = self.words();
+        let what = self.describe();
         let reason = failure.0.reason;
         failure.0.message = match reason {
             "NotFound" if !self.name.is_empty() => format!("{what} not found"),
             "AlreadyExists" => format!("{what} already exists"),
-            "Conflict" if said.contains("conflict with") => {
+            "Conflict" if detail.contains("conflict with") => {
                 let count = refusals.len();
                 format!(
-                    "Apply failed with {count} conflict{}: {said}",
+                    "Apply failed with {count} conflict{}: {detail}",
                     if count == 1 { "" } else { "s" }
                 )
             }
-            "Conflict" if is_outdated(&refusals) => return self.modified(),
-            "Conflict" => format!("Operation cannot be fulfilled on {what}: {said}"),
-            "Forbidden" => format!("{what} is forbidden: {said}"),
-            "Invalid" => return self.invalid(failure, &said),
-            _ => said,
+            "Conflict" if is_outdated(&refusals) => return self.modified_conflict(),
+            "Conflict" => format!("Operation cannot be fulfilled on {what}: {detail}"),
+            "Forbidden" => format!("{what} is forbidden: {detail}"),
+            "Invalid" => return self.invalid(failure, &detail),
+            _ => detail,
         };
         failure
-            .with("name", self.name)
-            .with("group", self.group())
-            .with("kind", self.plural())
+            .with_detail("name", self.name)
+            .with_detail("group", self.group())
+            .with_detail("kind", self.plural())
     }
 
     /// The conflict of a write that is based on an outdated `resourceVersion`.
-    pub(crate) fn modified(&self) -> Failure {
+    pub(crate) fn modified_conflict(&self) -> Failure {
         conflict(format!(
             "Operation cannot be fulfilled on {}: {MODIFIED}",
-            self.words()
+            self.describe()
         ))
-        .with("name", self.name)
-        .with("group", self.group())
-        .with("kind", self.plural())
+        .with_detail("name", self.name)
+        .with_detail("group", self.group())
+        .with_detail("kind", self.plural())
     }
 
-    fn invalid(&self, mut failure: Failure, said: &str) -> Failure {
+    fn invalid(&self, mut failure: Failure, detail: &str) -> Failure {
         let group = self.group();
         let dot = if group.is_empty() { "" } else { "." };
-        failure.0.message = format!("{}{dot}{group} {:?} is invalid: {said}", self.kind(), self.name);
+        failure.0.message = format!("{}{dot}{group} {:?} is invalid: {detail}", self.kind(), self.name);
         // Unlike above, `kind` is the kind and not the resource: kubectl prints `The Deployment "web" is invalid`.
         failure
-            .with("name", self.name)
-            .with("group", group)
-            .with("kind", self.kind())
+            .with_detail("name", self.name)
+            .with_detail("group", group)
+            .with_detail("kind", self.kind())
     }
 
     /// Translates the errors from parsing and validating a request body.
-    pub(crate) fn refused(&self, refusals: &read::Refusals) -> Failure {
-        let all = || refusals.refusals.iter();
-        let line = |refusal: &read::Refusal| match refusal.path.as_str() {
+    pub(crate) fn translate_parse_errors(&self, refusals: &read::ManifestErrors) -> Failure {
+        let all = || refusals.errors.iter();
+        let line = |refusal: &read::ManifestError| match refusal.path.as_str() {
             "" => refusal.message.clone(),
             path => format!("{path}: {}", refusal.message),
         };
         let lines = all().map(line).collect::<Vec<_>>().join(", ");
         let unknown = all().any(|refusal| refusal.message.starts_with("unknown field"));
         if unknown || all().any(|refusal| refusal.path.is_empty()) {
-            return bad(format!("strict decoding error: {lines}"));
+            return bad_request(format!("strict decoding error: {lines}"));
         }
         let causes = all().map(|refusal| {
-            cause(&Refusal {
+            status_cause(&Refusal {
                 path: refusal.path.clone(),
                 message: refusal.message.clone(),
                 ..Refusal::default()
             })
         });
         let causes: Vec<Value> = causes.collect();
-        self.invalid(invalid("").with("causes", causes), &lines)
+        self.invalid(invalid("").with_detail("causes", causes), &lines)
     }
 }
 
@@ -336,14 +338,14 @@ mod tests {
     }
 
     #[test]
-    fn refusals_have_the_codes_reasons_and_words_that_clients_know() {
+    fn grpc_errors_map_to_kubernetes_codes_reasons_and_messages() {
         let gone = refused(
             Code::NotFound,
             "",
             "NotFound",
             "deployment web not found in namespace shop",
         );
-        let status = WEB.failure(gone).status();
+        let status = WEB.translate_error(gone).status();
         assert_eq!(status["message"], "deployments.apps \"web\" not found");
         assert_eq!(
             (&status["code"], &status["reason"]),
@@ -361,7 +363,7 @@ mod tests {
             "namespace shop does not exist",
         );
         assert_eq!(
-            WEB.failure(nowhere).status()["message"],
+            WEB.translate_error(nowhere).status()["message"],
             "namespaces \"shop\" not found"
         );
 
@@ -371,7 +373,7 @@ mod tests {
             "Invalid",
             "must not be negative",
         );
-        let status = WEB.failure(wrong).status();
+        let status = WEB.translate_error(wrong).status();
         assert_eq!(
             (&status["code"], &status["details"]["kind"]),
             (&json!(422), &json!("Deployment"))
@@ -379,9 +381,11 @@ mod tests {
         assert_eq!(status["details"]["causes"][0]["field"], "spec.replicas");
         assert_eq!(status["details"]["causes"][0]["reason"], "FieldValueInvalid");
 
-        let is_told_when = |failure: Failure| failure.into_response().headers().contains_key(RETRY_AFTER);
-        assert!(is_told_when(Status::new(Code::ResourceExhausted, "x").into()));
-        assert!(!is_told_when(kept("poddisruptionbudget/web keeps it")));
+        let has_retry_after = |failure: Failure| failure.into_response().headers().contains_key(RETRY_AFTER);
+        assert!(has_retry_after(Status::new(Code::ResourceExhausted, "x").into()));
+        assert!(!has_retry_after(eviction_blocked(
+            "poddisruptionbudget/web keeps it"
+        )));
 
         for (code, number, reason) in [
             (Code::Unauthenticated, 401, "Unauthorized"),

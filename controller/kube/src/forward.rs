@@ -21,18 +21,18 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tonic::body::Body;
 
-use crate::call::Call;
+use crate::call::RequestContext;
 use crate::failure::{self, Failure};
 use crate::place::Target;
 use crate::query::Query;
-use crate::spdy::{self, Frame, Replies};
-use crate::upgrade::{Agreed, Incoming, Outgoing};
+use crate::spdy::{self, Frame, ReplyEncoder};
+use crate::upgrade::{Incoming, Negotiated, Outgoing};
 
 /// The WebSocket protocol with a channel number before each message.
-const CHANNELS: &str = "v4.channel.k8s.io";
+const CHANNEL_PROTOCOL: &str = "v4.channel.k8s.io";
 /// SPDY tunnelled through a WebSocket.
-const TUNNEL: &str = "SPDY/3.1+portforward.k8s.io";
-const STREAMS: &str = "portforward.k8s.io";
+const TUNNEL_PROTOCOL: &str = "SPDY/3.1+portforward.k8s.io";
+const SPDY_PROTOCOL: &str = "portforward.k8s.io";
 
 /// Maximum number of concurrent connections of one client; a browser opens dozens. Further ones are refused, which the client reports.
 const CONNECTIONS_MAX: usize = 256;
@@ -42,14 +42,19 @@ const PORTS_MAX: usize = 128;
 /// the protocol has no flow control per stream.
 const INPUTS_MAX: usize = 32;
 
-pub(crate) async fn begin(
-    call: &Arc<Call>,
+pub(crate) async fn serve_port_forward(
+    call: &Arc<RequestContext>,
     target: &Target,
     mut request: Request<Body>,
 ) -> Result<Response<Body>, Failure> {
-    let agreed = Agreed::on(request.headers(), "port-forward", &[TUNNEL, CHANNELS], &[STREAMS])?;
-    let ports = match agreed.protocol {
-        CHANNELS => ports(&call.query)?,
+    let negotiated = Negotiated::from_headers(
+        request.headers(),
+        "port-forward",
+        &[TUNNEL_PROTOCOL, CHANNEL_PROTOCOL],
+        &[SPDY_PROTOCOL],
+    )?;
+    let ports = match negotiated.protocol {
+        CHANNEL_PROTOCOL => parse_ports(&call.query)?,
         _ => Vec::new(),
     };
     let pod = PodRef {
@@ -58,16 +63,16 @@ pub(crate) async fn begin(
         container: String::new(),
     };
     // Check that the pod is reachable before the upgrade, while an error can still be returned as an HTTP response.
-    let asked = call
+    let probe = call
         .api()
-        .port_forward(call.ask(stream::iter([start(&pod, 0)])))
+        .port_forward(call.grpc_request(stream::iter([start_message(&pod, 0)])))
         .await;
-    asked.map_err(|status| target.subject().failure(status))?;
+    probe.map_err(|status| target.subject().translate_error(status))?;
     let upgraded = hyper::upgrade::on(&mut request);
-    let (call, response) = (call.clone(), agreed.response());
+    let (call, response) = (call.clone(), negotiated.response());
     tokio::spawn(async move {
         match upgraded.await {
-            Ok(upgraded) => serve(&agreed, upgraded, call, pod, ports).await,
+            Ok(upgraded) => serve(&negotiated, upgraded, call, pod, ports).await,
             Err(cause) => tracing::debug!(%cause, "a client disconnected before its port-forward started"),
         }
     });
@@ -75,27 +80,27 @@ pub(crate) async fn begin(
 }
 
 /// Parses `ports=80&ports=443` or `ports=80,443`.
-fn ports(query: &Query) -> Result<Vec<u16>, Failure> {
-    let words = query.all("ports").flat_map(|words| words.split(','));
-    let ports = words.map(|word| match word.parse() {
+fn parse_ports(query: &Query) -> Result<Vec<u16>, Failure> {
+    let values = query.all("ports").flat_map(|values| values.split(','));
+    let ports = values.map(|word| match word.parse() {
         Ok(port @ 1..) => Ok(port),
-        _ => Err(failure::bad(format!(
+        _ => Err(failure::bad_request(format!(
             "ports: `{word}` is not a port from 1 to 65535"
         ))),
     });
     let ports: Vec<u16> = ports.collect::<Result<_, _>>()?;
     match ports.len() {
-        0 => Err(failure::bad(
+        0 => Err(failure::bad_request(
             "ports is required: specify the pod's ports to forward",
         )),
         1..=PORTS_MAX => Ok(ports),
-        more => Err(failure::bad(format!(
+        more => Err(failure::bad_request(format!(
             "ports: the request has {more} ports, the limit is {PORTS_MAX}"
         ))),
     }
 }
 
-fn start(pod: &PodRef, port: u16) -> PortForwardInput {
+fn start_message(pod: &PodRef, port: u16) -> PortForwardInput {
     PortForwardInput {
         input: Some(Input::Start(PortForwardStart {
             pod: Some(pod.clone()),
@@ -104,31 +109,37 @@ fn start(pod: &PodRef, port: u16) -> PortForwardInput {
     }
 }
 
-async fn serve(agreed: &Agreed, upgraded: Upgraded, call: Arc<Call>, pod: PodRef, ports: Vec<u16>) {
-    let (incoming, outgoing) = agreed.split(upgraded);
-    let forwarding = Forwarding {
+async fn serve(
+    negotiated: &Negotiated,
+    upgraded: Upgraded,
+    call: Arc<RequestContext>,
+    pod: PodRef,
+    ports: Vec<u16>,
+) {
+    let (incoming, outgoing) = negotiated.split(upgraded);
+    let forwarding = PortForwarder {
         call,
         pod,
         outgoing,
         connections: JoinSet::new(), // dropping the set aborts the connections
         inputs: HashMap::new(),
     };
-    match agreed.protocol {
-        CHANNELS => forwarding.by_channels(incoming, &ports).await,
-        _ => forwarding.by_streams(incoming).await,
+    match negotiated.protocol {
+        CHANNEL_PROTOCOL => forwarding.serve_channels(incoming, &ports).await,
+        _ => forwarding.serve_spdy(incoming).await,
     }
 }
 
 /// The channels or streams that carry a connection's data and its errors.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Ends {
+enum StreamPair {
     /// The number of the data channel. The error channel is the next one.
     Channels(u8),
     /// Two SPDY streams.
     Streams { data: u32, error: u32 },
 }
 
-impl Ends {
+impl StreamPair {
     fn data(self, bytes: &[u8]) -> Vec<u8> {
         match self {
             Self::Channels(first) => [&[first][..], bytes].concat(),
@@ -144,7 +155,7 @@ impl Ends {
     }
 
     /// Returns the frame that closes the data stream. Channels cannot be closed.
-    fn data_end(self) -> Option<Vec<u8>> {
+    fn close_data_frame(self) -> Option<Vec<u8>> {
         match self {
             Self::Channels(_) => None,
             Self::Streams { data, .. } => Some(spdy::data(data, &[], true)),
@@ -152,7 +163,7 @@ impl Ends {
     }
 
     /// Returns the frame that closes the error stream. SPDY clients wait for it even if there was no error.
-    fn error_end(self) -> Option<Vec<u8>> {
+    fn close_error_frame(self) -> Option<Vec<u8>> {
         match self {
             Self::Channels(_) => None,
             Self::Streams { error, .. } => Some(spdy::data(error, &[], true)),
@@ -161,46 +172,53 @@ impl Ends {
 }
 
 /// The input side of one connection. Dropping it cancels the connection.
-struct Sender {
+struct ConnectionInput {
     /// None after the client has closed its side.
     data: Option<mpsc::Sender<Vec<u8>>>,
     #[expect(dead_code, reason = "dropping it notifies the receiver")]
-    wanted: oneshot::Sender<()>,
+    cancel_on_drop: oneshot::Sender<()>,
 }
 
-struct Forwarding {
-    call: Arc<Call>,
+struct PortForwarder {
+    call: Arc<RequestContext>,
     pod: PodRef,
     outgoing: Outgoing,
     /// Each task returns the number of its connection.
     connections: JoinSet<u32>,
     /// Indexed by the number of the data channel or stream.
-    inputs: HashMap<u32, Sender>,
+    inputs: HashMap<u32, ConnectionInput>,
 }
 
-impl Forwarding {
-    fn connect(&mut self, port: u16, number: u32, ends: Ends) {
+impl PortForwarder {
+    fn connect(&mut self, port: u16, number: u32, ends: StreamPair) {
         let (data, inputs) = mpsc::channel(INPUTS_MAX);
-        let (wanted, unwanted) = oneshot::channel();
+        let (wanted, cancelled) = oneshot::channel();
         let data = Some(data);
-        self.inputs.insert(number, Sender { data, wanted });
+        self.inputs.insert(
+            number,
+            ConnectionInput {
+                data,
+                cancel_on_drop: wanted,
+            },
+        );
         let (call, pod, outgoing) = (self.call.clone(), self.pod.clone(), self.outgoing.clone());
         self.connections.spawn(async move {
-            if let Err(status) = carry(&call, &pod, port, inputs, unwanted, &outgoing, ends).await {
+            if let Err(status) = relay_connection(&call, &pod, port, inputs, cancelled, &outgoing, ends).await
+            {
                 let (name, why) = (&pod.name, status.message());
                 let text = format!("error forwarding port {port} to pod {name}: {why}");
-                outgoing.put(&ends.error(&text)).await;
+                outgoing.send(&ends.error(&text)).await;
             }
             // A failed send means that the client disconnected; the read loop handles that.
-            if let Some(end) = ends.error_end() {
-                outgoing.put(&end).await;
+            if let Some(end) = ends.close_error_frame() {
+                outgoing.send(&end).await;
             }
             number
         });
     }
 
     /// Forwards the client's data to a connection.
-    async fn pass(&mut self, number: u32, data: Vec<u8>, ended: bool) {
+    async fn forward_data(&mut self, number: u32, data: Vec<u8>, ended: bool) {
         let Some(sender) = self.inputs.get_mut(&number) else {
             return;
         };
@@ -215,28 +233,28 @@ impl Forwarding {
         }
     }
 
-    async fn by_channels(mut self, incoming: Incoming, ports: &[u16]) {
+    async fn serve_channels(mut self, incoming: Incoming, ports: &[u16]) {
         for (index, port) in (0..).zip(ports) {
-            let ends = Ends::Channels(2 * index);
+            let ends = StreamPair::Channels(2 * index);
             // Both channels begin with the port number.
             let port_bytes = port.to_le_bytes();
             let error = [&[2 * index + 1][..], &port_bytes].concat();
-            if !self.outgoing.put(&ends.data(&port_bytes)).await || !self.outgoing.put(&error).await {
+            if !self.outgoing.send(&ends.data(&port_bytes)).await || !self.outgoing.send(&error).await {
                 return;
             }
             self.connect(*port, u32::from(2 * index), ends);
         }
         // The read is not cancelled when another branch completes, because it may be in the middle of replying to a ping.
-        let mut coming = Box::pin(next(incoming));
+        let mut coming = Box::pin(next_message(incoming));
         loop {
             tokio::select! {
                 (message, incoming) = &mut coming => {
                     match message.as_deref() {
-                        Some([channel, data @ ..]) => self.pass(u32::from(*channel), data.to_vec(), false).await,
+                        Some([channel, data @ ..]) => self.forward_data(u32::from(*channel), data.to_vec(), false).await,
                         Some([]) => {}
                         None => return,
                     }
-                    coming.set(next(incoming));
+                    coming.set(next_message(incoming));
                 }
                 ended = self.connections.join_next() => if ended.is_none() {
                     break; // all connections are closed
@@ -246,9 +264,9 @@ impl Forwarding {
         self.outgoing.close().await;
     }
 
-    async fn by_streams(mut self, mut incoming: Incoming) {
-        let (mut reader, mut replies) = (spdy::Reader::default(), Replies::default());
-        let mut opened = Opened::default();
+    async fn serve_spdy(mut self, mut incoming: Incoming) {
+        let (mut reader, mut replies) = (spdy::Reader::default(), ReplyEncoder::default());
+        let mut opened = PendingStreams::default();
         loop {
             while let Some(ended) = self.connections.try_join_next() {
                 if let Ok(number) = ended {
@@ -271,25 +289,25 @@ impl Forwarding {
                     );
                 }
             };
-            let answer = match frame {
+            let reply = match frame {
                 Frame::Open { stream, headers, .. } => {
-                    let room = self.connections.len() + opened.0.len() < CONNECTIONS_MAX;
-                    let pair = opened.add(stream, &headers, room);
-                    let answer = match pair {
-                        Some(_) => replies.take(stream),
+                    let has_capacity = self.connections.len() + opened.0.len() < CONNECTIONS_MAX;
+                    let pair = opened.add(stream, &headers, has_capacity);
+                    let reply = match pair {
+                        Some(_) => replies.accept(stream),
                         None => spdy::refuse(stream),
                     };
                     // The client discards data on a stream that is not accepted yet.
-                    if !self.outgoing.put(&answer).await {
+                    if !self.outgoing.send(&reply).await {
                         return;
                     }
                     if let Some(Some((port, data, error))) = pair {
-                        self.connect(port, data, Ends::Streams { data, error });
+                        self.connect(port, data, StreamPair::Streams { data, error });
                     }
                     continue;
                 }
                 Frame::Data { stream, data, ended } => {
-                    self.pass(stream, data, ended).await;
+                    self.forward_data(stream, data, ended).await;
                     continue;
                 }
                 Frame::Reset(stream) => {
@@ -300,29 +318,29 @@ impl Forwarding {
                 Frame::Ping(id) => spdy::pong(id),
                 Frame::GoAway => continue, // open connections continue
             };
-            if !self.outgoing.put(&answer).await {
+            if !self.outgoing.send(&reply).await {
                 return;
             }
         }
     }
 }
 
-async fn next(mut incoming: Incoming) -> (Option<Vec<u8>>, Incoming) {
+async fn next_message(mut incoming: Incoming) -> (Option<Vec<u8>>, Incoming) {
     let message = incoming.next().await;
     (message, incoming)
 }
 
 /// Streams that wait for the other stream of their connection, by request ID.
 #[derive(Default)]
-struct Opened(HashMap<String, Half>);
+struct PendingStreams(HashMap<String, PendingStream>);
 
 #[derive(Clone, Copy)]
-enum Half {
+enum PendingStream {
     Data { stream: u32, port: u16 },
     Error(u32),
 }
 
-impl Half {
+impl PendingStream {
     fn stream(self) -> u32 {
         match self {
             Self::Data { stream, .. } | Self::Error(stream) => stream,
@@ -330,14 +348,14 @@ impl Half {
     }
 }
 
-impl Opened {
+impl PendingStreams {
     /// Registers a stream. Returns the port, the data stream and the error stream once both are open. The outer none means that the stream
-    /// is refused. Without `room`, only a stream that completes a pair is accepted.
+    /// is refused. Without `has_capacity`, only a stream that completes a pair is accepted.
     fn add(
         &mut self,
         stream: u32,
         headers: &[(String, String)],
-        room: bool,
+        has_capacity: bool,
     ) -> Option<Option<(u16, u32, u32)>> {
         let header = |name: &str| {
             let found = headers.iter().find(|(known, _)| known == name);
@@ -345,16 +363,18 @@ impl Opened {
         };
         let port = header("port")?.parse().ok().filter(|port: &u16| *port > 0)?;
         let half = match header("streamtype")? {
-            "data" => Half::Data { stream, port },
-            "error" => Half::Error(stream),
+            "data" => PendingStream::Data { stream, port },
+            "error" => PendingStream::Error(stream),
             _ => return None,
         };
         // Clients before Kubernetes 1.2 send no ID, and open the data stream directly after the error stream.
         let id = header("requestid").unwrap_or_default();
         let pair = match (self.0.remove(id), half) {
-            (Some(Half::Error(error)), Half::Data { stream, port })
-            | (Some(Half::Data { stream, port }), Half::Error(error)) => (port, stream, error),
-            (None, half) if room => {
+            (Some(PendingStream::Error(error)), PendingStream::Data { stream, port })
+            | (Some(PendingStream::Data { stream, port }), PendingStream::Error(error)) => {
+                (port, stream, error)
+            }
+            (None, half) if has_capacity => {
                 self.0.insert(id.to_owned(), half);
                 return Some(None);
             }
@@ -365,45 +385,49 @@ impl Opened {
 }
 
 /// Relays one connection until the pod closes it or the client cancels it.
-async fn carry(
-    call: &Call,
+async fn relay_connection(
+    call: &RequestContext,
     pod: &PodRef,
     port: u16,
     inputs: mpsc::Receiver<Vec<u8>>,
-    mut unwanted: oneshot::Receiver<()>,
+    mut cancelled: oneshot::Receiver<()>,
     outgoing: &Outgoing,
-    ends: Ends,
+    ends: StreamPair,
 ) -> Result<(), Status> {
     let data = ReceiverStream::new(inputs).map(|data| PortForwardInput {
         input: Some(Input::Data(data)),
     });
-    let inputs = stream::iter([start(pod, port)]).chain(data);
-    let mut answers = call.api().port_forward(call.ask(inputs)).await?.into_inner();
+    let inputs = stream::iter([start_message(pod, port)]).chain(data);
+    let mut answers = call
+        .api()
+        .port_forward(call.grpc_request(inputs))
+        .await?
+        .into_inner();
     let mut open = true;
     loop {
         // Cancellation is checked only between frames, so no frame is left incomplete.
         let answer = tokio::select! {
             biased;
-            _ = &mut unwanted => return Ok(()),
+            _ = &mut cancelled => return Ok(()),
             answer = answers.message() => answer?,
         };
         let frame = match answer.map(|answer| answer.output) {
             Some(Some(Output::Data(bytes))) => Some(ends.data(&bytes)),
             Some(Some(Output::Closed(_))) if open => {
                 open = false;
-                ends.data_end()
+                ends.close_data_frame()
             }
             Some(_) => None,
             None => break,
         };
         if let Some(frame) = frame
-            && !outgoing.put(&frame).await
+            && !outgoing.send(&frame).await
         {
             return Ok(());
         }
     }
-    if let Some(end) = ends.data_end().filter(|_| open) {
-        outgoing.put(&end).await;
+    if let Some(end) = ends.close_data_frame().filter(|_| open) {
+        outgoing.send(&end).await;
     }
     Ok(())
 }
@@ -413,8 +437,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn streams_find_their_counterpart_in_any_order() {
-        let mut opened = Opened::default();
+    fn data_and_error_streams_are_paired_in_any_order() {
+        let mut opened = PendingStreams::default();
         let mut add = |stream, kind: &str, id: &str, port: &str| {
             let headers = [("streamtype", kind), ("port", port), ("requestid", id)];
             opened.add(
@@ -438,8 +462,8 @@ mod tests {
     }
 
     #[test]
-    fn ports_are_named_in_the_query() {
-        let named = |text: &str| ports(&Query::parse(text)).ok();
+    fn ports_are_parsed_from_the_query() {
+        let named = |text: &str| parse_ports(&Query::parse(text)).ok();
         assert_eq!(named("ports=80&ports=443"), Some(vec![80, 443]));
         assert_eq!(named("ports=80,443"), Some(vec![80, 443]));
         for wrong in ["", "ports=", "ports=0", "ports=70000", "ports=http"] {

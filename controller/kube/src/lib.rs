@@ -52,9 +52,9 @@ use serde_json::json;
 use tonic::body::Body;
 use tower::util::BoxCloneSyncService;
 
-use call::Call;
+use call::RequestContext;
 use failure::Failure;
-use place::{Place, Target};
+use place::{Route, Target};
 
 /// The Kubernetes version that this API reports: the one whose manifests it supports. kubectl warns about a skew of more than one minor
 /// version. The product name follows a plus, because Helm treats a suffix after a minus as a pre-release.
@@ -64,17 +64,17 @@ const MINOR: &str = "34";
 /// The cluster's gRPC API behind its guard, called in-process.
 pub type Channel = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;
 /// Charges the bytes of a request to its user, or rejects them at the limit. Dropping it releases the charge.
-pub type Held = Box<dyn FnMut(usize) -> Result<(), tonic::Status> + Send>;
+pub type ByteCharge = Box<dyn FnMut(usize) -> Result<(), tonic::Status> + Send>;
 
 /// The Kubernetes endpoint.
 #[derive(Clone)]
-pub struct Door {
+pub struct KubeEndpoint {
     api: ApiClient<Channel>,
     /// The service behind `api`.
     channel: Channel,
     converter: convert::Converter,
     process: Arc<dyn Process>,
-    lines: Arc<lines::Lines>,
+    line_cache: Arc<lines::LineCache>,
 }
 
 /// Information from the controller process that no gRPC call provides.
@@ -86,10 +86,10 @@ pub trait Process: Send + Sync {
     /// Returns the CRDs. Every authenticated user may discover them.
     fn definitions(&self) -> Definitions;
     /// Starts accounting for one request body of this user.
-    fn hold(&self, user: &str) -> Held;
+    fn start_charge(&self, user: &str) -> ByteCharge;
 }
 
-impl Door {
+impl KubeEndpoint {
     /// Creates an endpoint that forwards to `api`.
     pub fn new(api: Channel, process: impl Process + 'static) -> Self {
         Self {
@@ -98,17 +98,17 @@ impl Door {
             channel: api,
             converter: convert::Converter::default(),
             process: Arc::new(process),
-            lines: Arc::default(),
+            line_cache: Arc::default(),
         }
     }
 
     /// Serves a request. Its extensions must identify the connection to the gRPC API.
-    pub async fn answer(&self, request: Request<Body>) -> Response<Body> {
-        let door = self.clone();
-        let serving = Box::pin(async move { door.translate_or_refuse(request).await });
+    pub async fn serve(&self, request: Request<Body>) -> Response<Body> {
+        let endpoint = self.clone();
+        let serving = Box::pin(async move { endpoint.translate_or_refuse(request).await });
         match load::run::<BlockingPool, _>(serving).await {
-            Ok((answer, None)) => answer,
-            Ok((answer, Some(share))) => answer.map(|body| hold_until_sent(body, share)),
+            Ok((response, None)) => response,
+            Ok((response, Some(share))) => response.map(|body| hold_until_sent(body, share)),
             Err(status) => Failure::from(status).into_response(),
         }
     }
@@ -116,7 +116,7 @@ impl Door {
     async fn translate_or_refuse(&self, request: Request<Body>) -> Response<Body> {
         let (method, path) = (request.method().clone(), request.uri().path().to_owned());
         match self.translate(request).await {
-            Ok(answer) => answer,
+            Ok(response) => response,
             Err(failure) => {
                 tracing::debug!(%method, path, code = failure.code().as_u16(), "refused");
                 failure.into_response()
@@ -125,45 +125,53 @@ impl Door {
     }
 
     async fn translate(&self, mut request: Request<Body>) -> Result<Response<Body>, Failure> {
-        if let Some(uri) = watch::by_query(request.uri()).filter(|_| request.method() == Method::GET) {
+        if let Some(uri) =
+            watch::rewrite_legacy_path(request.uri()).filter(|_| request.method() == Method::GET)
+        {
             *request.uri_mut() = uri;
         }
         let definitions = self.process.definitions();
         let path = request.uri().path();
-        let place = match Place::parse(path) {
+        let place = match Route::parse(path) {
             Ok(place) => place,
-            Err(failure) => custom::place(&definitions, path).ok_or(failure)?,
+            Err(failure) => custom::resolve_path(&definitions, path).ok_or(failure)?,
         };
-        if let Some(answer) = self.for_strangers(&place, request.method()) {
-            return answer;
+        if let Some(response) = self.serve_unauthenticated(&place, request.method()) {
+            return response;
         }
-        let older = matches!(&place, Place::Objects(target) if target.older);
-        let (call, request) = Call::new(self, request, older)?;
+        let older = matches!(&place, Route::Objects(target) if target.is_older_version);
+        let (call, request) = RequestContext::new(self, request, older)?;
         // A read authenticates through its own API call. Every other request authenticates here, so that no unauthenticated body is
         // buffered.
         let reads = *request.method() == Method::GET || *request.method() == Method::HEAD;
         match &place {
-            Place::Objects(target) if reads => self.read(&call, target, request).await,
-            Place::Metrics(asked) if reads => metrics::answer(&call, asked).await,
+            Route::Objects(target) if reads => self.read(&call, target, request).await,
+            Route::Metrics(asked) if reads => metrics::serve(&call, asked).await,
             _ => {
                 let who = call
                     .api()
-                    .who_am_i(call.ask(WhoAmIRequest {}))
+                    .who_am_i(call.grpc_request(WhoAmIRequest {}))
                     .await?
                     .into_inner();
                 match &place {
-                    Place::Objects(target) => self.write(&call, target, request, &who.name).await,
-                    Place::NewerEvents(target) => {
-                        event::write_newer(&call, target, request, self.process.hold(&who.name)).await
+                    Route::Objects(target) => self.write(&call, target, request, &who.name).await,
+                    Route::EventsGroup(target) => {
+                        event::write_events_group(
+                            &call,
+                            target,
+                            request,
+                            self.process.start_charge(&who.name),
+                        )
+                        .await
                     }
-                    Place::Review { review, namespace } => {
-                        only(&Method::POST, request.method())?;
-                        let body = body::read(request, self.process.hold(&who.name)).await?;
-                        review::answer(&call, review, namespace, &body, &who).await
+                    Route::Review { review, namespace } => {
+                        require_method(&Method::POST, request.method())?;
+                        let body = body::read(request, self.process.start_charge(&who.name)).await?;
+                        review::serve(&call, review, namespace, &body, &who).await
                     }
                     _ => {
-                        only(&Method::GET, request.method())?;
-                        discovery::answer(&place, &call.query, request.headers(), &definitions)
+                        require_method(&Method::GET, request.method())?;
+                        discovery::serve(&place, &call.query, request.headers(), &definitions)
                     }
                 }
             }
@@ -171,50 +179,54 @@ impl Door {
     }
 
     /// Serves the paths that need no authentication.
-    fn for_strangers(&self, place: &Place, method: &Method) -> Option<Result<Response<Body>, Failure>> {
-        let text = |code, text: String| shown::response(code, "text/plain; charset=utf-8", text);
-        let answer = match place {
-            Place::Version => shown::json(
+    fn serve_unauthenticated(
+        &self,
+        place: &Route,
+        method: &Method,
+    ) -> Option<Result<Response<Body>, Failure>> {
+        let text = |code, text: String| shown::with_content(code, "text/plain; charset=utf-8", text);
+        let response = match place {
+            Route::Version => shown::json(
                 StatusCode::OK,
                 &json!({
                     "major": "1", "minor": MINOR, "gitVersion": VERSION, "gitCommit": "", "gitTreeState": "clean",
                     "buildDate": "1970-01-01T00:00:00Z", "goVersion": "", "compiler": "rustc", "platform": "linux/amd64",
                 }),
             ),
-            Place::Alive => text(StatusCode::OK, "ok".to_owned()),
-            Place::Ready => match self.process.ready() {
+            Route::Liveness => text(StatusCode::OK, "ok".to_owned()),
+            Route::Readiness => match self.process.ready() {
                 Ok(()) => text(StatusCode::OK, "ok".to_owned()),
                 Err(cause) => text(StatusCode::SERVICE_UNAVAILABLE, cause),
             },
             _ => return None,
         };
-        Some(only(&Method::GET, method).map(|()| answer))
+        Some(require_method(&Method::GET, method).map(|()| response))
     }
 
     async fn read(
         &self,
-        call: &Arc<Call>,
+        call: &Arc<RequestContext>,
         target: &Target,
         request: Request<Body>,
     ) -> Result<Response<Body>, Failure> {
-        match (target.part, target.name.as_str()) {
+        match (target.subresource, target.name.as_str()) {
             (Some(part), _) => part::read(call, target, part, request).await,
-            (None, "") if call.query.flag("watch")? => watch::begin(call, target).await,
-            (None, "") => list::many(call, target).await,
-            (None, _) => list::one(call, target).await,
+            (None, "") if call.query.flag("watch")? => watch::serve_watch(call, target).await,
+            (None, "") => list::list_all(call, target).await,
+            (None, _) => list::get_one(call, target).await,
         }
     }
 
     async fn write(
         &self,
-        call: &Arc<Call>,
+        call: &Arc<RequestContext>,
         target: &Target,
         request: Request<Body>,
         user: &str,
     ) -> Result<Response<Body>, Failure> {
         let method = request.method().clone();
-        let hold = self.process.hold(user);
-        if let Some(part) = target.part {
+        let hold = self.process.start_charge(user);
+        if let Some(part) = target.subresource {
             return part::write(call, target, part, request, hold).await;
         }
         match (&method, target.name.is_empty()) {
@@ -230,13 +242,13 @@ impl Door {
                 write::patch(call, target, patch, ApplyMode::Patch).await
             }
             (&Method::DELETE, named) => {
-                let options = delete::Options::read(call, body::optional(request, hold).await?)?;
+                let options = delete::DeleteOptions::read(call, body::read_optional(request, hold).await?)?;
                 match named {
-                    true => delete::many(call, target, &options).await,
-                    false => delete::one(call, target, &options).await,
+                    true => delete::delete_collection(call, target, &options).await,
+                    false => delete::delete_one(call, target, &options).await,
                 }
             }
-            _ => Err(failure::method(&method)),
+            _ => Err(failure::method_not_allowed(&method)),
         }
     }
 }
@@ -247,9 +259,9 @@ pub fn hold_until_sent(body: Body, share: Share) -> Body {
     Body::new(body.map_frame(move |frame| frame.map_data(|data| load::hold_until_sent(data, share.clone()))))
 }
 
-fn only(wanted: &Method, method: &Method) -> Result<(), Failure> {
+fn require_method(wanted: &Method, method: &Method) -> Result<(), Failure> {
     match method == wanted || (wanted == Method::GET && method == Method::HEAD) {
         true => Ok(()),
-        false => Err(failure::method(method)),
+        false => Err(failure::method_not_allowed(method)),
     }
 }

@@ -8,30 +8,32 @@ use rpc::v1::{ContainerUsage, Measured, TopRequest};
 use serde_json::{Value, json};
 use tonic::body::Body;
 
-use crate::call::Call;
+use crate::call::RequestContext;
 use crate::failure::{self, Failure, Subject};
-use crate::shown::{self, Form};
+use crate::shown::{self, ResponseFormat};
 
 pub(crate) const VERSION: &str = "metrics.k8s.io/v1beta1";
 /// The kinds that have metrics, with the kinds of those metrics.
-pub(crate) const MEASURED: [(Kind, &str); 2] = [(Kind::Node, "NodeMetrics"), (Kind::Pod, "PodMetrics")];
+pub(crate) const METRICS_KINDS: [(Kind, &str); 2] = [(Kind::Node, "NodeMetrics"), (Kind::Pod, "PodMetrics")];
 pub(crate) const VERBS: [&str; 2] = ["get", "list"];
 /// The interval over which nodes measure.
 const WINDOW: &str = "15s";
 
 /// The objects whose metrics a path selects.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Measurements {
+pub(crate) struct MetricsTarget {
     kind: Kind,
-    called: &'static str,
+    metrics_kind: &'static str,
     namespace: String,
     /// Empty for a list.
     name: String,
 }
 
 /// Resolves the path after the group version and the optional namespace.
-pub(crate) fn find(namespace: &str, resource: &str, rest: &[&str]) -> Option<Measurements> {
-    let (kind, called) = MEASURED.into_iter().find(|(kind, _)| kind.plural() == resource)?;
+pub(crate) fn resolve_path(namespace: &str, resource: &str, rest: &[&str]) -> Option<MetricsTarget> {
+    let (kind, called) = METRICS_KINDS
+        .into_iter()
+        .find(|(kind, _)| kind.plural() == resource)?;
     let name = match rest {
         [] => "",
         [name] => name,
@@ -39,23 +41,24 @@ pub(crate) fn find(namespace: &str, resource: &str, rest: &[&str]) -> Option<Mea
     };
     // As for objects, a named pod needs a namespace, and nodes have none.
     let fits = kind.namespaced() != namespace.is_empty() || kind.namespaced() && name.is_empty();
-    fits.then(|| Measurements {
+    fits.then(|| MetricsTarget {
         kind,
-        called,
+        metrics_kind: called,
         namespace: namespace.to_owned(),
         name: name.to_owned(),
     })
 }
 
-pub(crate) async fn answer(call: &Call, asked: &Measurements) -> Result<Response<Body>, Failure> {
-    let Measurements {
+pub(crate) async fn serve(call: &RequestContext, target: &MetricsTarget) -> Result<Response<Body>, Failure> {
+    let MetricsTarget {
         kind,
-        called,
+        metrics_kind: called,
         namespace,
         name,
-    } = asked;
+    } = target;
     let fields = call.query.text("fieldSelector");
-    let fields = Fields::parse(fields).map_err(|cause| failure::bad(format!("fieldSelector: {cause}")))?;
+    let fields =
+        Fields::parse(fields).map_err(|cause| failure::bad_request(format!("fieldSelector: {cause}")))?;
     let request = TopRequest {
         kind: kind.as_str().to_owned(),
         namespace: namespace.clone(),
@@ -71,35 +74,37 @@ pub(crate) async fn answer(call: &Call, asked: &Measurements) -> Result<Response
         namespace,
         name,
     };
-    let answer = call.api().top(call.ask(request)).await;
-    let measured = answer
-        .map_err(|status| subject.failure(status))?
+    let response = call.api().top(call.grpc_request(request)).await;
+    let measured = response
+        .map_err(|status| subject.translate_error(status))?
         .into_inner()
         .items;
-    let time = model::age::stamp(&Timestamp {
+    let time = model::age::format_timestamp(&Timestamp {
         seconds: call.now(),
         nanos: 0,
     });
-    let items = measured.iter().map(|one| shown(one, *kind, called, &time));
+    let items = measured
+        .iter()
+        .map(|one| metrics_object(one, *kind, called, &time));
     let mut items: Vec<Value> = items.collect();
-    let is_table = matches!(call.form, Form::Table(_));
+    let is_table = matches!(call.format, ResponseFormat::Table(_));
     if !name.is_empty() && items.is_empty() {
         let message = format!("no metrics are available yet for {} {name:?}", kind.plural());
         return Err(Failure::new(StatusCode::NOT_FOUND, "NotFound", message));
     }
-    let answer = match (is_table, name.is_empty()) {
+    let response = match (is_table, name.is_empty()) {
         (true, _) => table(&measured, &items),
         (_, true) => json!({
             "kind": format!("{called}List"), "apiVersion": VERSION, "metadata": {}, "items": items,
         }),
         (_, false) => items.remove(0),
     };
-    Ok(shown::json(StatusCode::OK, &answer))
+    Ok(shown::json(StatusCode::OK, &response))
 }
 
-fn shown(measured: &Measured, kind: Kind, called: &str, time: &str) -> Value {
+fn metrics_object(measured: &Measured, kind: Kind, metrics_kind: &str, time: &str) -> Value {
     let mut shown = json!({
-        "kind": called, "apiVersion": VERSION,
+        "kind": metrics_kind, "apiVersion": VERSION,
         "metadata": { "name": measured.name, "creationTimestamp": time },
         "timestamp": time, "window": WINDOW,
     });
@@ -139,10 +144,10 @@ fn table(measured: &[Measured], items: &[Value]) -> Value {
             format!("{}m", used.cpu.div_ceil(1000)),
             format!("{}Mi", used.memory >> 20),
         );
-        json!({ "cells": [measured.name, cpu, memory, WINDOW], "object": shown::metadata(item) })
+        json!({ "cells": [measured.name, cpu, memory, WINDOW], "object": shown::partial_object_metadata(item) })
     });
     json!({
-        "kind": "Table", "apiVersion": shown::META, "metadata": {},
+        "kind": "Table", "apiVersion": shown::META_API_VERSION, "metadata": {},
         "columnDefinitions": columns, "rows": rows.collect::<Vec<_>>(),
     })
 }
@@ -152,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_in_the_units_that_clients_know() {
+    fn usage_is_in_nanocores_and_kibibytes() {
         let container = |name: &str, cpu, memory| ContainerUsage {
             name: name.to_owned(),
             cpu,
@@ -163,24 +168,24 @@ mod tests {
             name: "web".to_owned(),
             containers: vec![container("a", 1500, 3 << 20), container("b", 500, 1 << 20)],
         };
-        let pod = shown(&measured, Kind::Pod, "PodMetrics", "now");
+        let pod = metrics_object(&measured, Kind::Pod, "PodMetrics", "now");
         assert_eq!(
             pod["containers"][0]["usage"],
             json!({ "cpu": "1500000n", "memory": "3072Ki" })
         );
         assert_eq!(pod["metadata"]["namespace"], "shop");
-        let node = shown(&measured, Kind::Node, "NodeMetrics", "now");
+        let node = metrics_object(&measured, Kind::Node, "NodeMetrics", "now");
         assert_eq!(node["usage"], json!({ "cpu": "2000000n", "memory": "4096Ki" }));
         let table = table(&[measured], &[pod]);
         assert_eq!(table["rows"][0]["cells"], json!(["web", "2m", "4Mi", "15s"]));
     }
 
     #[test]
-    fn a_path_leads_to_the_numbers_of_one_or_of_all() {
-        assert!(find("", "nodes", &["n1"]).is_some() && find("", "nodes", &[]).is_some());
-        assert!(find("shop", "pods", &["web"]).is_some() && find("", "pods", &[]).is_some());
-        assert_eq!(find("", "pods", &["web"]), None);
-        assert_eq!(find("shop", "nodes", &[]), None);
-        assert_eq!(find("shop", "services", &[]), None);
+    fn metrics_paths_select_one_object_or_a_list() {
+        assert!(resolve_path("", "nodes", &["n1"]).is_some() && resolve_path("", "nodes", &[]).is_some());
+        assert!(resolve_path("shop", "pods", &["web"]).is_some() && resolve_path("", "pods", &[]).is_some());
+        assert_eq!(resolve_path("", "pods", &["web"]), None);
+        assert_eq!(resolve_path("shop", "nodes", &[]), None);
+        assert_eq!(resolve_path("shop", "services", &[]), None);
     }
 }

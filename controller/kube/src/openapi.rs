@@ -7,7 +7,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use http::header::ACCEPT;
 use http::{HeaderMap, HeaderValue, Response};
 use model::Kind;
-use model::explain::{self, Explained};
+use model::explain::{self, FieldDoc};
 use serde_json::{Map, Value, json};
 use tonic::body::Body;
 
@@ -15,37 +15,37 @@ use crate::{VERSION, shown, swagger};
 
 /// The media type of OpenAPI 2 in protobuf, the only form that kubectl accepts. Clients request it with `@` in place of a dot, but old ones
 /// cannot parse that spelling in a response.
-const OLD_TYPE: &str = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf";
+const V2_PROTOBUF_TYPE: &str = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf";
 pub(crate) const TITLE: &str = "Kubernetes";
 /// The query parameters of every write. kubectl leaves validation to the server only if it finds the first one.
 pub(crate) const PARAMETERS: [&str; 4] = ["fieldValidation", "dryRun", "fieldManager", "force"];
 /// Fields with mutually exclusive members. With this patch strategy, `kubectl apply` removes the members that the manifest lacks, including
 /// defaults.
-const ALTERNATIVES: [(&str, &str, &str); 2] = [
+const RETAIN_KEYS_FIELDS: [(&str, &str, &str); 2] = [
     ("DeploymentSpec", "strategy", "retainKeys"),
     ("PodSpec", "volumes", "merge,retainKeys"),
 ];
 
 /// Serves the OpenAPI 2 document, which covers all kinds.
-pub(crate) fn old(headers: &HeaderMap<HeaderValue>) -> Response<Body> {
-    let document = swagger::older(&everything());
+pub(crate) fn serve_v2(headers: &HeaderMap<HeaderValue>) -> Response<Body> {
+    let document = swagger::to_v2(&all_kinds_document());
     let accept = headers.get(ACCEPT).and_then(|accept| accept.to_str().ok());
     match accept.is_some_and(|accept| accept.contains("protobuf")) {
-        true => shown::packed(headers, OLD_TYPE, swagger::binary(&document)),
-        false => shown::packed(headers, "application/json", document.to_string()),
+        true => shown::compressed(headers, V2_PROTOBUF_TYPE, swagger::encode_document(&document)),
+        false => shown::compressed(headers, "application/json", document.to_string()),
     }
 }
 
 /// Returns the hash of the schema for the URLs of its documents.
-pub(crate) fn sum() -> String {
+pub(crate) fn schema_hash() -> String {
     let mut hasher = DefaultHasher::new();
     (VERSION, proto::DESCRIPTORS).hash(&mut hasher);
     format!("{:016X}", hasher.finish())
 }
 
 /// Builds the index of OpenAPI 3 documents. Clients cache by URL, so the URLs change with the schema.
-pub(crate) fn list(versions: impl Iterator<Item = &'static str>) -> Value {
-    let sum = sum();
+pub(crate) fn v3_index(versions: impl Iterator<Item = &'static str>) -> Value {
+    let sum = schema_hash();
     let paths: Map<String, Value> = versions
         .map(|version| {
             let path = match version.contains('/') {
@@ -60,12 +60,12 @@ pub(crate) fn list(versions: impl Iterator<Item = &'static str>) -> Value {
 }
 
 /// Builds the OpenAPI 3 document of one group version.
-pub(crate) fn of(version: &str) -> Value {
-    document(shown::kinds(version).map(|kind| (version, kind)))
+pub(crate) fn v3_document(version: &str) -> Value {
+    document(shown::kinds_in_version(version).map(|kind| (version, kind)))
 }
 
 /// Builds a document with all kinds, each in its newest version.
-fn everything() -> Value {
+fn all_kinds_document() -> Value {
     document(Kind::ALL.into_iter().map(|kind| (kind.api_version(), kind)))
 }
 
@@ -76,7 +76,7 @@ fn document<'a>(kinds: impl Iterator<Item = (&'a str, Kind)>) -> Value {
         let (group, number) = version.split_once('/').unwrap_or(("", version));
         let own = json!({ "group": group, "version": number, "kind": kind.as_str() });
         if let Ok(explained) = explain::find(kind, "") {
-            gather(kind.as_str(), &explained, &mut schemas);
+            collect_schemas(kind.as_str(), &explained, &mut schemas);
         }
         if let Some(schema) = schemas.get_mut(kind.as_str()) {
             schema["x-kubernetes-group-version-kind"] = json!([own]);
@@ -103,7 +103,7 @@ fn document<'a>(kinds: impl Iterator<Item = (&'a str, Kind)>) -> Value {
 }
 
 /// Adds the schema of a message and of every message that it references.
-pub(crate) fn gather(name: &str, explained: &Explained, schemas: &mut BTreeMap<String, Value>) {
+pub(crate) fn collect_schemas(name: &str, explained: &FieldDoc, schemas: &mut BTreeMap<String, Value>) {
     if schemas.contains_key(name) {
         return;
     }
@@ -115,7 +115,7 @@ pub(crate) fn gather(name: &str, explained: &Explained, schemas: &mut BTreeMap<S
             required.push(field.name().to_owned());
         }
         let mut property = property(&field, schemas);
-        if let Some((.., how)) = ALTERNATIVES
+        if let Some((.., how)) = RETAIN_KEYS_FIELDS
             .iter()
             .find(|(of, own, _)| (*of, *own) == (name, field.name()))
         {
@@ -131,7 +131,7 @@ pub(crate) fn gather(name: &str, explained: &Explained, schemas: &mut BTreeMap<S
     let mut schema = json!({ "type": "object", "properties": properties });
     if explained.name().is_empty() {
         // A message inside a field is described by that field instead.
-        schema["description"] = explained.about().join("\n").into();
+        schema["description"] = explained.description().join("\n").into();
     }
     if !required.is_empty() {
         schema["required"] = required.into();
@@ -139,21 +139,21 @@ pub(crate) fn gather(name: &str, explained: &Explained, schemas: &mut BTreeMap<S
     schemas.insert(name.to_owned(), schema);
 }
 
-fn property(field: &Explained, schemas: &mut BTreeMap<String, Value>) -> Value {
-    let kind = field.kind();
+fn property(field: &FieldDoc, schemas: &mut BTreeMap<String, Value>) -> Value {
+    let kind = field.type_name();
     let mut property = if let Some(item) = kind.strip_prefix("[]") {
-        json!({ "type": "array", "items": single(item, field, schemas) })
+        json!({ "type": "array", "items": value_schema(item, field, schemas) })
     } else if let Some(item) = kind.strip_prefix("map[string]") {
-        json!({ "type": "object", "additionalProperties": single(item, field, schemas) })
+        json!({ "type": "object", "additionalProperties": value_schema(item, field, schemas) })
     } else {
-        single(&kind, field, schemas)
+        value_schema(&kind, field, schemas)
     };
-    property["description"] = field.about().join("\n").into();
+    property["description"] = field.description().join("\n").into();
     let values = field.values();
     if !values.is_empty() && kind == "string" {
         property["enum"] = values.into();
     }
-    match field.keys() {
+    match field.merge_keys() {
         [] if field.is_set() => {
             property["x-kubernetes-list-type"] = "set".into();
             property["x-kubernetes-patch-strategy"] = "merge".into();
@@ -170,7 +170,7 @@ fn property(field: &Explained, schemas: &mut BTreeMap<String, Value>) -> Value {
 }
 
 /// Returns the schema of a single value of this type.
-fn single(kind: &str, field: &Explained, schemas: &mut BTreeMap<String, Value>) -> Value {
+fn value_schema(kind: &str, field: &FieldDoc, schemas: &mut BTreeMap<String, Value>) -> Value {
     match kind {
         "boolean" | "integer" | "number" | "string" => json!({ "type": kind }),
         "Time" | "MicroTime" => json!({ "type": "string", "format": "date-time" }),
@@ -178,7 +178,7 @@ fn single(kind: &str, field: &Explained, schemas: &mut BTreeMap<String, Value>) 
         "Quantity" => json!({ "type": "string" }),
         "IntOrString" => json!({ "type": "string", "format": "int-or-string" }),
         message => {
-            gather(message, field, schemas);
+            collect_schemas(message, field, schemas);
             // Siblings of `$ref` are ignored, so the reference is wrapped in `allOf`.
             json!({ "allOf": [{ "$ref": format!("#/components/schemas/{message}") }] })
         }
@@ -190,8 +190,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn kubectl_finds_keys_parameters_and_every_reference() {
-        let document = of("apps/v1");
+    fn v3_document_has_merge_keys_parameters_and_valid_references() {
+        let document = v3_document("apps/v1");
         let patch = &document["paths"]["/apis/apps/v1/namespaces/{namespace}/deployments/{name}"]["patch"];
         assert_eq!(patch["x-kubernetes-group-version-kind"]["kind"], "Deployment");
         assert_eq!(patch["parameters"][0]["name"], "fieldValidation");
@@ -207,8 +207,8 @@ mod tests {
 
     /// kubectl up to 1.27 reads it to detect dry-run support, and Argo CD to find merge keys.
     #[test]
-    fn the_old_form_has_every_kind_with_its_keys_and_references() {
-        let document = swagger::older(&everything());
+    fn v2_document_has_every_kind_merge_keys_and_valid_references() {
+        let document = swagger::to_v2(&all_kinds_document());
         let definitions = &document["definitions"];
         for kind in Kind::ALL {
             let own = &definitions[kind.as_str()]["x-kubernetes-group-version-kind"][0];

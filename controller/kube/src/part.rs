@@ -17,35 +17,35 @@ use serde_json::{Value, json};
 use tonic::Code;
 use tonic::body::Body;
 
-use crate::body::{self, How, Patch};
-use crate::call::Call;
-use crate::delete::{self, Options};
+use crate::body::{self, Patch, PatchType};
+use crate::call::RequestContext;
+use crate::delete::{self, DeleteOptions};
 use crate::failure::{self, Failure};
 use crate::place::Target;
 use crate::review::audiences;
-use crate::shown::Form;
-use crate::{Held, custom, exec, forward, ingress, list, shown, write};
+use crate::shown::ResponseFormat;
+use crate::{ByteCharge, custom, exec, forward, ingress, list, shown, write};
 
 /// The response for a followed log begins after this time, even if the container has written nothing.
-const SILENCE_MAX: Duration = Duration::from_secs(1);
+const FIRST_LOG_CHUNK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Group, version and kind.
-pub(crate) type Type = (&'static str, &'static str, &'static str);
+pub(crate) type GroupVersionKind = (&'static str, &'static str, &'static str);
 
 /// A subresource.
 #[derive(Debug)]
-pub(crate) struct Part {
+pub(crate) struct Subresource {
     pub(crate) name: &'static str,
     /// Selects the kinds that have this subresource.
-    pub(crate) of: fn(Kind) -> bool,
+    pub(crate) applies_to: fn(Kind) -> bool,
     /// The type of its content. None: the object itself.
-    pub(crate) shows: Option<Type>,
+    pub(crate) content_type: Option<GroupVersionKind>,
     pub(crate) verbs: &'static [&'static str],
-    does: Does,
+    handler: Handler,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Does {
+enum Handler {
     Status,
     Scale,
     Log,
@@ -59,216 +59,226 @@ enum Does {
     Token,
 }
 
-impl PartialEq for Part {
+impl PartialEq for Subresource {
     fn eq(&self, other: &Self) -> bool {
         self.name == other.name
     }
 }
 
-pub(crate) const PARTS: &[Part] = &[
-    Part {
+pub(crate) const SUBRESOURCES: &[Subresource] = &[
+    Subresource {
         name: "status",
-        of: |kind| kind.has_status() && kind != Kind::Ingress,
-        shows: None,
+        applies_to: |kind| kind.has_status() && kind != Kind::Ingress,
+        content_type: None,
         verbs: &["get"],
-        does: Does::Status,
+        handler: Handler::Status,
     },
-    Part {
+    Subresource {
         name: "status",
-        of: |kind| kind == Kind::Ingress,
-        shows: None,
+        applies_to: |kind| kind == Kind::Ingress,
+        content_type: None,
         verbs: &["get", "patch", "update"],
-        does: Does::Status,
+        handler: Handler::Status,
     },
-    Part {
+    Subresource {
         name: "scale",
-        of: |kind| kind.applicable() && kind.has_replicas(),
-        shows: Some(("autoscaling", "v1", "Scale")),
+        applies_to: |kind| kind.user_writable() && kind.has_replicas(),
+        content_type: Some(("autoscaling", "v1", "Scale")),
         verbs: &["get", "patch", "update"],
-        does: Does::Scale,
+        handler: Handler::Scale,
     },
-    Part {
+    Subresource {
         name: "finalize",
-        of: |kind| kind == Kind::Namespace,
-        shows: None,
+        applies_to: |kind| kind == Kind::Namespace,
+        content_type: None,
         verbs: &["update"],
-        does: Does::Finalize,
+        handler: Handler::Finalize,
     },
-    Part {
+    Subresource {
         name: "log",
-        of: |kind| kind == Kind::Pod,
-        shows: None,
+        applies_to: |kind| kind == Kind::Pod,
+        content_type: None,
         verbs: &["get"],
-        does: Does::Log,
+        handler: Handler::Log,
     },
-    Part {
+    Subresource {
         name: "exec",
-        of: |kind| kind == Kind::Pod,
-        shows: Some(("", "v1", "PodExecOptions")),
+        applies_to: |kind| kind == Kind::Pod,
+        content_type: Some(("", "v1", "PodExecOptions")),
         verbs: &["create", "get"],
-        does: Does::Exec,
+        handler: Handler::Exec,
     },
-    Part {
+    Subresource {
         name: "ephemeralcontainers",
-        of: |kind| kind == Kind::Pod,
-        shows: None,
+        applies_to: |kind| kind == Kind::Pod,
+        content_type: None,
         verbs: &["get", "patch", "update"],
-        does: Does::Change(ApplyMode::Debug),
+        handler: Handler::Change(ApplyMode::Debug),
     },
-    Part {
+    Subresource {
         name: "resize",
-        of: |kind| kind == Kind::Pod,
-        shows: None,
+        applies_to: |kind| kind == Kind::Pod,
+        content_type: None,
         verbs: &["get", "patch", "update"],
-        does: Does::Change(ApplyMode::Resize),
+        handler: Handler::Change(ApplyMode::Resize),
     },
-    Part {
+    Subresource {
         name: "attach",
-        of: |kind| kind == Kind::Pod,
-        shows: Some(("", "v1", "PodAttachOptions")),
+        applies_to: |kind| kind == Kind::Pod,
+        content_type: Some(("", "v1", "PodAttachOptions")),
         verbs: &["create", "get"],
-        does: Does::Attach,
+        handler: Handler::Attach,
     },
-    Part {
+    Subresource {
         name: "portforward",
-        of: |kind| kind == Kind::Pod,
-        shows: Some(("", "v1", "PodPortForwardOptions")),
+        applies_to: |kind| kind == Kind::Pod,
+        content_type: Some(("", "v1", "PodPortForwardOptions")),
         verbs: &["create", "get"],
-        does: Does::PortForward,
+        handler: Handler::PortForward,
     },
     // Without this group and version in discovery, `kubectl drain` deletes pods instead of evicting them.
-    Part {
+    Subresource {
         name: "eviction",
-        of: |kind| kind == Kind::Pod,
-        shows: Some(("policy", "v1", "Eviction")),
+        applies_to: |kind| kind == Kind::Pod,
+        content_type: Some(("policy", "v1", "Eviction")),
         verbs: &["create"],
-        does: Does::Eviction,
+        handler: Handler::Eviction,
     },
-    Part {
+    Subresource {
         name: "token",
-        of: |kind| kind == Kind::ServiceAccount,
-        shows: Some(("authentication.k8s.io", "v1", "TokenRequest")),
+        applies_to: |kind| kind == Kind::ServiceAccount,
+        content_type: Some(("authentication.k8s.io", "v1", "TokenRequest")),
         verbs: &["create"],
-        does: Does::Token,
+        handler: Handler::Token,
     },
 ];
 
 /// Returns a subresource by name, for custom resources, whose CRD enables it.
-pub(crate) fn named(name: &str) -> Option<&'static Part> {
-    PARTS.iter().find(|part| part.name == name)
+pub(crate) fn find_by_name(name: &str) -> Option<&'static Subresource> {
+    SUBRESOURCES.iter().find(|subresource| subresource.name == name)
 }
 
 /// Returns a subresource by name if the kind has it.
-pub(crate) fn find(kind: Kind, name: &str) -> Option<&'static Part> {
-    PARTS.iter().find(|part| part.name == name && (part.of)(kind))
+pub(crate) fn find(kind: Kind, name: &str) -> Option<&'static Subresource> {
+    SUBRESOURCES
+        .iter()
+        .find(|subresource| subresource.name == name && (subresource.applies_to)(kind))
 }
 
 pub(crate) async fn read(
-    call: &Arc<Call>,
+    call: &Arc<RequestContext>,
     target: &Target,
-    part: &Part,
+    subresource: &Subresource,
     request: Request<Body>,
 ) -> Result<Response<Body>, Failure> {
-    if let (Does::Scale, Some(custom)) = (part.does, &target.custom) {
+    if let (Handler::Scale, Some(custom)) = (subresource.handler, &target.crd) {
         return custom::read_scale(call, target, custom).await;
     }
-    match part.does {
-        Does::Status | Does::Change(_) => list::one(call, target).await,
-        Does::Scale => {
+    match subresource.handler {
+        Handler::Status | Handler::Change(_) => list::get_one(call, target).await,
+        Handler::Scale => {
             let live = list::get(call, target, false).await?;
-            let scale = scale(&live);
-            let shown = match call.form {
-                Form::Table(_) => row(&scale, &model::age::since(meta_time(&live), call.now())),
+            let scale = scale_object(&live);
+            let shown = match call.format {
+                ResponseFormat::Table(_) => {
+                    scale_table(&scale, &model::age::since(creation_time(&live), call.now()))
+                }
                 _ => scale,
             };
             Ok(shown::json(StatusCode::OK, &shown))
         }
-        Does::Log => log(call, target).await,
-        Does::Exec | Does::Attach | Does::PortForward => converse(call, target, part, request).await,
-        Does::Eviction | Does::Finalize | Does::Token => Err(failure::method(request.method())),
+        Handler::Log => serve_log(call, target).await,
+        Handler::Exec | Handler::Attach | Handler::PortForward => {
+            start_stream(call, target, subresource, request).await
+        }
+        Handler::Eviction | Handler::Finalize | Handler::Token => {
+            Err(failure::method_not_allowed(request.method()))
+        }
     }
 }
 
 pub(crate) async fn write(
-    call: &Arc<Call>,
+    call: &Arc<RequestContext>,
     target: &Target,
-    part: &Part,
+    subresource: &Subresource,
     request: Request<Body>,
-    hold: Held,
+    hold: ByteCharge,
 ) -> Result<Response<Body>, Failure> {
     let method = request.method().clone();
-    if let Some(custom) = &target.custom
+    if let Some(custom) = &target.crd
         && matches!(method, Method::PUT | Method::PATCH)
     {
-        return match part.does {
-            Does::Scale => custom::rescale(call, target, custom, request, hold).await,
+        return match subresource.handler {
+            Handler::Scale => custom::write_scale(call, target, custom, request, hold).await,
             _ => custom::write_status(call, target, custom, request, hold).await,
         };
     }
-    match (part.does, &method) {
-        (Does::Status, &Method::PUT | &Method::PATCH) if target.kind == Kind::Ingress => {
+    match (subresource.handler, &method) {
+        (Handler::Status, &Method::PUT | &Method::PATCH) if target.kind == Kind::Ingress => {
             ingress::write_status(call, target, request, hold).await
         }
-        (Does::Status, &Method::PUT | &Method::PATCH) => Err(failure::forbidden(format!(
+        (Handler::Status, &Method::PUT | &Method::PATCH) => Err(failure::forbidden(format!(
             "only the cluster may write the status of a {}",
             target.kind
         ))),
-        (Does::Change(mode), &Method::PATCH) => {
+        (Handler::Change(mode), &Method::PATCH) => {
             write::patch(call, target, Patch::read(request, hold).await?, mode).await
         }
-        (Does::Change(mode), &Method::PUT) => {
+        (Handler::Change(mode), &Method::PUT) => {
             write::replace(call, target, body::read(request, hold).await?, mode).await
         }
-        (Does::Finalize, &Method::PUT) => {
+        (Handler::Finalize, &Method::PUT) => {
             // Defaulting would hide whether the client removed the finalizer `kubernetes`.
-            let namespace = write::part(target, body::read(request, hold).await?)?.object;
-            let answer = write::apply(
+            let namespace = write::parse_unvalidated(target, body::read(request, hold).await?)?.object;
+            let response = write::apply(
                 call,
                 target,
-                write::item(namespace, ApplyMode::Finalize),
+                write::apply_item(namespace, ApplyMode::Finalize),
                 "",
                 "finalize",
             )
             .await?;
-            write::written(call, target, answer, StatusCode::OK)
+            write::write_response(call, target, response, StatusCode::OK)
         }
-        (Does::Scale, &Method::PUT | &Method::PATCH) => rescale(call, target, request, hold).await,
-        (Does::Eviction, &Method::POST) => {
+        (Handler::Scale, &Method::PUT | &Method::PATCH) => write_scale(call, target, request, hold).await,
+        (Handler::Eviction, &Method::POST) => {
             let eviction = body::read(request, hold).await?;
             let options = eviction
                 .get("deleteOptions")
                 .filter(|options| options.is_object());
-            let options = Options::read(call, options.cloned())?;
+            let options = DeleteOptions::read(call, options.cloned())?;
             delete::evict(call, target, &options).await?;
-            Ok(delete::success(StatusCode::CREATED, json!({})))
+            Ok(delete::success_status(StatusCode::CREATED, json!({})))
         }
-        (Does::Token, &Method::POST) => token(call, target, &body::read(request, hold).await?).await,
+        (Handler::Token, &Method::POST) => {
+            serve_token_request(call, target, &body::read(request, hold).await?).await
+        }
         // kubectl uses POST for SPDY.
-        (Does::Exec | Does::Attach | Does::PortForward, &Method::POST) => {
-            converse(call, target, part, request).await
+        (Handler::Exec | Handler::Attach | Handler::PortForward, &Method::POST) => {
+            start_stream(call, target, subresource, request).await
         }
-        _ => Err(failure::method(&method)),
+        _ => Err(failure::method_not_allowed(&method)),
     }
 }
 
 /// Starts a bidirectional stream: exec, attach or port forwarding.
-async fn converse(
-    call: &Arc<Call>,
+async fn start_stream(
+    call: &Arc<RequestContext>,
     target: &Target,
-    part: &Part,
+    subresource: &Subresource,
     request: Request<Body>,
 ) -> Result<Response<Body>, Failure> {
-    match part.does {
-        Does::PortForward => forward::begin(call, target, request).await,
-        does => exec::begin(call, target, matches!(does, Does::Attach), request).await,
+    match subresource.handler {
+        Handler::PortForward => forward::serve_port_forward(call, target, request).await,
+        does => exec::serve_exec(call, target, matches!(does, Handler::Attach), request).await,
     }
 }
 
 /// Builds the `Scale` object: the desired and current replicas, and the pod selector as a string.
-fn scale(object: &Object) -> Value {
+fn scale_object(object: &Object) -> Value {
     let meta = object::meta(object);
     let whole = shown::object(object.clone());
-    let replicas = |part: &str| whole[part]["replicas"].as_i64().unwrap_or_default();
+    let replicas = |subresource: &str| whole[subresource]["replicas"].as_i64().unwrap_or_default();
     json!({
         "kind": "Scale", "apiVersion": "autoscaling/v1",
         "metadata": {
@@ -276,16 +286,16 @@ fn scale(object: &Object) -> Value {
             "creationTimestamp": whole["metadata"]["creationTimestamp"],
         },
         "spec": { "replicas": replicas("spec") },
-        "status": { "replicas": replicas("status"), "selector": words(&whole["spec"]["selector"]) },
+        "status": { "replicas": replicas("status"), "selector": format_selector(&whole["spec"]["selector"]) },
     })
 }
 
-fn meta_time(object: &Object) -> Option<&Timestamp> {
+fn creation_time(object: &Object) -> Option<&Timestamp> {
     object::meta(object).creation_timestamp.as_ref()
 }
 
 /// For `kubectl get deployment web --subresource=scale`.
-fn row(scale: &Value, age: &str) -> Value {
+fn scale_table(scale: &Value, age: &str) -> Value {
     let columns = ["Name", "Desired", "Available", "Age"].map(|name| {
         let format = if name == "Name" { "name" } else { "" };
         json!({ "name": name, "type": "string", "format": format, "description": "", "priority": 0 })
@@ -297,13 +307,13 @@ fn row(scale: &Value, age: &str) -> Value {
         &age.into(),
     ];
     json!({
-        "kind": "Table", "apiVersion": shown::META, "metadata": {}, "columnDefinitions": columns,
-        "rows": [{ "cells": cells, "object": shown::metadata(scale) }],
+        "kind": "Table", "apiVersion": shown::META_API_VERSION, "metadata": {}, "columnDefinitions": columns,
+        "rows": [{ "cells": cells, "object": shown::partial_object_metadata(scale) }],
     })
 }
 
 /// Formats a label selector as in a query: `app=web,tier in (a,b)`.
-fn words(selector: &Value) -> String {
+fn format_selector(selector: &Value) -> String {
     let text = |value: &Value, name: &str| value[name].as_str().unwrap_or_default().to_owned();
     // For some kinds, the selector is a plain map of labels.
     let labels = selector.get("matchLabels").unwrap_or(selector).as_object();
@@ -324,28 +334,28 @@ fn words(selector: &Value) -> String {
     labels.chain(expressions).collect::<Vec<_>>().join(",")
 }
 
-async fn rescale(
-    call: &Call,
+async fn write_scale(
+    call: &RequestContext,
     target: &Target,
     request: Request<Body>,
-    hold: Held,
+    hold: ByteCharge,
 ) -> Result<Response<Body>, Failure> {
     let is_patch = *request.method() == Method::PATCH;
     let change = match is_patch {
         true => Patch::read(request, hold).await?,
         false => Patch {
-            how: How::Patch(patch::Patch::Merge),
+            patch_type: PatchType::Patch(patch::PatchType::Merge),
             value: body::read(request, hold).await?,
         },
     };
-    let How::Patch(how) = change.how else {
-        return Err(failure::media_type(
+    let PatchType::Patch(how) = change.patch_type else {
+        return Err(failure::unsupported_media_type(
             "a patch of a Scale must be merge-patch+json or json-patch+json",
         ));
     };
     let live = list::get(call, target, false).await?;
-    let before = scale(&live);
-    let wanted = patch::patched_json(before.clone(), None, &change.value, how);
+    let before = scale_object(&live);
+    let wanted = patch::apply_to_json(before.clone(), None, &change.value, how);
     let mut wanted = wanted.map_err(|cause| failure::invalid(format!("the patch: {cause}")))?;
     if !is_patch {
         // A PUT replaces the spec, so omitted replicas mean zero.
@@ -354,7 +364,7 @@ async fn rescale(
     let version = &wanted["metadata"]["resourceVersion"];
     let named = version.as_str().is_some_and(|version| !version.is_empty());
     if named && *version != before["metadata"]["resourceVersion"] {
-        return Err(target.subject().modified());
+        return Err(target.subject().modified_conflict());
     }
     let number = |scale: &Value| {
         let replicas = match &scale["spec"]["replicas"] {
@@ -375,12 +385,16 @@ async fn rescale(
             name: target.name.clone(),
             ..ReviewAccessRequest::default()
         };
-        let review = call.api().review_access(call.ask(review)).await?.into_inner();
+        let review = call
+            .api()
+            .review_access(call.grpc_request(review))
+            .await?
+            .into_inner();
         return match review.allowed {
             true => Ok(shown::json(StatusCode::OK, &wanted)),
             false => Err(target
                 .subject()
-                .failure(tonic::Status::permission_denied(review.reason))),
+                .translate_error(tonic::Status::permission_denied(review.reason))),
         };
     }
     let request = ScaleRequest {
@@ -388,29 +402,35 @@ async fn rescale(
         replicas,
         current_replicas: number(&before).filter(|_| named && !is_patch),
     };
-    let answer = call.api().scale(call.ask(request)).await;
-    let object = answer.map_err(|status| match status.code() {
-        Code::Aborted => target.subject().modified(),
-        _ => target.subject().failure(status),
+    let response = call.api().scale(call.grpc_request(request)).await;
+    let object = response.map_err(|status| match status.code() {
+        Code::Aborted => target.subject().modified_conflict(),
+        _ => target.subject().translate_error(status),
     })?;
-    Ok(shown::json(StatusCode::OK, &scale(object.get_ref())))
+    Ok(shown::json(StatusCode::OK, &scale_object(object.get_ref())))
 }
 
-async fn log(call: &Call, target: &Target) -> Result<Response<Body>, Failure> {
+async fn serve_log(call: &RequestContext, target: &Target) -> Result<Response<Body>, Failure> {
     let query = &call.query;
     let since = match (query.number("sinceSeconds")?, query.text("sinceTime")) {
         (None, "") => None,
         (Some(seconds), "") => Some(call.now().saturating_sub_unsigned(seconds)),
         (None, time) => {
             let time = model::age::parse(time);
-            Some(time.ok_or_else(|| failure::bad("sinceTime must be a time such as 2026-01-31T10:00:00Z"))?)
+            Some(time.ok_or_else(|| {
+                failure::bad_request("sinceTime must be a time such as 2026-01-31T10:00:00Z")
+            })?)
         }
-        (Some(_), _) => return Err(failure::bad("sinceSeconds and sinceTime exclude each other")),
+        (Some(_), _) => {
+            return Err(failure::bad_request(
+                "sinceSeconds and sinceTime exclude each other",
+            ));
+        }
     };
     let tail = query.number("tailLines")?.map(i32::try_from);
     let tail = tail
         .transpose()
-        .map_err(|_| failure::bad("tailLines is too large"))?;
+        .map_err(|_| failure::bad_request("tailLines is too large"))?;
     let request = LogsRequest {
         pod: Some(PodRef {
             namespace: target.namespace.clone(),
@@ -427,15 +447,15 @@ async fn log(call: &Call, target: &Target) -> Result<Response<Body>, Failure> {
     let limit = query.number("limitBytes")?;
     let limit = limit.map_or(usize::MAX, |limit| usize::try_from(limit).unwrap_or(usize::MAX));
     let follows = request.follow && !request.previous;
-    let mut chunks = call.api().logs(call.ask(request)).await?.into_inner();
+    let mut chunks = call.api().logs(call.grpc_request(request)).await?.into_inner();
     // An error from the node arrives as the first message. Wait for it, because a response that has begun can only be aborted.
     let first = tokio::select! {
         biased;
         first = chunks.message() => first.map_err(|status| match status.code() {
-            Code::NotFound => failure::bad(status.message()), // the pod exists, so 404 would mislead
+            Code::NotFound => failure::bad_request(status.message()), // the pod exists, so 404 would mislead
             _ => status.into(),
         })?,
-        () = tokio::time::sleep(SILENCE_MAX), if follows => None,
+        () = tokio::time::sleep(FIRST_LOG_CHUNK_TIMEOUT), if follows => None,
     };
     let chunks = stream::iter(first.map(Ok)).chain(chunks);
     let frames = stream::unfold((chunks, limit), |(mut chunks, left)| async move {
@@ -457,7 +477,11 @@ async fn log(call: &Call, target: &Target) -> Result<Response<Body>, Failure> {
 }
 
 /// Serves a TokenRequest for a ServiceAccount.
-async fn token(call: &Call, target: &Target, request: &Value) -> Result<Response<Body>, Failure> {
+async fn serve_token_request(
+    call: &RequestContext,
+    target: &Target,
+    request: &Value,
+) -> Result<Response<Body>, Failure> {
     let spec = &request["spec"];
     let audiences = audiences(spec)?;
     let seconds = match &spec["expirationSeconds"] {
@@ -471,7 +495,7 @@ async fn token(call: &Call, target: &Target, request: &Value) -> Result<Response
             "spec.boundObjectRef.kind: a token can be bound only to a Pod",
         ));
     }
-    let ask = CreateServiceAccountTokenRequest {
+    let token_request = CreateServiceAccountTokenRequest {
         namespace: target.namespace.clone(),
         name: target.name.clone(),
         expiration_seconds: seconds
@@ -481,13 +505,16 @@ async fn token(call: &Call, target: &Target, request: &Value) -> Result<Response
         audiences: audiences.clone(),
     };
     if call.dry_run(std::iter::empty())? {
-        return Err(failure::bad("a TokenRequest does not support dryRun"));
+        return Err(failure::bad_request("a TokenRequest does not support dryRun"));
     }
-    let answer = call.api().create_service_account_token(call.ask(ask)).await;
-    let answer = answer
-        .map_err(|status| target.subject().failure(status))?
+    let response = call
+        .api()
+        .create_service_account_token(call.grpc_request(token_request))
+        .await;
+    let response = response
+        .map_err(|status| target.subject().translate_error(status))?
         .into_inner();
-    let expires = answer.expires.unwrap_or_default();
+    let expires = response.expires.unwrap_or_default();
     let given = json!({
         "kind": "TokenRequest", "apiVersion": "authentication.k8s.io/v1",
         "metadata": { "name": target.name, "namespace": target.namespace, "creationTimestamp": null },
@@ -495,7 +522,7 @@ async fn token(call: &Call, target: &Target, request: &Value) -> Result<Response
             "audiences": audiences, "boundObjectRef": bound,
             "expirationSeconds": expires.seconds.saturating_sub(call.now()),
         },
-        "status": { "token": answer.token, "expirationTimestamp": model::age::stamp(&expires) },
+        "status": { "token": response.token, "expirationTimestamp": model::age::format_timestamp(&expires) },
     });
     Ok(shown::json(StatusCode::CREATED, &given))
 }
@@ -507,7 +534,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_selector_in_words_means_the_same() {
+    fn formatted_selector_round_trips() {
         let selector = json!({
             "matchLabels": { "app": "web" },
             "matchExpressions": [
@@ -515,10 +542,10 @@ mod tests {
                 { "key": "old", "operator": "DoesNotExist" },
             ],
         });
-        let text = words(&selector);
+        let text = format_selector(&selector);
         assert_eq!(text, "app=web,tier in (a,b),!old");
         assert_eq!(Labels::parse(&text).unwrap().to_string(), text);
-        assert_eq!(words(&json!({ "app": "web" })), "app=web");
-        assert_eq!(words(&Value::Null), "");
+        assert_eq!(format_selector(&json!({ "app": "web" })), "app=web");
+        assert_eq!(format_selector(&Value::Null), "");
     }
 }

@@ -5,23 +5,23 @@ use std::sync::Arc;
 use model::Kind;
 use proto::v1::Object;
 
-use crate::call::Call;
-use crate::custom::Custom;
+use crate::call::RequestContext;
+use crate::custom::CrdVersion;
 use crate::failure::{self, Failure, Subject};
-use crate::metrics::{self, Measurements};
-use crate::part::{self, Part};
-use crate::query::decode;
+use crate::metrics::{self, MetricsTarget};
+use crate::part::{self, Subresource};
+use crate::query::percent_decode;
 use crate::review::{self, Review};
 use crate::{event, shown};
 
 /// The target of a path.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Place {
+pub(crate) enum Route {
     /// `/`: the list of paths.
     Root,
     Version,
-    Alive,
-    Ready,
+    Liveness,
+    Readiness,
     /// `/api`: the versions of the core group.
     Core,
     /// `/apis`: all other groups.
@@ -31,16 +31,16 @@ pub(crate) enum Place {
     /// The resources of a group version such as `apps/v1`.
     Resources(String),
     /// OpenAPI 2.
-    OldSchema,
+    OpenApiV2,
     /// The index of OpenAPI 3 documents.
-    Schemas,
+    OpenApiV3Index,
     /// The OpenAPI 3 document of a group version.
-    Schema(String),
+    OpenApiV3(String),
     Objects(Target),
     /// Events in the group `events.k8s.io`.
-    NewerEvents(Target),
+    EventsGroup(Target),
     /// Resource usage of pods or nodes.
-    Metrics(Measurements),
+    Metrics(MetricsTarget),
     /// An authentication or authorization review.
     Review {
         review: &'static Review,
@@ -53,75 +53,83 @@ pub(crate) enum Place {
 pub(crate) struct Target {
     pub(crate) kind: Kind,
     /// The CRD, for a custom resource.
-    pub(crate) custom: Option<Arc<Custom>>,
+    pub(crate) crd: Option<Arc<CrdVersion>>,
     /// Empty for all namespaces, and for a cluster-scoped kind.
     pub(crate) namespace: String,
     /// Empty for a collection.
     pub(crate) name: String,
-    pub(crate) part: Option<&'static Part>,
+    pub(crate) subresource: Option<&'static Subresource>,
     /// The path names the earlier API version of the kind.
-    pub(crate) older: bool,
+    pub(crate) is_older_version: bool,
 }
 
 impl Target {
     pub(crate) fn subject(&self) -> Subject<'_> {
         Subject {
             kind: self.kind,
-            custom: self.custom.as_deref(),
+            custom: self.crd.as_deref(),
             namespace: &self.namespace,
             name: &self.name,
         }
     }
 
     pub(crate) fn key(&self) -> proto::state::v1::Key {
-        match &self.custom {
-            Some(custom) => model::object::key_of(self.kind, &self.namespace, &custom.name(&self.name)),
-            None => model::object::key_of(self.kind, &self.namespace, &self.name),
+        match &self.crd {
+            Some(custom) => {
+                model::object::make_key(self.kind, &self.namespace, &custom.stored_name(&self.name))
+            }
+            None => model::object::make_key(self.kind, &self.namespace, &self.name),
         }
     }
 
     /// Serializes an object for the client.
-    pub(crate) fn shown(&self, call: &Call, object: Object) -> Vec<u8> {
+    pub(crate) fn serialize(&self, call: &RequestContext, object: Object) -> Vec<u8> {
         let mut text = Vec::new();
-        match &self.custom {
-            Some(custom) => shown::append(&custom.object(call.form, &object, call.now()), &mut text),
-            None => call.form.object(object, call.now(), &mut text),
+        match &self.crd {
+            Some(custom) => {
+                shown::append_json(&custom.format_object(call.format, &object, call.now()), &mut text)
+            }
+            None => call.format.write_object(object, call.now(), &mut text),
         }
         text
     }
 }
 
-impl Place {
+impl Route {
     pub(crate) fn parse(path: &str) -> Result<Self, Failure> {
-        let steps: Vec<String> = path.trim_matches('/').split('/').map(decode).collect();
-        let steps: Vec<&str> = steps.iter().map(String::as_str).collect();
-        Ok(match steps.as_slice() {
+        let segments: Vec<String> = path.trim_matches('/').split('/').map(percent_decode).collect();
+        let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
+        Ok(match segments.as_slice() {
             [""] => Self::Root,
             ["version"] => Self::Version,
-            ["healthz" | "livez", ..] => Self::Alive,
-            ["readyz", ..] => Self::Ready,
+            ["healthz" | "livez", ..] => Self::Liveness,
+            ["readyz", ..] => Self::Readiness,
             ["api"] => Self::Core,
             ["apis"] => Self::Groups,
-            ["openapi", "v2"] => Self::OldSchema,
-            ["openapi", "v3"] => Self::Schemas,
-            ["openapi", "v3", "api", version] => Self::Schema(version.to_string()),
-            ["openapi", "v3", "apis", group, version] => Self::Schema(format!("{group}/{version}")),
+            ["openapi", "v2"] => Self::OpenApiV2,
+            ["openapi", "v3"] => Self::OpenApiV3Index,
+            ["openapi", "v3", "api", version] => Self::OpenApiV3(version.to_string()),
+            ["openapi", "v3", "apis", group, version] => Self::OpenApiV3(format!("{group}/{version}")),
             ["apis", group] => Self::Group(group.to_string()),
-            ["api", version, rest @ ..] => Self::below(version.to_string(), rest)?,
-            ["apis", group, version, rest @ ..] if event::NEWER.split_once('/') == Some((group, version)) => {
-                match Self::below(Kind::Event.api_version().to_owned(), rest)? {
-                    Self::Objects(target) if target.kind == Kind::Event => Self::NewerEvents(target),
-                    _ => return Err(failure::no_path()),
+            ["api", version, rest @ ..] => Self::parse_resource_path(version.to_string(), rest)?,
+            ["apis", group, version, rest @ ..]
+                if event::EVENTS_GROUP_VERSION.split_once('/') == Some((group, version)) =>
+            {
+                match Self::parse_resource_path(Kind::Event.api_version().to_owned(), rest)? {
+                    Self::Objects(target) if target.kind == Kind::Event => Self::EventsGroup(target),
+                    _ => return Err(failure::path_not_found()),
                 }
             }
-            ["apis", group, version, rest @ ..] => Self::below(format!("{group}/{version}"), rest)?,
-            _ => return Err(failure::no_path()),
+            ["apis", group, version, rest @ ..] => {
+                Self::parse_resource_path(format!("{group}/{version}"), rest)?
+            }
+            _ => return Err(failure::path_not_found()),
         })
     }
 
     /// Parses the path after the group version.
-    fn below(version: String, steps: &[&str]) -> Result<Self, Failure> {
-        let (namespace, steps) = match steps {
+    fn parse_resource_path(version: String, segments: &[&str]) -> Result<Self, Failure> {
+        let (namespace, segments) = match segments {
             [] => return Ok(Self::Resources(version)),
             // A path below a namespace names a resource in it, unless it names a subresource of the namespace itself.
             ["namespaces", namespace, rest @ ..]
@@ -129,37 +137,40 @@ impl Place {
             {
                 (*namespace, rest)
             }
-            steps => ("", steps),
+            segments => ("", segments),
         };
-        let (resource, rest) = steps.split_first().ok_or_else(failure::no_path)?;
+        let (resource, rest) = segments.split_first().ok_or_else(failure::path_not_found)?;
         if let (Some(review), []) = (review::find(&version, resource), rest) {
             let namespace = namespace.to_owned();
             return Ok(Self::Review { review, namespace });
         }
         if version == metrics::VERSION {
-            let found = metrics::find(namespace, resource, rest);
-            return found.map(Self::Metrics).ok_or_else(failure::no_path);
+            let found = metrics::resolve_path(namespace, resource, rest);
+            return found.map(Self::Metrics).ok_or_else(failure::path_not_found);
         }
-        let mut kinds = shown::kinds(&version).filter(|kind| !kind.is_custom());
+        let mut kinds = shown::kinds_in_version(&version).filter(|kind| !kind.is_custom());
         let kind = kinds.find(|kind| kind.plural() == *resource);
-        let kind = kind.ok_or_else(failure::no_path)?;
+        let kind = kind.ok_or_else(failure::path_not_found)?;
         let (name, part) = match rest {
             [] => ("", None),
             [name] => (*name, None),
-            [name, part] => (*name, Some(part::find(kind, part).ok_or_else(failure::no_path)?)),
-            _ => return Err(failure::no_path()),
+            [name, part] => (
+                *name,
+                Some(part::find(kind, part).ok_or_else(failure::path_not_found)?),
+            ),
+            _ => return Err(failure::path_not_found()),
         };
         // A single object of a namespaced kind needs a namespace, and a cluster-scoped kind has none.
         if kind.namespaced() == namespace.is_empty() && !(kind.namespaced() && name.is_empty()) {
-            return Err(failure::no_path());
+            return Err(failure::path_not_found());
         }
         Ok(Self::Objects(Target {
             kind,
-            custom: None,
+            crd: None,
             namespace: namespace.to_owned(),
             name: name.to_owned(),
-            part,
-            older: kind.api_version() != version,
+            subresource: part,
+            is_older_version: kind.api_version() != version,
         }))
     }
 }
@@ -169,21 +180,22 @@ mod tests {
     use super::*;
 
     fn target(path: &str) -> (Kind, String, String, &'static str) {
-        match Place::parse(path).expect(path) {
-            Place::Objects(target) => (
+        match Route::parse(path).expect(path) {
+            Route::Objects(target) => (
                 target.kind,
                 target.namespace,
                 target.name,
-                target.part.map_or("", |part| part.name),
+                target.subresource.map_or("", |subresource| subresource.name),
             ),
             other => panic!("{path}: {other:?}"),
         }
     }
 
     #[test]
-    fn a_path_leads_to_objects() {
-        let at =
-            |kind, namespace: &str, name: &str, part| (kind, namespace.to_owned(), name.to_owned(), part);
+    fn paths_resolve_to_kind_namespace_name_and_subresource() {
+        let at = |kind, namespace: &str, name: &str, subresource| {
+            (kind, namespace.to_owned(), name.to_owned(), subresource)
+        };
         for (path, found) in [
             ("/api/v1/pods", at(Kind::Pod, "", "", "")),
             ("/api/v1/namespaces/shop/pods", at(Kind::Pod, "shop", "", "")),
@@ -215,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_there_is_not_found() {
+    fn unknown_paths_return_404() {
         for path in [
             "/logs",
             "/api/v1/pods/web-1",
@@ -229,12 +241,12 @@ mod tests {
             "/api/v1/nodes/n1/proxy/metrics",
             "/api/v1/namespaces/shop/deployments/web/log",
         ] {
-            assert_eq!(Place::parse(path).unwrap_err().code().as_u16(), 404, "{path}");
+            assert_eq!(Route::parse(path).unwrap_err().code().as_u16(), 404, "{path}");
         }
-        assert_eq!(Place::parse("/version/").unwrap(), Place::Version);
+        assert_eq!(Route::parse("/version/").unwrap(), Route::Version);
         assert_eq!(
-            Place::parse("/apis/apps/v1").unwrap(),
-            Place::Resources("apps/v1".to_owned())
+            Route::parse("/apis/apps/v1").unwrap(),
+            Route::Resources("apps/v1".to_owned())
         );
     }
 }

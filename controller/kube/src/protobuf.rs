@@ -8,7 +8,7 @@ use std::sync::LazyLock;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use model::explain::{self, Explained};
+use model::explain::{self, FieldDoc};
 use model::json_size::{NODES_MAX, TooLarge};
 use model::{Kind, age};
 use proto::Timestamp;
@@ -16,30 +16,31 @@ use serde_json::{Map, Value};
 
 use crate::failure::{self, Failure};
 
-const NUMBERS: &str = include_str!("numbers.tsv");
+const FIELD_TABLE: &str = include_str!("numbers.tsv");
 /// The prefix of a protobuf body (apimachinery, pkg/runtime/serializer/protobuf).
 const MAGIC: &[u8] = b"k8s\0";
 /// Maximum nesting of messages. A CronJob needs about 15 levels.
 const DEPTH_MAX: usize = 64;
 
 /// Converts a protobuf body to JSON.
-pub(crate) fn object(body: &[u8]) -> Result<Value, Failure> {
+pub(crate) fn to_json(body: &[u8]) -> Result<Value, Failure> {
     let rest = body.strip_prefix(MAGIC);
-    let rest =
-        rest.ok_or_else(|| failure::bad("the body is not Kubernetes protobuf: the magic prefix is missing"))?;
+    let rest = rest.ok_or_else(|| {
+        failure::bad_request("the body is not Kubernetes protobuf: the magic prefix is missing")
+    })?;
     let (mut type_meta, mut raw) = (&[][..], &[][..]);
     for field in Fields(rest) {
         match field? {
-            (1, Wire::Bytes(bytes)) => type_meta = bytes,
-            (2, Wire::Bytes(bytes)) => raw = bytes,
+            (1, WireValue::Bytes(bytes)) => type_meta = bytes,
+            (2, WireValue::Bytes(bytes)) => raw = bytes,
             _ => {} // the content encoding and content type are ignored
         }
     }
     let (mut api_version, mut kind) = (String::new(), String::new());
     for field in Fields(type_meta) {
         match field? {
-            (1, Wire::Bytes(bytes)) => api_version = text(bytes)?,
-            (2, Wire::Bytes(bytes)) => kind = text(bytes)?,
+            (1, WireValue::Bytes(bytes)) => api_version = decode_string(bytes)?,
+            (2, WireValue::Bytes(bytes)) => kind = decode_string(bytes)?,
             _ => {}
         }
     }
@@ -52,8 +53,8 @@ pub(crate) fn object(body: &[u8]) -> Result<Value, Failure> {
         (group, _) => group.split('.').next().unwrap_or_default(),
     };
     let message = format!("{package}.{kind}");
-    if numbers(&message).is_none() {
-        return Err(failure::media_type(format!(
+    if message_fields(&message).is_none() {
+        return Err(failure::unsupported_media_type(format!(
             "protobuf is not supported for {api_version} {kind}: send it as JSON"
         )));
     }
@@ -62,17 +63,17 @@ pub(crate) fn object(body: &[u8]) -> Result<Value, Failure> {
     let mut object = Map::new();
     object.insert("apiVersion".to_owned(), api_version.into());
     object.insert("kind".to_owned(), kind.into());
-    read(&message, raw, schema.as_ref(), &mut object, 0, &mut 0)?;
+    decode_message(&message, raw, schema.as_ref(), &mut object, 0, &mut 0)?;
     Ok(Value::Object(object))
 }
 
 /// One field in the table: its name, its type, and for a list or map the type of its items.
-type Words = [&'static str; 3];
+type FieldEntry = [&'static str; 3];
 
 /// Returns the fields of a message by number. The table is indexed once, because a body can have millions of fields.
-fn numbers(message: &str) -> Option<&'static HashMap<u64, Words>> {
-    static TABLE: LazyLock<HashMap<&str, HashMap<u64, Words>>> = LazyLock::new(|| {
-        let lines = NUMBERS.lines().map(|line| {
+fn message_fields(message: &str) -> Option<&'static HashMap<u64, FieldEntry>> {
+    static TABLE: LazyLock<HashMap<&str, HashMap<u64, FieldEntry>>> = LazyLock::new(|| {
+        let lines = FIELD_TABLE.lines().map(|line| {
             let mut fields = line.split('\t');
             let message = fields.next().unwrap_or_default();
             let fields = fields.filter_map(|field| {
@@ -91,56 +92,56 @@ fn numbers(message: &str) -> Option<&'static HashMap<u64, Words>> {
 }
 
 /// Adds the fields of a message to an object. `schema` describes the message if Bulkhead knows it.
-fn read(
+fn decode_message(
     message: &str,
     bytes: &[u8],
-    schema: Option<&Explained>,
+    schema: Option<&FieldDoc>,
     object: &mut Map<String, Value>,
     depth: usize,
     nodes: &mut usize,
 ) -> Result<(), Failure> {
     if depth > DEPTH_MAX {
-        return Err(failure::bad("the body's messages are nested too deeply"));
+        return Err(failure::bad_request("the body's messages are nested too deeply"));
     }
-    let known = numbers(message);
+    let known = message_fields(message);
     for field in Fields(bytes) {
         let (number, wire) = field?;
         let found = known.and_then(|known| known.get(&number)).copied();
-        let [name, word, of] =
-            found.ok_or_else(|| failure::bad(format!("unknown field #{number} of {message}")))?;
-        if let ("-", Wire::Bytes(inner)) = (name, wire) {
-            read(word, inner, schema, object, depth + 1, nodes)?;
+        let [name, word, type_name] =
+            found.ok_or_else(|| failure::bad_request(format!("unknown field #{number} of {message}")))?;
+        if let ("-", WireValue::Bytes(inner)) = (name, wire) {
+            decode_message(word, inner, schema, object, depth + 1, nodes)?;
             continue;
         }
         let below = schema.and_then(|schema| schema.field(name));
         match (word, wire) {
             ("list", wire) => {
-                count(nodes, 1)?;
-                let item = value(of, wire, below.as_ref(), depth, nodes)?.unwrap_or_default();
+                count_nodes(nodes, 1)?;
+                let item = decode_value(type_name, wire, below.as_ref(), depth, nodes)?.unwrap_or_default();
                 match object.entry(name).or_insert_with(|| Value::Array(Vec::new())) {
                     Value::Array(items) => items.push(item),
-                    _ => return Err(failure::bad(format!("{message}.{name} is not a list"))),
+                    _ => return Err(failure::bad_request(format!("{message}.{name} is not a list"))),
                 }
             }
-            ("map", Wire::Bytes(entry)) => {
-                count(nodes, 2)?;
-                let (key, item) = pair(of, entry, depth, nodes)?;
+            ("map", WireValue::Bytes(entry)) => {
+                count_nodes(nodes, 2)?;
+                let (key, item) = decode_map_entry(type_name, entry, depth, nodes)?;
                 match object.entry(name).or_insert_with(|| Value::Object(Map::new())) {
                     Value::Object(entries) => drop(entries.insert(key, item)),
-                    _ => return Err(failure::bad(format!("{message}.{name} is not a map"))),
+                    _ => return Err(failure::bad_request(format!("{message}.{name} is not a map"))),
                 }
             }
-            (of, wire) => {
+            (type_name, wire) => {
                 // Go always encodes the zero of a plain field, but that of a pointer only if it was set. Ports are the only plain
                 // `IntOrString` fields.
-                let is_pointer = of == "intstr.IntOrString" && !["port", "targetPort"].contains(&name);
-                let means =
-                    schema.is_none() || is_pointer || below.as_ref().is_some_and(Explained::is_optional);
-                let Some(value) = value(of, wire, below.as_ref(), depth, nodes)? else {
+                let is_pointer = type_name == "intstr.IntOrString" && !["port", "targetPort"].contains(&name);
+                let keeps_zero =
+                    schema.is_none() || is_pointer || below.as_ref().is_some_and(FieldDoc::is_optional);
+                let Some(value) = decode_value(type_name, wire, below.as_ref(), depth, nodes)? else {
                     continue;
                 };
-                if means || !is_zero(&value) {
-                    count(nodes, 2)?;
+                if keeps_zero || !is_zero(&value) {
+                    count_nodes(nodes, 2)?;
                     object.insert(name.to_owned(), value);
                 }
             }
@@ -150,76 +151,81 @@ fn read(
 }
 
 /// Converts one value. Returns none for an unset time.
-fn value(
-    of: &str,
-    wire: Wire<'_>,
-    schema: Option<&Explained>,
+fn decode_value(
+    type_name: &str,
+    wire: WireValue<'_>,
+    schema: Option<&FieldDoc>,
     depth: usize,
     nodes: &mut usize,
 ) -> Result<Option<Value>, Failure> {
-    Ok(Some(match (of, wire) {
-        ("string", Wire::Bytes(bytes)) => text(bytes)?.into(),
-        ("bytes", Wire::Bytes(bytes)) => STANDARD.encode(bytes).into(),
-        ("bool", Wire::Number(number)) => (number != 0).into(),
+    Ok(Some(match (type_name, wire) {
+        ("string", WireValue::Bytes(bytes)) => decode_string(bytes)?.into(),
+        ("bytes", WireValue::Bytes(bytes)) => STANDARD.encode(bytes).into(),
+        ("bool", WireValue::Number(number)) => (number != 0).into(),
         // Negative numbers use all 64 bits (protobuf, "Encoding", signed integers).
-        ("int32" | "int64", Wire::Number(number)) => number.cast_signed().into(),
-        ("meta.Time" | "meta.MicroTime", Wire::Bytes([])) => return Ok(None),
-        ("meta.Time" | "meta.MicroTime", Wire::Bytes(bytes)) => {
+        ("int32" | "int64", WireValue::Number(number)) => number.cast_signed().into(),
+        ("meta.Time" | "meta.MicroTime", WireValue::Bytes([])) => return Ok(None),
+        ("meta.Time" | "meta.MicroTime", WireValue::Bytes(bytes)) => {
             let mut time = Timestamp::default();
             for field in Fields(bytes) {
                 match field? {
-                    (1, Wire::Number(seconds)) => time.seconds = seconds.cast_signed(),
-                    (2, Wire::Number(nanos)) => time.nanos = i32::try_from(nanos).unwrap_or_default(),
+                    (1, WireValue::Number(seconds)) => time.seconds = seconds.cast_signed(),
+                    (2, WireValue::Number(nanos)) => time.nanos = i32::try_from(nanos).unwrap_or_default(),
                     _ => {}
                 }
             }
-            match of {
-                "meta.MicroTime" => age::micro_stamp(&time).into(),
-                _ => age::stamp(&time).into(),
+            match type_name {
+                "meta.MicroTime" => age::format_micro_timestamp(&time).into(),
+                _ => age::format_timestamp(&time).into(),
             }
         }
-        ("resource.Quantity", Wire::Bytes(bytes)) => {
+        ("resource.Quantity", WireValue::Bytes(bytes)) => {
             let mut quantity = String::new();
             for field in Fields(bytes) {
-                if let (1, Wire::Bytes(bytes)) = field? {
-                    quantity = text(bytes)?;
+                if let (1, WireValue::Bytes(bytes)) = field? {
+                    quantity = decode_string(bytes)?;
                 }
             }
             quantity.into()
         }
-        ("intstr.IntOrString", Wire::Bytes(bytes)) => {
+        ("intstr.IntOrString", WireValue::Bytes(bytes)) => {
             let (mut is_text, mut number, mut word) = (false, 0, String::new());
             for field in Fields(bytes) {
                 match field? {
-                    (1, Wire::Number(of)) => is_text = of == 1,
-                    (2, Wire::Number(value)) => number = value.cast_signed(),
-                    (3, Wire::Bytes(bytes)) => word = text(bytes)?,
+                    (1, WireValue::Number(type_name)) => is_text = type_name == 1,
+                    (2, WireValue::Number(value)) => number = value.cast_signed(),
+                    (3, WireValue::Bytes(bytes)) => word = decode_string(bytes)?,
                     _ => {}
                 }
             }
             if is_text { word.into() } else { number.into() }
         }
-        (message, Wire::Bytes(bytes)) if message.contains('.') => {
+        (message, WireValue::Bytes(bytes)) if message.contains('.') => {
             let mut object = Map::new();
-            read(message, bytes, schema, &mut object, depth + 1, nodes)?;
+            decode_message(message, bytes, schema, &mut object, depth + 1, nodes)?;
             Value::Object(object)
         }
-        (of, _) => {
-            return Err(failure::bad(format!(
-                "the body has the wrong wire type for a field of type {of}"
+        (type_name, _) => {
+            return Err(failure::bad_request(format!(
+                "the body has the wrong wire type for a field of type {type_name}"
             )));
         }
     }))
 }
 
 /// Converts a map entry with a string key.
-fn pair(of: &str, entry: &[u8], depth: usize, nodes: &mut usize) -> Result<(String, Value), Failure> {
-    let of = if of.is_empty() { "string" } else { of };
+fn decode_map_entry(
+    type_name: &str,
+    entry: &[u8],
+    depth: usize,
+    nodes: &mut usize,
+) -> Result<(String, Value), Failure> {
+    let type_name = if type_name.is_empty() { "string" } else { type_name };
     let (mut key, mut item) = (String::new(), None);
     for field in Fields(entry) {
         match field? {
-            (1, Wire::Bytes(bytes)) => key = text(bytes)?,
-            (2, wire) => item = value(of, wire, None, depth, nodes)?,
+            (1, WireValue::Bytes(bytes)) => key = decode_string(bytes)?,
+            (2, wire) => item = decode_value(type_name, wire, None, depth, nodes)?,
             _ => {}
         }
     }
@@ -227,7 +233,7 @@ fn pair(of: &str, entry: &[u8], depth: usize, nodes: &mut usize) -> Result<(Stri
 }
 
 /// Counts the keys and values that are created.
-fn count(nodes: &mut usize, more: usize) -> Result<(), Failure> {
+fn count_nodes(nodes: &mut usize, more: usize) -> Result<(), Failure> {
     *nodes += more;
     match *nodes > NODES_MAX {
         true => Err(failure::too_large(format!("the body {}", TooLarge::Nodes))),
@@ -244,15 +250,15 @@ fn is_zero(value: &Value) -> bool {
     }
 }
 
-fn text(bytes: &[u8]) -> Result<String, Failure> {
+fn decode_string(bytes: &[u8]) -> Result<String, Failure> {
     let text = std::str::from_utf8(bytes);
     text.map(str::to_owned)
-        .map_err(|_| failure::bad("the body has a string that is not valid UTF-8"))
+        .map_err(|_| failure::bad_request("the body has a string that is not valid UTF-8"))
 }
 
 /// The value of an encoded field.
 #[derive(Clone, Copy, Debug)]
-enum Wire<'a> {
+enum WireValue<'a> {
     Number(u64),
     Bytes(&'a [u8]),
 }
@@ -261,7 +267,7 @@ enum Wire<'a> {
 struct Fields<'a>(&'a [u8]);
 
 impl<'a> Fields<'a> {
-    fn number(&mut self) -> Option<u64> {
+    fn varint(&mut self) -> Option<u64> {
         let mut number = 0;
         for shift in (0..64).step_by(7) {
             let (byte, rest) = self.0.split_first()?;
@@ -280,13 +286,13 @@ impl<'a> Fields<'a> {
         Some(bytes)
     }
 
-    fn field(&mut self) -> Option<(u64, Wire<'a>)> {
-        let tag = self.number()?;
+    fn field(&mut self) -> Option<(u64, WireValue<'a>)> {
+        let tag = self.varint()?;
         let wire = match tag & 7 {
-            0 => Wire::Number(self.number()?),
+            0 => WireValue::Number(self.varint()?),
             2 => {
-                let length = self.number()?;
-                Wire::Bytes(self.bytes(length)?)
+                let length = self.varint()?;
+                WireValue::Bytes(self.bytes(length)?)
             }
             // Kubernetes' messages have no fixed-length numbers.
             _ => return None,
@@ -296,7 +302,7 @@ impl<'a> Fields<'a> {
 }
 
 impl<'a> Iterator for Fields<'a> {
-    type Item = Result<(u64, Wire<'a>), Failure>;
+    type Item = Result<(u64, WireValue<'a>), Failure>;
 
     fn next(&mut self) -> Option<Self::Item> {
         if self.0.is_empty() {
@@ -306,7 +312,7 @@ impl<'a> Iterator for Fields<'a> {
         if field.is_none() {
             self.0 = &[]; // parsing cannot resume after an invalid field
         }
-        Some(field.ok_or_else(|| failure::bad("the body is not valid protobuf")))
+        Some(field.ok_or_else(|| failure::bad_request("the body is not valid protobuf")))
     }
 }
 
@@ -339,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn what_helm_keeps_of_a_release_is_read() {
+    fn helm_release_secret_is_decoded() {
         // metadata: name, an empty creationTimestamp; data, type.
         let meta = [
             bytes(1, "sh.helm.release.v1.web.v1"),
@@ -351,7 +357,7 @@ mod tests {
             bytes(2, [bytes(1, "release"), bytes(2, "abc")].concat()),
             bytes(3, "helm.sh/release.v1"),
         ];
-        let read = object(&body("v1", "Secret", &secret.concat())).unwrap();
+        let read = to_json(&body("v1", "Secret", &secret.concat())).unwrap();
         assert_eq!(
             read,
             json!({
@@ -362,14 +368,14 @@ mod tests {
     }
 
     #[test]
-    fn zeros_count_where_somebody_meant_them_and_empty_messages_always() {
+    fn zeros_of_optional_fields_and_empty_messages_are_kept() {
         // A volume with an inlined source, and a container with `stdin: false` and an empty securityContext.
         let volume = [bytes(1, "v"), bytes(2, bytes(2, ""))].concat();
         let container = [bytes(1, "c"), bytes(2, "c:1"), vec![0x80, 0x01, 0], bytes(15, "")].concat();
         let pod = [bytes(1, volume), bytes(2, container)].concat();
         let template = bytes(2, pod);
         let spec = [number(1, 0), bytes(3, template), number(5, 0)].concat();
-        let read = object(&body("apps/v1", "Deployment", &bytes(2, spec))).unwrap();
+        let read = to_json(&body("apps/v1", "Deployment", &bytes(2, spec))).unwrap();
         assert_eq!(
             read["spec"],
             json!({
@@ -384,22 +390,22 @@ mod tests {
 
     /// `kubectl create pdb --min-available=0`, and a Service port without a targetPort.
     #[test]
-    fn a_budget_of_none_counts_and_a_port_0_does_not() {
+    fn zero_min_available_is_kept_and_zero_target_port_is_dropped() {
         let zero = [number(1, 0), number(2, 0), bytes(3, "")].concat();
         let budget = bytes(2, bytes(1, &zero));
-        let budget = object(&body("policy/v1", "PodDisruptionBudget", &budget)).unwrap();
+        let budget = to_json(&body("policy/v1", "PodDisruptionBudget", &budget)).unwrap();
         assert_eq!(budget["spec"], json!({ "minAvailable": 0 }));
         let port = [number(3, 80), bytes(4, &zero)].concat();
-        let service = object(&body("v1", "Service", &bytes(2, bytes(1, port)))).unwrap();
+        let service = to_json(&body("v1", "Service", &bytes(2, bytes(1, port)))).unwrap();
         assert_eq!(service["spec"]["ports"], json!([{ "port": 80 }]));
     }
 
     #[test]
-    fn what_is_not_known_or_damaged_is_refused() {
-        let code = |body: &[u8]| object(body).unwrap_err().code().as_u16();
+    fn unknown_or_malformed_protobuf_is_rejected() {
+        let code = |body: &[u8]| to_json(body).unwrap_err().code().as_u16();
         assert_eq!(code(b"{}"), 400);
         assert_eq!(code(&body("example.com/v1", "Gadget", &[])), 415);
-        let unknown = object(&body("v1", "Secret", &number(15, 1)))
+        let unknown = to_json(&body("v1", "Secret", &number(15, 1)))
             .unwrap_err()
             .status();
         assert_eq!(unknown["message"], "unknown field #15 of core.Secret");
@@ -410,13 +416,13 @@ mod tests {
     /// Operators send every kind as protobuf and do not fall back to JSON. Only CRDs, which embed JSON schemas, are sent as JSON by all
     /// clients.
     #[test]
-    fn every_kind_that_people_write_has_its_numbers() {
+    fn every_writable_kind_is_in_the_field_table() {
         let is_json = |kind: &Kind| kind.is_custom() || *kind == Kind::CustomResourceDefinition;
         for kind in Kind::ALL
             .into_iter()
-            .filter(|kind| kind.applicable() && !is_json(kind))
+            .filter(|kind| kind.user_writable() && !is_json(kind))
         {
-            let read = object(&body(
+            let read = to_json(&body(
                 kind.api_version(),
                 kind.as_str(),
                 &bytes(1, bytes(1, "one")),
@@ -427,8 +433,8 @@ mod tests {
     }
 
     #[test]
-    fn every_line_of_the_table_names_types_that_it_has() {
-        for line in NUMBERS.lines() {
+    fn field_table_references_only_known_types() {
+        for line in FIELD_TABLE.lines() {
             let mut fields = line.split('\t');
             let message = fields.next().unwrap();
             for field in fields {
@@ -437,7 +443,7 @@ mod tests {
                     words.len() >= 3 && words[0].parse::<u64>().is_ok(),
                     "{message}: {field}"
                 );
-                let of = words.last().unwrap();
+                let type_name = words.last().unwrap();
                 let special = [
                     "meta.Time",
                     "meta.MicroTime",
@@ -445,7 +451,9 @@ mod tests {
                     "intstr.IntOrString",
                 ];
                 assert!(
-                    !of.contains('.') || special.contains(of) || numbers(of).is_some(),
+                    !type_name.contains('.')
+                        || special.contains(type_name)
+                        || message_fields(type_name).is_some(),
                     "{message}: {field}"
                 );
             }

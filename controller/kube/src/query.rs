@@ -11,7 +11,7 @@ impl Query {
         let pairs = text.split('&').filter(|pair| !pair.is_empty());
         let pairs = pairs.map(|pair| {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            let plain = |text: &str| decode(&text.replace('+', " "));
+            let plain = |text: &str| percent_decode(&text.replace('+', " "));
             (plain(name), plain(value))
         });
         Self(pairs.collect())
@@ -32,7 +32,7 @@ impl Query {
         match self.all(name).next() {
             None | Some("0" | "f" | "F" | "false" | "False" | "FALSE") => Ok(false),
             Some("" | "1" | "t" | "T" | "true" | "True" | "TRUE") => Ok(true),
-            Some(other) => Err(failure::bad(format!(
+            Some(other) => Err(failure::bad_request(format!(
                 "{name} must be true or false, is `{other}`"
             ))),
         }
@@ -44,7 +44,7 @@ impl Query {
         match text.parse() {
             Ok(number) => Ok(Some(number)),
             Err(_) if text.is_empty() => Ok(None),
-            Err(_) => Err(failure::bad(format!(
+            Err(_) => Err(failure::bad_request(format!(
                 "{name} must be a whole number, is `{text}`"
             ))),
         }
@@ -52,7 +52,7 @@ impl Query {
 }
 
 /// Decodes percent-encoding (RFC 3986, section 2.1). Invalid escapes are left unchanged.
-pub(crate) fn decode(text: &str) -> String {
+pub(crate) fn percent_decode(text: &str) -> String {
     if !text.contains('%') {
         return text.to_owned();
     }
@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parameters_are_read_as_clients_write_them() {
+    fn query_parameters_are_decoded_and_parsed() {
         let query = Query::parse(
             "watch=1&labelSelector=app%3Dweb%2Ctier+in+%28a%2Cb%29&command=sh&command=-c&limit=500&bad=%zz%4&dry",
         );

@@ -6,7 +6,7 @@ use rpc::v1::{ReviewAccessRequest, ReviewRulesRequest, ReviewTokenRequest, WhoAm
 use serde_json::{Value, json};
 use tonic::body::Body;
 
-use crate::call::Call;
+use crate::call::RequestContext;
 use crate::failure::{self, Failure};
 use crate::shown;
 
@@ -18,17 +18,17 @@ pub(crate) struct Review {
     pub(crate) kind: &'static str,
     /// Whether the review is posted to a namespace and limited to it.
     pub(crate) namespaced: bool,
-    asks: Asks,
+    review_type: ReviewType,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Asks {
+enum ReviewType {
     /// SelfSubjectReview.
-    Who,
+    SelfSubject,
     /// SelfSubjectAccessReview.
-    Own,
+    SelfAccess,
     /// SubjectAccessReview and LocalSubjectAccessReview.
-    Others,
+    SubjectAccess,
     /// SelfSubjectRulesReview.
     Rules,
     /// TokenReview.
@@ -43,14 +43,14 @@ const fn review(
     resource: &'static str,
     kind: &'static str,
     namespaced: bool,
-    asks: Asks,
+    asks: ReviewType,
 ) -> Review {
     Review {
         api_version,
         resource,
         kind,
         namespaced,
-        asks,
+        review_type: asks,
     }
 }
 
@@ -60,41 +60,47 @@ pub(crate) const REVIEWS: &[Review] = &[
         "selfsubjectreviews",
         "SelfSubjectReview",
         false,
-        Asks::Who,
+        ReviewType::SelfSubject,
     ),
-    review(AUTHENTICATION, "tokenreviews", "TokenReview", false, Asks::Token),
+    review(
+        AUTHENTICATION,
+        "tokenreviews",
+        "TokenReview",
+        false,
+        ReviewType::Token,
+    ),
     review(
         AUTHORIZATION,
         "localsubjectaccessreviews",
         "LocalSubjectAccessReview",
         true,
-        Asks::Others,
+        ReviewType::SubjectAccess,
     ),
     review(
         AUTHORIZATION,
         "selfsubjectaccessreviews",
         "SelfSubjectAccessReview",
         false,
-        Asks::Own,
+        ReviewType::SelfAccess,
     ),
     review(
         AUTHORIZATION,
         "selfsubjectrulesreviews",
         "SelfSubjectRulesReview",
         false,
-        Asks::Rules,
+        ReviewType::Rules,
     ),
     review(
         AUTHORIZATION,
         "subjectaccessreviews",
         "SubjectAccessReview",
         false,
-        Asks::Others,
+        ReviewType::SubjectAccess,
     ),
 ];
 
 /// The reviews that every authenticated user may create, regardless of RBAC.
-const FOR_ALL: [(&str, &[&str]); 2] = [
+const PUBLIC_REVIEWS: [(&str, &[&str]); 2] = [
     ("authentication.k8s.io", &["selfsubjectreviews"]),
     (
         "authorization.k8s.io",
@@ -102,7 +108,7 @@ const FOR_ALL: [(&str, &[&str]); 2] = [
     ),
 ];
 /// Discovery and health paths. Every authenticated user may read them, and they accept no writes.
-const PATHS: [&str; 10] = [
+const PUBLIC_PATHS: [&str; 10] = [
     "/api",
     "/api/*",
     "/apis",
@@ -117,84 +123,89 @@ const PATHS: [&str; 10] = [
 
 /// Returns the token audiences in the spec of a request.
 pub(crate) fn audiences(spec: &Value) -> Result<Vec<String>, Failure> {
-    let said: Result<Option<Vec<String>>, _> = serde_json::from_value(spec["audiences"].clone());
-    let said = said.map_err(|_| failure::invalid("spec.audiences: must be a list of strings"))?;
-    Ok(said.unwrap_or_default())
+    let parsed: Result<Option<Vec<String>>, _> = serde_json::from_value(spec["audiences"].clone());
+    let parsed = parsed.map_err(|_| failure::invalid("spec.audiences: must be a list of strings"))?;
+    Ok(parsed.unwrap_or_default())
 }
 
 /// kubectl 1.26 and 1.27 send `auth whoami` to these versions. Discovery does not list them.
-const EARLIER: [&str; 2] = ["authentication.k8s.io/v1alpha1", "authentication.k8s.io/v1beta1"];
+const LEGACY_VERSIONS: [&str; 2] = ["authentication.k8s.io/v1alpha1", "authentication.k8s.io/v1beta1"];
 
 pub(crate) fn find(api_version: &str, resource: &str) -> Option<&'static Review> {
-    if EARLIER.contains(&api_version) {
-        return find(AUTHENTICATION, resource).filter(|review| review.asks == Asks::Who);
+    if LEGACY_VERSIONS.contains(&api_version) {
+        return find(AUTHENTICATION, resource).filter(|review| review.review_type == ReviewType::SelfSubject);
     }
     let mut reviews = REVIEWS.iter();
     reviews.find(|review| review.api_version == api_version && review.resource == resource)
 }
 
-pub(crate) async fn answer(
-    call: &Call,
+pub(crate) async fn serve(
+    call: &RequestContext,
     review: &Review,
     namespace: &str,
     body: &Value,
     who: &WhoAmIResponse,
 ) -> Result<Response<Body>, Failure> {
     if review.namespaced == namespace.is_empty() {
-        return Err(failure::no_path());
+        return Err(failure::path_not_found());
     }
     let spec = &body["spec"];
-    let status = match review.asks {
-        Asks::Who => json!({ "userInfo": { "username": who.name, "groups": who.groups } }),
-        Asks::Own => access(call, spec, ("", Vec::new())).await?,
-        Asks::Others => {
-            let asked = spec["resourceAttributes"]["namespace"]
+    let status = match review.review_type {
+        ReviewType::SelfSubject => json!({ "userInfo": { "username": who.name, "groups": who.groups } }),
+        ReviewType::SelfAccess => review_access(call, spec, ("", Vec::new())).await?,
+        ReviewType::SubjectAccess => {
+            let requested = spec["resourceAttributes"]["namespace"]
                 .as_str()
                 .unwrap_or_default();
-            if review.namespaced && asked != namespace {
-                return Err(failure::bad(format!(
-                    "spec.resourceAttributes.namespace must be {namespace}, as in the path, is `{asked}`"
+            if review.namespaced && requested != namespace {
+                return Err(failure::bad_request(format!(
+                    "spec.resourceAttributes.namespace must be {namespace}, as in the path, is `{requested}`"
                 )));
             }
             let groups = spec["groups"].as_array().into_iter().flatten();
             let groups = groups.filter_map(|group| group.as_str().map(str::to_owned));
             let user = spec["user"].as_str().unwrap_or_default();
-            let somebody = (user, Vec::from_iter(groups));
-            if somebody.0.is_empty() && somebody.1.is_empty() {
+            let subject = (user, Vec::from_iter(groups));
+            if subject.0.is_empty() && subject.1.is_empty() {
                 return Err(failure::invalid("spec: user or groups are required"));
             }
-            access(call, spec, somebody).await?
+            review_access(call, spec, subject).await?
         }
-        Asks::Rules => rules(call, spec).await?,
-        Asks::Token => token(call, spec).await?,
+        ReviewType::Rules => review_rules(call, spec).await?,
+        ReviewType::Token => review_token(call, spec).await?,
     };
-    let asked_in = body["apiVersion"]
+    let requested_version = body["apiVersion"]
         .as_str()
-        .filter(|version| EARLIER.contains(version));
+        .filter(|version| LEGACY_VERSIONS.contains(version));
     let answered = json!({
-        "kind": review.kind, "apiVersion": asked_in.unwrap_or(review.api_version), "metadata": { "creationTimestamp": null },
-        "spec": if review.asks == Asks::Token { &Value::Null } else { spec }, "status": status,
+        "kind": review.kind, "apiVersion": requested_version.unwrap_or(review.api_version), "metadata": { "creationTimestamp": null },
+        "spec": if review.review_type == ReviewType::Token { &Value::Null } else { spec }, "status": status,
     });
     Ok(shown::json(StatusCode::CREATED, &answered))
 }
 
-async fn access(call: &Call, spec: &Value, (user, groups): (&str, Vec<String>)) -> Result<Value, Failure> {
-    let asked = &spec["resourceAttributes"];
-    if !asked.is_object() {
+async fn review_access(
+    call: &RequestContext,
+    spec: &Value,
+    (user, groups): (&str, Vec<String>),
+) -> Result<Value, Failure> {
+    let requested = &spec["resourceAttributes"];
+    if !requested.is_object() {
         let path = &spec["nonResourceAttributes"];
         if !path.is_object() {
             return Err(failure::invalid(
                 "spec: resourceAttributes or nonResourceAttributes are required",
             ));
         }
-        return of_path(call, path, user, groups).await;
+        return review_non_resource_access(call, path, user, groups).await;
     }
-    let text = |name: &str| asked[name].as_str().unwrap_or_default().to_owned();
+    let text = |name: &str| requested[name].as_str().unwrap_or_default().to_owned();
     let own = (user, groups.as_slice()) == ("", &[]);
     let for_all = |(group, resources): &(&str, &[&str])| {
         *group == text("group") && resources.contains(&text("resource").as_str())
     };
-    if own && text("verb") == "create" && text("subresource").is_empty() && FOR_ALL.iter().any(for_all) {
+    if own && text("verb") == "create" && text("subresource").is_empty() && PUBLIC_REVIEWS.iter().any(for_all)
+    {
         return Ok(json!({ "allowed": true, "reason": "every authenticated user may create this review" }));
     }
     let resource = match (text("resource"), text("subresource")) {
@@ -210,14 +221,23 @@ async fn access(call: &Call, spec: &Value, (user, groups): (&str, Vec<String>)) 
         user: user.to_owned(),
         groups,
     };
-    let answer = call.api().review_access(call.ask(request)).await?.into_inner();
-    Ok(json!({ "allowed": answer.allowed, "reason": answer.reason }))
+    let response = call
+        .api()
+        .review_access(call.grpc_request(request))
+        .await?
+        .into_inner();
+    Ok(json!({ "allowed": response.allowed, "reason": response.reason }))
 }
 
-async fn of_path(call: &Call, asked: &Value, user: &str, groups: Vec<String>) -> Result<Value, Failure> {
-    let text = |name: &str| asked[name].as_str().unwrap_or_default();
+async fn review_non_resource_access(
+    call: &RequestContext,
+    requested: &Value,
+    user: &str,
+    groups: Vec<String>,
+) -> Result<Value, Failure> {
+    let text = |name: &str| requested[name].as_str().unwrap_or_default();
     let (verb, path) = (text("verb"), text("path"));
-    if matches!(verb, "get" | "head") && is_among(path, PATHS) {
+    if matches!(verb, "get" | "head") && matches_any_path(path, PUBLIC_PATHS) {
         return Ok(
             json!({ "allowed": true, "reason": "every authenticated user may read discovery and health paths" }),
         );
@@ -229,13 +249,13 @@ async fn of_path(call: &Call, asked: &Value, user: &str, groups: Vec<String>) ->
     };
     let rules = call
         .api()
-        .review_rules(call.ask(request))
+        .review_rules(call.grpc_request(request))
         .await?
         .into_inner()
         .rules;
     let allowed = rules.iter().any(|rule| {
         let paths = rule.non_resource_ur_ls.iter().map(String::as_str);
-        rule.verbs.iter().any(|own| own == "*" || own == verb) && is_among(path, paths)
+        rule.verbs.iter().any(|own| own == "*" || own == verb) && matches_any_path(path, paths)
     });
     let reason = if allowed {
         "a role allows it"
@@ -246,7 +266,7 @@ async fn of_path(call: &Call, asked: &Value, user: &str, groups: Vec<String>) ->
 }
 
 /// Returns whether a path is in the list. A trailing `*` matches any suffix.
-fn is_among<'a>(path: &str, paths: impl IntoIterator<Item = &'a str>) -> bool {
+fn matches_any_path<'a>(path: &str, paths: impl IntoIterator<Item = &'a str>) -> bool {
     paths.into_iter().any(|known| match known.strip_suffix('*') {
         Some(beginning) => path.starts_with(beginning),
         None => path.trim_end_matches('/') == known,
@@ -254,10 +274,10 @@ fn is_among<'a>(path: &str, paths: impl IntoIterator<Item = &'a str>) -> bool {
 }
 
 /// Returns the caller's rules, as `kubectl auth can-i --list` shows them.
-async fn rules(call: &Call, spec: &Value) -> Result<Value, Failure> {
+async fn review_rules(call: &RequestContext, spec: &Value) -> Result<Value, Failure> {
     let namespace = spec["namespace"].as_str().unwrap_or_default();
     if namespace.is_empty() {
-        return Err(failure::bad(
+        return Err(failure::bad_request(
             "spec.namespace is required: rules are evaluated for one namespace",
         ));
     }
@@ -265,28 +285,32 @@ async fn rules(call: &Call, spec: &Value) -> Result<Value, Failure> {
         namespace: namespace.to_owned(),
         ..ReviewRulesRequest::default()
     };
-    let answer = call.api().review_rules(call.ask(request)).await?.into_inner();
-    let for_all = FOR_ALL.map(
+    let response = call
+        .api()
+        .review_rules(call.grpc_request(request))
+        .await?
+        .into_inner();
+    let for_all = PUBLIC_REVIEWS.map(
         |(group, resources)| json!({ "verbs": ["create"], "apiGroups": [group], "resources": resources }),
     );
-    let resources = answer
+    let resources = response
         .rules
         .iter()
         .filter(|rule| !rule.resources.is_empty())
-        .map(of_resources);
-    let paths = answer
+        .map(resource_rule);
+    let paths = response
         .rules
         .iter()
         .filter(|rule| !rule.non_resource_ur_ls.is_empty());
     let paths = paths.map(|rule| json!({ "verbs": rule.verbs, "nonResourceURLs": rule.non_resource_ur_ls }));
     Ok(json!({
         "resourceRules": resources.chain(for_all).collect::<Vec<_>>(),
-        "nonResourceRules": paths.chain([json!({ "verbs": ["get"], "nonResourceURLs": PATHS })]).collect::<Vec<_>>(),
+        "nonResourceRules": paths.chain([json!({ "verbs": ["get"], "nonResourceURLs": PUBLIC_PATHS })]).collect::<Vec<_>>(),
         "incomplete": false,
     }))
 }
 
-fn of_resources(rule: &PolicyRule) -> Value {
+fn resource_rule(rule: &PolicyRule) -> Value {
     let mut shown = json!({ "verbs": rule.verbs, "apiGroups": rule.api_groups, "resources": rule.resources });
     if !rule.resource_names.is_empty() {
         shown["resourceNames"] = json!(rule.resource_names);
@@ -295,7 +319,7 @@ fn of_resources(rule: &PolicyRule) -> Value {
 }
 
 /// Serves a TokenReview, with which a service authenticates a ServiceAccount token.
-async fn token(call: &Call, spec: &Value) -> Result<Value, Failure> {
+async fn review_token(call: &RequestContext, spec: &Value) -> Result<Value, Failure> {
     let token = spec["token"].as_str().unwrap_or_default();
     if token.is_empty() {
         return Err(failure::invalid("spec.token is required"));
@@ -304,11 +328,15 @@ async fn token(call: &Call, spec: &Value) -> Result<Value, Failure> {
         token: token.to_owned(),
         audiences: audiences(spec)?,
     };
-    let answer = call.api().review_token(call.ask(request)).await?.into_inner();
-    Ok(match answer.refused.as_str() {
+    let response = call
+        .api()
+        .review_token(call.grpc_request(request))
+        .await?
+        .into_inner();
+    Ok(match response.refused.as_str() {
         "" => json!({
-            "authenticated": true, "audiences": answer.audiences,
-            "user": { "username": answer.name, "uid": answer.uid, "groups": answer.groups },
+            "authenticated": true, "audiences": response.audiences,
+            "user": { "username": response.name, "uid": response.uid, "groups": response.groups },
         }),
         refused => json!({ "authenticated": false, "error": refused }),
     })
@@ -319,7 +347,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_of_the_api_are_known_with_what_is_below_them() {
+    fn public_paths_include_their_subpaths() {
         for (path, known) in [
             ("/version", true),
             ("/version/", true),
@@ -328,7 +356,7 @@ mod tests {
             ("/metrics", false),
             ("", false),
         ] {
-            assert_eq!(is_among(path, PATHS), known, "{path}");
+            assert_eq!(matches_any_path(path, PUBLIC_PATHS), known, "{path}");
         }
     }
 }

@@ -8,40 +8,40 @@ use flate2::write::GzEncoder;
 use http::header::{ACCEPT, ACCEPT_ENCODING, CONTENT_ENCODING, CONTENT_TYPE, VARY};
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
 use http_body_util::Full;
-use model::kinds::horizontal_pod_autoscaler::OLDER_VERSION;
+use model::kinds::horizontal_pod_autoscaler::LEGACY_API_VERSION;
 use model::{Kind, default, object, write};
 use proto::v1::{Object, ObjectMeta};
 use serde_json::{Value, json};
 use tonic::body::Body;
 
-use crate::amendment::amendment;
+use crate::amendment::amendment_for;
 use crate::call::COMMAND;
 use crate::failure::{self, Failure};
 use crate::query::Query;
 use crate::table;
 
 /// The `apiVersion` of Table and PartialObjectMetadata.
-pub(crate) const META: &str = "meta.k8s.io/v1";
+pub(crate) const META_API_VERSION: &str = "meta.k8s.io/v1";
 
 /// Smaller documents are not compressed, because they fit into one or two packets.
-const PACKED_BYTES_MIN: usize = 2 << 10;
+const GZIP_BYTES_MIN: usize = 2 << 10;
 
 /// The format of objects in a response.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) enum Form {
+pub(crate) enum ResponseFormat {
     /// The complete object.
-    Whole,
+    Full,
     /// The earlier API version of the only kind that has two, HorizontalPodAutoscaler.
-    Older,
+    OlderVersion,
     /// Only the metadata.
     Metadata,
     /// Table rows, each with this part of its object.
-    Table(Included),
+    Table(IncludeObject),
 }
 
 /// The part of an object that its table row includes.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) enum Included {
+pub(crate) enum IncludeObject {
     Nothing,
     /// Only the name, the namespace and the labels.
     Labels,
@@ -49,27 +49,27 @@ pub(crate) enum Included {
     Object,
 }
 
-impl Form {
+impl ResponseFormat {
     /// Picks the first supported format in the `Accept` header. The fallback is plain JSON, which every client accepts.
     pub(crate) fn parse(headers: &HeaderMap<HeaderValue>, query: &Query) -> Result<Self, Failure> {
-        let wanted = accepted(headers).into_iter().find_map(|parameters| {
+        let wanted = parse_accept(headers).into_iter().find_map(|parameters| {
             let named = |name: &str| parameters.iter().find(|(known, _)| known == name);
             let group = named("g").is_some_and(|(_, group)| group == "meta.k8s.io");
             let word = named("as").map(|(_, word)| word.as_str());
             match word {
-                Some("Table") if group => Some(Self::Table(Included::Metadata)),
+                Some("Table") if group => Some(Self::Table(IncludeObject::Metadata)),
                 Some("PartialObjectMetadata" | "PartialObjectMetadataList") if group => Some(Self::Metadata),
-                None => Some(Self::Whole),
+                None => Some(Self::Full),
                 Some(_) => None,
             }
         });
-        match (wanted.unwrap_or(Self::Whole), query.text("includeObject")) {
+        match (wanted.unwrap_or(Self::Full), query.text("includeObject")) {
             // `kubectl get` uses no other metadata, and spends most of its time parsing each row's object three times.
-            (Self::Table(_), "") if is_kubectl_get(headers) => Ok(Self::Table(Included::Labels)),
-            (Self::Table(_), "" | "Metadata") => Ok(Self::Table(Included::Metadata)),
-            (Self::Table(_), "None") => Ok(Self::Table(Included::Nothing)),
-            (Self::Table(_), "Object") => Ok(Self::Table(Included::Object)),
-            (Self::Table(_), other) => Err(failure::bad(format!(
+            (Self::Table(_), "") if is_kubectl_get(headers) => Ok(Self::Table(IncludeObject::Labels)),
+            (Self::Table(_), "" | "Metadata") => Ok(Self::Table(IncludeObject::Metadata)),
+            (Self::Table(_), "None") => Ok(Self::Table(IncludeObject::Nothing)),
+            (Self::Table(_), "Object") => Ok(Self::Table(IncludeObject::Object)),
+            (Self::Table(_), other) => Err(failure::bad_request(format!(
                 "includeObject must be None, Metadata or Object, is `{other}`"
             ))),
             (form, _) => Ok(form),
@@ -77,42 +77,42 @@ impl Form {
     }
 
     /// Serializes a single object.
-    pub(crate) fn object(self, object: Object, now: i64, text: &mut Vec<u8>) {
+    pub(crate) fn write_object(self, object: Object, now: i64, text: &mut Vec<u8>) {
         let Self::Table(_) = self else {
-            return self.item(object, now, text);
+            return self.write_item(object, now, text);
         };
         let table = json!({
-            "kind": "Table", "apiVersion": META,
+            "kind": "Table", "apiVersion": META_API_VERSION,
             "metadata": { "resourceVersion": object::meta(&object).resource_version },
             "columnDefinitions": object::try_kind(&object).map(table::columns),
         });
         text.extend_from_slice(before_items(&table, "rows").as_bytes());
-        self.item(object, now, text);
+        self.write_item(object, now, text);
         text.extend(b"]}");
     }
 
     /// Serializes an item of a list.
-    pub(crate) fn item(self, mut object: Object, now: i64, text: &mut Vec<u8>) {
+    pub(crate) fn write_item(self, mut object: Object, now: i64, text: &mut Vec<u8>) {
         match self {
-            Self::Whole if amendment(&object).is_some() => append(&self::object(object), text),
-            Self::Whole => {
-                default::object(&mut object);
-                write::client_text(&object, text);
+            Self::Full if amendment_for(&object).is_some() => append_json(&self::object(object), text),
+            Self::Full => {
+                default::apply_defaults(&mut object);
+                write::append_client_json(&object, text);
             }
-            Self::Older => append(&older(self::object(object)), text),
+            Self::OlderVersion => append_json(&to_autoscaling_v1(self::object(object)), text),
             Self::Metadata => {
-                default::object(&mut object);
-                metadata_alone(object::meta(&object), text);
+                default::apply_defaults(&mut object);
+                write_metadata_only(object::meta(&object), text);
             }
             Self::Table(included) => {
                 text.extend(br#"{"cells":"#);
-                append(&table::cells(&object, now), text);
+                append_json(&table::cells(&object, now), text);
                 text.extend(br#","object":"#);
                 match included {
-                    Included::Nothing => text.extend(b"null"),
-                    Included::Labels => labels_alone(&mut object, text),
-                    Included::Metadata => metadata_alone(object::meta(&object), text),
-                    Included::Object => Self::Whole.item(object, now, text),
+                    IncludeObject::Nothing => text.extend(b"null"),
+                    IncludeObject::Labels => write_labels_only(&mut object, text),
+                    IncludeObject::Metadata => write_metadata_only(object::meta(&object), text),
+                    IncludeObject::Object => Self::Full.write_item(object, now, text),
                 }
                 text.push(b'}');
             }
@@ -120,60 +120,70 @@ impl Form {
     }
 
     /// Returns the text before the items of a list. The caller closes it with `]}`.
-    pub(crate) fn opening(self, kind: Kind, revision: u64, go_on: &str) -> String {
+    pub(crate) fn list_prefix(self, kind: Kind, revision: u64, continue_token: &str) -> String {
         let of = (format!("{kind}List"), kind.api_version().to_owned());
-        self.open(of, revision, go_on, || table::columns(kind))
+        self.list_prefix_for(of, revision, continue_token, || table::columns(kind))
     }
 
-    /// Like [`Form::opening`], for a list with this kind and apiVersion.
-    pub(crate) fn open(
+    /// Like [`ResponseFormat::list_prefix`], for a list with this kind and apiVersion.
+    pub(crate) fn list_prefix_for(
         self,
         of: (String, String),
         revision: u64,
-        go_on: &str,
+        continue_token: &str,
         columns: impl FnOnce() -> Value,
     ) -> String {
         let mut list = json!({ "metadata": { "resourceVersion": revision.to_string() } });
-        if !go_on.is_empty() {
-            list["metadata"]["continue"] = go_on.into();
+        if !continue_token.is_empty() {
+            list["metadata"]["continue"] = continue_token.into();
         }
         let (name, version, items) = match self {
-            Self::Whole => (of.0, of.1, "items"),
-            Self::Older => (of.0, OLDER_VERSION.to_owned(), "items"),
-            Self::Metadata => ("PartialObjectMetadataList".to_owned(), META.to_owned(), "items"),
+            Self::Full => (of.0, of.1, "items"),
+            Self::OlderVersion => (of.0, LEGACY_API_VERSION.to_owned(), "items"),
+            Self::Metadata => (
+                "PartialObjectMetadataList".to_owned(),
+                META_API_VERSION.to_owned(),
+                "items",
+            ),
             Self::Table(_) => {
                 list["columnDefinitions"] = columns();
-                ("Table".to_owned(), META.to_owned(), "rows")
+                ("Table".to_owned(), META_API_VERSION.to_owned(), "rows")
             }
         };
         (list["kind"], list["apiVersion"]) = (name.into(), version.into());
         before_items(&list, items)
     }
 
-    /// Builds a watch bookmark. `over` marks the end of the initial events.
-    pub(crate) fn bookmark(self, kind: Kind, revision: u64, over: bool) -> Value {
-        let object = self.mark(kind.as_str(), kind.api_version(), revision, over);
+    /// Builds a watch bookmark. `ends_initial_events` marks the end of the initial events.
+    pub(crate) fn bookmark(self, kind: Kind, revision: u64, ends_initial_events: bool) -> Value {
+        let object = self.bookmark_object(kind.as_str(), kind.api_version(), revision, ends_initial_events);
         match self {
-            Self::Whole => object,
-            Self::Older => older(object),
-            Self::Metadata => metadata(&object),
+            Self::Full => object,
+            Self::OlderVersion => to_autoscaling_v1(object),
+            Self::Metadata => partial_object_metadata(&object),
             Self::Table(_) => json!({
-                "kind": "Table", "apiVersion": META, "metadata": { "resourceVersion": revision.to_string() },
+                "kind": "Table", "apiVersion": META_API_VERSION, "metadata": { "resourceVersion": revision.to_string() },
                 "columnDefinitions": table::columns(kind),
-                "rows": [{ "cells": table::cells(&kind.empty(), 0), "object": metadata(&object) }],
+                "rows": [{ "cells": table::cells(&kind.empty(), 0), "object": partial_object_metadata(&object) }],
             }),
         }
     }
 }
 
-impl Form {
+impl ResponseFormat {
     /// Builds the object of a bookmark, which carries only a resourceVersion.
-    pub(crate) fn mark(self, kind: &str, api_version: &str, revision: u64, over: bool) -> Value {
+    pub(crate) fn bookmark_object(
+        self,
+        kind: &str,
+        api_version: &str,
+        revision: u64,
+        ends_initial_events: bool,
+    ) -> Value {
         let mut object = json!({
             "kind": kind, "apiVersion": api_version,
             "metadata": { "resourceVersion": revision.to_string(), "creationTimestamp": null },
         });
-        if over {
+        if ends_initial_events {
             object["metadata"]["annotations"] = json!({ "k8s.io/initial-events-end": "true" });
         }
         object
@@ -188,28 +198,28 @@ fn before_items(list: &Value, items: &str) -> String {
     text
 }
 
-pub(crate) fn append(value: &Value, text: &mut Vec<u8>) {
+pub(crate) fn append_json(value: &Value, text: &mut Vec<u8>) {
     serde_json::to_writer(text, value).expect("serializing a JSON value to a Vec cannot fail");
 }
 
-pub(crate) fn metadata(object: &Value) -> Value {
-    json!({ "kind": "PartialObjectMetadata", "apiVersion": META, "metadata": object["metadata"] })
+pub(crate) fn partial_object_metadata(object: &Value) -> Value {
+    json!({ "kind": "PartialObjectMetadata", "apiVersion": META_API_VERSION, "metadata": object["metadata"] })
 }
 
 /// Serializes a PartialObjectMetadata without converting the rest of the object, which is most of a pod.
-fn metadata_alone(metadata: &ObjectMeta, text: &mut Vec<u8>) {
+fn write_metadata_only(metadata: &ObjectMeta, text: &mut Vec<u8>) {
     for part in [
         r#"{"kind":"PartialObjectMetadata","apiVersion":""#,
-        META,
+        META_API_VERSION,
         r#"","metadata":"#,
     ] {
         text.extend_from_slice(part.as_bytes());
     }
-    write::client_metadata(metadata, text);
+    write::append_client_metadata(metadata, text);
     text.push(b'}');
 }
 
-fn labels_alone(object: &mut Object, text: &mut Vec<u8>) {
+fn write_labels_only(object: &mut Object, text: &mut Vec<u8>) {
     let whole = std::mem::take(object::meta_mut(object));
     let shown = ObjectMeta {
         name: whole.name,
@@ -217,27 +227,29 @@ fn labels_alone(object: &mut Object, text: &mut Vec<u8>) {
         labels: whole.labels,
         ..ObjectMeta::default()
     };
-    metadata_alone(&shown, text);
+    write_metadata_only(&shown, text);
 }
 
 fn is_kubectl_get(headers: &HeaderMap<HeaderValue>) -> bool {
-    headers.get(COMMAND).is_some_and(|said| said == "kubectl get")
+    headers
+        .get(COMMAND)
+        .is_some_and(|command| command == "kubectl get")
 }
 
 /// Converts an object to the JSON that kube-apiserver would return. All defaults are filled in, whichever release stored it, because
 /// clients dereference them.
 pub(crate) fn object(mut object: Object) -> Value {
-    default::object(&mut object);
+    default::apply_defaults(&mut object);
     let mut value = write::client_json(&object);
-    if let Some(amend) = amendment(&object) {
+    if let Some(amend) = amendment_for(&object) {
         amend(&mut value);
     }
     value
 }
 
 /// Converts an autoscaler from autoscaling/v2 to v1, which supports only CPU.
-fn older(mut autoscaler: Value) -> Value {
-    autoscaler["apiVersion"] = OLDER_VERSION.into();
+fn to_autoscaling_v1(mut autoscaler: Value) -> Value {
+    autoscaler["apiVersion"] = LEGACY_API_VERSION.into();
     let places = [
         ("spec", "metrics", "target", "targetCPUUtilizationPercentage"),
         (
@@ -275,15 +287,15 @@ fn older(mut autoscaler: Value) -> Value {
 }
 
 /// Returns the kinds of a group version. autoscaling/v1 serves the same kind as v2.
-pub(crate) fn kinds(version: &str) -> impl Iterator<Item = Kind> {
-    let is_it = move |kind: &Kind| *kind == Kind::HorizontalPodAutoscaler && version == OLDER_VERSION;
+pub(crate) fn kinds_in_version(version: &str) -> impl Iterator<Item = Kind> {
+    let is_it = move |kind: &Kind| *kind == Kind::HorizontalPodAutoscaler && version == LEGACY_API_VERSION;
     Kind::ALL
         .into_iter()
         .filter(move |kind| kind.api_version() == version || is_it(kind))
 }
 
 /// Returns the parameters of each JSON media type in the `Accept` header, the preferred one first.
-pub(crate) fn accepted(headers: &HeaderMap<HeaderValue>) -> Vec<Vec<(String, String)>> {
+pub(crate) fn parse_accept(headers: &HeaderMap<HeaderValue>) -> Vec<Vec<(String, String)>> {
     let all = headers
         .get_all(ACCEPT)
         .iter()
@@ -300,10 +312,10 @@ pub(crate) fn accepted(headers: &HeaderMap<HeaderValue>) -> Vec<Vec<(String, Str
 }
 
 pub(crate) fn json(code: StatusCode, value: &Value) -> Response<Body> {
-    response(code, "application/json", value.to_string())
+    with_content(code, "application/json", value.to_string())
 }
 
-pub(crate) fn response(
+pub(crate) fn with_content(
     code: StatusCode,
     media_type: &'static str,
     content: impl Into<Bytes>,
@@ -312,27 +324,31 @@ pub(crate) fn response(
 }
 
 /// Builds a response, compressed with gzip if the client accepts that.
-pub(crate) fn packed(
+pub(crate) fn compressed(
     headers: &HeaderMap<HeaderValue>,
     media_type: &'static str,
     content: impl Into<Vec<u8>>,
 ) -> Response<Body> {
     let content = content.into();
-    let takes = headers
+    let accepted_encodings = headers
         .get_all(ACCEPT_ENCODING)
         .iter()
         .filter_map(|value| value.to_str().ok());
-    let mut takes = takes.flat_map(|value| value.split(',')).map(str::trim);
-    if content.len() < PACKED_BYTES_MIN || !takes.any(|one| one == "gzip" || one.starts_with("gzip;q=1")) {
-        return response(StatusCode::OK, media_type, content);
+    let mut accepted_encodings = accepted_encodings
+        .flat_map(|value| value.split(','))
+        .map(str::trim);
+    if content.len() < GZIP_BYTES_MIN
+        || !accepted_encodings.any(|one| one == "gzip" || one.starts_with("gzip;q=1"))
+    {
+        return with_content(StatusCode::OK, media_type, content);
     }
     let mut packing = GzEncoder::new(Vec::new(), Compression::fast());
     // Compressing in memory cannot fail. If it did, the uncompressed document would do.
     let packed = packing.write_all(&content).and_then(|()| packing.finish());
     let Ok(packed) = packed else {
-        return response(StatusCode::OK, media_type, content);
+        return with_content(StatusCode::OK, media_type, content);
     };
-    let mut response = response(StatusCode::OK, media_type, packed);
+    let mut response = with_content(StatusCode::OK, media_type, packed);
     let headers = response.headers_mut();
     headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
     headers.insert(VARY, HeaderValue::from_static("accept-encoding"));
@@ -357,28 +373,34 @@ mod tests {
 
     use super::*;
 
-    fn form(accept: &'static str, query: &str) -> Form {
+    fn form(accept: &'static str, query: &str) -> ResponseFormat {
         let mut headers = HeaderMap::new();
         headers.insert(ACCEPT, HeaderValue::from_static(accept));
-        Form::parse(&headers, &Query::parse(query)).unwrap()
+        ResponseFormat::parse(&headers, &Query::parse(query)).unwrap()
     }
 
     #[test]
-    fn the_first_form_that_is_known_is_taken() {
+    fn first_supported_accept_type_is_selected() {
         let kubectl = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json;as=Table;v=v1beta1;g=meta.k8s.io,application/json";
-        assert_eq!(form(kubectl, ""), Form::Table(Included::Metadata));
+        assert_eq!(form(kubectl, ""), ResponseFormat::Table(IncludeObject::Metadata));
         assert_eq!(
             form(kubectl, "includeObject=Object"),
-            Form::Table(Included::Object)
+            ResponseFormat::Table(IncludeObject::Object)
         );
-        assert_eq!(form("application/json", "includeObject=Object"), Form::Whole);
-        assert_eq!(form("application/vnd.kubernetes.protobuf, */*", ""), Form::Whole);
+        assert_eq!(
+            form("application/json", "includeObject=Object"),
+            ResponseFormat::Full
+        );
+        assert_eq!(
+            form("application/vnd.kubernetes.protobuf, */*", ""),
+            ResponseFormat::Full
+        );
         assert_eq!(
             form("application/json;as=Nothing;g=x, application/json", ""),
-            Form::Whole
+            ResponseFormat::Full
         );
         let partial = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1";
-        assert_eq!(form(partial, ""), Form::Metadata);
+        assert_eq!(form(partial, ""), ResponseFormat::Metadata);
     }
 
     fn read(text: &str) -> Object {
@@ -404,21 +426,21 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_document_is_packed_for_whoever_takes_it_so() {
+    async fn document_is_gzipped_if_the_client_accepts_it() {
         let text = "long ".repeat(1000);
-        for (takes, encoding) in [
+        for (accepted_encodings, encoding) in [
             ("gzip, deflate", Some("gzip")),
             ("identity", None),
             ("gzip;q=0", None),
         ] {
             let mut headers = HeaderMap::new();
-            headers.insert(ACCEPT_ENCODING, HeaderValue::from_static(takes));
-            let response = packed(&headers, "text/plain", text.clone());
+            headers.insert(ACCEPT_ENCODING, HeaderValue::from_static(accepted_encodings));
+            let response = compressed(&headers, "text/plain", text.clone());
             let named = response
                 .headers()
                 .get(CONTENT_ENCODING)
                 .and_then(|value| value.to_str().ok());
-            assert_eq!(named, encoding, "{takes}");
+            assert_eq!(named, encoding, "{accepted_encodings}");
             let bytes = response.into_body().collect().await.unwrap().to_bytes();
             let mut plain = String::new();
             match encoding {
@@ -426,20 +448,24 @@ mod tests {
                 None => (&bytes[..]).read_to_string(&mut plain),
             }
             .unwrap();
-            assert!(plain == text, "{takes}");
+            assert!(plain == text, "{accepted_encodings}");
         }
     }
 
     #[test]
-    fn a_list_is_whole_json_and_never_null() {
-        for form in [Form::Whole, Form::Metadata, Form::Table(Included::Metadata)] {
-            let text = format!("{}]}}", form.opening(Kind::Pod, 7, "next"));
+    fn empty_list_has_an_empty_array_of_items() {
+        for form in [
+            ResponseFormat::Full,
+            ResponseFormat::Metadata,
+            ResponseFormat::Table(IncludeObject::Metadata),
+        ] {
+            let text = format!("{}]}}", form.list_prefix(Kind::Pod, 7, "next"));
             let list: Value = serde_json::from_str(&text).unwrap();
             assert_eq!(
                 list["metadata"],
                 json!({ "resourceVersion": "7", "continue": "next" })
             );
-            let items = if matches!(form, Form::Table(_)) {
+            let items = if matches!(form, ResponseFormat::Table(_)) {
                 "rows"
             } else {
                 "items"
@@ -449,7 +475,7 @@ mod tests {
     }
 
     #[test]
-    fn a_revision_is_a_patch_that_brings_it_back() {
+    fn controller_revision_data_is_a_rollback_patch() {
         let template = PodTemplateSpec::from(PodTemplate {
             spec: Some(PodSpec {
                 hostname: "old".to_owned(),
@@ -464,11 +490,11 @@ mod tests {
             ..ControllerRevision::default()
         }));
         let live = json!({ "spec": { "replicas": 2, "template": { "spec": { "hostname": "new", "subdomain": "x" } } } });
-        let patched = patch::patched_json(
+        let patched = patch::apply_to_json(
             live,
             Some(Kind::StatefulSet),
             &revision["data"],
-            patch::Patch::Strategic,
+            patch::PatchType::Strategic,
         );
         let spec = &patched.unwrap()["spec"];
         assert_eq!(
@@ -482,19 +508,19 @@ mod tests {
 
     /// `kubectl autoscale` up to 1.33 supports only autoscaling/v1.
     #[test]
-    fn an_autoscaler_is_shown_in_the_version_that_is_asked_for() {
+    fn autoscaler_is_converted_to_the_requested_version() {
         let text = "{apiVersion: autoscaling/v1, kind: HorizontalPodAutoscaler, metadata: {name: web}, spec: {maxReplicas: 3, \
                     scaleTargetRef: {apiVersion: apps/v1, kind: Deployment, name: web}, targetCPUUtilizationPercentage: 70}}";
-        let older = written(Form::Older, read(text));
+        let older = serialize(ResponseFormat::OlderVersion, read(text));
         assert_eq!(older["apiVersion"], "autoscaling/v1");
         assert_eq!(older["spec"]["targetCPUUtilizationPercentage"], 70);
         assert!(older["spec"].get("metrics").is_none());
-        assert!(written(Form::Whole, read(text))["spec"]["metrics"].is_array());
+        assert!(serialize(ResponseFormat::Full, read(text))["spec"]["metrics"].is_array());
     }
 
     #[test]
-    fn a_watch_says_in_kubernetes_words_that_all_was_shown() {
-        let bookmark = Form::Whole.bookmark(Kind::Pod, 7, true);
+    fn bookmark_marks_the_end_of_initial_events() {
+        let bookmark = ResponseFormat::Full.bookmark(Kind::Pod, 7, true);
         assert_eq!(
             (&bookmark["kind"], &bookmark["apiVersion"]),
             (&json!("Pod"), &json!("v1"))
@@ -502,28 +528,28 @@ mod tests {
         let metadata = &bookmark["metadata"];
         assert_eq!(metadata["resourceVersion"], "7");
         assert_eq!(metadata["annotations"]["k8s.io/initial-events-end"], "true");
-        assert!(Form::Whole.bookmark(Kind::Pod, 8, false)["metadata"]["annotations"].is_null());
+        assert!(ResponseFormat::Full.bookmark(Kind::Pod, 8, false)["metadata"]["annotations"].is_null());
     }
 
-    fn written(form: Form, object: Object) -> Value {
+    fn serialize(form: ResponseFormat, object: Object) -> Value {
         let mut text = Vec::new();
-        form.object(object, 0, &mut text);
+        form.write_object(object, 0, &mut text);
         serde_json::from_slice(&text).unwrap()
     }
 
     #[test]
-    fn rows_for_kubectl_get_keep_what_it_shows() {
-        let mut pod = object::named(Kind::Pod, "shop", "web");
+    fn kubectl_get_rows_contain_only_name_namespace_and_labels() {
+        let mut pod = object::with_key(Kind::Pod, "shop", "web");
         let meta = object::meta_mut(&mut pod);
         meta.labels.insert("app".to_owned(), "web".to_owned());
         meta.annotations.insert("note".to_owned(), "long".to_owned());
-        let table = written(Form::Table(Included::Labels), pod);
+        let table = serialize(ResponseFormat::Table(IncludeObject::Labels), pod);
         let kept = json!({ "name": "web", "namespace": "shop", "labels": { "app": "web" } });
         assert_eq!(table["rows"][0]["object"]["metadata"], kept);
     }
 
     #[test]
-    fn jobs_that_are_not_suspended_say_so() {
+    fn jobs_include_suspend_false() {
         let job = object::from(proto::v1::Job {
             spec: Some(proto::v1::JobSpec::default()),
             ..Default::default()
@@ -538,18 +564,21 @@ mod tests {
     }
 
     #[test]
-    fn each_form_has_as_much_of_any_object_as_was_asked_for() {
+    fn each_format_includes_the_requested_part_of_the_object() {
         for kind in Kind::ALL {
-            let one = object::named(kind, "default", "a\"b");
+            let one = object::with_key(kind, "default", "a\"b");
             let whole = object(one.clone());
-            assert_eq!(written(Form::Whole, one.clone()), whole);
-            assert_eq!(written(Form::Metadata, one.clone()), metadata(&whole));
-            let row = |included| written(Form::Table(included), one.clone())["rows"][0].take();
+            assert_eq!(serialize(ResponseFormat::Full, one.clone()), whole);
+            assert_eq!(
+                serialize(ResponseFormat::Metadata, one.clone()),
+                partial_object_metadata(&whole)
+            );
+            let row = |included| serialize(ResponseFormat::Table(included), one.clone())["rows"][0].take();
             let bare = json!({ "cells": table::cells(&one, 0), "object": null });
-            assert_eq!(row(Included::Nothing), bare);
-            assert_eq!(row(Included::Metadata)["object"]["metadata"]["name"], "a\"b");
-            assert_eq!(row(Included::Labels)["object"]["metadata"]["name"], "a\"b");
-            assert_eq!(row(Included::Object)["object"], whole);
+            assert_eq!(row(IncludeObject::Nothing), bare);
+            assert_eq!(row(IncludeObject::Metadata)["object"]["metadata"]["name"], "a\"b");
+            assert_eq!(row(IncludeObject::Labels)["object"]["metadata"]["name"], "a\"b");
+            assert_eq!(row(IncludeObject::Object)["object"], whole);
         }
     }
 }

@@ -28,14 +28,14 @@ const FIN: u8 = 1;
 const REFUSED: u32 = 3;
 
 /// The first part of the zlib dictionary for headers (section 2.6.10.1). Each word is prefixed with its length.
-const KNOWN: &str = "options head post put delete trace accept accept-charset accept-encoding accept-language accept-ranges age allow \
+const DICTIONARY_WORDS: &str = "options head post put delete trace accept accept-charset accept-encoding accept-language accept-ranges age allow \
     authorization cache-control connection content-base content-encoding content-language content-length content-location content-md5 \
     content-range content-type date etag expect expires from host if-match if-modified-since if-none-match if-range if-unmodified-since \
     last-modified location max-forwards pragma proxy-authenticate proxy-authorization range referer retry-after server te trailer \
     transfer-encoding upgrade user-agent vary via warning www-authenticate method get status 200_OK version HTTP/1.1 url public set-cookie \
     keep-alive origin";
 /// The rest of the dictionary, without length prefixes.
-const KNOWN_TOO: &str = "100101201202205206300302303304305306307402405406407408409410411412413414415416417502504505203 \
+const DICTIONARY_TAIL: &str = "100101201202205206300302303304305306307402405406407408409410411412413414415416417502504505203 \
     Non-Authoritative Information204 No Content301 Moved Permanently400 Bad Request401 Unauthorized403 Forbidden404 Not Found500 Internal \
     Server Error501 Not Implemented503 Service UnavailableJan Feb Mar Apr May Jun Jul Aug Sept Oct Nov Dec 00:00:00 Mon, Tue, Wed, Thu, \
     Fri, Sat, Sun, GMTchunked,text/html,image/png,image/jpg,image/gif,application/xml,application/xhtml+xml,text/plain,text/javascript,\
@@ -72,19 +72,19 @@ pub(crate) enum Frame {
 
 /// A protocol violation by the client.
 #[derive(Debug, PartialEq)]
-pub(crate) struct Broken(pub(crate) &'static str);
+pub(crate) struct ProtocolError(pub(crate) &'static str);
 
 /// Parses frames from received bytes.
 pub(crate) struct Reader {
     bytes: Vec<u8>,
-    begun: Option<Begun>,
-    headers: Headers,
+    partial: Option<PartialFrame>,
+    headers: HeaderDecoder,
 }
 
 /// A data frame that is not completely received yet.
-struct Begun {
+struct PartialFrame {
     stream: u32,
-    left: usize,
+    remaining: usize,
     /// A short frame is delivered whole, because it can be one message that must not be split.
     is_short: bool,
     /// The frame has the FIN flag.
@@ -94,10 +94,10 @@ struct Begun {
 impl Default for Reader {
     fn default() -> Self {
         let (bytes, begun) = (Vec::new(), None);
-        let headers = Headers::new();
+        let headers = HeaderDecoder::new();
         Self {
             bytes,
-            begun,
+            partial: begun,
             headers,
         }
     }
@@ -110,21 +110,21 @@ impl Reader {
     }
 
     /// Returns the next frame if it has arrived.
-    pub(crate) fn next(&mut self) -> Result<Option<Frame>, Broken> {
+    pub(crate) fn next(&mut self) -> Result<Option<Frame>, ProtocolError> {
         loop {
-            if let Some(begun) = &mut self.begun {
-                let here = begun.left.min(self.bytes.len());
-                if here < begun.left && (here == 0 || begun.is_short) {
+            if let Some(begun) = &mut self.partial {
+                let here = begun.remaining.min(self.bytes.len());
+                if here < begun.remaining && (here == 0 || begun.is_short) {
                     return Ok(None);
                 }
-                begun.left -= here;
+                begun.remaining -= here;
                 let frame = Frame::Data {
                     stream: begun.stream,
                     data: self.bytes.drain(..here).collect(),
-                    ended: begun.is_last && begun.left == 0,
+                    ended: begun.is_last && begun.remaining == 0,
                 };
-                if begun.left == 0 {
-                    self.begun = None;
+                if begun.remaining == 0 {
+                    self.partial = None;
                 }
                 return Ok(Some(frame));
             }
@@ -134,9 +134,9 @@ impl Reader {
             let [a, b, _, kind, flags, length @ ..] = *head;
             let length = usize::from(length[0]) << 16 | usize::from(length[1]) << 8 | usize::from(length[2]);
             if a & 0x80 == 0 {
-                self.begun = Some(Begun {
-                    stream: number(head)?,
-                    left: length,
+                self.partial = Some(PartialFrame {
+                    stream: parse_stream_id(head)?,
+                    remaining: length,
                     is_short: length <= CONTROL_BYTES_MAX,
                     is_last: flags & FIN != 0,
                 });
@@ -144,26 +144,26 @@ impl Reader {
                 continue;
             }
             if [a, b] != CONTROL || head[2] != 0 {
-                return Err(Broken("unsupported SPDY version"));
+                return Err(ProtocolError("unsupported SPDY version"));
             }
             if length > CONTROL_BYTES_MAX {
-                return Err(Broken("control frame too large"));
+                return Err(ProtocolError("control frame too large"));
             }
             let Some(body) = rest.get(..length) else {
                 return Ok(None);
             };
             let frame = match kind {
                 SYN_STREAM => Some(Frame::Open {
-                    stream: number(body)?,
+                    stream: parse_stream_id(body)?,
                     // The stream ID is followed by an associated stream ID, a priority and an unused byte.
                     headers: self.headers.read(body.get(10..).unwrap_or_default())?,
                     ended: flags & FIN != 0,
                 }),
-                RST_STREAM => Some(Frame::Reset(number(body)?)),
+                RST_STREAM => Some(Frame::Reset(parse_stream_id(body)?)),
                 PING => body.first_chunk().map(|id| Frame::Ping(*id)),
                 GOAWAY => Some(Frame::GoAway),
                 // All headers share one compression context, so a header block cannot be skipped. No supported client sends these frames.
-                SYN_REPLY | 8 => return Err(Broken("unexpected headers for an open stream")),
+                SYN_REPLY | 8 => return Err(ProtocolError("unexpected headers for an open stream")),
                 _ => None, // SETTINGS, WINDOW_UPDATE and unknown types are ignored
             };
             self.bytes.drain(..HEAD_BYTES + length);
@@ -175,68 +175,75 @@ impl Reader {
 }
 
 /// Parses a stream ID, which has 31 bits and is not 0.
-fn number(bytes: &[u8]) -> Result<u32, Broken> {
+fn parse_stream_id(bytes: &[u8]) -> Result<u32, ProtocolError> {
     let number = bytes
         .first_chunk()
         .map(|bytes| u32::from_be_bytes(*bytes) & 0x7fff_ffff);
     number
         .filter(|number| *number > 0)
-        .ok_or(Broken("missing or zero stream ID"))
+        .ok_or(ProtocolError("missing or zero stream ID"))
 }
 
 /// Decompresses the headers of a connection, which form one zlib stream (RFC 1950).
-struct Headers {
-    unpack: Decompress,
-    begun: bool,
+struct HeaderDecoder {
+    decompressor: Decompress,
+    has_zlib_header: bool,
 }
 
-impl Headers {
+impl HeaderDecoder {
     fn new() -> Self {
         // Use raw deflate, and load the dictionary by feeding it in as an uncompressed block.
         let mut unpack = Decompress::new(false);
-        let known = known();
-        let length = u16::try_from(known.len()).unwrap_or_default();
+        let dictionary_bytes = dictionary();
+        let length = u16::try_from(dictionary_bytes.len()).unwrap_or_default();
         let head = [&[0][..], &length.to_le_bytes(), &(!length).to_le_bytes()].concat();
-        let mut nowhere = Vec::with_capacity(2 * known.len());
-        let taken = unpack.decompress_vec(&[head, known].concat(), &mut nowhere, FlushDecompress::Sync);
+        let mut nowhere = Vec::with_capacity(2 * dictionary_bytes.len());
+        let taken = unpack.decompress_vec(
+            &[head, dictionary_bytes].concat(),
+            &mut nowhere,
+            FlushDecompress::Sync,
+        );
         assert!(taken.is_ok(), "an uncompressed deflate block is always valid");
-        Self { unpack, begun: false }
+        Self {
+            decompressor: unpack,
+            has_zlib_header: false,
+        }
     }
 
-    fn read(&mut self, mut packed: &[u8]) -> Result<Vec<(String, String)>, Broken> {
-        if !self.begun {
+    fn read(&mut self, mut compressed: &[u8]) -> Result<Vec<(String, String)>, ProtocolError> {
+        if !self.has_zlib_header {
             // RFC 1950, section 2.2: a header of two bytes, and a four-byte dictionary checksum if the FDICT flag is set.
-            let has_dictionary = packed.get(1).is_some_and(|flags| flags & 0x20 != 0);
-            packed = packed
+            let has_dictionary = compressed.get(1).is_some_and(|flags| flags & 0x20 != 0);
+            compressed = compressed
                 .get(if has_dictionary { 6 } else { 2 }..)
-                .ok_or(Broken("truncated headers"))?;
-            self.begun = true;
+                .ok_or(ProtocolError("truncated headers"))?;
+            self.has_zlib_header = true;
         }
         let mut plain = Vec::with_capacity(HEADER_BYTES_MAX);
-        let before = self.unpack.total_in();
+        let before = self.decompressor.total_in();
         let unpacked = self
-            .unpack
-            .decompress_vec(packed, &mut plain, FlushDecompress::Sync);
-        let taken = self.unpack.total_in() - before;
-        if unpacked.is_err() || taken != packed.len() as u64 || plain.len() == HEADER_BYTES_MAX {
-            return Err(Broken("headers are too large or cannot be decompressed"));
+            .decompressor
+            .decompress_vec(compressed, &mut plain, FlushDecompress::Sync);
+        let taken = self.decompressor.total_in() - before;
+        if unpacked.is_err() || taken != compressed.len() as u64 || plain.len() == HEADER_BYTES_MAX {
+            return Err(ProtocolError("headers are too large or cannot be decompressed"));
         }
-        pairs(&plain).ok_or(Broken("truncated headers"))
+        parse_header_block(&plain).ok_or(ProtocolError("truncated headers"))
     }
 }
 
-fn known() -> Vec<u8> {
-    let mut known = Vec::new();
-    for word in KNOWN.split(' ') {
-        known.extend((word.len() as u32).to_be_bytes());
-        known.extend(word.replace('_', " ").into_bytes());
+fn dictionary() -> Vec<u8> {
+    let mut dictionary_bytes = Vec::new();
+    for word in DICTIONARY_WORDS.split(' ') {
+        dictionary_bytes.extend((word.len() as u32).to_be_bytes());
+        dictionary_bytes.extend(word.replace('_', " ").into_bytes());
     }
-    known.extend_from_slice(KNOWN_TOO.as_bytes());
-    known
+    dictionary_bytes.extend_from_slice(DICTIONARY_TAIL.as_bytes());
+    dictionary_bytes
 }
 
 /// Parses a header block: a count, then length-prefixed names and values.
-fn pairs(bytes: &[u8]) -> Option<Vec<(String, String)>> {
+fn parse_header_block(bytes: &[u8]) -> Option<Vec<(String, String)>> {
     let (count, mut rest) = bytes.split_first_chunk::<4>()?;
     let count = u32::from_be_bytes(*count);
     let mut text = || {
@@ -250,31 +257,35 @@ fn pairs(bytes: &[u8]) -> Option<Vec<(String, String)>> {
     pairs.collect::<Option<_>>().filter(|_| count <= HEADERS_MAX)
 }
 
-fn control(kind: u8, body: &[u8]) -> Vec<u8> {
+fn encode_control(kind: u8, body: &[u8]) -> Vec<u8> {
     let length = (body.len() as u32).to_be_bytes();
     [&CONTROL[..], &[0, kind, 0], &length[1..], body].concat()
 }
 
 /// Accepts the streams of a client. The replies carry no headers.
 #[derive(Debug, Default)]
-pub(crate) struct Replies {
-    begun: bool,
+pub(crate) struct ReplyEncoder {
+    has_sent_zlib_header: bool,
 }
 
-impl Replies {
+impl ReplyEncoder {
     /// Encodes the reply that accepts a stream.
-    pub(crate) fn take(&mut self, stream: u32) -> Vec<u8> {
+    pub(crate) fn accept(&mut self, stream: u32) -> Vec<u8> {
         // The zlib header is sent once. An uncompressed block with a header count of 0 follows, then an empty block as a sync flush.
-        let head: &[u8] = if self.begun { &[] } else { &[0x78, 1] };
-        self.begun = true;
+        let head: &[u8] = if self.has_sent_zlib_header {
+            &[]
+        } else {
+            &[0x78, 1]
+        };
+        self.has_sent_zlib_header = true;
         let none = [0, 4, 0, 0xfb, 0xff, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff];
-        control(SYN_REPLY, &[&stream.to_be_bytes()[..], head, &none].concat())
+        encode_control(SYN_REPLY, &[&stream.to_be_bytes()[..], head, &none].concat())
     }
 }
 
 /// Encodes the frame that refuses a stream.
 pub(crate) fn refuse(stream: u32) -> Vec<u8> {
-    control(
+    encode_control(
         RST_STREAM,
         &[stream.to_be_bytes(), REFUSED.to_be_bytes()].concat(),
     )
@@ -282,7 +293,7 @@ pub(crate) fn refuse(stream: u32) -> Vec<u8> {
 
 /// Encodes the reply to a ping.
 pub(crate) fn pong(id: [u8; 4]) -> Vec<u8> {
-    control(PING, &id)
+    encode_control(PING, &id)
 }
 
 /// Encodes a data frame; `ended` closes the stream. The length field has three bytes, so the data must be below 16 MiB.

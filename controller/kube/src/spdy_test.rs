@@ -3,7 +3,7 @@
 use super::*;
 
 /// Adler-32 (RFC 1950, section 8.2).
-fn sum(bytes: &[u8]) -> u32 {
+fn adler32(bytes: &[u8]) -> u32 {
     let (a, b) = bytes.iter().fold((1, 0), |(a, b), byte| {
         let a = (a + u32::from(*byte)) % 65521;
         (a, (a + b) % 65521)
@@ -12,7 +12,7 @@ fn sum(bytes: &[u8]) -> u32 {
 }
 
 /// Encodes a SYN_STREAM frame as a client does, with uncompressed headers.
-fn open(stream: u32, first: bool, headers: &[(&str, &str)], flags: u8) -> Vec<u8> {
+fn syn_stream(stream: u32, first: bool, headers: &[(&str, &str)], flags: u8) -> Vec<u8> {
     let mut plain = (headers.len() as u32).to_be_bytes().to_vec();
     for text in headers.iter().flat_map(|(name, value)| [name, value]) {
         plain.extend((text.len() as u32).to_be_bytes());
@@ -25,7 +25,7 @@ fn open(stream: u32, first: bool, headers: &[(&str, &str)], flags: u8) -> Vec<u8
         &[]
     };
     let block = [&[0][..], &length.to_le_bytes(), &(!length).to_le_bytes(), &plain].concat();
-    let mut frame = control(
+    let mut frame = encode_control(
         SYN_STREAM,
         &[
             &stream.to_be_bytes()[..],
@@ -40,21 +40,21 @@ fn open(stream: u32, first: bool, headers: &[(&str, &str)], flags: u8) -> Vec<u8
     frame
 }
 
-fn all(reader: &mut Reader) -> Vec<Frame> {
+fn read_all_frames(reader: &mut Reader) -> Vec<Frame> {
     std::iter::from_fn(|| reader.next().unwrap()).collect()
 }
 
 #[test]
-fn both_sides_know_the_same_texts() {
-    let known = known();
-    assert_eq!((known.len(), sum(&known)), (1423, 0xe3c6_a7c2));
+fn dictionary_has_the_specified_checksum() {
+    let known = dictionary();
+    assert_eq!((known.len(), adler32(&known)), (1423, 0xe3c6_a7c2));
 }
 
 /// Compresses headers as Go's zlib does for `kubectl exec`, with references into the dictionary.
 #[test]
-fn packed_headers_lean_on_what_is_known_and_on_those_before() {
+fn headers_use_the_dictionary_and_earlier_headers() {
     let mut pack = flate2::Compress::new(flate2::Compression::best(), false);
-    let known = known();
+    let known = dictionary();
     // Load the dictionary into the compressor's window by compressing it and discarding the output.
     let mut nowhere = Vec::with_capacity(8192);
     pack.compress_vec(&known, &mut nowhere, flate2::FlushCompress::Sync)
@@ -75,7 +75,7 @@ fn packed_headers_lean_on_what_is_known_and_on_those_before() {
         } else {
             &[]
         };
-        reader.push(&control(
+        reader.push(&encode_control(
             SYN_STREAM,
             &[&stream.to_be_bytes()[..], &[0; 6], head, &packed].concat(),
         ));
@@ -94,25 +94,25 @@ fn packed_headers_lean_on_what_is_known_and_on_those_before() {
 }
 
 #[test]
-fn frames_come_whole_however_they_are_cut() {
+fn frames_are_reassembled_from_any_chunk_size() {
     let long = vec![7; 70_000];
     let sent = [
-        open(1, true, &[("Streamtype", "data"), ("port", "80")], 0),
-        open(3, false, &[("streamtype", "error")], FIN),
-        control(4, &[0; 12]),
+        syn_stream(1, true, &[("Streamtype", "data"), ("port", "80")], 0),
+        syn_stream(3, false, &[("streamtype", "error")], FIN),
+        encode_control(4, &[0; 12]),
         data(1, b"hi", false),
-        control(PING, &[0, 0, 0, 1]),
+        encode_control(PING, &[0, 0, 0, 1]),
         data(1, &long, true),
         data(3, b"", true),
-        control(RST_STREAM, &[0, 0, 0, 1, 0, 0, 0, 5]),
-        control(GOAWAY, &[0; 8]),
+        encode_control(RST_STREAM, &[0, 0, 0, 1, 0, 0, 0, 5]),
+        encode_control(GOAWAY, &[0; 8]),
     ];
     let pair = |name: &str, value: &str| (name.to_owned(), value.to_owned());
     for size in [1, 7, 100_000] {
         let (mut reader, mut frames) = (Reader::default(), Vec::new());
         for part in sent.concat().chunks(size) {
             reader.push(part);
-            frames.extend(all(&mut reader));
+            frames.extend(read_all_frames(&mut reader));
         }
         let headers = vec![pair("streamtype", "data"), pair("port", "80")];
         assert_eq!(
@@ -132,31 +132,31 @@ fn frames_come_whole_however_they_are_cut() {
                 ended: true
             }
         );
-        let said = |wanted: u32| {
-            let mut said = (Vec::new(), false);
+        let received = |wanted: u32| {
+            let mut received = (Vec::new(), false);
             for frame in &frames {
                 if let Frame::Data { stream, data, ended } = frame
                     && *stream == wanted
                 {
-                    assert!(!said.1, "no data follows FIN");
-                    said.0.extend_from_slice(data);
-                    said.1 = *ended;
+                    assert!(!received.1, "no data follows FIN");
+                    received.0.extend_from_slice(data);
+                    received.1 = *ended;
                 }
             }
-            said
+            received
         };
         assert!(
-            said(1) == ([b"hi", &long[..]].concat(), true),
+            received(1) == ([b"hi", &long[..]].concat(), true),
             "in parts of {size}"
         );
-        assert_eq!(said(3), (Vec::new(), true));
+        assert_eq!(received(3), (Vec::new(), true));
         assert!(frames.contains(&Frame::Ping([0, 0, 0, 1])));
         assert_eq!(frames[frames.len() - 2..], [Frame::Reset(1), Frame::GoAway]);
     }
 }
 
 #[test]
-fn what_no_client_should_send_ends_it() {
+fn protocol_violations_are_rejected() {
     let bomb = {
         let mut pack = flate2::Compress::new(flate2::Compression::best(), false);
         let mut packed = vec![0; 10];
@@ -165,15 +165,15 @@ fn what_no_client_should_send_ends_it() {
         packed.reserve(8192);
         pack.compress_vec(&vec![0; 4 << 20], &mut packed, flate2::FlushCompress::Sync)
             .unwrap();
-        control(SYN_STREAM, &packed)
+        encode_control(SYN_STREAM, &packed)
     };
     for bytes in [
         data(0, b"no stream", false),
         vec![0x80, 2, 0, SYN_STREAM, 0, 0, 0, 0],
         vec![0x80, 3, 0, SYN_STREAM, 0, 0xff, 0, 0],
-        control(SYN_STREAM, &[0, 0, 0, 1, 0, 0, 0, 0, 0, 0]),
-        control(SYN_STREAM, &[1; 40]),
-        control(8, &[0, 0, 0, 1]),
+        encode_control(SYN_STREAM, &[0, 0, 0, 1, 0, 0, 0, 0, 0, 0]),
+        encode_control(SYN_STREAM, &[1; 40]),
+        encode_control(8, &[0, 0, 0, 1]),
         bomb,
     ] {
         let mut reader = Reader::default();
@@ -185,10 +185,10 @@ fn what_no_client_should_send_ends_it() {
 /// Go's reader must be able to decompress each reply on its own, to a header count of zero.
 #[test]
 fn replies_have_no_headers() {
-    let mut replies = Replies::default();
+    let mut replies = ReplyEncoder::default();
     let mut unpack = Decompress::new(true);
     for stream in [1, 3, 5_u32] {
-        let reply = replies.take(stream);
+        let reply = replies.accept(stream);
         assert_eq!(reply[8..12], stream.to_be_bytes());
         let mut plain = Vec::with_capacity(64);
         unpack
@@ -199,7 +199,7 @@ fn replies_have_no_headers() {
 }
 
 #[test]
-fn every_input_of_the_fuzzers_corpus_holds() {
+fn fuzz_corpus_passes() {
     let corpora = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/fuzz/corpus");
     replay::replay(corpora, "spdy", frames::frames);
 }

@@ -33,17 +33,17 @@ const COLUMNS: &[(Kind, &[&str], &[&str])] = &[
 ];
 
 /// One cell with its column.
-struct Place {
-    heading: &'static str,
+struct TableCell {
+    capitalize_heading: &'static str,
     is_wide: bool,
     text: String,
 }
 
 /// Returns the `columnDefinitions` of a kind.
 pub(crate) fn columns(kind: Kind) -> Value {
-    let places = row(&kind.empty(), 0).into_iter();
-    let columns = places.map(|place| {
-        let name = heading(place.heading);
+    let table_cells = row(&kind.empty(), 0).into_iter();
+    let columns = table_cells.map(|place| {
+        let name = capitalize_heading(place.capitalize_heading);
         let format = if name == "Name" { "name" } else { "" };
         json!({
             "name": name, "type": "string", "format": format, "description": "", "priority": u8::from(place.is_wide),
@@ -54,45 +54,45 @@ pub(crate) fn columns(kind: Kind) -> Value {
 
 /// Returns the `cells` of an object.
 pub(crate) fn cells(object: &Object, now: i64) -> Value {
-    let texts = row(object, now).into_iter().map(|place| place.text);
+    let values = row(object, now).into_iter().map(|place| place.text);
     let shown = |text: String| match text.as_str() {
         "" | "-" => NONE.to_owned(),
         _ => text,
     };
-    texts.map(shown).collect()
+    values.map(shown).collect()
 }
 
-fn row(object: &Object, now: i64) -> Vec<Place> {
-    let mut cells = object::row(object, now);
+fn row(object: &Object, now: i64) -> Vec<TableCell> {
+    let mut cells = object::table_row(object, now);
     let kind = object::try_kind(object);
     let order = COLUMNS.iter().find(|(known, ..)| Some(*known) == kind);
-    let mut places = Vec::with_capacity(cells.len());
+    let mut table_cells = Vec::with_capacity(cells.len());
     if let Some((_, usual, wide)) = order {
         let all = usual.iter().map(|name| (*name, false));
         for (heading, is_wide) in all.chain(wide.iter().map(|name| (*name, true))) {
             let own = cells.iter().position(|cell| cell.column == heading);
             let text = match own {
                 Some(place) => cells.remove(place).text,
-                None => missing(object, heading),
+                None => kubernetes_only_cell(object, heading),
             };
-            places.push(Place {
-                heading,
+            table_cells.push(TableCell {
+                capitalize_heading: heading,
                 is_wide,
                 text,
             });
         }
     }
-    let rest = cells.into_iter().map(|Cell { column, wide, text }| Place {
-        heading: column,
+    let rest = cells.into_iter().map(|Cell { column, wide, text }| TableCell {
+        capitalize_heading: column,
         is_wide: wide || order.is_some(),
         text,
     });
-    places.extend(rest);
-    places
+    table_cells.extend(rest);
+    table_cells
 }
 
 /// Computes a column that only Kubernetes' tables have.
-fn missing(object: &Object, heading: &str) -> String {
+fn kubernetes_only_cell(object: &Object, heading: &str) -> String {
     match heading {
         "ROLES" => {
             let labels = object::meta(object).labels.keys();
@@ -106,7 +106,7 @@ fn missing(object: &Object, heading: &str) -> String {
 
 /// Capitalizes a heading as Kubernetes does: `Up-To-Date`, `External-IP`. kubectl prints headings in upper case; other clients print them
 /// unchanged.
-fn heading(name: &str) -> String {
+fn capitalize_heading(name: &str) -> String {
     let word = |word: &str| match word {
         "IP" | "OS" | "UID" | "CIDR" => word.to_owned(),
         _ => {
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn scripts_find_kubernetes_columns_where_they_are() {
+    fn columns_are_in_kubernetes_order() {
         assert_eq!(
             names(Kind::Pod, 0),
             ["Name", "Ready", "Status", "Restarts", "Age"]
@@ -156,9 +156,9 @@ mod tests {
     }
 
     #[test]
-    fn every_row_is_as_long_as_its_heading() {
+    fn every_row_has_one_cell_per_column() {
         for kind in Kind::ALL {
-            let object = object::named(kind, "default", "one");
+            let object = object::with_key(kind, "default", "one");
             let (columns, cells) = (columns(kind), cells(&object, 0));
             assert_eq!(
                 columns.as_array().unwrap().len(),

@@ -24,15 +24,15 @@ type Socket = TokioIo<Upgraded>;
 
 /// The negotiated transport and protocol.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Agreed {
+pub(crate) struct Negotiated {
     pub(crate) protocol: &'static str,
     /// The `Sec-WebSocket-Accept` value for a WebSocket. None: SPDY runs directly on the connection.
     accept: Option<String>,
 }
 
-impl Agreed {
+impl Negotiated {
     /// Picks the first protocol that the client also offers, from the list for its transport.
-    pub(crate) fn on(
+    pub(crate) fn from_headers(
         headers: &HeaderMap<HeaderValue>,
         what: &str,
         over_socket: &[&'static str],
@@ -40,13 +40,13 @@ impl Agreed {
     ) -> Result<Self, Failure> {
         let header = |name: HeaderName| headers.get(name).and_then(|value| value.to_str().ok());
         let upgrade = header(UPGRADE).unwrap_or_default();
-        let (accept, offers, known) = match header(SEC_WEBSOCKET_KEY) {
+        let (accept, offers, supported) = match header(SEC_WEBSOCKET_KEY) {
             Some(key) if upgrade.eq_ignore_ascii_case("websocket") => {
                 (Some(socket::accept_key(key)), SEC_WEBSOCKET_PROTOCOL, over_socket)
             }
             _ if upgrade.eq_ignore_ascii_case(SPDY) => (None, STREAM_PROTOCOL, over_spdy),
             _ => {
-                return Err(failure::bad(format!(
+                return Err(failure::bad_request(format!(
                     "{what} needs an upgrade to WebSocket or SPDY, and the request has none"
                 )));
             }
@@ -56,17 +56,20 @@ impl Agreed {
             .iter()
             .filter_map(|offer| offer.to_str().ok());
         let offers: Vec<&str> = offers.flat_map(|offer| offer.split(',')).map(str::trim).collect();
-        let protocol = known.iter().copied().find(|protocol| offers.contains(protocol));
+        let protocol = supported
+            .iter()
+            .copied()
+            .find(|protocol| offers.contains(protocol));
         let protocol = protocol.ok_or_else(|| {
-            let known = known.join(" or ");
-            failure::bad(format!(
-                "{what} needs the subprotocol {known}, which the client does not offer"
+            let supported = supported.join(" or ");
+            failure::bad_request(format!(
+                "{what} needs the subprotocol {supported}, which the client does not offer"
             ))
         })?;
         Ok(Self { protocol, accept })
     }
 
-    pub(crate) fn is_socket(&self) -> bool {
+    pub(crate) fn is_websocket(&self) -> bool {
         self.accept.is_some()
     }
 
@@ -98,12 +101,12 @@ impl Agreed {
         let (read, write) = tokio::io::split(TokioIo::new(upgraded));
         let outgoing = Outgoing {
             write: Arc::new(Mutex::new(write)),
-            is_socket: self.is_socket(),
+            is_websocket: self.is_websocket(),
         };
         let incoming = Incoming {
             read,
             buffer: vec![0; READ_BYTES],
-            messages: self.is_socket().then(Reader::default),
+            messages: self.is_websocket().then(Reader::default),
             outgoing: outgoing.clone(),
         };
         (incoming, outgoing)
@@ -155,13 +158,13 @@ impl Incoming {
 #[derive(Clone)]
 pub(crate) struct Outgoing {
     write: Arc<Mutex<WriteHalf<Socket>>>,
-    is_socket: bool,
+    is_websocket: bool,
 }
 
 impl Outgoing {
     /// Sends a message or a frame. Returns false if the client disconnected.
-    pub(crate) async fn put(&self, bytes: &[u8]) -> bool {
-        match self.is_socket {
+    pub(crate) async fn send(&self, bytes: &[u8]) -> bool {
+        match self.is_websocket {
             true => self.write(&socket::encode_binary(bytes)).await,
             false => self.write(bytes).await,
         }
@@ -169,7 +172,7 @@ impl Outgoing {
 
     /// Sends a close frame if the transport is a WebSocket.
     pub(crate) async fn close(&self) -> bool {
-        !self.is_socket || self.write(&socket::encode_close()).await
+        !self.is_websocket || self.write(&socket::encode_close()).await
     }
 
     async fn write(&self, bytes: &[u8]) -> bool {
@@ -182,7 +185,7 @@ impl Outgoing {
 mod tests {
     use super::*;
 
-    fn agreed(headers: &[(&'static str, &'static str)]) -> Result<Agreed, u16> {
+    fn negotiate(headers: &[(&'static str, &'static str)]) -> Result<Negotiated, u16> {
         let headers = headers.iter().map(|(name, value)| {
             let name = HeaderName::from_static(name);
             (name, HeaderValue::from_static(value))
@@ -191,34 +194,35 @@ mod tests {
         for (name, value) in headers {
             map.append(name, value);
         }
-        Agreed::on(&map, "exec", &["v5", "v4"], &["v4"]).map_err(|failure| failure.code().as_u16())
+        Negotiated::from_headers(&map, "exec", &["v5", "v4"], &["v4"])
+            .map_err(|failure| failure.code().as_u16())
     }
 
     #[test]
-    fn the_best_that_both_know_is_spoken() {
+    fn preferred_common_protocol_is_negotiated() {
         let socket = [("upgrade", "WebSocket"), ("sec-websocket-key", "a")];
         let offer = |offer: &'static str| [&socket[..], &[("sec-websocket-protocol", offer)]].concat();
-        let answer = agreed(&offer("v4, v5")).unwrap();
-        assert_eq!((answer.protocol, answer.is_socket()), ("v5", true));
-        assert_eq!(agreed(&offer("v3")), Err(400));
-        assert_eq!(agreed(&socket), Err(400));
+        let result = negotiate(&offer("v4, v5")).unwrap();
+        assert_eq!((result.protocol, result.is_websocket()), ("v5", true));
+        assert_eq!(negotiate(&offer("v3")), Err(400));
+        assert_eq!(negotiate(&socket), Err(400));
         let spdy = [
             ("upgrade", "SPDY/3.1"),
             ("x-stream-protocol-version", "v5"),
             ("x-stream-protocol-version", "v4"),
         ];
-        let answer = agreed(&spdy).unwrap();
-        assert_eq!((answer.protocol, answer.is_socket()), ("v4", false));
-        let answer = answer.response();
-        assert_eq!(answer.headers()["upgrade"], "SPDY/3.1");
+        let result = negotiate(&spdy).unwrap();
+        assert_eq!((result.protocol, result.is_websocket()), ("v4", false));
+        let result = result.response();
+        assert_eq!(result.headers()["upgrade"], "SPDY/3.1");
         assert_eq!(
-            answer
+            result
                 .headers()
                 .get_all("x-stream-protocol-version")
                 .iter()
                 .count(),
             1
         );
-        assert_eq!(agreed(&[]), Err(400));
+        assert_eq!(negotiate(&[]), Err(400));
     }
 }

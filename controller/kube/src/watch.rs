@@ -20,17 +20,17 @@ use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::{Code, Status};
 
-use crate::call::Call;
+use crate::call::RequestContext;
 use crate::failure::{self, Failure};
 use crate::list;
 use crate::place::Target;
 use crate::query::Query;
-use crate::shown::{self, Form};
-use events::{Encoded, Events};
+use crate::shown::{self, ResponseFormat};
+use events::{EncodedEvent, Events};
 
 /// Rewrites the legacy path `/api/v1/watch/pods`, which the Ruby client still uses, to `/api/v1/pods?watch=true` (Kubernetes,
 /// apiserver/pkg/endpoints/request/requestinfo.go). Returns none for other paths.
-pub(crate) fn by_query(uri: &Uri) -> Option<Uri> {
+pub(crate) fn rewrite_legacy_path(uri: &Uri) -> Option<Uri> {
     let (version, rest) = uri.path().split_once("/watch/")?;
     if !matches!(
         Vec::from_iter(version.split('/'))[..],
@@ -57,7 +57,7 @@ pub(crate) fn by_query(uri: &Uri) -> Option<Uri> {
 
 /// The starting point of a watch, and the bookmarks that the client requested.
 #[derive(Clone, Copy, Debug, PartialEq)]
-struct Asked {
+struct WatchOptions {
     start: Start,
     /// Send a bookmark after the initial events.
     initial_end: bool,
@@ -68,14 +68,14 @@ struct Asked {
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Start {
     /// Existing objects first, then changes.
-    Beginning,
+    InitialEvents,
     /// Changes after this revision.
     Revision(u64),
     /// Only future changes.
     Now,
 }
 
-impl Asked {
+impl WatchOptions {
     fn parse(query: &Query) -> Result<Self, Failure> {
         let bookmarks = query.flag("allowWatchBookmarks")?;
         let revision = query.number("resourceVersion")?.unwrap_or_default();
@@ -92,7 +92,7 @@ impl Asked {
             }
         }
         let start = match (initial, revision) {
-            (Some(true), _) | (None, 0) => Start::Beginning,
+            (Some(true), _) | (None, 0) => Start::InitialEvents,
             (Some(false), 0) => Start::Now,
             (_, revision) => Start::Revision(revision),
         };
@@ -105,23 +105,26 @@ impl Asked {
 }
 
 /// An open watch.
-struct Watching {
-    writer: Arc<Writer>,
+struct OpenWatch {
+    writer: Arc<EventWriter>,
     events: Events,
     end: Option<Instant>,
 }
 
 /// Converts the events of one watch to lines of JSON.
-struct Writer {
-    call: Arc<Call>,
+struct EventWriter {
+    call: Arc<RequestContext>,
     target: Target,
     wants_bookmarks: bool,
     /// The client waits for the bookmark that ends the initial events.
     awaits_initial_end: AtomicBool,
 }
 
-pub(crate) async fn begin(call: &Arc<Call>, target: &Target) -> Result<Response<Body>, Failure> {
-    let asked = Asked::parse(&call.query)?;
+pub(crate) async fn serve_watch(
+    call: &Arc<RequestContext>,
+    target: &Target,
+) -> Result<Response<Body>, Failure> {
+    let options = WatchOptions::parse(&call.query)?;
     let seconds = call
         .query
         .number("timeoutSeconds")?
@@ -132,16 +135,16 @@ pub(crate) async fn begin(call: &Arc<Call>, target: &Target) -> Result<Response<
         label_selector,
         field_selector,
         ..
-    } = list::request(call, target)?;
-    let revision = match asked.start {
-        Start::Beginning => 0,
+    } = list::list_request(call, target)?;
+    let revision = match options.start {
+        Start::InitialEvents => 0,
         Start::Revision(revision) => revision,
         Start::Now => {
             let one = ListRequest {
                 limit: 1,
-                ..list::request(call, target)?
+                ..list::list_request(call, target)?
             };
-            list::page(call, target, one).await?.get_ref().revision
+            list::fetch_page(call, target, one).await?.get_ref().revision
         }
     };
     let request = WatchRequest {
@@ -152,13 +155,13 @@ pub(crate) async fn begin(call: &Arc<Call>, target: &Target) -> Result<Response<
         revision,
     };
     let events = Events::open(call, request).await;
-    let events = events.map_err(|status| target.subject().failure(status))?;
-    let watching = Watching {
-        writer: Arc::new(Writer {
+    let events = events.map_err(|status| target.subject().translate_error(status))?;
+    let watching = OpenWatch {
+        writer: Arc::new(EventWriter {
             call: call.clone(),
             target: target.clone(),
-            wants_bookmarks: asked.bookmarks,
-            awaits_initial_end: asked.initial_end.into(),
+            wants_bookmarks: options.bookmarks,
+            awaits_initial_end: options.initial_end.into(),
         }),
         events,
         end: seconds.and_then(|seconds| Instant::now().checked_add(Duration::from_secs(seconds))),
@@ -171,7 +174,7 @@ pub(crate) async fn begin(call: &Arc<Call>, target: &Target) -> Result<Response<
     Ok(shown::with_body(StatusCode::OK, "application/json", body))
 }
 
-impl Watching {
+impl OpenWatch {
     /// Returns the next line and the remaining watch, or none at the end.
     async fn next(mut self) -> Option<(Bytes, Option<Self>)> {
         loop {
@@ -202,59 +205,63 @@ impl Watching {
                 }
                 Err(status) => {
                     let status = Failure::from(status).status();
-                    return Some((line("ERROR", status.to_string().as_bytes()), None));
+                    return Some((format_line("ERROR", status.to_string().as_bytes()), None));
                 }
             }
         }
     }
 
     /// Returns the line of an event, which counts as unread until that line is sent. None: the client did not ask for this event.
-    async fn convert(&mut self, event: Encoded) -> Result<Option<Bytes>, Status> {
-        let Encoded { message, last_frame } = event;
+    async fn convert(&mut self, event: EncodedEvent) -> Result<Option<Bytes>, Status> {
+        let EncodedEvent { message, last_frame } = event;
         let (bytes, writer) = (message.len(), self.writer.clone());
-        let line = move || events::decode(&message).map(|event| writer.shown(event));
+        let line = move || events::decode(&message).map(|event| writer.format_event(event));
         let line = self.writer.call.converter().run(bytes, line).await??;
         Ok(line.map(|line| load::hold_until_sent(line, last_frame)))
     }
 }
 
-impl Writer {
+impl EventWriter {
     /// Returns none for a bookmark that the client did not request.
-    fn shown(&self, event: WatchEvent) -> Option<Bytes> {
-        let form = self.call.form;
+    fn format_event(&self, event: WatchEvent) -> Option<Bytes> {
+        let form = self.call.format;
         if event.object.is_none() {
-            let over = self.awaits_initial_end.swap(false, Ordering::Relaxed);
-            if !over && !self.wants_bookmarks {
+            let ends_initial_events = self.awaits_initial_end.swap(false, Ordering::Relaxed);
+            if !ends_initial_events && !self.wants_bookmarks {
                 return None;
             }
-            let mark = match &self.target.custom {
-                Some(custom) => custom.bookmark(form, event.revision, over),
-                None => form.bookmark(self.target.kind, event.revision, over),
+            let mark = match &self.target.crd {
+                Some(custom) => custom.bookmark(form, event.revision, ends_initial_events),
+                None => form.bookmark(self.target.kind, event.revision, ends_initial_events),
             };
-            return Some(line(&event.r#type, mark.to_string().as_bytes()));
+            return Some(format_line(&event.r#type, mark.to_string().as_bytes()));
         }
         // These lines are not cached: initial events differ between watches, tables contain ages, and custom resources depend on their
         // CRD.
-        let is_own = event.revision == 0 || matches!(form, Form::Table(_)) || self.target.custom.is_some();
+        let is_own =
+            event.revision == 0 || matches!(form, ResponseFormat::Table(_)) || self.target.crd.is_some();
         Some(match is_own {
-            true => self.written(event),
-            false => self.call.lines().of(form, event, |event| self.written(event)),
+            true => self.serialize_event(event),
+            false => self
+                .call
+                .line_cache()
+                .get_or_insert(form, event, |event| self.serialize_event(event)),
         })
     }
 
-    fn written(&self, event: WatchEvent) -> Bytes {
+    fn serialize_event(&self, event: WatchEvent) -> Bytes {
         let mut object = event.object.unwrap_or_default();
         // Clients resume from the object's resourceVersion, so a deleted object carries the revision of its deletion.
         if event.r#type == "DELETED" && event.revision > 0 {
             object::meta_mut(&mut object).resource_version = event.revision.to_string();
         }
-        line(&event.r#type, &self.target.shown(&self.call, object))
+        format_line(&event.r#type, &self.target.serialize(&self.call, object))
     }
 }
 
 /// Allocates no spare capacity, because the line stays in memory until the client reads it.
-fn line(happened: &str, object: &[u8]) -> Bytes {
-    let before = format!("{{\"type\":{},\"object\":", Value::from(happened));
+fn format_line(event_type: &str, object: &[u8]) -> Bytes {
+    let before = format!("{{\"type\":{},\"object\":", Value::from(event_type));
     let line = [before.as_bytes(), object, b"}\n"].concat();
     Bytes::from(line)
 }
@@ -264,8 +271,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_watch_may_be_asked_for_by_its_path() {
-        let meant = |old: &str| by_query(&old.parse().unwrap()).map(|uri| uri.to_string());
+    fn legacy_watch_path_is_rewritten_to_a_query() {
+        let rewrite = |old: &str| rewrite_legacy_path(&old.parse().unwrap()).map(|uri| uri.to_string());
         for (old, new) in [
             (
                 "/api/v1/watch/pods?resourceVersion=7",
@@ -284,36 +291,45 @@ mod tests {
                 "/api/v1/namespaces/a/pods?watch=true&fieldSelector=metadata.name=b&",
             ),
         ] {
-            assert_eq!(meant(old).as_deref(), Some(new));
+            assert_eq!(rewrite(old).as_deref(), Some(new));
         }
         for other in [
             "/api/v1/namespaces/watch/pods",
             "/api/v1/watch/nodes/a&b=c",
             "/api/v1/watch/nodes/a?fieldSelector=b=c",
         ] {
-            assert_eq!(meant(other), None, "{other}");
+            assert_eq!(rewrite(other), None, "{other}");
         }
     }
 
-    fn asked(query: &str) -> Option<(Start, bool)> {
-        let asked = Asked::parse(&Query::parse(query)).ok()?;
-        Some((asked.start, asked.initial_end))
+    fn parse_options(query: &str) -> Option<(Start, bool)> {
+        let options = WatchOptions::parse(&Query::parse(query)).ok()?;
+        Some((options.start, options.initial_end))
     }
 
     #[test]
-    fn a_watch_begins_where_the_client_says() {
-        assert_eq!(asked("watch=true"), Some((Start::Beginning, false)));
-        assert_eq!(asked("resourceVersion=0"), Some((Start::Beginning, false)));
-        assert_eq!(asked("resourceVersion=7"), Some((Start::Revision(7), false)));
-        let informer = "sendInitialEvents=true&resourceVersionMatch=NotOlderThan";
-        assert_eq!(asked(informer), Some((Start::Beginning, true)));
+    fn query_parameters_select_the_start_of_a_watch() {
+        assert_eq!(parse_options("watch=true"), Some((Start::InitialEvents, false)));
         assert_eq!(
-            asked(&format!("{informer}&resourceVersion=7")),
-            Some((Start::Beginning, true))
+            parse_options("resourceVersion=0"),
+            Some((Start::InitialEvents, false))
+        );
+        assert_eq!(
+            parse_options("resourceVersion=7"),
+            Some((Start::Revision(7), false))
+        );
+        let informer = "sendInitialEvents=true&resourceVersionMatch=NotOlderThan";
+        assert_eq!(parse_options(informer), Some((Start::InitialEvents, true)));
+        assert_eq!(
+            parse_options(&format!("{informer}&resourceVersion=7")),
+            Some((Start::InitialEvents, true))
         );
         let silent = "sendInitialEvents=false&resourceVersionMatch=NotOlderThan";
-        assert_eq!(asked(silent), Some((Start::Now, false)));
-        assert_eq!(asked("sendInitialEvents=true"), None);
-        assert_eq!(asked("resourceVersionMatch=Exact&resourceVersion=7"), None);
+        assert_eq!(parse_options(silent), Some((Start::Now, false)));
+        assert_eq!(parse_options("sendInitialEvents=true"), None);
+        assert_eq!(
+            parse_options("resourceVersionMatch=Exact&resourceVersion=7"),
+            None
+        );
     }
 }

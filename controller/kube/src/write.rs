@@ -11,9 +11,9 @@ use serde_json::Value;
 use tonic::body::Body;
 use tonic::{Code, Status};
 
-use crate::body::{How, Patch};
-use crate::call::Call;
-use crate::custom::{self, own_name};
+use crate::body::{Patch, PatchType};
+use crate::call::RequestContext;
+use crate::custom::{self, strip_crd_prefix};
 use crate::failure::{self, Failure, Subject};
 use crate::place::Target;
 use crate::{amendment, list, shown};
@@ -34,57 +34,61 @@ pub(crate) const WARNINGS_MAX: usize = 64;
 /// Maximum length of one warning header.
 const WARNING_BYTES_MAX: usize = 1 << 10;
 
-pub(crate) async fn create(call: &Call, target: &Target, body: Value) -> Result<Response<Body>, Failure> {
+pub(crate) async fn create(
+    call: &RequestContext,
+    target: &Target,
+    body: Value,
+) -> Result<Response<Body>, Failure> {
     if target.kind.namespaced() && target.namespace.is_empty() {
-        return Err(failure::method(&Method::POST)); // the path for all namespaces is read-only
+        return Err(failure::method_not_allowed(&Method::POST)); // the path for all namespaces is read-only
     }
-    let (object, warnings) = given(call, target, body, None)?;
+    let (object, warnings) = parse_body(call, target, body, None)?;
     let name = &object::meta(&object).name;
     let target = Target {
-        name: match &target.custom {
-            Some(_) => own_name(name).to_owned(),
+        name: match &target.crd {
+            Some(_) => strip_crd_prefix(name).to_owned(),
             None => name.clone(),
         },
         ..target.clone()
     };
-    let mut answer = apply(call, &target, item(object, ApplyMode::Create), "", "create").await?;
-    answer.warnings.extend(warnings);
-    written(call, &target, answer, StatusCode::CREATED)
+    let mut result = apply(call, &target, apply_item(object, ApplyMode::Create), "", "create").await?;
+    result.warnings.extend(warnings);
+    write_response(call, &target, result, StatusCode::CREATED)
 }
 
 /// `mode` is the mode of the resulting apply.
 pub(crate) async fn replace(
-    call: &Call,
+    call: &RequestContext,
     target: &Target,
     mut body: Value,
     mode: ApplyMode,
 ) -> Result<Response<Body>, Failure> {
     let (object, warnings) = if target.kind == Kind::Service {
-        amendment::read_back_service(&mut body);
+        amendment::restore_cluster_ip(&mut body);
         // Only the gRPC API can validate it: a change of the type releases the node ports of the old type.
-        (part(target, body)?.object, Vec::new())
+        (parse_unvalidated(target, body)?.object, Vec::new())
     } else {
-        given(call, target, body, None)?
+        parse_body(call, target, body, None)?
     };
-    let mut answer = apply(call, target, item(object, mode), "", "replace").await?;
-    answer.warnings.extend(warnings);
-    written(call, target, answer, StatusCode::OK)
+    let mut result = apply(call, target, apply_item(object, mode), "", "replace").await?;
+    result.warnings.extend(warnings);
+    write_response(call, target, result, StatusCode::OK)
 }
 
 /// `mode` is the mode of the resulting apply.
 pub(crate) async fn patch(
-    call: &Call,
+    call: &RequestContext,
     target: &Target,
     patch: Patch,
     mode: ApplyMode,
 ) -> Result<Response<Body>, Failure> {
-    let how = match patch.how {
-        How::Patch(how) => how,
-        How::Apply => return merge(call, target, patch.value).await,
+    let how = match patch.patch_type {
+        PatchType::Patch(how) => how,
+        PatchType::Apply => return server_side_apply(call, target, patch.value).await,
     };
     patch_with_retry(call, target, mode, "patch", |live| {
-        let (patched, adjusted) = patched(target, &live, &patch.value, how)?;
-        let (object, mut warnings) = given(call, target, patched, Some(&live))?;
+        let (patched, adjusted) = patch_document(target, &live, &patch.value, how)?;
+        let (object, mut warnings) = parse_body(call, target, patched, Some(&live))?;
         warnings.extend(adjusted);
         Ok((object, warnings))
     })
@@ -95,7 +99,7 @@ pub(crate) async fn patch(
 ///
 /// `patch` returns the object to write and the warnings for the client. `verb` is recorded in the object's history.
 pub(crate) async fn patch_with_retry(
-    call: &Call,
+    call: &RequestContext,
     target: &Target,
     mode: ApplyMode,
     verb: &str,
@@ -108,35 +112,35 @@ pub(crate) async fn patch_with_retry(
         let (object, warnings) = patch(live)?;
         // Do not retry if the patch sets its own resourceVersion, or if the object is unchanged and the conflict has another cause.
         let is_final = object::meta(&object).resource_version != version || previous_version == version;
-        match apply(call, target, item(object, mode), "", verb).await {
+        match apply(call, target, apply_item(object, mode), "", verb).await {
             Err(failure) if failure.code() == StatusCode::CONFLICT && !is_final => previous_version = version,
             response => {
                 let mut response = response?;
                 response.warnings.extend(warnings);
-                return written(call, target, response, StatusCode::OK);
+                return write_response(call, target, response, StatusCode::OK);
             }
         }
     }
-    Err(target.subject().modified())
+    Err(target.subject().modified_conflict())
 }
 
 /// Patches the object as clients see it: with defaults, without server-set fields. Also returns a warning for each default that the patch
 /// changed indirectly.
-fn patched(
+fn patch_document(
     target: &Target,
     live: &Object,
     patch: &Value,
-    how: patch::Patch,
+    how: patch::PatchType,
 ) -> Result<(Value, Vec<Warning>), Failure> {
-    let (mut document, kind) = match &target.custom {
-        Some(_) if how == patch::Patch::Strategic => return Err(custom::strategic()),
-        Some(custom) => (custom.version().shown(live), None),
+    let (mut document, kind) = match &target.crd {
+        Some(_) if how == patch::PatchType::Strategic => return Err(custom::strategic_merge_unsupported()),
+        Some(custom) => (custom.version().to_client_json(live), None),
         None => (shown::object(live.clone()), Some(target.kind)),
     };
-    bare(target, &mut document);
-    let before = kind.filter(|kind| *kind == Kind::Service || kind.makes_pods());
+    strip_server_set_fields(target, &mut document);
+    let before = kind.filter(|kind| *kind == Kind::Service || kind.creates_pods());
     let before = before.map(|_| document.clone());
-    let patched = patch::patched_json(document, kind, patch, how);
+    let patched = patch::apply_to_json(document, kind, patch, how);
     let mut patched = patched.map_err(|cause| failure::invalid(format!("the patch: {cause}")))?;
     let Some(before) = before else {
         return Ok((patched, Vec::new()));
@@ -157,20 +161,24 @@ fn patched(
 }
 
 /// Server-side apply: the gRPC API merges one manager's complete or partial manifest into the stored object.
-async fn merge(call: &Call, target: &Target, manifest: Value) -> Result<Response<Body>, Failure> {
+async fn server_side_apply(
+    call: &RequestContext,
+    target: &Target,
+    manifest: Value,
+) -> Result<Response<Body>, Failure> {
     let manager = call.query.text("fieldManager");
     if manager.is_empty() {
-        return Err(failure::bad(
+        return Err(failure::bad_request(
             "fieldManager is required: it identifies the owner of the applied fields",
         ));
     }
-    let (object, empty, warnings) = match &target.custom {
+    let (object, empty, warnings) = match &target.crd {
         Some(custom) => {
-            let (object, warnings) = custom.read(call, target, manifest)?;
+            let (object, warnings) = custom.parse_object(call, target, manifest)?;
             (object, Vec::new(), warnings)
         }
         None => {
-            let part = part(target, manifest)?;
+            let part = parse_unvalidated(target, manifest)?;
             (part.object, part.empty, Vec::new())
         }
     };
@@ -197,67 +205,70 @@ async fn merge(call: &Call, target: &Target, manifest: Value) -> Result<Response
     } else {
         StatusCode::OK
     };
-    written(call, target, answer, code)
+    write_response(call, target, answer, code)
 }
 
 /// Parses a body into an object and the warnings for the client.
-fn given(
-    call: &Call,
+fn parse_body(
+    call: &RequestContext,
     target: &Target,
     body: Value,
     before: Option<&Object>,
 ) -> Result<(Object, Vec<Warning>), Failure> {
-    match &target.custom {
-        Some(custom) => custom.read(call, target, body),
-        None => Ok((read(target, body, before)?, Vec::new())),
+    match &target.crd {
+        Some(custom) => custom.parse_object(call, target, body),
+        None => Ok((parse_and_validate(target, body, before)?, Vec::new())),
     }
 }
 
 /// Parses and validates a body. Errors that the stored object `before` already has are tolerated.
-fn read(target: &Target, body: Value, before: Option<&Object>) -> Result<Object, Failure> {
+fn parse_and_validate(target: &Target, body: Value, before: Option<&Object>) -> Result<Object, Failure> {
     // The path of a POST has no name.
     let name = match target.name.as_str() {
-        "" => model::text::shown(body["metadata"]["name"].as_str().unwrap_or_default()),
+        "" => model::text::excerpt(body["metadata"]["name"].as_str().unwrap_or_default()),
         name => name.to_owned(),
     };
     let subject = Subject {
         name: &name,
         ..target.subject()
     };
-    let text = write::value_json(&fit(target, body)?);
+    let text = write::value_json(&normalize_body(target, body)?);
     let manifests = match before {
-        Some(before) => read::changed("body", text.as_bytes(), before),
+        Some(before) => read::edited_manifests("body", text.as_bytes(), before),
         None => read::manifests("body", text.as_bytes()),
     };
-    one(manifests.map_err(|refusals| subject.refused(&refusals))?).map(|manifest| manifest.object)
+    single_manifest(manifests.map_err(|refusals| subject.translate_parse_errors(&refusals))?)
+        .map(|manifest| manifest.object)
 }
 
 /// Parses a body without validating it.
-pub(crate) fn part(target: &Target, body: Value) -> Result<Manifest, Failure> {
-    part_of(target, &fit(target, body)?)
+pub(crate) fn parse_unvalidated(target: &Target, body: Value) -> Result<Manifest, Failure> {
+    parse_normalized(target, &normalize_body(target, body)?)
 }
 
-/// Like [`part`], for a body that already passed [`fit`].
-pub(crate) fn part_of(target: &Target, body: &Value) -> Result<Manifest, Failure> {
-    let parts = read::parts("body", write::value_json(body).as_bytes());
-    one(parts.map_err(|refusals| target.subject().refused(&refusals))?)
+/// Like [`parse_unvalidated`], for a body that already passed [`normalize_body`].
+pub(crate) fn parse_normalized(target: &Target, body: &Value) -> Result<Manifest, Failure> {
+    let parts = read::partial_manifests("body", write::value_json(body).as_bytes());
+    single_manifest(parts.map_err(|refusals| target.subject().translate_parse_errors(&refusals))?)
 }
 
-fn one(mut manifests: Vec<Manifest>) -> Result<Manifest, Failure> {
+fn single_manifest(mut manifests: Vec<Manifest>) -> Result<Manifest, Failure> {
     match manifests.len() {
         1 => Ok(manifests.remove(0)),
-        count => Err(failure::bad(format!("the body has {count} objects, not one"))),
+        count => Err(failure::bad_request(format!(
+            "the body has {count} objects, not one"
+        ))),
     }
 }
 
 /// Fills in the kind, namespace and name from the path, and rejects a body that contradicts the path.
-pub(crate) fn fit(target: &Target, mut body: Value) -> Result<Value, Failure> {
-    let api_version = match &target.custom {
+pub(crate) fn normalize_body(target: &Target, mut body: Value) -> Result<Value, Failure> {
+    let api_version = match &target.crd {
         Some(custom) => custom.api_version(),
         None => target.kind.api_version().to_owned(),
     };
     let Value::Object(fields) = &mut body else {
-        return Err(failure::bad("the body is not an object"));
+        return Err(failure::bad_request("the body is not an object"));
     };
     for (name, own) in [
         ("apiVersion", api_version.as_str()),
@@ -266,15 +277,17 @@ pub(crate) fn fit(target: &Target, mut body: Value) -> Result<Value, Failure> {
         match fields.get(name).and_then(Value::as_str) {
             None | Some("") => drop(fields.insert(name.to_owned(), own.into())),
             Some(given) if given == own => {}
-            Some(given) if name == "apiVersion" && shown::kinds(given).any(|known| known == target.kind) => {}
+            Some(given)
+                if name == "apiVersion"
+                    && shown::kinds_in_version(given).any(|known| known == target.kind) => {}
             Some(given) => {
-                return Err(failure::bad(format!(
+                return Err(failure::bad_request(format!(
                     "the {name} of the body is {given}, but the path requires {own}"
                 )));
             }
         }
     }
-    bare(target, &mut body);
+    strip_server_set_fields(target, &mut body);
     let metadata = body.as_object_mut().map(|fields| {
         fields
             .entry("metadata")
@@ -287,7 +300,7 @@ pub(crate) fn fit(target: &Target, mut body: Value) -> Result<Value, Failure> {
                 None | Some("") => drop(metadata.insert(name.to_owned(), own.as_str().into())),
                 Some(given) if given == own => {}
                 Some(given) => {
-                    return Err(failure::bad(format!(
+                    return Err(failure::bad_request(format!(
                         "the {name} of the provided object ({given}) does not match the {name} of the request ({own})"
                     )));
                 }
@@ -298,11 +311,11 @@ pub(crate) fn fit(target: &Target, mut body: Value) -> Result<Value, Failure> {
 }
 
 /// Removes the status and the server-set metadata.
-fn bare(target: &Target, object: &mut Value) {
+fn strip_server_set_fields(target: &Target, object: &mut Value) {
     let Value::Object(fields) = object else { return };
     // If a CRD has no `status` subresource, the status is an ordinary field.
     if target
-        .custom
+        .crd
         .as_ref()
         .is_none_or(|custom| custom.version().has_status())
     {
@@ -313,7 +326,7 @@ fn bare(target: &Target, object: &mut Value) {
     }
 }
 
-pub(crate) fn item(object: Object, mode: ApplyMode) -> ApplyItem {
+pub(crate) fn apply_item(object: Object, mode: ApplyMode) -> ApplyItem {
     ApplyItem {
         object: Some(object),
         mode: mode.as_str().to_owned(),
@@ -322,7 +335,7 @@ pub(crate) fn item(object: Object, mode: ApplyMode) -> ApplyItem {
 }
 
 pub(crate) async fn apply(
-    call: &Call,
+    call: &RequestContext,
     target: &Target,
     item: ApplyItem,
     manager: &str,
@@ -332,7 +345,7 @@ pub(crate) async fn apply(
         // Unknown fields of built-in kinds are rejected in every mode.
         "" | "Strict" | "Warn" | "Ignore" => {}
         other => {
-            return Err(failure::bad(format!(
+            return Err(failure::bad_request(format!(
                 "fieldValidation must be Ignore, Warn or Strict, is `{other}`"
             )));
         }
@@ -341,18 +354,18 @@ pub(crate) async fn apply(
         items: vec![item],
         manager: manager.to_owned(),
         dry_run: call.dry_run(std::iter::empty())?,
-        verb: call.verb(verb),
+        verb: call.history_verb(verb),
         ..ApplyRequest::default()
     };
-    let answer = call.api().apply(call.ask(request)).await;
-    answer
+    let result = call.api().apply(call.grpc_request(request)).await;
+    result
         .map(tonic::Response::into_inner)
-        .map_err(|status| target.subject().failure(status))
+        .map_err(|status| target.subject().translate_error(status))
 }
 
 /// Builds the response to a write: the stored object, and warning headers.
-pub(crate) fn written(
-    call: &Call,
+pub(crate) fn write_response(
+    call: &RequestContext,
     target: &Target,
     answer: ApplyResponse,
     code: StatusCode,
@@ -360,7 +373,7 @@ pub(crate) fn written(
     let mut results = answer.results.into_iter();
     let object = results.next().and_then(|result| result.object);
     let object = object.ok_or_else(|| Status::new(Code::Internal, "the API response has no object"))?;
-    let mut response = shown::response(code, "application/json", target.shown(call, object));
+    let mut response = shown::with_content(code, "application/json", target.serialize(call, object));
     for warning in answer.warnings.into_iter().take(WARNINGS_MAX) {
         let text = match warning.path.as_str() {
             "" => warning.message,
@@ -389,11 +402,11 @@ mod tests {
     fn target(kind: Kind, name: &str) -> Target {
         Target {
             kind,
-            custom: None,
+            crd: None,
             namespace: "shop".to_owned(),
             name: name.to_owned(),
-            part: None,
-            older: false,
+            subresource: None,
+            is_older_version: false,
         }
     }
 
@@ -413,19 +426,19 @@ mod tests {
     }
 
     #[test]
-    fn what_the_cluster_sets_is_no_wish() {
-        let object = read(&target(Kind::Deployment, ""), web(), None).unwrap();
+    fn server_set_fields_are_dropped_from_the_body() {
+        let object = parse_and_validate(&target(Kind::Deployment, ""), web(), None).unwrap();
         let meta = object::meta(&object);
         assert_eq!((meta.namespace.as_str(), meta.uid.as_str()), ("shop", "u1"));
         assert_eq!(object::status_bytes(&object), 0);
     }
 
     #[test]
-    fn body_and_path_agree() {
+    fn body_must_match_the_path() {
         let code = |target: &Target, change: fn(&mut Value)| {
             let mut body = web();
             change(&mut body);
-            read(target, body, None).map_or_else(|failure| failure.code().as_u16(), |_| 200)
+            parse_and_validate(target, body, None).map_or_else(|failure| failure.code().as_u16(), |_| 200)
         };
         let web = target(Kind::Deployment, "web");
         assert_eq!(code(&web, |_| {}), 200);
@@ -449,18 +462,18 @@ mod tests {
 
     /// `kubectl apply` and `kubectl rollout undo` patch fields that exist only in the client's view of the object.
     #[test]
-    fn a_patch_is_of_what_clients_see() {
+    fn patch_applies_to_the_defaulted_client_view() {
         let web = target(Kind::Deployment, "web");
-        let live = read(&web, self::web(), None).unwrap();
+        let live = parse_and_validate(&web, self::web(), None).unwrap();
         let spec = |patch: Value, how| {
-            let (patched, _) = patched(&web, &live, &patch, how).unwrap();
-            let object = read(&web, patched, Some(&live)).unwrap();
+            let (patched, _) = patch_document(&web, &live, &patch, how).unwrap();
+            let object = parse_and_validate(&web, patched, Some(&live)).unwrap();
             shown::object(object)
         };
         let strategic = json!({ "spec": { "template": { "spec": {
             "$setElementOrder/containers": [{ "name": "main" }], "containers": [{ "name": "main", "image": "web:2" }],
         } } } });
-        let changed = spec(strategic, patch::Patch::Strategic);
+        let changed = spec(strategic, patch::PatchType::Strategic);
         assert_eq!(
             changed["spec"]["template"]["spec"]["containers"][0]["image"],
             "web:2"
@@ -469,29 +482,29 @@ mod tests {
             { "op": "replace", "path": "/spec/strategy/rollingUpdate/maxSurge", "value": 1 },
             { "op": "replace", "path": "/metadata/annotations", "value": { "c": "d" } },
         ]);
-        let changed = spec(steps, patch::Patch::Json);
+        let changed = spec(steps, patch::PatchType::Json);
         assert_eq!(changed["spec"]["strategy"]["rollingUpdate"]["maxSurge"], 1);
         assert_eq!(changed["metadata"]["annotations"], json!({ "c": "d" }));
 
         let limits = "/spec/template/spec/containers/0/resources/limits";
         let steps = json!([{ "op": "add", "path": limits, "value": { "cpu": "1" } }]);
         assert_eq!(
-            spec(steps, patch::Patch::Json).pointer(limits),
+            spec(steps, patch::PatchType::Json).pointer(limits),
             Some(&json!({ "cpu": "1" }))
         );
     }
 
     /// Otherwise each `kubectl label` would start a rollout.
     #[test]
-    fn what_only_clients_are_shown_is_no_change_when_it_comes_back() {
+    fn empty_patch_leaves_the_stored_object_unchanged() {
         let web = target(Kind::Deployment, "web");
-        let mut live = read(&web, self::web(), None).unwrap();
-        let (patched, _) = patched(&web, &live, &json!({}), patch::Patch::Strategic).unwrap();
-        let mut back = read(&web, patched, Some(&live)).unwrap();
+        let mut live = parse_and_validate(&web, self::web(), None).unwrap();
+        let (patched, _) = patch_document(&web, &live, &json!({}), patch::PatchType::Strategic).unwrap();
+        let mut back = parse_and_validate(&web, patched, Some(&live)).unwrap();
         for object in [&mut live, &mut back] {
-            model::default::object(object);
+            model::default::apply_defaults(object);
         }
-        model::same::keep(&mut back, &live);
+        model::same::keep_live_spelling(&mut back, &live);
         assert_eq!(back, live);
     }
 }

@@ -8,7 +8,7 @@ mod pace;
 
 use std::collections::BTreeMap;
 
-use model::kinds::horizontal_pod_autoscaler::{CONTAINER_RESOURCE, RESOURCE, scaled, source};
+use model::kinds::horizontal_pod_autoscaler::{CONTAINER_RESOURCE, RESOURCE, metric_source, target_kind};
 use model::{Kind, quantity};
 use proto::state::v1::{Operation, Precondition, Scale, Transaction, operation::Operation as Op};
 use proto::v1::{
@@ -17,20 +17,20 @@ use proto::v1::{
 };
 use state::State;
 use state::conditions;
-use state::event::Subject;
+use state::event::EventSubject;
 use state::key::ObjectKey;
 use state::record::{Record, timestamp};
 
-use self::metric::Pod;
-use self::pace::{History, Paced};
-use crate::controllers::{set_status, unchanged};
+use self::metric::MeasuredPod;
+use self::pace::{History, LimitedScale};
+use crate::controllers::{expect_version, set_status};
 
 /// The shortest interval between status updates that change only the metrics.
-const TOLD_MS: i64 = 60_000;
+const METRICS_UPDATE_MS: i64 = 60_000;
 
 /// The resource usage of one container.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Figure {
+pub struct ContainerUsage {
     /// The container's name.
     pub container: String,
     /// Microseconds of CPU time per second.
@@ -40,20 +40,20 @@ pub struct Figure {
 }
 
 /// The usage of each pod's containers, by pod uid.
-pub type Figures = BTreeMap<String, Vec<Figure>>;
+pub type PodUsages = BTreeMap<String, Vec<ContainerUsage>>;
 
 /// The leader's memory of all autoscalers between evaluations.
 #[derive(Clone, Debug, Default)]
 pub struct Autoscalers {
-    known: BTreeMap<ObjectKey, Known>,
+    by_key: BTreeMap<ObjectKey, AutoscalerMemory>,
 }
 
 #[derive(Clone, Debug, Default)]
-struct Known {
+struct AutoscalerMemory {
     uid: String,
     history: History,
     /// When its status was last written, in milliseconds since 1970.
-    told: i64,
+    status_written_at: i64,
 }
 
 /// The scaling and status update for one autoscaler.
@@ -69,11 +69,11 @@ pub struct Decision {
 }
 
 /// The result of evaluating one autoscaler.
-struct Outcome {
+struct Evaluation {
     current: i32,
     replicas: i32,
     /// The recommendation from the metrics, if there is one.
-    wish: Option<i32>,
+    recommendation: Option<i32>,
     metrics: Vec<MetricStatus>,
     conditions: Vec<Condition>,
     /// The reason for rescaling.
@@ -81,37 +81,37 @@ struct Outcome {
 }
 
 /// One evaluation of an autoscaler.
-struct Turn<'a> {
+struct AutoscalerSync<'a> {
     state: &'a State,
     meta: &'a ObjectMeta,
     spec: &'a HorizontalPodAutoscalerSpec,
-    figures: &'a Figures,
+    usages: &'a PodUsages,
     now: i64,
 }
 
 /// Returns all autoscalers that are not terminating.
-fn all(state: &State) -> impl Iterator<Item = (&ObjectKey, &HorizontalPodAutoscaler)> {
+fn active_autoscalers(state: &State) -> impl Iterator<Item = (&ObjectKey, &HorizontalPodAutoscaler)> {
     let all = state.entries(Kind::HorizontalPodAutoscaler, None, None);
-    all.filter(|(_, record)| !record.deleting())
+    all.filter(|(_, record)| !record.is_terminating())
         .filter_map(|(key, record)| Some((key, record.typed()?)))
 }
 
 /// Resolves an autoscaler's `scaleTargetRef`.
-fn target<'a>(
+fn resolve_target<'a>(
     state: &'a State,
     namespace: &str,
     spec: &HorizontalPodAutoscalerSpec,
 ) -> Result<(ObjectKey, &'a Record), String> {
     let target = spec.scale_target_ref.clone().unwrap_or_default();
-    let key = ObjectKey::new(scaled(&target)?, namespace, &target.name);
+    let key = ObjectKey::new(target_kind(&target)?, namespace, &target.name);
     match state.records().get(&key) {
-        Some(record) if !record.deleting() => Ok((key, record)),
+        Some(record) if !record.is_terminating() => Ok((key, record)),
         _ => Err(format!("there is no {}/{}", key.kind.singular(), key.name())),
     }
 }
 
 /// Returns the active pods of a workload, including those of its ReplicaSets.
-fn pods<'a>(state: &'a State, uid: &str) -> Vec<(&'a ObjectKey, &'a Record)> {
+fn target_pods<'a>(state: &'a State, uid: &str) -> Vec<(&'a ObjectKey, &'a Record)> {
     let mut found = Vec::new();
     for (key, record) in state.owned(uid) {
         match record {
@@ -120,17 +120,17 @@ fn pods<'a>(state: &'a State, uid: &str) -> Vec<(&'a ObjectKey, &'a Record)> {
             Record::Whole(_) => {}
         }
     }
-    found.retain(|(_, record)| record.pod().is_some_and(|pod| pod.active()));
+    found.retain(|(_, record)| record.pod().is_some_and(|pod| pod.is_active()));
     found
 }
 
 /// Returns the uids of the pods whose usage the autoscalers need.
-pub fn measured(state: &State) -> Vec<String> {
+pub fn pods_to_measure(state: &State) -> Vec<String> {
     let mut uids = Vec::new();
-    for (key, autoscaler) in all(state) {
+    for (key, autoscaler) in active_autoscalers(state) {
         let spec = autoscaler.spec.as_ref();
-        let target = spec.and_then(|spec| target(state, key.namespace(), spec).ok());
-        let pods = target.map(|(_, record)| pods(state, record.uid()));
+        let target = spec.and_then(|spec| resolve_target(state, key.namespace(), spec).ok());
+        let pods = target.map(|(_, record)| target_pods(state, record.uid()));
         let pods = pods.into_iter().flatten();
         uids.extend(pods.map(|(_, record)| record.uid().to_owned()));
     }
@@ -141,90 +141,97 @@ pub fn measured(state: &State) -> Vec<String> {
 
 impl Autoscalers {
     /// Returns a decision for each autoscaler that needs to scale or to update its status.
-    pub fn decide(&mut self, state: &State, figures: &Figures, now: i64) -> Vec<Decision> {
+    pub fn decide(&mut self, state: &State, figures: &PodUsages, now: i64) -> Vec<Decision> {
         let mut sharing: BTreeMap<ObjectKey, u32> = BTreeMap::new();
-        for (key, autoscaler) in all(state) {
+        for (key, autoscaler) in active_autoscalers(state) {
             let spec = autoscaler.spec.as_ref();
-            if let Some(Ok((target, _))) = spec.map(|spec| target(state, key.namespace(), spec)) {
+            if let Some(Ok((target, _))) = spec.map(|spec| resolve_target(state, key.namespace(), spec)) {
                 *sharing.entry(target).or_default() += 1;
             }
         }
-        self.known.retain(|key, _| state.records().contains_key(key));
-        let looked = all(state).filter_map(|(key, autoscaler)| {
-            let turn = Turn {
+        self.by_key.retain(|key, _| state.records().contains_key(key));
+        let looked = active_autoscalers(state).filter_map(|(key, autoscaler)| {
+            let turn = AutoscalerSync {
                 state,
                 meta: autoscaler.metadata.as_ref()?,
                 spec: autoscaler.spec.as_ref()?,
-                figures,
+                usages: figures,
                 now,
             };
-            let known = self.known.entry(key.clone()).or_default();
-            if known.uid != turn.meta.uid {
-                *known = Known {
+            let memory = self.by_key.entry(key.clone()).or_default();
+            if memory.uid != turn.meta.uid {
+                *memory = AutoscalerMemory {
                     uid: turn.meta.uid.clone(),
-                    ..Known::default()
+                    ..AutoscalerMemory::default()
                 };
             }
-            turn.run(key, autoscaler.status.as_ref(), &sharing, known)
+            turn.run(key, autoscaler.status.as_ref(), &sharing, memory)
         });
         looked.collect()
     }
 
     /// Records that a decision was applied.
-    pub fn done(&mut self, decision: &Decision, now: i64) {
-        if let Some(known) = self.known.get_mut(&decision.key) {
-            known.history.note(now, None, decision.change);
-            known.told = now;
+    pub fn record_applied(&mut self, decision: &Decision, now: i64) {
+        if let Some(memory) = self.by_key.get_mut(&decision.key) {
+            memory.history.record(now, None, decision.change);
+            memory.status_written_at = now;
         }
     }
 }
 
-impl Turn<'_> {
+impl AutoscalerSync<'_> {
     fn run(
         &self,
         key: &ObjectKey,
-        there: Option<&HorizontalPodAutoscalerStatus>,
+        stored: Option<&HorizontalPodAutoscalerStatus>,
         sharing: &BTreeMap<ObjectKey, u32>,
-        known: &mut Known,
+        memory: &mut AutoscalerMemory,
     ) -> Option<Decision> {
         let none = HorizontalPodAutoscalerStatus::default();
-        let there = there.unwrap_or(&none);
-        let target = target(self.state, key.namespace(), self.spec);
+        let stored = stored.unwrap_or(&none);
+        let target = resolve_target(self.state, key.namespace(), self.spec);
         let outcome = match &target {
-            Err(why) => self.nothing(there, condition("AbleToScale", false, "FailedGetScale", why)),
+            Err(why) => self.keep_replicas(stored, condition("AbleToScale", false, "FailedGetScale", why)),
             Ok((target, _)) if sharing.get(target).is_some_and(|count| *count > 1) => {
                 let why = format!(
                     "{}/{} has several autoscalers, and none scales it",
                     target.kind.singular(),
                     target.name()
                 );
-                self.nothing(
-                    there,
+                self.keep_replicas(
+                    stored,
                     condition("ScalingActive", false, "AmbiguousSelector", &why),
                 )
             }
-            Ok((_, record)) => self.look(record, &mut known.history),
+            Ok((_, record)) => self.evaluate(record, &mut memory.history),
         };
-        if outcome.wish.is_some() {
-            known.history.note(self.now, outcome.wish, 0);
+        if outcome.recommendation.is_some() {
+            memory.history.record(self.now, outcome.recommendation, 0);
         }
         let change = outcome.replicas - outcome.current;
-        let status = self.status(there, &outcome);
-        if change == 0 && !is_news(there, &status, self.spec, self.now - known.told >= TOLD_MS) {
+        let status = self.status(stored, &outcome);
+        if change == 0
+            && !needs_status_update(
+                stored,
+                &status,
+                self.spec,
+                self.now - memory.status_written_at >= METRICS_UPDATE_MS,
+            )
+        {
             return None;
         }
-        let mut preconditions = vec![unchanged(key, &self.meta.resource_version)];
+        let mut preconditions = vec![expect_version(key, &self.meta.resource_version)];
         let mut operations = Vec::new();
         if change != 0 {
             let (target, record) = target.ok()?;
-            preconditions.push(unchanged(&target, &record.resource_version().to_string()));
+            preconditions.push(expect_version(&target, &record.resource_version().to_string()));
             operations.push(Op::Scale(Scale {
                 key: Some(target.to_proto()),
                 uid: record.uid().to_owned(),
                 replicas: outcome.replicas,
             }));
         }
-        let events = self.events(key, there, &status, &outcome);
+        let events = self.events(key, stored, &status, &outcome);
         let object = HorizontalPodAutoscaler {
             metadata: Some(ObjectMeta {
                 uid: self.meta.uid.clone(),
@@ -245,31 +252,31 @@ impl Turn<'_> {
     }
 
     /// Keeps the replica count and reports the reason.
-    fn nothing(&self, there: &HorizontalPodAutoscalerStatus, why: Condition) -> Outcome {
-        Outcome {
-            current: there.current_replicas,
-            replicas: there.current_replicas,
-            wish: None,
+    fn keep_replicas(&self, stored: &HorizontalPodAutoscalerStatus, why: Condition) -> Evaluation {
+        Evaluation {
+            current: stored.current_replicas,
+            replicas: stored.current_replicas,
+            recommendation: None,
             metrics: Vec::new(),
             conditions: vec![why],
             cause: String::new(),
         }
     }
 
-    fn look(&self, record: &Record, history: &mut History) -> Outcome {
+    fn evaluate(&self, record: &Record, history: &mut History) -> Evaluation {
         let current = record.replicas().unwrap_or(1);
         let (least, most) = (self.spec.min_replicas.unwrap_or(1), self.spec.max_replicas);
-        history.begin(current, self.now);
+        history.initialize(current, self.now);
         let able = condition(
             "AbleToScale",
             true,
             "SucceededGetScale",
             "the HPA controller was able to get the target's current scale",
         );
-        let outcome = |replicas, cause: &str| Outcome {
+        let outcome = |replicas, cause: &str| Evaluation {
             current,
             replicas,
-            wish: None,
+            recommendation: None,
             metrics: Vec::new(),
             conditions: vec![able.clone()],
             cause: cause.to_owned(),
@@ -288,26 +295,37 @@ impl Turn<'_> {
         if current < least {
             return outcome(least, "Current number of replicas below Spec.MinReplicas");
         }
-        self.by_metrics(record, current, history, outcome(current, ""))
+        self.evaluate_metrics(record, current, history, outcome(current, ""))
     }
 
-    fn by_metrics(&self, record: &Record, current: i32, history: &History, mut outcome: Outcome) -> Outcome {
-        let found = pods(self.state, record.uid());
+    fn evaluate_metrics(
+        &self,
+        record: &Record,
+        current: i32,
+        history: &History,
+        mut outcome: Evaluation,
+    ) -> Evaluation {
+        let found = target_pods(self.state, record.uid());
         let found = found.iter().filter_map(|(key, record)| {
-            Some(Pod {
+            Some(MeasuredPod {
                 key,
                 record: record.pod()?,
-                figures: self.figures.get(record.uid()).map(Vec::as_slice),
+                usage: self.usages.get(record.uid()).map(Vec::as_slice),
             })
         });
-        let pods: Vec<Pod> = found.collect();
-        let (mut wish, mut failed) = (None::<(i32, String)>, None);
+        let pods: Vec<MeasuredPod> = found.collect();
+        let (mut recommendation, mut failed) = (None::<(i32, String)>, None);
         for spec in &self.spec.metrics {
-            let Some(source) = source(spec) else { continue };
-            match metric::measure(source, &pods, current, self.now) {
+            let Some(source) = metric_source(spec) else {
+                continue;
+            };
+            match metric::evaluate_metric(source, &pods, current, self.now) {
                 Ok(measured) => {
-                    if wish.as_ref().is_none_or(|(most, _)| measured.wish > *most) {
-                        wish = Some((measured.wish, called(spec)));
+                    if recommendation
+                        .as_ref()
+                        .is_none_or(|(most, _)| measured.recommendation > *most)
+                    {
+                        recommendation = Some((measured.recommendation, describe_metric(spec)));
                     }
                     outcome.metrics.push(metric_status(spec, measured.value));
                 }
@@ -316,9 +334,9 @@ impl Turn<'_> {
                 }
             }
         }
-        let (wish, by) = match (wish, failed) {
+        let (recommendation, by) = match (recommendation, failed) {
             // A failed metric might recommend more than the others, so it prevents scaling down.
-            (Some((wish, by)), Some(_)) if wish >= current => (wish, by),
+            (Some((recommendation, by)), Some(_)) if recommendation >= current => (recommendation, by),
             (Some(wished), None) => wished,
             (_, failed) => {
                 let (reason, why) = failed.unwrap_or_default();
@@ -334,9 +352,17 @@ impl Turn<'_> {
             .conditions
             .push(condition("ScalingActive", true, "ValidMetricFound", &message));
         let bounds = (self.spec.min_replicas.unwrap_or(1), self.spec.max_replicas);
-        let paced = history.pace(self.spec.behavior.as_ref(), bounds, current, wish, self.now);
-        outcome.conditions.extend(paces(paced, wish >= current));
-        outcome.wish = Some(wish);
+        let paced = history.apply_behavior(
+            self.spec.behavior.as_ref(),
+            bounds,
+            current,
+            recommendation,
+            self.now,
+        );
+        outcome
+            .conditions
+            .extend(behavior_conditions(paced, recommendation >= current));
+        outcome.recommendation = Some(recommendation);
         outcome.replicas = paced.replicas;
         outcome.cause = match paced.replicas > current {
             true => format!("{by} above target"),
@@ -347,8 +373,8 @@ impl Turn<'_> {
 
     fn status(
         &self,
-        there: &HorizontalPodAutoscalerStatus,
-        outcome: &Outcome,
+        stored: &HorizontalPodAutoscalerStatus,
+        outcome: &Evaluation,
     ) -> HorizontalPodAutoscalerStatus {
         let time = timestamp(self.now);
         let mut new = outcome.conditions.clone();
@@ -362,22 +388,26 @@ impl Turn<'_> {
         }
         HorizontalPodAutoscalerStatus {
             observed_generation: self.meta.generation,
-            last_scale_time: if change { Some(time) } else { there.last_scale_time },
+            last_scale_time: if change {
+                Some(time)
+            } else {
+                stored.last_scale_time
+            },
             current_replicas: outcome.current,
             desired_replicas: outcome.replicas,
             current_metrics: outcome.metrics.clone(),
-            conditions: conditions::with(&there.conditions, &new, &time),
+            conditions: conditions::merge(&stored.conditions, &new, &time),
         }
     }
 
     fn events(
         &self,
         key: &ObjectKey,
-        there: &HorizontalPodAutoscalerStatus,
+        stored: &HorizontalPodAutoscalerStatus,
         status: &HorizontalPodAutoscalerStatus,
-        outcome: &Outcome,
+        outcome: &Evaluation,
     ) -> Vec<Event> {
-        let subject = Subject {
+        let subject = EventSubject {
             key,
             uid: &self.meta.uid,
             version: &self.meta.resource_version,
@@ -391,7 +421,7 @@ impl Turn<'_> {
         // Warn only when the reason changes, not at every evaluation.
         for kind in ["AbleToScale", "ScalingActive"] {
             let now = conditions::get(&status.conditions, kind).filter(|it| it.status == "False");
-            let before = conditions::get(&there.conditions, kind);
+            let before = conditions::get(&stored.conditions, kind);
             if let Some(now) = now
                 && now.reason != "ScalingDisabled"
                 && before.is_none_or(|before| before.reason != now.reason)
@@ -404,8 +434,8 @@ impl Turn<'_> {
 }
 
 /// Returns the `AbleToScale` and `ScalingLimited` conditions.
-fn paces(paced: Paced, is_up: bool) -> [Condition; 2] {
-    let able = match (paced.is_held, is_up) {
+fn behavior_conditions(paced: LimitedScale, is_up: bool) -> [Condition; 2] {
+    let able = match (paced.is_stabilized, is_up) {
         (true, true) => (
             "ScaleUpStabilized",
             "recent recommendations were lower than current one, applying the lowest recent recommendation",
@@ -439,8 +469,8 @@ fn condition(kind: &str, holds: bool, reason: &str, message: &str) -> Condition 
 }
 
 /// Describes a metric in Kubernetes' wording.
-fn called(spec: &MetricSpec) -> String {
-    let Some(source) = source(spec) else {
+fn describe_metric(spec: &MetricSpec) -> String {
+    let Some(source) = metric_source(spec) else {
         return String::new();
     };
     let is_share = source
@@ -458,7 +488,7 @@ fn called(spec: &MetricSpec) -> String {
 }
 
 fn metric_status(spec: &MetricSpec, value: MetricValueStatus) -> MetricStatus {
-    let source = source(spec).cloned().unwrap_or_default();
+    let source = metric_source(spec).cloned().unwrap_or_default();
     let status = Some(ResourceMetricStatus {
         name: source.name,
         container: source.container,
@@ -473,8 +503,8 @@ fn metric_status(spec: &MetricSpec, value: MetricValueStatus) -> MetricStatus {
 }
 
 /// Whether a status is worth a log entry. A change of only the metrics is written if `is_due` and if it exceeds 5 % of the target.
-fn is_news(
-    there: &HorizontalPodAutoscalerStatus,
+fn needs_status_update(
+    stored: &HorizontalPodAutoscalerStatus,
     new: &HorizontalPodAutoscalerStatus,
     spec: &HorizontalPodAutoscalerSpec,
     is_due: bool,
@@ -490,25 +520,25 @@ fn is_news(
         conditions: Vec::new(),
         ..status.clone()
     };
-    if without(there) != without(new) || conditions(there) != conditions(new) {
+    if without(stored) != without(new) || conditions(stored) != conditions(new) {
         return true;
     }
-    let figures = |status: &HorizontalPodAutoscalerStatus| -> Vec<Option<i64>> {
+    let usages = |status: &HorizontalPodAutoscalerStatus| -> Vec<Option<i64>> {
         let all = status.current_metrics.iter();
         all.map(|metric| {
             let of_container = metric.container_resource.as_ref();
-            figure(metric.resource.as_ref().or(of_container)?.current.as_ref()?)
+            metric_value(metric.resource.as_ref().or(of_container)?.current.as_ref()?)
         })
         .collect()
     };
-    let (old, now) = (figures(there), figures(new));
+    let (old, now) = (usages(stored), usages(new));
     if old.len() != now.len() {
         return true;
     }
     let wanted = spec.metrics.iter().map(|metric| {
-        let target = source(metric).and_then(|source| source.target.clone());
+        let target = metric_source(metric).and_then(|source| source.target.clone());
         let target = target.unwrap_or_default();
-        let value = target.average_value.map(|value| quantity::of(&value));
+        let value = target.average_value.map(|value| quantity::from_proto(&value));
         value
             .and_then(Result::ok)
             .map_or(i64::from(target.average_utilization), |value| value.cpu_millis())
@@ -522,8 +552,14 @@ fn is_news(
 }
 
 /// Returns the utilization in percent, or else the average value in thousandths.
-fn figure(value: &MetricValueStatus) -> Option<i64> {
-    let amount = || Some(quantity::of(value.average_value.as_ref()?).ok()?.cpu_millis());
+fn metric_value(value: &MetricValueStatus) -> Option<i64> {
+    let amount = || {
+        Some(
+            quantity::from_proto(value.average_value.as_ref()?)
+                .ok()?
+                .cpu_millis(),
+        )
+    };
     value.average_utilization.map(i64::from).or_else(amount)
 }
 

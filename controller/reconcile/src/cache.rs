@@ -35,32 +35,32 @@ use state::State;
 use state::key::ObjectKey;
 use state::record::Record;
 
-use self::batch::{Batches, Origin};
-use self::classes::{Classes, Fixed};
+use self::batch::{BatchBuilder, Origin};
+use self::classes::{FixedHasher, PodClasses};
 use self::finished::FinishedPods;
-use self::news::News;
-use self::places::Places;
-use self::queue::Queue;
+use self::news::Triggers;
+use self::places::SchedulingQueue;
+use self::queue::WorkQueue;
 use self::retries::Retries;
-use crate::controllers::{self, LOOPS, Lease, Look, Replacement, View};
-use crate::scheduler::Fleet;
-use crate::scheduler::preempt::Loads;
+use crate::controllers::{self, CONTROLLERS, Lease, ReconcileContext, ReconcileResult, ReplacementMode};
+use crate::scheduler::NodeIndex;
+use crate::scheduler::preempt::LoadsByPriority;
 
 /// After a write for an object, changes that only affect its counts wait this long, so one status update covers hundreds of pods.
-const GATHER_MS: i64 = 100;
+const DEBOUNCE_MS: i64 = 100;
 
 /// The leader's knowledge outside the replicated state.
 #[derive(Clone, Debug, Default)]
-pub struct World {
+pub struct NodeLiveness {
     /// Leases by node. No decision is made about a node that is missing here.
     pub leases: BTreeMap<String, Lease>,
     /// The revision up to which every node with a lease has programmed its Services.
     pub settled: u64,
 }
 
-impl World {
+impl NodeLiveness {
     /// Returns the nodes that need a lease entry: existing nodes, and deleted nodes that still have pods.
-    pub fn nodes(state: &State) -> impl Iterator<Item = &str> {
+    pub fn tracked_nodes(state: &State) -> impl Iterator<Item = &str> {
         let there = state.entries(Kind::Node, None, None).map(|(key, _)| key.name());
         let deleted = state.nodes_with_pods().map(SmolStr::as_str);
         there.chain(deleted.filter(|name| state.node(name).is_none()))
@@ -69,69 +69,70 @@ impl World {
 
 /// The leader's incremental reconciler: a cache derived from the state, a work queue and the scheduler's queue.
 ///
-/// Pass it every change with [`Board::follow`] and the node leases with [`Board::hear`]. Call [`Board::next`] at the time that
-/// [`Board::due`] returns, and report rejected batches with [`Board::refused`]. A caller that has missed a change must build a new one with
-/// [`Board::of`].
+/// Pass it every change with [`Reconciler::observe`] and the node leases with [`Reconciler::update_liveness`]. Call [`Reconciler::next_batches`] at the time that
+/// [`Reconciler::next_due`] returns, and report rejected batches with [`Reconciler::refused`]. A caller that has missed a change must build a new one with
+/// [`Reconciler::from_state`].
 #[derive(Clone, Debug, Default)]
-pub struct Board {
+pub struct Reconciler {
     /// The revision of the last change that was followed.
     revision: u64,
     /// The schema level, and whether the cluster had settings, at the last full reconcile.
     basis: Option<(u32, bool)>,
     now: i64,
-    queue: Queue,
-    classes: Classes,
-    nodes: Fleet,
+    queue: WorkQueue,
+    classes: PodClasses,
+    nodes: NodeIndex,
     leases: BTreeMap<String, Lease>,
     is_any_lost: bool,
     settled: u64,
     /// Objects that wait for all nodes to reach a revision.
     unsettled: BTreeSet<(u64, ObjectKey)>,
     /// Workloads that lack pods because a quota is exhausted.
-    short: BTreeSet<ObjectKey>,
-    replacement: Replacement,
-    news: News,
-    places: Places,
+    quota_blocked: BTreeSet<ObjectKey>,
+    replacement: ReplacementMode,
+    triggers: Triggers,
+    pending: SchedulingQueue,
     /// Pods that wait for their preemption victims to exit.
     nominated: BTreeSet<ObjectKey>,
     /// Requests per node and priority; cached only while preemption may be needed.
-    loads: Option<Loads>,
+    loads: Option<LoadsByPriority>,
     /// Objects whose reconciler's steps were rejected.
-    refused: Retries,
+    rejected: Retries,
     /// Pods whose scheduling steps were rejected. The oldest waiting pod represents its class, unless each pod has its own claims.
     unscheduled: Retries,
     finished: FinishedPods,
-    /// When each object last had a step, within `GATHER_MS`.
-    lately: HashMap<ObjectKey, i64, Fixed>,
+    /// When each object last had a step, within `DEBOUNCE_MS`.
+    last_written: HashMap<ObjectKey, i64, FixedHasher>,
     /// The scheduler has the next turn.
-    is_placing_next: bool,
+    is_scheduler_next: bool,
 }
 
-impl Board {
+impl Reconciler {
     /// Builds the reconciler for a state, with every object due.
-    pub fn of(state: &State) -> Board {
-        let mut board = Board {
+    pub fn from_state(state: &State) -> Reconciler {
+        let mut reconciler = Reconciler {
             revision: state.revision(),
-            ..Board::default()
+            ..Reconciler::default()
         };
-        let classes = Classes::count(state);
-        for (_, key) in classes.iter().flat_map(|(_, class)| &class.waiting) {
+        let classes = PodClasses::from_state(state);
+        for (_, key) in classes.iter().flat_map(|(_, class)| &class.unscheduled) {
             let pod = state.records().get(key).and_then(Record::pod);
-            board.note_nominated(key, None, pod.map(AsRef::as_ref));
+            reconciler.track_nomination(key, None, pod.map(AsRef::as_ref));
         }
         for key in classes.iter().flat_map(|(_, class)| &class.finished) {
             let pod = state.records().get(key).and_then(Record::pod);
-            board.news.is_pod_gc_due |= board.finished.update(key, None, pod.map(AsRef::as_ref));
+            reconciler.triggers.is_pod_gc_due |=
+                reconciler.finished.update(key, None, pod.map(AsRef::as_ref));
         }
-        board.classes = classes;
-        board.news.is_node_new = true;
-        board
+        reconciler.classes = classes;
+        reconciler.triggers.has_node_set_changed = true;
+        reconciler
     }
 
     /// Sets how many finished pods the cluster keeps; 0 keeps all. The default is [`TERMINATED_POD_GC_THRESHOLD`].
     pub fn set_terminated_pod_gc_threshold(&mut self, threshold: usize) {
         self.finished.set_threshold(threshold);
-        self.news.is_pod_gc_due = true;
+        self.triggers.is_pod_gc_due = true;
     }
 
     /// Returns the revision of the last change that was followed.
@@ -144,21 +145,21 @@ impl Board {
         self.basis.map(|(level, _)| level)
     }
 
-    /// Whether nodes were added or deleted since the last call of [`Board::hear`].
-    pub fn asks_for_leases(&self) -> bool {
-        self.news.is_node_new
+    /// Whether nodes were added or deleted since the last call of [`Reconciler::update_liveness`].
+    pub fn needs_lease_update(&self) -> bool {
+        self.triggers.has_node_set_changed
     }
 
     /// Returns the leases that it last received.
-    pub fn world(&self) -> World {
-        World {
+    pub fn liveness(&self) -> NodeLiveness {
+        NodeLiveness {
             leases: self.leases.clone(),
             settled: self.settled,
         }
     }
 
     /// All nodes with a lease have reached this revision.
-    pub fn settle(&mut self, revision: u64) {
+    pub fn set_settled_revision(&mut self, revision: u64) {
         self.settled = revision;
         while self
             .unsettled
@@ -166,124 +167,129 @@ impl Board {
             .is_some_and(|(until, _)| *until <= revision)
             && let Some((_, key)) = self.unsettled.pop_first()
         {
-            self.news.keys.insert(key);
+            self.triggers.keys.insert(key);
         }
     }
 
     /// Updates the node leases.
-    pub fn hear(&mut self, world: World) {
-        self.settle(world.settled);
+    pub fn update_liveness(&mut self, liveness: NodeLiveness) {
+        self.set_settled_revision(liveness.settled);
         let is_live = |lease: Option<&Lease>| lease.map(|lease| *lease == Lease::Live);
-        let (old, new) = (&self.leases, &world.leases);
+        let (old, new) = (&self.leases, &liveness.leases);
         let gone = old.keys().filter(|name| !new.contains_key(*name));
         let other = new
             .iter()
             .filter(|(name, lease)| is_live(old.get(*name)) != is_live(Some(*lease)));
         for name in gone.chain(other.map(|(name, _)| name)) {
-            self.news.keys.insert(ObjectKey::new(Kind::Node, "", name));
+            self.triggers.keys.insert(ObjectKey::new(Kind::Node, "", name));
         }
-        self.leases = world.leases;
+        self.leases = liveness.leases;
         self.is_any_lost = self.leases.values().any(|lease| *lease != Lease::Live);
-        self.news.is_node_new = false;
-        self.news.is_verdict_due |= self.is_any_lost || self.replacement != Replacement::Goes;
+        self.triggers.has_node_set_changed = false;
+        self.triggers.is_mass_loss_check_due |=
+            self.is_any_lost || self.replacement != ReplacementMode::Active;
     }
 
     /// Returns the time of the next work in milliseconds since 1970; a past time means now. `None`: idle until the next change.
-    pub fn due(&self) -> Option<i64> {
-        if self.basis.is_none() || !self.news.is_empty() {
+    pub fn next_due(&self) -> Option<i64> {
+        if self.basis.is_none() || !self.triggers.is_empty() {
             return Some(i64::MIN);
         }
-        let times = [self.queue.next(), self.places.due(), self.unscheduled.next()];
+        let times = [
+            self.queue.next_due(),
+            self.pending.due(),
+            self.unscheduled.next_retry(),
+        ];
         times.into_iter().flatten().min()
     }
 
     /// Returns the batches to propose, in order. Reconcilers and the scheduler alternate, because each depends on the other's results.
     /// `state` must have the last observed revision. An empty result means that nothing is due.
-    pub fn next(&mut self, state: &State, now: i64) -> Vec<Batch> {
+    pub fn next_batches(&mut self, state: &State, now: i64) -> Vec<Batch> {
         for _ in 0..2 {
-            let is_placing = self.is_placing_next;
-            self.is_placing_next = !is_placing;
+            let is_placing = self.is_scheduler_next;
+            self.is_scheduler_next = !is_placing;
             let batches = match is_placing {
-                true => self.place(state, now),
-                false => self.plan(state, now),
+                true => self.schedule(state, now),
+                false => self.reconcile_due(state, now),
             };
             if !batches.is_empty() {
                 return batches;
             }
         }
-        self.is_placing_next = false; // a node becomes Ready before pods report that it is not
+        self.is_scheduler_next = false; // a node becomes Ready before pods report that it is not
         Vec::new()
     }
 
     /// Reconciles the due objects. New pods may be scheduled in the same step.
-    pub fn plan(&mut self, state: &State, now: i64) -> Vec<Batch> {
-        self.take_in(state, now);
+    pub fn reconcile_due(&mut self, state: &State, now: i64) -> Vec<Batch> {
+        self.process_changes(state, now);
         let due = self.take_due(now);
         let surplus_pods = self.finished.surplus().cloned().collect();
         let mut steps = Vec::new();
-        let view = View {
+        let view = ReconcileContext {
             state,
             classes: &self.classes,
             nodes: &self.nodes,
             leases: &self.leases,
-            refused: &self.refused,
+            rejected: &self.rejected,
             surplus_pods: &surplus_pods,
             settled: self.settled,
             replacement: &self.replacement,
             now,
         };
         // Objects that this turn's steps change. Other reconciles of these objects wait until the steps are applied.
-        let mut changed: HashSet<ObjectKey, Fixed> = HashSet::default();
+        let mut changed: HashSet<ObjectKey, FixedHasher> = HashSet::default();
         let (mut again, mut unsettled, mut short) = (Vec::new(), Vec::new(), Vec::new());
         let mut postponed = BTreeSet::new();
-        for one in LOOPS {
-            for key in due.iter().filter(|key| one.looks_at(key.kind)) {
+        for one in CONTROLLERS {
+            for key in due.iter().filter(|key| one.handles(key.kind)) {
                 if changed.contains(key) {
                     postponed.insert(key);
                     continue;
                 }
-                let look: Look = (one.look)(&view, key);
-                again.extend(look.again.map(|time| (key, time)));
-                unsettled.extend(look.settles.map(|revision| (revision, key.clone())));
-                short.extend(look.is_short.then(|| key.clone()));
-                if look.steps.is_empty() {
+                let result: ReconcileResult = (one.reconcile)(&view, key);
+                again.extend(result.requeue_at.map(|time| (key, time)));
+                unsettled.extend(result.requeue_at_revision.map(|revision| (revision, key.clone())));
+                short.extend(result.is_quota_blocked.then(|| key.clone()));
+                if result.steps.is_empty() {
                     continue;
                 }
-                if look.changed.iter().any(|other| changed.contains(other)) {
+                if result.changed.iter().any(|other| changed.contains(other)) {
                     postponed.insert(key);
                     continue;
                 }
                 changed.insert(key.clone());
-                changed.extend(look.changed);
-                steps.extend(look.steps.into_iter().map(|step| (key, step)));
+                changed.extend(result.changed);
+                steps.extend(result.steps.into_iter().map(|step| (key, step)));
             }
         }
         self.unsettled.extend(unsettled);
-        self.short.extend(short);
+        self.quota_blocked.extend(short);
         for (key, time) in again.into_iter().chain(postponed.iter().map(|key| (*key, now))) {
             self.queue.add(key.clone(), time);
         }
         // An object that waits for another one's steps has not had its retry yet.
         let reconciled = due.iter().filter(|key| !postponed.contains(key));
         for key in reconciled.chain(steps.iter().map(|(key, _)| *key)) {
-            self.refused.mark_attempted(key);
+            self.rejected.mark_attempted(key);
         }
-        self.place_new(state, &mut steps);
-        let mut batches = Batches::new(now, Origin::Reconcilers, &self.refused);
+        self.schedule_at_creation(state, &mut steps);
+        let mut batches = BatchBuilder::new(now, Origin::Reconcilers, &self.rejected);
         steps.into_iter().for_each(|(key, step)| batches.add(key, step));
-        let batches = batches.done();
+        let batches = batches.finish();
         let written = due.into_iter().filter(|key| changed.contains(key));
-        self.lately.extend(written.map(|key| (key, now)));
+        self.last_written.extend(written.map(|key| (key, now)));
         batches
     }
 
     /// Records that a batch was not applied, for an unknown reason: all of its objects back off.
-    pub fn refused(&mut self, batch: &Batch, now: i64) {
+    pub fn record_failure(&mut self, batch: &Batch, now: i64) {
         self.retry(batch, None, now);
     }
 
     /// Records that the state machine rejected a batch at the operation with this index: only that operation's object backs off.
-    pub fn refused_at(&mut self, batch: &Batch, index: u32, now: i64) {
+    pub fn record_rejection(&mut self, batch: &Batch, index: u32, now: i64) {
         let begun = batch.keys.partition_point(|(first, _)| *first <= index as usize);
         let cause = batch.keys[..begun].last().map(|(_, key)| key);
         self.retry(batch, cause, now);
@@ -291,7 +297,7 @@ impl Board {
 
     fn retry(&mut self, batch: &Batch, cause: Option<&ObjectKey>, now: i64) {
         let retries = match batch.origin {
-            Origin::Reconcilers => &mut self.refused,
+            Origin::Reconcilers => &mut self.rejected,
             Origin::Scheduler => &mut self.unscheduled,
         };
         for (_, key) in &batch.keys {
@@ -305,14 +311,14 @@ impl Board {
         }
         // Other pods may have found no node only because the rejected bindings took its capacity.
         if batch.origin == Origin::Scheduler {
-            self.places.wake_all();
+            self.pending.wake_all();
         }
     }
 
     /// Takes the objects that are due out of the queue, except those in backoff.
     fn take_due(&mut self, now: i64) -> Vec<ObjectKey> {
-        let mut due = self.queue.take(now);
-        due.retain(|key| match self.refused.paused_until(key, now) {
+        let mut due = self.queue.take_due(now);
+        due.retain(|key| match self.rejected.paused_until(key, now) {
             Some(time) => {
                 self.queue.add(key.clone(), time);
                 false
@@ -323,10 +329,10 @@ impl Board {
     }
 
     /// Returns the part that differs from a newly built cache for this state, if any.
-    pub fn differs(&self, state: &State) -> Option<&'static str> {
-        let [one, other] = [self.clone(), Board::of(state)].map(|mut board| {
-            board.take_in(state, self.now);
-            board
+    pub fn mismatch_with_rebuild(&self, state: &State) -> Option<&'static str> {
+        let [one, other] = [self.clone(), Reconciler::from_state(state)].map(|mut reconciler| {
+            reconciler.process_changes(state, self.now);
+            reconciler
         });
         let same = [
             ("revision", one.revision == other.revision),
@@ -338,37 +344,37 @@ impl Board {
                 "loads",
                 one.loads
                     .as_ref()
-                    .is_none_or(|loads| *loads == Loads::of(&other.classes)),
+                    .is_none_or(|loads| *loads == LoadsByPriority::from_classes(&other.classes)),
             ),
         ];
         same.iter().find(|(_, same)| !same).map(|(part, _)| *part)
     }
 
     /// Turns the recorded changes into due objects.
-    fn take_in(&mut self, state: &State, now: i64) {
+    fn process_changes(&mut self, state: &State, now: i64) {
         if now < self.now {
             // The clock was set back, so the stored times may be far in the future.
-            self.queue.hasten(now);
-            self.places.hasten(now);
-            self.refused.hasten(now);
-            self.unscheduled.hasten(now);
-            self.lately.clear();
+            self.queue.reset_timers(now);
+            self.pending.reset_timers(now);
+            self.rejected.reset_timers(now);
+            self.unscheduled.reset_timers(now);
+            self.last_written.clear();
         }
-        self.refused.forget_succeeded();
+        self.rejected.forget_succeeded();
         self.unscheduled.forget_succeeded();
         self.now = now;
-        self.lately
-            .retain(|_, said| *said > now.saturating_sub(GATHER_MS));
+        self.last_written
+            .retain(|_, written_at| *written_at > now.saturating_sub(DEBOUNCE_MS));
         let basis = Some((state.level(), state.settings().is_some()));
         if self.basis != basis {
             self.basis = basis;
-            self.everything(state);
+            self.enqueue_all(state);
         }
-        self.take_news(state);
+        self.process_triggers(state);
     }
 
     /// Queues every object that a reconciler handles.
-    fn everything(&mut self, state: &State) {
+    fn enqueue_all(&mut self, state: &State) {
         let watched = Kind::ALL
             .into_iter()
             .filter(|kind| controllers::is_watched(*kind));
@@ -376,19 +382,21 @@ impl Board {
         let left = state.missing_owners().iter().flat_map(|uid| state.owned(uid));
         let keys = watched.chain(left).map(|(key, _)| key.clone());
         let keys = keys.chain(state.terminating_keys().iter().cloned());
-        self.news
+        self.triggers
             .keys
             .extend(keys.chain(controllers::default_keys(state)));
-        self.news.nodes.extend(state.nodes_with_pods().cloned());
+        self.triggers.nodes.extend(state.nodes_with_pods().cloned());
         let nodes = state.entries(Kind::Node, None, None);
-        self.news.nodes.extend(nodes.map(|(key, _)| key.name().into()));
-        self.places.add(self.classes.waiting());
+        self.triggers
+            .nodes
+            .extend(nodes.map(|(key, _)| key.name().into()));
+        self.pending.add(self.classes.with_unscheduled_pods());
     }
 
     /// Queues an object. Unless `at_once` is set, a recently written object waits for further changes.
-    fn soon(&mut self, key: ObjectKey, at_once: bool) {
-        let said = self.lately.get(&key).filter(|_| !at_once);
-        let due = said.map_or(self.now, |said| said.saturating_add(GATHER_MS));
+    fn enqueue(&mut self, key: ObjectKey, at_once: bool) {
+        let written_at = self.last_written.get(&key).filter(|_| !at_once);
+        let due = written_at.map_or(self.now, |written_at| written_at.saturating_add(DEBOUNCE_MS));
         self.queue.add(key, due);
     }
 }

@@ -5,9 +5,9 @@
 //! **To add a reconciler**, with DaemonSets as the example:
 //! 1. Write `controllers/daemon_set.rs` with `pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileResult`.
 //!    The object may be deleted.
-//! 2. Add it to [`LOOPS`]. It then runs when the object, one of its dependents or the counts of its pods change.
-//! 3. Count pods with [`View::classes`], whose cost does not depend on the number of pods.
-//! 4. Set [`Look::again`] for timers, and add other triggers to `cache/triggers.rs`.
+//! 2. Add it to [`CONTROLLERS`]. It then runs when the object, one of its dependents or the counts of its pods change.
+//! 3. Count pods with [`ReconcileContext::classes`], whose cost does not depend on the number of pods.
+//! 4. Set [`ReconcileResult::again`] for timers, and add other triggers to `cache/triggers.rs`.
 //! 5. `tests/reconcile/incremental.rs` compares the result with a full reconcile: add the kind to its random steps
 //!    (`incremental/random_events.rs`).
 
@@ -35,8 +35,8 @@ mod victims;
 pub(crate) use default_objects::keys as default_keys;
 pub(crate) use encryption::counts as counts_for_encryption;
 pub use encryption::offer as offer_encryption;
-pub(crate) use ingress::ingress_entrance;
-pub(crate) use node::{Replacement, replacement};
+pub(crate) use ingress::ingress_address;
+pub(crate) use node::{ReplacementMode, replacement_mode};
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -46,13 +46,13 @@ use proto::state::v1::precondition::Expect;
 use proto::state::v1::{DeleteOp, Key, Precondition, Put, SetStatus};
 use proto::v1::Object;
 use state::State;
-use state::event::Notice;
+use state::event::PendingEvent;
 use state::key::ObjectKey;
 use state::record::Template;
 
-use crate::cache::classes::{Class, Classes};
+use crate::cache::classes::{PodClass, PodClasses};
 use crate::cache::retries::Retries;
-use crate::scheduler::Fleet;
+use crate::scheduler::NodeIndex;
 
 /// Operations per command: log entries stay small, and a conflict rejects little work.
 pub(crate) const BATCH_MAX: usize = 500;
@@ -60,15 +60,15 @@ pub(crate) const BATCH_MAX: usize = 500;
 pub(crate) const OPERATIONS_MAX: usize = 4 * BATCH_MAX;
 
 /// One reconciler.
-pub(crate) struct Loop {
+pub(crate) struct Controller {
     /// The kinds that it reconciles; empty: all kinds.
     kinds: &'static [Kind],
-    pub(crate) look: fn(&View, &ObjectKey) -> Look,
+    pub(crate) reconcile: fn(&ReconcileContext, &ObjectKey) -> ReconcileResult,
 }
 
 /// All reconcilers, in the order in which their steps are proposed.
-pub(crate) const LOOPS: &[Loop] = &[
-    Loop {
+pub(crate) const CONTROLLERS: &[Controller] = &[
+    Controller {
         kinds: &[
             Kind::Namespace,
             Kind::ClusterRole,
@@ -77,113 +77,113 @@ pub(crate) const LOOPS: &[Loop] = &[
             Kind::StorageClass,
             Kind::IngressClass,
         ],
-        look: default_objects::look,
+        reconcile: default_objects::reconcile,
     },
-    Loop {
+    Controller {
         kinds: &[Kind::Node],
-        look: node::look,
+        reconcile: node::reconcile,
     },
-    Loop {
+    Controller {
         kinds: &[Kind::Namespace],
-        look: namespace::look,
+        reconcile: namespace::reconcile,
     },
-    Loop {
+    Controller {
         kinds: &[Kind::CustomResourceDefinition],
-        look: definition::look,
+        reconcile: definition::reconcile,
     },
-    Loop {
+    Controller {
         kinds: &[Kind::Namespace],
-        look: encryption::look,
+        reconcile: encryption::reconcile,
     },
-    Loop {
+    Controller {
         kinds: &[], // all kinds
-        look: garbage::look,
+        reconcile: garbage::reconcile,
     },
-    Loop {
+    Controller {
         kinds: &[], // naming `Kind::Pod` would wake it for every pod
-        look: pod_gc::look,
+        reconcile: pod_gc::reconcile,
     },
-    Loop {
+    Controller {
         kinds: &[Kind::PersistentVolumeClaim, Kind::PersistentVolume],
-        look: storage::look,
+        reconcile: storage::reconcile,
     },
-    Loop {
+    Controller {
         kinds: &[Kind::Deployment],
-        look: deployment::look,
+        reconcile: deployment::reconcile,
     },
-    Loop {
+    Controller {
         kinds: &[Kind::ReplicaSet, Kind::ReplicationController],
-        look: replica_set::look,
+        reconcile: replica_set::reconcile,
     },
-    Loop {
+    Controller {
         kinds: &[Kind::Service],
-        look: service::look,
+        reconcile: service::reconcile,
     },
-    Loop {
+    Controller {
         kinds: &[Kind::Job],
-        look: job::look,
+        reconcile: job::reconcile,
     },
-    Loop {
+    Controller {
         kinds: &[Kind::StatefulSet],
-        look: stateful_set::look,
+        reconcile: stateful_set::reconcile,
     },
-    Loop {
+    Controller {
         kinds: &[Kind::DaemonSet],
-        look: daemon_set::look,
+        reconcile: daemon_set::reconcile,
     },
-    Loop {
+    Controller {
         kinds: &[Kind::CronJob],
-        look: cron_job::look,
+        reconcile: cron_job::reconcile,
     },
-    Loop {
+    Controller {
         kinds: &[Kind::PodDisruptionBudget],
-        look: budget::look,
+        reconcile: budget::reconcile,
     },
-    Loop {
+    Controller {
         kinds: &[Kind::Ingress],
-        look: ingress::look,
+        reconcile: ingress::reconcile,
     },
 ];
 
-impl Loop {
-    pub(crate) fn looks_at(&self, kind: Kind) -> bool {
+impl Controller {
+    pub(crate) fn handles(&self, kind: Kind) -> bool {
         self.kinds.is_empty() || self.kinds.contains(&kind)
     }
 }
 
 /// Whether every change of this kind triggers a reconcile. For other kinds only creation, deletion and changes of owners do.
 pub(crate) fn is_watched(kind: Kind) -> bool {
-    LOOPS.iter().any(|one| one.kinds.contains(&kind))
+    CONTROLLERS.iter().any(|one| one.kinds.contains(&kind))
 }
 
 /// The input of a reconciler.
-pub(crate) struct View<'a> {
+pub(crate) struct ReconcileContext<'a> {
     pub(crate) state: &'a State,
     /// The pod counts.
-    pub(crate) classes: &'a Classes,
+    pub(crate) classes: &'a PodClasses,
     /// Every node.
-    pub(crate) nodes: &'a Fleet,
+    pub(crate) nodes: &'a NodeIndex,
     pub(crate) leases: &'a BTreeMap<String, Lease>,
     /// Objects whose last steps were rejected.
-    pub(crate) refused: &'a Retries,
+    pub(crate) rejected: &'a Retries,
     /// Finished pods above the cluster's threshold.
     pub(crate) surplus_pods: &'a BTreeSet<ObjectKey>,
     /// The revision that all nodes have reached.
     pub(crate) settled: u64,
     /// Whether the pods of lost nodes are replaced.
-    pub(crate) replacement: &'a Replacement,
+    pub(crate) replacement: &'a ReplacementMode,
     /// Milliseconds since 1970.
     pub(crate) now: i64,
 }
 
-impl<'a> View<'a> {
+impl<'a> ReconcileContext<'a> {
     /// The pods that an object manages, by class.
-    fn classes(&self, uid: &str) -> impl Iterator<Item = (&'a Template, &'a Class)> + use<'a> {
-        self.classes.of(uid)
+    fn classes(&self, uid: &str) -> impl Iterator<Item = (&'a Template, &'a PodClass)> + use<'a> {
+        self.classes.owned_by(uid)
     }
 
     /// Whether a namespace is missing or terminating.
-    fn is_leaving(&self, namespace: &str) -> bool {
+    fn is_namespace_terminating(&self, namespace: &str) -> bool {
         self.state.namespace(namespace).is_none_or(|namespace| {
             let meta = namespace.metadata.as_ref();
             meta.is_some_and(|meta| meta.deletion_timestamp.is_some())
@@ -207,16 +207,16 @@ pub enum Lease {
 
 /// The result of a reconcile.
 #[derive(Debug, Default)]
-pub(crate) struct Look {
+pub(crate) struct ReconcileResult {
     pub(crate) steps: Vec<Step>,
     /// When to reconcile again even without a change.
-    pub(crate) again: Option<i64>,
+    pub(crate) requeue_at: Option<i64>,
     /// Reconcile again once all nodes have reached this revision.
-    pub(crate) settles: Option<u64>,
+    pub(crate) requeue_at_revision: Option<u64>,
     /// A quota blocks some pods; reconcile again when the quota changes.
-    pub(crate) is_short: bool,
+    pub(crate) is_quota_blocked: bool,
     /// A `FailedCreate` event. It is sent with the next status update, so a blocked workload does not repeat it at every reconcile.
-    failed_create: Option<Notice>,
+    failed_create: Option<PendingEvent>,
     /// Other objects that the steps change. They are not reconciled until the steps are applied.
     pub(crate) changed: Vec<ObjectKey>,
 }
@@ -227,13 +227,18 @@ pub(crate) struct Step {
     pub(crate) preconditions: Vec<Precondition>,
     pub(crate) operations: Vec<Op>,
     /// The events to record once it is applied.
-    pub(crate) events: Vec<Notice>,
+    pub(crate) events: Vec<PendingEvent>,
     /// The schema level that applying it needs; 0: any level.
     pub(crate) level: u32,
 }
 
-impl Look {
-    fn step(&mut self, preconditions: Vec<Precondition>, operations: Vec<Op>, mut events: Vec<Notice>) {
+impl ReconcileResult {
+    fn add_step(
+        &mut self,
+        preconditions: Vec<Precondition>,
+        operations: Vec<Op>,
+        mut events: Vec<PendingEvent>,
+    ) {
         if matches!(operations.first(), Some(Op::SetStatus(_))) {
             events.extend(self.failed_create.take());
         }
@@ -246,31 +251,31 @@ impl Look {
     }
 
     /// Adds an operation without preconditions, which may share a command with other objects' steps.
-    fn alone(&mut self, operation: Op, events: Vec<Notice>) {
-        self.step(Vec::new(), vec![operation], events);
+    fn add_operation(&mut self, operation: Op, events: Vec<PendingEvent>) {
+        self.add_step(Vec::new(), vec![operation], events);
     }
 
     /// Replaces the object if its resourceVersion is still `seen`.
     fn put(&mut self, key: &ObjectKey, seen: &str, object: Object) {
         let put = Op::Put(Box::new(Put { object: Some(object) }));
-        self.step(vec![unchanged(key, seen)], vec![put], Vec::new());
+        self.add_step(vec![expect_version(key, seen)], vec![put], Vec::new());
     }
 
     /// Sets the next reconcile; the earliest time wins.
-    fn again(&mut self, time: Option<i64>) {
-        self.again = self.again.into_iter().chain(time).min();
+    fn requeue(&mut self, time: Option<i64>) {
+        self.requeue_at = self.requeue_at.into_iter().chain(time).min();
     }
 }
 
 /// Returns the precondition that an object has this resourceVersion.
-pub(crate) fn unchanged(key: &ObjectKey, resource_version: &str) -> Precondition {
+pub(crate) fn expect_version(key: &ObjectKey, resource_version: &str) -> Precondition {
     Precondition {
         key: Some(key.to_proto()),
         expect: Some(Expect::ResourceVersion(resource_version.to_owned())),
     }
 }
 
-fn absent(key: Key) -> Precondition {
+fn expect_absent(key: Key) -> Precondition {
     Precondition {
         key: Some(key),
         expect: Some(Expect::Absent(true)),

@@ -3,7 +3,7 @@
 //! The crate is pure: it has no I/O, clock or randomness. It reads the replicated [`state::State`] and returns commands to propose. Only
 //! the leader runs it, so its behaviour may change between versions without a new schema level.
 //!
-//! Start at [`Board::next`], which computes the next proposals. `cache` tracks which objects need a reconcile, `controllers` has one
+//! Start at [`Reconciler::next_batches`], which computes the next proposals. `cache` tracks which objects need a reconcile, `controllers` has one
 //! reconciler per kind, [`scheduler`] selects nodes for pods, and [`autoscaler`] implements the HorizontalPodAutoscaler.
 
 pub mod autoscaler;
@@ -11,5 +11,5 @@ mod cache;
 mod controllers;
 pub mod scheduler;
 
-pub use cache::{Batch, Board, TERMINATED_POD_GC_THRESHOLD, World};
+pub use cache::{Batch, NodeLiveness, Reconciler, TERMINATED_POD_GC_THRESHOLD};
 pub use controllers::{Lease, offer_encryption};

@@ -14,22 +14,22 @@ mod images;
 pub(crate) mod preempt;
 mod reason;
 
-pub(crate) use bonds::{Bonds, concerns};
-pub(crate) use choose::Ask;
-pub(crate) use claims::{Reservations, has_exclusive_claim};
-pub(crate) use fleet::Fleet;
-pub(crate) use reason::{REASON_MS, Said, say, summary};
+pub(crate) use bonds::{InterPodConstraints, affects_constraints};
+pub(crate) use choose::PlacementRequest;
+pub(crate) use claims::{VolumeReservations, has_exclusive_claim};
+pub(crate) use fleet::NodeIndex;
+pub(crate) use reason::{REASON_UPDATE_MS, ReasonUpdate, summary, update_reason};
 
 use model::Kind;
 use proto::state::v1::Key;
 use state::State;
-use state::fit::Slot;
+use state::fit::NodeInfo;
 use state::key::ObjectKey;
 use state::record::Template;
-use state::storage::{Reach, listed};
+use state::storage::{ClaimPlacement, format_nodes};
 
-use crate::cache::classes::{Classes, Shape};
-use reason::Reasons;
+use crate::cache::classes::{PodClasses, PodShape};
+use reason::RejectedNodes;
 
 /// The reason why a group of nodes rejects a pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,33 +48,33 @@ pub fn explain(state: &State, pod: &Key) -> Vec<NodeReason> {
     let Some(record) = state.records().get(&key).and_then(|record| record.pod()) else {
         return Vec::new();
     };
-    if record.bound() || !record.active() {
+    if record.is_bound() || !record.is_active() {
         return Vec::new();
     }
-    let mut fleet = Fleet::of(state);
+    let mut node_index = NodeIndex::for_filtering(state);
     // Inter-pod constraints need a count of all pods, so skip it if no pod has any.
-    let has_wishes = |template: &Template| template.wishes.is_some();
-    let classes = match state.pod_templates().any(has_wishes) {
-        true => Classes::count(state),
-        false => Classes::default(),
+    let has_constraints = |template: &Template| template.constraints.is_some();
+    let classes = match state.pod_templates().any(has_constraints) {
+        true => PodClasses::from_state(state),
+        false => PodClasses::default(),
     };
-    let shape = Shape::of(&key, record);
-    let bonds = Bonds::of(state, &classes, &mut fleet, &shape);
-    let nodes = fleet.iter().map(|(name, slot)| (name.as_str(), slot));
+    let shape = PodShape::for_pod(&key, record);
+    let constraints = InterPodConstraints::build(state, &classes, &mut node_index, &shape);
+    let nodes = node_index.iter().map(|(name, slot)| (name.as_str(), slot));
     let spec = record.template.spec().cloned().unwrap_or_default();
-    let Some(reach) = Reservations::default().reach(state, &key, &spec) else {
+    let Some(reach) = VolumeReservations::default().claim_placement(state, &key, &spec) else {
         return Vec::new();
     };
-    let pinned = record.pinned.as_deref();
-    told_of_claims(&reach, nodes, &record.template, &bonds, pinned).unwrap_or_default()
+    let pinned = record.pinned_node.as_deref();
+    explain_with_claims(&reach, nodes, &record.template, &constraints, pinned).unwrap_or_default()
 }
 
 /// Explains why no node that the claims allow fits a template; `None` if one fits. `pinned`: the only node that the pod may use.
-pub(crate) fn told_of_claims<'a>(
-    reach: &Result<Reach, String>,
-    nodes: impl Iterator<Item = (&'a str, &'a Slot)>,
+pub(crate) fn explain_with_claims<'a>(
+    reach: &Result<ClaimPlacement, String>,
+    nodes: impl Iterator<Item = (&'a str, &'a NodeInfo)>,
     template: &'a Template,
-    bonds: &'a Bonds<'a>,
+    constraints: &'a InterPodConstraints<'a>,
     pinned: Option<&'a str>,
 ) -> Option<Vec<NodeReason>> {
     let alone = |message: String| {
@@ -83,13 +83,19 @@ pub(crate) fn told_of_claims<'a>(
     };
     let only = match reach {
         Err(why) => return alone(why.clone()),
-        Ok(Reach { only: None, .. }) => {
-            return Reasons::of(nodes, template, bonds, pinned).map(|reasons| reasons.told());
+        Ok(ClaimPlacement {
+            restriction: None, ..
+        }) => {
+            return RejectedNodes::collect(nodes, template, constraints, pinned)
+                .map(|reasons| reasons.messages());
         }
-        Ok(Reach { only: Some(only), .. }) => only,
+        Ok(ClaimPlacement {
+            restriction: Some(only),
+            ..
+        }) => only,
     };
     if let Some(node) = pinned.filter(|node| !only.nodes.contains(*node)) {
-        let there = listed(&only.nodes);
+        let there = format_nodes(&only.nodes);
         return alone(format!(
             "the pod is pinned to node {node}, and the data of pvc/{} are on {there}",
             only.claim
@@ -100,15 +106,15 @@ pub(crate) fn told_of_claims<'a>(
         return alone(format!(
             "the data of pvc/{} are on {}, which is no longer a node of the cluster: join it again, or delete the claim and lose the data",
             only.claim,
-            listed(&only.nodes)
+            format_nodes(&only.nodes)
         ));
     }
-    let mut told = Reasons::of(there, template, bonds, pinned)?.told();
-    for reason in &mut told {
+    let mut explained = RejectedNodes::collect(there, template, constraints, pinned)?.messages();
+    for reason in &mut explained {
         reason.message = format!(
             "{}; the pod cannot go elsewhere, as the data of pvc/{} are there",
             reason.message, only.claim
         );
     }
-    Some(told)
+    Some(explained)
 }

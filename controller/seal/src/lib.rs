@@ -44,8 +44,8 @@ pub const KEYS_MAX: usize = 16;
 /// The length of a key in bytes.
 pub const SECRET_BYTES: usize = 32;
 /// Header offsets of the tag and the checksum.
-const TAGGED: usize = 56;
-const CHECKED: usize = TAGGED + TAG_BYTES;
+const TAG_OFFSET: usize = 56;
+const CRC_OFFSET: usize = TAG_OFFSET + TAG_BYTES;
 
 type SaltBytes = [u8; SALT_BYTES];
 
@@ -88,7 +88,7 @@ impl Key {
     }
 
     /// Creates a key from random bytes, deriving the ID from them.
-    pub fn of_secret(secret: [u8; SECRET_BYTES]) -> Self {
+    pub fn from_secret(secret: [u8; SECRET_BYTES]) -> Self {
         let hash = digest(&SHA256, &[&b"bulkhead key"[..], &secret].concat());
         let id = hash.as_ref()[..4].try_into().expect("four bytes");
         Self {
@@ -127,12 +127,12 @@ impl FromStr for Key {
 
 impl Key {
     /// Formats the key as a line of the key file.
-    pub fn line(&self) -> String {
+    pub fn to_line(&self) -> String {
         format!("{} {}\n", self.id, BASE64.encode(self.secret))
     }
 
     /// Derives the key for one part of a file.
-    fn part(&self, file: &[u8], part: &SaltBytes) -> LessSafeKey {
+    fn derive_part_key(&self, file: &[u8], part: &SaltBytes) -> LessSafeKey {
         let derived = Salt::new(HKDF_SHA256, part).extract(&self.secret);
         let info = [&b"bulkhead storage"[..], file];
         let okm = derived
@@ -161,7 +161,7 @@ impl Keys {
     }
 
     /// Returns the key that seals new files.
-    pub fn writing(&self) -> &Key {
+    pub fn active(&self) -> &Key {
         &self.keys[0]
     }
 
@@ -200,7 +200,7 @@ pub enum KeyError {
          data directory; if the key is lost, remove this member from the cluster, empty its data directory and join it \
          again"
     )]
-    Other {
+    Mismatch {
         /// The ID in the file header.
         id: KeyId,
         /// The key file.
@@ -238,11 +238,11 @@ pub fn begin_file(key: &Key, magic: &[u8; 8], number: u64) -> ([u8; HEADER_BYTES
     header[8..12].copy_from_slice(&VERSION.to_le_bytes());
     header[12..16].copy_from_slice(&key.id.0.to_le_bytes());
     header[16..24].copy_from_slice(&number.to_le_bytes());
-    header[24..TAGGED].copy_from_slice(&sealer.salt);
-    let tag = sealer.seal(0, &header[..TAGGED], &mut []);
-    header[TAGGED..CHECKED].copy_from_slice(&tag);
-    let crc = crc32c::crc32c(&header[..CHECKED]);
-    header[CHECKED..CHECKED + 4].copy_from_slice(&crc.to_le_bytes());
+    header[24..TAG_OFFSET].copy_from_slice(&sealer.salt);
+    let tag = sealer.seal(0, &header[..TAG_OFFSET], &mut []);
+    header[TAG_OFFSET..CRC_OFFSET].copy_from_slice(&tag);
+    let crc = crc32c::crc32c(&header[..CRC_OFFSET]);
+    header[CRC_OFFSET..CRC_OFFSET + 4].copy_from_slice(&crc.to_le_bytes());
     let key = FileKey {
         key: key.clone(),
         salt: sealer.salt,
@@ -251,23 +251,24 @@ pub fn begin_file(key: &Key, magic: &[u8; 8], number: u64) -> ([u8; HEADER_BYTES
 }
 
 /// Returns the header's version and key ID, or `None` if the header is corrupt or missing.
-fn claims(bytes: &[u8]) -> Option<(u32, KeyId)> {
+fn parse_header(bytes: &[u8]) -> Option<(u32, KeyId)> {
     let number = |at: usize| u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"));
-    let whole =
-        |bytes: &[u8]| crc32c::crc32c(&bytes[..CHECKED]) == number(CHECKED) && number(CHECKED + 4) == 0;
+    let whole = |bytes: &[u8]| {
+        crc32c::crc32c(&bytes[..CRC_OFFSET]) == number(CRC_OFFSET) && number(CRC_OFFSET + 4) == 0
+    };
     (bytes.len() >= HEADER_BYTES && whole(bytes)).then(|| (number(8), KeyId(number(12))))
 }
 
 /// Returns the key ID of a file that starts with `bytes`, or `None` if the file is not sealed.
-pub fn key_of(bytes: &[u8]) -> Option<KeyId> {
-    claims(bytes)
+pub fn key_id_from_header(bytes: &[u8]) -> Option<KeyId> {
+    parse_header(bytes)
         .filter(|(version, _)| *version == VERSION)
         .map(|(_, id)| id)
 }
 
 /// Verifies the header at the start of `bytes` and returns the file's key material.
 pub fn open_file(bytes: &[u8], magic: &[u8; 8], number: u64, keys: &Keys) -> Result<FileKey, HeaderError> {
-    let (version, id) = claims(bytes).ok_or(HeaderError::Damaged)?;
+    let (version, id) = parse_header(bytes).ok_or(HeaderError::Damaged)?;
     if &bytes[..8] != magic {
         return Err(HeaderError::Damaged);
     }
@@ -278,11 +279,11 @@ pub fn open_file(bytes: &[u8], magic: &[u8; 8], number: u64, keys: &Keys) -> Res
         return Err(HeaderError::Damaged); // a file under another's name
     }
     let key = keys.get(id).map_err(HeaderError::Key)?;
-    let salt: SaltBytes = bytes[24..TAGGED].try_into().expect("as long as a salt");
-    let mut tag = bytes[TAGGED..CHECKED].to_vec();
-    let opener = Opener(key.part(b"header", &salt));
-    if opener.open(0, &bytes[..TAGGED], &mut tag).is_err() {
-        return Err(HeaderError::Key(KeyError::Other {
+    let salt: SaltBytes = bytes[24..TAG_OFFSET].try_into().expect("as long as a salt");
+    let mut tag = bytes[TAG_OFFSET..CRC_OFFSET].to_vec();
+    let opener = Opener(key.derive_part_key(b"header", &salt));
+    if opener.open(0, &bytes[..TAG_OFFSET], &mut tag).is_err() {
+        return Err(HeaderError::Key(KeyError::Mismatch {
             id,
             keys: keys.file.display().to_string(),
         }));
@@ -306,7 +307,7 @@ impl FileKey {
 
     /// Returns a reader for the part with this salt.
     pub fn opener(&self, salt: &[u8; SALT_BYTES]) -> Opener {
-        Opener(self.key.part(&self.salt, salt))
+        Opener(self.key.derive_part_key(&self.salt, salt))
     }
 }
 
@@ -328,7 +329,7 @@ impl Sealer {
     fn begin(key: &Key, file: &[u8]) -> Self {
         let salt = random();
         Self {
-            key: key.part(file, &salt),
+            key: key.derive_part_key(file, &salt),
             salt,
             next: 0,
         }
@@ -378,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_sealed_opens_in_its_place_only() {
+    fn ciphertext_decrypts_only_at_its_original_position() {
         let key = Key::generate();
         let (header, file) = begin_file(&key, MAGIC, 7);
         let mut sealer = file.begin();
@@ -410,10 +411,10 @@ mod tests {
     }
 
     #[test]
-    fn a_header_tells_damage_from_a_missing_and_from_another_key() {
+    fn header_distinguishes_corruption_missing_key_and_wrong_key() {
         let key = Key::generate();
         let (header, _) = begin_file(&key, MAGIC, 7);
-        assert_eq!(key_of(&header), Some(key.id()));
+        assert_eq!(key_id_from_header(&header), Some(key.id()));
         let refused = |bytes: &[u8], number, with: &Key| {
             let opened = open_file(bytes, MAGIC, number, &keys(&[with]));
             opened.err().expect("it is refused")
@@ -423,7 +424,7 @@ mod tests {
             let mut flipped = header;
             flipped[at] ^= 1;
             assert_eq!(refused(&flipped, 7, &key), HeaderError::Damaged, "{at}");
-            assert_eq!(key_of(&flipped), None);
+            assert_eq!(key_id_from_header(&flipped), None);
         }
         let missing = refused(&header, 7, &Key::generate());
         assert!(
@@ -434,15 +435,15 @@ mod tests {
         other.id = key.id;
         let other = refused(&header, 7, &other);
         assert!(
-            matches!(other, HeaderError::Key(KeyError::Other { .. })),
+            matches!(other, HeaderError::Key(KeyError::Mismatch { .. })),
             "{other:?}"
         );
     }
 
     #[test]
-    fn a_key_is_read_from_its_line_and_nothing_else_is() {
+    fn key_line_round_trips_and_malformed_lines_are_rejected() {
         let key = Key::generate();
-        let line = key.line();
+        let line = key.to_line();
         let read: Key = line.trim_end().parse().unwrap();
         assert_eq!((read.id, read.secret), (key.id, key.secret));
         let (id, secret) = line.trim_end().split_once(' ').unwrap();
@@ -455,16 +456,16 @@ mod tests {
             assert_eq!(bad.parse::<Key>().err(), Some(KeyLineError), "{bad}");
         }
         assert!(!format!("{key:?}").contains(secret));
-        assert_eq!(Key::of_secret(key.secret).id, Key::of_secret(key.secret).id);
+        assert_eq!(Key::from_secret(key.secret).id, Key::from_secret(key.secret).id);
         assert_ne!(
-            Key::of_secret(key.secret).id,
-            Key::of_secret([7; SECRET_BYTES]).id
+            Key::from_secret(key.secret).id,
+            Key::from_secret([7; SECRET_BYTES]).id
         );
     }
 
     #[test]
     #[should_panic(expected = "a nonce is used once")]
-    fn a_position_is_sealed_once() {
+    fn nonce_reuse_panics() {
         let (_, file) = begin_file(&Key::generate(), MAGIC, 1);
         let mut sealer = file.begin();
         sealer.seal(1, b"", &mut [1]);

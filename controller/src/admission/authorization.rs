@@ -2,18 +2,18 @@
 
 use rpc::v1::{ApplyRequest, Refusal};
 use state::State;
-use state::rbac::{self, Who};
+use state::rbac::{self, RbacUser};
 use tonic::{Code, Status};
 
-use super::access::{self, Need, What};
-use super::refusal::{Reason, refusal, refused};
+use super::access::{self, Requirement, RequirementKind};
+use super::refusal::{Reason, refusal, rejection_status};
 use super::{Decision, tenant};
 
 /// Authorizes an admitted apply against the state that admission read. The pruned objects, and the permissions that merged roles and
 /// bindings grant, are known only after admission.
 pub(crate) fn check_apply(
     state: &State,
-    who: &Who,
+    who: &RbacUser,
     request: &ApplyRequest,
     decision: &Decision,
 ) -> Result<(), Status> {
@@ -24,17 +24,17 @@ pub(crate) fn check_apply(
         .results
         .iter()
         .filter(|result| result.outcome == "pruned");
-    let mut needs = access::deletes(pruned.filter_map(|result| result.object.as_ref()));
+    let mut needs = access::for_pruned_objects(pruned.filter_map(|result| result.object.as_ref()));
     // Pruned objects are selected by label in any namespace. A refusal that named one would reveal an object that the user may not read.
     if needs.iter().any(|need| is_hidden(state, who, need)) {
         let message = format!(
             "user {} may neither delete nor read some of the objects that would be pruned",
             who.name
         );
-        return Err(refused(vec![refusal(0, "", Reason::Forbidden, message)]));
+        return Err(rejection_status(vec![refusal(0, "", Reason::Forbidden, message)]));
     }
-    needs.extend(access::writes(&request.items, &request.request_id, state));
-    needs.extend(access::given(
+    needs.extend(access::for_writes(&request.items, &request.request_id, state));
+    needs.extend(access::for_granted_permissions(
         &request.items,
         &decision.transaction.operations,
         state,
@@ -50,51 +50,51 @@ pub(crate) fn check_apply(
 }
 
 /// Returns whether the user has neither this permission nor the permission to read the object.
-fn is_hidden(state: &State, who: &Who, need: &Need) -> bool {
-    let What::Right(access) = &need.what else {
+fn is_hidden(state: &State, who: &RbacUser, need: &Requirement) -> bool {
+    let RequirementKind::Permission(access) = &need.kind else {
         return false;
     };
     let get = rbac::Access {
         verb: "get".to_owned(),
         ..access.clone()
     };
-    rbac::allows(state, who, access).is_none() && rbac::allows(state, who, &get).is_none()
+    rbac::authorize(state, who, access).is_none() && rbac::authorize(state, who, &get).is_none()
 }
 
 /// Fails with all unmet requirements. Administrators always pass.
-pub(crate) fn check(state: &State, who: &Who, needs: &[Need]) -> Result<(), Status> {
+pub(crate) fn check(state: &State, who: &RbacUser, needs: &[Requirement]) -> Result<(), Status> {
     if who.is_admin() {
         return Ok(());
     }
-    match refusals(state, who, needs) {
+    match unmet_requirements(state, who, needs) {
         refusals if refusals.is_empty() => Ok(()),
-        refusals => Err(refused(refusals)),
+        refusals => Err(rejection_status(refusals)),
     }
 }
 
 /// Returns one refusal for each requirement that the user does not meet.
-pub(crate) fn refusals(state: &State, who: &Who, needs: &[Need]) -> Vec<Refusal> {
+pub(crate) fn unmet_requirements(state: &State, who: &RbacUser, needs: &[Requirement]) -> Vec<Refusal> {
     let reasons = needs.iter().filter_map(|need| {
-        let message = match &need.what {
-            What::Right(access) => match rbac::allows(state, who, access) {
+        let message = match &need.kind {
+            RequirementKind::Permission(access) => match rbac::authorize(state, who, access) {
                 Some(_) => return None,
-                None => may_not(who, access),
+                None => denial_message(who, access),
             },
-            What::Give { namespace, rules, or } => {
-                if rbac::allows(state, who, or).is_some() {
+            RequirementKind::Grant { namespace, rules, or } => {
+                if rbac::authorize(state, who, or).is_some() {
                     return None;
                 }
                 let missing = match rules {
                     None => "the role does not exist, so the permissions that it would grant are unknown"
                         .to_owned(),
-                    Some(rules) => match rbac::holds(state, who, namespace, rules) {
+                    Some(rules) => match rbac::check_escalation(state, who, namespace, rules) {
                         Ok(()) => return None,
                         Err(missing) => {
                             format!("it grants permissions that the user does not hold: {missing}")
                         }
                     },
                 };
-                format!("{}, and {missing}", may_not(who, or))
+                format!("{}, and {missing}", denial_message(who, or))
             }
         };
         Some(refusal(need.item, "", Reason::Forbidden, message))
@@ -103,14 +103,14 @@ pub(crate) fn refusals(state: &State, who: &Who, needs: &[Need]) -> Vec<Refusal>
 }
 
 /// Formats the message for a missing permission.
-pub(crate) fn may_not(who: &Who, access: &rbac::Access) -> String {
+pub(crate) fn denial_message(who: &RbacUser, access: &rbac::Access) -> String {
     format!("user {} may not {access}", who.name)
 }
 
 /// Authorizes a call again after another member forwarded it.
-pub(crate) fn check_again(state: &State, who: &Who, access: &rbac::Access) -> Result<(), Status> {
-    match rbac::allows(state, who, access) {
+pub(crate) fn check_forwarded(state: &State, who: &RbacUser, access: &rbac::Access) -> Result<(), Status> {
+    match rbac::authorize(state, who, access) {
         Some(_) => Ok(()),
-        None => Err(Status::new(Code::PermissionDenied, may_not(who, access))),
+        None => Err(Status::new(Code::PermissionDenied, denial_message(who, access))),
     }
 }

@@ -13,11 +13,11 @@ use proto::v1::ObjectMeta;
 use rpc::v1::Refusal;
 use state::{OPERATIONS_MAX, State};
 
-use super::keys::{self, not_found};
-use super::refusal::{Reason, by_state, refusal};
+use super::keys::{self, not_found_message};
+use super::refusal::{Reason, from_state_machine, refusal};
 
 /// Returns the transaction, or all reasons for rejecting it. `version` is the required resourceVersion of the only target, or empty.
-pub(crate) fn decide(
+pub(crate) fn admit_delete(
     state: &State,
     targets: Vec<DeleteOp>,
     version: &str,
@@ -35,7 +35,7 @@ pub(crate) fn decide(
     let mut operations = Vec::new();
     let mut preconditions = Vec::new();
     for (item, target) in targets.into_iter().enumerate() {
-        let (kind, key) = match keys::key(target.key.as_ref()) {
+        let (kind, key) = match keys::parse_key(target.key.as_ref()) {
             Ok(found) => found,
             Err(status) => {
                 refusals.push(refusal(item, "", Reason::Invalid, status.message()));
@@ -52,7 +52,7 @@ pub(crate) fn decide(
             continue;
         }
         let Some(stored) = state.stored(&key) else {
-            refusals.push(refusal(item, "", Reason::NotFound, not_found(kind, &key)));
+            refusals.push(refusal(item, "", Reason::NotFound, not_found_message(kind, &key)));
             continue;
         };
         let object = stored.object();
@@ -90,7 +90,7 @@ pub(crate) fn decide(
             })),
         };
         // Each target is checked separately. Deleting one never removes another at once: the garbage collector deletes dependents later.
-        refusals.extend(refused_by_state(state, item, &operation, now));
+        refusals.extend(dry_run_delete(state, item, &operation, now));
         operations.push(operation);
     }
     if !refusals.is_empty() {
@@ -103,7 +103,7 @@ pub(crate) fn decide(
     })
 }
 
-fn refused_by_state(state: &State, item: usize, operation: &Operation, now: Timestamp) -> Option<Refusal> {
+fn dry_run_delete(state: &State, item: usize, operation: &Operation, now: Timestamp) -> Option<Refusal> {
     let transaction = Transaction {
         operations: vec![operation.clone()],
         ..Transaction::default()
@@ -114,7 +114,7 @@ fn refused_by_state(state: &State, item: usize, operation: &Operation, now: Time
         ..Command::default()
     });
     match outcome.reply.reply {
-        Some(Reply::Refused(refused)) => Some(by_state(item, &refused)),
+        Some(Reply::Refused(refused)) => Some(from_state_machine(item, &refused)),
         _ => None,
     }
 }

@@ -13,28 +13,28 @@ mod resize;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use model::custom::{Definitions, Meter};
-use model::merge::{self, Known};
-use model::validate::{EPHEMERAL, FieldError};
+use model::custom::{CostMeter, Definitions};
+use model::merge::{self, LastApplied};
+use model::validate::{EPHEMERAL_CONTAINERS_MESSAGE, FieldError};
 use model::{Kind, default, dispute, name, object, same, validate};
 use proto::state::v1::Key;
 use proto::v1::object::Object as Any;
 use proto::v1::{Namespace, Object, OwnerReference};
 use rpc::apply_mode::ApplyMode;
 use rpc::v1::{ApplyItem, Refusal};
-use state::services::Services;
+use state::services::ServiceIndex;
 use state::{State, rbac};
 
-use super::Asked;
+use super::AdmissionRequest;
 use super::refusal::{Reason, invalid, refusal};
-use super::results::{made_suffix, made_uid};
-use carry_over::{bare, keep};
+use super::results::{derive_name_suffix, derive_uid};
+use carry_over::{clear_server_set_fields, copy_omitted_fields};
 
 /// Maximum number of attempts to find a free name for `generateName`.
-const NAMES_MAX: u32 = 16;
+const NAME_ATTEMPTS_MAX: u32 = 16;
 
 /// Maximum number of explicitly empty fields in one item. A realistic manifest of the maximum size has fewer.
-const EMPTY_MAX: usize = 4096;
+const EMPTY_FIELDS_MAX: usize = 4096;
 
 /// The error for a server-set field with a different value.
 const SET_BY_CLUSTER: &str =
@@ -42,7 +42,7 @@ const SET_BY_CLUSTER: &str =
 
 /// An item that passed admission.
 #[derive(Clone, Debug)]
-pub(super) struct Admitted {
+pub(super) struct AdmittedItem {
     /// The index of the item in the request.
     pub(super) item: usize,
     /// The object to store.
@@ -50,7 +50,7 @@ pub(super) struct Admitted {
     /// The currently stored object, if any.
     pub(super) live: Option<Object>,
     /// The manager's new last-applied configuration. None if it is unchanged, or if the write is not an apply.
-    pub(super) said: Option<Object>,
+    pub(super) last_applied: Option<Object>,
     /// The write changes only the status.
     pub(super) is_status: bool,
 }
@@ -58,52 +58,52 @@ pub(super) struct Admitted {
 /// The state of admission across all items of one request.
 pub(super) struct Admission<'a> {
     state: &'a State,
-    request: &'a str,
+    request_id: &'a str,
     /// The field manager.
     manager: &'a str,
     /// The request is an undo, which restores complete earlier revisions.
-    undoes: bool,
+    is_undo: bool,
     /// The names of the namespaces in this request.
     namespaces: BTreeSet<String>,
     /// The allocated cluster IPs and node ports, including those of the items admitted so far.
-    services: Services,
+    services: ServiceIndex,
     /// The CRDs, including those in this request.
     pub(super) definitions: Definitions,
     /// The cost of the CEL rules evaluated so far.
-    pub(super) meter: Meter,
+    pub(super) meter: CostMeter,
     /// The keys of the items admitted so far, each with its index in the request.
-    taken: BTreeMap<(Kind, String, String), usize>,
+    seen_keys: BTreeMap<(Kind, String, String), usize>,
     pub(super) refusals: Vec<Refusal>,
     /// Objects that lose their finalizers because their namespace is finalized.
     pub(super) released: Vec<Object>,
 }
 
 impl<'a> Admission<'a> {
-    pub(super) fn new(state: &'a State, asked: &Asked<'a>) -> Self {
-        let namespaces = asked.items.iter().filter_map(|item| {
+    pub(super) fn new(state: &'a State, request: &AdmissionRequest<'a>) -> Self {
+        let namespaces = request.items.iter().filter_map(|item| {
             let object = item.object.as_ref()?;
             object::of::<Namespace>(object)?;
             Some(object::meta(object).name.clone())
         });
         Self {
             state,
-            request: asked.id,
-            manager: asked.manager,
-            undoes: asked.undo.is_some(),
+            request_id: request.id,
+            manager: request.manager,
+            is_undo: request.undo.is_some(),
             namespaces: namespaces.collect(),
-            services: addresses::taken(state, asked.items),
-            definitions: definitions(state, asked.items),
-            meter: Meter::default(),
-            taken: BTreeMap::new(),
+            services: addresses::reserved_addresses(state, request.items),
+            definitions: definitions(state, request.items),
+            meter: CostMeter::default(),
+            seen_keys: BTreeMap::new(),
             refusals: Vec::new(),
             released: Vec::new(),
         }
     }
 
     /// Admits one item. Returns none if it added refusals.
-    pub(super) fn item(&mut self, item: usize, given: &ApplyItem) -> Option<Admitted> {
+    pub(super) fn admit_item(&mut self, item: usize, given: &ApplyItem) -> Option<AdmittedItem> {
         let before = self.refusals.len();
-        let admitted = self.look(item, given);
+        let admitted = self.build_item(item, given);
         admitted.filter(|_| self.refusals.len() == before)
     }
 
@@ -111,7 +111,7 @@ impl<'a> Admission<'a> {
         self.refusals.push(refusal(item, path, reason, message));
     }
 
-    fn look(&mut self, item: usize, given: &ApplyItem) -> Option<Admitted> {
+    fn build_item(&mut self, item: usize, given: &ApplyItem) -> Option<AdmittedItem> {
         let Some((kind, mut object)) = given
             .object
             .clone()
@@ -120,7 +120,7 @@ impl<'a> Admission<'a> {
             self.refuse(item, "", Reason::Invalid, "the object has no kind");
             return None;
         };
-        if let Some(message) = kind.refusal() {
+        if let Some(message) = kind.read_only_reason() {
             self.refuse(item, "kind", Reason::Forbidden, message);
             return None;
         }
@@ -132,14 +132,14 @@ impl<'a> Admission<'a> {
             self.refuse(item, "", Reason::Invalid, message);
             return None;
         };
-        self.type_meta(item, kind, &object);
+        self.check_type_meta(item, kind, &object);
 
         let namespace = match object::meta(&object).namespace.as_str() {
             _ if !kind.namespaced() => String::new(),
             "" => default::NAMESPACE.to_owned(),
             namespace => namespace.to_owned(),
         };
-        let key = object::key_of(kind, &namespace, &object::meta(&object).name);
+        let key = object::make_key(kind, &namespace, &object::meta(&object).name);
         let live = if key.name.is_empty() {
             None
         } else {
@@ -147,76 +147,76 @@ impl<'a> Admission<'a> {
         };
         if matches!(mode, ApplyMode::Status | ApplyMode::PatchStatus) {
             return match (kind, &live) {
-                (Kind::Ingress, Some(live)) => self.ingress_status(item, &object, live),
-                _ => self.status(item, given, object, live),
+                (Kind::Ingress, Some(live)) => self.admit_ingress_status(item, &object, live),
+                _ => self.admit_custom_status(item, given, object, live),
             };
         }
         if mode == ApplyMode::Finalize {
-            return self.finalize(item, &object, live);
+            return self.admit_finalize(item, &object, live);
         }
-        self.empty(item, given, &object);
+        self.check_empty_fields(item, given, &object);
         finalize::keep_finalizers(&mut object, None);
         if let (ApplyMode::ApplyWithoutForce, Some(live)) = (mode, &live) {
-            self.disputes(item, &key, &object, live);
+            self.check_field_conflicts(item, &key, &object, live);
         }
-        let gathers = rbac::aggregation_rule(&object).is_some();
+        let is_aggregated = rbac::aggregation_rule(&object).is_some();
         let said = matches!(mode, ApplyMode::Apply | ApplyMode::ApplyWithoutForce)
             .then(|| self.merge(&key, given, &mut object, live.as_ref()));
         if let (Some(live), None) = (&live, &said) {
-            keep(&mut object, live, self.undoes);
+            copy_omitted_fields(&mut object, live, self.is_undo);
         }
         if let Some(Any::ClusterRole(role)) = &mut object.object
-            && gathers
+            && is_aggregated
         {
             // The request contains aggregated rules as the client read them. The state recomputes them on each write, as Kubernetes does.
             role.rules.clear();
         }
         finalize::keep_finalizers(&mut object, live.as_ref());
-        default::object(&mut object);
+        default::apply_defaults(&mut object);
         if kind.is_custom() {
-            self.custom(item, &mut object, live.as_ref());
+            self.admit_custom_resource(item, &mut object, live.as_ref());
         }
-        let random = made_suffix(self.request, item, 0);
-        for taken in addresses::fill(&mut self.services, self.state, &mut object, live.as_ref(), random) {
+        let random = derive_name_suffix(self.request_id, item, 0);
+        for taken in addresses::allocate(&mut self.services, self.state, &mut object, live.as_ref(), random) {
             self.refuse(item, &taken.path, Reason::Conflict, taken.message);
         }
         if let Some(live) = &live {
-            same::keep(&mut object, live);
+            same::keep_live_spelling(&mut object, live);
         }
         let errors = match &live {
-            Some(live) => validate::changed(live, &object),
+            Some(live) => validate::new_errors(live, &object),
             None => validate::object(&object),
         };
         self.refusals
             .extend(errors.into_iter().map(|error| invalid(item, error)));
-        let fresh = self.server_set(item, &object, live.as_ref());
-        self.owners(item, &object, live.as_ref());
-        bare(&mut object);
+        let is_current = self.check_server_set_fields(item, &object, live.as_ref());
+        self.check_owners(item, &object, live.as_ref());
+        clear_server_set_fields(&mut object);
         match &live {
-            None => self.creation(item, kind, mode, &mut object),
-            Some(live) => self.update(item, mode, &mut object, live, fresh),
+            None => self.admit_create(item, kind, mode, &mut object),
+            Some(live) => self.admit_update(item, mode, &mut object, live, is_current),
         }
-        self.once(item, kind, &object);
-        Some(Admitted {
+        self.check_duplicate(item, kind, &object);
+        Some(AdmittedItem {
             item,
             object,
             live,
-            said: said.flatten(),
+            last_applied: said.flatten(),
             is_status: false,
         })
     }
 
     /// Checks that each path listed as explicitly empty names a field that is not set.
-    fn empty(&mut self, item: usize, given: &ApplyItem, object: &Object) {
-        if given.empty.len() > EMPTY_MAX {
+    fn check_empty_fields(&mut self, item: usize, given: &ApplyItem, object: &Object) {
+        if given.empty.len() > EMPTY_FIELDS_MAX {
             let message = format!(
-                "the object has {} explicitly empty fields, the limit is {EMPTY_MAX}",
+                "the object has {} explicitly empty fields, the limit is {EMPTY_FIELDS_MAX}",
                 given.empty.len()
             );
             self.refuse(item, "", Reason::Invalid, message);
             return;
         }
-        for path in merge::not_empty(object, &given.empty) {
+        for path in merge::invalid_empty_paths(object, &given.empty) {
             let message = "is listed as empty, but it has a value or is not a field";
             self.refuse(item, path, Reason::Invalid, message);
         }
@@ -230,41 +230,41 @@ impl<'a> Admission<'a> {
         object: &mut Object,
         live: Option<&Object>,
     ) -> Option<Object> {
-        default::string_data(object);
-        let now = merge::said(object);
+        default::merge_string_data(object);
+        let now = merge::to_last_applied(object);
         let Some(live) = live else { return Some(now) };
         let (mine, others): (Vec<_>, Vec<_>) = self
             .state
-            .said(key)
+            .last_applied(key)
             .into_iter()
             .partition(|(manager, _)| manager == self.manager);
         let before = mine.into_iter().next().map(|(_, said)| said);
         let others: Vec<Object> = others.into_iter().map(|(_, said)| said).collect();
-        let known = Known {
-            said: before.as_ref(),
+        let known = LastApplied {
+            own: before.as_ref(),
             others: &others,
         };
         let empty: BTreeSet<String> = given.empty.iter().cloned().collect();
         let merged = merge::apply(live, object, &empty, known);
         let given = std::mem::replace(object, merged);
         if object::kind(&given).is_custom() {
-            self.join(object, &given, live, before.as_ref(), &others);
+            self.merge_custom_resource(object, &given, live, before.as_ref(), &others);
         }
         (before.as_ref() != Some(&now)).then_some(now)
     }
 
     /// Rejects changes to fields that another field manager owns. A forced apply skips this check.
-    fn disputes(&mut self, item: usize, key: &Key, object: &Object, live: &Object) {
+    fn check_field_conflicts(&mut self, item: usize, key: &Key, object: &Object, live: &Object) {
         let mut wanted = object.clone();
-        default::string_data(&mut wanted);
-        for (manager, said) in self.state.said(key) {
+        default::merge_string_data(&mut wanted);
+        for (manager, said) in self.state.last_applied(key) {
             if manager == self.manager {
                 continue;
             }
-            let mut paths = dispute::paths(live, &wanted, &said);
+            let mut paths = dispute::conflicting_paths(live, &wanted, &said);
             if object::kind(live).is_custom() {
                 paths.retain(|path| path.starts_with("metadata"));
-                paths.extend(self.disputed(live, &wanted, &said));
+                paths.extend(self.custom_resource_conflicts(live, &wanted, &said));
             }
             for path in paths {
                 let message = format!("conflict with {manager:?}, which applied a different value");
@@ -274,7 +274,7 @@ impl<'a> Admission<'a> {
     }
 
     /// Checks that `apiVersion` and `kind` match the type of the object.
-    fn type_meta(&mut self, item: usize, kind: Kind, object: &Object) {
+    fn check_type_meta(&mut self, item: usize, kind: Kind, object: &Object) {
         let (api_version, said) = object::type_meta(object);
         if !api_version.is_empty() && api_version != kind.api_version() {
             let message = format!("must be {} for {kind}, is `{api_version}`", kind.api_version());
@@ -292,32 +292,32 @@ impl<'a> Admission<'a> {
 
     /// Rejects server-set fields that differ from those of the stored object. On creation they are ignored, so a client can recreate an
     /// exported object unchanged, also in another namespace. Returns false if the uid or resourceVersion precondition fails.
-    fn server_set(&mut self, item: usize, object: &Object, live: Option<&Object>) -> bool {
+    fn check_server_set_fields(&mut self, item: usize, object: &Object, live: Option<&Object>) -> bool {
         let Some(live) = live else {
             return true;
         };
-        if !self.is_seen(item, object, live) {
+        if !self.check_preconditions(item, object, live) {
             return false;
         }
         let given = object::meta(object);
-        let there = object::meta(live);
+        let stored = object::meta(live);
         let fields = [
             (
                 "generation",
-                given.generation == 0 || given.generation == there.generation,
+                given.generation == 0 || given.generation == stored.generation,
             ),
             (
                 "creationTimestamp",
-                given.creation_timestamp.is_none() || given.creation_timestamp == there.creation_timestamp,
+                given.creation_timestamp.is_none() || given.creation_timestamp == stored.creation_timestamp,
             ),
             (
                 "deletionTimestamp",
-                given.deletion_timestamp.is_none() || given.deletion_timestamp == there.deletion_timestamp,
+                given.deletion_timestamp.is_none() || given.deletion_timestamp == stored.deletion_timestamp,
             ),
             (
                 "deletionGracePeriodSeconds",
                 given.deletion_grace_period_seconds.is_none()
-                    || given.deletion_grace_period_seconds == there.deletion_grace_period_seconds,
+                    || given.deletion_grace_period_seconds == stored.deletion_grace_period_seconds,
             ),
         ];
         for (field, _) in fields.into_iter().filter(|(_, right)| !right) {
@@ -328,30 +328,30 @@ impl<'a> Admission<'a> {
                 SET_BY_CLUSTER,
             );
         }
-        if given_status::differs(object, live) {
+        if given_status::changes_status(object, live) {
             self.refuse(item, "status", Reason::Invalid, SET_BY_CLUSTER);
         }
-        self.gathered(item, object, live);
+        self.check_aggregated_rules(item, object, live);
         true
     }
 
     /// Checks the uid and resourceVersion in the request against the stored object, and records a conflict if either differs.
-    pub(super) fn is_seen(&mut self, item: usize, object: &Object, live: &Object) -> bool {
+    pub(super) fn check_preconditions(&mut self, item: usize, object: &Object, live: &Object) -> bool {
         let given = object::meta(object);
-        let there = object::meta(live);
-        let what = object::display(object);
-        if !given.uid.is_empty() && given.uid != there.uid {
+        let stored = object::meta(live);
+        let subject = object::display(object);
+        if !given.uid.is_empty() && given.uid != stored.uid {
             let message = format!(
-                "{what} was recreated with uid {}; to change the new object, remove uid and resourceVersion from the manifest",
-                there.uid
+                "{subject} was recreated with uid {}; to change the new object, remove uid and resourceVersion from the manifest",
+                stored.uid
             );
             self.refuse(item, "metadata.uid", Reason::Conflict, message);
             return false;
         }
-        if !given.resource_version.is_empty() && given.resource_version != there.resource_version {
+        if !given.resource_version.is_empty() && given.resource_version != stored.resource_version {
             let message = format!(
-                "{what} has changed: its resourceVersion is {}, not {}; get it again",
-                there.resource_version, given.resource_version
+                "{subject} has changed: its resourceVersion is {}, not {}; get it again",
+                stored.resource_version, given.resource_version
             );
             self.refuse(item, "metadata.resourceVersion", Reason::Conflict, message);
             return false;
@@ -360,7 +360,7 @@ impl<'a> Admission<'a> {
     }
 
     /// Rejects explicit rules for an aggregated ClusterRole, because aggregation would silently overwrite them.
-    fn gathered(&mut self, item: usize, object: &Object, live: &Object) {
+    fn check_aggregated_rules(&mut self, item: usize, object: &Object, live: &Object) {
         let rules = rbac::rules(object).unwrap_or_default();
         if rbac::aggregation_rule(object).is_some() && !rules.is_empty() && rbac::rules(live) != Some(rules) {
             self.refuse(item, "rules", Reason::Invalid, SET_BY_CLUSTER);
@@ -368,7 +368,7 @@ impl<'a> Admission<'a> {
     }
 
     /// Checks that the owners exist, because the garbage collector deletes an object whose owners are missing.
-    fn owners(&mut self, item: usize, object: &Object, live: Option<&Object>) {
+    fn check_owners(&mut self, item: usize, object: &Object, live: Option<&Object>) {
         let given = &object::meta(object).owner_references;
         if live.is_some_and(|live| object::meta(live).owner_references == *given) {
             return;
@@ -380,63 +380,68 @@ impl<'a> Admission<'a> {
         }
         let namespace = object::meta(object).namespace.clone();
         for (index, owner) in given.iter().enumerate() {
-            if let Some(message) = self.wrong_owner(owner, &namespace) {
+            if let Some(message) = self.owner_error(owner, &namespace) {
                 let path = format!("metadata.ownerReferences[{index}].uid");
                 self.refuse(item, &path, Reason::Invalid, message);
             }
         }
     }
 
-    fn wrong_owner(&self, owner: &OwnerReference, namespace: &str) -> Option<String> {
+    fn owner_error(&self, owner: &OwnerReference, namespace: &str) -> Option<String> {
         if owner.uid.is_empty() {
             return None; // validation reports the missing uid
         }
-        let what = format!("{} {}", owner.kind, owner.name);
+        let subject = format!("{} {}", owner.kind, owner.name);
         match self.state.key_by_uid(&owner.uid) {
-            None => Some(format!("there is no object with the uid of {what}")),
+            None => Some(format!("there is no object with the uid of {subject}")),
             Some(Key { kind, name, .. })
-                if (kind != owner.kind || name != owner.name) && !self.is_called(&name, owner) =>
+                if (kind != owner.kind || name != owner.name) && !self.matches_custom_owner(&name, owner) =>
             {
-                Some(format!("this is the uid of {kind} {name}, not of {what}"))
+                Some(format!("this is the uid of {kind} {name}, not of {subject}"))
             }
             Some(key) if !key.namespace.is_empty() && key.namespace != namespace => {
-                Some(format!("{what} is in another namespace, {}", key.namespace))
+                Some(format!("{subject} is in another namespace, {}", key.namespace))
             }
             Some(_) => None,
         }
     }
 
-    fn creation(&mut self, item: usize, kind: Kind, mode: ApplyMode, object: &mut Object) {
-        let what = object::display(object);
+    fn admit_create(&mut self, item: usize, kind: Kind, mode: ApplyMode, object: &mut Object) {
+        let subject = object::display(object);
         if let Some(Any::Pod(pod)) = &object.object
             && pod
                 .spec
                 .as_ref()
                 .is_some_and(|spec| !spec.ephemeral_containers.is_empty())
         {
-            self.refuse(item, "spec.ephemeralContainers", Reason::Forbidden, EPHEMERAL);
+            self.refuse(
+                item,
+                "spec.ephemeralContainers",
+                Reason::Forbidden,
+                EPHEMERAL_CONTAINERS_MESSAGE,
+            );
         }
         if matches!(
             mode,
             ApplyMode::Replace | ApplyMode::Patch | ApplyMode::Debug | ApplyMode::Resize
         ) {
-            let message = format!("{what} does not exist, so it can't be replaced");
+            let message = format!("{subject} does not exist, so it can't be replaced");
             self.refuse(item, "", Reason::NotFound, message);
         }
         if kind == Kind::Node {
             let message = format!(
-                "{what} does not exist; a Node is created when its machine joins the cluster: see `ctl token create`"
+                "{subject} does not exist; a Node is created when its machine joins the cluster: see `ctl token create`"
             );
             self.refuse(item, "metadata.name", Reason::Forbidden, message);
         }
         if kind.namespaced() {
-            self.namespace(item, &object::meta(object).namespace.clone());
+            self.check_namespace(item, &object::meta(object).namespace.clone());
         }
-        let uid = made_uid(self.request, item);
+        let uid = derive_uid(self.request_id, item);
         let meta = object::meta_mut(object);
         meta.uid = uid;
         if meta.name.is_empty() && !meta.generate_name.is_empty() {
-            match self.free_name(item, kind, &meta.namespace, &meta.generate_name) {
+            match self.generate_unused_name(item, kind, &meta.namespace, &meta.generate_name) {
                 Some(name) => meta.name = name,
                 None => {
                     let message = "cannot generate an unused name; try again".to_owned();
@@ -446,18 +451,18 @@ impl<'a> Admission<'a> {
         }
     }
 
-    fn namespace(&mut self, item: usize, namespace: &str) {
-        let key = object::key_of(Kind::Namespace, "", namespace);
+    fn check_namespace(&mut self, item: usize, namespace: &str) {
+        let key = object::make_key(Kind::Namespace, "", namespace);
         let path = "metadata.namespace";
         match self.state.get(&key) {
-            Some(there) if object::meta(&there).deletion_timestamp.is_some() => {
+            Some(stored) if object::meta(&stored).deletion_timestamp.is_some() => {
                 let message =
                     format!("namespace {namespace} is being deleted; nothing new can be created in it");
                 self.refuse(item, path, Reason::Forbidden, message);
             }
             None if !self.namespaces.contains(namespace) => {
                 // A recreated namespace would lose its history, so an undo suggests restoring it.
-                let verb = if self.undoes { "undo" } else { "create" };
+                let verb = if self.is_undo { "undo" } else { "create" };
                 let message =
                     format!("namespace {namespace} does not exist; `ctl {verb} namespace {namespace}`");
                 self.refuse(item, path, Reason::NotFound, message);
@@ -466,58 +471,68 @@ impl<'a> Admission<'a> {
         }
     }
 
-    fn free_name(&self, item: usize, kind: Kind, namespace: &str, prefix: &str) -> Option<String> {
-        let mut names =
-            (0..NAMES_MAX).map(|round| name::generate(prefix, made_suffix(self.request, item, round)));
+    fn generate_unused_name(&self, item: usize, kind: Kind, namespace: &str, prefix: &str) -> Option<String> {
+        let mut names = (0..NAME_ATTEMPTS_MAX)
+            .map(|round| name::generate(prefix, derive_name_suffix(self.request_id, item, round)));
         names.find(|name| {
-            let key = object::key_of(kind, namespace, name);
+            let key = object::make_key(kind, namespace, name);
             let place = (kind, key.namespace.clone(), key.name.clone());
-            self.state.get(&key).is_none() && !self.taken.contains_key(&place)
+            self.state.get(&key).is_none() && !self.seen_keys.contains_key(&place)
         })
     }
 
-    fn update(&mut self, item: usize, mode: ApplyMode, object: &mut Object, live: &Object, fresh: bool) {
-        let what = object::display(live);
-        let going = object::meta(live).deletion_timestamp.is_some();
+    fn admit_update(
+        &mut self,
+        item: usize,
+        mode: ApplyMode,
+        object: &mut Object,
+        live: &Object,
+        is_current: bool,
+    ) {
+        let subject = object::display(live);
+        let is_terminating = object::meta(live).deletion_timestamp.is_some();
         if mode == ApplyMode::Create {
-            let message = if going {
-                format!("{what} exists already; it is being deleted")
+            let message = if is_terminating {
+                format!("{subject} exists already; it is being deleted")
             } else {
-                format!("{what} exists already")
+                format!("{subject} exists already")
             };
             self.refuse(item, "metadata.name", Reason::AlreadyExists, message);
             return;
         }
-        let is_change = matches!(mode, ApplyMode::Replace | ApplyMode::Patch) && !self.undoes;
-        if let Some(message) = going.then(|| going::refusal(object, live, is_change)).flatten() {
+        let is_change = matches!(mode, ApplyMode::Replace | ApplyMode::Patch) && !self.is_undo;
+        if let Some(message) = is_terminating
+            .then(|| going::check_write(object, live, is_change))
+            .flatten()
+        {
             self.refuse(item, "metadata.name", Reason::Conflict, message);
             return;
         }
         object::meta_mut(object).uid.clone_from(&object::meta(live).uid);
-        if fresh {
+        if is_current {
             let errors: Vec<FieldError> = match mode {
-                ApplyMode::Debug => match debug::with_more(self.state, live, object) {
+                ApplyMode::Debug => match debug::add_ephemeral_containers(self.state, live, object) {
                     Ok(live) => validate::update(&live, object),
                     Err(error) => vec![error],
                 },
-                ApplyMode::Resize => resize::refusals(self.state, live, object),
+                ApplyMode::Resize => resize::validate_resize(self.state, live, object),
                 _ => validate::update(live, object),
             };
             let errors = errors
                 .into_iter()
-                .chain(deadline::refusal(self.state, live, object));
+                .chain(deadline::check_quota_scope(self.state, live, object));
             self.refusals.extend(errors.map(|error| invalid(item, error)));
         }
     }
 
     /// Rejects an object that occurs twice in the request.
-    fn once(&mut self, item: usize, kind: Kind, object: &Object) {
+    fn check_duplicate(&mut self, item: usize, kind: Kind, object: &Object) {
         let meta = object::meta(object);
         if meta.name.is_empty() {
             return;
         }
         let place = (kind, meta.namespace.clone(), meta.name.clone());
-        if self.taken.insert(place, item).is_some() {
+        if self.seen_keys.insert(place, item).is_some() {
             let message = format!("{} is in this request twice", object::display(object));
             self.refuse(item, "metadata.name", Reason::Invalid, message);
         }
@@ -529,7 +544,7 @@ fn definitions(state: &State, items: &[ApplyItem]) -> Definitions {
     let mut definitions = state.definitions().clone();
     let objects = items.iter().filter_map(|item| item.object.as_ref());
     for object in objects.filter(|object| object::try_kind(object) == Some(Kind::CustomResourceDefinition)) {
-        definitions.expect(object.clone());
+        definitions.insert_pending(object.clone());
     }
     definitions
 }

@@ -5,9 +5,9 @@ use proto::state::v1::Key;
 use tonic::Status;
 
 /// Validates the key in a request, and fills in the default namespace.
-pub(crate) fn key(given: Option<&Key>) -> Result<(Kind, Key), Status> {
+pub(crate) fn parse_key(given: Option<&Key>) -> Result<(Kind, Key), Status> {
     let given = given.ok_or_else(|| Status::invalid_argument("the request does not specify an object"))?;
-    let kind = kind(&given.kind)?;
+    let kind = parse_kind(&given.kind)?;
     if given.name.is_empty() {
         return Err(Status::invalid_argument(format!(
             "the request does not specify the name of the {kind}"
@@ -17,15 +17,15 @@ pub(crate) fn key(given: Option<&Key>) -> Result<(Kind, Key), Status> {
         "" => default::NAMESPACE,
         namespace => namespace,
     };
-    Ok((kind, object::key_of(kind, namespace, &given.name)))
+    Ok((kind, object::make_key(kind, namespace, &given.name)))
 }
 
-pub(crate) fn kind(text: &str) -> Result<Kind, Status> {
+pub(crate) fn parse_kind(text: &str) -> Result<Kind, Status> {
     Kind::parse(text).map_err(|cause| Status::invalid_argument(cause.to_string()))
 }
 
 /// Returns the error message for a missing object.
-pub(crate) fn not_found(kind: Kind, key: &Key) -> String {
+pub(crate) fn not_found_message(kind: Kind, key: &Key) -> String {
     let (kind_name, name) = (kind.singular(), &key.name);
     if kind.namespaced() {
         format!("{kind_name} {name} not found in namespace {}", key.namespace)

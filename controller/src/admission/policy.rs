@@ -11,7 +11,7 @@ use rpc::v1::{Refusal, Warning};
 use state::pod_security::EXISTING_PODS_MAX;
 use state::{State, level};
 
-use super::item::Admitted;
+use super::item::AdmittedItem;
 use super::refusal::{Reason, invalid, refusal};
 
 /// The UDP port of the VXLAN tunnels between nodes (RFC 7348).
@@ -29,13 +29,13 @@ pub(crate) struct Findings {
 }
 
 /// Checks the items of a request and appends the reasons to reject it to `refusals`.
-pub(super) fn review(
+pub(super) fn check_policies(
     before: &State,
     after: &State,
-    admitted: &[Admitted],
+    admitted: &[AdmittedItem],
     refusals: &mut Vec<Refusal>,
 ) -> Findings {
-    let mut review = Review {
+    let mut review = PolicyCheck {
         before,
         after,
         refusals,
@@ -44,25 +44,25 @@ pub(super) fn review(
     };
     for one in admitted.iter().filter(|one| !one.is_status) {
         match &one.object.object {
-            Some(Any::Pod(pod)) => review.pod(one, pod.spec.as_ref()),
-            Some(Any::Namespace(_)) => review.namespace(one),
-            Some(Any::Ingress(_)) => review.ingress(one),
-            Some(Any::Service(service)) => review.service(one, service),
-            _ => review.workload(one),
+            Some(Any::Pod(pod)) => review.check_pod(one, pod.spec.as_ref()),
+            Some(Any::Namespace(_)) => review.check_namespace(one),
+            Some(Any::Ingress(_)) => review.check_ingress(one),
+            Some(Any::Service(service)) => review.check_service(one, service),
+            _ => review.check_workload(one),
         }
     }
     review.findings
 }
 
 /// The pod template of a workload.
-pub(super) fn template(object: &Object) -> Option<PodTemplateSpec> {
-    if !object::try_kind(object)?.makes_pods() {
+pub(super) fn pod_template(object: &Object) -> Option<PodTemplateSpec> {
+    if !object::try_kind(object)?.creates_pods() {
         return None;
     }
-    object::pods(&mut object.clone())?.template.take()
+    object::workload_mut(&mut object.clone())?.template.take()
 }
 
-struct Review<'a> {
+struct PolicyCheck<'a> {
     before: &'a State,
     after: &'a State,
     refusals: &'a mut Vec<Refusal>,
@@ -71,8 +71,8 @@ struct Review<'a> {
     pod_budget: usize,
 }
 
-impl Review<'_> {
-    fn pod(&mut self, one: &Admitted, spec: Option<&PodSpec>) {
+impl PolicyCheck<'_> {
+    fn check_pod(&mut self, one: &AdmittedItem, spec: Option<&PodSpec>) {
         let Some(spec) = spec else { return };
         let live = one.live.as_ref().and_then(object::of::<proto::v1::Pod>);
         // Like `isSignificantPodUpdate`: a pod from before the label can still be relabelled, resized and finalized.
@@ -95,20 +95,26 @@ impl Review<'_> {
     }
 
     /// A workload is accepted with a warning. The leader then refuses to create its pods.
-    fn workload(&mut self, one: &Admitted) {
-        if !object::kind(&one.object).makes_pods() {
+    fn check_workload(&mut self, one: &AdmittedItem) {
+        if !object::kind(&one.object).creates_pods() {
             return;
         }
         let policy = self.after.pod_security(&object::meta(&one.object).namespace);
         if policy.warn.level.max(policy.audit.level) > Level::Privileged
-            && let Some(template) = template(&one.object)
+            && let Some(template) = pod_template(&one.object)
             && let Some(spec) = &template.spec
         {
             self.warn_and_audit(one, policy, template.metadata.as_ref(), spec);
         }
     }
 
-    fn warn_and_audit(&mut self, one: &Admitted, policy: Policy, meta: Option<&ObjectMeta>, spec: &PodSpec) {
+    fn warn_and_audit(
+        &mut self,
+        one: &AdmittedItem,
+        policy: Policy,
+        meta: Option<&ObjectMeta>,
+        spec: &PodSpec,
+    ) {
         if let Some(violations) = policy.warn.evaluate(meta, spec) {
             self.warn(one, format!("would violate {violations}"));
         }
@@ -121,7 +127,7 @@ impl Review<'_> {
         }
     }
 
-    fn warn(&mut self, one: &Admitted, message: String) {
+    fn warn(&mut self, one: &AdmittedItem, message: String) {
         if self.findings.warnings.len() < FINDINGS_MAX {
             self.findings.warnings.push(Warning {
                 item: u32::try_from(one.item).unwrap_or(u32::MAX),
@@ -131,11 +137,11 @@ impl Review<'_> {
         }
     }
 
-    fn namespace(&mut self, one: &Admitted) {
+    fn check_namespace(&mut self, one: &AdmittedItem) {
         let name = &object::meta(&one.object).name;
         let is_new_default = name == SETTINGS_NAMESPACE
             && self.after.default_pod_security() > self.before.default_pod_security();
-        let is_tightened = is_new_default || self.tightened(name).is_some();
+        let is_tightened = is_new_default || self.tightened_standard(name).is_some();
         // An older controller would admit any pod.
         if is_tightened && self.before.level() < level::POD_SECURITY {
             let message = format!(
@@ -155,7 +161,7 @@ impl Review<'_> {
             false => vec![name.clone()],
         };
         for name in affected {
-            let Some(standard) = self.tightened(&name) else {
+            let Some(standard) = self.tightened_standard(&name) else {
                 continue;
             };
             for message in self
@@ -168,19 +174,19 @@ impl Review<'_> {
     }
 
     /// The new `enforce` standard of a namespace, if pods that met the old one can violate it.
-    fn tightened(&self, namespace: &str) -> Option<Standard> {
+    fn tightened_standard(&self, namespace: &str) -> Option<Standard> {
         let [old, new] = [self.before, self.after].map(|state| state.pod_security(namespace).enforce);
         let is_stricter = new.level > old.level || new.version != old.version;
         (new.level > Level::Privileged && is_stricter).then_some(new)
     }
 
-    fn ingress(&mut self, one: &Admitted) {
+    fn check_ingress(&mut self, one: &AdmittedItem) {
         let mut errors = self.after.unsupported_features(&one.object);
         // An older controller serves any annotation once the class becomes a built-in one.
         if self.before.level() < level::INGRESS_FEATURES_BY_CLASS
             && let Some(ingress) = object::of::<Ingress>(&one.object)
         {
-            errors = model::kinds::ingress::support::unsupported(ingress);
+            errors = model::kinds::ingress::support::unsupported_features(ingress);
         }
         // An Ingress that is already blocked stays writable, for example to remove a finalizer.
         if let Some(live) = &one.live {
@@ -192,7 +198,7 @@ impl Review<'_> {
     }
 
     /// A Service on a tunnel's port would receive the pod traffic between nodes.
-    fn service(&mut self, one: &Admitted, service: &Service) {
+    fn check_service(&mut self, one: &AdmittedItem, service: &Service) {
         let wanted = udp_ports(service);
         if wanted.is_empty() {
             return;
@@ -239,7 +245,7 @@ fn udp_ports(service: &Service) -> Vec<(String, i32)> {
 }
 
 fn tunnel_ports(state: &State) -> Vec<i32> {
-    let settings = state.get(&object::key_of(Kind::Namespace, "", encryption::NAMESPACE));
+    let settings = state.get(&object::make_key(Kind::Namespace, "", encryption::NAMESPACE));
     let meta = settings
         .and_then(object::into::<Namespace>)
         .and_then(|it| it.metadata);

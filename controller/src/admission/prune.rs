@@ -12,16 +12,16 @@ use proto::v1::Object;
 use rpc::v1::{Prune, Refusal};
 use state::{OPERATIONS_MAX, State};
 
-use super::item::Admitted;
-use super::place;
+use super::item::AdmittedItem;
+use super::object_id;
 use super::refusal::{Reason, refusal};
 
 /// Returns the objects to delete, or the reasons for rejecting the request.
-pub(super) fn unwanted(
+pub(super) fn select_objects(
     state: &State,
     prune: &Prune,
     manager: &str,
-    admitted: &[Admitted],
+    admitted: &[AdmittedItem],
 ) -> Result<Vec<Object>, Vec<Refusal>> {
     let invalid = |message: String| vec![refusal(0, "", Reason::Invalid, message)];
     if prune.label_selector.trim().is_empty() {
@@ -48,7 +48,7 @@ pub(super) fn unwanted(
     }
     let wanted: BTreeSet<_> = admitted
         .iter()
-        .map(|one| place(&object::key(&one.object)))
+        .map(|one| object_id(&object::key(&one.object)))
         .collect();
     let mut namespaces: BTreeSet<&str> = prune.namespaces.iter().map(String::as_str).collect();
     if namespaces.is_empty() {
@@ -70,8 +70,8 @@ pub(super) fn unwanted(
                 let key = object::key(object);
                 meta.deletion_timestamp.is_none()
                     && labels.matches(&meta.labels)
-                    && !wanted.contains(&place(&key))
-                    && state.said(&key).iter().any(|(name, _)| name == manager)
+                    && !wanted.contains(&object_id(&key))
+                    && state.last_applied(&key).iter().any(|(name, _)| name == manager)
             });
             unwanted.extend(objects);
         }
@@ -89,7 +89,7 @@ pub(super) fn unwanted(
 }
 
 /// Returns the precondition and the operation that delete one object.
-pub(super) fn removal(object: &Object) -> (Precondition, Operation) {
+pub(super) fn delete_operation(object: &Object) -> (Precondition, Operation) {
     let key = object::key(object);
     let meta = object::meta(object);
     let precondition = Precondition {

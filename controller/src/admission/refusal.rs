@@ -49,7 +49,7 @@ pub(crate) fn invalid(item: usize, error: FieldError) -> Refusal {
 }
 
 /// Converts the state's rejection of one item.
-pub(crate) fn by_state(item: usize, refused: &Refused) -> Refusal {
+pub(crate) fn from_state_machine(item: usize, refused: &Refused) -> Refusal {
     Refusal {
         item: u32::try_from(item).unwrap_or(u32::MAX),
         path: String::new(),
@@ -59,14 +59,14 @@ pub(crate) fn by_state(item: usize, refused: &Refused) -> Refusal {
 }
 
 /// Builds the status of a rejected write, with as many of its reasons as fit.
-pub(crate) fn refused(mut refusals: Vec<Refusal>) -> Status {
+pub(crate) fn rejection_status(mut refusals: Vec<Refusal>) -> Status {
     let count = refusals.len();
-    let code = code(&refusals);
+    let code = common_code(&refusals);
     let mut bytes = 0;
     let mut fit = 0;
     for refusal in &mut refusals {
-        cut(&mut refusal.message, MESSAGE_BYTES_MAX);
-        cut(&mut refusal.path, MESSAGE_BYTES_MAX);
+        truncate_message(&mut refusal.message, MESSAGE_BYTES_MAX);
+        truncate_message(&mut refusal.path, MESSAGE_BYTES_MAX);
         bytes += refusal.encoded_len() + 8;
         if bytes > REFUSALS_BYTES_MAX - MESSAGE_BYTES_MAX {
             break;
@@ -89,7 +89,7 @@ pub(crate) fn refused(mut refusals: Vec<Refusal>) -> Status {
             "" => first.message.clone(),
             path => format!("{path}: {}", first.message),
         });
-    cut(&mut message, MESSAGE_BYTES_MAX - 64);
+    truncate_message(&mut message, MESSAGE_BYTES_MAX - 64);
     if count > 1 {
         message.push_str(&format!(" (and {} more reasons)", count - 1));
     }
@@ -98,7 +98,7 @@ pub(crate) fn refused(mut refusals: Vec<Refusal>) -> Status {
 }
 
 /// Returns the code of the common reason, or `InvalidArgument` if the reasons differ.
-fn code(refusals: &[Refusal]) -> Code {
+fn common_code(refusals: &[Refusal]) -> Code {
     let first = refusals.first().map_or("", |refusal| refusal.reason.as_str());
     if refusals.iter().any(|refusal| refusal.reason != first) {
         return Code::InvalidArgument;
@@ -113,7 +113,7 @@ fn code(refusals: &[Refusal]) -> Code {
     }
 }
 
-fn cut(text: &mut String, bytes_max: usize) {
+fn truncate_message(text: &mut String, bytes_max: usize) {
     if text.len() > bytes_max {
         text.truncate(text.floor_char_boundary(bytes_max));
         text.push_str("...");
@@ -121,8 +121,8 @@ fn cut(text: &mut String, bytes_max: usize) {
 }
 
 /// Builds the status for one reason that concerns the whole call.
-pub(crate) fn refused_one(reason: Reason, message: impl Into<String>) -> Status {
-    refused(vec![refusal(0, "", reason, message)])
+pub(crate) fn reject(reason: Reason, message: impl Into<String>) -> Status {
+    rejection_status(vec![refusal(0, "", reason, message)])
 }
 
 #[cfg(test)]
@@ -134,20 +134,20 @@ mod tests {
     }
 
     #[test]
-    fn every_reason_is_in_the_details() {
-        let status = refused(vec![
+    fn status_details_contain_every_refusal() {
+        let status = rejection_status(vec![
             refusal(0, "spec.a", Reason::Invalid, "is wrong"),
             refusal(2, "", Reason::NotFound, "is missing"),
         ]);
         assert_eq!(status.code(), Code::InvalidArgument);
         assert_eq!(status.message(), "spec.a: is wrong (and 1 more reasons)");
-        let told = details(&status);
-        assert_eq!((told[0].item, told[1].item), (0, 2));
-        assert_eq!(told[1].reason, "NotFound");
+        let decoded = details(&status);
+        assert_eq!((decoded[0].item, decoded[1].item), (0, 2));
+        assert_eq!(decoded[1].reason, "NotFound");
     }
 
     #[test]
-    fn one_common_reason_gives_the_code() {
+    fn reason_determines_the_grpc_code() {
         for (reason, code) in [
             (Reason::Invalid, Code::InvalidArgument),
             (Reason::NotFound, Code::NotFound),
@@ -155,22 +155,22 @@ mod tests {
             (Reason::Conflict, Code::Aborted),
             (Reason::Forbidden, Code::PermissionDenied),
         ] {
-            assert_eq!(refused_one(reason, "no").code(), code);
+            assert_eq!(reject(reason, "no").code(), code);
         }
     }
 
     #[test]
-    fn details_fit_into_a_trailer_however_many_reasons_there_are() {
+    fn details_are_truncated_to_fit_a_trailer() {
         let many = (0..5000).map(|item| refusal(item, "spec", Reason::Invalid, "\u{e9}".repeat(3000)));
-        let status = refused(many.collect());
+        let status = rejection_status(many.collect());
         assert!(
             status.details().len() <= REFUSALS_BYTES_MAX,
             "{}",
             status.details().len()
         );
         assert!(status.message().len() <= MESSAGE_BYTES_MAX);
-        let told = details(&status);
-        let last = told.last().unwrap();
-        assert_eq!(last.message, format!("and {} more", 5000 - (told.len() - 1)));
+        let decoded = details(&status);
+        let last = decoded.last().unwrap();
+        assert_eq!(last.message, format!("and {} more", 5000 - (decoded.len() - 1)));
     }
 }

@@ -4,7 +4,7 @@ use proto::state::v1::Applied;
 use proto::state::v1::command_reply::Reply;
 use sha2::{Digest, Sha256};
 use state::State;
-use state::rbac::Who;
+use state::rbac::RbacUser;
 use tonic::Status;
 
 use crate::security::new_uuid;
@@ -14,21 +14,21 @@ pub(crate) const ATTEMPTS_MAX: u32 = 16;
 /// Maximum length of a client's request ID.
 const REQUEST_ID_BYTES_MAX: usize = 120;
 /// The length of its digest: 128 bits, like the uids derived from it.
-const OWN_ID_BYTES: usize = 16;
+const SCOPED_ID_BYTES: usize = 16;
 const _: () = assert!(
-    2 * OWN_ID_BYTES + 8 <= state::REQUEST_ID_BYTES_MAX,
+    2 * SCOPED_ID_BYTES + 8 <= state::REQUEST_ID_BYTES_MAX,
     "the attempt number fits after the digest"
 );
 
 /// The user and the verb that the history records.
 #[derive(Clone, Debug)]
-pub(crate) struct By {
+pub(crate) struct Author {
     pub(crate) actor: String,
     pub(crate) verb: String,
 }
 
-impl By {
-    pub(crate) fn new(who: &Who, verb: &str) -> Self {
+impl Author {
+    pub(crate) fn new(who: &RbacUser, verb: &str) -> Self {
         let mut actor = who.name.clone();
         actor.truncate(actor.floor_char_boundary(state::ACTOR_BYTES_MAX));
         Self {
@@ -40,7 +40,7 @@ impl By {
 
 /// Scopes a client's request ID to its user. So a user can neither receive another user's response nor block a write by taking its ID
 /// first. The result is empty if the client sent no ID.
-pub(crate) fn own_id(who: &Who, given: &str) -> Result<String, Status> {
+pub(crate) fn scoped_request_id(who: &RbacUser, given: &str) -> Result<String, Status> {
     match given.len() {
         0 => Ok(String::new()),
         1..=REQUEST_ID_BYTES_MAX => {
@@ -49,7 +49,7 @@ pub(crate) fn own_id(who: &Who, given: &str) -> Result<String, Status> {
             hasher.update(who.name.as_bytes());
             hasher.update(given.as_bytes());
             let digest: [u8; 32] = hasher.finalize().into();
-            Ok(hex::encode(&digest[..OWN_ID_BYTES]))
+            Ok(hex::encode(&digest[..SCOPED_ID_BYTES]))
         }
         bytes => Err(Status::invalid_argument(format!(
             "a request id of {bytes} bytes is longer than {REQUEST_ID_BYTES_MAX}"
@@ -57,8 +57,8 @@ pub(crate) fn own_id(who: &Who, given: &str) -> Result<String, Status> {
     }
 }
 
-/// Returns the ID for a write: the result of [`own_id`], or a new one if that is empty.
-pub(crate) fn request_id(own: &str) -> String {
+/// Returns the ID for a write: the result of [`scoped_request_id`], or a new one if that is empty.
+pub(crate) fn request_id_or_new(own: &str) -> String {
     match own {
         "" => new_uuid(),
         own => own.to_owned(),
@@ -74,7 +74,7 @@ pub(crate) fn attempt_id(id: &str, attempt: u32) -> String {
 }
 
 /// Returns the reply to this request if any of its attempts was applied.
-pub(crate) fn answered(state: &State, id: &str) -> Option<Applied> {
+pub(crate) fn stored_reply(state: &State, id: &str) -> Option<Applied> {
     (0..ATTEMPTS_MAX).find_map(|attempt| match state.reply(&attempt_id(id, attempt))?.reply {
         Some(Reply::Applied(applied)) => Some(applied),
         _ => None,
@@ -86,8 +86,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_id_is_its_users_own() {
-        let id = |user: &str, given: &str| own_id(&Who::authenticated(user, &[]), given);
+    fn request_id_is_scoped_to_its_user() {
+        let id = |user: &str, given: &str| scoped_request_id(&RbacUser::authenticated(user, &[]), given);
         assert_eq!(id("ann", "r1").unwrap(), id("ann", "r1").unwrap());
         assert_ne!(id("ann", "r1").unwrap(), id("bob", "r1").unwrap());
         assert_ne!(id("ann", "r1").unwrap(), id("annr", "1").unwrap());

@@ -11,14 +11,14 @@ use sha2::{Digest, Sha256};
 use state::State;
 
 /// Returns the uid of the object that this item of this request creates.
-pub(crate) fn made_uid(request: &str, item: usize) -> String {
+pub(crate) fn derive_uid(request: &str, item: usize) -> String {
     let mut bytes = [0; 16];
     bytes.copy_from_slice(&digest("uid", request, item, 0)[..16]);
     name::uid(bytes)
 }
 
 /// Returns the suffix of a generated name for this item. `round` counts the attempts to find a free name.
-pub(crate) fn made_suffix(request: &str, item: usize, round: u32) -> [u8; name::SUFFIX_LEN] {
+pub(crate) fn derive_name_suffix(request: &str, item: usize, round: u32) -> [u8; name::SUFFIX_LEN] {
     let mut bytes = [0; name::SUFFIX_LEN];
     let length = bytes.len();
     bytes.copy_from_slice(&digest("name", request, item, round)[..length]);
@@ -37,7 +37,7 @@ fn digest(what: &str, request: &str, item: usize, round: u32) -> [u8; 32] {
 
 /// Returns the outcome of each item from the objects that the request wrote. An object with a uid of this request was created, any other
 /// was configured, an unwritten one is unchanged, and a deleted one was pruned.
-pub(crate) fn results(
+pub(crate) fn results_from_reply(
     state: &State,
     items: &[ApplyItem],
     request: &str,
@@ -47,21 +47,21 @@ pub(crate) fn results(
     for (index, object) in applied.objects.iter().enumerate() {
         let meta = object::meta(object);
         by_uid.insert(meta.uid.as_str(), index);
-        by_key.insert(place(object), index);
+        by_key.insert(object_id(object), index);
     }
     let find = |(item, given): (usize, &ApplyItem)| {
-        if let Some(made) = by_uid.get(made_uid(request, item).as_str()) {
-            return Some((*made, "created"));
+        if let Some(created) = by_uid.get(derive_uid(request, item).as_str()) {
+            return Some((*created, "created"));
         }
-        Some((*by_key.get(&place(given.object.as_ref()?))?, "configured"))
+        Some((*by_key.get(&object_id(given.object.as_ref()?))?, "configured"))
     };
     let found: Vec<_> = items.iter().enumerate().map(find).collect();
     let mut written: Vec<Option<Object>> = applied.objects.into_iter().map(Some).collect();
     let result = |(given, found): (&ApplyItem, Option<(usize, &str)>)| {
-        let (object, outcome) = match (found, given.object.as_ref().and_then(place)) {
+        let (object, outcome) = match (found, given.object.as_ref().and_then(object_id)) {
             (Some((index, outcome)), _) => (written[index].take(), outcome),
             (None, Some((kind, namespace, name))) => {
-                (state.get(&object::key_of(kind, namespace, name)), "unchanged")
+                (state.get(&object::make_key(kind, namespace, name)), "unchanged")
             }
             (None, None) => (None, ""),
         };
@@ -71,7 +71,7 @@ pub(crate) fn results(
     let pruned = applied.deleted.iter().filter_map(|key| {
         let kind = Kind::parse(&key.kind).ok()?;
         Some(ApplyResult {
-            object: Some(object::named(kind, &key.namespace, &key.name)),
+            object: Some(object::with_key(kind, &key.namespace, &key.name)),
             outcome: "pruned".to_owned(),
         })
     });
@@ -79,7 +79,7 @@ pub(crate) fn results(
 }
 
 /// Returns the kind, the defaulted namespace and the name of an object.
-fn place(object: &Object) -> Option<(Kind, &str, &str)> {
+fn object_id(object: &Object) -> Option<(Kind, &str, &str)> {
     let (kind, meta) = (object::try_kind(object)?, object::meta(object));
     let namespace = match meta.namespace.as_str() {
         _ if !kind.namespaced() => "",

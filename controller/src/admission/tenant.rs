@@ -13,13 +13,13 @@ use proto::state::v1::operation::Operation as Op;
 use proto::v1::object::Object as Any;
 use proto::v1::{Object, PodSpec, Service};
 use rpc::v1::ApplyItem;
-use state::rbac::{self, Access, Who};
+use state::rbac::{self, Access, RbacUser};
 use state::{IngressHosts, State};
 use tonic::Status;
 
-use super::made_uid;
-use super::policy::template;
-use super::refusal::{Reason, refusal, refused};
+use super::derive_uid;
+use super::policy::pod_template;
+use super::refusal::{Reason, refusal, rejection_status};
 
 /// The prefix of the priority classes that are reserved for the cluster's own pods.
 const SYSTEM_CLASSES: &str = "system-";
@@ -27,16 +27,16 @@ const SYSTEM_CLASSES: &str = "system-";
 /// Checks the objects that a transaction writes. `items` and `request` only serve to attribute a refusal to its item.
 pub(crate) fn check(
     state: &State,
-    who: &Who,
+    who: &RbacUser,
     transaction: &Transaction,
     items: &[ApplyItem],
     request: &str,
 ) -> Result<(), Status> {
     let is_administrator =
-        LazyCell::new(|| who.is_admin() || rbac::allows(state, who, &Access::everything()).is_some());
+        LazyCell::new(|| who.is_admin() || rbac::authorize(state, who, &Access::everything()).is_some());
     let hosts = LazyCell::new(|| IngressHosts::new(state));
     let mut refusals = Vec::new();
-    for new in written(transaction) {
+    for new in written_objects(transaction) {
         let namespace = &object::meta(new).namespace;
         let level = state.pod_security(namespace).enforce.level;
         if namespace.is_empty() || level == Level::Privileged || *is_administrator {
@@ -45,15 +45,15 @@ pub(crate) fn check(
         let old = state.get(&object::key(new));
         let old = old.as_ref();
         let error = match &new.object {
-            Some(Any::Service(service)) => external_ips(old.and_then(object::of), service),
+            Some(Any::Service(service)) => check_external_ips(old.and_then(object::of), service),
             Some(Any::Ingress(ingress)) => hosts.conflict(old.and_then(object::of), ingress),
             // The priority class of a pod is immutable.
             Some(Any::Pod(pod)) => pod
                 .spec
                 .as_ref()
                 .filter(|_| old.is_none())
-                .and_then(|spec| priority("spec", spec)),
-            _ => template_priority(old, new),
+                .and_then(|spec| check_priority_class("spec", spec)),
+            _ => check_template_priority(old, new),
         };
         if let Some(FieldError { path, message }) = error {
             let message = format!(
@@ -61,7 +61,7 @@ pub(crate) fn check(
                 level.as_str()
             );
             refusals.push(refusal(
-                item_of(new, items, request),
+                item_index(new, items, request),
                 &path,
                 Reason::Forbidden,
                 message,
@@ -70,11 +70,11 @@ pub(crate) fn check(
     }
     match refusals.is_empty() {
         true => Ok(()),
-        false => Err(refused(refusals)),
+        false => Err(rejection_status(refusals)),
     }
 }
 
-fn written(transaction: &Transaction) -> impl Iterator<Item = &Object> {
+fn written_objects(transaction: &Transaction) -> impl Iterator<Item = &Object> {
     let operations = transaction.operations.iter();
     operations.filter_map(|operation| match operation.operation.as_ref()? {
         Op::Put(put) => put.object.as_ref(),
@@ -84,14 +84,14 @@ fn written(transaction: &Transaction) -> impl Iterator<Item = &Object> {
     })
 }
 
-fn item_of(written: &Object, items: &[ApplyItem], request: &str) -> usize {
+fn item_index(written: &Object, items: &[ApplyItem], request: &str) -> usize {
     let meta = object::meta(written);
     let mut items = items.iter().enumerate();
     let found = items.position(|(index, item)| {
         let Some(given) = &item.object else { return false };
         let own = object::meta(given);
         let is_same = match own.name.is_empty() {
-            true => made_uid(request, index) == meta.uid,
+            true => derive_uid(request, index) == meta.uid,
             false => own.name == meta.name && (own.namespace.is_empty() || own.namespace == meta.namespace),
         };
         is_same && object::try_kind(given) == object::try_kind(written)
@@ -100,7 +100,7 @@ fn item_of(written: &Object, items: &[ApplyItem], request: &str) -> usize {
 }
 
 /// Like Kubernetes' DenyServiceExternalIPs: addresses that an administrator assigned may stay.
-fn external_ips(old: Option<&Service>, new: &Service) -> Option<FieldError> {
+fn check_external_ips(old: Option<&Service>, new: &Service) -> Option<FieldError> {
     let assigned = old
         .and_then(|old| old.spec.as_ref())
         .map_or(&[][..], |spec| &spec.external_i_ps);
@@ -114,15 +114,17 @@ fn external_ips(old: Option<&Service>, new: &Service) -> Option<FieldError> {
 
 /// The leader creates a workload's pods, so the writer of the template is judged. Any change of the pod spec counts: a new image or
 /// larger requests would run with the priority that an administrator granted to something else.
-fn template_priority(old: Option<&Object>, new: &Object) -> Option<FieldError> {
-    let wanted = template(new)?;
+fn check_template_priority(old: Option<&Object>, new: &Object) -> Option<FieldError> {
+    let wanted = pod_template(new)?;
     let path = format!("{}.spec", object::kind(new).template_path());
-    let error = priority(&path, wanted.spec.as_ref()?)?;
-    let is_unchanged = old.and_then(template).is_some_and(|old| old.spec == wanted.spec);
+    let error = check_priority_class(&path, wanted.spec.as_ref()?)?;
+    let is_unchanged = old
+        .and_then(pod_template)
+        .is_some_and(|old| old.spec == wanted.spec);
     (!is_unchanged).then_some(error)
 }
 
-fn priority(path: &str, spec: &PodSpec) -> Option<FieldError> {
+fn check_priority_class(path: &str, spec: &PodSpec) -> Option<FieldError> {
     let class = &spec.priority_class_name;
     class.starts_with(SYSTEM_CLASSES).then(|| FieldError {
         path: format!("{path}.priorityClassName"),

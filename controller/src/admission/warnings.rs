@@ -2,20 +2,25 @@
 
 use rpc::v1::{ApplyResponse, ApplyResult, Warning};
 use state::State;
-use state::advice::{self, Advice};
-use state::rbac::Who;
+use state::advice::{self, ApplyWarning};
+use state::rbac::RbacUser;
 
 /// Builds the response to an apply, with the warnings about its objects in `state`.
-pub(crate) fn advised(state: &State, who: &Who, results: Vec<ApplyResult>, revision: u64) -> ApplyResponse {
+pub(crate) fn response_with_warnings(
+    state: &State,
+    who: &RbacUser,
+    results: Vec<ApplyResult>,
+    revision: u64,
+) -> ApplyResponse {
     let applied = results.iter();
     let applied = applied.map(|result| result.object.as_ref().filter(|_| result.outcome != "pruned"));
     let applied: Vec<_> = applied.collect();
-    let warning = |advice: Advice| Warning {
+    let warning = |advice: ApplyWarning| Warning {
         item: u32::try_from(advice.item).unwrap_or(u32::MAX),
         path: advice.path,
         message: advice.message,
     };
-    let warnings = advice::on(state, who, &applied).into_iter().map(warning);
+    let warnings = advice::for_applied(state, who, &applied).into_iter().map(warning);
     let certificates = super::certificate_warnings::check(state, who, &applied);
     let warnings = warnings.chain(certificates.into_iter().map(warning));
     ApplyResponse {

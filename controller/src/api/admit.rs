@@ -5,37 +5,37 @@ use std::net::SocketAddr;
 use proto::v1::object::Object as Any;
 use rpc::v1::ApplyResponse;
 use state::State;
-use state::rbac::{self, Who};
+use state::rbac::{self, RbacUser};
 use tonic::{Extensions, Status};
 
-use super::impersonate::Real;
+use super::impersonate::Impersonator;
 use super::{Service, blocking};
-use crate::admission::access::{self, Need, What};
-use crate::admission::authorization::refusals;
-use crate::admission::refusal::refused;
-use crate::audit::{Audit, Entry, Touched};
+use crate::admission::access::{self, Requirement, RequirementKind};
+use crate::admission::authorization::unmet_requirements;
+use crate::admission::refusal::rejection_status;
+use crate::audit::{Audit, AuditedObject, Entry};
 use crate::security::identity::Identity;
 use crate::security::listen::Caller;
 
-
-
 /// The caller of an API call and its address.
 #[derive(Clone, Debug)]
-pub(super) struct Asker {
-    pub(super) who: Who,
+pub(super) struct Requester {
+    pub(super) who: RbacUser,
     pub(super) address: Option<SocketAddr>,
     /// The authenticated user, if the call impersonates `who`.
-    real: Option<Who>,
+    impersonator: Option<RbacUser>,
 }
 
-impl Asker {
+impl Requester {
     /// Reads the caller from the request extensions that the guard and the listener set.
-    pub(super) fn of(extensions: &Extensions) -> Result<Self, Status> {
+    pub(super) fn from_extensions(extensions: &Extensions) -> Result<Self, Status> {
         match extensions.get::<Identity>() {
             Some(Identity::User { name, groups }) => Ok(Self {
-                who: Who::authenticated(name.as_str(), groups),
+                who: RbacUser::authenticated(name.as_str(), groups),
                 address: extensions.get::<Caller>().map(|caller| caller.address),
-                real: extensions.get::<Real>().map(|Real(who)| who.clone()),
+                impersonator: extensions
+                    .get::<Impersonator>()
+                    .map(|Impersonator(who)| who.clone()),
             }),
             _ => Err(Status::unauthenticated("the request has no authenticated user")),
         }
@@ -43,8 +43,8 @@ impl Asker {
 }
 
 /// An authorized call, with its pending audit entry.
-pub(super) struct Admitted {
-    pub(super) who: Who,
+pub(super) struct AuthorizedCall {
+    pub(super) who: RbacUser,
     audit: Audit,
     entry: Entry,
 }
@@ -59,14 +59,14 @@ pub(super) enum Effect {
 
 /// The description of a call in the audit log.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Call<'a> {
+pub(super) struct CallInfo<'a> {
     pub(super) name: &'static str,
     pub(super) effect: Effect,
     /// The client's request ID, or empty.
     pub(super) request_id: &'a str,
 }
 
-impl Call<'_> {
+impl CallInfo<'_> {
     pub(super) fn reads(name: &'static str) -> Self {
         Self {
             name,
@@ -83,14 +83,14 @@ impl Call<'_> {
     }
 }
 
-impl Admitted {
+impl AuthorizedCall {
     /// Adds violations of a namespace's Pod Security `audit` level to the call's audit entry.
-    pub(super) fn note_violations(&mut self, violations: Vec<String>) {
+    pub(super) fn record_violations(&mut self, violations: Vec<String>) {
         self.entry.pod_security_violations = violations;
     }
 
     /// Records the outcome in the audit log if the call is audited, and returns the result unchanged.
-    pub(super) async fn done<T>(mut self, result: Result<T, Status>) -> Result<T, Status> {
+    pub(super) async fn finish<T>(mut self, result: Result<T, Status>) -> Result<T, Status> {
         if self.entry.noted {
             self.entry.outcome = Some(match &result {
                 Ok(_) => "Ok".to_owned(),
@@ -104,100 +104,109 @@ impl Admitted {
 
 impl Service {
     /// Authorizes a call against a state that includes every acknowledged write.
-    pub(super) async fn admit(
+    pub(super) async fn authorize(
         &self,
-        call: Call<'_>,
-        asker: Asker,
-        needs: impl FnOnce(&State) -> Result<Vec<Need>, Status>,
-    ) -> Result<Admitted, Status> {
+        call: CallInfo<'_>,
+        requester: Requester,
+        needs: impl FnOnce(&State) -> Result<Vec<Requirement>, Status>,
+    ) -> Result<AuthorizedCall, Status> {
         // Administrators need no role, so the linearizable read is left to the handler.
-        if asker.who.is_admin() {
-            let needs = needs(&self.node.stale())?;
-            return Ok(self.let_in(call, asker, &needs));
+        if requester.who.is_admin() {
+            let needs = needs(&self.node.local_state())?;
+            return Ok(self.begin_call(call, requester, &needs));
         }
         // Boxed, because otherwise every call's future would include the memory for this branch.
         Box::pin(async {
             let state = self.state().await?;
             let needs = needs(&state)?;
-            self.admit_at(state, call, asker, needs).await
+            self.authorize_against(state, call, requester, needs).await
         })
         .await
     }
 
-    /// Like [`Self::admit`], against this member's possibly stale state, for calls that must work without a leader.
-    pub(super) async fn admit_without_leader(
+    /// Like [`Self::authorize`], against this member's possibly stale state, for calls that must work without a leader.
+    pub(super) async fn authorize_without_leader(
         &self,
-        call: Call<'_>,
-        asker: Asker,
-        needs: Vec<Need>,
-    ) -> Result<Admitted, Status> {
-        self.admit_at(self.node.stale(), call, asker, needs).await
+        call: CallInfo<'_>,
+        requester: Requester,
+        needs: Vec<Requirement>,
+    ) -> Result<AuthorizedCall, Status> {
+        self.authorize_against(self.node.local_state(), call, requester, needs)
+            .await
     }
 
-    async fn admit_at(
+    async fn authorize_against(
         &self,
         state: State,
-        call: Call<'_>,
-        asker: Asker,
-        needs: Vec<Need>,
-    ) -> Result<Admitted, Status> {
-        let mut admitted = self.let_in(call, asker, &needs);
-        if admitted.who.is_admin() {
-            return Ok(admitted);
+        call: CallInfo<'_>,
+        requester: Requester,
+        needs: Vec<Requirement>,
+    ) -> Result<AuthorizedCall, Status> {
+        let mut authorized = self.begin_call(call, requester, &needs);
+        if authorized.who.is_admin() {
+            return Ok(authorized);
         }
-        let who = admitted.who.clone();
-        let refusals = blocking(move || refusals(&state, &who, &needs)).await?;
+        let who = authorized.who.clone();
+        let refusals = blocking(move || unmet_requirements(&state, &who, &needs)).await?;
         let Some(first) = refusals.first() else {
-            return Ok(admitted);
+            return Ok(authorized);
         };
-        admitted.entry.refused = Some(first.message.clone());
-        self.audit.record(admitted.entry).await;
-        Err(refused(refusals))
+        authorized.entry.refused = Some(first.message.clone());
+        self.audit.record(authorized.entry).await;
+        Err(rejection_status(refusals))
     }
 
     /// Prepares the audit entry of a call.
-    fn let_in(&self, call: Call<'_>, asker: Asker, needs: &[Need]) -> Admitted {
-        let Asker { who, address, real } = asker;
+    fn begin_call(&self, call: CallInfo<'_>, requester: Requester, needs: &[Requirement]) -> AuthorizedCall {
+        let Requester {
+            who,
+            address,
+            impersonator: real,
+        } = requester;
         let by = real.as_ref().unwrap_or(&who);
         let mut entry = Entry::new(call.name, &by.name, &by.groups, address);
         call.request_id.clone_into(&mut entry.request_id);
         // An impersonated call is audited even if it only reads.
-        entry.noted = (call.effect == Effect::Writes && !access::renews(needs)) || real.is_some();
+        entry.noted = (call.effect == Effect::Writes && !access::only_renews_leases(needs)) || real.is_some();
         if real.is_some() {
-            entry.acts_as(&who.name, &who.groups);
+            entry.set_impersonated_user(&who.name, &who.groups);
         }
-        entry.touches(needs.iter().filter_map(touched));
+        entry.add_objects(needs.iter().filter_map(audited_object));
         let audit = self.audit.clone();
-        Admitted { who, audit, entry }
+        AuthorizedCall { who, audit, entry }
     }
 
     /// Removes from an apply response the values of Secrets that the caller may not read. A Secret can have more keys than the caller
     /// wrote.
-    pub(super) fn without_unreadable(&self, who: &Who, mut answer: ApplyResponse) -> ApplyResponse {
+    pub(super) fn redact_unreadable_secrets(
+        &self,
+        who: &RbacUser,
+        mut response: ApplyResponse,
+    ) -> ApplyResponse {
         if who.is_admin() {
-            return answer;
+            return response;
         }
-        let state = self.node.stale();
-        let objects = answer
+        let state = self.node.local_state();
+        let objects = response
             .results
             .iter_mut()
             .filter_map(|result| result.object.as_mut());
         for object in objects {
             if let Some(Any::Secret(secret)) = &mut object.object {
                 let meta = secret.metadata.clone().unwrap_or_default();
-                let get = rbac::Access::to("get", model::Kind::Secret, &meta.namespace, &meta.name);
-                if rbac::allows(&state, who, &get).is_none() {
+                let get = rbac::Access::for_object("get", model::Kind::Secret, &meta.namespace, &meta.name);
+                if rbac::authorize(&state, who, &get).is_none() {
                     secret.data.clear();
                 }
             }
         }
-        answer
+        response
     }
 }
 
-fn touched(need: &Need) -> Option<Touched> {
-    match &need.what {
-        What::Right(access) => Some(Touched::of(access)),
-        What::Give { .. } => None, // another requirement already names this object
+fn audited_object(need: &Requirement) -> Option<AuditedObject> {
+    match &need.kind {
+        RequirementKind::Permission(access) => Some(AuditedObject::from_access(access)),
+        RequirementKind::Grant { .. } => None, // another requirement already names this object
     }
 }

@@ -13,60 +13,60 @@ use rpc::v1::{
     RevokeCertificatesResponse, WhoAmIResponse,
 };
 use state::State;
-use state::rbac::{self, Who};
+use state::rbac::{self, RbacUser};
 use tonic::{Extensions, Request, Status};
 
-use super::admit::{Asker, Call};
-use super::delete::missing;
-use super::{By, Service};
+use super::admit::{CallInfo, Requester};
+use super::delete::not_found_status;
+use super::{Author, Service};
 use crate::admission::access;
-use crate::admission::refusal::{Reason, by_state, refused, refused_one};
-use crate::security::account_token::{self, Claims, NotIssued};
-use crate::security::ca::{self, ADMIN_LIFE, Subject};
+use crate::admission::refusal::{Reason, from_state_machine, reject, rejection_status};
+use crate::security::account_token::{self, Claims, IssueError};
+use crate::security::ca::{self, ADMIN_CERT_LIFETIME, Subject};
 use crate::security::identity::{Authenticated, Identity};
 use crate::security::listen::Caller;
 use crate::security::{new_uuid, revoked, unix_now};
 
 /// The default lifetime of a certificate: 30 days.
-const LIFE_SECONDS: u32 = 30 * DAY;
+const DEFAULT_LIFETIME_SECONDS: u32 = 30 * DAY;
 /// The maximum lifetime.
-const LIFE_SECONDS_MAX: u32 = 365 * DAY;
+const LIFETIME_SECONDS_MAX: u32 = 365 * DAY;
 /// The minimum lifetime, as in Kubernetes. It allows for clock skew and leaves time to use the certificate.
-const LIFE_SECONDS_MIN: u32 = 10 * 60;
+const LIFETIME_SECONDS_MIN: u32 = 10 * 60;
 const DAY: u32 = 24 * 60 * 60;
 /// Maximum number of groups in a certificate, which is sent on every connection.
 const GROUPS_MAX: usize = 64;
 
 impl Service {
     /// RBAC is already checked. This function rejects requests that only an administrator may make.
-    pub(super) async fn do_issue(
+    pub(super) async fn do_issue_certificate(
         &self,
-        who: &Who,
+        who: &RbacUser,
         request: &IssueCertificateRequest,
     ) -> Result<IssueCertificateResponse, Status> {
         let seconds = match request.ttl_seconds {
-            0 => LIFE_SECONDS,
+            0 => DEFAULT_LIFETIME_SECONDS,
             seconds => seconds,
         };
-        if !(LIFE_SECONDS_MIN..=LIFE_SECONDS_MAX).contains(&seconds) {
+        if !(LIFETIME_SECONDS_MIN..=LIFETIME_SECONDS_MAX).contains(&seconds) {
             let message = format!(
-                "the certificate lifetime must be from {LIFE_SECONDS_MIN} s to {LIFE_SECONDS_MAX} s (a year), is {seconds} s"
+                "the certificate lifetime must be from {LIFETIME_SECONDS_MIN} s to {LIFETIME_SECONDS_MAX} s (a year), is {seconds} s"
             );
-            return Err(refused_one(Reason::Invalid, message));
+            return Err(reject(Reason::Invalid, message));
         }
         if request.groups.len() > GROUPS_MAX {
             let message = format!(
                 "the request has {} groups, the limit is {GROUPS_MAX}",
                 request.groups.len()
             );
-            return Err(refused_one(Reason::Invalid, message));
+            return Err(reject(Reason::Invalid, message));
         }
         if request.groups.iter().any(|group| group == rbac::ADMINS) && !who.is_admin() {
             let message = format!(
                 "only a member of {} may issue certificates for that group",
                 rbac::ADMINS
             );
-            return Err(refused_one(Reason::Forbidden, message));
+            return Err(reject(Reason::Forbidden, message));
         }
         let subject = Subject::User {
             name: request.name.clone(),
@@ -89,11 +89,11 @@ impl Service {
         let authority = self.authorities.issuing(state.ca_rotation());
         let certificate = authority
             .sign(csr, subject, now)
-            .map_err(|cause| refused_one(Reason::Invalid, cause.to_string()))?;
+            .map_err(|cause| reject(Reason::Invalid, cause.to_string()))?;
         Ok(IssueCertificateResponse {
             certificate,
             ca: authority.certificate().to_owned(),
-            expires: Some(seconds_since_1970(end)),
+            expires: Some(unix_timestamp(end)),
             endpoints: self
                 .node
                 .members()
@@ -105,28 +105,32 @@ impl Service {
 
     /// Renews the caller's certificate for its original lifetime. This needs a permission, because the issuer intended the certificate to
     /// expire.
-    pub(super) async fn renew(
+    pub(super) async fn handle_renew_certificate(
         &self,
         request: Request<RenewCertificateRequest>,
     ) -> Result<IssueCertificateResponse, Status> {
-        let asker = Asker::of(request.extensions())?;
-        let shown = request
+        let requester = Requester::from_extensions(request.extensions())?;
+        let presented = request
             .extensions()
             .get::<Caller>()
             .map(|caller| caller.authenticated.clone());
-        let admitted = self
-            .admit(Call::writes("RenewCertificate"), asker, |_| Ok(Vec::new()))
+        let authorized = self
+            .authorize(
+                CallInfo::writes("RenewCertificate"),
+                requester,
+                |_| Ok(Vec::new()),
+            )
             .await?;
-        let answer = self
-            .do_renew(&admitted.who, shown.as_deref(), request.get_ref())
+        let response = self
+            .do_renew(&authorized.who, presented.as_deref(), request.get_ref())
             .await;
-        admitted.done(answer).await
+        authorized.finish(response).await
     }
 
     async fn do_renew(
         &self,
-        who: &Who,
-        shown: Option<&Authenticated>,
+        who: &RbacUser,
+        presented: Option<&Authenticated>,
         request: &RenewCertificateRequest,
     ) -> Result<IssueCertificateResponse, Status> {
         let Some(Authenticated {
@@ -134,19 +138,23 @@ impl Service {
             not_after,
             issued,
             ..
-        }) = shown.filter(|shown| !shown.issuer.is_empty())
+        }) = presented.filter(|presented| !presented.issuer.is_empty())
         else {
             let message = "renewal needs a client certificate; to get a new token, use `ctl create token`";
-            return Err(refused_one(Reason::Invalid, message.to_owned()));
+            return Err(reject(Reason::Invalid, message.to_owned()));
         };
         let state = self.state().await?;
-        if let Some(shown) = shown {
-            revoked::check(&state, shown)?;
+        if let Some(presented) = presented {
+            revoked::check(&state, presented)?;
         }
         let now = revoked::issuing_time(&state, name, unix_now());
-        let later = rbac::allows(&state, who, &access::certificate("renew", name)).is_some();
-        let end = match later {
-            true => now + not_after.saturating_sub(*issued).min(u64::from(LIFE_SECONDS_MAX)),
+        let may_extend = rbac::authorize(&state, who, &access::certificate_access("renew", name)).is_some();
+        let end = match may_extend {
+            true => {
+                now + not_after
+                    .saturating_sub(*issued)
+                    .min(u64::from(LIFETIME_SECONDS_MAX))
+            }
             false => *not_after,
         };
         let subject = Subject::User {
@@ -166,30 +174,35 @@ impl Service {
             0 => account_token::LIFE_SECONDS,
             seconds => seconds,
         };
-        let (least, most) = (account_token::LIFE_SECONDS_MIN, account_token::LIFE_SECONDS_MAX);
+        let (least, most) = (
+            account_token::LIFETIME_SECONDS_MIN,
+            account_token::LIFETIME_SECONDS_MAX,
+        );
         if !(least..=most).contains(&seconds) {
             let message =
                 format!("the token lifetime must be from {least} s to {most} s (a day), is {seconds} s");
-            return Err(refused_one(Reason::Invalid, message));
+            return Err(reject(Reason::Invalid, message));
         }
-        let (asked, most) = (&request.audiences, model::audience::COUNT_MAX);
-        let too_many = (asked.len() > most).then(|| format!("must be at most {most}"));
-        if let Some(message) =
-            too_many.or_else(|| asked.iter().find_map(|name| model::audience::refusal(name)))
-        {
-            return Err(refused_one(Reason::Invalid, format!("audiences: {message}")));
+        let (audiences, most) = (&request.audiences, model::audience::COUNT_MAX);
+        let too_many = (audiences.len() > most).then(|| format!("must be at most {most}"));
+        if let Some(message) = too_many.or_else(|| {
+            audiences
+                .iter()
+                .find_map(|name| model::audience::validation_error(name))
+        }) {
+            return Err(reject(Reason::Invalid, format!("audiences: {message}")));
         }
-        let (_, key) = super::key(Some(&access::account_key(request)))?;
+        let (_, key) = super::parse_key(Some(&access::account_key(request)))?;
         let state = self.state().await?;
         let pod = match request.bound_pod.as_str() {
             "" if !request.bound_pod_uid.is_empty() => {
                 let message = "boundPodUID needs boundPod".to_owned();
-                return Err(refused_one(Reason::Invalid, message));
+                return Err(reject(Reason::Invalid, message));
             }
             "" => None,
             pod => Some(bound_pod(
                 &state,
-                &object::key_of(Kind::Pod, &key.namespace, pod),
+                &object::make_key(Kind::Pod, &key.namespace, pod),
                 &request.bound_pod_uid,
             )?),
         };
@@ -201,56 +214,59 @@ impl Service {
             seconds,
             unix_now(),
         );
-        let claims = claims.map(|claims| claims.meant_for(asked)).map_err(|cause| {
-            let reason = match cause {
-                NotIssued::Unready => return Status::unavailable(cause.to_string()),
-                NotIssued::NoAccount { .. } => Reason::NotFound,
-                NotIssued::OfAnother { .. } | NotIssued::Ended { .. } => Reason::Invalid,
-            };
-            refused_one(reason, cause.to_string())
-        })?;
+        let claims = claims
+            .map(|claims| claims.with_audiences(audiences))
+            .map_err(|cause| {
+                let reason = match cause {
+                    IssueError::Unready => return Status::unavailable(cause.to_string()),
+                    IssueError::NoAccount { .. } => Reason::NotFound,
+                    IssueError::AccountMismatch { .. } | IssueError::PodTerminated { .. } => Reason::Invalid,
+                };
+                reject(reason, cause.to_string())
+            })?;
         Ok(CreateServiceAccountTokenResponse {
             token: self
                 .authorities
                 .issuing(state.ca_rotation())
                 .account_key()
                 .sign(&claims),
-            expires: Some(seconds_since_1970(claims.expires())),
+            expires: Some(unix_timestamp(claims.expires())),
         })
     }
 
     pub(super) async fn do_revoke(
         &self,
         request: &RevokeCertificatesRequest,
-        by: &By,
+        by: &Author,
     ) -> Result<RevokeCertificatesResponse, Status> {
         let identity = &request.identity;
-        let known = match identity.strip_prefix("system:") {
-            Some(own) => match (own.strip_prefix("node:"), rbac::account_of(identity)) {
-                (Some(node), _) => name::dns1123_subdomain(node).is_ok(),
+        let is_valid = match identity.strip_prefix("system:") {
+            Some(own) => match (own.strip_prefix("node:"), rbac::parse_account_user(identity)) {
+                (Some(node), _) => name::validate_dns1123_subdomain(node).is_ok(),
                 (None, Some((namespace, account))) => {
-                    name::dns1123_label(namespace).is_ok() && name::dns1123_subdomain(account).is_ok()
+                    name::validate_dns1123_label(namespace).is_ok()
+                        && name::validate_dns1123_subdomain(account).is_ok()
                 }
                 (None, None) => false,
             },
-            None => ca::user_name(identity).is_ok(),
+            None => ca::validate_user_name(identity).is_ok(),
         };
-        if !known {
+        if !is_valid {
             let message = format!(
                 "`{identity}` is neither a user nor system:node:NAME nor system:serviceaccount:NAMESPACE:NAME; to revoke a \
                  controller's certificate, use `ctl cluster remove`"
             );
-            return Err(refused_one(Reason::Invalid, message));
+            return Err(reject(Reason::Invalid, message));
         }
         // The caller could not request a new certificate, and there may be no other administrator to issue one.
         if *identity == by.actor {
             let message = format!("{identity} would be locked out; another administrator has to do that");
-            return Err(refused_one(Reason::Forbidden, message));
+            return Err(reject(Reason::Forbidden, message));
         }
-        let body = Body::Revocation(revoked::revocation(identity, ADMIN_LIFE, unix_now()));
+        let body = Body::Revocation(revoked::revocation(identity, ADMIN_CERT_LIFETIME, unix_now()));
         match self.propose(by, new_uuid(), body).await? {
             Ok(_) => Ok(RevokeCertificatesResponse {}),
-            Err(refusal) => Err(refused(vec![by_state(0, &refusal)])),
+            Err(refusal) => Err(rejection_status(vec![from_state_machine(0, &refusal)])),
         }
     }
 
@@ -265,14 +281,14 @@ impl Service {
         })
     }
 
-    pub(super) fn do_who_am_i(who: Who, extensions: &Extensions) -> WhoAmIResponse {
+    pub(super) fn do_who_am_i(who: RbacUser, extensions: &Extensions) -> WhoAmIResponse {
         let end = extensions
             .get::<Caller>()
             .map(|caller| caller.authenticated.not_after);
         WhoAmIResponse {
             name: who.name,
             groups: who.groups,
-            expires: end.map(seconds_since_1970),
+            expires: end.map(unix_timestamp),
         }
     }
 }
@@ -280,16 +296,16 @@ impl Service {
 /// Returns the pod that a token is bound to. A non-empty `uid` must match.
 fn bound_pod(state: &State, key: &Key, uid: &str) -> Result<Pod, Status> {
     let pod = state.get(key).and_then(object::into::<Pod>);
-    let pod = pod.ok_or_else(|| missing(Kind::Pod, key))?;
+    let pod = pod.ok_or_else(|| not_found_status(Kind::Pod, key))?;
     let its = pod.metadata.as_ref().map_or("", |meta| &meta.uid);
     if !uid.is_empty() && its != uid {
         let message = format!("pod {} has the uid {its}, not {uid}", key.name);
-        return Err(refused_one(Reason::Conflict, message));
+        return Err(reject(Reason::Conflict, message));
     }
     Ok(pod)
 }
 
-pub(super) fn seconds_since_1970(seconds: u64) -> Timestamp {
+pub(super) fn unix_timestamp(seconds: u64) -> Timestamp {
     Timestamp {
         seconds: i64::try_from(seconds).unwrap_or(i64::MAX),
         nanos: 0,

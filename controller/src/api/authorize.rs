@@ -8,7 +8,7 @@ use crate::security::listen::identity_in;
 
 /// The callers that a call accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Callers {
+pub(crate) enum CallerType {
     /// Any client. The call checks a token itself.
     Anyone,
     /// Users and ServiceAccounts, subject to RBAC.
@@ -19,8 +19,8 @@ pub(crate) enum Callers {
     Members,
 }
 
-impl Callers {
-    fn include(self, identity: &Identity) -> bool {
+impl CallerType {
+    fn accepts(self, identity: &Identity) -> bool {
         match self {
             Self::Anyone => true,
             Self::Users => matches!(identity, Identity::User { .. }),
@@ -40,73 +40,73 @@ impl Callers {
 }
 
 /// The service, method and accepted callers of every call.
-const TABLE: &[(&str, &str, Callers)] = &[
-    ("Api", "Apply", Callers::Users),
-    ("Api", "Get", Callers::Users),
-    ("Api", "List", Callers::Users),
-    ("Api", "Watch", Callers::Users),
-    ("Api", "Delete", Callers::Users),
-    ("Api", "Evict", Callers::Users),
-    ("Api", "RecordEvent", Callers::Users),
-    ("Api", "Scale", Callers::Users),
-    ("Api", "Top", Callers::Users),
-    ("Api", "SetSchedulable", Callers::Users),
-    ("Api", "Rollback", Callers::Users),
-    ("Api", "Why", Callers::Users),
-    ("Api", "History", Callers::Users),
-    ("Api", "Undo", Callers::Users),
-    ("Api", "Logs", Callers::Users),
-    ("Api", "Exec", Callers::Users),
-    ("Api", "PortForward", Callers::Users),
-    ("Api", "Inspect", Callers::Users),
-    ("Api", "Describe", Callers::Users),
-    ("Api", "ImportImage", Callers::Users),
-    ("Api", "ListImages", Callers::Users),
-    ("Api", "CreateToken", Callers::Users),
-    ("Api", "ListTokens", Callers::Users),
-    ("Api", "RevokeToken", Callers::Users),
-    ("Api", "CreateServiceAccountToken", Callers::Users),
-    ("Api", "Members", Callers::Users),
-    ("Api", "RemoveMember", Callers::Users),
-    ("Api", "Backup", Callers::Users),
-    ("Api", "Restore", Callers::Users),
-    ("Api", "Version", Callers::Users),
-    ("Api", "IssueCertificate", Callers::Users),
-    ("Api", "RevokeCertificates", Callers::Users),
-    ("Api", "ListRevocations", Callers::Users),
-    ("Api", "RenewCertificate", Callers::Users),
-    ("Api", "RotateCa", Callers::Users),
-    ("Api", "ReviewAccess", Callers::Users),
-    ("Api", "ReviewRules", Callers::Users),
-    ("Api", "ReviewToken", Callers::Users),
-    ("Api", "WhoAmI", Callers::Users),
-    ("Join", "JoinNode", Callers::Anyone),
-    ("Join", "JoinMember", Callers::Anyone),
-    ("Node", "Session", Callers::Nodes),
-    ("Node", "Carry", Callers::Nodes),
-    ("Node", "Renew", Callers::Nodes),
-    ("Node", "PodToken", Callers::Nodes),
-    ("Raft", "Append", Callers::Members),
-    ("Raft", "Vote", Callers::Members),
-    ("Raft", "PreVote", Callers::Members),
-    ("Raft", "Transfer", Callers::Members),
-    ("Raft", "Snapshot", Callers::Members),
-    ("Raft", "Propose", Callers::Members),
-    ("Raft", "ReadIndex", Callers::Members),
-    ("Raft", "ChangeMembers", Callers::Members),
-    ("Raft", "Progress", Callers::Members),
-    ("Relay", "RenewLeases", Callers::Members),
-    ("Relay", "Barrier", Callers::Members),
-    ("Relay", "Call", Callers::Members),
-    ("Relay", "RecordEvents", Callers::Members),
-    ("Relay", "Usage", Callers::Members),
-    ("Relay", "FetchCa", Callers::Members),
+const CALLER_TYPES: &[(&str, &str, CallerType)] = &[
+    ("Api", "Apply", CallerType::Users),
+    ("Api", "Get", CallerType::Users),
+    ("Api", "List", CallerType::Users),
+    ("Api", "Watch", CallerType::Users),
+    ("Api", "Delete", CallerType::Users),
+    ("Api", "Evict", CallerType::Users),
+    ("Api", "RecordEvent", CallerType::Users),
+    ("Api", "Scale", CallerType::Users),
+    ("Api", "Top", CallerType::Users),
+    ("Api", "SetSchedulable", CallerType::Users),
+    ("Api", "Rollback", CallerType::Users),
+    ("Api", "Why", CallerType::Users),
+    ("Api", "History", CallerType::Users),
+    ("Api", "Undo", CallerType::Users),
+    ("Api", "Logs", CallerType::Users),
+    ("Api", "Exec", CallerType::Users),
+    ("Api", "PortForward", CallerType::Users),
+    ("Api", "Inspect", CallerType::Users),
+    ("Api", "Describe", CallerType::Users),
+    ("Api", "ImportImage", CallerType::Users),
+    ("Api", "ListImages", CallerType::Users),
+    ("Api", "CreateToken", CallerType::Users),
+    ("Api", "ListTokens", CallerType::Users),
+    ("Api", "RevokeToken", CallerType::Users),
+    ("Api", "CreateServiceAccountToken", CallerType::Users),
+    ("Api", "Members", CallerType::Users),
+    ("Api", "RemoveMember", CallerType::Users),
+    ("Api", "Backup", CallerType::Users),
+    ("Api", "Restore", CallerType::Users),
+    ("Api", "Version", CallerType::Users),
+    ("Api", "IssueCertificate", CallerType::Users),
+    ("Api", "RevokeCertificates", CallerType::Users),
+    ("Api", "ListRevocations", CallerType::Users),
+    ("Api", "RenewCertificate", CallerType::Users),
+    ("Api", "RotateCa", CallerType::Users),
+    ("Api", "ReviewAccess", CallerType::Users),
+    ("Api", "ReviewRules", CallerType::Users),
+    ("Api", "ReviewToken", CallerType::Users),
+    ("Api", "WhoAmI", CallerType::Users),
+    ("Join", "JoinNode", CallerType::Anyone),
+    ("Join", "JoinMember", CallerType::Anyone),
+    ("Node", "Session", CallerType::Nodes),
+    ("Node", "Carry", CallerType::Nodes),
+    ("Node", "Renew", CallerType::Nodes),
+    ("Node", "PodToken", CallerType::Nodes),
+    ("Raft", "Append", CallerType::Members),
+    ("Raft", "Vote", CallerType::Members),
+    ("Raft", "PreVote", CallerType::Members),
+    ("Raft", "Transfer", CallerType::Members),
+    ("Raft", "Snapshot", CallerType::Members),
+    ("Raft", "Propose", CallerType::Members),
+    ("Raft", "ReadIndex", CallerType::Members),
+    ("Raft", "ChangeMembers", CallerType::Members),
+    ("Raft", "Progress", CallerType::Members),
+    ("Relay", "RenewLeases", CallerType::Members),
+    ("Relay", "Barrier", CallerType::Members),
+    ("Relay", "Call", CallerType::Members),
+    ("Relay", "RecordEvents", CallerType::Members),
+    ("Relay", "Usage", CallerType::Members),
+    ("Relay", "FetchCa", CallerType::Members),
 ];
 
 /// Returns the accepted callers for a path such as `/bulkhead.rpc.v1.Api/Get`, or none for an unknown call.
-pub(crate) fn callers(path: &str) -> Option<Callers> {
+pub(crate) fn caller_type(path: &str) -> Option<CallerType> {
     let (service, method) = path.strip_prefix("/bulkhead.rpc.v1.")?.split_once('/')?;
-    TABLE
+    CALLER_TYPES
         .iter()
         .find(|(its_service, its_method, _)| *its_service == service && *its_method == method)
         .map(|(_, _, callers)| *callers)
@@ -114,16 +114,16 @@ pub(crate) fn callers(path: &str) -> Option<Callers> {
 
 /// Returns the caller's identity if it may make this call. `extensions` are those of the HTTP request.
 pub(crate) fn check(path: &str, extensions: &Extensions) -> Result<Identity, Status> {
-    let Some(callers) = callers(path) else {
+    let Some(callers) = caller_type(path) else {
         return Err(Status::unimplemented(format!("unknown method {path}")));
     };
     let identity = identity_in(extensions)?;
-    allow(path, callers, &identity)?;
+    check_identity(path, callers, &identity)?;
     Ok(identity)
 }
 
-fn allow(path: &str, callers: Callers, identity: &Identity) -> Result<(), Status> {
-    if callers.include(identity) {
+fn check_identity(path: &str, callers: CallerType, identity: &Identity) -> Result<(), Status> {
+    if callers.accepts(identity) {
         return Ok(());
     }
     let call = path.rsplit('/').next().unwrap_or(path);
@@ -146,21 +146,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_table_names_every_call_of_the_schema_and_no_other() {
+    fn table_lists_exactly_the_methods_of_the_schema() {
         let pool = DescriptorPool::decode(rpc::DESCRIPTORS).unwrap();
         let mut count = 0;
         for service in pool.services() {
             for method in service.methods() {
                 let path = format!("/{}/{}", service.full_name(), method.name());
-                assert!(callers(&path).is_some(), "TABLE has no entry for {path}");
+                assert!(caller_type(&path).is_some(), "TABLE has no entry for {path}");
                 count += 1;
             }
         }
-        assert_eq!(count, TABLE.len());
+        assert_eq!(count, CALLER_TYPES.len());
     }
 
     #[test]
-    fn each_role_has_its_own_calls() {
+    fn each_caller_type_reaches_only_its_services() {
         let admin = Identity::User {
             name: "admin".to_owned(),
             groups: vec![crate::security::identity::ADMINS.to_owned()],
@@ -171,9 +171,9 @@ mod tests {
         };
         let node = Identity::Node("n1".to_owned());
         let member = Identity::Member(1);
-        for (service, method, callers) in TABLE {
+        for (service, method, callers) in CALLER_TYPES {
             let path = format!("/bulkhead.rpc.v1.{service}/{method}");
-            let may = |identity: &Identity| allow(&path, *callers, identity).is_ok();
+            let may = |identity: &Identity| check_identity(&path, *callers, identity).is_ok();
             assert_eq!(may(&admin), matches!(*service, "Api" | "Join"), "{path}");
             assert_eq!(may(&node), matches!(*service, "Node" | "Join"), "{path}");
             assert_eq!(
@@ -188,9 +188,9 @@ mod tests {
     }
 
     #[test]
-    fn who_shows_no_certificate_is_told_so() {
+    fn anonymous_caller_gets_unauthenticated() {
         let refused = |identity| {
-            allow("/bulkhead.rpc.v1.Api/Get", Callers::Users, &identity)
+            check_identity("/bulkhead.rpc.v1.Api/Get", CallerType::Users, &identity)
                 .unwrap_err()
                 .code()
         };
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_connection_of_ours_nobody_is_let_in() {
+    fn request_without_connection_info_is_rejected() {
         let refused = check("/bulkhead.rpc.v1.Api/Get", &Extensions::new()).unwrap_err();
         assert_eq!(refused.code(), Code::Unauthenticated);
         let unknown = check("/bulkhead.rpc.v1.Api/Nothing", &Extensions::new()).unwrap_err();

@@ -15,8 +15,8 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
-use super::{By, Service, blocking};
-use crate::admission::refusal::{Reason, by_state, refused, refused_one};
+use super::{Author, Service, blocking};
+use crate::admission::refusal::{Reason, from_state_machine, reject, rejection_status};
 use crate::backup_records;
 use crate::security::new_uuid;
 
@@ -27,7 +27,7 @@ const PARTS_MAX: usize = 4;
 /// The call fails if the client reads or sends no chunk for this time.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time limit for a whole backup, so that a slow client cannot keep its slot forever: a gigabyte at 300 KB per second.
-const WHOLE_TIMEOUT: Duration = Duration::from_secs(60 * 60);
+const TOTAL_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 /// The last part of a restore decodes and validates all parts. In a large cluster that exceeds the timeout of a proposal, so the
 /// proposal is retried with the same request id for this long.
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(120);
@@ -36,7 +36,7 @@ const SWITCH_PAUSE: Duration = Duration::from_secs(1);
 
 impl Service {
     pub(super) async fn do_backup(&self) -> Result<BoxStream<'static, Result<BackupPart, Status>>, Status> {
-        let place = self.backups.clone().try_acquire_owned().map_err(|_| {
+        let permit = self.backups.clone().try_acquire_owned().map_err(|_| {
             Status::resource_exhausted(format!(
                 "{BACKUPS_MAX} backups are already running on this controller; try again when one has finished"
             ))
@@ -54,7 +54,7 @@ impl Service {
                 _ = stopped.wait_for(|stopped| *stopped) => {
                     Err(Status::unavailable("this controller is stopping: repeat the backup at another controller"))
                 }
-                sent = tokio::time::timeout(WHOLE_TIMEOUT, send(start, state, &parts, STALL_TIMEOUT)) => {
+                sent = tokio::time::timeout(TOTAL_TIMEOUT, stream_backup(start, state, &parts, STALL_TIMEOUT)) => {
                     sent.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out before the client read the whole backup")))
                 }
             };
@@ -63,7 +63,7 @@ impl Service {
                 // If the buffer is full, the client detects the failure by the missing `end`.
                 drop(parts.try_send(Err(status)));
             }
-            drop::<OwnedSemaphorePermit>(place);
+            drop::<OwnedSemaphorePermit>(permit);
         });
         Ok(ReceiverStream::new(reader).boxed())
     }
@@ -71,9 +71,9 @@ impl Service {
     pub(super) async fn do_restore(
         &self,
         mut input: Streaming<BackupPart>,
-        by: &By,
+        by: &Author,
     ) -> Result<RestoreResponse, Status> {
-        let Some(Part::Start(start)) = next(&mut input).await? else {
+        let Some(Part::Start(start)) = receive_part(&mut input).await? else {
             return Err(Status::invalid_argument(
                 "the first message of a restore must be `start`",
             ));
@@ -87,8 +87,8 @@ impl Service {
                 state.level()
             )));
         }
-        if let Some(message) = state.occupied() {
-            return Err(refused_one(Reason::Conflict, message));
+        if let Some(message) = state.restore_obstacle() {
+            return Err(reject(Reason::Conflict, message));
         }
         let id = new_uuid();
         tracing::info!(
@@ -124,7 +124,7 @@ impl Service {
         id: &str,
         start: &BackupStart,
         input: &mut Streaming<BackupPart>,
-        by: &By,
+        by: &Author,
     ) -> Result<(), Status> {
         let mut part = 0;
         loop {
@@ -135,7 +135,7 @@ impl Service {
                 last,
                 abandon: false,
             };
-            match next(input).await? {
+            match receive_part(input).await? {
                 Some(Part::Records(mut records)) => {
                     if part == 0 {
                         records = backup_records::restore_level(records, start);
@@ -164,7 +164,7 @@ impl Service {
         }
     }
 
-    async fn propose_part(&self, restore: Restore, by: &By) -> Result<(), Status> {
+    async fn propose_part(&self, restore: Restore, by: &Author) -> Result<(), Status> {
         // A retry has the same request id, and so gets the first reply.
         let request = match restore.abandon {
             true => format!("{}/abandon", restore.id),
@@ -181,7 +181,7 @@ impl Service {
             let body = Body::Restore(restore.clone());
             match self.propose(by, request.clone(), body).await {
                 Ok(Ok(_)) => return Ok(()),
-                Ok(Err(refusal)) => return Err(refused(vec![by_state(0, &refusal)])),
+                Ok(Err(refusal)) => return Err(rejection_status(vec![from_state_machine(0, &refusal)])),
                 Err(status) if status.code() == Code::Unavailable && Instant::now() < deadline => {
                     tracing::info!(%status, "waiting for the last step of a restore");
                 }
@@ -199,7 +199,7 @@ impl Service {
 }
 
 /// Returns the next message, or `None` at the end of the stream. Fails if the client stalls.
-async fn next(input: &mut Streaming<BackupPart>) -> Result<Option<Part>, Status> {
+async fn receive_part(input: &mut Streaming<BackupPart>) -> Result<Option<Part>, Status> {
     let message = tokio::time::timeout(STALL_TIMEOUT, input.message()).await;
     let message = message
         .map_err(|_| Status::deadline_exceeded("timed out waiting for the next part of the backup"))??;
@@ -210,11 +210,16 @@ async fn next(input: &mut Streaming<BackupPart>) -> Result<Option<Part>, Status>
     }
 }
 
-type Parts = mpsc::Sender<Result<BackupPart, Status>>;
+type PartSender = mpsc::Sender<Result<BackupPart, Status>>;
 
 /// Streams the state. Each chunk is encoded only when the buffer has space.
-async fn send(start: BackupStart, state: State, parts: &Parts, stall: Duration) -> Result<(), Status> {
-    let tell = async |part| {
+async fn stream_backup(
+    start: BackupStart,
+    state: State,
+    parts: &PartSender,
+    stall: Duration,
+) -> Result<(), Status> {
+    let send_part = async |part| {
         let part = Ok(BackupPart { part: Some(part) });
         match parts.send_timeout(part, stall).await {
             Ok(()) => Ok(()),
@@ -226,19 +231,19 @@ async fn send(start: BackupStart, state: State, parts: &Parts, stall: Duration) 
             }
         }
     };
-    tell(Part::Start(start)).await?;
+    send_part(Part::Start(start)).await?;
     let mut chunks = blocking(move || backup_records::encode(&state)).await?;
     let mut count = 0;
     loop {
-        let made = blocking(move || {
+        let encoding = blocking(move || {
             let chunk = chunks.next();
             (chunks, chunk)
         });
-        let (rest, chunk) = made.await?;
+        let (rest, chunk) = encoding.await?;
         let Some(chunk) = chunk else {
-            return tell(Part::End(BackupEnd { parts: count })).await;
+            return send_part(Part::End(BackupEnd { parts: count })).await;
         };
-        tell(Part::Records(chunk)).await?;
+        send_part(Part::Records(chunk)).await?;
         chunks = rest;
         count += 1;
     }
@@ -259,17 +264,17 @@ mod tests {
             kind: Some(Body::Settings(settings)),
             ..Default::default()
         };
-        assert!(state.apply(&command).applied());
+        assert!(state.apply(&command).is_applied());
         state
     }
 
     #[tokio::test]
-    async fn a_backup_is_a_start_the_records_and_an_end() {
+    async fn backup_stream_has_start_records_and_end() {
         let (parts, mut reader) = mpsc::channel(PARTS_MAX);
         let sent = state();
         let sending = tokio::spawn({
             let sent = sent.clone();
-            async move { send(BackupStart::default(), sent, &parts, STALL_TIMEOUT).await }
+            async move { stream_backup(BackupStart::default(), sent, &parts, STALL_TIMEOUT).await }
         });
         let mut records = Vec::new();
         let mut count = 0;
@@ -288,18 +293,18 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_reader_that_takes_nothing_is_dropped() {
+    async fn stalled_reader_times_out() {
         let (parts, _reader) = mpsc::channel(1);
         let stall = Duration::from_millis(10);
-        let dropped = send(BackupStart::default(), state(), &parts, stall).await;
+        let dropped = stream_backup(BackupStart::default(), state(), &parts, stall).await;
         assert_eq!(dropped.unwrap_err().code(), Code::DeadlineExceeded);
     }
 
     #[tokio::test]
-    async fn a_reader_that_leaves_ends_it() {
+    async fn disconnect_cancels_the_backup() {
         let (parts, reader) = mpsc::channel(1);
         drop(reader);
-        let ended = send(BackupStart::default(), state(), &parts, STALL_TIMEOUT).await;
+        let ended = stream_backup(BackupStart::default(), state(), &parts, STALL_TIMEOUT).await;
         assert_eq!(ended.unwrap_err().code(), Code::Cancelled);
     }
 }

@@ -13,28 +13,28 @@ use tokio_stream::StreamExt;
 use tonic::{Code, Response, Status};
 
 use super::backup::BACKUPS_MAX;
-use super::service_test::{One, by_admin};
+use super::service_test::{TestMember, admin_request};
 use crate::security::ca::Subject;
 
 /// A timeout that is generous even on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
-fn named(name: &str) -> Option<ObjectMeta> {
+fn metadata_named(name: &str) -> Option<ObjectMeta> {
     Some(ObjectMeta {
         name: name.to_owned(),
         ..Default::default()
     })
 }
 
-fn map(name: &str) -> Object {
+fn config_map(name: &str) -> Object {
     object::from(ConfigMap {
-        metadata: named(name),
+        metadata: metadata_named(name),
         data: [("key".to_owned(), "x".repeat(8_000))].into(),
         ..Default::default()
     })
 }
 
-async fn apply(one: &One, objects: Vec<Object>) {
+async fn apply(one: &TestMember, objects: Vec<Object>) {
     let items = objects.into_iter().map(|object| ApplyItem {
         object: Some(object),
         ..Default::default()
@@ -43,14 +43,14 @@ async fn apply(one: &One, objects: Vec<Object>) {
         items: items.collect(),
         ..Default::default()
     };
-    one.service.apply(by_admin(request)).await.unwrap();
+    one.service.apply(admin_request(request)).await.unwrap();
 }
 
 /// Starts a member with a Secret and enough data for several backup parts.
-async fn filled() -> One {
-    let one = One::new().await;
+async fn member_with_data() -> TestMember {
+    let one = TestMember::new().await;
     let secret = object::from(Secret {
-        metadata: named("login"),
+        metadata: metadata_named("login"),
         data: [("password".to_owned(), b"zq9-hidden-zq9".to_vec())].into(),
         ..Default::default()
     });
@@ -59,7 +59,7 @@ async fn filled() -> One {
         apply(
             &one,
             (0..100)
-                .map(|number| map(&format!("m{batch}-{number}")))
+                .map(|number| config_map(&format!("m{batch}-{number}")))
                 .collect(),
         )
         .await;
@@ -67,14 +67,14 @@ async fn filled() -> One {
     one
 }
 
-async fn backup(one: &One) -> Vec<BackupPart> {
-    let answer = one.service.backup(by_admin(BackupRequest {})).await.unwrap();
-    let parts = answer.into_inner().collect::<Vec<_>>();
-    let parts = tokio::time::timeout(PATIENCE, parts).await.unwrap();
+async fn backup(one: &TestMember) -> Vec<BackupPart> {
+    let response = one.service.backup(admin_request(BackupRequest {})).await.unwrap();
+    let parts = response.into_inner().collect::<Vec<_>>();
+    let parts = tokio::time::timeout(TIMEOUT, parts).await.unwrap();
     parts.into_iter().collect::<Result<_, _>>().unwrap()
 }
 
-async fn restore(one: &One, parts: Vec<BackupPart>) -> Result<RestoreResponse, Status> {
+async fn restore(one: &TestMember, parts: Vec<BackupPart>) -> Result<RestoreResponse, Status> {
     let admin = Subject::Admin {
         name: "root".to_owned(),
     };
@@ -101,12 +101,12 @@ fn objects(state: &State) -> Vec<Object> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_backup_of_one_cluster_is_the_state_of_another_afterwards() {
-    let old = filled().await;
+async fn backup_restores_into_another_cluster() {
+    let old = member_with_data().await;
     let parts = backup(&old).await;
     assert!(parts.len() > 3, "{} parts", parts.len());
     let start = start_of(&parts).clone();
-    let was = old.service.node.stale();
+    let was = old.service.node.local_state();
     assert_eq!(
         (start.cluster_id.as_str(), start.revision),
         ("the-cluster", was.revision())
@@ -114,17 +114,22 @@ async fn a_backup_of_one_cluster_is_the_state_of_another_afterwards() {
     let maps = start.counts.iter().find(|of| of.kind == "ConfigMap").unwrap();
     assert_eq!(maps.count, 400);
 
-    let new = One::new().await;
+    let new = TestMember::new().await;
     let request = WatchRequest {
         kind: "ConfigMap".to_owned(),
-        revision: new.service.node.stale().revision(),
+        revision: new.service.node.local_state().revision(),
         ..Default::default()
     };
-    let mut watch = new.service.watch(by_admin(request)).await.unwrap().into_inner();
-    let answer = restore(&new, parts).await.unwrap();
-    assert_eq!(answer.counts, start.counts);
-    assert!(answer.revision >= start.revision + REVISION_JUMP);
-    let is = new.service.node.stale();
+    let mut watch = new
+        .service
+        .watch(admin_request(request))
+        .await
+        .unwrap()
+        .into_inner();
+    let response = restore(&new, parts).await.unwrap();
+    assert_eq!(response.counts, start.counts);
+    assert!(response.revision >= start.revision + REVISION_JUMP);
+    let is = new.service.node.local_state();
     assert_eq!(objects(&is), objects(&was));
     let secret = is.list(Kind::Secret, None, None).next().unwrap();
     let Some(Any::Secret(secret)) = secret.object else {
@@ -133,7 +138,7 @@ async fn a_backup_of_one_cluster_is_the_state_of_another_afterwards() {
     assert_eq!(secret.data["password"], b"zq9-hidden-zq9");
     // Watches expire instead of returning wrong events: one opened before the restore, and one that resumes from the old cluster's
     // revision.
-    let ended = tokio::time::timeout(PATIENCE, watch.next())
+    let ended = tokio::time::timeout(TIMEOUT, watch.next())
         .await
         .unwrap()
         .unwrap();
@@ -143,8 +148,13 @@ async fn a_backup_of_one_cluster_is_the_state_of_another_afterwards() {
         revision: start.revision + 1_000,
         ..Default::default()
     };
-    let mut watch = new.service.watch(by_admin(request)).await.unwrap().into_inner();
-    let ended = tokio::time::timeout(PATIENCE, watch.next())
+    let mut watch = new
+        .service
+        .watch(admin_request(request))
+        .await
+        .unwrap()
+        .into_inner();
+    let ended = tokio::time::timeout(TIMEOUT, watch.next())
         .await
         .unwrap()
         .unwrap();
@@ -156,12 +166,12 @@ async fn a_backup_of_one_cluster_is_the_state_of_another_afterwards() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restore_that_breaks_off_leaves_nothing_and_can_be_made_again() {
-    let parts = backup(&filled().await).await;
-    let new = One::new().await;
-    let before = objects(&new.service.node.stale());
+async fn failed_restore_leaves_no_data_and_can_be_retried() {
+    let parts = backup(&member_with_data().await).await;
+    let new = TestMember::new().await;
+    let before = objects(&new.service.node.local_state());
     let put_aside = || {
-        let state = new.service.node.stale();
+        let state = new.service.node.local_state();
         state.encode().map(|chunk| chunk.len()).sum::<usize>() > 100_000
     };
     let count = parts.len();
@@ -201,22 +211,22 @@ async fn a_restore_that_breaks_off_leaves_nothing_and_can_be_made_again() {
     ] {
         let refused = restore(&new, sent).await.expect_err(what);
         assert_eq!(refused.code(), code, "{what}: {refused}");
-        assert_eq!(objects(&new.service.node.stale()), before, "{what}");
+        assert_eq!(objects(&new.service.node.local_state()), before, "{what}");
         assert!(!put_aside(), "{what}: its parts are still there");
     }
     restore(&new, parts).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn few_backups_are_read_at_a_time() {
-    let one = filled().await;
+async fn concurrent_backups_are_limited() {
+    let one = member_with_data().await;
     let mut open = Vec::new();
     for _ in 0..BACKUPS_MAX {
-        open.push(one.service.backup(by_admin(BackupRequest {})).await.unwrap());
+        open.push(one.service.backup(admin_request(BackupRequest {})).await.unwrap());
     }
     let refused = one
         .service
-        .backup(by_admin(BackupRequest {}))
+        .backup(admin_request(BackupRequest {}))
         .await
         .err()
         .unwrap();
@@ -224,11 +234,11 @@ async fn few_backups_are_read_at_a_time() {
     drop(open.pop());
     // The slot is released when the backup task notices the disconnect.
     let freed = async {
-        while one.service.backup(by_admin(BackupRequest {})).await.is_err() {
+        while one.service.backup(admin_request(BackupRequest {})).await.is_err() {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(PATIENCE, freed)
+    tokio::time::timeout(TIMEOUT, freed)
         .await
         .expect("the slot of a disconnected client is released");
 }

@@ -16,9 +16,9 @@ use tokio::time::Instant;
 use tonic::Status;
 use tonic::body::Body;
 
-use super::status::reading;
+use super::status::from_read_error;
 use crate::raft::Node;
-use crate::security::account_token::{Claims, TokenRefused};
+use crate::security::account_token::{AccountTokenError, Claims};
 use crate::security::authorities::Authorities;
 use crate::security::identity::{Authenticated, Identity};
 use crate::security::listen::Caller;
@@ -28,18 +28,18 @@ use crate::security::unix_now;
 const SCHEME: &[u8] = b"Bearer ";
 /// The minimum interval between checks of an open call's token against the state. There can be thousands of such calls, and thousands of
 /// changes per second.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Verifies tokens. Clones share their state.
 #[derive(Clone)]
-pub(crate) struct Bearers {
+pub(crate) struct TokenVerifier {
     node: Node,
     authorities: Authorities,
 }
 
 /// A token that was valid when its call began.
 #[derive(Clone)]
-pub(super) struct Bearer {
+pub(super) struct VerifiedToken {
     node: Node,
     claims: Claims,
     /// The CA whose key signed the token.
@@ -50,9 +50,9 @@ pub(super) struct Bearer {
 const CLOCK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Completes with the reason when a call must be terminated.
-pub(super) type End = Pin<Box<dyn Future<Output = Status> + Send>>;
+pub(super) type Invalidation = Pin<Box<dyn Future<Output = Status> + Send>>;
 
-impl Bearers {
+impl TokenVerifier {
     /// Creates a verifier that uses this member's state and CAs.
     pub(crate) fn new(node: Node, authorities: Authorities) -> Self {
         Self { node, authorities }
@@ -60,12 +60,15 @@ impl Bearers {
 
     /// Returns a state that includes every acknowledged write.
     pub(super) async fn state(&self) -> Result<State, Status> {
-        self.node.read().await.map_err(reading)
+        self.node.read().await.map_err(from_read_error)
     }
 
     /// Replaces the anonymous identity of a request with that of its token, and removes the token from the headers. Returns none if there
     /// is no token.
-    pub(super) async fn recognise(&self, request: &mut Request<Body>) -> Result<Option<Bearer>, Status> {
+    pub(super) async fn authenticate(
+        &self,
+        request: &mut Request<Body>,
+    ) -> Result<Option<VerifiedToken>, Status> {
         let Some(token) = take_token(request.headers_mut())? else {
             return Ok(None);
         };
@@ -77,42 +80,42 @@ impl Bearers {
                 caller.authenticated.identity
             )));
         }
-        let (claims, ca) = self.authorities.open_token(&token).map_err(refused)?;
+        let (claims, ca) = self.authorities.verify_token(&token).map_err(unauthenticated)?;
         // The signature is verified. Like RBAC, the remaining checks use every acknowledged write, so a deleted ServiceAccount is rejected
         // at once.
         let state = self.state().await?;
         let now = unix_now();
-        check(&claims, &ca, &state, now).map_err(refused)?;
-        let bearer = caller.recognised(claims.authenticated(), now).ok_or_else(|| {
+        check(&claims, &ca, &state, now).map_err(unauthenticated)?;
+        let bearer = caller.with_bearer(claims.authenticated(), now).ok_or_else(|| {
             Status::resource_exhausted("this service account has too many connections; close some")
         })?;
         request.extensions_mut().insert(bearer);
         let node = self.node.clone();
-        Ok(Some(Bearer { node, claims, ca }))
+        Ok(Some(VerifiedToken { node, claims, ca }))
     }
 }
 
 /// Checks that a token signed by this CA is currently valid for this cluster's API.
-fn check(claims: &Claims, ca: &str, state: &State, now: u64) -> Result<(), TokenRefused> {
-    check_for("", claims, ca, state, now)
+fn check(claims: &Claims, ca: &str, state: &State, now: u64) -> Result<(), AccountTokenError> {
+    check_for_audience("", claims, ca, state, now)
 }
 
 /// Like [`check`], for any audience.
-pub(super) fn check_for(
+pub(super) fn check_for_audience(
     audience: &str,
     claims: &Claims,
     ca: &str,
     state: &State,
     now: u64,
-) -> Result<(), TokenRefused> {
+) -> Result<(), AccountTokenError> {
     let retired = |rotation: &Arc<CaRotation>| rotation.phase == FINISHED && rotation.ca != ca;
     match state.ca_rotation().is_some_and(retired) {
-        true => Err(TokenRefused::Retired),
+        true => Err(AccountTokenError::Retired),
         false => claims.check_for(audience, state, now),
     }
 }
 
-fn refused(cause: TokenRefused) -> Status {
+fn unauthenticated(cause: AccountTokenError) -> Status {
     Status::unauthenticated(cause.to_string())
 }
 
@@ -135,20 +138,20 @@ fn take_token(headers: &mut HeaderMap<HeaderValue>) -> Result<Option<Vec<u8>>, S
     Ok(Some(token))
 }
 
-impl Bearer {
+impl VerifiedToken {
     /// Completes when the token expires or is revoked, or when its ServiceAccount or pod is deleted.
-    pub(super) fn end(&self) -> End {
+    pub(super) fn invalidation(&self) -> Invalidation {
         let Self { node, claims, ca } = self.clone();
         Box::pin(async move {
             let mut applied = node.applied();
             loop {
                 applied.borrow_and_update();
                 let now = unix_now();
-                if let Err(cause) = check(&claims, &ca, &node.stale(), now) {
-                    return refused(cause);
+                if let Err(cause) = check(&claims, &ca, &node.local_state(), now) {
+                    return unauthenticated(cause);
                 }
-                let looked = Instant::now();
-                let expires = looked + Duration::from_secs(claims.expires().saturating_sub(now));
+                let checked_at = Instant::now();
+                let expires = checked_at + Duration::from_secs(claims.expires().saturating_sub(now));
                 tokio::select! {
                     biased;
                     changed = applied.changed() => if changed.is_err() {
@@ -156,18 +159,18 @@ impl Bearer {
                     },
                     () = tokio::time::sleep_until(expires) => continue,
                 }
-                tokio::time::sleep_until(looked + LOOK_INTERVAL).await;
+                tokio::time::sleep_until(checked_at + RECHECK_INTERVAL).await;
             }
         })
     }
 }
 
 /// Completes when a certificate expires, which its connection may outlast. Revocation closes the connection itself.
-pub(super) fn end_of(certificate: Arc<Authenticated>) -> End {
+pub(super) fn certificate_expiry(certificate: Arc<Authenticated>) -> Invalidation {
     Box::pin(async move {
         loop {
             let now = unix_now();
-            if let Err(ended) = certificate.current(now) {
+            if let Err(ended) = certificate.valid_identity(now) {
                 return Status::unauthenticated(ended.to_string());
             }
             // A certificate is valid throughout its last second.
@@ -179,30 +182,30 @@ pub(super) fn end_of(certificate: Arc<Authenticated>) -> End {
 
 /// The direction of a call that invalid credentials terminate.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Cut {
+pub(super) enum Direction {
     /// The request stream, whose reader gets an error.
     Request,
     /// The response stream, whose trailers carry the reason.
-    Answer,
+    Response,
 }
 
 /// Wraps a body so that it ends when its credentials become invalid.
-pub(super) fn cut(body: Body, end: End, how: Cut) -> Body {
-    Body::new(Bounded {
+pub(super) fn terminate_on_invalidation(body: Body, end: Invalidation, how: Direction) -> Body {
+    Body::new(TerminableBody {
         body: Some(body),
-        end,
-        how,
+        invalidation: end,
+        direction: how,
     })
 }
 
-struct Bounded {
+struct TerminableBody {
     /// None after termination, which frees the inner stream.
     body: Option<Body>,
-    end: End,
-    how: Cut,
+    invalidation: Invalidation,
+    direction: Direction,
 }
 
-impl Frames for Bounded {
+impl Frames for TerminableBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -214,11 +217,11 @@ impl Frames for Bounded {
         let Some(body) = &mut this.body else {
             return Poll::Ready(None);
         };
-        if let Poll::Ready(status) = this.end.as_mut().poll(cx) {
+        if let Poll::Ready(status) = this.invalidation.as_mut().poll(cx) {
             this.body = None;
-            return Poll::Ready(Some(match this.how {
-                Cut::Request => Err(status),
-                Cut::Answer => trailers(&status),
+            return Poll::Ready(Some(match this.direction {
+                Direction::Request => Err(status),
+                Direction::Response => trailers(&status),
             }));
         }
         Pin::new(body).poll_frame(cx)

@@ -13,25 +13,25 @@ use rpc::v1::{
     CarryDown, CarryUp, DescribeResponse, ExecInput, ExecOutput, ExecStart, InspectResponse, LogChunk,
     LogsRequest, PodRef, PortForwardInput, PortForwardOutput, carry_down, open, port_forward_input,
 };
-use state::rbac::Who;
+use state::rbac::RbacUser;
 use tokio::sync::{mpsc, oneshot};
 use tonic::{Status, Streaming};
 
 use super::Service;
-use super::admit::{self, Asker};
-use super::delete::missing;
+use super::admit::{self, Requester};
+use super::delete::not_found_status;
 use crate::admission::access;
-use crate::admission::refusal::{Reason, refused_one};
+use crate::admission::refusal::{Reason, reject};
 use crate::calls::Call;
 
 /// The client must send the first message of a stream within this time.
 pub(super) const START_TIMEOUT: Duration = Duration::from_secs(10);
 /// The node must respond to a query within this time. It only reads a few files.
-pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The location of a pod.
 #[derive(Clone, Debug)]
-struct Place {
+struct PodLocation {
     node: String,
     uid: String,
     /// The requested container, or the default one.
@@ -39,22 +39,22 @@ struct Place {
 }
 
 /// Returns the location of a pod, or an error if the pod or container cannot be reached yet.
-fn place(pod: &Pod, container: &str) -> Result<Place, Status> {
+fn locate_pod(pod: &Pod, container: &str) -> Result<PodLocation, Status> {
     let meta = pod.metadata.clone().unwrap_or_default();
     let none = PodSpec::default();
     let spec = pod.spec.as_ref().unwrap_or(&none);
-    let known = || {
+    let containers = || {
         let all = spec.init_containers.iter().chain(&spec.containers);
         all.chain(&spec.ephemeral_containers)
     };
-    if !container.is_empty() && !known().any(|it| it.name == container) {
-        let names: Vec<&str> = known().map(|it| it.name.as_str()).collect();
+    if !container.is_empty() && !containers().any(|it| it.name == container) {
+        let names: Vec<&str> = containers().map(|it| it.name.as_str()).collect();
         let message = format!(
             "pod {} has no container {container}; it has {}",
             meta.name,
             names.join(", ")
         );
-        return Err(refused_one(Reason::NotFound, message));
+        return Err(reject(Reason::NotFound, message));
     }
     let conditions = pod.status.as_ref().map_or(&[][..], |status| &status.conditions);
     let scheduled = conditions.iter().find(|it| it.r#type == "PodScheduled");
@@ -68,32 +68,37 @@ fn place(pod: &Pod, container: &str) -> Result<Place, Status> {
             meta.name
         )));
     }
-    let meant = wellknown::default_container(pod).map_or("", |(name, _)| name);
-    Ok(Place {
+    let default_container = wellknown::default_container(pod).map_or("", |(name, _)| name);
+    Ok(PodLocation {
         node: spec.node_name.clone(),
         uid: meta.uid,
-        container: if container.is_empty() { meant } else { container }.to_owned(),
+        container: if container.is_empty() {
+            default_container
+        } else {
+            container
+        }
+        .to_owned(),
     })
 }
 
 impl Service {
-    async fn place(&self, reference: Option<&PodRef>) -> Result<Place, Status> {
+    async fn locate_pod(&self, reference: Option<&PodRef>) -> Result<PodLocation, Status> {
         let reference =
             reference.ok_or_else(|| Status::invalid_argument("the request does not specify a pod"))?;
-        let (_, key) = super::key(Some(&object::key_of(
+        let (_, key) = super::parse_key(Some(&object::make_key(
             Kind::Pod,
             &reference.namespace,
             &reference.name,
         )))?;
         let state = self.state().await?;
         let pod = state.get(&key).and_then(object::into::<Pod>);
-        let pod = pod.ok_or_else(|| missing(Kind::Pod, &key))?;
-        place(&pod, &reference.container)
+        let pod = pod.ok_or_else(|| not_found_status(Kind::Pod, &key))?;
+        locate_pod(&pod, &reference.container)
     }
 
     pub(super) async fn do_logs(
         &self,
-        who: &Who,
+        who: &RbacUser,
         mut request: LogsRequest,
     ) -> Result<BoxStream<'static, Result<LogChunk, Status>>, Status> {
         if request.tail_lines < -1 {
@@ -101,15 +106,15 @@ impl Service {
                 "tailLines must be a number of lines, or -1 for all",
             ));
         }
-        let place = self.place(request.pod.as_ref()).await?;
+        let location = self.locate_pod(request.pod.as_ref()).await?;
         request
             .pod
             .get_or_insert_default()
             .container
-            .clone_from(&place.container);
+            .clone_from(&location.container);
         let call = self
             .calls
-            .open(who, &place.node, open::Call::Logs(request), &place.uid)
+            .open(who, &location.node, open::Call::Logs(request), &location.uid)
             .await?;
         let Call { down, up } = call;
         drop(down); // the call has no further input
@@ -119,62 +124,70 @@ impl Service {
                 Ok(CarryUp {
                     frame: Some(Up::Logs(chunk)),
                 }) => Some((Ok(chunk), Some(up))),
-                Ok(other) => Some((Err(unexpected(&other)), None)),
+                Ok(other) => Some((Err(unexpected_frame(&other)), None)),
                 Err(status) => Some((Err(status), None)),
             }
         });
         Ok(chunks.boxed())
     }
 
-    pub(super) async fn do_inspect(&self, who: &Who, request: PodRef) -> Result<InspectResponse, Status> {
-        let place = self.place(Some(&request)).await?;
+    pub(super) async fn do_inspect(
+        &self,
+        who: &RbacUser,
+        request: PodRef,
+    ) -> Result<InspectResponse, Status> {
+        let location = self.locate_pod(Some(&request)).await?;
         match self
-            .ask(who, &place.node, open::Call::Inspect(request), &place.uid)
+            .query_node(who, &location.node, open::Call::Inspect(request), &location.uid)
             .await?
         {
-            Up::Inspect(answer) => Ok(answer),
-            other => Err(unexpected(&CarryUp { frame: Some(other) })),
+            Up::Inspect(response) => Ok(response),
+            other => Err(unexpected_frame(&CarryUp { frame: Some(other) })),
         }
     }
 
-    pub(super) async fn do_describe(&self, who: &Who, request: PodRef) -> Result<DescribeResponse, Status> {
-        let place = self.place(Some(&request)).await?;
+    pub(super) async fn do_describe(
+        &self,
+        who: &RbacUser,
+        request: PodRef,
+    ) -> Result<DescribeResponse, Status> {
+        let location = self.locate_pod(Some(&request)).await?;
         match self
-            .ask(who, &place.node, open::Call::Describe(request), &place.uid)
+            .query_node(who, &location.node, open::Call::Describe(request), &location.uid)
             .await?
         {
-            Up::Describe(answer) => Ok(answer),
-            other => Err(unexpected(&CarryUp { frame: Some(other) })),
+            Up::Describe(response) => Ok(response),
+            other => Err(unexpected_frame(&CarryUp { frame: Some(other) })),
         }
     }
 
     /// Sends a query whose response is a single frame.
-    pub(super) async fn ask(
+    pub(super) async fn query_node(
         &self,
-        who: &Who,
+        who: &RbacUser,
         node: &str,
         call: open::Call,
         pod_uid: &str,
     ) -> Result<Up, Status> {
         let Call { down, mut up } = self.calls.open(who, node, call, pod_uid).await?;
         drop(down);
-        match tokio::time::timeout(ANSWER_TIMEOUT, up.recv()).await {
+        match tokio::time::timeout(RESPONSE_TIMEOUT, up.recv()).await {
             Ok(Some(Ok(CarryUp { frame: Some(frame) }))) => Ok(frame),
-            Ok(Some(Ok(CarryUp { frame: None }))) => Err(unexpected(&CarryUp::default())),
+            Ok(Some(Ok(CarryUp { frame: None }))) => Err(unexpected_frame(&CarryUp::default())),
             Ok(Some(Err(status))) => Err(status),
             Ok(None) => Err(Status::unavailable(format!(
                 "node {node} closed the call without a response"
             ))),
             Err(_) => Err(Status::unavailable(format!(
                 "node {node} did not respond within {} s",
-                ANSWER_TIMEOUT.as_secs()
+                RESPONSE_TIMEOUT.as_secs()
             ))),
         }
     }
 
     pub(super) async fn do_exec(
         &self,
-        asker: Asker,
+        requester: Requester,
         mut input: Streaming<ExecInput>,
     ) -> Result<BoxStream<'static, Result<ExecOutput, Status>>, Status> {
         let first = tokio::time::timeout(START_TIMEOUT, input.message()).await;
@@ -191,12 +204,12 @@ impl Service {
                 "an exec must specify either a command or `attach`",
             ));
         }
-        let needs = access::of_pod(&open::Call::Exec(start.clone()), start.pod.as_ref())?;
-        let admitted = self
-            .admit(admit::Call::writes("Exec"), asker, |_| Ok(needs))
+        let needs = access::for_pod_call(&open::Call::Exec(start.clone()), start.pod.as_ref())?;
+        let authorized = self
+            .authorize(admit::CallInfo::writes("Exec"), requester, |_| Ok(needs))
             .await?;
-        let opened = self.open_exec(&admitted.who, start).await;
-        let call = admitted.done(opened).await?;
+        let opened = self.open_exec(&authorized.who, start).await;
+        let call = authorized.finish(opened).await?;
         let input = input.map(|message| match message? {
             ExecInput {
                 input: Some(Input::Start(_)),
@@ -205,16 +218,16 @@ impl Service {
             )),
             message => Ok(carry_down::Frame::Exec(message)),
         });
-        let output = both_ways(input.boxed(), call).map(|frame| match frame? {
+        let output = relay_bidirectional(input.boxed(), call).map(|frame| match frame? {
             Up::Exec(frame) => Ok(frame),
-            other => Err(unexpected(&CarryUp { frame: Some(other) })),
+            other => Err(unexpected_frame(&CarryUp { frame: Some(other) })),
         });
         Ok(output.boxed())
     }
 
     pub(super) async fn do_port_forward(
         &self,
-        asker: Asker,
+        requester: Requester,
         mut input: Streaming<PortForwardInput>,
     ) -> Result<BoxStream<'static, Result<PortForwardOutput, Status>>, Status> {
         use port_forward_input::Input;
@@ -230,22 +243,24 @@ impl Service {
         if start.port > u16::MAX.into() {
             return Err(Status::invalid_argument("the port must be at most 65535"));
         }
-        let asks_only = start.port == 0;
+        let is_probe = start.port == 0;
         let (pod, start) = (start.pod.clone(), open::Call::PortForward(start));
-        let needs = access::of_pod(&start, pod.as_ref())?;
-        let admitted = self
-            .admit(admit::Call::writes("PortForward"), asker, |_| Ok(needs))
+        let needs = access::for_pod_call(&start, pod.as_ref())?;
+        let authorized = self
+            .authorize(admit::CallInfo::writes("PortForward"), requester, |_| Ok(needs))
             .await?;
         let opened = async {
-            let place = self.place(pod.as_ref()).await?;
-            if asks_only {
+            let location = self.locate_pod(pod.as_ref()).await?;
+            if is_probe {
                 return Ok(None);
             }
-            let opened = self.calls.open(&admitted.who, &place.node, start, &place.uid);
+            let opened = self
+                .calls
+                .open(&authorized.who, &location.node, start, &location.uid);
             opened.await.map(Some)
         };
         let opened = opened.await;
-        let Some(call) = admitted.done(opened).await? else {
+        let Some(call) = authorized.finish(opened).await? else {
             return Ok(stream::empty().boxed());
         };
         let input = input.map(|message| match message? {
@@ -256,32 +271,32 @@ impl Service {
             )),
             message => Ok(carry_down::Frame::PortForward(message)),
         });
-        let output = both_ways(input.boxed(), call).map(|frame| match frame? {
+        let output = relay_bidirectional(input.boxed(), call).map(|frame| match frame? {
             Up::PortForward(frame) => Ok(frame),
-            other => Err(unexpected(&CarryUp { frame: Some(other) })),
+            other => Err(unexpected_frame(&CarryUp { frame: Some(other) })),
         });
         Ok(output.boxed())
     }
 
-    async fn open_exec(&self, who: &Who, mut start: ExecStart) -> Result<Call, Status> {
-        let place = self.place(start.pod.as_ref()).await?;
-        start.pod.get_or_insert_default().container = place.container;
+    async fn open_exec(&self, who: &RbacUser, mut start: ExecStart) -> Result<Call, Status> {
+        let location = self.locate_pod(start.pod.as_ref()).await?;
+        start.pod.get_or_insert_default().container = location.container;
         let call = open::Call::Exec(start);
-        self.calls.open(who, &place.node, call, &place.uid).await
+        self.calls.open(who, &location.node, call, &location.uid).await
     }
 }
 
 /// Forwards the client's input to the node for the duration of the call, and returns the node's output.
-fn both_ways(
+fn relay_bidirectional(
     input: BoxStream<'static, Result<carry_down::Frame, Status>>,
     call: Call,
 ) -> impl Stream<Item = Result<Up, Status>> + Send + 'static {
     let Call { down, up } = call;
     let (broken, breaks) = oneshot::channel();
-    tokio::spawn(feed(input, down, broken));
+    tokio::spawn(forward_input(input, down, broken));
     let output = Outputs {
         up,
-        breaks: Some(breaks),
+        input_error: Some(breaks),
     };
     stream::unfold(Some(output), Outputs::next)
 }
@@ -289,7 +304,7 @@ fn both_ways(
 /// The output from the node, and any error from the client's input.
 struct Outputs {
     up: mpsc::Receiver<Result<CarryUp, Status>>,
-    breaks: Option<oneshot::Receiver<Status>>,
+    input_error: Option<oneshot::Receiver<Status>>,
 }
 
 impl Outputs {
@@ -297,7 +312,7 @@ impl Outputs {
         let mut output = output?;
         loop {
             let broken = async {
-                match &mut output.breaks {
+                match &mut output.input_error {
                     Some(breaks) => breaks.await,
                     None => std::future::pending().await,
                 }
@@ -309,12 +324,12 @@ impl Outputs {
                         let is_last = matches!(&frame, Up::Exec(ExecOutput { output: Some(Output::End(_)) }));
                         Some((Ok(frame), (!is_last).then_some(output)))
                     }
-                    Ok(other) => Some((Err(unexpected(&other)), None)),
+                    Ok(other) => Some((Err(unexpected_frame(&other)), None)),
                     Err(status) => Some((Err(status), None)),
                 },
                 broken = broken => match broken {
                     Ok(status) => return Some((Err(status), None)),
-                    Err(_) => output.breaks = None, // the input ended normally
+                    Err(_) => output.input_error = None, // the input ended normally
                 },
             }
         }
@@ -322,7 +337,7 @@ impl Outputs {
 }
 
 /// Forwards the client's input as fast as the node accepts it. The end of the input is forwarded too, and an input error fails the call.
-async fn feed(
+async fn forward_input(
     mut input: BoxStream<'static, Result<carry_down::Frame, Status>>,
     down: mpsc::Sender<CarryDown>,
     broken: oneshot::Sender<Status>,
@@ -353,7 +368,7 @@ async fn feed(
 }
 
 /// The error for a frame that belongs to another type of call. Only a bug in the agent sends one.
-pub(super) fn unexpected(frame: &CarryUp) -> Status {
+pub(super) fn unexpected_frame(frame: &CarryUp) -> Status {
     tracing::warn!(
         empty = frame.frame.is_none(),
         "a node sent a frame of the wrong type"
@@ -398,8 +413,8 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_on_no_node_can_not_be_asked_and_says_why() {
-        let refused = place(&pod("", "False", "0 of 1 nodes fit"), "").unwrap_err();
+    fn unscheduled_pod_fails_with_the_scheduling_message() {
+        let refused = locate_pod(&pod("", "False", "0 of 1 nodes fit"), "").unwrap_err();
         assert_eq!(refused.code(), Code::FailedPrecondition);
         assert!(
             refused.message().contains("0 of 1 nodes fit"),
@@ -407,36 +422,36 @@ mod tests {
             refused.message()
         );
         // The pod names a node but is not scheduled yet.
-        assert!(place(&pod("n1", "False", ""), "").is_err());
-        let found = place(&pod("n1", "True", ""), "main").unwrap();
+        assert!(locate_pod(&pod("n1", "False", ""), "").is_err());
+        let found = locate_pod(&pod("n1", "True", ""), "main").unwrap();
         assert_eq!((found.node.as_str(), found.uid.as_str()), ("n1", "uid-web"));
     }
 
     #[test]
-    fn where_no_container_is_named_the_pod_says_which_is_meant() {
+    fn omitted_container_selects_the_default_container() {
         let mut pod = pod("n1", "True", "");
-        let meant = |pod: &Pod| place(pod, "").unwrap().container;
+        let default_container = |pod: &Pod| locate_pod(pod, "").unwrap().container;
         let log = Container {
             name: "log".to_owned(),
             ..Default::default()
         };
         pod.spec.as_mut().unwrap().containers.push(log);
-        assert_eq!(meant(&pod), "main");
+        assert_eq!(default_container(&pod), "main");
         let annotation = (wellknown::DEFAULT_CONTAINER.to_owned(), "log".to_owned());
         pod.metadata.as_mut().unwrap().annotations.extend([annotation]);
-        assert_eq!(meant(&pod), "log");
-        assert_eq!(place(&pod, "main").unwrap().container, "main");
+        assert_eq!(default_container(&pod), "log");
+        assert_eq!(locate_pod(&pod, "main").unwrap().container, "main");
     }
 
     #[test]
-    fn a_container_that_is_not_there_is_answered_with_those_that_are() {
-        let refused = place(&pod("n1", "True", ""), "other").unwrap_err();
+    fn unknown_container_error_lists_the_containers() {
+        let refused = locate_pod(&pod("n1", "True", ""), "other").unwrap_err();
         assert_eq!(refused.code(), Code::NotFound);
         assert!(refused.message().contains("it has main"), "{}", refused.message());
     }
 
     #[tokio::test]
-    async fn an_exec_ends_with_its_last_frame_or_with_what_broke_it() {
+    async fn exec_stream_ends_at_the_exit_frame_or_an_input_error() {
         let frame = |output| {
             Ok(CarryUp {
                 frame: Some(Up::Exec(ExecOutput { output: Some(output) })),
@@ -449,7 +464,7 @@ mod tests {
         drop(broken); // the client's input ended
         let output = Outputs {
             up,
-            breaks: Some(breaks),
+            input_error: Some(breaks),
         };
         let all: Vec<_> = stream::unfold(Some(output), Outputs::next).collect().await;
         assert_eq!(all.len(), 2);
@@ -460,7 +475,7 @@ mod tests {
         broken.send(Status::invalid_argument("twice")).unwrap();
         let output = Outputs {
             up,
-            breaks: Some(breaks),
+            input_error: Some(breaks),
         };
         let all: Vec<_> = stream::unfold(Some(output), Outputs::next).collect().await;
         assert_eq!(all.len(), 1);

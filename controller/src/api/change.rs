@@ -10,13 +10,13 @@ use proto::state::v1::{Key, Operation, Precondition, Put, Scale, Transaction, Un
 use proto::v1::object::Object as Any;
 use proto::v1::{Deployment, Node, Object, ObjectMeta, PodTemplateSpec};
 use rpc::v1::{ApplyResponse, ApplyResult, RollbackRequest, ScaleRequest, SetSchedulableRequest};
-use state::rbac::Who;
+use state::rbac::RbacUser;
 use state::{REVISION_ANNOTATION, State, level};
 use tonic::Status;
 
-use super::delete::missing;
-use super::{ATTEMPTS_MAX, By, Service, attempt_id, contended, recall};
-use crate::admission::refusal::{Reason, refusal, refused, refused_one};
+use super::delete::not_found_status;
+use super::{ATTEMPTS_MAX, Author, Service, attempt_id, recall, too_many_conflicts};
+use crate::admission::refusal::{Reason, refusal, reject, rejection_status};
 use crate::security::new_uuid;
 
 /// The change that a call computed from the state.
@@ -24,15 +24,15 @@ pub(super) struct Change {
     /// Empty if nothing needs to change.
     pub(super) transaction: Transaction,
     /// The response if nothing needs to change.
-    as_it_is: Vec<Object>,
+    unchanged_objects: Vec<Object>,
 }
 
 impl Service {
     /// Computes a change and proposes it. It retries if a concurrent write fails the preconditions.
-    async fn change(
+    async fn propose_change(
         &self,
         what: &str,
-        by: &By,
+        by: &Author,
         decide: impl Fn(&State) -> Result<Change, Status>,
     ) -> Result<(Vec<Object>, u64), Status> {
         let id = new_uuid();
@@ -40,7 +40,7 @@ impl Service {
             let state = self.state().await?;
             let change = decide(&state)?;
             if change.transaction.operations.is_empty() {
-                return Ok((change.as_it_is, state.revision()));
+                return Ok((change.unchanged_objects, state.revision()));
             }
             let body = Body::Transaction(change.transaction);
             match self.propose(by, attempt_id(&id, attempt), body).await? {
@@ -50,45 +50,45 @@ impl Service {
                 }
             }
         }
-        Err(contended(what))
+        Err(too_many_conflicts(what))
     }
 
-    async fn change_one(
+    async fn propose_single_change(
         &self,
         key: &Key,
-        by: &By,
+        by: &Author,
         decide: impl Fn(&State) -> Result<Change, Status>,
     ) -> Result<Object, Status> {
         let (objects, _) = self
-            .change(&format!("{} {}", key.kind, key.name), by, decide)
+            .propose_change(&format!("{} {}", key.kind, key.name), by, decide)
             .await?;
         let object = objects.into_iter().next();
         object.ok_or_else(|| Status::internal("the state machine's reply has no object"))
     }
 
-    pub(super) async fn do_scale(&self, request: &ScaleRequest, by: &By) -> Result<Object, Status> {
-        let (kind, key) = super::key(request.key.as_ref())?;
+    pub(super) async fn do_scale(&self, request: &ScaleRequest, by: &Author) -> Result<Object, Status> {
+        let (kind, key) = super::parse_key(request.key.as_ref())?;
         if request.replicas < 0 {
             let message = format!("replicas must be at least 0, is {}", request.replicas);
-            return Err(refused_one(Reason::Invalid, message));
+            return Err(reject(Reason::Invalid, message));
         }
-        self.change_one(&key, by, |state| scale(state, kind, &key, request))
+        self.propose_single_change(&key, by, |state| plan_scale(state, kind, &key, request))
             .await
     }
 
     pub(super) async fn do_set_schedulable(
         &self,
         request: &SetSchedulableRequest,
-        who: &Who,
+        who: &RbacUser,
     ) -> Result<ApplyResponse, Status> {
         if request.nodes.is_empty() || request.nodes.len() > state::OPERATIONS_MAX {
-            return Err(refused_one(
+            return Err(reject(
                 Reason::Invalid,
                 "the request specifies no nodes, or too many",
             ));
         }
-        let decide = |state: &State| set_schedulable(state, &request.nodes, request.unschedulable);
-        let by = By::new(
+        let decide = |state: &State| plan_set_schedulable(state, &request.nodes, request.unschedulable);
+        let by = Author::new(
             who,
             if request.unschedulable {
                 "cordon"
@@ -96,21 +96,21 @@ impl Service {
                 "uncordon"
             },
         );
-        let (written, revision) = self.change("a node", &by, decide).await?;
-        let state = self.node.stale();
+        let (written, revision) = self.propose_change("a node", &by, decide).await?;
+        let state = self.node.local_state();
         let written: BTreeMap<&str, &Object> = written
             .iter()
             .map(|object| (object::meta(object).name.as_str(), object))
             .collect();
         // A node that is listed twice was changed only once.
-        let mut told = std::collections::BTreeSet::new();
+        let mut reported = std::collections::BTreeSet::new();
         let results = request.nodes.iter().map(|name| match written.get(name.as_str()) {
-            Some(node) if told.insert(name.as_str()) => ApplyResult {
+            Some(node) if reported.insert(name.as_str()) => ApplyResult {
                 object: Some((*node).clone()),
                 outcome: "configured".to_owned(),
             },
             _ => ApplyResult {
-                object: state.get(&object::key_of(Kind::Node, "", name)),
+                object: state.get(&object::make_key(Kind::Node, "", name)),
                 outcome: "unchanged".to_owned(),
             },
         });
@@ -121,41 +121,46 @@ impl Service {
         })
     }
 
-    pub(super) async fn do_rollback(&self, request: &RollbackRequest, who: &Who) -> Result<Object, Status> {
-        let (kind, key) = super::key(request.key.as_ref())?;
+    pub(super) async fn do_rollback(
+        &self,
+        request: &RollbackRequest,
+        who: &RbacUser,
+    ) -> Result<Object, Status> {
+        let (kind, key) = super::parse_key(request.key.as_ref())?;
         if !matches!(kind, Kind::Deployment | Kind::StatefulSet | Kind::DaemonSet) {
             let message =
                 format!("only Deployments, StatefulSets and DaemonSets have revisions, not a {kind}");
-            return Err(refused_one(Reason::Invalid, message));
+            return Err(reject(Reason::Invalid, message));
         }
         let decide = |state: &State| {
-            let change = rollback(state, kind, &key, request.revision)?;
+            let change = plan_rollback(state, kind, &key, request.revision)?;
             crate::admission::tenant::check(state, who, &change.transaction, &[], "")?;
             Ok(change)
         };
-        self.change_one(&key, &By::new(who, "rollout undo"), decide).await
+        self.propose_single_change(&key, &Author::new(who, "rollout undo"), decide)
+            .await
     }
 }
 
 /// Returns the precondition that the object still has this resourceVersion.
-fn unchanged(key: Key, meta: &ObjectMeta) -> Precondition {
+fn version_precondition(key: Key, meta: &ObjectMeta) -> Precondition {
     Precondition {
         key: Some(key),
         expect: Some(Expect::ResourceVersion(meta.resource_version.clone())),
     }
 }
 
-fn scale(state: &State, kind: Kind, key: &Key, request: &ScaleRequest) -> Result<Change, Status> {
+fn plan_scale(state: &State, kind: Kind, key: &Key, request: &ScaleRequest) -> Result<Change, Status> {
     let Some(mut object) = state.get(key) else {
-        return Err(missing(kind, key));
+        return Err(not_found_status(kind, key));
     };
-    let Some(replicas) = object::pods(&mut object).and_then(|pods| pods.replicas.copied()) else {
+    let Some(replicas) = object::workload_mut(&mut object).and_then(|pods| pods.replicas.copied()) else {
         let message = format!(
             "{} cannot be scaled: only a {} has replicas",
             object::display(&object),
-            Kind::those(Kind::has_replicas)
+            Kind::list_matching(Kind::has_replicas)
         );
-        return Err(refused_one(Reason::Invalid, message));
+        return Err(reject(Reason::Invalid, message));
     };
     let replicas = replicas.unwrap_or(1);
     if let Some(expected) = request.current_replicas.filter(|expected| *expected != replicas) {
@@ -163,14 +168,16 @@ fn scale(state: &State, kind: Kind, key: &Key, request: &ScaleRequest) -> Result
             "{} has {replicas} replicas, not {expected}",
             object::display(&object)
         );
-        return Err(refused_one(Reason::Conflict, message));
+        return Err(reject(Reason::Conflict, message));
     }
     let mut transaction = Transaction::default();
     if replicas != request.replicas {
         let meta = object::meta(&object);
         // Without an expected replica count, concurrent changes do not matter.
         if request.current_replicas.is_some() {
-            transaction.preconditions.push(unchanged(key.clone(), meta));
+            transaction
+                .preconditions
+                .push(version_precondition(key.clone(), meta));
         }
         transaction.operations.push(Operation {
             operation: Some(Op::Scale(Scale {
@@ -182,22 +189,22 @@ fn scale(state: &State, kind: Kind, key: &Key, request: &ScaleRequest) -> Result
     }
     Ok(Change {
         transaction,
-        as_it_is: vec![object],
+        unchanged_objects: vec![object],
     })
 }
 
-fn set_schedulable(state: &State, nodes: &[String], unschedulable: bool) -> Result<Change, Status> {
+fn plan_set_schedulable(state: &State, nodes: &[String], unschedulable: bool) -> Result<Change, Status> {
     let mut transaction = Transaction::default();
     let mut refusals = Vec::new();
     let mut seen = std::collections::BTreeSet::new();
     for (item, name) in nodes.iter().enumerate() {
-        let key = object::key_of(Kind::Node, "", name);
+        let key = object::make_key(Kind::Node, "", name);
         let Some(mut node) = state.get(&key).and_then(object::into::<Node>) else {
             refusals.push(refusal(
                 item,
                 "",
                 Reason::NotFound,
-                super::not_found(Kind::Node, &key),
+                super::not_found_message(Kind::Node, &key),
             ));
             continue;
         };
@@ -207,15 +214,15 @@ fn set_schedulable(state: &State, nodes: &[String], unschedulable: bool) -> Resu
         }
         spec.unschedulable = unschedulable;
         let meta = node.metadata.clone().unwrap_or_default();
-        transaction.preconditions.push(unchanged(key, &meta));
+        transaction.preconditions.push(version_precondition(key, &meta));
         transaction.operations.push(put(object::from(node)));
     }
     if !refusals.is_empty() {
-        return Err(refused(refusals));
+        return Err(rejection_status(refusals));
     }
     Ok(Change {
         transaction,
-        as_it_is: Vec::new(),
+        unchanged_objects: Vec::new(),
     })
 }
 
@@ -226,15 +233,15 @@ fn put(object: Object) -> Operation {
 }
 
 /// Restores the pod template of an earlier revision, like `kubectl rollout undo`. Nothing changes if it is already the current template.
-pub(super) fn rollback(state: &State, kind: Kind, key: &Key, revision: u32) -> Result<Change, Status> {
+pub(super) fn plan_rollback(state: &State, kind: Kind, key: &Key, revision: u32) -> Result<Change, Status> {
     let Some(mut object) = state.get(key) else {
-        return Err(missing(kind, key));
+        return Err(not_found_status(kind, key));
     };
-    let shown = object::display(&object);
+    let subject = object::display(&object);
     let deployment = object::of::<Deployment>(&object);
     if deployment.is_some_and(|it| it.spec.as_ref().is_some_and(|spec| spec.paused)) {
         return Err(Status::failed_precondition(format!(
-            "{shown} is paused: a paused deployment can't be rolled back; apply it with spec.paused false first"
+            "{subject} is paused: a paused deployment can't be rolled back; apply it with spec.paused false first"
         )));
     }
     let meta = object::meta(&object).clone();
@@ -243,37 +250,42 @@ pub(super) fn rollback(state: &State, kind: Kind, key: &Key, revision: u32) -> R
         0 => {
             let mut earlier = revisions.iter().rev().skip(1);
             earlier.next().ok_or_else(|| {
-                refused_one(
+                reject(
                     Reason::NotFound,
-                    format!("{shown} has no revision before the current one"),
+                    format!("{subject} has no revision before the current one"),
                 )
             })?
         }
         wanted => revisions.get_key_value(&u64::from(wanted)).ok_or_else(|| {
-            let known: Vec<String> = revisions.keys().map(u64::to_string).collect();
-            let known = match known.is_empty() {
+            let available: Vec<String> = revisions.keys().map(u64::to_string).collect();
+            let available = match available.is_empty() {
                 true => "it has none yet".to_owned(),
-                false => format!("there are {}", known.join(", ")),
+                false => format!("there are {}", available.join(", ")),
             };
-            refused_one(
+            reject(
                 Reason::NotFound,
-                format!("{shown} has no revision {wanted}: {known}"),
+                format!("{subject} has no revision {wanted}: {available}"),
             )
         })?,
     };
     let template = without_hash(wanted.1);
     let live = object.clone();
-    let knows = state.level() >= level::UNDO_OF_APPLIES;
+    let knows = state.level() >= level::LAST_APPLIED_IN_HISTORY;
     let mut transaction = Transaction::default();
-    if let Some(pods) = object::pods(&mut object)
+    if let Some(pods) = object::workload_mut(&mut object)
         && pods.template.as_ref() != Some(&template)
     {
-        let said = knows.then(|| recall::with_template(state, &live, &template));
+        let last_applied = knows.then(|| recall::last_applied_for_rollback(state, &live, &template));
         *pods.template = Some(template);
-        transaction.preconditions.push(unchanged(key.clone(), &meta));
+        transaction
+            .preconditions
+            .push(version_precondition(key.clone(), &meta));
         let object = Some(object.clone());
-        let operation = match said {
-            Some(said) => Op::Undo(Box::new(Undo { object, said })),
+        let operation = match last_applied {
+            Some(last_applied) => Op::Undo(Box::new(Undo {
+                object,
+                said: last_applied,
+            })),
             None => Op::Put(Box::new(Put { object })),
         };
         transaction.operations.push(Operation {
@@ -282,7 +294,7 @@ pub(super) fn rollback(state: &State, kind: Kind, key: &Key, revision: u32) -> R
     }
     Ok(Change {
         transaction,
-        as_it_is: vec![object],
+        unchanged_objects: vec![object],
     })
 }
 
@@ -311,23 +323,23 @@ fn without_hash(template: &PodTemplateSpec) -> PodTemplateSpec {
 mod tests {
     use proto::state::v1::{ClusterSettings, Command, NodeJoin};
     use proto::v1::{Container, DeploymentSpec, LabelSelector, PodSpec, PodTemplate};
-    use reconcile::Board;
+    use reconcile::Reconciler;
     use tonic::Code;
 
     use super::*;
 
-    fn do_it(state: &mut State, kind: Body) {
+    fn apply_command(state: &mut State, kind: Body) {
         let outcome = state.apply(&Command {
             time: Some(crate::clock::timestamp(1_000)),
             kind: Some(kind),
             ..Default::default()
         });
-        assert!(outcome.applied(), "{:?}", outcome.reply);
+        assert!(outcome.is_applied(), "{:?}", outcome.reply);
     }
 
-    fn begun() -> State {
+    fn initial_state() -> State {
         let mut state = State::new();
-        do_it(
+        apply_command(
             &mut state,
             Body::Settings(ClusterSettings {
                 cluster_id: "test".to_owned(),
@@ -374,14 +386,14 @@ mod tests {
             }),
             ..Default::default()
         });
-        model::default::object(&mut object);
+        model::default::apply_defaults(&mut object);
         object
     }
 
     /// Runs the leader's reconcilers on the state.
-    fn settle(state: &mut State) {
+    fn run_reconcilers(state: &mut State) {
         for _ in 0..10 {
-            for batch in Board::of(state).plan(state, 2_000) {
+            for batch in Reconciler::from_state(state).reconcile_due(state, 2_000) {
                 state.apply(&batch.command);
             }
         }
@@ -392,7 +404,7 @@ mod tests {
     }
 
     fn apply(state: &mut State, change: Change) {
-        do_it(state, Body::Transaction(change.transaction));
+        apply_command(state, Body::Transaction(change.transaction));
     }
 
     fn image(state: &State) -> String {
@@ -410,53 +422,53 @@ mod tests {
             .clone()
     }
 
-    fn put_and_settle(state: &mut State, image: &str) {
-        do_it(
+    fn put_and_reconcile(state: &mut State, image: &str) {
+        apply_command(
             state,
             Body::Transaction(Transaction {
                 operations: vec![put(deployment(image))],
                 ..Default::default()
             }),
         );
-        settle(state);
+        run_reconcilers(state);
     }
 
     #[test]
-    fn undo_goes_to_the_revision_before_and_back_again() {
-        let mut state = begun();
-        put_and_settle(&mut state, "a:1");
-        let first = rollback(&state, Kind::Deployment, &key(), 0).err().unwrap();
+    fn rollback_toggles_between_the_last_two_revisions() {
+        let mut state = initial_state();
+        put_and_reconcile(&mut state, "a:1");
+        let first = plan_rollback(&state, Kind::Deployment, &key(), 0).err().unwrap();
         assert_eq!(first.code(), Code::NotFound);
-        put_and_settle(&mut state, "a:2");
-        let back = rollback(&state, Kind::Deployment, &key(), 0).unwrap();
+        put_and_reconcile(&mut state, "a:2");
+        let back = plan_rollback(&state, Kind::Deployment, &key(), 0).unwrap();
         apply(&mut state, back);
-        settle(&mut state);
+        run_reconcilers(&mut state);
         assert_eq!(image(&state), "a:1");
-        let forth = rollback(&state, Kind::Deployment, &key(), 0).unwrap();
+        let forth = plan_rollback(&state, Kind::Deployment, &key(), 0).unwrap();
         apply(&mut state, forth);
         assert_eq!(image(&state), "a:2");
     }
 
     #[test]
-    fn undo_to_a_revision_that_is_not_there_names_those_that_are() {
-        let mut state = begun();
-        put_and_settle(&mut state, "a:1");
-        put_and_settle(&mut state, "a:2");
-        let refused = rollback(&state, Kind::Deployment, &key(), 7).err().unwrap();
+    fn rollback_to_unknown_revision_lists_the_revisions() {
+        let mut state = initial_state();
+        put_and_reconcile(&mut state, "a:1");
+        put_and_reconcile(&mut state, "a:2");
+        let refused = plan_rollback(&state, Kind::Deployment, &key(), 7).err().unwrap();
         assert_eq!(refused.code(), Code::NotFound);
         assert_eq!(
             refused.message(),
             "deployment/web has no revision 7: there are 1, 2"
         );
-        let same = rollback(&state, Kind::Deployment, &key(), 2).unwrap();
+        let same = plan_rollback(&state, Kind::Deployment, &key(), 2).unwrap();
         assert!(same.transaction.operations.is_empty(), "it is that revision");
-        assert_eq!(same.as_it_is.len(), 1);
+        assert_eq!(same.unchanged_objects.len(), 1);
         let other = Key {
             name: "other".to_owned(),
             ..key()
         };
         assert_eq!(
-            rollback(&state, Kind::Deployment, &other, 0)
+            plan_rollback(&state, Kind::Deployment, &other, 0)
                 .err()
                 .unwrap()
                 .code(),
@@ -466,34 +478,34 @@ mod tests {
 
     #[test]
     fn a_paused_deployment_is_not_rolled_back() {
-        let mut state = begun();
-        put_and_settle(&mut state, "a:1");
+        let mut state = initial_state();
+        put_and_reconcile(&mut state, "a:1");
         let mut paused = deployment("a:2");
         if let Some(Any::Deployment(deployment)) = &mut paused.object {
             deployment.spec.as_mut().unwrap().paused = true;
         }
-        do_it(
+        apply_command(
             &mut state,
             Body::Transaction(Transaction {
                 operations: vec![put(paused)],
                 ..Default::default()
             }),
         );
-        let refused = rollback(&state, Kind::Deployment, &key(), 1).err().unwrap();
+        let refused = plan_rollback(&state, Kind::Deployment, &key(), 1).err().unwrap();
         assert_eq!(refused.code(), Code::FailedPrecondition);
     }
 
     #[test]
-    fn scaling_compares_with_the_number_that_was_expected() {
-        let mut state = begun();
-        put_and_settle(&mut state, "a:1");
+    fn scale_checks_the_expected_replica_count() {
+        let mut state = initial_state();
+        put_and_reconcile(&mut state, "a:1");
         let request = |replicas, current| ScaleRequest {
             key: Some(key()),
             replicas,
             current_replicas: current,
         };
         let scaled = |state: &State, replicas, current| {
-            scale(state, Kind::Deployment, &key(), &request(replicas, current))
+            plan_scale(state, Kind::Deployment, &key(), &request(replicas, current))
         };
         assert_eq!(scaled(&state, 5, Some(3)).err().unwrap().code(), Code::Aborted);
         assert!(scaled(&state, 2, None).unwrap().transaction.operations.is_empty());
@@ -505,7 +517,7 @@ mod tests {
 
     #[test]
     fn nodes_are_cordoned_together_or_not_at_all() {
-        let mut state = begun();
+        let mut state = initial_state();
         for name in ["n1", "n2"] {
             let node = Node {
                 metadata: Some(ObjectMeta {
@@ -515,17 +527,17 @@ mod tests {
                 }),
                 ..Default::default()
             };
-            do_it(&mut state, Body::NodeJoin(NodeJoin { node: Some(node) }));
+            apply_command(&mut state, Body::NodeJoin(NodeJoin { node: Some(node) }));
         }
         let names = |names: &[&str]| -> Vec<String> { names.iter().map(|name| (*name).to_owned()).collect() };
-        let refused = set_schedulable(&state, &names(&["n1", "n9"]), true)
+        let refused = plan_set_schedulable(&state, &names(&["n1", "n9"]), true)
             .err()
             .unwrap();
         assert_eq!(refused.code(), Code::NotFound);
-        let change = set_schedulable(&state, &names(&["n1", "n2", "n1"]), true).unwrap();
+        let change = plan_set_schedulable(&state, &names(&["n1", "n2", "n1"]), true).unwrap();
         assert_eq!(change.transaction.operations.len(), 2);
         apply(&mut state, change);
-        let again = set_schedulable(&state, &names(&["n1", "n2"]), true).unwrap();
+        let again = plan_set_schedulable(&state, &names(&["n1", "n2"]), true).unwrap();
         assert!(again.transaction.operations.is_empty());
     }
 }

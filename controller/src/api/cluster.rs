@@ -12,21 +12,21 @@ use rpc::v1::{
 use state::SCHEMA_LEVEL_MIN;
 use tonic::Status;
 
-use super::{By, Service};
-use crate::admission::refusal::{Reason, by_state, refusal, refused};
+use super::{Author, Service};
+use crate::admission::refusal::{Reason, from_state_machine, refusal, rejection_status};
 use crate::raft::{ChangeError, MemberId, MemberInfo};
 use crate::security::token::{self, LIFE_SECONDS, LIFE_SECONDS_MAX, Role, USES_MAX};
 use crate::security::{new_uuid, unix_now};
 
 /// The validated and defaulted parameters of a join token.
 #[derive(Debug, PartialEq, Eq)]
-struct Wanted {
+struct TokenParameters {
     role: Role,
     life_seconds: u32,
     uses: u32,
 }
 
-fn wanted(request: &CreateTokenRequest) -> Result<Wanted, Status> {
+fn validate_token_request(request: &CreateTokenRequest) -> Result<TokenParameters, Status> {
     let mut refusals = Vec::new();
     let mut refuse = |path: &str, message: String| refusals.push(refusal(0, path, Reason::Invalid, message));
     let role = Role::parse(&request.role);
@@ -48,17 +48,17 @@ fn wanted(request: &CreateTokenRequest) -> Result<Wanted, Status> {
         refuse("uses", format!("must be at most {USES_MAX}, is {uses}"));
     }
     if !request.name.is_empty()
-        && let Err(message) = name::dns1123_subdomain(&request.name)
+        && let Err(message) = name::validate_dns1123_subdomain(&request.name)
     {
         refuse("name", message);
     }
     match role {
-        Some(role) if refusals.is_empty() => Ok(Wanted {
+        Some(role) if refusals.is_empty() => Ok(TokenParameters {
             role,
             life_seconds,
             uses,
         }),
-        _ => Err(refused(refusals)),
+        _ => Err(rejection_status(refusals)),
     }
 }
 
@@ -66,13 +66,13 @@ impl Service {
     pub(super) async fn do_create_token(
         &self,
         request: &CreateTokenRequest,
-        by: &By,
+        by: &Author,
     ) -> Result<CreateTokenResponse, Status> {
-        let Wanted {
+        let TokenParameters {
             role,
             life_seconds,
             uses,
-        } = wanted(request)?;
+        } = validate_token_request(request)?;
         let state = self.state().await?;
         let (text, stored) = token::create(
             role,
@@ -105,7 +105,7 @@ impl Service {
     pub(super) async fn do_revoke_token(
         &self,
         request: RevokeTokenRequest,
-        by: &By,
+        by: &Author,
     ) -> Result<RevokeTokenResponse, Status> {
         if request.id.is_empty() {
             return Err(Status::invalid_argument("the request does not specify a token"));
@@ -114,11 +114,11 @@ impl Service {
         Ok(RevokeTokenResponse {})
     }
 
-    async fn change_token(&self, by: &By, change: Change) -> Result<(), Status> {
+    async fn change_token(&self, by: &Author, change: Change) -> Result<(), Status> {
         let body = Body::Token(TokenChange { change: Some(change) });
         match self.propose(by, new_uuid(), body).await? {
             Ok(_) => Ok(()),
-            Err(refusal) => Err(refused(vec![by_state(0, &refusal)])),
+            Err(refusal) => Err(rejection_status(vec![from_state_machine(0, &refusal)])),
         }
     }
 
@@ -126,20 +126,20 @@ impl Service {
     pub(super) async fn do_members(&self) -> MembersResponse {
         let leader = self.node.leadership().borrow().leader;
         // An operator who removes a machine relies on the members that are reported as voters.
-        let voters = self.node.sure_voters().await;
+        let voters = self.node.stable_voters().await;
         let members = self.node.members().into_iter().map(|member| MemberInfo {
             voter: voters.contains(&member.id),
             ..member
         });
-        let asked = members.map(|member| async move {
+        let queries = members.map(|member| async move {
             let progress = self.node.progress_of(member.id).await;
-            shown(member, leader, progress)
+            describe_member(member, leader, progress)
         });
-        let settings = self.node.stale().settings().cloned();
+        let settings = self.node.local_state().settings().cloned();
         MembersResponse {
-            members: join_all(asked).await,
+            members: join_all(queries).await,
             cluster_id: settings.map(|settings| settings.cluster_id).unwrap_or_default(),
-            schema_level: self.node.stale().level(),
+            schema_level: self.node.local_state().level(),
         }
     }
 
@@ -159,10 +159,10 @@ impl Service {
         if found.voter && !request.force {
             let rest = members.iter().filter(|info| info.voter && info.id != found.id);
             let answers = join_all(rest.map(|info| self.node.progress_of(info.id))).await;
-            let (there, all) = (answers.iter().flatten().count(), answers.len());
-            if all > 0 && there * 2 <= all {
+            let (responding, all) = (answers.iter().flatten().count(), answers.len());
+            if all > 0 && responding * 2 <= all {
                 return Err(Status::failed_precondition(format!(
-                    "without {name}, only {there} of the {all} voting controllers respond, which is not a \
+                    "without {name}, only {responding} of the {all} voting controllers respond, which is not a \
                      quorum. Bring another controller back first, or use --force"
                 )));
             }
@@ -177,7 +177,7 @@ impl Service {
 
 /// A joining member can be elected during its promotion. Until that completes, a quorum of the old voters is needed too, which is both of
 /// two. If it were reported as the leader, an operator might remove an old voter and stop the cluster permanently.
-fn shown(member: MemberInfo, leader: Option<MemberId>, progress: Option<ProgressReply>) -> Member {
+fn describe_member(member: MemberInfo, leader: Option<MemberId>, progress: Option<ProgressReply>) -> Member {
     let role = match &progress {
         None => "unreachable",
         Some(_) if !member.voter => "learner",
@@ -214,25 +214,33 @@ mod tests {
     }
 
     #[test]
-    fn a_token_lasts_an_hour_and_opens_once_unless_told_otherwise() {
-        let expected = Wanted {
+    fn join_token_defaults_to_one_hour_and_one_use() {
+        let expected = TokenParameters {
             role: Role::Node,
             life_seconds: 3600,
             uses: 1,
         };
-        assert_eq!(wanted(&request("node", "", 0, 0)).unwrap(), expected);
-        assert_eq!(wanted(&request("member", "c2", 60, 1)).unwrap().life_seconds, 60);
+        assert_eq!(
+            validate_token_request(&request("node", "", 0, 0)).unwrap(),
+            expected
+        );
+        assert_eq!(
+            validate_token_request(&request("member", "c2", 60, 1))
+                .unwrap()
+                .life_seconds,
+            60
+        );
     }
 
     #[test]
-    fn tokens_without_bounds_are_refused() {
+    fn invalid_join_token_parameters_are_rejected() {
         for (role, name, ttl, uses, path) in [
             ("admin", "", 0, 0, "role"),
             ("node", "", LIFE_SECONDS_MAX + 1, 0, "ttlSeconds"),
             ("node", "", 0, USES_MAX + 1, "uses"),
             ("node", "Not A Name", 0, 0, "name"),
         ] {
-            let refused = wanted(&request(role, name, ttl, uses)).unwrap_err();
+            let refused = validate_token_request(&request(role, name, ttl, uses)).unwrap_err();
             assert!(
                 refused.message().starts_with(path),
                 "{path}: {}",
@@ -248,16 +256,16 @@ mod tests {
             member: crate::raft::Member::default(),
             voter,
         };
-        shown(member, Some(1), answers.then(ProgressReply::default)).role
+        describe_member(member, Some(1), answers.then(ProgressReply::default)).role
     }
 
     #[test]
-    fn a_leader_whose_vote_is_not_certain_is_not_counted_on() {
+    fn leader_with_unfinished_promotion_is_reported_as_learner() {
         assert_eq!(role(1, false, true), "learner");
     }
 
     #[test]
-    fn a_member_that_does_not_answer_is_unreachable_whoever_it_was() {
+    fn unresponsive_member_is_unreachable_whatever_its_role() {
         assert_eq!(role(1, true, true), "leader");
         assert_eq!(role(2, true, true), "follower");
         assert_eq!(role(3, false, true), "learner");

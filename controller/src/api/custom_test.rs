@@ -1,13 +1,13 @@
 //! CRDs and custom resources through the Kubernetes API, from the view of an operator and its users.
 
-use kube::Door;
+use kube::KubeEndpoint;
 use model::read;
 use proto::state::v1::{RaiseLevel, command};
 use serde_json::{Value, json};
 
-use super::rest_test::{Who, ask, with_roles};
-use super::service_test::One;
-use crate::admission::request::By;
+use super::rest_test::{TestUser, endpoint_with_roles, send_request};
+use super::service_test::TestMember;
+use crate::admission::request::Author;
 use crate::security::new_uuid;
 
 const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
@@ -68,7 +68,7 @@ const WIDGETS_DEFINITION: &str = r#"{
     "status": { "acceptedNames": { "kind": "", "plural": "" }, "conditions": [], "storedVersions": [] }
 }"#;
 
-fn widgets() -> Value {
+fn widget_crd() -> Value {
     serde_json::from_str(WIDGETS_DEFINITION).expect("JSON")
 }
 
@@ -76,33 +76,38 @@ fn widget(name: &str, spec: Value) -> Value {
     json!({ "apiVersion": "example.com/v1", "kind": "Widget", "metadata": { "name": name }, "spec": spec })
 }
 
-pub(super) async fn by_admin(door: &Door, method: &str, path: &str, body: Value) -> (u16, Value) {
+pub(super) async fn send_as_admin(
+    endpoint: &KubeEndpoint,
+    method: &str,
+    path: &str,
+    body: Value,
+) -> (u16, Value) {
     let body = if body.is_null() {
         String::new()
     } else {
         body.to_string()
     };
-    ask(door, Who::ClusterAdmin.identity(), method, path, &body).await
+    send_request(endpoint, TestUser::ClusterAdmin.identity(), method, path, &body).await
 }
 
-async fn begun() -> (One, Door) {
-    let one = One::new().await;
-    let door = with_roles(&one).await;
-    let (code, made) = by_admin(&door, "POST", DEFINITIONS, widgets()).await;
-    assert_eq!(code, 201, "{made}");
-    let conditions = made["status"]["conditions"].as_array().expect("conditions");
-    assert!(conditions.iter().all(|one| one["status"] == "True"), "{made}");
-    assert_eq!(made["status"]["storedVersions"], json!(["v1"]));
-    (one, door)
+async fn member_with_crd() -> (TestMember, KubeEndpoint) {
+    let one = TestMember::new().await;
+    let endpoint = endpoint_with_roles(&one).await;
+    let (code, created) = send_as_admin(&endpoint, "POST", DEFINITIONS, widget_crd()).await;
+    assert_eq!(code, 201, "{created}");
+    let conditions = created["status"]["conditions"].as_array().expect("conditions");
+    assert!(conditions.iter().all(|one| one["status"] == "True"), "{created}");
+    assert_eq!(created["status"]["storedVersions"], json!(["v1"]));
+    (one, endpoint)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_find_a_kind_as_soon_as_it_is_written() {
-    let (_one, door) = begun().await;
-    let (_, groups) = by_admin(&door, "GET", "/apis", Value::Null).await;
+async fn new_crd_appears_in_discovery_and_openapi() {
+    let (_one, endpoint) = member_with_crd().await;
+    let (_, groups) = send_as_admin(&endpoint, "GET", "/apis", Value::Null).await;
     let groups = groups["groups"].as_array().expect("groups");
     assert!(groups.iter().any(|group| group["name"] == "example.com"));
-    let (code, listed) = by_admin(&door, "GET", "/apis/example.com/v1", Value::Null).await;
+    let (code, listed) = send_as_admin(&endpoint, "GET", "/apis/example.com/v1", Value::Null).await;
     let names: Vec<&str> = listed["resources"]
         .as_array()
         .expect("resources")
@@ -113,9 +118,9 @@ async fn clients_find_a_kind_as_soon_as_it_is_written() {
         (code, names),
         (200, vec!["widgets", "widgets/status", "widgets/scale"])
     );
-    let (_, paths) = by_admin(&door, "GET", "/openapi/v3", Value::Null).await;
+    let (_, paths) = send_as_admin(&endpoint, "GET", "/openapi/v3", Value::Null).await;
     assert!(paths["paths"]["apis/example.com/v1"]["serverRelativeURL"].is_string());
-    let (_, schemas) = by_admin(&door, "GET", "/openapi/v3/apis/example.com/v1", Value::Null).await;
+    let (_, schemas) = send_as_admin(&endpoint, "GET", "/openapi/v3/apis/example.com/v1", Value::Null).await;
     let schema = &schemas["components"]["schemas"]["example.com.v1.Widget"];
     assert_eq!(schema["x-kubernetes-group-version-kind"][0]["kind"], "Widget");
     assert_eq!(schema["properties"]["spec"]["properties"]["size"]["maximum"], 9);
@@ -124,17 +129,21 @@ async fn clients_find_a_kind_as_soon_as_it_is_written() {
         "/apis/example.com/v2/widgets",
         "/apis/bulkhead.io/v1/customobjects",
     ] {
-        assert_eq!(by_admin(&door, "GET", path, Value::Null).await.0, 404, "{path}");
+        assert_eq!(
+            send_as_admin(&endpoint, "GET", path, Value::Null).await.0,
+            404,
+            "{path}"
+        );
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_object_is_what_its_schema_says() {
-    let (_one, door) = begun().await;
-    let ask = async |method: &str, path: &str, body: Value| {
-        by_admin(&door, method, &format!("{WIDGETS}{path}"), body).await
+async fn custom_resource_is_defaulted_pruned_and_validated() {
+    let (_one, endpoint) = member_with_crd().await;
+    let send = async |method: &str, path: &str, body: Value| {
+        send_as_admin(&endpoint, method, &format!("{WIDGETS}{path}"), body).await
     };
-    let (code, made) = ask(
+    let (code, created) = send(
         "POST",
         "",
         widget(
@@ -143,17 +152,17 @@ async fn an_object_is_what_its_schema_says() {
         ),
     )
     .await;
-    assert_eq!(code, 201, "{made}");
+    assert_eq!(code, 201, "{created}");
     assert_eq!(
-        made["spec"],
+        created["spec"],
         json!({ "color": "red", "port": "http", "size": 3, "values": { "any": [1] } }),
         "defaults are added and unknown fields are pruned"
     );
     assert_eq!(
-        (&made["kind"], &made["metadata"]["name"]),
+        (&created["kind"], &created["metadata"]["name"]),
         (&json!("Widget"), &json!("a"))
     );
-    let (code, strict) = ask(
+    let (code, strict) = send(
         "POST",
         "?fieldValidation=Strict",
         widget("b", json!({ "size": 3, "lost": 1 })),
@@ -163,7 +172,7 @@ async fn an_object_is_what_its_schema_says() {
         (code, &strict["message"]),
         (400, &json!("strict decoding error: unknown field \"spec.lost\""))
     );
-    let (code, wrong) = ask(
+    let (code, wrong) = send(
         "POST",
         "",
         widget("b", json!({ "size": 10, "color": "green", "port": 1.5, "parts": [{ "name": "A" }, { "name": "b" }, { "name": "b" }] })),
@@ -187,7 +196,7 @@ async fn an_object_is_what_its_schema_says() {
             ]
         )
     );
-    let (_, missing) = ask("POST", "", widget("b", json!({}))).await;
+    let (_, missing) = send("POST", "", widget("b", json!({}))).await;
     assert_eq!(
         missing["details"]["causes"][0]["reason"], "FieldValueRequired",
         "{missing}"
@@ -195,22 +204,22 @@ async fn an_object_is_what_its_schema_says() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_program_and_its_users_write_beside_each_other() {
-    let (_one, door) = begun().await;
-    let ask = async |method: &str, path: &str, body: Value| {
-        by_admin(&door, method, &format!("{WIDGETS}{path}"), body).await
+async fn status_scale_and_spec_are_written_independently() {
+    let (_one, endpoint) = member_with_crd().await;
+    let send = async |method: &str, path: &str, body: Value| {
+        send_as_admin(&endpoint, method, &format!("{WIDGETS}{path}"), body).await
     };
-    let (_, made) = ask("POST", "", widget("a", json!({ "size": 3 }))).await;
+    let (_, created) = send("POST", "", widget("a", json!({ "size": 3 }))).await;
     assert_eq!(
-        (&made["metadata"]["generation"], made.get("status")),
+        (&created["metadata"]["generation"], created.get("status")),
         (&json!(1), None)
     );
     // The operator writes the status subresource, which ignores changes to the spec.
-    let mut seen = made.clone();
+    let mut seen = created.clone();
     seen["status"] =
         json!({ "size": 2, "selector": "a=b", "conditions": [{ "type": "Ready", "status": "False" }] });
     seen["spec"]["size"] = 9.into();
-    let (code, noted) = ask("PUT", "/a/status", seen).await;
+    let (code, noted) = send("PUT", "/a/status", seen).await;
     assert_eq!(
         (code, &noted["spec"]["size"], &noted["status"]["size"]),
         (200, &json!(3), &json!(2)),
@@ -220,31 +229,31 @@ async fn a_program_and_its_users_write_beside_each_other() {
         noted["metadata"]["generation"], 1,
         "a status write keeps the generation"
     );
-    let (code, stale) = ask("PUT", "/a/status", made.clone()).await;
+    let (code, stale) = send("PUT", "/a/status", created.clone()).await;
     assert_eq!((code, &stale["reason"]), (409, &json!("Conflict")));
     // Users write the main resource, which ignores changes to the status.
     let mut wanted = noted.clone();
     (wanted["spec"]["size"], wanted["status"]) = (5.into(), json!({}));
-    let (code, changed) = ask("PUT", "/a", wanted).await;
+    let (code, changed) = send("PUT", "/a", wanted).await;
     assert_eq!(
         (code, &changed["spec"]["size"], &changed["status"]["size"]),
         (200, &json!(5), &json!(2)),
         "{changed}"
     );
     assert_eq!(changed["metadata"]["generation"], 2);
-    let (code, patched) = ask("PATCH", "/a/status", json!({ "status": { "size": 5 } })).await;
+    let (code, patched) = send("PATCH", "/a/status", json!({ "status": { "size": 5 } })).await;
     assert_eq!(
         (code, &patched["status"]["size"], &patched["status"]["selector"]),
         (200, &json!(5), &json!("a=b"))
     );
-    let (_, patched) = ask(
+    let (_, patched) = send(
         "PATCH",
         "/a",
         json!({ "spec": { "color": "blue", "size": null } }),
     )
     .await;
     assert_eq!(patched["reason"], "Invalid", "size has to be there");
-    let (code, patched) = ask(
+    let (code, patched) = send(
         "PATCH",
         "/a",
         json!({ "metadata": { "finalizers": ["example"] }, "spec": { "color": "blue" } }),
@@ -252,42 +261,42 @@ async fn a_program_and_its_users_write_beside_each_other() {
     .await;
     assert_eq!((code, &patched["spec"]["color"]), (200, &json!("blue")));
 
-    let (_, scale) = ask("GET", "/a/scale", Value::Null).await;
+    let (_, scale) = send("GET", "/a/scale", Value::Null).await;
     assert_eq!(
         (&scale["spec"]["replicas"], &scale["status"]["selector"]),
         (&json!(5), &json!("a=b"))
     );
-    let (code, scaled) = ask("PATCH", "/a/scale", json!({ "spec": { "replicas": 7 } })).await;
+    let (code, scaled) = send("PATCH", "/a/scale", json!({ "spec": { "replicas": 7 } })).await;
     assert_eq!((code, &scaled["spec"]["replicas"]), (200, &json!(7)), "{scaled}");
 
     // The operator's finalizer delays the deletion.
-    let (code, going) = ask("DELETE", "/a", Value::Null).await;
+    let (code, terminating) = send("DELETE", "/a", Value::Null).await;
     assert_eq!(
-        (code, going["metadata"]["deletionTimestamp"].is_string()),
+        (code, terminating["metadata"]["deletionTimestamp"].is_string()),
         (200, true)
     );
     assert_eq!(
-        ask("PATCH", "/a", json!({ "metadata": { "finalizers": null } }))
+        send("PATCH", "/a", json!({ "metadata": { "finalizers": null } }))
             .await
             .0,
         200
     );
-    assert_eq!(ask("GET", "/a", Value::Null).await.0, 404);
+    assert_eq!(send("GET", "/a", Value::Null).await.0, 404);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn managers_apply_their_parts() {
-    let (_one, door) = begun().await;
+async fn server_side_apply_tracks_ownership_in_custom_resources() {
+    let (_one, endpoint) = member_with_crd().await;
     let apply = async |manager: &str, spec: Value| {
         let path = format!("{WIDGETS}/a?fieldManager={manager}");
-        by_admin(&door, "PATCH", &path, widget("a", spec)).await
+        send_as_admin(&endpoint, "PATCH", &path, widget("a", spec)).await
     };
-    let (code, made) = apply(
+    let (code, created) = apply(
         "ann",
         json!({ "size": 3, "parts": [{ "name": "x", "weight": 1 }] }),
     )
     .await;
-    assert_eq!(code, 201, "{made}");
+    assert_eq!(code, 201, "{created}");
     let (code, both) = apply("bob", json!({ "parts": [{ "name": "y" }] })).await;
     assert_eq!(
         (code, both["spec"]["parts"].as_array().map(Vec::len)),
@@ -310,17 +319,22 @@ async fn managers_apply_their_parts() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn objects_are_listed_selected_and_shown_in_tables() {
-    let (_one, door) = begun().await;
+async fn custom_resources_support_field_selectors() {
+    let (_one, endpoint) = member_with_crd().await;
     for (name, spec) in [
         ("a", json!({ "size": 1 })),
         ("b", json!({ "size": 2, "color": "blue" })),
     ] {
-        assert_eq!(by_admin(&door, "POST", WIDGETS, widget(name, spec)).await.0, 201);
+        assert_eq!(
+            send_as_admin(&endpoint, "POST", WIDGETS, widget(name, spec))
+                .await
+                .0,
+            201
+        );
     }
     let names = async |query: &str| {
-        let (code, list) = by_admin(
-            &door,
+        let (code, list) = send_as_admin(
+            &endpoint,
             "GET",
             &format!("/apis/example.com/v1/widgets{query}"),
             Value::Null,
@@ -336,8 +350,8 @@ async fn objects_are_listed_selected_and_shown_in_tables() {
     assert_eq!(names("?fieldSelector=spec.color%3Dblue").await, list("b"));
     assert_eq!(names("?fieldSelector=spec.size%3D1").await.0, 400);
     assert_eq!(
-        by_admin(
-            &door,
+        send_as_admin(
+            &endpoint,
             "DELETE",
             &format!("{WIDGETS}?fieldSelector=metadata.name%21%3Da"),
             Value::Null
@@ -350,10 +364,10 @@ async fn objects_are_listed_selected_and_shown_in_tables() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn roles_name_the_group_and_resource_of_a_kind() {
-    let (_one, door) = begun().await;
+async fn rbac_uses_the_group_and_plural_of_the_crd() {
+    let (_one, endpoint) = member_with_crd().await;
     assert_eq!(
-        by_admin(&door, "POST", WIDGETS, widget("a", json!({ "size": 1 })))
+        send_as_admin(&endpoint, "POST", WIDGETS, widget("a", json!({ "size": 1 })))
             .await
             .0,
         201
@@ -368,9 +382,9 @@ async fn roles_name_the_group_and_resource_of_a_kind() {
     });
     let rbac = "/apis/rbac.authorization.k8s.io/v1";
     let guest = async |method: &str, path: &str, body: &str| {
-        ask(
-            &door,
-            Who::Guest.identity(),
+        send_request(
+            &endpoint,
+            TestUser::Guest.identity(),
             method,
             &format!("{WIDGETS}{path}"),
             body,
@@ -380,13 +394,13 @@ async fn roles_name_the_group_and_resource_of_a_kind() {
     };
     assert_eq!(guest("GET", "/a", "").await, 403);
     assert_eq!(
-        by_admin(&door, "POST", &format!("{rbac}/clusterroles"), role)
+        send_as_admin(&endpoint, "POST", &format!("{rbac}/clusterroles"), role)
             .await
             .0,
         201
     );
     assert_eq!(
-        by_admin(&door, "POST", &format!("{rbac}/clusterrolebindings"), binding)
+        send_as_admin(&endpoint, "POST", &format!("{rbac}/clusterrolebindings"), binding)
             .await
             .0,
         201
@@ -402,13 +416,13 @@ async fn roles_name_the_group_and_resource_of_a_kind() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_not_carried_out_is_refused_by_name() {
-    let one = One::new().await;
-    let door = with_roles(&one).await;
+async fn unsupported_or_invalid_crd_is_rejected_with_its_field() {
+    let one = TestMember::new().await;
+    let endpoint = endpoint_with_roles(&one).await;
     let refused = async |change: fn(&mut Value)| {
-        let mut definition = widgets();
+        let mut definition = widget_crd();
         change(&mut definition);
-        let (code, answer) = by_admin(&door, "POST", DEFINITIONS, definition).await;
+        let (code, answer) = send_as_admin(&endpoint, "POST", DEFINITIONS, definition).await;
         assert_eq!(code, 422, "{answer}");
         answer["message"].as_str().expect("a message").to_owned()
     };
@@ -437,10 +451,10 @@ async fn what_is_not_carried_out_is_refused_by_name() {
 
 /// An older member would accept objects that violate the rules.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rules_are_taken_once_every_member_knows_them() {
-    let one = One::new().await;
+async fn cel_rules_need_their_schema_level() {
+    let one = TestMember::new().await;
     let applied_at = async |level: u32, definition: &Value| {
-        let by = By {
+        let by = Author {
             actor: String::new(),
             verb: String::new(),
         };
@@ -455,7 +469,7 @@ async fn rules_are_taken_once_every_member_knows_them() {
             .remove(0);
         one.apply(vec![manifest.object], "").await.map(drop)
     };
-    let mut plain = widgets();
+    let mut plain = widget_crd();
     plain.as_object_mut().unwrap().remove("status");
     let mut ruled = plain.clone();
     let schema = &mut ruled["spec"]["versions"][0]["schema"]["openAPIV3Schema"];
@@ -487,16 +501,16 @@ async fn rules_are_taken_once_every_member_knows_them() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn manifests_with_a_placeholder_status_apply_twice() {
-    let one = One::new().await;
-    let _door = with_roles(&one).await;
-    let mut published = widgets();
+    let one = TestMember::new().await;
+    let _door = endpoint_with_roles(&one).await;
+    let mut published = widget_crd();
     published["status"]["storedVersions"] = json!(["v1alpha1"]);
     let ingress = json!({
         "apiVersion": "networking.k8s.io/v1", "kind": "Ingress", "metadata": { "name": "a" },
         "spec": { "defaultBackend": { "service": { "name": "a", "port": { "number": 80 } } } },
         "status": { "loadBalancer": {} },
     });
-    for manifest in [widgets(), widgets(), published, ingress.clone(), ingress] {
+    for manifest in [widget_crd(), widget_crd(), published, ingress.clone(), ingress] {
         let mut read = read::manifests("a.json", manifest.to_string().as_bytes()).unwrap();
         one.apply(vec![read.remove(0).object], "").await.unwrap();
     }
@@ -504,21 +518,21 @@ async fn manifests_with_a_placeholder_status_apply_twice() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn objects_apply_after_their_crd_requires_metadata_and_drops_a_field() {
-    let (_one, door) = begun().await;
+    let (_one, endpoint) = member_with_crd().await;
     let path = format!("{WIDGETS}/a?fieldManager=ann");
-    let apply = async || by_admin(&door, "PATCH", &path, widget("a", json!({ "size": 3 }))).await;
+    let apply = async || send_as_admin(&endpoint, "PATCH", &path, widget("a", json!({ "size": 3 }))).await;
     assert_eq!(apply().await.1["spec"], json!({ "size": 3, "color": "red" }));
 
-    let mut upgraded = widgets();
+    let mut upgraded = widget_crd();
     let schema = &mut upgraded["spec"]["versions"][0]["schema"]["openAPIV3Schema"];
     schema["required"] = json!(["metadata", "spec"]);
     schema["properties"]["spec"]["properties"] = json!({ "size": { "type": "integer" } });
     let definition = format!("{DEFINITIONS}/widgets.example.com");
-    let (code, body) = by_admin(&door, "PUT", &definition, upgraded).await;
+    let (code, body) = send_as_admin(&endpoint, "PUT", &definition, upgraded).await;
     assert_eq!(code, 200, "{body}");
 
     let (code, body) = apply().await;
     assert_eq!((code, &body["spec"]), (200, &json!({ "size": 3 })), "{body}");
-    let (code, body) = by_admin(&door, "POST", WIDGETS, widget("b", json!({ "size": 1 }))).await;
+    let (code, body) = send_as_admin(&endpoint, "POST", WIDGETS, widget("b", json!({ "size": 1 }))).await;
     assert_eq!(code, 201, "{body}");
 }

@@ -5,34 +5,34 @@ use proto::state::v1::command_reply::Reply;
 use rpc::v1::{DeleteRequest, DeleteResponse};
 use tonic::{Request, Status};
 
-use super::admit::{Asker, Call};
-use super::{By, Service, blocking, not_found, own_id, request_id};
+use super::admit::{CallInfo, Requester};
+use super::{Author, Service, blocking, not_found_message, request_id_or_new, scoped_request_id};
 use crate::admission::access;
-use crate::admission::delete::decide;
-use crate::admission::refusal::{Reason, by_state, refused, refused_one};
+use crate::admission::delete::admit_delete;
+use crate::admission::refusal::{Reason, from_state_machine, reject, rejection_status};
 use crate::clock;
 
 impl Service {
-    pub(super) async fn answer_delete(
+    pub(super) async fn handle_delete(
         &self,
         request: Request<DeleteRequest>,
     ) -> Result<DeleteResponse, Status> {
-        let asker = Asker::of(request.extensions())?;
+        let requester = Requester::from_extensions(request.extensions())?;
         let mut request = request.into_inner();
         let given = request.request_id;
-        request.request_id = own_id(&asker.who, &given)?;
-        let call = Call {
+        request.request_id = scoped_request_id(&requester.who, &given)?;
+        let call = CallInfo {
             request_id: &given,
-            ..Call::writes("Delete")
+            ..CallInfo::writes("Delete")
         };
-        let needs = access::delete(&request);
-        let admitted = self.admit(call, asker, |_| Ok(needs)).await?;
-        let by = By::new(&admitted.who, "delete");
-        admitted.done(self.do_delete(request, &by).await).await
+        let needs = access::for_delete(&request);
+        let authorized = self.authorize(call, requester, |_| Ok(needs)).await?;
+        let by = Author::new(&authorized.who, "delete");
+        authorized.finish(self.do_delete(request, &by).await).await
     }
 
-    async fn do_delete(&self, request: DeleteRequest, by: &By) -> Result<DeleteResponse, Status> {
-        let id = request_id(&request.request_id);
+    async fn do_delete(&self, request: DeleteRequest, by: &Author) -> Result<DeleteResponse, Status> {
+        let id = request_id_or_new(&request.request_id);
         let state = self.state().await?;
         if let Some(Reply::Applied(applied)) = state.reply(&id).and_then(|reply| reply.reply) {
             return Ok(DeleteResponse {
@@ -43,13 +43,13 @@ impl Service {
         let (targets, version) = (request.targets, request.resource_version);
         if !version.is_empty() && targets.len() != 1 {
             let message = "a resourceVersion precondition needs exactly one target";
-            return Err(refused_one(Reason::Invalid, message));
+            return Err(reject(Reason::Invalid, message));
         }
         let decided = {
             let state = state.clone();
-            blocking(move || decide(&state, targets, &version, now)).await?
+            blocking(move || admit_delete(&state, targets, &version, now)).await?
         };
-        let transaction = decided.map_err(refused)?;
+        let transaction = decided.map_err(rejection_status)?;
         if request.dry_run {
             return Ok(DeleteResponse {
                 revision: state.revision(),
@@ -59,12 +59,15 @@ impl Service {
             Ok(applied) => Ok(DeleteResponse {
                 revision: applied.revision,
             }),
-            Err(reason) => Err(refused(vec![by_state(reason.index as usize, &reason)])),
+            Err(reason) => Err(rejection_status(vec![from_state_machine(
+                reason.index as usize,
+                &reason,
+            )])),
         }
     }
 }
 
 /// The error for a missing object.
-pub(super) fn missing(kind: model::Kind, key: &proto::state::v1::Key) -> Status {
-    refused_one(Reason::NotFound, not_found(kind, key))
+pub(super) fn not_found_status(kind: model::Kind, key: &proto::state::v1::Key) -> Status {
+    reject(Reason::NotFound, not_found_message(kind, key))
 }

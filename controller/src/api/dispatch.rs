@@ -22,36 +22,40 @@ use state::SCHEMA_LEVEL;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::Service;
-use super::admit::{Asker, Call};
+use super::admit::{CallInfo, Requester};
 use crate::admission::access;
-use crate::admission::request::By;
+use crate::admission::request::Author;
 
 #[tonic::async_trait]
 impl Api for Service {
     async fn apply(&self, request: Request<ApplyRequest>) -> Result<Response<ApplyResponse>, Status> {
         self.reserve_for_stored(&request.get_ref().items).await?;
-        self.answer_apply(request).await.map(Response::new)
+        self.handle_apply(request).await.map(Response::new)
     }
 
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<Object>, Status> {
-        let asker = Asker::of(request.extensions())?;
+        let requester = Requester::from_extensions(request.extensions())?;
         let request = request.into_inner();
-        let needs = access::object("get", request.key.as_ref())?;
-        let admitted = self.admit(Call::reads("Get"), asker, |_| Ok(needs)).await?;
-        admitted
-            .done(self.do_get(&request).await)
+        let needs = access::for_object("get", request.key.as_ref())?;
+        let authorized = self
+            .authorize(CallInfo::reads("Get"), requester, |_| Ok(needs))
+            .await?;
+        authorized
+            .finish(self.do_get(&request).await)
             .await
             .map(Response::new)
     }
 
     async fn list(&self, request: Request<ListRequest>) -> Result<Response<ListResponse>, Status> {
-        let asker = Asker::of(request.extensions())?;
+        let requester = Requester::from_extensions(request.extensions())?;
         let request = request.into_inner();
         let (kind, namespace, fields) = (&request.kind, &request.namespace, &request.field_selector);
-        let needs = access::many("list", kind, namespace, fields)?;
-        let admitted = self.admit(Call::reads("List"), asker, |_| Ok(needs)).await?;
-        admitted
-            .done(self.do_list(request).await)
+        let needs = access::for_collection("list", kind, namespace, fields)?;
+        let authorized = self
+            .authorize(CallInfo::reads("List"), requester, |_| Ok(needs))
+            .await?;
+        authorized
+            .finish(self.do_list(request).await)
             .await
             .map(Response::new)
     }
@@ -59,96 +63,106 @@ impl Api for Service {
     type WatchStream = BoxStream<'static, Result<WatchEvent, Status>>;
 
     async fn watch(&self, request: Request<WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
-        self.answer_watch(request).await.map(Response::new)
+        self.handle_watch(request).await.map(Response::new)
     }
 
     async fn delete(&self, request: Request<DeleteRequest>) -> Result<Response<DeleteResponse>, Status> {
-        self.answer_delete(request).await.map(Response::new)
+        self.handle_delete(request).await.map(Response::new)
     }
 
     async fn evict(&self, request: Request<EvictRequest>) -> Result<Response<EvictResponse>, Status> {
-        self.answer_evict(request).await.map(Response::new)
+        self.handle_evict(request).await.map(Response::new)
     }
 
     async fn record_event(&self, request: Request<RecordEventRequest>) -> Result<Response<Object>, Status> {
-        self.answer_event(request).await.map(Response::new)
+        self.handle_record_event(request).await.map(Response::new)
     }
 
     async fn scale(&self, request: Request<ScaleRequest>) -> Result<Response<Object>, Status> {
-        let asker = Asker::of(request.extensions())?;
+        let requester = Requester::from_extensions(request.extensions())?;
         let request = request.into_inner();
-        let who = asker.who.clone();
-        let needs = |state: &_| access::scale(state, &who, &request);
-        let admitted = self.admit(Call::writes("Scale"), asker, needs).await?;
-        let by = By::new(&admitted.who, "scale");
-        admitted
-            .done(self.do_scale(&request, &by).await)
+        let who = requester.who.clone();
+        let needs = |state: &_| access::for_scale(state, &who, &request);
+        let authorized = self
+            .authorize(CallInfo::writes("Scale"), requester, needs)
+            .await?;
+        let by = Author::new(&authorized.who, "scale");
+        authorized
+            .finish(self.do_scale(&request, &by).await)
             .await
             .map(Response::new)
     }
 
     async fn top(&self, request: Request<TopRequest>) -> Result<Response<TopResponse>, Status> {
-        self.answer_top(request).await.map(Response::new)
+        self.handle_top(request).await.map(Response::new)
     }
 
     async fn set_schedulable(
         &self,
         request: Request<SetSchedulableRequest>,
     ) -> Result<Response<ApplyResponse>, Status> {
-        let asker = Asker::of(request.extensions())?;
+        let requester = Requester::from_extensions(request.extensions())?;
         let request = request.into_inner();
-        let needs = access::set_schedulable(&request);
-        let admitted = self
-            .admit(Call::writes("SetSchedulable"), asker, |_| Ok(needs))
+        let needs = access::for_set_schedulable(&request);
+        let authorized = self
+            .authorize(CallInfo::writes("SetSchedulable"), requester, |_| Ok(needs))
             .await?;
-        let answer = self.do_set_schedulable(&request, &admitted.who).await;
-        admitted.done(answer).await.map(Response::new)
+        let response = self.do_set_schedulable(&request, &authorized.who).await;
+        authorized.finish(response).await.map(Response::new)
     }
 
     async fn rollback(&self, request: Request<RollbackRequest>) -> Result<Response<Object>, Status> {
-        let asker = Asker::of(request.extensions())?;
+        let requester = Requester::from_extensions(request.extensions())?;
         let request = request.into_inner();
-        let needs = access::rollback(&request)?;
-        let admitted = self.admit(Call::writes("Rollback"), asker, |_| Ok(needs)).await?;
-        let answer = self.do_rollback(&request, &admitted.who).await;
-        admitted.done(answer).await.map(Response::new)
+        let needs = access::for_rollback(&request)?;
+        let authorized = self
+            .authorize(CallInfo::writes("Rollback"), requester, |_| Ok(needs))
+            .await?;
+        let response = self.do_rollback(&request, &authorized.who).await;
+        authorized.finish(response).await.map(Response::new)
     }
 
     async fn why(&self, request: Request<GetRequest>) -> Result<Response<WhyResponse>, Status> {
-        let asker = Asker::of(request.extensions())?;
+        let requester = Requester::from_extensions(request.extensions())?;
         let request = request.into_inner();
-        let needs = access::object("get", request.key.as_ref())?;
-        let admitted = self.admit(Call::reads("Why"), asker, |_| Ok(needs)).await?;
-        admitted
-            .done(self.do_why(&request).await)
+        let needs = access::for_object("get", request.key.as_ref())?;
+        let authorized = self
+            .authorize(CallInfo::reads("Why"), requester, |_| Ok(needs))
+            .await?;
+        authorized
+            .finish(self.do_why(&request).await)
             .await
             .map(Response::new)
     }
 
     async fn history(&self, request: Request<HistoryRequest>) -> Result<Response<HistoryResponse>, Status> {
-        let asker = Asker::of(request.extensions())?;
+        let requester = Requester::from_extensions(request.extensions())?;
         let request = request.into_inner();
-        let needs = access::object("get", request.key.as_ref())?;
-        let admitted = self.admit(Call::reads("History"), asker, |_| Ok(needs)).await?;
-        admitted
-            .done(self.do_history(&request).await)
+        let needs = access::for_object("get", request.key.as_ref())?;
+        let authorized = self
+            .authorize(CallInfo::reads("History"), requester, |_| Ok(needs))
+            .await?;
+        authorized
+            .finish(self.do_history(&request).await)
             .await
             .map(Response::new)
     }
 
     async fn undo(&self, request: Request<UndoRequest>) -> Result<Response<UndoResponse>, Status> {
-        self.answer_undo(request).await.map(Response::new)
+        self.handle_undo(request).await.map(Response::new)
     }
 
     type LogsStream = BoxStream<'static, Result<LogChunk, Status>>;
 
     async fn logs(&self, request: Request<LogsRequest>) -> Result<Response<Self::LogsStream>, Status> {
-        let asker = Asker::of(request.extensions())?;
+        let requester = Requester::from_extensions(request.extensions())?;
         let request = request.into_inner();
-        let needs = access::of_pod(&open::Call::Logs(request.clone()), request.pod.as_ref())?;
-        let admitted = self.admit(Call::reads("Logs"), asker, |_| Ok(needs)).await?;
-        let answer = self.do_logs(&admitted.who, request).await;
-        admitted.done(answer).await.map(Response::new)
+        let needs = access::for_pod_call(&open::Call::Logs(request.clone()), request.pod.as_ref())?;
+        let authorized = self
+            .authorize(CallInfo::reads("Logs"), requester, |_| Ok(needs))
+            .await?;
+        let response = self.do_logs(&authorized.who, request).await;
+        authorized.finish(response).await.map(Response::new)
     }
 
     type ExecStream = BoxStream<'static, Result<ExecOutput, Status>>;
@@ -157,8 +171,10 @@ impl Api for Service {
         &self,
         request: Request<Streaming<ExecInput>>,
     ) -> Result<Response<Self::ExecStream>, Status> {
-        let asker = Asker::of(request.extensions())?;
-        self.do_exec(asker, request.into_inner()).await.map(Response::new)
+        let requester = Requester::from_extensions(request.extensions())?;
+        self.do_exec(requester, request.into_inner())
+            .await
+            .map(Response::new)
     }
 
     type PortForwardStream = BoxStream<'static, Result<PortForwardOutput, Status>>;
@@ -167,28 +183,32 @@ impl Api for Service {
         &self,
         request: Request<Streaming<PortForwardInput>>,
     ) -> Result<Response<Self::PortForwardStream>, Status> {
-        let asker = Asker::of(request.extensions())?;
-        self.do_port_forward(asker, request.into_inner())
+        let requester = Requester::from_extensions(request.extensions())?;
+        self.do_port_forward(requester, request.into_inner())
             .await
             .map(Response::new)
     }
 
     async fn inspect(&self, request: Request<PodRef>) -> Result<Response<InspectResponse>, Status> {
-        let asker = Asker::of(request.extensions())?;
+        let requester = Requester::from_extensions(request.extensions())?;
         let request = request.into_inner();
-        let needs = access::of_pod(&open::Call::Inspect(request.clone()), Some(&request))?;
-        let admitted = self.admit(Call::reads("Inspect"), asker, |_| Ok(needs)).await?;
-        let answer = self.do_inspect(&admitted.who, request).await;
-        admitted.done(answer).await.map(Response::new)
+        let needs = access::for_pod_call(&open::Call::Inspect(request.clone()), Some(&request))?;
+        let authorized = self
+            .authorize(CallInfo::reads("Inspect"), requester, |_| Ok(needs))
+            .await?;
+        let response = self.do_inspect(&authorized.who, request).await;
+        authorized.finish(response).await.map(Response::new)
     }
 
     async fn describe(&self, request: Request<PodRef>) -> Result<Response<DescribeResponse>, Status> {
-        let asker = Asker::of(request.extensions())?;
+        let requester = Requester::from_extensions(request.extensions())?;
         let request = request.into_inner();
-        let needs = access::of_pod(&open::Call::Describe(request.clone()), Some(&request))?;
-        let admitted = self.admit(Call::reads("Describe"), asker, |_| Ok(needs)).await?;
-        let answer = self.do_describe(&admitted.who, request).await;
-        admitted.done(answer).await.map(Response::new)
+        let needs = access::for_pod_call(&open::Call::Describe(request.clone()), Some(&request))?;
+        let authorized = self
+            .authorize(CallInfo::reads("Describe"), requester, |_| Ok(needs))
+            .await?;
+        let response = self.do_describe(&authorized.who, request).await;
+        authorized.finish(response).await.map(Response::new)
     }
 
     type ImportImageStream = BoxStream<'static, Result<ImportProgress, Status>>;
@@ -197,41 +217,41 @@ impl Api for Service {
         &self,
         request: Request<Streaming<ImportInput>>,
     ) -> Result<Response<Self::ImportImageStream>, Status> {
-        let asker = Asker::of(request.extensions())?;
-        let needs = access::images("create");
-        let admitted = self
-            .admit(Call::writes("ImportImage"), asker, |_| Ok(needs))
+        let requester = Requester::from_extensions(request.extensions())?;
+        let needs = access::for_images("create");
+        let authorized = self
+            .authorize(CallInfo::writes("ImportImage"), requester, |_| Ok(needs))
             .await?;
-        let answer = self.do_import(&admitted.who, request.into_inner()).await;
-        admitted.done(answer).await.map(Response::new)
+        let response = self.do_import(&authorized.who, request.into_inner()).await;
+        authorized.finish(response).await.map(Response::new)
     }
 
     async fn list_images(
         &self,
         request: Request<ListImagesRequest>,
     ) -> Result<Response<ListImagesResponse>, Status> {
-        let asker = Asker::of(request.extensions())?;
-        let needs = access::images("list");
-        let admitted = self
-            .admit(Call::reads("ListImages"), asker, |_| Ok(needs))
+        let requester = Requester::from_extensions(request.extensions())?;
+        let needs = access::for_images("list");
+        let authorized = self
+            .authorize(CallInfo::reads("ListImages"), requester, |_| Ok(needs))
             .await?;
-        let answer = self.do_list_images(&admitted.who, request.into_inner()).await;
-        admitted.done(answer).await.map(Response::new)
+        let response = self.do_list_images(&authorized.who, request.into_inner()).await;
+        authorized.finish(response).await.map(Response::new)
     }
 
     async fn create_token(
         &self,
         request: Request<CreateTokenRequest>,
     ) -> Result<Response<CreateTokenResponse>, Status> {
-        let asker = Asker::of(request.extensions())?;
+        let requester = Requester::from_extensions(request.extensions())?;
         let request = request.into_inner();
-        let needs = access::create_token(&request);
-        let admitted = self
-            .admit(Call::writes("CreateToken"), asker, |_| Ok(needs))
+        let needs = access::for_create_token(&request);
+        let authorized = self
+            .authorize(CallInfo::writes("CreateToken"), requester, |_| Ok(needs))
             .await?;
-        let by = By::new(&admitted.who, "token create");
-        admitted
-            .done(self.do_create_token(&request, &by).await)
+        let by = Author::new(&authorized.who, "token create");
+        authorized
+            .finish(self.do_create_token(&request, &by).await)
             .await
             .map(Response::new)
     }
@@ -240,13 +260,13 @@ impl Api for Service {
         &self,
         request: Request<ListTokensRequest>,
     ) -> Result<Response<ListTokensResponse>, Status> {
-        let asker = Asker::of(request.extensions())?;
-        let needs = access::tokens("list", "");
-        let admitted = self
-            .admit(Call::reads("ListTokens"), asker, |_| Ok(needs))
+        let requester = Requester::from_extensions(request.extensions())?;
+        let needs = access::for_tokens("list", "");
+        let authorized = self
+            .authorize(CallInfo::reads("ListTokens"), requester, |_| Ok(needs))
             .await?;
-        admitted
-            .done(self.do_list_tokens().await)
+        authorized
+            .finish(self.do_list_tokens().await)
             .await
             .map(Response::new)
     }
@@ -255,15 +275,15 @@ impl Api for Service {
         &self,
         request: Request<RevokeTokenRequest>,
     ) -> Result<Response<RevokeTokenResponse>, Status> {
-        let asker = Asker::of(request.extensions())?;
+        let requester = Requester::from_extensions(request.extensions())?;
         let request = request.into_inner();
-        let needs = access::tokens("delete", &request.id);
-        let admitted = self
-            .admit(Call::writes("RevokeToken"), asker, |_| Ok(needs))
+        let needs = access::for_tokens("delete", &request.id);
+        let authorized = self
+            .authorize(CallInfo::writes("RevokeToken"), requester, |_| Ok(needs))
             .await?;
-        let by = By::new(&admitted.who, "token revoke");
-        admitted
-            .done(self.do_revoke_token(request, &by).await)
+        let by = Author::new(&authorized.who, "token revoke");
+        authorized
+            .finish(self.do_revoke_token(request, &by).await)
             .await
             .map(Response::new)
     }
@@ -272,14 +292,16 @@ impl Api for Service {
         &self,
         request: Request<CreateServiceAccountTokenRequest>,
     ) -> Result<Response<CreateServiceAccountTokenResponse>, Status> {
-        let asker = Asker::of(request.extensions())?;
+        let requester = Requester::from_extensions(request.extensions())?;
         let request = request.into_inner();
-        let needs = access::account_token(&request)?;
-        let admitted = self
-            .admit(Call::writes("CreateServiceAccountToken"), asker, |_| Ok(needs))
+        let needs = access::for_account_token(&request)?;
+        let authorized = self
+            .authorize(CallInfo::writes("CreateServiceAccountToken"), requester, |_| {
+                Ok(needs)
+            })
             .await?;
-        admitted
-            .done(self.do_create_account_token(&request).await)
+        authorized
+            .finish(self.do_create_account_token(&request).await)
             .await
             .map(Response::new)
     }
@@ -288,26 +310,26 @@ impl Api for Service {
         &self,
         request: Request<RemoveMemberRequest>,
     ) -> Result<Response<RemoveMemberResponse>, Status> {
-        let asker = Asker::of(request.extensions())?;
+        let requester = Requester::from_extensions(request.extensions())?;
         let request = request.into_inner();
-        let needs = access::members("delete", &request.name);
-        let admitted = self
-            .admit(Call::writes("RemoveMember"), asker, |_| Ok(needs))
+        let needs = access::for_members("delete", &request.name);
+        let authorized = self
+            .authorize(CallInfo::writes("RemoveMember"), requester, |_| Ok(needs))
             .await?;
-        admitted
-            .done(self.do_remove_member(&request).await)
+        authorized
+            .finish(self.do_remove_member(&request).await)
             .await
             .map(Response::new)
     }
 
     async fn members(&self, request: Request<MembersRequest>) -> Result<Response<MembersResponse>, Status> {
-        let asker = Asker::of(request.extensions())?;
-        let needs = access::members("list", "");
-        let admitted = self
-            .admit_without_leader(Call::reads("Members"), asker, needs)
+        let requester = Requester::from_extensions(request.extensions())?;
+        let needs = access::for_members("list", "");
+        let authorized = self
+            .authorize_without_leader(CallInfo::reads("Members"), requester, needs)
             .await?;
-        admitted
-            .done(Ok(self.do_members().await))
+        authorized
+            .finish(Ok(self.do_members().await))
             .await
             .map(Response::new)
     }
@@ -315,22 +337,26 @@ impl Api for Service {
     type BackupStream = BoxStream<'static, Result<BackupPart, Status>>;
 
     async fn backup(&self, request: Request<BackupRequest>) -> Result<Response<Self::BackupStream>, Status> {
-        let asker = Asker::of(request.extensions())?;
-        let needs = access::everything();
-        let admitted = self.admit(Call::writes("Backup"), asker, |_| Ok(needs)).await?;
-        admitted.done(self.do_backup().await).await.map(Response::new)
+        let requester = Requester::from_extensions(request.extensions())?;
+        let needs = access::all_permissions();
+        let authorized = self
+            .authorize(CallInfo::writes("Backup"), requester, |_| Ok(needs))
+            .await?;
+        authorized.finish(self.do_backup().await).await.map(Response::new)
     }
 
     async fn restore(
         &self,
         request: Request<Streaming<BackupPart>>,
     ) -> Result<Response<RestoreResponse>, Status> {
-        let asker = Asker::of(request.extensions())?;
-        let needs = access::everything();
-        let admitted = self.admit(Call::writes("Restore"), asker, |_| Ok(needs)).await?;
-        let by = By::new(&admitted.who, "cluster restore");
-        let answer = self.do_restore(request.into_inner(), &by).await;
-        admitted.done(answer).await.map(Response::new)
+        let requester = Requester::from_extensions(request.extensions())?;
+        let needs = access::all_permissions();
+        let authorized = self
+            .authorize(CallInfo::writes("Restore"), requester, |_| Ok(needs))
+            .await?;
+        let by = Author::new(&authorized.who, "cluster restore");
+        let response = self.do_restore(request.into_inner(), &by).await;
+        authorized.finish(response).await.map(Response::new)
     }
 
     /// Open to every authenticated caller. With a certificate, it also works without a leader.
@@ -345,82 +371,82 @@ impl Api for Service {
         &self,
         request: Request<IssueCertificateRequest>,
     ) -> Result<Response<IssueCertificateResponse>, Status> {
-        let asker = Asker::of(request.extensions())?;
+        let requester = Requester::from_extensions(request.extensions())?;
         let request = request.into_inner();
-        let needs = access::issue(&request);
-        let admitted = self
-            .admit(Call::writes("IssueCertificate"), asker, |_| Ok(needs))
+        let needs = access::for_issue_certificate(&request);
+        let authorized = self
+            .authorize(CallInfo::writes("IssueCertificate"), requester, |_| Ok(needs))
             .await?;
-        let answer = self.do_issue(&admitted.who, &request).await;
-        admitted.done(answer).await.map(Response::new)
+        let response = self.do_issue_certificate(&authorized.who, &request).await;
+        authorized.finish(response).await.map(Response::new)
     }
 
     async fn revoke_certificates(
         &self,
         request: Request<RevokeCertificatesRequest>,
     ) -> Result<Response<RevokeCertificatesResponse>, Status> {
-        let asker = Asker::of(request.extensions())?;
+        let requester = Requester::from_extensions(request.extensions())?;
         let request = request.into_inner();
-        let needs = access::certificates("delete", &request.identity);
-        let admitted = self
-            .admit(Call::writes("RevokeCertificates"), asker, |_| Ok(needs))
+        let needs = access::for_certificates("delete", &request.identity);
+        let authorized = self
+            .authorize(CallInfo::writes("RevokeCertificates"), requester, |_| Ok(needs))
             .await?;
-        let by = By::new(&admitted.who, "auth revoke");
-        let answer = self.do_revoke(&request, &by).await;
-        admitted.done(answer).await.map(Response::new)
+        let by = Author::new(&authorized.who, "auth revoke");
+        let response = self.do_revoke(&request, &by).await;
+        authorized.finish(response).await.map(Response::new)
     }
 
     async fn list_revocations(
         &self,
         request: Request<ListRevocationsRequest>,
     ) -> Result<Response<ListRevocationsResponse>, Status> {
-        let asker = Asker::of(request.extensions())?;
-        let needs = access::certificates("list", "");
-        let admitted = self
-            .admit(Call::reads("ListRevocations"), asker, |_| Ok(needs))
+        let requester = Requester::from_extensions(request.extensions())?;
+        let needs = access::for_certificates("list", "");
+        let authorized = self
+            .authorize(CallInfo::reads("ListRevocations"), requester, |_| Ok(needs))
             .await?;
-        let answer = self.do_list_revocations().await;
-        admitted.done(answer).await.map(Response::new)
+        let response = self.do_list_revocations().await;
+        authorized.finish(response).await.map(Response::new)
     }
 
     async fn renew_certificate(
         &self,
         request: Request<RenewCertificateRequest>,
     ) -> Result<Response<IssueCertificateResponse>, Status> {
-        self.renew(request).await.map(Response::new)
+        self.handle_renew_certificate(request).await.map(Response::new)
     }
 
     async fn rotate_ca(
         &self,
         request: Request<RotateCaRequest>,
     ) -> Result<Response<RotateCaResponse>, Status> {
-        self.rotate(request).await.map(Response::new)
+        self.handle_rotate_ca(request).await.map(Response::new)
     }
 
     async fn review_access(
         &self,
         request: Request<ReviewAccessRequest>,
     ) -> Result<Response<ReviewAccessResponse>, Status> {
-        self.answer_review(request).await.map(Response::new)
+        self.handle_review_access(request).await.map(Response::new)
     }
 
     async fn review_rules(
         &self,
         request: Request<ReviewRulesRequest>,
     ) -> Result<Response<ReviewRulesResponse>, Status> {
-        self.answer_rules(request).await.map(Response::new)
+        self.handle_review_rules(request).await.map(Response::new)
     }
 
     async fn review_token(
         &self,
         request: Request<ReviewTokenRequest>,
     ) -> Result<Response<ReviewTokenResponse>, Status> {
-        self.answer_token(request).await.map(Response::new)
+        self.handle_review_token(request).await.map(Response::new)
     }
 
     /// Open to every authenticated caller.
     async fn who_am_i(&self, request: Request<WhoAmIRequest>) -> Result<Response<WhoAmIResponse>, Status> {
-        let Asker { who, .. } = Asker::of(request.extensions())?;
+        let Requester { who, .. } = Requester::from_extensions(request.extensions())?;
         Ok(Response::new(Self::do_who_am_i(who, request.extensions())))
     }
 }

@@ -1,7 +1,7 @@
 //! The `RecordEvent` call. As client-go's recorders expect, an Event is created once and patched when it recurs.
 
-use model::kinds::event::say_both_ways;
-use model::patch::{self, Patch};
+use model::kinds::event::fill_legacy_fields;
+use model::patch::{self, PatchType};
 use model::{Kind, default, name, object, read, validate, write};
 use proto::Message;
 use proto::v1::{Event, Object};
@@ -10,11 +10,11 @@ use state::rbac;
 use tonic::{Request, Status};
 
 use super::Service;
-use super::admit::{Asker, Call};
-use super::delete::missing;
+use super::admit::{CallInfo, Requester};
+use super::delete::not_found_status;
 use crate::admission::access;
-use crate::admission::made_suffix;
-use crate::admission::refusal::{Reason, invalid, refusal, refused, refused_one};
+use crate::admission::derive_name_suffix;
+use crate::admission::refusal::{Reason, invalid, refusal, reject, rejection_status};
 use crate::security::new_uuid;
 use crate::{clock, events};
 
@@ -26,8 +26,11 @@ const BYTES_MAX: usize = 8 << 10;
 const PATCH_BYTES_MAX: usize = 128 << 10;
 
 impl Service {
-    pub(super) async fn answer_event(&self, request: Request<RecordEventRequest>) -> Result<Object, Status> {
-        let asker = Asker::of(request.extensions())?;
+    pub(super) async fn handle_record_event(
+        &self,
+        request: Request<RecordEventRequest>,
+    ) -> Result<Object, Status> {
+        let requester = Requester::from_extensions(request.extensions())?;
         let request = request.into_inner();
         let event = object::from(request.event.unwrap_or_default());
         let verb = if request.patch.is_empty() {
@@ -35,33 +38,33 @@ impl Service {
         } else {
             "patch"
         };
-        let who = asker.who.clone();
-        let needs = |state: &_| Ok(access::event(state, &who, verb, object::meta(&event)));
-        let account = rbac::account_of(&who.name);
+        let who = requester.who.clone();
+        let needs = |state: &_| Ok(access::for_event(state, &who, verb, object::meta(&event)));
+        let account = rbac::parse_account_user(&who.name);
         let call = match account {
             // Like a Lease renewal, it is audited only if it is denied. Otherwise it would flood the audit log.
-            Some(_) => Call::reads("RecordEvent"),
-            None => Call::writes("RecordEvent"),
+            Some(_) => CallInfo::reads("RecordEvent"),
+            None => CallInfo::writes("RecordEvent"),
         };
-        let admitted = self.admit(call, asker, needs).await?;
+        let authorized = self.authorize(call, requester, needs).await?;
         let event = match (account, request.patch.as_str()) {
-            (None, _) => Err(refused_one(
+            (None, _) => Err(reject(
                 Reason::Forbidden,
                 "only the cluster and ServiceAccounts may record an Event; it can't be applied",
             )),
             (Some(_), "") => self.new_event(event),
             (Some(_), patch) => self.patched_event(&event, patch),
         };
-        let kept = event.and_then(|event| self.keep_event(event, request.dry_run));
-        admitted.done(kept).await
+        let stored = event.and_then(|event| self.store_event(event, request.dry_run));
+        authorized.finish(stored).await
     }
 
     fn new_event(&self, mut event: Object) -> Result<Object, Status> {
         let meta = object::meta_mut(&mut event);
-        let namespace = object::key_of(Kind::Namespace, "", &meta.namespace);
-        if !self.node.stale().contains(&namespace) {
+        let namespace = object::make_key(Kind::Namespace, "", &meta.namespace);
+        if !self.node.local_state().contains(&namespace) {
             let message = format!("namespace {} does not exist", meta.namespace);
-            return Err(refused(vec![refusal(
+            return Err(rejection_status(vec![refusal(
                 0,
                 "metadata.namespace",
                 Reason::NotFound,
@@ -71,10 +74,10 @@ impl Service {
         meta.uid = new_uuid();
         meta.creation_timestamp = Some(clock::timestamp(clock::now_ms()));
         if meta.name.is_empty() && !meta.generate_name.is_empty() {
-            meta.name = name::generate(&meta.generate_name, made_suffix(&meta.uid, 0, 0));
+            meta.name = name::generate(&meta.generate_name, derive_name_suffix(&meta.uid, 0, 0));
         }
         match self.events.get(&meta.namespace, &meta.name) {
-            Some(there) => Err(refused_one(
+            Some(there) => Err(reject(
                 Reason::AlreadyExists,
                 format!("{} exists already", object::display(&there)),
             )),
@@ -86,22 +89,22 @@ impl Service {
     fn patched_event(&self, named: &Object, patch: &str) -> Result<Object, Status> {
         let key = object::key(named);
         let live = self.events.get(&key.namespace, &key.name);
-        let live = live.ok_or_else(|| missing(Kind::Event, &key))?;
-        if self.events.is_the_clusters(&key.namespace, &key.name) {
+        let live = live.ok_or_else(|| not_found_status(Kind::Event, &key))?;
+        if self.events.is_cluster_generated(&key.namespace, &key.name) {
             let message = format!(
                 "{} was recorded by the cluster and cannot be changed",
                 object::display(&live)
             );
-            return Err(refused_one(Reason::Forbidden, message));
+            return Err(reject(Reason::Forbidden, message));
         }
-        let wrong =
-            |cause: &dyn std::fmt::Display| refused_one(Reason::Invalid, format!("the patch: {cause}"));
+        let wrong = |cause: &dyn std::fmt::Display| reject(Reason::Invalid, format!("the patch: {cause}"));
         if patch.len() > PATCH_BYTES_MAX {
             return Err(wrong(&format!("has more than {} KiB", PATCH_BYTES_MAX >> 10)));
         }
         let patch = serde_json::from_str(patch).map_err(|cause| wrong(&cause))?;
-        let patched = patch::patched(&live, &patch, Patch::Merge).map_err(|cause| wrong(&cause))?;
-        let read = read::parts("patch", write::value_json(&patched).as_bytes());
+        let patched =
+            patch::apply_to_object(&live, &patch, PatchType::Merge).map_err(|cause| wrong(&cause))?;
+        let read = read::partial_manifests("patch", write::value_json(&patched).as_bytes());
         let read = read.map_err(|cause| wrong(&cause))?.pop();
         let same = read
             .map(|read| read.object)
@@ -109,7 +112,7 @@ impl Service {
         let mut event = same.ok_or_else(|| wrong(&"must not change the kind, namespace or name"))?;
         let (meta, before) = (object::meta_mut(&mut event), object::meta(&live));
         if !meta.resource_version.is_empty() && meta.resource_version != before.resource_version {
-            return Err(refused_one(
+            return Err(reject(
                 Reason::Conflict,
                 format!("{} has changed", object::display(&live)),
             ));
@@ -119,17 +122,17 @@ impl Service {
         Ok(event)
     }
 
-    fn keep_event(&self, mut object: Object, dry_run: bool) -> Result<Object, Status> {
-        default::object(&mut object);
+    fn store_event(&self, mut object: Object, dry_run: bool) -> Result<Object, Status> {
+        default::apply_defaults(&mut object);
         let errors = validate::object(&object).into_iter();
         let mut refusals = Vec::from_iter(errors.map(|error| invalid(0, error)));
         let meta = object::meta(&object);
-        let unkept = [
+        let unsupported = [
             ("metadata.ownerReferences", !meta.owner_references.is_empty()),
             ("metadata.finalizers", !meta.finalizers.is_empty()),
             ("metadata.deletionTimestamp", meta.deletion_timestamp.is_some()),
         ];
-        for (path, _) in unkept.into_iter().filter(|(_, is_said)| *is_said) {
+        for (path, _) in unsupported.into_iter().filter(|(_, is_set)| *is_set) {
             refusals.push(refusal(
                 0,
                 path,
@@ -137,11 +140,11 @@ impl Service {
                 "is not supported: an Event expires after an hour",
             ));
         }
-        let (key, made) = (object::key(&object), meta.creation_timestamp);
+        let (key, created_at) = (object::key(&object), meta.creation_timestamp);
         let mut event: Event = object::into(object).unwrap_or_default();
-        say_both_ways(&mut event);
-        event.last_timestamp = event.last_timestamp.or(made);
-        events::fit(&mut event);
+        fill_legacy_fields(&mut event);
+        event.last_timestamp = event.last_timestamp.or(created_at);
+        events::normalize(&mut event);
         if event.encoded_len() > BYTES_MAX {
             let message = format!(
                 "the event has {} bytes; the limit is {BYTES_MAX}",
@@ -150,14 +153,15 @@ impl Service {
             refusals.push(refusal(0, "", Reason::Invalid, message));
         }
         if !refusals.is_empty() {
-            return Err(refused(refusals));
+            return Err(rejection_status(refusals));
         }
         if dry_run {
             return Ok(object::from(event));
         }
         self.events.record(vec![event]);
-        let kept = self.events.get(&key.namespace, &key.name);
-        kept.map(|kept| kept.as_ref().clone())
-            .ok_or_else(|| missing(Kind::Event, &key))
+        let stored = self.events.get(&key.namespace, &key.name);
+        stored
+            .map(|stored| stored.as_ref().clone())
+            .ok_or_else(|| not_found_status(Kind::Event, &key))
     }
 }

@@ -8,34 +8,34 @@ use rpc::v1::{EvictRequest, EvictResponse};
 use state::level;
 use tonic::{Request, Status};
 
-use super::admit::{Asker, Call};
-use super::delete::missing;
-use super::{ATTEMPTS_MAX, By, Service, attempt_id, contended};
+use super::admit::{CallInfo, Requester};
+use super::delete::not_found_status;
+use super::{ATTEMPTS_MAX, Author, Service, attempt_id, too_many_conflicts};
 use crate::admission::access;
-use crate::admission::refusal::{Reason, by_state, refused, refused_one};
+use crate::admission::refusal::{Reason, from_state_machine, reject, rejection_status};
 use crate::security::new_uuid;
 
 impl Service {
-    pub(super) async fn answer_evict(&self, request: Request<EvictRequest>) -> Result<EvictResponse, Status> {
-        let asker = Asker::of(request.extensions())?;
+    pub(super) async fn handle_evict(&self, request: Request<EvictRequest>) -> Result<EvictResponse, Status> {
+        let requester = Requester::from_extensions(request.extensions())?;
         let request = request.into_inner();
         let evict = request.pod.unwrap_or_default();
-        let who = asker.who.clone();
-        let admitted = self
-            .admit(Call::writes("Evict"), asker, |state| {
-                access::evict(state, &who, evict.pod.as_ref())
+        let who = requester.who.clone();
+        let authorized = self
+            .authorize(CallInfo::writes("Evict"), requester, |state| {
+                access::for_evict(state, &who, evict.pod.as_ref())
             })
             .await?;
-        let by = By::new(&admitted.who, "evict");
-        let answer = self.do_evict(&evict, request.dry_run, &by).await;
-        admitted.done(answer).await
+        let by = Author::new(&authorized.who, "evict");
+        let response = self.do_evict(&evict, request.dry_run, &by).await;
+        authorized.finish(response).await
     }
 
     /// A rejection is determined by a read, so retries write nothing to the log.
-    async fn do_evict(&self, evict: &Evict, dry_run: bool, by: &By) -> Result<EvictResponse, Status> {
-        let (kind, key) = super::key(evict.pod.as_ref())?;
+    async fn do_evict(&self, evict: &Evict, dry_run: bool, by: &Author) -> Result<EvictResponse, Status> {
+        let (kind, key) = super::parse_key(evict.pod.as_ref())?;
         if kind != model::Kind::Pod {
-            return Err(refused_one(Reason::Invalid, "only pods can be evicted"));
+            return Err(reject(Reason::Invalid, "only pods can be evicted"));
         }
         let evict = &Evict {
             pod: Some(key.clone()),
@@ -45,24 +45,24 @@ impl Service {
         for attempt in 0..ATTEMPTS_MAX {
             let state = self.state().await?;
             let Some(pod) = state.get(&key) else {
-                return Err(missing(kind, &key));
+                return Err(not_found_status(kind, &key));
             };
             let uid = &object::meta(&pod).uid;
             if !evict.uid.is_empty() && evict.uid != *uid {
                 let message = format!("{} was recreated: its uid is now {uid}", object::display(&pod));
-                return Err(refused_one(Reason::NotFound, message));
+                return Err(reject(Reason::NotFound, message));
             }
-            if let Some(kept) = state.kept(&key) {
+            if let Some(kept) = state.eviction_blocker(&key) {
                 return Ok(EvictResponse {
                     kept: kept.to_string(),
-                    never: kept.never,
+                    never: kept.is_permanent,
                 });
             }
             if dry_run {
                 return Ok(EvictResponse::default());
             }
             let operation = Operation {
-                operation: Some(operation(&state, evict)),
+                operation: Some(eviction_operation(&state, evict)),
             };
             let transaction = Transaction {
                 operations: vec![operation],
@@ -75,16 +75,16 @@ impl Service {
                 Err(refusal) if refusal.reason == Reason::Conflict.as_str() => {
                     tracing::debug!(attempt, ?refusal, "retrying an eviction after a conflict");
                 }
-                Err(refusal) => return Err(refused(vec![by_state(0, &refusal)])),
+                Err(refusal) => return Err(rejection_status(vec![from_state_machine(0, &refusal)])),
             }
         }
-        Err(contended("the pod"))
+        Err(too_many_conflicts("the pod"))
     }
 }
 
 /// Below the schema level of PodDisruptionBudgets none can exist, so an eviction is a plain deletion.
-fn operation(state: &state::State, evict: &Evict) -> Op {
-    match state.level() >= level::BUDGETS {
+fn eviction_operation(state: &state::State, evict: &Evict) -> Op {
+    match state.level() >= level::DISRUPTION_BUDGETS {
         true => Op::Evict(evict.clone()),
         false => Op::Delete(DeleteOp {
             key: evict.pod.clone(),

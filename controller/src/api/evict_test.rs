@@ -15,8 +15,8 @@ use rpc::v1::{EvictRequest, EvictResponse};
 use state::SCHEMA_LEVEL;
 use tonic::{Code, Status};
 
-use super::service_test::{One, by};
-use crate::admission::request::By;
+use super::service_test::{TestMember, request_as};
+use crate::admission::request::Author;
 use crate::security::identity::ADMINS;
 use crate::security::new_uuid;
 
@@ -33,8 +33,8 @@ fn put(object: proto::v1::Object) -> Op {
     Op::Put(Box::new(Put { object: Some(object) }))
 }
 
-async fn write(one: &One, body: command::Kind) {
-    let nobody = By {
+async fn propose_command(one: &TestMember, body: command::Kind) {
+    let nobody = Author {
         actor: String::new(),
         verb: String::new(),
     };
@@ -42,7 +42,7 @@ async fn write(one: &One, body: command::Kind) {
     applied.unwrap();
 }
 
-async fn carry_out(one: &One, operations: Vec<Op>) {
+async fn propose_operations(one: &TestMember, operations: Vec<Op>) {
     let operations = operations.into_iter().map(|operation| Operation {
         operation: Some(operation),
     });
@@ -50,12 +50,12 @@ async fn carry_out(one: &One, operations: Vec<Op>) {
         operations: operations.collect(),
         ..Default::default()
     };
-    write(one, command::Kind::Transaction(transaction)).await;
+    propose_command(one, command::Kind::Transaction(transaction)).await;
 }
 
 /// Starts a member at the newest schema level with a ready pod `web`.
-pub(super) async fn serving() -> One {
-    let one = One::new().await;
+pub(super) async fn member_with_ready_pod() -> TestMember {
+    let one = TestMember::new().await;
     let node = Node {
         metadata: Some(ObjectMeta {
             name: "n1".to_owned(),
@@ -64,7 +64,7 @@ pub(super) async fn serving() -> One {
         }),
         ..Default::default()
     };
-    write(&one, command::Kind::NodeJoin(NodeJoin { node: Some(node) })).await;
+    propose_command(&one, command::Kind::NodeJoin(NodeJoin { node: Some(node) })).await;
     let pod = object::from(Pod {
         metadata: meta("web"),
         ..Default::default()
@@ -74,7 +74,7 @@ pub(super) async fn serving() -> One {
         node: "n1".to_owned(),
         ..Default::default()
     });
-    carry_out(&one, vec![put(pod), bind]).await;
+    propose_operations(&one, vec![put(pod), bind]).await;
     let ready = Condition {
         r#type: "Ready".to_owned(),
         status: "True".to_owned(),
@@ -94,9 +94,9 @@ pub(super) async fn serving() -> One {
         pods: vec![update],
         ..Default::default()
     };
-    write(&one, command::Kind::Status(batch)).await;
+    propose_command(&one, command::Kind::Status(batch)).await;
     // Raise the level last, because at the newest level pods bind only to nodes that send heartbeats.
-    write(
+    propose_command(
         &one,
         command::Kind::RaiseLevel(RaiseLevel { level: SCHEMA_LEVEL }),
     )
@@ -105,7 +105,7 @@ pub(super) async fn serving() -> One {
 }
 
 /// Grants the user `ann` one permission in the namespace.
-async fn give(one: &One, verb: &str, resource: &str) {
+async fn grant(one: &TestMember, verb: &str, resource: &str) {
     let role = object::from(Role {
         metadata: meta("emptier"),
         rules: vec![PolicyRule {
@@ -130,11 +130,11 @@ async fn give(one: &One, verb: &str, resource: &str) {
         }],
         ..Default::default()
     });
-    carry_out(one, vec![put(role), put(binding)]).await;
+    propose_operations(one, vec![put(role), put(binding)]).await;
 }
 
 /// Creates a PodDisruptionBudget with `minAvailable: 1`.
-pub(super) async fn keep_one(one: &One) {
+pub(super) async fn create_disruption_budget(one: &TestMember) {
     let budget = PodDisruptionBudget {
         metadata: meta("all"),
         spec: Some(PodDisruptionBudgetSpec {
@@ -146,48 +146,48 @@ pub(super) async fn keep_one(one: &One) {
         }),
         ..Default::default()
     };
-    carry_out(one, vec![put(object::from(budget))]).await;
+    propose_operations(one, vec![put(object::from(budget))]).await;
 }
 
-async fn evict(one: &One, user: &str, dry_run: bool) -> Result<EvictResponse, Status> {
+async fn evict(one: &TestMember, user: &str, dry_run: bool) -> Result<EvictResponse, Status> {
     let groups: &[&str] = if user == "root" { &[ADMINS] } else { &[] };
     let request = EvictRequest {
         pod: Some(Evict {
-            pod: Some(object::key_of(Kind::Pod, "default", "web")),
+            pod: Some(object::make_key(Kind::Pod, "default", "web")),
             ..Default::default()
         }),
         dry_run,
     };
-    let answer = one.service.evict(by(user, groups, request)).await;
+    let answer = one.service.evict(request_as(user, groups, request)).await;
     answer.map(tonic::Response::into_inner)
 }
 
 #[tokio::test]
-async fn who_may_delete_a_pod_or_evict_it_may_evict_it() {
-    let one = serving().await;
+async fn delete_or_eviction_permission_allows_eviction() {
+    let one = member_with_ready_pod().await;
     assert_eq!(
         evict(&one, "ann", true).await.unwrap_err().code(),
         Code::PermissionDenied
     );
     for (verb, resource) in [("create", "pods/eviction"), ("delete", "pods")] {
-        give(&one, verb, resource).await;
+        grant(&one, verb, resource).await;
         assert_eq!(evict(&one, "ann", true).await.unwrap(), EvictResponse::default());
     }
-    let is_going = |one: &One| {
-        let pod = one.service.node.stale().by_uid("uid-web").unwrap();
+    let is_terminating = |one: &TestMember| {
+        let pod = one.service.node.local_state().by_uid("uid-web").unwrap();
         object::meta(&pod).deletion_timestamp.is_some()
     };
-    assert!(!is_going(&one), "nothing was done yet");
+    assert!(!is_terminating(&one), "nothing was done yet");
     evict(&one, "ann", false).await.unwrap();
-    assert!(is_going(&one));
+    assert!(is_terminating(&one));
 }
 
 #[tokio::test]
-async fn what_speaks_against_an_eviction_besides_is_told_as_it_is() {
-    let one = serving().await;
+async fn negative_grace_period_is_rejected() {
+    let one = member_with_ready_pod().await;
     let request = EvictRequest {
         pod: Some(Evict {
-            pod: Some(object::key_of(Kind::Pod, "default", "web")),
+            pod: Some(object::make_key(Kind::Pod, "default", "web")),
             grace_period_seconds: Some(-1),
             ..Default::default()
         }),
@@ -195,7 +195,7 @@ async fn what_speaks_against_an_eviction_besides_is_told_as_it_is() {
     };
     let refused = one
         .service
-        .evict(by("root", &[ADMINS], request))
+        .evict(request_as("root", &[ADMINS], request))
         .await
         .unwrap_err();
     assert_eq!(refused.code(), Code::InvalidArgument);
@@ -203,14 +203,14 @@ async fn what_speaks_against_an_eviction_besides_is_told_as_it_is() {
 }
 
 #[tokio::test]
-async fn whoever_is_kept_is_told_by_which_budget_and_nothing_is_written() {
-    let one = serving().await;
-    keep_one(&one).await;
-    let before = one.service.node.stale().revision();
-    let told = evict(&one, "root", false).await.unwrap();
+async fn blocked_eviction_names_the_budget_and_writes_nothing() {
+    let one = member_with_ready_pod().await;
+    create_disruption_budget(&one).await;
+    let before = one.service.node.local_state().revision();
+    let response = evict(&one, "root", false).await.unwrap();
     assert!(
-        told.never && told.kept.starts_with("poddisruptionbudget/all keeps it"),
-        "{told:?}"
+        response.never && response.kept.starts_with("poddisruptionbudget/all keeps it"),
+        "{response:?}"
     );
-    assert_eq!(one.service.node.stale().revision(), before);
+    assert_eq!(one.service.node.local_state().revision(), before);
 }

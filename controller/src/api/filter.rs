@@ -1,10 +1,10 @@
 //! The kind, namespace and selectors of a list or a watch.
 
-use model::kinds::endpoint_slice::SERVICE;
+use model::kinds::endpoint_slice::SERVICE_NAME_LABEL;
 use model::selector::{Fields, Labels};
 use model::{Kind, custom, object};
 use proto::v1::Object;
-use state::{Names, Scope, Stored};
+use state::{NameFilter, Scope, StoredObject};
 use tonic::Status;
 
 /// Maximum number of requirements and listed values in a label selector. Each is compared with every object and every change.
@@ -24,7 +24,7 @@ pub(super) struct Filter {
 
 impl Filter {
     pub(super) fn parse(kind: &str, namespace: &str, labels: &str, fields: &str) -> Result<Self, Status> {
-        let kind = super::kind(kind)?;
+        let kind = super::parse_kind(kind)?;
         let wrong = |what: &str, cause: &dyn std::fmt::Display| {
             Status::invalid_argument(format!("the {what} selector is invalid: {cause}"))
         };
@@ -43,7 +43,9 @@ impl Filter {
             labels: Labels::parse(labels).map_err(|cause| wrong("label", &cause))?,
             fields: {
                 let fields = Fields::parse(fields).map_err(|cause| wrong("field", &cause))?;
-                fields.fits(kind).map_err(|cause| wrong("field", &cause))?;
+                fields
+                    .validate_for_kind(kind)
+                    .map_err(|cause| wrong("field", &cause))?;
                 fields
             },
         })
@@ -57,9 +59,11 @@ impl Filter {
             kind: self.kind,
             namespace: namespace.or_else(|| self.fields.required(&["metadata", "namespace"])),
             names: match self.fields.name() {
-                Some(crd) if self.kind.is_custom() && crd.ends_with(custom::SEPARATOR) => Names::Prefix(crd),
-                Some(name) => Names::Exact(name),
-                None => Names::All,
+                Some(crd) if self.kind.is_custom() && crd.ends_with(custom::SEPARATOR) => {
+                    NameFilter::Prefix(crd)
+                }
+                Some(name) => NameFilter::Exact(name),
+                None => NameFilter::All,
             },
             node: node.filter(|node| self.kind == Kind::Pod && !node.is_empty()),
         }
@@ -67,7 +71,10 @@ impl Filter {
 
     /// Returns the Service whose EndpointSlices are selected, if there is only one.
     pub(super) fn service(&self) -> Option<&str> {
-        let service = self.labels.certain().find(|(key, _)| *key == SERVICE);
+        let service = self
+            .labels
+            .required_labels()
+            .find(|(key, _)| *key == SERVICE_NAME_LABEL);
         service
             .filter(|_| self.kind == Kind::EndpointSlice)
             .map(|(_, name)| name)
@@ -86,7 +93,7 @@ impl Filter {
     }
 
     /// Like [`Filter::matches`], for an object in [`Filter::scope`]. It assembles a pod only for an uncommon field selector.
-    pub(super) fn matches_stored(&self, stored: &Stored) -> bool {
+    pub(super) fn matches_stored(&self, stored: &StoredObject) -> bool {
         if !self.labels.is_empty() && !self.labels.matches(&stored.labels()) {
             return false;
         }

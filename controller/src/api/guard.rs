@@ -20,13 +20,13 @@ use tonic::server::NamedService;
 use tonic::{Code, Status};
 use tower::Service;
 
-use super::bearer::{self, Bearers, Cut, End};
-use super::intake::{Held, Intake};
-use super::watch_body::{self, Outlet};
-use super::wire::{self, Input};
+use super::bearer::{self, Direction, Invalidation, TokenVerifier};
+use super::intake::{BufferQuota, Charge};
+use super::watch_body::{self, EventStreamSlot};
+use super::wire::{self, MethodInfo};
 use super::{authorize, cost, impersonate, read, unread};
 use crate::audit::{Audit, Entry};
-use crate::figures::Figures;
+use crate::figures::ProcessMetrics;
 use crate::security::identity::Identity;
 use crate::security::listen::Caller;
 use body::Checks;
@@ -44,17 +44,20 @@ enum Policy {
     /// Every step of the pipeline.
     ClientApi(Arc<Shared>),
     /// Only the limits for request bodies. Even small messages add up over many streams.
-    BodyLimits { intake: Intake, unary_bytes_max: usize },
+    BodyLimits {
+        intake: BufferQuota,
+        unary_bytes_max: usize,
+    },
 }
 
 /// The dependencies and quotas that all calls of the client API share.
 struct Shared {
-    bearers: Bearers,
+    token_verifier: TokenVerifier,
     audit: Audit,
-    figures: Figures,
-    intake: Intake,
+    metrics: ProcessMetrics,
+    request_bytes: BufferQuota,
     /// Unread responses. They are counted apart from requests, so a client that does not read can still write.
-    answers: Intake,
+    unread_responses: BufferQuota,
     /// The memory of expensive requests in progress, including those of the Kubernetes endpoint.
     work: Quota,
     watches: watch_body::Limits,
@@ -63,7 +66,7 @@ struct Shared {
 impl<S> Guard<S> {
     /// Limits only the request bodies of a service that authenticates its callers itself.
     pub(crate) fn new(inner: S, unary_bytes_max: usize) -> Self {
-        let intake = Intake::default();
+        let intake = BufferQuota::default();
         Self {
             inner,
             policy: Policy::BodyLimits {
@@ -74,13 +77,18 @@ impl<S> Guard<S> {
     }
 
     /// Runs the whole pipeline. Rejected callers are recorded in `audit`.
-    pub(crate) fn for_client_api(inner: S, bearers: Bearers, audit: Audit, figures: Figures) -> Self {
+    pub(crate) fn for_client_api(
+        inner: S,
+        bearers: TokenVerifier,
+        audit: Audit,
+        figures: ProcessMetrics,
+    ) -> Self {
         let shared = Arc::new(Shared {
-            bearers,
+            token_verifier: bearers,
             audit,
-            figures,
-            intake: Intake::default(),
-            answers: Intake::default(),
+            metrics: figures,
+            request_bytes: BufferQuota::default(),
+            unread_responses: BufferQuota::default(),
             work: Quota::new(load::USER_BYTES_MAX, load::ALL_BYTES_MAX),
             watches: watch_body::Limits::default(),
         });
@@ -112,29 +120,32 @@ where
         // Call the instance that `poll_ready` was called on.
         let next = self.inner.clone();
         let mut inner = std::mem::replace(&mut self.inner, next);
-        let input = wire::input(request.uri().path());
+        let input = wire::method_info(request.uri().path());
         match self.policy.clone() {
             Policy::ClientApi(shared) => Box::pin(async move {
                 let began = Instant::now();
                 let serving = Box::pin(serve(inner, request, input, shared.clone()));
-                let answer = match load::run::<cost::Threads, _>(serving).await {
-                    Ok((Ok(answer), None)) => answer,
-                    Ok((Ok(answer), Some(share))) => answer.map(|body| kube::hold_until_sent(body, share)),
+                let response = match load::run::<cost::Threads, _>(serving).await {
+                    Ok((Ok(response), None)) => response,
+                    Ok((Ok(response), Some(share))) => {
+                        response.map(|body| kube::hold_until_sent(body, share))
+                    }
                     Ok((Err(status), _)) | Err(status) => status.into_http(),
                 };
                 // An error response carries its status in the headers.
-                let code = Status::from_header_map(answer.headers()).map_or(Code::Ok, |status| status.code());
+                let code =
+                    Status::from_header_map(response.headers()).map_or(Code::Ok, |status| status.code());
                 let call = input.map_or("unknown", |input| input.call.as_str());
-                shared.figures.answered(call, code, began.elapsed());
-                Ok(answer)
+                shared.metrics.record_response(call, code, began.elapsed());
+                Ok(response)
             }),
             Policy::BodyLimits {
                 intake,
                 unary_bytes_max,
             } => {
-                let caller = request.extensions().get::<Caller>().map(name);
-                let held = intake.hold(caller.unwrap_or_default());
-                let is_streamed = input.is_some_and(|input| input.streamed);
+                let caller = request.extensions().get::<Caller>().map(quota_key);
+                let charge = intake.start_charge(caller.unwrap_or_default());
+                let is_streamed = input.is_some_and(|input| input.streams_request);
                 Box::pin(async move {
                     let (parts, body) = request.into_parts();
                     match body::receive(
@@ -143,7 +154,7 @@ where
                             is_streamed,
                             unary_bytes_max,
                         },
-                        held,
+                        charge,
                     )
                     .await
                     {
@@ -160,66 +171,73 @@ where
 async fn serve<S>(
     mut inner: S,
     request: Request<Body>,
-    input: Option<&'static Input>,
+    input: Option<&'static MethodInfo>,
     shared: Arc<Shared>,
 ) -> Result<Response<Body>, Status>
 where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
 {
-    let (mut request, end, held) = admit(request, input, &shared).await?;
+    let (mut request, end, charge) = authenticate_and_receive(request, input, &shared).await?;
     let call = input.map_or("", |input| input.call.as_str());
     let reader = request.extensions().get::<Identity>();
-    let reader = reader.filter(|_| call == "Watch" || unread::counts(call));
+    let reader = reader.filter(|_| call == "Watch" || unread::is_charged(call));
     let reader = reader.zip(request.extensions().get::<Caller>());
     let reader = reader.map(|(who, caller)| (who.to_string(), caller.dismissed.clone()));
-    let answer = match reader {
+    let response = match reader {
         Some((user, dismissed)) if call == "Watch" => {
-            let (backlog, outlet) = (shared.watches.admit(&user, dismissed)?, Outlet::default());
+            let (backlog, outlet) = (
+                shared.watches.admit(&user, dismissed)?,
+                EventStreamSlot::default(),
+            );
             request.extensions_mut().insert(outlet.clone());
-            let Ok(answer) = inner.call(request).await;
+            let Ok(response) = inner.call(request).await;
             match outlet.take() {
-                Some(events) => answer.map(|_| backlog.into_body(events)),
-                None => answer,
+                Some(events) => response.map(|_| backlog.into_body(events)),
+                None => response,
             }
         }
         Some((user, dismissed)) => {
-            let (answer, held) = (inner.call(request), shared.answers.hold(user));
+            let (response, charge) = (inner.call(request), shared.unread_responses.start_charge(user));
             let counted = async move {
-                let Ok(answer) = answer.await;
-                unread::counted(answer, held, dismissed).await
+                let Ok(response) = response.await;
+                unread::charge_response(response, charge, dismissed).await
             };
-            read::keeping_turn(counted).await?
+            read::with_scan_permit(counted).await?
         }
         None => {
-            let Ok(answer) = inner.call(request).await;
-            answer
+            let Ok(response) = inner.call(request).await;
+            response
         }
     };
-    drop(held);
+    drop(charge);
     Ok(match end {
-        Some(end) => answer.map(|body| bearer::cut(body, end, Cut::Answer)),
-        None => answer,
+        Some(end) => response.map(|body| bearer::terminate_on_invalidation(body, end, Direction::Response)),
+        None => response,
     })
 }
 
 /// Authenticates and checks a request. Also returns the expiry of the credentials for a streamed response, and for a unary request its
 /// charge against the user's intake.
-async fn admit(
+async fn authenticate_and_receive(
     mut request: Request<Body>,
-    input: Option<&'static Input>,
+    input: Option<&'static MethodInfo>,
     shared: &Shared,
-) -> Result<(Request<Body>, Option<End>, Option<Held>), Status> {
-    let Shared { bearers, audit, .. } = shared;
-    let recognised = bearers.recognise(&mut request).await;
+) -> Result<(Request<Body>, Option<Invalidation>, Option<Charge>), Status> {
+    let Shared {
+        token_verifier: bearers,
+        audit,
+        ..
+    } = shared;
+    let recognised = bearers.authenticate(&mut request).await;
     let path = request.uri().path();
     let checked = recognised
         .and_then(|bearer| authorize::check(path, request.extensions()).map(|identity| (identity, bearer)));
     let (identity, bearer) = checked.inspect_err(|status| {
-        audit.record_stranger(refused(path, request.extensions(), status));
+        audit.record_unauthenticated(denial_audit_entry(path, request.extensions(), status));
     })?;
-    let acting = impersonate::act(request.headers(), path, identity, bearers).await;
+    let acting = impersonate::resolve_identity(request.headers(), path, identity, bearers).await;
     let (identity, real) = acting.inspect_err(|status| {
-        audit.record_stranger(refused(path, request.extensions(), status));
+        audit.record_unauthenticated(denial_audit_entry(path, request.extensions(), status));
     })?;
     let Some(input) = input else {
         return Err(Status::unimplemented(format!("unknown method {path}")));
@@ -228,27 +246,27 @@ async fn admit(
     let caller = parts.extensions.get::<Caller>();
     let certificate = caller.map(|caller| caller.authenticated.clone());
     let end = || match &bearer {
-        Some(bearer) => Some(bearer.end()),
-        None => certificate.clone().map(bearer::end_of),
+        Some(bearer) => Some(bearer.invalidation()),
+        None => certificate.clone().map(bearer::certificate_expiry),
     };
     let user = identity.to_string();
     load::identify(&user, &shared.work);
-    let held = shared.intake.hold(user);
+    let charge = shared.request_bytes.start_charge(user);
     parts.extensions.insert(identity);
     if let Some(real) = real {
         parts.extensions.insert(real);
     }
-    let (mut body, held) = body::receive(body, Checks::Strict(input), held).await?;
-    if let Some(end) = input.streamed.then(end).flatten() {
-        body = bearer::cut(body, end, Cut::Request);
+    let (mut body, charge) = body::receive(body, Checks::Strict(input), charge).await?;
+    if let Some(end) = input.streams_request.then(end).flatten() {
+        body = bearer::terminate_on_invalidation(body, end, Direction::Request);
     }
     // A unary response is never cut off: the client would mistake a completed write for a rejected one.
-    let end = input.answered_by_many.then(end).flatten();
-    Ok((Request::from_parts(parts, body), end, held))
+    let end = input.streams_response.then(end).flatten();
+    Ok((Request::from_parts(parts, body), end, charge))
 }
 
 /// Builds the audit entry of a rejected call.
-fn refused(path: &str, extensions: &http::Extensions, status: &Status) -> Entry {
+fn denial_audit_entry(path: &str, extensions: &http::Extensions, status: &Status) -> Entry {
     let caller = extensions.get::<Caller>();
     let user = caller.map_or_else(String::new, |caller| caller.authenticated.identity.to_string());
     let groups: &[String] = match caller.map(|caller| &caller.authenticated.identity) {
@@ -262,7 +280,7 @@ fn refused(path: &str, extensions: &http::Extensions, status: &Status) -> Entry 
 }
 
 /// Anonymous callers are counted by address, so that one of them cannot block the others.
-fn name(caller: &Caller) -> String {
+fn quota_key(caller: &Caller) -> String {
     match &caller.authenticated.identity {
         Identity::Anonymous => caller.address.ip().to_string(),
         identity => identity.to_string(),
@@ -277,13 +295,13 @@ mod tests {
 
     use super::*;
     use crate::api::guard::body::REQUEST_TIMEOUT;
-    use crate::api::service_test::One;
+    use crate::api::service_test::TestMember;
     use crate::security::ca::Subject;
     use crate::security::identity::ADMINS;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn an_open_call_ends_with_the_certificate_of_its_connection() {
-        let one = One::new().await;
+    async fn open_watch_is_terminated_when_the_certificate_expires() {
+        let one = TestMember::new().await;
         let brief = Subject::User {
             name: "ann".to_owned(),
             groups: vec![ADMINS.to_owned()],

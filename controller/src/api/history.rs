@@ -9,17 +9,18 @@ use proto::v1::Object;
 use proto::v1::object::Object as Any;
 use rpc::apply_mode::ApplyMode;
 use rpc::v1::{ApplyItem, HistoryEntry, HistoryRequest, HistoryResponse, UndoRequest, UndoResponse};
-use state::rbac::Who;
+use state::rbac::RbacUser;
 use state::{State, level};
 use tonic::{Code, Request, Status};
 
-use super::admit::{Asker, Call};
+use super::admit::{CallInfo, Requester};
 use super::{
-    ATTEMPTS_MAX, By, Service, answered, attempt_id, blocking, contended, own_id, recall, request_id,
+    ATTEMPTS_MAX, Author, Service, attempt_id, blocking, recall, request_id_or_new, scoped_request_id,
+    stored_reply, too_many_conflicts,
 };
-use crate::admission::access::{self, Need};
-use crate::admission::refusal::{Reason, refused, refused_one};
-use crate::admission::{self, Asked, authorization};
+use crate::admission::access::{self, Requirement};
+use crate::admission::refusal::{Reason, reject, rejection_status};
+use crate::admission::{self, AdmissionRequest, authorization};
 use crate::clock;
 
 /// Maximum number of changed paths reported for one change, about two lines of output.
@@ -27,70 +28,72 @@ const PATHS_MAX: usize = 20;
 
 impl Service {
     pub(super) async fn do_history(&self, request: &HistoryRequest) -> Result<HistoryResponse, Status> {
-        let (_, key) = super::key(request.key.as_ref())?;
+        let (_, key) = super::parse_key(request.key.as_ref())?;
         let state = self.state().await?;
         let revision = request.revision;
         // Comparing objects field by field is expensive.
         blocking(move || {
             let past = state.history(&key);
-            let mut entries = entries(&past);
+            let mut entries = history_entries(&past);
             if revision != 0 {
                 entries.retain(|entry| entry.revision == revision);
                 let found = past.into_iter().find(|past| past.revision == revision);
                 let (Some(entry), Some(found)) = (entries.first_mut(), found) else {
-                    return Err(unknown(&state, &key, revision));
+                    return Err(revision_not_found(&state, &key, revision));
                 };
-                entry.object = found.object.map(without_values);
+                entry.object = found.object.map(redact_secret_values);
             }
             Ok(HistoryResponse { entries })
         })
         .await?
     }
 
-    pub(super) async fn answer_undo(&self, request: Request<UndoRequest>) -> Result<UndoResponse, Status> {
-        let asker = Asker::of(request.extensions())?;
+    pub(super) async fn handle_undo(&self, request: Request<UndoRequest>) -> Result<UndoResponse, Status> {
+        let requester = Requester::from_extensions(request.extensions())?;
         let mut request = request.into_inner();
         let given = request.request_id;
-        request.request_id = own_id(&asker.who, &given)?;
-        let call = Call {
+        request.request_id = scoped_request_id(&requester.who, &given)?;
+        let call = CallInfo {
             request_id: &given,
-            ..Call::writes("Undo")
+            ..CallInfo::writes("Undo")
         };
-        let admitted = self.admit(call, asker, |state| needs(state, &request)).await;
-        let admitted = admitted.map_err(|status| match status.code() {
+        let authorized = self
+            .authorize(call, requester, |state| undo_requirements(state, &request))
+            .await;
+        let authorized = authorized.map_err(|status| match status.code() {
             // A caller who enumerates revisions must not learn about objects that it may not read.
-            Code::PermissionDenied if request.key.is_none() => no_change(request.revision),
+            Code::PermissionDenied if request.key.is_none() => change_not_found(request.revision),
             _ => status,
         })?;
-        let answer = self.do_undo(request, &admitted.who).await;
-        admitted.done(answer).await
+        let answer = self.do_undo(request, &authorized.who).await;
+        authorized.finish(answer).await
     }
 
-    async fn do_undo(&self, request: UndoRequest, who: &Who) -> Result<UndoResponse, Status> {
-        let by = By::new(who, "undo");
-        let id = request_id(&request.request_id);
+    async fn do_undo(&self, request: UndoRequest, who: &RbacUser) -> Result<UndoResponse, Status> {
+        let by = Author::new(who, "undo");
+        let id = request_id_or_new(&request.request_id);
         let request = std::sync::Arc::new(request);
         for attempt in 0..ATTEMPTS_MAX {
             let state = self.state().await?;
-            if let Some(applied) = answered(&state, &id) {
+            if let Some(applied) = stored_reply(&state, &id) {
                 let object = applied.objects.into_iter().next();
                 return Ok(UndoResponse {
                     revision: 0, // only the first response contains it
                     outcome: "configured".to_owned(),
-                    object: object.map(without_values),
+                    object: object.map(redact_secret_values),
                 });
             }
             let decided = {
                 let (state, request, id) = (state.clone(), request.clone(), id.clone());
-                blocking(move || decide(&state, &request, &id)).await??
+                blocking(move || admit_undo(&state, &request, &id)).await??
             };
             let (decision, revision) = decided;
             // Authorize again, because the revision to restore may have changed meanwhile.
-            authorization::check(&state, who, &needs(&state, &request)?)?;
+            authorization::check(&state, who, &undo_requirements(&state, &request)?)?;
             admission::tenant::check(&state, who, &decision.transaction, &[], &id)?;
             let result = decision.results.into_iter().next().unwrap_or_default();
             let answer = |object: Option<Object>| UndoResponse {
-                object: object.map(without_values),
+                object: object.map(redact_secret_values),
                 outcome: result.outcome.clone(),
                 revision,
             };
@@ -103,61 +106,61 @@ impl Service {
                 Err(refusal) => tracing::debug!(attempt, ?refusal, "retrying an undo after a conflict"),
             }
         }
-        Err(contended("the object"))
+        Err(too_many_conflicts("the object"))
     }
 }
 
 /// Returns the decision for an undo, and the revision that it restores.
-pub(super) fn decide(
+pub(super) fn admit_undo(
     state: &State,
     request: &UndoRequest,
     id: &str,
 ) -> Result<(admission::Decision, u64), Status> {
-    let key = meant(state, request)?;
-    let wanted = wanted(state, request)?;
+    let key = target_key(state, request)?;
+    let wanted = target_revision(state, request)?;
     let revision = wanted.revision;
-    let knows = state.level() >= level::UNDO_OF_APPLIES;
+    let knows = state.level() >= level::LAST_APPLIED_IN_HISTORY;
     let said = match knows {
-        true => recall::then(state, &key, &state.history(&key), &wanted),
-        false => recall::now(state, &key),
+        true => recall::last_applied_at(state, &key, &state.history(&key), &wanted),
+        false => recall::current_last_applied(state, &key),
     };
-    let item = item(state, wanted, &said);
-    let asked = Asked {
+    let item = restore_item(state, wanted, &said);
+    let admission_request = AdmissionRequest {
         items: &[item],
         id,
         manager: "",
         prune: None,
         undo: knows.then_some(said.as_slice()),
-        unseen: false,
+        may_skip_dry_run: false,
     };
     let now = clock::timestamp(clock::now_ms());
-    let decision = admission::decide(state, &asked, now).map_err(refused)?;
+    let decision = admission::admit(state, &admission_request, now).map_err(rejection_status)?;
     Ok((decision, revision))
 }
 
 /// Returns the authorization requirements of an undo. If there is nothing to restore, the call itself reports the reason.
-fn needs(state: &State, request: &UndoRequest) -> Result<Vec<Need>, Status> {
-    let key = meant(state, request)?;
-    match wanted(state, request) {
+fn undo_requirements(state: &State, request: &UndoRequest) -> Result<Vec<Requirement>, Status> {
+    let key = target_key(state, request)?;
+    match target_revision(state, request) {
         Ok(wanted) => {
-            let mut needs = access::object("get", wanted.key.as_ref())?;
-            needs.extend(access::apply(
-                &[item(state, wanted, &[])],
+            let mut needs = access::for_object("get", wanted.key.as_ref())?;
+            needs.extend(access::for_apply(
+                &[restore_item(state, wanted, &[])],
                 &request.request_id,
                 state,
             ));
             Ok(needs)
         }
         Err(_) => {
-            let mut needs = access::object("get", Some(&key))?;
-            needs.extend(access::object("patch", Some(&key))?);
+            let mut needs = access::for_object("get", Some(&key))?;
+            needs.extend(access::for_object("patch", Some(&key))?);
             Ok(needs)
         }
     }
 }
 
 /// Builds the apply item that restores a revision. `said` holds the managers' last applies at that revision.
-fn item(state: &State, wanted: Past, said: &[LastApply]) -> ApplyItem {
+fn restore_item(state: &State, wanted: Past, said: &[LastApply]) -> ApplyItem {
     let key = wanted.key.unwrap_or_default();
     let live = state.get(&key);
     let mut object = wanted.object;
@@ -167,7 +170,11 @@ fn item(state: &State, wanted: Past, said: &[LastApply]) -> ApplyItem {
         meta.owner_references
             .retain(|owner| state.key_by_uid(&owner.uid).is_some());
         let there = live.as_ref().map(|live| object::meta(live).finalizers.as_slice());
-        meta.finalizers = finalizers(there.unwrap_or_default(), &recall::now(state, &key), said);
+        meta.finalizers = restored_finalizers(
+            there.unwrap_or_default(),
+            &recall::current_last_applied(state, &key),
+            said,
+        );
     }
     ApplyItem {
         object,
@@ -180,7 +187,7 @@ fn item(state: &State, wanted: Past, said: &[LastApply]) -> ApplyItem {
 }
 
 /// Finalizers from manifests revert with those manifests. Finalizers that other clients added are kept.
-fn finalizers(there: &[String], now: &[LastApply], then: &[LastApply]) -> Vec<String> {
+fn restored_finalizers(there: &[String], now: &[LastApply], then: &[LastApply]) -> Vec<String> {
     let said = |all: &[LastApply]| -> BTreeSet<String> {
         let said = all.iter().filter_map(|one| one.said.as_ref());
         said.flat_map(|said| object::meta(said).finalizers.clone())
@@ -189,62 +196,62 @@ fn finalizers(there: &[String], now: &[LastApply], then: &[LastApply]) -> Vec<St
     let (now, then) = (said(now), said(then));
     let stay = there
         .iter()
-        .filter(|word| !now.contains(*word) || then.contains(*word));
+        .filter(|finalizer| !now.contains(*finalizer) || then.contains(*finalizer));
     let back = then
         .iter()
-        .filter(|word| !now.contains(*word) && !there.contains(word));
+        .filter(|finalizer| !now.contains(*finalizer) && !there.contains(finalizer));
     stay.chain(back).cloned().collect()
 }
 
 /// Returns the key of the object to restore.
-fn meant(state: &State, request: &UndoRequest) -> Result<Key, Status> {
+fn target_key(state: &State, request: &UndoRequest) -> Result<Key, Status> {
     if request.key.is_some() {
-        return Ok(super::key(request.key.as_ref())?.1);
+        return Ok(super::parse_key(request.key.as_ref())?.1);
     }
-    let past = state.past(request.revision);
+    let past = state.history_entry(request.revision);
     past.and_then(|past| past.key)
-        .ok_or_else(|| no_change(request.revision))
+        .ok_or_else(|| change_not_found(request.revision))
 }
 
-fn no_change(revision: u64) -> Status {
+fn change_not_found(revision: u64) -> Status {
     let message = format!(
         "the history has no change with revision {revision} that you may undo: `ctl history KIND/NAME` lists the recorded changes"
     );
-    refused_one(Reason::NotFound, message)
+    reject(Reason::NotFound, message)
 }
 
 /// Returns the revision to restore.
-fn wanted(state: &State, request: &UndoRequest) -> Result<Past, Status> {
-    let key = meant(state, request)?;
+fn target_revision(state: &State, request: &UndoRequest) -> Result<Past, Status> {
+    let key = target_key(state, request)?;
     let past = state.history(&key);
-    let shown = shown(&key);
+    let subject = format_key(&key);
     let Some(last) = past.last() else {
-        return Err(refused_one(
+        return Err(reject(
             Reason::NotFound,
-            format!("the history has no changes of {shown}"),
+            format!("the history has no changes of {subject}"),
         ));
     };
     if request.to_revision != 0 {
         let found = past.iter().find(|past| past.revision == request.to_revision);
-        let found = found.ok_or_else(|| unknown(state, &key, request.to_revision))?;
+        let found = found.ok_or_else(|| revision_not_found(state, &key, request.to_revision))?;
         if found.object.is_none() {
             let message = format!(
-                "{shown} was deleted at revision {}: specify an earlier revision",
+                "{subject} was deleted at revision {}: specify an earlier revision",
                 found.revision
             );
-            return Err(refused_one(Reason::Invalid, message));
+            return Err(reject(Reason::Invalid, message));
         }
         return Ok(found.clone());
     }
     if request.revision != 0 && request.revision != last.revision {
         if past.iter().all(|past| past.revision != request.revision) {
-            return Err(unknown(state, &key, request.revision));
+            return Err(revision_not_found(state, &key, request.revision));
         }
         let message = format!(
-            "{shown} was changed again at revision {}: undo that first, or restore an earlier revision with `ctl undo {shown} --to-revision N`",
+            "{subject} was changed again at revision {}: undo that first, or restore an earlier revision with `ctl undo {subject} --to-revision N`",
             last.revision
         );
-        return Err(refused_one(Reason::Conflict, message));
+        return Err(reject(Reason::Conflict, message));
     }
     // A deletion through the namespace or the owner has no history entry, so the last recorded revision is restored.
     if state.get(&key).is_none() && last.object.is_some() {
@@ -255,37 +262,37 @@ fn wanted(state: &State, request: &UndoRequest) -> Result<Past, Status> {
         Some(before) if !last.created && before.object.is_some() => Ok(before.clone()),
         _ => {
             let message = format!(
-                "the history has no revision of {shown} before {}; `ctl delete {shown}` removes it",
+                "the history has no revision of {subject} before {}; `ctl delete {subject}` removes it",
                 last.revision
             );
-            Err(refused_one(Reason::NotFound, message))
+            Err(reject(Reason::NotFound, message))
         }
     }
 }
 
-fn unknown(state: &State, key: &Key, revision: u64) -> Status {
-    let known: Vec<String> = state
+fn revision_not_found(state: &State, key: &Key, revision: u64) -> Status {
+    let revisions: Vec<String> = state
         .history(key)
         .iter()
         .map(|past| past.revision.to_string())
         .collect();
-    let known = match known.is_empty() {
+    let revisions = match revisions.is_empty() {
         true => "its history is empty".to_owned(),
-        false => format!("the recorded revisions are {}", known.join(", ")),
+        false => format!("the recorded revisions are {}", revisions.join(", ")),
     };
-    let shown = shown(key);
-    refused_one(
+    let subject = format_key(key);
+    reject(
         Reason::NotFound,
-        format!("{shown} has no change with revision {revision}: {known}"),
+        format!("{subject} has no change with revision {revision}: {revisions}"),
     )
 }
 
 /// Formats a key as `kind/name`.
-fn shown(key: &Key) -> String {
+fn format_key(key: &Key) -> String {
     format!("{}/{}", key.kind.to_ascii_lowercase(), key.name)
 }
 
-fn entries(past: &[Past]) -> Vec<HistoryEntry> {
+fn history_entries(past: &[Past]) -> Vec<HistoryEntry> {
     let mut entries = Vec::with_capacity(past.len());
     let mut before: Option<&Object> = None;
     for one in past {
@@ -296,7 +303,7 @@ fn entries(past: &[Past]) -> Vec<HistoryEntry> {
             Some(_) => "changed",
         };
         let mut paths = match (before, &one.object) {
-            (Some(before), Some(after)) if what == "changed" => difference::paths(before, after),
+            (Some(before), Some(after)) if what == "changed" => difference::changed_paths(before, after),
             _ => Vec::new(),
         };
         let more = paths.len().saturating_sub(PATHS_MAX);
@@ -318,7 +325,7 @@ fn entries(past: &[Past]) -> Vec<HistoryEntry> {
 }
 
 /// Clears the values of a Secret and keeps its keys.
-fn without_values(mut object: Object) -> Object {
+fn redact_secret_values(mut object: Object) -> Object {
     if let Some(Any::Secret(secret)) = &mut object.object {
         secret.data.values_mut().for_each(Vec::clear);
     }

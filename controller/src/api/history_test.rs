@@ -7,7 +7,7 @@ use rpc::v1::ApplyRequest;
 use rpc::v1::api_server::Api;
 
 use super::*;
-use crate::api::service_test::{One, by, by_admin};
+use crate::api::service_test::{TestMember, admin_request, request_as};
 
 struct Cluster(State);
 
@@ -28,7 +28,7 @@ impl Cluster {
             kind: Some(Body::Settings(settings)),
             ..Default::default()
         });
-        assert!(outcome.applied(), "{:?}", outcome.reply);
+        assert!(outcome.is_applied(), "{:?}", outcome.reply);
         Self(state)
     }
 
@@ -40,10 +40,10 @@ impl Cluster {
             }],
             ..Default::default()
         };
-        self.carry_out(actor, transaction)
+        self.apply_transaction(actor, transaction)
     }
 
-    fn carry_out(&mut self, actor: &str, transaction: Transaction) -> u64 {
+    fn apply_transaction(&mut self, actor: &str, transaction: Transaction) -> u64 {
         let outcome = self.0.apply(&Command {
             time: Some(clock::timestamp(2_000)),
             level: 3,
@@ -52,13 +52,13 @@ impl Cluster {
             verb: "apply".to_owned(),
             ..Default::default()
         });
-        assert!(outcome.applied(), "{:?}", outcome.reply);
+        assert!(outcome.is_applied(), "{:?}", outcome.reply);
         self.0.revision()
     }
 
     fn undo(&mut self, request: &UndoRequest) -> Result<u64, Status> {
-        let (decision, revision) = decide(&self.0, request, "undo")?;
-        self.carry_out("bob", decision.transaction);
+        let (decision, revision) = admit_undo(&self.0, request, "undo")?;
+        self.apply_transaction("bob", decision.transaction);
         Ok(revision)
     }
 
@@ -69,10 +69,10 @@ impl Cluster {
 }
 
 fn key() -> Key {
-    object::key_of(model::Kind::ConfigMap, "default", "a")
+    object::make_key(model::Kind::ConfigMap, "default", "a")
 }
 
-fn map(value: &str) -> Op {
+fn put_config_map(value: &str) -> Op {
     let meta = ObjectMeta {
         name: "a".to_owned(),
         namespace: "default".to_owned(),
@@ -96,7 +96,7 @@ fn delete() -> Op {
     })
 }
 
-fn last() -> UndoRequest {
+fn undo_last_change() -> UndoRequest {
     UndoRequest {
         key: Some(key()),
         ..Default::default()
@@ -104,21 +104,21 @@ fn last() -> UndoRequest {
 }
 
 #[test]
-fn the_last_change_is_taken_back_and_so_is_that() {
+fn undo_reverts_the_last_change_including_an_undo() {
     let mut cluster = Cluster::new();
-    let first = cluster.write("ada", map("1"));
-    let second = cluster.write("ada", map("2"));
-    assert_eq!(cluster.undo(&last()).unwrap(), first);
+    let first = cluster.write("ada", put_config_map("1"));
+    let second = cluster.write("ada", put_config_map("2"));
+    assert_eq!(cluster.undo(&undo_last_change()).unwrap(), first);
     assert_eq!(cluster.value().as_deref(), Some("1"));
-    assert_eq!(cluster.undo(&last()).unwrap(), second);
+    assert_eq!(cluster.undo(&undo_last_change()).unwrap(), second);
     assert_eq!(cluster.value().as_deref(), Some("2"));
-    let told = entries(&cluster.0.history(&key()));
-    let told: Vec<_> = told
+    let history = history_entries(&cluster.0.history(&key()));
+    let history: Vec<_> = history
         .iter()
         .map(|it| (it.actor.as_str(), it.what.as_str(), it.paths.join(" ")))
         .collect();
     assert_eq!(
-        told,
+        history,
         [
             ("ada", "created", String::new()),
             ("ada", "changed", "data[key]".to_owned()),
@@ -129,11 +129,11 @@ fn the_last_change_is_taken_back_and_so_is_that() {
 }
 
 #[test]
-fn a_revision_is_enough_when_it_is_the_last_of_its_object() {
+fn undo_by_revision_needs_the_latest_change_of_the_object() {
     let mut cluster = Cluster::new();
-    let first = cluster.write("ada", map("1"));
-    let second = cluster.write("ada", map("2"));
-    cluster.write("ada", map("3"));
+    let first = cluster.write("ada", put_config_map("1"));
+    let second = cluster.write("ada", put_config_map("2"));
+    cluster.write("ada", put_config_map("3"));
     let of = |revision| UndoRequest {
         revision,
         ..Default::default()
@@ -148,35 +148,38 @@ fn a_revision_is_enough_when_it_is_the_last_of_its_object() {
     assert_eq!(cluster.undo(&of(99)).unwrap_err().code(), Code::NotFound);
     let to = UndoRequest {
         to_revision: first,
-        ..last()
+        ..undo_last_change()
     };
     assert_eq!(cluster.undo(&to).unwrap(), first);
     assert_eq!(cluster.value().as_deref(), Some("1"));
 }
 
 #[test]
-fn what_was_deleted_comes_back_as_another_object() {
+fn undoing_a_deletion_recreates_the_object_with_a_new_uid() {
     let mut cluster = Cluster::new();
-    let first = cluster.write("ada", map("1"));
+    let first = cluster.write("ada", put_config_map("1"));
     let deleted = cluster.write("ada", delete());
     assert_eq!(cluster.value(), None);
     let to_nothing = UndoRequest {
         to_revision: deleted,
-        ..last()
+        ..undo_last_change()
     };
     assert!(cluster.undo(&to_nothing).is_err());
-    assert_eq!(cluster.undo(&last()).unwrap(), first);
+    assert_eq!(cluster.undo(&undo_last_change()).unwrap(), first);
     assert_eq!(cluster.value().as_deref(), Some("1"));
     let uid = object::meta(&cluster.0.get(&key()).unwrap()).uid.clone();
     assert_ne!(uid, "uid-a");
 }
 
 #[test]
-fn what_was_never_changed_can_not_be_undone() {
+fn undo_without_an_earlier_revision_fails() {
     let mut cluster = Cluster::new();
-    assert_eq!(cluster.undo(&last()).unwrap_err().code(), Code::NotFound);
-    cluster.write("ada", map("1"));
-    let refused = cluster.undo(&last()).unwrap_err();
+    assert_eq!(
+        cluster.undo(&undo_last_change()).unwrap_err().code(),
+        Code::NotFound
+    );
+    cluster.write("ada", put_config_map("1"));
+    let refused = cluster.undo(&undo_last_change()).unwrap_err();
     assert!(
         refused.message().contains("ctl delete configmap/a"),
         "{}",
@@ -185,8 +188,8 @@ fn what_was_never_changed_can_not_be_undone() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_revision_alone_tells_nobody_what_is_not_theirs() {
-    let one = One::new().await;
+async fn undo_by_revision_does_not_reveal_forbidden_objects() {
+    let one = TestMember::new().await;
     let secret = Secret {
         metadata: Some(ObjectMeta {
             name: "db".to_owned(),
@@ -202,14 +205,23 @@ async fn a_revision_alone_tells_nobody_what_is_not_theirs() {
         items: vec![item],
         ..Default::default()
     };
-    let made = one.service.apply(by_admin(request)).await.unwrap().into_inner();
-    for revision in [made.revision, made.revision + 1] {
+    let created = one
+        .service
+        .apply(admin_request(request))
+        .await
+        .unwrap()
+        .into_inner();
+    for revision in [created.revision, created.revision + 1] {
         let request = UndoRequest {
             revision,
             ..Default::default()
         };
-        let refused = one.service.undo(by("ann", &[], request)).await.unwrap_err();
-        let unknown = no_change(revision);
+        let refused = one
+            .service
+            .undo(request_as("ann", &[], request))
+            .await
+            .unwrap_err();
+        let unknown = change_not_found(revision);
         assert_eq!(
             (refused.code(), refused.message(), refused.details()),
             (unknown.code(), unknown.message(), unknown.details())
@@ -224,12 +236,12 @@ async fn a_revision_alone_tells_nobody_what_is_not_theirs() {
 }
 
 #[test]
-fn of_a_secret_the_keys_alone_are_shown() {
+fn history_shows_secret_keys_without_values() {
     let secret = Secret {
         data: [("password".to_owned(), b"hunter2".to_vec())].into(),
         ..Default::default()
     };
-    let shown = model::write::yaml(&without_values(object::from(secret)));
+    let shown = model::write::yaml(&redact_secret_values(object::from(secret)));
     assert!(
         shown.contains("password") && !shown.contains("aHVudGVyMg"),
         "{shown}"

@@ -14,7 +14,7 @@ use rpc::v1::{
     NodeImages, carry_down, open,
 };
 use state::State;
-use state::rbac::Who;
+use state::rbac::RbacUser;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 use tokio_stream::wrappers::ReceiverStream;
@@ -22,38 +22,38 @@ use tonic::{Status, Streaming};
 
 use super::Service;
 use super::carry::START_TIMEOUT;
-use crate::admission::refusal::{Reason, refusal, refused};
+use crate::admission::refusal::{Reason, refusal, rejection_status};
 use crate::calls::Call;
 
 /// Maximum number of archive chunks queued for one node. The client is read only as fast as the slowest node accepts them.
-const PIECES_MAX: usize = 4;
+const QUEUED_CHUNKS_MAX: usize = 4;
 /// A node that accepts no chunk for this long is dropped, so that it does not block the others.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// A node that has the whole archive must report progress within this time. Unpacking takes minutes at most.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// Maximum number of progress messages queued for the client.
-const STEPS_MAX: usize = 64;
+const QUEUED_PROGRESS_MAX: usize = 64;
 /// Maximum number of nodes that are queried concurrently.
-const ASKED_MAX: usize = 64;
+const CONCURRENT_NODES_MAX: usize = 64;
 /// The time to wait for a node to notice a cancellation.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A chunk for one node. A stream that ends without `Whole` is an incomplete archive.
-enum Piece {
+/// A chunk for one node. A stream that ends without `End` is an incomplete archive.
+enum Chunk {
     Data(Vec<u8>),
-    Whole,
+    End,
 }
 
 /// The timeouts for one node.
 #[derive(Clone, Copy, Debug)]
-struct Patience {
+struct Timeouts {
     /// For accepting one chunk.
     stall: Duration,
     /// Between two progress messages.
     silence: Duration,
 }
 
-impl Default for Patience {
+impl Default for Timeouts {
     fn default() -> Self {
         Self {
             stall: STALL_TIMEOUT,
@@ -65,7 +65,7 @@ impl Default for Patience {
 impl Service {
     pub(super) async fn do_import(
         &self,
-        who: &Who,
+        who: &RbacUser,
         mut input: Streaming<ImportInput>,
     ) -> Result<BoxStream<'static, Result<ImportProgress, Status>>, Status> {
         let first = tokio::time::timeout(START_TIMEOUT, input.message()).await;
@@ -77,8 +77,8 @@ impl Service {
                 "the first message of an import must be `start`",
             ));
         };
-        let nodes = chosen(&self.state().await?, &start.nodes)?;
-        let (steps, progress) = mpsc::channel(STEPS_MAX);
+        let nodes = select_nodes(&self.state().await?, &start.nodes)?;
+        let (steps, progress) = mpsc::channel(QUEUED_PROGRESS_MAX);
         let opened = stream::iter(nodes).map(|node| {
             let start = ImportStart {
                 reference: start.reference.clone(),
@@ -92,20 +92,26 @@ impl Service {
                 (node, call)
             }
         });
-        let opened: Vec<_> = opened.buffer_unordered(ASKED_MAX).collect().await;
+        let opened: Vec<_> = opened.buffer_unordered(CONCURRENT_NODES_MAX).collect().await;
         let mut pieces = Vec::new();
         for (node, call) in opened {
             match call {
                 Ok(call) => {
-                    let (sender, receiver) = mpsc::channel(PIECES_MAX);
+                    let (sender, receiver) = mpsc::channel(QUEUED_CHUNKS_MAX);
                     pieces.push(sender);
-                    tokio::spawn(one_node(node, call, receiver, steps.clone(), Patience::default()));
+                    tokio::spawn(import_on_node(
+                        node,
+                        call,
+                        receiver,
+                        steps.clone(),
+                        Timeouts::default(),
+                    ));
                 }
                 Err(status) => {
-                    let step = failed(&node, status.message());
+                    let step = failed_progress(&node, status.message());
                     let steps = steps.clone();
                     // The client starts reading only after this call has returned.
-                    tokio::spawn(async move { tell(&steps, step).await });
+                    tokio::spawn(async move { send_progress(&steps, step).await });
                 }
             }
         }
@@ -115,7 +121,7 @@ impl Service {
 
     pub(super) async fn do_list_images(
         &self,
-        who: &Who,
+        who: &RbacUser,
         request: ListImagesRequest,
     ) -> Result<ListImagesResponse, Status> {
         let state = self.state().await?;
@@ -126,29 +132,29 @@ impl Service {
                 .filter_map(|node| Some(node.metadata.as_ref()?.name.clone()))
                 .collect();
         }
-        let asked = stream::iter(names).map(|node| {
-            let there = state.get(&object::key_of(Kind::Node, "", &node)).is_some();
+        let queries = stream::iter(names).map(|node| {
+            let there = state.get(&object::make_key(Kind::Node, "", &node)).is_some();
             async move {
                 if !there {
-                    return error(&node, "there is no such node");
+                    return list_error(&node, "there is no such node");
                 }
-                let question = open::Call::ListImages(ListImagesRequest {
+                let query = open::Call::ListImages(ListImagesRequest {
                     nodes: vec![node.clone()],
                 });
-                match self.ask(who, &node, question, "").await {
+                match self.query_node(who, &node, query, "").await {
                     Ok(Up::Images(images)) => NodeImages { node, ..images },
-                    Ok(_) => error(&node, "the node sent a response of the wrong type"),
-                    Err(status) => error(&node, status.message()),
+                    Ok(_) => list_error(&node, "the node sent a response of the wrong type"),
+                    Err(status) => list_error(&node, status.message()),
                 }
             }
         });
         Ok(ListImagesResponse {
-            nodes: asked.buffered(ASKED_MAX).collect().await,
+            nodes: queries.buffered(CONCURRENT_NODES_MAX).collect().await,
         })
     }
 }
 
-fn error(node: &str, message: &str) -> NodeImages {
+fn list_error(node: &str, message: &str) -> NodeImages {
     NodeImages {
         node: node.to_owned(),
         error: message.to_owned(),
@@ -156,7 +162,7 @@ fn error(node: &str, message: &str) -> NodeImages {
     }
 }
 
-fn failed(node: &str, message: &str) -> ImportProgress {
+fn failed_progress(node: &str, message: &str) -> ImportProgress {
     ImportProgress {
         node: node.to_owned(),
         state: "failed".to_owned(),
@@ -166,12 +172,12 @@ fn failed(node: &str, message: &str) -> ImportProgress {
 }
 
 /// Returns the named nodes, or all ready nodes if none is named.
-fn chosen(state: &State, named: &[String]) -> Result<BTreeSet<String>, Status> {
+fn select_nodes(state: &State, named: &[String]) -> Result<BTreeSet<String>, Status> {
     if named.is_empty() {
         let ready: BTreeSet<String> = state
             .nodes()
             .filter(|node| is_ready(node))
-            .filter_map(name)
+            .filter_map(node_name)
             .collect();
         if ready.is_empty() {
             return Err(Status::failed_precondition(
@@ -181,18 +187,25 @@ fn chosen(state: &State, named: &[String]) -> Result<BTreeSet<String>, Status> {
         return Ok(ready);
     }
     let missing = named.iter().enumerate().filter_map(|(item, name)| {
-        let key = object::key_of(Kind::Node, "", name);
+        let key = object::make_key(Kind::Node, "", name);
         let gone = state.get(&key).is_none();
-        gone.then(|| refusal(item, "", Reason::NotFound, super::not_found(Kind::Node, &key)))
+        gone.then(|| {
+            refusal(
+                item,
+                "",
+                Reason::NotFound,
+                super::not_found_message(Kind::Node, &key),
+            )
+        })
     });
     let missing: Vec<_> = missing.collect();
     if !missing.is_empty() {
-        return Err(refused(missing));
+        return Err(rejection_status(missing));
     }
     Ok(named.iter().cloned().collect())
 }
 
-fn name(node: &Node) -> Option<String> {
+fn node_name(node: &Node) -> Option<String> {
     Some(node.metadata.as_ref()?.name.clone())
 }
 
@@ -204,14 +217,14 @@ fn is_ready(node: &Node) -> bool {
 }
 
 /// Sends progress to the client. Returns false if it disconnected.
-async fn tell(steps: &mpsc::Sender<Result<ImportProgress, Status>>, step: ImportProgress) -> bool {
+async fn send_progress(steps: &mpsc::Sender<Result<ImportProgress, Status>>, step: ImportProgress) -> bool {
     steps.send(Ok(step)).await.is_ok()
 }
 
 /// Sends every chunk of the archive to every node that is still importing.
 async fn distribute(
     mut input: Streaming<ImportInput>,
-    mut nodes: Vec<mpsc::Sender<Piece>>,
+    mut nodes: Vec<mpsc::Sender<Chunk>>,
     steps: mpsc::Sender<Result<ImportProgress, Status>>,
 ) {
     loop {
@@ -224,7 +237,7 @@ async fn distribute(
             Ok(Some(ImportInput {
                 input: Some(Input::Data(data)),
             })) => {
-                give(&mut nodes, || Piece::Data(data.clone())).await;
+                broadcast(&mut nodes, || Chunk::Data(data.clone())).await;
                 if nodes.is_empty() {
                     return; // each node has reported its error
                 }
@@ -233,10 +246,10 @@ async fn distribute(
             Ok(Some(_)) => {
                 Status::invalid_argument("after `start`, an import must contain only data messages")
             }
-            Ok(None) => return give(&mut nodes, || Piece::Whole).await,
+            Ok(None) => return broadcast(&mut nodes, || Chunk::End).await,
             Err(status) => status,
         };
-        // The nodes discard an archive that ends without `Whole`.
+        // The nodes discard an archive that ends without `End`.
         if steps.send(Err(failed)).await.is_err() {
             tracing::trace!("the client disconnected");
         }
@@ -244,24 +257,24 @@ async fn distribute(
     }
 }
 
-async fn give(nodes: &mut Vec<mpsc::Sender<Piece>>, piece: impl Fn() -> Piece) {
+async fn broadcast(nodes: &mut Vec<mpsc::Sender<Chunk>>, piece: impl Fn() -> Chunk) {
     let sent = future::join_all(nodes.iter().map(|node| node.send(piece()))).await;
     let mut sent = sent.into_iter();
     nodes.retain(|_| sent.next().is_some_and(|sent| sent.is_ok()));
 }
 
 /// Runs the import on one node.
-async fn one_node(
+async fn import_on_node(
     node: String,
     call: Call,
-    mut pieces: mpsc::Receiver<Piece>,
+    mut pieces: mpsc::Receiver<Chunk>,
     steps: mpsc::Sender<Result<ImportProgress, Status>>,
-    patience: Patience,
+    timeouts: Timeouts,
 ) {
     let Call { down, mut up } = call;
     let mut down = Some(down);
     let mut waiting: Option<CarryDown> = None;
-    let mut deadline = Instant::now() + patience.silence;
+    let mut deadline = Instant::now() + timeouts.silence;
     let cause = loop {
         let sender = down.clone().filter(|_| waiting.is_some());
         let room = async move {
@@ -276,7 +289,7 @@ async fn one_node(
             frame = up.recv() => match frame {
                 Some(Ok(CarryUp { frame: Some(Up::ImportImage(step)) })) => {
                     let last = matches!(step.state.as_str(), "done" | "failed");
-                    let reads = tell(&steps, ImportProgress { node: node.clone(), ..step }).await;
+                    let reads = send_progress(&steps, ImportProgress { node: node.clone(), ..step }).await;
                     if last {
                         return;
                     }
@@ -284,7 +297,7 @@ async fn one_node(
                         break None;
                     }
                     if waiting.is_none() {
-                        deadline = Instant::now() + patience.silence;
+                        deadline = Instant::now() + timeouts.silence;
                     }
                 }
                 Some(Ok(_)) => break Some("the node sent a response of the wrong type".to_owned()),
@@ -294,18 +307,18 @@ async fn one_node(
             room = room => match (room, waiting.take()) {
                 (Ok(room), Some(frame)) => {
                     drop(room.send(frame));
-                    deadline = Instant::now() + patience.silence;
+                    deadline = Instant::now() + timeouts.silence;
                 }
                 // The node has closed its input. Its reason arrives on the output stream.
                 _ => down = None,
             },
             piece = pieces.recv(), if down.is_some() && waiting.is_none() => match piece {
-                Some(Piece::Data(data)) => {
+                Some(Chunk::Data(data)) => {
                     let data = ImportInput { input: Some(Input::Data(data)) };
                     waiting = Some(CarryDown { frame: Some(carry_down::Frame::ImportImage(data)) });
-                    deadline = Instant::now() + patience.stall;
+                    deadline = Instant::now() + timeouts.stall;
                 }
-                Some(Piece::Whole) => down = None,
+                Some(Chunk::End) => down = None,
                 None => break None,
             },
             () = sleep_until(deadline) => {
@@ -317,7 +330,7 @@ async fn one_node(
     // Drop the output first, so that the node sees a cancellation and not a complete archive.
     drop(up);
     if let Some(cause) = cause {
-        tell(&steps, failed(&node, &cause)).await;
+        send_progress(&steps, failed_progress(&node, &cause)).await;
     }
     drop(steps);
     if let Some(down) = down
@@ -331,23 +344,25 @@ async fn one_node(
 mod tests {
     use super::*;
 
-    fn started() -> (Started, mpsc::Receiver<Result<ImportProgress, Status>>) {
-        with_patience(Patience::default())
+    fn start_import() -> (TestImport, mpsc::Receiver<Result<ImportProgress, Status>>) {
+        start_import_with_timeouts(Timeouts::default())
     }
 
-    fn with_patience(patience: Patience) -> (Started, mpsc::Receiver<Result<ImportProgress, Status>>) {
+    fn start_import_with_timeouts(
+        timeouts: Timeouts,
+    ) -> (TestImport, mpsc::Receiver<Result<ImportProgress, Status>>) {
         let (down, to_node) = mpsc::channel(1);
         let (from_node, up) = mpsc::channel(4);
-        let (pieces, receiver) = mpsc::channel(PIECES_MAX);
-        let (steps, progress) = mpsc::channel(STEPS_MAX);
-        tokio::spawn(one_node(
+        let (pieces, receiver) = mpsc::channel(QUEUED_CHUNKS_MAX);
+        let (steps, progress) = mpsc::channel(QUEUED_PROGRESS_MAX);
+        tokio::spawn(import_on_node(
             "n1".to_owned(),
             Call { down, up },
             receiver,
             steps,
-            patience,
+            timeouts,
         ));
-        let started = Started {
+        let started = TestImport {
             to_node,
             from_node,
             pieces,
@@ -355,13 +370,13 @@ mod tests {
         (started, progress)
     }
 
-    struct Started {
+    struct TestImport {
         to_node: mpsc::Receiver<CarryDown>,
         from_node: mpsc::Sender<Result<CarryUp, Status>>,
-        pieces: mpsc::Sender<Piece>,
+        pieces: mpsc::Sender<Chunk>,
     }
 
-    fn step(state: &str) -> Result<CarryUp, Status> {
+    fn progress_frame(state: &str) -> Result<CarryUp, Status> {
         Ok(CarryUp {
             frame: Some(Up::ImportImage(ImportProgress {
                 state: state.to_owned(),
@@ -371,15 +386,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_whole_archive_ends_normally_and_its_steps_bear_the_nodes_name() {
-        let (mut call, mut progress) = started();
-        call.pieces.send(Piece::Data(vec![1])).await.unwrap();
-        call.pieces.send(Piece::Whole).await.unwrap();
+    async fn complete_import_reports_progress_with_the_node_name() {
+        let (mut call, mut progress) = start_import();
+        call.pieces.send(Chunk::Data(vec![1])).await.unwrap();
+        call.pieces.send(Chunk::End).await.unwrap();
         assert!(call.to_node.recv().await.is_some());
         assert!(call.to_node.recv().await.is_none(), "it ends");
         assert!(!call.from_node.is_closed(), "and is not given up");
-        call.from_node.send(step("unpacking")).await.unwrap();
-        call.from_node.send(step("done")).await.unwrap();
+        call.from_node.send(progress_frame("unpacking")).await.unwrap();
+        call.from_node.send(progress_frame("done")).await.unwrap();
         let first = progress.recv().await.unwrap().unwrap();
         assert_eq!((first.node.as_str(), first.state.as_str()), ("n1", "unpacking"));
         assert_eq!(progress.recv().await.unwrap().unwrap().state, "done");
@@ -387,9 +402,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn half_an_archive_is_given_up_before_it_ends() {
-        let (mut call, mut progress) = started();
-        call.pieces.send(Piece::Data(vec![1])).await.unwrap();
+    async fn incomplete_archive_cancels_the_import() {
+        let (mut call, mut progress) = start_import();
+        call.pieces.send(Chunk::Data(vec![1])).await.unwrap();
         assert!(call.to_node.recv().await.is_some());
         drop(call.pieces);
         call.from_node.closed().await;
@@ -402,44 +417,44 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_client_that_leaves_ends_the_call() {
-        let (call, progress) = started();
+    async fn client_disconnect_cancels_the_import() {
+        let (call, progress) = start_import();
         drop(progress);
         call.from_node.closed().await;
     }
 
     #[tokio::test]
-    async fn one_nodes_failure_is_told_and_holds_up_nobody() {
-        let (call, mut progress) = started();
+    async fn failed_node_is_reported_and_does_not_block_others() {
+        let (call, mut progress) = start_import();
         call.from_node
             .send(Err(Status::internal("disk full")))
             .await
             .unwrap();
-        let told = progress.recv().await.unwrap().unwrap();
+        let report = progress.recv().await.unwrap().unwrap();
         assert_eq!(
-            (told.state.as_str(), told.message.as_str()),
+            (report.state.as_str(), report.message.as_str()),
             ("failed", "disk full")
         );
         drop(call.to_node);
-        let (other, mut takes) = mpsc::channel(PIECES_MAX);
+        let (other, mut takes) = mpsc::channel(QUEUED_CHUNKS_MAX);
         call.pieces.closed().await;
         let mut nodes = vec![call.pieces, other];
-        give(&mut nodes, || Piece::Data(vec![1])).await;
+        broadcast(&mut nodes, || Chunk::Data(vec![1])).await;
         assert_eq!(nodes.len(), 1);
         assert!(takes.recv().await.is_some());
     }
 
     #[tokio::test]
-    async fn a_node_that_takes_nothing_is_given_up() {
-        let (call, mut progress) = with_patience(Patience {
+    async fn stalled_node_times_out() {
+        let (call, mut progress) = start_import_with_timeouts(Timeouts {
             stall: Duration::from_millis(10),
-            ..Patience::default()
+            ..Timeouts::default()
         });
         for _ in 0..3 {
-            call.pieces.send(Piece::Data(vec![1])).await.unwrap();
+            call.pieces.send(Chunk::Data(vec![1])).await.unwrap();
         }
-        let told = progress.recv().await.unwrap().unwrap();
-        assert_eq!(told.state, "failed");
-        assert!(told.message.contains("accepted no data"), "{}", told.message);
+        let report = progress.recv().await.unwrap().unwrap();
+        assert_eq!(report.state, "failed");
+        assert!(report.message.contains("accepted no data"), "{}", report.message);
     }
 }

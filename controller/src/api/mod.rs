@@ -48,37 +48,37 @@ use tokio::sync::Semaphore;
 use tonic::Status;
 use tonic::service::Routes;
 
-use crate::admission::keys::{key, kind, not_found};
-use crate::admission::refusal::{Reason, refused_one};
-use crate::admission::request::{ATTEMPTS_MAX, By, answered, attempt_id, own_id, request_id};
+use crate::admission::keys::{not_found_message, parse_key, parse_kind};
+use crate::admission::refusal::{Reason, reject};
+use crate::admission::request::{
+    ATTEMPTS_MAX, Author, attempt_id, request_id_or_new, scoped_request_id, stored_reply,
+};
 use crate::audit::Audit;
-use crate::calls::Calls;
+use crate::calls::NodeCalls;
 use crate::clock;
 use crate::events::Events;
-use crate::figures::Figures;
+use crate::figures::ProcessMetrics;
 use crate::raft::Node;
 use crate::security::authorities::Authorities;
-use crate::watch::{self as changes, Ring};
-use bearer::Bearers;
+use crate::watch::{self as changes, ChangeRing};
+use bearer::TokenVerifier;
 use guard::Guard;
-use read::Pages;
-use status::{proposing, reading};
-
-
+use read::Paginator;
+use status::{from_propose_error, from_read_error};
 
 /// Maximum size of a response: one page of a list plus one object.
-const ANSWER_BYTES_MAX: usize = 24 << 20;
+const RESPONSE_BYTES_MAX: usize = 24 << 20;
 
 /// The implementation of the API. Clones share their state.
 #[derive(Clone)]
 pub(crate) struct Service {
     node: Node,
     events: Events,
-    calls: Calls,
+    calls: NodeCalls,
     /// Recent changes of the state, for watches.
-    ring: Ring,
+    ring: ChangeRing,
     /// The snapshots of paginated lists.
-    pages: Pages,
+    pages: Paginator,
     /// The CAs that sign user certificates. Every join token contains the hash of one.
     authorities: Authorities,
     audit: Audit,
@@ -92,17 +92,17 @@ pub(crate) struct Service {
 pub(crate) fn routes(
     node: Node,
     events: Events,
-    calls: Calls,
+    calls: NodeCalls,
     authorities: Authorities,
     audit: Audit,
-    figures: Figures,
+    figures: ProcessMetrics,
     stopped: tokio::sync::watch::Receiver<bool>,
 ) -> Routes {
-    let bearers = Bearers::new(node.clone(), authorities.clone());
+    let bearers = TokenVerifier::new(node.clone(), authorities.clone());
     let service = Service::new(node, events, calls, authorities, audit.clone(), stopped);
     let server = ApiServer::new(service)
         .max_decoding_message_size(wire::MESSAGE_BYTES_MAX)
-        .max_encoding_message_size(ANSWER_BYTES_MAX);
+        .max_encoding_message_size(RESPONSE_BYTES_MAX);
     Routes::new(Guard::for_client_api(server, bearers, audit, figures))
 }
 
@@ -110,12 +110,12 @@ impl Service {
     fn new(
         node: Node,
         events: Events,
-        calls: Calls,
+        calls: NodeCalls,
         authorities: Authorities,
         audit: Audit,
         stopped: tokio::sync::watch::Receiver<bool>,
     ) -> Self {
-        let ring = Ring::new(0);
+        let ring = ChangeRing::new(0);
         // Subscribe to the changes before reading the applied state, so that none is missed. Duplicates are dropped.
         let following = node.changes();
         tokio::spawn(changes::feed(ring.clone(), node.applied(), following));
@@ -124,7 +124,7 @@ impl Service {
             events,
             calls,
             ring,
-            pages: Pages::default(),
+            pages: Paginator::default(),
             authorities,
             audit,
             backups: Arc::new(Semaphore::new(backup::BACKUPS_MAX)),
@@ -134,13 +134,13 @@ impl Service {
 
     /// Performs a linearizable read: the state includes every acknowledged write.
     async fn state(&self) -> Result<State, Status> {
-        self.node.read().await.map_err(reading)
+        self.node.read().await.map_err(from_read_error)
     }
 
     /// Proposes a command to Raft. The inner result is the state machine's reply.
     fn propose(
         &self,
-        by: &By,
+        by: &Author,
         request_id: String,
         kind: command::Kind,
     ) -> impl Future<Output = Result<Result<Applied, Refused>, Status>> {
@@ -154,7 +154,7 @@ impl Service {
         };
         self.node
             .propose(command)
-            .map(|told| match told.map_err(proposing)?.reply {
+            .map(|result| match result.map_err(from_propose_error)?.reply {
                 Some(Reply::Applied(applied)) => Ok(Ok(applied)),
                 Some(Reply::Refused(refused)) => Ok(Err(refused)),
                 None => Err(Status::internal("the state machine returned no reply")),
@@ -163,8 +163,8 @@ impl Service {
 }
 
 /// The error for a write whose preconditions failed on every attempt.
-fn contended(what: &str) -> Status {
-    refused_one(
+fn too_many_conflicts(what: &str) -> Status {
+    reject(
         Reason::Conflict,
         format!("{what} kept changing during this request; try again"),
     )

@@ -1,9 +1,9 @@
 //! Pod Security admission on the write paths of a real member.
 
-use super::rest_test::{Who, ask};
-use super::service_test::One;
+use super::rest_test::{TestUser, send_request};
+use super::service_test::TestMember;
 use super::tenant_test::{
-    ADMIN, BASELINE, TENANT, apply, assert_refused, deployment, member, namespace, pod,
+    ADMIN, BASELINE, TENANT, apply, assert_refused, deployment, member_with_namespaces, namespace, pod,
 };
 
 const HOST_PID: &str = "hostPID: true";
@@ -12,7 +12,7 @@ const POD: &str = "/api/v1/namespaces/shop/pods/p";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn enforce_rejects_pods_of_every_user_and_warns_about_workloads() {
-    let (one, _) = member(BASELINE).await;
+    let (one, _) = member_with_namespaces(BASELINE).await;
     for user in [TENANT, ADMIN] {
         assert_refused(&one, user, &pod("a", HOST_PID), &format!("violates {VIOLATION}")).await;
     }
@@ -23,14 +23,14 @@ async fn enforce_rejects_pods_of_every_user_and_warns_about_workloads() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn label_in_the_same_request_applies() {
-    let (one, _) = member("").await;
+    let (one, _) = member_with_namespaces("").await;
     let both = format!("{}\n---\n{}", pod("a", HOST_PID), namespace("shop", BASELINE));
     assert_refused(&one, ADMIN, &both, VIOLATION).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pod_from_before_the_label_is_reported_and_cannot_get_another_image() {
-    let (one, door) = member("").await;
+    let (one, door) = member_with_namespaces("").await;
     for image in ["a", "b"] {
         apply(&one, TENANT, &pod(image, HOST_PID)).await.unwrap();
     }
@@ -44,14 +44,16 @@ async fn pod_from_before_the_label_is_reported_and_cannot_get_another_image() {
     assert_refused(&one, TENANT, &pod("c", HOST_PID), VIOLATION).await;
     let relabel = r#"{"metadata":{"labels":{"a":"b"}}}"#;
     assert_eq!(
-        ask(&door, Who::Edit.identity(), "PATCH", POD, relabel).await.0,
+        send_request(&door, TestUser::Edit.identity(), "PATCH", POD, relabel)
+            .await
+            .0,
         200
     );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn default_level_is_set_on_kube_system_and_yields_to_a_label() {
-    let (one, _) = member("").await;
+    let (one, _) = member_with_namespaces("").await;
     let default = "annotations: {pod-security.bulkhead.io/default-level: baseline";
     apply(&one, TENANT, &pod("a", HOST_PID)).await.unwrap();
     let warnings = apply(
@@ -69,7 +71,7 @@ async fn default_level_is_set_on_kube_system_and_yields_to_a_label() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn audit_level_annotates_the_audit_log_without_a_warning() {
-    let (one, _) = member("pod-security.kubernetes.io/audit: baseline").await;
+    let (one, _) = member_with_namespaces("pod-security.kubernetes.io/audit: baseline").await;
     assert_eq!(apply(&one, TENANT, &pod("a", HOST_PID)).await.unwrap(), [""; 0]);
     let path = one.directory().join("audit/audit.log");
     let entry: serde_json::Value = loop {
@@ -88,7 +90,7 @@ async fn audit_level_annotates_the_audit_log_without_a_warning() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn enforce_label_waits_until_all_controllers_enforce_it() {
-    let one = One::new().await;
+    let one = TestMember::new().await;
     let manifest = model::read::manifests("test", namespace("shop", BASELINE).as_bytes())
         .unwrap()
         .remove(0);

@@ -13,11 +13,11 @@ use proto::v1::Object;
 use rpc::load::{self, Quota, Share};
 use rpc::v1::{GetRequest, ListRequest, ListResponse, WhyResponse};
 use state::State;
-use state::view::slices::{self, PodCache, Slices};
+use state::view::slices::{self, PodCache, SliceGenerator};
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::delete::missing;
+use super::delete::not_found_status;
 use super::filter::Filter;
 use super::{Service, blocking};
 use crate::session::controllers;
@@ -28,35 +28,35 @@ const PAGE_BYTES_MAX: usize = 16 << 20;
 /// Maximum number of objects in a page.
 const PAGE_OBJECTS_MAX: usize = 10_000;
 /// Maximum number of pages that are assembled concurrently. Each copies its objects before it counts as an unread response.
-const MADE_MAX: usize = 4;
-/// The share of one user in [`MADE_MAX`].
-const MADE_OF_USER_MAX: usize = 2;
+const SCANS_MAX: usize = 4;
+/// The share of one user in [`SCANS_MAX`].
+const USER_SCANS_MAX: usize = 2;
 /// A larger page is encoded on the blocking thread pool.
-const IN_PLACE_BYTES_MAX: usize = 64 << 10;
+const INLINE_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of snapshots that are kept for paginated lists.
-const PAGES_MAX: usize = 32;
+const SNAPSHOTS_MAX: usize = 32;
 /// The lifetime of such a snapshot. Clients request the next page within seconds.
-pub(super) const PAGES_LIFE: Duration = Duration::from_secs(120);
+pub(super) const SNAPSHOT_LIFETIME: Duration = Duration::from_secs(120);
 
 tokio::task_local! {
     /// The permit that limits concurrent scans, if the current call holds one.
-    static TURN: Cell<Option<Share>>;
+    static SCAN_PERMIT: Cell<Option<Share>>;
 }
 
 /// Runs a call and keeps its scan permit until `call` completes, so that pages cannot pile up while they wait to be encoded and counted.
-pub(super) fn keeping_turn<F: Future>(call: F) -> impl Future<Output = F::Output> {
-    TURN.scope(Cell::new(None), call)
+pub(super) fn with_scan_permit<F: Future>(call: F) -> impl Future<Output = F::Output> {
+    SCAN_PERMIT.scope(Cell::new(None), call)
 }
 
 /// The snapshot that a list is read from.
 #[derive(Clone)]
-enum Source {
+enum ListSnapshot {
     State(Box<State>, Arc<PodCache>),
     /// All events, sorted by namespace and name.
     Events(Arc<Vec<Arc<Object>>>, u64),
 }
 
-impl Source {
+impl ListSnapshot {
     fn revision(&self) -> u64 {
         match self {
             Self::State(state, _) => state.revision(),
@@ -77,9 +77,13 @@ impl Source {
         controllers: &[SocketAddrV4],
     ) -> (Vec<Object>, Option<Key>) {
         match self {
-            Self::State(state, pods) if slices::is_made(filter.kind) => {
-                let objects =
-                    Slices { state, controllers }.select(filter.scope(), filter.service(), after, pods);
+            Self::State(state, pods) if slices::is_generated_kind(filter.kind) => {
+                let objects = SliceGenerator { state, controllers }.select(
+                    filter.scope(),
+                    filter.service(),
+                    after,
+                    pods,
+                );
                 page(objects.filter(|object| filter.matches(object)), limit)
             }
             Self::State(state, _) => {
@@ -119,50 +123,50 @@ fn page(mut objects: impl Iterator<Item = Object>, limit: usize) -> (Vec<Object>
 
 /// The snapshots of paginated lists, and the limit on concurrent scans.
 #[derive(Clone)]
-pub(super) struct Pages {
-    kept: Arc<Mutex<VecDeque<(Instant, Source)>>>,
-    turns: Quota,
+pub(super) struct Paginator {
+    snapshots: Arc<Mutex<VecDeque<(Instant, ListSnapshot)>>>,
+    scan_permits: Quota,
 }
 
-impl Default for Pages {
+impl Default for Paginator {
     fn default() -> Self {
         Self {
-            kept: Arc::default(),
-            turns: Quota::new(MADE_OF_USER_MAX, MADE_MAX),
+            snapshots: Arc::default(),
+            scan_permits: Quota::new(USER_SCANS_MAX, SCANS_MAX),
         }
     }
 }
 
-impl Pages {
+impl Paginator {
     /// Runs a scan of many objects on the blocking thread pool, once the current user gets a scan permit.
     pub(super) async fn scan<T: Send + 'static>(
         &self,
         scan: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Status> {
-        let turn = self.turns.acquire_in_time(&load::user(), 1).await?;
+        let permit = self.scan_permits.acquire_with_timeout(&load::user(), 1).await?;
         // The scan continues if the client disconnects, so it holds the permit.
-        let (result, turn) = blocking(move || (scan(), turn)).await?;
-        if TURN.try_with(|held| held.set(Some(turn))).is_err() {
+        let (result, permit) = blocking(move || (scan(), permit)).await?;
+        if SCAN_PERMIT.try_with(|held| held.set(Some(permit))).is_err() {
             tracing::trace!("releasing a scan permit before the response is encoded");
         }
         Ok(result)
     }
 
-    fn keep(&self, source: Source) {
-        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
+    fn cache_snapshot(&self, source: ListSnapshot) {
+        let mut kept = self.snapshots.lock().unwrap_or_else(PoisonError::into_inner);
         kept.retain(|(since, other)| {
             let same = other.revision() == source.revision() && other.is_events() == source.is_events();
-            !same && since.elapsed() < PAGES_LIFE
+            !same && since.elapsed() < SNAPSHOT_LIFETIME
         });
         kept.push_back((Instant::now(), source));
-        while kept.len() > PAGES_MAX {
+        while kept.len() > SNAPSHOTS_MAX {
             kept.pop_front();
         }
     }
 
-    fn find(&self, events: bool, revision: u64) -> Option<Source> {
-        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
-        kept.retain(|(since, _)| since.elapsed() < PAGES_LIFE);
+    fn find_snapshot(&self, events: bool, revision: u64) -> Option<ListSnapshot> {
+        let mut kept = self.snapshots.lock().unwrap_or_else(PoisonError::into_inner);
+        kept.retain(|(since, _)| since.elapsed() < SNAPSHOT_LIFETIME);
         let found = kept
             .iter()
             .find(|(_, source)| source.revision() == revision && source.is_events() == events);
@@ -171,26 +175,26 @@ impl Pages {
 }
 
 /// Formats the `continue` token `1:REVISION:NAMESPACE/NAME` from the last returned object.
-fn go_on(revision: u64, key: &Key) -> String {
+fn format_continue_token(revision: u64, key: &Key) -> String {
     format!("1:{revision}:{}/{}", key.namespace, key.name)
 }
 
-fn gone_on(text: &str, kind: Kind) -> Option<(u64, Key)> {
+fn parse_continue_token(text: &str, kind: Kind) -> Option<(u64, Key)> {
     let (revision, place) = text.strip_prefix("1:")?.split_once(':')?;
     let (namespace, name) = place.split_once('/')?;
-    Some((revision.parse().ok()?, object::key_of(kind, namespace, name)))
+    Some((revision.parse().ok()?, object::make_key(kind, namespace, name)))
 }
 
 impl Service {
     pub(super) async fn do_get(&self, request: &GetRequest) -> Result<Object, Status> {
-        let (kind, key) = super::key(request.key.as_ref())?;
+        let (kind, key) = super::parse_key(request.key.as_ref())?;
         let found = if kind == Kind::Event {
             let event = self.events.get(&key.namespace, &key.name);
             event.map(|event| event.as_ref().clone())
         } else {
-            self.look_up(&self.read(request.stale).await?, kind, &key)
+            self.look_up(&self.read_state(request.stale).await?, kind, &key)
         };
-        found.ok_or_else(|| missing(kind, &key))
+        found.ok_or_else(|| not_found_status(kind, &key))
     }
 
     pub(super) async fn do_list(&self, request: ListRequest) -> Result<ListResponse, Status> {
@@ -201,11 +205,11 @@ impl Service {
             &request.field_selector,
         )?;
         let (source, after) = if request.r#continue.is_empty() {
-            (self.source(filter.kind, request.stale).await?, None)
+            (self.new_snapshot(filter.kind, request.stale).await?, None)
         } else {
-            let (revision, after) = gone_on(&request.r#continue, filter.kind)
+            let (revision, after) = parse_continue_token(&request.r#continue, filter.kind)
                 .ok_or_else(|| Status::invalid_argument("the `continue` token is invalid"))?;
-            (self.same_source(filter.kind, revision)?, Some(after))
+            (self.continued_snapshot(filter.kind, revision)?, Some(after))
         };
         let limit = match request.limit {
             0 => PAGE_OBJECTS_MAX,
@@ -219,13 +223,13 @@ impl Service {
             (items, last, bytes)
         };
         let (items, last, bytes) = self.pages.scan(make).await?;
-        if bytes > IN_PLACE_BYTES_MAX {
+        if bytes > INLINE_BYTES_MAX {
             load::leave_serving_thread().await;
         }
         let revision = source.revision();
-        let next = last.map_or_else(String::new, |key| go_on(revision, &key));
+        let next = last.map_or_else(String::new, |key| format_continue_token(revision, &key));
         if !next.is_empty() {
-            self.pages.keep(source);
+            self.pages.cache_snapshot(source);
         }
         Ok(ListResponse {
             items,
@@ -235,21 +239,21 @@ impl Service {
     }
 
     pub(super) async fn do_why(&self, request: &GetRequest) -> Result<WhyResponse, Status> {
-        let (kind, key) = super::key(request.key.as_ref())?;
+        let (kind, key) = super::parse_key(request.key.as_ref())?;
         if kind == Kind::Event {
             return Err(Status::invalid_argument(
                 "an Event has no diagnosis: specify the object that it is about",
             ));
         }
-        let state = self.read(request.stale).await?;
+        let state = self.read_state(request.stale).await?;
         let object = self
             .look_up(&state, kind, &key)
-            .ok_or_else(|| missing(kind, &key))?;
+            .ok_or_else(|| not_found_status(kind, &key))?;
         let events = self.events.clone();
         let reasons = blocking(move || {
-            let look = why::Look {
+            let look = why::Diagnoser {
                 state: &state,
-                events: &|uid: &str| events.about(uid),
+                events: &|uid: &str| events.for_object(uid),
                 now_ms: clock::now_ms(),
             };
             look.reasons(&object)
@@ -259,9 +263,9 @@ impl Service {
         })
     }
 
-    async fn read(&self, stale: bool) -> Result<State, Status> {
+    async fn read_state(&self, stale: bool) -> Result<State, Status> {
         if stale {
-            Ok(self.node.stale())
+            Ok(self.node.local_state())
         } else {
             self.state().await
         }
@@ -269,32 +273,32 @@ impl Service {
 
     /// Returns the stored or generated object with this key.
     fn look_up(&self, state: &State, kind: Kind, key: &Key) -> Option<Object> {
-        if !slices::is_made(kind) {
+        if !slices::is_generated_kind(kind) {
             return state.get(key);
         }
         let controllers = &controllers(&self.node);
-        Slices { state, controllers }.get(kind, key)
+        SliceGenerator { state, controllers }.get(kind, key)
     }
 
-    async fn source(&self, kind: Kind, stale: bool) -> Result<Source, Status> {
+    async fn new_snapshot(&self, kind: Kind, stale: bool) -> Result<ListSnapshot, Status> {
         if kind == Kind::Event {
             let (events, revision) = self.events.list();
-            return Ok(Source::Events(Arc::new(events), revision));
+            return Ok(ListSnapshot::Events(Arc::new(events), revision));
         }
-        let state = self.read(stale).await?;
-        let kept = self.pages.find(false, state.revision());
-        Ok(kept.unwrap_or_else(|| Source::State(Box::new(state), Arc::default())))
+        let state = self.read_state(stale).await?;
+        let kept = self.pages.find_snapshot(false, state.revision());
+        Ok(kept.unwrap_or_else(|| ListSnapshot::State(Box::new(state), Arc::default())))
     }
 
     /// Returns the snapshot of a list's first page. A list that began at another member can continue here if nothing has changed.
-    fn same_source(&self, kind: Kind, revision: u64) -> Result<Source, Status> {
+    fn continued_snapshot(&self, kind: Kind, revision: u64) -> Result<ListSnapshot, Status> {
         let events = kind == Kind::Event;
-        if let Some(source) = self.pages.find(events, revision) {
+        if let Some(source) = self.pages.find_snapshot(events, revision) {
             return Ok(source);
         }
-        let state = self.node.stale();
+        let state = self.node.local_state();
         if !events && state.revision() == revision {
-            return Ok(Source::State(Box::new(state), Arc::default()));
+            return Ok(ListSnapshot::State(Box::new(state), Arc::default()));
         }
         Err(Status::out_of_range(format!(
             "the list at revision {revision} has expired on this controller: list again"
@@ -308,7 +312,7 @@ mod tests {
 
     use super::*;
 
-    fn map(number: usize, bytes: usize) -> Object {
+    fn config_map(number: usize, bytes: usize) -> Object {
         object::from(ConfigMap {
             metadata: Some(ObjectMeta {
                 name: format!("map-{number:05}"),
@@ -322,27 +326,27 @@ mod tests {
     }
 
     #[test]
-    fn a_page_ends_at_its_limit_and_says_where_to_go_on() {
-        let (page_of, last) = page((0..10).map(|number| map(number, 1)), 4);
+    fn full_page_returns_its_last_key() {
+        let (page_of, last) = page((0..10).map(|number| config_map(number, 1)), 4);
         assert_eq!(page_of.len(), 4);
         assert_eq!(last.unwrap().name, "map-00003");
-        let (page_of, last) = page((0..4).map(|number| map(number, 1)), 4);
+        let (page_of, last) = page((0..4).map(|number| config_map(number, 1)), 4);
         assert_eq!((page_of.len(), last), (4, None));
     }
 
     #[test]
     fn a_page_is_bounded_in_bytes_and_never_empty() {
-        let (page_of, last) = page((0..100).map(|number| map(number, 1 << 20)), 1000);
+        let (page_of, last) = page((0..100).map(|number| config_map(number, 1 << 20)), 1000);
         let bytes: usize = page_of.iter().map(Message::encoded_len).sum();
         assert!(bytes <= PAGE_BYTES_MAX && last.is_some());
-        let (page_of, _) = page((0..2).map(|number| map(number, PAGE_BYTES_MAX + 1)), 1000);
+        let (page_of, _) = page((0..2).map(|number| config_map(number, PAGE_BYTES_MAX + 1)), 1000);
         assert_eq!(page_of.len(), 1);
     }
 
     #[test]
-    fn events_are_paged_like_everything_else() {
-        let events = (0..5).map(|number| Arc::new(map(number, 1))).collect();
-        let source = Source::Events(Arc::new(events), 7);
+    fn events_are_paginated() {
+        let events = (0..5).map(|number| Arc::new(config_map(number, 1))).collect();
+        let source = ListSnapshot::Events(Arc::new(events), 7);
         let filter = Filter::parse("ConfigMap", "", "even=true", "").unwrap();
         let (first, last) = source.page(&filter, None, 2, &[]);
         assert_eq!(first.len(), 2);
@@ -351,22 +355,25 @@ mod tests {
     }
 
     #[test]
-    fn the_place_where_a_list_goes_on_reads_back() {
-        let key = object::key_of(Kind::Pod, "web", "a.b-1");
-        assert_eq!(gone_on(&go_on(12, &key), Kind::Pod), Some((12, key)));
+    fn continue_token_round_trips() {
+        let key = object::make_key(Kind::Pod, "web", "a.b-1");
+        assert_eq!(
+            parse_continue_token(&format_continue_token(12, &key), Kind::Pod),
+            Some((12, key))
+        );
         for damaged in ["", "1:", "1:x:a/b", "1:5:ab", "2:5:a/b"] {
-            assert_eq!(gone_on(damaged, Kind::Pod), None, "{damaged}");
+            assert_eq!(parse_continue_token(damaged, Kind::Pod), None, "{damaged}");
         }
     }
 
     #[test]
-    fn kept_lists_are_bounded() {
-        let pages = Pages::default();
-        for revision in 0..PAGES_MAX as u64 + 5 {
-            pages.keep(Source::Events(Arc::default(), revision));
+    fn cached_snapshots_are_limited() {
+        let pages = Paginator::default();
+        for revision in 0..SNAPSHOTS_MAX as u64 + 5 {
+            pages.cache_snapshot(ListSnapshot::Events(Arc::default(), revision));
         }
-        assert!(pages.find(true, 4).is_none());
-        assert!(pages.find(true, 5).is_some());
-        assert!(pages.find(false, 5).is_none());
+        assert!(pages.find_snapshot(true, 4).is_none());
+        assert!(pages.find_snapshot(true, 5).is_some());
+        assert!(pages.find_snapshot(false, 5).is_none());
     }
 }

@@ -5,12 +5,12 @@ use proptest::prelude::*;
 use proto::state::v1::command::Kind as Body;
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{ClusterSettings, Command, DeleteOp, Operation, RaiseLevel, Scale, Transaction};
+use reconcile::Reconciler;
 use rpc::v1::{ApplyItem, Prune, UndoRequest};
-use reconcile::Board;
 
 use super::super::{change, history};
 use super::*;
-use crate::admission::{self, Asked};
+use crate::admission::{self, AdmissionRequest};
 use crate::clock;
 
 #[derive(Clone)]
@@ -20,12 +20,12 @@ struct Cluster {
 }
 
 impl Cluster {
-    fn of_level(level: u32) -> Self {
+    fn at_level(level: u32) -> Self {
         let mut cluster = Self {
             state: State::new(),
             requests: 0,
         };
-        cluster.tell(
+        cluster.apply_command(
             "",
             Body::Settings(ClusterSettings {
                 cluster_id: "test".to_owned(),
@@ -36,21 +36,21 @@ impl Cluster {
                 lease_ms: 0,
             }),
         );
-        cluster.tell("", Body::RaiseLevel(RaiseLevel { level }));
+        cluster.apply_command("", Body::RaiseLevel(RaiseLevel { level }));
         cluster
     }
 
     fn new() -> Self {
-        Self::of_level(state::SCHEMA_LEVEL)
+        Self::at_level(state::SCHEMA_LEVEL)
     }
 
     /// Raises the schema level, as after an upgrade of all members.
-    fn upgraded(&mut self) {
+    fn upgrade(&mut self) {
         let level = state::SCHEMA_LEVEL;
-        self.tell("", Body::RaiseLevel(RaiseLevel { level }));
+        self.apply_command("", Body::RaiseLevel(RaiseLevel { level }));
     }
 
-    fn tell(&mut self, verb: &str, kind: Body) {
+    fn apply_command(&mut self, verb: &str, kind: Body) {
         let command = Command {
             time: Some(clock::timestamp(1_000)),
             kind: Some(kind),
@@ -58,16 +58,16 @@ impl Cluster {
             verb: verb.to_owned(),
             ..Command::default()
         };
-        assert!(state::level::of(&command) <= self.state.level().max(state::SCHEMA_LEVEL));
+        assert!(state::level::for_command(&command) <= self.state.level().max(state::SCHEMA_LEVEL));
         let outcome = self.state.apply(&command);
-        assert!(outcome.applied(), "{:?}", outcome.reply);
+        assert!(outcome.is_applied(), "{:?}", outcome.reply);
     }
 
-    fn operate(&mut self, verb: &str, operation: Op) {
+    fn apply_operation(&mut self, verb: &str, operation: Op) {
         let operations = vec![Operation {
             operation: Some(operation),
         }];
-        self.tell(
+        self.apply_command(
             verb,
             Body::Transaction(Transaction {
                 operations,
@@ -87,17 +87,17 @@ impl Cluster {
             })
             .collect();
         self.requests += 1;
-        let asked = Asked {
+        let request = AdmissionRequest {
             items: &items,
             id: &format!("r{}", self.requests),
             manager,
             prune,
             undo: None,
-            unseen: false,
+            may_skip_dry_run: false,
         };
-        let decision = admission::decide(&self.state, &asked, clock::timestamp(1_000)).unwrap();
+        let decision = admission::admit(&self.state, &request, clock::timestamp(1_000)).unwrap();
         if !decision.transaction.operations.is_empty() {
-            self.tell("apply", Body::Transaction(decision.transaction));
+            self.apply_command("apply", Body::Transaction(decision.transaction));
         }
         decision
             .results
@@ -107,7 +107,7 @@ impl Cluster {
     }
 
     fn apply(&mut self, yaml: &str) -> Vec<String> {
-        self.apply_as(MANAGER, yaml, None)
+        self.apply_as(DEFAULT_MANAGER, yaml, None)
     }
 
     fn try_undo(&mut self, key: &Key) -> Result<(), tonic::Status> {
@@ -117,8 +117,8 @@ impl Cluster {
         };
         self.requests += 1;
         let id = format!("r{}", self.requests);
-        let (decision, _) = history::decide(&self.state, &request, &id)?;
-        self.tell("undo", Body::Transaction(decision.transaction));
+        let (decision, _) = history::admit_undo(&self.state, &request, &id)?;
+        self.apply_command("undo", Body::Transaction(decision.transaction));
         Ok(())
     }
 
@@ -127,22 +127,22 @@ impl Cluster {
     }
 
     fn rollout_undo(&mut self) {
-        self.settle();
-        let change = change::rollback(&self.state, Kind::Deployment, &web(), 0).unwrap();
-        self.tell("rollout undo", Body::Transaction(change.transaction));
+        self.run_reconcilers();
+        let change = change::plan_rollback(&self.state, Kind::Deployment, &web(), 0).unwrap();
+        self.apply_command("rollout undo", Body::Transaction(change.transaction));
     }
 
     /// Runs the leader's reconcilers.
-    fn settle(&mut self) {
+    fn run_reconcilers(&mut self) {
         for _ in 0..5 {
-            for batch in Board::of(&self.state).plan(&self.state, 2_000) {
+            for batch in Reconciler::from_state(&self.state).reconcile_due(&self.state, 2_000) {
                 self.state.apply(&batch.command);
             }
         }
     }
 
     /// Returns the object as YAML, without server-set fields.
-    fn form(&self, key: &Key) -> String {
+    fn yaml(&self, key: &Key) -> String {
         let mut object = self.state.get(key).expect("it is there");
         object::clear_status(&mut object);
         let meta = object::meta_mut(&mut object);
@@ -153,7 +153,7 @@ impl Cluster {
 }
 
 fn web() -> Key {
-    object::key_of(Kind::Deployment, "default", "web")
+    object::make_key(Kind::Deployment, "default", "web")
 }
 
 fn deployment(spec: &str, pod: &str, container: &str) -> String {
@@ -163,8 +163,8 @@ fn deployment(spec: &str, pod: &str, container: &str) -> String {
     )
 }
 
-/// Returns a manifest with more fields than [`less`]: host networking, a node selector and a second container.
-fn more() -> String {
+/// Returns a manifest with more fields than [`minimal_manifest`]: host networking, a node selector and a second container.
+fn larger_manifest() -> String {
     deployment(
         "  replicas: 3\n",
         "      hostNetwork: true\n      nodeSelector: {disk: fast}\n",
@@ -172,34 +172,34 @@ fn more() -> String {
     )
 }
 
-fn less() -> String {
+fn minimal_manifest() -> String {
     deployment("", "", "")
 }
 
 #[test]
-fn after_any_undo_the_last_apply_again_leaves_only_what_it_says() {
+fn reapply_after_undo_removes_the_restored_fields() {
     let ways: [fn(&mut Cluster); 2] = [Cluster::rollout_undo, |cluster| cluster.undo(&web())];
     // Level 6 covers history from an older version, which did not record last-applied configurations.
     for level in [state::SCHEMA_LEVEL, 6] {
         for way in ways {
-            let mut cluster = Cluster::of_level(level);
-            cluster.apply(&more());
-            cluster.settle();
-            cluster.apply(&less());
-            cluster.settle();
-            cluster.upgraded();
-            let wanted = cluster.form(&web());
+            let mut cluster = Cluster::at_level(level);
+            cluster.apply(&larger_manifest());
+            cluster.run_reconcilers();
+            cluster.apply(&minimal_manifest());
+            cluster.run_reconcilers();
+            cluster.upgrade();
+            let wanted = cluster.yaml(&web());
             way(&mut cluster);
-            assert!(cluster.form(&web()).contains("hostNetwork"));
-            assert_eq!(cluster.apply(&less()), ["configured"]);
-            assert_eq!(cluster.form(&web()), wanted, "written at level {level}");
-            assert_eq!(cluster.apply(&less()), ["unchanged"]);
+            assert!(cluster.yaml(&web()).contains("hostNetwork"));
+            assert_eq!(cluster.apply(&minimal_manifest()), ["configured"]);
+            assert_eq!(cluster.yaml(&web()), wanted, "written at level {level}");
+            assert_eq!(cluster.apply(&minimal_manifest()), ["unchanged"]);
         }
     }
 }
 
 #[test]
-fn data_and_subjects_that_came_back_go_with_the_next_apply() {
+fn restored_data_and_subjects_are_removed_by_the_next_apply() {
     let secret = "apiVersion: v1\nkind: Secret\nmetadata: {name: a}\n";
     let map = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: a}\n";
     let binding = "apiVersion: rbac.authorization.k8s.io/v1\nkind: RoleBinding\nmetadata: {name: a}\n\
@@ -215,55 +215,55 @@ fn data_and_subjects_that_came_back_go_with_the_next_apply() {
         ),
     ] {
         for level in [state::SCHEMA_LEVEL, 6] {
-            let key = object::key_of(kind, "default", "a");
-            let mut cluster = Cluster::of_level(level);
-            cluster.settle();
+            let key = object::make_key(kind, "default", "a");
+            let mut cluster = Cluster::at_level(level);
+            cluster.run_reconcilers();
             cluster.apply(&more);
-            let with = cluster.form(&key);
+            let with = cluster.yaml(&key);
             cluster.apply(less);
-            cluster.upgraded();
-            let without = cluster.form(&key);
+            cluster.upgrade();
+            let without = cluster.yaml(&key);
             cluster.undo(&key);
-            assert_eq!(cluster.form(&key), with);
+            assert_eq!(cluster.yaml(&key), with);
             assert_eq!(cluster.apply(less), ["configured"], "{less}");
-            assert_eq!(cluster.form(&key), without);
+            assert_eq!(cluster.yaml(&key), without);
         }
     }
 }
 
 #[test]
-fn what_the_cluster_chose_for_a_service_goes_and_comes_with_what_asked_for_it() {
-    let key = object::key_of(Kind::Service, "default", "a");
+fn undo_restores_the_allocated_addresses_of_a_service() {
+    let key = object::make_key(Kind::Service, "default", "a");
     let less = "apiVersion: v1\nkind: Service\nmetadata: {name: a}\nspec:\n  selector: {app: a}\n  ports: [{port: 80}]\n";
     let more = format!("{less}  type: NodePort\n  sessionAffinity: ClientIP\n");
     let mut cluster = Cluster::new();
-    cluster.settle();
+    cluster.run_reconcilers();
     cluster.apply(&more);
-    let with = cluster.form(&key);
+    let with = cluster.yaml(&key);
     assert!(
         with.contains("nodePort: 3") && with.contains("clusterIP: \"10.96."),
         "{with}"
     );
     assert_eq!(cluster.apply(less), ["configured"]);
-    let without = cluster.form(&key);
+    let without = cluster.yaml(&key);
     assert!(!without.contains("nodePort"), "{without}");
     cluster.undo(&key);
-    assert_eq!(cluster.form(&key), with);
+    assert_eq!(cluster.yaml(&key), with);
     assert_eq!(cluster.apply(less), ["configured"]);
-    assert_eq!(cluster.form(&key), without);
+    assert_eq!(cluster.yaml(&key), without);
 
     let delete = DeleteOp {
         key: Some(key.clone()),
         ..DeleteOp::default()
     };
-    cluster.operate("delete", Op::Delete(delete));
-    cluster.settle();
+    cluster.apply_operation("delete", Op::Delete(delete));
+    cluster.run_reconcilers();
     cluster.undo(&key);
-    assert_eq!(cluster.form(&key), without);
+    assert_eq!(cluster.yaml(&key), without);
 }
 
 #[test]
-fn what_was_pruned_and_brought_back_is_pruned_again() {
+fn restored_object_is_pruned_again() {
     let map = |name: &str| {
         format!("apiVersion: v1\nkind: ConfigMap\nmetadata: {{name: {name}, labels: {{set: web}}}}\n---\n")
     };
@@ -272,21 +272,21 @@ fn what_was_pruned_and_brought_back_is_pruned_again() {
         namespaces: Vec::new(),
     };
     for level in [state::SCHEMA_LEVEL, 6] {
-        let mut cluster = Cluster::of_level(level);
+        let mut cluster = Cluster::at_level(level);
         cluster.apply(&[map("stays"), map("goes")].concat());
-        let outcomes = cluster.apply_as(MANAGER, &map("stays"), Some(&prune));
+        let outcomes = cluster.apply_as(DEFAULT_MANAGER, &map("stays"), Some(&prune));
         assert_eq!(outcomes, ["unchanged", "pruned"]);
-        cluster.upgraded();
-        cluster.undo(&object::key_of(Kind::ConfigMap, "default", "goes"));
-        let outcomes = cluster.apply_as(MANAGER, &map("stays"), Some(&prune));
+        cluster.upgrade();
+        cluster.undo(&object::make_key(Kind::ConfigMap, "default", "goes"));
+        let outcomes = cluster.apply_as(DEFAULT_MANAGER, &map("stays"), Some(&prune));
         assert_eq!(outcomes, ["unchanged", "pruned"], "written at level {level}");
     }
 }
 
 #[test]
-fn what_went_with_its_namespace_comes_back_only_into_that_one() {
-    let team = object::key_of(Kind::Namespace, "", "team");
-    let map = object::key_of(Kind::ConfigMap, "team", "a");
+fn object_is_restored_only_into_its_restored_namespace() {
+    let team = object::make_key(Kind::Namespace, "", "team");
+    let map = object::make_key(Kind::ConfigMap, "team", "a");
     let mut cluster = Cluster::new();
     let namespace = "apiVersion: v1\nkind: Namespace\nmetadata: {name: team}\n";
     cluster.apply(&format!(
@@ -296,8 +296,8 @@ fn what_went_with_its_namespace_comes_back_only_into_that_one() {
         key: Some(team.clone()),
         ..DeleteOp::default()
     };
-    cluster.operate("delete", Op::Delete(delete));
-    cluster.settle();
+    cluster.apply_operation("delete", Op::Delete(delete));
+    cluster.run_reconcilers();
     let refused = cluster.try_undo(&map).unwrap_err();
     assert!(
         refused.message().contains("`ctl undo namespace team`"),
@@ -313,11 +313,11 @@ fn what_went_with_its_namespace_comes_back_only_into_that_one() {
 }
 
 #[test]
-fn an_owner_that_is_gone_keeps_nothing_from_coming_back() {
+fn deleted_owner_does_not_prevent_a_restore() {
     let map = |name: &str, owner: &str| {
         format!("apiVersion: v1\nkind: ConfigMap\nmetadata: {{name: {name}{owner}}}\n")
     };
-    let key = |name: &str| object::key_of(Kind::ConfigMap, "default", name);
+    let key = |name: &str| object::make_key(Kind::ConfigMap, "default", name);
     let mut cluster = Cluster::new();
     cluster.apply(&map("owner", ""));
     let owner = cluster.state.get(&key("owner")).unwrap();
@@ -329,24 +329,24 @@ fn an_owner_that_is_gone_keeps_nothing_from_coming_back() {
         key: Some(key("owner")),
         ..DeleteOp::default()
     };
-    cluster.operate("delete", Op::Delete(delete));
-    cluster.settle();
+    cluster.apply_operation("delete", Op::Delete(delete));
+    cluster.run_reconcilers();
     assert!(!cluster.state.contains(&key("owned")));
     cluster.undo(&key("owned"));
-    cluster.settle();
+    cluster.run_reconcilers();
     assert!(cluster.state.contains(&key("owned")));
 }
 
 #[test]
-fn finalizers_of_manifests_go_back_and_those_of_others_stay() {
-    let key = object::key_of(Kind::ConfigMap, "default", "a");
+fn undo_reverts_own_finalizers_and_keeps_those_of_others() {
+    let key = object::make_key(Kind::ConfigMap, "default", "a");
     let map = |finalizers: &str, value: &str| {
         format!(
             "apiVersion: v1\nkind: ConfigMap\nmetadata: {{name: a, finalizers: [{finalizers}]}}\ndata: {{k: {value}}}\n"
         )
     };
     for level in [state::SCHEMA_LEVEL, 6] {
-        let mut cluster = Cluster::of_level(level);
+        let mut cluster = Cluster::at_level(level);
         let finalizers = |cluster: &Cluster| {
             let object = cluster.state.get(&key).unwrap();
             object::meta(&object).finalizers.join(" ")
@@ -366,18 +366,18 @@ fn finalizers_of_manifests_go_back_and_those_of_others_stay() {
 }
 
 #[test]
-fn below_its_level_an_undo_is_what_it_was() {
-    let mut cluster = Cluster::of_level(6);
-    cluster.apply(&more());
-    cluster.settle();
-    cluster.apply(&less());
-    cluster.settle();
-    let rollback = change::rollback(&cluster.state, Kind::Deployment, &web(), 0).unwrap();
+fn undo_is_a_plain_put_at_an_older_schema_level() {
+    let mut cluster = Cluster::at_level(6);
+    cluster.apply(&larger_manifest());
+    cluster.run_reconcilers();
+    cluster.apply(&minimal_manifest());
+    cluster.run_reconcilers();
+    let rollback = change::plan_rollback(&cluster.state, Kind::Deployment, &web(), 0).unwrap();
     let request = UndoRequest {
         key: Some(web()),
         ..UndoRequest::default()
     };
-    let (undo, _) = history::decide(&cluster.state, &request, "r").unwrap();
+    let (undo, _) = history::admit_undo(&cluster.state, &request, "r").unwrap();
     for transaction in [rollback.transaction, undo.transaction] {
         let operation = transaction.operations[0].operation.as_ref();
         assert!(matches!(operation, Some(Op::Put(_))), "{operation:?}");
@@ -412,7 +412,7 @@ enum Step {
 
 fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
-        4 => (prop::sample::select(vec![MANAGER, "other"]), manifest()).prop_map(|(who, what)| Step::Apply(who, what)),
+        4 => (prop::sample::select(vec![DEFAULT_MANAGER, "other"]), manifest()).prop_map(|(who, what)| Step::Apply(who, what)),
         1 => (4..7).prop_map(Step::Scale),
         1 => Just(Step::Undo),
     ]
@@ -429,11 +429,11 @@ proptest! {
         next in manifest(),
     ) {
         let mut cluster = Cluster::new();
-        cluster.apply(&less());
+        cluster.apply(&minimal_manifest());
         for step in steps {
             match step {
                 Step::Apply(who, manifest) => drop(cluster.apply_as(who, &manifest, None)),
-                Step::Scale(replicas) => cluster.operate("scale", Op::Scale(Scale {
+                Step::Scale(replicas) => cluster.apply_operation("scale", Op::Scale(Scale {
                     key: Some(web()),
                     uid: String::new(),
                     replicas,
@@ -445,15 +445,15 @@ proptest! {
         }
         let mut without = cluster.clone();
         if cluster.apply(&taken_back) == ["configured"] {
-            let with = cluster.form(&web());
+            let with = cluster.yaml(&web());
             cluster.undo(&web());
-            prop_assert_eq!(cluster.form(&web()), without.form(&web()));
+            prop_assert_eq!(cluster.yaml(&web()), without.yaml(&web()));
             let mut again = cluster.clone();
             again.apply(&taken_back);
-            prop_assert_eq!(again.form(&web()), with);
+            prop_assert_eq!(again.yaml(&web()), with);
             cluster.apply(&next);
             without.apply(&next);
-            prop_assert_eq!(cluster.form(&web()), without.form(&web()));
+            prop_assert_eq!(cluster.yaml(&web()), without.yaml(&web()));
         }
     }
 }

@@ -1,24 +1,24 @@
 //! Details of kube-apiserver's responses that client libraries and operators rely on.
 
-use kube::Door;
+use kube::KubeEndpoint;
 use serde_json::{Value, json};
 
-use super::rest_test::{Who, ask, with_roles};
-use super::service_test::One;
+use super::rest_test::{TestUser, endpoint_with_roles, send_request};
+use super::service_test::TestMember;
 
 const CORE: &str = "/api/v1/namespaces/default";
 
-async fn as_admin(door: &Door, method: &str, path: &str, body: Value) -> (u16, Value) {
+async fn as_admin(endpoint: &KubeEndpoint, method: &str, path: &str, body: Value) -> (u16, Value) {
     let body = if body.is_null() {
         String::new()
     } else {
         body.to_string()
     };
-    ask(door, Who::ClusterAdmin.identity(), method, path, &body).await
+    send_request(endpoint, TestUser::ClusterAdmin.identity(), method, path, &body).await
 }
 
-async fn create(door: &Door, collection: &str, object: Value) -> Value {
-    let (code, created) = as_admin(door, "POST", collection, object).await;
+async fn create(endpoint: &KubeEndpoint, collection: &str, object: Value) -> Value {
+    let (code, created) = as_admin(endpoint, "POST", collection, object).await;
     assert_eq!(code, 201, "{created}");
     created
 }
@@ -33,19 +33,19 @@ fn service(metadata: Value) -> Value {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn generation_rises_once_when_deletion_begins() {
-    let one = One::new().await;
-    let door = with_roles(&one).await;
+    let one = TestMember::new().await;
+    let endpoint = endpoint_with_roles(&one).await;
     let metadata = json!({ "name": "a", "finalizers": ["example.com/keep"] });
     for (resource, object, expected) in [
         ("pods", pod(metadata.clone()), json!(2)),
         ("services", service(metadata.clone()), json!(2)),
         ("configmaps", json!({ "metadata": metadata }), Value::Null),
     ] {
-        create(&door, &format!("{CORE}/{resource}"), object).await;
+        create(&endpoint, &format!("{CORE}/{resource}"), object).await;
         for query in ["", "?gracePeriodSeconds=0"] {
             let path = format!("{CORE}/{resource}/a");
-            as_admin(&door, "DELETE", &format!("{path}{query}"), Value::Null).await;
-            let (_, stored) = as_admin(&door, "GET", &path, Value::Null).await;
+            as_admin(&endpoint, "DELETE", &format!("{path}{query}"), Value::Null).await;
+            let (_, stored) = as_admin(&endpoint, "GET", &path, Value::Null).await;
             assert_eq!(stored["metadata"]["generation"], expected, "{stored}");
         }
     }
@@ -53,8 +53,8 @@ async fn generation_rises_once_when_deletion_begins() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn delete_returns_the_object_where_kubernetes_does() {
-    let one = One::new().await;
-    let door = with_roles(&one).await;
+    let one = TestMember::new().await;
+    let endpoint = endpoint_with_roles(&one).await;
     let named = || json!({ "name": "a" });
     for (collection, object, kind, is_marked) in [
         (format!("{CORE}/pods"), pod(named()), "Pod", true),
@@ -78,10 +78,15 @@ async fn delete_returns_the_object_where_kubernetes_does() {
             true,
         ),
     ] {
-        create(&door, &collection, object).await;
+        create(&endpoint, &collection, object).await;
         for query in ["?dryRun=All", ""] {
-            let (code, deleted) =
-                as_admin(&door, "DELETE", &format!("{collection}/a{query}"), Value::Null).await;
+            let (code, deleted) = as_admin(
+                &endpoint,
+                "DELETE",
+                &format!("{collection}/a{query}"),
+                Value::Null,
+            )
+            .await;
             assert_eq!((code, &deleted["kind"]), (200, &json!(kind)), "{deleted}");
             assert_eq!(
                 deleted["metadata"]["deletionTimestamp"].is_string(),
@@ -94,13 +99,13 @@ async fn delete_returns_the_object_where_kubernetes_does() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn delete_without_permission_to_read_returns_only_kind_and_name() {
-    let one = One::new().await;
-    let door = with_roles(&one).await;
+    let one = TestMember::new().await;
+    let endpoint = endpoint_with_roles(&one).await;
     let rbac = "/apis/rbac.authorization.k8s.io/v1";
     let rules = json!([{ "apiGroups": [""], "resources": ["pods"], "verbs": ["delete"] }]);
     let metadata = json!({ "name": "cleaner" });
     create(
-        &door,
+        &endpoint,
         &format!("{rbac}/clusterroles"),
         json!({ "metadata": metadata, "rules": rules }),
     )
@@ -109,11 +114,11 @@ async fn delete_without_permission_to_read_returns_only_kind_and_name() {
         "metadata": metadata, "roleRef": { "kind": "ClusterRole", "name": "cleaner" },
         "subjects": [{ "kind": "User", "name": "guest" }],
     });
-    create(&door, &format!("{rbac}/clusterrolebindings"), binding).await;
-    create(&door, &format!("{CORE}/pods"), pod(json!({ "name": "a" }))).await;
-    let response = ask(
-        &door,
-        Who::Guest.identity(),
+    create(&endpoint, &format!("{rbac}/clusterrolebindings"), binding).await;
+    create(&endpoint, &format!("{CORE}/pods"), pod(json!({ "name": "a" }))).await;
+    let response = send_request(
+        &endpoint,
+        TestUser::Guest.identity(),
         "DELETE",
         &format!("{CORE}/pods/a"),
         "",
@@ -126,12 +131,12 @@ async fn delete_without_permission_to_read_returns_only_kind_and_name() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deletecollection_returns_the_list_and_obeys_limit() {
-    let one = One::new().await;
-    let door = with_roles(&one).await;
+    let one = TestMember::new().await;
+    let endpoint = endpoint_with_roles(&one).await;
     let maps = format!("{CORE}/configmaps");
     for name in ["a", "b", "c"] {
         create(
-            &door,
+            &endpoint,
             &maps,
             json!({ "metadata": { "name": name, "labels": { "old": "yes" } } }),
         )
@@ -139,7 +144,7 @@ async fn deletecollection_returns_the_list_and_obeys_limit() {
     }
     for (query, count) in [("&limit=1", 1), ("", 2), ("", 0)] {
         let path = format!("{maps}?labelSelector=old{query}");
-        let (_, list) = as_admin(&door, "DELETE", &path, Value::Null).await;
+        let (_, list) = as_admin(&endpoint, "DELETE", &path, Value::Null).await;
         assert_eq!(list["kind"], "ConfigMapList", "{list}");
         assert_eq!(list["items"].as_array().unwrap().len(), count, "{list}");
     }
@@ -147,12 +152,12 @@ async fn deletecollection_returns_the_list_and_obeys_limit() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn conflict_reports_that_the_object_has_been_modified() {
-    let one = One::new().await;
-    let door = with_roles(&one).await;
+    let one = TestMember::new().await;
+    let endpoint = endpoint_with_roles(&one).await;
     let maps = format!("{CORE}/configmaps");
-    let outdated = create(&door, &maps, json!({ "metadata": { "name": "a" } })).await;
+    let outdated = create(&endpoint, &maps, json!({ "metadata": { "name": "a" } })).await;
     let path = format!("{maps}/a");
-    as_admin(&door, "PATCH", &path, json!({ "data": { "a": "b" } })).await;
+    as_admin(&endpoint, "PATCH", &path, json!({ "data": { "a": "b" } })).await;
     let version = json!({ "resourceVersion": outdated["metadata"]["resourceVersion"] });
     for (method, query, body) in [
         ("PUT", "", outdated.clone()),
@@ -160,7 +165,7 @@ async fn conflict_reports_that_the_object_has_been_modified() {
         ("PATCH", "?fieldManager=test", json!({ "metadata": version })),
         ("DELETE", "", json!({ "preconditions": version })),
     ] {
-        let (code, status) = as_admin(&door, method, &format!("{path}{query}"), body).await;
+        let (code, status) = as_admin(&endpoint, method, &format!("{path}{query}"), body).await;
         let expected = "Operation cannot be fulfilled on configmaps \"a\": the object has been modified;";
         assert_eq!(code, 409, "{method}{query}: {status}");
         assert!(

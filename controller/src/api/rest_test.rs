@@ -5,8 +5,8 @@ use std::sync::Arc;
 use http::header::{CONTENT_TYPE, UPGRADE};
 use http::{Method, Request};
 use http_body_util::BodyExt;
-use kube::{Channel, Door};
-use model::rules::Least;
+use kube::{Channel, KubeEndpoint};
+use model::rules::BuiltinRole;
 use model::{Kind, object};
 use proto::state::v1::{RaiseLevel, command};
 use proto::v1::{ClusterRoleBinding, ObjectMeta, RoleRef, Subject};
@@ -19,8 +19,8 @@ use tokio::sync::Notify;
 use tonic::body::Body;
 
 use super::evict_test;
-use super::service_test::{One, by_admin};
-use crate::admission::request::By;
+use super::service_test::{TestMember, admin_request};
+use crate::admission::request::Author;
 use crate::rest;
 use crate::security::identity::{Authenticated, Identity};
 use crate::security::listen::Caller;
@@ -28,7 +28,7 @@ use crate::security::new_uuid;
 
 /// The test users, in ascending order of permissions.
 #[derive(Clone, Copy, Debug, PartialEq, PartialOrd)]
-pub(super) enum Who {
+pub(super) enum TestUser {
     Stranger,
     /// Authenticated, but bound to no role.
     Guest,
@@ -38,27 +38,27 @@ pub(super) enum Who {
     ClusterAdmin,
 }
 
-pub(super) const ALL: [Who; 6] = [
-    Who::Stranger,
-    Who::Guest,
-    Who::View,
-    Who::Edit,
-    Who::Admin,
-    Who::ClusterAdmin,
+pub(super) const ALL_USERS: [TestUser; 6] = [
+    TestUser::Stranger,
+    TestUser::Guest,
+    TestUser::View,
+    TestUser::Edit,
+    TestUser::Admin,
+    TestUser::ClusterAdmin,
 ];
 
-impl From<Least> for Who {
-    fn from(least: Least) -> Self {
+impl From<BuiltinRole> for TestUser {
+    fn from(least: BuiltinRole) -> Self {
         match least {
-            Least::View => Self::View,
-            Least::Edit => Self::Edit,
-            Least::Admin => Self::Admin,
-            Least::ClusterAdmin => Self::ClusterAdmin,
+            BuiltinRole::View => Self::View,
+            BuiltinRole::Edit => Self::Edit,
+            BuiltinRole::Admin => Self::Admin,
+            BuiltinRole::ClusterAdmin => Self::ClusterAdmin,
         }
     }
 }
 
-impl Who {
+impl TestUser {
     fn role(self) -> &'static str {
         match self {
             Self::Stranger | Self::Guest => "",
@@ -80,115 +80,137 @@ impl Who {
     }
 }
 
-const MAP: &str = r#"{"kind":"ConfigMap","metadata":{"name":"there"},"data":{"a":"b"}}"#;
-const ABOUT_ANN: &str = r#"{"spec":{"user":"ann","resourceAttributes":{"verb":"get","resource":"pods"}}}"#;
-const OWN: &str = r#"{"spec":{"resourceAttributes":{"verb":"get","resource":"pods"}}}"#;
+const CONFIG_MAP: &str = r#"{"kind":"ConfigMap","metadata":{"name":"there"},"data":{"a":"b"}}"#;
+const REVIEW_OF_ANN: &str =
+    r#"{"spec":{"user":"ann","resourceAttributes":{"verb":"get","resource":"pods"}}}"#;
+const SELF_REVIEW: &str = r#"{"spec":{"resourceAttributes":{"verb":"get","resource":"pods"}}}"#;
 
 /// Method, path, body and least privileged user of requests that are not generated for each kind: paths without a kind, and writes that
 /// need a valid body, for which ConfigMap stands in.
-pub(super) const PLACES: &[(&str, &str, &str, Who)] = &[
-    ("GET", "/version", "", Who::Stranger),
-    ("GET", "/healthz", "", Who::Stranger),
-    ("GET", "/livez", "", Who::Stranger),
-    ("GET", "/readyz", "", Who::Stranger),
-    ("GET", "/api", "", Who::Guest),
-    ("GET", "/apis", "", Who::Guest),
-    ("GET", "/apis/apps", "", Who::Guest),
-    ("GET", "/api/v1", "", Who::Guest),
-    ("GET", "/apis/apps/v1", "", Who::Guest),
-    ("GET", "/openapi/v2", "", Who::Guest),
-    ("GET", "/openapi/v3", "", Who::Guest),
-    ("GET", "/openapi/v3/api/v1", "", Who::Guest),
+pub(super) const FIXED_PATHS: &[(&str, &str, &str, TestUser)] = &[
+    ("GET", "/version", "", TestUser::Stranger),
+    ("GET", "/healthz", "", TestUser::Stranger),
+    ("GET", "/livez", "", TestUser::Stranger),
+    ("GET", "/readyz", "", TestUser::Stranger),
+    ("GET", "/api", "", TestUser::Guest),
+    ("GET", "/apis", "", TestUser::Guest),
+    ("GET", "/apis/apps", "", TestUser::Guest),
+    ("GET", "/api/v1", "", TestUser::Guest),
+    ("GET", "/apis/apps/v1", "", TestUser::Guest),
+    ("GET", "/openapi/v2", "", TestUser::Guest),
+    ("GET", "/openapi/v3", "", TestUser::Guest),
+    ("GET", "/openapi/v3/api/v1", "", TestUser::Guest),
     (
         "POST",
         "/apis/authentication.k8s.io/v1/selfsubjectreviews",
         "{}",
-        Who::Guest,
+        TestUser::Guest,
     ),
     (
         "POST",
         "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews",
-        OWN,
-        Who::Guest,
+        SELF_REVIEW,
+        TestUser::Guest,
     ),
     (
         "POST",
         "/apis/authorization.k8s.io/v1/subjectaccessreviews",
-        ABOUT_ANN,
-        Who::ClusterAdmin,
+        REVIEW_OF_ANN,
+        TestUser::ClusterAdmin,
     ),
     (
         "POST",
         "/apis/authorization.k8s.io/v1/selfsubjectrulesreviews",
         r#"{"spec":{"namespace":"default"}}"#,
-        Who::Guest,
+        TestUser::Guest,
     ),
     (
         "POST",
         "/apis/authorization.k8s.io/v1/namespaces/default/localsubjectaccessreviews",
         r#"{"spec":{"user":"ann","resourceAttributes":{"verb":"get","resource":"pods","namespace":"default"}}}"#,
-        Who::ClusterAdmin,
+        TestUser::ClusterAdmin,
     ),
     (
         "POST",
         "/apis/authentication.k8s.io/v1/tokenreviews",
         r#"{"spec":{"token":"x"}}"#,
-        Who::ClusterAdmin,
+        TestUser::ClusterAdmin,
     ),
-    ("GET", "/apis/metrics.k8s.io/v1beta1", "", Who::Guest),
+    ("GET", "/apis/metrics.k8s.io/v1beta1", "", TestUser::Guest),
     (
         "GET",
         "/apis/metrics.k8s.io/v1beta1/namespaces/default/pods",
         "",
-        Who::View,
+        TestUser::View,
     ),
     (
         "GET",
         "/apis/metrics.k8s.io/v1beta1/namespaces/default/pods/web",
         "",
-        Who::View,
+        TestUser::View,
     ),
-    ("GET", "/apis/metrics.k8s.io/v1beta1/nodes", "", Who::ClusterAdmin),
-    ("GET", "/api/v1/watch/pods?watch=false", "", Who::View),
-    ("POST", "/api/v1/namespaces/default/configmaps", MAP, Who::Edit),
+    (
+        "GET",
+        "/apis/metrics.k8s.io/v1beta1/nodes",
+        "",
+        TestUser::ClusterAdmin,
+    ),
+    ("GET", "/api/v1/watch/pods?watch=false", "", TestUser::View),
+    (
+        "POST",
+        "/api/v1/namespaces/default/configmaps",
+        CONFIG_MAP,
+        TestUser::Edit,
+    ),
     (
         "PUT",
         "/api/v1/namespaces/default/configmaps/there",
-        MAP,
-        Who::Edit,
+        CONFIG_MAP,
+        TestUser::Edit,
     ),
     (
         "PATCH",
         "/api/v1/namespaces/default/configmaps/there",
         "{}",
-        Who::Edit,
+        TestUser::Edit,
     ),
-    ("DELETE", "/api/v1/namespaces/default/configmaps", "", Who::Edit),
+    (
+        "DELETE",
+        "/api/v1/namespaces/default/configmaps",
+        "",
+        TestUser::Edit,
+    ),
 ];
 
 const POD: &str = r#"{"spec":{"containers":[{"name":"main","image":"hello:1"}]}}"#;
 
 /// Path, method, body and least privileged user of each subresource.
-const PARTS: &[(&str, &str, &str, Who)] = &[
-    ("status", "GET", "", Who::View),
-    ("scale", "GET", "", Who::View),
-    ("log", "GET", "", Who::View),
-    ("exec?command=ls", "GET", "", Who::Edit),
-    ("attach?stdout=1", "GET", "", Who::Edit),
-    ("portforward?ports=80", "GET", "", Who::Edit),
-    ("ephemeralcontainers", "PUT", POD, Who::Edit),
-    ("resize", "PUT", POD, Who::Edit),
-    ("finalize", "PUT", "{}", Who::ClusterAdmin),
-    ("eviction", "POST", "{}", Who::Edit),
-    ("token", "POST", "{}", Who::Edit),
+const SUBRESOURCES: &[(&str, &str, &str, TestUser)] = &[
+    ("status", "GET", "", TestUser::View),
+    ("scale", "GET", "", TestUser::View),
+    ("log", "GET", "", TestUser::View),
+    ("exec?command=ls", "GET", "", TestUser::Edit),
+    ("attach?stdout=1", "GET", "", TestUser::Edit),
+    ("portforward?ports=80", "GET", "", TestUser::Edit),
+    ("ephemeralcontainers", "PUT", POD, TestUser::Edit),
+    ("resize", "PUT", POD, TestUser::Edit),
+    ("finalize", "PUT", "{}", TestUser::ClusterAdmin),
+    ("eviction", "POST", "{}", TestUser::Edit),
+    ("token", "POST", "{}", TestUser::Edit),
 ];
 
-pub(super) async fn ask(door: &Door, who: Identity, method: &str, path: &str, body: &str) -> (u16, Value) {
-    ask_with(door, who, &[], method, path, body).await
+pub(super) async fn send_request(
+    endpoint: &KubeEndpoint,
+    who: Identity,
+    method: &str,
+    path: &str,
+    body: &str,
+) -> (u16, Value) {
+    send_with_headers(endpoint, who, &[], method, path, body).await
 }
 
-async fn ask_with(
-    door: &Door,
+async fn send_with_headers(
+    endpoint: &KubeEndpoint,
     who: Identity,
     headers: &[(&str, &str)],
     method: &str,
@@ -201,7 +223,7 @@ async fn ask_with(
             ..Authenticated::anonymous()
         }),
         address: ([127, 0, 0, 1], 1).into(),
-        stranger: None,
+        anonymous: None,
         dismissed: Arc::new(Notify::new()),
     };
     let media_type = match method {
@@ -229,45 +251,48 @@ async fn ask_with(
         .body(Body::new(http_body_util::Full::from(body.to_owned())))
         .unwrap();
     request.extensions_mut().insert(caller);
-    let answer = door.answer(request).await;
-    let code = answer.status().as_u16();
+    let response = endpoint.serve(request).await;
+    let code = response.status().as_u16();
     if path.contains("watch=") {
         return (code, Value::Null); // the body of a watch never ends
     }
-    let bytes = answer.into_body().collect().await.unwrap().to_bytes();
+    let bytes = response.into_body().collect().await.unwrap().to_bytes();
     (code, serde_json::from_slice(&bytes).unwrap_or_default())
 }
 
-pub(super) async fn with_roles(one: &One) -> Door {
-    let by = By {
+pub(super) async fn endpoint_with_roles(one: &TestMember) -> KubeEndpoint {
+    let by = Author {
         actor: String::new(),
         verb: String::new(),
     };
     let raise = command::Kind::RaiseLevel(RaiseLevel { level: SCHEMA_LEVEL });
     let raised = one.service.propose(&by, new_uuid(), raise).await;
     raised.unwrap().unwrap();
-    let bindings = ALL.into_iter().filter(|who| !who.role().is_empty()).map(|who| {
-        let Identity::User { name, .. } = who.identity() else {
-            unreachable!("only users have roles")
-        };
-        object::from(ClusterRoleBinding {
-            metadata: Some(ObjectMeta {
-                name: format!("test-{name}"),
+    let bindings = ALL_USERS
+        .into_iter()
+        .filter(|who| !who.role().is_empty())
+        .map(|who| {
+            let Identity::User { name, .. } = who.identity() else {
+                unreachable!("only users have roles")
+            };
+            object::from(ClusterRoleBinding {
+                metadata: Some(ObjectMeta {
+                    name: format!("test-{name}"),
+                    ..Default::default()
+                }),
+                role_ref: Some(RoleRef {
+                    kind: "ClusterRole".to_owned(),
+                    name: who.role().to_owned(),
+                    ..Default::default()
+                }),
+                subjects: vec![Subject {
+                    kind: "User".to_owned(),
+                    name,
+                    ..Default::default()
+                }],
                 ..Default::default()
-            }),
-            role_ref: Some(RoleRef {
-                kind: "ClusterRole".to_owned(),
-                name: who.role().to_owned(),
-                ..Default::default()
-            }),
-            subjects: vec![Subject {
-                kind: "User".to_owned(),
-                name,
-                ..Default::default()
-            }],
-            ..Default::default()
-        })
-    });
+            })
+        });
     let objects = defaults::objects().iter().cloned().chain(bindings);
     let items = objects.map(|object| ApplyItem {
         object: Some(object),
@@ -277,16 +302,16 @@ pub(super) async fn with_roles(one: &One) -> Door {
         items: items.collect(),
         ..Default::default()
     };
-    one.service.apply(by_admin(request)).await.unwrap();
-    rest::door(one.service.node.clone(), Channel::new(one.routes()))
+    one.service.apply(admin_request(request)).await.unwrap();
+    rest::new_endpoint(one.service.node.clone(), Channel::new(one.routes()))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_path_has_a_rule_and_is_for_those_whom_it_names() {
-    let one = One::new().await;
-    let door = with_roles(&one).await;
-    let mut paths: Vec<(&str, String, &str, Who)> = Vec::new();
-    for (method, path, body, least) in PLACES {
+async fn every_path_is_allowed_for_exactly_the_expected_roles() {
+    let one = TestMember::new().await;
+    let endpoint = endpoint_with_roles(&one).await;
+    let mut paths: Vec<(&str, String, &str, TestUser)> = Vec::new();
+    for (method, path, body, least) in FIXED_PATHS {
         paths.push((method, (*path).to_owned(), body, *least));
     }
     for kind in Kind::ALL.into_iter().filter(|kind| !kind.is_custom()) {
@@ -302,20 +327,20 @@ async fn every_path_has_a_rule_and_is_for_those_whom_it_names() {
         paths.push(("GET", format!("{all}/gone"), "", about.read_by.into()));
         paths.push(("DELETE", format!("{all}/gone"), "", about.written_by.into()));
         // Discovery lists every subresource.
-        let (_, told) = ask(
-            &door,
-            Who::Guest.identity(),
+        let (_, discovered) = send_request(
+            &endpoint,
+            TestUser::Guest.identity(),
             "GET",
             &format!("/{root}/{}", kind.api_version()),
             "",
         )
         .await;
-        let told = told["resources"].as_array().expect("resources").clone();
-        for name in told.iter().filter_map(|resource| resource["name"].as_str()) {
+        let discovered = discovered["resources"].as_array().expect("resources").clone();
+        for name in discovered.iter().filter_map(|resource| resource["name"].as_str()) {
             let Some((_, part)) = name.split_once('/').filter(|(of, _)| *of == kind.plural()) else {
                 continue;
             };
-            let mut rules = PARTS.iter();
+            let mut rules = SUBRESOURCES.iter();
             let rule = rules.find(|(asked, ..)| asked.split('?').next() == Some(part));
             let (asked, method, body, least) =
                 rule.unwrap_or_else(|| panic!("no expected permission for {name}"));
@@ -328,19 +353,19 @@ async fn every_path_has_a_rule_and_is_for_those_whom_it_names() {
     }
     let mut wrong = Vec::new();
     for (method, path, body, least) in paths {
-        for who in ALL {
-            let (code, said) = ask(&door, who.identity(), method, &path, body).await;
+        for who in ALL_USERS {
+            let (code, body_json) = send_request(&endpoint, who.identity(), method, &path, body).await;
             let wanted = match who {
                 who if who >= least => None,
-                Who::Stranger => Some(401),
+                TestUser::Stranger => Some(401),
                 _ => Some(403),
             };
             if matches!(code, 401 | 403).then_some(code) != wanted {
-                wrong.push(format!("{method} {path} by {who:?}: {code} {said}"));
+                wrong.push(format!("{method} {path} by {who:?}: {code} {body_json}"));
             }
         }
-        let (code, _) = ask(&door, Identity::Node("n1".to_owned()), method, &path, body).await;
-        if (code == 403) != (least > Who::Stranger) {
+        let (code, _) = send_request(&endpoint, Identity::Node("n1".to_owned()), method, &path, body).await;
+        if (code == 403) != (least > TestUser::Stranger) {
             wrong.push(format!("{method} {path} by a node: {code}"));
         }
     }
@@ -348,75 +373,78 @@ async fn every_path_has_a_rule_and_is_for_those_whom_it_names() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_sees_what_it_writes() {
-    let one = One::new().await;
-    let door = with_roles(&one).await;
-    let ask = async |method: &str, path: &str, body: Value| {
+async fn create_patch_update_list_and_delete_round_trip() {
+    let one = TestMember::new().await;
+    let endpoint = endpoint_with_roles(&one).await;
+    let send = async |method: &str, path: &str, body: Value| {
         let path = format!("/api/v1/namespaces/default/configmaps{path}");
         let body = if body.is_null() {
             String::new()
         } else {
             body.to_string()
         };
-        ask(&door, Who::ClusterAdmin.identity(), method, &path, &body).await
+        send_request(&endpoint, TestUser::ClusterAdmin.identity(), method, &path, &body).await
     };
     let map =
         |value: &str| json!({ "metadata": { "name": "a", "labels": { "l": "1" } }, "data": { "k": value } });
-    assert_eq!(ask("POST", "?dryRun=All", map("0")).await.0, 201);
+    assert_eq!(send("POST", "?dryRun=All", map("0")).await.0, 201);
     assert_eq!(
-        ask("GET", "/a", Value::Null).await.0,
+        send("GET", "/a", Value::Null).await.0,
         404,
         "a dry run changes nothing"
     );
-    let (code, made) = ask("POST", "", map("1")).await;
+    let (code, created) = send("POST", "", map("1")).await;
     assert_eq!(
-        (code, &made["kind"], &made["data"]["k"]),
+        (code, &created["kind"], &created["data"]["k"]),
         (201, &json!("ConfigMap"), &json!("1"))
     );
-    let (code, again) = ask("POST", "", map("1")).await;
+    let (code, again) = send("POST", "", map("1")).await;
     assert_eq!((code, &again["reason"]), (409, &json!("AlreadyExists")));
     assert_eq!(again["message"], "configmaps \"a\" already exists");
 
-    let (code, patched) = ask("PATCH", "/a", json!({ "data": { "k": null, "n": "2" } })).await;
+    let (code, patched) = send("PATCH", "/a", json!({ "data": { "k": null, "n": "2" } })).await;
     assert_eq!((code, &patched["data"]), (200, &json!({ "n": "2" })));
     // An update based on the version before the patch is a conflict.
-    let (code, stale) = ask("PUT", "/a", made.clone()).await;
+    let (code, stale) = send("PUT", "/a", created.clone()).await;
     assert_eq!((code, &stale["reason"]), (409, &json!("Conflict")));
     assert_eq!(
-        ask("PUT", "/a", map("3")).await.0,
+        send("PUT", "/a", map("3")).await.0,
         200,
         "an update without a resourceVersion is unconditional"
     );
 
-    let (_, list) = ask("GET", "?labelSelector=l%3D1&limit=500", Value::Null).await;
+    let (_, list) = send("GET", "?labelSelector=l%3D1&limit=500", Value::Null).await;
     assert_eq!(
         (&list["kind"], list["items"].as_array().unwrap().len()),
         (&json!("ConfigMapList"), 1)
     );
-    assert_eq!(ask("GET", "?fieldSelector=x%3D1", Value::Null).await.0, 400);
-    assert_eq!(ask("GET", "?resourceVersion=999999999", Value::Null).await.0, 504);
+    assert_eq!(send("GET", "?fieldSelector=x%3D1", Value::Null).await.0, 400);
+    assert_eq!(
+        send("GET", "?resourceVersion=999999999", Value::Null).await.0,
+        504
+    );
 
     let wrong = json!({ "kind": "DeleteOptions", "preconditions": { "resourceVersion": "1" } });
-    assert_eq!(ask("DELETE", "/a", wrong).await.0, 409);
+    assert_eq!(send("DELETE", "/a", wrong).await.0, 409);
     let dry = json!({ "kind": "DeleteOptions", "dryRun": ["All"] });
-    assert_eq!(ask("DELETE", "/a", dry).await.0, 200);
-    let (code, gone) = ask("DELETE", "/a", json!({ "propagationPolicy": "Background" })).await;
+    assert_eq!(send("DELETE", "/a", dry).await.0, 200);
+    let (code, gone) = send("DELETE", "/a", json!({ "propagationPolicy": "Background" })).await;
     assert_eq!((code, &gone["status"]), (200, &json!("Success")));
-    assert_eq!(gone["details"]["uid"], made["metadata"]["uid"]);
-    assert_eq!(ask("DELETE", "/a", Value::Null).await.0, 404);
+    assert_eq!(gone["details"]["uid"], created["metadata"]["uid"]);
+    assert_eq!(send("DELETE", "/a", Value::Null).await.0, 404);
 }
 
 /// `kubectl drain` retries only after status 429.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_eviction_asks_budgets() {
-    let one = evict_test::serving().await;
-    let door = with_roles(&one).await;
+async fn eviction_blocked_by_a_budget_returns_429() {
+    let one = evict_test::member_with_ready_pod().await;
+    let endpoint = endpoint_with_roles(&one).await;
     let evict = async || {
         let path = "/api/v1/namespaces/default/pods/web/eviction";
         let body = r#"{"deleteOptions":{"gracePeriodSeconds":3}}"#;
-        ask(&door, Who::ClusterAdmin.identity(), "POST", path, body).await
+        send_request(&endpoint, TestUser::ClusterAdmin.identity(), "POST", path, body).await
     };
-    evict_test::keep_one(&one).await;
+    evict_test::create_disruption_budget(&one).await;
     let (code, kept) = evict().await;
     assert_eq!(
         (code, &kept["reason"]),
@@ -424,19 +452,26 @@ async fn an_eviction_asks_budgets() {
         "{kept}"
     );
     let path = "/apis/policy/v1/namespaces/default/poddisruptionbudgets/all";
-    let (code, _) = ask(&door, Who::ClusterAdmin.identity(), "DELETE", path, "").await;
+    let (code, _) = send_request(&endpoint, TestUser::ClusterAdmin.identity(), "DELETE", path, "").await;
     assert_eq!((code, evict().await.0), (200, 201));
 }
 
 /// Two field managers write one object, like `kubectl apply --server-side` and Helm 4.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_apply_takes_nothing_over_but_by_force() {
-    let one = One::new().await;
-    let door = with_roles(&one).await;
+async fn server_side_apply_conflicts_unless_forced() {
+    let one = TestMember::new().await;
+    let endpoint = endpoint_with_roles(&one).await;
     let apply = async |query: &str, value: &str| {
         let path = format!("/api/v1/namespaces/default/configmaps/a?{query}");
         let body = json!({ "data": { "k": value } }).to_string();
-        ask(&door, Who::ClusterAdmin.identity(), "PATCH", &path, &body).await
+        send_request(
+            &endpoint,
+            TestUser::ClusterAdmin.identity(),
+            "PATCH",
+            &path,
+            &body,
+        )
+        .await
     };
     assert_eq!(
         apply("fieldManager=", "1").await.0,
@@ -458,9 +493,9 @@ async fn an_apply_takes_nothing_over_but_by_force() {
 
 /// `kubectl --as` uses only the impersonated user's permissions, and needs the `impersonate` permission.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_acts_as_somebody_else_has_their_rights_alone() {
-    let one = One::new().await;
-    let door = with_roles(&one).await;
+async fn impersonation_uses_only_the_impersonated_permissions() {
+    let one = TestMember::new().await;
+    let endpoint = endpoint_with_roles(&one).await;
     let root = || Identity::User {
         name: "root".to_owned(),
         groups: vec![state::rbac::ADMINS.to_owned()],
@@ -470,7 +505,9 @@ async fn who_acts_as_somebody_else_has_their_rights_alone() {
         "/api/v1/namespaces/default/secrets",
     );
     let read = async |who: Identity, headers: &[(&str, &str)], path: &str| {
-        ask_with(&door, who, headers, "GET", path, "").await.0
+        send_with_headers(&endpoint, who, headers, "GET", path, "")
+            .await
+            .0
     };
     let as_view = [("impersonate-user", "view")];
     assert_eq!(read(root(), &as_view, maps).await, 200);
@@ -485,18 +522,34 @@ async fn who_acts_as_somebody_else_has_their_rights_alone() {
     ];
     assert_eq!(read(root(), &in_admins, secrets).await, 200);
     // A cluster-admin may impersonate any user except the administrators' group, which bypasses RBAC.
-    assert_eq!(read(Who::ClusterAdmin.identity(), &as_view, maps).await, 200);
-    assert_eq!(read(Who::ClusterAdmin.identity(), &in_admins, maps).await, 403);
+    assert_eq!(read(TestUser::ClusterAdmin.identity(), &as_view, maps).await, 200);
     assert_eq!(
-        read(Who::View.identity(), &[("impersonate-user", "edit")], secrets).await,
+        read(TestUser::ClusterAdmin.identity(), &in_admins, maps).await,
+        403
+    );
+    assert_eq!(
+        read(
+            TestUser::View.identity(),
+            &[("impersonate-user", "edit")],
+            secrets
+        )
+        .await,
         403
     );
     // As in Kubernetes, `edit` may impersonate the namespace's ServiceAccounts. They have no permissions in this test.
     let account = [("impersonate-user", "system:serviceaccount:default:default")];
     let whoami = "/apis/authentication.k8s.io/v1/selfsubjectreviews";
-    let (code, said) = ask_with(&door, Who::Edit.identity(), &account, "POST", whoami, "{}").await;
+    let (code, body_json) = send_with_headers(
+        &endpoint,
+        TestUser::Edit.identity(),
+        &account,
+        "POST",
+        whoami,
+        "{}",
+    )
+    .await;
     assert_eq!(
-        (code, &said["status"]["userInfo"]["username"]),
+        (code, &body_json["status"]["userInfo"]["username"]),
         (201, &json!(account[0].1))
     );
     assert_eq!(read(root(), &[("impersonate-uid", "1")], maps).await, 403);
@@ -520,14 +573,19 @@ async fn who_acts_as_somebody_else_has_their_rights_alone() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rules_and_tokens_are_reviewed() {
-    let one = One::new().await;
-    let door = with_roles(&one).await;
-    let post = async |who: Who, path: &str, body: Value| {
-        ask(&door, who.identity(), "POST", path, &body.to_string()).await
+    let one = TestMember::new().await;
+    let endpoint = endpoint_with_roles(&one).await;
+    let post = async |who: TestUser, path: &str, body: Value| {
+        send_request(&endpoint, who.identity(), "POST", path, &body.to_string()).await
     };
     let rules = "/apis/authorization.k8s.io/v1/selfsubjectrulesreviews";
-    let (_, said) = post(Who::View, rules, json!({ "spec": { "namespace": "default" } })).await;
-    let rules = said["status"]["resourceRules"].as_array().unwrap();
+    let (_, body_json) = post(
+        TestUser::View,
+        rules,
+        json!({ "spec": { "namespace": "default" } }),
+    )
+    .await;
+    let rules = body_json["status"]["resourceRules"].as_array().unwrap();
     let has = |resource: &str| {
         rules
             .iter()
@@ -535,26 +593,41 @@ async fn rules_and_tokens_are_reviewed() {
     };
     assert!(
         has("\"configmaps\"") && has("selfsubjectaccessreviews") && !has("\"secrets\""),
-        "{said}"
+        "{body_json}"
     );
 
     let reviews = "/apis/authentication.k8s.io/v1/tokenreviews";
     let account = "/api/v1/namespaces/default/serviceaccounts";
-    let (code, said) = post(Who::Edit, account, json!({ "metadata": { "name": "robot" } })).await;
-    assert_eq!(code, 201, "{said}");
-    let (code, given) = post(Who::Edit, &format!("{account}/robot/token"), json!({})).await;
+    let (code, body_json) = post(
+        TestUser::Edit,
+        account,
+        json!({ "metadata": { "name": "robot" } }),
+    )
+    .await;
+    assert_eq!(code, 201, "{body_json}");
+    let (code, given) = post(TestUser::Edit, &format!("{account}/robot/token"), json!({})).await;
     assert_eq!(code, 201, "{given}");
     let token = &given["status"]["token"];
-    let (_, good) = post(Who::ClusterAdmin, reviews, json!({ "spec": { "token": token } })).await;
+    let (_, good) = post(
+        TestUser::ClusterAdmin,
+        reviews,
+        json!({ "spec": { "token": token } }),
+    )
+    .await;
     assert_eq!(
         good["status"]["user"]["username"], "system:serviceaccount:default:robot",
         "{good}"
     );
-    let (code, bad) = post(Who::ClusterAdmin, reviews, json!({ "spec": { "token": "x" } })).await;
+    let (code, bad) = post(
+        TestUser::ClusterAdmin,
+        reviews,
+        json!({ "spec": { "token": "x" } }),
+    )
+    .await;
     assert_eq!((code, &bad["status"]["authenticated"]), (201, &json!(false)));
 
     let asked = json!({ "spec": { "audiences": ["vault"] } });
-    let (_, given) = post(Who::Edit, &format!("{account}/robot/token"), asked).await;
+    let (_, given) = post(TestUser::Edit, &format!("{account}/robot/token"), asked).await;
     let (other, api) = (&given["status"]["token"], "https://kubernetes.default.svc");
     for (token, audiences, good) in [
         (other, json!(["mesh", "vault", api]), json!(["vault"])),
@@ -564,12 +637,12 @@ async fn rules_and_tokens_are_reviewed() {
         (token, json!(["vault", api]), json!([api])),
     ] {
         let asked = json!({ "spec": { "token": token, "audiences": audiences } });
-        let (_, said) = post(Who::ClusterAdmin, reviews, asked).await;
+        let (_, body_json) = post(TestUser::ClusterAdmin, reviews, asked).await;
         assert_eq!(
-            said["status"]["authenticated"],
+            body_json["status"]["authenticated"],
             !good.is_null(),
-            "{audiences}: {said}"
+            "{audiences}: {body_json}"
         );
-        assert_eq!(said["status"]["audiences"], good, "{audiences}");
+        assert_eq!(body_json["status"]["audiences"], good, "{audiences}");
     }
 }

@@ -1,32 +1,36 @@
 //! Authorization of writes through the Kubernetes API: each role tries each verb of each resource in discovery. A resource without an
 //! expectation fails the test.
 
-use kube::Door;
+use kube::KubeEndpoint;
 use model::{Kind, read, write};
 use serde_json::{Value, json};
 
 use super::evict_test;
-use super::rest_test::{ALL, PLACES, Who, ask, with_roles};
+use super::rest_test::{ALL_USERS, FIXED_PATHS, TestUser, endpoint_with_roles, send_request};
 
 /// Valid bodies are needed, because parsing precedes authorization.
 const EXAMPLES: &str = include_str!("../../../tests/clients/kinds.yaml");
 
 /// Returns each resource in discovery with its group version.
-async fn discovered(door: &Door) -> Vec<(String, Value)> {
-    let get = async |path: &str| ask(door, Who::Guest.identity(), "GET", path, "").await.1;
+async fn discover_resources(endpoint: &KubeEndpoint) -> Vec<(String, Value)> {
+    let get = async |path: &str| {
+        send_request(endpoint, TestUser::Guest.identity(), "GET", path, "")
+            .await
+            .1
+    };
     let groups = get("/apis").await;
     let versions = groups["groups"].as_array().unwrap().iter();
     let versions = versions.map(|group| group["preferredVersion"]["groupVersion"].as_str().unwrap());
     let mut all = Vec::new();
     for version in versions.chain(["v1"]) {
-        let told = get(&root(version)).await;
-        let resources = told["resources"].as_array().unwrap().iter();
+        let resource_list = get(&api_root(version)).await;
+        let resources = resource_list["resources"].as_array().unwrap().iter();
         all.extend(resources.map(|resource| (version.to_owned(), resource.clone())));
     }
     all
 }
 
-fn root(version: &str) -> String {
+fn api_root(version: &str) -> String {
     format!("/{}/{version}", if version == "v1" { "api" } else { "apis" })
 }
 
@@ -36,14 +40,14 @@ fn collection(kind: Kind) -> String {
     } else {
         ""
     };
-    format!("{}{namespace}/{}", root(kind.api_version()), kind.plural())
+    format!("{}{namespace}/{}", api_root(kind.api_version()), kind.plural())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_write_that_discovery_names_is_for_those_whom_its_kind_names() {
-    let one = evict_test::serving().await;
-    let door = with_roles(&one).await;
-    let resources = discovered(&door).await;
+async fn every_write_verb_is_allowed_for_exactly_the_expected_roles() {
+    let one = evict_test::member_with_ready_pod().await;
+    let endpoint = endpoint_with_roles(&one).await;
+    let resources = discover_resources(&endpoint).await;
     let manifests = read::manifests("kinds.yaml", EXAMPLES.as_bytes()).unwrap();
     let mut examples: Vec<Value> = manifests.iter().map(|it| write::json(&it.object)).collect();
     examples.push(json!({ "kind": "Node", "metadata": { "name": "n1" } }));
@@ -52,17 +56,17 @@ async fn every_write_that_discovery_names_is_for_those_whom_its_kind_names() {
             .into_iter()
             .find(|kind| example["kind"] == kind.as_str())
             .unwrap();
-        let (code, said) = ask(
-            &door,
-            Who::ClusterAdmin.identity(),
+        let (code, response) = send_request(
+            &endpoint,
+            TestUser::ClusterAdmin.identity(),
             "POST",
             &collection(kind),
             &example.to_string(),
         )
         .await;
-        assert_eq!(code, 201, "{said}");
+        assert_eq!(code, 201, "{response}");
     }
-    let (mut wrong, mut asked) = (Vec::new(), 0);
+    let (mut wrong, mut request_count) = (Vec::new(), 0);
     for (version, resource) in resources {
         let name = resource["name"].as_str().unwrap();
         let (plural, part) = name.split_at(name.find('/').unwrap_or(name.len()));
@@ -71,9 +75,9 @@ async fn every_write_that_discovery_names_is_for_those_whom_its_kind_names() {
             .find(|kind| (kind.api_version(), kind.plural()) == (&version, plural))
         else {
             let is_its =
-                |path: &str| path.starts_with(&root(&version)) && path.ends_with(&format!("/{name}"));
+                |path: &str| path.starts_with(&api_root(&version)) && path.ends_with(&format!("/{name}"));
             assert!(
-                PLACES.iter().any(|(_, path, ..)| is_its(path)),
+                FIXED_PATHS.iter().any(|(_, path, ..)| is_its(path)),
                 "no expected permission for {name}"
             );
             continue;
@@ -112,24 +116,28 @@ async fn every_write_that_discovery_names_is_for_those_whom_its_kind_names() {
                     (_, "/scale") => json!({ "spec": { "replicas": 2 } }).to_string(),
                     _ => example.to_string(),
                 };
-                for who in ALL {
-                    let (code, said) = ask(&door, who.identity(), method, &path, &body).await;
+                for who in ALL_USERS {
+                    let (code, response) =
+                        send_request(&endpoint, who.identity(), method, &path, &body).await;
                     let wanted = match who {
                         who if who >= kind.about().written_by.into() => None,
-                        Who::Stranger => Some(401),
+                        TestUser::Stranger => Some(401),
                         _ => Some(403),
                     };
-                    asked += 1;
+                    request_count += 1;
                     if matches!(code, 401 | 403).then_some(code) != wanted {
-                        wrong.push(format!("{method} {path} by {who:?}: {code} {}", said["message"]));
+                        wrong.push(format!(
+                            "{method} {path} by {who:?}: {code} {}",
+                            response["message"]
+                        ));
                     }
                 }
             }
         }
     }
     assert!(
-        asked > 1000 && wrong.is_empty(),
-        "of {asked}:\n{}",
+        request_count > 1000 && wrong.is_empty(),
+        "of {request_count}:\n{}",
         wrong.join("\n")
     );
 }

@@ -4,46 +4,46 @@ use rpc::v1::{
     ReviewAccessRequest, ReviewAccessResponse, ReviewRulesRequest, ReviewRulesResponse, ReviewTokenRequest,
     ReviewTokenResponse,
 };
-use state::rbac::{self, Access, Who};
+use state::rbac::{self, Access, RbacUser};
 use tonic::{Request, Status};
 
-use super::admit::{Asker, Call};
-use super::auth::seconds_since_1970;
+use super::admit::{CallInfo, Requester};
+use super::auth::unix_timestamp;
 use super::{Service, bearer};
 use crate::admission::access;
-use crate::admission::refusal::{Reason, refused_one};
+use crate::admission::refusal::{Reason, reject};
 use crate::security::identity::Identity;
 use crate::security::unix_now;
 
 impl Service {
-    pub(super) async fn answer_review(
+    pub(super) async fn handle_review_access(
         &self,
         request: Request<ReviewAccessRequest>,
     ) -> Result<ReviewAccessResponse, Status> {
-        let asker = Asker::of(request.extensions())?;
+        let requester = Requester::from_extensions(request.extensions())?;
         let request = request.into_inner();
-        let who = asker.who.clone();
-        let admitted = self
-            .admit(Call::reads("ReviewAccess"), asker, |state| {
+        let who = requester.who.clone();
+        let authorized = self
+            .authorize(CallInfo::reads("ReviewAccess"), requester, |state| {
                 let about = (&*request.user, &*request.groups);
-                Ok(access::review(state, &who, about, &request.namespace))
+                Ok(access::for_access_review(state, &who, about, &request.namespace))
             })
             .await?;
-        let answer = self.do_review(&admitted.who, request).await;
-        admitted.done(answer).await
+        let response = self.do_review(&authorized.who, request).await;
+        authorized.finish(response).await
     }
 
     async fn do_review(
         &self,
-        asker: &Who,
+        requester: &RbacUser,
         request: ReviewAccessRequest,
     ) -> Result<ReviewAccessResponse, Status> {
         for (field, text) in [("verb", &request.verb), ("resource", &request.resource)] {
             if text.is_empty() {
-                return Err(refused_one(Reason::Invalid, format!("{field} is required")));
+                return Err(reject(Reason::Invalid, format!("{field} is required")));
             }
         }
-        let who = meant(asker, &request.user, &request.groups);
+        let who = review_subject(requester, &request.user, &request.groups);
         let access = Access {
             verb: request.verb,
             group: request.group,
@@ -52,46 +52,46 @@ impl Service {
             name: request.name,
         };
         let state = self.state().await?;
-        let grant = rbac::allows(&state, &who, &access);
+        let grant = rbac::authorize(&state, &who, &access);
         Ok(ReviewAccessResponse {
             allowed: grant.is_some(),
             reason: grant.map_or_else(|| "no role allows it".to_owned(), |grant| grant.to_string()),
         })
     }
 
-    pub(super) async fn answer_rules(
+    pub(super) async fn handle_review_rules(
         &self,
         request: Request<ReviewRulesRequest>,
     ) -> Result<ReviewRulesResponse, Status> {
-        let asker = Asker::of(request.extensions())?;
+        let requester = Requester::from_extensions(request.extensions())?;
         let request = request.into_inner();
-        let who = asker.who.clone();
-        let admitted = self
-            .admit(Call::reads("ReviewRules"), asker, |state| {
+        let who = requester.who.clone();
+        let authorized = self
+            .authorize(CallInfo::reads("ReviewRules"), requester, |state| {
                 let about = (&*request.user, &*request.groups);
-                Ok(access::review(state, &who, about, &request.namespace))
+                Ok(access::for_access_review(state, &who, about, &request.namespace))
             })
             .await?;
-        let who = meant(&admitted.who, &request.user, &request.groups);
+        let who = review_subject(&authorized.who, &request.user, &request.groups);
         let state = self.state().await;
-        let answer = state.map(|state| ReviewRulesResponse {
-            rules: rbac::held(&state, &who, &request.namespace),
+        let response = state.map(|state| ReviewRulesResponse {
+            rules: rbac::effective_rules(&state, &who, &request.namespace),
         });
-        admitted.done(answer).await
+        authorized.finish(response).await
     }
 
-    pub(super) async fn answer_token(
+    pub(super) async fn handle_review_token(
         &self,
         request: Request<ReviewTokenRequest>,
     ) -> Result<ReviewTokenResponse, Status> {
-        let asker = Asker::of(request.extensions())?;
+        let requester = Requester::from_extensions(request.extensions())?;
         let ReviewTokenRequest { token, audiences } = request.into_inner();
-        let needs = access::review_token();
-        let admitted = self
-            .admit(Call::reads("ReviewToken"), asker, |_| Ok(needs))
+        let needs = access::for_token_review();
+        let authorized = self
+            .authorize(CallInfo::reads("ReviewToken"), requester, |_| Ok(needs))
             .await?;
-        let answer = self.do_review_token(token.as_bytes(), audiences).await;
-        admitted.done(answer).await
+        let response = self.do_review_token(token.as_bytes(), audiences).await;
+        authorized.finish(response).await
     }
 
     /// An invalid token is a normal response, not an error.
@@ -101,12 +101,12 @@ impl Service {
         mut audiences: Vec<String>,
     ) -> Result<ReviewTokenResponse, Status> {
         let state = self.state().await?;
-        let opened = self.authorities.open_token(token).and_then(|(claims, ca)| {
+        let opened = self.authorities.verify_token(token).and_then(|(claims, ca)| {
             let first = audiences
                 .iter()
                 .find(|name| claims.is_for(&state, name))
                 .or(audiences.first());
-            bearer::check_for(first.map_or("", String::as_str), &claims, &ca, &state, unix_now())?;
+            bearer::check_for_audience(first.map_or("", String::as_str), &claims, &ca, &state, unix_now())?;
             Ok(claims)
         });
         let claims = match opened {
@@ -121,7 +121,7 @@ impl Service {
         let Identity::User { name, groups } = claims.authenticated().identity else {
             return Err(Status::internal("the token does not identify a user"));
         };
-        let who = Who::authenticated(name, &groups);
+        let who = RbacUser::authenticated(name, &groups);
         audiences.retain(|name| claims.is_for(&state, name));
         Ok(ReviewTokenResponse {
             audiences,
@@ -129,25 +129,25 @@ impl Service {
             name: who.name,
             uid: claims.account_uid().to_owned(),
             groups: who.groups,
-            expires: Some(seconds_since_1970(claims.expires())),
+            expires: Some(unix_timestamp(claims.expires())),
         })
     }
 }
 
 /// Returns the subject of a review: the named user, or else the caller.
-fn meant(asker: &Who, user: &str, groups: &[String]) -> Who {
+fn review_subject(requester: &RbacUser, user: &str, groups: &[String]) -> RbacUser {
     match (user, groups) {
-        ("", []) => asker.clone(),
-        (user, groups) => acting(user, groups),
+        ("", []) => requester.clone(),
+        (user, groups) => impersonated_user(user, groups),
     }
 }
 
 /// Returns an impersonated user. A ServiceAccount gets the groups of its token unless groups are given.
-pub(super) fn acting(user: &str, groups: &[String]) -> Who {
-    match rbac::account_of(user) {
+pub(super) fn impersonated_user(user: &str, groups: &[String]) -> RbacUser {
+    match rbac::parse_account_user(user) {
         Some((namespace, _)) if groups.is_empty() => {
-            Who::authenticated(user, &rbac::account_groups(namespace))
+            RbacUser::authenticated(user, &rbac::account_groups(namespace))
         }
-        _ => Who::authenticated(user, groups),
+        _ => RbacUser::authenticated(user, groups),
     }
 }

@@ -12,12 +12,12 @@ use rcgen::{CertificateParams, KeyPair};
 use rpc::v1::api_server::Api;
 use rpc::v1::{ApplyItem, ApplyRequest, ApplyResponse, IssueCertificateRequest, ReviewAccessRequest};
 use state::SCHEMA_LEVEL;
-use state::rbac::Who;
+use state::rbac::RbacUser;
 use tonic::{Code, Status};
 
-use super::service_test::{One, by, by_admin};
-use crate::admission::made_uid;
-use crate::admission::request::{By, own_id};
+use super::service_test::{TestMember, admin_request, request_as};
+use crate::admission::derive_uid;
+use crate::admission::request::{Author, scoped_request_id};
 use crate::security::identity::{ADMINS, Authenticated, Identity};
 use crate::security::new_uuid;
 
@@ -29,7 +29,7 @@ fn meta(name: &str) -> Option<ObjectMeta> {
     })
 }
 
-fn texts(words: &str) -> Vec<String> {
+fn split_commas(words: &str) -> Vec<String> {
     words.split(',').map(str::to_owned).collect()
 }
 
@@ -42,9 +42,9 @@ fn role(name: &str, resources: &str, verbs: &str) -> Object {
     object::from(Role {
         metadata: meta(name),
         rules: vec![PolicyRule {
-            verbs: texts(verbs),
+            verbs: split_commas(verbs),
             api_groups: vec![group.to_owned()],
-            resources: texts(resources),
+            resources: split_commas(resources),
             ..Default::default()
         }],
         ..Default::default()
@@ -68,14 +68,14 @@ fn binding(name: &str, role: &str, user: &str) -> Object {
     })
 }
 
-fn nobody() -> By {
-    By {
+fn no_author() -> Author {
+    Author {
         actor: String::new(),
         verb: String::new(),
     }
 }
 
-fn config(name: &str) -> Object {
+fn config_map(name: &str) -> Object {
     object::from(ConfigMap {
         metadata: meta(name),
         ..Default::default()
@@ -103,28 +103,28 @@ fn request(id: &str, objects: Vec<Object>) -> ApplyRequest {
 }
 
 async fn apply(
-    one: &One,
+    one: &TestMember,
     user: &str,
     groups: &[&str],
     objects: Vec<Object>,
 ) -> Result<ApplyResponse, Status> {
     let request = request("", objects);
-    let answer = one.service.apply(by(user, groups, request)).await;
-    answer.map(tonic::Response::into_inner)
+    let response = one.service.apply(request_as(user, groups, request)).await;
+    response.map(tonic::Response::into_inner)
 }
 
-async fn as_admin(one: &One, objects: Vec<Object>) {
+async fn apply_as_admin(one: &TestMember, objects: Vec<Object>) {
     apply(one, "root", &[ADMINS], objects).await.unwrap();
 }
 
-async fn refused(one: &One, user: &str, objects: Vec<Object>) -> String {
+async fn assert_denied(one: &TestMember, user: &str, objects: Vec<Object>) -> String {
     let status = apply(one, user, &[], objects).await.unwrap_err();
     assert_eq!(status.code(), Code::PermissionDenied, "{status:?}");
     status.message().to_owned()
 }
 
 /// Waits for at least `count` audit entries and returns all of them.
-async fn audited(one: &One, count: usize) -> Vec<serde_json::Value> {
+async fn wait_for_audit_entries(one: &TestMember, count: usize) -> Vec<serde_json::Value> {
     let path = one.directory().join("audit/audit.log");
     loop {
         let text = std::fs::read_to_string(&path).unwrap();
@@ -137,10 +137,10 @@ async fn audited(one: &One, count: usize) -> Vec<serde_json::Value> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_user_does_what_a_role_allows_and_is_told_what_is_missing() {
-    let one = One::new().await;
-    let objects = || vec![config("a"), secret("s", "k", "v")];
-    let message = refused(&one, "ann", objects()).await;
+async fn roles_allow_writes_and_denials_name_the_missing_permission() {
+    let one = TestMember::new().await;
+    let objects = || vec![config_map("a"), secret("s", "k", "v")];
+    let message = assert_denied(&one, "ann", objects()).await;
     assert!(
         message.contains("user ann may not create configmaps a in namespace default"),
         "{message}"
@@ -148,32 +148,32 @@ async fn a_user_does_what_a_role_allows_and_is_told_what_is_missing() {
     assert!(message.contains("1 more"), "both are told: {message}");
 
     let maps = role("maps", "configmaps", "create");
-    as_admin(&one, vec![maps, binding("ann", "maps", "ann")]).await;
-    let create = request("r1", vec![config("a")]);
+    apply_as_admin(&one, vec![maps, binding("ann", "maps", "ann")]).await;
+    let create = request("r1", vec![config_map("a")]);
     // A retry of the create does not need the `patch` permission.
     let first = one
         .service
-        .apply(by("ann", &[], create.clone()))
+        .apply(request_as("ann", &[], create.clone()))
         .await
         .unwrap()
         .into_inner();
     let again = one
         .service
-        .apply(by("ann", &[], create))
+        .apply(request_as("ann", &[], create))
         .await
         .unwrap()
         .into_inner();
     assert_eq!(first, again);
     // One denied object rejects the whole request.
-    let message = refused(&one, "ann", vec![config("b"), secret("s", "k", "v")]).await;
+    let message = assert_denied(&one, "ann", vec![config_map("b"), secret("s", "k", "v")]).await;
     assert!(message.contains("create secrets s"), "{message}");
-    let message = refused(&one, "ann", vec![config("a")]).await;
+    let message = assert_denied(&one, "ann", vec![config_map("a")]).await;
     assert!(message.contains("patch configmaps a"), "{message}");
 
     // Once the stored reply has expired, the request is no longer a retry, although the object has the uid derived from its ID.
-    let mut forgotten = config("c");
-    let id = own_id(&Who::authenticated("ann", &[]), "r2").unwrap();
-    object::meta_mut(&mut forgotten).uid = made_uid(&id, 0);
+    let mut forgotten = config_map("c");
+    let id = scoped_request_id(&RbacUser::authenticated("ann", &[]), "r2").unwrap();
+    object::meta_mut(&mut forgotten).uid = derive_uid(&id, 0);
     let put = Op::Put(Box::new(Put {
         object: Some(forgotten),
     }));
@@ -181,17 +181,21 @@ async fn a_user_does_what_a_role_allows_and_is_told_what_is_missing() {
         operations: vec![Operation { operation: Some(put) }],
         ..Default::default()
     });
-    let written = one.service.propose(&nobody(), new_uuid(), transaction).await;
+    let written = one.service.propose(&no_author(), new_uuid(), transaction).await;
     written.unwrap().unwrap();
-    let again = request("r2", vec![config("c")]);
-    let status = one.service.apply(by("ann", &[], again)).await.unwrap_err();
+    let again = request("r2", vec![config_map("c")]);
+    let status = one
+        .service
+        .apply(request_as("ann", &[], again))
+        .await
+        .unwrap_err();
     assert!(status.message().contains("patch configmaps c"), "{status}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_gives_rights_that_they_do_not_hold() {
-    let one = One::new().await;
-    as_admin(
+async fn users_cannot_grant_permissions_they_do_not_hold() {
+    let one = TestMember::new().await;
+    apply_as_admin(
         &one,
         vec![
             role("lead", "rbac:roles,rolebindings", "create,patch"),
@@ -202,37 +206,37 @@ async fn nobody_gives_rights_that_they_do_not_hold() {
         ],
     )
     .await;
-    let message = refused(&one, "ann", vec![role("mine", "secrets", "get")]).await;
+    let message = assert_denied(&one, "ann", vec![role("mine", "secrets", "get")]).await;
     assert!(message.contains("escalate roles"), "{message}");
     assert!(message.contains("get secrets"), "{message}");
-    let message = refused(&one, "ann", vec![binding("mine", "secrets", "ann")]).await;
+    let message = assert_denied(&one, "ann", vec![binding("mine", "secrets", "ann")]).await;
     assert!(message.contains("bind roles"), "{message}");
     // A missing role could later be created with any rules.
-    let message = refused(&one, "ann", vec![binding("mine", "later", "ann")]).await;
+    let message = assert_denied(&one, "ann", vec![binding("mine", "later", "ann")]).await;
     assert!(message.contains("does not exist"), "{message}");
     // A role in the same request counts with its new rules.
     let both = vec![role("read", "secrets", "get"), binding("more", "read", "bob")];
-    assert!(refused(&one, "ann", both).await.contains("get secrets"));
+    assert!(assert_denied(&one, "ann", both).await.contains("get secrets"));
 
     // Users may grant permissions that they hold, also with the role and the binding in one request.
     let both = vec![role("mine", "pods", "get"), binding("mine", "mine", "bob")];
     apply(&one, "ann", &[], both).await.unwrap();
     // An unchanged binding grants nothing new.
-    as_admin(&one, vec![binding("theirs", "secrets", "bob")]).await;
+    apply_as_admin(&one, vec![binding("theirs", "secrets", "bob")]).await;
     apply(&one, "ann", &[], vec![binding("theirs", "secrets", "bob")])
         .await
         .unwrap();
 
     let may = role("may", "rbac:roles", "escalate,bind");
-    as_admin(&one, vec![may, binding("may", "may", "ann")]).await;
+    apply_as_admin(&one, vec![may, binding("may", "may", "ann")]).await;
     let both = vec![role("more", "secrets", "get"), binding("more", "more", "ann")];
     apply(&one, "ann", &[], both).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_manifest_leaves_out_is_given_all_the_same() {
-    let one = One::new().await;
-    as_admin(
+async fn escalation_check_covers_fields_that_the_manifest_omits() {
+    let one = TestMember::new().await;
+    apply_as_admin(
         &one,
         vec![
             role("lead", "rbac:roles,rolebindings", "create,patch"),
@@ -259,7 +263,11 @@ async fn what_a_manifest_leaves_out_is_given_all_the_same() {
             manager: "hers".to_owned(),
             ..request("", objects)
         };
-        let status = one.service.apply(by("ann", &[], request)).await.unwrap_err();
+        let status = one
+            .service
+            .apply(request_as("ann", &[], request))
+            .await
+            .unwrap_err();
         assert_eq!(status.code(), Code::PermissionDenied, "{status:?}");
         assert!(status.message().contains("get secrets"), "{status}");
     }
@@ -286,10 +294,10 @@ fn cluster_role(name: &str, rules: Vec<PolicyRule>, labelled: bool, gathers: boo
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_gathers_rights_that_they_do_not_hold() {
-    let one = One::new().await;
+async fn aggregation_cannot_escalate_privileges() {
+    let one = TestMember::new().await;
     let raise = command::Kind::RaiseLevel(RaiseLevel { level: SCHEMA_LEVEL });
-    let raised = one.service.propose(&nobody(), new_uuid(), raise).await;
+    let raised = one.service.propose(&no_author(), new_uuid(), raise).await;
     raised.unwrap().unwrap();
     let of = |resources: &str, verbs: &str| match role("r", resources, verbs).object {
         Some(Any::Role(role)) => role.rules,
@@ -312,7 +320,7 @@ async fn nobody_gathers_rights_that_they_do_not_hold() {
     };
     everywhere.metadata.as_mut().unwrap().namespace.clear();
     let secrets = of("secrets", "get");
-    as_admin(
+    apply_as_admin(
         &one,
         vec![
             cluster_role("lead", [lead, of("pods", "get")].concat(), false, false),
@@ -324,10 +332,10 @@ async fn nobody_gathers_rights_that_they_do_not_hold() {
     .await;
     // Adding the label grants the role's rules through aggregation, whether or not the manifest repeats them.
     for rules in [secrets, Vec::new()] {
-        let message = refused(&one, "ann", vec![cluster_role("strong", rules, true, false)]).await;
+        let message = assert_denied(&one, "ann", vec![cluster_role("strong", rules, true, false)]).await;
         assert!(message.contains("get secrets"), "{message}");
     }
-    let message = refused(&one, "ann", vec![cluster_role("mine", Vec::new(), false, true)]).await;
+    let message = assert_denied(&one, "ann", vec![cluster_role("mine", Vec::new(), false, true)]).await;
     assert!(message.contains("escalate clusterroles"), "{message}");
     let hers = cluster_role("hers", of("pods", "get"), true, false);
     apply(&one, "ann", &[], vec![hers]).await.unwrap();
@@ -335,8 +343,8 @@ async fn nobody_gathers_rights_that_they_do_not_hold() {
     // The rules in a manifest are ignored if the same manifest has an aggregationRule.
     for name in ["all", "copy"] {
         let own = cluster_role(name, of("pods", "*"), false, true);
-        let answer = apply(&one, "root", &[ADMINS], vec![own]).await.unwrap();
-        let written: ClusterRole = object::into(answer.results[0].object.clone().unwrap()).unwrap();
+        let response = apply(&one, "root", &[ADMINS], vec![own]).await.unwrap();
+        let written: ClusterRole = object::into(response.results[0].object.clone().unwrap()).unwrap();
         assert_eq!(written.rules, of("pods", "get"), "{name}");
     }
     let own = cluster_role("all", of("pods", "*"), false, false);
@@ -346,16 +354,16 @@ async fn nobody_gathers_rights_that_they_do_not_hold() {
     };
     let status = one
         .service
-        .apply(by("root", &[ADMINS], request))
+        .apply(request_as("root", &[ADMINS], request))
         .await
         .unwrap_err();
     assert!(status.message().contains("set by the cluster"), "{status}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_may_write_a_secret_and_not_read_it_is_shown_no_value() {
-    let one = One::new().await;
-    as_admin(
+async fn apply_response_hides_secret_values_without_get_permission() {
+    let one = TestMember::new().await;
+    apply_as_admin(
         &one,
         vec![
             secret("db", "password", "hunter2"),
@@ -364,28 +372,28 @@ async fn who_may_write_a_secret_and_not_read_it_is_shown_no_value() {
         ],
     )
     .await;
-    let answer = apply(&one, "ann", &[], vec![secret("db", "user", "ann")])
+    let response = apply(&one, "ann", &[], vec![secret("db", "user", "ann")])
         .await
         .unwrap();
-    let shown: Secret = object::into(answer.results[0].object.clone().unwrap()).unwrap();
+    let shown: Secret = object::into(response.results[0].object.clone().unwrap()).unwrap();
     assert!(shown.data.is_empty());
-    let answer = apply(&one, "root", &[ADMINS], vec![secret("db", "user", "bob")])
+    let response = apply(&one, "root", &[ADMINS], vec![secret("db", "user", "bob")])
         .await
         .unwrap();
-    let shown: Secret = object::into(answer.results[0].object.clone().unwrap()).unwrap();
+    let shown: Secret = object::into(response.results[0].object.clone().unwrap()).unwrap();
     assert!(!shown.data.is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writes_and_refusals_are_noted_without_values() {
-    let one = One::new().await;
-    as_admin(&one, vec![secret("db", "password", "hunter2-hunter2")]).await;
-    refused(&one, "ann", vec![secret("db", "password", "hunter3-hunter3")]).await;
+async fn audit_log_records_writes_and_denials_without_secret_values() {
+    let one = TestMember::new().await;
+    apply_as_admin(&one, vec![secret("db", "password", "hunter2-hunter2")]).await;
+    assert_denied(&one, "ann", vec![secret("db", "password", "hunter3-hunter3")]).await;
     // A validation error must not leak the value either.
     let mut wrong = secret("bad", "..", "hunter4-hunter4");
     object::meta_mut(&mut wrong).name = "Bad Name".to_owned();
     apply(&one, "root", &[ADMINS], vec![wrong]).await.unwrap_err();
-    let lines = audited(&one, 3).await;
+    let lines = wait_for_audit_entries(&one, 3).await;
     let facts: Vec<(&str, &str, &str, &str)> = lines
         .iter()
         .map(|line| {
@@ -413,22 +421,31 @@ async fn writes_and_refusals_are_noted_without_values() {
     }
 }
 
-async fn issue(one: &One, user: &str, groups: &[&str], name: &str, asked: &[&str]) -> Result<String, Status> {
+async fn issue(
+    one: &TestMember,
+    user: &str,
+    groups: &[&str],
+    name: &str,
+    requested_groups: &[&str],
+) -> Result<String, Status> {
     let key = KeyPair::generate().unwrap();
     let csr = CertificateParams::default().serialize_request(&key).unwrap();
     let request = IssueCertificateRequest {
         csr: csr.der().to_vec(),
         name: name.to_owned(),
-        groups: asked.iter().map(|group| (*group).to_owned()).collect(),
+        groups: requested_groups.iter().map(|group| (*group).to_owned()).collect(),
         ttl_seconds: 3600,
     };
-    let answer = one.service.issue_certificate(by(user, groups, request)).await;
-    answer.map(|answer| answer.into_inner().certificate)
+    let response = one
+        .service
+        .issue_certificate(request_as(user, groups, request))
+        .await;
+    response.map(|response| response.into_inner().certificate)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_certificate_says_what_was_asked_and_only_administrators_make_administrators() {
-    let one = One::new().await;
+async fn only_administrators_issue_administrator_certificates() {
+    let one = TestMember::new().await;
     let made = issue(&one, "root", &[ADMINS], "ann@example.com", &["devs", "ops:night"])
         .await
         .unwrap();
@@ -438,7 +455,7 @@ async fn a_certificate_says_what_was_asked_and_only_administrators_make_administ
     } = Authenticated::from_certificate(&der).unwrap();
     let expected = Identity::User {
         name: "ann@example.com".to_owned(),
-        groups: texts("devs,ops:night"),
+        groups: split_commas("devs,ops:night"),
     };
     assert_eq!(identity, expected);
     assert!(not_after <= crate::security::unix_now() + 3600);
@@ -475,7 +492,7 @@ async fn a_certificate_says_what_was_asked_and_only_administrators_make_administ
             .remove(0)
             .object
     };
-    as_admin(&one, vec![everything("role"), everything("binding")]).await;
+    apply_as_admin(&one, vec![everything("role"), everything("binding")]).await;
     issue(&one, "boss", &[], "friend", &["devs"]).await.unwrap();
     let status = issue(&one, "boss", &[], "friend", &[ADMINS]).await.unwrap_err();
     assert_eq!(status.code(), Code::PermissionDenied);
@@ -490,9 +507,9 @@ async fn a_certificate_says_what_was_asked_and_only_administrators_make_administ
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn questions_about_rights_are_answered_as_calls_are() {
-    let one = One::new().await;
-    as_admin(
+async fn access_reviews_match_rbac_decisions() {
+    let one = TestMember::new().await;
+    apply_as_admin(
         &one,
         vec![role("maps", "configmaps", "get"), binding("ann", "maps", "ann")],
     )
@@ -506,7 +523,7 @@ async fn questions_about_rights_are_answered_as_calls_are() {
     };
     let own = one
         .service
-        .review_access(by("ann", &[], question("configmaps", "")))
+        .review_access(request_as("ann", &[], question("configmaps", "")))
         .await;
     let own = own.unwrap().into_inner();
     assert!(own.allowed);
@@ -519,23 +536,23 @@ async fn questions_about_rights_are_answered_as_calls_are() {
         }],
         ..object::into(binding("accounts", "maps", "")).unwrap()
     };
-    as_admin(&one, vec![object::from(of_all)]).await;
+    apply_as_admin(&one, vec![object::from(of_all)]).await;
     for (account, allowed) in [("default", true), ("other", false)] {
         let user = format!("system:serviceaccount:{account}:robot");
-        let answer = one
+        let response = one
             .service
-            .review_access(by_admin(question("configmaps", &user)))
+            .review_access(admin_request(question("configmaps", &user)))
             .await;
-        assert_eq!(answer.unwrap().into_inner().allowed, allowed, "{user}");
+        assert_eq!(response.unwrap().into_inner().allowed, allowed, "{user}");
     }
     let other = one
         .service
-        .review_access(by_admin(question("secrets", "ann")))
+        .review_access(admin_request(question("secrets", "ann")))
         .await;
     assert!(!other.unwrap().into_inner().allowed);
     let forbidden = one
         .service
-        .review_access(by("ann", &[], question("secrets", "bob")))
+        .review_access(request_as("ann", &[], question("secrets", "bob")))
         .await;
     let forbidden = forbidden.unwrap_err();
     assert_eq!(forbidden.code(), Code::PermissionDenied);
@@ -547,24 +564,24 @@ async fn questions_about_rights_are_answered_as_calls_are() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_token_needs_its_own_right_and_is_noted_without_itself() {
-    let one = One::new().await;
+async fn token_request_needs_its_permission_and_is_audited_without_the_token() {
+    let one = TestMember::new().await;
     let account = object::from(proto::v1::ServiceAccount {
         metadata: meta("robot"),
         ..Default::default()
     });
     let all_but = role("accounts", "serviceaccounts,secrets", "*");
-    as_admin(&one, vec![account, all_but, binding("ann", "accounts", "ann")]).await;
+    apply_as_admin(&one, vec![account, all_but, binding("ann", "accounts", "ann")]).await;
     let make = async || {
         let request = rpc::v1::CreateServiceAccountTokenRequest {
             name: "robot".to_owned(),
             ..Default::default()
         };
-        let answer = one
+        let response = one
             .service
-            .create_service_account_token(by("ann", &[], request))
+            .create_service_account_token(request_as("ann", &[], request))
             .await;
-        answer.map(|answer| answer.into_inner().token)
+        response.map(|response| response.into_inner().token)
     };
     let refused = make().await.unwrap_err();
     assert_eq!(refused.code(), Code::PermissionDenied);
@@ -575,9 +592,9 @@ async fn a_token_needs_its_own_right_and_is_noted_without_itself() {
         "{refused}"
     );
     let tokens = role("tokens", "serviceaccounts/token", "create");
-    as_admin(&one, vec![tokens, binding("tokens", "tokens", "ann")]).await;
+    apply_as_admin(&one, vec![tokens, binding("tokens", "tokens", "ann")]).await;
     let token = make().await.unwrap();
-    let lines = audited(&one, 4).await;
+    let lines = wait_for_audit_entries(&one, 4).await;
     let line = &lines[3];
     assert_eq!(line["user"], "ann");
     assert_eq!(line["call"], "CreateServiceAccountToken");

@@ -22,26 +22,26 @@ use tonic::transport::{Channel, Server};
 use tonic::{Code, Request, Response};
 
 use super::*;
-use crate::figures::Figures;
+use crate::figures::ProcessMetrics;
 use crate::raft::{Member, NodeConfig};
 use crate::security::authorities::Authorities;
-use crate::security::ca::{Authority, SHORT_LIFE, Subject};
+use crate::security::ca::{Authority, NODE_CERT_LIFETIME, Subject};
 use crate::security::identity::{ADMINS, Identity};
 use crate::security::listen::accept;
-use crate::security::live::{ClientAuth, LiveCertificate};
-use crate::security::revoked::Revoked;
+use crate::security::live::{ClientAuth, ReloadableCertificate};
+use crate::security::revoked::RevocationList;
 use crate::security::{new_uuid, unix_now};
 use crate::session::Sessions;
-use crate::status::Reports;
+use crate::status::StatusQueue;
 use crate::store::Disk;
 use crate::store::os::OsDir;
 use seal::{Key, Keys};
 
 /// A timeout that is generous even on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Builds a request with the identity that the guard would set.
-pub(super) fn by<T>(name: &str, groups: &[&str], message: T) -> Request<T> {
+pub(super) fn request_as<T>(name: &str, groups: &[&str], message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.extensions_mut().insert(Identity::User {
         name: name.to_owned(),
@@ -50,20 +50,20 @@ pub(super) fn by<T>(name: &str, groups: &[&str], message: T) -> Request<T> {
     request
 }
 
-pub(super) fn by_admin<T>(message: T) -> Request<T> {
-    by("admin", &[ADMINS], message)
+pub(super) fn admin_request<T>(message: T) -> Request<T> {
+    request_as("admin", &[ADMINS], message)
 }
 
-pub(super) struct One {
+pub(super) struct TestMember {
     pub(super) service: Service,
     authority: Arc<Authority>,
     authorities: Authorities,
-    live: LiveCertificate,
+    live: ReloadableCertificate,
     _running: watch::Sender<bool>,
     tmp: tempfile::TempDir,
 }
 
-impl One {
+impl TestMember {
     /// Returns the member's data directory.
     pub(super) fn directory(&self) -> &std::path::Path {
         self.tmp.path()
@@ -76,7 +76,7 @@ impl One {
             id: 1,
             hosts: vec!["127.0.0.1".to_owned()],
         };
-        let live = LiveCertificate::new(&authority.issue(&subject, unix_now()).unwrap()).unwrap();
+        let live = ReloadableCertificate::new(&authority.issue(&subject, unix_now()).unwrap()).unwrap();
         let config = NodeConfig {
             heartbeat: Duration::from_millis(100),
             election: (Duration::from_millis(300), Duration::from_millis(600)),
@@ -84,7 +84,7 @@ impl One {
             ..NodeConfig::new(1, Keys::new(tmp.path(), vec![Key::generate()]))
         };
         let open = |name: &str| Disk::from(OsDir::open(&tmp.path().join(name)).unwrap());
-        let authorities = Authorities::only(&authority);
+        let authorities = Authorities::single(&authority);
         let tls = live.client_config(authorities.trust());
         let node = Node::start(config, open("log"), open("snapshots"), tls)
             .await
@@ -95,8 +95,8 @@ impl One {
             peer_address: "127.0.0.1:7444".to_owned(),
         };
         node.initialize(me).await.unwrap();
-        let reports = Reports::default();
-        let calls = Calls::new(node.clone(), Sessions::new(reports));
+        let reports = StatusQueue::default();
+        let calls = NodeCalls::new(node.clone(), Sessions::new(reports));
         let (running, stopped) = watch::channel(false);
         let audit = Audit::open(&tmp.path().join("audit"), "c1").unwrap();
         let service = Service::new(node, Events::new(), calls, authorities.clone(), audit, stopped);
@@ -109,7 +109,7 @@ impl One {
             lease_ms: 0,
         };
         let body = command::Kind::Settings(settings);
-        let by = By {
+        let by = Author {
             actor: String::new(),
             verb: String::new(),
         };
@@ -125,9 +125,9 @@ impl One {
     }
 
     /// Starts a member at the newest schema level.
-    pub(super) async fn newest() -> Self {
+    pub(super) async fn at_newest_level() -> Self {
         let one = Self::new().await;
-        let by = By {
+        let by = Author {
             actor: String::new(),
             verb: String::new(),
         };
@@ -148,7 +148,7 @@ impl One {
             ..Default::default()
         };
         self.service
-            .apply(by_admin(request))
+            .apply(admin_request(request))
             .await
             .map(Response::into_inner)
     }
@@ -160,30 +160,34 @@ impl One {
             revision,
             ..Default::default()
         };
-        self.service.watch(by_admin(request)).await.unwrap().into_inner()
+        self.service
+            .watch(admin_request(request))
+            .await
+            .unwrap()
+            .into_inner()
     }
 
-    async fn list(&self, limit: u32, go_on: &str) -> Result<ListResponse, Status> {
+    async fn list(&self, limit: u32, continue_token: &str) -> Result<ListResponse, Status> {
         let request = ListRequest {
             kind: "ConfigMap".to_owned(),
             namespace: "default".to_owned(),
             limit,
-            r#continue: go_on.to_owned(),
+            r#continue: continue_token.to_owned(),
             ..Default::default()
         };
         self.service
-            .list(by_admin(request))
+            .list(admin_request(request))
             .await
             .map(Response::into_inner)
     }
 
     async fn get(&self, name: &str) -> Result<Object, Status> {
         let request = GetRequest {
-            key: Some(object::key_of(Kind::ConfigMap, "", name)),
+            key: Some(object::make_key(Kind::ConfigMap, "", name)),
             stale: false,
         };
         self.service
-            .get(by_admin(request))
+            .get(admin_request(request))
             .await
             .map(Response::into_inner)
     }
@@ -191,14 +195,14 @@ impl One {
     async fn delete(&self, name: &str, dry_run: bool) -> Result<DeleteResponse, Status> {
         let request = DeleteRequest {
             targets: vec![DeleteOp {
-                key: Some(object::key_of(Kind::ConfigMap, "default", name)),
+                key: Some(object::make_key(Kind::ConfigMap, "default", name)),
                 ..Default::default()
             }],
             dry_run,
             ..DeleteRequest::default()
         };
         self.service
-            .delete(by_admin(request))
+            .delete(admin_request(request))
             .await
             .map(Response::into_inner)
     }
@@ -219,8 +223,8 @@ impl One {
     /// Returns the service behind its guard.
     pub(super) fn routes(&self) -> Routes {
         let server = ApiServer::new(self.service.clone()).max_decoding_message_size(wire::MESSAGE_BYTES_MAX);
-        let bearers = Bearers::new(self.service.node.clone(), self.authorities.clone());
-        let (audit, figures) = (self.service.audit.clone(), Figures::default());
+        let bearers = TokenVerifier::new(self.service.node.clone(), self.authorities.clone());
+        let (audit, figures) = (self.service.audit.clone(), ProcessMetrics::default());
         Routes::new(Guard::for_client_api(server, bearers, audit, figures))
     }
 
@@ -232,13 +236,13 @@ impl One {
         let tls = self.live.server_tls(trust, ClientAuth::Optional).unwrap();
         let serving = Server::builder()
             .add_routes(self.routes())
-            .serve_with_incoming(accept(listener, tls, 16, Revoked::nothing()));
+            .serve_with_incoming(accept(listener, tls, 16, RevocationList::empty()));
         tokio::spawn(serving);
         address
     }
 }
 
-fn map(name: &str, value: &str, colour: &str) -> Object {
+fn config_map(name: &str, value: &str, colour: &str) -> Object {
     object::from(ConfigMap {
         metadata: Some(ObjectMeta {
             name: name.to_owned(),
@@ -250,16 +254,18 @@ fn map(name: &str, value: &str, colour: &str) -> Object {
     })
 }
 
-fn outcomes(answer: &ApplyResponse) -> Vec<&str> {
-    answer
+fn outcomes(response: &ApplyResponse) -> Vec<&str> {
+    response
         .results
         .iter()
         .map(|result| result.outcome.as_str())
         .collect()
 }
 
-pub(super) async fn next(stream: &mut BoxStream<'static, Result<WatchEvent, Status>>) -> (String, String) {
-    let event = tokio::time::timeout(PATIENCE, stream.next())
+pub(super) async fn next_event(
+    stream: &mut BoxStream<'static, Result<WatchEvent, Status>>,
+) -> (String, String) {
+    let event = tokio::time::timeout(TIMEOUT, stream.next())
         .await
         .expect("an event arrives");
     let event = event.unwrap().unwrap();
@@ -267,40 +273,43 @@ pub(super) async fn next(stream: &mut BoxStream<'static, Result<WatchEvent, Stat
     (event.r#type, name.unwrap_or_default())
 }
 
-fn shown(happened: &str, name: &str) -> (String, String) {
+fn expected_event(happened: &str, name: &str) -> (String, String) {
     (happened.to_owned(), name.to_owned())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_applied_is_got_listed_watched_and_deleted() {
-    let one = One::new().await;
+async fn applied_object_can_be_read_listed_watched_and_deleted() {
+    let one = TestMember::new().await;
     let mut all = one.watch(0, "").await;
-    assert_eq!(next(&mut all).await, shown("BOOKMARK", ""));
-    let answer = one
-        .apply(vec![map("a", "1", "red"), map("b", "1", "red")], "r1")
+    assert_eq!(next_event(&mut all).await, expected_event("BOOKMARK", ""));
+    let response = one
+        .apply(
+            vec![config_map("a", "1", "red"), config_map("b", "1", "red")],
+            "r1",
+        )
         .await
         .unwrap();
-    assert_eq!(outcomes(&answer), ["created", "created"]);
-    assert_eq!(next(&mut all).await, shown("ADDED", "a"));
-    assert_eq!(next(&mut all).await, shown("ADDED", "b"));
+    assert_eq!(outcomes(&response), ["created", "created"]);
+    assert_eq!(next_event(&mut all).await, expected_event("ADDED", "a"));
+    assert_eq!(next_event(&mut all).await, expected_event("ADDED", "b"));
     let got = one.get("a").await.unwrap();
     assert_eq!(object::meta(&got).namespace, "default");
     assert!(!object::meta(&got).uid.is_empty());
 
     // Watch with a label selector from the revision of a list.
     let listed = one.list(0, "").await.unwrap();
-    assert_eq!((listed.items.len(), listed.revision), (2, answer.revision));
+    assert_eq!((listed.items.len(), listed.revision), (2, response.revision));
     let mut red = one.watch(listed.revision, "colour=red").await;
-    one.apply(vec![map("a", "1", "blue")], "r2").await.unwrap();
-    assert_eq!(next(&mut red).await, shown("DELETED", "a"));
-    one.apply(vec![map("a", "2", "blue")], "r3").await.unwrap();
-    one.apply(vec![map("a", "2", "red")], "r4").await.unwrap();
-    assert_eq!(next(&mut red).await, shown("ADDED", "a"));
+    one.apply(vec![config_map("a", "1", "blue")], "r2").await.unwrap();
+    assert_eq!(next_event(&mut red).await, expected_event("DELETED", "a"));
+    one.apply(vec![config_map("a", "2", "blue")], "r3").await.unwrap();
+    one.apply(vec![config_map("a", "2", "red")], "r4").await.unwrap();
+    assert_eq!(next_event(&mut red).await, expected_event("ADDED", "a"));
 
     one.delete("a", true).await.unwrap();
     assert!(one.get("a").await.is_ok(), "a dry run changes nothing");
     one.delete("a", false).await.unwrap();
-    assert_eq!(next(&mut red).await, shown("DELETED", "a"));
+    assert_eq!(next_event(&mut red).await, expected_event("DELETED", "a"));
     let gone = one.get("a").await.unwrap_err();
     assert_eq!(
         (gone.code(), gone.message()),
@@ -311,14 +320,14 @@ async fn what_is_applied_is_got_listed_watched_and_deleted() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_retry_writes_once_and_a_refusal_changes_nothing() {
-    let one = One::new().await;
-    let first = one.apply(vec![map("a", "1", "red")], "r1").await.unwrap();
-    let again = one.apply(vec![map("a", "1", "red")], "r1").await.unwrap();
+    let one = TestMember::new().await;
+    let first = one.apply(vec![config_map("a", "1", "red")], "r1").await.unwrap();
+    let again = one.apply(vec![config_map("a", "1", "red")], "r1").await.unwrap();
     assert_eq!(first, again);
-    let mut nowhere = map("lost", "1", "red");
+    let mut nowhere = config_map("lost", "1", "red");
     object::meta_mut(&mut nowhere).namespace = "nowhere".to_owned();
     let refused = one
-        .apply(vec![map("b", "1", "red"), nowhere], "r2")
+        .apply(vec![config_map("b", "1", "red"), nowhere], "r2")
         .await
         .unwrap_err();
     assert_eq!(refused.code(), Code::NotFound);
@@ -326,24 +335,24 @@ async fn a_retry_writes_once_and_a_refusal_changes_nothing() {
     assert_eq!(one.get("b").await.unwrap_err().code(), Code::NotFound);
     let dry = ApplyRequest {
         items: vec![ApplyItem {
-            object: Some(map("b", "1", "red")),
+            object: Some(config_map("b", "1", "red")),
             ..Default::default()
         }],
         dry_run: true,
         request_id: "r3".to_owned(),
         ..Default::default()
     };
-    let answer = one.service.apply(by_admin(dry)).await.unwrap().into_inner();
-    assert_eq!(outcomes(&answer), ["created"]);
+    let response = one.service.apply(admin_request(dry)).await.unwrap().into_inner();
+    assert_eq!(outcomes(&response), ["created"]);
     assert_eq!(one.get("b").await.unwrap_err().code(), Code::NotFound);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_object_that_has_changed_is_not_deleted_by_who_has_seen_the_old_one() {
-    let one = One::new().await;
-    one.apply(vec![map("a", "1", "red")], "r1").await.unwrap();
+async fn delete_with_stale_resource_version_is_a_conflict() {
+    let one = TestMember::new().await;
+    one.apply(vec![config_map("a", "1", "red")], "r1").await.unwrap();
     let seen = one.get("a").await.unwrap();
-    one.apply(vec![map("a", "2", "red")], "r2").await.unwrap();
+    one.apply(vec![config_map("a", "2", "red")], "r2").await.unwrap();
     let delete = async |object: &Object| {
         let request = DeleteRequest {
             targets: vec![DeleteOp {
@@ -353,7 +362,7 @@ async fn an_object_that_has_changed_is_not_deleted_by_who_has_seen_the_old_one()
             resource_version: object::meta(object).resource_version.clone(),
             ..Default::default()
         };
-        one.service.delete(by_admin(request)).await
+        one.service.delete(admin_request(request)).await
     };
     assert_eq!(delete(&seen).await.unwrap_err().code(), Code::Aborted);
     delete(&one.get("a").await.unwrap()).await.unwrap();
@@ -362,25 +371,28 @@ async fn an_object_that_has_changed_is_not_deleted_by_who_has_seen_the_old_one()
 
 /// A member's own state may be stale, so only a write, which has preconditions, may rely on it.
 #[tokio::test]
-async fn an_apply_that_writes_nothing_is_not_answered_from_what_one_member_has() {
-    let one = One::new().await;
-    one.apply(vec![map("a", "1", "red")], "r1").await.unwrap();
+async fn apply_without_changes_needs_a_linearizable_read() {
+    let one = TestMember::new().await;
+    one.apply(vec![config_map("a", "1", "red")], "r1").await.unwrap();
     one.service.node.clone().shutdown().await;
-    let mut elsewhere = map("b", "1", "red");
+    let mut elsewhere = config_map("b", "1", "red");
     object::meta_mut(&mut elsewhere).namespace = "absent".to_owned();
-    for (object, request) in [(map("a", "1", "red"), "r2"), (elsewhere, "r3")] {
+    for (object, request) in [(config_map("a", "1", "red"), "r2"), (elsewhere, "r3")] {
         let refused = one.apply(vec![object], request).await.unwrap_err();
         assert_eq!(refused.code(), Code::Unavailable, "{refused}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_writers_of_one_object_all_get_through() {
-    let one = Arc::new(One::new().await);
-    one.apply(vec![map("a", "0", "red")], "").await.unwrap();
+async fn concurrent_applies_to_one_object_all_succeed() {
+    let one = Arc::new(TestMember::new().await);
+    one.apply(vec![config_map("a", "0", "red")], "").await.unwrap();
     let writers = (0..8).map(|number| {
         let one = one.clone();
-        tokio::spawn(async move { one.apply(vec![map("a", &number.to_string(), "red")], "").await })
+        tokio::spawn(async move {
+            one.apply(vec![config_map("a", &number.to_string(), "red")], "")
+                .await
+        })
     });
     for writer in writers.collect::<Vec<_>>() {
         writer.await.unwrap().unwrap();
@@ -388,9 +400,9 @@ async fn many_writers_of_one_object_all_get_through() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_list_goes_on_at_the_revision_at_which_it_began() {
-    let one = One::new().await;
-    let maps = (0..5).map(|number| map(&format!("m{number}"), "1", "red"));
+async fn paginated_list_stays_at_its_first_revision() {
+    let one = TestMember::new().await;
+    let maps = (0..5).map(|number| config_map(&format!("m{number}"), "1", "red"));
     one.apply(maps.collect(), "").await.unwrap();
     let first = one.list(2, "").await.unwrap();
     assert_eq!(first.items.len(), 2);
@@ -405,36 +417,36 @@ async fn a_list_goes_on_at_the_revision_at_which_it_began() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn tokens_are_made_shown_without_hash_and_revoked() {
-    let one = One::new().await;
+async fn join_tokens_are_created_listed_without_hash_and_revoked() {
+    let one = TestMember::new().await;
     let request = CreateTokenRequest {
         role: "node".to_owned(),
         ..Default::default()
     };
-    let made = one
+    let created = one
         .service
-        .create_token(by_admin(request))
+        .create_token(admin_request(request))
         .await
         .unwrap()
         .into_inner();
-    let text: rpc::token::JoinToken = made.token.parse().unwrap();
+    let text: rpc::token::JoinToken = created.token.parse().unwrap();
     assert_eq!(text.ca_sha256, one.authority.sha256());
     let list = || async {
-        let listed = one.service.list_tokens(by_admin(ListTokensRequest {})).await;
+        let listed = one.service.list_tokens(admin_request(ListTokensRequest {})).await;
         listed.unwrap().into_inner().tokens
     };
     let listed = list().await;
     assert_eq!((listed.len(), listed[0].secret_hash.len()), (1, 0));
     let revoke = || {
         let request = RevokeTokenRequest { id: text.id.clone() };
-        one.service.revoke_token(by_admin(request))
+        one.service.revoke_token(admin_request(request))
     };
     revoke().await.unwrap();
     assert!(list().await.is_empty());
     assert_eq!(revoke().await.unwrap_err().code(), Code::NotFound);
     let members = one
         .service
-        .members(by_admin(MembersRequest {}))
+        .members(admin_request(MembersRequest {}))
         .await
         .unwrap()
         .into_inner();
@@ -444,8 +456,8 @@ async fn tokens_are_made_shown_without_hash_and_revoked() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn events_are_listed_and_watched_like_objects() {
-    let one = One::new().await;
-    one.apply(vec![map("a", "1", "red")], "").await.unwrap();
+    let one = TestMember::new().await;
+    one.apply(vec![config_map("a", "1", "red")], "").await.unwrap();
     let about = one.get("a").await.unwrap();
     let event =
         |reason: &str| crate::events::about(&about, "Normal", reason, "said".to_owned(), "controller", 5_000);
@@ -456,7 +468,12 @@ async fn events_are_listed_and_watched_like_objects() {
         field_selector: fields.to_owned(),
         ..Default::default()
     };
-    let listed = one.service.list(by_admin(request)).await.unwrap().into_inner();
+    let listed = one
+        .service
+        .list(admin_request(request))
+        .await
+        .unwrap()
+        .into_inner();
     assert_eq!(listed.items.len(), 1);
     let request = WatchRequest {
         kind: "Event".to_owned(),
@@ -465,15 +482,20 @@ async fn events_are_listed_and_watched_like_objects() {
         revision: listed.revision,
         ..Default::default()
     };
-    let mut watched = one.service.watch(by_admin(request)).await.unwrap().into_inner();
+    let mut watched = one
+        .service
+        .watch(admin_request(request))
+        .await
+        .unwrap()
+        .into_inner();
     one.service.events.record(vec![event("Two"), event("Two")]);
-    assert_eq!(next(&mut watched).await.0, "ADDED");
-    assert_eq!(next(&mut watched).await.0, "MODIFIED");
+    assert_eq!(next_event(&mut watched).await.0, "ADDED");
+    assert_eq!(next_event(&mut watched).await.0, "MODIFIED");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_users_call() {
-    let one = One::new().await;
+async fn only_users_may_call_the_api() {
+    let one = TestMember::new().await;
     let admin = Subject::Admin {
         name: "admin".to_owned(),
     };
@@ -496,17 +518,17 @@ async fn only_users_call() {
 
     let mut client = one.client(Some(admin)).await;
     let items = vec![ApplyItem {
-        object: Some(map("wire", "1", "red")),
+        object: Some(config_map("wire", "1", "red")),
         ..Default::default()
     }];
     let request = ApplyRequest {
         items,
         ..Default::default()
     };
-    let answer = client.apply(request).await.unwrap().into_inner();
-    assert_eq!(outcomes(&answer), ["created"]);
+    let response = client.apply(request).await.unwrap().into_inner();
+    assert_eq!(outcomes(&response), ["created"]);
     let request = HistoryRequest {
-        key: Some(object::key_of(Kind::ConfigMap, "default", "wire")),
+        key: Some(object::make_key(Kind::ConfigMap, "default", "wire")),
         revision: 0,
     };
     let history = client.history(request).await.unwrap().into_inner().entries;
@@ -524,13 +546,13 @@ async fn only_users_call() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_has_a_new_certificate_is_not_held_to_the_connection_of_its_old_one() {
-    let one = One::new().await;
+async fn client_reconnects_with_its_renewed_certificate() {
+    let one = TestMember::new().await;
     let node = Subject::Node {
         name: "n1".to_owned(),
     };
-    let nearly_over = unix_now() + 3 - SHORT_LIFE.as_secs();
-    let live = LiveCertificate::new(&one.authority.issue(&node, nearly_over).unwrap()).unwrap();
+    let nearly_over = unix_now() + 3 - NODE_CERT_LIFETIME.as_secs();
+    let live = ReloadableCertificate::new(&one.authority.issue(&node, nearly_over).unwrap()).unwrap();
     let tls = Arc::new(live.client_config(one.authorities.trust()));
     let channel = rpc::tls::channel_with(&[one.serve().await], tls, CONTROLLER_NAME).unwrap();
     let mut client = ApiClient::new(channel);
@@ -540,7 +562,7 @@ async fn who_has_a_new_certificate_is_not_held_to_the_connection_of_its_old_one(
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
-        let waited = tokio::time::timeout(PATIENCE, answered).await;
+        let waited = tokio::time::timeout(TIMEOUT, answered).await;
         waited.unwrap_or_else(|_| panic!("never answered {code:?}"));
     };
     until(Code::PermissionDenied).await; // authenticated as a node, which may not call the API

@@ -5,20 +5,20 @@ use rpc::v1::api_server::Api;
 use rpc::v1::{ApplyItem, ApplyRequest, RollbackRequest, UndoRequest};
 use tonic::{Code, Status};
 
-use super::rest_test::{Who, ask, with_roles};
-use super::service_test::{One, by};
+use super::rest_test::{TestUser, endpoint_with_roles, send_request};
+use super::service_test::{TestMember, request_as};
 
-/// The users that [`with_roles`] binds to `cluster-admin` and `edit`.
+/// The users that [`endpoint_with_roles`] binds to `cluster-admin` and `edit`.
 pub(super) const ADMIN: &str = "clusteradmin";
 pub(super) const TENANT: &str = "edit";
 
 /// A member with the namespaces `shop`, which has these labels, and `other`.
-pub(super) async fn member(labels: &str) -> (One, kube::Door) {
-    let one = One::new().await;
-    let door = with_roles(&one).await;
+pub(super) async fn member_with_namespaces(labels: &str) -> (TestMember, kube::KubeEndpoint) {
+    let one = TestMember::new().await;
+    let endpoint = endpoint_with_roles(&one).await;
     let namespaces = format!("{}\n---\n{}", namespace("shop", labels), namespace("other", ""));
     apply(&one, ADMIN, &namespaces).await.unwrap();
-    (one, door)
+    (one, endpoint)
 }
 
 pub(super) const BASELINE: &str = "pod-security.kubernetes.io/enforce: baseline";
@@ -58,7 +58,7 @@ fn ingress(namespace: &str, annotations: &str, class: &str, host: &str, path: &s
 }
 
 /// Applies manifests and returns the warnings.
-pub(super) async fn apply(one: &One, user: &str, text: &str) -> Result<Vec<String>, Status> {
+pub(super) async fn apply(one: &TestMember, user: &str, text: &str) -> Result<Vec<String>, Status> {
     let manifests = read::manifests("test", text.as_bytes()).unwrap();
     let items = manifests.into_iter().map(|manifest| ApplyItem {
         object: Some(manifest.object),
@@ -68,7 +68,11 @@ pub(super) async fn apply(one: &One, user: &str, text: &str) -> Result<Vec<Strin
         items: items.collect(),
         ..Default::default()
     };
-    let response = one.service.apply(by(user, &[], request)).await?.into_inner();
+    let response = one
+        .service
+        .apply(request_as(user, &[], request))
+        .await?
+        .into_inner();
     Ok(response
         .warnings
         .into_iter()
@@ -76,22 +80,22 @@ pub(super) async fn apply(one: &One, user: &str, text: &str) -> Result<Vec<Strin
         .collect())
 }
 
-pub(super) async fn assert_refused(one: &One, user: &str, text: &str, expected: &str) {
+pub(super) async fn assert_refused(one: &TestMember, user: &str, text: &str, expected: &str) {
     let status = apply(one, user, text).await.expect_err(text);
     assert!(status.message().contains(expected), "{status:?}");
 }
 
-async fn undo(one: &One, user: &str, kind: Kind, name: &str) -> Result<(), Status> {
+async fn undo(one: &TestMember, user: &str, kind: Kind, name: &str) -> Result<(), Status> {
     let request = UndoRequest {
-        key: Some(object::key_of(kind, "shop", name)),
+        key: Some(object::make_key(kind, "shop", name)),
         ..Default::default()
     };
-    one.service.undo(by(user, &[], request)).await.map(drop)
+    one.service.undo(request_as(user, &[], request)).await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_administrators_add_external_ips_where_a_level_is_enforced() {
-    let (one, _) = member("").await;
+    let (one, _) = member_with_namespaces("").await;
     let with = |address: &str| service(&format!("externalIPs: [{address}], ports: [{{port: 80}}]"));
     apply(&one, TENANT, &with("192.0.2.1")).await.unwrap();
     apply(&one, ADMIN, &namespace("shop", BASELINE)).await.unwrap();
@@ -105,9 +109,9 @@ async fn only_administrators_add_external_ips_where_a_level_is_enforced() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn system_priority_classes_are_judged_by_the_writer_of_the_template() {
-    let (one, _) = member(BASELINE).await;
-    let [class, _] = model::kinds::priority_class::of_the_cluster();
+async fn only_administrators_write_templates_with_system_priority() {
+    let (one, _) = member_with_namespaces(BASELINE).await;
+    let [class, _] = model::kinds::priority_class::builtin_classes();
     one.apply(vec![object::from(class)], "").await.unwrap();
     let (system, refusal) = (
         "priorityClassName: system-cluster-critical",
@@ -123,22 +127,26 @@ async fn system_priority_classes_are_judged_by_the_writer_of_the_template() {
     // The earlier revision stays in a ReplicaSet, from which `rollout undo` would restore it.
     for manifest in [deployment("a", system), deployment("b", "")] {
         apply(&one, ADMIN, &manifest).await.unwrap();
-        let state = one.service.node.stale();
-        for batch in reconcile::Board::of(&state).plan(&state, crate::clock::now_ms()) {
+        let state = one.service.node.local_state();
+        for batch in reconcile::Reconciler::from_state(&state).reconcile_due(&state, crate::clock::now_ms()) {
             one.service.node.propose(batch.command).await.unwrap();
         }
     }
     let rollback = RollbackRequest {
-        key: Some(object::key_of(Kind::Deployment, "shop", "d")),
+        key: Some(object::make_key(Kind::Deployment, "shop", "d")),
         revision: 0,
     };
-    let status = one.service.rollback(by(TENANT, &[], rollback)).await.unwrap_err();
+    let status = one
+        .service
+        .rollback(request_as(TENANT, &[], rollback))
+        .await
+        .unwrap_err();
     assert_eq!(status.code(), Code::PermissionDenied, "{status:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ingress_host_of_another_namespace_needs_its_consent() {
-    let (one, _) = member(BASELINE).await;
+    let (one, _) = member_with_namespaces(BASELINE).await;
     let (refusal, share) = (
         "served by namespace other",
         "ingress.bulkhead.io/share-hosts-with: shop",
@@ -171,8 +179,8 @@ async fn ingress_host_of_another_namespace_needs_its_consent() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_service_takes_a_tunnel_port() {
-    let (one, _) = member("").await;
+async fn service_on_a_tunnel_port_is_rejected() {
+    let (one, _) = member_with_namespaces("").await;
     let balancer = |port: u16, protocol: &str| {
         service(&format!(
             "type: LoadBalancer, ports: [{{port: {port}, protocol: {protocol}}}]"
@@ -191,8 +199,8 @@ async fn no_service_takes_a_tunnel_port() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ingress_features_are_refused_only_for_built_in_classes() {
-    let (one, _) = member("").await;
-    let built_in = model::kinds::ingress_class::of_the_cluster();
+    let (one, _) = member_with_namespaces("").await;
+    let built_in = model::kinds::ingress_class::builtin_class();
     one.apply(vec![object::from(built_in)], "").await.unwrap();
     let auth = "ingress.kubernetes.io/auth-type: basic";
     for class in ["", "bulkhead", "nginx"] {
@@ -236,10 +244,11 @@ async fn ingress_features_are_refused_only_for_built_in_classes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn finalize_changes_only_finalizers_and_releases_a_stuck_namespace() {
-    let (one, door) = member(BASELINE).await;
+    let (one, endpoint) = member_with_namespaces(BASELINE).await;
     let call = async |method: &str, path: &str, body: &str| {
         let path = format!("/api/v1/namespaces/shop{path}");
-        let (code, answer) = ask(&door, Who::ClusterAdmin.identity(), method, &path, body).await;
+        let (code, answer) =
+            send_request(&endpoint, TestUser::ClusterAdmin.identity(), method, &path, body).await;
         assert!(code < 300, "{answer}");
         answer
     };

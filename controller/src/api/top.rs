@@ -6,24 +6,26 @@ use model::{Kind, object};
 use rpc::v1::{Measured, TopRequest, TopResponse};
 use tonic::{Request, Status};
 
-use super::admit::{Asker, Call};
-use super::delete::missing;
+use super::admit::{CallInfo, Requester};
+use super::delete::not_found_status;
 use super::filter::Filter;
 use super::{Service, blocking};
 use crate::admission::access;
-use crate::admission::refusal::{Reason, refused_one};
+use crate::admission::refusal::{Reason, reject};
 
 impl Service {
-    pub(super) async fn answer_top(&self, request: Request<TopRequest>) -> Result<TopResponse, Status> {
-        let asker = Asker::of(request.extensions())?;
+    pub(super) async fn handle_top(&self, request: Request<TopRequest>) -> Result<TopResponse, Status> {
+        let requester = Requester::from_extensions(request.extensions())?;
         let request = request.into_inner();
         let fields = match request.name.as_str() {
             "" => String::new(),
             name => format!("metadata.name={name}"),
         };
-        let needs = access::many("list", &request.kind, &request.namespace, &fields)?;
-        let admitted = self.admit(Call::reads("Top"), asker, |_| Ok(needs)).await?;
-        admitted.done(self.do_top(&request, &fields).await).await
+        let needs = access::for_collection("list", &request.kind, &request.namespace, &fields)?;
+        let authorized = self
+            .authorize(CallInfo::reads("Top"), requester, |_| Ok(needs))
+            .await?;
+        authorized.finish(self.do_top(&request, &fields).await).await
     }
 
     async fn do_top(&self, request: &TopRequest, fields: &str) -> Result<TopResponse, Status> {
@@ -31,7 +33,7 @@ impl Service {
         let kind = filter.kind;
         if !matches!(kind, Kind::Pod | Kind::Node) {
             let message = format!("only pods and nodes have resource metrics, not a {kind}");
-            return Err(refused_one(Reason::Invalid, message));
+            return Err(reject(Reason::Invalid, message));
         }
         let state = self.state().await?;
         let listed = blocking(move || {
@@ -47,8 +49,8 @@ impl Service {
         })
         .await?;
         if listed.is_empty() && !request.name.is_empty() {
-            let key = object::key_of(kind, &request.namespace, &request.name);
-            return Err(missing(kind, &key));
+            let key = object::make_key(kind, &request.namespace, &request.name);
+            return Err(not_found_status(kind, &key));
         }
         let mut used: HashMap<String, _> = match kind {
             Kind::Node => {
@@ -81,21 +83,21 @@ mod tests {
     use tonic::Code;
 
     use super::*;
-    use crate::api::evict_test::serving;
-    use crate::api::service_test::by_admin;
+    use crate::api::evict_test::member_with_ready_pod;
+    use crate::api::service_test::admin_request;
 
     #[tokio::test]
-    async fn who_was_not_measured_yet_is_told_from_who_is_not_there() {
-        let one = serving().await;
+    async fn pod_without_metrics_is_empty_and_missing_pod_is_not_found() {
+        let one = member_with_ready_pod().await;
         let ask = |name: &str| TopRequest {
             kind: "Pod".to_owned(),
             namespace: "default".to_owned(),
             name: name.to_owned(),
             ..TopRequest::default()
         };
-        let there = one.service.top(by_admin(ask("web"))).await.unwrap();
+        let there = one.service.top(admin_request(ask("web"))).await.unwrap();
         assert_eq!(there.into_inner().items, []);
-        let gone = one.service.top(by_admin(ask("wbe"))).await;
+        let gone = one.service.top(admin_request(ask("wbe"))).await;
         assert_eq!(gone.unwrap_err().code(), Code::NotFound);
     }
 }

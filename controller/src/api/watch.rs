@@ -18,26 +18,26 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::{Request, Status};
 
 use super::Service;
-use super::admit::{Asker, Call};
+use super::admit::{CallInfo, Requester};
 use super::filter::Filter;
-use super::made::Made;
-use super::read::PAGES_LIFE;
-use super::watch_body::{Content, Events, Outlet, Queued};
+use super::made::GeneratedWatch;
+use super::read::SNAPSHOT_LIFETIME;
+use super::watch_body::{EventContent, EventStreamSlot, Events, QueuedEvent};
 use crate::admission::access;
 use crate::admission::authorization;
-use crate::watch::{Part, Ring, happened};
+use crate::watch::{ChangeBatch, ChangeRing, event_type};
 
 /// Maximum number of changes or objects that one step examines.
-const STEP: usize = 256;
+const STEP_ITEMS: usize = 256;
 /// A step also ends when its events have this size. They keep their objects alive until the reader takes them.
 const STEP_BYTES: usize = 16 << 10;
 /// A watch without events gets a bookmark this often, so that the client can resume from a recent revision.
 const BOOKMARK_INTERVAL: Duration = Duration::from_secs(30);
 /// The interval for checking that the client still has its permission and that this controller is still a member.
-const RIGHTS_INTERVAL: Duration = Duration::from_secs(30);
+const REAUTHORIZE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The initial objects that are not sent yet.
-enum Listing {
+enum InitialObjects {
     State {
         state: Weak<State>,
         after: Option<Key>,
@@ -47,9 +47,9 @@ enum Listing {
     Events(VecDeque<Arc<Object>>),
 }
 
-impl Listing {
+impl InitialObjects {
     /// The snapshot expires after `life`. Otherwise a client that does not read would keep all old object versions in memory.
-    fn of(state: State, life: Duration) -> Self {
+    fn from_state(state: State, life: Duration) -> Self {
         let whole = Arc::new(state);
         let state = Arc::downgrade(&whole);
         let keeping = tokio::spawn(async move {
@@ -65,40 +65,42 @@ impl Listing {
 }
 
 /// The state of one watch.
-struct Watching {
-    ring: Ring,
+struct WatchState {
+    ring: ChangeRing,
     /// The kind whose changes it reads. None means all kinds, for generated objects.
     kind: Option<Kind>,
-    news: watch::Receiver<u64>,
+    notifications: watch::Receiver<u64>,
     filter: Filter,
-    listing: Option<Listing>,
-    /// All events up to this revision are sent or in `next`.
+    listing: Option<InitialObjects>,
+    /// All events up to this revision are sent or in `queue`.
     revision: u64,
     /// The revision of the last event sent.
-    told: u64,
-    next: VecDeque<Queued>,
+    last_sent_revision: u64,
+    queue: VecDeque<QueuedEvent>,
     /// Set for EndpointSlices and Endpoints.
-    made: Option<Made>,
+    generated: Option<GeneratedWatch>,
     /// The interval between bookmarks.
-    bookmarks: Duration,
+    bookmark_interval: Duration,
     /// True when this member stops.
     stopped: watch::Receiver<bool>,
 }
 
 impl Service {
-    pub(super) async fn answer_watch(
+    pub(super) async fn handle_watch(
         &self,
         request: Request<WatchRequest>,
     ) -> Result<BoxStream<'static, Result<WatchEvent, Status>>, Status> {
-        let outlet = request.extensions().get::<Outlet>().cloned();
-        let asker = Asker::of(request.extensions())?;
+        let outlet = request.extensions().get::<EventStreamSlot>().cloned();
+        let requester = Requester::from_extensions(request.extensions())?;
         let request = request.into_inner();
         let (kind, namespace, fields) = (&request.kind, &request.namespace, &request.field_selector);
-        let needs = access::many("watch", kind, namespace, fields)?;
+        let needs = access::for_collection("watch", kind, namespace, fields)?;
         let needed = needs.clone();
-        let admitted = self.admit(Call::reads("Watch"), asker, |_| Ok(needs)).await?;
-        let who = admitted.who.clone();
-        let events = admitted.done(self.do_watch(request).await).await?;
+        let authorized = self
+            .authorize(CallInfo::reads("Watch"), requester, |_| Ok(needs))
+            .await?;
+        let who = authorized.who.clone();
+        let events = authorized.finish(self.do_watch(request).await).await?;
         let node = self.node.clone();
         let allowed = move || {
             // A removed member receives no more changes, so the client would wait forever.
@@ -107,11 +109,11 @@ impl Service {
                     "this controller was removed from the cluster: watch at another controller",
                 ));
             }
-            authorization::check(&node.stale(), &who, &needed)
+            authorization::check(&node.local_state(), &who, &needed)
         };
-        let events = while_allowed(events, RIGHTS_INTERVAL, allowed);
+        let events = while_allowed(events, REAUTHORIZE_INTERVAL, allowed);
         let Some(outlet) = outlet else {
-            return Ok(events.map_ok(Queued::into_event).boxed());
+            return Ok(events.map_ok(QueuedEvent::into_event).boxed());
         };
         outlet.put(events);
         Ok(stream::empty().boxed())
@@ -129,14 +131,14 @@ impl Service {
         let is_new = request.revision == 0;
         let state = match is_new && !events {
             true => self.state().await?,
-            false => self.node.stale(),
+            false => self.node.local_state(),
         };
-        let made = match slices::is_made(filter.kind) {
+        let made = match slices::is_generated_kind(filter.kind) {
             true => {
                 let (service, state, filter) = (self.clone(), state.clone(), filter.clone());
                 Some(
                     self.pages
-                        .scan(move || Made::new(service, &state, &filter))
+                        .scan(move || GeneratedWatch::new(service, &state, &filter))
                         .await?,
                 )
             }
@@ -145,31 +147,34 @@ impl Service {
         let (listing, revision) = match (is_new, events) {
             (true, true) => {
                 let (events, revision) = self.events.list();
-                (Some(Listing::Events(events.into())), revision)
+                (Some(InitialObjects::Events(events.into())), revision)
             }
             (true, false) => {
                 let revision = state.revision();
-                (Some(Listing::of(state, PAGES_LIFE)), revision)
+                (
+                    Some(InitialObjects::from_state(state, SNAPSHOT_LIFETIME)),
+                    revision,
+                )
             }
             (false, _) => (None, request.revision),
         };
         let next = made
             .iter()
             .filter(|_| is_new)
-            .flat_map(Made::initial_events)
+            .flat_map(GeneratedWatch::initial_events)
             .collect();
         let kind = made.is_none().then_some(filter.kind);
-        let watching = Watching {
+        let watching = WatchState {
             ring: ring.clone(),
             kind,
-            news: ring.news(kind),
+            notifications: ring.subscribe(kind),
             filter,
             listing,
             revision,
-            told: revision,
-            next,
-            made,
-            bookmarks: BOOKMARK_INTERVAL,
+            last_sent_revision: revision,
+            queue: next,
+            generated: made,
+            bookmark_interval: BOOKMARK_INTERVAL,
             stopped: self.stopped.clone(),
         };
         // The error is sent in the stream like every other expiry, so clients need only one code path to relist.
@@ -179,7 +184,7 @@ impl Service {
             ));
             return Ok(stream::iter([Err(foreign)]).boxed());
         }
-        Ok(stream::unfold(Some(watching), step).boxed())
+        Ok(stream::unfold(Some(watching), next_event).boxed())
     }
 }
 
@@ -208,7 +213,7 @@ fn while_allowed(
     bounded.boxed()
 }
 
-fn expired(cause: crate::watch::TooOld) -> Status {
+fn expired(cause: crate::watch::RevisionTooOld) -> Status {
     Status::out_of_range(cause.to_string())
 }
 
@@ -217,41 +222,43 @@ fn stopping() -> Status {
 }
 
 /// Returns the next event and the remaining watch, which is none after the last event.
-async fn step(watching: Option<Watching>) -> Option<(Result<Queued, Status>, Option<Watching>)> {
+async fn next_event(
+    watching: Option<WatchState>,
+) -> Option<(Result<QueuedEvent, Status>, Option<WatchState>)> {
     let mut watching = watching?;
-    let mut mark = Instant::now() + watching.bookmarks;
+    let mut mark = Instant::now() + watching.bookmark_interval;
     loop {
-        if let Some(mut event) = watching.next.pop_front() {
-            event.is_last = watching.next.is_empty();
-            watching.told = event.revision;
+        if let Some(mut event) = watching.queue.pop_front() {
+            event.is_last = watching.queue.is_empty();
+            watching.last_sent_revision = event.revision;
             return Some((Ok(event), Some(watching)));
         }
         if watching.listing.is_some() {
-            if let Err(status) = watching.list() {
+            if let Err(status) = watching.queue_initial_events() {
                 return Some((Err(status), None));
             }
-            if watching.next.is_empty() {
+            if watching.queue.is_empty() {
                 // A selector that matches few of many objects must not occupy the thread.
                 tokio::task::yield_now().await;
             }
             continue;
         }
         // Mark the notification as seen before reading the ring, so that any later change wakes this task.
-        watching.news.borrow_and_update();
-        match watching.look() {
+        watching.notifications.borrow_and_update();
+        match watching.queue_changes() {
             Err(status) => return Some((Err(status), None)),
             Ok(true) => {}
             Ok(false) if mark <= Instant::now() => {
-                mark = Instant::now() + watching.bookmarks;
-                if watching.told < watching.revision {
-                    watching.next.push_back(bookmark(watching.revision));
+                mark = Instant::now() + watching.bookmark_interval;
+                if watching.last_sent_revision < watching.revision {
+                    watching.queue.push_back(bookmark(watching.revision));
                 }
             }
             Ok(false) => tokio::select! {
                 biased;
                 // No more events come after the member stops or the ring closes.
                 _ = watching.stopped.wait_for(|stopped| *stopped) => return Some((Err(stopping()), None)),
-                changed = watching.news.changed() => {
+                changed = watching.notifications.changed() => {
                     if changed.is_err() {
                         return Some((Err(stopping()), None));
                     }
@@ -262,28 +269,28 @@ async fn step(watching: Option<Watching>) -> Option<(Result<Queued, Status>, Opt
     }
 }
 
-impl Watching {
-    /// Queues the next initial events. It examines at most [`STEP`] objects.
-    fn list(&mut self) -> Result<(), Status> {
+impl WatchState {
+    /// Queues the next initial events. It examines at most [`STEP_ITEMS`] objects.
+    fn queue_initial_events(&mut self) -> Result<(), Status> {
         let mut bytes = 0;
         // They are ordered by name. So they have no revision: a reader that resumed from one would miss others.
         let mut queue = |content| {
-            let event = Queued::new(0, content);
+            let event = QueuedEvent::new(0, content);
             bytes += event.bytes();
-            self.next.push_back(event);
+            self.queue.push_back(event);
             bytes >= STEP_BYTES
         };
         match self.listing.take() {
             None => {}
-            Some(Listing::Events(mut events)) => {
-                for event in std::iter::from_fn(|| events.pop_front()).take(STEP) {
-                    if self.filter.matches(&event) && queue(Content::ListedEvent(event)) {
+            Some(InitialObjects::Events(mut events)) => {
+                for event in std::iter::from_fn(|| events.pop_front()).take(STEP_ITEMS) {
+                    if self.filter.matches(&event) && queue(EventContent::ListedEvent(event)) {
                         break;
                     }
                 }
-                self.listing = (!events.is_empty()).then_some(Listing::Events(events));
+                self.listing = (!events.is_empty()).then_some(InitialObjects::Events(events));
             }
-            Some(Listing::State { state, after, kept }) => {
+            Some(InitialObjects::State { state, after, kept }) => {
                 let Some(whole) = state.upgrade() else {
                     return Err(Status::out_of_range(
                         "the client did not read the initial events in time: list again",
@@ -291,30 +298,33 @@ impl Watching {
                 };
                 for (count, stored) in (1..).zip(whole.select(self.filter.scope(), after.as_ref())) {
                     let is_full =
-                        self.filter.matches_stored(&stored) && queue(Content::Listed(stored.clone()));
-                    if is_full || count == STEP {
+                        self.filter.matches_stored(&stored) && queue(EventContent::Listed(stored.clone()));
+                    if is_full || count == STEP_ITEMS {
                         let after = Some(stored.key());
-                        self.listing = Some(Listing::State { state, after, kept });
+                        self.listing = Some(InitialObjects::State { state, after, kept });
                         break;
                     }
                 }
             }
         }
         if self.listing.is_none() {
-            self.next.push_back(bookmark(self.revision));
+            self.queue.push_back(bookmark(self.revision));
         }
         Ok(())
     }
 
     /// Queues the events of the next changes, and returns whether there were any changes.
-    fn look(&mut self) -> Result<bool, Status> {
-        let Part { mut changes, reached } =
-            self.ring.after(self.revision, self.kind, STEP).map_err(expired)?;
+    fn queue_changes(&mut self) -> Result<bool, Status> {
+        let ChangeBatch { mut changes, reached } = self
+            .ring
+            .after(self.revision, self.kind, STEP_ITEMS)
+            .map_err(expired)?;
         self.revision = reached;
         let (mut events, mut bytes) = (Vec::new(), 0);
         let last = changes.iter().position(|change| {
-            if let Some(happened) = happened(change, |object| self.filter.matches(object)) {
-                let event = Queued::new(change.revision, Content::Changed(happened, change.clone()));
+            if let Some(happened) = event_type(change, |object| self.filter.matches(object)) {
+                let event =
+                    QueuedEvent::new(change.revision, EventContent::Changed(happened, change.clone()));
                 bytes += event.bytes();
                 events.push(event);
             }
@@ -324,16 +334,16 @@ impl Watching {
             self.revision = changes[last].revision;
             changes.truncate(last + 1);
         }
-        if let Some(made) = &mut self.made {
-            self.next.extend(made.events(&changes, &self.filter)?);
+        if let Some(generated) = &mut self.generated {
+            self.queue.extend(generated.events(&changes, &self.filter)?);
         }
-        self.next.extend(events);
+        self.queue.extend(events);
         Ok(!changes.is_empty())
     }
 }
 
-fn bookmark(revision: u64) -> Queued {
-    Queued::new(revision, Content::Bookmark)
+fn bookmark(revision: u64) -> QueuedEvent {
+    QueuedEvent::new(revision, EventContent::Bookmark)
 }
 
 #[cfg(test)]
@@ -355,69 +365,69 @@ mod tests {
             }),
             ..Default::default()
         };
-        Change::of_put(revision, None, Arc::new(object::from(map)))
+        Change::for_external_put(revision, None, Arc::new(object::from(map)))
     }
 
-    fn watching(ring: &Ring, revision: u64, namespace: &str) -> (Watching, watch::Sender<bool>) {
+    fn new_watch(ring: &ChangeRing, revision: u64, namespace: &str) -> (WatchState, watch::Sender<bool>) {
         let (stop, stopped) = watch::channel(false);
-        let watching = Watching {
+        let watching = WatchState {
             ring: ring.clone(),
             kind: Some(Kind::ConfigMap),
-            news: ring.news(Some(Kind::ConfigMap)),
+            notifications: ring.subscribe(Some(Kind::ConfigMap)),
             filter: Filter::parse("ConfigMap", namespace, "", "").unwrap(),
             listing: None,
             revision,
-            told: revision,
-            next: VecDeque::new(),
-            made: None,
-            bookmarks: Duration::from_millis(1),
+            last_sent_revision: revision,
+            queue: VecDeque::new(),
+            generated: None,
+            bookmark_interval: Duration::from_millis(1),
             stopped,
         };
         (watching, stop)
     }
 
     #[tokio::test]
-    async fn a_watch_shows_its_own_and_says_how_far_it_is() {
-        let ring = Ring::new(10);
+    async fn watch_sends_matching_events_and_bookmarks() {
+        let ring = ChangeRing::new(10);
         ring.push(vec![added(11, "web"), added(12, "other")]);
-        let (watch, _stop) = watching(&ring, 10, "web");
-        let (first, watch) = step(Some(watch)).await.unwrap();
+        let (watch, _stop) = new_watch(&ring, 10, "web");
+        let (first, watch) = next_event(Some(watch)).await.unwrap();
         let first = first.unwrap().into_event();
         assert_eq!((first.r#type.as_str(), first.revision), ("ADDED", 11));
         // No further change matches, so a bookmark for revision 12 follows.
-        let (told, watch) = step(watch).await.unwrap();
-        let told = told.unwrap().into_event();
-        assert_eq!((told.r#type.as_str(), told.revision), ("BOOKMARK", 12));
+        let (event, watch) = next_event(watch).await.unwrap();
+        let event = event.unwrap().into_event();
+        assert_eq!((event.r#type.as_str(), event.revision), ("BOOKMARK", 12));
         ring.push(vec![added(13, "web")]);
-        let (next, _) = step(watch).await.unwrap();
+        let (next, _) = next_event(watch).await.unwrap();
         assert_eq!(next.unwrap().revision, 13);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_watch_says_how_far_it_is_while_others_change_without_a_pause() {
-        let ring = Ring::new(10);
-        let (mut watch, _stop) = watching(&ring, 10, "web");
-        watch.bookmarks = BOOKMARK_INTERVAL;
+    async fn bookmarks_are_sent_despite_constant_unrelated_changes() {
+        let ring = ChangeRing::new(10);
+        let (mut watch, _stop) = new_watch(&ring, 10, "web");
+        watch.bookmark_interval = BOOKMARK_INTERVAL;
         let others = async {
             for revision in 11..20 {
                 ring.push(vec![added(revision, "other")]);
                 tokio::time::sleep(BOOKMARK_INTERVAL * 2 / 5).await;
             }
         };
-        let told = tokio::select! {
-            told = step(Some(watch)) => told.unwrap().0.unwrap().into_event(),
+        let event = tokio::select! {
+            event = next_event(Some(watch)) => event.unwrap().0.unwrap().into_event(),
             () = others => panic!("no bookmark was sent"),
         };
-        assert_eq!((told.r#type.as_str(), told.revision), ("BOOKMARK", 13));
+        assert_eq!((event.r#type.as_str(), event.revision), ("BOOKMARK", 13));
     }
 
     /// Reads `count` events of the namespace `web`, and returns their revisions and the last of them.
-    async fn read(ring: &Ring, from: u64, count: usize) -> (Vec<u64>, u64) {
-        let (mut watch, _stop) = watching(ring, from, "web");
-        watch.bookmarks = Duration::from_secs(3600);
+    async fn read(ring: &ChangeRing, from: u64, count: usize) -> (Vec<u64>, u64) {
+        let (mut watch, _stop) = new_watch(ring, from, "web");
+        watch.bookmark_interval = Duration::from_secs(3600);
         let (mut seen, mut at, mut watch) = (Vec::new(), from, Some(watch));
         while seen.len() < count {
-            let (event, next) = step(watch).await.expect("the watch goes on");
+            let (event, next) = next_event(watch).await.expect("the watch goes on");
             let event = event.expect("nothing is too old");
             at = event.revision;
             seen.push(event.revision);
@@ -427,7 +437,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_reader_goes_on_at_another_member_without_missing_or_repeating() {
+    async fn watch_resumes_at_another_member_without_gaps_or_duplicates() {
         let entry = |revision: u64| {
             added(
                 revision,
@@ -444,7 +454,7 @@ mod tests {
         for cut in 0..wanted.len() {
             // The second member is behind the client, level with it, or ahead, and received its changes in other batches.
             for ahead in [11, 20, 30, 40] {
-                let (first, second) = (Ring::new(10), Ring::new(10));
+                let (first, second) = (ChangeRing::new(10), ChangeRing::new(10));
                 first.push((11..=40).map(entry));
                 second.push((11..=ahead).map(entry));
                 let (mut seen, at) = read(&first, 10, cut).await;
@@ -464,13 +474,13 @@ mod tests {
 
     #[tokio::test]
     async fn large_events_are_queued_one_at_a_time_and_none_is_skipped() {
-        let ring = Ring::new(10);
+        let ring = ChangeRing::new(10);
         let large = "x".repeat(STEP_BYTES);
         ring.push((11..=13).map(|revision| added(revision, &large)));
-        let (watch, _stop) = watching(&ring, 10, "");
+        let (watch, _stop) = new_watch(&ring, 10, "");
         let mut watch = Some(watch);
         for revision in 11..=13 {
-            let (event, next) = step(watch).await.unwrap();
+            let (event, next) = next_event(watch).await.unwrap();
             let event = event.unwrap();
             assert_eq!((event.revision, event.is_last), (revision, true));
             watch = next;
@@ -479,34 +489,34 @@ mod tests {
 
     #[tokio::test]
     async fn a_reader_that_is_too_slow_is_dropped() {
-        let ring = Ring::new(10);
+        let ring = ChangeRing::new(10);
         ring.push(vec![added(11, "web")]);
-        let (watch, _stop) = watching(&ring, 10, "");
-        let (_, watch) = step(Some(watch)).await.unwrap();
+        let (watch, _stop) = new_watch(&ring, 10, "");
+        let (_, watch) = next_event(Some(watch)).await.unwrap();
         ring.reset(50);
-        let (dropped, watch) = step(watch).await.unwrap();
+        let (dropped, watch) = next_event(watch).await.unwrap();
         assert_eq!(dropped.unwrap_err().code(), Code::OutOfRange);
-        assert!(step(watch).await.is_none());
+        assert!(next_event(watch).await.is_none());
     }
 
     #[tokio::test]
-    async fn a_listing_that_is_not_read_lets_its_state_go() {
-        let ring = Ring::new(10);
-        let (mut watch, _stop) = watching(&ring, 10, "");
-        let listing = Listing::of(State::new(), Duration::ZERO);
-        if let Listing::State { state, .. } = &listing {
+    async fn unread_initial_events_release_their_snapshot() {
+        let ring = ChangeRing::new(10);
+        let (mut watch, _stop) = new_watch(&ring, 10, "");
+        let listing = InitialObjects::from_state(State::new(), Duration::ZERO);
+        if let InitialObjects::State { state, .. } = &listing {
             while state.strong_count() > 0 {
                 tokio::task::yield_now().await;
             }
         }
         watch.listing = Some(listing);
-        let (ended, watch) = step(Some(watch)).await.unwrap();
+        let (ended, watch) = next_event(Some(watch)).await.unwrap();
         assert_eq!(ended.unwrap_err().code(), Code::OutOfRange);
         assert!(watch.is_none());
     }
 
     #[tokio::test]
-    async fn a_watch_ends_when_its_reader_may_have_it_no_more() {
+    async fn watch_is_terminated_when_permission_is_revoked() {
         let refused = || Err(Status::permission_denied("no more"));
         let mut watch = while_allowed(stream::pending().boxed(), Duration::from_millis(1), refused);
         let ended = watch.next().await.unwrap();
@@ -516,9 +526,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_watch_ends_when_its_member_stops() {
-        let ring = Ring::new(10);
-        let (watch, stop) = watching(&ring, 10, "");
-        let next = tokio::spawn(step(Some(watch)));
+        let ring = ChangeRing::new(10);
+        let (watch, stop) = new_watch(&ring, 10, "");
+        let next = tokio::spawn(next_event(Some(watch)));
         stop.send_replace(true);
         let (ended, watch) = next.await.unwrap().unwrap();
         assert_eq!(ended.unwrap_err().code(), Code::Unavailable);

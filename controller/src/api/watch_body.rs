@@ -17,14 +17,14 @@ use proto::Message;
 use proto::v1::Object;
 use rpc::load::{self, Quota, Share};
 use rpc::v1::WatchEvent;
-use state::{Change, Happened, Stored};
+use state::{Change, ChangeType, StoredObject};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 use tonic::body::Body;
 
-use super::intake::{BYTES_MAX, BYTES_OF_ONE_MAX};
-use crate::watch::shown;
+use super::intake::{BYTES_MAX, CALLER_BYTES_MAX};
+use crate::watch::event_object;
 
 /// Maximum number of open watches of one user: 16 on each connection that the user may have.
 const USER_WATCHES_MAX: usize = 16_384;
@@ -37,27 +37,27 @@ const EVENT_BYTES: usize = 256;
 /// A connection that leaves a large event unread for this long is closed if other watches wait for its quota.
 const STALL_TIME: Duration = Duration::from_secs(10);
 
-pub(super) type Events = BoxStream<'static, Result<Queued, Status>>;
+pub(super) type Events = BoxStream<'static, Result<QueuedEvent, Status>>;
 
 /// An event whose object is not copied yet.
 #[derive(Debug)]
-pub(super) struct Queued {
+pub(super) struct QueuedEvent {
     pub(super) revision: u64,
-    pub(super) content: Content,
+    pub(super) content: EventContent,
     /// No further event is queued behind this one.
     pub(super) is_last: bool,
 }
 
 /// The type and object of an event.
 #[derive(Debug)]
-pub(super) enum Content {
+pub(super) enum EventContent {
     Bookmark,
-    Changed(Happened, Change),
+    Changed(ChangeType, Change),
     /// An object that existed when the watch began.
-    Listed(Stored),
+    Listed(StoredObject),
     ListedEvent(Arc<Object>),
     /// A generated EndpointSlice or Endpoints object, and its `resourceVersion`.
-    Generated(Happened, Arc<Object>, u64),
+    Generated(ChangeType, Arc<Object>, u64),
 }
 
 /// The limits that all watches share.
@@ -68,13 +68,13 @@ pub(super) struct Limits {
 
 /// Carries the events from the handler of a watch past tonic's encoder to the guard, which puts it into the request's extensions.
 #[derive(Clone, Default)]
-pub(super) struct Outlet(Arc<Mutex<Option<Events>>>);
+pub(super) struct EventStreamSlot(Arc<Mutex<Option<Events>>>);
 
 /// The limits of one watch.
-pub(super) struct Backlog {
+pub(super) struct WatchLimiter {
     user: String,
     /// Closes the connection, which is the only way to take unsent bytes back from the server.
-    dismissed: Arc<Notify>,
+    close_connection: Arc<Notify>,
     window: Arc<Semaphore>,
     unread_bytes: Quota,
     _watch: Share,
@@ -87,8 +87,8 @@ struct Room {
     _quota: Option<AbortOnDropHandle<()>>,
 }
 
-impl Queued {
-    pub(super) fn new(revision: u64, content: Content) -> Self {
+impl QueuedEvent {
+    pub(super) fn new(revision: u64, content: EventContent) -> Self {
         Self {
             revision,
             content,
@@ -99,10 +99,10 @@ impl Queued {
     /// Returns the approximate size of the encoded event.
     pub(super) fn bytes(&self) -> usize {
         let object = match &self.content {
-            Content::Bookmark => 0,
-            Content::Changed(happened, change) => shown(change, *happened).encoded_len(),
-            Content::Listed(stored) => stored.encoded_bytes(),
-            Content::ListedEvent(object) | Content::Generated(_, object, _) => object.encoded_len(),
+            EventContent::Bookmark => 0,
+            EventContent::Changed(happened, change) => event_object(change, *happened).encoded_len(),
+            EventContent::Listed(stored) => stored.encoded_bytes(),
+            EventContent::ListedEvent(object) | EventContent::Generated(_, object, _) => object.encoded_len(),
         };
         EVENT_BYTES + object
     }
@@ -114,14 +114,16 @@ impl Queued {
             object
         };
         let (kind, object) = match self.content {
-            Content::Bookmark => ("BOOKMARK", None),
-            Content::Changed(happened, change) => {
-                let object = at_version(shown(&change, happened), change.revision);
+            EventContent::Bookmark => ("BOOKMARK", None),
+            EventContent::Changed(happened, change) => {
+                let object = at_version(event_object(&change, happened), change.revision);
                 (happened.as_str(), Some(object))
             }
-            Content::Listed(stored) => (Happened::Added.as_str(), Some(stored.object().into_owned())),
-            Content::ListedEvent(object) => (Happened::Added.as_str(), Some(Arc::unwrap_or_clone(object))),
-            Content::Generated(happened, object, version) => {
+            EventContent::Listed(stored) => (ChangeType::Added.as_str(), Some(stored.object().into_owned())),
+            EventContent::ListedEvent(object) => {
+                (ChangeType::Added.as_str(), Some(Arc::unwrap_or_clone(object)))
+            }
+            EventContent::Generated(happened, object, version) => {
                 (happened.as_str(), Some(at_version(&object, version)))
             }
         };
@@ -137,22 +139,22 @@ impl Default for Limits {
     fn default() -> Self {
         Self {
             watches: Quota::new(USER_WATCHES_MAX, ALL_WATCHES_MAX),
-            unread_bytes: Quota::new(BYTES_OF_ONE_MAX, BYTES_MAX),
+            unread_bytes: Quota::new(CALLER_BYTES_MAX, BYTES_MAX),
         }
     }
 }
 
 impl Limits {
     /// Admits one more watch of a user.
-    pub(super) fn admit(&self, user: &str, dismissed: Arc<Notify>) -> Result<Backlog, Status> {
+    pub(super) fn admit(&self, user: &str, dismissed: Arc<Notify>) -> Result<WatchLimiter, Status> {
         let watch = self.watches.try_acquire_one(user).ok_or_else(|| {
             Status::resource_exhausted(format!(
                 "too many open watches: a controller allows {USER_WATCHES_MAX} for each user and {ALL_WATCHES_MAX} in total"
             ))
         })?;
-        Ok(Backlog {
+        Ok(WatchLimiter {
             user: user.to_owned(),
-            dismissed,
+            close_connection: dismissed,
             window: Arc::new(Semaphore::new(WINDOW_BYTES as usize)),
             unread_bytes: self.unread_bytes.clone(),
             _watch: watch,
@@ -160,7 +162,7 @@ impl Limits {
     }
 }
 
-impl Outlet {
+impl EventStreamSlot {
     pub(super) fn put(&self, events: Events) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(events);
     }
@@ -170,7 +172,7 @@ impl Outlet {
     }
 }
 
-impl Backlog {
+impl WatchLimiter {
     /// Returns the body of the gRPC response. No frame contains parts of two messages, and the last frame of each message holds its
     /// reservation.
     pub(super) fn into_body(self, events: Events) -> Body {
@@ -178,36 +180,36 @@ impl Backlog {
             let (backlog, mut events, is_queue_empty) = watch?;
             if is_queue_empty {
                 // Queued references keep old versions of objects alive, so a client that does not read gets no new ones.
-                drop(backlog.window(WINDOW_BYTES).await);
+                drop(backlog.acquire_window(WINDOW_BYTES).await);
             }
             let queued = match events.next().await {
                 Some(Ok(queued)) => queued,
                 Some(Err(status)) => return Some(([Some(trailers(&status)), None], None)),
                 None => return Some(([Some(trailers(&Status::ok(""))), None], None)),
             };
-            let room = backlog.room(queued.bytes()).await;
+            let reservation = backlog.reserve(queued.bytes()).await;
             let watch = (backlog, events, queued.is_last);
-            let frames = encode(&queued.into_event(), room).map(|bytes| Some(Ok(Frame::data(bytes?))));
+            let frames = encode(&queued.into_event(), reservation).map(|bytes| Some(Ok(Frame::data(bytes?))));
             Some((frames, Some(watch)))
         });
         let frames = frames.flat_map(|frames| stream::iter(frames.into_iter().flatten()));
         Body::new(StreamBody::new(Box::pin(frames)))
     }
 
-    async fn window(&self, bytes: u32) -> OwnedSemaphorePermit {
+    async fn acquire_window(&self, bytes: u32) -> OwnedSemaphorePermit {
         let permit = self.window.clone().acquire_many_owned(bytes).await;
         permit.expect("the semaphore is never closed")
     }
 
     /// Reserves the memory for an event. An event that is larger than the window waits until it is the only unread one.
-    async fn room(&self, bytes: usize) -> Room {
+    async fn reserve(&self, bytes: usize) -> Room {
         let small = u32::try_from(bytes).ok().filter(|bytes| *bytes <= WINDOW_BYTES);
-        let window = self.window(small.unwrap_or(WINDOW_BYTES)).await;
+        let window = self.acquire_window(small.unwrap_or(WINDOW_BYTES)).await;
         let quota = match small {
             Some(_) => None,
             None => {
                 let share = self.unread_bytes.acquire(&self.user, bytes).await;
-                let holding = tokio::spawn(dismiss_if_stalled(share, self.dismissed.clone()));
+                let holding = tokio::spawn(disconnect_if_stalled(share, self.close_connection.clone()));
                 Some(AbortOnDropHandle::new(holding))
             }
         };
@@ -219,7 +221,7 @@ impl Backlog {
 }
 
 /// Holds a share until the task is aborted.
-async fn dismiss_if_stalled(share: Share, dismissed: Arc<Notify>) {
+async fn disconnect_if_stalled(share: Share, dismissed: Arc<Notify>) {
     loop {
         tokio::time::sleep(STALL_TIME).await;
         if share.is_contended() {
@@ -230,15 +232,15 @@ async fn dismiss_if_stalled(share: Share, dismissed: Arc<Notify>) {
 
 /// Encodes a length-prefixed message (gRPC, doc/PROTOCOL-HTTP2.md). A large message gets a separate frame for its last byte: the
 /// Kubernetes endpoint keeps the last frame until it has sent the event as JSON, and can free the rest.
-fn encode(event: &WatchEvent, room: Room) -> [Option<Bytes>; 2] {
+fn encode(event: &WatchEvent, reservation: Room) -> [Option<Bytes>; 2] {
     let message = event.encode_to_vec();
     let length = u32::try_from(message.len()).unwrap_or(u32::MAX);
     let mut frame = [&[0][..], &length.to_be_bytes(), &message].concat();
     if length <= WINDOW_BYTES {
-        return [Some(load::hold_until_sent(frame, room)), None];
+        return [Some(load::hold_until_sent(frame, reservation)), None];
     }
     let last = frame.split_off(frame.len() - 1);
-    [Some(frame.into()), Some(load::hold_until_sent(last, room))]
+    [Some(frame.into()), Some(load::hold_until_sent(last, reservation))]
 }
 
 fn trailers(status: &Status) -> Result<Frame<Bytes>, Status> {
@@ -261,7 +263,8 @@ mod tests {
             data: [("key".to_owned(), "x".repeat(bytes))].into(),
             ..ConfigMap::default()
         }));
-        let events = stream::repeat_with(move || Ok(Queued::new(0, Content::ListedEvent(object.clone()))));
+        let events =
+            stream::repeat_with(move || Ok(QueuedEvent::new(0, EventContent::ListedEvent(object.clone()))));
         limits
             .admit(user, dismissed.clone())
             .unwrap()
@@ -287,7 +290,7 @@ mod tests {
         }
         let bytes: usize = unread.iter().flat_map(|(frames, _)| frames).map(Bytes::len).sum();
         assert!(
-            (BYTES_OF_ONE_MAX - (2 << 20)..=BYTES_OF_ONE_MAX).contains(&bytes),
+            (CALLER_BYTES_MAX - (2 << 20)..=CALLER_BYTES_MAX).contains(&bytes),
             "{bytes}"
         );
 

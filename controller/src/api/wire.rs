@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::LazyLock;
 
 use bytes::{Buf, Bytes, BytesMut};
-use model::plain::Shapes;
+use model::plain::WireSchema;
 use prost_reflect::{DescriptorPool, DynamicMessage};
 use tonic::Status;
 
@@ -19,47 +19,47 @@ const STREAMED_DECODED_BYTES_MAX: usize = 1 << 20;
 /// Maximum decoded size of a request in which unknown fields are located. That takes about ten times the memory of decoding it.
 const EXAMINED_BYTES_MAX: usize = 4 << 20;
 /// Maximum number of unknown fields that an error names.
-const NAMED_MAX: usize = 10;
+const REPORTED_FIELDS_MAX: usize = 10;
 
 /// The request type of a call.
 #[derive(Clone, Debug)]
-pub(crate) struct Input {
+pub(crate) struct MethodInfo {
     /// The name of the call.
     pub(crate) call: String,
     /// The full name of the request message.
     pub(crate) message: String,
     /// The client sends a stream.
-    pub(crate) streamed: bool,
+    pub(crate) streams_request: bool,
     /// The server responds with a stream.
-    pub(crate) answered_by_many: bool,
+    pub(crate) streams_response: bool,
 }
 
 /// The part of the schema that nearly all requests need. The full descriptors take megabytes, and are kept only once a request needs them.
-struct Calls {
+struct MethodTable {
     /// Indexed by path.
-    inputs: HashMap<String, Input>,
-    shapes: Shapes,
+    inputs: HashMap<String, MethodInfo>,
+    shapes: WireSchema,
 }
 
 static POOL: LazyLock<DescriptorPool> = LazyLock::new(pool);
-static CALLS: LazyLock<Calls> = LazyLock::new(|| {
+static METHODS: LazyLock<MethodTable> = LazyLock::new(|| {
     let pool = pool();
     let inputs = pool.services().flat_map(|service| {
         let methods: Vec<_> = service.methods().collect();
         methods.into_iter().map(move |method| {
             let path = format!("/{}/{}", service.full_name(), method.name());
-            let input = Input {
+            let input = MethodInfo {
                 call: method.name().to_owned(),
                 message: method.input().full_name().to_owned(),
-                streamed: method.is_client_streaming(),
-                answered_by_many: method.is_server_streaming(),
+                streams_request: method.is_client_streaming(),
+                streams_response: method.is_server_streaming(),
             };
             (path, input)
         })
     });
-    Calls {
+    MethodTable {
         inputs: inputs.collect(),
-        shapes: Shapes::of(&pool),
+        shapes: WireSchema::from_pool(&pool),
     }
 });
 
@@ -68,18 +68,18 @@ fn pool() -> DescriptorPool {
 }
 
 /// Returns the request type of the call with this path.
-pub(crate) fn input(path: &str) -> Option<&'static Input> {
-    CALLS.inputs.get(path)
+pub(crate) fn method_info(path: &str) -> Option<&'static MethodInfo> {
+    METHODS.inputs.get(path)
 }
 
 /// Estimates the memory of the decoded messages of a body, and rejects a body that exceeds a limit.
-pub(super) fn decoded_size(input: &Input, mut body: &[u8]) -> Result<usize, Status> {
+pub(super) fn decoded_size(input: &MethodInfo, mut body: &[u8]) -> Result<usize, Status> {
     let mut size = 0;
-    while let Some(end) = first_end(body)? {
+    while let Some(end) = first_message_end(body)? {
         size += decoded_size_of_one(input, &body[PREFIX_BYTES..end])?;
         body = &body[end..];
     }
-    let limit = match input.streamed {
+    let limit = match input.streams_request {
         true => STREAMED_DECODED_BYTES_MAX,
         false => DECODED_BYTES_MAX,
     };
@@ -92,14 +92,14 @@ pub(super) fn decoded_size(input: &Input, mut body: &[u8]) -> Result<usize, Stat
     Ok(size)
 }
 
-fn decoded_size_of_one(input: &Input, message: &[u8]) -> Result<usize, Status> {
-    let size = CALLS.shapes.decoded_size(&input.message, message);
+fn decoded_size_of_one(input: &MethodInfo, message: &[u8]) -> Result<usize, Status> {
+    let size = METHODS.shapes.decoded_size(&input.message, message);
     size.map_err(|cause| Status::invalid_argument(cause.to_string()))
 }
 
 /// Rejects a message that would lose data in decoding: unknown fields, or two cases of one `oneof`.
-pub(crate) fn check(input: &Input, bytes: &[u8]) -> Result<(), Status> {
-    if CALLS.shapes.is_plain(&input.message, bytes) {
+pub(crate) fn check(input: &MethodInfo, bytes: &[u8]) -> Result<(), Status> {
+    if METHODS.shapes.decodes_losslessly(&input.message, bytes) {
         return Ok(());
     }
     if decoded_size_of_one(input, bytes)? > EXAMINED_BYTES_MAX {
@@ -113,15 +113,15 @@ pub(crate) fn check(input: &Input, bytes: &[u8]) -> Result<(), Status> {
     let descriptor = &descriptor.expect("the message name comes from the same descriptor pool");
     let message = DynamicMessage::decode(descriptor.clone(), bytes)
         .map_err(|cause| Status::invalid_argument(format!("not a valid {}: {cause}", descriptor.name())))?;
-    let mut unknown = model::unknown::of(&message);
+    let mut unknown = model::unknown::fields_in_decoded(&message);
     if unknown.is_empty() {
-        return match model::cases::second(descriptor, bytes) {
+        return match model::cases::find_conflict(descriptor, bytes) {
             None => Ok(()),
             Some(cases) => Err(Status::invalid_argument(format!("{cases} exclude each other"))),
         };
     }
-    let more = unknown.len().saturating_sub(NAMED_MAX);
-    unknown.truncate(NAMED_MAX);
+    let more = unknown.len().saturating_sub(REPORTED_FIELDS_MAX);
+    unknown.truncate(REPORTED_FIELDS_MAX);
     let mut text = unknown.join(", ");
     if more > 0 {
         text.push_str(&format!(" and {more} more"));
@@ -133,8 +133,8 @@ pub(crate) fn check(input: &Input, bytes: &[u8]) -> Result<(), Status> {
 }
 
 /// Checks all messages of a body. The server itself rejects an incomplete or compressed message.
-pub(super) fn check_all(input: &Input, mut body: &[u8]) -> Result<(), Status> {
-    while let Some(end) = first_end(body)? {
+pub(super) fn check_all(input: &MethodInfo, mut body: &[u8]) -> Result<(), Status> {
+    while let Some(end) = first_message_end(body)? {
         if body[0] == 0 {
             check(input, &body[PREFIX_BYTES..end])?;
         }
@@ -144,7 +144,7 @@ pub(super) fn check_all(input: &Input, mut body: &[u8]) -> Result<(), Status> {
 }
 
 /// Returns the end of the first message if it is complete.
-fn first_end(body: &[u8]) -> Result<Option<usize>, Status> {
+fn first_message_end(body: &[u8]) -> Result<Option<usize>, Status> {
     let Some(([_, length @ ..], rest)) = body.split_first_chunk::<PREFIX_BYTES>() else {
         return Ok(None);
     };
@@ -156,11 +156,11 @@ fn first_end(body: &[u8]) -> Result<Option<usize>, Status> {
 
 /// Splits a body into messages.
 #[derive(Debug, Default)]
-pub(crate) struct Frames {
+pub(crate) struct MessageSplitter {
     buffer: BytesMut,
 }
 
-impl Frames {
+impl MessageSplitter {
     /// Appends received bytes.
     pub(crate) fn push(&mut self, mut bytes: impl Buf) {
         while bytes.has_remaining() {
@@ -172,20 +172,20 @@ impl Frames {
     }
 
     /// Checks and returns the next complete message, with its prefix.
-    pub(crate) fn next(&mut self, input: &Input) -> Result<Option<Bytes>, Status> {
-        let frame = self.cut()?;
+    pub(crate) fn next(&mut self, input: &MethodInfo) -> Result<Option<Bytes>, Status> {
+        let frame = self.next_unchecked()?;
         decoded_size(input, frame.as_deref().unwrap_or_default())?;
         check_all(input, frame.as_deref().unwrap_or_default())?;
         Ok(frame)
     }
 
     /// Returns the next complete message without checking it.
-    pub(super) fn cut(&mut self) -> Result<Option<Bytes>, Status> {
-        Ok(first_end(&self.buffer)?.map(|end| self.buffer.split_to(end).freeze()))
+    pub(super) fn next_unchecked(&mut self) -> Result<Option<Bytes>, Status> {
+        Ok(first_message_end(&self.buffer)?.map(|end| self.buffer.split_to(end).freeze()))
     }
 
     /// Returns the bytes of an incomplete last message.
-    pub(crate) fn rest(self) -> Bytes {
+    pub(crate) fn into_remainder(self) -> Bytes {
         self.buffer.freeze()
     }
 }
@@ -213,26 +213,26 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_field_of_a_call_is_named() {
-        let taken = input("/bulkhead.rpc.v1.Api/Scale").unwrap();
+    fn unknown_field_is_rejected_with_its_number() {
+        let method = method_info("/bulkhead.rpc.v1.Api/Scale").unwrap();
         let mut bytes = ScaleRequest::default().encode_to_vec();
-        assert!(check(taken, &bytes).is_ok());
+        assert!(check(method, &bytes).is_ok());
         bytes.extend([0x9a, 0x06, 1, b'x']); // field 99
-        let refused = check(taken, &bytes).unwrap_err();
+        let refused = check(method, &bytes).unwrap_err();
         assert_eq!(refused.code(), Code::InvalidArgument);
         assert!(refused.message().contains("#99"), "{}", refused.message());
     }
 
     #[test]
-    fn a_second_case_of_a_call_is_refused_with_its_place() {
-        let taken = input("/bulkhead.rpc.v1.Api/Apply").unwrap();
+    fn second_oneof_case_is_rejected_with_its_path() {
+        let method = method_info("/bulkhead.rpc.v1.Api/Apply").unwrap();
         // One volume with both an emptyDir and a secret, wrapped in an apply request.
         let mut bytes = vec![2 << 3 | 2, 0, 5 << 3 | 2, 0];
         for number in [3, 4, 3, 1, 1] {
             let length = u8::try_from(bytes.len()).unwrap();
             bytes.splice(0..0, [number << 3 | 2, length]);
         }
-        let refused = check(taken, &bytes).unwrap_err();
+        let refused = check(method, &bytes).unwrap_err();
         assert_eq!(refused.code(), Code::InvalidArgument);
         let place = "items[0].object.pod.spec.volumes[0]: emptyDir and secret exclude each other";
         assert_eq!(refused.message(), place);
@@ -241,24 +241,24 @@ mod tests {
     #[test]
     fn decoded_size_of_a_request_is_limited() {
         // Field 1 is the list of items or targets, and field 99 is unknown.
-        let apply = input("/bulkhead.rpc.v1.Api/Apply").unwrap();
+        let apply = method_info("/bulkhead.rpc.v1.Api/Apply").unwrap();
         let too_many = framed(&[1 << 3 | 2, 0].repeat(DECODED_BYTES_MAX / 64));
         let status = decoded_size(apply, &too_many).unwrap_err();
         assert!(status.message().contains("too many list items"), "{status}");
         let status = check(apply, &[0x98, 0x06, 0].repeat(EXAMINED_BYTES_MAX / 32)).unwrap_err();
         assert!(status.message().contains("send fewer objects"), "{status}");
-        let mut frames = Frames::default();
+        let mut frames = MessageSplitter::default();
         frames.push(&framed(&[0x98, 0x06, 0].repeat(STREAMED_DECODED_BYTES_MAX / 32))[..]);
         let status = frames
-            .next(input("/bulkhead.rpc.v1.Api/Exec").unwrap())
+            .next(method_info("/bulkhead.rpc.v1.Api/Exec").unwrap())
             .unwrap_err();
         assert!(status.message().contains("too many list items"), "{status}");
     }
 
     #[test]
-    fn messages_are_cut_wherever_the_body_is() {
-        let taken = input("/bulkhead.rpc.v1.Api/Exec").unwrap();
-        assert!(taken.streamed);
+    fn messages_are_reassembled_from_any_chunk_size() {
+        let method = method_info("/bulkhead.rpc.v1.Api/Exec").unwrap();
+        assert!(method.streams_request);
         let message = |byte: u8| ExecInput {
             input: Some(exec_input::Input::Stdin(vec![byte; 300])),
         };
@@ -268,24 +268,24 @@ mod tests {
         ]
         .concat();
         for size in [1, 7, 305, body.len()] {
-            let mut frames = Frames::default();
+            let mut frames = MessageSplitter::default();
             let mut out = Vec::new();
             for chunk in body.chunks(size) {
                 frames.push(chunk);
-                while let Some(frame) = frames.next(taken).unwrap() {
+                while let Some(frame) = frames.next(method).unwrap() {
                     out.extend_from_slice(&frame);
                 }
             }
             assert_eq!(out, body, "in pieces of {size}");
-            assert!(frames.rest().is_empty());
+            assert!(frames.into_remainder().is_empty());
         }
     }
 
     #[test]
-    fn a_message_that_says_it_is_huge_is_refused_before_it_comes() {
-        let taken = input("/bulkhead.rpc.v1.Api/Exec").unwrap();
-        let mut frames = Frames::default();
+    fn oversized_message_is_rejected_by_its_length_prefix() {
+        let method = method_info("/bulkhead.rpc.v1.Api/Exec").unwrap();
+        let mut frames = MessageSplitter::default();
         frames.push(&[0, 0xff, 0xff, 0xff, 0xff][..]);
-        assert_eq!(frames.next(taken).unwrap_err().code(), Code::InvalidArgument);
+        assert_eq!(frames.next(method).unwrap_err().code(), Code::InvalidArgument);
     }
 }

@@ -6,29 +6,29 @@ use tonic::client::Grpc;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::{Code, Request, Status};
 
-use super::service_test::One;
+use super::service_test::TestMember;
 use crate::security::ca::Subject;
 
 /// A codec that passes messages as raw bytes.
 #[derive(Clone, Copy)]
-pub(crate) struct Raw;
+pub(crate) struct RawCodec;
 
-impl Codec for Raw {
+impl Codec for RawCodec {
     type Encode = Vec<u8>;
     type Decode = Vec<u8>;
-    type Encoder = Raw;
-    type Decoder = Raw;
+    type Encoder = RawCodec;
+    type Decoder = RawCodec;
 
-    fn encoder(&mut self) -> Raw {
-        Raw
+    fn encoder(&mut self) -> RawCodec {
+        RawCodec
     }
 
-    fn decoder(&mut self) -> Raw {
-        Raw
+    fn decoder(&mut self) -> RawCodec {
+        RawCodec
     }
 }
 
-impl Encoder for Raw {
+impl Encoder for RawCodec {
     type Item = Vec<u8>;
     type Error = Status;
 
@@ -38,7 +38,7 @@ impl Encoder for Raw {
     }
 }
 
-impl Decoder for Raw {
+impl Decoder for RawCodec {
     type Item = Vec<u8>;
     type Error = Status;
 
@@ -50,8 +50,8 @@ impl Decoder for Raw {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_field_of_a_newer_schema_is_refused_in_one_message_and_in_many() {
-    let one = One::new().await;
+async fn unknown_field_is_rejected_in_unary_and_streaming_calls() {
+    let one = TestMember::new().await;
     let admin = Subject::Admin {
         name: "admin".to_owned(),
     };
@@ -63,7 +63,7 @@ async fn a_field_of_a_newer_schema_is_refused_in_one_message_and_in_many() {
         .unary(
             Request::new(newer.clone()),
             path("/bulkhead.rpc.v1.Api/Members"),
-            Raw,
+            RawCodec,
         )
         .await
         .unwrap_err();
@@ -74,14 +74,14 @@ async fn a_field_of_a_newer_schema_is_refused_in_one_message_and_in_many() {
         .unary(
             Request::new(Vec::new()),
             path("/bulkhead.rpc.v1.Api/Members"),
-            Raw,
+            RawCodec,
         )
         .await;
     assert!(understood.is_ok(), "{understood:?}");
     client.ready().await.unwrap();
     let many = tokio_stream::iter([newer]);
     let refused = client
-        .streaming(Request::new(many), path("/bulkhead.rpc.v1.Api/Exec"), Raw)
+        .streaming(Request::new(many), path("/bulkhead.rpc.v1.Api/Exec"), RawCodec)
         .await
         .unwrap_err();
     assert_eq!(refused.code(), Code::InvalidArgument);

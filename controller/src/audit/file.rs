@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rotation_that_broke_off_drives_out_no_file_when_it_is_tried_again() {
+    fn retried_rotation_evicts_no_extra_file() {
         let directory = tempfile::tempdir().unwrap();
         let path = |name: &str| directory.path().join(name);
         let mut file = File::open(directory.path(), 10, 3).unwrap();
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_was_cut_off_does_not_swallow_the_next() {
+    fn truncated_line_is_terminated_on_open() {
         let directory = tempfile::tempdir().unwrap();
         fs::write(directory.path().join(NAME), "{\"half").unwrap();
         let mut file = File::open(directory.path(), 100, 2).unwrap();

@@ -8,17 +8,17 @@ use futures_util::future::join_all;
 use rpc::v1::relay_client::RelayClient;
 use rpc::v1::{UsageRequest, UsageResponse};
 
-use super::Calls;
+use super::NodeCalls;
 use crate::raft::MemberId;
 
 /// The maximum number of pods per request between members, which keeps the response well below the message size limit.
 const PODS_MAX: usize = 4096;
 /// The maximum response size, enough for `PODS_MAX` pods with fifty containers each.
-const ANSWER_BYTES_MAX: usize = 32 << 20;
+const RESPONSE_BYTES_MAX: usize = 32 << 20;
 /// The nodes of a member that does not respond within this time are omitted.
-const ASK_TIMEOUT: Duration = Duration::from_secs(3);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 
-impl Calls {
+impl NodeCalls {
     /// Returns the usage of these pods across the cluster, omitting pods without a sample.
     pub(crate) async fn usage_of_pods(&self, uids: &[String]) -> UsageResponse {
         let mut all = UsageResponse::default();
@@ -42,27 +42,27 @@ impl Calls {
     }
 
     /// Returns the samples of agents whose session is on this member.
-    pub(crate) fn usage_here(&self, request: &UsageRequest) -> UsageResponse {
+    pub(crate) fn local_usage(&self, request: &UsageRequest) -> UsageResponse {
         let pods: HashSet<&str> = request.pods.iter().take(PODS_MAX).map(String::as_str).collect();
         self.sessions.usage(&pods, request.nodes)
     }
 
     async fn usage(&self, request: UsageRequest) -> UsageResponse {
-        let mut all = self.usage_here(&request);
+        let mut all = self.local_usage(&request);
         let members = self.node.members().into_iter().map(|member| member.id);
         let others = members.filter(|id| *id != self.node.id());
-        let asked = others.map(|id| self.usage_at(id, request.clone()));
-        for answer in join_all(asked).await.into_iter().flatten() {
+        let queries = others.map(|id| self.query_member_usage(id, request.clone()));
+        for answer in join_all(queries).await.into_iter().flatten() {
             all.pods.extend(answer.pods);
             all.nodes.extend(answer.nodes);
         }
         all
     }
 
-    async fn usage_at(&self, id: MemberId, request: UsageRequest) -> Option<UsageResponse> {
+    async fn query_member_usage(&self, id: MemberId, request: UsageRequest) -> Option<UsageResponse> {
         let channel = self.node.peer_channel(id)?.ok()?;
-        let mut client = RelayClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
-        match tokio::time::timeout(ASK_TIMEOUT, client.usage(request)).await {
+        let mut client = RelayClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
+        match tokio::time::timeout(QUERY_TIMEOUT, client.usage(request)).await {
             Ok(Ok(answer)) => Some(answer.into_inner()),
             // An older member does not implement this RPC, and its agents do not measure usage either.
             Ok(Err(status)) => {

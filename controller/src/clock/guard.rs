@@ -4,7 +4,7 @@
 //! |---|---|
 //! | a quorum of voters agree on a time | that time, even if this machine's clock differs |
 //! | no such quorum, and most of the reporting members and nodes agree with the new wall clock | the wall clock |
-//! | no member and no node reports its clock for [`UNWITNESSED_MAX`] | the wall clock |
+//! | no member and no node reports its clock for [`UNCONFIRMED_JUMP_TIMEOUT`] | the wall clock |
 //! | otherwise | continues from before the jump |
 //!
 //! Members and nodes report their uncorrected clocks. A node can only choose between two times that this machine has had itself.
@@ -14,7 +14,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
-use super::{JUMP_MS_MAX, now_ms, set, text, wall_ms};
+use super::{JUMP_MS_MAX, format_rfc3339, now_ms, set, wall_ms};
 use crate::raft::{MemberId, Node};
 use crate::session::Sessions;
 
@@ -26,7 +26,7 @@ const QUERY_INTERVAL: Duration = Duration::from_secs(30);
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(2);
 /// A jump that no other machine can confirm or refute is accepted after this time. If the old time was the wrong one, certificates
 /// that it makes invalid may be the reason why no other machine is connected.
-const UNWITNESSED_MAX: Duration = Duration::from_secs(10);
+const UNCONFIRMED_JUMP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The wall clock of another machine at some instant.
 #[derive(Clone, Copy, Debug)]
@@ -107,14 +107,14 @@ async fn query(node: &Node, id: MemberId) -> Option<Reading> {
 fn log_change(clocks: &Clocks, time: i64, was_ignored: bool) {
     if !agree(clocks.wall, time) && !was_ignored {
         tracing::warn!(
-            wall_clock = text(clocks.wall),
-            time = text(time),
+            wall_clock = format_rfc3339(clocks.wall),
+            time = format_rfc3339(time),
             "ignoring the wall clock of this machine, which the rest of the cluster does not confirm; check its time synchronization"
         );
     } else if !agree(clocks.current, time) {
         tracing::info!(
-            from = text(clocks.current),
-            to = text(time),
+            from = format_rfc3339(clocks.current),
+            to = format_rfc3339(time),
             "the controller's time jumps"
         );
     }
@@ -151,7 +151,7 @@ impl Clocks {
         let witnesses = self.members.iter().chain(&self.nodes);
         let confirming = witnesses.filter(|time| time.abs_diff(self.wall) < time.abs_diff(self.current));
         let is_confirmed = 2 * confirming.count() > self.members.len() + self.nodes.len();
-        match is_confirmed || unwitnessed >= UNWITNESSED_MAX {
+        match is_confirmed || unwitnessed >= UNCONFIRMED_JUMP_TIMEOUT {
             true => self.wall,
             false => self.current,
         }
@@ -201,8 +201,8 @@ mod tests {
     #[test]
     fn jump_without_witnesses_is_followed_after_a_while() {
         let clocks = clocks(OLD + HOUR, 1, &[], &[]);
-        assert_eq!(clocks.choose(UNWITNESSED_MAX / 2), OLD);
-        assert_eq!(clocks.choose(UNWITNESSED_MAX), OLD + HOUR);
+        assert_eq!(clocks.choose(UNCONFIRMED_JUMP_TIMEOUT / 2), OLD);
+        assert_eq!(clocks.choose(UNCONFIRMED_JUMP_TIMEOUT), OLD + HOUR);
     }
 
     #[test]

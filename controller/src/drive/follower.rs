@@ -1,19 +1,19 @@
 //! Keeps the leader's reconciler up to date with the changes that this member applies.
 
-use reconcile::Board;
+use reconcile::Reconciler;
 use state::State;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{broadcast, watch};
 
 use crate::clock;
-use crate::raft::{Applied, Changed, Node};
+use crate::raft::{AppliedState, Node, StateChange};
 
 /// The full reconcile runs only if nothing is due within this many milliseconds, so that it cannot mistake a timer for a missed change.
 const QUIET_MS: i64 = 15_000;
 
 /// The reconciler and its subscriptions to state changes.
-pub(super) struct Follower {
-    pub(super) board: Board,
+pub(super) struct ChangeTracker {
+    pub(super) reconciler: Reconciler,
     /// Changes were missed or the state was replaced, so the reconciler must be rebuilt.
     is_outdated: bool,
     /// The time of the last iteration.
@@ -21,15 +21,15 @@ pub(super) struct Follower {
     terminated_pod_gc_threshold: usize,
     #[cfg(test)]
     pub(super) retry_check: super::retry_check::RetryCheck,
-    applied: watch::Receiver<Applied>,
-    changes: broadcast::Receiver<Changed>,
+    applied: watch::Receiver<AppliedState>,
+    changes: broadcast::Receiver<StateChange>,
 }
 
-impl Follower {
-    /// The first call of [`Follower::state`] builds the reconciler.
+impl ChangeTracker {
+    /// The first call of [`ChangeTracker::state`] builds the reconciler.
     pub(super) fn new(node: &Node, terminated_pod_gc_threshold: usize) -> Self {
         Self {
-            board: Board::default(),
+            reconciler: Reconciler::default(),
             is_outdated: true,
             decided_ms: i64::MIN,
             terminated_pod_gc_threshold,
@@ -41,29 +41,29 @@ impl Follower {
         }
     }
 
-    /// Rebuilds the reconciler at the next call of [`Follower::state`].
-    pub(super) fn start_over(&mut self) {
+    /// Rebuilds the reconciler at the next call of [`ChangeTracker::state`].
+    pub(super) fn invalidate(&mut self) {
         self.is_outdated = true;
     }
 
-    /// Like [`Board::due`], but immediate after the clock was set back, because the reconciler's timers are then wrong.
-    pub(super) fn due(&self) -> Option<i64> {
+    /// Like [`Reconciler::next_due`], but immediate after the clock was set back, because the reconciler's timers are then wrong.
+    pub(super) fn next_due_ms(&self) -> Option<i64> {
         if self.is_outdated || clock::now_ms() < self.decided_ms {
             Some(i64::MIN)
         } else {
-            self.board.due()
+            self.reconciler.next_due()
         }
     }
 
     /// Waits for the next changes and passes them to the reconciler. Returns false if Raft has stopped.
-    pub(super) async fn follow(&mut self) -> bool {
+    pub(super) async fn apply_next_changes(&mut self) -> bool {
         match self.changes.recv().await {
-            Ok(Changed::By(set)) => {
-                let seen = self.board.revision();
-                let news = set.iter().flatten().filter(|change| change.revision > seen);
-                news.for_each(|change| self.board.follow(change));
+            Ok(StateChange::Transactions(set)) => {
+                let seen = self.reconciler.revision();
+                let new_changes = set.iter().flatten().filter(|change| change.revision > seen);
+                new_changes.for_each(|change| self.reconciler.observe(change));
             }
-            Ok(Changed::All) | Err(RecvError::Lagged(_)) => self.is_outdated = true,
+            Ok(StateChange::Replaced) | Err(RecvError::Lagged(_)) => self.is_outdated = true,
             Err(RecvError::Closed) => return false,
         }
         true
@@ -75,8 +75,8 @@ impl Follower {
             let state = self.applied.borrow().state.clone();
             if self.is_outdated {
                 let (whole, threshold) = (state.clone(), self.terminated_pod_gc_threshold);
-                match crate::blocking(move || new_board(&whole, threshold)).await {
-                    Ok(board) => (self.board, self.is_outdated) = (board, false),
+                match crate::blocking(move || new_reconciler(&whole, threshold)).await {
+                    Ok(reconciler) => (self.reconciler, self.is_outdated) = (reconciler, false),
                     Err(cause) => {
                         tracing::error!(error = %cause, "the leader's loop failed to rebuild the reconciler");
                         return None;
@@ -84,12 +84,12 @@ impl Follower {
                 }
             }
             // A state is published before its changes.
-            while !self.is_outdated && self.board.revision() < state.revision() {
-                if !self.follow().await {
+            while !self.is_outdated && self.reconciler.revision() < state.revision() {
+                if !self.apply_next_changes().await {
                     return None;
                 }
             }
-            if !self.is_outdated && self.board.revision() == state.revision() {
+            if !self.is_outdated && self.reconciler.revision() == state.revision() {
                 return Some(state);
             }
         }
@@ -98,28 +98,28 @@ impl Follower {
     /// Whether nothing is due for a while.
     pub(super) fn is_quiet(&self) -> bool {
         let until = clock::now_ms().saturating_add(QUIET_MS);
-        self.due().is_none_or(|due| due > until)
+        self.next_due_ms().is_none_or(|due| due > until)
     }
 
     /// Runs a full reconcile, which should produce no step. A step means that a trigger is missing, and the reconciler is rebuilt. Returns
     /// false if Raft has stopped.
-    pub(super) async fn check(&mut self) -> bool {
+    pub(super) async fn run_full_reconcile_check(&mut self) -> bool {
         let Some(state) = self.state().await else {
             return false;
         };
         if !self.is_quiet() {
             return true; // a change has arrived meanwhile
         }
-        let (world, now) = (self.board.world(), clock::now_ms());
+        let (world, now) = (self.reconciler.liveness(), clock::now_ms());
         let threshold = self.terminated_pod_gc_threshold;
-        let look = move || {
-            let mut board = new_board(&state, threshold);
-            board.hear(world);
-            let mut batches = board.plan(&state, now);
-            batches.extend(board.place(&state, now));
+        let full_reconcile = move || {
+            let mut reconciler = new_reconciler(&state, threshold);
+            reconciler.update_liveness(world);
+            let mut batches = reconciler.reconcile_due(&state, now);
+            batches.extend(reconciler.schedule(&state, now));
             batches
         };
-        let found = match crate::blocking(look).await {
+        let found = match crate::blocking(full_reconcile).await {
             Ok(found) => found,
             Err(cause) => {
                 tracing::error!(error = %cause, "the leader's loop failed to run the full reconcile");
@@ -138,8 +138,8 @@ impl Follower {
     }
 }
 
-fn new_board(state: &State, terminated_pod_gc_threshold: usize) -> Board {
-    let mut board = Board::of(state);
-    board.set_terminated_pod_gc_threshold(terminated_pod_gc_threshold);
-    board
+fn new_reconciler(state: &State, terminated_pod_gc_threshold: usize) -> Reconciler {
+    let mut reconciler = Reconciler::from_state(state);
+    reconciler.set_terminated_pod_gc_threshold(terminated_pod_gc_threshold);
+    reconciler
 }

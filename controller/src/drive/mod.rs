@@ -12,15 +12,15 @@ use std::time::Duration;
 use futures_util::{FutureExt, StreamExt, stream};
 use proto::state::v1::command_reply::Reply;
 use proto::state::v1::{Command, CommandReply, RaiseLevel, StatusBatch, command};
-use reconcile::{Batch, Lease, World};
+use reconcile::{Batch, Lease, NodeLiveness};
 use state::State;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use self::follower::Follower;
+use self::follower::ChangeTracker;
 use crate::clock;
 use crate::events::Events;
-use crate::figures::Figures;
+use crate::figures::ProcessMetrics;
 use crate::leases::Leases;
 use crate::raft::{Node, ProposeError};
 use crate::security::new_uuid;
@@ -42,56 +42,56 @@ const LOST_AGE_MAX: Duration = Duration::from_millis(100);
 const CHECK_INTERVAL: Duration = Duration::from_secs(if cfg!(test) { 5 } else { 600 });
 
 /// The leader's loop and its dependencies.
-pub(crate) struct Drive {
+pub(crate) struct LeaderLoop {
     pub(crate) node: Node,
     pub(crate) leases: Leases,
     /// The revision that all nodes have reached.
     pub(crate) settled: watch::Receiver<u64>,
     pub(crate) events: Events,
-    pub(crate) figures: Figures,
+    pub(crate) metrics: ProcessMetrics,
     /// Finished pods to keep; 0: no limit.
     pub(crate) terminated_pod_gc_threshold: usize,
 }
 
 /// The state that the loop keeps between iterations.
-struct Turn {
+struct LoopState {
     term: u64,
-    follower: Follower,
-    heard: Option<Heard>,
+    tracker: ChangeTracker,
+    leases: Option<LeaseSnapshot>,
 }
 
 /// The outcome of one iteration.
-enum Went {
+enum IterationOutcome {
     /// Steps were proposed; more may follow.
-    On,
+    Proposed,
     /// The due objects needed no step.
-    Nowhere,
+    NoChange,
     /// Nothing was due.
-    Resting,
+    Idle,
     /// Raft has stopped.
-    Ended,
+    Stopped,
 }
 
 /// A snapshot of the node leases.
-struct Heard {
+struct LeaseSnapshot {
     at: Instant,
     /// When the next lease expires, unless it is renewed.
-    end: Option<Instant>,
+    next_expiry: Option<Instant>,
     /// Lost nodes, excluding deleted ones.
     lost: usize,
     /// Some lease has expired, possibly of a deleted node.
-    misses: bool,
+    has_expired_lease: bool,
 }
 
-impl Heard {
+impl LeaseSnapshot {
     /// Whether the snapshot is still current.
-    fn holds(&self) -> bool {
-        let is_ended = self.end.is_some_and(|end| end <= Instant::now());
-        !is_ended && (!self.misses || self.at.elapsed() < LOST_AGE_MAX)
+    fn is_current(&self) -> bool {
+        let is_ended = self.next_expiry.is_some_and(|end| end <= Instant::now());
+        !is_ended && (!self.has_expired_lease || self.at.elapsed() < LOST_AGE_MAX)
     }
 }
 
-impl Drive {
+impl LeaderLoop {
     /// Runs the loop in every term that this member leads, until Raft stops.
     pub(crate) async fn run(self) {
         let mut leadership = self.node.leadership();
@@ -101,138 +101,149 @@ impl Drive {
                 Err(_) => return,
             };
             let mut deposed = leadership.clone();
-            self.leases.begin();
+            self.leases.start_term();
             let ended = tokio::select! {
                 biased;
                 ended = deposed.wait_for(|now| !now.is_me || now.term != term) => ended.is_err(),
-                () = self.lead(term) => true,
+                () = self.run_term(term) => true,
             };
-            self.leases.end();
-            self.figures.follow();
+            self.leases.end_term();
+            self.metrics.reset_leader_gauges();
             if ended {
                 return;
             }
         }
     }
 
-    async fn lead(&self, term: u64) {
+    async fn run_term(&self, term: u64) {
         // A new leader must first apply all entries of earlier terms.
         while let Err(cause) = self.node.read().await {
             tracing::info!(%cause, "the new leader waits for a quorum");
             tokio::time::sleep(FAILED_PAUSE).await;
         }
-        let mut turn = Turn {
+        let mut loop_state = LoopState {
             term,
-            follower: Follower::new(&self.node, self.terminated_pod_gc_threshold),
-            heard: None,
+            tracker: ChangeTracker::new(&self.node, self.terminated_pod_gc_threshold),
+            leases: None,
         };
         let (mut levels_asked, mut checked) = (None, Instant::now());
         let mut settled = self.settled.clone();
         loop {
-            if levels_asked.is_none_or(|asked: Instant| asked.elapsed() >= LEVEL_INTERVAL) {
+            if levels_asked.is_none_or(|queried_at: Instant| queried_at.elapsed() >= LEVEL_INTERVAL) {
                 levels_asked = Some(Instant::now());
                 self.raise_level().await;
-                if turn.follower.board.level() != Some(self.node.stale().level()) {
-                    turn.follower.start_over(); // the steps depend on the schema level
+                if loop_state.tracker.reconciler.level() != Some(self.node.local_state().level()) {
+                    loop_state.tracker.invalidate(); // the steps depend on the schema level
                 }
             }
-            let pause = match self.turn(&mut turn).await {
-                Went::On => continue,
-                Went::Ended => return,
-                Went::Nowhere => PAUSE,
-                Went::Resting => Duration::ZERO,
+            let pause = match self.run_iteration(&mut loop_state).await {
+                IterationOutcome::Proposed => continue,
+                IterationOutcome::Stopped => return,
+                IterationOutcome::NoChange => PAUSE,
+                IterationOutcome::Idle => Duration::ZERO,
             };
-            if checked.elapsed() >= CHECK_INTERVAL && turn.follower.is_quiet() {
+            if checked.elapsed() >= CHECK_INTERVAL && loop_state.tracker.is_quiet() {
                 checked = Instant::now();
-                if !turn.follower.check().await {
+                if !loop_state.tracker.run_full_reconcile_check().await {
                     return;
                 }
             }
-            let (now, due) = (clock::now_ms(), turn.follower.due());
+            let (now, due) = (clock::now_ms(), loop_state.tracker.next_due_ms());
             let wait = due.map_or(i64::MAX, |due| due.saturating_sub(now));
             let wait = Duration::from_millis(u64::try_from(wait).unwrap_or(0));
             let longest = if due.is_some() { INTERVAL } else { LEVEL_INTERVAL };
             let next = Instant::now() + wait.clamp(pause, longest);
-            let end = turn.heard.as_ref().and_then(|heard| heard.end);
+            let end = loop_state.leases.as_ref().and_then(|leases| leases.next_expiry);
             tokio::select! {
                 biased;
-                more = turn.follower.follow() => {
+                more = loop_state.tracker.apply_next_changes() => {
                     if !more {
                         return;
                     }
                 }
-                () = self.leases.changed() => turn.heard = None,
-                Ok(()) = settled.changed() => turn.follower.board.settle(*settled.borrow_and_update()),
+                () = self.leases.changed() => loop_state.leases = None,
+                Ok(()) = settled.changed() => loop_state.tracker.reconciler.set_settled_revision(*settled.borrow_and_update()),
                 () = tokio::time::sleep_until(end.map_or(next, |end| end.min(next))) => {}
             }
         }
     }
 
     /// Proposes the due steps and waits until they are applied.
-    async fn turn(&self, turn: &mut Turn) -> Went {
-        let is_due = turn.follower.due().is_some_and(|due| due <= clock::now_ms());
+    async fn run_iteration(&self, loop_state: &mut LoopState) -> IterationOutcome {
+        let is_due = loop_state
+            .tracker
+            .next_due_ms()
+            .is_some_and(|due| due <= clock::now_ms());
         let is_heard = self.leases.changed().now_or_never().is_none()
-            && !turn.follower.board.asks_for_leases()
-            && turn.heard.as_ref().is_some_and(Heard::holds);
+            && !loop_state.tracker.reconciler.needs_lease_update()
+            && loop_state.leases.as_ref().is_some_and(LeaseSnapshot::is_current);
         if !is_due && is_heard {
-            return Went::Resting;
+            return IterationOutcome::Idle;
         }
-        let Some(state) = turn.follower.state().await else {
-            return Went::Ended;
+        let Some(state) = loop_state.tracker.state().await else {
+            return IterationOutcome::Stopped;
         };
         // The reconciler may have been rebuilt, and then has no leases yet.
-        if !is_heard || turn.follower.board.asks_for_leases() {
-            turn.heard = Some(self.hear(&mut turn.follower, &state));
+        if !is_heard || loop_state.tracker.reconciler.needs_lease_update() {
+            loop_state.leases = Some(self.refresh_leases(&mut loop_state.tracker, &state));
         }
-        let Some(batches) = decide(&mut turn.follower, state).await else {
+        let Some(batches) = compute_batches(&mut loop_state.tracker, state).await else {
             tokio::time::sleep(FAILED_PAUSE).await;
-            return Went::Nowhere;
+            return IterationOutcome::NoChange;
         };
-        let (lost, misses) = turn
-            .heard
+        let (lost, misses) = loop_state
+            .leases
             .as_ref()
-            .map_or((0, false), |heard| (heard.lost, heard.misses));
-        self.figures.pass(lost, turn.follower.board.unplaced().count());
+            .map_or((0, false), |leases| (leases.lost, leases.has_expired_lease));
+        self.metrics.record_iteration(
+            lost,
+            loop_state.tracker.reconciler.unschedulable_reasons().count(),
+        );
         if batches.is_empty() {
-            return Went::Nowhere;
+            return IterationOutcome::NoChange;
         }
         // A deposed leader may already have its successor's entries, and must not act on its own stale leases.
-        if misses && !self.node.leads_in(turn.term).await {
+        if misses && !self.node.is_leader_in_term(loop_state.term).await {
             for batch in &batches {
-                turn.follower.board.refused(batch, clock::now_ms());
+                loop_state
+                    .tracker
+                    .reconciler
+                    .record_failure(batch, clock::now_ms());
             }
-            return Went::Nowhere;
+            return IterationOutcome::NoChange;
         }
-        let is_known = self.propose(turn.term, &mut turn.follower, batches).await;
-        match is_known || self.barrier().await {
-            true => Went::On,
-            false => Went::Ended,
+        let is_known = self
+            .propose(loop_state.term, &mut loop_state.tracker, batches)
+            .await;
+        match is_known || self.commit_barrier().await {
+            true => IterationOutcome::Proposed,
+            false => IterationOutcome::Stopped,
         }
     }
 
-    fn hear(&self, follower: &mut Follower, state: &State) -> Heard {
+    fn refresh_leases(&self, tracker: &mut ChangeTracker, state: &State) -> LeaseSnapshot {
         let at = Instant::now();
-        let world = World {
+        let world = NodeLiveness {
             settled: *self.settled.borrow(),
-            ..self.leases.world(state, clock::now_ms())
+            ..self.leases.snapshot(state, clock::now_ms())
         };
         let lost = world.leases.iter().filter(|(_, lease)| **lease != Lease::Live);
-        let heard = Heard {
+        let leases = LeaseSnapshot {
             at,
-            end: self.leases.next_end(),
+            next_expiry: self.leases.next_expiry(),
             lost: lost
                 .clone()
                 .filter(|(name, _)| state.contains(&node_key(name)))
                 .count(),
-            misses: lost.count() > 0,
+            has_expired_lease: lost.count() > 0,
         };
-        follower.board.hear(world);
-        heard
+        tracker.reconciler.update_liveness(world);
+        leases
     }
 
     /// Raises the cluster's schema level once every member supports a higher one.
     async fn raise_level(&self) {
-        let used = self.node.stale().level();
+        let used = self.node.local_state().level();
         if used >= self.node.schema_level() {
             return;
         }
@@ -257,10 +268,10 @@ impl Drive {
     }
 
     /// Proposes the batches in order and waits until each is applied here. Returns false if an outcome is unknown.
-    async fn propose(&self, term: u64, follower: &mut Follower, batches: Vec<Batch>) -> bool {
+    async fn propose(&self, term: u64, tracker: &mut ChangeTracker, batches: Vec<Batch>) -> bool {
         let mut is_known = true;
         let proposals = batches.into_iter().map(|batch| async move {
-            let answer = self.node.propose_in(Some(term), batch.command.clone()).await;
+            let answer = self.node.propose_in_term(Some(term), batch.command.clone()).await;
             (batch, answer)
         });
         let mut answers = stream::iter(proposals).buffered(PROPOSALS_MAX);
@@ -268,7 +279,7 @@ impl Drive {
             match answer.map(|CommandReply { reply }| reply) {
                 Ok(Some(Reply::Applied(_))) => {
                     #[cfg(test)]
-                    follower.retry_check.record_applied(&batch);
+                    tracker.retry_check.record_applied(&batch);
                     self.events.record(batch.into_events().collect());
                     continue;
                 }
@@ -279,8 +290,10 @@ impl Drive {
                         "the state machine rejected a step"
                     );
                     #[cfg(test)]
-                    follower.retry_check.record_rejected(&batch);
-                    follower.board.refused_at(&batch, refused.index, clock::now_ms());
+                    tracker.retry_check.record_rejected(&batch);
+                    tracker
+                        .reconciler
+                        .record_rejection(&batch, refused.index, clock::now_ms());
                     continue;
                 }
                 Ok(None) => {}
@@ -292,16 +305,16 @@ impl Drive {
                     is_known = false;
                 }
             }
-            follower.board.refused(&batch, clock::now_ms());
+            tracker.reconciler.record_failure(&batch, clock::now_ms());
         }
         #[cfg(test)]
-        follower.retry_check.finish_turn();
+        tracker.retry_check.finish_turn();
         is_known
     }
 
     /// Commits an empty command after a proposal with an unknown outcome, so that the proposal cannot be applied later.
     /// Returns false if Raft has stopped.
-    async fn barrier(&self) -> bool {
+    async fn commit_barrier(&self) -> bool {
         loop {
             tokio::time::sleep(FAILED_PAUSE).await;
             let nothing = Command {
@@ -323,21 +336,21 @@ impl Drive {
 }
 
 /// Computes the next batches on a blocking thread, because the first iteration in a large cluster is slow. Returns `None` on failure.
-async fn decide(follower: &mut Follower, state: State) -> Option<Vec<Batch>> {
-    let mut board = std::mem::take(&mut follower.board);
+async fn compute_batches(tracker: &mut ChangeTracker, state: State) -> Option<Vec<Batch>> {
+    let mut reconciler = std::mem::take(&mut tracker.reconciler);
     let work = move || {
         let now = clock::now_ms();
-        let batches = board.next(&state, now);
-        (board, now, batches)
+        let batches = reconciler.next_batches(&state, now);
+        (reconciler, now, batches)
     };
     match crate::blocking(work).await {
-        Ok((board, now, batches)) => {
-            (follower.board, follower.decided_ms) = (board, now);
+        Ok((reconciler, now, batches)) => {
+            (tracker.reconciler, tracker.decided_ms) = (reconciler, now);
             Some(batches)
         }
         Err(cause) => {
             tracing::error!(error = %cause, "the leader's loop failed to decide");
-            follower.start_over();
+            tracker.invalidate();
             None
         }
     }

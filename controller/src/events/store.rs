@@ -13,11 +13,11 @@ use super::millis;
 /// The total limit, which allows a few events per pod and hour in a large cluster.
 pub(super) const EVENTS_MAX: usize = 10_000;
 /// The limit for events written by API clients, which reserves half of the capacity for the cluster's own.
-const TOLD_MAX: usize = EVENTS_MAX / 2;
+const CLIENT_EVENTS_MAX: usize = EVENTS_MAX / 2;
 /// The limit per object, so that an object with ever-changing error messages cannot evict the events of others.
-pub(super) const OF_OBJECT_MAX: usize = 50;
+pub(super) const PER_OBJECT_MAX: usize = 50;
 /// How long an event is kept after its last occurrence, in milliseconds. Kubernetes also uses one hour.
-pub(super) const LIFE_MS: i64 = 60 * 60 * 1000;
+pub(super) const TTL_MS: i64 = 60 * 60 * 1000;
 /// The maximum lengths of the message and the reason, as in Kubernetes.
 const MESSAGE_BYTES_MAX: usize = 1024;
 const REASON_BYTES_MAX: usize = 128;
@@ -28,19 +28,19 @@ const NAMESPACE: &str = "default";
 
 pub(super) struct Store {
     revision: u64,
-    events: BTreeMap<Place, Kept>,
+    events: BTreeMap<EventKey, StoredEvent>,
     /// Ordered by revision, least recently updated first.
-    order: BTreeMap<u64, Place>,
+    order: BTreeMap<u64, EventKey>,
     /// Revisions of the events about each object.
     objects: HashMap<String, BTreeSet<u64>>,
     /// Revisions of the events written by API clients.
-    told: BTreeSet<u64>,
+    client_written: BTreeSet<u64>,
 }
 
 /// Namespace and name.
-type Place = (String, String);
+type EventKey = (String, String);
 
-struct Kept {
+struct StoredEvent {
     object: Arc<Object>,
     revision: u64,
     seen_ms: i64,
@@ -54,7 +54,7 @@ impl Store {
             events: BTreeMap::new(),
             order: BTreeMap::new(),
             objects: HashMap::new(),
-            told: BTreeSet::new(),
+            client_written: BTreeSet::new(),
         }
     }
 
@@ -63,18 +63,19 @@ impl Store {
     }
 
     pub(super) fn list(&self) -> Vec<Arc<Object>> {
-        self.events.values().map(|kept| kept.object.clone()).collect()
+        self.events.values().map(|stored| stored.object.clone()).collect()
     }
 
     pub(super) fn get(&self, namespace: &str, name: &str) -> Option<Arc<Object>> {
-        let kept = self.events.get(&(namespace.to_owned(), name.to_owned()))?;
-        Some(kept.object.clone())
+        let stored = self.events.get(&(namespace.to_owned(), name.to_owned()))?;
+        Some(stored.object.clone())
     }
 
-    pub(super) fn about(&self, uid: &str) -> Vec<Event> {
+    pub(super) fn for_object(&self, uid: &str) -> Vec<Event> {
         let revisions = self.objects.get(uid).into_iter().flatten();
-        let kept = revisions.filter_map(|revision| self.events.get(self.order.get(revision)?));
-        kept.filter_map(|kept| object::of::<Event>(&kept.object).cloned())
+        let stored = revisions.filter_map(|revision| self.events.get(self.order.get(revision)?));
+        stored
+            .filter_map(|stored| object::of::<Event>(&stored.object).cloned())
             .collect()
     }
 
@@ -88,63 +89,64 @@ impl Store {
         else {
             return Vec::new();
         };
-        fit(&mut event);
+        normalize(&mut event);
         let named = event.metadata.take().filter(|meta| !meta.name.is_empty());
-        let is_told = named.is_some();
-        let mut meta = named.unwrap_or_else(|| self.count_in(&mut event, &about));
-        let place = (meta.namespace.clone(), meta.name.clone());
-        if is_told && self.is_the_clusters(&place.0, &place.1) {
+        let is_from_client = named.is_some();
+        let mut meta = named.unwrap_or_else(|| self.merge_repeats(&mut event, &about));
+        let key = (meta.namespace.clone(), meta.name.clone());
+        if is_from_client && self.is_cluster_generated(&key.0, &key.1) {
             return Vec::new();
         }
-        let about = match is_told {
+        let about = match is_from_client {
             // A client can name any UID. Indexing its events separately keeps them from evicting or impersonating the cluster's.
-            true => format!("told/{}/{}", place.0, identity(&about)),
+            true => format!("told/{}/{}", key.0, identity(&about)),
             false => identity(&about),
         };
         self.revision += 1;
         meta.resource_version = self.revision.to_string();
         event.metadata = Some(meta);
         let object = Arc::new(object::from(event));
-        let kept = Kept {
+        let stored = StoredEvent {
             object: object.clone(),
             revision: self.revision,
             seen_ms: now_ms,
             about: about.clone(),
         };
-        self.unlink(&place);
-        self.order.insert(self.revision, place.clone());
-        self.told.extend(is_told.then_some(self.revision));
+        self.unlink(&key);
+        self.order.insert(self.revision, key.clone());
+        self.client_written
+            .extend(is_from_client.then_some(self.revision));
         self.objects
             .entry(about.clone())
             .or_default()
             .insert(self.revision);
-        let old = self.events.insert(place, kept).map(|kept| kept.object);
-        let mut changes = vec![Change::of_put(self.revision, old, object)];
-        changes.extend(self.bound(&about));
+        let old = self.events.insert(key, stored).map(|stored| stored.object);
+        let mut changes = vec![Change::for_external_put(self.revision, old, object)];
+        changes.extend(self.evict_over_limit(&about));
         changes
     }
 
     /// Whether an event with this name exists and was generated by the cluster instead of an API client.
-    pub(super) fn is_the_clusters(&self, namespace: &str, name: &str) -> bool {
-        let kept = self.events.get(&(namespace.to_owned(), name.to_owned()));
-        kept.is_some_and(|kept| !self.told.contains(&kept.revision))
+    pub(super) fn is_cluster_generated(&self, namespace: &str, name: &str) -> bool {
+        let stored = self.events.get(&(namespace.to_owned(), name.to_owned()));
+        stored.is_some_and(|stored| !self.client_written.contains(&stored.revision))
     }
 
     /// Merges earlier occurrences into a cluster-generated event and returns its metadata.
-    fn count_in(&self, event: &mut Event, about: &ObjectReference) -> ObjectMeta {
+    fn merge_repeats(&self, event: &mut Event, about: &ObjectReference) -> ObjectMeta {
         let digest = digest(event, about);
         let namespace = match about.namespace.as_str() {
             "" => NAMESPACE.to_owned(),
             namespace => namespace.to_owned(),
         };
         let mut short = about.name.clone();
-        cut(&mut short, NAME_BYTES_MAX);
-        let place = (namespace, format!("{short}.{}", hex::encode(&digest[..8])));
-        let kept = self
+        truncate(&mut short, NAME_BYTES_MAX);
+        let key = (namespace, format!("{short}.{}", hex::encode(&digest[..8])));
+        let stored = self
             .events
-            .get(&place)
-            .filter(|kept| !self.told.contains(&kept.revision));
-        if let Some(before) = kept.and_then(|kept| object::of::<Event>(&kept.object)) {
+            .get(&key)
+            .filter(|stored| !self.client_written.contains(&stored.revision));
+        if let Some(before) = stored.and_then(|stored| object::of::<Event>(&stored.object)) {
             event.count = event.count.saturating_add(before.count);
             if millis(before.first_timestamp.as_ref()) < millis(event.first_timestamp.as_ref()) {
                 event.first_timestamp = before.first_timestamp;
@@ -156,34 +158,34 @@ impl Store {
         let mut uid = [0; 16];
         uid.copy_from_slice(&digest[..16]);
         ObjectMeta {
-            name: place.1,
-            namespace: place.0,
+            name: key.1,
+            namespace: key.0,
             uid: name::uid(uid),
             creation_timestamp: event.first_timestamp,
             ..ObjectMeta::default()
         }
     }
 
-    /// Removes events whose last occurrence is older than `LIFE_MS`.
+    /// Removes events whose last occurrence is older than `TTL_MS`.
     pub(super) fn expire(&mut self, now_ms: i64) -> Vec<Change> {
         let mut changes = Vec::new();
-        while let Some((_, place)) = self.order.first_key_value() {
-            let place = place.clone();
+        while let Some((_, key)) = self.order.first_key_value() {
+            let key = key.clone();
             let old = self
                 .events
-                .get(&place)
-                .is_none_or(|kept| kept.seen_ms.saturating_add(LIFE_MS) <= now_ms);
+                .get(&key)
+                .is_none_or(|stored| stored.seen_ms.saturating_add(TTL_MS) <= now_ms);
             if !old {
                 break;
             }
-            changes.extend(self.drop_event(&place));
+            changes.extend(self.drop_event(&key));
         }
         changes
     }
 
-    fn bound(&mut self, about: &str) -> Vec<Change> {
+    fn evict_over_limit(&mut self, about: &str) -> Vec<Change> {
         let oldest = |of: &BTreeSet<u64>, most: usize| of.first().copied().filter(|_| of.len() > most);
-        let of_object = self.objects.get(about).and_then(|of| oldest(of, OF_OBJECT_MAX));
+        let of_object = self.objects.get(about).and_then(|of| oldest(of, PER_OBJECT_MAX));
         let of_all = || {
             self.order
                 .keys()
@@ -192,41 +194,40 @@ impl Store {
                 .filter(|_| self.order.len() > EVENTS_MAX)
         };
         // Only one event was added, so one eviction satisfies all three limits.
-        let surplus = of_object.or_else(|| oldest(&self.told, TOLD_MAX)).or_else(of_all);
-        let place = surplus.and_then(|revision| self.order.get(&revision).cloned());
-        place
-            .and_then(|place| self.drop_event(&place))
-            .into_iter()
-            .collect()
+        let surplus = of_object
+            .or_else(|| oldest(&self.client_written, CLIENT_EVENTS_MAX))
+            .or_else(of_all);
+        let key = surplus.and_then(|revision| self.order.get(&revision).cloned());
+        key.and_then(|key| self.drop_event(&key)).into_iter().collect()
     }
 
-    fn drop_event(&mut self, place: &Place) -> Option<Change> {
-        self.unlink(place);
-        let kept = self.events.remove(place)?;
+    fn drop_event(&mut self, key: &EventKey) -> Option<Change> {
+        self.unlink(key);
+        let stored = self.events.remove(key)?;
         self.revision += 1;
-        Some(Change::of_erased(self.revision, kept.object))
+        Some(Change::for_external_delete(self.revision, stored.object))
     }
 
     /// Removes an event from the indexes.
-    fn unlink(&mut self, place: &Place) {
-        let Some(kept) = self.events.get(place) else {
+    fn unlink(&mut self, key: &EventKey) {
+        let Some(stored) = self.events.get(key) else {
             return;
         };
-        self.order.remove(&kept.revision);
-        self.told.remove(&kept.revision);
-        if let Some(of_object) = self.objects.get_mut(&kept.about) {
-            of_object.remove(&kept.revision);
+        self.order.remove(&stored.revision);
+        self.client_written.remove(&stored.revision);
+        if let Some(of_object) = self.objects.get_mut(&stored.about) {
+            of_object.remove(&stored.revision);
             if of_object.is_empty() {
-                self.objects.remove(&kept.about);
+                self.objects.remove(&stored.about);
             }
         }
     }
 }
 
 /// Truncates and defaults an event's fields to their stored form.
-pub(crate) fn fit(event: &mut Event) {
-    cut(&mut event.message, MESSAGE_BYTES_MAX);
-    cut(&mut event.reason, REASON_BYTES_MAX);
+pub(crate) fn normalize(event: &mut Event) {
+    truncate(&mut event.message, MESSAGE_BYTES_MAX);
+    truncate(&mut event.reason, REASON_BYTES_MAX);
     if event.r#type.is_empty() {
         "Normal".clone_into(&mut event.r#type);
     }
@@ -263,14 +264,14 @@ fn digest(event: &Event, about: &ObjectReference) -> [u8; 32] {
     hasher.finalize().into()
 }
 
-fn cut(text: &mut String, bytes_max: usize) {
+fn truncate(text: &mut String, bytes_max: usize) {
     text.truncate(text.floor_char_boundary(bytes_max));
 }
 
 #[cfg(test)]
 mod tests {
     use proto::v1::Pod;
-    use state::Happened;
+    use state::ChangeType;
 
     use super::*;
     use crate::events::about;
@@ -299,8 +300,8 @@ mod tests {
     }
 
     #[test]
-    fn programs_neither_drive_out_nor_change_what_the_cluster_says() {
-        let told = |name: &str, about: &str| Event {
+    fn client_events_cannot_evict_or_overwrite_cluster_events() {
+        let client_event = |name: &str, about: &str| Event {
             metadata: Some(ObjectMeta {
                 name: name.to_owned(),
                 namespace: "web".to_owned(),
@@ -309,31 +310,31 @@ mod tests {
             ..event(about, "told", 1)
         };
         let mut store = Store::new(1);
-        let own = of(&store.add(event("a", "own", 1), 1)[0]);
+        let own = changed_event(&store.add(event("a", "own", 1), 1)[0]);
         let name = own.metadata.clone().unwrap().name;
-        assert!(store.add(told(&name, "a"), 1).is_empty());
+        assert!(store.add(client_event(&name, "a"), 1).is_empty());
         for number in 0..2 * EVENTS_MAX {
             let about = if number < 100 {
                 "a".to_owned()
             } else {
                 format!("p{number}")
             };
-            store.add(told(&format!("e{number}"), &about), 1);
+            store.add(client_event(&format!("e{number}"), &about), 1);
             if number == 99 {
-                assert_eq!(store.list().len(), OF_OBJECT_MAX + 1);
-                assert_eq!(store.about("uid-a"), std::slice::from_ref(&own));
+                assert_eq!(store.list().len(), PER_OBJECT_MAX + 1);
+                assert_eq!(store.for_object("uid-a"), std::slice::from_ref(&own));
             }
         }
-        assert_eq!(store.list().len(), TOLD_MAX + 1);
-        assert_eq!(store.about("uid-a"), [own]);
+        assert_eq!(store.list().len(), CLIENT_EVENTS_MAX + 1);
+        assert_eq!(store.for_object("uid-a"), [own]);
     }
 
-    fn of(change: &Change) -> Event {
+    fn changed_event(change: &Change) -> Event {
         object::of::<Event>(change.object()).cloned().unwrap()
     }
 
     #[test]
-    fn what_happens_again_is_one_event_with_a_count() {
+    fn repeated_event_is_merged_with_a_count() {
         let mut store = Store::new(100);
         store.add(event("a", "it failed", 1_000), 1_000);
         let again = Event {
@@ -342,8 +343,8 @@ mod tests {
         };
         let changes = store.add(again, 5_000);
         assert_eq!(changes.len(), 1);
-        assert_eq!(changes[0].happened, Happened::Modified);
-        let merged = of(&changes[0]);
+        assert_eq!(changes[0].change_type, ChangeType::Modified);
+        let merged = changed_event(&changes[0]);
         assert_eq!(merged.count, 4);
         assert_eq!(millis(merged.first_timestamp.as_ref()), 1_000);
         assert_eq!(millis(merged.last_timestamp.as_ref()), 5_000);
@@ -355,13 +356,13 @@ mod tests {
         assert!(meta.name.starts_with("a."), "{}", meta.name);
         store.add(event("a", "it failed otherwise", 6_000), 6_000);
         assert_eq!(store.list().len(), 2);
-        assert_eq!(store.about("uid-a").len(), 2);
+        assert_eq!(store.for_object("uid-a").len(), 2);
     }
 
     #[test]
-    fn every_member_gives_the_same_name() {
+    fn event_name_is_identical_on_every_member() {
         let (mut here, mut there) = (Store::new(1), Store::new(50));
-        let name = |changes: &[Change]| of(&changes[0]).metadata.unwrap().name;
+        let name = |changes: &[Change]| changed_event(&changes[0]).metadata.unwrap().name;
         let first = name(&here.add(event("a", "it failed", 1), 1));
         there.add(event("b", "other", 1), 1);
         assert_eq!(name(&there.add(event("a", "it failed", 9), 9)), first);
@@ -372,52 +373,52 @@ mod tests {
         let mut store = Store::new(1);
         let mut event = event("n1", "gone", 1);
         event.involved_object.as_mut().unwrap().namespace.clear();
-        let added = of(&store.add(event, 1)[0]);
+        let added = changed_event(&store.add(event, 1)[0]);
         assert_eq!(added.metadata.unwrap().namespace, "default");
         assert!(store.add(Event::default(), 1).is_empty(), "about nothing");
     }
 
     #[test]
-    fn an_hour_after_it_last_happened_an_event_is_gone() {
+    fn event_expires_an_hour_after_last_occurrence() {
         let mut store = Store::new(1);
         store.add(event("a", "once", 0), 0);
         store.add(event("b", "twice", 0), 0);
-        store.add(event("b", "twice", LIFE_MS - 1), LIFE_MS - 1);
-        assert!(store.expire(LIFE_MS - 1).is_empty());
-        let gone = store.expire(LIFE_MS);
+        store.add(event("b", "twice", TTL_MS - 1), TTL_MS - 1);
+        assert!(store.expire(TTL_MS - 1).is_empty());
+        let gone = store.expire(TTL_MS);
         assert_eq!(gone.len(), 1);
-        assert_eq!(gone[0].happened, Happened::Deleted);
-        assert_eq!(of(&gone[0]).message, "once");
+        assert_eq!(gone[0].change_type, ChangeType::Deleted);
+        assert_eq!(changed_event(&gone[0]).message, "once");
         assert_eq!(
-            of(&gone[0]).metadata.unwrap().resource_version,
+            changed_event(&gone[0]).metadata.unwrap().resource_version,
             store.revision().to_string()
         );
         assert_eq!(store.list().len(), 1);
-        assert!(store.about("uid-a").is_empty());
+        assert!(store.for_object("uid-a").is_empty());
     }
 
     #[test]
-    fn one_object_drives_no_other_out_and_all_are_bounded() {
+    fn events_are_bounded_per_object_and_in_total() {
         let mut store = Store::new(1);
         store.add(event("quiet", "once", 0), 0);
-        for number in 0..OF_OBJECT_MAX * 3 {
+        for number in 0..PER_OBJECT_MAX * 3 {
             store.add(event("loud", &format!("attempt {number}"), 1), 1);
         }
-        assert_eq!(store.about("uid-loud").len(), OF_OBJECT_MAX);
-        assert_eq!(store.about("uid-quiet").len(), 1);
+        assert_eq!(store.for_object("uid-loud").len(), PER_OBJECT_MAX);
+        assert_eq!(store.for_object("uid-quiet").len(), 1);
         for number in 0..EVENTS_MAX {
             store.add(event(&format!("pod-{number}"), "started", 2), 2);
         }
         assert_eq!(store.list().len(), EVENTS_MAX);
         assert_eq!((store.order.len(), store.objects.len()), (EVENTS_MAX, EVENTS_MAX));
-        assert!(store.about("uid-quiet").is_empty(), "the oldest went");
+        assert!(store.for_object("uid-quiet").is_empty(), "the oldest went");
     }
 
     #[test]
-    fn long_texts_are_cut_at_a_letter() {
+    fn long_strings_are_truncated_at_char_boundary() {
         let mut store = Store::new(1);
-        let added = of(&store.add(event(&"a".repeat(253), &"\u{e9}".repeat(2000), 1), 1)[0]);
+        let added = changed_event(&store.add(event(&"a".repeat(253), &"\u{e9}".repeat(2000), 1), 1)[0]);
         assert!(added.message.len() <= MESSAGE_BYTES_MAX);
-        assert!(name::dns1123_subdomain(&added.metadata.unwrap().name).is_ok());
+        assert!(name::validate_dns1123_subdomain(&added.metadata.unwrap().name).is_ok());
     }
 }

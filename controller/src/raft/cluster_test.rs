@@ -18,8 +18,8 @@ use tonic::service::Routes;
 use super::forward::COMMAND_BYTES_MAX;
 use super::*;
 use crate::security::ca::{Authority, Subject};
-use crate::security::live::{ClientAuth, LiveCertificate};
-use crate::security::trust::Trust;
+use crate::security::live::{ClientAuth, ReloadableCertificate};
+use crate::security::trust::TrustStore;
 use crate::security::unix_now;
 use crate::store::Dir;
 use crate::store::os::OsDir;
@@ -27,7 +27,7 @@ use crate::store::sim::{Fault, SimDir};
 use seal::{Key, Keys};
 
 /// A running member and the handles that stop it.
-pub(super) struct Running<D: Dir = OsDir> {
+pub(super) struct RunningMember<D: Dir = OsDir> {
     pub(super) node: Node<D>,
     stop: oneshot::Sender<()>,
     server: JoinHandle<()>,
@@ -107,7 +107,7 @@ impl Cluster {
         }
     }
 
-    pub(super) async fn start(&mut self, id: MemberId) -> Running {
+    pub(super) async fn start(&mut self, id: MemberId) -> RunningMember {
         let (log, snapshots) = open_dirs(&self.tmp.path().join(id.to_string())).await;
         self.start_on(id, log, snapshots).await.unwrap()
     }
@@ -117,7 +117,7 @@ impl Cluster {
         id: MemberId,
         log: D,
         snapshots: D,
-    ) -> Result<Running<D>, StartError> {
+    ) -> Result<RunningMember<D>, StartError> {
         let known = self
             .addresses
             .iter()
@@ -134,8 +134,8 @@ impl Cluster {
             .ca
             .issue(&Subject::Member { id, hosts: vec![] }, unix_now())
             .unwrap();
-        let live = LiveCertificate::new(&issued).unwrap();
-        let trust = Trust::new(self.ca.certificate()).unwrap();
+        let live = ReloadableCertificate::new(&issued).unwrap();
+        let trust = TrustStore::new(self.ca.certificate()).unwrap();
         let client = live.client_config(&trust);
         let node = Node::start(self.config(id), log, snapshots, client).await?;
         let tls = live.server_tls(&trust, ClientAuth::Required).unwrap();
@@ -148,18 +148,18 @@ impl Cluster {
                 .await
                 .unwrap();
         });
-        Ok(Running { node, stop, server })
+        Ok(RunningMember { node, stop, server })
     }
 
     /// Three voters.
-    pub(super) async fn three(snapshot_entries: u64) -> (Self, Vec<Running>) {
+    pub(super) async fn with_three_voters(snapshot_entries: u64) -> (Self, Vec<RunningMember>) {
         let mut cluster = Self::new(snapshot_entries);
         let running = cluster.start_three().await;
         (cluster, running)
     }
 
     /// Starts three voters, with the first as the leader.
-    pub(super) async fn start_three(&mut self) -> Vec<Running> {
+    pub(super) async fn start_three(&mut self) -> Vec<RunningMember> {
         let first = self.start(1).await;
         first.node.initialize(self.member(1)).await.unwrap();
         let mut running = vec![first];
@@ -172,7 +172,7 @@ impl Cluster {
     }
 }
 
-impl<D: Dir> Running<D> {
+impl<D: Dir> RunningMember<D> {
     /// Stops abruptly, without notifying the other members.
     pub(super) async fn kill(self) {
         self.server.abort();
@@ -182,7 +182,7 @@ impl<D: Dir> Running<D> {
     }
 }
 
-pub(super) fn write(id: &str) -> Command {
+pub(super) fn token_command(id: &str) -> Command {
     let token = Token {
         id: id.to_owned(),
         secret_hash: vec![7; 32],
@@ -209,7 +209,7 @@ pub(super) fn write(id: &str) -> Command {
 }
 
 /// A command that puts a namespace and a ConfigMap with this many bytes.
-pub(super) fn large_write(id: &str, bytes: usize) -> Command {
+pub(super) fn config_map_command(id: &str, bytes: usize) -> Command {
     let put = |object| Operation {
         operation: Some(operation::Operation::Put(Box::new(Put {
             object: Some(Object { object: Some(object) }),
@@ -241,18 +241,18 @@ pub(super) fn large_write(id: &str, bytes: usize) -> Command {
     };
     Command {
         kind: Some(command::Kind::Transaction(transaction)),
-        ..write(id)
+        ..token_command(id)
     }
 }
 
-pub(super) fn applied(reply: CommandReply) {
+pub(super) fn assert_applied(reply: CommandReply) {
     assert!(
         matches!(reply.reply, Some(command_reply::Reply::Applied(_))),
         "{reply:?}"
     );
 }
 
-pub(super) fn has(state: &state::State, id: &str) -> bool {
+pub(super) fn contains_write(state: &state::State, id: &str) -> bool {
     let key = proto::state::v1::Key {
         kind: "ConfigMap".into(),
         namespace: "test".into(),
@@ -261,7 +261,7 @@ pub(super) fn has(state: &state::State, id: &str) -> bool {
     state.token(id).is_some() || state.get(&key).is_some()
 }
 
-async fn leader(nodes: &[Running]) -> usize {
+async fn leader(nodes: &[RunningMember]) -> usize {
     let mut leadership = nodes[0].node.leadership();
     let found = leadership.wait_for(|now| {
         now.leader
@@ -276,9 +276,9 @@ async fn leader(nodes: &[Running]) -> usize {
 }
 
 /// Waits until this member has applied the write `id`.
-pub(super) async fn arrives(node: &Running, id: &str) {
+pub(super) async fn wait_until_applied(node: &RunningMember, id: &str) {
     let mut applied = node.node.applied();
-    let arrived = applied.wait_for(|applied| has(&applied.state, id));
+    let arrived = applied.wait_for(|applied| contains_write(&applied.state, id));
     tokio::time::timeout(Duration::from_secs(20), arrived)
         .await
         .expect("the write is applied")
@@ -287,11 +287,14 @@ pub(super) async fn arrives(node: &Running, id: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_at_any_member_are_read_at_any_other() {
-    let (_cluster, nodes) = Cluster::three(1000).await;
+    let (_cluster, nodes) = Cluster::with_three_voters(1000).await;
     for (i, node) in nodes.iter().enumerate() {
-        applied(node.node.propose(write(&format!("t{i}"))).await.unwrap());
+        assert_applied(node.node.propose(token_command(&format!("t{i}"))).await.unwrap());
         for other in &nodes {
-            assert!(has(&other.node.read().await.unwrap(), &format!("t{i}")));
+            assert!(contains_write(
+                &other.node.read().await.unwrap(),
+                &format!("t{i}")
+            ));
         }
     }
     let members = nodes[2].node.members();
@@ -305,35 +308,41 @@ async fn writes_at_any_member_are_read_at_any_other() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_repeated_request_changes_nothing_more() {
-    let (_cluster, nodes) = Cluster::three(1000).await;
-    let first = nodes[0].node.propose(write("a")).await.unwrap();
-    let again = nodes[1].node.propose(write("a")).await.unwrap();
+async fn retried_request_is_idempotent() {
+    let (_cluster, nodes) = Cluster::with_three_voters(1000).await;
+    let first = nodes[0].node.propose(token_command("a")).await.unwrap();
+    let again = nodes[1].node.propose(token_command("a")).await.unwrap();
     assert_eq!(first, again);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_cluster_goes_on_without_its_leader_and_takes_it_back() {
-    let (mut cluster, mut nodes) = Cluster::three(1000).await;
-    applied(nodes[1].node.propose(write("before")).await.unwrap());
+async fn cluster_survives_leader_loss_and_old_leader_rejoins() {
+    let (mut cluster, mut nodes) = Cluster::with_three_voters(1000).await;
+    assert_applied(nodes[1].node.propose(token_command("before")).await.unwrap());
     let killed = nodes.swap_remove(leader(&nodes).await);
     let id = killed.node.id();
     killed.kill().await;
     let begun = Instant::now();
-    applied(nodes[0].node.propose(write("after")).await.unwrap());
+    assert_applied(nodes[0].node.propose(token_command("after")).await.unwrap());
     let took = begun.elapsed();
     assert!(took < Duration::from_secs(8), "{took:?}");
-    assert!(has(&nodes[1].node.read().await.unwrap(), "before"));
+    assert!(contains_write(&nodes[1].node.read().await.unwrap(), "before"));
     let back = cluster.start(id).await;
-    arrives(&back, "after").await;
-    assert!(has(&back.node.read().await.unwrap(), "before"));
+    wait_until_applied(&back, "after").await;
+    assert!(contains_write(&back.node.read().await.unwrap(), "before"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restart_of_all_members_keeps_everything() {
-    let (mut cluster, nodes) = Cluster::three(20).await;
+    let (mut cluster, nodes) = Cluster::with_three_voters(20).await;
     for i in 0..100 {
-        applied(nodes[i % 3].node.propose(write(&format!("t{i}"))).await.unwrap());
+        assert_applied(
+            nodes[i % 3]
+                .node
+                .propose(token_command(&format!("t{i}")))
+                .await
+                .unwrap(),
+        );
     }
     let before = nodes[0].node.read().await.unwrap();
     for node in nodes {
@@ -344,17 +353,17 @@ async fn a_restart_of_all_members_keeps_everything() {
         nodes.push(cluster.start(id).await);
     }
     for node in &nodes {
-        node.node.recovered().await;
+        node.node.wait_for_recovery().await;
         let after = node.node.read().await.unwrap();
         assert_eq!(after.revision(), before.revision());
-        assert!((0..100).all(|i| has(&after, &format!("t{i}"))));
+        assert!((0..100).all(|i| contains_write(&after, &format!("t{i}"))));
     }
 }
 
 /// A leader replicates entries before it syncs them. If it is killed in between, it loses entries that the followers have committed.
 /// Resuming the same term would write different entries at the same indexes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_lost_what_others_have_does_not_lead_on() {
+async fn leader_that_lost_unsynced_entries_does_not_resume_its_term() {
     let mut cluster = Cluster::new(1000);
     let log = SimDir::new(Fault::None, 1);
     let snapshots = SimDir::new(Fault::None, 2);
@@ -366,10 +375,10 @@ async fn a_leader_that_lost_what_others_have_does_not_lead_on() {
         first.node.add_learner(id, cluster.member(id)).await.unwrap();
         first.node.promote(id).await.unwrap();
     }
-    applied(first.node.propose(write("before")).await.unwrap());
+    assert_applied(first.node.propose(token_command("before")).await.unwrap());
     log.stall();
     let leader = first.node.clone();
-    let sent = tokio::spawn(async move { leader.propose(write("sent")).await });
+    let sent = tokio::spawn(async move { leader.propose(token_command("sent")).await });
     // The entry is on two of three disks, so it is committed regardless of the leader's disk.
     for other in &others {
         let mut metrics = other.node.raft().metrics();
@@ -386,26 +395,33 @@ async fn a_leader_that_lost_what_others_have_does_not_lead_on() {
     first.kill().await;
     drop(sent.await.unwrap()); // the outcome may be success or unknown
     let first = cluster.start_on(1, log, snapshots).await.unwrap();
-    applied(first.node.propose(write("after")).await.unwrap());
+    assert_applied(first.node.propose(token_command("after")).await.unwrap());
     let state = first.node.read().await.unwrap();
-    assert!(has(&state, "sent"), "two of three had it on their disks");
+    assert!(
+        contains_write(&state, "sent"),
+        "two of three had it on their disks"
+    );
     for other in &others {
         let theirs = other.node.read().await.unwrap();
-        assert!(["before", "sent", "after"].iter().all(|id| has(&theirs, id)));
+        assert!(
+            ["before", "sent", "after"]
+                .iter()
+                .all(|id| contains_write(&theirs, id))
+        );
         assert_eq!(theirs.revision(), state.revision());
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_is_alone_leads_again() {
+async fn single_member_is_reelected_after_restart() {
     let mut cluster = Cluster::new(1000);
     let first = cluster.start(1).await;
     first.node.initialize(cluster.member(1)).await.unwrap();
-    applied(first.node.propose(write("before")).await.unwrap());
+    assert_applied(first.node.propose(token_command("before")).await.unwrap());
     first.kill().await;
     let first = cluster.start(1).await;
-    first.node.recovered().await;
-    assert!(has(&first.node.read().await.unwrap(), "before"));
+    first.node.wait_for_recovery().await;
+    assert!(contains_write(&first.node.read().await.unwrap(), "before"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -414,10 +430,10 @@ async fn a_late_learner_gets_a_snapshot() {
     let first = cluster.start(1).await;
     first.node.initialize(cluster.member(1)).await.unwrap();
     for i in 0..200 {
-        applied(
+        assert_applied(
             first
                 .node
-                .propose(large_write(&format!("t{i}"), 20_000))
+                .propose(config_map_command(&format!("t{i}"), 20_000))
                 .await
                 .unwrap(),
         );
@@ -435,9 +451,9 @@ async fn a_late_learner_gets_a_snapshot() {
     let late = cluster.start(7).await;
     let mut changes = late.node.changes();
     first.node.add_learner(7, cluster.member(7)).await.unwrap();
-    arrives(&late, "t199").await;
-    assert!(has(&late.node.stale(), "t0"));
-    assert!(matches!(changes.recv().await.unwrap(), Changed::All));
+    wait_until_applied(&late, "t199").await;
+    assert!(contains_write(&late.node.local_state(), "t0"));
+    assert!(matches!(changes.recv().await.unwrap(), StateChange::Replaced));
     let mut metrics = late.node.raft().server_metrics();
     let listed = async {
         while late.node.members().len() < 2 {
@@ -459,28 +475,28 @@ async fn a_late_learner_gets_a_snapshot() {
         .unwrap();
     late.node.remove(1).await.unwrap();
     first.kill().await;
-    applied(late.node.propose(write("alone")).await.unwrap());
+    assert_applied(late.node.propose(token_command("alone")).await.unwrap());
 }
 
 #[tokio::test]
-async fn a_member_that_has_stopped_looks_for_no_leader() {
+async fn stopped_member_fails_reads_and_writes_immediately() {
     let mut cluster = Cluster::new(1000);
     let only = cluster.start(1).await;
     only.node.initialize(cluster.member(1)).await.unwrap();
-    only.node.propose(write("a")).await.unwrap();
+    only.node.propose(token_command("a")).await.unwrap();
     let node = only.node.clone();
     only.kill().await;
     let mut leadership = node.leadership();
     while leadership.changed().await.is_ok() {} // wait until Raft has stopped
     let read = node.read().await.err().unwrap();
     assert!(matches!(read, ReadError::Stopped { .. }), "{read}");
-    let written = node.propose(write("b")).await.unwrap_err();
+    let written = node.propose(token_command("b")).await.unwrap_err();
     assert!(matches!(written, ProposeError::Stopped { .. }), "{written}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_most_members_nothing_is_acknowledged() {
-    let (_cluster, mut nodes) = Cluster::three(1000).await;
+async fn nothing_is_acknowledged_without_quorum() {
+    let (_cluster, mut nodes) = Cluster::with_three_voters(1000).await;
     nodes.pop().unwrap().kill().await;
     nodes.pop().unwrap().kill().await;
     let fourth = Member {
@@ -488,7 +504,7 @@ async fn without_most_members_nothing_is_acknowledged() {
         ..Member::default()
     };
     let (written, added, read) = tokio::join!(
-        nodes[0].node.propose(write("lost")),
+        nodes[0].node.propose(token_command("lost")),
         nodes[0].node.add_learner(4, fourth),
         nodes[0].node.read()
     );
@@ -502,33 +518,33 @@ async fn without_most_members_nothing_is_acknowledged() {
         "{written:?}"
     );
     assert!(matches!(read, Err(ReadError::NoLeader)), "{:?}", read.map(|_| ()));
-    assert!(!has(&nodes[0].node.stale(), "lost"));
+    assert!(!contains_write(&nodes[0].node.local_state(), "lost"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_write_of_the_largest_size_is_taken_and_one_byte_more_refused() {
-    let (_cluster, nodes) = Cluster::three(1000).await;
-    let overhead = proto::Message::encoded_len(&large_write("a", 1 << 22)) - (1 << 22);
+async fn command_size_limit_is_exact() {
+    let (_cluster, nodes) = Cluster::with_three_voters(1000).await;
+    let overhead = proto::Message::encoded_len(&config_map_command("a", 1 << 22)) - (1 << 22);
     // The command is replicated; the state machine then rejects the oversized object.
     let reply = nodes[0]
         .node
-        .propose(large_write("a", COMMAND_BYTES_MAX - overhead))
+        .propose(config_map_command("a", COMMAND_BYTES_MAX - overhead))
         .await
         .unwrap();
     assert!(
         matches!(reply.reply, Some(command_reply::Reply::Refused(_))),
         "{reply:?}"
     );
-    applied(nodes[2].node.propose(write("b")).await.unwrap());
+    assert_applied(nodes[2].node.propose(token_command("b")).await.unwrap());
     let refused = nodes[0]
         .node
-        .propose(large_write("b", COMMAND_BYTES_MAX - overhead + 1))
+        .propose(config_map_command("b", COMMAND_BYTES_MAX - overhead + 1))
         .await;
     assert!(matches!(refused, Err(ProposeError::TooLarge { .. })));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_members_may_speak_to_members() {
+async fn peer_port_rejects_non_members() {
     let mut cluster = Cluster::new(1000);
     let first = cluster.start(1).await;
     first.node.initialize(cluster.member(1)).await.unwrap();

@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn another_version_is_told_apart_from_damage() {
+    fn version_mismatch_is_distinguished_from_corruption() {
         let bytes = encode(&(7u64, "x")).unwrap();
         assert_eq!(decode::<(u64, String)>(&bytes).unwrap(), (7, "x".to_owned()));
         let newer = [&[9], &bytes[1..]].concat();

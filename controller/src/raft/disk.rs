@@ -10,13 +10,13 @@ use tokio::time::Instant;
 use super::log;
 use super::node::{Inner, Node};
 use super::types::{LogId, MemberId};
-use crate::store::{Dir, Watched};
+use crate::store::{Dir, SpaceTracker};
 
 /// The check interval for a disk with enough free space.
 const INTERVAL: Duration = Duration::from_secs(2);
 /// The check interval for a disk that a busy log could fill soon.
-const INTERVAL_NEAR: Duration = Duration::from_millis(200);
-const NEAR_BYTES: u64 = 1 << 30;
+const INTERVAL_LOW_SPACE: Duration = Duration::from_millis(200);
+const LOW_SPACE_BYTES: u64 = 1 << 30;
 /// How often an idle member checks its log's length and the other members' disks. Each such check wakes all members.
 const INTERVAL_IDLE: Duration = Duration::from_secs(30);
 /// A log with more segments (1 GiB) is compacted, regardless of its number of entries.
@@ -24,34 +24,34 @@ const SEGMENTS_MAX: usize = 64;
 
 /// Checks the disk periodically until the member is dropped, so that a full disk is noticed before a write fails.
 pub(super) async fn watch<D: Dir>(member: Weak<Inner<D>>) {
-    let mut pause = INTERVAL_NEAR;
+    let mut pause = INTERVAL_LOW_SPACE;
     let mut asked = None;
     // The last log index and the time of the last check that found no problem.
-    let mut well: Option<(Option<u64>, Instant)> = None;
+    let mut last_healthy: Option<(Option<u64>, Instant)> = None;
     loop {
         tokio::time::sleep(pause).await;
         let Some(inner) = member.upgrade() else { return };
-        look(&inner.room, &inner.directory, inner.id);
-        let near = inner.room.free() < NEAR_BYTES;
-        pause = if near { INTERVAL_NEAR } else { INTERVAL };
-        if inner.snapshots.has_room_again()
+        check_free_space(&inner.disk_space, &inner.directory, inner.id);
+        let near = inner.disk_space.free() < LOW_SPACE_BYTES;
+        pause = if near { INTERVAL_LOW_SPACE } else { INTERVAL };
+        if inner.snapshots.is_rebuild_possible()
             && let Err(cause) = inner.raft.trigger().snapshot().await
         {
             tracing::warn!(error = %cause, "failed to trigger the deferred snapshot");
         }
-        let has_room = inner.room.nearly_full(inner.id).is_none();
+        let has_room = inner.disk_space.nearly_full(inner.id).is_none();
         let end = inner.raft.metrics().borrow_watched().last_log_index;
-        if well.is_some_and(|(then, at)| then == end && at.elapsed() < INTERVAL_IDLE) && has_room {
+        if last_healthy.is_some_and(|(then, at)| then == end && at.elapsed() < INTERVAL_IDLE) && has_room {
             continue;
         }
-        let is_done = shorten(&inner, &mut asked).await;
+        let is_done = compact_log(&inner, &mut asked).await;
         let node = Node { inner };
         let leads = node.leadership().borrow().is_me;
         let full = match leads {
-            true => lead(&node).await,
+            true => check_voter_disks(&node).await,
             false => None,
         };
-        well = (is_done && full.is_none()).then(|| (end, Instant::now()));
+        last_healthy = (is_done && full.is_none()).then(|| (end, Instant::now()));
         node.inner.full_majority.store(full.map(Arc::new));
     }
 }
@@ -61,15 +61,15 @@ pub(super) async fn watch<D: Dir>(member: Weak<Inner<D>>) {
 ///
 /// `asked` is the newest segment and the snapshot at the time of the last snapshot request. Another request is useful only after either has
 /// changed. Returns whether the log is short enough.
-async fn shorten<D: Dir>(inner: &Inner<D>, asked: &mut Option<(u64, Option<LogId>)>) -> bool {
+async fn compact_log<D: Dir>(inner: &Inner<D>, asked: &mut Option<(u64, Option<LogId>)>) -> bool {
     let segments = match log::segments(&inner.directory) {
         Ok(segments) => segments,
         Err(cause) => {
-            tracing::warn!(error = %crate::chain(&cause), "failed to list the log's segments");
+            tracing::warn!(error = %crate::error_chain(&cause), "failed to list the log's segments");
             return false;
         }
     };
-    let nearly_full = inner.room.nearly_full(inner.id).is_some();
+    let nearly_full = inner.disk_space.nearly_full(inner.id).is_some();
     let newest = match segments[..] {
         [_, .., newest] if nearly_full || segments.len() > SEGMENTS_MAX => newest,
         _ => return true, // the last one stays: it is written to
@@ -79,36 +79,36 @@ async fn shorten<D: Dir>(inner: &Inner<D>, asked: &mut Option<(u64, Option<LogId
         let metrics = metrics.borrow_watched();
         (metrics.last_applied, metrics.snapshot, metrics.purged)
     };
-    let told = if purged < snapshot {
+    let results = if purged < snapshot {
         // openraft limits the index to the snapshot's end, and retries a purge that it had postponed for a lagging member.
         inner.raft.trigger().purge_log(u64::MAX).await
-    } else if applied > snapshot && *asked != Some((newest, snapshot)) && inner.snapshots.has_room() {
+    } else if applied > snapshot && *asked != Some((newest, snapshot)) && inner.snapshots.has_space() {
         *asked = Some((newest, snapshot));
         inner.raft.trigger().snapshot().await
     } else {
         return false;
     };
-    if let Err(cause) = told {
+    if let Err(cause) = results {
         tracing::warn!(error = %cause, "failed to compact the log");
     }
     false
 }
 
 /// Transfers leadership to a voter with free space if this member has none. Returns the error for writes if a majority has none.
-async fn lead<D: Dir>(node: &Node<D>) -> Option<String> {
+async fn check_voter_disks<D: Dir>(node: &Node<D>) -> Option<String> {
     let voters: Vec<_> = node.members().into_iter().filter(|info| info.voter).collect();
     let asked = voters.iter().map(|voter| async move {
         let progress = node.progress_of(voter.id).await;
         (voter, progress.map(|there| there.nearly_full))
     });
-    let told = join_all(asked).await;
-    let full: Vec<&str> = told
+    let results = join_all(asked).await;
+    let full: Vec<&str> = results
         .iter()
         .filter(|(_, full)| *full == Some(true))
         .map(|(voter, _)| voter.member.name.as_str())
         .collect();
     if node.nearly_full().is_some() {
-        let with_room = told.iter().filter(|(_, full)| *full == Some(false));
+        let with_room = results.iter().filter(|(_, full)| *full == Some(false));
         for (voter, _) in with_room {
             match node.transfer_leadership(voter.id).await {
                 Ok(()) => {
@@ -131,16 +131,16 @@ async fn lead<D: Dir>(node: &Node<D>) -> Option<String> {
 }
 
 /// Checks the disk once, and logs a change of its condition.
-pub(super) fn look(watched: &Watched, log: &impl Dir, member: MemberId) {
+pub(super) fn check_free_space(watched: &SpaceTracker, log: &impl Dir, member: MemberId) {
     let directory = log.display();
-    let room = match log.room() {
-        Ok(room) => room,
+    let space = match log.space() {
+        Ok(space) => space,
         Err(cause) => {
             tracing::warn!(directory, error = %cause, "failed to read the disk's free space");
             return;
         }
     };
-    if watched.saw(room) {
+    if watched.record(space) {
         match watched.nearly_full(member) {
             Some(full) => tracing::error!(directory, "{full}"),
             None => tracing::info!(

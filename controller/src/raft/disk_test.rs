@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 
-use super::cluster_test::{Cluster, applied, arrives, has, large_write, open_dirs, write};
-use super::log::{LogError, WriteBy};
+use super::cluster_test::{
+    Cluster, assert_applied, config_map_command, contains_write, open_dirs, token_command, wait_until_applied,
+};
+use super::log::{LogError, WriteMode};
 use super::*;
 use crate::store::sim::{Fault, SimDir};
 use crate::store::{Dir, File};
@@ -16,7 +18,7 @@ async fn a_damaged_log_keeps_the_member_from_starting() {
     let first = cluster.start(1).await;
     first.node.initialize(cluster.member(1)).await.unwrap();
     for i in 0..10 {
-        applied(first.node.propose(write(&format!("t{i}"))).await.unwrap());
+        assert_applied(first.node.propose(token_command(&format!("t{i}"))).await.unwrap());
     }
     first.kill().await;
     let file = cluster.tmp.path().join("1/log/00000000000000000001.log");
@@ -36,11 +38,11 @@ async fn a_damaged_log_keeps_the_member_from_starting() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_disk_ends_consensus_and_the_next_start_has_what_was_acknowledged() {
+async fn full_disk_stops_raft_and_restart_keeps_acknowledged_writes() {
     let cluster = Cluster::new(1000);
     let config = || NodeConfig {
         segment_bytes: 7 << 20,
-        write_by: WriteBy::Caller,
+        write_by: WriteMode::Caller,
         ..cluster.config(1)
     };
     let client = || rpc::tls::client_config(cluster.ca.certificate(), None).unwrap();
@@ -53,15 +55,15 @@ async fn a_full_disk_ends_consensus_and_the_next_start_has_what_was_acknowledged
     let mut acknowledged = Vec::new();
     let full = loop {
         let id = format!("t{}", acknowledged.len());
-        match node.propose(large_write(&id, 900_000)).await {
-            Ok(reply) => applied(reply),
+        match node.propose(config_map_command(&id, 900_000)).await {
+            Ok(reply) => assert_applied(reply),
             Err(cause) => break cause,
         }
         acknowledged.push(id);
     };
     assert!(matches!(full, ProposeError::Stopped { .. }), "{full}");
     assert!(acknowledged.len() >= 10, "{}", acknowledged.len());
-    let cause = tokio::time::timeout(Duration::from_secs(20), node.ended())
+    let cause = tokio::time::timeout(Duration::from_secs(20), node.wait_until_stopped())
         .await
         .expect("Raft stops");
     assert!(cause.contains("failed to write"), "{cause}");
@@ -70,15 +72,15 @@ async fn a_full_disk_ends_consensus_and_the_next_start_has_what_was_acknowledged
     let (log, snapshots) = (log.after_crash(Fault::None), snapshots.after_crash(Fault::None));
     let node = Node::start(config(), log, snapshots, client()).await.unwrap();
     let state = node.read().await.unwrap();
-    assert!(acknowledged.iter().all(|id| has(&state, id)));
+    assert!(acknowledged.iter().all(|id| contains_write(&state, id)));
     node.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_without_room_is_made_later_and_costs_no_member() {
+async fn snapshot_is_deferred_while_disk_is_full() {
     let cluster = Cluster::new(20);
     let config = NodeConfig {
-        write_by: WriteBy::Caller,
+        write_by: WriteMode::Caller,
         ..cluster.config(1)
     };
     let client = rpc::tls::client_config(cluster.ca.certificate(), None).unwrap();
@@ -97,7 +99,7 @@ async fn a_snapshot_without_room_is_made_later_and_costs_no_member() {
         snapshots.set_fault(fault);
         let before = newest();
         for _ in 0..60 {
-            applied(node.propose(write(&format!("t{written}"))).await.unwrap());
+            assert_applied(node.propose(token_command(&format!("t{written}"))).await.unwrap());
             written += 1;
         }
         let made = async {
@@ -118,7 +120,7 @@ async fn few_large_entries_do_not_fill_the_disk_for_ever() {
     let cluster = Cluster::new(1000); // the entry count never triggers a snapshot
     let config = NodeConfig {
         segment_bytes: 7 << 20,
-        write_by: WriteBy::Caller,
+        write_by: WriteMode::Caller,
         ..cluster.config(1)
     };
     let client = rpc::tls::client_config(cluster.ca.certificate(), None).unwrap();
@@ -129,11 +131,11 @@ async fn few_large_entries_do_not_fill_the_disk_for_ever() {
     node.initialize(Member::default()).await.unwrap();
     let writes = async {
         for i in 0..30 {
-            let command = large_write(&format!("t{i}"), 900_000);
+            let command = config_map_command(&format!("t{i}"), 900_000);
             loop {
-                disk::look(&node.inner.room, &node.inner.directory, 1);
+                disk::check_free_space(&node.inner.disk_space, &node.inner.directory, 1);
                 match node.propose(command.clone()).await {
-                    Ok(reply) => break applied(reply),
+                    Ok(reply) => break assert_applied(reply),
                     Err(ProposeError::NearlyFull { .. }) => {
                         tokio::time::sleep(Duration::from_millis(10)).await;
                     }
@@ -148,7 +150,7 @@ async fn few_large_entries_do_not_fill_the_disk_for_ever() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_refuses_writes_while_the_disks_of_most_are_nearly_full() {
+async fn leader_rejects_writes_while_quorum_disks_are_nearly_full() {
     const DISK_BYTES: usize = 64 << 20;
     let mut cluster = Cluster::new(1000);
     let first = cluster.start(1).await;
@@ -160,12 +162,12 @@ async fn a_leader_refuses_writes_while_the_disks_of_most_are_nearly_full() {
         .unwrap();
     first.node.add_learner(2, cluster.member(2)).await.unwrap();
     first.node.promote(2).await.unwrap();
-    let free = usize::try_from(disk.room().unwrap().free).unwrap();
+    let free = usize::try_from(disk.space().unwrap().free).unwrap();
     let of_others = vec![1; free - DISK_BYTES / 20];
     disk.create("of-others").unwrap().write_at(&of_others, 0).unwrap();
     let until = async |is_full: bool| {
         for i in 0.. {
-            match first.node.propose(write(&format!("{is_full}{i}"))).await {
+            match first.node.propose(token_command(&format!("{is_full}{i}"))).await {
                 Ok(_) if !is_full => return,
                 Err(ProposeError::NearlyFull { cause }) if is_full => {
                     return assert!(cause.contains("most controllers"));
@@ -189,13 +191,13 @@ async fn a_leader_refuses_writes_while_the_disks_of_most_are_nearly_full() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_damaged_snapshot_is_made_again_for_a_new_member() {
+async fn corrupt_snapshot_is_rebuilt_for_a_new_member() {
     let mut cluster = Cluster::new(20);
     let (log, snapshots) = (SimDir::new(Fault::None, 1), SimDir::new(Fault::None, 2));
     let first = cluster.start_on(1, log, snapshots.clone()).await.unwrap();
     first.node.initialize(cluster.member(1)).await.unwrap();
     for i in 0..100 {
-        applied(first.node.propose(write(&format!("t{i}"))).await.unwrap());
+        assert_applied(first.node.propose(token_command(&format!("t{i}"))).await.unwrap());
     }
     // Wait until the log is purged, so that the new member needs a snapshot.
     let mut metrics = first.node.raft().metrics();
@@ -209,5 +211,5 @@ async fn a_damaged_snapshot_is_made_again_for_a_new_member() {
     snapshots.damage("snapshot", 200);
     let second = cluster.start(2).await;
     first.node.add_learner(2, cluster.member(2)).await.unwrap();
-    arrives(&second, "t0").await;
+    wait_until_applied(&second, "t0").await;
 }

@@ -17,11 +17,11 @@ use state::{State, level};
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
-use super::gather::Encoded;
+use super::gather::EncodedCommand;
 use super::log::ENTRY_BYTES_MAX;
 use super::members::MemberChange;
 use super::network::MESSAGE_BYTES_MAX;
-use super::node::{At, LEADER_TIMEOUT, Node, Refusal};
+use super::node::{LEADER_TIMEOUT, LeaderError, LeaderResult, Node};
 use super::peers::Channel;
 use super::types::{Member, MemberId};
 use crate::store::Dir;
@@ -31,10 +31,10 @@ pub const DEADLINE: Duration = Duration::from_secs(10);
 /// A member that does not report its progress within this time counts as unreachable.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause between attempts while the leader is unknown.
-const PAUSE: Duration = Duration::from_millis(10);
+const RETRY_PAUSE: Duration = Duration::from_millis(10);
 /// The wait before querying another member for the leader. An election takes about this long, and this member then usually knows the
 /// leader.
-const ELECTION: Duration = Duration::from_millis(500);
+const ELECTION_WAIT: Duration = Duration::from_millis(500);
 /// The encoded size of a command's level: the field's key and a 32-bit varint.
 const LEVEL_BYTES_MAX: usize = 6;
 /// The largest command: the size limit of an entry, minus openraft's overhead.
@@ -114,10 +114,10 @@ pub enum ChangeError {
 }
 
 /// The result of one attempt at one member.
-pub(super) enum Try<T> {
+pub(super) enum Attempt<T> {
     Done(T),
     /// The call had no effect; another member may be the leader.
-    Elsewhere(Option<MemberId>),
+    NotLeader(Option<MemberId>),
     /// The call may have had an effect.
     Unknown(String),
     Refused(String),
@@ -126,50 +126,50 @@ pub(super) enum Try<T> {
     Stopped(String),
 }
 
-impl<T> Try<T> {
+impl<T> Attempt<T> {
     /// Copies a failure for another call of the same batch.
-    pub(super) fn without_answer<O>(&self) -> Try<O> {
+    pub(super) fn clone_failure<O>(&self) -> Attempt<O> {
         match self {
-            Self::Done(_) => Try::Unknown("the reply belongs to another call".to_owned()),
-            Self::Elsewhere(leader) => Try::Elsewhere(*leader),
-            Self::Unknown(cause) => Try::Unknown(cause.clone()),
-            Self::Refused(cause) => Try::Refused(cause.clone()),
-            Self::Overloaded => Try::Overloaded,
-            Self::NearlyFull(cause) => Try::NearlyFull(cause.clone()),
-            Self::Stopped(cause) => Try::Stopped(cause.clone()),
+            Self::Done(_) => Attempt::Unknown("the reply belongs to another call".to_owned()),
+            Self::NotLeader(leader) => Attempt::NotLeader(*leader),
+            Self::Unknown(cause) => Attempt::Unknown(cause.clone()),
+            Self::Refused(cause) => Attempt::Refused(cause.clone()),
+            Self::Overloaded => Attempt::Overloaded,
+            Self::NearlyFull(cause) => Attempt::NearlyFull(cause.clone()),
+            Self::Stopped(cause) => Attempt::Stopped(cause.clone()),
         }
     }
 }
 
 /// The next step after an attempt.
-enum Pause {
-    Again,
-    TimeOver,
+enum RetryDecision {
+    Retry,
+    DeadlineExceeded,
     Stopped(String),
 }
 
-impl<T> From<Result<At<T>, Refusal>> for Try<T> {
-    fn from(result: Result<At<T>, Refusal>) -> Self {
+impl<T> From<Result<LeaderResult<T>, LeaderError>> for Attempt<T> {
+    fn from(result: Result<LeaderResult<T>, LeaderError>) -> Self {
         match result {
-            Ok(At::Leader(done)) => Self::Done(done),
-            Ok(At::Other(leader)) => Self::Elsewhere(leader),
-            Err(Refusal::Unknown(cause)) => Self::Unknown(cause),
-            Err(Refusal::Invalid(cause)) => Self::Refused(cause),
-            Err(Refusal::Overloaded) => Self::Overloaded,
-            Err(Refusal::NearlyFull(cause)) => Self::NearlyFull(cause),
-            Err(Refusal::Stopped(cause)) => Self::Stopped(cause),
+            Ok(LeaderResult::Leader(done)) => Self::Done(done),
+            Ok(LeaderResult::NotLeader(leader)) => Self::NotLeader(leader),
+            Err(LeaderError::Unknown(cause)) => Self::Unknown(cause),
+            Err(LeaderError::Invalid(cause)) => Self::Refused(cause),
+            Err(LeaderError::Overloaded) => Self::Overloaded,
+            Err(LeaderError::NearlyFull(cause)) => Self::NearlyFull(cause),
+            Err(LeaderError::Stopped(cause)) => Self::Stopped(cause),
         }
     }
 }
 
-fn failed<T>(status: &Status) -> Try<T> {
+fn attempt_from_status<T>(status: &Status) -> Attempt<T> {
     match status.code() {
         Code::InvalidArgument | Code::PermissionDenied | Code::Unauthenticated => {
-            Try::Refused(status.message().to_owned())
+            Attempt::Refused(status.message().to_owned())
         }
-        Code::ResourceExhausted => Try::Overloaded,
-        Code::FailedPrecondition => Try::NearlyFull(status.message().to_owned()),
-        _ => Try::Unknown(status.message().to_owned()),
+        Code::ResourceExhausted => Attempt::Overloaded,
+        Code::FailedPrecondition => Attempt::NearlyFull(status.message().to_owned()),
+        _ => Attempt::Unknown(status.message().to_owned()),
     }
 }
 
@@ -177,28 +177,30 @@ impl<D: Dir> Node<D> {
     /// Commits a command through the leader and returns the state machine's reply. A command with a request id is retried until its outcome
     /// is known. A command without one is not retried once it may have been committed.
     pub fn propose(&self, command: Command) -> impl Future<Output = Result<CommandReply, ProposeError>> {
-        self.propose_in(None, command)
+        self.propose_in_term(None, command)
     }
 
     /// As [`Node::propose`]. With a `term`, the command is a decision of that term's leader and is never forwarded to another leader. The
     /// next leader decides without knowing it, and the state machine checks capacity but not scheduling constraints.
-    pub(crate) fn propose_in(
+    pub(crate) fn propose_in_term(
         &self,
         term: Option<u64>,
         command: Command,
     ) -> impl Future<Output = Result<CommandReply, ProposeError>> {
         let repeatable = !command.request_id.is_empty();
         // Encoded immediately: thousands of proposals may wait, and the encoded form needs much less memory.
-        let encoded = self.encoded(command).map(|bytes| Encoded { bytes, term });
+        let encoded = self
+            .encode_command(command)
+            .map(|bytes| EncodedCommand { bytes, term });
         async move { self.commit(encoded?, repeatable).await }
     }
 
     /// Encodes a command with the schema level that it needs. Fails if the level or the size is too high.
-    fn encoded(&self, mut command: Command) -> Result<Vec<u8>, ProposeError> {
+    fn encode_command(&self, mut command: Command) -> Result<Vec<u8>, ProposeError> {
         command.level = 0;
         let mut encoded = Vec::with_capacity(command.encoded_len() + LEVEL_BYTES_MAX);
         command.encode_onto(&mut encoded);
-        command.level = level::of_encoded(&command, &encoded);
+        command.level = level::for_encoded_command(&command, &encoded);
         let known = self.inner.published.applied.borrow().state.level();
         // The proposer of `RaiseLevel` has queried the level of every member.
         if command.level > known && !matches!(command.kind, Some(Kind::RaiseLevel(_))) {
@@ -220,36 +222,38 @@ impl<D: Dir> Node<D> {
         Ok(encoded)
     }
 
-    async fn commit(&self, encoded: Encoded, repeatable: bool) -> Result<CommandReply, ProposeError> {
+    async fn commit(&self, encoded: EncodedCommand, repeatable: bool) -> Result<CommandReply, ProposeError> {
         let began = Instant::now();
         let deadline = began + DEADLINE;
         let mut hint = None;
         let mut unknown = None;
         loop {
-            match self.inner.gather.propose(encoded.clone(), hint).await {
-                Try::Done(reply) => {
+            match self.inner.batcher.propose(encoded.clone(), hint).await {
+                Attempt::Done(reply) => {
                     let took = began.elapsed().as_secs_f64();
                     self.inner.timings.proposals.observe(took);
                     return Ok(reply);
                 }
-                Try::Elsewhere(leader) => hint = leader,
-                Try::Unknown(cause) if repeatable => {
+                Attempt::NotLeader(leader) => hint = leader,
+                Attempt::Unknown(cause) if repeatable => {
                     hint = None;
                     unknown = Some(cause);
                 }
-                Try::Unknown(cause) | Try::Refused(cause) => return Err(ProposeError::Unknown { cause }),
-                Try::Overloaded => return Err(ProposeError::Overloaded),
-                Try::NearlyFull(cause) => return Err(ProposeError::NearlyFull { cause }),
-                Try::Stopped(cause) => return Err(ProposeError::Stopped { cause }),
+                Attempt::Unknown(cause) | Attempt::Refused(cause) => {
+                    return Err(ProposeError::Unknown { cause });
+                }
+                Attempt::Overloaded => return Err(ProposeError::Overloaded),
+                Attempt::NearlyFull(cause) => return Err(ProposeError::NearlyFull { cause }),
+                Attempt::Stopped(cause) => return Err(ProposeError::Stopped { cause }),
             }
-            match Box::pin(self.pause(deadline)).await {
-                Pause::Again => {}
-                Pause::TimeOver => {
+            match Box::pin(self.wait_before_retry(deadline)).await {
+                RetryDecision::Retry => {}
+                RetryDecision::DeadlineExceeded => {
                     return Err(
                         unknown.map_or(ProposeError::NoLeader, |cause| ProposeError::Unknown { cause })
                     );
                 }
-                Pause::Stopped(stopped) => {
+                RetryDecision::Stopped(stopped) => {
                     let stopped = ProposeError::Stopped { cause: stopped };
                     return Err(unknown.map_or(stopped, |cause| ProposeError::Unknown { cause }));
                 }
@@ -262,22 +266,24 @@ impl<D: Dir> Node<D> {
         let deadline = Instant::now() + DEADLINE;
         let mut hint = None;
         loop {
-            match self.inner.gather.read_index(hint).await {
-                Try::Done(index) => return self.wait_applied(index, deadline).await,
-                Try::Elsewhere(leader) => hint = leader,
-                Try::Unknown(_) | Try::Refused(_) | Try::Overloaded | Try::NearlyFull(_) => hint = None,
-                Try::Stopped(cause) => return Err(ReadError::Stopped { cause }),
+            match self.inner.batcher.read_index(hint).await {
+                Attempt::Done(index) => return self.wait_applied(index, deadline).await,
+                Attempt::NotLeader(leader) => hint = leader,
+                Attempt::Unknown(_) | Attempt::Refused(_) | Attempt::Overloaded | Attempt::NearlyFull(_) => {
+                    hint = None
+                }
+                Attempt::Stopped(cause) => return Err(ReadError::Stopped { cause }),
             }
-            match self.pause(deadline).await {
-                Pause::Again => {}
-                Pause::TimeOver => return Err(ReadError::NoLeader),
-                Pause::Stopped(cause) => return Err(ReadError::Stopped { cause }),
+            match self.wait_before_retry(deadline).await {
+                RetryDecision::Retry => {}
+                RetryDecision::DeadlineExceeded => return Err(ReadError::NoLeader),
+                RetryDecision::Stopped(cause) => return Err(ReadError::Stopped { cause }),
             }
         }
     }
 
     /// Returns the state once the entry at `index` is applied.
-    pub(crate) async fn read_behind(&self, index: u64) -> Result<State, ReadError> {
+    pub(crate) async fn read_at_index(&self, index: u64) -> Result<State, ReadError> {
         self.wait_applied(index, Instant::now() + DEADLINE).await
     }
 
@@ -334,18 +340,18 @@ impl<D: Dir> Node<D> {
         let deadline = Instant::now() + DEADLINE;
         let mut last = "no controller leads".to_owned();
         let mut known = self.target(None);
-        let mut others = self.others(known);
+        let mut others = self.other_members(known);
         let mut next = known;
         loop {
             let tried = match next {
-                None => Try::Elsewhere(None),
-                Some(id) if id == self.id() => self.change_here(&change).await.into(),
+                None => Attempt::NotLeader(None),
+                Some(id) if id == self.id() => self.change_as_leader(&change).await.into(),
                 Some(id) => self.change_at(id, &change).await,
             };
             let named = match tried {
-                Try::Done(()) => return Ok(()),
-                Try::Elsewhere(leader) => leader,
-                Try::Unknown(cause) => {
+                Attempt::Done(()) => return Ok(()),
+                Attempt::NotLeader(leader) => leader,
+                Attempt::Unknown(cause) => {
                     last = cause;
                     // A responsive member may be busy with another change, so it is retried. A silent member may have failed.
                     if let Some(id) = next
@@ -357,30 +363,30 @@ impl<D: Dir> Node<D> {
                         None
                     }
                 }
-                Try::Overloaded | Try::NearlyFull(_) => next,
-                Try::Refused(cause) => return Err(ChangeError::Refused(cause)),
-                Try::Stopped(cause) => return Err(ChangeError::Stopped(cause)),
+                Attempt::Overloaded | Attempt::NearlyFull(_) => next,
+                Attempt::Refused(cause) => return Err(ChangeError::Refused(cause)),
+                Attempt::Stopped(cause) => return Err(ChangeError::Stopped(cause)),
             };
             next = if named.is_some() {
                 named
-            } else if let Some(leader) = self.learned(known).await {
+            } else if let Some(leader) = self.wait_for_new_leader(known).await {
                 known = Some(leader);
                 known
             } else {
                 // The leader still contacts a moved member at its old address, so that member must query the others for the leader.
                 others.next().or(known)
             };
-            match self.pause(deadline).await {
-                Pause::Again => {}
-                Pause::TimeOver => return Err(ChangeError::Unknown(last)),
-                Pause::Stopped(cause) => return Err(ChangeError::Stopped(cause)),
+            match self.wait_before_retry(deadline).await {
+                RetryDecision::Retry => {}
+                RetryDecision::DeadlineExceeded => return Err(ChangeError::Unknown(last)),
+                RetryDecision::Stopped(cause) => return Err(ChangeError::Stopped(cause)),
             }
         }
     }
 
     /// Cycles through the other members. The deadline allows for only one or two silent members, so each call starts with a different
     /// member and tries the already queried leader last.
-    fn others(&self, asked: Option<MemberId>) -> impl Iterator<Item = MemberId> {
+    fn other_members(&self, asked: Option<MemberId>) -> impl Iterator<Item = MemberId> {
         let members = self.members().into_iter().map(|member| member.id);
         let mut others: Vec<MemberId> = members.filter(|id| *id != self.id()).collect();
         let round = self.inner.rounds.fetch_add(1, Ordering::Relaxed);
@@ -391,10 +397,10 @@ impl<D: Dir> Node<D> {
     }
 
     /// Waits briefly for a leader other than `before`, and returns it.
-    async fn learned(&self, before: Option<MemberId>) -> Option<MemberId> {
+    async fn wait_for_new_leader(&self, before: Option<MemberId>) -> Option<MemberId> {
         let mut leadership = self.leadership();
         let another = leadership.wait_for(|now| now.leader.is_some() && now.leader != before);
-        match tokio::time::timeout(ELECTION, another).await {
+        match tokio::time::timeout(ELECTION_WAIT, another).await {
             Ok(Ok(now)) => now.leader,
             Ok(Err(_)) | Err(_) => None,
         }
@@ -412,9 +418,9 @@ impl<D: Dir> Node<D> {
     }
 
     /// Waits for a leadership change or for the retry pause.
-    async fn pause(&self, deadline: Instant) -> Pause {
-        if Instant::now() + PAUSE >= deadline {
-            return Pause::TimeOver;
+    async fn wait_before_retry(&self, deadline: Instant) -> RetryDecision {
+        if Instant::now() + RETRY_PAUSE >= deadline {
+            return RetryDecision::DeadlineExceeded;
         }
         let mut leadership = self.leadership();
         leadership.mark_unchanged(); // a cloned receiver starts with the current value unseen
@@ -422,10 +428,10 @@ impl<D: Dir> Node<D> {
             biased;
             // The sender is dropped when Raft stops. No leader will be known after that.
             changed = leadership.changed() => match changed {
-                Ok(()) => Pause::Again,
-                Err(_) => Pause::Stopped("consensus has ended".to_owned()),
+                Ok(()) => RetryDecision::Retry,
+                Err(_) => RetryDecision::Stopped("consensus has ended".to_owned()),
             },
-            () = tokio::time::sleep(PAUSE) => Pause::Again,
+            () = tokio::time::sleep(RETRY_PAUSE) => RetryDecision::Retry,
         }
     }
 
@@ -456,37 +462,41 @@ impl<D: Dir> Node<D> {
     }
 
     /// Forwards encoded commands to another member.
-    pub(super) async fn propose_at(&self, id: MemberId, commands: Vec<Vec<u8>>) -> Try<Vec<CommandReply>> {
+    pub(super) async fn propose_at(
+        &self,
+        id: MemberId,
+        commands: Vec<Vec<u8>>,
+    ) -> Attempt<Vec<CommandReply>> {
         let Some(mut client) = self.client(id) else {
-            return Try::Elsewhere(None);
+            return Attempt::NotLeader(None);
         };
-        match timed(client.propose(ProposeRequest { commands })).await {
+        match with_timeout(client.propose(ProposeRequest { commands })).await {
             Ok(reply) => match reply.reply {
-                Some(propose_reply::Reply::Done(done)) => Try::Done(done.replies),
-                Some(propose_reply::Reply::NotLeader(other)) => elsewhere(other),
-                None => Try::Unknown("the leader's answer is empty".to_owned()),
+                Some(propose_reply::Reply::Done(done)) => Attempt::Done(done.replies),
+                Some(propose_reply::Reply::NotLeader(other)) => redirect(other),
+                None => Attempt::Unknown("the leader's answer is empty".to_owned()),
             },
-            Err(status) => failed(&status),
+            Err(status) => attempt_from_status(&status),
         }
     }
 
-    pub(super) async fn read_index_at(&self, id: MemberId) -> Try<u64> {
+    pub(super) async fn read_index_at(&self, id: MemberId) -> Attempt<u64> {
         let Some(mut client) = self.client(id) else {
-            return Try::Elsewhere(None);
+            return Attempt::NotLeader(None);
         };
-        match timed(client.read_index(ReadIndexRequest {})).await {
+        match with_timeout(client.read_index(ReadIndexRequest {})).await {
             Ok(reply) => match reply.reply {
-                Some(read_index_reply::Reply::Index(index)) => Try::Done(index),
-                Some(read_index_reply::Reply::NotLeader(other)) => elsewhere(other),
-                None => Try::Unknown("the leader's answer is empty".to_owned()),
+                Some(read_index_reply::Reply::Index(index)) => Attempt::Done(index),
+                Some(read_index_reply::Reply::NotLeader(other)) => redirect(other),
+                None => Attempt::Unknown("the leader's answer is empty".to_owned()),
             },
-            Err(status) => failed(&status),
+            Err(status) => attempt_from_status(&status),
         }
     }
 
-    async fn change_at(&self, id: MemberId, change: &MemberChange) -> Try<()> {
+    async fn change_at(&self, id: MemberId, change: &MemberChange) -> Attempt<()> {
         let Some(mut client) = self.client(id) else {
-            return Try::Elsewhere(None);
+            return Attempt::NotLeader(None);
         };
         let change = match change.clone() {
             MemberChange::AddLearner(id, member) => Change::AddLearner(address_of(id, member)),
@@ -495,16 +505,16 @@ impl<D: Dir> Node<D> {
             MemberChange::Remove(id) => Change::Remove(id),
             MemberChange::TransferTo(id) => Change::TransferTo(id),
         };
-        match timed(client.change_members(ChangeMembersRequest { change: Some(change) })).await {
+        match with_timeout(client.change_members(ChangeMembersRequest { change: Some(change) })).await {
             Ok(reply) => match reply.reply {
-                Some(change_members_reply::Reply::Done(_)) => Try::Done(()),
-                Some(change_members_reply::Reply::NotLeader(other)) => elsewhere(other),
-                Some(change_members_reply::Reply::Refused(cause)) => Try::Refused(cause),
-                None => Try::Unknown("the leader's answer is empty".to_owned()),
+                Some(change_members_reply::Reply::Done(_)) => Attempt::Done(()),
+                Some(change_members_reply::Reply::NotLeader(other)) => redirect(other),
+                Some(change_members_reply::Reply::Refused(cause)) => Attempt::Refused(cause),
+                None => Attempt::Unknown("the leader's answer is empty".to_owned()),
             },
             // The peer does not know this member, but its membership may be stale. The leader decides.
-            Err(status) if status.code() == Code::PermissionDenied => Try::Elsewhere(None),
-            Err(status) => failed(&status),
+            Err(status) if status.code() == Code::PermissionDenied => Attempt::NotLeader(None),
+            Err(status) => attempt_from_status(&status),
         }
     }
 }
@@ -518,12 +528,14 @@ fn address_of(id: MemberId, member: Member) -> MemberAddress {
     }
 }
 
-fn elsewhere<T>(other: rpc::v1::NotLeader) -> Try<T> {
-    Try::Elsewhere((other.leader != 0).then_some(other.leader))
+fn redirect<T>(other: rpc::v1::NotLeader) -> Attempt<T> {
+    Attempt::NotLeader((other.leader != 0).then_some(other.leader))
 }
 
 /// Applies a timeout that is slightly longer than the leader's own.
-async fn timed<T>(call: impl Future<Output = Result<tonic::Response<T>, Status>>) -> Result<T, Status> {
+async fn with_timeout<T>(
+    call: impl Future<Output = Result<tonic::Response<T>, Status>>,
+) -> Result<T, Status> {
     match tokio::time::timeout(LEADER_TIMEOUT + Duration::from_secs(1), call).await {
         Ok(answer) => answer.map(tonic::Response::into_inner),
         Err(_) => Err(Status::deadline_exceeded("the leader did not answer in time")),

@@ -7,32 +7,41 @@ use proto::state::v1::{CommandReply, command, command_reply};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::cluster_test::{Cluster, applied, has, large_write, write};
-use super::gather::company;
+use super::cluster_test::{Cluster, assert_applied, config_map_command, contains_write, token_command};
+use super::gather::linger;
 
 /// The number of concurrent commands.
 const COMMANDS: u64 = 200;
 
-fn refused(reply: &CommandReply) -> bool {
+fn is_refused(reply: &CommandReply) -> bool {
     matches!(reply.reply, Some(command_reply::Reply::Refused(_)))
 }
 
 /// Each token is created twice with different request ids: one command is applied and the other is rejected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn commands_that_wait_together_share_entries_and_each_gets_its_own_answer() {
-    let (_cluster, nodes) = Cluster::three(10_000).await;
+async fn concurrent_commands_share_entries_and_get_own_replies() {
+    let (_cluster, nodes) = Cluster::with_three_voters(10_000).await;
     for (round, node) in nodes.iter().enumerate() {
         let before = node.node.progress().last_log_index;
         let commands = (0..COMMANDS).map(|number| {
-            let mut command = write(&format!("t{round}-{}", number / 2));
+            let mut command = token_command(&format!("t{round}-{}", number / 2));
             command.request_id = format!("{round}-{number}");
             node.node.propose(command)
         });
         let replies: Vec<CommandReply> = join_all(commands).await.into_iter().map(Result::unwrap).collect();
         for pair in replies.chunks(2) {
-            assert_eq!(pair.iter().filter(|reply| refused(reply)).count(), 1, "{pair:?}");
+            assert_eq!(
+                pair.iter().filter(|reply| is_refused(reply)).count(),
+                1,
+                "{pair:?}"
+            );
         }
-        applied(node.node.propose(write(&format!("last-{round}"))).await.unwrap());
+        assert_applied(
+            node.node
+                .propose(token_command(&format!("last-{round}")))
+                .await
+                .unwrap(),
+        );
         let state = node.node.read().await.unwrap();
         assert!((0..COMMANDS / 2).all(|number| state.token(&format!("t{round}-{number}")).is_some()));
         let entries = node.node.progress().last_log_index - before;
@@ -44,49 +53,66 @@ async fn commands_that_wait_together_share_entries_and_each_gets_its_own_answer(
 }
 
 #[tokio::test]
-async fn a_leaders_own_step_is_for_its_term_alone() {
-    let (_cluster, nodes) = Cluster::three(10_000).await;
+async fn leader_decision_commits_only_in_its_term() {
+    let (_cluster, nodes) = Cluster::with_three_voters(10_000).await;
     let first = &nodes[0].node;
     let term = first.led_term();
-    applied(first.propose_in(term, write("in-time")).await.unwrap());
+    assert_applied(
+        first
+            .propose_in_term(term, token_command("in-time"))
+            .await
+            .unwrap(),
+    );
     // Check under another leader, and again after this member is reelected.
     for next in [2, 1] {
         first.transfer_leadership(next).await.unwrap();
         let mut leadership = first.leadership();
         leadership.wait_for(|now| now.leader == Some(next)).await.unwrap();
-        let beside = first.propose(write(&format!("beside-{next}")));
-        let (late, beside) = tokio::join!(first.propose_in(term, write("late")), beside);
+        let beside = first.propose(token_command(&format!("beside-{next}")));
+        let (late, beside) = tokio::join!(first.propose_in_term(term, token_command("late")), beside);
         assert!(late.is_err());
-        applied(beside.unwrap());
-        assert!(!has(&first.read().await.unwrap(), "late"));
+        assert_applied(beside.unwrap());
+        assert!(!contains_write(&first.read().await.unwrap(), "late"));
     }
 }
 
 /// The commands exceed one entry. The runtime has one thread, so all are queued before the first batch starts.
 #[tokio::test]
 async fn large_commands_among_small_ones_all_arrive() {
-    let (_cluster, nodes) = Cluster::three(10_000).await;
+    let (_cluster, nodes) = Cluster::with_three_voters(10_000).await;
     // Create the namespace that all later commands put.
-    applied(nodes[0].node.propose(large_write("first", 10)).await.unwrap());
+    assert_applied(
+        nodes[0]
+            .node
+            .propose(config_map_command("first", 10))
+            .await
+            .unwrap(),
+    );
     for (round, node) in nodes.iter().enumerate() {
         let commands = (0..72).map(|number| {
             let bytes = if number % 3 == 0 { 300 << 10 } else { 10 };
             node.node
-                .propose(large_write(&format!("m{round}-{number}"), bytes))
+                .propose(config_map_command(&format!("m{round}-{number}"), bytes))
         });
         join_all(commands)
             .await
             .into_iter()
-            .for_each(|reply| applied(reply.unwrap()));
+            .for_each(|reply| assert_applied(reply.unwrap()));
     }
 }
 
 /// The entry is published in parts, and one of its commands exceeds the size of a part.
 #[tokio::test]
-async fn each_command_of_an_entry_of_many_steps_gets_its_own_answer() {
+async fn entry_published_in_parts_replies_to_each_command() {
     const STEPS: [usize; 6] = [1, 600, 600, 1_100, 1, 600];
-    let (_cluster, nodes) = Cluster::three(10_000).await;
-    applied(nodes[0].node.propose(large_write("first", 1)).await.unwrap());
+    let (_cluster, nodes) = Cluster::with_three_voters(10_000).await;
+    assert_applied(
+        nodes[0]
+            .node
+            .propose(config_map_command("first", 1))
+            .await
+            .unwrap(),
+    );
     for (round, node) in nodes.iter().enumerate() {
         let name = |number: usize| format!("m{round}-{number}");
         let before = node
@@ -95,7 +121,7 @@ async fn each_command_of_an_entry_of_many_steps_gets_its_own_answer() {
             .await
             .map(|_| node.node.progress().last_log_index);
         let commands = STEPS.into_iter().enumerate().map(|(number, steps)| {
-            let mut command = large_write(&name(number), 1);
+            let mut command = config_map_command(&name(number), 1);
             if let Some(command::Kind::Transaction(all)) = &mut command.kind {
                 all.operations = vec![all.operations[1].clone(); steps];
             }
@@ -109,13 +135,13 @@ async fn each_command_of_an_entry_of_many_steps_gets_its_own_answer() {
             assert_eq!(model::object::meta(&reply.objects[0]).name, name(number));
         }
         let state = node.node.read().await.unwrap();
-        assert!((0..STEPS.len()).all(|number| has(&state, &name(number))));
+        assert!((0..STEPS.len()).all(|number| contains_write(&state, &name(number))));
         assert_eq!(node.node.progress().last_log_index - before.unwrap(), 1);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn those_that_were_answered_together_are_waited_for_and_no_longer_than_it_gains() {
+async fn linger_waits_for_previous_callers_within_its_bound() {
     // Cases: size of the previous batch, its duration, callers that return at one per millisecond, expected wait.
     for (answered, took_ms, again, waited_ms) in [
         (1, 8, 0, 0..=0),
@@ -135,7 +161,7 @@ async fn those_that_were_answered_together_are_waited_for_and_no_longer_than_it_
             }
         });
         let begun = Instant::now();
-        company(&queue, answered, Duration::from_millis(took_ms)).await;
+        linger(&queue, answered, Duration::from_millis(took_ms)).await;
         let waited = begun.elapsed().as_millis();
         assert!(
             waited_ms.contains(&waited),

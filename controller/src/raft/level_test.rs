@@ -7,11 +7,11 @@ use proto::state::v1::{Operation, Put, RaiseLevel, Transaction, operation};
 use proto::v1::{Object, ObjectMeta, Pod, PodSpec, object};
 use state::{SCHEMA_LEVEL, SCHEMA_LEVEL_MIN};
 
-use super::cluster_test::{Cluster, applied, open_dirs, write};
+use super::cluster_test::{Cluster, assert_applied, open_dirs, token_command};
 use super::*;
 
 /// A command with a pod field that only the newer version supports.
-fn newer() -> proto::state::v1::Command {
+fn newer_level_command() -> proto::state::v1::Command {
     let pod = Pod {
         metadata: Some(ObjectMeta {
             name: "newer".to_owned(),
@@ -40,26 +40,26 @@ fn newer() -> proto::state::v1::Command {
 fn command(transaction: Transaction) -> proto::state::v1::Command {
     proto::state::v1::Command {
         kind: Some(command::Kind::Transaction(transaction)),
-        ..write("newer")
+        ..token_command("newer")
     }
 }
 
-fn raise() -> proto::state::v1::Command {
+fn raise_level_command() -> proto::state::v1::Command {
     proto::state::v1::Command {
         request_id: "request-raise".to_owned(),
         kind: Some(command::Kind::RaiseLevel(RaiseLevel { level: SCHEMA_LEVEL })),
-        ..write("raise")
+        ..token_command("raise")
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_an_older_member_does_not_know_is_written_only_once_it_was_upgraded() {
+async fn newer_schema_level_is_rejected_until_all_members_upgrade() {
     let mut cluster = Cluster::new(1000);
     cluster.levels.insert(3, SCHEMA_LEVEL_MIN);
     let running = cluster.start_three().await;
     assert_eq!(running[2].node.progress().schema_level, SCHEMA_LEVEL_MIN);
-    applied(running[0].node.propose(write("t1")).await.unwrap());
-    let refused = running[0].node.propose(newer()).await.unwrap_err();
+    assert_applied(running[0].node.propose(token_command("t1")).await.unwrap());
+    let refused = running[0].node.propose(newer_level_command()).await.unwrap_err();
     assert!(matches!(refused, ProposeError::Level { .. }), "{refused}");
     assert!(refused.to_string().contains("ctl cluster members"), "{refused}");
 
@@ -72,12 +72,12 @@ async fn what_an_older_member_does_not_know_is_written_only_once_it_was_upgraded
     for id in 1..=3 {
         running.push(cluster.start(id).await);
     }
-    applied(running[0].node.propose(raise()).await.unwrap());
+    assert_applied(running[0].node.propose(raise_level_command()).await.unwrap());
     for member in &running {
         assert_eq!(member.node.read().await.unwrap().level(), SCHEMA_LEVEL);
     }
     // The command now reaches the state machine, which rejects it because the namespace is missing.
-    let reply = running[0].node.propose(newer()).await.unwrap();
+    let reply = running[0].node.propose(newer_level_command()).await.unwrap();
     assert!(format!("{reply:?}").contains("namespace default"), "{reply:?}");
 
     // A downgraded member stops instead of applying entries that it does not support.
@@ -90,7 +90,7 @@ async fn what_an_older_member_does_not_know_is_written_only_once_it_was_upgraded
     let cause = match cluster.start_on(3, log, snapshots).await {
         Err(cause) => cause.to_string(),
         Ok(older) => {
-            let ended = tokio::time::timeout(Duration::from_secs(20), older.node.ended()).await;
+            let ended = tokio::time::timeout(Duration::from_secs(20), older.node.wait_until_stopped()).await;
             ended.expect("the older member stops")
         }
     };
@@ -98,7 +98,7 @@ async fn what_an_older_member_does_not_know_is_written_only_once_it_was_upgraded
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_all_know_is_what_the_oldest_knows_and_nobody_can_tell_while_one_is_away() {
+async fn common_level_is_the_minimum_and_unknown_while_a_member_is_down() {
     let mut cluster = Cluster::new(1000);
     cluster.levels.insert(2, SCHEMA_LEVEL_MIN);
     let mut running = cluster.start_three().await;

@@ -15,9 +15,9 @@ use proto::state::v1::{CaRotation, Command, CommandReply, command};
 use state::{Change, Revocations, State};
 use tokio::sync::{broadcast, watch};
 
-use super::log::WriteBy;
+use super::log::WriteMode;
 use super::snapshot::{SnapshotFile, Snapshots};
-use super::types::{Answer, LogId, Proposal, SnapshotMeta, StoredMembership, Types};
+use super::types::{EntryReplies, LogId, Proposal, SnapshotMeta, StoredMembership, Types};
 use crate::store::Dir;
 
 /// The most steps that are applied before the state is published. It bounds how long a reply waits for later commands.
@@ -30,14 +30,14 @@ const CHANGES_KEPT: usize = 4096;
 
 /// The state that this member has applied.
 #[derive(Clone, Debug)]
-pub struct Applied {
+pub struct AppliedState {
     /// An immutable state that is cheap to clone.
     pub state: State,
     /// The last completely applied entry; `None` before the first. The state may include commands of the next entry.
     pub log_id: Option<LogId>,
 }
 
-impl Applied {
+impl AppliedState {
     /// The index of the next entry to apply.
     pub fn next_index(&self) -> u64 {
         self.log_id.map_or(0, |id| id.index + 1)
@@ -46,27 +46,27 @@ impl Applied {
 
 /// A change of the state.
 #[derive(Clone, Debug)]
-pub enum Changed {
+pub enum StateChange {
     /// The changes of each of several transactions. A watch delivers all changes of a transaction or none.
-    By(Arc<[Vec<Change>]>),
+    Transactions(Arc<[Vec<Change>]>),
     /// A snapshot or a backup replaced the whole state; watches must list again.
-    All,
+    Replaced,
 }
 
 /// The channels that readers subscribe to.
 #[derive(Clone)]
-pub(super) struct Published {
-    pub(super) applied: watch::Sender<Applied>,
+pub(super) struct StateChannels {
+    pub(super) applied: watch::Sender<AppliedState>,
     /// A separate channel, because it rarely changes and many connections wait on it.
     pub(super) revocations: watch::Sender<Revocations>,
     /// A separate channel for the same reason.
     pub(super) ca_rotation: watch::Sender<Option<Arc<CaRotation>>>,
-    pub(super) changes: broadcast::Sender<Changed>,
+    pub(super) changes: broadcast::Sender<StateChange>,
 }
 
-impl Published {
+impl StateChannels {
     pub(super) fn new() -> Self {
-        let (applied, _) = watch::channel(Applied {
+        let (applied, _) = watch::channel(AppliedState {
             state: State::new(),
             log_id: None,
         });
@@ -84,17 +84,22 @@ impl Published {
 
 pub(super) struct StateMachine<D: Dir> {
     snapshots: Snapshots<D>,
-    write_by: WriteBy,
+    write_by: WriteMode,
     /// The newest schema level that this member can apply.
     level: u32,
     membership: StoredMembership,
     /// Holds the only copy of the state. With a second copy, every change would have to clone the data that it touches.
-    published: Published,
+    published: StateChannels,
 }
 
 impl<D: Dir> StateMachine<D> {
     /// Starts with an empty state. openraft installs the stored snapshot and then applies the later entries.
-    pub(super) fn new(snapshots: Snapshots<D>, write_by: WriteBy, level: u32, published: Published) -> Self {
+    pub(super) fn new(
+        snapshots: Snapshots<D>,
+        write_by: WriteMode,
+        level: u32,
+        published: StateChannels,
+    ) -> Self {
         Self {
             snapshots,
             write_by,
@@ -107,34 +112,34 @@ impl<D: Dir> StateMachine<D> {
     /// Decodes the commands of an entry.
     fn commands(&self, proposal: &Proposal) -> io::Result<Vec<Command>> {
         let (level, encoded) = proposal.commands().map_err(undecodable)?;
-        self.knows("a committed command", level)?;
+        self.check_schema_level("a committed command", level)?;
         let mut commands = Vec::with_capacity(encoded.len());
         for bytes in encoded {
             let command = Command::decode(&bytes).map_err(undecodable)?;
-            self.knows("a committed command", command.level)?;
+            self.check_schema_level("a committed command", command.level)?;
             commands.push(command);
         }
         Ok(commands)
     }
 
     /// Applies the pending commands. The state is published before the replies are sent, so that clients can read their own writes.
-    async fn publish(&mut self, pending: &mut Pending) -> io::Result<()> {
+    async fn publish(&mut self, pending: &mut PendingCommands) -> io::Result<()> {
         let part = std::mem::take(&mut pending.part);
         if part.last.is_none() && part.commands.is_empty() {
             return Ok(());
         }
-        let mut done = Done::default();
-        if part.steps <= IN_PLACE_STEPS_MAX {
+        let mut done = ApplyOutput::default();
+        if part.estimate_cost <= IN_PLACE_STEPS_MAX {
             let applied = &self.published.applied;
-            applied.send_modify(|applied| done = part.carry_out(applied));
+            applied.send_modify(|applied| done = part.apply_to(applied));
         } else {
             // A slow command is applied to a copy, while readers keep using the previous state.
             let mut applied = self.published.applied.borrow().clone();
-            let work = move || Ok((part.carry_out(&mut applied), applied));
+            let work = move || Ok((part.apply_to(&mut applied), applied));
             (done, applied) = blocking(self.write_by, work).await?;
             self.published.applied.send_replace(applied);
         }
-        self.tell_who_is_trusted();
+        self.publish_trust_changes();
         for changes in done.changes {
             if self.published.changes.send(changes).is_err() {
                 tracing::trace!("no subscriber for state changes");
@@ -142,13 +147,13 @@ impl<D: Dir> StateMachine<D> {
         }
         pending.replies.extend(done.replies);
         for (responder, commands) in pending.responders.drain(..) {
-            responder.send(Answer(pending.replies.drain(..commands).collect()));
+            responder.send(EntryReplies(pending.replies.drain(..commands).collect()));
         }
         Ok(())
     }
 
     /// Publishes changes of the revocations and the CA rotation, which open connections depend on.
-    fn tell_who_is_trusted(&self) {
+    fn publish_trust_changes(&self) {
         let (revocations, rotation) = {
             let applied = self.published.applied.borrow();
             (
@@ -156,25 +161,25 @@ impl<D: Dir> StateMachine<D> {
                 applied.state.ca_rotation().cloned(),
             )
         };
-        self.published.revocations.send_if_modified(|known| {
-            let news = !known.ptr_eq(&revocations);
-            if news {
-                *known = revocations;
+        self.published.revocations.send_if_modified(|current| {
+            let has_changed = !current.ptr_eq(&revocations);
+            if has_changed {
+                *current = revocations;
             }
-            news
+            has_changed
         });
-        self.published.ca_rotation.send_if_modified(|known| {
-            let news = *known != rotation;
-            if news {
-                *known = rotation;
+        self.published.ca_rotation.send_if_modified(|current| {
+            let has_changed = *current != rotation;
+            if has_changed {
+                *current = rotation;
             }
-            news
+            has_changed
         });
     }
 
-    fn builder(&self) -> Builder<D> {
-        let Applied { state, log_id } = self.published.applied.borrow().clone();
-        Builder {
+    fn builder(&self) -> SnapshotWriter<D> {
+        let AppliedState { state, log_id } = self.published.applied.borrow().clone();
+        SnapshotWriter {
             snapshots: self.snapshots.clone(),
             write_by: self.write_by,
             state,
@@ -185,7 +190,7 @@ impl<D: Dir> StateMachine<D> {
         }
     }
 
-    fn knows(&self, what: &str, level: u32) -> io::Result<()> {
+    fn check_schema_level(&self, what: &str, level: u32) -> io::Result<()> {
         match level > self.level {
             false => Ok(()),
             true => Err(io::Error::other(format!(
@@ -204,8 +209,8 @@ fn undecodable(cause: proto::DecodeError) -> io::Error {
 
 /// Committed commands whose replies have not been sent.
 #[derive(Default)]
-struct Pending {
-    part: Part,
+struct PendingCommands {
+    part: ApplyBatch,
     /// The responders of the entries that end in `part`, each with its number of commands.
     responders: Vec<(ApplyResponder<Types>, usize)>,
     /// The replies to commands of those entries that were applied in earlier parts.
@@ -214,63 +219,63 @@ struct Pending {
 
 /// Commands that are published together.
 #[derive(Default)]
-struct Part {
+struct ApplyBatch {
     /// Each command, and whether a local caller waits for its reply.
     commands: Vec<(Command, bool)>,
     /// The last entry that is complete after these commands.
     last: Option<LogId>,
-    steps: usize,
+    estimate_cost: usize,
 }
 
 /// The result of applying a part.
 #[derive(Default)]
-struct Done {
-    changes: Vec<Changed>,
+struct ApplyOutput {
+    changes: Vec<StateChange>,
     /// The replies that local callers wait for.
     replies: Vec<CommandReply>,
 }
 
-impl Done {
+impl ApplyOutput {
     /// Combines the transactions in one message, because each message wakes all subscribers.
-    fn tell(&mut self, transactions: Vec<Vec<Change>>) {
+    fn push_transactions(&mut self, transactions: Vec<Vec<Change>>) {
         if !transactions.is_empty() {
-            self.changes.push(Changed::By(transactions.into()));
+            self.changes.push(StateChange::Transactions(transactions.into()));
         }
     }
 }
 
-impl Part {
-    fn carry_out(self, applied: &mut Applied) -> Done {
-        let mut done = Done::default();
+impl ApplyBatch {
+    fn apply_to(self, applied: &mut AppliedState) -> ApplyOutput {
+        let mut done = ApplyOutput::default();
         let mut transactions = Vec::with_capacity(self.commands.len());
         for (command, is_awaited) in self.commands {
-            let outcome = match is_awaited && !is_of_a_loop(&command) {
+            let outcome = match is_awaited && !is_from_reconciler(&command) {
                 true => applied.state.apply(&command),
-                false => applied.state.apply_unanswered(&command),
+                false => applied.state.apply_without_objects(&command),
             };
             if outcome.replaced {
-                done.tell(std::mem::take(&mut transactions));
-                done.changes.push(Changed::All);
+                done.push_transactions(std::mem::take(&mut transactions));
+                done.changes.push(StateChange::Replaced);
             } else if !outcome.changes.is_empty() {
                 transactions.push(outcome.changes);
             }
             done.replies.extend(is_awaited.then_some(outcome.reply));
         }
-        done.tell(transactions);
+        done.push_transactions(transactions);
         applied.log_id = self.last.or(applied.log_id);
         done
     }
 }
 
 /// Whether a reconciler proposed the transaction. A reconciler needs only the outcome, not the objects in the reply.
-fn is_of_a_loop(command: &Command) -> bool {
+fn is_from_reconciler(command: &Command) -> bool {
     matches!(command.kind, Some(command::Kind::Transaction(_)))
         && command.request_id.is_empty()
         && command.actor.is_empty()
 }
 
 /// Estimates the cost of a command as a number of single writes.
-fn steps(command: &Command) -> usize {
+fn estimate_cost(command: &Command) -> usize {
     match &command.kind {
         Some(command::Kind::Transaction(transaction)) => {
             let pods = transaction
@@ -291,7 +296,7 @@ fn steps(command: &Command) -> usize {
 
 impl<D: Dir> RaftStateMachine<Types> for StateMachine<D> {
     type SnapshotData = SnapshotFile<D>;
-    type SnapshotBuilder = Builder<D>;
+    type SnapshotBuilder = SnapshotWriter<D>;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
         Ok((self.published.applied.borrow().log_id, self.membership.clone()))
@@ -301,7 +306,7 @@ impl<D: Dir> RaftStateMachine<Types> for StateMachine<D> {
     where
         S: Stream<Item = Result<EntryResponder<Types>, io::Error>> + Unpin + OptionalSend,
     {
-        let mut pending = Pending::default();
+        let mut pending = PendingCommands::default();
         while let Some((entry, responder)) = entries.try_next().await? {
             let commands = match &entry.payload {
                 EntryPayload::Blank => Vec::new(),
@@ -316,19 +321,19 @@ impl<D: Dir> RaftStateMachine<Types> for StateMachine<D> {
             let count = commands.len();
             pending.part.commands.reserve(count);
             for command in commands {
-                let steps = steps(&command);
-                if pending.part.steps + steps > IN_PLACE_STEPS_MAX {
+                let steps = estimate_cost(&command);
+                if pending.part.estimate_cost + steps > IN_PLACE_STEPS_MAX {
                     self.publish(&mut pending).await?;
                     tokio::task::yield_now().await; // heartbeats share this thread
                 }
-                pending.part.steps += steps;
+                pending.part.estimate_cost += steps;
                 pending.part.commands.push((command, responder.is_some()));
             }
             pending.part.last = Some(entry.log_id);
             pending
                 .responders
                 .extend(responder.map(|responder| (responder, count)));
-            if pending.part.steps >= PUBLISH_STEPS_MAX {
+            if pending.part.estimate_cost >= PUBLISH_STEPS_MAX {
                 self.publish(&mut pending).await?;
                 tokio::task::yield_now().await;
             }
@@ -336,16 +341,16 @@ impl<D: Dir> RaftStateMachine<Types> for StateMachine<D> {
         self.publish(&mut pending).await
     }
 
-    async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Builder<D>> {
+    async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<SnapshotWriter<D>> {
         // A failed snapshot would stop this member, also after each restart. Skipping it only keeps the log longer.
-        if !force && !self.snapshots.has_room() {
+        if !force && !self.snapshots.has_space() {
             tracing::warn!("not enough disk space for a snapshot: the log is not compacted");
             return None;
         }
         Some(self.builder())
     }
 
-    async fn get_snapshot_builder(&mut self) -> Builder<D> {
+    async fn get_snapshot_builder(&mut self) -> SnapshotWriter<D> {
         self.builder()
     }
 
@@ -379,14 +384,14 @@ impl<D: Dir> RaftStateMachine<Types> for StateMachine<D> {
             Ok((written, state))
         })
         .await?;
-        self.knows("the snapshot", state.level())?;
+        self.check_schema_level("the snapshot", state.level())?;
         self.membership = meta.last_membership;
-        self.published.applied.send_replace(Applied {
+        self.published.applied.send_replace(AppliedState {
             state,
             log_id: meta.last_log_id,
         });
-        self.tell_who_is_trusted();
-        if self.published.changes.send(Changed::All).is_err() {
+        self.publish_trust_changes();
+        if self.published.changes.send(StateChange::Replaced).is_err() {
             tracing::trace!("no subscriber for state changes");
         }
         Ok(())
@@ -401,14 +406,14 @@ impl<D: Dir> RaftStateMachine<Types> for StateMachine<D> {
 type Snapshot<D> = openraft::type_config::alias::SnapshotOf<Types, SnapshotFile<D>>;
 
 /// Writes a snapshot of the state at the time of the builder's creation.
-pub(super) struct Builder<D: Dir> {
+pub(super) struct SnapshotWriter<D: Dir> {
     snapshots: Snapshots<D>,
-    write_by: WriteBy,
+    write_by: WriteMode,
     state: State,
     meta: SnapshotMeta,
 }
 
-impl<D: Dir> RaftSnapshotBuilder<Types> for Builder<D> {
+impl<D: Dir> RaftSnapshotBuilder<Types> for SnapshotWriter<D> {
     type SnapshotData = SnapshotFile<D>;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot<D>, io::Error> {
@@ -436,16 +441,16 @@ const SIMULATED_WORK: Duration = Duration::from_millis(30);
 
 /// Runs blocking work on a separate thread, or inline where real threads are not allowed.
 pub(super) async fn blocking<T: Send + 'static>(
-    write_by: WriteBy,
+    write_by: WriteMode,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     match write_by {
-        WriteBy::Caller => work(),
-        WriteBy::Task => {
+        WriteMode::Caller => work(),
+        WriteMode::Task => {
             tokio::time::sleep(SIMULATED_WORK).await;
             work()
         }
-        WriteBy::Thread => tokio::task::spawn_blocking(work)
+        WriteMode::Thread => tokio::task::spawn_blocking(work)
             .await
             .map_err(io::Error::other)?,
     }

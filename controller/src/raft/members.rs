@@ -10,7 +10,7 @@ use openraft::ChangeMembers;
 use openraft::async_runtime::watch::WatchReceiver;
 use state::SCHEMA_LEVEL_MIN;
 
-use super::node::{At, Node, Refusal, within, write_failed};
+use super::node::{LeaderError, LeaderResult, Node, map_write_error, with_leader_timeout};
 use super::types::{Member, MemberId, StoredMembership};
 use crate::store::Dir;
 
@@ -43,11 +43,11 @@ pub(super) enum MemberChange {
 impl<D: Dir> Node<D> {
     /// Returns all members, ordered by id.
     pub fn members(&self) -> Vec<MemberInfo> {
-        infos(&self.membership())
+        member_infos(&self.membership())
     }
 
     /// Yields immediately, and then at most once per `pause` when the membership or the state may have changed. Ends when Raft stops.
-    pub(crate) fn moves(&self, pause: Duration) -> impl Stream<Item = ()> + use<D> {
+    pub(crate) fn watch_members_and_state(&self, pause: Duration) -> impl Stream<Item = ()> + use<D> {
         let sources = (self.raft().server_metrics(), self.applied());
         let later = stream::unfold(sources, move |(mut members, mut applied)| async move {
             tokio::time::sleep(pause).await;
@@ -72,7 +72,7 @@ impl<D: Dir> Node<D> {
 
     /// Returns the members that are voters in every configuration that may take effect, even if an election discards uncommitted entries.
     /// Empty if Raft has stopped.
-    pub(crate) async fn sure_voters(&self) -> BTreeSet<MemberId> {
+    pub(crate) async fn stable_voters(&self) -> BTreeSet<MemberId> {
         let known = self.raft().with_raft_state(|state| {
             let known = &state.membership_state;
             [known.committed().clone(), known.effective().clone()]
@@ -90,8 +90,8 @@ impl<D: Dir> Node<D> {
     /// Returns the highest schema level that all members support, or `None` if a member does not respond.
     pub(crate) async fn common_level(&self) -> Option<u32> {
         let members = self.members();
-        let asked = members.iter().map(|member| self.progress_of(member.id));
-        let levels = join_all(asked).await.into_iter();
+        let queries = members.iter().map(|member| self.progress_of(member.id));
+        let levels = join_all(queries).await.into_iter();
         let levels: Option<Vec<u32>> = levels
             .map(|progress| Some(progress?.schema_level.max(SCHEMA_LEVEL_MIN)))
             .collect();
@@ -100,7 +100,7 @@ impl<D: Dir> Node<D> {
 
     /// Whether the membership is not in joint consensus. If the leader fails between the two steps of a change, it stays joint until the
     /// change is requested again.
-    pub fn settled(&self) -> bool {
+    pub fn is_membership_settled(&self) -> bool {
         is_settled(&self.membership())
     }
 
@@ -112,41 +112,46 @@ impl<D: Dir> Node<D> {
     }
 
     /// Executes a membership change if this member is the leader.
-    pub(super) async fn change_here(&self, change: &MemberChange) -> Result<At<()>, Refusal> {
+    pub(super) async fn change_as_leader(
+        &self,
+        change: &MemberChange,
+    ) -> Result<LeaderResult<()>, LeaderError> {
         let leadership = *self.inner.leadership.borrow();
         if !leadership.is_me {
-            return Ok(At::Other(
+            return Ok(LeaderResult::NotLeader(
                 leadership.leader.filter(|leader| *leader != self.inner.id),
             ));
         }
         let now = self.membership();
-        let members = infos(&now);
+        let members = member_infos(&now);
         let info = |id: MemberId| members.iter().find(|member| member.id == id);
         let known = |id: MemberId| {
-            info(id).ok_or_else(|| Refusal::Invalid(format!("there is no member {id} in this cluster")))
+            info(id).ok_or_else(|| LeaderError::Invalid(format!("there is no member {id} in this cluster")))
         };
         let raft = self.raft();
         let written = match change {
             MemberChange::AddLearner(id, member) => match info(*id) {
-                Some(found) if found.member == *member => return self.confirmed(&now).await,
-                Some(_) => return Err(Refusal::Invalid(format!("there already is a member {id}"))),
-                None => within(raft.add_learner(*id, member.clone(), false)).await?,
+                Some(found) if found.member == *member => return self.confirm_committed(&now).await,
+                Some(_) => return Err(LeaderError::Invalid(format!("there already is a member {id}"))),
+                None => with_leader_timeout(raft.add_learner(*id, member.clone(), false)).await?,
             },
             MemberChange::Promote(id) => match known(*id)? {
-                MemberInfo { voter: true, .. } if is_settled(&now) => return self.confirmed(&now).await,
+                MemberInfo { voter: true, .. } if is_settled(&now) => {
+                    return self.confirm_committed(&now).await;
+                }
                 // This includes a voter in joint consensus, whose promotion is completed here.
                 MemberInfo { .. } => {
                     let change = ChangeMembers::AddVoterIds(BTreeSet::from([*id]));
-                    within(raft.change_membership(change, true)).await?
+                    with_leader_timeout(raft.change_membership(change, true)).await?
                 }
             },
             MemberChange::Remove(id) => {
                 let Some(found) = info(*id) else {
-                    return self.confirmed(&now).await;
+                    return self.confirm_committed(&now).await;
                 };
                 let voters = members.iter().filter(|member| member.voter).count();
                 if found.voter && voters == 1 {
-                    return Err(Refusal::Invalid("the last voter can't be removed".to_owned()));
+                    return Err(LeaderError::Invalid("the last voter can't be removed".to_owned()));
                 }
                 let ids = BTreeSet::from([*id]);
                 let change = if found.voter {
@@ -154,7 +159,7 @@ impl<D: Dir> Node<D> {
                 } else {
                     ChangeMembers::RemoveNodes(ids)
                 };
-                let removed = within(raft.change_membership(change, false)).await?;
+                let removed = with_leader_timeout(raft.change_membership(change, false)).await?;
                 if removed.is_ok() {
                     self.inner.peers.forget(*id);
                 }
@@ -162,48 +167,50 @@ impl<D: Dir> Node<D> {
             }
             MemberChange::Move(id, member) => {
                 if known(*id)?.member == *member {
-                    return self.confirmed(&now).await;
+                    return self.confirm_committed(&now).await;
                 }
                 // Members authenticate each other by certificate, so two of them can safely share an address for a while, for example while
                 // they swap addresses.
                 let change = ChangeMembers::SetNodes(BTreeMap::from([(*id, member.clone())]));
-                let moved = within(raft.change_membership(change, true)).await?;
+                let moved = with_leader_timeout(raft.change_membership(change, true)).await?;
                 if moved.is_ok() {
-                    self.inner.peers.know(*id, member);
+                    self.inner.peers.set_address(*id, member);
                 }
                 moved
             }
-            MemberChange::TransferTo(id) if *id == self.inner.id => return Ok(At::Leader(())),
+            MemberChange::TransferTo(id) if *id == self.inner.id => return Ok(LeaderResult::Leader(())),
             MemberChange::TransferTo(id) => {
                 if !known(*id)?.voter {
-                    return Err(Refusal::Invalid(format!("member {id} has no vote")));
+                    return Err(LeaderError::Invalid(format!("member {id} has no vote")));
                 }
                 let sent = raft.trigger().transfer_leader(*id).await;
                 return sent
-                    .map(At::Leader)
-                    .map_err(|cause| Refusal::Stopped(cause.to_string()));
+                    .map(LeaderResult::Leader)
+                    .map_err(|cause| LeaderError::Stopped(cause.to_string()));
             }
         };
         match written {
-            Ok(_) => Ok(At::Leader(())),
-            Err(cause) => write_failed(cause),
+            Ok(_) => Ok(LeaderResult::Leader(())),
+            Err(cause) => map_write_error(cause),
         }
     }
 
     /// For a change that is already in the local log, confirms that a quorum has it. An uncommitted entry could still be lost.
-    async fn confirmed(&self, now: &StoredMembership) -> Result<At<()>, Refusal> {
-        let made = now.log_id().map(|id| id.index);
-        match self.read_index_here().await? {
-            At::Leader(committed) if made <= Some(committed) => Ok(At::Leader(())),
-            At::Leader(_) => Err(Refusal::Unknown(
+    async fn confirm_committed(&self, now: &StoredMembership) -> Result<LeaderResult<()>, LeaderError> {
+        let change_index = now.log_id().map(|id| id.index);
+        match self.read_index_as_leader().await? {
+            LeaderResult::Leader(committed) if change_index <= Some(committed) => {
+                Ok(LeaderResult::Leader(()))
+            }
+            LeaderResult::Leader(_) => Err(LeaderError::Unknown(
                 "a quorum does not have the change yet".to_owned(),
             )),
-            At::Other(leader) => Ok(At::Other(leader)),
+            LeaderResult::NotLeader(leader) => Ok(LeaderResult::NotLeader(leader)),
         }
     }
 }
 
-fn infos(membership: &StoredMembership) -> Vec<MemberInfo> {
+fn member_infos(membership: &StoredMembership) -> Vec<MemberInfo> {
     let voters: BTreeSet<MemberId> = membership.voter_ids().collect();
     membership
         .nodes()

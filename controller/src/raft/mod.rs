@@ -22,7 +22,7 @@ pub mod types;
 
 pub use forward::{ChangeError, ProposeError, ReadError};
 pub(crate) use generation::next_generation;
-pub use machine::{Applied, Changed};
+pub use machine::{AppliedState, StateChange};
 pub use members::MemberInfo;
 pub use node::{Leadership, Node, NodeConfig, StartError, Timings};
 pub use offline::OfflineError;

@@ -37,7 +37,7 @@ pub(super) const MESSAGE_BYTES_MAX: usize = super::log::ENTRY_BYTES_MAX + (2 << 
 const APPEND_TIMEOUT: Duration = Duration::from_secs(2);
 /// The assumed minimum bandwidth between members, in bytes per second. It extends the timeout of a large entry, which would otherwise be
 /// retried forever.
-const LINK_BYTES: u64 = 256 << 10;
+const MIN_BYTES_PER_SECOND: u64 = 256 << 10;
 /// The pause between attempts to reach a member. It bounds the delay after the member returns.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(50);
 /// The time limit for sending and installing a snapshot.
@@ -54,13 +54,13 @@ pub(super) struct Peer<D> {
     target: MemberId,
     lane: Lane,
     peers: Peers,
-    beats: Option<Beats>,
+    beats: Option<HeartbeatStream>,
     disk: std::marker::PhantomData<fn() -> D>,
 }
 
 impl<D: Dir> Network<D> {
     fn peer(&self, target: MemberId, member: &Member, lane: Lane) -> Peer<D> {
-        self.peers.know(target, member);
+        self.peers.set_address(target, member);
         Peer {
             target,
             lane,
@@ -119,16 +119,16 @@ impl<D: Dir> Peer<D> {
         R: Future<Output = Result<tonic::Response<Envelope>, Status>>,
     {
         let envelope = codec::envelope(message).map_err(|status| failure(&status))?;
-        let answer = tokio::time::timeout(option.hard_ttl(), call(self.client()?, envelope)).await;
-        let answer = match answer {
-            Ok(answer) => answer.map_err(|status| failure(&status))?,
+        let response = tokio::time::timeout(option.hard_ttl(), call(self.client()?, envelope)).await;
+        let response = match response {
+            Ok(response) => response.map_err(|status| failure(&status))?,
             Err(_) => return Err(self.timeout("an answer", option.hard_ttl())),
         };
-        codec::decode(&answer.into_inner().payload).map_err(|status| failure(&status))
+        codec::decode(&response.into_inner().payload).map_err(|status| failure(&status))
     }
 
     /// Sends a heartbeat on the existing stream, or on a new stream if that fails.
-    async fn beat(
+    async fn send_heartbeat(
         &mut self,
         heartbeat: &AppendEntriesRequest<Types>,
     ) -> Result<StreamAppendResult<Types>, Failure> {
@@ -136,22 +136,22 @@ impl<D: Dir> Peer<D> {
         // The stream is moved out of `self`, so that a cancelled call drops it together with any late response.
         let before = match self.beats.take() {
             Some(mut beats) => {
-                let answer = beats.send(envelope.clone()).await;
-                answer.ok().map(|answer| (beats, answer))
+                let response = beats.send(envelope.clone()).await;
+                response.ok().map(|response| (beats, response))
             }
             None => None,
         };
-        let (beats, answer) = match before {
+        let (beats, response) = match before {
             Some(answered) => answered,
-            None => Beats::begin(self.client()?, envelope)
+            None => HeartbeatStream::open(self.client()?, envelope)
                 .await
                 .map_err(|status| failure(&status))?,
         };
-        let answer: StreamAppendResult<Types> =
-            codec::decode(&answer.payload).map_err(|status| failure(&status))?;
+        let response: StreamAppendResult<Types> =
+            codec::decode(&response.payload).map_err(|status| failure(&status))?;
         // After a rejection the follower reads no more from the stream.
-        self.beats = answer.is_ok().then_some(beats);
-        Ok(answer)
+        self.beats = response.is_ok().then_some(beats);
+        Ok(response)
     }
 
     fn timeout(&self, what: &str, after: Duration) -> Failure {
@@ -164,29 +164,29 @@ impl<D: Dir> Peer<D> {
 
 /// A long-lived stream of heartbeats to one member. openraft would open a stream for each heartbeat, and a call costs several times as much
 /// as a message. Those calls would dominate the work of an idle leader.
-struct Beats {
+struct HeartbeatStream {
     heartbeats: mpsc::Sender<Envelope>,
     answers: tonic::Streaming<Envelope>,
 }
 
-impl Beats {
+impl HeartbeatStream {
     /// Opens the stream with its first heartbeat, and returns the response.
-    async fn begin(mut client: RaftClient<Channel>, first: Envelope) -> Result<(Self, Envelope), Status> {
+    async fn open(mut client: RaftClient<Channel>, first: Envelope) -> Result<(Self, Envelope), Status> {
         let (heartbeats, queue) = mpsc::channel(1);
         heartbeats.send(first).await.map_err(|_| Self::ended())?;
         let answers = client.append(ReceiverStream::new(queue)).await?.into_inner();
         let mut beats = Self { heartbeats, answers };
-        let answer = beats.answer().await?;
-        Ok((beats, answer))
+        let response = beats.next_response().await?;
+        Ok((beats, response))
     }
 
     /// Sends a heartbeat. Fails if the stream or its connection is closed.
     async fn send(&mut self, heartbeat: Envelope) -> Result<Envelope, Status> {
         self.heartbeats.send(heartbeat).await.map_err(|_| Self::ended())?;
-        self.answer().await
+        self.next_response().await
     }
 
-    async fn answer(&mut self) -> Result<Envelope, Status> {
+    async fn next_response(&mut self) -> Result<Envelope, Status> {
         self.answers.message().await?.ok_or_else(Self::ended)
     }
 
@@ -250,16 +250,16 @@ impl<D: Dir> NetStreamAppend<Types> for Peer<D> {
         if self.lane == Lane::Heartbeat {
             let answers = stream::unfold(Some((self, input)), |state| async move {
                 let (peer, mut input) = state?;
-                let answer = peer.beat(&input.next().await?).await;
-                let next = answer.is_ok().then_some((peer, input));
-                Some((answer, next))
+                let response = peer.send_heartbeat(&input.next().await?).await;
+                let next = response.is_ok().then_some((peer, input));
+                Some((response, next))
             });
             let answers: BoxStream<'s, _> = Box::pin(answers);
             return Box::pin(std::future::ready(Ok(answers)));
         }
         Box::pin(async move {
             let mut client = self.client()?;
-            let unanswered = Unanswered::default();
+            let unanswered = InFlightSizes::default();
             let sent = unanswered.clone();
             let envelopes = input.filter_map(move |request| {
                 let envelope = codec::envelope(&request).map_err(|status| {
@@ -280,7 +280,7 @@ impl<D: Dir> NetStreamAppend<Types> for Peer<D> {
                 }
                 Err(_) => return Err(self.timeout("stream", APPEND_TIMEOUT)),
             };
-            let waiting = Waiting { answers, unanswered };
+            let waiting = AppendResponses { answers, unanswered };
             let results = stream::unfold(Some((waiting, &*self)), |state| async move {
                 let (mut waiting, peer) = state?;
                 let result = waiting.next(peer).await?;
@@ -293,35 +293,35 @@ impl<D: Dir> NetStreamAppend<Types> for Peer<D> {
 }
 
 /// The sizes of the unanswered messages of one append stream, oldest first.
-type Unanswered = watch::Sender<VecDeque<usize>>;
+type InFlightSizes = watch::Sender<VecDeque<usize>>;
 
 /// The responses of one append stream. The timeout runs only while a response is outstanding.
-struct Waiting {
+struct AppendResponses {
     answers: tonic::Streaming<Envelope>,
-    unanswered: Unanswered,
+    unanswered: InFlightSizes,
 }
 
-impl Waiting {
+impl AppendResponses {
     async fn next<D: Dir>(&mut self, peer: &Peer<D>) -> Option<Result<StreamAppendResult<Types>, Failure>> {
-        let answer = tokio::select! {
+        let response = tokio::select! {
             biased;
-            answer = self.answers.message() => answer.transpose()?,
-            patience = overdue(&self.unanswered) => return Some(Err(peer.timeout("answer", patience))),
+            response = self.answers.message() => response.transpose()?,
+            patience = wait_for_timeout(&self.unanswered) => return Some(Err(peer.timeout("answer", patience))),
         };
         self.unanswered.send_modify(|sizes| {
             sizes.pop_front();
         });
-        let answer = answer.and_then(|envelope| codec::decode(&envelope.payload));
-        Some(answer.map_err(|status| failure(&status)))
+        let response = response.and_then(|envelope| codec::decode(&envelope.payload));
+        Some(response.map_err(|status| failure(&status)))
     }
 }
 
 /// Resolves when the oldest unanswered message times out, and returns the timeout.
-async fn overdue(unanswered: &Unanswered) -> Duration {
+async fn wait_for_timeout(unanswered: &InFlightSizes) -> Duration {
     let mut sizes = unanswered.subscribe();
     let owed = sizes.wait_for(|sizes| !sizes.is_empty()).await;
     let bytes = owed.map(|sizes| sizes[0]).expect("the sender is right here");
-    let patience = APPEND_TIMEOUT + Duration::from_millis(bytes as u64 * 1000 / LINK_BYTES);
+    let patience = APPEND_TIMEOUT + Duration::from_millis(bytes as u64 * 1000 / MIN_BYTES_PER_SECOND);
     tokio::time::sleep(patience).await;
     patience
 }
@@ -402,11 +402,11 @@ mod tests {
 
     use super::*;
     use crate::raft::Node;
-    use crate::raft::cluster_test::{Cluster, applied, arrives, large_write};
+    use crate::raft::cluster_test::{Cluster, assert_applied, config_map_command, wait_until_applied};
     use crate::raft::peers::Transport;
     use crate::security::ca::Subject;
-    use crate::security::live::LiveCertificate;
-    use crate::security::trust::Trust;
+    use crate::security::live::ReloadableCertificate;
+    use crate::security::trust::TrustStore;
     use crate::security::unix_now;
     use crate::store::sim::{Fault, SimDir};
 
@@ -417,7 +417,7 @@ mod tests {
 
     impl Transport for Slow {
         fn channel(&self, id: MemberId, member: &Member, lane: Lane) -> Result<Channel, TlsError> {
-            self.0.know(id, member);
+            self.0.set_address(id, member);
             let channel = self.0.channel(id, lane).expect("it is known")?;
             let slow = move |request: http::Request<Body>| channel.clone().oneshot(request.map(slowly));
             Ok(Channel::new(tower::service_fn(slow)))
@@ -440,8 +440,8 @@ mod tests {
     async fn a_large_entry_arrives_over_a_slow_link() {
         let mut cluster = Cluster::new(1000);
         let subject = Subject::Member { id: 1, hosts: vec![] };
-        let live = LiveCertificate::new(&cluster.ca.issue(&subject, unix_now()).unwrap()).unwrap();
-        let trust = Trust::new(cluster.ca.certificate()).unwrap();
+        let live = ReloadableCertificate::new(&cluster.ca.issue(&subject, unix_now()).unwrap()).unwrap();
+        let trust = TrustStore::new(cluster.ca.certificate()).unwrap();
         let peers = Peers::new(Slow(live.client_config(&trust).into()));
         let (log, snapshots) = (SimDir::new(Fault::None, 1), SimDir::new(Fault::None, 2));
         let first = Node::start(cluster.config(1), log, snapshots, peers)
@@ -450,7 +450,7 @@ mod tests {
         first.initialize(Member::default()).await.unwrap();
         let second = cluster.start(2).await;
         first.add_learner(2, cluster.member(2)).await.unwrap();
-        applied(first.propose(large_write("large", LARGE)).await.unwrap());
-        arrives(&second, "large").await;
+        assert_applied(first.propose(config_map_command("large", LARGE)).await.unwrap());
+        wait_until_applied(&second, "large").await;
     }
 }

@@ -21,16 +21,16 @@ use tokio::sync::{Semaphore, broadcast, watch};
 
 use super::disk;
 use super::forward::COMMAND_BYTES_MAX;
-use super::gather::Gather;
-use super::log::{LogError, LogStore, SEGMENT_BYTES, WriteBy};
-use super::machine::{Applied, Changed, Published, StateMachine};
+use super::gather::Batcher;
+use super::log::{LogError, LogStore, SEGMENT_BYTES, WriteMode};
+use super::machine::{AppliedState, StateChange, StateChannels, StateMachine};
 use super::network::Network;
 use super::peers::{Channel, Lane, Peers};
 use super::snapshot::{SnapshotError, Snapshots};
-use super::timer::{self, ELECTION_MS, HEARTBEAT_MS, Heard};
+use super::timer::{self, ELECTION_MS, HEARTBEAT_MS, LeaderContact};
 use super::types::{LogId, Member, MemberId, Proposal, Types, seeded};
-use crate::figures::SECONDS;
-use crate::store::{Dir, Disk, NearlyFull, Watched};
+use crate::figures::LATENCY_BUCKETS;
+use crate::store::{Dir, Disk, NearlyFull, SpaceTracker};
 
 /// The leader's timeout for a proposal. After it the outcome is unknown, and the proposer retries.
 pub(super) const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -62,7 +62,7 @@ pub struct NodeConfig {
     /// Size of log segments.
     pub segment_bytes: u32,
     /// Where disk writes are executed.
-    pub write_by: WriteBy,
+    pub write_by: WriteMode,
     /// The highest schema level that this member supports. Only mixed-version tests lower it.
     pub schema_level: u32,
 }
@@ -81,12 +81,12 @@ impl NodeConfig {
             snapshot_entries: 20_000,
             keep_entries: 10_000,
             segment_bytes: SEGMENT_BYTES,
-            write_by: WriteBy::Thread,
+            write_by: WriteMode::Thread,
             schema_level: SCHEMA_LEVEL,
         }
     }
 
-    fn library(&self) -> Result<Config, StartError> {
+    fn openraft_config(&self) -> Result<Config, StartError> {
         let millis = |duration: Duration| duration.as_millis() as u64;
         Config {
             cluster_name: "bulkhead".to_owned(),
@@ -144,14 +144,14 @@ pub struct Leadership {
 }
 
 /// The leader's result, or a redirect to another member.
-pub(super) enum At<T> {
+pub(super) enum LeaderResult<T> {
     Leader(T),
-    Other(Option<MemberId>),
+    NotLeader(Option<MemberId>),
 }
 
 /// Why the leader did not complete a call.
 #[derive(Debug)]
-pub(super) enum Refusal {
+pub(super) enum LeaderError {
     /// The call may still take effect.
     Unknown(String),
     /// The call is invalid.
@@ -188,22 +188,22 @@ pub struct Timings {
 
 pub(super) struct Inner<D: Dir> {
     pub(super) id: MemberId,
-    write_by: WriteBy,
+    write_by: WriteMode,
     schema_level: u32,
     pub(super) raft: Raft<Types, StateMachine<D>>,
     pub(super) snapshots: Snapshots<D>,
-    pub(super) published: Published,
+    pub(super) published: StateChannels,
     pub(super) peers: Peers,
     pub(super) leadership: watch::Receiver<Leadership>,
-    pub(super) heard: Heard,
+    pub(super) contact: LeaderContact,
     /// Counts searches for the leader, so that each starts with a different member.
     pub(super) rounds: AtomicUsize,
     proposals: Semaphore,
-    pub(super) gather: Gather,
+    pub(super) batcher: Batcher,
     pub(super) timings: Timings,
     /// The log's directory. This handle holds the lock that keeps other processes out.
     pub(super) directory: D,
-    pub(super) room: Watched,
+    pub(super) disk_space: SpaceTracker,
     /// On the leader, the error for writes while the disks of a majority of voters are nearly full.
     pub(super) full_majority: ArcSwapOption<String>,
 }
@@ -217,13 +217,13 @@ impl<D: Dir> Node<D> {
         snapshots: D,
         peers: impl Into<Peers>,
     ) -> Result<Self, StartError> {
-        let library = Arc::new(config.library()?);
-        let published = Published::new();
+        let library = Arc::new(config.openraft_config()?);
+        let published = StateChannels::new();
         let peers = peers.into();
         let (segment_bytes, write_by) = (config.segment_bytes, config.write_by);
         let keys = config.keys;
-        let room = Watched::default();
-        disk::look(&room, &log, config.id);
+        let room = SpaceTracker::default();
+        disk::check_free_space(&room, &log, config.id);
         let directory = log.clone();
         let open = move || -> Result<_, StartError> {
             // Open the log last: it may create a segment, and nothing must be written if a key is missing.
@@ -231,15 +231,15 @@ impl<D: Dir> Node<D> {
             Ok((LogStore::open(log, segment_bytes, keys, write_by)?, snapshots))
         };
         let opened = match write_by {
-            WriteBy::Caller | WriteBy::Task => open(),
-            WriteBy::Thread => match tokio::task::spawn_blocking(open).await {
+            WriteMode::Caller | WriteMode::Task => open(),
+            WriteMode::Thread => match tokio::task::spawn_blocking(open).await {
                 Ok(opened) => opened,
                 Err(cause) => return Err(StartError::Consensus(cause.to_string())),
             },
         };
         let (store, snapshots) = opened?;
         let timings = Timings {
-            proposals: Histogram::new(SECONDS),
+            proposals: Histogram::new(LATENCY_BUCKETS),
             log_writes: store.writes().clone(),
         };
         let machine = StateMachine::new(
@@ -254,7 +254,7 @@ impl<D: Dir> Node<D> {
         };
         let raft = seeded(Raft::new(config.id, library, network, store, machine)).await;
         let raft = raft.map_err(|cause| StartError::Consensus(cause.to_string()))?;
-        let leadership = follow(&raft, config.id);
+        let leadership = watch_leadership(&raft, config.id);
         // A single voter starts an election immediately. Otherwise the election timer decides.
         let alone = BTreeSet::from([config.id]);
         let metrics = raft.server_metrics();
@@ -263,7 +263,7 @@ impl<D: Dir> Node<D> {
             let elected = raft.trigger().elect(true).await;
             elected.map_err(|cause| StartError::Consensus(cause.to_string()))?;
         }
-        let (gather, gathered) = Gather::new();
+        let (gather, gathered) = Batcher::new();
         let inner = Arc::new(Inner {
             id: config.id,
             write_by,
@@ -273,19 +273,19 @@ impl<D: Dir> Node<D> {
             published,
             peers,
             leadership,
-            heard: Heard::default(),
+            contact: LeaderContact::default(),
             rounds: AtomicUsize::new(0),
             proposals: Semaphore::new(PROPOSALS_KIB_MAX as usize),
-            gather,
+            batcher: gather,
             timings,
             directory,
-            room,
+            disk_space: room,
             full_majority: ArcSwapOption::empty(),
         });
-        gathered.carry(&Arc::downgrade(&inner));
+        gathered.spawn_workers(&Arc::downgrade(&inner));
         tokio::spawn(disk::watch(Arc::downgrade(&inner)));
         let (heartbeat, lease) = (config.heartbeat, config.election.1);
-        tokio::spawn(timer::keep(Arc::downgrade(&inner), heartbeat, lease));
+        tokio::spawn(timer::run_timers(Arc::downgrade(&inner), heartbeat, lease));
         Ok(Self { inner })
     }
 
@@ -317,7 +317,7 @@ impl<D: Dir> Node<D> {
 
     /// After a restart, waits until the committed entries are applied again. Gives up after a timeout without a leader, because stale reads
     /// are better than none.
-    pub async fn recovered(&self) {
+    pub async fn wait_for_recovery(&self) {
         if let Err(cause) = self.raft().wait_for_recovery(Some(RECOVERY_TIMEOUT)).await {
             tracing::warn!(error = %cause, "serving before a leader was found: reads may be behind");
         }
@@ -339,7 +339,7 @@ impl<D: Dir> Node<D> {
     }
 
     /// Returns the locally applied state, which may lag behind the leader.
-    pub fn stale(&self) -> State {
+    pub fn local_state(&self) -> State {
         self.inner.published.applied.borrow().state.clone()
     }
 
@@ -354,13 +354,13 @@ impl<D: Dir> Node<D> {
     }
 
     /// Subscribes to the locally applied state.
-    pub fn applied(&self) -> watch::Receiver<Applied> {
+    pub fn applied(&self) -> watch::Receiver<AppliedState> {
         self.inner.published.applied.subscribe()
     }
 
-    /// Subscribes to all later changes. Call this before [`Node::stale`], and skip changes by revision that the state already has. A
+    /// Subscribes to all later changes. Call this before [`Node::local_state`], and skip changes by revision that the state already has. A
     /// receiver that lags too far gets `Lagged` and must list again.
-    pub fn changes(&self) -> broadcast::Receiver<Changed> {
+    pub fn changes(&self) -> broadcast::Receiver<StateChange> {
         self.inner.published.changes.subscribe()
     }
 
@@ -386,17 +386,17 @@ impl<D: Dir> Node<D> {
     /// Returns the channel for calls to another member, or `None` if it is not in the cluster.
     pub fn peer_channel(&self, id: MemberId) -> Option<Result<Channel, TlsError>> {
         let member = self.members().into_iter().find(|member| member.id == id)?.member;
-        self.inner.peers.know(id, &member);
+        self.inner.peers.set_address(id, &member);
         self.inner.peers.channel(id, Lane::Calls)
     }
 
     /// Makes new calls reconnect, so that they present a certificate that was replaced early.
     pub(crate) fn renew_channels(&self) {
-        self.inner.peers.renew();
+        self.inner.peers.reset_channels();
     }
 
     /// Resolves with the reason when Raft has stopped. The process must then exit.
-    pub async fn ended(&self) -> String {
+    pub async fn wait_until_stopped(&self) -> String {
         // Server metrics change rarely, and their channel closes when Raft stops. The full metrics change with every operation.
         let mut seldom = self.raft().server_metrics();
         while seldom.changed().await.is_ok() {}
@@ -415,17 +415,17 @@ impl<D: Dir> Node<D> {
 
     /// Returns the error if this member's disk is nearly full. The member then rejects writes, and transfers leadership if possible.
     pub(crate) fn nearly_full(&self) -> Option<NearlyFull> {
-        self.inner.room.nearly_full(self.id())
+        self.inner.disk_space.nearly_full(self.id())
     }
 
     /// Returns the error if the disk is so full that the member also rejects entries from the leader.
     pub(super) fn exhausted(&self) -> Option<NearlyFull> {
-        self.inner.room.exhausted(self.id())
+        self.inner.disk_space.exhausted(self.id())
     }
 
     /// Returns the free space of this member's disk, in bytes.
     pub(crate) fn disk_free(&self) -> u64 {
-        self.inner.room.free()
+        self.inner.disk_space.free()
     }
 
     pub(super) fn raft(&self) -> &Raft<Types, StateMachine<D>> {
@@ -436,25 +436,25 @@ impl<D: Dir> Node<D> {
         &self.inner.snapshots
     }
 
-    pub(super) fn write_by(&self) -> WriteBy {
+    pub(super) fn write_by(&self) -> WriteMode {
         self.inner.write_by
     }
 
     /// On the leader, commits encoded commands as one entry and returns a reply for each.
-    pub(super) async fn propose_here(
+    pub(super) async fn propose_as_leader(
         &self,
         commands: Vec<Vec<u8>>,
-    ) -> Result<At<Vec<CommandReply>>, Refusal> {
+    ) -> Result<LeaderResult<Vec<CommandReply>>, LeaderError> {
         if let Some(full) = self.nearly_full() {
-            return Err(Refusal::NearlyFull(full.to_string()));
+            return Err(LeaderError::NearlyFull(full.to_string()));
         }
         if let Some(full) = self.inner.full_majority.load_full() {
-            return Err(Refusal::NearlyFull(Arc::unwrap_or_clone(full)));
+            return Err(LeaderError::NearlyFull(Arc::unwrap_or_clone(full)));
         }
         let count = commands.len();
-        let proposal = Proposal::of(commands);
+        let proposal = Proposal::from_commands(commands);
         if proposal.0.len() > COMMAND_BYTES_MAX || count == 0 {
-            return Err(Refusal::Invalid(format!(
+            return Err(LeaderError::Invalid(format!(
                 "an entry of {} bytes",
                 proposal.0.len()
             )));
@@ -462,76 +462,83 @@ impl<D: Dir> Node<D> {
         let kib = (proposal.0.len() / 1024 + 1) as u32;
         let permits = tokio::time::timeout(LEADER_TIMEOUT, self.inner.proposals.acquire_many(kib)).await;
         let Ok(Ok(_permits)) = permits else {
-            return Err(Refusal::Overloaded);
+            return Err(LeaderError::Overloaded);
         };
-        match within(self.raft().client_write(proposal)).await? {
-            Ok(response) if response.data.0.len() == count => Ok(At::Leader(response.data.0)),
-            Ok(response) => Err(Refusal::Stopped(format!(
+        match with_leader_timeout(self.raft().client_write(proposal)).await? {
+            Ok(response) if response.data.0.len() == count => Ok(LeaderResult::Leader(response.data.0)),
+            Ok(response) => Err(LeaderError::Stopped(format!(
                 "{count} commands were applied with {} answers",
                 response.data.0.len()
             ))),
-            Err(cause) => write_failed(cause),
+            Err(cause) => map_write_error(cause),
         }
     }
 
     /// On the leader, returns the index that a linearizable read must wait for.
-    pub(super) async fn read_index_here(&self) -> Result<At<u64>, Refusal> {
-        Ok(match self.read_id_here().await? {
-            At::Leader(id) => At::Leader(id.index),
-            At::Other(leader) => At::Other(leader),
+    pub(super) async fn read_index_as_leader(&self) -> Result<LeaderResult<u64>, LeaderError> {
+        Ok(match self.read_log_id_as_leader().await? {
+            LeaderResult::Leader(id) => LeaderResult::Leader(id.index),
+            LeaderResult::NotLeader(leader) => LeaderResult::NotLeader(leader),
         })
     }
 
-    async fn read_id_here(&self) -> Result<At<LogId>, Refusal> {
-        match within(self.raft().get_read_linearizer(ReadPolicy::ReadIndex)).await? {
-            Ok(linearizer) => Ok(At::Leader(*linearizer.read_log_id().log_id())),
+    async fn read_log_id_as_leader(&self) -> Result<LeaderResult<LogId>, LeaderError> {
+        match with_leader_timeout(self.raft().get_read_linearizer(ReadPolicy::ReadIndex)).await? {
+            Ok(linearizer) => Ok(LeaderResult::Leader(*linearizer.read_log_id().log_id())),
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => {
-                Ok(At::Other(forward.leader_id))
+                Ok(LeaderResult::NotLeader(forward.leader_id))
             }
             Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(cause))) => {
-                Err(Refusal::Unknown(cause.to_string()))
+                Err(LeaderError::Unknown(cause.to_string()))
             }
-            Err(RaftError::Fatal(cause)) => Err(Refusal::Stopped(cause.to_string())),
+            Err(RaftError::Fatal(cause)) => Err(LeaderError::Stopped(cause.to_string())),
         }
     }
 
     /// Confirms leadership with a quorum and returns the read index. A partitioned leader cannot otherwise know that it was deposed.
-    pub(crate) async fn leads_behind(&self) -> Option<u64> {
-        match self.read_index_here().await {
-            Ok(At::Leader(index)) => Some(index),
-            Ok(At::Other(_)) | Err(_) => None,
+    pub(crate) async fn confirm_leadership(&self) -> Option<u64> {
+        match self.read_index_as_leader().await {
+            Ok(LeaderResult::Leader(index)) => Some(index),
+            Ok(LeaderResult::NotLeader(_)) | Err(_) => None,
         }
     }
 
     /// Confirms with a quorum that this member leads in `term`, so that none of its committed entries is from a later term.
-    pub(crate) async fn leads_in(&self, term: u64) -> bool {
+    pub(crate) async fn is_leader_in_term(&self, term: u64) -> bool {
         // The read log id is always from the leader's own term, at least its initial blank entry.
-        matches!(self.read_id_here().await, Ok(At::Leader(id)) if id.leader_id.term == term)
+        matches!(self.read_log_id_as_leader().await, Ok(LeaderResult::Leader(id)) if id.leader_id.term == term)
     }
 }
 
-pub(super) async fn within<T>(work: impl Future<Output = T>) -> Result<T, Refusal> {
+pub(super) async fn with_leader_timeout<T>(work: impl Future<Output = T>) -> Result<T, LeaderError> {
     let timed = tokio::time::timeout(LEADER_TIMEOUT, work).await;
-    timed.map_err(|_| Refusal::Unknown("the leader could not reach a quorum in time".to_owned()))
+    timed.map_err(|_| LeaderError::Unknown("the leader could not reach a quorum in time".to_owned()))
 }
 
-pub(super) fn write_failed<T>(cause: RaftError<Types, ClientWriteError<Types>>) -> Result<At<T>, Refusal> {
+pub(super) fn map_write_error<T>(
+    cause: RaftError<Types, ClientWriteError<Types>>,
+) -> Result<LeaderResult<T>, LeaderError> {
     match cause {
-        RaftError::APIError(ClientWriteError::ForwardToLeader(forward)) => Ok(At::Other(forward.leader_id)),
+        RaftError::APIError(ClientWriteError::ForwardToLeader(forward)) => {
+            Ok(LeaderResult::NotLeader(forward.leader_id))
+        }
         RaftError::APIError(ClientWriteError::LogEntryDiscarded(cause)) => {
-            Err(Refusal::Unknown(cause.to_string()))
+            Err(LeaderError::Unknown(cause.to_string()))
         }
         // Temporary: another change is in progress, or the leader has not committed an entry yet.
         RaftError::APIError(ClientWriteError::ChangeMembershipError(
             cause @ (ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_)),
-        )) => Err(Refusal::Unknown(cause.to_string())),
-        RaftError::APIError(cause) => Err(Refusal::Invalid(cause.to_string())),
-        RaftError::Fatal(cause) => Err(Refusal::Stopped(cause.to_string())),
+        )) => Err(LeaderError::Unknown(cause.to_string())),
+        RaftError::APIError(cause) => Err(LeaderError::Invalid(cause.to_string())),
+        RaftError::Fatal(cause) => Err(LeaderError::Stopped(cause.to_string())),
     }
 }
 
 /// Spawns a task that mirrors openraft's view of the leader into a watch channel.
-fn follow<D: Dir>(raft: &Raft<Types, StateMachine<D>>, id: MemberId) -> watch::Receiver<Leadership> {
+fn watch_leadership<D: Dir>(
+    raft: &Raft<Types, StateMachine<D>>,
+    id: MemberId,
+) -> watch::Receiver<Leadership> {
     let mut metrics = raft.server_metrics();
     let (sender, receiver) = watch::channel(Leadership::default());
     tokio::spawn(async move {

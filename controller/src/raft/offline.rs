@@ -9,8 +9,8 @@ use openraft::storage::{RaftLogReader, RaftLogStorage, RaftStateMachine};
 use seal::Keys;
 use state::{SCHEMA_LEVEL, State};
 
-use super::log::{self, LogError, LogStore, SEGMENT_BYTES, WriteBy};
-use super::machine::{Published, StateMachine};
+use super::log::{self, LogError, LogStore, SEGMENT_BYTES, WriteMode};
+use super::machine::{StateChannels, StateMachine};
 use super::snapshot::{SnapshotError, Snapshots};
 use super::types::{LogId, Member, MemberId, SnapshotMeta, StoredMembership, Vote};
 use crate::store::Disk;
@@ -59,11 +59,11 @@ impl Offline {
             return Err(OfflineError::Incomplete);
         }
         let snapshots = Snapshots::open(snapshots, keys.clone())?;
-        let mut log = LogStore::open(log, SEGMENT_BYTES, keys, WriteBy::Caller)?;
-        let published = Published::new();
+        let mut log = LogStore::open(log, SEGMENT_BYTES, keys, WriteMode::Caller)?;
+        let published = StateChannels::new();
         let mut machine = StateMachine::new(
             snapshots.clone(),
-            WriteBy::Caller,
+            WriteMode::Caller,
             SCHEMA_LEVEL,
             published.clone(),
         );

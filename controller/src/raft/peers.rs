@@ -43,12 +43,12 @@ pub trait Transport: Send + Sync + 'static {
 #[derive(Clone)]
 pub struct Peers {
     transport: Arc<dyn Transport>,
-    known: Arc<Mutex<HashMap<MemberId, Known>>>,
+    known: Arc<Mutex<HashMap<MemberId, PeerChannels>>>,
     /// Cancelled when a response has the header [`SUPERSEDED`].
     superseded: CancellationToken,
 }
 
-struct Known {
+struct PeerChannels {
     member: Member,
     channels: HashMap<Lane, Channel>,
 }
@@ -73,36 +73,36 @@ impl Peers {
         self.superseded.cancelled().await;
     }
 
-    fn known(&self) -> MutexGuard<'_, HashMap<MemberId, Known>> {
+    fn known(&self) -> MutexGuard<'_, HashMap<MemberId, PeerChannels>> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records a member's address for later calls.
-    pub fn know(&self, id: MemberId, member: &Member) {
-        let mut known = self.known();
-        if known.get(&id).is_none_or(|there| there.member != *member) {
+    pub fn set_address(&self, id: MemberId, member: &Member) {
+        let mut entries = self.known();
+        if entries.get(&id).is_none_or(|there| there.member != *member) {
             let (member, channels) = (member.clone(), HashMap::new());
-            known.insert(id, Known { member, channels });
+            entries.insert(id, PeerChannels { member, channels });
         }
     }
 
     /// Returns the channel to a member, or `None` if the member is unknown.
     pub fn channel(&self, id: MemberId, lane: Lane) -> Option<Result<Channel, TlsError>> {
-        let mut known = self.known();
-        let Known { member, channels } = known.get_mut(&id)?;
+        let mut entries = self.known();
+        let PeerChannels { member, channels } = entries.get_mut(&id)?;
         if let Some(channel) = channels.get(&lane) {
             return Some(Ok(channel.clone()));
         }
-        let made = self.transport.channel(id, member, lane);
-        Some(made.inspect(|channel| {
+        let channel_result = self.transport.channel(id, member, lane);
+        Some(channel_result.inspect(|channel| {
             channels.insert(lane, channel.clone());
         }))
     }
 
     /// Makes later calls open new connections, which present the current certificate. Open calls continue.
-    pub fn renew(&self) {
-        for known in self.known().values_mut() {
-            known.channels.clear();
+    pub fn reset_channels(&self) {
+        for entries in self.known().values_mut() {
+            entries.channels.clear();
         }
     }
 

@@ -6,7 +6,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD_NO_PAD as BASE64;
 use openraft::async_runtime::watch::WatchReceiver;
 
-use super::cluster_test::{Cluster, applied, arrives, large_write};
+use super::cluster_test::{Cluster, assert_applied, config_map_command, wait_until_applied};
 
 const SECRET: &str = "correct-horse-battery-staple";
 const SNAPSHOT_ENTRIES: u64 = 20;
@@ -58,9 +58,9 @@ async fn no_secret_is_found_in_a_data_directory() {
     for i in 0..3 * SNAPSHOT_ENTRIES {
         let reply = first
             .node
-            .propose(large_write(&format!("{SECRET}-{i}"), 2000))
+            .propose(config_map_command(&format!("{SECRET}-{i}"), 2000))
             .await;
-        applied(reply.unwrap());
+        assert_applied(reply.unwrap());
     }
     let mut metrics = first.node.raft().metrics();
     let purged = async {
@@ -71,7 +71,7 @@ async fn no_secret_is_found_in_a_data_directory() {
     purged.await; // so there is a snapshot, and the next member needs it
     let second = cluster.start(2).await;
     first.node.add_learner(2, cluster.member(2)).await.unwrap();
-    arrives(&second, &format!("{SECRET}-1")).await;
+    wait_until_applied(&second, &format!("{SECRET}-1")).await;
     assert!(second.node.snapshots().current().is_some(), "it got a snapshot");
     second.kill().await;
     first.kill().await;

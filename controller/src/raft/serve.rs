@@ -16,7 +16,7 @@ use super::node::Node;
 use super::service::PeerService;
 use crate::security::listen::{self, CONNECTION_AGE_MAX};
 use crate::security::live::ServerTls;
-use crate::security::revoked::Revoked;
+use crate::security::revoked::RevocationList;
 use crate::store::Dir;
 
 /// Connections of other members: a few lanes each, and those that are being replaced.
@@ -53,7 +53,7 @@ impl<D: Dir> Node<D> {
         more: Routes,
         stop: impl Future<Output = ()> + Send,
     ) -> Result<(), tonic::transport::Error> {
-        let revoked = Revoked::new(self.revocations());
+        let revoked = RevocationList::new(self.revocations());
         let incoming = listen::accept(listener, tls, CONNECTIONS_MAX, revoked);
         let own = self.id();
         Server::builder()

@@ -22,7 +22,7 @@ use super::codec;
 use super::machine::blocking;
 use super::members::MemberChange;
 use super::network::SnapshotHeader;
-use super::node::{At, Node, Refusal};
+use super::node::{LeaderError, LeaderResult, Node};
 use super::types::{Member, MemberId, seeded};
 use crate::security::identity::Identity;
 use crate::security::listen::identity_of;
@@ -37,7 +37,7 @@ pub(super) struct PeerService<D: Dir> {
 }
 
 /// Returns the caller's member id. Refuses other clients.
-fn member<T>(request: &Request<T>) -> Result<MemberId, Status> {
+fn caller_member_id<T>(request: &Request<T>) -> Result<MemberId, Status> {
     match identity_of(request)? {
         Identity::Member(id) => Ok(id),
         other => Err(Status::permission_denied(format!("{other} is not a member"))),
@@ -49,11 +49,11 @@ fn fatal(cause: impl std::fmt::Display) -> Status {
 }
 
 /// The error for a full disk. Its code makes the leader back off.
-fn no_room(full: &NearlyFull) -> Status {
+fn disk_full_status(full: &NearlyFull) -> Status {
     Status::failed_precondition(full.to_string())
 }
 
-fn answer<T: Serialize>(message: &T) -> Result<Response<Envelope>, Status> {
+fn encode_response<T: Serialize>(message: &T) -> Result<Response<Envelope>, Status> {
     codec::envelope(message).map(Response::new)
 }
 
@@ -63,20 +63,20 @@ fn not_leader(leader: Option<MemberId>) -> NotLeader {
     }
 }
 
-fn refused(refusal: Refusal) -> Status {
+fn leader_error_status(refusal: LeaderError) -> Status {
     match refusal {
-        Refusal::Unknown(cause) => Status::deadline_exceeded(cause),
-        Refusal::Invalid(cause) => Status::invalid_argument(cause),
-        Refusal::Overloaded => Status::resource_exhausted("too many writes wait for the disks"),
-        Refusal::NearlyFull(cause) => Status::failed_precondition(cause),
-        Refusal::Stopped(cause) => fatal(cause),
+        LeaderError::Unknown(cause) => Status::deadline_exceeded(cause),
+        LeaderError::Invalid(cause) => Status::invalid_argument(cause),
+        LeaderError::Overloaded => Status::resource_exhausted("too many writes wait for the disks"),
+        LeaderError::NearlyFull(cause) => Status::failed_precondition(cause),
+        LeaderError::Stopped(cause) => fatal(cause),
     }
 }
 
 impl<D: Dir> PeerService<D> {
     /// Also refuses a removed member, whose certificate stays valid for a while.
     fn current_member<T>(&self, request: &Request<T>) -> Result<MemberId, Status> {
-        let id = member(request)?;
+        let id = caller_member_id(request)?;
         if self.node.members().iter().any(|found| found.id == id) {
             Ok(id)
         } else {
@@ -88,12 +88,12 @@ impl<D: Dir> PeerService<D> {
 }
 
 /// Clears the replies that do not fit in one message. Their callers retry.
-fn fitting(mut replies: Vec<CommandReply>) -> CommandReplies {
-    let mut room = REPLIES_BYTES_MAX;
+fn limit_reply_bytes(mut replies: Vec<CommandReply>) -> CommandReplies {
+    let mut remaining_bytes = REPLIES_BYTES_MAX;
     // The first reply always fits, because the size of a single reply is bounded.
     for reply in replies.iter_mut().skip(1) {
-        match room.checked_sub(reply.encoded_len()) {
-            Some(left) => room = left,
+        match remaining_bytes.checked_sub(reply.encoded_len()) {
+            Some(left) => remaining_bytes = left,
             None => *reply = CommandReply::default(),
         }
     }
@@ -108,7 +108,7 @@ impl<D: Dir> RaftService for PeerService<D> {
         &self,
         request: Request<Streaming<Envelope>>,
     ) -> Result<Response<Self::AppendStream>, Status> {
-        member(&request)?;
+        caller_member_id(&request)?;
         // An undecodable message ends the stream, and the leader opens a new one. So does a message with entries while the disk is full.
         // Heartbeats have no entries.
         let (node, refused) = (self.node.clone(), Arc::new(OnceLock::new()));
@@ -132,38 +132,38 @@ impl<D: Dir> RaftService for PeerService<D> {
         let answers = answers.map(move |result| match result {
             Ok(result) => {
                 if result.is_ok() {
-                    node.inner.heard.now();
+                    node.inner.contact.record();
                 }
                 codec::envelope(&result)
             }
             Err(cause) => Err(fatal(cause)),
         });
-        let last = stream::once(async move { refused.get().map(|full| Err(no_room(full))) });
+        let last = stream::once(async move { refused.get().map(|full| Err(disk_full_status(full))) });
         let answers = answers.chain(last.filter_map(std::future::ready));
         Ok(Response::new(Box::pin(answers)))
     }
 
     async fn vote(&self, request: Request<Envelope>) -> Result<Response<Envelope>, Status> {
-        member(&request)?;
+        caller_member_id(&request)?;
         let request = codec::decode(&request.into_inner().payload)?;
-        self.node.inner.heard.of_a_candidate();
-        answer(&self.node.raft().vote(request).await.map_err(fatal)?)
+        self.node.inner.contact.clear();
+        encode_response(&self.node.raft().vote(request).await.map_err(fatal)?)
     }
 
     async fn pre_vote(&self, request: Request<Envelope>) -> Result<Response<Envelope>, Status> {
-        member(&request)?;
+        caller_member_id(&request)?;
         let request = codec::decode(&request.into_inner().payload)?;
         let vote = self.node.raft().pre_vote(request).await.map_err(fatal)?;
         if vote.vote_granted {
-            self.node.inner.heard.of_a_candidate();
+            self.node.inner.contact.clear();
         }
-        answer(&vote)
+        encode_response(&vote)
     }
 
     async fn transfer(&self, request: Request<Envelope>) -> Result<Response<Envelope>, Status> {
-        member(&request)?;
+        caller_member_id(&request)?;
         let request = codec::decode(&request.into_inner().payload)?;
-        answer(
+        encode_response(
             &self
                 .node
                 .raft()
@@ -177,7 +177,7 @@ impl<D: Dir> RaftService for PeerService<D> {
         &self,
         request: Request<Streaming<SnapshotChunk>>,
     ) -> Result<Response<Envelope>, Status> {
-        member(&request)?;
+        caller_member_id(&request)?;
         let mut chunks = request.into_inner();
         let first = chunks.message().await?.and_then(|chunk| chunk.chunk);
         let Some(snapshot_chunk::Chunk::Header(header)) = first else {
@@ -188,9 +188,13 @@ impl<D: Dir> RaftService for PeerService<D> {
             Status::internal(format!("failed to receive the snapshot: {cause}"))
         };
         if let Some(full) = self.node.exhausted() {
-            return Err(no_room(&full));
+            return Err(disk_full_status(&full));
         }
-        let mut incoming = self.node.snapshots().receive().map_err(|cause| storage(&cause))?;
+        let mut incoming = self
+            .node
+            .snapshots()
+            .create_temporary()
+            .map_err(|cause| storage(&cause))?;
         let mut received = 0;
         while let Some(chunk) = chunks.message().await? {
             let Some(snapshot_chunk::Chunk::Data(data)) = chunk.chunk else {
@@ -229,15 +233,20 @@ impl<D: Dir> RaftService for PeerService<D> {
             .raft()
             .install_full_snapshot(header.vote, snapshot)
             .await;
-        answer(&installed.map_err(fatal)?)
+        encode_response(&installed.map_err(fatal)?)
     }
 
     async fn propose(&self, request: Request<ProposeRequest>) -> Result<Response<ProposeReply>, Status> {
         self.current_member(&request)?;
         let commands = request.into_inner().commands;
-        let reply = match self.node.propose_here(commands).await.map_err(refused)? {
-            At::Leader(replies) => propose_reply::Reply::Done(fitting(replies)),
-            At::Other(leader) => propose_reply::Reply::NotLeader(not_leader(leader)),
+        let reply = match self
+            .node
+            .propose_as_leader(commands)
+            .await
+            .map_err(leader_error_status)?
+        {
+            LeaderResult::Leader(replies) => propose_reply::Reply::Done(limit_reply_bytes(replies)),
+            LeaderResult::NotLeader(leader) => propose_reply::Reply::NotLeader(not_leader(leader)),
         };
         Ok(Response::new(ProposeReply { reply: Some(reply) }))
     }
@@ -247,9 +256,14 @@ impl<D: Dir> RaftService for PeerService<D> {
         request: Request<ReadIndexRequest>,
     ) -> Result<Response<ReadIndexReply>, Status> {
         self.current_member(&request)?;
-        let reply = match self.node.read_index_here().await.map_err(refused)? {
-            At::Leader(index) => read_index_reply::Reply::Index(index),
-            At::Other(leader) => read_index_reply::Reply::NotLeader(not_leader(leader)),
+        let reply = match self
+            .node
+            .read_index_as_leader()
+            .await
+            .map_err(leader_error_status)?
+        {
+            LeaderResult::Leader(index) => read_index_reply::Reply::Index(index),
+            LeaderResult::NotLeader(leader) => read_index_reply::Reply::NotLeader(not_leader(leader)),
         };
         Ok(Response::new(ReadIndexReply { reply: Some(reply) }))
     }
@@ -267,17 +281,17 @@ impl<D: Dir> RaftService for PeerService<D> {
             Some(Change::TransferTo(id)) => MemberChange::TransferTo(id),
             None => return Err(Status::invalid_argument("no change")),
         };
-        let reply = match self.node.change_here(&change).await {
-            Ok(At::Leader(())) => change_members_reply::Reply::Done(true),
-            Ok(At::Other(leader)) => change_members_reply::Reply::NotLeader(not_leader(leader)),
-            Err(Refusal::Invalid(cause)) => change_members_reply::Reply::Refused(cause),
-            Err(other) => return Err(refused(other)),
+        let reply = match self.node.change_as_leader(&change).await {
+            Ok(LeaderResult::Leader(())) => change_members_reply::Reply::Done(true),
+            Ok(LeaderResult::NotLeader(leader)) => change_members_reply::Reply::NotLeader(not_leader(leader)),
+            Err(LeaderError::Invalid(cause)) => change_members_reply::Reply::Refused(cause),
+            Err(other) => return Err(leader_error_status(other)),
         };
         Ok(Response::new(ChangeMembersReply { reply: Some(reply) }))
     }
 
     async fn progress(&self, request: Request<ProgressRequest>) -> Result<Response<ProgressReply>, Status> {
-        member(&request)?;
+        caller_member_id(&request)?;
         Ok(Response::new(self.node.progress()))
     }
 }
@@ -297,7 +311,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_that_have_no_room_are_left_empty_but_the_first() {
+    fn replies_over_size_limit_are_cleared_except_the_first() {
         let reply = |bytes: usize| {
             let refused = Refused {
                 message: "x".repeat(bytes),
@@ -308,7 +322,7 @@ mod tests {
             }
         };
         let large = 2 * REPLIES_BYTES_MAX;
-        let replies = fitting(vec![reply(large), reply(10), reply(large), reply(10)]).replies;
+        let replies = limit_reply_bytes(vec![reply(large), reply(10), reply(large), reply(10)]).replies;
         let there: Vec<bool> = replies.iter().map(|reply| reply.reply.is_some()).collect();
         assert_eq!(there, [true, true, false, true]);
     }

@@ -21,7 +21,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use super::types::SnapshotMeta;
 use crate::store::blocks::{Blocks, BlocksError, BlocksWriter};
-use crate::store::{Dir, Room, Watched};
+use crate::store::{Dir, DiskSpace, SpaceTracker};
 use seal::{HeaderError, KeyError, Keys};
 
 const MAGIC: &[u8; 8] = b"BHSNAPSH";
@@ -107,11 +107,11 @@ pub(super) struct Snapshots<D: Dir> {
 }
 
 /// Whether a snapshot must be built as soon as there is space: it was postponed, or the current snapshot is unreadable.
-type Due = Arc<AtomicBool>;
+type RebuildFlag = Arc<AtomicBool>;
 
 struct Shared<D: Dir> {
     next: AtomicU64,
-    due: Due,
+    due: RebuildFlag,
     current: Mutex<Option<(SnapshotMeta, SnapshotFile<D>)>>,
 }
 
@@ -129,21 +129,21 @@ impl<D: Dir> Clone for Snapshots<D> {
 pub(super) struct SnapshotFile<D: Dir> {
     content: Blocks<D::File>,
     /// Set until the file becomes the current snapshot.
-    pending: Option<Arc<Pending<D>>>,
-    due: Due,
+    pending: Option<Arc<PendingFile<D>>>,
+    due: RebuildFlag,
 }
 
 /// The temporary name of a snapshot that is not current yet. Dropping it removes the file, because openraft can drop a snapshot without
 /// installing it.
-struct Pending<D: Dir> {
+struct PendingFile<D: Dir> {
     dir: D,
     name: String,
-    waits: AtomicBool,
+    is_uninstalled: AtomicBool,
 }
 
-impl<D: Dir> Drop for Pending<D> {
+impl<D: Dir> Drop for PendingFile<D> {
     fn drop(&mut self) {
-        if *self.waits.get_mut() {
+        if *self.is_uninstalled.get_mut() {
             discard(&self.dir, &self.name);
         }
     }
@@ -173,11 +173,11 @@ impl<D: Dir> Snapshots<D> {
         }
         let shared = Arc::new(Shared {
             next: AtomicU64::new(0),
-            due: Due::default(),
+            due: RebuildFlag::default(),
             current: Mutex::new(None),
         });
         let snapshots = Self { dir, keys, shared };
-        let found = snapshots.find()?;
+        let found = snapshots.load_current()?;
         *snapshots
             .shared
             .current
@@ -188,9 +188,9 @@ impl<D: Dir> Snapshots<D> {
 
     /// Whether the disk has space for a snapshot that is a quarter larger than the current one. A snapshot may use the reserve, because it
     /// allows the log to be compacted. The space for votes and in-flight entries must remain.
-    pub(super) fn has_room(&self) -> bool {
-        let room = match self.dir.room() {
-            Ok(room) => room,
+    pub(super) fn has_space(&self) -> bool {
+        let space = match self.dir.space() {
+            Ok(space) => space,
             Err(cause) => {
                 tracing::warn!(error = %cause, "failed to check the free space for a snapshot");
                 return true;
@@ -198,10 +198,10 @@ impl<D: Dir> Snapshots<D> {
         };
         // The size of the first snapshot is unknown, and assumed to be small.
         let current = self.current().map_or(0, |(_, file)| file.len());
-        let left = Watched::default();
-        left.saw(Room {
-            free: room.free.saturating_sub(current + current / 4),
-            ..room
+        let left = SpaceTracker::default();
+        left.record(DiskSpace {
+            free: space.free.saturating_sub(current + current / 4),
+            ..space
         });
         let has_room = left.exhausted(0).is_none();
         self.shared.due.store(!has_room, Ordering::Relaxed);
@@ -209,8 +209,8 @@ impl<D: Dir> Snapshots<D> {
     }
 
     /// Whether a snapshot is due and the disk has space for it.
-    pub(super) fn has_room_again(&self) -> bool {
-        self.shared.due.load(Ordering::Relaxed) && self.has_room()
+    pub(super) fn is_rebuild_possible(&self) -> bool {
+        self.shared.due.load(Ordering::Relaxed) && self.has_space()
     }
 
     /// Writes the chunks to a temporary file. A failed write leaves no file.
@@ -220,7 +220,7 @@ impl<D: Dir> Snapshots<D> {
         body: impl IntoIterator<Item = Vec<u8>>,
     ) -> Result<SnapshotFile<D>, SnapshotError> {
         let mut writer = Writer {
-            file: self.receive()?,
+            file: self.create_temporary()?,
             crc: 0,
         };
         let meta = postcard::to_stdvec(meta).map_err(SnapshotError::Encode)?;
@@ -247,17 +247,17 @@ impl<D: Dir> Snapshots<D> {
     }
 
     /// Creates a temporary file, for example for a snapshot from another member.
-    pub(super) fn receive(&self) -> Result<Incoming<D>, SnapshotError> {
+    pub(super) fn create_temporary(&self) -> Result<SnapshotSink<D>, SnapshotError> {
         let name = format!("{}{TMP}", self.shared.next.fetch_add(1, Ordering::Relaxed));
         let file = self.dir.create(&name).map_err(io_error("create"))?;
-        let file = BlocksWriter::begin(file, self.keys.writing(), MAGIC).map_err(|source| {
+        let file = BlocksWriter::begin(file, self.keys.active(), MAGIC).map_err(|source| {
             discard(&self.dir, &name);
             SnapshotError::Io {
                 what: "write",
                 source,
             }
         })?;
-        Ok(Incoming {
+        Ok(SnapshotSink {
             dir: self.dir.clone(),
             file: Some(file),
             name,
@@ -280,7 +280,7 @@ impl<D: Dir> Snapshots<D> {
                 return Ok(file);
             }
             self.dir.rename(&pending.name, NAME).map_err(io_error("rename"))?;
-            pending.waits.store(false, Ordering::Relaxed);
+            pending.is_uninstalled.store(false, Ordering::Relaxed);
             self.dir.sync().map_err(io_error("sync the directory of"))?;
         }
         *current = Some((meta.clone(), file.clone()));
@@ -296,7 +296,7 @@ impl<D: Dir> Snapshots<D> {
             .clone()
     }
 
-    fn find(&self) -> Result<Option<(SnapshotMeta, SnapshotFile<D>)>, SnapshotError> {
+    fn load_current(&self) -> Result<Option<(SnapshotMeta, SnapshotFile<D>)>, SnapshotError> {
         let file = match self.dir.open(NAME) {
             Ok(file) => file,
             Err(cause) if cause.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -368,7 +368,7 @@ impl<D: Dir> Snapshots<D> {
 }
 
 struct Writer<D: Dir> {
-    file: Incoming<D>,
+    file: SnapshotSink<D>,
     crc: u32,
 }
 
@@ -451,15 +451,15 @@ impl<D: Dir> SnapshotFile<D> {
 }
 
 /// A snapshot that is being encrypted and written. Dropping it before `finish` removes the file.
-pub(super) struct Incoming<D: Dir> {
+pub(super) struct SnapshotSink<D: Dir> {
     dir: D,
     /// `None` after `finish`.
     file: Option<BlocksWriter<D::File>>,
     name: String,
-    due: Due,
+    due: RebuildFlag,
 }
 
-impl<D: Dir> Incoming<D> {
+impl<D: Dir> SnapshotSink<D> {
     pub(super) fn write(&mut self, bytes: &[u8]) -> Result<(), SnapshotError> {
         let file = self.file.as_mut().expect("taken at the end only");
         file.write(bytes).map_err(io_error("write"))
@@ -470,10 +470,10 @@ impl<D: Dir> Incoming<D> {
         let file = self.file.take().expect("taken here only");
         match file.finish() {
             Ok(content) => {
-                let pending = Pending {
+                let pending = PendingFile {
                     dir: self.dir.clone(),
                     name: self.name.clone(),
-                    waits: AtomicBool::new(true),
+                    is_uninstalled: AtomicBool::new(true),
                 };
                 Ok(SnapshotFile {
                     content,
@@ -495,7 +495,7 @@ fn discard(dir: &impl Dir, name: &str) {
     }
 }
 
-impl<D: Dir> Drop for Incoming<D> {
+impl<D: Dir> Drop for SnapshotSink<D> {
     fn drop(&mut self) {
         if self.file.is_some() {
             discard(&self.dir, &self.name);

@@ -32,7 +32,7 @@ fn write<D: Dir>(dir: &D, index: u64, len: usize) -> Result<(), SnapshotError> {
     snapshots.make_current(&meta(index), file).map(drop)
 }
 
-fn found<D: Dir>(dir: &D) -> Result<Option<(SnapshotMeta, Vec<u8>)>, SnapshotError> {
+fn read_current<D: Dir>(dir: &D) -> Result<Option<(SnapshotMeta, Vec<u8>)>, SnapshotError> {
     let snapshots = Snapshots::open(dir.clone(), keys())?;
     let Some((_, file)) = snapshots.current() else {
         return Ok(None);
@@ -46,12 +46,12 @@ fn found<D: Dir>(dir: &D) -> Result<Option<(SnapshotMeta, Vec<u8>)>, SnapshotErr
 }
 
 #[test]
-fn what_is_written_is_read() {
+fn snapshot_round_trips() {
     for len in [0, 1, 1000, 70_001] {
         let dir = SimDir::new(Fault::None, 1);
-        assert_eq!(found(&dir).unwrap(), None);
+        assert_eq!(read_current(&dir).unwrap(), None);
         write(&dir, 7, len).unwrap();
-        assert_eq!(found(&dir).unwrap(), Some((meta(7), body(len))));
+        assert_eq!(read_current(&dir).unwrap(), Some((meta(7), body(len))));
     }
 }
 
@@ -60,7 +60,7 @@ fn an_older_snapshot_does_not_replace_a_newer_one() {
     let dir = SimDir::new(Fault::None, 1);
     write(&dir, 7, 700).unwrap();
     write(&dir, 6, 600).unwrap();
-    assert_eq!(found(&dir).unwrap(), Some((meta(7), body(700))));
+    assert_eq!(read_current(&dir).unwrap(), Some((meta(7), body(700))));
     assert_eq!(dir.list().unwrap(), [NAME]);
 }
 
@@ -71,7 +71,7 @@ fn any_flipped_bit_is_noticed() {
     let len = dir.open(NAME).unwrap().len().unwrap();
     for offset in 0..len {
         dir.damage(NAME, offset as usize);
-        assert!(found(&dir).is_err(), "byte {offset}");
+        assert!(read_current(&dir).is_err(), "byte {offset}");
         dir.damage(NAME, offset as usize);
     }
 }
@@ -80,11 +80,11 @@ fn any_flipped_bit_is_noticed() {
 fn a_crash_leaves_the_old_or_the_new_one() {
     for crash_at in 0..40 {
         let dir = SimDir::new(Fault::CrashAt(crash_at), crash_at);
-        let told = [write(&dir, 1, 700).is_ok(), write(&dir, 2, 900).is_ok()];
-        let len = found(&dir.after_crash(Fault::None))
+        let result = [write(&dir, 1, 700).is_ok(), write(&dir, 2, 900).is_ok()];
+        let len = read_current(&dir.after_crash(Fault::None))
             .unwrap()
             .map(|(_, body)| body.len());
-        match told {
+        match result {
             [false, _] => assert!(matches!(len, None | Some(700)), "crash at {crash_at}: {len:?}"),
             [true, false] => assert!(matches!(len, Some(700 | 900)), "crash at {crash_at}: {len:?}"),
             [true, true] => assert_eq!(len, Some(900)),
@@ -96,14 +96,14 @@ fn a_crash_leaves_the_old_or_the_new_one() {
 fn an_unfinished_snapshot_leaves_nothing() {
     let dir = SimDir::new(Fault::None, 1);
     let snapshots = Snapshots::open(dir.clone(), keys()).unwrap();
-    let mut incoming = snapshots.receive().unwrap();
+    let mut incoming = snapshots.create_temporary().unwrap();
     incoming.write(&[1; 10]).unwrap();
     drop(incoming);
     assert!(dir.list().unwrap().is_empty());
 }
 
 #[test]
-fn one_that_nobody_installs_goes_with_its_last_holder() {
+fn uninstalled_snapshot_is_removed_with_its_last_handle() {
     let dir = SimDir::new(Fault::None, 1);
     let snapshots = Snapshots::open(dir.clone(), keys()).unwrap();
     for installed in [false, true] {
@@ -120,7 +120,7 @@ fn one_that_nobody_installs_goes_with_its_last_holder() {
 }
 
 #[test]
-fn one_that_does_not_fit_leaves_the_one_before_alone() {
+fn full_disk_keeps_the_previous_snapshot() {
     let dir = SimDir::new(Fault::None, 1);
     write(&dir, 7, 700).unwrap();
     for capacity in [100, 100_000] {
@@ -129,23 +129,23 @@ fn one_that_does_not_fit_leaves_the_one_before_alone() {
         assert!(full.is_full(), "{full}");
         assert_eq!(dir.list().unwrap(), [NAME]);
     }
-    assert_eq!(found(&dir).unwrap(), Some((meta(7), body(700))));
+    assert_eq!(read_current(&dir).unwrap(), Some((meta(7), body(700))));
 }
 
 #[test]
-fn the_next_one_needs_room_beside_the_one_before() {
+fn new_snapshot_needs_space_beside_the_current_one() {
     let dir = SimDir::new(Fault::None, 1);
     write(&dir, 7, 70_001).unwrap();
     let snapshots = Snapshots::open(dir.clone(), keys()).unwrap();
-    assert!(snapshots.has_room());
+    assert!(snapshots.has_space());
     for (capacity, fits) in [(100_000, false), (150_000, false), (200_000, true)] {
         dir.set_fault(Fault::Capacity(capacity));
-        assert_eq!(snapshots.has_room(), fits, "{capacity}");
+        assert_eq!(snapshots.has_space(), fits, "{capacity}");
     }
 }
 
 /// All bytes of every file.
-fn raw(dir: &SimDir) -> Vec<u8> {
+fn raw_bytes(dir: &SimDir) -> Vec<u8> {
     let mut all = Vec::new();
     for name in dir.list().unwrap() {
         let file = dir.open(&name).unwrap();
@@ -157,14 +157,14 @@ fn raw(dir: &SimDir) -> Vec<u8> {
 }
 
 #[test]
-fn what_is_received_is_sealed_before_it_is_on_disk() {
+fn received_snapshot_is_encrypted_before_it_reaches_disk() {
     let (from, to) = (SimDir::new(Fault::None, 1), SimDir::new(Fault::None, 2));
     write(&from, 7, 300_000).unwrap();
     let sender = Snapshots::open(from.clone(), keys()).unwrap();
     let (_, file) = sender.current().unwrap();
     let own = Keys::new(Path::new("storage.keys"), vec![Key::generate()]);
     let receiver = Snapshots::open(to.clone(), own.clone()).unwrap();
-    let mut incoming = receiver.receive().unwrap();
+    let mut incoming = receiver.create_temporary().unwrap();
     let sent = file.chunk(0).unwrap();
     assert_eq!(sent.len() as u64, file.len());
     let part = &body(300_000)[1000..1064];
@@ -172,13 +172,13 @@ fn what_is_received_is_sealed_before_it_is_on_disk() {
     assert!(in_the_clear(&sent), "the transfer format is plaintext");
     for piece in sent.chunks(70_000) {
         incoming.write(piece).unwrap();
-        assert!(!in_the_clear(&raw(&to)));
+        assert!(!in_the_clear(&raw_bytes(&to)));
     }
-    assert!(raw(&to).len() > 200_000, "most of it is on disk");
+    assert!(raw_bytes(&to).len() > 200_000, "most of it is on disk");
     let received = incoming.finish().unwrap();
     assert_eq!(receiver.verify(&received).unwrap(), meta(7));
     receiver.make_current(&meta(7), received).unwrap();
-    assert!(!in_the_clear(&raw(&to)));
+    assert!(!in_the_clear(&raw_bytes(&to)));
     assert!(Snapshots::open(to.clone(), own).is_ok());
     let refused = Snapshots::open(to, keys())
         .err()
@@ -187,7 +187,7 @@ fn what_is_received_is_sealed_before_it_is_on_disk() {
 }
 
 #[test]
-fn a_snapshot_of_the_version_before_is_read_and_the_next_one_sealed() {
+fn plaintext_snapshot_is_read_and_the_next_is_encrypted() {
     let dir = SimDir::new(Fault::None, 1);
     write(&dir, 7, 70_001).unwrap();
     let (_, file) = Snapshots::open(dir.clone(), keys()).unwrap().current().unwrap();
@@ -198,12 +198,12 @@ fn a_snapshot_of_the_version_before_is_read_and_the_next_one_sealed() {
         "the transfer format equals the old disk format"
     );
     crate::store::replace(&dir, NAME, &clear).unwrap();
-    assert_eq!(raw(&dir), clear);
-    assert_eq!(found(&dir).unwrap(), Some((meta(7), body(70_001))));
+    assert_eq!(raw_bytes(&dir), clear);
+    assert_eq!(read_current(&dir).unwrap(), Some((meta(7), body(70_001))));
     write(&dir, 8, 70_001).unwrap();
-    assert_eq!(found(&dir).unwrap(), Some((meta(8), body(70_001))));
+    assert_eq!(read_current(&dir).unwrap(), Some((meta(8), body(70_001))));
     let part = &body(64)[..];
-    assert!(!raw(&dir).windows(part.len()).any(|window| window == part));
+    assert!(!raw_bytes(&dir).windows(part.len()).any(|window| window == part));
 }
 
 #[test]
@@ -220,6 +220,6 @@ fn a_snapshot_sealed_with_an_older_key_is_read() {
     let only_new = Keys::new(Path::new("storage.keys"), all[..1].to_vec());
     assert!(Snapshots::open(dir.clone(), only_new).is_ok());
     let refused = Snapshots::open(dir, keys()).err().expect("its key is gone");
-    let told = std::error::Error::source(&refused).unwrap().to_string();
-    assert!(told.contains("not in storage.keys"), "{told}");
+    let result = std::error::Error::source(&refused).unwrap().to_string();
+    assert!(result.contains("not in storage.keys"), "{result}");
 }

@@ -6,8 +6,8 @@ use proto::Message;
 use proto::state::v1::Command;
 
 use super::Node;
-use super::cluster_test::{Cluster, applied, write};
-use super::node::{At, Refusal};
+use super::cluster_test::{Cluster, assert_applied, token_command};
+use super::node::{LeaderError, LeaderResult};
 use crate::store::os::OsDir;
 
 /// The number of concurrent writers, and of writes per writer.
@@ -17,12 +17,12 @@ const WRITES: usize = 100;
 const SNAPSHOT_ENTRIES: u64 = 100;
 
 /// Commits a command as an entry of its own, wherever the leader is.
-async fn entry(nodes: &[Node<OsDir>], command: &Command) {
+async fn commit_as_own_entry(nodes: &[Node<OsDir>], command: &Command) {
     loop {
         for node in nodes {
-            match node.propose_here(vec![command.encode_to_vec()]).await {
-                Ok(At::Leader(_)) => return,
-                Ok(At::Other(_)) | Err(Refusal::Unknown(_)) => {}
+            match node.propose_as_leader(vec![command.encode_to_vec()]).await {
+                Ok(LeaderResult::Leader(_)) => return,
+                Ok(LeaderResult::NotLeader(_)) | Err(LeaderError::Unknown(_)) => {}
                 Err(cause) => panic!("{cause:?}"),
             }
         }
@@ -31,16 +31,16 @@ async fn entry(nodes: &[Node<OsDir>], command: &Command) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writes_go_on_through_repeated_snapshots_and_purges() {
-    let (_cluster, nodes) = Cluster::three(SNAPSHOT_ENTRIES).await;
+async fn writes_continue_through_repeated_snapshots_and_purges() {
+    let (_cluster, nodes) = Cluster::with_three_voters(SNAPSHOT_ENTRIES).await;
     let writers = (0..WRITERS).map(|writer| {
         let nodes: Vec<Node<OsDir>> = nodes.iter().map(|member| member.node.clone()).collect();
         tokio::spawn(async move {
             for i in 0..WRITES {
                 // Use few distinct tokens, because this test stresses the log and not the state.
-                let mut command = write(&format!("t{}", i % 10));
+                let mut command = token_command(&format!("t{}", i % 10));
                 command.request_id = format!("{writer}-{i}");
-                entry(&nodes, &command).await;
+                commit_as_own_entry(&nodes, &command).await;
             }
         })
     });
@@ -50,7 +50,7 @@ async fn writes_go_on_through_repeated_snapshots_and_purges() {
             .expect("the writers finish")
             .unwrap();
     }
-    applied(nodes[0].node.propose(write("last")).await.unwrap());
+    assert_applied(nodes[0].node.propose(token_command("last")).await.unwrap());
     let state = nodes[0].node.read().await.unwrap();
     for node in &nodes {
         assert_eq!(node.node.read().await.unwrap().revision(), state.revision());

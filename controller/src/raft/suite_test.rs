@@ -3,14 +3,14 @@
 use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
 
-use super::log::{LogStore, SEGMENT_BYTES, WriteBy};
-use super::machine::{Published, StateMachine};
+use super::log::{LogStore, SEGMENT_BYTES, WriteMode};
+use super::machine::{StateChannels, StateMachine};
 use super::snapshot::Snapshots;
 use super::types::Types;
 use crate::store::os::OsDir;
 use seal::{Key, Keys};
 
-struct Builder(WriteBy);
+struct Builder(WriteMode);
 
 impl StoreBuilder<Types, LogStore<OsDir>, StateMachine<OsDir>, tempfile::TempDir> for Builder {
     async fn build(
@@ -25,17 +25,17 @@ impl StoreBuilder<Types, LogStore<OsDir>, StateMachine<OsDir>, tempfile::TempDir
         Ok((
             tmp,
             store,
-            StateMachine::new(snapshots, self.0, state::SCHEMA_LEVEL, Published::new()),
+            StateMachine::new(snapshots, self.0, state::SCHEMA_LEVEL, StateChannels::new()),
         ))
     }
 }
 
 #[tokio::test]
-async fn log_and_state_machine_pass_the_librarys_suite_with_a_writer_thread() {
-    Suite::test_all(Builder(WriteBy::Thread)).await.unwrap();
+async fn openraft_storage_suite_passes_with_writer_thread() {
+    Suite::test_all(Builder(WriteMode::Thread)).await.unwrap();
 }
 
 #[tokio::test]
-async fn log_and_state_machine_pass_the_librarys_suite_written_by_the_caller() {
-    Suite::test_all(Builder(WriteBy::Caller)).await.unwrap();
+async fn openraft_storage_suite_passes_with_inline_writes() {
+    Suite::test_all(Builder(WriteMode::Caller)).await.unwrap();
 }

@@ -32,36 +32,36 @@ pub fn heartbeat_ms(election_ms: u64) -> u64 {
 
 /// The time of the last accepted message from a leader; `None` once a candidate is known.
 #[derive(Debug, Default)]
-pub(super) struct Heard(Mutex<Option<Instant>>);
+pub(super) struct LeaderContact(Mutex<Option<Instant>>);
 
-impl Heard {
+impl LeaderContact {
     fn last(&self) -> MutexGuard<'_, Option<Instant>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records a message that openraft has accepted, so openraft's own lease started no later.
-    pub(super) fn now(&self) {
+    pub(super) fn record(&self) {
         *self.last() = Some(Instant::now());
     }
 
     /// Records another member's election, so that this member does not compete with it.
-    pub(super) fn of_a_candidate(&self) {
+    pub(super) fn clear(&self) {
         *self.last() = None;
     }
 }
 
 /// The random delay between the lease's expiry and an election. It lets the other followers' leases expire too, and makes split votes rare.
-fn hesitation(lease: Duration) -> Duration {
+fn election_jitter(lease: Duration) -> Duration {
     let [share] = random_bytes();
     lease / 32 + lease * 7 / 32 * u32::from(share) / 256
 }
 
 /// Runs the timers until the member is dropped. `lease` is how long openraft follows a silent leader.
-pub(super) async fn keep<D: Dir>(member: Weak<Inner<D>>, heartbeat: Duration, lease: Duration) {
+pub(super) async fn run_timers<D: Dir>(member: Weak<Inner<D>>, heartbeat: Duration, lease: Duration) {
     let Some(mut metrics) = member.upgrade().map(|inner| inner.raft.server_metrics()) else {
         return;
     };
-    let mut patience = lease + hesitation(lease);
+    let mut election_delay = lease + election_jitter(lease);
     loop {
         let (leads, alone) = {
             let metrics = metrics.borrow_watched();
@@ -71,16 +71,19 @@ pub(super) async fn keep<D: Dir>(member: Weak<Inner<D>>, heartbeat: Duration, le
         let Some(inner) = member.upgrade() else { return };
         let now = Instant::now();
         if leads {
-            inner.heard.of_a_candidate(); // after losing leadership, it must not time out on the previous leader
+            inner.contact.clear(); // after losing leadership, it must not time out on the previous leader
         }
-        let end = inner.heard.last().map(|heard| heard + patience);
+        let end = inner
+            .contact
+            .last()
+            .map(|last_contact| last_contact + election_delay);
         let (asked, next) = match end {
             _ if leads && alone => (Ok(()), None),
             _ if leads => (inner.raft.trigger().heartbeat().await, Some(now + heartbeat)),
             Some(end) if end > now => (Ok(()), Some(end)),
             Some(_) => {
-                inner.heard.of_a_candidate();
-                patience = lease + hesitation(lease);
+                inner.contact.clear();
+                election_delay = lease + election_jitter(lease);
                 (inner.raft.trigger().elect(true).await, Some(now + lease))
             }
             // While openraft's timers run, a leader may return.
@@ -113,7 +116,7 @@ mod tests {
 
     /// A controller must still start if its operator has set only the election timeout, to a value that suited heartbeats of 50 ms.
     #[test]
-    fn a_heartbeat_that_nobody_has_set_is_shorter_than_any_election_timeout() {
+    fn default_heartbeat_is_shorter_than_any_election_timeout() {
         assert!((51..3000).all(|election| (1..election).contains(&heartbeat_ms(election))));
         assert_eq!([ELECTION_MS, 2000].map(heartbeat_ms), [HEARTBEAT_MS; 2]);
     }

@@ -14,7 +14,7 @@ openraft::declare_raft_types!(
     /// openraft's type parameters. Each term has at most one leader, as in the Raft paper.
     pub Types:
         D = Proposal,
-        R = Answer,
+        R = EntryReplies,
         NodeId = MemberId,
         Node = Member,
         LeaderId = openraft::impls::leader_id_std::LeaderId<u64, MemberId>,
@@ -32,7 +32,7 @@ pub(crate) type Runtime = openraft::rt::deterministic_rng::DeterministicRng<open
 /// Runs work that may spawn openraft's tasks. In tests these need a seed, which is random outside a simulation.
 #[cfg(test)]
 pub(crate) async fn seeded<T>(work: impl Future<Output = T>) -> T {
-    match crate::simulated::inside() {
+    match crate::simulated::is_active() {
         true => work.await,
         false => Runtime::scope(u64::from_le_bytes(crate::simulated::random_bytes()), work).await,
     }
@@ -80,7 +80,7 @@ pub struct Proposal(pub Bytes);
 
 impl Proposal {
     /// Combines encoded commands, in order.
-    pub fn of(mut commands: Vec<Vec<u8>>) -> Self {
+    pub fn from_commands(mut commands: Vec<Vec<u8>>) -> Self {
         if let [command] = commands.as_mut_slice() {
             return Self(std::mem::take(command).into());
         }
@@ -94,7 +94,7 @@ impl Proposal {
 
     /// Returns the proposal's schema level and its encoded commands, without copying them.
     pub(super) fn commands(&self) -> Result<(u32, Vec<Bytes>), proto::DecodeError> {
-        let Outline { level, batch } = prost::Message::decode(self.0.clone())?;
+        let CommandHeader { level, batch } = prost::Message::decode(self.0.clone())?;
         Ok((
             level,
             batch.map_or_else(|| vec![self.0.clone()], |batch| batch.commands),
@@ -105,17 +105,17 @@ impl Proposal {
 /// The fields of a `Command` that distinguish a batch from a single command.
 #[derive(prost::Message)]
 #[prost(skip_debug)]
-struct Outline {
+struct CommandHeader {
     #[prost(uint32, tag = "3")]
     level: u32,
     #[prost(message, optional, tag = "11")]
-    batch: Option<Slices>,
+    batch: Option<ZeroCopyBatch>,
 }
 
 /// A `CommandBatch` that decodes without copying its commands.
 #[derive(prost::Message)]
 #[prost(skip_debug)]
-struct Slices {
+struct ZeroCopyBatch {
     #[prost(bytes = "bytes", repeated, tag = "1")]
     commands: Vec<Bytes>,
 }
@@ -159,16 +159,16 @@ impl<'de> Deserialize<'de> for Proposal {
 
 /// The result of applying an entry: one reply for each command.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Answer(pub Vec<CommandReply>);
+pub struct EntryReplies(pub Vec<CommandReply>);
 
 /// openraft requires serde for its responses. They never leave the process, so these methods are not called.
-impl Serialize for Answer {
+impl Serialize for EntryReplies {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_seq(self.0.iter().map(Message::encode_to_vec))
     }
 }
 
-impl<'de> Deserialize<'de> for Answer {
+impl<'de> Deserialize<'de> for EntryReplies {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let replies = Vec::<Vec<u8>>::deserialize(deserializer)?;
         let replies: Result<_, _> = replies
@@ -184,7 +184,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_proposal_comes_apart_into_what_it_was_made_of() {
+    fn proposal_round_trips_its_commands() {
         let command = |level| {
             Command {
                 level,
@@ -194,7 +194,7 @@ mod tests {
         };
         for (commands, level) in [(vec![command(7)], 7), (vec![command(7), command(8)], BATCH_LEVEL)] {
             let slices = commands.iter().cloned().map(Bytes::from).collect();
-            assert_eq!(Proposal::of(commands).commands(), Ok((level, slices)));
+            assert_eq!(Proposal::from_commands(commands).commands(), Ok((level, slices)));
         }
     }
 }

@@ -49,32 +49,32 @@ pub(crate) struct Claims {
     nbf: u64,
     jti: String,
     #[serde(rename = "kubernetes.io")]
-    about: About,
+    about: KubernetesClaims,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct About {
+struct KubernetesClaims {
     namespace: String,
-    serviceaccount: Named,
+    serviceaccount: NameAndUid,
     /// The pod that the token is bound to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pod: Option<Named>,
+    pod: Option<NameAndUid>,
     /// The pod's node, for information only. A pod never changes its node, so checking the pod's uid is sufficient.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    node: Option<Named>,
+    node: Option<NameAndUid>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Named {
+struct NameAndUid {
     name: String,
     uid: String,
 }
 
 /// Why a token does not authenticate its bearer.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum TokenRefused {
+pub(crate) enum AccountTokenError {
     /// The token exceeds [`TOKEN_BYTES_MAX`].
     #[error("the bearer token has {bytes} bytes, more than {TOKEN_BYTES_MAX}")]
     TooLarge {
@@ -123,7 +123,7 @@ pub(crate) enum TokenRefused {
 
 /// Why a token cannot be issued.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum NotIssued {
+pub(crate) enum IssueError {
     /// The cluster has no settings yet.
     #[error("the cluster is still being set up")]
     Unready,
@@ -137,7 +137,7 @@ pub(crate) enum NotIssued {
     },
     /// The pod uses another ServiceAccount.
     #[error("pod {pod} runs as the service account {runs_as}, not as {name}")]
-    OfAnother {
+    AccountMismatch {
         /// The pod's name.
         pod: String,
         /// The pod's ServiceAccount.
@@ -147,7 +147,7 @@ pub(crate) enum NotIssued {
     },
     /// The pod has terminated.
     #[error("pod {pod} has ended")]
-    Ended {
+    PodTerminated {
         /// The pod's name.
         pod: String,
     },
@@ -164,35 +164,35 @@ impl AccountKey {
     /// Returns a token with these claims.
     pub(crate) fn sign(&self, claims: &Claims) -> String {
         let claims = serde_json::to_vec(claims).expect("strings and numbers serialize to JSON");
-        self.seal(HEADER.as_bytes(), &claims)
+        self.encode_and_sign(HEADER.as_bytes(), &claims)
     }
 
-    fn seal(&self, header: &[u8], claims: &[u8]) -> String {
+    fn encode_and_sign(&self, header: &[u8], claims: &[u8]) -> String {
         let signed = format!("{}.{}", BASE64URL.encode(header), BASE64URL.encode(claims));
         let signature = hmac::sign(&self.0, signed.as_bytes());
         format!("{signed}.{}", BASE64URL.encode(signature.as_ref()))
     }
 
     /// Verifies a token's signature and returns its claims, without validating them.
-    pub(crate) fn open(&self, token: &[u8]) -> Result<Claims, TokenRefused> {
+    pub(crate) fn verify(&self, token: &[u8]) -> Result<Claims, AccountTokenError> {
         if token.len() > TOKEN_BYTES_MAX {
-            return Err(TokenRefused::TooLarge { bytes: token.len() });
+            return Err(AccountTokenError::TooLarge { bytes: token.len() });
         }
         let mut parts = token.split(|byte| *byte == b'.');
         let (Some(header), Some(claims), Some(signature), None) =
             (parts.next(), parts.next(), parts.next(), parts.next())
         else {
-            return Err(TokenRefused::Foreign);
+            return Err(AccountTokenError::Foreign);
         };
         if header != BASE64URL.encode(HEADER).as_bytes() {
-            return Err(TokenRefused::Foreign);
+            return Err(AccountTokenError::Foreign);
         }
-        let foreign = |_| TokenRefused::Foreign;
+        let foreign = |_| AccountTokenError::Foreign;
         let signed = &token[..header.len() + 1 + claims.len()];
         let signature = BASE64URL.decode(signature).map_err(foreign)?;
-        hmac::verify(&self.0, signed, &signature).map_err(|_| TokenRefused::Foreign)?;
+        hmac::verify(&self.0, signed, &signature).map_err(|_| AccountTokenError::Foreign)?;
         let claims = BASE64URL.decode(claims).map_err(foreign)?;
-        serde_json::from_slice(&claims).map_err(|_| TokenRefused::Foreign)
+        serde_json::from_slice(&claims).map_err(|_| AccountTokenError::Foreign)
     }
 }
 
@@ -205,34 +205,34 @@ impl Claims {
         pod: Option<&Pod>,
         life_seconds: u32,
         now: u64,
-    ) -> Result<Self, NotIssued> {
-        let audience = state.settings().ok_or(NotIssued::Unready)?.cluster_id.clone();
-        let account = account(state, namespace, name).ok_or_else(|| NotIssued::NoAccount {
+    ) -> Result<Self, IssueError> {
+        let audience = state.settings().ok_or(IssueError::Unready)?.cluster_id.clone();
+        let account = account(state, namespace, name).ok_or_else(|| IssueError::NoAccount {
             namespace: namespace.to_owned(),
             name: name.to_owned(),
         })?;
-        let mut about = About {
+        let mut about = KubernetesClaims {
             namespace: namespace.to_owned(),
-            serviceaccount: named(&account),
+            serviceaccount: name_and_uid(&account),
             pod: None,
             node: None,
         };
         if let Some(pod) = pod {
             let meta = pod.metadata.clone().unwrap_or_default();
-            if has_ended(pod, now) {
-                return Err(NotIssued::Ended { pod: meta.name });
+            if has_terminated(pod, now) {
+                return Err(IssueError::PodTerminated { pod: meta.name });
             }
             let spec = pod.spec.clone().unwrap_or_default();
             if spec.service_account_name != name {
-                return Err(NotIssued::OfAnother {
+                return Err(IssueError::AccountMismatch {
                     pod: meta.name,
                     runs_as: spec.service_account_name,
                     name: name.to_owned(),
                 });
             }
-            about.pod = Some(named(&meta));
-            let node = state.get(&object::key_of(Kind::Node, "", &spec.node_name));
-            about.node = node.map(|node| named(object::meta(&node)));
+            about.pod = Some(name_and_uid(&meta));
+            let node = state.get(&object::make_key(Kind::Node, "", &spec.node_name));
+            about.node = node.map(|node| name_and_uid(object::meta(&node)));
         }
         let sub = rbac::account_user(namespace, name);
         Ok(Self {
@@ -249,11 +249,11 @@ impl Claims {
     }
 
     /// Replaces the default audience with `audiences`, unless that list is empty.
-    pub(crate) fn meant_for(mut self, audiences: &[impl AsRef<str>]) -> Self {
+    pub(crate) fn with_audiences(mut self, audiences: &[impl AsRef<str>]) -> Self {
         if !audiences.is_empty() {
             let cluster = self.aud.pop().unwrap_or_default();
             let named = |name: &str| {
-                if audience::is_own(name) {
+                if audience::is_cluster_audience(name) {
                     cluster.clone()
                 } else {
                     name.to_owned()
@@ -267,7 +267,7 @@ impl Claims {
     /// Whether the token is for the audience `name`.
     pub(crate) fn is_for(&self, state: &State, name: &str) -> bool {
         let cluster = state.settings().map(|settings| settings.cluster_id.as_str());
-        let name = if audience::is_own(name) {
+        let name = if audience::is_cluster_audience(name) {
             cluster
         } else {
             Some(name)
@@ -287,44 +287,44 @@ impl Claims {
 
     /// Validates the claims for this cluster's own audience.
     #[cfg(test)]
-    pub(crate) fn check(&self, state: &State, now: u64) -> Result<(), TokenRefused> {
+    pub(crate) fn check(&self, state: &State, now: u64) -> Result<(), AccountTokenError> {
         self.check_for("", state, now)
     }
 
     /// Validates the claims for an audience against the current state.
-    pub(crate) fn check_for(&self, audience: &str, state: &State, now: u64) -> Result<(), TokenRefused> {
-        let About {
+    pub(crate) fn check_for(&self, audience: &str, state: &State, now: u64) -> Result<(), AccountTokenError> {
+        let KubernetesClaims {
             namespace,
             serviceaccount: its,
             pod: bound,
             ..
         } = &self.about;
         if self.iss != ISSUER || !self.is_for(state, audience) {
-            return Err(TokenRefused::Audience);
+            return Err(AccountTokenError::Audience);
         }
         if self.sub != rbac::account_user(namespace, &its.name) {
-            return Err(TokenRefused::Foreign);
+            return Err(AccountTokenError::Foreign);
         }
         if now + LEEWAY_SECONDS < self.nbf {
-            return Err(TokenRefused::Early);
+            return Err(AccountTokenError::Early);
         }
         let name = self.sub.clone();
         if now >= self.exp {
-            return Err(TokenRefused::Expired { name });
+            return Err(AccountTokenError::Expired { name });
         }
-        if revoked::covers(state.revocations(), &self.sub, self.iat) {
-            return Err(TokenRefused::Revoked { name });
+        if revoked::is_revoked(state.revocations(), &self.sub, self.iat) {
+            return Err(AccountTokenError::Revoked { name });
         }
         if account(state, namespace, &its.name).is_none_or(|account| account.uid != its.uid) {
-            return Err(TokenRefused::Account { name });
+            return Err(AccountTokenError::Account { name });
         }
         let Some(bound) = bound else { return Ok(()) };
-        let pod = state.get(&object::key_of(Kind::Pod, namespace, &bound.name));
+        let pod = state.get(&object::make_key(Kind::Pod, namespace, &bound.name));
         let pod = pod.and_then(object::into::<Pod>);
         let same = |pod: &Pod| pod.metadata.as_ref().is_some_and(|meta| meta.uid == bound.uid);
-        if pod.is_none_or(|pod| !same(&pod) || has_ended(&pod, now)) {
+        if pod.is_none_or(|pod| !same(&pod) || has_terminated(&pod, now)) {
             let pod = bound.name.clone();
-            return Err(TokenRefused::Pod { name, pod });
+            return Err(AccountTokenError::Pod { name, pod });
         }
         Ok(())
     }
@@ -343,21 +343,21 @@ impl Claims {
     }
 }
 
-fn named(meta: &ObjectMeta) -> Named {
-    Named {
+fn name_and_uid(meta: &ObjectMeta) -> NameAndUid {
+    NameAndUid {
         name: meta.name.clone(),
         uid: meta.uid.clone(),
     }
 }
 
 fn account(state: &State, namespace: &str, name: &str) -> Option<ObjectMeta> {
-    let found = state.get(&object::key_of(Kind::ServiceAccount, namespace, name))?;
+    let found = state.get(&object::make_key(Kind::ServiceAccount, namespace, name))?;
     let meta = object::meta(&found);
     meta.deletion_timestamp.is_none().then(|| meta.clone())
 }
 
 /// Whether a pod has terminated. A deleted pod can use its token during its grace period.
-fn has_ended(pod: &Pod, now: u64) -> bool {
+fn has_terminated(pod: &Pod, now: u64) -> bool {
     let phase = pod.status.as_ref().map_or("", |status| &status.phase);
     if ["Succeeded", "Failed"].contains(&phase) {
         return true;
@@ -371,6 +371,6 @@ fn has_ended(pod: &Pod, now: u64) -> bool {
 }
 
 #[cfg(test)]
-pub(super) fn sealed(key: &AccountKey, header: &str, claims: &serde_json::Value) -> String {
-    key.seal(header.as_bytes(), claims.to_string().as_bytes())
+pub(super) fn sign_raw(key: &AccountKey, header: &str, claims: &serde_json::Value) -> String {
+    key.encode_and_sign(header.as_bytes(), claims.to_string().as_bytes())
 }

@@ -13,8 +13,8 @@ use proto::v1::{Container, Node, ObjectMeta, Pod, PodSpec, PodStatus, ServiceAcc
 use serde_json::{Value, json};
 use state::State;
 
-use super::account_token::{AccountKey, Claims, NotIssued, TOKEN_BYTES_MAX, TokenRefused, sealed};
-use super::ca::{ADMIN_LIFE, Authority};
+use super::account_token::{AccountKey, AccountTokenError, Claims, IssueError, TOKEN_BYTES_MAX, sign_raw};
+use super::ca::{ADMIN_CERT_LIFETIME, Authority};
 use super::identity::Identity;
 use super::revoked::revocation;
 
@@ -33,7 +33,7 @@ impl Cluster {
             state: State::new(),
             key: AccountKey::derive(b"the CA's key"),
         };
-        cluster.tell(Body::Settings(ClusterSettings {
+        cluster.apply_command(Body::Settings(ClusterSettings {
             cluster_id: "test".to_owned(),
             pod_cidr: "10.244.0.0/16".to_owned(),
             service_cidr: "10.96.0.0/16".to_owned(),
@@ -45,13 +45,13 @@ impl Cluster {
             metadata: meta("n1", "uid-n1"),
             ..Default::default()
         };
-        cluster.tell(Body::NodeJoin(NodeJoin { node: Some(node) }));
-        cluster.make_account("uid-robot");
-        cluster.make_pod("uid-web");
+        cluster.apply_command(Body::NodeJoin(NodeJoin { node: Some(node) }));
+        cluster.create_account("uid-robot");
+        cluster.create_pod("uid-web");
         cluster
     }
 
-    fn tell(&mut self, kind: Body) {
+    fn apply_command(&mut self, kind: Body) {
         let outcome = self.state.apply(&Command {
             time: Some(proto::Timestamp {
                 seconds: NOW as i64,
@@ -61,11 +61,11 @@ impl Cluster {
             kind: Some(kind),
             ..Default::default()
         });
-        assert!(outcome.applied(), "{:?}", outcome.reply);
+        assert!(outcome.is_applied(), "{:?}", outcome.reply);
     }
 
-    fn operate(&mut self, operation: Op) {
-        self.tell(Body::Transaction(Transaction {
+    fn apply_operation(&mut self, operation: Op) {
+        self.apply_command(Body::Transaction(Transaction {
             operations: vec![Operation {
                 operation: Some(operation),
             }],
@@ -73,17 +73,17 @@ impl Cluster {
         }));
     }
 
-    fn make_account(&mut self, uid: &str) {
+    fn create_account(&mut self, uid: &str) {
         let account = ServiceAccount {
             metadata: meta("robot", uid),
             ..Default::default()
         };
-        self.operate(Op::Put(Box::new(Put {
+        self.apply_operation(Op::Put(Box::new(Put {
             object: Some(object::from(account)),
         })));
     }
 
-    fn make_pod(&mut self, uid: &str) {
+    fn create_pod(&mut self, uid: &str) {
         let pod = Pod {
             metadata: meta("web", uid),
             spec: Some(PodSpec {
@@ -97,25 +97,25 @@ impl Cluster {
             }),
             ..Default::default()
         };
-        self.operate(Op::Put(Box::new(Put {
+        self.apply_operation(Op::Put(Box::new(Put {
             object: Some(object::from(pod)),
         })));
-        self.operate(Op::Bind(Bind {
-            pod: Some(object::key_of(Kind::Pod, "default", "web")),
+        self.apply_operation(Op::Bind(Bind {
+            pod: Some(object::make_key(Kind::Pod, "default", "web")),
             uid: uid.to_owned(),
             node: "n1".to_owned(),
         }));
     }
 
     fn delete(&mut self, kind: Kind, name: &str) {
-        self.operate(Op::Delete(DeleteOp {
-            key: Some(object::key_of(kind, "default", name)),
+        self.apply_operation(Op::Delete(DeleteOp {
+            key: Some(object::make_key(kind, "default", name)),
             ..Default::default()
         }));
     }
 
     fn pod(&self) -> Pod {
-        let pod = self.state.get(&object::key_of(Kind::Pod, "default", "web"));
+        let pod = self.state.get(&object::make_key(Kind::Pod, "default", "web"));
         pod.and_then(object::into).unwrap()
     }
 
@@ -131,14 +131,14 @@ impl Cluster {
         self.key.sign(&self.claims(Some(&self.pod())))
     }
 
-    fn at(&self, token: &str, now: u64) -> Result<Claims, TokenRefused> {
-        let claims = self.key.open(token.as_bytes())?;
+    fn validate_at(&self, token: &str, now: u64) -> Result<Claims, AccountTokenError> {
+        let claims = self.key.verify(token.as_bytes())?;
         claims.check(&self.state, now)?;
         Ok(claims)
     }
 
-    fn refused(&self, token: &str, now: u64) -> TokenRefused {
-        self.at(token, now).unwrap_err()
+    fn rejection_at(&self, token: &str, now: u64) -> AccountTokenError {
+        self.validate_at(token, now).unwrap_err()
     }
 }
 
@@ -160,22 +160,22 @@ fn read(part: &str) -> Value {
     serde_json::from_slice(&BASE64URL.decode(part).unwrap()).unwrap()
 }
 
-fn whose() -> String {
+fn robot_user() -> String {
     ROBOT.to_owned()
 }
 
 #[test]
-fn a_token_says_what_kubernetes_tokens_say_and_who_bears_it() {
+fn token_has_kubernetes_claims_and_identifies_its_bearer() {
     let cluster = Cluster::new();
     let token = cluster.bound_token();
     assert!(token.len() < TOKEN_BYTES_MAX / 4);
     let [header, claims, _] = parts(&token);
     assert_eq!(read(header), json!({"alg": "HS256", "typ": "JWT"}));
-    let mut said = read(claims);
-    assert!(!said["jti"].as_str().unwrap().is_empty());
-    said["jti"] = "id".into();
+    let mut payload = read(claims);
+    assert!(!payload["jti"].as_str().unwrap().is_empty());
+    payload["jti"] = "id".into();
     assert_eq!(
-        said,
+        payload,
         json!({
             "iss": "bulkhead", "sub": ROBOT, "aud": ["test"],
             "exp": NOW + 3600, "iat": NOW, "nbf": NOW, "jti": "id",
@@ -187,20 +187,20 @@ fn a_token_says_what_kubernetes_tokens_say_and_who_bears_it() {
             },
         })
     );
-    let bearer = cluster.at(&token, NOW).unwrap().authenticated();
+    let bearer = cluster.validate_at(&token, NOW).unwrap().authenticated();
     let groups = ["system:serviceaccounts", "system:serviceaccounts:default"];
     let expected = Identity::User {
-        name: whose(),
+        name: robot_user(),
         groups: groups.map(str::to_owned).to_vec(),
     };
     assert_eq!(bearer.identity, expected);
     assert_eq!((bearer.not_after, bearer.issued), (NOW + 3600, NOW));
-    let said = read(parts(&cluster.token())[1]);
-    assert!(said["kubernetes.io"].get("pod").is_none());
+    let payload = read(parts(&cluster.token())[1]);
+    assert!(payload["kubernetes.io"].get("pod").is_none());
 }
 
 #[test]
-fn whatever_is_changed_about_a_token_makes_it_foreign() {
+fn any_modification_invalidates_a_token() {
     let cluster = Cluster::new();
     let token = cluster.token();
     let [header, claims, signature] = parts(&token);
@@ -225,29 +225,33 @@ fn whatever_is_changed_about_a_token_makes_it_foreign() {
         format!("{none}.{claims}.{signature}"),
         other,
         // Signed with the correct key, but with a different header.
-        sealed(&cluster.key, r#"{"alg":"none","typ":"JWT"}"#, &read(claims)),
-        sealed(&cluster.key, r#"{"alg":"ES256","typ":"JWT"}"#, &read(claims)),
-        sealed(&cluster.key, r#"{"alg":"HS512","typ":"JWT"}"#, &read(claims)),
-        sealed(&cluster.key, r#"{"typ":"JWT","alg":"HS256"}"#, &read(claims)),
+        sign_raw(&cluster.key, r#"{"alg":"none","typ":"JWT"}"#, &read(claims)),
+        sign_raw(&cluster.key, r#"{"alg":"ES256","typ":"JWT"}"#, &read(claims)),
+        sign_raw(&cluster.key, r#"{"alg":"HS512","typ":"JWT"}"#, &read(claims)),
+        sign_raw(&cluster.key, r#"{"typ":"JWT","alg":"HS256"}"#, &read(claims)),
     ] {
-        assert_eq!(cluster.refused(&changed, NOW), TokenRefused::Foreign, "{changed}");
+        assert_eq!(
+            cluster.rejection_at(&changed, NOW),
+            AccountTokenError::Foreign,
+            "{changed}"
+        );
     }
     for at in 0..token.len() {
         let mut bytes = token.clone().into_bytes();
         bytes[at] ^= 1;
         assert_eq!(
-            cluster.key.open(&bytes).unwrap_err(),
-            TokenRefused::Foreign,
+            cluster.key.verify(&bytes).unwrap_err(),
+            AccountTokenError::Foreign,
             "byte {at}"
         );
     }
     assert_eq!(
-        cluster.refused(&"a".repeat(TOKEN_BYTES_MAX + 1), NOW),
-        TokenRefused::TooLarge {
+        cluster.rejection_at(&"a".repeat(TOKEN_BYTES_MAX + 1), NOW),
+        AccountTokenError::TooLarge {
             bytes: TOKEN_BYTES_MAX + 1
         }
     );
-    cluster.at(&token, NOW).unwrap();
+    cluster.validate_at(&token, NOW).unwrap();
 }
 
 #[test]
@@ -257,30 +261,42 @@ fn claims_are_read_strictly() {
     let with = |change: &dyn Fn(&mut Value)| {
         let mut claims = claims.clone();
         change(&mut claims);
-        let token = sealed(&cluster.key, r#"{"alg":"HS256","typ":"JWT"}"#, &claims);
-        cluster.at(&token, NOW).map(|_| ())
+        let token = sign_raw(&cluster.key, r#"{"alg":"HS256","typ":"JWT"}"#, &claims);
+        cluster.validate_at(&token, NOW).map(|_| ())
     };
     assert_eq!(with(&|_| {}), Ok(()));
     assert_eq!(with(&|claims| claims["aud"] = json!(["other", "test"])), Ok(()));
     for (change, refused) in [
         (
             &(|claims: &mut Value| claims["aud"] = json!(["other"])) as &dyn Fn(&mut Value),
-            TokenRefused::Audience,
+            AccountTokenError::Audience,
         ),
-        (&|claims| claims["iss"] = "other".into(), TokenRefused::Audience),
-        (&|claims| claims["aud"] = json!("test"), TokenRefused::Foreign),
-        (&|claims| claims["aud"] = json!([]), TokenRefused::Audience),
-        (&|claims| claims["exp"] = "later".into(), TokenRefused::Foreign),
-        (&|claims| claims["exp"] = (-1).into(), TokenRefused::Foreign),
-        (&|claims| claims["groups"] = json!(["x"]), TokenRefused::Foreign),
+        (
+            &|claims| claims["iss"] = "other".into(),
+            AccountTokenError::Audience,
+        ),
+        (
+            &|claims| claims["aud"] = json!("test"),
+            AccountTokenError::Foreign,
+        ),
+        (&|claims| claims["aud"] = json!([]), AccountTokenError::Audience),
+        (
+            &|claims| claims["exp"] = "later".into(),
+            AccountTokenError::Foreign,
+        ),
+        (&|claims| claims["exp"] = (-1).into(), AccountTokenError::Foreign),
+        (
+            &|claims| claims["groups"] = json!(["x"]),
+            AccountTokenError::Foreign,
+        ),
         // `sub` must match the ServiceAccount in the Kubernetes claims.
         (
             &|claims| claims["sub"] = "system:serviceaccount:default:other".into(),
-            TokenRefused::Foreign,
+            AccountTokenError::Foreign,
         ),
         (
             &|claims| claims["kubernetes.io"]["namespace"] = "other".into(),
-            TokenRefused::Foreign,
+            AccountTokenError::Foreign,
         ),
     ] {
         let mut changed = claims.clone();
@@ -290,42 +306,42 @@ fn claims_are_read_strictly() {
 }
 
 #[test]
-fn a_token_has_its_time() {
+fn token_is_valid_only_between_nbf_and_exp() {
     let cluster = Cluster::new();
     let token = cluster.token();
-    let expired = TokenRefused::Expired { name: whose() };
-    cluster.at(&token, NOW - 60).unwrap(); // a clock that is behind
-    assert_eq!(cluster.refused(&token, NOW - 61), TokenRefused::Early);
-    cluster.at(&token, NOW + 3599).unwrap();
-    assert_eq!(cluster.refused(&token, NOW + 3600), expired);
-    assert_eq!(cluster.refused(&token, u64::MAX - 100), expired);
+    let expired = AccountTokenError::Expired { name: robot_user() };
+    cluster.validate_at(&token, NOW - 60).unwrap(); // a clock that is behind
+    assert_eq!(cluster.rejection_at(&token, NOW - 61), AccountTokenError::Early);
+    cluster.validate_at(&token, NOW + 3599).unwrap();
+    assert_eq!(cluster.rejection_at(&token, NOW + 3600), expired);
+    assert_eq!(cluster.rejection_at(&token, u64::MAX - 100), expired);
 }
 
 #[test]
-fn a_token_ends_with_its_account_also_when_another_takes_the_name() {
+fn token_is_invalid_after_its_account_is_deleted_or_recreated() {
     let mut cluster = Cluster::new();
     let token = cluster.token();
-    let gone = TokenRefused::Account { name: whose() };
+    let gone = AccountTokenError::Account { name: robot_user() };
     cluster.delete(Kind::ServiceAccount, "robot");
-    assert_eq!(cluster.refused(&token, NOW), gone);
-    cluster.make_account("uid-other");
-    assert_eq!(cluster.refused(&token, NOW), gone);
-    cluster.at(&cluster.token(), NOW).unwrap();
+    assert_eq!(cluster.rejection_at(&token, NOW), gone);
+    cluster.create_account("uid-other");
+    assert_eq!(cluster.rejection_at(&token, NOW), gone);
+    cluster.validate_at(&cluster.token(), NOW).unwrap();
 }
 
 #[test]
-fn a_bound_token_ends_with_its_pod() {
-    let ended = TokenRefused::Pod {
-        name: whose(),
+fn bound_token_is_invalid_after_its_pod_terminates() {
+    let ended = AccountTokenError::Pod {
+        name: robot_user(),
         pod: "web".to_owned(),
     };
     // A deleted pod can use its token during its grace period.
     let mut cluster = Cluster::new();
     let (token, free) = (cluster.bound_token(), cluster.token());
     cluster.delete(Kind::Pod, "web");
-    cluster.at(&token, NOW + 30 + 60).unwrap();
-    assert_eq!(cluster.refused(&token, NOW + 30 + 61), ended);
-    cluster.at(&free, NOW + 30 + 61).unwrap();
+    cluster.validate_at(&token, NOW + 30 + 60).unwrap();
+    assert_eq!(cluster.rejection_at(&token, NOW + 30 + 61), ended);
+    cluster.validate_at(&free, NOW + 30 + 61).unwrap();
     let status = |phase: &str, gone| {
         Body::Status(StatusBatch {
             pods: vec![PodStatusUpdate {
@@ -340,17 +356,17 @@ fn a_bound_token_ends_with_its_pod() {
             ..Default::default()
         })
     };
-    cluster.tell(status("Failed", true));
-    assert_eq!(cluster.refused(&token, NOW), ended);
-    cluster.make_pod("uid-next");
-    assert_eq!(cluster.refused(&token, NOW), ended);
+    cluster.apply_command(status("Failed", true));
+    assert_eq!(cluster.rejection_at(&token, NOW), ended);
+    cluster.create_pod("uid-next");
+    assert_eq!(cluster.rejection_at(&token, NOW), ended);
 
     let mut cluster = Cluster::new();
     let token = cluster.bound_token();
-    cluster.tell(status("Running", false));
-    cluster.at(&token, NOW).unwrap();
-    cluster.tell(status("Succeeded", false));
-    assert_eq!(cluster.refused(&token, NOW), ended);
+    cluster.apply_command(status("Running", false));
+    cluster.validate_at(&token, NOW).unwrap();
+    cluster.apply_command(status("Succeeded", false));
+    assert_eq!(cluster.rejection_at(&token, NOW), ended);
     let again = Claims::new(
         &cluster.state,
         "default",
@@ -360,45 +376,45 @@ fn a_bound_token_ends_with_its_pod() {
         NOW,
     );
     let pod = "web".to_owned();
-    assert_eq!(again.unwrap_err(), NotIssued::Ended { pod });
+    assert_eq!(again.unwrap_err(), IssueError::PodTerminated { pod });
 }
 
 #[test]
-fn tokens_that_were_revoked_are_refused_and_later_ones_are_good() {
+fn revocation_rejects_earlier_tokens_only() {
     let mut cluster = Cluster::new();
     let token = cluster.token();
-    cluster.tell(Body::Revocation(revocation(ROBOT, ADMIN_LIFE, NOW)));
-    let revoked = TokenRefused::Revoked { name: whose() };
-    assert_eq!(cluster.refused(&token, NOW), revoked);
-    cluster.at(&cluster.token(), NOW).unwrap();
+    cluster.apply_command(Body::Revocation(revocation(ROBOT, ADMIN_CERT_LIFETIME, NOW)));
+    let revoked = AccountTokenError::Revoked { name: robot_user() };
+    assert_eq!(cluster.rejection_at(&token, NOW), revoked);
+    cluster.validate_at(&cluster.token(), NOW).unwrap();
 }
 
 #[test]
-fn tokens_are_made_for_accounts_that_are_there_and_pods_that_run_as_them() {
+fn token_requires_existing_account_and_matching_pod() {
     let mut cluster = Cluster::new();
     let made = |cluster: &Cluster, namespace: &str, name: &str| {
         Claims::new(&cluster.state, namespace, name, Some(&cluster.pod()), 3600, NOW)
     };
     assert!(matches!(
         made(&cluster, "default", "nobody"),
-        Err(NotIssued::NoAccount { name, .. }) if name == "nobody"
+        Err(IssueError::NoAccount { name, .. }) if name == "nobody"
     ));
     assert!(made(&cluster, "other", "robot").is_err());
     let account = ServiceAccount {
         metadata: meta("other", "uid-other"),
         ..Default::default()
     };
-    cluster.operate(Op::Put(Box::new(Put {
+    cluster.apply_operation(Op::Put(Box::new(Put {
         object: Some(object::from(account)),
     })));
     assert!(matches!(
         made(&cluster, "default", "other"),
-        Err(NotIssued::OfAnother { runs_as, .. }) if runs_as == "robot"
+        Err(IssueError::AccountMismatch { runs_as, .. }) if runs_as == "robot"
     ));
 }
 
 #[test]
-fn every_member_has_the_key_by_having_the_cas() {
+fn signing_key_is_derived_from_the_ca_key() {
     let cluster = Cluster::new();
     let claims = cluster.claims(None);
     let one = Authority::generate("test", NOW).unwrap();
@@ -406,10 +422,10 @@ fn every_member_has_the_key_by_having_the_cas() {
     // Load the CA from PEM, as a joining member does.
     let text = format!("\n{}\n", one.key());
     let same = Authority::load(one.certificate(), &text).unwrap();
-    assert_eq!(same.account_key().open(token.as_bytes()), Ok(claims));
+    assert_eq!(same.account_key().verify(token.as_bytes()), Ok(claims));
     let other = Authority::generate("test", NOW).unwrap();
     assert_eq!(
-        other.account_key().open(token.as_bytes()),
-        Err(TokenRefused::Foreign)
+        other.account_key().verify(token.as_bytes()),
+        Err(AccountTokenError::Foreign)
     );
 }

@@ -22,10 +22,10 @@ use proto::state::v1::CaRotation;
 use state::rotation::SPREADING;
 use tokio::sync::{Mutex, MutexGuard};
 
-use super::account_token::{Claims, TokenRefused};
+use super::account_token::{AccountTokenError, Claims};
 use super::ca::{Authority, CaError};
 use super::renewal;
-use super::trust::Trust;
+use super::trust::TrustStore;
 use super::unix_now;
 use crate::setup::{self, SetupError};
 
@@ -37,8 +37,8 @@ const KEYS: &str = "ca.key";
 pub struct Authorities(Arc<Shared>);
 
 struct Shared {
-    held: ArcSwap<Held>,
-    trust: Trust,
+    held: ArcSwap<CaSet>,
+    trust: TrustStore,
     /// The configuration directory; `None` for a simulated member.
     config: Option<PathBuf>,
     /// Serializes changes.
@@ -48,14 +48,14 @@ struct Shared {
 }
 
 /// The current CAs.
-struct Held {
+struct CaSet {
     /// The previous CA, during a rotation.
     old: Option<Arc<Authority>>,
     newest: Arc<Authority>,
 }
 
-impl Held {
-    fn of(mut all: Vec<Authority>) -> Result<Self, CaError> {
+impl CaSet {
+    fn from_list(mut all: Vec<Authority>) -> Result<Self, CaError> {
         let count = all.len();
         let newest = all.pop().ok_or(CaError::TooMany { count })?;
         let old = all.pop();
@@ -63,7 +63,7 @@ impl Held {
             return Err(CaError::TooMany { count });
         }
         let newest = match &old {
-            Some(old) => newest.vouched_for_by(old, unix_now())?,
+            Some(old) => newest.cross_signed_by(old, unix_now())?,
             None => newest,
         };
         Ok(Self {
@@ -87,7 +87,7 @@ pub(crate) fn id(authority: &Authority) -> String {
 }
 
 /// Splits a string into PEM blocks.
-fn blocks(text: &str) -> Vec<String> {
+fn pem_blocks(text: &str) -> Vec<String> {
     let mut blocks = vec![String::new()];
     for line in text.lines() {
         let block = blocks.last_mut().expect("there always is one");
@@ -102,10 +102,10 @@ fn blocks(text: &str) -> Vec<String> {
 }
 
 /// Pairs certificates with their keys. Fails if there is no pair.
-fn pairs(certificates: &str, keys: &str) -> Result<Vec<Authority>, CaError> {
-    let keys = blocks(keys);
+fn match_keys(certificates: &str, keys: &str) -> Result<Vec<Authority>, CaError> {
+    let keys = pem_blocks(keys);
     let mut pairs = Vec::new();
-    for certificate in blocks(certificates) {
+    for certificate in pem_blocks(certificates) {
         for key in &keys {
             match Authority::load(&certificate, key) {
                 Ok(pair) => pairs.push(pair),
@@ -122,10 +122,10 @@ fn pairs(certificates: &str, keys: &str) -> Result<Vec<Authority>, CaError> {
 
 impl Authorities {
     fn new(all: Vec<Authority>, config: Option<PathBuf>) -> Result<Self, CaError> {
-        let held = Held::of(all)?;
+        let cas = CaSet::from_list(all)?;
         Ok(Self(Arc::new(Shared {
-            trust: Trust::new(&held.pem(Authority::certificate)).map_err(CaError::Certificate)?,
-            held: ArcSwap::from_pointee(held),
+            trust: TrustStore::new(&cas.pem(Authority::certificate)).map_err(CaError::Certificate)?,
+            held: ArcSwap::from_pointee(cas),
             config,
             changing: Mutex::new(()),
             renewal_seconds: renewal::window(renewal::WINDOW_DAYS).as_secs().into(),
@@ -135,21 +135,21 @@ impl Authorities {
     /// Reads the CAs from the configuration directory.
     pub fn open(config: &Path) -> Result<Self, SetupError> {
         let certificates = setup::read(&config.join(CERTIFICATES))?;
-        let all = pairs(&certificates, &setup::read(&config.join(KEYS))?)?;
+        let all = match_keys(&certificates, &setup::read(&config.join(KEYS))?)?;
         Ok(Self::new(all, Some(config.to_owned()))?)
     }
 
     /// Loads the PEM certificates and keys that a joining member receives, the older first. Writes no file.
-    pub fn given(certificates: &str, keys: &str, config: &Path) -> Result<Self, CaError> {
-        Self::new(pairs(certificates, keys)?, Some(config.to_owned()))
+    pub fn from_pem(certificates: &str, keys: &str, config: &Path) -> Result<Self, CaError> {
+        Self::new(match_keys(certificates, keys)?, Some(config.to_owned()))
     }
 
     /// A single CA without files, for tests and simulated members.
     #[cfg(test)]
-    pub(crate) fn only(authority: &Authority) -> Self {
-        let all = pairs(authority.certificate(), authority.key());
-        let held = all.and_then(|all| Self::new(all, None));
-        held.expect("a valid CA can be reloaded")
+    pub(crate) fn single(authority: &Authority) -> Self {
+        let all = match_keys(authority.certificate(), authority.key());
+        let cas = all.and_then(|all| Self::new(all, None));
+        cas.expect("a valid CA can be reloaded")
     }
 
     /// Writes the CAs to their files, if there is a configuration directory.
@@ -158,14 +158,14 @@ impl Authorities {
     }
 
     /// The order is that of the table above.
-    fn write_as(&self, held: &Held, order: [&str; 2]) -> Result<(), SetupError> {
+    fn write_as(&self, cas: &CaSet, order: [&str; 2]) -> Result<(), SetupError> {
         let Some(config) = &self.0.config else {
             return Ok(());
         };
         for file in order {
             let text = match file {
-                KEYS => held.pem(Authority::key),
-                _ => held.pem(Authority::certificate),
+                KEYS => cas.pem(Authority::key),
+                _ => cas.pem(Authority::certificate),
             };
             setup::write(&config.join(file), text.as_bytes())?;
         }
@@ -182,18 +182,18 @@ impl Authorities {
     }
 
     /// The CAs that this member trusts.
-    pub fn trust(&self) -> &Trust {
+    pub fn trust(&self) -> &TrustStore {
         &self.0.trust
     }
 
     /// Returns the CA that signs for clients in this phase of the rotation.
     pub fn issuing(&self, rotation: Option<&Arc<CaRotation>>) -> Arc<Authority> {
-        let held = self.0.held.load();
+        let cas = self.0.held.load();
         let turned =
-            |rotation: &Arc<CaRotation>| rotation.phase != SPREADING && rotation.ca == id(&held.newest);
-        match &held.old {
+            |rotation: &Arc<CaRotation>| rotation.phase != SPREADING && rotation.ca == id(&cas.newest);
+        match &cas.old {
             Some(old) if !rotation.is_some_and(turned) => old.clone(),
-            _ => held.newest.clone(),
+            _ => cas.newest.clone(),
         }
     }
 
@@ -214,17 +214,17 @@ impl Authorities {
 
     /// Returns the CA with this id, if this member has it.
     pub(crate) fn get(&self, ca: &str) -> Option<Arc<Authority>> {
-        let held = self.0.held.load();
-        held.all().find(|one| id(one) == ca).cloned()
+        let cas = self.0.held.load();
+        cas.all().find(|one| id(one) == ca).cloned()
     }
 
     /// Verifies a ServiceAccount token. Returns its claims and the id of the CA that signed it.
-    pub(crate) fn open_token(&self, token: &[u8]) -> Result<(Claims, String), TokenRefused> {
-        let held = self.0.held.load();
-        let mut opened = Err(TokenRefused::Foreign);
-        for one in held.all() {
-            opened = one.account_key().open(token).map(|claims| (claims, id(one)));
-            if !matches!(opened, Err(TokenRefused::Foreign)) {
+    pub(crate) fn verify_token(&self, token: &[u8]) -> Result<(Claims, String), AccountTokenError> {
+        let cas = self.0.held.load();
+        let mut opened = Err(AccountTokenError::Foreign);
+        for one in cas.all() {
+            opened = one.account_key().verify(token).map(|claims| (claims, id(one)));
+            if !matches!(opened, Err(AccountTokenError::Foreign)) {
                 break;
             }
         }
@@ -232,8 +232,8 @@ impl Authorities {
     }
 
     /// Locks the CAs for a change. Take the lock before reading the state that decides the change.
-    pub(crate) async fn change(&self) -> Change<'_> {
-        Change {
+    pub(crate) async fn lock(&self) -> CaUpdateGuard<'_> {
+        CaUpdateGuard {
             authorities: self,
             _alone: self.0.changing.lock().await,
         }
@@ -241,35 +241,35 @@ impl Authorities {
 }
 
 /// The lock for changing the CAs.
-pub(crate) struct Change<'a> {
+pub(crate) struct CaUpdateGuard<'a> {
     authorities: &'a Authorities,
     _alone: MutexGuard<'a, ()>,
 }
 
-impl Change<'_> {
-    fn take(&self, held: Held) -> Result<(), SetupError> {
-        let trusted = held.pem(Authority::certificate);
-        self.authorities.0.held.store(Arc::new(held));
+impl CaUpdateGuard<'_> {
+    fn install(&self, cas: CaSet) -> Result<(), SetupError> {
+        let trusted = cas.pem(Authority::certificate);
+        self.authorities.0.held.store(Arc::new(cas));
         Ok(self.authorities.0.trust.replace(&trusted)?)
     }
 
     /// Sets the CAs to `current` and `next`, and writes the files first.
     pub(crate) fn add(&self, current: &Authority, next: Authority) -> Result<(), SetupError> {
         let current = Authority::load(current.certificate(), current.key())?;
-        let held = Held::of(vec![current, next])?;
-        self.authorities.write_as(&held, [KEYS, CERTIFICATES])?;
-        self.take(held)
+        let cas = CaSet::from_list(vec![current, next])?;
+        self.authorities.write_as(&cas, [KEYS, CERTIFICATES])?;
+        self.install(cas)
     }
 
     /// Removes all other CAs, so that their certificates are refused and their connections are closed. Returns whether there was
     /// another CA.
     pub(crate) fn keep_only(&self, one: &Authority) -> Result<bool, SetupError> {
-        let held = Held::of(vec![Authority::load(one.certificate(), one.key())?])?;
+        let cas = CaSet::from_list(vec![Authority::load(one.certificate(), one.key())?])?;
         // The files are always rewritten, because a crash may have left the old key.
-        self.authorities.write_as(&held, [CERTIFICATES, KEYS])?;
+        self.authorities.write_as(&cas, [CERTIFICATES, KEYS])?;
         let others = self.authorities.0.held.load().old.is_some();
         if others {
-            self.take(held)?;
+            self.install(cas)?;
         }
         Ok(others)
     }

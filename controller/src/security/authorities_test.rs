@@ -14,17 +14,17 @@ use tokio_stream::StreamExt;
 
 use super::authorities::{Authorities, id};
 use super::ca::{Authority, Subject};
-use super::certificate_test::{NAME, authority, connect, identity, member, node, serve_those};
+use super::certificate_test::{NAME, authority, connect, identity, member, node, serve_with_trust};
 use super::listen;
-use super::live::{ClientAuth, LiveCertificate};
-use super::revoked::Revoked;
-use super::trust::Trust;
+use super::live::{ClientAuth, ReloadableCertificate};
+use super::revoked::RevocationList;
+use super::trust::TrustStore;
 use super::unix_now;
 
 /// Generous enough for a loaded machine.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-fn next() -> Authority {
+fn next_ca() -> Authority {
     Authority::generate_next("test", unix_now()).unwrap()
 }
 
@@ -37,17 +37,17 @@ fn rotation(to: &Authority, phase: &str) -> Arc<CaRotation> {
 }
 
 #[tokio::test]
-async fn what_the_new_ca_signs_is_taken_by_whoever_trusts_one_of_the_two() {
-    let (old, new) = (authority(), next());
+async fn cross_signed_certificates_verify_against_either_ca() {
+    let (old, new) = (authority(), next_ca());
     assert_ne!(old.name(), new.name());
     let new_alone = new.certificate().to_owned();
-    let new = new.vouched_for_by(&old, unix_now()).unwrap();
+    let new = new.cross_signed_by(&old, unix_now()).unwrap();
     let shown = new.issue(&member(1), unix_now()).unwrap();
     let caller = new.issue(&node("n1"), unix_now()).unwrap();
     let both = format!("{}{}", old.certificate(), new.certificate());
     for trusted in [old.certificate(), &new_alone, &both] {
-        let trust = Trust::new(trusted).unwrap();
-        let server = serve_those(&trust, &shown, ClientAuth::Required).await;
+        let trust = TrustStore::new(trusted).unwrap();
+        let server = serve_with_trust(&trust, &shown, ClientAuth::Required).await;
         let config = client_config(trusted, Some(identity(&caller))).unwrap();
         assert_eq!(connect(&server, config, NAME).await.unwrap(), "system:node:n1");
     }
@@ -57,13 +57,13 @@ async fn what_the_new_ca_signs_is_taken_by_whoever_trusts_one_of_the_two() {
         (new.sha256(), tonic::Code::Unimplemented),
         (authority().sha256(), tonic::Code::Unavailable),
     ] {
-        let live = LiveCertificate::new(&shown).unwrap();
+        let live = ReloadableCertificate::new(&shown).unwrap();
         let tls = live
-            .server_tls(&Trust::new(&both).unwrap(), ClientAuth::Optional)
+            .server_tls(&TrustStore::new(&both).unwrap(), ClientAuth::Optional)
             .unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let incoming = listen::accept(listener, tls, 16, Revoked::nothing());
+        let incoming = listen::accept(listener, tls, 16, RevocationList::empty());
         tokio::spawn(
             tonic::transport::Server::builder()
                 .add_routes(tonic::service::Routes::default())
@@ -77,18 +77,18 @@ async fn what_the_new_ca_signs_is_taken_by_whoever_trusts_one_of_the_two() {
 }
 
 #[tokio::test]
-async fn a_retired_ca_opens_nothing_and_what_it_opened_before_is_cut() {
-    let authorities = Authorities::only(&authority());
+async fn retiring_a_ca_rejects_and_closes_its_connections() {
+    let authorities = Authorities::single(&authority());
     let old = authorities.newest();
-    authorities.change().await.add(&old, next()).unwrap();
+    authorities.lock().await.add(&old, next_ca()).unwrap();
     let new = authorities.newest();
-    let live = LiveCertificate::new(&new.issue(&member(1), unix_now()).unwrap()).unwrap();
+    let live = ReloadableCertificate::new(&new.issue(&member(1), unix_now()).unwrap()).unwrap();
     let tls = live
         .server_tls(authorities.trust(), ClientAuth::Required)
         .unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let mut connections = listen::accept(listener, tls, 16, Revoked::nothing());
+    let mut connections = listen::accept(listener, tls, 16, RevocationList::empty());
     tokio::spawn(async move {
         // Each connection echoes until it is closed.
         while let Some(Ok(connection)) = connections.next().await {
@@ -115,27 +115,27 @@ async fn a_retired_ca_opens_nothing_and_what_it_opened_before_is_cut() {
         stream.read_exact(&mut echo).await.unwrap();
     }
 
-    authorities.change().await.keep_only(&new).unwrap();
-    let cut = tokio::time::timeout(PATIENCE, by_old.read_exact(&mut echo)).await;
+    authorities.lock().await.keep_only(&new).unwrap();
+    let cut = tokio::time::timeout(TIMEOUT, by_old.read_exact(&mut echo)).await;
     cut.expect("the connection is closed").unwrap_err();
     by_new.write_all(b"ping").await.unwrap();
     by_new.read_exact(&mut echo).await.unwrap();
     // In TLS 1.3 the client completes its handshake before it learns of the rejection.
     let mut stolen = open(&old).await;
-    let refused = tokio::time::timeout(PATIENCE, stolen.read_exact(&mut echo)).await;
+    let refused = tokio::time::timeout(TIMEOUT, stolen.read_exact(&mut echo)).await;
     let refused = refused.expect("it is refused").unwrap_err().to_string();
     assert!(refused.contains("UnknownCA"), "{refused}");
     // A CA that is cross-signed by the retired CA is rejected too.
     let forged = Authority::generate("test", unix_now()).unwrap();
-    let mut forged = open(&forged.vouched_for_by(&old, unix_now()).unwrap()).await;
-    let refused = tokio::time::timeout(PATIENCE, forged.read_exact(&mut echo)).await;
+    let mut forged = open(&forged.cross_signed_by(&old, unix_now()).unwrap()).await;
+    let refused = tokio::time::timeout(TIMEOUT, forged.read_exact(&mut echo)).await;
     refused.expect("it is refused").unwrap_err();
 }
 
 #[tokio::test]
-async fn a_crash_between_the_files_leaves_a_member_that_works() {
+async fn crash_between_ca_file_writes_leaves_a_usable_ca() {
     let directory = tempfile::tempdir().unwrap();
-    let (old, new, other) = (authority(), next(), next());
+    let (old, new, other) = (authority(), next_ca(), next_ca());
     let text = |part: fn(&Authority) -> &str, which: &[&Authority]| -> String {
         which.iter().map(|one| part(one)).collect()
     };
@@ -157,17 +157,20 @@ async fn a_crash_between_the_files_leaves_a_member_that_works() {
     let Err(refused) = Authorities::open(directory.path()) else {
         panic!("a certificate without its key is taken");
     };
-    assert!(crate::chain(&refused).contains("does not belong"), "{refused:?}");
+    assert!(
+        crate::error_chain(&refused).contains("does not belong"),
+        "{refused:?}"
+    );
 }
 
 #[tokio::test]
-async fn files_hold_what_the_member_signs_with_in_each_phase() {
+async fn ca_files_match_the_signing_ca_in_each_phase() {
     let directory = tempfile::tempdir().unwrap();
-    let (old, first, second) = (authority(), next(), next());
-    let authorities = Authorities::given(old.certificate(), old.key(), directory.path()).unwrap();
+    let (old, first, second) = (authority(), next_ca(), next_ca());
+    let authorities = Authorities::from_pem(old.certificate(), old.key(), directory.path()).unwrap();
     authorities.write().unwrap();
     let again = || Authorities::open(directory.path()).unwrap();
-    let change = authorities.change().await;
+    let change = authorities.lock().await;
     change.add(&old, first).unwrap();
     // Replace the first new CA, as when a rotation is abandoned and restarted.
     let next = Authority::load(second.certificate(), second.key());

@@ -19,11 +19,11 @@ use crate::raft::types::MemberId;
 pub const BACKDATE: Duration = Duration::from_secs(5 * 60);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// The lifetime of node and member certificates, which are renewed at half of it.
-pub const SHORT_LIFE: Duration = DAY;
+pub const NODE_CERT_LIFETIME: Duration = DAY;
 /// The lifetime of the first administrator's certificate, which is not renewed automatically.
-pub const ADMIN_LIFE: Duration = Duration::from_secs(365 * DAY.as_secs());
+pub const ADMIN_CERT_LIFETIME: Duration = Duration::from_secs(365 * DAY.as_secs());
 /// The lifetime of a CA. An operator rotates it before it expires (`authorities.rs`).
-const CA_LIFE: Duration = Duration::from_secs(10 * 365 * DAY.as_secs());
+const CA_LIFETIME: Duration = Duration::from_secs(10 * 365 * DAY.as_secs());
 /// The size limit of a certificate signing request.
 pub const CSR_BYTES_MAX: usize = 8 << 10;
 /// Longest name in a certificate: that of a DNS subdomain.
@@ -122,7 +122,7 @@ pub enum Subject {
 
 /// A certificate and its key, as PEM.
 #[derive(Clone)]
-pub struct Issued {
+pub struct IssuedCertificate {
     /// The certificate, followed by the CA's.
     pub certificate: String,
     /// Its private key.
@@ -144,30 +144,30 @@ pub struct Authority {
 impl Authority {
     /// Creates the CA of a new cluster.
     pub fn generate(cluster_id: &str, now: u64) -> Result<Self, CaError> {
-        Self::called(&format!("bulkhead {cluster_id}"), now)
+        Self::generate_named(&format!("bulkhead {cluster_id}"), now)
     }
 
     /// Creates the next CA for a rotation. A random suffix distinguishes its name.
     pub fn generate_next(cluster_id: &str, now: u64) -> Result<Self, CaError> {
         let random = new_uuid();
         // RFC 5280, appendix A.1: a common name has at most 64 letters; these are 54.
-        Self::called(&format!("bulkhead {cluster_id} {}", &random[..8]), now)
+        Self::generate_named(&format!("bulkhead {cluster_id} {}", &random[..8]), now)
     }
 
-    fn called(name: &str, now: u64) -> Result<Self, CaError> {
+    fn generate_named(name: &str, now: u64) -> Result<Self, CaError> {
         let key = KeyPair::generate().map_err(CaError::Sign)?; // ECDSA P-256
         // A path length of 1 lets it cross-sign the next CA.
-        let certificate = params_of_ca(name, 1, now).self_signed(&key);
+        let certificate = ca_params(name, 1, now).self_signed(&key);
         Self::load(&certificate.map_err(CaError::Sign)?.pem(), &key.serialize_pem())
     }
 
     /// Returns this CA with a chain for clients that trust only the previous CA: a cross-signed certificate, and the previous CA's
     /// certificate, whose hash is in older join tokens.
-    pub fn vouched_for_by(self, before: &Self, now: u64) -> Result<Self, CaError> {
-        let word = params_of_ca(&self.name, 0, now).signed_by(self.issuer.key(), &before.issuer);
-        let word = word.map_err(CaError::Sign)?;
+    pub fn cross_signed_by(self, before: &Self, now: u64) -> Result<Self, CaError> {
+        let cross_certificate = ca_params(&self.name, 0, now).signed_by(self.issuer.key(), &before.issuer);
+        let cross_certificate = cross_certificate.map_err(CaError::Sign)?;
         Ok(Self {
-            chain: format!("{}{}", word.pem(), before.certificate),
+            chain: format!("{}{}", cross_certificate.pem(), before.certificate),
             ..self
         })
     }
@@ -230,12 +230,12 @@ impl Authority {
     }
 
     /// Generates a key and issues its certificate.
-    pub fn issue(&self, subject: &Subject, now: u64) -> Result<Issued, CaError> {
+    pub fn issue(&self, subject: &Subject, now: u64) -> Result<IssuedCertificate, CaError> {
         let key = KeyPair::generate().map_err(CaError::Sign)?;
         let certificate = params_for(subject, now)?
             .signed_by(&key, &self.issuer)
             .map_err(CaError::Sign)?;
-        Ok(Issued {
+        Ok(IssuedCertificate {
             certificate: self.chain(&certificate),
             key: key.serialize_pem(),
         })
@@ -280,13 +280,13 @@ fn common_name(certificate: &[u8]) -> Option<String> {
 }
 
 /// `below` is the path length constraint.
-fn params_of_ca(name: &str, below: u8, now: u64) -> CertificateParams {
+fn ca_params(name: &str, below: u8, now: u64) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(below));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    set_life(&mut params, now, CA_LIFE);
+    set_validity(&mut params, now, CA_LIFETIME);
     params
 }
 
@@ -296,7 +296,7 @@ fn spki_of(pair: &KeyPair) -> [u8; 32] {
     Sha256::digest(pair.subject_public_key_info()).into()
 }
 
-fn set_life(params: &mut CertificateParams, now: u64, life: Duration) {
+fn set_validity(params: &mut CertificateParams, now: u64, life: Duration) {
     let now = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(now);
     params.not_before = now - BACKDATE;
     params.not_after = now + life;
@@ -329,16 +329,24 @@ fn params_for(subject: &Subject, now: u64) -> Result<CertificateParams, CaError>
             for loopback in ["127.0.0.1", "::1"] {
                 params.subject_alt_names.push(alternative_name(loopback)?);
             }
-            (MEMBERS.to_owned(), format!("system:member:{id}"), SHORT_LIFE)
+            (
+                MEMBERS.to_owned(),
+                format!("system:member:{id}"),
+                NODE_CERT_LIFETIME,
+            )
         }
         Subject::Node { name } => {
-            let common = format!("system:node:{}", checked(name)?);
-            (NODES.to_owned(), common, SHORT_LIFE)
+            let common = format!("system:node:{}", validate_dns_name(name)?);
+            (NODES.to_owned(), common, NODE_CERT_LIFETIME)
         }
-        Subject::Admin { name } => (ADMINS.to_owned(), checked(name)?.to_owned(), ADMIN_LIFE),
+        Subject::Admin { name } => (
+            ADMINS.to_owned(),
+            validate_dns_name(name)?.to_owned(),
+            ADMIN_CERT_LIFETIME,
+        ),
         Subject::User { name, groups, life } => {
             for text in groups.iter().chain([name]) {
-                user_name(text)?;
+                validate_user_name(text)?;
             }
             // These groups would make the user a node or a member.
             if let Some(taken) = groups
@@ -358,12 +366,12 @@ fn params_for(subject: &Subject, now: u64) -> Result<CertificateParams, CaError>
             .push(DnType::OrganizationName, organizations);
     }
     params.distinguished_name.push(DnType::CommonName, common);
-    set_life(&mut params, now, life);
+    set_validity(&mut params, now, life);
     Ok(params)
 }
 
 /// Validates the name of a user or group, such as an email address. The prefix `system:` is reserved.
-pub(crate) fn user_name(name: &str) -> Result<(), CaError> {
+pub(crate) fn validate_user_name(name: &str) -> Result<(), CaError> {
     let plain = |b: u8| b.is_ascii_alphanumeric() || b"-._@:+/".contains(&b);
     if name.starts_with("system:") {
         return Err(CaError::Reserved {
@@ -379,7 +387,7 @@ pub(crate) fn user_name(name: &str) -> Result<(), CaError> {
 }
 
 /// Validates a name, so that it cannot inject other attributes into a certificate's subject.
-fn checked(name: &str) -> Result<&str, CaError> {
+fn validate_dns_name(name: &str) -> Result<&str, CaError> {
     let plain = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-' || b == b'.';
     let edges = |b: Option<u8>| b.is_some_and(|b| b.is_ascii_lowercase() || b.is_ascii_digit());
     let good = name.len() <= NAME_BYTES_MAX
@@ -400,6 +408,6 @@ fn alternative_name(host: &str) -> Result<SanType, CaError> {
         return Ok(SanType::IpAddress(address));
     }
     let name = host.to_ascii_lowercase();
-    let name = checked(&name)?.to_owned();
+    let name = validate_dns_name(&name)?.to_owned();
     Ok(SanType::DnsName(name.try_into().map_err(CaError::Sign)?))
 }

@@ -12,12 +12,12 @@ use tokio_rustls::TlsConnector;
 use tokio_stream::StreamExt;
 use tonic::transport::server::Connected;
 
-use super::ca::{Authority, Issued, SHORT_LIFE, Subject};
+use super::ca::{Authority, IssuedCertificate, NODE_CERT_LIFETIME, Subject};
 use super::identity::{ADMINS, Authenticated, Identity, member_server_name};
 use super::listen::{self, Caller};
-use super::live::{ClientAuth, Keeper, LiveCertificate};
-use super::revoked::Revoked;
-use super::trust::Trust;
+use super::live::{ClientAuth, ReloadableCertificate, Renewer};
+use super::revoked::RevocationList;
+use super::trust::TrustStore;
 use super::unix_now;
 
 pub(super) fn authority() -> Authority {
@@ -35,26 +35,30 @@ pub(super) fn node(name: &str) -> Subject {
     Subject::Node { name: name.into() }
 }
 
-pub(super) fn identity(issued: &Issued) -> (&str, &str) {
+pub(super) fn identity(issued: &IssuedCertificate) -> (&str, &str) {
     (&issued.certificate, &issued.key)
 }
 
 /// A listener of member 1, which sends each client its authenticated identity.
 pub(super) struct Server {
     pub(super) address: String,
-    live: LiveCertificate,
+    live: ReloadableCertificate,
 }
 
-async fn serve(ca: &Authority, shown: &Issued, auth: ClientAuth) -> Server {
-    serve_those(&Trust::new(ca.certificate()).unwrap(), shown, auth).await
+async fn serve(ca: &Authority, shown: &IssuedCertificate, auth: ClientAuth) -> Server {
+    serve_with_trust(&TrustStore::new(ca.certificate()).unwrap(), shown, auth).await
 }
 
-pub(super) async fn serve_those(trust: &Trust, shown: &Issued, auth: ClientAuth) -> Server {
-    let live = LiveCertificate::new(shown).unwrap();
+pub(super) async fn serve_with_trust(
+    trust: &TrustStore,
+    shown: &IssuedCertificate,
+    auth: ClientAuth,
+) -> Server {
+    let live = ReloadableCertificate::new(shown).unwrap();
     let tls = live.server_tls(trust, auth).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let mut connections = listen::accept(listener, tls, 16, Revoked::nothing());
+    let mut connections = listen::accept(listener, tls, 16, RevocationList::empty());
     tokio::spawn(async move {
         while let Some(connection) = connections.next().await {
             let mut connection = connection.unwrap();
@@ -111,13 +115,13 @@ async fn each_role_is_recognised_by_its_certificate() {
 }
 
 #[tokio::test]
-async fn a_dismissed_caller_is_cut_off_though_it_reads_nothing() {
+async fn dismissed_client_is_disconnected_even_if_it_does_not_read() {
     let ca = authority();
-    let live = LiveCertificate::new(&ca.issue(&member(1), unix_now()).unwrap()).unwrap();
-    let tls = live.server_tls(&Trust::new(ca.certificate()).unwrap(), ClientAuth::Optional);
+    let live = ReloadableCertificate::new(&ca.issue(&member(1), unix_now()).unwrap()).unwrap();
+    let tls = live.server_tls(&TrustStore::new(ca.certificate()).unwrap(), ClientAuth::Optional);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-    let mut connections = listen::accept(listener, tls.unwrap(), 1, Revoked::nothing());
+    let mut connections = listen::accept(listener, tls.unwrap(), 1, RevocationList::empty());
     let connector = TlsConnector::from(Arc::new(rpc::tls::client_config(ca.certificate(), None).unwrap()));
     let _deaf = connector.connect(NAME.try_into().unwrap(), stream).await.unwrap();
     let mut connection = connections.next().await.unwrap().unwrap();
@@ -132,7 +136,7 @@ async fn a_dismissed_caller_is_cut_off_though_it_reads_nothing() {
 }
 
 #[tokio::test]
-async fn members_port_lets_nobody_in_without_a_certificate_of_this_ca() {
+async fn peer_port_requires_a_valid_cluster_certificate() {
     let (ca, other) = (authority(), authority());
     let server = serve(
         &ca,
@@ -145,7 +149,7 @@ async fn members_port_lets_nobody_in_without_a_certificate_of_this_ca() {
     let foreign = other.issue(&member(1), unix_now()).unwrap();
     let config = rpc::tls::client_config(ca.certificate(), Some(identity(&foreign))).unwrap();
     connect(&server, config, NAME).await.unwrap_err();
-    let long_ago = unix_now() - 2 * SHORT_LIFE.as_secs();
+    let long_ago = unix_now() - 2 * NODE_CERT_LIFETIME.as_secs();
     let expired = ca.issue(&member(1), long_ago).unwrap();
     let config = rpc::tls::client_config(ca.certificate(), Some(identity(&expired))).unwrap();
     let refused = connect(&server, config, NAME).await.unwrap_err().to_string();
@@ -182,7 +186,7 @@ async fn callers_trust_members_of_their_cluster_only() {
 }
 
 #[tokio::test]
-async fn a_new_certificate_is_shown_without_a_restart() {
+async fn replaced_certificate_is_served_without_restart() {
     let ca = authority();
     let server = serve(
         &ca,
@@ -197,7 +201,7 @@ async fn a_new_certificate_is_shown_without_a_restart() {
         .replace(&ca.issue(&member(1), unix_now()).unwrap())
         .unwrap();
     connect(&server, trusting(), NAME).await.unwrap();
-    let mismatched = Issued {
+    let mismatched = IssuedCertificate {
         certificate: ca.issue(&member(1), unix_now()).unwrap().certificate,
         key: ca.issue(&member(1), unix_now()).unwrap().key,
     };
@@ -210,40 +214,40 @@ fn a_certificate_is_replaced_in_time_whatever_the_clock_does() {
 
     let ca = authority();
     let start = unix_now();
-    let live = LiveCertificate::new(&ca.issue(&member(1), start).unwrap()).unwrap();
-    let mut keeper = Keeper {
+    let live = ReloadableCertificate::new(&ca.issue(&member(1), start).unwrap()).unwrap();
+    let mut keeper = Renewer {
         live: live.clone(),
         issue: |now| ca.issue(&member(1), now),
-        made: start,
+        issued_at: start,
     };
     assert!(
-        !keeper.look(start + 11 * HOUR).unwrap(),
+        !keeper.renew_if_due(start + 11 * HOUR).unwrap(),
         "in the first half of its life"
     );
-    let before = shown(&live);
-    assert!(keeper.look(start + 13 * HOUR).unwrap());
-    assert_ne!(shown(&live), before, "the new one is shown");
-    assert!(!keeper.look(start + 24 * HOUR).unwrap());
-    assert!(keeper.look(start + 26 * HOUR).unwrap());
+    let before = presented_certificate(&live);
+    assert!(keeper.renew_if_due(start + 13 * HOUR).unwrap());
+    assert_ne!(presented_certificate(&live), before, "the new one is shown");
+    assert!(!keeper.renew_if_due(start + 24 * HOUR).unwrap());
+    assert!(keeper.renew_if_due(start + 26 * HOUR).unwrap());
     // After the clock is set back, the current certificate is not valid yet.
-    assert!(keeper.look(start).unwrap());
-    assert_eq!(keeper.made, start);
+    assert!(keeper.renew_if_due(start).unwrap());
+    assert_eq!(keeper.issued_at, start);
 }
 
 /// Returns the certificate that a listener would present.
-fn shown(live: &LiveCertificate) -> Vec<u8> {
+fn presented_certificate(live: &ReloadableCertificate) -> Vec<u8> {
     live.0.load().cert[0].to_vec()
 }
 
 #[tokio::test]
-async fn the_pin_of_a_token_decides_whom_to_trust() {
+async fn join_token_ca_hash_pins_the_server() {
     let (ca, other) = (authority(), authority());
-    let live = LiveCertificate::new(&ca.issue(&member(1), unix_now()).unwrap()).unwrap();
-    let trust = Trust::new(ca.certificate()).unwrap();
+    let live = ReloadableCertificate::new(&ca.issue(&member(1), unix_now()).unwrap()).unwrap();
+    let trust = TrustStore::new(ca.certificate()).unwrap();
     let tls = live.server_tls(&trust, ClientAuth::Optional).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let incoming = listen::accept(listener, tls, 16, Revoked::nothing());
+    let incoming = listen::accept(listener, tls, 16, RevocationList::empty());
     tokio::spawn(
         tonic::transport::Server::builder()
             .add_routes(tonic::service::Routes::default())
@@ -263,7 +267,7 @@ async fn the_pin_of_a_token_decides_whom_to_trust() {
 }
 
 #[test]
-fn nothing_of_a_request_is_signed_but_its_key() {
+fn only_the_public_key_of_a_csr_is_used() {
     let ca = authority();
     let key = KeyPair::generate().unwrap();
     let mut asked = CertificateParams::new(vec![NAME.to_owned(), "evil.example".to_owned()]).unwrap();
@@ -291,7 +295,7 @@ fn nothing_of_a_request_is_signed_but_its_key() {
 }
 
 #[test]
-fn names_that_are_more_than_names_are_refused() {
+fn invalid_subject_names_are_rejected() {
     let ca = authority();
     for name in [
         "",
@@ -307,7 +311,7 @@ fn names_that_are_more_than_names_are_refused() {
 }
 
 #[test]
-fn a_subject_that_we_never_give_is_nobody() {
+fn unexpected_subject_has_no_identity() {
     let key = KeyPair::generate().unwrap();
     let read = |organizations: &[&str], name: &str| {
         let mut params = CertificateParams::default();
@@ -326,15 +330,15 @@ fn a_subject_that_we_never_give_is_nobody() {
     read(&[ADMINS], "system:node:n1").unwrap_err();
     let admin = read(&[ADMINS], "admin").unwrap();
     assert!(admin.identity.is_admin());
-    assert!(admin.current(admin.not_after).is_ok());
+    assert!(admin.valid_identity(admin.not_after).is_ok());
     assert!(
-        admin.current(admin.not_after + 1).is_err(),
+        admin.valid_identity(admin.not_after + 1).is_err(),
         "a connection outlives its certificate: each request is checked"
     );
 }
 
 #[test]
-fn a_key_of_another_ca_is_noticed() {
+fn mismatched_ca_key_is_rejected() {
     let (ca, other) = (authority(), authority());
     assert!(Authority::load(ca.certificate(), other.key()).is_err());
     assert_eq!(
@@ -344,7 +348,7 @@ fn a_key_of_another_ca_is_noticed() {
 }
 
 #[tokio::test]
-async fn a_controller_of_another_ca_hears_nothing_of_a_token() {
+async fn join_token_is_not_sent_to_a_server_of_another_ca() {
     let (ca, evil) = (authority(), authority());
     let own = evil.issue(&member(1), unix_now()).unwrap();
     let leaf = own
@@ -353,13 +357,13 @@ async fn a_controller_of_another_ca_hears_nothing_of_a_token() {
         .next()
         .unwrap();
     // The CA's certificate is public, so a server can append it to a leaf that it did not sign.
-    let dressed_up = Issued {
+    let dressed_up = IssuedCertificate {
         certificate: format!("{leaf}{}", ca.certificate()),
         key: own.key.clone(),
     };
     for shown in [own, dressed_up] {
-        let live = LiveCertificate::new(&shown).unwrap();
-        let trust = Trust::new(evil.certificate()).unwrap();
+        let live = ReloadableCertificate::new(&shown).unwrap();
+        let trust = TrustStore::new(evil.certificate()).unwrap();
         let tls = live.server_tls(&trust, ClientAuth::Optional).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();

@@ -34,7 +34,7 @@ pub(super) struct Connections {
     pub(super) handshaking: Pool,
     /// Established without a certificate, or with a revoked or expired certificate, and without a bearer token.
     pub(super) unauthenticated: Pool,
-    pub(super) authenticated: Counts,
+    pub(super) authenticated: ConnectionCounts,
 }
 
 impl Connections {
@@ -44,7 +44,7 @@ impl Connections {
             silent: Pool::new(HANDSHAKES_MAX),
             handshaking: Pool::new(HANDSHAKES_MAX),
             unauthenticated: Pool::new(UNAUTHENTICATED_MAX),
-            authenticated: Counts::new(authenticated_max, client_auth),
+            authenticated: ConnectionCounts::new(authenticated_max, client_auth),
         }
     }
 
@@ -64,14 +64,14 @@ impl Connections {
 
 /// Counts the connections of authenticated clients. Clones share the counts.
 #[derive(Clone, Debug)]
-pub(super) struct Counts {
+pub(super) struct ConnectionCounts {
     total_max: usize,
     client_auth: ClientAuth,
-    open: Arc<Mutex<Open>>,
+    open: Arc<Mutex<OpenCounts>>,
 }
 
 #[derive(Debug, Default)]
-struct Open {
+struct OpenCounts {
     total: usize,
     /// Connections of clients that may not use the reserve.
     ordinary: usize,
@@ -80,13 +80,13 @@ struct Open {
 
 /// One counted connection. Dropping it lowers the counts.
 #[derive(Debug)]
-pub(super) struct Counted {
-    counts: Counts,
+pub(super) struct ConnectionPermit {
+    counts: ConnectionCounts,
     identity: String,
     ordinary: bool,
 }
 
-impl Counts {
+impl ConnectionCounts {
     pub(super) fn new(total_max: usize, client_auth: ClientAuth) -> Self {
         Self {
             total_max,
@@ -96,7 +96,7 @@ impl Counts {
     }
 
     /// Counts one more connection. Returns `None` at a limit.
-    pub(super) fn admit(&self, identity: &Identity) -> Option<Counted> {
+    pub(super) fn admit(&self, identity: &Identity) -> Option<ConnectionPermit> {
         let is_member = matches!(identity, Identity::Member(_));
         let (may_use_reserve, ordinary_max) = match self.client_auth {
             // The peer port refuses every call of other clients. They need a connection only to receive that error.
@@ -118,7 +118,7 @@ impl Counts {
         open.total += 1;
         open.ordinary += usize::from(ordinary);
         open.by_identity.insert(identity.clone(), own + 1);
-        Some(Counted {
+        Some(ConnectionPermit {
             counts: self.clone(),
             identity,
             ordinary,
@@ -130,12 +130,12 @@ impl Counts {
         self.lock().by_identity.get(identity).copied().unwrap_or(0)
     }
 
-    fn lock(&self) -> MutexGuard<'_, Open> {
+    fn lock(&self) -> MutexGuard<'_, OpenCounts> {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Drop for Counted {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         let mut open = self.counts.lock();
         open.total -= 1;
@@ -161,13 +161,13 @@ mod tests {
         }
     }
 
-    fn fill(counts: &Counts, identity: &Identity) -> Vec<Counted> {
+    fn fill(counts: &ConnectionCounts, identity: &Identity) -> Vec<ConnectionPermit> {
         std::iter::from_fn(|| counts.admit(identity)).collect()
     }
 
     #[test]
     fn users_leave_a_quarter_of_the_api_port_to_nodes_and_administrators() {
-        let counts = Counts::new(16, ClientAuth::Optional);
+        let counts = ConnectionCounts::new(16, ClientAuth::Optional);
         let users = fill(&counts, &user("ann", &[]));
         assert_eq!(users.len(), 12);
         assert!(counts.admit(&user("bob", &[])).is_none());
@@ -179,7 +179,7 @@ mod tests {
 
     #[test]
     fn nodes_and_users_cannot_fill_the_peer_port() {
-        let counts = Counts::new(16, ClientAuth::Required);
+        let counts = ConnectionCounts::new(16, ClientAuth::Required);
         let node = fill(&counts, &Identity::Node("n1".to_owned()));
         assert_eq!(node.len(), 2);
         assert!(counts.admit(&user("root", &[ADMINS])).is_none());

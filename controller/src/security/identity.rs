@@ -147,11 +147,11 @@ impl Authenticated {
     }
 
     /// Returns the identity, unless its certificate is expired or revoked.
-    pub fn current(&self, now: u64) -> Result<&Identity, Ended> {
+    pub fn valid_identity(&self, now: u64) -> Result<&Identity, CredentialError> {
         if now > self.not_after {
-            Err(Ended::Expired)
+            Err(CredentialError::Expired)
         } else if self.revoked {
-            Err(Ended::Revoked {
+            Err(CredentialError::Revoked {
                 name: self.identity.to_string(),
             })
         } else {
@@ -162,7 +162,7 @@ impl Authenticated {
 
 /// Why the certificate of a connection is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Ended {
+pub enum CredentialError {
     /// The certificate has expired.
     #[error("the certificate of this connection has expired")]
     Expired,

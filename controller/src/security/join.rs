@@ -11,7 +11,7 @@ use proto::v1::{Node as NodeObject, NodeStatus, NodeSystemInfo, ObjectMeta};
 use rpc::token::JoinToken;
 use rpc::v1::join_server::Join;
 use rpc::v1::{JoinMemberRequest, JoinMemberResponse, JoinNodeRequest, JoinNodeResponse};
-use state::level::{CHANGES_OF_THE_CA, JOINS_TRIED_AGAIN};
+use state::level::{CA_ROTATION, RETRYABLE_JOINS};
 use state::rbac::Access;
 use state::{SCHEMA_LEVEL_MIN, State};
 use tonic::{Code, Request, Response, Status};
@@ -20,11 +20,11 @@ use super::authorities::Authorities;
 use super::ca::{CSR_BYTES_MAX, CaError};
 use super::identity::Identity;
 use super::listen::Caller;
-use super::renewal::REVOCATION_LIFE;
+use super::renewal::REVOCATION_LIFETIME;
 use super::revoked::{self, issuing_time};
-use super::token::{self, Role, TokenRefused};
+use super::token::{self, JoinTokenError, Role};
 use super::{new_uuid, unix_now};
-use crate::audit::{self, Audit, Touched};
+use crate::audit::{self, Audit, AuditedObject};
 use crate::raft::{ChangeError, Member, MemberInfo, Node, ProposeError, ReadError};
 use crate::store::Dir;
 
@@ -59,13 +59,13 @@ impl<D: Dir> JoinService<D> {
     }
 
     /// Writes a join attempt to the audit log.
-    fn note<T>(
+    fn audit_attempt<T>(
         &self,
         call: &str,
         resource: &str,
         name: &str,
         from: Option<SocketAddr>,
-        answer: &Result<T, Status>,
+        result: &Result<T, Status>,
     ) {
         let mut entry = audit::Entry::new(call, &Identity::Anonymous.to_string(), &[], from);
         let access = Access {
@@ -74,32 +74,32 @@ impl<D: Dir> JoinService<D> {
             name: name.to_owned(),
             ..Access::default()
         };
-        entry.touches([Touched::of(&access)].into_iter());
-        match answer {
+        entry.add_objects([AuditedObject::from_access(&access)].into_iter());
+        match result {
             Err(status) if matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied) => {
                 entry.refused = Some(status.message().to_owned());
             }
             Err(status) => entry.outcome = Some(format!("{:?}", status.code())),
             Ok(_) => entry.outcome = Some("Ok".to_owned()),
         }
-        self.audit.record_stranger(entry);
+        self.audit.record_unauthenticated(entry);
     }
 
     /// Validates the token without using it, so that a bad request costs none of its uses.
-    fn check(
+    fn validate_token(
         &self,
         state: &State,
         text: &str,
         machine: &str,
         role: Role,
         name: &str,
-    ) -> Result<Entry, Status> {
+    ) -> Result<ValidatedToken, Status> {
         let token: JoinToken = text
             .parse()
             .map_err(|cause| Status::unauthenticated(format!("{cause}")))?;
         let stored = state.token(&token.id);
-        let machine = match state.level() >= JOINS_TRIED_AGAIN {
-            true => token::machine(&token.id, machine),
+        let machine = match state.level() >= RETRYABLE_JOINS {
+            true => token::hash_machine_secret(&token.id, machine),
             false => Vec::new(),
         };
         let user = TokenUser {
@@ -107,8 +107,8 @@ impl<D: Dir> JoinService<D> {
             machine,
         };
         match token::check(stored, &token, role, &user, unix_now()) {
-            Ok(again) => Ok(Entry {
-                again,
+            Ok(again) => Ok(ValidatedToken {
+                is_retry: again,
                 bound: stored.is_some_and(|token| !token.name.is_empty()),
                 usage: UseToken {
                     id: token.id,
@@ -118,7 +118,7 @@ impl<D: Dir> JoinService<D> {
                     ..UseToken::default()
                 },
             }),
-            Err(refused @ (TokenRefused::Unknown | TokenRefused::Expired | TokenRefused::Used)) => {
+            Err(refused @ (JoinTokenError::Unknown | JoinTokenError::Expired | JoinTokenError::Used)) => {
                 tracing::warn!(token = token.id, name, %refused, "rejected a join request");
                 Err(Status::unauthenticated(refused.to_string()))
             }
@@ -134,15 +134,15 @@ impl<D: Dir> JoinService<D> {
     }
 
     /// Uses the token and adds the node in one atomic command.
-    async fn enter(
+    async fn join_atomically(
         &self,
-        entry: Entry,
+        entry: ValidatedToken,
         node: NodeObject,
         revocation: Option<Revocation>,
     ) -> Result<(), Status> {
         let name = entry.usage.name.clone();
         let taken = |status: Status| match status.code() {
-            Code::AlreadyExists => taken(&name),
+            Code::AlreadyExists => name_taken_error(&name),
             _ => status,
         };
         let usage = UseToken {
@@ -153,10 +153,10 @@ impl<D: Dir> JoinService<D> {
         self.use_token(usage).await.map(|_| ()).map_err(taken)
     }
 
-    /// As `enter`, for a schema level without that command. The steps are not atomic.
-    async fn enter_in_steps(
+    /// As `join_atomically`, for a schema level without that command. The steps are not atomic.
+    async fn join_in_steps(
         &self,
-        entry: Entry,
+        entry: ValidatedToken,
         node: NodeObject,
         revocation: Option<Revocation>,
     ) -> Result<(), Status> {
@@ -166,7 +166,7 @@ impl<D: Dir> JoinService<D> {
         let joined = joined.await?.objects;
         // Another machine may have joined under the name since the check.
         if !entry.bound && !joined.iter().any(|node| object::meta(node).uid == uid) {
-            return Err(taken(&name));
+            return Err(name_taken_error(&name));
         }
         if let Some(revocation) = revocation {
             self.propose(command::Kind::Revocation(revocation)).await?;
@@ -184,7 +184,7 @@ impl<D: Dir> JoinService<D> {
             kind: Some(kind),
             ..Default::default()
         };
-        let CommandReply { reply } = self.node.propose(command).await.map_err(proposing)?;
+        let CommandReply { reply } = self.node.propose(command).await.map_err(propose_error_status)?;
         match reply {
             Some(command_reply::Reply::Applied(applied)) => Ok(applied),
             Some(command_reply::Reply::Refused(refused)) if refused.reason == "AlreadyExists" => {
@@ -204,10 +204,10 @@ impl<D: Dir> JoinService<D> {
 }
 
 /// A valid token and its use.
-struct Entry {
+struct ValidatedToken {
     usage: UseToken,
     /// This machine used the token before, and may have missed the response.
-    again: bool,
+    is_retry: bool,
     /// The token is bound to the name.
     bound: bool,
 }
@@ -218,29 +218,29 @@ fn object_uid(node: &NodeObject) -> String {
         .map_or_else(String::new, |meta| meta.uid.clone())
 }
 
-fn proposing(cause: ProposeError) -> Status {
+fn propose_error_status(cause: ProposeError) -> Status {
     match cause {
         ProposeError::TooLarge { .. } => Status::invalid_argument(cause.to_string()),
         _ => Status::unavailable(cause.to_string()),
     }
 }
 
-fn reading(cause: ReadError) -> Status {
+fn read_error_status(cause: ReadError) -> Status {
     Status::unavailable(cause.to_string())
 }
 
 /// The error for a name in use. Only a token that is bound to the name can take over a node.
-fn taken(name: &str) -> Status {
+fn name_taken_error(name: &str) -> Status {
     Status::already_exists(format!(
         "there already is a node {name}; to join it again, use a token from `ctl token create --name {name}`"
     ))
 }
 
-fn signing(cause: CaError) -> Status {
+fn sign_error_status(cause: CaError) -> Status {
     Status::invalid_argument(cause.to_string())
 }
 
-fn address(text: &str, what: &str) -> Result<(), Status> {
+fn validate_address(text: &str, what: &str) -> Result<(), Status> {
     let port = text
         .rsplit_once(':')
         .filter(|(host, _)| !host.is_empty())
@@ -263,9 +263,9 @@ impl<D: Dir> Join for JoinService<D> {
         request: Request<JoinNodeRequest>,
     ) -> Result<Response<JoinNodeResponse>, Status> {
         let (from, name) = (address_of(&request), request.get_ref().name.clone());
-        let answer = self.let_node_in(request.into_inner()).await;
-        self.note("JoinNode", "nodes", &name, from, &answer);
-        answer.map(Response::new)
+        let result = self.admit_node(request.into_inner()).await;
+        self.audit_attempt("JoinNode", "nodes", &name, from, &result);
+        result.map(Response::new)
     }
 
     async fn join_member(
@@ -273,14 +273,14 @@ impl<D: Dir> Join for JoinService<D> {
         request: Request<JoinMemberRequest>,
     ) -> Result<Response<JoinMemberResponse>, Status> {
         let (from, name) = (address_of(&request), request.get_ref().name.clone());
-        let answer = self.let_member_in(request.into_inner()).await;
-        self.note("JoinMember", "members", &name, from, &answer);
-        answer.map(Response::new)
+        let result = self.admit_member(request.into_inner()).await;
+        self.audit_attempt("JoinMember", "members", &name, from, &result);
+        result.map(Response::new)
     }
 }
 
 impl<D: Dir> JoinService<D> {
-    async fn let_node_in(&self, request: JoinNodeRequest) -> Result<JoinNodeResponse, Status> {
+    async fn admit_node(&self, request: JoinNodeRequest) -> Result<JoinNodeResponse, Status> {
         let labels = &request.labels;
         if labels.len() > LABELS_MAX {
             let message = format!(
@@ -293,13 +293,13 @@ impl<D: Dir> JoinService<D> {
         if let Some(long) = labels.iter().flat_map(|(key, value)| [key, value]).find(long) {
             let message = format!(
                 "the label `{}` has {} characters; the limit is {LABEL_BYTES_MAX}",
-                model::text::shown(long),
+                model::text::excerpt(long),
                 long.len()
             );
             return Err(Status::invalid_argument(message));
         }
-        let state = self.node.read().await.map_err(reading)?;
-        let entry = self.check(
+        let state = self.node.read().await.map_err(read_error_status)?;
+        let entry = self.validate_token(
             &state,
             &request.token,
             &request.machine,
@@ -312,10 +312,10 @@ impl<D: Dir> JoinService<D> {
             namespace: String::new(),
             name: request.name.clone(),
         };
-        if !entry.bound && !entry.again && state.get(&key).is_some() {
-            return Err(taken(&request.name));
+        if !entry.bound && !entry.is_retry && state.get(&key).is_some() {
+            return Err(name_taken_error(&request.name));
         }
-        if let Some(pod) = state.may_still_run_on(&request.name) {
+        if let Some(pod) = state.fenced_pod_on_deleted_node(&request.name) {
             return Err(Status::failed_precondition(format!(
                 "node {} was deleted, and its pod {}/{}, which must not run twice, may still run there: join again in a minute",
                 request.name, pod.namespace, pod.name
@@ -325,16 +325,16 @@ impl<D: Dir> JoinService<D> {
         let identity = Identity::Node(request.name.clone()).to_string();
         let now = issuing_time(&state, &identity, unix_now());
         // A machine that had this name before may still have a usable certificate, which must be revoked.
-        let known = !entry.again && (state.get(&key).is_some() || !state.history(&key).is_empty());
-        let revocation = known.then(|| revoked::revocation(&identity, REVOCATION_LIFE, unix_now()));
-        let now = now.max(revocation.as_ref().map_or(0, revoked::after));
+        let known = !entry.is_retry && (state.get(&key).is_some() || !state.history(&key).is_empty());
+        let revocation = known.then(|| revoked::revocation(&identity, REVOCATION_LIFETIME, unix_now()));
+        let now = now.max(revocation.as_ref().map_or(0, revoked::first_valid_issue_time));
         let authority = self.authorities.issuing(state.ca_rotation());
         // A Node that exists keeps its uid when a machine joins under its name.
         let new_uid = new_uuid();
         let existing = state.get(&key);
         let uid = existing.as_ref().map_or(&new_uid, |node| &object::meta(node).uid);
         let certificate = authority.sign_node(&request.csr, &request.name, uid, now);
-        let certificate = certificate.map_err(signing)?;
+        let certificate = certificate.map_err(sign_error_status)?;
         let metadata = ObjectMeta {
             name: request.name.clone(),
             uid: new_uid,
@@ -342,7 +342,7 @@ impl<D: Dir> JoinService<D> {
             ..ObjectMeta::default()
         };
         // The issuer shows whether the node must join again after a CA rotation, even if its agent has not connected yet.
-        let info = (state.level() >= CHANGES_OF_THE_CA).then(|| NodeSystemInfo {
+        let info = (state.level() >= CA_ROTATION).then(|| NodeSystemInfo {
             certificate_issuer: authority.name().to_owned(),
             ..NodeSystemInfo::default()
         });
@@ -354,9 +354,9 @@ impl<D: Dir> JoinService<D> {
             }),
             ..NodeObject::default()
         };
-        match state.level() >= JOINS_TRIED_AGAIN {
-            true => self.enter(entry, node, revocation).await?,
-            false => self.enter_in_steps(entry, node, revocation).await?,
+        match state.level() >= RETRYABLE_JOINS {
+            true => self.join_atomically(entry, node, revocation).await?,
+            false => self.join_in_steps(entry, node, revocation).await?,
         }
         tracing::info!(node = request.name, "a node joined");
         Ok(JoinNodeResponse {
@@ -372,11 +372,11 @@ impl<D: Dir> JoinService<D> {
         })
     }
 
-    async fn let_member_in(&self, request: JoinMemberRequest) -> Result<JoinMemberResponse, Status> {
-        address(&request.address, "address")?;
-        address(&request.peer_address, "address for members")?;
-        let state = self.node.read().await.map_err(reading)?;
-        let entry = self.check(
+    async fn admit_member(&self, request: JoinMemberRequest) -> Result<JoinMemberResponse, Status> {
+        validate_address(&request.address, "address")?;
+        validate_address(&request.peer_address, "address for members")?;
+        let state = self.node.read().await.map_err(read_error_status)?;
+        let entry = self.validate_token(
             &state,
             &request.token,
             &request.machine,
@@ -394,7 +394,7 @@ impl<D: Dir> JoinService<D> {
         let known = self.node.members();
         match known.iter().find(|info| info.member.name == request.name) {
             // The member missed the response with its id, and gets a new one. It is only a learner, so removing it is safe.
-            Some(info) if entry.again && !info.voter => {
+            Some(info) if entry.is_retry && !info.voter => {
                 let removing = self.node.remove(info.id).await;
                 removing.map_err(|cause| Status::unavailable(cause.to_string()))?;
             }
@@ -422,7 +422,7 @@ impl<D: Dir> JoinService<D> {
                 return Err(Status::unavailable(cause.to_string()));
             }
             // A concurrent join may have taken this id. Each retry means that another member has joined.
-            self.node.read().await.map_err(reading)?;
+            self.node.read().await.map_err(read_error_status)?;
             let taken = |info: &MemberInfo| info.id == number && info.member.name != request.name;
             if !self.node.members().iter().any(taken) {
                 return Err(Status::failed_precondition(cause.to_string()));

@@ -24,11 +24,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::server::Connected;
 use tonic::{Request, Status};
 
-use super::connections::{Connections, Counted, Counts};
+use super::connections::{ConnectionCounts, ConnectionPermit, Connections};
 use super::identity::{Authenticated, Identity};
 use super::live::ServerTls;
-use super::revoked::Revoked;
-use super::trust::Changes;
+use super::revoked::RevocationList;
+use super::trust::TrustChanges;
 
 /// The time limit for a TLS handshake.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -41,13 +41,13 @@ pub const CONNECTION_AGE_MAX: Duration = Duration::from_secs(60 * 60);
 
 /// The time between refusing an expired certificate and closing its connection, so that the error reaches the client. The client then
 /// reconnects with its new certificate. A timer cannot detect the expiry, because the wall clock can be stepped.
-const LAST_ANSWER_TIME: Duration = Duration::from_secs(1);
+const CLOSE_DELAY: Duration = Duration::from_secs(1);
 /// TCP keepalive, which detects a peer that has disappeared.
 const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
     .with_time(Duration::from_secs(30))
     .with_interval(Duration::from_secs(10));
 /// The lifetime of a connection without valid credentials. It can only join, renew a node's certificate or present a token.
-const STRANGER_AGE_MAX: Duration = Duration::from_secs(60);
+const ANONYMOUS_AGE_MAX: Duration = Duration::from_secs(60);
 
 /// The connection of a request, stored in the request's extensions.
 #[derive(Clone, Debug)]
@@ -57,48 +57,48 @@ pub struct Caller {
     /// The client's address.
     pub address: SocketAddr,
     /// Set if the connection has no certificate.
-    pub(crate) stranger: Option<Arc<Stranger>>,
+    pub(crate) anonymous: Option<Arc<AnonymousConnection>>,
     /// Closes the connection after a last response: its certificate has expired, or the client does not read its responses.
     pub(crate) dismissed: Arc<Notify>,
 }
 
 /// A connection without a certificate. It is anonymous and short-lived until a bearer token identifies its client.
 #[derive(Debug)]
-pub(crate) struct Stranger {
-    counts: Counts,
-    place: Mutex<Place>,
+pub(crate) struct AnonymousConnection {
+    counts: ConnectionCounts,
+    place: Mutex<ConnectionSlot>,
     until: watch::Sender<Instant>,
 }
 
 /// The limit that a connection counts against. The fields are guards.
 #[derive(Debug)]
-enum Place {
+enum ConnectionSlot {
     Unauthenticated { _slot: Slot },
-    Authenticated { _counted: Counted },
+    Authenticated { _counted: ConnectionPermit },
 }
 
 impl Caller {
     /// Returns this caller with the identity of a bearer token. The connection then counts against the first bearer's limit and stays
     /// open while any token that it presented is valid. Returns `None` if that bearer has reached a connection limit.
-    pub(crate) fn recognised(&self, bearer: Authenticated, now: u64) -> Option<Self> {
-        if let Some(stranger) = &self.stranger {
-            stranger.recognise(&bearer, now)?;
+    pub(crate) fn with_bearer(&self, bearer: Authenticated, now: u64) -> Option<Self> {
+        if let Some(stranger) = &self.anonymous {
+            stranger.authenticate(&bearer, now)?;
         }
         Some(Self {
             authenticated: Arc::new(bearer),
             address: self.address,
-            stranger: self.stranger.clone(),
+            anonymous: self.anonymous.clone(),
             dismissed: self.dismissed.clone(),
         })
     }
 }
 
-impl Stranger {
-    fn recognise(&self, bearer: &Authenticated, now: u64) -> Option<()> {
+impl AnonymousConnection {
+    fn authenticate(&self, bearer: &Authenticated, now: u64) -> Option<()> {
         let mut place = self.place.lock().unwrap_or_else(PoisonError::into_inner);
-        if matches!(*place, Place::Unauthenticated { .. }) {
+        if matches!(*place, ConnectionSlot::Unauthenticated { .. }) {
             let counted = self.counts.admit(&bearer.identity)?;
-            *place = Place::Authenticated { _counted: counted };
+            *place = ConnectionSlot::Authenticated { _counted: counted };
         }
         drop(place);
         let until = Instant::now() + Duration::from_secs(bearer.not_after.saturating_sub(now));
@@ -112,7 +112,7 @@ impl Stranger {
 }
 
 /// Resolves at the deadline of a connection without a certificate.
-async fn stay(mut until: watch::Receiver<Instant>) {
+async fn wait_for_deadline(mut until: watch::Receiver<Instant>) {
     loop {
         let end = *until.borrow_and_update();
         tokio::select! {
@@ -129,13 +129,13 @@ pub struct Connection {
     caller: Caller,
     /// Resolves when the connection must be closed, for example after a revocation. The set has one future, and polls it only after a
     /// wake-up instead of at each read.
-    end: FuturesUnordered<End>,
-    /// `None` without a certificate: the [`Stranger`] then has the place.
-    _place: Option<Place>,
+    end: FuturesUnordered<CloseSignal>,
+    /// `None` without a certificate: the [`AnonymousConnection`] then has the place.
+    _place: Option<ConnectionSlot>,
 }
 
 /// Resolves when a connection must be closed.
-type End = Pin<Box<dyn Future<Output = ()> + Send>>;
+type CloseSignal = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// Returns the identity of a request's client. Fails if its certificate is expired or revoked.
 pub fn identity_of<T>(request: &Request<T>) -> Result<Identity, Status> {
@@ -147,7 +147,7 @@ pub fn identity_in(extensions: &tonic::Extensions) -> Result<Identity, Status> {
     let caller = extensions
         .get::<Caller>()
         .ok_or_else(|| Status::unauthenticated("no TLS connection"))?;
-    match caller.authenticated.current(super::unix_now()) {
+    match caller.authenticated.valid_identity(super::unix_now()) {
         Ok(identity) => Ok(identity.clone()),
         Err(ended) => {
             caller.dismissed.notify_one();
@@ -162,11 +162,11 @@ pub fn accept(
     listener: TcpListener,
     tls: ServerTls,
     connections_max: usize,
-    revoked: Revoked,
+    revoked: RevocationList,
 ) -> ReceiverStream<io::Result<Connection>> {
     raise_backlog(&listener);
     let (sender, receiver) = mpsc::channel(HANDOVER_MAX);
-    let port = Port {
+    let port = ListenerState {
         connections: Connections::new(connections_max, tls.client_auth),
         tls,
         revoked,
@@ -176,13 +176,13 @@ pub fn accept(
 }
 
 /// The state that the connections of one listener share.
-struct Port {
+struct ListenerState {
     tls: ServerTls,
-    revoked: Revoked,
+    revoked: RevocationList,
     connections: Connections,
 }
 
-async fn run(listener: TcpListener, port: Arc<Port>, sender: mpsc::Sender<io::Result<Connection>>) {
+async fn run(listener: TcpListener, port: Arc<ListenerState>, sender: mpsc::Sender<io::Result<Connection>>) {
     loop {
         let accepted = tokio::select! {
             biased;
@@ -215,7 +215,7 @@ async fn run(listener: TcpListener, port: Arc<Port>, sender: mpsc::Sender<io::Re
     }
 }
 
-impl Port {
+impl ListenerState {
     async fn establish(&self, stream: TcpStream, address: SocketAddr, slot: Slot) -> io::Result<Connection> {
         // Subscribed before the handshake, so that a CA which is retired during the handshake is noticed.
         let trusted = self.tls.trust.changes();
@@ -244,7 +244,7 @@ impl Port {
         &self,
         stream: TlsStream<TcpStream>,
         address: SocketAddr,
-        trusted: Changes,
+        trusted: TrustChanges,
     ) -> io::Result<Connection> {
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
         let mut authenticated = match chain.first() {
@@ -255,43 +255,47 @@ impl Port {
         let mut caller = Caller {
             authenticated: Arc::new(authenticated),
             address,
-            stranger: None,
+            anonymous: None,
             dismissed: Arc::default(),
         };
-        let dismissed = last_answer(caller.dismissed.clone());
-        let (place, end): (Option<Place>, End) = match caller.authenticated.current(super::unix_now()) {
-            Ok(Identity::Anonymous) => {
-                let slot = self.connections.unauthenticated.enter(address.ip());
-                let (until, deadline) = watch::channel(Instant::now() + STRANGER_AGE_MAX);
-                let end = either(either(stay(deadline), slot.evicted()), dismissed);
-                caller.stranger = Some(Arc::new(Stranger {
-                    counts: self.connections.authenticated.clone(),
-                    place: Mutex::new(Place::Unauthenticated { _slot: slot }),
-                    until,
-                }));
-                (None, Box::pin(end))
-            }
-            Ok(identity) => {
-                let counted = self.connections.authenticated.admit(identity);
-                let too_many = || io::Error::other(format!("{identity} has reached a connection limit"));
-                let counted = counted.ok_or_else(too_many)?;
-                if matches!(identity, Identity::Member(_) | Identity::Node(_)) {
-                    self.connections.prefer(address.ip());
+        let dismissed = close_after_dismissal(caller.dismissed.clone());
+        let (place, end): (Option<ConnectionSlot>, CloseSignal) =
+            match caller.authenticated.valid_identity(super::unix_now()) {
+                Ok(Identity::Anonymous) => {
+                    let slot = self.connections.unauthenticated.enter(address.ip());
+                    let (until, deadline) = watch::channel(Instant::now() + ANONYMOUS_AGE_MAX);
+                    let end = either(either(wait_for_deadline(deadline), slot.evicted()), dismissed);
+                    caller.anonymous = Some(Arc::new(AnonymousConnection {
+                        counts: self.connections.authenticated.clone(),
+                        place: Mutex::new(ConnectionSlot::Unauthenticated { _slot: slot }),
+                        until,
+                    }));
+                    (None, Box::pin(end))
                 }
-                let refused = either(
-                    self.revoked.clone().wait_for(caller.authenticated.clone()),
-                    trusted.end_of_trust_in(chain.to_vec()),
-                );
-                let place = Place::Authenticated { _counted: counted };
-                (Some(place), Box::pin(either(refused, dismissed)))
-            }
-            // A revoked or expired certificate must not use up the connections of the current owner of its name.
-            Err(_) => {
-                let slot = self.connections.unauthenticated.enter(address.ip());
-                let end = either(tokio::time::sleep(STRANGER_AGE_MAX), slot.evicted());
-                (Some(Place::Unauthenticated { _slot: slot }), Box::pin(end))
-            }
-        };
+                Ok(identity) => {
+                    let counted = self.connections.authenticated.admit(identity);
+                    let too_many = || io::Error::other(format!("{identity} has reached a connection limit"));
+                    let counted = counted.ok_or_else(too_many)?;
+                    if matches!(identity, Identity::Member(_) | Identity::Node(_)) {
+                        self.connections.prefer(address.ip());
+                    }
+                    let refused = either(
+                        self.revoked.clone().wait_for(caller.authenticated.clone()),
+                        trusted.wait_until_untrusted(chain.to_vec()),
+                    );
+                    let place = ConnectionSlot::Authenticated { _counted: counted };
+                    (Some(place), Box::pin(either(refused, dismissed)))
+                }
+                // A revoked or expired certificate must not use up the connections of the current owner of its name.
+                Err(_) => {
+                    let slot = self.connections.unauthenticated.enter(address.ip());
+                    let end = either(tokio::time::sleep(ANONYMOUS_AGE_MAX), slot.evicted());
+                    (
+                        Some(ConnectionSlot::Unauthenticated { _slot: slot }),
+                        Box::pin(end),
+                    )
+                }
+            };
         Ok(Connection {
             stream,
             caller,
@@ -310,9 +314,9 @@ async fn unless_evicted<T>(slot: Slot, step: impl Future<Output = io::Result<T>>
     }
 }
 
-async fn last_answer(dismissed: Arc<Notify>) {
+async fn close_after_dismissal(dismissed: Arc<Notify>) {
     dismissed.notified().await;
-    tokio::time::sleep(LAST_ANSWER_TIME).await;
+    tokio::time::sleep(CLOSE_DELAY).await;
 }
 
 async fn either(one: impl Future<Output = ()>, other: impl Future<Output = ()>) {
@@ -344,7 +348,11 @@ impl Connection {
     }
 
     /// A server whose write is blocked stops reading, so a pending write must also check whether the connection must be closed.
-    fn or_end<T>(&mut self, cx: &mut Context<'_>, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+    fn check_if_pending<T>(
+        &mut self,
+        cx: &mut Context<'_>,
+        written: Poll<io::Result<T>>,
+    ) -> Poll<io::Result<T>> {
         if written.is_pending() {
             self.check(cx)?;
         }
@@ -366,7 +374,7 @@ impl AsyncRead for Connection {
 impl AsyncWrite for Connection {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write(cx, buf);
-        self.or_end(cx, written)
+        self.check_if_pending(cx, written)
     }
 
     fn poll_write_vectored(
@@ -375,17 +383,17 @@ impl AsyncWrite for Connection {
         parts: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write_vectored(cx, parts);
-        self.or_end(cx, written)
+        self.check_if_pending(cx, written)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let written = Pin::new(&mut self.stream).poll_flush(cx);
-        self.or_end(cx, written)
+        self.check_if_pending(cx, written)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let written = Pin::new(&mut self.stream).poll_shutdown(cx);
-        self.or_end(cx, written)
+        self.check_if_pending(cx, written)
     }
 }
 
@@ -397,8 +405,8 @@ mod tests {
     use crate::security::connections::PER_IDENTITY_MAX;
     use crate::security::live::ClientAuth;
 
-    fn counts() -> Counts {
-        Counts::new(2 * PER_IDENTITY_MAX, ClientAuth::Optional)
+    fn counts() -> ConnectionCounts {
+        ConnectionCounts::new(2 * PER_IDENTITY_MAX, ClientAuth::Optional)
     }
 
     fn pool_of_one() -> Pool {
@@ -420,7 +428,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stranger_is_counted_as_its_first_bearer_and_stays_as_long_as_a_token_is_good() {
+    async fn token_connection_counts_for_first_bearer_and_lasts_until_expiry() {
         let (counts, pool) = (counts(), pool_of_one());
         let of = |name: &str| counts.count(name);
         let slot = pool.enter([127, 0, 0, 1].into());
@@ -430,43 +438,43 @@ mod tests {
         let caller = Caller {
             authenticated: Arc::new(Authenticated::anonymous()),
             address: ([127, 0, 0, 1], 1).into(),
-            stranger: Some(Arc::new(Stranger {
-                place: Mutex::new(Place::Unauthenticated { _slot: slot }),
+            anonymous: Some(Arc::new(AnonymousConnection {
+                place: Mutex::new(ConnectionSlot::Unauthenticated { _slot: slot }),
                 counts: counts.clone(),
                 until,
             })),
             dismissed: Arc::default(),
         };
-        let known = caller.recognised(bearer("robot", 101), 100).unwrap();
+        let known = caller.with_bearer(bearer("robot", 101), 100).unwrap();
         assert_eq!(known.authenticated.identity, bearer("robot", 0).identity);
         assert_eq!(of("robot"), 1);
         let _newer = pool.enter([127, 0, 0, 1].into());
         assert!(futures_util::FutureExt::now_or_never(evicted).is_none());
         // A token that expires earlier does not shorten the connection's lifetime.
-        caller.recognised(bearer("other", 100), 100).unwrap();
+        caller.with_bearer(bearer("other", 100), 100).unwrap();
         assert_eq!((of("robot"), of("other")), (1, 0));
-        stay(end).await;
+        wait_for_deadline(end).await;
         assert!(begun.elapsed() >= Duration::from_secs(1));
         drop((caller, known));
         assert_eq!(of("robot"), 0);
     }
 
     #[test]
-    fn a_bearer_with_as_many_connections_as_one_may_have_is_not_recognised_on_another() {
+    fn bearer_at_connection_limit_is_rejected_on_a_new_connection() {
         let counts = counts();
         let robot = bearer("robot", 200);
         let taken: Vec<_> = (0..PER_IDENTITY_MAX)
             .map(|_| counts.admit(&robot.identity).unwrap())
             .collect();
-        let stranger = Stranger {
-            place: Mutex::new(Place::Unauthenticated {
+        let stranger = AnonymousConnection {
+            place: Mutex::new(ConnectionSlot::Unauthenticated {
                 _slot: pool_of_one().enter([127, 0, 0, 1].into()),
             }),
             counts: counts.clone(),
             until: watch::channel(Instant::now()).0,
         };
-        assert!(stranger.recognise(&robot, 100).is_none());
+        assert!(stranger.authenticate(&robot, 100).is_none());
         drop(taken);
-        stranger.recognise(&robot, 100).unwrap();
+        stranger.authenticate(&robot, 100).unwrap();
     }
 }

@@ -11,11 +11,11 @@ use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls::{ClientConfig, ServerConfig, SignatureScheme};
 
-use super::ca::{BACKDATE, CaError, Issued, SHORT_LIFE};
-use super::trust::{Callers, Trust};
+use super::ca::{BACKDATE, CaError, IssuedCertificate, NODE_CERT_LIFETIME};
+use super::trust::{ClientVerifier, TrustStore};
 
 /// How often the wall clock is checked. After a suspend or a clock step, clients reject the certificate until the next check.
-const LOOK_INTERVAL: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Why the certificate was not renewed.
 #[derive(Debug, thiserror::Error)]
@@ -27,40 +27,40 @@ pub(super) enum RenewError {
 }
 
 /// Whether a certificate must be renewed: after half of its lifetime, or if the clock was set back to before its start.
-pub(crate) fn is_due(made: u64, now: u64) -> bool {
-    now >= made + SHORT_LIFE.as_secs() / 2 || now + BACKDATE.as_secs() < made
+pub(crate) fn is_due(issued_at: u64, now: u64) -> bool {
+    now >= issued_at + NODE_CERT_LIFETIME.as_secs() / 2 || now + BACKDATE.as_secs() < issued_at
 }
 
 /// Renews the certificate when it is due.
-pub(super) struct Keeper<I> {
-    pub(super) live: LiveCertificate,
+pub(super) struct Renewer<I> {
+    pub(super) live: ReloadableCertificate,
     pub(super) issue: I,
     /// The issue time of the current certificate.
-    pub(super) made: u64,
+    pub(super) issued_at: u64,
 }
 
-impl<I: Fn(u64) -> Result<Issued, CaError>> Keeper<I> {
+impl<I: Fn(u64) -> Result<IssuedCertificate, CaError>> Renewer<I> {
     /// Renews the certificate if it is due, and returns whether it did.
-    pub(super) fn look(&mut self, now: u64) -> Result<bool, RenewError> {
-        if !is_due(self.made, now) {
+    pub(super) fn renew_if_due(&mut self, now: u64) -> Result<bool, RenewError> {
+        if !is_due(self.issued_at, now) {
             return Ok(false);
         }
         self.live.replace(&(self.issue)(now)?)?;
-        self.made = now;
+        self.issued_at = now;
         Ok(true)
     }
 }
 
 /// A replaceable certificate with its key.
 #[derive(Debug, Clone)]
-pub struct LiveCertificate(pub(super) Arc<ArcSwap<CertifiedKey>>);
+pub struct ReloadableCertificate(pub(super) Arc<ArcSwap<CertifiedKey>>);
 
 /// The TLS configuration of a listener.
 #[derive(Clone)]
 pub struct ServerTls {
     pub(super) config: Arc<ServerConfig>,
     /// The CAs whose client certificates are accepted.
-    pub(super) trust: Trust,
+    pub(super) trust: TrustStore,
     pub(super) client_auth: ClientAuth,
 }
 
@@ -82,7 +82,7 @@ impl ServerTls {
     }
 }
 
-fn certified(issued: &Issued) -> Result<CertifiedKey, TlsError> {
+fn certified(issued: &IssuedCertificate) -> Result<CertifiedKey, TlsError> {
     let chain = rpc::tls::certificates(&issued.certificate, "certificate")?;
     let key = rpc::tls::private_key(&issued.key)?;
     let key = any_supported_type(&key).map_err(|source| TlsError::Unusable {
@@ -97,29 +97,33 @@ fn certified(issued: &Issued) -> Result<CertifiedKey, TlsError> {
     Ok(certified)
 }
 
-impl LiveCertificate {
+impl ReloadableCertificate {
     /// Starts with the certificate `issued`.
-    pub fn new(issued: &Issued) -> Result<Self, TlsError> {
+    pub fn new(issued: &IssuedCertificate) -> Result<Self, TlsError> {
         Ok(Self(Arc::new(ArcSwap::from_pointee(certified(issued)?))))
     }
 
     /// Presents `issued` in all later handshakes.
-    pub fn replace(&self, issued: &Issued) -> Result<(), TlsError> {
+    pub fn replace(&self, issued: &IssuedCertificate) -> Result<(), TlsError> {
         self.0.store(Arc::new(certified(issued)?));
         Ok(())
     }
 
     /// Renews the certificate with `issue` until the task is dropped. The current certificate must have just been issued.
-    pub async fn keep(self, issue: impl Fn(u64) -> Result<Issued, CaError>, clock: impl Fn() -> u64) {
+    pub async fn keep_renewed(
+        self,
+        issue: impl Fn(u64) -> Result<IssuedCertificate, CaError>,
+        clock: impl Fn() -> u64,
+    ) {
         let made = clock();
-        let mut keeper = Keeper {
+        let mut keeper = Renewer {
             live: self,
             issue,
-            made,
+            issued_at: made,
         };
         loop {
-            tokio::time::sleep(LOOK_INTERVAL).await;
-            match keeper.look(clock()) {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            match keeper.renew_if_due(clock()) {
                 Ok(true) => tracing::info!("renewed this controller's certificate"),
                 Ok(false) => {}
                 Err(cause) => {
@@ -130,8 +134,8 @@ impl LiveCertificate {
     }
 
     /// Returns the configuration of a listener that presents this certificate.
-    pub fn server_tls(&self, trust: &Trust, client_auth: ClientAuth) -> Result<ServerTls, TlsError> {
-        let callers = Callers {
+    pub fn server_tls(&self, trust: &TrustStore, client_auth: ClientAuth) -> Result<ServerTls, TlsError> {
+        let callers = ClientVerifier {
             trust: trust.clone(),
             required: client_auth == ClientAuth::Required,
         };
@@ -155,7 +159,7 @@ impl LiveCertificate {
     }
 
     /// Returns the configuration for connections to other members, which presents this certificate.
-    pub fn client_config(&self, trust: &Trust) -> ClientConfig {
+    pub fn client_config(&self, trust: &TrustStore) -> ClientConfig {
         let mut config = rpc::tls::client_config_with(Arc::new(trust.clone()));
         config.client_auth_cert_resolver = Arc::new(self.clone());
         config.time_provider = Arc::new(crate::clock::TlsClock);
@@ -163,13 +167,13 @@ impl LiveCertificate {
     }
 }
 
-impl ResolvesServerCert for LiveCertificate {
+impl ResolvesServerCert for ReloadableCertificate {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         Some(self.0.load_full())
     }
 }
 
-impl ResolvesClientCert for LiveCertificate {
+impl ResolvesClientCert for ReloadableCertificate {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         Some(self.0.load_full())
     }

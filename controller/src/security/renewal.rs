@@ -8,20 +8,20 @@ use std::time::Duration;
 use rustls::pki_types::UnixTime;
 use state::NODE_REVOCATION_SECONDS;
 
-use super::ca::SHORT_LIFE;
+use super::ca::NODE_CERT_LIFETIME;
 use super::identity::{Authenticated, Identity};
 
 const DAY_SECONDS: u64 = 24 * 60 * 60;
 /// The default length of the renewal window.
 pub const WINDOW_DAYS: u64 = 90;
 /// The longest renewal window: a revocation must outlast the certificate and its window.
-pub const WINDOW_DAYS_MAX: u64 = (REVOCATION_LIFE.as_secs() - SHORT_LIFE.as_secs()) / DAY_SECONDS;
+pub const WINDOW_DAYS_MAX: u64 = (REVOCATION_LIFETIME.as_secs() - NODE_CERT_LIFETIME.as_secs()) / DAY_SECONDS;
 /// How long a node's revocation is kept. It does not depend on the setting, which an operator can raise later.
-pub(super) const REVOCATION_LIFE: Duration = Duration::from_secs(NODE_REVOCATION_SECONDS as u64);
+pub(super) const REVOCATION_LIFETIME: Duration = Duration::from_secs(NODE_REVOCATION_SECONDS as u64);
 
 /// Why an expired certificate cannot be renewed.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Refusal {
+pub(crate) enum RenewalError {
     #[error("the certificate was issued for an earlier node of this name, which was deleted")]
     OtherNode,
     #[error(
@@ -42,14 +42,14 @@ pub(crate) fn check_expired(
     node_uid: &str,
     window: Duration,
     now: u64,
-) -> Result<(), Refusal> {
+) -> Result<(), RenewalError> {
     // A join revokes the certificates of an earlier node only while the bounded history still has that node.
     if !certificate.node_uid.is_empty() && certificate.node_uid != node_uid {
-        return Err(Refusal::OtherNode);
+        return Err(RenewalError::OtherNode);
     }
     let expired_for = now.saturating_sub(certificate.not_after);
     if expired_for > window.as_secs() {
-        return Err(Refusal::TooLate {
+        return Err(RenewalError::TooLate {
             days: expired_for / DAY_SECONDS,
             window_days: window.as_secs() / DAY_SECONDS,
         });
@@ -84,6 +84,6 @@ mod tests {
         assert_eq!(check(WINDOW_DAYS, end), Ok(()));
         assert!(check(WINDOW_DAYS, end + 1).is_err());
         assert!(check(0, 1_001).is_err());
-        assert!(SHORT_LIFE + window(u64::MAX) <= REVOCATION_LIFE);
+        assert!(NODE_CERT_LIFETIME + window(u64::MAX) <= REVOCATION_LIFETIME);
     }
 }

@@ -12,27 +12,27 @@ use state::{Revocations, State};
 use tokio::sync::watch;
 use tonic::Status;
 
-use super::identity::{Authenticated, Ended};
+use super::identity::{Authenticated, CredentialError};
 
 /// The allowed clock skew between members. A revocation extends this far into the future, to cover certificates from a member whose clock
 /// is ahead.
-const CLOCKS_APART_SECONDS: u64 = 60;
+const CLOCK_SKEW_SECONDS: u64 = 60;
 
 /// The revocations that this member has applied. Clones share them.
 #[derive(Clone)]
-pub struct Revoked {
+pub struct RevocationList {
     known: watch::Receiver<Revocations>,
 }
 
-impl Revoked {
+impl RevocationList {
     /// Follows the revocations that a member publishes.
-    pub fn new(known: watch::Receiver<Revocations>) -> Self {
-        Self { known }
+    pub fn new(revocations: watch::Receiver<Revocations>) -> Self {
+        Self { known: revocations }
     }
 
     /// An empty set, for listeners in tests.
     #[cfg(test)]
-    pub(crate) fn nothing() -> Self {
+    pub(crate) fn empty() -> Self {
         Self {
             known: watch::channel(Revocations::default()).1,
         }
@@ -40,8 +40,13 @@ impl Revoked {
 
     /// Whether this certificate is revoked.
     pub fn includes(&self, certificate: &Authenticated) -> bool {
-        let known = self.known.borrow();
-        !known.is_empty() && covers(&known, &certificate.identity.to_string(), certificate.issued)
+        let revocations = self.known.borrow();
+        !revocations.is_empty()
+            && is_revoked(
+                &revocations,
+                &certificate.identity.to_string(),
+                certificate.issued,
+            )
     }
 
     /// Resolves when this certificate is revoked.
@@ -55,8 +60,8 @@ impl Revoked {
 }
 
 /// Whether a credential that was issued to `identity` at the time `issued` is revoked.
-pub(crate) fn covers(known: &Revocations, identity: &str, issued: u64) -> bool {
-    let revocation = known.get(identity);
+pub(crate) fn is_revoked(revocations: &Revocations, identity: &str, issued: u64) -> bool {
+    let revocation = revocations.get(identity);
     revocation.is_some_and(|revocation| issued <= issued_until(revocation))
 }
 
@@ -66,17 +71,19 @@ fn issued_until(revocation: &Revocation) -> u64 {
 }
 
 /// Refuses a revoked certificate by the given state. A client that connected just before its revocation must not obtain a new certificate.
-pub(crate) fn check(state: &State, shown: &Authenticated) -> Result<(), Status> {
-    let name = shown.identity.to_string();
-    match covers(state.revocations(), &name, shown.issued) {
-        true => Err(Status::unauthenticated(Ended::Revoked { name }.to_string())),
+pub(crate) fn check(state: &State, presented: &Authenticated) -> Result<(), Status> {
+    let name = presented.identity.to_string();
+    match is_revoked(state.revocations(), &name, presented.issued) {
+        true => Err(Status::unauthenticated(
+            CredentialError::Revoked { name }.to_string(),
+        )),
         false => Ok(()),
     }
 }
 
 /// Creates a revocation of all credentials of `identity`. None of them is usable for longer than `life`.
 pub(crate) fn revocation(identity: &str, life: Duration, now: u64) -> Revocation {
-    let until = now + CLOCKS_APART_SECONDS;
+    let until = now + CLOCK_SKEW_SECONDS;
     let timestamp = |seconds| {
         Some(proto::Timestamp {
             seconds: i64::try_from(seconds).unwrap_or(i64::MAX),
@@ -93,12 +100,12 @@ pub(crate) fn revocation(identity: &str, life: Duration, now: u64) -> Revocation
 /// Returns the issue time for a new credential, which must be after the identity's revocation.
 pub(crate) fn issuing_time(state: &State, identity: &str, now: u64) -> u64 {
     match state.revocations().get(identity) {
-        Some(revocation) => now.max(after(revocation)),
+        Some(revocation) => now.max(first_valid_issue_time(revocation)),
         None => now,
     }
 }
 
 /// The earliest issue time that the revocation does not cover.
-pub(super) fn after(revocation: &Revocation) -> u64 {
+pub(super) fn first_valid_issue_time(revocation: &Revocation) -> u64 {
     issued_until(revocation) + 1
 }

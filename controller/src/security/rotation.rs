@@ -18,20 +18,20 @@ use state::rotation::{FINISHED, SPREADING};
 
 use super::authorities::{Authorities, id};
 use super::ca::{Authority, CaError, Subject};
-use super::live::LiveCertificate;
+use super::live::ReloadableCertificate;
 use super::{new_uuid, unix_now};
 use crate::clock;
 use crate::raft::{MemberId, Node, ProposeError, ReadError};
 use crate::setup::SetupError;
 
 /// The retry interval after a failure and while members fetch the key. Membership changes do not change the state, so they must be polled.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The time limit for fetching the key from one member.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why this member has not caught up with the rotation.
 #[derive(Debug, thiserror::Error)]
-enum FollowError {
+enum RotationError {
     #[error("failed to read the state of the CA rotation")]
     Read(#[from] ReadError),
     #[error("failed to record the step")]
@@ -68,21 +68,26 @@ pub(crate) async fn propose(node: &Node, step: Step) -> Result<Result<(), String
 }
 
 /// Follows the rotation on one member.
-pub(crate) struct Follower {
+pub(crate) struct CaRotator {
     node: Node,
     authorities: Authorities,
-    live: LiveCertificate,
+    live: ReloadableCertificate,
     /// The subject of this member's certificate.
     subject: Subject,
     /// The CA that signed this member's certificate.
-    shown: Arc<Authority>,
+    signing_ca: Arc<Authority>,
 }
 
-impl Follower {
+impl CaRotator {
     /// `live` was signed by the newest of the authorities.
-    pub(crate) fn new(node: Node, authorities: Authorities, live: LiveCertificate, subject: Subject) -> Self {
+    pub(crate) fn new(
+        node: Node,
+        authorities: Authorities,
+        live: ReloadableCertificate,
+        subject: Subject,
+    ) -> Self {
         Self {
-            shown: authorities.newest(),
+            signing_ca: authorities.newest(),
             node,
             authorities,
             live,
@@ -92,36 +97,36 @@ impl Follower {
 
     /// Follows each rotation until this member stops.
     pub(crate) async fn run(mut self) {
-        let mut told = self.node.ca_rotation();
-        let mut said = String::new();
+        let mut rotations = self.node.ca_rotation();
+        let mut last_error = String::new();
         loop {
-            let begun = told.borrow_and_update().is_some();
+            let begun = rotations.borrow_and_update().is_some();
             let again = match begun {
-                true => self.pass().await,
+                true => self.reconcile().await,
                 false => Ok(false),
             };
             let again = match again {
                 Ok(again) => again,
                 Err(error) => {
-                    let cause = crate::chain(&error);
-                    if said != cause {
+                    let cause = crate::error_chain(&error);
+                    if last_error != cause {
                         tracing::warn!(cause, "the CA rotation failed on this controller; retrying");
-                        said = cause;
+                        last_error = cause;
                     }
                     true
                 }
             };
             tokio::select! {
-                changed = told.changed() => if changed.is_err() { return },
-                () = tokio::time::sleep(LOOK_INTERVAL), if again => {}
+                changed = rotations.changed() => if changed.is_err() { return },
+                () = tokio::time::sleep(RETRY_INTERVAL), if again => {}
             }
         }
     }
 
     /// Reconciles once. Returns whether another pass is needed even if the state does not change.
-    async fn pass(&mut self) -> Result<bool, FollowError> {
+    async fn reconcile(&mut self) -> Result<bool, RotationError> {
         let authorities = self.authorities.clone();
-        let change = authorities.change().await;
+        let change = authorities.lock().await;
         // A linearizable read, because a key that is removed too early is lost.
         let state = self.node.read().await?;
         let Some(rotation) = state.ca_rotation() else {
@@ -129,9 +134,9 @@ impl Follower {
         };
         let new = match authorities.get(&rotation.ca) {
             Some(new) => new,
-            None if rotation.phase == FINISHED => return Err(FollowError::Late),
+            None if rotation.phase == FINISHED => return Err(RotationError::Late),
             None => {
-                let current = authorities.get(&rotation.before).ok_or(FollowError::Late)?;
+                let current = authorities.get(&rotation.before).ok_or(RotationError::Late)?;
                 change.add(&current, self.fetch(rotation).await?)?;
                 tracing::info!(ca = rotation.ca, "this controller has the key of the new CA");
                 authorities.newest()
@@ -141,7 +146,7 @@ impl Follower {
             tracing::info!(ca = rotation.ca, "the previous CA is no longer trusted");
         }
         drop(change);
-        self.show()?;
+        self.reissue_own_certificate()?;
         if rotation.phase == FINISHED {
             return Ok(false);
         }
@@ -153,7 +158,7 @@ impl Follower {
         if rotation.phase != SPREADING {
             return Ok(false);
         }
-        let missing = without_key(&self.node, rotation);
+        let missing = members_without_key(&self.node, rotation);
         if self.node.leadership().borrow().is_me && missing.is_empty() {
             self.propose(Step::Issue(rotation.ca.clone())).await?;
             tracing::info!(ca = rotation.ca, "the new CA signs from now on");
@@ -161,23 +166,23 @@ impl Follower {
         Ok(true)
     }
 
-    async fn propose(&self, step: Step) -> Result<(), FollowError> {
+    async fn propose(&self, step: Step) -> Result<(), RotationError> {
         let noted = propose(&self.node, step).await?;
-        noted.map_err(FollowError::Refused)
+        noted.map_err(RotationError::Refused)
     }
 
     /// Switches this member's certificate to the newest CA.
-    fn show(&mut self) -> Result<(), FollowError> {
+    fn reissue_own_certificate(&mut self) -> Result<(), RotationError> {
         let newest = self.authorities.newest();
-        if !Arc::ptr_eq(&newest, &self.shown) {
+        if !Arc::ptr_eq(&newest, &self.signing_ca) {
             self.live.replace(&newest.issue(&self.subject, unix_now())?)?;
             self.node.renew_channels();
-            self.shown = newest;
+            self.signing_ca = newest;
         }
         Ok(())
     }
 
-    async fn fetch(&self, rotation: &CaRotation) -> Result<Authority, FollowError> {
+    async fn fetch(&self, rotation: &CaRotation) -> Result<Authority, RotationError> {
         let mut failures = Vec::new();
         for holder in &rotation.members {
             match self.fetch_from(*holder, &rotation.ca).await {
@@ -191,7 +196,7 @@ impl Follower {
                 Err(cause) => failures.push(format!("controller {holder}: {cause}")),
             }
         }
-        Err(FollowError::NotFetched(failures.join("; ")))
+        Err(RotationError::NotFetched(failures.join("; ")))
     }
 
     async fn fetch_from(&self, holder: MemberId, ca: &str) -> Result<FetchCaResponse, String> {
@@ -208,7 +213,7 @@ impl Follower {
 }
 
 /// Names of the members that do not have the key of the new CA.
-pub(crate) fn without_key(node: &Node, rotation: &CaRotation) -> Vec<String> {
+pub(crate) fn members_without_key(node: &Node, rotation: &CaRotation) -> Vec<String> {
     let members = node.members().into_iter();
     let without = members.filter(|member| !rotation.members.contains(&member.id));
     without.map(|member| member.member.name).collect()

@@ -44,7 +44,7 @@ impl Role {
 
 /// Why a token is refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum TokenRefused {
+pub enum JoinTokenError {
     /// The id is unknown or the secret is wrong. The error does not reveal which.
     #[error("the join token is not known: was it revoked, or made by another cluster?")]
     Unknown,
@@ -117,10 +117,10 @@ fn hash(id: &str, secret: &str) -> [u8; 32] {
 }
 
 /// Hashes the secret with which a machine can retry a join. The result is empty if the machine sent no secret.
-pub fn machine(id: &str, shown: &str) -> Vec<u8> {
-    match shown {
+pub fn hash_machine_secret(id: &str, machine_secret: &str) -> Vec<u8> {
+    match machine_secret {
         "" => Vec::new(),
-        shown => hash(id, shown).to_vec(),
+        machine_secret => hash(id, machine_secret).to_vec(),
     }
 }
 
@@ -132,19 +132,19 @@ pub fn check(
     role: Role,
     user: &TokenUser,
     now: u64,
-) -> Result<bool, TokenRefused> {
+) -> Result<bool, JoinTokenError> {
     let expected = hash(&presented.id, &presented.secret);
     let stored = stored.filter(|stored| bool::from(stored.secret_hash.as_slice().ct_eq(&expected)));
     let Some(stored) = stored else {
-        return Err(TokenRefused::Unknown);
+        return Err(JoinTokenError::Unknown);
     };
     if stored.role != role.as_str() {
-        return Err(TokenRefused::Role {
+        return Err(JoinTokenError::Role {
             role: stored.role.clone(),
         });
     }
     if !stored.name.is_empty() && stored.name != user.name {
-        return Err(TokenRefused::Name {
+        return Err(JoinTokenError::Name {
             name: stored.name.clone(),
         });
     }
@@ -153,11 +153,11 @@ pub fn check(
         .as_ref()
         .map_or(0, |time| time.seconds.max(0) as u64);
     if now >= expires {
-        return Err(TokenRefused::Expired);
+        return Err(JoinTokenError::Expired);
     }
     let again = !user.machine.is_empty() && stored.users.contains(user);
     if stored.uses_left == 0 && !again {
-        return Err(TokenRefused::Used);
+        return Err(JoinTokenError::Used);
     }
     Ok(again)
 }
@@ -166,43 +166,44 @@ pub fn check(
 mod tests {
     use super::*;
 
-    fn user(name: &str, shown: &str) -> TokenUser {
+    fn user(name: &str, machine_secret: &str) -> TokenUser {
         TokenUser {
             name: name.to_owned(),
-            machine: machine("id", shown),
+            machine: hash_machine_secret("id", machine_secret),
         }
     }
 
     #[test]
-    fn a_token_opens_for_its_role_name_and_time_only() {
+    fn token_is_valid_only_for_its_role_name_and_lifetime() {
         let (token, stored) = create(Role::Node, "n1", 3600, 1, [1; 32], 1000);
         let token: JoinToken = token.to_string().parse().unwrap();
         let n1 = user("n1", "");
         let at = |now| check(Some(&stored), &token, Role::Node, &n1, now);
         assert_eq!(at(1000), Ok(false));
         assert_eq!(at(4599), Ok(false));
-        assert_eq!(at(4600), Err(TokenRefused::Expired));
+        assert_eq!(at(4600), Err(JoinTokenError::Expired));
         assert!(matches!(
             check(Some(&stored), &token, Role::Member, &n1, 1000),
-            Err(TokenRefused::Role { role }) if role == "node"
+            Err(JoinTokenError::Role { role }) if role == "node"
         ));
         assert!(matches!(
             check(Some(&stored), &token, Role::Node, &user("n2", ""), 1000),
-            Err(TokenRefused::Name { name }) if name == "n1"
+            Err(JoinTokenError::Name { name }) if name == "n1"
         ));
         let used = Token {
             uses_left: 0,
             users: vec![user("n1", "this")],
             ..stored.clone()
         };
-        let again = |shown: &str| check(Some(&used), &token, Role::Node, &user("n1", shown), 1000);
-        assert_eq!(again(""), Err(TokenRefused::Used));
-        assert_eq!(again("that"), Err(TokenRefused::Used));
+        let again =
+            |machine_secret: &str| check(Some(&used), &token, Role::Node, &user("n1", machine_secret), 1000);
+        assert_eq!(again(""), Err(JoinTokenError::Used));
+        assert_eq!(again("that"), Err(JoinTokenError::Used));
         assert_eq!(again("this"), Ok(true));
     }
 
     #[test]
-    fn a_wrong_secret_and_an_unknown_id_get_one_answer() {
+    fn wrong_secret_and_unknown_id_return_the_same_error() {
         let (token, stored) = create(Role::Node, "", 3600, 1, [1; 32], 1000);
         let (other, _) = create(Role::Node, "", 3600, 1, [1; 32], 1000);
         let forged = JoinToken {
@@ -211,11 +212,11 @@ mod tests {
         };
         assert_eq!(
             check(Some(&stored), &forged, Role::Node, &user("n", ""), 1000),
-            Err(TokenRefused::Unknown)
+            Err(JoinTokenError::Unknown)
         );
         assert_eq!(
             check(None, &other, Role::Node, &user("n", ""), 1000),
-            Err(TokenRefused::Unknown)
+            Err(JoinTokenError::Unknown)
         );
     }
 

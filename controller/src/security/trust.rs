@@ -15,7 +15,7 @@ use super::renewal;
 
 /// The trusted CAs. Clones share them.
 #[derive(Clone, Debug)]
-pub struct Trust(watch::Sender<Arc<Verifiers>>);
+pub struct TrustStore(watch::Sender<Arc<Verifiers>>);
 
 /// The verifiers for one set of CAs.
 #[derive(Debug)]
@@ -41,7 +41,7 @@ impl Verifiers {
     }
 }
 
-impl Trust {
+impl TrustStore {
     /// Trusts the CAs in a PEM string.
     pub fn new(ca: &str) -> Result<Self, TlsError> {
         Ok(Self(watch::Sender::new(Verifiers::new(ca)?)))
@@ -54,21 +54,21 @@ impl Trust {
     }
 
     /// Subscribes to later changes.
-    pub(super) fn changes(&self) -> Changes {
-        Changes(self.0.subscribe())
+    pub(super) fn changes(&self) -> TrustChanges {
+        TrustChanges(self.0.subscribe())
     }
 
-    fn now(&self) -> Arc<Verifiers> {
+    fn current(&self) -> Arc<Verifiers> {
         self.0.borrow().clone()
     }
 }
 
 /// A subscription to changes of the trusted CAs.
-pub(super) struct Changes(watch::Receiver<Arc<Verifiers>>);
+pub(super) struct TrustChanges(watch::Receiver<Arc<Verifiers>>);
 
-impl Changes {
+impl TrustChanges {
     /// Resolves when the client's `chain` no longer verifies.
-    pub(super) async fn end_of_trust_in(mut self, chain: Vec<CertificateDer<'static>>) {
+    pub(super) async fn wait_until_untrusted(mut self, chain: Vec<CertificateDer<'static>>) {
         let taken = UnixTime::since_unix_epoch(crate::clock::now()); // each call checks for later expiry
         while self.0.changed().await.is_ok() {
             let callers = self.0.borrow_and_update().callers.clone();
@@ -85,13 +85,13 @@ impl Changes {
 
 /// The client certificate verifier of a listener.
 #[derive(Debug)]
-pub(super) struct Callers {
-    pub(super) trust: Trust,
+pub(super) struct ClientVerifier {
+    pub(super) trust: TrustStore,
     /// Whether clients must present a certificate.
     pub(super) required: bool,
 }
 
-impl ClientCertVerifier for Callers {
+impl ClientCertVerifier for ClientVerifier {
     fn client_auth_mandatory(&self) -> bool {
         self.required
     }
@@ -112,7 +112,10 @@ impl ClientCertVerifier for Callers {
             true => now,
             false => renewal::verification_time(leaf, now),
         };
-        self.trust.now().callers.verify_client_cert(leaf, others, time)
+        self.trust
+            .current()
+            .callers
+            .verify_client_cert(leaf, others, time)
     }
 
     fn verify_tls12_signature(
@@ -121,7 +124,7 @@ impl ClientCertVerifier for Callers {
         leaf: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let now = self.trust.now();
+        let now = self.trust.current();
         now.callers.verify_tls12_signature(message, leaf, signed)
     }
 
@@ -131,17 +134,17 @@ impl ClientCertVerifier for Callers {
         leaf: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let now = self.trust.now();
+        let now = self.trust.current();
         now.callers.verify_tls13_signature(message, leaf, signed)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.trust.now().callers.supported_verify_schemes()
+        self.trust.current().callers.supported_verify_schemes()
     }
 }
 
 /// Verifies other members.
-impl ServerCertVerifier for Trust {
+impl ServerCertVerifier for TrustStore {
     fn verify_server_cert(
         &self,
         leaf: &CertificateDer<'_>,
@@ -150,7 +153,7 @@ impl ServerCertVerifier for Trust {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let members = &self.now().members;
+        let members = &self.current().members;
         members.verify_server_cert(leaf, others, name, ocsp, now)
     }
 
@@ -160,7 +163,9 @@ impl ServerCertVerifier for Trust {
         leaf: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.now().members.verify_tls12_signature(message, leaf, signed)
+        self.current()
+            .members
+            .verify_tls12_signature(message, leaf, signed)
     }
 
     fn verify_tls13_signature(
@@ -169,10 +174,12 @@ impl ServerCertVerifier for Trust {
         leaf: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.now().members.verify_tls13_signature(message, leaf, signed)
+        self.current()
+            .members
+            .verify_tls13_signature(message, leaf, signed)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.now().members.supported_verify_schemes()
+        self.current().members.supported_verify_schemes()
     }
 }

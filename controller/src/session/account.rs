@@ -1,19 +1,19 @@
 //! Derives token claims and image pull Secrets from the service accounts of a node's pods. Performs no I/O.
 
-use model::uses::Used;
+use model::uses::ObjectRef;
 use model::{Kind, audience, object};
 use proto::v1::{Pod, ServiceAccount};
 use rpc::v1::Puller;
 use state::State;
 use tonic::Status;
 
-use crate::security::account_token::{Claims, LIFE_SECONDS, LIFE_SECONDS_MIN, NotIssued};
+use crate::security::account_token::{Claims, IssueError, LIFE_SECONDS, LIFE_SECONDS_MIN};
 
 /// Clamps a requested token lifetime. It never exceeds the default, because the node renews the token.
-pub(super) fn life_seconds(asked: u32) -> u32 {
-    match asked {
+pub(super) fn clamp_lifetime(requested: u32) -> u32 {
+    match requested {
         0 => LIFE_SECONDS, // the agent did not specify a lifetime
-        asked => asked.clamp(LIFE_SECONDS_MIN, LIFE_SECONDS),
+        requested => requested.clamp(LIFE_SECONDS_MIN, LIFE_SECONDS),
     }
 }
 
@@ -32,8 +32,8 @@ pub(super) fn claims(
         .filter(|_| bound)
         .ok_or_else(|| Status::not_found(format!("no pod with the uid {uid} is bound to node {node}")))?;
     let meta = pod.metadata.clone().unwrap_or_default();
-    let mut audiences = pod.spec.as_ref().map(audience::of).unwrap_or_default();
-    audiences.extend(is_asked(state, &pod).then_some(""));
+    let mut audiences = pod.spec.as_ref().map(audience::pod_audiences).unwrap_or_default();
+    audiences.extend(wants_token(state, &pod).then_some(""));
     if audiences.is_empty() {
         return Err(Status::permission_denied(format!(
             "pod {} gets no token: neither it nor its service account sets automountServiceAccountToken: true",
@@ -43,13 +43,13 @@ pub(super) fn claims(
     let account = pod.spec.as_ref().map_or("", |spec| &spec.service_account_name);
     let all = audiences.into_iter().map(|audience| {
         let claims = Claims::new(state, &meta.namespace, account, Some(&pod), life_seconds, now)?;
-        Ok((audience.to_owned(), claims.meant_for(&[audience])))
+        Ok((audience.to_owned(), claims.with_audiences(&[audience])))
     });
-    all.collect::<Result<_, NotIssued>>()
+    all.collect::<Result<_, IssueError>>()
         .map_err(|cause| match cause {
-            NotIssued::Unready => Status::unavailable(cause.to_string()),
-            NotIssued::NoAccount { .. } => Status::not_found(cause.to_string()),
-            NotIssued::OfAnother { .. } | NotIssued::Ended { .. } => {
+            IssueError::Unready => Status::unavailable(cause.to_string()),
+            IssueError::NoAccount { .. } => Status::not_found(cause.to_string()),
+            IssueError::AccountMismatch { .. } | IssueError::PodTerminated { .. } => {
                 Status::failed_precondition(cause.to_string())
             }
         })
@@ -57,10 +57,10 @@ pub(super) fn claims(
 
 /// Sets `automountServiceAccountToken` on a pod that gets a token, including through its service account, so that the node only has to read
 /// the pod.
-pub(super) fn decided(state: &State, mut pod: Pod) -> Pod {
-    let asked = is_asked(state, &pod);
+pub(super) fn resolve_automount(state: &State, mut pod: Pod) -> Pod {
+    let requested = wants_token(state, &pod);
     if let Some(spec) = &mut pod.spec
-        && asked
+        && requested
     {
         spec.automount_service_account_token = Some(true);
     }
@@ -68,9 +68,9 @@ pub(super) fn decided(state: &State, mut pod: Pod) -> Pod {
 }
 
 /// Returns a service account's image pull Secrets, or `None` if it has none.
-pub(super) fn puller(state: &State, (kind, key): &Used) -> Option<Puller> {
+pub(super) fn image_pull_secrets(state: &State, (kind, key): &ObjectRef) -> Option<Puller> {
     let (namespace, name) = key.split_once('/')?;
-    let account = state.get(&object::key_of(*kind, namespace, name));
+    let account = state.get(&object::make_key(*kind, namespace, name));
     let secrets = account
         .and_then(object::into::<ServiceAccount>)?
         .image_pull_secrets;
@@ -81,15 +81,15 @@ pub(super) fn puller(state: &State, (kind, key): &Used) -> Option<Puller> {
 }
 
 /// Returns the keys of a service account's image pull Secrets.
-pub(super) fn secrets_of(puller: &Puller) -> impl Iterator<Item = Used> {
+pub(super) fn secrets_of(puller: &Puller) -> impl Iterator<Item = ObjectRef> {
     let namespace = puller.account.split('/').next().unwrap_or_default();
     let secrets = puller.secrets.iter();
     secrets.map(move |name| (Kind::Secret, format!("{namespace}/{name}")))
 }
 
-fn is_asked(state: &State, pod: &Pod) -> bool {
+fn wants_token(state: &State, pod: &Pod) -> bool {
     let namespace = pod.metadata.as_ref().map_or("", |meta| &meta.namespace);
     pod.spec
         .as_ref()
-        .is_some_and(|spec| state.gives_token(namespace, spec))
+        .is_some_and(|spec| state.mounts_token(namespace, spec))
 }

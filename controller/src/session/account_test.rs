@@ -19,7 +19,7 @@ use crate::security::ca::{Authority, Subject as Certified};
 use crate::security::unix_now;
 
 /// Generous enough for a loaded machine.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 const ROBOT: &str = "system:serviceaccount:default:robot";
 
 fn connect(ca: &Authority, controller: &Controller, admin: bool) -> ApiClient<Channel> {
@@ -34,7 +34,7 @@ fn connect(ca: &Authority, controller: &Controller, admin: bool) -> ApiClient<Ch
     ApiClient::new(rpc::tls::channel(&endpoints, ca.certificate(), identity).unwrap())
 }
 
-fn with<T>(token: &str, message: T) -> Request<T> {
+fn with_bearer<T>(token: &str, message: T) -> Request<T> {
     let mut request = Request::new(message);
     let value: AsciiMetadataValue = format!("Bearer {token}").parse().unwrap();
     request.metadata_mut().insert("authorization", value);
@@ -48,7 +48,7 @@ fn account() -> Object {
     })
 }
 
-fn wanted(name: &str, seconds: u32) -> CreateServiceAccountTokenRequest {
+fn token_request(name: &str, seconds: u32) -> CreateServiceAccountTokenRequest {
     CreateServiceAccountTokenRequest {
         namespace: "default".to_owned(),
         name: name.to_owned(),
@@ -65,7 +65,7 @@ fn get(kind: &str) -> GetRequest {
 }
 
 /// Starts a cluster with a ConfigMap, and a ServiceAccount that may get and watch ConfigMaps.
-async fn with_robot(members: u64) -> (std::sync::Arc<Authority>, Vec<Controller>) {
+async fn cluster_with_account(members: u64) -> (std::sync::Arc<Authority>, Vec<Controller>) {
     let (ca, controllers) = cluster(members).await;
     let role = Role {
         metadata: meta("maps"),
@@ -107,7 +107,7 @@ async fn with_robot(members: u64) -> (std::sync::Arc<Authority>, Vec<Controller>
     (ca, controllers)
 }
 
-async fn ended(stream: &mut tonic::Streaming<rpc::v1::WatchEvent>) -> Status {
+async fn wait_for_stream_error(stream: &mut tonic::Streaming<rpc::v1::WatchEvent>) -> Status {
     let cut = async {
         loop {
             match stream.message().await {
@@ -117,16 +117,16 @@ async fn ended(stream: &mut tonic::Streaming<rpc::v1::WatchEvent>) -> Status {
             }
         }
     };
-    tokio::time::timeout(PATIENCE, cut)
+    tokio::time::timeout(TIMEOUT, cut)
         .await
         .expect("the stream is closed")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_token_opens_what_roles_give_its_account_at_any_member_until_the_account_goes() {
-    let (ca, controllers) = with_robot(2).await;
+async fn token_grants_rbac_access_on_any_member_until_account_is_deleted() {
+    let (ca, controllers) = cluster_with_account(2).await;
     let mut root = connect(&ca, &controllers[0], true);
-    let made = root.create_service_account_token(wanted("robot", 0)).await;
+    let made = root.create_service_account_token(token_request("robot", 0)).await;
     let made = made.unwrap().into_inner();
     let left = made.expires.unwrap().seconds - i64::try_from(unix_now()).unwrap();
     assert!((3590..=3600).contains(&left), "{left}");
@@ -134,7 +134,10 @@ async fn a_token_opens_what_roles_give_its_account_at_any_member_until_the_accou
 
     // Use the token at a member that did not issue it.
     let mut robot = connect(&ca, &controllers[1], false);
-    let who = robot.who_am_i(with(token, WhoAmIRequest {})).await.unwrap();
+    let who = robot
+        .who_am_i(with_bearer(token, WhoAmIRequest {}))
+        .await
+        .unwrap();
     let who = who.into_inner();
     assert_eq!((who.name.as_str(), who.expires), (ROBOT, made.expires));
     assert_eq!(
@@ -145,8 +148,8 @@ async fn a_token_opens_what_roles_give_its_account_at_any_member_until_the_accou
             "system:authenticated"
         ]
     );
-    robot.get(with(token, get("ConfigMap"))).await.unwrap();
-    let refused = robot.get(with(token, get("Secret"))).await.unwrap_err();
+    robot.get(with_bearer(token, get("ConfigMap"))).await.unwrap();
+    let refused = robot.get(with_bearer(token, get("Secret"))).await.unwrap_err();
     assert_eq!(refused.code(), Code::PermissionDenied);
     assert!(refused.message().contains(ROBOT), "{refused}");
     // A call without the token on the same connection is anonymous.
@@ -158,20 +161,20 @@ async fn a_token_opens_what_roles_give_its_account_at_any_member_until_the_accou
         namespace: "default".to_owned(),
         ..Default::default()
     };
-    let mut watching = robot.watch(with(token, watch)).await.unwrap().into_inner();
+    let mut watching = robot.watch(with_bearer(token, watch)).await.unwrap().into_inner();
     watching.message().await.unwrap().unwrap();
     controllers[0].delete("ServiceAccount", "robot").await;
-    let refused = robot.get(with(token, get("ConfigMap"))).await.unwrap_err();
+    let refused = robot.get(with_bearer(token, get("ConfigMap"))).await.unwrap_err();
     assert_eq!(refused.code(), Code::Unauthenticated);
     assert!(refused.message().contains("no longer exists"), "{refused}");
-    let cut = ended(&mut watching).await;
+    let cut = wait_for_stream_error(&mut watching).await;
     assert_eq!(cut.code(), Code::Unauthenticated, "{cut}");
     assert!(cut.message().contains("no longer exists"), "{cut}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_call_that_is_open_ends_with_its_token() {
-    let (ca, controllers) = with_robot(1).await;
+async fn open_stream_closes_when_its_token_expires_or_is_revoked() {
+    let (ca, controllers) = cluster_with_account(1).await;
     let controller = &controllers[0];
     let mut robot = connect(&ca, controller, false);
     let watch = WatchRequest {
@@ -180,18 +183,23 @@ async fn a_call_that_is_open_ends_with_its_token() {
         ..Default::default()
     };
     // Sign the token directly, with a lifetime below the API's minimum.
-    let state = controller.node.stale();
+    let state = controller.node.local_state();
     let short = Claims::new(&state, "default", "robot", None, 2, unix_now()).unwrap();
     let short = ca.account_key().sign(&short);
     let long = Claims::new(&state, "default", "robot", None, 3600, unix_now()).unwrap();
     let long = ca.account_key().sign(&long);
     let mut brief = robot
-        .watch(with(&short, watch.clone()))
+        .watch(with_bearer(&short, watch.clone()))
         .await
         .unwrap()
         .into_inner();
-    let mut other = robot.watch(with(&long, watch)).await.unwrap().into_inner();
-    assert!(ended(&mut brief).await.message().contains("expired"));
+    let mut other = robot.watch(with_bearer(&long, watch)).await.unwrap().into_inner();
+    assert!(
+        wait_for_stream_error(&mut brief)
+            .await
+            .message()
+            .contains("expired")
+    );
     other.message().await.unwrap().unwrap();
     let request = RevokeCertificatesRequest {
         identity: ROBOT.to_owned(),
@@ -200,14 +208,19 @@ async fn a_call_that_is_open_ends_with_its_token() {
         .revoke_certificates(request)
         .await
         .unwrap();
-    assert!(ended(&mut other).await.message().contains("revoked"));
+    assert!(
+        wait_for_stream_error(&mut other)
+            .await
+            .message()
+            .contains("revoked")
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_token_that_is_not_good_alone_opens_nothing() {
-    let (ca, controllers) = with_robot(1).await;
+async fn invalid_or_ambiguous_credentials_are_rejected() {
+    let (ca, controllers) = cluster_with_account(1).await;
     let controller = &controllers[0];
-    let state = controller.node.stale();
+    let state = controller.node.local_state();
     let claims = Claims::new(&state, "default", "robot", None, 3600, unix_now()).unwrap();
     let good = ca.account_key().sign(&claims);
     let forged = Authority::generate("other", unix_now())
@@ -221,10 +234,10 @@ async fn a_token_that_is_not_good_alone_opens_nothing() {
     };
     let large = "a".repeat(5000);
     for token in [forged.as_str(), "", "a.b.c", &large] {
-        let found = code(&mut robot, with(token, VersionRequest {})).await;
+        let found = code(&mut robot, with_bearer(token, VersionRequest {})).await;
         assert_eq!(found, Code::Unauthenticated, "{token}");
     }
-    let mut two = with(&good, VersionRequest {});
+    let mut two = with_bearer(&good, VersionRequest {});
     two.metadata_mut()
         .append("authorization", "Bearer x".parse().unwrap());
     assert_eq!(code(&mut robot, two).await, Code::Unauthenticated);
@@ -233,35 +246,44 @@ async fn a_token_that_is_not_good_alone_opens_nothing() {
         .metadata_mut()
         .insert("authorization", "Basic cm9vdDo=".parse().unwrap());
     assert_eq!(code(&mut robot, basic).await, Code::Unauthenticated);
-    assert_eq!(code(&mut robot, with(&good, VersionRequest {})).await, Code::Ok);
+    assert_eq!(
+        code(&mut robot, with_bearer(&good, VersionRequest {})).await,
+        Code::Ok
+    );
 
     // A certificate together with a token is ambiguous.
     let mut root = connect(&ca, controller, true);
-    let both = root.version(with(&good, VersionRequest {})).await.unwrap_err();
+    let both = root
+        .version(with_bearer(&good, VersionRequest {}))
+        .await
+        .unwrap_err();
     assert_eq!(both.code(), Code::Unauthenticated);
     assert!(both.message().contains("send only one of them"), "{both}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn tokens_are_made_within_their_limits_only() {
-    let (ca, controllers) = with_robot(1).await;
+async fn token_requests_are_validated() {
+    let (ca, controllers) = cluster_with_account(1).await;
     let mut root = connect(&ca, &controllers[0], true);
     for (request, code) in [
-        (wanted("robot", 599), Code::InvalidArgument),
-        (wanted("robot", LIFE_SECONDS_MAX + 1), Code::InvalidArgument),
-        (wanted("nobody", 0), Code::NotFound),
-        (wanted("", 0), Code::InvalidArgument),
+        (token_request("robot", 599), Code::InvalidArgument),
+        (
+            token_request("robot", LIFE_SECONDS_MAX + 1),
+            Code::InvalidArgument,
+        ),
+        (token_request("nobody", 0), Code::NotFound),
+        (token_request("", 0), Code::InvalidArgument),
         (
             CreateServiceAccountTokenRequest {
                 bound_pod: "absent".to_owned(),
-                ..wanted("robot", 0)
+                ..token_request("robot", 0)
             },
             Code::NotFound,
         ),
         (
             CreateServiceAccountTokenRequest {
                 bound_pod_uid: "u".to_owned(),
-                ..wanted("robot", 0)
+                ..token_request("robot", 0)
             },
             Code::InvalidArgument,
         ),
@@ -270,7 +292,7 @@ async fn tokens_are_made_within_their_limits_only() {
         assert_eq!(status.unwrap_err().code(), code, "{request:?}");
     }
     for seconds in [600, LIFE_SECONDS_MAX] {
-        root.create_service_account_token(wanted("robot", seconds))
+        root.create_service_account_token(token_request("robot", seconds))
             .await
             .unwrap();
     }

@@ -6,7 +6,7 @@ use rpc::v1::{
     CallError, CarryDown, CarryUp, Heartbeat, ImportInput, ImportStart, LogChunk, LogsRequest, carry_down,
     carry_up, import_input, open,
 };
-use state::rbac::{ADMINS, Who};
+use state::rbac::{ADMINS, RbacUser};
 use tokio::sync::mpsc;
 use tonic::{Code, Streaming};
 
@@ -17,8 +17,8 @@ fn logs() -> open::Call {
     open::Call::Logs(LogsRequest::default())
 }
 
-fn admin() -> Who {
-    Who::authenticated("admin", &[ADMINS.to_owned()])
+fn admin() -> RbacUser {
+    RbacUser::authenticated("admin", &[ADMINS.to_owned()])
 }
 
 fn chunk(text: &str) -> carry_up::Frame {
@@ -29,31 +29,34 @@ fn chunk(text: &str) -> carry_up::Frame {
 }
 
 /// Opens a call to the agent of n1, and returns the client's and the agent's ends.
-async fn begun(
-    asked: &Controller,
+async fn open_call(
+    controller: &Controller,
     agent: &mut Agent,
     call: open::Call,
 ) -> (Call, mpsc::Sender<CarryUp>, Streaming<CarryDown>) {
     let opening = async {
         let open = agent.open().await;
         assert_eq!((open.pod_uid.as_str(), open.call.as_ref()), ("p", Some(&call)));
-        agent.carry(&open.call_id).await
+        agent.accept_call(&open.call_id).await
     };
     let admin = admin();
-    let (call, (up, down)) = tokio::join!(asked.parts.calls.open(&admin, "n1", call.clone(), "p"), opening);
+    let (call, (up, down)) = tokio::join!(
+        controller.parts.calls.open(&admin, "n1", call.clone(), "p"),
+        opening
+    );
     (call.unwrap(), up, down)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn calls_reach_a_node_whichever_controller_is_asked() {
+async fn calls_reach_a_node_through_any_controller() {
     let (ca, controllers) = cluster(2).await;
-    let (mut agent, _, _) = Agent::begin(&ca, &controllers[1], "n1").await;
+    let (mut agent, _, _) = Agent::connect(&ca, &controllers[1], "n1").await;
     // Heartbeats that arrive at a follower are renewed at the leader.
     let heartbeat = Heartbeat {
         sequence: 1,
         ..Heartbeat::default()
     };
-    agent.say(Up::Heartbeat(heartbeat)).await;
+    agent.send(Up::Heartbeat(heartbeat)).await;
     loop {
         if let Down::Heartbeat(reply) = agent.next().await
             && reply.sequence > 0
@@ -62,10 +65,14 @@ async fn calls_reach_a_node_whichever_controller_is_asked() {
             break;
         }
     }
-    for asked in &controllers {
+    for controller in &controllers {
         // Send in both directions; the client half-closes, then the node finishes.
-        let (mut call, up, mut down) =
-            begun(asked, &mut agent, open::Call::ImportImage(ImportStart::default())).await;
+        let (mut call, up, mut down) = open_call(
+            controller,
+            &mut agent,
+            open::Call::ImportImage(ImportStart::default()),
+        )
+        .await;
         let data = carry_down::Frame::ImportImage(ImportInput {
             input: Some(import_input::Input::Data(b"archive".to_vec())),
         });
@@ -84,13 +91,13 @@ async fn calls_reach_a_node_whichever_controller_is_asked() {
         assert!(call.up.recv().await.is_none());
 
         // The client cancels.
-        let (call, up, mut down) = begun(asked, &mut agent, logs()).await;
+        let (call, up, mut down) = open_call(controller, &mut agent, logs()).await;
         drop(call);
         assert_eq!(down.message().await.unwrap_err().code(), Code::Cancelled);
         drop(up);
 
         // The call fails at the node.
-        let (mut call, up, _down) = begun(asked, &mut agent, logs()).await;
+        let (mut call, up, _down) = open_call(controller, &mut agent, logs()).await;
         let error = CallError {
             code: Code::NotFound as i32,
             message: "no such container".to_owned(),
@@ -105,7 +112,7 @@ async fn calls_reach_a_node_whichever_controller_is_asked() {
 
         // The node's last frames arrive before the end of the stream.
         for _ in 0..20 {
-            let (mut call, up, mut down) = begun(asked, &mut agent, logs()).await;
+            let (mut call, up, mut down) = open_call(controller, &mut agent, logs()).await;
             for _ in 0..3 {
                 up.send(frame(chunk("line"))).await.unwrap();
             }
@@ -117,7 +124,7 @@ async fn calls_reach_a_node_whichever_controller_is_asked() {
             assert!(call.up.recv().await.is_none());
         }
 
-        let absent = asked
+        let absent = controller
             .parts
             .calls
             .open(&admin(), "n2", logs(), "")
@@ -129,17 +136,17 @@ async fn calls_reach_a_node_whichever_controller_is_asked() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_can_not_take_a_call_of_another() {
+async fn node_cannot_accept_another_nodes_call() {
     let (ca, controllers) = cluster(1).await;
     let controller = &controllers[0];
-    let (mut agent, _, _) = Agent::begin(&ca, controller, "n1").await;
-    let (thief, _, _) = Agent::begin(&ca, controller, "n2").await;
+    let (mut agent, _, _) = Agent::connect(&ca, controller, "n1").await;
+    let (thief, _, _) = Agent::connect(&ca, controller, "n2").await;
     let admin = admin();
     let (call, stolen) = tokio::join!(controller.parts.calls.open(&admin, "n1", logs(), ""), async {
         let open = agent.open().await;
-        let (_up, mut down) = thief.carry(&open.call_id).await;
+        let (_up, mut down) = thief.accept_call(&open.call_id).await;
         let stolen = down.message().await;
-        let (up, down) = agent.carry(&open.call_id).await;
+        let (up, down) = agent.accept_call(&open.call_id).await;
         up.send(frame(chunk("mine"))).await.unwrap();
         (stolen, up, down)
     });
@@ -149,19 +156,19 @@ async fn a_node_can_not_take_a_call_of_another() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_call_that_another_controller_passes_on_is_authorised_again() {
+async fn relayed_call_is_authorized_again() {
     let (ca, controllers) = cluster(2).await;
-    let (agent, ..) = Agent::begin(&ca, &controllers[1], "n1").await;
+    let (agent, ..) = Agent::connect(&ca, &controllers[1], "n1").await;
     let passing = &controllers[0];
     passing.put(pod("web")).await;
     let found = |state: &state::State| find_pod(state, "web");
     let uid = controllers[1]
-        .until("the pod is there", found)
+        .wait_until("the pod is there", found)
         .await
         .metadata
         .unwrap()
         .uid;
-    let stranger = Who::authenticated("stranger", &[]);
+    let stranger = RbacUser::authenticated("stranger", &[]);
     // Bypass the first member's authorization.
     let refused = passing
         .parts

@@ -28,24 +28,24 @@ use tonic::{Status, Streaming};
 
 use crate::audit::Audit;
 use crate::raft::{Member, MemberId, Node, NodeConfig};
-use crate::run::Parts;
+use crate::run::Components;
 use crate::security::authorities::Authorities;
 use crate::security::ca::{Authority, Subject};
 use crate::security::listen;
-use crate::security::live::{ClientAuth, LiveCertificate};
-use crate::security::revoked::Revoked;
-use crate::security::rotation::Follower;
+use crate::security::live::{ClientAuth, ReloadableCertificate};
+use crate::security::revoked::RevocationList;
+use crate::security::rotation::CaRotator;
 use crate::security::{new_uuid, unix_now};
 use crate::store::Disk;
 use crate::store::os::OsDir;
 use seal::Keys;
 
 /// Generous enough for a loaded machine.
-pub(super) const PATIENCE: Duration = Duration::from_secs(30);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) struct Controller {
     pub(super) node: Node,
-    pub(super) parts: Parts,
+    pub(super) parts: Components,
     pub(super) api: String,
     peers: String,
     _running: watch::Sender<bool>,
@@ -59,7 +59,7 @@ impl Controller {
         let issued = ca
             .issue(&Subject::Member { id, hosts: vec![] }, unix_now())
             .unwrap();
-        let live = LiveCertificate::new(&issued).unwrap();
+        let live = ReloadableCertificate::new(&issued).unwrap();
         let open = |name: &str| Disk::from(OsDir::open(&tmp.path().join(name)).unwrap());
         let config = NodeConfig {
             segment_bytes: 8 << 20,
@@ -67,12 +67,12 @@ impl Controller {
             election: (Duration::from_millis(300), Duration::from_millis(600)),
             ..NodeConfig::new(id, Keys::new(tmp.path(), vec![seal::Key::generate()]))
         };
-        let authorities = Authorities::only(ca);
+        let authorities = Authorities::single(ca);
         let client = live.client_config(authorities.trust());
         let node = Node::start(config, open("log"), open("snapshots"), client)
             .await
             .unwrap();
-        let parts = Parts::new(&node);
+        let parts = Components::new(&node);
         let mut loops = JoinSet::new();
 
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -80,7 +80,7 @@ impl Controller {
         let tls = live
             .server_tls(authorities.trust(), ClientAuth::Required)
             .unwrap();
-        let (serving, more) = (node.clone(), parts.relay(&node, &authorities));
+        let (serving, more) = (node.clone(), parts.relay_routes(&node, &authorities));
         loops.spawn(async move {
             serving
                 .serve(listener, tls, more, std::future::pending())
@@ -93,11 +93,11 @@ impl Controller {
         let tls = live
             .server_tls(authorities.trust(), ClientAuth::Optional)
             .unwrap();
-        let incoming = listen::accept(listener, tls, 64, Revoked::new(node.revocations()));
+        let incoming = listen::accept(listener, tls, 64, RevocationList::new(node.revocations()));
         let (running, stopped) = watch::channel(false);
         let audit = Audit::open(&tmp.path().join("audit"), &format!("c{id}")).unwrap();
         let subject = Subject::Member { id, hosts: vec![] };
-        let follower = Follower::new(node.clone(), authorities.clone(), live.clone(), subject);
+        let follower = CaRotator::new(node.clone(), authorities.clone(), live.clone(), subject);
         loops.spawn(follower.run());
         let routes = parts.start(&node, &authorities, audit, &mut loops, stopped);
         loops.spawn(async move {
@@ -138,7 +138,7 @@ impl Controller {
         assert!(matches!(reply, Reply::Applied(_)), "{reply:?}");
     }
 
-    pub(super) async fn operate(&self, operation: Op) {
+    pub(super) async fn apply_operation(&self, operation: Op) {
         let operation = Operation {
             operation: Some(operation),
         };
@@ -150,13 +150,13 @@ impl Controller {
     }
 
     pub(super) async fn put(&self, object: Object) {
-        self.operate(Op::Put(Box::new(Put { object: Some(object) })))
+        self.apply_operation(Op::Put(Box::new(Put { object: Some(object) })))
             .await;
     }
 
     pub(super) async fn delete(&self, kind: &str, name: &str) {
         let namespace = if kind == "Node" { "" } else { "default" };
-        self.operate(Op::Delete(DeleteOp {
+        self.apply_operation(Op::Delete(DeleteOp {
             key: Some(key(kind, namespace, name)),
             ..Default::default()
         }))
@@ -177,7 +177,7 @@ impl Controller {
     }
 
     /// Waits until the closure returns a value for this member's state.
-    pub(super) async fn until<T>(&self, what: &str, look: impl Fn(&state::State) -> Option<T>) -> T {
+    pub(super) async fn wait_until<T>(&self, what: &str, look: impl Fn(&state::State) -> Option<T>) -> T {
         let mut applied = self.node.applied();
         let looking = async {
             loop {
@@ -187,7 +187,7 @@ impl Controller {
                 applied.changed().await.unwrap();
             }
         };
-        tokio::time::timeout(PATIENCE, looking)
+        tokio::time::timeout(TIMEOUT, looking)
             .await
             .unwrap_or_else(|_| panic!("{what}"))
     }
@@ -256,7 +256,7 @@ pub(super) async fn cluster(members: MemberId) -> (Arc<Authority>, Vec<Controlle
         let next = Controller::start(&ca, id).await;
         controllers[0].node.add_learner(id, next.member()).await.unwrap();
         controllers[0].node.promote(id).await.unwrap();
-        next.until("the new member catches up", |state| state.settings().map(|_| ()))
+        next.wait_until("the new member catches up", |state| state.settings().map(|_| ()))
             .await;
         controllers.push(next);
     }
@@ -317,11 +317,11 @@ impl Agent {
             client,
             up,
         };
-        agent.say(Up::Hello(hello)).await;
+        agent.send(Up::Hello(hello)).await;
         agent
     }
 
-    pub(super) async fn begin(
+    pub(super) async fn connect(
         ca: &Authority,
         controller: &Controller,
         node: &str,
@@ -335,7 +335,7 @@ impl Agent {
         (agent, welcome, desired)
     }
 
-    pub(super) async fn say(&mut self, message: Up) {
+    pub(super) async fn send(&mut self, message: Up) {
         self.up
             .send(AgentMessage {
                 message: Some(message),
@@ -345,7 +345,7 @@ impl Agent {
     }
 
     pub(super) async fn try_next(&mut self) -> Result<Option<Down>, Status> {
-        let message = tokio::time::timeout(PATIENCE, self.down.message())
+        let message = tokio::time::timeout(TIMEOUT, self.down.message())
             .await
             .expect("a message");
         message.map(|message| message.map(|message| message.message.unwrap()))
@@ -384,7 +384,7 @@ impl Agent {
     }
 
     /// Opens a call as this agent.
-    pub(super) async fn carry(&self, call_id: &str) -> (mpsc::Sender<CarryUp>, Streaming<CarryDown>) {
+    pub(super) async fn accept_call(&self, call_id: &str) -> (mpsc::Sender<CarryUp>, Streaming<CarryDown>) {
         let (up, frames) = mpsc::channel(16);
         up.send(frame(carry_up::Frame::CallId(call_id.to_owned())))
             .await
@@ -405,7 +405,7 @@ impl Agent {
             status,
             gone,
         };
-        self.say(Up::Pods(PodReports { pods: vec![report] })).await;
+        self.send(Up::Pods(PodReports { pods: vec![report] })).await;
     }
 }
 

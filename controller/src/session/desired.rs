@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use model::kinds::ingress::TLS_SECRET;
-use model::uses::Used;
+use model::uses::ObjectRef;
 use model::{Kind, object};
 use proto::Message;
 use proto::v1::object::Object as Any;
@@ -46,12 +46,12 @@ pub(super) const INTERNAL_IP: &str = "InternalIP";
 
 /// The objects that an agent has, according to its Hello and the messages sent since.
 #[derive(Debug)]
-pub(super) struct Known {
+pub(super) struct AgentView {
     /// The revision up to which the agent is current.
     revision: u64,
     pods: SentPods,
     /// The ConfigMaps and Secrets sent, with their resourceVersions. `None` means that the object was reported as missing.
-    used: BTreeMap<Used, Option<String>>,
+    used: BTreeMap<ObjectRef, Option<String>>,
     /// The TLS Secrets that the node needs for Ingresses.
     certificates: Certificates,
     /// `certificates` as of the last diff.
@@ -62,7 +62,7 @@ pub(super) struct Known {
     peers: Option<Arc<Peers>>,
 }
 
-impl Known {
+impl AgentView {
     /// Starts from the revision and the pods in the agent's Hello.
     pub(super) fn new(revision: u64, held: Vec<HeldPod>) -> Self {
         Self {
@@ -77,7 +77,7 @@ impl Known {
     }
 
     /// Sets the TLS Secrets that the node needs, and returns whether they changed.
-    pub(super) fn certify(&mut self, certificates: Certificates) -> bool {
+    pub(super) fn set_certificates(&mut self, certificates: Certificates) -> bool {
         let is_new = self.certificates != certificates;
         self.certificates = certificates;
         is_new
@@ -89,13 +89,13 @@ impl Known {
     }
 
     /// Whether this pod was assigned to the agent, which may then report on it.
-    pub(super) fn has(&self, uid: &str) -> bool {
+    pub(super) fn has_pod(&self, uid: &str) -> bool {
         self.peers.is_some() && self.pods.contains(uid)
     }
 
     /// Returns the messages that bring the agent up to `state`; none if it is current. The first diff is complete. ConfigMaps and Secrets
     /// that were already sent are compared only if `used_changed` is set.
-    pub(super) fn difference(
+    pub(super) fn diff(
         &mut self,
         state: &State,
         node: &str,
@@ -116,7 +116,7 @@ impl Known {
             head.pullers_changed = true;
             head.pullers.clone_from(&self.pullers);
         }
-        let (used, gone) = self.used_to_send(state, complete || used_changed);
+        let (used, gone) = self.diff_referenced_objects(state, complete || used_changed);
         for (kind, key) in gone {
             match kind {
                 Kind::Secret => head.removed_secrets.push(key),
@@ -132,34 +132,35 @@ impl Known {
             head.peers = others(peers, node).cloned().collect();
         }
         self.peers = Some(peers.clone());
-        let news = complete
+        let has_changes = complete
             || head.peers_changed
             || head.pullers_changed
             || !(head.removed.is_empty() && head.removed_config_maps.is_empty())
             || !(head.removed_secrets.is_empty() && pods.is_empty() && used.is_empty());
-        if !news {
+        if !has_changes {
             return Vec::new();
         }
         self.revision = state.revision();
-        parts(head, used, pods, before)
+        split_into_messages(head, used, pods, before)
     }
 
     /// Returns the pods' ServiceAccounts that have image pull Secrets.
     fn pullers(&self, state: &State) -> Vec<Puller> {
         let named = self.pods.used();
-        let accounts: BTreeSet<&Used> = named.filter(|(kind, _)| *kind == Kind::ServiceAccount).collect();
+        let accounts: BTreeSet<&ObjectRef> =
+            named.filter(|(kind, _)| *kind == Kind::ServiceAccount).collect();
         let accounts = accounts.into_iter();
         accounts
-            .filter_map(|account| account::puller(state, account))
+            .filter_map(|account| account::image_pull_secrets(state, account))
             .collect()
     }
 
     /// Returns the ConfigMaps and Secrets to send, and the keys of the missing ones.
-    fn used_to_send(&mut self, state: &State, all: bool) -> (Vec<Object>, Vec<Used>) {
-        let of_accounts: Vec<Used> = self.pullers.iter().flat_map(account::secrets_of).collect();
+    fn diff_referenced_objects(&mut self, state: &State, all: bool) -> (Vec<Object>, Vec<ObjectRef>) {
+        let of_accounts: Vec<ObjectRef> = self.pullers.iter().flat_map(account::secrets_of).collect();
         let of_pods = self.pods.used();
         let of_pods = of_pods.filter(|(kind, _)| *kind != Kind::ServiceAccount);
-        let of_pods: BTreeSet<&Used> = of_pods.chain(&of_accounts).collect();
+        let of_pods: BTreeSet<&ObjectRef> = of_pods.chain(&of_accounts).collect();
         self.used.retain(|one, _| of_pods.contains(one));
         let (mut send, mut gone) = (Vec::new(), Vec::new());
         for key in self.certificates.changed_since(&self.sent_certificates) {
@@ -201,9 +202,9 @@ fn others<'a>(peers: &'a Peers, node: &'a str) -> impl Iterator<Item = &'a Peer>
     peers.values().filter(move |peer| peer.name != node)
 }
 
-pub(super) fn look_up(state: &State, (kind, key): &Used) -> Option<Object> {
+pub(super) fn look_up(state: &State, (kind, key): &ObjectRef) -> Option<Object> {
     let (namespace, name) = key.split_once('/')?;
-    state.get(&object::key_of(*kind, namespace, name))
+    state.get(&object::make_key(*kind, namespace, name))
 }
 
 fn is_certificate(object: &Object) -> bool {
@@ -212,7 +213,7 @@ fn is_certificate(object: &Object) -> bool {
 
 /// Splits a diff into messages, of which only the last has the new revision. ConfigMaps and Secrets precede the pods that use them. Secrets
 /// come first, because after the first message an agent treats a Secret that it lacks as nonexistent.
-fn parts(
+fn split_into_messages(
     head: Desired,
     mut used: Vec<Object>,
     pods: Vec<(Pod, Option<Leaving>)>,
@@ -223,7 +224,7 @@ fn parts(
     let mut parts = Vec::new();
     let mut bytes = head.encoded_len();
     let mut part = head;
-    let mut room = |part: &mut Desired, next: usize| {
+    let mut make_space = |part: &mut Desired, next: usize| {
         if bytes + next > PART_BYTES_MAX && bytes > 0 {
             parts.push(std::mem::take(part));
             bytes = 0;
@@ -231,7 +232,7 @@ fn parts(
         bytes += next;
     };
     for object in used {
-        room(&mut part, object.encoded_len());
+        make_space(&mut part, object.encoded_len());
         match object.object {
             Some(Any::ConfigMap(map)) => part.config_maps.push(*map),
             Some(Any::Secret(secret)) => part.secrets.push(*secret),
@@ -240,7 +241,7 @@ fn parts(
         }
     }
     for (pod, leaving) in pods {
-        room(&mut part, pod.encoded_len());
+        make_space(&mut part, pod.encoded_len());
         part.pods.push(pod);
         part.leaving.extend(leaving);
     }

@@ -20,7 +20,7 @@ use proto::v1::{
 use rpc::v1::{Desired, HeldPod, Peer};
 use state::State;
 
-use super::desired::{Known, Peers, look_up};
+use super::desired::{AgentView, Peers, look_up};
 
 const NODE: &str = "n1";
 
@@ -62,7 +62,7 @@ fn delete(kind: &str, name: &str) -> Command {
 }
 
 /// Puts a pod and binds it.
-fn place(state: &mut State, name: &str, uid: &str, node: &str, config_map: &str) {
+fn create_bound_pod(state: &mut State, name: &str, uid: &str, node: &str, config_map: &str) {
     state.apply(&put(pod(name, uid, config_map)));
     state.apply(&transaction(Op::Bind(Bind {
         pod: Some(named("Pod", name)),
@@ -158,15 +158,15 @@ fn used(pod: &Pod) -> String {
 }
 
 impl Agent {
-    fn known(&self) -> Known {
+    fn view(&self) -> AgentView {
         let held = self.pods.iter().map(|(uid, pod)| HeldPod {
             uid: uid.clone(),
             resource_version: pod.metadata.as_ref().unwrap().resource_version.clone(),
         });
-        Known::new(self.revision, held.collect())
+        AgentView::new(self.revision, held.collect())
     }
 
-    fn hear(&mut self, part: Desired) {
+    fn receive(&mut self, part: Desired) {
         assert!(part.encoded_len() < 4 << 20);
         assert!(part.revision >= self.revision);
         self.revision = part.revision;
@@ -190,7 +190,7 @@ impl Agent {
         }
     }
 
-    fn forget(&mut self) {
+    fn prune_config_maps(&mut self) {
         let used: BTreeSet<String> = self.pods.values().map(used).collect();
         self.config_maps.retain(|key, _| used.contains(key));
     }
@@ -252,7 +252,7 @@ fn step() -> impl Strategy<Value = Step> {
 struct World {
     state: State,
     agent: Agent,
-    known: Known,
+    known: AgentView,
     peers: Arc<Peers>,
     used_changed: bool,
     /// The counter for new uids.
@@ -264,7 +264,7 @@ impl World {
         let agent = Agent::default();
         Self {
             state: cluster(),
-            known: agent.known(),
+            known: agent.view(),
             agent,
             peers: Arc::default(),
             used_changed: true,
@@ -304,7 +304,7 @@ impl World {
 
     fn compare(&mut self) -> Vec<Desired> {
         let changed = std::mem::take(&mut self.used_changed);
-        let parts = self.known.difference(&self.state, NODE, &self.peers, changed);
+        let parts = self.known.diff(&self.state, NODE, &self.peers, changed);
         let before = self.agent.revision;
         for part in parts.iter().rev().skip(1) {
             assert_eq!(
@@ -315,11 +315,11 @@ impl World {
         parts
     }
 
-    fn tell(&mut self) {
+    fn sync_agent(&mut self) {
         for part in self.compare() {
-            self.agent.hear(part);
+            self.agent.receive(part);
         }
-        self.agent.forget();
+        self.agent.prune_config_maps();
         self.agent.check(&self.state);
         let own = self.agent.peers.iter().any(|peer| peer.name == NODE);
         assert!(!own);
@@ -337,7 +337,7 @@ impl World {
                 let name = format!("p{number}");
                 let uid = self.uid("Pod", &name);
                 let node = if node { NODE } else { "n2" };
-                place(&mut self.state, &name, &uid, node, &format!("c{config_map}"));
+                create_bound_pod(&mut self.state, &name, &uid, node, &format!("c{config_map}"));
             }
             Step::DeletePod(number) => {
                 self.state.apply(&delete("Pod", &format!("p{number}")));
@@ -369,13 +369,13 @@ impl World {
                 });
                 self.peers = Arc::new(peers.into_iter().take(usize::from(number) + 1).collect());
             }
-            Step::Compare => self.tell(),
+            Step::Compare => self.sync_agent(),
             Step::Restart(heard) => {
                 for part in self.compare().into_iter().take(heard) {
-                    self.agent.hear(part);
+                    self.agent.receive(part);
                 }
-                self.agent.forget();
-                self.known = self.agent.known();
+                self.agent.prune_config_maps();
+                self.known = self.agent.view();
             }
         }
     }
@@ -385,27 +385,27 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 300, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn an_agent_comes_to_what_the_state_wants_of_its_node(steps in prop::collection::vec(step(), 1..60)) {
+    fn agent_converges_to_the_desired_state(steps in prop::collection::vec(step(), 1..60)) {
         let mut world = World::new();
         for step in steps {
             world.step(step);
         }
-        world.tell();
+        world.sync_agent();
         prop_assert!(world.compare().is_empty(), "an up-to-date agent receives nothing");
     }
 }
 
 #[test]
-fn what_the_agent_holds_is_not_sent_again() {
+fn unchanged_pods_are_not_resent() {
     let mut world = World::new();
-    place(&mut world.state, "p0", "a", NODE, "c0");
-    place(&mut world.state, "p1", "b", NODE, "c0");
-    world.tell();
+    create_bound_pod(&mut world.state, "p0", "a", NODE, "c0");
+    create_bound_pod(&mut world.state, "p1", "b", NODE, "c0");
+    world.sync_agent();
     assert_eq!(world.agent.pods.len(), 2);
     world.status("p0", false);
     assert!(world.compare().is_empty(), "a status change causes no diff");
     world.state.apply(&delete("Pod", "p1"));
-    world.known = world.agent.known();
+    world.known = world.agent.view();
     let parts = world.compare();
     let [part] = parts.as_slice() else {
         panic!("{} parts", parts.len())
@@ -429,7 +429,7 @@ fn what_the_agent_holds_is_not_sent_again() {
 }
 
 #[test]
-fn a_large_difference_comes_in_parts_with_config_maps_first() {
+fn large_diff_is_split_with_config_maps_first() {
     let mut world = World::new();
     let large = "x".repeat(900 << 10);
     for number in 0..8 {
@@ -438,9 +438,9 @@ fn a_large_difference_comes_in_parts_with_config_maps_first() {
             world
                 .state
                 .apply(&put(config_map(&map, &format!("m{number}"), &large)))
-                .applied()
+                .is_applied()
         );
-        place(&mut world.state, &of, &format!("u{number}"), NODE, &map);
+        create_bound_pod(&mut world.state, &of, &format!("u{number}"), NODE, &map);
     }
     let parts = world.compare();
     assert!(parts.len() >= 4, "{} parts", parts.len());
@@ -454,29 +454,32 @@ fn a_large_difference_comes_in_parts_with_config_maps_first() {
     let last = parts.last().unwrap();
     assert_eq!((last.pods.len(), last.revision), (8, world.state.revision()));
     for part in parts {
-        world.agent.hear(part);
+        world.agent.receive(part);
     }
     world.agent.check(&world.state);
 }
 
 #[test]
-fn only_pods_that_it_was_told_of_are_known() {
+fn view_contains_only_pods_assigned_to_the_node() {
     let mut world = World::new();
-    place(&mut world.state, "p0", "a", NODE, "c0");
-    place(&mut world.state, "p1", "b", "n2", "c0");
+    create_bound_pod(&mut world.state, "p0", "a", NODE, "c0");
+    create_bound_pod(&mut world.state, "p1", "b", "n2", "c0");
     let held = ["a", "gone"].map(|uid| HeldPod {
         uid: uid.to_owned(),
         resource_version: "1".to_owned(),
     });
-    let mut known = Known::new(0, held.to_vec());
-    assert!(!known.has("gone"), "nothing is known before the first difference");
-    known.difference(&world.state, NODE, &world.peers, true);
-    let has = ["a", "b", "gone"].map(|uid| known.has(uid));
+    let mut known = AgentView::new(0, held.to_vec());
+    assert!(
+        !known.has_pod("gone"),
+        "nothing is known before the first difference"
+    );
+    known.diff(&world.state, NODE, &world.peers, true);
+    let has = ["a", "b", "gone"].map(|uid| known.has_pod(uid));
     assert_eq!(has, [true, false, false]);
 }
 
 #[test]
-fn a_node_is_told_the_secrets_of_its_pods_and_no_others() {
+fn node_receives_only_the_secrets_of_its_pods() {
     let mut world = World::new();
     for (name, uid) in [
         ("mine", "s1"),
@@ -489,7 +492,7 @@ fn a_node_is_told_the_secrets_of_its_pods_and_no_others() {
             data: [("key".to_owned(), name.as_bytes().to_vec())].into(),
             ..Default::default()
         };
-        assert!(world.state.apply(&put(object::from(secret))).applied());
+        assert!(world.state.apply(&put(object::from(secret))).is_applied());
     }
     for (account, uid, secret) in [("robot", "r1", "images"), ("other", "r2", "nobodys")] {
         let account = ServiceAccount {
@@ -499,12 +502,12 @@ fn a_node_is_told_the_secrets_of_its_pods_and_no_others() {
             }],
             ..Default::default()
         };
-        assert!(world.state.apply(&put(object::from(account))).applied());
+        assert!(world.state.apply(&put(object::from(account))).is_applied());
     }
-    place(&mut world.state, "p0", "a", NODE, "c0");
-    place(&mut world.state, "p1", "b", "n2", "c0");
+    create_bound_pod(&mut world.state, "p0", "a", NODE, "c0");
+    create_bound_pod(&mut world.state, "p1", "b", "n2", "c0");
     for (pod, secret) in [("p0", "mine"), ("p1", "theirs")] {
-        let key = object::key_of(Kind::Pod, "default", pod);
+        let key = object::make_key(Kind::Pod, "default", pod);
         let mut pod: Pod = world.state.get(&key).and_then(object::into).unwrap();
         let spec = pod.spec.as_mut().unwrap();
         spec.service_account_name = "robot".to_owned();
@@ -519,12 +522,12 @@ fn a_node_is_told_the_secrets_of_its_pods_and_no_others() {
             }],
             ..Default::default()
         }];
-        assert!(world.state.apply(&put(object::from(pod))).applied());
+        assert!(world.state.apply(&put(object::from(pod))).is_applied());
     }
-    let told = world.compare();
-    let pullers = &told[0].pullers;
-    let told: Vec<&Secret> = told.iter().flat_map(|part| &part.secrets).collect();
-    let names: Vec<&str> = told
+    let messages = world.compare();
+    let pullers = &messages[0].pullers;
+    let messages: Vec<&Secret> = messages.iter().flat_map(|part| &part.secrets).collect();
+    let names: Vec<&str> = messages
         .iter()
         .map(|secret| &*secret.metadata.as_ref().unwrap().name)
         .collect();
@@ -532,12 +535,12 @@ fn a_node_is_told_the_secrets_of_its_pods_and_no_others() {
     assert_eq!(pullers.len(), 1, "{pullers:?}");
     world.state.apply(&delete("Secret", "mine"));
     world.used_changed = true;
-    let told = world.compare();
-    assert_eq!(told[0].removed_secrets, ["default/mine"]);
+    let messages = world.compare();
+    assert_eq!(messages[0].removed_secrets, ["default/mine"]);
 }
 
 #[test]
-fn an_ingress_brings_nodes_its_certificate_and_no_other_secret() {
+fn ingress_sends_only_tls_secrets_to_nodes() {
     let mut world = World::new();
     for (name, kind) in [("tls", "kubernetes.io/tls"), ("password", "Opaque")] {
         let secret = Secret {
@@ -545,24 +548,27 @@ fn an_ingress_brings_nodes_its_certificate_and_no_other_secret() {
             r#type: kind.to_owned(),
             ..Default::default()
         };
-        assert!(world.state.apply(&put(object::from(secret))).applied());
+        assert!(world.state.apply(&put(object::from(secret))).is_applied());
     }
-    world.tell();
+    world.sync_agent();
     // The Secrets that an Ingress references.
     let named = ["default/tls", "default/password", "default/coming"];
     let at = |version| named.map(|key| (key.to_owned(), version)).into_iter().collect();
-    assert!(world.known.certify(at(1)));
-    assert!(!world.known.certify(at(1)));
-    let told = world.compare();
-    let names: Vec<&str> = told
+    assert!(world.known.set_certificates(at(1)));
+    assert!(!world.known.set_certificates(at(1)));
+    let messages = world.compare();
+    let names: Vec<&str> = messages
         .iter()
         .flat_map(|part| &part.secrets)
         .map(|secret| &*secret.metadata.as_ref().unwrap().name)
         .collect();
     assert_eq!(names, ["tls"]);
-    assert_eq!(told[0].removed_secrets, ["default/coming", "default/password"]);
+    assert_eq!(
+        messages[0].removed_secrets,
+        ["default/coming", "default/password"]
+    );
     world.used_changed = true;
     assert_eq!(world.compare(), [], "an unchanged certificate is sent once");
-    assert!(world.known.certify(at(2)));
+    assert!(world.known.set_certificates(at(2)));
     assert_eq!(world.compare()[0].secrets.len(), 1);
 }

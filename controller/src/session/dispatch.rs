@@ -8,8 +8,8 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use model::{Kind, object};
 use proto::v1::Node as NodeObject;
-use state::view::{Items, View};
-use state::{Change, Happened, State};
+use state::view::{Items, NodeView};
+use state::{Change, ChangeType, State};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -17,7 +17,7 @@ use tonic::Status;
 
 use super::desired::{Peers, peer};
 use super::registry::Sessions;
-use crate::raft::{Changed, Node};
+use crate::raft::{Node, StateChange};
 use crate::rest;
 
 /// The minimum interval between checks of this member's membership and the other members' addresses.
@@ -25,7 +25,7 @@ const MEMBER_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Item changes are batched for this long. Otherwise a Deployment with a thousand pods would cost every node a thousand kernel transactions
 /// and acknowledgements.
-const GATHER: Duration = Duration::from_millis(20);
+const BATCH_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Dispatches state changes until the future is dropped.
 pub(crate) async fn dispatch(
@@ -35,33 +35,33 @@ pub(crate) async fn dispatch(
     items: watch::Sender<Items>,
 ) {
     let mut changes = node.changes();
-    let state = node.stale();
-    let mut known = all_peers(&state);
-    peers.send_replace(Arc::new(known.clone()));
-    let mut gathered = Gathered::new(&state, controllers(&node), sessions.clone(), items);
+    let state = node.local_state();
+    let mut current_peers = all_peers(&state);
+    peers.send_replace(Arc::new(current_peers.clone()));
+    let mut publisher = ItemPublisher::new(&state, controllers(&node), sessions.clone(), items);
     drop(state);
-    let mut moved = pin!(node.moves(MEMBER_INTERVAL));
+    let mut moved = pin!(node.watch_members_and_state(MEMBER_INTERVAL));
     let mut member = false;
     loop {
         tokio::select! {
             biased;
             changed = changes.recv() => match changed {
-                Ok(Changed::By(changes)) => {
-                    gathered.follow(&changes);
-                    if tell(&changes, &sessions, &mut known) {
-                        peers.send_replace(Arc::new(known.clone()));
+                Ok(StateChange::Transactions(changes)) => {
+                    publisher.apply_changes(&changes);
+                    if notify_sessions(&changes, &sessions, &mut current_peers) {
+                        peers.send_replace(Arc::new(current_peers.clone()));
                     }
                 }
-                Ok(Changed::All) | Err(RecvError::Lagged(_)) => {
-                    let state = node.stale();
-                    known = all_peers(&state);
-                    peers.send_replace(Arc::new(known.clone()));
-                    gathered.begin_anew(&state);
+                Ok(StateChange::Replaced) | Err(RecvError::Lagged(_)) => {
+                    let state = node.local_state();
+                    current_peers = all_peers(&state);
+                    peers.send_replace(Arc::new(current_peers.clone()));
+                    publisher.rebuild(&state);
                     sessions.mark_all();
                 }
                 Err(RecvError::Closed) => return,
             },
-            () = gathered.due() => gathered.look(node.stale()),
+            () = publisher.due() => publisher.start_refresh(node.local_state()),
             Some(()) = moved.next() => {
                 let now = node.members().iter().any(|info| info.id == node.id());
                 if member && !now {
@@ -69,7 +69,7 @@ pub(crate) async fn dispatch(
                     sessions.close_all(Status::unavailable("this controller was removed from the cluster"));
                 }
                 member |= now;
-                gathered.lead_to(controllers(&node));
+                publisher.set_controllers(controllers(&node));
             }
         }
     }
@@ -78,9 +78,9 @@ pub(crate) async fn dispatch(
 /// Returns the addresses at which pods reach the controllers. Members known by host name are omitted, because endpoints must be IP
 /// addresses.
 pub(crate) fn controllers(node: &Node) -> Vec<SocketAddrV4> {
-    let (members, level) = (node.members().into_iter(), node.stale().level());
+    let (members, level) = (node.members().into_iter(), node.local_state().level());
     let addresses = members.filter_map(|info| info.member.address.parse().ok());
-    let beside = addresses.map(|address| rest::beside(address, level));
+    let beside = addresses.map(|address| rest::address_for_pods(address, level));
     let of_v4 = beside.filter_map(|address| match address {
         SocketAddr::V4(address) => Some(address),
         SocketAddr::V6(_) => None,
@@ -89,8 +89,8 @@ pub(crate) fn controllers(node: &Node) -> Vec<SocketAddrV4> {
 }
 
 /// The items published to this member's sessions, and the changes that are still pending.
-struct Gathered {
-    view: View,
+struct ItemPublisher {
+    view: NodeView,
     controllers: Vec<SocketAddrV4>,
     sessions: Sessions,
     items: watch::Sender<Items>,
@@ -100,52 +100,52 @@ struct Gathered {
     state: Option<State>,
 }
 
-impl Gathered {
+impl ItemPublisher {
     fn new(
         state: &State,
         controllers: Vec<SocketAddrV4>,
         sessions: Sessions,
         items: watch::Sender<Items>,
     ) -> Self {
-        let mut gathered = Self {
-            view: View::of(state),
+        let mut publisher = Self {
+            view: NodeView::from_state(state),
             controllers,
             sessions,
             items,
             due: None,
             state: None,
         };
-        gathered.begin_anew(state);
-        gathered
+        publisher.rebuild(state);
+        publisher
     }
 
     /// New addresses are published with the next state change, because different items must have different revisions.
-    fn lead_to(&mut self, controllers: Vec<SocketAddrV4>) {
+    fn set_controllers(&mut self, controllers: Vec<SocketAddrV4>) {
         if self.controllers != controllers {
             self.controllers.clone_from(&controllers);
-            self.view.lead_to(controllers);
+            self.view.set_api_endpoints(controllers);
         }
     }
 
     /// Rebuilds the view after the whole state was replaced.
-    fn begin_anew(&mut self, state: &State) {
-        self.view = View::of(state);
-        self.view.lead_to(self.controllers.clone());
-        self.view.renew(state);
+    fn rebuild(&mut self, state: &State) {
+        self.view = NodeView::from_state(state);
+        self.view.set_api_endpoints(self.controllers.clone());
+        self.view.refresh(state);
         (self.due, self.state) = (None, None);
-        self.tell(true);
+        self.publish(true);
     }
 
-    fn follow(&mut self, transactions: &[Vec<Change>]) {
+    fn apply_changes(&mut self, transactions: &[Vec<Change>]) {
         for change in transactions.iter().flatten() {
-            if self.view.follow(change) && self.due.is_none() && self.state.is_none() {
-                self.due = Some(Instant::now() + GATHER);
+            if self.view.observe(change) && self.due.is_none() && self.state.is_none() {
+                self.due = Some(Instant::now() + BATCH_INTERVAL);
             }
         }
-        self.renew();
+        self.refresh_if_caught_up();
     }
 
-    /// Resolves when it is time to `look`.
+    /// Resolves when it is time to `start_refresh`.
     async fn due(&self) {
         match self.due {
             Some(due) => tokio::time::sleep_until(due).await,
@@ -153,32 +153,32 @@ impl Gathered {
         }
     }
 
-    fn look(&mut self, state: State) {
+    fn start_refresh(&mut self, state: State) {
         self.due = None;
         self.state = Some(state);
-        self.renew();
+        self.refresh_if_caught_up();
     }
 
     /// Changes arrive slightly after the state that contains them, so this waits until the view has caught up.
-    fn renew(&mut self) {
+    fn refresh_if_caught_up(&mut self) {
         let Some(state) = self
             .state
             .take_if(|state| state.revision() <= self.view.revision())
         else {
             return;
         };
-        let news = self.view.renew(&state);
-        self.tell(news);
+        let has_changed = self.view.refresh(&state);
+        self.publish(has_changed);
     }
 
     /// Wakes sessions only if an item changed. A new revision alone matters only to the barrier.
-    fn tell(&mut self, news: bool) {
+    fn publish(&mut self, has_changed: bool) {
         let items = self.view.items().clone();
-        self.items.send_if_modified(|told| {
-            *told = items;
-            news
+        self.items.send_if_modified(|published| {
+            *published = items;
+            has_changed
         });
-        self.sessions.move_on();
+        self.sessions.notify_changed();
     }
 }
 
@@ -188,7 +188,7 @@ fn all_peers(state: &State) -> Peers {
 }
 
 /// Marks the sessions affected by these changes. Returns whether the peers changed.
-fn tell(transactions: &[Vec<Change>], sessions: &Sessions, peers: &mut Peers) -> bool {
+fn notify_sessions(transactions: &[Vec<Change>], sessions: &Sessions, peers: &mut Peers) -> bool {
     let (mut peers_changed, mut used_changed) = (false, false);
     for change in transactions.iter().flatten() {
         match change.kind() {
@@ -203,10 +203,10 @@ fn tell(transactions: &[Vec<Change>], sessions: &Sessions, peers: &mut Peers) ->
                 let Some(node) = object::of::<NodeObject>(change.object()) else {
                     continue;
                 };
-                if change.happened == Happened::Deleted {
+                if change.change_type == ChangeType::Deleted {
                     let name = name_of(node);
                     peers_changed |= peers.remove(name).is_some();
-                    sessions.close(name, deleted(name));
+                    sessions.close(name, node_deleted_error(name));
                 } else {
                     peers_changed |= update(peers, node);
                 }
@@ -215,7 +215,7 @@ fn tell(transactions: &[Vec<Change>], sessions: &Sessions, peers: &mut Peers) ->
         }
     }
     if used_changed {
-        sessions.mark_used();
+        sessions.mark_referenced_objects();
     }
     peers_changed
 }
@@ -237,6 +237,6 @@ fn name_of(node: &NodeObject) -> &str {
 }
 
 /// The error returned to the agent of a deleted node.
-pub(super) fn deleted(name: &str) -> Status {
+pub(super) fn node_deleted_error(name: &str) -> Status {
     Status::failed_precondition(format!("there is no node {name} in this cluster; join it again"))
 }

@@ -22,17 +22,17 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
 use super::cluster_test::{Controller, cluster, key, meta};
-use crate::api::wire_test::Raw;
+use crate::api::wire_test::RawCodec;
 use crate::security::account_token::Claims;
-use crate::security::ca::{ADMIN_LIFE, Authority, Subject};
+use crate::security::ca::{ADMIN_CERT_LIFETIME, Authority, Subject};
 use crate::security::unix_now;
 
 /// Generous enough for a loaded machine.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The identity of a test client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Who {
+enum Caller {
     /// No certificate.
     Anonymous,
     /// An administrator's certificate from another cluster's CA.
@@ -41,7 +41,7 @@ enum Who {
     Expired,
     Node,
     /// A user without any role binding.
-    Stranger,
+    UnboundUser,
     /// A ServiceAccount with a valid token and the same role as the reader.
     Account,
     /// The same ServiceAccount with a token that another cluster signed.
@@ -53,17 +53,17 @@ enum Who {
     Admin,
 }
 
-const EVERYBODY: [Who; 10] = [
-    Who::Anonymous,
-    Who::WrongCa,
-    Who::Expired,
-    Who::Node,
-    Who::Stranger,
-    Who::Account,
-    Who::ForgedToken,
-    Who::Reader,
-    Who::NamespaceAdmin,
-    Who::Admin,
+const EVERYBODY: [Caller; 10] = [
+    Caller::Anonymous,
+    Caller::WrongCa,
+    Caller::Expired,
+    Caller::Node,
+    Caller::UnboundUser,
+    Caller::Account,
+    Caller::ForgedToken,
+    Caller::Reader,
+    Caller::NamespaceAdmin,
+    Caller::Admin,
 ];
 
 /// The identities that may make a call.
@@ -84,16 +84,16 @@ enum May {
 }
 
 impl May {
-    fn include(self, who: Who) -> bool {
+    fn include(self, who: Caller) -> bool {
         let rank = match who {
             // The TLS handshake fails.
-            Who::WrongCa | Who::Expired => return false,
-            Who::Anonymous | Who::ForgedToken => return matches!(self, May::Anybody),
-            Who::Node => return matches!(self, May::Anybody | May::Nodes),
-            Who::Stranger => 0,
-            Who::Reader | Who::Account => 1,
-            Who::NamespaceAdmin => 2,
-            Who::Admin => 3,
+            Caller::WrongCa | Caller::Expired => return false,
+            Caller::Anonymous | Caller::ForgedToken => return matches!(self, May::Anybody),
+            Caller::Node => return matches!(self, May::Anybody | May::Nodes),
+            Caller::UnboundUser => 0,
+            Caller::Reader | Caller::Account => 1,
+            Caller::NamespaceAdmin => 2,
+            Caller::Admin => 3,
         };
         match self {
             May::Anybody => true,
@@ -453,7 +453,7 @@ fn table() -> Vec<(&'static str, &'static str, Vec<u8>, May)> {
 }
 
 /// A connection to one of the member's ports.
-fn channel(ca: &Authority, address: &str, who: Who) -> Channel {
+fn channel(ca: &Authority, address: &str, who: Caller) -> Channel {
     let user = |name: &str| Subject::User {
         name: name.to_owned(),
         groups: Vec::new(),
@@ -465,20 +465,20 @@ fn channel(ca: &Authority, address: &str, who: Who) -> Channel {
     let now = unix_now();
     let issue = |ca: &Authority, subject: &Subject, at: u64| Some(ca.issue(subject, at).unwrap());
     let issued = match who {
-        Who::Anonymous | Who::Account | Who::ForgedToken => None,
-        Who::WrongCa => issue(&Authority::generate("other", now).unwrap(), &admin, now),
-        Who::Expired => issue(ca, &admin, now - 2 * ADMIN_LIFE.as_secs()),
-        Who::Node => issue(
+        Caller::Anonymous | Caller::Account | Caller::ForgedToken => None,
+        Caller::WrongCa => issue(&Authority::generate("other", now).unwrap(), &admin, now),
+        Caller::Expired => issue(ca, &admin, now - 2 * ADMIN_CERT_LIFETIME.as_secs()),
+        Caller::Node => issue(
             ca,
             &Subject::Node {
                 name: "n1".to_owned(),
             },
             now,
         ),
-        Who::Stranger => issue(ca, &user("stranger"), now),
-        Who::Reader => issue(ca, &user("reader"), now),
-        Who::NamespaceAdmin => issue(ca, &user("lead"), now),
-        Who::Admin => issue(ca, &admin, now),
+        Caller::UnboundUser => issue(ca, &user("stranger"), now),
+        Caller::Reader => issue(ca, &user("reader"), now),
+        Caller::NamespaceAdmin => issue(ca, &user("lead"), now),
+        Caller::Admin => issue(ca, &admin, now),
     };
     let identity = issued
         .as_ref()
@@ -487,7 +487,7 @@ fn channel(ca: &Authority, address: &str, who: Who) -> Channel {
 }
 
 /// Whether a call passed authentication and authorization.
-fn let_in(answer: Result<(), &Status>) -> bool {
+fn was_authorized(answer: Result<(), &Status>) -> bool {
     match answer {
         Ok(()) => true,
         // The connection, not the call, was refused.
@@ -497,12 +497,12 @@ fn let_in(answer: Result<(), &Status>) -> bool {
 }
 
 /// Returns the bearer token of an identity, if it has one.
-fn token(ca: &Authority, state: &state::State, who: Who) -> Option<AsciiMetadataValue> {
+fn token(ca: &Authority, state: &state::State, who: Caller) -> Option<AsciiMetadataValue> {
     let now = unix_now();
     let other = Authority::generate("other", now).unwrap();
     let key = match who {
-        Who::Account => ca.account_key(),
-        Who::ForgedToken => other.account_key(),
+        Caller::Account => ca.account_key(),
+        Caller::ForgedToken => other.account_key(),
         _ => return None,
     };
     let claims = Claims::new(state, "default", "robot", None, 3600, now).unwrap();
@@ -525,8 +525,8 @@ async fn call(
         request.metadata_mut().insert("authorization", token.clone());
     }
     let path = path.parse().unwrap();
-    let calling = client.streaming(request, path, Raw);
-    let answer = tokio::time::timeout(PATIENCE, calling).await.expect("an answer");
+    let calling = client.streaming(request, path, RawCodec);
+    let answer = tokio::time::timeout(TIMEOUT, calling).await.expect("an answer");
     answer.map(|_| ())
 }
 
@@ -534,8 +534,8 @@ async fn call(
 async fn with_users() -> (std::sync::Arc<Authority>, Vec<Controller>) {
     let (ca, controllers) = cluster(1).await;
     let controller = &controllers[0];
-    let roles = |state: &state::State| state.get(&object::key_of(Kind::ClusterRole, "", "view"));
-    controller.until("the default roles are made", roles).await;
+    let roles = |state: &state::State| state.get(&object::make_key(Kind::ClusterRole, "", "view"));
+    controller.wait_until("the default roles are made", roles).await;
     controller.put(binding("reader", "view", "reader")).await;
     controller.put(binding("lead", "admin", "lead")).await;
     let robot = ServiceAccount {
@@ -557,7 +557,7 @@ async fn with_users() -> (std::sync::Arc<Authority>, Vec<Controller>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_call_lets_in_whom_the_table_says() {
+async fn every_rpc_authorizes_exactly_the_expected_identities() {
     let table = table();
     let pool = DescriptorPool::decode(rpc::DESCRIPTORS).unwrap();
     let calls: BTreeSet<(String, String)> = pool
@@ -581,7 +581,7 @@ async fn each_call_lets_in_whom_the_table_says() {
     let mut wrong = Vec::new();
     for who in EVERYBODY {
         let (to_api, to_peers) = (channel(&ca, &controller.api, who), channel(&ca, &peers, who));
-        let token = token(&ca, &controller.node.stale(), who);
+        let token = token(&ca, &controller.node.local_state(), who);
         for (service, method, request, may) in &table {
             let channel = match *service {
                 "Raft" | "Relay" => &to_peers,
@@ -589,7 +589,7 @@ async fn each_call_lets_in_whom_the_table_says() {
             };
             let path = format!("/bulkhead.rpc.v1.{service}/{method}");
             let answer = call(channel.clone(), token.as_ref(), &path, request.clone()).await;
-            let found = let_in(answer.as_ref().map(|_| ()));
+            let found = was_authorized(answer.as_ref().map(|_| ()));
             if found != may.include(who) {
                 wrong.push(format!("{service}.{method} as {who:?}: {may:?} may; {answer:?}"));
             }

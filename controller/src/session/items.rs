@@ -9,21 +9,21 @@ use super::desired::PART_BYTES_MAX;
 
 /// The items that an agent has, according to its Hello and the messages sent since.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct KnownItems {
+pub(super) struct AgentItems {
     /// The agent has all items up to this revision; 0 means none.
     revision: u64,
 }
 
-impl KnownItems {
+impl AgentItems {
     /// Starts from the revision in the agent's Hello.
     pub(super) fn new(revision: u64) -> Self {
         Self { revision }
     }
 
     /// Returns the NetworkPolicies that are newer than the agent's items. They precede its pods, which would otherwise be unprotected until
-    /// the items are collected. For `revision`, see `difference`.
+    /// the items are collected. For `revision`, see `diff`.
     pub(super) fn policies(&self, state: &State, revision: u64) -> Vec<Desired> {
-        let mut parts = Parts::default();
+        let mut parts = MessageSplitter::default();
         policies_after(state, self.revision)
             .iter()
             .for_each(|item| parts.add(item));
@@ -37,24 +37,24 @@ impl KnownItems {
 
     /// Returns the messages that bring the agent up to `items`; none if it is up to date. `revision` is the agent's revision of its pods,
     /// which these messages keep.
-    pub(super) fn difference(&mut self, items: &Items, revision: u64) -> Vec<Desired> {
+    pub(super) fn diff(&mut self, items: &Items, revision: u64) -> Vec<Desired> {
         if items.revision() == 0 {
             return Vec::new(); // the items are not computed yet, which differs from an empty list
         }
-        let complete = self.revision == 0 || !items.reach(self.revision);
+        let complete = self.revision == 0 || !items.covers_changes_since(self.revision);
         let mut last = Desired {
             items_revision: items.revision(),
             items_complete: complete,
             ..Desired::default()
         };
-        let mut parts = Parts::default();
+        let mut parts = MessageSplitter::default();
         if complete {
             for item in items.all() {
                 last.item_keys.push(item.key.clone());
                 parts.add(item);
             }
         } else {
-            for (key, item) in items.after(self.revision) {
+            for (key, item) in items.changes_after(self.revision) {
                 match item {
                     Some(item) => parts.add(item),
                     None => last.removed_items.push(key.to_owned()),
@@ -75,26 +75,26 @@ impl KnownItems {
 
 /// Splits items into messages below the size limit.
 #[derive(Default)]
-struct Parts {
+struct MessageSplitter {
     full: Vec<Desired>,
     part: Vec<Item>,
     bytes: usize,
 }
 
-impl Parts {
+impl MessageSplitter {
     fn is_empty(&self) -> bool {
         self.part.is_empty() && self.full.is_empty()
     }
 
     fn add(&mut self, item: &Item) {
         let bytes = item.encoded_len();
-        self.room(bytes);
+        self.make_space(bytes);
         self.bytes += bytes;
         self.part.push(item.clone());
     }
 
     /// Starts a new message if `bytes` more do not fit in the current one.
-    fn room(&mut self, bytes: usize) {
+    fn make_space(&mut self, bytes: usize) {
         if self.bytes > 0 && self.bytes + bytes > PART_BYTES_MAX {
             self.bytes = 0;
             self.full.push(Desired {
@@ -106,7 +106,7 @@ impl Parts {
 
     /// Adds the fields of the last message. Its keys cover all items, and fit in one message.
     fn finish(mut self, last: Desired) -> Vec<Desired> {
-        self.room(last.encoded_len());
+        self.make_space(last.encoded_len());
         self.full.push(Desired {
             items: self.part,
             ..last
@@ -134,8 +134,8 @@ mod tests {
     }
 
     #[test]
-    fn many_items_come_in_parts_of_which_the_last_completes_them() {
-        let mut parts = Parts::default();
+    fn items_are_split_and_only_the_last_message_has_the_revision() {
+        let mut parts = MessageSplitter::default();
         let items: Vec<Item> = (0..20).map(large).collect();
         items.iter().for_each(|item| parts.add(item));
         let last = Desired {
@@ -158,13 +158,9 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_has_not_looked_yet_says_nothing() {
+    fn nothing_is_sent_before_items_are_computed() {
         for revision in [0, 5] {
-            assert!(
-                KnownItems::new(revision)
-                    .difference(&Items::default(), 3)
-                    .is_empty()
-            );
+            assert!(AgentItems::new(revision).diff(&Items::default(), 3).is_empty());
         }
     }
 }

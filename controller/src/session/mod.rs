@@ -64,7 +64,7 @@ use crate::security::authorities::Authorities;
 use crate::security::identity::Identity;
 use crate::security::listen::{Caller, identity_of};
 use crate::security::unix_now;
-use crate::status::Reports;
+use crate::status::StatusQueue;
 
 use desired::Peers;
 pub(crate) use dispatch::controllers;
@@ -74,18 +74,18 @@ pub(crate) use renew::CERTIFICATE_EXPIRED;
 /// Largest message of an agent: a batch of reports, a chunk of output.
 const MESSAGE_BYTES_MAX: usize = 4 << 20;
 /// The lowest schema level of agents that receive items and report their progress.
-const ITEMS: u32 = 8;
+const ITEMS_LEVEL: u32 = 8;
 /// Sessions that open concurrently; further sessions wait. Each queries the leader and collects the node's whole desired state.
-const OPENINGS_MAX: usize = 64;
+const CONCURRENT_OPENS_MAX: usize = 64;
 /// If the leader does not respond in this time, the agent tries another member.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The parts of this member that sessions use. Clones share them.
 #[derive(Clone)]
-pub(crate) struct Desk {
+pub(crate) struct SessionContext {
     pub(crate) node: Node,
     pub(crate) sessions: Sessions,
-    pub(crate) reports: Reports,
+    pub(crate) reports: StatusQueue,
     pub(crate) renewals: Renewals,
     pub(crate) events: Events,
     peers: watch::Receiver<Arc<Peers>>,
@@ -95,7 +95,7 @@ pub(crate) struct Desk {
     openings: Arc<Semaphore>,
 }
 
-impl Desk {
+impl SessionContext {
     /// Returns the context, and the future that updates its sessions until it is dropped.
     pub(crate) fn new(
         node: Node,
@@ -107,7 +107,7 @@ impl Desk {
         let (peers_told, peers) = watch::channel(Arc::default());
         let (items_told, items) = watch::channel(Items::default());
         let dispatch = dispatch::dispatch(node.clone(), sessions.clone(), peers_told, items_told);
-        let desk = Self {
+        let context = Self {
             node,
             reports: sessions.reports().clone(),
             sessions,
@@ -116,9 +116,9 @@ impl Desk {
             peers,
             items,
             settled,
-            openings: Arc::new(Semaphore::new(OPENINGS_MAX)),
+            openings: Arc::new(Semaphore::new(CONCURRENT_OPENS_MAX)),
         };
-        (desk, dispatch)
+        (context, dispatch)
     }
 
     /// Subscribes to the items, which all nodes receive.
@@ -128,15 +128,18 @@ impl Desk {
 }
 
 /// The service, for the API's port.
-pub(crate) fn server(desk: Desk, authorities: Authorities) -> Guard<NodeServer<impl NodeApi>> {
-    let server = NodeServer::new(Service { desk, authorities })
-        .max_decoding_message_size(MESSAGE_BYTES_MAX)
-        .max_encoding_message_size(MESSAGE_BYTES_MAX);
+pub(crate) fn server(context: SessionContext, authorities: Authorities) -> Guard<NodeServer<impl NodeApi>> {
+    let server = NodeServer::new(Service {
+        desk: context,
+        authorities,
+    })
+    .max_decoding_message_size(MESSAGE_BYTES_MAX)
+    .max_encoding_message_size(MESSAGE_BYTES_MAX);
     Guard::new(server, MESSAGE_BYTES_MAX)
 }
 
 struct Service {
-    desk: Desk,
+    desk: SessionContext,
     authorities: Authorities,
 }
 
@@ -157,7 +160,7 @@ pub(crate) fn node_key(name: &str) -> Key {
 }
 
 /// Reads the state, including all acknowledged writes.
-async fn read(node: &Node) -> Result<state::State, Status> {
+async fn read_state(node: &Node) -> Result<state::State, Status> {
     let read = tokio::time::timeout(READ_TIMEOUT, node.read()).await;
     let behind =
         |cause: String| Status::unavailable(format!("this controller can't serve agents now: {cause}"));
@@ -195,7 +198,7 @@ impl NodeApi for Service {
         request: Request<Streaming<CarryUp>>,
     ) -> Result<Response<Self::CarryStream>, Status> {
         let name = node_name(&request)?;
-        let frames = carry::carry(self.desk.sessions.clone(), name, request.into_inner());
+        let frames = carry::serve_call(self.desk.sessions.clone(), name, request.into_inner());
         Ok(Response::new(Box::pin(frames)))
     }
 
@@ -211,23 +214,23 @@ impl NodeApi for Service {
         request: Request<PodTokenRequest>,
     ) -> Result<Response<PodTokenResponse>, Status> {
         let name = node_name(&request)?;
-        let state = read(&self.desk.node).await?;
-        let asked = request.get_ref();
-        let life_seconds = account::life_seconds(asked.life_seconds);
-        let claims = account::claims(&state, &name, &asked.pod_uid, life_seconds, unix_now())?;
+        let state = read_state(&self.desk.node).await?;
+        let token_request = request.get_ref();
+        let life_seconds = account::clamp_lifetime(token_request.life_seconds);
+        let claims = account::claims(&state, &name, &token_request.pod_uid, life_seconds, unix_now())?;
         let authority = self.authorities.issuing(state.ca_rotation());
-        let mut answer = PodTokenResponse {
+        let mut response = PodTokenResponse {
             life_seconds,
             ..PodTokenResponse::default()
         };
         for (audience, claims) in claims {
             let token = authority.account_key().sign(&claims);
             match audience.is_empty() {
-                true => answer.token = token,
-                false => answer.others.push(AudienceToken { audience, token }),
+                true => response.token = token,
+                false => response.others.push(AudienceToken { audience, token }),
             }
         }
-        Ok(Response::new(answer))
+        Ok(Response::new(response))
     }
 }
 

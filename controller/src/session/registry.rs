@@ -11,7 +11,7 @@ use tonic::Status;
 
 use crate::calls::Call;
 use crate::clock::Reading;
-use crate::status::Reports;
+use crate::status::StatusQueue;
 
 /// Call requests queued for one agent. An agent drains them faster than users create them.
 const OPENS_MAX: usize = 64;
@@ -23,7 +23,7 @@ const USAGE_AGE_MAX: Duration = Duration::from_secs(60);
 
 /// Counters that tell a session which kinds of objects have changed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Marks {
+pub(super) struct ChangeCounters {
     /// Pods of this node.
     pub(super) pods: u64,
     /// ConfigMaps and Secrets, of any pod.
@@ -34,7 +34,7 @@ pub(super) struct Marks {
 #[derive(Clone)]
 pub(crate) struct Sessions {
     inner: Arc<Mutex<Inner>>,
-    reports: Reports,
+    reports: StatusQueue,
     /// Notified when a session opens or closes, or a node applies another revision.
     moved: Arc<Notify>,
 }
@@ -46,7 +46,7 @@ struct Inner {
     /// Set when the registry is closed: the error for new sessions.
     closed: Option<Status>,
     /// By node.
-    open: BTreeMap<String, Entry>,
+    open: BTreeMap<String, SessionEntry>,
     /// Increases when the set of nodes changes.
     version: u64,
     /// The number of sessions at each applied revision.
@@ -54,7 +54,7 @@ struct Inner {
 }
 
 impl Inner {
-    fn add(&mut self, node: &str, entry: Entry) -> Option<Entry> {
+    fn add(&mut self, node: &str, entry: SessionEntry) -> Option<SessionEntry> {
         *self.reached.entry(entry.reached).or_default() += 1;
         let older = self.open.insert(node.to_owned(), entry);
         match &older {
@@ -64,7 +64,7 @@ impl Inner {
         older
     }
 
-    fn remove(&mut self, node: &str) -> Option<Entry> {
+    fn remove(&mut self, node: &str) -> Option<SessionEntry> {
         let entry = self.open.remove(node)?;
         self.forget(entry.reached);
         self.version += 1;
@@ -81,11 +81,11 @@ impl Inner {
     }
 }
 
-struct Entry {
+struct SessionEntry {
     number: u64,
     /// The revision that the agent last reported as applied.
     reached: u64,
-    marks: watch::Sender<Marks>,
+    marks: watch::Sender<ChangeCounters>,
     opens: mpsc::Sender<Open>,
     end: oneshot::Sender<Status>,
     calls: HashMap<String, oneshot::Sender<Call>>,
@@ -97,17 +97,17 @@ struct Entry {
 
 /// The channels through which a session receives notifications.
 pub(super) struct Inbox {
-    pub(super) marks: watch::Receiver<Marks>,
+    pub(super) marks: watch::Receiver<ChangeCounters>,
     pub(super) opens: mpsc::Receiver<Open>,
     /// Yields the reason when the session must end.
     pub(super) end: oneshot::Receiver<Status>,
     /// Unregisters the session when it is dropped.
-    place: Place,
+    place: Registration,
 }
 
 impl Inbox {
     /// Records that the agent has applied this revision.
-    pub(super) fn reached(&self, revision: u64) {
+    pub(super) fn record_applied_revision(&self, revision: u64) {
         self.place.reached(revision);
     }
 
@@ -117,13 +117,13 @@ impl Inbox {
     }
 
     /// Records a usage sample of the node and its pods.
-    pub(super) fn uses(&self, usage: Usage) {
+    pub(super) fn record_usage(&self, usage: Usage) {
         self.place
             .change(|entry| entry.usage = Some((Instant::now(), usage)));
     }
 }
 
-struct Place {
+struct Registration {
     sessions: Sessions,
     node: String,
     number: u64,
@@ -131,7 +131,7 @@ struct Place {
 
 impl Sessions {
     /// Creates an empty registry. When a session ends, its reports are dropped from `reports`.
-    pub(crate) fn new(reports: Reports) -> Self {
+    pub(crate) fn new(reports: StatusQueue) -> Self {
         Self {
             inner: Arc::default(),
             reports,
@@ -144,7 +144,7 @@ impl Sessions {
     }
 
     /// Returns the queue for the status reports of agents.
-    pub(crate) fn reports(&self) -> &Reports {
+    pub(crate) fn reports(&self) -> &StatusQueue {
         &self.reports
     }
 
@@ -161,7 +161,7 @@ impl Sessions {
     }
 
     /// Returns the lowest applied revision among the sessions, or `None` without sessions.
-    pub(crate) fn reached(&self) -> Option<u64> {
+    pub(crate) fn min_applied_revision(&self) -> Option<u64> {
         self.inner().reached.keys().next().copied()
     }
 
@@ -174,7 +174,7 @@ impl Sessions {
 
     /// Returns the usage of those `pods` whose node is connected here, and optionally the usage of the nodes.
     pub(crate) fn usage(&self, pods: &HashSet<&str>, nodes: bool) -> UsageResponse {
-        let mut told = UsageResponse::default();
+        let mut response = UsageResponse::default();
         for (name, entry) in &self.inner().open {
             let Some((_, usage)) = entry
                 .usage
@@ -185,37 +185,37 @@ impl Sessions {
             };
             if !pods.is_empty() {
                 let asked = usage.pods.iter().filter(|pod| pods.contains(pod.uid.as_str()));
-                told.pods.extend(asked.cloned());
+                response.pods.extend(asked.cloned());
             }
             if let Some(used) = usage.node.as_ref().filter(|_| nodes) {
-                told.nodes.insert(name.clone(), used.clone());
+                response.nodes.insert(name.clone(), used.clone());
             }
         }
-        told
+        response
     }
 
     /// Resolves when the sessions, their applied revisions or the revision of the items have changed since the last call.
-    pub(crate) async fn moved(&self) {
+    pub(crate) async fn changed(&self) {
         self.moved.notified().await;
     }
 
     /// Signals that the items have a new revision.
-    pub(super) fn move_on(&self) {
+    pub(super) fn notify_changed(&self) {
         self.moved.notify_one();
     }
 
     /// Registers a session whose agent has applied `reached`, and ends the node's previous session.
-    pub(super) fn enter(&self, node: &str, reached: u64) -> Result<Inbox, Status> {
+    pub(super) fn register(&self, node: &str, reached: u64) -> Result<Inbox, Status> {
         let mut inner = self.inner();
         if let Some(status) = &inner.closed {
             return Err(status.clone());
         }
         inner.number += 1;
         let number = inner.number;
-        let (marks, marked) = watch::channel(Marks::default());
+        let (marks, marked) = watch::channel(ChangeCounters::default());
         let (opens, opened) = mpsc::channel(OPENS_MAX);
         let (end, ended) = oneshot::channel();
-        let entry = Entry {
+        let entry = SessionEntry {
             number,
             reached,
             marks,
@@ -225,10 +225,10 @@ impl Sessions {
             usage: None,
             clock: None,
         };
-        self.reports.enter(node);
+        self.reports.register_node(node);
         self.moved.notify_one();
         if let Some(older) = inner.add(node, entry) {
-            finish(
+            end_session(
                 older,
                 Status::aborted(format!("a newer session of node {node} has begun")),
             );
@@ -237,7 +237,7 @@ impl Sessions {
             marks: marked,
             opens: opened,
             end: ended,
-            place: Place {
+            place: Registration {
                 sessions: self.clone(),
                 node: node.to_owned(),
                 number,
@@ -250,8 +250,8 @@ impl Sessions {
         let mut inner = self.inner();
         if let Some(entry) = inner.remove(node) {
             self.moved.notify_one();
-            self.reports.leave(node);
-            finish(entry, status);
+            self.reports.unregister_node(node);
+            end_session(entry, status);
         }
     }
 
@@ -262,8 +262,8 @@ impl Sessions {
         inner.version += 1;
         self.moved.notify_one();
         for (node, entry) in std::mem::take(&mut inner.open) {
-            self.reports.leave(&node);
-            finish(entry, status.clone());
+            self.reports.unregister_node(&node);
+            end_session(entry, status.clone());
         }
         inner.closed = Some(status);
     }
@@ -276,7 +276,7 @@ impl Sessions {
     }
 
     /// Signals to all sessions that a ConfigMap or Secret has changed.
-    pub(super) fn mark_used(&self) {
+    pub(super) fn mark_referenced_objects(&self) {
         for entry in self.inner().open.values() {
             entry.marks.send_modify(|marks| marks.used += 1);
         }
@@ -292,9 +292,9 @@ impl Sessions {
         }
     }
 
-    /// Requests a call from a node's agent, which accepts it through [`Sessions::take`]. Fails with `NOT_FOUND` if the node has no session
+    /// Requests a call from a node's agent, which accepts it through [`Sessions::take_pending_call`]. Fails with `NOT_FOUND` if the node has no session
     /// here.
-    pub(crate) fn ask(&self, node: &str, open: Open) -> Result<oneshot::Receiver<Call>, Status> {
+    pub(crate) fn request_call(&self, node: &str, open: Open) -> Result<oneshot::Receiver<Call>, Status> {
         let mut inner = self.inner();
         let entry = inner.open.get_mut(node);
         let entry = entry.ok_or_else(|| Status::not_found(format!("node {node} has no session here")))?;
@@ -313,20 +313,20 @@ impl Sessions {
     }
 
     /// Removes a pending call of this node and returns the channel to its caller.
-    pub(super) fn take(&self, node: &str, call_id: &str) -> Option<oneshot::Sender<Call>> {
+    pub(super) fn take_pending_call(&self, node: &str, call_id: &str) -> Option<oneshot::Sender<Call>> {
         self.inner().open.get_mut(node)?.calls.remove(call_id)
     }
 }
 
-fn finish(entry: Entry, status: Status) {
+fn end_session(entry: SessionEntry, status: Status) {
     if entry.end.send(status).is_err() {
         tracing::trace!("the session has ended by itself");
     }
 }
 
-impl Place {
+impl Registration {
     /// Modifies the entry, unless a newer session has replaced it.
-    fn change(&self, change: impl FnOnce(&mut Entry)) {
+    fn change(&self, change: impl FnOnce(&mut SessionEntry)) {
         let mut inner = self.sessions.inner();
         let entry = inner.open.get_mut(&self.node);
         if let Some(entry) = entry.filter(|entry| entry.number == self.number) {
@@ -347,14 +347,14 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for Registration {
     fn drop(&mut self) {
         let mut inner = self.sessions.inner();
         let entry = inner.open.get(&self.node);
         if entry.is_some_and(|entry| entry.number == self.number) {
             inner.remove(&self.node);
             self.sessions.moved.notify_one();
-            self.sessions.reports.leave(&self.node);
+            self.sessions.reports.unregister_node(&self.node);
         }
     }
 }
@@ -374,10 +374,10 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_session_ends_the_older_and_outlives_its_end() {
-        let sessions = Sessions::new(Reports::default());
-        let mut older = sessions.enter("n1", 0).unwrap();
-        let mut newer = sessions.enter("n1", 0).unwrap();
+    fn new_session_replaces_the_old_one() {
+        let sessions = Sessions::new(StatusQueue::default());
+        let mut older = sessions.register("n1", 0).unwrap();
+        let mut newer = sessions.register("n1", 0).unwrap();
         assert_eq!(older.end.try_recv().unwrap().code(), Code::Aborted);
         drop(older);
         assert_eq!(sessions.count(), 1);
@@ -387,75 +387,82 @@ mod tests {
     }
 
     #[test]
-    fn a_closed_member_takes_no_sessions() {
-        let sessions = Sessions::new(Reports::default());
-        let mut inbox = sessions.enter("n1", 0).unwrap();
+    fn closed_registry_rejects_sessions() {
+        let sessions = Sessions::new(StatusQueue::default());
+        let mut inbox = sessions.register("n1", 0).unwrap();
         sessions.close_all(Status::unavailable("stops"));
         assert_eq!(inbox.end.try_recv().unwrap().code(), Code::Unavailable);
-        assert!(sessions.enter("n1", 0).is_err());
+        assert!(sessions.register("n1", 0).is_err());
         assert_eq!(sessions.count(), 0);
     }
 
     #[test]
-    fn a_call_belongs_to_its_node_alone_and_ends_with_the_session() {
-        let sessions = Sessions::new(Reports::default());
-        assert_eq!(sessions.ask("n1", open("a")).unwrap_err().code(), Code::NotFound);
-        let mut inbox = sessions.enter("n1", 0).unwrap();
-        let _other = sessions.enter("n2", 0).unwrap();
-        let mut carried = sessions.ask("n1", open("a")).unwrap();
+    fn pending_call_is_scoped_to_its_node_and_session() {
+        let sessions = Sessions::new(StatusQueue::default());
+        assert_eq!(
+            sessions.request_call("n1", open("a")).unwrap_err().code(),
+            Code::NotFound
+        );
+        let mut inbox = sessions.register("n1", 0).unwrap();
+        let _other = sessions.register("n2", 0).unwrap();
+        let mut carried = sessions.request_call("n1", open("a")).unwrap();
         assert_eq!(inbox.opens.try_recv().unwrap().call_id, "a");
-        assert!(sessions.take("n2", "a").is_none());
-        let _again = sessions.enter("n1", 0).unwrap();
+        assert!(sessions.take_pending_call("n2", "a").is_none());
+        let _again = sessions.register("n1", 0).unwrap();
         assert!(matches!(
             carried.try_recv(),
             Err(oneshot::error::TryRecvError::Closed)
         ));
-        assert!(sessions.take("n1", "a").is_none());
+        assert!(sessions.take_pending_call("n1", "a").is_none());
     }
 
     #[test]
-    fn calls_that_wait_are_bounded_and_those_given_up_make_room() {
-        let sessions = Sessions::new(Reports::default());
-        let mut inbox = sessions.enter("n1", 0).unwrap();
+    fn pending_calls_are_bounded_and_cancelled_ones_are_freed() {
+        let sessions = Sessions::new(StatusQueue::default());
+        let mut inbox = sessions.register("n1", 0).unwrap();
         let mut waiting = Vec::new();
         for index in 0..CALLS_MAX {
-            waiting.push(sessions.ask("n1", open(&index.to_string())).unwrap());
+            waiting.push(sessions.request_call("n1", open(&index.to_string())).unwrap());
             inbox.opens.try_recv().unwrap();
         }
-        let refused = sessions.ask("n1", open("more")).unwrap_err();
+        let refused = sessions.request_call("n1", open("more")).unwrap_err();
         assert_eq!(refused.code(), Code::ResourceExhausted);
         waiting.pop();
-        sessions.ask("n1", open("more")).unwrap();
+        sessions.request_call("n1", open("more")).unwrap();
     }
 
     #[test]
-    fn the_slowest_node_says_what_all_have_reached() {
-        let sessions = Sessions::new(Reports::default());
-        assert_eq!(sessions.reached(), None);
-        let first = sessions.enter("n1", 3).unwrap();
-        let second = sessions.enter("n2", 5).unwrap();
-        assert_eq!(sessions.reached(), Some(3));
-        first.reached(9);
-        assert_eq!(sessions.reached(), Some(5));
-        let newer = sessions.enter("n2", 7).unwrap();
-        second.reached(1);
+    fn applied_revision_is_the_minimum_over_sessions() {
+        let sessions = Sessions::new(StatusQueue::default());
+        assert_eq!(sessions.min_applied_revision(), None);
+        let first = sessions.register("n1", 3).unwrap();
+        let second = sessions.register("n2", 5).unwrap();
+        assert_eq!(sessions.min_applied_revision(), Some(3));
+        first.record_applied_revision(9);
+        assert_eq!(sessions.min_applied_revision(), Some(5));
+        let newer = sessions.register("n2", 7).unwrap();
+        second.record_applied_revision(1);
         drop(second);
-        assert_eq!(sessions.reached(), Some(7), "the replaced session is ignored");
+        assert_eq!(
+            sessions.min_applied_revision(),
+            Some(7),
+            "the replaced session is ignored"
+        );
         drop(newer);
-        assert_eq!(sessions.reached(), Some(9));
+        assert_eq!(sessions.min_applied_revision(), Some(9));
         let (version, nodes) = sessions.nodes(None);
         assert_eq!(nodes, Some(vec!["n1".to_owned()]));
-        first.reached(10);
+        first.record_applied_revision(10);
         assert_eq!(sessions.nodes(Some(version)), (version, None));
         sessions.close("n1", Status::aborted("gone"));
         drop(first);
-        assert_eq!(sessions.reached(), None);
+        assert_eq!(sessions.min_applied_revision(), None);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_a_node_uses_is_known_for_a_minute_and_until_its_session_ends() {
-        let sessions = Sessions::new(Reports::default());
-        let inbox = sessions.enter("n1", 0).unwrap();
+    async fn usage_expires_after_a_minute_or_with_the_session() {
+        let sessions = Sessions::new(StatusQueue::default());
+        let inbox = sessions.register("n1", 0).unwrap();
         let pod = |uid: &str| PodUsage {
             uid: uid.to_owned(),
             ..PodUsage::default()
@@ -465,20 +472,20 @@ mod tests {
             pods: vec![pod("a"), pod("b")],
         };
         let known = || {
-            let told = sessions.usage(&HashSet::from(["b", "c"]), true);
-            (told.pods.len(), told.nodes.len())
+            let response = sessions.usage(&HashSet::from(["b", "c"]), true);
+            (response.pods.len(), response.nodes.len())
         };
         assert_eq!(known(), (0, 0));
-        inbox.uses(usage());
+        inbox.record_usage(usage());
         assert_eq!(known(), (1, 1));
         assert_eq!(sessions.usage(&HashSet::new(), false), UsageResponse::default());
         tokio::time::advance(USAGE_AGE_MAX).await;
         assert_eq!(known(), (0, 0));
-        inbox.uses(usage());
-        let newer = sessions.enter("n1", 0).unwrap();
-        inbox.uses(usage());
+        inbox.record_usage(usage());
+        let newer = sessions.register("n1", 0).unwrap();
+        inbox.record_usage(usage());
         assert_eq!(known(), (0, 0), "the replaced session is ignored");
-        newer.uses(usage());
+        newer.record_usage(usage());
         drop(newer);
         assert_eq!(known(), (0, 0));
     }

@@ -6,12 +6,12 @@ use state::State;
 use state::rotation::FINISHED;
 use tonic::Status;
 
-use super::{Desk, dispatch, endpoints, node_key, read};
+use super::{SessionContext, dispatch, endpoints, node_key, read_state};
 use crate::security::authorities::Authorities;
 use crate::security::ca::CaError;
 use crate::security::identity::{Authenticated, Identity};
 use crate::security::listen::Caller;
-use crate::security::renewal::{self, Refusal};
+use crate::security::renewal::{self, RenewalError};
 use crate::security::revoked::{self, issuing_time};
 use crate::security::unix_now;
 use crate::{clock, events};
@@ -21,7 +21,7 @@ pub(crate) const CERTIFICATE_EXPIRED: &str = "CertificateExpired";
 
 /// Signs `csr` for the node that the caller's certificate names.
 pub(super) async fn renew(
-    desk: &Desk,
+    context: &SessionContext,
     authorities: &Authorities,
     caller: &Caller,
     csr: &[u8],
@@ -31,15 +31,15 @@ pub(super) async fn renew(
         let other = &certificate.identity;
         return Err(Status::permission_denied(format!("{other} is not a node")));
     };
-    let state = read(&desk.node).await?;
+    let state = read_state(&context.node).await?;
     revoked::check(&state, certificate)?;
     check_issuer(&state, authorities, certificate)?;
     let node = state.get(&node_key(name));
-    let node = node.ok_or_else(|| dispatch::deleted(name))?;
+    let node = node.ok_or_else(|| dispatch::node_deleted_error(name))?;
     let (uid, now) = (&object::meta(&node).uid, unix_now());
     if now > certificate.not_after {
         if let Err(refusal) = renewal::check_expired(certificate, uid, authorities.renewal_window(), now) {
-            if matches!(refusal, Refusal::TooLate { .. }) {
+            if matches!(refusal, RenewalError::TooLate { .. }) {
                 let (message, now_ms) = (refusal.to_string(), clock::now_ms());
                 let event = events::about(
                     &node,
@@ -49,7 +49,7 @@ pub(super) async fn renew(
                     "node-controller",
                     now_ms,
                 );
-                desk.events.record(vec![event]);
+                context.events.record(vec![event]);
             }
             return Err(Status::unauthenticated(refusal.to_string()));
         }
@@ -70,7 +70,7 @@ pub(super) async fn renew(
     Ok(RenewResponse {
         certificate,
         ca: authority.certificate().to_owned(),
-        endpoints: endpoints(&desk.node),
+        endpoints: endpoints(&context.node),
     })
 }
 

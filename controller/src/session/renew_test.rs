@@ -11,13 +11,13 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::cluster_test::{Controller, cluster, key};
-use crate::security::ca::{Authority, Issued, Subject};
+use crate::security::ca::{Authority, IssuedCertificate, Subject};
 use crate::security::identity::Authenticated;
 use crate::security::unix_now;
 
 const DAY: u64 = 24 * 60 * 60;
 
-fn channel(ca: &Authority, controller: &Controller, own: &Issued) -> Channel {
+fn channel(ca: &Authority, controller: &Controller, own: &IssuedCertificate) -> Channel {
     let identity = (own.certificate.as_str(), own.key.as_str());
     rpc::tls::channel(
         std::slice::from_ref(&controller.api),
@@ -34,7 +34,7 @@ fn key_and_csr() -> (String, Vec<u8>) {
 }
 
 /// A certificate without a uid, as earlier versions issued it.
-fn issued_days_ago(ca: &Authority, node: &str, days: u64) -> Issued {
+fn issued_days_ago(ca: &Authority, node: &str, days: u64) -> IssuedCertificate {
     let subject = Subject::Node {
         name: node.to_owned(),
     };
@@ -48,11 +48,15 @@ fn admin(ca: &Authority, controller: &Controller) -> ApiClient<Channel> {
     ApiClient::new(channel(ca, controller, &ca.issue(&subject, unix_now()).unwrap()))
 }
 
-async fn renew(ca: &Authority, controller: &Controller, own: &Issued) -> Result<Issued, Status> {
+async fn renew(
+    ca: &Authority,
+    controller: &Controller,
+    own: &IssuedCertificate,
+) -> Result<IssuedCertificate, Status> {
     let (key, csr) = key_and_csr();
     let mut client = NodeClient::new(channel(ca, controller, own));
     let certificate = client.renew(RenewRequest { csr }).await?.into_inner().certificate;
-    Ok(Issued { certificate, key })
+    Ok(IssuedCertificate { certificate, key })
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -84,7 +88,7 @@ async fn an_expired_node_certificate_permits_only_renewal() {
         .unwrap()
         .remove(0);
     let renewed = Authenticated::from_certificate(&leaf).unwrap();
-    assert!(renewed.current(unix_now()).is_ok() && !renewed.node_uid.is_empty());
+    assert!(renewed.valid_identity(unix_now()).is_ok() && !renewed.node_uid.is_empty());
 
     let subject = Subject::Admin {
         name: "ann".to_owned(),
@@ -103,7 +107,7 @@ async fn an_expired_node_certificate_permits_only_renewal() {
 async fn renewal_is_refused_after_the_window_and_for_deleted_replaced_and_revoked_nodes() {
     let (ca, controllers) = cluster(1).await;
     let (controller, mut root) = (&controllers[0], admin(&ca, &controllers[0]));
-    let refusal = async |own: Issued| {
+    let refusal = async |own: IssuedCertificate| {
         let refusal = renew(&ca, controller, &own).await.err().expect("a refusal");
         refusal.message().to_owned()
     };
@@ -130,7 +134,7 @@ async fn renewal_is_refused_after_the_window_and_for_deleted_replaced_and_revoke
         .sign_node(&csr, "n1", "an-earlier-uid", unix_now() - 3 * DAY)
         .unwrap();
     assert!(
-        refusal(Issued { certificate, key })
+        refusal(IssuedCertificate { certificate, key })
             .await
             .contains("an earlier node")
     );
@@ -164,7 +168,7 @@ async fn an_expired_certificate_of_the_old_ca_is_renewed_only_until_that_ca_is_r
         let rotation = state.ca_rotation()?;
         (rotation.phase == ISSUING).then(|| rotation.ca.clone())
     };
-    let new_ca = controller.until("the new CA signs", issuing).await;
+    let new_ca = controller.wait_until("the new CA signs", issuing).await;
     let expired = issued_days_ago(&ca, "n1", 3);
     renew(&ca, controller, &expired).await.unwrap();
 

@@ -8,12 +8,13 @@ use proto::Message;
 use proto::v1::{Event, EventSource, Node, NodeAddress, NodeStatus, ObjectReference, Pod};
 use rpc::v1::{Hello, PodReport, Usage};
 use state::level::{
-    CHANGES_OF_THE_CA, ENCRYPTION, EXPIRED_CERTIFICATES, IMAGES, LEVELS_OF_AGENTS, QUOTAS, VOLUMES,
+    AGENT_LEVEL_IN_STATUS, CA_ROTATION, ENCRYPTION, EXPIRED_CERTIFICATES, NODE_IMAGES, VOLUME_SIZE_LIMITS,
+    VOLUMES,
 };
 use state::{SCHEMA_LEVEL_MIN, STATUS_BYTES_MAX, State};
 use tonic::Status;
 
-use super::desired::{INTERNAL_IP, Known};
+use super::desired::{AgentView, INTERNAL_IP};
 
 /// The maximum number of events read from one message. Agents aggregate their events.
 const EVENTS_MAX: usize = 100;
@@ -29,7 +30,7 @@ pub(super) fn check_level(hello: &Hello, pods: u32) -> Result<(), Status> {
         false => Ok(()),
         true => Err(Status::failed_precondition(format!(
             "the agent (version {}) knows schema level {}, the cluster or a pod of this node needs {needed}: upgrade the agent",
-            short(&hello.version, REASON_BYTES_MAX),
+            truncate(&hello.version, REASON_BYTES_MAX),
             hello.schema_level
         ))),
     }
@@ -47,7 +48,7 @@ pub(super) fn check_address(hello: &Hello) -> Result<Ipv4Addr, Status> {
 
 /// What a session knows of its agent from the Hello.
 #[derive(Clone, Debug)]
-pub(super) struct Agent {
+pub(super) struct AgentInfo {
     pub(super) address: Ipv4Addr,
     pub(super) schema_level: u32,
     /// The name of the CA that signed its certificate.
@@ -57,13 +58,13 @@ pub(super) struct Agent {
 }
 
 /// Adds the session's details to a node status and clears the fields that the cluster's schema level cannot store.
-pub(super) fn node_status(mut status: NodeStatus, agent: &Agent, cluster: u32) -> NodeStatus {
+pub(super) fn node_status(mut status: NodeStatus, agent: &AgentInfo, cluster: u32) -> NodeStatus {
     let info = status.node_info.get_or_insert_default();
-    info.schema_level = match cluster >= LEVELS_OF_AGENTS {
+    info.schema_level = match cluster >= AGENT_LEVEL_IN_STATUS {
         true => agent.schema_level,
         false => 0,
     };
-    info.certificate_issuer = match cluster >= CHANGES_OF_THE_CA {
+    info.certificate_issuer = match cluster >= CA_ROTATION {
         true => agent.issuer.clone(),
         false => String::new(),
     };
@@ -79,20 +80,20 @@ pub(super) fn node_status(mut status: NodeStatus, agent: &Agent, cluster: u32) -
     if cluster < VOLUMES {
         status.volumes.clear();
     }
-    if cluster < QUOTAS {
+    if cluster < VOLUME_SIZE_LIMITS {
         status.volumes.iter_mut().for_each(|volume| volume.held = false);
     }
     if cluster < state::level::VOLUME_REATTACHMENT {
         status.volumes.iter_mut().for_each(|volume| volume.claim.clear());
     }
-    status.addresses.retain(|known| known.r#type != INTERNAL_IP);
+    status.addresses.retain(|view| view.r#type != INTERNAL_IP);
     let own = NodeAddress {
         r#type: INTERNAL_IP.to_owned(),
         address: agent.address.to_string(),
     };
     status.addresses.insert(0, own);
-    status.images = match cluster >= IMAGES {
-        true => image::listed(status.images),
+    status.images = match cluster >= NODE_IMAGES {
+        true => image::node_status_images(status.images),
         false => Vec::new(),
     };
     // An oversized status would be dropped entirely, so trim the images, which matter least.
@@ -103,21 +104,21 @@ pub(super) fn node_status(mut status: NodeStatus, agent: &Agent, cluster: u32) -
 }
 
 /// Keeps the reports for this node's pods. Any others are stale or unauthorized.
-pub(super) fn pods(reports: Vec<PodReport>, known: &Known) -> Vec<PodReport> {
-    let own = reports.into_iter().filter(|report| known.has(&report.uid));
+pub(super) fn filter_pod_reports(reports: Vec<PodReport>, view: &AgentView) -> Vec<PodReport> {
+    let own = reports.into_iter().filter(|report| view.has_pod(&report.uid));
     own.collect()
 }
 
 /// Keeps the usage of the node and its own pods.
-pub(super) fn usage(mut usage: Usage, known: &Known) -> Usage {
-    usage.pods.retain(|pod| known.has(&pod.uid));
+pub(super) fn filter_usage(mut usage: Usage, view: &AgentView) -> Usage {
+    usage.pods.retain(|pod| view.has_pod(&pod.uid));
     usage
 }
 
 /// Keeps the events about the node and its pods, rebuilding the object reference and source from the controller's own state.
-pub(super) fn events(
+pub(super) fn filter_events(
     events: Vec<Event>,
-    known: &Known,
+    view: &AgentView,
     state: &State,
     node: &Node,
     now: proto::Timestamp,
@@ -126,8 +127,8 @@ pub(super) fn events(
     let own = events.into_iter().take(EVENTS_MAX).filter_map(|event| {
         let object = event.involved_object.as_ref()?;
         let involved = match object.kind.as_str() {
-            "Pod" if known.has(&object.uid) => about_pod(&object.uid, &object.field_path, state)?,
-            "Node" if object.name == name => about_node(node),
+            "Pod" if view.has_pod(&object.uid) => pod_reference(&object.uid, &object.field_path, state)?,
+            "Node" if object.name == name => node_reference(node),
             _ => return None,
         };
         let kind = if event.r#type == "Warning" {
@@ -138,8 +139,8 @@ pub(super) fn events(
         let last = event.last_timestamp.unwrap_or(now);
         Some(Event {
             involved_object: Some(involved),
-            reason: short(&event.reason, REASON_BYTES_MAX),
-            message: short(&event.message, MESSAGE_BYTES_MAX),
+            reason: truncate(&event.reason, REASON_BYTES_MAX),
+            message: truncate(&event.message, MESSAGE_BYTES_MAX),
             source: Some(EventSource {
                 component: "agent".to_owned(),
                 host: name.to_owned(),
@@ -154,7 +155,7 @@ pub(super) fn events(
     own.collect()
 }
 
-fn about_pod(uid: &str, field_path: &str, state: &State) -> Option<ObjectReference> {
+fn pod_reference(uid: &str, field_path: &str, state: &State) -> Option<ObjectReference> {
     let pod = object::into::<Pod>(state.by_uid(uid)?)?;
     let meta = pod.metadata?;
     Some(ObjectReference {
@@ -164,11 +165,11 @@ fn about_pod(uid: &str, field_path: &str, state: &State) -> Option<ObjectReferen
         name: meta.name,
         uid: meta.uid,
         resource_version: meta.resource_version,
-        field_path: short(field_path, REASON_BYTES_MAX),
+        field_path: truncate(field_path, REASON_BYTES_MAX),
     })
 }
 
-fn about_node(node: &Node) -> ObjectReference {
+fn node_reference(node: &Node) -> ObjectReference {
     let meta = node.metadata.clone().unwrap_or_default();
     ObjectReference {
         kind: node.kind.clone(),
@@ -180,7 +181,7 @@ fn about_node(node: &Node) -> ObjectReference {
 }
 
 /// Truncates `text` to at most `bytes_max` bytes at a character boundary.
-fn short(text: &str, bytes_max: usize) -> String {
+fn truncate(text: &str, bytes_max: usize) -> String {
     text[..text.floor_char_boundary(bytes_max)].to_owned()
 }
 
@@ -201,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn an_agent_that_knows_too_little_or_has_no_address_is_refused() {
+    fn outdated_agent_or_invalid_address_is_rejected() {
         assert_eq!(
             check_address(&hello(SCHEMA_LEVEL_MIN, "10.0.0.7")).unwrap(),
             Ipv4Addr::new(10, 0, 0, 7)
@@ -227,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn a_nodes_address_stays_the_one_of_its_session() {
+    fn reported_status_cannot_change_the_node_address() {
         let claimed = NodeStatus {
             addresses: [("InternalIP", "10.0.0.1"), ("Hostname", "n1")]
                 .map(|(kind, address)| NodeAddress {
@@ -237,7 +238,7 @@ mod tests {
                 .to_vec(),
             ..Default::default()
         };
-        let agent = Agent {
+        let agent = AgentInfo {
             address: Ipv4Addr::new(10, 0, 0, 7),
             schema_level: SCHEMA_LEVEL,
             issuer: "the ca".to_owned(),
@@ -254,13 +255,13 @@ mod tests {
         let addresses: Vec<&str> = status
             .addresses
             .iter()
-            .map(|known| known.address.as_str())
+            .map(|view| view.address.as_str())
             .collect();
         assert_eq!(addresses, ["10.0.0.7", "n1"]);
     }
 
     #[test]
-    fn images_are_passed_on_in_full_once_all_members_know_them_and_where_there_is_room() {
+    fn images_are_reported_if_schema_level_and_size_allow() {
         let image = |name: &str| ContainerImage {
             names: vec![name.to_owned()],
             size_bytes: 1,
@@ -269,7 +270,7 @@ mod tests {
             images: vec![image("web"), image("no image")],
             ..Default::default()
         };
-        let agent = Agent {
+        let agent = AgentInfo {
             address: Ipv4Addr::new(10, 0, 0, 7),
             schema_level: SCHEMA_LEVEL,
             issuer: String::new(),
@@ -277,18 +278,18 @@ mod tests {
         };
         for cluster in SCHEMA_LEVEL_MIN..=SCHEMA_LEVEL {
             let status = node_status(claimed.clone(), &agent, cluster);
-            assert!(model::level::of(&status, "bulkhead.v1.NodeStatus") <= cluster);
+            assert!(model::level::required(&status, "bulkhead.v1.NodeStatus") <= cluster);
         }
-        let status = node_status(claimed.clone(), &agent, IMAGES);
+        let status = node_status(claimed.clone(), &agent, NODE_IMAGES);
         assert_eq!(status.images, [image("docker.io/library/web:latest")]);
         claimed.node_info.get_or_insert_default().os_image =
             "x".repeat(STATUS_BYTES_MAX - status.encoded_len());
-        let full = node_status(claimed, &agent, IMAGES);
+        let full = node_status(claimed, &agent, NODE_IMAGES);
         assert!(full.images.is_empty() && full.encoded_len() <= STATUS_BYTES_MAX);
     }
 
     #[test]
-    fn events_about_other_objects_are_dropped_and_long_ones_cut() {
+    fn foreign_events_are_dropped_and_long_ones_truncated() {
         let node = Node {
             kind: "Node".to_owned(),
             metadata: Some(ObjectMeta {
@@ -314,15 +315,15 @@ mod tests {
             event("Secret", "n1"),
             event("Node", "n1"),
         ];
-        let known = Known::new(0, Vec::new());
-        let kept = events(all, &known, &State::new(), &node, proto::Timestamp::default());
+        let view = AgentView::new(0, Vec::new());
+        let kept = filter_events(all, &view, &State::new(), &node, proto::Timestamp::default());
         assert_eq!(kept.len(), 1);
         let involved = kept[0].involved_object.as_ref().unwrap();
         assert_eq!((involved.name.as_str(), involved.uid.as_str()), ("n1", "u"));
         assert_eq!(kept[0].message.len(), MESSAGE_BYTES_MAX);
         assert_eq!((kept[0].count, kept[0].r#type.as_str()), (1, "Normal"));
         let flood = vec![event("Node", "n1"); EVENTS_MAX + 1];
-        let kept = events(flood, &known, &State::new(), &node, proto::Timestamp::default());
+        let kept = filter_events(flood, &view, &State::new(), &node, proto::Timestamp::default());
         assert_eq!(kept.len(), EVENTS_MAX);
     }
 }

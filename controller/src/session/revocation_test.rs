@@ -16,7 +16,7 @@ use crate::security::revoked::issuing_time;
 use crate::security::unix_now;
 
 /// Generous enough for a loaded machine.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 fn connect(ca: &Authority, controller: &Controller, name: &str, issued: u64) -> ApiClient<Channel> {
     let subject = Subject::Admin {
@@ -35,12 +35,12 @@ async fn revoke(api: &mut ApiClient<Channel>, identity: &str) -> Result<(), Stat
     api.revoke_certificates(request).await.map(|_| ())
 }
 
-fn refused(status: &Status) -> bool {
+fn is_revocation_error(status: &Status) -> bool {
     status.code() == Code::Unauthenticated && status.message().contains("were revoked")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_issued_before_is_refused_everywhere_and_what_is_open_is_cut() {
+async fn revocation_rejects_old_certificates_and_closes_their_streams() {
     let (ca, controllers) = cluster(2).await;
     let now = unix_now();
     let mut root = connect(&ca, &controllers[0], "root", now);
@@ -52,14 +52,14 @@ async fn what_was_issued_before_is_refused_everywhere_and_what_is_open_is_cut() 
     };
     let mut hers = ann.watch(watch.clone()).await.unwrap().into_inner();
     let mut others = other.watch(watch).await.unwrap().into_inner();
-    let (mut agent, ..) = Agent::begin(&ca, &controllers[1], "n1").await;
+    let (mut agent, ..) = Agent::connect(&ca, &controllers[1], "n1").await;
 
     for identity in ["ann", "system:node:n1"] {
         revoke(&mut root, identity).await.unwrap();
     }
     // Open streams are closed.
     let cut = async { while let Ok(Some(_)) = hers.message().await {} };
-    tokio::time::timeout(PATIENCE, cut)
+    tokio::time::timeout(TIMEOUT, cut)
         .await
         .expect("the revoked user's watch is closed");
     while let Ok(Some(_)) = agent.try_next().await {}
@@ -67,22 +67,24 @@ async fn what_was_issued_before_is_refused_everywhere_and_what_is_open_is_cut() 
         kind: "Pod".to_owned(),
         ..Default::default()
     };
-    assert!(refused(&ann.list(list()).await.unwrap_err()));
-    assert!(refused(&ann.who_am_i(WhoAmIRequest {}).await.unwrap_err()));
+    assert!(is_revocation_error(&ann.list(list()).await.unwrap_err()));
+    assert!(is_revocation_error(
+        &ann.who_am_i(WhoAmIRequest {}).await.unwrap_err()
+    ));
     let renewed = client(&ca, &controllers[1], "n1")
         .renew(RenewRequest { csr: Vec::new() })
         .await;
-    assert!(refused(&renewed.unwrap_err()));
+    assert!(is_revocation_error(&renewed.unwrap_err()));
     // Other identities are unaffected.
     other.list(list()).await.unwrap();
     controllers[0].put(pod("later")).await;
     let seen = async { while others.message().await.unwrap().unwrap().r#type != "ADDED" {} };
-    tokio::time::timeout(PATIENCE, seen)
+    tokio::time::timeout(TIMEOUT, seen)
         .await
         .expect("another user's watch continues");
 
     // Certificates issued after the revocation are valid.
-    let state = controllers[0].node.stale();
+    let state = controllers[0].node.local_state();
     let later = issuing_time(&state, "ann", unix_now());
     let mut again = connect(&ca, &controllers[1], "ann", later);
     again.list(list()).await.unwrap();
@@ -98,7 +100,7 @@ async fn what_was_issued_before_is_refused_everywhere_and_what_is_open_is_cut() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_locks_themselves_or_a_controller_out() {
+async fn revoking_self_a_member_or_an_invalid_identity_is_rejected() {
     let (ca, controllers) = cluster(1).await;
     let mut root = connect(&ca, &controllers[0], "root", unix_now());
     for (identity, code) in [

@@ -22,17 +22,17 @@ use crate::security::ca::{Authority, Subject};
 use crate::security::unix_now;
 
 /// Generous enough for a loaded machine.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A client's certificate, key and trusted CA.
-struct Person {
+struct Credentials {
     certificate: String,
     key: String,
     ca: String,
 }
 
-impl Person {
-    fn of(ca: &Authority, subject: &Subject) -> Self {
+impl Credentials {
+    fn issue(ca: &Authority, subject: &Subject) -> Self {
         let issued = ca.issue(subject, unix_now()).unwrap();
         Self {
             certificate: issued.certificate,
@@ -42,7 +42,7 @@ impl Person {
     }
 
     fn root(ca: &Authority) -> Self {
-        Self::of(ca, &Subject::Admin { name: "root".into() })
+        Self::issue(ca, &Subject::Admin { name: "root".into() })
     }
 
     fn channel(&self, controller: &Controller) -> Channel {
@@ -51,21 +51,21 @@ impl Person {
         rpc::tls::channel(endpoints, &self.ca, Some(identity)).unwrap()
     }
 
-    fn at(&self, controller: &Controller) -> ApiClient<Channel> {
+    fn client(&self, controller: &Controller) -> ApiClient<Channel> {
         ApiClient::new(self.channel(controller))
     }
 
     async fn renewed(&self, controller: &Controller) -> Self {
-        let (key, csr) = request();
+        let (key, csr) = key_and_csr();
         let request = RenewCertificateRequest { csr };
-        let answer = self.at(controller).renew_certificate(request).await;
+        let answer = self.client(controller).renew_certificate(request).await;
         let IssueCertificateResponse { certificate, ca, .. } = answer.unwrap().into_inner();
         Self { certificate, key, ca }
     }
 }
 
 /// Returns a new key and its certificate signing request.
-fn request() -> (String, Vec<u8>) {
+fn key_and_csr() -> (String, Vec<u8>) {
     let key = KeyPair::generate().unwrap();
     let csr = CertificateParams::default().serialize_request(&key).unwrap();
     (key.serialize_pem(), csr.der().to_vec())
@@ -92,10 +92,10 @@ fn whoami(token: &str) -> Request<WhoAmIRequest> {
 }
 
 /// Starts a rotation and waits until the new CA signs.
-async fn issuing(controllers: &[Controller], root: &mut ApiClient<Channel>) {
+async fn rotate_until_issuing(controllers: &[Controller], root: &mut ApiClient<Channel>) {
     for controller in controllers {
         controller
-            .until("all know it", |state| {
+            .wait_until("all know it", |state| {
                 (state.level() == SCHEMA_LEVEL).then_some(())
             })
             .await;
@@ -105,17 +105,17 @@ async fn issuing(controllers: &[Controller], root: &mut ApiClient<Channel>) {
     rotate(root, "BEGIN", false).await.unwrap();
     for controller in controllers {
         let signs = |state: &state::State| (state.ca_rotation()?.phase == ISSUING).then_some(());
-        controller.until("the new CA signs", signs).await;
+        controller.wait_until("the new CA signs", signs).await;
     }
 }
 
 /// Whether a heartbeat reply requests certificate renewal.
-async fn asked_to_renew(agent: &mut Agent) -> bool {
+async fn is_renewal_requested(agent: &mut Agent) -> bool {
     let heartbeat = Heartbeat {
         sequence: 1,
         ..Heartbeat::default()
     };
-    agent.say(Up::Heartbeat(heartbeat)).await;
+    agent.send(Up::Heartbeat(heartbeat)).await;
     loop {
         if let Down::Heartbeat(HeartbeatReply { renew, .. }) = agent.next().await {
             return renew;
@@ -124,20 +124,20 @@ async fn asked_to_renew(agent: &mut Agent) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn all_goes_on_until_the_old_ca_is_retired_and_then_it_opens_nothing() {
+async fn old_ca_works_during_rotation_and_is_rejected_afterwards() {
     let (ca, controllers) = cluster(3).await;
-    let old = Person::root(&ca);
-    let mut root = old.at(&controllers[1]);
+    let old = Credentials::root(&ca);
+    let mut root = old.client(&controllers[1]);
     let watch = WatchRequest {
         kind: "Pod".to_owned(),
         ..Default::default()
     };
     let mut watching = root.watch(watch.clone()).await.unwrap().into_inner();
-    let (mut agent, ..) = Agent::begin(&ca, &controllers[2], "n1").await;
-    assert!(!asked_to_renew(&mut agent).await);
+    let (mut agent, ..) = Agent::connect(&ca, &controllers[2], "n1").await;
+    assert!(!is_renewal_requested(&mut agent).await);
     let account = key("ServiceAccount", "default", "default");
     controllers[1]
-        .until("an account", |state| state.contains(&account).then_some(()))
+        .wait_until("an account", |state| state.contains(&account).then_some(()))
         .await;
     let wanted = CreateServiceAccountTokenRequest {
         namespace: "default".to_owned(),
@@ -151,15 +151,15 @@ async fn all_goes_on_until_the_old_ca_is_retired_and_then_it_opens_nothing() {
         ApiClient::new(rpc::tls::channel(endpoints, ca, None).unwrap())
     };
 
-    issuing(&controllers, &mut root).await;
+    rotate_until_issuing(&controllers, &mut root).await;
     for controller in &controllers {
-        old.at(controller).list(pods()).await.unwrap();
+        old.client(controller).list(pods()).await.unwrap();
         let answer = stranger(&old.ca, controller).who_am_i(whoami(&token)).await;
         answer.unwrap();
     }
     controllers[0].put(pod("later")).await;
     let seen = async { while watching.message().await.unwrap().unwrap().r#type != "ADDED" {} };
-    tokio::time::timeout(PATIENCE, seen)
+    tokio::time::timeout(TIMEOUT, seen)
         .await
         .expect("an open watch continues");
 
@@ -168,7 +168,7 @@ async fn all_goes_on_until_the_old_ca_is_retired_and_then_it_opens_nothing() {
     assert!(refused.message().contains("ctl auth renew"), "{refused}");
     let new = old.renewed(&controllers[0]).await;
     assert_ne!(new.ca, old.ca);
-    let mut renewed = new.at(&controllers[0]);
+    let mut renewed = new.client(&controllers[0]);
     let who = renewed.who_am_i(WhoAmIRequest {}).await.unwrap().into_inner();
     assert_eq!(who.name, "root");
     assert!(who.groups.contains(&"bulkhead:admins".to_owned()), "{who:?}");
@@ -176,15 +176,15 @@ async fn all_goes_on_until_the_old_ca_is_retired_and_then_it_opens_nothing() {
     assert!(refused.message().contains("n1"), "{refused}");
 
     // The agent renews on request and reconnects to another controller.
-    assert!(asked_to_renew(&mut agent).await);
-    let (key, csr) = request();
+    assert!(is_renewal_requested(&mut agent).await);
+    let (key, csr) = key_and_csr();
     let answer = agent
         .client
         .renew(RenewRequest { csr })
         .await
         .unwrap()
         .into_inner();
-    let node = Person {
+    let node = Credentials {
         certificate: answer.certificate,
         key,
         ca: answer.ca,
@@ -192,9 +192,9 @@ async fn all_goes_on_until_the_old_ca_is_retired_and_then_it_opens_nothing() {
     assert_eq!(node.ca, new.ca);
     let client = NodeClient::new(node.channel(&controllers[1]));
     let mut agent = Agent::hello(client, Vec::new(), 0).await;
-    assert!(!asked_to_renew(&mut agent).await);
+    assert!(!is_renewal_requested(&mut agent).await);
     let renews = async { while !rotate(&mut renewed, "", false).await.unwrap().nodes.is_empty() {} };
-    tokio::time::timeout(PATIENCE, renews).await.expect("n1 is noted");
+    tokio::time::timeout(TIMEOUT, renews).await.expect("n1 is noted");
     let later = renewed.create_service_account_token(wanted).await.unwrap();
     let later = later.into_inner().token;
 
@@ -202,19 +202,24 @@ async fn all_goes_on_until_the_old_ca_is_retired_and_then_it_opens_nothing() {
     assert_eq!(done.phase, FINISHED);
     assert_eq!(done.lost_nodes, ["n2"], "it has never joined");
     let cut = async { while let Ok(Some(_)) = watching.message().await {} };
-    tokio::time::timeout(PATIENCE, cut)
+    tokio::time::timeout(TIMEOUT, cut)
         .await
         .expect("the old certificate's watch is closed");
     for controller in &controllers {
         let gone = async {
             // Each controller retires the CA independently.
-            while Person::root(&ca).at(controller).list(pods()).await.is_ok() {}
+            while Credentials::root(&ca)
+                .client(controller)
+                .list(pods())
+                .await
+                .is_ok()
+            {}
         };
-        tokio::time::timeout(PATIENCE, gone)
+        tokio::time::timeout(TIMEOUT, gone)
             .await
             .expect("certificates of the old CA are rejected");
-        assert!(old.at(controller).list(pods()).await.is_err());
-        new.at(controller).list(pods()).await.unwrap();
+        assert!(old.client(controller).list(pods()).await.is_err());
+        new.client(controller).list(pods()).await.unwrap();
         let as_account = async |token: &str| {
             let answer = stranger(&new.ca, controller).who_am_i(whoami(token)).await;
             answer.map(|_| Code::Ok).unwrap_or_else(|status| status.code())
@@ -223,18 +228,18 @@ async fn all_goes_on_until_the_old_ca_is_retired_and_then_it_opens_nothing() {
         assert_eq!(as_account(&later).await, Code::Ok);
     }
     controllers[2].put(pod("last")).await; // the members reach each other
-    assert!(!asked_to_renew(&mut agent).await);
+    assert!(!is_renewal_requested(&mut agent).await);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_controller_that_joins_meanwhile_fetches_the_key_and_is_waited_for() {
+async fn member_joining_during_rotation_fetches_the_new_key() {
     let (ca, mut controllers) = cluster(1).await;
-    let mut root = Person::root(&ca).at(&controllers[0]);
+    let mut root = Credentials::root(&ca).client(&controllers[0]);
     let refused = rotate(&mut root, "FINISH", false).await.unwrap_err();
     assert!(refused.message().contains("no CA rotation"), "{refused}");
-    issuing(&controllers, &mut root).await;
-    let new = Person::root(&ca).renewed(&controllers[0]).await;
-    let mut root = new.at(&controllers[0]);
+    rotate_until_issuing(&controllers, &mut root).await;
+    let new = Credentials::root(&ca).renewed(&controllers[0]).await;
+    let mut root = new.client(&controllers[0]);
 
     // This member starts with only the old CA.
     let late = Controller::start(&ca, 2).await;
@@ -243,19 +248,19 @@ async fn a_controller_that_joins_meanwhile_fetches_the_key_and_is_waited_for() {
         let rotation = state.ca_rotation()?;
         rotation.members.contains(&2).then_some(())
     };
-    controllers[0].until("it has the key", holds).await;
+    controllers[0].wait_until("it has the key", holds).await;
     controllers.push(late);
     rotate(&mut root, "FINISH", true).await.unwrap();
     for controller in &controllers {
-        let reached = async { while new.at(controller).list(pods()).await.is_err() {} };
-        tokio::time::timeout(PATIENCE, reached)
+        let reached = async { while new.client(controller).list(pods()).await.is_err() {} };
+        tokio::time::timeout(TIMEOUT, reached)
             .await
             .expect("it shows a certificate of the new CA");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_renewed_certificate_ends_with_the_old_one_unless_a_role_says_more() {
+async fn renewal_extends_expiry_only_if_a_role_allows_it() {
     let (ca, controllers) = cluster(1).await;
     let life = Duration::from_secs(3600);
     let ann = Subject::User {
@@ -266,13 +271,13 @@ async fn a_renewed_certificate_ends_with_the_old_one_unless_a_role_says_more() {
     let begun = unix_now() - 1800;
     let end = async |subject: &Subject| {
         let issued = ca.issue(subject, begun).unwrap();
-        let person = Person {
+        let person = Credentials {
             certificate: issued.certificate,
             key: issued.key,
             ca: ca.certificate().to_owned(),
         };
         let renewed = person.renewed(&controllers[0]).await;
-        let who = renewed.at(&controllers[0]).who_am_i(WhoAmIRequest {}).await;
+        let who = renewed.client(&controllers[0]).who_am_i(WhoAmIRequest {}).await;
         let who = who.unwrap().into_inner();
         (who.groups, u64::try_from(who.expires.unwrap().seconds).unwrap())
     };

@@ -12,16 +12,16 @@ use rpc::v1::node_client::NodeClient;
 use rpc::v1::{Heartbeat, HeldPod, Item, Reached, RenewRequest, item};
 use tonic::Code;
 
-use super::cluster_test::{Agent, PATIENCE, client, cluster, find_pod, key, meta, pod, spec};
+use super::cluster_test::{Agent, TIMEOUT, client, cluster, find_pod, key, meta, pod, spec};
 use crate::security::ca::Subject;
 use crate::security::identity::{Authenticated, Identity};
 use crate::security::unix_now;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_pod_is_placed_told_reported_deleted_and_gone() {
+async fn pod_is_scheduled_delivered_reported_and_deleted() {
     let (ca, controllers) = cluster(1).await;
     let controller = &controllers[0];
-    let (mut agent, welcome, first) = Agent::begin(&ca, controller, "n1").await;
+    let (mut agent, welcome, first) = Agent::connect(&ca, controller, "n1").await;
     assert_eq!((welcome.heartbeat_ms, welcome.lease_ms), (2000, 6000));
     assert_eq!(welcome.endpoints, [controller.api.as_str()]);
     assert!(welcome.pod_cidr.starts_with("10.244.") && welcome.cluster_pod_cidr == "10.244.0.0/16");
@@ -30,7 +30,7 @@ async fn a_pod_is_placed_told_reported_deleted_and_gone() {
         sequence: 7,
         ..Heartbeat::default()
     };
-    agent.say(Up::Heartbeat(heartbeat)).await;
+    agent.send(Up::Heartbeat(heartbeat)).await;
     loop {
         if let Down::Heartbeat(reply) = agent.next().await
             && reply.sequence > 0
@@ -40,10 +40,10 @@ async fn a_pod_is_placed_told_reported_deleted_and_gone() {
         }
     }
     controller.put(pod("web")).await;
-    let told = agent.pod().await;
-    let meta = told.metadata.clone().unwrap();
+    let received = agent.pod().await;
+    let meta = received.metadata.clone().unwrap();
     assert_eq!(
-        (meta.name.as_str(), told.spec.unwrap().node_name.as_str()),
+        (meta.name.as_str(), received.spec.unwrap().node_name.as_str()),
         ("web", "n1")
     );
 
@@ -55,18 +55,18 @@ async fn a_pod_is_placed_told_reported_deleted_and_gone() {
     agent.report(&meta.uid, Some(running), false).await;
     agent.report("somebody else's", None, true).await;
     controller
-        .until("the status arrives", |state| {
+        .wait_until("the status arrives", |state| {
             let status = find_pod(state, "web")?.status?;
             (status.phase == "Running" && status.pod_ip == "10.244.0.2").then_some(())
         })
         .await;
 
     controller.delete("Pod", "web").await;
-    let told = agent.pod().await;
-    assert!(told.metadata.unwrap().deletion_timestamp.is_some());
+    let received = agent.pod().await;
+    assert!(received.metadata.unwrap().deletion_timestamp.is_some());
     agent.report(&meta.uid, None, true).await;
     controller
-        .until("the pod is removed", |state| {
+        .wait_until("the pod is removed", |state| {
             find_pod(state, "web").is_none().then_some(())
         })
         .await;
@@ -74,10 +74,10 @@ async fn a_pod_is_placed_told_reported_deleted_and_gone() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_deployment_becomes_placed_pods_and_a_new_session_hears_only_the_difference() {
+async fn reconnected_session_receives_only_the_diff() {
     let (ca, controllers) = cluster(1).await;
     let controller = &controllers[0];
-    let (mut agent, _, _) = Agent::begin(&ca, controller, "n1").await;
+    let (mut agent, _, _) = Agent::connect(&ca, controller, "n1").await;
     let labels: std::collections::BTreeMap<String, String> = [("app".to_owned(), "web".to_owned())].into();
     controller
         .put(object::from(Deployment {
@@ -140,9 +140,9 @@ async fn a_deployment_becomes_placed_pods_and_a_new_session_hears_only_the_diffe
 async fn a_node_that_is_deleted_loses_its_session_and_its_certificate() {
     let (ca, controllers) = cluster(1).await;
     let controller = &controllers[0];
-    let (mut agent, _, first) = Agent::begin(&ca, controller, "n1").await;
+    let (mut agent, _, first) = Agent::connect(&ca, controller, "n1").await;
     assert!(first.peers.is_empty(), "n2 has no address yet");
-    let (_other, _, _) = Agent::begin(&ca, controller, "n2").await;
+    let (_other, _, _) = Agent::connect(&ca, controller, "n2").await;
     let peers = loop {
         let desired = agent.desired().await;
         if desired.peers_changed && !desired.peers.is_empty() {
@@ -187,10 +187,10 @@ async fn a_node_that_is_deleted_loses_its_session_and_its_certificate() {
 
 /// Otherwise the node would keep its previous WireGuard key forever.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_without_pods_hears_when_all_know_how_to_encrypt() {
+async fn node_without_pods_learns_when_encryption_has_settled() {
     let (ca, controllers) = cluster(1).await;
     let controller = &controllers[0];
-    let (mut agent, _, _) = Agent::begin(&ca, controller, "n1").await;
+    let (mut agent, _, _) = Agent::connect(&ca, controller, "n1").await;
     let able = NodeSystemInfo {
         agent_version: "test".to_owned(),
         wireguard: true,
@@ -200,34 +200,38 @@ async fn a_node_without_pods_hears_when_all_know_how_to_encrypt() {
         node_info: Some(able),
         ..Default::default()
     };
-    agent.say(Up::Node(status)).await;
+    agent.send(Up::Node(status)).await;
     let system = key("Namespace", "", model::encryption::NAMESPACE);
-    let mut namespace = controller.until("it is there", |state| state.get(&system)).await;
+    let mut namespace = controller
+        .wait_until("it is there", |state| state.get(&system))
+        .await;
     let annotations = &mut object::meta_mut(&mut namespace).annotations;
     annotations.insert(model::encryption::ANNOTATION.to_owned(), "wireguard".to_owned());
     controller.put(namespace).await;
 
     let is_encryption = |item: &Item| matches!(item.item, Some(item::Item::Encryption(_)));
     let heard = async {
-        let mut told = None;
+        let mut received = None;
         loop {
             match agent.next().await {
                 Down::Desired(desired) if desired.items_revision > 0 => {
                     let revision = desired.items_revision;
-                    told = told.or(desired.items.iter().any(is_encryption).then_some(revision));
-                    agent.say(Up::Reached(Reached { revision })).await;
+                    received = received.or(desired.items.iter().any(is_encryption).then_some(revision));
+                    agent.send(Up::Reached(Reached { revision })).await;
                 }
-                Down::Settled(settled) if told.is_some_and(|told| settled.revision >= told) => break,
+                Down::Settled(settled) if received.is_some_and(|received| settled.revision >= received) => {
+                    break;
+                }
                 _ => {}
             }
         }
     };
-    let heard = tokio::time::timeout(PATIENCE, heard).await;
+    let heard = tokio::time::timeout(TIMEOUT, heard).await;
     heard.expect("the agent receives the settled revision");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_nodes_are_let_in() {
+async fn node_service_rejects_other_identities() {
     let (ca, controllers) = cluster(1).await;
     let admin = Subject::Admin {
         name: "admin".to_owned(),

@@ -39,9 +39,9 @@ async fn a_stolen_node_certificate_reads_and_writes_nothing_of_another_node() {
             ..Default::default()
         })
     };
-    let (mut owner, ..) = Agent::begin(&ca, controller, "n1").await;
+    let (mut owner, ..) = Agent::connect(&ca, controller, "n1").await;
     // Assume that the certificate of n2 was stolen.
-    let (mut thief, _, first) = Agent::begin(&ca, controller, "n2").await;
+    let (mut thief, _, first) = Agent::connect(&ca, controller, "n2").await;
     assert!(first.secrets.is_empty());
     controller.put(on("victim", "n1", "db")).await;
     controller.put(on("own", "n2", "")).await;
@@ -67,7 +67,7 @@ async fn a_stolen_node_certificate_reads_and_writes_nothing_of_another_node() {
         }
     }
 
-    let state = controller.node.stale();
+    let state = controller.node.local_state();
     let uid = |name: &str| find_pod(&state, name).unwrap().metadata.unwrap().uid;
     let report = |name: &str, phase: &str| PodReport {
         uid: uid(name),
@@ -79,18 +79,18 @@ async fn a_stolen_node_certificate_reads_and_writes_nothing_of_another_node() {
     };
     // Both reports are in one message, so the victim's status would be applied together with the thief's own.
     let pods = vec![report("victim", "Failed"), report("own", "Running")];
-    thief.say(Up::Pods(PodReports { pods })).await;
+    thief.send(Up::Pods(PodReports { pods })).await;
     let phase = |state: &state::State, name: &str| find_pod(state, name).unwrap().status.unwrap().phase;
     controller
-        .until("the thief's own pod runs", |state| {
+        .wait_until("the thief's own pod runs", |state| {
             (phase(state, "own") == "Running").then_some(())
         })
         .await;
-    assert_eq!(phase(&controller.node.stale(), "victim"), "Pending");
+    assert_eq!(phase(&controller.node.local_state(), "victim"), "Pending");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_has_tokens_for_its_own_pods_that_ask_for_one_and_no_others() {
+async fn node_gets_tokens_only_for_its_own_pods_with_automount() {
     let (ca, controllers) = cluster(1).await;
     let controller = &controllers[0];
     let account = |name: &str, automount| {
@@ -113,7 +113,7 @@ async fn a_node_has_tokens_for_its_own_pods_that_ask_for_one_and_no_others() {
             ..Default::default()
         })
     };
-    let (mut agent, ..) = Agent::begin(&ca, controller, "n1").await;
+    let (mut agent, ..) = Agent::connect(&ca, controller, "n1").await;
     for (name, node, account, automount) in [
         ("silent", "n1", "", None),
         ("asking", "n1", "quiet", Some(true)),
@@ -123,11 +123,11 @@ async fn a_node_has_tokens_for_its_own_pods_that_ask_for_one_and_no_others() {
     ] {
         controller.put(pod(name, node, account, automount)).await;
     }
-    let mut told = BTreeMap::new();
-    while told.len() < 4 {
+    let mut received = BTreeMap::new();
+    while received.len() < 4 {
         for pod in agent.desired().await.pods {
             let automount = pod.spec.unwrap().automount_service_account_token;
-            told.insert(pod.metadata.unwrap().name, automount);
+            received.insert(pod.metadata.unwrap().name, automount);
         }
     }
     // The pods that the node receives have the resolved setting.
@@ -138,13 +138,13 @@ async fn a_node_has_tokens_for_its_own_pods_that_ask_for_one_and_no_others() {
         ("silent", None),
     ];
     assert_eq!(
-        told,
+        received,
         expected
             .map(|(name, automount)| (name.to_owned(), automount))
             .into()
     );
     let uid = |name: &str| {
-        let pod = find_pod(&controller.node.stale(), name);
+        let pod = find_pod(&controller.node.local_state(), name);
         pod.unwrap().metadata.unwrap().uid
     };
     let mut n1 = client(&ca, controller, "n1");
@@ -158,8 +158,8 @@ async fn a_node_has_tokens_for_its_own_pods_that_ask_for_one_and_no_others() {
     for name in ["asking", "by-account"] {
         let answer = ask(uid(name)).await.unwrap().into_inner();
         assert_eq!(answer.life_seconds, 3600);
-        let claims = ca.account_key().open(answer.token.as_bytes()).unwrap();
-        claims.check(&controller.node.stale(), unix_now()).unwrap();
+        let claims = ca.account_key().verify(answer.token.as_bytes()).unwrap();
+        claims.check(&controller.node.local_state(), unix_now()).unwrap();
     }
     for (uid, code) in [
         (uid("silent"), Code::PermissionDenied),

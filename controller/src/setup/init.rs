@@ -1,12 +1,15 @@
 //! The first member of a cluster, and its first administrator.
 
-use super::{Identity, NODE_PREFIX, NewCluster, Places, Setup, SetupError, Standing, member_subject, write};
+use super::{
+    MemberIdentity, MemberPaths, NODE_PREFIX, NewCluster, RecoveryState, SetupError, SetupFuture,
+    member_subject, write,
+};
 use crate::raft::{Member, Node, NodeConfig, StartError};
 use crate::security::authorities::Authorities;
 use crate::security::ca::{Authority, Subject};
-use crate::security::live::LiveCertificate;
+use crate::security::live::ReloadableCertificate;
 use crate::security::{new_uuid, unix_now};
-use crate::thread::Thread;
+use crate::thread::RuntimeThread;
 use proto::state::v1::{
     ClusterSettings, Command, Operation, RaiseLevel, Transaction, command, command_reply,
 };
@@ -14,18 +17,18 @@ use state::{LEASE_MS, SCHEMA_LEVEL};
 use std::path::{Path, PathBuf};
 
 /// Creates a cluster with one member: CA, log, settings and administrator. Returns the path of the client configuration.
-pub fn init<'a>(places: &'a Places, new: &'a NewCluster) -> Setup<'a, PathBuf> {
+pub fn init<'a>(paths: &'a MemberPaths, new: &'a NewCluster) -> SetupFuture<'a, PathBuf> {
     Box::pin(async move {
-        places.begin()?;
-        let done = begin_cluster(places, new).await;
+        paths.create_directories()?;
+        let done = create_cluster(paths, new).await;
         if done.is_err() {
-            places.undo();
+            paths.remove_stores();
         }
         done
     })
 }
 
-async fn begin_cluster(places: &Places, new: &NewCluster) -> Result<PathBuf, SetupError> {
+async fn create_cluster(paths: &MemberPaths, new: &NewCluster) -> Result<PathBuf, SetupError> {
     let cluster_id = new_uuid();
     let settings = ClusterSettings {
         cluster_id: cluster_id.clone(),
@@ -36,29 +39,29 @@ async fn begin_cluster(places: &Places, new: &NewCluster) -> Result<PathBuf, Set
         // The default is stored as 0, so that older controllers can read the settings.
         lease_ms: if new.lease_ms == LEASE_MS { 0 } else { new.lease_ms },
     };
-    state::services::check_range(&settings).map_err(SetupError::Settings)?;
+    state::services::validate_service_cidr(&settings).map_err(SetupError::Settings)?;
     let ca = Authority::generate(&cluster_id, unix_now())?;
-    let authorities = Authorities::given(ca.certificate(), ca.key(), &places.config)?;
-    let identity = Identity {
+    let authorities = Authorities::from_pem(ca.certificate(), ca.key(), &paths.config)?;
+    let identity = MemberIdentity {
         cluster_id,
         id: 1,
         name: new.name.clone(),
         address: new.address.clone(),
         peer_address: new.peer_address.clone(),
         began: true,
-        standing: Standing::Member,
+        standing: RecoveryState::Member,
         former_ids: Vec::new(),
     };
-    let live = LiveCertificate::new(&ca.issue(&member_subject(&identity), unix_now())?)?;
+    let live = ReloadableCertificate::new(&ca.issue(&member_subject(&identity), unix_now())?)?;
     authorities.write()?;
-    let keys = places.storage_keys()?;
+    let keys = paths.storage_keys()?;
 
-    let (log, snapshots) = places.open_store()?;
+    let (log, snapshots) = paths.open_store()?;
     let tls = live.client_config(authorities.trust());
     let (config, me) = (NodeConfig::new(identity.id, keys), identity.member());
     let failed = |cause: &dyn std::error::Error| StartError::Consensus(cause.to_string());
     // Tasks can keep the directories locked after Raft stops. They end with this thread, so the member can run immediately.
-    let consensus = Thread::start("consensus").map_err(|cause| failed(&cause))?;
+    let consensus = RuntimeThread::start("consensus").map_err(|cause| failed(&cause))?;
     let written = consensus.spawn(async move {
         let node = Node::start(config, log, snapshots, tls).await?;
         let written = write_first_entries(&node, me, settings).await;
@@ -67,9 +70,9 @@ async fn begin_cluster(places: &Places, new: &NewCluster) -> Result<PathBuf, Set
     });
     written.await.map_err(|cause| failed(&cause))??;
     drop(consensus);
-    let file = places.admin_file();
+    let file = paths.admin_file();
     write_admin(&authorities, &identity.address, "admin", &file)?;
-    places.write_identity(&identity)?;
+    paths.write_identity(&identity)?;
     Ok(file)
 }
 
@@ -104,13 +107,13 @@ async fn write_first_entries(node: &Node, me: Member, settings: ClusterSettings)
 }
 
 /// Issues an administrator's certificate from this member's CA files, for a cluster without any valid administrator certificate.
-pub fn issue_admin(places: &Places, name: &str, file: &Path) -> Result<(), SetupError> {
+pub fn issue_admin(paths: &MemberPaths, name: &str, file: &Path) -> Result<(), SetupError> {
     if file.exists() {
-        return Err(SetupError::InTheWay {
+        return Err(SetupError::OutputExists {
             path: file.to_owned(),
         });
     }
-    write_admin(&places.authorities()?, &places.identity()?.address, name, file)
+    write_admin(&paths.authorities()?, &paths.identity()?.address, name, file)
 }
 
 fn write_admin(authorities: &Authorities, address: &str, name: &str, file: &Path) -> Result<(), SetupError> {

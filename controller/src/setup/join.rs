@@ -1,55 +1,55 @@
 //! Joins a member to an existing cluster with a token.
 
-use super::{Identity, Places, Setup, SetupError, Standing};
+use super::{MemberIdentity, MemberPaths, RecoveryState, SetupError, SetupFuture};
 use crate::security::authorities::Authorities;
 use rpc::token::JoinToken;
 use rpc::v1::JoinMemberRequest;
 use rpc::v1::join_client::JoinClient;
-use service::attempt::{self, Attempt};
+use service::attempt::{self, JoinAttempt};
 use state::SCHEMA_LEVEL;
 
 /// Joins the cluster that `server` belongs to.
 pub fn join<'a>(
-    places: &'a Places,
+    paths: &'a MemberPaths,
     server: &'a str,
     token: &'a str,
     name: &'a str,
     address: &'a str,
     peer_address: &'a str,
-) -> Setup<'a, Identity> {
-    Box::pin(enter(places, server, token, name, address, peer_address))
+) -> SetupFuture<'a, MemberIdentity> {
+    Box::pin(join_cluster(paths, server, token, name, address, peer_address))
 }
 
-async fn enter(
-    places: &Places,
+async fn join_cluster(
+    paths: &MemberPaths,
     server: &str,
     token: &str,
     name: &str,
     address: &str,
     peer_address: &str,
-) -> Result<Identity, SetupError> {
-    places.begin()?;
+) -> Result<MemberIdentity, SetupError> {
+    paths.create_directories()?;
     let parsed: JoinToken = token.parse()?;
     let channel = rpc::tls::channel_pinned(server, parsed.ca_sha256)?;
     let noting = |source| SetupError::Io {
         what: "record the join attempt in",
-        path: places.config.clone(),
+        path: paths.config.clone(),
         source,
     };
-    let attempt = Attempt::begin(&places.config, &parsed.id).map_err(noting)?;
+    let attempt = JoinAttempt::begin(&paths.config, &parsed.id).map_err(noting)?;
     let request = JoinMemberRequest {
         token: token.trim().to_owned(),
         name: name.to_owned(),
         address: address.to_owned(),
         peer_address: peer_address.to_owned(),
         schema_level: SCHEMA_LEVEL,
-        machine: attempt.machine().to_owned(),
+        machine: attempt.secret().to_owned(),
     };
     let answer = match JoinClient::new(channel).join_member(request).await {
         Ok(answer) => answer.into_inner(),
         Err(status) => {
-            if rpc::token::is_untouched(&status) {
-                attempt.came_to_nothing().map_err(noting)?;
+            if rpc::token::is_token_unused(&status) {
+                attempt.discard().map_err(noting)?;
             }
             return Err(SetupError::Refused {
                 server: server.to_owned(),
@@ -57,26 +57,26 @@ async fn enter(
             });
         }
     };
-    let authorities = Authorities::given(&answer.ca, &answer.ca_key, &places.config)?;
+    let authorities = Authorities::from_pem(&answer.ca, &answer.ca_key, &paths.config)?;
     if authorities.get(&hex::encode(parsed.ca_sha256)).is_none() {
-        return Err(SetupError::OtherCa {
+        return Err(SetupError::CaMismatch {
             server: server.to_owned(),
         });
     }
     authorities.write()?;
-    places.storage_keys()?;
-    let identity = Identity {
+    paths.storage_keys()?;
+    let identity = MemberIdentity {
         cluster_id: answer.cluster_id,
         id: answer.member_id,
         name: name.to_owned(),
         address: address.to_owned(),
         peer_address: peer_address.to_owned(),
         began: false,
-        standing: Standing::Member,
+        standing: RecoveryState::Member,
         former_ids: Vec::new(),
     };
-    places.write_identity(&identity)?;
-    attempt::succeeded(&places.config).map_err(noting)?;
+    paths.write_identity(&identity)?;
+    attempt::remove_secret(&paths.config).map_err(noting)?;
     Ok(identity)
 }
 

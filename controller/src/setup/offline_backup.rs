@@ -5,12 +5,12 @@ use std::io::{self, BufReader, BufWriter};
 use std::path::Path;
 
 use backup::format::{Reader, Writer};
-use backup::target::Target;
+use backup::target::AtomicFile;
 use rpc::v1::BackupStart;
 use seal::Key;
 use state::State;
 
-use super::{Places, Setup, SetupError};
+use super::{MemberPaths, SetupError, SetupFuture};
 use crate::backup_records;
 
 /// The state of a stopped member, ready to be written as a backup.
@@ -20,7 +20,7 @@ pub struct OfflineBackup {
 
 impl OfflineBackup {
     /// Reads the snapshot and the whole log.
-    pub fn read(places: &Places) -> Setup<'_, Self> {
+    pub fn read(places: &MemberPaths) -> SetupFuture<'_, Self> {
         Box::pin(async move {
             let (_, offline) = places.open_offline().await?;
             let state = offline.state.for_backup();
@@ -31,14 +31,14 @@ impl OfflineBackup {
     /// Writes the backup to `path`, which must not exist. The file gets its name only after it was read back.
     pub fn write(&self, path: &Path, key: &Key) -> Result<BackupStart, SetupError> {
         let start = backup_records::describe(&self.state);
-        let written = Target::create(path).and_then(|(target, file)| {
+        let written = AtomicFile::create(path).and_then(|(target, file)| {
             let mut writer = Writer::begin(BufWriter::new(file), key, &start)?;
             for chunk in backup_records::encode(&self.state) {
                 writer.chunk(chunk)?;
             }
             writer.finish()?.into_inner()?.sync_all()?;
             read_back(target.temporary(), key)?;
-            target.place()
+            target.persist_noclobber()
         });
         written.map(|()| start).map_err(|source| SetupError::Io {
             what: "write",

@@ -9,7 +9,7 @@ use rpc::v1::ProgressRequest;
 use rpc::v1::raft_client::RaftClient;
 use serde::{Deserialize, Serialize};
 
-use super::{Identity, Loaded, Places, Setup, SetupError};
+use super::{MemberConfig, MemberIdentity, MemberPaths, SetupError, SetupFuture};
 use crate::raft::offline::Offline;
 use crate::raft::peers::Lane;
 use crate::raft::{MemberId, Peers, next_generation};
@@ -21,7 +21,7 @@ const FORMER_IDS_MAX: usize = 8;
 
 /// Whether a member may run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Standing {
+pub enum RecoveryState {
     /// It may run.
     #[default]
     Member,
@@ -31,7 +31,7 @@ pub enum Standing {
     Superseded,
 }
 
-impl Standing {
+impl RecoveryState {
     /// Returns the reason why the member `name` must not run.
     pub(crate) fn check(self, name: &str) -> Result<(), SetupError> {
         let name = name.to_owned();
@@ -54,7 +54,7 @@ pub enum RecoveryMode {
 
 /// The data that a recovery starts from.
 #[derive(Debug)]
-pub struct Survivor {
+pub struct RecoveryReport {
     /// The member's name.
     pub name: String,
     /// The term of its last log entry.
@@ -68,15 +68,15 @@ pub struct Survivor {
 }
 
 /// Makes this stopped member the only member of its cluster.
-pub fn recover(places: &Places, mode: RecoveryMode) -> Setup<'_, Survivor> {
+pub fn recover(paths: &MemberPaths, mode: RecoveryMode) -> SetupFuture<'_, RecoveryReport> {
     Box::pin(async move {
-        let (loaded, offline) = places.open_offline().await?;
+        let (loaded, offline) = paths.open_offline().await?;
         let mut identity = loaded.identity.clone();
         let others = offline
             .members
             .values()
             .filter(|member| member.name != identity.name);
-        let survivor = Survivor {
+        let survivor = RecoveryReport {
             name: identity.name.clone(),
             term: offline.last.leader_id.term,
             index: offline.last.index,
@@ -84,21 +84,21 @@ pub fn recover(places: &Places, mode: RecoveryMode) -> Setup<'_, Survivor> {
             removed: others.map(|member| member.name.clone()).collect(),
         };
         match (mode, identity.standing) {
-            (_, Standing::Superseded) => return Err(SetupError::Superseded { name: identity.name }),
+            (_, RecoveryState::Superseded) => return Err(SetupError::Superseded { name: identity.name }),
             (RecoveryMode::DryRun, _) => return Ok(survivor),
-            (RecoveryMode::ForceNewCluster, Standing::Recovering) => {}
-            (RecoveryMode::ForceNewCluster, Standing::Member) => {
-                check_others_are_stopped(places, &loaded, &offline).await?;
+            (RecoveryMode::ForceNewCluster, RecoveryState::Recovering) => {}
+            (RecoveryMode::ForceNewCluster, RecoveryState::Member) => {
+                check_others_are_stopped(paths, &loaded, &offline).await?;
                 identity.former_ids.insert(0, identity.id);
                 identity.former_ids.truncate(FORMER_IDS_MAX);
                 identity.id = next_generation(identity.id);
-                identity.standing = Standing::Recovering;
-                places.write_identity(&identity)?;
+                identity.standing = RecoveryState::Recovering;
+                paths.write_identity(&identity)?;
             }
         }
         offline.force_new_cluster(identity.id, identity.member()).await?;
-        places.write_identity(&Identity {
-            standing: Standing::Member,
+        paths.write_identity(&MemberIdentity {
+            standing: RecoveryState::Member,
             began: true,
             ..identity
         })?;
@@ -108,8 +108,8 @@ pub fn recover(places: &Places, mode: RecoveryMode) -> Setup<'_, Survivor> {
 
 /// A member that still runs may have a quorum or later writes, or it may have been recovered already.
 async fn check_others_are_stopped(
-    places: &Places,
-    loaded: &Loaded,
+    paths: &MemberPaths,
+    loaded: &MemberConfig,
     offline: &Offline,
 ) -> Result<(), SetupError> {
     let peers = Peers::from(loaded.live.client_config(loaded.authorities.trust()));
@@ -119,13 +119,13 @@ async fn check_others_are_stopped(
         .filter(|(id, _)| **id != loaded.identity.id);
     let mut probes = Vec::new();
     for (id, member) in others {
-        peers.know(*id, member);
+        peers.set_address(*id, member);
         let (peers, id, name) = (peers.clone(), *id, member.name.clone());
         probes.push(async move { responds(&peers, id).await.then_some(name) });
     }
     let running: Vec<String> = join_all(probes).await.into_iter().flatten().collect();
     if peers.is_superseded() {
-        return Err(places.record_superseded());
+        return Err(paths.record_superseded());
     }
     match running.is_empty() {
         true => Ok(()),
@@ -144,9 +144,9 @@ async fn responds(peers: &Peers, id: MemberId) -> bool {
     matches!(progress.await, Ok(Ok(_)))
 }
 
-impl Places {
+impl MemberPaths {
     /// Loads the configuration and the data of a stopped member.
-    pub(super) async fn open_offline(&self) -> Result<(Loaded, Offline), SetupError> {
+    pub(super) async fn open_offline(&self) -> Result<(MemberConfig, Offline), SetupError> {
         let loaded = self.load()?;
         let (log, snapshots) = self.open_store()?;
         let offline = Offline::open(log, snapshots, loaded.keys.clone()).await?;
@@ -156,7 +156,7 @@ impl Places {
     /// Records that the cluster was recovered without this member, so that it never starts again. Returns the error to exit with.
     pub(crate) fn record_superseded(&self) -> SetupError {
         let recorded = self.identity().and_then(|mut identity| {
-            identity.standing = Standing::Superseded;
+            identity.standing = RecoveryState::Superseded;
             self.write_identity(&identity)?;
             Ok(identity.name)
         });

@@ -31,11 +31,11 @@ const HEARTBEAT: Duration = Duration::from_secs(2);
 const SILENT_MAX: Duration = Duration::from_secs(7);
 /// The number of heartbeats between full status reports. A real agent sends them too, though less often. They repair the status when a
 /// report from an earlier session, delayed at a partitioned member, is applied last (found by seed 58).
-const REPORT_ALL: u64 = 8;
+const FULL_REPORT_HEARTBEATS: u64 = 8;
 /// The longest time that a removed pod keeps running.
 const REMOVED_MAX: Duration = Duration::from_secs(2);
 /// The polling interval for at-most-once pods.
-const LOOK_AGAIN: Duration = Duration::from_millis(300);
+const RECHECK_INTERVAL: Duration = Duration::from_millis(300);
 const CONNECT_MAX: Duration = Duration::from_secs(3);
 const QUEUE: usize = 64;
 
@@ -53,13 +53,13 @@ enum Phase {
 }
 
 #[derive(Clone, Debug)]
-struct Held {
+struct SimulatedPod {
     version: String,
     phase: Phase,
     /// The Deployment of an at-most-once pod.
     fenced: Option<String>,
     /// For a Job's pod: its run time, and whether it succeeds.
-    work: Option<(Duration, bool)>,
+    job_run: Option<(Duration, bool)>,
     volumes: Vec<BoundVolume>,
 }
 
@@ -69,24 +69,24 @@ struct Ledger {
     revision: u64,
     /// The revision up to which the node has all items.
     items: u64,
-    pods: BTreeMap<String, Held>,
+    pods: BTreeMap<String, SimulatedPod>,
     volumes: Volumes,
 }
 
 impl Ledger {
-    fn tell_volumes(&mut self) -> Vec<NodeVolume> {
+    fn report_volumes(&mut self) -> Vec<NodeVolume> {
         let pods = self
             .pods
             .values()
-            .filter(|held| !matches!(held.phase, Phase::Gone));
-        let held: Vec<&BoundVolume> = pods.flat_map(|held| &held.volumes).collect();
+            .filter(|pod_state| !matches!(pod_state.phase, Phase::Gone));
+        let pod_state: Vec<&BoundVolume> = pods.flat_map(|pod_state| &pod_state.volumes).collect();
         self.volumes
-            .tell(|uid| held.iter().any(|volume| volume.uid == uid))
+            .report(|uid| pod_state.iter().any(|volume| volume.uid == uid))
     }
 }
 
 /// A simulated node, whose agent can crash and restart.
-pub(super) struct Node {
+pub(super) struct SimulatedNode {
     pub(super) name: String,
     pub(super) host: Host,
     ledger: Arc<Mutex<Ledger>>,
@@ -94,7 +94,7 @@ pub(super) struct Node {
     agent: Option<JoinHandle<()>>,
 }
 
-impl Node {
+impl SimulatedNode {
     pub(super) fn new(number: u64, random: &mut Random) -> Self {
         Self {
             name: format!("n{number}"),
@@ -113,7 +113,7 @@ impl Node {
             world: world.clone(),
             name: self.name.clone(),
             host: self.host,
-            life: world.network.begin(self.host),
+            life: world.network.start_host(self.host),
             ledger: self.ledger.clone(),
             clock: self.clock,
             random: Random::new(random.next()),
@@ -124,7 +124,7 @@ impl Node {
     /// Kills the agent. The pods keep running.
     pub(super) fn kill(&mut self, world: &World, silent: bool) {
         if let Some(agent) = self.agent.take() {
-            world.network.end(self.host, silent);
+            world.network.stop_host(self.host, silent);
             agent.abort();
         }
     }
@@ -135,7 +135,7 @@ impl Node {
         world.monitors.reboot(&self.name);
     }
 
-    pub(super) fn runs(&self) -> bool {
+    pub(super) fn is_running(&self) -> bool {
         self.agent.is_some()
     }
 
@@ -167,7 +167,7 @@ impl Agent {
             let why = self.session(member).await;
             self.world
                 .network
-                .note(format_args!("{} has no session at {member}: {why}", self.name));
+                .log(format_args!("{} has no session at {member}: {why}", self.name));
             let pause = self.random.millis(50, 400);
             tokio::time::sleep(pause).await;
         }
@@ -181,7 +181,7 @@ impl Agent {
             .link((self.host, self.life), member, Port::Api, me);
         let (up, messages) = mpsc::channel(QUEUE);
         let mut client = NodeClient::new(link);
-        if say(&up, Up::Hello(self.hello())).is_err() {
+        if send(&up, Up::Hello(self.hello())).is_err() {
             return "its queue is full".to_owned();
         }
         let opened = tokio::time::timeout(CONNECT_MAX, client.session(ReceiverStream::new(messages))).await;
@@ -190,20 +190,20 @@ impl Agent {
             Ok(Err(status)) => return status.to_string(),
             Err(_) => return "it does not answer".to_owned(),
         };
-        let mut heard = Instant::now();
+        let mut last_reply = Instant::now();
         let mut beats = tokio::time::interval(HEARTBEAT);
         let mut sequence = 0;
         let mut sent = BTreeMap::new(); // heartbeats without an answer
         let mut all = true;
         let mut reached = None;
-        let mut told = None;
+        let mut reported_volumes = None;
         loop {
-            if let Err(why) = say(&up, Up::Pods(self.report(all))) {
+            if let Err(why) = send(&up, Up::Pods(self.report(all))) {
                 return why;
             }
-            let volumes = self.ledger().tell_volumes();
-            if (told.replace(volumes.clone()).as_ref() != Some(&volumes) || all)
-                && let Err(why) = say(&up, Up::Node(node_status(volumes)))
+            let volumes = self.ledger().report_volumes();
+            if (reported_volumes.replace(volumes.clone()).as_ref() != Some(&volumes) || all)
+                && let Err(why) = send(&up, Up::Node(node_status(volumes)))
             {
                 return why;
             }
@@ -211,25 +211,25 @@ impl Agent {
             // The simulated node applies items immediately.
             let revision = self.ledger().items;
             if reached.replace(revision) != Some(revision)
-                && let Err(why) = say(&up, Up::Reached(Reached { revision }))
+                && let Err(why) = send(&up, Up::Reached(Reached { revision }))
             {
                 return why;
             }
-            let next = self.next_step();
+            let next = self.next_transition();
             tokio::select! {
                 biased;
                 message = down.message() => match message {
                     Ok(Some(message)) => match message.message {
-                        Some(Down::Desired(desired)) => self.take(desired),
+                        Some(Down::Desired(desired)) => self.apply_desired(desired),
                         Some(Down::Heartbeat(reply)) => {
-                            heard = Instant::now();
+                            last_reply = Instant::now();
                             let at = sent.remove(&reply.sequence).filter(|_| reply.granted);
                             if let Some(at) = at {
-                                self.world.history.granted(&self.name, at);
+                                self.world.history.record_grant(&self.name, at);
                                 self.renew(at);
                             }
                         }
-                        Some(Down::Welcome(_)) => heard = Instant::now(),
+                        Some(Down::Welcome(_)) => last_reply = Instant::now(),
                         Some(Down::Settled(_) | Down::Open(_)) | None => {}
                     },
                     Ok(None) => return "it ended".to_owned(),
@@ -237,31 +237,31 @@ impl Agent {
                 },
                 _ = beats.tick() => {
                     sequence += 1;
-                    all = sequence % REPORT_ALL == 0;
+                    all = sequence % FULL_REPORT_HEARTBEATS == 0;
                     sent.insert(sequence, Instant::now());
                     let wall_clock_ms = crate::clock::wall_ms();
-                    if let Err(why) = say(&up, Up::Heartbeat(Heartbeat { sequence, wall_clock_ms })) {
+                    if let Err(why) = send(&up, Up::Heartbeat(Heartbeat { sequence, wall_clock_ms })) {
                         return why;
                     }
                 }
                 () = tokio::time::sleep_until(next) => {}
-                () = tokio::time::sleep_until(heard + SILENT_MAX) => return "it is silent".to_owned(),
+                () = tokio::time::sleep_until(last_reply + SILENT_MAX) => return "it is silent".to_owned(),
             }
         }
     }
 
     fn hello(&self) -> Hello {
-        let volumes = self.ledger().tell_volumes();
+        let volumes = self.ledger().report_volumes();
         let ledger = self.ledger();
-        let held = ledger.pods.iter().map(|(uid, held)| HeldPod {
+        let pod_state = ledger.pods.iter().map(|(uid, pod_state)| HeldPod {
             uid: uid.clone(),
-            resource_version: held.version.clone(),
+            resource_version: pod_state.version.clone(),
         });
         Hello {
             version: "simulated".to_owned(),
             schema_level: SCHEMA_LEVEL,
             revision: ledger.revision,
-            pods: held.collect(),
+            pods: pod_state.collect(),
             node: Some(node_status(volumes)),
             address: format!("10.0.0.{}", self.host - AGENTS),
             items_revision: ledger.items,
@@ -270,8 +270,8 @@ impl Agent {
 
     /// Passes a granted lease to the monitors of the at-most-once pods.
     fn renew(&self, sent: Instant) {
-        for (uid, held) in &self.ledger().pods {
-            if let Some(deployment) = &held.fenced {
+        for (uid, pod_state) in &self.ledger().pods {
+            if let Some(deployment) = &pod_state.fenced {
                 let (monitors, name) = (&self.world.monitors, &self.name);
                 monitors.renew(name, uid, deployment, self.clock, sent);
             }
@@ -279,20 +279,20 @@ impl Agent {
     }
 
     /// Applies an update of the desired state.
-    fn take(&mut self, desired: Desired) {
+    fn apply_desired(&mut self, desired: Desired) {
         let (starts, stops) = (self.random.millis(50, 1500), self.random.millis(20, 800));
         let now = Instant::now();
         let mut ledger = self.ledger.lock().expect("no holder panics");
         let before: Vec<String> = ledger.pods.keys().cloned().collect();
         if desired.revision < ledger.revision {
-            self.world.history.violated(format!(
+            self.world.history.record_violation(format!(
                 "{} knows revision {} but receives revision {}",
                 self.name, ledger.revision, desired.revision
             ));
         }
         ledger.revision = ledger.revision.max(desired.revision);
         ledger.items = ledger.items.max(desired.items_revision);
-        ledger.volumes.take_orders(&self.name, &desired);
+        ledger.volumes.record_removals(&self.name, &desired);
         if desired.complete {
             ledger.pods.retain(|uid, _| desired.uids.contains(uid));
         }
@@ -304,65 +304,70 @@ impl Agent {
             self.world.monitors.stop(&self.name, uid, now + REMOVED_MAX);
         }
         for pod in desired.pods {
-            let (uid, version, ends) = facts(&pod);
+            let (uid, version, ends) = pod_summary(&pod);
             let bound = pod.spec.as_ref().map_or("", |spec| spec.node_name.as_str());
             if bound != self.name {
                 self.world
                     .history
-                    .violated(format!("{} receives pod {uid} of node {bound}", self.name));
+                    .record_violation(format!("{} receives pod {uid} of node {bound}", self.name));
             }
             if !ledger.pods.contains_key(&uid) {
-                self.world.history.runs(&uid, &self.name);
+                self.world.history.record_assignment(&uid, &self.name);
             }
-            let volumes = volumes::of(&pod);
+            let volumes = volumes::bound_volumes(&pod);
             for volume in volumes.iter().filter(|_| !ends) {
                 if let Err(what) = ledger.volumes.publish(volume) {
                     self.world
                         .history
-                        .violated(format!("pod {uid} on {} needs {what}", self.name));
+                        .record_violation(format!("pod {uid} on {} needs {what}", self.name));
                 }
             }
             let is_work = pod
                 .spec
                 .as_ref()
                 .is_some_and(|spec| spec.restart_policy == "Never");
-            let held = ledger.pods.entry(uid).or_insert_with(|| Held {
+            let pod_state = ledger.pods.entry(uid).or_insert_with(|| SimulatedPod {
                 version: String::new(),
                 phase: Phase::Starting(now + starts),
                 fenced: None,
-                work: is_work.then(|| (self.random.millis(50, 2500), !self.random.per_mille(150))),
+                job_run: is_work.then(|| (self.random.millis(50, 2500), !self.random.per_mille(150))),
                 volumes: Vec::new(),
             });
-            held.volumes = volumes;
-            held.fenced = deployment_of(&pod);
-            held.version = version;
-            if ends && !matches!(held.phase, Phase::Stopping(_) | Phase::Gone) {
-                held.phase = Phase::Stopping(now + stops);
+            pod_state.volumes = volumes;
+            pod_state.fenced = deployment_of(&pod);
+            pod_state.version = version;
+            if ends && !matches!(pod_state.phase, Phase::Stopping(_) | Phase::Gone) {
+                pod_state.phase = Phase::Stopping(now + stops);
             }
         }
     }
 
     /// Returns the time of the next phase change of any pod.
-    fn next_step(&self) -> Instant {
+    fn next_transition(&self) -> Instant {
         let ledger = self.ledger();
-        let steps = ledger.pods.values().filter_map(|held| match held.phase {
-            Phase::Starting(at) | Phase::Working(at) | Phase::Stopping(at) => Some(at),
-            Phase::Running if held.fenced.is_some() => Some(Instant::now() + LOOK_AGAIN),
-            Phase::Running | Phase::Ended | Phase::Gone => None,
-        });
+        let steps = ledger
+            .pods
+            .values()
+            .filter_map(|pod_state| match pod_state.phase {
+                Phase::Starting(at) | Phase::Working(at) | Phase::Stopping(at) => Some(at),
+                Phase::Running if pod_state.fenced.is_some() => Some(Instant::now() + RECHECK_INTERVAL),
+                Phase::Running | Phase::Ended | Phase::Gone => None,
+            });
         steps.min().unwrap_or(Instant::now() + SILENT_MAX)
     }
 
     /// Returns the phase that the fence imposes on an at-most-once pod, overriding its normal transition.
-    fn fenced(&self, uid: &str, phase: &Phase, now: Instant) -> Option<Phase> {
+    fn fenced_transition(&self, uid: &str, phase: &Phase, now: Instant) -> Option<Phase> {
         let (monitors, node) = (&self.world.monitors, &self.name);
         match phase {
             Phase::Starting(at) if *at <= now => {
-                let runs = monitors.runs(node, uid).is_some();
+                let runs = monitors.running_until(node, uid).is_some();
                 let started = runs || monitors.start(node, uid, &self.world.history);
-                (!started).then_some(Phase::Starting(now + LOOK_AGAIN))
+                (!started).then_some(Phase::Starting(now + RECHECK_INTERVAL))
             }
-            Phase::Running if monitors.runs(node, uid).is_none() => Some(Phase::Starting(now + LOOK_AGAIN)),
+            Phase::Running if monitors.running_until(node, uid).is_none() => {
+                Some(Phase::Starting(now + RECHECK_INTERVAL))
+            }
             Phase::Stopping(at) if *at <= now => {
                 monitors.stop(node, uid, now);
                 None
@@ -376,19 +381,20 @@ impl Agent {
         let now = Instant::now();
         let mut ledger = self.ledger();
         let mut reports = Vec::new();
-        for (uid, held) in &mut ledger.pods {
-            let fenced = held
+        for (uid, pod_state) in &mut ledger.pods {
+            let fenced = pod_state
                 .fenced
                 .as_ref()
-                .and_then(|_| self.fenced(uid, &held.phase, now));
-            let next = match held.phase {
+                .and_then(|_| self.fenced_transition(uid, &pod_state.phase, now));
+            let next = match pod_state.phase {
                 _ if fenced.is_some() => fenced,
                 // A pod starts only after the cluster has recorded that its volumes exist.
-                Phase::Starting(at) if at <= now && held.volumes.iter().any(|volume| !volume.made) => {
-                    Some(Phase::Starting(now + LOOK_AGAIN))
+                Phase::Starting(at) if at <= now && pod_state.volumes.iter().any(|volume| !volume.made) => {
+                    Some(Phase::Starting(now + RECHECK_INTERVAL))
                 }
                 Phase::Starting(at) if at <= now => Some(
-                    held.work
+                    pod_state
+                        .job_run
                         .map_or(Phase::Running, |(takes, _)| Phase::Working(now + takes)),
                 ),
                 Phase::Working(at) if at <= now => Some(Phase::Ended),
@@ -397,13 +403,13 @@ impl Agent {
             };
             let moved = next.is_some();
             if let Some(next) = next {
-                held.phase = next;
+                pod_state.phase = next;
             }
             if moved || all {
                 reports.push(PodReport {
                     uid: uid.clone(),
-                    status: Some(status(held)),
-                    gone: matches!(held.phase, Phase::Gone),
+                    status: Some(status(pod_state)),
+                    gone: matches!(pod_state.phase, Phase::Gone),
                 });
             }
         }
@@ -425,7 +431,7 @@ fn node_status(volumes: Vec<NodeVolume>) -> NodeStatus {
     }
 }
 
-fn say(up: &mpsc::Sender<AgentMessage>, message: Up) -> Result<(), String> {
+fn send(up: &mpsc::Sender<AgentMessage>, message: Up) -> Result<(), String> {
     if matches!(&message, Up::Pods(reports) if reports.pods.is_empty()) {
         return Ok(());
     }
@@ -437,16 +443,16 @@ fn say(up: &mpsc::Sender<AgentMessage>, message: Up) -> Result<(), String> {
 }
 
 /// Returns the pod's uid, its version, and whether it is terminating.
-fn facts(pod: &Pod) -> (String, String, bool) {
+fn pod_summary(pod: &Pod) -> (String, String, bool) {
     let meta = pod.metadata.clone().unwrap_or_default();
     (meta.uid, meta.resource_version, meta.deletion_timestamp.is_some())
 }
 
-fn status(held: &Held) -> PodStatus {
-    let (phase, ready) = match held.phase {
+fn status(pod_state: &SimulatedPod) -> PodStatus {
+    let (phase, ready) = match pod_state.phase {
         Phase::Starting(_) => ("Pending", "False"),
         Phase::Running | Phase::Working(_) => ("Running", "True"),
-        Phase::Ended if held.work.is_some_and(|(_, succeeds)| succeeds) => ("Succeeded", "False"),
+        Phase::Ended if pod_state.job_run.is_some_and(|(_, succeeds)| succeeds) => ("Succeeded", "False"),
         Phase::Stopping(_) => ("Running", "False"),
         Phase::Ended | Phase::Gone => ("Failed", "False"),
     };

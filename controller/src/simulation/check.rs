@@ -10,47 +10,50 @@ use std::collections::{BTreeMap, BTreeSet};
 use proto::v1::object::Object as Any;
 use proto::v1::{Object, Pod};
 
-use super::history::{Call, Change, Told, Watched, Whole, named_value, version};
+use super::history::{Call, CallOutcome, Change, HistorySnapshot, WatchRecord, named_value, version};
 use super::network::Host;
 
 /// Values of one ConfigMap by the revisions of its changes; None: deleted.
 type Versions = BTreeMap<u64, Option<String>>;
 
 struct Checks<'a> {
-    whole: &'a Whole,
+    whole: &'a HistorySnapshot,
     maps: BTreeMap<String, Versions>,
     violations: Vec<String>,
 }
 
-/// Returns all violations in a history. `has_room` enables the check that no node is overcommitted.
-pub(super) fn violations(whole: &Whole, has_room: bool) -> Vec<String> {
+/// Returns all violations in a history. `checks_capacity` enables the check that no node is overcommitted.
+pub(super) fn violations(history: &HistorySnapshot, checks_capacity: bool) -> Vec<String> {
     let mut maps: BTreeMap<String, Versions> = BTreeMap::new();
-    for (revision, change) in &whole.changes {
+    for (revision, change) in &history.changes {
         if let Some((name, value)) = named_value(&change.object) {
             let value = (change.kind != "DELETED").then_some(value);
             maps.entry(name).or_default().insert(*revision, value);
         }
     }
     let mut checks = Checks {
-        whole,
+        whole: history,
         maps,
         violations: Vec::new(),
     };
-    checks.no_gap();
-    checks.each_write_once();
-    checks.linearizable();
-    checks.stale_lists_go_on();
-    whole.watches.iter().for_each(|watched| checks.watch(watched));
-    checks.pods(has_room);
+    checks.check_no_revision_gap();
+    checks.check_writes_apply_once();
+    checks.check_linearizable();
+    checks.check_stale_reads_are_monotonic();
+    history
+        .watches
+        .iter()
+        .for_each(|watched| checks.check_watch(watched));
+    checks.check_pod_bindings(checks_capacity);
     checks.violations
 }
 
 impl Checks<'_> {
-    fn say(&mut self, what: String) {
+    fn add_violation(&mut self, what: String) {
         self.violations.push(what);
     }
 
-    fn no_gap(&mut self) {
+    fn check_no_revision_gap(&mut self) {
         let revisions: Vec<u64> = self.whole.changes.keys().copied().collect();
         let gaps = revisions.windows(2).filter(|pair| pair[0] + 1 != pair[1]);
         let gaps: Vec<String> = gaps
@@ -65,7 +68,7 @@ impl Checks<'_> {
     }
 
     /// Every write has a unique value, so a repeated value means that a write was applied twice.
-    fn each_write_once(&mut self) {
+    fn check_writes_apply_once(&mut self) {
         let mut seen = BTreeSet::new();
         let mut wrong = Vec::new();
         for (name, versions) in &self.maps {
@@ -85,7 +88,7 @@ impl Checks<'_> {
             }
         }
         for call in &self.whole.calls {
-            if let Told::Refused { values } = &call.told {
+            if let CallOutcome::Refused { values } = &call.outcome {
                 let done = values.iter().filter(|value| seen.contains(*value));
                 wrong.extend(done.map(|value| format!("{value:?} was refused and then written: {call:?}")));
             }
@@ -93,7 +96,7 @@ impl Checks<'_> {
         self.violations.extend(wrong);
     }
 
-    fn linearizable(&mut self) {
+    fn check_linearizable(&mut self) {
         let mut calls: Vec<&Call> = self.whole.calls.iter().collect();
         calls.sort_by_key(|call| call.ended);
         // For each moment, the latest revision of the calls completed by then.
@@ -104,21 +107,23 @@ impl Checks<'_> {
                 .range(..call.began)
                 .next_back()
                 .map_or(0, |(_, revision)| *revision);
-            match self.takes_effect(call, from) {
+            match self.linearization_point(call, from) {
                 Ok(None) => {}
                 Ok(Some(revision)) => {
                     latest = latest.max(revision);
                     known.insert(call.ended, latest);
                 }
-                Err(why) => self.say(format!("{why} (earlier calls reached revision {from}): {call:?}")),
+                Err(why) => {
+                    self.add_violation(format!("{why} (earlier calls reached revision {from}): {call:?}"))
+                }
             }
         }
     }
 
     /// Returns the call's earliest possible revision that is not before `from`, or `None` if the call does not constrain the order.
-    fn takes_effect(&self, call: &Call, from: u64) -> Result<Option<u64>, String> {
-        match &call.told {
-            Told::Wrote { values, revision } => {
+    fn linearization_point(&self, call: &Call, from: u64) -> Result<Option<u64>, String> {
+        match &call.outcome {
+            CallOutcome::Wrote { values, revision } => {
                 if *revision <= from {
                     return Err(format!("a write at revision {revision} came too late"));
                 }
@@ -131,21 +136,21 @@ impl Checks<'_> {
                 }
                 Ok(Some(*revision))
             }
-            Told::Deleted { name, revision } => match self.at(name, *revision) {
+            CallOutcome::Deleted { name, revision } => match self.value_at(name, *revision) {
                 None => Ok(Some((*revision).max(from))),
                 Some(value) => Err(format!(
                     "{name} was deleted and is {value} at revision {revision}"
                 )),
             },
-            Told::Changed { revision } => Ok(Some((*revision).max(from))),
-            Told::Refused { .. } => Ok(None),
-            Told::Read { name, found } => self.read(name, found.as_ref(), from).map(Some),
-            Told::Listed {
+            CallOutcome::Changed { revision } => Ok(Some((*revision).max(from))),
+            CallOutcome::Refused { .. } => Ok(None),
+            CallOutcome::Read { name, found } => self.read_point(name, found.as_ref(), from).map(Some),
+            CallOutcome::Listed {
                 revision,
                 found,
                 stale,
             } => {
-                if self.all_at(*revision) != *found {
+                if self.values_at(*revision) != *found {
                     return Err(format!("the list differs from the state at revision {revision}"));
                 }
                 match stale {
@@ -157,7 +162,7 @@ impl Checks<'_> {
         }
     }
 
-    fn read(&self, name: &str, found: Option<&(u64, String)>, from: u64) -> Result<u64, String> {
+    fn read_point(&self, name: &str, found: Option<&(u64, String)>, from: u64) -> Result<u64, String> {
         let none = Versions::new();
         let versions = self.maps.get(name).unwrap_or(&none);
         match found {
@@ -172,7 +177,7 @@ impl Checks<'_> {
                     _ => Ok(from.max(*version)),
                 }
             }
-            None if self.at(name, from).is_none() => Ok(from),
+            None if self.value_at(name, from).is_none() => Ok(from),
             None => {
                 let mut later = versions.range(from + 1..);
                 let gone = later.find(|(_, value)| value.is_none());
@@ -182,29 +187,29 @@ impl Checks<'_> {
         }
     }
 
-    fn at(&self, name: &str, revision: u64) -> Option<&String> {
+    fn value_at(&self, name: &str, revision: u64) -> Option<&String> {
         let last = self.maps.get(name)?.range(..=revision).next_back();
         last?.1.as_ref()
     }
 
-    fn all_at(&self, revision: u64) -> BTreeMap<String, String> {
+    fn values_at(&self, revision: u64) -> BTreeMap<String, String> {
         let there = self
             .maps
             .keys()
-            .filter_map(|name| Some((name, self.at(name, revision)?)));
+            .filter_map(|name| Some((name, self.value_at(name, revision)?)));
         there.map(|(name, value)| (name.clone(), value.clone())).collect()
     }
 
     /// Stale reads from one incarnation of a member never go backwards.
-    fn stale_lists_go_on(&mut self) {
+    fn check_stale_reads_are_monotonic(&mut self) {
         let mut last: BTreeMap<(Host, (Host, u64)), u64> = BTreeMap::new();
         let mut wrong = Vec::new();
         for call in &self.whole.calls {
-            if let Told::Listed {
+            if let CallOutcome::Listed {
                 revision,
                 stale: Some(member),
                 ..
-            } = &call.told
+            } = &call.outcome
             {
                 let before = last.insert((call.client, *member), *revision).unwrap_or(0);
                 if *revision < before {
@@ -218,7 +223,7 @@ impl Checks<'_> {
     }
 
     /// A watch delivers every change between its two revisions, exactly once and in order.
-    fn watch(&mut self, watched: &Watched) {
+    fn check_watch(&mut self, watched: &WatchRecord) {
         let between = self
             .whole
             .changes
@@ -228,7 +233,7 @@ impl Checks<'_> {
             .map(|(revision, change)| (*revision, change.kind.as_str(), &change.object))
             .collect();
         let shown: Vec<(u64, &str, &Object)> = watched
-            .shown
+            .events
             .iter()
             .map(|(revision, kind, object)| (*revision, kind.as_str(), object))
             .collect();
@@ -238,7 +243,7 @@ impl Checks<'_> {
         let differs = due.iter().zip(&shown).position(|(due, shown)| due != shown);
         let at = differs.unwrap_or(due.len().min(shown.len()));
         let (from, upto) = (watched.from, watched.upto);
-        self.say(format!(
+        self.add_violation(format!(
             "a watch from {from} to {upto} shows {:?} where {:?} is due",
             shown.get(at),
             due.get(at)
@@ -246,7 +251,7 @@ impl Checks<'_> {
     }
 
     /// A pod never changes its node, and no node is overcommitted.
-    fn pods(&mut self, has_room: bool) {
+    fn check_pod_bindings(&mut self, checks_capacity: bool) {
         let mut pods: BTreeMap<&str, &Pod> = BTreeMap::new();
         let mut holds: BTreeMap<&str, i64> = BTreeMap::new();
         let mut wrong = Vec::new();
@@ -272,22 +277,23 @@ impl Checks<'_> {
                         .status
                         .as_ref()
                         .and_then(|status| status.allocatable.get("cpu"));
-                    holds.insert(name, cpu.map_or(0, |cpu| millis(&cpu.text)));
+                    holds.insert(name, cpu.map_or(0, |cpu| parse_millicores(&cpu.text)));
                 }
                 _ => continue,
             }
-            if !last || !has_room {
+            if !last || !checks_capacity {
                 continue;
             }
-            let mut asked: BTreeMap<&str, i64> = BTreeMap::new();
-            for pod in pods.values().filter(|pod| counts(pod)) {
-                *asked.entry(node_of(pod)).or_default() += requested(pod);
+            let mut requested_millis: BTreeMap<&str, i64> = BTreeMap::new();
+            for pod in pods.values().filter(|pod| uses_resources(pod)) {
+                *requested_millis.entry(node_of(pod)).or_default() += requested(pod);
             }
-            for (node, asked) in asked.into_iter().filter(|(node, _)| !node.is_empty()) {
+            for (node, requested_millis) in requested_millis.into_iter().filter(|(node, _)| !node.is_empty())
+            {
                 let holds = holds.get(node).copied().unwrap_or(0);
-                if asked > holds {
+                if requested_millis > holds {
                     wrong.push(format!(
-                        "at revision {revision} pods ask {asked}m of node {node}, which has {holds}m"
+                        "at revision {revision} pods ask {requested_millis}m of node {node}, which has {holds}m"
                     ));
                 }
             }
@@ -302,7 +308,7 @@ fn node_of(pod: &Pod) -> &str {
 }
 
 /// Whether the pod has not finished.
-fn counts(pod: &Pod) -> bool {
+fn uses_resources(pod: &Pod) -> bool {
     let phase = pod.status.as_ref().map_or("", |status| status.phase.as_str());
     !matches!(phase, "Succeeded" | "Failed")
 }
@@ -310,11 +316,11 @@ fn counts(pod: &Pod) -> bool {
 fn requested(pod: &Pod) -> i64 {
     let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
     let cpu = containers.filter_map(|container| container.resources.as_ref()?.requests.get("cpu"));
-    cpu.map(|cpu| millis(&cpu.text)).sum()
+    cpu.map(|cpu| parse_millicores(&cpu.text)).sum()
 }
 
 /// Parses the CPU quantities that the simulation uses: whole cores or millicores.
-fn millis(text: &str) -> i64 {
+fn parse_millicores(text: &str) -> i64 {
     match text.strip_suffix('m') {
         Some(millis) => millis.parse().expect("a number of ours"),
         None => 1000 * text.parse::<i64>().expect("a number of ours"),
@@ -322,6 +328,6 @@ fn millis(text: &str) -> i64 {
 }
 
 /// Returns the highest resource version among the objects.
-pub(super) fn newest<'a>(objects: impl IntoIterator<Item = &'a Object>) -> u64 {
+pub(super) fn newest_version<'a>(objects: impl IntoIterator<Item = &'a Object>) -> u64 {
     objects.into_iter().map(version).max().unwrap_or(0)
 }

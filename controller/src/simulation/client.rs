@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::{Code, Response, Status};
 
-use super::history::{Told, VALUE, Watched, named_value, version};
+use super::history::{CallOutcome, VALUE, WatchRecord, named_value, version};
 use super::member::{World, caller};
 use super::network::{Host, Link, Port};
 use crate::security::identity::{ADMINS, Identity};
@@ -32,9 +32,9 @@ pub(super) struct Client {
     pub(super) random: Random,
     written: u64,
     /// The minimum and maximum call timeout, in milliseconds.
-    pub(super) patience_ms: (u64, u64),
+    pub(super) timeout_ms: (u64, u64),
     /// The member to call, instead of a random one.
-    pub(super) asks: Option<Host>,
+    pub(super) pinned_member: Option<Host>,
 }
 
 impl Client {
@@ -42,16 +42,16 @@ impl Client {
         Self {
             world: world.clone(),
             host,
-            life: world.network.begin(host),
+            life: world.network.start_host(host),
             random: Random::new(random.next()),
             written: 0,
-            patience_ms: (300, 4000),
-            asks: None,
+            timeout_ms: (300, 4000),
+            pinned_member: None,
         }
     }
 
     pub(super) fn any_member(&mut self) -> Host {
-        self.asks
+        self.pinned_member
             .unwrap_or_else(|| self.world.endpoints.any(&mut self.random))
     }
 
@@ -69,16 +69,16 @@ impl Client {
         ApiClient::new(self.link(member))
     }
 
-    pub(super) async fn rest(&mut self, from: u64, to: u64) {
+    pub(super) async fn sleep_random(&mut self, from: u64, to: u64) {
         let pause = self.random.millis(from, to);
         tokio::time::sleep(pause).await;
     }
 
-    pub(super) async fn within<T>(
+    pub(super) async fn with_timeout<T>(
         &mut self,
         call: impl Future<Output = Result<Response<T>, Status>>,
     ) -> Result<T, Status> {
-        let patience = self.random.millis(self.patience_ms.0, self.patience_ms.1);
+        let patience = self.random.millis(self.timeout_ms.0, self.timeout_ms.1);
         match tokio::time::timeout(patience, call).await {
             Ok(answer) => answer.map(Response::into_inner),
             Err(_) => Err(Status::deadline_exceeded("the client waits no longer")),
@@ -88,7 +88,7 @@ impl Client {
     /// Writes and reads until the deadline.
     pub(super) async fn run(mut self, until: Instant) {
         while Instant::now() < until {
-            self.rest(5, 150).await;
+            self.sleep_random(5, 150).await;
             match self.random.below(100) {
                 0..40 => self.write(1).await,
                 40..50 => self.write(2).await,
@@ -135,22 +135,22 @@ impl Client {
             request_id: new_uuid(),
             ..Default::default()
         };
-        self.world.history.tries(&values);
-        let began = self.world.history.moment();
+        self.world.history.record_attempt(&values);
+        let began = self.world.history.tick();
         for tried in 0..TRIES {
             let member = self.any_member();
             let mut api = self.api(member);
-            match self.within(api.apply(request.clone())).await {
+            match self.with_timeout(api.apply(request.clone())).await {
                 Ok(answer) => {
                     let revision = answer.revision;
-                    return self.told(began, Told::Wrote { values, revision });
+                    return self.record_outcome(began, CallOutcome::Wrote { values, revision });
                 }
                 // Only a rejected first attempt is final. An earlier attempt that is still in flight could succeed later.
-                Err(status) if refused(&status) && tried == 0 => {
-                    return self.told(began, Told::Refused { values });
+                Err(status) if is_definite_rejection(&status) && tried == 0 => {
+                    return self.record_outcome(began, CallOutcome::Refused { values });
                 }
-                Err(status) if refused(&status) => return,
-                Err(_) => self.rest(5, 100).await,
+                Err(status) if is_definite_rejection(&status) => return,
+                Err(_) => self.sleep_random(5, 100).await,
             }
         }
     }
@@ -167,17 +167,17 @@ impl Client {
             request_id: new_uuid(),
             ..DeleteRequest::default()
         };
-        let began = self.world.history.moment();
+        let began = self.world.history.tick();
         for _ in 0..TRIES {
             let member = self.any_member();
             let mut api = self.api(member);
-            match self.within(api.delete(request.clone())).await {
+            match self.with_timeout(api.delete(request.clone())).await {
                 Ok(answer) => {
                     let revision = answer.revision;
-                    return self.told(began, Told::Deleted { name, revision });
+                    return self.record_outcome(began, CallOutcome::Deleted { name, revision });
                 }
-                Err(status) if refused(&status) => return,
-                Err(_) => self.rest(5, 100).await,
+                Err(status) if is_definite_rejection(&status) => return,
+                Err(_) => self.sleep_random(5, 100).await,
             }
         }
     }
@@ -190,42 +190,42 @@ impl Client {
         };
         let member = self.any_member();
         let mut api = self.api(member);
-        let began = self.world.history.moment();
-        let found = match self.within(api.get(request)).await {
+        let began = self.world.history.tick();
+        let found = match self.with_timeout(api.get(request)).await {
             Ok(found) => named_value(&found).map(|(_, value)| (version(&found), value)),
             Err(status) if status.code() == Code::NotFound => None,
             Err(_) => return,
         };
-        self.told(began, Told::Read { name, found });
+        self.record_outcome(began, CallOutcome::Read { name, found });
     }
 
     /// Lists all ConfigMaps and returns the list's revision.
     async fn list(&mut self, stale: bool) -> Option<u64> {
         let member = self.any_member();
-        let life = self.world.network.life(member);
+        let life = self.world.network.incarnation(member);
         let request = ListRequest {
             kind: "ConfigMap".to_owned(),
             stale,
             ..ListRequest::default()
         };
         let mut api = self.api(member);
-        let began = self.world.history.moment();
-        let list = self.within(api.list(request)).await.ok()?;
+        let began = self.world.history.tick();
+        let list = self.with_timeout(api.list(request)).await.ok()?;
         let revision = list.revision;
-        let told = Told::Listed {
+        let outcome = CallOutcome::Listed {
             revision,
             found: list.items.iter().filter_map(named_value).collect(),
             stale: stale.then_some((member, life)),
         };
-        self.told(began, told);
+        self.record_outcome(began, outcome);
         Some(revision)
     }
 
-    pub(super) fn told(&self, began: u64, told: Told) {
+    pub(super) fn record_outcome(&self, began: u64, outcome: CallOutcome) {
         self.world
             .network
-            .note(format_args!("{} got {told:?}", self.host));
-        self.world.history.told(self.host, began, told);
+            .log(format_args!("{} got {outcome:?}", self.host));
+        self.world.history.record_call(self.host, began, outcome);
     }
 
     /// Watches all ConfigMaps until the revision in `goal`, and resumes at another member when a watch breaks.
@@ -234,16 +234,16 @@ impl Client {
             let from = loop {
                 match self.list(false).await {
                     Some(revision) => break revision,
-                    None => self.rest(50, 200).await,
+                    None => self.sleep_random(50, 200).await,
                 }
             };
-            let mut watched = Watched {
+            let mut watched = WatchRecord {
                 from,
-                shown: Vec::new(),
+                events: Vec::new(),
                 upto: from,
             };
-            let lists_again = self.follow(&mut watched, &goal).await;
-            self.world.history.watched(watched);
+            let lists_again = self.follow_watch(&mut watched, &goal).await;
+            self.world.history.record_watch(watched);
             if !lists_again {
                 return;
             }
@@ -251,7 +251,7 @@ impl Client {
     }
 
     /// Returns true if the watch has expired, so that the client must list again.
-    async fn follow(&mut self, watched: &mut Watched, goal: &watch::Receiver<Option<u64>>) -> bool {
+    async fn follow_watch(&mut self, watched: &mut WatchRecord, goal: &watch::Receiver<Option<u64>>) -> bool {
         loop {
             let request = WatchRequest {
                 kind: "ConfigMap".to_owned(),
@@ -260,8 +260,8 @@ impl Client {
             };
             let member = self.any_member();
             let mut api = self.api(member);
-            let Ok(mut events) = self.within(api.watch(request)).await else {
-                self.rest(50, 200).await;
+            let Ok(mut events) = self.with_timeout(api.watch(request)).await else {
+                self.sleep_random(50, 200).await;
                 continue;
             };
             // Switch members at random times, too.
@@ -275,7 +275,7 @@ impl Client {
                         let object = event.object.filter(|_| event.r#type != "BOOKMARK");
                         watched.upto = watched.upto.max(event.revision);
                         watched
-                            .shown
+                            .events
                             .extend(object.map(|object| (event.revision, event.r#type, object)));
                     }
                     Ok(Err(status)) if status.code() == Code::OutOfRange => return true,
@@ -287,7 +287,7 @@ impl Client {
 }
 
 /// Whether the call was definitely rejected.
-fn refused(status: &Status) -> bool {
+fn is_definite_rejection(status: &Status) -> bool {
     matches!(
         status.code(),
         Code::InvalidArgument

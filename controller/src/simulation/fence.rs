@@ -20,7 +20,7 @@ const KILL_MAX: Duration = Duration::from_secs(1);
 /// Returns the Deployment of an at-most-once pod, or `None` for other pods.
 pub(super) fn deployment_of(pod: &Pod) -> Option<String> {
     let meta = pod.metadata.as_ref()?;
-    at_most_once::is_asked(&meta.annotations).then(|| meta.labels.get("app").cloned().unwrap_or_default())
+    at_most_once::is_requested(&meta.annotations).then(|| meta.labels.get("app").cloned().unwrap_or_default())
 }
 
 /// A machine's clock with its drift.
@@ -31,7 +31,7 @@ pub(super) struct Clock {
 }
 
 impl Clock {
-    fn takes(self, time: Duration) -> Duration {
+    fn to_real_time(self, time: Duration) -> Duration {
         time * self.per_mille / 1000
     }
 }
@@ -51,26 +51,28 @@ struct Monitor {
 
 impl Monitor {
     /// Returns when the container exits without another renewal: it is killed after its grace period.
-    fn end(&self) -> Option<Instant> {
+    fn end_time(&self) -> Option<Instant> {
         let grace = Duration::from_secs(GRACE_S as u64);
-        let fenced = self.until.map(|until| until + self.clock.takes(grace) + KILL_MAX);
+        let fenced = self
+            .until
+            .map(|until| until + self.clock.to_real_time(grace) + KILL_MAX);
         self.ends.into_iter().chain(fenced).min()
     }
 
-    fn runs(&self, now: Instant) -> bool {
-        self.started && self.end().is_some_and(|end| now < end)
+    fn is_running(&self, now: Instant) -> bool {
+        self.started && self.end_time().is_some_and(|end| now < end)
     }
 
     /// Extends the lease. A container that is already terminating still exits.
     fn renew(&mut self, until: Instant, now: Instant) {
-        if self.runs(now) && self.until.is_some_and(|before| before <= now) {
-            self.ends = self.end();
+        if self.is_running(now) && self.until.is_some_and(|before| before <= now) {
+            self.ends = self.end_time();
         }
         self.until = self.until.max(Some(until));
     }
 
-    fn ends_by(&mut self, at: Instant) {
-        self.ends = Some(self.end().map_or(at, |end| end.min(at)));
+    fn stop_by(&mut self, at: Instant) {
+        self.ends = Some(self.end_time().map_or(at, |end| end.min(at)));
     }
 }
 
@@ -94,7 +96,7 @@ impl Monitors {
             ends: None,
         };
         let monitor = all.entry((node.to_owned(), uid.to_owned())).or_insert_with(new);
-        monitor.renew(sent + clock.takes(LEASE), Instant::now());
+        monitor.renew(sent + clock.to_real_time(LEASE), Instant::now());
     }
 
     /// Starts a pod's container if its lease is valid. Records a violation if another pod of its Deployment is running.
@@ -105,13 +107,13 @@ impl Monitors {
         let Some(monitor) = all.get(&key) else {
             return false;
         };
-        if monitor.runs(now) || monitor.until.is_none_or(|until| until <= now) {
+        if monitor.is_running(now) || monitor.until.is_none_or(|until| until <= now) {
             return false;
         }
         let deployment = monitor.deployment.clone();
         for ((other, pod), monitor) in all.iter() {
-            if monitor.deployment == deployment && monitor.runs(now) {
-                history.violated(format!(
+            if monitor.deployment == deployment && monitor.is_running(now) {
+                history.record_violation(format!(
                     "{node} starts pod {uid} of {deployment}, which must not run twice, while {pod} runs on {other}"
                 ));
             }
@@ -124,23 +126,23 @@ impl Monitors {
     }
 
     /// Returns the latest exit time of a pod's container, or `None` if it is not running.
-    pub(super) fn runs(&self, node: &str, uid: &str) -> Option<Instant> {
+    pub(super) fn running_until(&self, node: &str, uid: &str) -> Option<Instant> {
         let all = self.lock();
         let monitor = all.get(&(node.to_owned(), uid.to_owned()))?;
-        monitor.end().filter(|_| monitor.runs(Instant::now()))
+        monitor.end_time().filter(|_| monitor.is_running(Instant::now()))
     }
 
     /// Whether any container runs on this node.
-    pub(super) fn any_runs(&self, node: &str) -> bool {
+    pub(super) fn is_any_running(&self, node: &str) -> bool {
         let (all, now) = (self.lock(), Instant::now());
         all.iter()
-            .any(|((of, _), monitor)| of == node && monitor.runs(now))
+            .any(|((of, _), monitor)| of == node && monitor.is_running(now))
     }
 
     /// Stops a pod's container no later than `by`.
     pub(super) fn stop(&self, node: &str, uid: &str, by: Instant) {
         if let Some(monitor) = self.lock().get_mut(&(node.to_owned(), uid.to_owned())) {
-            monitor.ends_by(by);
+            monitor.stop_by(by);
         }
     }
 

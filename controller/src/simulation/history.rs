@@ -12,11 +12,11 @@ use tokio::time::Instant;
 
 use super::LEASE;
 use super::network::{Host, Network};
-use crate::raft::{Changed, MemberId, Node};
+use crate::raft::{MemberId, Node, StateChange};
 
 /// The longest delay between the leader's decision that a node is lost and its application. Heartbeats granted in between came too late to
 /// affect the decision.
-const DECIDED_MAX: Duration = Duration::from_secs(4);
+const DECISION_DELAY_MAX: Duration = Duration::from_secs(4);
 
 /// One change of one object, which must be identical on every member.
 #[derive(Clone, Debug, PartialEq)]
@@ -29,7 +29,7 @@ pub(super) struct Change {
 
 /// The outcome of a client's call.
 #[derive(Clone, Debug)]
-pub(super) enum Told {
+pub(super) enum CallOutcome {
     /// These values were written, the last of them at this revision.
     Wrote {
         values: Vec<(String, String)>,
@@ -61,15 +61,15 @@ pub(super) struct Call {
     pub(super) client: Host,
     pub(super) began: u64,
     pub(super) ended: u64,
-    pub(super) told: Told,
+    pub(super) outcome: CallOutcome,
 }
 
 /// The events that one watch received between two revisions.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Watched {
+pub(super) struct WatchRecord {
     /// The revision of the initial list.
     pub(super) from: u64,
-    pub(super) shown: Vec<(u64, String, Object)>,
+    pub(super) events: Vec<(u64, String, Object)>,
     /// The watch has received all events up to this revision.
     pub(super) upto: u64,
 }
@@ -79,7 +79,7 @@ struct Inner {
     moments: u64,
     changes: BTreeMap<u64, Change>,
     calls: Vec<Call>,
-    watches: Vec<Watched>,
+    watches: Vec<WatchRecord>,
     tried: BTreeMap<(String, String), u64>,
     /// The node that each pod was sent to, by pod uid.
     runs: BTreeMap<String, String>,
@@ -105,7 +105,7 @@ impl Inner {
             self.lost.insert(name.clone(), now);
             let granted = self.granted.get(&name).into_iter().flatten();
             // A delayed heartbeat may have been granted after the decision.
-            let late = granted.filter(|(sent, told)| *sent + LEASE > now && *told + DECIDED_MAX < now);
+            let late = granted.filter(|(sent, told)| *sent + LEASE > now && *told + DECISION_DELAY_MAX < now);
             if let Some((sent, _)) = late.max() {
                 let ago = now - *sent;
                 self.violations.push(format!(
@@ -123,10 +123,10 @@ pub(super) struct History {
 }
 
 /// A copy of the history for the final checks.
-pub(super) struct Whole {
+pub(super) struct HistorySnapshot {
     pub(super) changes: BTreeMap<u64, Change>,
     pub(super) calls: Vec<Call>,
-    pub(super) watches: Vec<Watched>,
+    pub(super) watches: Vec<WatchRecord>,
     /// Every attempted write.
     pub(super) tried: BTreeMap<(String, String), u64>,
 }
@@ -137,14 +137,14 @@ impl History {
     }
 
     /// Returns the next logical time.
-    pub(super) fn moment(&self) -> u64 {
+    pub(super) fn tick(&self) -> u64 {
         let mut inner = self.lock();
         inner.moments += 1;
         inner.moments
     }
 
     /// Records the start of a write.
-    pub(super) fn tries(&self, values: &[(String, String)]) {
+    pub(super) fn record_attempt(&self, values: &[(String, String)]) {
         let mut inner = self.lock();
         let now = inner.moments;
         for value in values {
@@ -152,27 +152,27 @@ impl History {
         }
     }
 
-    pub(super) fn told(&self, client: Host, began: u64, told: Told) {
-        let ended = self.moment();
+    pub(super) fn record_call(&self, client: Host, began: u64, told: CallOutcome) {
+        let ended = self.tick();
         self.lock().calls.push(Call {
             client,
             began,
             ended,
-            told,
+            outcome: told,
         });
     }
 
-    pub(super) fn watched(&self, watched: Watched) {
+    pub(super) fn record_watch(&self, watched: WatchRecord) {
         self.lock().watches.push(watched);
     }
 
     /// Records an invariant violation.
-    pub(super) fn violated(&self, what: String) {
+    pub(super) fn record_violation(&self, what: String) {
         self.lock().violations.push(what);
     }
 
     /// Records that an agent received a pod, and checks that no other agent ever did.
-    pub(super) fn runs(&self, uid: &str, node: &str) {
+    pub(super) fn record_assignment(&self, uid: &str, node: &str) {
         let mut inner = self.lock();
         let before = inner.runs.insert(uid.to_owned(), node.to_owned());
         if let Some(before) = before.filter(|before| before != node) {
@@ -183,7 +183,7 @@ impl History {
 
     /// Records the grant of a heartbeat that was sent at `sent`. A lost node must be marked ready before a grant. Otherwise it could start
     /// an at-most-once pod while a decision to replace that pod can still take effect.
-    pub(super) fn granted(&self, node: &str, sent: Instant) {
+    pub(super) fn record_grant(&self, node: &str, sent: Instant) {
         let told = Instant::now();
         let mut inner = self.lock();
         if inner.lost.get(node).is_some_and(|since| *since < sent) {
@@ -198,7 +198,7 @@ impl History {
     }
 
     /// Records a leader, and checks that its term has no other.
-    fn leads(&self, id: MemberId, term: u64) {
+    fn record_leader(&self, id: MemberId, term: u64) {
         let mut inner = self.lock();
         let first = *inner.leaders.entry(term).or_insert(id);
         if first != id {
@@ -217,7 +217,7 @@ impl History {
     }
 
     /// Returns the last revision at which a matching object changed, or 0.
-    pub(super) fn last_of(&self, such: impl Fn(&Object) -> bool) -> u64 {
+    pub(super) fn last_revision_of(&self, such: impl Fn(&Object) -> bool) -> u64 {
         let inner = self.lock();
         let mut changes = inner.changes.iter().rev();
         changes
@@ -225,9 +225,9 @@ impl History {
             .map_or(0, |(revision, _)| *revision)
     }
 
-    pub(super) fn whole(&self) -> Whole {
+    pub(super) fn snapshot(&self) -> HistorySnapshot {
         let inner = self.lock();
-        Whole {
+        HistorySnapshot {
             changes: inner.changes.clone(),
             calls: inner.calls.clone(),
             watches: inner.watches.clone(),
@@ -236,11 +236,11 @@ impl History {
     }
 
     /// Records the leadership and the applied changes of one incarnation of a member.
-    pub(super) fn follow(&self, network: &Network, id: MemberId, life: u64, node: &Node) {
+    pub(super) fn observe_member(&self, network: &Network, id: MemberId, life: u64, node: &Node) {
         let (history, mut leadership) = (self.clone(), node.leadership());
         drop(network.spawn(0, async move {
             while let Ok(now) = leadership.wait_for(|now| now.is_me).await.map(|now| *now) {
-                history.leads(id, now.term);
+                history.record_leader(id, now.term);
                 if leadership.changed().await.is_err() {
                     return;
                 }
@@ -248,11 +248,11 @@ impl History {
         }));
         let (history, log) = (self.clone(), network.clone());
         let mut changes = node.changes();
-        let mut head = node.stale().revision();
+        let mut head = node.local_state().revision();
         drop(network.spawn(0, async move {
             loop {
                 match changes.recv().await {
-                    Ok(Changed::By(sets)) => {
+                    Ok(StateChange::Transactions(sets)) => {
                         for set in sets.iter() {
                             let last = set.last().map_or(0, |change| change.revision);
                             for change in set.iter() {
@@ -261,22 +261,22 @@ impl History {
                                         "member {id} goes from revision {head} to {}",
                                         change.revision
                                     );
-                                    history.violated(what);
+                                    history.record_violation(what);
                                 }
                                 head = change.revision;
                                 let applied = Change {
-                                    kind: change.happened.as_str().to_owned(),
+                                    kind: change.change_type.as_str().to_owned(),
                                     object: change.object().clone(),
                                     last: change.revision == last,
                                 };
-                                history.applied(id, change.revision, applied);
+                                history.record_change(id, change.revision, applied);
                             }
-                            log.note(format_args!("{id}.{life} applied {last}"));
+                            log.log(format_args!("{id}.{life} applied {last}"));
                         }
                     }
-                    Ok(Changed::All) => head = 0,
+                    Ok(StateChange::Replaced) => head = 0,
                     Err(RecvError::Lagged(_)) => {
-                        history.violated(format!("the history missed changes of member {id}"));
+                        history.record_violation(format!("the history missed changes of member {id}"));
                     }
                     Err(RecvError::Closed) => return,
                 }
@@ -284,7 +284,7 @@ impl History {
         }));
     }
 
-    fn applied(&self, id: MemberId, revision: u64, change: Change) {
+    fn record_change(&self, id: MemberId, revision: u64, change: Change) {
         let mut inner = self.lock();
         match inner.changes.get(&revision) {
             Some(there) if *there == change => {}

@@ -2,20 +2,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use model::kinds::persistent_volume::home;
+use model::kinds::persistent_volume::node_name;
 use model::{Kind, object};
 use proto::v1::{Condition, CronJob, DaemonSet, Job, Object, PersistentVolume, Pod, StatefulSet};
 use state::State;
 
-use super::history::{Change, Whole};
+use super::history::{Change, HistorySnapshot};
 use super::rules;
-use super::workloads::SPARED;
+use super::workloads::MIN_AVAILABLE;
 
 /// The objects that exist at a revision, by uid.
 #[derive(Default)]
-struct There<'a>(BTreeMap<&'a str, &'a Object>);
+struct LiveObjects<'a>(BTreeMap<&'a str, &'a Object>);
 
-impl<'a> There<'a> {
+impl<'a> LiveObjects<'a> {
     fn all<T: object::Typed + 'a>(&self) -> impl Iterator<Item = (&'a Object, &'a T)> {
         self.0
             .values()
@@ -24,32 +24,34 @@ impl<'a> There<'a> {
 
     /// Returns an owner's pods that are neither finished nor terminating.
     fn active(&self, owner: &'a Object) -> impl Iterator<Item = (&'a Object, &'a Pod)> {
-        self.all()
-            .filter(move |(found, pod)| is_of(found, owner) && !is_going(found) && !has_ended(pod))
+        self.all().filter(move |(found, pod)| {
+            is_owned_by(found, owner) && !is_terminating(found) && !has_ended(pod)
+        })
     }
 }
 
 /// Returns the violations of the workload invariants in a history.
-pub(super) fn violations(whole: &Whole) -> Vec<String> {
-    let (mut there, mut wrong) = (There::default(), Vec::new());
-    for (revision, Change { kind, object, last }) in &whole.changes {
+pub(super) fn violations(history: &HistorySnapshot) -> Vec<String> {
+    let (mut live, mut wrong) = (LiveObjects::default(), Vec::new());
+    for (revision, Change { kind, object, last }) in &history.changes {
         let uid = object::meta(object).uid.as_str();
         let before = match kind.as_str() {
-            "DELETED" => there.0.remove(uid),
-            _ => there.0.insert(uid, object),
+            "DELETED" => live.0.remove(uid),
+            _ => live.0.insert(uid, object),
         };
         if object::kind(object) == Kind::ConfigMap {
-            there.0.remove(uid);
+            live.0.remove(uid);
             continue;
         }
         let changed = before.and_then(|before| {
-            counts_fall(before, object).or_else(|| budget_is_passed(before, object, &there))
+            job_status_violation(before, object)
+                .or_else(|| disruption_budget_violation(before, object, &live))
         });
         let found = changed.or_else(|| {
             last.then(|| {
-                too_many(&there)
-                    .or_else(|| away_from_data(&there))
-                    .or_else(|| rules::broken(there.all()))
+                concurrency_violation(&live)
+                    .or_else(|| volume_locality_violation(&live))
+                    .or_else(|| rules::find_violation(live.all()))
             })
             .flatten()
         });
@@ -60,19 +62,21 @@ pub(super) fn violations(whole: &Whole) -> Vec<String> {
 }
 
 /// The name of a goal, and a predicate for a changed object that reaches it.
-type Feat = (&'static str, fn(&Object) -> bool);
+type CoverageGoal = (&'static str, fn(&Object) -> bool);
 
 /// Situations that must occur in some scenario, so that the invariants are not satisfied trivially.
-pub(super) const FEATS: [Feat; 11] = [
+pub(super) const COVERAGE_GOALS: [CoverageGoal; 11] = [
     ("a shared claim gets its volume", |found| {
         let spec = object::of::<PersistentVolume>(found).and_then(|volume| volume.spec.as_ref());
         let claim = spec.and_then(|spec| spec.claim_ref.as_ref());
         claim.is_some_and(|claim| claim.name.starts_with("shared-"))
     }),
     ("a pod with anti-affinity is scheduled", |found| {
-        rules::is_placed(found, "apart")
+        rules::is_scheduled_in_group(found, "apart")
     }),
-    ("pods are spread", |found| rules::is_placed(found, "even")),
+    ("pods are spread", |found| {
+        rules::is_scheduled_in_group(found, "even")
+    }),
     ("a StatefulSet has several pods ready", |found| {
         let status = object::of::<StatefulSet>(found).and_then(|set| set.status.as_ref());
         status.is_some_and(|status| status.ready_replicas > 1)
@@ -82,7 +86,7 @@ pub(super) const FEATS: [Feat; 11] = [
         status.is_some_and(|status| status.number_ready > 0)
     }),
     ("a volume is terminating", |found| {
-        object::kind(found) == Kind::PersistentVolume && is_going(found)
+        object::kind(found) == Kind::PersistentVolume && is_terminating(found)
     }),
     ("an indexed Job is complete", |found| {
         is_job(found, "pieces", "Complete")
@@ -100,90 +104,94 @@ pub(super) const FEATS: [Feat; 11] = [
 ];
 
 /// Returns the coverage goals that a history reaches.
-pub(super) fn feats(whole: &Whole) -> Vec<&'static str> {
-    let changes = || whole.changes.values().map(|change| &change.object);
-    let seen = FEATS.into_iter().filter(|(_, shows)| changes().any(shows));
+pub(super) fn reached_goals(history: &HistorySnapshot) -> Vec<&'static str> {
+    let changes = || history.changes.values().map(|change| &change.object);
+    let seen = COVERAGE_GOALS
+        .into_iter()
+        .filter(|(_, shows)| changes().any(shows));
     seen.map(|(name, _)| name).collect()
 }
 
 fn is_job(found: &Object, name: &str, condition: &str) -> bool {
     let status = object::of::<Job>(found).and_then(|job| job.status.as_ref());
-    object::meta(found).name.starts_with(name) && status.is_some_and(|it| holds(&it.conditions, condition))
+    object::meta(found).name.starts_with(name)
+        && status.is_some_and(|it| is_condition_true(&it.conditions, condition))
 }
 
 fn is_disrupted(pod: &Object, reason: &str) -> bool {
     conditions(pod).iter().any(|it| it.reason == reason)
 }
 
-fn counts_fall(before: &Object, now: &Object) -> Option<String> {
+fn job_status_violation(before: &Object, now: &Object) -> Option<String> {
     let status = |job| object::of::<Job>(job)?.status.as_ref();
     let (was, is) = (status(before)?, status(now)?);
-    let has_both = holds(&is.conditions, "Complete") && holds(&is.conditions, "Failed");
+    let has_both =
+        is_condition_true(&is.conditions, "Complete") && is_condition_true(&is.conditions, "Failed");
     (is.succeeded < was.succeeded || is.failed < was.failed || has_both)
         .then(|| format!("{} was {was:?} and is {is:?}", object::display(now)))
 }
 
-fn budget_is_passed(before: &Object, now: &Object, there: &There<'_>) -> Option<String> {
+fn disruption_budget_violation(before: &Object, now: &Object, live: &LiveObjects<'_>) -> Option<String> {
     let serves = |found: &Object| {
         let is_web = object::meta(found)
             .labels
             .get("app")
             .is_some_and(|app| app == "web");
-        is_web && !is_going(found) && holds(conditions(found), "Ready")
+        is_web && !is_terminating(found) && is_condition_true(conditions(found), "Ready")
     };
     let is_evicted = is_disrupted(now, "EvictionByEvictionAPI");
-    let has_budget = there
+    let has_budget = live
         .0
         .values()
         .any(|found| object::kind(found) == Kind::PodDisruptionBudget);
-    let left = || there.0.values().filter(|found| serves(found)).count();
-    (is_evicted && serves(before) && has_budget && left() < SPARED)
+    let left = || live.0.values().filter(|found| serves(found)).count();
+    (is_evicted && serves(before) && has_budget && left() < MIN_AVAILABLE)
         .then(|| format!("{} is evicted, and {} are left", object::display(now), left()))
 }
 
-fn too_many(there: &There<'_>) -> Option<String> {
-    for (owner, job) in there.all::<Job>() {
+fn concurrency_violation(live: &LiveObjects<'_>) -> Option<String> {
+    for (owner, job) in live.all::<Job>() {
         let (most, count) = (
             job.spec.as_ref()?.parallelism.unwrap_or(1),
-            there.active(owner).count(),
+            live.active(owner).count(),
         );
         if count > most.unsigned_abs() as usize {
             return Some(format!("{} has {count} pods", object::display(owner)));
         }
     }
-    for (owner, _) in there.all::<DaemonSet>() {
+    for (owner, _) in live.all::<DaemonSet>() {
         let mut nodes = BTreeSet::new();
-        let mut all = there.active(owner).map(|(_, pod)| node_of(pod));
+        let mut all = live.active(owner).map(|(_, pod)| node_of(pod));
         if let Some(node) = all.find(|node| !node.is_empty() && !nodes.insert(*node)) {
             return Some(format!("{} has two pods on {node}", object::display(owner)));
         }
     }
-    there.all::<CronJob>().find_map(|(owner, cron)| {
-        let open = there
+    live.all::<CronJob>().find_map(|(owner, cron)| {
+        let open = live
             .all::<Job>()
-            .filter(|(found, job)| is_of(found, owner) && !is_over(job));
+            .filter(|(found, job)| is_owned_by(found, owner) && !is_finished(job));
         (open.count() > 1 && cron.spec.as_ref()?.concurrency_policy == "Forbid")
             .then(|| format!("{} has two Jobs at a time", object::display(owner)))
     })
 }
 
-fn away_from_data(there: &There<'_>) -> Option<String> {
-    there.all::<PersistentVolume>().find_map(|(_, volume)| {
+fn volume_locality_violation(live: &LiveObjects<'_>) -> Option<String> {
+    live.all::<PersistentVolume>().find_map(|(_, volume)| {
         let claim = &volume.spec.as_ref()?.claim_ref.as_ref()?;
         let name = claim
             .name
             .strip_prefix("data-")
-            .filter(|_| there.0.contains_key(claim.uid.as_str()))?;
-        let (_, pod) = there
+            .filter(|_| live.0.contains_key(claim.uid.as_str()))?;
+        let (_, pod) = live
             .all::<Pod>()
             .find(|(found, _)| object::meta(found).name == name)?;
-        let (node, home) = (node_of(pod), home(volume)?);
+        let (node, home) = (node_of(pod), node_name(volume)?);
         (!node.is_empty() && node != home).then(|| format!("pod {name} is on {node}, and its data on {home}"))
     })
 }
 
 /// Fails if a workload has not reached its desired state. `nodes` is the number of nodes.
-pub(super) fn unsettled(state: &State, nodes: usize) -> Result<(), String> {
+pub(super) fn check_converged(state: &State, nodes: usize) -> Result<(), String> {
     let all = |kind| state.list(kind, None, None);
     for set in all(Kind::StatefulSet).filter_map(object::into::<StatefulSet>) {
         let wanted = set.spec.and_then(|spec| spec.replicas).unwrap_or(1);
@@ -213,7 +221,7 @@ pub(super) fn unsettled(state: &State, nodes: usize) -> Result<(), String> {
         }
     }
     let mut jobs = all(Kind::Job).filter_map(object::into::<Job>);
-    match jobs.find(|job| !is_over(job)) {
+    match jobs.find(|job| !is_finished(job)) {
         Some(job) => Err(format!(
             "a Job is not over: {:?} {:?}",
             job.metadata.map(|meta| meta.name),
@@ -225,8 +233,8 @@ pub(super) fn unsettled(state: &State, nodes: usize) -> Result<(), String> {
 
 /// 02:30 does not exist in Berlin on the night of the clock change. A CronJob for that time must run exactly once, at the change, if it was
 /// active before.
-pub(super) fn nightly(state: &State, set_at: i64) -> Result<(), String> {
-    let Some(cron) = state.get(&object::key_of(Kind::CronJob, "default", "nightly")) else {
+pub(super) fn check_nightly_cron_job(state: &State, set_at: i64) -> Result<(), String> {
+    let Some(cron) = state.get(&object::make_key(Kind::CronJob, "default", "nightly")) else {
         return Ok(());
     };
     let count = state.owned_by(&object::meta(&cron).uid).count();
@@ -239,7 +247,7 @@ pub(super) fn nightly(state: &State, set_at: i64) -> Result<(), String> {
     }
 }
 
-fn is_of(found: &Object, owner: &Object) -> bool {
+fn is_owned_by(found: &Object, owner: &Object) -> bool {
     let uid = &object::meta(owner).uid;
     object::meta(found)
         .owner_references
@@ -252,13 +260,13 @@ pub(super) fn has_ended(pod: &Pod) -> bool {
     matches!(phase, Some("Succeeded" | "Failed"))
 }
 
-pub(super) fn is_going(found: &Object) -> bool {
+pub(super) fn is_terminating(found: &Object) -> bool {
     object::meta(found).deletion_timestamp.is_some()
 }
 
-fn is_over(job: &Job) -> bool {
+fn is_finished(job: &Job) -> bool {
     let conditions = job.status.as_ref().map_or(&[][..], |status| &status.conditions);
-    holds(conditions, "Complete") || holds(conditions, "Failed")
+    is_condition_true(conditions, "Complete") || is_condition_true(conditions, "Failed")
 }
 
 /// Returns a pod's conditions.
@@ -267,7 +275,7 @@ fn conditions(found: &Object) -> &[Condition] {
     status.map_or(&[], |status| &status.conditions)
 }
 
-fn holds(conditions: &[Condition], name: &str) -> bool {
+fn is_condition_true(conditions: &[Condition], name: &str) -> bool {
     conditions
         .iter()
         .any(|it| it.r#type == name && it.status == "True")

@@ -11,10 +11,10 @@ use super::fence::Monitors;
 use super::history::History;
 use super::network::{Host, Network, Port};
 use crate::audit::Audit;
-use crate::raft::log::WriteBy;
+use crate::raft::log::WriteMode;
 use crate::raft::peers::{Channel, Lane, Peers, Transport};
 use crate::raft::{Member, MemberId, Node, NodeConfig};
-use crate::run::{Parts, ask_for_a_vote};
+use crate::run::{Components, request_promotion};
 use crate::security::authorities::Authorities;
 use crate::security::ca::Authority;
 use crate::security::identity::{Authenticated, Identity};
@@ -26,7 +26,7 @@ use rpc::tls::TlsError;
 use seal::{Key, Keys};
 
 /// The member, incarnation and reason of a process exit.
-pub(super) type Ended = (MemberId, u64, String);
+pub(super) type ProcessExit = (MemberId, u64, String);
 
 /// The state that all simulated machines share.
 #[derive(Clone)]
@@ -35,7 +35,7 @@ pub(super) struct World {
     pub(super) history: History,
     pub(super) monitors: Monitors,
     pub(super) authority: Arc<Authority>,
-    pub(super) ended: mpsc::Sender<Ended>,
+    pub(super) ended: mpsc::Sender<ProcessExit>,
     /// Entries between snapshots, and entries retained before a snapshot.
     pub(super) snapshots: (u64, u64),
     pub(super) endpoints: Endpoints,
@@ -75,17 +75,17 @@ pub(super) fn caller(identity: Identity) -> Caller {
             ..Authenticated::anonymous()
         }),
         address: ([127, 0, 0, 1], 1).into(),
-        stranger: None,
+        anonymous: None,
         dismissed: Arc::default(),
     }
 }
 
-struct Links {
+struct SimulatedTransport {
     network: Network,
     from: (Host, u64),
 }
 
-impl Transport for Links {
+impl Transport for SimulatedTransport {
     fn channel(&self, id: MemberId, _: &Member, _: Lane) -> Result<Channel, TlsError> {
         let me = caller(Identity::Member(self.from.0));
         Ok(Channel::new(self.network.link(self.from, id, Port::Members, me)))
@@ -132,11 +132,11 @@ impl Machine {
         }
     }
 
-    pub(super) fn runs(&self) -> bool {
+    pub(super) fn is_running(&self) -> bool {
         self.process.is_some()
     }
 
-    pub(super) fn is_life(&self, life: u64) -> bool {
+    pub(super) fn is_incarnation(&self, life: u64) -> bool {
         self.process.as_ref().is_some_and(|process| process.life == life)
     }
 
@@ -155,7 +155,7 @@ impl Machine {
     /// Starts the controller process on the existing disks.
     pub(super) fn start(&mut self, world: &World) {
         assert!(self.process.is_none(), "one process a machine");
-        let life = world.network.begin(self.id);
+        let life = world.network.start_host(self.id);
         let node = Arc::new(Mutex::new(None));
         let (stop, stopped) = watch::channel(false);
         let (snapshot_entries, keep_entries) = world.snapshots;
@@ -163,7 +163,7 @@ impl Machine {
             snapshot_entries,
             keep_entries,
             segment_bytes: 64 << 10,
-            write_by: WriteBy::Task,
+            write_by: WriteMode::Task,
             schema_level: self.level,
             ..NodeConfig::new(self.id, self.keys.clone())
         };
@@ -182,7 +182,7 @@ impl Machine {
         let Some(process) = self.process.take() else {
             return;
         };
-        world.network.end(self.id, silent);
+        world.network.stop_host(self.id, silent);
         self.log = self.log.after_crash(Fault::None);
         self.snapshots = self.snapshots.after_crash(Fault::None);
         process.runs.abort();
@@ -208,28 +208,28 @@ async fn run(
     stopped: watch::Receiver<bool>,
 ) {
     let id = config.id;
-    let links = Links {
+    let links = SimulatedTransport {
         network: world.network.clone(),
         from: (id, life),
     };
     let why = match Node::start(config, log, snapshots, Peers::new(links)).await {
-        Err(cause) => format!("it can't start: {}", crate::chain(&cause)),
+        Err(cause) => format!("it can't start: {}", crate::error_chain(&cause)),
         Ok(node) => {
             *there.lock().unwrap_or_else(PoisonError::into_inner) = Some(node.clone());
-            world.history.follow(&world.network, id, life, &node);
-            let parts = Parts::new(&node);
-            let authorities = Authorities::only(&world.authority);
-            let members = node.routes(parts.relay(&node, &authorities));
+            world.history.observe_member(&world.network, id, life, &node);
+            let parts = Components::new(&node);
+            let authorities = Authorities::single(&world.authority);
+            let members = node.routes(parts.relay_routes(&node, &authorities));
             world.network.serve(id, Port::Members, members);
-            node.recovered().await;
+            node.wait_for_recovery().await;
             let mut asks = JoinSet::new(); // ends with this process
-            asks.spawn(ask_for_a_vote(node.clone()));
+            asks.spawn(request_promotion(node.clone()));
             let mut loops = JoinSet::new();
-            let api = parts.start(&node, &authorities, Audit::nowhere(), &mut loops, stopped);
+            let api = parts.start(&node, &authorities, Audit::discarding(), &mut loops, stopped);
             world.network.serve(id, Port::Api, api);
             tokio::select! {
                 biased;
-                cause = node.ended() => format!("consensus has ended: {cause}"),
+                cause = node.wait_until_stopped() => format!("consensus has ended: {cause}"),
                 part = loops.join_next() => format!("a part has ended: {part:?}"),
             }
         }

@@ -15,13 +15,13 @@ use crate::raft::{Member, MemberId};
 /// The cluster sizes to choose from.
 const SIZES: [usize; 3] = [1, 3, 5];
 /// How often to poll for a new member's promotion before moving on.
-const LOOKS_MAX: u32 = 40;
+const VOTER_POLLS_MAX: u32 = 40;
 /// The call timeout in milliseconds, which exceeds the members' own deadline for a change.
-const PATIENCE_MS: (u64, u64) = (11_000, 15_000);
+const CHANGE_TIMEOUT_MS: (u64, u64) = (11_000, 15_000);
 
 /// An action on a member's machine.
 #[derive(Debug)]
-pub(super) enum Order {
+pub(super) enum MachineCommand {
     /// Starts a member that has joined, on empty disks.
     Start { id: MemberId },
     /// Destroys the machine and its disks. It stays in the membership.
@@ -31,17 +31,17 @@ pub(super) enum Order {
 }
 
 /// The client that changes the membership.
-pub(super) struct Keeper {
+pub(super) struct MembershipOperator {
     client: Client,
-    orders: mpsc::Sender<Order>,
+    orders: mpsc::Sender<MachineCommand>,
     /// The current members, by name.
     members: BTreeMap<String, MemberId>,
     joined: u64,
 }
 
-impl Keeper {
+impl MembershipOperator {
     /// Starts with a cluster of this one member.
-    pub(super) fn new(client: Client, orders: mpsc::Sender<Order>, first: (&str, MemberId)) -> Self {
+    pub(super) fn new(client: Client, orders: mpsc::Sender<MachineCommand>, first: (&str, MemberId)) -> Self {
         Self {
             client,
             orders,
@@ -53,10 +53,10 @@ impl Keeper {
     /// Changes the membership repeatedly. A change in progress is completed after the deadline.
     pub(super) async fn run(&mut self, until: Instant) {
         while Instant::now() < until {
-            self.client.rest(300, 4000).await;
+            self.client.sleep_random(300, 4000).await;
             let size = SIZES[self.client.random.below(3) as usize];
             if self.members.len() >= 3 && self.client.random.below(3) == 0 {
-                self.replace_a_lost_one().await;
+                self.destroy_and_replace_member().await;
             } else if size != self.members.len() {
                 self.resize(size, until).await;
             }
@@ -64,13 +64,13 @@ impl Keeper {
     }
 
     /// Adds or removes one member. The first attempt goes to `member` and waits for its response.
-    pub(super) async fn change_at(&mut self, member: MemberId) {
-        self.client.patience_ms = PATIENCE_MS;
-        self.client.asks = Some(member);
+    pub(super) async fn change_one_via(&mut self, member: MemberId) {
+        self.client.timeout_ms = CHANGE_TIMEOUT_MS;
+        self.client.pinned_member = Some(member);
         match self.client.random.below(2) {
             0 => self.add().await,
             _ => {
-                let name = self.any();
+                let name = self.random_member();
                 self.remove(&name).await;
             }
         }
@@ -82,36 +82,36 @@ impl Keeper {
             match self.members.len() < size {
                 true => self.add().await,
                 false => {
-                    let name = self.any();
+                    let name = self.random_member();
                     self.remove(&name).await;
                 }
             }
         }
     }
 
-    fn any(&mut self) -> String {
+    fn random_member(&mut self) -> String {
         let which = self.client.random.below(self.members.len() as u64) as usize;
         self.members.keys().nth(which).cloned().expect("one of them")
     }
 
     /// With at least three voters, the survivors form a quorum, so the cluster must stay available.
-    async fn replace_a_lost_one(&mut self) {
+    async fn destroy_and_replace_member(&mut self) {
         let ids: Vec<MemberId> = self.members.values().copied().collect();
         for id in ids {
-            if !self.votes(id).await {
+            if !self.is_voter(id).await {
                 return;
             }
         }
-        let name = self.any();
+        let name = self.random_member();
         let id = self.members[&name];
-        self.order(Order::Lose { id }).await;
-        self.client.rest(0, 3000).await;
+        self.send_command(MachineCommand::Lose { id }).await;
+        self.client.sleep_random(0, 3000).await;
         self.remove(&name).await;
         self.add().await;
     }
 
-    async fn order(&self, order: Order) {
-        self.client.world.network.note(format_args!("{order:?}"));
+    async fn send_command(&self, order: MachineCommand) {
+        self.client.world.network.log(format_args!("{order:?}"));
         self.orders
             .send(order)
             .await
@@ -124,19 +124,19 @@ impl Keeper {
         let name = format!("c{}", self.joined);
         let id = loop {
             let joined = self.join(&name).await;
-            self.client.asks = None;
+            self.client.pinned_member = None;
             if let Some(id) = joined {
                 break id;
             }
-            self.client.rest(20, 300).await;
+            self.client.sleep_random(20, 300).await;
         };
-        self.order(Order::Start { id }).await;
+        self.send_command(MachineCommand::Start { id }).await;
         self.members.insert(name, id);
-        for _ in 0..LOOKS_MAX {
-            if self.votes(id).await {
+        for _ in 0..VOTER_POLLS_MAX {
+            if self.is_voter(id).await {
                 return;
             }
-            self.client.rest(100, 400).await;
+            self.client.sleep_random(100, 400).await;
         }
     }
 
@@ -148,7 +148,7 @@ impl Keeper {
         };
         let member = self.client.any_member();
         let mut api = self.client.api(member);
-        let made = self.client.within(api.create_token(wanted)).await.ok()?;
+        let made = self.client.with_timeout(api.create_token(wanted)).await.ok()?;
         let Member {
             name,
             address,
@@ -164,21 +164,21 @@ impl Keeper {
         };
         let member = self.client.any_member();
         let mut joins = JoinClient::new(self.client.link(member));
-        match self.client.within(joins.join_member(asked)).await {
+        match self.client.with_timeout(joins.join_member(asked)).await {
             Ok(answer) => Some(answer.member_id),
             // An earlier response was lost, so the member's id is unknown.
             Err(status) if status.code() == Code::AlreadyExists => {
-                self.remove_for_good(&name).await;
+                self.remove_with_retries(&name).await;
                 None
             }
             Err(_) => None,
         }
     }
 
-    async fn votes(&mut self, id: MemberId) -> bool {
+    async fn is_voter(&mut self, id: MemberId) -> bool {
         let member = self.client.any_member();
         let mut api = self.client.api(member);
-        let Ok(answer) = self.client.within(api.members(MembersRequest {})).await else {
+        let Ok(answer) = self.client.with_timeout(api.members(MembersRequest {})).await else {
             return false;
         };
         let voter = |role: &str| matches!(role, "leader" | "follower");
@@ -190,31 +190,31 @@ impl Keeper {
 
     /// Removes a member, and stops its process a little later.
     async fn remove(&mut self, name: &str) {
-        self.remove_for_good(name).await;
+        self.remove_with_retries(name).await;
         let id = self.members.remove(name).expect("it joined");
-        self.client.rest(0, 2000).await;
-        self.order(Order::Retire { id }).await;
+        self.client.sleep_random(0, 2000).await;
+        self.send_command(MachineCommand::Retire { id }).await;
     }
 
     /// Retries until the member is removed, possibly by an earlier call whose response was lost.
-    async fn remove_for_good(&mut self, name: &str) {
+    async fn remove_with_retries(&mut self, name: &str) {
         let request = RemoveMemberRequest {
             name: name.to_owned(),
             force: false,
         };
         loop {
             let member = self.client.any_member();
-            self.client.asks = None;
+            self.client.pinned_member = None;
             let mut api = self.client.api(member);
-            match self.client.within(api.remove_member(request.clone())).await {
+            match self.client.with_timeout(api.remove_member(request.clone())).await {
                 Ok(_) => break,
                 Err(status) if status.code() == Code::NotFound => break,
-                Err(_) => self.client.rest(50, 500).await,
+                Err(_) => self.client.sleep_random(50, 500).await,
             }
         }
         self.client
             .world
             .network
-            .note(format_args!("{name} is no member any more"));
+            .log(format_args!("{name} is no member any more"));
     }
 }

@@ -7,70 +7,70 @@ use proto::state::v1::command::Kind as Body;
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{Bind, Command, Operation, Transaction};
 use proto::v1::object::Object as Any;
-use reconcile::Board;
+use reconcile::Reconciler;
 use state::State;
 use tokio::time::Instant;
 
-use super::network::{CLIENTS, Host, Weather};
-use super::story::Story;
+use super::network::{CLIENTS, Host, NetworkConditions};
+use super::story::Scenario;
 use crate::clock;
 use crate::raft::MemberId;
 use crate::simulated::{self, Random};
 use crate::store::sim::Fault;
 
-type Misfortune = fn(&mut Story);
+type InjectFault = fn(&mut Scenario);
 
-const MISFORTUNES: [Misfortune; 20] = [
-    Story::end_one,
-    Story::end_many,
-    Story::crash_at_a_write,
-    Story::crash_amid_many_writes,
-    Story::fail_a_write,
-    Story::fill_a_disk,
-    Story::slow_a_disk,
-    Story::keep_busy,
-    Story::isolate,
-    Story::estrange,
-    Story::split,
-    Story::one_way,
-    Story::jump,
-    Story::jump_a_day,
-    Story::hand_over,
-    Story::hand_over_and_lose_touch,
-    Story::place_late,
-    Story::end_an_agent,
-    Story::reboot_a_node,
-    Story::cut_off_a_node,
+const FAULTS: [InjectFault; 20] = [
+    Scenario::crash_one_member,
+    Scenario::crash_many_members,
+    Scenario::crash_at_a_write,
+    Scenario::crash_amid_many_writes,
+    Scenario::fail_a_write,
+    Scenario::fill_a_disk,
+    Scenario::slow_a_disk,
+    Scenario::slow_a_member,
+    Scenario::isolate,
+    Scenario::isolate_from_members,
+    Scenario::partition_in_two,
+    Scenario::cut_one_direction,
+    Scenario::jump_clock,
+    Scenario::jump_clock_by_a_day,
+    Scenario::transfer_leadership,
+    Scenario::transfer_leadership_and_partition,
+    Scenario::propose_stale_bindings,
+    Scenario::crash_an_agent,
+    Scenario::reboot_a_node,
+    Scenario::cut_off_a_node,
 ];
 /// The possible weights of a fault in a seed's mix.
-const SHARES: [u64; 4] = [0, 1, 2, 6];
+const WEIGHTS: [u64; 4] = [0, 1, 2, 6];
 
 const DAY_MS: i64 = 24 * 3600 * 1000;
 /// The most pods that get a conflicting binding at once.
 const REBOUND_MAX: usize = 3;
 /// How often a pending crash is postponed. A slow disk rarely writes two frames in this time.
-const LOOK_AGAIN: Duration = Duration::from_millis(10);
+const RECHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The weight of each fault for one seed.
-pub(super) struct Fortune {
-    shares: [u64; MISFORTUNES.len()],
+pub(super) struct FaultMix {
+    weights: [u64; FAULTS.len()],
 }
 
-impl Fortune {
+impl FaultMix {
     pub(super) fn new(random: &mut Random) -> Self {
         Self {
-            shares: MISFORTUNES.map(|_| SHARES[random.below(4) as usize]),
+            weights: FAULTS.map(|_| WEIGHTS[random.below(4) as usize]),
         }
     }
 
     /// Injects a random fault, or heals the network one time in five.
-    pub(super) fn strike(&mut self, story: &mut Story) {
-        let all: u64 = self.shares.iter().sum();
+    pub(super) fn inject_one(&mut self, story: &mut Scenario) {
+        let all: u64 = self.weights.iter().sum();
         if all == 0 || story.random.below(5) == 0 {
-            return story.open_ways();
+            return story.heal_network();
         }
         let mut which = story.random.below(all);
-        for (misfortune, share) in MISFORTUNES.iter().zip(self.shares) {
+        for (misfortune, share) in FAULTS.iter().zip(self.weights) {
             match which.checked_sub(share) {
                 Some(rest) => which = rest,
                 None => return misfortune(story),
@@ -79,9 +79,9 @@ impl Fortune {
     }
 }
 
-impl Story {
-    pub(super) fn note(&self, what: std::fmt::Arguments<'_>) {
-        self.world.network.note(what);
+impl Scenario {
+    pub(super) fn log(&self, what: std::fmt::Arguments<'_>) {
+        self.world.network.log(what);
     }
 
     fn any_member(&mut self) -> MemberId {
@@ -106,13 +106,13 @@ impl Story {
         }
     }
 
-    fn end_one(&mut self) {
+    fn crash_one_member(&mut self) {
         let (id, silent) = (self.victim(), self.random.below(2) == 0);
         self.crash(id, silent);
     }
 
     /// Crashes several members at once, sometimes all.
-    fn end_many(&mut self) {
+    fn crash_many_members(&mut self) {
         let ids: Vec<MemberId> = self.machines.keys().copied().collect();
         for id in ids {
             if self.random.below(3) > 0 {
@@ -122,7 +122,7 @@ impl Story {
     }
 
     fn crash_at_a_write(&mut self) {
-        self.fault(|disk, more| Fault::CrashAt(disk + more));
+        self.inject_disk_fault(|disk, more| Fault::CrashAt(disk + more));
     }
 
     /// Slows a log's disk, and crashes it during the next burst of operations, which is a segment roll or removal. Those operations are
@@ -130,10 +130,10 @@ impl Story {
     pub(super) fn crash_amid_many_writes(&mut self) {
         let (id, steps) = (self.any_member(), 5 + self.random.below(4));
         let slow = self.random.millis(100, 400);
-        let Some(machine) = self.machines.get(&id).filter(|machine| machine.runs()) else {
+        let Some(machine) = self.machines.get(&id).filter(|machine| machine.is_running()) else {
             return;
         };
-        self.note(format_args!(
+        self.log(format_args!(
             "{id} has a disk that takes {slow:?}, and crashes after {steps} operations in a row"
         ));
         machine.set_latency(slow);
@@ -145,48 +145,48 @@ impl Story {
             while log.fault() == Fault::CrashAt(at) && log.operations() <= at {
                 at = log.operations() + steps;
                 log.set_fault(Fault::CrashAt(at));
-                tokio::time::sleep(LOOK_AGAIN).await;
+                tokio::time::sleep(RECHECK_INTERVAL).await;
             }
         };
         drop(self.world.network.spawn(0, putting_off));
     }
 
     fn fail_a_write(&mut self) {
-        self.fault(|disk, more| Fault::FailAt(disk + more));
+        self.inject_disk_fault(|disk, more| Fault::FailAt(disk + more));
     }
 
     fn fill_a_disk(&mut self) {
-        self.fault(|_, more| Fault::Capacity((64 << 10) * (1 + more % 8)));
+        self.inject_disk_fault(|_, more| Fault::Capacity((64 << 10) * (1 + more % 8)));
     }
 
-    fn fault(&mut self, fault: impl Fn(u64, u64) -> Fault) {
+    fn inject_disk_fault(&mut self, fault: impl Fn(u64, u64) -> Fault) {
         let id = self.victim();
         let (which, more) = (self.random.below(3), self.random.below(60));
-        let Some(machine) = self.machines.get(&id).filter(|machine| machine.runs()) else {
+        let Some(machine) = self.machines.get(&id).filter(|machine| machine.is_running()) else {
             return;
         };
         let disk = machine.disks()[usize::from(which == 0)];
         let fault = fault(disk.operations(), more);
-        self.note(format_args!("a disk of {id}: {fault:?}"));
+        self.log(format_args!("a disk of {id}: {fault:?}"));
         disk.set_fault(fault);
     }
 
     fn slow_a_disk(&mut self) {
         let (id, max) = (self.victim(), self.random.millis(1, 400));
-        self.note(format_args!("{id} has a disk that takes {max:?}"));
+        self.log(format_args!("{id} has a disk that takes {max:?}"));
         if let Some(machine) = self.machines.get(&id) {
             machine.set_latency(max);
         }
     }
 
     /// Slows a member's blocking work.
-    fn keep_busy(&mut self) {
+    fn slow_a_member(&mut self) {
         let (id, max) = (self.victim(), self.random.millis(1, 2000));
-        self.note(format_args!("{id} takes {max:?} to decide"));
-        simulated::set_busy(id, max);
+        self.log(format_args!("{id} takes {max:?} to decide"));
+        simulated::set_blocking_delay(id, max);
     }
 
-    fn everyone(&self) -> Vec<Host> {
+    fn all_hosts(&self) -> Vec<Host> {
         let agents = self.nodes.iter().map(|node| node.host);
         let clients = CLIENTS + 1..=CLIENTS + self.clients;
         self.machines
@@ -200,7 +200,7 @@ impl Story {
     /// Cuts the links between `host` and `others`: inbound, outbound or both.
     pub(super) fn cut(&mut self, host: Host, others: Vec<Host>) {
         let (inward, outward) = [(true, true), (true, false), (false, true)][self.random.below(3) as usize];
-        self.note(format_args!(
+        self.log(format_args!(
             "{host} is cut off from {others:?}, inward {inward}, outward {outward}"
         ));
         let others = others.into_iter().filter(|other| *other != host);
@@ -213,19 +213,19 @@ impl Story {
     }
 
     fn isolate(&mut self) {
-        let (id, everyone) = (self.victim(), self.everyone());
+        let (id, everyone) = (self.victim(), self.all_hosts());
         self.cut(id, everyone);
     }
 
     /// Isolates a member from the other members. Agents and clients still reach it.
-    fn estrange(&mut self) {
+    fn isolate_from_members(&mut self) {
         let (id, members) = (self.victim(), self.machines.keys().copied().collect());
         self.cut(id, members);
     }
 
     /// Partitions all hosts into two random groups.
-    fn split(&mut self) {
-        let everyone = self.everyone();
+    fn partition_in_two(&mut self) {
+        let everyone = self.all_hosts();
         let side: Vec<bool> = everyone.iter().map(|_| self.random.below(2) == 0).collect();
         let mut ways = Vec::new();
         for (from, one) in everyone.iter().zip(&side) {
@@ -235,53 +235,53 @@ impl Story {
                 }
             }
         }
-        self.note(format_args!("split: {side:?}"));
+        self.log(format_args!("split: {side:?}"));
         self.world.network.cut(ways);
     }
 
-    fn one_way(&mut self) {
+    fn cut_one_direction(&mut self) {
         let (from, to) = (self.any_member(), self.any_member());
-        self.note(format_args!("cut from {from} to {to}"));
+        self.log(format_args!("cut from {from} to {to}"));
         self.world.network.cut([(from, to)]);
     }
 
-    fn open_ways(&mut self) {
-        self.note(format_args!("every way is open"));
+    fn heal_network(&mut self) {
+        self.log(format_args!("every way is open"));
         self.world.network.heal();
-        self.bad_weather();
+        self.degrade_network();
     }
 
-    pub(super) fn bad_weather(&mut self) {
+    pub(super) fn degrade_network(&mut self) {
         let slow = [3, 10, 40][self.random.below(3) as usize];
-        let weather = Weather {
+        let weather = NetworkConditions {
             delay_ms: (1, slow),
             late: [0, 5, 30][self.random.below(3) as usize],
             broken: [0, 1, 8][self.random.below(3) as usize],
             repeated: 50,
         };
-        self.note(format_args!("{weather:?}"));
-        self.world.network.set_weather(weather);
+        self.log(format_args!("{weather:?}"));
+        self.world.network.set_conditions(weather);
     }
 
-    fn jump(&mut self) {
+    fn jump_clock(&mut self) {
         let (id, by) = (self.victim(), self.random.below(20_000) as i64 - 8000);
-        self.note(format_args!("the clock of {id} jumps by {by} ms"));
+        self.log(format_args!("the clock of {id} jumps by {by} ms"));
         self.has_wrong_clocks = true;
-        simulated::jump(id, by);
+        simulated::jump_clock(id, by);
     }
 
     /// Steps a member's clock by a day, and corrects it later.
-    fn jump_a_day(&mut self) {
+    fn jump_clock_by_a_day(&mut self) {
         let (id, by) = (self.victim(), [DAY_MS, -DAY_MS][self.random.below(2) as usize]);
         let lasts = self.random.millis(500, 10_000);
-        self.note(format_args!(
+        self.log(format_args!(
             "the clock of {id} is wrong by {by} ms for {lasts:?}"
         ));
         self.has_wrong_clocks = true;
-        simulated::jump(id, by);
+        simulated::jump_clock(id, by);
         let correcting = async move {
             tokio::time::sleep(lasts).await;
-            simulated::jump(id, -by);
+            simulated::jump_clock(id, -by);
         };
         drop(self.world.network.spawn(0, correcting));
     }
@@ -293,26 +293,26 @@ impl Story {
         self.starts.insert(id, Instant::now());
         let back = Instant::now() + self.random.millis(500, 2000);
         self.pass_time(back).await;
-        self.hand_over_to(id);
+        self.transfer_leadership_to(id);
     }
 
-    fn hand_over(&mut self) {
+    fn transfer_leadership(&mut self) {
         let to = self.any_member();
-        self.hand_over_to(to);
+        self.transfer_leadership_to(to);
     }
 
-    fn hand_over_to(&self, to: MemberId) {
+    fn transfer_leadership_to(&self, to: MemberId) {
         let Some(leader) = self.leader() else { return };
         let Some(node) = self.node(leader) else { return };
-        self.note(format_args!("{leader} hands over to {to}"));
+        self.log(format_args!("{leader} hands over to {to}"));
         let work = async move { node.transfer_leadership(to).await };
         drop(self.world.network.spawn(leader, work));
     }
 
     /// The leader transfers leadership and is then partitioned for a while, so that its last decisions arrive late.
-    fn hand_over_and_lose_touch(&mut self) {
+    fn transfer_leadership_and_partition(&mut self) {
         let Some(leader) = self.leader() else { return };
-        self.hand_over();
+        self.transfer_leadership();
         let (after, lasts) = (self.random.millis(0, 60), self.random.millis(300, 9000));
         let deaf_only = self.random.below(2) == 0;
         let others = self.machines.keys().copied().filter(|id| *id != leader);
@@ -325,46 +325,46 @@ impl Story {
         let network = self.world.network.clone();
         let losing = async move {
             tokio::time::sleep(after).await;
-            network.note(format_args!("cut for {lasts:?}: {ways:?}"));
+            network.log(format_args!("cut for {lasts:?}: {ways:?}"));
             network.cut(ways.iter().copied());
             tokio::time::sleep(lasts).await;
-            network.note(format_args!("open again: {ways:?}"));
+            network.log(format_args!("open again: {ways:?}"));
             network.open(&ways);
         };
         drop(self.world.network.spawn(0, losing));
     }
 
     /// Computes bindings for the pending pods now and proposes them late, after a leader has already scheduled those pods.
-    fn place_late(&mut self) {
+    fn propose_stale_bindings(&mut self) {
         let (Some(leader), by) = (self.leader(), self.any_member()) else {
             return;
         };
         let (Some(node), Some(speaker)) = (self.node(leader), self.node(by)) else {
             return;
         };
-        let (then, late) = (node.stale(), self.random.millis(50, 4000));
+        let (then, late) = (node.local_state(), self.random.millis(50, 4000));
         let network = self.world.network.clone();
         let speaking = async move {
-            let batches = Board::of(&then).place(&then, clock::now_ms());
+            let batches = Reconciler::from_state(&then).schedule(&then, clock::now_ms());
             let commands: Vec<Command> = batches.into_iter().map(|batch| batch.command).collect();
             tokio::time::sleep(late).await;
             // Scheduling is deterministic, so late bindings usually agree. Add conflicting ones, as from a former leader that knew other
             // nodes.
-            let elsewhere = elsewhere(&speaker.stale());
+            let elsewhere = conflicting_bindings(&speaker.local_state());
             let (waiting, bound) = (commands.len(), elsewhere.len());
-            network.note(format_args!(
+            network.log(format_args!(
                 "late by {late:?}: {waiting} placements, {bound} of what is bound"
             ));
             for command in commands.into_iter().chain(elsewhere) {
                 if let Err(cause) = speaker.propose(command).await {
-                    network.note(format_args!("a late placement is not confirmed: {cause}"));
+                    network.log(format_args!("a late placement is not confirmed: {cause}"));
                 }
             }
         };
         drop(self.world.network.spawn(by, speaking));
     }
 
-    fn end_an_agent(&mut self) {
+    fn crash_an_agent(&mut self) {
         let which = self.random.below(self.nodes.len() as u64) as usize;
         let (host, silent) = (self.nodes[which].host, self.random.below(2) == 0);
         self.crash(host, silent);
@@ -386,7 +386,7 @@ impl Story {
 }
 
 /// Returns commands that bind some already bound pods to other nodes.
-fn elsewhere(state: &State) -> Vec<Command> {
+fn conflicting_bindings(state: &State) -> Vec<Command> {
     let pods = state.list(Kind::Pod, None, None).filter_map(|object| {
         let key = model::object::key(&object);
         let Some(Any::Pod(pod)) = object.object else {

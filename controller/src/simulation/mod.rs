@@ -59,7 +59,7 @@ thread_local! {
 }
 
 /// Runs `work` in a new simulation.
-fn in_world<T>(seed: u64, work: impl Future<Output = T>) -> T {
+fn run_in_simulation<T>(seed: u64, work: impl Future<Output = T>) -> T {
     TASKS.take();
     simulated::set_host(0);
     let runtime = Builder::new_current_thread()
@@ -85,7 +85,7 @@ fn in_world<T>(seed: u64, work: impl Future<Output = T>) -> T {
 }
 
 /// Runs the scenario of one seed. A panic in any task is a violation.
-fn run(seed: u64) -> story::Told {
+fn run_seed(seed: u64) -> story::ScenarioReport {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
         let before = std::panic::take_hook();
@@ -103,10 +103,10 @@ fn run(seed: u64) -> story::Told {
         }));
     });
     PANICS.set(Some(Vec::new()));
-    let world = AssertUnwindSafe(|| in_world(seed, story::tell(seed, authority())));
-    let mut told = std::panic::catch_unwind(world).unwrap_or_default(); // the panic is noted below
-    told.violations.extend(PANICS.take().unwrap_or_default());
-    told
+    let world = AssertUnwindSafe(|| run_in_simulation(seed, story::run_scenario(seed, authority())));
+    let mut report = std::panic::catch_unwind(world).unwrap_or_default(); // the panic is noted below
+    report.violations.extend(PANICS.take().unwrap_or_default());
+    report
 }
 
 /// Generating a CA uses real randomness, so all seeds share one.
@@ -116,7 +116,7 @@ fn authority() -> Arc<Authority> {
     AUTHORITY.get_or_init(made).clone()
 }
 
-fn number(name: &str) -> Option<u64> {
+fn env_number(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
     Some(
         text.parse()
@@ -125,7 +125,7 @@ fn number(name: &str) -> Option<u64> {
 }
 
 /// Runs every fourth seed, starting at `part`, or only the seed in `BULKHEAD_SEED`.
-fn part(part: u64) {
+fn run_shard(part: u64) {
     if let Some(level) = std::env::var_os("RUST_LOG") {
         let level = tracing_subscriber::EnvFilter::new(level.to_string_lossy());
         if tracing_subscriber::fmt()
@@ -137,29 +137,29 @@ fn part(part: u64) {
             eprintln!("a tracing subscriber is already installed");
         }
     }
-    let seeds = number("BULKHEAD_SEEDS").unwrap_or(SEEDS);
-    let seeds = match number("BULKHEAD_SEED") {
+    let seeds = env_number("BULKHEAD_SEEDS").unwrap_or(SEEDS);
+    let seeds = match env_number("BULKHEAD_SEED") {
         Some(seed) => seed..seed + 1,
         None => 0..seeds,
     };
     let mut failed = Vec::new();
     let (mut calls, mut changes, mut ended, mut led) = (0, 0, 0, 0);
-    let mut feats = BTreeMap::from(kinds::FEATS.map(|(name, _)| (name, 0)));
+    let mut feats = BTreeMap::from(kinds::COVERAGE_GOALS.map(|(name, _)| (name, 0)));
     for seed in seeds.clone().filter(|seed| seed % 4 == part) {
-        let told = run(seed);
-        for feat in told.feats {
+        let report = run_seed(seed);
+        for feat in report.reached_goals {
             *feats.entry(feat).or_default() += 1;
         }
-        (calls, changes) = (calls + told.calls, changes + told.changes);
-        (ended, led) = (ended + told.ended, led + told.led);
+        (calls, changes) = (calls + report.calls, changes + report.changes);
+        (ended, led) = (ended + report.ended, led + report.led);
         if std::env::var_os("BULKHEAD_TRACE").is_some() {
-            eprint!("{}", told.trace);
+            eprint!("{}", report.trace);
         }
-        if !told.violations.is_empty() {
+        if !report.violations.is_empty() {
             eprintln!(
                 "seed {seed}: reproduce with BULKHEAD_SEED={seed} cargo simulation (and BULKHEAD_TRACE=1)"
             );
-            for violation in &told.violations {
+            for violation in &report.violations {
                 eprintln!("seed {seed}: {violation}");
             }
             failed.push(seed);
@@ -178,38 +178,38 @@ fn part(part: u64) {
 }
 
 #[test]
-fn clusters_keep_their_promises_through_trouble_part_1() {
-    part(0);
+fn clusters_keep_invariants_under_faults_shard_1() {
+    run_shard(0);
 }
 
 #[test]
-fn clusters_keep_their_promises_through_trouble_part_2() {
-    part(1);
+fn clusters_keep_invariants_under_faults_shard_2() {
+    run_shard(1);
 }
 
 #[test]
-fn clusters_keep_their_promises_through_trouble_part_3() {
-    part(2);
+fn clusters_keep_invariants_under_faults_shard_3() {
+    run_shard(2);
 }
 
 #[test]
-fn clusters_keep_their_promises_through_trouble_part_4() {
-    part(3);
+fn clusters_keep_invariants_under_faults_shard_4() {
+    run_shard(3);
 }
 
 #[test]
-fn a_leader_that_hears_nobody_is_replaced() {
+fn leader_that_cannot_receive_is_replaced() {
     for seed in 0..20 {
-        let took = in_world(seed, story::deafen_the_leader(seed, authority()));
+        let took = run_in_simulation(seed, story::measure_deaf_leader_failover(seed, authority()));
         let took = took.unwrap_or_else(|why| panic!("seed {seed}: {why}"));
         assert!(took < Duration::from_secs(4), "seed {seed}: {took:?}");
     }
 }
 
 #[test]
-fn a_seed_is_the_same_run_every_time() {
+fn same_seed_produces_the_same_trace() {
     for seed in [3, 8, 1_000_003] {
-        let (first, second) = (run(seed).trace, run(seed).trace);
+        let (first, second) = (run_seed(seed).trace, run_seed(seed).trace);
         let differs = first
             .lines()
             .zip(second.lines())

@@ -38,7 +38,7 @@ pub(super) const AGENTS: Host = 1_000_000;
 pub(super) const CLIENTS: Host = 2_000_000;
 
 /// The timeout for a silent host, which models the HTTP/2 keepalive.
-const GIVE_UP: Duration = Duration::from_secs(12);
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(12);
 /// Frames in flight per call and direction before the sender blocks.
 const WINDOW: usize = 64;
 /// Idempotent calls, which the network may duplicate. A real connection never repeats the others.
@@ -53,7 +53,7 @@ pub(super) enum Port {
 
 /// The delays and fault probabilities for each message.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Weather {
+pub(super) struct NetworkConditions {
     /// The minimum and maximum normal delay, in milliseconds.
     pub(super) delay_ms: (u64, u64),
     /// The probability of a much longer delay, per mille.
@@ -74,8 +74,8 @@ pub(super) struct Network {
 
 struct Shared {
     random: Random,
-    weather: Weather,
-    hosts: BTreeMap<Host, Life>,
+    conditions: NetworkConditions,
+    hosts: BTreeMap<Host, Incarnation>,
     /// Directed links that deliver nothing.
     cut: BTreeSet<(Host, Host)>,
     began: Instant,
@@ -83,9 +83,9 @@ struct Shared {
 }
 
 /// One run of a host, from its start to its crash.
-struct Life {
+struct Incarnation {
     number: u64,
-    lives: bool,
+    is_alive: bool,
     /// The services on its open ports.
     serves: BTreeMap<Port, Routes>,
     /// It crashed without closing its connections, so peers must time out.
@@ -93,17 +93,17 @@ struct Life {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Way {
+enum LinkState {
     Open,
     Cut,
     Ended { silent: bool },
 }
 
 impl Network {
-    pub(super) fn new(seed: u64, weather: Weather) -> Self {
+    pub(super) fn new(seed: u64, weather: NetworkConditions) -> Self {
         let shared = Shared {
             random: Random::new(seed),
-            weather,
+            conditions: weather,
             hosts: BTreeMap::new(),
             cut: BTreeSet::new(),
             began: Instant::now(),
@@ -119,17 +119,17 @@ impl Network {
         self.shared.lock().expect("no holder panics")
     }
 
-    pub(super) fn set_weather(&self, weather: Weather) {
-        self.lock().weather = weather;
+    pub(super) fn set_conditions(&self, weather: NetworkConditions) {
+        self.lock().conditions = weather;
     }
 
     /// Starts a new incarnation of a host, without services, and returns its number.
-    pub(super) fn begin(&self, host: Host) -> u64 {
+    pub(super) fn start_host(&self, host: Host) -> u64 {
         let mut shared = self.lock();
         let number = shared.hosts.get(&host).map_or(1, |life| life.number + 1);
-        let life = Life {
+        let life = Incarnation {
             number,
-            lives: true,
+            is_alive: true,
             serves: BTreeMap::new(),
             silent: false,
         };
@@ -147,10 +147,10 @@ impl Network {
     }
 
     /// Stops a host. Its later messages are not delivered.
-    pub(super) fn end(&self, host: Host, silent: bool) {
+    pub(super) fn stop_host(&self, host: Host, silent: bool) {
         let mut shared = self.lock();
         let served = shared.hosts.get_mut(&host).map(|life| {
-            (life.lives, life.silent) = (false, silent);
+            (life.is_alive, life.silent) = (false, silent);
             std::mem::take(&mut life.serves)
         });
         drop(shared);
@@ -177,7 +177,7 @@ impl Network {
     }
 
     /// Appends a line to the trace.
-    pub(super) fn note(&self, what: std::fmt::Arguments<'_>) {
+    pub(super) fn log(&self, what: std::fmt::Arguments<'_>) {
         let mut shared = self.lock();
         let at = shared.began.elapsed().as_micros();
         writeln!(shared.trace, "{at} {what}").expect("a String takes everything");
@@ -200,32 +200,32 @@ impl Network {
     }
 
     /// Returns the number of a host's latest incarnation, even if it has stopped.
-    pub(super) fn life(&self, host: Host) -> u64 {
+    pub(super) fn incarnation(&self, host: Host) -> u64 {
         self.lock().hosts.get(&host).map_or(0, |life| life.number)
     }
 
-    fn way(&self, from: (Host, u64), to: (Host, u64)) -> Way {
+    fn link_state(&self, from: (Host, u64), to: (Host, u64)) -> LinkState {
         let shared = self.lock();
         for (host, number) in [from, to] {
             match shared.hosts.get(&host) {
-                Some(life) if life.number == number && life.lives => {}
+                Some(life) if life.number == number && life.is_alive => {}
                 Some(life) => {
-                    return Way::Ended {
+                    return LinkState::Ended {
                         silent: life.silent && life.number == number,
                     };
                 }
-                None => return Way::Ended { silent: false },
+                None => return LinkState::Ended { silent: false },
             }
         }
         match shared.cut.contains(&(from.0, to.0)) {
-            true => Way::Cut,
-            false => Way::Open,
+            true => LinkState::Cut,
+            false => LinkState::Open,
         }
     }
 
     fn delay(&self) -> Duration {
         let mut shared = self.lock();
-        let weather = shared.weather;
+        let weather = shared.conditions;
         let (least, longest) = weather.delay_ms;
         match shared.random.per_mille(weather.late) {
             true => shared.random.millis(longest, 40 * longest + 40),
@@ -233,15 +233,15 @@ impl Network {
         }
     }
 
-    fn breaks(&self) -> bool {
+    fn should_break(&self) -> bool {
         let mut shared = self.lock();
-        let chance = shared.weather.broken;
+        let chance = shared.conditions.broken;
         shared.random.per_mille(chance)
     }
 
-    fn repeats(&self, path: &str) -> bool {
+    fn should_duplicate(&self, path: &str) -> bool {
         let mut shared = self.lock();
-        let chance = shared.weather.repeated;
+        let chance = shared.conditions.repeated;
         REPEATABLE.iter().any(|call| path.ends_with(call)) && shared.random.per_mille(chance)
     }
 
@@ -276,7 +276,7 @@ impl Service<Request<Body>> for Link {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        Box::pin(self.clone().carry(request))
+        Box::pin(self.clone().deliver(request))
     }
 }
 
@@ -285,9 +285,9 @@ fn broken() -> Status {
 }
 
 impl Link {
-    async fn carry(self, request: Request<Body>) -> Result<Response<Body>, Status> {
+    async fn deliver(self, request: Request<Body>) -> Result<Response<Body>, Status> {
         let network = self.network.clone();
-        let to = (self.to, network.life(self.to));
+        let to = (self.to, network.incarnation(self.to));
         let call = Call {
             network: network.clone(),
             caller: self.from,
@@ -296,10 +296,10 @@ impl Link {
             ended: watch::Sender::new(false),
         };
         // Dropping this future, or later the response body, cancels the call.
-        let leaving = Leaving(call.clone());
+        let leaving = CallerGuard(call.clone());
         call.spawn(self.from.0, call.clone().supervise());
         let answer = async {
-            call.pass(self.from, to).await?;
+            call.transmit(self.from, to).await?;
             // Without a service on the port, the connection is refused.
             let routes = network
                 .lock()
@@ -310,8 +310,8 @@ impl Link {
                 .clone();
             let (mut parts, body) = request.into_parts();
             parts.extensions.insert(self.caller.clone());
-            let body = match network.repeats(&call.path) {
-                true => call.repeat(&parts, body, routes.clone()).await?,
+            let body = match network.should_duplicate(&call.path) {
+                true => call.duplicate(&parts, body, routes.clone()).await?,
                 false => Body::new(StreamBody::new(call.stream(body, self.from, to))),
             };
             let (answer, answered) = oneshot::channel();
@@ -332,23 +332,23 @@ impl Link {
 }
 
 type Frames = ReceiverStream<Result<Frame<Bytes>, Status>>;
-type End = (Host, u64);
+type HostIncarnation = (Host, u64);
 
 /// One call, from its request to the end of its response.
 #[derive(Clone)]
 struct Call {
     network: Network,
-    caller: End,
-    callee: End,
+    caller: HostIncarnation,
+    callee: HostIncarnation,
     path: Arc<str>,
     /// Set when the call breaks or its caller cancels it.
     ended: watch::Sender<bool>,
 }
 
 /// Cancels the call, after a network delay, when it is dropped.
-struct Leaving(Call);
+struct CallerGuard(Call);
 
-impl Drop for Leaving {
+impl Drop for CallerGuard {
     fn drop(&mut self) {
         let call = self.0.clone();
         if tokio::runtime::Handle::try_current().is_err() {
@@ -384,13 +384,13 @@ impl Call {
         loop {
             changed.borrow_and_update();
             let ways = [
-                self.network.way(self.caller, self.callee),
-                self.network.way(self.callee, self.caller),
+                self.network.link_state(self.caller, self.callee),
+                self.network.link_state(self.callee, self.caller),
             ];
-            let patience = match ways.iter().find(|way| **way != Way::Open) {
+            let patience = match ways.iter().find(|way| **way != LinkState::Open) {
                 None => None,
-                Some(Way::Ended { silent: false }) => Some(Instant::now() + self.network.delay()),
-                Some(_) => Some(*since.get_or_insert_with(Instant::now) + GIVE_UP),
+                Some(LinkState::Ended { silent: false }) => Some(Instant::now() + self.network.delay()),
+                Some(_) => Some(*since.get_or_insert_with(Instant::now) + KEEPALIVE_TIMEOUT),
             };
             if patience.is_none() {
                 since = None;
@@ -420,17 +420,17 @@ impl Call {
     }
 
     /// Transmits one message. Returns `None` if the call breaks.
-    async fn pass(&self, from: End, to: End) -> Option<()> {
+    async fn transmit(&self, from: HostIncarnation, to: HostIncarnation) -> Option<()> {
         tokio::time::sleep(self.network.delay()).await;
         self.arrive(from, to).await
     }
 
-    async fn arrive(&self, from: End, to: End) -> Option<()> {
+    async fn arrive(&self, from: HostIncarnation, to: HostIncarnation) -> Option<()> {
         let mut changed = self.network.changed.subscribe();
-        while self.network.way(from, to) != Way::Open {
+        while self.network.link_state(from, to) != LinkState::Open {
             changed.changed().await.ok()?;
         }
-        if self.network.breaks() {
+        if self.network.should_break() {
             self.ended.send_replace(true);
             return None;
         }
@@ -448,7 +448,7 @@ impl Call {
             return;
         };
         let (parts, body) = response.into_parts();
-        let Some(Some(())) = self.unless_ended(self.pass(self.callee, self.caller)).await else {
+        let Some(Some(())) = self.unless_ended(self.transmit(self.callee, self.caller)).await else {
             return;
         };
         let frames = self.stream(Body::new(body), self.callee, self.caller);
@@ -458,7 +458,7 @@ impl Call {
     }
 
     /// Transmits a body frame by frame.
-    fn stream(&self, mut body: Body, from: End, to: End) -> Frames {
+    fn stream(&self, mut body: Body, from: HostIncarnation, to: HostIncarnation) -> Frames {
         let (queue, mut queued) = mpsc::channel(WINDOW);
         let (frames, received) = mpsc::channel(WINDOW);
         let call = self.clone();
@@ -495,28 +495,28 @@ impl Call {
         ReceiverStream::new(received)
     }
 
-    fn trace(&self, from: End, to: End, frame: &Result<Frame<Bytes>, Status>) {
+    fn trace(&self, from: HostIncarnation, to: HostIncarnation, frame: &Result<Frame<Bytes>, Status>) {
         let data = frame.as_ref().ok().and_then(Frame::data_ref);
         let (len, crc) = data.map_or((0, 0), |data| (data.len(), crc32c::crc32c(data)));
-        self.network.note(format_args!(
+        self.network.log(format_args!(
             "{} to {} {} {len} {crc:08x}",
             from.0, to.0, self.path
         ));
     }
 
     /// Delivers the request a second time after a delay, and discards that response.
-    async fn repeat(&self, parts: &http::request::Parts, body: Body, mut routes: Routes) -> Option<Body> {
+    async fn duplicate(&self, parts: &http::request::Parts, body: Body, mut routes: Routes) -> Option<Body> {
         let bytes = body.collect().await.ok()?.to_bytes();
         let whole = || Body::new(Full::new(bytes.clone()));
         let again = Request::from_parts(parts.clone(), whole());
         let call = self.clone();
         self.spawn(self.callee.0, async move {
             tokio::time::sleep(call.network.delay() + call.network.delay()).await;
-            if call.network.way(call.caller, call.callee) == Way::Open
+            if call.network.link_state(call.caller, call.callee) == LinkState::Open
                 && let Ok(answer) = routes.call(again).await
             {
                 call.network
-                    .note(format_args!("{} twice: {}", call.path, answer.status()));
+                    .log(format_args!("{} twice: {}", call.path, answer.status()));
             }
         });
         Some(whole())

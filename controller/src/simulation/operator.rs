@@ -9,34 +9,34 @@ use proto::v1::{
 use rpc::v1::{ApplyItem, ApplyRequest, DeleteRequest, ListRequest, ScaleRequest, SetSchedulableRequest};
 use tokio::time::Instant;
 
-use super::check::newest;
+use super::check::newest_version;
 use super::client::{Client, key, meta};
 use super::fence::GRACE_S;
-use super::history::{Told, version};
+use super::history::{CallOutcome, version};
 use crate::security::new_uuid;
 
 /// The Deployments and their maximum replicas. Each pod requests half a CPU.
 const DEPLOYMENTS: [&str; 3] = ["web", "db", "queue"];
 const REPLICAS_MAX: u64 = 6;
 /// The Deployment with an at-most-once pod.
-const ONLY: &str = "only";
+const AT_MOST_ONCE_DEPLOYMENT: &str = "only";
 
 impl Client {
     /// Runs Deployments: applies and scales them, and changes their templates.
-    pub(super) async fn operate(mut self, until: Instant) {
-        let names: Vec<&str> = DEPLOYMENTS.into_iter().chain([ONLY]).collect();
+    pub(super) async fn manage_deployments(mut self, until: Instant) {
+        let names: Vec<&str> = DEPLOYMENTS.into_iter().chain([AT_MOST_ONCE_DEPLOYMENT]).collect();
         for &name in &names {
-            let replicas = if name == ONLY { 1 } else { 2 };
+            let replicas = if name == AT_MOST_ONCE_DEPLOYMENT { 1 } else { 2 };
             while !self.deploy(name, replicas).await {
-                self.rest(50, 500).await;
+                self.sleep_random(50, 500).await;
             }
         }
         while Instant::now() < until {
-            self.rest(100, 1500).await;
+            self.sleep_random(100, 1500).await;
             let name = names[self.random.below(names.len() as u64) as usize];
             let replicas = match name {
                 // Usually one replica, because only a running pod can be duplicated.
-                ONLY => i32::from(self.random.below(4) > 0),
+                AT_MOST_ONCE_DEPLOYMENT => i32::from(self.random.below(4) > 0),
                 _ => self.random.below(REPLICAS_MAX + 1) as i32,
             };
             match self.random.below(2) {
@@ -49,9 +49,9 @@ impl Client {
     }
 
     /// Cordons and uncordons random nodes, and deletes random pods.
-    pub(super) async fn disturb(mut self, nodes: Vec<String>, until: Instant) {
+    pub(super) async fn cordon_nodes_and_delete_pods(mut self, nodes: Vec<String>, until: Instant) {
         while Instant::now() < until {
-            self.rest(20, 600).await;
+            self.sleep_random(20, 600).await;
             match self.random.below(3) {
                 0 => self.delete_any_pod("").await,
                 _ => {
@@ -76,14 +76,15 @@ impl Client {
         };
         let member = self.any_member();
         let mut api = self.api(member);
-        let listed = self.within(api.list(request)).await;
+        let listed = self.with_timeout(api.list(request)).await;
         listed.map_or_else(|_| Vec::new(), |pods| pods.items)
     }
 
     /// Deletes the at-most-once pod once, after a random delay.
-    pub(super) async fn delete_what_must_not_run_twice(mut self) {
-        self.rest(0, 6000).await;
-        self.delete_any_pod(&format!("app={ONLY}")).await;
+    pub(super) async fn delete_at_most_once_pod(mut self) {
+        self.sleep_random(0, 6000).await;
+        self.delete_any_pod(&format!("app={AT_MOST_ONCE_DEPLOYMENT}"))
+            .await;
     }
 
     pub(super) async fn delete_any_pod(&mut self, labels: &str) {
@@ -106,7 +107,7 @@ impl Client {
             ..DeleteRequest::default()
         };
         // The outcome does not matter, because the checks use the applied changes.
-        if let Err(status) = self.within(api.delete(request)).await {
+        if let Err(status) = self.with_timeout(api.delete(request)).await {
             tracing::debug!(%status, "a pod was not deleted");
         }
     }
@@ -124,12 +125,12 @@ impl Client {
         };
         let member = self.any_member();
         let mut api = self.api(member);
-        let began = self.world.history.moment();
-        match self.within(api.apply(request)).await {
+        let began = self.world.history.tick();
+        match self.with_timeout(api.apply(request)).await {
             Ok(answer) => {
                 let objects = answer.results.iter().filter_map(|result| result.object.as_ref());
-                let revision = newest(objects);
-                self.told(began, Told::Changed { revision });
+                let revision = newest_version(objects);
+                self.record_outcome(began, CallOutcome::Changed { revision });
                 true
             }
             Err(_) => false,
@@ -144,10 +145,10 @@ impl Client {
         };
         let member = self.any_member();
         let mut api = self.api(member);
-        let began = self.world.history.moment();
-        if let Ok(scaled) = self.within(api.scale(request)).await {
+        let began = self.world.history.tick();
+        if let Ok(scaled) = self.with_timeout(api.scale(request)).await {
             let revision = version(&scaled);
-            self.told(began, Told::Changed { revision });
+            self.record_outcome(began, CallOutcome::Changed { revision });
         }
     }
 
@@ -159,10 +160,14 @@ impl Client {
         for _ in 0..tries {
             let member = self.any_member();
             let mut api = self.api(member);
-            if self.within(api.set_schedulable(request.clone())).await.is_ok() {
+            if self
+                .with_timeout(api.set_schedulable(request.clone()))
+                .await
+                .is_ok()
+            {
                 return;
             }
-            self.rest(50, 500).await;
+            self.sleep_random(50, 500).await;
         }
     }
 }
@@ -181,11 +186,11 @@ fn deployment(name: &str, replicas: i32, image: &str) -> Object {
         }),
         ..Container::default()
     };
-    let only = name == ONLY;
+    let only = name == AT_MOST_ONCE_DEPLOYMENT;
     let asks = only.then(|| {
         (
             at_most_once::ANNOTATION.to_owned(),
-            at_most_once::ASKED.to_owned(),
+            at_most_once::ENABLED.to_owned(),
         )
     });
     let template = PodTemplateSpec::from(PodTemplate {

@@ -11,9 +11,9 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::client::Client;
-use super::members::Keeper;
+use super::members::MembershipOperator;
 use super::network::CLIENTS;
-use super::story::{KEEPER, Story};
+use super::story::{MEMBERSHIP_CLIENT, Scenario};
 use crate::raft::MemberId;
 use crate::simulated;
 
@@ -22,21 +22,27 @@ const LASTS_MS: (u64, u64) = (7000, 15_000);
 /// The longest wait for a membership change to appear.
 const CHANGE_MAX: Duration = Duration::from_secs(3);
 
-impl Story {
+impl Scenario {
     /// Returns after the fault's duration, with the clients that may still be running.
-    pub(super) async fn ordeal(&mut self, keeper: Arc<Mutex<Keeper>>) -> Vec<JoinHandle<()>> {
+    pub(super) async fn inject_long_fault(
+        &mut self,
+        membership: Arc<Mutex<MembershipOperator>>,
+    ) -> Vec<JoinHandle<()>> {
         for id in self.machines.keys() {
-            simulated::set_busy(*id, self.world.busy);
+            simulated::set_blocking_delay(*id, self.world.busy);
         }
         let lasts = self.random.millis(LASTS_MS.0, LASTS_MS.1);
         // With fewer than three members, the others cannot elect a leader.
         let leader = self.leader().filter(|_| self.machines.len() >= 3);
         let client = match (leader, self.random.below(4)) {
             (Some(leader), 0) => {
-                self.leave_alone(leader);
+                self.isolate_leader(leader);
                 None
             }
-            (Some(leader), 1) => Some(self.leave_alone_with_a_change(leader, keeper).await),
+            (Some(leader), 1) => Some(
+                self.isolate_leader_during_membership_change(leader, membership)
+                    .await,
+            ),
             _ => self.lose_a_node(lasts),
         };
         self.pass_time(Instant::now() + lasts).await;
@@ -44,8 +50,8 @@ impl Story {
     }
 
     /// Partitions the leader from the other members. Agents and clients still reach it.
-    fn leave_alone(&mut self, leader: MemberId) {
-        self.note(format_args!("{leader} is left alone"));
+    fn isolate_leader(&mut self, leader: MemberId) {
+        self.log(format_args!("{leader} is left alone"));
         let others = self.machines.keys().copied().filter(|id| *id != leader);
         let ways = others.flat_map(|other| [(leader, other), (other, leader)]);
         self.world.network.cut(ways);
@@ -53,19 +59,19 @@ impl Story {
 
     /// Isolates the leader just after it appends a membership change, or the final step of joint consensus, and before it replicates that
     /// entry.
-    async fn leave_alone_with_a_change(
+    async fn isolate_leader_during_membership_change(
         &mut self,
         leader: MemberId,
-        keeper: Arc<Mutex<Keeper>>,
+        membership: Arc<Mutex<MembershipOperator>>,
     ) -> JoinHandle<()> {
-        let changing = async move { keeper.lock().await.change_at(leader).await };
-        let changing = self.world.network.spawn(KEEPER, changing);
+        let changing = async move { membership.lock().await.change_one_via(leader).await };
+        let changing = self.world.network.spawn(MEMBERSHIP_CLIENT, changing);
         let (before, until) = (self.machines.len(), Instant::now() + CHANGE_MAX);
         let (at_the_last_step, mut is_half_done) = (self.random.below(3) > 0, false);
         while let Some(node) = self.node(leader).filter(|_| Instant::now() < until) {
-            is_half_done |= !node.settled();
+            is_half_done |= !node.is_membership_settled();
             let is_time = match at_the_last_step {
-                true => is_half_done && node.settled(),
+                true => is_half_done && node.is_membership_settled(),
                 false => node.members().len() != before,
             };
             if is_time {
@@ -73,14 +79,14 @@ impl Story {
             }
             self.pass_time(Instant::now() + Duration::from_millis(1)).await;
         }
-        self.leave_alone(leader);
+        self.isolate_leader(leader);
         changing
     }
 
     /// Partitions or crashes a node, preferably the one with the at-most-once pod. Sometimes a client deletes that pod meanwhile.
     fn lose_a_node(&mut self, lasts: Duration) -> Option<JoinHandle<()>> {
         let monitors = &self.world.monitors;
-        let fenced = self.nodes.iter().find(|node| monitors.any_runs(&node.name));
+        let fenced = self.nodes.iter().find(|node| monitors.is_any_running(&node.name));
         let host = fenced.or(self.nodes.first())?.host;
         match self.random.below(2) {
             0 => self.cut(host, self.machines.keys().copied().collect()),
@@ -93,9 +99,7 @@ impl Story {
             self.clients += 1;
             let at = CLIENTS + self.clients;
             let client = Client::new(&self.world, at, &mut self.random);
-            self.world
-                .network
-                .spawn(at, client.delete_what_must_not_run_twice())
+            self.world.network.spawn(at, client.delete_at_most_once_pod())
         })
     }
 }

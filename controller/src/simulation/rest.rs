@@ -11,28 +11,28 @@ use tokio::time::Instant;
 
 use super::kinds;
 use super::member::Machine;
-use super::story::{CALM, Story};
+use super::story::{HEALTHY_NETWORK, Scenario};
 use crate::raft::MemberId;
 use crate::simulated;
 use crate::store::sim::Fault;
 
 /// The time limit for convergence.
-const REST_MAX: Duration = Duration::from_secs(120);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(120);
 
-impl Story {
+impl Scenario {
     /// Heals all faults, then waits until the clients finish and the cluster converges.
-    pub(super) async fn rest(
+    pub(super) async fn heal_and_converge(
         &mut self,
         clients: Vec<JoinHandle<()>>,
         watchers: Vec<JoinHandle<()>>,
         goal: &watch::Sender<Option<u64>>,
     ) -> Result<State, String> {
-        self.world.network.note(format_args!("the trouble is over"));
+        self.world.network.log(format_args!("the trouble is over"));
         self.world.network.heal();
-        self.world.network.set_weather(CALM);
+        self.world.network.set_conditions(HEALTHY_NETWORK);
         for (id, machine) in &self.machines {
             machine.set_latency(Duration::from_millis(2));
-            simulated::set_busy(*id, Duration::ZERO);
+            simulated::set_blocking_delay(*id, Duration::ZERO);
         }
         // Restart machines with a pending or unnoticed disk fault, which clears the fault, and machines with the old version, which
         // upgrades them.
@@ -51,23 +51,23 @@ impl Story {
         let began = Instant::now();
         let finished = |tasks: &[JoinHandle<()>]| tasks.iter().all(JoinHandle::is_finished);
         let state = loop {
-            if began.elapsed() > REST_MAX {
+            if began.elapsed() > CONVERGENCE_TIMEOUT {
                 return Err(format!(
-                    "after {REST_MAX:?} of calm: clients done: {}, watchers done: {}, {}",
+                    "after {CONVERGENCE_TIMEOUT:?} of calm: clients done: {}, watchers done: {}, {}",
                     finished(&clients),
                     finished(&watchers),
-                    self.unsettled().err().unwrap_or_default()
+                    self.converged_state().err().unwrap_or_default()
                 ));
             }
             self.pass_time(Instant::now() + Duration::from_millis(200)).await;
-            let Some(state) = finished(&clients).then(|| self.unsettled().ok()).flatten() else {
+            let Some(state) = finished(&clients).then(|| self.converged_state().ok()).flatten() else {
                 continue;
             };
             if goal.borrow().is_none() {
                 let maps = self
                     .world
                     .history
-                    .last_of(|object| matches!(object.object, Some(Any::ConfigMap(_))));
+                    .last_revision_of(|object| matches!(object.object, Some(Any::ConfigMap(_))));
                 goal.send_replace(Some(maps));
             }
             if finished(&watchers) {
@@ -82,7 +82,7 @@ impl Story {
     }
 
     /// Returns the state if all members agree on it and it has converged; otherwise a description of the difference.
-    fn unsettled(&self) -> Result<State, String> {
+    fn converged_state(&self) -> Result<State, String> {
         let mut states = Vec::new();
         for id in self.machines.keys() {
             let node = self
@@ -92,7 +92,7 @@ impl Story {
                 return Err(format!("member {id} knows no leader"));
             }
             let members = node.members();
-            if !node.settled() || !members.iter().all(|member| member.voter) {
+            if !node.is_membership_settled() || !members.iter().all(|member| member.voter) {
                 return Err(format!(
                     "to member {id} a change of the members is not done: {members:?}"
                 ));
@@ -103,7 +103,7 @@ impl Story {
                     self.machines.keys()
                 ));
             }
-            states.push((*id, node.stale()));
+            states.push((*id, node.local_state()));
         }
         let (first, state) = &states[0];
         if state.level() < self.level {
@@ -137,7 +137,7 @@ impl Story {
                 return Err(format!("{name} is to have {wanted} replicas: {status:?}"));
             }
         }
-        kinds::unsettled(state, self.nodes.len())?;
+        kinds::check_converged(state, self.nodes.len())?;
         for node in &self.nodes {
             let mut wanted: Vec<String> = state
                 .pod_versions_on(&node.name)

@@ -20,10 +20,10 @@ use super::client::Client;
 use super::fence::Monitors;
 use super::history::History;
 use super::kinds;
-use super::member::{Ended, Endpoints, Machine, World};
-use super::members::{Keeper, Order};
-use super::misfortune::Fortune;
-use super::network::{CLIENTS, Host, Network, Weather};
+use super::member::{Endpoints, Machine, ProcessExit, World};
+use super::members::{MachineCommand, MembershipOperator};
+use super::misfortune::FaultMix;
+use super::network::{CLIENTS, Host, Network, NetworkConditions};
 use crate::raft::{MemberId, Node};
 use crate::security::ca::Authority;
 use crate::security::new_uuid;
@@ -31,33 +31,33 @@ use crate::simulated::{self, Random};
 use crate::store::sim::Fault;
 
 /// The network conditions outside the fault phase.
-pub(super) const CALM: Weather = Weather {
+pub(super) const HEALTHY_NETWORK: NetworkConditions = NetworkConditions {
     delay_ms: (1, 3),
     late: 0,
     broken: 0,
     repeated: 0,
 };
 /// The minimum and maximum duration of the fault phase.
-const TROUBLE_S: (u64, u64) = (15, 30);
+const FAULT_PHASE_SECONDS: (u64, u64) = (15, 30);
 /// The time limit for bootstrapping the cluster.
-const BEGIN_MAX: Duration = Duration::from_secs(60);
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The longest downtime of a controller.
-const AWAY_MS_MAX: u64 = 6000;
+const DOWNTIME_MS_MAX: u64 = 6000;
 /// The longest downtime of an agent. It far exceeds the lease, so that nodes are lost.
-const AGENT_AWAY_MS_MAX: u64 = 16_000;
+const AGENT_DOWNTIME_MS_MAX: u64 = 16_000;
 const WRITERS: u64 = 4;
 const WATCHERS: u64 = 2;
 pub(super) const NODES: u64 = 4;
 /// The first member. Later members get their ids when they join.
 const FIRST: (&str, MemberId) = ("c1", 1);
 /// The host of the client that changes the membership.
-pub(super) const KEEPER: Host = CLIENTS + 1;
+pub(super) const MEMBERSHIP_CLIENT: Host = CLIENTS + 1;
 /// How long a fault waits for pending pods before it is injected anyway.
-const AIM_MAX: Duration = Duration::from_millis(400);
+const FAULT_TIMING_WAIT_MAX: Duration = Duration::from_millis(400);
 
 /// The result of one seed.
 #[derive(Debug, Default)]
-pub(super) struct Told {
+pub(super) struct ScenarioReport {
     pub(super) violations: Vec<String>,
     pub(super) trace: String,
     /// Counts of completed calls, object changes, process exits, and terms with a leader.
@@ -66,74 +66,77 @@ pub(super) struct Told {
     pub(super) ended: usize,
     pub(super) led: usize,
     /// The coverage goals that the scenario reached.
-    pub(super) feats: Vec<&'static str>,
+    pub(super) reached_goals: Vec<&'static str>,
 }
 
-pub(super) struct Story {
+pub(super) struct Scenario {
     pub(super) world: World,
     pub(super) random: Random,
     /// The machines of voters and learners, without destroyed and removed members.
     pub(super) machines: BTreeMap<MemberId, Machine>,
-    pub(super) nodes: Vec<agent::Node>,
+    pub(super) nodes: Vec<agent::SimulatedNode>,
     /// The number of clients, whose hosts are numbered consecutively.
     pub(super) clients: u64,
-    ended: mpsc::Receiver<Ended>,
-    order: mpsc::Sender<Order>,
-    orders: mpsc::Receiver<Order>,
+    ended: mpsc::Receiver<ProcessExit>,
+    order: mpsc::Sender<MachineCommand>,
+    orders: mpsc::Receiver<MachineCommand>,
     /// The scheduled restarts of machines and agents.
     pub(super) starts: BTreeMap<Host, Instant>,
     ends: usize,
     /// The schema level of newly started machines. It starts lower in upgrade scenarios.
     pub(super) level: u32,
     /// Whether the state machine has checked node capacity for every binding, which the oldest schema level does not do.
-    has_room: bool,
+    checks_capacity: bool,
     /// A clock has jumped.
     pub(super) has_wrong_clocks: bool,
 }
 
-pub(super) async fn tell(seed: u64, authority: Arc<Authority>) -> Told {
-    let mut story = Story::new(seed, authority);
-    let changes_members = story.random.below(2) == 0;
+pub(super) async fn run_scenario(seed: u64, authority: Arc<Authority>) -> ScenarioReport {
+    let mut scenario = Scenario::new(seed, authority);
+    let changes_members = scenario.random.below(2) == 0;
     let sizes: &[usize] = if changes_members { &[1, 3, 5] } else { &[3, 3, 5] };
-    let size = sizes[story.random.below(3) as usize];
-    story
+    let size = sizes[scenario.random.below(3) as usize];
+    scenario
         .world
         .network
-        .note(format_args!("{size} members, changing: {changes_members}"));
-    if let Err(why) = story.live(size, changes_members).await {
-        story.world.history.violated(why);
+        .log(format_args!("{size} members, changing: {changes_members}"));
+    if let Err(why) = scenario.run_phases(size, changes_members).await {
+        scenario.world.history.record_violation(why);
     }
-    story.end()
+    scenario.into_report()
 }
 
 /// Cuts the leader's inbound links, and returns the time until another member gets a write acknowledged.
-pub(super) async fn deafen_the_leader(seed: u64, authority: Arc<Authority>) -> Result<Duration, String> {
-    let mut story = Story::new(seed, authority);
-    story.begin(3).await?;
-    let leader = story.leader().ok_or("nobody leads")?;
-    let others: Vec<MemberId> = story
+pub(super) async fn measure_deaf_leader_failover(
+    seed: u64,
+    authority: Arc<Authority>,
+) -> Result<Duration, String> {
+    let mut scenario = Scenario::new(seed, authority);
+    scenario.bootstrap(3).await?;
+    let leader = scenario.leader().ok_or("nobody leads")?;
+    let others: Vec<MemberId> = scenario
         .machines
         .keys()
         .copied()
         .filter(|id| *id != leader)
         .collect();
-    let network = &story.world.network;
+    let network = &scenario.world.network;
     network.cut(others.iter().map(|other| (*other, leader)));
     let began = Instant::now();
-    let other = story.node(others[0]).ok_or("a member does not run")?;
+    let other = scenario.node(others[0]).ok_or("a member does not run")?;
     let writing = async move { write(&other, Body::Status(StatusBatch::default())).await };
     let written = network.spawn(others[0], writing).await;
     written.map_err(|cause| cause.to_string())??;
     Ok(began.elapsed())
 }
 
-impl Story {
+impl Scenario {
     fn new(seed: u64, authority: Arc<Authority>) -> Self {
         let mut random = Random::new(seed);
         let (ends, ended) = mpsc::channel(64);
         let (order, orders) = mpsc::channel(1);
         let world = World {
-            network: Network::new(random.next(), CALM),
+            network: Network::new(random.next(), HEALTHY_NETWORK),
             history: History::default(),
             monitors: Monitors::default(),
             authority,
@@ -146,9 +149,9 @@ impl Story {
             0 => SCHEMA_LEVEL_MIN,
             _ => SCHEMA_LEVEL,
         };
-        let nodes = (1..=NODES).map(|number| agent::Node::new(number, &mut random));
+        let nodes = (1..=NODES).map(|number| agent::SimulatedNode::new(number, &mut random));
         Self {
-            has_room: level == SCHEMA_LEVEL,
+            checks_capacity: level == SCHEMA_LEVEL,
             has_wrong_clocks: false,
             level,
             nodes: nodes.collect(),
@@ -168,32 +171,35 @@ impl Story {
         self.machines.get(&id)?.node()
     }
 
-    async fn live(&mut self, size: usize, changes_members: bool) -> Result<(), String> {
-        let keeper = Arc::new(Mutex::new(self.begin(size).await?));
+    async fn run_phases(&mut self, size: usize, changes_members: bool) -> Result<(), String> {
+        let membership = Arc::new(Mutex::new(self.bootstrap(size).await?));
         // From now on, machines get the new version when they join or restart.
         self.level = SCHEMA_LEVEL;
-        let until = Instant::now() + self.random.millis(1000 * TROUBLE_S.0, 1000 * TROUBLE_S.1);
+        let until = Instant::now()
+            + self
+                .random
+                .millis(1000 * FAULT_PHASE_SECONDS.0, 1000 * FAULT_PHASE_SECONDS.1);
         let (goal, goals) = watch::channel(None);
-        let (mut clients, watchers) = self.begin_clients(until, &goals);
+        let (mut clients, watchers) = self.start_clients(until, &goals);
         if changes_members {
-            let keeper = keeper.clone();
-            let keeping = async move { keeper.lock().await.run(until).await };
-            clients.push(self.world.network.spawn(KEEPER, keeping));
+            let membership = membership.clone();
+            let keeping = async move { membership.lock().await.run(until).await };
+            clients.push(self.world.network.spawn(MEMBERSHIP_CLIENT, keeping));
         }
-        self.trouble(until).await;
-        let state = self.rest(clients, watchers, &goal).await?;
+        self.inject_faults(until).await;
+        let state = self.heal_and_converge(clients, watchers, &goal).await?;
         if !self.has_wrong_clocks {
-            kinds::nightly(&state, simulated::SUMMER_TIME)?;
+            kinds::check_nightly_cron_job(&state, simulated::DST_START)?;
         }
-        let clients = self.ordeal(keeper).await;
-        self.rest(clients, Vec::new(), &goal).await?;
+        let clients = self.inject_long_fault(membership).await;
+        self.heal_and_converge(clients, Vec::new(), &goal).await?;
         Ok(())
     }
 
     /// Bootstraps the cluster as an operator would: the first member, the other members, then the agents.
-    async fn begin(&mut self, size: usize) -> Result<Keeper, String> {
+    async fn bootstrap(&mut self, size: usize) -> Result<MembershipOperator, String> {
         let (name, id) = FIRST;
-        self.carry_out(Order::Start { id });
+        self.execute(MachineCommand::Start { id });
         let started = async {
             loop {
                 match self.node(id) {
@@ -202,7 +208,7 @@ impl Story {
                 }
             }
         };
-        let started = tokio::time::timeout(BEGIN_MAX, started).await;
+        let started = tokio::time::timeout(BOOTSTRAP_TIMEOUT, started).await;
         let first = started.map_err(|_| "the first member does not start".to_owned())?;
         let names: Vec<String> = self.nodes.iter().map(|node| node.name.clone()).collect();
         let making = async move {
@@ -235,12 +241,12 @@ impl Story {
         };
         let made = self.world.network.spawn(id, making);
         made.await.map_err(|cause| cause.to_string())??;
-        let client = Client::new(&self.world, KEEPER, &mut self.random);
-        let mut keeper = Keeper::new(client, self.order.clone(), FIRST);
-        let end = Instant::now() + BEGIN_MAX;
-        let growing = self.world.network.spawn(KEEPER, async move {
-            keeper.resize(size, end).await;
-            keeper
+        let client = Client::new(&self.world, MEMBERSHIP_CLIENT, &mut self.random);
+        let mut membership = MembershipOperator::new(client, self.order.clone(), FIRST);
+        let end = Instant::now() + BOOTSTRAP_TIMEOUT;
+        let growing = self.world.network.spawn(MEMBERSHIP_CLIENT, async move {
+            membership.resize(size, end).await;
+            membership
         });
         while !growing.is_finished() {
             if Instant::now() > end {
@@ -254,37 +260,37 @@ impl Story {
         growing.await.map_err(|cause| cause.to_string())
     }
 
-    fn carry_out(&mut self, order: Order) {
+    fn execute(&mut self, order: MachineCommand) {
         match order {
-            Order::Start { id } => {
+            MachineCommand::Start { id } => {
                 let mut machine = Machine::new(id, self.level, &mut self.random);
                 machine.set_latency(Duration::from_millis(2));
-                simulated::set_busy(id, self.world.busy);
+                simulated::set_blocking_delay(id, self.world.busy);
                 machine.start(&self.world);
                 self.machines.insert(id, machine);
                 self.world.endpoints.add(id);
             }
-            Order::Lose { id } => self.take_away(id),
-            Order::Retire { id } => {
-                self.take_away(id);
+            MachineCommand::Lose { id } => self.remove_machine(id),
+            MachineCommand::Retire { id } => {
+                self.remove_machine(id);
                 self.world.endpoints.forget(id);
             }
         }
     }
 
-    fn take_away(&mut self, id: MemberId) {
+    fn remove_machine(&mut self, id: MemberId) {
         self.starts.remove(&id);
         if let Some(mut machine) = self.machines.remove(&id) {
             machine.crash(&self.world, false);
         }
     }
 
-    fn begin_clients(
+    fn start_clients(
         &mut self,
         until: Instant,
         goals: &watch::Receiver<Option<u64>>,
     ) -> (Vec<JoinHandle<()>>, Vec<JoinHandle<()>>) {
-        let mut host = KEEPER;
+        let mut host = MEMBERSHIP_CLIENT;
         let mut client = |random: &mut Random| {
             host += 1;
             (host, Client::new(&self.world, host, random))
@@ -295,14 +301,18 @@ impl Story {
             clients.push(self.world.network.spawn(at, client.run(until)));
         }
         let (at, operator) = client(&mut self.random);
-        clients.push(self.world.network.spawn(at, operator.operate(until)));
+        clients.push(self.world.network.spawn(at, operator.manage_deployments(until)));
         let (at, other) = client(&mut self.random);
         let names = self.nodes.iter().map(|node| node.name.clone()).collect();
-        clients.push(self.world.network.spawn(at, other.disturb(names, until)));
+        clients.push(
+            self.world
+                .network
+                .spawn(at, other.cordon_nodes_and_delete_pods(names, until)),
+        );
         // Half of the scenarios have only Deployments, so that their rare cases are not diluted further.
         if self.random.below(2) == 0 {
             let (at, worker) = client(&mut self.random);
-            clients.push(self.world.network.spawn(at, worker.work(until)));
+            clients.push(self.world.network.spawn(at, worker.run_workloads(until)));
         }
         let mut watchers = Vec::new();
         for _ in 0..WATCHERS {
@@ -314,9 +324,9 @@ impl Story {
     }
 
     /// Injects random faults until the deadline, some of them timed to hit scheduling.
-    async fn trouble(&mut self, until: Instant) {
-        let mut fortune = Fortune::new(&mut self.random);
-        self.bad_weather();
+    async fn inject_faults(&mut self, until: Instant) {
+        let mut fortune = FaultMix::new(&mut self.random);
+        self.degrade_network();
         if self.machines.values().any(|machine| machine.level < self.level) && self.random.below(2) == 0 {
             self.upgrade_the_next_leader().await;
         }
@@ -330,16 +340,16 @@ impl Story {
             if self.random.below(2) == 0 {
                 self.pass_time_until_pods_wait(until).await;
             }
-            fortune.strike(self);
+            fortune.inject_one(self);
         }
     }
 
     /// Advances time until the leader has unscheduled pods, whose bindings are then in flight.
     async fn pass_time_until_pods_wait(&mut self, until: Instant) {
-        let until = until.min(Instant::now() + AIM_MAX);
+        let until = until.min(Instant::now() + FAULT_TIMING_WAIT_MAX);
         while Instant::now() < until {
             let leader = self.leader().and_then(|id| self.node(id));
-            if leader.is_some_and(|leader| leader.stale().has_unbound_pods()) {
+            if leader.is_some_and(|leader| leader.local_state().has_unbound_pods()) {
                 return;
             }
             self.pass_time(Instant::now() + Duration::from_millis(2)).await;
@@ -354,16 +364,16 @@ impl Story {
                 biased;
                 ended = self.ended.recv() => {
                     if let Some((id, life, why)) = ended {
-                        self.has_ended(id, life, &why);
+                        self.handle_process_exit(id, life, &why);
                     }
                 }
                 order = self.orders.recv() => {
                     if let Some(order) = order {
-                        self.carry_out(order);
+                        self.execute(order);
                     }
                 }
                 () = tokio::time::sleep_until(start) => {
-                    self.start_again();
+                    self.restart_due_hosts();
                     if Instant::now() >= until {
                         return;
                     }
@@ -373,15 +383,21 @@ impl Story {
     }
 
     /// Handles a process that exited by itself, and schedules its restart.
-    fn has_ended(&mut self, id: MemberId, life: u64, why: &str) {
-        let Some(machine) = self.machines.get(&id).filter(|machine| machine.is_life(life)) else {
+    fn handle_process_exit(&mut self, id: MemberId, life: u64, why: &str) {
+        let Some(machine) = self
+            .machines
+            .get(&id)
+            .filter(|machine| machine.is_incarnation(life))
+        else {
             return;
         };
-        self.world.network.note(format_args!("{id}.{life} ends: {why}"));
+        self.world.network.log(format_args!("{id}.{life} ends: {why}"));
         // A crash or a full disk must never be reported as corruption.
         let faulty = machine.disks().iter().any(|disk| disk.fault() != Fault::None);
         if why.contains("damaged") || !faulty {
-            self.world.history.violated(format!("member {id} ends: {why}"));
+            self.world
+                .history
+                .record_violation(format!("member {id} ends: {why}"));
         }
         self.crash(id, false);
     }
@@ -390,24 +406,24 @@ impl Story {
         self.ends += 1;
         self.world
             .network
-            .note(format_args!("{host} ends, silent: {silent}"));
+            .log(format_args!("{host} ends, silent: {silent}"));
         let away = match self.machines.get_mut(&host) {
             Some(machine) => {
                 machine.crash(&self.world, silent);
-                AWAY_MS_MAX
+                DOWNTIME_MS_MAX
             }
             None => {
                 if let Some(node) = self.nodes.iter_mut().find(|node| node.host == host) {
                     node.kill(&self.world, silent);
                 }
-                AGENT_AWAY_MS_MAX
+                AGENT_DOWNTIME_MS_MAX
             }
         };
         let back = Instant::now() + self.random.millis(0, away);
         self.starts.insert(host, back);
     }
 
-    fn start_again(&mut self) {
+    fn restart_due_hosts(&mut self) {
         let now = Instant::now();
         let due: Vec<Host> = self
             .starts
@@ -417,9 +433,9 @@ impl Story {
             .collect();
         for host in due {
             self.starts.remove(&host);
-            self.world.network.note(format_args!("{host} starts"));
+            self.world.network.log(format_args!("{host} starts"));
             match self.machines.get_mut(&host) {
-                Some(machine) if !machine.runs() => {
+                Some(machine) if !machine.is_running() => {
                     machine.level = self.level;
                     machine.start(&self.world);
                 }
@@ -428,7 +444,7 @@ impl Story {
                     if let Some(node) = self
                         .nodes
                         .iter_mut()
-                        .find(|node| node.host == host && !node.runs())
+                        .find(|node| node.host == host && !node.is_running())
                     {
                         node.start(&self.world, &mut self.random);
                     }
@@ -437,19 +453,19 @@ impl Story {
         }
     }
 
-    fn end(self) -> Told {
-        let whole = self.world.history.whole();
+    fn into_report(self) -> ScenarioReport {
+        let whole = self.world.history.snapshot();
         let mut violations = self.world.history.violations();
-        violations.extend(check::violations(&whole, self.has_room));
+        violations.extend(check::violations(&whole, self.checks_capacity));
         violations.extend(kinds::violations(&whole));
-        Told {
+        ScenarioReport {
             violations,
             trace: self.world.network.trace(),
             calls: whole.calls.len(),
             changes: whole.changes.len(),
             ended: self.ends,
             led: self.world.history.terms(),
-            feats: kinds::feats(&whole),
+            reached_goals: kinds::reached_goals(&whole),
         }
     }
 }

@@ -9,14 +9,14 @@ use rpc::v1::{Desired, item};
 /// The volume state on a node's disk.
 #[derive(Default)]
 pub(super) struct Volumes {
-    there: BTreeSet<String>,
+    present: BTreeSet<String>,
     removed: BTreeSet<String>,
     /// The uids of the volumes to remove, by item key.
     orders: BTreeMap<String, String>,
 }
 
 /// Returns the bound volumes of a pod.
-pub(super) fn of(pod: &Pod) -> Vec<BoundVolume> {
+pub(super) fn bound_volumes(pod: &Pod) -> Vec<BoundVolume> {
     let volumes = pod.spec.iter().flat_map(|spec| &spec.volumes);
     let bound = volumes.filter_map(|volume| match &volume.source {
         Some(Source::PersistentVolumeClaim(claim)) => claim.volume.clone(),
@@ -29,14 +29,14 @@ impl Volumes {
     /// Provides a volume for a pod. Fails where a real node would find the volume missing.
     pub(super) fn publish(&mut self, volume: &BoundVolume) -> Result<(), String> {
         let uid = &volume.uid;
-        if !self.there.contains(uid) && (volume.made || self.removed.contains(uid)) {
+        if !self.present.contains(uid) && (volume.made || self.removed.contains(uid)) {
             return Err(format!("the volume {uid}, which is not there"));
         }
-        self.there.insert(uid.clone());
+        self.present.insert(uid.clone());
         Ok(())
     }
 
-    pub(super) fn take_orders(&mut self, node: &str, desired: &Desired) {
+    pub(super) fn record_removals(&mut self, node: &str, desired: &Desired) {
         for item in &desired.items {
             if let Some(item::Item::Removal(removal)) = &item.item
                 && removal.node == node
@@ -52,15 +52,15 @@ impl Volumes {
     }
 
     /// Removes the ordered volumes that no pod uses, and returns the status of all volumes.
-    pub(super) fn tell(&mut self, is_held: impl Fn(&str) -> bool) -> Vec<NodeVolume> {
+    pub(super) fn report(&mut self, is_held: impl Fn(&str) -> bool) -> Vec<NodeVolume> {
         for uid in self.orders.values().filter(|uid| !is_held(uid)) {
-            self.there.remove(uid);
+            self.present.remove(uid);
             self.removed.insert(uid.clone());
         }
         let removed = self.orders.values().filter(|uid| self.removed.contains(*uid));
         let all = removed
             .map(|uid| (uid, true))
-            .chain(self.there.iter().map(|uid| (uid, false)));
+            .chain(self.present.iter().map(|uid| (uid, false)));
         let told = all.map(|(uid, removed)| NodeVolume {
             uid: uid.clone(),
             removed,

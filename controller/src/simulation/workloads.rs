@@ -9,14 +9,14 @@ use super::client::Client;
 use crate::security::new_uuid;
 
 /// The `minAvailable` of the PodDisruptionBudget for the Deployment `web`.
-pub(super) const SPARED: usize = 1;
+pub(super) const MIN_AVAILABLE: usize = 1;
 /// Most replicas of the StatefulSet.
 const REPLICAS_MAX: u64 = 3;
 /// The most Jobs per scenario, since all must finish during convergence.
 const JOBS_MAX: u64 = 4;
 
 /// Objects that exist throughout. The simulation starts shortly before clocks in Berlin skip from 02:00 to 03:00.
-const STANDING: &str = "
+const BASE_MANIFESTS: &str = "
 {apiVersion: policy/v1, kind: PodDisruptionBudget, metadata: {name: web}, spec: {minAvailable: SPARED, selector: {matchLabels: {app: web}}}}
 ---
 {apiVersion: scheduling.k8s.io/v1, kind: PriorityClass, metadata: {name: urgent}, value: 100}
@@ -33,7 +33,7 @@ spec: {schedule: '30 2 * * *', timeZone: Europe/Berlin, jobTemplate: {spec: {bac
 ";
 const WORK: &str = "{restartPolicy: Never, containers: [{name: main, image: 'work:1'}]}";
 
-const STORE: &str = "
+const STATEFUL_SET: &str = "
 apiVersion: apps/v1
 kind: StatefulSet
 metadata: {name: store}
@@ -55,7 +55,7 @@ const SHARED_CLAIM: &str = "
 ";
 
 /// Two of these are applied together with their claim, so the scheduler sees both pods while the claim is unbound.
-const SHARER: &str = "---
+const CLAIM_USER: &str = "---
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: ROLE-NUMBER}
@@ -68,7 +68,7 @@ spec:
       volumes: [{name: data, persistentVolumeClaim: {claimName: shared-NUMBER}}]
 ";
 
-const SHIPPER: &str = "
+const DAEMON_SET: &str = "
 apiVersion: apps/v1
 kind: DaemonSet
 metadata: {name: shipper}
@@ -79,7 +79,7 @@ spec:
     spec: {containers: [{name: main, image: 'shipper:VERSION'}]}
 ";
 
-const PIECES: &str = "
+const INDEXED_JOB: &str = "
 apiVersion: batch/v1
 kind: Job
 metadata: {name: pieces-NUMBER}
@@ -87,7 +87,7 @@ spec: {completionMode: Indexed, completions: 5, parallelism: 2, backoffLimit: 2,
 ";
 
 /// A Job that needs most of a node, so it usually preempts other pods.
-const URGENT: &str = "
+const PREEMPTING_JOB: &str = "
 apiVersion: batch/v1
 kind: Job
 metadata: {name: urgent-NUMBER}
@@ -102,38 +102,38 @@ spec:
 
 impl Client {
     /// Applies random workloads until the deadline. A cluster at the old schema level rejects all of them.
-    pub(super) async fn work(mut self, until: Instant) {
+    pub(super) async fn run_workloads(mut self, until: Instant) {
         let (mut stands, mut jobs, mut pairs) = (false, 0, 0);
         while Instant::now() < until {
-            stands = stands || self.bring(STANDING, 0).await;
+            stands = stands || self.apply_manifest(BASE_MANIFESTS, 0).await;
             if stands && pairs < PAIRS_MAX && self.random.below(3) == 0 {
-                let sharers = ["reader", "writer"].map(|role| SHARER.replace("ROLE", role));
+                let sharers = ["reader", "writer"].map(|role| CLAIM_USER.replace("ROLE", role));
                 pairs += 1;
-                self.bring(&[SHARED_CLAIM, &sharers.concat()].concat(), pairs)
+                self.apply_manifest(&[SHARED_CLAIM, &sharers.concat()].concat(), pairs)
                     .await;
             }
-            self.stir_pods_with_rules().await;
-            self.rest(100, 1200).await;
+            self.churn_constrained_pods().await;
+            self.sleep_random(100, 1200).await;
             let manifest = match self.random.below(8) {
-                0..3 => STORE,
-                3 => SHIPPER,
-                4 if jobs < JOBS_MAX => PIECES,
-                5 if jobs < JOBS_MAX && stands => URGENT,
+                0..3 => STATEFUL_SET,
+                3 => DAEMON_SET,
+                4 if jobs < JOBS_MAX => INDEXED_JOB,
+                5 if jobs < JOBS_MAX && stands => PREEMPTING_JOB,
                 _ => {
                     self.evict_all().await;
                     continue;
                 }
             };
             jobs += u64::from(manifest.contains("NUMBER"));
-            self.bring(manifest, jobs).await;
+            self.apply_manifest(manifest, jobs).await;
         }
     }
 
     /// Fills in the placeholders and applies the manifest. Returns whether that was confirmed.
-    pub(super) async fn bring(&mut self, manifest: &str, number: u64) -> bool {
+    pub(super) async fn apply_manifest(&mut self, manifest: &str, number: u64) -> bool {
         let text = manifest
             .replace("WORK", WORK)
-            .replace("SPARED", &SPARED.to_string())
+            .replace("SPARED", &MIN_AVAILABLE.to_string())
             .replace("NUMBER", &number.to_string())
             .replace("COUNT", &(1 + self.random.below(REPLICAS_MAX)).to_string())
             .replace("VERSION", &self.random.below(2).to_string());
@@ -149,7 +149,7 @@ impl Client {
         };
         let member = self.any_member();
         let mut api = self.api(member);
-        self.within(api.apply(request)).await.is_ok()
+        self.with_timeout(api.apply(request)).await.is_ok()
     }
 
     /// Evicts all pods of `web` concurrently through random members, as simultaneous drains do.
@@ -170,7 +170,7 @@ impl Client {
         }
         let all = async { Ok(tonic::Response::new(futures_util::future::join_all(calls).await)) };
         // The outcome does not matter, because the checks use the applied changes.
-        if let Err(status) = self.within(all).await {
+        if let Err(status) = self.with_timeout(all).await {
             tracing::debug!(%status, "evictions were not answered");
         }
     }

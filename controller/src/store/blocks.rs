@@ -211,7 +211,7 @@ mod tests {
     }
 
     fn written(dir: &SimDir, keys: &Keys, name: &str, len: usize) -> Blocks<SimFile> {
-        let mut writer = BlocksWriter::begin(dir.create(name).unwrap(), keys.writing(), MAGIC).unwrap();
+        let mut writer = BlocksWriter::begin(dir.create(name).unwrap(), keys.active(), MAGIC).unwrap();
         for piece in content(len).chunks(1000) {
             writer.write(piece).unwrap();
         }
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_of_another_place_or_file_is_refused() {
+    fn block_from_another_offset_or_file_is_rejected() {
         let keys = Keys::new(Path::new("storage.keys"), vec![Key::generate()]);
         let dir = SimDir::new(Fault::None, 1);
         written(&dir, &keys, "a", 3 * BLOCK_BYTES);

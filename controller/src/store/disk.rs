@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::os::OsDir;
 use super::sim::{SimDir, SimFile};
-use super::{Dir, File, Room};
+use super::{Dir, DiskSpace, File};
 
 /// A directory on a real or simulated disk.
 #[derive(Clone, Debug)]
@@ -81,8 +81,8 @@ impl Dir for Disk {
         either!(self, dir => dir.sync())
     }
 
-    fn room(&self) -> io::Result<Room> {
-        either!(self, dir => dir.room())
+    fn space(&self) -> io::Result<DiskSpace> {
+        either!(self, dir => dir.space())
     }
 
     fn display(&self) -> String {

@@ -11,8 +11,8 @@ use std::io;
 use std::time::Duration;
 
 pub use disk::{Disk, DiskFile};
-pub(crate) use room::Watched;
-pub use room::{NearlyFull, Room};
+pub(crate) use room::SpaceTracker;
+pub use room::{DiskSpace, NearlyFull};
 
 /// One flat directory that this process owns.
 pub trait Dir: Clone + Send + Sync + 'static {
@@ -31,7 +31,7 @@ pub trait Dir: Clone + Send + Sync + 'static {
     /// Makes creations, renames and removals durable.
     fn sync(&self) -> io::Result<()>;
     /// Returns the disk's free and total space.
-    fn room(&self) -> io::Result<Room>;
+    fn space(&self) -> io::Result<DiskSpace>;
     /// Returns the path for error messages.
     fn display(&self) -> String;
     /// Returns the simulated latency of the next batch of writes. It is zero for a real disk.

@@ -6,7 +6,7 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::{Dir, File, Room};
+use super::{Dir, DiskSpace, File};
 
 /// A directory that is locked for this process.
 #[derive(Clone, Debug)]
@@ -87,9 +87,9 @@ impl Dir for OsDir {
         fs::File::open(&self.path)?.sync_all()
     }
 
-    fn room(&self) -> io::Result<Room> {
+    fn space(&self) -> io::Result<DiskSpace> {
         let disk = rustix::fs::statvfs(&self.path)?;
-        Ok(Room {
+        Ok(DiskSpace {
             free: disk.f_bavail.saturating_mul(disk.f_frsize),
             total: disk.f_blocks.saturating_mul(disk.f_frsize),
         })

@@ -8,14 +8,14 @@ const RESERVE_BYTES: u64 = 64 << 20;
 
 /// Disk space in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Room {
+pub struct DiskSpace {
     /// The space available to this process.
     pub free: u64,
     /// The size of the disk.
     pub total: u64,
 }
 
-impl Room {
+impl DiskSpace {
     fn reserve(self) -> u64 {
         RESERVE_BYTES.min(self.total / 10)
     }
@@ -39,24 +39,24 @@ pub struct NearlyFull {
 
 /// The latest measurement of a disk.
 #[derive(Debug, Default)]
-pub(crate) struct Watched {
+pub(crate) struct SpaceTracker {
     free: AtomicU64,
     /// The free space at which writes resume, 1.25 times the reserve. It is 0 while there is enough space.
     wanted: AtomicU64,
 }
 
-impl Watched {
+impl SpaceTracker {
     /// Records a measurement. Returns whether the disk entered or left the nearly full state.
-    pub(crate) fn saw(&self, room: Room) -> bool {
+    pub(crate) fn record(&self, space: DiskSpace) -> bool {
         let was = self.wanted.load(Ordering::Relaxed);
         // Hysteresis, so that the state does not flip with every write.
-        let enough = room.reserve() + room.reserve() / 4;
-        let wanted = match room.free {
-            free if free < room.reserve() => enough,
+        let enough = space.reserve() + space.reserve() / 4;
+        let wanted = match space.free {
+            free if free < space.reserve() => enough,
             free if free < enough && was > 0 => enough,
             _ => 0,
         };
-        self.free.store(room.free, Ordering::Relaxed);
+        self.free.store(space.free, Ordering::Relaxed);
         self.wanted.store(wanted, Ordering::Relaxed);
         (was == 0) != (wanted == 0)
     }
@@ -88,10 +88,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_is_nearly_full_until_a_good_deal_more_is_free() {
-        let watched = Watched::default();
+    fn nearly_full_state_has_hysteresis() {
+        let watched = SpaceTracker::default();
         let saw = |free_mib: u64, total_mib: u64| {
-            let changed = watched.saw(Room {
+            let changed = watched.record(DiskSpace {
                 free: free_mib << 20,
                 total: total_mib << 20,
             });

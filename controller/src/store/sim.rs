@@ -8,7 +8,7 @@ use std::io;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::Duration;
 
-use super::{Dir, File, Room};
+use super::{Dir, DiskSpace, File};
 
 /// The unit that a disk writes atomically.
 const SECTOR: usize = 512;
@@ -43,17 +43,17 @@ pub struct SimFile {
 
 #[derive(Debug)]
 struct Disk {
-    world: Mutex<World>,
+    world: Mutex<DiskState>,
     /// Notified when a stall ends.
     moves: Condvar,
 }
 
 #[derive(Debug)]
-struct World {
+struct DiskState {
     inodes: Vec<Inode>,
     names: BTreeMap<String, usize>,
     durable_names: BTreeMap<String, usize>,
-    unsynced_changes: Vec<Change>,
+    unsynced_changes: Vec<DirectoryChange>,
     operations: u64,
     fault: Fault,
     stalled: bool,
@@ -70,7 +70,7 @@ struct Inode {
 }
 
 #[derive(Clone, Debug)]
-enum Change {
+enum DirectoryChange {
     Link(String, usize),
     Rename(String, String),
     Unlink(String),
@@ -79,7 +79,7 @@ enum Change {
 impl SimDir {
     /// Creates an empty disk. `seed` determines which unsynced data survives a crash.
     pub fn new(fault: Fault, seed: u64) -> Self {
-        let world = World {
+        let world = DiskState {
             inodes: Vec::new(),
             names: BTreeMap::new(),
             durable_names: BTreeMap::new(),
@@ -172,22 +172,22 @@ impl SimDir {
         world.inodes[inode].durable[offset] ^= 1;
     }
 
-    fn lock(&self) -> MutexGuard<'_, World> {
+    fn lock(&self) -> MutexGuard<'_, DiskState> {
         self.disk.lock()
     }
 
-    fn change(&self) -> MutexGuard<'_, World> {
-        self.disk.change()
+    fn lock_for_mutation(&self) -> MutexGuard<'_, DiskState> {
+        self.disk.lock_for_mutation()
     }
 }
 
 impl Disk {
-    fn lock(&self) -> MutexGuard<'_, World> {
+    fn lock(&self) -> MutexGuard<'_, DiskState> {
         self.world.lock().expect("no holder panics")
     }
 
     /// Locks the disk for a mutation, waiting while it is stalled.
-    fn change(&self) -> MutexGuard<'_, World> {
+    fn lock_for_mutation(&self) -> MutexGuard<'_, DiskState> {
         let world = self.lock();
         let moves = self.moves.wait_while(world, |world| world.stalled);
         moves.expect("no holder panics")
@@ -213,7 +213,7 @@ fn put(file: &mut Vec<u8>, offset: usize, bytes: &[u8]) {
     file[offset..offset + bytes.len()].copy_from_slice(bytes);
 }
 
-impl Change {
+impl DirectoryChange {
     fn apply(self, names: &mut BTreeMap<String, usize>) {
         match self {
             Self::Link(name, inode) => {
@@ -231,7 +231,7 @@ impl Change {
     }
 }
 
-impl World {
+impl DiskState {
     /// Xorshift, which is deterministic for a seed and random enough to choose what survives a crash.
     fn next(&mut self) -> u64 {
         self.random ^= self.random << 13;
@@ -259,7 +259,7 @@ impl World {
         }
     }
 
-    fn change(&mut self, change: Change) {
+    fn change(&mut self, change: DirectoryChange) {
         change.clone().apply(&mut self.names);
         self.unsynced_changes.push(change);
     }
@@ -276,11 +276,11 @@ impl Dir for SimDir {
     type File = SimFile;
 
     fn create(&self, name: &str) -> io::Result<SimFile> {
-        let mut world = self.change();
+        let mut world = self.lock_for_mutation();
         world.step()?;
         let inode = world.inodes.len();
         world.inodes.push(Inode::default());
-        world.change(Change::Link(name.to_owned(), inode));
+        world.change(DirectoryChange::Link(name.to_owned(), inode));
         Ok(SimFile {
             inode,
             disk: self.disk.clone(),
@@ -300,37 +300,37 @@ impl Dir for SimDir {
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        let mut world = self.change();
+        let mut world = self.lock_for_mutation();
         world.step()?;
         world.find(from)?;
-        world.change(Change::Rename(from.to_owned(), to.to_owned()));
+        world.change(DirectoryChange::Rename(from.to_owned(), to.to_owned()));
         Ok(())
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        let mut world = self.change();
+        let mut world = self.lock_for_mutation();
         world.step()?;
         world.find(name)?;
-        world.change(Change::Unlink(name.to_owned()));
+        world.change(DirectoryChange::Unlink(name.to_owned()));
         Ok(())
     }
 
     fn sync(&self) -> io::Result<()> {
-        let mut world = self.change();
+        let mut world = self.lock_for_mutation();
         world.step()?;
         world.unsynced_changes.clear();
         world.durable_names = world.names.clone();
         Ok(())
     }
 
-    fn room(&self) -> io::Result<Room> {
+    fn space(&self) -> io::Result<DiskSpace> {
         let world = self.lock();
         Ok(match world.fault {
-            Fault::Capacity(total) => Room {
+            Fault::Capacity(total) => DiskSpace {
                 free: total.saturating_sub(world.linked_bytes()),
                 total,
             },
-            _ => Room {
+            _ => DiskSpace {
                 free: u64::MAX,
                 total: u64::MAX,
             },
@@ -349,12 +349,12 @@ impl Dir for SimDir {
 }
 
 impl SimFile {
-    fn lock(&self) -> MutexGuard<'_, World> {
+    fn lock(&self) -> MutexGuard<'_, DiskState> {
         self.disk.lock()
     }
 
-    fn change(&self) -> MutexGuard<'_, World> {
-        self.disk.change()
+    fn lock_for_mutation(&self) -> MutexGuard<'_, DiskState> {
+        self.disk.lock_for_mutation()
     }
 }
 
@@ -371,7 +371,7 @@ impl File for SimFile {
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        let mut world = self.change();
+        let mut world = self.lock_for_mutation();
         let step = world.step();
         if let Fault::Capacity(capacity) | Fault::Quota(capacity) = world.fault {
             let linked = world.linked_bytes();
@@ -395,7 +395,7 @@ impl File for SimFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        let mut world = self.change();
+        let mut world = self.lock_for_mutation();
         let step = world.step();
         let crashed = matches!((&step, world.fault), (Err(_), Fault::CrashAt(_)));
         let inode = &mut world.inodes[self.inode];
@@ -441,11 +441,11 @@ mod tests {
         for crash_at in 0..12 {
             for seed in 0..16 {
                 let dir = SimDir::new(Fault::CrashAt(crash_at), seed);
-                let told = crate::store::replace(&dir, "a", &[1; 1500]).is_ok();
-                let told_again = told && crate::store::replace(&dir, "a", &[2; 1500]).is_ok();
+                let acknowledged = crate::store::replace(&dir, "a", &[1; 1500]).is_ok();
+                let told_again = acknowledged && crate::store::replace(&dir, "a", &[2; 1500]).is_ok();
                 let after = dir.after_crash(Fault::None);
                 let found = crate::store::read(&after, "a", 10_000).unwrap();
-                let allowed: &[Option<Vec<u8>>] = match (told, told_again) {
+                let allowed: &[Option<Vec<u8>>] = match (acknowledged, told_again) {
                     (false, _) => &[None, Some(vec![1; 1500])],
                     (true, false) => &[Some(vec![1; 1500]), Some(vec![2; 1500])],
                     (true, true) => &[Some(vec![2; 1500])],

@@ -4,12 +4,12 @@ use model::kinds::ingress::support;
 use proto::v1::Ingress;
 
 use super::workload::CAUSES_MAX;
-use super::{Cause, Look, Severity, cause};
+use super::{Cause, Diagnoser, Severity, cause};
 
-impl Look<'_> {
+impl Diagnoser<'_> {
     /// The features for which the nodes answer an Ingress's paths with 503. `None` if there are none.
     pub(super) fn blocked_ingress(&self, ingress: &Ingress) -> Option<Vec<Cause>> {
-        let errors = support::unsupported(ingress);
+        let errors = support::unsupported_features(ingress);
         if errors.is_empty() || !self.state.has_built_in_class(ingress) {
             return None;
         }

@@ -3,10 +3,10 @@
 use model::object;
 use proto::v1::HorizontalPodAutoscaler;
 
-use super::{Cause, Look, Severity, cause, condition, word};
+use super::{Cause, Diagnoser, Severity, cause, condition, non_empty_or};
 
-impl Look<'_> {
-    pub(super) fn autoscaler(&self, autoscaler: &HorizontalPodAutoscaler) -> Vec<Cause> {
+impl Diagnoser<'_> {
+    pub(super) fn diagnose_autoscaler(&self, autoscaler: &HorizontalPodAutoscaler) -> Vec<Cause> {
         let subject = object::display(&object::from(autoscaler.clone()));
         let conditions = autoscaler.status.as_ref().map(|status| &status.conditions);
         let Some(conditions) = conditions.filter(|conditions| !conditions.is_empty()) else {
@@ -18,18 +18,18 @@ impl Look<'_> {
             let Some(failed) = condition(conditions, name).filter(|it| it.status == "False") else {
                 continue;
             };
-            let told = cause(
+            let finding = cause(
                 Severity::Error,
                 &subject,
-                word(&failed.reason, name),
+                non_empty_or(&failed.reason, name),
                 failed.message.clone(),
             );
             causes.push(match failed.reason.as_str() {
-                "ScalingDisabled" => told.hint("`ctl scale` it to 1 or more to enable autoscaling"),
-                "FailedGetResourceMetric" | "FailedGetContainerResourceMetric" => told.hint(
+                "ScalingDisabled" => finding.hint("`ctl scale` it to 1 or more to enable autoscaling"),
+                "FailedGetResourceMetric" | "FailedGetContainerResourceMetric" => finding.hint(
                     "`ctl top pods` shows the measured usage; percentages are relative to resources.requests",
                 ),
-                _ => told,
+                _ => finding,
             });
         }
         if let Some(limited) = condition(conditions, "ScalingLimited").filter(|it| it.status == "True") {
@@ -37,7 +37,7 @@ impl Look<'_> {
                 "TooManyReplicas" => Severity::Waiting,
                 _ => Severity::Info,
             };
-            let reason = word(&limited.reason, "ScalingLimited");
+            let reason = non_empty_or(&limited.reason, "ScalingLimited");
             causes.push(cause(severity, &subject, reason, limited.message.clone()));
         }
         causes

@@ -3,43 +3,43 @@
 use model::{Kind, object};
 use proto::v1::{Node, Pod, PodDisruptionBudget};
 
-use super::{Cause, Look, Severity, cause};
+use super::{Cause, Diagnoser, Severity, cause};
 
 /// The maximum number of pods reported for one node.
 const PODS_MAX: usize = 10;
 
-impl Look<'_> {
-    pub(super) fn budget(&self, budget: &PodDisruptionBudget) -> Vec<Cause> {
+impl Diagnoser<'_> {
+    pub(super) fn diagnose_disruption_budget(&self, budget: &PodDisruptionBudget) -> Vec<Cause> {
         let subject = object::display(&object::from(budget.clone()));
-        let standing = self.state.standing(budget);
+        let standing = self.state.budget_status(budget);
         if standing.replicas == 0 {
             let message = "spec.selector matches no running pod";
             return vec![cause(Severity::Info, &subject, "NoPods", message)];
         }
-        let Some(kept) = self.state.refuses(budget) else {
+        let Some(blocked) = self.state.budget_blocker(budget) else {
             return Vec::new();
         };
-        let message = format!("no pod may be evicted: {}", kept.reason);
-        if kept.never {
+        let message = format!("no pod may be evicted: {}", blocked.blocked_message);
+        if blocked.is_permanent {
             let hint = "change the budget or the number of replicas: `ctl drain` fails as long as such a pod is on the node";
             return vec![cause(Severity::Error, &subject, "NeverMet", message).hint(hint)];
         }
-        let told = cause(Severity::Waiting, &subject, "InsufficientPods", message);
+        let finding = cause(Severity::Waiting, &subject, "InsufficientPods", message);
         let policy = budget
             .spec
             .as_ref()
             .map(|spec| &*spec.unhealthy_pod_eviction_policy);
         let is_short = standing.healthy < standing.desired && policy == Some("");
         vec![match is_short {
-            true => told.hint(
+            true => finding.hint(
                 "unready pods are protected too; set unhealthyPodEvictionPolicy: AlwaysAllow to allow their eviction",
             ),
-            false => told,
+            false => finding,
         }]
     }
 
     /// Reports the pods on a cordoned node whose eviction is blocked by a budget.
-    pub(super) fn kept_on(&self, node: &Node) -> Vec<Cause> {
+    pub(super) fn blocked_evictions(&self, node: &Node) -> Vec<Cause> {
         if node.spec.as_ref().is_none_or(|spec| !spec.unschedulable) {
             return Vec::new();
         }
@@ -56,14 +56,19 @@ impl Look<'_> {
             .pods_on(name)
             .filter(|pod| !stays(pod))
             .map(object::from);
-        let kept = pods.filter_map(|pod| Some((object::display(&pod), self.state.kept(&object::key(&pod))?)));
-        let told = kept.take(PODS_MAX).map(|(pod, kept)| {
+        let blocked = pods.filter_map(|pod| {
+            Some((
+                object::display(&pod),
+                self.state.eviction_blocker(&object::key(&pod))?,
+            ))
+        });
+        let finding = blocked.take(PODS_MAX).map(|(pod, blocked)| {
             let hint = format!(
                 "`ctl why pdb/{} -n {}` shows the details",
-                kept.budget.name, kept.budget.namespace
+                blocked.budget.name, blocked.budget.namespace
             );
-            cause(Severity::Waiting, &pod, "DisruptionBudget", kept.to_string()).hint(hint)
+            cause(Severity::Waiting, &pod, "DisruptionBudget", blocked.to_string()).hint(hint)
         });
-        told.collect()
+        finding.collect()
     }
 }

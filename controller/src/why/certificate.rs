@@ -7,7 +7,7 @@ use rustls_pki_types::CertificateDer;
 use super::{Cause, Severity, cause};
 
 /// Returns the certificate that clients receive from the Secret `name`, or the reason why they receive the default certificate.
-pub(super) fn served(
+pub(super) fn served_certificate(
     subject: &str,
     name: &str,
     secret: &Secret,

@@ -5,17 +5,17 @@ use model::object;
 use model::schedule::{self, Schedule};
 use proto::v1::{CronJob, Job};
 
-use super::workload::going;
-use super::{Cause, Look, Severity, cause, condition, span};
+use super::workload::waiting_for_dependents;
+use super::{Cause, Diagnoser, Severity, cause, condition, format_duration};
 use crate::events::millis;
 
-impl Look<'_> {
-    pub(super) fn cron_job(&self, cron: &CronJob) -> Vec<Cause> {
+impl Diagnoser<'_> {
+    pub(super) fn diagnose_cron_job(&self, cron: &CronJob) -> Vec<Cause> {
         let meta = cron.metadata.clone().unwrap_or_default();
         let spec = cron.spec.clone().unwrap_or_default();
         let status = cron.status.clone().unwrap_or_default();
         let subject = format!("cronjob/{}", meta.name);
-        let mut causes = going(&subject, &object::from(cron.clone()), self);
+        let mut causes = waiting_for_dependents(&subject, &object::from(cron.clone()), self);
         let mut jobs: Vec<Job> = self.state.owned_by(&meta.uid).filter_map(object::into).collect();
         jobs.sort_by_key(|job| {
             job.metadata
@@ -23,16 +23,23 @@ impl Look<'_> {
                 .map(|meta| millis(meta.creation_timestamp.as_ref()))
         });
         // Diagnose the active Jobs and the last finished one.
-        let (ended, active): (Vec<Job>, Vec<Job>) = jobs.into_iter().partition(has_ended);
-        causes.extend(active.iter().chain(ended.last()).flat_map(|job| self.job(job)));
+        let (ended, active): (Vec<Job>, Vec<Job>) = jobs.into_iter().partition(is_finished);
+        causes.extend(
+            active
+                .iter()
+                .chain(ended.last())
+                .flat_map(|job| self.diagnose_job(job)),
+        );
         if spec.suspend {
             let message = "it is suspended: no Job starts, and scheduled times are skipped";
             let hint = "apply it with spec.suspend false";
             causes.push(cause(Severity::Waiting, &subject, "Suspended", message).hint(hint));
             return causes;
         }
-        let (Ok(schedule), Ok(zone)) = (Schedule::parse(&spec.schedule), schedule::zone(&spec.time_zone))
-        else {
+        let (Ok(schedule), Ok(zone)) = (
+            Schedule::parse(&spec.schedule),
+            schedule::time_zone(&spec.time_zone),
+        ) else {
             return causes;
         };
         let now = self.now_ms.div_euclid(1000);
@@ -42,21 +49,21 @@ impl Look<'_> {
         if let (Some(due), Some(running)) = (due, active.first().and_then(|job| job.metadata.as_ref())) {
             let message = format!(
                 "the Job for {} starts when job/{} has finished (concurrencyPolicy: {})",
-                schedule::text(due, &zone),
+                schedule::format_in_zone(due, &zone),
                 running.name,
                 spec.concurrency_policy
             );
-            let told = cause(Severity::Waiting, &subject, "JobAlreadyActive", message);
+            let finding = cause(Severity::Waiting, &subject, "JobAlreadyActive", message);
             causes.push(match spec.concurrency_policy == FORBID {
-                true => told.hint(format!("`ctl delete job/{}` lets it start now", running.name)),
-                false => told,
+                true => finding.hint(format!("`ctl delete job/{}` lets it start now", running.name)),
+                false => finding,
             });
         }
         if let Some(next) = schedule.next(now, &zone) {
             let message = format!(
                 "the next Job starts in {}, at {}",
-                span((next - now) * 1000),
-                schedule::text(next, &zone)
+                format_duration((next - now) * 1000),
+                schedule::format_in_zone(next, &zone)
             );
             causes.push(cause(Severity::Info, &subject, "Scheduled", message));
         } else {
@@ -68,7 +75,7 @@ impl Look<'_> {
     }
 }
 
-fn has_ended(job: &Job) -> bool {
+fn is_finished(job: &Job) -> bool {
     let conditions = job.status.as_ref().map_or(&[][..], |status| &status.conditions);
     let holds = |name| condition(conditions, name).is_some_and(|condition| condition.status == "True");
     holds("Complete") || holds("Failed")

@@ -1,6 +1,8 @@
 //! Diagnoses an Ingress: its class, the nodes that serve it, its backends and its certificates.
 
-use model::kinds::ingress::{TLS_SECRET, addresses, backends, certificates, is_of, is_served_by_others};
+use model::kinds::ingress::{
+    TLS_SECRET, backends, certificates, format_addresses, host_matches, is_served_by_others,
+};
 use model::kinds::service::EXTERNAL_NAME;
 use model::{Kind, object};
 use proto::v1::{Ingress, IngressServiceBackend, Secret, Service, ServicePort};
@@ -8,13 +10,13 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::parse_x509_certificate;
 use x509_parser::prelude::X509Certificate;
 
-use super::{Cause, Look, Severity, cause, span};
+use super::{Cause, Diagnoser, Severity, cause, format_duration};
 
 /// How long before its expiry a certificate is reported.
-const SOON_MS: i64 = 14 * 86_400_000;
+const EXPIRY_WARNING_MS: i64 = 14 * 86_400_000;
 
-impl Look<'_> {
-    pub(super) fn ingress(&self, ingress: &Ingress) -> Vec<Cause> {
+impl Diagnoser<'_> {
+    pub(super) fn diagnose_ingress(&self, ingress: &Ingress) -> Vec<Cause> {
         let meta = ingress.metadata.clone().unwrap_or_default();
         let (Some(spec), subject) = (&ingress.spec, format!("ingress/{}", meta.name)) else {
             return Vec::new();
@@ -22,13 +24,13 @@ impl Look<'_> {
         if is_served_by_others(ingress) {
             return Vec::new(); // another ingress controller is responsible
         }
-        if let Err(why) = self.state.serves(ingress) {
+        if let Err(why) = self.state.check_ingress_served(ingress) {
             let message = format!("no ingress controller serves it: {why}");
             let hint = "set ingressClassName: bulkhead, or create an IngressClass of that name with controller: bulkhead.io/ingress";
             return vec![cause(Severity::Error, &subject, "NotServed", message).hint(hint)];
         }
         let mut causes = Vec::new();
-        if addresses(ingress).is_empty() {
+        if format_addresses(ingress).is_empty() {
             let message = "no node serves it: each node is not ready, has port 80 or 443 in use, or is excluded by a label";
             let hint = "`ctl describe node NODE` shows the condition IngressUnavailable, and the label bulkhead.io/ingress";
             causes.push(cause(Severity::Error, &subject, "NoNode", message).hint(hint));
@@ -37,18 +39,23 @@ impl Look<'_> {
         for backend in backends(spec) {
             if !seen.contains(&backend) {
                 seen.push(backend);
-                causes.extend(self.backend(&subject, &meta.namespace, backend));
+                causes.extend(self.diagnose_backend(&subject, &meta.namespace, backend));
             }
         }
         for (secret, hosts) in certificates(spec) {
-            causes.extend(self.certificate(&subject, &meta.namespace, secret, &hosts));
+            causes.extend(self.diagnose_certificate(&subject, &meta.namespace, secret, &hosts));
         }
         causes
     }
 
-    fn backend(&self, subject: &str, namespace: &str, backend: &IngressServiceBackend) -> Vec<Cause> {
+    fn diagnose_backend(
+        &self,
+        subject: &str,
+        namespace: &str,
+        backend: &IngressServiceBackend,
+    ) -> Vec<Cause> {
         let name = &backend.name;
-        let key = object::key_of(Kind::Service, namespace, name);
+        let key = object::make_key(Kind::Service, namespace, name);
         let Some(service) = self.state.get(&key).and_then(object::into::<Service>) else {
             let message = format!("there is no service {name} in namespace {namespace}: its clients get 503");
             return vec![cause(Severity::Error, subject, "NoService", message)];
@@ -64,31 +71,31 @@ impl Look<'_> {
         };
         match spec.ports.iter().find(is_it) {
             Some(port) if port.protocol == "TCP" => {
-                let mut causes = self.endpoints(&service);
+                let mut causes = self.diagnose_endpoints(&service);
                 causes.extend(self.blocked_backend(subject, &service, port));
                 causes
             }
             _ => {
-                let asked = match wanted.name.as_str() {
+                let requested_port = match wanted.name.as_str() {
                     "" => wanted.number.to_string(),
                     name => name.to_owned(),
                 };
-                let there = spec.ports.iter().map(|port| match port.name.as_str() {
+                let available = spec.ports.iter().map(|port| match port.name.as_str() {
                     "" => port.port.to_string(),
                     name => format!("{} ({name})", port.port),
                 });
                 let message = format!(
-                    "service {name} has no TCP port {asked}, only {}: its clients get 503",
-                    there.collect::<Vec<_>>().join(", ")
+                    "service {name} has no TCP port {requested_port}, only {}: its clients get 503",
+                    available.collect::<Vec<_>>().join(", ")
                 );
                 vec![cause(Severity::Error, subject, "NoPort", message)]
             }
         }
     }
 
-    fn certificate(&self, subject: &str, namespace: &str, name: &str, hosts: &[&str]) -> Vec<Cause> {
+    fn diagnose_certificate(&self, subject: &str, namespace: &str, name: &str, hosts: &[&str]) -> Vec<Cause> {
         let error = |reason, message: String| cause(Severity::Error, subject, reason, message);
-        let key = object::key_of(Kind::Secret, namespace, name);
+        let key = object::make_key(Kind::Secret, namespace, name);
         let Some(secret) = self.state.get(&key).and_then(object::into::<Secret>) else {
             let message = format!(
                 "there is no secret {name} in namespace {namespace}: clients get the untrusted default certificate"
@@ -105,7 +112,7 @@ impl Look<'_> {
             );
             return vec![error("NoCertificate", message)];
         }
-        let leaf = match super::certificate::served(subject, name, &secret) {
+        let leaf = match super::certificate::served_certificate(subject, name, &secret) {
             Ok(leaf) => leaf,
             Err(cause) => return vec![*cause],
         };
@@ -122,26 +129,26 @@ impl Look<'_> {
             millis(certificate.validity().not_after),
         );
         if until < self.now_ms {
-            let ago = span(self.now_ms - until);
+            let ago = format_duration(self.now_ms - until);
             causes.push(error(
                 "CertificateExpired",
                 format!("the certificate of secret {name} expired {ago} ago"),
             ));
         } else if from > self.now_ms {
-            let left = span(from - self.now_ms);
+            let left = format_duration(from - self.now_ms);
             causes.push(error(
                 "CertificateNotValid",
                 format!("the certificate of secret {name} is not valid for another {left}"),
             ));
-        } else if until < self.now_ms.saturating_add(SOON_MS) {
+        } else if until < self.now_ms.saturating_add(EXPIRY_WARNING_MS) {
             let message = format!(
                 "the certificate of secret {name} expires in {}",
-                span(until - self.now_ms)
+                format_duration(until - self.now_ms)
             );
             causes.push(cause(Severity::Info, subject, "CertificateExpires", message));
         }
-        let names = names(&certificate);
-        let is_named = |host: &str| names.iter().any(|name| name == host || is_of(name, host));
+        let names = dns_names(&certificate);
+        let is_named = |host: &str| names.iter().any(|name| name == host || host_matches(name, host));
         let missing = hosts.iter().copied().filter(|host| !is_named(host));
         let missing: Vec<&str> = missing.collect();
         if !missing.is_empty() {
@@ -157,7 +164,7 @@ impl Look<'_> {
 }
 
 /// Returns the DNS names of a certificate. The common name does not count (RFC 9525).
-fn names(certificate: &X509Certificate) -> Vec<String> {
+fn dns_names(certificate: &X509Certificate) -> Vec<String> {
     let Ok(Some(names)) = certificate.subject_alternative_name() else {
         return Vec::new();
     };

@@ -6,9 +6,9 @@ use model::{Kind, object};
 use proto::v1::{IngressServiceBackend, ServiceSpec};
 use rpc::external_name::{cluster_service, is_allowed};
 
-use super::{Cause, Look, Severity, cause};
+use super::{Cause, Diagnoser, Severity, cause};
 
-impl Look<'_> {
+impl Diagnoser<'_> {
     /// Returns the faults that the cluster's state shows. The nodes resolve other names, and report failures as events.
     pub(super) fn external_backend(
         &self,
@@ -47,7 +47,7 @@ impl Look<'_> {
         }
         match self
             .state
-            .get(&object::key_of(Kind::Service, found.namespace, found.name))
+            .get(&object::make_key(Kind::Service, found.namespace, found.name))
         {
             Some(_) => Vec::new(),
             None => error(

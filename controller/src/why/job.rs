@@ -5,17 +5,17 @@ use model::object;
 use proto::v1::{Job, Pod};
 use state::job;
 
-use super::workload::going;
-use super::{Cause, Look, Severity, cause, condition, holds, span, word};
+use super::workload::waiting_for_dependents;
+use super::{Cause, Diagnoser, Severity, cause, condition, format_duration, is_condition_true, non_empty_or};
 
-impl Look<'_> {
-    pub(super) fn job(&self, job: &Job) -> Vec<Cause> {
+impl Diagnoser<'_> {
+    pub(super) fn diagnose_job(&self, job: &Job) -> Vec<Cause> {
         let meta = job.metadata.clone().unwrap_or_default();
         let spec = job.spec.clone().unwrap_or_default();
         let status = job.status.clone().unwrap_or_default();
         let subject = format!("job/{}", meta.name);
-        let mut causes = going(&subject, &object::from(job.clone()), self);
-        if holds(&status.conditions, "Complete") {
+        let mut causes = waiting_for_dependents(&subject, &object::from(job.clone()), self);
+        if is_condition_true(&status.conditions, "Complete") {
             return causes;
         }
         let failed = condition(&status.conditions, "Failed").filter(|it| it.status == "True");
@@ -24,7 +24,15 @@ impl Look<'_> {
             let hint = format!(
                 "`ctl logs {subject}` shows their output; run `ctl delete {subject}` before you apply it again"
             );
-            causes.push(cause(Severity::Error, &subject, word(&failed.reason, "Failed"), message).hint(hint));
+            causes.push(
+                cause(
+                    Severity::Error,
+                    &subject,
+                    non_empty_or(&failed.reason, "Failed"),
+                    message,
+                )
+                .hint(hint),
+            );
         } else if spec.suspend {
             let message = "it is suspended and has no pods";
             let hint = "apply it with spec.suspend false";
@@ -34,12 +42,12 @@ impl Look<'_> {
             let hint = "apply it with another parallelism";
             causes.push(cause(Severity::Waiting, &subject, "Paused", message).hint(hint));
         } else if status.active == 0
-            && let Some(time) = job::next_try(&status, self.now_ms)
+            && let Some(time) = job::backoff_until(&status, self.now_ms)
         {
             let message = format!(
                 "{} pods in a row have failed; the next one starts in {}",
                 status.failed_in_a_row,
-                span(time - self.now_ms)
+                format_duration(time - self.now_ms)
             );
             let hint = format!("`ctl logs {subject}` shows the output of the last one");
             causes.push(cause(Severity::Waiting, &subject, "BackOff", message).hint(hint));
@@ -55,13 +63,13 @@ impl Look<'_> {
             causes.push(cause(
                 Severity::Error,
                 &subject,
-                word(&missing.reason, "ReplicaFailure"),
+                non_empty_or(&missing.reason, "ReplicaFailure"),
                 missing.message.clone(),
             ));
         }
         let pods = self.state.owned_by(&meta.uid).filter_map(object::into::<Pod>);
         let has_succeeded = |pod: &Pod| pod.status.as_ref().is_some_and(|it| it.phase == "Succeeded");
-        causes.extend(self.pods_of(pods.filter(|pod| !has_succeeded(pod))));
+        causes.extend(self.unready_pod_causes(pods.filter(|pod| !has_succeeded(pod))));
         causes
     }
 }

@@ -5,16 +5,16 @@ use model::{Kind, object};
 use proto::v1::{Namespace, Pod};
 
 use super::workload::CAUSES_MAX;
-use super::{Cause, Look, Severity, cause};
+use super::{Cause, Diagnoser, Severity, cause};
 
-impl Look<'_> {
-    pub(super) fn namespace(&self, namespace: &Namespace) -> Vec<Cause> {
+impl Diagnoser<'_> {
+    pub(super) fn diagnose_namespace(&self, namespace: &Namespace) -> Vec<Cause> {
         let meta = namespace.metadata.clone().unwrap_or_default();
         let Some(requested) = &meta.deletion_timestamp else {
             return Vec::new();
         };
         let (name, subject) = (meta.name.as_str(), format!("namespace/{}", meta.name));
-        let remaining = self.state.remaining(name);
+        let remaining = self.state.remaining_content(name);
         let mut message = format!("deletion was requested {} ago", self.ago(Some(requested)));
         let counts = remaining.resources.iter();
         let counts = Vec::from_iter(counts.map(|((resource, _), count)| format!("{count} {resource}")));
@@ -41,7 +41,7 @@ impl Look<'_> {
         let pods = self.state.list(Kind::Pod, Some(name), None).take(CAUSES_MAX);
         causes.extend(
             pods.filter_map(object::into::<Pod>)
-                .flat_map(|pod| self.going(&pod)),
+                .flat_map(|pod| self.terminating_pod(&pod)),
         );
         causes
     }

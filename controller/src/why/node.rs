@@ -2,10 +2,10 @@
 
 use proto::v1::Node;
 
-use super::{Cause, Look, Severity, cause, condition, word};
+use super::{Cause, Diagnoser, Severity, cause, condition, non_empty_or};
 
-impl Look<'_> {
-    pub(super) fn node(&self, node: &Node) -> Vec<Cause> {
+impl Diagnoser<'_> {
+    pub(super) fn diagnose_node(&self, node: &Node) -> Vec<Cause> {
         let meta = node.metadata.clone().unwrap_or_default();
         let subject = format!("node/{}", meta.name);
         let conditions = node.status.as_ref().map_or(&[][..], |status| &status.conditions);
@@ -24,10 +24,10 @@ impl Look<'_> {
                 let since = self.ago(ready.last_transition_time.as_ref());
                 let message = format!(
                     "{} (since {since})",
-                    word(&ready.message, "the node is not ready")
+                    non_empty_or(&ready.message, "the node is not ready")
                 );
                 causes.push(
-                    cause(Severity::Error, &subject, word(&ready.reason, "NotReady"), message)
+                    cause(Severity::Error, &subject, non_empty_or(&ready.reason, "NotReady"), message)
                         .hint("is the machine up, bulkhead-agent running there, and a controller reachable from it?"),
                 );
             }

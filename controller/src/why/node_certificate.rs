@@ -2,14 +2,14 @@
 
 use proto::v1::Node;
 
-use super::{Cause, Look, Severity, cause, holds};
+use super::{Cause, Diagnoser, Severity, cause, is_condition_true};
 use crate::events::millis;
 use crate::session::CERTIFICATE_EXPIRED;
 
-impl Look<'_> {
+impl Diagnoser<'_> {
     pub(super) fn node_certificate(&self, node: &Node) -> Option<Cause> {
         let (meta, status) = (node.metadata.as_ref()?, node.status.as_ref());
-        if status.is_some_and(|status| holds(&status.conditions, "Ready")) {
+        if status.is_some_and(|status| is_condition_true(&status.conditions, "Ready")) {
             return None;
         }
         let subject = format!("node/{}", meta.name);
@@ -61,12 +61,12 @@ mod tests {
                 status: Some(status),
                 ..Default::default()
             };
-            let look = Look {
+            let diagnoser = Diagnoser {
                 state: &state::State::new(),
                 events: &|_| Vec::new(),
                 now_ms,
             };
-            look.node_certificate(&node).map(|cause| cause.message)
+            diagnoser.node_certificate(&node).map(|cause| cause.message)
         };
         let expired = "the node's certificate expired 60s ago";
         assert_eq!(explain("Unknown", 61_000).as_deref(), Some(expired));

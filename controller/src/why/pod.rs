@@ -4,7 +4,10 @@ use model::{Kind, object, resize, sidecar};
 use proto::v1::{Condition, ContainerStateWaiting, ContainerStatus, Event, Node, Pod, PodStatus};
 use reconcile::scheduler;
 
-use super::{Cause, Look, Severity, cause, condition, end_text, holds, names, span, word};
+use super::{
+    Cause, Diagnoser, Severity, cause, condition, format_duration, format_names, is_condition_true,
+    non_empty_or, termination_summary,
+};
 use crate::events::millis;
 
 /// The maximum age of a warning event that is still relevant.
@@ -12,23 +15,23 @@ const RECENT_MS: i64 = 10 * 60 * 1000;
 /// The most warning events that are added to the reasons.
 const WARNINGS_MAX: usize = 3;
 
-impl Look<'_> {
-    pub(super) fn pod(&self, pod: &Pod) -> Vec<Cause> {
+impl Diagnoser<'_> {
+    pub(super) fn diagnose_pod(&self, pod: &Pod) -> Vec<Cause> {
         let meta = pod.metadata.clone().unwrap_or_default();
         let subject = format!("pod/{}", meta.name);
         let none = PodStatus::default();
         let status = pod.status.as_ref().unwrap_or(&none);
-        let bound = holds(&status.conditions, "PodScheduled");
+        let bound = is_condition_true(&status.conditions, "PodScheduled");
         let ended = matches!(status.phase.as_str(), "Succeeded" | "Failed");
 
-        let mut causes = self.going(pod);
+        let mut causes = self.terminating_pod(pod);
         if !bound && !ended && meta.deletion_timestamp.is_none() {
-            causes.extend(self.unplaced(&subject, pod, status));
+            causes.extend(self.unscheduled(&subject, pod, status));
             return causes;
         }
         let node = pod.spec.as_ref().map_or("", |spec| spec.node_name.as_str());
         if !ended {
-            causes.extend(self.its_node(node));
+            causes.extend(self.node_problems(node));
             causes.extend(self.cannot_move(pod).or_else(|| self.may_still_run(pod)));
         }
         if let Some(isolated) = condition(&status.conditions, "Isolated").filter(|it| it.status == "False") {
@@ -36,8 +39,8 @@ impl Look<'_> {
                 cause(
                     Severity::Error,
                     &subject,
-                    word(&isolated.reason, "NotIsolated"),
-                    word(&isolated.message, "its isolation is weaker than requested"),
+                    non_empty_or(&isolated.reason, "NotIsolated"),
+                    non_empty_or(&isolated.message, "its isolation is weaker than requested"),
                 )
                 .hint(format!("`ctl inspect {subject}` shows each layer")),
             );
@@ -49,7 +52,8 @@ impl Look<'_> {
         let before = causes.len();
         // Sidecars keep running and must be ready, like regular containers.
         let spec = pod.spec.as_ref();
-        let lasts = |name: &str| spec.is_some_and(|spec| sidecar::lasting(spec).any(|one| one.name == name));
+        let lasts =
+            |name: &str| spec.is_some_and(|spec| sidecar::long_running(spec).any(|one| one.name == name));
         let containers = status
             .init_container_statuses
             .iter()
@@ -61,14 +65,14 @@ impl Look<'_> {
                     .map(|container| (container, false)),
             );
         for (container, init) in containers {
-            causes.extend(self.container(&subject, container, init, ended));
+            causes.extend(self.diagnose_container(&subject, container, init, ended));
         }
         if status.phase == "Failed" && !causes.iter().any(|cause| cause.severity == Severity::Error) {
-            let message = word(&status.message, "the pod has failed and is not started again");
+            let message = non_empty_or(&status.message, "the pod has failed and is not started again");
             causes.push(cause(
                 Severity::Error,
                 &subject,
-                word(&status.reason, "Failed"),
+                non_empty_or(&status.reason, "Failed"),
                 message,
             ));
         }
@@ -90,11 +94,11 @@ impl Look<'_> {
         // Fall back to the Ready condition if no container explains the problem.
         let ready = condition(&status.conditions, "Ready").filter(|ready| ready.status != "True");
         if let Some(ready) = ready.filter(|_| causes.len() == before && !ended) {
-            let message = word(&ready.message, "the pod is not ready");
+            let message = non_empty_or(&ready.message, "the pod is not ready");
             causes.push(cause(
                 Severity::Waiting,
                 &subject,
-                word(&ready.reason, "NotReady"),
+                non_empty_or(&ready.reason, "NotReady"),
                 message,
             ));
         }
@@ -105,20 +109,20 @@ impl Look<'_> {
     }
 
     /// Explains why a deleted pod still exists.
-    pub(super) fn going(&self, pod: &Pod) -> Vec<Cause> {
+    pub(super) fn terminating_pod(&self, pod: &Pod) -> Vec<Cause> {
         let meta = pod.metadata.clone().unwrap_or_default();
-        let Some(asked) = &meta.deletion_timestamp else {
+        let Some(requested_at) = &meta.deletion_timestamp else {
             return Vec::new();
         };
         let subject = format!("pod/{}", meta.name);
         let grace = i64::from(meta.deletion_grace_period_seconds.unwrap_or(0));
-        let since_ms = self.now_ms.saturating_sub(millis(Some(asked)));
+        let since_ms = self.now_ms.saturating_sub(millis(Some(requested_at)));
         let mut message = format!(
             "deletion was requested {} ago; its containers have {grace} s to exit",
-            span(since_ms)
+            format_duration(since_ms)
         );
         let conditions = pod.status.as_ref().map_or(&[][..], |status| &status.conditions);
-        if let Some(preempted) = preempted(conditions) {
+        if let Some(preempted) = preemption_condition(conditions) {
             message.push_str("; it was preempted: ");
             message.push_str(&preempted.message);
         }
@@ -127,7 +131,7 @@ impl Look<'_> {
             .status
             .as_ref()
             .map(|status| &status.message)
-            .filter(|said| !said.is_empty())
+            .filter(|reported| !reported.is_empty())
         {
             message.push_str("; ");
             message.push_str(doing);
@@ -135,20 +139,22 @@ impl Look<'_> {
         let late = since_ms > (grace + 10) * 1000;
         let hint = format!("`ctl delete {subject} --force` removes it without waiting");
         let severity = if late { Severity::Error } else { Severity::Waiting };
-        let told = cause(severity, &subject, "Terminating", message);
-        vec![if late { told.hint(hint) } else { told }]
+        let found = cause(severity, &subject, "Terminating", message);
+        vec![if late { found.hint(hint) } else { found }]
     }
 
-    fn unplaced(&self, subject: &str, pod: &Pod, status: &PodStatus) -> Vec<Cause> {
+    fn unscheduled(&self, subject: &str, pod: &Pod, status: &PodStatus) -> Vec<Cause> {
         let meta = pod.metadata.clone().unwrap_or_default();
-        let key = object::key_of(Kind::Pod, &meta.namespace, &meta.name);
+        let key = object::make_key(Kind::Pod, &meta.namespace, &meta.name);
         let reasons = scheduler::explain(self.state, &key);
         if reasons.is_empty() {
             let message = "it fits on a node and is about to be scheduled";
             return vec![cause(Severity::Waiting, subject, "NotPlacedYet", message)];
         }
-        let said = condition(&status.conditions, "PodScheduled").filter(|it| it.status == "False");
-        let summary = said.map_or("no node fits", |said| word(&said.message, "no node fits"));
+        let reported = condition(&status.conditions, "PodScheduled").filter(|it| it.status == "False");
+        let summary = reported.map_or("no node fits", |reported| {
+            non_empty_or(&reported.message, "no node fits")
+        });
         if !status.nominated_node_name.is_empty() {
             return vec![self.preempting(subject, pod, &status.nominated_node_name)];
         }
@@ -156,12 +162,12 @@ impl Look<'_> {
         for reason in &reasons {
             let message = match reason.nodes.as_slice() {
                 [] => reason.message.clone(),
-                nodes => format!("{}: {}", names(nodes), reason.message),
+                nodes => format!("{}: {}", format_names(nodes), reason.message),
             };
             let first = reason.nodes.first().map_or("NAME", String::as_str);
             causes.push(
                 cause(Severity::Error, subject, "NodesDoNotFit", message)
-                    .hint(placing_hint(&reason.message, first)),
+                    .hint(scheduling_hint(&reason.message, first)),
             );
         }
         causes
@@ -173,7 +179,7 @@ impl Look<'_> {
         let own = format!("{}/{} ", meta.namespace, meta.name);
         let ends_for_it = |other: &Pod| {
             let conditions = other.status.as_ref().map_or(&[][..], |status| &status.conditions);
-            let preempted = preempted(conditions);
+            let preempted = preemption_condition(conditions);
             preempted.is_some_and(|condition| condition.message.starts_with(&own))
         };
         let ending = self.state.pods_on(node).filter(ends_for_it);
@@ -184,7 +190,7 @@ impl Look<'_> {
             ),
             ending => format!(
                 "no node has capacity; lower-priority pods on {node} are being preempted: {}",
-                names(ending)
+                format_names(ending)
             ),
         };
         let hint = "with preemptionPolicy: Never in its priority class it would wait instead";
@@ -192,11 +198,11 @@ impl Look<'_> {
     }
 
     /// Returns the problems of the pod's node.
-    fn its_node(&self, name: &str) -> Vec<Cause> {
+    fn node_problems(&self, name: &str) -> Vec<Cause> {
         if name.is_empty() {
             return Vec::new();
         }
-        match self.state.get(&object::key_of(Kind::Node, "", name)) {
+        match self.state.get(&object::make_key(Kind::Node, "", name)) {
             None => vec![cause(
                 Severity::Error,
                 &format!("node/{name}"),
@@ -204,14 +210,15 @@ impl Look<'_> {
                 "the node of this pod was deleted",
             )],
             Some(node) => {
-                let mut causes = object::of::<Node>(&node).map_or_else(Vec::new, |node| self.node(node));
+                let mut causes =
+                    object::of::<Node>(&node).map_or_else(Vec::new, |node| self.diagnose_node(node));
                 causes.retain(|cause| cause.reason != "Cordoned"); // a cordon does not affect running pods
                 causes
             }
         }
     }
 
-    fn container(
+    fn diagnose_container(
         &self,
         subject: &str,
         container: &ContainerStatus,
@@ -226,19 +233,19 @@ impl Look<'_> {
             .as_ref()
             .and_then(|last| last.terminated.as_ref());
         if let Some(waiting) = &state.waiting {
-            let mut message = format!("{what} {name}: {}", word(&waiting.message, "waits"));
+            let mut message = format!("{what} {name}: {}", non_empty_or(&waiting.message, "waits"));
             if let Some(last) = last {
-                message.push_str(&format!("; last time: {}", end_text(last)));
+                message.push_str(&format!("; last time: {}", termination_summary(last)));
             }
             if let Some(next) = &waiting.next_try_at {
                 let left = millis(Some(next)).saturating_sub(self.now_ms);
-                message.push_str(&format!("; next try in {}", span(left)));
+                message.push_str(&format!("; next try in {}", format_duration(left)));
             }
             let severity = match waiting.reason.as_str() {
                 "" | "ContainerCreating" | "PodInitializing" | "Pulling" => Severity::Waiting,
                 _ => Severity::Error,
             };
-            let reason = word(&waiting.reason, "Waiting");
+            let reason = non_empty_or(&waiting.reason, "Waiting");
             return Some(
                 cause(severity, subject, reason, message).hint(waiting_hint(waiting, subject, name)),
             );
@@ -247,7 +254,7 @@ impl Look<'_> {
             if terminated.exit_code == 0 && terminated.signal == 0 {
                 return None;
             }
-            let message = format!("{what} {name} ended: {}", end_text(terminated));
+            let message = format!("{what} {name} ended: {}", termination_summary(terminated));
             let hint = match terminated.reason.as_str() {
                 "OOMKilled" => "raise its memory limit, or reduce its memory use".to_owned(),
                 _ => format!("`ctl logs {} -c {name}` shows its output", pod_name(subject)),
@@ -256,7 +263,7 @@ impl Look<'_> {
                 cause(
                     Severity::Error,
                     subject,
-                    word(&terminated.reason, "Error"),
+                    non_empty_or(&terminated.reason, "Error"),
                     message,
                 )
                 .hint(hint),
@@ -284,21 +291,21 @@ impl Look<'_> {
             let message = format!(
                 "{what} {name} was restarted {restarts} times, the last time {} ago: {}",
                 self.ago(last.finished_at.as_ref()),
-                end_text(last)
+                termination_summary(last)
             );
             cause(Severity::Info, subject, "Restarted", message)
         })
     }
 
     /// Returns recent warning events that no reason mentions yet, such as failed probes and missing volumes.
-    fn warnings(&self, subject: &str, uid: &str, told: &[Cause]) -> Vec<Cause> {
+    fn warnings(&self, subject: &str, uid: &str, found: &[Cause]) -> Vec<Cause> {
         let recent = |event: &Event| {
             let last = millis(event.last_timestamp.as_ref());
             event.r#type == "Warning" && self.now_ms.saturating_sub(last) <= RECENT_MS
         };
         let mut events = (self.events)(uid);
         events.retain(|event| {
-            recent(event) && !told.iter().any(|cause| cause.message.contains(&event.message))
+            recent(event) && !found.iter().any(|cause| cause.message.contains(&event.message))
         });
         events.reverse();
         let shown = events.into_iter().take(WARNINGS_MAX).map(|event| {
@@ -308,7 +315,12 @@ impl Look<'_> {
             };
             let ago = self.ago(event.last_timestamp.as_ref());
             let message = format!("{}{times}, {ago} ago", event.message);
-            cause(Severity::Info, subject, word(&event.reason, "Warning"), message)
+            cause(
+                Severity::Info,
+                subject,
+                non_empty_or(&event.reason, "Warning"),
+                message,
+            )
         });
         shown.collect()
     }
@@ -319,7 +331,7 @@ fn pod_name(subject: &str) -> &str {
     subject.strip_prefix("pod/").unwrap_or(subject)
 }
 
-fn placing_hint(message: &str, node: &str) -> String {
+fn scheduling_hint(message: &str, node: &str) -> String {
     if message.starts_with("lack memory") || message.starts_with("lack cpu") {
         "lower resources.requests, remove other pods, or add a node".to_owned()
     } else if message.starts_with("cordoned") {
@@ -406,7 +418,7 @@ fn config_hint(message: &str) -> &'static str {
 }
 
 /// Returns the condition that marks a preempted pod.
-fn preempted(conditions: &[Condition]) -> Option<&Condition> {
+fn preemption_condition(conditions: &[Condition]) -> Option<&Condition> {
     condition(conditions, "DisruptionTarget").filter(|it| it.reason == "PreemptionByScheduler")
 }
 

@@ -4,16 +4,17 @@ use std::net::IpAddr;
 
 use model::kinds::ingress::NODE_LABEL;
 use model::kinds::network_policy::{
-    INGRESS, INGRESS_CONTROLLER, block_contains, includes_port, is_about, selects, selects_ingress_controller,
+    INGRESS, INGRESS_CONTROLLER, block_contains, has_policy_type, includes_port, selects,
+    selects_ingress_controller,
 };
 use model::kinds::service::{LOCAL, pod_port};
 use model::{Kind, object};
 use proto::v1::object::Object as Any;
 use proto::v1::{NetworkPolicy, NetworkPolicyPeer, Node, Object, Pod, Service, ServicePort};
-use state::view::{holding, selected};
+use state::view::{policies_selecting, selected_pods};
 
 use super::service::is_ready;
-use super::{Cause, Look, Severity, cause, holds, names};
+use super::{Cause, Diagnoser, Severity, cause, format_names, is_condition_true};
 
 /// Ready pods of one Service that are checked. The check costs pods times nodes times peers, and replicas repeat each other.
 const PODS_MAX: usize = 20;
@@ -29,17 +30,17 @@ struct Isolation<'a> {
     peers: Vec<&'a NetworkPolicyPeer>,
 }
 
-impl Look<'_> {
-    pub(super) fn policies(&self, object: &Object) -> Option<Cause> {
+impl Diagnoser<'_> {
+    pub(super) fn selecting_policies(&self, object: &Object) -> Option<Cause> {
         let Some(Any::Pod(pod)) = &object.object else {
             return None;
         };
         let meta = object::meta(object);
-        let holding = holding(self.state, &meta.namespace, &meta.labels);
+        let holding = policies_selecting(self.state, &meta.namespace, &meta.labels);
         if holding.is_empty() {
             return None;
         }
-        let shown = names(&holding);
+        let shown = format_names(&holding);
         let is_node = pod.spec.as_ref().is_some_and(|spec| spec.host_network);
         let message = match is_node {
             true => format!(
@@ -49,8 +50,8 @@ impl Look<'_> {
         };
         let subject = format!("pod/{}", meta.name);
         let first = holding.first().map_or("NAME", String::as_str);
-        let told = cause(Severity::Info, &subject, "NetworkPolicy", message);
-        Some(told.hint(format!(
+        let finding = cause(Severity::Info, &subject, "NetworkPolicy", message);
+        Some(finding.hint(format!(
             "`ctl describe networkpolicy/{first}` shows the allowed traffic"
         )))
     }
@@ -127,7 +128,7 @@ impl Look<'_> {
         if policies.is_empty() {
             return Default::default();
         }
-        let ready = selected(self.state, service).into_iter().filter(is_ready);
+        let ready = selected_pods(self.state, service).into_iter().filter(is_ready);
         (policies, ready.take(PODS_MAX).collect())
     }
 
@@ -136,14 +137,14 @@ impl Look<'_> {
         let is_up = |node: &Node| {
             node.status
                 .as_ref()
-                .is_some_and(|it| holds(&it.conditions, "Ready"))
+                .is_some_and(|it| is_condition_true(&it.conditions, "Ready"))
         };
         let nodes = self.state.nodes();
         let blocked = nodes.filter(|node| is_up(node) && filter(node) && !isolation.admits(node));
         let blocked: Vec<String> = blocked
             .filter_map(|node| Some(node.metadata.as_ref()?.name.clone()))
             .collect();
-        (!blocked.is_empty()).then(|| names(&blocked))
+        (!blocked.is_empty()).then(|| format_names(&blocked))
     }
 }
 
@@ -162,7 +163,11 @@ impl<'a> Isolation<'a> {
             peers: Vec::new(),
         };
         for policy in policies.iter().filter(|policy| selects(policy, &meta.labels)) {
-            let Some(rules) = policy.spec.as_ref().filter(|rules| is_about(rules, INGRESS)) else {
+            let Some(rules) = policy
+                .spec
+                .as_ref()
+                .filter(|rules| has_policy_type(rules, INGRESS))
+            else {
                 continue;
             };
             isolation.policies.push(policy.metadata.as_ref()?.name.clone());
@@ -192,7 +197,7 @@ impl<'a> Isolation<'a> {
             "at port {} of pod {}, NetworkPolicy {}",
             self.port,
             self.pod,
-            names(&self.policies)
+            format_names(&self.policies)
         )
     }
 }

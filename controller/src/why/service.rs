@@ -1,25 +1,25 @@
 //! Services: whether they have endpoints, and why their pods are not ready.
 
-use model::kinds::endpoint_slice::SERVICE;
-use model::kinds::service::{EXTERNAL_NAME, pod_port, selector_text};
+use model::kinds::endpoint_slice::SERVICE_NAME_LABEL;
+use model::kinds::service::{EXTERNAL_NAME, format_selector, pod_port};
 use proto::v1::{Pod, Service, ServiceSpec};
-use state::view::selected;
+use state::view::selected_pods;
 
-use super::{Cause, Look, Severity, cause, condition, holds};
+use super::{Cause, Diagnoser, Severity, cause, condition, is_condition_true};
 use crate::events::millis;
 
 /// Most unready pods to explain; their reasons repeat.
 const PODS_MAX: usize = 5;
 
-impl Look<'_> {
-    pub(super) fn service(&self, service: &Service) -> Vec<Cause> {
-        let mut causes = self.endpoints(service);
+impl Diagnoser<'_> {
+    pub(super) fn diagnose_service(&self, service: &Service) -> Vec<Cause> {
+        let mut causes = self.diagnose_endpoints(service);
         causes.extend(self.blocked_ports(service));
         causes
     }
 
     /// Explains why a Service lacks endpoints.
-    pub(super) fn endpoints(&self, service: &Service) -> Vec<Cause> {
+    pub(super) fn diagnose_endpoints(&self, service: &Service) -> Vec<Cause> {
         let meta = service.metadata.clone().unwrap_or_default();
         let (Some(spec), subject) = (&service.spec, format!("service/{}", meta.name)) else {
             return Vec::new();
@@ -29,23 +29,23 @@ impl Look<'_> {
             return Vec::new();
         }
         if spec.selector.is_empty() {
-            if self.state.is_written(service) {
+            if self.state.has_manual_endpoints(service) {
                 return Vec::new();
             }
             let message =
                 "no endpoint: it has no selector, and no EndpointSlice has an endpoint for its port names";
             let hint = format!(
-                "set spec.selector, or create an EndpointSlice with the label {SERVICE}: {} and the Service's port names",
+                "set spec.selector, or create an EndpointSlice with the label {SERVICE_NAME_LABEL}: {} and the Service's port names",
                 meta.name
             );
             return vec![cause(Severity::Error, &subject, "NoEndpoint", message).hint(hint)];
         }
-        let pods: Vec<Pod> = selected(self.state, service);
+        let pods: Vec<Pod> = selected_pods(self.state, service);
         if pods.is_empty() {
             let message = format!(
                 "no endpoint: no pod of namespace {} has the labels {}",
                 meta.namespace,
-                selector_text(spec)
+                format_selector(spec)
             );
             let hint = format!(
                 "`ctl get pods -n {} --show-labels` lists the pods and their labels",
@@ -53,7 +53,7 @@ impl Look<'_> {
             );
             return vec![cause(Severity::Error, &subject, "NoEndpoint", message).hint(hint)];
         }
-        if pods.iter().all(is_ending) {
+        if pods.iter().all(is_terminating) {
             let message = format!("no endpoint soon: all of its {} pods are terminating", pods.len());
             return vec![cause(Severity::Error, &subject, "NoEndpoint", message)];
         }
@@ -64,17 +64,22 @@ impl Look<'_> {
                 "no endpoint: {} of {} pods are not ready{}",
                 others.len(),
                 pods.len(),
-                self.since(&others)
+                self.unready_duration(&others)
             );
             causes.push(cause(Severity::Error, &subject, "NoEndpoint", message));
         }
-        causes.extend(nameless(&subject, spec, &pods));
-        causes.extend(others.iter().take(PODS_MAX).flat_map(|pod| self.pod(pod)));
+        causes.extend(missing_named_ports(&subject, spec, &pods));
+        causes.extend(
+            others
+                .iter()
+                .take(PODS_MAX)
+                .flat_map(|pod| self.diagnose_pod(pod)),
+        );
         causes
     }
 
     /// Formats the time since the last of these pods became unready.
-    fn since(&self, pods: &[&Pod]) -> String {
+    fn unready_duration(&self, pods: &[&Pod]) -> String {
         let changed = pods.iter().filter_map(|pod| {
             let ready = condition(&pod.status.as_ref()?.conditions, "Ready")?;
             ready.last_transition_time.as_ref()
@@ -86,7 +91,7 @@ impl Look<'_> {
     }
 }
 
-fn is_ending(pod: &Pod) -> bool {
+fn is_terminating(pod: &Pod) -> bool {
     pod.metadata
         .as_ref()
         .is_some_and(|meta| meta.deletion_timestamp.is_some())
@@ -95,16 +100,16 @@ fn is_ending(pod: &Pod) -> bool {
 pub(super) fn is_ready(pod: &Pod) -> bool {
     pod.status
         .as_ref()
-        .is_some_and(|status| holds(&status.conditions, "Ready"))
+        .is_some_and(|status| is_condition_true(&status.conditions, "Ready"))
 }
 
 /// Reports named target ports that no container has.
-fn nameless(subject: &str, spec: &ServiceSpec, pods: &[Pod]) -> Vec<Cause> {
+fn missing_named_ports(subject: &str, spec: &ServiceSpec, pods: &[Pod]) -> Vec<Cause> {
     let lost = spec.ports.iter().filter(|port| {
         let mut specs = pods.iter().filter_map(|pod| pod.spec.as_ref());
         specs.all(|spec| pod_port(port, spec) == 0)
     });
-    let told = lost.map(|port| {
+    let findings = lost.map(|port| {
         let name = match port.target_port.as_ref().and_then(|target| target.value.as_ref()) {
             Some(proto::v1::int_or_string::Value::Text(name)) => name.as_str(),
             _ => "",
@@ -116,5 +121,5 @@ fn nameless(subject: &str, spec: &ServiceSpec, pods: &[Pod]) -> Vec<Cause> {
         cause(Severity::Error, subject, "NoPort", message)
             .hint("declare the name in the containers' ports, or set targetPort to a number")
     });
-    told.collect()
+    findings.collect()
 }

@@ -6,16 +6,16 @@ use model::kinds::stateful_set::{PARALLEL, REVISION, is_on_delete, partition};
 use model::{Kind, at_most_once, object};
 use proto::v1::{Node, ObjectMeta, Pod, StatefulSet, StatefulSetSpec};
 
-use super::workload::going;
-use super::{Cause, Look, Severity, cause, holds};
+use super::workload::waiting_for_dependents;
+use super::{Cause, Diagnoser, Severity, cause, is_condition_true};
 
-impl Look<'_> {
-    pub(super) fn stateful_set(&self, set: &StatefulSet) -> Vec<Cause> {
+impl Diagnoser<'_> {
+    pub(super) fn diagnose_stateful_set(&self, set: &StatefulSet) -> Vec<Cause> {
         let meta = set.metadata.clone().unwrap_or_default();
         let spec = set.spec.clone().unwrap_or_default();
         let status = set.status.clone().unwrap_or_default();
         let subject = format!("statefulset/{}", meta.name);
-        let mut causes = going(&subject, &object::from(set.clone()), self);
+        let mut causes = waiting_for_dependents(&subject, &object::from(set.clone()), self);
         if !causes.is_empty() {
             return causes;
         }
@@ -25,7 +25,7 @@ impl Look<'_> {
         if status.available_replicas < wanted {
             let message = format!("{} of {wanted} pods are available", status.available_replicas);
             causes.push(cause(Severity::Waiting, &subject, "Unavailable", message));
-            causes.extend(self.missing(&subject, &meta, &spec, &pods));
+            causes.extend(self.missing_pod(&subject, &meta, &spec, &pods));
         }
         let is_old = |pod: &&Pod| {
             let labels = pod.metadata.as_ref().map(|meta| &meta.labels);
@@ -34,8 +34,8 @@ impl Look<'_> {
         let old = pods.values().filter(is_old).count();
         if old > 0 && is_on_delete(&spec) {
             let message = format!("{old} pods have an old template and keep it until they are deleted");
-            let told = cause(Severity::Info, &subject, "OnDelete", message);
-            causes.push(told.hint(format!(
+            let finding = cause(Severity::Info, &subject, "OnDelete", message);
+            causes.push(finding.hint(format!(
                 "`ctl delete pod/{}-N` recreates a pod with the new template",
                 meta.name
             )));
@@ -47,13 +47,13 @@ impl Look<'_> {
             causes.push(cause(Severity::Info, &subject, "Partition", message));
         }
         let rolls = old > 0 && !is_on_delete(&spec) && partition(&spec) == 0;
-        causes.extend(halted(&subject, &meta, &spec, &pods, rolls));
-        causes.extend(self.pods_of(pods.into_values()));
+        causes.extend(halted_operation(&subject, &meta, &spec, &pods, rolls));
+        causes.extend(self.unready_pod_causes(pods.into_values()));
         causes
     }
 
     /// Explains why the first missing pod is not created.
-    fn missing(
+    fn missing_pod(
         &self,
         subject: &str,
         meta: &ObjectMeta,
@@ -67,36 +67,36 @@ impl Look<'_> {
         let template = spec.template.as_ref().and_then(|template| template.spec.as_ref());
         let account = template.map_or("", |spec| &spec.service_account_name);
         let is_there = |kind, name: &str| {
-            let key = object::key_of(kind, &meta.namespace, name);
+            let key = object::make_key(kind, &meta.namespace, name);
             self.state.get(&key).is_some()
         };
         if !["", "default"].contains(&account) && !is_there(Kind::ServiceAccount, account) {
             let message = format!("{first} is not created: the service account {account} does not exist");
-            let told = cause(Severity::Error, subject, "FailedCreate", message);
-            return Some(told.hint(format!("`ctl create serviceaccount {account}`")));
+            let finding = cause(Severity::Error, subject, "FailedCreate", message);
+            return Some(finding.hint(format!("`ctl create serviceaccount {account}`")));
         }
         let set = StatefulSet {
             metadata: Some(meta.clone()),
             spec: Some(spec.clone()),
             ..StatefulSet::default()
         };
-        if let Some(why) = self.state.keeps_from(&object::from(set)) {
+        if let Some(why) = self.state.pod_creation_blocker(&object::from(set)) {
             let message = format!("{first} is not created: {why}");
             return Some(cause(Severity::Error, subject, "FailedCreate", message));
         }
         if is_there(Kind::Pod, &first) {
             let message =
                 format!("{first} is not created: a pod that the StatefulSet does not own has this name");
-            let told = cause(Severity::Error, subject, "NameTaken", message);
-            return Some(told.hint(format!("`ctl delete pod/{first}` frees the name")));
+            let finding = cause(Severity::Error, subject, "NameTaken", message);
+            return Some(finding.hint(format!("`ctl delete pod/{first}` frees the name")));
         }
         let mut before = (start..end).map(named).map_while(|name| pods.get(&name));
         let waits_for = before.find(|pod| !is_ready(pod)).map(name);
         let waits_for = waits_for.filter(|_| spec.pod_management_policy != PARALLEL)?;
         let message =
             format!("{first} is created once {waits_for} is ready (podManagementPolicy: OrderedReady)");
-        let told = cause(Severity::Waiting, subject, "Ordered", message);
-        Some(told.hint(format!("`ctl why pod/{waits_for}`")))
+        let finding = cause(Severity::Waiting, subject, "Ordered", message);
+        Some(finding.hint(format!("`ctl why pod/{waits_for}`")))
     }
 
     /// Reports a StatefulSet's pod on a lost node. It is not replaced, because the original may still be running.
@@ -107,23 +107,23 @@ impl Look<'_> {
             .iter()
             .filter(|owner| owner.controller == Some(true));
         managers.find(|owner| owner.kind == Kind::StatefulSet.as_str())?;
-        if at_most_once::is_asked(&meta.annotations) {
+        if at_most_once::is_requested(&meta.annotations) {
             return None; // the fence allows an automatic replacement
         }
         let node = pod.spec.as_ref().map(|spec| spec.node_name.as_str())?;
-        let lost = self.state.get(&object::key_of(Kind::Node, "", node))?;
+        let lost = self.state.get(&object::make_key(Kind::Node, "", node))?;
         let status = object::of::<Node>(&lost)?.status.as_ref()?;
-        if holds(&status.conditions, "Ready") {
+        if is_condition_true(&status.conditions, "Ready") {
             return None;
         }
         let message = format!("{} may still run on {node}, so it is not replaced", name(pod));
-        let told = cause(
+        let finding = cause(
             Severity::Waiting,
             &format!("pod/{}", name(pod)),
             "NodeLost",
             message,
         );
-        Some(told.hint(format!(
+        Some(finding.hint(format!(
             "if {node} is permanently down: `ctl delete node/{node}`. For automatic failover, annotate the template with {}",
             at_most_once::ANNOTATION
         )))
@@ -131,7 +131,7 @@ impl Look<'_> {
 }
 
 /// Names the unready pod for which an ordered scale-down or rollout waits.
-fn halted(
+fn halted_operation(
     subject: &str,
     meta: &ObjectMeta,
     spec: &StatefulSetSpec,
@@ -172,7 +172,7 @@ fn halted(
 
 fn is_ready(pod: &Pod) -> bool {
     let status = pod.status.as_ref();
-    status.is_some_and(|status| holds(&status.conditions, "Ready"))
+    status.is_some_and(|status| is_condition_true(&status.conditions, "Ready"))
 }
 
 fn name(pod: &Pod) -> &str {

@@ -2,21 +2,21 @@
 
 use std::cmp::Reverse;
 
-use model::kinds::persistent_volume::{home, is_own, own_path};
+use model::kinds::persistent_volume::{is_provisioned, node_name, provisioned_path};
 use model::kinds::persistent_volume_claim::{BOUND, STORAGE};
 use model::{Kind, object, quantity};
 use proto::state::v1::Key;
 use proto::v1::volume::Source;
 use proto::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
-use state::show_bytes;
+use state::format_bytes;
 
-use super::{Cause, Look, Severity, cause, holds, names};
+use super::{Cause, Diagnoser, Severity, cause, format_names, is_condition_true};
 
-impl Look<'_> {
-    pub(super) fn claim(&self, claim: &PersistentVolumeClaim) -> Vec<Cause> {
+impl Diagnoser<'_> {
+    pub(super) fn diagnose_claim(&self, claim: &PersistentVolumeClaim) -> Vec<Cause> {
         let meta = claim.metadata.clone().unwrap_or_default();
         let subject = format!("pvc/{}", meta.name);
-        let pods = self.state.claim_is_kept_by(claim);
+        let pods = self.state.pods_using_claim(claim);
         let pods: Vec<String> = pods.into_iter().map(|pod| format!("pod/{}", pod.name)).collect();
         if meta.deletion_timestamp.is_some() {
             if pods.is_empty() {
@@ -24,7 +24,7 @@ impl Look<'_> {
             }
             let message = format!(
                 "it is deleted with its data once these pods no longer use it: {}",
-                names(&pods)
+                format_names(&pods)
             );
             let told = cause(Severity::Waiting, &subject, "InUse", message);
             return vec![told.hint("delete the workload that owns these pods, or scale it to 0")];
@@ -32,7 +32,7 @@ impl Look<'_> {
         if claim.status.as_ref().is_some_and(|status| status.phase == BOUND) {
             let volume = claim.spec.as_ref().map_or("", |spec| &spec.volume_name);
             return match self.volume_named(volume) {
-                Some(volume) => vec![self.place(&subject, &volume, &pods)],
+                Some(volume) => vec![self.data_location(&subject, &volume, &pods)],
                 None => vec![cause(
                     Severity::Error,
                     &subject,
@@ -41,7 +41,7 @@ impl Look<'_> {
                 )],
             };
         }
-        vec![match self.state.claim_waits_for(claim) {
+        vec![match self.state.claim_pending_reason(claim) {
             Some(why) => cause(Severity::Error, &subject, "Pending", why),
             None => cause(
                 Severity::Waiting,
@@ -56,19 +56,19 @@ impl Look<'_> {
     pub(super) fn cannot_move(&self, pod: &Pod) -> Option<Cause> {
         let (meta, spec) = (pod.metadata.as_ref()?, pod.spec.as_ref()?);
         let node = spec.node_name.as_str();
-        let lost = self.state.get(&object::key_of(Kind::Node, "", node))?;
-        if holds(&object::of::<Node>(&lost)?.status.as_ref()?.conditions, "Ready") {
+        let lost = self.state.get(&object::make_key(Kind::Node, "", node))?;
+        if is_condition_true(&object::of::<Node>(&lost)?.status.as_ref()?.conditions, "Ready") {
             return None;
         }
         let there = spec.volumes.iter().filter_map(|volume| {
             let Some(Source::PersistentVolumeClaim(source)) = &volume.source else {
                 return None;
             };
-            let key = object::key_of(Kind::PersistentVolumeClaim, &meta.namespace, &source.claim_name);
+            let key = object::make_key(Kind::PersistentVolumeClaim, &meta.namespace, &source.claim_name);
             let claim: PersistentVolumeClaim = object::into(self.state.get(&key)?)?;
             let volume = self.volume_named(&claim.spec?.volume_name)?;
             let size = volume.spec.as_ref()?.capacity.get(STORAGE)?.text.clone();
-            (home(&volume) == Some(node)).then(|| (format!("pvc/{}", key.name), size))
+            (node_name(&volume) == Some(node)).then(|| (format!("pvc/{}", key.name), size))
         });
         let (claims, sizes): (Vec<String>, Vec<String>) = there.unzip();
         if claims.is_empty() {
@@ -77,7 +77,7 @@ impl Look<'_> {
         let message = format!(
             "{} cannot move: the data of {} are on {node}",
             meta.name,
-            names(&claims)
+            format_names(&claims)
         );
         let hint = format!(
             "it resumes when {node} is back. If the node is permanently lost: `ctl delete node/{node} {} -n {}` (up to {} of data are lost)",
@@ -97,11 +97,11 @@ impl Look<'_> {
     }
 
     fn volume_named(&self, name: &str) -> Option<PersistentVolume> {
-        let key = object::key_of(Kind::PersistentVolume, "", name);
+        let key = object::make_key(Kind::PersistentVolume, "", name);
         object::into(self.state.get(&key)?)
     }
 
-    pub(super) fn volume(&self, volume: &PersistentVolume) -> Vec<Cause> {
+    pub(super) fn diagnose_volume(&self, volume: &PersistentVolume) -> Vec<Cause> {
         let meta = volume.metadata.clone().unwrap_or_default();
         let subject = format!("pv/{}", meta.name);
         let spec = volume.spec.clone().unwrap_or_default();
@@ -116,10 +116,10 @@ impl Look<'_> {
             (true, _) => {
                 let message = format!(
                     "its claim was deleted; the volume is deleted once {} has removed its data",
-                    home(volume).unwrap_or("its node")
+                    node_name(volume).unwrap_or("its node")
                 );
                 let removing = cause(Severity::Waiting, &subject, "Removing", message);
-                vec![removing, self.place(&subject, volume, &[])]
+                vec![removing, self.data_location(&subject, volume, &[])]
             }
             (false, BOUND) => {
                 let key = Key {
@@ -131,9 +131,9 @@ impl Look<'_> {
                     .state
                     .get(&key)
                     .and_then(object::into::<PersistentVolumeClaim>);
-                let pods = of.map(|claim| self.state.claim_is_kept_by(&claim));
+                let pods = of.map(|claim| self.state.pods_using_claim(&claim));
                 let pods = pods.into_iter().flatten().map(|pod| format!("pod/{}", pod.name));
-                vec![self.place(&subject, volume, &pods.collect::<Vec<_>>())]
+                vec![self.data_location(&subject, volume, &pods.collect::<Vec<_>>())]
             }
             (false, "Released") => {
                 let message = format!("{claim} was deleted, and its data are kept");
@@ -164,9 +164,11 @@ impl Look<'_> {
                 .volume_named(&self.state.key_by_uid(&reported.uid)?.name)?
                 .spec?;
             let (claim, size) = (spec.claim_ref?, spec.capacity.get(STORAGE)?);
-            let excess = reported.used.saturating_sub(quantity::of(size).ok()?.bytes());
+            let excess = reported
+                .used
+                .saturating_sub(quantity::from_proto(size).ok()?.bytes());
             (excess > 0).then(|| {
-                let (used, requested) = (show_bytes(reported.used), &size.text);
+                let (used, requested) = (format_bytes(reported.used), &size.text);
                 let text = format!(
                     "pvc/{} in {} uses about {used} of {requested}",
                     claim.name, claim.namespace
@@ -177,43 +179,43 @@ impl Look<'_> {
         let mut oversized: Vec<_> = oversized.collect();
         oversized.sort_unstable();
         let oversized: Vec<String> = oversized.into_iter().map(|(_, text)| text).collect();
-        let severity = match holds(&status.conditions, "DiskPressure") {
+        let severity = match is_condition_true(&status.conditions, "DiskPressure") {
             true => Severity::Error,
             false => Severity::Info,
         };
         let subject = format!("node/{}", node.metadata.as_ref()?.name);
-        let message = format!("claims exceed their request: {}", names(&oversized));
+        let message = format!("claims exceed their request: {}", format_names(&oversized));
         let hint = "Bulkhead never deletes this data: remove files from the volume, delete the claim, or enlarge the disk";
         (!oversized.is_empty()).then(|| cause(severity, &subject, "VolumeOverRequest", message).hint(hint))
     }
 
     /// Data on a node that has no PersistentVolume, for example after a restore. The data stays until a user removes it.
-    pub(super) fn left_volumes(&self, node: &Node) -> Option<Cause> {
+    pub(super) fn orphaned_volumes(&self, node: &Node) -> Option<Cause> {
         let told = node.status.iter().flat_map(|status| &status.volumes);
         let left = told.filter(|told| !told.removed && self.state.key_by_uid(&told.uid).is_none());
         let left: Vec<String> = left
             .map(|told| match told.claim.as_str() {
-                "" => own_path(&told.uid),
+                "" => provisioned_path(&told.uid),
                 claim => format!(
                     "{} (a new claim {claim} is reattached to it)",
-                    own_path(&told.uid)
+                    provisioned_path(&told.uid)
                 ),
             })
             .collect();
         let name = node.metadata.as_ref().map_or("", |meta| &meta.name);
-        let message = format!("it has data without a PersistentVolume: {}", names(&left));
+        let message = format!("it has data without a PersistentVolume: {}", format_names(&left));
         let told = cause(Severity::Info, &format!("node/{name}"), "VolumesLeft", message);
         let hint = "they are below the agent's data directory: remove them if they are no longer needed";
         (!left.is_empty()).then(|| told.hint(hint))
     }
 
     /// Reports the node that has a volume's data, and whether that node is available.
-    fn place(&self, subject: &str, volume: &PersistentVolume, pods: &[String]) -> Cause {
-        let Some(name) = home(volume) else {
+    fn data_location(&self, subject: &str, volume: &PersistentVolume, pods: &[String]) -> Cause {
+        let Some(name) = node_name(volume) else {
             let message = "its data are on whichever node the pod is on: Bulkhead does not manage them";
             return cause(Severity::Info, subject, "Fine", message);
         };
-        let node = self.state.get(&object::key_of(Kind::Node, "", name));
+        let node = self.state.get(&object::make_key(Kind::Node, "", name));
         let Some(node) = node.as_ref().and_then(object::of::<Node>) else {
             let message = format!("its data are on {name}, which is no longer a node of the cluster");
             let hint =
@@ -221,7 +223,7 @@ impl Look<'_> {
             return cause(Severity::Error, subject, "NodeGone", message).hint(hint);
         };
         let status = node.status.as_ref();
-        if !status.is_some_and(|status| holds(&status.conditions, "Ready")) {
+        if !status.is_some_and(|status| is_condition_true(&status.conditions, "Ready")) {
             let message =
                 format!("its data are on {name}, which is not ready: its pods cannot move to another node");
             let claim = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
@@ -234,22 +236,22 @@ impl Look<'_> {
         let size = volume.spec.as_ref().and_then(|spec| spec.capacity.get(STORAGE));
         let users = match pods {
             [] => "no pod uses it".to_owned(),
-            pods => format!("used by {}", names(pods)),
+            pods => format!("used by {}", format_names(pods)),
         };
-        let source = match is_own(volume) {
+        let source = match is_provisioned(volume) {
             true => "",
             false => ", in a directory that Bulkhead did not create",
         };
         let uid = volume.metadata.as_ref().map_or("", |meta| &meta.uid);
         let told = status.and_then(|status| status.volumes.iter().find(|one| one.uid == uid));
         let used = told.map(|told| told.used).filter(|used| *used > 0);
-        let asked = size.map_or("", |size| &size.text);
+        let requested_size = size.map_or("", |size| &size.text);
         let wanted = size
-            .and_then(|size| quantity::of(size).ok())
+            .and_then(|size| quantity::from_proto(size).ok())
             .map(|size| size.bytes());
         let held = used.map_or_else(
-            || format!("{asked} were requested"),
-            |used| format!("about {} are used of {asked}", show_bytes(used)),
+            || format!("{requested_size} were requested"),
+            |used| format!("about {} are used of {requested_size}", format_bytes(used)),
         );
         // Nodes do not report on volumes that Bulkhead did not provision.
         let kept = match told {

@@ -5,22 +5,22 @@ use model::object::{self, FOREGROUND};
 use model::rules::Progress;
 use proto::v1::{Condition, DaemonSet, Deployment, DeploymentStatus, Object, Pod, ReplicaSet};
 
-use super::{Cause, Look, Severity, cause, condition, holds, word};
+use super::{Cause, Diagnoser, Severity, cause, condition, is_condition_true, non_empty_or};
 
 /// The maximum number of pods inspected. Pods of one revision tend to fail for the same reason.
 const PODS_MAX: usize = 200;
 /// The maximum number of pod reasons reported.
 pub(super) const CAUSES_MAX: usize = 20;
 
-impl Look<'_> {
-    pub(super) fn deployment(&self, deployment: &Deployment) -> Vec<Cause> {
+impl Diagnoser<'_> {
+    pub(super) fn diagnose_deployment(&self, deployment: &Deployment) -> Vec<Cause> {
         let meta = deployment.metadata.clone().unwrap_or_default();
         let spec = deployment.spec.clone().unwrap_or_default();
         let none = DeploymentStatus::default();
         let status = deployment.status.as_ref().unwrap_or(&none);
         let subject = format!("deployment/{}", meta.name);
         let wanted = spec.replicas.unwrap_or(1);
-        let mut causes = going(&subject, &object::from(deployment.clone()), self);
+        let mut causes = waiting_for_dependents(&subject, &object::from(deployment.clone()), self);
         if spec.paused {
             causes.push(
                 cause(
@@ -50,7 +50,7 @@ impl Look<'_> {
                 cause(
                     Severity::Error,
                     &subject,
-                    word(&progressing.reason, "NotProgressing"),
+                    non_empty_or(&progressing.reason, "NotProgressing"),
                     progressing.message.clone(),
                 )
                 .hint(format!(
@@ -74,52 +74,52 @@ impl Look<'_> {
             causes.push(cause(severity, &subject, reason, message));
         }
         let sets: Vec<Object> = self.state.owned_by(&meta.uid).collect();
-        causes.extend(sets.iter().filter_map(|set| self.failure(set)));
+        causes.extend(sets.iter().filter_map(|set| self.replica_failure(set)));
         let pods = sets
             .iter()
             .flat_map(|set| self.state.owned_by(&object::meta(set).uid));
-        causes.extend(self.pods_of(pods.filter_map(object::into::<Pod>)));
+        causes.extend(self.unready_pod_causes(pods.filter_map(object::into::<Pod>)));
         causes
     }
 
     /// Diagnoses a ReplicaSet, or an equivalent kind converted to one.
-    pub(super) fn replica_set(&self, kind: Kind, set: &ReplicaSet) -> Vec<Cause> {
+    pub(super) fn diagnose_replica_set(&self, kind: Kind, set: &ReplicaSet) -> Vec<Cause> {
         let meta = set.metadata.clone().unwrap_or_default();
         let subject = format!("{}/{}", kind.singular(), meta.name);
         let wanted = set.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1);
         let status = set.status.clone().unwrap_or_default();
-        let mut causes = going(&subject, &object::from(set.clone()), self);
+        let mut causes = waiting_for_dependents(&subject, &object::from(set.clone()), self);
         let whole = object::from(set.clone());
-        causes.extend(self.in_numbers(not_made(&subject, &status.conditions), &whole));
+        causes.extend(self.with_quota_usage(replica_failure_cause(&subject, &status.conditions), &whole));
         if status.available_replicas < wanted {
             let message = format!("{} of {wanted} pods are available", status.available_replicas);
             causes.push(cause(Severity::Waiting, &subject, "Unavailable", message));
         }
         let pods = self.state.owned_by(&meta.uid);
-        causes.extend(self.pods_of(pods.filter_map(object::into::<Pod>)));
+        causes.extend(self.unready_pod_causes(pods.filter_map(object::into::<Pod>)));
         causes
     }
 
     /// Diagnoses a kind without specific rules from its reported progress and the pods it owns.
-    pub(super) fn any(&self, object: &Object) -> Vec<Cause> {
+    pub(super) fn generic_causes(&self, object: &Object) -> Vec<Cause> {
         let subject = object::display(object);
-        let mut causes = going(&subject, object, self);
+        let mut causes = waiting_for_dependents(&subject, object, self);
         causes.extend(match object::progress(object, self.now_ms / 1000) {
             Progress::Reached => None,
             Progress::Waiting(how) => Some(cause(Severity::Waiting, &subject, "Waiting", how)),
             Progress::Failed(why) => Some(cause(Severity::Error, &subject, "Failed", why)),
         });
         let pods = self.state.owned_by(&object::meta(object).uid);
-        causes.extend(self.pods_of(pods.filter_map(object::into::<Pod>)));
+        causes.extend(self.unready_pod_causes(pods.filter_map(object::into::<Pod>)));
         causes
     }
 
-    pub(super) fn daemon_set(&self, set: &DaemonSet) -> Vec<Cause> {
+    pub(super) fn diagnose_daemon_set(&self, set: &DaemonSet) -> Vec<Cause> {
         let meta = set.metadata.clone().unwrap_or_default();
         let subject = format!("daemonset/{}", meta.name);
         let status = set.status.clone().unwrap_or_default();
-        let mut causes = going(&subject, &object::from(set.clone()), self);
-        causes.extend(not_made(&subject, &status.conditions));
+        let mut causes = waiting_for_dependents(&subject, &object::from(set.clone()), self);
+        causes.extend(replica_failure_cause(&subject, &status.conditions));
         let wanted = status.desired_number_scheduled;
         let strategy = set.spec.as_ref().and_then(|spec| spec.update_strategy.as_ref());
         let on_delete = strategy.is_some_and(|strategy| strategy.r#type == "OnDelete");
@@ -155,49 +155,49 @@ impl Look<'_> {
             causes.push(outdated);
         }
         let pods = self.state.owned_by(&meta.uid);
-        causes.extend(self.pods_of(pods.filter_map(object::into::<Pod>)));
+        causes.extend(self.unready_pod_causes(pods.filter_map(object::into::<Pod>)));
         causes
     }
 
     /// Why a ReplicaSet's pods can't be created.
-    fn failure(&self, set: &Object) -> Option<Cause> {
-        let failed = not_made(&object::display(set), object::conditions(set));
-        self.in_numbers(failed, set)
+    fn replica_failure(&self, set: &Object) -> Option<Cause> {
+        let failed = replica_failure_cause(&object::display(set), object::conditions(set));
+        self.with_quota_usage(failed, set)
     }
 
     /// Replaces the condition's static message with the current quota usage, if a quota is the cause.
-    fn in_numbers(&self, failed: Option<Cause>, maker: &Object) -> Option<Cause> {
+    fn with_quota_usage(&self, failed: Option<Cause>, maker: &Object) -> Option<Cause> {
         let mut failed = failed?;
-        if let Some(now) = self.state.keeps_from(maker) {
+        if let Some(now) = self.state.pod_creation_blocker(maker) {
             failed.message = now;
         }
         Some(failed)
     }
 
     /// Returns the reasons of unready pods, deduplicated and with the number of affected pods.
-    pub(super) fn pods_of(&self, pods: impl Iterator<Item = Pod>) -> Vec<Cause> {
-        let mut told: Vec<(Cause, usize)> = Vec::new();
+    pub(super) fn unready_pod_causes(&self, pods: impl Iterator<Item = Pod>) -> Vec<Cause> {
+        let mut findings: Vec<(Cause, usize)> = Vec::new();
         let ready = |pod: &Pod| {
             let conditions = pod.status.as_ref().map_or(&[][..], |status| &status.conditions);
             let isolated = condition(conditions, "Isolated").is_none_or(|it| it.status != "False");
-            holds(conditions, "Ready") && isolated
+            is_condition_true(conditions, "Ready") && isolated
         };
         for pod in pods.filter(|pod| !ready(pod)).take(PODS_MAX) {
-            for cause in self.pod(&pod) {
+            for cause in self.diagnose_pod(&pod) {
                 if cause.severity == Severity::Info {
                     continue;
                 }
-                let same = told
+                let same = findings
                     .iter_mut()
                     .find(|(there, _)| there.reason == cause.reason && there.message == cause.message);
                 match same {
                     Some((there, more)) if there.subject != cause.subject => *more += 1,
                     Some(_) => {}
-                    None => told.push((cause, 0)),
+                    None => findings.push((cause, 0)),
                 }
             }
         }
-        let mut causes: Vec<Cause> = told
+        let mut causes: Vec<Cause> = findings
             .into_iter()
             .map(|(mut cause, more)| {
                 if more > 0 {
@@ -212,14 +212,14 @@ impl Look<'_> {
     }
 }
 
-fn not_made(subject: &str, conditions: &[Condition]) -> Option<Cause> {
+fn replica_failure_cause(subject: &str, conditions: &[Condition]) -> Option<Cause> {
     let failed = condition(conditions, "ReplicaFailure").filter(|it| it.status == "True")?;
-    let reason = word(&failed.reason, "ReplicaFailure");
+    let reason = non_empty_or(&failed.reason, "ReplicaFailure");
     Some(cause(Severity::Error, subject, reason, failed.message.clone()))
 }
 
 /// Reports an owner whose deletion is waiting for its dependents.
-pub(super) fn going(subject: &str, object: &Object, look: &Look) -> Vec<Cause> {
+pub(super) fn waiting_for_dependents(subject: &str, object: &Object, diagnoser: &Diagnoser) -> Vec<Cause> {
     let meta = object::meta(object);
     let Some(asked) = &meta.deletion_timestamp else {
         return Vec::new();
@@ -228,10 +228,10 @@ pub(super) fn going(subject: &str, object: &Object, look: &Look) -> Vec<Cause> {
     if !kept.is_empty() && kept.iter().all(|finalizer| finalizer != FOREGROUND) {
         return Vec::new(); // its dependents are deleted after it
     }
-    let left = look.state.owned_by(&meta.uid).count();
+    let left = diagnoser.state.owned_by(&meta.uid).count();
     let message = format!(
         "deletion was requested {} ago; it waits for {left} objects that it owns",
-        look.ago(Some(asked))
+        diagnoser.ago(Some(asked))
     );
     vec![cause(Severity::Waiting, subject, "Terminating", message)]
 }

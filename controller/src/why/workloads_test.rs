@@ -9,7 +9,7 @@ const WORK: &str = "template: {spec: {restartPolicy: Never, containers: [{name: 
 /// Returns a cluster at the current schema level, with the default classes.
 fn cluster() -> Cluster {
     let mut cluster = Cluster::new();
-    cluster.tell(Body::RaiseLevel(RaiseLevel {
+    cluster.apply_command(Body::RaiseLevel(RaiseLevel {
         level: state::SCHEMA_LEVEL,
     }));
     let mut status = object::into::<Node>(cluster.get(Kind::Node, "n1"))
@@ -17,7 +17,7 @@ fn cluster() -> Cluster {
         .status
         .unwrap();
     status.node_info.get_or_insert_default().schema_level = state::SCHEMA_LEVEL;
-    cluster.tell(Body::Status(StatusBatch {
+    cluster.apply_command(Body::Status(StatusBatch {
         nodes: vec![NodeStatusUpdate {
             name: "n1".to_owned(),
             status: Some(status),
@@ -39,69 +39,72 @@ fn write(cluster: &mut Cluster, manifest: &str) {
 }
 
 /// Returns a StatefulSet whose only pod, `db-0`, has these volumes.
-fn set(volumes: &str) -> String {
+fn stateful_set_manifest(volumes: &str) -> String {
     format!(
         "{{apiVersion: apps/v1, kind: StatefulSet, metadata: {{name: db}}, spec: {{selector: {{matchLabels: {{a: b}}}}, \
          template: {{metadata: {{labels: {{a: b}}}}, spec: {{volumes: [{volumes}], containers: [{{name: c, image: i}}]}}}}}}}}"
     )
 }
 
-fn with_data() -> Cluster {
+fn cluster_with_claim() -> Cluster {
     let mut cluster = cluster();
     write(&mut cluster, &CLAIM.replace("MORE", ""));
     write(
         &mut cluster,
-        &set("{name: data, persistentVolumeClaim: {claimName: files}}"),
+        &stateful_set_manifest("{name: data, persistentVolumeClaim: {claimName: files}}"),
     );
     cluster
 }
 
 /// Asserts that the reason occurs once, and that its message and hint contain these strings.
 #[track_caller]
-fn says(reasons: &[Reason], reason: &str, parts: &[&str]) {
-    let told: Vec<&Reason> = reasons.iter().filter(|told| told.reason == reason).collect();
-    let [told] = told[..] else {
+fn assert_reason(reasons: &[Reason], reason: &str, parts: &[&str]) {
+    let found: Vec<&Reason> = reasons.iter().filter(|found| found.reason == reason).collect();
+    let [found] = found[..] else {
         panic!("{reason} once in {reasons:#?}")
     };
-    let text = format!("{} {}", told.message, told.hint);
+    let text = format!("{} {}", found.message, found.hint);
     for part in parts {
         assert!(text.contains(part), "{part} in {text}");
     }
 }
 
 #[test]
-fn a_pod_whose_data_are_on_a_lost_node_says_so_and_what_giving_them_up_costs() {
-    let mut cluster = with_data();
+fn pod_with_volume_on_lost_node_reports_the_data_at_risk() {
+    let mut cluster = cluster_with_claim();
     let before = cluster.why(Kind::Pod, "db-0");
-    assert!(before.iter().all(|told| told.reason != "NodeLost"), "{before:?}");
-    cluster.node_is("Unknown", "NodeStatusUnknown", "it is not heard");
+    assert!(
+        before.iter().all(|found| found.reason != "NodeLost"),
+        "{before:?}"
+    );
+    cluster.set_node_ready("Unknown", "NodeStatusUnknown", "it is not heard");
     let parts = [
         "db-0 cannot move: the data of pvc/files are on n1",
         "`ctl delete node/n1 pvc/files -n default` (up to 10Gi",
     ];
-    says(&cluster.why(Kind::Pod, "db-0"), "NodeLost", &parts);
-    says(&cluster.why(Kind::StatefulSet, "db"), "Unavailable", &["0 of 1"]);
+    assert_reason(&cluster.why(Kind::Pod, "db-0"), "NodeLost", &parts);
+    assert_reason(&cluster.why(Kind::StatefulSet, "db"), "Unavailable", &["0 of 1"]);
     let of_claim = cluster.why(Kind::PersistentVolumeClaim, "files");
-    says(&of_claim, "NodeNotReady", &["ctl delete node/n1 pvc/files"]);
+    assert_reason(&of_claim, "NodeNotReady", &["ctl delete node/n1 pvc/files"]);
 }
 
 #[test]
-fn one_of_a_set_without_data_on_a_lost_node_says_how_it_would_move() {
+fn stateful_pod_on_lost_node_explains_how_to_fail_over() {
     let mut cluster = cluster();
-    write(&mut cluster, &set(""));
-    cluster.node_is("Unknown", "NodeStatusUnknown", "it is not heard");
+    write(&mut cluster, &stateful_set_manifest(""));
+    cluster.set_node_ready("Unknown", "NodeStatusUnknown", "it is not heard");
     let parts = [
         "db-0 may still run on n1",
         "`ctl delete node/n1`",
         "bulkhead.io/at-most-once",
     ];
-    says(&cluster.why(Kind::Pod, "db-0"), "NodeLost", &parts);
+    assert_reason(&cluster.why(Kind::Pod, "db-0"), "NodeLost", &parts);
 }
 
 #[test]
 fn halted_rollout_names_the_unready_pod() {
     let mut cluster = cluster();
-    write(&mut cluster, &set(""));
+    write(&mut cluster, &stateful_set_manifest(""));
     for ready in ["True", "False"] {
         let condition = Condition {
             r#type: "Ready".to_owned(),
@@ -115,13 +118,16 @@ fn halted_rollout_names_the_unready_pod() {
         };
         cluster.report("db-0", status);
     }
-    write(&mut cluster, &set("").replace("image: i", "image: j"));
+    write(
+        &mut cluster,
+        &stateful_set_manifest("").replace("image: i", "image: j"),
+    );
     let parts = ["the rollout waits until db-0 is ready", "`ctl delete pod/db-0`"];
-    says(&cluster.why(Kind::StatefulSet, "db"), "Halted", &parts);
+    assert_reason(&cluster.why(Kind::StatefulSet, "db"), "Halted", &parts);
 }
 
 #[test]
-fn a_claim_says_what_it_waits_for_where_its_data_are_and_who_keeps_it() {
+fn claim_reports_pending_cause_location_and_users() {
     let why = |cluster: &Cluster| cluster.why(Kind::PersistentVolumeClaim, "files");
     for (more, reason, part) in [
         ("", "WaitForFirstConsumer", "with the first pod"),
@@ -133,20 +139,20 @@ fn a_claim_says_what_it_waits_for_where_its_data_are_and_who_keeps_it() {
     ] {
         let mut cluster = cluster();
         write(&mut cluster, &CLAIM.replace("MORE", more));
-        says(&why(&cluster), reason, &[part]);
+        assert_reason(&why(&cluster), reason, &[part]);
     }
-    let mut cluster = with_data();
-    says(&why(&cluster), "Fine", &["on n1", "10Gi", "used by pod/db-0"]);
+    let mut cluster = cluster_with_claim();
+    assert_reason(&why(&cluster), "Fine", &["on n1", "10Gi", "used by pod/db-0"]);
     cluster.transaction(Op::Delete(DeleteOp {
-        key: Some(object::key_of(Kind::PersistentVolumeClaim, "default", "files")),
+        key: Some(object::make_key(Kind::PersistentVolumeClaim, "default", "files")),
         ..Default::default()
     }));
     cluster.settle();
-    says(&why(&cluster), "InUse", &["pod/db-0"]);
+    assert_reason(&why(&cluster), "InUse", &["pod/db-0"]);
 }
 
 #[test]
-fn work_that_does_not_begin_says_what_lets_it() {
+fn idle_job_and_cron_job_report_what_starts_them() {
     for (spec, reason, part) in [
         ("suspend: true", "Suspended", "spec.suspend false"),
         ("parallelism: 0", "Paused", "another parallelism"),
@@ -155,7 +161,7 @@ fn work_that_does_not_begin_says_what_lets_it() {
         let job =
             format!("{{apiVersion: batch/v1, kind: Job, metadata: {{name: a}}, spec: {{{spec}, {WORK}}}}}");
         write(&mut cluster, &job);
-        says(&cluster.why(Kind::Job, "a"), reason, &[part]);
+        assert_reason(&cluster.why(Kind::Job, "a"), reason, &[part]);
     }
     for (spec, reason, part) in [
         ("suspend: true", "Suspended", "spec.suspend false"),
@@ -167,6 +173,6 @@ fn work_that_does_not_begin_says_what_lets_it() {
              jobTemplate: {{spec: {{{WORK}}}}}}}}}"
         );
         write(&mut cluster, &cron);
-        says(&cluster.why(Kind::CronJob, "a"), reason, &[part]);
+        assert_reason(&cluster.why(Kind::CronJob, "a"), reason, &[part]);
     }
 }

@@ -18,24 +18,24 @@ use proto::v1::{Object, PodSpec, PodTemplate, PolicyRule, RoleRef, Subject};
 
 use crate::SCHEMA_LEVEL;
 use crate::key::ObjectKey;
-use crate::rbac::defaults::{self, OWN_GROUP};
-use crate::rbac::{self, Access, Who};
-use crate::record::{Record, controller};
+use crate::rbac::defaults::{self, BULKHEAD_GROUP};
+use crate::rbac::{self, Access, RbacUser};
+use crate::record::{Record, controller_ref};
 use crate::store::State;
 
 /// Most warnings for one request.
-const ADVICE_MAX: usize = 100;
+const WARNINGS_MAX: usize = 100;
 /// Most names that a warning lists.
 const NAMES_MAX: usize = 5;
 
 /// Whether users apply objects of this kind to create pods.
 fn is_workload(kind: Kind) -> bool {
-    kind.makes_pods() && kind.applicable()
+    kind.creates_pods() && kind.user_writable()
 }
 
 /// A warning about one applied object.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Advice {
+pub struct ApplyWarning {
     /// The object's index in the request.
     pub item: usize,
     /// The path of the field.
@@ -45,30 +45,34 @@ pub struct Advice {
 }
 
 /// Returns the warnings for objects that were just applied to `state`. A warning names only objects that `who` may read.
-pub fn on(state: &State, who: &Who, applied: &[Option<&Object>]) -> Vec<Advice> {
-    let keys = applied.iter().flatten().copied().filter_map(ObjectKey::of);
-    let look = Look {
+pub fn for_applied(state: &State, who: &RbacUser, applied: &[Option<&Object>]) -> Vec<ApplyWarning> {
+    let keys = applied
+        .iter()
+        .flatten()
+        .copied()
+        .filter_map(ObjectKey::from_object);
+    let look = WarningContext {
         state,
-        who,
-        together: keys.collect(),
-        rights: Rights::of(state, applied),
+        user: who,
+        applied_keys: keys.collect(),
+        bindings: AccountBindings::collect(state, applied),
     };
     let objects = applied.iter().enumerate();
     let objects = objects.filter_map(|(item, object)| Some((item, (*object)?)));
     let each = objects.flat_map(|(item, object)| {
-        let said = look.at(object).into_iter();
-        said.map(move |(path, message)| Advice { item, path, message })
+        let warnings = look.warnings_for(object).into_iter();
+        warnings.map(move |(path, message)| ApplyWarning { item, path, message })
     });
-    each.take(ADVICE_MAX).collect()
+    each.take(WARNINGS_MAX).collect()
 }
 
 /// Returns the warnings for the workloads in manifests without a cluster, using the ServiceAccounts, roles and bindings among them.
-pub fn among(manifests: &[Object]) -> Vec<Advice> {
+pub fn for_manifests(manifests: &[Object]) -> Vec<ApplyWarning> {
     let mut state = State::new();
     state.level = SCHEMA_LEVEL; // as in a fully upgraded cluster
     let known = defaults::objects().iter().chain(manifests);
     for (number, object) in known.enumerate() {
-        if let Some(key) = ObjectKey::of(object).filter(|key| key.kind != Kind::Pod) {
+        if let Some(key) = ObjectKey::from_object(object).filter(|key| key.kind != Kind::Pod) {
             let mut object = object.clone();
             object::meta_mut(&mut object).uid = number.to_string(); // uids must be unique
             state.insert(key, Record::Whole(Arc::new(object)));
@@ -81,17 +85,17 @@ pub fn among(manifests: &[Object]) -> Vec<Advice> {
         .iter()
         .map(|object| Some(object).filter(has_pods))
         .collect();
-    on(
+    for_applied(
         &state,
-        &Who::authenticated("", &[rbac::ADMINS.to_owned()]),
+        &RbacUser::authenticated("", &[rbac::ADMINS.to_owned()]),
         &workloads,
     )
 }
 
 /// Returns the pod spec of a workload's template.
-fn spec_of_pods(object: &Object) -> Option<PodSpec> {
+fn template_spec(object: &Object) -> Option<PodSpec> {
     let mut object = object.clone();
-    PodTemplate::from(object::pods(&mut object)?.template.take()?).spec
+    PodTemplate::from(object::workload_mut(&mut object)?.template.take()?).spec
 }
 
 /// A service account: namespace and name.
@@ -99,16 +103,16 @@ type Account<'a> = (&'a str, &'a str);
 
 /// The service accounts that have a role, each with one binding that grants it.
 #[derive(Default)]
-struct Rights<'a> {
+struct AccountBindings<'a> {
     accounts: BTreeMap<Account<'a>, &'a ObjectKey>,
     /// Bindings for all accounts of a namespace; the empty name stands for all namespaces.
     groups: BTreeMap<&'a str, &'a ObjectKey>,
 }
 
-impl<'a> Rights<'a> {
+impl<'a> AccountBindings<'a> {
     /// Scans all bindings once, unless no applied object can be affected by them.
-    fn of(state: &'a State, applied: &[Option<&Object>]) -> Rights<'a> {
-        let mut rights = Rights::default();
+    fn collect(state: &'a State, applied: &[Option<&Object>]) -> AccountBindings<'a> {
+        let mut rights = AccountBindings::default();
         let matters = |kind: Kind| {
             !matches!(
                 kind,
@@ -125,7 +129,7 @@ impl<'a> Rights<'a> {
             return rights;
         }
         for (key, role, subjects) in bindings(state) {
-            if rbac::rules_of(state, key.namespace(), role).is_none() {
+            if rbac::resolve_role_rules(state, key.namespace(), role).is_none() {
                 continue;
             }
             for subject in subjects {
@@ -139,7 +143,7 @@ impl<'a> Rights<'a> {
         rights
     }
 
-    fn given_to(&self, (namespace, name): Account<'_>) -> Option<&'a ObjectKey> {
+    fn binding_for(&self, (namespace, name): Account<'_>) -> Option<&'a ObjectKey> {
         let own = self.accounts.get(&(namespace, name));
         let groups = [namespace, ""]
             .into_iter()
@@ -155,7 +159,7 @@ fn bindings(state: &State) -> impl Iterator<Item = (&ObjectKey, &RoleRef, &[Subj
         let Record::Whole(object) = record else {
             return None;
         };
-        let (role, subjects) = rbac::binding(object)?;
+        let (role, subjects) = rbac::binding_parts(object)?;
         Some((key, role, subjects))
     })
 }
@@ -164,7 +168,7 @@ fn bindings(state: &State) -> impl Iterator<Item = (&ObjectKey, &RoleRef, &[Subj
 fn account(subject: &Subject) -> Option<Account<'_>> {
     match subject.kind.as_str() {
         "ServiceAccount" => Some((&subject.namespace, &subject.name)),
-        "User" => rbac::account_of(&subject.name),
+        "User" => rbac::parse_account_user(&subject.name),
         _ => None,
     }
 }
@@ -173,7 +177,7 @@ fn account(subject: &Subject) -> Option<Account<'_>> {
 fn namespace_of_accounts(subject: &Subject) -> Option<&str> {
     let group = subject
         .name
-        .strip_prefix(rbac::ACCOUNTS)
+        .strip_prefix(rbac::SERVICE_ACCOUNTS_GROUP)
         .filter(|_| subject.kind == "Group")?;
     match group {
         "" => Some(""),
@@ -181,63 +185,66 @@ fn namespace_of_accounts(subject: &Subject) -> Option<&str> {
     }
 }
 
-struct Look<'a> {
+struct WarningContext<'a> {
     state: &'a State,
-    who: &'a Who,
+    user: &'a RbacUser,
     /// The objects of the request.
-    together: BTreeSet<ObjectKey>,
-    rights: Rights<'a>,
+    applied_keys: BTreeSet<ObjectKey>,
+    bindings: AccountBindings<'a>,
 }
 
-type Said = (String, String);
+type FieldWarning = (String, String);
 
-impl Look<'_> {
-    fn at(&self, object: &Object) -> Vec<Said> {
-        if let Some(why) = object::try_kind(object).and_then(|kind| kind.about().idle) {
+impl WarningContext<'_> {
+    fn warnings_for(&self, object: &Object) -> Vec<FieldWarning> {
+        if let Some(why) = object::try_kind(object).and_then(|kind| kind.about().inactive_reason) {
             return vec![(
                 "kind".to_owned(),
                 format!("is stored but has no effect yet: {why}"),
             )];
         }
-        let mut said = storage::said(self.state, object);
-        said.extend(replicas::said(self.state, object));
-        said.extend(pod_spec::warnings(self.state, object));
-        said.extend(policy::said(self.state, object));
-        said.extend(ingress::said(self.state, object));
-        said.extend(service::said(self.state, object));
-        said.extend(self.of_rights_and_priority(object));
-        said
+        let mut warnings = storage::warnings(self.state, object);
+        warnings.extend(replicas::warning(self.state, object));
+        warnings.extend(pod_spec::warnings(self.state, object));
+        warnings.extend(policy::warning(self.state, object));
+        warnings.extend(ingress::warnings(self.state, object));
+        warnings.extend(service::warning(self.state, object));
+        warnings.extend(self.rbac_and_priority_warnings(object));
+        warnings
     }
 
-    fn of_rights_and_priority(&self, object: &Object) -> Vec<Said> {
+    fn rbac_and_priority_warnings(&self, object: &Object) -> Vec<FieldWarning> {
         let meta = object::meta(object);
         match &object.object {
-            Some(Any::Pod(pod)) if controller(&meta.owner_references).is_none() => {
-                self.pod(&meta.namespace, "spec", pod.spec.as_ref())
+            Some(Any::Pod(pod)) if controller_ref(&meta.owner_references).is_none() => {
+                self.pod_warnings(&meta.namespace, "spec", pod.spec.as_ref())
             }
             Some(Any::ServiceAccount(_)) => self
-                .without_token(&[(&meta.namespace, &meta.name)], "metadata.name")
+                .workloads_without_token(&[(&meta.namespace, &meta.name)], "metadata.name")
                 .into_iter()
                 .collect(),
-            Some(Any::RoleBinding(_) | Any::ClusterRoleBinding(_)) => self.binding(object),
-            Some(Any::Role(_) | Any::ClusterRole(_)) => self.role(object),
+            Some(Any::RoleBinding(_) | Any::ClusterRoleBinding(_)) => self.binding_warnings(object),
+            Some(Any::Role(_) | Any::ClusterRole(_)) => self.role_warnings(object),
             _ if object::try_kind(object).is_some_and(is_workload) => {
-                let spec = spec_of_pods(object);
+                let spec = template_spec(object);
                 let path = format!("{}.spec", object::kind(object).template_path());
-                self.pod(&meta.namespace, &path, spec.as_ref())
+                self.pod_warnings(&meta.namespace, &path, spec.as_ref())
             }
             _ => Vec::new(),
         }
     }
 
-    fn pod(&self, namespace: &str, path: &str, spec: Option<&PodSpec>) -> Vec<Said> {
+    fn pod_warnings(&self, namespace: &str, path: &str, spec: Option<&PodSpec>) -> Vec<FieldWarning> {
         let Some(spec) = spec else { return Vec::new() };
-        let said = [self.no_token(namespace, path, spec), self.priority(path, spec)];
-        said.into_iter().flatten().collect()
+        let warnings = [
+            self.missing_token(namespace, path, spec),
+            self.missing_priority_class(path, spec),
+        ];
+        warnings.into_iter().flatten().collect()
     }
 
     /// Warns about a missing PriorityClass, which blocks the creation of pods.
-    fn priority(&self, path: &str, spec: &PodSpec) -> Option<Said> {
+    fn missing_priority_class(&self, path: &str, spec: &PodSpec) -> Option<FieldWarning> {
         let name = spec.priority_class_name.as_str();
         if name.is_empty() {
             return None;
@@ -251,8 +258,8 @@ impl Look<'_> {
     }
 
     /// Warns about a pod whose service account has permissions but that gets no token.
-    fn no_token(&self, namespace: &str, path: &str, spec: &PodSpec) -> Option<Said> {
-        let (account, binding) = self.unused_rights(namespace, spec)?;
+    fn missing_token(&self, namespace: &str, path: &str, spec: &PodSpec) -> Option<FieldWarning> {
+        let (account, binding) = self.unusable_binding(namespace, spec)?;
         let message = format!(
             "runs as the service account {account}, which has permissions ({binding}), and gets no token to use them, unlike in \
              Kubernetes: set automountServiceAccountToken: true if it needs one, otherwise false"
@@ -261,21 +268,21 @@ impl Look<'_> {
     }
 
     /// Returns the pod's service account and one of its bindings, if the pod has no token to use them.
-    fn unused_rights<'s>(&self, namespace: &str, spec: &'s PodSpec) -> Option<(&'s str, &ObjectKey)> {
+    fn unusable_binding<'s>(&self, namespace: &str, spec: &'s PodSpec) -> Option<(&'s str, &ObjectKey)> {
         let name = match spec.service_account_name.as_str() {
             "" => SERVICE_ACCOUNT,
             name => name,
         };
         let is_said = spec.automount_service_account_token.is_some()
-            || self.state.account_gives_tokens(namespace, name).is_some();
-        if is_said || self.state.gives_token(namespace, spec) {
+            || self.state.account_automount(namespace, name).is_some();
+        if is_said || self.state.mounts_token(namespace, spec) {
             return None;
         }
-        Some((name, self.rights.given_to((namespace, name))?))
+        Some((name, self.bindings.binding_for((namespace, name))?))
     }
 
-    /// Like `no_token`, for workloads that were applied before their account received permissions.
-    fn without_token(&self, accounts: &[Account<'_>], path: &str) -> Option<Said> {
+    /// Like `missing_token`, for workloads that were applied before their account received permissions.
+    fn workloads_without_token(&self, accounts: &[Account<'_>], path: &str) -> Option<FieldWarning> {
         let accounts: BTreeSet<_> = accounts.iter().collect();
         let workloads = accounts.into_iter().flat_map(|(namespace, name)| {
             let of_kind = |kind| self.state.entries(kind, Some(*namespace), None);
@@ -293,10 +300,10 @@ impl Look<'_> {
             all.filter(move |key| self.runs_as(key, name))
         });
         let names: Vec<String> = workloads
-            .filter(|key| !self.together.contains(key) && self.sees(key))
+            .filter(|key| !self.applied_keys.contains(key) && self.can_read(key))
             .map(|key| format!("{} {}/{}", key.kind.as_str(), key.namespace(), key.name()))
             .collect();
-        let which = listed(&names)?;
+        let which = format_names(&names)?;
         let message = format!(
             "these workloads get no token to use the permissions, unlike in Kubernetes: {which}; set automountServiceAccountToken: true \
              in them or in the service account if they need one, otherwise false"
@@ -307,26 +314,26 @@ impl Look<'_> {
     /// Whether the workload runs as this account and has no token for its permissions.
     fn runs_as(&self, key: &ObjectKey, account: &str) -> bool {
         let is_it = |spec: &PodSpec| {
-            let unused = self.unused_rights(key.namespace(), spec);
+            let unused = self.unusable_binding(key.namespace(), spec);
             unused.is_some_and(|(name, _)| name == account)
         };
         match self.state.records.get(key) {
-            Some(Record::Pod(pod)) => pod.active() && pod.template.spec().is_some_and(is_it),
-            Some(Record::Whole(object)) => spec_of_pods(object).as_ref().is_some_and(is_it),
+            Some(Record::Pod(pod)) => pod.is_active() && pod.template.spec().is_some_and(is_it),
+            Some(Record::Whole(object)) => template_spec(object).as_ref().is_some_and(is_it),
             None => false,
         }
     }
 
-    fn sees(&self, key: &ObjectKey) -> bool {
-        let get = Access::to("get", key.kind, key.namespace(), key.name());
-        rbac::allows(self.state, self.who, &get).is_some()
+    fn can_read(&self, key: &ObjectKey) -> bool {
+        let get = Access::for_object("get", key.kind, key.namespace(), key.name());
+        rbac::authorize(self.state, self.user, &get).is_some()
     }
 
-    fn binding(&self, object: &Object) -> Vec<Said> {
-        let Some((role, subjects)) = rbac::binding(object) else {
+    fn binding_warnings(&self, object: &Object) -> Vec<FieldWarning> {
+        let Some((role, subjects)) = rbac::binding_parts(object) else {
             return Vec::new();
         };
-        if rbac::rules_of(self.state, &object::meta(object).namespace, role).is_none() {
+        if rbac::resolve_role_rules(self.state, &object::meta(object).namespace, role).is_none() {
             // Kubernetes accepts this silently, but it has built-in roles that Bulkhead lacks, such as system:auth-delegator.
             let message = format!(
                 "there is no {} {}: the binding grants nothing until it exists",
@@ -335,19 +342,21 @@ impl Look<'_> {
             return vec![("roleRef.name".to_owned(), message)];
         }
         let accounts: Vec<_> = subjects.iter().filter_map(account).collect();
-        self.without_token(&accounts, "subjects").into_iter().collect()
+        self.workloads_without_token(&accounts, "subjects")
+            .into_iter()
+            .collect()
     }
 
-    fn role(&self, object: &Object) -> Vec<Said> {
-        let mut said = Vec::new();
+    fn role_warnings(&self, object: &Object) -> Vec<FieldWarning> {
+        let mut warnings = Vec::new();
         if rbac::aggregation_rule(object).is_none() {
             let nothing: BTreeSet<String> = rbac::rules(object)
                 .unwrap_or_default()
                 .iter()
-                .flat_map(without_effect)
+                .flat_map(unknown_resources)
                 .collect();
             let nothing: Vec<String> = nothing.into_iter().collect();
-            said.extend(listed(&nothing).map(|nothing| {
+            warnings.extend(format_names(&nothing).map(|nothing| {
                 let message = format!("grants nothing for {nothing}: Bulkhead has no such resources");
                 ("rules".to_owned(), message)
             }));
@@ -357,21 +366,21 @@ impl Look<'_> {
             role.kind == kind.as_str()
                 && role.name == meta.name
                 && (kind == Kind::ClusterRole || key.namespace() == meta.namespace)
-                && !self.together.contains(key)
+                && !self.applied_keys.contains(key)
         });
         let accounts: Vec<_> = given
             .flat_map(|(_, _, subjects)| subjects.iter().filter_map(account))
             .collect();
-        said.extend(self.without_token(&accounts, "metadata.name"));
-        said
+        warnings.extend(self.workloads_without_token(&accounts, "metadata.name"));
+        warnings
     }
 }
 
 /// Returns the resources of a rule that Bulkhead does not have, such as `leases.coordination.k8s.io`.
-fn without_effect(rule: &PolicyRule) -> Vec<String> {
+fn unknown_resources(rule: &PolicyRule) -> Vec<String> {
     let is_here = |group: &str, resource: &str| {
         let kind = |kind: &Kind| kind.plural() == resource && (kind.group() == group || group == "*");
-        resource == "*" || group == OWN_GROUP || Kind::ALL.iter().any(kind)
+        resource == "*" || group == BULKHEAD_GROUP || Kind::ALL.iter().any(kind)
     };
     let mut names = Vec::new();
     for resource in &rule.resources {
@@ -395,7 +404,7 @@ fn without_effect(rule: &PolicyRule) -> Vec<String> {
 }
 
 /// Formats names as `a, b and 3 more`; `None` if there are none.
-fn listed(names: &[String]) -> Option<String> {
+fn format_names(names: &[String]) -> Option<String> {
     let shown = names.get(..names.len().min(NAMES_MAX))?.join(", ");
     match names.len().saturating_sub(NAMES_MAX) {
         0 if names.is_empty() => None,

@@ -32,13 +32,13 @@ use proto::v1::{NamespaceStatus, Object};
 
 use self::savepoint::Savepoint;
 use crate::change::Change;
-use crate::cidr::Ranges;
+use crate::cidr::NodeCidrs;
 use crate::definitions;
 use crate::key::ObjectKey;
-use crate::level::UNDO_OF_APPLIES;
-use crate::record::{PodRecord, Record, Status};
+use crate::level::LAST_APPLIED_IN_HISTORY;
+use crate::record::{CompactStatus, PodRecord, Record};
 use crate::store::State;
-use crate::{ACTOR_BYTES_MAX, LEASES_MS, SCHEMA_LEVEL, identity, namespaces};
+use crate::{ACTOR_BYTES_MAX, LEASE_RANGE_MS, SCHEMA_LEVEL, identity, namespaces};
 
 /// The result of a command.
 #[derive(Clone, Debug, PartialEq)]
@@ -53,14 +53,14 @@ pub struct Outcome {
 
 impl Outcome {
     /// Whether the command was applied; for a duplicate, whether the original was.
-    pub fn applied(&self) -> bool {
+    pub fn is_applied(&self) -> bool {
         matches!(self.reply.reply, Some(Reply::Applied(_)))
     }
 }
 
 /// The values of `Refused.reason`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Reason {
+pub(crate) enum RejectionReason {
     NotFound,
     AlreadyExists,
     Conflict,
@@ -69,36 +69,36 @@ pub(crate) enum Reason {
     Expired,
 }
 
-impl Reason {
+impl RejectionReason {
     fn as_str(self) -> &'static str {
         match self {
-            Reason::NotFound => "NotFound",
-            Reason::AlreadyExists => "AlreadyExists",
-            Reason::Conflict => "Conflict",
-            Reason::Invalid => "Invalid",
-            Reason::Forbidden => "Forbidden",
-            Reason::Expired => "Expired",
+            RejectionReason::NotFound => "NotFound",
+            RejectionReason::AlreadyExists => "AlreadyExists",
+            RejectionReason::Conflict => "Conflict",
+            RejectionReason::Invalid => "Invalid",
+            RejectionReason::Forbidden => "Forbidden",
+            RejectionReason::Expired => "Expired",
         }
     }
 }
 
 /// The rejection of one operation.
 #[derive(Clone, Debug)]
-pub(crate) struct Refusal {
-    reason: Reason,
+pub(crate) struct Rejection {
+    reason: RejectionReason,
     message: String,
     index: usize,
 }
 
-impl Refusal {
-    fn at(mut self, index: usize) -> Refusal {
+impl Rejection {
+    fn with_index(mut self, index: usize) -> Rejection {
         self.index = index;
         self
     }
 }
 
-fn refuse<T>(reason: Reason, message: impl Into<String>) -> Result<T, Refusal> {
-    Err(Refusal {
+fn reject<T>(reason: RejectionReason, message: impl Into<String>) -> Result<T, Rejection> {
+    Err(Rejection {
         reason,
         message: message.into(),
         index: 0,
@@ -106,7 +106,7 @@ fn refuse<T>(reason: Reason, message: impl Into<String>) -> Result<T, Refusal> {
 }
 
 /// The context in which one command is applied.
-struct Trial {
+struct ApplyContext {
     state: State,
     /// `None` for a command that can only be rejected before its first change.
     savepoint: Option<Savepoint>,
@@ -119,29 +119,29 @@ struct Trial {
     replaced: bool,
     time: Timestamp,
     /// Caches the last bound pod's status before and after binding, because the next pod usually has the same.
-    bound: Option<(Status, Status)>,
+    last_bound_status: Option<(CompactStatus, CompactStatus)>,
 }
 
 impl State {
     /// Applies a command, or rejects it without any change. It is deterministic and accepts any input, including invalid commands. The
     /// caller must stop at a command whose `level` exceeds [`SCHEMA_LEVEL`], because other members may be able to apply it.
     pub fn apply(&mut self, command: &Command) -> Outcome {
-        let (mut outcome, shown) = self.take_in(command);
+        let (mut outcome, reply_objects) = self.apply_command(command);
         if let Some(Reply::Applied(applied)) = &mut outcome.reply.reply {
             applied
                 .objects
-                .extend(shown.into_iter().map(Arc::unwrap_or_clone));
+                .extend(reply_objects.into_iter().map(Arc::unwrap_or_clone));
         }
         outcome
     }
 
     /// Like [`State::apply`], but may omit the reply's objects, which saves copying them. Only one member has a client for the reply.
-    pub fn apply_unanswered(&mut self, command: &Command) -> Outcome {
-        self.take_in(command).0
+    pub fn apply_without_objects(&mut self, command: &Command) -> Outcome {
+        self.apply_command(command).0
     }
 
     /// Applies a command and returns the reply's objects separately.
-    fn take_in(&mut self, command: &Command) -> (Outcome, Vec<Arc<Object>>) {
+    fn apply_command(&mut self, command: &Command) -> (Outcome, Vec<Arc<Object>>) {
         if !command.request_id.is_empty()
             && let Some(reply) = self.replies.get(&command.request_id)
         {
@@ -152,8 +152,8 @@ impl State {
             };
             return (outcome, Vec::new());
         }
-        let savepoint = (!self.never_half_done(command)).then(|| Savepoint::of(self));
-        let mut trial = Trial {
+        let savepoint = (!self.needs_no_rollback(command)).then(|| Savepoint::new(self));
+        let mut context = ApplyContext {
             state: std::mem::take(self),
             savepoint,
             changes: Vec::new(),
@@ -161,27 +161,27 @@ impl State {
             deleted: Vec::new(),
             replaced: false,
             time: command.time.unwrap_or_default(),
-            bound: None,
+            last_bound_status: None,
         };
-        let result = trial.run(command);
-        *self = trial.state;
+        let result = context.run(command);
+        *self = context.state;
         let reply = match result {
             Ok(()) => Reply::Applied(Applied {
                 revision: self.revision,
                 objects: Vec::new(),
-                deleted: trial.deleted,
+                deleted: context.deleted,
             }),
-            Err(refusal) => Reply::Refused(refusal.into()),
+            Err(rejection) => Reply::Refused(rejection.into()),
         };
         let refused = matches!(reply, Reply::Refused(_));
         let mut outcome = Outcome {
             reply: CommandReply { reply: Some(reply) },
-            changes: trial.changes,
-            replaced: trial.replaced,
+            changes: context.changes,
+            replaced: context.replaced,
         };
         if refused || is_dry_run(command) {
-            match trial.savepoint {
-                Some(savepoint) => savepoint.restore(self),
+            match context.savepoint {
+                Some(savepoint) => savepoint.roll_back(self),
                 None => assert!(
                     outcome.changes.is_empty(),
                     "a command without a savepoint was rejected after a change"
@@ -193,16 +193,16 @@ impl State {
         // Cache the reply for a retry of the request.
         if !command.request_id.is_empty() && !is_dry_run(command) {
             self.replies
-                .push(&command.request_id, &outcome.reply, &trial.objects);
+                .push(&command.request_id, &outcome.reply, &context.objects);
         }
-        (outcome, trial.objects)
+        (outcome, context.objects)
     }
 
     /// Whether a command can only be rejected before its first change. This is true of most commands, which write one object.
-    fn never_half_done(&self, command: &Command) -> bool {
+    fn needs_no_rollback(&self, command: &Command) -> bool {
         match &command.kind {
             Some(Body::Transaction(transaction)) => {
-                self.stage.is_none() && !transaction.dry_run && self.is_one_step(transaction)
+                self.staged_restore.is_none() && !transaction.dry_run && self.is_single_write(transaction)
             }
             // A status batch skips outdated reports and is never rejected.
             Some(Body::Status(_)) => true,
@@ -215,26 +215,26 @@ fn is_dry_run(command: &Command) -> bool {
     matches!(&command.kind, Some(Body::Transaction(transaction)) if transaction.dry_run)
 }
 
-impl From<Refusal> for Refused {
-    fn from(refusal: Refusal) -> Refused {
+impl From<Rejection> for Refused {
+    fn from(rejection: Rejection) -> Refused {
         Refused {
-            reason: refusal.reason.as_str().to_owned(),
-            message: refusal.message,
-            index: u32::try_from(refusal.index).unwrap_or(u32::MAX),
+            reason: rejection.reason.as_str().to_owned(),
+            message: rejection.message,
+            index: u32::try_from(rejection.index).unwrap_or(u32::MAX),
         }
     }
 }
 
-impl Trial {
-    fn run(&mut self, command: &Command) -> Result<(), Refusal> {
+impl ApplyContext {
+    fn run(&mut self, command: &Command) -> Result<(), Rejection> {
         if command.level > SCHEMA_LEVEL {
             let message = format!("schema level {} is above {SCHEMA_LEVEL}", command.level);
-            return refuse(Reason::Invalid, message);
+            return reject(RejectionReason::Invalid, message);
         }
         if command.request_id.len() > crate::REQUEST_ID_BYTES_MAX {
             let (bytes, most) = (command.request_id.len(), crate::REQUEST_ID_BYTES_MAX);
             let message = format!("the request id has {bytes} bytes; the limit is {most}");
-            return refuse(Reason::Invalid, message);
+            return reject(RejectionReason::Invalid, message);
         }
         for (what, text) in [("user", &command.actor), ("verb", &command.verb)] {
             if text.len() > ACTOR_BYTES_MAX {
@@ -242,68 +242,71 @@ impl Trial {
                     "the name of the {what} has {} bytes; the limit is {ACTOR_BYTES_MAX}",
                     text.len()
                 );
-                return refuse(Reason::Invalid, message);
+                return reject(RejectionReason::Invalid, message);
             }
         }
-        self.drop_abandoned();
-        self.carry_out(command)?;
-        self.settle_quotas();
+        self.drop_abandoned_restore();
+        self.dispatch(command)?;
+        self.update_quota_status();
         Ok(())
     }
 
-    fn carry_out(&mut self, command: &Command) -> Result<(), Refusal> {
+    fn dispatch(&mut self, command: &Command) -> Result<(), Rejection> {
         match &command.kind {
-            Some(Body::Transaction(transaction)) => self.transaction(transaction, command),
+            Some(Body::Transaction(transaction)) => self.apply_transaction(transaction, command),
             Some(Body::Status(batch)) => {
-                self.status_batch(batch);
+                self.apply_status_batch(batch);
                 Ok(())
             }
-            Some(Body::Token(change)) => self.token(change),
-            Some(Body::Settings(settings)) => self.settle(settings),
+            Some(Body::Token(change)) => self.apply_token_change(change),
+            Some(Body::Settings(settings)) => self.init_settings(settings),
             Some(Body::NodeJoin(join)) => self.join(join),
             Some(Body::Restore(restore)) => self.restore(restore),
             Some(Body::Revocation(revocation)) => self.revoke(revocation),
-            Some(Body::CaStep(step)) => self.change_ca(step),
+            Some(Body::CaStep(step)) => self.apply_ca_step(step),
             Some(Body::RaiseLevel(raise)) => {
                 // Successive leaders may both propose this; the level never decreases.
                 let before = self.state.level();
                 self.state.level = self.state.level.max(raise.level.min(SCHEMA_LEVEL));
-                if before < UNDO_OF_APPLIES && self.state.level() >= UNDO_OF_APPLIES {
+                if before < LAST_APPLIED_IN_HISTORY && self.state.level() >= LAST_APPLIED_IN_HISTORY {
                     self.state.forget_former_namespaces();
                 }
                 self.label_nodes();
                 Ok(())
             }
-            Some(Body::Batch(_)) => refuse(Reason::Invalid, "a batch must be applied one command at a time"),
-            None => refuse(Reason::Invalid, "the command is empty"),
+            Some(Body::Batch(_)) => reject(
+                RejectionReason::Invalid,
+                "a batch must be applied one command at a time",
+            ),
+            None => reject(RejectionReason::Invalid, "the command is empty"),
         }
     }
 
     /// Stores the immutable cluster settings and creates the default namespaces.
-    fn settle(&mut self, settings: &ClusterSettings) -> Result<(), Refusal> {
+    fn init_settings(&mut self, settings: &ClusterSettings) -> Result<(), Rejection> {
         if let Some(there) = self.state.settings() {
             return match there == settings {
                 true => Ok(()),
-                false => refuse(Reason::AlreadyExists, "the cluster has other settings"),
+                false => reject(RejectionReason::AlreadyExists, "the cluster has other settings"),
             };
         }
         if settings.cluster_id.is_empty() {
-            return refuse(Reason::Invalid, "the cluster needs an id");
+            return reject(RejectionReason::Invalid, "the cluster needs an id");
         }
-        if let Err(message) = Ranges::of(settings) {
-            return refuse(Reason::Invalid, message);
+        if let Err(message) = NodeCidrs::from_settings(settings) {
+            return reject(RejectionReason::Invalid, message);
         }
-        if settings.lease_ms != 0 && !LEASES_MS.contains(&settings.lease_ms) {
-            let (shortest, longest) = (LEASES_MS.start(), LEASES_MS.end());
+        if settings.lease_ms != 0 && !LEASE_RANGE_MS.contains(&settings.lease_ms) {
+            let (shortest, longest) = (LEASE_RANGE_MS.start(), LEASE_RANGE_MS.end());
             let message = format!(
                 "a lease of {} ms is not between {shortest} and {longest} ms",
                 settings.lease_ms
             );
-            return refuse(Reason::Invalid, message);
+            return reject(RejectionReason::Invalid, message);
         }
         self.state.settings = Some(Arc::new(settings.clone()));
-        for name in namespaces::of_every_cluster(self.state.level()) {
-            let mut object = namespaces::namespace(name);
+        for name in namespaces::system_namespaces(self.state.level()) {
+            let mut object = namespaces::new_namespace(name);
             let meta = object::meta_mut(&mut object);
             meta.uid = identity::uid(&["namespace", &settings.cluster_id, name]);
             meta.generation = 1;
@@ -343,7 +346,7 @@ impl Trial {
     fn put_record(&mut self, key: ObjectKey, record: Record) {
         let before = self.state.insert(key.clone(), record.clone());
         if let Some(savepoint) = &mut self.savepoint {
-            savepoint.note(&key, before.as_ref());
+            savepoint.record_write(&key, before.as_ref());
         }
         self.changes.push(Change::put(
             self.state.revision,
@@ -352,7 +355,7 @@ impl Trial {
             record.clone(),
         ));
         if let Some(before) = before {
-            self.count_ended(&key, &before, Some(&record));
+            self.count_on_finish(&key, &before, Some(&record));
         }
     }
 
@@ -362,30 +365,30 @@ impl Trial {
             return;
         };
         if let Some(savepoint) = &mut self.savepoint {
-            savepoint.note(key, Some(&record));
+            savepoint.record_write(key, Some(&record));
         }
         if key.kind == Kind::Node {
-            self.forget_user("node", key.name());
+            self.forget_token_user("node", key.name());
         }
         self.state.revision += 1;
         self.changes
             .push(Change::erased(self.state.revision, key, record.clone()));
-        self.count_ended(key, &record, None);
+        self.count_on_finish(key, &record, None);
         if key.kind == Kind::CustomResourceDefinition {
-            for (key, object) in definitions::freed(&self.state, &self.time) {
+            for (key, object) in definitions::resolve_name_conflicts(&self.state, &self.time) {
                 self.store(key, object);
             }
         }
     }
 
     /// Returns the record under a key. Its uid must match, unless `uid` is empty.
-    fn find(&self, key: &ObjectKey, uid: &str) -> Result<Record, Refusal> {
+    fn find(&self, key: &ObjectKey, uid: &str) -> Result<Record, Rejection> {
         let Some(record) = self.state.records.get(key) else {
-            return refuse(Reason::NotFound, format!("{key} does not exist"));
+            return reject(RejectionReason::NotFound, format!("{key} does not exist"));
         };
         if !uid.is_empty() && record.uid() != uid {
-            return refuse(
-                Reason::Conflict,
+            return reject(
+                RejectionReason::Conflict,
                 format!("{key} is a different object: its uid is {}", record.uid()),
             );
         }

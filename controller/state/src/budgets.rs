@@ -7,16 +7,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use imbl::OrdMap;
-use model::kinds::pod_disruption_budget::shown;
+use model::kinds::pod_disruption_budget::format_int_or_percent;
 use model::selector::Labels;
 use model::{Kind, object};
 use proto::state::v1::Key;
 use proto::v1::int_or_string::Value;
 use proto::v1::{PodDisruptionBudget, PodDisruptionBudgetSpec};
 
-use crate::int_or_percent::share;
+use crate::int_or_percent::resolve_count;
 use crate::key::ObjectKey;
-use crate::record::{PodRecord, Record, controller};
+use crate::record::{PodRecord, Record, controller_ref};
 use crate::store::State;
 
 /// The policy that always allows evicting unready pods.
@@ -25,12 +25,12 @@ const ALWAYS_ALLOW: &str = "AlwaysAllow";
 /// The pod counts of all budgets. A clone shares all data with the original.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Budgets {
-    sums: OrdMap<ObjectKey, Sums>,
+    sums: OrdMap<ObjectKey, BudgetCounts>,
 }
 
 /// The counts of the unfinished pods that one budget selects.
 #[derive(Clone, Debug, PartialEq)]
-struct Sums {
+struct BudgetCounts {
     selector: Arc<Labels>,
     /// Ready and not terminating.
     healthy: i32,
@@ -38,13 +38,13 @@ struct Sums {
     pods: OrdMap<Arc<str>, i32>,
 }
 
-impl Sums {
+impl BudgetCounts {
     fn count(&mut self, pod: &PodRecord, one: i32) {
         if pod.status.finished {
             return;
         }
         self.healthy += one * i32::from(pod.status.ready && pod.deleted.is_none());
-        let manager = controller(pod.template.owners()).map_or("", |owner| owner.uid.as_str());
+        let manager = controller_ref(pod.template.owners()).map_or("", |owner| owner.uid.as_str());
         let count = self.pods.get(manager).copied().unwrap_or(0) + one;
         if count == 0 {
             self.pods.remove(manager);
@@ -56,7 +56,7 @@ impl Sums {
 
 impl Budgets {
     /// Updates the counts after an object was created, changed or removed. `records` already has the change.
-    pub(crate) fn exchange(
+    pub(crate) fn update(
         &mut self,
         records: &OrdMap<ObjectKey, Record>,
         key: &ObjectKey,
@@ -65,14 +65,14 @@ impl Budgets {
     ) {
         match key.kind {
             Kind::Pod if !self.sums.is_empty() => {
-                self.pod(key, old.and_then(Record::pod), new.and_then(Record::pod));
+                self.update_pod(key, old.and_then(Record::pod), new.and_then(Record::pod));
             }
-            Kind::PodDisruptionBudget => self.budget(records, key, new),
+            Kind::PodDisruptionBudget => self.update_budget(records, key, new),
             _ => {}
         }
     }
 
-    fn pod(&mut self, key: &ObjectKey, old: Option<&Arc<PodRecord>>, new: Option<&Arc<PodRecord>>) {
+    fn update_pod(&mut self, key: &ObjectKey, old: Option<&Arc<PodRecord>>, new: Option<&Arc<PodRecord>>) {
         if let (Some(old), Some(new)) = (old, new)
             && Arc::ptr_eq(&old.template, &new.template)
             && old.deleted.is_some() == new.deleted.is_some()
@@ -86,8 +86,8 @@ impl Budgets {
             .into_iter()
             .chain(new.map(|pod| (pod, 1)))
         {
-            let meant: Vec<ObjectKey> = self.of(key, pod).cloned().collect();
-            for budget in meant {
+            let selecting_budgets: Vec<ObjectKey> = self.selecting(key, pod).cloned().collect();
+            for budget in selecting_budgets {
                 if let Some(sums) = self.sums.get_mut(&budget) {
                     sums.count(pod, one);
                 }
@@ -95,7 +95,7 @@ impl Budgets {
         }
     }
 
-    fn budget(&mut self, records: &OrdMap<ObjectKey, Record>, key: &ObjectKey, new: Option<&Record>) {
+    fn update_budget(&mut self, records: &OrdMap<ObjectKey, Record>, key: &ObjectKey, new: Option<&Record>) {
         let spec = new.and_then(|record| record.typed::<PodDisruptionBudget>()?.spec.as_ref());
         // A budget without a selector selects no pod.
         let selector = spec.and_then(|spec| Labels::from_selector(spec.selector.as_ref()?).ok());
@@ -110,7 +110,7 @@ impl Budgets {
         {
             return;
         }
-        let mut sums = Sums {
+        let mut sums = BudgetCounts {
             selector: Arc::new(selector),
             healthy: 0,
             pods: OrdMap::new(),
@@ -122,12 +122,12 @@ impl Budgets {
         let mut last = None;
         for (pod_key, pod) in pods.filter_map(|(key, record)| Some((key, record.pod()?))) {
             let template = Arc::as_ptr(&pod.template);
-            let is_meant = match last {
-                Some((same, is_meant)) if same == template && !pod.is_one_of_many() => is_meant,
+            let is_selected = match last {
+                Some((same, is_selected)) if same == template && !pod.has_own_identity() => is_selected,
                 _ => sums.selector.matches(&pod.labels(pod_key)),
             };
-            last = Some((template, is_meant));
-            if is_meant {
+            last = Some((template, is_selected));
+            if is_selected {
                 sums.count(pod, 1);
             }
         }
@@ -135,7 +135,11 @@ impl Budgets {
     }
 
     /// The budgets that select a pod.
-    fn of<'a>(&'a self, key: &'a ObjectKey, pod: &'a PodRecord) -> impl Iterator<Item = &'a ObjectKey> {
+    fn selecting<'a>(
+        &'a self,
+        key: &'a ObjectKey,
+        pod: &'a PodRecord,
+    ) -> impl Iterator<Item = &'a ObjectKey> {
         let labels = pod.labels(key);
         let near = self
             .sums
@@ -148,7 +152,7 @@ impl Budgets {
 
 /// The current counts of a budget.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Standing {
+pub struct BudgetStatus {
     /// Pods that are ready and not terminating.
     pub healthy: i32,
     /// The minimum number of healthy pods.
@@ -159,49 +163,49 @@ pub struct Standing {
     pub replicas: i32,
 }
 
-impl Standing {
+impl BudgetStatus {
     /// Returns how many ready pods may be evicted now.
-    pub fn allowed(self) -> i32 {
+    pub fn disruptions_allowed(self) -> i32 {
         self.healthy.saturating_sub(self.desired).max(0)
     }
 
     /// Whether the budget allows no eviction even when all pods are ready.
-    pub fn is_never_met(self) -> bool {
+    pub fn always_blocks(self) -> bool {
         self.desired >= self.replicas
     }
 }
 
 /// The reason why a pod cannot be evicted.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Kept {
+pub struct BlockedEviction {
     /// The budget that blocks the eviction.
     pub budget: Key,
     /// The explanation, which names the budget's field.
-    pub reason: String,
+    pub blocked_message: String,
     /// Waiting cannot help unless the budget or the replicas change.
-    pub never: bool,
+    pub is_permanent: bool,
 }
 
-impl std::fmt::Display for Kept {
+impl std::fmt::Display for BlockedEviction {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let kind = Kind::PodDisruptionBudget.singular();
         write!(
             f,
             "{kind}/{} blocks the eviction: {}",
-            self.budget.name, self.reason
+            self.budget.name, self.blocked_message
         )
     }
 }
 
 impl State {
     /// Returns the current counts of a stored budget.
-    pub fn standing(&self, budget: &PodDisruptionBudget) -> Standing {
+    pub fn budget_status(&self, budget: &PodDisruptionBudget) -> BudgetStatus {
         let (Some(meta), Some(spec)) = (&budget.metadata, &budget.spec) else {
-            return Standing::default();
+            return BudgetStatus::default();
         };
         let key = ObjectKey::new(Kind::PodDisruptionBudget, &meta.namespace, &meta.name);
         let Some(sums) = self.indices.budgets.sums.get(&key) else {
-            return Standing::default();
+            return BudgetStatus::default();
         };
         let there = sums
             .pods
@@ -211,15 +215,15 @@ impl State {
         let (expected, desired) = match (&spec.max_unavailable, &spec.min_available) {
             (Some(most), _) => (
                 replicas,
-                replicas.saturating_sub(share(Some(most), replicas, true)),
+                replicas.saturating_sub(resolve_count(Some(most), replicas, true)),
             ),
             (None, Some(least)) => match least.value {
                 Some(Value::Number(least)) => (there, least),
-                _ => (replicas, share(Some(least), replicas, true)),
+                _ => (replicas, resolve_count(Some(least), replicas, true)),
             },
             (None, None) => (there, there), // validation rejects this
         };
-        Standing {
+        BudgetStatus {
             healthy: sums.healthy,
             desired: desired.max(0),
             expected,
@@ -236,7 +240,7 @@ impl State {
         let mut all: BTreeMap<&str, i32> = BTreeMap::new();
         for (uid, count) in pods {
             let manager = by_uid(uid);
-            let above = manager.and_then(|manager| by_uid(&controller(manager.owners())?.uid));
+            let above = manager.and_then(|manager| by_uid(&controller_ref(manager.owners())?.uid));
             let mut sized = above.into_iter().chain(manager);
             match sized.find_map(|record| Some((record.uid(), record.replicas()?))) {
                 Some((uid, replicas)) => {
@@ -249,27 +253,27 @@ impl State {
     }
 
     /// Returns why a pod cannot be evicted now; `None` if it can be or does not exist. A budget that blocks permanently is reported first.
-    pub fn kept(&self, pod: &Key) -> Option<Kept> {
+    pub fn eviction_blocker(&self, pod: &Key) -> Option<BlockedEviction> {
         let key = ObjectKey::from_proto(pod)?;
-        self.kept_pod(&key, self.records.get(&key)?.pod()?)
+        self.pod_eviction_blocker(&key, self.records.get(&key)?.pod()?)
     }
 
-    pub(crate) fn kept_pod(&self, key: &ObjectKey, pod: &PodRecord) -> Option<Kept> {
+    pub(crate) fn pod_eviction_blocker(&self, key: &ObjectKey, pod: &PodRecord) -> Option<BlockedEviction> {
         let budgets = &self.indices.budgets;
         // A terminating, finished or pending pod serves no client.
-        let is_idle = pod.deleted.is_some() || pod.status.finished || !pod.bound();
+        let is_idle = pod.deleted.is_some() || pod.status.finished || !pod.is_bound();
         if budgets.sums.is_empty() || is_idle || pod.status.decoded().phase == "Pending" {
             return None;
         }
-        let kept = budgets.of(key, pod).filter_map(|budget| {
+        let kept = budgets.selecting(key, pod).filter_map(|budget| {
             let budget = self.records.get(budget)?.typed::<PodDisruptionBudget>()?;
-            self.refusal(budget, pod.status.ready)
+            self.check_budget(budget, pod.status.ready)
         });
-        kept.max_by_key(|kept| kept.never)
+        kept.max_by_key(|kept| kept.is_permanent)
     }
 
     /// Returns, for pods that would be evicted together in this order, whether a budget blocks each.
-    pub fn kept_of(&self, pods: &[(&ObjectKey, &Arc<PodRecord>)]) -> Vec<bool> {
+    pub fn blocked_evictions(&self, pods: &[(&ObjectKey, &Arc<PodRecord>)]) -> Vec<bool> {
         let budgets = &self.indices.budgets;
         if budgets.sums.is_empty() {
             return vec![false; pods.len()];
@@ -277,21 +281,21 @@ impl State {
         let mut left: BTreeMap<&ObjectKey, i32> = BTreeMap::new();
         let kept = pods.iter().map(|(key, pod)| {
             if !pod.status.ready {
-                return self.kept_pod(key, pod).is_some();
+                return self.pod_eviction_blocker(key, pod).is_some();
             }
-            let meant: Vec<&ObjectKey> = budgets.of(key, pod).collect();
+            let selecting_budgets: Vec<&ObjectKey> = budgets.selecting(key, pod).collect();
             let allowed = |budget: &ObjectKey| {
                 let budget = self.records.get(budget).and_then(|record| record.typed());
-                budget.map_or(0, |budget| self.standing(budget).allowed())
+                budget.map_or(0, |budget| self.budget_status(budget).disruptions_allowed())
             };
             let mut is_kept = false;
-            for budget in &meant {
+            for budget in &selecting_budgets {
                 is_kept |= *left.entry(budget).or_insert_with(|| allowed(budget)) <= 0;
             }
             if is_kept {
                 return true;
             }
-            for budget in meant {
+            for budget in selecting_budgets {
                 *left.entry(budget).or_default() -= 1;
             }
             false
@@ -300,41 +304,44 @@ impl State {
     }
 
     /// Returns why a stored budget allows no eviction of a ready pod now; `None` if it allows one.
-    pub fn refuses(&self, budget: &PodDisruptionBudget) -> Option<Kept> {
-        self.refusal(budget, true)
+    pub fn budget_blocker(&self, budget: &PodDisruptionBudget) -> Option<BlockedEviction> {
+        self.check_budget(budget, true)
     }
 
-    fn refusal(&self, budget: &PodDisruptionBudget, is_ready: bool) -> Option<Kept> {
+    fn check_budget(&self, budget: &PodDisruptionBudget, is_ready: bool) -> Option<BlockedEviction> {
         let (meta, spec) = (budget.metadata.as_ref()?, budget.spec.as_ref()?);
-        let standing = self.standing(budget);
-        let goes = match is_ready {
-            true => standing.allowed() > 0,
+        let standing = self.budget_status(budget);
+        let is_allowed = match is_ready {
+            true => standing.disruptions_allowed() > 0,
             // Evicting an unready pod does not reduce the healthy count. Unlike here, Kubernetes blocks it if no pod has to be healthy.
             false => {
                 standing.healthy >= standing.desired || spec.unhealthy_pod_eviction_policy == ALWAYS_ALLOW
             }
         };
-        (!goes).then(|| Kept {
-            budget: object::key_of(Kind::PodDisruptionBudget, &meta.namespace, &meta.name),
-            reason: reason(spec, standing, is_ready),
-            never: standing.is_never_met(),
+        (!is_allowed).then(|| BlockedEviction {
+            budget: object::make_key(Kind::PodDisruptionBudget, &meta.namespace, &meta.name),
+            blocked_message: blocked_message(spec, standing, is_ready),
+            is_permanent: standing.always_blocks(),
         })
     }
 }
 
-fn reason(spec: &PodDisruptionBudgetSpec, standing: Standing, is_ready: bool) -> String {
+fn blocked_message(spec: &PodDisruptionBudgetSpec, standing: BudgetStatus, is_ready: bool) -> String {
     let field = match &spec.max_unavailable {
-        Some(most) => format!("maxUnavailable: {}", shown(Some(most))),
-        None => format!("minAvailable: {}", shown(spec.min_available.as_ref())),
+        Some(most) => format!("maxUnavailable: {}", format_int_or_percent(Some(most))),
+        None => format!(
+            "minAvailable: {}",
+            format_int_or_percent(spec.min_available.as_ref())
+        ),
     };
-    let Standing {
+    let BudgetStatus {
         healthy,
         desired,
         replicas,
         ..
     } = standing;
     let mut text = format!("{healthy} of {replicas} pods are ready, and {desired} have to be ({field})");
-    if standing.is_never_met() {
+    if standing.always_blocks() {
         text.push_str(", so it never allows an eviction");
     }
     if !is_ready {
@@ -346,7 +353,7 @@ fn reason(spec: &PodDisruptionBudgetSpec, standing: Standing, is_ready: bool) ->
 }
 
 /// Whether budgets read the desired replicas from objects of this kind.
-pub fn is_counted_by(kind: Kind) -> bool {
+pub fn provides_replicas(kind: Kind) -> bool {
     matches!(
         kind,
         Kind::Deployment

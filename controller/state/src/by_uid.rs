@@ -6,11 +6,11 @@
 use std::ops::Deref;
 use std::sync::Arc;
 
-use crate::by_text::ByText;
+use crate::by_text::StringMap;
 use crate::key::ObjectKey;
 
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct ByUid(ByText<(), Entry>);
+pub(crate) struct UidIndex(StringMap<(), Entry>);
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Entry(Arc<(Arc<str>, ObjectKey)>);
@@ -23,7 +23,7 @@ impl Deref for Entry {
     }
 }
 
-impl ByUid {
+impl UidIndex {
     pub(crate) fn get(&self, uid: &str) -> Option<&ObjectKey> {
         self.0.key(uid).map(|entry| &entry.0.1)
     }

@@ -12,7 +12,7 @@ use crate::record::{PodRecord, Record, millis};
 
 /// The type of a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Happened {
+pub enum ChangeType {
     /// The object was created.
     Added,
     /// The object was modified.
@@ -21,7 +21,7 @@ pub enum Happened {
     Deleted,
 }
 
-impl Happened {
+impl ChangeType {
     /// Returns the watch event type.
     pub fn as_str(self) -> &'static str {
         match self {
@@ -34,7 +34,7 @@ impl Happened {
 
 /// The start times of a pod, for metrics.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Began {
+pub struct PodStartTimes {
     /// Its namespace.
     pub namespace: String,
     /// Its name.
@@ -55,13 +55,13 @@ pub struct Change {
     /// The revision of the change.
     pub revision: u64,
     /// The type of the change.
-    pub happened: Happened,
-    object: Form,
-    before: Option<Form>,
+    pub change_type: ChangeType,
+    object: ObjectVersion,
+    before: Option<ObjectVersion>,
 }
 
 /// The old and new value of a change; `None` where the object does not exist.
-pub enum Sides<'a> {
+pub enum BeforeAfter<'a> {
     /// A pod, in its compact form.
     Pod {
         /// The pod's key.
@@ -82,7 +82,7 @@ pub enum Sides<'a> {
 
 /// One version of an object.
 #[derive(Clone, Debug)]
-enum Form {
+enum ObjectVersion {
     Whole(Arc<Object>),
     Pod(Arc<Pod>),
 }
@@ -95,11 +95,11 @@ struct Pod {
     whole: OnceLock<Object>,
 }
 
-impl Form {
-    fn of(key: &ObjectKey, record: Record) -> Form {
+impl ObjectVersion {
+    fn new(key: &ObjectKey, record: Record) -> ObjectVersion {
         match record {
-            Record::Whole(object) => Form::Whole(object),
-            Record::Pod(record) => Form::Pod(Arc::new(Pod {
+            Record::Whole(object) => ObjectVersion::Whole(object),
+            Record::Pod(record) => ObjectVersion::Pod(Arc::new(Pod {
                 key: key.clone(),
                 record,
                 whole: OnceLock::new(),
@@ -109,8 +109,8 @@ impl Form {
 
     fn get(&self) -> &Object {
         match self {
-            Form::Whole(object) => object,
-            Form::Pod(pod) => pod
+            ObjectVersion::Whole(object) => object,
+            ObjectVersion::Pod(pod) => pod
                 .whole
                 .get_or_init(|| object::from(pod.record.assemble(&pod.key))),
         }
@@ -118,22 +118,22 @@ impl Form {
 
     fn record(&self) -> Record {
         match self {
-            Form::Whole(object) => Record::Whole(object.clone()),
-            Form::Pod(pod) => Record::Pod(pod.record.clone()),
+            ObjectVersion::Whole(object) => Record::Whole(object.clone()),
+            ObjectVersion::Pod(pod) => Record::Pod(pod.record.clone()),
         }
     }
 
     fn pod(&self) -> Option<&PodRecord> {
         match self {
-            Form::Whole(_) => None,
-            Form::Pod(pod) => Some(&pod.record),
+            ObjectVersion::Whole(_) => None,
+            ObjectVersion::Pod(pod) => Some(&pod.record),
         }
     }
 
     fn bytes(&self) -> usize {
         match self {
-            Form::Whole(object) => object.encoded_len(),
-            Form::Pod(pod) => pod.record.bytes(),
+            ObjectVersion::Whole(object) => object.encoded_len(),
+            ObjectVersion::Pod(pod) => pod.record.bytes(),
         }
     }
 }
@@ -141,14 +141,14 @@ impl Form {
 impl Change {
     /// Creates the change for a stored record.
     pub(crate) fn put(revision: u64, key: &ObjectKey, before: Option<Record>, after: Record) -> Change {
-        let before = before.map(|before| Form::of(key, before));
+        let before = before.map(|before| ObjectVersion::new(key, before));
         Change {
             revision,
-            happened: match before {
-                Some(_) => Happened::Modified,
-                None => Happened::Added,
+            change_type: match before {
+                Some(_) => ChangeType::Modified,
+                None => ChangeType::Added,
             },
-            object: Form::of(key, after),
+            object: ObjectVersion::new(key, after),
             before,
         }
     }
@@ -156,7 +156,7 @@ impl Change {
     /// Creates the change for a removed record.
     pub(crate) fn erased(revision: u64, key: &ObjectKey, record: Record) -> Change {
         let stamped = match record {
-            Record::Whole(object) => Record::Whole(stamped(object, revision)),
+            Record::Whole(object) => Record::Whole(with_revision(object, revision)),
             Record::Pod(mut pod) => {
                 Arc::make_mut(&mut pod).resource_version = revision;
                 Record::Pod(pod)
@@ -164,31 +164,31 @@ impl Change {
         };
         Change {
             revision,
-            happened: Happened::Deleted,
-            object: Form::of(key, stamped),
+            change_type: ChangeType::Deleted,
+            object: ObjectVersion::new(key, stamped),
             before: None,
         }
     }
 
     /// Creates the change for a written object that is not part of the state. `after` must already have this revision.
-    pub fn of_put(revision: u64, before: Option<Arc<Object>>, after: Arc<Object>) -> Change {
+    pub fn for_external_put(revision: u64, before: Option<Arc<Object>>, after: Arc<Object>) -> Change {
         Change {
             revision,
-            happened: match before {
-                Some(_) => Happened::Modified,
-                None => Happened::Added,
+            change_type: match before {
+                Some(_) => ChangeType::Modified,
+                None => ChangeType::Added,
             },
-            object: Form::Whole(after),
-            before: before.map(Form::Whole),
+            object: ObjectVersion::Whole(after),
+            before: before.map(ObjectVersion::Whole),
         }
     }
 
     /// Creates the change for a removed object that was not part of the state.
-    pub fn of_erased(revision: u64, before: Arc<Object>) -> Change {
+    pub fn for_external_delete(revision: u64, before: Arc<Object>) -> Change {
         Change {
             revision,
-            happened: Happened::Deleted,
-            object: Form::Whole(stamped(before, revision)),
+            change_type: ChangeType::Deleted,
+            object: ObjectVersion::Whole(with_revision(before, revision)),
             before: None,
         }
     }
@@ -200,24 +200,24 @@ impl Change {
 
     /// Returns the old version of a modified object.
     pub fn before(&self) -> Option<&Object> {
-        self.before.as_ref().map(Form::get)
+        self.before.as_ref().map(ObjectVersion::get)
     }
 
     /// Returns the old and new value in their stored form.
-    pub fn sides(&self) -> Sides<'_> {
-        let (before, after) = match self.happened {
-            Happened::Deleted => (Some(&self.object), None),
-            Happened::Added | Happened::Modified => (self.before.as_ref(), Some(&self.object)),
+    pub fn before_after(&self) -> BeforeAfter<'_> {
+        let (before, after) = match self.change_type {
+            ChangeType::Deleted => (Some(&self.object), None),
+            ChangeType::Added | ChangeType::Modified => (self.before.as_ref(), Some(&self.object)),
         };
         match &self.object {
-            Form::Pod(pod) => Sides::Pod {
+            ObjectVersion::Pod(pod) => BeforeAfter::Pod {
                 key: &pod.key,
-                before: before.and_then(Form::pod),
-                after: after.and_then(Form::pod),
+                before: before.and_then(ObjectVersion::pod),
+                after: after.and_then(ObjectVersion::pod),
             },
-            Form::Whole(_) => Sides::Whole {
-                before: before.map(Form::get),
-                after: after.map(Form::get),
+            ObjectVersion::Whole(_) => BeforeAfter::Whole {
+                before: before.map(ObjectVersion::get),
+                after: after.map(ObjectVersion::get),
             },
         }
     }
@@ -225,61 +225,68 @@ impl Change {
     /// Returns the key and the old and new record; `None` for an empty object.
     pub(crate) fn records(&self) -> Option<(ObjectKey, Option<Record>, Option<Record>)> {
         let key = match &self.object {
-            Form::Whole(object) => ObjectKey::of(object)?,
-            Form::Pod(pod) => pod.key.clone(),
+            ObjectVersion::Whole(object) => ObjectKey::from_object(object)?,
+            ObjectVersion::Pod(pod) => pod.key.clone(),
         };
-        let (before, after) = match self.happened {
-            Happened::Deleted => (Some(&self.object), None),
-            Happened::Added | Happened::Modified => (self.before.as_ref(), Some(&self.object)),
+        let (before, after) = match self.change_type {
+            ChangeType::Deleted => (Some(&self.object), None),
+            ChangeType::Added | ChangeType::Modified => (self.before.as_ref(), Some(&self.object)),
         };
-        Some((key, before.map(Form::record), after.map(Form::record)))
+        Some((
+            key,
+            before.map(ObjectVersion::record),
+            after.map(ObjectVersion::record),
+        ))
     }
 
     /// Returns the object's namespace; empty if it is cluster-scoped.
     pub(crate) fn namespace(&self) -> &str {
         match &self.object {
-            Form::Whole(object) => &object::meta(object).namespace,
-            Form::Pod(pod) => pod.key.namespace(),
+            ObjectVersion::Whole(object) => &object::meta(object).namespace,
+            ObjectVersion::Pod(pod) => pod.key.namespace(),
         }
     }
 
     /// The kind of the object; `None` for an empty object.
     pub fn kind(&self) -> Option<Kind> {
         match &self.object {
-            Form::Whole(object) => object::try_kind(object),
-            Form::Pod(_) => Some(Kind::Pod),
+            ObjectVersion::Whole(object) => object::try_kind(object),
+            ObjectVersion::Pod(_) => Some(Kind::Pod),
         }
     }
 
     /// The node that a pod is bound to; empty for other kinds, and before it is bound.
     pub fn node_of_pod(&self) -> &str {
         match &self.object {
-            Form::Whole(_) => "",
-            Form::Pod(pod) => &pod.record.node,
+            ObjectVersion::Whole(_) => "",
+            ObjectVersion::Pod(pod) => &pod.record.node,
         }
     }
 
     /// Returns a pod's key and its old and new record; `None` for other kinds.
     pub(crate) fn pod(&self) -> Option<(&ObjectKey, Option<&PodRecord>, Option<&PodRecord>)> {
-        let Form::Pod(pod) = &self.object else { return None };
+        let ObjectVersion::Pod(pod) = &self.object else {
+            return None;
+        };
         let before = match &self.before {
-            Some(Form::Pod(before)) => Some(before.record.as_ref()),
+            Some(ObjectVersion::Pod(before)) => Some(before.record.as_ref()),
             _ => None,
         };
         let record = pod.record.as_ref();
-        Some(match self.happened {
-            Happened::Added | Happened::Modified => (&pod.key, before, Some(record)),
-            Happened::Deleted => (&pod.key, Some(record), None),
+        Some(match self.change_type {
+            ChangeType::Added | ChangeType::Modified => (&pod.key, before, Some(record)),
+            ChangeType::Deleted => (&pod.key, Some(record), None),
         })
     }
 
     /// Returns a pod's start times if this change moves it from Pending to Running.
-    pub fn began(&self) -> Option<Began> {
-        let (Form::Pod(before), Form::Pod(pod)) = (self.before.as_ref()?, &self.object) else {
+    pub fn pod_start_times(&self) -> Option<PodStartTimes> {
+        let (ObjectVersion::Pod(before), ObjectVersion::Pod(pod)) = (self.before.as_ref()?, &self.object)
+        else {
             return None;
         };
         let (was, is) = (&before.record.status, &pod.record.status);
-        if !before.record.bound() || was.finished || was == is || was.decoded().phase != "Pending" {
+        if !before.record.is_bound() || was.finished || was == is || was.decoded().phase != "Pending" {
             return None;
         }
         let status = is.decoded();
@@ -287,7 +294,7 @@ impl Change {
             return None;
         }
         let scheduled = conditions::get(&status.conditions, "PodScheduled")?;
-        Some(Began {
+        Some(PodStartTimes {
             namespace: pod.key.namespace().to_owned(),
             name: pod.key.name().to_owned(),
             uid: pod.record.uid.as_ref().to_owned(),
@@ -299,19 +306,19 @@ impl Change {
 
     /// Returns the encoded size of both versions.
     pub fn bytes(&self) -> usize {
-        self.object.bytes() + self.before.as_ref().map_or(0, Form::bytes)
+        self.object.bytes() + self.before.as_ref().map_or(0, ObjectVersion::bytes)
     }
 }
 
 impl PartialEq for Change {
     fn eq(&self, other: &Change) -> bool {
-        (self.revision, self.happened) == (other.revision, other.happened)
+        (self.revision, self.change_type) == (other.revision, other.change_type)
             && self.object() == other.object()
             && self.before() == other.before()
     }
 }
 
-fn stamped(object: Arc<Object>, revision: u64) -> Arc<Object> {
+fn with_revision(object: Arc<Object>, revision: u64) -> Arc<Object> {
     let mut object = object;
     object::meta_mut(Arc::make_mut(&mut object)).resource_version = revision.to_string();
     object

@@ -11,16 +11,16 @@ const NODE_PREFIX_MAX: u32 = 28;
 
 /// The division of the cluster's pod CIDR into node CIDRs.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Ranges {
+pub(crate) struct NodeCidrs {
     base: u32,
     node_prefix: u32,
     /// The number of node CIDRs.
     count: u64,
 }
 
-impl Ranges {
+impl NodeCidrs {
     /// The error explains why the settings are invalid.
-    pub(crate) fn of(settings: &ClusterSettings) -> Result<Ranges, String> {
+    pub(crate) fn from_settings(settings: &ClusterSettings) -> Result<NodeCidrs, String> {
         let text = &settings.pod_cidr;
         let Some((base, prefix)) = parse(text) else {
             return Err(format!("podCIDR `{text}` is not an IPv4 network"));
@@ -35,7 +35,7 @@ impl Ranges {
                 "nodePrefix {node_prefix} is not between podCIDR's {prefix} and {NODE_PREFIX_MAX}"
             ));
         }
-        Ok(Ranges {
+        Ok(NodeCidrs {
             base,
             node_prefix,
             count: 1 << (node_prefix - prefix),
@@ -43,33 +43,33 @@ impl Ranges {
     }
 
     /// Returns the first free CIDR; `None` if all are taken. `taken`: their first addresses, in ascending order.
-    pub(crate) fn free(&self, taken: impl Iterator<Item = u32>) -> Option<String> {
+    pub(crate) fn first_free(&self, taken: impl Iterator<Item = u32>) -> Option<String> {
         let mut free = 0;
-        for place in taken.filter_map(|address| self.place(address)) {
-            if place > free {
+        for index in taken.filter_map(|address| self.index_of(address)) {
+            if index > free {
                 break;
             }
-            free = place + 1;
+            free = index + 1;
         }
-        (free < self.count).then(|| self.at(free))
+        (free < self.count).then(|| self.cidr_at(free))
     }
 
     /// Whether this is one of the node CIDRs.
-    pub(crate) fn has(&self, text: &str) -> bool {
-        let place = first_address(text).and_then(|address| self.place(address));
-        place.is_some_and(|place| self.at(place) == text)
+    pub(crate) fn contains(&self, text: &str) -> bool {
+        let index = first_address(text).and_then(|address| self.index_of(address));
+        index.is_some_and(|index| self.cidr_at(index) == text)
     }
 
-    fn at(&self, place: u64) -> String {
-        // Cannot overflow: `place` is below `count`, and the cluster's CIDR lies within 32 bits.
-        let address = u64::from(self.base) + (place << (32 - self.node_prefix));
+    fn cidr_at(&self, index: u64) -> String {
+        // Cannot overflow: `index` is below `count`, and the cluster's CIDR lies within 32 bits.
+        let address = u64::from(self.base) + (index << (32 - self.node_prefix));
         let address = Ipv4Addr::from(u32::try_from(address).unwrap_or(u32::MAX));
         format!("{address}/{}", self.node_prefix)
     }
 
-    fn place(&self, address: u32) -> Option<u64> {
-        let place = u64::from(address.checked_sub(self.base)?) >> (32 - self.node_prefix);
-        (place < self.count).then_some(place)
+    fn index_of(&self, address: u32) -> Option<u64> {
+        let index = u64::from(address.checked_sub(self.base)?) >> (32 - self.node_prefix);
+        (index < self.count).then_some(index)
     }
 }
 
@@ -94,20 +94,20 @@ pub(crate) fn parse(text: &str) -> Option<(u32, u32)> {
 mod tests {
     use super::*;
 
-    fn ranges(pod_cidr: &str, node_prefix: u32) -> Result<Ranges, String> {
-        Ranges::of(&ClusterSettings {
+    fn ranges(pod_cidr: &str, node_prefix: u32) -> Result<NodeCidrs, String> {
+        NodeCidrs::from_settings(&ClusterSettings {
             pod_cidr: pod_cidr.to_owned(),
             node_prefix,
             ..Default::default()
         })
     }
 
-    fn free(ranges: &Ranges, taken: &[&str]) -> Option<String> {
-        ranges.free(taken.iter().filter_map(|range| first_address(range)))
+    fn free(ranges: &NodeCidrs, taken: &[&str]) -> Option<String> {
+        ranges.first_free(taken.iter().filter_map(|range| first_address(range)))
     }
 
     #[test]
-    fn the_first_gap_is_taken() {
+    fn first_free_cidr_is_allocated() {
         let ranges = ranges("10.244.0.0/16", 0).unwrap();
         for (taken, expected) in [
             (&[][..], "10.244.0.0/24"),
@@ -124,9 +124,9 @@ mod tests {
     }
 
     #[test]
-    fn another_clusters_range_is_none_of_ours() {
+    fn foreign_cidr_is_not_contained() {
         let ranges = ranges("10.244.0.0/16", 0).unwrap();
-        assert!(ranges.has("10.244.255.0/24"));
+        assert!(ranges.contains("10.244.255.0/24"));
         for other in [
             "10.243.0.0/24",
             "10.245.0.0/24",
@@ -135,18 +135,18 @@ mod tests {
             "",
             "x",
         ] {
-            assert!(!ranges.has(other), "{other}");
+            assert!(!ranges.contains(other), "{other}");
         }
     }
 
     #[test]
-    fn a_full_cluster_range_gives_none() {
+    fn exhausted_cluster_cidr_allocates_nothing() {
         let ranges = ranges("10.0.0.0/23", 24).unwrap();
         assert_eq!(free(&ranges, &["10.0.0.0/24", "10.0.1.0/24"]), None);
     }
 
     #[test]
-    fn senseless_ranges_are_refused() {
+    fn invalid_cidrs_are_rejected() {
         for (cidr, prefix) in [
             ("10.0.0.0", 0),
             ("10.0.0.1/16", 0),

@@ -12,7 +12,7 @@ use crate::record::Record;
 use crate::store::State;
 
 /// Updates the index after an object was created, changed or removed.
-pub(crate) fn exchange(definitions: &mut Definitions, key: &ObjectKey, new: Option<&Record>) {
+pub(crate) fn update_index(definitions: &mut Definitions, key: &ObjectKey, new: Option<&Record>) {
     if key.kind != Kind::CustomResourceDefinition {
         return;
     }
@@ -24,14 +24,14 @@ pub(crate) fn exchange(definitions: &mut Definitions, key: &ObjectKey, new: Opti
 }
 
 /// Sets the `NamesAccepted` and `Established` conditions of a CRD that is being written.
-pub(crate) fn accept(state: &State, object: &mut Object, time: &Timestamp) {
+pub(crate) fn accept_names(state: &State, object: &mut Object, time: &Timestamp) {
     let name = object::meta(object).name.clone();
     let Some(Any::CustomResourceDefinition(definition)) = &mut object.object else {
         return;
     };
     let Some(spec) = &definition.spec else { return };
     let names = spec.names.clone().unwrap_or_default();
-    let conflict = state.definitions().conflict(&name, &spec.group, &names);
+    let conflict = state.definitions().name_conflict(&name, &spec.group, &names);
     let condition = |kind: &str, reasons: [&str; 2], message: &str| Condition {
         r#type: kind.to_owned(),
         status: if conflict.is_none() { "True" } else { "False" }.to_owned(),
@@ -54,7 +54,7 @@ pub(crate) fn accept(state: &State, object: &mut Object, time: &Timestamp) {
     ];
     let stored = spec.versions.iter().find(|version| version.storage);
     let status = definition.status.get_or_insert_default();
-    status.conditions = conditions::with(&status.conditions, &new, time);
+    status.conditions = conditions::merge(&status.conditions, &new, time);
     if conflict.is_none() {
         status.accepted_names = Some(names);
     }
@@ -64,7 +64,7 @@ pub(crate) fn accept(state: &State, object: &mut Object, time: &Timestamp) {
 }
 
 /// Returns the updated CRDs whose name conflicts have been resolved.
-pub(crate) fn freed(state: &State, time: &Timestamp) -> Vec<(ObjectKey, Object)> {
+pub(crate) fn resolve_name_conflicts(state: &State, time: &Timestamp) -> Vec<(ObjectKey, Object)> {
     let all = state.entries(Kind::CustomResourceDefinition, None, None);
     let waiting = all.filter(|(key, _)| {
         let definition = state.definitions().get(key.name());
@@ -73,7 +73,7 @@ pub(crate) fn freed(state: &State, time: &Timestamp) -> Vec<(ObjectKey, Object)>
     let accepted = waiting.filter_map(|(key, record)| {
         let before = record.object(key);
         let mut object = before.clone();
-        accept(state, &mut object, time);
+        accept_names(state, &mut object, time);
         (object != before).then(|| (key.clone(), object))
     });
     accepted.collect()
@@ -86,20 +86,20 @@ impl State {
     }
 
     /// Returns the custom resources of a CRD.
-    pub fn objects_of<'a>(
+    pub fn custom_resources_of<'a>(
         &'a self,
         definition: &'a str,
     ) -> impl Iterator<Item = (&'a ObjectKey, &'a Record)> + 'a {
         let kinds = Kind::ALL.into_iter().filter(|kind| kind.is_custom());
         let all = kinds.flat_map(|kind| self.entries(kind, None, None));
-        all.filter(move |(key, _)| custom::split(key.name()).0 == definition)
+        all.filter(move |(key, _)| custom::split_name(key.name()).0 == definition)
     }
 
     /// Returns why a custom resource cannot be created, if its CRD is missing or terminating.
-    pub(crate) fn lacks_definition(&self, key: &ObjectKey) -> Option<String> {
-        let name = custom::split(key.name()).0;
+    pub(crate) fn missing_crd_error(&self, key: &ObjectKey) -> Option<String> {
+        let name = custom::split_name(key.name()).0;
         match self.definitions().get(name) {
-            Some(definition) if definition.is_going() => Some(format!(
+            Some(definition) if definition.is_terminating() => Some(format!(
                 "the CustomResourceDefinition {name} is being deleted; nothing new can be created of it"
             )),
             Some(definition) if definition.is_established() && definition.kind() == key.kind => None,

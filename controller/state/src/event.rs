@@ -9,7 +9,7 @@ use crate::key::ObjectKey;
 use crate::record::{PodRecord, timestamp};
 
 /// Pods created or deleted in one step that get an event each. One more event counts the rest.
-const EACH_MAX: usize = 10;
+const POD_EVENTS_MAX: usize = 10;
 
 /// The source components of events.
 const CONTROLLER: &str = "controller";
@@ -17,7 +17,7 @@ const SCHEDULER: &str = "scheduler";
 
 /// An event that is recorded once its step is applied. A turn holds thousands of them, and this form is a fifth of an `Event`.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Notice {
+pub struct PendingEvent {
     key: ObjectKey,
     uid: SmolStr,
     version: SmolStr,
@@ -28,8 +28,8 @@ pub struct Notice {
     now: i64,
 }
 
-impl From<Notice> for Event {
-    fn from(notice: Notice) -> Event {
+impl From<PendingEvent> for Event {
+    fn from(notice: PendingEvent) -> Event {
         let (key, now) = (notice.key, Some(timestamp(notice.now)));
         Event {
             involved_object: Some(ObjectReference {
@@ -58,7 +58,7 @@ impl From<Notice> for Event {
 
 /// The object and the time of an event.
 #[derive(Clone, Copy, Debug)]
-pub struct Subject<'a> {
+pub struct EventSubject<'a> {
     /// The object's key.
     pub key: &'a ObjectKey,
     /// Its uid.
@@ -69,33 +69,39 @@ pub struct Subject<'a> {
     pub now: i64,
 }
 
-impl Subject<'_> {
+impl EventSubject<'_> {
     /// Creates an event of type Normal.
-    pub fn normal(self, reason: &str, message: String) -> Notice {
+    pub fn normal(self, reason: &str, message: String) -> PendingEvent {
         self.event("Normal", reason, message, CONTROLLER)
     }
 
     /// Creates an event of type Warning.
-    pub fn warning(self, reason: &str, message: String) -> Notice {
+    pub fn warning(self, reason: &str, message: String) -> PendingEvent {
         self.event("Warning", reason, message, CONTROLLER)
     }
 
     /// Creates the events for pods that the object has created or deleted.
-    pub fn pods<'a>(
+    pub fn pod_events<'a>(
         self,
         reason: &str,
         verb: &str,
         names: impl ExactSizeIterator<Item = &'a str>,
-    ) -> Vec<Notice> {
-        let more = names.len().saturating_sub(EACH_MAX);
-        let told = names.take(EACH_MAX);
-        let told = told.map(|name| self.normal(reason, [verb, " pod: ", name].concat()));
+    ) -> Vec<PendingEvent> {
+        let more = names.len().saturating_sub(POD_EVENTS_MAX);
+        let events = names.take(POD_EVENTS_MAX);
+        let events = events.map(|name| self.normal(reason, [verb, " pod: ", name].concat()));
         let rest = (more > 0).then(|| self.normal(reason, format!("{verb} {more} more pods")));
-        told.chain(rest).collect()
+        events.chain(rest).collect()
     }
 
-    fn event(self, r#type: &'static str, reason: &str, message: String, component: &'static str) -> Notice {
-        Notice {
+    fn event(
+        self,
+        r#type: &'static str,
+        reason: &str,
+        message: String,
+        component: &'static str,
+    ) -> PendingEvent {
+        PendingEvent {
             key: self.key.clone(),
             uid: self.uid.into(),
             version: self.version.into(),
@@ -109,13 +115,13 @@ impl Subject<'_> {
 }
 
 /// Creates the event for a binding.
-pub fn placed(key: &ObjectKey, pod: &PodRecord, node: &str, now: i64) -> Notice {
-    of_pod(key, pod, now, |pod| scheduled(pod, node))
+pub fn pod_scheduled(key: &ObjectKey, pod: &PodRecord, node: &str, now: i64) -> PendingEvent {
+    for_pod(key, pod, now, |pod| scheduled(pod, node))
 }
 
 /// Creates the event for a pod that is scheduled at creation.
-pub fn born(namespace: &str, pod: &NewPod, now: i64) -> Notice {
-    let subject = Subject {
+pub fn pod_scheduled_at_creation(namespace: &str, pod: &NewPod, now: i64) -> PendingEvent {
+    let subject = EventSubject {
         key: &ObjectKey::new(Kind::Pod, namespace, &pod.name),
         uid: &pod.uid,
         version: "",
@@ -124,41 +130,41 @@ pub fn born(namespace: &str, pod: &NewPod, now: i64) -> Notice {
     scheduled(subject, &pod.node)
 }
 
-fn scheduled(pod: Subject<'_>, node: &str) -> Notice {
+fn scheduled(pod: EventSubject<'_>, node: &str) -> PendingEvent {
     let (namespace, name) = (pod.key.namespace(), pod.key.name());
     let message = ["Successfully assigned ", namespace, "/", name, " to ", node].concat();
     pod.event("Normal", "Scheduled", message, SCHEDULER)
 }
 
 /// Creates the event for an unschedulable pod.
-pub fn unplaced(key: &ObjectKey, pod: &PodRecord, message: &str, now: i64) -> Notice {
-    of_pod(key, pod, now, |pod| {
+pub fn failed_scheduling(key: &ObjectKey, pod: &PodRecord, message: &str, now: i64) -> PendingEvent {
+    for_pod(key, pod, now, |pod| {
         pod.event("Warning", "FailedScheduling", message.to_owned(), SCHEDULER)
     })
 }
 
 /// Creates the event for a preemption victim.
-pub fn preempted(key: &ObjectKey, pod: &PodRecord, by: &ObjectKey, now: i64) -> Notice {
+pub fn preempted(key: &ObjectKey, pod: &PodRecord, by: &ObjectKey, now: i64) -> PendingEvent {
     let message = format!(
         "Preempted by {}/{} on node {}",
         by.namespace(),
         by.name(),
         pod.node
     );
-    of_pod(key, pod, now, |pod| {
+    for_pod(key, pod, now, |pod| {
         pod.event("Normal", "Preempted", message, SCHEDULER)
     })
 }
 
 /// Creates an event whose subject is a pod.
-pub fn of_pod(
+pub fn for_pod(
     key: &ObjectKey,
     pod: &PodRecord,
     now: i64,
-    tell: impl FnOnce(Subject<'_>) -> Notice,
-) -> Notice {
+    build: impl FnOnce(EventSubject<'_>) -> PendingEvent,
+) -> PendingEvent {
     debug_assert_eq!(key.kind, Kind::Pod);
-    tell(Subject {
+    build(EventSubject {
         key,
         uid: &pod.uid,
         version: &pod.resource_version.to_string(),

@@ -3,8 +3,8 @@
 //! The scheduler uses them to select nodes. Every member also runs them when it applies a binding, because the scheduler may have seen an
 //! older state. A change of their results therefore needs a new schema level.
 //!
-//! **To add a filter:** write a file with `fn misfit(node: &Slot, template: &Template) -> Option<Misfit>`, add it to `RULES`, and add a
-//! case of [`Misfit`] with its message. A constraint that depends on other pods belongs in the scheduler.
+//! **To add a filter:** write a file with `fn misfit(node: &Slot, template: &Template) -> Option<Misfit>`, add it to `FILTERS`, and add a
+//! case of [`FilterFailure`] with its message. A constraint that depends on other pods belongs in the scheduler.
 
 pub mod affinity;
 mod labels;
@@ -18,26 +18,26 @@ pub mod taint;
 mod usable;
 mod wishes;
 
-pub use reason::{Misfit, tell};
-pub(crate) use slot::Slots;
-pub use slot::{Slot, Use};
-pub use taint::bears_cordon;
-pub use wishes::{Pods, Spread, Wishes};
+pub use reason::{FilterFailure, describe_failure};
+pub(crate) use slot::NodeInfos;
+pub use slot::{NodeInfo, Utilization};
+pub use taint::tolerates_cordon;
+pub use wishes::{AffinityTerm, SchedulingConstraints, SpreadConstraint};
 
 use crate::record::{PodRecord, Template};
 
 /// The node filters. The first that fails gives the reason.
-const RULES: [fn(&Slot, &Template) -> Option<Misfit>; 6] = [
-    usable::misfit,
-    selector::misfit,
-    affinity::misfit,
-    taint::misfit,
-    ports::misfit,
-    room::misfit,
+const FILTERS: [fn(&NodeInfo, &Template) -> Option<FilterFailure>; 6] = [
+    usable::check,
+    selector::check,
+    affinity::check,
+    taint::check,
+    ports::check,
+    room::check,
 ];
 
 /// Explains why a node rejects a pod now, ignoring inter-pod constraints.
-pub(crate) fn misfit(node: &Slot, pod: &PodRecord) -> Option<String> {
-    let misfit = node.misfit(&pod.template, pod.pinned.as_deref())?;
-    Some(tell(&misfit, &[node], &pod.template))
+pub(crate) fn rejection_message(node: &NodeInfo, pod: &PodRecord) -> Option<String> {
+    let misfit = node.run_filters(&pod.template, pod.pinned_node.as_deref())?;
+    Some(describe_failure(&misfit, &[node], &pod.template))
 }

@@ -18,24 +18,24 @@ use self::finished::Phase;
 use crate::budgets::Budgets;
 use crate::cidr::first_address;
 use crate::definitions;
-use crate::fit::Slots;
+use crate::fit::NodeInfos;
 use crate::key::ObjectKey;
 use crate::level;
-use crate::load::Load;
+use crate::load::NodeLoad;
 use crate::quota::Quotas;
-use crate::record::{PodRecord, Record, Template, controller};
+use crate::record::{PodRecord, Record, Template, controller_ref};
 use crate::select::RequestedNodes;
-use crate::services::Services;
+use crate::services::ServiceIndex;
 use crate::store::State;
 
 /// The pods of one node.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Tenants {
+pub(crate) struct NodePods {
     pub(crate) pods: KeysByPhase,
     /// The desired revision of each finished pod, by uid.
     finished_versions: OrdMap<Arc<str>, u64>,
     /// Their total requests.
-    pub(crate) load: Load,
+    pub(crate) load: NodeLoad,
 }
 
 /// Indices of individual kinds. **To add one**, add its field here and its line in `exchange`, which the compiler enforces. Restores,
@@ -43,7 +43,7 @@ pub(crate) struct Tenants {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Indices {
     /// The addresses, ports and selectors of Services.
-    pub(crate) services: Services,
+    pub(crate) services: ServiceIndex,
     /// Unbound pods by the node in their spec.
     pub(crate) requested_nodes: RequestedNodes,
     /// The counts of PodDisruptionBudgets.
@@ -53,12 +53,12 @@ pub(crate) struct Indices {
     /// CustomResourceDefinitions.
     pub(crate) definitions: Definitions,
     /// The capacity of each node.
-    pub(crate) slots: Slots,
+    pub(crate) slots: NodeInfos,
 }
 
 impl Indices {
     /// Updates the indices after an object was created, changed or removed. `records` already has the change.
-    fn exchange(
+    fn update(
         &mut self,
         records: &OrdMap<ObjectKey, Record>,
         key: &ObjectKey,
@@ -73,12 +73,12 @@ impl Indices {
             definitions,
             slots,
         } = self;
-        services.exchange(key, old, new);
-        requested_nodes.exchange(key, old, new);
-        budgets.exchange(records, key, old, new);
-        quotas.exchange(records, key, old, new);
-        definitions::exchange(definitions, key, new);
-        slots.exchange(key, new);
+        services.update(key, old, new);
+        requested_nodes.update(key, old, new);
+        budgets.update(records, key, old, new);
+        quotas.update(records, key, old, new);
+        definitions::update_index(definitions, key, new);
+        slots.update(key, new);
     }
 }
 
@@ -87,45 +87,45 @@ impl State {
     /// tests.
     #[doc(hidden)]
     pub fn insert(&mut self, key: ObjectKey, record: Record) -> Option<Record> {
-        self.exchange(&key, Some(record))
+        self.replace_record(&key, Some(record))
     }
 
     /// Removes a record with its last applied configurations.
     pub(crate) fn remove(&mut self, key: &ObjectKey) -> Option<Record> {
-        let old = self.exchange(key, None)?;
-        let said = self.said.forget(key);
+        let old = self.replace_record(key, None)?;
+        let last_applied = self.last_applied.forget(key);
         // The history does not record removals by the cluster itself, but such an object can still be restored.
-        if self.level() >= level::UNDO_OF_APPLIES {
-            self.history.left(key, said);
+        if self.level() >= level::LAST_APPLIED_IN_HISTORY {
+            self.history.attach_last_applied(key, last_applied);
         }
         Some(old)
     }
 
     /// Replaces or removes a record and updates every index.
-    pub(crate) fn exchange(&mut self, key: &ObjectKey, new: Option<Record>) -> Option<Record> {
+    pub(crate) fn replace_record(&mut self, key: &ObjectKey, new: Option<Record>) -> Option<Record> {
         let old = match &new {
             Some(record) => self.records.insert(key.clone(), record.clone()),
             None => self.records.remove(key),
         };
-        self.index(key, old.as_ref(), new.as_ref());
+        self.update_indices(key, old.as_ref(), new.as_ref());
         self.indices
-            .exchange(&self.records, key, old.as_ref(), new.as_ref());
+            .update(&self.records, key, old.as_ref(), new.as_ref());
         old
     }
 
     /// Swaps the objects and their indices with another state.
-    pub(crate) fn exchange_objects(&mut self, other: &mut State) {
+    pub(crate) fn swap_objects(&mut self, other: &mut State) {
         // The pattern names every field, so a new field must be classified as swapped or not.
         let State {
             records,
             templates,
             by_uid,
             by_owner,
-            ownerless,
+            missing_owners: ownerless,
             by_node,
             deleting,
             unmanaged,
-            ranges,
+            pod_cidrs: ranges,
             indices,
             revision: _,
             level: _,
@@ -134,32 +134,32 @@ impl State {
             revocations: _,
             rotation: _,
             replies: _,
-            said: _,
+            last_applied: _,
             history: _,
-            stage: _,
+            staged_restore: _,
         } = self;
         swap(records, &mut other.records);
         swap(templates, &mut other.templates);
         swap(by_uid, &mut other.by_uid);
         swap(by_owner, &mut other.by_owner);
-        swap(ownerless, &mut other.ownerless);
+        swap(ownerless, &mut other.missing_owners);
         swap(by_node, &mut other.by_node);
         swap(deleting, &mut other.deleting);
         swap(unmanaged, &mut other.unmanaged);
-        swap(ranges, &mut other.ranges);
+        swap(ranges, &mut other.pod_cidrs);
         swap(indices, &mut other.indices);
     }
 
     /// Updates the generic indices for one key.
-    fn index(&mut self, key: &ObjectKey, old: Option<&Record>, new: Option<&Record>) {
+    fn update_indices(&mut self, key: &ObjectKey, old: Option<&Record>, new: Option<&Record>) {
         let (old_pod, new_pod) = (old.and_then(Record::pod), new.and_then(Record::pod));
         self.index_uid(key, old, new);
         self.index_pod(key, old_pod, new_pod);
         if key.kind == Kind::Node {
-            self.index_range(key, old, new);
+            self.index_pod_cidr(key, old, new);
         }
-        let deleting = |record: Option<&Record>| record.is_some_and(Record::deleting);
-        mark(&mut self.deleting, key, deleting(old), deleting(new));
+        let deleting = |record: Option<&Record>| record.is_some_and(Record::is_terminating);
+        update_membership(&mut self.deleting, key, deleting(old), deleting(new));
         self.index_owners(key, old, new);
         let (old_template, new_template) =
             (old_pod.map(|pod| &pod.template), new_pod.map(|pod| &pod.template));
@@ -170,9 +170,9 @@ impl State {
         }
         self.index_template(old_template, new_template);
         let unmanaged = |record: Option<&Record>| {
-            is_taken(key.kind) && record.is_some_and(|record| controller(record.owners()).is_none())
+            is_adoptable(key.kind) && record.is_some_and(|record| controller_ref(record.owners()).is_none())
         };
-        mark(&mut self.unmanaged, key, unmanaged(old), unmanaged(new));
+        update_membership(&mut self.unmanaged, key, unmanaged(old), unmanaged(new));
     }
 
     fn index_uid(&mut self, key: &ObjectKey, old: Option<&Record>, new: Option<&Record>) {
@@ -183,21 +183,21 @@ impl State {
         if let Some(uid) = former
             && self.by_owner.contains_key(&uid)
         {
-            self.ownerless.insert(uid);
+            self.missing_owners.insert(uid);
         }
         let uid: Arc<str> = match new {
             Some(Record::Pod(pod)) => pod.uid.clone(),
             Some(whole) => whole.uid().into(),
             None => return,
         };
-        if self.ownerless.contains(&uid) {
-            self.ownerless.remove(&uid);
+        if self.missing_owners.contains(&uid) {
+            self.missing_owners.remove(&uid);
         }
         self.by_uid.insert(uid, key.clone());
     }
 
     fn index_owners(&mut self, key: &ObjectKey, old: Option<&Record>, new: Option<&Record>) {
-        let [was, is] = [old, new].map(|record| Phase::of(record.and_then(Record::pod)));
+        let [was, is] = [old, new].map(|record| Phase::from_pod(record.and_then(Record::pod)));
         let (old, new) = (owners(old), owners(new));
         // Pods of one template share the list, which saves the comparison.
         if was == is && (std::ptr::eq(old, new) || old == new) {
@@ -210,7 +210,7 @@ impl State {
             owned.remove(key, was);
             if owned.is_empty() {
                 self.by_owner.remove(owner.uid.as_str());
-                self.ownerless.remove(owner.uid.as_str());
+                self.missing_owners.remove(owner.uid.as_str());
             }
         }
         for owner in new {
@@ -220,7 +220,7 @@ impl State {
             }
             let uid: Arc<str> = owner.uid.as_str().into();
             if !self.by_uid.contains_key(&uid) {
-                self.ownerless.insert(uid.clone());
+                self.missing_owners.insert(uid.clone());
             }
             let mut owned = KeysByPhase::default();
             owned.insert(key, is);
@@ -254,23 +254,23 @@ impl State {
         }
     }
 
-    fn index_range(&mut self, key: &ObjectKey, old: Option<&Record>, new: Option<&Record>) {
+    fn index_pod_cidr(&mut self, key: &ObjectKey, old: Option<&Record>, new: Option<&Record>) {
         let range = |record: Option<&Record>| first_address(&record?.node()?.spec.as_ref()?.pod_cidr);
         let (old, new) = (range(old), range(new));
         if old == new {
             return;
         }
         if let Some(old) = old {
-            self.ranges.remove(&(old, key.clone()));
+            self.pod_cidrs.remove(&(old, key.clone()));
         }
         if let Some(new) = new {
-            self.ranges.insert((new, key.clone()));
+            self.pod_cidrs.insert((new, key.clone()));
         }
     }
 
     /// Updates the pods and total requests of the pod's node.
     fn index_pod(&mut self, key: &ObjectKey, old: Option<&Arc<PodRecord>>, new: Option<&Arc<PodRecord>>) {
-        let (old, new) = (old.filter(|pod| pod.bound()), new.filter(|pod| pod.bound()));
+        let (old, new) = (old.filter(|pod| pod.is_bound()), new.filter(|pod| pod.is_bound()));
         if let (Some(old), Some(new)) = (old, new)
             && old.node == new.node
             && old.requests() == new.requests()
@@ -282,9 +282,9 @@ impl State {
             && let Some(there) = self.by_node.get_mut(&old.node)
         {
             if let Some(requests) = old.requests() {
-                there.load.take_off(requests);
+                there.load.subtract(requests);
             }
-            there.pods.remove(key, Phase::of(Some(old)));
+            there.pods.remove(key, Phase::from_pod(Some(old)));
             if old.status.finished {
                 there.finished_versions.remove(&old.uid);
             }
@@ -293,11 +293,11 @@ impl State {
             }
         }
         let Some(new) = new else { return };
-        let enter = |there: &mut Tenants| {
+        let enter = |there: &mut NodePods| {
             if let Some(requests) = new.requests() {
                 there.load.add(requests);
             }
-            there.pods.insert(key, Phase::of(Some(new)));
+            there.pods.insert(key, Phase::from_pod(Some(new)));
             if new.status.finished {
                 there
                     .finished_versions
@@ -307,7 +307,7 @@ impl State {
         if let Some(there) = self.by_node.get_mut(&new.node) {
             enter(there);
         } else {
-            let mut first = Tenants::default();
+            let mut first = NodePods::default();
             enter(&mut first);
             self.by_node.insert(new.node.clone(), first);
         }
@@ -315,8 +315,8 @@ impl State {
 }
 
 /// Whether controllers adopt orphans of this kind: pods, and kinds that only the cluster creates.
-pub fn is_taken(kind: Kind) -> bool {
-    kind == Kind::Pod || !kind.applicable()
+pub fn is_adoptable(kind: Kind) -> bool {
+    kind == Kind::Pod || !kind.user_writable()
 }
 
 fn owners(record: Option<&Record>) -> &[OwnerReference] {
@@ -324,7 +324,7 @@ fn owners(record: Option<&Record>) -> &[OwnerReference] {
 }
 
 /// Inserts or removes a key if its membership has changed.
-fn mark(set: &mut OrdSet<ObjectKey>, key: &ObjectKey, was: bool, is: bool) {
+fn update_membership(set: &mut OrdSet<ObjectKey>, key: &ObjectKey, was: bool, is: bool) {
     match (was, is) {
         (false, true) => drop(set.insert(key.clone())),
         (true, false) => drop(set.remove(key)),

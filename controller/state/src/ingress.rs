@@ -2,8 +2,8 @@
 
 mod hosts;
 
-use model::kinds::ingress::{CLASS, PORTS, class, support};
-use model::kinds::ingress_class::{CONTROLLER, OF_OTHERS, is_default, is_served};
+use model::kinds::ingress::{CLASS_ANNOTATION, PORTS, class_name, support};
+use model::kinds::ingress_class::{CONTROLLER, EMULATED_CLASSES, is_default, is_served};
 use model::kinds::service::LOAD_BALANCER;
 use model::validate::FieldError;
 use model::{Kind, object};
@@ -11,19 +11,19 @@ use proto::v1::object::Object as Any;
 use proto::v1::{Ingress, IngressClass, Object, Service};
 
 use crate::key::ObjectKey;
-use crate::level::CLASSES_OF_OTHERS;
+use crate::level::THIRD_PARTY_INGRESS_CLASSES;
 use crate::quantity::HostPort;
 use crate::record::millis;
-use crate::services::Services;
+use crate::services::ServiceIndex;
 use crate::store::State;
 
 pub use hosts::IngressHosts;
 
 impl State {
     /// Whether the nodes route requests to the backends of an Ingress. The error is the reason why they do not.
-    pub fn serves(&self, ingress: &Ingress) -> Result<(), String> {
+    pub fn check_ingress_served(&self, ingress: &Ingress) -> Result<(), String> {
         self.check_class(ingress)?;
-        match support::unsupported(ingress).first() {
+        match support::unsupported_features(ingress).first() {
             Some(error) => Err(format!("its paths return 503 because of {error}")),
             None => Ok(()),
         }
@@ -37,14 +37,14 @@ impl State {
     /// Lists the features of an Ingress that the built-in ingress controller would have to ignore. The list is empty for the class
     /// of another controller. An Ingress without a class counts as having the default class.
     pub fn unsupported_features(&self, object: &Object) -> Vec<FieldError> {
-        let classed = self.with_class(object);
+        let classed = self.with_default_ingress_class(object);
         let ingress = object::of::<Ingress>(classed.as_ref().unwrap_or(object));
         let ingress = ingress.filter(|ingress| self.has_built_in_class(ingress));
-        ingress.map(support::unsupported).unwrap_or_default()
+        ingress.map(support::unsupported_features).unwrap_or_default()
     }
 
     fn check_class(&self, ingress: &Ingress) -> Result<(), String> {
-        let name = class(ingress);
+        let name = class_name(ingress);
         if name.is_empty() {
             return Err(
                 "it names no ingressClassName, and no class was the default when it was created".to_owned(),
@@ -56,7 +56,7 @@ impl State {
             .get(&key)
             .and_then(|record| record.typed::<IngressClass>())
         {
-            None if OF_OTHERS.contains(&name) && self.level() >= CLASSES_OF_OTHERS => Ok(()),
+            None if EMULATED_CLASSES.contains(&name) && self.level() >= THIRD_PARTY_INGRESS_CLASSES => Ok(()),
             None => Err(format!("there is no IngressClass {name}")),
             Some(class) if is_served(class) => Ok(()),
             Some(class) => {
@@ -69,10 +69,10 @@ impl State {
     }
 
     /// Returns an Ingress without a class with the default class filled in. Of several defaults the newest wins, as in Kubernetes.
-    pub(crate) fn with_class(&self, object: &Object) -> Option<Object> {
-        let ingress = object::of::<Ingress>(object).filter(|ingress| class(ingress).is_empty())?;
+    pub(crate) fn with_default_ingress_class(&self, object: &Object) -> Option<Object> {
+        let ingress = object::of::<Ingress>(object).filter(|ingress| class_name(ingress).is_empty())?;
         let annotations = ingress.metadata.as_ref().map(|meta| &meta.annotations);
-        if annotations.is_some_and(|annotations| annotations.contains_key(CLASS)) {
+        if annotations.is_some_and(|annotations| annotations.contains_key(CLASS_ANNOTATION)) {
             return None; // the legacy annotation names a class
         }
         let classes = self.entries(Kind::IngressClass, None, None);
@@ -87,28 +87,28 @@ impl State {
     }
 
     /// Returns the conflict over the ingress ports that an Ingress or a Service would cause.
-    pub(crate) fn blocked(&self, object: &Object) -> Option<String> {
+    pub(crate) fn ingress_port_conflict(&self, object: &Object) -> Option<String> {
         match &object.object {
             Some(Any::Ingress(ingress)) if self.has_built_in_class(ingress) => {
-                let holder = self.services().at_the_entrance()?;
+                let holder = self.services().ingress_port_holder()?;
                 Some(format!(
                     "Ingresses are reached at the ports 80 and 443 of the nodes, and {holder}"
                 ))
             }
-            Some(Any::Service(service)) if is_at_entrance(service) => self.at_entrance(),
+            Some(Any::Service(service)) if uses_ingress_ports(service) => self.ingress_ports_in_use(),
             _ => None,
         }
     }
 
     /// Returns the conflict with an Ingress that a pod with these host ports would cause.
-    pub fn blocks(&self, ports: &[HostPort]) -> Option<String> {
-        match Services::blocks_the_entrance(ports) {
-            true => self.at_entrance(),
+    pub fn host_port_ingress_conflict(&self, ports: &[HostPort]) -> Option<String> {
+        match ServiceIndex::includes_ingress_port(ports) {
+            true => self.ingress_ports_in_use(),
             false => None,
         }
     }
 
-    fn at_entrance(&self) -> Option<String> {
+    fn ingress_ports_in_use(&self) -> Option<String> {
         let mut all = self.entries(Kind::Ingress, None, None);
         let (key, _) = all.find(|(_, record)| {
             let ingress = record.typed::<Ingress>();
@@ -122,7 +122,7 @@ impl State {
     }
 }
 
-fn is_at_entrance(service: &Service) -> bool {
+fn uses_ingress_ports(service: &Service) -> bool {
     let Some(spec) = &service.spec else { return false };
     let is_one = |port: i32| PORTS.iter().any(|own| i32::from(*own) == port);
     spec.r#type == LOAD_BALANCER

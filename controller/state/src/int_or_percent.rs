@@ -4,7 +4,7 @@ use proto::v1::IntOrString;
 use proto::v1::int_or_string::Value;
 
 /// Resolves a number or a percentage of `of`; the default is 25 %.
-pub fn share(value: Option<&IntOrString>, of: i32, round_up: bool) -> i32 {
+pub fn resolve_count(value: Option<&IntOrString>, of: i32, round_up: bool) -> i32 {
     let percent = match value.and_then(|value| value.value.as_ref()) {
         Some(Value::Number(number)) => return (*number).max(0),
         Some(Value::Text(text)) => text

@@ -5,24 +5,24 @@ use std::sync::Arc;
 
 use model::{Kind, object};
 
-use crate::apply::rotation::is_sound;
+use crate::apply::rotation::is_consistent;
 use crate::key::ObjectKey;
-use crate::record::{Record, controller};
+use crate::record::{Record, controller_ref};
 use crate::store::State;
 
 /// A violated invariant.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{about}: {problem}")]
+#[error("{subject}: {problem}")]
 pub struct Violation {
     /// The object, index or setting.
-    pub about: String,
+    pub subject: String,
     /// The description of the violation.
     pub problem: &'static str,
 }
 
 fn fail<T>(about: impl ToString, problem: &'static str) -> Result<T, Violation> {
     Err(Violation {
-        about: about.to_string(),
+        subject: about.to_string(),
         problem,
     })
 }
@@ -43,16 +43,20 @@ pub fn check(state: &State) -> Result<(), Violation> {
             }
         }
     }
-    if let Some(key) = state.said.keys().find(|key| !state.records.contains_key(*key)) {
+    if let Some(key) = state
+        .last_applied
+        .keys()
+        .find(|key| !state.records.contains_key(*key))
+    {
         return fail(key, "it is deleted but has a last applied configuration");
     }
-    if !state.history.is_sound() {
+    if !state.history.is_consistent() {
         return fail("history", "it exceeds its limits, or its maps disagree");
     }
     if state
         .rotation
         .as_ref()
-        .is_some_and(|rotation| !is_sound(rotation))
+        .is_some_and(|rotation| !is_consistent(rotation))
     {
         return fail("CA rotation", "it is inconsistent");
     }
@@ -75,7 +79,7 @@ fn check_object(state: &State, key: &ObjectKey, record: &Record) -> Result<(), V
             if pod.desired_revision == 0 || pod.desired_revision > version {
                 return fail(key, "its desired revision is 0 or above its resourceVersion");
             }
-            if pod.deleted.is_some() && !pod.bound() && pod.template.finalizers().is_empty() {
+            if pod.deleted.is_some() && !pod.is_bound() && pod.template.finalizers().is_empty() {
                 return fail(key, "it is terminating but has no node and no finalizer");
             }
             let named = |ordinal: i32| key.name().ends_with(&format!("-{ordinal}"));
@@ -92,7 +96,7 @@ fn check_object(state: &State, key: &ObjectKey, record: &Record) -> Result<(), V
         }
         Record::Whole(object) => {
             let stored_so = key.kind != Kind::Pod && key.kind.about().stored;
-            if !stored_so || ObjectKey::of(object).as_ref() != Some(key) {
+            if !stored_so || ObjectKey::from_object(object).as_ref() != Some(key) {
                 return fail(key, "stored under a key that is not its own");
             }
             if object::meta(object).creation_timestamp.is_none() {
@@ -115,11 +119,11 @@ fn check_indices(state: &State) -> Result<(), Violation> {
     let same = [
         ("by_uid", state.by_uid == fresh.by_uid),
         ("by_owner", state.by_owner == fresh.by_owner),
-        ("ownerless", state.ownerless == fresh.ownerless),
+        ("ownerless", state.missing_owners == fresh.missing_owners),
         ("by_node", state.by_node == fresh.by_node),
         ("deleting", state.deleting == fresh.deleting),
         ("unmanaged", state.unmanaged == fresh.unmanaged),
-        ("ranges", state.ranges == fresh.ranges),
+        ("ranges", state.pod_cidrs == fresh.pod_cidrs),
         ("indices", state.indices == fresh.indices),
     ];
     if let Some((index, _)) = same.iter().find(|(_, same)| !same) {
@@ -131,7 +135,7 @@ fn check_indices(state: &State) -> Result<(), Violation> {
         .filter_map(|key| Some((key, state.records.get(key)?)));
     if let Some((key, _)) = managed
         .into_iter()
-        .find(|(_, record)| controller(record.owners()).is_some())
+        .find(|(_, record)| controller_ref(record.owners()).is_some())
     {
         return fail(key, "counted as unmanaged, but it has a controller");
     }

@@ -3,41 +3,42 @@
 mod count;
 mod index;
 
-pub(crate) use count::{DISCARDED, End, POLICY, count};
-pub use index::{due, is_indexed, succeeded_by_policy, trim};
-pub(crate) use index::{hostname, identify, pending, strip};
+pub(crate) use count::{DISCARDED, FinishedPod, POD_FAILURE_POLICY, count_finished_pod};
+pub(crate) use index::{add_index_metadata, hostname, pending_index_filter, strip_index_metadata};
+pub use index::{is_indexed, next_indexes, succeeded_by_policy, trim_indexes};
 
 use std::collections::BTreeMap;
 
 use model::indexes::Indexes;
-use model::kinds::job::{BACKOFF_LIMIT, CONTROLLER_UID, replaces_ended};
+use model::kinds::job::{BACKOFF_LIMIT, CONTROLLER_UID, replaces_only_terminated_pods};
 use proto::v1::{Job, JobSpec, JobStatus, PodTemplateSpec};
 
 use crate::conditions;
 use crate::record::{PodRecord, millis};
 
 /// Backoff after a failed pod; it doubles with each further one (Kubernetes, pkg/controller/job, DefaultJobPodFailureBackOff).
-const RETRY_MS: i64 = 10_000;
+const BACKOFF_MS: i64 = 10_000;
 /// Longest backoff.
-const RETRY_MS_MAX: i64 = 600_000;
+const BACKOFF_MS_MAX: i64 = 600_000;
 
 /// One of these conditions is True once a Job's outcome is decided.
-pub(crate) const DECIDED: [&str; 4] = ["SuccessCriteriaMet", "FailureTarget", "Complete", "Failed"];
+pub(crate) const TERMINAL_CONDITIONS: [&str; 4] =
+    ["SuccessCriteriaMet", "FailureTarget", "Complete", "Failed"];
 
 /// Returns how many pods a Job should run at once, given its number of active pods.
-pub fn wanted(job: &Job, active: i32) -> i32 {
+pub fn desired_active_pods(job: &Job, active: i32) -> i32 {
     let Some(spec) = &job.spec else { return 0 };
     let none = JobStatus::default();
     let status = job.status.as_ref().unwrap_or(&none);
-    let is_decided = DECIDED
+    let is_decided = TERMINAL_CONDITIONS
         .iter()
-        .any(|name| conditions::holds(&status.conditions, name));
+        .any(|name| conditions::is_true(&status.conditions, name));
     if spec.suspend || is_decided {
         return 0;
     }
     let needed = match spec.completions {
         Some(completions) if is_indexed(spec) => {
-            let ended = |text: &str| Indexes::of(text).below(completions).count();
+            let ended = |text: &str| Indexes::parse_or_empty(text).retain_below(completions).count();
             completions - ended(&status.completed_indexes) - ended(&status.failed_indexes)
         }
         Some(completions) => completions.saturating_sub(status.succeeded),
@@ -49,9 +50,9 @@ pub fn wanted(job: &Job, active: i32) -> i32 {
 }
 
 /// Whether a pod blocks the creation of another. Depending on `podReplacementPolicy`, a terminating pod does until it has finished.
-pub fn has_its_place(spec: Option<&JobSpec>, pod: &PodRecord) -> bool {
-    let waits = spec.is_some_and(replaces_ended) && !pod.status.finished;
-    pod.active() || pod.holds_its_place() || waits
+pub fn blocks_replacement(spec: Option<&JobSpec>, pod: &PodRecord) -> bool {
+    let waits = spec.is_some_and(replaces_only_terminated_pods) && !pod.status.finished;
+    pod.is_active() || pod.may_run_fenced() || waits
 }
 
 /// Returns how many pods may fail.
@@ -60,26 +61,28 @@ pub fn backoff_limit(spec: &JobSpec) -> i32 {
 }
 
 /// Returns the end of the backoff after failed pods, in milliseconds since 1970.
-pub fn next_try(status: &JobStatus, now: i64) -> Option<i64> {
+pub fn backoff_until(status: &JobStatus, now: i64) -> Option<i64> {
     let last = millis(status.last_failure_time.as_ref());
-    wait_after(status.failed_in_a_row, last, now)
+    backoff_after(status.failed_in_a_row, last, now)
 }
 
 /// Returns the end of the backoff after `failures` failures, the last one at `last`.
-fn wait_after(failures: i32, last: i64, now: i64) -> Option<i64> {
+fn backoff_after(failures: i32, last: i64, now: i64) -> Option<i64> {
     let doubled = failures.checked_sub(1).filter(|more| *more >= 0)?;
-    let wait = RETRY_MS.saturating_mul(1 << doubled.min(16)).min(RETRY_MS_MAX);
+    let wait = BACKOFF_MS
+        .saturating_mul(1 << doubled.min(16))
+        .min(BACKOFF_MS_MAX);
     // A failure in the future means that the clock was set back, and causes no backoff.
     (last <= now && now < last.saturating_add(wait)).then(|| last.saturating_add(wait))
 }
 
 /// Returns the template of a Job's pods, with the labels that name the Job.
-pub fn template(job: &Job) -> PodTemplateSpec {
+pub fn pod_template(job: &Job) -> PodTemplateSpec {
     let template = job.spec.as_ref().and_then(|spec| spec.template.clone());
     let mut template = template.unwrap_or_default();
     let spec = job.spec.as_ref();
     if spec.is_some_and(is_indexed) {
-        index::tell(&mut template);
+        index::add_index_variable(&mut template);
     }
     // With a manual selector, the user chooses the labels.
     let is_chosen = spec.is_some_and(|spec| spec.manual_selector);
@@ -104,14 +107,14 @@ mod tests {
     use crate::record::timestamp;
 
     #[test]
-    fn each_failure_in_a_row_doubles_the_wait_up_to_ten_minutes() {
+    fn backoff_doubles_up_to_ten_minutes() {
         let wait = |failed_in_a_row, now| {
             let status = JobStatus {
                 failed_in_a_row,
                 last_failure_time: Some(timestamp(1_000)),
                 ..JobStatus::default()
             };
-            next_try(&status, now)
+            backoff_until(&status, now)
         };
         let waits = [0, 1, 2, 3, 7, i32::MAX].map(|count| wait(count, 1_000));
         assert_eq!(

@@ -10,7 +10,7 @@ use proto::v1::Object;
 
 /// A hash map for lookups whose iteration order does not matter. A lookup touches a few cache lines, while an ordered map follows a dozen
 /// pointers. The hasher has no random seed, so simulations are reproducible.
-pub(crate) type Lookup<K, V> =
+pub(crate) type DeterministicHashMap<K, V> =
     imbl::GenericHashMap<K, V, BuildHasherDefault<DefaultHasher>, imbl::shared_ptr::DefaultSharedPtr>;
 
 /// Bytes of a key's string that are stored inline. They fit the namespace and name of most pods, and make the key 48 bytes.
@@ -30,12 +30,12 @@ pub struct ObjectKey {
     /// The length of an inline string; `split` is that of its namespace.
     length: u8,
     split: u8,
-    long: Option<Arc<Long>>,
+    long: Option<Arc<LongKey>>,
 }
 
 /// A string that does not fit inline.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Long {
+struct LongKey {
     text: String,
     /// Length of the namespace.
     split: usize,
@@ -89,7 +89,7 @@ impl ObjectKey {
         } else {
             let text = [namespace, "\0", name].concat();
             key.head.copy_from_slice(&text.as_bytes()[..HEAD_BYTES]);
-            key.long = Some(Arc::new(Long { text, split }));
+            key.long = Some(Arc::new(LongKey { text, split }));
         }
         key
     }
@@ -109,7 +109,7 @@ impl ObjectKey {
     }
 
     #[inline]
-    fn part(&self, from: u8, to: u8) -> &str {
+    fn inline_str(&self, from: u8, to: u8) -> &str {
         str::from_utf8(&self.head[from.into()..to.into()]).expect("`new` copied valid UTF-8")
     }
 
@@ -118,7 +118,7 @@ impl ObjectKey {
     pub fn namespace(&self) -> &str {
         match &self.long {
             Some(long) => &long.text[..long.split],
-            None => self.part(0, self.split),
+            None => self.inline_str(0, self.split),
         }
     }
 
@@ -127,18 +127,18 @@ impl ObjectKey {
     pub fn name(&self) -> &str {
         match &self.long {
             Some(long) => &long.text[long.split + 1..],
-            None => self.part(self.split + 1, self.length),
+            None => self.inline_str(self.split + 1, self.length),
         }
     }
 
     /// Returns `None` for an unknown kind.
     pub fn from_proto(key: &Key) -> Option<ObjectKey> {
-        let kind = Kind::named(&key.kind)?;
+        let kind = Kind::from_name(&key.kind)?;
         Some(ObjectKey::new(kind, &key.namespace, &key.name))
     }
 
     /// Returns an object's key; `None` for an empty `Object`.
-    pub fn of(object: &Object) -> Option<ObjectKey> {
+    pub fn from_object(object: &Object) -> Option<ObjectKey> {
         let kind = object::try_kind(object)?;
         let meta = object::meta(object);
         Some(ObjectKey::new(kind, &meta.namespace, &meta.name))
@@ -180,7 +180,7 @@ mod tests {
     proptest! {
         /// The strings share a long prefix and end before, at or after the end of the inline part, also within a character.
         #[test]
-        fn keys_are_in_the_order_of_their_texts_however_long(
+        fn keys_of_any_length_sort_like_strings(
             sides in prop::array::uniform2((any::<bool>(), "a{7,8}", "a{24,30}[ab\u{0}ü]{0,5}")),
         ) {
             let [one, other] = sides.each_ref().map(|(is_pod, namespace, name)| {

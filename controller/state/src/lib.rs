@@ -56,15 +56,15 @@ pub mod view;
 pub use apply::Outcome;
 pub use apply::restore::{RESTORE_BYTES_MAX, REVISION_JUMP};
 pub use apply::rotation;
-pub use budgets::{Kept, Standing};
-pub use change::{Began, Change, Happened, Sides};
-pub use history::{ALL_BYTES_MAX, ALL_FORMS_MAX, FORMS_MAX};
-pub use index::{PodVersions, is_taken};
+pub use budgets::{BlockedEviction, BudgetStatus};
+pub use change::{BeforeAfter, Change, ChangeType, PodStartTimes};
+pub use history::{HISTORY_TOTAL_BYTES_MAX, HISTORY_TOTAL_VERSIONS_MAX, HISTORY_VERSIONS_MAX};
+pub use index::{PodVersions, is_adoptable};
 pub use ingress::IngressHosts;
-pub use quantity::show_bytes;
+pub use quantity::format_bytes;
 pub use quota::Allowance;
 pub use said::{MANAGER_BYTES_MAX, MANAGERS_MAX};
-pub use select::{Names, Scope, Stored};
+pub use select::{NameFilter, Scope, StoredObject};
 pub use snapshot::{CHUNK_BYTES_MAX, DecodeError};
 pub use store::{Revocations, State};
 
@@ -84,8 +84,8 @@ pub const NODE_REVOCATION_SECONDS: u32 = 365 * 24 * 60 * 60;
 /// Default lifetime of a node's lease after its last heartbeat, in milliseconds.
 pub const LEASE_MS: u32 = 6_000;
 /// Allowed lease lengths. A lease spans three heartbeats, and an agent sends at least one per minute.
-pub const LEASES_MS: std::ops::RangeInclusive<u32> = 3_000..=180_000;
+pub const LEASE_RANGE_MS: std::ops::RangeInclusive<u32> = 3_000..=180_000;
 /// Node conditions that the leader derives from leases. An agent's report does not change them.
-pub const NODE_OWN_CONDITIONS: [&str; 2] = ["Ready", "ReplacementPaused"];
+pub const LEADER_NODE_CONDITIONS: [&str; 2] = ["Ready", "ReplacementPaused"];
 /// The annotation with a ReplicaSet's revision and a Deployment's current revision. A manifest that omits it does not remove it.
 pub const REVISION_ANNOTATION: &str = "deployment.kubernetes.io/revision";

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use model::huge_pages::{SIZES, Size};
+use model::huge_pages::{PageSize, SIZES};
 use model::kinds::limit_range::{CLAIM, CONTAINER, POD};
 use model::quantity::{self, Amount};
 use model::{Kind, object, sidecar};
@@ -22,7 +22,7 @@ type Amounts = BTreeMap<String, Quantity>;
 
 impl State {
     fn limit_ranges<'a>(&'a self, namespace: &'a str) -> impl Iterator<Item = (&'a str, &'a LimitRangeItem)> {
-        let ranges = &self.indices.quotas.ranges;
+        let ranges = &self.indices.quotas.limit_ranges;
         let near = ranges.range(ObjectKey::new(Kind::LimitRange, namespace, "")..);
         let near = near.take_while(move |key| key.namespace() == namespace);
         near.filter_map(move |key| Some((key.name(), self.records.get(key)?.typed::<LimitRange>()?)))
@@ -33,13 +33,13 @@ impl State {
     }
 
     /// Applies the namespace's LimitRange defaults to a new pod. The error lists every violated bound.
-    pub(crate) fn limit(
+    pub(crate) fn apply_limit_ranges(
         &self,
         namespace: &str,
         meta: &mut ObjectMeta,
         spec: &mut PodSpec,
     ) -> Result<(), String> {
-        if self.indices.quotas.ranges.is_empty() {
+        if self.indices.quotas.limit_ranges.is_empty() {
             return Ok(());
         }
         let (mut given, mut gives_pages) = (Vec::new(), false);
@@ -48,26 +48,29 @@ impl State {
             .filter(|(_, item)| item.r#type == CONTAINER)
         {
             for container in spec.init_containers.iter_mut().chain(&mut spec.containers) {
-                fill(container, item, &mut given);
+                apply_defaults(container, item, &mut given);
             }
             // A default limit implies a default request.
-            gives_pages |= item.default_request.keys().any(|name| Size::of(name).is_some());
+            gives_pages |= item
+                .default_request
+                .keys()
+                .any(|name| PageSize::from_resource(name).is_some());
         }
         if !given.is_empty() {
             let text = format!("LimitRanger plugin set: {}", given.join("; "));
             meta.annotations.insert(ANNOTATION.to_owned(), text);
         }
-        let mut wrong = Vec::new();
+        let mut errors = Vec::new();
         for container in spec.init_containers.iter().chain(&spec.containers) {
-            wrong.extend(above_its_limit(container));
+            errors.extend(request_above_limit(container));
         }
         if gives_pages {
-            wrong.extend(wrong_pages(spec));
+            errors.extend(huge_page_errors(spec));
         }
         for (name, item) in self.limit_ranges(namespace) {
             let mut check = |who: &str, requests: &Amounts, limits: &Amounts| {
-                let found = broken(item, requests, limits);
-                wrong.extend(
+                let found = violations(item, requests, limits);
+                errors.extend(
                     found
                         .into_iter()
                         .map(|message| format!("limitrange {name}: {who}: {message}")),
@@ -81,19 +84,19 @@ impl State {
                         check(&who, &resources.requests, &resources.limits);
                     }
                 }
-                POD => check("the pod", &together(spec, false), &together(spec, true)),
+                POD => check("the pod", &pod_totals(spec, false), &pod_totals(spec, true)),
                 _ => {}
             }
         }
-        match wrong.is_empty() {
+        match errors.is_empty() {
             true => Ok(()),
-            false => Err(wrong.join("; ")),
+            false => Err(errors.join("; ")),
         }
     }
 
     /// Returns the bounds that a claim violates. An unchanged request of an existing claim (`old`) is not checked again.
     pub(crate) fn claim_out_of_bounds(&self, claim: &Object, old: Option<&Object>) -> Option<String> {
-        if self.indices.quotas.ranges.is_empty() {
+        if self.indices.quotas.limit_ranges.is_empty() {
             return None;
         }
         let requests = |claim: &Object| {
@@ -109,24 +112,26 @@ impl State {
         let ranges = self
             .limit_ranges(namespace)
             .filter(|(_, item)| item.r#type == CLAIM);
-        let wrong = ranges.flat_map(|(name, item)| {
+        let errors = ranges.flat_map(|(name, item)| {
             // A claim has only requests, so they count as its limits too.
-            let found = broken(item, &new, &new).into_iter();
+            let found = violations(item, &new, &new).into_iter();
             found.map(move |message| format!("limitrange {name}: {message}"))
         });
-        let wrong: Vec<String> = wrong.collect();
-        (!wrong.is_empty()).then(|| wrong.join("; "))
+        let errors: Vec<String> = errors.collect();
+        (!errors.is_empty()).then(|| errors.join("; "))
     }
 }
 
 /// Fills in missing requests and limits, and describes them in `given`.
-fn fill(container: &mut Container, item: &LimitRangeItem, given: &mut Vec<String>) {
+fn apply_defaults(container: &mut Container, item: &LimitRangeItem, given: &mut Vec<String>) {
     let resources = container.resources.get_or_insert_default();
-    for (what, said, defaults) in [
+    for (what, resources_map, defaults) in [
         ("request", &mut resources.requests, &item.default_request),
         ("limit", &mut resources.limits, &item.default),
     ] {
-        let new = defaults.iter().filter(|(name, _)| !said.contains_key(*name));
+        let new = defaults
+            .iter()
+            .filter(|(name, _)| !resources_map.contains_key(*name));
         let new: Vec<(String, Quantity)> = new.map(|(name, amount)| (name.clone(), amount.clone())).collect();
         if new.is_empty() {
             continue;
@@ -137,12 +142,12 @@ fn fill(container: &mut Container, item: &LimitRangeItem, given: &mut Vec<String
             names.join(", "),
             container.name
         ));
-        said.extend(new);
+        resources_map.extend(new);
     }
 }
 
 /// Detects an explicit request that exceeds a default limit.
-fn above_its_limit(container: &Container) -> Option<String> {
+fn request_above_limit(container: &Container) -> Option<String> {
     let resources = container.resources.as_ref()?;
     resources.requests.iter().find_map(|(name, request)| {
         let limit = resources.limits.get(name)?;
@@ -156,8 +161,8 @@ fn above_its_limit(container: &Container) -> Option<String> {
 }
 
 /// Validates huge pages again, because defaults can make a valid spec invalid.
-fn wrong_pages(spec: &PodSpec) -> Vec<String> {
-    let mut wrong = Vec::new();
+fn huge_page_errors(spec: &PodSpec) -> Vec<String> {
+    let mut errors = Vec::new();
     for container in spec.init_containers.iter().chain(&spec.containers) {
         let Some(resources) = &container.resources else {
             continue;
@@ -171,7 +176,7 @@ fn wrong_pages(spec: &PodSpec) -> Vec<String> {
                 .get(name)
                 .is_none_or(|limit| amount(request) < amount(limit))
             {
-                wrong.push(format!(
+                errors.push(format!(
                     "container {}: it gets the request {} of {name} from a LimitRange, without an equal limit: set a limit",
                     container.name, request.text
                 ));
@@ -180,32 +185,32 @@ fn wrong_pages(spec: &PodSpec) -> Vec<String> {
     }
     for volume in &spec.volumes {
         if let Some(Source::EmptyDir(empty)) = &volume.source
-            && let Err(why) = Size::of_medium(&empty.medium, spec)
+            && let Err(why) = PageSize::from_medium(&empty.medium, spec)
         {
-            wrong.push(format!(
+            errors.push(format!(
                 "volume {}: with the LimitRange defaults, {why}",
                 volume.name
             ));
         }
     }
-    wrong
+    errors
 }
 
 /// Returns the pod's effective requests or limits: the largest sum over containers that run at the same time.
-fn together(spec: &PodSpec, is_limit: bool) -> Amounts {
+fn pod_totals(spec: &PodSpec, is_limit: bool) -> Amounts {
     let mut most: BTreeMap<String, Amount> = BTreeMap::new();
-    for containers in sidecar::together(spec) {
+    for containers in sidecar::concurrent_sets(spec) {
         let mut sums: BTreeMap<&String, Amount> = BTreeMap::new();
         for resources in containers
             .iter()
             .filter_map(|container| container.resources.as_ref())
         {
-            let said = if is_limit {
+            let resources_map = if is_limit {
                 &resources.limits
             } else {
                 &resources.requests
             };
-            for (name, quantity) in said {
+            for (name, quantity) in resources_map {
                 let sum = sums.entry(name).or_default();
                 *sum = *sum + amount(quantity);
             }
@@ -225,16 +230,16 @@ fn together(spec: &PodSpec, is_limit: bool) -> Amounts {
 }
 
 /// Returns the violated bounds of one LimitRange item.
-fn broken(item: &LimitRangeItem, requests: &Amounts, limits: &Amounts) -> Vec<String> {
-    let mut wrong = Vec::new();
+fn violations(item: &LimitRangeItem, requests: &Amounts, limits: &Amounts) -> Vec<String> {
+    let mut errors = Vec::new();
     for (name, least) in &item.min {
         match requests.get(name) {
-            None => wrong.push(format!(
+            None => errors.push(format!(
                 "the minimum {name} is {}, and no request is set",
                 least.text
             )),
             Some(request) if amount(request) < amount(least) => {
-                wrong.push(format!(
+                errors.push(format!(
                     "the minimum {name} is {}, and the request is {}",
                     least.text, request.text
                 ));
@@ -244,12 +249,12 @@ fn broken(item: &LimitRangeItem, requests: &Amounts, limits: &Amounts) -> Vec<St
     }
     for (name, most) in &item.max {
         match limits.get(name) {
-            None => wrong.push(format!(
+            None => errors.push(format!(
                 "the maximum {name} is {}, and no limit is set",
                 most.text
             )),
             Some(limit) if amount(limit) > amount(most) => {
-                wrong.push(format!(
+                errors.push(format!(
                     "the maximum {name} is {}, and the limit is {}",
                     most.text, limit.text
                 ));
@@ -258,8 +263,9 @@ fn broken(item: &LimitRangeItem, requests: &Amounts, limits: &Amounts) -> Vec<St
         }
     }
     for (name, ratio) in &item.max_limit_request_ratio {
-        let of = |said: &Amounts| {
-            said.get(name)
+        let of = |resources_map: &Amounts| {
+            resources_map
+                .get(name)
                 .map_or(0, |quantity| i128::from(amount(quantity).cpu_millis()))
         };
         let (request, limit) = (of(requests), of(limits));
@@ -268,18 +274,18 @@ fn broken(item: &LimitRangeItem, requests: &Amounts, limits: &Amounts) -> Vec<St
                 "the limit of {name} may be {} times its request, and one is missing or 0",
                 ratio.text
             );
-            wrong.push(message);
+            errors.push(message);
         } else if limit * 1000 > i128::from(amount(ratio).cpu_millis()) * request {
-            wrong.push(format!(
+            errors.push(format!(
                 "the limit of {name} is more than {} times its request",
                 ratio.text
             ));
         }
     }
-    wrong
+    errors
 }
 
 /// Parses a quantity that was validated before it was stored.
 fn amount(quantity: &Quantity) -> Amount {
-    quantity::of(quantity).unwrap_or_default()
+    quantity::from_proto(quantity).unwrap_or_default()
 }

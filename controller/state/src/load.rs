@@ -7,7 +7,7 @@ use crate::quantity::{HostPort, Requests};
 
 /// The sum over unfinished pods. A terminating pod still counts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Load {
+pub struct NodeLoad {
     /// Wide enough never to overflow, so subtraction exactly undoes addition.
     cpu: i128,
     memory: i128,
@@ -20,7 +20,7 @@ pub struct Load {
 }
 
 /// The load of a node without pods.
-pub(crate) static NONE: Load = Load {
+pub(crate) static NONE: NodeLoad = NodeLoad {
     cpu: 0,
     memory: 0,
     storage: 0,
@@ -29,7 +29,7 @@ pub(crate) static NONE: Load = Load {
     extended: BTreeMap::new(),
 };
 
-impl Load {
+impl NodeLoad {
     /// Adds one pod's requests.
     pub fn add(&mut self, requests: &Requests) {
         self.cpu += i128::from(requests.cpu);
@@ -37,7 +37,7 @@ impl Load {
         self.storage += i128::from(requests.storage);
         self.pods += 1;
         for (name, amount) in &requests.extended {
-            self.count(name, i128::from(*amount));
+            self.add_extended(name, i128::from(*amount));
         }
         for port in &requests.ports {
             *self.ports.entry(port.clone()).or_default() += 1;
@@ -52,7 +52,7 @@ impl Load {
         self.storage += i128::from(requests.storage) * times;
         self.pods += i64::from(pods);
         for (name, amount) in &requests.extended {
-            self.count(name, i128::from(*amount) * times);
+            self.add_extended(name, i128::from(*amount) * times);
         }
         for port in requests.ports.iter().filter(|_| pods > 0) {
             *self.ports.entry(port.clone()).or_default() += pods;
@@ -60,13 +60,13 @@ impl Load {
     }
 
     /// Subtracts the total requests of several pods.
-    pub(crate) fn take_off_all(&mut self, other: &Load) {
+    pub(crate) fn subtract_all(&mut self, other: &NodeLoad) {
         self.cpu -= other.cpu;
         self.memory -= other.memory;
         self.storage -= other.storage;
         self.pods -= other.pods;
         for (name, amount) in &other.extended {
-            self.count(name, -amount);
+            self.add_extended(name, -amount);
         }
         for (port, count) in &other.ports {
             if let Some(users) = self.ports.get_mut(port) {
@@ -79,13 +79,13 @@ impl Load {
     }
 
     /// Subtracts requests that were added before.
-    pub fn take_off(&mut self, requests: &Requests) {
+    pub fn subtract(&mut self, requests: &Requests) {
         self.cpu -= i128::from(requests.cpu);
         self.memory -= i128::from(requests.memory);
         self.storage -= i128::from(requests.storage);
         self.pods -= 1;
         for (name, amount) in &requests.extended {
-            self.count(name, -i128::from(*amount));
+            self.add_extended(name, -i128::from(*amount));
         }
         for port in &requests.ports {
             if let Some(users) = self.ports.get_mut(port) {
@@ -97,7 +97,7 @@ impl Load {
         }
     }
 
-    fn count(&mut self, name: &Arc<str>, more: i128) {
+    fn add_extended(&mut self, name: &Arc<str>, more: i128) {
         let sum = self.extended.entry(name.clone()).or_default();
         *sum += more;
         if *sum == 0 {
@@ -114,7 +114,7 @@ impl Load {
 
     /// Whether less of any extended resource is requested than in `before`.
     #[inline]
-    pub(crate) fn has_less_extended_than(&self, before: &Load) -> bool {
+    pub(crate) fn has_less_extended_than(&self, before: &NodeLoad) -> bool {
         let mut sums = before.extended.iter();
         sums.any(|(name, sum)| self.extended.get(name).is_none_or(|now| now < sum))
     }
@@ -145,16 +145,16 @@ impl Load {
 
     /// Whether a host port of `before` has become free.
     #[inline]
-    pub(crate) fn lacks_ports_of(&self, before: &Load) -> bool {
+    pub(crate) fn has_freed_ports_since(&self, before: &NodeLoad) -> bool {
         before.ports.keys().any(|port| !self.ports.contains_key(port))
     }
 
     /// Whether a pod uses this host port or a conflicting one.
-    pub(crate) fn excludes(&self, port: &HostPort) -> bool {
+    pub(crate) fn has_port_conflict(&self, port: &HostPort) -> bool {
         // Entries of one port number are adjacent, starting with the wildcard address.
-        let same = self.ports.range(port.everywhere()..);
+        let same = self.ports.range(port.on_all_addresses()..);
         same.map(|(other, _)| other)
             .take_while(|other| (&other.protocol, other.port) == (&port.protocol, port.port))
-            .any(|other| other.excludes(port))
+            .any(|other| other.conflicts_with(port))
     }
 }

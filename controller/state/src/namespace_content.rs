@@ -16,7 +16,7 @@ const LISTED_MAX: usize = 32;
 
 /// Counts of the objects in a namespace.
 #[derive(Debug, Default)]
-pub struct Remaining<'a> {
+pub struct RemainingContent<'a> {
     /// Objects by resource and group.
     pub resources: BTreeMap<(&'a str, &'a str), usize>,
     /// Objects by finalizer.
@@ -25,11 +25,11 @@ pub struct Remaining<'a> {
 
 impl State {
     /// Counts the objects in a namespace.
-    pub fn remaining<'a>(&'a self, namespace: &'a str) -> Remaining<'a> {
-        let mut remaining = Remaining::default();
-        for (key, record) in self.content(namespace) {
+    pub fn remaining_content<'a>(&'a self, namespace: &'a str) -> RemainingContent<'a> {
+        let mut remaining = RemainingContent::default();
+        for (key, record) in self.namespace_content(namespace) {
             let resource = match key.kind.is_custom() {
-                true => custom::resource(custom::split(key.name()).0),
+                true => custom::split_plural_and_group(custom::split_name(key.name()).0),
                 false => (key.kind.plural(), key.kind.group()),
             };
             *remaining.resources.entry(resource).or_default() += 1;
@@ -43,13 +43,13 @@ impl State {
     /// The objects in a namespace that have a finalizer.
     pub fn objects_with_finalizers<'a>(&'a self, namespace: &'a str) -> impl Iterator<Item = Object> + 'a {
         let held = self
-            .content(namespace)
+            .namespace_content(namespace)
             .filter(|(_, record)| !record.finalizers().is_empty());
         held.map(|(key, record)| record.object(key))
     }
 
     /// Returns all objects in a namespace.
-    pub fn content<'a>(
+    pub fn namespace_content<'a>(
         &'a self,
         namespace: &'a str,
     ) -> impl Iterator<Item = (&'a ObjectKey, &'a Record)> + 'a {
@@ -58,7 +58,7 @@ impl State {
     }
 }
 
-impl Remaining<'_> {
+impl RemainingContent<'_> {
     /// The five conditions of a terminating namespace. The three failures cannot occur here, but clients wait for the conditions.
     pub fn conditions(&self) -> Vec<Condition> {
         let resources = self.resources.iter();
@@ -66,7 +66,7 @@ impl Remaining<'_> {
             .map(|((resource, group), count)| format!("{resource}.{group} has {count} resource instances"));
         let finalizers = self.finalizers.iter();
         let finalizers = finalizers.map(|(name, count)| format!("{name} in {count} resource instances"));
-        let content = match listed(resources) {
+        let content = match format_list(resources) {
             Some(list) => (
                 "True",
                 "SomeResourcesRemain",
@@ -78,7 +78,7 @@ impl Remaining<'_> {
                 "All content successfully removed".to_owned(),
             ),
         };
-        let finalizers = match listed(finalizers) {
+        let finalizers = match format_list(finalizers) {
             Some(list) => (
                 "True",
                 "SomeFinalizersRemain",
@@ -120,7 +120,7 @@ impl Remaining<'_> {
     }
 }
 
-fn listed(entries: impl ExactSizeIterator<Item = String>) -> Option<String> {
+fn format_list(entries: impl ExactSizeIterator<Item = String>) -> Option<String> {
     let more = entries.len().saturating_sub(LISTED_MAX);
     let mut shown = Vec::from_iter(entries.take(LISTED_MAX));
     shown.extend((more > 0).then(|| format!("and {more} more")));

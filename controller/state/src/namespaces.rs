@@ -17,10 +17,10 @@ const ALL: [&str; 4] = [
 ];
 /// The first this many cannot be deleted (`immortalNamespaces` in Kubernetes' NamespaceLifecycle admission plugin). The last can be deleted
 /// with its contents, and is then recreated.
-const STAYING: usize = 3;
+const IMMORTAL_COUNT: usize = 3;
 
 /// Returns the system namespaces of a cluster at this schema level.
-pub fn of_every_cluster(level: u32) -> &'static [&'static str] {
+pub fn system_namespaces(level: u32) -> &'static [&'static str] {
     match level >= SYSTEM_NAMESPACES {
         true => &ALL,
         false => &ALL[..1],
@@ -28,10 +28,10 @@ pub fn of_every_cluster(level: u32) -> &'static [&'static str] {
 }
 
 /// Whether a request to delete this namespace is rejected.
-pub fn stays(level: u32, name: &str) -> bool {
-    of_every_cluster(level)
+pub fn is_immortal(level: u32, name: &str) -> bool {
+    system_namespaces(level)
         .iter()
-        .take(STAYING)
+        .take(IMMORTAL_COUNT)
         .any(|one| *one == name)
 }
 
@@ -43,7 +43,7 @@ pub fn labels(namespace: &ObjectMeta) -> BTreeMap<String, String> {
 }
 
 /// Builds a Namespace without a uid.
-pub fn namespace(name: &str) -> Object {
+pub fn new_namespace(name: &str) -> Object {
     object::from(Namespace {
         metadata: Some(ObjectMeta {
             name: name.to_owned(),

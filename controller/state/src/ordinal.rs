@@ -8,28 +8,28 @@ use proto::v1::PodSpec;
 use proto::v1::volume::Source;
 
 /// The name of a set's pod.
-pub fn name(set: &str, ordinal: i32) -> String {
+pub fn pod_name(set: &str, ordinal: i32) -> String {
     format!("{set}-{ordinal}")
 }
 
 /// Returns the name of a pod's claim for a volume claim template.
-pub fn claim(volume: &str, pod: &str) -> String {
+pub fn claim_name(volume: &str, pod: &str) -> String {
     format!("{volume}-{pod}")
 }
 
 /// Returns the names of the StatefulSets that a claim could belong to. There can be several, because names may contain hyphens.
-pub fn sets_of_claim(claim: &str) -> impl Iterator<Item = &str> {
+pub fn candidate_sets_of_claim(claim: &str) -> impl Iterator<Item = &str> {
     let pods = claim.match_indices('-').map(|(at, _)| &claim[at + 1..]);
-    pods.filter_map(set)
+    pods.filter_map(set_name_of_pod)
 }
 
 /// Fills in the per-pod claim names, which are empty in the template.
-pub(crate) fn name_claims(spec: &mut PodSpec, pod: &str) {
+pub(crate) fn fill_claim_names(spec: &mut PodSpec, pod: &str) {
     for volume in &mut spec.volumes {
         if let Some(Source::PersistentVolumeClaim(source)) = &mut volume.source
             && source.claim_name.is_empty()
         {
-            source.claim_name = claim(&volume.name, pod);
+            source.claim_name = claim_name(&volume.name, pod);
         }
     }
 }
@@ -37,7 +37,7 @@ pub(crate) fn name_claims(spec: &mut PodSpec, pod: &str) {
 /// Clears the claim names that are empty in the template.
 pub(crate) fn strip_claims(spec: &mut PodSpec, template: &PodSpec, pod: &str) {
     let mut open = template.clone();
-    name_claims(&mut open, pod);
+    fill_claim_names(&mut open, pod);
     for (volume, (open, shared)) in spec
         .volumes
         .iter_mut()
@@ -50,19 +50,19 @@ pub(crate) fn strip_claims(spec: &mut PodSpec, template: &PodSpec, pod: &str) {
 }
 
 /// Returns the name of the StatefulSet that a pod of this name would belong to.
-pub fn set(pod: &str) -> Option<&str> {
+pub fn set_name_of_pod(pod: &str) -> Option<&str> {
     let (set, ordinal) = pod.rsplit_once('-')?;
     ordinal.parse::<i32>().is_ok().then_some(set)
 }
 
 /// Adds the per-pod labels.
-pub(crate) fn label(labels: &mut BTreeMap<String, String>, pod: &str, ordinal: i32) {
+pub(crate) fn add_labels(labels: &mut BTreeMap<String, String>, pod: &str, ordinal: i32) {
     labels.insert(POD_NAME.to_owned(), pod.to_owned());
     labels.insert(POD_INDEX.to_owned(), ordinal.to_string());
 }
 
 /// Removes the per-pod labels.
-pub(crate) fn strip(labels: &mut BTreeMap<String, String>) {
+pub(crate) fn strip_labels(labels: &mut BTreeMap<String, String>) {
     labels.remove(POD_NAME);
     labels.remove(POD_INDEX);
 }

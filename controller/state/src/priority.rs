@@ -18,7 +18,7 @@ impl State {
     }
 
     /// Returns the class with `globalDefault: true`.
-    fn default_class(&self) -> Option<&PriorityClass> {
+    fn default_priority_class(&self) -> Option<&PriorityClass> {
         let mut classes = self.entries(Kind::PriorityClass, None, None);
         classes.find_map(|(_, record)| match record {
             Record::Whole(class) => object::of::<PriorityClass>(class).filter(|class| class.global_default),
@@ -27,7 +27,7 @@ impl State {
     }
 
     /// Returns an error if this object would be a second default class.
-    pub(crate) fn second_default(&self, key: &ObjectKey, object: &Object) -> Option<String> {
+    pub(crate) fn duplicate_default_error(&self, key: &ObjectKey, object: &Object) -> Option<String> {
         let is_default =
             |object: &Object| object::of::<PriorityClass>(object).is_some_and(|class| class.global_default);
         if !is_default(object) {
@@ -43,11 +43,14 @@ impl State {
     }
 
     /// Resolves a new pod's class; `None` if it has none and its priority is 0. The error explains why the pod is invalid.
-    pub fn class_of(&self, spec: &PodSpec) -> Result<Option<&PriorityClass>, String> {
+    pub fn resolve_priority_class(&self, spec: &PodSpec) -> Result<Option<&PriorityClass>, String> {
         let name = spec.priority_class_name.as_str();
         let class = match name {
-            "" => self.default_class(),
-            name => Some(self.priority_class(name).ok_or_else(|| no_class(name))?),
+            "" => self.default_priority_class(),
+            name => Some(
+                self.priority_class(name)
+                    .ok_or_else(|| missing_class_error(name))?,
+            ),
         };
         let value = class.map_or(0, |class| class.value);
         if spec.priority != 0 && spec.priority != value {
@@ -61,16 +64,16 @@ impl State {
                 spec.priority
             ));
         }
-        let is_modest = class.is_some_and(|class| class.preemption_policy == NEVER);
-        if spec.preemption_policy == NEVER && !is_modest {
+        let never_preempts = class.is_some_and(|class| class.preemption_policy == NEVER);
+        if spec.preemption_policy == NEVER && !never_preempts {
             return Err("the preemptionPolicy Never is not that of its priority class: remove it, the cluster sets it".to_owned());
         }
         Ok(class)
     }
 
     /// Sets a new pod's priority from its class.
-    pub(crate) fn prioritize(&self, spec: &mut PodSpec) -> Result<(), String> {
-        if let Some(class) = self.class_of(spec)? {
+    pub(crate) fn set_priority(&self, spec: &mut PodSpec) -> Result<(), String> {
+        if let Some(class) = self.resolve_priority_class(spec)? {
             spec.priority = class.value;
             // Older members do not know this field.
             if class.preemption_policy == NEVER && self.level() >= PREEMPTION {
@@ -85,6 +88,6 @@ impl State {
 }
 
 /// Returns the error for a missing PriorityClass.
-pub(crate) fn no_class(name: &str) -> String {
+pub(crate) fn missing_class_error(name: &str) -> String {
     format!("the priority class {name} does not exist: create it first")
 }

@@ -5,13 +5,13 @@ use proto::v1::{Container, PodSpec};
 use crate::quantity::{bytes, cpu};
 
 /// Parses a quantity of one resource.
-type Read = fn(&str) -> i64;
+type ParseAmount = fn(&str) -> i64;
 
 /// Kubernetes' rule: Guaranteed when every container has limits for CPU and memory and its requests equal them, BestEffort
 /// when none has any, Burstable otherwise.
 pub(crate) fn class(spec: &PodSpec) -> &'static str {
     let all = || spec.containers.iter().chain(&spec.init_containers);
-    let amount = |container: &Container, name: &str, read: Read| {
+    let amount = |container: &Container, name: &str, read: ParseAmount| {
         let resources = container.resources.as_ref();
         let limit = resources
             .and_then(|r| r.limits.get(name))
@@ -21,7 +21,7 @@ pub(crate) fn class(spec: &PodSpec) -> &'static str {
             .map(|quantity| read(&quantity.text));
         (request.unwrap_or(limit), limit)
     };
-    let kinds: [(&str, Read); 2] = [("cpu", cpu), ("memory", bytes)];
+    let kinds: [(&str, ParseAmount); 2] = [("cpu", cpu), ("memory", bytes)];
     let amounts = || all().flat_map(|container| kinds.map(|(name, read)| amount(container, name, read)));
     if amounts().all(|(request, limit)| request == 0 && limit == 0) {
         "BestEffort"

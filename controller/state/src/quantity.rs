@@ -35,8 +35,8 @@ pub struct HostPort {
 
 impl HostPort {
     /// Returns a pod's host ports, sorted and without duplicates.
-    pub fn of(spec: &PodSpec) -> Vec<HostPort> {
-        let ports = sidecar::lasting(spec).flat_map(|container| &container.ports);
+    pub fn from_spec(spec: &PodSpec) -> Vec<HostPort> {
+        let ports = sidecar::long_running(spec).flat_map(|container| &container.ports);
         let mut ports: Vec<HostPort> = ports
             .filter_map(|port| {
                 let number = match port.host_port {
@@ -65,7 +65,7 @@ impl HostPort {
     }
 
     /// Returns the same port on all addresses.
-    pub(crate) fn everywhere(&self) -> HostPort {
+    pub(crate) fn on_all_addresses(&self) -> HostPort {
         HostPort {
             address: String::new(),
             ..self.clone()
@@ -74,7 +74,7 @@ impl HostPort {
 
     /// Whether two ports conflict. As in Kubernetes (pkg/scheduler/framework/types.go, HostPortInfo.CheckConflict), a port on all addresses
     /// conflicts with the same port on any address.
-    pub(crate) fn excludes(&self, other: &HostPort) -> bool {
+    pub(crate) fn conflicts_with(&self, other: &HostPort) -> bool {
         let same_address =
             self.address == other.address || self.address.is_empty() || other.address.is_empty();
         same_address && (&self.protocol, self.port) == (&other.protocol, other.port)
@@ -95,13 +95,13 @@ impl Requests {
     /// Computes a pod's effective requests, as Kubernetes does: the sum over containers and sidecars, or over an init container and the
     /// sidecars before it if that is larger. A missing request defaults to the limit. During a resize, the larger of the old and new
     /// requests counts.
-    pub(crate) fn of(spec: &PodSpec) -> Requests {
+    pub(crate) fn from_spec(spec: &PodSpec) -> Requests {
         let one = |container: &proto::v1::Container, name: &str, read: fn(&str) -> i64| {
             let resources = container.resources.as_ref();
             let amount = resources.and_then(|r| r.requests.get(name).or_else(|| r.limits.get(name)));
             amount.map_or(0, |quantity| read(&quantity.text))
         };
-        let together = sidecar::together(spec);
+        let together = sidecar::concurrent_sets(spec);
         let all = |name: &str, read: fn(&str) -> i64| {
             let sums = together.iter().map(|containers| {
                 let amounts = containers.iter().map(|container| one(container, name, read));
@@ -109,11 +109,12 @@ impl Requests {
             });
             sums.max().unwrap_or(0)
         };
-        let held = |name: &str, read: fn(&str) -> i64| amount(&spec.held_requests, name, read).unwrap_or(0);
+        let held =
+            |name: &str, read: fn(&str) -> i64| parse_entry(&spec.held_requests, name, read).unwrap_or(0);
         let containers = spec.init_containers.iter().chain(&spec.containers);
         let resources = containers.filter_map(|container| container.resources.as_ref());
         let names = resources.flat_map(|resources| resources.limits.keys().chain(resources.requests.keys()));
-        let names: BTreeSet<&String> = names.filter(|name| extended::is_unshared(name)).collect();
+        let names: BTreeSet<&String> = names.filter(|name| extended::forbids_overcommit(name)).collect();
         let amounts = names
             .into_iter()
             .map(|name| (name.as_str().into(), all(name, bytes)));
@@ -122,7 +123,7 @@ impl Requests {
             cpu: all("cpu", cpu).max(held("cpu", cpu)),
             memory: all("memory", bytes).max(held("memory", bytes)),
             storage: all("ephemeral-storage", bytes),
-            ports: HostPort::of(spec),
+            ports: HostPort::from_spec(spec),
         }
     }
 }
@@ -138,12 +139,16 @@ pub(crate) fn bytes(text: &str) -> i64 {
 }
 
 /// Parses the named entry of a resource list; `None` if it is missing.
-pub(crate) fn amount(amounts: &BTreeMap<String, Quantity>, name: &str, read: fn(&str) -> i64) -> Option<i64> {
+pub(crate) fn parse_entry(
+    amounts: &BTreeMap<String, Quantity>,
+    name: &str,
+    read: fn(&str) -> i64,
+) -> Option<i64> {
     amounts.get(name).map(|quantity| read(&quantity.text))
 }
 
 /// Formats bytes in the largest binary unit, with at most one decimal.
-pub fn show_bytes(bytes: i64) -> String {
+pub fn format_bytes(bytes: i64) -> String {
     const UNITS: [(&str, i64); 4] = [("Ti", 1 << 40), ("Gi", 1 << 30), ("Mi", 1 << 20), ("Ki", 1 << 10)];
     for (unit, size) in UNITS {
         if bytes >= size {
@@ -158,7 +163,7 @@ pub fn show_bytes(bytes: i64) -> String {
 }
 
 /// Formats CPU as whole cores or millicores.
-pub fn show_cpu(thousandths: i64) -> String {
+pub fn format_cpu(thousandths: i64) -> String {
     match thousandths % 1000 {
         0 => (thousandths / 1000).to_string(),
         _ => format!("{thousandths}m"),

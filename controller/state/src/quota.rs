@@ -6,7 +6,7 @@ mod usage;
 use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
-use model::kinds::resource_quota::{Measure, scopes};
+use model::kinds::resource_quota::{QuotaResource, scopes};
 use model::quantity::{self, Amount};
 use model::{Kind, object};
 use proto::v1::{
@@ -21,87 +21,87 @@ use crate::store::State;
 /// The usage of all quotas. A clone shares all data with the original.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Quotas {
-    sums: OrdMap<ObjectKey, Sums>,
+    sums: OrdMap<ObjectKey, QuotaUsage>,
     /// The keys of all LimitRanges, so that a cluster without any skips the lookup.
-    pub(crate) ranges: OrdSet<ObjectKey>,
+    pub(crate) limit_ranges: OrdSet<ObjectKey>,
 }
 
 /// The usage of one quota.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Sums {
-    rule: Arc<Rule>,
+pub(crate) struct QuotaUsage {
+    rule: Arc<ParsedQuota>,
     /// In thousandths, one for each line of the rule.
     used: Arc<Vec<i128>>,
 }
 
 /// The parsed spec of a quota.
 #[derive(Debug, PartialEq)]
-struct Rule {
-    lines: Vec<Line>,
+struct ParsedQuota {
+    limits: Vec<HardLimit>,
     scopes: Vec<ScopedResourceSelectorRequirement>,
 }
 
 /// One entry of `spec.hard`.
 #[derive(Debug, PartialEq)]
-struct Line {
+struct HardLimit {
     name: String,
-    measure: Measure,
+    measure: QuotaResource,
     /// In thousandths.
     hard: i128,
 }
 
-impl Rule {
+impl ParsedQuota {
     /// Validation has accepted the spec; an unparsable entry is skipped.
-    fn of(spec: &ResourceQuotaSpec) -> Rule {
+    fn parse(spec: &ResourceQuotaSpec) -> ParsedQuota {
         let lines = spec.hard.iter().filter_map(|(name, hard)| {
-            Some(Line {
+            Some(HardLimit {
                 name: name.clone(),
-                measure: Measure::of(name).ok()?,
-                hard: thousandths(hard),
+                measure: QuotaResource::parse(name).ok()?,
+                hard: to_thousandths(hard),
             })
         });
-        Rule {
-            lines: lines.collect(),
+        ParsedQuota {
+            limits: lines.collect(),
             scopes: scopes(spec),
         }
     }
 
     /// Returns an object's usage, one value per line.
-    fn take(&self, key: &ObjectKey, record: &Record) -> Vec<i128> {
-        let is_meant = match record {
+    fn usage_of(&self, key: &ObjectKey, record: &Record) -> Vec<i128> {
+        let is_in_scope = match record {
             Record::Pod(pod) => pod
                 .template
                 .spec()
-                .is_some_and(|spec| usage::is_meant(&self.scopes, spec)),
+                .is_some_and(|spec| usage::matches_scopes(&self.scopes, spec)),
             Record::Whole(_) => self.scopes.is_empty(),
         };
-        let takes = |line: &Line| {
-            if is_meant {
-                usage::of(&line.measure, key, record)
+        let takes = |line: &HardLimit| {
+            if is_in_scope {
+                usage::for_record(&line.measure, key, record)
             } else {
                 0
             }
         };
-        self.lines.iter().map(takes).collect()
+        self.limits.iter().map(takes).collect()
     }
 
     /// Returns the usage of a pod that is about to be created.
-    fn take_new(&self, spec: &PodSpec) -> Vec<i128> {
-        let is_meant = usage::is_meant(&self.scopes, spec);
-        let takes = |line: &Line| {
-            if is_meant {
-                usage::of_new_pod(&line.measure, spec)
+    fn usage_of_new_pod(&self, spec: &PodSpec) -> Vec<i128> {
+        let is_in_scope = usage::matches_scopes(&self.scopes, spec);
+        let takes = |line: &HardLimit| {
+            if is_in_scope {
+                usage::for_new_pod(&line.measure, spec)
             } else {
                 0
             }
         };
-        self.lines.iter().map(takes).collect()
+        self.limits.iter().map(takes).collect()
     }
 }
 
 /// A line whose limit is exceeded.
 pub(crate) struct Excess<'a> {
-    line: &'a Line,
+    line: &'a HardLimit,
     /// Before the write.
     used: i128,
     wanted: i128,
@@ -109,27 +109,27 @@ pub(crate) struct Excess<'a> {
 
 impl Excess<'_> {
     /// Returns the message in Kubernetes' wording, which clients match, plus the remaining amounts.
-    fn tell(excesses: &[Excess], quota: &str) -> String {
+    fn message_with_usage(excesses: &[Excess], quota: &str) -> String {
         format!(
             "{}, used: {}, left: {}",
-            Excess::name(excesses, quota),
-            Excess::list(excesses, |one| one.used),
-            Excess::list(excesses, |one| (one.line.hard - one.used).max(0)),
+            Excess::message(excesses, quota),
+            Excess::format_amounts(excesses, |one| one.used),
+            Excess::format_amounts(excesses, |one| (one.line.hard - one.used).max(0)),
         )
     }
 
     /// Returns the message without the current usage, so that a condition with it is written only once.
-    fn name(excesses: &[Excess], quota: &str) -> String {
+    fn message(excesses: &[Excess], quota: &str) -> String {
         format!(
             "exceeded quota: {quota}, requested: {}, limited: {}",
-            Excess::list(excesses, |one| one.wanted),
-            Excess::list(excesses, |one| one.line.hard),
+            Excess::format_amounts(excesses, |one| one.wanted),
+            Excess::format_amounts(excesses, |one| one.line.hard),
         )
     }
 
-    fn list(excesses: &[Excess], amount: fn(&Excess) -> i128) -> String {
+    fn format_amounts(excesses: &[Excess], amount: fn(&Excess) -> i128) -> String {
         let each = excesses.iter().map(|one| {
-            let shown = show(&one.line.measure, amount(one));
+            let shown = to_quantity(&one.line.measure, amount(one));
             format!("{}={}", one.line.name, shown.text)
         });
         each.collect::<Vec<_>>().join(",")
@@ -138,7 +138,7 @@ impl Excess<'_> {
 
 impl Quotas {
     /// Updates the usage after an object was created, changed or removed. `records` already has the change.
-    pub(crate) fn exchange(
+    pub(crate) fn update(
         &mut self,
         records: &OrdMap<ObjectKey, Record>,
         key: &ObjectKey,
@@ -147,38 +147,44 @@ impl Quotas {
     ) {
         if key.kind == Kind::LimitRange {
             match new {
-                Some(_) => drop(self.ranges.insert(key.clone())),
-                None => drop(self.ranges.remove(key)),
+                Some(_) => drop(self.limit_ranges.insert(key.clone())),
+                None => drop(self.limit_ranges.remove(key)),
             }
         }
-        if self.has_any(key.namespace()) && !usage::is_same(key.kind, old, new) {
-            self.count(key, old, new);
+        if self.has_any(key.namespace()) && !usage::is_unchanged(key.kind, old, new) {
+            self.update_usage(key, old, new);
         }
         if key.kind == Kind::ResourceQuota {
-            self.quota(records, key, new);
+            self.update_quota(records, key, new);
         }
     }
 
     /// Whether a namespace has quotas.
     pub(crate) fn has_any(&self, namespace: &str) -> bool {
-        !self.sums.is_empty() && !namespace.is_empty() && self.of(namespace).next().is_some()
+        !self.sums.is_empty() && !namespace.is_empty() && self.in_namespace(namespace).next().is_some()
     }
 
-    fn of<'a>(&'a self, namespace: &'a str) -> impl Iterator<Item = (&'a ObjectKey, &'a Sums)> {
+    fn in_namespace<'a>(
+        &'a self,
+        namespace: &'a str,
+    ) -> impl Iterator<Item = (&'a ObjectKey, &'a QuotaUsage)> {
         let near = self
             .sums
             .range(ObjectKey::new(Kind::ResourceQuota, namespace, "")..);
         near.take_while(move |(key, _)| key.namespace() == namespace)
     }
 
-    fn count(&mut self, key: &ObjectKey, old: Option<&Record>, new: Option<&Record>) {
-        let quotas: Vec<ObjectKey> = self.of(key.namespace()).map(|(quota, _)| quota.clone()).collect();
+    fn update_usage(&mut self, key: &ObjectKey, old: Option<&Record>, new: Option<&Record>) {
+        let quotas: Vec<ObjectKey> = self
+            .in_namespace(key.namespace())
+            .map(|(quota, _)| quota.clone())
+            .collect();
         for quota in quotas {
             let Some(sums) = self.sums.get(&quota) else {
                 continue;
             };
             let rule = sums.rule.clone();
-            let taken = |record: Option<&Record>| record.map(|record| rule.take(key, record));
+            let taken = |record: Option<&Record>| record.map(|record| rule.usage_of(key, record));
             let (old, new) = (taken(old), taken(new));
             if old == new || old.iter().chain(&new).flatten().all(|one| *one == 0) {
                 continue;
@@ -194,36 +200,36 @@ impl Quotas {
     }
 
     /// Updates the index after a quota was created, changed or removed.
-    fn quota(&mut self, records: &OrdMap<ObjectKey, Record>, key: &ObjectKey, new: Option<&Record>) {
+    fn update_quota(&mut self, records: &OrdMap<ObjectKey, Record>, key: &ObjectKey, new: Option<&Record>) {
         let spec = new.and_then(|record| record.typed::<ResourceQuota>()?.spec.as_ref());
-        let Some(rule) = spec.map(Rule::of) else {
+        let Some(rule) = spec.map(ParsedQuota::parse) else {
             self.sums.remove(key);
             return;
         };
         if self.sums.get(key).is_some_and(|there| *there.rule == rule) {
             return;
         }
-        let mut used = vec![0; rule.lines.len()];
+        let mut used = vec![0; rule.limits.len()];
         for kind in Kind::ALL.into_iter().filter(|kind| kind.namespaced()) {
             let objects = records
                 .range(ObjectKey::new(kind, key.namespace(), "")..)
                 .take_while(|(other, _)| other.kind == kind && other.namespace() == key.namespace());
             for (other, record) in objects {
-                for (sum, taken) in used.iter_mut().zip(rule.take(other, record)) {
+                for (sum, taken) in used.iter_mut().zip(rule.usage_of(other, record)) {
                     *sum += taken;
                 }
             }
         }
         let (rule, used) = (Arc::new(rule), Arc::new(used));
-        self.sums.insert(key.clone(), Sums { rule, used });
+        self.sums.insert(key.clone(), QuotaUsage { rule, used });
     }
 }
 
-impl Sums {
+impl QuotaUsage {
     /// Returns the quota's status.
     fn status(&self) -> ResourceQuotaStatus {
-        let lines = || self.rule.lines.iter().zip(self.used.iter());
-        let shown = |line: &Line, amount| (line.name.clone(), show(&line.measure, amount));
+        let lines = || self.rule.limits.iter().zip(self.used.iter());
+        let shown = |line: &HardLimit, amount| (line.name.clone(), to_quantity(&line.measure, amount));
         ResourceQuotaStatus {
             hard: lines().map(|(line, _)| shown(line, line.hard)).collect(),
             used: lines().map(|(line, used)| shown(line, *used)).collect(),
@@ -232,7 +238,7 @@ impl Sums {
 
     /// Returns the lines that exceed their limit and have grown.
     fn excesses(&self, before: &[i128]) -> Vec<Excess<'_>> {
-        let lines = self.rule.lines.iter().zip(self.used.iter().zip(before));
+        let lines = self.rule.limits.iter().zip(self.used.iter().zip(before));
         let grown = lines.filter(|(line, (used, before))| **used > line.hard && used > before);
         grown
             .map(|(line, (used, before))| Excess {
@@ -250,9 +256,9 @@ pub struct Allowance {
     /// The number of allowed pods.
     pub pods: usize,
     /// The reason why fewer than requested are allowed.
-    pub why: Option<String>,
+    pub reason: Option<String>,
     /// The same reason, with the current usage.
-    now: Option<String>,
+    reason_with_usage: Option<String>,
 }
 
 impl State {
@@ -262,13 +268,16 @@ impl State {
     }
 
     /// Returns the quotas whose stored status is outdated, each with its new status; for some namespaces or for all.
-    pub(crate) fn quotas_behind(&self, namespaces: Option<&[&str]>) -> Vec<(ObjectKey, ResourceQuotaStatus)> {
+    pub(crate) fn outdated_quota_statuses(
+        &self,
+        namespaces: Option<&[&str]>,
+    ) -> Vec<(ObjectKey, ResourceQuotaStatus)> {
         let quotas = &self.indices.quotas;
-        let keys: Vec<(&ObjectKey, &Sums)> = match namespaces {
+        let keys: Vec<(&ObjectKey, &QuotaUsage)> = match namespaces {
             None => quotas.sums.iter().collect(),
             Some(namespaces) => namespaces
                 .iter()
-                .flat_map(|namespace| quotas.of(namespace))
+                .flat_map(|namespace| quotas.in_namespace(namespace))
                 .collect(),
         };
         let behind = keys.into_iter().filter_map(|(key, sums)| {
@@ -280,22 +289,25 @@ impl State {
     }
 
     /// Returns the error if writes since the last status update exceed a quota.
-    pub(crate) fn exceeded(&self, key: &ObjectKey) -> Option<String> {
+    pub(crate) fn quota_exceeded_error(&self, key: &ObjectKey) -> Option<String> {
         let sums = self.indices.quotas.sums.get(key)?;
-        let said = self.records.get(key)?.typed::<ResourceQuota>()?.status.as_ref();
-        let said = |line: &Line| {
-            said.and_then(|status| status.used.get(&line.name))
-                .map(thousandths)
+        let stored_usage = self.records.get(key)?.typed::<ResourceQuota>()?.status.as_ref();
+        let stored_usage = |line: &HardLimit| {
+            stored_usage
+                .and_then(|status| status.used.get(&line.name))
+                .map(to_thousandths)
         };
         // A newly added line rejects nothing.
-        let lines = sums.rule.lines.iter().zip(sums.used.iter());
-        let before: Vec<i128> = lines.map(|(line, used)| said(line).unwrap_or(*used)).collect();
+        let lines = sums.rule.limits.iter().zip(sums.used.iter());
+        let before: Vec<i128> = lines
+            .map(|(line, used)| stored_usage(line).unwrap_or(*used))
+            .collect();
         let excesses = sums.excesses(&before);
-        (!excesses.is_empty()).then(|| Excess::tell(&excesses, key.name()))
+        (!excesses.is_empty()).then(|| Excess::message_with_usage(&excesses, key.name()))
     }
 
     /// Whether a change of an object increases a usage that exceeds the quota.
-    pub(crate) fn adds_to(
+    pub(crate) fn increases_exceeded_usage(
         &self,
         quota: &ObjectKey,
         key: &ObjectKey,
@@ -305,10 +317,10 @@ impl State {
         let Some(sums) = self.indices.quotas.sums.get(quota) else {
             return false;
         };
-        let taken = |record: Option<&Record>| record.map(|record| sums.rule.take(key, record));
+        let taken = |record: Option<&Record>| record.map(|record| sums.rule.usage_of(key, record));
         let (old, new) = (taken(old), taken(new));
         sums.rule
-            .lines
+            .limits
             .iter()
             .zip(sums.used.iter())
             .enumerate()
@@ -319,13 +331,13 @@ impl State {
     }
 
     /// Requires each container to specify the CPU and memory that a quota counts (Kubernetes, pkg/quota/v1/evaluator/core, `Constraints`).
-    pub(crate) fn unsaid(&self, namespace: &str, spec: &PodSpec) -> Result<(), String> {
-        for (key, sums) in self.indices.quotas.of(namespace) {
-            if !usage::is_meant(&sums.rule.scopes, spec) {
+    pub(crate) fn check_required_resources(&self, namespace: &str, spec: &PodSpec) -> Result<(), String> {
+        for (key, sums) in self.indices.quotas.in_namespace(namespace) {
+            if !usage::matches_scopes(&sums.rule.scopes, spec) {
                 continue;
             }
-            let lines = sums.rule.lines.iter();
-            let missing = lines.filter_map(|line| usage::missing(&line.name, &line.measure, spec));
+            let lines = sums.rule.limits.iter();
+            let missing = lines.filter_map(|line| usage::missing_resources(&line.name, &line.measure, spec));
             let missing: Vec<String> = missing.collect();
             if !missing.is_empty() {
                 return Err(format!(
@@ -339,44 +351,44 @@ impl State {
     }
 
     /// Applies the priority and the LimitRange defaults to a new pod. Returns the reason if the pod is not allowed.
-    pub(crate) fn admitted(
+    pub(crate) fn admit_pod(
         &self,
         namespace: &str,
         meta: &mut ObjectMeta,
         spec: &mut PodSpec,
     ) -> Result<(), String> {
-        self.prioritize(spec)?;
-        self.limit(namespace, meta, spec)?;
+        self.set_priority(spec)?;
+        self.apply_limit_ranges(namespace, meta, spec)?;
         match self.indices.quotas.has_any(namespace) {
-            true => self.unsaid(namespace, spec),
+            true => self.check_required_resources(namespace, spec),
             false => Ok(()),
         }
     }
 
     /// Returns how many pods of a template the quotas allow.
-    pub fn allowance(&self, namespace: &str, template: &PodTemplateSpec, wanted: usize) -> Allowance {
+    pub fn pod_allowance(&self, namespace: &str, template: &PodTemplateSpec, wanted: usize) -> Allowance {
         let all = Allowance {
             pods: wanted,
-            why: None,
-            now: None,
+            reason: None,
+            reason_with_usage: None,
         };
         let quotas = &self.indices.quotas;
-        if wanted == 0 || (quotas.ranges.is_empty() && !quotas.has_any(namespace)) {
+        if wanted == 0 || (quotas.limit_ranges.is_empty() && !quotas.has_any(namespace)) {
             return all;
         }
         let mut meta = template.metadata.clone().unwrap_or_default();
         let mut spec = template.spec.clone().unwrap_or_default();
-        if let Err(why) = self.admitted(namespace, &mut meta, &mut spec) {
+        if let Err(why) = self.admit_pod(namespace, &mut meta, &mut spec) {
             return Allowance {
                 pods: 0,
-                now: Some(why.clone()),
-                why: Some(why),
+                reason_with_usage: Some(why.clone()),
+                reason: Some(why),
             };
         }
         let mut least = all;
-        for (key, sums) in quotas.of(namespace) {
-            let takes = sums.rule.take_new(&spec);
-            let lines = || sums.rule.lines.iter().zip(sums.used.iter().zip(&takes));
+        for (key, sums) in quotas.in_namespace(namespace) {
+            let takes = sums.rule.usage_of_new_pod(&spec);
+            let lines = || sums.rule.limits.iter().zip(sums.used.iter().zip(&takes));
             let room = lines()
                 .filter(|(_, (_, one))| **one > 0)
                 .map(|(line, (used, one))| {
@@ -397,30 +409,30 @@ impl State {
             let excesses: Vec<Excess> = excesses.collect();
             least = Allowance {
                 pods: room,
-                why: Some(Excess::name(&excesses, key.name())),
-                now: Some(Excess::tell(&excesses, key.name())),
+                reason: Some(Excess::message(&excesses, key.name())),
+                reason_with_usage: Some(Excess::message_with_usage(&excesses, key.name())),
             };
         }
         least
     }
 
     /// The reason why Pod Security, a LimitRange or a quota rejects the next pod of a workload.
-    pub fn keeps_from(&self, maker: &proto::v1::Object) -> Option<String> {
-        let mut maker = maker.clone();
-        let namespace = object::meta(&maker).namespace.clone();
-        let template = object::pods(&mut maker)?.template.clone()?;
-        let violation = self.pod_security_error(&namespace, &object::meta(&maker).name, &template);
-        violation.or_else(|| self.allowance(&namespace, &template, 1).now)
+    pub fn pod_creation_blocker(&self, workload: &proto::v1::Object) -> Option<String> {
+        let mut workload = workload.clone();
+        let namespace = object::meta(&workload).namespace.clone();
+        let template = object::workload_mut(&mut workload)?.template.clone()?;
+        let violation = self.pod_security_error(&namespace, &object::meta(&workload).name, &template);
+        violation.or_else(|| self.pod_allowance(&namespace, &template, 1).reason_with_usage)
     }
 }
 
 /// Converts a quantity to thousandths.
-fn thousandths(amount: &Quantity) -> i128 {
-    quantity::of(amount).map_or(0, |amount| i128::from(amount.cpu_millis()))
+fn to_thousandths(amount: &Quantity) -> i128 {
+    quantity::from_proto(amount).map_or(0, |amount| i128::from(amount.cpu_millis()))
 }
 
 /// Converts thousandths to a quantity.
-fn show(measure: &Measure, amount: i128) -> Quantity {
+fn to_quantity(measure: &QuotaResource, amount: i128) -> Quantity {
     let amount = Amount::from_millis(i64::try_from(amount).unwrap_or(i64::MAX));
     match measure.is_bytes() {
         true => amount.to_binary(),

@@ -15,7 +15,7 @@ use crate::key::ObjectKey;
 use crate::record::Record;
 use crate::store::State;
 
-pub use cover::Uncovered;
+pub use cover::EscalationError;
 
 /// The group of all users with a valid certificate or token.
 pub const AUTHENTICATED: &str = "system:authenticated";
@@ -24,27 +24,27 @@ pub const ADMINS: &str = "bulkhead:admins";
 /// The prefix of a service account's user name, `system:serviceaccount:NAMESPACE:NAME`.
 const ACCOUNT_PREFIX: &str = "system:serviceaccount:";
 /// The group of all service accounts. With the suffix `:NAMESPACE`, it is the group of one namespace's accounts.
-pub(crate) const ACCOUNTS: &str = "system:serviceaccounts";
+pub(crate) const SERVICE_ACCOUNTS_GROUP: &str = "system:serviceaccounts";
 /// Stands for every verb, group or resource.
-const ALL: &str = "*";
+const WILDCARD: &str = "*";
 
 /// An authenticated user.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Who {
+pub struct RbacUser {
     /// Name of the user.
     pub name: String,
     /// Groups, with [`AUTHENTICATED`].
     pub groups: Vec<String>,
 }
 
-impl Who {
+impl RbacUser {
     /// Creates a user whose certificate or token was verified.
-    pub fn authenticated(name: impl Into<String>, groups: &[String]) -> Who {
+    pub fn authenticated(name: impl Into<String>, groups: &[String]) -> RbacUser {
         let mut groups = groups.to_vec();
         if !groups.iter().any(|group| group == AUTHENTICATED) {
             groups.push(AUTHENTICATED.to_owned());
         }
-        Who {
+        RbacUser {
             name: name.into(),
             groups,
         }
@@ -55,11 +55,11 @@ impl Who {
         self.groups.iter().any(|group| group == ADMINS)
     }
 
-    fn is(&self, subject: &Subject) -> bool {
+    fn matches_subject(&self, subject: &Subject) -> bool {
         match subject.kind.as_str() {
             "User" => subject.name == self.name,
             "Group" => self.groups.contains(&subject.name),
-            "ServiceAccount" => account_of(&self.name)
+            "ServiceAccount" => parse_account_user(&self.name)
                 .is_some_and(|(namespace, name)| namespace == subject.namespace && name == subject.name),
             _ => false,
         }
@@ -73,11 +73,14 @@ pub fn account_user(namespace: &str, name: &str) -> String {
 
 /// Returns the groups of a namespace's service accounts, as in Kubernetes.
 pub fn account_groups(namespace: &str) -> Vec<String> {
-    vec![ACCOUNTS.to_owned(), format!("{ACCOUNTS}:{namespace}")]
+    vec![
+        SERVICE_ACCOUNTS_GROUP.to_owned(),
+        format!("{SERVICE_ACCOUNTS_GROUP}:{namespace}"),
+    ]
 }
 
 /// Parses a user name into the namespace and name of a service account.
-pub fn account_of(user: &str) -> Option<(&str, &str)> {
+pub fn parse_account_user(user: &str) -> Option<(&str, &str)> {
     user.strip_prefix(ACCOUNT_PREFIX)?.split_once(':')
 }
 
@@ -98,15 +101,15 @@ pub struct Access {
 
 impl Access {
     /// Describes access to one object, or to all objects of the kind if `name` is empty.
-    pub fn to(verb: &str, kind: Kind, namespace: &str, name: &str) -> Access {
+    pub fn for_object(verb: &str, kind: Kind, namespace: &str, name: &str) -> Access {
         // Rules name a custom resource by its CRD's plural and group.
         let (definition, name) = match kind.is_custom() {
-            true => custom::split(name),
+            true => custom::split_name(name),
             false => ("", name),
         };
         let (resource, group) = match definition {
             "" => (kind.plural(), kind.group()),
-            definition => custom::resource(definition),
+            definition => custom::split_plural_and_group(definition),
         };
         Access {
             verb: verb.to_owned(),
@@ -120,15 +123,15 @@ impl Access {
     /// Describes the access that only a rule with `*` in every field grants.
     pub fn everything() -> Access {
         Access {
-            verb: ALL.to_owned(),
-            group: ALL.to_owned(),
-            resource: ALL.to_owned(),
+            verb: WILDCARD.to_owned(),
+            group: WILDCARD.to_owned(),
+            resource: WILDCARD.to_owned(),
             ..Default::default()
         }
     }
 
     /// Narrows the access to a subresource, such as `log` of pods.
-    pub fn part(mut self, part: &str) -> Access {
+    pub fn subresource(mut self, part: &str) -> Access {
         self.resource = format!("{}/{part}", self.resource);
         self
     }
@@ -168,7 +171,7 @@ pub enum Grant {
     /// A binding grants a role that allows it. Both are formatted as KIND NAME.
     Bound {
         /// `RoleBinding shop/readers`.
-        binding: String,
+        binding_parts: String,
         /// `ClusterRole view`.
         role: String,
     },
@@ -178,28 +181,31 @@ impl std::fmt::Display for Grant {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Grant::Admin => write!(f, "the group {ADMINS} may do everything"),
-            Grant::Bound { binding, role } => write!(f, "{binding} gives {role}"),
+            Grant::Bound {
+                binding_parts: binding,
+                role,
+            } => write!(f, "{binding} gives {role}"),
         }
     }
 }
 
 /// Authorizes a request. Returns the reason if it is allowed, and `None` if it is denied.
-pub fn allows(state: &State, who: &Who, access: &Access) -> Option<Grant> {
+pub fn authorize(state: &State, who: &RbacUser, access: &Access) -> Option<Grant> {
     if who.is_admin() {
         return Some(Grant::Admin);
     }
-    let bound = bindings(state, who, scope(access));
+    let bound = bindings_for(state, who, binding_namespace(access));
     bound.into_iter().find_map(|bound| {
-        let allowed = bound.rules.iter().any(|rule| matches(rule, access));
+        let allowed = bound.rules.iter().any(|rule| rule_matches(rule, access));
         allowed.then(|| Grant::Bound {
-            binding: bound.binding.to_string(),
+            binding_parts: bound.binding_parts.to_string(),
             role: format!("{} {}", bound.role.kind, bound.role.name),
         })
     })
 }
 
 /// Returns the namespace whose RoleBindings apply. As in Kubernetes, an existing Namespace belongs to itself.
-fn scope(access: &Access) -> &str {
+fn binding_namespace(access: &Access) -> &str {
     match access.group.is_empty() && access.resource == Kind::Namespace.plural() {
         true if access.verb == "create" => "",
         true => &access.name,
@@ -209,7 +215,7 @@ fn scope(access: &Access) -> &str {
 
 /// Returns the rules of the role that a binding refers to; `None` if the role does not exist. `namespace` is empty for a
 /// ClusterRoleBinding.
-pub fn rules_of<'a>(state: &'a State, namespace: &str, role: &RoleRef) -> Option<&'a [PolicyRule]> {
+pub fn resolve_role_rules<'a>(state: &'a State, namespace: &str, role: &RoleRef) -> Option<&'a [PolicyRule]> {
     let kind = match role.kind.as_str() {
         "Role" if !namespace.is_empty() => Kind::Role,
         "ClusterRole" => Kind::ClusterRole,
@@ -239,7 +245,7 @@ pub fn aggregation_rule(role: &Object) -> Option<&AggregationRule> {
 }
 
 /// Role and subjects of a RoleBinding or ClusterRoleBinding.
-pub fn binding(binding: &Object) -> Option<(&RoleRef, &[Subject])> {
+pub fn binding_parts(binding: &Object) -> Option<(&RoleRef, &[Subject])> {
     match &binding.object {
         Some(Any::RoleBinding(it)) => Some((it.role_ref.as_ref()?, &it.subjects)),
         Some(Any::ClusterRoleBinding(it)) => Some((it.role_ref.as_ref()?, &it.subjects)),
@@ -249,11 +255,16 @@ pub fn binding(binding: &Object) -> Option<(&RoleRef, &[Subject])> {
 
 /// Checks that a user holds all permissions of these rules in a namespace (empty: cluster-wide), and so may grant them. This is Kubernetes'
 /// privilege escalation check.
-pub fn holds(state: &State, who: &Who, namespace: &str, wanted: &[PolicyRule]) -> Result<(), Uncovered> {
+pub fn check_escalation(
+    state: &State,
+    who: &RbacUser,
+    namespace: &str,
+    wanted: &[PolicyRule],
+) -> Result<(), EscalationError> {
     if who.is_admin() {
         return Ok(());
     }
-    let held: Vec<&PolicyRule> = bindings(state, who, namespace)
+    let held: Vec<&PolicyRule> = bindings_for(state, who, namespace)
         .into_iter()
         .flat_map(|bound| bound.rules)
         .collect();
@@ -261,12 +272,12 @@ pub fn holds(state: &State, who: &Who, namespace: &str, wanted: &[PolicyRule]) -
 }
 
 /// Returns a user's distinct rules in a namespace (empty: cluster-wide).
-pub fn held(state: &State, who: &Who, namespace: &str) -> Vec<PolicyRule> {
+pub fn effective_rules(state: &State, who: &RbacUser, namespace: &str) -> Vec<PolicyRule> {
     if who.is_admin() {
-        return defaults::everything();
+        return defaults::allow_all_rules();
     }
     let mut held: Vec<PolicyRule> = Vec::new();
-    for rule in bindings(state, who, namespace)
+    for rule in bindings_for(state, who, namespace)
         .into_iter()
         .flat_map(|bound| bound.rules)
     {
@@ -279,27 +290,27 @@ pub fn held(state: &State, who: &Who, namespace: &str) -> Vec<PolicyRule> {
 
 /// A binding that applies to a user, with its role's rules.
 struct Bound<'a> {
-    binding: &'a ObjectKey,
+    binding_parts: &'a ObjectKey,
     role: &'a RoleRef,
     rules: &'a [PolicyRule],
 }
 
 /// Returns the user's ClusterRoleBindings, then the RoleBindings of the namespace unless it is empty.
-fn bindings<'a>(state: &'a State, who: &Who, namespace: &'a str) -> Vec<Bound<'a>> {
+fn bindings_for<'a>(state: &'a State, who: &RbacUser, namespace: &'a str) -> Vec<Bound<'a>> {
     let everywhere = state.entries(Kind::ClusterRoleBinding, None, None);
     let there = (!namespace.is_empty()).then(|| state.entries(Kind::RoleBinding, Some(namespace), None));
     let mut bound = Vec::new();
     for (key, record) in everywhere.chain(there.into_iter().flatten()) {
         let Record::Whole(object) = record else { continue };
-        let Some((role, subjects)) = binding(object) else {
+        let Some((role, subjects)) = binding_parts(object) else {
             continue;
         };
-        if !subjects.iter().any(|subject| who.is(subject)) {
+        if !subjects.iter().any(|subject| who.matches_subject(subject)) {
             continue;
         }
-        if let Some(rules) = rules_of(state, key.namespace(), role) {
+        if let Some(rules) = resolve_role_rules(state, key.namespace(), role) {
             bound.push(Bound {
-                binding: key,
+                binding_parts: key,
                 role,
                 rules,
             });
@@ -308,42 +319,42 @@ fn bindings<'a>(state: &'a State, who: &Who, namespace: &'a str) -> Vec<Bound<'a
     bound
 }
 
-fn has(list: &[String], text: &str) -> bool {
-    list.iter().any(|one| one == ALL || one == text)
+fn contains_or_wildcard(list: &[String], text: &str) -> bool {
+    list.iter().any(|one| one == WILDCARD || one == text)
 }
 
 /// Also matches a subresource wildcard: `*/log` covers the `log` of every resource.
 fn has_resource(list: &[String], resource: &str) -> bool {
     let part = resource.split_once('/').map(|(_, part)| part);
     list.iter().any(|one| {
-        one == ALL
+        one == WILDCARD
             || one == resource
             || part.is_some_and(|part| one.strip_prefix("*/").is_some_and(|any| any == part))
     })
 }
 
-fn matches(rule: &PolicyRule, access: &Access) -> bool {
-    has(&rule.verbs, &access.verb)
-        && has(&rule.api_groups, &access.group)
+fn rule_matches(rule: &PolicyRule, access: &Access) -> bool {
+    contains_or_wildcard(&rule.verbs, &access.verb)
+        && contains_or_wildcard(&rule.api_groups, &access.group)
         && has_resource(&rule.resources, &access.resource)
         && (rule.resource_names.is_empty() || rule.resource_names.contains(&access.name))
 }
 
 impl State {
     /// Whether pods may use this service account: it exists, or it is the default account.
-    pub fn has_account(&self, namespace: &str, name: &str) -> bool {
+    pub fn has_service_account(&self, namespace: &str, name: &str) -> bool {
         ["", default::SERVICE_ACCOUNT].contains(&name)
             || self.has_record(Kind::ServiceAccount, namespace, name)
     }
 }
 
 /// Returns the error for a missing service account.
-pub fn no_account(namespace: &str, name: &str) -> String {
+pub fn missing_account_error(namespace: &str, name: &str) -> String {
     format!("the service account {name} does not exist in namespace {namespace}: create it first")
 }
 
 /// Whether an object grants permissions, so that writing it needs the escalation check.
-pub fn grants(object: &Object) -> bool {
+pub fn grants_permissions(object: &Object) -> bool {
     matches!(
         object::try_kind(object),
         Some(Kind::Role | Kind::ClusterRole | Kind::RoleBinding | Kind::ClusterRoleBinding)

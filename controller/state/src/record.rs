@@ -14,26 +14,26 @@ use proto::v1::object::Object as Any;
 use proto::v1::{Object, ObjectMeta, OwnerReference, Pod, PodSpec, PodStatus, PodTemplateSpec, Toleration};
 use smol_str::SmolStr;
 
-use crate::fit::Wishes;
+use crate::fit::SchedulingConstraints;
 use crate::key::ObjectKey;
 use crate::ordinal;
 use crate::quantity::Requests;
 use crate::{SCHEMA_LEVEL_MIN, conditions, job, level};
 
 /// Longest time that a ready pod waits for all nodes to route to it, in milliseconds.
-pub const SETTLED_MS_MAX: i64 = 5_000;
+pub const ROUTING_WAIT_MS_MAX: i64 = 5_000;
 
 /// Whether a pod has been ready for less than `wait` milliseconds. `ready_since` comes from the node's clock, which may be ahead, so no
 /// times are compared when `wait` is 0.
 #[inline]
-pub fn is_new(ready_since: i64, wait: i64, now: i64) -> bool {
+pub fn is_recently_ready(ready_since: i64, wait: i64, now: i64) -> bool {
     wait > 0 && ready_since.saturating_add(wait) > now
 }
 
 /// Whether a pod became ready so recently that some node may not route to it yet. A time far in the future comes from a wrong clock.
 #[inline]
-pub fn may_be_unknown(ready_since: i64, now: i64) -> bool {
-    ready_since.abs_diff(now) < SETTLED_MS_MAX.unsigned_abs()
+pub fn may_be_unrouted(ready_since: i64, now: i64) -> bool {
+    ready_since.abs_diff(now) < ROUTING_WAIT_MS_MAX.unsigned_abs()
 }
 
 /// The parts that pods of one origin share: labels, annotations, owners, finalizers and spec.
@@ -44,7 +44,7 @@ pub struct Template {
     /// Of the metadata, only labels, annotations, owner references and finalizers are used.
     pub content: PodTemplateSpec,
     /// The uid of the pods' controller.
-    pub manager: Option<Arc<str>>,
+    pub controller_uid: Option<Arc<str>>,
     /// The resource requests for scheduling.
     pub requests: Requests,
     /// The lowest schema level of an agent that can run these pods.
@@ -52,7 +52,7 @@ pub struct Template {
     /// The pods are at-most-once: one is replaced only after it is known to have stopped.
     pub fenced: bool,
     /// Affinity and spread constraints, if any.
-    pub wishes: Option<Box<Wishes>>,
+    pub constraints: Option<Box<SchedulingConstraints>>,
     /// The encoded size of the content.
     bytes: usize,
 }
@@ -63,21 +63,24 @@ impl Template {
         let mut hasher = DefaultHasher::new();
         let encoded = content.encode_to_vec();
         encoded.hash(&mut hasher);
-        let requests = Requests::of(content.spec.as_ref().unwrap_or(&PodSpec::default()));
+        let requests = Requests::from_spec(content.spec.as_ref().unwrap_or(&PodSpec::default()));
         let none = BTreeMap::new();
         let labels = content.metadata.as_ref().map_or(&none, |meta| &meta.labels);
         let manager = content
             .metadata
             .as_ref()
-            .and_then(|meta| controller(&meta.owner_references));
+            .and_then(|meta| controller_ref(&meta.owner_references));
         Template {
-            manager: manager.map(|owner| owner.uid.as_str().into()),
-            wishes: content.spec.as_ref().and_then(|spec| Wishes::of(spec, labels)),
-            level: content.spec.as_ref().map_or(SCHEMA_LEVEL_MIN, level::of_pod),
+            controller_uid: manager.map(|owner| owner.uid.as_str().into()),
+            constraints: content
+                .spec
+                .as_ref()
+                .and_then(|spec| SchedulingConstraints::parse(spec, labels)),
+            level: content.spec.as_ref().map_or(SCHEMA_LEVEL_MIN, level::for_pod),
             fenced: content
                 .metadata
                 .as_ref()
-                .is_some_and(|meta| at_most_once::is_asked(&meta.annotations)),
+                .is_some_and(|meta| at_most_once::is_requested(&meta.annotations)),
             hash: hasher.finish(),
             content,
             requests,
@@ -111,7 +114,7 @@ impl Template {
 
     /// Whether containers restart until they succeed, so that the owner has to count their restarts.
     #[inline]
-    pub fn is_tried_again(&self) -> bool {
+    pub fn restarts_on_failure(&self) -> bool {
         self.spec().is_some_and(|spec| spec.restart_policy == "OnFailure")
     }
 
@@ -146,7 +149,7 @@ pub struct PodRecord {
     /// The revision of the last change that its node must receive, which excludes status changes.
     pub desired_revision: u64,
     /// The revision at which its readiness last changed or its deletion began. Nodes that have reached it route accordingly.
-    pub turned_revision: u64,
+    pub routing_revision: u64,
     /// `metadata.generation`.
     pub generation: i32,
     /// `metadata.creationTimestamp`.
@@ -154,7 +157,7 @@ pub struct PodRecord {
     /// `metadata.deletionTimestamp`.
     pub deleted: Option<Timestamp>,
     /// `metadata.deletionGracePeriodSeconds`.
-    pub grace: Option<i32>,
+    pub grace_seconds: Option<i32>,
     /// The node that it is bound to, or empty. Most names are short enough to be stored inline, here and as map keys.
     pub node: SmolStr,
     /// Its ordinal in a StatefulSet, which determines its hostname and some labels.
@@ -162,14 +165,14 @@ pub struct PodRecord {
     /// Its index in an Indexed Job, which does the same.
     pub index: Option<i32>,
     /// The only node that a DaemonSet's pod may run on, even while that node has no capacity.
-    pub pinned: Option<Arc<str>>,
+    pub pinned_node: Option<Arc<str>>,
     /// The last reported status.
-    pub status: Status,
+    pub status: CompactStatus,
 }
 
 /// A pod's status in encoded form, a tenth of the decoded size, plus the fields that reconcilers read.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Status {
+pub struct CompactStatus {
     bytes: Arc<[u8]>,
     /// The phase is `Succeeded` or `Failed`.
     pub finished: bool,
@@ -180,16 +183,16 @@ pub struct Status {
     /// The sum of the containers' restart counts.
     pub restarts: i32,
     /// Its node must terminate it and keep its logs.
-    pub given_up: bool,
+    pub terminate_and_keep: bool,
     /// The pod's IP address, which may be its node's.
     pub(crate) address: Option<Ipv4Addr>,
     /// The pod has a nominated node, where victims are being preempted.
     is_nominated: bool,
 }
 
-impl Status {
+impl CompactStatus {
     /// Encodes a status.
-    pub fn new(status: &PodStatus) -> Status {
+    pub fn new(status: &PodStatus) -> CompactStatus {
         let ready = status
             .conditions
             .iter()
@@ -198,12 +201,12 @@ impl Status {
             .init_container_statuses
             .iter()
             .chain(&status.container_statuses);
-        Status {
+        CompactStatus {
             restarts: containers.fold(0, |sum, one| sum.saturating_add(one.restart_count)),
             bytes: status.encode_to_vec().into(),
             finished: is_finished(&status.phase),
             ready: ready.is_some(),
-            given_up: conditions::holds(&status.conditions, GIVEN_UP),
+            terminate_and_keep: conditions::is_true(&status.conditions, GIVEN_UP),
             ready_since: ready.map_or(0, |c| millis(c.last_transition_time.as_ref())),
             address: status.pod_ip.parse().ok(),
             is_nominated: !status.nominated_node_name.is_empty(),
@@ -212,7 +215,7 @@ impl Status {
 
     /// Whether it equals `status`. The other fields derive from the bytes.
     #[inline]
-    pub(crate) fn says(&self, status: &PodStatus) -> bool {
+    pub(crate) fn equals(&self, status: &PodStatus) -> bool {
         status.encode_to_vec() == *self.bytes
     }
 
@@ -250,14 +253,14 @@ pub fn timestamp(millis: i64) -> Timestamp {
 impl PodRecord {
     /// Whether the pod has a node.
     #[inline]
-    pub fn bound(&self) -> bool {
+    pub fn is_bound(&self) -> bool {
         !self.node.is_empty()
     }
 
     /// Returns the nominated node while the pod waits for preemption.
     #[inline]
-    pub fn nominated(&self) -> Option<SmolStr> {
-        let waits = self.status.is_nominated && self.active() && !self.bound();
+    pub fn nominated_node(&self) -> Option<SmolStr> {
+        let waits = self.status.is_nominated && self.is_active() && !self.is_bound();
         waits.then(|| self.status.decoded().nominated_node_name.into())
     }
 
@@ -269,27 +272,27 @@ impl PodRecord {
 
     /// Whether it is neither finished nor terminating.
     #[inline]
-    pub fn active(&self) -> bool {
+    pub fn is_active(&self) -> bool {
         !self.status.finished && self.deleted.is_none()
     }
 
     /// Whether it is at-most-once and may still be running, so that it must not be replaced yet.
     #[inline]
-    pub fn holds_its_place(&self) -> bool {
-        self.template.fenced && self.bound() && !self.status.finished
+    pub fn may_run_fenced(&self) -> bool {
+        self.template.fenced && self.is_bound() && !self.status.finished
     }
 
     /// Whether a deletion only has to wait for finalizers.
     #[inline]
-    pub(crate) fn goes_at_once(&self, grace: i32) -> bool {
+    pub(crate) fn can_remove_at_once(&self, grace: i32) -> bool {
         // Without a grace period a pod is removed before its node stops it. An at-most-once pod is killed at once, but removed only
         // afterwards.
-        (grace == 0 && !self.holds_its_place()) || !self.bound() || self.status.finished
+        (grace == 0 && !self.may_run_fenced()) || !self.is_bound() || self.status.finished
     }
 
     /// Whether it is deleted and finished, and only finalizers keep it.
     #[inline]
-    pub fn is_kept(&self) -> bool {
+    pub fn awaits_finalizers(&self) -> bool {
         self.deleted.is_some() && self.status.finished && !self.template.finalizers().is_empty()
     }
 
@@ -302,12 +305,12 @@ impl PodRecord {
     /// Returns all labels, including the per-pod ones.
     pub(crate) fn labels(&self, key: &ObjectKey) -> Cow<'_, BTreeMap<String, String>> {
         let shared = self.template.labels();
-        if !self.is_one_of_many() {
+        if !self.has_own_identity() {
             return Cow::Borrowed(shared);
         }
         let mut labels = shared.clone();
         if let Some(number) = self.ordinal {
-            ordinal::label(&mut labels, key.name(), number);
+            ordinal::add_labels(&mut labels, key.name(), number);
         }
         if let Some(index) = self.index {
             labels.insert(COMPLETION_INDEX.to_owned(), index.to_string());
@@ -317,17 +320,17 @@ impl PodRecord {
 
     /// Whether it has labels and a hostname in addition to its template's.
     #[inline]
-    pub(crate) fn is_one_of_many(&self) -> bool {
+    pub(crate) fn has_own_identity(&self) -> bool {
         self.ordinal.is_some() || self.index.is_some()
     }
 
     pub(crate) fn meta(&self, key: &ObjectKey) -> ObjectMeta {
         let mut meta = self.template.content.metadata.clone().unwrap_or_default();
         if let Some(number) = self.ordinal {
-            ordinal::label(&mut meta.labels, key.name(), number);
+            ordinal::add_labels(&mut meta.labels, key.name(), number);
         }
         if let Some(index) = self.index {
-            job::identify(&mut meta, index);
+            job::add_index_metadata(&mut meta, index);
         }
         meta.name = key.name().to_owned();
         meta.namespace = key.namespace().to_owned();
@@ -336,7 +339,7 @@ impl PodRecord {
         meta.generation = self.generation;
         meta.creation_timestamp = self.created;
         meta.deletion_timestamp = self.deleted;
-        meta.deletion_grace_period_seconds = self.grace;
+        meta.deletion_grace_period_seconds = self.grace_seconds;
         meta
     }
 
@@ -348,12 +351,12 @@ impl PodRecord {
             model::default::SERVICE_ACCOUNT.clone_into(&mut content.service_account_name);
         }
         content.held_requests.clear();
-        if self.bound() {
+        if self.is_bound() {
             self.node.as_str().clone_into(&mut content.node_name);
         }
         if self.ordinal.is_some() {
             key.name().clone_into(&mut content.hostname);
-            ordinal::name_claims(content, key.name());
+            ordinal::fill_claim_names(content, key.name());
         }
         if self.index.is_some() {
             job::hostname(key.name()).clone_into(&mut content.hostname);
@@ -434,7 +437,7 @@ impl Record {
 
     /// Whether the object has a deletion timestamp.
     #[inline]
-    pub fn deleting(&self) -> bool {
+    pub fn is_terminating(&self) -> bool {
         match self {
             Record::Pod(pod) => pod.deleted.is_some(),
             Record::Whole(object) => object::meta(object).deletion_timestamp.is_some(),
@@ -444,6 +447,6 @@ impl Record {
 
 /// Returns the owner reference that is marked as the controller.
 #[inline]
-pub fn controller(owners: &[OwnerReference]) -> Option<&OwnerReference> {
+pub fn controller_ref(owners: &[OwnerReference]) -> Option<&OwnerReference> {
     owners.iter().find(|owner| owner.controller == Some(true))
 }

@@ -18,15 +18,15 @@ impl State {
         let pods = self.entries(Kind::Pod, None, None);
         let bound: Vec<_> = pods
             .filter_map(|(key, record)| Some((key.clone(), record.pod()?.clone())))
-            .filter(|(_, pod)| pod.bound())
+            .filter(|(_, pod)| pod.is_bound())
             .collect();
         // An agent may have a version of a pod that was lost. It receives a pod again only if the pod's revision is later.
         for (key, pod) in bound {
             let mut pod = Arc::unwrap_or_clone(pod);
             self.revision += 2;
             // Workloads compare these two revisions, so their order must stay.
-            if pod.turned_revision > pod.desired_revision {
-                pod.turned_revision = self.revision;
+            if pod.routing_revision > pod.desired_revision {
+                pod.routing_revision = self.revision;
             }
             pod.desired_revision = self.revision - 1;
             pod.resource_version = self.revision;

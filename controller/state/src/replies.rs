@@ -10,27 +10,27 @@ use proto::state::v1::command_reply::Reply;
 use proto::state::v1::{Applied, CommandReply};
 use proto::v1::Object;
 
-use crate::key::Lookup;
+use crate::key::DeterministicHashMap;
 
 /// Most cached replies. A retry arrives within seconds, and no member proposes more commands in that time.
 pub(crate) const REPLIES_MAX: usize = 4096;
 /// Most cached bytes; the oldest replies are evicted first. The newest always stays, and its proposer bounds its size.
 pub(crate) const REPLY_BYTES_MAX: usize = 16 << 20;
 /// The protobuf tags of `CommandReply.applied` and `Applied.objects`: field number and length-delimited wire type.
-const APPLIED: u8 = 1 << 3 | 2;
-const OBJECTS: u8 = 2 << 3 | 2;
+const APPLIED_TAG: u8 = 1 << 3 | 2;
+const OBJECTS_TAG: u8 = 2 << 3 | 2;
 
 /// The most recent replies, oldest first.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Replies {
+pub(crate) struct ReplyCache {
     order: Vector<Arc<str>>,
-    by_id: Lookup<Arc<str>, Kept>,
+    by_id: DeterministicHashMap<Arc<str>, CachedReply>,
     bytes: usize,
 }
 
 /// A cached reply. Few are ever read.
 #[derive(Clone, Debug)]
-enum Kept {
+enum CachedReply {
     Encoded(Arc<[u8]>),
     /// The common case: one written object, which is shared with the state.
     Written {
@@ -41,9 +41,9 @@ enum Kept {
     },
 }
 
-impl Kept {
-    fn new(reply: &CommandReply, shown: &[Arc<Object>]) -> Self {
-        match (&reply.reply, shown) {
+impl CachedReply {
+    fn new(reply: &CommandReply, extra_objects: &[Arc<Object>]) -> Self {
+        match (&reply.reply, extra_objects) {
             // Pods are not stored whole, so they cannot be shared.
             (
                 Some(Reply::Applied(
@@ -58,10 +58,10 @@ impl Kept {
                 Self::Written {
                     revision: *revision,
                     object: object.clone(),
-                    bytes: field(applied.encoded_len() + field(object.encoded_len())),
+                    bytes: field_len(applied.encoded_len() + field_len(object.encoded_len())),
                 }
             }
-            _ => Self::Encoded(encoded(reply, shown)),
+            _ => Self::Encoded(encode_with_objects(reply, extra_objects)),
         }
     }
 
@@ -87,9 +87,9 @@ impl Kept {
     }
 }
 
-impl Replies {
+impl ReplyCache {
     pub(crate) fn get(&self, id: &str) -> Option<CommandReply> {
-        self.by_id.get(id).map(Kept::reply)
+        self.by_id.get(id).map(CachedReply::reply)
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&str, CommandReply)> {
@@ -98,13 +98,13 @@ impl Replies {
             .filter_map(|id| Some((id.as_ref(), self.get(id)?)))
     }
 
-    /// Caches the reply to a new request. `shown`: objects to append to the reply's own.
-    pub(crate) fn push(&mut self, id: &str, reply: &CommandReply, shown: &[Arc<Object>]) {
+    /// Caches the reply to a new request. `extra_objects`: objects to append to the reply's own.
+    pub(crate) fn push(&mut self, id: &str, reply: &CommandReply, extra_objects: &[Arc<Object>]) {
         if self.by_id.contains_key(id) {
             return;
         }
         let id: Arc<str> = id.into();
-        let reply = Kept::new(reply, shown);
+        let reply = CachedReply::new(reply, extra_objects);
         self.bytes += reply.len() + id.len();
         self.by_id.insert(id.clone(), reply);
         self.order.push_back(id);
@@ -120,24 +120,24 @@ impl Replies {
 }
 
 /// Returns the encoded size of a field with `length` bytes of content.
-fn field(length: usize) -> usize {
+fn field_len(length: usize) -> usize {
     1 + prost::length_delimiter_len(length) + length
 }
 
 /// Encodes a reply with appended objects. The result has the same length and meaning as a regular encoding, because protobuf allows fields
 /// in any order (protobuf.dev, "Encoding").
-fn encoded(reply: &CommandReply, shown: &[Arc<Object>]) -> Arc<[u8]> {
+fn encode_with_objects(reply: &CommandReply, extra_objects: &[Arc<Object>]) -> Arc<[u8]> {
     let Some(Reply::Applied(applied)) = &reply.reply else {
         return reply.encode_to_vec().into();
     };
-    let lengths: Vec<usize> = shown.iter().map(|object| object.encoded_len()).collect();
-    let length = applied.encoded_len() + lengths.iter().copied().map(field).sum::<usize>();
-    let mut bytes = Vec::with_capacity(field(length));
-    bytes.push(APPLIED);
+    let lengths: Vec<usize> = extra_objects.iter().map(|object| object.encoded_len()).collect();
+    let length = applied.encoded_len() + lengths.iter().copied().map(field_len).sum::<usize>();
+    let mut bytes = Vec::with_capacity(field_len(length));
+    bytes.push(APPLIED_TAG);
     encode_varint(length as u64, &mut bytes);
     applied.encode_onto(&mut bytes);
-    for (object, length) in shown.iter().zip(lengths) {
-        bytes.push(OBJECTS);
+    for (object, length) in extra_objects.iter().zip(lengths) {
+        bytes.push(OBJECTS_TAG);
         encode_varint(length as u64, &mut bytes);
         object.encode_onto(&mut bytes);
     }
@@ -149,9 +149,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn objects_that_are_handed_in_beside_a_reply_are_kept_as_its_own() {
-        let objects = ["a", &"b".repeat(200)].map(|name| object::named(Kind::Secret, "shop", name));
-        let gone = [object::key_of(Kind::Pod, "shop", "c")];
+    fn appended_objects_are_part_of_the_cached_reply() {
+        let objects = ["a", &"b".repeat(200)].map(|name| object::with_key(Kind::Secret, "shop", name));
+        let gone = [object::make_key(Kind::Pod, "shop", "c")];
         for (objects, deleted) in [
             (&objects[..], &gone[..]),
             (&objects[1..], &gone),
@@ -164,9 +164,9 @@ mod tests {
                     deleted: deleted.to_vec(),
                 })),
             };
-            let mut replies = Replies::default();
-            let shown: Vec<_> = objects.iter().cloned().map(Arc::new).collect();
-            replies.push("r", &reply(&[]), &shown);
+            let mut replies = ReplyCache::default();
+            let extra_objects: Vec<_> = objects.iter().cloned().map(Arc::new).collect();
+            replies.push("r", &reply(&[]), &extra_objects);
             assert_eq!(replies.get("r"), Some(reply(objects)));
             // Members of all versions must evict the same replies.
             assert_eq!(replies.bytes, "r".len() + reply(objects).encoded_len());

@@ -23,14 +23,14 @@ pub struct Scope<'a> {
     /// None: all namespaces.
     pub namespace: Option<&'a str>,
     /// The names of the objects.
-    pub names: Names<'a>,
+    pub names: NameFilter<'a>,
     /// The `spec.nodeName` of pods, never empty.
     pub node: Option<&'a str>,
 }
 
 /// A set of object names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Names<'a> {
+pub enum NameFilter<'a> {
     /// Every name.
     All,
     /// One name.
@@ -41,7 +41,7 @@ pub enum Names<'a> {
 
 /// A reference to a stored object. It is cheap to clone, and does not keep the rest of the state alive.
 #[derive(Clone, Debug)]
-pub struct Stored {
+pub struct StoredObject {
     pub(crate) key: ObjectKey,
     record: Record,
 }
@@ -56,16 +56,16 @@ impl<'a> Scope<'a> {
         Self {
             kind,
             namespace,
-            names: Names::All,
+            names: NameFilter::All,
             node: None,
         }
     }
 
     pub(crate) fn contains(&self, key: &ObjectKey) -> bool {
         let is_named = match self.names {
-            Names::All => true,
-            Names::Exact(name) => key.name() == name,
-            Names::Prefix(prefix) => key.name().starts_with(prefix),
+            NameFilter::All => true,
+            NameFilter::Exact(name) => key.name() == name,
+            NameFilter::Prefix(prefix) => key.name().starts_with(prefix),
         };
         is_named && self.covers_namespace(key)
     }
@@ -77,8 +77,8 @@ impl<'a> Scope<'a> {
 
     fn first_name(&self) -> &'a str {
         match self.names {
-            Names::All => "",
-            Names::Exact(name) | Names::Prefix(name) => name,
+            NameFilter::All => "",
+            NameFilter::Exact(name) | NameFilter::Prefix(name) => name,
         }
     }
 
@@ -92,7 +92,7 @@ impl<'a> Scope<'a> {
 
 impl State {
     /// Returns a reference to the object with this key.
-    pub fn stored(&self, key: &Key) -> Option<Stored> {
+    pub fn stored(&self, key: &Key) -> Option<StoredObject> {
         self.stored_at(&ObjectKey::from_proto(key)?)
     }
 
@@ -102,7 +102,7 @@ impl State {
         &'a self,
         scope: Scope<'a>,
         after: Option<&Key>,
-    ) -> Box<dyn Iterator<Item = Stored> + 'a> {
+    ) -> Box<dyn Iterator<Item = StoredObject> + 'a> {
         let start = scope.start(after);
         match scope.node {
             Some(node) => Box::new(self.select_on_node(scope, node, start)),
@@ -110,8 +110,8 @@ impl State {
         }
     }
 
-    fn stored_at(&self, key: &ObjectKey) -> Option<Stored> {
-        Some(Stored {
+    fn stored_at(&self, key: &ObjectKey) -> Option<StoredObject> {
+        Some(StoredObject {
             record: self.records.get(key)?.clone(),
             key: key.clone(),
         })
@@ -121,14 +121,14 @@ impl State {
         &'a self,
         scope: Scope<'a>,
         start: Bound<ObjectKey>,
-    ) -> impl Iterator<Item = Stored> + 'a {
+    ) -> impl Iterator<Item = StoredObject> + 'a {
         let mut records = self.records.range((start, Bound::Unbounded));
         std::iter::from_fn(move || {
             loop {
                 let (key, record) = records.next().filter(|(key, _)| scope.covers_namespace(key))?;
                 if scope.contains(key) {
                     let (key, record) = (key.clone(), record.clone());
-                    return Some(Stored { key, record });
+                    return Some(StoredObject { key, record });
                 }
                 let next = match key.name() < scope.first_name() {
                     true => ObjectKey::new(scope.kind, key.namespace(), scope.first_name()),
@@ -146,7 +146,7 @@ impl State {
         scope: Scope<'a>,
         node: &'a str,
         start: Bound<ObjectKey>,
-    ) -> impl Iterator<Item = Stored> + 'a {
+    ) -> impl Iterator<Item = StoredObject> + 'a {
         let first = (SmolStr::new(node), ObjectKey::new(Kind::Pod, "", ""));
         let requested = self
             .indices
@@ -164,7 +164,7 @@ impl State {
     }
 }
 
-impl Stored {
+impl StoredObject {
     /// Returns the key of the object.
     pub fn key(&self) -> Key {
         self.key.to_proto()
@@ -207,7 +207,7 @@ impl Stored {
 
 impl RequestedNodes {
     /// Updates the index after an object was created, changed or deleted.
-    pub(crate) fn exchange(&mut self, key: &ObjectKey, old: Option<&Record>, new: Option<&Record>) {
+    pub(crate) fn update(&mut self, key: &ObjectKey, old: Option<&Record>, new: Option<&Record>) {
         let [old, new] = [old, new].map(|record| requested_node(record?.pod()?));
         if old == new {
             return;
@@ -224,5 +224,5 @@ impl RequestedNodes {
 /// Returns the node that an unbound pod names in its spec.
 fn requested_node(pod: &PodRecord) -> Option<&str> {
     let node = pod.template.spec()?.node_name.as_str();
-    (!pod.bound() && !node.is_empty()).then_some(node)
+    (!pod.is_bound() && !node.is_empty()).then_some(node)
 }

@@ -13,7 +13,7 @@ use std::ops::RangeInclusive;
 
 use imbl::{OrdMap, OrdSet};
 use model::kinds::service::{
-    EXTERNAL_NAME, HEADLESS, LOAD_BALANCER, LOCAL, NODE_PORTS, has_address, has_node_ports,
+    EXTERNAL_NAME, HEADLESS, LOAD_BALANCER, LOCAL, NODE_PORTS, has_cluster_ip, has_node_ports,
 };
 use model::{Kind, object};
 use proto::state::v1::ClusterSettings;
@@ -24,44 +24,45 @@ use crate::key::ObjectKey;
 use crate::quantity::HostPort;
 use crate::record::Record;
 use crate::store::State;
-use crate::view::endpoints::service;
-use crate::view::selectors::Selectors;
-use holders::{Holders, is_outward};
-use written::Written;
+use crate::view::endpoints::as_service;
+use crate::view::selectors::SelectorIndex;
+use holders::{HostUsage, is_external};
+use written::ManualEndpoints;
 
 /// The Service through which pods reach the API, as in Kubernetes.
 pub const KUBERNETES: &str = "kubernetes";
-/// The offsets of the `kubernetes` Service and of the nodes' DNS in the Service CIDR.
-const PLACE_OF_KUBERNETES: u32 = 1;
-const PLACE_OF_DNS: u32 = 10;
+/// The offsets of the `kubernetes_service` Service and of the nodes' DNS in the Service CIDR.
+const KUBERNETES_OFFSET: u32 = 1;
+const DNS_OFFSET: u32 = 10;
 /// The longest prefix of the Service CIDR, which leaves 14 addresses.
 const PREFIX_MAX: u32 = 28;
 /// Administrative ports. A Service that took one on the nodes' addresses would lock administrators out.
-const NODES_OWN_PORTS: [(u16, &str); 4] = [(22, "ssh"), (6443, "the API"), (7443, "the API"), (7444, "Raft")];
+const RESERVED_NODE_PORTS: [(u16, &str); 4] =
+    [(22, "ssh"), (6443, "the API"), (7443, "the API"), (7444, "Raft")];
 
 /// An address or port that only one Service can have.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Claim {
+enum Allocation {
     Address(Ipv4Addr),
     /// A port on every node's address.
-    AtNodes(u16, String),
+    NodePort(u16, String),
     /// A port at one of `externalIPs`.
-    At(Ipv4Addr, u16, String),
+    ExternalPort(Ipv4Addr, u16, String),
 }
 
-impl std::fmt::Display for Claim {
+impl std::fmt::Display for Allocation {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Claim::Address(address) => write!(f, "{address}"),
-            Claim::AtNodes(port, protocol) => write!(f, "port {port}/{protocol} of the nodes"),
-            Claim::At(address, port, protocol) => write!(f, "{address}:{port}/{protocol}"),
+            Allocation::Address(address) => write!(f, "{address}"),
+            Allocation::NodePort(port, protocol) => write!(f, "port {port}/{protocol} of the nodes"),
+            Allocation::ExternalPort(address, port, protocol) => write!(f, "{address}:{port}/{protocol}"),
         }
     }
 }
 
 /// The reason why a Service is rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Taken {
+pub struct ServiceConflict {
     /// The field.
     pub path: String,
     /// The reason, which names the current holder.
@@ -70,23 +71,23 @@ pub struct Taken {
 
 /// Indices over all Services. A clone shares everything with the original.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Services {
-    pub(crate) selectors: Selectors,
-    claims: OrdMap<Claim, ObjectKey>,
-    holders: Holders,
-    written: Written,
+pub struct ServiceIndex {
+    pub(crate) selectors: SelectorIndex,
+    allocations: OrdMap<Allocation, ObjectKey>,
+    holders: HostUsage,
+    manual_endpoints: ManualEndpoints,
     /// LoadBalancer Services with `externalTrafficPolicy: Local`.
     local_balancers: OrdSet<ObjectKey>,
 }
 
-impl Services {
+impl ServiceIndex {
     /// Updates the indices after an object was created, changed or removed.
-    pub(crate) fn exchange(&mut self, key: &ObjectKey, old: Option<&Record>, new: Option<&Record>) {
+    pub(crate) fn update(&mut self, key: &ObjectKey, old: Option<&Record>, new: Option<&Record>) {
         if key.kind == Kind::Service {
-            self.change(key, old.and_then(service), new.and_then(service));
+            self.update_service(key, old.and_then(as_service), new.and_then(as_service));
         }
-        self.holders.exchange(key, old, new);
-        self.written.exchange(key, old, new);
+        self.holders.update(key, old, new);
+        self.manual_endpoints.update(key, old, new);
     }
 
     /// Returns a namespace's LoadBalancer Services with `externalTrafficPolicy: Local`.
@@ -96,68 +97,73 @@ impl Services {
         rest.take_while(move |key| key.namespace() == namespace)
     }
 
-    fn change(&mut self, key: &ObjectKey, old: Option<&Service>, new: Option<&Service>) {
+    fn update_service(&mut self, key: &ObjectKey, old: Option<&Service>, new: Option<&Service>) {
         match new.is_some_and(is_local_balancer) {
             true => self.local_balancers.insert(key.clone()),
             false => self.local_balancers.remove(key),
         };
-        self.selectors.exchange(key, old, new);
-        let claimed = |service: Option<&Service>| service.map_or_else(Vec::new, claims);
+        self.selectors.update(key, old, new);
+        let claimed = |service: Option<&Service>| service.map_or_else(Vec::new, allocations_of);
         for (_, claim) in claimed(old) {
-            if self.claims.get(&claim) == Some(key) {
-                self.claims.remove(&claim);
+            if self.allocations.get(&claim) == Some(key) {
+                self.allocations.remove(&claim);
             }
         }
-        self.claim(key, claimed(new));
+        self.record_allocations(key, claimed(new));
     }
 
-    fn claim(&mut self, key: &ObjectKey, claims: Vec<(String, Claim)>) {
+    fn record_allocations(&mut self, key: &ObjectKey, claims: Vec<(String, Allocation)>) {
         for (_, claim) in claims {
-            self.claims.entry(claim).or_insert_with(|| key.clone());
+            self.allocations.entry(claim).or_insert_with(|| key.clone());
         }
     }
 
     /// Reserves the values that a Service requests explicitly, so that they are not allocated to others.
     pub fn reserve(&mut self, service: &Service) {
-        if let Some(key) = key(service) {
-            self.claim(&key, claims(service));
+        if let Some(key) = service_key(service) {
+            self.record_allocations(&key, allocations_of(service));
         }
     }
 
     /// Allocates the values that a Service omits and records them. Returns the conflicts, if any. `seed` selects where the search starts,
     /// so that different members rarely choose the same value.
-    pub fn settle(
+    pub fn allocate(
         &mut self,
         settings: &ClusterSettings,
         service: &mut Service,
         before: Option<&Service>,
         seed: u64,
-    ) -> Vec<Taken> {
-        if let Err(taken) = self.choose(settings, service, seed) {
+    ) -> Vec<ServiceConflict> {
+        if let Err(taken) = self.fill_defaults(settings, service, seed) {
             return vec![taken];
         }
-        let refusals = self.refusals(settings, service);
-        if let Some(key) = key(service).filter(|_| refusals.is_empty()) {
-            self.change(&key, before, Some(service));
+        let refusals = self.conflicts(settings, service);
+        if let Some(key) = service_key(service).filter(|_| refusals.is_empty()) {
+            self.update_service(&key, before, Some(service));
         }
         refusals
     }
 
-    fn choose(&self, settings: &ClusterSettings, service: &mut Service, seed: u64) -> Result<(), Taken> {
+    fn fill_defaults(
+        &self,
+        settings: &ClusterSettings,
+        service: &mut Service,
+        seed: u64,
+    ) -> Result<(), ServiceConflict> {
         let Some(spec) = &mut service.spec else {
             return Ok(());
         };
-        if has_address(spec) && spec.cluster_ip.is_empty() {
-            let found = addresses(settings).and_then(|range| {
+        if has_cluster_ip(spec) && spec.cluster_ip.is_empty() {
+            let found = service_address_range(settings).and_then(|range| {
                 let reserved = (size(&range) / 16).clamp(16, 256);
-                let everybodys = [PLACE_OF_KUBERNETES, PLACE_OF_DNS].map(|place| range.start() + place - 1);
+                let built_in = [KUBERNETES_OFFSET, DNS_OFFSET].map(|place| range.start() + place - 1);
                 first_free(&range, reserved, seed, |number| {
-                    let address = Claim::Address(Ipv4Addr::from(number));
-                    !everybodys.contains(&number) && !self.claims.contains_key(&address)
+                    let address = Allocation::Address(Ipv4Addr::from(number));
+                    !built_in.contains(&number) && !self.allocations.contains_key(&address)
                 })
             });
             let Some(number) = found else {
-                return Err(taken(
+                return Err(conflict(
                     "spec.clusterIP",
                     format!("no address of {} is free", settings.service_cidr),
                 ));
@@ -172,8 +178,10 @@ impl Services {
                 let protocol = spec.ports[index].protocol.clone();
                 let of_others = |port: u32| {
                     let port = u16::try_from(port).unwrap_or(0);
-                    !self.claims.contains_key(&Claim::AtNodes(port, protocol.clone()))
-                        && self.holders.pod(port, &protocol).is_none()
+                    !self
+                        .allocations
+                        .contains_key(&Allocation::NodePort(port, protocol.clone()))
+                        && self.holders.pod_with_port(port, &protocol).is_none()
                 };
                 // A Service's TCP and UDP ports also get different numbers, so that each can be changed separately.
                 let own = |port: u32| {
@@ -186,7 +194,7 @@ impl Services {
                 let found = first_free(&range, reserved, seed, |port| own(port) && of_others(port));
                 let Some(port) = found else {
                     let path = format!("spec.ports[{index}].nodePort");
-                    return Err(taken(&path, "no node port is free"));
+                    return Err(conflict(&path, "no node port is free"));
                 };
                 spec.ports[index].node_port = i32::try_from(port).unwrap_or(0);
             }
@@ -195,60 +203,66 @@ impl Services {
     }
 
     /// Returns the values of a Service that are taken, reserved or out of range.
-    pub fn refusals(&self, settings: &ClusterSettings, service: &Service) -> Vec<Taken> {
-        let (Some(key), Some(spec)) = (key(service), &service.spec) else {
+    pub fn conflicts(&self, settings: &ClusterSettings, service: &Service) -> Vec<ServiceConflict> {
+        let (Some(key), Some(spec)) = (service_key(service), &service.spec) else {
             return Vec::new();
         };
         let mut all = Vec::new();
         if key == kubernetes_key() {
-            all.push(taken(
+            all.push(conflict(
                 "metadata.name",
                 "is reserved for the built-in Service of the API",
             ));
-        } else if has_address(spec) {
-            all.extend(wrong_address(settings, &spec.cluster_ip));
+        } else if has_cluster_ip(spec) {
+            all.extend(cluster_ip_error(settings, &spec.cluster_ip));
         }
-        for (path, claim) in claims(service) {
-            match self.claims.get(&claim) {
+        for (path, claim) in allocations_of(service) {
+            match self.allocations.get(&claim) {
                 Some(holder) if *holder != key => {
                     let (namespace, name) = (holder.namespace(), holder.name());
-                    all.push(taken(
+                    all.push(conflict(
                         &path,
                         format!("{claim} is taken by service {namespace}/{name}"),
                     ));
                 }
-                _ => all.extend(nodes_own(&path, &claim).or_else(|| self.pods_own(&path, &claim))),
+                _ => all.extend(
+                    reserved_port_conflict(&path, &claim).or_else(|| self.pod_conflict(&path, &claim)),
+                ),
             }
         }
         for (index, text) in spec.external_i_ps.iter().enumerate() {
-            if let Some(node) = text.parse().ok().and_then(|address| self.holders.node(address)) {
+            if let Some(node) = text
+                .parse()
+                .ok()
+                .and_then(|address| self.holders.node_with_address(address))
+            {
                 let path = format!("spec.externalIPs[{index}]");
                 let message = format!(
                     "{text} is the address of node {node}: remove it; with type: LoadBalancer the service is reached there"
                 );
-                all.push(taken(&path, message));
+                all.push(conflict(&path, message));
             }
         }
         all
     }
 
-    fn pods_own(&self, path: &str, claim: &Claim) -> Option<Taken> {
-        let Claim::AtNodes(port, protocol) = claim else {
+    fn pod_conflict(&self, path: &str, claim: &Allocation) -> Option<ServiceConflict> {
+        let Allocation::NodePort(port, protocol) = claim else {
             return None;
         };
-        let pod = self.holders.pod(*port, protocol)?;
+        let pod = self.holders.pod_with_port(*port, protocol)?;
         let (namespace, name) = (pod.namespace(), pod.name());
-        Some(taken(
+        Some(conflict(
             path,
             format!("{claim} is taken by pod {namespace}/{name}, which has it as its hostPort"),
         ))
     }
 
     /// Returns the conflict with a Service that a new pod with these host ports would cause.
-    pub fn refuses(&self, ports: &[HostPort]) -> Option<String> {
-        ports.iter().filter(|port| is_outward(port)).find_map(|port| {
-            let claim = Claim::AtNodes(u16::try_from(port.port).ok()?, port.protocol.clone());
-            let holder = self.claims.get(&claim)?;
+    pub fn host_port_conflict(&self, ports: &[HostPort]) -> Option<String> {
+        ports.iter().filter(|port| is_external(port)).find_map(|port| {
+            let claim = Allocation::NodePort(u16::try_from(port.port).ok()?, port.protocol.clone());
+            let holder = self.allocations.get(&claim)?;
             let (namespace, name) = (holder.namespace(), holder.name());
             Some(format!(
                 "the hostPort {port} is taken by service {namespace}/{name}, which uses it on every node"
@@ -257,32 +271,32 @@ impl Services {
     }
 }
 
-fn nodes_own(path: &str, claim: &Claim) -> Option<Taken> {
-    let (Claim::AtNodes(port, _) | Claim::At(_, port, _)) = claim else {
+fn reserved_port_conflict(path: &str, claim: &Allocation) -> Option<ServiceConflict> {
+    let (Allocation::NodePort(port, _) | Allocation::ExternalPort(_, port, _)) = claim else {
         return None;
     };
-    let (_, what) = NODES_OWN_PORTS.iter().find(|(own, _)| own == port)?;
+    let (_, what) = RESERVED_NODE_PORTS.iter().find(|(own, _)| own == port)?;
     let message =
         format!("{port} is reserved on the nodes for {what}: choose another port, or set type: NodePort");
-    Some(taken(path, message))
+    Some(conflict(path, message))
 }
 
-fn wrong_address(settings: &ClusterSettings, text: &str) -> Option<Taken> {
+fn cluster_ip_error(settings: &ClusterSettings, text: &str) -> Option<ServiceConflict> {
     let path = "spec.clusterIP";
     let Ok(address) = text.parse::<Ipv4Addr>() else {
-        return Some(taken(path, "the service has no address"));
+        return Some(conflict(path, "the service has no address"));
     };
-    let range = addresses(settings)?;
+    let range = service_address_range(settings)?;
     if !range.contains(&u32::from(address)) {
         let message = format!("{address} is outside the Service CIDR {}", settings.service_cidr);
-        return Some(taken(path, message));
+        return Some(conflict(path, message));
     }
     match u32::from(address) - range.start() + 1 {
-        PLACE_OF_DNS => Some(taken(
+        DNS_OFFSET => Some(conflict(
             path,
             format!("{address} is the DNS of each node: remove it"),
         )),
-        PLACE_OF_KUBERNETES => Some(taken(
+        KUBERNETES_OFFSET => Some(conflict(
             path,
             format!("{address} is the address of service default/{KUBERNETES}"),
         )),
@@ -290,20 +304,20 @@ fn wrong_address(settings: &ClusterSettings, text: &str) -> Option<Taken> {
     }
 }
 
-fn taken(path: &str, message: impl Into<String>) -> Taken {
-    Taken {
+fn conflict(path: &str, message: impl Into<String>) -> ServiceConflict {
+    ServiceConflict {
         path: path.to_owned(),
         message: message.into(),
     }
 }
 
-fn key(service: &Service) -> Option<ObjectKey> {
+fn service_key(service: &Service) -> Option<ObjectKey> {
     let meta = service.metadata.as_ref()?;
     Some(ObjectKey::new(Kind::Service, &meta.namespace, &meta.name))
 }
 
 /// Returns a Service's exclusive addresses and ports, each with its field path.
-fn claims(service: &Service) -> Vec<(String, Claim)> {
+fn allocations_of(service: &Service) -> Vec<(String, Allocation)> {
     let Some(spec) = &service.spec else {
         return Vec::new();
     };
@@ -312,32 +326,32 @@ fn claims(service: &Service) -> Vec<(String, Claim)> {
     }
     let mut all = Vec::new();
     if let Ok(address) = spec.cluster_ip.parse() {
-        all.push(("spec.clusterIP".to_owned(), Claim::Address(address)));
+        all.push(("spec.clusterIP".to_owned(), Allocation::Address(address)));
     }
     for (index, port) in spec.ports.iter().enumerate() {
-        all.extend(claims_of_port(spec, index, port));
+        all.extend(port_allocations(spec, index, port));
     }
     all
 }
 
-fn claims_of_port(spec: &ServiceSpec, index: usize, port: &ServicePort) -> Vec<(String, Claim)> {
+fn port_allocations(spec: &ServiceSpec, index: usize, port: &ServicePort) -> Vec<(String, Allocation)> {
     let path = |field: &str| format!("spec.ports[{index}].{field}");
     let number = |port: i32| u16::try_from(port).unwrap_or(0);
     let mut all = Vec::new();
     if port.node_port != 0 {
-        let claim = Claim::AtNodes(number(port.node_port), port.protocol.clone());
+        let claim = Allocation::NodePort(number(port.node_port), port.protocol.clone());
         all.push((path("nodePort"), claim));
     }
     if spec.r#type == LOAD_BALANCER {
         all.push((
             path("port"),
-            Claim::AtNodes(number(port.port), port.protocol.clone()),
+            Allocation::NodePort(number(port.port), port.protocol.clone()),
         ));
     }
     for address in spec.external_i_ps.iter().filter_map(|text| text.parse().ok()) {
         all.push((
             path("port"),
-            Claim::At(address, number(port.port), port.protocol.clone()),
+            Allocation::ExternalPort(address, number(port.port), port.protocol.clone()),
         ));
     }
     all
@@ -352,14 +366,14 @@ fn size(range: &RangeInclusive<u32>) -> u32 {
 }
 
 /// Returns the usable Service addresses, without the network and broadcast addresses; `None` if the CIDR is too small.
-fn addresses(settings: &ClusterSettings) -> Option<RangeInclusive<u32>> {
+fn service_address_range(settings: &ClusterSettings) -> Option<RangeInclusive<u32>> {
     let (base, prefix) = cidr::parse(&settings.service_cidr)?;
     let size = u32::try_from(1_u64 << (32 - prefix)).unwrap_or(u32::MAX);
     (prefix <= PREFIX_MAX).then(|| base + 1..=base + (size - 2))
 }
 
 /// Validates the Service CIDR of a new cluster. Existing clusters are not checked.
-pub fn check_range(settings: &ClusterSettings) -> Result<(), String> {
+pub fn validate_service_cidr(settings: &ClusterSettings) -> Result<(), String> {
     let text = &settings.service_cidr;
     let Some((base, prefix)) = cidr::parse(text) else {
         return Err(format!(
@@ -400,19 +414,19 @@ fn first_free(
     order.find(|number| free(*number))
 }
 
-/// Returns the key that the `kubernetes` Service would have if it were stored.
+/// Returns the key that the `kubernetes_service` Service would have if it were stored.
 pub(crate) fn kubernetes_key() -> ObjectKey {
     ObjectKey::new(Kind::Service, model::default::NAMESPACE, KUBERNETES)
 }
 
-/// Returns the address of the `kubernetes` Service; `None` if the Service CIDR is too small.
+/// Returns the address of the `kubernetes_service` Service; `None` if the Service CIDR is too small.
 pub fn kubernetes_address(settings: &ClusterSettings) -> Option<Ipv4Addr> {
-    addresses(settings).map(|range| Ipv4Addr::from(*range.start()))
+    service_address_range(settings).map(|range| Ipv4Addr::from(*range.start()))
 }
 
-/// Builds the `kubernetes` Service from the settings; `None` if the Service CIDR is too small. Its endpoints are the members, which are not
+/// Builds the `kubernetes_service` Service from the settings; `None` if the Service CIDR is too small. Its endpoints are the members, which are not
 /// part of the state.
-pub(crate) fn kubernetes(settings: &ClusterSettings) -> Option<Service> {
+pub(crate) fn kubernetes_service(settings: &ClusterSettings) -> Option<Service> {
     let address = kubernetes_address(settings)?;
     let port = ServicePort {
         name: "https".to_owned(),
@@ -433,13 +447,13 @@ pub(crate) fn kubernetes(settings: &ClusterSettings) -> Option<Service> {
         spec: Some(spec),
         ..Default::default()
     });
-    model::default::object(&mut object);
+    model::default::apply_defaults(&mut object);
     object::into(object)
 }
 
 impl State {
     /// Returns the Service indices.
-    pub fn services(&self) -> &Services {
+    pub fn services(&self) -> &ServiceIndex {
         &self.indices.services
     }
 }

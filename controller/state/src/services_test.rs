@@ -26,7 +26,7 @@ fn service(name: &str, spec: ServiceSpec) -> Service {
         }),
         ..Default::default()
     });
-    model::default::object(&mut object);
+    model::default::apply_defaults(&mut object);
     object::into(object).unwrap()
 }
 
@@ -39,29 +39,29 @@ fn of_type(name: &str, of: &str) -> Service {
 }
 
 #[test]
-fn every_address_is_given_out_once_and_those_of_everybody_never() {
+fn addresses_are_unique_and_skip_built_in_ones() {
     let settings = settings("10.96.0.0/26");
-    let mut services = Services::default();
+    let mut services = ServiceIndex::default();
     let mut given = BTreeSet::new();
     for number in 0..60 {
         // The seeds repeat, which must not produce duplicates.
         let mut one = of_type(&format!("s{number}"), "ClusterIP");
-        assert_eq!(services.settle(&settings, &mut one, None, 7 * (number % 3)), []);
+        assert_eq!(services.allocate(&settings, &mut one, None, 7 * (number % 3)), []);
         let address = one.spec.unwrap().cluster_ip;
         assert!(given.insert(address.clone()), "{address} twice");
         // The lower part is reserved until the rest is exhausted.
         let place: u32 = address.rsplit('.').next().unwrap().parse().unwrap();
         assert_eq!(place > 16, number < 46, "{number}: {address}");
     }
-    for everybodys in ["10.96.0.0", "10.96.0.1", "10.96.0.10", "10.96.0.63"] {
-        assert!(!given.contains(everybodys), "{everybodys}");
+    for built_in in ["10.96.0.0", "10.96.0.1", "10.96.0.10", "10.96.0.63"] {
+        assert!(!given.contains(built_in), "{built_in}");
     }
-    let refused = services.settle(&settings, &mut of_type("late", "ClusterIP"), None, 0);
+    let refused = services.allocate(&settings, &mut of_type("late", "ClusterIP"), None, 0);
     assert_eq!(refused[0].message, "no address of 10.96.0.0/26 is free");
 }
 
 #[test]
-fn a_range_is_an_ipv4_network_with_room_beside_the_pods() {
+fn service_cidr_must_be_large_ipv4_and_apart_from_pods() {
     for (services, pods, wrong) in [
         ("10.96.0.0/16", "10.244.0.0/16", ""),
         ("10.96.0.0/28", "10.96.0.16/28", ""),
@@ -73,7 +73,7 @@ fn a_range_is_an_ipv4_network_with_room_beside_the_pods() {
         ("10.244.7.0/24", "10.244.0.0/16", "overlaps"),
         ("10.0.0.0/8", "10.244.0.0/16", "overlaps"),
     ] {
-        let checked = check_range(&ClusterSettings {
+        let checked = validate_service_cidr(&ClusterSettings {
             pod_cidr: pods.to_owned(),
             ..settings(services)
         });
@@ -88,9 +88,9 @@ fn a_range_is_an_ipv4_network_with_room_beside_the_pods() {
 }
 
 #[test]
-fn what_another_has_is_refused_with_its_name() {
+fn conflict_names_the_holding_service() {
     let settings = settings("10.96.0.0/16");
-    let mut services = Services::default();
+    let mut services = ServiceIndex::default();
     let mut first = service(
         "first",
         ServiceSpec {
@@ -103,50 +103,50 @@ fn what_another_has_is_refused_with_its_name() {
             ..Default::default()
         },
     );
-    assert_eq!(services.settle(&settings, &mut first, None, 0), []);
+    assert_eq!(services.allocate(&settings, &mut first, None, 0), []);
     // Updating the Service with another port keeps its address and frees the old port.
     let before = first.clone();
     first.spec.as_mut().unwrap().ports[0].node_port = 30_081;
-    assert_eq!(services.settle(&settings, &mut first, Some(&before), 0), []);
-    let wish = |address: &str, node_port| {
+    assert_eq!(services.allocate(&settings, &mut first, Some(&before), 0), []);
+    let request = |address: &str, node_port| {
         let mut other = before.clone();
         "other".clone_into(&mut other.metadata.as_mut().unwrap().name);
         let spec = other.spec.as_mut().unwrap();
         address.clone_into(&mut spec.cluster_ip);
         spec.ports[0].node_port = node_port;
-        let refusals = services.refusals(&settings, &other).into_iter();
+        let refusals = services.conflicts(&settings, &other).into_iter();
         refusals
             .map(|taken| format!("{}: {}", taken.path, taken.message))
             .collect::<Vec<_>>()
     };
     let by_first = "is taken by service default/first";
     assert_eq!(
-        wish("10.96.0.7", 30_080),
+        request("10.96.0.7", 30_080),
         [format!("spec.clusterIP: 10.96.0.7 {by_first}")]
     );
     assert_eq!(
-        wish("10.96.0.8", 30_081),
+        request("10.96.0.8", 30_081),
         [format!(
             "spec.ports[0].nodePort: port 30081/TCP of the nodes {by_first}"
         )]
     );
-    assert_eq!(wish("10.96.0.8", 30_080), [""; 0]);
+    assert_eq!(request("10.96.0.8", 30_080), [""; 0]);
     for (address, why) in [
         ("10.97.0.1", "outside the Service CIDR"),
         ("10.96.0.10", "DNS"),
         ("10.96.0.1", "kubernetes"),
     ] {
-        let refused = wish(address, 30_080);
+        let refused = request(address, 30_080);
         assert!(refused.len() == 1 && refused[0].contains(why), "{refused:?}");
     }
 }
 
 #[test]
-fn the_ports_by_which_machines_are_run_are_no_services() {
+fn administrative_ports_are_reserved() {
     let settings = settings("10.96.0.0/16");
     let mut ssh = of_type("git", "LoadBalancer");
     ssh.spec.as_mut().unwrap().ports[0].port = 22;
-    let refused = Services::default().settle(&settings, &mut ssh, None, 0);
+    let refused = ServiceIndex::default().allocate(&settings, &mut ssh, None, 0);
     assert_eq!(refused[0].path, "spec.ports[0].port");
     assert!(refused[0].message.contains("ssh"), "{refused:?}");
 }

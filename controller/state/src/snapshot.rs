@@ -7,10 +7,10 @@ use proto::state::v1::snapshot_record::Record as Part;
 use proto::state::v1::{SnapshotEnd, SnapshotHeader, SnapshotRecord, StoredPod, StoredReply, StoredSaid};
 
 use crate::SCHEMA_LEVEL;
-use crate::apply::restore::Stage;
-use crate::apply::rotation::is_sound;
+use crate::apply::restore::StagedRestore;
+use crate::apply::rotation::is_consistent;
 use crate::key::ObjectKey;
-use crate::record::{PodRecord, Record, Status, Template};
+use crate::record::{CompactStatus, PodRecord, Record, Template};
 use crate::store::State;
 use model::{Kind, object};
 
@@ -42,14 +42,14 @@ pub enum DecodeError {
     },
     /// The records are inconsistent.
     #[error("the snapshot is inconsistent: {problem}")]
-    Broken {
+    Inconsistent {
         /// The description of the inconsistency.
         problem: &'static str,
     },
 }
 
-fn broken<T>(problem: &'static str) -> Result<T, DecodeError> {
-    Err(DecodeError::Broken { problem })
+fn inconsistent<T>(problem: &'static str) -> Result<T, DecodeError> {
+    Err(DecodeError::Inconsistent { problem })
 }
 
 impl State {
@@ -57,7 +57,7 @@ impl State {
     pub fn encode(&self) -> impl Iterator<Item = Vec<u8>> + Send + use<> {
         // The clone shares all data, and the original can keep changing meanwhile.
         Chunks {
-            parts: Box::new(parts(self.clone())),
+            snapshot_records: Box::new(snapshot_records(self.clone())),
             records: 0,
             ended: false,
         }
@@ -74,7 +74,7 @@ impl State {
 }
 
 struct Chunks {
-    parts: Box<dyn Iterator<Item = Part> + Send>,
+    snapshot_records: Box<dyn Iterator<Item = Part> + Send>,
     records: u64,
     ended: bool,
 }
@@ -88,7 +88,7 @@ impl Iterator for Chunks {
         }
         let mut chunk = Vec::with_capacity(CHUNK_BYTES);
         while chunk.len() < CHUNK_BYTES {
-            let part = self.parts.next().unwrap_or_else(|| {
+            let part = self.snapshot_records.next().unwrap_or_else(|| {
                 self.ended = true;
                 Part::End(SnapshotEnd {
                     records: self.records,
@@ -106,18 +106,18 @@ impl Iterator for Chunks {
 
 /// Returns all records except the end marker, in an order that can be decoded as a stream: templates precede their pods. The iterator owns
 /// the state and collects only the templates' positions.
-fn parts(state: State) -> impl Iterator<Item = Part> + Send {
+fn snapshot_records(state: State) -> impl Iterator<Item = Part> + Send {
     let header = SnapshotHeader {
         level: state.level(),
         revision: state.revision,
         settings: state.settings.as_deref().cloned(),
     };
     // Order templates by their first pod, so that the output does not depend on their hashes.
-    let mut places = std::collections::HashMap::new();
+    let mut positions = std::collections::HashMap::new();
     let mut templates: Vec<Arc<Template>> = Vec::new();
     for (_, record) in state.entries(Kind::Pod, None, None) {
         let Record::Pod(pod) = record else { continue };
-        places
+        positions
             .entry(Arc::as_ptr(&pod.template) as usize)
             .or_insert_with(|| {
                 templates.push(pod.template.clone());
@@ -130,15 +130,15 @@ fn parts(state: State) -> impl Iterator<Item = Part> + Send {
         revocations,
         rotation,
         replies,
-        said,
+        last_applied: said,
         history,
-        stage,
+        staged_restore: stage,
         ..
     } = state;
     // Iterate key by key, like the objects, so that the unvisited part stays shared with the original.
-    let speakers: Vec<ObjectKey> = said.keys().cloned().collect();
-    let said = speakers.into_iter().flat_map(move |key| {
-        let all = said.of(&key).map(|(manager, said)| StoredSaid {
+    let applied_keys: Vec<ObjectKey> = said.keys().cloned().collect();
+    let said = applied_keys.into_iter().flat_map(move |key| {
+        let all = said.get_decoded(&key).map(|(manager, said)| StoredSaid {
             key: Some(key.to_proto()),
             manager: manager.to_owned(),
             said: Some(said),
@@ -152,7 +152,7 @@ fn parts(state: State) -> impl Iterator<Item = Part> + Send {
     let staged = stage
         .map(Arc::unwrap_or_clone)
         .into_iter()
-        .flat_map(Stage::stored);
+        .flat_map(StagedRestore::into_records);
     let replies: Vec<StoredReply> = replies
         .iter()
         .map(|(id, reply)| StoredReply {
@@ -168,11 +168,11 @@ fn parts(state: State) -> impl Iterator<Item = Part> + Send {
         )
         .chain(records.into_iter().map(move |(key, record)| match record {
             Record::Pod(pod) => {
-                let template = places
+                let template = positions
                     .get(&(Arc::as_ptr(&pod.template) as usize))
                     .copied()
                     .unwrap_or(u64::MAX);
-                Part::Pod(stored(&key, &pod, template))
+                Part::Pod(to_stored_pod(&key, &pod, template))
             }
             Record::Whole(object) => Part::Object(object.as_ref().clone()),
         }))
@@ -193,7 +193,7 @@ fn parts(state: State) -> impl Iterator<Item = Part> + Send {
         .chain(staged.map(Part::Restore))
 }
 
-fn stored(key: &ObjectKey, pod: &PodRecord, template: u64) -> StoredPod {
+fn to_stored_pod(key: &ObjectKey, pod: &PodRecord, template: u64) -> StoredPod {
     StoredPod {
         template,
         namespace: key.namespace().to_owned(),
@@ -201,15 +201,15 @@ fn stored(key: &ObjectKey, pod: &PodRecord, template: u64) -> StoredPod {
         uid: pod.uid.as_ref().to_owned(),
         resource_version: pod.resource_version,
         desired_revision: pod.desired_revision,
-        turned_revision: pod.turned_revision,
+        turned_revision: pod.routing_revision,
         generation: pod.generation,
         creation_timestamp: pod.created,
         deletion_timestamp: pod.deleted,
-        deletion_grace_period_seconds: pod.grace,
+        deletion_grace_period_seconds: pod.grace_seconds,
         node: pod.node.as_str().to_owned(),
         ordinal: pod.ordinal,
         index: pod.index,
-        pinned: pod.pinned.as_deref().unwrap_or_default().to_owned(),
+        pinned: pod.pinned_node.as_deref().unwrap_or_default().to_owned(),
         status: Some(pod.status.decoded()),
     }
 }
@@ -240,7 +240,7 @@ impl Decoder {
         self.rest.extend_from_slice(chunk);
         let bytes = std::mem::take(&mut self.rest);
         let mut at = 0;
-        while let Some((length, prefix)) = length(&bytes[at..])? {
+        while let Some((length, prefix)) = parse_length_prefix(&bytes[at..])? {
             let Some(body) = bytes.get(at + prefix..at + prefix + length) else {
                 break;
             };
@@ -248,7 +248,7 @@ impl Decoder {
                 record: self.records,
                 source,
             })?;
-            self.take(record)?;
+            self.load_record(record)?;
             self.records += 1;
             at += prefix + length;
         }
@@ -258,20 +258,20 @@ impl Decoder {
 
     fn finish(self) -> Result<State, DecodeError> {
         if !self.ended || !self.rest.is_empty() {
-            return broken("it is truncated");
+            return inconsistent("it is truncated");
         }
         Ok(self.state)
     }
 
-    fn take(&mut self, record: SnapshotRecord) -> Result<(), DecodeError> {
+    fn load_record(&mut self, record: SnapshotRecord) -> Result<(), DecodeError> {
         if self.ended {
-            return broken("data follows its end marker");
+            return inconsistent("data follows its end marker");
         }
         let Some(part) = record.record else {
-            return broken("an unknown record");
+            return inconsistent("an unknown record");
         };
         if matches!(part, Part::Header(_)) != (self.records == 0) {
-            return broken("the header is not at the start");
+            return inconsistent("the header is not at the start");
         }
         match part {
             Part::Header(header) => {
@@ -279,15 +279,15 @@ impl Decoder {
                     return Err(DecodeError::Level { found: header.level });
                 }
                 if header.revision > REVISION_MAX {
-                    return broken("the revision is out of range");
+                    return inconsistent("the revision is out of range");
                 }
                 self.state.level = header.level;
                 self.state.revision = header.revision;
                 self.state.settings = header.settings.map(Arc::new);
             }
             Part::Template(content) => self.templates.push(Arc::new(Template::new(content))),
-            Part::Pod(pod) => self.pod(pod)?,
-            Part::Object(object) => self.object(object)?,
+            Part::Pod(pod) => self.load_pod(pod)?,
+            Part::Object(object) => self.load_object(object)?,
             Part::Token(token) => {
                 self.state.tokens.insert(token.id.clone(), Arc::new(token));
             }
@@ -296,29 +296,29 @@ impl Decoder {
                 known.insert(revocation.identity.clone(), Arc::new(revocation));
             }
             Part::CaRotation(rotation) => {
-                if self.state.rotation.is_some() || !is_sound(&rotation) {
-                    return broken("an invalid CA rotation");
+                if self.state.rotation.is_some() || !is_consistent(&rotation) {
+                    return inconsistent("an invalid CA rotation");
                 }
                 self.state.rotation = Some(Arc::new(rotation));
             }
             Part::Reply(StoredReply { request_id, reply }) => match reply {
                 Some(reply) => self.state.replies.push(&request_id, &reply, &[]),
-                None => return broken("a cached reply is empty"),
+                None => return inconsistent("a cached reply is empty"),
             },
-            Part::Said(said) => self.said(&said)?,
+            Part::Said(said) => self.load_last_applied(&said)?,
             Part::Past(past) => {
-                if past.revision > self.state.revision || !self.state.history.take(&past) {
-                    return broken("a history entry is out of order");
+                if past.revision > self.state.revision || !self.state.history.load_entry(&past) {
+                    return inconsistent("a history entry is out of order");
                 }
             }
             Part::Restore(part) => {
-                if !Stage::take(&mut self.state.stage, &part) {
-                    return broken("a part of a restore belongs to another attempt, or is too large");
+                if !StagedRestore::push_record(&mut self.state.staged_restore, &part) {
+                    return inconsistent("a part of a restore belongs to another attempt, or is too large");
                 }
             }
             Part::End(end) => {
                 if end.records != self.records {
-                    return broken("records are missing");
+                    return inconsistent("records are missing");
                 }
                 self.ended = true;
             }
@@ -326,13 +326,13 @@ impl Decoder {
         Ok(())
     }
 
-    fn pod(&mut self, pod: StoredPod) -> Result<(), DecodeError> {
+    fn load_pod(&mut self, pod: StoredPod) -> Result<(), DecodeError> {
         let place = usize::try_from(pod.template).unwrap_or(usize::MAX);
         let Some(template) = self.templates.get(place).cloned() else {
-            return broken("a pod without its template");
+            return inconsistent("a pod without its template");
         };
         if pod.uid.is_empty() || pod.desired_revision == 0 || pod.desired_revision > pod.resource_version {
-            return broken("a pod without a uid, or with revisions out of order");
+            return inconsistent("a pod without a uid, or with revisions out of order");
         }
         let key = ObjectKey::new(Kind::Pod, &pod.namespace, &pod.name);
         let record = PodRecord {
@@ -340,40 +340,41 @@ impl Decoder {
             uid: pod.uid.into(),
             resource_version: pod.resource_version,
             desired_revision: pod.desired_revision,
-            turned_revision: pod.turned_revision,
+            routing_revision: pod.turned_revision,
             generation: pod.generation,
             created: pod.creation_timestamp,
             deleted: pod.deletion_timestamp,
-            grace: pod.deletion_grace_period_seconds,
+            grace_seconds: pod.deletion_grace_period_seconds,
             node: pod.node.into(),
             ordinal: pod.ordinal,
             index: pod.index,
-            pinned: (!pod.pinned.is_empty()).then(|| pod.pinned.into()),
-            status: Status::new(&pod.status.unwrap_or_default()),
+            pinned_node: (!pod.pinned.is_empty()).then(|| pod.pinned.into()),
+            status: CompactStatus::new(&pod.status.unwrap_or_default()),
         };
         self.insert(key, Record::Pod(Arc::new(record)))
     }
 
-    fn object(&mut self, object: proto::v1::Object) -> Result<(), DecodeError> {
-        let Some(key) = ObjectKey::of(&object) else {
-            return broken("an empty object");
+    fn load_object(&mut self, object: proto::v1::Object) -> Result<(), DecodeError> {
+        let Some(key) = ObjectKey::from_object(&object) else {
+            return inconsistent("an empty object");
         };
         if key.kind == Kind::Pod || !key.kind.about().stored {
-            return broken("an object of a kind that is not stored whole");
+            return inconsistent("an object of a kind that is not stored whole");
         }
         if object::meta(&object).uid.is_empty() {
-            return broken("an object without a uid");
+            return inconsistent("an object without a uid");
         }
         self.insert(key, Record::Whole(Arc::new(object)))
     }
 
-    fn said(&mut self, stored: &StoredSaid) -> Result<(), DecodeError> {
+    fn load_last_applied(&mut self, stored: &StoredSaid) -> Result<(), DecodeError> {
         let key = stored.key.as_ref().and_then(ObjectKey::from_proto);
         let (Some(key), Some(said)) = (key, &stored.said) else {
-            return broken("a last applied configuration has no object");
+            return inconsistent("a last applied configuration has no object");
         };
-        if !self.state.records.contains_key(&key) || !self.state.said.set(&key, &stored.manager, said) {
-            return broken("a last applied configuration has no object, or too many managers");
+        if !self.state.records.contains_key(&key) || !self.state.last_applied.set(&key, &stored.manager, said)
+        {
+            return inconsistent("a last applied configuration has no object, or too many managers");
         }
         Ok(())
     }
@@ -381,7 +382,7 @@ impl Decoder {
     fn insert(&mut self, key: ObjectKey, record: Record) -> Result<(), DecodeError> {
         let unknown = !self.state.records.contains_key(&key) && !self.state.by_uid.contains_key(record.uid());
         if !unknown || record.resource_version() > self.state.revision {
-            return broken("two objects with one key or uid, or one that is newer than the snapshot");
+            return inconsistent("two objects with one key or uid, or one that is newer than the snapshot");
         }
         self.state.insert(key, record);
         Ok(())
@@ -389,20 +390,20 @@ impl Decoder {
 }
 
 /// Returns a record's length and the size of that prefix; `None` if the prefix is incomplete.
-fn length(bytes: &[u8]) -> Result<Option<(usize, usize)>, DecodeError> {
+fn parse_length_prefix(bytes: &[u8]) -> Result<Option<(usize, usize)>, DecodeError> {
     let mut value = 0_u64;
     for (place, byte) in bytes.iter().take(5).enumerate() {
         value |= u64::from(byte & 0x7f) << (7 * place);
         if byte & 0x80 == 0 {
             let length = usize::try_from(value).unwrap_or(usize::MAX);
             if length > RECORD_BYTES_MAX {
-                return broken("a record is too large");
+                return inconsistent("a record is too large");
             }
             return Ok(Some((length, place + 1)));
         }
     }
     if bytes.len() >= 5 {
-        broken("a record has no length")
+        inconsistent("a record has no length")
     } else {
         Ok(None)
     }

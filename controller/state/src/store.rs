@@ -15,16 +15,16 @@ use proto::v1::{Deployment, Job, LabelSelector, Namespace, Node, Object, Pod, Po
 use smol_str::SmolStr;
 
 use crate::LEASE_MS;
-use crate::apply::restore::Stage;
-use crate::by_text::{ByNode, ByText};
-use crate::by_uid::ByUid;
+use crate::apply::restore::StagedRestore;
+use crate::by_text::{NodeNameMap, StringMap};
+use crate::by_uid::UidIndex;
 use crate::history::History;
-use crate::index::{Indices, KeysByPhase, Tenants};
+use crate::index::{Indices, KeysByPhase, NodePods};
 use crate::key::ObjectKey;
-use crate::load::{self, Load};
+use crate::load::{self, NodeLoad};
 use crate::record::{PodRecord, Record, Template};
-use crate::replies::Replies;
-use crate::said::Said;
+use crate::replies::ReplyCache;
+use crate::said::LastAppliedStore;
 
 /// The verb of an undo in the history.
 const UNDO: &str = "undo";
@@ -42,30 +42,30 @@ pub struct State {
     pub(crate) records: OrdMap<ObjectKey, Record>,
     /// Templates by hash, with the number of pods that use each.
     pub(crate) templates: OrdMap<u64, Vec<(Arc<Template>, usize)>>,
-    pub(crate) by_uid: ByUid,
+    pub(crate) by_uid: UidIndex,
     /// Dependents by their owners' uids.
-    pub(crate) by_owner: ByText<KeysByPhase>,
+    pub(crate) by_owner: StringMap<KeysByPhase>,
     /// Uids in `by_owner` that are not in `by_uid`.
-    pub(crate) ownerless: OrdSet<Arc<str>>,
+    pub(crate) missing_owners: OrdSet<Arc<str>>,
     /// Pods that are bound, by node.
-    pub(crate) by_node: ByNode<Tenants>,
+    pub(crate) by_node: NodeNameMap<NodePods>,
     /// Objects with a deletion timestamp.
     pub(crate) deleting: OrdSet<ObjectKey>,
     /// Pods and ReplicaSets without a controller.
     pub(crate) unmanaged: OrdSet<ObjectKey>,
     /// The first address of each node's pod CIDR.
-    pub(crate) ranges: OrdSet<(u32, ObjectKey)>,
+    pub(crate) pod_cidrs: OrdSet<(u32, ObjectKey)>,
     /// Indices of individual kinds.
     pub(crate) indices: Indices,
     pub(crate) tokens: OrdMap<String, Arc<Token>>,
     pub(crate) revocations: Revocations,
     /// The last CA rotation.
     pub(crate) rotation: Option<Arc<CaRotation>>,
-    pub(crate) replies: Replies,
-    pub(crate) said: Said,
+    pub(crate) replies: ReplyCache,
+    pub(crate) last_applied: LastAppliedStore,
     pub(crate) history: History,
     /// A restore in progress.
-    pub(crate) stage: Option<Arc<Stage>>,
+    pub(crate) staged_restore: Option<Arc<StagedRestore>>,
 }
 
 impl State {
@@ -126,7 +126,7 @@ impl State {
     /// Returns the uids that owner references name but that no object has.
     #[inline]
     pub fn missing_owners(&self) -> &OrdSet<Arc<str>> {
-        &self.ownerless
+        &self.missing_owners
     }
 
     /// Returns the objects that have a deletion timestamp.
@@ -185,24 +185,24 @@ impl State {
 
     /// Whether a node exists and is not marked lost. A lease is valid only while this is true, because at-most-once pods are replaced only
     /// on other nodes.
-    pub fn is_heard(&self, node: &str) -> bool {
+    pub fn is_node_alive(&self, node: &str) -> bool {
         self.node(node).is_some_and(|node| !crate::nodes::is_lost(node))
     }
 
     /// Returns an at-most-once pod that may still run on a deleted node. No machine may take the node's name until the pod is removed.
-    pub fn may_still_run_on(&self, node: &str) -> Option<Key> {
+    pub fn fenced_pod_on_deleted_node(&self, node: &str) -> Option<Key> {
         if self.node(node).is_some() {
             return None;
         }
         let mut pods = self.pod_records_on(node);
-        let found = pods.find(|(_, pod)| pod.holds_its_place());
+        let found = pods.find(|(_, pod)| pod.may_run_fenced());
         found.map(|(key, _)| key.to_proto())
     }
 
     /// Whether any pod is unscheduled. This scans all pods.
     pub fn has_unbound_pods(&self) -> bool {
         let mut pods = self.entries(Kind::Pod, None, None);
-        pods.any(|(_, record)| record.pod().is_some_and(|pod| !pod.bound()))
+        pods.any(|(_, record)| record.pod().is_some_and(|pod| !pod.is_bound()))
     }
 
     /// Returns the pods that are bound to a node.
@@ -255,39 +255,41 @@ impl State {
         self.replies.get(request_id)
     }
 
-    /// Returns each field manager's last applied configuration of an object, in the form of `model::merge::said`.
-    pub fn said(&self, key: &Key) -> Vec<(String, Object)> {
+    /// Returns each field manager's last applied configuration of an object, in the form of `model::merge::last_applied`.
+    pub fn last_applied(&self, key: &Key) -> Vec<(String, Object)> {
         let Some(key) = ObjectKey::from_proto(key) else {
             return Vec::new();
         };
-        let said = self.said.of(&key);
-        said.map(|(manager, said)| (manager.to_owned(), said)).collect()
+        let configs = self.last_applied.get_decoded(&key);
+        configs
+            .map(|(manager, configs)| (manager.to_owned(), configs))
+            .collect()
     }
 
     /// Returns the retained history of an object, oldest first. The object may be deleted.
     pub fn history(&self, key: &Key) -> Vec<Past> {
         let key = ObjectKey::from_proto(key);
-        key.map_or_else(Vec::new, |key| self.history.of(&key).collect())
+        key.map_or_else(Vec::new, |key| self.history.for_object(&key).collect())
     }
 
     /// Returns the history entry with this revision, if it is retained.
-    pub fn past(&self, revision: u64) -> Option<Past> {
+    pub fn history_entry(&self, revision: u64) -> Option<Past> {
         self.history.at(revision)
     }
 
-    /// Drops the history of deleted namespaces whose names were reused. Versions below [`UNDO_OF_APPLIES`](crate::level::UNDO_OF_APPLIES)
+    /// Drops the history of deleted namespaces whose names were reused. Versions below [`LAST_APPLIED_IN_HISTORY`](crate::level::LAST_APPLIED_IN_HISTORY)
     /// kept it.
     pub(crate) fn forget_former_namespaces(&mut self) {
         let namespaces = self.entries(Kind::Namespace, None, None);
-        let made = namespaces.filter_map(|(key, _)| {
-            let made = self
+        let created = namespaces.filter_map(|(key, _)| {
+            let created = self
                 .history
-                .of(key)
+                .for_object(key)
                 .filter(|past| past.created && past.verb != UNDO);
-            Some((key.name().to_owned(), made.last()?.revision))
+            Some((key.name().to_owned(), created.last()?.revision))
         });
-        for (namespace, made) in made.collect::<Vec<_>>() {
-            self.history.forget_namespace(&namespace, made);
+        for (namespace, created) in created.collect::<Vec<_>>() {
+            self.history.forget_namespace(&namespace, created);
         }
     }
 
@@ -354,7 +356,7 @@ impl State {
 
     /// Returns the total requests of the pods on a node.
     #[inline]
-    pub fn load_of(&self, node: &str) -> &Load {
+    pub fn load_of(&self, node: &str) -> &NodeLoad {
         self.by_node.get(node).map_or(&load::NONE, |there| &there.load)
     }
 

@@ -17,7 +17,7 @@ const READ_BYTES: usize = 256 << 10;
 
 /// A backup that passed verification.
 #[derive(Debug)]
-pub(crate) struct Checked {
+pub(crate) struct VerifiedBackup {
     /// Its description.
     pub(crate) start: BackupStart,
     /// The id of its key.
@@ -26,10 +26,10 @@ pub(crate) struct Checked {
     pub(crate) bytes: u64,
 }
 
-impl Checked {
+impl VerifiedBackup {
     /// The warning for a backup whose objects this version could not verify.
     pub(crate) fn warning(&self) -> Option<String> {
-        is_newer(&self.start).then(|| {
+        has_newer_schema_level(&self.start).then(|| {
             format!(
                 "warning: the backup has schema level {}, and this ctl supports {SCHEMA_LEVEL}: its bytes were verified, but not \
                  its objects; run `ctl cluster verify` with a newer ctl",
@@ -39,7 +39,7 @@ impl Checked {
     }
 }
 
-fn is_newer(start: &BackupStart) -> bool {
+fn has_newer_schema_level(start: &BackupStart) -> bool {
     start.schema_level > SCHEMA_LEVEL
 }
 
@@ -54,7 +54,7 @@ pub(crate) enum CheckError {
     State(#[from] state::DecodeError),
     /// The records contradict the header.
     #[error("the backup is inconsistent: {what}: its header has {said}, but its records have {found}")]
-    Claim {
+    HeaderMismatch {
         /// The property that differs.
         what: String,
         /// The value in the header.
@@ -68,26 +68,26 @@ pub(crate) enum CheckError {
 pub(crate) fn open(path: &Path, key: Option<&Key>) -> Result<Reader<BufReader<File>>, CtlError> {
     let file = File::open(path).map_err(CtlError::io(format!("failed to open {}", path.display())))?;
     let reader = Reader::open(BufReader::with_capacity(READ_BYTES, file), key);
-    reader.map_err(|cause| about(path, &cause.into()))
+    reader.map_err(|cause| error_with_path(path, &cause.into()))
 }
 
 /// Reads and verifies the whole file.
-pub(crate) fn file(path: &Path, key: Option<&Key>) -> Result<Checked, CtlError> {
-    whole(open(path, key)?).map_err(|cause| about(path, &cause))
+pub(crate) fn verify_file(path: &Path, key: Option<&Key>) -> Result<VerifiedBackup, CtlError> {
+    verify_stream(open(path, key)?).map_err(|cause| error_with_path(path, &cause))
 }
 
 /// Adds the path to an error.
-pub(crate) fn about(path: &Path, cause: &CheckError) -> CtlError {
-    CtlError::refused(format!("{}: {cause}", path.display()))
+pub(crate) fn error_with_path(path: &Path, cause: &CheckError) -> CtlError {
+    CtlError::rejected(format!("{}: {cause}", path.display()))
 }
 
-fn whole<R: Read>(mut reader: Reader<R>) -> Result<Checked, CheckError> {
-    match is_newer(reader.start()) {
+fn verify_stream<R: Read>(mut reader: Reader<R>) -> Result<VerifiedBackup, CheckError> {
+    match has_newer_schema_level(reader.start()) {
         // The records may have kinds that this version cannot decode. Checksums and tags still cover every byte.
         true => while reader.next_chunk()?.is_some() {},
         false => check_state(&mut reader)?,
     }
-    Ok(Checked {
+    Ok(VerifiedBackup {
         start: reader.start().clone(),
         key: reader.key(),
         bytes: reader.offset(),
@@ -116,16 +116,16 @@ fn check_state<R: Read>(reader: &mut Reader<R>) -> Result<(), CheckError> {
         return Err(cause.into()); // why the state ended too early
     }
     if !sealed {
-        claims(reader.start(), &state?)?;
+        check_header(reader.start(), &state?)?;
     }
     Ok(())
 }
 
 /// Checks that the state matches the header.
-fn claims(start: &BackupStart, state: &State) -> Result<(), CheckError> {
+fn check_header(start: &BackupStart, state: &State) -> Result<(), CheckError> {
     let same = |what: &str, said: String, found: String| match said == found {
         true => Ok(()),
-        false => Err(CheckError::Claim {
+        false => Err(CheckError::HeaderMismatch {
             what: what.to_owned(),
             said,
             found,
@@ -155,7 +155,7 @@ mod tests {
 
     use super::*;
 
-    fn state() -> State {
+    fn sample_state() -> State {
         let mut state = State::new();
         let settings = ClusterSettings {
             cluster_id: "a-cluster".to_owned(),
@@ -167,11 +167,11 @@ mod tests {
             kind: Some(Body::Settings(settings)),
             ..Default::default()
         };
-        assert!(state.apply(&command).applied());
+        assert!(state.apply(&command).is_applied());
         state
     }
 
-    fn start() -> BackupStart {
+    fn sample_header() -> BackupStart {
         BackupStart {
             cluster_id: "a-cluster".to_owned(),
             revision: 1,
@@ -183,64 +183,79 @@ mod tests {
         }
     }
 
-    fn checked(start: &BackupStart, chunks: &[Vec<u8>], with_key: bool) -> Result<Checked, CheckError> {
+    fn write_and_verify(
+        start: &BackupStart,
+        chunks: &[Vec<u8>],
+        with_key: bool,
+    ) -> Result<VerifiedBackup, CheckError> {
         let key = Key::generate();
         let mut writer = Writer::begin(Vec::new(), &key, start).unwrap();
         for chunk in chunks {
             writer.chunk(chunk.clone()).unwrap();
         }
         let bytes = writer.finish().unwrap();
-        whole(Reader::open(&bytes[..], with_key.then_some(&key))?)
+        verify_stream(Reader::open(&bytes[..], with_key.then_some(&key))?)
     }
 
     #[test]
-    fn a_backup_is_the_state_that_it_says() {
-        let chunks: Vec<Vec<u8>> = state().encode().collect();
-        assert_eq!(checked(&start(), &chunks, true).unwrap().start, start());
+    fn header_that_contradicts_the_records_is_rejected() {
+        let chunks: Vec<Vec<u8>> = sample_state().encode().collect();
+        assert_eq!(
+            write_and_verify(&sample_header(), &chunks, true).unwrap().start,
+            sample_header()
+        );
         let other_revision = BackupStart {
             revision: 2,
-            ..start()
+            ..sample_header()
         };
         let more_pods = BackupStart {
             counts: [
-                &start().counts[..],
+                &sample_header().counts[..],
                 &[KindCount {
                     kind: "Pod".to_owned(),
                     count: 1,
                 }],
             ]
             .concat(),
-            ..start()
+            ..sample_header()
         };
         for lie in [BackupStart::default(), other_revision, more_pods] {
-            let refused = checked(&lie, &chunks, true).unwrap_err();
-            assert!(matches!(refused, CheckError::Claim { .. }), "{refused}");
+            let refused = write_and_verify(&lie, &chunks, true).unwrap_err();
+            assert!(matches!(refused, CheckError::HeaderMismatch { .. }), "{refused}");
             assert!(
-                checked(&lie, &chunks, false).is_ok(),
+                write_and_verify(&lie, &chunks, false).is_ok(),
                 "the mismatch is undetectable without the key"
             );
         }
     }
 
     #[test]
-    fn a_backup_of_a_newer_level_is_accepted_with_a_warning() {
+    fn newer_schema_level_is_accepted_with_a_warning() {
         let newer = BackupStart {
             schema_level: SCHEMA_LEVEL + 1,
-            ..start()
+            ..sample_header()
         };
         let unknown = [b"records of".to_vec(), b"a later version".to_vec()];
-        let warning = checked(&newer, &unknown, true).unwrap().warning().unwrap();
+        let warning = write_and_verify(&newer, &unknown, true)
+            .unwrap()
+            .warning()
+            .unwrap();
         assert!(warning.contains("newer ctl"), "{warning}");
-        let chunks: Vec<Vec<u8>> = state().encode().collect();
-        assert_eq!(checked(&start(), &chunks, true).unwrap().warning(), None);
+        let chunks: Vec<Vec<u8>> = sample_state().encode().collect();
+        assert_eq!(
+            write_and_verify(&sample_header(), &chunks, true)
+                .unwrap()
+                .warning(),
+            None
+        );
     }
 
     #[test]
-    fn records_that_are_no_state_are_refused() {
-        let chunks: Vec<Vec<u8>> = state().encode().collect();
+    fn undecodable_records_are_rejected() {
+        let chunks: Vec<Vec<u8>> = sample_state().encode().collect();
         let cut = vec![chunks[0][..chunks[0].len() - 3].to_vec()];
         for chunks in [&[][..], &cut, &[b"something else".to_vec()]] {
-            let refused = checked(&start(), chunks, true).unwrap_err();
+            let refused = write_and_verify(&sample_header(), chunks, true).unwrap_err();
             assert!(matches!(refused, CheckError::State(_)), "{refused}");
         }
     }

@@ -20,6 +20,6 @@ pub(crate) fn key_error(error: KeyFileError) -> CtlError {
     let message = error.to_string();
     match error {
         KeyFileError::Io { source, .. } => CtlError::io(message)(source),
-        KeyFileError::Invalid { .. } => CtlError::refused(message),
+        KeyFileError::Invalid { .. } => CtlError::rejected(message),
     }
 }

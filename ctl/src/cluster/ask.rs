@@ -13,38 +13,38 @@ use rpc::v1::api_client::ApiClient;
 use rpc::v1::{GetRequest, WatchEvent};
 use tonic::{Response, Status, Streaming};
 
-use super::{Api, CALL_PAUSE, Cluster, MESSAGE_BYTES_MAX, is_refused};
-use crate::bearer::Bearer;
+use super::{Api, Cluster, MESSAGE_BYTES_MAX, RETRY_DELAY, is_tls_rejection};
+use crate::bearer::BearerInterceptor;
 use crate::error;
 
 /// How long a call is retried after its response was lost. This is longer than a terminating member drains calls (5 s). It is shorter
 /// than a member waits for a leader (10 s), so the error that there is no leader is final.
-const CALL_PATIENCE: Duration = Duration::from_secs(8);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(8);
 /// The delay before a call is also sent to another controller. It is many times the duration of a read in a busy cluster.
-const ANSWER_WAIT: Duration = Duration::from_millis(if cfg!(test) { 50 } else { 2_000 });
+const HEDGE_DELAY: Duration = Duration::from_millis(if cfg!(test) { 50 } else { 2_000 });
 /// Concurrent attempts of one call. Of five controllers, two may be partitioned or three may be slow.
-const ASKED_MAX: usize = 5;
+const CONCURRENT_ATTEMPTS_MAX: usize = 5;
 /// After this long without an event, a watch checks whether its member is partitioned.
-const QUIET_MAX: Duration = Duration::from_secs(10);
+const WATCH_IDLE_MAX: Duration = Duration::from_secs(10);
 
 /// A connection to one of the controllers.
 #[derive(Clone)]
-pub(super) struct Member {
+pub(super) struct Connection {
     /// Unique within the process.
-    number: u32,
+    id: u32,
     api: Api,
 }
 
-impl Member {
+impl Connection {
     /// Creates the initial connection.
-    pub(super) fn first(controllers: &Controllers, bearer: &Bearer) -> Self {
+    pub(super) fn first(controllers: &Controllers, bearer: &BearerInterceptor) -> Self {
         Self::new(0, controllers, bearer)
     }
 
-    fn new(number: u32, controllers: &Controllers, bearer: &Bearer) -> Self {
+    fn new(number: u32, controllers: &Controllers, bearer: &BearerInterceptor) -> Self {
         let api = ApiClient::with_interceptor(controllers.channel(), bearer.clone());
         Self {
-            number,
+            id: number,
             api: api.max_decoding_message_size(MESSAGE_BYTES_MAX),
         }
     }
@@ -57,15 +57,15 @@ impl Cluster {
     }
 
     /// Returns an API client with its own connection, so that an unread stream on it blocks no other call.
-    pub(crate) fn api_apart(&self) -> Api {
-        self.next().api
+    pub(crate) fn dedicated_api(&self) -> Api {
+        self.next_connection().api
     }
 
     /// Opens a new connection, to another controller if one is reachable.
-    fn next(&self) -> Member {
-        let number = self.connected.get() + 1;
-        self.connected.set(number);
-        Member::new(number, &self.controllers, &self.bearer)
+    fn next_connection(&self) -> Connection {
+        let number = self.connections_opened.get() + 1;
+        self.connections_opened.set(number);
+        Connection::new(number, &self.controllers, &self.bearer)
     }
 
     /// Sends an idempotent call: a read, or a write with a request id, for which a member repeats its first response.
@@ -77,47 +77,47 @@ impl Cluster {
         call: impl AsyncFn(Api, M) -> Result<Response<T>, Status>,
     ) -> Result<T, Status> {
         let began = Instant::now();
-        let mut pause = CALL_PAUSE;
-        let ask = async |member: Member, after: Duration| {
+        let mut pause = RETRY_DELAY;
+        let ask = async |member: Connection, after: Duration| {
             // Even a zero timer waits until the next whole millisecond.
             if !after.is_zero() {
                 tokio::time::sleep(after).await;
             }
-            let answer = call(member.api.clone(), request.clone()).await;
-            (member, answer)
+            let response = call(member.api.clone(), request.clone()).await;
+            (member, response)
         };
-        let mut asked = FuturesUnordered::new();
-        asked.push(ask(self.member.borrow().clone(), Duration::ZERO));
+        let mut attempts = FuturesUnordered::new();
+        attempts.push(ask(self.member.borrow().clone(), Duration::ZERO));
         let mut failed = None;
         loop {
             tokio::select! {
                 biased;
-                Some((member, answer)) = asked.next() => {
-                    let status = match answer {
-                        Err(status) if error::is_lost(&status) => status,
-                        answer => {
+                Some((member, response)) = attempts.next() => {
+                    let status = match response {
+                        Err(status) if error::is_connection_lost(&status) => status,
+                        response => {
                             *self.member.borrow_mut() = member;
-                            return answer.map(Response::into_inner);
+                            return response.map(Response::into_inner);
                         }
                     };
                     // An unreachable error means that every controller has been tried already.
-                    let again = !error::is_unreachable(&status) && !is_refused(&status);
-                    if again && began.elapsed() + pause < CALL_PATIENCE {
-                        let member = if self.has_others { self.next() } else { member };
-                        asked.push(ask(member, pause));
+                    let again = !error::is_unreachable(&status) && !is_tls_rejection(&status);
+                    if again && began.elapsed() + pause < RETRY_TIMEOUT {
+                        let member = if self.has_multiple_endpoints { self.next_connection() } else { member };
+                        attempts.push(ask(member, pause));
                         pause *= 2;
-                    } else if asked.is_empty() {
+                    } else if attempts.is_empty() {
                         return Err(status);
                     } else {
                         failed = Some(status);
                     }
                 }
-                () = tokio::time::sleep(ANSWER_WAIT) => match failed.take() {
-                    Some(status) if began.elapsed() >= CALL_PATIENCE => return Err(status),
+                () = tokio::time::sleep(HEDGE_DELAY) => match failed.take() {
+                    Some(status) if began.elapsed() >= RETRY_TIMEOUT => return Err(status),
                     other => {
                         failed = other;
-                        if self.has_others && asked.len() < ASKED_MAX {
-                            asked.push(ask(self.next(), Duration::ZERO));
+                        if self.has_multiple_endpoints && attempts.len() < CONCURRENT_ATTEMPTS_MAX {
+                            attempts.push(ask(self.next_connection(), Duration::ZERO));
                         }
                     }
                 }
@@ -126,35 +126,35 @@ impl Cluster {
     }
 
     /// Sends a call that must not be repeated, to a controller that can reach a quorum.
-    pub(crate) async fn once<M, T>(
+    pub(crate) async fn call_once<M, T>(
         &self,
         request: M,
         call: impl AsyncFnOnce(Api, M) -> Result<Response<T>, Status>,
     ) -> Result<T, Status> {
-        self.settle().await?;
+        self.select_healthy_controller().await?;
         call(self.api(), request).await.map(Response::into_inner)
     }
 
     /// Switches to another controller for later calls.
-    pub(crate) fn leave(&self) {
-        let next = self.next();
+    pub(crate) fn switch_controller(&self) {
+        let next = self.next_connection();
         *self.member.borrow_mut() = next;
     }
 
     /// Switches away from a partitioned controller if a better one exists. Fails if no controller is reachable.
-    pub(crate) async fn settle(&self) -> Result<(), Status> {
-        if !self.has_others {
+    pub(crate) async fn select_healthy_controller(&self) -> Result<(), Status> {
+        if !self.has_multiple_endpoints {
             return Ok(());
         }
         let request = GetRequest {
-            key: Some(object::key_of(Kind::Namespace, "", default::NAMESPACE)),
+            key: Some(object::make_key(Kind::Namespace, "", default::NAMESPACE)),
             stale: false,
         };
-        let answer = self
+        let response = self
             .call(request, async |mut api, request| api.get(request).await)
             .await;
-        match answer {
-            Err(status) if error::is_unreachable(&status) || is_refused(&status) => Err(status),
+        match response {
+            Err(status) if error::is_unreachable(&status) || is_tls_rejection(&status) => Err(status),
             // A permission error also proves that the controller reaches a quorum. If there is no quorum, the actual call reports that.
             _ => Ok(()),
         }
@@ -162,17 +162,17 @@ impl Cluster {
 }
 
 /// The events of a watch, for as long as its controller receives changes.
-pub(crate) struct Changes<'c> {
+pub(crate) struct WatchStream<'c> {
     cluster: &'c Cluster,
     member: u32,
     stream: Streaming<WatchEvent>,
 }
 
-impl<'c> Changes<'c> {
+impl<'c> WatchStream<'c> {
     pub(super) fn new(cluster: &'c Cluster, stream: Streaming<WatchEvent>) -> Self {
         Self {
             cluster,
-            member: cluster.member.borrow().number,
+            member: cluster.member.borrow().id,
             stream,
         }
     }
@@ -180,11 +180,11 @@ impl<'c> Changes<'c> {
     /// Returns the next event, or UNAVAILABLE if the watch must move to another controller. Cancel-safe.
     pub(crate) async fn message(&mut self) -> Result<Option<WatchEvent>, Status> {
         loop {
-            if let Ok(answer) = tokio::time::timeout(QUIET_MAX, self.stream.message()).await {
-                return answer;
+            if let Ok(response) = tokio::time::timeout(WATCH_IDLE_MAX, self.stream.message()).await {
+                return response;
             }
-            self.cluster.settle().await?;
-            if self.cluster.member.borrow().number != self.member {
+            self.cluster.select_healthy_controller().await?;
+            if self.cluster.member.borrow().id != self.member {
                 return Err(Status::unavailable(
                     "this controller is partitioned from the other controllers",
                 ));
@@ -216,48 +216,51 @@ mod tests {
         Cluster::connect(&context, None).unwrap()
     }
 
-    /// Sends one call. `words` are the responses to its attempts, in order; `None` never responds.
-    async fn ask(cluster: &Cluster, words: &[Option<Result<u32, Status>>]) -> (Result<u32, Status>, usize) {
+    /// Sends one call. `responses` are the responses to its attempts, in order; `None` never responds.
+    async fn call_with_responses(
+        cluster: &Cluster,
+        responses: &[Option<Result<u32, Status>>],
+    ) -> (Result<u32, Status>, usize) {
         let calls = Cell::new(0);
-        let answer = cluster
+        let response = cluster
             .call((), async |_, ()| {
-                let word = words.get(calls.replace(calls.get() + 1)).cloned().flatten();
+                let word = responses.get(calls.replace(calls.get() + 1)).cloned().flatten();
                 match word {
                     Some(word) => word.map(Response::new),
                     None => std::future::pending().await,
                 }
             })
             .await;
-        (answer, calls.get())
+        (response, calls.get())
     }
 
     #[tokio::test]
-    async fn one_that_does_not_answer_or_finds_no_leader_is_left_for_another() {
+    async fn call_fails_over_from_a_silent_or_leaderless_controller() {
         let alone = Status::unavailable("no controller leads");
         for word in [None, Some(Err(alone.clone()))] {
             let cluster = cluster(3);
-            let (answer, calls) = ask(&cluster, &[word, Some(Ok(7))]).await;
-            assert_eq!((answer.unwrap(), calls), (7, 2));
-            let good = cluster.member.borrow().number;
+            let (response, calls) = call_with_responses(&cluster, &[word, Some(Ok(7))]).await;
+            assert_eq!((response.unwrap(), calls), (7, 2));
+            let good = cluster.member.borrow().id;
             assert_ne!(good, 0);
             // Later calls go to that controller first.
-            assert_eq!(ask(&cluster, &[Some(Ok(8))]).await.0.unwrap(), 8);
-            assert_eq!(cluster.member.borrow().number, good);
+            assert_eq!(call_with_responses(&cluster, &[Some(Ok(8))]).await.0.unwrap(), 8);
+            assert_eq!(cluster.member.borrow().id, good);
         }
     }
 
     #[tokio::test]
-    async fn a_refusal_is_an_answer() {
+    async fn application_error_is_not_retried() {
         let refused = Err(Status::not_found("no such pod"));
-        let (answer, calls) = ask(&cluster(3), &[None, Some(refused), Some(Ok(1))]).await;
-        assert_eq!((answer.unwrap_err().code(), calls), (Code::NotFound, 2));
+        let (response, calls) = call_with_responses(&cluster(3), &[None, Some(refused), Some(Ok(1))]).await;
+        assert_eq!((response.unwrap_err().code(), calls), (Code::NotFound, 2));
     }
 
     #[tokio::test]
-    async fn where_there_is_one_alone_it_is_asked_once_and_waited_for() {
+    async fn call_to_a_single_controller_is_not_hedged() {
         let cluster = cluster(1);
-        let asked = ask(&cluster, &[None, Some(Ok(1))]);
-        tokio::time::timeout(4 * ANSWER_WAIT, asked).await.unwrap_err();
-        assert_eq!(cluster.member.borrow().number, 0);
+        let attempts = call_with_responses(&cluster, &[None, Some(Ok(1))]);
+        tokio::time::timeout(4 * HEDGE_DELAY, attempts).await.unwrap_err();
+        assert_eq!(cluster.member.borrow().id, 0);
     }
 }

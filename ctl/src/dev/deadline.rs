@@ -3,37 +3,37 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use super::layout::Cluster as Record;
-use super::{Up, process};
+use super::layout::ClusterRecord as Record;
+use super::{UpArgs, process};
 use crate::error::CtlError;
 
 /// The polling interval for readiness, because not every condition can be watched.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The deadline for the whole `up`.
-pub(super) struct Time {
+pub(super) struct Deadline {
     deadline: Instant,
     seconds: u64,
 }
 
-impl Time {
-    pub(super) fn of(args: &Up) -> Self {
+impl Deadline {
+    pub(super) fn from_args(args: &UpArgs) -> Self {
         Self {
             deadline: Instant::now() + Duration::from_secs(args.timeout),
             seconds: args.timeout,
         }
     }
 
-    /// Polls until `ask` returns true. An error is final only after the deadline, or if a process of the cluster has exited.
+    /// Polls until `condition` returns true. An error is final only after the deadline, or if a process of the cluster has exited.
     pub(super) async fn wait_until(
         &self,
         record: &Record,
         what: &str,
-        mut ask: impl AsyncFnMut() -> Result<bool, CtlError>,
+        mut condition: impl AsyncFnMut() -> Result<bool, CtlError>,
     ) -> Result<(), CtlError> {
         loop {
-            let answer = ask().await;
-            if matches!(answer, Ok(true)) {
+            let result = condition().await;
+            if matches!(result, Ok(true)) {
                 return Ok(());
             }
             if let Some(ended) = record
@@ -41,14 +41,14 @@ impl Time {
                 .iter()
                 .find(|process| !process::is_running(process))
             {
-                return Err(CtlError::refused(format!(
+                return Err(CtlError::rejected(format!(
                     "{} exited: {}",
                     ended.name,
                     last_line(&ended.log)
                 )));
             }
             if Instant::now() >= self.deadline {
-                let cause = answer
+                let cause = result
                     .err()
                     .map(|error| format!(" ({error})"))
                     .unwrap_or_default();
@@ -57,7 +57,7 @@ impl Time {
                     seconds: self.seconds,
                 });
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use nix::mount::MntFlags;
 use nix::sys::signal::Signal;
 
-use super::layout::{Cluster, Layout};
+use super::layout::{ClusterRecord, Layout};
 use super::{network, process};
 use crate::config::Config;
 use crate::error::CtlError;
@@ -20,56 +20,60 @@ const KILL_WAIT: Duration = Duration::from_secs(30);
 /// Removes the cluster. Continues after failures and returns all of them.
 pub(super) async fn down(layout: &Layout, config: &Path, out: &mut Output) -> Result<(), CtlError> {
     if !nix::unistd::geteuid().is_root() {
-        return Err(CtlError::refused(
+        return Err(CtlError::rejected(
             "`ctl dev down` removes namespaces and cgroups: run it as root",
         ));
     }
-    let mut problems = halt(layout).await;
-    let mut done =
+    let mut problems = stop_cluster(layout).await;
+    let mut record_failure =
         |result: Result<(), CtlError>| problems.extend(result.err().map(|error| error.to_string()));
-    done(release_claims(layout));
+    record_failure(release_uid_ranges(layout));
     for directory in [&layout.data, &layout.log] {
-        done(remove_tree(directory));
+        record_failure(remove_tree(directory));
     }
-    done(forget_context(layout, config));
+    record_failure(remove_cluster_context(layout, config));
     if problems.is_empty() {
         out.note(format_args!("cluster {} removed", layout.name));
         return Ok(());
     }
-    Err(CtlError::Refused(problems))
+    Err(CtlError::Rejected(problems))
 }
 
 /// Terminates the cluster's processes and removes the state that a reboot would remove. Data and logs are kept. Returns the failures.
-pub(super) async fn halt(layout: &Layout) -> Vec<String> {
+pub(super) async fn stop_cluster(layout: &Layout) -> Vec<String> {
     let mut problems: Vec<String> = Vec::new();
-    let mut done =
+    let mut record_failure =
         |result: Result<(), CtlError>| problems.extend(result.err().map(|error| error.to_string()));
-    match Cluster::read(layout) {
+    match ClusterRecord::read(layout) {
         // Agents stop first; otherwise they would report their pods as terminated.
         Ok(Some(cluster)) => {
             for process in cluster.processes.iter().rev() {
-                done(process::stop(process, GRACE));
+                record_failure(process::stop(process, GRACE));
             }
         }
         Ok(None) => {}
-        Err(error) => done(Err(error)),
+        Err(error) => record_failure(Err(error)),
     }
-    done(kill_strays(layout));
-    done(remove_cgroups(layout));
-    done(remove_mounts(layout));
+    record_failure(kill_strays(layout));
+    record_failure(remove_cgroups(layout));
+    record_failure(remove_mounts(layout));
     if let Ok(names) = std::fs::read_dir(layout.run.join("netns")) {
         for name in names.flatten() {
-            done(network::remove_netns(&name.path()));
+            record_failure(network::remove_netns(&name.path()));
         }
     }
-    done(network::remove_bridge(&layout.bridge).await);
-    done(remove_tree(&layout.run));
+    record_failure(network::remove_bridge(&layout.bridge).await);
+    record_failure(remove_tree(&layout.run));
     problems
 }
 
 /// Kills the cluster's unrecorded processes: monitors, and processes of an interrupted start.
 fn kill_strays(layout: &Layout) -> Result<(), CtlError> {
-    let stray = || -> Vec<i32> { processes().filter(|pid| belongs(*pid, layout)).collect() };
+    let stray = || -> Vec<i32> {
+        all_pids()
+            .filter(|pid| belongs_to_cluster(*pid, layout))
+            .collect()
+    };
     for pid in stray() {
         process::signal(pid, Signal::SIGKILL)?;
     }
@@ -77,11 +81,11 @@ fn kill_strays(layout: &Layout) -> Result<(), CtlError> {
     let members = || -> Vec<i32> {
         let groups = cgroup_directories(layout).into_iter();
         groups
-            .flat_map(|group| members_below(&group))
+            .flat_map(|group| cgroup_pids(&group))
             .filter(|pid| process::start_time(*pid).is_some())
             .collect()
     };
-    let ended = process::wait_gone(
+    let ended = process::poll_until(
         || {
             let left = members();
             left.iter()
@@ -94,20 +98,20 @@ fn kill_strays(layout: &Layout) -> Result<(), CtlError> {
     if ended {
         Ok(())
     } else {
-        Err(CtlError::refused(format!(
+        Err(CtlError::rejected(format!(
             "processes {:?} did not exit after SIGKILL",
             members()
         )))
     }
 }
 
-fn processes() -> impl Iterator<Item = i32> {
+fn all_pids() -> impl Iterator<Item = i32> {
     let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
 }
 
 /// Returns whether a process is a Bulkhead binary with one of the cluster's directories in its arguments.
-fn belongs(pid: i32, layout: &Layout) -> bool {
+fn belongs_to_cluster(pid: i32, layout: &Layout) -> bool {
     let Ok(line) = std::fs::read(format!("/proc/{pid}/cmdline")) else {
         return false;
     };
@@ -152,7 +156,7 @@ fn cgroup_directories(layout: &Layout) -> Vec<PathBuf> {
     groups.filter(|group| group.is_dir()).collect()
 }
 
-fn members_below(group: &Path) -> Vec<i32> {
+fn cgroup_pids(group: &Path) -> Vec<i32> {
     let text = std::fs::read_to_string(group.join("cgroup.procs")).unwrap_or_default();
     let mut pids: Vec<i32> = text
         .lines()
@@ -161,7 +165,7 @@ fn members_below(group: &Path) -> Vec<i32> {
         .collect();
     for child in std::fs::read_dir(group).into_iter().flatten().flatten() {
         if child.file_type().is_ok_and(|kind| kind.is_dir()) {
-            pids.extend(members_below(&child.path()));
+            pids.extend(cgroup_pids(&child.path()));
         }
     }
     pids
@@ -170,28 +174,28 @@ fn members_below(group: &Path) -> Vec<i32> {
 fn remove_cgroups(layout: &Layout) -> Result<(), CtlError> {
     cgroup_directories(layout)
         .iter()
-        .try_for_each(|group| remove_group(group))
+        .try_for_each(|group| remove_cgroup_tree(group))
 }
 
-fn remove_group(group: &Path) -> Result<(), CtlError> {
+fn remove_cgroup_tree(group: &Path) -> Result<(), CtlError> {
     let failed = || format!("failed to remove cgroup {}", group.display());
     for child in std::fs::read_dir(group)
         .map_err(CtlError::io(failed()))?
         .flatten()
     {
         if child.file_type().is_ok_and(|kind| kind.is_dir()) {
-            remove_group(&child.path())?;
+            remove_cgroup_tree(&child.path())?;
         }
     }
     // The removal fails with EBUSY for a moment after the last process was killed.
-    let removed = process::wait_gone(
+    let removed = process::poll_until(
         || std::fs::remove_dir(group).is_ok() || !group.exists(),
         KILL_WAIT,
     );
     if removed {
         Ok(())
     } else {
-        Err(CtlError::refused(failed()))
+        Err(CtlError::rejected(failed()))
     }
 }
 
@@ -219,7 +223,7 @@ fn remove_mounts(layout: &Layout) -> Result<(), CtlError> {
 }
 
 /// Releases the user id ranges that the cluster's agents have claimed. A claim is a symlink to an agent's ledger.
-fn release_claims(layout: &Layout) -> Result<(), CtlError> {
+fn release_uid_ranges(layout: &Layout) -> Result<(), CtlError> {
     let directory = layout.data.with_file_name(".claims");
     let entries = match std::fs::read_dir(&directory) {
         Ok(entries) => entries,
@@ -279,10 +283,10 @@ fn remove_tree(directory: &Path) -> Result<(), CtlError> {
     }
 }
 
-fn forget_context(layout: &Layout, path: &Path) -> Result<(), CtlError> {
+fn remove_cluster_context(layout: &Layout, path: &Path) -> Result<(), CtlError> {
     let mut config = Config::read(path)?;
     if config.contexts.iter().any(|context| context.name == layout.name) {
-        config.forget(&layout.name);
+        config.remove_context(&layout.name);
         if config.contexts.is_empty() {
             return std::fs::remove_file(path)
                 .map_err(CtlError::io(format!("failed to remove {}", path.display())));
@@ -298,20 +302,20 @@ mod tests {
     use crate::config::Context;
 
     #[test]
-    fn the_configuration_goes_with_its_last_context() {
+    fn config_file_is_deleted_with_its_last_context() {
         let home = tempfile::tempdir().unwrap();
         let path = home.path().join("config.yaml");
         let mut config = Config::default();
         for name in ["mine", "dev"] {
-            config.adopt(Context {
+            config.set_current_context(Context {
                 name: name.to_owned(),
                 ..Context::default()
             });
         }
         config.write(&path).unwrap();
-        forget_context(&Layout::new("dev").unwrap(), &path).unwrap();
+        remove_cluster_context(&Layout::new("dev").unwrap(), &path).unwrap();
         assert_eq!(Config::read(&path).unwrap().current, "mine");
-        forget_context(&Layout::new("mine").unwrap(), &path).unwrap();
+        remove_cluster_context(&Layout::new("mine").unwrap(), &path).unwrap();
         assert!(!path.exists());
     }
 }

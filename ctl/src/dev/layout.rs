@@ -72,7 +72,7 @@ impl Layout {
 
 /// The record of a started cluster.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Cluster {
+pub(super) struct ClusterRecord {
     /// The cluster's name.
     pub(super) name: String,
     /// The /24 that controllers and nodes share.
@@ -104,14 +104,14 @@ pub(super) struct Process {
     pub(super) cgroup: Option<String>,
 }
 
-impl Cluster {
+impl ClusterRecord {
     /// Reads the record of `up`. Returns `None` if no cluster has this name.
     pub(super) fn read(layout: &Layout) -> Result<Option<Self>, CtlError> {
         let path = layout.cluster_file();
         let failed = format!("failed to read {}", path.display());
         match std::fs::read(&path) {
             Ok(bytes) => serde_json::from_slice(&bytes).map(Some).map_err(|error| {
-                CtlError::refused(format!(
+                CtlError::rejected(format!(
                     "{failed}: {error}; run `ctl dev down` to remove the cluster"
                 ))
             }),

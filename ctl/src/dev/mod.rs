@@ -17,38 +17,38 @@ use std::path::PathBuf;
 
 use clap::Subcommand;
 
-use self::layout::{Cluster, Layout};
+use self::layout::{ClusterRecord, Layout};
 use crate::error::CtlError;
 use crate::output::{Output, Table};
 
 #[derive(clap::Args)]
-pub(crate) struct Dev {
+pub(crate) struct DevArgs {
     #[command(subcommand)]
-    verb: Verb,
+    verb: DevCommand,
 }
 
 #[derive(Subcommand)]
-enum Verb {
+enum DevCommand {
     /// Start a cluster on this machine and make it the current context
-    Up(Up),
+    Up(UpArgs),
     /// Stop the cluster and delete its data, logs, network and context
-    Down(Which),
+    Down(ClusterName),
     /// List the cluster's controller and agent processes
-    Status(Status),
+    Status(StatusArgs),
 }
 
 /// Selects one of the development clusters on this machine.
 #[derive(clap::Args, Clone)]
-struct Which {
+struct ClusterName {
     /// Name of the cluster; also names its context, bridge, cgroup and directories
     #[arg(long, default_value = "dev", value_name = "NAME")]
     name: String,
 }
 
 #[derive(clap::Args)]
-struct Up {
+struct UpArgs {
     #[command(flatten)]
-    which: Which,
+    which: ClusterName,
     /// Number of controllers: 1, 3 or 5
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = parse_controllers)]
     controllers: u32,
@@ -56,7 +56,7 @@ struct Up {
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100))]
     nodes: u32,
     /// The /24 subnet of controllers and nodes, unique for each cluster on this machine. Controllers use its first address
-    #[arg(long, default_value = addresses::SUBNET, value_name = "ADDRESS")]
+    #[arg(long, default_value = addresses::DEFAULT_SUBNET, value_name = "ADDRESS")]
     subnet: std::net::Ipv4Addr,
     /// Directory of the Bulkhead binaries [default: the directory of ctl]
     #[arg(long, value_name = "DIR")]
@@ -73,9 +73,9 @@ struct Up {
 }
 
 #[derive(clap::Args)]
-struct Status {
+struct StatusArgs {
     #[command(flatten)]
-    which: Which,
+    which: ClusterName,
     /// Output format; without it, a table
     #[arg(short, long, value_name = "FORMAT", value_parser = ["json"])]
     output: Option<String>,
@@ -89,28 +89,28 @@ fn parse_controllers(text: &str) -> Result<u32, String> {
 }
 
 /// Runs `ctl dev`.
-pub(crate) async fn run(args: Dev, config: PathBuf, out: &mut Output) -> Result<(), CtlError> {
+pub(crate) async fn run(args: DevArgs, config: PathBuf, out: &mut Output) -> Result<(), CtlError> {
     match args.verb {
-        Verb::Up(args) => {
+        DevCommand::Up(args) => {
             let layout = Layout::new(&args.which.name)?;
             up::up(&layout, &args, &config, out).await
         }
-        Verb::Down(which) => down::down(&Layout::new(&which.name)?, &config, out).await,
-        Verb::Status(args) => status(&args, out),
+        DevCommand::Down(which) => down::down(&Layout::new(&which.name)?, &config, out).await,
+        DevCommand::Status(args) => status(&args, out),
     }
 }
 
-fn status(args: &Status, out: &mut Output) -> Result<(), CtlError> {
+fn status(args: &StatusArgs, out: &mut Output) -> Result<(), CtlError> {
     let layout = Layout::new(&args.which.name)?;
-    let cluster = Cluster::read(&layout)?.ok_or_else(|| {
-        CtlError::refused(format!(
+    let cluster = ClusterRecord::read(&layout)?.ok_or_else(|| {
+        CtlError::rejected(format!(
             "no cluster `{}` on this machine; create it with `ctl dev up`",
             layout.name
         ))
     })?;
     if args.output.is_some() {
         let text =
-            serde_json::to_string_pretty(&cluster).map_err(|error| CtlError::refused(error.to_string()))?;
+            serde_json::to_string_pretty(&cluster).map_err(|error| CtlError::rejected(error.to_string()))?;
         return out.line(text);
     }
     let mut table = Table::new(["NAME", "ROLE", "PID", "STATUS", "ADDRESS", "LOG"]);

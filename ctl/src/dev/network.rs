@@ -11,15 +11,15 @@ use nix::mount::{MntFlags, MsFlags};
 use nix::sched::CloneFlags;
 use rtnetlink::{Handle, LinkBridge, LinkMessageBuilder, LinkUnspec, LinkVeth, RouteMessageBuilder};
 
-use super::addresses::{PODS_PREFIX, SUBNET_PREFIX, Taken};
+use super::addresses::{ExistingRoute, PODS_PREFIX, SUBNET_PREFIX};
 use crate::error::CtlError;
 
 /// The metric of the route to a cluster's pod CIDR. All clusters use the same metric, so the kernel rejects a duplicate range.
 const PODS_METRIC: u32 = 1024;
 
-fn failed(what: impl Into<String>) -> impl FnOnce(rtnetlink::Error) -> CtlError {
+fn netlink_error(what: impl Into<String>) -> impl FnOnce(rtnetlink::Error) -> CtlError {
     let what = what.into();
-    move |error| CtlError::refused(format!("{what}: {error}"))
+    move |error| CtlError::rejected(format!("{what}: {error}"))
 }
 
 /// Opens a netlink connection in the namespace of the calling thread.
@@ -30,19 +30,19 @@ fn connect() -> Result<Handle, CtlError> {
     Ok(handle)
 }
 
-async fn index(handle: &Handle, name: &str) -> Result<u32, CtlError> {
+async fn link_index(handle: &Handle, name: &str) -> Result<u32, CtlError> {
     let mut links = handle.link().get().match_name(name.to_owned()).execute();
     let found = links
         .try_next()
         .await
-        .map_err(failed(format!("failed to find interface {name}")))?;
+        .map_err(netlink_error(format!("failed to find interface {name}")))?;
     found
         .map(|link| link.header.index)
-        .ok_or_else(|| CtlError::refused(format!("interface {name} does not exist")))
+        .ok_or_else(|| CtlError::rejected(format!("interface {name} does not exist")))
 }
 
 /// Returns the destinations of this machine's routes, except the routes through this bridge.
-pub(super) async fn taken(bridge: &str) -> Result<Vec<Taken>, CtlError> {
+pub(super) async fn existing_routes(bridge: &str) -> Result<Vec<ExistingRoute>, CtlError> {
     let handle = connect()?;
     let what = "failed to list this machine's routes";
     let links: Vec<LinkMessage> = handle
@@ -51,7 +51,7 @@ pub(super) async fn taken(bridge: &str) -> Result<Vec<Taken>, CtlError> {
         .execute()
         .try_collect()
         .await
-        .map_err(failed(what))?;
+        .map_err(netlink_error(what))?;
     let name = |index: u32| {
         let link = links.iter().find(|link| link.header.index == index)?;
         link.attributes.iter().find_map(|attribute| match attribute {
@@ -65,7 +65,7 @@ pub(super) async fn taken(bridge: &str) -> Result<Vec<Taken>, CtlError> {
         .execute()
         .try_collect()
         .await
-        .map_err(failed(what))?;
+        .map_err(netlink_error(what))?;
     let mut taken = Vec::new();
     // The other tables hold local addresses and policy routes.
     for route in routes
@@ -82,7 +82,11 @@ pub(super) async fn taken(bridge: &str) -> Result<Vec<Taken>, CtlError> {
         }
         let prefix = route.header.destination_prefix_length;
         if link.as_deref() != Some(bridge) {
-            taken.push(Taken { to, prefix, link });
+            taken.push(ExistingRoute {
+                destination: to,
+                prefix,
+                link,
+            });
         }
     }
     Ok(taken)
@@ -90,18 +94,20 @@ pub(super) async fn taken(bridge: &str) -> Result<Vec<Taken>, CtlError> {
 
 /// Routes a cluster's pod CIDR to its bridge, where packets for unassigned ranges are dropped. The route reserves the CIDR for as
 /// long as the bridge exists. Returns false if another cluster has reserved it.
-pub(super) async fn claim_pods(bridge: &str, range: Ipv4Addr) -> Result<bool, CtlError> {
+pub(super) async fn reserve_pod_cidr(bridge: &str, range: Ipv4Addr) -> Result<bool, CtlError> {
     let handle = connect()?;
     let route = RouteMessageBuilder::<Ipv4Addr>::new()
         .destination_prefix(range, PODS_PREFIX)
-        .output_interface(index(&handle, bridge).await?)
+        .output_interface(link_index(&handle, bridge).await?)
         .scope(RouteScope::Link)
         .priority(PODS_METRIC)
         .build();
     match handle.route().add(route).execute().await {
         Ok(()) => Ok(true),
         Err(rtnetlink::Error::NetlinkError(error)) if error.raw_code() == -nix::libc::EEXIST => Ok(false),
-        Err(error) => Err(failed(format!("failed to route {range}/{PODS_PREFIX}"))(error)),
+        Err(error) => Err(netlink_error(format!("failed to route {range}/{PODS_PREFIX}"))(
+            error,
+        )),
     }
 }
 
@@ -110,7 +116,7 @@ pub(super) fn check_ports(address: Ipv4Addr, ports: &[u16]) -> Result<(), CtlErr
     for port in ports {
         match std::net::TcpListener::bind((address, *port)) {
             Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => {
-                return Err(CtlError::refused(format!(
+                return Err(CtlError::rejected(format!(
                     "port {port} is in use on all addresses of this machine, possibly by a cluster that an earlier version of ctl \
                      started; remove that cluster with `ctl dev down --name NAME`"
                 )));
@@ -131,20 +137,20 @@ pub(super) async fn add_bridge(name: &str, address: Ipv4Addr) -> Result<(), CtlE
         .add(LinkBridge::new(name).build())
         .execute()
         .await
-        .map_err(failed(&*what))?;
-    let index = index(&handle, name).await?;
+        .map_err(netlink_error(&*what))?;
+    let index = link_index(&handle, name).await?;
     handle
         .address()
         .add(index, IpAddr::V4(address), SUBNET_PREFIX)
         .execute()
         .await
-        .map_err(failed(&*what))?;
+        .map_err(netlink_error(&*what))?;
     handle
         .link()
         .set(LinkUnspec::new_with_index(index).up().build())
         .execute()
         .await
-        .map_err(failed(what))
+        .map_err(netlink_error(what))
 }
 
 /// Removes the bridge and its ports, if they exist. The kernel would remove a port together with its node's namespace, but only
@@ -157,7 +163,7 @@ pub(super) async fn remove_bridge(name: &str) -> Result<(), CtlError> {
         .execute()
         .try_collect()
         .await
-        .map_err(failed("failed to list interfaces"))?;
+        .map_err(netlink_error("failed to list interfaces"))?;
     let port = format!("{name}-");
     for link in links {
         let ours = link.attributes.iter().any(
@@ -168,7 +174,7 @@ pub(super) async fn remove_bridge(name: &str) -> Result<(), CtlError> {
         }
         match handle.link().del(link.header.index).execute().await {
             Err(rtnetlink::Error::NetlinkError(error)) if error.raw_code() == -nix::libc::ENODEV => {}
-            other => other.map_err(failed(format!("failed to remove {name}")))?,
+            other => other.map_err(netlink_error(format!("failed to remove {name}")))?,
         }
     }
     Ok(())
@@ -188,7 +194,7 @@ pub(super) async fn add_node(
     // The name must be unique on the machine and at most 15 characters long, so node 100 gets the suffix 0.
     let port = format!("{bridge}-{}", number % 100);
     let what = format!("failed to link {shown} to {bridge}");
-    let bridge = index(&handle, bridge).await?;
+    let bridge = link_index(&handle, bridge).await?;
     // The peer is created directly in the node's namespace, because its name could be taken in this one.
     let peer = LinkMessageBuilder::<LinkUnspec>::new()
         .name("eth0")
@@ -200,10 +206,15 @@ pub(super) async fn add_node(
         .add(pair.build())
         .execute()
         .await
-        .map_err(failed(&*what))?;
-    let port = index(&handle, &port).await?;
+        .map_err(netlink_error(&*what))?;
+    let port = link_index(&handle, &port).await?;
     let set = LinkUnspec::new_with_index(port).controller(bridge).up().build();
-    handle.link().set(set).execute().await.map_err(failed(&*what))?;
+    handle
+        .link()
+        .set(set)
+        .execute()
+        .await
+        .map_err(netlink_error(&*what))?;
     in_netns(&netns, move || configure_node(address))?
 }
 
@@ -217,17 +228,22 @@ fn configure_node(address: Ipv4Addr) -> Result<(), CtlError> {
         let handle = connect()?;
         let what = "failed to set up a node's network";
         for name in ["lo", "eth0"] {
-            let index = index(&handle, name).await?;
+            let index = link_index(&handle, name).await?;
             if name == "eth0" {
                 handle
                     .address()
                     .add(index, IpAddr::V4(address), SUBNET_PREFIX)
                     .execute()
                     .await
-                    .map_err(failed(what))?;
+                    .map_err(netlink_error(what))?;
             }
             let up = LinkUnspec::new_with_index(index).up().build();
-            handle.link().set(up).execute().await.map_err(failed(what))?;
+            handle
+                .link()
+                .set(up)
+                .execute()
+                .await
+                .map_err(netlink_error(what))?;
         }
         Ok(())
     })
@@ -241,7 +257,7 @@ pub(super) async fn add_pod_route(range: Ipv4Addr, prefix: u8, node: Ipv4Addr) -
         .build();
     match connect()?.route().add(route).replace().execute().await {
         Ok(()) => Ok(()),
-        Err(error) => Err(CtlError::refused(format!(
+        Err(error) => Err(CtlError::rejected(format!(
             "failed to route {range}/{prefix} to {node}: {error}"
         ))),
     }
@@ -260,7 +276,7 @@ fn new_netns(path: &Path) -> Result<OwnedFd, CtlError> {
     });
     match made.join() {
         Ok(result) => result.map_err(CtlError::io(what)),
-        Err(_) => Err(CtlError::refused(what)),
+        Err(_) => Err(CtlError::rejected(what)),
     }
 }
 
@@ -279,7 +295,7 @@ pub(super) fn in_netns<T: Send + 'static>(
     let what = "failed to enter a node's network namespace";
     match thread.join() {
         Ok(result) => result.map_err(CtlError::io(what)),
-        Err(_) => Err(CtlError::refused(what)),
+        Err(_) => Err(CtlError::rejected(what)),
     }
 }
 

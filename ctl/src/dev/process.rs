@@ -19,17 +19,17 @@ use crate::error::CtlError;
 /// How long a process may take to exit after SIGKILL. A busy disk can block it in the kernel.
 const KILL_WAIT: Duration = Duration::from_secs(20);
 /// The polling interval while waiting for a process to exit.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The environment variable for the controller's listen address.
-const LISTEN: &str = "BULKHEAD_LISTEN";
+const LISTEN_ENV: &str = "BULKHEAD_LISTEN";
 /// The default eviction thresholds. They omit the disk, because a laptop's disk is often nearly full of unrelated files.
-const EVICTION: (&str, &str) = ("BULKHEAD_EVICTION_HARD", "memory.available<100Mi");
+const EVICTION_ENV: (&str, &str) = ("BULKHEAD_EVICTION_HARD", "memory.available<100Mi");
 
 /// Runs a program to completion. On failure, its standard error becomes the error message.
-pub(super) fn run_to_end(command: &[String]) -> Result<(), CtlError> {
+pub(super) fn run_to_completion(command: &[String]) -> Result<(), CtlError> {
     let shown = command.join(" ");
-    let (program, args) = split(command)?;
+    let (program, args) = split_program(command)?;
     let output = Command::new(program)
         .args(args)
         .stdin(Stdio::null())
@@ -39,7 +39,7 @@ pub(super) fn run_to_end(command: &[String]) -> Result<(), CtlError> {
         return Ok(());
     }
     let text = String::from_utf8_lossy(&output.stderr);
-    Err(CtlError::refused(format!(
+    Err(CtlError::rejected(format!(
         "`{shown}` failed with {}: {}",
         output.status,
         text.trim()
@@ -54,7 +54,7 @@ pub(super) fn start(
     netns: Option<&Path>,
     host: Ipv4Addr,
 ) -> Result<i32, CtlError> {
-    let (program, args) = split(command)?;
+    let (program, args) = split_program(command)?;
     let opened = |log: &Path| OpenOptions::new().create(true).append(true).open(log);
     let what = format!("failed to open {}", log.display());
     let stdout = opened(log).map_err(CtlError::io(what))?;
@@ -69,11 +69,11 @@ pub(super) fn start(
         .stderr(stderr)
         .process_group(0)
         .current_dir("/");
-    if std::env::var_os(LISTEN).is_none() {
-        child.env(LISTEN, host.to_string());
+    if std::env::var_os(LISTEN_ENV).is_none() {
+        child.env(LISTEN_ENV, host.to_string());
     }
-    if std::env::var_os(EVICTION.0).is_none() {
-        child.env(EVICTION.0, EVICTION.1);
+    if std::env::var_os(EVICTION_ENV.0).is_none() {
+        child.env(EVICTION_ENV.0, EVICTION_ENV.1);
     }
     let what = format!("failed to start {program}");
     let spawned = match netns {
@@ -86,13 +86,13 @@ pub(super) fn start(
         }
     };
     let child = spawned.map_err(CtlError::io(what))?;
-    i32::try_from(child.id()).map_err(|_| CtlError::refused("the process id is out of range"))
+    i32::try_from(child.id()).map_err(|_| CtlError::rejected("the process id is out of range"))
 }
 
-fn split(command: &[String]) -> Result<(&String, &[String]), CtlError> {
+fn split_program(command: &[String]) -> Result<(&String, &[String]), CtlError> {
     command
         .split_first()
-        .ok_or_else(|| CtlError::refused("the command is empty"))
+        .ok_or_else(|| CtlError::rejected("the command is empty"))
 }
 
 /// Returns the start time in clock ticks since boot, or `None` for an exited process or a zombie (proc(5), stat fields 3, 20 and 22).
@@ -120,10 +120,10 @@ pub(super) fn stop(process: &Process, grace: Duration) -> Result<(), CtlError> {
         return Ok(());
     }
     signal(process.pid, Signal::SIGTERM)?;
-    if !wait_gone(|| !is_running(process), grace) {
+    if !poll_until(|| !is_running(process), grace) {
         signal(process.pid, Signal::SIGKILL)?;
-        if !wait_gone(|| !is_running(process), KILL_WAIT) {
-            return Err(CtlError::refused(format!(
+        if !poll_until(|| !is_running(process), KILL_WAIT) {
+            return Err(CtlError::rejected(format!(
                 "{} (pid {}) did not exit after SIGKILL",
                 process.name, process.pid
             )));
@@ -143,7 +143,7 @@ pub(super) fn signal(pid: i32, signal: Signal) -> Result<(), CtlError> {
 }
 
 /// Polls until `gone` returns true or the time expires.
-pub(super) fn wait_gone(gone: impl Fn() -> bool, within: Duration) -> bool {
+pub(super) fn poll_until(gone: impl Fn() -> bool, within: Duration) -> bool {
     let end = Instant::now() + within;
     loop {
         reap();
@@ -153,7 +153,7 @@ pub(super) fn wait_gone(gone: impl Fn() -> bool, within: Duration) -> bool {
         if Instant::now() >= end {
             return false;
         }
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 

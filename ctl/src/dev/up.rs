@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use proto::v1::object::Object as Kind;
 use rpc::v1::{CreateTokenRequest, Member, MembersRequest};
 
-use super::addresses::{self, Addresses, PODS_PREFIX, SUBNET, Taken};
-use super::deadline::Time;
-use super::down::halt;
-use super::layout::{Cluster as Record, Layout, Process};
-use super::{Up, network, process};
+use super::addresses::{self, Addresses, DEFAULT_SUBNET, ExistingRoute, PODS_PREFIX};
+use super::deadline::Deadline;
+use super::down::stop_cluster;
+use super::layout::{ClusterRecord as Record, Layout, Process};
+use super::{UpArgs, network, process};
 use crate::cluster::{Cluster, Query};
 use crate::config::{Config, Context};
 use crate::error::CtlError;
@@ -30,34 +30,39 @@ const FIRST_NODE: u8 = 11;
 const TOKEN_SECONDS: u32 = 600;
 
 /// The state of one `up`.
-struct Run<'a> {
+struct Startup<'a> {
     layout: &'a Layout,
-    args: &'a Up,
+    args: &'a UpArgs,
     bin: PathBuf,
     record: Record,
-    time: Time,
+    deadline: Deadline,
 }
 
-pub(super) async fn up(layout: &Layout, args: &Up, config: &Path, out: &mut Output) -> Result<(), CtlError> {
+pub(super) async fn up(
+    layout: &Layout,
+    args: &UpArgs,
+    config: &Path,
+    out: &mut Output,
+) -> Result<(), CtlError> {
     if !nix::unistd::geteuid().is_root() {
-        return Err(CtlError::refused(
+        return Err(CtlError::rejected(
             "`ctl dev up` creates namespaces and cgroups: run it as root",
         ));
     }
     if let Some(record) = Record::read(layout)? {
         if record.processes.len() == (record.controllers + record.nodes) as usize {
-            return revive(layout, &record, args, config, out).await;
+            return restart_exited(layout, &record, args, config, out).await;
         }
         // An earlier start was interrupted. Start again with the existing data.
-        let problems = halt(layout).await;
+        let problems = stop_cluster(layout).await;
         if !problems.is_empty() {
-            return Err(CtlError::Refused(problems));
+            return Err(CtlError::Rejected(problems));
         }
     }
-    let mut run = Run {
+    let mut run = Startup {
         layout,
         args,
-        bin: binaries(args)?,
+        bin: find_binary_directory(args)?,
         record: Record {
             name: layout.name.clone(),
             subnet: args.subnet,
@@ -65,7 +70,7 @@ pub(super) async fn up(layout: &Layout, args: &Up, config: &Path, out: &mut Outp
             nodes: args.nodes,
             processes: Vec::new(),
         },
-        time: Time::of(args),
+        deadline: Deadline::from_args(args),
     };
     match run.start(config, out).await {
         Ok(()) => Ok(()),
@@ -81,16 +86,16 @@ pub(super) async fn up(layout: &Layout, args: &Up, config: &Path, out: &mut Outp
 
 /// Handles `up` for an existing cluster: restarts the processes that have exited, and waits for a leader. It does not wait for nodes,
 /// because a test may have partitioned one on purpose.
-async fn revive(
+async fn restart_exited(
     layout: &Layout,
     record: &Record,
-    args: &Up,
+    args: &UpArgs,
     config: &Path,
     out: &mut Output,
 ) -> Result<(), CtlError> {
-    let time = Time::of(args);
+    let time = Deadline::from_args(args);
     if (record.controllers, record.nodes) != (args.controllers, args.nodes) {
-        return Err(CtlError::refused(format!(
+        return Err(CtlError::rejected(format!(
             "cluster {} is up with {} controllers and {} nodes; to change its size, run `ctl dev down` first",
             layout.name, record.controllers, record.nodes
         )));
@@ -103,17 +108,19 @@ async fn revive(
     let mut started = 0;
     for entry in &mut record.processes {
         if !process::is_running(entry) {
-            let host = addresses::host(record.subnet);
+            let host = addresses::controller_address(record.subnet);
             entry.pid = process::start(&entry.command, &entry.log, entry.netns.as_deref(), host)?;
             entry.started = started_at(entry.pid, &entry.name)?;
             started += 1;
         }
     }
     record.write(layout)?;
-    let known = Config::read(config)?;
-    let cluster = Cluster::connect(known.context(Some(&layout.name), config)?, None)?;
-    time.wait_until(&record, "a leader to be elected", async || leads(&cluster).await)
-        .await?;
+    let client_config = Config::read(config)?;
+    let cluster = Cluster::connect(client_config.context(Some(&layout.name), config)?, None)?;
+    time.wait_until(&record, "a leader to be elected", async || {
+        has_leader(&cluster).await
+    })
+    .await?;
     // A first `up` that was interrupted while it waited for the nodes has added no routes.
     add_pod_routes(layout, &cluster, record.subnet, out).await?;
     out.note(format_args!(
@@ -123,20 +130,20 @@ async fn revive(
     Ok(())
 }
 
-impl Run<'_> {
+impl Startup<'_> {
     async fn start(&mut self, config: &Path, out: &mut Output) -> Result<(), CtlError> {
         // A reboot removes the record, which is in a tmpfs. Existing members still have their data and resume from it.
         let wanted = self.args.controllers;
         let kept = (1..=wanted).take_while(|number| self.is_set_up(*number)).last();
         let mut members = kept.unwrap_or(0);
         if self.is_set_up(wanted + 1) {
-            return Err(CtlError::refused(format!(
+            return Err(CtlError::rejected(format!(
                 "cluster {} had more than {wanted} controllers before the reboot; to change its size, run `ctl dev down` first",
                 self.layout.name
             )));
         }
-        let taken = network::taken(&self.layout.bridge).await?;
-        let before = self.settle_subnet(members > 0, &taken)?;
+        let routes = network::existing_routes(&self.layout.bridge).await?;
+        let before = self.select_subnet(members > 0, &routes)?;
         for directory in [
             &self.layout.data,
             &self.layout.log,
@@ -146,36 +153,36 @@ impl Run<'_> {
                 .map_err(CtlError::io(format!("failed to create {}", directory.display())))?;
         }
         self.record.write(self.layout)?;
-        let pods = self.add_bridge(before, &taken).await?;
+        let pods = self.add_bridge(before, &routes).await?;
         if members == 0 {
-            self.begin(pods)?;
+            self.init_first_controller(pods)?;
             members = 1;
         }
         // Start all members before waiting, because a leader needs a quorum.
         for number in 1..=members {
             self.run_controller(number)?;
         }
-        let known = Config::read(config)?;
-        let context = match known.context(Some(&self.layout.name), config) {
+        let client_config = Config::read(config)?;
+        let context = match client_config.context(Some(&self.layout.name), config) {
             // The context's certificate may have been renewed since `init`.
             Ok(context) if kept.is_some() => context.clone(),
-            _ => self.administrator()?,
+            _ => self.admin_context()?,
         };
         let cluster = Cluster::connect(&context, None)?;
-        self.wait_until("a leader to be elected", async || leads(&cluster).await)
+        self.wait_until("a leader to be elected", async || has_leader(&cluster).await)
             .await?;
         for number in members + 1..=wanted {
-            self.further_controller(&cluster, number).await?;
+            self.join_controller(&cluster, number).await?;
         }
-        let context = self.all_endpoints(context);
-        let mut known = Config::read(config)?;
-        known.adopt(context);
-        known.write(config)?;
+        let context = self.with_all_endpoints(context);
+        let mut client_config = Config::read(config)?;
+        client_config.set_current_context(context);
+        client_config.write(config)?;
         out.note(format_args!("{} controllers are up", self.args.controllers));
         for number in 1..=self.args.nodes {
-            self.node(&cluster, number).await?;
+            self.start_node(&cluster, number).await?;
         }
-        self.nodes_ready(&cluster, out).await?;
+        self.wait_for_nodes(&cluster, out).await?;
         out.note(format_args!(
             "{} nodes are ready; context {} is current",
             self.args.nodes, self.layout.name
@@ -184,19 +191,23 @@ impl Run<'_> {
     }
 
     /// Selects the subnet. An existing cluster keeps all its addresses; a new one uses the requested subnet.
-    fn settle_subnet(&mut self, kept: bool, taken: &[Taken]) -> Result<Option<Addresses>, CtlError> {
+    fn select_subnet(&mut self, kept: bool, routes: &[ExistingRoute]) -> Result<Option<Addresses>, CtlError> {
         let given = self.args.subnet;
         let before = match kept {
-            true => Some(Addresses::kept(self.layout, given)?),
+            true => Some(Addresses::load(self.layout, given)?),
             false => None,
         };
         self.record.subnet = before.map_or(given, |before| before.subnet);
-        addresses::check(self.record.subnet, taken)?;
+        addresses::check_subnet_is_free(self.record.subnet, routes)?;
         Ok(before)
     }
 
     /// Creates the bridge, and reserves the cluster's previous pod CIDR or a free one.
-    async fn add_bridge(&self, before: Option<Addresses>, taken: &[Taken]) -> Result<Ipv4Addr, CtlError> {
+    async fn add_bridge(
+        &self,
+        before: Option<Addresses>,
+        routes: &[ExistingRoute],
+    ) -> Result<Ipv4Addr, CtlError> {
         let (bridge, subnet) = (&self.layout.bridge, self.record.subnet);
         network::add_bridge(bridge, self.host()).await?;
         for number in 1..=self.args.controllers {
@@ -205,26 +216,26 @@ impl Run<'_> {
         }
         if let Some(Addresses { pods, .. }) = before {
             // Another cluster may have taken the CIDR meanwhile. `add_pod_routes` reports that.
-            network::claim_pods(bridge, pods).await?;
+            network::reserve_pod_cidr(bridge, pods).await?;
             return Ok(pods);
         }
-        for pods in addresses::ranges(subnet, taken) {
-            if network::claim_pods(bridge, pods).await? {
+        for pods in addresses::free_pod_cidrs(subnet, routes) {
+            if network::reserve_pod_cidr(bridge, pods).await? {
                 Addresses { subnet, pods }.write(self.layout)?;
                 return Ok(pods);
             }
         }
-        Err(CtlError::refused(
+        Err(CtlError::rejected(
             "no free pod CIDR: every candidate range conflicts with a route on this machine",
         ))
     }
 
     /// Returns the controllers' address.
     fn host(&self) -> Ipv4Addr {
-        addresses::host(self.record.subnet)
+        addresses::controller_address(self.record.subnet)
     }
 
-    fn api(&self, number: u32) -> String {
+    fn api_address(&self, number: u32) -> String {
         format!("{}:{}", self.host(), port(API_PORT, number))
     }
 
@@ -233,7 +244,7 @@ impl Run<'_> {
     }
 
     /// Returns `--data-dir` and `--config-dir` for a process.
-    fn directories(&self, name: &str) -> Vec<String> {
+    fn directory_flags(&self, name: &str) -> Vec<String> {
         let data = self.layout.data.join(name);
         let pair = |flag: &str, path: PathBuf| [flag.to_owned(), path.display().to_string()];
         [
@@ -264,24 +275,24 @@ impl Run<'_> {
     }
 
     /// Initializes the cluster with the first controller.
-    fn begin(&self, pods: Ipv4Addr) -> Result<(), CtlError> {
+    fn init_first_controller(&self, pods: Ipv4Addr) -> Result<(), CtlError> {
         let mut init = vec![self.program("bulkhead-controller"), "init".to_owned()];
         init.extend(self.controller_flags(1));
-        init.extend(self.directories("controller-1"));
+        init.extend(self.directory_flags("controller-1"));
         if std::env::var_os("BULKHEAD_POD_CIDR").is_none() {
             init.extend(["--pod-cidr".to_owned(), format!("{pods}/{PODS_PREFIX}")]);
         }
-        process::run_to_end(&init)
+        process::run_to_completion(&init)
     }
 
     /// Returns the administrator's context that `init` has written.
-    fn administrator(&self) -> Result<Context, CtlError> {
+    fn admin_context(&self) -> Result<Context, CtlError> {
         let path = self.layout.data.join("controller-1/config/admin.yaml");
         let written = Config::read(&path)?;
         let context = written.context(None, &path)?;
         Ok(Context {
             name: self.layout.name.clone(),
-            endpoints: vec![self.api(1)],
+            endpoints: vec![self.api_address(1)],
             ..context.clone()
         })
     }
@@ -289,13 +300,13 @@ impl Run<'_> {
     fn run_controller(&mut self, number: u32) -> Result<(), CtlError> {
         let name = format!("controller-{number}");
         let mut command = vec![self.program("bulkhead-controller"), "run".to_owned()];
-        command.extend(self.directories(&name));
+        command.extend(self.directory_flags(&name));
         command.extend([
             "--run-dir".to_owned(),
             self.layout.run.join(&name).display().to_string(),
         ]);
         // The cluster on the default subnet serves metrics on localhost. Other clusters serve them on their API address.
-        let metrics = match self.record.subnet.to_string() == SUBNET {
+        let metrics = match self.record.subnet.to_string() == DEFAULT_SUBNET {
             true => Ipv4Addr::LOCALHOST,
             false => self.host(),
         };
@@ -305,7 +316,7 @@ impl Run<'_> {
         ]);
         command.extend(self.args.controller_arg.iter().cloned());
         self.launch(Process {
-            address: self.api(number),
+            address: self.api_address(number),
             log: self.layout.log.join(format!("{name}.log")),
             name,
             role: "controller".to_owned(),
@@ -317,14 +328,19 @@ impl Run<'_> {
         })
     }
 
-    async fn further_controller(&mut self, cluster: &Cluster, number: u32) -> Result<(), CtlError> {
+    async fn join_controller(&mut self, cluster: &Cluster, number: u32) -> Result<(), CtlError> {
         let name = format!("controller-{number}");
-        let token = self.token(cluster, "member", &name).await?;
+        let token = self.create_join_token(cluster, "member", &name).await?;
         let mut join = vec![self.program("bulkhead-controller"), "join".to_owned()];
-        join.extend(["--server".to_owned(), self.api(1), "--token".to_owned(), token]);
+        join.extend([
+            "--server".to_owned(),
+            self.api_address(1),
+            "--token".to_owned(),
+            token,
+        ]);
         join.extend(self.controller_flags(number));
-        join.extend(self.directories(&name));
-        process::run_to_end(&join)?;
+        join.extend(self.directory_flags(&name));
+        process::run_to_completion(&join)?;
         self.run_controller(number)?;
         self.wait_until(&format!("{name} to become a voting member"), async || {
             Ok(members(cluster)
@@ -335,14 +351,14 @@ impl Run<'_> {
         .await
     }
 
-    async fn node(&mut self, cluster: &Cluster, number: u32) -> Result<(), CtlError> {
+    async fn start_node(&mut self, cluster: &Cluster, number: u32) -> Result<(), CtlError> {
         let name = format!("node-{number}");
         let address = node_address(self.record.subnet, number);
         let netns = self.layout.netns(&name);
         network::add_node(&self.layout.bridge, &netns, number, address).await?;
-        let token = self.token(cluster, "node", &name).await?;
+        let token = self.create_join_token(cluster, "node", &name).await?;
         let servers: Vec<String> = (1..=self.args.controllers)
-            .map(|number| self.api(number))
+            .map(|number| self.api_address(number))
             .collect();
         let mut join = vec![self.program("bulkhead-agent"), "join".to_owned()];
         join.extend([
@@ -352,10 +368,10 @@ impl Run<'_> {
             token,
         ]);
         join.extend(["--name".to_owned(), name.clone()]);
-        join.extend(self.directories(&name));
-        process::run_to_end(&join)?;
+        join.extend(self.directory_flags(&name));
+        process::run_to_completion(&join)?;
         let mut command = vec![self.program("bulkhead-agent"), "run".to_owned()];
-        command.extend(self.directories(&name));
+        command.extend(self.directory_flags(&name));
         let mut flag = |name: &str, value: String| command.extend([name.to_owned(), value]);
         flag("--run-dir", self.layout.run.join(&name).display().to_string());
         flag("--log-dir", self.layout.log.join(&name).display().to_string());
@@ -376,23 +392,23 @@ impl Run<'_> {
         })
     }
 
-    async fn token(&self, cluster: &Cluster, role: &str, name: &str) -> Result<String, CtlError> {
+    async fn create_join_token(&self, cluster: &Cluster, role: &str, name: &str) -> Result<String, CtlError> {
         let request = CreateTokenRequest {
             role: role.to_owned(),
             name: name.to_owned(),
             ttl_seconds: TOKEN_SECONDS,
             uses: 1,
         };
-        let answer = cluster
+        let response = cluster
             .api()
             .create_token(request)
             .await
-            .map_err(|status| cluster.error(status))?;
-        Ok(answer.into_inner().token)
+            .map_err(|status| cluster.convert_status(status))?;
+        Ok(response.into_inner().token)
     }
 
     /// Waits until all nodes are ready, and adds the routes to their pods.
-    async fn nodes_ready(&self, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
+    async fn wait_for_nodes(&self, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
         let query = Query {
             kind: "Node".to_owned(),
             ..Query::default()
@@ -401,16 +417,20 @@ impl Run<'_> {
         let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
         self.wait_until("all nodes to be ready", async || {
             let nodes = cluster.list(&query).await?.items;
-            Ok(nodes.iter().filter(|node| ready(node, boot.trim())).count() == wanted)
+            Ok(nodes
+                .iter()
+                .filter(|node| is_node_ready(node, boot.trim()))
+                .count()
+                == wanted)
         })
         .await?;
         add_pod_routes(self.layout, cluster, self.record.subnet, out).await
     }
 
-    fn all_endpoints(&self, context: Context) -> Context {
+    fn with_all_endpoints(&self, context: Context) -> Context {
         Context {
             endpoints: (1..=self.args.controllers)
-                .map(|number| self.api(number))
+                .map(|number| self.api_address(number))
                 .collect(),
             ..context
         }
@@ -427,9 +447,9 @@ impl Run<'_> {
     async fn wait_until(
         &self,
         what: &str,
-        ask: impl AsyncFnMut() -> Result<bool, CtlError>,
+        condition: impl AsyncFnMut() -> Result<bool, CtlError>,
     ) -> Result<(), CtlError> {
-        self.time.wait_until(&self.record, what, ask).await
+        self.deadline.wait_until(&self.record, what, condition).await
     }
 }
 
@@ -444,7 +464,7 @@ async fn add_pod_routes(
     subnet: Ipv4Addr,
     out: &mut Output,
 ) -> Result<(), CtlError> {
-    let taken = network::taken(&layout.bridge).await?;
+    let routes = network::existing_routes(&layout.bridge).await?;
     let query = Query {
         kind: "Node".to_owned(),
         ..Query::default()
@@ -465,7 +485,7 @@ async fn add_pod_routes(
             .strip_prefix("node-")
             .and_then(|number| number.parse().ok());
         if let (Some((range, prefix)), Some(number)) = (range, number) {
-            if let Some(other) = addresses::holder(range, prefix, &taken) {
+            if let Some(other) = addresses::conflicting_route(range, prefix, &routes) {
                 out.note(format_args!(
                     "this machine cannot reach the pods of {}: {range}/{prefix} is already routed to {}",
                     meta.name,
@@ -480,14 +500,14 @@ async fn add_pod_routes(
 }
 
 async fn members(cluster: &Cluster) -> Result<Vec<Member>, CtlError> {
-    let answer = cluster.api().members(MembersRequest {}).await;
-    Ok(answer
-        .map_err(|status| cluster.error(status))?
+    let response = cluster.api().members(MembersRequest {}).await;
+    Ok(response
+        .map_err(|status| cluster.convert_status(status))?
         .into_inner()
         .members)
 }
 
-async fn leads(cluster: &Cluster) -> Result<bool, CtlError> {
+async fn has_leader(cluster: &Cluster) -> Result<bool, CtlError> {
     let members = members(cluster).await?;
     Ok(members.iter().any(|member| member.role == "leader"))
 }
@@ -498,23 +518,24 @@ fn port(first: u16, number: u32) -> u16 {
 
 fn started_at(pid: i32, name: &str) -> Result<u64, CtlError> {
     process::start_time(pid)
-        .ok_or_else(|| CtlError::refused(format!("{name} exited immediately; see its log")))
+        .ok_or_else(|| CtlError::rejected(format!("{name} exited immediately; see its log")))
 }
 
 /// Returns whether a node is ready and its agent has reported the boot id `boot`. After a reboot, nodes appear ready until their
 /// leases expire.
-fn ready(object: &proto::v1::Object, boot: &str) -> bool {
+fn is_node_ready(object: &proto::v1::Object, boot: &str) -> bool {
     let Some(Kind::Node(node)) = &object.object else {
         return false;
     };
     node.status.as_ref().is_some_and(|status| {
-        let heard = status.node_info.as_ref().is_some_and(|info| info.boot_id == boot);
+        let has_current_boot_id = status.node_info.as_ref().is_some_and(|info| info.boot_id == boot);
         let mut conditions = status.conditions.iter();
-        heard && conditions.any(|condition| condition.r#type == "Ready" && condition.status == "True")
+        has_current_boot_id
+            && conditions.any(|condition| condition.r#type == "Ready" && condition.status == "True")
     })
 }
 
-fn binaries(args: &Up) -> Result<PathBuf, CtlError> {
+fn find_binary_directory(args: &UpArgs) -> Result<PathBuf, CtlError> {
     let directory = match &args.bin_dir {
         Some(directory) => directory
             .canonicalize()
@@ -526,7 +547,7 @@ fn binaries(args: &Up) -> Result<PathBuf, CtlError> {
     };
     for name in ["bulkhead-controller", "bulkhead-agent", "bulkhead-runtime"] {
         if !directory.join(name).is_file() {
-            return Err(CtlError::refused(format!(
+            return Err(CtlError::rejected(format!(
                 "{name} is not in {}; build it, or give --bin-dir DIR",
                 directory.display()
             )));

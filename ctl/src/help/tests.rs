@@ -37,7 +37,7 @@ fn shell_arguments(line: &str) -> Vec<OsString> {
 
 #[test]
 fn every_visible_command_is_in_exactly_one_group() {
-    let root = crate::command();
+    let root = crate::full_command();
     let visible = root.get_subcommands().filter(|command| !command.is_hide_set());
     let mut visible: Vec<&str> = visible.map(Command::get_name).collect();
     let mut grouped: Vec<&str> = GROUPS.iter().flat_map(|(_, names)| names.split(' ')).collect();
@@ -53,7 +53,7 @@ fn help_flag_prints_groups_and_examples() {
         ("ctl --help", "--namespace"),
         ("ctl rollout undo -h", "\nExamples:\n  # "),
     ] {
-        let Err(help) = crate::words::read(&shell_arguments(line)) else {
+        let Err(help) = crate::words::parse(&shell_arguments(line)) else {
             panic!("`{line}` printed no help")
         };
         assert!(help.to_string().contains(expected), "{line}: {help}");
@@ -62,14 +62,14 @@ fn help_flag_prints_groups_and_examples() {
 
 #[test]
 fn every_command_has_examples_that_parse() {
-    for (path, command) in descendants(&crate::command(), "ctl") {
+    for (path, command) in descendants(&crate::full_command(), "ctl") {
         let examples = examples(&command, &path);
         assert!(!examples.is_empty(), "`{path}` has no example");
         for example in examples {
             let line = example.command_line;
             assert!(example.comment.starts_with("# "), "`{line}` has no comment");
             assert!(line.starts_with(&path), "`{line}` is not an example of `{path}`");
-            if let Err(error) = crate::words::read(&shell_arguments(line)) {
+            if let Err(error) = crate::words::parse(&shell_arguments(line)) {
                 panic!("{line}: {error}");
             }
         }
@@ -78,7 +78,7 @@ fn every_command_has_examples_that_parse() {
 
 #[test]
 fn every_example_section_belongs_to_a_command() {
-    let commands = descendants(&crate::command(), "ctl");
+    let commands = descendants(&crate::full_command(), "ctl");
     for section in EXAMPLES.split("\n\n") {
         let heading = section.lines().next().unwrap();
         let exists = commands.iter().any(|(path, _)| heading == format!("[{path}]"));
@@ -92,7 +92,7 @@ fn every_example_section_belongs_to_a_command() {
 }
 
 fn reference_page() -> String {
-    let root = crate::command();
+    let root = crate::full_command();
     let mut page = "# ctl command reference\n\n\
         This page is generated from the help texts of `ctl`. To update it, run `BULKHEAD_UPDATE_DOCS=1 cargo test -p ctl`.\n\n\
         Exit codes: 0 success, 1 rejected or failed, 2 usage error, 3 cluster unreachable, 4 timeout.\n\

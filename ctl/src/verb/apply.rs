@@ -7,23 +7,23 @@ use model::{default, object};
 use proto::v1::Object;
 use rpc::apply_mode::ApplyMode;
 use rpc::v1::{ApplyItem, ApplyRequest, ApplyResponse, ApplyResult, Refusals, Warning};
-use state::advice::{self, Advice};
+use state::advice::{self, ApplyWarning};
 
 use crate::cluster::Cluster;
 use crate::custom;
 use crate::error::{self, CtlError};
-use crate::files::Files;
+use crate::files::ManifestFiles;
 use crate::output::Output;
-use crate::pruned::Pruned;
+use crate::pruned::PruneArgs;
 use crate::{target, waiting};
 
 #[derive(clap::Args)]
-pub(crate) struct Apply {
+pub(crate) struct ApplyArgs {
     /// Manifest files or directories, or - for standard input (same as -f)
     #[arg(value_name = "FILE|DIR|-")]
     paths: Vec<PathBuf>,
     #[command(flatten)]
-    files: Files,
+    files: ManifestFiles,
     /// Skip and report objects of unsupported kinds, and apply the rest
     #[arg(long)]
     skip_unsupported: bool,
@@ -32,7 +32,7 @@ pub(crate) struct Apply {
     #[arg(long, value_name = "WHERE", value_parser = ["server", "client", "none"], default_value = "none")]
     dry_run: String,
     #[command(flatten)]
-    pruned: Pruned,
+    pruned: PruneArgs,
     /// Name of the field manager. Fields that it applied earlier and now omits are removed; fields of other managers are kept
     #[arg(long, value_name = "NAME", default_value = "ctl")]
     field_manager: String,
@@ -40,7 +40,7 @@ pub(crate) struct Apply {
     #[arg(long)]
     wait: bool,
     /// How long --wait waits for each object
-    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = crate::age::parse)]
+    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = crate::age::parse_duration)]
     timeout: u64,
     /// Print the resulting objects in this format
     #[arg(short, long, value_name = "FORMAT", value_parser = ["yaml", "json", "name"])]
@@ -50,7 +50,7 @@ pub(crate) struct Apply {
 /// Reads all manifests, applies them in one call, and prints a line for each object. Manifest errors are reported even if no cluster is
 /// configured.
 pub(crate) async fn run(
-    args: Apply,
+    args: ApplyArgs,
     open: impl Fn() -> Result<Cluster, CtlError>,
     namespace: Option<&str>,
     out: &mut Output,
@@ -60,34 +60,36 @@ pub(crate) async fn run(
             "name a manifest: `ctl apply FILE`, a directory, or -".to_owned(),
         ));
     }
-    let ask = async || custom::ask(&open()?).await;
+    let fetch_crds = async || custom::fetch_crds(&open()?).await;
     let mut manifests = match args.skip_unsupported {
         true => {
             let left_out = |line: &str| out.note(format_args!("left out: {line}"));
-            args.files.read_known(&args.paths, ask, left_out).await?
+            args.files
+                .read_supported(&args.paths, fetch_crds, left_out)
+                .await?
         }
-        false => args.files.read_with(&args.paths, ask).await?,
+        false => args.files.read_with_crds(&args.paths, fetch_crds).await?,
     };
-    applicable(&manifests)?;
-    place(&mut manifests, namespace)?;
-    let prune = args.pruned.request(&mut manifests)?;
+    reject_cluster_managed_kinds(&manifests)?;
+    assign_namespaces(&mut manifests, namespace)?;
+    let prune = args.pruned.build_request(&mut manifests)?;
     if args.dry_run == "client" {
         if prune.is_some() {
             return Err(CtlError::Usage(
                 "only the cluster can determine what --prune deletes: use --dry-run=server".to_owned(),
             ));
         }
-        let response = look(open, &manifests).await?;
-        warn(&manifests, &response, out);
-        show(&args, response, " (dry run)", out)?;
+        let response = client_dry_run(open, &manifests).await?;
+        print_warnings(&manifests, &response, out);
+        print_results(&args, response, " (dry run)", out)?;
         return Ok(());
     }
     let cluster = &open()?;
     let dry_run = args.dry_run == "server";
     let request = ApplyRequest {
-        items: items(&manifests),
+        items: to_apply_items(&manifests),
         dry_run,
-        request_id: request_id().map_err(|status| cluster.error(status))?,
+        request_id: new_request_id().map_err(|status| cluster.convert_status(status))?,
         manager: args.field_manager.clone(),
         prune,
         ..ApplyRequest::default()
@@ -95,11 +97,11 @@ pub(crate) async fn run(
     let response = cluster
         .call(request, async |mut api, request| api.apply(request).await)
         .await
-        .map_err(|status| refuse(cluster, &manifests, status))?;
-    warn(&manifests, &response, out);
+        .map_err(|status| error_with_positions(cluster, &manifests, status))?;
+    print_warnings(&manifests, &response, out);
     let suffix = if dry_run { " (server dry run)" } else { "" };
     let revision = response.revision;
-    let applied = show(&args, response, suffix, out)?;
+    let applied = print_results(&args, response, suffix, out)?;
     if args.wait && !dry_run {
         waiting::until_all_ready(cluster, applied, revision, args.timeout, out).await?;
     }
@@ -107,7 +109,7 @@ pub(crate) async fn run(
 }
 
 /// Prints the server's warnings about differences from Kubernetes, each with its manifest position or else with its object.
-pub(crate) fn warn(manifests: &[Manifest], response: &ApplyResponse, out: &mut Output) {
+pub(crate) fn print_warnings(manifests: &[Manifest], response: &ApplyResponse, out: &mut Output) {
     for warning in &response.warnings {
         let item = warning.item as usize;
         let object = response
@@ -116,12 +118,12 @@ pub(crate) fn warn(manifests: &[Manifest], response: &ApplyResponse, out: &mut O
             .and_then(|result| result.object.as_ref());
         match (manifests.get(item), object) {
             (Some(manifest), _) => {
-                let line = manifest.refusal(&warning.path, &warning.message);
+                let line = manifest.error_at(&warning.path, &warning.message);
                 out.note(format_args!("warning: {line}"));
             }
             (None, _) if warning.path.is_empty() => out.note(format_args!("warning: {}", warning.message)),
             (None, Some(object)) => {
-                let shown = target::shown(&object::key(object));
+                let shown = target::display_key(&object::key(object));
                 out.note(format_args!(
                     "warning: {shown}: {}: {}",
                     warning.path, warning.message
@@ -133,8 +135,8 @@ pub(crate) fn warn(manifests: &[Manifest], response: &ApplyResponse, out: &mut O
 }
 
 /// Prints the outcome for each object. Returns the objects that were not pruned.
-fn show(
-    args: &Apply,
+fn print_results(
+    args: &ApplyArgs,
     response: ApplyResponse,
     suffix: &str,
     out: &mut Output,
@@ -142,7 +144,7 @@ fn show(
     let mut applied = Vec::new();
     for result in response.results {
         let Some(object) = result.object else { continue };
-        let shown = target::shown(&object::key(&object));
+        let shown = target::display_key(&object::key(&object));
         match args.output.as_deref() {
             None => out.line(format_args!("{shown} {}{suffix}", result.outcome))?,
             Some("name") => out.line(shown)?,
@@ -157,7 +159,7 @@ fn show(
 }
 
 /// Converts manifests to request items in the default (merge) mode.
-pub(crate) fn items(manifests: &[Manifest]) -> Vec<ApplyItem> {
+pub(crate) fn to_apply_items(manifests: &[Manifest]) -> Vec<ApplyItem> {
     let item = |manifest: &Manifest| ApplyItem {
         object: Some(manifest.object.clone()),
         mode: String::new(),
@@ -168,7 +170,7 @@ pub(crate) fn items(manifests: &[Manifest]) -> Vec<ApplyItem> {
 
 /// Implements `--dry-run=client`: predicts each outcome only from whether the object exists. Without a configured cluster, as in offline
 /// validation, no object exists.
-async fn look(
+async fn client_dry_run(
     open: impl FnOnce() -> Result<Cluster, CtlError>,
     manifests: &[Manifest],
 ) -> Result<ApplyResponse, CtlError> {
@@ -178,24 +180,24 @@ async fn look(
         Err(error) => return Err(error),
     };
     let mut objects: Vec<Object> = manifests.iter().map(|manifest| manifest.object.clone()).collect();
-    objects.iter_mut().for_each(default::object);
-    let warning = |advice: Advice| Warning {
+    objects.iter_mut().for_each(default::apply_defaults);
+    let warning = |advice: ApplyWarning| Warning {
         item: u32::try_from(advice.item).unwrap_or(u32::MAX),
         path: advice.path,
         message: advice.message,
     };
     let mut response = ApplyResponse {
-        warnings: advice::among(&objects).into_iter().map(warning).collect(),
+        warnings: advice::for_manifests(&objects).into_iter().map(warning).collect(),
         ..ApplyResponse::default()
     };
     for object in objects {
-        let there = match &cluster {
+        let existing = match &cluster {
             Some(cluster) => cluster.find(object::key(&object)).await?,
             None => None,
         };
         response.results.push(ApplyResult {
             object: Some(object),
-            outcome: match there {
+            outcome: match existing {
                 Some(_) => "configured".to_owned(),
                 None => "created".to_owned(),
             },
@@ -204,8 +206,8 @@ async fn look(
     Ok(response)
 }
 
-/// Writes objects that have no manifest in one `Apply` call.
-pub(crate) async fn send(
+/// Writes objects that have no manifest in one `ApplyArgs` call.
+pub(crate) async fn apply_objects(
     cluster: &Cluster,
     objects: Vec<Object>,
     mode: ApplyMode,
@@ -223,7 +225,7 @@ pub(crate) async fn send(
     let request = ApplyRequest {
         items,
         dry_run,
-        request_id: request_id()?,
+        request_id: new_request_id()?,
         verb: verb.to_owned(),
         ..ApplyRequest::default()
     };
@@ -233,7 +235,7 @@ pub(crate) async fn send(
 }
 
 /// Generates a random request id, so that a retry after a lost response does not write twice.
-pub(crate) fn request_id() -> Result<String, tonic::Status> {
+pub(crate) fn new_request_id() -> Result<String, tonic::Status> {
     let mut bytes = [0; 16];
     getrandom::fill(&mut bytes)
         .map_err(|error| tonic::Status::internal(format!("failed to generate a request id: {error}")))?;
@@ -241,21 +243,21 @@ pub(crate) fn request_id() -> Result<String, tonic::Status> {
 }
 
 /// Rejects kinds that only the cluster may create.
-pub(crate) fn applicable(manifests: &[Manifest]) -> Result<(), CtlError> {
+pub(crate) fn reject_cluster_managed_kinds(manifests: &[Manifest]) -> Result<(), CtlError> {
     let refused = manifests.iter().filter_map(|manifest| {
-        let message = object::kind(&manifest.object).refusal()?;
-        Some(manifest.refusal("kind", &message).to_string())
+        let message = object::kind(&manifest.object).read_only_reason()?;
+        Some(manifest.error_at("kind", &message).to_string())
     });
     let refusals: Vec<String> = refused.collect();
     if refusals.is_empty() {
         Ok(())
     } else {
-        Err(CtlError::Refused(refusals))
+        Err(CtlError::Rejected(refusals))
     }
 }
 
 /// Sets each object's namespace: from its manifest, else from `-n`, else `default`. Fails if the manifest and `-n` differ.
-pub(crate) fn place(manifests: &mut [Manifest], flag: Option<&str>) -> Result<(), CtlError> {
+pub(crate) fn assign_namespaces(manifests: &mut [Manifest], flag: Option<&str>) -> Result<(), CtlError> {
     let mut refusals = Vec::new();
     for manifest in manifests {
         if !object::kind(&manifest.object).namespaced() {
@@ -265,7 +267,7 @@ pub(crate) fn place(manifests: &mut [Manifest], flag: Option<&str>) -> Result<()
         match flag {
             Some(flag) if !own.is_empty() && own != flag => {
                 let message = format!("`{own}` differs from -n {flag}");
-                refusals.push(manifest.refusal("metadata.namespace", &message).to_string());
+                refusals.push(manifest.error_at("metadata.namespace", &message).to_string());
             }
             _ if own.is_empty() => {
                 let meta = object::meta_mut(&mut manifest.object);
@@ -277,25 +279,29 @@ pub(crate) fn place(manifests: &mut [Manifest], flag: Option<&str>) -> Result<()
     if refusals.is_empty() {
         Ok(())
     } else {
-        Err(CtlError::Refused(refusals))
+        Err(CtlError::Rejected(refusals))
     }
 }
 
 /// Converts a rejected apply into errors that start with the file, line and column of the offending field.
-pub(crate) fn refuse(cluster: &Cluster, manifests: &[Manifest], status: tonic::Status) -> CtlError {
+pub(crate) fn error_with_positions(
+    cluster: &Cluster,
+    manifests: &[Manifest],
+    status: tonic::Status,
+) -> CtlError {
     use proto::Message;
     let refusals = match Refusals::decode(status.details()) {
         Ok(refusals) if !refusals.refusals.is_empty() => refusals.refusals,
-        _ => return cluster.error(status),
+        _ => return cluster.convert_status(status),
     };
-    let lines = error::lines(&status)
+    let lines = error::status_messages(&status)
         .into_iter()
         .zip(&refusals)
         .map(|(line, refusal)| match manifests.get(refusal.item as usize) {
             None => line,
             Some(manifest) => {
                 let at = manifest.position(&refusal.path);
-                let shown = target::shown(&object::key(&manifest.object));
+                let shown = target::display_key(&object::key(&manifest.object));
                 let subject = if refusal.path.is_empty() {
                     format!("{shown}: ")
                 } else {
@@ -304,7 +310,7 @@ pub(crate) fn refuse(cluster: &Cluster, manifests: &[Manifest], status: tonic::S
                 format!("{}:{}:{}: {subject}{line}", manifest.file, at.line, at.column)
             }
         });
-    CtlError::Refused(lines.collect())
+    CtlError::Rejected(lines.collect())
 }
 
 #[cfg(test)]
@@ -325,7 +331,7 @@ mod tests {
             std::fs::write(&path, text).unwrap();
             let file = path.to_str().unwrap();
             let words = ["ctl", "--config", "/nowhere/config", "apply", dry_run, file].map(OsString::from);
-            let arguments = crate::words::read(&words).unwrap();
+            let arguments = crate::words::parse(&words).unwrap();
             runtime.block_on(crate::run(arguments, &mut Output::new()))
         };
         let map = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: a}\n";

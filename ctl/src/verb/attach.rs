@@ -12,7 +12,7 @@ use crate::output::Output;
 use crate::{pods, target};
 
 #[derive(Args)]
-pub(crate) struct Attach {
+pub(crate) struct AttachArgs {
     /// Pod, such as web-1 or pod/web-1; or a workload, such as deploy/web, to use one of its pods
     #[arg(required = true, value_name = "POD")]
     pod: String,
@@ -28,23 +28,25 @@ pub(crate) struct Attach {
 }
 
 /// Stays attached until the container exits, and returns its exit code. If `ctl` exits first, the container keeps running.
-pub(crate) async fn run(args: Attach, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
-    let name = pods::find(cluster, &args.pod, out).await?;
+pub(crate) async fn run(args: AttachArgs, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
+    let name = pods::resolve_pod(cluster, &args.pod, out).await?;
     let key = target::key(Kind::Pod, &cluster.namespace, name.clone());
     // A user who may attach may lack permission to read pods. The actual call reports all other errors.
     let pod = cluster.get(key).await.ok().and_then(object::into::<Pod>);
-    let container = pod.as_ref().and_then(|pod| find(pod, args.container.as_deref()));
+    let container = pod
+        .as_ref()
+        .and_then(|pod| find_container(pod, args.container.as_deref()));
     let (has_input, has_terminal) =
         container.map_or((true, true), |container| (container.stdin, container.tty));
     if args.stdin && !has_input {
-        return Err(CtlError::refused(format!(
+        return Err(CtlError::rejected(format!(
             "the container has no standard input: it needs `stdin: true` in the manifest of pod/{name}"
         )));
     }
     if args.tty && !has_terminal {
         out.note("the container has no terminal: it needs `tty: true`");
     }
-    let container = pods::container(cluster, &name, args.container, out).await?;
+    let container = pods::resolve_container(cluster, &name, args.container, out).await?;
     let start = ExecStart {
         pod: Some(PodRef {
             namespace: cluster.namespace.clone(),
@@ -56,18 +58,18 @@ pub(crate) async fn run(args: Attach, cluster: &Cluster, out: &mut Output) -> Re
         tty: args.tty && has_terminal,
         ..ExecStart::default()
     };
-    exec::talk(cluster, start, out).await
+    exec::run_session(cluster, start, out).await
 }
 
 /// Attaches to a pod that has a single container.
-pub(super) async fn to(
+pub(super) async fn attach_to_pod(
     cluster: &Cluster,
     pod: &str,
     stdin: bool,
     tty: bool,
     out: &mut Output,
 ) -> Result<(), CtlError> {
-    let args = Attach {
+    let args = AttachArgs {
         pod: pod.to_owned(),
         container: None,
         stdin,
@@ -76,7 +78,7 @@ pub(super) async fn to(
     run(args, cluster, out).await
 }
 
-fn find<'a>(pod: &'a Pod, named: Option<&str>) -> Option<&'a Container> {
+fn find_container<'a>(pod: &'a Pod, named: Option<&str>) -> Option<&'a Container> {
     let spec = pod.spec.as_ref()?;
     let name = named.or_else(|| wellknown::default_container(pod).map(|(name, _)| name))?;
     let all = spec.init_containers.iter().chain(&spec.containers);

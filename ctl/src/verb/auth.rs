@@ -21,41 +21,41 @@ use crate::output::{Output, Table};
 use crate::target;
 
 /// The prefix of a node's identity in its certificate.
-const NODE: &str = "system:node:";
+const NODE_IDENTITY_PREFIX: &str = "system:node:";
 
 #[derive(clap::Args)]
-pub(crate) struct Auth {
+pub(crate) struct AuthArgs {
     #[command(subcommand)]
-    verb: Verb,
+    verb: AuthCommand,
 }
 
 #[derive(Subcommand)]
-enum Verb {
+enum AuthCommand {
     /// Generate a key and a client certificate for a user, and write them to a configuration file
-    Issue(Issue),
+    Issue(IssueArgs),
     /// Replace the key and certificate of your context, and update its CA
     Renew,
     /// Replace the cluster's CA without downtime
-    RotateCa(rotate::RotateCa),
+    RotateCa(rotate::RotateCaArgs),
     /// Revoke all certificates or tokens issued so far to a user, node or ServiceAccount
-    Revoke(Revoke),
+    Revoke(RevokeArgs),
     /// List the identities whose certificates or tokens are revoked
     Revocations,
     /// Check whether RBAC allows an action
-    CanI(CanI),
+    CanI(CanIArgs),
     /// Show your user name, groups and credential expiry
     Whoami,
 }
 
 #[derive(clap::Args)]
-struct Issue {
+struct IssueArgs {
     /// User name: letters, digits and `-._@:+/`
     name: String,
     /// Group of the user; may be repeated
     #[arg(long = "group", value_name = "GROUP")]
     groups: Vec<String>,
     /// Lifetime of the certificate, at most one year
-    #[arg(long, default_value = "30d", value_name = "DURATION", value_parser = age::parse)]
+    #[arg(long, default_value = "30d", value_name = "DURATION", value_parser = age::parse_duration)]
     ttl: u64,
     /// Configuration file to create; it must not exist [default: NAME.yaml]
     #[arg(short = 'f', long, value_name = "FILE", conflicts_with = "add_context")]
@@ -66,14 +66,14 @@ struct Issue {
 }
 
 #[derive(clap::Args)]
-struct Revoke {
+struct RevokeArgs {
     /// The identity to revoke. A ServiceAccount is looked up in the selected namespace
     #[arg(value_name = "USER | node/NAME | serviceaccount/NAME")]
     whose: String,
 }
 
 #[derive(clap::Args)]
-struct CanI {
+struct CanIArgs {
     /// RBAC verb, such as get, list, create or delete
     #[arg(required_unless_present = "list")]
     verb: Option<String>,
@@ -102,25 +102,25 @@ struct CanI {
 
 /// Runs `ctl auth`. `config` is the user's own configuration file, and `used` is the file that `cluster` was loaded from.
 pub(crate) async fn run(
-    args: Auth,
+    args: AuthArgs,
     cluster: &Cluster,
     config: &std::path::Path,
     used: &std::path::Path,
     out: &mut Output,
 ) -> Result<(), CtlError> {
     match args.verb {
-        Verb::Issue(args) => issue(args, cluster, config, out).await,
-        Verb::Renew => renew(cluster, used, out).await,
-        Verb::RotateCa(args) => rotate::run(args, cluster, out).await,
-        Verb::Revoke(args) => revoke(args, cluster, out).await,
-        Verb::Revocations => revocations(cluster, out).await,
-        Verb::CanI(args) => can_i(args, cluster, out).await,
-        Verb::Whoami => whoami(cluster, out).await,
+        AuthCommand::Issue(args) => issue(args, cluster, config, out).await,
+        AuthCommand::Renew => renew(cluster, used, out).await,
+        AuthCommand::RotateCa(args) => rotate::run(args, cluster, out).await,
+        AuthCommand::Revoke(args) => revoke(args, cluster, out).await,
+        AuthCommand::Revocations => list_revocations(cluster, out).await,
+        AuthCommand::CanI(args) => can_i(args, cluster, out).await,
+        AuthCommand::Whoami => whoami(cluster, out).await,
     }
 }
 
 async fn issue(
-    args: Issue,
+    args: IssueArgs,
     cluster: &Cluster,
     config: &std::path::Path,
     out: &mut Output,
@@ -128,50 +128,54 @@ async fn issue(
     let file = args.file.unwrap_or_else(|| PathBuf::from(file_name(&args.name)));
     // Checked first, so that no certificate is issued that cannot be saved.
     if args.add_context.is_none() && file.exists() {
-        return Err(CtlError::refused(format!(
+        return Err(CtlError::rejected(format!(
             "{} exists; choose another file with -f",
             file.display()
         )));
     }
-    let (key, csr) = new_key()?;
+    let (key, csr) = generate_key_and_csr()?;
     let request = IssueCertificateRequest {
         csr,
         name: args.name.clone(),
         groups: args.groups,
         ttl_seconds: u32::try_from(args.ttl).unwrap_or(u32::MAX),
     };
-    let answer = cluster
-        .once(request, async |mut api, request| {
+    let response = cluster
+        .call_once(request, async |mut api, request| {
             api.issue_certificate(request).await
         })
         .await
-        .map_err(|status| cluster.error(status))?;
-    let expires = answer.expires.as_ref().map(age::stamp).unwrap_or_default();
+        .map_err(|status| cluster.convert_status(status))?;
+    let expires = response
+        .expires
+        .as_ref()
+        .map(age::format_timestamp)
+        .unwrap_or_default();
     let context = |name: String| Context {
         name,
-        endpoints: answer.endpoints.clone(),
-        ca: answer.ca.clone(),
-        cert: answer.certificate.clone(),
+        endpoints: response.endpoints.clone(),
+        ca: response.ca.clone(),
+        cert: response.certificate.clone(),
         key: key.clone(),
         ..Context::default()
     };
     if let Some(name) = args.add_context {
-        let mut mine = Config::read(config)?;
-        if mine.contexts.iter().any(|known| known.name == name) {
-            return Err(CtlError::refused(format!(
+        let mut own_config = Config::read(config)?;
+        if own_config.contexts.iter().any(|known| known.name == name) {
+            return Err(CtlError::rejected(format!(
                 "context {name} already exists; delete it with `ctl config delete-context {name}`"
             )));
         }
-        mine.contexts.push(context(name.clone()));
-        mine.write(config)?;
+        own_config.contexts.push(context(name.clone()));
+        own_config.write(config)?;
         return out.line(format_args!(
             "context {name} is user {}, until {expires}; `ctl config use-context {name}` makes it current",
             args.name
         ));
     }
-    let mut theirs = Config::default();
-    theirs.adopt(context(args.name.clone()));
-    theirs.write(&file)?;
+    let mut user_config = Config::default();
+    user_config.set_current_context(context(args.name.clone()));
+    user_config.write(&file)?;
     out.line(format_args!(
         "{} is for user {}, until {expires}: hand it over on a safe way; `ctl config import` takes it",
         file.display(),
@@ -180,35 +184,39 @@ async fn issue(
 }
 
 /// Generates a private key (PEM) and a certificate signing request (DER). The private key never leaves this machine.
-fn new_key() -> Result<(String, Vec<u8>), CtlError> {
-    let failed = |cause: rcgen::Error| CtlError::refused(format!("failed to generate a key: {cause}"));
+fn generate_key_and_csr() -> Result<(String, Vec<u8>), CtlError> {
+    let failed = |cause: rcgen::Error| CtlError::rejected(format!("failed to generate a key: {cause}"));
     let key = KeyPair::generate().map_err(failed)?;
-    let asked = CertificateParams::default().serialize_request(&key);
-    Ok((key.serialize_pem(), asked.map_err(failed)?.der().to_vec()))
+    let csr = CertificateParams::default().serialize_request(&key);
+    Ok((key.serialize_pem(), csr.map_err(failed)?.der().to_vec()))
 }
 
 async fn renew(cluster: &Cluster, config: &std::path::Path, out: &mut Output) -> Result<(), CtlError> {
-    let (key, csr) = new_key()?;
+    let (key, csr) = generate_key_and_csr()?;
     let request = RenewCertificateRequest { csr };
-    let answer = cluster
+    let response = cluster
         .call(request, async |mut api, request| {
             api.renew_certificate(request).await
         })
         .await
-        .map_err(|status| cluster.error(status))?;
-    let mut mine = Config::read(config)?;
+        .map_err(|status| cluster.convert_status(status))?;
+    let mut own_config = Config::read(config)?;
     let name = &cluster.context;
-    let Some(context) = mine.contexts.iter_mut().find(|known| known.name == *name) else {
-        return Err(CtlError::refused(format!(
+    let Some(context) = own_config.contexts.iter_mut().find(|known| known.name == *name) else {
+        return Err(CtlError::rejected(format!(
             "context {name} is no longer in {}",
             config.display()
         )));
     };
-    context.ca = answer.ca;
-    context.cert = answer.certificate;
+    context.ca = response.ca;
+    context.cert = response.certificate;
     context.key = key;
-    mine.write(config)?;
-    let expires = answer.expires.as_ref().map(age::stamp).unwrap_or_default();
+    own_config.write(config)?;
+    let expires = response
+        .expires
+        .as_ref()
+        .map(age::format_timestamp)
+        .unwrap_or_default();
     out.line(format_args!("context {name} is renewed, until {expires}"))
 }
 
@@ -217,11 +225,11 @@ fn file_name(user: &str) -> String {
     format!("{}.yaml", user.replace(['/', ':'], "-"))
 }
 
-async fn revoke(args: Revoke, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
+async fn revoke(args: RevokeArgs, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     let whose = &args.whose;
     let (identity, what, back) = match whose.split_once('/') {
         Some(("node", node)) => (
-            format!("{NODE}{node}"),
+            format!("{NODE_IDENTITY_PREFIX}{node}"),
             "certificates",
             format!("to let it join again: ctl token create --name {node}"),
         ),
@@ -245,26 +253,26 @@ async fn revoke(args: Revoke, cluster: &Cluster, out: &mut Output) -> Result<(),
             api.revoke_certificates(request).await
         })
         .await
-        .map_err(|status| cluster.error(status))?;
+        .map_err(|status| cluster.convert_status(status))?;
     out.line(format_args!(
         "the {what} of {whose} are refused from now on; {back}"
     ))
 }
 
-async fn revocations(cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
-    let answer = cluster
+async fn list_revocations(cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
+    let response = cluster
         .call(ListRevocationsRequest {}, async |mut api, request| {
             api.list_revocations(request).await
         })
         .await
-        .map_err(|status| cluster.error(status))?;
+        .map_err(|status| cluster.convert_status(status))?;
     let mut table = Table::new(["WHOSE", "ISSUED-UNTIL", "KEPT-UNTIL"]);
-    for revocation in answer.revocations {
+    for revocation in response.revocations {
         let identity = &revocation.identity;
         let whose = identity
-            .strip_prefix(NODE)
+            .strip_prefix(NODE_IDENTITY_PREFIX)
             .map_or_else(|| identity.clone(), |node| format!("node/{node}"));
-        let stamp = |time: Option<&_>| time.map(age::stamp).unwrap_or_default();
+        let stamp = |time: Option<&_>| time.map(age::format_timestamp).unwrap_or_default();
         table.row(vec![
             whose,
             stamp(revocation.issued_until.as_ref()),
@@ -274,21 +282,21 @@ async fn revocations(cluster: &Cluster, out: &mut Output) -> Result<(), CtlError
     out.table(&table)
 }
 
-async fn can_i(args: CanI, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
+async fn can_i(args: CanIArgs, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     let (Some(verb), Some(resource)) = (args.verb, args.resource) else {
         return rules::list(args.user, args.groups, cluster, out).await;
     };
     let (resource, name) = resource.split_once('/').unwrap_or((&resource, ""));
-    let meant = target::resource(resource);
+    let parsed = target::parse_rbac_resource(resource);
     let part = match args.subresource.as_str() {
         "" => String::new(),
         part => format!("/{part}"),
     };
     let request = ReviewAccessRequest {
         verb,
-        group: meant.group,
-        resource: format!("{}{part}", meant.resource),
-        namespace: match args.all_namespaces || !meant.namespaced {
+        group: parsed.group,
+        resource: format!("{}{part}", parsed.resource),
+        namespace: match args.all_namespaces || !parsed.namespaced {
             true => String::new(),
             false => cluster.namespace.clone(),
         },
@@ -296,35 +304,39 @@ async fn can_i(args: CanI, cluster: &Cluster, out: &mut Output) -> Result<(), Ct
         user: args.user.unwrap_or_default(),
         groups: args.groups,
     };
-    let answer = cluster
+    let response = cluster
         .call(request, async |mut api, request| api.review_access(request).await)
         .await
-        .map_err(|status| cluster.error(status))?;
+        .map_err(|status| cluster.convert_status(status))?;
     // As in kubectl, the output is `yes` or `no`, and the exit code matches it.
-    if answer.allowed {
+    if response.allowed {
         return match args.quiet {
             true => Ok(()),
-            false => out.line(format_args!("yes - {}", answer.reason)),
+            false => out.line(format_args!("yes - {}", response.reason)),
         };
     }
     if !args.quiet {
-        out.line(format_args!("no - {}", answer.reason))?;
+        out.line(format_args!("no - {}", response.reason))?;
     }
     Err(CtlError::Exited(1))
 }
 
 async fn whoami(cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
-    let answer = cluster
+    let response = cluster
         .call(WhoAmIRequest {}, async |mut api, request| {
             api.who_am_i(request).await
         })
         .await
-        .map_err(|status| cluster.error(status))?;
+        .map_err(|status| cluster.convert_status(status))?;
     let mut table = Table::new(["ATTRIBUTE", "VALUE"]);
-    let expires = answer.expires.as_ref().map(age::stamp).unwrap_or_default();
+    let expires = response
+        .expires
+        .as_ref()
+        .map(age::format_timestamp)
+        .unwrap_or_default();
     for (attribute, value) in [
-        ("Username", answer.name),
-        ("Groups", answer.groups.join(", ")),
+        ("Username", response.name),
+        ("Groups", response.groups.join(", ")),
         ("Good until", expires),
     ] {
         table.row(vec![attribute.to_owned(), value]);
@@ -337,7 +349,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_users_file_is_in_this_directory() {
+    fn default_file_name_has_no_slash() {
         assert_eq!(file_name("team/ann@example.com"), "team-ann@example.com.yaml");
     }
 }

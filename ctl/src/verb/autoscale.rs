@@ -9,12 +9,12 @@ use proto::v1::{
 
 use crate::cluster::Cluster;
 use crate::error::CtlError;
-use crate::made::Made;
+use crate::made::CreateOptions;
 use crate::output::Output;
 use crate::target;
 
 #[derive(clap::Args)]
-pub(crate) struct Autoscale {
+pub(crate) struct AutoscaleArgs {
     /// Workload to scale, such as deployment/web
     #[arg(required = true, value_name = "KIND/NAME", num_args = 1..=2)]
     target: Vec<String>,
@@ -37,27 +37,27 @@ pub(crate) struct Autoscale {
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
     #[command(flatten)]
-    made: Made,
+    made: CreateOptions,
 }
 
 /// Creates the autoscaler. Fails if it already exists.
 pub(crate) async fn run(
-    args: Autoscale,
+    args: AutoscaleArgs,
     open: impl FnOnce() -> Result<Cluster, CtlError>,
     namespace: Option<&str>,
     out: &mut Output,
 ) -> Result<(), CtlError> {
-    let object = args.object()?;
+    let object = args.build_autoscaler()?;
     args.made
         .create("autoscale", vec![object], open, namespace, out)
         .await?;
     Ok(())
 }
 
-impl Autoscale {
-    fn object(&self) -> Result<Object, CtlError> {
-        let scaled = target::one(&self.target, "")?;
-        let kind = target::kind(&scaled.kind)?;
+impl AutoscaleArgs {
+    fn build_autoscaler(&self) -> Result<Object, CtlError> {
+        let scaled = target::parse_single(&self.target, "")?;
+        let kind = target::parse_kind(&scaled.kind)?;
         let percent = self.cpu_percent.map(|percent| format!("{percent}%"));
         let wanted = [
             ("cpu", self.cpu.clone().or(percent)),
@@ -65,7 +65,7 @@ impl Autoscale {
         ];
         let metrics = wanted
             .into_iter()
-            .filter_map(|(name, amount)| Some(metric(name, &amount?)));
+            .filter_map(|(name, amount)| Some(resource_metric(name, &amount?)));
         Ok(object::from(HorizontalPodAutoscaler {
             metadata: Some(ObjectMeta {
                 name: self.name.clone().unwrap_or_else(|| scaled.name.clone()),
@@ -88,7 +88,7 @@ impl Autoscale {
 }
 
 /// Builds a resource metric from a percentage or a quantity. The server validates the quantity.
-fn metric(name: &str, amount: &str) -> MetricSpec {
+fn resource_metric(name: &str, amount: &str) -> MetricSpec {
     let share = amount.strip_suffix('%').and_then(|percent| percent.parse().ok());
     let target = match share {
         Some(percent) => MetricTarget {
@@ -123,15 +123,15 @@ mod tests {
     use super::*;
 
     #[derive(Parser)]
-    struct Line {
+    struct TestCli {
         #[command(flatten)]
-        args: Autoscale,
+        args: AutoscaleArgs,
     }
 
-    fn made(line: &str) -> (Vec<String>, HorizontalPodAutoscalerSpec) {
+    fn build_and_validate(line: &str) -> (Vec<String>, HorizontalPodAutoscalerSpec) {
         let words = ["ctl"].into_iter().chain(line.split(' '));
-        let mut object = Line::parse_from(words).args.object().unwrap();
-        default::object(&mut object);
+        let mut object = TestCli::parse_from(words).args.build_autoscaler().unwrap();
+        default::apply_defaults(&mut object);
         let wrong = validate::object(&object).into_iter().map(|error| error.path);
         let wrong = wrong.collect();
         let autoscaler: HorizontalPodAutoscaler = object::into(object).unwrap();
@@ -139,18 +139,19 @@ mod tests {
     }
 
     #[test]
-    fn words_say_what_a_manifest_would() {
-        let (wrong, spec) = made("deployment web --min 2 --max 10 --cpu-percent 70 --memory 1Gi");
+    fn flags_build_the_expected_autoscaler() {
+        let (wrong, spec) =
+            build_and_validate("deployment web --min 2 --max 10 --cpu-percent 70 --memory 1Gi");
         assert_eq!(wrong, Vec::<String>::new());
         assert_eq!(
             (spec.min_replicas, spec.max_replicas, spec.metrics.len()),
             (Some(2), 10, 2)
         );
-        let (wrong, spec) = made("sts/db --max 3");
+        let (wrong, spec) = build_and_validate("sts/db --max 3");
         assert_eq!((wrong.len(), spec.metrics.len()), (0, 1));
-        let (wrong, _) = made("deploy/web --max 3 --cpu much");
+        let (wrong, _) = build_and_validate("deploy/web --max 3 --cpu much");
         assert_eq!(wrong, ["spec.metrics[0].resource.target.averageValue"]);
-        let (wrong, _) = made("job/web --max 3");
+        let (wrong, _) = build_and_validate("job/web --max 3");
         assert_eq!(wrong, ["spec.scaleTargetRef.kind"]);
     }
 }

@@ -4,8 +4,8 @@ use std::io::{BufWriter, Write};
 use std::path::{Path, PathBuf};
 
 use backup::format::{Chunk, Writer};
-use backup::key::Fresh;
-use backup::target::Target;
+use backup::key::GeneratedKey;
+use backup::target::AtomicFile;
 use model::Kind;
 use rpc::v1::backup_part::Part;
 use rpc::v1::{BackupEnd, BackupPart, BackupRequest, BackupStart, KindCount, RestoreResponse};
@@ -15,7 +15,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 use crate::age;
-use crate::backup::check::{self, Checked};
+use crate::backup::check::{self, VerifiedBackup};
 use crate::backup::{key_error, read_key};
 use crate::cluster::Cluster;
 use crate::error::CtlError;
@@ -25,7 +25,7 @@ use crate::output::{Output, Table};
 const PARTS_MAX: usize = 4;
 
 #[derive(clap::Args)]
-pub(crate) struct Backup {
+pub(crate) struct BackupArgs {
     /// Backup file to write
     #[arg(value_name = "FILE")]
     file: PathBuf,
@@ -41,7 +41,7 @@ pub(crate) struct Backup {
 }
 
 #[derive(clap::Args)]
-pub(crate) struct Verify {
+pub(crate) struct VerifyArgs {
     /// Backup file to verify
     #[arg(value_name = "FILE")]
     file: PathBuf,
@@ -51,7 +51,7 @@ pub(crate) struct Verify {
 }
 
 #[derive(clap::Args)]
-pub(crate) struct Restore {
+pub(crate) struct RestoreArgs {
     /// Backup file to restore
     #[arg(value_name = "FILE")]
     file: PathBuf,
@@ -61,20 +61,20 @@ pub(crate) struct Restore {
 }
 
 /// The source of a new backup's key.
-enum Source<'a> {
+enum KeySource<'a> {
     File(Key),
-    Fresh(Fresh, &'a Path),
+    Fresh(GeneratedKey, &'a Path),
 }
 
-impl<'a> Source<'a> {
-    fn of(args: &'a Backup, out: &mut Output) -> Result<Self, CtlError> {
+impl<'a> KeySource<'a> {
+    fn from_args(args: &'a BackupArgs, out: &mut Output) -> Result<Self, CtlError> {
         match (&args.key_file, &args.new_key_file) {
             (Some(path), _) => Ok(Self::File(read_key(path, out)?)),
-            (None, Some(path)) if path.exists() => Err(CtlError::refused(format!(
+            (None, Some(path)) if path.exists() => Err(CtlError::rejected(format!(
                 "{} exists: use it with --key-file, or pass another path to --new-key-file",
                 path.display()
             ))),
-            (None, Some(path)) => Ok(Self::Fresh(Fresh::make(), path)),
+            (None, Some(path)) => Ok(Self::Fresh(GeneratedKey::generate(), path)),
             (None, None) => Err(CtlError::Usage(
                 "a backup contains every Secret of the cluster, so it is always encrypted: pass a key with --key-file \
                  KEY, or generate one with --new-key-file KEY. Store the key separately from the backup: \
@@ -93,26 +93,26 @@ impl<'a> Source<'a> {
 }
 
 /// Runs `ctl cluster backup`.
-pub(crate) async fn backup(args: Backup, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
+pub(crate) async fn backup(args: BackupArgs, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     let path = &args.file;
     if path.exists() && !args.force {
-        return Err(CtlError::refused(format!(
+        return Err(CtlError::rejected(format!(
             "{} exists; use --force to overwrite it",
             path.display()
         )));
     }
-    let source = Source::of(&args, out)?;
+    let source = KeySource::from_args(&args, out)?;
     let key = source.key();
-    let answer = cluster
+    let response = cluster
         .call(BackupRequest {}, async |mut api, request| {
             api.backup(request).await
         })
         .await;
-    let mut parts = answer.map_err(|status| cluster.error(status))?;
-    let Some(Part::Start(start)) = next(&mut parts, cluster).await? else {
-        return Err(CtlError::refused("the cluster sent a backup without a header"));
+    let mut parts = response.map_err(|status| cluster.convert_status(status))?;
+    let Some(Part::Start(start)) = next_part(&mut parts, cluster).await? else {
+        return Err(CtlError::rejected("the cluster sent a backup without a header"));
     };
-    if let Source::Fresh(fresh, path) = &source {
+    if let KeySource::Fresh(fresh, path) = &source {
         fresh.write(path).map_err(key_error)?;
         out.note(format_args!(
             "the key is in {}: store it separately from the backup, which cannot be restored without it",
@@ -120,7 +120,7 @@ pub(crate) async fn backup(args: Backup, cluster: &Cluster, out: &mut Output) ->
         ));
     }
     let failed = || format!("failed to write {}", path.display());
-    let (target, file) = Target::create(path).map_err(CtlError::io(failed()))?;
+    let (target, file) = AtomicFile::create(path).map_err(CtlError::io(failed()))?;
     let writer = Writer::begin(BufWriter::new(file), &key, &start).map_err(CtlError::io(failed()))?;
     let written = receive(&mut parts, writer, cluster, &failed).await?;
     written
@@ -129,10 +129,10 @@ pub(crate) async fn backup(args: Backup, cluster: &Cluster, out: &mut Output) ->
         .and_then(|file| file.sync_all()) // otherwise the rename could reach the disk before the data
         .map_err(CtlError::io(failed()))?;
     // The file is read back, as a restore would read it, before it can replace an older backup.
-    let checked = check::file(target.temporary(), Some(&key))?;
+    let checked = check::verify_file(target.temporary(), Some(&key))?;
     let placed = match args.force {
         true => target.replace(),
-        false => target.place(),
+        false => target.persist_noclobber(),
     };
     placed.map_err(CtlError::io(failed()))?;
     out.line(format_args!(
@@ -140,7 +140,7 @@ pub(crate) async fn backup(args: Backup, cluster: &Cluster, out: &mut Output) ->
         start.cluster_id,
         start.revision,
         path.display(),
-        objects(&start.counts),
+        total_objects(&start.counts),
         checked.bytes,
         checked.key
     ))?;
@@ -163,13 +163,13 @@ async fn receive<W: Write>(
 ) -> Result<W, CtlError> {
     let mut count = 0;
     loop {
-        match next(parts, cluster).await? {
+        match next_part(parts, cluster).await? {
             Some(Part::Records(records)) => writer.chunk(records).map_err(CtlError::io(failed()))?,
             Some(Part::End(BackupEnd { parts })) if parts == count => {
                 return writer.finish().map_err(CtlError::io(failed()));
             }
             _ => {
-                return Err(CtlError::refused(
+                return Err(CtlError::rejected(
                     "the backup stream was interrupted; run the backup again",
                 ));
             }
@@ -178,19 +178,22 @@ async fn receive<W: Write>(
     }
 }
 
-async fn next(parts: &mut Streaming<BackupPart>, cluster: &Cluster) -> Result<Option<Part>, CtlError> {
-    let message = parts.message().await.map_err(|status| cluster.error(status))?;
+async fn next_part(parts: &mut Streaming<BackupPart>, cluster: &Cluster) -> Result<Option<Part>, CtlError> {
+    let message = parts
+        .message()
+        .await
+        .map_err(|status| cluster.convert_status(status))?;
     Ok(message.and_then(|message| message.part))
 }
 
 /// Runs `ctl cluster verify`, which needs no cluster.
-pub(crate) fn verify(args: &Verify, out: &mut Output) -> Result<(), CtlError> {
+pub(crate) fn verify(args: &VerifyArgs, out: &mut Output) -> Result<(), CtlError> {
     let key = match &args.key_file {
         Some(path) => Some(read_key(path, out)?),
         None => None,
     };
-    let checked = check::file(&args.file, key.as_ref())?;
-    print(&checked, out)?;
+    let checked = check::verify_file(&args.file, key.as_ref())?;
+    print_summary(&checked, out)?;
     let verdict = match (key, checked.warning()) {
         (Some(_), None) => {
             "The backup is whole: every part opens, and together they are the state of a cluster."
@@ -204,9 +207,12 @@ pub(crate) fn verify(args: &Verify, out: &mut Output) -> Result<(), CtlError> {
     out.line(verdict)
 }
 
-fn print(checked: &Checked, out: &mut Output) -> Result<(), CtlError> {
+fn print_summary(checked: &VerifiedBackup, out: &mut Output) -> Result<(), CtlError> {
     let start = &checked.start;
-    let time = start.time.as_ref().map_or_else(|| "-".to_owned(), age::stamp);
+    let time = start
+        .time
+        .as_ref()
+        .map_or_else(|| "-".to_owned(), age::format_timestamp);
     for (name, value) in [
         ("Cluster", start.cluster_id.clone()),
         ("Revision", start.revision.to_string()),
@@ -225,12 +231,12 @@ fn print(checked: &Checked, out: &mut Output) -> Result<(), CtlError> {
     out.table(&table)
 }
 
-fn objects(counts: &[KindCount]) -> u64 {
+fn total_objects(counts: &[KindCount]) -> u64 {
     counts.iter().fold(0, |sum, of| sum.saturating_add(of.count))
 }
 
 /// Runs `ctl cluster restore`.
-pub(crate) async fn restore(args: Restore, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
+pub(crate) async fn restore(args: RestoreArgs, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     let Some(path) = &args.key_file else {
         return Err(CtlError::Usage(
             "a backup is encrypted: pass its key with --key-file KEY".to_owned(),
@@ -238,43 +244,43 @@ pub(crate) async fn restore(args: Restore, cluster: &Cluster, out: &mut Output) 
     };
     let key = read_key(path, out)?;
     // The whole file is verified before any chunk is sent.
-    let Checked { start, .. } = check::file(&args.file, Some(&key))?;
+    let VerifiedBackup { start, .. } = check::verify_file(&args.file, Some(&key))?;
     let (parts, stream) = mpsc::channel(PARTS_MAX);
     let stream = ReceiverStream::new(stream);
-    let answer = cluster.once(stream, async |mut api, stream| api.restore(stream).await);
-    let (sent, answer) = tokio::join!(send(&args.file, &key, parts), answer);
+    let response = cluster.call_once(stream, async |mut api, stream| api.restore(stream).await);
+    let (sent, response) = tokio::join!(send_backup(&args.file, &key, parts), response);
     sent?;
-    let restored: RestoreResponse = answer.map_err(|status| failed(cluster, status))?;
+    let restored: RestoreResponse = response.map_err(|status| restore_error(cluster, status))?;
     out.line(format_args!(
         "cluster {} as of revision {} is restored: {} objects, at revision {} now",
         start.cluster_id,
         start.revision,
-        objects(&restored.counts),
+        total_objects(&restored.counts),
         restored.revision
     ))?;
     out.note("Join each node again with a new token and its old name; pods stay pending until then. Certificates of the old cluster are not valid in this one.");
     Ok(())
 }
 
-fn failed(cluster: &Cluster, status: Status) -> CtlError {
-    match cluster.error(status) {
-        CtlError::Refused(mut lines) => {
+fn restore_error(cluster: &Cluster, status: Status) -> CtlError {
+    match cluster.convert_status(status) {
+        CtlError::Rejected(mut lines) => {
             lines.push(
                 "nothing was restored, unless the connection was lost at the very end: check with `ctl get`"
                     .to_owned(),
             );
-            CtlError::Refused(lines)
+            CtlError::Rejected(lines)
         }
         other => other,
     }
 }
 
 /// Streams the backup. Returns `Ok` if the cluster stops reading, because the call's status then has the cause.
-async fn send(path: &Path, key: &Key, parts: mpsc::Sender<BackupPart>) -> Result<(), CtlError> {
+async fn send_backup(path: &Path, key: &Key, parts: mpsc::Sender<BackupPart>) -> Result<(), CtlError> {
     let mut reader = check::open(path, Some(key))?;
     let start: BackupStart = reader.start().clone();
-    let tell = async |part| parts.send(BackupPart { part: Some(part) }).await.is_ok();
-    if !tell(Part::Start(start)).await {
+    let send_part = async |part| parts.send(BackupPart { part: Some(part) }).await.is_ok();
+    if !send_part(Part::Start(start)).await {
         return Ok(());
     }
     let mut count = 0;
@@ -282,11 +288,11 @@ async fn send(path: &Path, key: &Key, parts: mpsc::Sender<BackupPart>) -> Result
         let part = match reader.next_chunk() {
             Ok(Some(Chunk::Records(records))) => Part::Records(records),
             Ok(None) => Part::End(BackupEnd { parts: count }),
-            Ok(Some(Chunk::Sealed)) => return Err(CtlError::refused("the backup could not be decrypted")),
-            Err(cause) => return Err(check::about(path, &cause.into())),
+            Ok(Some(Chunk::Sealed)) => return Err(CtlError::rejected("the backup could not be decrypted")),
+            Err(cause) => return Err(check::error_with_path(path, &cause.into())),
         };
         let ended = matches!(part, Part::End(_));
-        if !tell(part).await || ended {
+        if !send_part(part).await || ended {
             return Ok(());
         }
         count += 1;

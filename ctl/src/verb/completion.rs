@@ -3,13 +3,18 @@
 use crate::error::CtlError;
 
 #[derive(clap::Args)]
-pub(crate) struct Completion {
+pub(crate) struct CompletionArgs {
     /// Shell to generate the script for
     shell: clap_complete::Shell,
 }
 
 /// Prints the script.
-pub(crate) fn run(args: &Completion) -> Result<(), CtlError> {
-    clap_complete::generate(args.shell, &mut crate::command(), "ctl", &mut std::io::stdout());
+pub(crate) fn run(args: &CompletionArgs) -> Result<(), CtlError> {
+    clap_complete::generate(
+        args.shell,
+        &mut crate::full_command(),
+        "ctl",
+        &mut std::io::stdout(),
+    );
     Ok(())
 }

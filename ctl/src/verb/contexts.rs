@@ -11,13 +11,13 @@ use crate::error::CtlError;
 use crate::output::{Output, Table};
 
 #[derive(clap::Args)]
-pub(crate) struct ConfigVerb {
+pub(crate) struct ConfigArgs {
     #[command(subcommand)]
-    verb: Verb,
+    verb: ConfigCommand,
 }
 
 #[derive(Subcommand)]
-enum Verb {
+enum ConfigCommand {
     /// List the contexts
     #[command(visible_alias = "list")]
     GetContexts,
@@ -46,10 +46,10 @@ enum Verb {
 }
 
 /// Runs `ctl config`. `path` is the user's own configuration file, and `used` is the file that API calls use.
-pub(crate) fn run(args: ConfigVerb, path: &Path, used: &Path, out: &mut Output) -> Result<(), CtlError> {
+pub(crate) fn run(args: ConfigArgs, path: &Path, used: &Path, out: &mut Output) -> Result<(), CtlError> {
     let mut config = Config::read(path)?;
     match args.verb {
-        Verb::GetContexts => {
+        ConfigCommand::GetContexts => {
             let mut table = Table::new(["CURRENT", "NAME", "ENDPOINTS"]);
             for context in &config.contexts {
                 let current = if context.name == config.current { "*" } else { "" };
@@ -61,38 +61,38 @@ pub(crate) fn run(args: ConfigVerb, path: &Path, used: &Path, out: &mut Output) 
             }
             out.table(&table)
         }
-        Verb::CurrentContext => {
+        ConfigCommand::CurrentContext => {
             let current = Config::read(used)?.context(None, used)?.name.clone();
             out.line(current)
         }
-        Verb::Kubeconfig { name } => {
+        ConfigCommand::Kubeconfig { name } => {
             let known = Config::read(used)?;
-            let written = kubeconfig::of(known.context(name.as_deref(), used)?)?;
+            let written = kubeconfig::from_context(known.context(name.as_deref(), used)?)?;
             out.line(model::write::value_yaml(&written).trim_end())
         }
-        Verb::UseContext { name } => {
+        ConfigCommand::UseContext { name } => {
             config.context(Some(&name), path)?;
             config.current.clone_from(&name);
             config.write(path)?;
             out.line(format_args!("context {name} is current"))
         }
-        Verb::DeleteContext { name } => {
+        ConfigCommand::DeleteContext { name } => {
             config.context(Some(&name), path)?;
-            config.forget(&name);
+            config.remove_context(&name);
             config.write(path)?;
             out.line(format_args!("context {name} forgotten"))
         }
-        Verb::Import { file } => {
+        ConfigCommand::Import { file } => {
             let other = Config::read(&file)?;
             if other.contexts.is_empty() {
-                return Err(CtlError::refused(format!(
+                return Err(CtlError::rejected(format!(
                     "{}: the file contains no contexts",
                     file.display()
                 )));
             }
             for context in other.contexts {
                 out.line(format_args!("context {} taken over", context.name))?;
-                config.adopt(context);
+                config.set_current_context(context);
             }
             config.write(path)
         }

@@ -7,31 +7,35 @@ use crate::error::CtlError;
 use crate::output::Output;
 
 #[derive(clap::Args)]
-pub(crate) struct Cordon {
+pub(crate) struct CordonArgs {
     /// Nodes to mark as unschedulable; their running pods are not affected
     #[arg(required = true, value_name = "NODE")]
     nodes: Vec<String>,
 }
 
 #[derive(clap::Args)]
-pub(crate) struct Uncordon {
+pub(crate) struct UncordonArgs {
     /// Nodes to mark as schedulable
     #[arg(required = true, value_name = "NODE")]
     nodes: Vec<String>,
 }
 
 /// Runs `ctl cordon`.
-pub(crate) async fn cordon(args: Cordon, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
-    set(cluster, &args.nodes, true, out).await
+pub(crate) async fn cordon(args: CordonArgs, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
+    set_unschedulable(cluster, &args.nodes, true, out).await
 }
 
 /// Runs `ctl uncordon`.
-pub(crate) async fn uncordon(args: Uncordon, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
-    set(cluster, &args.nodes, false, out).await
+pub(crate) async fn uncordon(
+    args: UncordonArgs,
+    cluster: &Cluster,
+    out: &mut Output,
+) -> Result<(), CtlError> {
+    set_unschedulable(cluster, &args.nodes, false, out).await
 }
 
 /// Sets `unschedulable` on all nodes in one transaction.
-pub(crate) async fn set(
+pub(crate) async fn set_unschedulable(
     cluster: &Cluster,
     nodes: &[String],
     unschedulable: bool,
@@ -49,14 +53,14 @@ pub(crate) async fn set(
         nodes: nodes.clone(),
         unschedulable,
     };
-    let answer = cluster
+    let response = cluster
         .call(request, async |mut api, request| {
             api.set_schedulable(request).await
         })
         .await
-        .map_err(|status| cluster.error(status))?;
+        .map_err(|status| cluster.convert_status(status))?;
     let word = if unschedulable { "cordoned" } else { "uncordoned" };
-    for (node, result) in nodes.iter().zip(&answer.results) {
+    for (node, result) in nodes.iter().zip(&response.results) {
         let already = if result.outcome == "unchanged" {
             "already "
         } else {

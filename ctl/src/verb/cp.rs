@@ -11,25 +11,25 @@ use rpc::v1::{ExecEnd, ExecInput, ExecStart, PodRef};
 use tokio::sync::mpsc;
 
 use super::exec;
-use crate::archive::{self, Target, Unpacked};
+use crate::archive::{self, Destination, UnpackReport};
 use crate::cluster::Cluster;
 use crate::error::CtlError;
 use crate::output::Output;
 use crate::pods;
 
 /// Archive chunks that are buffered between the container and the disk.
-const PIECES_MAX: usize = 8;
+const CHUNKS_MAX: usize = 8;
 /// The size of an archive chunk.
-const PIECE_BYTES: usize = 32 << 10;
+const CHUNK_BYTES: usize = 32 << 10;
 /// Bytes of the remote program's standard error that are kept for the error message.
-const SAID_BYTES_MAX: usize = 4 << 10;
+const STDERR_BYTES_MAX: usize = 4 << 10;
 /// The longest symlink chain that is followed, as in Linux.
 const LINKS_MAX: usize = 40;
 /// The exec command name of the node's copy helper (`agent/runtime/oci/src/files.rs`).
-const FILES: &str = "bulkhead:files";
+const COPY_HELPER: &str = "bulkhead:files";
 
 #[derive(clap::Args)]
-pub(crate) struct Copy {
+pub(crate) struct CopyArgs {
     /// Source file or directory: a local path, POD:PATH or NAMESPACE/POD:PATH
     #[arg(value_name = "FROM")]
     from: String,
@@ -46,29 +46,29 @@ pub(crate) struct Copy {
 
 /// The source or destination of a copy: a local path or a path in a container.
 #[derive(Debug, PartialEq, Eq)]
-enum Place<'a> {
-    Here(&'a Path),
-    There {
+enum Location<'a> {
+    Local(&'a Path),
+    Remote {
         namespace: Option<&'a str>,
         pod: &'a str,
         path: &'a str,
     },
 }
 
-impl Place<'_> {
+impl Location<'_> {
     /// Parses an argument. A path with a colon is local if it starts with `.` or `/`, as in `./a:b`.
-    fn of(text: &str) -> Place<'_> {
+    fn parse(text: &str) -> Location<'_> {
         let Some((pod, path)) = text.split_once(':').filter(|_| !text.starts_with(['.', '/'])) else {
-            return Place::Here(Path::new(text));
+            return Location::Local(Path::new(text));
         };
         match pod.split_once('/') {
             // A prefix that is a kind keeps its usual meaning, as in `pod/web-1` and `deploy/web`.
-            Some((before, name)) if model::Kind::parse(before).is_err() => Place::There {
+            Some((before, name)) if model::Kind::parse(before).is_err() => Location::Remote {
                 namespace: Some(before),
                 pod: name,
                 path,
             },
-            _ => Place::There {
+            _ => Location::Remote {
                 namespace: None,
                 pod,
                 path,
@@ -78,12 +78,12 @@ impl Place<'_> {
 }
 
 /// Copies from or to a container, depending on which argument names a pod.
-pub(crate) async fn run(args: Copy, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
+pub(crate) async fn run(args: CopyArgs, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     let usage = |text: &str| Err(CtlError::Usage(text.to_owned()));
-    let (namespace, pod, path) = match (Place::of(&args.from), Place::of(&args.to)) {
-        (Place::Here(_), Place::There { namespace, pod, path })
-        | (Place::There { namespace, pod, path }, Place::Here(_)) => (namespace, pod, path),
-        (Place::Here(_), Place::Here(_)) => {
+    let (namespace, pod, path) = match (Location::parse(&args.from), Location::parse(&args.to)) {
+        (Location::Local(_), Location::Remote { namespace, pod, path })
+        | (Location::Remote { namespace, pod, path }, Location::Local(_)) => (namespace, pod, path),
+        (Location::Local(_), Location::Local(_)) => {
             return usage("the source or the destination must be in a container: write it as POD:PATH");
         }
         _ => {
@@ -101,30 +101,31 @@ pub(crate) async fn run(args: Copy, cluster: &Cluster, out: &mut Output) -> Resu
         container: args.container.clone().unwrap_or_default(),
     };
     if namespace.is_none() {
-        target.name = pods::find(cluster, pod, out).await?;
-        target.container = pods::container(cluster, &target.name, args.container.clone(), out).await?;
+        target.name = pods::resolve_pod(cluster, pod, out).await?;
+        target.container =
+            pods::resolve_container(cluster, &target.name, args.container.clone(), out).await?;
     }
-    let mut there = There {
+    let mut there = RemoteContainer {
         cluster,
         pod: target,
         packer: Packer::Node,
     };
-    let is_directory = there.find_packer(path).await?;
-    match Place::of(&args.from) {
-        Place::Here(from) => {
+    let is_directory = there.probe_directory(path).await?;
+    match Location::parse(&args.from) {
+        Location::Local(from) => {
             let into = if is_directory {
                 format!("{}/", path.trim_end_matches('/'))
             } else {
                 path.to_owned()
             };
-            there.send(from, &into, args.no_preserve, out).await
+            there.upload(from, &into, args.no_preserve, out).await
         }
-        Place::There { .. } => there.fetch(path, Path::new(&args.to), out).await,
+        Location::Remote { .. } => there.download(path, Path::new(&args.to), out).await,
     }
 }
 
 /// Splits a container path into directory and name. The name is `None` if the path refers to the directory's content.
-fn split(path: &str) -> (String, Option<&str>) {
+fn split_remote_path(path: &str) -> (String, Option<&str>) {
     let trimmed = path.trim_end_matches('/');
     let (directory, name) = match trimmed.rsplit_once('/') {
         Some(("", name)) => ("/", name),
@@ -132,13 +133,13 @@ fn split(path: &str) -> (String, Option<&str>) {
         None => (".", trimmed),
     };
     match name {
-        "" | "." | ".." => (plain(path), None),
-        name => (plain(directory), Some(name)),
+        "" | "." | ".." => (escape_leading_dash(path), None),
+        name => (escape_leading_dash(directory), Some(name)),
     }
 }
 
 /// Prefixes `./` to a path that a program would parse as an option.
-fn plain(path: &str) -> String {
+fn escape_leading_dash(path: &str) -> String {
     match path.starts_with('-') {
         true => format!("./{path}"),
         false => path.to_owned(),
@@ -146,7 +147,7 @@ fn plain(path: &str) -> String {
 }
 
 /// The container side of a copy.
-struct There<'a> {
+struct RemoteContainer<'a> {
     cluster: &'a Cluster,
     pod: PodRef,
     packer: Packer,
@@ -162,70 +163,79 @@ enum Packer {
 impl Packer {
     fn pack(&self, directory: &str, what: &str) -> Vec<String> {
         match self {
-            Packer::Node => words(&[FILES, "pack", directory, what]),
-            Packer::Tar(_) => words(&["tar", "-cf", "-", "-C", directory, what]),
+            Packer::Node => to_strings(&[COPY_HELPER, "pack", directory, what]),
+            Packer::Tar(_) => to_strings(&["tar", "-cf", "-", "-C", directory, what]),
         }
     }
 
-    fn unpack(&self, directory: &str, is_new: bool) -> Vec<String> {
+    fn unpack(&self, directory: &str, reset_mtime: bool) -> Vec<String> {
         let (mut command, new) = match self {
-            Packer::Node => (words(&[FILES, "unpack", directory]), "new"),
-            Packer::Tar(_) => (words(&["tar", "-xf", "-", "-C", directory]), "-m"),
+            Packer::Node => (to_strings(&[COPY_HELPER, "unpack", directory]), "new"),
+            Packer::Tar(_) => (to_strings(&["tar", "-xf", "-", "-C", directory]), "-m"),
         };
-        command.extend(is_new.then(|| new.to_owned()));
+        command.extend(reset_mtime.then(|| new.to_owned()));
         command
     }
 }
 
-fn words(words: &[&str]) -> Vec<String> {
+fn to_strings(words: &[&str]) -> Vec<String> {
     words.iter().map(|word| (*word).to_owned()).collect()
 }
 
 /// The exit status and standard error of a program in the container.
-struct Ended {
+struct ExecResult {
     end: ExecEnd,
-    said: String,
+    stderr: String,
 }
 
-impl There<'_> {
+impl RemoteContainer<'_> {
     /// Returns whether `path` is a directory in the container. Falls back to `tar` if the node's helper cannot run this check.
-    async fn find_packer(&mut self, path: &str) -> Result<bool, CtlError> {
-        let answer = self
-            .run(words(&[FILES, "is-directory", path]), None, None)
+    async fn probe_directory(&mut self, path: &str) -> Result<bool, CtlError> {
+        let result = self
+            .run(to_strings(&[COPY_HELPER, "is-directory", path]), None, None)
             .await?;
-        let ExecEnd { exit_code, error } = &answer.end;
+        let ExecEnd { exit_code, error } = &result.end;
         if error.is_empty() && matches!(exit_code, 0 | 1) {
-            return Ok(answer.is_well());
+            return Ok(result.is_success());
         }
         self.packer = Packer::Tar(match error.as_str() {
             "" => format!("it exited with code {exit_code}"),
             error => error.to_owned(),
         });
-        let answer = self.run(words(&["test", "-d", &plain(path)]), None, None).await?;
-        Ok(answer.is_well())
+        let result = self
+            .run(
+                to_strings(&["test", "-d", &escape_leading_dash(path)]),
+                None,
+                None,
+            )
+            .await?;
+        Ok(result.is_success())
     }
 
-    async fn fetch(&self, path: &str, to: &Path, out: &mut Output) -> Result<(), CtlError> {
-        let (_, asked) = split(path);
-        let into = local(to, asked).map_err(CtlError::io(format!("cannot copy to {}", to.display())))?;
+    async fn download(&self, path: &str, to: &Path, out: &mut Output) -> Result<(), CtlError> {
+        let (_, requested_name) = split_remote_path(path);
+        let into = local_destination(to, requested_name)
+            .map_err(CtlError::io(format!("cannot copy to {}", to.display())))?;
         let mut path = path.to_owned();
         for _ in 0..LINKS_MAX {
-            let (directory, name) = split(&path);
+            let (directory, name) = split_remote_path(&path);
             let what = name.map_or_else(|| ".".to_owned(), |name| format!("./{name}"));
             let command = self.packer.pack(&directory, &what);
-            let (sender, pieces) = mpsc::channel(PIECES_MAX);
+            let (sender, chunks) = mpsc::channel(CHUNKS_MAX);
             let (top, into) = (name.map(str::to_owned), into.clone());
             let unpacking = tokio::task::spawn_blocking(move || {
-                archive::unpack(Pieces::new(pieces), top.as_deref(), &into)
+                archive::unpack(ChunkReader::new(chunks), top.as_deref(), &into)
             });
             let ended = self.run(command, None, Some(sender)).await?;
             let unpacked = unpacking
                 .await
-                .map_err(|error| CtlError::refused(error.to_string()))?;
+                .map_err(|error| CtlError::rejected(error.to_string()))?;
             // The packer's error comes first, because it explains a truncated archive.
-            self.check(&ended, &path)?;
-            let Unpacked { left_out, is_link_to } =
-                unpacked.map_err(|error| CtlError::refused(error.to_string()))?;
+            self.check_exit(&ended, &path)?;
+            let UnpackReport {
+                skipped: left_out,
+                root_symlink_target: is_link_to,
+            } = unpacked.map_err(|error| CtlError::rejected(error.to_string()))?;
             for one in left_out {
                 out.note(format_args!("left out: {one}"));
             }
@@ -234,21 +244,27 @@ impl There<'_> {
                 Some(link) => path = Path::new(&directory).join(link).display().to_string(),
             }
         }
-        Err(CtlError::refused(format!(
+        Err(CtlError::rejected(format!(
             "{path}: too many levels of symbolic links"
         )))
     }
 
     /// Copies a local path into the container. A `path` that ends with a slash is the directory to copy into.
-    async fn send(&self, from: &Path, path: &str, is_new: bool, out: &mut Output) -> Result<(), CtlError> {
+    async fn upload(
+        &self,
+        from: &Path,
+        path: &str,
+        reset_mtime: bool,
+        out: &mut Output,
+    ) -> Result<(), CtlError> {
         let failed = || CtlError::io(format!("cannot copy {}", from.display()));
         let whole = fs::canonicalize(from).map_err(failed())?;
         let own = from.file_name().or_else(|| whole.file_name());
         let own = own.map(|name| name.to_string_lossy().into_owned());
         let is_directory = path.ends_with('/');
-        let (directory, name) = match split(path) {
+        let (directory, name) = match split_remote_path(path) {
             (directory, Some(name)) if !is_directory => (directory, Some(name.to_owned())),
-            _ => (plain(path), own),
+            _ => (escape_leading_dash(path), own),
         };
         let Some(name) = name else {
             return Err(CtlError::Usage(format!(
@@ -256,27 +272,27 @@ impl There<'_> {
                 from.display()
             )));
         };
-        let command = self.packer.unpack(&directory, is_new);
-        let (sender, pieces) = mpsc::channel(PIECES_MAX);
+        let command = self.packer.unpack(&directory, reset_mtime);
+        let (sender, chunks) = mpsc::channel(CHUNKS_MAX);
         let original = from.to_owned();
         let packing = tokio::task::spawn_blocking(move || {
-            let mut sink = io::BufWriter::with_capacity(PIECE_BYTES, Sink(sender));
+            let mut sink = io::BufWriter::with_capacity(CHUNK_BYTES, ChunkWriter(sender));
             archive::pack(&original, &name, &mut sink)
         });
-        let ended = self.run(command, Some(pieces), None).await?;
+        let ended = self.run(command, Some(chunks), None).await?;
         let packed = packing
             .await
-            .map_err(|error| CtlError::refused(error.to_string()))?;
+            .map_err(|error| CtlError::rejected(error.to_string()))?;
         match packed {
             Ok(left_out) => {
-                self.check(&ended, path)?;
+                self.check_exit(&ended, path)?;
                 for one in left_out {
                     out.note(format_args!("left out: {one}"));
                 }
             }
             // The program exited before the end of its input, so its error explains the broken pipe.
-            Err(error) if error.kind() == io::ErrorKind::BrokenPipe && !ended.is_well() => {
-                self.check(&ended, path)?;
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe && !ended.is_success() => {
+                self.check_exit(&ended, path)?;
             }
             Err(error) => return Err(failed()(error)),
         }
@@ -289,20 +305,22 @@ impl There<'_> {
         command: Vec<String>,
         input: Option<mpsc::Receiver<Vec<u8>>>,
         output: Option<mpsc::Sender<Vec<u8>>>,
-    ) -> Result<Ended, CtlError> {
+    ) -> Result<ExecResult, CtlError> {
         let start = ExecStart {
             pod: Some(self.pod.clone()),
             command,
             stdin: input.is_some(),
             ..ExecStart::default()
         };
-        let failed = |status| self.cluster.error(status);
-        let (to, mut frames) = exec::open(self.cluster, &start, None).await.map_err(failed)?;
-        if let Some(mut pieces) = input {
+        let failed = |status| self.cluster.convert_status(status);
+        let (to, mut frames) = exec::open_stream(self.cluster, &start, None)
+            .await
+            .map_err(failed)?;
+        if let Some(mut chunks) = input {
             let to = to.clone();
             tokio::spawn(async move {
                 let frame = |input| ExecInput { input: Some(input) };
-                while let Some(piece) = pieces.recv().await {
+                while let Some(piece) = chunks.recv().await {
                     if to.send(frame(Input::Stdin(piece))).await.is_err() {
                         return; // the program has exited and reports the cause
                     }
@@ -311,7 +329,7 @@ impl There<'_> {
                 drop(to.send(frame(Input::CloseStdin(true))).await);
             });
         }
-        let mut said = Vec::new();
+        let mut stderr = Vec::new();
         let mut ended = None;
         while let Some(frame) = frames.message().await.map_err(failed)? {
             match frame.output {
@@ -323,35 +341,35 @@ impl There<'_> {
                     }
                 }
                 Some(Frame::Stderr(bytes)) => {
-                    let room = SAID_BYTES_MAX.saturating_sub(said.len()).min(bytes.len());
-                    said.extend_from_slice(&bytes[..room]);
+                    let room = STDERR_BYTES_MAX.saturating_sub(stderr.len()).min(bytes.len());
+                    stderr.extend_from_slice(&bytes[..room]);
                 }
                 Some(Frame::End(end)) => ended = Some(end),
                 None => {}
             }
         }
         drop(to);
-        Ok(Ended {
+        Ok(ExecResult {
             // If the stream was abandoned early, the side that abandoned it reports the cause.
             end: ended.unwrap_or_default(),
-            said: String::from_utf8_lossy(&said).trim().to_owned(),
+            stderr: String::from_utf8_lossy(&stderr).trim().to_owned(),
         })
     }
 
     /// Returns an error if the program failed.
-    fn check(&self, ended: &Ended, path: &str) -> Result<(), CtlError> {
-        if ended.is_well() {
+    fn check_exit(&self, ended: &ExecResult, path: &str) -> Result<(), CtlError> {
+        if ended.is_success() {
             return Ok(());
         }
         let PodRef { name, container, .. } = &self.pod;
-        let Ended { end, said } = ended;
+        let ExecResult { end, stderr: said } = ended;
         if let (Packer::Tar(why), false) = (&self.packer, end.error.is_empty()) {
             let of = if container.is_empty() {
                 String::new()
             } else {
                 format!(" {container}")
             };
-            return Err(CtlError::refused(format!(
+            return Err(CtlError::rejected(format!(
                 "the container{of} of pod/{name} can run neither the node's copy helper ({why}) nor tar ({}); \
                  `ctl debug {name} --image busybox --target CONTAINER` adds a container that has tar and sees the target's files under /proc/1/root",
                 end.error
@@ -361,37 +379,37 @@ impl There<'_> {
             ("", "") => format!("the copy failed with exit code {}", end.exit_code),
             ("", said) | (said, _) => said.to_owned(),
         };
-        Err(CtlError::refused(format!("pod/{name}:{path}: {said}")))
+        Err(CtlError::rejected(format!("pod/{name}:{path}: {said}")))
     }
 }
 
-impl Ended {
-    fn is_well(&self) -> bool {
+impl ExecResult {
+    fn is_success(&self) -> bool {
         self.end.exit_code == 0 && self.end.error.is_empty()
     }
 }
 
 /// Resolves the local destination of a download: an existing directory to copy into, or a new name.
-fn local(to: &Path, name: Option<&str>) -> io::Result<Target> {
+fn local_destination(to: &Path, name: Option<&str>) -> io::Result<Destination> {
     let is_directory = to.is_dir();
     let Some(name) = name else {
         // Copies the content of a directory.
         if !is_directory {
             fs::create_dir(to)?;
         }
-        return Ok(Target {
+        return Ok(Destination {
             directory: to.to_owned(),
             name: None,
         });
     };
     if is_directory {
-        return Ok(Target {
+        return Ok(Destination {
             directory: to.to_owned(),
             name: Some(name.into()),
         });
     }
     let parent = to.parent().filter(|parent| !parent.as_os_str().is_empty());
-    let target = Target {
+    let target = Destination {
         directory: parent.map_or_else(|| PathBuf::from("."), Path::to_owned),
         name: to.file_name().map(ToOwned::to_owned),
     };
@@ -403,19 +421,19 @@ fn local(to: &Path, name: Option<&str>) -> io::Result<Target> {
 }
 
 /// Adapts a channel of chunks to `Read`. It blocks, so it needs its own thread.
-struct Pieces {
+struct ChunkReader {
     rest: mpsc::Receiver<Vec<u8>>,
     piece: io::Cursor<Vec<u8>>,
 }
 
-impl Pieces {
+impl ChunkReader {
     fn new(rest: mpsc::Receiver<Vec<u8>>) -> Self {
         let piece = io::Cursor::new(Vec::new());
         Self { rest, piece }
     }
 }
 
-impl Read for Pieces {
+impl Read for ChunkReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         loop {
             let count = self.piece.read(buffer)?;
@@ -431,9 +449,9 @@ impl Read for Pieces {
 }
 
 /// Adapts a channel of chunks to `Write`. It blocks, so it needs its own thread.
-struct Sink(mpsc::Sender<Vec<u8>>);
+struct ChunkWriter(mpsc::Sender<Vec<u8>>);
 
-impl Write for Sink {
+impl Write for ChunkWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let sent = self.0.blocking_send(bytes.to_vec());
         sent.map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe))?;
@@ -450,21 +468,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_sides_are_told_apart_as_kubectl_does() {
-        let there = |namespace, pod, path| Place::There { namespace, pod, path };
+    fn local_and_remote_paths_are_parsed_as_in_kubectl() {
+        let there = |namespace, pod, path| Location::Remote { namespace, pod, path };
         for (text, place) in [
             ("web-1:/tmp/a", there(None, "web-1", "/tmp/a")),
             ("shop/web-1:/tmp/a", there(Some("shop"), "web-1", "/tmp/a")),
             ("deploy/web:a:b", there(None, "deploy/web", "a:b")),
-            ("./a:b", Place::Here(Path::new("./a:b"))),
-            ("a", Place::Here(Path::new("a"))),
+            ("./a:b", Location::Local(Path::new("./a:b"))),
+            ("a", Location::Local(Path::new("a"))),
         ] {
-            assert_eq!(Place::of(text), place, "{text}");
+            assert_eq!(Location::parse(text), place, "{text}");
         }
     }
 
     #[test]
-    fn a_path_in_a_container_is_a_name_in_a_directory_or_its_content() {
+    fn remote_path_splits_into_directory_and_name() {
         for (path, directory, name) in [
             ("/var/log/web.log", "/var/log", Some("web.log")),
             ("/etc/", "/", Some("etc")),
@@ -473,19 +491,22 @@ mod tests {
             ("/", "/", None),
             ("/data/.", "/data/.", None),
         ] {
-            assert_eq!(split(path), (directory.to_owned(), name), "{path}");
+            assert_eq!(split_remote_path(path), (directory.to_owned(), name), "{path}");
         }
     }
 
     #[test]
-    fn a_copy_goes_into_a_directory_or_gets_a_name() {
+    fn destination_is_an_existing_directory_or_a_new_name() {
         let here = tempfile::tempdir().unwrap();
-        let at = |name: &str| Target {
+        let at = |name: &str| Destination {
             directory: here.path().to_owned(),
             name: Some(name.into()),
         };
-        assert_eq!(local(here.path(), Some("a")).unwrap(), at("a"));
-        assert_eq!(local(&here.path().join("b"), Some("a")).unwrap(), at("b"));
-        assert!(local(&here.path().join("b/c"), Some("a")).is_err());
+        assert_eq!(local_destination(here.path(), Some("a")).unwrap(), at("a"));
+        assert_eq!(
+            local_destination(&here.path().join("b"), Some("a")).unwrap(),
+            at("b")
+        );
+        assert!(local_destination(&here.path().join("b/c"), Some("a")).is_err());
     }
 }

@@ -22,46 +22,46 @@ use rpc::v1::CreateServiceAccountTokenRequest;
 use crate::age;
 use crate::cluster::Cluster;
 use crate::error::CtlError;
-use crate::files::Files;
-use crate::made::Made;
+use crate::files::ManifestFiles;
+use crate::made::CreateOptions;
 use crate::output::Output;
 use crate::verb::apply;
 
 #[derive(clap::Args)]
-pub(crate) struct Create {
+pub(crate) struct CreateArgs {
     #[command(flatten)]
-    files: Files,
+    files: ManifestFiles,
     #[command(flatten)]
-    made: Made,
+    made: CreateOptions,
     #[command(subcommand)]
-    verb: Option<Verb>,
+    verb: Option<CreateCommand>,
 }
 
 #[derive(Subcommand)]
-enum Verb {
+enum CreateCommand {
     /// Request a token for a ServiceAccount and print it; it cannot be shown again
-    Token(Token),
+    Token(TokenArgs),
     #[command(flatten)]
-    Object(Words),
+    Object(ObjectCommand),
 }
 
 /// The subcommands that build an object from arguments, with kubectl's names and flags.
 #[derive(Subcommand)]
-enum Words {
+enum ObjectCommand {
     /// Create a Namespace
     #[command(visible_alias = "ns")]
-    Namespace(Bare),
+    Namespace(NameOnlyArgs),
     /// Create a ServiceAccount
     #[command(name = "serviceaccount", visible_alias = "sa")]
-    Account(Bare),
+    Account(NameOnlyArgs),
     /// Create a ConfigMap from literals, files or directories
     #[command(name = "configmap", visible_alias = "cm")]
-    Map(data::Map),
+    Map(data::ConfigMapArgs),
     /// Create a Secret
-    Secret(data::SecretVerb),
+    Secret(data::SecretArgs),
     /// Create a StorageClass whose volumes are directories on the node of their first pod
     #[command(name = "storageclass", visible_alias = "sc")]
-    Class(Bare),
+    Class(NameOnlyArgs),
     /// Create a Deployment that runs an image
     #[command(visible_alias = "deploy")]
     Deployment(deployment::DeploymentArgs),
@@ -72,7 +72,7 @@ enum Words {
     CronJob(cron_job::CronJobArgs),
     /// Create a Service that selects the pods with the label app=NAME
     #[command(visible_alias = "svc")]
-    Service(service::ServiceVerb),
+    Service(service::ServiceArgs),
     /// Create an Ingress that routes HTTP requests to Services by host and path
     #[command(visible_alias = "ing")]
     Ingress(ingress::IngressArgs),
@@ -100,19 +100,19 @@ enum Words {
 
 /// The arguments for a kind that needs only a name.
 #[derive(clap::Args)]
-struct Bare {
+struct NameOnlyArgs {
     /// Name of the new object
     name: String,
     #[command(flatten)]
-    made: Made,
+    made: CreateOptions,
 }
 
 #[derive(clap::Args)]
-struct Token {
+struct TokenArgs {
     /// Name of the ServiceAccount
     name: String,
     /// Lifetime of the token, from 10 minutes to one day
-    #[arg(long, default_value = "1h", value_name = "DURATION", value_parser = age::parse)]
+    #[arg(long, default_value = "1h", value_name = "DURATION", value_parser = age::parse_duration)]
     duration: u64,
     /// Kind of the object whose deletion invalidates the token
     #[arg(long, value_name = "KIND", value_parser = ["Pod"], requires = "bound_object_name")]
@@ -127,7 +127,7 @@ struct Token {
 
 /// Runs `ctl create`.
 pub(crate) async fn run(
-    args: Create,
+    args: CreateArgs,
     open: impl FnOnce() -> Result<Cluster, CtlError>,
     namespace: Option<&str>,
     out: &mut Output,
@@ -138,56 +138,59 @@ pub(crate) async fn run(
                 "name a manifest: `ctl create -f FILE`, or use a subcommand: see `ctl create --help`";
             return Err(CtlError::Usage(message.to_owned()));
         }
-        return manifests(&args.files, &args.made, open, namespace, out).await;
+        return create_from_manifests(&args.files, &args.made, open, namespace, out).await;
     };
-    let (object, made) = match verb {
-        Verb::Token(args) => return token(args, &open()?, out).await,
-        Verb::Object(Words::Job(job::JobArgs {
+    let (object, options) = match verb {
+        CreateCommand::Token(args) => return create_token(args, &open()?, out).await,
+        CreateCommand::Object(ObjectCommand::Job(job::JobArgs {
             from: Some(from),
             name,
-            made,
+            made: options,
             ..
         })) => {
             let cluster = open()?;
-            let job = cron_job::run_of(&cluster, &from, &name).await?;
-            made.create("create", vec![job], || Ok(cluster), namespace, out)
+            let job = cron_job::instantiate(&cluster, &from, &name).await?;
+            options
+                .create("create", vec![job], || Ok(cluster), namespace, out)
                 .await?;
             return Ok(());
         }
-        Verb::Object(words) => words.made()?,
+        CreateCommand::Object(words) => words.build()?,
     };
-    made.create("create", vec![object], open, namespace, out).await?;
+    options
+        .create("create", vec![object], open, namespace, out)
+        .await?;
     Ok(())
 }
 
-impl Words {
+impl ObjectCommand {
     /// Returns the object, without a namespace, and the dry-run and output flags.
-    fn made(self) -> Result<(Object, Made), CtlError> {
-        let bare = |kind, args: Bare| (object::named(kind, "", &args.name), args.made);
+    fn build(self) -> Result<(Object, CreateOptions), CtlError> {
+        let bare = |kind, args: NameOnlyArgs| (object::with_key(kind, "", &args.name), args.made);
         Ok(match self {
             Self::Namespace(args) => bare(Kind::Namespace, args),
             Self::Account(args) => bare(Kind::ServiceAccount, args),
-            Self::Class(args) => (object::from(storage_class::local(&args.name)), args.made),
-            Self::Map(args) => (args.object()?, args.made),
-            Self::Secret(args) => args.verb.made()?,
-            Self::Deployment(args) => (args.object()?, args.made),
-            Self::Job(args) => (args.object(), args.made),
-            Self::CronJob(args) => (args.object(), args.made),
-            Self::Service(args) => args.made()?,
-            Self::Ingress(args) => (args.object()?, args.made),
-            Self::Priority(args) => (args.object(), args.made),
-            Self::Budget(args) => (args.object()?, args.made),
-            Self::Quota(args) => (args.object()?, args.made),
-            Self::Role(args) => (args.object()?, args.made),
-            Self::ClusterRole(args) => (args.object()?, args.made),
-            Self::RoleBinding(args) => (args.object()?, args.made),
-            Self::ClusterRoleBinding(args) => (args.object()?, args.made),
+            Self::Class(args) => (object::from(storage_class::local_class(&args.name)), args.made),
+            Self::Map(args) => (args.build()?, args.made),
+            Self::Secret(args) => args.verb.build()?,
+            Self::Deployment(args) => (args.build()?, args.made),
+            Self::Job(args) => (args.build(), args.made),
+            Self::CronJob(args) => (args.build(), args.made),
+            Self::Service(args) => args.build()?,
+            Self::Ingress(args) => (args.build()?, args.made),
+            Self::Priority(args) => (args.build(), args.made),
+            Self::Budget(args) => (args.build()?, args.made),
+            Self::Quota(args) => (args.build()?, args.made),
+            Self::Role(args) => (args.build()?, args.made),
+            Self::ClusterRole(args) => (args.build()?, args.made),
+            Self::RoleBinding(args) => (args.build()?, args.made),
+            Self::ClusterRoleBinding(args) => (args.build()?, args.made),
         })
     }
 }
 
 /// Returns metadata that has only a name.
-fn named(name: &str) -> ObjectMeta {
+fn metadata_with_name(name: &str) -> ObjectMeta {
     ObjectMeta {
         name: name.to_owned(),
         ..ObjectMeta::default()
@@ -195,29 +198,36 @@ fn named(name: &str) -> ObjectMeta {
 }
 
 /// Creates the objects of the manifests in one transaction, which fails if one of them exists.
-async fn manifests(
-    files: &Files,
-    made: &Made,
+async fn create_from_manifests(
+    files: &ManifestFiles,
+    options: &CreateOptions,
     open: impl FnOnce() -> Result<Cluster, CtlError>,
     namespace: Option<&str>,
     out: &mut Output,
 ) -> Result<(), CtlError> {
     let mut manifests = files.read(&[])?;
-    apply::applicable(&manifests)?;
-    apply::place(&mut manifests, namespace)?;
+    apply::reject_cluster_managed_kinds(&manifests)?;
+    apply::assign_namespaces(&mut manifests, namespace)?;
     let objects: Vec<Object> = manifests.iter().map(|manifest| manifest.object.clone()).collect();
-    if made.is_for_client() {
-        return made.show(&objects, out);
+    if options.is_client_dry_run() {
+        return options.print(&objects, out);
     }
     let cluster = open()?;
-    let answer = apply::send(&cluster, objects, ApplyMode::Create, "create", made.is_for_server()).await;
-    let answer = answer.map_err(|status| apply::refuse(&cluster, &manifests, status))?;
-    apply::warn(&manifests, &answer, out);
-    let created: Vec<Object> = answer.results.into_iter().filter_map(|it| it.object).collect();
-    made.show(&created, out)
+    let response = apply::apply_objects(
+        &cluster,
+        objects,
+        ApplyMode::Create,
+        "create",
+        options.is_server_dry_run(),
+    )
+    .await;
+    let response = response.map_err(|status| apply::error_with_positions(&cluster, &manifests, status))?;
+    apply::print_warnings(&manifests, &response, out);
+    let created: Vec<Object> = response.results.into_iter().filter_map(|it| it.object).collect();
+    options.print(&created, out)
 }
 
-async fn token(args: Token, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
+async fn create_token(args: TokenArgs, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     // The server would read 0 as an unset duration.
     if args.duration == 0 {
         return Err(CtlError::Usage("--duration must be greater than 0".to_owned()));
@@ -231,13 +241,13 @@ async fn token(args: Token, cluster: &Cluster, out: &mut Output) -> Result<(), C
         audiences: Vec::new(),
     };
     // The server stores no tokens, so the call can be retried after a lost response.
-    let answer = cluster
+    let response = cluster
         .call(request, async |mut api, request| {
             api.create_service_account_token(request).await
         })
         .await
-        .map_err(|status| cluster.error(status))?;
-    out.line(&answer.token)
+        .map_err(|status| cluster.convert_status(status))?;
+    out.line(&response.token)
 }
 
 #[cfg(test)]
@@ -249,7 +259,7 @@ mod tests {
     use super::*;
 
     /// Returns the object that `ctl create` builds from these arguments, as JSON. `~` stands for a space within an argument.
-    fn made(line: &str) -> Result<Value, String> {
+    fn build_object(line: &str) -> Result<Value, String> {
         let words: Vec<OsString> = format!("ctl create {line} --dry-run=client -o yaml")
             .replace(
                 " -- sleep 1 --dry-run=client -o yaml",
@@ -258,16 +268,16 @@ mod tests {
             .split_whitespace()
             .map(|word| OsString::from(word.replace('~', " ")))
             .collect();
-        let read = crate::words::read(&words).map_err(|error| error.to_string())?;
-        let crate::Verb::Create(Create {
-            verb: Some(Verb::Object(words)),
+        let read = crate::words::parse(&words).map_err(|error| error.to_string())?;
+        let crate::CtlCommand::Create(CreateArgs {
+            verb: Some(CreateCommand::Object(words)),
             ..
         }) = read.verb
         else {
             return Err("the command builds no object".to_owned());
         };
-        let (object, made) = words.made().map_err(|error| error.to_string())?;
-        assert!(made.is_for_client(), "{line}");
+        let (object, options) = words.build().map_err(|error| error.to_string())?;
+        assert!(options.is_client_dry_run(), "{line}");
         let text = model::write::yaml(&object);
         let read = model::read::manifests("made", text.as_bytes());
         assert!(read.is_ok(), "{line}: {text}: {}", read.unwrap_err());
@@ -275,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn short_forms_make_what_kubectl_makes_of_them() {
+    fn subcommands_build_the_same_objects_as_kubectl() {
         let rbac = "rbac.authorization.k8s.io";
         for (line, path, value) in [
             ("ns shop", "/kind", json!("Namespace")),
@@ -428,17 +438,17 @@ mod tests {
                 json!([{"hosts": ["a.example.com"], "secretName": "cert"}]),
             ),
         ] {
-            let object = made(line).unwrap_or_else(|error| panic!("{line}: {error}"));
+            let object = build_object(line).unwrap_or_else(|error| panic!("{line}: {error}"));
             assert_eq!(object.pointer(path), Some(&value), "{line}: {object:#}");
         }
     }
 
     #[test]
-    fn each_short_form_of_kubectl_is_here_with_its_kind() {
+    fn every_supported_kubectl_create_subcommand_exists() {
         // `kubectl create --help`, 1.34
         let words = "clusterrole clusterrolebinding configmap cronjob deployment ingress job namespace poddisruptionbudget \
              priorityclass quota role rolebinding secret service serviceaccount";
-        let command = crate::command();
+        let command = crate::full_command();
         let create = command.find_subcommand("create").unwrap();
         for word in words.split_whitespace() {
             let is_here = Kind::parse(word).is_ok();
@@ -447,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_or_not_ours_is_said() {
+    fn missing_or_unsupported_arguments_are_reported() {
         for (line, word) in [
             ("role reader --verb=get", "--resource"),
             ("pdb web --selector=app=web", "--min-available"),
@@ -468,7 +478,7 @@ mod tests {
             ("svc externalname mail", "--external-name"),
             ("pod web --image=a", "ctl run"),
         ] {
-            let error = made(line).unwrap_err();
+            let error = build_object(line).unwrap_err();
             assert!(error.contains(word), "{line}: {error}");
         }
     }

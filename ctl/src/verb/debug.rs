@@ -16,10 +16,10 @@ use crate::{pods, target, waiting};
 /// How long to wait for the container to start, including the image pull.
 const START_SECONDS: u64 = 300;
 /// Characters of the request id that make the default container name unique.
-const SUFFIX: usize = 5;
+const NAME_SUFFIX_LENGTH: usize = 5;
 
 #[derive(clap::Args)]
-pub(crate) struct Debug {
+pub(crate) struct DebugArgs {
     /// Pod, such as web-1 or pod/web-1; or a workload, such as deploy/web, to use one of its pods
     #[arg(required = true, value_name = "POD")]
     pod: String,
@@ -47,17 +47,17 @@ pub(crate) struct Debug {
 }
 
 /// Adds the container, waits until it has started, and attaches to it if `-i` or `-t` is set.
-pub(crate) async fn run(args: Debug, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
-    let name = pods::find(cluster, &args.pod, out).await?;
+pub(crate) async fn run(args: DebugArgs, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
+    let name = pods::resolve_pod(cluster, &args.pod, out).await?;
     let key = target::key(Kind::Pod, &cluster.namespace, name.clone());
     let mut pod = cluster.get(key.clone()).await?;
-    let id = apply::request_id().map_err(|status| CtlError::refused(status.message()))?;
-    let suffix: String = id.chars().take(SUFFIX).collect();
+    let id = apply::new_request_id().map_err(|status| CtlError::rejected(status.message()))?;
+    let suffix: String = id.chars().take(NAME_SUFFIX_LENGTH).collect();
     let container = args
         .container
         .clone()
         .unwrap_or_else(|| format!("debugger-{suffix}"));
-    let added = container_of(&args, &container)?;
+    let added = build_container(&args, &container)?;
     if let Some(Any::Pod(pod)) = &mut pod.object {
         let spec = pod.spec.get_or_insert_default();
         spec.ephemeral_containers.push(added);
@@ -75,10 +75,10 @@ pub(crate) async fn run(args: Debug, cluster: &Cluster, out: &mut Output) -> Res
     let response = cluster
         .call(request, async |mut api, request| api.apply(request).await)
         .await
-        .map_err(|status| cluster.error(status))?;
-    apply::warn(&[], &response, out);
+        .map_err(|status| cluster.convert_status(status))?;
+    apply::print_warnings(&[], &response, out);
     out.note(format_args!("container {container} of pod/{name}"));
-    let judge = |object: Option<&Object>| progress(object, &container);
+    let judge = |object: Option<&Object>| start_progress(object, &container);
     waiting::until(
         cluster,
         &key,
@@ -103,10 +103,10 @@ pub(crate) async fn run(args: Debug, cluster: &Cluster, out: &mut Output) -> Res
         tty: args.tty,
         ..ExecStart::default()
     };
-    exec::talk(cluster, start, out).await
+    exec::run_session(cluster, start, out).await
 }
 
-fn container_of(args: &Debug, name: &str) -> Result<Container, CtlError> {
+fn build_container(args: &DebugArgs, name: &str) -> Result<Container, CtlError> {
     let env = args.env.iter().map(|word| match word.split_once('=') {
         Some((name, value)) if !name.is_empty() => Ok(proto::v1::EnvVar {
             name: name.to_owned(),
@@ -138,7 +138,7 @@ fn container_of(args: &Debug, name: &str) -> Result<Container, CtlError> {
 }
 
 /// Returns whether the ephemeral container has started, or the reason why it is waiting.
-fn progress(pod: Option<&Object>, name: &str) -> Progress {
+fn start_progress(pod: Option<&Object>, name: &str) -> Progress {
     let Some(pod) = pod.and_then(object::of::<Pod>) else {
         return Progress::Failed("the pod was deleted".to_owned());
     };
@@ -171,9 +171,9 @@ mod tests {
     use proto::v1::{ContainerStateRunning, ContainerStatus, PodStatus};
 
     #[test]
-    fn it_is_waited_for_until_the_new_container_runs() {
+    fn wait_finishes_when_the_debug_container_runs() {
         let mut pod = Pod::default();
-        let state = |pod: &Pod| progress(Some(&object::from(pod.clone())), "debugger");
+        let state = |pod: &Pod| start_progress(Some(&object::from(pod.clone())), "debugger");
         assert_eq!(state(&pod), Progress::Waiting(String::new()));
         pod.status = Some(PodStatus {
             ephemeral_container_statuses: vec![ContainerStatus {

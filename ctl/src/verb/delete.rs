@@ -10,22 +10,22 @@ use crate::claims;
 use crate::cluster::Cluster;
 use crate::custom;
 use crate::error::CtlError;
-use crate::files::Files;
+use crate::files::ManifestFiles;
 use crate::output::Output;
-use crate::selected::Selected;
+use crate::selected::SelectionArgs;
 use crate::target;
 use crate::verb::{apply, get};
 use crate::waiting;
 
 #[derive(clap::Args)]
-pub(crate) struct Delete {
+pub(crate) struct DeleteArgs {
     /// Objects to delete: KIND/NAME..., KIND NAME..., or a kind with -l or --all
     #[arg(value_name = "KIND/NAME")]
     targets: Vec<String>,
     #[command(flatten)]
-    files: Files,
+    files: ManifestFiles,
     #[command(flatten)]
-    selected: Selected,
+    selected: SelectionArgs,
     /// How to treat dependents: delete them afterwards (`background`), delete them first (`foreground`), or keep them (`orphan`)
     #[arg(long, value_name = "HOW", default_value = "background", value_parser = ["background", "foreground", "orphan"])]
     cascade: String,
@@ -48,7 +48,7 @@ pub(crate) struct Delete {
     #[arg(long, default_value_t = true, action = clap::ArgAction::Set, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     wait: bool,
     /// How long to wait for each object; 0 waits forever
-    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = crate::age::patience)]
+    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = crate::age::parse_timeout)]
     timeout: u64,
     /// `server` runs all checks in the cluster but changes nothing
     #[arg(long, value_name = "WHERE", value_parser = ["server", "none"], default_value = "none")]
@@ -56,29 +56,29 @@ pub(crate) struct Delete {
 }
 
 /// An existing object that will be deleted.
-struct Found {
+struct DeleteTarget {
     key: Key,
     uid: String,
     /// A notice about the volume data that the deletion destroys.
-    lost: Option<String>,
+    data_loss_warning: Option<String>,
 }
 
 /// Deletes the existing objects in one transaction and waits for them. Missing objects are then reported as an error, unless
 /// `--ignore-not-found` is set.
 pub(crate) async fn run(
-    args: Delete,
+    args: DeleteArgs,
     cluster: &Cluster,
     namespace: Option<&str>,
     out: &mut Output,
 ) -> Result<(), CtlError> {
     let mut found = Vec::new();
     let mut missing = Vec::new();
-    for key in keys(&args, cluster, namespace, out).await? {
+    for key in resolve_keys(&args, cluster, namespace, out).await? {
         match cluster.find(key.clone()).await? {
-            Some(object) => found.push(Found {
+            Some(object) => found.push(DeleteTarget {
                 key,
                 uid: object::meta(&object).uid.clone(),
-                lost: claims::lost_with(cluster, &object).await?,
+                data_loss_warning: claims::data_loss_warning(cluster, &object).await?,
             }),
             None => missing.push(get::not_found(waiting::kind_of(&key)?, &key.name, &key.namespace)),
         }
@@ -94,11 +94,16 @@ pub(crate) async fn run(
     if missing.is_empty() {
         Ok(())
     } else {
-        Err(CtlError::Refused(missing))
+        Err(CtlError::Rejected(missing))
     }
 }
 
-async fn delete(args: &Delete, cluster: &Cluster, found: &[Found], out: &mut Output) -> Result<(), CtlError> {
+async fn delete(
+    args: &DeleteArgs,
+    cluster: &Cluster,
+    found: &[DeleteTarget],
+    out: &mut Output,
+) -> Result<(), CtlError> {
     let dry_run = args.dry_run == "server";
     let propagation = match args.cascade.as_str() {
         "foreground" => "Foreground",
@@ -110,7 +115,7 @@ async fn delete(args: &Delete, cluster: &Cluster, found: &[Found], out: &mut Out
         (false, true) => Some(1),
         (false, false) => args.grace_period,
     };
-    let target = |found: &Found| DeleteOp {
+    let target = |found: &DeleteTarget| DeleteOp {
         key: Some(found.key.clone()),
         uid: found.uid.clone(),
         propagation: propagation.to_owned(),
@@ -119,42 +124,42 @@ async fn delete(args: &Delete, cluster: &Cluster, found: &[Found], out: &mut Out
     let request = DeleteRequest {
         targets: found.iter().map(target).collect(),
         dry_run,
-        request_id: apply::request_id().map_err(|status| cluster.error(status))?,
+        request_id: apply::new_request_id().map_err(|status| cluster.convert_status(status))?,
         ..DeleteRequest::default()
     };
     cluster
         .call(request, async |mut api, request| api.delete(request).await)
         .await
-        .map_err(|status| cluster.error(status))?;
+        .map_err(|status| cluster.convert_status(status))?;
     let suffix = if dry_run { " (server dry run)" } else { "" };
     for one in found {
-        out.line(format_args!("{} deleted{suffix}", target::shown(&one.key)))?;
-        one.lost.iter().for_each(|lost| out.note(lost));
+        out.line(format_args!("{} deleted{suffix}", target::display_key(&one.key)))?;
+        one.data_loss_warning.iter().for_each(|lost| out.note(lost));
     }
     if dry_run || args.no_wait || !args.wait {
         return Ok(());
     }
     for one in found {
-        tell_users(cluster, &one.key, out).await?;
-        waiting::until_gone(cluster, &one.key, &one.uid, args.timeout, out).await?;
+        report_claim_users(cluster, &one.key, out).await?;
+        waiting::until_deleted(cluster, &one.key, &one.uid, args.timeout, out).await?;
     }
     Ok(())
 }
 
 /// Prints the pods that block the deletion of a PersistentVolumeClaim.
-async fn tell_users(cluster: &Cluster, key: &Key, out: &mut Output) -> Result<(), CtlError> {
+async fn report_claim_users(cluster: &Cluster, key: &Key, out: &mut Output) -> Result<(), CtlError> {
     if key.kind != Kind::PersistentVolumeClaim.as_str() {
         return Ok(());
     }
-    let pods = match claims::users(cluster, &key.namespace, &key.name).await {
+    let pods = match claims::pods_using_claim(cluster, &key.namespace, &key.name).await {
         Ok(pods) => pods,
-        Err(CtlError::Refused(_)) => return Ok(()), // the user may lack permission to list pods
+        Err(CtlError::Rejected(_)) => return Ok(()), // the user may lack permission to list pods
         Err(failed) => return Err(failed),
     };
     if !pods.is_empty() {
         out.note(format_args!(
             "{} is not deleted until these pods stop using it: {}",
-            target::shown(key),
+            target::display_key(key),
             pods.join(", ")
         ));
     }
@@ -162,45 +167,45 @@ async fn tell_users(cluster: &Cluster, key: &Key, out: &mut Output) -> Result<()
 }
 
 /// Returns whether `key` is a system namespace, which cannot be deleted.
-fn stays(key: &Key) -> bool {
-    key.kind == Kind::Namespace.as_str() && state::namespaces::stays(state::SCHEMA_LEVEL, &key.name)
+fn is_system_namespace(key: &Key) -> bool {
+    key.kind == Kind::Namespace.as_str() && state::namespaces::is_immortal(state::SCHEMA_LEVEL, &key.name)
 }
 
 /// Returns the keys to delete. Objects from manifests are deduplicated and returned in reverse order of their creation.
-async fn keys(
-    args: &Delete,
+async fn resolve_keys(
+    args: &DeleteArgs,
     cluster: &Cluster,
     namespace: Option<&str>,
     out: &mut Output,
 ) -> Result<Vec<Key>, CtlError> {
     if !args.files.filename.is_empty() {
         // Ignoring a selector would delete more than the user intended.
-        if !args.targets.is_empty() || args.selected.is_given() {
+        if !args.targets.is_empty() || args.selected.is_set() {
             let message = "either -f FILE, or names, -l SELECTOR or --all, not both";
             return Err(CtlError::Usage(message.to_owned()));
         }
         let mut manifests = args
             .files
-            .read_with(&[], async || custom::ask(cluster).await)
+            .read_with_crds(&[], async || custom::fetch_crds(cluster).await)
             .await?;
-        apply::place(&mut manifests, namespace)?;
+        apply::assign_namespaces(&mut manifests, namespace)?;
         let mut seen = BTreeSet::new();
         let keys = manifests
             .iter()
             .rev()
             .map(|manifest| object::key(&manifest.object));
-        let (staying, going): (Vec<Key>, Vec<Key>) = keys.partition(stays);
-        for key in staying {
+        let (protected, deletable): (Vec<Key>, Vec<Key>) = keys.partition(is_system_namespace);
+        for key in protected {
             // Kubernetes also keeps this object and deletes the rest of the file.
             out.note(format_args!(
                 "{} is not deleted: it is a system namespace",
-                target::shown(&key)
+                target::display_key(&key)
             ));
         }
-        return Ok(going
+        return Ok(deletable
             .into_iter()
             .filter(|key| seen.insert((key.kind.clone(), key.namespace.clone(), key.name.clone())))
             .collect());
     }
-    args.selected.keys(&args.targets, cluster).await
+    args.selected.resolve_keys(&args.targets, cluster).await
 }

@@ -22,7 +22,7 @@ use crate::verb::{events, get};
 use crate::{age, custom};
 
 #[derive(clap::Args)]
-pub(crate) struct Describe {
+pub(crate) struct DescribeArgs {
     /// Objects to describe: KIND/NAME..., KIND NAME..., or a kind for all its objects
     #[arg(required = true, value_name = "KIND/NAME")]
     targets: Vec<String>,
@@ -38,9 +38,9 @@ pub(crate) struct Describe {
 }
 
 /// Prints a description of each selected object.
-pub(crate) async fn run(args: Describe, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
+pub(crate) async fn run(args: DescribeArgs, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     let mut objects = Vec::new();
-    custom::learn(&args.targets, cluster).await?;
+    custom::fetch_crds_if_needed(&args.targets, cluster).await?;
     match target::parse(&args.targets)? {
         Targets::Named(_) if !args.selector.is_empty() => {
             let message = "name objects, or give a kind with a selector, not both";
@@ -51,7 +51,13 @@ pub(crate) async fn run(args: Describe, cluster: &Cluster, out: &mut Output) -> 
                 let key = target::key(kind, &cluster.namespace, name.clone());
                 match cluster.find(key).await? {
                     Some(object) => objects.push(object),
-                    None => return Err(CtlError::refused(get::not_found(kind, &name, &cluster.namespace))),
+                    None => {
+                        return Err(CtlError::rejected(get::not_found(
+                            kind,
+                            &name,
+                            &cluster.namespace,
+                        )));
+                    }
                 }
             }
         }
@@ -66,7 +72,7 @@ pub(crate) async fn run(args: Describe, cluster: &Cluster, out: &mut Output) -> 
                     kind: kind.as_str().to_owned(),
                     namespace,
                     labels: args.selector.clone(),
-                    fields: kind.fields(""),
+                    fields: kind.field_selector(""),
                 };
                 objects.extend(cluster.list(&query).await?.items);
             }
@@ -88,64 +94,68 @@ async fn describe(object: &Object, cluster: &Cluster, out: &mut Output) -> Resul
     let meta = object::meta(object);
     let kind = object::kind(object);
     let name = match kind.is_custom() {
-        true => model::custom::split(&meta.name).1,
+        true => model::custom::split_name(&meta.name).1,
         false => &meta.name,
     };
-    field(out, "Name", name)?;
+    print_field(out, "Name", name)?;
     if kind.namespaced() {
-        field(out, "Namespace", &meta.namespace)?;
+        print_field(out, "Namespace", &meta.namespace)?;
     }
-    map(out, "Labels", &meta.labels)?;
-    map(out, "Annotations", &meta.annotations)?;
+    print_map(out, "Labels", &meta.labels)?;
+    print_map(out, "Annotations", &meta.annotations)?;
     if let Some(created) = &meta.creation_timestamp {
-        field(
+        print_field(
             out,
             "Created",
-            &format!("{} ({} ago)", age::stamp(created), age::since(Some(created))),
+            &format!(
+                "{} ({} ago)",
+                age::format_timestamp(created),
+                age::since(Some(created))
+            ),
         )?;
     }
     for owner in &meta.owner_references {
-        field(
+        print_field(
             out,
             "Owner",
             &format!("{}/{}", owner.kind.to_lowercase(), owner.name),
         )?;
     }
-    if let Some(asked) = &meta.deletion_timestamp {
-        field(
+    if let Some(deleted_at) = &meta.deletion_timestamp {
+        print_field(
             out,
             "Deletion",
-            &format!("asked for {} ago", age::since(Some(asked))),
+            &format!("asked for {} ago", age::since(Some(deleted_at))),
         )?;
     }
     if !meta.finalizers.is_empty() {
-        field(out, "Finalizers", &meta.finalizers.join(", "))?;
+        print_field(out, "Finalizers", &meta.finalizers.join(", "))?;
     }
     match &object.object {
-        Some(Any::Pod(it)) => pod(it, cluster, out).await?,
-        Some(Any::Service(it)) => service::service(it, cluster, out).await?,
-        Some(Any::Ingress(it)) => ingress::ingress(it, out)?,
-        Some(Any::PersistentVolumeClaim(it)) => claim::claim(it, cluster, out).await?,
-        Some(Any::NetworkPolicy(it)) => policy::policy(it, cluster, out).await?,
-        Some(Any::ResourceQuota(it)) => quota::quota(it, out)?,
-        Some(Any::LimitRange(it)) => quota::limits(it, out)?,
+        Some(Any::Pod(it)) => print_pod(it, cluster, out).await?,
+        Some(Any::Service(it)) => service::print_service(it, cluster, out).await?,
+        Some(Any::Ingress(it)) => ingress::print_ingress(it, out)?,
+        Some(Any::PersistentVolumeClaim(it)) => claim::print_claim(it, cluster, out).await?,
+        Some(Any::NetworkPolicy(it)) => policy::print_policy(it, cluster, out).await?,
+        Some(Any::ResourceQuota(it)) => quota::print_quota(it, out)?,
+        Some(Any::LimitRange(it)) => quota::print_limit_range(it, out)?,
         Some(Any::Node(it)) => {
-            field(out, "Status", &node::state(it))?;
-            body(object, out)?;
+            print_field(out, "Status", &node::status_text(it))?;
+            print_body(object, out)?;
         }
         Some(Any::Secret(it)) => {
-            field(out, "Type", &it.r#type)?;
+            print_field(out, "Type", &it.r#type)?;
             out.line("Data:")?;
             // Only keys and sizes are printed, so that values do not appear on the screen.
             for (key, value) in &it.data {
                 out.line(format!("  {key}: {} bytes", value.len()))?;
             }
         }
-        Some(Any::Role(it)) => rules(out, &it.rules)?,
-        Some(Any::ClusterRole(it)) => rules(out, &it.rules)?,
-        Some(Any::RoleBinding(it)) => binding(out, it.role_ref.as_ref(), &it.subjects)?,
-        Some(Any::ClusterRoleBinding(it)) => binding(out, it.role_ref.as_ref(), &it.subjects)?,
-        _ => body(object, out)?,
+        Some(Any::Role(it)) => print_rules(out, &it.rules)?,
+        Some(Any::ClusterRole(it)) => print_rules(out, &it.rules)?,
+        Some(Any::RoleBinding(it)) => print_binding(out, it.role_ref.as_ref(), &it.subjects)?,
+        Some(Any::ClusterRoleBinding(it)) => print_binding(out, it.role_ref.as_ref(), &it.subjects)?,
+        _ => print_body(object, out)?,
     }
     let fields = format!(
         "involvedObject.kind={},involvedObject.name={}",
@@ -161,21 +171,21 @@ async fn describe(object: &Object, cluster: &Cluster, out: &mut Output) -> Resul
     let list = match cluster.list(&query).await {
         Ok(list) => list.items,
         // The user may lack permission to list the events of all namespaces.
-        Err(CtlError::Refused(lines)) => {
-            return field(out, "Events", &format!("not to be had: {}", lines.join("; ")));
+        Err(CtlError::Rejected(lines)) => {
+            return print_field(out, "Events", &format!("not to be had: {}", lines.join("; ")));
         }
         Err(failed) => return Err(failed),
     };
-    let mut list: Vec<Event> = list.into_iter().filter_map(events::typed).collect();
+    let mut list: Vec<Event> = list.into_iter().filter_map(events::into_event).collect();
     list.retain(|event| {
         event
             .involved_object
             .as_ref()
             .is_none_or(|about| about.uid.is_empty() || about.uid == meta.uid)
     });
-    events::sort(&mut list);
+    events::sort_by_last_seen(&mut list);
     if list.is_empty() {
-        return field(out, "Events", "none");
+        return print_field(out, "Events", "none");
     }
     out.line("Events:")?;
     let mut table = Table::new(["  AGE", "TYPE", "REASON", "MESSAGE"]);
@@ -197,9 +207,9 @@ async fn describe(object: &Object, cluster: &Cluster, out: &mut Output) -> Resul
 }
 
 /// Prints RBAC rules as `kubectl describe` does, with one line for each resource of a rule.
-fn rules(out: &mut Output, rules: &[PolicyRule]) -> Result<(), CtlError> {
+fn print_rules(out: &mut Output, rules: &[PolicyRule]) -> Result<(), CtlError> {
     if rules.is_empty() {
-        return field(out, "Rules", "none");
+        return print_field(out, "Rules", "none");
     }
     out.line("Rules:")?;
     let listed = |words: &[String]| format!("[{}]", words.join(" "));
@@ -231,11 +241,11 @@ fn rules(out: &mut Output, rules: &[PolicyRule]) -> Result<(), CtlError> {
     out.table(&table)
 }
 
-fn binding(out: &mut Output, role: Option<&RoleRef>, subjects: &[Subject]) -> Result<(), CtlError> {
+fn print_binding(out: &mut Output, role: Option<&RoleRef>, subjects: &[Subject]) -> Result<(), CtlError> {
     let role = role.map_or_else(String::new, |role| format!("{}/{}", role.kind, role.name));
-    field(out, "Role", &role)?;
+    print_field(out, "Role", &role)?;
     if subjects.is_empty() {
-        return field(out, "Subjects", "none");
+        return print_field(out, "Subjects", "none");
     }
     out.line("Subjects:")?;
     let mut table = Table::new(["  KIND", "NAME", "NAMESPACE"]);
@@ -250,13 +260,13 @@ fn binding(out: &mut Output, role: Option<&RoleRef>, subjects: &[Subject]) -> Re
 }
 
 /// Prints an object as YAML, without its type and metadata.
-fn body(object: &Object, out: &mut Output) -> Result<(), CtlError> {
+fn print_body(object: &Object, out: &mut Output) -> Result<(), CtlError> {
     if object::kind(object).is_custom() {
-        let mut said = custom::json(object);
-        if let Some(fields) = said.as_object_mut() {
+        let mut json = custom::to_json(object);
+        if let Some(fields) = json.as_object_mut() {
             fields.retain(|name, _| !["apiVersion", "kind", "metadata"].contains(&name.as_str()));
         }
-        return out.text(&write::value_yaml(&said));
+        return out.text(&write::value_yaml(&json));
     }
     let text = write::yaml(object);
     let start = text.lines().position(|line| {
@@ -277,18 +287,20 @@ fn body(object: &Object, out: &mut Output) -> Result<(), CtlError> {
     Ok(())
 }
 
-async fn pod(pod: &Pod, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
+async fn print_pod(pod: &Pod, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     let meta = pod.metadata.clone().unwrap_or_default();
     let spec = pod.spec.clone().unwrap_or_default();
     let status = pod.status.clone().unwrap_or_default();
-    field(out, "Node", &spec.node_name)?;
-    let pod::Summary { word, reason, .. } = pod::summary(pod, age::now());
-    field(out, "Status", &word)?;
+    print_field(out, "Node", &spec.node_name)?;
+    let pod::Summary {
+        status: word, reason, ..
+    } = pod::summarize(pod, age::now());
+    print_field(out, "Status", &word)?;
     if !reason.is_empty() {
-        field(out, "Reason", &reason)?;
+        print_field(out, "Reason", &reason)?;
     }
-    field(out, "Pod IP", &status.pod_ip)?;
-    field(out, "QoS", &status.qos_class)?;
+    print_field(out, "Pod IP", &status.pod_ip)?;
+    print_field(out, "QoS", &status.qos_class)?;
     // The pod's node may be unreachable. The rest of the description is printed regardless.
     let request = PodRef {
         namespace: meta.namespace.clone(),
@@ -296,21 +308,21 @@ async fn pod(pod: &Pod, cluster: &Cluster, out: &mut Output) -> Result<(), CtlEr
         container: String::new(),
     };
     let ends = match (spec.node_name.is_empty(), cluster.api().describe(request).await) {
-        (false, Ok(answer)) => answer.into_inner().ends,
+        (false, Ok(response)) => response.into_inner().ends,
         (false, Err(status)) => {
-            field(out, "Last words", &format!("not to be had: {}", status.message()))?;
+            print_field(out, "Last words", &format!("not to be had: {}", status.message()))?;
             Vec::new()
         }
         (true, _) => Vec::new(),
     };
-    containers(
+    print_containers(
         out,
         "Init containers",
         &spec.init_containers,
         &status.init_container_statuses,
         &ends,
     )?;
-    containers(
+    print_containers(
         out,
         "Containers",
         &spec.containers,
@@ -318,7 +330,7 @@ async fn pod(pod: &Pod, cluster: &Cluster, out: &mut Output) -> Result<(), CtlEr
         &ends,
     )?;
     if !spec.ephemeral_containers.is_empty() {
-        containers(
+        print_containers(
             out,
             "Ephemeral containers",
             &spec.ephemeral_containers,
@@ -326,10 +338,10 @@ async fn pod(pod: &Pod, cluster: &Cluster, out: &mut Output) -> Result<(), CtlEr
             &ends,
         )?;
     }
-    conditions(out, &status.conditions)
+    print_conditions(out, &status.conditions)
 }
 
-fn conditions(out: &mut Output, conditions: &[Condition]) -> Result<(), CtlError> {
+fn print_conditions(out: &mut Output, conditions: &[Condition]) -> Result<(), CtlError> {
     if conditions.is_empty() {
         return Ok(());
     }
@@ -347,7 +359,7 @@ fn conditions(out: &mut Output, conditions: &[Condition]) -> Result<(), CtlError
     out.table(&table)
 }
 
-fn containers(
+fn print_containers(
     out: &mut Output,
     title: &str,
     containers: &[Container],
@@ -360,14 +372,14 @@ fn containers(
     out.line(format_args!("{title}:"))?;
     for container in containers {
         out.line(format_args!("  {}:", container.name))?;
-        inner(out, "Image", &container.image)?;
+        print_container_field(out, "Image", &container.image)?;
         if let Some(status) = statuses.iter().find(|status| status.name == container.name) {
-            inner(out, "Image ID", &status.image_id)?;
-            inner(out, "Container ID", &status.container_id)?;
-            state(out, "State", status.state.as_ref())?;
-            state(out, "Last state", status.last_state.as_ref())?;
-            inner(out, "Ready", if status.ready { "yes" } else { "no" })?;
-            inner(out, "Restarts", &status.restart_count.to_string())?;
+            print_container_field(out, "Image ID", &status.image_id)?;
+            print_container_field(out, "Container ID", &status.container_id)?;
+            print_container_state(out, "State", status.state.as_ref())?;
+            print_container_state(out, "Last state", status.last_state.as_ref())?;
+            print_container_field(out, "Ready", if status.ready { "yes" } else { "no" })?;
+            print_container_field(out, "Restarts", &status.restart_count.to_string())?;
         }
         let words = |quantities: &std::collections::BTreeMap<String, proto::v1::Quantity>| {
             quantities
@@ -377,12 +389,12 @@ fn containers(
                 .join(", ")
         };
         if let Some(resources) = &container.resources {
-            inner(out, "Limits", &words(&resources.limits))?;
-            inner(out, "Requests", &words(&resources.requests))?;
+            print_container_field(out, "Limits", &words(&resources.limits))?;
+            print_container_field(out, "Requests", &words(&resources.requests))?;
         }
         for mount in &container.volume_mounts {
             let access = if mount.read_only { "ro" } else { "rw" };
-            inner(
+            print_container_field(
                 out,
                 "Mount",
                 &format!("{} from {} ({access})", mount.mount_path, mount.name),
@@ -401,7 +413,11 @@ fn containers(
     Ok(())
 }
 
-fn state(out: &mut Output, title: &str, state: Option<&ContainerState>) -> Result<(), CtlError> {
+fn print_container_state(
+    out: &mut Output,
+    title: &str,
+    state: Option<&ContainerState>,
+) -> Result<(), CtlError> {
     let Some(state) = state else { return Ok(()) };
     if let Some(waiting) = &state.waiting {
         let next = age::until(waiting.next_try_at.as_ref());
@@ -410,51 +426,51 @@ fn state(out: &mut Output, title: &str, state: Option<&ContainerState>) -> Resul
         } else {
             format!(" (next try in {next})")
         };
-        inner(
+        print_container_field(
             out,
             title,
             &format!("waiting: {}{next} {}", waiting.reason, waiting.message),
         )?;
     }
     if let Some(running) = &state.running {
-        inner(
+        print_container_field(
             out,
             title,
             &format!("running for {}", age::since(running.started_at.as_ref())),
         )?;
     }
     if let Some(ended) = &state.terminated {
-        inner(
+        print_container_field(
             out,
             title,
             &format!(
                 "ended {} ago: {}",
                 age::since(ended.finished_at.as_ref()),
-                pod::end_text(ended)
+                pod::describe_termination(ended)
             ),
         )?;
         if let Some(peak) = &ended.memory_peak {
-            inner(out, "Memory peak", &peak.text)?;
+            print_container_field(out, "Memory peak", &peak.text)?;
         }
     }
     Ok(())
 }
 
 /// Prints a top-level `Name: value` line.
-fn field(out: &mut Output, name: &str, value: &str) -> Result<(), CtlError> {
+fn print_field(out: &mut Output, name: &str, value: &str) -> Result<(), CtlError> {
     let value = if value.is_empty() { "-" } else { value };
     out.line(format_args!("{:<14}{value}", format!("{name}:")))
 }
 
 /// Prints an indented `Name: value` line of a container, unless the value is empty.
-fn inner(out: &mut Output, name: &str, value: &str) -> Result<(), CtlError> {
+fn print_container_field(out: &mut Output, name: &str, value: &str) -> Result<(), CtlError> {
     if value.is_empty() {
         return Ok(());
     }
     out.line(format_args!("    {:<14}{}", format!("{name}:"), value.trim_end()))
 }
 
-fn map(
+fn print_map(
     out: &mut Output,
     name: &str,
     map: &std::collections::BTreeMap<String, String>,

@@ -13,23 +13,23 @@ use super::apply;
 use crate::cluster::Cluster;
 use crate::custom;
 use crate::error::CtlError;
-use crate::files::Files;
+use crate::files::ManifestFiles;
 use crate::output::Output;
-use crate::pruned::Pruned;
+use crate::pruned::PruneArgs;
 use crate::unified;
 
 /// The exit code after an error, because 1 means that differences were found.
-const FAILED: i32 = 2;
+const ERROR_EXIT_CODE: i32 = 2;
 
 #[derive(clap::Args)]
-pub(crate) struct Diff {
+pub(crate) struct DiffArgs {
     /// Manifest files or directories, or - for standard input (same as -f)
     #[arg(value_name = "FILE|DIR|-")]
     paths: Vec<PathBuf>,
     #[command(flatten)]
-    files: Files,
+    files: ManifestFiles,
     #[command(flatten)]
-    pruned: Pruned,
+    pruned: PruneArgs,
     /// Name of the field manager that would apply the manifests
     #[arg(long, value_name = "NAME", default_value = "ctl")]
     field_manager: String,
@@ -37,7 +37,7 @@ pub(crate) struct Diff {
 
 /// Prints the differences, and maps the result to the exit code.
 pub(crate) async fn run(
-    args: Diff,
+    args: DiffArgs,
     open: impl Fn() -> Result<Cluster, CtlError>,
     namespace: Option<&str>,
     out: &mut Output,
@@ -49,14 +49,14 @@ pub(crate) async fn run(
             for line in error.to_string().lines() {
                 out.note(format_args!("error: {line}"));
             }
-            Err(CtlError::Exited(FAILED))
+            Err(CtlError::Exited(ERROR_EXIT_CODE))
         }
         Err(error) => Err(error),
     }
 }
 
 async fn compare(
-    args: Diff,
+    args: DiffArgs,
     open: impl Fn() -> Result<Cluster, CtlError>,
     namespace: Option<&str>,
     out: &mut Output,
@@ -68,37 +68,37 @@ async fn compare(
     }
     let mut manifests = args
         .files
-        .read_with(&args.paths, async || custom::ask(&open()?).await)
+        .read_with_crds(&args.paths, async || custom::fetch_crds(&open()?).await)
         .await?;
-    apply::applicable(&manifests)?;
+    apply::reject_cluster_managed_kinds(&manifests)?;
     let cluster = &open()?;
-    apply::place(&mut manifests, namespace)?;
-    let prune = args.pruned.request(&mut manifests)?;
+    apply::assign_namespaces(&mut manifests, namespace)?;
+    let prune = args.pruned.build_request(&mut manifests)?;
     let request = ApplyRequest {
-        items: apply::items(&manifests),
+        items: apply::to_apply_items(&manifests),
         dry_run: true,
-        request_id: apply::request_id().map_err(|status| cluster.error(status))?,
+        request_id: apply::new_request_id().map_err(|status| cluster.convert_status(status))?,
         manager: args.field_manager,
         prune,
         ..ApplyRequest::default()
     };
-    let answer = cluster
+    let response = cluster
         .call(request, async |mut api, request| api.apply(request).await)
         .await
-        .map_err(|status| apply::refuse(cluster, &manifests, status))?;
-    apply::warn(&manifests, &answer, out);
+        .map_err(|status| apply::error_with_positions(cluster, &manifests, status))?;
+    apply::print_warnings(&manifests, &response, out);
     let mut differs = false;
-    for result in answer.results {
+    for result in response.results {
         let Some(merged) = result.object.filter(|_| result.outcome != "unchanged") else {
             continue;
         };
-        let name = name(&merged);
+        let name = header_name(&merged);
         let (live, merged) = match result.outcome.as_str() {
             "created" => (None, Some(merged)),
             "pruned" => (Some(merged), None),
             _ => (cluster.find(object::key(&merged)).await?, Some(merged)),
         };
-        let (old, new) = shown(live, merged);
+        let (old, new) = render_pair(live, merged);
         let text = unified::diff(&format!("LIVE/{name}"), &format!("MERGED/{name}"), &old, &new);
         differs |= !text.is_empty();
         out.text(&text)?;
@@ -107,7 +107,7 @@ async fn compare(
 }
 
 /// Returns an object's name in the diff header, as kubectl formats it: `apps.v1.Deployment.default.web`.
-fn name(object: &Object) -> String {
+fn header_name(object: &Object) -> String {
     let kind = object::kind(object);
     let meta = object::meta(object);
     let version = kind.api_version().replace('/', ".");
@@ -119,13 +119,13 @@ fn name(object: &Object) -> String {
 }
 
 /// Renders both objects as YAML, without server-set fields. Secret values are masked and show only whether they differ.
-fn shown(live: Option<Object>, merged: Option<Object>) -> (String, String) {
+fn render_pair(live: Option<Object>, merged: Option<Object>) -> (String, String) {
     let either = merged.as_ref().or(live.as_ref());
     let secret = either.is_some_and(|object| matches!(object.object, Some(Any::Secret(_))));
-    let mut old = live.map_or(Value::Null, bare);
-    let mut new = merged.map_or(Value::Null, bare);
+    let mut old = live.map_or(Value::Null, without_server_fields);
+    let mut new = merged.map_or(Value::Null, without_server_fields);
     if secret {
-        mask(&mut old, &mut new);
+        mask_secret_values(&mut old, &mut new);
     }
     let text = |value: &Value| match value {
         Value::Null => String::new(),
@@ -134,7 +134,7 @@ fn shown(live: Option<Object>, merged: Option<Object>) -> (String, String) {
     (text(&old), text(&new))
 }
 
-fn bare(mut object: Object) -> Value {
+fn without_server_fields(mut object: Object) -> Value {
     object::clear_status(&mut object);
     let meta = object::meta_mut(&mut object);
     meta.uid.clear();
@@ -144,7 +144,7 @@ fn bare(mut object: Object) -> Value {
     model::write::json(&object)
 }
 
-fn mask(old: &mut Value, new: &mut Value) {
+fn mask_secret_values(old: &mut Value, new: &mut Value) {
     let before = old.get("data").cloned().unwrap_or_default();
     let after = new.get("data").cloned().unwrap_or_default();
     let hide = |side: &mut Value, other: &Value, differs: &str| {
@@ -184,8 +184,8 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_shows_that_a_value_changed_and_no_value() {
-        let (old, new) = shown(Some(secret("hunter3")), Some(secret("hunter4")));
+    fn secret_diff_marks_changes_but_hides_values() {
+        let (old, new) = render_pair(Some(secret("hunter3")), Some(secret("hunter4")));
         let text = unified::diff("old", "new", &old, &new);
         assert!(
             text.contains("before") && text.contains("after") && text.contains("stays"),
@@ -201,14 +201,14 @@ mod tests {
                 .to_owned();
             assert!(!old.contains(&coded) && !new.contains(&coded), "{text}");
         }
-        let (old, new) = shown(None, Some(secret("hunter3")));
+        let (old, new) = render_pair(None, Some(secret("hunter3")));
         assert!(old.is_empty() && new.contains("***"));
-        let (old, new) = shown(Some(secret("hunter3")), None);
+        let (old, new) = render_pair(Some(secret("hunter3")), None);
         assert!(new.is_empty() && old.contains("***"));
     }
 
     #[test]
-    fn an_object_is_named_as_kubectl_names_it() {
-        assert_eq!(name(&secret("x")), "v1.Secret.default.s");
+    fn header_name_matches_kubectl() {
+        assert_eq!(header_name(&secret("x")), "v1.Secret.default.s");
     }
 }

@@ -17,7 +17,7 @@ use crate::verb::{apply, cordon};
 use crate::{claims, target, waiting};
 
 #[derive(clap::Args)]
-pub(crate) struct Drain {
+pub(crate) struct DrainArgs {
     /// Nodes to drain
     #[arg(required = true, value_name = "NODE")]
     nodes: Vec<String>,
@@ -37,13 +37,13 @@ pub(crate) struct Drain {
     #[arg(long)]
     disable_eviction: bool,
     /// How long to wait for PodDisruptionBudgets, and for each pod to terminate; 0 waits forever
-    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = crate::age::patience)]
+    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = crate::age::parse_timeout)]
     timeout: u64,
 }
 
 /// Cordons the nodes, evicts their pods, and waits until the pods are deleted.
-pub(crate) async fn run(args: Drain, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
-    cordon::set(cluster, &args.nodes, true, out).await?;
+pub(crate) async fn run(args: DrainArgs, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
+    cordon::set_unschedulable(cluster, &args.nodes, true, out).await?;
     let mut pods = Vec::new();
     for node in &args.nodes {
         let name = node.trim_start_matches("node/").trim_start_matches("nodes/");
@@ -54,30 +54,33 @@ pub(crate) async fn run(args: Drain, cluster: &Cluster, out: &mut Output) -> Res
         };
         pods.extend(cluster.list(&query).await?.items);
     }
-    let reasons: Vec<String> = pods.iter().filter_map(|pod| obstacle(pod, &args)).collect();
+    let reasons: Vec<String> = pods
+        .iter()
+        .filter_map(|pod| blocking_reason(pod, &args))
+        .collect();
     if !reasons.is_empty() {
-        return Err(CtlError::Refused(reasons));
+        return Err(CtlError::Rejected(reasons));
     }
-    let (stay, pods): (Vec<Object>, Vec<Object>) = pods.into_iter().partition(stays);
+    let (stay, pods): (Vec<Object>, Vec<Object>) = pods.into_iter().partition(is_active_daemon_pod);
     if !stay.is_empty() {
         let names: Vec<String> = stay.iter().map(object::display).collect();
         out.note(format_args!("ignoring DaemonSet pods: {}", names.join(", ")));
     }
-    for line in claims::held_by_data(cluster, &pods).await? {
+    for line in claims::local_volume_warnings(cluster, &pods).await? {
         out.note(line);
     }
     let all = pods.iter().collect();
-    let unasked = match args.disable_eviction {
+    let to_delete = match args.disable_eviction {
         true => all,
         false => evict::run(all, args.grace_period, args.timeout, cluster, out).await?,
     };
-    if !unasked.is_empty() {
-        delete(&unasked, args.grace_period, cluster).await?;
+    if !to_delete.is_empty() {
+        delete(&to_delete, args.grace_period, cluster).await?;
     }
     for pod in &pods {
         let key = object::key(pod);
-        waiting::until_gone(cluster, &key, &object::meta(pod).uid, args.timeout, out).await?;
-        out.line(format_args!("{} evicted", target::shown(&key)))?;
+        waiting::until_deleted(cluster, &key, &object::meta(pod).uid, args.timeout, out).await?;
+        out.line(format_args!("{} evicted", target::display_key(&key)))?;
     }
     for node in &args.nodes {
         out.line(format_args!("node/{} drained", node.trim_start_matches("node/")))?;
@@ -96,37 +99,37 @@ async fn delete(pods: &[&Object], grace_period: Option<i32>, cluster: &Cluster) 
     let request = DeleteRequest {
         targets: pods.iter().map(target).collect(),
         dry_run: false,
-        request_id: apply::request_id().map_err(|status| cluster.error(status))?,
+        request_id: apply::new_request_id().map_err(|status| cluster.convert_status(status))?,
         ..DeleteRequest::default()
     };
     cluster
         .call(request, async |mut api, request| api.delete(request).await)
         .await
-        .map_err(|status| cluster.error(status))?;
+        .map_err(|status| cluster.convert_status(status))?;
     Ok(())
 }
 
 /// Returns whether a pod is an unfinished DaemonSet pod. A drain skips it, because a DaemonSet recreates its pods on cordoned nodes too.
-fn stays(pod: &Object) -> bool {
+fn is_active_daemon_pod(pod: &Object) -> bool {
     let mut owners = object::meta(pod).owner_references.iter();
     let owned = owners.any(|owner| owner.controller == Some(true) && owner.kind == Kind::DaemonSet.as_str());
-    owned && !has_ended(pod)
+    owned && !has_terminated(pod)
 }
 
-fn has_ended(pod: &Object) -> bool {
+fn has_terminated(pod: &Object) -> bool {
     let status = object::of::<Pod>(pod).and_then(|pod| pod.status.as_ref());
     status.is_some_and(|status| matches!(status.phase.as_str(), "Succeeded" | "Failed"))
 }
 
 /// Returns the reason why evicting a pod needs a flag that is not set, or `None` if the pod does not block the drain.
-fn obstacle(pod: &Object, args: &Drain) -> Option<String> {
+fn blocking_reason(pod: &Object, args: &DrainArgs) -> Option<String> {
     // As in kubectl, a finished pod can always be deleted.
-    if has_ended(pod) {
+    if has_terminated(pod) {
         return None;
     }
     let meta = object::meta(pod);
     let shown = format!("pod/{} (namespace {})", meta.name, meta.namespace);
-    if stays(pod) {
+    if is_active_daemon_pod(pod) {
         let message =
             format!("{shown}: its DaemonSet would recreate it; use --ignore-daemonsets to leave it running");
         return (!args.ignore_daemonsets).then_some(message);
@@ -172,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pods_of_a_daemon_set_are_refused_or_left() {
+    fn daemon_set_pods_block_the_drain_unless_ignored() {
         let pod = |kind: Kind, phase: &str| {
             object::from(Pod {
                 metadata: Some(ObjectMeta {
@@ -191,7 +194,7 @@ mod tests {
                 ..Pod::default()
             })
         };
-        let args = |ignore_daemonsets| Drain {
+        let args = |ignore_daemonsets| DrainArgs {
             nodes: Vec::new(),
             force: true,
             delete_emptydir_data: false,
@@ -201,12 +204,14 @@ mod tests {
             timeout: 0,
         };
         let daemon = pod(Kind::DaemonSet, "Running");
-        assert!(obstacle(&daemon, &args(false)).is_some_and(|text| text.contains("--ignore-daemonsets")));
-        assert_eq!(obstacle(&daemon, &args(true)), None);
-        assert!(stays(&daemon));
+        assert!(
+            blocking_reason(&daemon, &args(false)).is_some_and(|text| text.contains("--ignore-daemonsets"))
+        );
+        assert_eq!(blocking_reason(&daemon, &args(true)), None);
+        assert!(is_active_daemon_pod(&daemon));
         for other in [pod(Kind::ReplicaSet, "Running"), pod(Kind::DaemonSet, "Failed")] {
-            assert_eq!(obstacle(&other, &args(false)), None);
-            assert!(!stays(&other));
+            assert_eq!(blocking_reason(&other, &args(false)), None);
+            assert!(!is_active_daemon_pod(&other));
         }
     }
 }

@@ -28,27 +28,27 @@ const HEADER: &str =
 ";
 
 #[derive(clap::Args)]
-pub(crate) struct Edit {
+pub(crate) struct EditArgs {
     /// Object to edit, such as deployment/web. The editor is $VISUAL, $EDITOR or vi
     #[arg(required = true, value_name = "KIND/NAME", num_args = 1..=2)]
     target: Vec<String>,
 }
 
 /// Reopens the editor until the cluster accepts the result or the user makes no further change.
-pub(crate) async fn run(args: Edit, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
-    let key = target::one(&args.target, &cluster.namespace)?;
-    let there = cluster.get(key.clone()).await?;
+pub(crate) async fn run(args: EditArgs, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
+    let key = target::parse_single(&args.target, &cluster.namespace)?;
+    let live = cluster.get(key.clone()).await?;
     let file = Draft::new(cluster)?;
-    let original = text(&there);
+    let original = editable_yaml(&live);
     let mut draft = original.clone();
     let mut reasons: Vec<String> = Vec::new();
-    let editor = editor();
+    let editor = editor_command();
     // From here on, CTRL-C no longer terminates the process.
     let mut interrupts =
         signal(SignalKind::interrupt()).map_err(CtlError::io("failed to wait for signals"))?;
     loop {
-        file.write(&format!("{HEADER}{}{draft}", comments(&reasons)))?;
-        edit(&editor, &file.path, &mut interrupts).await?;
+        file.write(&format!("{HEADER}{}{draft}", error_comments(&reasons)))?;
+        run_editor(&editor, &file.path, &mut interrupts).await?;
         let edited = file.read()?;
         if edited.trim().is_empty() || edited == original {
             file.remove()?;
@@ -61,15 +61,15 @@ pub(crate) async fn run(args: Edit, cluster: &Cluster, out: &mut Output) -> Resu
                 "the edit was cancelled; your changes are in {}",
                 file.path.display()
             );
-            return Err(CtlError::Refused(reasons.into_iter().chain([kept]).collect()));
+            return Err(CtlError::Rejected(reasons.into_iter().chain([kept]).collect()));
         }
         draft = edited;
         let saved = tokio::select! {
-            saved = save(&draft, &key, &there, cluster) => saved,
+            saved = save(&draft, &key, &live, cluster) => saved,
             _ = interrupts.recv() => {
                 out.note(format_args!(
                     "interrupted: {} may or may not have been changed; your changes are in {}",
-                    target::shown(&key),
+                    target::display_key(&key),
                     file.path.display()
                 ));
                 return Err(CtlError::Exited(INTERRUPTED));
@@ -79,9 +79,9 @@ pub(crate) async fn run(args: Edit, cluster: &Cluster, out: &mut Output) -> Resu
             Ok(changed) => {
                 file.remove()?;
                 let word = if changed { "edited" } else { "unchanged" };
-                return out.line(format_args!("{} {word}", target::shown(&key)));
+                return out.line(format_args!("{} {word}", target::display_key(&key)));
             }
-            Err(CtlError::Refused(reasons)) => reasons,
+            Err(CtlError::Rejected(reasons)) => reasons,
             Err(error) => {
                 out.note(format_args!("your changes are in {}", file.path.display()));
                 return Err(error);
@@ -91,41 +91,41 @@ pub(crate) async fn run(args: Edit, cluster: &Cluster, out: &mut Output) -> Resu
 }
 
 /// Saves the edited object. Returns whether it differs from the live object.
-async fn save(draft: &str, key: &Key, there: &Object, cluster: &Cluster) -> Result<bool, CtlError> {
-    let mut edited = change::manifest("edited", draft.as_bytes(), there)?;
-    let mut base = there.clone();
+async fn save(draft: &str, key: &Key, live: &Object, cluster: &Cluster) -> Result<bool, CtlError> {
+    let mut edited = change::parse_modified("edited", draft.as_bytes(), live)?;
+    let mut base = live.clone();
     for _ in 0..ATTEMPTS_MAX {
-        if text(&edited) == text(&base) {
+        if editable_yaml(&edited) == editable_yaml(&base) {
             return Ok(false);
         }
         if change::replace(cluster, edited.clone(), "edit", false).await? {
             return Ok(true);
         }
         let now = cluster.get(key.clone()).await?;
-        if text(&without_version(now.clone())) != text(&without_version(there.clone())) {
+        if editable_yaml(&without_version(now.clone())) != editable_yaml(&without_version(live.clone())) {
             let message = format!(
                 "{} was modified concurrently: merge the changes (`ctl get {} -o yaml`) into this file, and set resourceVersion to {}",
-                target::shown(key),
-                target::shown(key),
+                target::display_key(key),
+                target::display_key(key),
                 object::meta(&now).resource_version
             );
             // A user who has entered the latest resourceVersion has seen that version.
             if object::meta(&edited).resource_version != object::meta(&now).resource_version {
-                return Err(CtlError::refused(message));
+                return Err(CtlError::rejected(message));
             }
         }
         let version = object::meta(&now).resource_version.clone();
         object::meta_mut(&mut edited).resource_version = version;
         base = now;
     }
-    Err(CtlError::refused(format!(
+    Err(CtlError::rejected(format!(
         "{} was modified concurrently on every attempt; save it again",
-        target::shown(key)
+        target::display_key(key)
     )))
 }
 
 /// Renders an object for editing. The status is omitted, because the cluster owns it.
-fn text(object: &Object) -> String {
+fn editable_yaml(object: &Object) -> String {
     let mut object = object.clone();
     object::clear_status(&mut object);
     model::write::yaml(&object)
@@ -137,12 +137,12 @@ fn without_version(mut object: Object) -> Object {
     object
 }
 
-fn comments(reasons: &[String]) -> String {
+fn error_comments(reasons: &[String]) -> String {
     let lines = reasons.iter().flat_map(|reason| reason.lines());
     lines.map(|line| format!("# refused: {line}\n")).collect()
 }
 
-fn editor() -> String {
+fn editor_command() -> String {
     let named = |name: &str| std::env::var(name).ok().filter(|value| !value.trim().is_empty());
     named("VISUAL")
         .or_else(|| named("EDITOR"))
@@ -150,7 +150,7 @@ fn editor() -> String {
 }
 
 /// Runs the editor through a shell, as git does, so the variable may contain arguments.
-async fn edit(editor: &str, path: &Path, interrupts: &mut Signal) -> Result<(), CtlError> {
+async fn run_editor(editor: &str, path: &Path, interrupts: &mut Signal) -> Result<(), CtlError> {
     let failed = || format!("failed to run the editor `{editor}`");
     let mut running = Command::new("sh")
         .arg("-c")
@@ -170,7 +170,7 @@ async fn edit(editor: &str, path: &Path, interrupts: &mut Signal) -> Result<(), 
     if status.success() {
         Ok(())
     } else {
-        Err(CtlError::refused(format!(
+        Err(CtlError::rejected(format!(
             "the editor `{editor}` failed ({status}); your changes are in {}",
             path.display()
         )))
@@ -184,7 +184,7 @@ struct Draft {
 
 impl Draft {
     fn new(cluster: &Cluster) -> Result<Self, CtlError> {
-        let id = apply::request_id().map_err(|status| cluster.error(status))?;
+        let id = apply::new_request_id().map_err(|status| cluster.convert_status(status))?;
         let path = std::env::temp_dir().join(format!("ctl-edit-{id}.yaml"));
         let made = OpenOptions::new()
             .write(true)
@@ -222,11 +222,11 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_interrupt_is_the_editors_while_it_runs_and_ours_afterwards() {
+    async fn sigint_is_ignored_only_while_the_editor_runs() {
         let mut interrupts = signal(SignalKind::interrupt()).unwrap();
         // Simulates CTRL-C, which signals the whole foreground process group.
         let interrupt = "kill -INT $PPID; true";
-        edit(interrupt, Path::new("draft"), &mut interrupts)
+        run_editor(interrupt, Path::new("draft"), &mut interrupts)
             .await
             .unwrap();
         assert!(interrupts.recv().now_or_never().is_none());
@@ -234,7 +234,7 @@ mod tests {
         nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGINT).unwrap();
         let late = tokio::time::timeout(std::time::Duration::from_secs(5), interrupts.recv());
         assert_eq!(late.await, Ok(Some(())));
-        let failed = edit("exit 3; true", Path::new("draft"), &mut interrupts).await;
+        let failed = run_editor("exit 3; true", Path::new("draft"), &mut interrupts).await;
         assert!(
             failed
                 .unwrap_err()

@@ -11,7 +11,7 @@ use crate::rows;
 use crate::target::{self, Targets};
 
 #[derive(clap::Args)]
-pub(crate) struct Events {
+pub(crate) struct EventsArgs {
     /// Show only the events of this object, such as pod/web-1
     #[arg(value_name = "KIND/NAME", num_args = 0..=2)]
     target: Vec<String>,
@@ -27,7 +27,7 @@ pub(crate) struct Events {
 }
 
 /// Lists the events, then watches if `--watch` is set.
-pub(crate) async fn run(args: Events, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
+pub(crate) async fn run(args: EventsArgs, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     let mut fields = Vec::new();
     let mut namespace = if args.all_namespaces {
         String::new()
@@ -55,8 +55,8 @@ pub(crate) async fn run(args: Events, cluster: &Cluster, out: &mut Output) -> Re
     let list = cluster.list(&query).await?;
     let wanted = |event: &Event| args.types.as_ref().is_none_or(|wanted| *wanted == event.r#type);
     let listed = list.items.iter().cloned();
-    let mut events: Vec<Event> = listed.filter_map(typed).filter(wanted).collect();
-    sort(&mut events);
+    let mut events: Vec<Event> = listed.filter_map(into_event).filter(wanted).collect();
+    sort_by_last_seen(&mut events);
     let mut table = Table::new(rows::heading(Kind::Event, false));
     for event in events {
         table.row(cells(event));
@@ -65,11 +65,13 @@ pub(crate) async fn run(args: Events, cluster: &Cluster, out: &mut Output) -> Re
     if !args.watch {
         return Ok(());
     }
-    let show = |object: Object, gone: bool| match typed(object).filter(wanted) {
-        Some(event) if !gone => out.row(cells(event)),
+    let show = |object: Object, is_deleted: bool| match into_event(object).filter(wanted) {
+        Some(event) if !is_deleted => out.row(cells(event)),
         _ => Ok(()),
     };
-    cluster.follow(&query, &list.items, list.revision, show).await
+    cluster
+        .watch_forever(&query, &list.items, list.revision, show)
+        .await
 }
 
 fn cells(event: Event) -> Vec<String> {
@@ -82,7 +84,7 @@ fn cells(event: Event) -> Vec<String> {
 }
 
 /// Downcasts an object to an Event.
-pub(crate) fn typed(object: Object) -> Option<Event> {
+pub(crate) fn into_event(object: Object) -> Option<Event> {
     match object.object {
         Some(Any::Event(event)) => Some(*event),
         _ => None,
@@ -90,7 +92,7 @@ pub(crate) fn typed(object: Object) -> Option<Event> {
 }
 
 /// Sorts events by their last occurrence, the oldest first.
-pub(crate) fn sort(events: &mut [Event]) {
+pub(crate) fn sort_by_last_seen(events: &mut [Event]) {
     let seen = |event: &Event| {
         event
             .last_timestamp

@@ -22,7 +22,7 @@ const INPUT_BYTES: usize = 32 << 10;
 const INPUT_FRAMES_MAX: usize = 8;
 
 #[derive(clap::Args)]
-pub(crate) struct Exec {
+pub(crate) struct ExecArgs {
     /// Pod, such as web-1 or pod/web-1; or a workload, such as deploy/web, to use one of its pods
     #[arg(required = true, value_name = "POD")]
     pod: String,
@@ -41,9 +41,9 @@ pub(crate) struct Exec {
 }
 
 /// Runs the command and returns its exit code.
-pub(crate) async fn run(args: Exec, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
-    let name = pods::find(cluster, &args.pod, out).await?;
-    let container = pods::container(cluster, &name, args.container, out).await?;
+pub(crate) async fn run(args: ExecArgs, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
+    let name = pods::resolve_pod(cluster, &args.pod, out).await?;
+    let container = pods::resolve_container(cluster, &name, args.container, out).await?;
     let start = ExecStart {
         pod: Some(PodRef {
             namespace: cluster.namespace.clone(),
@@ -55,35 +55,46 @@ pub(crate) async fn run(args: Exec, cluster: &Cluster, out: &mut Output) -> Resu
         stdin: args.stdin,
         ..ExecStart::default()
     };
-    talk(cluster, start, out).await
+    run_session(cluster, start, out).await
 }
 
 /// Connects this process's standard streams to a process in a container, until that process exits.
-pub(super) async fn talk(cluster: &Cluster, mut start: ExecStart, out: &mut Output) -> Result<(), CtlError> {
+pub(super) async fn run_session(
+    cluster: &Cluster,
+    mut start: ExecStart,
+    out: &mut Output,
+) -> Result<(), CtlError> {
     let (stdin, tty) = (start.stdin, start.tty);
     let size = terminal_size().filter(|_| tty);
     start.size = size;
-    cluster.settle().await.map_err(|status| cluster.error(status))?;
-    let opened = match open(cluster, &start, size).await {
-        Err(status) if error::is_older(&status) && start.size.is_some() => {
+    cluster
+        .select_healthy_controller()
+        .await
+        .map_err(|status| cluster.convert_status(status))?;
+    let opened = match open_stream(cluster, &start, size).await {
+        Err(status) if error::is_older_controller(&status) && start.size.is_some() => {
             start.size = None;
-            open(cluster, &start, size).await
+            open_stream(cluster, &start, size).await
         }
         opened => opened,
     };
-    let (input, mut frames) = opened.map_err(|status| cluster.error(status))?;
+    let (input, mut frames) = opened.map_err(|status| cluster.convert_status(status))?;
     // Without stdin the terminal stays in cooked mode, so CTRL-C terminates `ctl` and with it the program.
     let raw = if tty && stdin { RawTerminal::enter()? } else { None };
     if tty {
-        tokio::spawn(follow_size(input.clone(), size));
+        tokio::spawn(forward_resizes(input.clone(), size));
     }
     if stdin {
         let input = input.clone();
-        std::thread::spawn(move || read_input(&input));
+        std::thread::spawn(move || forward_stdin(&input));
     }
     // The input stream stays open even without stdin, because the call depends on it.
     let mut ended = None;
-    while let Some(frame) = frames.message().await.map_err(|status| cluster.error(status))? {
+    while let Some(frame) = frames
+        .message()
+        .await
+        .map_err(|status| cluster.convert_status(status))?
+    {
         match frame.output {
             Some(Frame::Stdout(bytes)) => out.bytes(&bytes)?,
             Some(Frame::Stderr(bytes)) => {
@@ -99,7 +110,7 @@ pub(super) async fn talk(cluster: &Cluster, mut start: ExecStart, out: &mut Outp
     drop(raw);
     drop(input);
     match ended {
-        None => Err(CtlError::refused(
+        None => Err(CtlError::rejected(
             "the connection closed before the command exited",
         )),
         Some(end) if !end.error.is_empty() => {
@@ -116,7 +127,7 @@ pub(super) async fn talk(cluster: &Cluster, mut start: ExecStart, out: &mut Outp
 }
 
 /// Opens the exec stream. The start frame and the terminal size are queued first, so the process has them when it starts.
-pub(super) async fn open(
+pub(super) async fn open_stream(
     cluster: &Cluster,
     start: &ExecStart,
     size: Option<TerminalSize>,
@@ -128,8 +139,8 @@ pub(super) async fn open(
     if let Some(size) = size {
         send(&input, Input::Resize(size)).await;
     }
-    let answer = cluster.api().exec(ReceiverStream::new(frames)).await?;
-    Ok((input, answer.into_inner()))
+    let response = cluster.api().exec(ReceiverStream::new(frames)).await?;
+    Ok((input, response.into_inner()))
 }
 
 /// Sends an input frame. Returns false if the stream has closed.
@@ -138,7 +149,7 @@ async fn send(input: &mpsc::Sender<ExecInput>, frame: Input) -> bool {
 }
 
 /// Forwards standard input. It needs its own thread, because a read from a terminal cannot be cancelled.
-fn read_input(input: &mpsc::Sender<ExecInput>) {
+fn forward_stdin(input: &mpsc::Sender<ExecInput>) {
     let mut stdin = std::io::stdin().lock();
     let mut buffer = vec![0; INPUT_BYTES];
     loop {
@@ -154,20 +165,20 @@ fn read_input(input: &mpsc::Sender<ExecInput>) {
 }
 
 /// Sends the terminal size whenever it changes.
-async fn follow_size(input: mpsc::Sender<ExecInput>, told: Option<TerminalSize>) {
+async fn forward_resizes(input: mpsc::Sender<ExecInput>, last_sent: Option<TerminalSize>) {
     let Ok(mut changes) = signal(SignalKind::window_change()) else {
         return;
     };
-    let mut told = told;
+    let mut last_sent = last_sent;
     loop {
         // The size is read after the signal handler is installed, so that no change is missed.
         let now = terminal_size();
-        if let Some(size) = now.filter(|_| now != told)
+        if let Some(size) = now.filter(|_| now != last_sent)
             && !send(&input, Input::Resize(size)).await
         {
             return;
         }
-        told = now;
+        last_sent = now;
         if changes.recv().await.is_none() {
             return;
         }

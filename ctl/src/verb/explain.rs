@@ -6,7 +6,7 @@ mod page;
 use std::fmt::Write;
 
 use model::Kind;
-use model::explain::{self, Explained};
+use model::explain::{self, FieldDoc};
 
 use crate::cluster::Cluster;
 use crate::error::CtlError;
@@ -18,7 +18,7 @@ const WIDTH: usize = 80;
 const DEPTH_MAX: usize = 32;
 
 #[derive(clap::Args)]
-pub(crate) struct Explain {
+pub(crate) struct ExplainArgs {
     /// Kind or field path, such as deployment.spec.strategy
     #[arg(value_name = "KIND[.FIELD]", required_unless_present = "all")]
     path: Option<String>,
@@ -32,59 +32,59 @@ pub(crate) struct Explain {
 
 /// Prints the documentation of the kind or field.
 pub(crate) async fn run(
-    args: &Explain,
+    args: &ExplainArgs,
     open: impl FnOnce() -> Result<Cluster, CtlError>,
     out: &mut Output,
 ) -> Result<(), CtlError> {
     if args.all {
-        return out.line(page::page().map_err(CtlError::refused)?.trim_end());
+        return out.line(page::render_reference().map_err(CtlError::rejected)?.trim_end());
     }
-    if args.is_known() {
-        return out.line(text(args)?.trim_end());
+    if args.is_builtin_kind() {
+        return out.line(explain_builtin(args)?.trim_end());
     }
     // A misspelled kind is reported as such even if the cluster is unreachable.
-    let asked = match open() {
-        Ok(cluster) => crate::custom::ask(&cluster).await,
+    let fetched = match open() {
+        Ok(cluster) => crate::custom::fetch_crds(&cluster).await,
         Err(error) => Err(error),
     };
-    let known = crate::custom::known();
+    let crds = crate::custom::cached_crds();
     // `widgets.example.com` is a kind too, so the longest prefix that names a kind wins.
-    let whole = args.whole();
+    let whole = args.full_path();
     let ends = whole.match_indices('.').map(|(end, _)| end);
     let ends: Vec<usize> = std::iter::once(whole.len()).chain(ends).collect();
     let found = ends
         .into_iter()
         .rev()
-        .max_by_key(|end| match known.typed(&whole[..*end]) {
+        .max_by_key(|end| match crds.resolve_name(&whole[..*end]) {
             Some(_) => *end,
             None => 0,
         });
     let end = found.unwrap_or_default();
-    match known.typed(&whole[..end]) {
-        Some(definition) if asked.is_ok() => {
+    match crds.resolve_name(&whole[..end]) {
+        Some(definition) if fetched.is_ok() => {
             let path = whole[end..].trim_start_matches('.');
-            out.line(custom::text(definition, path, args.recursive)?.trim_end())
+            out.line(custom::explain_custom(definition, path, args.recursive)?.trim_end())
         }
-        _ => out.line(text(args)?.trim_end()),
+        _ => out.line(explain_builtin(args)?.trim_end()),
     }
 }
 
-impl Explain {
-    fn whole(&self) -> &str {
+impl ExplainArgs {
+    fn full_path(&self) -> &str {
         self.path.as_deref().unwrap_or_default()
     }
 
     /// Returns whether the kind is built in.
-    pub(crate) fn is_known(&self) -> bool {
-        Kind::parse(self.whole().split('.').next().unwrap_or_default()).is_ok()
+    pub(crate) fn is_builtin_kind(&self) -> bool {
+        Kind::parse(self.full_path().split('.').next().unwrap_or_default()).is_ok()
     }
 }
 
-fn text(args: &Explain) -> Result<String, CtlError> {
-    let whole = args.whole();
+fn explain_builtin(args: &ExplainArgs) -> Result<String, CtlError> {
+    let whole = args.full_path();
     let (name, path) = whole.split_once('.').unwrap_or((whole, ""));
     let kind = Kind::parse(name).map_err(|error| CtlError::Usage(error.to_string()))?;
-    let found = explain::find(kind, path).map_err(CtlError::refused)?;
+    let found = explain::find(kind, path).map_err(CtlError::rejected)?;
     let mut text = String::new();
     let (group, version) = kind
         .api_version()
@@ -92,71 +92,74 @@ fn text(args: &Explain) -> Result<String, CtlError> {
         .unwrap_or(("", kind.api_version()));
     for (word, value) in [("GROUP:", group), ("KIND:", kind.as_str()), ("VERSION:", version)] {
         if !value.is_empty() {
-            line(&mut text, format_args!("{word:<12}{value}"));
+            push_line(&mut text, format_args!("{word:<12}{value}"));
         }
     }
     if !found.name().is_empty() {
-        line(&mut text, format_args!("\nFIELD: {}", title(&found, " ")));
+        push_line(&mut text, format_args!("\nFIELD: {}", field_title(&found, " ")));
         let values = found.values();
         if !values.is_empty() {
-            line(&mut text, format_args!("ENUM:\n    {}", values.join("\n    ")));
+            push_line(&mut text, format_args!("ENUM:\n    {}", values.join("\n    ")));
         }
     }
-    line(&mut text, "\nDESCRIPTION:");
-    paragraphs(&mut text, &found.about());
+    push_line(&mut text, "\nDESCRIPTION:");
+    push_paragraphs(&mut text, &found.description());
     let fields = found.fields();
     if !fields.is_empty() {
-        line(&mut text, "FIELDS:");
+        push_line(&mut text, "FIELDS:");
     }
     for field in fields {
         match args.recursive {
-            true => tree(&mut text, &field, 1),
+            true => push_field_tree(&mut text, &field, 1),
             false => {
-                line(&mut text, format_args!("  {}", title(&field, "\t")));
+                push_line(&mut text, format_args!("  {}", field_title(&field, "\t")));
                 let values = field.values();
                 if !values.is_empty() {
-                    line(&mut text, format_args!("  enum: {}", values.join(", ")));
+                    push_line(&mut text, format_args!("  enum: {}", values.join(", ")));
                 }
-                paragraphs(&mut text, field.about().get(..1).unwrap_or_default());
+                push_paragraphs(&mut text, field.description().get(..1).unwrap_or_default());
             }
         }
     }
     Ok(text)
 }
 
-fn line(text: &mut String, line: impl std::fmt::Display) {
+fn push_line(text: &mut String, line: impl std::fmt::Display) {
     // Writing to a String cannot fail.
     writeln!(text, "{line}").unwrap_or_default();
 }
 
 /// Formats a field's name and type, and marks a required field.
-fn title(field: &Explained, between: &str) -> String {
+fn field_title(field: &FieldDoc, between: &str) -> String {
     let required = if field.is_required() { " -required-" } else { "" };
-    format!("{}{between}<{}>{required}", field.name(), field.kind())
+    format!("{}{between}<{}>{required}", field.name(), field.type_name())
 }
 
-fn tree(text: &mut String, field: &Explained, depth: usize) {
-    line(text, format_args!("{}{}", "  ".repeat(depth), title(field, "\t")));
+fn push_field_tree(text: &mut String, field: &FieldDoc, depth: usize) {
+    push_line(
+        text,
+        format_args!("{}{}", "  ".repeat(depth), field_title(field, "\t")),
+    );
     if depth < DEPTH_MAX {
         for field in field.fields() {
-            tree(text, &field, depth + 1);
+            push_field_tree(text, &field, depth + 1);
         }
     }
 }
 
 /// Appends indented, wrapped paragraphs and an empty line.
-fn paragraphs(text: &mut String, about: &[String]) {
+fn push_paragraphs(text: &mut String, about: &[String]) {
     for paragraph in about {
         let mut row = "   ".to_owned();
         for word in paragraph.split(' ') {
             if row.len() + 1 + word.len() > WIDTH {
-                line(text, &row);
+                push_line(text, &row);
                 row = "   ".to_owned();
             }
             row.push(' ');
             row.push_str(word);
         }
-        line(text, row);
+        push_line(text, row);
     }
     text.push('\n');
 }
@@ -166,16 +169,16 @@ mod tests {
     use super::*;
 
     fn explained(path: &str, recursive: bool) -> Result<String, String> {
-        let args = Explain {
+        let args = ExplainArgs {
             path: Some(path.to_owned()),
             recursive,
             all: false,
         };
-        text(&args).map_err(|error| error.to_string())
+        explain_builtin(&args).map_err(|error| error.to_string())
     }
 
     #[test]
-    fn a_field_is_shown_as_kubectl_shows_it() {
+    fn field_is_formatted_as_in_kubectl() {
         let shown = explained("deploy.spec.strategy", false).unwrap();
         let expected = "GROUP:      apps\nKIND:       Deployment\nVERSION:    v1\n\nFIELD: strategy <DeploymentStrategy>\n\n\
             DESCRIPTION:\n    How pods of an old template are replaced.\n\nFIELDS:\n  type\t<string>\n  enum: RollingUpdate, Recreate\n";
@@ -189,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn all_fields_below_are_shown_with_their_types() {
+    fn recursive_lists_nested_fields_with_types() {
         let shown = explained("pods", true).unwrap();
         for line in [
             "  spec\t<PodSpec> -required-",
@@ -203,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn what_there_is_not_is_named_with_what_may_be_meant() {
+    fn unknown_kind_or_field_gets_a_suggestion() {
         let refused = explained("deployment.spec.stratgy", false).unwrap_err();
         assert_eq!(
             refused,

@@ -9,14 +9,14 @@ use proto::v1::{Container, LabelSelector, Object, ObjectMeta, PodSpec, Service, 
 
 use crate::cluster::Cluster;
 use crate::error::CtlError;
-use crate::made::Made;
+use crate::made::CreateOptions;
 use crate::output::Output;
 use crate::target;
-use crate::verb::create::service::target as target_port;
+use crate::verb::create::service::parse_target_port as target_port;
 use crate::verb::get;
 
 #[derive(clap::Args)]
-pub(crate) struct Expose {
+pub(crate) struct ExposeArgs {
     /// Deployment, ReplicaSet, ReplicationController, Pod or Service to expose, as KIND/NAME or KIND NAME
     #[arg(required = true, value_name = "KIND/NAME")]
     target: Vec<String>,
@@ -42,42 +42,42 @@ pub(crate) struct Expose {
     #[arg(long, value_name = "AFFINITY", value_parser = ["None", "ClientIP"])]
     session_affinity: Option<String>,
     #[command(flatten)]
-    made: Made,
+    made: CreateOptions,
 }
 
 /// Creates the Service. Fails if it already exists.
 pub(crate) async fn run(
-    args: Expose,
+    args: ExposeArgs,
     open: impl FnOnce() -> Result<Cluster, CtlError>,
     namespace: Option<&str>,
     out: &mut Output,
 ) -> Result<(), CtlError> {
     let cluster = open()?;
-    let key = target::one(&args.target, &cluster.namespace)?;
+    let key = target::parse_single(&args.target, &cluster.namespace)?;
     let Some(object) = cluster.find(key.clone()).await? else {
-        let kind = target::kind(&key.kind)?;
-        return Err(CtlError::refused(get::not_found(
+        let kind = target::parse_kind(&key.kind)?;
+        return Err(CtlError::rejected(get::not_found(
             kind,
             &key.name,
             &cluster.namespace,
         )));
     };
-    let service = args.service(&object)?;
+    let service = args.build_service(&object)?;
     args.made
         .create("expose", vec![service], || Ok(cluster), namespace, out)
         .await?;
     Ok(())
 }
 
-impl Expose {
-    fn service(&self, exposed: &Object) -> Result<Object, CtlError> {
+impl ExposeArgs {
+    fn build_service(&self, exposed: &Object) -> Result<Object, CtlError> {
         let shown = object::display(exposed);
         let (selector, containers) =
-            pods(exposed).map_err(|why| CtlError::refused(format!("{shown}: {why}")))?;
+            selector_and_containers(exposed).map_err(|why| CtlError::rejected(format!("{shown}: {why}")))?;
         let meta = object::meta(exposed);
         let ports = self.ports(exposed, &containers);
         if ports.is_empty() {
-            return Err(CtlError::refused(format!(
+            return Err(CtlError::rejected(format!(
                 "{shown} declares no container port: specify --port PORT"
             )));
         }
@@ -140,7 +140,9 @@ impl Expose {
 }
 
 /// Returns the labels that select an object's pods, and the containers of those pods.
-fn pods(object: &Object) -> Result<(BTreeMap<String, String>, Vec<Container>), &'static str> {
+fn selector_and_containers(
+    object: &Object,
+) -> Result<(BTreeMap<String, String>, Vec<Container>), &'static str> {
     let containers = |spec: Option<&PodSpec>| spec.map(|spec| spec.containers.clone()).unwrap_or_default();
     let by = |selector: Option<&LabelSelector>| match selector {
         Some(selector) if !selector.match_expressions.is_empty() => {

@@ -10,19 +10,19 @@ use proto::v1::Object;
 use self::columns::Columns;
 use crate::cluster::{Cluster, Query};
 use crate::error::CtlError;
-use crate::files::Files;
+use crate::files::ManifestFiles;
 use crate::output::{Output, Table};
-use crate::target::{self, Of, Targets};
+use crate::target::{self, ResourceType, Targets};
 use crate::verb::apply;
 use crate::{custom, rows, waiting};
 
 #[derive(clap::Args)]
-pub(crate) struct Get {
+pub(crate) struct GetArgs {
     /// Objects to show: KIND, KIND,KIND, KIND NAME... or KIND/NAME...
     #[arg(value_name = "KIND[/NAME]")]
     targets: Vec<String>,
     #[command(flatten)]
-    files: Files,
+    files: ManifestFiles,
     /// List the objects of all namespaces
     #[arg(short = 'A', long)]
     all_namespaces: bool,
@@ -39,8 +39,8 @@ pub(crate) struct Get {
     #[arg(long, value_name = "SELECTOR", default_value = "", hide_default_value = true)]
     field_selector: String,
     /// Output format: wide, yaml, json, name, jsonpath=TEMPLATE or custom-columns=HEADING:PATH,...
-    #[arg(short, long, value_name = "FORMAT", value_parser = format)]
-    output: Option<Format>,
+    #[arg(short, long, value_name = "FORMAT", value_parser = parse_format)]
+    output: Option<OutputFormat>,
     /// Succeed if a named object does not exist
     #[arg(long)]
     ignore_not_found: bool,
@@ -56,24 +56,24 @@ pub(crate) struct Get {
 }
 
 #[derive(Clone, Debug)]
-enum Format {
+enum OutputFormat {
     Wide,
     Yaml,
     Json,
     Name,
-    Path(Template),
+    JsonPath(Template),
     Columns(Columns),
 }
 
-fn format(text: &str) -> Result<Format, String> {
+fn parse_format(text: &str) -> Result<OutputFormat, String> {
     Ok(match text {
-        "wide" => Format::Wide,
-        "yaml" => Format::Yaml,
-        "json" => Format::Json,
-        "name" => Format::Name,
+        "wide" => OutputFormat::Wide,
+        "yaml" => OutputFormat::Yaml,
+        "json" => OutputFormat::Json,
+        "name" => OutputFormat::Name,
         _ => match text.split_once('=') {
-            Some(("jsonpath", template)) => Format::Path(template.parse()?),
-            Some(("custom-columns", columns)) => Format::Columns(columns.parse()?),
+            Some(("jsonpath", template)) => OutputFormat::JsonPath(template.parse()?),
+            Some(("custom-columns", columns)) => OutputFormat::Columns(columns.parse()?),
             _ => {
                 let known = "wide, yaml, json, name, jsonpath=TEMPLATE or custom-columns=HEADING:PATH,...";
                 return Err(format!("expected {known}"));
@@ -84,7 +84,7 @@ fn format(text: &str) -> Result<Format, String> {
 
 /// Fetches and prints the objects. With `--watch`, it runs until it is interrupted.
 pub(crate) async fn run(
-    args: Get,
+    args: GetArgs,
     cluster: &Cluster,
     namespace: Option<&str>,
     out: &mut Output,
@@ -95,13 +95,13 @@ pub(crate) async fn run(
         }
         let mut manifests = args
             .files
-            .read_with(&[], async || custom::ask(cluster).await)
+            .read_with_crds(&[], async || custom::fetch_crds(cluster).await)
             .await?;
-        apply::place(&mut manifests, namespace)?;
+        apply::assign_namespaces(&mut manifests, namespace)?;
         let keys = manifests.iter().map(|manifest| object::key(&manifest.object));
-        return named(&args, cluster, &keys.collect::<Vec<_>>(), out).await;
+        return get_named(&args, cluster, &keys.collect::<Vec<_>>(), out).await;
     }
-    custom::learn(&args.targets, cluster).await?;
+    custom::fetch_crds_if_needed(&args.targets, cluster).await?;
     match target::parse(&args.targets)? {
         Targets::Named(wanted) => {
             if args.all_namespaces && wanted.iter().any(|(kind, _)| kind.namespaced()) {
@@ -112,14 +112,19 @@ pub(crate) async fn run(
             let keys = wanted
                 .into_iter()
                 .map(|(kind, name)| target::key(kind, &cluster.namespace, name));
-            named(&args, cluster, &keys.collect::<Vec<_>>(), out).await
+            get_named(&args, cluster, &keys.collect::<Vec<_>>(), out).await
         }
-        Targets::Kinds(kinds) => all(&args, cluster, &kinds, out).await,
+        Targets::Kinds(kinds) => list_kinds(&args, cluster, &kinds, out).await,
     }
 }
 
 /// Prints the named objects that exist, then fails with the missing ones.
-async fn named(args: &Get, cluster: &Cluster, keys: &[Key], out: &mut Output) -> Result<(), CtlError> {
+async fn get_named(
+    args: &GetArgs,
+    cluster: &Cluster,
+    keys: &[Key],
+    out: &mut Output,
+) -> Result<(), CtlError> {
     if args.watch && keys.len() > 1 {
         return Err(CtlError::Usage("-w watches one kind or one object".to_owned()));
     }
@@ -137,13 +142,16 @@ async fn named(args: &Get, cluster: &Cluster, keys: &[Key], out: &mut Output) ->
         }
     }
     // A request for several objects always prints a List, even an empty one, which scripts rely on.
-    let is_list =
-        keys.len() > 1 && matches!(args.output, Some(Format::Yaml | Format::Json | Format::Path(_)));
+    let is_list = keys.len() > 1
+        && matches!(
+            args.output,
+            Some(OutputFormat::Yaml | OutputFormat::Json | OutputFormat::JsonPath(_))
+        );
     if !objects.is_empty() || (is_list && !args.ignore_not_found) {
         print(args, &objects, keys.len() == 1, out)?;
     }
     if !missing.is_empty() {
-        return Err(CtlError::Refused(missing));
+        return Err(CtlError::Rejected(missing));
     }
     match keys {
         [key] if args.watch => {
@@ -153,9 +161,9 @@ async fn named(args: &Get, cluster: &Cluster, keys: &[Key], out: &mut Output) ->
                 labels: String::new(),
                 fields: format!("metadata.name={}", key.name),
             };
-            let show = |object: Object, gone: bool| show_change(args, &object, gone, out);
+            let show = |object: Object, is_deleted: bool| print_watch_event(args, &object, is_deleted, out);
             cluster
-                .follow(&query, &objects, revision_of(&objects), show)
+                .watch_forever(&query, &objects, latest_revision(&objects), show)
                 .await
         }
         _ => Ok(()),
@@ -163,7 +171,12 @@ async fn named(args: &Get, cluster: &Cluster, keys: &[Key], out: &mut Output) ->
 }
 
 /// Lists and prints all matching objects of these kinds.
-async fn all(args: &Get, cluster: &Cluster, kinds: &[Of], out: &mut Output) -> Result<(), CtlError> {
+async fn list_kinds(
+    args: &GetArgs,
+    cluster: &Cluster,
+    kinds: &[ResourceType],
+    out: &mut Output,
+) -> Result<(), CtlError> {
     if args.watch && kinds.len() > 1 {
         return Err(CtlError::Usage("-w watches one kind".to_owned()));
     }
@@ -172,7 +185,7 @@ async fn all(args: &Get, cluster: &Cluster, kinds: &[Of], out: &mut Output) -> R
     } else {
         cluster.namespace.as_str()
     };
-    let query = |kind: &Of| Query {
+    let query = |kind: &ResourceType| Query {
         kind: kind.as_str().to_owned(),
         namespace: if kind.namespaced() {
             namespace.to_owned()
@@ -180,7 +193,7 @@ async fn all(args: &Get, cluster: &Cluster, kinds: &[Of], out: &mut Output) -> R
             String::new()
         },
         labels: args.selector.clone(),
-        fields: kind.fields(&args.field_selector),
+        fields: kind.field_selector(&args.field_selector),
     };
     let mut objects = Vec::new();
     let mut revision = 0;
@@ -191,10 +204,12 @@ async fn all(args: &Get, cluster: &Cluster, kinds: &[Of], out: &mut Output) -> R
     }
     print(args, &objects, false, out)?;
     if let (true, Some(kind)) = (args.watch, kinds.first()) {
-        let show = |object: Object, gone: bool| show_change(args, &object, gone, out);
-        return cluster.follow(&query(kind), &objects, revision, show).await;
+        let show = |object: Object, is_deleted: bool| print_watch_event(args, &object, is_deleted, out);
+        return cluster
+            .watch_forever(&query(kind), &objects, revision, show)
+            .await;
     }
-    if objects.is_empty() && matches!(args.output, None | Some(Format::Wide)) {
+    if objects.is_empty() && matches!(args.output, None | Some(OutputFormat::Wide)) {
         let place = if namespace.is_empty() {
             String::new()
         } else {
@@ -213,13 +228,13 @@ pub(crate) fn not_found(kind: Kind, name: &str, namespace: &str) -> String {
     } else {
         String::new()
     };
-    match model::custom::split(name) {
+    match model::custom::split_name(name) {
         (definition, own) if kind.is_custom() => format!("{definition} {own} not found{place}"),
         _ => format!("{} {name} not found{place}", kind.as_str().to_lowercase()),
     }
 }
 
-fn revision_of(objects: &[Object]) -> u64 {
+fn latest_revision(objects: &[Object]) -> u64 {
     objects
         .iter()
         .filter_map(|object| object::meta(object).resource_version.parse().ok())
@@ -228,19 +243,19 @@ fn revision_of(objects: &[Object]) -> u64 {
 }
 
 /// Prints objects in the selected format. `one` is true if a single object was named, as opposed to a list with one item.
-fn print(args: &Get, objects: &[Object], one: bool, out: &mut Output) -> Result<(), CtlError> {
+fn print(args: &GetArgs, objects: &[Object], one: bool, out: &mut Output) -> Result<(), CtlError> {
     match &args.output {
         // One document for each object, like the changes that follow.
-        Some(Format::Yaml) if args.watch => objects
+        Some(OutputFormat::Yaml) if args.watch => objects
             .iter()
-            .try_for_each(|object| out.data(&format!("---\n{}", custom::yaml(object)))),
-        Some(Format::Columns(columns)) => out.table(&columns.table(objects, !args.no_headers)),
-        None | Some(Format::Wide) => {
+            .try_for_each(|object| out.data(&format!("---\n{}", custom::to_yaml(object)))),
+        Some(OutputFormat::Columns(columns)) => out.table(&columns.table(objects, !args.no_headers)),
+        None | Some(OutputFormat::Wide) => {
             // One table for each kind, in the requested order.
             let mut rest = objects;
             while let Some(first) = rest.first() {
                 let kind = object::kind(first);
-                let of = |object: &Object| (object::kind(object), definition(object));
+                let of = |object: &Object| (object::kind(object), crd_name(object));
                 let count = rest.iter().take_while(|object| of(object) == of(first)).count();
                 let (these, others) = rest.split_at(count);
                 if rest.len() < objects.len() {
@@ -251,46 +266,48 @@ fn print(args: &Get, objects: &[Object], one: bool, out: &mut Output) -> Result<
             }
             Ok(())
         }
-        Some(format @ Format::Json) => out.json(&text(format, objects, one)?),
-        Some(format) => out.data(&text(format, objects, one)?),
+        Some(format @ OutputFormat::Json) => out.json(&render(format, objects, one)?),
+        Some(format) => out.data(&render(format, objects, one)?),
     }
 }
 
 /// Formats machine-readable output as kubectl does: the object itself if a single one was named, or else a List.
-fn text(format: &Format, objects: &[Object], one: bool) -> Result<String, CtlError> {
+fn render(format: &OutputFormat, objects: &[Object], one: bool) -> Result<String, CtlError> {
     let value = match objects {
-        [object] if one => custom::json(object),
-        many => rows::list(many),
+        [object] if one => custom::to_json(object),
+        many => rows::to_list(many),
     };
     Ok(match format {
-        Format::Yaml => model::write::value_yaml(&value),
-        Format::Json => format!("{}\n", model::write::value_json(&value)),
-        Format::Path(template) => fill(template, &value)?,
-        Format::Name | Format::Wide | Format::Columns(_) => {
-            let shown = objects.iter().map(|object| target::shown(&object::key(object)));
+        OutputFormat::Yaml => model::write::value_yaml(&value),
+        OutputFormat::Json => format!("{}\n", model::write::value_json(&value)),
+        OutputFormat::JsonPath(template) => render_jsonpath(template, &value)?,
+        OutputFormat::Name | OutputFormat::Wide | OutputFormat::Columns(_) => {
+            let shown = objects
+                .iter()
+                .map(|object| target::display_key(&object::key(object)));
             shown.map(|name| format!("{name}\n")).collect()
         }
     })
 }
 
 /// Evaluates a JSONPath template. As in kubectl, no line break is added, because scripts use the exact output.
-fn fill(template: &Template, value: &serde_json::Value) -> Result<String, CtlError> {
+fn render_jsonpath(template: &Template, value: &serde_json::Value) -> Result<String, CtlError> {
     template
-        .fill(value)
-        .map_err(|error| CtlError::refused(format!("-o jsonpath: {error}")))
+        .render(value)
+        .map_err(|error| CtlError::rejected(format!("-o jsonpath: {error}")))
 }
 
 /// Returns the CRD name of a custom resource; empty for a built-in kind.
-fn definition(object: &Object) -> String {
+fn crd_name(object: &Object) -> String {
     match object::kind(object).is_custom() {
-        true => model::custom::split(&object::meta(object).name).0.to_owned(),
+        true => model::custom::split_name(&object::meta(object).name).0.to_owned(),
         false => String::new(),
     }
 }
 
-fn table(args: &Get, kind: Kind, objects: &[Object]) -> Table {
-    let wide = matches!(args.output, Some(Format::Wide));
-    let own = objects.first().and_then(|first| custom::row(first, wide));
+fn table(args: &GetArgs, kind: Kind, objects: &[Object]) -> Table {
+    let wide = matches!(args.output, Some(OutputFormat::Wide));
+    let own = objects.first().and_then(|first| custom::table_row(first, wide));
     let mut heading: Vec<String> = match own {
         Some(row) => row.into_iter().map(|(heading, _)| heading).collect(),
         None => rows::heading(kind, wide).into_iter().map(str::to_owned).collect(),
@@ -312,7 +329,7 @@ fn table(args: &Get, kind: Kind, objects: &[Object]) -> Table {
     table
 }
 
-fn cells(args: &Get, object: &Object, wide: bool) -> Vec<String> {
+fn cells(args: &GetArgs, object: &Object, wide: bool) -> Vec<String> {
     let mut cells = rows::cells(object, wide);
     let meta = object::meta(object);
     if args.all_namespaces && object::kind(object).namespaced() {
@@ -330,14 +347,21 @@ fn cells(args: &Get, object: &Object, wide: bool) -> Vec<String> {
 }
 
 /// Prints one watch event.
-fn show_change(args: &Get, object: &Object, deleted: bool, out: &mut Output) -> Result<(), CtlError> {
+fn print_watch_event(
+    args: &GetArgs,
+    object: &Object,
+    deleted: bool,
+    out: &mut Output,
+) -> Result<(), CtlError> {
     match &args.output {
-        Some(Format::Name) => out.line(target::shown(&object::key(object)))?,
-        Some(Format::Yaml) => out.data(&format!("---\n{}", custom::yaml(object)))?,
-        Some(Format::Json) => out.json(&format!("{}\n", custom::json(object)))?,
-        Some(Format::Path(template)) => out.data(&fill(template, &custom::json(object))?)?,
-        Some(Format::Columns(columns)) => out.row(columns.row(object))?,
-        None | Some(Format::Wide) => {
+        Some(OutputFormat::Name) => out.line(target::display_key(&object::key(object)))?,
+        Some(OutputFormat::Yaml) => out.data(&format!("---\n{}", custom::to_yaml(object)))?,
+        Some(OutputFormat::Json) => out.json(&format!("{}\n", custom::to_json(object)))?,
+        Some(OutputFormat::JsonPath(template)) => {
+            out.data(&render_jsonpath(template, &custom::to_json(object))?)?
+        }
+        Some(OutputFormat::Columns(columns)) => out.row(columns.row(object))?,
+        None | Some(OutputFormat::Wide) => {
             let mut cells = cells(args, object, args.output.is_some());
             if deleted {
                 cells.push("(deleted)".to_owned());
@@ -353,8 +377,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_kind_is_a_list_however_many_there_are_and_a_name_an_object() {
-        let map = |name: &str| object::named(Kind::ConfigMap, "default", name);
+    fn only_a_single_named_object_is_printed_without_a_list() {
+        let map = |name: &str| object::with_key(Kind::ConfigMap, "default", name);
         for (objects, one, items) in [
             (vec![], false, Some(0)),
             (vec![], true, Some(0)),
@@ -362,8 +386,8 @@ mod tests {
             (vec![map("a")], true, None),
             (vec![map("a"), map("b")], false, Some(2)),
         ] {
-            for format in [Format::Yaml, Format::Json] {
-                let text = text(&format, &objects, one).unwrap();
+            for format in [OutputFormat::Yaml, OutputFormat::Json] {
+                let text = render(&format, &objects, one).unwrap();
                 let value: serde_json::Value = serde_saphyr::from_str(&text).unwrap();
                 let listed = value["items"].as_array().map(Vec::len);
                 assert_eq!(listed, items, "{text}");
@@ -374,9 +398,9 @@ mod tests {
                 let read: Vec<Object> = read.into_iter().map(|manifest| manifest.object).collect();
                 assert_eq!(read, objects, "{text}");
             }
-            let names = format("jsonpath={.items[*].metadata.name}").unwrap();
+            let names = parse_format("jsonpath={.items[*].metadata.name}").unwrap();
             if items.is_some() {
-                let names = text(&names, &objects, one).unwrap();
+                let names = render(&names, &objects, one).unwrap();
                 assert_eq!(names.split_whitespace().count(), objects.len());
             }
         }

@@ -10,7 +10,7 @@ use crate::verb::apply;
 use crate::{age, target};
 
 #[derive(clap::Args)]
-pub(crate) struct History {
+pub(crate) struct HistoryArgs {
     /// Object, such as deployment/web; it may have been deleted
     #[arg(required = true, value_name = "KIND/NAME", num_args = 1..=2)]
     target: Vec<String>,
@@ -23,7 +23,7 @@ pub(crate) struct History {
 }
 
 #[derive(clap::Args)]
-pub(crate) struct Undo {
+pub(crate) struct UndoArgs {
     /// Object whose last change to revert, such as deployment/web, or the revision of the change to revert
     #[arg(required = true, value_name = "KIND/NAME|REVISION", num_args = 1..=2)]
     target: Vec<String>,
@@ -36,33 +36,36 @@ pub(crate) struct Undo {
 }
 
 /// Runs `ctl history`.
-pub(crate) async fn run(args: History, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
-    let key = target::one(&args.target, &cluster.namespace)?;
+pub(crate) async fn run(args: HistoryArgs, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
+    let key = target::parse_single(&args.target, &cluster.namespace)?;
     let request = HistoryRequest {
         key: Some(key.clone()),
         revision: args.revision.unwrap_or(0),
     };
-    let answer = cluster
+    let response = cluster
         .call(request, async |mut api, request| api.history(request).await)
         .await
-        .map_err(|status| cluster.error(status))?;
+        .map_err(|status| cluster.convert_status(status))?;
     if let Some(revision) = args.revision {
-        let entry = answer.entries.into_iter().next();
+        let entry = response.entries.into_iter().next();
         let Some(object) = entry.and_then(|entry| entry.object) else {
-            let message = format!("{} was deleted at revision {revision}", target::shown(&key));
-            return Err(CtlError::refused(message));
+            let message = format!("{} was deleted at revision {revision}", target::display_key(&key));
+            return Err(CtlError::rejected(message));
         };
         return match args.output.as_deref() {
             Some("json") => out.json(&(crate::rows::json_text(&object)? + "\n")),
             _ => out.data(&model::write::yaml(&object)),
         };
     }
-    if answer.entries.is_empty() {
-        out.note(format_args!("no changes to {} are recorded", target::shown(&key)));
+    if response.entries.is_empty() {
+        out.note(format_args!(
+            "no changes to {} are recorded",
+            target::display_key(&key)
+        ));
         return Ok(());
     }
     let mut table = Table::new(["REVISION", "WHEN", "WHO", "VERB", "CHANGED"]);
-    for entry in &answer.entries {
+    for entry in &response.entries {
         table.row(row(entry));
     }
     out.table(&table)
@@ -82,7 +85,7 @@ fn row(entry: &HistoryEntry) -> Vec<String> {
     };
     vec![
         entry.revision.to_string(),
-        entry.time.as_ref().map(age::stamp).unwrap_or_default(),
+        entry.time.as_ref().map(age::format_timestamp).unwrap_or_default(),
         entry.actor.clone(),
         entry.verb.clone(),
         changed,
@@ -90,33 +93,33 @@ fn row(entry: &HistoryEntry) -> Vec<String> {
 }
 
 /// Runs `ctl undo` and prints the restored revision.
-pub(crate) async fn undo(args: Undo, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
-    let (key, revision) = undone(&args, &cluster.namespace)?;
+pub(crate) async fn undo(args: UndoArgs, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
+    let (key, revision) = parse_undo_target(&args, &cluster.namespace)?;
     let dry_run = args.dry_run == "server";
     let request = UndoRequest {
         key,
         revision,
         to_revision: args.to_revision.unwrap_or(0),
         dry_run,
-        request_id: apply::request_id().map_err(|status| cluster.error(status))?,
+        request_id: apply::new_request_id().map_err(|status| cluster.convert_status(status))?,
     };
-    let answer = cluster
+    let response = cluster
         .call(request, async |mut api, request| api.undo(request).await)
         .await
-        .map_err(|status| cluster.error(status))?;
-    let object = answer.object.unwrap_or_default();
+        .map_err(|status| cluster.convert_status(status))?;
+    let object = response.object.unwrap_or_default();
     let Some(kind) = model::object::try_kind(&object) else {
-        return Err(CtlError::refused(
+        return Err(CtlError::rejected(
             "the cluster's response does not contain the restored object",
         ));
     };
     let shown = format!("{}/{}", kind.singular(), model::object::meta(&object).name);
     let suffix = if dry_run { " (server dry run)" } else { "" };
-    let of = match answer.revision {
+    let of = match response.revision {
         0 => String::new(),
         revision => format!(" to revision {revision}"),
     };
-    match answer.outcome.as_str() {
+    match response.outcome.as_str() {
         "unchanged" => out.line(format_args!("{shown} unchanged: it is as it was then")),
         "created" => out.line(format_args!("{shown} created again, back{of}{suffix}")),
         _ => out.line(format_args!("{shown} back{of}{suffix}")),
@@ -124,7 +127,7 @@ pub(crate) async fn undo(args: Undo, cluster: &Cluster, out: &mut Output) -> Res
 }
 
 /// Parses the target into an object key or a revision. A single number is a revision.
-fn undone(args: &Undo, namespace: &str) -> Result<(Option<Key>, u64), CtlError> {
+fn parse_undo_target(args: &UndoArgs, namespace: &str) -> Result<(Option<Key>, u64), CtlError> {
     if let [word] = args.target.as_slice()
         && let Ok(revision) = word.parse::<u64>()
     {
@@ -134,7 +137,7 @@ fn undone(args: &Undo, namespace: &str) -> Result<(Option<Key>, u64), CtlError> 
         }
         return Ok((None, revision));
     }
-    Ok((Some(target::one(&args.target, namespace)?), 0))
+    Ok((Some(target::parse_single(&args.target, namespace)?), 0))
 }
 
 #[cfg(test)]
@@ -144,12 +147,12 @@ mod tests {
     #[test]
     fn a_lone_number_is_a_revision() {
         let undo = |words: &str, to_revision| {
-            let args = Undo {
+            let args = UndoArgs {
                 target: words.split(' ').map(str::to_owned).collect(),
                 to_revision,
                 dry_run: "none".to_owned(),
             };
-            undone(&args, "default")
+            parse_undo_target(&args, "default")
         };
         assert_eq!(undo("17", None).unwrap(), (None, 17));
         let (key, revision) = undo("deployment web", Some(3)).unwrap();
@@ -160,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_says_what_changed() {
+    fn row_lists_the_changed_paths() {
         let entry = HistoryEntry {
             revision: 7,
             actor: "ada".to_owned(),

@@ -20,15 +20,15 @@ const CHUNK_BYTES: usize = 256 << 10;
 const CHUNKS_MAX: usize = 8;
 
 #[derive(clap::Args)]
-pub(crate) struct Image {
+pub(crate) struct ImageArgs {
     #[command(subcommand)]
-    verb: Verb,
+    verb: ImageCommand,
 }
 
 #[derive(Subcommand)]
-enum Verb {
+enum ImageCommand {
     /// Import an OCI archive, a Docker archive or a root file system (directory or tar) on the nodes
-    Import(Import),
+    Import(ImportArgs),
     /// List the images on the nodes
     #[command(visible_alias = "list")]
     Ls {
@@ -39,7 +39,7 @@ enum Verb {
 }
 
 #[derive(clap::Args)]
-struct Import {
+struct ImportArgs {
     /// Archive or directory, or - for standard input
     #[arg(value_name = "FILE|DIR|-")]
     source: PathBuf,
@@ -52,14 +52,14 @@ struct Import {
 }
 
 /// Runs `ctl image`.
-pub(crate) async fn run(args: Image, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
+pub(crate) async fn run(args: ImageArgs, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     match args.verb {
-        Verb::Import(args) => import(args, cluster, out).await,
-        Verb::Ls { node } => list(node, cluster, out).await,
+        ImageCommand::Import(args) => import(args, cluster, out).await,
+        ImageCommand::Ls { node } => list(node, cluster, out).await,
     }
 }
 
-async fn import(args: Import, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
+async fn import(args: ImportArgs, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     let mut source = open(&args.source)?;
     let (input, messages) = mpsc::channel(CHUNKS_MAX);
     let start = ImportStart {
@@ -82,15 +82,19 @@ async fn import(args: Import, cluster: &Cluster, out: &mut Output) -> Result<(),
             message = Input::Data(buffer);
         }
     });
-    let answer = cluster
-        .once(ReceiverStream::new(messages), async |mut api, messages| {
+    let response = cluster
+        .call_once(ReceiverStream::new(messages), async |mut api, messages| {
             api.import_image(messages).await
         })
         .await
-        .map_err(|status| cluster.error(status))?;
-    let mut progress = answer;
+        .map_err(|status| cluster.convert_status(status))?;
+    let mut progress = response;
     let mut failures = Vec::new();
-    while let Some(step) = progress.message().await.map_err(|status| cluster.error(status))? {
+    while let Some(step) = progress
+        .message()
+        .await
+        .map_err(|status| cluster.convert_status(status))?
+    {
         match step.state.as_str() {
             "done" => {
                 for reference in &step.references {
@@ -111,12 +115,12 @@ async fn import(args: Import, cluster: &Cluster, out: &mut Output) -> Result<(),
     if failures.is_empty() {
         Ok(())
     } else {
-        Err(CtlError::Refused(failures))
+        Err(CtlError::Rejected(failures))
     }
 }
 
 /// The source of an archive. A directory is packed by tar(1), which preserves owners, links and extended attributes.
-enum Source {
+enum ArchiveSource {
     File(tokio::fs::File),
     Stdin(tokio::fs::File),
     Tar {
@@ -125,16 +129,16 @@ enum Source {
     },
 }
 
-fn open(path: &Path) -> Result<Source, CtlError> {
+fn open(path: &Path) -> Result<ArchiveSource, CtlError> {
     let what = format!("failed to read {}", path.display());
     if path == Path::new("-") {
         let stdin = std::fs::File::open("/dev/stdin").map_err(CtlError::io(what))?;
-        return Ok(Source::Stdin(tokio::fs::File::from_std(stdin)));
+        return Ok(ArchiveSource::Stdin(tokio::fs::File::from_std(stdin)));
     }
     let meta = std::fs::metadata(path).map_err(CtlError::io(what.clone()))?;
     if !meta.is_dir() {
         let file = std::fs::File::open(path).map_err(CtlError::io(what))?;
-        return Ok(Source::File(tokio::fs::File::from_std(file)));
+        return Ok(ArchiveSource::File(tokio::fs::File::from_std(file)));
     }
     let mut child = tokio::process::Command::new("tar")
         .args(["--create", "--numeric-owner", "--xattrs", "--directory"])
@@ -148,11 +152,11 @@ fn open(path: &Path) -> Result<Source, CtlError> {
     let stdout = child
         .stdout
         .take()
-        .ok_or_else(|| CtlError::refused("tar has no output"))?;
-    Ok(Source::Tar { child, stdout })
+        .ok_or_else(|| CtlError::rejected("tar has no output"))?;
+    Ok(ArchiveSource::Tar { child, stdout })
 }
 
-impl Source {
+impl ArchiveSource {
     async fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
         match self {
             Self::File(file) | Self::Stdin(file) => file.read(buffer).await,
@@ -175,15 +179,15 @@ impl Source {
 }
 
 async fn list(nodes: Vec<String>, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
-    let answer = cluster
+    let response = cluster
         .call(ListImagesRequest { nodes }, async |mut api, request| {
             api.list_images(request).await
         })
         .await
-        .map_err(|status| cluster.error(status))?;
+        .map_err(|status| cluster.convert_status(status))?;
     let mut table = Table::new(["NODE", "IMAGE", "DIGEST", "SIZE", "AGE"]);
     let mut failures = Vec::new();
-    for node in answer.nodes {
+    for node in response.nodes {
         if !node.error.is_empty() {
             failures.push(format!("node/{}: {}", node.node, node.error));
         }
@@ -199,7 +203,7 @@ async fn list(nodes: Vec<String>, cluster: &Cluster, out: &mut Output) -> Result
                 node.node.clone(),
                 image.reference,
                 digest,
-                size(image.size_bytes),
+                format_size(image.size_bytes),
                 age,
             ]);
         }
@@ -208,12 +212,12 @@ async fn list(nodes: Vec<String>, cluster: &Cluster, out: &mut Output) -> Result
     if failures.is_empty() {
         Ok(())
     } else {
-        Err(CtlError::Refused(failures))
+        Err(CtlError::Rejected(failures))
     }
 }
 
 /// Formats a size in binary units with one decimal place.
-pub(crate) fn size(bytes: u64) -> String {
+pub(crate) fn format_size(bytes: u64) -> String {
     let units = ["KiB", "MiB", "GiB", "TiB"];
     if bytes < 1024 {
         return format!("{bytes} B");
@@ -231,7 +235,7 @@ pub(crate) fn size(bytes: u64) -> String {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn sizes_have_one_digit() {
+    fn sizes_have_one_decimal_place() {
         for (bytes, text) in [
             (0, "0 B"),
             (1023, "1023 B"),
@@ -239,7 +243,7 @@ mod tests {
             (5 << 20, "5.0 MiB"),
             (3 << 30, "3.0 GiB"),
         ] {
-            assert_eq!(super::size(bytes), text);
+            assert_eq!(super::format_size(bytes), text);
         }
     }
 }

@@ -8,7 +8,7 @@ use crate::output::{Output, Table};
 use crate::{age, pods};
 
 #[derive(clap::Args)]
-pub(crate) struct Inspect {
+pub(crate) struct InspectArgs {
     /// Pod, such as web-1 or pod/web-1; or a workload, such as deploy/web, to use one of its pods
     #[arg(required = true, value_name = "POD")]
     pod: String,
@@ -18,22 +18,26 @@ pub(crate) struct Inspect {
 }
 
 /// Queries the pod's node and prints a table for each container. Exits with 1 if a layer is weaker than the spec requires.
-pub(crate) async fn run(args: Inspect, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
+pub(crate) async fn run(args: InspectArgs, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     let request = PodRef {
         namespace: cluster.namespace.clone(),
-        name: pods::find(cluster, &args.pod, out).await?,
+        name: pods::resolve_pod(cluster, &args.pod, out).await?,
         container: args.container.unwrap_or_default(),
     };
-    let answer = cluster
-        .once(request, async |mut api, request| api.inspect(request).await)
+    let response = cluster
+        .call_once(request, async |mut api, request| api.inspect(request).await)
         .await
-        .map_err(|status| cluster.error(status))?;
+        .map_err(|status| cluster.convert_status(status))?;
     let mut weak = Vec::new();
-    for (number, container) in answer.containers.into_iter().enumerate() {
+    for (number, container) in response.containers.into_iter().enumerate() {
         if number > 0 {
             out.line("")?;
         }
-        let read = container.read_at.as_ref().map(age::stamp).unwrap_or_default();
+        let read = container
+            .read_at
+            .as_ref()
+            .map(age::format_timestamp)
+            .unwrap_or_default();
         out.line(format_args!(
             "container {} (pid {}, read {read})",
             container.container, container.pid
@@ -54,6 +58,6 @@ pub(crate) async fn run(args: Inspect, cluster: &Cluster, out: &mut Output) -> R
     if weak.is_empty() {
         Ok(())
     } else {
-        Err(CtlError::Refused(weak))
+        Err(CtlError::Rejected(weak))
     }
 }

@@ -6,7 +6,7 @@ use crate::error::CtlError;
 use crate::output::{Output, Table};
 
 #[derive(clap::Args)]
-pub(crate) struct Kinds {
+pub(crate) struct ApiResourcesArgs {
     /// List only namespaced resources, or with =false only cluster-scoped resources
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     namespaced: Option<bool>,
@@ -19,7 +19,7 @@ pub(crate) struct Kinds {
 }
 
 /// Prints a row for each kind.
-pub(crate) fn run(args: &Kinds, out: &mut Output) -> Result<(), CtlError> {
+pub(crate) fn run(args: &ApiResourcesArgs, out: &mut Output) -> Result<(), CtlError> {
     let mut kinds: Vec<Kind> = Kind::ALL.into_iter().filter(|kind| !kind.is_custom()).collect();
     kinds.retain(|kind| args.namespaced.is_none_or(|wanted| wanted == kind.namespaced()));
     kinds.sort_by_key(|kind| kind.plural());

@@ -9,12 +9,12 @@ use crate::change;
 use crate::cluster::Cluster;
 use crate::error::CtlError;
 use crate::output::Output;
-use crate::selected::Selected;
+use crate::selected::SelectionArgs;
 use crate::target;
 
 /// Arguments of `ctl label` and `ctl annotate`.
 #[derive(clap::Args)]
-pub(crate) struct Change {
+pub(crate) struct MetadataArgs {
     /// Objects as KIND NAME... or KIND/NAME..., followed by KEY=VALUE to set a key or KEY- to remove it
     #[arg(required = true, value_name = "KIND/NAME KEY=VALUE|KEY-")]
     words: Vec<String>,
@@ -22,7 +22,7 @@ pub(crate) struct Change {
     #[arg(long)]
     overwrite: bool,
     #[command(flatten)]
-    selected: Selected,
+    selected: SelectionArgs,
     /// Print all keys and values of the objects
     #[arg(long)]
     list: bool,
@@ -33,20 +33,20 @@ pub(crate) struct Change {
 
 /// The metadata map that a command changes.
 #[derive(Clone, Copy)]
-enum Map {
+enum MetadataMap {
     Labels,
     Annotations,
 }
 
-impl Map {
-    fn of(self, meta: &mut ObjectMeta) -> &mut BTreeMap<String, String> {
+impl MetadataMap {
+    fn select(self, meta: &mut ObjectMeta) -> &mut BTreeMap<String, String> {
         match self {
             Self::Labels => &mut meta.labels,
             Self::Annotations => &mut meta.annotations,
         }
     }
 
-    fn words(self) -> (&'static str, &'static str, &'static str) {
+    fn verb_forms(self) -> (&'static str, &'static str, &'static str) {
         match self {
             Self::Labels => ("label", "labeled", "unlabeled"),
             Self::Annotations => ("annotate", "annotated", "annotated"),
@@ -55,43 +55,52 @@ impl Map {
 }
 
 /// Sets and removes labels.
-pub(crate) async fn label(args: Change, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
-    run(args, Map::Labels, cluster, out).await
+pub(crate) async fn label(args: MetadataArgs, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
+    run(args, MetadataMap::Labels, cluster, out).await
 }
 
 /// Sets and removes annotations.
-pub(crate) async fn annotate(args: Change, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
-    run(args, Map::Annotations, cluster, out).await
+pub(crate) async fn annotate(
+    args: MetadataArgs,
+    cluster: &Cluster,
+    out: &mut Output,
+) -> Result<(), CtlError> {
+    run(args, MetadataMap::Annotations, cluster, out).await
 }
 
 /// The change to one key.
 #[derive(Debug, PartialEq)]
-enum Step {
+enum KeyChange {
     Set(String, String),
     Remove(String),
 }
 
-async fn run(args: Change, map: Map, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
-    let (resources, steps) = split(&args.words)?;
+async fn run(
+    args: MetadataArgs,
+    map: MetadataMap,
+    cluster: &Cluster,
+    out: &mut Output,
+) -> Result<(), CtlError> {
+    let (resources, steps) = parse_arguments(&args.words)?;
     if steps.is_empty() && !args.list {
         return Err(CtlError::Usage(
             "specify at least one change: KEY=VALUE or KEY-".to_owned(),
         ));
     }
-    let (verb, set, removed) = map.words();
+    let (verb, set, removed) = map.verb_forms();
     let dry_run = args.dry_run == "server";
     let suffix = if dry_run { " (server dry run)" } else { "" };
-    let word = match steps.iter().any(|step| matches!(step, Step::Set(..))) {
+    let word = match steps.iter().any(|step| matches!(step, KeyChange::Set(..))) {
         true => set,
         false => removed,
     };
-    for key in args.selected.keys(&resources, cluster).await? {
-        let shown = target::shown(&key);
+    for key in args.selected.resolve_keys(&resources, cluster).await? {
+        let shown = target::display_key(&key);
         if !steps.is_empty() {
             let overwrite = args.overwrite;
-            let carry_out =
-                |object: &mut Object| change_one(map.of(object::meta_mut(object)), &steps, overwrite);
-            match change::one(cluster, &key, verb, dry_run, carry_out).await? {
+            let modify =
+                |object: &mut Object| apply_changes(map.select(object::meta_mut(object)), &steps, overwrite);
+            match change::update_object(cluster, &key, verb, dry_run, modify).await? {
                 true => out.line(format_args!("{shown} {word}{suffix}"))?,
                 false => out.line(format_args!("{shown} not {set}"))?,
             }
@@ -99,11 +108,11 @@ async fn run(args: Change, map: Map, cluster: &Cluster, out: &mut Output) -> Res
         if args.list {
             let mut object = cluster.get(key).await?;
             let what = match map {
-                Map::Labels => "labels",
-                Map::Annotations => "annotations",
+                MetadataMap::Labels => "labels",
+                MetadataMap::Annotations => "annotations",
             };
             out.line(format_args!("Listing {what} for {shown}:"))?;
-            for (name, value) in map.of(object::meta_mut(&mut object)) {
+            for (name, value) in map.select(object::meta_mut(&mut object)) {
                 out.line(format_args!("  {name}={value}"))?;
             }
         }
@@ -111,18 +120,22 @@ async fn run(args: Change, map: Map, cluster: &Cluster, out: &mut Output) -> Res
     Ok(())
 }
 
-fn change_one(map: &mut BTreeMap<String, String>, steps: &[Step], overwrite: bool) -> Result<(), CtlError> {
+fn apply_changes(
+    map: &mut BTreeMap<String, String>,
+    steps: &[KeyChange],
+    overwrite: bool,
+) -> Result<(), CtlError> {
     for step in steps {
         match step {
-            Step::Set(key, value) => {
-                if let Some(there) = map.get(key).filter(|there| *there != value && !overwrite) {
-                    return Err(CtlError::refused(format!(
-                        "`{key}` already has a value ({there}), and --overwrite is not given"
+            KeyChange::Set(key, value) => {
+                if let Some(current) = map.get(key).filter(|current| *current != value && !overwrite) {
+                    return Err(CtlError::rejected(format!(
+                        "`{key}` already has a value ({current}), and --overwrite is not given"
                     )));
                 }
                 map.insert(key.clone(), value.clone());
             }
-            Step::Remove(key) => {
+            KeyChange::Remove(key) => {
                 map.remove(key);
             }
         }
@@ -131,19 +144,19 @@ fn change_one(map: &mut BTreeMap<String, String>, steps: &[Step], overwrite: boo
 }
 
 /// Splits the arguments into object references and changes, at the first KEY=VALUE or KEY-.
-fn split(words: &[String]) -> Result<(Vec<String>, Vec<Step>), CtlError> {
+fn parse_arguments(words: &[String]) -> Result<(Vec<String>, Vec<KeyChange>), CtlError> {
     let is_step = |word: &String| word.contains('=') || word.ends_with('-');
     let first = words.iter().position(is_step).unwrap_or(words.len());
     let (resources, steps) = words.split_at(first);
     let mut parsed = Vec::with_capacity(steps.len());
     for word in steps {
         let step = match (word.split_once('='), word.strip_suffix('-')) {
-            (Some((key, value)), _) if !key.is_empty() => Step::Set(key.to_owned(), value.to_owned()),
-            (None, Some(key)) if !key.is_empty() => Step::Remove(key.to_owned()),
+            (Some((key, value)), _) if !key.is_empty() => KeyChange::Set(key.to_owned(), value.to_owned()),
+            (None, Some(key)) if !key.is_empty() => KeyChange::Remove(key.to_owned()),
             _ => return Err(CtlError::Usage(format!("`{word}` is not KEY=VALUE or KEY-"))),
         };
-        let key = |step: &Step| match step {
-            Step::Set(key, _) | Step::Remove(key) => key.clone(),
+        let key = |step: &KeyChange| match step {
+            KeyChange::Set(key, _) | KeyChange::Remove(key) => key.clone(),
         };
         if parsed.iter().any(|other| key(other) == key(&step)) {
             let message = format!("`{}` is named twice", key(&step));
@@ -158,37 +171,37 @@ fn split(words: &[String]) -> Result<(Vec<String>, Vec<Step>), CtlError> {
 mod tests {
     use super::*;
 
-    fn words(text: &str) -> Vec<String> {
+    fn split_line(text: &str) -> Vec<String> {
         text.split(' ').map(str::to_owned).collect()
     }
 
     #[test]
-    fn objects_come_first_then_what_to_change() {
-        let (resources, steps) = split(&words("pods a b app=web empty= old-")).unwrap();
+    fn arguments_split_into_objects_and_changes() {
+        let (resources, steps) = parse_arguments(&split_line("pods a b app=web empty= old-")).unwrap();
         assert_eq!(resources, ["pods", "a", "b"]);
-        let set = |key: &str, value: &str| Step::Set(key.to_owned(), value.to_owned());
+        let set = |key: &str, value: &str| KeyChange::Set(key.to_owned(), value.to_owned());
         assert_eq!(
             steps,
             [
                 set("app", "web"),
                 set("empty", ""),
-                Step::Remove("old".to_owned())
+                KeyChange::Remove("old".to_owned())
             ]
         );
         for wrong in ["pod/a =x", "pod/a app=b c", "pod/a a=b a-", "pod/a -"] {
-            assert!(split(&words(wrong)).is_err(), "{wrong}");
+            assert!(parse_arguments(&split_line(wrong)).is_err(), "{wrong}");
         }
     }
 
     #[test]
-    fn a_value_is_replaced_only_when_asked() {
+    fn existing_value_is_replaced_only_with_overwrite() {
         let mut map = BTreeMap::from([("app".to_owned(), "web".to_owned())]);
-        let set = [Step::Set("app".to_owned(), "db".to_owned())];
-        let refused = change_one(&mut map, &set, false).unwrap_err();
+        let set = [KeyChange::Set("app".to_owned(), "db".to_owned())];
+        let refused = apply_changes(&mut map, &set, false).unwrap_err();
         assert!(refused.to_string().contains("already has a value (web)"));
-        change_one(&mut map, &set, true).unwrap();
+        apply_changes(&mut map, &set, true).unwrap();
         assert_eq!(map.get("app").map(String::as_str), Some("db"));
-        change_one(&mut map, &[Step::Remove("app".to_owned())], false).unwrap();
+        apply_changes(&mut map, &[KeyChange::Remove("app".to_owned())], false).unwrap();
         assert!(map.is_empty());
     }
 }

@@ -12,12 +12,12 @@ use crate::output::Output;
 use crate::{age, pods};
 
 /// How long to retry resuming an interrupted stream. A node reconnects within seconds after its controller fails or its agent restarts.
-const PATIENCE: Duration = Duration::from_secs(60);
+const RESUME_TIMEOUT: Duration = Duration::from_secs(60);
 /// The delay between retries.
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 #[derive(clap::Args)]
-pub(crate) struct Logs {
+pub(crate) struct LogsArgs {
     /// Pod, such as web-1 or pod/web-1; or a workload, such as deploy/web, to use one of its pods
     #[arg(required = true, value_name = "POD")]
     pod: String,
@@ -37,7 +37,7 @@ pub(crate) struct Logs {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(i32).range(-1..))]
     tail: Option<i32>,
     /// Print only lines newer than this duration, such as 10m
-    #[arg(long, value_name = "DURATION", value_parser = age::parse)]
+    #[arg(long, value_name = "DURATION", value_parser = age::parse_duration)]
     since: Option<u64>,
     /// Prefix each line with its timestamp
     #[arg(long)]
@@ -45,13 +45,13 @@ pub(crate) struct Logs {
 }
 
 /// Prints the logs of a pod that has a single container. With `follow`, it streams until the container exits.
-pub(super) async fn print(
+pub(super) async fn print_pod_logs(
     cluster: &Cluster,
     pod: &str,
     follow: bool,
     out: &mut Output,
 ) -> Result<(), CtlError> {
-    let args = Logs {
+    let args = LogsArgs {
         pod: pod.to_owned(),
         second: None,
         container: None,
@@ -65,13 +65,13 @@ pub(super) async fn print(
 }
 
 /// Prints the logs, and resumes the stream if a controller or the agent restarts.
-pub(crate) async fn run(args: Logs, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
+pub(crate) async fn run(args: LogsArgs, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     let since = args.since.map(|seconds| Timestamp {
         seconds: age::now().saturating_sub(i64::try_from(seconds).unwrap_or(i64::MAX)),
         nanos: 0,
     });
-    let name = pods::find(cluster, &args.pod, out).await?;
-    let container = pods::container(cluster, &name, args.container.or(args.second), out).await?;
+    let name = pods::resolve_pod(cluster, &args.pod, out).await?;
+    let container = pods::resolve_container(cluster, &name, args.container.or(args.second), out).await?;
     let mut request = LogsRequest {
         pod: Some(PodRef {
             namespace: cluster.namespace.clone(),
@@ -86,9 +86,9 @@ pub(crate) async fn run(args: Logs, cluster: &Cluster, out: &mut Output) -> Resu
         position: Vec::new(),
     };
     let mut chunks = cluster
-        .once(request.clone(), logs)
+        .call_once(request.clone(), open_stream)
         .await
-        .map_err(|status| cluster.error(status))?;
+        .map_err(|status| cluster.convert_status(status))?;
     // An older agent sends no resume position. Before the first chunk, resuming from the beginning is always possible.
     let mut resumable = true;
     loop {
@@ -102,34 +102,39 @@ pub(crate) async fn run(args: Logs, cluster: &Cluster, out: &mut Output) -> Resu
             }
             Ok(None) => return Ok(()),
             // The controller or the agent has stopped or crashed.
-            Err(status) if error::is_lost(&status) && resumable => {
-                chunks = go_on(cluster, &request).await?;
+            Err(status) if error::is_connection_lost(&status) && resumable => {
+                chunks = resume_stream(cluster, &request).await?;
             }
-            Err(status) => return Err(cluster.error(status)),
+            Err(status) => return Err(cluster.convert_status(status)),
         }
     }
 }
 
-async fn logs(mut api: Api, request: LogsRequest) -> Result<tonic::Response<Streaming<LogChunk>>, Status> {
+async fn open_stream(
+    mut api: Api,
+    request: LogsRequest,
+) -> Result<tonic::Response<Streaming<LogChunk>>, Status> {
     api.logs(request).await
 }
 
 /// Reopens the stream at the last printed position, through any controller that reaches the node.
-async fn go_on(cluster: &Cluster, request: &LogsRequest) -> Result<Streaming<LogChunk>, CtlError> {
+async fn resume_stream(cluster: &Cluster, request: &LogsRequest) -> Result<Streaming<LogChunk>, CtlError> {
     let began = Instant::now();
     loop {
-        let status = match cluster.call(request.clone(), logs).await {
+        let status = match cluster.call(request.clone(), open_stream).await {
             Ok(chunks) => return Ok(chunks),
             Err(status) => status,
         };
         // An agent that has just started adopts its pods one by one.
-        let passes = error::is_lost(&status) || error::is_older(&status) || status.code() == Code::NotFound;
-        if !passes || began.elapsed() >= PATIENCE {
-            return Err(cluster.error(status));
+        let is_transient = error::is_connection_lost(&status)
+            || error::is_older_controller(&status)
+            || status.code() == Code::NotFound;
+        if !is_transient || began.elapsed() >= RESUME_TIMEOUT {
+            return Err(cluster.convert_status(status));
         }
-        if error::is_older(&status) {
-            cluster.leave();
+        if error::is_older_controller(&status) {
+            cluster.switch_controller();
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }

@@ -5,14 +5,14 @@ use std::path::PathBuf;
 use crate::error::CtlError;
 
 #[derive(clap::Args)]
-pub(crate) struct Manual {
+pub(crate) struct ManualArgs {
     /// Existing directory to write the pages to
     directory: PathBuf,
 }
 
 /// Writes the pages.
-pub(crate) fn run(args: &Manual) -> Result<(), CtlError> {
-    let written = clap_mangen::generate_to(crate::command(), &args.directory);
+pub(crate) fn run(args: &ManualArgs) -> Result<(), CtlError> {
+    let written = clap_mangen::generate_to(crate::full_command(), &args.directory);
     written.map_err(CtlError::io(format!(
         "failed to write to {}",
         args.directory.display()

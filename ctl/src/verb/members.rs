@@ -10,27 +10,27 @@ use crate::error::CtlError;
 use crate::output::{Output, Table};
 
 #[derive(clap::Args)]
-pub(crate) struct ClusterVerb {
+pub(crate) struct ClusterArgs {
     #[command(subcommand)]
-    verb: Verb,
+    verb: ClusterCommand,
 }
 
 #[derive(Subcommand)]
-enum Verb {
+enum ClusterCommand {
     /// List the controllers with their Raft role, lag and health
     Members,
     /// Remove a running or failed controller from the cluster; its name can then be reused
-    Remove(Remove),
+    Remove(RemoveArgs),
     /// Write the cluster's replicated state to an encrypted file. Volume data is not included
-    Backup(backup::Backup),
+    Backup(backup::BackupArgs),
     /// Check the integrity of a backup and summarize it, without contacting a cluster
-    Verify(backup::Verify),
+    Verify(backup::VerifyArgs),
     /// Restore a backup into a new cluster to which nothing has been applied yet
-    Restore(backup::Restore),
+    Restore(backup::RestoreArgs),
 }
 
 #[derive(clap::Args)]
-struct Remove {
+struct RemoveArgs {
     /// Name of the controller, as `ctl cluster members` lists it
     name: String,
     /// Remove it even if no quorum of the remaining controllers responds
@@ -40,44 +40,47 @@ struct Remove {
 
 /// Runs `ctl cluster`.
 pub(crate) async fn run(
-    args: ClusterVerb,
+    args: ClusterArgs,
     open: impl FnOnce() -> Result<Cluster, CtlError>,
     out: &mut Output,
 ) -> Result<(), CtlError> {
     match args.verb {
-        Verb::Members => members(&open()?, out).await,
-        Verb::Remove(args) => remove(args, &open()?, out).await,
-        Verb::Backup(args) => backup::backup(args, &open()?, out).await,
-        Verb::Verify(args) => backup::verify(&args, out),
-        Verb::Restore(args) => backup::restore(args, &open()?, out).await,
+        ClusterCommand::Members => list_members(&open()?, out).await,
+        ClusterCommand::Remove(args) => remove(args, &open()?, out).await,
+        ClusterCommand::Backup(args) => backup::backup(args, &open()?, out).await,
+        ClusterCommand::Verify(args) => backup::verify(&args, out),
+        ClusterCommand::Restore(args) => backup::restore(args, &open()?, out).await,
     }
 }
 
-async fn remove(args: Remove, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
+async fn remove(args: RemoveArgs, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     let request = RemoveMemberRequest {
         name: args.name.clone(),
         force: args.force,
     };
     // A forced removal must work through any controller, because a quorum may be missing.
     if !args.force {
-        cluster.settle().await.map_err(|status| cluster.error(status))?;
+        cluster
+            .select_healthy_controller()
+            .await
+            .map_err(|status| cluster.convert_status(status))?;
     }
     cluster
         .api()
         .remove_member(request)
         .await
-        .map_err(|status| cluster.error(status))?;
+        .map_err(|status| cluster.convert_status(status))?;
     out.line(format_args!("controller {} removed from the cluster", args.name))
 }
 
-async fn members(cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
-    let answer = cluster
+async fn list_members(cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
+    let response = cluster
         .call(MembersRequest {}, async |mut api, request| {
             api.members(request).await
         })
         .await
-        .map_err(|status| cluster.error(status))?;
-    let members = answer.members;
+        .map_err(|status| cluster.convert_status(status))?;
+    let members = response.members;
     let newest = members
         .iter()
         .map(|member| member.last_log_index)
@@ -95,8 +98,14 @@ async fn members(cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
         "HEALTH",
     ]);
     for member in members {
-        let known = member.role != "unreachable";
-        let number = |number: u64| if known { number.to_string() } else { String::new() };
+        let is_reachable = member.role != "unreachable";
+        let number = |number: u64| {
+            if is_reachable {
+                number.to_string()
+            } else {
+                String::new()
+            }
+        };
         table.row(vec![
             member.id.to_string(),
             member.name,
@@ -106,7 +115,7 @@ async fn members(cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
             number(member.applied_index),
             number(newest.saturating_sub(member.applied_index)),
             number(member.schema_level.into()),
-            match (known, member.nearly_full) {
+            match (is_reachable, member.nearly_full) {
                 (false, _) => "unreachable",
                 (true, true) => "disk nearly full",
                 (true, false) => "ok",

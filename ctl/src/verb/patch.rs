@@ -4,7 +4,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use model::object;
-use model::patch::{Patch as How, patched};
+use model::patch::{PatchType as How, apply_to_object};
 use proto::v1::Object;
 use serde_json::Value;
 
@@ -17,7 +17,7 @@ use crate::{change, target};
 const PATCH_BYTES_MAX: u64 = 4 << 20;
 
 #[derive(clap::Args)]
-pub(crate) struct Patch {
+pub(crate) struct PatchArgs {
     /// Object to patch, such as deployment/web
     #[arg(required = true, value_name = "KIND/NAME", num_args = 1..=2)]
     target: Vec<String>,
@@ -39,51 +39,54 @@ pub(crate) struct Patch {
 }
 
 /// Patches one object.
-pub(crate) async fn run(args: Patch, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
-    let key = target::one(&args.target, &cluster.namespace)?;
+pub(crate) async fn run(args: PatchArgs, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
+    let key = target::parse_single(&args.target, &cluster.namespace)?;
     let text = match (args.patch, &args.patch_file) {
         (Some(text), _) => text,
-        (None, Some(path)) => read(path)?,
+        (None, Some(path)) => read_patch_file(path)?,
         (None, None) => return Err(CtlError::Usage("give -p PATCH or --patch-file FILE".to_owned())),
     };
     let patch: Value = serde_saphyr::from_str(&text)
         .map_err(|cause| CtlError::Usage(format!("the patch is neither JSON nor YAML: {cause}")))?;
-    let how = match args.how.as_str() {
+    let patch_type = match args.how.as_str() {
         "merge" => How::Merge,
         "json" => How::Json,
         _ => How::Strategic,
     };
     let dry_run = args.dry_run == "server";
-    let carry_out = |object: &mut Object| carry_out(object, &patch, how);
+    let modify = |object: &mut Object| apply_patch(object, &patch, patch_type);
     let changed = match args.subresource {
-        Some(_) => change::size(cluster, &key, dry_run, carry_out).await?,
-        None => change::one(cluster, &key, "patch", dry_run, carry_out).await?,
+        Some(_) => change::resize_pod(cluster, &key, dry_run, modify).await?,
+        None => change::update_object(cluster, &key, "patch", dry_run, modify).await?,
     };
     let what = if changed { "" } else { " (no change)" };
     let suffix = if dry_run { " (server dry run)" } else { "" };
-    out.line(format_args!("{} patched{what}{suffix}", target::shown(&key)))
+    out.line(format_args!(
+        "{} patched{what}{suffix}",
+        target::display_key(&key)
+    ))
 }
 
-fn carry_out(object: &mut Object, patch: &Value, how: How) -> Result<(), CtlError> {
+fn apply_patch(object: &mut Object, patch: &Value, patch_type: How) -> Result<(), CtlError> {
     let mut before = object.clone();
     object::clear_status(&mut before);
-    let value =
-        patched(&before, patch, how).map_err(|cause| CtlError::refused(format!("the patch: {cause}")))?;
+    let value = apply_to_object(&before, patch, patch_type)
+        .map_err(|cause| CtlError::rejected(format!("the patch: {cause}")))?;
     if value.get("status").is_some() {
-        return Err(CtlError::refused(
+        return Err(CtlError::rejected(
             "the patch: status: cannot be patched, because only the cluster writes it",
         ));
     }
     // YAML has one field per line, so an error can name its position.
     let text = model::write::value_yaml(&value);
-    let after = change::manifest("patched", text.as_bytes(), &before)?;
+    let after = change::parse_modified("patched", text.as_bytes(), &before)?;
     if after != before {
         *object = after;
     }
     Ok(())
 }
 
-fn read(path: &Path) -> Result<String, CtlError> {
+fn read_patch_file(path: &Path) -> Result<String, CtlError> {
     let failed = || CtlError::io(format!("failed to read {}", path.display()));
     let mut text = String::new();
     let read = match path.to_str() {

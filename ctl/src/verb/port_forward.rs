@@ -33,7 +33,7 @@ const INPUT_FRAMES_MAX: usize = 8;
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 #[derive(clap::Args)]
-pub(crate) struct PortForward {
+pub(crate) struct PortForwardArgs {
     /// Pod, such as web-1 or pod/web-1; or a workload or Service, such as deploy/web or service/web, to use one of its pods
     #[arg(required = true, value_name = "POD")]
     pod: String,
@@ -49,21 +49,21 @@ pub(crate) struct PortForward {
     )]
     address: Vec<String>,
     /// How long to wait until the pod is running
-    #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = age::parse)]
+    #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = age::parse_duration)]
     pod_running_timeout: u64,
 }
 
 /// A local port (0 for any free port) and the pod port that it forwards to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Forward {
+struct PortMapping {
     local: u16,
     remote: u16,
 }
 
 /// Forwards connections until `ctl` is interrupted or the pod is deleted.
-pub(crate) async fn run(args: PortForward, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
-    let addresses = addresses(&args.address)?;
-    let (kind, name) = target::pod_or_workload(&args.pod)?;
+pub(crate) async fn run(args: PortForwardArgs, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
+    let addresses = parse_addresses(&args.address)?;
+    let (kind, name) = target::parse_pod_or_workload(&args.pod)?;
     let service = match kind {
         Kind::Service => {
             let service = cluster.get(target::key(kind, &cluster.namespace, name)).await?;
@@ -71,15 +71,23 @@ pub(crate) async fn run(args: PortForward, cluster: &Cluster, out: &mut Output) 
         }
         _ => None,
     };
-    let name = pods::find(cluster, &args.pod, out).await?;
+    let name = pods::resolve_pod(cluster, &args.pod, out).await?;
     let key = target::key(Kind::Pod, &cluster.namespace, name);
-    waiting::until(cluster, &key, "to run", args.pod_running_timeout, out, running).await?;
+    waiting::until(
+        cluster,
+        &key,
+        "to run",
+        args.pod_running_timeout,
+        out,
+        running_progress,
+    )
+    .await?;
     let pod = object::into::<Pod>(cluster.get(key.clone()).await?).unwrap_or_default();
     let forwards = args
         .ports
         .iter()
-        .map(|text| forward(text, &pod, service.as_ref()));
-    let forwards: Vec<Forward> = forwards.collect::<Result<_, _>>()?;
+        .map(|text| parse_mapping(text, &pod, service.as_ref()));
+    let forwards: Vec<PortMapping> = forwards.collect::<Result<_, _>>()?;
 
     let (sender, mut accepted) = mpsc::channel(1);
     let mut listening = JoinSet::new(); // dropping it stops the listeners
@@ -96,23 +104,23 @@ pub(crate) async fn run(args: PortForward, cluster: &Cluster, out: &mut Output) 
     loop {
         tokio::select! {
             Some((stream, forward)) = accepted.recv(), if connections.len() < CONNECTIONS_MAX => {
-                let Forward { local, remote } = forward;
+                let PortMapping { local, remote } = forward;
                 out.line(format_args!("Handling connection for {local}"))?;
-                let (api, target) = (cluster.api_apart(), target.clone());
-                connections.spawn(async move { (forward, carry(api, target, remote, stream).await) });
+                let (api, target) = (cluster.dedicated_api(), target.clone());
+                connections.spawn(async move { (forward, relay_connection(api, target, remote, stream).await) });
             }
             Some(ended) = connections.join_next(), if !connections.is_empty() => {
-                let ended = ended.map_err(|error| CtlError::refused(format!("a connection's task failed: {error}")))?;
-                let (Forward { local, remote }, Err(status)) = ended else {
+                let ended = ended.map_err(|error| CtlError::rejected(format!("a connection's task failed: {error}")))?;
+                let (PortMapping { local, remote }, Err(status)) = ended else {
                     continue;
                 };
-                let why = error::lines(&status).join("; ");
+                let why = error::status_messages(&status).join("; ");
                 out.note(format_args!("an error occurred forwarding {local} -> {remote}: {why}"));
                 // An agent that has just started may not know its pods yet.
                 if status.code() == Code::NotFound {
                     let now = cluster.find(key.clone()).await?;
                     if now.is_none_or(|now| object::meta(&now).uid != meta.uid) {
-                        return Err(CtlError::refused(format!("lost connection to pod {}: it was deleted", meta.name)));
+                        return Err(CtlError::rejected(format!("lost connection to pod {}: it was deleted", meta.name)));
                     }
                 }
             }
@@ -120,7 +128,7 @@ pub(crate) async fn run(args: PortForward, cluster: &Cluster, out: &mut Output) 
     }
 }
 
-fn running(pod: Option<&Object>) -> Progress {
+fn running_progress(pod: Option<&Object>) -> Progress {
     let Some(pod) = pod.and_then(object::of::<Pod>) else {
         return Progress::Failed("not found".to_owned());
     };
@@ -134,7 +142,7 @@ fn running(pod: Option<&Object>) -> Progress {
 }
 
 /// Parses each listen address into its alternatives. `localhost` has two, IPv4 and IPv6, and one of them is enough.
-fn addresses(words: &[String]) -> Result<Vec<Vec<IpAddr>>, CtlError> {
+fn parse_addresses(words: &[String]) -> Result<Vec<Vec<IpAddr>>, CtlError> {
     let address = |word: &String| match word.as_str() {
         "localhost" => Ok(vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()]),
         word => match word.parse() {
@@ -148,7 +156,7 @@ fn addresses(words: &[String]) -> Result<Vec<Vec<IpAddr>>, CtlError> {
 }
 
 /// Parses `[LOCAL:]REMOTE`. With a Service, REMOTE is a Service port and is mapped to the pod's port.
-fn forward(text: &str, pod: &Pod, service: Option<&Service>) -> Result<Forward, CtlError> {
+fn parse_mapping(text: &str, pod: &Pod, service: Option<&Service>) -> Result<PortMapping, CtlError> {
     let refused = |what: &str| CtlError::Usage(format!("`{text}`: {what}"));
     let (local, remote) = match text.split_once(':') {
         Some((_, remote)) if remote.contains(':') => return Err(refused("expected [LOCAL:]REMOTE")),
@@ -157,24 +165,24 @@ fn forward(text: &str, pod: &Pod, service: Option<&Service>) -> Result<Forward, 
     };
     let none = PodSpec::default();
     let spec = pod.spec.as_ref().unwrap_or(&none);
-    let (known, remote) = match service {
-        Some(service) => of_service(service, spec, remote),
-        None => of_pod(spec, remote).map(|port| (port, port)),
+    let (default_local, remote) = match service {
+        Some(service) => resolve_service_port(service, spec, remote),
+        None => resolve_pod_port(spec, remote).map(|port| (port, port)),
     }
     .map_err(|why| refused(&why))?;
     let local = match local {
-        None => known,
+        None => default_local,
         Some("") => 0,
         Some(number) => number
             .parse()
             .map_err(|_| refused("the local port must be a number up to 65535"))?,
     };
-    Ok(Forward { local, remote })
+    Ok(PortMapping { local, remote })
 }
 
 /// Resolves a port number or name against a pod's containers.
-fn of_pod(pod: &PodSpec, word: &str) -> Result<u16, String> {
-    let ports = || sidecar::lasting(pod).flat_map(|container| &container.ports);
+fn resolve_pod_port(pod: &PodSpec, word: &str) -> Result<u16, String> {
+    let ports = || sidecar::long_running(pod).flat_map(|container| &container.ports);
     let is_tcp = |port: &ContainerPort| port.protocol.is_empty() || port.protocol == "TCP";
     let number = word.parse::<u16>().ok();
     let meant = |port: &&ContainerPort| match number {
@@ -192,7 +200,7 @@ fn of_pod(pod: &PodSpec, word: &str) -> Result<u16, String> {
 }
 
 /// Resolves the number or name of a Service port. Returns the Service port and its target port in the pod.
-fn of_service(service: &Service, pod: &PodSpec, word: &str) -> Result<(u16, u16), String> {
+fn resolve_service_port(service: &Service, pod: &PodSpec, word: &str) -> Result<(u16, u16), String> {
     let spec = service.spec.clone().unwrap_or_default();
     let number = word.parse::<i32>().ok();
     let mut meant = spec.ports.iter().filter(|port| match number {
@@ -205,13 +213,13 @@ fn of_service(service: &Service, pod: &PodSpec, word: &str) -> Result<(u16, u16)
     };
     let port = meant.find(|port| port.protocol == "TCP");
     let port = port.ok_or_else(|| format!("only TCP can be forwarded, not {}", first.protocol))?;
-    let known = u16::try_from(port.port).map_err(|error| error.to_string())?;
+    let default_local = u16::try_from(port.port).map_err(|error| error.to_string())?;
     // As in kubectl, a headless Service has no port mapping: clients connect to its pods on the Service's port.
     if spec.cluster_ip == HEADLESS {
-        return Ok((known, known));
+        return Ok((default_local, default_local));
     }
     match u16::try_from(pod_port(port, pod)) {
-        Ok(port) if port > 0 => Ok((known, port)),
+        Ok(port) if port > 0 => Ok((default_local, port)),
         _ => Err("the pod has no port with the name in the Service's targetPort".to_owned()),
     }
 }
@@ -219,9 +227,9 @@ fn of_service(service: &Service, pod: &PodSpec, word: &str) -> Result<(u16, u16)
 /// Binds and prints each available port. Fails only if no port could be bound.
 async fn listen(
     addresses: &[Vec<IpAddr>],
-    forwards: &[Forward],
+    forwards: &[PortMapping],
     out: &mut Output,
-) -> Result<Vec<(TcpListener, Forward)>, CtlError> {
+) -> Result<Vec<(TcpListener, PortMapping)>, CtlError> {
     let mut listeners = Vec::new();
     for forward in forwards {
         for either in addresses {
@@ -246,7 +254,7 @@ async fn listen(
         }
     }
     match listeners.is_empty() {
-        true => Err(CtlError::refused(
+        true => Err(CtlError::rejected(
             "unable to listen on any of the requested ports",
         )),
         false => Ok(listeners),
@@ -260,7 +268,11 @@ async fn bind(address: IpAddr, port: u16) -> io::Result<(TcpListener, SocketAddr
 }
 
 /// Passes accepted connections to the channel, one at a time, until it closes. Further clients wait in the kernel's accept queue.
-async fn accept(listener: TcpListener, forward: Forward, accepted: mpsc::Sender<(TcpStream, Forward)>) {
+async fn accept(
+    listener: TcpListener,
+    forward: PortMapping,
+    accepted: mpsc::Sender<(TcpStream, PortMapping)>,
+) {
     loop {
         match listener.accept().await {
             Ok((stream, _)) => {
@@ -274,7 +286,7 @@ async fn accept(listener: TcpListener, forward: Forward, accepted: mpsc::Sender<
 }
 
 /// Relays data in both directions until the pod closes the connection or the client disconnects.
-async fn carry(mut api: Api, pod: PodRef, port: u16, mut stream: TcpStream) -> Result<(), Status> {
+async fn relay_connection(mut api: Api, pod: PodRef, port: u16, mut stream: TcpStream) -> Result<(), Status> {
     let (input, frames) = mpsc::channel(INPUT_FRAMES_MAX);
     let frame = |input| PortForwardInput { input: Some(input) };
     let start = PortForwardStart {
@@ -285,7 +297,7 @@ async fn carry(mut api: Api, pod: PodRef, port: u16, mut stream: TcpStream) -> R
     if input.send(frame(Input::Start(start))).await.is_err() {
         return Ok(());
     }
-    let mut answers = api.port_forward(ReceiverStream::new(frames)).await?.into_inner();
+    let mut responses = api.port_forward(ReceiverStream::new(frames)).await?.into_inner();
     if stream.set_nodelay(true).is_err() {
         return Ok(()); // the client has disconnected
     }
@@ -306,7 +318,7 @@ async fn carry(mut api: Api, pod: PodRef, port: u16, mut stream: TcpStream) -> R
         std::future::pending().await
     };
     let receiving = async {
-        while let Some(answer) = answers.message().await? {
+        while let Some(answer) = responses.message().await? {
             let passed = match answer.output {
                 Some(Frame::Data(bytes)) => to.write_all(&bytes).await,
                 Some(Frame::Closed(_)) => to.shutdown().await,
@@ -333,7 +345,7 @@ mod tests {
     fn read(text: &str) -> Object {
         let mut read = model::read::manifests("m.yaml", text.as_bytes()).unwrap();
         let mut object = read.remove(0).object;
-        model::default::object(&mut object);
+        model::default::apply_defaults(&mut object);
         object
     }
 
@@ -356,9 +368,9 @@ mod tests {
     }
 
     #[test]
-    fn ports_mean_what_they_mean_to_kubectl() {
+    fn port_mappings_are_parsed_as_in_kubectl() {
         let meant = |text: &str, service: Option<&Service>| {
-            let forward = forward(text, &pod(), service);
+            let forward = parse_mapping(text, &pod(), service);
             forward.map(|forward| (forward.local, forward.remote)).ok()
         };
         for (text, expected) in [
@@ -392,8 +404,12 @@ mod tests {
     }
 
     #[test]
-    fn localhost_is_two_addresses_and_other_names_are_none() {
-        let all = |text: &str| addresses(&[text.to_owned()]).map(|all| all.concat().len()).ok();
+    fn localhost_is_the_only_accepted_host_name() {
+        let all = |text: &str| {
+            parse_addresses(&[text.to_owned()])
+                .map(|all| all.concat().len())
+                .ok()
+        };
         assert_eq!(
             (all("localhost"), all("0.0.0.0"), all("::1")),
             (Some(2), Some(1), Some(1))

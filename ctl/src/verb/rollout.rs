@@ -1,4 +1,4 @@
-//! `ctl rollout status|history|undo|restart|pause|resume deployment/NAME`. Only `pause` and `resume` are limited to Deployments.
+//! `ctl rollout status|history|undo|restart|pause|resume deployment/NAME`. Only `set_paused` and `resume` are limited to Deployments.
 
 use clap::Subcommand;
 use model::rules::Progress;
@@ -21,20 +21,20 @@ const RESTARTED_AT: &str = "kubectl.kubernetes.io/restartedAt";
 const CHANGE_CAUSE: &str = "kubernetes.io/change-cause";
 
 #[derive(clap::Args)]
-pub(crate) struct Rollout {
+pub(crate) struct RolloutArgs {
     #[command(subcommand)]
-    verb: Verb,
+    verb: RolloutCommand,
 }
 
 #[derive(Subcommand)]
-enum Verb {
+enum RolloutCommand {
     /// Wait until the latest revision is rolled out
     Status {
         /// Deployment, StatefulSet or DaemonSet, such as deployment/web
         #[arg(required = true, value_name = "KIND/NAME", num_args = 1..=2)]
         target: Vec<String>,
         /// How long to wait; 0 waits forever
-        #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = age::patience)]
+        #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = age::parse_timeout)]
         timeout: u64,
     },
     /// List the revisions of a workload
@@ -73,50 +73,63 @@ enum Verb {
 }
 
 /// Runs `ctl rollout`.
-pub(crate) async fn run(args: Rollout, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
+pub(crate) async fn run(args: RolloutArgs, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     match args.verb {
-        Verb::Status { target, timeout } => status(&rolled(&target, cluster)?, timeout, cluster, out).await,
-        Verb::History { target } => history(&rolled(&target, cluster)?, cluster, out).await,
-        Verb::Restart { target } => restart(&rolled(&target, cluster)?, cluster, out).await,
-        Verb::Pause { target } => pause(&deployment(&target, cluster)?, true, cluster, out).await,
-        Verb::Resume { target } => pause(&deployment(&target, cluster)?, false, cluster, out).await,
-        Verb::Undo { target, to_revision } => {
-            let key = rolled(&target, cluster)?;
+        RolloutCommand::Status { target, timeout } => {
+            wait_for_rollout(&parse_workload(&target, cluster)?, timeout, cluster, out).await
+        }
+        RolloutCommand::History { target } => {
+            print_history(&parse_workload(&target, cluster)?, cluster, out).await
+        }
+        RolloutCommand::Restart { target } => restart(&parse_workload(&target, cluster)?, cluster, out).await,
+        RolloutCommand::Pause { target } => {
+            set_paused(&parse_deployment(&target, cluster)?, true, cluster, out).await
+        }
+        RolloutCommand::Resume { target } => {
+            set_paused(&parse_deployment(&target, cluster)?, false, cluster, out).await
+        }
+        RolloutCommand::Undo { target, to_revision } => {
+            let key = parse_workload(&target, cluster)?;
             let request = RollbackRequest {
                 key: Some(key.clone()),
                 revision: to_revision,
             };
             cluster
-                .once(request, async |mut api, request| api.rollback(request).await)
+                .call_once(request, async |mut api, request| api.rollback(request).await)
                 .await
-                .map_err(|status| cluster.error(status))?;
-            out.line(format_args!("{} rolled back", target::shown(&key)))
+                .map_err(|status| cluster.convert_status(status))?;
+            out.line(format_args!("{} rolled back", target::display_key(&key)))
         }
     }
 }
 
-fn deployment(words: &[String], cluster: &Cluster) -> Result<Key, CtlError> {
-    one_of(|kind| kind == Kind::Deployment, words, cluster)
+fn parse_deployment(arguments: &[String], cluster: &Cluster) -> Result<Key, CtlError> {
+    parse_target(|kind| kind == Kind::Deployment, arguments, cluster)
 }
 
 /// Parses a reference to a workload that replaces its pods when its template changes.
-fn rolled(words: &[String], cluster: &Cluster) -> Result<Key, CtlError> {
-    one_of(Kind::rolls_out, words, cluster)
+fn parse_workload(arguments: &[String], cluster: &Cluster) -> Result<Key, CtlError> {
+    parse_target(Kind::rolls_out, arguments, cluster)
 }
 
-fn one_of(has: fn(Kind) -> bool, words: &[String], cluster: &Cluster) -> Result<Key, CtlError> {
-    let key = target::one(words, &cluster.namespace)?;
-    if !Kind::named(&key.kind).is_some_and(has) {
+fn parse_target(has: fn(Kind) -> bool, arguments: &[String], cluster: &Cluster) -> Result<Key, CtlError> {
+    let key = target::parse_single(arguments, &cluster.namespace)?;
+    if !Kind::from_name(&key.kind).is_some_and(has) {
         return Err(CtlError::Usage(format!(
             "this command supports only a {}, not {}",
-            Kind::those(has),
-            target::shown(&key)
+            Kind::list_matching(has),
+            target::display_key(&key)
         )));
     }
     Ok(key)
 }
 
-async fn status(key: &Key, timeout: u64, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
+async fn wait_for_rollout(
+    key: &Key,
+    timeout: u64,
+    cluster: &Cluster,
+    out: &mut Output,
+) -> Result<(), CtlError> {
     waiting::until(
         cluster,
         key,
@@ -129,62 +142,68 @@ async fn status(key: &Key, timeout: u64, cluster: &Cluster, out: &mut Output) ->
         },
     )
     .await?;
-    out.line(format_args!("{} successfully rolled out", target::shown(key)))
+    out.line(format_args!(
+        "{} successfully rolled out",
+        target::display_key(key)
+    ))
 }
 
 /// Sets a template annotation, which creates a new revision, as kubectl does.
 async fn restart(key: &Key, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
-    let now = age::stamp(&proto::Timestamp {
+    let now = age::format_timestamp(&proto::Timestamp {
         seconds: age::now(),
         nanos: 0,
     });
     let restart = |object: &mut Object| {
         if object::of::<Deployment>(object).is_some_and(is_paused) {
-            let message = format!("{} is paused: run `ctl rollout resume` first", target::shown(key));
-            return Err(CtlError::refused(message));
+            let message = format!(
+                "{} is paused: run `ctl rollout resume` first",
+                target::display_key(key)
+            );
+            return Err(CtlError::rejected(message));
         }
-        let pods = object::pods(object).ok_or_else(another_kind)?;
+        let pods = object::workload_mut(object).ok_or_else(unexpected_kind)?;
         let template = pods.template.get_or_insert_default();
-        let notes = &mut template.metadata.get_or_insert_default().annotations;
-        notes.insert(RESTARTED_AT.to_owned(), now.clone());
+        let annotations = &mut template.metadata.get_or_insert_default().annotations;
+        annotations.insert(RESTARTED_AT.to_owned(), now.clone());
         Ok(())
     };
-    let changed = change::one(cluster, key, "rollout restart", false, restart).await?;
+    let changed = change::update_object(cluster, key, "rollout restart", false, restart).await?;
     if !changed {
         let message = format!(
             "{} was already restarted within this second; try again",
-            target::shown(key)
+            target::display_key(key)
         );
-        return Err(CtlError::refused(message));
+        return Err(CtlError::rejected(message));
     }
-    out.line(format_args!("{} restarted", target::shown(key)))
+    out.line(format_args!("{} restarted", target::display_key(key)))
 }
 
-async fn pause(key: &Key, paused: bool, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
+async fn set_paused(key: &Key, paused: bool, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     let (verb, word) = match paused {
         true => ("rollout pause", "paused"),
         false => ("rollout resume", "resumed"),
     };
     let set = |object: &mut Object| {
-        spec(object)?.paused = paused;
+        deployment_spec(object)?.paused = paused;
         Ok(())
     };
-    let already = match change::one(cluster, key, verb, false, set).await? {
+    let already = match change::update_object(cluster, key, verb, false, set).await? {
         true => "",
         false => "already ",
     };
-    out.line(format_args!("{} {already}{word}", target::shown(key)))
+    out.line(format_args!("{} {already}{word}", target::display_key(key)))
 }
 
-fn spec(object: &mut Object) -> Result<&mut DeploymentSpec, CtlError> {
+fn deployment_spec(object: &mut Object) -> Result<&mut DeploymentSpec, CtlError> {
     match &mut object.object {
         Some(Any::Deployment(deployment)) => Ok(deployment.spec.get_or_insert_default()),
-        _ => Err(another_kind()),
+        _ => Err(unexpected_kind()),
     }
 }
 
-fn another_kind() -> CtlError {
-    CtlError::refused("the cluster returned an object of an unexpected kind")
+fn unexpected_kind() -> CtlError {
+    CtlError::rejected("the cluster returned an object of an unexpected kind")
 }
 
 fn is_paused(deployment: &Deployment) -> bool {
@@ -202,7 +221,7 @@ struct Revision {
 
 impl Revision {
     /// Reads the revision from a Deployment's ReplicaSet, or from another workload's ControllerRevision.
-    fn of(object: Object) -> Option<Revision> {
+    fn from_object(object: Object) -> Option<Revision> {
         match object.object? {
             Any::ReplicaSet(set) => {
                 let meta = set.metadata.unwrap_or_default();
@@ -243,7 +262,7 @@ impl Revision {
     }
 }
 
-async fn history(key: &Key, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
+async fn print_history(key: &Key, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     let object = cluster.get(key.clone()).await?;
     let uid = &object::meta(&object).uid;
     let is_deployment = key.kind == Kind::Deployment.as_str();
@@ -277,7 +296,7 @@ async fn history(key: &Key, cluster: &Cluster, out: &mut Output) -> Result<(), C
                 .iter()
                 .any(|owner| owner.uid == *uid)
         })
-        .filter_map(Revision::of)
+        .filter_map(Revision::from_object)
         .collect();
     revisions.sort_by_key(|revision| revision.number);
     for revision in revisions {

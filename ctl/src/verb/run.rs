@@ -14,14 +14,14 @@ use proto::v1::{
 
 use crate::cluster::Cluster;
 use crate::error::CtlError;
-use crate::made::{self, Made};
+use crate::made::{self, CreateOptions};
 use crate::output::Output;
 use crate::verb::apply;
 use crate::waiting;
-use session::Session;
+use session::SessionArgs;
 
 #[derive(clap::Args)]
-pub(crate) struct Run {
+pub(crate) struct RunArgs {
     /// Container image; or the name of the pod if --image is set
     #[arg(value_name = "IMAGE")]
     image: String,
@@ -65,9 +65,9 @@ pub(crate) struct Run {
     #[arg(long)]
     wait: bool,
     #[command(flatten)]
-    session: Session,
+    session: SessionArgs,
     #[command(flatten)]
-    made: Made,
+    made: CreateOptions,
     /// Arguments for the image's entrypoint
     #[arg(last = true, value_name = "ARGUMENT")]
     args: Vec<String>,
@@ -75,12 +75,12 @@ pub(crate) struct Run {
 
 /// Creates the pod. Fails if it already exists.
 pub(crate) async fn run(
-    args: Run,
+    args: RunArgs,
     open: impl FnOnce() -> Result<Cluster, CtlError>,
     namespace: Option<&str>,
     out: &mut Output,
 ) -> Result<(), CtlError> {
-    let id = apply::request_id().map_err(|status| CtlError::refused(status.message()))?;
+    let id = apply::new_request_id().map_err(|status| CtlError::rejected(status.message()))?;
     let hostname: String = id.chars().take(12).collect();
     let (name, image) = match args.named_image {
         Some(image) => (args.image, image),
@@ -89,11 +89,11 @@ pub(crate) async fn run(
             (name, args.image)
         }
     };
-    let mut labels = pairs(&args.label, "--label")?;
+    let mut labels = parse_pairs(&args.label, "--label")?;
     if labels.is_empty() {
         labels.insert("run".to_owned(), name.clone());
     }
-    let quantities = pairs(&args.limit, "--limit")?;
+    let quantities = parse_pairs(&args.limit, "--limit")?;
     let resources = ResourceRequirements {
         limits: quantities
             .into_iter()
@@ -101,7 +101,7 @@ pub(crate) async fn run(
             .collect(),
         ..ResourceRequirements::default()
     };
-    let env = pairs(&args.env, "--env")?;
+    let env = parse_pairs(&args.env, "--env")?;
     let (command, arguments) = if args.command {
         (args.args, Vec::new())
     } else {
@@ -136,7 +136,11 @@ pub(crate) async fn run(
         ..Container::default()
     };
     let restart = args.restart.unwrap_or_else(|| {
-        let usual = if args.session.is_held() { "Never" } else { "Always" };
+        let usual = if args.session.is_requested() {
+            "Never"
+        } else {
+            "Always"
+        };
         usual.to_owned()
     });
     let pod = Pod {
@@ -151,7 +155,7 @@ pub(crate) async fn run(
             containers: vec![container],
             restart_policy: restart,
             // A printed manifest may be used for several pods, so it gets no hostname.
-            hostname: match args.made.is_for_client() {
+            hostname: match args.made.is_client_dry_run() {
                 true => String::new(),
                 false => hostname,
             },
@@ -159,21 +163,25 @@ pub(crate) async fn run(
         }),
         status: None,
     };
-    let mut made = args.made;
+    let mut options = args.made;
     // Only the program's own output is printed.
-    made.is_silent = args.session.is_held() && !made.is_for_client() && !made.is_for_server();
-    let service = args.port.filter(|_| args.expose).map(|port| service(&pod, port));
+    options.is_silent =
+        args.session.is_requested() && !options.is_client_dry_run() && !options.is_server_dry_run();
+    let service = args
+        .port
+        .filter(|_| args.expose)
+        .map(|port| build_service(&pod, port));
     let objects = std::iter::once(object::from(pod)).chain(service).collect();
-    let is_silent = made.is_silent;
-    match made.create("run", objects, open, namespace, out).await? {
-        Some((cluster, key)) if is_silent => args.session.hold(&cluster, &key, out).await,
+    let is_silent = options.is_silent;
+    match options.create("run", objects, open, namespace, out).await? {
+        Some((cluster, key)) if is_silent => args.session.run(&cluster, &key, out).await,
         Some((cluster, key)) if args.wait => waiting::until_ready(&cluster, &key, 300, out).await,
         _ => Ok(()),
     }
 }
 
 /// Builds a Service that selects the pod.
-fn service(pod: &Pod, port: i32) -> Object {
+fn build_service(pod: &Pod, port: i32) -> Object {
     let meta = pod.metadata.clone().unwrap_or_default();
     object::from(Service {
         metadata: Some(ObjectMeta {
@@ -195,11 +203,11 @@ fn service(pod: &Pod, port: i32) -> Object {
 /// Returns the image name with a random suffix.
 fn default_name(image: &str, id: &str) -> String {
     let id: String = id.chars().take(5).collect();
-    format!("{}-{id}", made::image_name(image))
+    format!("{}-{id}", made::name_from_image(image))
 }
 
-fn pairs(words: &[String], flag: &str) -> Result<BTreeMap<String, String>, CtlError> {
-    words
+fn parse_pairs(arguments: &[String], flag: &str) -> Result<BTreeMap<String, String>, CtlError> {
+    arguments
         .iter()
         .map(|word| match word.split_once('=') {
             Some((name, value)) if !name.is_empty() => Ok((name.to_owned(), value.to_owned())),
@@ -213,7 +221,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_image_gives_its_name() {
+    fn default_name_is_derived_from_the_image() {
         assert_eq!(
             default_name("registry.example:5000/team/Web_App:1.2", "0123456789ab"),
             "web-app-01234"

@@ -8,7 +8,7 @@ use crate::output::Output;
 use crate::target;
 
 #[derive(clap::Args)]
-pub(crate) struct Scale {
+pub(crate) struct ScaleArgs {
     /// Workload to scale, such as deployment/web
     #[arg(required = true, value_name = "KIND/NAME", num_args = 1..=2)]
     target: Vec<String>,
@@ -21,17 +21,17 @@ pub(crate) struct Scale {
 }
 
 /// Runs `ctl scale`.
-pub(crate) async fn run(args: Scale, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
-    let key = target::one(&args.target, &cluster.namespace)?;
-    let shown = target::shown(&key);
+pub(crate) async fn run(args: ScaleArgs, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
+    let key = target::parse_single(&args.target, &cluster.namespace)?;
+    let shown = target::display_key(&key);
     let request = ScaleRequest {
         key: Some(key),
         replicas: args.replicas,
         current_replicas: args.current_replicas,
     };
     cluster
-        .once(request, async |mut api, request| api.scale(request).await)
+        .call_once(request, async |mut api, request| api.scale(request).await)
         .await
-        .map_err(|status| cluster.error(status))?;
+        .map_err(|status| cluster.convert_status(status))?;
     out.line(format_args!("{shown} scaled to {}", args.replicas))
 }

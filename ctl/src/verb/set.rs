@@ -14,13 +14,13 @@ use crate::output::Output;
 use crate::{change, target};
 
 #[derive(clap::Args)]
-pub(crate) struct Set {
+pub(crate) struct SetArgs {
     #[command(subcommand)]
-    what: What,
+    what: SetCommand,
 }
 
 #[derive(Subcommand)]
-enum What {
+enum SetCommand {
     /// Set the container images of a pod or workload
     Image {
         /// Pod or workload, such as deployment/web, followed by CONTAINER=IMAGE pairs; the name `*` selects all containers
@@ -31,21 +31,21 @@ enum What {
         dry_run: String,
     },
     /// Set the requests and limits of containers. A pod is resized in place; a workload replaces its pods
-    Resources(resources::Resources),
+    Resources(resources::ResourcesArgs),
 }
 
 /// Runs `ctl set`.
-pub(crate) async fn run(args: Set, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
+pub(crate) async fn run(args: SetArgs, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     let (words, dry_run) = match args.what {
-        What::Image { words, dry_run } => (words, dry_run),
-        What::Resources(args) => return resources::run(args, cluster, out).await,
+        SetCommand::Image { words, dry_run } => (words, dry_run),
+        SetCommand::Resources(args) => return resources::run(args, cluster, out).await,
     };
     let first = words
         .iter()
         .position(|word| word.contains('='))
         .unwrap_or(words.len());
     let (resources, pairs) = words.split_at(first);
-    let key = target::one(resources, &cluster.namespace)?;
+    let key = target::parse_single(resources, &cluster.namespace)?;
     let pairs = pairs.iter().map(|word| match word.split_once('=') {
         Some((container, image)) if !container.is_empty() && !image.is_empty() => {
             Ok((container.to_owned(), image.to_owned()))
@@ -59,17 +59,20 @@ pub(crate) async fn run(args: Set, cluster: &Cluster, out: &mut Output) -> Resul
         ));
     }
     let dry_run = dry_run == "server";
-    let set = |object: &mut Object| images(object, &pairs);
-    let changed = change::one(cluster, &key, "set image", dry_run, set).await?;
+    let set = |object: &mut Object| set_images(object, &pairs);
+    let changed = change::update_object(cluster, &key, "set image", dry_run, set).await?;
     let suffix = if dry_run { " (server dry run)" } else { "" };
     if changed {
-        out.line(format_args!("{} image updated{suffix}", target::shown(&key)))?;
+        out.line(format_args!(
+            "{} image updated{suffix}",
+            target::display_key(&key)
+        ))?;
     }
     Ok(())
 }
 
-fn images(object: &mut Object, pairs: &[(String, String)]) -> Result<(), CtlError> {
-    let spec = pod_spec(object).ok_or_else(|| CtlError::refused("only pods and workloads have images"))?;
+fn set_images(object: &mut Object, pairs: &[(String, String)]) -> Result<(), CtlError> {
+    let spec = pod_spec(object).ok_or_else(|| CtlError::rejected("only pods and workloads have images"))?;
     for (name, image) in pairs {
         let mut found = false;
         let containers = spec.init_containers.iter_mut().chain(&mut spec.containers);
@@ -78,15 +81,17 @@ fn images(object: &mut Object, pairs: &[(String, String)]) -> Result<(), CtlErro
             found = true;
         }
         if !found {
-            return Err(CtlError::refused(format!("there is no container named `{name}`")));
+            return Err(CtlError::rejected(format!(
+                "there is no container named `{name}`"
+            )));
         }
     }
     Ok(())
 }
 
 fn pod_spec(object: &mut Object) -> Option<&mut PodSpec> {
-    if object::try_kind(object)?.makes_pods() {
-        return object::pods(object)?.template.as_mut()?.spec.as_mut();
+    if object::try_kind(object)?.creates_pods() {
+        return object::workload_mut(object)?.template.as_mut()?.spec.as_mut();
     }
     match &mut object.object {
         Some(Any::Pod(pod)) => pod.spec.as_mut(),
@@ -101,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn images_are_set_by_container_and_by_star() {
+    fn images_are_set_by_container_name_or_wildcard() {
         let container = |name: &str| Container {
             name: name.to_owned(),
             image: "old:1".to_owned(),
@@ -119,16 +124,16 @@ mod tests {
             }))),
         };
         let pair = |name: &str, image: &str| [(name.to_owned(), image.to_owned())];
-        images(&mut pod, &pair("b", "new:2")).unwrap();
+        set_images(&mut pod, &pair("b", "new:2")).unwrap();
         let of = |pod: &mut Object| {
             let spec = pod_spec(pod).unwrap();
             let all = spec.init_containers.iter().chain(&spec.containers);
             all.map(|container| container.image.clone()).collect::<Vec<_>>()
         };
         assert_eq!(of(&mut pod), ["old:1", "old:1", "new:2"]);
-        images(&mut pod, &pair("*", "new:3")).unwrap();
+        set_images(&mut pod, &pair("*", "new:3")).unwrap();
         assert_eq!(of(&mut pod), ["new:3", "new:3", "new:3"]);
-        assert!(images(&mut pod, &pair("c", "new:2")).is_err());
-        assert!(images(&mut Object::default(), &pair("*", "new:2")).is_err());
+        assert!(set_images(&mut pod, &pair("c", "new:2")).is_err());
+        assert!(set_images(&mut Object::default(), &pair("*", "new:2")).is_err());
     }
 }

@@ -9,15 +9,15 @@ use crate::error::CtlError;
 use crate::output::{Output, Table};
 
 #[derive(clap::Args)]
-pub(crate) struct Token {
+pub(crate) struct TokenArgs {
     #[command(subcommand)]
-    verb: Verb,
+    verb: TokenCommand,
 }
 
 #[derive(Subcommand)]
-enum Verb {
+enum TokenCommand {
     /// Create a join token and print it; it cannot be shown again
-    Create(Create),
+    Create(CreateTokenArgs),
     /// List the join tokens, without their secrets
     List,
     /// Revoke a join token before it expires
@@ -28,7 +28,7 @@ enum Verb {
 }
 
 #[derive(clap::Args)]
-struct Create {
+struct CreateTokenArgs {
     /// Role of the joining machine: `node` for an agent, `member` for a controller
     #[arg(long, default_value = "node", value_parser = ["node", "member"])]
     role: String,
@@ -36,7 +36,7 @@ struct Create {
     #[arg(long, default_value = "", hide_default_value = true, value_name = "NAME")]
     name: String,
     /// Lifetime of the token
-    #[arg(long, default_value = "1h", value_name = "DURATION", value_parser = age::parse)]
+    #[arg(long, default_value = "1h", value_name = "DURATION", value_parser = age::parse_duration)]
     ttl: u64,
     /// Number of machines that may join with the token
     #[arg(long, default_value_t = 1, value_name = "N")]
@@ -44,30 +44,30 @@ struct Create {
 }
 
 /// Runs `ctl token`.
-pub(crate) async fn run(args: Token, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
+pub(crate) async fn run(args: TokenArgs, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     match args.verb {
-        Verb::Create(args) => {
+        TokenCommand::Create(args) => {
             let request = CreateTokenRequest {
                 role: args.role,
                 name: args.name,
                 ttl_seconds: u32::try_from(args.ttl).unwrap_or(u32::MAX),
                 uses: args.uses,
             };
-            let answer = cluster
-                .once(request, async |mut api, request| api.create_token(request).await)
+            let response = cluster
+                .call_once(request, async |mut api, request| api.create_token(request).await)
                 .await
-                .map_err(|status| cluster.error(status))?;
-            out.line(&answer.token)
+                .map_err(|status| cluster.convert_status(status))?;
+            out.line(&response.token)
         }
-        Verb::List => {
-            let answer = cluster
+        TokenCommand::List => {
+            let response = cluster
                 .call(ListTokensRequest {}, async |mut api, request| {
                     api.list_tokens(request).await
                 })
                 .await
-                .map_err(|status| cluster.error(status))?;
+                .map_err(|status| cluster.convert_status(status))?;
             let mut table = Table::new(["ID", "ROLE", "NAME", "USES-LEFT", "EXPIRES"]);
-            for token in &answer.tokens {
+            for token in &response.tokens {
                 let left = age::until(token.expires.as_ref());
                 let expires = if left.is_empty() {
                     "expired".to_owned()
@@ -84,7 +84,7 @@ pub(crate) async fn run(args: Token, cluster: &Cluster, out: &mut Output) -> Res
             }
             out.table(&table)
         }
-        Verb::Revoke { id } => {
+        TokenCommand::Revoke { id } => {
             // The whole token is accepted in place of its id.
             let id = id
                 .strip_prefix("bh1.")
@@ -93,9 +93,9 @@ pub(crate) async fn run(args: Token, cluster: &Cluster, out: &mut Output) -> Res
                 .to_owned();
             let request = RevokeTokenRequest { id: id.clone() };
             cluster
-                .once(request, async |mut api, request| api.revoke_token(request).await)
+                .call_once(request, async |mut api, request| api.revoke_token(request).await)
                 .await
-                .map_err(|status| cluster.error(status))?;
+                .map_err(|status| cluster.convert_status(status))?;
             out.line(format_args!("token {id} revoked"))
         }
     }

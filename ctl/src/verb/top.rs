@@ -16,25 +16,25 @@ const CPU: &str = "CPU(cores)";
 const MEMORY: &str = "MEMORY(bytes)";
 
 #[derive(clap::Args)]
-pub(crate) struct Top {
+pub(crate) struct TopArgs {
     #[command(subcommand)]
-    verb: Verb,
+    verb: TopCommand,
 }
 
 #[derive(Subcommand)]
-enum Verb {
+enum TopCommand {
     /// Show the CPU and memory usage of pods
     #[command(visible_aliases = ["pod", "po"])]
-    Pods(Pods),
+    Pods(TopPodsArgs),
     /// Show the CPU and memory usage of nodes, also as a percentage of allocatable
     #[command(visible_aliases = ["node", "no"])]
-    Nodes(Shown),
+    Nodes(CommonTopArgs),
 }
 
 #[derive(clap::Args)]
-struct Pods {
+struct TopPodsArgs {
     #[command(flatten)]
-    shown: Shown,
+    shown: CommonTopArgs,
     /// List the pods of all namespaces
     #[arg(short = 'A', long)]
     all_namespaces: bool,
@@ -44,7 +44,7 @@ struct Pods {
 }
 
 #[derive(clap::Args)]
-struct Shown {
+struct CommonTopArgs {
     /// Show only the object with this name
     #[arg(value_name = "NAME")]
     name: Option<String>,
@@ -59,27 +59,27 @@ struct Shown {
     selector: String,
     /// Sort by this resource, the highest usage first
     #[arg(long, value_name = "FIGURE")]
-    sort_by: Option<Figure>,
+    sort_by: Option<SortKey>,
     /// Omit the column headings
     #[arg(long)]
     no_headers: bool,
 }
 
 #[derive(Clone, Copy, ValueEnum)]
-enum Figure {
+enum SortKey {
     Cpu,
     Memory,
 }
 
 /// Fetches the usage and prints it in kubectl's table format.
-pub(crate) async fn run(args: Top, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
+pub(crate) async fn run(args: TopArgs, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     match args.verb {
-        Verb::Pods(args) => {
+        TopCommand::Pods(args) => {
             let namespace = match args.all_namespaces {
                 true => "",
                 false => cluster.namespace.as_str(),
             };
-            let items = args.shown.ask(Kind::Pod, namespace, cluster).await?;
+            let items = args.shown.fetch_usage(Kind::Pod, namespace, cluster).await?;
             let mut heading = Vec::new();
             heading.extend(args.all_namespaces.then_some("NAMESPACE"));
             heading.extend(args.containers.then_some("POD"));
@@ -87,8 +87,8 @@ pub(crate) async fn run(args: Top, cluster: &Cluster, out: &mut Output) -> Resul
             let rows = items.iter().flat_map(|pod| args.rows(pod)).collect();
             args.shown.print(&heading, rows, out)
         }
-        Verb::Nodes(shown) => {
-            let items = shown.ask(Kind::Node, "", cluster).await?;
+        TopCommand::Nodes(shown) => {
+            let items = shown.fetch_usage(Kind::Node, "", cluster).await?;
             let query = Query {
                 kind: Kind::Node.as_str().to_owned(),
                 namespace: String::new(),
@@ -97,27 +97,32 @@ pub(crate) async fn run(args: Top, cluster: &Cluster, out: &mut Output) -> Resul
             };
             let nodes = cluster.list(&query).await?.items.into_iter();
             let nodes = nodes.filter_map(model::object::into::<Node>);
-            let room: HashMap<String, Room> = nodes.filter_map(Room::of).collect();
+            let capacity: HashMap<String, Allocatable> = nodes.filter_map(Allocatable::from_node).collect();
             let heading = ["NAME", CPU, "CPU(%)", MEMORY, "MEMORY(%)"];
-            let rows = items.iter().map(|node| of_node(node, &room)).collect();
+            let rows = items.iter().map(|node| node_row(node, &capacity)).collect();
             shown.print(&heading, rows, out)
         }
     }
 }
 
-impl Shown {
-    async fn ask(&self, kind: Kind, namespace: &str, cluster: &Cluster) -> Result<Vec<Measured>, CtlError> {
+impl CommonTopArgs {
+    async fn fetch_usage(
+        &self,
+        kind: Kind,
+        namespace: &str,
+        cluster: &Cluster,
+    ) -> Result<Vec<Measured>, CtlError> {
         let request = TopRequest {
             kind: kind.as_str().to_owned(),
             namespace: namespace.to_owned(),
             label_selector: self.selector.clone(),
             name: self.name.clone().unwrap_or_default(),
         };
-        let answer = cluster
+        let response = cluster
             .call(request, async |mut api, request| api.top(request).await)
             .await
-            .map_err(|status| cluster.error(status))?;
-        let mut items = answer.items;
+            .map_err(|status| cluster.convert_status(status))?;
+        let mut items = response.items;
         if items.is_empty() {
             let message = match &self.name {
                 Some(name) => format!("no metrics are available for {} {name} yet", kind.singular()),
@@ -126,11 +131,11 @@ impl Shown {
                     kind.plural()
                 ),
             };
-            return Err(CtlError::refused(message));
+            return Err(CtlError::rejected(message));
         }
         match self.sort_by {
-            Some(Figure::Cpu) => items.sort_by_key(|item| Reverse(sum(&item.containers).0)),
-            Some(Figure::Memory) => items.sort_by_key(|item| Reverse(sum(&item.containers).1)),
+            Some(SortKey::Cpu) => items.sort_by_key(|item| Reverse(total_usage(&item.containers).0)),
+            Some(SortKey::Memory) => items.sort_by_key(|item| Reverse(total_usage(&item.containers).1)),
             None => {}
         }
         Ok(items)
@@ -146,16 +151,16 @@ impl Shown {
     }
 }
 
-impl Pods {
+impl TopPodsArgs {
     fn rows(&self, pod: &Measured) -> Vec<Vec<String>> {
         let row = |names: &[&str], used: (u64, u64)| {
             let namespace = self.all_namespaces.then(|| pod.namespace.clone());
             let names = names.iter().map(|name| (*name).to_owned());
-            let used = [cores(used.0), mebibytes(used.1)];
+            let used = [format_millicores(used.0), format_mebibytes(used.1)];
             namespace.into_iter().chain(names).chain(used).collect()
         };
         if !self.containers {
-            return vec![row(&[&pod.name], sum(&pod.containers))];
+            return vec![row(&[&pod.name], total_usage(&pod.containers))];
         }
         let each = pod.containers.iter();
         each.map(|it| row(&[&pod.name, &it.name], (it.cpu, it.memory)))
@@ -164,42 +169,43 @@ impl Pods {
 }
 
 /// A node's allocatable resources: CPU in microseconds per second, and memory in bytes.
-struct Room {
+struct Allocatable {
     cpu: u64,
     memory: u64,
 }
 
-impl Room {
-    fn of(node: Node) -> Option<(String, Room)> {
+impl Allocatable {
+    fn from_node(node: Node) -> Option<(String, Allocatable)> {
         let allocatable = node.status?.allocatable;
-        let amount = |name: &str| quantity::of(allocatable.get(name).unwrap_or(&Quantity::default())).ok();
-        let room = Room {
+        let amount =
+            |name: &str| quantity::from_proto(allocatable.get(name).unwrap_or(&Quantity::default())).ok();
+        let capacity = Allocatable {
             cpu: u64::try_from(amount("cpu")?.cpu_millis())
                 .ok()?
                 .saturating_mul(1000),
             memory: u64::try_from(amount("memory")?.bytes()).ok()?,
         };
-        Some((node.metadata?.name, room))
+        Some((node.metadata?.name, capacity))
     }
 }
 
-fn of_node(node: &Measured, room: &HashMap<String, Room>) -> Vec<String> {
-    let (cpu, memory) = sum(&node.containers);
-    let room = room.get(&node.name);
+fn node_row(node: &Measured, capacity: &HashMap<String, Allocatable>) -> Vec<String> {
+    let (cpu, memory) = total_usage(&node.containers);
+    let capacity = capacity.get(&node.name);
     let share = |used: u64, of: Option<u64>| match of {
         Some(of) if of > 0 => format!("{}%", u128::from(used) * 100 / u128::from(of)),
         _ => "<unknown>".to_owned(),
     };
     vec![
         node.name.clone(),
-        cores(cpu),
-        share(cpu, room.map(|room| room.cpu)),
-        mebibytes(memory),
-        share(memory, room.map(|room| room.memory)),
+        format_millicores(cpu),
+        share(cpu, capacity.map(|capacity| capacity.cpu)),
+        format_mebibytes(memory),
+        share(memory, capacity.map(|capacity| capacity.memory)),
     ]
 }
 
-fn sum(containers: &[ContainerUsage]) -> (u64, u64) {
+fn total_usage(containers: &[ContainerUsage]) -> (u64, u64) {
     let add = |(cpu, memory): (u64, u64), it: &ContainerUsage| {
         (cpu.saturating_add(it.cpu), memory.saturating_add(it.memory))
     };
@@ -207,11 +213,11 @@ fn sum(containers: &[ContainerUsage]) -> (u64, u64) {
 }
 
 /// Formats CPU usage in millicores, rounded up.
-fn cores(micros: u64) -> String {
+fn format_millicores(micros: u64) -> String {
     format!("{}m", micros.div_ceil(1000))
 }
 
-fn mebibytes(bytes: u64) -> String {
+fn format_mebibytes(bytes: u64) -> String {
     format!("{}Mi", bytes >> 20)
 }
 
@@ -235,8 +241,8 @@ mod tests {
     #[test]
     fn a_pod_is_the_sum_of_its_containers() {
         let pod = measured("web", &[("a", 1500, 3 << 20), ("b", 250_000, 1 << 20)]);
-        let pods = |all_namespaces, containers| Pods {
-            shown: Shown {
+        let pods = |all_namespaces, containers| TopPodsArgs {
+            shown: CommonTopArgs {
                 name: None,
                 selector: String::new(),
                 sort_by: None,
@@ -256,14 +262,14 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_measured_against_its_room() {
+    fn node_usage_is_a_percentage_of_allocatable() {
         let node = measured("n1", &[("", 500_000, 1 << 30)]);
-        let room = Room {
+        let capacity = Allocatable {
             cpu: 2_000_000,
             memory: 4 << 30,
         };
-        let known = HashMap::from([("n1".to_owned(), room)]);
-        assert_eq!(of_node(&node, &known), ["n1", "500m", "25%", "1024Mi", "25%"]);
-        assert_eq!(of_node(&node, &HashMap::new())[2], "<unknown>");
+        let known = HashMap::from([("n1".to_owned(), capacity)]);
+        assert_eq!(node_row(&node, &known), ["n1", "500m", "25%", "1024Mi", "25%"]);
+        assert_eq!(node_row(&node, &HashMap::new())[2], "<unknown>");
     }
 }

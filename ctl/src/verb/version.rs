@@ -7,7 +7,7 @@ use crate::error::CtlError;
 use crate::output::Output;
 
 #[derive(clap::Args)]
-pub(crate) struct Version {
+pub(crate) struct VersionArgs {
     /// Print only the client version, without contacting a cluster
     #[arg(long)]
     client: bool,
@@ -15,7 +15,7 @@ pub(crate) struct Version {
 
 /// Runs `ctl version`.
 pub(crate) async fn run(
-    args: Version,
+    args: VersionArgs,
     open: impl FnOnce() -> Result<Cluster, CtlError>,
     out: &mut Output,
 ) -> Result<(), CtlError> {
@@ -24,14 +24,14 @@ pub(crate) async fn run(
         return Ok(());
     }
     let cluster = open()?;
-    let answer = cluster
+    let response = cluster
         .call(VersionRequest {}, async |mut api, request| {
             api.version(request).await
         })
         .await
-        .map_err(|status| cluster.error(status))?;
+        .map_err(|status| cluster.convert_status(status))?;
     out.line(format_args!(
         "controller {} (schema level {})",
-        answer.version, answer.schema_level
+        response.version, response.schema_level
     ))
 }

@@ -8,24 +8,24 @@ use crate::output::{Colour, Output};
 use crate::target;
 
 #[derive(clap::Args)]
-pub(crate) struct Why {
+pub(crate) struct WhyArgs {
     /// Object to diagnose, such as pod/web-1 or deployment/web
     #[arg(required = true, value_name = "KIND/NAME", num_args = 1..=2)]
     target: Vec<String>,
 }
 
 /// Prints each reason and its hint.
-pub(crate) async fn run(args: Why, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
-    let key = target::one(&args.target, &cluster.namespace)?;
+pub(crate) async fn run(args: WhyArgs, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
+    let key = target::parse_single(&args.target, &cluster.namespace)?;
     let request = GetRequest {
         key: Some(key),
         stale: false,
     };
-    let answer = cluster
+    let response = cluster
         .call(request, async |mut api, request| api.why(request).await)
         .await
-        .map_err(|status| cluster.error(status))?;
-    for reason in &answer.reasons {
+        .map_err(|status| cluster.convert_status(status))?;
+    for reason in &response.reasons {
         let colour = match reason.severity.as_str() {
             "error" => Some(Colour::Red),
             "waiting" => Some(Colour::Yellow),

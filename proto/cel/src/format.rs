@@ -12,7 +12,7 @@ use crate::{library, name, time};
 pub static BASE64: GeneralPurpose = GeneralPurpose::new(&STANDARD, PAD.with_decode_allow_trailing_bits(true));
 
 /// Returns the inclusive bounds of an integer format.
-pub fn range(format: &str) -> Option<(f64, f64)> {
+pub fn integer_range(format: &str) -> Option<(f64, f64)> {
     match format {
         "int32" => Some((f64::from(i32::MIN), f64::from(i32::MAX))),
         "int64" => Some((-9_223_372_036_854_775_808.0, 9_223_372_036_854_775_807.0)),
@@ -21,7 +21,7 @@ pub fn range(format: &str) -> Option<(f64, f64)> {
 }
 
 /// Describes the expected value if `text` does not have the format.
-pub fn wrong(format: &str, text: &str) -> Option<&'static str> {
+pub fn describe_mismatch(format: &str, text: &str) -> Option<&'static str> {
     let (is_right, wanted) = match format {
         "date-time" | "datetime" => (
             time::parse(text).is_some() && !text.contains(' '),
@@ -31,7 +31,7 @@ pub fn wrong(format: &str, text: &str) -> Option<&'static str> {
             text.len() == 10 && time::parse(&format!("{text}T00:00:00Z")).is_some(),
             "a date such as 2026-01-31",
         ),
-        "duration" => (duration(text).is_some(), "a duration such as 1h30m"),
+        "duration" => (parse_duration(text).is_some(), "a duration such as 1h30m"),
         "ipv4" => (
             text.contains('.') && parse_ip(text).is_some(),
             "an address such as 192.0.2.1",
@@ -53,9 +53,12 @@ pub fn wrong(format: &str, text: &str) -> Option<&'static str> {
             (is_hex(digits, 3) || is_hex(digits, 6), "a color such as #ff8800")
         }
         "rgbcolor" => (is_rgb_color(text), "a color such as rgb(255, 136, 0)"),
-        "k8s-short-name" => (name::dns1123_label(text).is_ok(), "a name such as my-app"),
+        "k8s-short-name" => (
+            name::validate_dns1123_label(text).is_ok(),
+            "a name such as my-app",
+        ),
         "k8s-long-name" => (
-            name::dns1123_subdomain(text).is_ok(),
+            name::validate_dns1123_subdomain(text).is_ok(),
             "a name such as my-app.example",
         ),
         _ => return None,
@@ -64,7 +67,7 @@ pub fn wrong(format: &str, text: &str) -> Option<&'static str> {
 }
 
 /// Returns the nanoseconds of a Go duration, or else the sum of all terms such as `3 days` or `2w` in the text (strfmt, `ParseDuration`).
-pub fn duration(text: &str) -> Option<i64> {
+pub fn parse_duration(text: &str) -> Option<i64> {
     const SECOND: i64 = 1_000_000_000;
     // Abbreviations must match exactly, names as a prefix.
     const UNITS: [(&[&str], &str, i64); 8] = [
@@ -77,7 +80,7 @@ pub fn duration(text: &str) -> Option<i64> {
         (&["d"], "day", 86_400 * SECOND),
         (&["w", "wk"], "week", 7 * 86_400 * SECOND),
     ];
-    if let Some(nanos) = library::duration(text) {
+    if let Some(nanos) = library::parse_duration(text) {
         return Some(nanos);
     }
     let (mut rest, mut sum) = (text, None);
@@ -195,7 +198,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn formats_take_what_kubernetes_takes() {
+    fn formats_accept_the_same_strings_as_kubernetes() {
         for (format, right, others) in [
             ("date-time", "2026-01-31T10:00:00.5+02:00", "2026-01-31"),
             ("date", "2026-01-31", "2026-02-30"),
@@ -224,9 +227,9 @@ mod tests {
             ("hexcolor", "#f80", "#f800"),
             ("rgbcolor", "rgb(255, 0,0)", "rgb(256,0,0)"),
         ] {
-            assert_eq!(wrong(format, right), None, "{format} {right}");
-            assert!(wrong(format, others).is_some(), "{format} {others}");
+            assert_eq!(describe_mismatch(format, right), None, "{format} {right}");
+            assert!(describe_mismatch(format, others).is_some(), "{format} {others}");
         }
-        assert_eq!(wrong("color", "anything"), None);
+        assert_eq!(describe_mismatch("color", "anything"), None);
     }
 }

@@ -2,7 +2,7 @@
 //! Kubernetes, "Common Expression Language in Kubernetes").
 //!
 //! [`parse()`] turns source text into an [`Expression`], and [`evaluate()`] computes its [`Value`]. Unknown variables and functions are
-//! rejected during parsing, never during evaluation. Every step is charged to a [`Meter`] before it runs, which bounds the time and memory
+//! rejected during parsing, never during evaluation. Every step is charged to a [`CostMeter`] before it runs, which bounds the time and memory
 //! of any rule on any object.
 //!
 //! The crate is pure: it uses no I/O, clock or randomness. Its public modules contain the Kubernetes value formats that both the CEL
@@ -29,10 +29,10 @@ mod value;
 mod tests;
 
 pub use evaluate::{DEPTH_MAX, evaluate};
-pub use library::{Function, Version, duration};
-pub use meter::Meter;
+pub use library::{Function, Version, parse_duration};
+pub use meter::CostMeter;
 pub use parse::parse;
-pub use tree::{Expression, Loop, Operator, Over};
+pub use tree::{Comprehension, Expression, Macro, Operator};
 pub use value::{Key, List, Map, Type, Value};
 
 /// An evaluation error.
@@ -40,26 +40,26 @@ pub use value::{Key, List, Map, Type, Value};
 pub enum Error {
     /// The rule exceeded its cost limit. Unlike other errors, this one is not absorbed by a logical operator or a macro.
     #[error("it exceeds the cost limit of {} steps", meter::RULE_STEPS_MAX)]
-    Dear,
+    RuleCostExceeded,
     #[error(
         "the rules of this request take more than {} steps together",
         meter::REQUEST_STEPS_MAX
     )]
     /// The request exceeded its cost limit. This error is not absorbed either, and no further rule is evaluated.
-    Spent,
+    RequestCostExceeded,
     /// Any other runtime error, such as a missing key or a division by zero.
     #[error("{0}")]
-    Wrong(String),
+    Runtime(String),
 }
 
-type Outcome<T = Value> = Result<T, Error>;
+type EvalResult<T = Value> = Result<T, Error>;
 
-fn wrong<T>(message: impl Into<String>) -> Outcome<T> {
-    Err(Error::Wrong(message.into()))
+fn runtime_error<T>(message: impl Into<String>) -> EvalResult<T> {
+    Err(Error::Runtime(message.into()))
 }
 
 /// Returns the error for an operator or function that has no overload for these arguments.
-fn unfit<T>(name: &str, values: &[Value]) -> Outcome<T> {
-    let types: Vec<&str> = values.iter().map(|value| value.of().name()).collect();
-    wrong(format!("no such overload: {name}({})", types.join(", ")))
+fn no_overload<T>(name: &str, values: &[Value]) -> EvalResult<T> {
+    let types: Vec<&str> = values.iter().map(|value| value.type_of().name()).collect();
+    runtime_error(format!("no such overload: {name}({})", types.join(", ")))
 }

@@ -16,26 +16,26 @@ mod times;
 
 pub(crate) use addresses::is_url;
 pub use amounts::Version;
-pub(crate) use lists::sorted_by;
-pub(crate) use numbers::{arithmetic, negative};
-pub use times::duration;
+pub(crate) use lists::sort_by_keys;
+pub(crate) use numbers::{arithmetic, negate};
+pub use times::parse_duration;
 
-use super::{Meter, Outcome, Type, Value};
-use crate::text::shown;
+use super::{CostMeter, EvalResult, Type, Value};
+use crate::text::excerpt;
 
 /// Function signatures, grouped by result type (`None` if it varies). `.split/12` is a method with one or two arguments.
-type Listed = &'static [(Option<Type>, &'static str)];
-type Call = fn(&'static str, &[Value], &mut Meter) -> Outcome;
+type Signatures = &'static [(Option<Type>, &'static str)];
+type Implementation = fn(&'static str, &[Value], &mut CostMeter) -> EvalResult;
 
-const LIBRARIES: [(Listed, Call); 8] = [
-    (addresses::LISTED, addresses::call),
-    (amounts::LISTED, amounts::call),
-    (conversions::LISTED, conversions::call),
-    (formats::LISTED, formats::call),
-    (lists::LISTED, lists::call),
-    (patterns::LISTED, patterns::call),
-    (texts::LISTED, texts::call),
-    (times::LISTED, times::call),
+const LIBRARIES: [(Signatures, Implementation); 8] = [
+    (addresses::SIGNATURES, addresses::call),
+    (amounts::SIGNATURES, amounts::call),
+    (conversions::SIGNATURES, conversions::call),
+    (formats::SIGNATURES, formats::call),
+    (lists::SIGNATURES, lists::call),
+    (patterns::SIGNATURES, patterns::call),
+    (texts::SIGNATURES, texts::call),
+    (times::SIGNATURES, times::call),
 ];
 
 /// A library function or method.
@@ -44,11 +44,11 @@ pub struct Function {
     /// The name in CEL source.
     pub name: &'static str,
     /// The result type, unless it depends on the arguments.
-    pub gives: Option<Type>,
+    pub result_type: Option<Type>,
     is_method: bool,
     /// One digit for each accepted number of arguments.
-    counts: &'static str,
-    run: Call,
+    arities: &'static str,
+    run: Implementation,
 }
 
 impl Function {
@@ -58,9 +58,9 @@ impl Function {
                 let all = all.split(' ').filter_map(|one| one.split_once('/'));
                 all.map(move |(name, counts)| Self {
                     name: name.trim_start_matches('.'),
-                    gives,
+                    result_type: gives,
                     is_method: name.starts_with('.'),
-                    counts,
+                    arities: counts,
                     run,
                 })
             })
@@ -68,16 +68,16 @@ impl Function {
     }
 
     /// Looks up a function or method by name.
-    pub(crate) fn named(name: &str, is_method: bool) -> Result<Self, String> {
+    pub(crate) fn look_up(name: &str, is_method: bool) -> Result<Self, String> {
         let found = Self::all().find(|known| known.name == name && known.is_method == is_method);
         let what = if is_method { "method" } else { "function" };
-        found.ok_or_else(|| format!("the {what} `{}` is not supported", shown(name)))
+        found.ok_or_else(|| format!("the {what} `{}` is not supported", excerpt(name)))
     }
 
     /// Checks that the function accepts `count` arguments.
-    pub(crate) fn takes(&self, count: usize) -> Result<(), String> {
+    pub(crate) fn check_arity(&self, count: usize) -> Result<(), String> {
         match self
-            .counts
+            .arities
             .bytes()
             .any(|digit| usize::from(digit - b'0') == count)
         {
@@ -86,24 +86,27 @@ impl Function {
         }
     }
 
-    pub(crate) fn call(&self, arguments: &[Value], meter: &mut Meter) -> Outcome {
-        meter.bytes(arguments.iter().map(Value::bytes).sum())?;
+    pub(crate) fn call(&self, arguments: &[Value], meter: &mut CostMeter) -> EvalResult {
+        meter.charge_bytes(arguments.iter().map(Value::byte_len).sum())?;
         (self.run)(self.name, arguments, meter)
     }
 }
 
 /// Returns the error for a string that is not a valid `what`.
-fn is_no<T>(what: &str, text: &str) -> Outcome<T> {
-    super::wrong(format!("`{}` is not a valid {what}", shown(text)))
+fn invalid_string<T>(what: &str, text: &str) -> EvalResult<T> {
+    super::runtime_error(format!("`{}` is not a valid {what}", excerpt(text)))
 }
 
 /// Checks that an index is within `0..=count`.
-fn place(index: i64, count: usize) -> Outcome<usize> {
+fn checked_index(index: i64, count: usize) -> EvalResult<usize> {
     let place = usize::try_from(index).ok().filter(|place| *place <= count);
-    place.map_or_else(|| super::wrong(format!("index out of range: {index}")), Ok)
+    place.map_or_else(
+        || super::runtime_error(format!("index out of range: {index}")),
+        Ok,
+    )
 }
 
 /// Converts a search result to its index, or -1.
-fn found(place: Option<usize>) -> Value {
-    place.map_or(Value::Int(-1), Value::count)
+fn index_or_minus_one(place: Option<usize>) -> Value {
+    place.map_or(Value::Int(-1), Value::from_usize)
 }

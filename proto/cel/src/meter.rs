@@ -4,65 +4,65 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::{Error, Outcome};
+use super::{Error, EvalResult};
 use crate::pattern::{PATTERN_BYTES_MAX, Pattern};
 
 pub(crate) const RULE_STEPS_MAX: usize = 1_000_000;
 /// Kubernetes applies this limit to each object, and has only one object per request.
 pub(crate) const REQUEST_STEPS_MAX: usize = 10_000_000;
-const BYTES_A_STEP: usize = 10;
+const BYTES_PER_STEP: usize = 10;
 /// Compiling this many bytes of automaton costs one step.
-const PATTERN_BYTES_A_STEP: usize = 32;
+const PATTERN_BYTES_PER_STEP: usize = 32;
 /// The compiled size that is charged for each byte of an invalid pattern.
-const INVALID_BYTES_A_BYTE: usize = 1 << 10;
+const INVALID_PATTERN_SIZE_FACTOR: usize = 1 << 10;
 /// The cache of compiled patterns is emptied when it would exceed this many entries, or the memory of the largest pattern.
 const PATTERNS_MAX: usize = 32;
 
 /// The accumulated evaluation cost of one request.
 #[derive(Debug, Default)]
-pub struct Meter {
-    all: usize,
-    rule: usize,
+pub struct CostMeter {
+    request_steps: usize,
+    rule_steps: usize,
     patterns: BTreeMap<Arc<str>, Arc<Pattern>>,
 }
 
-impl Meter {
+impl CostMeter {
     /// Starts the accounting for the next expression.
-    pub(crate) fn begin(&mut self) {
-        self.rule = 0;
+    pub(crate) fn start_rule(&mut self) {
+        self.rule_steps = 0;
     }
 
-    pub(crate) fn steps(&mut self, steps: usize) -> Outcome<()> {
+    pub(crate) fn charge_steps(&mut self, steps: usize) -> EvalResult<()> {
         // A rejected operation does not run, so it is not charged against later rules.
-        if steps > RULE_STEPS_MAX - self.rule {
-            return Err(Error::Dear);
+        if steps > RULE_STEPS_MAX - self.rule_steps {
+            return Err(Error::RuleCostExceeded);
         }
-        if steps > REQUEST_STEPS_MAX - self.all {
-            return Err(Error::Spent);
+        if steps > REQUEST_STEPS_MAX - self.request_steps {
+            return Err(Error::RequestCostExceeded);
         }
-        self.rule += steps;
-        self.all += steps;
+        self.rule_steps += steps;
+        self.request_steps += steps;
         Ok(())
     }
 
-    pub(crate) fn bytes(&mut self, bytes: usize) -> Outcome<()> {
-        self.steps(bytes / BYTES_A_STEP)
+    pub(crate) fn charge_bytes(&mut self, bytes: usize) -> EvalResult<()> {
+        self.charge_steps(bytes / BYTES_PER_STEP)
     }
 
     /// Returns a pattern, and charges for its compilation unless it is cached.
-    pub(crate) fn pattern(&mut self, text: &Arc<str>) -> Outcome<Arc<Pattern>> {
-        self.bytes(text.len())?;
-        if let Some(known) = self.patterns.get(text) {
-            return Ok(known.clone());
+    pub(crate) fn compile_pattern(&mut self, text: &Arc<str>) -> EvalResult<Arc<Pattern>> {
+        self.charge_bytes(text.len())?;
+        if let Some(cached_pattern) = self.patterns.get(text) {
+            return Ok(cached_pattern.clone());
         }
-        self.steps(text.len())?;
+        self.charge_steps(text.len())?;
         let pattern = Pattern::parse(text);
         // An invalid pattern may have been parsed almost completely.
         let bytes = pattern
             .as_ref()
-            .map_or(text.len() * INVALID_BYTES_A_BYTE, |pattern| pattern.bytes);
-        self.steps(bytes / PATTERN_BYTES_A_STEP)?;
-        let pattern = Arc::new(pattern.map_err(Error::Wrong)?);
+            .map_or(text.len() * INVALID_PATTERN_SIZE_FACTOR, |pattern| pattern.bytes);
+        self.charge_steps(bytes / PATTERN_BYTES_PER_STEP)?;
+        let pattern = Arc::new(pattern.map_err(Error::Runtime)?);
         let cached: usize = self.patterns.values().map(|pattern| pattern.bytes).sum();
         if self.patterns.len() == PATTERNS_MAX || cached + bytes > PATTERN_BYTES_MAX {
             self.patterns.clear();

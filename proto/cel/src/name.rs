@@ -1,6 +1,6 @@
 //! Validates DNS names and label keys and values, as Kubernetes does.
 
-use crate::text::shown;
+use crate::text::excerpt;
 
 /// Maximum length of a DNS label (RFC 1123).
 pub const LABEL_MAX: usize = 63;
@@ -12,12 +12,12 @@ pub const SUBDOMAIN_MAX: usize = 253;
 pub type NameResult = Result<(), String>;
 
 /// Whether the byte is a lower-case ASCII letter or a digit.
-pub fn edge(byte: u8) -> bool {
+pub fn is_lower_alphanumeric(byte: u8) -> bool {
     byte.is_ascii_lowercase() || byte.is_ascii_digit()
 }
 
 /// Validates that `text` is not empty and has at most `max` bytes.
-pub fn within(text: &str, max: usize) -> NameResult {
+pub fn validate_length(text: &str, max: usize) -> NameResult {
     match text.len() {
         0 => Err("must not be empty".to_owned()),
         length if length > max => Err(format!("must be at most {max} characters, is {length}")),
@@ -26,42 +26,46 @@ pub fn within(text: &str, max: usize) -> NameResult {
 }
 
 /// Validates a DNS label, the format of namespace, container and volume names.
-pub fn dns1123_label(text: &str) -> NameResult {
-    within(text, LABEL_MAX)?;
+pub fn validate_dns1123_label(text: &str) -> NameResult {
+    validate_length(text, LABEL_MAX)?;
     let bytes = text.as_bytes();
-    let inner = bytes.iter().all(|byte| edge(*byte) || *byte == b'-');
-    if inner && edge(bytes[0]) && edge(bytes[bytes.len() - 1]) {
+    let inner = bytes
+        .iter()
+        .all(|byte| is_lower_alphanumeric(*byte) || *byte == b'-');
+    if inner && is_lower_alphanumeric(bytes[0]) && is_lower_alphanumeric(bytes[bytes.len() - 1]) {
         return Ok(());
     }
     Err(format!(
         "`{}` is not a DNS-1123 label: lower case letters, digits and `-`, a letter or digit at both ends{}",
-        shown(text),
-        fixed(text, dns1123_label)
+        excerpt(text),
+        suggest_name(text, validate_dns1123_label)
     ))
 }
 
 /// Validates a DNS subdomain, the format of most object names.
-pub fn dns1123_subdomain(text: &str) -> NameResult {
-    within(text, SUBDOMAIN_MAX)?;
+pub fn validate_dns1123_subdomain(text: &str) -> NameResult {
+    validate_length(text, SUBDOMAIN_MAX)?;
     let label = |part: &str| {
         let bytes = part.as_bytes();
         !bytes.is_empty()
-            && bytes.iter().all(|byte| edge(*byte) || *byte == b'-')
-            && edge(bytes[0])
-            && edge(bytes[bytes.len() - 1])
+            && bytes
+                .iter()
+                .all(|byte| is_lower_alphanumeric(*byte) || *byte == b'-')
+            && is_lower_alphanumeric(bytes[0])
+            && is_lower_alphanumeric(bytes[bytes.len() - 1])
     };
     if text.split('.').all(label) {
         return Ok(());
     }
     Err(format!(
         "`{}` is not a DNS-1123 name: lower case letters, digits, `-` and `.`, a letter or digit at both ends of each part{}",
-        shown(text),
-        fixed(text, dns1123_subdomain)
+        excerpt(text),
+        suggest_name(text, validate_dns1123_subdomain)
     ))
 }
 
 /// Suggests a valid name if a small change is enough.
-fn fixed(text: &str, check: fn(&str) -> NameResult) -> String {
+fn suggest_name(text: &str, check: fn(&str) -> NameResult) -> String {
     if !text.is_ascii() || text.len() > SUBDOMAIN_MAX {
         return String::new();
     }
@@ -70,7 +74,7 @@ fn fixed(text: &str, check: fn(&str) -> NameResult) -> String {
     // Without this test, `check` and this function would recurse forever on a name that cannot be fixed.
     let legal = trimmed
         .bytes()
-        .all(|byte| edge(byte) || byte == b'-' || byte == b'.');
+        .all(|byte| is_lower_alphanumeric(byte) || byte == b'-' || byte == b'.');
     if trimmed != text && legal && !trimmed.is_empty() && !trimmed.contains("..") && check(trimmed).is_ok() {
         format!("; for example `{trimmed}`")
     } else {
@@ -79,26 +83,30 @@ fn fixed(text: &str, check: fn(&str) -> NameResult) -> String {
 }
 
 /// Validates a label or annotation key: `app`, `example.com/role`.
-pub fn label_key(text: &str) -> NameResult {
+pub fn validate_label_key(text: &str) -> NameResult {
     let (prefix, name) = match text.split_once('/') {
         Some((prefix, name)) => (Some(prefix), name),
         None => (None, text),
     };
     if let Some(prefix) = prefix {
-        dns1123_subdomain(prefix).map_err(|reason| format!("the part before `/`: {reason}"))?;
+        validate_dns1123_subdomain(prefix).map_err(|reason| format!("the part before `/`: {reason}"))?;
     }
     if name.is_empty() {
         return Err("the name of a key must not be empty".to_owned());
     }
-    qualified(name)
+    validate_qualified_name(name)
 }
 
 /// Validates a label value, which is empty or has the format of a key's name part.
-pub fn label_value(text: &str) -> NameResult {
-    if text.is_empty() { Ok(()) } else { qualified(text) }
+pub fn validate_label_value(text: &str) -> NameResult {
+    if text.is_empty() {
+        Ok(())
+    } else {
+        validate_qualified_name(text)
+    }
 }
 
-fn qualified(text: &str) -> NameResult {
+fn validate_qualified_name(text: &str) -> NameResult {
     if text.len() > LABEL_MAX {
         return Err(format!(
             "must be at most {LABEL_MAX} characters, is {}",
@@ -114,6 +122,6 @@ fn qualified(text: &str) -> NameResult {
     }
     Err(format!(
         "`{}` may have letters, digits, `-`, `_` and `.` only, with a letter or digit at both ends",
-        shown(text)
+        excerpt(text)
     ))
 }

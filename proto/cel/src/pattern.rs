@@ -6,7 +6,7 @@ use std::sync::OnceLock;
 
 use regex::{Error, Regex, RegexBuilder};
 
-use crate::text::shown;
+use crate::text::excerpt;
 
 /// The estimated memory of one compiled pattern. `\p{L}{1,256}` fits.
 pub const PATTERN_BYTES_MAX: usize = 30 << 20;
@@ -32,7 +32,7 @@ impl Pattern {
     pub fn parse(source: &str) -> Result<Self, String> {
         let (translated, size) = translate::from_go(source);
         if size.bytes > PATTERN_BYTES_MAX {
-            return Err(too_large(source));
+            return Err(too_large_message(source));
         }
         // With a size limit of 0 the crate parses the pattern and stops before it builds the automaton.
         if let Err(Error::Syntax(report)) = RegexBuilder::new(&translated).size_limit(0).build() {
@@ -44,7 +44,7 @@ impl Pattern {
                 .trim_start_matches("error: ");
             return Err(format!(
                 "`{}` is not a valid regular expression: {cause}",
-                shown(source)
+                excerpt(source)
             ));
         }
         Ok(Self {
@@ -68,16 +68,16 @@ impl Pattern {
                 .size_limit(2 * self.bytes + OVERHEAD_BYTES)
                 .dfa_size_limit(DFA_CACHE_BYTES_MAX)
                 .build()
-                .map_err(|_| too_large(&self.source))
+                .map_err(|_| too_large_message(&self.source))
         });
         regex.as_ref().map_err(String::clone)
     }
 }
 
-fn too_large(source: &str) -> String {
+fn too_large_message(source: &str) -> String {
     format!(
         "the regular expression `{}` is too large to compile; replace large repetition counts with a length limit",
-        shown(source)
+        excerpt(source)
     )
 }
 
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_and_oversized_patterns_are_refused() {
+    fn invalid_and_oversized_patterns_are_rejected() {
         for pattern in [
             "(",
             "a)",

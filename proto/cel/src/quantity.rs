@@ -3,7 +3,7 @@
 use std::iter::Sum;
 use std::ops::{Add, Sub};
 
-use crate::text::shown;
+use crate::text::excerpt;
 
 /// Billionths per unit. Finer amounts are rounded up, as in Kubernetes.
 const NANO: i128 = 1_000_000_000;
@@ -61,15 +61,15 @@ const DECIMAL: [(&str, i32); 10] = [
 
 /// Parses a quantity.
 pub fn parse(text: &str) -> Result<Amount, QuantityError> {
-    let refused = |hint| QuantityError::Syntax {
-        text: shown(text),
+    let syntax_error = |hint| QuantityError::Syntax {
+        text: excerpt(text),
         hint,
     };
     if text.is_empty() {
-        return Err(refused(""));
+        return Err(syntax_error(""));
     }
     if text.len() > TEXT_MAX {
-        return Err(refused(""));
+        return Err(syntax_error(""));
     }
     let (negative, rest) = match text.as_bytes()[0] {
         b'-' => (true, &text[1..]),
@@ -82,7 +82,7 @@ pub fn parse(text: &str) -> Result<Amount, QuantityError> {
     let (number, suffix) = rest.split_at(end);
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     if whole.is_empty() && fraction.is_empty() || fraction.contains('.') {
-        return Err(refused(""));
+        return Err(syntax_error(""));
     }
     let range = || QuantityError::Range {
         text: text.to_owned(),
@@ -115,11 +115,11 @@ pub fn parse(text: &str) -> Result<Amount, QuantityError> {
         } else if let Some((_, power)) = DECIMAL.iter().find(|(name, _)| *name == suffix) {
             (1, *power)
         } else if let Some(exponent) = suffix.strip_prefix(['e', 'E']) {
-            let power: i32 = exponent.parse().map_err(|_| refused(suffix_hint(suffix)))?;
+            let power: i32 = exponent.parse().map_err(|_| syntax_error(suffix_hint(suffix)))?;
             // With a larger exponent, every non-zero value is out of range or below a billionth.
             (1, power.clamp(-60, 60))
         } else {
-            return Err(refused(suffix_hint(suffix)));
+            return Err(syntax_error(suffix_hint(suffix)));
         };
     let power = power - scale + 9;
     let mut nano = digits.checked_mul(factor).ok_or_else(range)?;
@@ -160,7 +160,7 @@ fn suffix_hint(suffix: &str) -> &'static str {
 }
 
 /// Parses a `Quantity` message.
-pub fn of(quantity: &proto::v1::Quantity) -> Result<Amount, QuantityError> {
+pub fn from_proto(quantity: &proto::v1::Quantity) -> Result<Amount, QuantityError> {
     parse(&quantity.text)
 }
 
@@ -193,7 +193,7 @@ impl Amount {
     }
 
     /// Returns the amount in units as a floating-point approximation.
-    pub fn approximately(self) -> f64 {
+    pub fn to_f64(self) -> f64 {
         self.nano as f64 / NANO as f64
     }
 
@@ -208,12 +208,12 @@ impl Amount {
     }
 
     /// Whether the amount is an integer: `1` and `1Gi` are, `500m` is not.
-    pub fn is_whole(self) -> bool {
+    pub fn is_integer(self) -> bool {
         self.nano % NANO == 0
     }
 
     /// Formats the amount without loss, using a decimal suffix: `500m`, `2`, `1500k`.
-    pub fn decimal(self) -> String {
+    pub fn format_decimal(self) -> String {
         if self.nano == 0 {
             return "0".to_owned();
         }
@@ -229,10 +229,10 @@ impl Amount {
         format!("{number}{suffix}")
     }
 
-    /// Formats the amount with a binary suffix if that is exact and short: `512Mi`, `1536Mi`. Otherwise uses [`Amount::decimal`].
-    pub fn binary(self) -> String {
-        if !self.is_whole() || self.nano.abs() < 1024 * NANO {
-            return self.decimal();
+    /// Formats the amount with a binary suffix if that is exact and short: `512Mi`, `1536Mi`. Otherwise uses [`Amount::format_decimal`].
+    pub fn format_binary(self) -> String {
+        if !self.is_integer() || self.nano.abs() < 1024 * NANO {
+            return self.format_decimal();
         }
         let units = self.nano / NANO;
         for (name, shift) in BINARY.iter().rev() {
@@ -245,12 +245,16 @@ impl Amount {
 
     /// Converts the amount to a `Quantity` message with a decimal suffix.
     pub fn to_decimal(self) -> proto::v1::Quantity {
-        proto::v1::Quantity { text: self.decimal() }
+        proto::v1::Quantity {
+            text: self.format_decimal(),
+        }
     }
 
     /// Converts the amount to a `Quantity` message with a binary suffix.
     pub fn to_binary(self) -> proto::v1::Quantity {
-        proto::v1::Quantity { text: self.binary() }
+        proto::v1::Quantity {
+            text: self.format_binary(),
+        }
     }
 }
 
@@ -294,7 +298,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn kubernetes_forms_are_read_exactly() {
+    fn kubernetes_notations_parse_exactly() {
         for (text, nano) in [
             ("1", NANO),
             ("0.5", NANO / 2),
@@ -317,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn other_forms_are_refused() {
+    fn invalid_quantities_are_rejected() {
         for text in [
             "", "half", "1 Gi", "1GB", "1gi", "--1", "1.2.3", ".", "-", "1e", "1e1.5", "0x10", "1_000",
             "9E9E", "1e40", "100Ei",
@@ -334,30 +338,30 @@ mod tests {
 
     #[test]
     fn canonical_forms_are_short() {
-        assert_eq!(parse("0.5").unwrap().decimal(), "500m");
-        assert_eq!(parse("1073741824").unwrap().binary(), "1Gi");
-        assert_eq!(parse("1536Mi").unwrap().binary(), "1536Mi");
-        assert_eq!(parse("1500").unwrap().decimal(), "1500");
-        assert_eq!(parse("2000").unwrap().decimal(), "2k");
+        assert_eq!(parse("0.5").unwrap().format_decimal(), "500m");
+        assert_eq!(parse("1073741824").unwrap().format_binary(), "1Gi");
+        assert_eq!(parse("1536Mi").unwrap().format_binary(), "1536Mi");
+        assert_eq!(parse("1500").unwrap().format_decimal(), "1500");
+        assert_eq!(parse("2000").unwrap().format_decimal(), "2k");
         assert_eq!(parse("1.0005").unwrap().cpu_millis(), 1001);
         assert_eq!(parse("500m").unwrap().bytes(), 1);
     }
 
     proptest! {
         #[test]
-        fn both_canonical_forms_read_back_equal(nano in -MAX..=MAX) {
+        fn formatted_amounts_round_trip(nano in -MAX..=MAX) {
             let amount = Amount { nano };
-            prop_assert_eq!(parse(&amount.decimal()), Ok(amount));
-            prop_assert_eq!(parse(&amount.binary()), Ok(amount));
+            prop_assert_eq!(parse(&amount.format_decimal()), Ok(amount));
+            prop_assert_eq!(parse(&amount.format_binary()), Ok(amount));
         }
 
         #[test]
-        fn no_text_panics(text in ".{0,70}") {
+        fn arbitrary_input_does_not_panic(text in ".{0,70}") {
             prop_assert!(parse(&text).is_ok_and(|amount| amount.nano.abs() <= MAX) || parse(&text).is_err());
         }
 
         #[test]
-        fn no_number_like_text_panics(text in "[-+]?[0-9]{0,40}\\.?[0-9]{0,40}([eE]-?[0-9]{1,9}|Ei|n|m|k)?") {
+        fn numeric_input_does_not_panic(text in "[-+]?[0-9]{0,40}\\.?[0-9]{0,40}([eE]-?[0-9]{1,9}|Ei|n|m|k)?") {
             prop_assert!(parse(&text).is_ok_and(|amount| amount.nano.abs() <= MAX) || parse(&text).is_err());
         }
     }

@@ -6,7 +6,7 @@ use super::library::Function;
 use super::*;
 
 /// One expression per line, each of which evaluates to true.
-const TRUE: &str = r#"
+const TRUE_EXPRESSIONS: &str = r#"
 1 + 2 * 3 == 7 && (1 + 2) * 3 == 9 && 7 - 2 - 1 == 4 && -7 / 2 == -3 && -7 % 2 == -1 && 2 -1 == 1 && - -1 == 1
 0x1F == 31 && 3u + 4u == 7u && 1.5e1 == 15.0 && .5 + 0.25 == 0.75 && -9223372036854775808 < 0
 1 == 1.0 && 1u == 1 && 2 > 1.5 && 9223372036854775807 < 9223372036854775808u && 1 != 'a' && null == null
@@ -67,17 +67,17 @@ type(duration('1s')) == google.protobuf.Duration && type(timestamp(0)) == google
 'é'.matches(r'^\p{L}$') && !'é'.matches(r'\w') && '٧7'.find(r'\d') == '7'
 "#;
 
-fn outcome(text: &str, meter: &mut Meter) -> Outcome {
+fn parse_and_evaluate(text: &str, meter: &mut CostMeter) -> EvalResult {
     let expression = parse(text, &[]).unwrap_or_else(|cause| panic!("{text}: {cause}"));
     evaluate(&expression, &[], meter)
 }
 
 #[test]
-fn expressions_mean_what_the_language_says() {
-    let lines = TRUE
+fn expressions_follow_the_specification() {
+    let lines = TRUE_EXPRESSIONS
         .trim()
         .lines()
-        .map(|line| (line, outcome(line, &mut Meter::default())));
+        .map(|line| (line, parse_and_evaluate(line, &mut CostMeter::default())));
     let others: Vec<_> = lines
         .filter(|(_, given)| !matches!(given, Ok(Value::Bool(true))))
         .collect();
@@ -85,15 +85,19 @@ fn expressions_mean_what_the_language_says() {
 }
 
 #[test]
-fn every_function_is_tried() {
+fn every_function_has_a_test_expression() {
     for function in Function::all() {
-        assert!(TRUE.contains(&format!("{}(", function.name)), "{}", function.name);
+        assert!(
+            TRUE_EXPRESSIONS.contains(&format!("{}(", function.name)),
+            "{}",
+            function.name
+        );
     }
 }
 
 #[test]
-fn what_has_no_value_is_an_error() {
-    for (text, words) in [
+fn invalid_operations_fail_at_runtime() {
+    for (text, expected) in [
         ("9223372036854775807 + 1", "overflow"),
         ("-9223372036854775808 / -1", "overflow"),
         ("18446744073709551615u * 18446744073709551615u", "overflow"),
@@ -119,14 +123,16 @@ fn what_has_no_value_is_an_error() {
         ("timestamp(0).getHours('Nowhere')", "not a valid time zone"),
         ("optional.none().value()", "no value"),
     ] {
-        let told = outcome(text, &mut Meter::default()).expect_err(text).to_string();
-        assert!(told.contains(words), "{text}: {told}");
+        let message = parse_and_evaluate(text, &mut CostMeter::default())
+            .expect_err(text)
+            .to_string();
+        assert!(message.contains(expected), "{text}: {message}");
     }
 }
 
 #[test]
-fn what_is_not_known_or_too_large_is_refused_when_it_is_read() {
-    for (text, words) in [
+fn parser_rejects_unknown_names_and_oversized_input() {
+    for (text, expected) in [
         ("a".to_owned(), "`a` is not a declared variable"),
         (
             "math.abs(1)".to_owned(),
@@ -148,30 +154,30 @@ fn what_is_not_known_or_too_large_is_refused_when_it_is_read() {
         ("1+".repeat(10_000) + "1", "nested operations"),
         (" ".repeat(100_001), "more than 100000 bytes"),
     ] {
-        let told = parse(&text, &[]).expect_err(words);
-        assert!(told.contains(words), "{words}: {told}");
+        let message = parse(&text, &[]).expect_err(expected);
+        assert!(message.contains(expected), "{expected}: {message}");
     }
 }
 
 /// The limits must be safe on a test thread's stack in an unoptimized build.
 #[test]
-fn the_largest_expressions_have_their_values() {
+fn largest_expressions_do_not_overflow_the_stack() {
     let nested = "[1].all(n, ".repeat(31) + &"1+".repeat(65) + "1 > 0" + &")".repeat(31);
     for text in [nested, "false || ".repeat(10_000) + "true"] {
         assert!(matches!(
-            outcome(&text, &mut Meter::default()),
+            parse_and_evaluate(&text, &mut CostMeter::default()),
             Ok(Value::Bool(true))
         ));
     }
-    let deep = outcome(
+    let deep = parse_and_evaluate(
         &("[1]".to_owned() + &".map(n, [[[n]]])".repeat(60)),
-        &mut Meter::default(),
+        &mut CostMeter::default(),
     );
     assert!(deep.expect_err("180 levels").to_string().contains("levels"));
 }
 
 #[test]
-fn no_expression_takes_more_than_its_steps() {
+fn expensive_expressions_hit_the_rule_cost_limit() {
     let doubled = |first: &str, how: &str| format!("[{first}]{}", format!(".map(x, {how})").repeat(40));
     let long = "lists.range(1000).map(n, 'aaaaaaaaaa').join()";
     for text in [
@@ -190,20 +196,20 @@ fn no_expression_takes_more_than_its_steps() {
         "lists.range(1000).map(n, ''.matches('a{9000}' + string(n)))".to_owned(),
     ] {
         assert_eq!(
-            outcome(&text, &mut Meter::default()).err(),
-            Some(Error::Dear),
+            parse_and_evaluate(&text, &mut CostMeter::default()).err(),
+            Some(Error::RuleCostExceeded),
             "{text}"
         );
     }
 }
 
 #[test]
-fn the_rules_of_a_request_share_its_steps() {
-    let mut meter = Meter::default();
-    let outcomes = (0..12).map(|_| outcome("lists.range(900000).size()", &mut meter).err());
+fn rules_share_the_request_cost_limit() {
+    let mut meter = CostMeter::default();
+    let outcomes = (0..12).map(|_| parse_and_evaluate("lists.range(900000).size()", &mut meter).err());
     assert_eq!(
         outcomes.enumerate().find(|(_, error)| error.is_some()),
-        Some((11, Some(Error::Spent)))
+        Some((11, Some(Error::RequestCostExceeded)))
     );
 }
 
@@ -221,16 +227,16 @@ proptest! {
         let calls = Function::all().flat_map(|Function { name, .. }| {
             [format!("{name}({a})"), format!("{name}({a}, {b})"), format!("({a}).{name}()"), format!("({a}).{name}({b})"), format!("({a}).{name}({b}, {c})")]
         });
-        let operations = Operator::RANKS.concat().into_iter().map(|operator| format!("({a}) {} ({b})", operator.sign()));
+        let operations = Operator::BY_PRECEDENCE.concat().into_iter().map(|operator| format!("({a}) {} ({b})", operator.symbol()));
         for expression in calls.chain(operations).filter_map(|text| parse(&text, &[]).ok()) {
-            drop(evaluate(&expression, &[], &mut Meter::default()));
+            drop(evaluate(&expression, &[], &mut CostMeter::default()));
         }
     }
 
     #[test]
-    fn no_text_panics(text in r#"([-+!?:.,()\[\]{}'"\\ äbrux019e]|has|\.all|true){0,12}"#) {
+    fn arbitrary_source_does_not_panic(text in r#"([-+!?:.,()\[\]{}'"\\ äbrux019e]|has|\.all|true){0,12}"#) {
         if let Ok(expression) = parse(&text, &["x"]) {
-            drop(evaluate(&expression, &[Value::list(vec![Value::Null])], &mut Meter::default()));
+            drop(evaluate(&expression, &[Value::list(vec![Value::Null])], &mut CostMeter::default()));
         }
     }
 }

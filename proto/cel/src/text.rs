@@ -1,23 +1,23 @@
 //! Formats user input for messages, escaping invisible characters and terminal control sequences.
 
 /// Maximum number of input characters that a message quotes.
-pub const SHOWN_MAX: usize = 80;
+pub const EXCERPT_CHARS_MAX: usize = 80;
 
 /// Escapes and truncates a string for a message.
-pub fn shown(text: &str) -> String {
-    let mut shown = escaped(text.chars().take(SHOWN_MAX));
-    if text.chars().nth(SHOWN_MAX).is_some() {
+pub fn excerpt(text: &str) -> String {
+    let mut shown = escape_chars(text.chars().take(EXCERPT_CHARS_MAX));
+    if text.chars().nth(EXCERPT_CHARS_MAX).is_some() {
         shown.push_str("...");
     }
     shown
 }
 
 /// Escapes the unprintable characters of a string, without truncating it.
-pub fn printable(text: &str) -> String {
-    escaped(text.chars())
+pub fn escape_unprintable(text: &str) -> String {
+    escape_chars(text.chars())
 }
 
-fn escaped(text: impl Iterator<Item = char>) -> String {
+fn escape_chars(text: impl Iterator<Item = char>) -> String {
     let mut shown = String::new();
     for c in text {
         if matches!(c, ' '..='~') {

@@ -6,7 +6,7 @@ use jiff::SignedDuration;
 use jiff::civil::{DateTime, datetime};
 use jiff::tz::{TimeZone, TimeZoneDatabase};
 
-use crate::text::shown;
+use crate::text::excerpt;
 
 const EPOCH: DateTime = datetime(1970, 1, 1, 0, 0, 0, 0);
 /// `0001-01-01T00:00:00Z` in Unix seconds.
@@ -20,7 +20,7 @@ const CYCLE_SECONDS: i64 = 146_097 * 86_400;
 static ZONES: LazyLock<TimeZoneDatabase> = LazyLock::new(TimeZoneDatabase::bundled);
 
 /// Looks up an IANA time zone in the bundled database. An empty name means UTC.
-pub fn zone(name: &str) -> Result<TimeZone, String> {
+pub fn time_zone(name: &str) -> Result<TimeZone, String> {
     if name.is_empty() {
         return Ok(TimeZone::UTC);
     }
@@ -31,7 +31,7 @@ pub fn zone(name: &str) -> Result<TimeZone, String> {
     found.ok_or_else(|| {
         format!(
             "`{}` is not a known time zone; use an IANA name such as Europe/Berlin",
-            shown(name)
+            excerpt(name)
         )
     })
 }
@@ -124,7 +124,7 @@ pub fn format(seconds: i64, nanos: i32) -> String {
 }
 
 /// Formats a time with exactly six fractional digits, as Go clients require for `MicroTime`.
-pub fn micros(seconds: i64, nanos: i32) -> String {
+pub fn format_micros(seconds: i64, nanos: i32) -> String {
     let whole = format(seconds, 0);
     format!(
         "{}.{:06}Z",
@@ -140,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn known_times_are_read() {
+    fn parses_valid_and_rejects_invalid_timestamps() {
         assert_eq!(parse("1970-01-01T00:00:00Z"), Some((0, 0)));
         assert_eq!(parse("2000-02-29T23:59:59Z"), Some((951_868_799, 0)));
         assert_eq!(
@@ -173,18 +173,21 @@ mod tests {
 
     #[test]
     fn microseconds_have_six_digits() {
-        assert_eq!(micros(0, 0), "1970-01-01T00:00:00.000000Z");
-        assert_eq!(micros(951_868_799, 120_345_678), "2000-02-29T23:59:59.120345Z");
+        assert_eq!(format_micros(0, 0), "1970-01-01T00:00:00.000000Z");
+        assert_eq!(
+            format_micros(951_868_799, 120_345_678),
+            "2000-02-29T23:59:59.120345Z"
+        );
     }
 
     proptest! {
         #[test]
-        fn what_is_written_reads_back(seconds in -62_135_596_800_i64..253_402_300_800, nanos in 0..1_000_000_000) {
+        fn formatted_timestamps_round_trip(seconds in -62_135_596_800_i64..253_402_300_800, nanos in 0..1_000_000_000) {
             prop_assert_eq!(parse(&format(seconds, nanos)), Some((seconds, nanos)));
         }
 
         #[test]
-        fn no_text_panics(text in "\\PC{0,45}") {
+        fn arbitrary_input_does_not_panic(text in "\\PC{0,45}") {
             prop_assert!(parse(&text).is_none_or(|(_, nanos)| (0..1_000_000_000).contains(&nanos)));
         }
     }

@@ -1,41 +1,41 @@
 //! The lexer: identifiers, symbols and literals (langdef.md, "Lexis").
 
 use super::Value;
-use crate::text::shown;
+use crate::text::excerpt;
 
 /// Each symbol precedes the symbols that are a prefix of it.
-const SIGNS: [&str; 24] = [
+const SYMBOLS: [&str; 24] = [
     "&&", "||", "==", "!=", "<=", ">=", "<", ">", "!", "+", "-", "*", "/", "%", "?", ":", ".", ",", "(", ")",
     "[", "]", "{", "}",
 ];
 
 #[derive(Clone, Debug)]
 pub(crate) enum Token<'a> {
-    Word(&'a str),
-    Sign(&'static str),
+    Identifier(&'a str),
+    Symbol(&'static str),
     /// An integer without its sign. The range check depends on the sign, so the parser performs it.
-    Whole(u64),
+    Integer(u64),
     Literal(Value),
 }
 
 /// Returns each token with the remaining source from its start, for error messages.
-pub(crate) fn tokens(text: &str) -> Result<Vec<(Token<'_>, &str)>, String> {
+pub(crate) fn tokenize(text: &str) -> Result<Vec<(Token<'_>, &str)>, String> {
     let (mut rest, mut all) = (text.trim_start(), Vec::new());
     while !rest.is_empty() {
         if rest.starts_with("//") {
             rest = rest.split_once('\n').map_or("", |(_, rest)| rest).trim_start();
             continue;
         }
-        let (token, behind) = token(rest).map_err(|cause| format!("{cause} at `{}`", shown(rest)))?;
+        let (token, after) = lex_token(rest).map_err(|cause| format!("{cause} at `{}`", excerpt(rest)))?;
         all.push((token, rest));
-        rest = behind.trim_start();
+        rest = after.trim_start();
     }
     Ok(all)
 }
 
-type Cut<'a, T = Token<'a>> = Result<(T, &'a str), &'static str>;
+type LexResult<'a, T = Token<'a>> = Result<(T, &'a str), &'static str>;
 
-fn run(text: &str, belongs: impl Fn(char) -> bool) -> (&str, &str) {
+fn split_while(text: &str, belongs: impl Fn(char) -> bool) -> (&str, &str) {
     text.split_at(text.find(|c| !belongs(c)).unwrap_or(text.len()))
 }
 
@@ -43,32 +43,32 @@ fn begins_with_digit(text: &str) -> bool {
     text.starts_with(|c: char| c.is_ascii_digit())
 }
 
-fn token(text: &str) -> Cut<'_> {
+fn lex_token(text: &str) -> LexResult<'_> {
     if begins_with_digit(text.strip_prefix('.').unwrap_or(text)) {
-        return number(text);
+        return lex_number(text);
     }
-    let (word, rest) = run(text, |c| c.is_ascii_alphanumeric() || c == '_');
+    let (word, rest) = split_while(text, |c| c.is_ascii_alphanumeric() || c == '_');
     if rest.starts_with(['"', '\'']) && ["", "r", "b", "br", "rb"].contains(&&*word.to_ascii_lowercase()) {
-        return quoted(rest, word.contains(['r', 'R']), word.contains(['b', 'B']));
+        return lex_string(rest, word.contains(['r', 'R']), word.contains(['b', 'B']));
     }
     let token = match word {
         "" => {
-            let sign = SIGNS.into_iter().find(|sign| text.starts_with(sign));
+            let sign = SYMBOLS.into_iter().find(|sign| text.starts_with(sign));
             let sign = sign.ok_or("an unexpected character")?;
-            return Ok((Token::Sign(sign), &text[sign.len()..]));
+            return Ok((Token::Symbol(sign), &text[sign.len()..]));
         }
         "true" | "false" => Token::Literal(Value::Bool(word == "true")),
         "null" => Token::Literal(Value::Null),
-        "in" => Token::Sign("in"),
-        word => Token::Word(word),
+        "in" => Token::Symbol("in"),
+        word => Token::Identifier(word),
     };
     Ok((token, rest))
 }
 
-fn number(text: &str) -> Cut<'_> {
-    let digits = |text| run(text, |c| c.is_ascii_digit());
+fn lex_number(text: &str) -> LexResult<'_> {
+    let digits = |text| split_while(text, |c| c.is_ascii_digit());
     let (radix, (whole, mut rest)) = match text.strip_prefix("0x") {
-        Some(text) => (16, run(text, |c| c.is_ascii_hexdigit())),
+        Some(text) => (16, split_while(text, |c| c.is_ascii_hexdigit())),
         None => (10, digits(text)),
     };
     if radix == 10 {
@@ -89,11 +89,11 @@ fn number(text: &str) -> Cut<'_> {
     let whole = u64::from_str_radix(whole, radix).map_err(|_| "a number out of range")?;
     Ok(match rest.strip_prefix(['u', 'U']) {
         Some(rest) => (Token::Literal(Value::Uint(whole)), rest),
-        None => (Token::Whole(whole), rest),
+        None => (Token::Integer(whole), rest),
     })
 }
 
-fn quoted(text: &str, is_raw: bool, is_bytes: bool) -> Cut<'_> {
+fn lex_string(text: &str, is_raw: bool, is_bytes: bool) -> LexResult<'_> {
     let is_long = text.starts_with("'''") || text.starts_with("\"\"\"");
     let (quote, mut rest) = text.split_at(if is_long { 3 } else { 1 });
     let mut bytes = Vec::new();
@@ -107,7 +107,7 @@ fn quoted(text: &str, is_raw: bool, is_bytes: bool) -> Cut<'_> {
         let mut code = u32::from(next);
         if next == '\\' && !is_raw {
             let is_byte = is_bytes && !rest.starts_with(['u', 'U']);
-            (code, rest) = escape(rest)?;
+            (code, rest) = lex_escape(rest)?;
             if is_byte {
                 bytes.push(u8::try_from(code).map_err(|_| "an invalid byte")?);
                 continue;
@@ -118,13 +118,13 @@ fn quoted(text: &str, is_raw: bool, is_bytes: bool) -> Cut<'_> {
     }
     let value = match is_bytes {
         true => Value::Bytes(bytes.into()),
-        false => Value::text(&String::from_utf8_lossy(&bytes)),
+        false => Value::string(&String::from_utf8_lossy(&bytes)),
     };
     Ok((Token::Literal(value), &rest[quote.len()..]))
 }
 
 /// Decodes the escape sequence after a backslash.
-fn escape(text: &str) -> Cut<'_, u32> {
+fn lex_escape(text: &str) -> LexResult<'_, u32> {
     const UNKNOWN: &str = "an unknown escape";
     let first = text.bytes().next().ok_or(UNKNOWN)?;
     if let Some(place) = b"abfnrtv\\?\"'`".iter().position(|letter| *letter == first) {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::Value;
 use super::library::Function;
 
-type Below = Box<Expression>;
+type Operand = Box<Expression>;
 
 /// A node of the syntax tree.
 #[derive(Clone, Debug)]
@@ -21,7 +21,7 @@ pub enum Expression {
     /// A field selection: `a.b` or `a.?b`.
     Field {
         /// The operand `a`.
-        of: Below,
+        operand: Operand,
         /// The field name `b`.
         name: Arc<str>,
         /// Whether the selection is `a.?b`.
@@ -30,44 +30,44 @@ pub enum Expression {
     /// `has(a.b)`.
     Has {
         /// The operand `a`.
-        of: Below,
+        operand: Operand,
         /// The field name `b`.
         name: Arc<str>,
     },
     /// An index operation: `a[b]` or `a[?b]`.
     Index {
         /// The operand `a`.
-        of: Below,
+        operand: Operand,
         /// The index or key `b`.
-        index: Below,
+        index: Operand,
         /// Whether the operation is `a[?b]`.
         is_optional: bool,
     },
     /// `!a`.
-    Not(Below),
+    Not(Operand),
     /// `-a`.
-    Negative(Below),
+    Negate(Operand),
     /// A comparison or an arithmetic operation.
-    Binary(Operator, Below, Below),
+    Binary(Operator, Operand, Operand),
     /// A chain of logical ORs or of logical ANDs.
     Logic {
         /// The operand value that determines the result: true for OR, false for AND.
-        decides: bool,
+        short_circuit_value: bool,
         /// The operands.
         parts: Vec<Expression>,
     },
     /// `a ? b : c`.
-    Choice(Box<[Expression; 3]>),
+    Conditional(Box<[Expression; 3]>),
     /// A function or method call. The receiver of a method is the first argument.
     Call(Function, Vec<Expression>),
     /// A comprehension macro.
-    Loop(Box<Loop>),
+    Comprehension(Box<Comprehension>),
     /// `cel.bind(name, value, body)`.
     Bind {
         /// The value of the new variable.
-        value: Below,
+        value: Operand,
         /// The expression in which the variable is in scope.
-        body: Below,
+        body: Operand,
     },
 }
 
@@ -77,15 +77,15 @@ pub enum Operator {
     /// `==`
     Equal,
     /// `!=`
-    Unequal,
+    NotEqual,
     /// `<`
     Less,
     /// `<=`
-    AtMost,
+    LessOrEqual,
     /// `>`
     Greater,
     /// `>=`
-    AtLeast,
+    GreaterOrEqual,
     /// `in`
     In,
     /// `+`
@@ -102,14 +102,14 @@ pub enum Operator {
 
 impl Operator {
     /// The operators by precedence, lowest first.
-    pub(crate) const RANKS: [&[Self]; 3] = [
+    pub(crate) const BY_PRECEDENCE: [&[Self]; 3] = [
         &[
             Self::Equal,
-            Self::Unequal,
+            Self::NotEqual,
             Self::Less,
-            Self::AtMost,
+            Self::LessOrEqual,
             Self::Greater,
-            Self::AtLeast,
+            Self::GreaterOrEqual,
             Self::In,
         ],
         &[Self::Add, Self::Subtract],
@@ -117,14 +117,14 @@ impl Operator {
     ];
 
     /// Returns the operator's symbol in CEL source.
-    pub fn sign(self) -> &'static str {
+    pub fn symbol(self) -> &'static str {
         match self {
             Self::Equal => "==",
-            Self::Unequal => "!=",
+            Self::NotEqual => "!=",
             Self::Less => "<",
-            Self::AtMost => "<=",
+            Self::LessOrEqual => "<=",
             Self::Greater => ">",
-            Self::AtLeast => ">=",
+            Self::GreaterOrEqual => ">=",
             Self::In => "in",
             Self::Add => "+",
             Self::Subtract => "-",
@@ -135,20 +135,20 @@ impl Operator {
     }
 
     /// Whether the result is a boolean.
-    pub fn compares(self) -> bool {
-        Self::RANKS[0].contains(&self)
+    pub fn is_comparison(self) -> bool {
+        Self::BY_PRECEDENCE[0].contains(&self)
     }
 }
 
 /// A comprehension: a macro that declares variables, such as `a.all(x, x > 0)`.
 #[derive(Clone, Debug)]
-pub struct Loop {
+pub struct Comprehension {
     /// The macro.
-    pub over: Over,
+    pub kind: Macro,
     /// The list, map or optional to iterate over.
-    pub of: Expression,
+    pub range: Expression,
     /// Whether the macro binds the index or key and also the value. Otherwise it binds only a list item or a map key.
-    pub has_two: bool,
+    pub has_two_variables: bool,
     /// The filter that selects the items for `body`.
     pub condition: Option<Expression>,
     /// The expression that is evaluated for each item.
@@ -157,7 +157,7 @@ pub struct Loop {
 
 /// The macro of a comprehension, which determines how the results of its body are combined.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Over {
+pub enum Macro {
     /// `all`.
     All,
     /// `exists`.
@@ -182,14 +182,17 @@ pub enum Over {
 
 impl Expression {
     /// Returns the direct subexpressions.
-    pub fn parts(&self) -> Vec<&Self> {
+    pub fn children(&self) -> Vec<&Self> {
         match self {
             Self::Literal(_) | Self::Variable(_) => Vec::new(),
             Self::List(items) => items.iter().map(|(item, _)| item).collect(),
             Self::Map(entries) => entries.iter().flat_map(|(key, value, _)| [key, value]).collect(),
-            Self::Field { of, .. } | Self::Has { of, .. } | Self::Not(of) | Self::Negative(of) => vec![of],
+            Self::Field { operand: of, .. }
+            | Self::Has { operand: of, .. }
+            | Self::Not(of)
+            | Self::Negate(of) => vec![of],
             Self::Index {
-                of: one,
+                operand: one,
                 index: other,
                 ..
             }
@@ -199,14 +202,17 @@ impl Expression {
             }
             | Self::Binary(_, one, other) => vec![one, other],
             Self::Logic { parts, .. } | Self::Call(_, parts) => parts.iter().collect(),
-            Self::Choice(parts) => parts.iter().collect(),
-            Self::Loop(it) => [&it.of, &it.body].into_iter().chain(&it.condition).collect(),
+            Self::Conditional(parts) => parts.iter().collect(),
+            Self::Comprehension(it) => [&it.range, &it.body].into_iter().chain(&it.condition).collect(),
         }
     }
 
     /// Whether the expression refers to the variable with this index.
-    pub fn uses(&self, variable: usize) -> bool {
+    pub fn uses_variable(&self, variable: usize) -> bool {
         matches!(self, Self::Variable(place) if *place == variable)
-            || self.parts().into_iter().any(|part| part.uses(variable))
+            || self
+                .children()
+                .into_iter()
+                .any(|part| part.uses_variable(variable))
     }
 }

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use super::library::Version;
-use super::{Meter, Outcome, unfit, wrong};
+use super::{CostMeter, EvalResult, no_overload, runtime_error};
 use crate::quantity::Amount;
 
 /// A CEL value. Cloning is cheap, because large contents are shared.
@@ -67,7 +67,7 @@ pub enum Type {
     Double,
     /// `string`
     Text,
-    /// `bytes`
+    /// `byte_len`
     Bytes,
     /// `list`
     List,
@@ -76,7 +76,7 @@ pub enum Type {
     /// `optional_type`
     Optional,
     /// `type`
-    OfTypes,
+    Metatype,
     /// `google.protobuf.Duration`
     Duration,
     /// `google.protobuf.Timestamp`
@@ -109,7 +109,7 @@ impl Type {
             Self::List => "list",
             Self::Map => "map",
             Self::Optional => "optional_type",
-            Self::OfTypes => "type",
+            Self::Metatype => "type",
             Self::Duration => "google.protobuf.Duration",
             Self::Timestamp => "google.protobuf.Timestamp",
             Self::Quantity => "quantity",
@@ -122,8 +122,8 @@ impl Type {
     }
 
     /// Looks up a type that an expression may refer to by name.
-    pub(crate) fn named(name: &str) -> Option<Self> {
-        use Type::{Bool, Bytes, Double, Int, List, Map, Null, OfTypes, Optional, Text, Uint};
+    pub(crate) fn from_name(name: &str) -> Option<Self> {
+        use Type::{Bool, Bytes, Double, Int, List, Map, Metatype, Null, Optional, Text, Uint};
         let all = [
             Null,
             Bool,
@@ -135,7 +135,7 @@ impl Type {
             List,
             Map,
             Optional,
-            OfTypes,
+            Metatype,
             Self::Duration,
             Self::Timestamp,
             Self::Ip,
@@ -158,7 +158,7 @@ pub struct List {
     /// Whether the schema's list type is `set` or `map`, so that comparisons ignore the order.
     pub(crate) is_unordered: bool,
     /// For an unordered list from an object: the index of each item, by the item's key.
-    pub places: BTreeMap<String, usize>,
+    pub index_by_key: BTreeMap<String, usize>,
     depth: usize,
 }
 
@@ -166,49 +166,51 @@ impl List {
     /// Creates a list of type `set` or `map` from its items and their indexes by key.
     pub fn unordered(items: Vec<Value>, places: BTreeMap<String, usize>) -> Value {
         Value::List(Arc::new(Self {
-            depth: deepest(items.iter()),
+            depth: container_depth(items.iter()),
             items,
             is_unordered: true,
-            places,
+            index_by_key: places,
         }))
     }
 
     pub(crate) fn is_keyed(&self) -> bool {
-        self.is_unordered && self.places.len() == self.items.len()
+        self.is_unordered && self.index_by_key.len() == self.items.len()
     }
 
-    pub(crate) fn has(&self, wanted: &Value, meter: &mut Meter) -> Outcome<bool> {
-        among(&self.items, wanted, meter)
+    pub(crate) fn contains(&self, wanted: &Value, meter: &mut CostMeter) -> EvalResult<bool> {
+        contains_value(&self.items, wanted, meter)
     }
 
     /// Whether this list contains every item of `other`.
-    pub(crate) fn covers(&self, other: &Self, meter: &mut Meter) -> Outcome<bool> {
-        all(other.items.iter().map(|item| self.has(item, meter)))
+    pub(crate) fn contains_all(&self, other: &Self, meter: &mut CostMeter) -> EvalResult<bool> {
+        all_true(other.items.iter().map(|item| self.contains(item, meter)))
     }
 
-    fn equals(&self, other: &Self, meter: &mut Meter) -> Outcome<bool> {
+    fn equals(&self, other: &Self, meter: &mut CostMeter) -> EvalResult<bool> {
         if self.items.len() != other.items.len() {
             return Ok(false);
         }
         if self.is_keyed() && other.is_keyed() {
-            let pairs = self.places.values().zip(other.places.values());
-            return all(pairs.map(|(own, theirs)| self.items[*own].equals(&other.items[*theirs], meter)));
+            let pairs = self.index_by_key.values().zip(other.index_by_key.values());
+            return all_true(
+                pairs.map(|(left, right)| self.items[*left].equals(&other.items[*right], meter)),
+            );
         }
         if self.is_unordered {
-            return Ok(self.covers(other, meter)? && other.covers(self, meter)?);
+            return Ok(self.contains_all(other, meter)? && other.contains_all(self, meter)?);
         }
         let pairs = self.items.iter().zip(&other.items);
-        all(pairs.map(|(own, theirs)| own.equals(theirs, meter)))
+        all_true(pairs.map(|(left, right)| left.equals(right, meter)))
     }
 }
 
-pub(crate) fn among(items: &[Value], wanted: &Value, meter: &mut Meter) -> Outcome<bool> {
+pub(crate) fn contains_value(items: &[Value], wanted: &Value, meter: &mut CostMeter) -> EvalResult<bool> {
     let others = items.iter().map(|item| Ok(!item.equals(wanted, meter)?));
-    Ok(!all(others)?)
+    Ok(!all_true(others)?)
 }
 
 /// Returns the first result that is false or an error, or else true.
-pub(crate) fn all(mut answers: impl Iterator<Item = Outcome<bool>>) -> Outcome<bool> {
+pub(crate) fn all_true(mut answers: impl Iterator<Item = EvalResult<bool>>) -> EvalResult<bool> {
     answers.find(|answer| *answer != Ok(true)).unwrap_or(Ok(true))
 }
 
@@ -222,10 +224,10 @@ pub struct Map {
 
 impl Map {
     /// A double cannot be a key, but it finds the integer key that equals it.
-    pub(crate) fn get(&self, key: &Value, meter: &mut Meter) -> Outcome<Option<&Value>> {
+    pub(crate) fn get(&self, key: &Value, meter: &mut CostMeter) -> EvalResult<Option<&Value>> {
         let key = match key {
-            Value::Double(_) => key.integral().map(Key::Whole),
-            _ => Some(Key::of(key, meter)?),
+            Value::Double(_) => key.as_exact_integer().map(Key::Integer),
+            _ => Some(Key::from_value(key, meter)?),
         };
         Ok(key.and_then(|key| self.entries.get(&key)))
     }
@@ -237,53 +239,53 @@ pub enum Key {
     /// A boolean key.
     Bool(bool),
     /// An `int` or `uint` key. Equal numbers of the two types are the same key.
-    Whole(i128),
+    Integer(i128),
     /// A string key.
     Text(Arc<str>),
 }
 
 impl Key {
-    pub(crate) fn of(value: &Value, meter: &mut Meter) -> Outcome<Self> {
-        match (value, value.whole()) {
+    pub(crate) fn from_value(value: &Value, meter: &mut CostMeter) -> EvalResult<Self> {
+        match (value, value.as_integer()) {
             (Value::Bool(flag), _) => Ok(Self::Bool(*flag)),
-            (Value::Text(text), _) => meter.bytes(text.len()).map(|()| Self::Text(text.clone())),
-            (_, Some(whole)) => Ok(Self::Whole(whole)),
-            _ => wrong(format!("a {} is not a valid map key", value.of().name())),
+            (Value::Text(text), _) => meter.charge_bytes(text.len()).map(|()| Self::Text(text.clone())),
+            (_, Some(whole)) => Ok(Self::Integer(whole)),
+            _ => runtime_error(format!("a {} is not a valid map key", value.type_of().name())),
         }
     }
 
-    pub(crate) fn value(&self) -> Value {
+    pub(crate) fn to_value(&self) -> Value {
         match self {
             Self::Bool(flag) => Value::Bool(*flag),
-            Self::Whole(whole) => i64::try_from(*whole).map_or(Value::Uint(*whole as u64), Value::Int),
+            Self::Integer(whole) => i64::try_from(*whole).map_or(Value::Uint(*whole as u64), Value::Int),
             Self::Text(text) => Value::Text(text.clone()),
         }
     }
 }
 
-fn deepest<'a>(values: impl Iterator<Item = &'a Value>) -> usize {
+fn container_depth<'a>(values: impl Iterator<Item = &'a Value>) -> usize {
     1 + values.map(Value::depth).max().unwrap_or_default()
 }
 
 impl Value {
     /// Creates a string.
-    pub fn text(text: &str) -> Self {
+    pub fn string(text: &str) -> Self {
         Self::Text(text.into())
     }
 
     /// Creates an ordered list.
     pub fn list(items: Vec<Self>) -> Self {
         Self::List(Arc::new(List {
-            depth: deepest(items.iter()),
+            depth: container_depth(items.iter()),
             items,
             is_unordered: false,
-            places: BTreeMap::new(),
+            index_by_key: BTreeMap::new(),
         }))
     }
 
     /// Creates a map.
     pub fn map(entries: BTreeMap<Key, Self>) -> Self {
-        let depth = deepest(entries.values());
+        let depth = container_depth(entries.values());
         Self::Map(Arc::new(Map { entries, depth }))
     }
 
@@ -293,12 +295,12 @@ impl Value {
     }
 
     /// Creates an `int` from a size or an index.
-    pub(crate) fn count(count: usize) -> Self {
+    pub(crate) fn from_usize(count: usize) -> Self {
         Self::Int(i64::try_from(count).unwrap_or(i64::MAX))
     }
 
     /// Returns the value's type.
-    pub fn of(&self) -> Type {
+    pub fn type_of(&self) -> Type {
         match self {
             Self::Null => Type::Null,
             Self::Bool(_) => Type::Bool,
@@ -310,7 +312,7 @@ impl Value {
             Self::List(_) => Type::List,
             Self::Map(_) => Type::Map,
             Self::Optional(_) => Type::Optional,
-            Self::Type(_) => Type::OfTypes,
+            Self::Type(_) => Type::Metatype,
             Self::Duration(_) => Type::Duration,
             Self::Timestamp(_) => Type::Timestamp,
             Self::Quantity(_) => Type::Quantity,
@@ -333,16 +335,16 @@ impl Value {
     }
 
     /// Returns the number of bytes that reading the value scans, excluding its items.
-    pub(crate) fn bytes(&self) -> usize {
+    pub(crate) fn byte_len(&self) -> usize {
         match self {
             Self::Text(text) | Self::Url(text) => text.len(),
             Self::Bytes(bytes) => bytes.len(),
-            Self::Version(version) => version.bytes(),
+            Self::Version(version) => version.byte_len(),
             _ => 0,
         }
     }
 
-    pub(crate) fn whole(&self) -> Option<i128> {
+    pub(crate) fn as_integer(&self) -> Option<i128> {
         match self {
             Self::Int(whole) => Some(i128::from(*whole)),
             Self::Uint(whole) => Some(i128::from(*whole)),
@@ -351,64 +353,64 @@ impl Value {
     }
 
     /// The integer that equals this number. Indexing and map lookups treat `1.0` as `1` (langdef.md, "Equality").
-    pub(crate) fn integral(&self) -> Option<i128> {
+    pub(crate) fn as_exact_integer(&self) -> Option<i128> {
         match self {
             Self::Double(number) => (number.fract() == 0.0).then_some(*number as i128),
-            _ => self.whole(),
+            _ => self.as_integer(),
         }
     }
 
-    pub(crate) fn number(&self) -> Option<f64> {
+    pub(crate) fn as_f64(&self) -> Option<f64> {
         match self {
             Self::Double(number) => Some(*number),
-            _ => self.whole().map(|whole| whole as f64),
+            _ => self.as_integer().map(|whole| whole as f64),
         }
     }
 
     /// Evaluates `==`. Values of different types are unequal, except for numbers.
-    pub fn equals(&self, other: &Self, meter: &mut Meter) -> Outcome<bool> {
-        meter.steps(1)?;
-        meter.bytes(self.bytes().min(other.bytes()))?;
+    pub fn equals(&self, other: &Self, meter: &mut CostMeter) -> EvalResult<bool> {
+        meter.charge_steps(1)?;
+        meter.charge_bytes(self.byte_len().min(other.byte_len()))?;
         Ok(match (self, other) {
             (Self::Null, Self::Null) | (Self::Optional(None), Self::Optional(None)) => true,
-            (Self::Optional(Some(own)), Self::Optional(Some(theirs))) => own.equals(theirs, meter)?,
-            (Self::List(own), Self::List(theirs)) => own.equals(theirs, meter)?,
-            (Self::Map(own), Self::Map(theirs)) => {
-                let pairs = own.entries.iter().zip(&theirs.entries);
-                let same = pairs.map(|(own, theirs)| {
-                    meter.bytes(own.0.value().bytes())?;
-                    Ok(own.0 == theirs.0 && own.1.equals(theirs.1, meter)?)
+            (Self::Optional(Some(left)), Self::Optional(Some(right))) => left.equals(right, meter)?,
+            (Self::List(left), Self::List(right)) => left.equals(right, meter)?,
+            (Self::Map(left), Self::Map(right)) => {
+                let pairs = left.entries.iter().zip(&right.entries);
+                let same = pairs.map(|(left, right)| {
+                    meter.charge_bytes(left.0.to_value().byte_len())?;
+                    Ok(left.0 == right.0 && left.1.equals(right.1, meter)?)
                 });
-                own.entries.len() == theirs.entries.len() && all(same)?
+                left.entries.len() == right.entries.len() && all_true(same)?
             }
-            (Self::Type(own), Self::Type(theirs)) => own == theirs,
-            (Self::Quantity(own), Self::Quantity(theirs)) => own == theirs,
-            (Self::Url(own), Self::Url(theirs)) => own == theirs,
-            (Self::Ip(own), Self::Ip(theirs)) => own == theirs,
-            (Self::Cidr(own, bits), Self::Cidr(theirs, others)) => (own, bits) == (theirs, others),
-            (Self::Version(own), Self::Version(theirs)) => own == theirs,
-            (Self::Format(own), Self::Format(theirs)) => own == theirs,
-            _ => self.order(other) == Some(Ordering::Equal),
+            (Self::Type(left), Self::Type(right)) => left == right,
+            (Self::Quantity(left), Self::Quantity(right)) => left == right,
+            (Self::Url(left), Self::Url(right)) => left == right,
+            (Self::Ip(left), Self::Ip(right)) => left == right,
+            (Self::Cidr(left, bits), Self::Cidr(right, others)) => (left, bits) == (right, others),
+            (Self::Version(left), Self::Version(right)) => left == right,
+            (Self::Format(left), Self::Format(right)) => left == right,
+            _ => self.partial_order(other) == Some(Ordering::Equal),
         })
     }
 
     /// Compares two values for `<`, `<=`, `>` and `>=`.
-    pub(crate) fn compare(&self, other: &Self, meter: &mut Meter) -> Outcome<Ordering> {
-        meter.steps(1)?;
-        meter.bytes(self.bytes().min(other.bytes()))?;
-        let order = self.order(other);
-        order.map_or_else(|| unfit("<", &[self.clone(), other.clone()]), Ok)
+    pub(crate) fn compare(&self, other: &Self, meter: &mut CostMeter) -> EvalResult<Ordering> {
+        meter.charge_steps(1)?;
+        meter.charge_bytes(self.byte_len().min(other.byte_len()))?;
+        let order = self.partial_order(other);
+        order.map_or_else(|| no_overload("<", &[self.clone(), other.clone()]), Ok)
     }
 
-    pub(crate) fn order(&self, other: &Self) -> Option<Ordering> {
+    pub(crate) fn partial_order(&self, other: &Self) -> Option<Ordering> {
         match (self, other) {
-            (Self::Bool(own), Self::Bool(theirs)) => Some(own.cmp(theirs)),
-            (Self::Text(own), Self::Text(theirs)) => Some(own.cmp(theirs)),
-            (Self::Bytes(own), Self::Bytes(theirs)) => Some(own.cmp(theirs)),
-            (Self::Duration(own), Self::Duration(theirs)) => Some(own.cmp(theirs)),
-            (Self::Timestamp(own), Self::Timestamp(theirs)) => Some(own.cmp(theirs)),
-            (Self::Double(_), _) | (_, Self::Double(_)) => self.number()?.partial_cmp(&other.number()?),
-            _ => Some(self.whole()?.cmp(&other.whole()?)),
+            (Self::Bool(left), Self::Bool(right)) => Some(left.cmp(right)),
+            (Self::Text(left), Self::Text(right)) => Some(left.cmp(right)),
+            (Self::Bytes(left), Self::Bytes(right)) => Some(left.cmp(right)),
+            (Self::Duration(left), Self::Duration(right)) => Some(left.cmp(right)),
+            (Self::Timestamp(left), Self::Timestamp(right)) => Some(left.cmp(right)),
+            (Self::Double(_), _) | (_, Self::Double(_)) => self.as_f64()?.partial_cmp(&other.as_f64()?),
+            _ => Some(self.as_integer()?.cmp(&other.as_integer()?)),
         }
     }
 }

@@ -6,18 +6,18 @@ use cel::time;
 
 /// Formats the time since `then` in Kubernetes' short form. Returns `-` for `None`.
 pub fn since(then: Option<&Timestamp>, now: i64) -> String {
-    then.map_or_else(|| "-".to_owned(), |then| duration(now - then.seconds))
+    then.map_or_else(|| "-".to_owned(), |then| format_duration(now - then.seconds))
 }
 
 /// Formats the time until `then`. Returns an empty string if it has passed.
 pub fn until(then: Option<&Timestamp>, now: i64) -> String {
     then.map(|then| then.seconds - now)
         .filter(|seconds| *seconds > 0)
-        .map_or_else(String::new, duration)
+        .map_or_else(String::new, format_duration)
 }
 
 /// Formats seconds with one or two units, as `kubectl get` does.
-pub fn duration(seconds: i64) -> String {
+pub fn format_duration(seconds: i64) -> String {
     let seconds = seconds.max(0);
     let (minutes, hours, days) = (seconds / 60, seconds / 3600, seconds / 86400);
     let pair = |large: i64, unit: char, rest: i64, small: char| {
@@ -40,13 +40,13 @@ pub fn duration(seconds: i64) -> String {
 }
 
 /// Formats a timestamp as RFC 3339 in UTC, with second precision.
-pub fn stamp(time: &Timestamp) -> String {
+pub fn format_timestamp(time: &Timestamp) -> String {
     time::format(time.seconds, 0)
 }
 
 /// Formats a timestamp as RFC 3339 in UTC, with microsecond precision.
-pub fn micro_stamp(time: &Timestamp) -> String {
-    time::micros(time.seconds, time.nanos)
+pub fn format_micro_timestamp(time: &Timestamp) -> String {
+    time::format_micros(time.seconds, time.nanos)
 }
 
 /// Parses an RFC 3339 timestamp into seconds since the Unix epoch.
@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_read_as_kubectl_shows_them() {
+    fn durations_are_formatted_like_kubectl() {
         for (seconds, text) in [
             (0, "0s"),
             (119, "119s"),
@@ -69,7 +69,7 @@ mod tests {
             (10_860, "3h1m"),
             (86_400 * 3, "3d"),
         ] {
-            assert_eq!(duration(seconds), text);
+            assert_eq!(format_duration(seconds), text);
         }
     }
 }

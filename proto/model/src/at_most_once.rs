@@ -8,14 +8,14 @@ use crate::schema;
 /// fails. The node terminates the pod itself if no controller confirms the node in time.
 pub const ANNOTATION: &str = "bulkhead.io/at-most-once";
 /// The value that enables the guarantee. `false` is the same as no annotation, and any other value is rejected.
-pub const ASKED: &str = "true";
+pub const ENABLED: &str = "true";
 
 /// Whether these annotations request at-most-once execution.
-pub fn is_asked(annotations: &BTreeMap<String, String>) -> bool {
-    annotations.get(ANNOTATION).is_some_and(|value| value == ASKED)
+pub fn is_requested(annotations: &BTreeMap<String, String>) -> bool {
+    annotations.get(ANNOTATION).is_some_and(|value| value == ENABLED)
 }
 
 /// Validates the annotation's value.
-pub(crate) fn check(value: &str) -> Result<(), String> {
-    schema::one_of(value, &[ASKED, "false"])
+pub(crate) fn validate(value: &str) -> Result<(), String> {
+    schema::one_of(value, &[ENABLED, "false"])
 }

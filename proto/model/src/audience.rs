@@ -8,7 +8,7 @@ use proto::v1::PodSpec;
 use crate::uses;
 
 /// The audiences that identify this cluster's API. An empty audience does too.
-const OWN: [&str; 2] = [
+const CLUSTER_AUDIENCES: [&str; 2] = [
     "https://kubernetes.default.svc.cluster.local",
     "https://kubernetes.default.svc",
 ];
@@ -18,20 +18,26 @@ const BYTES_MAX: usize = 253;
 pub const COUNT_MAX: usize = 4;
 
 /// Whether the audience identifies this cluster's API.
-pub fn is_own(audience: &str) -> bool {
-    audience.is_empty() || OWN.contains(&audience)
+pub fn is_cluster_audience(audience: &str) -> bool {
+    audience.is_empty() || CLUSTER_AUDIENCES.contains(&audience)
 }
 
 /// Returns the reason why an audience is invalid, if it is.
-pub fn refusal(audience: &str) -> Option<String> {
+pub fn validation_error(audience: &str) -> Option<String> {
     let is_plain = |byte: u8| byte.is_ascii_graphic() && !matches!(byte, b'"' | b'\\');
     let fits = audience.len() <= BYTES_MAX && audience.bytes().all(is_plain);
     (!fits).then(|| format!("must be a name or URL of at most {BYTES_MAX} characters of ASCII, without spaces, quotes or backslashes"))
 }
 
 /// Returns the audiences of the tokens in a pod's volumes. The cluster's own audience is returned as an empty string.
-pub fn of(pod: &PodSpec) -> BTreeSet<&str> {
+pub fn pod_audiences(pod: &PodSpec) -> BTreeSet<&str> {
     let all = uses::tokens(pod).map(|token| token.audience.as_str());
-    all.map(|audience| if is_own(audience) { "" } else { audience })
-        .collect()
+    all.map(|audience| {
+        if is_cluster_audience(audience) {
+            ""
+        } else {
+            audience
+        }
+    })
+    .collect()
 }

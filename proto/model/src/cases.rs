@@ -9,19 +9,19 @@ use crate::wire::{Fields, Value};
 
 /// Returns the path of a `oneof` with two cases, and the names of both: `items[0].object.pod.spec.volumes[1]: emptyDir and
 /// hostPath`. Returns `None` for malformed input, which the decoder reports.
-pub fn second(message: &MessageDescriptor, bytes: &[u8]) -> Option<String> {
-    Search::default().message(message, bytes)
+pub fn find_conflict(message: &MessageDescriptor, bytes: &[u8]) -> Option<String> {
+    ConflictFinder::default().visit_message(message, bytes)
 }
 
 #[derive(Default)]
-struct Search {
+struct ConflictFinder {
     path: String,
     /// The case of each `oneof`, keyed by path, because a message that is encoded in two parts is merged into one.
     seen: HashMap<String, FieldDescriptor>,
 }
 
-impl Search {
-    fn message(&mut self, message: &MessageDescriptor, bytes: &[u8]) -> Option<String> {
+impl ConflictFinder {
+    fn visit_message(&mut self, message: &MessageDescriptor, bytes: &[u8]) -> Option<String> {
         let mut items: HashMap<u32, usize> = HashMap::new();
         for (number, value) in Fields(bytes) {
             let Some(field) = message.get_field(number) else {
@@ -53,7 +53,7 @@ impl Search {
                 self.path.push_str(&format!("[{index}]"));
                 *index += 1;
             }
-            let found = self.message(below, inner);
+            let found = self.visit_message(below, inner);
             if found.is_some() {
                 return found;
             }
@@ -96,12 +96,12 @@ mod tests {
     }
 
     #[test]
-    fn a_second_source_of_a_volume_is_found_also_in_parts() {
-        let message = schema::message("bulkhead.v1.Pod").unwrap();
+    fn second_oneof_case_is_found_in_split_messages() {
+        let message = schema::message_descriptor("bulkhead.v1.Pod").unwrap();
         let empty = || Some(Source::EmptyDir(EmptyDirVolumeSource::default()));
         let host = || Some(Source::HostPath(HostPathVolumeSource::default()));
         let two = pod(vec![volume("a", empty()), volume("b", host())]);
-        assert_eq!(second(&message, &two), None);
+        assert_eq!(find_conflict(&message, &two), None);
 
         // One volume, encoded as two concatenated messages, which decoders merge.
         let both = [volume("a", empty()), volume("", host())]
@@ -114,18 +114,18 @@ mod tests {
         };
         let pod = field(4, field(3, both));
         assert_eq!(Pod::decode(&pod).unwrap().spec.unwrap().volumes.len(), 1);
-        let found = second(&message, &pod);
+        let found = find_conflict(&message, &pod);
         assert_eq!(found.as_deref(), Some("spec.volumes[0]: emptyDir and hostPath"));
 
         // The parts of a singular message field are merged too.
-        let message = schema::message("bulkhead.v1.EnvVar").unwrap();
+        let message = schema::message_descriptor("bulkhead.v1.EnvVar").unwrap();
         let parts = [field(3, field(1, Vec::new())), field(3, field(2, Vec::new()))].concat();
-        let found = second(&message, &parts);
+        let found = find_conflict(&message, &parts);
         assert_eq!(found.as_deref(), Some("valueFrom: configMapKeyRef and fieldRef"));
     }
 
     #[test]
-    fn cases_have_the_bytes_that_they_had_as_fields() {
+    fn oneof_cases_encode_like_the_former_plain_fields() {
         let volume = volume(
             "v",
             Some(Source::Secret(SecretVolumeSource {

@@ -23,14 +23,14 @@ use proto::v1::{
 };
 use serde_json::{Map, Value};
 
-use crate::rules::holds;
+use crate::rules::has_condition;
 use crate::validate::FieldError;
 use crate::{Kind, default, object, write};
 
-pub use cel::Meter;
-pub use join::{disputes, joined};
+pub use cel::CostMeter;
+pub use join::{apply_conflicts, merge_applied};
 pub use level::{has_extended_validation, has_rules};
-pub use rule::Broken;
+pub use rule::RuleViolation;
 pub use schema::Schema;
 
 /// Separates the CRD name from the object name in a stored name. Neither can contain it.
@@ -40,7 +40,7 @@ pub const NAMES_ACCEPTED: &str = "NamesAccepted";
 /// The condition of a CRD that the API serves.
 pub const ESTABLISHED: &str = "Established";
 /// The fields that every object has, regardless of its schema.
-pub(crate) const OF_ALL: [&str; 3] = ["apiVersion", "kind", "metadata"];
+pub(crate) const HEADER_FIELDS: [&str; 3] = ["apiVersion", "kind", "metadata"];
 
 /// Builds the stored name of a custom resource. With an empty `own`, returns the prefix of all resources of the CRD.
 pub fn name(definition: &str, own: &str) -> String {
@@ -48,12 +48,12 @@ pub fn name(definition: &str, own: &str) -> String {
 }
 
 /// Splits a stored name into the CRD name and the object name.
-pub fn split(name: &str) -> (&str, &str) {
+pub fn split_name(name: &str) -> (&str, &str) {
     name.split_once(SEPARATOR).unwrap_or(("", name))
 }
 
 /// Splits a CRD name such as `widgets.example.com` into the plural `widgets` and the group `example.com`.
-pub fn resource(definition: &str) -> (&str, &str) {
+pub fn split_plural_and_group(definition: &str) -> (&str, &str) {
     definition.split_once('.').unwrap_or((definition, ""))
 }
 
@@ -81,7 +81,7 @@ impl Definition {
         })
     }
 
-    fn typed(&self) -> Option<&CustomResourceDefinition> {
+    fn as_crd(&self) -> Option<&CustomResourceDefinition> {
         object::of(&self.object)
     }
 
@@ -93,7 +93,7 @@ impl Definition {
             versions: Vec::new(),
             conversion: None,
         };
-        let spec = self.typed().and_then(|definition| definition.spec.as_ref());
+        let spec = self.as_crd().and_then(|definition| definition.spec.as_ref());
         spec.unwrap_or(&NONE)
     }
 
@@ -130,11 +130,11 @@ impl Definition {
 
     /// Whether the API serves the CRD.
     pub fn is_established(&self) -> bool {
-        holds(object::conditions(&self.object), ESTABLISHED, "True")
+        has_condition(object::conditions(&self.object), ESTABLISHED, "True")
     }
 
     /// Whether the CRD and its resources are being deleted.
-    pub fn is_going(&self) -> bool {
+    pub fn is_terminating(&self) -> bool {
         object::meta(&self.object).deletion_timestamp.is_some()
     }
 
@@ -145,34 +145,34 @@ impl Definition {
 
     /// Returns the served versions, preferred version first.
     pub fn versions(&self) -> Vec<Version<'_>> {
-        let served = (0..self.spec().versions.len()).filter_map(|place| self.at(place));
-        let mut served: Vec<Version<'_>> = served.filter(|version| version.said.served).collect();
-        served.sort_by_key(|version| std::cmp::Reverse(rank(&version.said.name)));
+        let served = (0..self.spec().versions.len()).filter_map(|index| self.version_at(index));
+        let mut served: Vec<Version<'_>> = served.filter(|version| version.spec.served).collect();
+        served.sort_by_key(|version| std::cmp::Reverse(version_priority(&version.spec.name)));
         served
     }
 
     /// Returns the version with this name, if it is served.
     pub fn version(&self, name: &str) -> Option<Version<'_>> {
-        let place = self
+        let index = self
             .spec()
             .versions
             .iter()
             .position(|version| version.name == name)?;
-        self.at(place).filter(|version| version.said.served)
+        self.version_at(index).filter(|version| version.spec.served)
     }
 
     /// Returns the storage version.
-    pub fn kept(&self) -> Option<Version<'_>> {
-        let place = self.spec().versions.iter().position(|version| version.storage)?;
-        self.at(place)
+    pub fn storage_version(&self) -> Option<Version<'_>> {
+        let index = self.spec().versions.iter().position(|version| version.storage)?;
+        self.version_at(index)
     }
 
-    fn at(&self, place: usize) -> Option<Version<'_>> {
-        let said = self.spec().versions.get(place)?;
+    fn version_at(&self, place: usize) -> Option<Version<'_>> {
+        let content_json = self.spec().versions.get(place)?;
         Some(Version {
             definition: self,
-            said,
-            place,
+            spec: content_json,
+            index: place,
         })
     }
 
@@ -183,13 +183,13 @@ impl Definition {
 }
 
 /// Sorts version names by Kubernetes' version priority, highest first.
-pub fn newest_first(names: &mut [&str]) {
-    names.sort_by_key(|name| std::cmp::Reverse(rank(name)));
+pub fn sort_versions_by_priority(names: &mut [&str]) {
+    names.sort_by_key(|name| std::cmp::Reverse(version_priority(name)));
 }
 
 /// Returns a sort key for Kubernetes' version priority: v10, v2, v1, v11beta2, v10beta3, v3beta1, v12alpha1, then other names
 /// alphabetically (apimachinery, pkg/version).
-fn rank(name: &str) -> (u8, u64, u64, std::cmp::Reverse<String>) {
+fn version_priority(name: &str) -> (u8, u64, u64, std::cmp::Reverse<String>) {
     let none = || (0, 0, 0, std::cmp::Reverse(name.to_owned()));
     let Some(rest) = name.strip_prefix('v') else {
         return none();
@@ -209,21 +209,21 @@ fn rank(name: &str) -> (u8, u64, u64, std::cmp::Reverse<String>) {
 #[derive(Clone, Copy, Debug)]
 pub struct Version<'a> {
     definition: &'a Definition,
-    said: &'a CustomResourceDefinitionVersion,
-    place: usize,
+    spec: &'a CustomResourceDefinitionVersion,
+    index: usize,
 }
 
 impl<'a> Version<'a> {
     /// Returns the version's name, such as `v1`.
     pub fn name(&self) -> &'a str {
-        &self.said.name
+        &self.spec.name
     }
 
     /// Returns the warning for clients if the version is deprecated.
     pub fn deprecation(&self) -> Option<String> {
-        self.said
+        self.spec
             .deprecated
-            .then(|| match self.said.deprecation_warning.as_str() {
+            .then(|| match self.spec.deprecation_warning.as_str() {
                 "" => {
                     let definition = self.definition;
                     let version = definition.api_version(self.name());
@@ -235,7 +235,7 @@ impl<'a> Version<'a> {
 
     /// Returns the OpenAPI schema as JSON text.
     pub fn schema_text(&self) -> Option<&'a str> {
-        let schema = self.said.schema.as_ref()?.open_apiv3_schema.as_ref();
+        let schema = self.spec.schema.as_ref()?.open_apiv3_schema.as_ref();
         schema.map(|schema| schema.text.as_str())
     }
 
@@ -248,27 +248,27 @@ impl<'a> Version<'a> {
                 let text = schema.and_then(|schema| schema.open_apiv3_schema.as_ref());
                 let value = text.and_then(|json| serde_json::from_str(&json.text).ok());
                 // Schema errors were already reported when the CRD was written.
-                value.map_or_else(Schema::anything, |value: Value| Schema::read(&value, "").0)
+                value.map_or_else(Schema::anything, |value: Value| Schema::parse(&value, "").0)
             });
             schemas.collect()
         });
-        &schemas[self.place]
+        &schemas[self.index]
     }
 
     /// Whether the `status` subresource is enabled.
     pub fn has_status(&self) -> bool {
-        let parts = self.said.subresources.as_ref();
+        let parts = self.spec.subresources.as_ref();
         parts.is_some_and(|parts| parts.status.is_some())
     }
 
     /// Returns the configuration of the `scale` subresource.
     pub fn scale(&self) -> Option<&'a CustomResourceSubresourceScale> {
-        self.said.subresources.as_ref()?.scale.as_ref()
+        self.spec.subresources.as_ref()?.scale.as_ref()
     }
 
     /// Whether field selectors may use this path, such as `spec.color`.
     pub fn is_selectable(&self, path: &str) -> bool {
-        let fields = self.said.selectable_fields.iter();
+        let fields = self.spec.selectable_fields.iter();
         fields
             .map(|field| field.json_path.trim_start_matches('.'))
             .any(|field| field == path)
@@ -280,13 +280,13 @@ impl<'a> Version<'a> {
     }
 
     /// Applies defaults and removes nulls that the schema does not allow.
-    pub fn complete(&self, object: &mut Value) {
-        fill::complete(self.schema(), object);
+    pub fn apply_defaults(&self, object: &mut Value) {
+        fill::default_object(self.schema(), object);
     }
 
     /// Validates a defaulted object against the OpenAPI schema.
-    pub fn check(&self, object: &Value) -> Vec<FieldError> {
-        check::object(self.schema(), object)
+    pub fn validate(&self, object: &Value) -> Vec<FieldError> {
+        check::validate_object(self.schema(), object)
     }
 
     /// Adds `apiVersion`, `kind` and `metadata` to a body, for validation: a schema may require them and restrict the name.
@@ -295,7 +295,7 @@ impl<'a> Version<'a> {
             return body;
         };
         let meta = object::meta(object);
-        let (name, prefix) = (split(&meta.name).1, split(&meta.generate_name).1);
+        let (name, prefix) = (split_name(&meta.name).1, split_name(&meta.generate_name).1);
         let mut metadata = Map::new();
         if !prefix.is_empty() {
             // The real suffix is chosen later. It has the same length and alphabet.
@@ -317,18 +317,23 @@ impl<'a> Version<'a> {
         body
     }
 
-    /// Evaluates the CEL rules, which [`Self::check`] does not cover, and returns the violations. `before` is the previous object in an
+    /// Evaluates the CEL rules, which [`Self::validate`] does not cover, and returns the violations. `before` is the previous object in an
     /// update.
-    pub fn broken(&self, object: &Object, before: Option<&Object>, meter: &mut Meter) -> Vec<Broken> {
+    pub fn rule_violations(
+        &self,
+        object: &Object,
+        before: Option<&Object>,
+        meter: &mut CostMeter,
+    ) -> Vec<RuleViolation> {
         if !self.schema().has_rules() {
             return Vec::new();
         }
-        let seen = |object: &Object| self.with_header(self.shown(object), object);
-        rule::broken(self.schema(), &seen(object), before.map(seen).as_ref(), meter)
+        let seen = |object: &Object| self.with_header(self.to_client_json(object), object);
+        rule::find_violations(self.schema(), &seen(object), before.map(seen).as_ref(), meter)
     }
 
     /// Converts a client's resource to its stored form. `status` is dropped if it is a subresource.
-    pub fn written(&self, mut metadata: ObjectMeta, said: Value) -> Object {
+    pub fn to_stored(&self, mut metadata: ObjectMeta, content_json: Value) -> Object {
         let definition = self.definition;
         for own in [&mut metadata.name, &mut metadata.generate_name] {
             if !own.is_empty() {
@@ -340,13 +345,13 @@ impl<'a> Version<'a> {
         }
         let mut object = definition.kind().empty();
         *object::meta_mut(&mut object) = metadata;
-        let mut fields = match said {
+        let mut fields = match content_json {
             Value::Object(fields) => fields,
             _ => Map::new(),
         };
         fields.retain(|name, _| {
             let is_status = self.has_status() && name == "status";
-            !is_status && !OF_ALL.contains(&name.as_str())
+            !is_status && !HEADER_FIELDS.contains(&name.as_str())
         });
         set_body(&mut object, Value::Object(fields));
         set_version(&mut object, self.name());
@@ -354,15 +359,15 @@ impl<'a> Version<'a> {
     }
 
     /// Converts a stored resource to the JSON that clients of this version receive.
-    pub fn shown(&self, object: &Object) -> Value {
-        let mut shown = said(object);
-        self.complete(&mut shown);
+    pub fn to_client_json(&self, object: &Object) -> Value {
+        let mut shown = content(object);
+        self.apply_defaults(&mut shown);
         // Remove fields that exist only in other versions.
         self.prune(&mut shown);
         let mut metadata = write::client_json(object)["metadata"].take();
         for field in ["name", "generateName"] {
             if let Some(Value::String(name)) = metadata.get_mut(field) {
-                *name = split(name).1.to_owned();
+                *name = split_name(name).1.to_owned();
             }
         }
         let definition = self.definition;
@@ -395,8 +400,8 @@ impl Definitions {
     }
 
     /// Adds a CRD that is about to be written, and treats it as established. Ignores objects of other kinds.
-    pub fn expect(&mut self, mut object: Object) {
-        default::object(&mut object);
+    pub fn insert_pending(&mut self, mut object: Object) {
+        default::apply_defaults(&mut object);
         let Some(Any::CustomResourceDefinition(definition)) = &mut object.object else {
             return;
         };
@@ -420,16 +425,16 @@ impl Definitions {
     }
 
     /// Returns the established CRD for a group and kind.
-    pub fn of_kind(&self, group: &str, kind: &str) -> Option<&Arc<Definition>> {
+    pub fn find_by_kind(&self, group: &str, kind: &str) -> Option<&Arc<Definition>> {
         self.established()
             .find(|definition| definition.group() == group && definition.names().kind == kind)
     }
 
     /// Resolves a resource name from the command line, ignoring case: `widget`, `widgets`, `wd`, `widgets.example.com` or
     /// `widgets.v1.example.com`.
-    pub fn typed(&self, text: &str) -> Option<&Arc<Definition>> {
+    pub fn resolve_name(&self, text: &str) -> Option<&Arc<Definition>> {
         let lower = text.to_ascii_lowercase();
-        let (word, group) = resource(&lower);
+        let (word, group) = split_plural_and_group(&lower);
         self.established().find(|definition| {
             let names = definition.names();
             let is_named = [&names.plural, &names.singular]
@@ -453,7 +458,12 @@ impl Definitions {
     }
 
     /// Describes the conflict if another established CRD of the group already uses one of these names.
-    pub fn conflict(&self, name: &str, group: &str, names: &CustomResourceDefinitionNames) -> Option<String> {
+    pub fn name_conflict(
+        &self,
+        name: &str,
+        group: &str,
+        names: &CustomResourceDefinitionNames,
+    ) -> Option<String> {
         let others = self
             .established()
             .filter(|other| other.name() != name && other.group() == group);
@@ -493,19 +503,19 @@ pub fn list_kind(names: &CustomResourceDefinitionNames) -> String {
 }
 
 /// Returns the body and status of a custom resource as one JSON object, without metadata.
-pub fn said(object: &Object) -> Value {
-    let (spec, status) = parts(object);
-    let mut said = spec.map_or_else(|| Value::Object(Map::new()), value);
+pub fn content(object: &Object) -> Value {
+    let (spec, status) = body_and_status(object);
+    let mut content_json = spec.map_or_else(|| Value::Object(Map::new()), parse_json);
     if let (Value::Object(fields), Some(status)) =
-        (&mut said, status.and_then(|status| status.value.as_ref()))
+        (&mut content_json, status.and_then(|status| status.value.as_ref()))
     {
-        fields.insert("status".to_owned(), value(status));
+        fields.insert("status".to_owned(), parse_json(status));
     }
-    said
+    content_json
 }
 
 /// Returns the stored body and status of a custom resource.
-fn parts(object: &Object) -> (Option<&Json>, Option<&CustomObjectStatus>) {
+fn body_and_status(object: &Object) -> (Option<&Json>, Option<&CustomObjectStatus>) {
     match &object.object {
         Some(Any::CustomObject(it)) => (it.spec.as_ref(), it.status.as_ref()),
         Some(Any::ClusterCustomObject(it)) => (it.spec.as_ref(), it.status.as_ref()),
@@ -515,12 +525,12 @@ fn parts(object: &Object) -> (Option<&Json>, Option<&CustomObjectStatus>) {
 
 /// Returns the stored body of a custom resource, or `None` for other kinds.
 pub fn body(object: &Object) -> Option<Value> {
-    parts(object).0.map(value)
+    body_and_status(object).0.map(parse_json)
 }
 
 /// Sets the body of a custom resource.
 pub fn set_body(object: &mut Object, body: Value) {
-    let body = Some(json(body));
+    let body = Some(canonical_json(body));
     match &mut object.object {
         Some(Any::CustomObject(it)) => it.spec = body,
         Some(Any::ClusterCustomObject(it)) => it.spec = body,
@@ -531,7 +541,7 @@ pub fn set_body(object: &mut Object, body: Value) {
 /// Sets the status of a custom resource.
 pub fn set_status(object: &mut Object, status: Option<Value>) {
     let status = status.map(|status| CustomObjectStatus {
-        value: Some(json(status)),
+        value: Some(canonical_json(status)),
     });
     match &mut object.object {
         Some(Any::CustomObject(it)) => it.status = status,
@@ -559,7 +569,7 @@ pub fn set_version(object: &mut Object, version: &str) {
 }
 
 /// Serializes a value with sorted keys, so that equal values have equal text.
-pub fn json(mut value: Value) -> Json {
+pub fn canonical_json(mut value: Value) -> Json {
     value.sort_all_objects();
     Json {
         text: value.to_string(),
@@ -567,6 +577,6 @@ pub fn json(mut value: Value) -> Json {
 }
 
 /// Parses stored JSON. Returns null if it is corrupt.
-pub fn value(json: &Json) -> Value {
+pub fn parse_json(json: &Json) -> Value {
     serde_json::from_str(&json.text).unwrap_or_default()
 }

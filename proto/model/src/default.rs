@@ -8,7 +8,7 @@ use proto::v1::{
 };
 
 use crate::kinds::{each, persistent_volume_claim, secret};
-use crate::rules::Rules;
+use crate::rules::KindRules;
 use crate::{extended, image, object, resize};
 
 /// The default namespace.
@@ -34,52 +34,52 @@ pub(crate) const USER_NAMESPACE_IDS: u32 = 65_536;
 /// The default lifetime of a projected token, in seconds.
 pub const TOKEN_SECONDS: i32 = 3600;
 /// The standard resources that have requests and limits. An unset request defaults to the limit.
-pub const REQUESTED: [&str; 3] = ["cpu", "memory", "ephemeral-storage"];
+pub const STANDARD_RESOURCES: [&str; 3] = ["cpu", "memory", "ephemeral-storage"];
 
 /// Whether a resource has a request: it is a standard resource, an extended resource or huge pages.
-pub(crate) fn is_requested(resource: &str) -> bool {
-    REQUESTED.contains(&resource) || extended::is_unshared(resource)
+pub(crate) fn is_requestable(resource: &str) -> bool {
+    STANDARD_RESOURCES.contains(&resource) || extended::forbids_overcommit(resource)
 }
 
 /// Applies defaults to an object. The operation is idempotent. Required fields, such as a spec or template, stay unset so that validation
 /// reports them.
-pub fn object(object: &mut Object) {
+pub fn apply_defaults(object: &mut Object) {
     let Some(kind) = object::try_kind(object) else {
         return;
     };
     object::set_type_meta(object);
     let meta = object::meta_mut(object);
     if kind.namespaced() {
-        text(&mut meta.namespace, NAMESPACE);
+        set_if_empty(&mut meta.namespace, NAMESPACE);
     }
     if let Some(any) = &mut object.object {
-        each!(any, inner => inner.complete());
+        each!(any, inner => inner.apply_defaults());
     }
 }
 
 /// Merges a Secret's `stringData` into its `data`.
-pub fn string_data(object: &mut Object) {
+pub fn merge_string_data(object: &mut Object) {
     if let Some(Any::Secret(secret)) = &mut object.object {
-        secret::string_data(secret);
+        secret::merge_string_data(secret);
     }
 }
 
 /// Sets an empty string to its default.
-pub(crate) fn text(field: &mut String, default: &str) {
+pub(crate) fn set_if_empty(field: &mut String, default: &str) {
     if field.is_empty() {
         default.clone_into(field);
     }
 }
 
-fn number(field: &mut i32, default: i32) {
+fn set_if_zero(field: &mut i32, default: i32) {
     if *field == 0 {
         *field = default;
     }
 }
 
 /// Applies defaults to a pod spec.
-pub fn pod_spec(spec: &mut PodSpec) {
-    text(&mut spec.restart_policy, "Always");
+pub fn default_pod_spec(spec: &mut PodSpec) {
+    set_if_empty(&mut spec.restart_policy, "Always");
     let grace = spec.termination_grace_period_seconds.get_or_insert(GRACE_SECONDS);
     if *grace < 0 {
         *grace = 1; // Kubernetes, pkg/api/pod/warnings.go: a negative value is treated as 1
@@ -89,18 +89,18 @@ pub fn pod_spec(spec: &mut PodSpec) {
     let security = spec.security_context.get_or_insert_default();
     security
         .seccomp_profile
-        .get_or_insert_with(|| profile("RuntimeDefault"));
+        .get_or_insert_with(|| seccomp_profile("RuntimeDefault"));
     for volume in &mut spec.volumes {
         let empty_dir = || volume::Source::EmptyDir(EmptyDirVolumeSource::default());
         let mode = match volume.source.get_or_insert_with(empty_dir) {
             volume::Source::ConfigMap(map) => &mut map.default_mode,
             volume::Source::Secret(secret) => &mut secret.default_mode,
             volume::Source::DownwardApi(it) => {
-                it.items.iter_mut().for_each(pod_field);
+                it.items.iter_mut().for_each(default_downward_api_file);
                 &mut it.default_mode
             }
             volume::Source::Projected(it) => {
-                it.sources.iter_mut().for_each(projection);
+                it.sources.iter_mut().for_each(default_projection);
                 &mut it.default_mode
             }
             volume::Source::Ephemeral(source) => {
@@ -108,7 +108,7 @@ pub fn pod_spec(spec: &mut PodSpec) {
                 if let Some(claim) = claim
                     && let Some(spec) = &mut claim.spec
                 {
-                    persistent_volume_claim::complete(claim.metadata.as_ref(), spec);
+                    persistent_volume_claim::default_spec(claim.metadata.as_ref(), spec);
                 }
                 continue;
             }
@@ -121,7 +121,7 @@ pub fn pod_spec(spec: &mut PodSpec) {
     }
     let all = spec.init_containers.iter_mut().chain(&mut spec.containers);
     for each in all.chain(&mut spec.ephemeral_containers) {
-        container(each, spec.host_network);
+        default_container(each, spec.host_network);
     }
 }
 
@@ -151,9 +151,11 @@ pub fn user_namespace_obstacle(spec: &PodSpec) -> Option<&'static str> {
         .then_some("it uses a user or group id above 65535, the highest id of a user namespace")
 }
 
-fn projection(one: &mut VolumeProjection) {
+fn default_projection(one: &mut VolumeProjection) {
     match &mut one.source {
-        Some(volume_projection::Source::DownwardApi(it)) => it.items.iter_mut().for_each(pod_field),
+        Some(volume_projection::Source::DownwardApi(it)) => {
+            it.items.iter_mut().for_each(default_downward_api_file)
+        }
         Some(volume_projection::Source::ServiceAccountToken(token)) => {
             token.expiration_seconds.get_or_insert(TOKEN_SECONDS);
         }
@@ -161,9 +163,9 @@ fn projection(one: &mut VolumeProjection) {
     }
 }
 
-fn pod_field(file: &mut DownwardApiVolumeFile) {
+fn default_downward_api_file(file: &mut DownwardApiVolumeFile) {
     if let Some(downward_api_volume_file::Source::FieldRef(field)) = &mut file.source {
-        text(&mut field.api_version, "v1");
+        set_if_empty(&mut field.api_version, "v1");
     }
 }
 
@@ -174,23 +176,23 @@ fn is_privileged(container: &Container) -> bool {
         .is_some_and(|security| security.privileged == Some(true))
 }
 
-fn profile(name: &str) -> SeccompProfile {
+fn seccomp_profile(name: &str) -> SeccompProfile {
     SeccompProfile {
         r#type: name.to_owned(),
         localhost_profile: String::new(),
     }
 }
 
-fn container(container: &mut Container, host_network: bool) {
-    text(
+fn default_container(container: &mut Container, host_network: bool) {
+    set_if_empty(
         &mut container.image_pull_policy,
         image::default_pull_policy(&container.image),
     );
-    text(&mut container.termination_message_path, TERMINATION_MESSAGE_PATH);
+    set_if_empty(&mut container.termination_message_path, TERMINATION_MESSAGE_PATH);
     for port in &mut container.ports {
-        text(&mut port.protocol, "TCP");
+        set_if_empty(&mut port.protocol, "TCP");
         if host_network {
-            number(&mut port.host_port, port.container_port);
+            set_if_zero(&mut port.host_port, port.container_port);
         }
     }
     let sources = container
@@ -199,30 +201,30 @@ fn container(container: &mut Container, host_network: bool) {
         .filter_map(|variable| variable.value_from.as_mut());
     for source in sources.filter_map(|from| from.source.as_mut()) {
         match source {
-            env_var_source::Source::FieldRef(field) => text(&mut field.api_version, "v1"),
+            env_var_source::Source::FieldRef(field) => set_if_empty(&mut field.api_version, "v1"),
             env_var_source::Source::ConfigMapKeyRef(_)
             | env_var_source::Source::SecretKeyRef(_)
             | env_var_source::Source::ResourceFieldRef(_) => {}
         }
     }
     if let Some(resources) = &mut container.resources {
-        for (name, limit) in resources.limits.iter().filter(|(name, _)| is_requested(name)) {
+        for (name, limit) in resources.limits.iter().filter(|(name, _)| is_requestable(name)) {
             let request = resources.requests.entry(name.clone());
             request.or_insert_with(|| limit.clone());
         }
     }
-    resize::forget_defaults(&mut container.resize_policy);
+    resize::remove_default_policies(&mut container.resize_policy);
     let probes = [
         &mut container.liveness_probe,
         &mut container.readiness_probe,
         &mut container.startup_probe,
     ];
-    probes.into_iter().flatten().for_each(probe);
+    probes.into_iter().flatten().for_each(default_probe);
     let hooks = container.lifecycle.iter_mut();
     let hooks = hooks.flat_map(|lifecycle| [&mut lifecycle.post_start, &mut lifecycle.pre_stop]);
     for hook in hooks.flatten() {
         if let Some(lifecycle_handler::Handler::HttpGet(get)) = &mut hook.handler {
-            http_get(get);
+            default_http_get(get);
         }
     }
     let privileged = is_privileged(container);
@@ -239,26 +241,26 @@ fn container(container: &mut Container, host_network: bool) {
             .as_ref()
             .is_some_and(|sets| sets.add.iter().any(admin));
     security.allow_privilege_escalation.get_or_insert(escalates);
-    text(&mut security.proc_mount, "Default");
+    set_if_empty(&mut security.proc_mount, "Default");
     if privileged {
         security
             .seccomp_profile
-            .get_or_insert_with(|| profile("Unconfined"));
+            .get_or_insert_with(|| seccomp_profile("Unconfined"));
     }
 }
 
-fn http_get(get: &mut HttpGetAction) {
-    text(&mut get.path, "/");
-    text(&mut get.scheme, "HTTP");
+fn default_http_get(get: &mut HttpGetAction) {
+    set_if_empty(&mut get.path, "/");
+    set_if_empty(&mut get.scheme, "HTTP");
 }
 
-fn probe(probe: &mut Probe) {
-    number(&mut probe.timeout_seconds, 1);
-    number(&mut probe.period_seconds, 10);
-    number(&mut probe.success_threshold, 1);
-    number(&mut probe.failure_threshold, 3);
+fn default_probe(probe: &mut Probe) {
+    set_if_zero(&mut probe.timeout_seconds, 1);
+    set_if_zero(&mut probe.period_seconds, 10);
+    set_if_zero(&mut probe.success_threshold, 1);
+    set_if_zero(&mut probe.failure_threshold, 3);
     match &mut probe.handler {
-        Some(probe::Handler::HttpGet(get)) => http_get(get),
+        Some(probe::Handler::HttpGet(get)) => default_http_get(get),
         Some(probe::Handler::Exec(_) | probe::Handler::TcpSocket(_) | probe::Handler::Grpc(_)) | None => {}
     }
 }
@@ -286,12 +288,12 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_is_isolated_unless_it_asks_not_to_be() {
+    fn pod_is_isolated_by_default_unless_privileged() {
         let mut plain = pod(Container {
             image: "nginx:1".to_owned(),
             ..Default::default()
         });
-        object(&mut plain);
+        apply_defaults(&mut plain);
         assert_eq!(spec(&plain).host_users, Some(false));
         let security = spec(&plain).containers[0].security_context.clone().unwrap();
         assert_eq!(security.allow_privilege_escalation, Some(false));
@@ -305,14 +307,14 @@ mod tests {
             security_context: Some(privileged),
             ..Default::default()
         });
-        object(&mut open);
+        apply_defaults(&mut open);
         assert_eq!(spec(&open).host_users, Some(true));
         let security = spec(&open).containers[0].security_context.clone().unwrap();
         assert_eq!(security.allow_privilege_escalation, Some(true));
     }
 
     #[test]
-    fn a_second_time_changes_nothing() {
+    fn defaulting_is_idempotent() {
         let limits = [("cpu", "1"), ("bulkhead.io/read-bps", "1M")];
         let limits = limits.map(|(name, text)| {
             (
@@ -336,11 +338,11 @@ mod tests {
             ports: vec![Default::default()],
             ..Default::default()
         });
-        object(&mut once);
+        apply_defaults(&mut once);
         let requests = &spec(&once).containers[0].resources.as_ref().unwrap().requests;
         assert_eq!(requests.keys().collect::<Vec<_>>(), ["cpu"]);
         let mut twice = once.clone();
-        object(&mut twice);
+        apply_defaults(&mut twice);
         assert_eq!(once, twice);
     }
 }

@@ -3,25 +3,28 @@
 use prost_reflect::{DynamicMessage, FieldDescriptor, ReflectMessage, Value};
 use proto::v1::Object;
 
-use crate::merge::{held, keyed, positions, said};
-use crate::schema::{self, facts, is_atomic};
+use crate::merge::{field_if_set, positions, to_last_applied, with_keys};
+use crate::schema::{self, field_options, is_atomic};
 
 /// Returns the paths where `new` differs from `other`, another manager's last apply, and `live` still has that manager's value. `new` and
 /// `live` are complete objects.
-pub fn paths(live: &Object, new: &Object, other: &Object) -> Vec<String> {
+pub fn conflicting_paths(live: &Object, new: &Object, other: &Object) -> Vec<String> {
     // For ConfigMap and Secret data, only digests are recorded.
-    let (live, new) = (schema::inner(&said(live)), schema::inner(&said(new)));
+    let (live, new) = (
+        schema::object_to_dynamic(&to_last_applied(live)),
+        schema::object_to_dynamic(&to_last_applied(new)),
+    );
     let mut paths = Vec::new();
-    if let (Some(live), Some(new), Some(other)) = (live, new, schema::inner(other))
+    if let (Some(live), Some(new), Some(other)) = (live, new, schema::object_to_dynamic(other))
         && live.descriptor() == new.descriptor()
         && other.descriptor() == new.descriptor()
     {
-        message(&live, &new, &other, "", &mut paths);
+        compare_messages(&live, &new, &other, "", &mut paths);
     }
     paths
 }
 
-fn message(
+fn compare_messages(
     live: &DynamicMessage,
     new: &DynamicMessage,
     other: &DynamicMessage,
@@ -29,7 +32,11 @@ fn message(
     paths: &mut Vec<String>,
 ) {
     for field in new.descriptor().fields() {
-        let values = (held(live, &field), held(new, &field), held(other, &field));
+        let values = (
+            field_if_set(live, &field),
+            field_if_set(new, &field),
+            field_if_set(other, &field),
+        );
         let (Some(live), Some(new), Some(other)) = values else {
             continue; // unset in one of the three
         };
@@ -38,12 +45,12 @@ fn message(
             path => format!("{path}.{}", field.name()),
         };
         if new != other && !matches!(field.name(), "apiVersion" | "kind") {
-            value(&field, live, new, other, &path, paths);
+            compare_values(&field, live, new, other, &path, paths);
         }
     }
 }
 
-fn value(
+fn compare_values(
     field: &FieldDescriptor,
     live: &Value,
     new: &Value,
@@ -52,7 +59,7 @@ fn value(
     paths: &mut Vec<String>,
 ) {
     match (live, new, other) {
-        _ if facts(field).set => {} // a set keeps the values of all managers
+        _ if field_options(field).set => {} // a set keeps the values of all managers
         (Value::Map(live), Value::Map(new), Value::Map(other)) => {
             let mut keys: Vec<_> = new
                 .iter()
@@ -66,12 +73,14 @@ fn value(
             paths.extend(keys);
         }
         (Value::Message(live), Value::Message(new), Value::Message(other)) if !is_atomic(field) => {
-            message(live, new, other, path, paths);
+            compare_messages(live, new, other, path, paths);
         }
         (Value::List(live), Value::List(new), Value::List(other)) => {
-            let (Some(live), Some(new), Some(other)) =
-                (keyed(field, live), keyed(field, new), keyed(field, other))
-            else {
+            let (Some(live), Some(new), Some(other)) = (
+                with_keys(field, live),
+                with_keys(field, new),
+                with_keys(field, other),
+            ) else {
                 if live == other {
                     paths.push(path.to_owned());
                 }
@@ -80,7 +89,7 @@ fn value(
             let (in_live, in_other) = (positions(&live), positions(&other));
             for (index, (key, item)) in new.iter().enumerate() {
                 if let (Some(first), Some(second)) = (in_live.get(key.as_str()), in_other.get(key.as_str())) {
-                    message(
+                    compare_messages(
                         live[*first].1,
                         item,
                         other[*second].1,
@@ -110,11 +119,11 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_as_another_manager_said_is_disputed() {
+    fn only_live_values_of_another_manager_conflict() {
         let (live, theirs) = (web(2, "web:1", "x"), web(2, "web:1", "x"));
-        assert!(paths(&live, &web(2, "web:1", "x"), &theirs).is_empty());
+        assert!(conflicting_paths(&live, &web(2, "web:1", "x"), &theirs).is_empty());
         assert_eq!(
-            paths(&live, &web(3, "web:2", "z"), &theirs),
+            conflicting_paths(&live, &web(3, "web:2", "z"), &theirs),
             [
                 "metadata.labels[a]",
                 "spec.replicas",
@@ -123,7 +132,7 @@ mod tests {
         );
         // The object was scaled since, so the field no longer has that manager's value.
         assert_eq!(
-            paths(&web(5, "web:1", "x"), &web(3, "web:1", "x"), &theirs),
+            conflicting_paths(&web(5, "web:1", "x"), &web(3, "web:1", "x"), &theirs),
             Vec::<String>::new()
         );
     }

@@ -8,29 +8,31 @@ use crate::schema;
 /// Enables or disables encryption.
 pub const ANNOTATION: &str = "bulkhead.io/encryption";
 /// Any string. A new value rotates the keys.
-pub const KEYS: &str = "bulkhead.io/encryption-keys";
+pub const KEYS_ANNOTATION: &str = "bulkhead.io/encryption-keys";
 /// The first of the two consecutive UDP ports on which every node's WireGuard interfaces listen.
-pub const PORT: &str = "bulkhead.io/encryption-port";
+pub const PORT_ANNOTATION: &str = "bulkhead.io/encryption-port";
 /// The ports without that annotation: WireGuard's customary port and the next one.
 pub const DEFAULT_PORTS: [u16; 2] = [51820, 51821];
 /// The namespace that carries these annotations. Every cluster has it, and it cannot be deleted.
 pub const NAMESPACE: &str = "kube-system";
 /// The value that enables encryption once every node supports it. `none` disables it.
-pub const ASKED: &str = "wireguard";
+pub const ENABLED: &str = "wireguard";
 
 /// Nodes listen on this port while pod traffic is not encrypted.
 const VXLAN_PORT: u16 = 4789;
-/// Longest value of `KEYS`, which is copied into a condition after the rotation.
+/// Longest value of `KEYS_ANNOTATION`, which is copied into a condition after the rotation.
 const KEYS_BYTES_MAX: usize = 64;
 
 /// Whether the annotations request encryption; `None` if they leave it unchanged.
-pub fn is_asked(annotations: &BTreeMap<String, String>) -> Option<bool> {
-    annotations.get(ANNOTATION).map(|value| value == ASKED)
+pub fn is_requested(annotations: &BTreeMap<String, String>) -> Option<bool> {
+    annotations.get(ANNOTATION).map(|value| value == ENABLED)
 }
 
 /// Returns the WireGuard ports that the annotations of [`NAMESPACE`] configure.
 pub fn ports(annotations: &BTreeMap<String, String>) -> [u16; 2] {
-    let configured = annotations.get(PORT).and_then(|value| parse_ports(value).ok());
+    let configured = annotations
+        .get(PORT_ANNOTATION)
+        .and_then(|value| parse_ports(value).ok());
     configured.unwrap_or(DEFAULT_PORTS)
 }
 
@@ -54,14 +56,14 @@ fn parse_ports(value: &str) -> Result<[u16; 2], String> {
 }
 
 /// Validates the value of one of these annotations.
-pub(crate) fn check(annotation: &str, value: &str) -> Result<(), String> {
+pub(crate) fn validate(annotation: &str, value: &str) -> Result<(), String> {
     match annotation {
-        KEYS if value.len() > KEYS_BYTES_MAX => Err(format!(
+        KEYS_ANNOTATION if value.len() > KEYS_BYTES_MAX => Err(format!(
             "has {} bytes, at most {KEYS_BYTES_MAX} are allowed",
             value.len()
         )),
-        KEYS => Ok(()),
-        PORT => parse_ports(value).map(drop),
-        _ => schema::one_of(value, &[ASKED, "none"]),
+        KEYS_ANNOTATION => Ok(()),
+        PORT_ANNOTATION => parse_ports(value).map(drop),
+        _ => schema::one_of(value, &[ENABLED, "none"]),
     }
 }

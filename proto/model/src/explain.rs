@@ -7,46 +7,49 @@ use std::sync::LazyLock;
 use prost_reflect::{Cardinality, FieldDescriptor, Kind as Type, MessageDescriptor};
 
 use crate::Kind;
-use crate::schema::{self, facts, hint, nearest};
-use crate::text::shown;
+use crate::schema::{self, closest_name, did_you_mean, field_options};
+use crate::text::excerpt;
 
 /// The documentation of a kind or of one of its fields.
 #[derive(Clone, Debug)]
-pub struct Explained {
+pub struct FieldDoc {
     message: Option<MessageDescriptor>,
     /// `None` for the kind itself.
     field: Option<FieldDescriptor>,
 }
 
 /// Looks up a field path such as `spec.strategy` or `spec.containers[0].image`. An empty path returns the kind itself.
-pub fn find(kind: Kind, path: &str) -> Result<Explained, String> {
-    let message = schema::message(&kind.message()).expect("the schema has every kind");
-    let mut found = Explained {
+pub fn find(kind: Kind, path: &str) -> Result<FieldDoc, String> {
+    let message = schema::message_descriptor(&kind.message_name()).expect("the schema has every kind");
+    let mut found = FieldDoc {
         message: Some(message),
         field: None,
     };
     let mut above = kind.as_str().to_owned();
-    for step in steps(path) {
+    for step in path_segments(path) {
         let Some(message) = found.message.as_ref().filter(|_| found.has_fields()) else {
-            return Err(format!("{above} has no fields: it is of type {}", found.kind()));
+            return Err(format!(
+                "{above} has no fields: it is of type {}",
+                found.type_name()
+            ));
         };
         let Some(field) = message.get_field_by_name(step) else {
-            let path = format!("{above}.{}", shown(step));
+            let path = format!("{above}.{}", excerpt(step));
             if message.reserved_names().any(|name| name == step) {
                 return Err(format!("{path}: not supported yet"));
             }
             let fields: Vec<FieldDescriptor> = message.fields().collect();
-            let near = nearest(step, fields.iter().map(FieldDescriptor::name));
-            return Err(format!("{path}: unknown field{}", hint(near.as_deref())));
+            let near = closest_name(step, fields.iter().map(FieldDescriptor::name));
+            return Err(format!("{path}: unknown field{}", did_you_mean(near.as_deref())));
         };
         above = format!("{above}.{step}");
-        found = Explained::of(field);
+        found = FieldDoc::from_field(field);
     }
     Ok(found)
 }
 
 /// Splits a path into field names, dropping the list indexes and map keys that appear in validation errors.
-fn steps(path: &str) -> Vec<&str> {
+fn path_segments(path: &str) -> Vec<&str> {
     let mut steps = Vec::new();
     let mut rest = path;
     while !rest.is_empty() {
@@ -61,13 +64,13 @@ fn steps(path: &str) -> Vec<&str> {
     steps
 }
 
-impl Explained {
-    fn of(field: FieldDescriptor) -> Explained {
+impl FieldDoc {
+    fn from_field(field: FieldDescriptor) -> FieldDoc {
         let kind = match field.kind().as_message() {
             Some(entry) if field.is_map() => entry.map_entry_value_field().kind(),
             _ => field.kind(),
         };
-        Explained {
+        FieldDoc {
             message: kind.as_message().cloned(),
             field: Some(field),
         }
@@ -79,7 +82,7 @@ impl Explained {
     }
 
     /// Returns the type in the notation of Kubernetes' documentation: `integer`, `[]Container`, `map[string]string`.
-    pub fn kind(&self) -> String {
+    pub fn type_name(&self) -> String {
         let Some(field) = &self.field else {
             return self
                 .message
@@ -89,34 +92,41 @@ impl Explained {
         };
         match field.kind().as_message() {
             Some(entry) if field.is_map() => {
-                format!("map[string]{}", plain(&entry.map_entry_value_field().kind()))
+                format!(
+                    "map[string]{}",
+                    base_type_name(&entry.map_entry_value_field().kind())
+                )
             }
-            _ if field.cardinality() == Cardinality::Repeated => format!("[]{}", plain(&field.kind())),
-            _ => plain(&field.kind()),
+            _ if field.cardinality() == Cardinality::Repeated => {
+                format!("[]{}", base_type_name(&field.kind()))
+            }
+            _ => base_type_name(&field.kind()),
         }
     }
 
     /// Whether the field is required.
     pub fn is_required(&self) -> bool {
-        self.field.as_ref().is_some_and(|field| facts(field).required)
+        self.field
+            .as_ref()
+            .is_some_and(|field| field_options(field).required)
     }
 
     /// Returns the allowed values. An empty list means that any value is allowed.
     pub fn values(&self) -> Vec<&'static str> {
         let texts = self.field.iter().filter(|field| field.kind() == Type::String);
         texts
-            .flat_map(|field| facts(field).values)
+            .flat_map(|field| field_options(field).values)
             .map(|word| word.text)
             .collect()
     }
 
     /// Returns the description as paragraphs: the field's schema comment, or its type's comment if the field has none.
-    pub fn about(&self) -> Vec<String> {
+    pub fn description(&self) -> Vec<String> {
         let field = self.field.as_ref();
         let own = field.and_then(|field| comment(field.full_name()));
         let message = self.message.as_ref();
         let of_type = || message.and_then(|message| comment(message.full_name()));
-        let of_every_kind = || field.and_then(of_every_kind).map(str::to_owned);
+        let of_every_kind = || field.and_then(common_field_description).map(str::to_owned);
         let mut about = Vec::from_iter(own.or_else(of_type).or_else(of_every_kind));
         let parts = message.filter(|_| self.has_fields());
         let oneofs = parts.into_iter().flat_map(MessageDescriptor::oneofs);
@@ -129,18 +139,18 @@ impl Explained {
     }
 
     /// Returns the child fields in schema order.
-    pub fn fields(&self) -> Vec<Explained> {
+    pub fn fields(&self) -> Vec<FieldDoc> {
         let message = self.message.iter().filter(|_| self.has_fields());
         message
             .flat_map(MessageDescriptor::fields)
-            .map(Explained::of)
+            .map(FieldDoc::from_field)
             .collect()
     }
 
     /// Returns the child field with this name.
-    pub fn field(&self, name: &str) -> Option<Explained> {
+    pub fn field(&self, name: &str) -> Option<FieldDoc> {
         let message = self.message.as_ref().filter(|_| self.has_fields());
-        message?.get_field_by_name(name).map(Explained::of)
+        message?.get_field_by_name(name).map(FieldDoc::from_field)
     }
 
     /// Returns the names of child fields that exist in Kubernetes but are not supported yet.
@@ -156,13 +166,15 @@ impl Explained {
     }
 
     /// Returns the merge keys of a list. They are empty for an atomic list.
-    pub fn keys(&self) -> &'static [&'static str] {
-        self.field.as_ref().map_or(&[][..], |field| facts(field).keys)
+    pub fn merge_keys(&self) -> &'static [&'static str] {
+        self.field
+            .as_ref()
+            .map_or(&[][..], |field| field_options(field).keys)
     }
 
     /// Whether the list is merged as a set, with separate ownership of each value.
     pub fn is_set(&self) -> bool {
-        self.field.as_ref().is_some_and(|field| facts(field).set)
+        self.field.as_ref().is_some_and(|field| field_options(field).set)
     }
 
     /// Some messages appear as a scalar in manifests.
@@ -174,7 +186,7 @@ impl Explained {
 }
 
 /// Returns the name of a type as in Kubernetes' documentation.
-fn plain(kind: &Type) -> String {
+fn base_type_name(kind: &Type) -> String {
     match kind {
         Type::Message(message) if message.full_name() == "google.protobuf.Timestamp" => "Time".to_owned(),
         Type::Message(message) => message.name().to_owned(),
@@ -186,7 +198,7 @@ fn plain(kind: &Type) -> String {
 }
 
 /// Returns the description of a field that all kinds share.
-fn of_every_kind(field: &FieldDescriptor) -> Option<&'static str> {
+fn common_field_description(field: &FieldDescriptor) -> Option<&'static str> {
     match field.name() {
         "apiVersion" => Some("Group and version of the kind."),
         "kind" => Some("The kind of the object."),
@@ -210,10 +222,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_path_leads_to_a_field_with_all_that_is_known_of_it() {
+    fn path_resolves_to_field_documentation() {
         let found = find(Kind::Deployment, "spec.strategy").unwrap();
-        assert_eq!((found.name(), &*found.kind()), ("strategy", "DeploymentStrategy"));
-        assert_eq!(found.about(), ["How pods of an old template are replaced."]);
+        assert_eq!(
+            (found.name(), &*found.type_name()),
+            ("strategy", "DeploymentStrategy")
+        );
+        assert_eq!(found.description(), ["How pods of an old template are replaced."]);
         let [kind, rolling] = &found.fields()[..] else {
             panic!("{found:?}")
         };
@@ -226,10 +241,10 @@ mod tests {
             "spec.containers[0].resources.limits[bulkhead.io/read-bps]",
         )
         .unwrap();
-        assert_eq!(found.kind(), "map[string]Quantity");
+        assert_eq!(found.type_name(), "map[string]Quantity");
         assert!(found.fields().is_empty());
         assert!(find(Kind::Pod, "spec.containers").unwrap().is_required());
-        let volume = find(Kind::Pod, "spec.volumes").unwrap().about().join(" ");
+        let volume = find(Kind::Pod, "spec.volumes").unwrap().description().join(" ");
         assert!(
             volume.contains("emptyDir, hostPath, configMap, secret"),
             "{volume}"
@@ -237,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_that_leads_nowhere_says_where_it_ends() {
+    fn invalid_path_error_names_the_failing_segment() {
         for (path, message) in [
             (
                 "spec.stratgy",
@@ -257,19 +272,23 @@ mod tests {
     }
 
     #[test]
-    fn every_field_says_what_it_is_for() {
-        fn walk(path: &str, explained: &Explained, silent: &mut Vec<String>) {
-            if explained.about().is_empty() {
-                silent.push(path.to_owned());
+    fn every_field_has_a_description() {
+        fn walk(path: &str, explained: &FieldDoc, undocumented: &mut Vec<String>) {
+            if explained.description().is_empty() {
+                undocumented.push(path.to_owned());
             }
             for field in explained.fields() {
-                walk(&format!("{path}.{}", field.name()), &field, silent);
+                walk(&format!("{path}.{}", field.name()), &field, undocumented);
             }
         }
-        let mut silent = Vec::new();
+        let mut undocumented = Vec::new();
         for kind in Kind::ALL {
-            walk(kind.as_str(), &find(kind, "").unwrap(), &mut silent);
+            walk(kind.as_str(), &find(kind, "").unwrap(), &mut undocumented);
         }
-        assert!(silent.is_empty(), "no comment above:\n{}", silent.join("\n"));
+        assert!(
+            undocumented.is_empty(),
+            "no comment above:\n{}",
+            undocumented.join("\n")
+        );
     }
 }

@@ -1,7 +1,7 @@
 //! Extended resources: node resources with a third-party name, such as `example.com/gpu` (Kubernetes, "Resource Management for
 //! Pods and Containers"). They are counted in integers and cannot be overcommitted.
 
-use crate::huge_pages::Size;
+use crate::huge_pages::PageSize;
 use crate::name;
 
 /// The placeholder for any extended resource in the `values` option of a map in the schema.
@@ -10,43 +10,43 @@ pub(crate) const ANY: &str = "DOMAIN/NAME";
 /// node.
 pub const KINDS_MAX: usize = 32;
 /// The prefix of an extended resource's name in a ResourceQuota.
-const IN_QUOTAS: &str = "requests.";
+const QUOTA_PREFIX: &str = "requests.";
 /// Domains that are reserved for the cluster.
-const TAKEN: [&str; 2] = ["kubernetes.io", "bulkhead.io"];
+const RESERVED_DOMAINS: [&str; 2] = ["kubernetes.io", "bulkhead.io"];
 
-/// Whether a name denotes an extended resource. [`check`] validates its syntax.
-pub fn is_one(resource: &str) -> bool {
+/// Whether a name denotes an extended resource. [`validate_name`] validates its syntax.
+pub fn is_extended(resource: &str) -> bool {
     resource
         .split_once('/')
-        .is_some_and(|(domain, _)| !is_taken(domain))
+        .is_some_and(|(domain, _)| !is_reserved_domain(domain))
 }
 
 /// Whether a resource cannot be overcommitted, so that its request must equal its limit. This applies to extended resources and
 /// huge pages.
-pub fn is_unshared(resource: &str) -> bool {
-    is_one(resource) || Size::of(resource).is_some()
+pub fn forbids_overcommit(resource: &str) -> bool {
+    is_extended(resource) || PageSize::from_resource(resource).is_some()
 }
 
-fn is_taken(domain: &str) -> bool {
+fn is_reserved_domain(domain: &str) -> bool {
     let above = |taken: &&str| domain.strip_suffix(*taken);
-    let mut rests = TAKEN.iter().filter_map(above);
+    let mut rests = RESERVED_DOMAINS.iter().filter_map(above);
     rests.any(|rest| rest.is_empty() || rest.ends_with('.'))
 }
 
 /// Validates the name of an extended resource.
-pub fn check(resource: &str) -> Result<(), String> {
-    if !is_one(resource) {
+pub fn validate_name(resource: &str) -> Result<(), String> {
+    if !is_extended(resource) {
         return Err(format!(
             "needs a domain other than {}, as in example.com/gpu",
-            TAKEN.join(" and ")
+            RESERVED_DOMAINS.join(" and ")
         ));
     }
-    if resource.starts_with(IN_QUOTAS) {
+    if resource.starts_with(QUOTA_PREFIX) {
         return Err(format!(
-            "must not begin with `{IN_QUOTAS}`, which is reserved for quotas"
+            "must not begin with `{QUOTA_PREFIX}`, which is reserved for quotas"
         ));
     }
-    name::label_key(resource)
+    name::validate_label_key(resource)
 }
 
 #[cfg(test)]
@@ -54,9 +54,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_needs_a_domain_that_is_not_the_clusters() {
+    fn name_requires_an_unreserved_domain() {
         for good in ["example.com/gpu", "notkubernetes.io/a", "a/b"] {
-            assert_eq!(check(good), Ok(()), "{good}");
+            assert_eq!(validate_name(good), Ok(()), "{good}");
         }
         for other in [
             "cpu",
@@ -64,7 +64,7 @@ mod tests {
             "node.kubernetes.io/a",
             "bulkhead.io/read-bps",
         ] {
-            assert!(!is_one(other) && check(other).is_err(), "{other}");
+            assert!(!is_extended(other) && validate_name(other).is_err(), "{other}");
         }
         for bad in [
             "requests.example.com/gpu",
@@ -72,7 +72,7 @@ mod tests {
             "example.com/a/b",
             "/a",
         ] {
-            assert!(is_one(bad) && check(bad).is_err(), "{bad}");
+            assert!(is_extended(bad) && validate_name(bad).is_err(), "{bad}");
         }
     }
 }

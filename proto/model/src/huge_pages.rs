@@ -12,7 +12,7 @@ const MEDIUM: &str = "HugePages";
 
 /// A huge page size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Size {
+pub struct PageSize {
     /// The resource name in containers and nodes.
     pub resource: &'static str,
     /// The size of one page.
@@ -20,38 +20,38 @@ pub struct Size {
 }
 
 /// The page sizes of x86-64.
-pub const SIZES: [Size; 2] = [
-    Size {
+pub const SIZES: [PageSize; 2] = [
+    PageSize {
         resource: "hugepages-2Mi",
         bytes: 2 << 20,
     },
-    Size {
+    PageSize {
         resource: "hugepages-1Gi",
         bytes: 1 << 30,
     },
 ];
 
-impl Size {
+impl PageSize {
     /// Returns the page size of a resource, if it is a huge page resource.
-    pub fn of(resource: &str) -> Option<Size> {
+    pub fn from_resource(resource: &str) -> Option<PageSize> {
         SIZES.into_iter().find(|size| size.resource == resource)
     }
 
     /// Returns the page size of an `emptyDir` medium, or `None` for other media. Fails if the pod's resources do not permit the
     /// medium.
-    pub fn of_medium(medium: &str, pod: &PodSpec) -> Result<Option<Size>, String> {
+    pub fn from_medium(medium: &str, pod: &PodSpec) -> Result<Option<PageSize>, String> {
         let Some(rest) = medium.strip_prefix(MEDIUM) else {
             return Ok(None);
         };
-        let is_meant = |size: &Size| rest.is_empty() || rest.strip_prefix('-') == Some(size.text());
-        let mut asked = SIZES
+        let is_meant = |size: &PageSize| rest.is_empty() || rest.strip_prefix('-') == Some(size.as_str());
+        let mut requested = SIZES
             .into_iter()
-            .filter(|size| is_meant(size) && size.of_pod(pod) > 0);
-        match (asked.next(), asked.next()) {
+            .filter(|size| is_meant(size) && size.pod_limit(pod) > 0);
+        match (requested.next(), requested.next()) {
             (Some(size), None) => Ok(Some(size)),
             (Some(size), Some(_)) => Err(format!(
                 "the pod has huge pages of two sizes: specify one, such as {MEDIUM}-{}",
-                size.text()
+                size.as_str()
             )),
             (None, _) => {
                 let size = SIZES.into_iter().find(is_meant).unwrap_or(SIZES[0]);
@@ -64,34 +64,34 @@ impl Size {
     }
 
     /// Validates that an amount is a whole number of pages.
-    pub(crate) fn check(self, amount: Amount) -> Result<(), String> {
-        match amount.is_whole() && amount.bytes() % self.bytes == 0 {
+    pub(crate) fn validate_amount(self, amount: Amount) -> Result<(), String> {
+        match amount.is_integer() && amount.bytes() % self.bytes == 0 {
             true => Ok(()),
-            false => Err(format!("must be whole pages: a multiple of {}", self.text())),
+            false => Err(format!("must be whole pages: a multiple of {}", self.as_str())),
         }
     }
 
     /// Returns the size as a string such as `2Mi`.
-    pub fn text(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         &self.resource[PREFIX.len()..]
     }
 
     /// Returns a container's limit for this page size, in bytes.
-    pub fn of_container(self, container: &Container) -> i64 {
+    pub fn container_limit(self, container: &Container) -> i64 {
         let resources = container.resources.as_ref();
         let limit = resources.and_then(|resources| resources.limits.get(self.resource));
         // Validation has already rejected invalid quantities.
         limit
-            .and_then(|limit| quantity::of(limit).ok())
+            .and_then(|limit| quantity::from_proto(limit).ok())
             .map_or(0, |amount| amount.bytes())
     }
 
     /// Returns the largest total limit of a pod's concurrently running containers for this page size, in bytes.
-    pub fn of_pod(self, pod: &PodSpec) -> i64 {
-        let sums = sidecar::together(pod).into_iter().map(|containers| {
+    pub fn pod_limit(self, pod: &PodSpec) -> i64 {
+        let sums = sidecar::concurrent_sets(pod).into_iter().map(|containers| {
             let amounts = containers
                 .into_iter()
-                .map(|container| self.of_container(container));
+                .map(|container| self.container_limit(container));
             amounts.fold(0, i64::saturating_add)
         });
         sums.max().unwrap_or(0)

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use proto::Message;
 use proto::v1::ContainerImage;
 
-use crate::text::shown;
+use crate::text::excerpt;
 
 /// The registries' limit on the length of a repository name.
 const NAME_MAX: usize = 255;
@@ -34,7 +34,7 @@ pub struct Reference<'a> {
 
 impl<'a> Reference<'a> {
     /// Returns the registry and repository with Docker's defaults: docker.io and `library/`.
-    pub fn home(&self) -> (&'a str, Cow<'a, str>) {
+    pub fn registry_and_repository(&self) -> (&'a str, Cow<'a, str>) {
         let registry = match self.registry {
             None | Some("index.docker.io") => "docker.io",
             Some(registry) => registry,
@@ -50,9 +50,9 @@ impl<'a> Reference<'a> {
 
 /// Normalizes a reference for comparison. The result has the registry, and the digest or else the tag (`latest` by default).
 /// Returns `None` for an invalid reference.
-pub fn in_full(text: &str) -> Option<String> {
+pub fn normalize(text: &str) -> Option<String> {
     let parts = parse(text).ok()?;
-    let (registry, repository) = parts.home();
+    let (registry, repository) = parts.registry_and_repository();
     Some(match parts.digest {
         Some(digest) => format!("{registry}/{repository}@{digest}"),
         None => format!("{registry}/{repository}:{}", parts.tag.unwrap_or("latest")),
@@ -61,11 +61,11 @@ pub fn in_full(text: &str) -> Option<String> {
 
 /// Prepares the image list of a Node's status: largest first, with normalized names, within the limits above. Excess and invalid
 /// entries are dropped, so that they cannot block the status update.
-pub fn listed(mut images: Vec<ContainerImage>) -> Vec<ContainerImage> {
+pub fn node_status_images(mut images: Vec<ContainerImage>) -> Vec<ContainerImage> {
     images.sort_by(|one, other| (other.size_bytes, &one.names).cmp(&(one.size_bytes, &other.names)));
     let good = images.into_iter().filter_map(|image| {
         let mut names = Vec::new();
-        for name in image.names.iter().filter_map(|name| in_full(name)) {
+        for name in image.names.iter().filter_map(|name| normalize(name)) {
             if names.len() < LISTED_NAMES_MAX && name.len() <= LISTED_NAME_BYTES_MAX && !names.contains(&name)
             {
                 names.push(name);
@@ -89,11 +89,11 @@ pub fn parse(text: &str) -> Result<Reference<'_>, String> {
     if text.trim() != text {
         return Err(format!(
             "`{}` must not begin or end with white space",
-            shown(text)
+            excerpt(text)
         ));
     }
     if text.contains("://") {
-        return Err(format!("`{}` is a URL; an image has no scheme", shown(text)));
+        return Err(format!("`{}` is a URL; an image has no scheme", excerpt(text)));
     }
     let (rest, digest) = match text.split_once('@') {
         Some((rest, digest)) => (rest, Some(digest)),
@@ -113,7 +113,7 @@ pub fn parse(text: &str) -> Result<Reference<'_>, String> {
         if !good {
             return Err(format!(
                 "`{}` is not a digest such as sha256: and 64 hexadecimal digits",
-                shown(digest)
+                excerpt(digest)
             ));
         }
     }
@@ -123,7 +123,7 @@ pub fn parse(text: &str) -> Result<Reference<'_>, String> {
         _ => (None, rest),
     };
     if let Some(registry) = registry {
-        host(registry)?;
+        validate_registry(registry)?;
     }
     let (repository, tag) = match path.split_once(':') {
         Some((repository, tag)) => (repository, Some(tag)),
@@ -140,21 +140,24 @@ pub fn parse(text: &str) -> Result<Reference<'_>, String> {
         if !first || !rest || tag.len() > 128 {
             return Err(format!(
                 "`{}` is not a tag: letters, digits, `_`, `.`, `-`, at most 128",
-                shown(tag)
+                excerpt(tag)
             ));
         }
     }
     if repository.is_empty() || repository.len() > NAME_MAX {
-        return Err(format!("`{}` has no valid repository name", shown(text)));
+        return Err(format!("`{}` has no valid repository name", excerpt(text)));
     }
     for part in repository.split('/') {
-        if !component(part) {
+        if !is_valid_component(part) {
             let upper = if part.bytes().any(|byte| byte.is_ascii_uppercase()) {
                 "; upper case is not allowed"
             } else {
                 ""
             };
-            return Err(format!("`{}` is not a repository name{upper}", shown(repository)));
+            return Err(format!(
+                "`{}` is not a repository name{upper}",
+                excerpt(repository)
+            ));
         }
     }
     Ok(Reference {
@@ -166,7 +169,7 @@ pub fn parse(text: &str) -> Result<Reference<'_>, String> {
 }
 
 /// Whether a path component consists of lower-case letters and digits, separated by `.`, `_`, `__` or any number of `-`.
-fn component(part: &str) -> bool {
+fn is_valid_component(part: &str) -> bool {
     let alphanumeric = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
     part.starts_with(alphanumeric)
         && part.ends_with(alphanumeric)
@@ -176,8 +179,8 @@ fn component(part: &str) -> bool {
             .all(|gap| matches!(gap, "" | "." | "_" | "__") || gap.bytes().all(|byte| byte == b'-'))
 }
 
-fn host(registry: &str) -> Result<(), String> {
-    let bad = || format!("`{}` is not a registry's host and port", shown(registry));
+fn validate_registry(registry: &str) -> Result<(), String> {
+    let bad = || format!("`{}` is not a registry's host and port", excerpt(registry));
     // An IPv6 address is enclosed in brackets.
     let (name, port) = match registry.strip_prefix('[') {
         Some(rest) => {
@@ -225,7 +228,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn references_are_taken_apart() {
+    fn references_parse_into_their_parts() {
         let digest = format!("sha256:{}", "0".repeat(64));
         let text = format!("registry.example.com:5000/team/app:1.2@{digest}");
         let parts = parse(&text).unwrap();
@@ -241,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_reference_is_refused() {
+    fn invalid_references_are_rejected() {
         for text in [
             "",
             " nginx",
@@ -264,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn names_of_one_image_are_the_same_in_full() {
+    fn equivalent_references_normalize_equally() {
         let digest = format!("sha256:{}", "0".repeat(64));
         let by_digest = format!("docker.io/library/nginx@{digest}");
         for (name, full) in [
@@ -275,10 +278,10 @@ mod tests {
             (&format!("nginx@{digest}"), &by_digest),
             (&format!("nginx:1@{digest}"), &by_digest),
         ] {
-            assert_eq!(in_full(name).as_deref(), Some(full));
-            assert_eq!(in_full(full).as_deref(), Some(full));
+            assert_eq!(normalize(name).as_deref(), Some(full));
+            assert_eq!(normalize(full).as_deref(), Some(full));
         }
-        assert_eq!(in_full("A B"), None);
+        assert_eq!(normalize("A B"), None);
     }
 
     #[test]
@@ -287,10 +290,10 @@ mod tests {
             names: names.iter().map(|name| (*name).to_owned()).collect(),
             size_bytes,
         };
-        let many = listed((0..60).map(|size| image(&[&format!("a:{size}")], size)).collect());
+        let many = node_status_images((0..60).map(|size| image(&[&format!("a:{size}")], size)).collect());
         assert_eq!(many.len(), LISTED_MAX);
         assert_eq!(many[0], image(&["docker.io/library/a:59"], 59));
-        assert_eq!(listed(many.clone()), many);
+        assert_eq!(node_status_images(many.clone()), many);
 
         let long = format!("{}.example/a", "r".repeat(LISTED_NAME_BYTES_MAX));
         let odd = vec![
@@ -299,16 +302,19 @@ mod tests {
             image(&["b", "b:latest", "b:2", "b:3", "b:4", "b:5", "b:6"], 1),
         ];
         let names = ["latest", "2", "3", "4", "5"].map(|tag| format!("docker.io/library/b:{tag}"));
-        assert_eq!(listed(odd), [image(&names.each_ref().map(String::as_str), 1)]);
+        assert_eq!(
+            node_status_images(odd),
+            [image(&names.each_ref().map(String::as_str), 1)]
+        );
 
         let names = ["a", "b", "c"].map(|letter| letter.repeat(NAME_MAX));
-        let wordy = listed(vec![image(&names.each_ref().map(String::as_str), 1); LISTED_MAX]);
+        let wordy = node_status_images(vec![image(&names.each_ref().map(String::as_str), 1); LISTED_MAX]);
         assert_eq!(wordy.len(), LISTED_BYTES_MAX / wordy[0].encoded_len());
         assert!(wordy.len() < LISTED_MAX);
     }
 
     #[test]
-    fn what_may_move_is_pulled_always() {
+    fn latest_and_untagged_images_default_to_pull_always() {
         assert_eq!(default_pull_policy("nginx"), "Always");
         assert_eq!(default_pull_policy("nginx:latest"), "Always");
         assert_eq!(default_pull_policy("nginx:1.27"), "IfNotPresent");

@@ -6,7 +6,7 @@ use std::fmt;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Indexes {
     /// Sorted inclusive ranges, with a gap between any two.
-    rows: Vec<(i32, i32)>,
+    ranges: Vec<(i32, i32)>,
 }
 
 impl Indexes {
@@ -35,54 +35,54 @@ impl Indexes {
     }
 
     /// Parses a value that the cluster wrote. Invalid input yields the empty set.
-    pub fn of(text: &str) -> Indexes {
+    pub fn parse_or_empty(text: &str) -> Indexes {
         Self::parse(text, i32::MAX).unwrap_or_default()
     }
 
     /// Appends a range that follows all existing ones.
     fn push(&mut self, first: i32, last: i32) {
-        match self.rows.last_mut() {
+        match self.ranges.last_mut() {
             Some((_, before)) if *before + 1 == first => *before = last,
-            _ => self.rows.push((first, last)),
+            _ => self.ranges.push((first, last)),
         }
     }
 
     /// Adds an index. Returns true if it was not in the set.
     pub fn insert(&mut self, index: i32) -> bool {
-        let at = self.rows.partition_point(|(_, last)| *last < index);
-        if self.rows.get(at).is_some_and(|(first, _)| *first <= index) {
+        let at = self.ranges.partition_point(|(_, last)| *last < index);
+        if self.ranges.get(at).is_some_and(|(first, _)| *first <= index) {
             return false;
         }
-        let joins_before = at > 0 && self.rows[at - 1].1 + 1 == index;
-        let joins_after = self.rows.get(at).is_some_and(|(first, _)| *first == index + 1);
+        let joins_before = at > 0 && self.ranges[at - 1].1 + 1 == index;
+        let joins_after = self.ranges.get(at).is_some_and(|(first, _)| *first == index + 1);
         match (joins_before, joins_after) {
             (true, true) => {
-                self.rows[at - 1].1 = self.rows[at].1;
-                self.rows.remove(at);
+                self.ranges[at - 1].1 = self.ranges[at].1;
+                self.ranges.remove(at);
             }
-            (true, false) => self.rows[at - 1].1 = index,
-            (false, true) => self.rows[at].0 = index,
-            (false, false) => self.rows.insert(at, (index, index)),
+            (true, false) => self.ranges[at - 1].1 = index,
+            (false, true) => self.ranges[at].0 = index,
+            (false, false) => self.ranges.insert(at, (index, index)),
         }
         true
     }
 
     /// Whether the set contains the index.
     pub fn contains(&self, index: i32) -> bool {
-        let at = self.rows.partition_point(|(_, last)| *last < index);
-        self.rows.get(at).is_some_and(|(first, _)| *first <= index)
+        let at = self.ranges.partition_point(|(_, last)| *last < index);
+        self.ranges.get(at).is_some_and(|(first, _)| *first <= index)
     }
 
     /// Returns the number of indexes.
     pub fn count(&self) -> i32 {
-        let rows = self.rows.iter().map(|(first, last)| last - first + 1);
+        let rows = self.ranges.iter().map(|(first, last)| last - first + 1);
         rows.fold(0, i32::saturating_add)
     }
 
     /// Keeps only the indexes below `end`.
-    pub fn below(mut self, end: i32) -> Indexes {
-        self.rows.retain(|(first, _)| *first < end);
-        if let Some((_, last)) = self.rows.last_mut() {
+    pub fn retain_below(mut self, end: i32) -> Indexes {
+        self.ranges.retain(|(first, _)| *first < end);
+        if let Some((_, last)) = self.ranges.last_mut() {
             *last = (*last).min(end - 1);
         }
         self
@@ -90,8 +90,8 @@ impl Indexes {
 
     /// Returns the indexes in `0..end` that are not in the set, in order.
     pub fn missing(&self, end: i32) -> impl Iterator<Item = i32> {
-        let starts = std::iter::once(0).chain(self.rows.iter().map(|(_, last)| last + 1));
-        let ends = self.rows.iter().map(|(first, _)| *first).chain([end]);
+        let starts = std::iter::once(0).chain(self.ranges.iter().map(|(_, last)| last + 1));
+        let ends = self.ranges.iter().map(|(first, _)| *first).chain([end]);
         starts
             .zip(ends)
             .flat_map(move |(start, until)| start..until.min(end))
@@ -101,7 +101,7 @@ impl Indexes {
 /// As in Kubernetes, two consecutive indexes are not written as a range.
 impl fmt::Display for Indexes {
     fn fmt(&self, f: &mut fmt::Formatter) -> fmt::Result {
-        for (place, (first, last)) in self.rows.iter().enumerate() {
+        for (place, (first, last)) in self.ranges.iter().enumerate() {
             let comma = if place > 0 { "," } else { "" };
             match last - first {
                 0 => write!(f, "{comma}{first}")?,
@@ -123,23 +123,23 @@ mod tests {
 
     proptest! {
         #[test]
-        fn they_are_a_set_of_numbers(numbers in prop::collection::vec(0..40_i32, 0..40), end in 1..50_i32) {
+        fn indexes_behave_like_a_set(numbers in prop::collection::vec(0..40_i32, 0..40), end in 1..50_i32) {
             let (mut indexes, mut set) = (Indexes::default(), BTreeSet::new());
             for number in numbers {
                 prop_assert_eq!(indexes.insert(number), set.insert(number));
             }
             prop_assert_eq!(indexes.count() as usize, set.len());
-            prop_assert_eq!(&Indexes::of(&indexes.to_string()), &indexes);
+            prop_assert_eq!(&Indexes::parse_or_empty(&indexes.to_string()), &indexes);
             let missing: Vec<i32> = (0..end).filter(|number| !set.contains(number)).collect();
             prop_assert_eq!(indexes.missing(end).collect::<Vec<_>>(), missing);
             prop_assert!((0..50).all(|number| indexes.contains(number) == set.contains(&number)));
-            let below = indexes.below(end);
+            let below = indexes.retain_below(end);
             prop_assert!((0..50).all(|number| below.contains(number) == (number < end && set.contains(&number))));
         }
     }
 
     #[test]
-    fn they_are_written_as_kubernetes_writes_them() {
+    fn indexes_use_the_kubernetes_format() {
         for text in ["", "0", "1,2", "1,3-5,7"] {
             assert_eq!(
                 Indexes::parse(text, 8).map(|indexes| indexes.to_string()),

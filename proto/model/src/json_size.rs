@@ -48,7 +48,7 @@ pub enum TooLarge {
 impl JsonSize {
     /// Measures a text without parsing it, in constant memory. For invalid JSON, the result covers at least the part that a parser
     /// reads before it fails. An escape sequence counts with its length in the text.
-    pub fn of_text(text: &[u8]) -> Self {
+    pub fn from_text(text: &[u8]) -> Self {
         let mut size = Self::default();
         // The path length of each open list or object.
         let mut open: Vec<usize> = Vec::new();
@@ -92,7 +92,7 @@ impl JsonSize {
     }
 
     /// Measures a parsed document.
-    pub fn of_value(value: &Value) -> Self {
+    pub fn from_value(value: &Value) -> Self {
         let mut size = Self::default();
         size.add(value, 0, 1);
         size
@@ -178,19 +178,19 @@ mod tests {
         #[test]
         fn text_and_parsed_value_have_the_same_size(value in document()) {
             for text in [format!("{value}"), format!("{value:#}")] {
-                prop_assert_eq!(JsonSize::of_text(text.as_bytes()), JsonSize::of_value(&value));
+                prop_assert_eq!(JsonSize::from_text(text.as_bytes()), JsonSize::from_value(&value));
             }
         }
     }
 
     #[test]
     fn escaped_quotation_marks_hide_no_values() {
-        assert_eq!(JsonSize::of_text(br#"["\"", 1, "\\", 2]"#).nodes, 5);
+        assert_eq!(JsonSize::from_text(br#"["\"", 1, "\\", 2]"#).nodes, 5);
     }
 
     #[test]
     fn each_limit_is_enforced() {
-        let check = |text: String| JsonSize::of_text(text.as_bytes()).check();
+        let check = |text: String| JsonSize::from_text(text.as_bytes()).check();
         let list = |count: usize| format!("[{}0]", "0,".repeat(count - 1));
         assert_eq!(check(list(NODES_MAX - 1)), Ok(()));
         assert_eq!(check(list(NODES_MAX)), Err(TooLarge::Nodes));
@@ -198,6 +198,6 @@ mod tests {
         assert_eq!(check(long_key), Err(TooLarge::Paths));
         assert_eq!(check("[".repeat(DEPTH_MAX + 1)), Err(TooLarge::Depth));
         let long_string = Value::from("x".repeat(TEXT_BYTES_MAX + 1));
-        assert_eq!(JsonSize::of_value(&long_string).check(), Err(TooLarge::Strings));
+        assert_eq!(JsonSize::from_value(&long_string).check(), Err(TooLarge::Strings));
     }
 }

@@ -7,7 +7,7 @@ use std::str::FromStr;
 use serde_json::Value;
 
 /// The characters that terminate a field name.
-const ENDS: [char; 14] = [
+const NAME_TERMINATORS: [char; 14] = [
     '.', '[', ']', '{', '}', '(', ')', '=', '!', '<', '>', '"', '\'', ' ',
 ];
 
@@ -32,7 +32,7 @@ enum Step {
     /// `[0]`. A negative index counts from the end.
     Item(i64),
     /// `[?(@.type=="Ready")]`. Without a comparison, it selects the items in which the path exists.
-    Where(Vec<Step>, Option<Comparison>),
+    Filter(Vec<Step>, Option<Comparison>),
 }
 
 #[derive(Clone, Debug)]
@@ -43,14 +43,14 @@ struct Comparison {
 
 impl Template {
     /// Evaluates the template for a value.
-    pub fn fill(&self, value: &Value) -> Result<String, String> {
-        self.fill_with(value, " ")
+    pub fn render(&self, value: &Value) -> Result<String, String> {
+        self.render_with(value, " ")
     }
 
     /// Evaluates the template, separating the values of one expression with `between`.
-    pub fn fill_with(&self, value: &Value, between: &str) -> Result<String, String> {
+    pub fn render_with(&self, value: &Value, between: &str) -> Result<String, String> {
         let mut text = String::new();
-        fill(&self.0, value, between, &mut text)?;
+        render_parts(&self.0, value, between, &mut text)?;
         Ok(text)
     }
 }
@@ -62,12 +62,12 @@ impl FromStr for Template {
         if !text.contains('{') {
             return Err("a path must be in braces, as in {.metadata.name}".to_owned());
         }
-        let mut reader = Reader { text, at: 0 };
-        Ok(Self(reader.parts(None)?))
+        let mut reader = Parser { text, at: 0 };
+        Ok(Self(reader.parse_parts(None)?))
     }
 }
 
-fn fill(parts: &[Part], value: &Value, between: &str, text: &mut String) -> Result<(), String> {
+fn render_parts(parts: &[Part], value: &Value, between: &str, text: &mut String) -> Result<(), String> {
     for part in parts {
         match part {
             Part::Text(more) => text.push_str(more),
@@ -84,7 +84,7 @@ fn fill(parts: &[Part], value: &Value, between: &str, text: &mut String) -> Resu
             }
             Part::Range(path, parts) => {
                 for item in select(path, value)? {
-                    fill(parts, item, between, text)?;
+                    render_parts(parts, item, between, text)?;
                 }
             }
         }
@@ -122,7 +122,7 @@ impl Step {
                     item.ok_or_else(|| format!("there is no [{index}]: the list has {}", items.len()))?,
                 );
             }
-            (Self::Where(path, comparison), Value::Array(items)) => {
+            (Self::Filter(path, comparison), Value::Array(items)) => {
                 for item in items {
                     let found = select(path, item)?;
                     let meant = found.first().is_some_and(|found| {
@@ -139,18 +139,18 @@ impl Step {
     }
 }
 
-struct Reader<'t> {
+struct Parser<'t> {
     text: &'t str,
     /// The byte offset of the next character.
     at: usize,
 }
 
-impl<'t> Reader<'t> {
+impl<'t> Parser<'t> {
     fn rest(&self) -> &'t str {
         &self.text[self.at..]
     }
 
-    fn take(&mut self, word: &str) -> bool {
+    fn eat(&mut self, word: &str) -> bool {
         let found = self.rest().starts_with(word);
         if found {
             self.at += word.len();
@@ -158,20 +158,20 @@ impl<'t> Reader<'t> {
         found
     }
 
-    fn blanks(&mut self) {
-        while self.take(" ") {}
+    fn skip_spaces(&mut self) {
+        while self.eat(" ") {}
     }
 
     fn expect(&mut self, word: &str) -> Result<(), String> {
-        self.blanks();
-        if self.take(word) {
+        self.skip_spaces();
+        if self.eat(word) {
             return Ok(());
         }
-        Err(self.wrong(self.at, &format!("expected `{word}`")))
+        Err(self.syntax_error(self.at, &format!("expected `{word}`")))
     }
 
     /// Formats a syntax error with its 1-based character position.
-    fn wrong(&self, at: usize, what: &str) -> String {
+    fn syntax_error(&self, at: usize, what: &str) -> String {
         let place = self.text[..at].chars().count() + 1;
         match self.text[at..].chars().next() {
             Some(_) => format!("at character {place}, `{}`: {what}", &self.text[at..]),
@@ -180,7 +180,7 @@ impl<'t> Reader<'t> {
     }
 
     /// Parses to the end of the input, or to the `{end}` of the range that starts at offset `range`.
-    fn parts(&mut self, range: Option<usize>) -> Result<Vec<Part>, String> {
+    fn parse_parts(&mut self, range: Option<usize>) -> Result<Vec<Part>, String> {
         let mut parts = Vec::new();
         loop {
             let rest = self.rest();
@@ -190,58 +190,58 @@ impl<'t> Reader<'t> {
             }
             self.at += text.len();
             let open = self.at;
-            if !self.take("{") {
+            if !self.eat("{") {
                 return match range {
                     None => Ok(parts),
-                    Some(range) => Err(self.wrong(range, "this range has no {end}")),
+                    Some(range) => Err(self.syntax_error(range, "this range has no {end}")),
                 };
             }
-            self.blanks();
-            if self.take("end") {
+            self.skip_spaces();
+            if self.eat("end") {
                 self.expect("}")?;
                 return match range {
                     Some(_) => Ok(parts),
-                    None => Err(self.wrong(open, "no range is open")),
+                    None => Err(self.syntax_error(open, "no range is open")),
                 };
             }
-            if self.take("range ") {
-                let path = self.path()?;
+            if self.eat("range ") {
+                let path = self.parse_path()?;
                 self.expect("}")?;
-                parts.push(Part::Range(path, self.parts(Some(open))?));
+                parts.push(Part::Range(path, self.parse_parts(Some(open))?));
                 continue;
             }
             parts.push(match self.rest().starts_with(['"', '\'']) {
-                true => Part::Text(self.quoted()?),
-                false => Part::Values(self.path()?),
+                true => Part::Text(self.parse_string()?),
+                false => Part::Values(self.parse_path()?),
             });
             self.expect("}")?;
         }
     }
 
     /// Parses `.a.b[0]['c']`, with an optional leading `@` or `$`.
-    fn path(&mut self) -> Result<Vec<Step>, String> {
-        self.blanks();
+    fn parse_path(&mut self) -> Result<Vec<Step>, String> {
+        self.skip_spaces();
         let begin = self.at;
         let mut steps = Vec::new();
-        if !self.take("@") {
-            self.take("$");
+        if !self.eat("@") {
+            self.eat("$");
         }
         loop {
-            if self.take("[") {
-                steps.push(self.brackets()?);
-            } else if self.take(".") {
+            if self.eat("[") {
+                steps.push(self.parse_subscript()?);
+            } else if self.eat(".") {
                 let at = self.at;
-                match self.name().as_str() {
+                match self.parse_name().as_str() {
                     // `{.}` is the whole value, and `.[0]` is the same as `[0]`.
                     "" if self.rest().starts_with('.') => {
-                        return Err(self.wrong(at, "`..` is not supported: write the whole path"));
+                        return Err(self.syntax_error(at, "`..` is not supported: write the whole path"));
                     }
                     "" => {}
                     "*" => steps.push(Step::All),
                     name => steps.push(Step::Field(name.to_owned())),
                 }
             } else if self.at == begin {
-                return Err(self.wrong(begin, "expected a path such as .metadata.name"));
+                return Err(self.syntax_error(begin, "expected a path such as .metadata.name"));
             } else {
                 return Ok(steps);
             }
@@ -249,11 +249,11 @@ impl<'t> Reader<'t> {
     }
 
     /// Parses a field name. `\` escapes the next character: `.metadata.labels.example\.com/team`.
-    fn name(&mut self) -> String {
+    fn parse_name(&mut self) -> String {
         let mut name = String::new();
         let mut escaped = false;
         for letter in self.rest().chars() {
-            if !escaped && ENDS.contains(&letter) {
+            if !escaped && NAME_TERMINATORS.contains(&letter) {
                 break;
             }
             self.at += letter.len_utf8();
@@ -266,49 +266,54 @@ impl<'t> Reader<'t> {
     }
 
     /// Parses a subscript after its opening bracket.
-    fn brackets(&mut self) -> Result<Step, String> {
+    fn parse_subscript(&mut self) -> Result<Step, String> {
         let begin = self.at;
-        let step = if self.take("*") {
+        let step = if self.eat("*") {
             Step::All
-        } else if self.take("?(") {
-            self.condition()?
+        } else if self.eat("?(") {
+            self.parse_filter()?
         } else if self.rest().starts_with(['"', '\'']) {
-            Step::Field(self.quoted()?)
+            Step::Field(self.parse_string()?)
         } else {
             let number = self.rest().split(']').next().unwrap_or_default();
             self.at += number.len();
             let expected = "expected [0], [*], ['key'] or [?(@.key==\"value\")]";
-            Step::Item(number.trim().parse().map_err(|_| self.wrong(begin, expected))?)
+            Step::Item(
+                number
+                    .trim()
+                    .parse()
+                    .map_err(|_| self.syntax_error(begin, expected))?,
+            )
         };
         self.expect("]")?;
         Ok(step)
     }
 
     /// Parses the rest of a filter: `@.type=="Ready")`.
-    fn condition(&mut self) -> Result<Step, String> {
-        let path = self.path()?;
-        self.blanks();
-        let equal = self.take("==");
-        if !equal && !self.take("!=") {
+    fn parse_filter(&mut self) -> Result<Step, String> {
+        let path = self.parse_path()?;
+        self.skip_spaces();
+        let equal = self.eat("==");
+        if !equal && !self.eat("!=") {
             self.expect(")")?;
-            return Ok(Step::Where(path, None));
+            return Ok(Step::Filter(path, None));
         }
-        self.blanks();
+        self.skip_spaces();
         let value = if self.rest().starts_with(['"', '\'']) {
-            Value::String(self.quoted()?)
+            Value::String(self.parse_string()?)
         } else {
             let begin = self.at;
             let word = self.rest().split(')').next().unwrap_or_default();
             self.at += word.len();
             let expected = "expected a number, true, false or a quoted string";
-            serde_json::from_str(word.trim()).map_err(|_| self.wrong(begin, expected))?
+            serde_json::from_str(word.trim()).map_err(|_| self.syntax_error(begin, expected))?
         };
         self.expect(")")?;
-        Ok(Step::Where(path, Some(Comparison { equal, value })))
+        Ok(Step::Filter(path, Some(Comparison { equal, value })))
     }
 
     /// Parses a string in single or double quotes.
-    fn quoted(&mut self) -> Result<String, String> {
+    fn parse_string(&mut self) -> Result<String, String> {
         let begin = self.at;
         let mut letters = self.rest().chars();
         let quote = letters.next();
@@ -329,7 +334,7 @@ impl<'t> Reader<'t> {
                 letter => letter,
             });
         }
-        Err(self.wrong(begin, "unterminated string"))
+        Err(self.syntax_error(begin, "unterminated string"))
     }
 }
 
@@ -337,7 +342,7 @@ impl<'t> Reader<'t> {
 mod tests {
     use super::*;
 
-    fn filled(template: &str) -> String {
+    fn render_sample(template: &str) -> String {
         let pod = |name: &str, ready: &str| {
             serde_json::json!({
                 "metadata": {"name": name, "labels": {"example.com/team": "red"}},
@@ -347,12 +352,12 @@ mod tests {
         let list = serde_json::json!({"kind": "List", "items": [pod("a", "True"), pod("b", "False")]});
         let template: Result<Template, String> = template.parse();
         template
-            .and_then(|template| template.fill(&list))
+            .and_then(|template| template.render(&list))
             .unwrap_or_else(|error| error)
     }
 
     #[test]
-    fn templates_mean_what_they_mean_to_kubectl() {
+    fn templates_render_as_in_kubectl() {
         for (template, text) in [
             ("{.kind}", "List"),
             ("{$.kind}, {@.kind}{\"\\n\"}", "List, List\n"),
@@ -375,12 +380,12 @@ mod tests {
                 "Ready",
             ),
         ] {
-            assert_eq!(filled(template), text, "{template}");
+            assert_eq!(render_sample(template), text, "{template}");
         }
     }
 
     #[test]
-    fn what_is_wrong_with_a_template_has_a_place() {
+    fn template_errors_name_their_position() {
         for (template, error) in [
             (
                 ".metadata.name",
@@ -407,7 +412,7 @@ mod tests {
             ),
             ("{.items[2]}", "there is no [2]: the list has 2"),
         ] {
-            assert_eq!(filled(template), error, "{template}");
+            assert_eq!(render_sample(template), error, "{template}");
         }
     }
 }

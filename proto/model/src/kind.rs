@@ -3,9 +3,9 @@
 use std::fmt;
 use std::sync::LazyLock;
 
-use crate::kinds::horizontal_pod_autoscaler::OLDER_VERSION;
+use crate::kinds::horizontal_pod_autoscaler::LEGACY_API_VERSION;
 use crate::kinds::{Kind, UNSUPPORTED};
-use crate::rules::{MadeBy, Scope};
+use crate::rules::{CreatedBy, Scope};
 use crate::{object, schema, text};
 
 /// A string does not name a supported kind.
@@ -18,7 +18,7 @@ pub enum KindError {
         kind: String,
     },
     /// The kind does not exist.
-    #[error("unknown kind `{text}`{}", schema::hint(.suggestion.as_deref()))]
+    #[error("unknown kind `{text}`{}", schema::did_you_mean(.suggestion.as_deref()))]
     Unknown {
         /// The input.
         text: String,
@@ -72,7 +72,7 @@ impl Kind {
 
     /// The short names, such as `po`.
     pub fn short_names(self) -> &'static [&'static str] {
-        self.about().short
+        self.about().short_names
     }
 
     /// The value of `apiVersion`.
@@ -91,8 +91,8 @@ impl Kind {
     }
 
     /// Whether users may write objects of this kind. Only the cluster creates objects of the other kinds.
-    pub fn applicable(self) -> bool {
-        !matches!(self.about().made_by, MadeBy::Cluster { .. })
+    pub fn user_writable(self) -> bool {
+        !matches!(self.about().created_by, CreatedBy::Cluster { .. })
     }
 
     /// Whether this is an internal kind that stores custom resources. Users see only the kinds that their CRDs define.
@@ -101,8 +101,8 @@ impl Kind {
     }
 
     /// Returns the reason why users may not write this kind, or `None` if they may.
-    pub fn refusal(self) -> Option<String> {
-        let MadeBy::Cluster { instead } = self.about().made_by else {
+    pub fn read_only_reason(self) -> Option<String> {
+        let CreatedBy::Cluster { instead } = self.about().created_by else {
             return None;
         };
         let instead = instead.map_or_else(String::new, |kind| format!(": write kind: {kind}"));
@@ -120,31 +120,31 @@ impl Kind {
     }
 
     /// Whether objects of this kind create pods from a template.
-    pub fn makes_pods(self) -> bool {
-        object::pods(&mut self.empty()).is_some()
+    pub fn creates_pods(self) -> bool {
+        object::workload_mut(&mut self.empty()).is_some()
     }
 
     /// Whether objects of this kind have a replica count.
     pub fn has_replicas(self) -> bool {
-        object::pods(&mut self.empty()).is_some_and(|pods| pods.replicas.is_some())
+        object::workload_mut(&mut self.empty()).is_some_and(|pods| pods.replicas.is_some())
     }
 
     /// Whether a template change triggers a rollout that replaces the pods.
     pub fn rolls_out(self) -> bool {
-        object::pods(&mut self.empty()).is_some_and(|pods| pods.rolls)
+        object::workload_mut(&mut self.empty()).is_some_and(|pods| pods.rolls_out)
     }
 
     /// Lists the kinds that satisfy a predicate, for messages: `Deployment or StatefulSet`.
-    pub fn those(holds: fn(Kind) -> bool) -> String {
+    pub fn list_matching(holds: fn(Kind) -> bool) -> String {
         let names = Kind::ALL
             .into_iter()
             .filter(|kind| holds(*kind))
             .map(Kind::as_str);
-        schema::list(&names.collect::<Vec<_>>())
+        schema::join_with_or(&names.collect::<Vec<_>>())
     }
 
     /// Returns the kinds in a category such as `all`. The result is empty for an unknown category.
-    pub fn of_category(word: &str) -> Vec<Kind> {
+    pub fn in_category(word: &str) -> Vec<Kind> {
         let kinds = Kind::LISTED.into_iter();
         kinds
             .filter(|kind| kind.about().categories.contains(&word))
@@ -152,12 +152,12 @@ impl Kind {
     }
 
     /// Looks up a kind by its exact name, as used in `kind:` and in keys.
-    pub fn named(text: &str) -> Option<Kind> {
+    pub fn from_name(text: &str) -> Option<Kind> {
         Kind::LISTED.into_iter().find(|kind| kind.as_str() == text)
     }
 
     /// Full name of the message in the schema.
-    pub(crate) fn message(self) -> String {
+    pub(crate) fn message_name(self) -> String {
         format!("bulkhead.v1.{}", self.as_str())
     }
 
@@ -196,14 +196,14 @@ impl Kind {
             .into_iter()
             .flat_map(|kind| [kind.singular(), kind.plural()]);
         Err(KindError::Unknown {
-            text: text::shown(text),
-            suggestion: schema::nearest(resource, names),
+            text: text::excerpt(text),
+            suggestion: schema::closest_name(resource, names),
         })
     }
 
     /// Looks up the `kind` and `apiVersion` of a manifest, which must match exactly.
     pub fn from_manifest(api_version: &str, kind: &str) -> Result<Kind, KindError> {
-        let Some(found) = Kind::named(kind) else {
+        let Some(found) = Kind::from_name(kind) else {
             if UNSUPPORTED.iter().any(|(name, ..)| *name == kind) {
                 return Err(KindError::Unsupported {
                     kind: kind.to_owned(),
@@ -217,18 +217,18 @@ impl Kind {
             let group = api_version.split_once('/').map_or("", |(group, _)| group);
             let foreign = group.contains('.') && !group.ends_with(".k8s.io");
             return Err(KindError::Unknown {
-                text: text::shown(kind),
-                suggestion: schema::nearest(kind, names).filter(|_| !foreign),
+                text: text::excerpt(kind),
+                suggestion: schema::closest_name(kind, names).filter(|_| !foreign),
             });
         };
-        let is_older = found == Kind::HorizontalPodAutoscaler && api_version == OLDER_VERSION;
+        let is_older = found == Kind::HorizontalPodAutoscaler && api_version == LEGACY_API_VERSION;
         if found.api_version() == api_version || is_older {
             Ok(found)
         } else {
             Err(KindError::Version {
                 kind: found.as_str(),
                 expected: found.api_version(),
-                found: text::shown(api_version),
+                found: text::excerpt(api_version),
             })
         }
     }
@@ -253,7 +253,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_fingers_type_is_understood() {
+    fn short_plural_and_qualified_names_parse() {
         for (text, kind) in [
             ("po", Kind::Pod),
             ("pods", Kind::Pod),
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn a_kind_of_kubernetes_is_known_by_name() {
+    fn unsupported_kubernetes_kinds_are_recognized() {
         assert_eq!(
             Kind::parse("flowschema").unwrap_err().to_string(),
             "kind FlowSchema is not supported yet"

@@ -44,7 +44,7 @@ use proto::v1::object::Object as Any;
 use proto::v1::{self, Object, ObjectMeta};
 
 use crate::object::Typed;
-use crate::rules::{About, Rules};
+use crate::rules::{KindInfo, KindRules};
 
 /// Generates [`Kind`] from the list, along with the code that differs between schema types only by name. `$d` is a dollar sign,
 /// which the nested macro definition needs.
@@ -64,8 +64,8 @@ macro_rules! kinds {
             }
 
             /// Returns the static properties of the kind.
-            pub const fn about(self) -> &'static About {
-                match self { $(Kind::$kind => const { &<v1::$kind as Rules>::ABOUT },)* }
+            pub const fn about(self) -> &'static KindInfo {
+                match self { $(Kind::$kind => const { &<v1::$kind as KindRules>::INFO },)* }
             }
 
             /// Returns an object of this kind with no fields set.
@@ -313,7 +313,7 @@ mod tests {
 
     /// Members of earlier versions order their maps this way.
     #[test]
-    fn new_kinds_stand_last() {
+    fn new_kinds_are_appended_to_the_list() {
         let names = Kind::LISTED.map(Kind::as_str).join(" ");
         let released = "Namespace Node Pod ConfigMap Secret ServiceAccount Role ClusterRole RoleBinding \
                         ClusterRoleBinding Deployment ReplicaSet Event";
@@ -321,16 +321,17 @@ mod tests {
     }
 
     #[test]
-    fn the_list_says_of_which_kinds_the_schema_has_a_status() {
+    fn has_status_matches_the_schema() {
         for kind in Kind::LISTED {
-            let message = schema::message(&kind.message()).expect("the schema has every kind");
+            let message =
+                schema::message_descriptor(&kind.message_name()).expect("the schema has every kind");
             let has_status = message.get_field_by_name("status").is_some();
             assert_eq!(kind.has_status(), has_status, "{kind}");
         }
     }
 
     #[test]
-    fn what_is_here_is_not_called_unsupported() {
+    fn supported_kinds_are_not_listed_as_unsupported() {
         for kind in Kind::LISTED {
             let unsupported = UNSUPPORTED.iter().any(|(name, ..)| *name == kind.as_str());
             assert!(!unsupported, "{kind}: remove it from UNSUPPORTED");

@@ -7,59 +7,63 @@
 use proto::Message;
 
 use crate::extended;
-use crate::schema::{Count, NOBODY, Outline};
+use crate::schema::{Cardinality, MessageInfo, UNSUPPORTED_LEVEL};
 use crate::wire::{Fields, Value};
 
 /// Returns the minimum schema level for a message, or 0 if none of its content has a level. `name` is the message's full name in
 /// the schema.
-pub fn of(message: &impl Message, name: &str) -> u32 {
-    of_encoded(&message.encode_to_vec(), name)
+pub fn required(message: &impl Message, name: &str) -> u32 {
+    required_for_encoded(&message.encode_to_vec(), name)
 }
 
-/// Like [`of`], for an encoded message.
-pub fn of_encoded(message: &[u8], name: &str) -> u32 {
-    Outline::find(name).map_or(NOBODY, |outline| walk(outline, message, &[]))
+/// Like [`required`], for an encoded message.
+pub fn required_for_encoded(message: &[u8], name: &str) -> u32 {
+    MessageInfo::find(name).map_or(UNSUPPORTED_LEVEL, |outline| max_level(outline, message, &[]))
 }
 
-/// Like [`of`], but ignores the named fields.
-pub fn without(message: &impl Message, name: &str, fields: &[&str]) -> u32 {
-    Outline::find(name).map_or(NOBODY, |outline| walk(outline, &message.encode_to_vec(), fields))
+/// Like [`required`], but ignores the named fields.
+pub fn required_ignoring(message: &impl Message, name: &str, fields: &[&str]) -> u32 {
+    MessageInfo::find(name).map_or(UNSUPPORTED_LEVEL, |outline| {
+        max_level(outline, &message.encode_to_vec(), fields)
+    })
 }
 
-fn walk(message: &Outline, bytes: &[u8], left_out: &[&str]) -> u32 {
+fn max_level(message: &MessageInfo, bytes: &[u8], left_out: &[&str]) -> u32 {
     let mut level = 0;
     for (number, value) in Fields(bytes) {
-        let Some(field) = message.numbered(number) else {
+        let Some(field) = message.field_by_number(number) else {
             continue;
         };
         if left_out.contains(&field.name) {
             continue;
         }
-        level = level.max(field.facts().since.unwrap_or(0));
+        level = level.max(field.options().since.unwrap_or(0));
         let text: &[u8] = match value {
-            Value::Bytes(entry) if field.count == Count::Map && !field.facts().values.is_empty() => {
-                key(entry)
+            Value::Bytes(entry)
+                if field.cardinality == Cardinality::Map && !field.options().values.is_empty() =>
+            {
+                map_entry_key(entry)
             }
             Value::Bytes(bytes) => bytes,
             Value::Number(0) => b"false",
             Value::Number(_) | Value::Fixed => b"true",
         };
-        let mut words = field.facts().values.iter();
+        let mut words = field.options().values.iter();
         if let Some(word) = words.find(|word| word.text.as_bytes() == text) {
             level = level.max(word.since);
         }
-        let below = field.holds.message().filter(|below| below.has_levels);
+        let below = field.value_type.message().filter(|below| below.has_levels);
         if let (Some(below), Value::Bytes(bytes)) = (below, value) {
-            level = level.max(walk(below, bytes, &[]));
+            level = level.max(max_level(below, bytes, &[]));
         }
     }
     level
 }
 
 /// Returns the key of a map entry as it appears in the `values` option.
-fn key(entry: &[u8]) -> &[u8] {
+fn map_entry_key(entry: &[u8]) -> &[u8] {
     match Fields(entry).find(|(number, _)| *number == 1) {
-        Some((_, Value::Bytes(key))) if str::from_utf8(key).is_ok_and(extended::is_one) => {
+        Some((_, Value::Bytes(key))) if str::from_utf8(key).is_ok_and(extended::is_extended) => {
             extended::ANY.as_bytes()
         }
         Some((_, Value::Bytes(key))) => key,
@@ -81,15 +85,15 @@ mod tests {
     use crate::object::from;
     use crate::schema;
 
-    fn of_object(object: Object) -> u32 {
-        of(&object, "bulkhead.v1.Object")
+    fn object_level(object: Object) -> u32 {
+        required(&object, "bulkhead.v1.Object")
     }
 
     #[test]
     fn every_kind_has_a_level() {
-        let object = schema::message("bulkhead.v1.Object").unwrap();
+        let object = schema::message_descriptor("bulkhead.v1.Object").unwrap();
         for kind in object.fields() {
-            let since = schema::facts(&kind).since;
+            let since = schema::field_options(&kind).since;
             assert!(
                 since.is_some_and(|since| since <= proto::SCHEMA_LEVEL),
                 "{}",
@@ -99,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn the_highest_level_counts_wherever_it_stands() {
+    fn highest_level_at_any_depth_is_required() {
         let with = |finalizers: &[&str]| ObjectMeta {
             finalizers: finalizers.iter().map(|name| (*name).to_owned()).collect(),
             ..Default::default()
@@ -116,7 +120,7 @@ mod tests {
             (5, Some(true), &["a.b/c"]),
             (5, None, &["a.b/c"]),
         ] {
-            let found = of_object(from(account(automount, finalizers)));
+            let found = object_level(from(account(automount, finalizers)));
             assert_eq!(found, level, "{automount:?} {finalizers:?}");
         }
         let role = from(ClusterRole {
@@ -124,7 +128,7 @@ mod tests {
             aggregation_rule: Some(Default::default()),
             ..Default::default()
         });
-        assert_eq!(of_object(role.clone()), 6);
+        assert_eq!(object_level(role.clone()), 6);
         let command = |operation: Op| Command {
             kind: Some(Body::Transaction(Transaction {
                 operations: vec![Operation {
@@ -142,20 +146,20 @@ mod tests {
             said: Vec::new(),
         })));
         assert_eq!(
-            [&put, &undo].map(|command| of(command, "bulkhead.state.v1.Command")),
+            [&put, &undo].map(|command| required(command, "bulkhead.state.v1.Command")),
             [6, 7]
         );
     }
 
     #[test]
-    fn an_agent_needs_the_level_of_what_it_runs() {
+    fn pod_spec_level_depends_on_its_fields() {
         let spec = |automount| PodSpec {
             hostname: "a".to_owned(),
             automount_service_account_token: automount,
             ..Default::default()
         };
-        let levels =
-            [None, Some(false), Some(true)].map(|automount| of(&spec(automount), "bulkhead.v1.PodSpec"));
+        let levels = [None, Some(false), Some(true)]
+            .map(|automount| required(&spec(automount), "bulkhead.v1.PodSpec"));
         assert_eq!(levels, [0, 0, 4]);
         let stores = |name: &str| PodSpec {
             containers: vec![Container {
@@ -174,17 +178,17 @@ mod tests {
             "example.com/gpu",
             "hugepages-2Mi",
         ]
-        .map(|name| of(&stores(name), "bulkhead.v1.PodSpec"));
+        .map(|name| required(&stores(name), "bulkhead.v1.PodSpec"));
         assert_eq!(levels, [0, 10, 0, 12, 13], "a key of a map");
         let pod = from(Pod {
             spec: Some(spec(Some(true))),
             ..Default::default()
         });
-        assert_eq!(of_object(pod), 4);
+        assert_eq!(object_level(pod), 4);
     }
 
     #[test]
-    fn what_the_schema_does_not_have_nobody_knows() {
-        assert_eq!(of_encoded(&[], "bulkhead.v1.Pud"), NOBODY);
+    fn unknown_message_requires_an_unreachable_level() {
+        assert_eq!(required_for_encoded(&[], "bulkhead.v1.Pud"), UNSUPPORTED_LEVEL);
     }
 }

@@ -10,7 +10,7 @@
 //!   defaults.
 //! - An omitted field is kept if another manager's last apply has the same value, or if another writer set it.
 //!
-//! Maps merge by key and messages field by field. Lists follow the options `key`, `set` and `atomic` in `schema/options.proto`, which
+//! Maps merge by key and messages field by field. Lists follow the options `item_key`, `merge_set` and `atomic` in `schema/options.proto`, which
 //! correspond to Kubernetes' `patchMergeKey`, `listType` and `structType`; a list without an option is replaced. A union is a message with
 //! a `oneof` or with a field marked `decides`. A manifest that changes a union replaces it entirely (Kubernetes' `retainKeys`), and a
 //! manifest that stops mentioning it removes it.
@@ -23,17 +23,17 @@ use proto::v1::object::Object as Any;
 use proto::v1::{Object, ObjectMeta};
 use sha2::{Digest, Sha256};
 
-use crate::schema::{self, facts, is_atomic};
+use crate::schema::{self, field_options, is_atomic};
 use crate::{default, object, same};
 
 /// The metadata fields that users write. The cluster owns the others, which are passed through for later validation.
-const META: [&str; 4] = ["labels", "annotations", "ownerReferences", "finalizers"];
+const USER_METADATA_FIELDS: [&str; 4] = ["labels", "annotations", "ownerReferences", "finalizers"];
 
 /// The last-applied records, which determine the fate of fields that a manifest omits.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Known<'a> {
+pub struct LastApplied<'a> {
     /// This manager's last apply, in the form that [`said`] returns.
-    pub said: Option<&'a Object>,
+    pub own: Option<&'a Object>,
     /// The last applies of the other managers.
     pub others: &'a [Object],
 }
@@ -41,41 +41,41 @@ pub struct Known<'a> {
 /// Merges the manifest `new` into `live`, without applying new defaults.
 ///
 /// `empty` lists the paths that the manifest explicitly sets to a zero value, which protobuf cannot distinguish from unset (see
-/// [`not_empty`]). Both objects must have the same kind, and the `stringData` of `new` must already be merged ([`default::string_data`]).
+/// [`invalid_empty_paths`]). Both objects must have the same kind, and the `stringData` of `new` must already be merged ([`default::string_data`]).
 /// The status and the cluster-owned metadata come from `new`.
-pub fn apply(live: &Object, new: &Object, empty: &BTreeSet<String>, known: Known<'_>) -> Object {
-    let implied = known.said.and_then(|said| implied(said, live));
+pub fn apply(live: &Object, new: &Object, empty: &BTreeSet<String>, last_applied: LastApplied<'_>) -> Object {
+    let implied = last_applied.own.and_then(|applied| with_defaults(applied, live));
     // Fast path: usually a single manager owns the whole object, so the manifest replaces it without a field-by-field merge.
-    if known.others.is_empty()
+    if last_applied.others.is_empty()
         && implied
             .as_ref()
-            .is_some_and(|implied| is_as_left(live, implied, new))
+            .is_some_and(|implied| is_unchanged_since_apply(live, implied, new))
     {
         let mut merged = new.clone();
         object::set_type_meta(&mut merged);
         return merged;
     }
-    by_fields(live, new, empty, known, implied.as_ref())
+    merge_by_fields(live, new, empty, last_applied, implied.as_ref())
 }
 
 /// Returns a last-applied record with its defaults applied.
-fn implied(said: &Object, live: &Object) -> Option<Object> {
-    object::try_kind(said)?;
-    let mut implied = said.clone();
+fn with_defaults(applied: &Object, live: &Object) -> Option<Object> {
+    object::try_kind(applied)?;
+    let mut implied = applied.clone();
     // Some defaults depend on the namespace.
     object::meta_mut(&mut implied)
         .namespace
         .clone_from(&object::meta(live).namespace);
-    default::object(&mut implied);
+    default::apply_defaults(&mut implied);
     object::meta_mut(&mut implied).namespace.clear();
     Some(implied)
 }
 
 /// Whether the object is unchanged since the last apply. Data keys that `new` overwrites are ignored, which saves computing their digests.
 /// An object with finalizers never qualifies, because they keep their order regardless of the manifest.
-fn is_as_left(live: &Object, implied: &Object, new: &Object) -> bool {
+fn is_unchanged_since_apply(live: &Object, implied: &Object, new: &Object) -> bool {
     object::meta(live).finalizers.is_empty()
-        && remembered(without_data_of(new, live)) == without_data_of(new, implied)
+        && into_last_applied(without_data_of(new, live)) == without_data_of(new, implied)
 }
 
 /// Returns a copy of `object` without the data keys that `new` contains.
@@ -95,53 +95,65 @@ fn without_data_of(new: &Object, object: &Object) -> Object {
     object
 }
 
-fn by_fields(
+fn merge_by_fields(
     live: &Object,
     new: &Object,
     empty: &BTreeSet<String>,
-    known: Known<'_>,
+    last_applied: LastApplied<'_>,
     implied: Option<&Object>,
 ) -> Object {
-    let (Some(kind), Some(live), Some(new)) =
-        (object::try_kind(new), schema::inner(live), schema::inner(new))
-    else {
+    let (Some(kind), Some(live), Some(new)) = (
+        object::try_kind(new),
+        schema::object_to_dynamic(live),
+        schema::object_to_dynamic(new),
+    ) else {
         return new.clone();
     };
     if live.descriptor() != new.descriptor() {
-        return schema::typed(new, kind);
+        return schema::object_from_dynamic(new, kind);
     }
-    let said = known.said.and_then(schema::inner);
-    let implied = implied.and_then(schema::inner);
-    let others: Vec<DynamicMessage> = known.others.iter().filter_map(schema::inner).collect();
-    let before = Before {
-        said: said.as_ref(),
-        implied: implied.as_ref(),
+    let applied = last_applied.own.and_then(schema::object_to_dynamic);
+    let implied = implied.and_then(schema::object_to_dynamic);
+    let others: Vec<DynamicMessage> = last_applied
+        .others
+        .iter()
+        .filter_map(schema::object_to_dynamic)
+        .collect();
+    let before = AppliedValues {
+        own: applied.as_ref(),
+        defaulted: implied.as_ref(),
         others: others.iter().collect(),
     };
-    let merge = Merge { empty };
+    let merge = Merger { empty };
     let mut merged = DynamicMessage::new(live.descriptor());
     for field in live.descriptor().fields() {
         let value = match field.name() {
-            "apiVersion" | "kind" | "status" => held(&new, &field).cloned(),
-            "metadata" => merge.metadata(&field, &live, &new, &before),
-            name => merge.field(&field, held(&live, &field), held(&new, &field), &before, name),
+            "apiVersion" | "kind" | "status" => field_if_set(&new, &field).cloned(),
+            "metadata" => merge.merge_metadata(&field, &live, &new, &before),
+            name => merge.merge_field(
+                &field,
+                field_if_set(&live, &field),
+                field_if_set(&new, &field),
+                &before,
+                name,
+            ),
         };
         if let Some(value) = value {
             merged.set_field(&field, value);
         }
     }
-    schema::typed(merged, kind)
+    schema::object_from_dynamic(merged, kind)
 }
 
 /// Builds the last-applied record of a manifest. It omits cluster-owned fields and replaces data with digests, so that it is small and
 /// stores no second copy of a secret.
-pub fn said(new: &Object) -> Object {
-    remembered(new.clone())
+pub fn to_last_applied(new: &Object) -> Object {
+    into_last_applied(new.clone())
 }
 
-fn remembered(mut said: Object) -> Object {
-    object::clear_status(&mut said);
-    let meta = object::meta_mut(&mut said);
+fn into_last_applied(mut applied: Object) -> Object {
+    object::clear_status(&mut applied);
+    let meta = object::meta_mut(&mut applied);
     *meta = ObjectMeta {
         labels: std::mem::take(&mut meta.labels),
         annotations: std::mem::take(&mut meta.annotations),
@@ -149,7 +161,7 @@ fn remembered(mut said: Object) -> Object {
         finalizers: std::mem::take(&mut meta.finalizers),
         ..ObjectMeta::default()
     };
-    match &mut said.object {
+    match &mut applied.object {
         Some(Any::ConfigMap(map)) => {
             for text in map.data.values_mut() {
                 *text = digest_text(text);
@@ -165,22 +177,22 @@ fn remembered(mut said: Object) -> Object {
         }
         _ => {}
     }
-    said
+    applied
 }
 
 /// Returns the entries of `paths` that do not name an unset field of the object. Only unset fields may be declared explicitly empty.
-pub fn not_empty<'a>(object: &Object, paths: &'a [String]) -> Vec<&'a str> {
+pub fn invalid_empty_paths<'a>(object: &Object, paths: &'a [String]) -> Vec<&'a str> {
     if paths.is_empty() {
         return Vec::new();
     }
-    let Some(root) = schema::inner(object) else {
+    let Some(root) = schema::object_to_dynamic(object) else {
         return Vec::new();
     };
     let paths = paths.iter().map(String::as_str);
-    paths.filter(|path| !is_empty(&root, path)).collect()
+    paths.filter(|path| !is_unset_field(&root, path)).collect()
 }
 
-fn is_empty(root: &DynamicMessage, path: &str) -> bool {
+fn is_unset_field(root: &DynamicMessage, path: &str) -> bool {
     let mut message = root;
     let mut steps = path.split('.').peekable();
     while let Some(step) = steps.next() {
@@ -197,7 +209,7 @@ fn is_empty(root: &DynamicMessage, path: &str) -> bool {
         if steps.peek().is_none() {
             return index.is_none() && !message.has_field(&field);
         }
-        let below = match (held(message, &field), index) {
+        let below = match (field_if_set(message, &field), index) {
             (Some(Value::List(items)), Some(index)) => items.get(index),
             (value, None) => value,
             _ => None,
@@ -224,53 +236,59 @@ fn digest_text(text: &str) -> String {
 }
 
 /// The last-applied values at one path of the object.
-struct Before<'a> {
-    said: Option<&'a DynamicMessage>,
+struct AppliedValues<'a> {
+    own: Option<&'a DynamicMessage>,
     /// `said` with its defaults applied.
-    implied: Option<&'a DynamicMessage>,
+    defaulted: Option<&'a DynamicMessage>,
     others: Vec<&'a DynamicMessage>,
 }
 
-impl<'a> Before<'a> {
+impl<'a> AppliedValues<'a> {
     /// Descends into the same child of each record.
-    fn below(&self, step: impl Fn(&'a DynamicMessage) -> Option<&'a DynamicMessage>) -> Before<'a> {
-        Before {
-            said: self.said.and_then(&step),
-            implied: self.implied.and_then(&step),
+    fn descend(&self, step: impl Fn(&'a DynamicMessage) -> Option<&'a DynamicMessage>) -> AppliedValues<'a> {
+        AppliedValues {
+            own: self.own.and_then(&step),
+            defaulted: self.defaulted.and_then(&step),
             others: self.others.iter().filter_map(|other| step(other)).collect(),
         }
     }
 
     /// Whether only this manager owns the live value: its last apply produced it, and no other manager applied the same value.
-    fn is_ours(&self, same: impl Fn(&DynamicMessage) -> bool) -> bool {
-        self.implied.is_some_and(&same) && !self.others.iter().any(|other| same(other))
+    fn is_solely_owned(&self, same: impl Fn(&DynamicMessage) -> bool) -> bool {
+        self.defaulted.is_some_and(&same) && !self.others.iter().any(|other| same(other))
     }
 }
 
-struct Merge<'a> {
+struct Merger<'a> {
     empty: &'a BTreeSet<String>,
 }
 
-impl Merge<'_> {
-    fn metadata(
+impl Merger<'_> {
+    fn merge_metadata(
         &self,
         field: &FieldDescriptor,
         live: &DynamicMessage,
         new: &DynamicMessage,
-        before: &Before<'_>,
+        before: &AppliedValues<'_>,
     ) -> Option<Value> {
         let none = DynamicMessage::new(field.kind().as_message()?.clone());
-        let live = inner(live, field).unwrap_or(&none);
-        let new = inner(new, field).unwrap_or(&none);
-        let before = before.below(|message| inner(message, field));
+        let live = nested_message(live, field).unwrap_or(&none);
+        let new = nested_message(new, field).unwrap_or(&none);
+        let before = before.descend(|message| nested_message(message, field));
         let mut merged = new.clone();
         for field in new
             .descriptor()
             .fields()
-            .filter(|field| META.contains(&field.name()))
+            .filter(|field| USER_METADATA_FIELDS.contains(&field.name()))
         {
             let path = format!("metadata.{}", field.name());
-            match self.field(&field, held(live, &field), held(new, &field), &before, &path) {
+            match self.merge_field(
+                &field,
+                field_if_set(live, &field),
+                field_if_set(new, &field),
+                &before,
+                &path,
+            ) {
                 Some(value) => merged.set_field(&field, value),
                 None => merged.clear_field(&field),
             }
@@ -278,30 +296,32 @@ impl Merge<'_> {
         Some(Value::Message(merged))
     }
 
-    fn message(
+    fn merge_message(
         &self,
         live: &DynamicMessage,
         new: Option<&DynamicMessage>,
-        before: &Before<'_>,
+        before: &AppliedValues<'_>,
         path: &str,
     ) -> DynamicMessage {
         let mut merged = DynamicMessage::new(live.descriptor());
         for field in live.descriptor().fields() {
             let path = format!("{path}.{}", field.name());
-            let says = new.and_then(|new| held(new, &field));
-            if let Some(value) = self.field(&field, held(live, &field), says, before, &path) {
+            let specified = new.and_then(|new| field_if_set(new, &field));
+            if let Some(value) =
+                self.merge_field(&field, field_if_set(live, &field), specified, before, &path)
+            {
                 merged.set_field(&field, value);
             }
         }
         merged
     }
 
-    fn field(
+    fn merge_field(
         &self,
         field: &FieldDescriptor,
         live: Option<&Value>,
         new: Option<&Value>,
-        before: &Before<'_>,
+        before: &AppliedValues<'_>,
         path: &str,
     ) -> Option<Value> {
         if new.is_none() && self.empty.contains(path) {
@@ -309,39 +329,39 @@ impl Merge<'_> {
         }
         let Some(live) = live else { return new.cloned() };
         match (live, new) {
-            (live, new) if is_atomic(field) => whole(field, live, new, before),
-            (Value::Map(live), new) => map(field, live, new.and_then(Value::as_map), before),
+            (live, new) if is_atomic(field) => merge_atomic(field, live, new, before),
+            (Value::Map(live), new) => merge_map(field, live, new.and_then(Value::as_map), before),
             (Value::Message(live), new) => {
                 let new = new.and_then(Value::as_message);
-                let before = before.below(|message| inner(message, field));
-                self.nested(live, new, &before, path)
+                let before = before.descend(|message| nested_message(message, field));
+                self.merge_nested(live, new, &before, path)
             }
-            (Value::List(live), new) if keys(field).is_some() => {
-                self.list(field, live, new.and_then(Value::as_list), before, path)
+            (Value::List(live), new) if merge_keys(field).is_some() => {
+                self.merge_keyed_list(field, live, new.and_then(Value::as_list), before, path)
             }
-            (Value::List(live), new) if facts(field).set => set(
+            (Value::List(live), new) if field_options(field).set => merge_set(
                 field,
                 live,
                 new.and_then(Value::as_list).unwrap_or_default(),
                 before,
             ),
-            (live, new) => whole(field, live, new, before),
+            (live, new) => merge_atomic(field, live, new, before),
         }
     }
 
-    fn nested(
+    fn merge_nested(
         &self,
         live: &DynamicMessage,
         new: Option<&DynamicMessage>,
-        before: &Before<'_>,
+        before: &AppliedValues<'_>,
         path: &str,
     ) -> Option<Value> {
         let merged = match new {
-            Some(new) => self.mentioned(live, new, before, path),
-            None if before.said.is_some() && is_union(live) && before.others.is_empty() => return None,
+            Some(new) => self.merge_specified(live, new, before, path),
+            None if before.own.is_some() && is_union(live) && before.others.is_empty() => return None,
             None => {
-                let rest = self.message(live, None, before, path);
-                let was = live.fields().next().is_some() || before.is_ours(|_| true);
+                let rest = self.merge_message(live, None, before, path);
+                let was = live.fields().next().is_some() || before.is_solely_owned(|_| true);
                 if was && rest.fields().next().is_none() {
                     return None;
                 }
@@ -351,32 +371,33 @@ impl Merge<'_> {
         Some(Value::Message(merged))
     }
 
-    fn mentioned(
+    fn merge_specified(
         &self,
         live: &DynamicMessage,
         new: &DynamicMessage,
-        before: &Before<'_>,
+        before: &AppliedValues<'_>,
         path: &str,
     ) -> DynamicMessage {
-        if is_union(live) && !covers(live, new) {
+        if is_union(live) && !contains_all(live, new) {
             return new.clone();
         }
-        self.message(live, Some(new), before, path)
+        self.merge_message(live, Some(new), before, path)
     }
 
     /// Merges a list with merge keys. Items follow the manifest's order, and items from other writers keep their positions among them.
-    fn list(
+    fn merge_keyed_list(
         &self,
         field: &FieldDescriptor,
         live: &[Value],
         new: Option<&[Value]>,
-        before: &Before<'_>,
+        before: &AppliedValues<'_>,
         path: &str,
     ) -> Option<Value> {
-        let (Some(there), Some(wanted)) = (keyed(field, live), keyed(field, new.unwrap_or_default())) else {
+        let (Some(there), Some(wanted)) = (with_keys(field, live), with_keys(field, new.unwrap_or_default()))
+        else {
             // Kubernetes allows duplicate keys, such as environment variables with one name (the last wins). Treat such a list as atomic.
             let all = Value::List(live.to_vec());
-            return whole(
+            return merge_atomic(
                 field,
                 &all,
                 new.map(|new| Value::List(new.to_vec())).as_ref(),
@@ -385,10 +406,10 @@ impl Merge<'_> {
         };
         let (places, wanted_places) = (positions(&there), positions(&wanted));
         let by_key = |message| items_by_key(message, field);
-        let (said, implied) = (before.said.map(by_key), before.implied.map(by_key));
+        let (applied, implied) = (before.own.map(by_key), before.defaulted.map(by_key));
         let others: Vec<_> = before.others.iter().copied().map(by_key).collect();
         let stays = there.iter().enumerate().filter(|(_, (key, _))| {
-            let ours = said.as_ref().is_some_and(|said| said.contains_key(key));
+            let ours = applied.as_ref().is_some_and(|applied| applied.contains_key(key));
             let theirs = others.iter().any(|other| other.contains_key(key));
             !wanted_places.contains_key(key.as_str()) && (!ours || theirs)
         });
@@ -404,15 +425,15 @@ impl Merge<'_> {
             let message = match place.and_then(|place| there.get(place)) {
                 None => (*new).clone(),
                 Some((_, live)) => {
-                    let before = Before {
-                        said: said.as_ref().and_then(|items| items.get(key).copied()),
-                        implied: implied.as_ref().and_then(|items| items.get(key).copied()),
+                    let before = AppliedValues {
+                        own: applied.as_ref().and_then(|items| items.get(key).copied()),
+                        defaulted: implied.as_ref().and_then(|items| items.get(key).copied()),
                         others: others
                             .iter()
                             .filter_map(|items| items.get(key).copied())
                             .collect(),
                     };
-                    self.mentioned(live, new, &before, &format!("{path}[{index}]"))
+                    self.merge_specified(live, new, &before, &format!("{path}[{index}]"))
                 }
             };
             merged.push(Value::Message(message));
@@ -423,11 +444,17 @@ impl Merge<'_> {
 }
 
 /// Merges an atomic value.
-fn whole(field: &FieldDescriptor, live: &Value, new: Option<&Value>, before: &Before<'_>) -> Option<Value> {
+fn merge_atomic(
+    field: &FieldDescriptor,
+    live: &Value,
+    new: Option<&Value>,
+    before: &AppliedValues<'_>,
+) -> Option<Value> {
     match new {
         Some(new) => Some(new.clone()),
-        None if before
-            .is_ours(|said| held(said, field).is_some_and(|said| same::values(field, said, live))) =>
+        None if before.is_solely_owned(|applied| {
+            field_if_set(applied, field).is_some_and(|applied| same::values_equal(field, applied, live))
+        }) =>
         {
             None
         }
@@ -436,22 +463,27 @@ fn whole(field: &FieldDescriptor, live: &Value, new: Option<&Value>, before: &Be
 }
 
 /// Merges a list as a set. Values from other writers keep their positions.
-fn set(field: &FieldDescriptor, live: &[Value], new: &[Value], before: &Before<'_>) -> Option<Value> {
-    let has = |said: &DynamicMessage, word: &Value| {
-        let said = held(said, field).and_then(Value::as_list);
-        said.is_some_and(|said| said.contains(word))
+fn merge_set(
+    field: &FieldDescriptor,
+    live: &[Value],
+    new: &[Value],
+    before: &AppliedValues<'_>,
+) -> Option<Value> {
+    let has = |applied: &DynamicMessage, item: &Value| {
+        let applied = field_if_set(applied, field).and_then(Value::as_list);
+        applied.is_some_and(|applied| applied.contains(item))
     };
-    let stays = |word: &&Value| new.contains(word) || !before.is_ours(|said| has(said, word));
-    let added = new.iter().filter(|word| !live.contains(word));
+    let stays = |item: &&Value| new.contains(item) || !before.is_solely_owned(|applied| has(applied, item));
+    let added = new.iter().filter(|item| !live.contains(item));
     let merged: Vec<Value> = live.iter().filter(stays).chain(added).cloned().collect();
     (!merged.is_empty()).then_some(Value::List(merged))
 }
 
-fn map(
+fn merge_map(
     field: &FieldDescriptor,
     live: &HashMap<MapKey, Value>,
     new: Option<&HashMap<MapKey, Value>>,
-    before: &Before<'_>,
+    before: &AppliedValues<'_>,
 ) -> Option<Value> {
     let digested = is_digested(field);
     let mut merged = new.cloned().unwrap_or_default();
@@ -459,17 +491,17 @@ fn map(
         if merged.contains_key(key) {
             continue;
         }
-        let as_said = match (digested, value) {
+        let as_recorded = match (digested, value) {
             (true, Value::String(text)) => Cow::Owned(Value::String(digest_text(text))),
             (true, Value::Bytes(bytes)) => Cow::Owned(Value::Bytes(digest(bytes).into())),
             _ => Cow::Borrowed(value),
         };
-        let same = |said: &DynamicMessage| {
-            let said = held(said, field).and_then(Value::as_map);
-            let said = said.and_then(|said| said.get(key));
-            said.is_some_and(|said| same::values(field, said, &as_said))
+        let same = |applied: &DynamicMessage| {
+            let applied = field_if_set(applied, field).and_then(Value::as_map);
+            let applied = applied.and_then(|applied| applied.get(key));
+            applied.is_some_and(|applied| same::values_equal(field, applied, &as_recorded))
         };
-        if !before.is_ours(same) {
+        if !before.is_solely_owned(same) {
             merged.insert(key.clone(), value.clone());
         }
     }
@@ -477,29 +509,33 @@ fn map(
 }
 
 /// Whether every value that `new` sets is already in `live`.
-fn covers(live: &DynamicMessage, new: &DynamicMessage) -> bool {
-    new.fields().all(|(field, new)| match (held(live, &field), new) {
-        (Some(live), new) if is_atomic(&field) => same::values(&field, live, new),
-        (Some(Value::Map(live)), Value::Map(new)) => {
-            let same = |(key, new)| live.get(key).is_some_and(|live| same::values(&field, live, new));
-            new.iter().all(same)
-        }
-        (Some(Value::Message(live)), Value::Message(new)) => covers(live, new),
-        (Some(live), new) => same::values(&field, live, new),
-        (None, _) => false,
-    })
+fn contains_all(live: &DynamicMessage, new: &DynamicMessage) -> bool {
+    new.fields()
+        .all(|(field, new)| match (field_if_set(live, &field), new) {
+            (Some(live), new) if is_atomic(&field) => same::values_equal(&field, live, new),
+            (Some(Value::Map(live)), Value::Map(new)) => {
+                let same = |(key, new)| {
+                    live.get(key)
+                        .is_some_and(|live| same::values_equal(&field, live, new))
+                };
+                new.iter().all(same)
+            }
+            (Some(Value::Message(live)), Value::Message(new)) => contains_all(live, new),
+            (Some(live), new) => same::values_equal(&field, live, new),
+            (None, _) => false,
+        })
 }
 
 /// Returns the field's value if it is set.
-pub(crate) fn held<'a>(message: &'a DynamicMessage, field: &FieldDescriptor) -> Option<&'a Value> {
+pub(crate) fn field_if_set<'a>(message: &'a DynamicMessage, field: &FieldDescriptor) -> Option<&'a Value> {
     match message.has_field(field).then(|| message.get_field(field))? {
         Cow::Borrowed(value) => Some(value),
         Cow::Owned(_) => None,
     }
 }
 
-fn inner<'a>(message: &'a DynamicMessage, field: &FieldDescriptor) -> Option<&'a DynamicMessage> {
-    held(message, field)?.as_message()
+fn nested_message<'a>(message: &'a DynamicMessage, field: &FieldDescriptor) -> Option<&'a DynamicMessage> {
+    field_if_set(message, field)?.as_message()
 }
 
 /// Returns the items of a list by their keys. Of several items with one key, the first counts.
@@ -507,33 +543,35 @@ fn items_by_key<'a>(
     message: &'a DynamicMessage,
     field: &FieldDescriptor,
 ) -> HashMap<String, &'a DynamicMessage> {
-    let keys = keys(field).unwrap_or_default();
-    let items = held(message, field).and_then(Value::as_list).unwrap_or_default();
+    let keys = merge_keys(field).unwrap_or_default();
+    let items = field_if_set(message, field)
+        .and_then(Value::as_list)
+        .unwrap_or_default();
     let items = items.iter().rev().filter_map(Value::as_message);
-    items.map(|item| (key(item, keys), item)).collect()
+    items.map(|item| (item_key(item, keys), item)).collect()
 }
 
-/// Returns the position of each key in the result of [`keyed`].
+/// Returns the position of each key in the result of [`with_keys`].
 pub(crate) fn positions<'a>(items: &'a [(String, &DynamicMessage)]) -> HashMap<&'a str, usize> {
     items.iter().map(|(key, _)| key.as_str()).zip(0..).collect()
 }
 
 /// Returns the merge keys of a list.
-pub(crate) fn keys(field: &FieldDescriptor) -> Option<&'static [&'static str]> {
-    let keys = facts(field).keys;
+pub(crate) fn merge_keys(field: &FieldDescriptor) -> Option<&'static [&'static str]> {
+    let keys = field_options(field).keys;
     (!keys.is_empty()).then_some(keys)
 }
 
 /// Pairs each item with its key. Returns `None` if the list has no merge keys or has a duplicate key.
-pub(crate) fn keyed<'a>(
+pub(crate) fn with_keys<'a>(
     field: &FieldDescriptor,
     items: &'a [Value],
 ) -> Option<Vec<(String, &'a DynamicMessage)>> {
-    let keys = keys(field)?;
+    let keys = merge_keys(field)?;
     let mut seen = BTreeSet::new();
     let mut all = Vec::with_capacity(items.len());
     for item in items.iter().filter_map(Value::as_message) {
-        let key = key(item, keys);
+        let key = item_key(item, keys);
         if !seen.insert(key.clone()) {
             return None;
         }
@@ -542,7 +580,7 @@ pub(crate) fn keyed<'a>(
     Some(all)
 }
 
-fn key(item: &DynamicMessage, keys: &[&str]) -> String {
+fn item_key(item: &DynamicMessage, keys: &[&str]) -> String {
     let part = |&name: &&str| {
         let value = item.get_field_by_name(name);
         match value.as_deref() {
@@ -556,7 +594,7 @@ fn key(item: &DynamicMessage, keys: &[&str]) -> String {
 }
 
 fn is_union(message: &DynamicMessage) -> bool {
-    schema::Outline::of(message.descriptor().full_name()).is_union
+    schema::MessageInfo::get(message.descriptor().full_name()).is_union
 }
 
 /// Whether [`said`] replaces this map's values with digests.

@@ -4,7 +4,7 @@ use super::*;
 use crate::read;
 
 /// Several revisions of one object for each kind.
-const FORMS: [(&str, &[&str]); 4] = [
+const REVISIONS: [(&str, &[&str]); 4] = [
     (
         "apiVersion: v1\nkind: ConfigMap",
         &[
@@ -38,8 +38,8 @@ const FORMS: [(&str, &[&str]); 4] = [
 ];
 
 #[test]
-fn an_object_that_is_one_managers_alone_becomes_what_merging_its_fields_gives() {
-    for (kind, forms) in FORMS {
+fn fast_path_equals_field_by_field_merge() {
+    for (kind, forms) in REVISIONS {
         let metas = ["{name: a}", "{name: a, labels: {a: b}, annotations: {c: d}}"];
         let texts = metas.iter().flat_map(|meta| {
             forms
@@ -51,24 +51,24 @@ fn an_object_that_is_one_managers_alone_becomes_what_merging_its_fields_gives() 
                 .unwrap()
                 .remove(0)
                 .object;
-            default::string_data(&mut object);
+            default::merge_string_data(&mut object);
             object
         };
         let objects: Vec<Object> = texts.map(object).collect();
         for first in &objects {
-            let (before, mut live) = (said(first), first.clone());
-            default::object(&mut live);
-            let implied = implied(&before, &live).unwrap();
-            let known = Known {
-                said: Some(&before),
+            let (before, mut live) = (to_last_applied(first), first.clone());
+            default::apply_defaults(&mut live);
+            let implied = with_defaults(&before, &live).unwrap();
+            let known = LastApplied {
+                own: Some(&before),
                 others: &[],
             };
             for new in &objects {
-                assert!(is_as_left(&live, &implied, new), "{live:?}");
+                assert!(is_unchanged_since_apply(&live, &implied, new), "{live:?}");
                 // The results must also match if the live object was changed outside of apply.
                 for mut live in objects.iter().cloned() {
-                    default::object(&mut live);
-                    let long = by_fields(&live, new, &BTreeSet::new(), known, Some(&implied));
+                    default::apply_defaults(&mut live);
+                    let long = merge_by_fields(&live, new, &BTreeSet::new(), known, Some(&implied));
                     assert_eq!(apply(&live, new, &BTreeSet::new(), known), long);
                 }
             }

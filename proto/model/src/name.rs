@@ -2,11 +2,12 @@
 //! bytes.
 
 pub use cel::name::{
-    LABEL_MAX, NameResult, SUBDOMAIN_MAX, dns1123_label, dns1123_subdomain, label_key, label_value,
+    LABEL_MAX, NameResult, SUBDOMAIN_MAX, validate_dns1123_label, validate_dns1123_subdomain,
+    validate_label_key, validate_label_value,
 };
-use cel::name::{edge, within};
+use cel::name::{is_lower_alphanumeric, validate_length};
 
-use crate::text::shown;
+use crate::text::excerpt;
 
 /// Maximum prefix length of a generated name. The prefix and suffix together must fit in a DNS label.
 pub const GENERATED_PREFIX_MAX: usize = LABEL_MAX - SUFFIX_LEN;
@@ -16,19 +17,19 @@ pub const SUFFIX_LEN: usize = 5;
 const SUFFIX_ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
 
 /// Validates a URL path segment such as `system:node`, the format of role and binding names.
-pub fn path_segment(text: &str) -> NameResult {
-    within(text, SUBDOMAIN_MAX)?;
+pub fn validate_path_segment(text: &str) -> NameResult {
+    validate_length(text, SUBDOMAIN_MAX)?;
     if text == "." || text == ".." || text.contains(['/', '%']) || text.chars().any(char::is_control) {
         return Err(format!(
             "`{}` must not be `.` or `..`, nor have `/`, `%` or control characters in it",
-            shown(text)
+            excerpt(text)
         ));
     }
     Ok(())
 }
 
 /// Validates an environment variable name. Kubernetes 1.34 allows any printable ASCII character except `=`.
-pub fn env(text: &str) -> NameResult {
+pub fn validate_env_name(text: &str) -> NameResult {
     if text.is_empty() {
         return Err("must not be empty".to_owned());
     }
@@ -40,19 +41,21 @@ pub fn env(text: &str) -> NameResult {
     }
     Err(format!(
         "`{}` is not a valid variable name: printable ASCII without `=`",
-        shown(text)
+        excerpt(text)
     ))
 }
 
 /// Validates a port name (an IANA service name): at most 15 lower-case letters, digits and non-adjacent hyphens, with at least
 /// one letter.
-pub fn port(text: &str) -> NameResult {
+pub fn validate_port_name(text: &str) -> NameResult {
     let bytes = text.as_bytes();
     let ok = !bytes.is_empty()
         && bytes.len() <= 15
-        && bytes.iter().all(|byte| edge(*byte) || *byte == b'-')
-        && edge(bytes[0])
-        && edge(bytes[bytes.len() - 1])
+        && bytes
+            .iter()
+            .all(|byte| is_lower_alphanumeric(*byte) || *byte == b'-')
+        && is_lower_alphanumeric(bytes[0])
+        && is_lower_alphanumeric(bytes[bytes.len() - 1])
         && bytes.iter().any(u8::is_ascii_lowercase)
         && !text.contains("--");
     if ok {
@@ -60,26 +63,26 @@ pub fn port(text: &str) -> NameResult {
     }
     Err(format!(
         "`{}` is not a valid port name: at most 15 lower case letters, digits and single `-`, at least one letter",
-        shown(text)
+        excerpt(text)
     ))
 }
 
 /// Validates a ConfigMap key, which must be usable as a file name.
-pub fn config_key(text: &str) -> NameResult {
-    within(text, SUBDOMAIN_MAX)?;
+pub fn validate_config_key(text: &str) -> NameResult {
+    validate_length(text, SUBDOMAIN_MAX)?;
     if !text
         .bytes()
         .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
     {
         return Err(format!(
             "`{}` may have letters, digits, `-`, `_` and `.` only",
-            shown(text)
+            excerpt(text)
         ));
     }
     if text == "." || text.starts_with("..") {
         return Err(format!(
             "must not be `.` or begin with `..`, is `{}`",
-            shown(text)
+            excerpt(text)
         ));
     }
     Ok(())
@@ -136,46 +139,49 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_judged_as_kubernetes_judges_them() {
+    fn name_validation_matches_kubernetes() {
         for name in ["web", "a", "0", "web-1", "a--b"] {
-            assert_eq!(dns1123_label(name), Ok(()), "{name}");
+            assert_eq!(validate_dns1123_label(name), Ok(()), "{name}");
         }
         for name in ["", "Web", "-a", "a-", "a.b", "a_b", "\u{e9}", &"a".repeat(64)] {
-            assert!(dns1123_label(name).is_err(), "{name}");
+            assert!(validate_dns1123_label(name).is_err(), "{name}");
         }
-        assert_eq!(dns1123_subdomain("a.b-c.d"), Ok(()));
-        assert!(dns1123_subdomain("a..b").is_err());
-        assert_eq!(label_key("app.kubernetes.io/name"), Ok(()));
-        assert!(label_key("a/b/c").is_err());
-        assert!(label_key("/b").is_err());
-        assert_eq!(label_value("v1.2_3"), Ok(()));
-        assert!(label_value("a b").is_err());
-        assert_eq!(port("http"), Ok(()));
-        assert!(port("80").is_err());
-        assert!(port("a--b").is_err());
-        assert!(env("A=B").is_err());
-        assert_eq!(env("my.var"), Ok(()));
-        assert!(config_key("..data").is_err());
-        assert_eq!(path_segment("system:node"), Ok(()));
+        assert_eq!(validate_dns1123_subdomain("a.b-c.d"), Ok(()));
+        assert!(validate_dns1123_subdomain("a..b").is_err());
+        assert_eq!(validate_label_key("app.kubernetes.io/name"), Ok(()));
+        assert!(validate_label_key("a/b/c").is_err());
+        assert!(validate_label_key("/b").is_err());
+        assert_eq!(validate_label_value("v1.2_3"), Ok(()));
+        assert!(validate_label_value("a b").is_err());
+        assert_eq!(validate_port_name("http"), Ok(()));
+        assert!(validate_port_name("80").is_err());
+        assert!(validate_port_name("a--b").is_err());
+        assert!(validate_env_name("A=B").is_err());
+        assert_eq!(validate_env_name("my.var"), Ok(()));
+        assert!(validate_config_key("..data").is_err());
+        assert_eq!(validate_path_segment("system:node"), Ok(()));
         for name in ["", ".", "..", "a/b", "a%b", "a\n", &"a".repeat(254)] {
-            assert!(path_segment(name).is_err(), "{name}");
+            assert!(validate_path_segment(name).is_err(), "{name}");
         }
     }
 
     #[test]
-    fn a_bad_name_comes_with_a_good_one() {
+    fn invalid_name_error_suggests_a_valid_name() {
         assert!(
-            dns1123_label("My_App")
+            validate_dns1123_label("My_App")
                 .unwrap_err()
                 .ends_with("; for example `my-app`")
         );
     }
 
     #[test]
-    fn made_names_are_valid() {
+    fn generated_names_are_valid() {
         assert!(is_uid(&uid([255; 16])));
         for byte in 0..=255 {
-            assert_eq!(dns1123_label(&generate(&"x".repeat(80), [byte; 5])), Ok(()));
+            assert_eq!(
+                validate_dns1123_label(&generate(&"x".repeat(80), [byte; 5])),
+                Ok(())
+            );
         }
     }
 }

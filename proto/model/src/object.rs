@@ -7,7 +7,7 @@ use proto::state::v1::Key;
 use proto::v1::{Condition, Object, ObjectMeta};
 
 use crate::kinds::each;
-use crate::rules::{Cell, Pods, Progress, Rules, Status};
+use crate::rules::{Cell, KindRules, Progress, Status, WorkloadFields};
 use crate::{Kind, custom};
 
 /// Kubernetes' finalizer for an owner that is deleted after its dependents.
@@ -108,11 +108,11 @@ pub fn set_type_meta(object: &mut Object) {
 /// Returns the key under which the object is stored.
 pub fn key(object: &Object) -> Key {
     let meta = meta(object);
-    key_of(kind(object), &meta.namespace, &meta.name)
+    make_key(kind(object), &meta.namespace, &meta.name)
 }
 
 /// Builds a key from its parts.
-pub fn key_of(kind: Kind, namespace: &str, name: &str) -> Key {
+pub fn make_key(kind: Kind, namespace: &str, name: &str) -> Key {
     Key {
         kind: kind.as_str().to_owned(),
         namespace: if kind.namespaced() {
@@ -125,9 +125,9 @@ pub fn key_of(kind: Kind, namespace: &str, name: &str) -> Key {
 }
 
 /// Returns an object in which only the key fields are set.
-pub fn named(kind: Kind, namespace: &str, name: &str) -> Object {
+pub fn with_key(kind: Kind, namespace: &str, name: &str) -> Object {
     let mut object = kind.empty();
-    let key = key_of(kind, namespace, name);
+    let key = make_key(kind, namespace, name);
     let meta = meta_mut(&mut object);
     (meta.namespace, meta.name) = (key.namespace, key.name);
     object
@@ -136,17 +136,17 @@ pub fn named(kind: Kind, namespace: &str, name: &str) -> Object {
 /// Formats the name for tables and messages: `pod/web`, or `widgets.example.com/one` for a custom resource.
 pub fn display(object: &Object) -> String {
     if kind(object).is_custom() {
-        let (definition, own) = custom::split(&meta(object).name);
+        let (definition, own) = custom::split_name(&meta(object).name);
         return format!("{definition}/{own}");
     }
     format!("{}/{}", kind(object).singular(), meta(object).name)
 }
 
-/// Returns the object's table row. The row of an empty object ([`named`]) provides the headings. `now` is in seconds since the
+/// Returns the object's table row. The row of an empty object ([`with_key`]) provides the headings. `now` is in seconds since the
 /// Unix epoch.
-pub fn row(object: &Object, now: i64) -> Vec<Cell> {
+pub fn table_row(object: &Object, now: i64) -> Vec<Cell> {
     let any = object.object.as_ref();
-    any.map_or_else(Vec::new, |any| each!(any, inner => inner.row(now)))
+    any.map_or_else(Vec::new, |any| each!(any, inner => inner.table_row(now)))
 }
 
 /// Returns the object's progress towards its desired state. `now` is in seconds since the Unix epoch.
@@ -156,19 +156,19 @@ pub fn progress(object: &Object, now: i64) -> Progress {
 }
 
 /// Returns the pod template and related fields of a workload, or `None` if the kind creates no pods.
-pub fn pods(object: &mut Object) -> Option<Pods<'_>> {
-    each!(object.object.as_mut()?, inner => inner.pods())
+pub fn workload_mut(object: &mut Object) -> Option<WorkloadFields<'_>> {
+    each!(object.object.as_mut()?, inner => inner.workload_mut())
 }
 
 /// Borrows the content of `other` if it has the same type as the first argument.
-pub(crate) fn like<'a, T: Typed>(_: &T, other: &'a Object) -> Option<&'a T> {
+pub(crate) fn downcast_like<'a, T: Typed>(_: &T, other: &'a Object) -> Option<&'a T> {
     T::of(other)
 }
 
 /// Whether both objects have the same spec. A different spec means a new generation. Only kinds with a status track generations.
 pub fn spec_equal(a: &Object, b: &Object) -> bool {
     match &a.object {
-        Some(any) => each!(any, a => like(a, b).is_some_and(|b| a.spec_equal(b))),
+        Some(any) => each!(any, a => downcast_like(a, b).is_some_and(|b| a.spec_equal(b))),
         None => false,
     }
 }
@@ -176,7 +176,7 @@ pub fn spec_equal(a: &Object, b: &Object) -> bool {
 /// Whether both objects have the same status.
 pub fn status_equal(a: &Object, b: &Object) -> bool {
     match &a.object {
-        Some(any) => each!(any, a => like(a, b).is_some_and(|b| a.status() == b.status())),
+        Some(any) => each!(any, a => downcast_like(a, b).is_some_and(|b| a.status() == b.status())),
         None => false,
     }
 }
@@ -200,10 +200,10 @@ pub fn clear_status(object: &mut Object) {
 }
 
 /// Sets the initial status, if the kind has a status.
-pub fn begin_status(object: &mut Object) {
+pub fn init_status(object: &mut Object) {
     fn begin<T: Typed>(inner: &mut T) {
         if let Some(status) = inner.status_mut() {
-            *status = Some(T::Status::first());
+            *status = Some(T::Status::initial());
         }
     }
     if let Some(any) = &mut object.object {
@@ -212,10 +212,10 @@ pub fn begin_status(object: &mut Object) {
 }
 
 /// Copies the status from another object of the same kind.
-pub fn take_status(object: &mut Object, from: &Object) {
+pub fn copy_status(object: &mut Object, from: &Object) {
     if let Some(any) = &mut object.object {
         each!(any, inner => {
-            let status = like(inner, from).map(|from| from.status().cloned());
+            let status = downcast_like(inner, from).map(|from| from.status().cloned());
             if let (Some(place), Some(status)) = (inner.status_mut(), status) {
                 *place = status;
             }

@@ -12,11 +12,11 @@ pub const CONTAINER: &str = "container";
 pub const PROCESS: &str = "process";
 
 /// Whether these annotations let a container keep running after one of its processes is OOM-killed.
-pub fn is_of_process(annotations: &BTreeMap<String, String>) -> bool {
+pub fn kills_only_process(annotations: &BTreeMap<String, String>) -> bool {
     annotations.get(ANNOTATION).is_some_and(|value| value == PROCESS)
 }
 
 /// Validates the annotation's value.
-pub(crate) fn check(value: &str) -> Result<(), String> {
+pub(crate) fn validate(value: &str) -> Result<(), String> {
     schema::one_of(value, &[CONTAINER, PROCESS])
 }

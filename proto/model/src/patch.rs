@@ -21,7 +21,7 @@ use crate::{Kind, object, schema, write};
 
 /// The type of a patch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Patch {
+pub enum PatchType {
     /// Kubernetes' strategic merge patch.
     Strategic,
     /// RFC 7396.
@@ -40,7 +40,7 @@ pub struct PatchError {
     pub message: String,
 }
 
-fn refuse<T>(path: &str, message: impl Into<String>) -> Result<T, PatchError> {
+fn patch_error<T>(path: &str, message: impl Into<String>) -> Result<T, PatchError> {
     Err(PatchError {
         path: path.to_owned(),
         message: message.into(),
@@ -48,31 +48,31 @@ fn refuse<T>(path: &str, message: impl Into<String>) -> Result<T, PatchError> {
 }
 
 /// Returns the patched object as JSON. The caller must parse and validate the result.
-pub fn patched(live: &Object, patch: &Value, how: Patch) -> Result<Value, PatchError> {
-    patched_json(write::json(live), object::try_kind(live), patch, how)
+pub fn apply_to_object(live: &Object, patch: &Value, patch_type: PatchType) -> Result<Value, PatchError> {
+    apply_to_json(write::json(live), object::try_kind(live), patch, patch_type)
 }
 
-/// Like [`patched`], for an object in the JSON form that the client saw.
-pub fn patched_json(
+/// Like [`apply_to_object`], for an object in the JSON form that the client saw.
+pub fn apply_to_json(
     mut document: Value,
     kind: Option<Kind>,
     patch: &Value,
-    how: Patch,
+    patch_type: PatchType,
 ) -> Result<Value, PatchError> {
-    match how {
-        Patch::Json => json::apply(&mut document, patch)?,
-        Patch::Merge | Patch::Strategic if !patch.is_object() => {
-            return refuse("", "must be a part of the object: {\"spec\": ...}");
+    match patch_type {
+        PatchType::Json => json::apply(&mut document, patch)?,
+        PatchType::Merge | PatchType::Strategic if !patch.is_object() => {
+            return patch_error("", "must be a part of the object: {\"spec\": ...}");
         }
-        Patch::Merge => json_patch::merge(&mut document, patch),
-        Patch::Strategic => {
-            let message = kind.and_then(|kind| schema::message(&kind.message()));
+        PatchType::Merge => json_patch::merge(&mut document, patch),
+        PatchType::Strategic => {
+            let message = kind.and_then(|kind| schema::message_descriptor(&kind.message_name()));
             strategic::apply(&mut document, patch, message.as_ref())?;
         }
     }
-    match JsonSize::of_value(&document).check() {
+    match JsonSize::from_value(&document).check() {
         Ok(()) => Ok(document),
-        Err(cause) => refuse("", format!("the result {cause}")),
+        Err(cause) => patch_error("", format!("the result {cause}")),
     }
 }
 
@@ -88,9 +88,9 @@ mod tests {
         volumes: [{name: v, emptyDir: {}}]\n      containers:\n      - {name: main, image: 'web:1', args: [a, b], env: [{name: A, value: '1'}]}\n      \
         - {name: side, image: 'side:1'}\n";
 
-    fn web(how: Patch, patch: Value) -> Result<Value, PatchError> {
+    fn patch_deployment(patch_type: PatchType, patch: Value) -> Result<Value, PatchError> {
         let manifest = read::manifests("web", WEB.as_bytes()).unwrap().remove(0);
-        patched(&manifest.object, &patch, how)
+        apply_to_object(&manifest.object, &patch, patch_type)
     }
 
     fn pod(value: &Value) -> &Value {
@@ -107,7 +107,7 @@ mod tests {
                 { "name": "side", "$patch": "delete" },
             ] } } }
         });
-        let patched = web(Patch::Strategic, patch).unwrap();
+        let patched = patch_deployment(PatchType::Strategic, patch).unwrap();
         assert_eq!(patched["metadata"]["labels"], json!({ "c": "d" }));
         assert_eq!(patched["metadata"]["finalizers"], json!(["x/b", "x/a"]));
         assert_eq!(patched["spec"]["replicas"], 3);
@@ -130,23 +130,23 @@ mod tests {
         let at = |patch: Value| json!({ "spec": { "template": { "spec": patch } } });
         let replaced =
             at(json!({ "containers": [{ "$patch": "replace" }, { "name": "only", "image": "o:1" }] }));
-        let patched = web(Patch::Strategic, replaced).unwrap();
+        let patched = patch_deployment(PatchType::Strategic, replaced).unwrap();
         assert_eq!(
             pod(&patched)["containers"],
             json!([{ "name": "only", "image": "o:1" }])
         );
         let emptied = json!({ "metadata": { "labels": { "$patch": "replace", "x": "y" } } });
-        let patched = web(Patch::Strategic, emptied).unwrap();
+        let patched = patch_deployment(PatchType::Strategic, emptied).unwrap();
         assert_eq!(patched["metadata"]["labels"], json!({ "x": "y" }));
         let words = json!({ "metadata": { "$deleteFromPrimitiveList/finalizers": ["x/a"] } });
         assert_eq!(
-            web(Patch::Strategic, words).unwrap()["metadata"]["finalizers"],
+            patch_deployment(PatchType::Strategic, words).unwrap()["metadata"]["finalizers"],
             json!([])
         );
         let union = at(
             json!({ "volumes": [{ "name": "v", "$retainKeys": ["name", "configMap"], "configMap": { "name": "m" } }] }),
         );
-        let patched = web(Patch::Strategic, union).unwrap();
+        let patched = patch_deployment(PatchType::Strategic, union).unwrap();
         assert_eq!(
             pod(&patched)["volumes"][0],
             json!({ "name": "v", "configMap": { "name": "m" } })
@@ -155,7 +155,7 @@ mod tests {
 
     /// The patch that `kubectl apply` sends when an image changes and a container is added.
     #[test]
-    fn items_stand_in_the_order_that_a_patch_says() {
+    fn set_element_order_directive_orders_items() {
         let patch = json!({
             "metadata": { "$setElementOrder/finalizers": ["x/b", "x/a"], "finalizers": ["x/b"] },
             "spec": { "template": { "spec": {
@@ -163,7 +163,7 @@ mod tests {
                 "containers": [{ "name": "main", "image": "web:2" }, { "name": "new", "image": "new:1" }],
             } } }
         });
-        let patched = web(Patch::Strategic, patch.clone()).unwrap();
+        let patched = patch_deployment(PatchType::Strategic, patch.clone()).unwrap();
         let names = |patched: &Value| {
             let containers = pod(patched)["containers"].as_array().unwrap().clone();
             Vec::from_iter(
@@ -180,7 +180,10 @@ mod tests {
             "$setElementOrder/containers": [{ "name": "main" }],
             "containers": [{ "name": "main", "image": "web:3" }],
         } } } });
-        assert_eq!(names(&web(Patch::Strategic, some).unwrap()), ["main", "side"]);
+        assert_eq!(
+            names(&patch_deployment(PatchType::Strategic, some).unwrap()),
+            ["main", "side"]
+        );
     }
 
     /// Each order follows from `mergeSortedSlice` in Kubernetes' strategicpatch/patch.go. A scenario compares with kubectl's own merge.
@@ -200,7 +203,7 @@ mod tests {
             if let Some(order) = order {
                 patch["spec"]["$setElementOrder/initContainers"] = items(order);
             }
-            let result = patched_json(live, Some(Kind::Pod), &patch, Patch::Strategic).unwrap();
+            let result = apply_to_json(live, Some(Kind::Pod), &patch, PatchType::Strategic).unwrap();
             assert_eq!(result["spec"]["initContainers"], items(expected), "{patch}");
         }
     }
@@ -211,14 +214,14 @@ mod tests {
         let variables = Value::from_iter((0..100).map(variable));
         let live = json!({ "spec": { "containers": [{ "name": "a", "env": variables }] } });
         let patch = json!({ "spec": { "containers": vec![json!({ "name": "a", "env": [] }); 400] } });
-        let error = patched_json(live, Some(Kind::Pod), &patch, Patch::Strategic).unwrap_err();
+        let error = apply_to_json(live, Some(Kind::Pod), &patch, PatchType::Strategic).unwrap_err();
         assert!(error.message.contains("visits more than"), "{error}");
     }
 
     #[test]
-    fn the_two_standards_are_what_they_say() {
+    fn merge_and_json_patches_follow_their_rfcs() {
         let merge = json!({ "spec": { "replicas": null, "template": { "spec": { "containers": [{ "name": "x", "image": "y" }] } } } });
-        let patched = web(Patch::Merge, merge).unwrap();
+        let patched = patch_deployment(PatchType::Merge, merge).unwrap();
         assert_eq!(patched["spec"].get("replicas"), None);
         assert_eq!(pod(&patched)["containers"].as_array().unwrap().len(), 1);
         let steps = json!([
@@ -226,50 +229,52 @@ mod tests {
             { "op": "replace", "path": "/spec/template/spec/containers/1/image", "value": "side:2" },
             { "op": "remove", "path": "/metadata/labels/a" },
         ]);
-        let patched = web(Patch::Json, steps).unwrap();
+        let patched = patch_deployment(PatchType::Json, steps).unwrap();
         assert_eq!(pod(&patched)["containers"][1]["image"], "side:2");
     }
 
     #[test]
-    fn what_can_not_be_carried_out_says_where() {
+    fn invalid_patch_error_names_its_path() {
         let at = |patch: Value| json!({ "spec": { "template": { "spec": patch } } });
-        for (how, patch, words) in [
-            (Patch::Strategic, json!([]), "part of the object"),
-            (Patch::Merge, json!(1), "part of the object"),
-            (Patch::Json, json!({}), "RFC 6902"),
+        for (patch_type, patch, words) in [
+            (PatchType::Strategic, json!([]), "part of the object"),
+            (PatchType::Merge, json!(1), "part of the object"),
+            (PatchType::Json, json!({}), "RFC 6902"),
             (
-                Patch::Json,
+                PatchType::Json,
                 json!([{ "op": "test", "path": "/spec/replicas", "value": 9 }]),
                 "did not match",
             ),
             (
-                Patch::Json,
+                PatchType::Json,
                 json!([{ "op": "remove", "path": "/spec/nothing" }]),
                 "/0",
             ),
             (
-                Patch::Strategic,
+                PatchType::Strategic,
                 at(json!({ "containers": [{ "image": "x" }] })),
                 "spec.template.spec.containers[0].name: is missing",
             ),
             (
-                Patch::Strategic,
+                PatchType::Strategic,
                 json!({ "spec": { "$patch": "nope" } }),
                 "spec.$patch: must be",
             ),
-            (Patch::Strategic, json!({ "$nothing": [] }), "not supported"),
+            (PatchType::Strategic, json!({ "$nothing": [] }), "not supported"),
             (
-                Patch::Strategic,
+                PatchType::Strategic,
                 json!({ "spec": { "$setElementOrder/x": 1 } }),
                 "must be a list",
             ),
             (
-                Patch::Strategic,
+                PatchType::Strategic,
                 json!({ "spec": { "$retainKeys": 1 } }),
                 "must be a list",
             ),
         ] {
-            let error = web(how, patch.clone()).unwrap_err().to_string();
+            let error = patch_deployment(patch_type, patch.clone())
+                .unwrap_err()
+                .to_string();
             assert!(error.contains(words), "{patch}: {error}");
         }
     }

@@ -19,8 +19,8 @@ const DEPTH_MAX: usize = 50;
 
 /// The fields of all messages of a schema, by number.
 #[derive(Debug)]
-pub struct Shapes {
-    places: HashMap<String, usize>,
+pub struct WireSchema {
+    index_by_name: HashMap<String, usize>,
     messages: Vec<Vec<Option<Field>>>,
     /// The indexes of the messages `Object` and `Json`.
     object: Option<usize>,
@@ -29,16 +29,16 @@ pub struct Shapes {
 
 #[derive(Clone, Copy, Debug)]
 struct Field {
-    holds: Holds,
+    value_type: FieldType,
     /// The bit that detects a second occurrence of the field or its `oneof`; zero for a list. Fields can share a bit, which only sends a
     /// message to the slow check.
-    once: u128,
+    duplicate_bit: u128,
     /// The memory that each occurrence adds to the decoded message.
     heap_bytes: usize,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Holds {
+enum FieldType {
     Number,
     Text,
     Bytes,
@@ -46,9 +46,9 @@ enum Holds {
     Message(usize),
 }
 
-impl Shapes {
+impl WireSchema {
     /// Indexes Bulkhead's messages and the timestamp type.
-    pub fn of(pool: &DescriptorPool) -> Self {
+    pub fn from_pool(pool: &DescriptorPool) -> Self {
         let is_used = |message: &MessageDescriptor| {
             message.package_name().starts_with("bulkhead.") || message.name() == "Timestamp"
         };
@@ -58,67 +58,71 @@ impl Shapes {
         let mut sizes = StructSizes::default();
         let shape = |message: &MessageDescriptor| {
             let last = message.fields().map(|field| field.number()).max().unwrap_or(0);
-            let numbered =
-                (0..=last).map(|number| Field::of(&message.get_field(number)?, &places, &mut sizes));
+            let numbered = (0..=last)
+                .map(|number| Field::from_descriptor(&message.get_field(number)?, &places, &mut sizes));
             numbered.collect()
         };
         let messages = all.iter().map(shape).collect();
         Self {
             object: places.get(schema::OBJECT).copied(),
             json: places.get(schema::JSON).copied(),
-            places,
+            index_by_name: places,
             messages,
         }
     }
 
     /// Returns true if the bytes are a valid message of this type with only known fields and no duplicates. False is inconclusive.
-    pub fn is_plain(&self, message: &str, bytes: &[u8]) -> bool {
-        let place = self.places.get(message);
-        place.is_some_and(|place| self.walk(*place, bytes, DEPTH_MAX))
+    pub fn decodes_losslessly(&self, message: &str, bytes: &[u8]) -> bool {
+        let index = self.index_by_name.get(message);
+        index.is_some_and(|index| self.walk(*index, bytes, DEPTH_MAX))
     }
 
-    fn walk(&self, place: usize, bytes: &[u8], depth: usize) -> bool {
+    fn walk(&self, index: usize, bytes: &[u8], depth: usize) -> bool {
         let (mut fields, mut seen) = (Fields(bytes), 0);
         while !fields.0.is_empty() {
             let Some((number, value)) = fields.next() else {
                 return false;
             };
-            let Some(Some(field)) = self.messages[place].get(number as usize) else {
+            let Some(Some(field)) = self.messages[index].get(number as usize) else {
                 return false;
             };
-            let fits = match (field.holds, value) {
-                (Holds::Number, Value::Number(_)) | (Holds::Bytes, Value::Bytes(_)) => true,
-                (Holds::Number, Value::Bytes(list)) => field.once == 0 && is_packed(list),
-                (Holds::Text, Value::Bytes(text)) => str::from_utf8(text).is_ok(),
-                (Holds::Message(below), Value::Bytes(bytes)) => {
+            let fits = match (field.value_type, value) {
+                (FieldType::Number, Value::Number(_)) | (FieldType::Bytes, Value::Bytes(_)) => true,
+                (FieldType::Number, Value::Bytes(list)) => field.duplicate_bit == 0 && is_packed(list),
+                (FieldType::Text, Value::Bytes(text)) => str::from_utf8(text).is_ok(),
+                (FieldType::Message(below), Value::Bytes(bytes)) => {
                     depth > 0 && self.walk(below, bytes, depth - 1)
                 }
                 _ => false,
             };
-            if !fits || seen & field.once != 0 {
+            if !fits || seen & field.duplicate_bit != 0 {
                 return false;
             }
-            seen |= field.once;
+            seen |= field.duplicate_bit;
         }
         true
     }
 }
 
 impl Field {
-    fn of(field: &FieldDescriptor, places: &HashMap<String, usize>, sizes: &mut StructSizes) -> Option<Self> {
+    fn from_descriptor(
+        field: &FieldDescriptor,
+        places: &HashMap<String, usize>,
+        sizes: &mut StructSizes,
+    ) -> Option<Self> {
         let holds = match field.kind() {
-            Kind::Bool | Kind::Int32 | Kind::Int64 | Kind::Uint32 | Kind::Uint64 => Holds::Number,
-            Kind::String => Holds::Text,
-            Kind::Bytes => Holds::Bytes,
-            Kind::Message(message) => Holds::Message(*places.get(message.full_name())?),
+            Kind::Bool | Kind::Int32 | Kind::Int64 | Kind::Uint32 | Kind::Uint64 => FieldType::Number,
+            Kind::String => FieldType::Text,
+            Kind::Bytes => FieldType::Bytes,
+            Kind::Message(message) => FieldType::Message(*places.get(message.full_name())?),
             _ => return None,
         };
         let first = field.containing_oneof().and_then(|oneof| oneof.fields().next());
         let number = first.as_ref().unwrap_or(field).number();
         let once = u128::from(!field.is_list() && !field.is_map()) << (number % u128::BITS);
         Some(Self {
-            holds,
-            once,
+            value_type: holds,
+            duplicate_bit: once,
             heap_bytes: sizes.heap_bytes(field),
         })
     }
@@ -156,21 +160,21 @@ spec:
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(2000))]
         #[test]
-        fn nothing_is_plain_of_which_a_part_would_be_lost(
-            harms in prop::collection::vec(any::<(prop::sample::Index, u8)>(), 0..3),
+        fn fast_check_never_passes_a_lossy_message(
+            mutations in prop::collection::vec(any::<(prop::sample::Index, u8)>(), 0..3),
         ) {
-            static SHAPES: std::sync::OnceLock<Shapes> = std::sync::OnceLock::new();
-            let message = schema::message("bulkhead.v1.Object").unwrap();
-            let shapes = SHAPES.get_or_init(|| Shapes::of(message.parent_pool()));
+            static SHAPES: std::sync::OnceLock<WireSchema> = std::sync::OnceLock::new();
+            let message = schema::message_descriptor("bulkhead.v1.Object").unwrap();
+            let shapes = SHAPES.get_or_init(|| WireSchema::from_pool(message.parent_pool()));
             let mut bytes = read::manifests("a.yaml", POD.as_bytes()).unwrap()[0].object.encode_to_vec();
-            prop_assert!(shapes.is_plain(message.full_name(), &bytes));
-            for (place, byte) in harms {
-                *place.get_mut(&mut bytes) = byte;
+            prop_assert!(shapes.decodes_losslessly(message.full_name(), &bytes));
+            for (index, byte) in mutations {
+                *index.get_mut(&mut bytes) = byte;
             }
-            if shapes.is_plain(message.full_name(), &bytes) {
+            if shapes.decodes_losslessly(message.full_name(), &bytes) {
                 let decoded = DynamicMessage::decode(message.clone(), &*bytes).unwrap();
-                prop_assert!(unknown::of(&decoded).is_empty());
-                prop_assert_eq!(cases::second(&message, &bytes), None);
+                prop_assert!(unknown::fields_in_decoded(&decoded).is_empty());
+                prop_assert_eq!(cases::find_conflict(&message, &bytes), None);
             }
         }
     }

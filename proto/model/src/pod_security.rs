@@ -48,7 +48,7 @@ impl Level {
     pub fn parse(text: &str) -> Result<Self, String> {
         let mut levels = [Self::Privileged, Self::Baseline, Self::Restricted].into_iter();
         let found = levels.find(|level| level.as_str() == text);
-        found.ok_or_else(|| invalid(text, "must be one of privileged, baseline, restricted"))
+        found.ok_or_else(|| invalid_value_message(text, "must be one of privileged, baseline, restricted"))
     }
 
     /// The value of a label.
@@ -85,7 +85,7 @@ impl Version {
                 .filter(|minor| minor.to_string() == digits)
         });
         let version = minor.map(Self::Minor);
-        version.ok_or_else(|| invalid(text, r#"must be "latest" or "v1.x""#))
+        version.ok_or_else(|| invalid_value_message(text, r#"must be "latest" or "v1.x""#))
     }
 
     fn is_at_least(self, minor: u32) -> bool {
@@ -114,7 +114,7 @@ impl fmt::Display for Standard {
 impl Standard {
     /// Returns the checks that a pod fails, or `None` if the pod meets the standard.
     pub fn evaluate(self, meta: Option<&ObjectMeta>, spec: &PodSpec) -> Option<Violations> {
-        let pod = Subject {
+        let pod = EvaluatedPod {
             meta,
             spec,
             standard: self,
@@ -217,13 +217,13 @@ struct Failure {
 }
 
 /// The pod under evaluation.
-struct Subject<'a> {
+struct EvaluatedPod<'a> {
     meta: Option<&'a ObjectMeta>,
     spec: &'a PodSpec,
     standard: Standard,
 }
 
-impl<'a> Subject<'a> {
+impl<'a> EvaluatedPod<'a> {
     fn containers(&self) -> impl Iterator<Item = &'a Container> + use<'a> {
         let spec = self.spec;
         let regular = spec.init_containers.iter().chain(&spec.containers);
@@ -245,8 +245,8 @@ impl<'a> Subject<'a> {
     }
 }
 
-fn invalid(value: &str, rule: &str) -> String {
-    format!("Invalid value: \"{}\": {rule}", crate::text::shown(value))
+fn invalid_value_message(value: &str, rule: &str) -> String {
+    format!("Invalid value: \"{}\": {rule}", crate::text::excerpt(value))
 }
 
 /// `"a", "b"`.
@@ -259,22 +259,22 @@ fn plural(noun: &str, count: usize) -> String {
 }
 
 /// `container "a"` or `containers "a", "b"`.
-fn named(noun: &str, names: &[&str]) -> String {
+fn format_names(noun: &str, names: &[&str]) -> String {
     format!("{} {}", plural(noun, names.len()), quoted(names))
 }
 
 /// `container "a" uses` or `containers "a", "b" use`.
-fn users(noun: &str, names: &[&str]) -> String {
+fn format_names_with_verb(noun: &str, names: &[&str]) -> String {
     let verb = if names.len() == 1 { "uses" } else { "use" };
-    format!("{} {verb}", named(noun, names))
+    format!("{} {verb}", format_names(noun, names))
 }
 
 /// The places that set a forbidden value: `pod and container "a"`. `None` if there is no such place.
-fn setters(in_pod: bool, containers: &[&str]) -> Option<String> {
+fn describe_setters(in_pod: bool, containers: &[&str]) -> Option<String> {
     match (in_pod, containers.is_empty()) {
         (false, true) => None,
         (true, true) => Some("pod".to_owned()),
-        (false, false) => Some(named("container", containers)),
-        (true, false) => Some(format!("pod and {}", named("container", containers))),
+        (false, false) => Some(format_names("container", containers)),
+        (true, false) => Some(format!("pod and {}", format_names("container", containers))),
     }
 }

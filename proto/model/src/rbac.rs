@@ -2,38 +2,41 @@
 
 use proto::v1::{PolicyRule, RoleRef, Subject};
 
-use crate::default::{ACCOUNT_KIND, RBAC_GROUP, USER_KINDS, text};
+use crate::default::{ACCOUNT_KIND, RBAC_GROUP, USER_KINDS, set_if_empty};
 use crate::object::Typed;
 use crate::rules::{Cell, cell, wide};
 use crate::validate::Errors;
 use crate::{age, name};
 
 /// Applies the defaults to a binding.
-pub(crate) fn complete(role: &mut Option<RoleRef>, subjects: &mut [Subject]) {
+pub(crate) fn default_binding(role: &mut Option<RoleRef>, subjects: &mut [Subject]) {
     if let Some(role) = role {
-        text(&mut role.api_group, RBAC_GROUP);
+        set_if_empty(&mut role.api_group, RBAC_GROUP);
     }
     for subject in subjects {
         if USER_KINDS.contains(&subject.kind.as_str()) {
-            text(&mut subject.api_group, RBAC_GROUP);
+            set_if_empty(&mut subject.api_group, RBAC_GROUP);
         }
     }
 }
 
 /// Returns the table cell with a role's creation time.
-pub(crate) fn created(role: &impl Typed) -> Cell {
-    let made = role.metadata().and_then(|meta| meta.creation_timestamp.as_ref());
-    cell("CREATED AT", made.map_or_else(String::new, age::stamp))
+pub(crate) fn created_cell(role: &impl Typed) -> Cell {
+    let timestamp = role.metadata().and_then(|meta| meta.creation_timestamp.as_ref());
+    cell(
+        "CREATED AT",
+        timestamp.map_or_else(String::new, age::format_timestamp),
+    )
 }
 
 /// Returns the table cell with the role that a binding grants.
-pub(crate) fn role(role: Option<&RoleRef>) -> Cell {
+pub(crate) fn role_cell(role: Option<&RoleRef>) -> Cell {
     let role = role.map_or_else(String::new, |role| format!("{}/{}", role.kind, role.name));
     cell("ROLE", role)
 }
 
 /// Returns the table cells with a binding's subjects.
-pub(crate) fn people(subjects: &[Subject]) -> [Cell; 3] {
+pub(crate) fn subject_cells(subjects: &[Subject]) -> [Cell; 3] {
     let columns = [
         ("USERS", "User"),
         ("GROUPS", "Group"),
@@ -50,7 +53,7 @@ pub(crate) fn people(subjects: &[Subject]) -> [Cell; 3] {
 }
 
 /// Validates a policy rule.
-pub(crate) fn rule(errors: &mut Errors, path: &str, rule: &PolicyRule) {
+pub(crate) fn validate_rule(errors: &mut Errors, path: &str, rule: &PolicyRule) {
     if rule.verbs.is_empty() {
         errors.add(format!("{path}.verbs"), "at least one verb is required");
     }
@@ -75,25 +78,28 @@ pub(crate) fn rule(errors: &mut Errors, path: &str, rule: &PolicyRule) {
 }
 
 /// Validates a binding's `roleRef`.
-pub(crate) fn role_ref(errors: &mut Errors, role: Option<&RoleRef>, kinds: &[&str]) {
+pub(crate) fn validate_role_ref(errors: &mut Errors, role: Option<&RoleRef>, kinds: &[&str]) {
     let Some(role) = role else {
         return errors.add("roleRef", "is required");
     };
     errors.one_of("roleRef.apiGroup".to_owned(), &role.api_group, &[RBAC_GROUP]);
     errors.one_of("roleRef.kind".to_owned(), &role.kind, kinds);
     if errors.required("roleRef.name".to_owned(), &role.name) {
-        errors.check("roleRef.name", name::path_segment(&role.name));
+        errors.check("roleRef.name", name::validate_path_segment(&role.name));
     }
 }
 
 /// Validates a binding's subjects.
-pub(crate) fn subjects(errors: &mut Errors, subjects: &[Subject]) {
+pub(crate) fn validate_subjects(errors: &mut Errors, subjects: &[Subject]) {
     for (index, subject) in subjects.iter().enumerate() {
         let path = format!("subjects[{index}]");
         errors.required(format!("{path}.name"), &subject.name);
         if subject.kind == ACCOUNT_KIND {
             if !subject.name.is_empty() {
-                errors.check(format!("{path}.name"), name::dns1123_subdomain(&subject.name));
+                errors.check(
+                    format!("{path}.name"),
+                    name::validate_dns1123_subdomain(&subject.name),
+                );
             }
             if !subject.api_group.is_empty() {
                 let message = format!("must be empty for a ServiceAccount, is `{}`", subject.api_group);
@@ -102,7 +108,7 @@ pub(crate) fn subjects(errors: &mut Errors, subjects: &[Subject]) {
             // In a RoleBinding, defaulting has already set the namespace.
             let namespace = match subject.namespace.as_str() {
                 "" => Err("is required: a ClusterRoleBinding has no namespace to default to".to_owned()),
-                namespace => name::dns1123_label(namespace),
+                namespace => name::validate_dns1123_label(namespace),
             };
             errors.check(format!("{path}.namespace"), namespace);
         } else if USER_KINDS.contains(&subject.kind.as_str()) {
@@ -119,7 +125,11 @@ pub(crate) fn subjects(errors: &mut Errors, subjects: &[Subject]) {
 }
 
 /// `roleRef` is immutable, because a user who may change the subjects is not necessarily allowed to grant the role.
-pub(crate) fn role_change(errors: &mut Errors, before: Option<&RoleRef>, after: Option<&RoleRef>) {
+pub(crate) fn validate_role_ref_update(
+    errors: &mut Errors,
+    before: Option<&RoleRef>,
+    after: Option<&RoleRef>,
+) {
     if before != after {
         errors.add("roleRef", "cannot change: delete the binding and create it again");
     }

@@ -36,7 +36,7 @@ const _: () = assert!(cel::DEPTH_MAX == 2 * DEPTH_MAX);
 /// and stops alias expansion bombs.
 pub const NODES_MAX: usize = 1_000_000;
 /// Maximum number of errors that are reported in full. Further errors are only counted, since users fix a few at a time.
-pub const REFUSALS_MAX: usize = 100;
+pub const ERRORS_MAX: usize = 100;
 
 /// A 1-based position in a file. The column counts characters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -72,9 +72,9 @@ impl Manifest {
     }
 
     /// Builds an error at the position of `path`. Used to locate the server's errors in the file.
-    pub fn refusal(&self, path: &str, message: &str) -> Refusal {
+    pub fn error_at(&self, path: &str, message: &str) -> ManifestError {
         let at = self.position(path);
-        Refusal {
+        ManifestError {
             file: self.file.clone(),
             line: at.line,
             column: at.column,
@@ -109,7 +109,7 @@ fn parent(path: &str) -> &str {
 
 /// One error in a manifest file.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Refusal {
+pub struct ManifestError {
     /// The file name as the caller passed it.
     pub file: String,
     /// The 1-based line.
@@ -122,11 +122,11 @@ pub struct Refusal {
     pub message: String,
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for ManifestError {
     fn fmt(&self, f: &mut fmt::Formatter) -> fmt::Result {
         write!(f, "{}:{}:{}: ", self.file, self.line, self.column)?;
         if !self.path.is_empty() {
-            write!(f, "{}: ", text::printable(&self.path))?;
+            write!(f, "{}: ", text::escape_unprintable(&self.path))?;
         }
         f.write_str(&self.message)
     }
@@ -134,43 +134,43 @@ impl fmt::Display for Refusal {
 
 /// All errors, in file order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Refusals {
-    /// At most [`REFUSALS_MAX`].
-    pub refusals: Vec<Refusal>,
+pub struct ManifestErrors {
+    /// At most [`ERRORS_MAX`].
+    pub errors: Vec<ManifestError>,
     /// The number of errors beyond that limit.
     pub more: usize,
 }
 
-impl Refusals {
+impl ManifestErrors {
     /// Whether there are no errors.
     pub fn is_empty(&self) -> bool {
-        self.refusals.is_empty()
+        self.errors.is_empty()
     }
 
-    fn push(&mut self, refusal: Refusal) {
-        if self.refusals.len() < REFUSALS_MAX {
-            self.refusals.push(refusal);
+    fn push(&mut self, error: ManifestError) {
+        if self.errors.len() < ERRORS_MAX {
+            self.errors.push(error);
         } else {
             self.more += 1;
         }
     }
 
     /// Appends the errors of another file.
-    pub fn extend(&mut self, other: Refusals) {
+    pub fn extend(&mut self, other: ManifestErrors) {
         self.more += other.more;
-        for refusal in other.refusals {
-            self.push(refusal);
+        for error in other.errors {
+            self.push(error);
         }
     }
 }
 
-impl fmt::Display for Refusals {
+impl fmt::Display for ManifestErrors {
     fn fmt(&self, f: &mut fmt::Formatter) -> fmt::Result {
-        for (index, refusal) in self.refusals.iter().enumerate() {
+        for (index, error) in self.errors.iter().enumerate() {
             if index > 0 {
                 f.write_str("\n")?;
             }
-            write!(f, "{refusal}")?;
+            write!(f, "{error}")?;
         }
         if self.more > 0 {
             write!(f, "\nand {} more", self.more)?;
@@ -179,14 +179,14 @@ impl fmt::Display for Refusals {
     }
 }
 
-impl std::error::Error for Refusals {}
+impl std::error::Error for ManifestErrors {}
 
 /// Parses every document in a file, or returns the errors of all documents. An empty file is an error.
 ///
 /// The returned objects have no defaults applied. A copy of each was defaulted and validated, so the server accepts them unless
 /// cluster state prevents it.
-pub fn manifests(file: &str, bytes: &[u8]) -> Result<Vec<Manifest>, Refusals> {
-    Reader::new(file, Rules::OfWhole, None).read(bytes)
+pub fn manifests(file: &str, bytes: &[u8]) -> Result<Vec<Manifest>, ManifestErrors> {
+    Reader::new(file, Validation::Full, None).read(bytes)
 }
 
 /// Like `manifests`, but also accepts the custom resources in `definitions`.
@@ -194,57 +194,57 @@ pub fn manifests_with(
     file: &str,
     bytes: &[u8],
     definitions: &Definitions,
-) -> Result<Vec<Manifest>, Refusals> {
-    Reader::new(file, Rules::OfWhole, Some(definitions)).read(bytes)
+) -> Result<Vec<Manifest>, ManifestErrors> {
+    Reader::new(file, Validation::Full, Some(definitions)).read(bytes)
 }
 
 /// Parses a document that contains only an object's metadata.
-pub fn metadata(file: &str, bytes: &[u8]) -> Result<ObjectMeta, Refusals> {
-    custom::metadata(file, bytes)
+pub fn metadata(file: &str, bytes: &[u8]) -> Result<ObjectMeta, ManifestErrors> {
+    custom::read_metadata(file, bytes)
 }
 
 /// Adds the CustomResourceDefinitions in a file to `into`, as if they had been applied. Ignores other objects and all errors,
 /// which [`manifests_with`] reports.
-pub fn definitions(file: &str, bytes: &[u8], into: &mut Definitions) {
-    for manifest in Reader::new(file, Rules::None, None).gather(bytes).0 {
-        into.expect(manifest.object);
+pub fn collect_definitions(file: &str, bytes: &[u8], into: &mut Definitions) {
+    for manifest in Reader::new(file, Validation::None, None).read_all(bytes).0 {
+        into.insert_pending(manifest.object);
     }
 }
 
 /// Like `manifests_with`, but skips objects of unsupported kinds and reports them in the second result.
-pub fn of_known_kinds(
+pub fn supported_manifests(
     file: &str,
     bytes: &[u8],
     definitions: &Definitions,
-) -> Result<(Vec<Manifest>, Refusals), Refusals> {
-    let mut reader = Reader::new(file, Rules::OfWhole, Some(definitions));
-    reader.left_out = Some(Refusals::default());
+) -> Result<(Vec<Manifest>, ManifestErrors), ManifestErrors> {
+    let mut reader = Reader::new(file, Validation::Full, Some(definitions));
+    reader.skipped = Some(ManifestErrors::default());
     let manifests = reader.read(bytes)?;
-    Ok((manifests, reader.left_out.unwrap_or_default()))
+    Ok((manifests, reader.skipped.unwrap_or_default()))
 }
 
 /// Parses partial objects without validation. They are validated after they are merged into the live objects.
-pub fn parts(file: &str, bytes: &[u8]) -> Result<Vec<Manifest>, Refusals> {
-    Reader::new(file, Rules::None, None).read(bytes)
+pub fn partial_manifests(file: &str, bytes: &[u8]) -> Result<Vec<Manifest>, ManifestErrors> {
+    Reader::new(file, Validation::None, None).read(bytes)
 }
 
 /// Parses an edited version of `before`. Existing violations are tolerated, because validation rules may be newer than the
 /// object.
-pub fn changed(file: &str, bytes: &[u8], before: &Object) -> Result<Vec<Manifest>, Refusals> {
-    Reader::new(file, Rules::OfChange(before), None).read(bytes)
+pub fn edited_manifests(file: &str, bytes: &[u8], before: &Object) -> Result<Vec<Manifest>, ManifestErrors> {
+    Reader::new(file, Validation::Update(before), None).read(bytes)
 }
 
 /// The validation mode.
 #[derive(Clone, Copy)]
-enum Rules<'a> {
-    OfWhole,
+enum Validation<'a> {
+    Full,
     /// Tolerates violations that the previous object already had.
-    OfChange(&'a Object),
+    Update(&'a Object),
     None,
 }
 
 /// Reports objects that are defined more than once. The caller passes the manifests of all files that it applies together.
-pub fn duplicates(manifests: &[Manifest]) -> Vec<Refusal> {
+pub fn duplicates(manifests: &[Manifest]) -> Vec<ManifestError> {
     let mut seen = BTreeMap::new();
     let mut refusals = Vec::new();
     for manifest in manifests {
@@ -262,14 +262,14 @@ pub fn duplicates(manifests: &[Manifest]) -> Vec<Refusal> {
                 "{} is written twice; the first is at {file}:{line}",
                 object::display(&manifest.object)
             );
-            refusals.push(manifest.refusal("metadata.name", &message));
+            refusals.push(manifest.error_at("metadata.name", &message));
         }
     }
     refusals
 }
 
-fn refusal(file: &str, at: Position, path: &str, message: String) -> Refusal {
-    Refusal {
+fn manifest_error(file: &str, at: Position, path: &str, message: String) -> ManifestError {
+    ManifestError {
         file: file.to_owned(),
         line: at.line,
         column: at.column,
@@ -281,100 +281,103 @@ fn refusal(file: &str, at: Position, path: &str, message: String) -> Refusal {
 /// The state of parsing one file.
 struct Reader<'a> {
     file: &'a str,
-    rules: Rules<'a>,
+    rules: Validation<'a>,
     /// The known custom resource definitions, if any.
-    definitions: Option<&'a Definitions>,
-    refusals: Refusals,
+    collect_definitions: Option<&'a Definitions>,
+    errors: ManifestErrors,
     /// If set, objects of unsupported kinds are recorded here and are not errors.
-    left_out: Option<Refusals>,
+    skipped: Option<ManifestErrors>,
     manifests: Vec<Manifest>,
     /// The number of values visited so far; see [`NODES_MAX`].
     nodes: usize,
 }
 
 impl<'a> Reader<'a> {
-    fn new(file: &'a str, rules: Rules<'a>, definitions: Option<&'a Definitions>) -> Self {
+    fn new(file: &'a str, rules: Validation<'a>, definitions: Option<&'a Definitions>) -> Self {
         Self {
             file,
             rules,
-            definitions,
-            refusals: Refusals::default(),
-            left_out: None,
+            collect_definitions: definitions,
+            errors: ManifestErrors::default(),
+            skipped: None,
             manifests: Vec::new(),
             nodes: 0,
         }
     }
 
-    fn read(&mut self, bytes: &[u8]) -> Result<Vec<Manifest>, Refusals> {
-        match self.gather(bytes) {
+    fn read(&mut self, bytes: &[u8]) -> Result<Vec<Manifest>, ManifestErrors> {
+        match self.read_all(bytes) {
             (manifests, refusals) if refusals.is_empty() => Ok(manifests),
             (_, refusals) => Err(refusals),
         }
     }
 
     /// Returns the valid manifests and the errors of the other documents.
-    fn gather(&mut self, bytes: &[u8]) -> (Vec<Manifest>, Refusals) {
+    fn read_all(&mut self, bytes: &[u8]) -> (Vec<Manifest>, ManifestErrors) {
         let file = self.file;
-        let text = encoding::text(bytes).unwrap_or_else(|(at, message)| {
-            self.refusals.push(refusal(file, at, "", message));
+        let text = encoding::decode(bytes).unwrap_or_else(|(at, message)| {
+            self.errors.push(manifest_error(file, at, "", message));
             Cow::Borrowed("")
         });
         let mut nodes = 0;
-        for (origin, part) in json::values(&text) {
-            for document in tree::documents(part, origin, &mut nodes, &mut |at, message| {
-                self.refusals.push(refusal(file, at, "", message))
+        for (origin, part) in json::split_values(&text) {
+            for document in tree::parse_documents(part, origin, &mut nodes, &mut |at, message| {
+                self.errors.push(manifest_error(file, at, "", message))
             }) {
-                self.document(&document);
+                self.read_document(&document);
             }
             if nodes > NODES_MAX {
                 break; // already reported
             }
         }
-        for refusal in duplicates(&self.manifests) {
-            self.refusals.push(refusal);
+        for error in duplicates(&self.manifests) {
+            self.errors.push(error);
         }
-        let mut refusals = std::mem::take(&mut self.refusals);
-        let told = &mut refusals.refusals;
-        told.iter_mut().for_each(|refusal| explain(refusal, &text));
-        told.sort_by_key(|refusal| (refusal.line, refusal.column));
+        let mut refusals = std::mem::take(&mut self.errors);
+        let errors = &mut refusals.errors;
+        errors
+            .iter_mut()
+            .for_each(|error| add_lookalike_hint(error, &text));
+        errors.sort_by_key(|error| (error.line, error.column));
         (std::mem::take(&mut self.manifests), refusals)
     }
 }
 
 /// Extends an error with any lookalike character at its position, because users cannot see the difference.
-fn explain(refusal: &mut Refusal, text: &str) {
+fn add_lookalike_hint(error: &mut ManifestError, text: &str) {
     if text.is_ascii() {
         return;
     }
-    let number = (refusal.line as usize).saturating_sub(1);
-    if refusal.message.starts_with(tree::SYNTAX) {
-        if let Some((line, column, what)) = text::misleading(text, number) {
-            (refusal.line, refusal.column) = (count(line + 1), count(column + 1));
-            refusal.message = format!("{}: {what}", tree::SYNTAX);
+    let number = (error.line as usize).saturating_sub(1);
+    if error.message.starts_with(tree::SYNTAX) {
+        if let Some((line, column, what)) = text::find_syntax_lookalike(text, number) {
+            (error.line, error.column) = (saturate_u32(line + 1), saturate_u32(column + 1));
+            error.message = format!("{}: {what}", tree::SYNTAX);
         }
         return;
     }
-    let shown = text::explained(&refusal.message).or_else(|| text::explained(&refusal.path));
+    let shown = text::lookalike_hint(&error.message).or_else(|| text::lookalike_hint(&error.path));
     let beside = || {
-        let (_, column, what) = text::misleading(text, number).filter(|(line, ..)| *line == number)?;
-        (column + 1 >= refusal.column as usize).then(|| format!("at column {}: {what}", column + 1))
+        let (_, column, what) =
+            text::find_syntax_lookalike(text, number).filter(|(line, ..)| *line == number)?;
+        (column + 1 >= error.column as usize).then(|| format!("at column {}: {what}", column + 1))
     };
     if let Some(why) = shown.or_else(beside) {
-        refusal.message.push_str("; ");
-        refusal.message.push_str(&why);
+        error.message.push_str("; ");
+        error.message.push_str(&why);
     }
 }
 
-fn count(number: usize) -> u32 {
+fn saturate_u32(number: usize) -> u32 {
     u32::try_from(number).unwrap_or(u32::MAX)
 }
 
 /// Returns the position just after the end of `text`.
-fn end_of(text: &str) -> Position {
+fn end_position(text: &str) -> Position {
     let line = text.bytes().filter(|byte| *byte == b'\n').count() + 1;
     let column = text.rsplit('\n').next().unwrap_or_default().chars().count() + 1;
     Position {
-        line: count(line),
-        column: count(column),
+        line: saturate_u32(line),
+        column: saturate_u32(column),
     }
 }

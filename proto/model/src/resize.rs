@@ -21,20 +21,20 @@ pub fn restarts_for(container: &Container, resource: &str) -> bool {
 }
 
 /// Whether a resize is pending or in progress.
-pub fn is_under_way(status: &PodStatus) -> bool {
+pub fn is_pending_or_in_progress(status: &PodStatus) -> bool {
     let mut conditions = status.conditions.iter();
     conditions.any(|condition| [PENDING, IN_PROGRESS].contains(&condition.r#type.as_str()))
 }
 
 /// Whether the requests or limits of any long-running container differ between the specs.
 pub fn differs(before: &PodSpec, after: &PodSpec) -> bool {
-    let mut pairs = sidecar::lasting(before).zip(sidecar::lasting(after));
+    let mut pairs = sidecar::long_running(before).zip(sidecar::long_running(after));
     pairs.any(|(before, after)| before.resources != after.resources)
 }
 
 /// Returns `before` with the CPU and memory amounts and the resize policies of `wanted`. Fails for changes that a resize cannot
 /// make.
-pub fn resized(before: &PodSpec, wanted: &PodSpec) -> Result<PodSpec, Vec<FieldError>> {
+pub fn apply_resize(before: &PodSpec, wanted: &PodSpec) -> Result<PodSpec, Vec<FieldError>> {
     let mut errors = Vec::new();
     let mut after = before.clone();
     let lists = [
@@ -48,8 +48,8 @@ pub fn resized(before: &PodSpec, wanted: &PodSpec) -> Result<PodSpec, Vec<FieldE
     for (list, containers, wanted) in lists {
         for (index, (container, wanted)) in containers.iter_mut().zip(wanted).enumerate() {
             let path = format!("spec.{list}[{index}].resources");
-            if list == "containers" || sidecar::is_one(container) {
-                take_over(container, wanted, &path, &mut errors);
+            if list == "containers" || sidecar::is_sidecar(container) {
+                copy_resources(container, wanted, &path, &mut errors);
             } else if container.resources != wanted.resources {
                 let message =
                     "cannot change: init containers can be resized only if they are sidecars".to_owned();
@@ -60,7 +60,7 @@ pub fn resized(before: &PodSpec, wanted: &PodSpec) -> Result<PodSpec, Vec<FieldE
     if errors.is_empty() { Ok(after) } else { Err(errors) }
 }
 
-fn take_over(container: &mut Container, wanted: &Container, path: &str, errors: &mut Vec<FieldError>) {
+fn copy_resources(container: &mut Container, wanted: &Container, path: &str, errors: &mut Vec<FieldError>) {
     container.resize_policy.clone_from(&wanted.resize_policy);
     let Some(new) = wanted.resources.clone().or_else(|| {
         let had_some = container.resources.is_some();
@@ -71,7 +71,7 @@ fn take_over(container: &mut Container, wanted: &Container, path: &str, errors: 
     let old = container.resources.get_or_insert_default();
     // Zero is equivalent to an unset amount.
     let is_some = |amount: Option<&Quantity>| {
-        amount.is_some_and(|amount| !quantity::of(amount).is_ok_and(|amount| amount.is_zero()))
+        amount.is_some_and(|amount| !quantity::from_proto(amount).is_ok_and(|amount| amount.is_zero()))
     };
     for (field, old, new) in [
         ("requests", &mut old.requests, &new.requests),
@@ -92,18 +92,18 @@ fn take_over(container: &mut Container, wanted: &Container, path: &str, errors: 
 
 /// Removes policies that equal the default. They would require a newer agent, and would change the template that an unchanged
 /// manifest produced in earlier releases. An invalid list is kept so that validation rejects it.
-pub(crate) fn forget_defaults(policies: &mut Vec<ContainerResizePolicy>) {
+pub(crate) fn remove_default_policies(policies: &mut Vec<ContainerResizePolicy>) {
     let is_known = |policy: &ContainerResizePolicy| {
         RESOURCES.contains(&policy.resource_name.as_str())
             && ["", "NotRequired", RESTART].contains(&policy.restart_policy.as_str())
     };
-    if policies.iter().all(is_known) && second(policies).is_none() {
+    if policies.iter().all(is_known) && first_duplicate(policies).is_none() {
         policies.retain(|policy| policy.restart_policy == RESTART);
     }
 }
 
 /// Returns the index of the first policy that repeats a resource.
-fn second(policies: &[ContainerResizePolicy]) -> Option<usize> {
+fn first_duplicate(policies: &[ContainerResizePolicy]) -> Option<usize> {
     let seconds = RESOURCES.iter().filter_map(|name| {
         let places = policies.iter().enumerate();
         let mut places = places.filter(|(_, policy)| policy.resource_name == *name);
@@ -115,7 +115,7 @@ fn second(policies: &[ContainerResizePolicy]) -> Option<usize> {
 /// Validates the `resizePolicy` of the container at `path`, beyond the schema's own rules.
 pub(crate) fn check_policy(errors: &mut Errors, path: &str, container: &Container, pod: &PodSpec) {
     let policies = &container.resize_policy;
-    if let Some(index) = second(policies) {
+    if let Some(index) = first_duplicate(policies) {
         let message = format!("{} has a policy already", policies[index].resource_name);
         errors.add(format!("{path}.resizePolicy[{index}].resourceName"), message);
     }

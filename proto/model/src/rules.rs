@@ -1,4 +1,4 @@
-//! The interface that every kind implements: [`About`] for static properties and `Rules` for behaviour. Nothing has a default, so
+//! The interface that every kind implements: [`KindInfo`] for static properties and `KindRules` for behaviour. Nothing has a default, so
 //! the compiler requires a new kind to define everything.
 
 use proto::v1::{Condition, PodTemplateSpec};
@@ -7,33 +7,33 @@ use crate::object::Typed;
 use crate::validate::Errors;
 
 /// The static properties of a kind.
-pub struct About {
+pub struct KindInfo {
     /// The `apiVersion`, such as `apps/v1`.
     pub api_version: &'static str,
     /// The lower-case plural name.
     pub plural: &'static str,
     /// The short names, such as `po`.
-    pub short: &'static [&'static str],
+    pub short_names: &'static [&'static str],
     /// The categories that include the kind, such as `all`.
     pub categories: &'static [&'static str],
     /// Whether the kind is namespaced.
     pub scope: Scope,
     /// The validator for object names.
-    pub name: fn(&str) -> Result<(), String>,
+    pub validate_name: fn(&str) -> Result<(), String>,
     /// The origin of the kind's objects.
-    pub made_by: MadeBy,
+    pub created_by: CreatedBy,
     /// Whether `apply --prune` deletes objects that are no longer in the manifests.
     pub pruned: bool,
     /// The least privileged built-in role that may read the kind.
-    pub read_by: Least,
+    pub read_by: BuiltinRole,
     /// The least privileged built-in role that may write the kind.
-    pub written_by: Least,
+    pub written_by: BuiltinRole,
     /// Whether the objects are stored in the replicated state. Otherwise they are synthesized on read.
     pub stored: bool,
     /// The kind's position in the creation order.
-    pub rank: Rank,
+    pub rank: CreationOrder,
     /// If set, the reason why the objects are stored but have no effect yet. Applying one reports this reason to the user.
-    pub idle: Option<&'static str>,
+    pub inactive_reason: Option<&'static str>,
 }
 
 /// The scope of a kind.
@@ -47,11 +47,11 @@ pub enum Scope {
 
 /// The origin of a kind's objects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum MadeBy {
+pub enum CreatedBy {
     /// Users create them.
-    People,
+    Users,
     /// They are created when a machine joins. Users may then modify them.
-    Joining,
+    NodeJoin,
     /// Only the cluster writes them.
     Cluster {
         /// The kind that users should write instead.
@@ -61,7 +61,7 @@ pub enum MadeBy {
 
 /// The built-in roles. Each includes the permissions of the previous ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Least {
+pub enum BuiltinRole {
     /// `view`: reads everything in a namespace except Secrets and RBAC objects.
     View,
     /// `edit`: manages the workloads in a namespace.
@@ -74,42 +74,42 @@ pub enum Least {
 
 /// The creation order of kinds. Dependencies come first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Rank {
+pub enum CreationOrder {
     /// Objects that contain, host or define other objects.
-    Place,
+    Foundation,
     /// Objects that pods and other objects reference.
-    Named,
+    Referenced,
     /// Objects that create pods.
     Workload,
     /// Pods.
     Pod,
     /// Objects that may refer to any other object: Events and custom resources.
-    Report,
+    Dependent,
 }
 
 /// The kind-specific behaviour.
-pub(crate) trait Rules: Typed {
+pub(crate) trait KindRules: Typed {
     /// The kind's static properties.
-    const ABOUT: About;
-    /// Applies the defaults. It is idempotent. Missing required fields (a spec, a template) stay unset so that `check` reports
+    const INFO: KindInfo;
+    /// Applies the defaults. It is idempotent. Missing required fields (a spec, a template) stay unset so that `validate` reports
     /// them.
-    fn complete(&mut self);
+    fn apply_defaults(&mut self);
     /// Validates a defaulted object. Metadata, size and timestamps are validated by code that all kinds share.
-    fn check(&self, errors: &mut Errors);
+    fn validate(&self, errors: &mut Errors);
     /// Validates an update from `before`. Both objects are defaulted.
-    fn check_change(&self, before: &Self, errors: &mut Errors);
+    fn validate_update(&self, before: &Self, errors: &mut Errors);
     /// Returns the progress towards the desired state. `now` is in seconds since the Unix epoch.
     fn progress(&self, now: i64) -> Progress;
     /// Returns the pod template and related fields, or `None` if the kind creates no pods.
-    fn pods(&mut self) -> Option<Pods<'_>>;
+    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>>;
     /// Returns the table row. The row of an empty object provides the headings.
-    fn row(&self, now: i64) -> Vec<Cell>;
+    fn table_row(&self, now: i64) -> Vec<Cell>;
 }
 
 /// The status of an object.
 pub trait Status: Clone + Default + PartialEq {
     /// Returns the status of a newly created object.
-    fn first() -> Self;
+    fn initial() -> Self;
     /// Returns the conditions, or `None` if the status has no such field.
     fn conditions(&self) -> Option<&Vec<Condition>>;
     /// Returns the conditions for modification.
@@ -118,7 +118,7 @@ pub trait Status: Clone + Default + PartialEq {
 
 /// The status type of kinds without a status.
 impl Status for () {
-    fn first() {}
+    fn initial() {}
 
     fn conditions(&self) -> Option<&Vec<Condition>> {
         None
@@ -141,17 +141,17 @@ pub enum Progress {
 }
 
 /// The fields of a workload that describe its pods.
-pub struct Pods<'a> {
+pub struct WorkloadFields<'a> {
     /// The replica count, or `None` if the kind has no such field.
     pub replicas: Option<&'a mut Option<i32>>,
     /// The pod template.
     pub template: &'a mut Option<PodTemplateSpec>,
     /// Whether a template change replaces the existing pods.
-    pub rolls: bool,
+    pub rolls_out: bool,
 }
 
 /// Whether the named condition has this status, ignoring case.
-pub fn holds(conditions: &[Condition], name: &str, status: &str) -> bool {
+pub fn has_condition(conditions: &[Condition], name: &str, status: &str) -> bool {
     conditions.iter().any(|condition| {
         condition.r#type.eq_ignore_ascii_case(name) && condition.status.eq_ignore_ascii_case(status)
     })
@@ -186,14 +186,14 @@ pub(crate) fn wide(column: &'static str, text: impl ToString) -> Cell {
 }
 
 /// The NAME cell, which starts nearly every row.
-pub(crate) fn name(object: &impl Typed) -> Cell {
+pub(crate) fn name_cell(object: &impl Typed) -> Cell {
     cell("NAME", object.metadata().map_or("", |meta| &meta.name))
 }
 
 /// The AGE cell.
-pub(crate) fn age(object: &impl Typed, now: i64) -> Cell {
-    let made = object
+pub(crate) fn age_cell(object: &impl Typed, now: i64) -> Cell {
+    let created = object
         .metadata()
         .and_then(|meta| meta.creation_timestamp.as_ref());
-    cell("AGE", crate::age::since(made, now))
+    cell("AGE", crate::age::since(created, now))
 }

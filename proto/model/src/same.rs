@@ -7,12 +7,12 @@ use prost_reflect::{DynamicMessage, FieldDescriptor, ReflectMessage, Value};
 use proto::v1::object::Object as Any;
 use proto::v1::{Object, PodTemplateSpec};
 
-use crate::merge::{held, keyed};
+use crate::merge::{field_if_set, with_keys};
 use crate::schema::{QUANTITY, is_atomic};
 use crate::{default, object, quantity, schema, template_hash};
 
 /// Messages that are equivalent to an unset field when they are empty.
-const EMPTY: [&str; 4] = [
+const EMPTY_MEANS_UNSET: [&str; 4] = [
     "bulkhead.v1.Capabilities",
     "bulkhead.v1.ObjectMeta",
     "bulkhead.v1.ResourceRequirements",
@@ -20,7 +20,7 @@ const EMPTY: [&str; 4] = [
 ];
 
 /// Fields where `false` is equivalent to unset. This excludes fields that inherit a value when unset, such as a container's `runAsNonRoot`.
-const FALSE: [&str; 9] = [
+const FALSE_MEANS_UNSET: [&str; 9] = [
     "bulkhead.v1.ConfigMapEnvSource.optional",
     "bulkhead.v1.ConfigMapKeySelector.optional",
     "bulkhead.v1.ConfigMapVolumeSource.optional",
@@ -36,7 +36,7 @@ const FALSE: [&str; 9] = [
 const CAPABILITIES: [&str; 2] = ["bulkhead.v1.Capabilities.add", "bulkhead.v1.Capabilities.drop"];
 
 /// Replaces each value in `new` that is semantically equal to its counterpart in `live` with the live spelling.
-pub fn keep(new: &mut Object, live: &Object) {
+pub fn keep_live_spelling(new: &mut Object, live: &Object) {
     let immutable = |new: &mut Option<bool>, live: Option<bool>| {
         if *new == Some(true) || live == Some(true) {
             return;
@@ -51,29 +51,30 @@ pub fn keep(new: &mut Object, live: &Object) {
         _ => {}
     }
     if object::try_kind(new) == object::try_kind(live) && !object::spec_equal(new, live) {
-        spec(new, live);
+        keep_spec_spelling(new, live);
     }
 }
 
-fn spec(new: &mut Object, live: &Object) {
+fn keep_spec_spelling(new: &mut Object, live: &Object) {
     let Some(kind) = object::try_kind(new) else { return };
-    let message = schema::message(&format!("bulkhead.v1.{}", kind.as_str()));
+    let message = schema::message_descriptor(&format!("bulkhead.v1.{}", kind.as_str()));
     let Some(field) = message.and_then(|message| message.get_field_by_name("spec")) else {
         return;
     };
-    let (Some(mut wanted), Some(there)) = (schema::inner(new), schema::inner(live)) else {
+    let (Some(mut wanted), Some(there)) = (schema::object_to_dynamic(new), schema::object_to_dynamic(live))
+    else {
         return;
     };
-    if let Some(there) = held(&there, &field)
+    if let Some(there) = field_if_set(&there, &field)
         && wanted.has_field(&field)
     {
-        settle(&field, wanted.get_field_mut(&field), there);
-        *new = schema::typed(wanted, kind);
+        keep_value_spelling(&field, wanted.get_field_mut(&field), there);
+        *new = schema::object_from_dynamic(wanted, kind);
     }
 }
 
 /// Whether two templates produce the same pods, ignoring the `pod-template-hash` label.
-pub fn templates(one: &PodTemplateSpec, other: &PodTemplateSpec) -> bool {
+pub fn templates_equal(one: &PodTemplateSpec, other: &PodTemplateSpec) -> bool {
     let images = |template: &PodTemplateSpec| -> Vec<String> {
         let spec = template.spec.iter();
         spec.flat_map(|spec| spec.init_containers.iter().chain(&spec.containers))
@@ -84,23 +85,28 @@ pub fn templates(one: &PodTemplateSpec, other: &PodTemplateSpec) -> bool {
     if images(one) != images(other) {
         return false;
     }
-    let message = schema::message("bulkhead.v1.PodTemplateSpec").expect("the schema has PodTemplateSpec");
+    let message =
+        schema::message_descriptor("bulkhead.v1.PodTemplateSpec").expect("the schema has PodTemplateSpec");
     let dynamic = |template: &PodTemplateSpec| {
         let mut template = template.clone();
         if let Some(meta) = &mut template.metadata {
             meta.labels.remove(template_hash::LABEL);
         }
-        schema::dynamic(message.clone(), &template)
+        schema::to_dynamic(message.clone(), &template)
     };
-    messages(&dynamic(one), &dynamic(other))
+    messages_equal(&dynamic(one), &dynamic(other))
 }
 
 /// Whether two values of a field are semantically equal.
-pub(crate) fn values(field: &FieldDescriptor, one: &Value, other: &Value) -> bool {
+pub(crate) fn values_equal(field: &FieldDescriptor, one: &Value, other: &Value) -> bool {
     match (one, other) {
-        (Value::Message(one), Value::Message(other)) => messages(one, other),
+        (Value::Message(one), Value::Message(other)) => messages_equal(one, other),
         (Value::Map(one), Value::Map(other)) => {
-            let same = |(key, value)| other.get(key).is_some_and(|other| values(field, value, other));
+            let same = |(key, value)| {
+                other
+                    .get(key)
+                    .is_some_and(|other| values_equal(field, value, other))
+            };
             one.len() == other.len() && one.iter().all(same)
         }
         (Value::List(one), Value::List(other)) if CAPABILITIES.contains(&field.full_name()) => {
@@ -108,13 +114,13 @@ pub(crate) fn values(field: &FieldDescriptor, one: &Value, other: &Value) -> boo
         }
         (Value::List(one), Value::List(other)) => {
             let mut pairs = one.iter().zip(other);
-            one.len() == other.len() && pairs.all(|(one, other)| values(field, one, other))
+            one.len() == other.len() && pairs.all(|(one, other)| values_equal(field, one, other))
         }
         (one, other) => one == other,
     }
 }
 
-fn messages(one: &DynamicMessage, other: &DynamicMessage) -> bool {
+fn messages_equal(one: &DynamicMessage, other: &DynamicMessage) -> bool {
     if one == other {
         return true;
     }
@@ -123,7 +129,7 @@ fn messages(one: &DynamicMessage, other: &DynamicMessage) -> bool {
     }
     let message = one.descriptor();
     let mut fields = message.fields();
-    fields.all(|field| are_same(&field, held(one, &field), held(other, &field)))
+    fields.all(|field| optional_values_equal(&field, field_if_set(one, &field), field_if_set(other, &field)))
 }
 
 fn amount(quantity: &DynamicMessage) -> Option<quantity::Amount> {
@@ -138,42 +144,42 @@ fn capabilities(names: &[Value]) -> BTreeSet<&str> {
         .collect()
 }
 
-fn are_same(field: &FieldDescriptor, one: Option<&Value>, other: Option<&Value>) -> bool {
+fn optional_values_equal(field: &FieldDescriptor, one: Option<&Value>, other: Option<&Value>) -> bool {
     match (one, other) {
-        (Some(one), Some(other)) => values(field, one, other),
-        (Some(value), None) | (None, Some(value)) => says_nothing(field, value),
+        (Some(one), Some(other)) => values_equal(field, one, other),
+        (Some(value), None) | (None, Some(value)) => is_same_as_unset(field, value),
         (None, None) => true,
     }
 }
 
-fn says_nothing(field: &FieldDescriptor, value: &Value) -> bool {
+fn is_same_as_unset(field: &FieldDescriptor, value: &Value) -> bool {
     match value {
-        Value::Bool(false) => FALSE.contains(&field.full_name()),
+        Value::Bool(false) => FALSE_MEANS_UNSET.contains(&field.full_name()),
         // This default is applied only to pods, so a template may or may not contain it.
         Value::String(name) => {
             field.full_name() == "bulkhead.v1.PodSpec.serviceAccountName" && name == default::SERVICE_ACCOUNT
         }
         Value::Message(message) => {
             let mut fields = message.fields();
-            EMPTY.contains(&message.descriptor().full_name())
-                && fields.all(|(field, value)| says_nothing(&field, value))
+            EMPTY_MEANS_UNSET.contains(&message.descriptor().full_name())
+                && fields.all(|(field, value)| is_same_as_unset(&field, value))
         }
         _ => false,
     }
 }
 
-fn settle(field: &FieldDescriptor, new: &mut Value, live: &Value) {
-    if values(field, new, live) {
+fn keep_value_spelling(field: &FieldDescriptor, new: &mut Value, live: &Value) {
+    if values_equal(field, new, live) {
         new.clone_from(live);
         return;
     }
     match (new, live) {
         (Value::Message(new), Value::Message(live)) if !is_atomic(field) => {
             for field in live.descriptor().fields() {
-                let there = held(live, &field);
-                if !are_same(&field, held(new, &field), there) {
+                let there = field_if_set(live, &field);
+                if !optional_values_equal(&field, field_if_set(new, &field), there) {
                     if let Some(there) = there.filter(|_| new.has_field(&field)) {
-                        settle(&field, new.get_field_mut(&field), there);
+                        keep_value_spelling(&field, new.get_field_mut(&field), there);
                     }
                 } else if let Some(there) = there {
                     new.set_field(&field, there.clone());
@@ -185,19 +191,19 @@ fn settle(field: &FieldDescriptor, new: &mut Value, live: &Value) {
         (Value::Map(new), Value::Map(live)) => {
             for (key, value) in new {
                 if let Some(live) = live.get(key) {
-                    settle(field, value, live);
+                    keep_value_spelling(field, value, live);
                 }
             }
         }
         (Value::List(new), Value::List(live)) => {
-            let (Some(wanted), Some(there)) = (keyed(field, new), keyed(field, live)) else {
+            let (Some(wanted), Some(there)) = (with_keys(field, new), with_keys(field, live)) else {
                 return;
             };
             let there = crate::merge::positions(&there);
             let places = Vec::from_iter(wanted.iter().map(|(key, _)| there.get(key.as_str()).copied()));
             for (new, place) in new.iter_mut().zip(places) {
                 if let Some(live) = place.and_then(|place| live.get(place)) {
-                    settle(field, new, live);
+                    keep_value_spelling(field, new, live);
                 }
             }
         }

@@ -4,14 +4,14 @@
 //! that occurs twice runs once. Schedules that run every hour follow elapsed time. Deviation: Kubernetes omits a skipped time and runs a
 //! repeated one twice (kubernetes#121594).
 
-pub use cel::time::zone;
+pub use cel::time::time_zone;
 
 use jiff::Timestamp;
 use jiff::civil::Date;
 use jiff::tz::{Offset, TimeZone};
 
 use crate::schema;
-use crate::text::shown;
+use crate::text::excerpt;
 
 const MINUTE: i64 = 60;
 const DAY_MINUTES: i64 = 24 * 60;
@@ -28,7 +28,7 @@ const MONTHS: [&str; 12] = [
 const WEEKDAYS: [&str; 7] = ["sun", "mon", "tue", "wed", "thu", "fri", "sat"];
 
 /// The predefined schedules.
-const WORDS: [(&str, &str); 7] = [
+const DESCRIPTORS: [(&str, &str); 7] = [
     ("@yearly", "0 0 1 1 *"),
     ("@annually", "0 0 1 1 *"),
     ("@monthly", "0 0 1 * *"),
@@ -39,7 +39,7 @@ const WORDS: [(&str, &str); 7] = [
 ];
 
 /// Formats a time with the zone's offset at that time, such as `2026-03-29T03:00:00+02:00`.
-pub fn text(seconds: i64, zone: &TimeZone) -> String {
+pub fn format_in_zone(seconds: i64, zone: &TimeZone) -> String {
     let time = timestamp(seconds).unwrap_or_default();
     time.display_with_offset(zone.to_offset(time)).to_string()
 }
@@ -70,14 +70,14 @@ struct Fields {
 }
 
 /// The name and range of one of the five fields.
-struct Field {
+struct FieldSpec {
     name: &'static str,
     low: u64,
     high: u64,
     names: &'static [&'static str],
 }
 
-const FIELDS: [Field; 5] = [
+const FIELDS: [FieldSpec; 5] = [
     field("minute", 0, 59, &[]),
     field("hour", 0, 23, &[]),
     field("day of the month", 1, 31, &[]),
@@ -85,8 +85,8 @@ const FIELDS: [Field; 5] = [
     field("day of the week", 0, 6, &WEEKDAYS),
 ];
 
-const fn field(name: &'static str, low: u64, high: u64, names: &'static [&'static str]) -> Field {
-    Field {
+const fn field(name: &'static str, low: u64, high: u64, names: &'static [&'static str]) -> FieldSpec {
+    FieldSpec {
         name,
         low,
         high,
@@ -107,13 +107,17 @@ impl Schedule {
             return Err("must not name a time zone: write it as timeZone".to_owned());
         }
         if let Some(every) = text.strip_prefix("@every ") {
-            return Ok(Self(Rule::Every(duration(every.trim())?)));
+            return Ok(Self(Rule::Every(parse_interval(every.trim())?)));
         }
         if text.starts_with('@') {
-            let word = WORDS.iter().find(|(word, _)| *word == text);
+            let word = DESCRIPTORS.iter().find(|(word, _)| *word == text);
             let (_, fields) = word.ok_or_else(|| {
-                let near = schema::nearest(text, WORDS.iter().map(|(word, _)| *word));
-                format!("unknown word `{}`{}", shown(text), schema::hint(near.as_deref()))
+                let near = schema::closest_name(text, DESCRIPTORS.iter().map(|(word, _)| *word));
+                format!(
+                    "unknown word `{}`{}",
+                    excerpt(text),
+                    schema::did_you_mean(near.as_deref())
+                )
             })?;
             return Self::parse(fields);
         }
@@ -126,11 +130,11 @@ impl Schedule {
         };
         let [minute, hour, day, month, weekday] = &FIELDS;
         let fields = Fields {
-            minutes: minute.bits(minutes)?,
-            hours: hour.bits(hours)?,
-            days: day.bits(days)?,
-            months: month.bits(months)?,
-            weekdays: weekday.bits(weekdays)?,
+            minutes: minute.parse_bits(minutes)?,
+            hours: hour.parse_bits(hours)?,
+            days: day.parse_bits(days)?,
+            months: month.parse_bits(months)?,
+            weekdays: weekday.parse_bits(weekdays)?,
             either_day: !has_wildcard(days) && !has_wildcard(weekdays),
             is_fixed: !hours.starts_with(['*', '?']),
         };
@@ -168,46 +172,46 @@ impl Schedule {
     }
 }
 
-impl Field {
-    fn bits(&self, text: &str) -> Result<u64, String> {
+impl FieldSpec {
+    fn parse_bits(&self, text: &str) -> Result<u64, String> {
         let parts = text.split(',').filter(|part| !part.is_empty());
-        let mut parts = parts.map(|part| self.range(part));
+        let mut parts = parts.map(|part| self.parse_range(part));
         parts.try_fold(0, |bits, part| Ok(bits | part?))
     }
 
     /// Parses `*`, `5`, `1-5` or `mon-fri`, each with an optional `/step`.
-    fn range(&self, text: &str) -> Result<u64, String> {
-        let wrong = |why: String| format!("has a wrong {} `{}`: {why}", self.name, shown(text));
+    fn parse_range(&self, text: &str) -> Result<u64, String> {
+        let invalid = |why: String| format!("has a wrong {} `{}`: {why}", self.name, excerpt(text));
         let (range, step) = match text.split_once('/') {
             Some((range, step)) => (range, Some(step)),
             None => (text, None),
         };
         let (low, high) = match range.split_once('-') {
-            _ if is_any(range) => (self.low, self.high),
+            _ if is_wildcard_range(range) => (self.low, self.high),
             Some((low, high)) => (
-                self.number(low).map_err(wrong)?,
-                self.number(high).map_err(wrong)?,
+                self.parse_number(low).map_err(invalid)?,
+                self.parse_number(high).map_err(invalid)?,
             ),
             None => {
-                let number = self.number(range).map_err(wrong)?;
+                let number = self.parse_number(range).map_err(invalid)?;
                 // `5/15` is `5-59/15`.
                 (number, if step.is_some() { self.high } else { number })
             }
         };
         if low > high {
-            return Err(wrong("it ends before it begins".to_owned()));
+            return Err(invalid("it ends before it begins".to_owned()));
         }
         let step = match step.map(str::parse::<usize>) {
             None => 1,
             Some(Ok(step)) if step > 0 => step,
-            Some(_) => return Err(wrong("a step is a number above 0".to_owned())),
+            Some(_) => return Err(invalid("a step is a number above 0".to_owned())),
         };
         Ok((low..=high)
             .step_by(step)
             .fold(0, |bits, number| bits | 1 << number))
     }
 
-    fn number(&self, text: &str) -> Result<u64, String> {
+    fn parse_number(&self, text: &str) -> Result<u64, String> {
         let lower = text.to_ascii_lowercase();
         if let Some(place) = self.names.iter().position(|name| *name == lower) {
             return Ok(self.low + place as u64);
@@ -222,7 +226,7 @@ impl Field {
 }
 
 /// robfig/cron ignores the end of a range that starts with a wildcard: `*-5` is `*`.
-fn is_any(range: &str) -> bool {
+fn is_wildcard_range(range: &str) -> bool {
     matches!(range.split('-').next(), Some("*" | "?"))
 }
 
@@ -230,14 +234,14 @@ fn is_any(range: &str) -> bool {
 fn has_wildcard(field: &str) -> bool {
     field.split(',').any(|item| {
         let (range, step) = item.split_once('/').unwrap_or((item, "1"));
-        is_any(range) && step.parse() == Ok(1_usize)
+        is_wildcard_range(range) && step.parse() == Ok(1_usize)
     })
 }
 
 /// Parses a Go duration such as `1h30m` or `1.5h`. Fractions of a second are dropped (robfig/cron, `Every`).
-fn duration(text: &str) -> Result<i64, String> {
-    let nanos =
-        cel::duration(text).ok_or_else(|| format!("`{}` is not a duration such as 1h30m", shown(text)))?;
+fn parse_interval(text: &str) -> Result<i64, String> {
+    let nanos = cel::parse_duration(text)
+        .ok_or_else(|| format!("`{}` is not a duration such as 1h30m", excerpt(text)))?;
     match nanos / 1_000_000_000 {
         seconds @ EVERY_MIN.. => Ok(seconds),
         _ => Err("must be a minute or more: @every 1m".to_owned()),
@@ -250,12 +254,12 @@ fn timestamp(seconds: i64) -> Option<Timestamp> {
 
 impl Fields {
     /// Returns the first matching time after `after`. Both are local wall-clock times, in seconds since local 1970-01-01.
-    fn after(&self, after: i64) -> Option<i64> {
+    fn next_local(&self, after: i64) -> Option<i64> {
         let first = after.div_euclid(MINUTE) + 1;
         let (mut day, mut minute) = (first.div_euclid(DAY_MINUTES), first.rem_euclid(DAY_MINUTES));
         let mut date = Offset::UTC.to_datetime(timestamp(first * MINUTE)?).date();
         for _ in 0..DAYS_MAX {
-            if self.has_day(date)
+            if self.matches_day(date)
                 && let Some(minute) = self.minute_from(minute)
             {
                 return Some((day * DAY_MINUTES + minute) * MINUTE);
@@ -266,7 +270,7 @@ impl Fields {
         None
     }
 
-    fn has_day(&self, date: Date) -> bool {
+    fn matches_day(&self, date: Date) -> bool {
         let has = |bits: u64, number: i8| bits & (1 << number) != 0;
         let day = has(self.days, date.day());
         let weekday = has(self.weekdays, date.weekday().to_sunday_zero_offset());
@@ -292,31 +296,31 @@ impl Fields {
         let from = timestamp(after)?;
         let seconds = |offset: Offset| i64::from(offset.seconds());
         let mut offset = seconds(zone.to_offset(from));
-        let mut shown = after + offset;
+        let mut local = after + offset;
         // After the clocks are set back, the repeated local times must not run again.
         if self.is_fixed
-            && let Some(set) = zone.preceding(timestamp(after + 1)?).next()
+            && let Some(transition_at) = zone.preceding(timestamp(after + 1)?).next()
         {
-            let set = set.timestamp().as_second();
-            shown = shown.max(set + seconds(zone.to_offset(timestamp(set - 1)?)) - 1);
+            let transition_at = transition_at.timestamp().as_second();
+            local = local.max(transition_at + seconds(zone.to_offset(timestamp(transition_at - 1)?)) - 1);
         }
         let mut transitions = zone.following(from);
         loop {
-            let found = self.after(shown)?;
+            let found = self.next_local(local)?;
             let Some(transition) = transitions.next() else {
                 return Some(found - offset);
             };
-            let set = transition.timestamp().as_second();
-            if found - offset < set {
+            let transition_at = transition.timestamp().as_second();
+            if found - offset < transition_at {
                 return Some(found - offset);
             }
-            let before = set + offset;
+            let before = transition_at + offset;
             offset = seconds(transition.offset());
-            let then = set + offset;
+            let then = transition_at + offset;
             if self.is_fixed && found < then {
-                return Some(set); // the transition skipped this local time
+                return Some(transition_at); // the transition skipped this local time
             }
-            shown = match self.is_fixed {
+            local = match self.is_fixed {
                 true => before.max(then) - 1,
                 false => then - 1,
             };

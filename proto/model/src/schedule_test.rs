@@ -7,9 +7,9 @@ fn seconds(text: &str) -> i64 {
 }
 
 /// Returns the next run times in UTC.
-fn times(schedule: &str, zone: &str, after: &str, count: usize) -> Vec<String> {
+fn next_times(schedule: &str, zone: &str, after: &str, count: usize) -> Vec<String> {
     let schedule = Schedule::parse(schedule).unwrap();
-    let zone = super::zone(zone).unwrap();
+    let zone = time_zone(zone).unwrap();
     let mut time = seconds(after);
     let next = std::iter::from_fn(|| {
         time = schedule.next(time, &zone)?;
@@ -19,9 +19,9 @@ fn times(schedule: &str, zone: &str, after: &str, count: usize) -> Vec<String> {
 }
 
 #[track_caller]
-fn check(schedule: &str, zone: &str, after: &str, wanted: &[&str]) {
+fn assert_next_times(schedule: &str, zone: &str, after: &str, wanted: &[&str]) {
     assert_eq!(
-        times(schedule, zone, after, wanted.len()),
+        next_times(schedule, zone, after, wanted.len()),
         wanted,
         "{schedule} in {zone}"
     );
@@ -30,7 +30,7 @@ fn check(schedule: &str, zone: &str, after: &str, wanted: &[&str]) {
 #[test]
 fn fields_are_read_as_kubernetes_reads_them() {
     let new_year = "2026-01-01T00:00:00Z"; // a Thursday
-    check(
+    assert_next_times(
         "5/25 0 * * *",
         "",
         new_year,
@@ -40,14 +40,14 @@ fn fields_are_read_as_kubernetes_reads_them() {
             "2026-01-01T00:55:00Z",
         ],
     );
-    check(
+    assert_next_times(
         "0 9 * * mon-WED",
         "",
         new_year,
         &["2026-01-05T09:00:00Z", "2026-01-06T09:00:00Z"],
     );
     // If both day fields are restricted, a day matches either of them.
-    check(
+    assert_next_times(
         "0 0 13 * 5",
         "",
         new_year,
@@ -57,26 +57,26 @@ fn fields_are_read_as_kubernetes_reads_them() {
             "2026-01-13T00:00:00Z",
         ],
     );
-    check(
+    assert_next_times(
         "0 0 */2 * 1",
         "",
         new_year,
         &["2026-01-03T00:00:00Z", "2026-01-05T00:00:00Z"],
     );
-    check(
+    assert_next_times(
         "0 0 29 2 ?",
         "",
         new_year,
         &["2028-02-29T00:00:00Z", "2032-02-29T00:00:00Z"],
     );
-    check(
+    assert_next_times(
         "0 0 29 2 *",
         "",
         "2097-01-01T00:00:00Z",
         &["2104-02-29T00:00:00Z"],
     );
-    check("@weekly", "", new_year, &["2026-01-04T00:00:00Z"]);
-    check(
+    assert_next_times("@weekly", "", new_year, &["2026-01-04T00:00:00Z"]);
+    assert_next_times(
         "@every 1h30m",
         "",
         new_year,
@@ -85,16 +85,16 @@ fn fields_are_read_as_kubernetes_reads_them() {
 }
 
 #[test]
-fn a_time_that_the_clocks_skip_comes_when_they_have_been_set() {
+fn skipped_dst_time_runs_after_the_transition() {
     // From 02:00 to 03:00, at 01:00 UTC.
     let before = "2026-03-28T12:00:00Z";
-    check(
+    assert_next_times(
         "30 2 * * *",
         "Europe/Berlin",
         before,
         &["2026-03-29T01:00:00Z", "2026-03-30T00:30:00Z"],
     );
-    check(
+    assert_next_times(
         "0,30 2,3 * * *",
         "Europe/Berlin",
         before,
@@ -104,7 +104,7 @@ fn a_time_that_the_clocks_skip_comes_when_they_have_been_set() {
             "2026-03-30T00:00:00Z",
         ],
     );
-    check(
+    assert_next_times(
         "30 * * * *",
         "Europe/Berlin",
         "2026-03-29T00:00:00Z",
@@ -113,17 +113,17 @@ fn a_time_that_the_clocks_skip_comes_when_they_have_been_set() {
 }
 
 #[test]
-fn a_time_that_the_clocks_show_twice_comes_once_and_what_comes_every_hour_goes_on() {
+fn repeated_dst_time_runs_once_but_hourly_schedules_continue() {
     // From 03:00 to 02:00, at 01:00 UTC.
     let before = "2026-10-24T12:00:00Z";
-    check(
+    assert_next_times(
         "30 2 * * *",
         "Europe/Berlin",
         before,
         &["2026-10-25T00:30:00Z", "2026-10-26T01:30:00Z"],
     );
-    check("0 3 * * *", "Europe/Berlin", before, &["2026-10-25T02:00:00Z"]);
-    check(
+    assert_next_times("0 3 * * *", "Europe/Berlin", before, &["2026-10-25T02:00:00Z"]);
+    assert_next_times(
         "30 * * * *",
         "Europe/Berlin",
         "2026-10-25T00:00:00Z",
@@ -134,7 +134,7 @@ fn a_time_that_the_clocks_show_twice_comes_once_and_what_comes_every_hour_goes_o
         ],
     );
     // This zone shifts by half an hour.
-    check(
+    assert_next_times(
         "45 1 * * *",
         "Australia/Lord_Howe",
         "2026-04-04T12:00:00Z",
@@ -143,7 +143,7 @@ fn a_time_that_the_clocks_show_twice_comes_once_and_what_comes_every_hour_goes_o
 }
 
 #[test]
-fn the_latest_of_all_that_passed_is_found() {
+fn latest_returns_the_most_recent_due_time() {
     for (schedule, after, now, wanted) in [
         (
             "* * * * *",
@@ -194,7 +194,7 @@ fn unusual_spellings_mean_the_same_as_in_robfig_cron() {
         ("@every 1.5h", "@every 90m"),
         ("@every 60500ms", "@every 1m"),
     ] {
-        let next = |schedule| times(schedule, "", "2026-01-01T00:00:00Z", 10);
+        let next = |schedule| next_times(schedule, "", "2026-01-01T00:00:00Z", 10);
         assert_eq!(next(unusual), next(plain), "{unusual}");
     }
 }
@@ -202,13 +202,13 @@ fn unusual_spellings_mean_the_same_as_in_robfig_cron() {
 #[test]
 fn a_schedule_for_a_nonexistent_date_is_valid_and_never_due() {
     let schedule = Schedule::parse("0 0 31 2 *").unwrap();
-    let zone = zone("Europe/Berlin").unwrap();
+    let zone = time_zone("Europe/Berlin").unwrap();
     assert_eq!(schedule.next(0, &zone), None);
     assert_eq!(schedule.latest(0, seconds("2026-01-01T00:00:00Z"), &zone), None);
 }
 
 #[test]
-fn what_is_no_schedule_says_why() {
+fn invalid_schedule_error_names_the_cause() {
     for (text, why) in [
         ("* * * *", "must have five fields"),
         ("0 0 0 * * *", "must have five fields"),
@@ -233,8 +233,8 @@ fn what_is_no_schedule_says_why() {
         let error = Schedule::parse(text).unwrap_err();
         assert!(error.contains(why), "{text}: {error}");
     }
-    assert!(zone("Europe/Berlin").is_ok());
+    assert!(time_zone("Europe/Berlin").is_ok());
     for name in ["Local", "Berlin", "../etc/passwd"] {
-        assert!(zone(name).unwrap_err().contains("Europe/Berlin"), "{name}");
+        assert!(time_zone(name).unwrap_err().contains("Europe/Berlin"), "{name}");
     }
 }

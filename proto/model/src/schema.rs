@@ -8,9 +8,11 @@ use prost_reflect::{DescriptorPool, DynamicMessage, FieldDescriptor, MessageDesc
 use proto::Message;
 use proto::v1::Object;
 
-use crate::text::shown;
+use crate::text::excerpt;
 use crate::{Kind, object, wire};
-pub(crate) use outline::{Count, Facts, Field, NOBODY, Nothing, Outline, Type, Word};
+pub(crate) use outline::{
+    AllowedValue, Cardinality, Field, FieldOptions, MessageInfo, NoOpValues, Type, UNSUPPORTED_LEVEL,
+};
 
 /// The message that wraps an object of any kind.
 pub(crate) const OBJECT: &str = "bulkhead.v1.Object";
@@ -28,7 +30,7 @@ static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
 });
 
 /// The descriptor of a message, by its full name.
-pub(crate) fn message(name: &str) -> Option<MessageDescriptor> {
+pub(crate) fn message_descriptor(name: &str) -> Option<MessageDescriptor> {
     POOL.get_message_by_name(name)
 }
 
@@ -37,37 +39,37 @@ pub(crate) fn is_scalar(message: &str) -> bool {
     matches!(message, INT_OR_STRING | JSON | MICRO_TIME | QUANTITY | TIMESTAMP)
 }
 
-fn outline(field: &FieldDescriptor) -> &'static Field {
-    let found = Outline::of(field.parent_message().full_name()).numbered(field.number());
+fn field_info(field: &FieldDescriptor) -> &'static Field {
+    let found = MessageInfo::get(field.parent_message().full_name()).field_by_number(field.number());
     found.expect("the constants and descriptors come from the same schema")
 }
 
 /// Returns a field's schema options.
-pub(crate) fn facts(field: &FieldDescriptor) -> &'static Facts {
-    outline(field).facts()
+pub(crate) fn field_options(field: &FieldDescriptor) -> &'static FieldOptions {
+    field_info(field).options()
 }
 
 /// Whether the field is atomic: it is owned and merged as a whole.
 pub(crate) fn is_atomic(field: &FieldDescriptor) -> bool {
-    outline(field).is_atomic()
+    field_info(field).is_atomic()
 }
 
 /// Returns the values that are accepted as no-ops for a `reserved` field.
-pub(crate) fn nothing(message: &str, field: &str) -> Option<&'static Nothing> {
-    let message = Outline::find(&format!("bulkhead.v1.{message}"))?;
-    message.nothing.iter().find(|nothing| nothing.name == field)
+pub(crate) fn no_op_values(message: &str, field: &str) -> Option<&'static NoOpValues> {
+    let message = MessageInfo::find(&format!("bulkhead.v1.{message}"))?;
+    message.no_ops.iter().find(|nothing| nothing.name == field)
 }
 
 /// Converts a typed message to a dynamic message.
-pub(crate) fn dynamic(descriptor: MessageDescriptor, message: &impl Message) -> DynamicMessage {
+pub(crate) fn to_dynamic(descriptor: MessageDescriptor, message: &impl Message) -> DynamicMessage {
     let bytes = message.encode_to_vec();
     DynamicMessage::decode(descriptor, &*bytes).expect("the descriptors are those of the type")
 }
 
 /// Returns the message inside an `Object`, or `None` if it is empty.
-pub(crate) fn inner(object: &Object) -> Option<DynamicMessage> {
-    let outer = message(OBJECT).expect("the schema has Object");
-    let mut any = dynamic(outer, object);
+pub(crate) fn object_to_dynamic(object: &Object) -> Option<DynamicMessage> {
+    let outer = message_descriptor(OBJECT).expect("the schema has Object");
+    let mut any = to_dynamic(outer, object);
     // The only field that is set is the object itself.
     let field = any.fields().next().map(|(field, _)| field)?;
     any.take_field(&field).and_then(|value| match value {
@@ -77,14 +79,18 @@ pub(crate) fn inner(object: &Object) -> Option<DynamicMessage> {
 }
 
 /// Converts a dynamic message to an `Object` of this kind.
-pub(crate) fn typed(message: DynamicMessage, kind: Kind) -> Object {
-    decoded(&prost::Message::encode_to_vec(&message), kind)
+pub(crate) fn object_from_dynamic(message: DynamicMessage, kind: Kind) -> Object {
+    decode_object(&prost::Message::encode_to_vec(&message), kind)
 }
 
 /// Decodes a message into an `Object` of this kind.
-pub(crate) fn decoded(message: &[u8], kind: Kind) -> Object {
-    let is_it = |case: &&Field| case.holds.message().is_some_and(|it| it.name() == kind.as_str());
-    let case = Outline::of(OBJECT)
+pub(crate) fn decode_object(message: &[u8], kind: Kind) -> Object {
+    let is_it = |case: &&Field| {
+        case.value_type
+            .message()
+            .is_some_and(|it| it.name() == kind.as_str())
+    };
+    let case = MessageInfo::get(OBJECT)
         .fields
         .iter()
         .find(is_it)
@@ -97,7 +103,7 @@ pub(crate) fn decoded(message: &[u8], kind: Kind) -> Object {
 }
 
 /// Returns the name that is most similar to `text`, if one is close enough to suggest.
-pub(crate) fn nearest<'a>(text: &str, names: impl IntoIterator<Item = &'a str>) -> Option<String> {
+pub(crate) fn closest_name<'a>(text: &str, names: impl IntoIterator<Item = &'a str>) -> Option<String> {
     // No name is this long, and the edit distance takes quadratic time.
     if text.len() > 64 {
         return None;
@@ -117,14 +123,14 @@ pub(crate) fn nearest<'a>(text: &str, names: impl IntoIterator<Item = &'a str>) 
 }
 
 /// Formats a suggestion as `; did you mean ...?`. Returns an empty string for `None`.
-pub(crate) fn hint(suggestion: Option<&str>) -> String {
+pub(crate) fn did_you_mean(suggestion: Option<&str>) -> String {
     suggestion
         .map(|name| format!("; did you mean `{name}`?"))
         .unwrap_or_default()
 }
 
 /// Formats a list as `a, b or c`.
-pub(crate) fn list(words: &[&str]) -> String {
+pub(crate) fn join_with_or(words: &[&str]) -> String {
     let words: Vec<&str> = words.iter().copied().filter(|word| !word.is_empty()).collect();
     match words.split_last() {
         Some((last, [])) => (*last).to_owned(),
@@ -138,7 +144,7 @@ pub(crate) fn one_of(text: &str, allowed: &[&str]) -> Result<(), String> {
     if allowed.contains(&text) {
         return Ok(());
     }
-    let near = nearest(text, allowed.iter().copied());
-    let (words, hint) = (list(allowed), hint(near.as_deref()));
-    Err(format!("must be {words}, is `{}`{hint}", shown(text)))
+    let near = closest_name(text, allowed.iter().copied());
+    let (words, hint) = (join_with_or(allowed), did_you_mean(near.as_deref()));
+    Err(format!("must be {words}, is `{}`{hint}", excerpt(text)))
 }

@@ -2,7 +2,7 @@
 
 mod nodes;
 
-pub use nodes::{NAME, Nodes};
+pub use nodes::{NODE_NAME_FIELD, NodeMatcher};
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -24,7 +24,7 @@ pub struct SelectorError {
     pub reason: String,
 }
 
-fn refused(reason: impl Into<String>) -> SelectorError {
+fn selector_error(reason: impl Into<String>) -> SelectorError {
     SelectorError {
         reason: reason.into(),
     }
@@ -33,48 +33,48 @@ fn refused(reason: impl Into<String>) -> SelectorError {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Requirement {
     key: String,
-    test: Test,
+    test: Predicate,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Test {
+enum Predicate {
     In(Vec<String>),
     /// Also true where the label is absent, as in Kubernetes.
     NotIn(Vec<String>),
     Exists,
     Absent,
-    /// An integer above this value. Like `Below`, it applies only to nodes.
-    Above(i64),
-    Below(i64),
+    /// An integer above this value. Like `LessThan`, it applies only to nodes.
+    GreaterThan(i64),
+    LessThan(i64),
 }
 
-impl Test {
+impl Predicate {
     /// Parses an operator that every label selector supports.
-    fn of(operator: &str, values: &[String]) -> Result<Test, SelectorError> {
+    fn parse(operator: &str, values: &[String]) -> Result<Predicate, SelectorError> {
         match (operator, values) {
-            ("In" | "NotIn", []) => Err(refused("In and NotIn need values")),
-            ("In", values) => Ok(Test::In(values.to_vec())),
-            ("NotIn", values) => Ok(Test::NotIn(values.to_vec())),
-            ("Exists", []) => Ok(Test::Exists),
-            ("DoesNotExist", []) => Ok(Test::Absent),
-            ("Exists" | "DoesNotExist", _) => Err(refused("Exists and DoesNotExist take no values")),
-            (other, _) => Err(refused(format!(
+            ("In" | "NotIn", []) => Err(selector_error("In and NotIn need values")),
+            ("In", values) => Ok(Predicate::In(values.to_vec())),
+            ("NotIn", values) => Ok(Predicate::NotIn(values.to_vec())),
+            ("Exists", []) => Ok(Predicate::Exists),
+            ("DoesNotExist", []) => Ok(Predicate::Absent),
+            ("Exists" | "DoesNotExist", _) => Err(selector_error("Exists and DoesNotExist take no values")),
+            (other, _) => Err(selector_error(format!(
                 "unknown operator `{other}`: In, NotIn, Exists or DoesNotExist"
             ))),
         }
     }
 
     /// Evaluates the test for the value of a label, or for its absence.
-    fn holds(&self, value: Option<&str>) -> bool {
+    fn matches(&self, value: Option<&str>) -> bool {
         let is_one = |values: &[String]| value.is_some_and(|value| values.iter().any(|one| one == value));
         let number = || value.and_then(|value| value.parse::<i64>().ok());
         match self {
-            Test::In(values) => is_one(values),
-            Test::NotIn(values) => !is_one(values),
-            Test::Exists => value.is_some(),
-            Test::Absent => value.is_none(),
-            Test::Above(least) => number().is_some_and(|number| number > *least),
-            Test::Below(most) => number().is_some_and(|number| number < *most),
+            Predicate::In(values) => is_one(values),
+            Predicate::NotIn(values) => !is_one(values),
+            Predicate::Exists => value.is_some(),
+            Predicate::Absent => value.is_none(),
+            Predicate::GreaterThan(least) => number().is_some_and(|number| number > *least),
+            Predicate::LessThan(most) => number().is_some_and(|number| number < *most),
         }
     }
 }
@@ -89,11 +89,11 @@ impl Labels {
     /// Parses `a=b,c==d,e!=f,g in (x,y),h notin (z),i,!j`. An empty string matches everything.
     pub fn parse(text: &str) -> Result<Labels, SelectorError> {
         if text.len() > TEXT_MAX {
-            return Err(refused(format!("a selector has at most {TEXT_MAX} bytes")));
+            return Err(selector_error(format!("a selector has at most {TEXT_MAX} bytes")));
         }
         let mut requirements = Vec::new();
-        for part in split(text)? {
-            requirements.push(requirement(part)?);
+        for part in split_requirements(text)? {
+            requirements.push(parse_requirement(part)?);
         }
         Ok(Labels { requirements })
     }
@@ -106,13 +106,13 @@ impl Labels {
             .iter()
             .map(|(key, value)| Requirement {
                 key: key.clone(),
-                test: Test::In(vec![value.clone()]),
+                test: Predicate::In(vec![value.clone()]),
             })
             .collect();
         for expression in &selector.match_expressions {
             requirements.push(Requirement {
                 key: expression.key.clone(),
-                test: Test::of(&expression.operator, &expression.values)?,
+                test: Predicate::parse(&expression.operator, &expression.values)?,
             });
         }
         Ok(Labels { requirements })
@@ -124,17 +124,23 @@ impl Labels {
         let value = vec![value.to_owned()];
         self.requirements.push(Requirement {
             key: key.to_owned(),
-            test: if has { Test::In(value) } else { Test::NotIn(value) },
+            test: if has {
+                Predicate::In(value)
+            } else {
+                Predicate::NotIn(value)
+            },
         });
         self
     }
 
     /// Returns the labels and values that every matching object has.
-    pub fn certain(&self) -> impl Iterator<Item = (&str, &str)> {
+    pub fn required_labels(&self) -> impl Iterator<Item = (&str, &str)> {
         self.requirements
             .iter()
             .filter_map(|requirement| match &requirement.test {
-                Test::In(values) if values.len() == 1 => Some((requirement.key.as_str(), values[0].as_str())),
+                Predicate::In(values) if values.len() == 1 => {
+                    Some((requirement.key.as_str(), values[0].as_str()))
+                }
                 _ => None,
             })
     }
@@ -148,7 +154,7 @@ impl Labels {
     pub fn matches(&self, labels: &BTreeMap<String, String>) -> bool {
         let value = |key: &str| labels.get(key).map(String::as_str);
         let mut requirements = self.requirements.iter();
-        requirements.all(|requirement| requirement.test.holds(value(&requirement.key)))
+        requirements.all(|requirement| requirement.test.matches(value(&requirement.key)))
     }
 }
 
@@ -156,14 +162,14 @@ impl fmt::Display for Requirement {
     fn fmt(&self, f: &mut fmt::Formatter) -> fmt::Result {
         let key = &self.key;
         match &self.test {
-            Test::In(values) if values.len() == 1 => write!(f, "{key}={}", values[0]),
-            Test::In(values) => write!(f, "{key} in ({})", values.join(",")),
-            Test::NotIn(values) if values.len() == 1 => write!(f, "{key}!={}", values[0]),
-            Test::NotIn(values) => write!(f, "{key} notin ({})", values.join(",")),
-            Test::Exists => f.write_str(key),
-            Test::Absent => write!(f, "!{key}"),
-            Test::Above(least) => write!(f, "{key}>{least}"),
-            Test::Below(most) => write!(f, "{key}<{most}"),
+            Predicate::In(values) if values.len() == 1 => write!(f, "{key}={}", values[0]),
+            Predicate::In(values) => write!(f, "{key} in ({})", values.join(",")),
+            Predicate::NotIn(values) if values.len() == 1 => write!(f, "{key}!={}", values[0]),
+            Predicate::NotIn(values) => write!(f, "{key} notin ({})", values.join(",")),
+            Predicate::Exists => f.write_str(key),
+            Predicate::Absent => write!(f, "!{key}"),
+            Predicate::GreaterThan(least) => write!(f, "{key}>{least}"),
+            Predicate::LessThan(most) => write!(f, "{key}<{most}"),
         }
     }
 }
@@ -181,16 +187,16 @@ impl fmt::Display for Labels {
 }
 
 /// Splits at commas outside parentheses.
-fn split(text: &str) -> Result<Vec<&str>, SelectorError> {
+fn split_requirements(text: &str) -> Result<Vec<&str>, SelectorError> {
     if text.trim().is_empty() {
         return Ok(Vec::new());
     }
     let (mut parts, mut start, mut inside) = (Vec::new(), 0, false);
     for (index, c) in text.char_indices() {
         match c {
-            '(' if inside => return Err(refused("`(` inside of `(`")),
+            '(' if inside => return Err(selector_error("`(` inside of `(`")),
             '(' => inside = true,
-            ')' if !inside => return Err(refused("`)` without `(`")),
+            ')' if !inside => return Err(selector_error("`)` without `(`")),
             ')' => inside = false,
             ',' if !inside => {
                 parts.push(text[start..index].trim());
@@ -200,18 +206,19 @@ fn split(text: &str) -> Result<Vec<&str>, SelectorError> {
         }
     }
     if inside {
-        return Err(refused("`(` without `)`"));
+        return Err(selector_error("`(` without `)`"));
     }
     parts.push(text[start..].trim());
     Ok(parts)
 }
 
-fn requirement(part: &str) -> Result<Requirement, SelectorError> {
-    let checked = |key: &str, test: Test| {
-        name::label_key(key).map_err(|reason| refused(format!("label key: {reason}")))?;
-        if let Test::In(values) | Test::NotIn(values) = &test {
+fn parse_requirement(part: &str) -> Result<Requirement, SelectorError> {
+    let checked = |key: &str, test: Predicate| {
+        name::validate_label_key(key).map_err(|reason| selector_error(format!("label key: {reason}")))?;
+        if let Predicate::In(values) | Predicate::NotIn(values) = &test {
             for value in values {
-                name::label_value(value).map_err(|reason| refused(format!("label value: {reason}")))?;
+                name::validate_label_value(value)
+                    .map_err(|reason| selector_error(format!("label value: {reason}")))?;
             }
         }
         Ok(Requirement {
@@ -220,18 +227,20 @@ fn requirement(part: &str) -> Result<Requirement, SelectorError> {
         })
     };
     if part.is_empty() {
-        return Err(refused("an empty requirement: two commas, or one at the end"));
+        return Err(selector_error(
+            "an empty requirement: two commas, or one at the end",
+        ));
     }
     if let Some(key) = part.strip_prefix('!') {
-        return checked(key.trim(), Test::Absent);
+        return checked(key.trim(), Predicate::Absent);
     }
     if let Some((left, values)) = part.strip_suffix(')').and_then(|part| part.split_once('(')) {
         let values = values.split(',').map(|value| value.trim().to_owned()).collect();
         let mut words = left.split_whitespace();
         return match (words.next(), words.next(), words.next()) {
-            (Some(key), Some("in"), None) => checked(key, Test::In(values)),
-            (Some(key), Some("notin"), None) => checked(key, Test::NotIn(values)),
-            _ => Err(refused(format!(
+            (Some(key), Some("in"), None) => checked(key, Predicate::In(values)),
+            (Some(key), Some("notin"), None) => checked(key, Predicate::NotIn(values)),
+            _ => Err(selector_error(format!(
                 "`{}`: before `(` there must be a key and `in` or `notin`",
                 left.trim()
             ))),
@@ -243,14 +252,14 @@ fn requirement(part: &str) -> Result<Requirement, SelectorError> {
             return checked(
                 key.trim(),
                 if equal {
-                    Test::In(value)
+                    Predicate::In(value)
                 } else {
-                    Test::NotIn(value)
+                    Predicate::NotIn(value)
                 },
             );
         }
     }
-    checked(part, Test::Exists)
+    checked(part, Predicate::Exists)
 }
 
 /// A field selector, such as `metadata.name=x,status.phase!=Running`.
@@ -264,17 +273,19 @@ impl Fields {
     /// Parses a comma-separated list of `path=value`, `path==value` and `path!=value`.
     pub fn parse(text: &str) -> Result<Fields, SelectorError> {
         if text.len() > TEXT_MAX {
-            return Err(refused(format!("a selector has at most {TEXT_MAX} bytes")));
+            return Err(selector_error(format!("a selector has at most {TEXT_MAX} bytes")));
         }
         let mut terms = Vec::new();
         for part in text.split(',').map(str::trim).filter(|_| !text.trim().is_empty()) {
             let (path, equal, value) = [("!=", false), ("==", true), ("=", true)]
                 .iter()
                 .find_map(|(sign, equal)| part.split_once(sign).map(|(path, value)| (path, *equal, value)))
-                .ok_or_else(|| refused(format!("`{part}` is not of the form path=value or path!=value")))?;
+                .ok_or_else(|| {
+                    selector_error(format!("`{part}` is not of the form path=value or path!=value"))
+                })?;
             let path: Vec<String> = path.trim().split('.').map(str::to_owned).collect();
             if path.iter().any(String::is_empty) {
-                return Err(refused(format!("`{part}` has no valid path")));
+                return Err(selector_error(format!("`{part}` has no valid path")));
             }
             terms.push((path, equal, value.trim().to_owned()));
         }
@@ -282,7 +293,7 @@ impl Fields {
     }
 
     /// Checks that every path is a scalar field of this kind. Otherwise a misspelled path would silently match nothing or everything.
-    pub fn fits(&self, kind: Kind) -> Result<(), SelectorError> {
+    pub fn validate_for_kind(&self, kind: Kind) -> Result<(), SelectorError> {
         self.terms.iter().try_for_each(|(path, ..)| {
             if kind.is_custom()
                 && path
@@ -291,28 +302,30 @@ impl Fields {
             {
                 return Ok(()); // only the CRD knows these fields
             }
-            let path = meant(kind, path);
-            let mut message = schema::Outline::find(&kind.message());
+            let path = resolve_alias(kind, path);
+            let mut message = schema::MessageInfo::find(&kind.message_name());
             for (step, name) in path.iter().enumerate() {
                 let Some(field) = message.and_then(|message| message.field(name)) else {
                     let names = message
                         .iter()
                         .flat_map(|message| message.fields)
                         .map(|field| field.name);
-                    let hint = schema::hint(schema::nearest(name, names).as_deref());
-                    let path = text::shown(&path.join("."));
-                    return Err(refused(format!("a {kind} has no field `{path}`{hint}")));
+                    let hint = schema::did_you_mean(schema::closest_name(name, names).as_deref());
+                    let path = text::excerpt(&path.join("."));
+                    return Err(selector_error(format!("a {kind} has no field `{path}`{hint}")));
                 };
-                let inner = field.holds.message();
+                let inner = field.value_type.message();
                 // The last step of a path into a map is a key.
-                if field.count == schema::Count::Map && step + 2 == path.len() {
+                if field.cardinality == schema::Cardinality::Map && step + 2 == path.len() {
                     return Ok(());
                 }
-                let single = field.count == schema::Count::One;
+                let single = field.cardinality == schema::Cardinality::One;
                 let scalar = inner.is_none_or(|inner| schema::is_scalar(inner.full_name));
                 if step + 1 == path.len() && !(single && scalar) || step + 1 < path.len() && !single {
-                    let path = text::shown(&path.join("."));
-                    return Err(refused(format!("`{path}` of a {kind} is not a single value")));
+                    let path = text::excerpt(&path.join("."));
+                    return Err(selector_error(format!(
+                        "`{path}` of a {kind} is not a single value"
+                    )));
                 }
                 message = inner.filter(|_| !scalar);
             }
@@ -365,9 +378,9 @@ impl Fields {
         let secret = crate::object::of::<Secret>(object);
         let involved = crate::object::of::<Event>(object).and_then(|event| event.involved_object.as_ref());
         self.terms.iter().all(|(path, equal, wanted)| {
-            let path = meant(kind, path);
+            let path = resolve_alias(kind, path);
             let found = match (path.as_slice(), pod) {
-                (["metadata", "name"], _) => meta.name == *wanted || is_of(object, wanted),
+                (["metadata", "name"], _) => meta.name == *wanted || belongs_to_crd(object, wanted),
                 (["metadata", "namespace"], _) => meta.namespace == *wanted,
                 (["metadata", "uid"], _) => meta.uid == *wanted,
                 (["spec", "nodeName"], Some(pod)) => {
@@ -385,7 +398,7 @@ impl Fields {
                 (["involvedObject", "uid"], _) if let Some(involved) = involved => involved.uid == *wanted,
                 (path, _) => {
                     let text = text_at(tree.get_or_insert_with(|| write::json(object)), path);
-                    text == *wanted || (text.is_empty() && zero(kind, path) == Some(wanted))
+                    text == *wanted || (text.is_empty() && zero_value(kind, path) == Some(wanted))
                 }
             };
             found == *equal
@@ -394,7 +407,7 @@ impl Fields {
 }
 
 /// Resolves the few fields that have another name in selectors (Kubernetes, "Field Selectors", supported fields).
-fn meant(kind: Kind, path: &[String]) -> Vec<&str> {
+fn resolve_alias(kind: Kind, path: &[String]) -> Vec<&str> {
     let path: Vec<&str> = path.iter().map(String::as_str).collect();
     match (kind, path.as_slice()) {
         (Kind::Job, ["status", "successful"]) => vec!["status", "succeeded"],
@@ -404,15 +417,19 @@ fn meant(kind: Kind, path: &[String]) -> Vec<&str> {
 }
 
 /// Returns the zero value of a boolean or number that JSON omits. None: absence differs from zero for this field.
-fn zero(kind: Kind, path: &[&str]) -> Option<&'static str> {
+fn zero_value(kind: Kind, path: &[&str]) -> Option<&'static str> {
     use schema::Type;
 
     let (last, around) = path.split_last()?;
-    let mut message = schema::Outline::find(&kind.message())?;
+    let mut message = schema::MessageInfo::find(&kind.message_name())?;
     for name in around {
-        message = message.field(name)?.holds.message()?;
+        message = message.field(name)?.value_type.message()?;
     }
-    match message.field(last).filter(|field| !field.has_presence)?.holds {
+    match message
+        .field(last)
+        .filter(|field| !field.has_presence)?
+        .value_type
+    {
         Type::Bool => Some("false"),
         Type::Int32 | Type::Int64 | Type::Uint32 | Type::Uint64 => Some("0"),
         Type::String | Type::Bytes | Type::Message(_) | Type::Other => None,
@@ -420,7 +437,7 @@ fn zero(kind: Kind, path: &[&str]) -> Option<&'static str> {
 }
 
 /// Returns whether `wanted` is the name prefix of a CRD and the object belongs to that CRD.
-fn is_of(object: &Object, wanted: &str) -> bool {
+fn belongs_to_crd(object: &Object, wanted: &str) -> bool {
     let is_custom = crate::object::try_kind(object).is_some_and(Kind::is_custom);
     is_custom && wanted.ends_with(custom::SEPARATOR) && crate::object::meta(object).name.starts_with(wanted)
 }
@@ -449,7 +466,7 @@ mod tests {
     }
 
     #[test]
-    fn every_form_is_understood() {
+    fn label_selectors_parse_match_and_round_trip() {
         let web = labels(&[("app", "web"), ("tier", "a")]);
         for (text, hit) in [
             ("", true),
@@ -470,7 +487,7 @@ mod tests {
     }
 
     #[test]
-    fn other_forms_are_refused() {
+    fn invalid_selectors_are_rejected() {
         for text in [
             "app=web,",
             "app in web",
@@ -489,8 +506,14 @@ mod tests {
     }
 
     #[test]
-    fn a_field_that_the_kind_does_not_have_is_refused() {
-        let told = |kind, text: &str| Fields::parse(text).unwrap().fits(kind).unwrap_err().to_string();
+    fn unknown_or_non_scalar_field_is_rejected() {
+        let error_for = |kind, text: &str| {
+            Fields::parse(text)
+                .unwrap()
+                .validate_for_kind(kind)
+                .unwrap_err()
+                .to_string()
+        };
         for (kind, text) in [
             (Kind::Pod, ""),
             (
@@ -501,25 +524,32 @@ mod tests {
             (Kind::Event, "involvedObject.name=x"),
             (Kind::Secret, "type=Opaque"),
         ] {
-            assert_eq!(Fields::parse(text).unwrap().fits(kind), Ok(()), "{text}");
+            assert_eq!(
+                Fields::parse(text).unwrap().validate_for_kind(kind),
+                Ok(()),
+                "{text}"
+            );
         }
         assert_eq!(
-            told(Kind::Pod, "spec.nodename=n1"),
+            error_for(Kind::Pod, "spec.nodename=n1"),
             "a Pod has no field `spec.nodename`; did you mean `nodeName`?"
         );
-        assert!(told(Kind::ConfigMap, "status.phase=x").contains("no field"));
+        assert!(error_for(Kind::ConfigMap, "status.phase=x").contains("no field"));
         for text in [
             "spec.containers=x",
             "spec.containers.name=x",
             "spec=x",
             "metadata.labels=x",
         ] {
-            assert!(told(Kind::Pod, text).contains("not a single value"), "{text}");
+            assert!(
+                error_for(Kind::Pod, text).contains("not a single value"),
+                "{text}"
+            );
         }
     }
 
     #[test]
-    fn a_flag_or_a_number_that_nobody_has_set_is_found_by_its_zero() {
+    fn unset_bool_or_number_matches_its_zero_value() {
         for (kind, text, hit) in [
             (Kind::Node, "spec.unschedulable=false", true),
             (Kind::Node, "spec.unschedulable!=false", false),
@@ -533,8 +563,8 @@ mod tests {
             (Kind::Event, "source=", true),
         ] {
             let fields = Fields::parse(text).unwrap();
-            assert_eq!(fields.fits(kind), Ok(()), "{text}");
-            assert_eq!(fields.matches(&object::named(kind, "", "a")), hit, "{text}");
+            assert_eq!(fields.validate_for_kind(kind), Ok(()), "{text}");
+            assert_eq!(fields.matches(&object::with_key(kind, "", "a")), hit, "{text}");
         }
     }
 

@@ -6,23 +6,26 @@ use proto::v1::{Container, PodSpec};
 pub const ALWAYS: &str = "Always";
 
 /// Whether an init container is a sidecar. Validation rejects any other non-empty `restartPolicy`.
-pub fn is_one(container: &Container) -> bool {
+pub fn is_sidecar(container: &Container) -> bool {
     container.restart_policy == ALWAYS
 }
 
 /// Returns the containers that run for the pod's lifetime: the sidecars in order, then the app containers.
-pub fn lasting(spec: &PodSpec) -> impl Iterator<Item = &Container> {
-    let sidecars = spec.init_containers.iter().filter(|container| is_one(container));
+pub fn long_running(spec: &PodSpec) -> impl Iterator<Item = &Container> {
+    let sidecars = spec
+        .init_containers
+        .iter()
+        .filter(|container| is_sidecar(container));
     sidecars.chain(&spec.containers)
 }
 
 /// Returns the maximal sets of containers that run concurrently: first all long-running containers, then each init container with
 /// the sidecars before it. A pod's resource needs are those of the largest set.
-pub fn together(spec: &PodSpec) -> Vec<Vec<&Container>> {
-    let mut all = vec![lasting(spec).collect()];
+pub fn concurrent_sets(spec: &PodSpec) -> Vec<Vec<&Container>> {
+    let mut all = vec![long_running(spec).collect()];
     let mut sidecars = Vec::new();
     for container in &spec.init_containers {
-        if is_one(container) {
+        if is_sidecar(container) {
             sidecars.push(container);
             continue;
         }
@@ -52,7 +55,7 @@ mod tests {
             containers: ["a", "b"].map(container).into(),
             ..PodSpec::default()
         };
-        let names: Vec<String> = together(&spec)
+        let names: Vec<String> = concurrent_sets(&spec)
             .iter()
             .map(|group| {
                 group

@@ -15,17 +15,17 @@ pub const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 
 /// How long a pod may stay on a node with a `NoExecute` taint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Stay {
+pub enum TolerationPeriod {
     /// The pod is evicted immediately.
-    No,
+    Untolerated,
     /// The pod is evicted after this many seconds.
-    For(i32),
+    Seconds(i32),
     /// The pod is never evicted.
-    Always,
+    Forever,
 }
 
 /// Builds a system taint, which has no value.
-pub fn own(key: &str, effect: &str) -> Taint {
+pub fn system_taint(key: &str, effect: &str) -> Taint {
     Taint {
         key: key.to_owned(),
         effect: effect.to_owned(),
@@ -34,7 +34,7 @@ pub fn own(key: &str, effect: &str) -> Taint {
 }
 
 fn matches(toleration: &Toleration, taint: &Taint) -> bool {
-    let is = |asked: &str, there: &str| asked.is_empty() || asked == there;
+    let is = |wanted: &str, there: &str| wanted.is_empty() || wanted == there;
     is(&toleration.key, &taint.key)
         && is(&toleration.effect, &taint.effect)
         && (toleration.operator == "Exists" || toleration.value == taint.value)
@@ -46,10 +46,12 @@ pub fn is_tolerated(taint: &Taint, tolerations: &[Toleration]) -> bool {
 }
 
 /// Returns how long a pod may stay despite a taint. As in Kubernetes, the first matching toleration decides.
-pub fn stay(taint: &Taint, tolerations: &[Toleration]) -> Stay {
+pub fn toleration_period(taint: &Taint, tolerations: &[Toleration]) -> TolerationPeriod {
     match tolerations.iter().find(|one| matches(one, taint)) {
-        None => Stay::No,
-        Some(one) => one.toleration_seconds.map_or(Stay::Always, Stay::For),
+        None => TolerationPeriod::Untolerated,
+        Some(one) => one
+            .toleration_seconds
+            .map_or(TolerationPeriod::Forever, TolerationPeriod::Seconds),
     }
 }
 
@@ -68,10 +70,10 @@ mod tests {
     }
 
     #[test]
-    fn key_value_and_effect_have_to_fit_where_they_are_said() {
+    fn toleration_matches_on_the_fields_that_it_sets() {
         let taint = Taint {
             value: "a".to_owned(),
-            ..own("gpu", NO_SCHEDULE)
+            ..system_taint("gpu", NO_SCHEDULE)
         };
         for (fits, key, operator, value, effect) in [
             (true, "gpu", "Equal", "a", NO_SCHEDULE),
@@ -89,12 +91,15 @@ mod tests {
     }
 
     #[test]
-    fn who_says_no_seconds_stays() {
-        let taint = own("gpu", NO_EXECUTE);
+    fn toleration_without_seconds_lasts_forever() {
+        let taint = system_taint("gpu", NO_EXECUTE);
         let mut short = toleration("gpu", "Exists", "", "");
-        assert_eq!(stay(&taint, &[]), Stay::No);
-        assert_eq!(stay(&taint, std::slice::from_ref(&short)), Stay::Always);
+        assert_eq!(toleration_period(&taint, &[]), TolerationPeriod::Untolerated);
+        assert_eq!(
+            toleration_period(&taint, std::slice::from_ref(&short)),
+            TolerationPeriod::Forever
+        );
         short.toleration_seconds = Some(5);
-        assert_eq!(stay(&taint, &[short]), Stay::For(5));
+        assert_eq!(toleration_period(&taint, &[short]), TolerationPeriod::Seconds(5));
     }
 }

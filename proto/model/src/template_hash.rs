@@ -7,7 +7,7 @@ use proto::v1::PodTemplateSpec;
 pub const LABEL: &str = "pod-template-hash";
 
 /// Hashes a template. The hash label itself is excluded, so a template that is read back from a revision has the same hash.
-pub fn of(template: &PodTemplateSpec) -> String {
+pub fn compute(template: &PodTemplateSpec) -> String {
     let mut template = template.clone();
     let metadata = template.metadata.as_ref();
     if metadata.is_some_and(|metadata| metadata.labels.contains_key(LABEL)) {
@@ -51,20 +51,20 @@ mod tests {
                 ..Default::default()
             }),
         });
-        let hash = of(&template);
+        let hash = compute(&template);
         assert_eq!(hash.len(), 10);
         template
             .metadata
             .get_or_insert_default()
             .labels
             .insert(LABEL.to_owned(), hash.clone());
-        assert_eq!(of(&template), hash);
+        assert_eq!(compute(&template), hash);
         template.spec.get_or_insert_default().hostname = "x".to_owned();
-        assert_ne!(of(&template), hash);
+        assert_ne!(compute(&template), hash);
     }
 
     #[test]
     fn the_hash_is_the_same_in_every_version() {
-        assert_eq!(of(&PodTemplateSpec::default()), "s6vf8jvv2p");
+        assert_eq!(compute(&PodTemplateSpec::default()), "s6vf8jvv2p");
     }
 }

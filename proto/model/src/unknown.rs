@@ -5,11 +5,11 @@ use prost_reflect::{DynamicMessage, Value};
 use crate::schema;
 
 /// Maximum number of reported paths. Further ones are not counted, since one is enough to reject the message.
-const PLACES_MAX: usize = 100;
+const PATHS_MAX: usize = 100;
 
 /// A message could not be inspected.
 #[derive(Debug, thiserror::Error)]
-pub enum UnknownError {
+pub enum InspectError {
     /// The schema has no such message.
     #[error("the schema has no message {name}")]
     Type {
@@ -27,22 +27,22 @@ pub enum UnknownError {
 
 /// Returns the paths of the unknown fields in an encoded message whose type has the full name `type_name`, such as
 /// `bulkhead.v1.Object`. An unknown field appears as its number: `pod.spec.containers[0].#99`.
-pub fn fields(message: &[u8], type_name: &str) -> Result<Vec<String>, UnknownError> {
-    let descriptor = schema::message(type_name).ok_or_else(|| UnknownError::Type {
+pub fn fields(message: &[u8], type_name: &str) -> Result<Vec<String>, InspectError> {
+    let descriptor = schema::message_descriptor(type_name).ok_or_else(|| InspectError::Type {
         name: type_name.to_owned(),
     })?;
-    Ok(of(&DynamicMessage::decode(descriptor, message)?))
+    Ok(fields_in_decoded(&DynamicMessage::decode(descriptor, message)?))
 }
 
 /// Like [`fields`], for a message that the caller has decoded with its own descriptors, such as those of the RPCs.
-pub fn of(message: &DynamicMessage) -> Vec<String> {
-    let mut places = Vec::new();
-    walk(message, "", &mut places);
-    places
+pub fn fields_in_decoded(message: &DynamicMessage) -> Vec<String> {
+    let mut paths = Vec::new();
+    walk(message, "", &mut paths);
+    paths
 }
 
 // Recursion is bounded by prost's own limit of 100 levels while decoding.
-fn walk(message: &DynamicMessage, path: &str, places: &mut Vec<String>) {
+fn walk(message: &DynamicMessage, path: &str, paths: &mut Vec<String>) {
     let join = |name: &str| {
         if path.is_empty() {
             name.to_owned()
@@ -51,17 +51,17 @@ fn walk(message: &DynamicMessage, path: &str, places: &mut Vec<String>) {
         }
     };
     for field in message.unknown_fields() {
-        if places.len() < PLACES_MAX {
-            places.push(join(&format!("#{}", field.number())));
+        if paths.len() < PATHS_MAX {
+            paths.push(join(&format!("#{}", field.number())));
         }
     }
     for (field, value) in message.fields() {
         match value {
-            Value::Message(inner) => walk(inner, &join(field.name()), places),
+            Value::Message(inner) => walk(inner, &join(field.name()), paths),
             Value::List(items) => {
                 for (index, item) in items.iter().enumerate() {
                     if let Value::Message(inner) = item {
-                        walk(inner, &join(&format!("{}[{index}]", field.name())), places);
+                        walk(inner, &join(&format!("{}[{index}]", field.name())), paths);
                     }
                 }
             }
@@ -69,7 +69,7 @@ fn walk(message: &DynamicMessage, path: &str, places: &mut Vec<String>) {
                 for (key, item) in entries {
                     if let Value::Message(inner) = item {
                         let key = key.as_str().unwrap_or("?");
-                        walk(inner, &join(&format!("{}[{key}]", field.name())), places);
+                        walk(inner, &join(&format!("{}[{key}]", field.name())), paths);
                     }
                 }
             }

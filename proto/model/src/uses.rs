@@ -11,11 +11,11 @@ use crate::Kind;
 use crate::default::TOKEN_SECONDS;
 
 /// A reference to a ConfigMap, Secret or ServiceAccount: its kind and NAMESPACE/NAME.
-pub type Used = (Kind, String);
+pub type ObjectRef = (Kind, String);
 
 /// Returns the ConfigMaps and Secrets that a pod references, whether or not they exist. Includes the ServiceAccount if it
 /// determines the pod's image pull Secrets.
-pub fn of(pod: &Pod) -> BTreeSet<Used> {
+pub fn referenced_objects(pod: &Pod) -> BTreeSet<ObjectRef> {
     let Some(spec) = &pod.spec else {
         return BTreeSet::new();
     };
@@ -84,7 +84,7 @@ pub(crate) fn tokens(pod: &PodSpec) -> impl Iterator<Item = &ServiceAccountToken
 }
 
 /// Returns the shortest lifetime of the pod's projected tokens, or `None` if it has none.
-pub fn token_seconds(pod: &PodSpec) -> Option<u32> {
+pub fn shortest_token_lifetime(pod: &PodSpec) -> Option<u32> {
     let shortest = tokens(pod)
         .map(|token| token.expiration_seconds.unwrap_or(TOKEN_SECONDS))
         .min();

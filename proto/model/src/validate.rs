@@ -22,9 +22,9 @@ use proto::v1::object::Object as Any;
 use proto::v1::{Object, ObjectMeta};
 
 use crate::kinds::each;
-use crate::rules::Rules;
-use crate::text::shown;
-use crate::wellknown::{self, Of, Place};
+use crate::rules::KindRules;
+use crate::text::excerpt;
+use crate::wellknown::{self, AppliesTo, KeyLocation};
 use crate::{Kind, at_most_once, default, encryption, merge, name, object, oom_kill, schema};
 use limits::OBJECT_BYTES_MAX;
 
@@ -33,10 +33,11 @@ pub const CONFIG_BYTES_MAX: usize = 1024 * 1024;
 /// Maximum number of finalizers of an object. Deletion waits for each of them.
 const FINALIZERS_MAX: usize = 32;
 /// Up to this many keys, the applied configuration of a ConfigMap or Secret always fits in the size limit.
-const KEYS_UNSEEN_MAX: usize = 3000;
+const UNCHECKED_KEYS_MAX: usize = 3000;
 
 /// The error message for ephemeral containers in a manifest.
-pub const EPHEMERAL: &str = "cannot be set in a manifest: `ctl debug` adds them to a running pod";
+pub const EPHEMERAL_CONTAINERS_MESSAGE: &str =
+    "cannot be set in a manifest: `ctl debug` adds them to a running pod";
 
 /// One validation error.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -110,30 +111,30 @@ pub fn object(object: &Object) -> Vec<FieldError> {
         errors.add("", "an object without a kind");
         return errors.list;
     };
-    let (api_version, said) = object::type_meta(object);
+    let (api_version, declared_kind) = object::type_meta(object);
     if api_version != kind.api_version() {
         errors.add("apiVersion", format!("must be {} for {kind}", kind.api_version()));
     }
-    if said != kind.as_str() {
+    if declared_kind != kind.as_str() {
         errors.add("kind", format!("must be {kind}"));
     }
-    metadata(&mut errors, object::meta(object), kind);
+    validate_metadata(&mut errors, object::meta(object), kind);
     if let Some(any) = &object.object {
-        each!(any, inner => inner.check(&mut errors));
+        each!(any, inner => inner.validate(&mut errors));
     }
-    values::values(&mut errors, object);
+    values::validate_schema_constraints(&mut errors, object);
     if errors.list.is_empty() {
-        size(&mut errors, object);
+        validate_size(&mut errors, object);
     }
     errors.list
 }
 
 /// Returns only the errors that `before` did not have, so that an object stored under older rules can still be updated.
-pub fn changed(before: &Object, object: &Object) -> Vec<FieldError> {
+pub fn new_errors(before: &Object, object: &Object) -> Vec<FieldError> {
     let mut errors = self::object(object);
     if !errors.is_empty() {
         let mut before = before.clone();
-        default::object(&mut before);
+        default::apply_defaults(&mut before);
         let known = self::object(&before);
         errors.retain(|error| !known.contains(error));
     }
@@ -148,23 +149,23 @@ pub fn update(old: &Object, new: &Object) -> Vec<FieldError> {
         return errors.list;
     }
     if let Some(any) = &new.object {
-        each!(any, new => if let Some(old) = object::like(new, old) {
-            new.check_change(old, &mut errors);
+        each!(any, new => if let Some(old) = object::downcast_like(new, old) {
+            new.validate_update(old, &mut errors);
         });
     }
     errors.list
 }
 
-fn size(errors: &mut Errors, object: &Object) {
+fn validate_size(errors: &mut Errors, object: &Object) {
     let keys = match &object.object {
         Some(Any::ConfigMap(map)) => map.data.len() + map.binary_data.len(),
         Some(Any::Secret(secret)) => secret.data.len(),
         _ => 0,
     };
     // The recorded applied configuration stores a digest for each value, which is larger than a short value.
-    if keys > KEYS_UNSEEN_MAX && merge::said(object).encoded_len() > OBJECT_BYTES_MAX {
+    if keys > UNCHECKED_KEYS_MAX && merge::to_last_applied(object).encoded_len() > OBJECT_BYTES_MAX {
         let message = format!(
-            "has {keys} keys, too many to record for apply: split it into objects of about {KEYS_UNSEEN_MAX} keys"
+            "has {keys} keys, too many to record for apply: split it into objects of about {UNCHECKED_KEYS_MAX} keys"
         );
         errors.add("data", message);
     }
@@ -181,19 +182,22 @@ fn size(errors: &mut Errors, object: &Object) {
     }
 }
 
-fn metadata(errors: &mut Errors, meta: &ObjectMeta, kind: Kind) {
-    let check = kind.about().name;
+fn validate_metadata(errors: &mut Errors, meta: &ObjectMeta, kind: Kind) {
+    let check = kind.about().validate_name;
     if !meta.name.is_empty() {
         errors.check("metadata.name", check(&meta.name));
     } else if meta.generate_name.is_empty() {
         errors.add("metadata.name", "is required");
     }
     if !meta.generate_name.is_empty() {
-        let made = name::generate(&meta.generate_name, [0; name::SUFFIX_LEN]);
-        errors.check("metadata.generateName", check(&made));
+        let generated = name::generate(&meta.generate_name, [0; name::SUFFIX_LEN]);
+        errors.check("metadata.generateName", check(&generated));
     }
     if kind.namespaced() {
-        errors.check("metadata.namespace", name::dns1123_label(&meta.namespace));
+        errors.check(
+            "metadata.namespace",
+            name::validate_dns1123_label(&meta.namespace),
+        );
     } else if !meta.namespace.is_empty() {
         errors.add(
             "metadata.namespace",
@@ -231,16 +235,16 @@ fn metadata(errors: &mut Errors, meta: &ObjectMeta, kind: Kind) {
             i32::MAX,
         );
     }
-    words(errors, "metadata", meta);
-    finalizers(errors, "metadata", meta, kind);
-    well_known(errors, "metadata", kind, meta);
+    validate_labels_and_annotations(errors, "metadata", meta);
+    validate_finalizers(errors, "metadata", meta, kind);
+    validate_well_known_keys(errors, "metadata", kind, meta);
     let is_of_cluster = kind == Kind::Namespace && meta.name == encryption::NAMESPACE;
-    for annotation in ANNOTATIONS_OF_CLUSTER {
+    for annotation in CLUSTER_ANNOTATIONS {
         let Some(value) = meta.annotations.get(annotation) else {
             continue;
         };
         let wrong = match is_of_cluster {
-            true => encryption::check(annotation, value).err(),
+            true => encryption::validate(annotation, value).err(),
             false => Some(format!(
                 "is for the whole cluster: write it into the namespace {}",
                 encryption::NAMESPACE
@@ -253,11 +257,11 @@ fn metadata(errors: &mut Errors, meta: &ObjectMeta, kind: Kind) {
     if kind == Kind::Pod {
         return;
     }
-    for annotation in OUR_ANNOTATIONS {
+    for annotation in POD_ANNOTATIONS {
         if !meta.annotations.contains_key(annotation) {
             continue;
         }
-        let place = match kind.makes_pods() {
+        let place = match kind.creates_pods() {
             true => format!("write it into {}.metadata.annotations", kind.template_path()),
             false => "remove it".to_owned(),
         };
@@ -269,32 +273,36 @@ fn metadata(errors: &mut Errors, meta: &ObjectMeta, kind: Kind) {
 }
 
 /// The prefix of Bulkhead's annotations. Unknown keys are rejected, because a misspelled one would be ignored silently.
-const OURS: &str = "bulkhead.io/";
-const OUR_ANNOTATIONS: [&str; 2] = [at_most_once::ANNOTATION, oom_kill::ANNOTATION];
+const ANNOTATION_PREFIX: &str = "bulkhead.io/";
+const POD_ANNOTATIONS: [&str; 2] = [at_most_once::ANNOTATION, oom_kill::ANNOTATION];
 /// Annotations of one Namespace that configure all nodes.
-const ANNOTATIONS_OF_CLUSTER: [&str; 3] = [encryption::ANNOTATION, encryption::KEYS, encryption::PORT];
+const CLUSTER_ANNOTATIONS: [&str; 3] = [
+    encryption::ANNOTATION,
+    encryption::KEYS_ANNOTATION,
+    encryption::PORT_ANNOTATION,
+];
 
 /// Validates the user-written metadata of a template.
-pub(crate) fn written_metadata(errors: &mut Errors, path: &str, meta: &ObjectMeta) {
-    words(errors, path, meta);
-    finalizers(errors, path, meta, Kind::Pod);
+pub(crate) fn validate_template_metadata(errors: &mut Errors, path: &str, meta: &ObjectMeta) {
+    validate_labels_and_annotations(errors, path, meta);
+    validate_finalizers(errors, path, meta, Kind::Pod);
 }
 
 /// Validates labels and annotations.
-fn words(errors: &mut Errors, path: &str, meta: &ObjectMeta) {
-    labels(errors, &format!("{path}.labels"), &meta.labels);
+fn validate_labels_and_annotations(errors: &mut Errors, path: &str, meta: &ObjectMeta) {
+    validate_labels(errors, &format!("{path}.labels"), &meta.labels);
     let mut bytes = 0;
     for (key, value) in &meta.annotations {
         bytes += key.len() + value.len();
         // Kubernetes compares the keys of annotations without regard to case.
         errors.check(
             format!("{path}.annotations[{key}]"),
-            name::label_key(&key.to_ascii_lowercase()),
+            name::validate_label_key(&key.to_ascii_lowercase()),
         );
-        let is_of_object = path == "metadata" && ANNOTATIONS_OF_CLUSTER.contains(&key.as_str());
-        if key.starts_with(OURS) && !OUR_ANNOTATIONS.contains(&key.as_str()) && !is_of_object {
-            let known = OUR_ANNOTATIONS.into_iter().chain(ANNOTATIONS_OF_CLUSTER);
-            let near = schema::hint(schema::nearest(key, known).as_deref());
+        let is_of_object = path == "metadata" && CLUSTER_ANNOTATIONS.contains(&key.as_str());
+        if key.starts_with(ANNOTATION_PREFIX) && !POD_ANNOTATIONS.contains(&key.as_str()) && !is_of_object {
+            let known = POD_ANNOTATIONS.into_iter().chain(CLUSTER_ANNOTATIONS);
+            let near = schema::did_you_mean(schema::closest_name(key, known).as_deref());
             errors.add(
                 format!("{path}.annotations[{key}]"),
                 format!("unknown annotation{near}"),
@@ -312,7 +320,7 @@ fn words(errors: &mut Errors, path: &str, meta: &ObjectMeta) {
 
 /// Validates finalizer names. The only names without a domain are Kubernetes' own, except on custom resources, where controllers
 /// may choose any name.
-fn finalizers(errors: &mut Errors, path: &str, meta: &ObjectMeta, kind: Kind) {
+fn validate_finalizers(errors: &mut Errors, path: &str, meta: &ObjectMeta, kind: Kind) {
     if meta.finalizers.len() > FINALIZERS_MAX {
         errors.add(
             format!("{path}.finalizers"),
@@ -326,11 +334,11 @@ fn finalizers(errors: &mut Errors, path: &str, meta: &ObjectMeta, kind: Kind) {
     for (index, finalizer) in meta.finalizers.iter().enumerate() {
         let path = format!("{path}.finalizers[{index}]");
         if meta.finalizers[..index].contains(finalizer) {
-            errors.add(path, format!("`{}` appears twice", shown(finalizer)));
+            errors.add(path, format!("`{}` appears twice", excerpt(finalizer)));
         } else if finalizer.contains('/') || kind.is_custom() {
-            errors.check(path, name::label_key(finalizer));
+            errors.check(path, name::validate_label_key(finalizer));
         } else if finalizer != object::FOREGROUND {
-            let text = shown(finalizer);
+            let text = excerpt(finalizer);
             errors.add(
                 path,
                 format!("`{text}` must have a domain prefix: example.com/{text}"),
@@ -340,24 +348,24 @@ fn finalizers(errors: &mut Errors, path: &str, meta: &ObjectMeta, kind: Kind) {
 }
 
 /// Validates labels, or the label map of a selector.
-pub(crate) fn labels(errors: &mut Errors, path: &str, labels: &BTreeMap<String, String>) {
+pub(crate) fn validate_labels(errors: &mut Errors, path: &str, labels: &BTreeMap<String, String>) {
     for (key, value) in labels {
-        errors.check(format!("{path}[{key}]"), name::label_key(key));
-        errors.check(format!("{path}[{key}]"), name::label_value(value));
+        errors.check(format!("{path}[{key}]"), name::validate_label_key(key));
+        errors.check(format!("{path}[{key}]"), name::validate_label_value(value));
     }
 }
 
 /// Validates Kubernetes' well-known labels and annotations.
-pub(crate) fn well_known(errors: &mut Errors, path: &str, kind: Kind, meta: &ObjectMeta) {
+pub(crate) fn validate_well_known_keys(errors: &mut Errors, path: &str, kind: Kind, meta: &ObjectMeta) {
     if kind == Kind::Ingress {
         return; // its annotations depend on its class: see `kinds::ingress::support`
     }
     for (place, field, entries) in [
-        (Place::Label, "labels", &meta.labels),
-        (Place::Annotation, "annotations", &meta.annotations),
+        (KeyLocation::Label, "labels", &meta.labels),
+        (KeyLocation::Annotation, "annotations", &meta.annotations),
     ] {
         for (key, value) in entries {
-            if let Some(known) = wellknown::find(place, Of::Kind(kind), key) {
+            if let Some(known) = wellknown::find(place, AppliesTo::Kind(kind), key) {
                 errors.check(format!("{path}.{field}[{key}]"), known.check(value));
             }
         }

@@ -29,7 +29,7 @@ pub const BANDWIDTH: [&str; 2] = [
 
 /// The location of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Place {
+pub enum KeyLocation {
     /// In `metadata.labels`.
     Label,
     /// In `metadata.annotations`.
@@ -40,90 +40,95 @@ pub enum Place {
 
 /// The objects to which a key applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Of {
+pub enum AppliesTo {
     /// Objects of any kind.
     Any,
     /// Objects of one kind. A pod template counts as a Pod.
     Kind(Kind),
     /// A kind that is not supported, so its objects are rejected. Review these rows when adding the kind.
-    Absent(&'static str),
+    UnsupportedKind(&'static str),
 }
 
 /// How Bulkhead handles a key.
 #[derive(Clone, Copy, Debug)]
-pub enum Here {
+pub enum Handling {
     /// The key has the same effect as in Kubernetes. The function validates its value.
-    Obeyed(fn(&str) -> Result<(), String>),
+    Honored(fn(&str) -> Result<(), String>),
     /// The key is informational, or its effect is irrelevant here.
-    Says,
+    Informational,
     /// The key's effect is not implemented. The listed values match Bulkhead's behaviour and are accepted; any other is rejected with the
     /// message.
-    Refused(&'static [&'static str], &'static str),
+    Unsupported(&'static [&'static str], &'static str),
 }
 
 /// One row of the table of well-known keys.
 #[derive(Clone, Copy, Debug)]
-pub struct Known {
+pub struct WellKnownKey {
     /// The key. A trailing `*` matches every key with that prefix.
     pub key: &'static str,
     /// The key's location.
-    pub place: Place,
+    pub location: KeyLocation,
     /// The objects to which the key applies.
-    pub of: Of,
+    pub applies_to: AppliesTo,
     /// How the key is handled.
-    pub here: Here,
+    pub handling: Handling,
 }
 
-const fn row(place: Place, of: Of, key: &'static str, here: Here) -> Known {
-    Known { key, place, of, here }
+const fn row(place: KeyLocation, of: AppliesTo, key: &'static str, here: Handling) -> WellKnownKey {
+    WellKnownKey {
+        key,
+        location: place,
+        applies_to: of,
+        handling: here,
+    }
 }
 
-fn any(_: &str) -> Result<(), String> {
+fn accept_any(_: &str) -> Result<(), String> {
     Ok(())
 }
 
-const OBEYED: Here = Obeyed(any);
+const HONORED: Handling = Honored(accept_any);
 
-use Here::{Obeyed, Refused, Says};
-use Of::{Absent, Any};
-use Place::{Annotation, Label, Taint};
+use AppliesTo::{Any, UnsupportedKind};
+use Handling::{Honored, Informational, Unsupported};
+use KeyLocation::{Annotation, Label, Taint};
 
-const POD: Of = Of::Kind(Kind::Pod);
-const NAMESPACE: Of = Of::Kind(Kind::Namespace);
-const NODE: Of = Of::Kind(Kind::Node);
-const ACCOUNT: Of = Of::Kind(Kind::ServiceAccount);
-const CLASS: Of = Of::Kind(Kind::StorageClass);
-const CLAIM: Of = Of::Kind(Kind::PersistentVolumeClaim);
-const SERVICE: Of = Of::Kind(Kind::Service);
-const SLICE: Of = Of::Kind(Kind::EndpointSlice);
-const ENDPOINTS: Of = Of::Kind(Kind::Endpoints);
+const POD: AppliesTo = AppliesTo::Kind(Kind::Pod);
+const NAMESPACE: AppliesTo = AppliesTo::Kind(Kind::Namespace);
+const NODE: AppliesTo = AppliesTo::Kind(Kind::Node);
+const ACCOUNT: AppliesTo = AppliesTo::Kind(Kind::ServiceAccount);
+const CLASS: AppliesTo = AppliesTo::Kind(Kind::StorageClass);
+const CLAIM: AppliesTo = AppliesTo::Kind(Kind::PersistentVolumeClaim);
+const SERVICE: AppliesTo = AppliesTo::Kind(Kind::Service);
+const SLICE: AppliesTo = AppliesTo::Kind(Kind::EndpointSlice);
+const ENDPOINTS: AppliesTo = AppliesTo::Kind(Kind::Endpoints);
 
 /// Every key that users may expect to have an effect. A specific key must precede the wildcard that covers it.
-pub const TABLE: &[Known] = &[
+pub const TABLE: &[WellKnownKey] = &[
     // Pods.
-    row(Annotation, POD, DELETION_COST, Obeyed(cost)),
-    row(Annotation, POD, DEFAULT_CONTAINER, OBEYED),
+    row(Annotation, POD, DELETION_COST, Honored(validate_cost)),
+    row(Annotation, POD, DEFAULT_CONTAINER, HONORED),
     row(
         Annotation,
         POD,
         "kubectl.kubernetes.io/default-logs-container",
-        Says,
+        Informational,
     ), // ignored since 1.25
-    row(Annotation, POD, BANDWIDTH[0], Obeyed(bandwidth)),
-    row(Annotation, POD, BANDWIDTH[1], Obeyed(bandwidth)),
+    row(Annotation, POD, BANDWIDTH[0], Honored(validate_bandwidth)),
+    row(Annotation, POD, BANDWIDTH[1], Honored(validate_bandwidth)),
     row(
         Annotation,
         POD,
         at_most_once::ANNOTATION,
-        Obeyed(at_most_once::check),
+        Honored(at_most_once::validate),
     ),
-    row(Annotation, POD, oom_kill::ANNOTATION, Obeyed(oom_kill::check)),
+    row(Annotation, POD, oom_kill::ANNOTATION, Honored(oom_kill::validate)),
     row(
         Annotation,
         POD,
         "container.apparmor.security.beta.kubernetes.io/*",
         // No node has a default AppArmor profile, so both values equal the default.
-        Refused(
+        Unsupported(
             &["runtime/default", "unconfined"],
             "not supported yet: write securityContext.appArmorProfile, which replaced it",
         ),
@@ -132,25 +137,25 @@ pub const TABLE: &[Known] = &[
         Annotation,
         POD,
         "seccomp.security.alpha.kubernetes.io/pod",
-        Refused(SECCOMP, WRITE_SECCOMP),
+        Unsupported(SECCOMP, WRITE_SECCOMP),
     ),
     row(
         Annotation,
         POD,
         "container.seccomp.security.alpha.kubernetes.io/*",
-        Refused(SECCOMP, WRITE_SECCOMP),
+        Unsupported(SECCOMP, WRITE_SECCOMP),
     ),
     row(
         Annotation,
         POD,
         "experimental.windows.kubernetes.io/isolation-type",
-        Refused(&[], "not supported yet: there are no Windows nodes; remove it"),
+        Unsupported(&[], "not supported yet: there are no Windows nodes; remove it"),
     ),
     row(
         Label,
         POD,
         "kubernetes.io/os",
-        Refused(
+        Unsupported(
             &["linux"],
             "no node can run the pod: all of them run linux; write linux, or remove it",
         ),
@@ -159,56 +164,76 @@ pub const TABLE: &[Known] = &[
         Annotation,
         POD,
         "scheduler.alpha.kubernetes.io/critical-pod",
-        Says,
+        Informational,
     ), // ignored since 1.16
-    row(Annotation, POD, "cluster-autoscaler.kubernetes.io/*", Says), // there is no cluster autoscaler
-    row(Annotation, POD, "kubernetes.io/limit-ranger", Says),
-    row(Annotation, POD, "kubernetes.io/psp", Says),
-    row(Annotation, POD, "kubernetes.io/config.*", Says), // the source from which a kubelet got the pod
-    row(Annotation, POD, "batch.kubernetes.io/*", Says),
-    row(Label, POD, "batch.kubernetes.io/*", Says),
-    row(Label, POD, "job-name", Says),
-    row(Label, POD, "controller-uid", Says),
-    row(Label, POD, "apps.kubernetes.io/pod-index", Says),
-    row(Label, POD, "statefulset.kubernetes.io/pod-name", Says),
-    row(Annotation, POD, "kubeadm.kubernetes.io/*", Says),
+    row(
+        Annotation,
+        POD,
+        "cluster-autoscaler.kubernetes.io/*",
+        Informational,
+    ), // there is no cluster autoscaler
+    row(Annotation, POD, "kubernetes.io/limit-ranger", Informational),
+    row(Annotation, POD, "kubernetes.io/psp", Informational),
+    row(Annotation, POD, "kubernetes.io/config.*", Informational), // the source from which a kubelet got the pod
+    row(Annotation, POD, "batch.kubernetes.io/*", Informational),
+    row(Label, POD, "batch.kubernetes.io/*", Informational),
+    row(Label, POD, "job-name", Informational),
+    row(Label, POD, "controller-uid", Informational),
+    row(Label, POD, "apps.kubernetes.io/pod-index", Informational),
+    row(Label, POD, "statefulset.kubernetes.io/pod-name", Informational),
+    row(Annotation, POD, "kubeadm.kubernetes.io/*", Informational),
     // Pod templates: a new value changes the template and triggers a rollout.
-    row(Annotation, Any, "kubectl.kubernetes.io/restartedAt", OBEYED),
+    row(Annotation, Any, "kubectl.kubernetes.io/restartedAt", HONORED),
     // Namespaces.
-    row(Label, NAMESPACE, NAMESPACE_NAME, OBEYED),
-    row(Label, NAMESPACE, pod_security::ENFORCE, Obeyed(security_level)),
+    row(Label, NAMESPACE, NAMESPACE_NAME, HONORED),
+    row(
+        Label,
+        NAMESPACE,
+        pod_security::ENFORCE,
+        Honored(validate_security_level),
+    ),
     row(
         Label,
         NAMESPACE,
         pod_security::ENFORCE_VERSION,
-        Obeyed(security_version),
+        Honored(validate_security_version),
     ),
-    row(Label, NAMESPACE, pod_security::WARN, Obeyed(security_level)),
+    row(
+        Label,
+        NAMESPACE,
+        pod_security::WARN,
+        Honored(validate_security_level),
+    ),
     row(
         Label,
         NAMESPACE,
         pod_security::WARN_VERSION,
-        Obeyed(security_version),
+        Honored(validate_security_version),
     ),
-    row(Label, NAMESPACE, pod_security::AUDIT, Obeyed(security_level)),
+    row(
+        Label,
+        NAMESPACE,
+        pod_security::AUDIT,
+        Honored(validate_security_level),
+    ),
     row(
         Label,
         NAMESPACE,
         pod_security::AUDIT_VERSION,
-        Obeyed(security_version),
+        Honored(validate_security_version),
     ),
-    row(Label, NAMESPACE, "pod-security.kubernetes.io/*", Says),
+    row(Label, NAMESPACE, "pod-security.kubernetes.io/*", Informational),
     row(
         Annotation,
         NAMESPACE,
         pod_security::DEFAULT_LEVEL,
-        Obeyed(security_level),
+        Honored(validate_security_level),
     ),
     row(
         Annotation,
         Any,
         "pod-security.bulkhead.io/*",
-        Refused(
+        Unsupported(
             &[],
             "unknown annotation: the namespace kube-system can have pod-security.bulkhead.io/default-level",
         ),
@@ -217,7 +242,7 @@ pub const TABLE: &[Known] = &[
         Annotation,
         NAMESPACE,
         "scheduler.alpha.kubernetes.io/node-selector",
-        Refused(
+        Unsupported(
             &[""],
             "not supported yet, and pods would go to any node: write nodeSelector into each pod",
         ),
@@ -226,72 +251,82 @@ pub const TABLE: &[Known] = &[
         Annotation,
         NAMESPACE,
         "scheduler.alpha.kubernetes.io/defaultTolerations",
-        Says,
+        Informational,
     ), // belongs to an admission plugin that is disabled by default
     row(
         Annotation,
         NAMESPACE,
         "scheduler.alpha.kubernetes.io/tolerationsWhitelist",
-        Says,
+        Informational,
     ),
     // Nodes. A pod's `nodeSelector` can match any of these labels.
-    row(Label, NODE, "kubernetes.io/arch", OBEYED),
-    row(Label, NODE, "kubernetes.io/os", OBEYED),
-    row(Label, NODE, "kubernetes.io/hostname", OBEYED),
-    row(Label, NODE, "topology.kubernetes.io/*", OBEYED),
+    row(Label, NODE, "kubernetes.io/arch", HONORED),
+    row(Label, NODE, "kubernetes.io/os", HONORED),
+    row(Label, NODE, "kubernetes.io/hostname", HONORED),
+    row(Label, NODE, "topology.kubernetes.io/*", HONORED),
     row(
         Label,
         NODE,
         "node.kubernetes.io/exclude-from-external-load-balancers",
-        OBEYED,
+        HONORED,
     ),
-    row(Label, NODE, "node.kubernetes.io/*", Says),
-    row(Label, NODE, "node-role.kubernetes.io/*", Says),
-    row(Label, NODE, "beta.kubernetes.io/*", Says),
-    row(Label, NODE, "failure-domain.beta.kubernetes.io/*", Says),
-    row(Label, NODE, "feature.node.kubernetes.io/*", Says),
-    row(Label, NODE, "nfd.node.kubernetes.io/*", Says),
-    row(Annotation, NODE, "nfd.node.kubernetes.io/*", Says),
-    row(Annotation, NODE, "alpha.kubernetes.io/provided-node-ip", Says),
+    row(Label, NODE, "node.kubernetes.io/*", Informational),
+    row(Label, NODE, "node-role.kubernetes.io/*", Informational),
+    row(Label, NODE, "beta.kubernetes.io/*", Informational),
+    row(Label, NODE, "failure-domain.beta.kubernetes.io/*", Informational),
+    row(Label, NODE, "feature.node.kubernetes.io/*", Informational),
+    row(Label, NODE, "nfd.node.kubernetes.io/*", Informational),
+    row(Annotation, NODE, "nfd.node.kubernetes.io/*", Informational),
+    row(
+        Annotation,
+        NODE,
+        "alpha.kubernetes.io/provided-node-ip",
+        Informational,
+    ),
     row(
         Annotation,
         NODE,
         "volumes.kubernetes.io/controller-managed-attach-detach",
-        Says,
+        Informational,
     ),
-    row(Annotation, NODE, "kubeadm.alpha.kubernetes.io/cri-socket", Says),
+    row(
+        Annotation,
+        NODE,
+        "kubeadm.alpha.kubernetes.io/cri-socket",
+        Informational,
+    ),
     row(
         Annotation,
         NODE,
         "scheduler.alpha.kubernetes.io/preferAvoidPods",
-        Refused(
+        Unsupported(
             &[""],
             "not supported yet: `ctl cordon NODE` keeps new pods off the node",
         ),
     ),
     // Lost and cordoned nodes behave as if they had these taints.
-    row(Taint, NODE, taint::UNREACHABLE, OBEYED),
-    row(Taint, NODE, taint::UNSCHEDULABLE, OBEYED),
+    row(Taint, NODE, taint::UNREACHABLE, HONORED),
+    row(Taint, NODE, taint::UNSCHEDULABLE, HONORED),
     // Only users add these taints in Bulkhead.
-    row(Taint, NODE, "node.kubernetes.io/*", Says),
-    row(Taint, NODE, "node.cloudprovider.kubernetes.io/*", Says),
-    row(Taint, NODE, "node-role.kubernetes.io/*", Says),
+    row(Taint, NODE, "node.kubernetes.io/*", Informational),
+    row(Taint, NODE, "node.cloudprovider.kubernetes.io/*", Informational),
+    row(Taint, NODE, "node-role.kubernetes.io/*", Informational),
     // Services.
     row(
         Label,
         SERVICE,
         "service.kubernetes.io/service-proxy-name",
-        Refused(
+        Unsupported(
             &[],
             "not supported yet: each node serves the Service itself, and no other program does; remove it",
         ),
     ),
-    row(Label, SERVICE, "service.kubernetes.io/*", Says),
+    row(Label, SERVICE, "service.kubernetes.io/*", Informational),
     row(
         Annotation,
         SERVICE,
         "service.beta.kubernetes.io/load-balancer-source-ranges",
-        Refused(
+        Unsupported(
             &["", "0.0.0.0/0"],
             "not supported: write spec.loadBalancerSourceRanges, which replaced it",
         ),
@@ -300,23 +335,28 @@ pub const TABLE: &[Known] = &[
         Annotation,
         SERVICE,
         "service.kubernetes.io/topology-mode",
-        Obeyed(anywhere),
+        Honored(validate_topology_mode),
     ),
     row(
         Annotation,
         SERVICE,
         "service.kubernetes.io/topology-aware-hints",
-        Obeyed(anywhere),
+        Honored(validate_topology_mode),
     ),
-    row(Annotation, SERVICE, "service.alpha.kubernetes.io/*", Says), // replaced by publishNotReadyAddresses
-    row(Annotation, SERVICE, "service.beta.kubernetes.io/*", Says),  // for cloud load balancers
-    row(Annotation, SERVICE, "service.kubernetes.io/*", Says),
+    row(
+        Annotation,
+        SERVICE,
+        "service.alpha.kubernetes.io/*",
+        Informational,
+    ), // replaced by publishNotReadyAddresses
+    row(Annotation, SERVICE, "service.beta.kubernetes.io/*", Informational), // for cloud load balancers
+    row(Annotation, SERVICE, "service.kubernetes.io/*", Informational),
     // ServiceAccounts, roles, Secrets and ConfigMaps.
     row(
         Annotation,
         ACCOUNT,
         "kubernetes.io/enforce-mountable-secrets",
-        Refused(
+        Unsupported(
             &["false"],
             "not supported yet, and pods could use any Secret of the namespace: remove it, and keep other Secrets in another namespace",
         ),
@@ -325,87 +365,102 @@ pub const TABLE: &[Known] = &[
         Annotation,
         Any,
         "rbac.authorization.kubernetes.io/autoupdate",
-        OBEYED,
+        HONORED,
     ),
-    row(Label, Any, "rbac.authorization.k8s.io/aggregate-to-*", OBEYED),
-    row(Label, Any, "kubernetes.io/bootstrapping", Says),
-    row(Annotation, Any, "kubernetes.io/service-account.*", Says),
-    row(Label, Any, "kubernetes.io/legacy-token-*", Says),
+    row(Label, Any, "rbac.authorization.k8s.io/aggregate-to-*", HONORED),
+    row(Label, Any, "kubernetes.io/bootstrapping", Informational),
+    row(Annotation, Any, "kubernetes.io/service-account.*", Informational),
+    row(Label, Any, "kubernetes.io/legacy-token-*", Informational),
     row(
         Annotation,
         Any,
         "kubeadm.kubernetes.io/component-config.hash",
-        Says,
+        Informational,
     ),
     // Workloads.
-    row(Annotation, Any, "deployment.kubernetes.io/revision", OBEYED),
-    row(Annotation, Any, "deployment.kubernetes.io/*", Says),
-    row(Annotation, Any, "kubernetes.io/change-cause", OBEYED),
+    row(Annotation, Any, "deployment.kubernetes.io/revision", HONORED),
+    row(Annotation, Any, "deployment.kubernetes.io/*", Informational),
+    row(Annotation, Any, "kubernetes.io/change-cause", HONORED),
     // Any object.
     row(
         Annotation,
         Any,
         "kubectl.kubernetes.io/last-applied-configuration",
-        Says,
+        Informational,
     ),
-    row(Annotation, Any, "kubernetes.io/description", Says),
-    row(Label, Any, "app.kubernetes.io/*", Says),
-    row(Label, Any, "applyset.kubernetes.io/*", Says),
-    row(Annotation, Any, "applyset.kubernetes.io/*", Says),
-    row(Label, Any, "addonmanager.kubernetes.io/mode", Says),
-    row(Label, Any, "kubernetes.io/cluster-service", Says),
-    row(Annotation, Any, "config.kubernetes.io/*", Says),
-    row(Annotation, Any, "internal.config.kubernetes.io/*", Says),
-    row(Annotation, Any, "authorization.k8s.io/*", Says), // audit event annotations, like the next ones
+    row(Annotation, Any, "kubernetes.io/description", Informational),
+    row(Label, Any, "app.kubernetes.io/*", Informational),
+    row(Label, Any, "applyset.kubernetes.io/*", Informational),
+    row(Annotation, Any, "applyset.kubernetes.io/*", Informational),
+    row(Label, Any, "addonmanager.kubernetes.io/mode", Informational),
+    row(Label, Any, "kubernetes.io/cluster-service", Informational),
+    row(Annotation, Any, "config.kubernetes.io/*", Informational),
+    row(Annotation, Any, "internal.config.kubernetes.io/*", Informational),
+    row(Annotation, Any, "authorization.k8s.io/*", Informational), // audit event annotations, like the next ones
     row(
         Annotation,
         Any,
         "insecure-sha1.invalid-cert.kubernetes.io/*",
-        Says,
+        Informational,
     ),
-    row(Annotation, Any, "missing-san.invalid-cert.kubernetes.io/*", Says),
-    row(Annotation, Any, "pod-security.kubernetes.io/*", Says),
+    row(
+        Annotation,
+        Any,
+        "missing-san.invalid-cert.kubernetes.io/*",
+        Informational,
+    ),
+    row(Annotation, Any, "pod-security.kubernetes.io/*", Informational),
     // PersistentVolumeClaims and PersistentVolumes.
-    row(Annotation, CLASS, storage_class::DEFAULT, Obeyed(truth)),
-    row(Annotation, CLAIM, persistent_volume_claim::CLASS, OBEYED),
-    row(Annotation, Any, "pv.kubernetes.io/*", Says),
-    row(Annotation, Any, "volume.beta.kubernetes.io/*", Says),
-    row(Annotation, Any, "volume.kubernetes.io/*", Says),
+    row(Annotation, CLASS, storage_class::DEFAULT, Honored(validate_bool)),
+    row(
+        Annotation,
+        CLAIM,
+        persistent_volume_claim::CLASS_ANNOTATION,
+        HONORED,
+    ),
+    row(Annotation, Any, "pv.kubernetes.io/*", Informational),
+    row(Annotation, Any, "volume.beta.kubernetes.io/*", Informational),
+    row(Annotation, Any, "volume.kubernetes.io/*", Informational),
     // Unsupported kinds, and endpoints.
     row(
         Annotation,
-        Absent("FlowSchema"),
+        UnsupportedKind("FlowSchema"),
         "apf.kubernetes.io/autoupdate-spec",
-        Says,
+        Informational,
     ),
     row(
         Label,
-        Absent("APIService"),
+        UnsupportedKind("APIService"),
         "kube-aggregator.kubernetes.io/automanaged",
-        Says,
+        Informational,
     ),
-    row(Label, SLICE, endpoint_slice::SERVICE, OBEYED),
-    row(Label, SLICE, "endpointslice.kubernetes.io/*", Says),
-    row(Label, ENDPOINTS, endpoint_slice::SKIP_MIRROR, Obeyed(truth)),
-    row(Label, ENDPOINTS, "endpoints.kubernetes.io/*", Says),
-    row(Annotation, ENDPOINTS, "endpoints.kubernetes.io/*", Says),
+    row(Label, SLICE, endpoint_slice::SERVICE_NAME_LABEL, HONORED),
+    row(Label, SLICE, "endpointslice.kubernetes.io/*", Informational),
+    row(
+        Label,
+        ENDPOINTS,
+        endpoint_slice::SKIP_MIRROR,
+        Honored(validate_bool),
+    ),
+    row(Label, ENDPOINTS, "endpoints.kubernetes.io/*", Informational),
+    row(Annotation, ENDPOINTS, "endpoints.kubernetes.io/*", Informational),
     row(
         Annotation,
         ENDPOINTS,
         "control-plane.alpha.kubernetes.io/leader",
-        Says,
+        Informational,
     ),
     row(
         Annotation,
-        Absent("CSINode"),
+        UnsupportedKind("CSINode"),
         "storage.alpha.kubernetes.io/migrated-plugins",
-        Says,
+        Informational,
     ),
     row(
         Annotation,
-        Absent("VolumeSnapshotContent"),
+        UnsupportedKind("VolumeSnapshotContent"),
         "snapshot.storage.kubernetes.io/allow-volume-mode-change",
-        Says,
+        Informational,
     ),
 ];
 
@@ -413,8 +468,8 @@ pub const TABLE: &[Known] = &[
 const SECCOMP: &[&str] = &["runtime/default", "docker/default"];
 const WRITE_SECCOMP: &str = "not supported yet: write securityContext.seccompProfile, which replaced it";
 
-impl Known {
-    fn is(&self, key: &str) -> bool {
+impl WellKnownKey {
+    fn matches_key(&self, key: &str) -> bool {
         match self.key.strip_suffix('*') {
             Some(family) => key.len() > family.len() && key.starts_with(family),
             None => key == self.key,
@@ -423,19 +478,21 @@ impl Known {
 
     /// Validates a value of this key.
     pub fn check(&self, value: &str) -> Result<(), String> {
-        match self.here {
-            Obeyed(check) => check(value),
-            Says => Ok(()),
-            Refused(harmless, _) if harmless.contains(&value) => Ok(()),
-            Refused(_, message) => Err(message.to_owned()),
+        match self.handling {
+            Honored(check) => check(value),
+            Informational => Ok(()),
+            Unsupported(harmless, _) if harmless.contains(&value) => Ok(()),
+            Unsupported(_, message) => Err(message.to_owned()),
         }
     }
 }
 
 /// Looks up the table row for a key.
-pub fn find(place: Place, of: Of, key: &str) -> Option<&'static Known> {
+pub fn find(place: KeyLocation, of: AppliesTo, key: &str) -> Option<&'static WellKnownKey> {
     let mut rows = TABLE.iter().chain(INGRESSES);
-    rows.find(|row| row.place == place && (row.of == of || row.of == Any) && row.is(key))
+    rows.find(|row| {
+        row.location == place && (row.applies_to == of || row.applies_to == Any) && row.matches_key(key)
+    })
 }
 
 /// Returns the default container, and whether the pod's annotation selected it. Returns `None` for a pod without containers. As in kubectl
@@ -457,25 +514,27 @@ pub fn default_container(pod: &v1::Pod) -> Option<(&str, bool)> {
 
 /// Returns the deletion cost of a pod with these annotations. An invalid value, which an earlier version may have stored, counts as 0.
 pub fn deletion_cost(annotations: &BTreeMap<String, String>) -> i32 {
-    let number = annotations.get(DELETION_COST).filter(|text| cost(text).is_ok());
+    let number = annotations
+        .get(DELETION_COST)
+        .filter(|text| validate_cost(text).is_ok());
     number.and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
-fn security_level(text: &str) -> Result<(), String> {
+fn validate_security_level(text: &str) -> Result<(), String> {
     pod_security::Level::parse(text).map(drop)
 }
 
-fn security_version(text: &str) -> Result<(), String> {
+fn validate_security_version(text: &str) -> Result<(), String> {
     pod_security::Version::parse(text).map(drop)
 }
 
-fn truth(text: &str) -> Result<(), String> {
+fn validate_bool(text: &str) -> Result<(), String> {
     schema::one_of(text, &["true", "false"])
 }
 
 /// Validates a deletion cost: a 32-bit integer without `+` or leading zeros (Kubernetes, pkg/apis/core/helper,
 /// GetDeletionCostFromPodAnnotations).
-fn cost(text: &str) -> Result<(), String> {
+fn validate_cost(text: &str) -> Result<(), String> {
     let digits = text.strip_prefix('-').unwrap_or(text);
     let plain = digits == "0" || !digits.starts_with(['0', '+']);
     match text.parse::<i32>() {
@@ -484,13 +543,13 @@ fn cost(text: &str) -> Result<(), String> {
             "must be a whole number from {} to {}, is `{}`",
             i32::MIN,
             i32::MAX,
-            crate::text::shown(text)
+            crate::text::excerpt(text)
         )),
     }
 }
 
 /// Rejects `Auto`, the only topology mode that restricts a Service to pods of some zones (staging/src/k8s.io/endpointslice, hintsEnabled).
-fn anywhere(text: &str) -> Result<(), String> {
+fn validate_topology_mode(text: &str) -> Result<(), String> {
     match text {
         "Auto" | "auto" => {
             Err("not supported: write spec.trafficDistribution: PreferSameZone, which replaced it".to_owned())
@@ -500,7 +559,7 @@ fn anywhere(text: &str) -> Result<(), String> {
 }
 
 /// Validates a bandwidth within Kubernetes' bounds: 1k to 1P bits per second.
-fn bandwidth(text: &str) -> Result<(), String> {
+fn validate_bandwidth(text: &str) -> Result<(), String> {
     match crate::quantity::parse(text) {
         Ok(amount) if (1_000..=1_000_000_000_000_000).contains(&amount.bytes()) => Ok(()),
         Ok(_) => Err(format!("must be from 1k to 1P (bits a second), is `{text}`")),

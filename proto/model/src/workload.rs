@@ -5,14 +5,14 @@ use proto::v1::{Container, IntOrString, LabelSelector, PodTemplateSpec};
 
 use crate::rules::{Cell, wide};
 use crate::selector::Labels;
-use crate::text::shown;
-use crate::validate::{Errors, labels, pod};
+use crate::text::excerpt;
+use crate::validate::{Errors, pod, validate_labels};
 use crate::{default, name};
 
 /// Applies the defaults to a pod template.
-pub(crate) fn complete(template: &mut Option<PodTemplateSpec>) {
+pub(crate) fn default_template(template: &mut Option<PodTemplateSpec>) {
     let spec = template.iter_mut().filter_map(|template| template.spec.as_mut());
-    spec.for_each(default::pod_spec);
+    spec.for_each(default::default_pod_spec);
 }
 
 /// Returns the table cells for a template's containers and images, and for the selector.
@@ -31,18 +31,18 @@ pub(crate) fn cells(template: Option<&PodTemplateSpec>, selector: Option<&LabelS
 }
 
 /// Validates `spec.replicas`.
-pub(crate) fn replicas(errors: &mut Errors, replicas: Option<i32>) {
+pub(crate) fn validate_replicas(errors: &mut Errors, replicas: Option<i32>) {
     if let Some(count) = replicas {
         errors.range("spec.replicas".to_owned(), count, 0, i32::MAX);
     }
 }
 
 /// Validates the template of a workload whose pods run indefinitely.
-pub(crate) fn template(errors: &mut Errors, template: Option<&PodTemplateSpec>) {
+pub(crate) fn validate_template(errors: &mut Errors, template: Option<&PodTemplateSpec>) {
     let Some(template) = template else {
         return errors.add("spec.template", "is required");
     };
-    pod::template(errors, "spec.template", template);
+    pod::validate_template(errors, "spec.template", template);
     if let Some(spec) = &template.spec
         && spec.active_deadline_seconds.is_some()
     {
@@ -63,12 +63,12 @@ pub(crate) fn template(errors: &mut Errors, template: Option<&PodTemplateSpec>) 
 }
 
 /// Validates the requirements of a label selector.
-pub(crate) fn requirements(errors: &mut Errors, path: &str, selector: &LabelSelector) {
-    labels(errors, &format!("{path}.matchLabels"), &selector.match_labels);
+pub(crate) fn validate_label_selector(errors: &mut Errors, path: &str, selector: &LabelSelector) {
+    validate_labels(errors, &format!("{path}.matchLabels"), &selector.match_labels);
     for (index, expression) in selector.match_expressions.iter().enumerate() {
         let path = format!("{path}.matchExpressions[{index}]");
         if errors.required(format!("{path}.key"), &expression.key) {
-            errors.check(format!("{path}.key"), name::label_key(&expression.key));
+            errors.check(format!("{path}.key"), name::validate_label_key(&expression.key));
         }
         errors.required(format!("{path}.operator"), &expression.operator);
         match (expression.operator.as_str(), expression.values.is_empty()) {
@@ -82,13 +82,16 @@ pub(crate) fn requirements(errors: &mut Errors, path: &str, selector: &LabelSele
             _ => {}
         }
         for (index, value) in expression.values.iter().enumerate() {
-            errors.check(format!("{path}.values[{index}]"), name::label_value(value));
+            errors.check(
+                format!("{path}.values[{index}]"),
+                name::validate_label_value(value),
+            );
         }
     }
 }
 
 /// Validates `spec.selector`, which must match the template's labels.
-pub(crate) fn selector(
+pub(crate) fn validate_selector(
     errors: &mut Errors,
     selector: Option<&LabelSelector>,
     template: Option<&PodTemplateSpec>,
@@ -101,7 +104,7 @@ pub(crate) fn selector(
     if selector.match_labels.is_empty() && selector.match_expressions.is_empty() {
         errors.add(path, "must not be empty: it would select every pod");
     }
-    requirements(errors, path, selector);
+    validate_label_selector(errors, path, selector);
     if errors.list.len() > before {
         return; // an invalid selector matches nothing; avoid a second error
     }
@@ -122,7 +125,7 @@ pub(crate) fn selector(
 }
 
 /// Validates a count or percentage and returns its numeric value.
-pub(crate) fn share(
+pub(crate) fn validate_int_or_percent(
     errors: &mut Errors,
     path: String,
     share: Option<&IntOrString>,
@@ -144,7 +147,7 @@ pub(crate) fn share(
                 }
                 Some(percent) => Some(percent),
                 None => {
-                    let text = shown(text);
+                    let text = excerpt(text);
                     errors.add(
                         path,
                         format!("must be a number or a percentage such as 25%, is `{text}`"),

@@ -9,48 +9,48 @@ use proto::Message;
 use proto::v1::{Object, ObjectMeta};
 use serde_json::Value;
 
-use self::encoded::{Encoded, Reader};
-use crate::schema::{METADATA, OBJECT, Outline};
+use self::encoded::{Audience, Encoded};
+use crate::schema::{METADATA, MessageInfo, OBJECT};
 
 const WRITABLE: &str = "strings of a typed message are UTF-8, and so are the keys of its maps";
 
 /// Returns the object as JSON, or null for an empty `Object`.
 pub fn json(object: &Object) -> Value {
-    tree(Reader::People, object)
+    to_value(Audience::Users, object)
 }
 
 /// Returns the JSON that Kubernetes API clients expect: with the zero values that their types require, explicit defaults, and
 /// times in whole seconds.
 pub fn client_json(object: &Object) -> Value {
-    tree(Reader::Clients, object)
+    to_value(Audience::Clients, object)
 }
 
 /// Appends the serialized [`client_json`] to `text`.
-pub fn client_text(object: &Object, text: &mut Vec<u8>) {
-    onto(OBJECT, &object.encode_to_vec(), text);
+pub fn append_client_json(object: &Object, text: &mut Vec<u8>) {
+    append_encoded(OBJECT, &object.encode_to_vec(), text);
 }
 
 /// Appends only the client JSON of an object's `metadata` to `text`.
-pub fn client_metadata(metadata: &ObjectMeta, text: &mut Vec<u8>) {
-    onto(METADATA, &metadata.encode_to_vec(), text);
+pub fn append_client_metadata(metadata: &ObjectMeta, text: &mut Vec<u8>) {
+    append_encoded(METADATA, &metadata.encode_to_vec(), text);
 }
 
-fn tree(reader: Reader, object: &Object) -> Value {
-    let (outline, bytes) = (Outline::of(OBJECT), &object.encode_to_vec());
+fn to_value(reader: Audience, object: &Object) -> Value {
+    let (outline, bytes) = (MessageInfo::get(OBJECT), &object.encode_to_vec());
     serde_json::to_value(Encoded {
-        reader,
+        audience: reader,
         outline,
         bytes,
     })
     .expect(WRITABLE)
 }
 
-fn onto(message: &str, bytes: &[u8], text: &mut Vec<u8>) {
-    let (reader, outline) = (Reader::Clients, Outline::of(message));
+fn append_encoded(message: &str, bytes: &[u8], text: &mut Vec<u8>) {
+    let (reader, outline) = (Audience::Clients, MessageInfo::get(message));
     serde_json::to_writer(
         text,
         &Encoded {
-            reader,
+            audience: reader,
             outline,
             bytes,
         },

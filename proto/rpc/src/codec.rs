@@ -11,7 +11,7 @@ use tonic::codec::{BufferSettings, DecodeBuf, Decoder, EncodeBuf, Encoder};
 /// use of a call.
 const BUFFER_BYTES: usize = 2 << 10;
 /// How many bytes of a stream are batched before sending while more messages are ready. This is tonic's default.
-const GATHER_BYTES: usize = 32 << 10;
+const BATCH_BYTES: usize = 32 << 10;
 
 /// A codec that encodes `T` and decodes `U`.
 #[derive(Debug)]
@@ -52,7 +52,7 @@ impl<T: Message, U> Encoder for Codec<T, U> {
     }
 
     fn buffer_settings(&self) -> BufferSettings {
-        BufferSettings::new(BUFFER_BYTES, GATHER_BYTES)
+        BufferSettings::new(BUFFER_BYTES, BATCH_BYTES)
     }
 }
 
@@ -73,7 +73,7 @@ impl<T, U: Message> Decoder for Codec<T, U> {
     }
 
     fn buffer_settings(&self) -> BufferSettings {
-        BufferSettings::new(BUFFER_BYTES, GATHER_BYTES)
+        BufferSettings::new(BUFFER_BYTES, BATCH_BYTES)
     }
 }
 

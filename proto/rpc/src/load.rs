@@ -25,9 +25,9 @@ pub const USER_BYTES_MAX: usize = 16 << 20;
 /// The sum for all users.
 pub const ALL_BYTES_MAX: usize = 3 * USER_BYTES_MAX;
 /// Memory for each byte of a request: its strings are copied by parsing, defaulting, merging and encoding.
-pub const COST_OF_SENT_BYTE: usize = 6;
+pub const COST_PER_REQUEST_BYTE: usize = 6;
 /// Memory for each encoded byte of a stored object that a request changes. The object may consist of many small values.
-pub const COST_OF_STORED_BYTE: usize = 16;
+pub const COST_PER_STORED_BYTE: usize = 16;
 /// The longest wait for a share of a quota, half of kube-apiserver's default request timeout.
 const WAIT_MAX: Duration = Duration::from_secs(30);
 
@@ -47,8 +47,8 @@ pub struct Quota {
 /// A part of a [`Quota`], returned when it is dropped.
 #[derive(Debug)]
 pub struct Share {
-    of_user: OwnedSemaphorePermit,
-    of_all: Option<OwnedSemaphorePermit>,
+    user_permit: OwnedSemaphorePermit,
+    global_permit: Option<OwnedSemaphorePermit>,
 }
 
 /// The result of a function that runs on another thread.
@@ -73,16 +73,16 @@ impl Quota {
     /// Waits until `amount` is available, or the user's whole limit if that is less.
     pub async fn acquire(&self, user: &str, amount: usize) -> Share {
         let amount = u32::try_from(amount).unwrap_or(u32::MAX).min(self.user_max);
-        let of_user = self.of_user(user).acquire_many_owned(amount).await;
+        let of_user = self.user_semaphore(user).acquire_many_owned(amount).await;
         let of_all = self.all.clone().acquire_many_owned(amount).await;
         Share {
-            of_user: of_user.expect("the semaphore is never closed"),
-            of_all: Some(of_all.expect("the semaphore is never closed")),
+            user_permit: of_user.expect("the semaphore is never closed"),
+            global_permit: Some(of_all.expect("the semaphore is never closed")),
         }
     }
 
     /// Like [`Quota::acquire`], but fails with a status that clients retry if the wait is too long.
-    pub async fn acquire_in_time(&self, user: &str, amount: usize) -> Result<Share, Status> {
+    pub async fn acquire_with_timeout(&self, user: &str, amount: usize) -> Result<Share, Status> {
         let share = tokio::time::timeout(WAIT_MAX, self.acquire(user, amount)).await;
         share.map_err(|_| {
             Status::resource_exhausted("too many expensive requests are waiting; try again later")
@@ -92,12 +92,12 @@ impl Quota {
     /// Acquires one unit if it is available now.
     pub fn try_acquire_one(&self, user: &str) -> Option<Share> {
         Some(Share {
-            of_user: self.of_user(user).try_acquire_owned().ok()?,
-            of_all: Some(self.all.clone().try_acquire_owned().ok()?),
+            user_permit: self.user_semaphore(user).try_acquire_owned().ok()?,
+            global_permit: Some(self.all.clone().try_acquire_owned().ok()?),
         })
     }
 
-    fn of_user(&self, user: &str) -> Arc<Semaphore> {
+    fn user_semaphore(&self, user: &str) -> Arc<Semaphore> {
         let mut users = self.users.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(semaphore) = users.get(user).and_then(Weak::upgrade) {
             return semaphore;
@@ -114,7 +114,7 @@ impl Quota {
 impl Share {
     /// Returns whether the user's limit or the common limit is used up. A waiting request takes all that is left of either.
     pub fn is_contended(&self) -> bool {
-        let mut permits = std::iter::once(&self.of_user).chain(&self.of_all);
+        let mut permits = std::iter::once(&self.user_permit).chain(&self.global_permit);
         permits.any(|permit| permit.semaphore().available_permits() == 0)
     }
 }
@@ -141,7 +141,7 @@ where
     };
     let mut share = state.share.lock().unwrap_or_else(PoisonError::into_inner).take();
     if let Some(share) = &mut share {
-        share.of_all = None;
+        share.global_permit = None;
     }
     Ok((output, share))
 }
@@ -168,7 +168,7 @@ pub async fn reserve(bytes: usize) -> Result<(), Status> {
     let share = || state.share.lock().unwrap_or_else(PoisonError::into_inner);
     let has_share = share().is_some();
     if let Some((user, quota)) = state.account.get().filter(|_| !has_share) {
-        let acquired = quota.acquire_in_time(user, bytes).await?;
+        let acquired = quota.acquire_with_timeout(user, bytes).await?;
         *share() = Some(acquired);
     }
     leave_serving_thread().await;

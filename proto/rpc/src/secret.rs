@@ -7,22 +7,22 @@ mod tests {
     use crate::v1::{CreateServiceAccountTokenResponse, FetchCaResponse, PodTokenResponse};
 
     #[test]
-    fn a_debug_print_has_no_token_and_no_key() {
-        let answer = CreateServiceAccountTokenResponse {
+    fn debug_output_redacts_tokens_and_keys() {
+        let response = CreateServiceAccountTokenResponse {
             token: "hunter2".to_owned(),
             expires: None,
         };
-        assert!(!format!("{answer:?}").contains("hunter2"));
-        let answer = PodTokenResponse {
+        assert!(!format!("{response:?}").contains("hunter2"));
+        let response = PodTokenResponse {
             others: Vec::new(),
             token: "hunter2".to_owned(),
             life_seconds: 600,
         };
-        assert!(!format!("{answer:?}").contains("hunter2"));
-        let answer = FetchCaResponse {
+        assert!(!format!("{response:?}").contains("hunter2"));
+        let response = FetchCaResponse {
             certificate: String::new(),
             key: "hunter2".to_owned(),
         };
-        assert!(!format!("{answer:?}").contains("hunter2"));
+        assert!(!format!("{response:?}").contains("hunter2"));
     }
 }

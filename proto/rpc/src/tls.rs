@@ -18,7 +18,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
 use tonic::transport::{Channel, Endpoint};
 
-pub use connect::{ConnectError, Reached};
+pub use connect::{ConnectError, ConnectedAddress};
 pub use cork::Corked;
 pub use pin::spki_sha256;
 
@@ -118,7 +118,7 @@ pub fn client_config(ca_pem: &str, identity: Option<(&str, &str)>) -> Result<Cli
                 source,
             })?,
     };
-    finish(&mut config);
+    configure_http2(&mut config);
     Ok(config)
 }
 
@@ -128,7 +128,7 @@ pub fn client_config_with(verifier: Arc<dyn ServerCertVerifier>) -> ClientConfig
         .dangerous() // the caller's verifier checks the chain
         .with_custom_certificate_verifier(verifier)
         .with_no_client_auth();
-    finish(&mut config);
+    configure_http2(&mut config);
     config
 }
 
@@ -139,19 +139,19 @@ pub fn channel(
     ca_pem: &str,
     identity: Option<(&str, &str)>,
 ) -> Result<Channel, TlsError> {
-    channel_reaching(endpoints, ca_pem, identity).map(|(channel, _)| channel)
+    channel_with_address(endpoints, ca_pem, identity).map(|(channel, _)| channel)
 }
 
 /// As [`channel`], and also returns a handle that reports the connected address.
-pub fn channel_reaching(
+pub fn channel_with_address(
     endpoints: &[String],
     ca_pem: &str,
     identity: Option<(&str, &str)>,
-) -> Result<(Channel, Reached), TlsError> {
+) -> Result<(Channel, ConnectedAddress), TlsError> {
     let config = client_config(ca_pem, identity)?;
-    let reached = Reached::default();
+    let reached = ConnectedAddress::default();
     let connector = connector(endpoints, Arc::new(config), CONTROLLER_NAME, reached.clone())?;
-    Ok((lazy(connector), reached))
+    Ok((lazy_channel(connector), reached))
 }
 
 /// A channel to one controller whose CA is known only by the SHA-256 of its SubjectPublicKeyInfo, as in a join token.
@@ -167,7 +167,12 @@ pub fn channel_with(
     config: Arc<ClientConfig>,
     name: &str,
 ) -> Result<Channel, TlsError> {
-    Ok(lazy(connector(endpoints, config, name, Reached::default())?))
+    Ok(lazy_channel(connector(
+        endpoints,
+        config,
+        name,
+        ConnectedAddress::default(),
+    )?))
 }
 
 /// The controllers of a cluster, for a client that switches between them: a reachable controller can be partitioned from the others.
@@ -178,12 +183,18 @@ impl Controllers {
     /// Takes the same arguments as [`channel`].
     pub fn new(endpoints: &[String], ca_pem: &str, identity: Option<(&str, &str)>) -> Result<Self, TlsError> {
         let config = client_config(ca_pem, identity)?;
-        connector(endpoints, Arc::new(config), CONTROLLER_NAME, Reached::default()).map(Self)
+        connector(
+            endpoints,
+            Arc::new(config),
+            CONTROLLER_NAME,
+            ConnectedAddress::default(),
+        )
+        .map(Self)
     }
 
     /// Returns a new channel. It first tries the controller after the one that accepted the latest connection.
     pub fn channel(&self) -> Channel {
-        lazy(self.0.clone())
+        lazy_channel(self.0.clone())
     }
 }
 
@@ -191,7 +202,7 @@ fn connector(
     endpoints: &[String],
     config: Arc<ClientConfig>,
     name: &str,
-    reached: Reached,
+    reached: ConnectedAddress,
 ) -> Result<connect::Connector, TlsError> {
     if endpoints.is_empty() || endpoints.len() > ENDPOINTS_MAX {
         return Err(TlsError::Endpoints {
@@ -200,7 +211,7 @@ fn connector(
     }
     let endpoints = endpoints
         .iter()
-        .map(|text| address(text))
+        .map(|text| parse_address(text))
         .collect::<Result<Vec<_>, _>>()?;
     let name = ServerName::try_from(name.to_owned()).map_err(|_| TlsError::Endpoint {
         endpoint: name.to_owned(),
@@ -209,7 +220,7 @@ fn connector(
 }
 
 /// Returns a channel that connects at the first call.
-fn lazy(connector: connect::Connector) -> Channel {
+fn lazy_channel(connector: connect::Connector) -> Channel {
     // The scheme is http because the connector handles TLS. The authority is not used for routing.
     Endpoint::from_static("http://controller.bulkhead")
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
@@ -225,22 +236,22 @@ fn builder() -> rustls::ConfigBuilder<ClientConfig, rustls::WantsVerifier> {
         .expect("the ring provider has TLS 1.3")
 }
 
-fn finish(config: &mut ClientConfig) {
+fn configure_http2(config: &mut ClientConfig) {
     config.alpn_protocols = vec![b"h2".to_vec()];
     config.resumption = rustls::client::Resumption::disabled(); // a resumed session would keep the previous client certificate
 }
 
 /// Validates HOST:PORT, with or without `https://`.
-fn address(text: &str) -> Result<String, TlsError> {
-    let refused = || TlsError::Endpoint {
+fn parse_address(text: &str) -> Result<String, TlsError> {
+    let invalid = || TlsError::Endpoint {
         endpoint: text.to_owned(),
     };
     let address = text.trim().trim_start_matches("https://").trim_end_matches('/');
-    let (host, port) = address.rsplit_once(':').ok_or_else(refused)?;
-    port.parse::<u16>().map_err(|_| refused())?;
+    let (host, port) = address.rsplit_once(':').ok_or_else(invalid)?;
+    port.parse::<u16>().map_err(|_| invalid())?;
     let bracketed = host.starts_with('[') && host.ends_with(']');
     if host.is_empty() || host.contains(['/', '@', ' ']) || (host.contains(':') && !bracketed) {
-        return Err(refused());
+        return Err(invalid());
     }
     Ok(address.to_owned())
 }
@@ -257,7 +268,7 @@ mod tests {
             "[::1]:7443",
             "localhost:1",
         ] {
-            assert!(address(good).is_ok(), "{good}");
+            assert!(parse_address(good).is_ok(), "{good}");
         }
         for bad in [
             "",
@@ -270,7 +281,7 @@ mod tests {
             "a b:1",
             "u@h:1",
         ] {
-            assert!(address(bad).is_err(), "{bad}");
+            assert!(parse_address(bad).is_err(), "{bad}");
         }
     }
 

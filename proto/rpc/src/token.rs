@@ -98,7 +98,7 @@ impl fmt::Debug for JoinToken {
 
 /// Whether a failed join definitely left the token unused, because the connection failed or the request was rejected. After any other
 /// failure, such as a lost response, the token may have been consumed.
-pub fn is_untouched(status: &Status) -> bool {
+pub fn is_token_unused(status: &Status) -> bool {
     let refused = matches!(
         status.code(),
         Code::Unauthenticated
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn text_form_is_read_back() {
+    fn token_round_trips_through_text() {
         assert_eq!(format!(" {}\n", token()).parse(), Ok(token()));
     }
 
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn debug_form_keeps_the_secret() {
+    fn debug_output_omits_the_secret() {
         assert!(!format!("{:?}", token()).contains("0123456789abcdef"));
     }
 }

@@ -12,20 +12,20 @@ use std::fmt::Write;
 use prost_reflect::{Cardinality, DescriptorPool, FieldDescriptor, Kind, Value};
 
 const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../schema/released.txt");
-const ABOUT: &str = "# Messages and fields of the last release, and the texts that they may have, for proto/rpc/tests/released.rs.\n\
+const HEADER: &str = "# Messages and fields of the last release, and the texts that they may have, for proto/rpc/tests/released.rs.\n\
     # Made anew at a release by: BULKHEAD_RELEASE=1 cargo test -p rpc --test released\n";
 
 /// The properties of a field that compatibility depends on.
 #[derive(Clone, Debug, PartialEq)]
 struct Field {
     name: String,
-    kind: String,
+    type_name: String,
     values: BTreeSet<String>,
 }
 
 /// The schema of a release.
 #[derive(Debug, Default)]
-struct Released {
+struct SchemaSnapshot {
     level: u32,
     messages: Messages,
 }
@@ -54,7 +54,7 @@ fn values(field: &FieldDescriptor) -> Vec<(String, Option<u32>)> {
     values.map(leveled).collect()
 }
 
-fn kind(field: &FieldDescriptor) -> String {
+fn type_name(field: &FieldDescriptor) -> String {
     let plain = |kind: &Kind| match kind {
         Kind::Message(message) => message.full_name().to_owned(),
         kind => format!("{kind:?}").to_lowercase(),
@@ -73,19 +73,19 @@ fn kind(field: &FieldDescriptor) -> String {
 }
 
 /// Returns the current schema.
-fn present(pool: &DescriptorPool) -> Released {
+fn current_schema(pool: &DescriptorPool) -> SchemaSnapshot {
     let messages = pool
         .all_messages()
         .filter(|message| message.package_name().starts_with("bulkhead.") && !message.is_map_entry());
     let field = |field: FieldDescriptor| {
         let known = Field {
             name: field.name().to_owned(),
-            kind: kind(&field),
+            type_name: type_name(&field),
             values: values(&field).into_iter().map(|(value, _)| value).collect(),
         };
         (field.number(), known)
     };
-    Released {
+    SchemaSnapshot {
         level: proto::SCHEMA_LEVEL,
         messages: messages
             .map(|message| {
@@ -98,21 +98,26 @@ fn present(pool: &DescriptorPool) -> Released {
     }
 }
 
-fn written(schema: &Released) -> String {
-    let mut text = format!("{ABOUT}level {}\n", schema.level);
+fn serialize(schema: &SchemaSnapshot) -> String {
+    let mut text = format!("{HEADER}level {}\n", schema.level);
     for (message, fields) in &schema.messages {
         writeln!(text, "{message}").unwrap();
         for (number, field) in fields {
             let values: Vec<&str> = field.values.iter().map(String::as_str).collect();
-            let line = format!("  {number} {} {} {}", field.name, field.kind, values.join(","));
+            let line = format!(
+                "  {number} {} {} {}",
+                field.name,
+                field.type_name,
+                values.join(",")
+            );
             writeln!(text, "{}", line.trim_end()).unwrap();
         }
     }
     text
 }
 
-fn read(text: &str) -> Released {
-    let mut schema = Released::default();
+fn parse(text: &str) -> SchemaSnapshot {
+    let mut schema = SchemaSnapshot::default();
     let mut message = String::new();
     for line in text.lines().filter(|line| !line.starts_with('#')) {
         let words: Vec<&str> = line.split_whitespace().collect();
@@ -126,7 +131,7 @@ fn read(text: &str) -> Released {
                 let values = values.iter().flat_map(|values| values.split(','));
                 let field = Field {
                     name: (*name).to_owned(),
-                    kind: (*kind).to_owned(),
+                    type_name: (*kind).to_owned(),
                     values: values.map(str::to_owned).collect(),
                 };
                 let fields = schema.messages.get_mut(&message).unwrap();
@@ -139,8 +144,8 @@ fn read(text: &str) -> Released {
 }
 
 /// Lists the changes that are incompatible with the release, in either direction.
-fn wrong(released: &Released, pool: &DescriptorPool) -> Vec<String> {
-    let mut wrong = Vec::new();
+fn incompatibilities(released: &SchemaSnapshot, pool: &DescriptorPool) -> Vec<String> {
+    let mut problems = Vec::new();
     let newer = |level: Option<u32>| {
         level.is_some_and(|level| level > released.level && level <= proto::SCHEMA_LEVEL)
     };
@@ -151,14 +156,14 @@ fn wrong(released: &Released, pool: &DescriptorPool) -> Vec<String> {
     );
     for (name, known) in &released.messages {
         let Some(message) = pool.get_message_by_name(name) else {
-            wrong.push(format!("{name} is gone"));
+            problems.push(format!("{name} is gone"));
             continue;
         };
         for (number, before) in known {
             let Some(field) = message.get_field(*number) else {
                 let is_reserved = message.reserved_ranges().any(|range| range.contains(number));
                 if !is_reserved {
-                    wrong.push(format!(
+                    problems.push(format!(
                         "{name}: {number} was {} and is not reserved",
                         before.name
                     ));
@@ -167,13 +172,17 @@ fn wrong(released: &Released, pool: &DescriptorPool) -> Vec<String> {
             };
             let path = field.full_name();
             if field.name() != before.name {
-                wrong.push(format!("{path}: its number {number} was that of {}", before.name));
-            } else if kind(&field) != before.kind {
-                wrong.push(format!("{path} was {} and is {}", before.kind, kind(&field)));
+                problems.push(format!("{path}: its number {number} was that of {}", before.name));
+            } else if type_name(&field) != before.type_name {
+                problems.push(format!(
+                    "{path} was {} and is {}",
+                    before.type_name,
+                    type_name(&field)
+                ));
             }
             for (value, level) in values(&field) {
                 if !before.values.is_empty() && !before.values.contains(&value) && !newer(level) {
-                    wrong.push(format!(
+                    problems.push(format!(
                         "{path}: the new value {value} needs {levels}: `{value}@{}`",
                         proto::SCHEMA_LEVEL
                     ));
@@ -187,94 +196,94 @@ fn wrong(released: &Released, pool: &DescriptorPool) -> Vec<String> {
         {
             let since = option(&field, "bulkhead.since").and_then(|since| since.as_u32());
             if !newer(since) {
-                wrong.push(format!(
+                problems.push(format!(
                     "{} is new and needs {levels}: `[(since) = ...]`",
                     field.full_name()
                 ));
             }
         }
     }
-    wrong
+    problems
 }
 
 #[test]
-fn what_was_released_is_understood_and_what_is_newer_has_a_level() {
+fn schema_is_compatible_with_the_release() {
     let pool = pool();
     if std::env::var_os("BULKHEAD_RELEASE").is_some() {
-        std::fs::write(FILE, written(&present(&pool))).unwrap();
+        std::fs::write(FILE, serialize(&current_schema(&pool))).unwrap();
     }
-    let released = read(&std::fs::read_to_string(FILE).unwrap());
+    let released = parse(&std::fs::read_to_string(FILE).unwrap());
     assert!(
         released.messages.len() > 100,
         "only {} messages",
         released.messages.len()
     );
-    let wrong = wrong(&released, &pool);
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    let problems = incompatibilities(&released, &pool);
+    assert!(problems.is_empty(), "{}", problems.join("\n"));
 }
 
 /// Fields by message and number.
 type Messages = BTreeMap<String, BTreeMap<u32, Field>>;
 
 #[test]
-fn each_way_to_be_misunderstood_is_found() {
+fn each_kind_of_incompatibility_is_detected() {
     let pool = pool();
     // Each case simulates a previous release that differs from the current schema in one way.
-    let beside = |change: &dyn Fn(&mut Messages)| {
-        let mut released = read(&written(&present(&pool)));
+    let compare_with = |change: &dyn Fn(&mut Messages)| {
+        let mut released = parse(&serialize(&current_schema(&pool)));
         change(&mut released.messages);
-        wrong(&released, &pool)
+        incompatibilities(&released, &pool)
     };
-    assert_eq!(beside(&|_| {}), Vec::<String>::new());
+    assert_eq!(compare_with(&|_| {}), Vec::<String>::new());
     let spec = "bulkhead.v1.PodSpec";
     let field = |name: &str| Field {
         name: name.to_owned(),
-        kind: "string".to_owned(),
+        type_name: "string".to_owned(),
         values: BTreeSet::new(),
     };
-    let found = |wrong: Vec<String>, words: &str| {
-        assert_eq!(wrong.len(), 1, "{wrong:?}");
-        assert!(wrong[0].contains(words), "{wrong:?}");
+    let found = |problems: Vec<String>, words: &str| {
+        assert_eq!(problems.len(), 1, "{problems:?}");
+        assert!(problems[0].contains(words), "{problems:?}");
     };
     found(
-        beside(&|messages| {
+        compare_with(&|messages| {
             messages.get_mut(spec).unwrap().remove(&5);
         }),
         "PodSpec.hostname is new and needs a level",
     );
     found(
-        beside(&|messages| {
+        compare_with(&|messages| {
             messages.get_mut("bulkhead.v1.Object").unwrap().remove(&3);
         }),
         "Object.pod is new and needs a level",
     );
     found(
-        beside(&|messages| {
+        compare_with(&|messages| {
             messages.get_mut(spec).unwrap().insert(5, field("domain"));
         }),
         "number 5 was that of domain",
     );
     found(
-        beside(&|messages| {
+        compare_with(&|messages| {
             messages.get_mut(spec).unwrap().insert(1000, field("domain"));
         }),
         "1000 was domain and is not reserved",
     );
     found(
-        beside(&|messages| {
+        compare_with(&|messages| {
             messages.get_mut(spec).unwrap().insert(9, field("hostNetwork"));
         }),
         "PodSpec.hostNetwork was string and is bool",
     );
     found(
-        beside(&|messages| {
+        compare_with(&|messages| {
             let policy = messages.get_mut(spec).unwrap().get_mut(&4).unwrap();
             policy.values.remove("Never");
         }),
         "the new value Never needs a level",
     );
     found(
-        beside(&|messages| {
+        compare_with(&|messages| {
             messages.insert("bulkhead.v1.Pud".to_owned(), BTreeMap::new());
         }),
         "bulkhead.v1.Pud is gone",

@@ -13,18 +13,18 @@ const SECRET_BYTES: usize = 16;
 
 /// An attempt to join a cluster.
 #[derive(Debug)]
-pub struct Attempt {
+pub struct JoinAttempt {
     path: PathBuf,
-    machine: String,
-    fresh: bool,
+    secret: String,
+    is_first_attempt: bool,
 }
 
-impl Attempt {
+impl JoinAttempt {
     /// Starts an attempt with the token of this ID, reusing the secret of an earlier attempt with the same token. The secret is synced to
     /// disk before this returns, so that it survives a power failure.
     pub fn begin(directory: &Path, token: &str) -> io::Result<Self> {
         let path = directory.join(FILE);
-        let known = match fs::read_to_string(&path) {
+        let stored = match fs::read_to_string(&path) {
             Ok(text) => text,
             Err(cause) if cause.kind() == io::ErrorKind::NotFound => String::new(),
             // This code never writes invalid UTF-8, so ignore the file.
@@ -32,13 +32,13 @@ impl Attempt {
             Err(cause) => return Err(cause),
         };
         // A line without a newline was only partially written, so its secret was never sent.
-        let known = known.strip_suffix('\n').and_then(|line| line.split_once(' '));
-        if let Some((_, machine)) = known.filter(|(of, machine)| *of == token && !machine.is_empty()) {
+        let stored = stored.strip_suffix('\n').and_then(|line| line.split_once(' '));
+        if let Some((_, machine)) = stored.filter(|(of, machine)| *of == token && !machine.is_empty()) {
             let machine = machine.to_owned();
             return Ok(Self {
                 path,
-                machine,
-                fresh: false,
+                secret: machine,
+                is_first_attempt: false,
             });
         }
         let mut secret = [0; SECRET_BYTES];
@@ -55,19 +55,19 @@ impl Attempt {
         File::open(directory)?.sync_all()?; // fsync(2): a file's own sync does not cover its directory entry
         Ok(Self {
             path,
-            machine,
-            fresh: true,
+            secret: machine,
+            is_first_attempt: true,
         })
     }
 
     /// Returns the secret to present.
-    pub fn machine(&self) -> &str {
-        &self.machine
+    pub fn secret(&self) -> &str {
+        &self.secret
     }
 
     /// Discards the secret after a failure that definitely left the token unused. It is kept if an earlier attempt may have used the token.
-    pub fn came_to_nothing(self) -> io::Result<()> {
-        match self.fresh {
+    pub fn discard(self) -> io::Result<()> {
+        match self.is_first_attempt {
             true => remove(&self.path),
             false => Ok(()),
         }
@@ -75,7 +75,7 @@ impl Attempt {
 }
 
 /// Removes the secret after a successful join.
-pub fn succeeded(directory: &Path) -> io::Result<()> {
+pub fn remove_secret(directory: &Path) -> io::Result<()> {
     remove(&directory.join(FILE))
 }
 
@@ -93,36 +93,36 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_machine_shows_the_same_with_one_token_until_it_is_in() {
+    fn secret_is_reused_for_a_token_until_the_join_succeeds() {
         let directory = tempfile::tempdir().unwrap();
         let directory = directory.path();
-        let shown = |token: &str| Attempt::begin(directory, token).unwrap().machine().to_owned();
-        let first = shown("a");
+        let secret_for = |token: &str| JoinAttempt::begin(directory, token).unwrap().secret().to_owned();
+        let first = secret_for("a");
         assert_eq!(first.len(), 2 * SECRET_BYTES);
-        assert_eq!(shown("a"), first);
+        assert_eq!(secret_for("a"), first);
         let mode = fs::metadata(directory.join(FILE)).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
         // An earlier attempt may have consumed the token, regardless of this one's outcome.
-        Attempt::begin(directory, "a").unwrap().came_to_nothing().unwrap();
-        assert_eq!(shown("a"), first);
-        succeeded(directory).unwrap();
-        succeeded(directory).unwrap();
-        assert_ne!(shown("a"), first);
-        let other = shown("b");
-        assert_ne!(shown("a"), other);
-        succeeded(directory).unwrap();
-        Attempt::begin(directory, "c").unwrap().came_to_nothing().unwrap();
+        JoinAttempt::begin(directory, "a").unwrap().discard().unwrap();
+        assert_eq!(secret_for("a"), first);
+        remove_secret(directory).unwrap();
+        remove_secret(directory).unwrap();
+        assert_ne!(secret_for("a"), first);
+        let other = secret_for("b");
+        assert_ne!(secret_for("a"), other);
+        remove_secret(directory).unwrap();
+        JoinAttempt::begin(directory, "c").unwrap().discard().unwrap();
         assert_eq!(fs::read_dir(directory).unwrap().count(), 0);
     }
 
     #[test]
-    fn what_was_written_half_is_written_anew() {
+    fn partially_written_secret_is_replaced() {
         let directory = tempfile::tempdir().unwrap();
         let directory = directory.path();
         for left in [&b"a 00"[..], b"a \n", b"", b"\xff\n"] {
             fs::write(directory.join(FILE), left).unwrap();
-            let attempt = Attempt::begin(directory, "a").unwrap();
-            assert_eq!(attempt.machine().len(), 2 * SECRET_BYTES, "{left:?}");
+            let attempt = JoinAttempt::begin(directory, "a").unwrap();
+            assert_eq!(attempt.secret().len(), 2 * SECRET_BYTES, "{left:?}");
         }
     }
 }

@@ -80,7 +80,7 @@ impl Entry {
         self.bytes.push(b'\n');
     }
 
-    fn take(&mut self, field: &Field, value: &str, shown: &str) {
+    fn record_field(&mut self, field: &Field, value: &str, shown: &str) {
         if field.name() == "message" {
             self.message = value.to_owned();
             return;
@@ -94,11 +94,11 @@ impl Entry {
 impl Visit for Entry {
     fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
         let value = format!("{value:?}");
-        self.take(field, &value, &value);
+        self.record_field(field, &value, &value);
     }
 
     fn record_str(&mut self, field: &Field, value: &str) {
-        self.take(field, value, &format!("{value:?}"));
+        self.record_field(field, value, &format!("{value:?}"));
     }
 
     fn record_error(&mut self, field: &Field, value: &(dyn Error + 'static)) {
@@ -108,7 +108,7 @@ impl Visit for Entry {
             write!(text, ": {cause}").expect("writing to a String cannot fail");
             source = cause.source();
         }
-        self.take(field, &text, &text);
+        self.record_field(field, &text, &text);
     }
 }
 
@@ -118,7 +118,7 @@ mod tests {
     use tracing_subscriber::layer::SubscriberExt;
 
     #[test]
-    fn a_value_is_in_the_text_and_has_a_name_of_its_own() {
+    fn values_appear_in_the_message_and_as_journal_fields() {
         let (ours, journals) = UnixDatagram::pair().unwrap();
         let subscriber = tracing_subscriber::registry().with(Journal {
             socket: ours,
@@ -127,16 +127,16 @@ mod tests {
         tracing::subscriber::with_default(subscriber, || {
             tracing::warn!(pod.uid = "a b", count = 3, "two\nlines");
         });
-        let mut heard = vec![0; 4096];
-        let len = journals.recv(&mut heard).unwrap();
-        let said = String::from_utf8_lossy(&heard[..len]);
+        let mut buffer = vec![0; 4096];
+        let len = journals.recv(&mut buffer).unwrap();
+        let entry = String::from_utf8_lossy(&buffer[..len]);
         for part in [
             "MESSAGE\n\u{1f}\0\0\0\0\0\0\0two\nlines pod.uid=\"a b\" count=3\n",
             "BULKHEAD_POD_UID\n\u{3}\0\0\0\0\0\0\0a b\n",
             "BULKHEAD_COUNT\n\u{1}\0\0\0\0\0\0\x003\n",
             "PRIORITY\n\u{1}\0\0\0\0\0\0\x004\n",
         ] {
-            assert!(said.contains(part), "no {part:?} in {said:?}");
+            assert!(entry.contains(part), "no {part:?} in {entry:?}");
         }
     }
 }

@@ -19,12 +19,12 @@ use tracing_subscriber::{Registry, fmt, reload};
 use crate::journal::Journal;
 
 /// The environment variable that holds the filter.
-const SETTING: &str = "BULKHEAD_LOG";
+const FILTER_VARIABLE: &str = "BULKHEAD_LOG";
 /// The environment variable that names the file to reload.
-const SETTINGS_FILE: &str = "BULKHEAD_SETTINGS";
+const SETTINGS_FILE_VARIABLE: &str = "BULKHEAD_SETTINGS";
 
 /// A handle for reloading the log filter of a running process.
-pub struct Log {
+pub struct LogReloader {
     filter: reload::Handle<EnvFilter, Registry>,
     /// The filter used when none is configured.
     default: &'static str,
@@ -33,19 +33,19 @@ pub struct Log {
 /// Why the filter could not be reloaded.
 #[derive(Debug, thiserror::Error)]
 enum ReloadError {
-    #[error("{SETTINGS_FILE} names no file to read {SETTING} from")]
+    #[error("{SETTINGS_FILE_VARIABLE} names no file to read {FILTER_VARIABLE} from")]
     NoFile,
     #[error("failed to read {path}")]
     Read { path: String, source: io::Error },
-    #[error("{SETTING} in {path} is not a valid log filter")]
+    #[error("{FILTER_VARIABLE} in {path} is not a valid log filter")]
     Filter { path: String, source: ParseError },
     #[error(transparent)]
     Gone(#[from] reload::Error),
 }
 
 /// Initializes logging. `default` applies if `BULKHEAD_LOG` is unset or invalid.
-pub fn begin(default: &'static str) -> Log {
-    let filter = EnvFilter::try_from_env(SETTING).unwrap_or_else(|_| EnvFilter::new(default));
+pub fn init(default: &'static str) -> LogReloader {
+    let filter = EnvFilter::try_from_env(FILTER_VARIABLE).unwrap_or_else(|_| EnvFilter::new(default));
     let (filter, handle) = reload::Layer::new(filter);
     // If the journal's socket is unavailable, fall back to text, which systemd forwards to the journal.
     let journal = is_journal().then(Journal::open).and_then(Result::ok);
@@ -58,7 +58,7 @@ pub fn begin(default: &'static str) -> Log {
         .with(journal)
         .with(text)
         .init();
-    Log {
+    LogReloader {
         filter: handle,
         default,
     }
@@ -67,25 +67,25 @@ pub fn begin(default: &'static str) -> Log {
 /// Compares standard error with JOURNAL_STREAM, the "device and inode numbers of the journal's file descriptor" (systemd.exec(5)). The
 /// variable alone is not enough, because standard error may have been redirected.
 fn is_journal() -> bool {
-    let Ok(told) = std::env::var("JOURNAL_STREAM") else {
+    let Ok(stream) = std::env::var("JOURNAL_STREAM") else {
         return false;
     };
     let own = io::stderr()
         .as_fd()
         .try_clone_to_owned()
         .and_then(|own| File::from(own).metadata());
-    own.is_ok_and(|own| told == format!("{}:{}", own.dev(), own.ino()))
+    own.is_ok_and(|own| stream == format!("{}:{}", own.dev(), own.ino()))
 }
 
-impl Log {
+impl LogReloader {
     /// Reloads the filter on every SIGHUP.
-    pub async fn follow(self) -> io::Result<Infallible> {
-        let mut asked = signal(SignalKind::hangup())?;
+    pub async fn reload_on_sighup(self) -> io::Result<Infallible> {
+        let mut hangups = signal(SignalKind::hangup())?;
         loop {
-            if asked.recv().await.is_none() {
+            if hangups.recv().await.is_none() {
                 std::future::pending::<()>().await;
             }
-            match self.choose_again() {
+            match self.reload_filter() {
                 Ok(filter) => tracing::info!(filter, "log settings were read again"),
                 Err(cause) => {
                     let cause: &dyn std::error::Error = &cause;
@@ -95,8 +95,8 @@ impl Log {
         }
     }
 
-    fn choose_again(&self) -> Result<String, ReloadError> {
-        let path = std::env::var(SETTINGS_FILE).map_err(|_| ReloadError::NoFile)?;
+    fn reload_filter(&self) -> Result<String, ReloadError> {
+        let path = std::env::var(SETTINGS_FILE_VARIABLE).map_err(|_| ReloadError::NoFile)?;
         let text = match std::fs::read_to_string(&path) {
             Err(cause) if cause.kind() == io::ErrorKind::NotFound => String::new(), // as for systemd
             read => read.map_err(|source| ReloadError::Read {
@@ -104,7 +104,7 @@ impl Log {
                 source,
             })?,
         };
-        let chosen = setting(&text, SETTING).unwrap_or(self.default);
+        let chosen = find_setting(&text, FILTER_VARIABLE).unwrap_or(self.default);
         let filter = EnvFilter::builder().parse(chosen);
         self.filter
             .reload(filter.map_err(|source| ReloadError::Filter { path, source })?)?;
@@ -113,7 +113,7 @@ impl Log {
 }
 
 /// Returns the value of the last `NAME=VALUE` line in an EnvironmentFile, without surrounding quotes (systemd.exec(5)).
-fn setting<'a>(text: &'a str, name: &str) -> Option<&'a str> {
+fn find_setting<'a>(text: &'a str, name: &str) -> Option<&'a str> {
     let value = text
         .lines()
         .filter_map(|line| line.trim_start().strip_prefix(name)?.strip_prefix('='))
@@ -131,17 +131,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_line_of_the_settings_counts() {
+    fn last_assignment_in_the_environment_file_wins() {
         let text =
             "# BULKHEAD_LOG=trace\nBULKHEAD_LOG=warn\nBULKHEAD_LOGS=x\n BULKHEAD_LOG=\"info,agent=debug\" \n";
-        assert_eq!(setting(text, SETTING), Some("info,agent=debug"));
-        assert_eq!(setting("BULKHEAD_LOG='debug'", SETTING), Some("debug"));
-        assert_eq!(setting("BULKHEAD_LOG=\n", SETTING), None);
-        assert_eq!(setting("# nothing", SETTING), None);
+        assert_eq!(find_setting(text, FILTER_VARIABLE), Some("info,agent=debug"));
+        assert_eq!(
+            find_setting("BULKHEAD_LOG='debug'", FILTER_VARIABLE),
+            Some("debug")
+        );
+        assert_eq!(find_setting("BULKHEAD_LOG=\n", FILTER_VARIABLE), None);
+        assert_eq!(find_setting("# nothing", FILTER_VARIABLE), None);
     }
 
     #[test]
-    fn standard_error_of_a_test_is_not_the_journals() {
+    fn test_stderr_is_not_detected_as_the_journal() {
         assert!(!is_journal());
     }
 }

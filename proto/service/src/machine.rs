@@ -4,7 +4,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 
 /// Returns the host name in lower case, as required for names in a cluster.
-pub fn name() -> io::Result<String> {
+pub fn hostname() -> io::Result<String> {
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname")?;
     Ok(name.trim().to_lowercase())
 }
@@ -13,7 +13,7 @@ pub fn name() -> io::Result<String> {
 pub fn address_toward(peer: &str) -> io::Result<IpAddr> {
     let mut failed = io::Error::from(io::ErrorKind::AddrNotAvailable);
     for peer in std::net::ToSocketAddrs::to_socket_addrs(peer)? {
-        match route(peer) {
+        match source_address(peer) {
             Ok(own) => return Ok(own),
             Err(cause) => failed = cause,
         }
@@ -21,7 +21,7 @@ pub fn address_toward(peer: &str) -> io::Result<IpAddr> {
     Err(failed)
 }
 
-fn route(peer: SocketAddr) -> io::Result<IpAddr> {
+fn source_address(peer: SocketAddr) -> io::Result<IpAddr> {
     let any: SocketAddr = if peer.is_ipv4() {
         ([0; 4], 0).into()
     } else {
@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_way_to_loopback_begins_there() {
+    fn source_address_toward_loopback_is_loopback() {
         assert_eq!(
             address_toward("127.0.0.1:7443").unwrap(),
             IpAddr::from([127, 0, 0, 1])

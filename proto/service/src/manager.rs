@@ -12,17 +12,20 @@ use std::process::Command;
 use std::time::Duration;
 
 /// The delay before memory is first released, by which time the startup code has run.
-const START: Duration = Duration::from_secs(5);
+const FIRST_RELEASE_DELAY: Duration = Duration::from_secs(5);
 /// How often unused memory is released. Each release costs a few hundred page faults, which is negligible at this interval.
-const GIVE_BACK_EVERY: Duration = Duration::from_secs(30);
+const RELEASE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Releases unused memory periodically. Most of a service's resident memory is code that ran only at startup or for a few calls. Errors are
 /// passed to `failed`.
-pub async fn stay_small(give_back: fn() -> io::Result<()>, failed: impl Fn(io::Error)) -> Infallible {
-    tokio::time::sleep(START).await;
+pub async fn release_memory_periodically(
+    release: fn() -> io::Result<()>,
+    failed: impl Fn(io::Error),
+) -> Infallible {
+    tokio::time::sleep(FIRST_RELEASE_DELAY).await;
     loop {
-        give_back().unwrap_or_else(&failed);
-        tokio::time::sleep(GIVE_BACK_EVERY).await;
+        release().unwrap_or_else(&failed);
+        tokio::time::sleep(RELEASE_INTERVAL).await;
     }
 }
 
@@ -33,34 +36,34 @@ pub enum StartError {
     #[error("failed to run systemctl")]
     Systemctl(#[source] io::Error),
     /// `systemctl` reported a failure.
-    #[error("systemctl {verb} {unit} failed; see `journalctl -u {unit}`: {said}")]
+    #[error("systemctl {verb} {unit} failed; see `journalctl -u {unit}`: {stderr}")]
     Refused {
         /// The `systemctl` subcommand.
         verb: &'static str,
         /// The name of the unit.
         unit: String,
         /// The standard error output of `systemctl`.
-        said: String,
+        stderr: String,
     },
 }
 
 /// Enables `unit`, starts or restarts it, and waits until it is ready. Returns `false` if systemd is not running or the unit does not
 /// exist.
-pub fn start(unit: &str) -> Result<bool, StartError> {
+pub fn enable_and_restart(unit: &str) -> Result<bool, StartError> {
     // sd_booted(3)
     if !Path::new("/run/systemd/system").is_dir() {
         return Ok(false);
     }
     let systemctl = |verb: &'static str, more: &[&str]| {
-        let ended = Command::new("systemctl").arg(verb).args(more).arg(unit).output();
-        let ended = ended.map_err(StartError::Systemctl)?;
-        if ended.status.success() {
-            return Ok(ended.stdout);
+        let output = Command::new("systemctl").arg(verb).args(more).arg(unit).output();
+        let output = output.map_err(StartError::Systemctl)?;
+        if output.status.success() {
+            return Ok(output.stdout);
         }
         Err(StartError::Refused {
             verb,
             unit: unit.to_owned(),
-            said: String::from_utf8_lossy(&ended.stderr).trim().to_owned(),
+            stderr: String::from_utf8_lossy(&output.stderr).trim().to_owned(),
         })
     };
     if systemctl("show", &["--property=LoadState", "--value"])?.trim_ascii() != b"loaded" {
@@ -73,14 +76,14 @@ pub fn start(unit: &str) -> Result<bool, StartError> {
 
 /// Sends a notification to the service manager, if there is one.
 pub fn notify(state: &str) -> io::Result<()> {
-    match socket()? {
+    match notify_socket()? {
         Some(manager) => manager.send(state.as_bytes()).map(drop),
         None => Ok(()),
     }
 }
 
 /// Connects to the service manager's notification socket. Returns `None` if there is no service manager.
-pub fn socket() -> io::Result<Option<UnixDatagram>> {
+pub fn notify_socket() -> io::Result<Option<UnixDatagram>> {
     let path = std::env::var_os("NOTIFY_SOCKET");
     path.map(|path| connect(&path)).transpose()
 }
@@ -98,7 +101,8 @@ fn connect(path: &OsStr) -> io::Result<UnixDatagram> {
 /// Sends watchdog notifications periodically if the unit enables the watchdog. Errors are passed to `failed`.
 pub async fn watchdog(failed: impl Fn(io::Error)) -> Infallible {
     let told = |name| std::env::var(name).ok();
-    let Some(every) = interval(told("WATCHDOG_USEC"), told("WATCHDOG_PID"), std::process::id()) else {
+    let Some(every) = watchdog_interval(told("WATCHDOG_USEC"), told("WATCHDOG_PID"), std::process::id())
+    else {
         return std::future::pending().await;
     };
     loop {
@@ -112,7 +116,7 @@ pub async fn watchdog(failed: impl Fn(io::Error)) -> Infallible {
 
 /// Returns a third of the watchdog timeout, which tolerates one late notification. Returns `None` if the watchdog is not enabled for this
 /// process.
-fn interval(microseconds: Option<String>, process: Option<String>, own: u32) -> Option<Duration> {
+fn watchdog_interval(microseconds: Option<String>, process: Option<String>, own: u32) -> Option<Duration> {
     let whole: u64 = microseconds?.parse().ok()?;
     let ours = process.is_none_or(|process| process.parse() == Ok(own));
     (ours && whole > 0).then(|| Duration::from_micros(whole) / 3)
@@ -123,27 +127,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_process_that_is_asked_says_that_it_answers() {
+    fn watchdog_is_enabled_only_for_the_named_process() {
         let text = |text: &str| Some(text.to_owned());
         let third = Some(Duration::from_secs(20));
-        assert_eq!(interval(text("60000000"), text("7"), 7), third);
-        assert_eq!(interval(text("60000000"), None, 7), third);
-        assert_eq!(interval(text("60000000"), text("8"), 7), None, "it was inherited");
-        assert_eq!(interval(None, None, 7), None);
-        assert_eq!(interval(text("0"), None, 7), None);
-        assert_eq!(interval(text("x"), None, 7), None);
+        assert_eq!(watchdog_interval(text("60000000"), text("7"), 7), third);
+        assert_eq!(watchdog_interval(text("60000000"), None, 7), third);
+        assert_eq!(
+            watchdog_interval(text("60000000"), text("8"), 7),
+            None,
+            "it was inherited"
+        );
+        assert_eq!(watchdog_interval(None, None, 7), None);
+        assert_eq!(watchdog_interval(text("0"), None, 7), None);
+        assert_eq!(watchdog_interval(text("x"), None, 7), None);
     }
 
     #[test]
-    fn the_manager_hears_what_is_told() {
+    fn notification_reaches_an_abstract_socket() {
         let name = format!("bulkhead-notify-{}", std::process::id());
         let address = SocketAddr::from_abstract_name(&name).unwrap();
         let manager = UnixDatagram::bind_addr(&address).unwrap();
         let told = connect(OsStr::new(&format!("@{name}"))).unwrap();
         told.send(b"READY=1").unwrap();
-        let mut heard = [0; 16];
-        let count = manager.recv(&mut heard).unwrap();
-        assert_eq!(&heard[..count], b"READY=1");
+        let mut buffer = [0; 16];
+        let count = manager.recv(&mut buffer).unwrap();
+        assert_eq!(&buffer[..count], b"READY=1");
         assert!(connect(OsStr::new("/no/such/socket")).is_err());
     }
 }

@@ -10,12 +10,15 @@ use clap_mangen::Man;
 pub fn write(command: Command, directory: &Path) -> io::Result<()> {
     let mut command = command.disable_help_subcommand(true);
     command.build();
-    pages(&command, directory)
+    write_pages(&command, directory)
 }
 
-fn pages(command: &Command, directory: &Path) -> io::Result<()> {
-    for verb in command.get_subcommands().filter(|verb| !verb.is_hide_set()) {
-        pages(verb, directory)?;
+fn write_pages(command: &Command, directory: &Path) -> io::Result<()> {
+    for subcommand in command
+        .get_subcommands()
+        .filter(|subcommand| !subcommand.is_hide_set())
+    {
+        write_pages(subcommand, directory)?;
     }
     let page = Man::new(command.clone()).section("8").manual("Bulkhead");
     page.generate_to(directory).map(drop)
@@ -27,7 +30,7 @@ mod tests {
     use clap::Arg;
 
     #[test]
-    fn each_verb_that_is_shown_has_a_page_with_its_flags() {
+    fn each_visible_subcommand_has_a_page_with_its_flags() {
         let run = Command::new("run").arg(Arg::new("listen").long("listen").help("Where to listen"));
         let hidden = Command::new("manual").hide(true);
         let directory = tempfile::tempdir().unwrap();

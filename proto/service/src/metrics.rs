@@ -51,7 +51,7 @@ pub async fn serve(listener: TcpListener, source: impl Source) {
         let source = source.clone();
         tokio::spawn(async move {
             let service = service_fn(move |request| {
-                let response = answer(&request, &source);
+                let response = respond(&request, &source);
                 async move { Ok::<_, Infallible>(response) }
             });
             let connection = hyper::server::conn::http1::Builder::new()
@@ -75,11 +75,11 @@ pub async fn serve(listener: TcpListener, source: impl Source) {
     }
 }
 
-fn answer<B>(request: &Request<B>, source: &impl Source) -> Response<Full<Bytes>> {
+fn respond<B>(request: &Request<B>, source: &impl Source) -> Response<Full<Bytes>> {
     let (status, body) = match (request.method(), request.uri().path()) {
         (&Method::GET, "/healthz") => (StatusCode::OK, "ok\n".to_owned()),
         (&Method::GET, "/readyz") => match source.ready() {
-            Ok(said) => (StatusCode::OK, format!("{said}\n")),
+            Ok(description) => (StatusCode::OK, format!("{description}\n")),
             Err(cause) => (StatusCode::SERVICE_UNAVAILABLE, format!("{cause}\n")),
         },
         (&Method::GET, "/metrics") => match source.metrics() {
@@ -105,9 +105,9 @@ mod tests {
     use super::*;
 
     #[derive(Clone)]
-    struct Waiting;
+    struct NotReady;
 
-    impl Source for Waiting {
+    impl Source for NotReady {
         fn ready(&self) -> Result<String, String> {
             Err("nobody is there".to_owned())
         }
@@ -118,10 +118,10 @@ mod tests {
     }
 
     #[test]
-    fn each_path_is_answered_by_what_the_service_says() {
+    fn endpoints_return_the_expected_status_codes() {
         let ask = |method: &str, path: &str| {
             let request = Request::builder().method(method).uri(path).body(()).unwrap();
-            answer(&request, &Waiting).status().as_u16()
+            respond(&request, &NotReady).status().as_u16()
         };
         assert_eq!(ask("GET", "/healthz"), 200);
         assert_eq!(ask("GET", "/readyz"), 503);

@@ -20,7 +20,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_agent_takes_all_that_it_may_have() {
+    fn soft_limit_is_raised_to_the_hard_limit() {
         let hard = getrlimit(Resource::Nofile).maximum;
         for _ in 0..2 {
             raise_open_files().unwrap();

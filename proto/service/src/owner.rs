@@ -9,7 +9,7 @@ use nix::unistd::{Gid, Uid, setegid, seteuid};
 
 /// If the process is root and another user owns `directory`, runs `work` as that user. A symlink that the service has placed there then
 /// cannot redirect a write to root's files.
-pub async fn work_as<T>(directory: &Path, work: impl Future<Output = T>) -> io::Result<T> {
+pub async fn run_as_owner<T>(directory: &Path, work: impl Future<Output = T>) -> io::Result<T> {
     let owner = match fs::metadata(directory) {
         Err(cause) if cause.kind() == io::ErrorKind::NotFound => None,
         found => Some(found?).filter(|found| found.uid() != 0),
@@ -32,7 +32,7 @@ mod tests {
     use std::os::unix::fs::chown;
 
     #[test]
-    fn what_root_has_made_in_anothers_directory_is_the_others() {
+    fn files_created_by_root_belong_to_the_directory_owner() {
         if !Uid::effective().is_root() {
             return; // only root can change a directory's owner
         }
@@ -40,7 +40,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         chown(directory.path(), Some(12_345), Some(12_346)).unwrap();
         let file = directory.path().join("made");
-        let working = work_as(directory.path(), async { fs::write(&file, "") });
+        let working = run_as_owner(directory.path(), async { fs::write(&file, "") });
         runtime.block_on(working).unwrap().unwrap();
         let made = fs::metadata(&file).unwrap();
         assert_eq!((made.uid(), made.gid()), (12_345, 12_346));

@@ -14,12 +14,12 @@ const BLOCKING_THREAD_IDLE: Duration = Duration::from_secs(2);
 
 /// The handle of such a thread. Dropping it cancels the work.
 #[derive(Debug)]
-pub struct Apart {
+pub struct RuntimeThread {
     _stop: oneshot::Sender<Infallible>,
     ended: oneshot::Receiver<Infallible>,
 }
 
-impl Apart {
+impl RuntimeThread {
     /// Starts a thread that runs `work`.
     pub fn start<F>(name: &str, work: impl FnOnce() -> F + Send + 'static) -> io::Result<Self>
     where
@@ -46,7 +46,7 @@ impl Apart {
     }
 
     /// Resolves when the work has returned or panicked.
-    pub async fn ended(&mut self) {
+    pub async fn finished(&mut self) {
         // The receive fails once the thread has dropped the sender.
         if let Ok(never) = (&mut self.ended).await {
             match never {}
@@ -61,27 +61,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn its_work_goes_on_while_this_thread_is_busy_and_ends_with_its_handle() {
-        let (sender, heard) = mpsc::channel();
+    fn work_runs_concurrently_until_the_handle_is_dropped() {
+        let (sender, receiver) = mpsc::channel();
         let work = move || async move {
             while sender.send(()).is_ok() {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };
-        let apart = Apart::start("beside", work).unwrap();
+        let thread = RuntimeThread::start("beside", work).unwrap();
         // This loop blocks the current thread.
         for _ in 0..5 {
-            heard.recv().unwrap();
+            receiver.recv().unwrap();
         }
-        drop(apart);
-        while heard.recv().is_ok() {}
+        drop(thread);
+        while receiver.recv().is_ok() {}
     }
 
     #[tokio::test]
-    async fn an_end_is_heard_of_also_that_by_a_panic() {
-        let mut apart = Apart::start("short", || async {}).unwrap();
-        apart.ended().await;
-        let mut apart = Apart::start("broken", || async { panic!("on purpose") }).unwrap();
-        apart.ended().await;
+    async fn finished_resolves_after_return_or_panic() {
+        let mut thread = RuntimeThread::start("short", || async {}).unwrap();
+        thread.finished().await;
+        let mut thread = RuntimeThread::start("broken", || async { panic!("on purpose") }).unwrap();
+        thread.finished().await;
     }
 }

@@ -19,7 +19,7 @@ pub(crate) struct Members {
 impl Members {
     pub(crate) fn up() -> anyhow::Result<Self> {
         let cluster = Cluster::up_with(3, 1, &[]);
-        let access = Access::of(&cluster);
+        let access = Access::for_admin(&cluster);
         ensure!(access.endpoints.len() == 3, "{:?}", access.endpoints);
         Ok(Self { cluster, access })
     }

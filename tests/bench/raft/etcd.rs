@@ -47,7 +47,7 @@ impl Members {
     pub(crate) fn up(directory: &Path) -> anyhow::Result<Self> {
         let directory = directory.join("etcd");
         fs::create_dir(&directory)?;
-        certificates(&directory)?;
+        create_certificates(&directory)?;
         let mut members = Self {
             running: Vec::new(),
             directory,
@@ -110,7 +110,7 @@ impl Members {
     }
 
     /// Waits until every member accepts writes.
-    pub(crate) async fn ready(&self, peers: &[Peer]) -> anyhow::Result<()> {
+    pub(crate) async fn wait_ready(&self, peers: &[Peer]) -> anyhow::Result<()> {
         for peer in &peers[..3] {
             let Peer::Etcd(channel) = peer else { continue };
             let mut attempts = 0;
@@ -129,7 +129,7 @@ impl Members {
 }
 
 /// Creates a CA, and one certificate for all members and clients.
-fn certificates(directory: &Path) -> anyhow::Result<()> {
+fn create_certificates(directory: &Path) -> anyhow::Result<()> {
     let script = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 1 -subj /CN=bench-ca \
                     -keyout ca.key -out ca.pem &&
                   openssl req -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=bench -keyout key.pem -out req.pem &&

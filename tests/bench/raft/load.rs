@@ -35,21 +35,21 @@ pub(crate) enum Load {
 
 /// The results of one run.
 #[derive(Default)]
-pub(crate) struct Figures {
+pub(crate) struct RunStats {
     calls: u64,
     seconds: f64,
     latencies_us: Vec<u32>,
     /// All calls, including those outside the measured period, and the CPU time that the members spent on them.
     all_calls: u64,
-    pub(crate) processor: Duration,
+    pub(crate) cpu_time: Duration,
 }
 
-impl Figures {
-    pub(crate) fn add(&mut self, other: Figures) {
+impl RunStats {
+    pub(crate) fn add(&mut self, other: RunStats) {
         self.calls += other.calls;
         self.seconds += other.seconds;
         self.all_calls += other.all_calls;
-        self.processor += other.processor;
+        self.cpu_time += other.cpu_time;
         self.latencies_us.extend(other.latencies_us);
     }
 
@@ -57,8 +57,8 @@ impl Figures {
         self.calls as f64 / self.seconds
     }
 
-    pub(crate) fn processor_us(&self) -> f64 {
-        self.processor.as_secs_f64() * 1e6 / self.all_calls as f64
+    pub(crate) fn cpu_us_per_call(&self) -> f64 {
+        self.cpu_time.as_secs_f64() * 1e6 / self.all_calls as f64
     }
 
     pub(crate) fn percentile_ms(&mut self, part: f64) -> f64 {
@@ -111,7 +111,7 @@ pub(crate) async fn run(
     clients: usize,
     warm_up: Duration,
     measured: Duration,
-) -> anyhow::Result<Figures> {
+) -> anyhow::Result<RunStats> {
     let begin = Instant::now() + warm_up;
     if matches!(load, Load::Read) {
         let value = format!("{begin:?}");
@@ -122,7 +122,7 @@ pub(crate) async fn run(
     for client in 0..clients {
         let (mut peer, load) = (peers[client % peers.len()].clone(), load.clone());
         tasks.spawn(async move {
-            let mut figures = Figures::default();
+            let mut stats = RunStats::default();
             for round in 0.. {
                 let started = Instant::now();
                 if started >= end {
@@ -137,18 +137,18 @@ pub(crate) async fn run(
                     Load::Read => peer.read(&key(0, 0)).await?,
                 }
                 let now = Instant::now();
-                figures.all_calls += 1;
+                stats.all_calls += 1;
                 if started >= begin && now <= end {
-                    figures.calls += 1;
-                    figures.latencies_us.push((now - started).as_micros().try_into()?);
+                    stats.calls += 1;
+                    stats.latencies_us.push((now - started).as_micros().try_into()?);
                 }
             }
-            anyhow::Ok(figures)
+            anyhow::Ok(stats)
         });
     }
-    let mut all = Figures {
+    let mut all = RunStats {
         seconds: measured.as_secs_f64(),
-        ..Figures::default()
+        ..RunStats::default()
     };
     while let Some(ended) = tasks.join_next().await {
         all.add(ended??);
@@ -157,7 +157,11 @@ pub(crate) async fn run(
 }
 
 /// Returns the events per second that reach watchers of all keys while 64 clients write. No event may be lost.
-pub(crate) async fn fan_out(peers: &[Peer], watchers: usize, measured: Duration) -> anyhow::Result<f64> {
+pub(crate) async fn measure_watch_fan_out(
+    peers: &[Peer],
+    watchers: usize,
+    measured: Duration,
+) -> anyhow::Result<f64> {
     let seen = Arc::new(AtomicU64::new(0));
     let over = Arc::new(AtomicBool::new(false));
     let mut watching = JoinSet::new();

@@ -12,7 +12,7 @@ mod load;
 
 use std::time::Duration;
 
-use load::{Figures, Load, Peer, largest_mib};
+use load::{Load, Peer, RunStats, largest_mib};
 use tests::{can_run, kernel};
 
 /// The generator shares the CPUs with the measured systems, so it must be cheap.
@@ -30,7 +30,7 @@ const MEASURED: Duration = Duration::from_millis(1500);
 /// Watchers of all keys while 64 clients write.
 const WATCHERS: usize = 100;
 /// The length of the idle measurement.
-const QUIET: Duration = Duration::from_secs(60);
+const IDLE_PERIOD: Duration = Duration::from_secs(60);
 /// The CPU budget of an idle member, in percent of one core.
 const IDLE_BUDGET: f64 = 0.3;
 /// The memory budget of an idle member.
@@ -50,14 +50,14 @@ fn main() -> anyhow::Result<()> {
         .build()?;
     runtime.block_on(async {
         let peers = (ours.peers(CONNECTIONS_MAX)?, theirs.peers(CONNECTIONS_MAX).await?);
-        theirs.ready(&peers.1).await?;
+        theirs.wait_ready(&peers.1).await?;
         let pids = [ours.pids(), theirs.pids()];
         println!(
             "{:<28}{:>10}{:>10}{:>8}   p50 ms, p99 ms, members' CPU us per call: ours, etcd's",
             "", "ours", "etcd", "ratio"
         );
-        if is_asked("idle") {
-            idle(&pids)?;
+        if is_selected("idle") {
+            measure_idle(&pids)?;
         }
         for bytes in VALUE_BYTES {
             for clients in CLIENTS {
@@ -71,9 +71,9 @@ fn main() -> anyhow::Result<()> {
             compare(&what, &Load::Read, clients, &peers, &pids, None).await?;
         }
         let what = format!("watch events, {WATCHERS} watchers");
-        if is_asked(&what) {
-            let ours = load::fan_out(&peers.0, WATCHERS, MEASURED).await?;
-            let theirs = load::fan_out(&peers.1, WATCHERS, MEASURED).await?;
+        if is_selected(&what) {
+            let ours = load::measure_watch_fan_out(&peers.0, WATCHERS, MEASURED).await?;
+            let theirs = load::measure_watch_fan_out(&peers.1, WATCHERS, MEASURED).await?;
             println!("{what:<28}{ours:>10.0}{theirs:>10.0}{:>8.2}", ours / theirs);
         }
         let (ours, theirs) = (largest_mib(&pids[0])?, largest_mib(&pids[1])?);
@@ -87,7 +87,7 @@ fn main() -> anyhow::Result<()> {
 }
 
 /// Returns whether the arguments select a measurement. Without arguments, all are selected.
-fn is_asked(what: &str) -> bool {
+fn is_selected(what: &str) -> bool {
     let mut words = std::env::args()
         .skip(1)
         .filter(|word| !word.starts_with('-'))
@@ -96,8 +96,8 @@ fn is_asked(what: &str) -> bool {
 }
 
 /// Measures the highest CPU usage and the largest memory among the idle members of each system.
-fn idle(pids: &[Vec<i32>; 2]) -> anyhow::Result<()> {
-    let busy = kernel::idle_percent(&pids.concat(), QUIET);
+fn measure_idle(pids: &[Vec<i32>; 2]) -> anyhow::Result<()> {
+    let busy = kernel::idle_cpu_percent(&pids.concat(), IDLE_PERIOD);
     let busiest = |members: &[f64]| members.iter().copied().fold(0.0, f64::max);
     let (ours, theirs) = (busiest(&busy[..3]), busiest(&busy[3..]));
     println!(
@@ -122,10 +122,10 @@ async fn compare(
     pids: &[Vec<i32>; 2],
     budget: Option<f64>,
 ) -> anyhow::Result<()> {
-    if !is_asked(what) {
+    if !is_selected(what) {
         return Ok(());
     }
-    let (mut ours, mut theirs) = (Figures::default(), Figures::default());
+    let (mut ours, mut theirs) = (RunStats::default(), RunStats::default());
     for _ in 0..ROUNDS {
         ours.add(measure(&peers.0, &pids[0], load, clients).await?);
         theirs.add(measure(&peers.1, &pids[1], load, clients).await?);
@@ -133,9 +133,9 @@ async fn compare(
     let budget = budget
         .map(|budget| format!("   (budget {budget})"))
         .unwrap_or_default();
-    let ms = |figures: &mut Figures| (figures.percentile_ms(0.5), figures.percentile_ms(0.99));
+    let ms = |stats: &mut RunStats| (stats.percentile_ms(0.5), stats.percentile_ms(0.99));
     let ((a50, a99), (b50, b99)) = (ms(&mut ours), ms(&mut theirs));
-    let (a_us, b_us) = (ours.processor_us(), theirs.processor_us());
+    let (a_us, b_us) = (ours.cpu_us_per_call(), theirs.cpu_us_per_call());
     println!(
         "{what:<28}{:>10.0}{:>10.0}{:>8.2}   {a50:.1} {a99:.1} {a_us:.0}, {b50:.1} {b99:.1} {b_us:.0}{budget}",
         ours.per_second(),
@@ -145,10 +145,10 @@ async fn compare(
     Ok(())
 }
 
-async fn measure(peers: &[Peer], pids: &[i32], load: &Load, clients: usize) -> anyhow::Result<Figures> {
-    let taken = || -> Duration { pids.iter().map(|pid| kernel::processor_time(*pid)).sum() };
+async fn measure(peers: &[Peer], pids: &[i32], load: &Load, clients: usize) -> anyhow::Result<RunStats> {
+    let taken = || -> Duration { pids.iter().map(|pid| kernel::cpu_time(*pid)).sum() };
     let before = taken();
-    let mut figures = load::run(peers, load, clients, WARM_UP, MEASURED).await?;
-    figures.processor = taken() - before;
-    Ok(figures)
+    let mut stats = load::run(peers, load, clients, WARM_UP, MEASURED).await?;
+    stats.cpu_time = taken() - before;
+    Ok(stats)
 }

@@ -6,7 +6,7 @@
     reason = "shared between tests and the fuzz library, which exports it"
 )]
 
-use crate::spdy::{Broken, Frame, Reader};
+use crate::spdy::{Frame, ProtocolError, Reader};
 
 /// Maximum output size per input byte. Headers are compressed, and their decompressed size is limited.
 const GROWTH_MAX: usize = 64 << 10;
@@ -35,7 +35,7 @@ fn read(bytes: &[u8], size: usize) -> (Vec<Frame>, Option<&'static str>) {
             let frame = match reader.next() {
                 Ok(Some(frame)) => frame,
                 Ok(None) => break,
-                Err(Broken(why)) => return (frames, Some(why)),
+                Err(ProtocolError(why)) => return (frames, Some(why)),
             };
             let joined = match (frames.last_mut(), &frame) {
                 (

@@ -7,12 +7,12 @@
 
 use std::path::Path;
 
-use oci::{Status, asks_for_users, read_config, read_state};
+use oci::{Status, read_config, read_state, requests_user_namespace};
 use oci_spec::runtime::{LinuxNamespaceType, LinuxSeccomp, LinuxSeccompAction};
 use runtime::container::{MountOptions, parse_options};
 use runtime::seccomp::prepare;
 use sys::mount::{
-    Change, MOUNT_ATTR_ATIME_BITS, MOUNT_ATTR_NOATIME, MOUNT_ATTR_NODEV, MOUNT_ATTR_NODIRATIME,
+    AttributeChange, MOUNT_ATTR_ATIME_BITS, MOUNT_ATTR_NOATIME, MOUNT_ATTR_NODEV, MOUNT_ATTR_NODIRATIME,
     MOUNT_ATTR_NOEXEC, MOUNT_ATTR_NOSUID, MOUNT_ATTR_NOSYMFOLLOW, MOUNT_ATTR_RDONLY, MOUNT_ATTR_STRICTATIME,
 };
 
@@ -21,7 +21,7 @@ use super::filter;
 /// Checks that an accepted `config.json` round-trips through serialization.
 pub fn config(bytes: &[u8]) {
     let path = Path::new("config.json");
-    let glance = asks_for_users(bytes);
+    let glance = requests_user_namespace(bytes);
     let Ok(config) = read_config(bytes, path, &mut |_| {}) else {
         return;
     };
@@ -188,7 +188,7 @@ fn write(options: &MountOptions) -> Vec<String> {
     list
 }
 
-fn attributes(change: Change) -> Vec<&'static str> {
+fn attributes(change: AttributeChange) -> Vec<&'static str> {
     let mut names = Vec::new();
     for (bit, set, clear) in FLAGS {
         if change.set & bit != 0 {
@@ -224,17 +224,17 @@ pub fn state(bytes: &[u8]) {
         Status::Stopped,
         Status::Paused,
     ] {
-        let told = record.describe(status);
-        assert_eq!(told["status"], status.to_string());
+        let reported = record.to_oci_state(status);
+        assert_eq!(reported["status"], status.to_string());
         assert!(
-            status != Status::Stopped || told["pid"] == 0,
+            status != Status::Stopped || reported["pid"] == 0,
             "a stopped one has no process"
         );
-        assert!(told["id"].is_string() && told["bundle"].is_string());
-        assert!(told["annotations"].is_object());
+        assert!(reported["id"].is_string() && reported["bundle"].is_string());
+        assert!(reported["annotations"].is_object());
     }
     // Looking up the process and the cgroup must not panic for any pid or path.
-    if let Ok(Some(_)) = record.process() {
+    if let Ok(Some(_)) = record.open_pidfd() {
         assert!(!written.is_empty());
     }
     if let Ok(cgroup) = record.cgroup() {

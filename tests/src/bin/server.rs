@@ -9,7 +9,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use nix::sys::signal::{SigSet, Signal};
 
 const PORT: u16 = 80;
-const ANSWER: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 6\r\n\r\nhello\n";
+const RESPONSE: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 6\r\n\r\nhello\n";
 
 #[derive(Default)]
 struct Server {
@@ -19,7 +19,7 @@ struct Server {
 
 #[derive(Default)]
 struct State {
-    ends: bool,
+    is_shutting_down: bool,
     /// The number of requests in progress.
     busy: usize,
     /// The idle connections, by number.
@@ -37,7 +37,7 @@ impl Server {
         loop {
             {
                 let mut state = self.lock();
-                if state.ends {
+                if state.is_shutting_down {
                     return Ok(());
                 }
                 state.idle.insert(number, stream.try_clone()?);
@@ -51,7 +51,7 @@ impl Server {
                 }
                 state.busy += 1;
             }
-            let answered = answer(&mut reader);
+            let answered = respond(&mut reader);
             self.lock().busy -= 1;
             self.changed.notify_all();
             answered?;
@@ -59,9 +59,9 @@ impl Server {
     }
 
     /// Closes idle connections, and returns when all requests are complete.
-    fn end(&self) {
+    fn shut_down(&self) {
         let mut state = self.lock();
-        state.ends = true;
+        state.is_shutting_down = true;
         for stream in std::mem::take(&mut state.idle).into_values() {
             // The client may have closed it.
             drop(stream.shutdown(Shutdown::Both));
@@ -71,7 +71,7 @@ impl Server {
     }
 }
 
-fn answer(reader: &mut BufReader<&TcpStream>) -> io::Result<()> {
+fn respond(reader: &mut BufReader<&TcpStream>) -> io::Result<()> {
     let mut line = String::new();
     while line != "\r\n" {
         line.clear();
@@ -79,7 +79,7 @@ fn answer(reader: &mut BufReader<&TcpStream>) -> io::Result<()> {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
     }
-    reader.get_mut().write_all(ANSWER)
+    reader.get_mut().write_all(RESPONSE)
 }
 
 fn main() -> io::Result<()> {
@@ -101,6 +101,6 @@ fn main() -> io::Result<()> {
         }
     });
     term.wait()?;
-    server.end();
+    server.shut_down();
     Ok(())
 }

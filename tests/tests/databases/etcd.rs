@@ -9,15 +9,15 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tests::{Cluster, ImageRoot, PowerCut, machine, power};
 
-use super::writer::{Writer, has_all};
-use super::{LIMIT, field, is_missed, roll_out};
+use super::writer::{Writer, wait_for_all_rows};
+use super::{TIMEOUT, pod_field, roll_out, wait_for_lost_node};
 
 const MACHINES: [&str; 4] = ["node-1", "node-2", "node-3", "controller-1"];
 const MEMBERS: [&str; 3] = ["etcd-0", "etcd-1", "etcd-2"];
 /// The timeout for connecting and for a response, because a powered-off machine sends neither.
-const PATIENCE: Duration = Duration::from_secs(1);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
-const SET: &str = "
+const STATEFUL_SET: &str = "
 apiVersion: apps/v1
 kind: StatefulSet
 metadata: {name: etcd}
@@ -76,59 +76,60 @@ spec:
 ";
 
 #[test]
-fn an_etcd_of_three_keeps_every_key_through_an_update_and_power_cuts() {
-    let name = "an_etcd_of_three_keeps_every_key_through_an_update_and_power_cuts";
-    if !power::can_cut(name, &["ldd", "etcd"]) {
+fn etcd_loses_no_key_in_a_rolling_update_or_power_cuts() {
+    let name = "etcd_loses_no_key_in_a_rolling_update_or_power_cuts";
+    if !power::can_cut_power(name, &["ldd", "etcd"]) {
         return;
     }
     let cluster = Cluster::up_with(1, 3, &[]);
-    power::give_disks(&cluster, &MACHINES);
+    power::move_to_loop_disks(&cluster, &MACHINES);
     let image = ImageRoot::new(&cluster, "etcd-image");
     image.add_program(
         &machine::which("etcd").expect("etcd is installed"),
         Path::new("/bin/etcd"),
     );
     image.import(&cluster, "etcd:1");
-    cluster.apply(&SET.replace("NUMBER", "0"));
-    cluster.all_ready("app=etcd", 3, LIMIT);
-    let writer = writer();
-    writer.goes_on("at first");
+    cluster.apply(&STATEFUL_SET.replace("NUMBER", "0"));
+    cluster.wait_all_ready("app=etcd", 3, TIMEOUT);
+    let writer = start_writer();
+    writer.wait_for_progress("at first");
 
-    roll_out(&cluster, "etcd", &SET.replace("NUMBER", "1"));
-    writer.goes_on("after the update");
-    PowerCut::now(&cluster, &MACHINES).end();
-    writer.goes_on("after all machines were off");
+    roll_out(&cluster, "etcd", &STATEFUL_SET.replace("NUMBER", "1"));
+    writer.wait_for_progress("after the update");
+    PowerCut::now(&cluster, &MACHINES).power_on();
+    writer.wait_for_progress("after all machines were off");
     if machine::chaos_rounds().is_some() {
         for member in MEMBERS {
-            one_is_away(&cluster, &writer, member);
+            check_member_outage(&cluster, &writer, member);
         }
     }
 
     let acknowledged = writer.finish();
     for member in MEMBERS {
-        has_all(member, &acknowledged, || keys(&cluster, member));
+        wait_for_all_rows(member, &acknowledged, || local_keys(&cluster, member));
     }
 }
 
 /// Powers one member off. The others keep serving, and the member catches up when its node returns.
-fn one_is_away(cluster: &Cluster, writer: &Writer, member: &str) {
-    cluster.all_ready("app=etcd", 3, LIMIT);
-    let [uid, node] = ["/metadata/uid", "/spec/nodeName"].map(|pointer| field(cluster, member, pointer));
+fn check_member_outage(cluster: &Cluster, writer: &Writer, member: &str) {
+    cluster.wait_all_ready("app=etcd", 3, TIMEOUT);
+    let [uid, node] = ["/metadata/uid", "/spec/nodeName"].map(|pointer| pod_field(cluster, member, pointer));
     let cut = PowerCut::now(cluster, &[&node]);
-    is_missed(cluster, member, &uid, &node);
-    writer.goes_on("while a node is lost");
-    cut.end();
-    has_all(member, &writer.acknowledged(), || keys(cluster, member));
-    assert_eq!(field(cluster, member, "/metadata/uid"), uid);
+    wait_for_lost_node(cluster, member, &uid, &node);
+    writer.wait_for_progress("while a node is lost");
+    cut.power_on();
+    wait_for_all_rows(member, &writer.acknowledged(), || local_keys(cluster, member));
+    assert_eq!(pod_field(cluster, member, "/metadata/uid"), uid);
 }
 
 /// Writes through a node port, and switches to the next node after a failure.
-fn writer() -> Writer {
+fn start_writer() -> Writer {
     let mut node = 0;
     Writer::start(move |row| {
         // Keys are base64, and any eight digits are valid base64.
         let put = json!({"key": format!("{row:08}"), "value": "cm93"});
-        let is_written = ask((Ipv4Addr::new(10, 89, 0, 11 + node), 30379).into(), "put", &put).is_some();
+        let is_written =
+            call_gateway((Ipv4Addr::new(10, 89, 0, 11 + node), 30379).into(), "put", &put).is_some();
         if !is_written {
             node = (node + 1) % 3;
         }
@@ -137,20 +138,22 @@ fn writer() -> Writer {
 }
 
 /// Returns the keys in a member's own store, without consulting the others.
-fn keys(cluster: &Cluster, member: &str) -> Option<BTreeSet<u64>> {
-    let address: Ipv4Addr = field(cluster, member, "/status/podIP").parse().ok()?;
+fn local_keys(cluster: &Cluster, member: &str) -> Option<BTreeSet<u64>> {
+    let address: Ipv4Addr = pod_field(cluster, member, "/status/podIP").parse().ok()?;
     // The range from a zero byte to a zero byte means all keys.
     let all = json!({"key": "AA==", "range_end": "AA==", "keys_only": true, "serializable": true});
-    let answer = ask((address, 2379).into(), "range", &all)?;
+    let answer = call_gateway((address, 2379).into(), "range", &all)?;
     let keys = answer["kvs"].as_array().into_iter().flatten();
     let number = |pair: &Value| pair["key"].as_str().and_then(|key| key.parse::<u64>().ok());
     Some(keys.map(|pair| number(pair).expect("a key of ours")).collect())
 }
 
 /// Calls etcd's JSON gateway. Returns `None` on any failure.
-fn ask(server: SocketAddr, call: &str, request: &Value) -> Option<Value> {
-    let mut stream = TcpStream::connect_timeout(&server, PATIENCE).ok()?;
-    stream.set_read_timeout(Some(PATIENCE)).expect("a time-out");
+fn call_gateway(server: SocketAddr, call: &str, request: &Value) -> Option<Value> {
+    let mut stream = TcpStream::connect_timeout(&server, REQUEST_TIMEOUT).ok()?;
+    stream
+        .set_read_timeout(Some(REQUEST_TIMEOUT))
+        .expect("a time-out");
     let body = request.to_string();
     let request = format!(
         "POST /v3/kv/{call} HTTP/1.0\r\nContent-Length: {}\r\n\r\n{body}",

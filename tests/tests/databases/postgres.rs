@@ -16,14 +16,14 @@ use super::writer::Writer;
 /// The address of the primary: a node port on the first node.
 pub(crate) const PRIMARY: &str = "host=10.89.0.11 port=30432";
 /// The timeouts are needed because a powered-off machine closes no connection.
-const CLIENT: &str = "user=postgres connect_timeout=2 tcp_user_timeout=2000 keepalives_idle=1 keepalives_interval=1 \
+const CLIENT_OPTIONS: &str = "user=postgres connect_timeout=2 tcp_user_timeout=2000 keepalives_idle=1 keepalives_interval=1 \
                       keepalives_count=2";
 /// The response timeout. A primary does not respond while its synchronous replica is down.
-const PATIENCE: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The first pod is the primary, and any other is its replica. A container that finds the lock held shares its volume with another
 /// writer, and records that in the volume. The lock is released when the last database process exits, not the first.
-const SET: &str = r#"
+const STATEFUL_SET: &str = r#"
 apiVersion: apps/v1
 kind: StatefulSet
 metadata: {name: db}
@@ -91,8 +91,8 @@ spec:
 "#;
 
 /// Returns the StatefulSet, with another template for each round. With a replica, a row is acknowledged once both servers have it.
-pub(crate) fn set(replicas: usize, round: usize) -> String {
-    with_programs(SET)
+pub(crate) fn stateful_set(replicas: usize, round: usize) -> String {
+    with_programs(STATEFUL_SET)
         .replace("REPLICAS", &replicas.to_string())
         .replace("STANDBYS", if replicas > 1 { "*" } else { "" })
         .replace("NUMBER", &round.to_string())
@@ -105,22 +105,22 @@ pub(crate) fn with_programs(manifest: &str) -> String {
 
 /// Returns whether PostgreSQL is installed. If not, `test` is recorded as skipped.
 pub(crate) fn is_installed(test: &str) -> bool {
-    installed().is_some() || machine::skip(test, "needs Debian's package postgresql")
+    find_installation().is_some() || machine::skip(test, "needs Debian's package postgresql")
 }
 
 fn programs() -> PathBuf {
-    installed().expect("PostgreSQL is installed")
+    find_installation().expect("PostgreSQL is installed")
 }
 
 /// Returns the program directory of the newest version that Debian's packages have installed.
-fn installed() -> Option<PathBuf> {
+fn find_installation() -> Option<PathBuf> {
     let versions = std::fs::read_dir("/usr/lib/postgresql").ok()?.flatten();
     let found = versions.map(|version| version.path().join("bin"));
     found.filter(|path| path.join("initdb").is_file()).max()
 }
 
 /// Imports an image of this machine's PostgreSQL on every node.
-pub(crate) fn import(cluster: &Cluster) {
+pub(crate) fn import_image(cluster: &Cluster) {
     let programs = programs();
     let image = ImageRoot::new(cluster, "postgres-image");
     let version = programs.parent().expect("a directory for each version");
@@ -157,7 +157,7 @@ pub(crate) fn import(cluster: &Cluster) {
 pub(crate) fn psql(server: &str) -> Command {
     let mut psql = Command::new(programs().join("psql"));
     psql.args(["-X", "-q", "-A", "-t", "-v", "ON_ERROR_STOP=1"]);
-    psql.arg("-d").arg(format!("{server} {CLIENT}"));
+    psql.arg("-d").arg(format!("{server} {CLIENT_OPTIONS}"));
     psql
 }
 
@@ -169,12 +169,12 @@ pub(crate) fn rows(server: &str) -> Option<BTreeSet<u64>> {
 }
 
 /// Writes to the primary, and reconnects whenever the session closes.
-pub(crate) fn writer() -> Writer {
+pub(crate) fn start_writer() -> Writer {
     let mut session = None;
     Writer::start(move |row| {
         session = session.take().or_else(Session::open);
         let insert = format!("insert into rows values ({row}) returning n;");
-        let Some(answer) = session.as_mut().and_then(|session| session.ask(&insert)) else {
+        let Some(answer) = session.as_mut().and_then(|session| session.query(&insert)) else {
             session = None;
             return false;
         };
@@ -189,7 +189,9 @@ struct Session(Child, BufReader<UnixStream>);
 impl Session {
     fn open() -> Option<Self> {
         let (answers, output) = UnixStream::pair().expect("a pair of sockets");
-        answers.set_read_timeout(Some(PATIENCE)).expect("a time-out");
+        answers
+            .set_read_timeout(Some(RESPONSE_TIMEOUT))
+            .expect("a time-out");
         let child = psql(PRIMARY)
             .stdin(Stdio::piped())
             .stdout(OwnedFd::from(output))
@@ -197,11 +199,11 @@ impl Session {
             .spawn()
             .expect("psql");
         let mut session = Self(child, BufReader::new(answers));
-        session.ask("create table if not exists rows (n bigint primary key); select 'there';")?;
+        session.query("create table if not exists rows (n bigint primary key); select 'there';")?;
         Some(session)
     }
 
-    fn ask(&mut self, statement: &str) -> Option<String> {
+    fn query(&mut self, statement: &str) -> Option<String> {
         let input = self.0.stdin.as_mut().expect("its input");
         writeln!(input, "{statement}").ok()?;
         let mut line = String::new();

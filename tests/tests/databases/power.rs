@@ -8,29 +8,29 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use tests::cluster::text;
+use tests::cluster::string_at;
 use tests::{Cluster, PowerCut, kernel, machine, power, wait_for};
 
 use super::postgres::{self, PRIMARY};
-use super::writer::has_all;
-use super::{LIMIT, Seeded, data_of, size, volumes};
+use super::writer::wait_for_all_rows;
+use super::{SeededRng, TIMEOUT, claim_data_dir, list_volumes, resize_patch};
 
 /// The faults of a regular run: one power cut during each of the three operations.
-const BLOWS: usize = 3;
+const FAULTS: usize = 3;
 /// The faults of each round in the chaos lane. The first ten cut the power, and the others kill the agent.
-const BLOWS_A_ROUND: usize = 15;
-const CUTS_A_ROUND: usize = 10;
+const FAULTS_PER_ROUND: usize = 15;
+const CUTS_PER_ROUND: usize = 10;
 const SEED: u64 = 0xb1ac_0075;
 /// The latest time of a timed fault after the start of `ctl`. It is long enough for the operation to complete.
-const LATE_US_MAX: u64 = 150_000;
+const TIMED_DELAY_US_MAX: u64 = 150_000;
 /// A fault that is triggered by a change of the node's volumes is delayed by up to 2 to this power, in microseconds. The logarithmic
 /// scale hits steps of microseconds as often as syncs of milliseconds.
-const SOON_BITS_MAX: u64 = 15;
+const TRIGGERED_DELAY_BITS_MAX: u64 = 15;
 /// The polling interval for such a change.
-const LOOK_EVERY: Duration = Duration::from_micros(100);
+const POLL_INTERVAL: Duration = Duration::from_micros(100);
 
 /// A volume whose first pod writes a unique mark to it, and signals when the mark is synced.
-const SCRAP: &str = "
+const SCRATCH_VOLUME: &str = "
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata: {name: scrap-NUMBER}
@@ -60,39 +60,39 @@ spec:
 ";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Work {
-    Make,
-    Grow,
+enum VolumeOperation {
+    Create,
+    Expand,
     Delete,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Blow {
+enum Fault {
     /// The machines that lose power: the node, or also the controller.
-    Cut(&'static [&'static str]),
+    CutPower(&'static [&'static str]),
     KillAgent,
 }
 
 /// An additional volume, in its state after its pod has written the mark.
-struct Scrap {
+struct ScratchVolume {
     name: String,
     data: PathBuf,
     mark: String,
 }
 
-impl Scrap {
+impl ScratchVolume {
     /// Waits until the volume's pod has written the mark.
-    fn of(cluster: &Cluster, name: String) -> Self {
-        cluster.ready(&name);
-        let data = data_of(cluster, &name);
-        wait_for("the mark of a volume", LIMIT, || {
+    fn wait_until_marked(cluster: &Cluster, name: String) -> Self {
+        cluster.wait_ready(&name);
+        let data = claim_data_dir(cluster, &name);
+        wait_for("the mark of a volume", TIMEOUT, || {
             data.join("synced").exists().then_some(())
         });
         let mark = fs::read_to_string(data.join("mark")).expect("the mark");
         Self { name, data, mark }
     }
 
-    fn is_itself(&self) {
+    fn assert_intact(&self) {
         let mark = fs::read_to_string(self.data.join("mark"));
         assert_eq!(
             mark.ok().as_ref(),
@@ -103,187 +103,206 @@ impl Scrap {
     }
 }
 
-struct Story<'a> {
+struct FaultInjector<'a> {
     cluster: &'a Cluster,
-    seeded: Seeded,
+    rng: SeededRng,
     /// The oldest first.
-    scraps: Vec<Scrap>,
+    scratch_volumes: Vec<ScratchVolume>,
     /// How often each intermediate state was found on disk after a fault.
-    found: BTreeMap<String, usize>,
+    stage_counts: BTreeMap<String, usize>,
     cuts: usize,
     cuts_that_lost_writes: usize,
 }
 
-impl Story<'_> {
+impl FaultInjector<'_> {
     /// Starts an operation, injects the fault, and then completes the operation.
-    fn strike(&mut self, number: usize, work: Work, blow: Blow) {
-        println!("{number}: {blow:?} in {work:?}");
+    fn inject(&mut self, number: usize, work: VolumeOperation, fault: Fault) {
+        println!("{number}: {fault:?} in {work:?}");
         let cluster = self.cluster;
         let (name, gibibytes) = (format!("scrap-{number}"), number + 2);
         let words = match work {
-            Work::Make => {
-                let path = cluster.manifest("scrap.yaml", &SCRAP.replace("NUMBER", &number.to_string()));
+            VolumeOperation::Create => {
+                let path = cluster.write_file(
+                    "scrap.yaml",
+                    &SCRATCH_VOLUME.replace("NUMBER", &number.to_string()),
+                );
                 vec!["apply".into(), "-f".into(), path.display().to_string()]
             }
-            Work::Grow => vec![
+            VolumeOperation::Expand => vec![
                 "patch".into(),
                 "pvc/data-db-0".into(),
                 "-p".into(),
-                size(gibibytes),
+                resize_patch(gibibytes),
             ],
-            Work::Delete => {
-                let name = self.scraps.remove(0).name;
+            VolumeOperation::Delete => {
+                let name = self.scratch_volumes.remove(0).name;
                 let words = format!("delete pod/{name} pvc/{name} --no-wait --ignore-not-found");
                 words.split(' ').map(str::to_owned).collect()
             }
         };
         let words: Vec<&str> = words.iter().map(String::as_str).collect();
-        let before = volumes(cluster);
-        let mut asked = None;
-        let mut moment = || asked = Some(begin(cluster, &mut self.seeded, work, &words));
-        let cut = match blow {
-            Blow::Cut(machines) => Some(PowerCut::after(cluster, machines, moment)),
-            Blow::KillAgent => {
+        let before = list_volumes(cluster);
+        let mut child = None;
+        let mut moment = || child = Some(start_operation(cluster, &mut self.rng, work, &words));
+        let cut = match fault {
+            Fault::CutPower(machines) => Some(PowerCut::after(cluster, machines, moment)),
+            Fault::KillAgent => {
                 let agent = cluster.process("node-1").pid;
                 moment();
                 kill(Pid::from_raw(agent), Signal::SIGKILL).expect("the agent runs");
-                wait_for("the agent to exit", LIMIT, || {
-                    (!kernel::runs(agent)).then_some(())
+                wait_for("the agent to exit", TIMEOUT, || {
+                    (!kernel::is_running(agent)).then_some(())
                 });
                 None
             }
         };
-        self.note(work, &before);
-        self.scraps.iter().for_each(Scrap::is_itself);
+        self.record_stage(work, &before);
+        self.scratch_volumes.iter().for_each(ScratchVolume::assert_intact);
         match cut {
             Some(cut) => {
                 self.cuts += 1;
                 self.cuts_that_lost_writes += usize::from(cut.has_lost_writes);
-                cut.end();
+                cut.power_on();
             }
             None => cluster.bring_up(),
         }
         // An operation that `ctl` has confirmed is not repeated.
-        if !asked
+        if !child
             .expect("the operation was started")
             .wait()
             .expect("ctl")
             .success()
         {
-            wait_for("the operation to be accepted", LIMIT, || {
+            wait_for("the operation to be accepted", TIMEOUT, || {
                 (cluster.ctl(&words).code == 0).then_some(())
             });
         }
         match work {
-            Work::Make => self.scraps.push(Scrap::of(cluster, name)),
-            Work::Grow => wait_for("the claim to grow", LIMIT, || {
-                let size = text(&cluster.get("pvc/data-db-0"), "/status/capacity/storage");
+            VolumeOperation::Create => self
+                .scratch_volumes
+                .push(ScratchVolume::wait_until_marked(cluster, name)),
+            VolumeOperation::Expand => wait_for("the claim to grow", TIMEOUT, || {
+                let size = string_at(&cluster.get("pvc/data-db-0"), "/status/capacity/storage");
                 (size == format!("{gibibytes}Gi")).then_some(())
             }),
-            Work::Delete => {}
+            VolumeOperation::Delete => {}
         }
-        self.nothing_is_left();
+        self.wait_for_no_orphaned_volume();
     }
 
     /// Records the stage that the operation had reached on disk.
-    fn note(&mut self, work: Work, before: &[PathBuf]) {
-        let after = volumes(self.cluster);
+    fn record_stage(&mut self, work: VolumeOperation, before: &[PathBuf]) {
+        let after = list_volumes(self.cluster);
         let has = |begin: &str| {
             let mut names = after.iter().filter_map(|path| path.file_name()?.to_str());
             names.any(|name| name.starts_with(begin))
         };
         let stage = match work {
-            Work::Grow => return,
+            VolumeOperation::Expand => return,
             _ if has(".new-") || has(".gone-") => "half done",
             _ if after == before => "not on the disk",
             _ => "done on the disk",
         };
-        *self.found.entry(format!("{work:?} {stage}")).or_default() += 1;
+        *self.stage_counts.entry(format!("{work:?} {stage}")).or_default() += 1;
     }
 
     /// Waits until the node and the cluster have exactly the volumes of the claims.
-    fn nothing_is_left(&self) {
-        let wanted = self.scraps.len() + 1;
-        wait_for("as many volumes as claims", LIMIT, || {
-            let is_so = volumes(self.cluster).len() == wanted && self.cluster.list("pv", "").len() == wanted;
+    fn wait_for_no_orphaned_volume(&self) {
+        let wanted = self.scratch_volumes.len() + 1;
+        wait_for("as many volumes as claims", TIMEOUT, || {
+            let is_so =
+                list_volumes(self.cluster).len() == wanted && self.cluster.list("pv", "").len() == wanted;
             is_so.then_some(())
         });
     }
 }
 
 /// Starts `ctl`, and returns at a random moment of its operation.
-fn begin(cluster: &Cluster, seeded: &mut Seeded, work: Work, words: &[&str]) -> Child {
-    let before = volumes(cluster);
-    let asked = cluster.command(words).stdout(Stdio::null()).spawn().expect("ctl");
+fn start_operation(
+    cluster: &Cluster,
+    seeded: &mut SeededRng,
+    work: VolumeOperation,
+    words: &[&str],
+) -> Child {
+    let before = list_volumes(cluster);
+    let child = cluster.command(words).stdout(Stdio::null()).spawn().expect("ctl");
     // An expansion does not change the list of volumes.
-    let pause = if work == Work::Grow || seeded.below(3) == 0 {
-        seeded.below(LATE_US_MAX)
+    let pause = if work == VolumeOperation::Expand || seeded.below(3) == 0 {
+        seeded.below(TIMED_DELAY_US_MAX)
     } else {
-        let end = Instant::now() + LIMIT;
-        while volumes(cluster) == before {
+        let end = Instant::now() + TIMEOUT;
+        while list_volumes(cluster) == before {
             assert!(Instant::now() < end, "the node does not begin to {work:?}");
-            std::thread::sleep(LOOK_EVERY);
+            std::thread::sleep(POLL_INTERVAL);
         }
-        let bits = seeded.below(SOON_BITS_MAX + 1);
+        let bits = seeded.below(TRIGGERED_DELAY_BITS_MAX + 1);
         seeded.below(1 << bits)
     };
     std::thread::sleep(Duration::from_micros(pause));
-    asked
+    child
 }
 
 #[test]
-fn power_cuts_amid_work_on_volumes_lose_no_row_and_no_volume_and_leave_none() {
-    let name = "power_cuts_amid_work_on_volumes_lose_no_row_and_no_volume_and_leave_none";
-    if !power::can_cut(name, &["ldd"]) || !postgres::is_installed(name) {
+fn power_cuts_during_volume_operations_lose_and_leak_nothing() {
+    let name = "power_cuts_during_volume_operations_lose_and_leak_nothing";
+    if !power::can_cut_power(name, &["ldd"]) || !postgres::is_installed(name) {
         return;
     }
     let cluster = Cluster::up(1, 1);
-    power::give_disks(&cluster, &["node-1", "controller-1"]);
-    postgres::import(&cluster);
-    cluster.apply(&postgres::set(1, 0));
-    let writer = postgres::writer();
-    writer.goes_on("at first");
-    let data = data_of(&cluster, "data-db-0");
-    let mut story = Story {
+    power::move_to_loop_disks(&cluster, &["node-1", "controller-1"]);
+    postgres::import_image(&cluster);
+    cluster.apply(&postgres::stateful_set(1, 0));
+    let writer = postgres::start_writer();
+    writer.wait_for_progress("at first");
+    let data = claim_data_dir(&cluster, "data-db-0");
+    let mut injector = FaultInjector {
         cluster: &cluster,
-        seeded: Seeded(SEED),
-        scraps: Vec::new(),
-        found: BTreeMap::new(),
+        rng: SeededRng(SEED),
+        scratch_volumes: Vec::new(),
+        stage_counts: BTreeMap::new(),
         cuts: 0,
         cuts_that_lost_writes: 0,
     };
-    for number in 0..machine::chaos_rounds().map_or(BLOWS, |rounds| BLOWS_A_ROUND * rounds) {
-        let work = match (number, story.scraps.len()) {
-            (1, _) => Work::Grow,
-            (2, _) | (_, 3..) => Work::Delete,
-            (_, 0) => Work::Make,
-            _ => [Work::Make, Work::Make, Work::Grow, Work::Delete, Work::Delete]
-                [story.seeded.below(5) as usize],
+    for number in 0..machine::chaos_rounds().map_or(FAULTS, |rounds| FAULTS_PER_ROUND * rounds) {
+        let work = match (number, injector.scratch_volumes.len()) {
+            (1, _) => VolumeOperation::Expand,
+            (2, _) | (_, 3..) => VolumeOperation::Delete,
+            (_, 0) => VolumeOperation::Create,
+            _ => [
+                VolumeOperation::Create,
+                VolumeOperation::Create,
+                VolumeOperation::Expand,
+                VolumeOperation::Delete,
+                VolumeOperation::Delete,
+            ][injector.rng.below(5) as usize],
         };
-        let blow = match number % BLOWS_A_ROUND {
-            CUTS_A_ROUND.. => Blow::KillAgent,
-            1 | 5 | 8 => Blow::Cut(&["node-1", "controller-1"]),
-            _ => Blow::Cut(&["node-1"]),
+        let fault = match number % FAULTS_PER_ROUND {
+            CUTS_PER_ROUND.. => Fault::KillAgent,
+            1 | 5 | 8 => Fault::CutPower(&["node-1", "controller-1"]),
+            _ => Fault::CutPower(&["node-1"]),
         };
-        story.strike(number, work, blow);
-        writer.goes_on("after the fault");
-        let events = cluster.ok(&["events"]);
+        injector.inject(number, work, fault);
+        writer.wait_for_progress("after the fault");
+        let events = cluster.ctl_ok(&["events"]);
         assert!(
             !events.contains("Back-off 4s"),
             "power cuts increased the restart back-off: {events}"
         );
     }
-    let (cuts, lossy) = (story.cuts, story.cuts_that_lost_writes);
+    let (cuts, lossy) = (injector.cuts, injector.cuts_that_lost_writes);
     println!(
         "{lossy} of {cuts} cuts lost an unsynced write; stages at the faults: {:?}",
-        story.found
+        injector.stage_counts
     );
     assert!(2 * lossy > cuts, "cuts lose nothing here, so they prove nothing");
-    has_all("db-0", &writer.finish(), || postgres::rows(PRIMARY));
-    assert_eq!(data_of(&cluster, "data-db-0"), data);
+    wait_for_all_rows("db-0", &writer.finish(), || postgres::rows(PRIMARY));
+    assert_eq!(claim_data_dir(&cluster, "data-db-0"), data);
     assert!(
         !data.join("twice").exists(),
         "two containers used the volume concurrently"
     );
-    story.scraps.iter().for_each(Scrap::is_itself);
+    injector
+        .scratch_volumes
+        .iter()
+        .for_each(ScratchVolume::assert_intact);
 }

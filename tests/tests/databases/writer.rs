@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use tests::wait_for;
 
-use super::LIMIT;
+use super::TIMEOUT;
 
 /// The pause between two rows, which leaves CPU time for the cluster.
-const PACE: Duration = Duration::from_millis(5);
+const WRITE_INTERVAL: Duration = Duration::from_millis(5);
 /// The pause after an unacknowledged row.
 const BACK_OFF: Duration = Duration::from_millis(100);
 
@@ -34,7 +34,7 @@ impl Writer {
                 if is_written {
                     rows.lock().expect("the rows").insert(row);
                 }
-                std::thread::sleep(if is_written { PACE } else { BACK_OFF });
+                std::thread::sleep(if is_written { WRITE_INTERVAL } else { BACK_OFF });
             }
         });
         Self {
@@ -46,10 +46,10 @@ impl Writer {
 
     /// Waits for the acknowledgement of a row that is sent after this call.
     #[track_caller]
-    pub(crate) fn goes_on(&self, when: &str) {
+    pub(crate) fn wait_for_progress(&self, when: &str) {
         let count = || self.acknowledged.lock().expect("the rows").len();
         let sent = count() + 1;
-        wait_for(&format!("a row {when}"), 2 * LIMIT, || {
+        wait_for(&format!("a row {when}"), 2 * TIMEOUT, || {
             (count() > sent).then_some(())
         });
     }
@@ -79,11 +79,15 @@ impl Drop for Writer {
 
 /// Waits until a server has all these rows, because a replica may still replay its log. `rows` returns `None` while it does not respond.
 #[track_caller]
-pub(crate) fn has_all(server: &str, acknowledged: &BTreeSet<u64>, rows: impl Fn() -> Option<BTreeSet<u64>>) {
-    let mut told = None;
-    wait_for(&format!("{server} has every acknowledged row"), LIMIT, || {
+pub(crate) fn wait_for_all_rows(
+    server: &str,
+    acknowledged: &BTreeSet<u64>,
+    rows: impl Fn() -> Option<BTreeSet<u64>>,
+) {
+    let mut last_reported = None;
+    wait_for(&format!("{server} has every acknowledged row"), TIMEOUT, || {
         let lost = acknowledged - &rows()?;
-        if !lost.is_empty() && told.replace(lost.len()) != Some(lost.len()) {
+        if !lost.is_empty() && last_reported.replace(lost.len()) != Some(lost.len()) {
             println!("{server} lacks {} rows, first {:?}", lost.len(), lost.first());
         }
         lost.is_empty().then_some(())

@@ -3,10 +3,10 @@
 use std::path::Path;
 use std::process::Command;
 
-use tests::cluster::{run, text};
+use tests::cluster::{run, string_at};
 use tests::{Cluster, can_run, wait_for};
 
-use super::{HOST, MINUTE, NODE, SITE, certify, curl};
+use super::{HOST, MINUTE, NODE, SITE, apply_certificate, curl};
 
 const OTHER_NODE: &str = "10.89.0.12";
 
@@ -113,10 +113,10 @@ fn chromium_logs_in_with_several_cookies_through_both_nodes_under_a_network_poli
         return;
     }
     let cluster = Cluster::up(1, 2);
-    let certificate = certify(&cluster, 1);
+    let certificate = apply_certificate(&cluster, 1);
     let (_pod, routes) = SITE.split_once("---\n").expect("several objects");
     cluster.apply(&format!("{APPLICATION}---\n{routes}"));
-    let pod = text(&cluster.ready("web"), "/status/podIP");
+    let pod = string_at(&cluster.wait_ready("web"), "/status/podIP");
     let trusted = ["--cacert", &certificate.display().to_string()];
     for node in [NODE, OTHER_NODE] {
         wait_for(&format!("a response through {node}"), MINUTE, || {
@@ -129,8 +129,8 @@ fn chromium_logs_in_with_several_cookies_through_both_nodes_under_a_network_poli
         let expected = "h2 | 200 cookies: | 200 cookies: csrf=token session=ada theme=dark";
         assert!(page.contains(expected), "through {node}: {page}");
     }
-    cluster.ready("stranger");
+    cluster.wait_ready("stranger");
     let connect = format!("nc -w 1 {pod} 8080 </dev/null || echo blocked");
-    let outcome = cluster.ok(&["exec", "stranger", "--", "sh", "-c", &connect]);
+    let outcome = cluster.ctl_ok(&["exec", "stranger", "--", "sh", "-c", &connect]);
     assert_eq!(outcome.trim(), "blocked", "the policy is enforced");
 }

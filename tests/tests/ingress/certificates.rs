@@ -9,10 +9,10 @@ use nix::unistd::Pid;
 use tests::cluster::run;
 use tests::{Cluster, can_run, leaks, machine, wait_for};
 
-use super::{MINUTE, NODE, SITE, certify, curl, proxies, wait_until_served};
+use super::{MINUTE, NODE, SITE, apply_certificate, curl, proxy_pids, wait_until_served};
 
 /// Writes a CA, an intermediate CA, and certificates with their keys.
-const GENERATE: &str = r#"
+const GENERATE_CERTIFICATES: &str = r#"
 set -e
 ec='-newkey ec -pkeyopt ec_paramgen_curve'
 name=subjectAltName=DNS:hello.example.com
@@ -36,7 +36,7 @@ fn apply_secret(cluster: &Cluster, certificate: &str, key: &str) -> String {
         "apiVersion": "v1", "kind": "Secret", "metadata": {"name": "hello-tls"}, "type": "kubernetes.io/tls",
         "stringData": {"tls.crt": read(format!("{certificate}.crt")), "tls.key": read(format!("{key}.key"))},
     });
-    cluster.manifest("secret.json", &secret.to_string());
+    cluster.write_file("secret.json", &secret.to_string());
     let applied = cluster.ctl(&["apply", "-f", "secret.json"]);
     assert_eq!(applied.code, 0, "{}", applied.stderr);
     applied.stderr
@@ -52,7 +52,7 @@ fn tls_secret_is_served_or_reported() {
     }
     let cluster = Cluster::up(1, 1);
     let generated = run(Command::new("bash")
-        .args(["-c", GENERATE])
+        .args(["-c", GENERATE_CERTIFICATES])
         .current_dir(cluster.directory()));
     assert_eq!(generated.code, 0, "{}", generated.stderr);
     cluster.apply(SITE);
@@ -67,7 +67,7 @@ fn tls_secret_is_served_or_reported() {
         assert!(warnings.contains(problem), "{certificate} with {key}: {warnings}");
         assert!(why().contains(problem), "{certificate} with {key}: {}", why());
     }
-    cluster.manifest("site.yaml", SITE);
+    cluster.write_file("site.yaml", SITE);
     let warnings = cluster.ctl(&["apply", "-f", "site.yaml"]).stderr;
     assert!(warnings.contains("spec.tls[0].secretName"), "{warnings}");
 
@@ -80,9 +80,9 @@ fn tls_secret_is_served_or_reported() {
 }
 
 /// Stops a process until it is dropped.
-struct Frozen(Pid);
+struct ResumeOnDrop(Pid);
 
-impl Drop for Frozen {
+impl Drop for ResumeOnDrop {
     fn drop(&mut self) {
         kill(self.0, Signal::SIGCONT).expect("the stopped process");
     }
@@ -102,7 +102,7 @@ fn restart_agent_without_controller(cluster: &Cluster, check: impl FnOnce()) {
     let before = count();
     std::thread::scope(|scope| {
         kill(controller, Signal::SIGSTOP).expect("the controller");
-        let _frozen = Frozen(controller);
+        let _frozen = ResumeOnDrop(controller);
         scope.spawn(|| cluster.bring_up());
         wait_for("the configuration of the proxy", MINUTE, || {
             (count() > before).then_some(())
@@ -121,19 +121,19 @@ fn certificates_survive_a_restart_and_an_upgrade_of_the_agent_without_a_controll
     for program in ["ctl", "bulkhead-controller", "bulkhead-agent", "bulkhead-runtime"] {
         symlink(machine::binaries().join(program), programs.path().join(program)).expect("a link");
     }
-    let cluster = Cluster::up_of(programs.path(), 1, 1, &[]);
+    let cluster = Cluster::up_from(programs.path(), 1, 1, &[]);
     cluster.import_hello();
-    let certificate = certify(&cluster, 1).display().to_string();
+    let certificate = apply_certificate(&cluster, 1).display().to_string();
     let trusted = ["--cacert", &certificate];
     cluster.apply(SITE);
     wait_until_served("https", "/", &trusted);
-    let first = proxies(&cluster);
+    let first = proxy_pids(&cluster);
     // Only the handshake is checked: after a long stop, the controller briefly marks the pod as not ready.
     let is_served = || assert_eq!(curl(NODE, "https", "/", &trusted).0, 0, "the exit code of curl");
 
     restart_agent_without_controller(&cluster, is_served);
     assert_eq!(
-        proxies(&cluster),
+        proxy_pids(&cluster),
         first,
         "an agent adopts a proxy of its own version"
     );
@@ -145,7 +145,7 @@ fn certificates_survive_a_restart_and_an_upgrade_of_the_agent_without_a_controll
     restart_agent_without_controller(&cluster, is_served);
     wait_for("the replacement of the proxy", MINUTE, || {
         is_served();
-        let now = proxies(&cluster);
+        let now = proxy_pids(&cluster);
         (now.len() == 1 && now != first).then_some(())
     });
     is_served();

@@ -61,8 +61,8 @@ fn external_name_reaches_services_and_other_hosts_but_not_the_nodes_loopback() {
     let port = private.local_addr().expect("its port").port();
 
     cluster.apply(SITE);
-    cluster.ok(&["create", "namespace", "tenant"]);
-    let pod: Ipv4Addr = tests::cluster::text(&cluster.ready("web"), "/status/podIP")
+    cluster.ctl_ok(&["create", "namespace", "tenant"]);
+    let pod: Ipv4Addr = tests::cluster::string_at(&cluster.wait_ready("web"), "/status/podIP")
         .parse()
         .expect("an address");
     // The test's network has no DNS server. `getaddrinfo` resolves a decimal number as an address (inet_aton(3)).
@@ -78,12 +78,12 @@ fn external_name_reaches_services_and_other_hosts_but_not_the_nodes_loopback() {
     wait_until_served("http", "/outside", &[]);
     assert!(
         cluster
-            .ok(&["why", "-n", "tenant", "ingress/inside"])
+            .ctl_ok(&["why", "-n", "tenant", "ingress/inside"])
             .contains("nothing is wrong")
     );
 
     wait_for("warnings about the refused names", MINUTE, || {
-        let events = cluster.ok(&["events", "-A"]);
+        let events = cluster.ctl_ok(&["events", "-A"]);
         let names = [
             "localhost".to_owned(),
             "2130706433".to_owned(),

@@ -7,7 +7,7 @@ use std::process::Command;
 use tests::cluster::run;
 use tests::{Cluster, MemoryCap, can_run, wait_for};
 
-use super::{MINUTE, NODE, SITE, curl, proxies, wait_until_served};
+use super::{MINUTE, NODE, SITE, curl, proxy_pids, wait_until_served};
 
 /// Without a limit, their unfinished heads take 240 MB.
 const CONNECTIONS: usize = 4_000;
@@ -39,7 +39,7 @@ fn idle_connections_of_one_client_exhaust_neither_memory_nor_the_proxy() {
     cluster.apply(SITE);
     let second = ["--interface", SECOND_CLIENT];
     wait_until_served("http", "/", &second);
-    let cap = MemoryCap::new(proxies(&cluster)[0], MEMORY_MIB);
+    let cap = MemoryCap::new(proxy_pids(&cluster)[0], MEMORY_MIB);
 
     let head = format!("GET / HTTP/1.1\r\nX-Long: {}", "x".repeat(HEAD_BYTES));
     let mut streams = Vec::new();
@@ -56,7 +56,7 @@ fn idle_connections_of_one_client_exhaust_neither_memory_nor_the_proxy() {
         }
     }
     wait_for("the closing of idle connections", MINUTE, || {
-        assert!(cap.process_runs(), "the proxy exceeded {MEMORY_MIB} MiB");
+        assert!(cap.is_process_running(), "the proxy exceeded {MEMORY_MIB} MiB");
         (streams.iter().filter(|stream| is_open(stream)).count() <= SOURCE_IDLE_MAX).then_some(())
     });
     assert!(
@@ -66,5 +66,5 @@ fn idle_connections_of_one_client_exhaust_neither_memory_nor_the_proxy() {
     for options in [&second[..], &[]] {
         assert!(curl(NODE, "http", "/", options).1.ends_with(" 200"));
     }
-    assert!(cap.process_runs());
+    assert!(cap.is_process_running());
 }

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use tests::cluster::{run, text};
+use tests::cluster::{run, string_at};
 use tests::{Cluster, ImageRoot, Release, Tools, can_run, machine, wait_for};
 
 use super::MINUTE;
@@ -15,7 +15,7 @@ struct Chart<'a> {
 }
 
 impl Chart<'_> {
-    fn words(&self, verb: &str, more: &str) -> String {
+    fn helm_arguments(&self, verb: &str, more: &str) -> String {
         format!("{verb} {0} {more} --namespace {0} --timeout 80s", self.name)
     }
 
@@ -28,21 +28,21 @@ impl Chart<'_> {
 
     fn install(&self) {
         let more = format!("{} --create-namespace --wait", self.path());
-        self.tools.helm(&self.words("install", &more));
+        self.tools.helm(&self.helm_arguments("install", &more));
     }
 
     fn upgrade(&self, values: &str) {
         let more = format!("{} --set {values} --wait", self.path());
-        self.tools.helm(&self.words("upgrade", &more));
+        self.tools.helm(&self.helm_arguments("upgrade", &more));
     }
 
     fn roll_back(&self) {
-        self.tools.helm(&self.words("rollback", "1 --wait"));
+        self.tools.helm(&self.helm_arguments("rollback", "1 --wait"));
     }
 
     /// Uninstalls the release, and waits until all its objects are deleted.
     fn uninstall(&self) {
-        self.tools.helm(&self.words("uninstall", "--wait"));
+        self.tools.helm(&self.helm_arguments("uninstall", "--wait"));
         let kinds = "all,secrets,configmaps,serviceaccounts,ingresses,networkpolicies,pdb,roles,rolebindings";
         wait_for("the deletion of the release's objects", MINUTE, || {
             let left = self.kubectl(&format!("get {kinds} -l app.kubernetes.io/instance -o name"));
@@ -56,36 +56,42 @@ impl Chart<'_> {
     }
 }
 
-fn all_live(test: &str, release: Release) {
-    if !can_run(test, &["ip", "nft", "python3", "curl"]) || !release.is_fetched(test) {
+fn check_all_charts(test: &str, release: Release) {
+    if !can_run(test, &["ip", "nft", "python3", "curl"]) || !release.ensure_downloaded(test) {
         return;
     }
     let cluster = Cluster::up(1, 1);
-    let tools = Tools::of(&cluster, release);
+    let tools = Tools::new(&cluster, release);
     let chart = |name| Chart { tools: &tools, name };
     // Run the charts in parallel, because they mostly wait for helm.
     std::thread::scope(|scope| {
-        scope.spawn(|| database(&chart("database")));
-        scope.spawn(|| web(&chart("web")));
+        scope.spawn(|| check_database_chart(&chart("database")));
+        scope.spawn(|| check_web_chart(&chart("web")));
         let image = ImageRoot::new(&cluster, "operator-image");
         image.add(&release.programs().join("kubectl"), Path::new("/bin/kubectl"));
         image.import(&cluster, "operator:1");
-        operator(&chart("operator"));
+        check_operator_chart(&chart("operator"));
     });
 }
 
 #[test]
-fn charts_live_their_lives_with_helm_3() {
-    all_live("charts_live_their_lives_with_helm_3", Release::Middle);
+fn helm_3_installs_upgrades_rolls_back_and_uninstalls_charts() {
+    check_all_charts(
+        "helm_3_installs_upgrades_rolls_back_and_uninstalls_charts",
+        Release::Middle,
+    );
 }
 
 #[test]
-fn charts_live_their_lives_with_helm_4() {
-    all_live("charts_live_their_lives_with_helm_4", Release::New);
+fn helm_4_installs_upgrades_rolls_back_and_uninstalls_charts() {
+    check_all_charts(
+        "helm_4_installs_upgrades_rolls_back_and_uninstalls_charts",
+        Release::New,
+    );
 }
 
 /// The volume and the password must survive every step. `helm --wait` alone must guarantee that every pod has been updated.
-fn database(chart: &Chart) {
+fn check_database_chart(chart: &Chart) {
     chart.install();
     chart.upgrade("connections=200,replicas=2");
     assert_eq!(
@@ -105,7 +111,7 @@ fn database(chart: &Chart) {
     );
 }
 
-fn web(chart: &Chart) {
+fn check_web_chart(chart: &Chart) {
     let serves = |page: &str| {
         wait_for(&format!("the page `{page}`"), MINUTE, || {
             let node = chart.kubectl("get ingress web -o jsonpath={.status.loadBalancer.ingress[0].ip}");
@@ -117,13 +123,13 @@ fn web(chart: &Chart) {
     };
     chart.install();
     serves("hello");
-    let tested = chart.tools.helm(&chart.words("test", "--logs"));
+    let tested = chart.tools.helm(&chart.helm_arguments("test", "--logs"));
     assert!(
         tested.contains("Succeeded") && tested.contains("hello"),
         "{tested}"
     );
     // The hook fails, and no other object is changed.
-    let broken = chart.words("upgrade", &format!("{} --set greeting=broken", chart.path()));
+    let broken = chart.helm_arguments("upgrade", &format!("{} --set greeting=broken", chart.path()));
     let broken = run(&mut chart.tools.command("helm", &broken));
     assert!(
         broken.code == 1 && broken.stderr.contains("pre-upgrade hooks failed"),
@@ -141,14 +147,14 @@ fn web(chart: &Chart) {
     chart.uninstall();
 }
 
-fn operator(chart: &Chart) {
+fn check_operator_chart(chart: &Chart) {
     // The operator that reconciled the object holds the Lease, which was free or belonged to a deleted pod.
     let greets = |words: &str| {
         chart.kubectl(&format!(
             "wait greeting/ann '--for=jsonpath={{.status.text}}={words}' --timeout=60s"
         ));
         assert_eq!(chart.kubectl("get configmap ann -o jsonpath={.data.text}"), words);
-        let by = text(&chart.tools.get("greeting ann -n operator"), "/status/by");
+        let by = string_at(&chart.tools.get("greeting ann -n operator"), "/status/by");
         assert_eq!(
             chart.kubectl("get lease operator -o jsonpath={.spec.holderIdentity}"),
             by
@@ -157,14 +163,14 @@ fn operator(chart: &Chart) {
     };
     chart.install();
     let greeting = "apiVersion: example.com/v1\nkind: Greeting\nmetadata: {name: ann}\nspec: {who: Ann}\n";
-    chart.tools.told("apply -n operator -f -", greeting);
+    chart.tools.kubectl_with_input("apply -n operator -f -", greeting);
     let first = greets("Hello, Ann");
     chart.upgrade("salute=Welcome");
     assert_ne!(greets("Welcome, Ann"), first);
     chart.roll_back();
     greets("Hello, Ann");
     chart.uninstall();
-    chart.tools.refuses("get clusterrole operator", "NotFound");
+    chart.tools.assert_fails("get clusterrole operator", "NotFound");
     // helm keeps CRDs. Deleting the CRD deletes its objects and their dependents.
     chart.kubectl("delete crd greetings.example.com");
     chart.kubectl("wait --for=delete configmap/ann --timeout=60s");

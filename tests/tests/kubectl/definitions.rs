@@ -2,7 +2,7 @@
 
 use tests::{Cluster, Release, Tools, can_run};
 
-const WIDGETS: &str = "\
+const WIDGET_CRD: &str = "\
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata: {name: widgets.example.com}
@@ -37,16 +37,16 @@ const WIDGET: &str = "apiVersion: example.com/v1\nkind: Widget\nmetadata: {name:
 
 /// Follows the steps of installing and using an operator.
 #[test]
-fn kubectl_and_ctl_know_the_kinds_that_programs_bring_along() {
-    let test = "kubectl_and_ctl_know_the_kinds_that_programs_bring_along";
-    if !can_run(test, &["ip", "nft", "python3"]) || !Release::New.is_fetched(test) {
+fn kubectl_and_ctl_manage_custom_resources() {
+    let test = "kubectl_and_ctl_manage_custom_resources";
+    if !can_run(test, &["ip", "nft", "python3"]) || !Release::New.ensure_downloaded(test) {
         return;
     }
     let cluster = Cluster::up_with(1, 1, &[]);
-    let tools = Tools::of(&cluster, Release::New);
+    let tools = Tools::new(&cluster, Release::New);
     let kubectl = |words: &str| tools.kubectl(words);
-    cluster.manifest("crd.yaml", WIDGETS);
-    cluster.manifest("widget.yaml", WIDGET);
+    cluster.write_file("crd.yaml", WIDGET_CRD);
+    cluster.write_file("widget.yaml", WIDGET);
 
     assert!(kubectl("apply -f crd.yaml").contains("created"));
     kubectl("wait --for=condition=established crd/widgets.example.com --timeout=50s");
@@ -61,42 +61,46 @@ fn kubectl_and_ctl_know_the_kinds_that_programs_bring_along() {
     assert!(kubectl("explain widget.spec").contains("What a widget should be."));
     assert!(kubectl("describe widget one").contains("Color:  red"));
     kubectl("scale widget/one --replicas=5");
-    cluster.manifest("widget.yaml", &WIDGET.replace("size: 3", "size: 3, color: blue"));
+    cluster.write_file("widget.yaml", &WIDGET.replace("size: 3", "size: 3, color: blue"));
     assert!(kubectl("apply -f widget.yaml").contains("configured"));
     kubectl("apply --server-side --force-conflicts -f widget.yaml");
     kubectl(r#"patch widget one --subresource=status --type=merge -p {"status":{"size":3}}"#);
     kubectl("wait --for=jsonpath={.status.size}=3 widget/one --timeout=50s");
-    tools.refuses(
+    tools.assert_fails(
         r#"patch widget one --type=merge -p {"spec":{"size":10}}"#,
         "must be at most 9",
     );
     // CEL rules see the status on writes to the object and to each subresource.
     let green = r#"patch widget one --type=merge -p {"spec":{"color":"green"}}"#;
-    tools.refuses(green, "spec.color: is fixed once the widget is built");
-    tools.refuses(&format!("{green} -v=8"), "FieldValueForbidden");
-    tools.refuses(
+    tools.assert_fails(green, "spec.color: is fixed once the widget is built");
+    tools.assert_fails(&format!("{green} -v=8"), "FieldValueForbidden");
+    tools.assert_fails(
         "scale widget/one --replicas=2",
         "one would have more than it should",
     );
-    tools.refuses(
+    tools.assert_fails(
         r#"patch widget one --subresource=status --type=merge -p {"status":{"size":4}}"#,
         "one would have more",
     );
 
-    assert!(cluster.ok(&["get", "widgets"]).contains("one"));
-    assert!(cluster.ok(&["describe", "widget/one"]).contains("color: blue"));
+    assert!(cluster.ctl_ok(&["get", "widgets"]).contains("one"));
     assert!(
         cluster
-            .ok(&["explain", "widget.spec.size"])
+            .ctl_ok(&["describe", "widget/one"])
+            .contains("color: blue")
+    );
+    assert!(
+        cluster
+            .ctl_ok(&["explain", "widget.spec.size"])
             .contains("size <integer>")
     );
     kubectl("delete crd widgets.example.com --timeout=50s");
     assert_eq!(tools.run("get widgets").code, 1);
 
     // `ctl` applies a CRD and its custom resource from one file, in any order.
-    let both = cluster.manifest("both.yaml", &format!("{WIDGET}---\n{WIDGETS}"));
-    cluster.ok(&["apply", both.to_str().expect("a path")]);
-    cluster.ok(&["delete", "widget/one"]);
+    let both = cluster.write_file("both.yaml", &format!("{WIDGET}---\n{WIDGET_CRD}"));
+    cluster.ctl_ok(&["apply", both.to_str().expect("a path")]);
+    cluster.ctl_ok(&["delete", "widget/one"]);
 
     // The example in the manual applies twice, with both clients.
     let page = include_str!("../../../docs/custom-resources.md");
@@ -104,9 +108,9 @@ fn kubectl_and_ctl_know_the_kinds_that_programs_bring_along() {
         .split("```yaml\n")
         .skip(1)
         .filter_map(|rest| rest.split("```").next());
-    let example = cluster.manifest("example.yaml", blocks.next().expect("an example"));
-    cluster.ok(&["apply", example.to_str().expect("a path")]);
-    let again = cluster.ok(&["apply", example.to_str().expect("a path")]);
+    let example = cluster.write_file("example.yaml", blocks.next().expect("an example"));
+    cluster.ctl_ok(&["apply", example.to_str().expect("a path")]);
+    let again = cluster.ctl_ok(&["apply", example.to_str().expect("a path")]);
     assert_eq!(again.matches("unchanged").count(), 2, "{again}");
     kubectl("apply --server-side -f example.yaml");
     assert_eq!(

@@ -6,7 +6,7 @@ use anyhow::{Context, ensure};
 use bytes::Bytes;
 use h2::client::ResponseFuture;
 use serde_json::{Value, json};
-use tests::rest::{Answer, Rest};
+use tests::rest::{RestClient, RestResponse};
 use tests::{Access, Cluster, MemoryCap, can_run, kernel};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -43,10 +43,10 @@ fn expensive_requests_stay_below_a_memory_cap_while_another_user_is_served() -> 
     }
     let cluster = Cluster::up_with(1, 1, &[]);
     cluster.apply(BINDING);
-    cluster.ok(&["auth", "issue", "ann"]);
+    cluster.ctl_ok(&["auth", "issue", "ann"]);
     let (admin, ann) = (
-        Access::of(&cluster),
-        Access::in_file(&cluster.directory().join("ann.yaml")),
+        Access::for_admin(&cluster),
+        Access::from_file(&cluster.directory().join("ann.yaml")),
     );
     let pid = cluster.process("controller-1").pid;
     let cap = MemoryCap::new(pid, CAP_MIB);
@@ -54,36 +54,40 @@ fn expensive_requests_stay_below_a_memory_cap_while_another_user_is_served() -> 
         .enable_all()
         .build()?;
     let outcome = runtime.block_on(async {
-        let admin = Rest::connect(&admin).await?;
+        let admin = RestClient::connect(&admin).await?;
         create_map(&admin, "small", 1000).await?;
         let (stop, stopped) = watch::channel(false);
         let steps = async {
             let report = |step: &str| {
-                let (cpu, peak) = (kernel::processor_time(pid), kernel::peak_mib(pid));
+                let (cpu, peak) = (kernel::cpu_time(pid), kernel::peak_mib(pid));
                 println!("after {step}: {cpu:?} of CPU time, peak {peak} MiB");
             };
-            patches(&ann).await.context("patches")?;
+            check_expensive_patches(&ann).await.context("patches")?;
             report("patches");
-            bodies(&ann).await.context("bodies")?;
+            check_expensive_bodies(&ann).await.context("bodies")?;
             report("bodies");
-            grpc_messages(&ann).await.context("gRPC messages")?;
+            check_expensive_grpc_messages(&ann)
+                .await
+                .context("gRPC messages")?;
             report("gRPC messages");
-            unread_responses(&ann, &admin).await.context("unread responses")?;
+            check_unread_responses(&ann, &admin)
+                .await
+                .context("unread responses")?;
             report("unread responses");
             anyhow::Ok(stop.send(true)?)
         };
-        let both = async { tokio::try_join!(steps, second_user(&admin, stopped)) };
+        let both = async { tokio::try_join!(steps, run_second_user(&admin, stopped)) };
         timeout(3 * MINUTE, both).await?
     });
     ensure!(
-        cap.process_runs(),
+        cap.is_process_running(),
         "the controller exceeded {CAP_MIB} MiB: {outcome:?}"
     );
     outcome.map(drop)
 }
 
 /// Writes and reads until it is stopped. Every request must succeed in time.
-async fn second_user(rest: &Rest, stopped: watch::Receiver<bool>) -> anyhow::Result<()> {
+async fn run_second_user(rest: &RestClient, stopped: watch::Receiver<bool>) -> anyhow::Result<()> {
     let mut pace = tokio::time::interval(Duration::from_millis(50));
     pace.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let (mut rounds, mut slowest) = (0, Duration::ZERO);
@@ -105,7 +109,7 @@ async fn second_user(rest: &Rest, stopped: watch::Receiver<bool>) -> anyhow::Res
     Ok(())
 }
 
-async fn create_map(rest: &Rest, name: &str, bytes: usize) -> anyhow::Result<()> {
+async fn create_map(rest: &RestClient, name: &str, bytes: usize) -> anyhow::Result<()> {
     let map = json!({ "metadata": { "name": name }, "data": { "a": "x".repeat(bytes) } });
     let response = rest.post(MAPS, &map).await?;
     ensure!(response.code == 201, "{name}: {}", response.json().await?);
@@ -113,26 +117,28 @@ async fn create_map(rest: &Rest, name: &str, bytes: usize) -> anyhow::Result<()>
 }
 
 async fn send(
-    rest: &Rest,
+    rest: &RestClient,
     method: &str,
     path: &str,
     media_type: &str,
     body: Bytes,
 ) -> anyhow::Result<ResponseFuture> {
-    let (response, mut stream) = rest.begin(method, path, &[("content-type", media_type)]).await?;
+    let (response, mut stream) = rest
+        .start_request(method, path, &[("content-type", media_type)])
+        .await?;
     stream.send_data(body, true)?;
     Ok(response)
 }
 
 /// A request that must be rejected with `reason` in its message.
-struct Rejected {
+struct RejectedRequest {
     path: String,
     media_type: &'static str,
     body: Bytes,
     reason: &'static str,
 }
 
-impl Rejected {
+impl RejectedRequest {
     fn new(path: &str, media_type: &'static str, body: impl Into<Bytes>, reason: &'static str) -> Self {
         Self {
             path: path.to_owned(),
@@ -143,7 +149,7 @@ impl Rejected {
     }
 
     /// Sends the request several times at once.
-    async fn check(self, rest: &Rest, copies: usize) -> anyhow::Result<()> {
+    async fn check(self, rest: &RestClient, copies: usize) -> anyhow::Result<()> {
         let method = if self.media_type.contains("patch") {
             "PATCH"
         } else {
@@ -154,7 +160,7 @@ impl Rejected {
             responses.spawn(send(rest, method, &self.path, self.media_type, self.body.clone()).await?);
         }
         while let Some(response) = responses.join_next().await {
-            let response = Answer::new(response??);
+            let response = RestResponse::new(response??);
             let message = match Status::from_header_map(&response.headers) {
                 Some(status) if status.code() == Code::InvalidArgument => status.message().to_owned(),
                 Some(status) => anyhow::bail!("{status}"),
@@ -170,8 +176,8 @@ impl Rejected {
     }
 }
 
-async fn patches(access: &Access) -> anyhow::Result<()> {
-    let (rest, map) = (Rest::connect(access).await?, format!("{MAPS}/small"));
+async fn check_expensive_patches(access: &Access) -> anyhow::Result<()> {
+    let (rest, map) = (RestClient::connect(access).await?, format!("{MAPS}/small"));
     let operations = |count: usize, operation: &dyn Fn(usize) -> Value| {
         Value::from_iter((0..count).map(operation)).to_string()
     };
@@ -179,44 +185,44 @@ async fn patches(access: &Access) -> anyhow::Result<()> {
         24,
         &|index| json!({ "op": "copy", "from": "/data", "path": format!("/data/c{index}") }),
     );
-    Rejected::new(&map, JSON_PATCH, doubling, "copies more than")
+    RejectedRequest::new(&map, JSON_PATCH, doubling, "copies more than")
         .check(&rest, 20)
         .await?;
     let many = operations(10_001, &|_| json!({ "op": "remove", "path": "/a" }));
-    Rejected::new(&map, JSON_PATCH, many, "10001 operations")
+    RejectedRequest::new(&map, JSON_PATCH, many, "10001 operations")
         .check(&rest, 1)
         .await?;
     let owners = Value::from_iter((0..10_000).map(|uid| json!({ "uid": uid.to_string() })));
     let merge = json!({ "metadata": { "ownerReferences": owners } }).to_string();
-    Rejected::new(&map, STRATEGIC, merge, "ownerReferences")
+    RejectedRequest::new(&map, STRATEGIC, merge, "ownerReferences")
         .check(&rest, 1)
         .await
 }
 
-async fn bodies(access: &Access) -> anyhow::Result<()> {
-    let rest = Rest::connect(access).await?;
+async fn check_expensive_bodies(access: &Access) -> anyhow::Result<()> {
+    let rest = RestClient::connect(access).await?;
     let numbers = format!("{{\"data\":[{}0]}}", "0,".repeat(4_000_000));
-    Rejected::new(MAPS, JSON, numbers, "keys and values")
+    RejectedRequest::new(MAPS, JSON, numbers, "keys and values")
         .check(&rest, 2)
         .await?;
     let long_key = format!("{{\"{}\":[{}0]}}", "k".repeat(100_000), "0,".repeat(100_000));
-    Rejected::new(MAPS, JSON, long_key, "long keys")
+    RejectedRequest::new(MAPS, JSON, long_key, "long keys")
         .check(&rest, 1)
         .await?;
     // Below the limit of a body, so each is parsed.
     let containers = format!("{{\"spec\":{{\"containers\":[{}{{}}]}}}}", "{},".repeat(30_000));
-    Rejected::new(PODS, JSON, containers, "too many list items")
+    RejectedRequest::new(PODS, JSON, containers, "too many list items")
         .check(&rest, 4)
         .await?;
     let aliases = format!("a: &a {}\ndata: [{}]", "x".repeat(600_000), "*a,".repeat(99));
-    Rejected::new(MAPS, "application/yaml", aliases, "budget")
+    RejectedRequest::new(MAPS, "application/yaml", aliases, "budget")
         .check(&rest, 8)
         .await?;
     let type_meta = [field(1, b"v1"), field(2, b"Pod")].concat();
     let pod = field(2, &field(2, &[]).repeat(3_000_000));
     let protobuf = [b"k8s\0".to_vec(), field(1, &type_meta), field(2, &pod)].concat();
     let media_type = "application/vnd.kubernetes.protobuf";
-    Rejected::new(PODS, media_type, protobuf, "keys and values")
+    RejectedRequest::new(PODS, media_type, protobuf, "keys and values")
         .check(&rest, 1)
         .await
 }
@@ -234,8 +240,8 @@ fn grpc_frame(message: &[u8]) -> Bytes {
     [&[0][..], &length.to_be_bytes(), message].concat().into()
 }
 
-async fn grpc_messages(access: &Access) -> anyhow::Result<()> {
-    let rest = Rest::connect(access).await?;
+async fn check_expensive_grpc_messages(access: &Access) -> anyhow::Result<()> {
+    let rest = RestClient::connect(access).await?;
     // items[0].object.pod.spec.containers
     let containers = field(2, &[]).repeat(2_000_000);
     let pod = [4, 3, 1, 1]
@@ -244,7 +250,7 @@ async fn grpc_messages(access: &Access) -> anyhow::Result<()> {
     // Field 99 is unknown.
     let unknown = [0x98, 0x06, 0].repeat(1_000_000);
     for (message, reason) in [(pod, "too many list items"), (unknown, "unknown to this version")] {
-        let apply = Rejected::new(
+        let apply = RejectedRequest::new(
             "/bulkhead.rpc.v1.Api/Apply",
             "application/grpc",
             grpc_frame(&message),
@@ -256,14 +262,14 @@ async fn grpc_messages(access: &Access) -> anyhow::Result<()> {
 }
 
 /// Watches at both APIs, and writes with large responses. The client reads none of them.
-async fn unread_responses(access: &Access, admin: &Rest) -> anyhow::Result<()> {
+async fn check_unread_responses(access: &Access, admin: &RestClient) -> anyhow::Result<()> {
     for number in 0..LARGE_MAPS {
         create_map(admin, &format!("large-{number}"), LARGE_BYTES).await?;
     }
-    let (rest, mut unread) = (Rest::connect(access).await?, JoinSet::new());
+    let (rest, mut unread) = (RestClient::connect(access).await?, JoinSet::new());
     let (path, watch) = (format!("{MAPS}?watch=true"), grpc_frame(&field(1, b"ConfigMap")));
     for _ in 0..100 {
-        unread.spawn(rest.begin("GET", &path, &[]).await?.0);
+        unread.spawn(rest.start_request("GET", &path, &[]).await?.0);
         let grpc = send(
             &rest,
             "POST",
@@ -277,7 +283,7 @@ async fn unread_responses(access: &Access, admin: &Rest) -> anyhow::Result<()> {
     let unread = Vec::from_iter(unread.join_all().await.into_iter().flatten());
     let open = unread.iter().filter(|response| response.status() == 200).count();
     ensure!(open >= 64, "only {open} watches were opened");
-    let (rest, mut writes) = (Rest::connect(access).await?, Vec::new());
+    let (rest, mut writes) = (RestClient::connect(access).await?, Vec::new());
     let apply = format!("{MAPS}/large-0?fieldManager=test&dryRun=All");
     for _ in 0..200 {
         writes.push(
@@ -295,7 +301,7 @@ async fn unread_responses(access: &Access, admin: &Rest) -> anyhow::Result<()> {
     let mut events = admin.get(&format!("{MAPS}?watch=true"), JSON).await?;
     let mut large = 0;
     while large < LARGE_MAPS {
-        large += usize::from(events.line().await?.len() > LARGE_BYTES);
+        large += usize::from(events.next_line().await?.len() > LARGE_BYTES);
     }
     Ok(())
 }

@@ -8,8 +8,8 @@ use h2::SendStream;
 use prost::Message;
 use rpc::v1::ListRequest;
 use serde_json::json;
-use tests::cluster::text;
-use tests::rest::{self, Answer, Rest};
+use tests::cluster::string_at;
+use tests::rest::{self, RestClient, RestResponse};
 use tests::{Access, Cluster, can_run, kernel};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::task::JoinSet;
@@ -24,12 +24,15 @@ const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const JSON: &str = "application/json";
 
 #[test]
-fn a_broken_client_takes_nothing_from_others() -> anyhow::Result<()> {
-    if !can_run("a_broken_client_takes_nothing_from_others", &["ip", "nft"]) {
+fn misbehaving_rest_client_does_not_starve_other_clients() -> anyhow::Result<()> {
+    if !can_run(
+        "misbehaving_rest_client_does_not_starve_other_clients",
+        &["ip", "nft"],
+    ) {
         return Ok(());
     }
     let cluster = Cluster::up_with(1, 1, &[]);
-    let access = Access::of(&cluster);
+    let access = Access::for_admin(&cluster);
     let threads = std::fs::read_dir(format!("/proc/{}/task", cluster.process("controller-1").pid))?;
     let mut names =
         threads.filter_map(|thread| std::fs::read_to_string(thread.ok()?.path().join("comm")).ok());
@@ -40,40 +43,46 @@ fn a_broken_client_takes_nothing_from_others() -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    let well = |what: &str, outcome: Result<anyhow::Result<()>, _>| {
+    let check_health = |what: &str, outcome: Result<anyhow::Result<()>, _>| {
         outcome
             .unwrap_or_else(|late| Err(anyhow::Error::from(late)))
             .context(what.to_owned())?;
-        ensure!(!cluster.ok(&["events", "-A"]).contains("NodeNotReady"), "{what}");
+        ensure!(
+            !cluster.ctl_ok(&["events", "-A"]).contains("NodeNotReady"),
+            "{what}"
+        );
         let peak = kernel::peak_mib(cluster.process("controller-1").pid);
         println!("{what}: peak of the controller's memory so far {peak} MiB");
         ensure!(peak < MEMORY_MIB_MAX, "{what}: {peak} MiB");
         Ok(())
     };
     runtime.block_on(async {
-        well("an endless body", timeout(MINUTE, endless_body(&access)).await)?;
-        well(
-            "bodies that stall",
-            timeout(MINUTE, stalled_bodies(&access)).await,
+        check_health(
+            "an endless body",
+            timeout(MINUTE, check_endless_body(&access)).await,
         )?;
-        well("long headers", timeout(MINUTE, long_headers(&access)).await)?;
-        well("many watches", timeout(MINUTE, many_watches(&access)).await)?;
-        well(
+        check_health(
+            "bodies that stall",
+            timeout(MINUTE, check_stalled_bodies(&access)).await,
+        )?;
+        check_health("long headers", timeout(MINUTE, check_long_headers(&access)).await)?;
+        check_health("many watches", timeout(MINUTE, check_many_watches(&access)).await)?;
+        check_health(
             "unread watches",
-            timeout(2 * MINUTE, unread_watches(&access)).await,
+            timeout(2 * MINUTE, check_unread_watches(&access)).await,
         )
     })
 }
 
 /// Sends up to `bytes` spaces, and returns the number that the server accepted.
-async fn send(stream: &mut SendStream<Bytes>, bytes: usize) -> usize {
+async fn send_padding(stream: &mut SendStream<Bytes>, bytes: usize) -> usize {
     let (spaces, mut sent) = (Bytes::from(vec![b' '; 64 << 10]), 0);
     while sent < bytes {
         stream.reserve_capacity(spaces.len());
-        let Some(Ok(room)) = poll_fn(|context| stream.poll_capacity(context)).await else {
+        let Some(Ok(capacity)) = poll_fn(|context| stream.poll_capacity(context)).await else {
             break;
         };
-        let part = spaces.slice(..room.min(spaces.len()));
+        let part = spaces.slice(..capacity.min(spaces.len()));
         sent += part.len();
         if stream.send_data(part, false).is_err() {
             break;
@@ -82,12 +91,12 @@ async fn send(stream: &mut SendStream<Bytes>, bytes: usize) -> usize {
     sent
 }
 
-async fn endless_body(access: &Access) -> anyhow::Result<()> {
-    let rest = Rest::connect(access).await?;
-    let (response, mut stream) = rest.begin("POST", MAPS, &[]).await?;
-    let sent = send(&mut stream, 1 << 30).await;
+async fn check_endless_body(access: &Access) -> anyhow::Result<()> {
+    let rest = RestClient::connect(access).await?;
+    let (response, mut stream) = rest.start_request("POST", MAPS, &[]).await?;
+    let sent = send_padding(&mut stream, 1 << 30).await;
     ensure!(sent < 16 << 20, "{sent} bytes were accepted");
-    let status = Answer::new(response.await?).json().await?;
+    let status = RestResponse::new(response.await?).json().await?;
     ensure!(
         status["code"] == 413 && status["reason"] == "RequestEntityTooLarge",
         "{status}"
@@ -96,11 +105,14 @@ async fn endless_body(access: &Access) -> anyhow::Result<()> {
 }
 
 /// Each body is below the per-request limit, but together they exceed the per-user limit.
-async fn stalled_bodies(access: &Access) -> anyhow::Result<()> {
+async fn check_stalled_bodies(access: &Access) -> anyhow::Result<()> {
     let (mut answers, mut open) = (JoinSet::new(), Vec::new());
     for _ in 0..12 {
-        let (response, mut stream) = Rest::connect(access).await?.begin("POST", MAPS, &[]).await?;
-        send(&mut stream, 7 << 20).await;
+        let (response, mut stream) = RestClient::connect(access)
+            .await?
+            .start_request("POST", MAPS, &[])
+            .await?;
+        send_padding(&mut stream, 7 << 20).await;
         answers.spawn(response);
         open.push(stream);
     }
@@ -115,17 +127,19 @@ async fn stalled_bodies(access: &Access) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn long_headers(access: &Access) -> anyhow::Result<()> {
+async fn check_long_headers(access: &Access) -> anyhow::Result<()> {
     let long = "x".repeat(200 << 10);
-    let rest = Rest::connect(access).await?;
-    let (response, _) = rest.begin("GET", "/version", &[("x-long", &long)]).await?;
+    let rest = RestClient::connect(access).await?;
+    let (response, _) = rest
+        .start_request("GET", "/version", &[("x-long", &long)])
+        .await?;
     ensure!(
         !response.await.is_ok_and(|it| it.status() == 200),
         "oversized headers were accepted over HTTP/2"
     );
     // The server may close the connection while the headers are sent, which also counts as a rejection.
     let over_http1 = async |value: &str| {
-        let mut stream = BufReader::new(rest::tls(access).await?);
+        let mut stream = BufReader::new(rest::connect_tls(access).await?);
         let request = format!("GET /version HTTP/1.1\r\nhost: a\r\nx-long: {value}\r\n\r\n");
         stream.write_all(request.as_bytes()).await?;
         stream.flush().await?;
@@ -142,14 +156,14 @@ async fn long_headers(access: &Access) -> anyhow::Result<()> {
 }
 
 /// Opens watches from the current resourceVersion, 200 per connection.
-async fn watches(access: &Access, count: usize) -> anyhow::Result<Vec<Answer>> {
+async fn open_watches(access: &Access, count: usize) -> anyhow::Result<Vec<RestResponse>> {
     let mut open = Vec::new();
     while open.len() < count {
-        let rest = Rest::connect(access).await?;
+        let rest = RestClient::connect(access).await?;
         let list = rest.get(MAPS, JSON).await?.json().await?;
         let path = format!(
             "{MAPS}?watch=true&resourceVersion={}",
-            text(&list, "/metadata/resourceVersion")
+            string_at(&list, "/metadata/resourceVersion")
         );
         for _ in 0..200 {
             open.push(rest.get(&path, JSON).await?);
@@ -158,33 +172,33 @@ async fn watches(access: &Access, count: usize) -> anyhow::Result<Vec<Answer>> {
     Ok(open)
 }
 
-async fn write(rest: &Rest, name: &str, bytes: usize) -> anyhow::Result<()> {
+async fn write(rest: &RestClient, name: &str, bytes: usize) -> anyhow::Result<()> {
     let map = json!({ "metadata": { "name": name }, "data": { "value": "x".repeat(bytes) } });
     let answer = rest.post(MAPS, &map).await?;
     ensure!(answer.code == 201, "{name}: {}", answer.json().await?);
     Ok(())
 }
 
-async fn many_watches(access: &Access) -> anyhow::Result<()> {
-    let open = watches(access, 2_000).await?;
-    write(&Rest::connect(access).await?, "seen-by-all", 100).await?;
+async fn check_many_watches(access: &Access) -> anyhow::Result<()> {
+    let open = open_watches(access, 2_000).await?;
+    write(&RestClient::connect(access).await?, "seen-by-all", 100).await?;
     for mut events in open {
-        let event = events.event().await?;
+        let event = events.next_event().await?;
         ensure!(event["object"]["metadata"]["name"] == "seen-by-all", "{event}");
     }
     Ok(())
 }
 
 /// Buffering all unread events would need 2 GiB. A watch that resumes reading receives every event or a 410 error.
-async fn unread_watches(access: &Access) -> anyhow::Result<()> {
+async fn check_unread_watches(access: &Access) -> anyhow::Result<()> {
     const WRITES: usize = 50;
-    let mut open = watches(access, 200).await?;
-    let rest = Rest::connect(access).await?;
+    let mut open = open_watches(access, 200).await?;
+    let rest = RestClient::connect(access).await?;
     for number in 0..WRITES {
         write(&rest, &format!("large-{number}"), 200 << 10).await?;
     }
     for number in 0..WRITES {
-        let event = open[0].event().await?;
+        let event = open[0].next_event().await?;
         if event["type"] == "ERROR" && event["object"]["code"] == 410 {
             break;
         }
@@ -198,28 +212,28 @@ async fn unread_watches(access: &Access) -> anyhow::Result<()> {
 
 /// Buffering all responses would need 2 GiB, at the Kubernetes API and at the gRPC API.
 #[test]
-fn lists_that_nobody_reads_are_bounded() -> anyhow::Result<()> {
-    if !can_run("lists_that_nobody_reads_are_bounded", &["ip", "nft"]) {
+fn unread_list_responses_use_bounded_memory() -> anyhow::Result<()> {
+    if !can_run("unread_list_responses_use_bounded_memory", &["ip", "nft"]) {
         return Ok(());
     }
     let cluster = Cluster::up_with(1, 1, &[]);
-    let access = Access::of(&cluster);
+    let access = Access::for_admin(&cluster);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
     let both = async {
-        let reader = Rest::connect(&access).await?;
+        let reader = RestClient::connect(&access).await?;
         for number in 0..50 {
             write(&reader, &format!("large-{number}"), 200 << 10).await?;
         }
         for by_grpc in [false, true] {
-            let unread = unread_lists(&access, by_grpc).await?;
+            let unread = open_unread_lists(&access, by_grpc).await?;
             // Small requests still succeed. Large lists succeed once the unread ones are closed.
             reader.get(&format!("{MAPS}/large-0"), JSON).await?.json().await?;
             drop(unread);
             let mut list = loop {
-                let (answer, _) = reader.begin("GET", MAPS, &[]).await?;
-                let answer = Answer::new(answer.await?);
+                let (answer, _) = reader.start_request("GET", MAPS, &[]).await?;
+                let answer = RestResponse::new(answer.await?);
                 if answer.code != 429 {
                     break answer.json().await?;
                 }
@@ -232,7 +246,7 @@ fn lists_that_nobody_reads_are_bounded() -> anyhow::Result<()> {
                 "{list}"
             );
         }
-        unread_lists_of_http_1(&access).await
+        check_unread_http1_lists(&access).await
     };
     runtime.block_on(async { timeout(4 * MINUTE, both).await })??;
     let peak = kernel::peak_mib(cluster.process("controller-1").pid);
@@ -242,13 +256,18 @@ fn lists_that_nobody_reads_are_bounded() -> anyhow::Result<()> {
 }
 
 /// Requests 200 lists at once. Most are rejected; returns the open responses of the rest.
-async fn unread_lists(access: &Access, by_grpc: bool) -> anyhow::Result<Vec<http::Response<h2::RecvStream>>> {
-    let rest = Rest::connect(access).await?;
-    let mut asked = Vec::new();
+async fn open_unread_lists(
+    access: &Access,
+    by_grpc: bool,
+) -> anyhow::Result<Vec<http::Response<h2::RecvStream>>> {
+    let rest = RestClient::connect(access).await?;
+    let mut pending = Vec::new();
     for _ in 0..200 {
         if by_grpc {
             let headers = [("content-type", "application/grpc")];
-            let (answer, mut stream) = rest.begin("POST", "/bulkhead.rpc.v1.Api/List", &headers).await?;
+            let (answer, mut stream) = rest
+                .start_request("POST", "/bulkhead.rpc.v1.Api/List", &headers)
+                .await?;
             let request = ListRequest {
                 kind: "ConfigMap".to_owned(),
                 ..ListRequest::default()
@@ -256,13 +275,13 @@ async fn unread_lists(access: &Access, by_grpc: bool) -> anyhow::Result<Vec<http
             let message = request.encode_to_vec();
             let length = u32::try_from(message.len())?.to_be_bytes();
             stream.send_data([&[0][..], &length, &message].concat().into(), true)?;
-            asked.push(answer);
+            pending.push(answer);
         } else {
-            asked.push(rest.begin("GET", MAPS, &[]).await?.0);
+            pending.push(rest.start_request("GET", MAPS, &[]).await?.0);
         }
     }
     let mut open = Vec::new();
-    for answer in asked {
+    for answer in pending {
         let answer = answer.await?;
         let status = tonic::Status::from_header_map(answer.headers());
         if answer.status() != 429 && status.is_none_or(|it| it.code() != tonic::Code::ResourceExhausted) {
@@ -278,10 +297,10 @@ async fn unread_lists(access: &Access, by_grpc: bool) -> anyhow::Result<Vec<http
 }
 
 /// Requests each list on its own HTTP/1.1 connection, as the Python client does.
-async fn unread_lists_of_http_1(access: &Access) -> anyhow::Result<()> {
+async fn check_unread_http1_lists(access: &Access) -> anyhow::Result<()> {
     let mut open = Vec::new();
     for _ in 0..20 {
-        let mut stream = BufReader::new(rest::tls(access).await?);
+        let mut stream = BufReader::new(rest::connect_tls(access).await?);
         stream
             .write_all(format!("GET {MAPS} HTTP/1.1\r\nhost: a\r\n\r\n").as_bytes())
             .await?;

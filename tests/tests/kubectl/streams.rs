@@ -4,71 +4,71 @@ use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::process::Stdio;
 
-use tests::tools::Following;
+use tests::tools::BackgroundProcess;
 use tests::{Tools, wait_for};
 
-use super::{MINUTE, Row};
+use super::{Check, MINUTE};
 
-pub(crate) const ROWS: &[Row] = &[
-    ("logs", logs),
-    ("logs of a job", job_logs),
-    ("exec", exec),
-    ("exec with unread output", unread),
-    ("cp", copy),
-    ("attach", attach),
-    ("debug", debug),
-    ("port-forward", forward),
+pub(crate) const CHECKS: &[Check] = &[
+    ("logs", check_logs),
+    ("logs of a job", check_job_logs),
+    ("exec", check_exec),
+    ("exec with unread output", check_exec_backpressure),
+    ("cp", check_cp),
+    ("attach", check_attach),
+    ("debug", check_debug),
+    ("port-forward", check_port_forward),
 ];
 
 /// Returns more data than any buffer on the path holds.
-fn long() -> String {
+fn large_payload() -> String {
     ".".repeat(1 << 20)
 }
 
-fn logs(tools: &Tools) {
+fn check_logs(tools: &Tools) {
     assert_eq!(tools.kubectl("logs echo -c main --tail=2"), "two\nthree\n");
     assert_eq!(tools.kubectl("logs echo --since=1h --limit-bytes=5"), "one\nt");
     assert_eq!(tools.kubectl("logs deployment/web"), "begun\n");
-    tools.refuses(
+    tools.assert_fails(
         "logs echo --previous",
         "(BadRequest): container main has no previous run",
     );
-    let following = tools.follow("logs echo --follow --timestamps");
-    assert!(following.until("three").ends_with("Z three"));
+    let following = tools.spawn("logs echo --follow --timestamps");
+    assert!(following.wait_for_line("three").ends_with("Z three"));
     tools.kubectl("exec echo -- sh -c 'echo four > /proc/1/fd/1'");
-    following.until("Z four");
+    following.wait_for_line("Z four");
 }
 
 /// kubectl prefers running pods, so it must not mistake other pods for the Job's.
-fn job_logs(tools: &Tools) {
+fn check_job_logs(tools: &Tools) {
     tools.kubectl("create job report --image=hello:1 -- echo reported");
     tools.kubectl("wait --for=condition=Complete job/report --timeout=50s");
     assert_eq!(tools.kubectl("logs job/report"), "reported\n");
     tools.kubectl("label job report read=yes");
-    tools.told("replace -f -", &tools.kubectl("get job report -o yaml"));
+    tools.kubectl_with_input("replace -f -", &tools.kubectl("get job report -o yaml"));
     tools.kubectl("delete job report");
 }
 
-fn exec(tools: &Tools) {
-    assert!(tools.told("exec -i echo -- cat", &long()) == long());
+fn check_exec(tools: &Tools) {
+    assert!(tools.kubectl_with_input("exec -i echo -- cat", &large_payload()) == large_payload());
     let failed = tools.run("exec deployment/web -- sh -c 'echo $COLOUR; echo no >&2; exit 3'");
     assert_eq!(
         (failed.code, failed.stdout.as_str(), failed.stderr.lines().next()),
         (3, "green\n", Some("no"))
     );
-    tools.refuses("exec echo -- missing", "missing");
+    tools.assert_fails("exec echo -- missing", "missing");
 }
 
 /// An unread stream blocks the program. No component buffers its output without limit.
-fn unread(tools: &Tools) {
+fn check_exec_backpressure(tools: &Tools) {
     let mut command = tools.command("kubectl", "exec echo -- yes");
     let mut kubectl = command.stdout(Stdio::piped()).spawn().expect("kubectl");
     let mut output = kubectl.stdout.take().expect("a pipe");
     output.read_exact(&mut [0; 2]).expect("the first output");
     let mut before = 0;
     wait_for("the program to block", MINUTE, || {
-        let said = tools.kubectl("exec echo -- sh -c 'grep wchar /proc/$(pidof yes)/io'");
-        let bytes: u64 = said
+        let printed = tools.kubectl("exec echo -- sh -c 'grep wchar /proc/$(pidof yes)/io'");
+        let bytes: u64 = printed
             .trim()
             .trim_start_matches("wchar: ")
             .parse()
@@ -80,35 +80,35 @@ fn unread(tools: &Tools) {
     kubectl.wait().expect("kubectl exits when its output closes");
 }
 
-fn copy(tools: &Tools) {
-    tools.write("sent", &long());
+fn check_cp(tools: &Tools) {
+    tools.write("sent", &large_payload());
     tools.kubectl("cp sent echo:/tmp/there");
     tools.kubectl("cp echo:/tmp/there back");
-    assert!(std::fs::read_to_string(tools.directory().join("back")).expect("a file") == long());
+    assert!(std::fs::read_to_string(tools.directory().join("back")).expect("a file") == large_payload());
 }
 
 /// `run` attaches to the pod that it creates.
-fn attach(tools: &Tools) {
-    let said = tools.told(
+fn check_attach(tools: &Tools) {
+    let printed = tools.kubectl_with_input(
         "run once -i --rm --restart=Never --image=hello:1 --command -- cat",
         "heard\n",
     );
-    assert!(said.contains("heard"), "{said}");
+    assert!(printed.contains("heard"), "{printed}");
 }
 
-fn debug(tools: &Tools) {
+fn check_debug(tools: &Tools) {
     tools.kubectl("run looked --image=hello:1 --command -- sleep 4321");
     tools.kubectl("wait --for=condition=Ready pod/looked --timeout=50s");
-    let said = tools.told(
+    let printed = tools.kubectl_with_input(
         "debug looked -i --image=hello:1 --target=looked -- sh",
         "ps\nexit\n",
     );
-    assert!(said.contains("sleep 4321"), "{said}");
+    assert!(printed.contains("sleep 4321"), "{printed}");
     tools.kubectl("delete pod looked --grace-period=1");
 }
 
-fn connect(forwarding: &Following) -> impl Fn() -> TcpStream + use<> {
-    let line = forwarding.until("Forwarding from");
+fn connector(forwarding: &BackgroundProcess) -> impl Fn() -> TcpStream + use<> {
+    let line = forwarding.wait_for_line("Forwarding from");
     let address = line.split(' ').nth(2).expect("an address").to_owned();
     move || {
         let stream = TcpStream::connect(&address).expect("a connection");
@@ -118,7 +118,7 @@ fn connect(forwarding: &Following) -> impl Fn() -> TcpStream + use<> {
 }
 
 /// Sends `text`, half-closes the connection, and returns the response.
-fn talk(mut stream: TcpStream, text: &str) -> String {
+fn round_trip(mut stream: TcpStream, text: &str) -> String {
     let mut answer = String::new();
     std::thread::scope(|scope| {
         let mut sending = stream.try_clone().expect("a descriptor");
@@ -133,16 +133,20 @@ fn talk(mut stream: TcpStream, text: &str) -> String {
     answer
 }
 
-fn forward(tools: &Tools) {
-    let to_pod = tools.follow("port-forward pod/echo :7000 --address=127.0.0.1");
-    let echo = connect(&to_pod);
+fn check_port_forward(tools: &Tools) {
+    let to_pod = tools.spawn("port-forward pod/echo :7000 --address=127.0.0.1");
+    let echo = connector(&to_pod);
     // Two connections are open at once, and one of them stays silent.
     let _silent = echo();
-    let answer = talk(echo(), &long());
-    assert!(answer == long() + "end\n", "{} bytes came back", answer.len());
+    let answer = round_trip(echo(), &large_payload());
+    assert!(
+        answer == large_payload() + "end\n",
+        "{} bytes came back",
+        answer.len()
+    );
     for target in ["deployment/web :8080", "service/web :80"] {
-        let forwarding = tools.follow(&format!("port-forward {target} --address=127.0.0.1"));
-        let page = talk(connect(&forwarding)(), "GET / HTTP/1.0\r\n\r\n");
+        let forwarding = tools.spawn(&format!("port-forward {target} --address=127.0.0.1"));
+        let page = round_trip(connector(&forwarding)(), "GET / HTTP/1.0\r\n\r\n");
         assert!(page.contains("Hello from Bulkhead"), "{target}: {page}");
     }
 }

@@ -37,18 +37,18 @@ spec:
 /// Waits until the output of ctl contains a string, and returns the output.
 fn wait_for_output(cluster: &Cluster, words: &[&str], expected: &str) -> String {
     wait_for(expected, MINUTE, || {
-        Some(cluster.ok(words)).filter(|output| output.contains(expected))
+        Some(cluster.ctl_ok(words)).filter(|output| output.contains(expected))
     })
 }
 
 #[test]
 fn pod_security_confines_a_namespace_and_finalize_removes_it() {
     let test = "pod_security_confines_a_namespace_and_finalize_removes_it";
-    if !can_run(test, &["ip", "nft", "python3"]) || !Release::New.is_fetched(test) {
+    if !can_run(test, &["ip", "nft", "python3"]) || !Release::New.ensure_downloaded(test) {
         return;
     }
     let cluster = Cluster::up(1, 1);
-    let tools = Tools::of(&cluster, Release::New);
+    let tools = Tools::new(&cluster, Release::New);
     cluster.apply(SHOP);
     tools.kubectl("-n shop wait pod/idle --for condition=Ready --timeout 60s");
     let label = cluster.ctl(&[
@@ -62,11 +62,11 @@ fn pod_security_confines_a_namespace_and_finalize_removes_it() {
     );
     tools.kubectl("label namespace shop --overwrite pod-security.kubernetes.io/enforce=baseline");
 
-    tools.refuses(
+    tools.assert_fails(
         "-n shop run root --image hello:1 --privileged",
         r#"pods "root" is forbidden: violates PodSecurity "baseline:latest": privileged (container "root" must"#,
     );
-    tools.refuses(
+    tools.assert_fails(
         "-n shop debug idle --image hello:1 --profile netadmin -- true",
         r#"violates PodSecurity "baseline:latest": non-default capabilities"#,
     );

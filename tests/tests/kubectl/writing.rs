@@ -1,41 +1,41 @@
 //! kubectl commands that create, update or delete objects.
 
 use serde_json::{Value, json};
-use tests::tools::succeeded;
+use tests::tools::run_checked;
 use tests::{Release, Tools};
 
-use super::{KINDS, Row, deployment};
+use super::{ALL_KINDS_MANIFEST, Check, deployment};
 
-pub(crate) const ROWS: &[Row] = &[
-    ("apply", apply),
-    ("diff", diff),
-    ("apply --server-side", server_side),
-    ("create -f, replace", replace),
-    ("create", create),
-    ("patch, label, annotate, set, edit", patch),
+pub(crate) const CHECKS: &[Check] = &[
+    ("apply", check_apply),
+    ("diff", check_diff),
+    ("apply --server-side", check_server_side_apply),
+    ("create -f, replace", check_replace),
+    ("create", check_create),
+    ("patch, label, annotate, set, edit", check_patch),
     (
         "patches give the same result as kubectl's own merge",
-        same_as_local_patch,
+        check_patch_matches_local_patch,
     ),
-    ("defaults follow a change", defaults),
-    ("the type of a service", service_type),
-    ("scale", scale),
-    ("rollout", rollout),
-    ("wait, delete", delete),
-    ("helm", helm),
-    ("every kind", kinds),
+    ("defaults follow a change", check_derived_defaults),
+    ("the type of a service", check_service_type_changes),
+    ("scale", check_scale),
+    ("rollout", check_rollout),
+    ("wait, delete", check_wait_and_delete),
+    ("helm", check_helm_release),
+    ("every kind", check_all_kinds),
 ];
 
 /// Applies a Deployment with zero replicas from a file of the same name, and returns the manifest.
-fn applied(tools: &Tools, name: &str) -> String {
+fn apply_empty_deployment(tools: &Tools, name: &str) -> String {
     let manifest = deployment(name, 0);
     tools.write(name, &manifest);
-    tools.says(&format!("apply -f {name}"), "created");
+    tools.assert_prints(&format!("apply -f {name}"), "created");
     manifest
 }
 
 /// Returns the environment of a Deployment's container as `NAME=VALUE` strings.
-fn variables(deployment: &Value) -> Vec<String> {
+fn env_vars(deployment: &Value) -> Vec<String> {
     let all = deployment.pointer("/spec/template/spec/containers/0/env");
     let all = all.and_then(Value::as_array).into_iter().flatten();
     all.map(|one| format!("{}={}", one["name"], one["value"]).replace('"', ""))
@@ -43,7 +43,7 @@ fn variables(deployment: &Value) -> Vec<String> {
 }
 
 /// `kubectl patch --local` runs the libraries that kube-apiserver uses.
-fn same_as_local_patch(tools: &Tools) {
+fn check_patch_matches_local_patch(tools: &Tools) {
     let items =
         |names: &str| Value::from_iter(names.chars().map(|name| json!({ "name": name, "value": "1" })));
     let strategic = |patched: &str, order: Option<&str>| {
@@ -76,32 +76,32 @@ fn same_as_local_patch(tools: &Tools) {
             let text = tools.kubectl(&format!(
                 "patch -f ordered {option} --type {kind} -p '{patch}' -o json"
             ));
-            variables(&serde_json::from_str(&text).expect("JSON"))
+            env_vars(&serde_json::from_str(&text).expect("JSON"))
         };
         assert_eq!(patched("--dry-run=server"), patched("--local"), "{patch}");
     }
     tools.kubectl("delete -f ordered");
 }
 
-fn apply(tools: &Tools) {
-    let manifest = applied(tools, "applied");
-    tools.says("apply -f applied", "unchanged");
+fn check_apply(tools: &Tools) {
+    let manifest = apply_empty_deployment(tools, "applied");
+    tools.assert_prints("apply -f applied", "unchanged");
     // Remove one list item, insert another at the front, and switch the strategy, which must drop the old strategy's fields.
     let changed = manifest
         .replace(", {name: SHAPE, value: round}", "")
         .replace("env: [", "env: [{name: FIRST, value: a}, ")
         .replace("  replicas:", "  strategy: {type: Recreate}\n  replicas:");
     tools.write("applied", &changed);
-    tools.says("apply -f applied", "configured");
+    tools.assert_prints("apply -f applied", "configured");
     let now = tools.get("deployment applied");
-    assert_eq!(variables(&now), ["FIRST=a", "COLOUR=green"]);
+    assert_eq!(env_vars(&now), ["FIRST=a", "COLOUR=green"]);
     assert_eq!(now["spec"]["strategy"], json!({ "type": "Recreate" }));
     tools.write("applied", &manifest.replace("image:", "imge:"));
-    tools.refuses("apply -f applied", "imge");
+    tools.assert_fails("apply -f applied", "imge");
 }
 
-fn diff(tools: &Tools) {
-    let manifest = applied(tools, "compared");
+fn check_diff(tools: &Tools) {
+    let manifest = apply_empty_deployment(tools, "compared");
     assert_eq!(tools.kubectl("diff -f compared"), "");
     tools.write("compared", &manifest.replace("green", "blue"));
     let difference = tools.run("diff -f compared");
@@ -109,42 +109,42 @@ fn diff(tools: &Tools) {
         difference.code == 1 && difference.stdout.contains("+          value: blue"),
         "{difference:?}"
     );
-    tools.says("apply --dry-run=server -f compared -o yaml", "value: blue");
-    assert_eq!(variables(&tools.get("deployment compared"))[0], "COLOUR=green");
+    tools.assert_prints("apply --dry-run=server -f compared -o yaml", "value: blue");
+    assert_eq!(env_vars(&tools.get("deployment compared"))[0], "COLOUR=green");
 }
 
-fn server_side(tools: &Tools) {
+fn check_server_side_apply(tools: &Tools) {
     // Start with a client-side apply, to test the migration to server-side apply.
-    let manifest = applied(tools, "shared");
+    let manifest = apply_empty_deployment(tools, "shared");
     tools.write("shared", &manifest.replace("green", "blue"));
-    tools.says("apply --server-side -f shared", "serverside-applied");
+    tools.assert_prints("apply --server-side -f shared", "serverside-applied");
     assert_eq!(
-        variables(&tools.get("deployment shared")),
+        env_vars(&tools.get("deployment shared")),
         ["COLOUR=blue", "SHAPE=round"]
     );
     tools.write("shared", &manifest.replace("green", "red"));
-    tools.refuses("apply --server-side --field-manager=other -f shared", "conflict");
-    tools.says(
+    tools.assert_fails("apply --server-side --field-manager=other -f shared", "conflict");
+    tools.assert_prints(
         "apply --server-side --field-manager=other --force-conflicts -f shared -o yaml",
         "value: red",
     );
 }
 
-fn replace(tools: &Tools) {
+fn check_replace(tools: &Tools) {
     let manifest = deployment("replaced", 0);
     tools.write("replaced", &manifest);
     tools.write("read", &tools.kubectl("create -f replaced -o yaml"));
-    tools.refuses("create -f replaced", "AlreadyExists");
+    tools.assert_fails("create -f replaced", "AlreadyExists");
     tools.write("replaced", &manifest.replace("green", "blue"));
-    tools.says("replace -f replaced -o yaml", "value: blue");
-    tools.refuses("replace -f read", "Conflict");
+    tools.assert_prints("replace -f replaced -o yaml", "value: blue");
+    tools.assert_fails("replace -f read", "Conflict");
     let unnamed = "{apiVersion: v1, kind: ConfigMap, metadata: {generateName: some-}}";
-    let name = tools.told("create -f - -o name", &format!("---\n{unnamed}"));
+    let name = tools.kubectl_with_input("create -f - -o name", &format!("---\n{unnamed}"));
     assert_eq!(name.trim().len(), "configmap/some-12345".len(), "{name}");
 }
 
 /// The new kubectl sends these as protobuf.
-fn create(tools: &Tools) {
+fn check_create(tools: &Tools) {
     tools.kubectl("create namespace made");
     for (words, pointer, wanted) in [
         ("configmap a --from-literal=k=v", "/data/k", json!("v")),
@@ -191,18 +191,18 @@ fn create(tools: &Tools) {
         ),
         ("quota a --hard=pods=3", "/spec/hard/pods", json!("3")),
     ] {
-        let made = tools.kubectl(&format!("create {words} -n made -o json"));
-        let made: Value = serde_json::from_str(&made).expect("JSON");
-        assert_eq!(made.pointer(pointer), Some(&wanted), "{words}: {made}");
+        let created = tools.kubectl(&format!("create {words} -n made -o json"));
+        let created: Value = serde_json::from_str(&created).expect("JSON");
+        assert_eq!(created.pointer(pointer), Some(&wanted), "{words}: {created}");
     }
-    tools.refuses("create configmap No_Name", r#"ConfigMap "No_Name" is invalid"#);
-    tools.says("expose deployment a --name=b -n made -o yaml", "targetPort: 80");
-    tools.says("autoscale deployment a --max=3 -n made -o yaml", "maxReplicas: 3");
+    tools.assert_fails("create configmap No_Name", r#"ConfigMap "No_Name" is invalid"#);
+    tools.assert_prints("expose deployment a --name=b -n made -o yaml", "targetPort: 80");
+    tools.assert_prints("autoscale deployment a --max=3 -n made -o yaml", "maxReplicas: 3");
     tools.kubectl("delete namespace made --wait=false");
 }
 
-fn patch(tools: &Tools) {
-    applied(tools, "patched");
+fn check_patch(tools: &Tools) {
+    apply_empty_deployment(tools, "patched");
     let container = r#"{"name":"main","env":[{"name":"SHAPE","$patch":"delete"}]}"#;
     tools.kubectl(&format!(
         r#"patch deployment patched -p {{"spec":{{"template":{{"spec":{{"containers":[{container}]}}}}}}}}"#
@@ -215,13 +215,13 @@ fn patch(tools: &Tools) {
     tools.kubectl("annotate deployment patched note=kept");
     tools.kubectl("set env deployment/patched SIZE=small");
     tools.kubectl("set image deployment/patched main=hello:2");
-    succeeded(
+    run_checked(
         tools
             .command("kubectl", "edit deployment patched")
             .env("KUBE_EDITOR", "sed -i s/small/large/"),
     );
     let now = tools.get("deployment patched");
-    assert_eq!(variables(&now), ["COLOUR=green", "SIZE=large"]);
+    assert_eq!(env_vars(&now), ["COLOUR=green", "SIZE=large"]);
     let (meta, spec) = (&now["metadata"], &now["spec"]);
     assert_eq!(
         json!([
@@ -237,8 +237,8 @@ fn patch(tools: &Tools) {
 
 /// Kubernetes does not store these defaults in a template, so clients never reset them. The server must update them with their source
 /// fields.
-fn defaults(tools: &Tools) {
-    let plain = applied(tools, "implied");
+fn check_derived_defaults(tools: &Tools) {
+    let plain = apply_empty_deployment(tools, "implied");
     let with = |fields: &str| {
         tools.write("implied", &format!("{plain}        {fields}\n"));
         tools.kubectl("apply -f implied");
@@ -255,7 +255,7 @@ fn defaults(tools: &Tools) {
     );
 }
 
-fn service_type(tools: &Tools) {
+fn check_service_type_changes(tools: &Tools) {
     tools.kubectl("create service nodeport typed --tcp=80:8080");
     let before = tools.get("service typed")["spec"].take();
     assert_eq!(before["clusterIPs"], json!([before["clusterIP"]]));
@@ -269,7 +269,7 @@ fn service_type(tools: &Tools) {
         let mut service = tools.get("service typed");
         let fields = spec.as_object().expect("fields").clone();
         service["spec"].as_object_mut().expect("a spec").extend(fields);
-        tools.told("replace -f -", &service.to_string());
+        tools.kubectl_with_input("replace -f -", &service.to_string());
         tools.get("service typed")["spec"]["clusterIP"].take()
     };
     assert_eq!(put_back(json!({ "clusterIP": "" })), before["clusterIP"]);
@@ -283,13 +283,13 @@ fn service_type(tools: &Tools) {
     tools.kubectl("delete service typed");
 }
 
-fn scale(tools: &Tools) {
-    applied(tools, "scaled");
+fn check_scale(tools: &Tools) {
+    apply_empty_deployment(tools, "scaled");
     tools.kubectl("create role scaler --verb=get,patch --resource=deployments/scale");
     tools.kubectl("create rolebinding scaler --role=scaler --user=sam");
     tools.kubectl("create rolebinding sam --clusterrole=view --user=sam");
     tools.kubectl("scale deployment/scaled --replicas=1 --as=sam");
-    tools.refuses(
+    tools.assert_fails(
         "scale deployment/scaled --current-replicas=2 --replicas=0",
         "Expected replicas to be 2, was 1",
     );
@@ -298,14 +298,14 @@ fn scale(tools: &Tools) {
     assert_eq!(tools.get("deployment scaled")["spec"]["replicas"], 0);
 }
 
-fn rollout(tools: &Tools) {
+fn check_rollout(tools: &Tools) {
     let rolled_out = || {
-        tools.says(
+        tools.assert_prints(
             "rollout status deployment/rolled --timeout=50s",
             "successfully rolled out",
         )
     };
-    tools.told("apply -f -", &deployment("rolled", 1));
+    tools.kubectl_with_input("apply -f -", &deployment("rolled", 1));
     rolled_out();
     tools.kubectl("rollout pause deployment/rolled");
     tools.kubectl("set env deployment/rolled COLOUR=blue");
@@ -318,10 +318,10 @@ fn rollout(tools: &Tools) {
     );
     tools.kubectl("rollout resume deployment/rolled");
     rolled_out();
-    tools.says("rollout history deployment/rolled --revision=1", "green");
-    tools.says("rollout undo deployment/rolled", "rolled back");
+    tools.assert_prints("rollout history deployment/rolled --revision=1", "green");
+    tools.assert_prints("rollout undo deployment/rolled", "rolled back");
     rolled_out();
-    assert_eq!(variables(&tools.get("deployment rolled"))[0], "COLOUR=green");
+    assert_eq!(env_vars(&tools.get("deployment rolled"))[0], "COLOUR=green");
     tools.kubectl("rollout restart deployment/rolled");
     rolled_out();
     let history = tools.kubectl("rollout history deployment/rolled");
@@ -331,41 +331,41 @@ fn rollout(tools: &Tools) {
     assert_eq!(revisions.collect::<Vec<u32>>(), [2, 3, 4], "{history}");
 }
 
-fn delete(tools: &Tools) {
-    tools.told("apply -f -", &deployment("deleted", 1));
-    tools.says(
+fn check_wait_and_delete(tools: &Tools) {
+    tools.kubectl_with_input("apply -f -", &deployment("deleted", 1));
+    tools.assert_prints(
         "wait --for=condition=Available deployment/deleted --timeout=50s",
         "condition met",
     );
-    tools.says(
+    tools.assert_prints(
         "wait --for=jsonpath={.status.phase}=Running pod -l app=deleted --timeout=50s",
         "condition met",
     );
-    tools.refuses(
+    tools.assert_fails(
         "wait --for=condition=Never deployment/deleted --timeout=100ms",
         "timed out",
     );
-    tools.says("delete deployment deleted --dry-run=server", "server dry run");
+    tools.assert_prints("delete deployment deleted --dry-run=server", "server dry run");
     // A foreground deletion waits until the pods are deleted.
-    tools.says(
+    tools.assert_prints(
         "delete deployment deleted --cascade=foreground --timeout=50s",
         "deleted",
     );
     assert_eq!(tools.kubectl("get replicasets,pods -l app=deleted -o name"), "");
 
     let held = "---\n{apiVersion: v1, kind: ConfigMap, metadata: {name: held, labels: {old: a}, finalizers: [example.com/a]}}";
-    tools.told("create -f -", held);
-    let deleting = tools.follow("delete configmap -l old --grace-period=5");
-    deleting.until("deleted");
+    tools.kubectl_with_input("create -f -", held);
+    let deleting = tools.spawn("delete configmap -l old --grace-period=5");
+    deleting.wait_for_line("deleted");
     assert!(tools.get("configmap held")["metadata"]["deletionTimestamp"].is_string());
     tools.kubectl(r#"patch configmap held --type=merge -p {"metadata":{"finalizers":null}}"#);
     tools.kubectl("wait --for=delete configmap/held --timeout=50s");
-    tools.refuses("get configmap held", "NotFound");
+    tools.assert_fails("get configmap held", "NotFound");
 }
 
-/// `describe` dereferences fields that Kubernetes always sets. The output of `get` must be accepted by `replace` unchanged.
-fn kinds(tools: &Tools) {
-    tools.write("kinds", KINDS);
+/// `describe` dereferences fields that Kubernetes always sets. The output of `get` must be accepted by `check_replace` unchanged.
+fn check_all_kinds(tools: &Tools) {
+    tools.write("kinds", ALL_KINDS_MANIFEST);
     tools.kubectl("create namespace kinds");
     tools.kubectl("apply -n kinds -f kinds");
     let again = tools.kubectl("apply -n kinds -f kinds");
@@ -373,18 +373,18 @@ fn kinds(tools: &Tools) {
         again.lines().count() > 25 && !again.contains("created"),
         "{again}"
     );
-    tools.says("describe -n kinds -f kinds", "192.0.2.1");
+    tools.assert_prints("describe -n kinds -f kinds", "192.0.2.1");
     let read = tools.kubectl("get -n kinds -f kinds -o yaml");
     // Drop the resourceVersion, because the status may have changed since the read.
     let lines = read
         .lines()
         .filter(|line| !line.starts_with("    resourceVersion:"));
-    tools.told("replace -f -", &Vec::from_iter(lines).join("\n"));
+    tools.kubectl_with_input("replace -f -", &Vec::from_iter(lines).join("\n"));
     tools.kubectl("delete -n kinds -f kinds --wait=false");
 }
 
 /// Checks the Secrets in which helm stores a release. The `charts` module tests complete charts.
-fn helm(tools: &Tools) {
+fn check_helm_release(tools: &Tools) {
     std::fs::create_dir_all(tools.directory().join("chart/templates")).expect("a directory");
     tools.write(
         "chart/Chart.yaml",
@@ -405,23 +405,23 @@ fn helm(tools: &Tools) {
     }
     tools.helm("uninstall tried");
     assert_eq!(tools.helm("list --short"), "");
-    tools.refuses("get configmap tried", "NotFound");
+    tools.assert_fails("get configmap tried", "NotFound");
 }
 
-pub(crate) fn drain(tools: &Tools) {
+pub(crate) fn check_drain(tools: &Tools) {
     tools.kubectl("taint node node-1 looked=at:PreferNoSchedule");
     tools.kubectl("cordon node-1");
-    tools.says("get node node-1", "Ready,SchedulingDisabled");
+    tools.assert_prints("get node node-1", "Ready,SchedulingDisabled");
     tools.kubectl("create poddisruptionbudget web --selector=app=web --min-available=1");
     // The PodDisruptionBudget blocks the drain only if kubectl uses the Eviction API instead of deleting the pod.
     tools
-        .follow("drain node-1 --pod-selector=app=web")
-        .until("disruption budget");
+        .spawn("drain node-1 --pod-selector=app=web")
+        .wait_for_line("disruption budget");
     tools.kubectl("delete poddisruptionbudget web");
-    tools.says("drain node-1 --force --timeout=50s", "pod/echo evicted");
+    tools.assert_prints("drain node-1 --force --timeout=50s", "pod/echo evicted");
     assert_eq!(
         tools.kubectl("get pods -A --field-selector=spec.nodeName=node-1 -o name"),
         ""
     );
-    tools.says("uncordon node-1", "uncordoned");
+    tools.assert_prints("uncordon node-1", "uncordoned");
 }

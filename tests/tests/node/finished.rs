@@ -1,9 +1,9 @@
 //! Finished pods cost the agent almost no memory, and their logs stay readable.
 
-use tests::cluster::text;
+use tests::cluster::string_at;
 use tests::{Cluster, can_run, kernel, wait_for};
 
-use super::{LIMIT, TOOLS};
+use super::{TIMEOUT, TOOLS};
 
 /// Enough pods to fill the ledger's page cache and to use every pod address once. Neither cost grows any further.
 const WARM_UP_PODS: u64 = 260;
@@ -16,7 +16,7 @@ fn run_job(cluster: &Cluster, name: &str, completions: u64) {
          template: {{metadata: {{labels: {{app: {name}}}}}, spec: {{restartPolicy: Never, \
          containers: [{{name: main, image: 'hello:1', command: [echo, done]}}]}}}}}}}}\n"
     ));
-    wait_for("the Job's completion", 5 * LIMIT, || {
+    wait_for("the Job's completion", 5 * TIMEOUT, || {
         (cluster.get(&format!("job/{name}"))["status"]["succeeded"] == completions).then_some(())
     });
 }
@@ -47,16 +47,16 @@ fn a_finished_pod_costs_the_agent_at_most_5_kib_and_keeps_its_logs() {
     );
 
     let pod = cluster.list("pods", "app=warm-up").remove(0);
-    let name = text(&pod, "/metadata/name");
-    assert_eq!(cluster.ok(&["logs", &name]), "done\n");
+    let name = string_at(&pod, "/metadata/name");
+    assert_eq!(cluster.ctl_ok(&["logs", &name]), "done\n");
     cluster.kill("node-1");
     cluster.bring_up();
-    wait_for("the logs after the agent's restart", LIMIT, || {
+    wait_for("the logs after the agent's restart", TIMEOUT, || {
         (cluster.ctl(&["logs", "-f", &name]).stdout == "done\n").then_some(())
     });
     assert_eq!(cluster.get(&format!("pod/{name}"))["status"], pod["status"]);
-    cluster.ok(&["delete", "job/warm-up"]);
-    wait_for("the deletion of the Job's pods", LIMIT, || {
+    cluster.ctl_ok(&["delete", "job/warm-up"]);
+    wait_for("the deletion of the Job's pods", TIMEOUT, || {
         cluster.list("pods", "app=warm-up").is_empty().then_some(())
     });
 }

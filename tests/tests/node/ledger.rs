@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-use tests::cluster::text;
+use tests::cluster::string_at;
 use tests::{Cluster, can_run, wait_for};
 
-use super::{LIMIT, TOOLS, data_dir, pod, wait_for_field};
+use super::{TIMEOUT, TOOLS, data_dir, pod, wait_for_field};
 
 const CLAIM: &str = "{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: data}, \
                      spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Mi}}}}\n";
@@ -69,7 +69,7 @@ fn a_damaged_ledger_is_rebuilt_without_restarting_or_repeating_any_container() {
         ]
         .concat(),
     );
-    let web = cluster.ready("web");
+    let web = cluster.wait_ready("web");
     cluster.apply(&pod(
         "once",
         &format!("{VOLUME} restartPolicy: Never,"),
@@ -77,7 +77,7 @@ fn a_damaged_ledger_is_rebuilt_without_restarting_or_repeating_any_container() {
         "echo once | tee -a /data/runs",
     ));
     wait_for_field(&cluster, "pod/once", "/status/phase", "Succeeded");
-    let processes = cluster.first_processes(&web);
+    let processes = cluster.container_pids(&web);
     let ledger = data_dir(&cluster).join("ledger.redb");
     let mut pods = vec!["web"];
 
@@ -90,31 +90,31 @@ fn a_damaged_ledger_is_rebuilt_without_restarting_or_repeating_any_container() {
         }
         cluster.bring_up();
         cluster.apply(&pod(damage, "", "", "exec sleep 600"));
-        cluster.ready(damage);
+        cluster.wait_ready(damage);
         pods.push(damage);
         let set_aside = fs::remove_file(ledger.with_extension("redb.damaged")).is_ok();
         assert_eq!(set_aside, damage != "removed", "{damage}");
-        assert_eq!(cluster.first_processes(&web), processes, "{damage}");
-        assert_eq!(cluster.ok(&["logs", "once"]), "once\n", "{damage}");
+        assert_eq!(cluster.container_pids(&web), processes, "{damage}");
+        assert_eq!(cluster.ctl_ok(&["logs", "once"]), "once\n", "{damage}");
     }
 
-    let runs = cluster.ok(&["exec", "web", "--", "sort", "/data/runs"]);
+    let runs = cluster.ctl_ok(&["exec", "web", "--", "sort", "/data/runs"]);
     assert_eq!(runs, "init\nonce\nweb\n");
     assert_eq!(
-        text(&cluster.ready("web"), "/status/podIP"),
-        text(&web, "/status/podIP")
+        string_at(&cluster.wait_ready("web"), "/status/podIP"),
+        string_at(&web, "/status/podIP")
     );
     let addresses = pods
         .iter()
-        .map(|name| text(&cluster.ready(name), "/status/podIP"));
+        .map(|name| string_at(&cluster.wait_ready(name), "/status/podIP"));
     let ids = pods
         .iter()
-        .map(|name| cluster.ok(&["exec", name, "--", "cat", "/proc/self/uid_map"]));
+        .map(|name| cluster.ctl_ok(&["exec", name, "--", "cat", "/proc/self/uid_map"]));
     assert_eq!(addresses.collect::<BTreeSet<_>>().len(), pods.len());
     assert_eq!(ids.collect::<BTreeSet<_>>().len(), pods.len());
-    wait_for("the event of the node", LIMIT, || {
+    wait_for("the event of the node", TIMEOUT, || {
         cluster
-            .ok(&["describe", "node/node-1"])
+            .ctl_ok(&["describe", "node/node-1"])
             .contains("LedgerRebuilt")
             .then_some(())
     });
@@ -130,8 +130,8 @@ fn a_reboot_with_a_damaged_ledger_keeps_empty_dirs_and_restart_counts() {
     }
     let cluster = Cluster::up(1, 1);
     cluster.apply(&pod("web", "volumes: [{name: data}],", MOUNT, "exec sleep 600"));
-    cluster.ready("web");
-    cluster.ok(&["exec", "web", "--", "sh", "-c", "echo kept >/data/file"]);
+    cluster.wait_ready("web");
+    cluster.ctl_ok(&["exec", "web", "--", "sh", "-c", "echo kept >/data/file"]);
     cluster.kill_node("node-1");
     let [run, ..] = tests::leaks::directories(&cluster.name);
     fs::remove_dir_all(Path::new(&run).join("node-1/pods")).expect("the volatile files");
@@ -143,9 +143,12 @@ fn a_reboot_with_a_damaged_ledger_keeps_empty_dirs_and_restart_counts() {
         "/status/containerStatuses/0/containerID",
         &format!(
             "bulkhead://{}/main-1",
-            text(&cluster.get("pod/web"), "/metadata/uid")
+            string_at(&cluster.get("pod/web"), "/metadata/uid")
         ),
     );
-    cluster.ready("web");
-    assert_eq!(cluster.ok(&["exec", "web", "--", "cat", "/data/file"]), "kept\n");
+    cluster.wait_ready("web");
+    assert_eq!(
+        cluster.ctl_ok(&["exec", "web", "--", "cat", "/data/file"]),
+        "kept\n"
+    );
 }

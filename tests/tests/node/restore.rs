@@ -3,10 +3,10 @@
 use std::path::Path;
 use std::process::Command;
 
-use tests::tools::succeeded;
+use tests::tools::run_checked;
 use tests::{Cluster, can_run, wait_for};
 
-use super::{LIMIT, TOOLS, data_dir};
+use super::{TIMEOUT, TOOLS, data_dir};
 
 const SET: &str = "
 apiVersion: apps/v1
@@ -29,7 +29,7 @@ spec:
 /// Copies the ledger and the volumes, as if the machine kept its disk.
 fn copy_disk(from: &Path, to: &Path) {
     let files = ["ledger.redb", "volumes"].map(|name| from.join(name));
-    succeeded(Command::new("cp").arg("-a").args(files).arg(to));
+    run_checked(Command::new("cp").arg("-a").args(files).arg(to));
 }
 
 #[test]
@@ -44,10 +44,10 @@ fn a_claim_provisioned_after_the_backup_finds_its_data_after_the_restore() {
     let [file, key] = ["backup", "key"].map(|name| kept.path().join(name).display().to_string());
     let old = Cluster::up(1, 1);
     old.apply(SET);
-    old.ok(&["cluster", "backup", &file, "--new-key-file", &key]);
-    old.ok(&["scale", "sts/db", "--replicas", "1"]);
-    old.all_ready("app=db", 1, LIMIT);
-    old.ok(&["exec", "db-0", "--", "sh", "-c", "echo precious >/data/rows"]);
+    old.ctl_ok(&["cluster", "backup", &file, "--new-key-file", &key]);
+    old.ctl_ok(&["scale", "sts/db", "--replicas", "1"]);
+    old.wait_all_ready("app=db", 1, TIMEOUT);
+    old.ctl_ok(&["exec", "db-0", "--", "sh", "-c", "echo precious >/data/rows"]);
     old.stop("node-1");
     copy_disk(&data_dir(&old), kept.path());
     drop(old);
@@ -55,15 +55,18 @@ fn a_claim_provisioned_after_the_backup_finds_its_data_after_the_restore() {
     let new = Cluster::up(1, 1);
     new.stop("node-1");
     copy_disk(kept.path(), &data_dir(&new));
-    new.ok(&["cluster", "restore", &file, "--key-file", &key]);
+    new.ctl_ok(&["cluster", "restore", &file, "--key-file", &key]);
     new.bring_up();
-    wait_for("the node to report the volume", LIMIT, || {
+    wait_for("the node to report the volume", TIMEOUT, || {
         new.ctl(&["why", "node/node-1"])
             .stdout
             .contains("default/data-db-0")
             .then_some(())
     });
-    new.ok(&["scale", "sts/db", "--replicas", "1"]);
-    new.all_ready("app=db", 1, LIMIT);
-    assert_eq!(new.ok(&["exec", "db-0", "--", "cat", "/data/rows"]), "precious\n");
+    new.ctl_ok(&["scale", "sts/db", "--replicas", "1"]);
+    new.wait_all_ready("app=db", 1, TIMEOUT);
+    assert_eq!(
+        new.ctl_ok(&["exec", "db-0", "--", "cat", "/data/rows"]),
+        "precious\n"
+    );
 }

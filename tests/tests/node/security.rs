@@ -4,13 +4,13 @@ use std::path::Path;
 
 use tests::{Cluster, can_run, wait_for};
 
-use super::{LIMIT, TOOLS, pod};
+use super::{TIMEOUT, TOOLS, pod};
 
 const SLEEP: &str = "exec sleep 600";
 
 /// Applies a manifest and returns the warnings.
 fn apply(cluster: &Cluster, manifest: &str) -> String {
-    let file = cluster.manifest("pod.yaml", manifest).display().to_string();
+    let file = cluster.write_file("pod.yaml", manifest).display().to_string();
     let output = cluster.ctl(&["apply", "-f", &file]);
     assert_eq!(output.code, 0, "{output:?}");
     output.stderr
@@ -20,8 +20,8 @@ fn capabilities_without_effect_are_reported(cluster: &Cluster) {
     let context =
         "securityContext: {capabilities: {add: [SYS_NICE, IPC_LOCK, SYS_RESOURCE, MKNOD, NET_ADMIN]}},";
     let warnings = apply(cluster, &pod("eager", "", context, SLEEP));
-    cluster.ready("eager");
-    let inspected = cluster.ok(&["inspect", "eager"]);
+    cluster.wait_ready("eager");
+    let inspected = cluster.ctl_ok(&["inspect", "eager"]);
     for name in ["SYS_NICE", "IPC_LOCK", "SYS_RESOURCE", "MKNOD"] {
         assert!(warnings.contains(&format!("{name} has no effect")), "{warnings}");
         let rows: Vec<&str> = inspected.lines().filter(|line| line.contains(name)).collect();
@@ -34,7 +34,7 @@ fn capabilities_without_effect_are_reported(cluster: &Cluster) {
     if u64::from_str_radix(status["CapEff"].trim(), 16).expect("CapEff") & (1 << 24) != 0 {
         let script = "ulimit -l && busybox renice -n -5 -p 1";
         assert_eq!(
-            cluster.ok(&["exec", "eager", "--", "sh", "-c", script]),
+            cluster.ctl_ok(&["exec", "eager", "--", "sh", "-c", script]),
             "unlimited\n"
         );
     }
@@ -46,8 +46,8 @@ fn selinux_options_do_not_block_a_node_without_selinux(cluster: &Cluster) {
     }
     let context = "securityContext: {seLinuxOptions: {level: 's0:c1,c2'}},";
     apply(cluster, &pod("labelled", context, "", SLEEP));
-    let isolated = wait_for("the Isolated condition", LIMIT, || {
-        let pod = cluster.ready("labelled");
+    let isolated = wait_for("the Isolated condition", TIMEOUT, || {
+        let pod = cluster.wait_ready("labelled");
         let mut conditions = pod["status"]["conditions"].as_array()?.iter();
         conditions
             .find(|condition| condition["type"] == "Isolated")
@@ -68,11 +68,11 @@ fn unusual_manifests_run(cluster: &Cluster) {
     let manifest = pod("unusual", spec, container, SLEEP);
     let warnings = apply(cluster, &manifest);
     assert!(warnings.contains("runs without a user namespace"), "{warnings}");
-    cluster.ready("unusual");
+    cluster.wait_ready("unusual");
     apply(cluster, &manifest);
     let script = "touch /relative/file && ls /a:b /p >/dev/null && id -u";
     assert_eq!(
-        cluster.ok(&["exec", "unusual", "--", "sh", "-c", script]),
+        cluster.ctl_ok(&["exec", "unusual", "--", "sh", "-c", script]),
         "1000680000\n"
     );
 

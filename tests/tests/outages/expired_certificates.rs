@@ -4,7 +4,7 @@ use std::fs;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rcgen::{CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair};
-use tests::cluster::text;
+use tests::cluster::string_at;
 use tests::{Cluster, can_run, wait_for};
 
 use super::{MINUTE, config_file, expect_new_session, read_json};
@@ -56,7 +56,7 @@ fn a_node_returns_with_a_certificate_that_expired_within_the_window() {
         });
     }
     wait_for("the expiry time in the node's status", MINUTE, || {
-        let expires = text(&cluster.get("node/node-1"), "/status/nodeInfo/certificateExpires");
+        let expires = string_at(&cluster.get("node/node-1"), "/status/nodeInfo/certificateExpires");
         (!expires.is_empty()).then_some(())
     });
 }

@@ -43,7 +43,7 @@ impl Stage {
 }
 
 /// Holds one idle connection until the controller closes it.
-async fn hold(
+async fn hold_idle_connection(
     address: SocketAddr,
     stage: Stage,
     tls: Arc<ClientConfig>,
@@ -70,7 +70,7 @@ async fn hold(
 }
 
 /// Starts the flood and returns once each of its connections was opened. It lasts until the runtime is dropped.
-fn flood(access: &Access, targets: &[(SocketAddr, Stage)]) -> tokio::runtime::Runtime {
+fn start_flood(access: &Access, targets: &[(SocketAddr, Stage)]) -> tokio::runtime::Runtime {
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     let runtime = runtime.worker_threads(1).enable_all().build().expect("a runtime");
     let tls = Arc::new(rpc::tls::client_config(&access.ca, None).expect("a TLS configuration"));
@@ -86,7 +86,7 @@ fn flood(access: &Access, targets: &[(SocketAddr, Stage)]) -> tokio::runtime::Ru
                         }
                     };
                     // An error is expected when the controller closes an open connection.
-                    let held = hold(address, stage, tls.clone(), count).await;
+                    let held = hold_idle_connection(address, stage, tls.clone(), count).await;
                     if let (Err(cause), Some(_)) = (held, &first) {
                         eprintln!("cannot connect to {address}: {cause}");
                     }
@@ -135,7 +135,7 @@ fn idle_connections_lock_out_no_client_agent_or_member() {
         limit.stderr
     );
     let cluster = Cluster::up_with(3, 1, &[]);
-    let (access, controller) = (Access::of(&cluster), cluster.process("controller-1"));
+    let (access, controller) = (Access::for_admin(&cluster), cluster.process("controller-1"));
     let cap = MemoryCap::new(controller.pid, MEMORY_MIB_MAX);
     let api: SocketAddr = access.endpoints[0].parse().expect("an address");
     let [kubernetes, peers] = [api.port() - 1000, api.port() + 1].map(|port| SocketAddr::new(api.ip(), port));
@@ -150,7 +150,7 @@ fn idle_connections_lock_out_no_client_agent_or_member() {
         (peers, Stage::Connected),
         (metrics, Stage::Connected),
     ];
-    let _flood = flood(&access, &targets);
+    let _flood = start_flood(&access, &targets);
 
     let admin =
         rpc::tls::client_config(&access.ca, Some((access.cert.as_str(), access.key.as_str()))).expect("TLS");
@@ -160,9 +160,9 @@ fn idle_connections_lock_out_no_client_agent_or_member() {
         assert_eq!(&response.expect("a request of kubectl"), b"HTTP/1.1 200");
     }
     // A join connects without a certificate, and only to the flooded controller.
-    let joined = cluster.join("late", cluster.ok(&["token", "create"]).trim());
+    let joined = cluster.join("late", cluster.ctl_ok(&["token", "create"]).trim());
     assert_eq!(joined.code, 0, "{}", joined.stderr);
-    cluster.ok(&["delete", "node/late"]);
+    cluster.ctl_ok(&["delete", "node/late"]);
 
     cluster.stop("node-1");
     let path = super::config_file(&cluster.process("node-1"), "node.json");
@@ -187,5 +187,8 @@ fn idle_connections_lock_out_no_client_agent_or_member() {
         (reachable.count() == 3).then_some(())
     });
     cluster.apply("apiVersion: v1\nkind: ConfigMap\nmetadata: {name: during-the-flood}\n");
-    assert!(cap.process_runs(), "the controller exceeded {MEMORY_MIB_MAX} MiB");
+    assert!(
+        cap.is_process_running(),
+        "the controller exceeded {MEMORY_MIB_MAX} MiB"
+    );
 }

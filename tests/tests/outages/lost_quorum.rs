@@ -21,7 +21,7 @@ fn config_map(name: &str) -> String {
 }
 
 /// Runs a subcommand of `bulkhead-controller` on the directories of a controller.
-fn offline(controller: &Process, words: &[&str]) -> Output {
+fn run_offline(controller: &Process, words: &[&str]) -> Output {
     let mut command = Command::new(&controller.command[0]);
     command.args(words);
     for name in ["--data-dir", "--config-dir"] {
@@ -31,23 +31,23 @@ fn offline(controller: &Process, words: &[&str]) -> Output {
 }
 
 #[track_caller]
-fn succeeds(output: Output) -> String {
+fn assert_success(output: Output) -> String {
     assert_eq!(output.code, 0, "{}{}", output.stdout, output.stderr);
     output.stdout
 }
 
 #[track_caller]
-fn fails_with(output: &Output, text: &str) {
+fn assert_fails_with(output: &Output, text: &str) {
     assert!(output.code == 1 && output.stderr.contains(text), "{output:?}");
 }
 
 /// A controller that the test started, because `ctl dev up` would start all of them. Dropping it kills the process.
-struct Started {
+struct ControllerProcess {
     child: Child,
     log: PathBuf,
 }
 
-impl Started {
+impl ControllerProcess {
     fn new(cluster: &Cluster, controller: &Process) -> Self {
         let log = cluster.directory().join(format!("{}.log", controller.name));
         let mut command = Command::new(&controller.command[0]);
@@ -58,7 +58,7 @@ impl Started {
     }
 
     #[track_caller]
-    fn exits_as_superseded(&mut self) {
+    fn assert_exits_as_superseded(&mut self) {
         let status = wait_for("the old member to exit", MINUTE, || {
             self.child.try_wait().expect("its status")
         });
@@ -70,7 +70,7 @@ impl Started {
     }
 }
 
-impl Drop for Started {
+impl Drop for ControllerProcess {
     fn drop(&mut self) {
         self.child
             .kill()
@@ -92,20 +92,20 @@ fn member_file(controller: &Process) -> PathBuf {
 
 /// Kills the controllers and checks that a recovery is refused while any of them runs.
 fn lose_quorum(cluster: &Cluster, survivor: &Process) {
-    let recover = || offline(survivor, &["recover", "--force-new-cluster"]);
-    fails_with(&recover(), "in use by another process");
+    let recover = || run_offline(survivor, &["recover", "--force-new-cluster"]);
+    assert_fails_with(&recover(), "in use by another process");
     cluster.kill("controller-3");
     // Only the first two controllers have this write. The survivor may not have learned that it is committed.
     cluster.apply(&config_map("last-write"));
     cluster.kill("controller-1");
-    fails_with(&recover(), "are running (controller-2)");
+    assert_fails_with(&recover(), "are running (controller-2)");
     cluster.kill("controller-2");
 }
 
 #[test]
-fn a_recovered_survivor_keeps_its_nodes_and_the_old_members_get_none() {
+fn recovered_member_keeps_its_nodes_and_old_members_are_shut_out() {
     if !can_run(
-        "a_recovered_survivor_keeps_its_nodes_and_the_old_members_get_none",
+        "recovered_member_keeps_its_nodes_and_old_members_are_shut_out",
         &["ip", "nft"],
     ) {
         return;
@@ -113,25 +113,27 @@ fn a_recovered_survivor_keeps_its_nodes_and_the_old_members_get_none() {
     let cluster = Cluster::up(3, 1);
     let [survivor, second, third] = [1, 2, 3].map(|number| cluster.process(&format!("controller-{number}")));
     cluster.apply(OBJECTS);
-    let containers = cluster.first_processes(&cluster.ready("web"));
+    let containers = cluster.container_pids(&cluster.wait_ready("web"));
     lose_quorum(&cluster, &survivor);
 
     let before = read_json(&member_file(&survivor));
-    assert!(succeeds(offline(&survivor, &["recover"])).contains("nothing was changed"));
+    assert!(assert_success(run_offline(&survivor, &["recover"])).contains("nothing was changed"));
     assert_eq!(read_json(&member_file(&survivor)), before);
-    succeeds(offline(&survivor, &["recover", "--force-new-cluster"]));
+    assert_success(run_offline(&survivor, &["recover", "--force-new-cluster"]));
     // The state after a crash just before the last step.
     let mut interrupted = read_json(&member_file(&survivor));
     interrupted["standing"] = "Recovering".into();
     fs::write(member_file(&survivor), interrupted.to_string()).expect("member.json");
-    fails_with(&offline(&survivor, &["run"]), "was interrupted");
-    succeeds(offline(&survivor, &["recover", "--force-new-cluster"]));
+    assert_fails_with(&run_offline(&survivor, &["run"]), "was interrupted");
+    assert_success(run_offline(&survivor, &["recover", "--force-new-cluster"]));
 
     let mut running = None;
-    expect_new_session(&cluster, || running = Some(Started::new(&cluster, &survivor)));
-    cluster.ok(&["get", "configmap/last-write"]);
+    expect_new_session(&cluster, || {
+        running = Some(ControllerProcess::new(&cluster, &survivor))
+    });
+    cluster.ctl_ok(&["get", "configmap/last-write"]);
     cluster.apply(&OBJECTS.replace("web", "new"));
-    cluster.ready("new");
+    cluster.wait_ready("new");
 
     // The old members return while the survivor is down, one of them at the address that the agent knows. They have a quorum.
     drop(running);
@@ -139,7 +141,10 @@ fn a_recovered_survivor_keeps_its_nodes_and_the_old_members_get_none() {
     let mut moved = original.clone();
     moved["address"] = before["address"].clone();
     fs::write(member_file(&second), moved.to_string()).expect("member.json");
-    let (old_second, mut old_third) = (Started::new(&cluster, &second), Started::new(&cluster, &third));
+    let (old_second, mut old_third) = (
+        ControllerProcess::new(&cluster, &second),
+        ControllerProcess::new(&cluster, &third),
+    );
     wait_for("the old members to refuse the agent", MINUTE, || {
         (count_in_agent_log(&cluster, "the agent knows revision") > 0).then_some(())
     });
@@ -147,24 +152,24 @@ fn a_recovered_survivor_keeps_its_nodes_and_the_old_members_get_none() {
     fs::write(member_file(&second), original.to_string()).expect("member.json");
 
     // Once an old member reaches the survivor, it stops permanently.
-    let _survivor = Started::new(&cluster, &survivor);
-    old_third.exits_as_superseded();
-    fails_with(&offline(&third, &["run"]), "was recovered without");
-    fails_with(
-        &offline(&second, &["recover", "--force-new-cluster"]),
+    let _survivor = ControllerProcess::new(&cluster, &survivor);
+    old_third.assert_exits_as_superseded();
+    assert_fails_with(&run_offline(&third, &["run"]), "was recovered without");
+    assert_fails_with(
+        &run_offline(&second, &["recover", "--force-new-cluster"]),
         "was recovered without",
     );
 
     for name in ["--data-dir", "--config-dir"] {
         fs::remove_dir_all(flag(&second, name)).expect("the old directory");
     }
-    let token = cluster.ok(&["token", "create", "--role", "member"]);
+    let token = cluster.ctl_ok(&["token", "create", "--role", "member"]);
     let server = before["address"].as_str().expect("an address");
     let join = format!(
         "join --name controller-2 --address 10.89.0.1 --port 7543 --peer-port 7544 --server {server} --token {token}"
     );
-    succeeds(offline(&second, &join.split_whitespace().collect::<Vec<_>>()));
-    let _joined = Started::new(&cluster, &second);
+    assert_success(run_offline(&second, &join.split_whitespace().collect::<Vec<_>>()));
+    let _joined = ControllerProcess::new(&cluster, &second);
     wait_for("the new member to vote", MINUTE, || {
         cluster
             .ctl(&["cluster", "members"])
@@ -172,7 +177,7 @@ fn a_recovered_survivor_keeps_its_nodes_and_the_old_members_get_none() {
             .contains("follower")
             .then_some(())
     });
-    assert_eq!(cluster.first_processes(&cluster.ready("web")), containers);
+    assert_eq!(cluster.container_pids(&cluster.wait_ready("web")), containers);
 }
 
 #[test]
@@ -188,12 +193,12 @@ fn an_offline_backup_has_every_acknowledged_write_and_can_be_restored() {
     let old = Cluster::up_with(3, 1, &[]);
     let survivor = old.process("controller-1");
     lose_quorum(&old, &survivor);
-    succeeds(offline(&survivor, &["backup", &file, "--new-key-file", &key]));
-    fails_with(
-        &offline(&survivor, &["backup", &file, "--key-file", &key]),
+    assert_success(run_offline(&survivor, &["backup", &file, "--new-key-file", &key]));
+    assert_fails_with(
+        &run_offline(&survivor, &["backup", &file, "--key-file", &key]),
         "exists",
     );
-    let verified = old.ok(&["cluster", "verify", &file, "--key-file", &key]);
+    let verified = old.ctl_ok(&["cluster", "verify", &file, "--key-file", &key]);
     assert!(
         verified.contains(&format!("Schema level: {}", proto::SCHEMA_LEVEL)),
         "{verified}"
@@ -201,6 +206,6 @@ fn an_offline_backup_has_every_acknowledged_write_and_can_be_restored() {
     drop(old);
 
     let new = Cluster::up_with(1, 1, &[]);
-    new.ok(&["cluster", "restore", &file, "--key-file", &key]);
-    new.ok(&["get", "configmap/last-write"]);
+    new.ctl_ok(&["cluster", "restore", &file, "--key-file", &key]);
+    new.ctl_ok(&["get", "configmap/last-write"]);
 }

@@ -2,10 +2,10 @@
 
 use std::process::Command;
 
-use tests::cluster::{run, text};
+use tests::cluster::{run, string_at};
 use tests::{Cluster, machine, wait_for};
 
-use super::{Ctl, MINUTE, agent_level, containers, released};
+use super::{Ctl, MINUTE, agent_level, pids_by_pod, released_binaries};
 
 /// The first schema level that has every kind in [`APPLICATION`].
 const APPLICATION_LEVEL: u64 = 11;
@@ -93,17 +93,21 @@ fn assert_serves(cluster: &Cluster) {
         panic!("the Job must have exactly one pod");
     };
     wait_for("the log of the finished pod", MINUTE, || {
-        (cluster.ctl(&["logs", &text(finished, "/metadata/name")]).stdout == "finished\n").then_some(())
+        (cluster
+            .ctl(&["logs", &string_at(finished, "/metadata/name")])
+            .stdout
+            == "finished\n")
+            .then_some(())
     });
 }
 
 #[test]
 fn volumes_services_dns_and_ingress_survive_an_upgrade() {
     let test = "volumes_services_dns_and_ingress_survive_an_upgrade";
-    let Some(released) = released(test) else {
+    let Some(released) = released_binaries(test) else {
         return;
     };
-    let cluster = Cluster::up_of(&released, 1, 2, &[]);
+    let cluster = Cluster::up_from(&released, 1, 2, &[]);
     if agent_level(&cluster, "node-1") < APPLICATION_LEVEL {
         machine::skip(test, "this release has no volumes, Services or Ingresses");
         return;
@@ -114,7 +118,7 @@ fn volumes_services_dns_and_ingress_survive_an_upgrade() {
     };
     cluster.import_hello();
     old.apply(APPLICATION);
-    cluster.all_ready("kept=yes", 2, MINUTE);
+    cluster.wait_all_ready("kept=yes", 2, MINUTE);
     old.ok(&["wait", "job/done", "--for=condition=Complete", "--timeout=60s"]);
     old.ok(&[
         "exec",
@@ -125,13 +129,13 @@ fn volumes_services_dns_and_ingress_survive_an_upgrade() {
         "echo stored > /data/index.html",
     ]);
     assert_serves(&cluster);
-    let before = containers(&cluster);
+    let before = pids_by_pod(&cluster);
 
     for process in ["node-2", "controller-1", "node-1"] {
         cluster.upgrade(process, &machine::binaries());
         assert_serves(&cluster);
         assert_eq!(
-            containers(&cluster),
+            pids_by_pod(&cluster),
             before,
             "the upgrade of {process} restarted containers"
         );
@@ -145,7 +149,7 @@ fn volumes_services_dns_and_ingress_survive_an_upgrade() {
     // A scheduled backup keeps working before its `ctl` is upgraded.
     wait_for("the newest schema level", MINUTE, || {
         let newest = cluster
-            .manifest("newest.yaml", super::NEWEST)
+            .write_file("newest.yaml", super::NEWEST_LEVEL_OBJECT)
             .display()
             .to_string();
         (cluster.ctl(&["apply", "-f", &newest]).code == 0).then_some(())
@@ -157,10 +161,10 @@ fn volumes_services_dns_and_ingress_survive_an_upgrade() {
         "--new-key-file",
         "backup.key",
     ]);
-    cluster.ok(&["cluster", "verify", "upgraded.backup", "--key-file", "backup.key"]);
+    cluster.ctl_ok(&["cluster", "verify", "upgraded.backup", "--key-file", "backup.key"]);
 
     // A new pod finds the volume and the image that the release stored.
-    cluster.ok(&["delete", "pod/store-0"]);
-    cluster.all_ready("kept=yes", 2, MINUTE);
+    cluster.ctl_ok(&["delete", "pod/store-0"]);
+    cluster.wait_all_ready("kept=yes", 2, MINUTE);
     assert_serves(&cluster);
 }

@@ -12,12 +12,12 @@ use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls_pki_types::PrivatePkcs8KeyDer;
 
-use super::ranked::{Edit, Ranked};
+use super::ranked::{IngressEdit, RankedMap};
 use super::table::Table;
 use crate::references::secret_key;
 
 /// The name in the default certificate. Browsers show it in their warning.
-const NOBODY: &str = "no-certificate.invalid";
+const DEFAULT_CERTIFICATE_NAME: &str = "no-certificate.invalid";
 
 static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| Arc::new(ring::default_provider()));
 
@@ -25,7 +25,7 @@ static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| Arc::new(ring:
 #[derive(Clone, Debug, Default)]
 pub(super) struct Certificates {
     /// NAMESPACE/NAME of the Secrets for each host or wildcard. The empty host stands for all other hosts.
-    hosts: Ranked<Arc<str>>,
+    hosts: RankedMap<Arc<str>>,
     /// By NAMESPACE/NAME.
     secrets: OrdMap<String, Arc<KeyPair>>,
 }
@@ -39,7 +39,7 @@ struct KeyPair {
 
 impl Certificates {
     /// Adds or removes the hosts of an Ingress.
-    pub(super) fn edit(&mut self, edit: &mut Edit, ingress: &Ingress) {
+    pub(super) fn edit(&mut self, edit: &mut IngressEdit, ingress: &Ingress) {
         let namespace = ingress.metadata.as_ref().map_or("", |meta| &meta.namespace);
         for (name, hosts) in ingress.spec.iter().flat_map(certificates) {
             let secret: Arc<str> = format!("{namespace}/{name}").into();
@@ -52,7 +52,7 @@ impl Certificates {
 
     /// Forgets all hosts and keeps the Secrets.
     pub(super) fn clear_hosts(&mut self) {
-        self.hosts = Ranked::default();
+        self.hosts = RankedMap::default();
     }
 
     pub(super) fn insert_secret(&mut self, secret: Secret) {
@@ -94,31 +94,40 @@ impl KeyPair {
 
 /// Selects the certificate by SNI.
 #[derive(Debug)]
-struct Chooser {
+struct SniResolver {
     table: Arc<ArcSwap<Table>>,
-    none: Arc<CertifiedKey>,
+    default_certificate: Arc<CertifiedKey>,
 }
 
-impl ResolvesServerCert for Chooser {
+impl ResolvesServerCert for SniResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let host = hello.server_name().unwrap_or_default().to_ascii_lowercase();
         let table = self.table.load();
-        Some(table.certificates.find(&host).unwrap_or(&self.none).clone())
+        Some(
+            table
+                .certificates
+                .find(&host)
+                .unwrap_or(&self.default_certificate)
+                .clone(),
+        )
     }
 }
 
 /// Returns the TLS configuration for clients. Each handshake reads the current table.
-pub(super) fn config(table: Arc<ArcSwap<Table>>) -> Result<ServerConfig, String> {
-    let own = rcgen::generate_simple_self_signed([NOBODY.to_owned()]).map_err(|error| error.to_string())?;
+pub(super) fn server_config(table: Arc<ArcSwap<Table>>) -> Result<ServerConfig, String> {
+    let own = rcgen::generate_simple_self_signed([DEFAULT_CERTIFICATE_NAME.to_owned()])
+        .map_err(|error| error.to_string())?;
     let key = PrivatePkcs8KeyDer::from(own.signing_key.serialize_der());
-    let none = CertifiedKey::from_der(vec![own.cert.der().clone()], key.into(), &PROVIDER);
-    let chooser = Chooser {
+    let default_certificate = CertifiedKey::from_der(vec![own.cert.der().clone()], key.into(), &PROVIDER);
+    let resolver = SniResolver {
         table,
-        none: Arc::new(none.map_err(|error| error.to_string())?),
+        default_certificate: Arc::new(default_certificate.map_err(|error| error.to_string())?),
     };
     let config = ServerConfig::builder_with_provider(PROVIDER.clone()).with_safe_default_protocol_versions();
     let config = config.map_err(|error| error.to_string())?;
-    let mut config = config.with_no_client_auth().with_cert_resolver(Arc::new(chooser));
+    let mut config = config
+        .with_no_client_auth()
+        .with_cert_resolver(Arc::new(resolver));
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(config)
 }

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use super::flow::Pulse;
+use super::flow::Activity;
 
 /// Client connections of one node. Each needs about 20 KiB, and up to 64 KiB more for a request head.
 const CONNECTIONS_MAX: usize = 16_384;
@@ -46,12 +46,12 @@ pub(super) struct Connection {
     id: u64,
     evicted: CancellationToken,
     /// When a request last began or ended.
-    pub(super) pulse: Arc<Pulse>,
+    pub(super) activity: Arc<Activity>,
 }
 
 /// A request in progress.
 #[derive(Debug)]
-pub(super) struct Busy {
+pub(super) struct RequestGuard {
     pub(super) connection: Arc<Connection>,
     weight: usize,
 }
@@ -112,7 +112,7 @@ impl Clients {
 
     /// Registers a new connection, and evicts another if a limit requires it. Returns `None` if the new one must be closed.
     pub(super) fn admit(self: &Arc<Self>, address: IpAddr) -> Option<Arc<Connection>> {
-        let source = source_of(address);
+        let source = source_address(address);
         let mut registry = self.lock();
         let own = registry.sources.get(&source);
         let (count, idle) = own.map_or((0, 0), |own| (own.connections.len(), own.idle.len()));
@@ -120,7 +120,7 @@ impl Clients {
             let victim = *own?.idle.values().next()?;
             registry.remove(victim);
         } else if registry.connections.len() >= self.limits.connections {
-            let victim = registry.victim(count, self.limits)?;
+            let victim = registry.select_victim(count, self.limits)?;
             registry.remove(victim);
         }
         let evicted = CancellationToken::new();
@@ -130,7 +130,7 @@ impl Clients {
             source,
             id,
             evicted,
-            pulse: Pulse::new(),
+            activity: Activity::new(),
         }))
     }
 
@@ -149,15 +149,15 @@ impl Clients {
 
 impl Connection {
     /// Registers a request whose head has this size. Returns `None` if the source has too many requests in progress.
-    pub(super) fn begin_request(self: &Arc<Self>, head_bytes: usize) -> Option<Busy> {
+    pub(super) fn begin_request(self: &Arc<Self>, head_bytes: usize) -> Option<RequestGuard> {
         let weight = 1 + head_bytes / HEAD_BYTES_PER_UNIT;
         let mut registry = self.clients.lock();
         if registry.sources.get(&self.source)?.load + weight > self.clients.limits.source {
             return None;
         }
         registry.set_load(self.id, |load| load + weight);
-        self.pulse.beat();
-        Some(Busy {
+        self.activity.touch();
+        Some(RequestGuard {
             connection: self.clone(),
             weight,
         })
@@ -187,20 +187,20 @@ impl Drop for Connection {
     }
 }
 
-impl Drop for Busy {
+impl Drop for RequestGuard {
     fn drop(&mut self) {
         let Self { connection, weight } = &*self;
         connection
             .clients
             .lock()
             .set_load(connection.id, |load| load - weight);
-        connection.pulse.beat();
+        connection.activity.touch();
     }
 }
 
 impl Registry {
     /// Selects the connection that a full proxy evicts for a source that has `count` connections.
-    fn victim(&self, count: usize, limits: Limits) -> Option<u64> {
+    fn select_victim(&self, count: usize, limits: Limits) -> Option<u64> {
         let (size, largest) = self.by_size.last()?;
         let largest = self.sources.get(largest)?;
         let busy = largest.connections.first().filter(|_| *size > count + 1);
@@ -272,7 +272,7 @@ impl Registry {
 }
 
 /// Returns the address that the limits apply to. An IPv6 host can use any address of its /64 (RFC 8981).
-fn source_of(address: IpAddr) -> IpAddr {
+fn source_address(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits((address.to_bits() >> 64) << 64).into(),
         address => address,
@@ -295,14 +295,14 @@ mod tests {
         clients.admit(IpAddr::from([192, 0, 2, source]))
     }
 
-    fn busy(clients: &Arc<Clients>, source: u8) -> Busy {
+    fn start_request(clients: &Arc<Clients>, source: u8) -> RequestGuard {
         connect(clients, source).unwrap().begin_request(0).unwrap()
     }
 
     #[test]
     fn source_at_its_idle_limit_loses_its_longest_idle_connection() {
         let clients = clients();
-        let (other, working) = (connect(&clients, 2).unwrap(), busy(&clients, 1));
+        let (other, working) = (connect(&clients, 2).unwrap(), start_request(&clients, 1));
         let [first, second] = [1, 1].map(|source| connect(&clients, source).unwrap());
         drop(first.begin_request(0));
         let _third = connect(&clients, 1).unwrap();
@@ -313,7 +313,7 @@ mod tests {
     #[test]
     fn source_with_only_busy_connections_is_refused_at_its_limit() {
         let clients = clients();
-        let requests = [1; 4].map(|source| busy(&clients, source));
+        let requests = [1; 4].map(|source| start_request(&clients, source));
         assert!(connect(&clients, 1).is_none());
         assert!(requests[0].connection.begin_request(0).is_none());
         assert!(
@@ -330,7 +330,7 @@ mod tests {
     #[test]
     fn full_proxy_evicts_from_the_largest_source_before_the_handshakes_of_others() {
         let clients = clients();
-        let requests = [1, 1, 1, 1, 2, 2, 2].map(|source| busy(&clients, source));
+        let requests = [1, 1, 1, 1, 2, 2, 2].map(|source| start_request(&clients, source));
         let [first, _second] = [3, 4].map(|source| connect(&clients, source).unwrap());
         assert!(requests[0].connection.evicted.is_cancelled() && !first.evicted.is_cancelled());
     }
@@ -339,14 +339,14 @@ mod tests {
     fn full_proxy_of_small_sources_evicts_only_idle_connections() {
         let clients = clients();
         let idle = connect(&clients, 0).unwrap();
-        let _requests = [1, 2, 3, 4, 5, 6, 7, 8].map(|source| busy(&clients, source));
+        let _requests = [1, 2, 3, 4, 5, 6, 7, 8].map(|source| start_request(&clients, source));
         assert!(idle.evicted.is_cancelled());
         assert!(connect(&clients, 9).is_none());
     }
 
     #[test]
     fn addresses_of_one_ipv6_subnet_are_one_source() {
-        let source = |address: &str| source_of(address.parse().unwrap());
+        let source = |address: &str| source_address(address.parse().unwrap());
         assert_eq!(source("2001:db8::1"), source("2001:db8::ffff:2"));
         assert_ne!(source("2001:db8::1"), source("2001:db8:0:1::1"));
         assert_ne!(source("::ffff:192.0.2.1"), source("::ffff:192.0.2.2"));

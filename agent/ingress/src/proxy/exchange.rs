@@ -14,55 +14,56 @@ use model::kinds::ingress::Redirect;
 use tokio::io::copy_bidirectional;
 
 use super::Server;
-use super::clients::Busy;
-use super::flow::{Felt, Flow, Pulse};
+use super::clients::RequestGuard;
+use super::flow::{Activity, ProxyBody, TrackedStream};
 use super::framing::{frame_request, frame_response, has_unknown_coding};
 use super::headers::{
-    Host, address, count_external_hop, head_bytes, introduce, is_grpc, say, strip, switch, to_https,
+    Host, count_external_hop, head_bytes, is_grpc, redirect_to_https, rewrite_for_backend, set_forwarded,
+    set_upgrade, strip_hop_by_hop, text_response,
 };
 use super::path::has_dot_segment;
-use super::pods::{Failure, Reuse, StreamSlot, Target};
-use super::replay::Replay;
+use super::pods::{Reuse, SendError, StreamSlot, Target};
+use super::replay::ReplayBody;
 use super::routes::Route;
-use super::table::{Choice, Speech, Table};
-use super::visitor::Visitor;
+use super::table::{EndpointSelection, HttpVersion, Table};
+use super::visitor::ClientInfo;
 
 /// Pods that are tried for one request.
-const TRIES_MAX: usize = 3;
+const PODS_TRIED_MAX: usize = 3;
 /// Attempts at one pod. A pod that shuts down a connection can refuse several in a row.
-const ATTEMPTS_EACH_MAX: usize = 3;
+const ATTEMPTS_PER_POD_MAX: usize = 3;
 /// Bytes of a request body that are kept until the response begins, to resend the request after a GOAWAY.
 const REPLAY_BYTES_MAX: usize = 64 << 10;
 /// How long an exchange may be silent before the response begins, unless the Ingress sets a timeout. nginx's default.
-const ANSWER_MAX: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a response, an upgraded connection or a gRPC call may be silent in both directions.
-const SILENCE_MAX: Duration = Duration::from_secs(3_600);
+const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// The bodies of error responses. They reveal no cause; operators find that with `ctl why`.
 const NO_ROUTE: &str = "no Ingress matches this host and path";
-const NO_POD: &str = "no backend is available; try again";
-const UNREADABLE: &str = "the request is malformed";
+const NO_ENDPOINT: &str = "no backend is available; try again";
+const MALFORMED_REQUEST: &str = "the request is malformed";
 const TOO_LARGE: &str = "the request is too large";
-const BROKEN: &str = "the backend sent no valid response";
+const BACKEND_FAILED: &str = "the backend sent no valid response";
 
 impl Server {
     /// Returns the response to a request. An error becomes a response too.
-    pub(super) async fn answer(
+    pub(super) async fn handle_request(
         self: Arc<Self>,
         request: Request<Incoming>,
-        visitor: Visitor,
-    ) -> Response<Flow> {
+        client: ClientInfo,
+    ) -> Response<ProxyBody> {
         let is_head = request.method() == Method::HEAD;
-        let mut response = match visitor.connection.begin_request(head_bytes(&request)) {
-            Some(busy) => self.route(request, visitor, busy).await,
-            None => say(
+        let mut response = match client.connection.begin_request(head_bytes(&request)) {
+            Some(guard) => self.route(request, client, guard).await,
+            None => text_response(
                 StatusCode::TOO_MANY_REQUESTS,
                 "too many requests from this address are in progress",
             ),
         };
         // hyper would send the text of an error over HTTP/2, where clients treat it as a protocol error.
         if is_head && !response.body().is_end_stream() {
-            let length = std::mem::replace(response.body_mut(), Flow::text("")).size_hint();
+            let length = std::mem::replace(response.body_mut(), ProxyBody::text("")).size_hint();
             response
                 .headers_mut()
                 .insert(CONTENT_LENGTH, length.lower().into());
@@ -70,115 +71,124 @@ impl Server {
         response
     }
 
-    async fn route(&self, request: Request<Incoming>, visitor: Visitor, busy: Busy) -> Response<Flow> {
+    async fn route(
+        &self,
+        request: Request<Incoming>,
+        client: ClientInfo,
+        guard: RequestGuard,
+    ) -> Response<ProxyBody> {
         let is_invalid = request.method() == Method::CONNECT || has_dot_segment(request.uri().path());
-        let Some(host) = Host::of(&request).filter(|_| !is_invalid) else {
-            return say(StatusCode::BAD_REQUEST, UNREADABLE);
+        let Some(host) = Host::from_request(&request).filter(|_| !is_invalid) else {
+            return text_response(StatusCode::BAD_REQUEST, MALFORMED_REQUEST);
         };
         if has_unknown_coding(request.headers()) {
-            return say(
+            return text_response(
                 StatusCode::NOT_IMPLEMENTED,
                 "the transfer coding is not supported",
             );
         }
         let table = self.table.load_full();
         let Some(route) = table.routes.find(&host.name, request.uri().path()) else {
-            return say(StatusCode::NOT_FOUND, NO_ROUTE);
+            return text_response(StatusCode::NOT_FOUND, NO_ROUTE);
         };
-        if !visitor.is_secure && is_sent_to_https(&table, route, &host) {
-            return to_https(&host, request.uri());
+        if !client.is_secure && should_redirect_to_https(&table, route, &host) {
+            return redirect_to_https(&host, request.uri());
         }
-        let most = route.wishes.body_bytes_max;
-        if most.is_some_and(|most| request.body().size_hint().lower() > most) {
-            return say(StatusCode::PAYLOAD_TOO_LARGE, TOO_LARGE);
+        let limit = route.annotations.body_bytes_max;
+        if limit.is_some_and(|limit| request.body().size_hint().lower() > limit) {
+            return text_response(StatusCode::PAYLOAD_TOO_LARGE, TOO_LARGE);
         }
-        let turn = self.turn.fetch_add(1, Ordering::Relaxed);
-        let Some(choice) = table.choose(route, visitor.address, turn, TRIES_MAX) else {
+        let turn = self.round_robin.fetch_add(1, Ordering::Relaxed);
+        let Some(selection) = table.select_endpoints(route, client.address, turn, PODS_TRIED_MAX) else {
             tracing::debug!(
                 ingress = &*route.ingress,
                 service = route.service,
                 "the Service has no ready endpoint"
             );
-            return say(StatusCode::SERVICE_UNAVAILABLE, NO_POD);
+            return text_response(StatusCode::SERVICE_UNAVAILABLE, NO_ENDPOINT);
         };
-        self.pass_on(request, &visitor, &host, route, &choice, busy).await
+        self.forward(request, &client, &host, route, &selection, guard)
+            .await
     }
 
-    async fn pass_on(
+    async fn forward(
         &self,
         mut request: Request<Incoming>,
-        visitor: &Visitor,
+        client: &ClientInfo,
         host: &Host,
         route: &Route,
-        choice: &Choice,
-        busy: Busy,
-    ) -> Response<Flow> {
+        selection: &EndpointSelection,
+        guard: RequestGuard,
+    ) -> Response<ProxyBody> {
         let version = request.version();
-        let asked = strip(request.headers_mut());
-        if choice.external_name.is_some() && !count_external_hop(request.headers_mut()) {
-            return say(
+        let upgrade_protocol = strip_hop_by_hop(request.headers_mut());
+        if selection.external_name.is_some() && !count_external_hop(request.headers_mut()) {
+            return text_response(
                 StatusCode::LOOP_DETECTED,
                 "the backend routes back to this Ingress",
             );
         }
         // HTTP/2 has no `Upgrade` (RFC 9113, 8.6).
-        let asked = asked.filter(|_| choice.speech == Speech::Http1 && version == Version::HTTP_11);
-        let switches = asked.as_ref().map(|_| upgrade::on(&mut request));
-        introduce(
+        let upgrade_protocol = upgrade_protocol
+            .filter(|_| selection.http_version == HttpVersion::Http1 && version == Version::HTTP_11);
+        let client_upgrade = upgrade_protocol.as_ref().map(|_| upgrade::on(&mut request));
+        set_forwarded(
             request.headers_mut(),
-            visitor.address,
-            visitor.is_secure,
+            client.address,
+            client.is_secure,
             host,
             request_id(),
         );
-        let rewrite = route.rewritten(request.uri().path());
-        if address(&mut request, choice, host, rewrite.as_deref()).is_err() {
-            return say(StatusCode::BAD_REQUEST, UNREADABLE);
+        let rewrite = route.rewrite_path(request.uri().path());
+        if rewrite_for_backend(&mut request, selection, host, rewrite.as_deref()).is_err() {
+            return text_response(StatusCode::BAD_REQUEST, MALFORMED_REQUEST);
         }
-        if let Some(asked) = asked {
-            switch(request.headers_mut(), asked);
+        if let Some(upgrade_protocol) = upgrade_protocol {
+            set_upgrade(request.headers_mut(), upgrade_protocol);
         }
-        frame_request(&mut request, choice.speech);
-        let own = route.wishes.silence_seconds;
+        frame_request(&mut request, selection.http_version);
+        let own = route.annotations.backend_timeout_seconds;
         let own = own.map(|seconds| Duration::from_secs(seconds.into()));
-        let silence = own.unwrap_or(SILENCE_MAX);
+        let idle_timeout = own.unwrap_or(STREAM_IDLE_TIMEOUT);
         // A gRPC server sends its response head with the first message, and a call carries its own deadline.
-        let head_silence = match choice.speech == Speech::Http2 && is_grpc(request.headers()) {
-            true => silence,
-            false => own.unwrap_or(ANSWER_MAX),
+        let head_timeout = match selection.http_version == HttpVersion::Http2 && is_grpc(request.headers()) {
+            true => idle_timeout,
+            false => own.unwrap_or(RESPONSE_TIMEOUT),
         };
-        let (pulse, busy) = (Pulse::new(), Arc::new(busy));
+        let (activity, guard) = (Activity::new(), Arc::new(guard));
         let (head, body) = request.into_parts();
-        let body = Flow::of(body, version, pulse.clone(), silence);
-        let body = body.at_most(route.wishes.body_bytes_max).with(busy.clone());
-        let recorded_max = match choice.speech {
-            Speech::Http1 => 0,
-            Speech::Http2 => REPLAY_BYTES_MAX,
+        let body = ProxyBody::forwarded(body, version, activity.clone(), idle_timeout);
+        let body = body
+            .with_limit(route.annotations.body_bytes_max)
+            .with_guard(guard.clone());
+        let recorded_max = match selection.http_version {
+            HttpVersion::Http1 => 0,
+            HttpVersion::Http2 => REPLAY_BYTES_MAX,
         };
-        let body = Replay::new(body, recorded_max);
+        let body = ReplayBody::new(body, recorded_max);
         let sent = tokio::select! {
-            sent = self.send(&head, &body, route, choice) => sent,
-            () = pulse.silent(head_silence) => Err(match body.is_waiting() {
+            sent = self.send(&head, &body, route, selection) => sent,
+            () = activity.idle_for(head_timeout) => Err(match body.is_waiting() {
                 true => StatusCode::REQUEST_TIMEOUT,
                 false => StatusCode::GATEWAY_TIMEOUT,
             }),
         };
         let (mut response, slot) = match sent {
             Ok(sent) => sent,
-            Err(status) => return failure(body.fault().unwrap_or(status)),
+            Err(status) => return error_response(body.error_status().unwrap_or(status)),
         };
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-            return switched(response, switches, silence, busy);
+            return complete_upgrade(response, client_upgrade, idle_timeout, guard);
         }
         if has_unknown_coding(response.headers()) {
-            return failure(StatusCode::BAD_GATEWAY);
+            return error_response(StatusCode::BAD_GATEWAY);
         }
-        strip(response.headers_mut());
+        strip_hop_by_hop(response.headers_mut());
         let has_body = frame_response(&mut response, &head.method);
         let version = std::mem::replace(response.version_mut(), Version::HTTP_11);
         response.map(|body| match has_body {
-            true => Flow::of(body, version, pulse, silence).with((busy, slot)),
-            false => Flow::text(""),
+            true => ProxyBody::forwarded(body, version, activity, idle_timeout).with_guard((guard, slot)),
+            false => ProxyBody::text(""),
         })
     }
 
@@ -186,31 +196,35 @@ impl Server {
     async fn send(
         &self,
         head: &Parts,
-        body: &Replay,
+        body: &ReplayBody,
         route: &Route,
-        choice: &Choice,
+        selection: &EndpointSelection,
     ) -> Result<(Response<Incoming>, Option<StreamSlot>), StatusCode> {
-        for pod in &choice.pods {
+        for pod in &selection.pods {
             let target = Target {
                 address: *pod,
-                is_secure: choice.is_secure,
-                name: choice.external_name.clone(),
+                is_secure: selection.is_secure,
+                name: selection.external_name.clone(),
             };
             let mut reuse = Reuse::Pooled;
-            for _ in 0..ATTEMPTS_EACH_MAX {
+            for _ in 0..ATTEMPTS_PER_POD_MAX {
                 let request =
-                    Request::from_parts(head.clone(), body.attempt().ok_or(StatusCode::BAD_GATEWAY)?);
-                match self.pods.send(&target, choice.speech, reuse, request).await {
+                    Request::from_parts(head.clone(), body.next_attempt().ok_or(StatusCode::BAD_GATEWAY)?);
+                match self
+                    .pool
+                    .send(&target, selection.http_version, reuse, request)
+                    .await
+                {
                     Ok(sent) => return Ok(sent),
-                    Err(Failure::Unreachable(cause)) => {
+                    Err(SendError::Unreachable(cause)) => {
                         tracing::debug!(ingress = &*route.ingress, %pod, cause, "cannot connect to a pod");
                         break;
                     }
-                    Err(Failure::Retryable(error)) => {
+                    Err(SendError::Retryable(error)) => {
                         tracing::debug!(ingress = &*route.ingress, %pod, %error, "retrying a request");
                         reuse = Reuse::Never;
                     }
-                    Err(Failure::Sent(error)) => {
+                    Err(SendError::MaybeProcessed(error)) => {
                         tracing::debug!(ingress = &*route.ingress, %pod, %error, "a pod did not respond");
                         return Err(StatusCode::BAD_GATEWAY);
                     }
@@ -222,56 +236,58 @@ impl Server {
 }
 
 /// Returns the response for an exchange that failed with this status.
-fn failure(status: StatusCode) -> Response<Flow> {
+fn error_response(status: StatusCode) -> Response<ProxyBody> {
     let text = match status {
-        StatusCode::BAD_REQUEST => UNREADABLE,
+        StatusCode::BAD_REQUEST => MALFORMED_REQUEST,
         StatusCode::REQUEST_TIMEOUT => "timed out waiting for the request body",
         StatusCode::PAYLOAD_TOO_LARGE => TOO_LARGE,
-        StatusCode::SERVICE_UNAVAILABLE => NO_POD,
+        StatusCode::SERVICE_UNAVAILABLE => NO_ENDPOINT,
         StatusCode::GATEWAY_TIMEOUT => "timed out waiting for the backend",
-        _ => BROKEN,
+        _ => BACKEND_FAILED,
     };
-    say(status, text)
+    text_response(status, text)
 }
 
 /// Returns whether a plain request is redirected. By default that needs a certificate, because an issuer may validate the host over HTTP.
-fn is_sent_to_https(table: &Table, route: &Route, host: &Host) -> bool {
-    match route.wishes.redirect {
+fn should_redirect_to_https(table: &Table, route: &Route, host: &Host) -> bool {
+    match route.annotations.redirect {
         Redirect::Always => true,
         Redirect::Never => false,
-        Redirect::Secured => route.is_secured(&host.name) && table.certificates.find(&host.name).is_some(),
+        Redirect::IfCertificate => {
+            route.has_tls_for(&host.name) && table.certificates.find(&host.name).is_some()
+        }
     }
 }
 
 /// Completes a protocol upgrade, and copies bytes in both directions.
-fn switched(
+fn complete_upgrade(
     mut response: Response<Incoming>,
-    visitor: Option<OnUpgrade>,
-    silence: Duration,
-    busy: Arc<Busy>,
-) -> Response<Flow> {
+    client: Option<OnUpgrade>,
+    idle_timeout: Duration,
+    guard: Arc<RequestGuard>,
+) -> Response<ProxyBody> {
     let pod = upgrade::on(&mut response);
-    let (Some(visitor), Some(spoken)) = (visitor, strip(response.headers_mut())) else {
-        return say(StatusCode::BAD_GATEWAY, BROKEN);
+    let (Some(client), Some(protocol)) = (client, strip_hop_by_hop(response.headers_mut())) else {
+        return text_response(StatusCode::BAD_GATEWAY, BACKEND_FAILED);
     };
     tokio::spawn(async move {
-        let (visitor, pod) = match tokio::try_join!(visitor, pod) {
+        let (client, pod) = match tokio::try_join!(client, pod) {
             Ok(both) => both,
             Err(error) => return tracing::debug!(%error, "a protocol upgrade failed"),
         };
-        let pulse = Pulse::new();
-        let mut visitor = Felt::new(TokioIo::new(visitor), pulse.clone());
+        let activity = Activity::new();
+        let mut client = TrackedStream::new(TokioIo::new(client), activity.clone());
         let mut pod = TokioIo::new(pod);
         tokio::select! {
-            copied = copy_bidirectional(&mut visitor, &mut pod) => if let Err(error) = copied {
+            copied = copy_bidirectional(&mut client, &mut pod) => if let Err(error) = copied {
                 tracing::debug!(%error, "an upgraded connection failed");
             },
-            () = pulse.silent(silence) => {}
-            () = busy.connection.evicted() => {}
+            () = activity.idle_for(idle_timeout) => {}
+            () = guard.connection.evicted() => {}
         }
     });
-    switch(response.headers_mut(), spoken);
-    response.map(|_| Flow::text(""))
+    set_upgrade(response.headers_mut(), protocol);
+    response.map(|_| ProxyBody::text(""))
 }
 
 fn request_id() -> String {

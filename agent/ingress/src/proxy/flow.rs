@@ -17,20 +17,20 @@ use tokio::time::{Instant, Sleep, sleep_until};
 
 /// The time of the last activity.
 #[derive(Debug)]
-pub(super) struct Pulse {
+pub(super) struct Activity {
     since: Instant,
     /// Milliseconds after `since`.
     last: AtomicU64,
     /// When writes began to block, in milliseconds after `since` plus one; 0 if they do not block.
-    stuck: AtomicU64,
+    blocked_since: AtomicU64,
 }
 
-impl Pulse {
+impl Activity {
     pub(super) fn new() -> Arc<Self> {
         Arc::new(Self {
             since: Instant::now(),
             last: AtomicU64::new(0),
-            stuck: AtomicU64::new(0),
+            blocked_since: AtomicU64::new(0),
         })
     }
 
@@ -38,7 +38,7 @@ impl Pulse {
         u64::try_from(self.since.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    pub(super) fn beat(&self) {
+    pub(super) fn touch(&self) {
         self.last.store(self.now(), Ordering::Relaxed);
     }
 
@@ -51,9 +51,9 @@ impl Pulse {
     }
 
     /// Returns after this long without activity.
-    pub(super) async fn silent(&self, most: Duration) {
+    pub(super) async fn idle_for(&self, duration: Duration) {
         loop {
-            let end = self.last() + most;
+            let end = self.last() + duration;
             if end <= Instant::now() {
                 return;
             }
@@ -62,11 +62,11 @@ impl Pulse {
     }
 
     /// Returns when writes have been blocked for this long.
-    pub(super) async fn stuck(&self, most: Duration) {
+    pub(super) async fn write_blocked_for(&self, duration: Duration) {
         loop {
-            let end = match self.stuck.load(Ordering::Relaxed) {
-                0 => Instant::now() + most,
-                since => self.time(since - 1) + most,
+            let end = match self.blocked_since.load(Ordering::Relaxed) {
+                0 => Instant::now() + duration,
+                since => self.time(since - 1) + duration,
             };
             if end <= Instant::now() {
                 return;
@@ -76,27 +76,30 @@ impl Pulse {
     }
 }
 
-/// A stream that records its activity in a [`Pulse`].
-pub(super) struct Felt<T> {
+/// A stream that records its activity in a [`Activity`].
+pub(super) struct TrackedStream<T> {
     inner: T,
-    pulse: Arc<Pulse>,
+    activity: Arc<Activity>,
 }
 
-impl<T> Felt<T> {
-    pub(super) fn new(inner: T, pulse: Arc<Pulse>) -> Self {
-        Self { inner, pulse }
+impl<T> TrackedStream<T> {
+    pub(super) fn new(inner: T, pulse: Arc<Activity>) -> Self {
+        Self {
+            inner,
+            activity: pulse,
+        }
     }
 
-    fn written(&self, poll: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+    fn record_write(&self, poll: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         match &poll {
             Poll::Ready(_) => {
-                self.pulse.beat();
-                self.pulse.stuck.store(0, Ordering::Relaxed);
+                self.activity.touch();
+                self.activity.blocked_since.store(0, Ordering::Relaxed);
             }
             Poll::Pending => {
-                let stuck = &self.pulse.stuck;
+                let stuck = &self.activity.blocked_since;
                 if stuck.load(Ordering::Relaxed) == 0 {
-                    stuck.store(self.pulse.now().saturating_add(1), Ordering::Relaxed);
+                    stuck.store(self.activity.now().saturating_add(1), Ordering::Relaxed);
                 }
             }
         }
@@ -104,7 +107,7 @@ impl<T> Felt<T> {
     }
 }
 
-impl<T: AsyncRead + Unpin> AsyncRead for Felt<T> {
+impl<T: AsyncRead + Unpin> AsyncRead for TrackedStream<T> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -112,20 +115,20 @@ impl<T: AsyncRead + Unpin> AsyncRead for Felt<T> {
     ) -> Poll<io::Result<()>> {
         let read = Pin::new(&mut self.inner).poll_read(context, buffer);
         if read.is_ready() {
-            self.pulse.beat();
+            self.activity.touch();
         }
         read
     }
 }
 
-impl<T: AsyncWrite + Unpin> AsyncWrite for Felt<T> {
+impl<T: AsyncWrite + Unpin> AsyncWrite for TrackedStream<T> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.inner).poll_write(context, bytes);
-        self.written(written)
+        self.record_write(written)
     }
 
     fn poll_write_vectored(
@@ -134,7 +137,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Felt<T> {
         parts: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.inner).poll_write_vectored(context, parts);
-        self.written(written)
+        self.record_write(written)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -152,13 +155,13 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Felt<T> {
 
 /// Why a body was aborted.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Cut {
+pub(super) enum BodyError {
     /// The body exceeds the limit of the Ingress.
     #[error("the body is too large")]
     TooLarge,
     /// The inactivity timeout expired.
     #[error("the idle timeout expired")]
-    Silent,
+    IdleTimeout,
     /// The peer reset an HTTP/2 stream before END_STREAM.
     #[error("the stream was reset before the end of the body")]
     Truncated,
@@ -167,67 +170,72 @@ pub(super) enum Cut {
     Superseded,
     /// The connection failed.
     #[error(transparent)]
-    Broken(#[from] hyper::Error),
+    Connection(#[from] hyper::Error),
 }
 
 /// A forwarded body, or a text that the proxy generates.
-pub(super) struct Flow {
+pub(super) struct ProxyBody {
     source: Source,
     /// Bytes that remain until the size limit.
     left: Option<u64>,
     /// A guard that is dropped with the body.
-    _until_the_end: Option<Box<dyn Send>>,
+    _guard: Option<Box<dyn Send>>,
 }
 
 enum Source {
-    Own(Option<Bytes>),
-    Other(Forwarded),
+    Generated(Option<Bytes>),
+    Forwarded(ForwardedBody),
 }
 
-struct Forwarded {
+struct ForwardedBody {
     body: Incoming,
     version: Version,
     /// Shared by the request and its response: a stream is silent only if no data moves in either direction.
-    pulse: Arc<Pulse>,
-    silence: Duration,
+    activity: Arc<Activity>,
+    idle_timeout: Duration,
     timer: Option<Pin<Box<Sleep>>>,
 }
 
-impl Forwarded {
-    fn poll_frame(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Frame<Bytes>>, Cut>> {
+impl ForwardedBody {
+    fn poll_frame(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Frame<Bytes>>, BodyError>> {
         let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(context) else {
-            let silence = self.silence;
+            let idle_timeout = self.idle_timeout;
             let timer = self
                 .timer
-                .get_or_insert_with(|| Box::pin(tokio::time::sleep(silence)));
+                .get_or_insert_with(|| Box::pin(tokio::time::sleep(idle_timeout)));
             loop {
                 ready!(timer.as_mut().poll(context));
-                let end = self.pulse.last() + silence;
+                let end = self.activity.last() + idle_timeout;
                 if end <= Instant::now() {
-                    return Poll::Ready(Err(Cut::Silent));
+                    return Poll::Ready(Err(BodyError::IdleTimeout));
                 }
                 timer.as_mut().reset(end);
             }
         };
         self.timer = None;
-        self.pulse.beat();
+        self.activity.touch();
         // hyper reports RST_STREAM with NO_ERROR as a regular end. Forwarding that would present a partial body as complete.
         if frame.is_none() && self.version == Version::HTTP_2 && !self.body.is_end_stream() {
-            return Poll::Ready(Err(Cut::Truncated));
+            return Poll::Ready(Err(BodyError::Truncated));
         }
         Poll::Ready(Ok(frame.transpose()?))
     }
 }
 
-impl Flow {
+impl ProxyBody {
     /// Forwards a body that arrives in this HTTP version. It fails after the idle timeout passes without activity.
-    pub(super) fn of(body: Incoming, version: Version, pulse: Arc<Pulse>, silence: Duration) -> Self {
+    pub(super) fn forwarded(
+        body: Incoming,
+        version: Version,
+        pulse: Arc<Activity>,
+        silence: Duration,
+    ) -> Self {
         Self {
-            source: Source::Other(Forwarded {
+            source: Source::Forwarded(ForwardedBody {
                 body,
                 version,
-                pulse,
-                silence,
+                activity: pulse,
+                idle_timeout: silence,
                 timer: None,
             }),
             ..Self::text("")
@@ -236,39 +244,39 @@ impl Flow {
 
     pub(super) fn text(text: &str) -> Self {
         Self {
-            source: Source::Own(
+            source: Source::Generated(
                 Some(Bytes::copy_from_slice(text.as_bytes())).filter(|text| !text.is_empty()),
             ),
             left: None,
-            _until_the_end: None,
+            _guard: None,
         }
     }
 
-    /// Fails with [`Cut::TooLarge`] above this many bytes.
-    pub(super) fn at_most(mut self, bytes: Option<u64>) -> Self {
+    /// Fails with [`BodyError::TooLarge`] above this many bytes.
+    pub(super) fn with_limit(mut self, bytes: Option<u64>) -> Self {
         self.left = bytes;
         self
     }
 
     /// Keeps a value alive until the body is dropped.
-    pub(super) fn with(mut self, value: impl Send + 'static) -> Self {
-        self._until_the_end = Some(Box::new(value));
+    pub(super) fn with_guard(mut self, value: impl Send + 'static) -> Self {
+        self._guard = Some(Box::new(value));
         self
     }
 }
 
-impl Body for Flow {
+impl Body for ProxyBody {
     type Data = Bytes;
-    type Error = Cut;
+    type Error = BodyError;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Cut>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         let this = &mut *self;
         let body = match &mut this.source {
-            Source::Own(text) => return Poll::Ready(text.take().map(|text| Ok(Frame::data(text)))),
-            Source::Other(body) => body,
+            Source::Generated(text) => return Poll::Ready(text.take().map(|text| Ok(Frame::data(text)))),
+            Source::Forwarded(body) => body,
         };
         let Some(frame) = ready!(body.poll_frame(context))? else {
             return Poll::Ready(None);
@@ -276,7 +284,7 @@ impl Body for Flow {
         if let (Some(left), Some(data)) = (&mut this.left, frame.data_ref()) {
             match left.checked_sub(data.len() as u64) {
                 Some(rest) => *left = rest,
-                None => return Poll::Ready(Some(Err(Cut::TooLarge))),
+                None => return Poll::Ready(Some(Err(BodyError::TooLarge))),
             }
         }
         Poll::Ready(Some(Ok(frame)))
@@ -284,15 +292,17 @@ impl Body for Flow {
 
     fn is_end_stream(&self) -> bool {
         match &self.source {
-            Source::Own(text) => text.is_none(),
-            Source::Other(forwarded) => forwarded.body.is_end_stream(),
+            Source::Generated(text) => text.is_none(),
+            Source::Forwarded(forwarded) => forwarded.body.is_end_stream(),
         }
     }
 
     fn size_hint(&self) -> SizeHint {
         match &self.source {
-            Source::Own(text) => SizeHint::with_exact(text.as_ref().map_or(0, |text| text.len() as u64)),
-            Source::Other(forwarded) => forwarded.body.size_hint(),
+            Source::Generated(text) => {
+                SizeHint::with_exact(text.as_ref().map_or(0, |text| text.len() as u64))
+            }
+            Source::Forwarded(forwarded) => forwarded.body.size_hint(),
         }
     }
 }

@@ -7,7 +7,7 @@ use http::header::{CONTENT_LENGTH, HeaderMap, HeaderValue, TRANSFER_ENCODING};
 use http::{Method, Request, Response, StatusCode};
 use hyper::body::Body;
 
-use super::table::Speech;
+use super::table::HttpVersion;
 
 /// Returns whether a message has a transfer coding other than a single `chunked`. The proxy cannot forward that (RFC 9112, 6.1).
 pub(super) fn has_unknown_coding(headers: &HeaderMap) -> bool {
@@ -18,7 +18,7 @@ pub(super) fn has_unknown_coding(headers: &HeaderMap) -> bool {
 }
 
 /// Declares the length of a request's body for a backend. Call it after the hop-by-hop fields are removed.
-pub(super) fn frame_request(request: &mut Request<impl Body>, speech: Speech) {
+pub(super) fn frame_request(request: &mut Request<impl Body>, protocol: HttpVersion) {
     let length = match request.body().is_end_stream() {
         true => Some(0),
         false => request.body().size_hint().exact(),
@@ -32,7 +32,7 @@ pub(super) fn frame_request(request: &mut Request<impl Body>, speech: Speech) {
             headers.insert(CONTENT_LENGTH, length.into());
         }
         // Without this field hyper drops the body of a GET.
-        None if speech == Speech::Http1 => {
+        None if protocol == HttpVersion::Http1 => {
             headers.insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
         }
         Some(_) | None => {}

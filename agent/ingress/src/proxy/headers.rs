@@ -10,11 +10,11 @@ use http::header::{
 use http::uri::{Authority, PathAndQuery, Scheme};
 use http::{Request, Response, StatusCode, Uri, Version};
 
-use super::flow::Flow;
-use super::table::{Choice, Speech};
+use super::flow::ProxyBody;
+use super::table::{EndpointSelection, HttpVersion};
 
 /// Hop-by-hop fields, in addition to the fields that `Connection` lists (RFC 9110, 7.6.1).
-static OF_THE_CONNECTION: [HeaderName; 6] = [
+static HOP_BY_HOP: [HeaderName; 6] = [
     CONNECTION,
     HeaderName::from_static("keep-alive"),
     HeaderName::from_static("proxy-connection"),
@@ -23,7 +23,7 @@ static OF_THE_CONNECTION: [HeaderName; 6] = [
     UPGRADE,
 ];
 /// Fields with this prefix describe the client, so only the proxy may set them.
-const FORWARDED_FAMILY: &str = "x-forwarded-";
+const FORWARDED_PREFIX: &str = "x-forwarded-";
 const REQUEST_ID: &str = "x-request-id";
 /// The field that detects forwarding loops (RFC 8586), and the proxy's entry in it.
 const LOOP_FIELD: &str = "cdn-loop";
@@ -35,14 +35,14 @@ const EXTERNAL_HOPS_MAX: usize = 4;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Host {
     /// As the client sent it, including the port.
-    pub(super) written: String,
+    pub(super) authority: String,
     /// In lower case, without a port.
     pub(super) name: String,
 }
 
 impl Host {
     /// Returns `None` if the host is missing, repeated or invalid.
-    pub(super) fn of<T>(request: &Request<T>) -> Option<Self> {
+    pub(super) fn from_request<T>(request: &Request<T>) -> Option<Self> {
         let mut named = request.headers().get_all(HOST).iter();
         let authority = match (request.uri().authority(), named.next(), named.next()) {
             (_, _, Some(_)) => return None,
@@ -51,7 +51,7 @@ impl Host {
             // HTTP/1.0 does not require `Host`.
             (None, ..) if request.version() == Version::HTTP_10 => {
                 return Some(Self {
-                    written: String::new(),
+                    authority: String::new(),
                     name: String::new(),
                 });
             }
@@ -59,7 +59,7 @@ impl Host {
         };
         let name = authority.host().trim_end_matches('.').to_ascii_lowercase();
         (!authority.as_str().contains('@')).then(|| Self {
-            written: authority.to_string(),
+            authority: authority.to_string(),
             name,
         })
     }
@@ -96,7 +96,7 @@ pub(super) fn count_external_hop(headers: &mut HeaderMap) -> bool {
 /// CGI, WSGI and PHP map `-` and `_` in a name to the same variable, and map `Proxy` to `HTTP_PROXY` (RFC 3875, 4.1.18).
 pub(super) fn remove_forwarded(headers: &mut HeaderMap) {
     let is_reserved = |name: &str| {
-        name.starts_with(FORWARDED_FAMILY) || name == FORWARDED || matches!(name, "x-real-ip" | "proxy")
+        name.starts_with(FORWARDED_PREFIX) || name == FORWARDED || matches!(name, "x-real-ip" | "proxy")
     };
     let reserved = headers.keys().filter(|name| match name.as_str() {
         name if name.contains('_') => is_reserved(&name.replace('_', "-")),
@@ -122,7 +122,7 @@ fn join_cookies(headers: &mut HeaderMap) -> Result<(), http::Error> {
 }
 
 /// Removes the hop-by-hop fields, and returns the protocol of a requested upgrade.
-pub(super) fn strip(headers: &mut HeaderMap) -> Option<HeaderValue> {
+pub(super) fn strip_hop_by_hop(headers: &mut HeaderMap) -> Option<HeaderValue> {
     let named = headers.get_all(CONNECTION).iter();
     let named = named.filter_map(|value| value.to_str().ok());
     let named = named.flat_map(|value| value.split(','));
@@ -136,20 +136,26 @@ pub(super) fn strip(headers: &mut HeaderMap) -> Option<HeaderValue> {
             .is_ok_and(|upgrade| upgrade.to_ascii_lowercase().contains("h2c"));
         named.contains(&UPGRADE) && !is_http
     });
-    for name in named.iter().chain(&OF_THE_CONNECTION) {
+    for name in named.iter().chain(&HOP_BY_HOP) {
         headers.remove(name);
     }
     upgrade
 }
 
 /// Sets the fields of a protocol upgrade.
-pub(super) fn switch(headers: &mut HeaderMap, upgrade: HeaderValue) {
+pub(super) fn set_upgrade(headers: &mut HeaderMap, upgrade: HeaderValue) {
     headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
     headers.insert(UPGRADE, upgrade);
 }
 
 /// Sets the fields that describe the client to the backend. `id` is used if the request has no `X-Request-ID`.
-pub(super) fn introduce(headers: &mut HeaderMap, address: IpAddr, is_secure: bool, host: &Host, id: String) {
+pub(super) fn set_forwarded(
+    headers: &mut HeaderMap,
+    address: IpAddr,
+    is_secure: bool,
+    host: &Host,
+    id: String,
+) {
     remove_forwarded(headers);
     headers.remove(EXPECT); // the proxy sends `100 Continue` itself
     let (scheme, port) = match is_secure {
@@ -163,7 +169,7 @@ pub(super) fn introduce(headers: &mut HeaderMap, address: IpAddr, is_secure: boo
     };
     let address = address.to_string();
     put("x-forwarded-for", &address);
-    put("x-forwarded-host", &host.written);
+    put("x-forwarded-host", &host.authority);
     put("x-forwarded-port", port);
     put("x-forwarded-proto", scheme);
     put("x-real-ip", &address);
@@ -175,9 +181,9 @@ pub(super) fn introduce(headers: &mut HeaderMap, address: IpAddr, is_secure: boo
 }
 
 /// Sets the target, version and host of a request for a backend. `rewrite` replaces the path.
-pub(super) fn address<T>(
+pub(super) fn rewrite_for_backend<T>(
     request: &mut Request<T>,
-    choice: &Choice,
+    selection: &EndpointSelection,
     host: &Host,
     rewrite: Option<&str>,
 ) -> Result<(), http::Error> {
@@ -188,18 +194,18 @@ pub(super) fn address<T>(
     };
     // Also for an HTTP/2 backend: servers that join the fields themselves accept one, and the others need it.
     join_cookies(request.headers_mut())?;
-    match choice.speech {
-        Speech::Http1 => {
+    match selection.http_version {
+        HttpVersion::Http1 => {
             *request.uri_mut() = Uri::from(path);
             *request.version_mut() = Version::HTTP_11;
             request
                 .headers_mut()
-                .insert(HOST, HeaderValue::from_str(&host.written)?);
+                .insert(HOST, HeaderValue::from_str(&host.authority)?);
         }
-        Speech::Http2 => {
-            let authority = Authority::from_str(&host.written)?;
+        HttpVersion::Http2 => {
+            let authority = Authority::from_str(&host.authority)?;
             *request.uri_mut() = Uri::builder()
-                .scheme(if choice.is_secure {
+                .scheme(if selection.is_secure {
                     Scheme::HTTPS
                 } else {
                     Scheme::HTTP
@@ -219,8 +225,8 @@ pub(super) fn address<T>(
 }
 
 /// Creates a plain-text response.
-pub(super) fn say(status: StatusCode, text: &str) -> Response<Flow> {
-    let mut response = Response::new(Flow::text(&format!("{text}\n")));
+pub(super) fn text_response(status: StatusCode, text: &str) -> Response<ProxyBody> {
+    let mut response = Response::new(ProxyBody::text(&format!("{text}\n")));
     *response.status_mut() = status;
     let plain = HeaderValue::from_static("text/plain; charset=utf-8");
     response.headers_mut().insert(CONTENT_TYPE, plain);
@@ -228,13 +234,13 @@ pub(super) fn say(status: StatusCode, text: &str) -> Response<Flow> {
 }
 
 /// Creates a redirect to the same URL with HTTPS.
-pub(super) fn to_https(host: &Host, uri: &Uri) -> Response<Flow> {
+pub(super) fn redirect_to_https(host: &Host, uri: &Uri) -> Response<ProxyBody> {
     let path = uri.path_and_query().map_or("/", PathAndQuery::as_str);
-    let place = HeaderValue::from_str(&format!("https://{}{path}", host.name));
-    let mut response = say(StatusCode::PERMANENT_REDIRECT, "use HTTPS");
+    let location = HeaderValue::from_str(&format!("https://{}{path}", host.name));
+    let mut response = text_response(StatusCode::PERMANENT_REDIRECT, "use HTTPS");
     response
         .headers_mut()
-        .extend(place.ok().map(|place| (LOCATION, place)));
+        .extend(location.ok().map(|location| (LOCATION, location)));
     response
 }
 
@@ -249,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_for_one_connection_stays_there() {
+    fn hop_by_hop_headers_are_stripped() {
         let mut it = headers(&[
             ("connection", "close, X-Mine"),
             ("x-mine", "1"),
@@ -258,16 +264,19 @@ mod tests {
             ("upgrade", "websocket"),
             ("accept", "*/*"),
         ]);
-        assert_eq!(strip(&mut it), None, "no upgrade was requested");
+        assert_eq!(strip_hop_by_hop(&mut it), None, "no upgrade was requested");
         assert_eq!(it, headers(&[("accept", "*/*")]));
         let mut it = headers(&[("connection", "Upgrade"), ("upgrade", "websocket")]);
-        assert_eq!(strip(&mut it), Some(HeaderValue::from_static("websocket")));
+        assert_eq!(
+            strip_hop_by_hop(&mut it),
+            Some(HeaderValue::from_static("websocket"))
+        );
         let mut it = headers(&[("connection", "Upgrade, HTTP2-Settings"), ("upgrade", "h2c")]);
-        assert_eq!(strip(&mut it), None, "h2c would bypass the rules");
+        assert_eq!(strip_hop_by_hop(&mut it), None, "h2c would bypass the rules");
     }
 
     #[test]
-    fn nobody_says_that_he_is_somebody_else() {
+    fn client_cannot_spoof_forwarded_headers() {
         let mut it = headers(&[
             ("x-forwarded-for", "10.0.0.1"),
             ("x-forwarded-prefix", "/admin"),
@@ -279,10 +288,10 @@ mod tests {
             ("x-request-id", "mine"),
         ]);
         let host = Host {
-            written: "a.example.com:8443".to_owned(),
+            authority: "a.example.com:8443".to_owned(),
             name: "a.example.com".to_owned(),
         };
-        introduce(
+        set_forwarded(
             &mut it,
             IpAddr::from([192, 0, 2, 7]),
             true,
@@ -301,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_is_compared_by_its_name_alone() {
+    fn host_is_lowercased_and_its_port_removed() {
         let host = |named: &[&str]| {
             let mut request = Request::new(());
             for host in named {
@@ -309,7 +318,7 @@ mod tests {
                     .headers_mut()
                     .append(HOST, HeaderValue::from_str(host).unwrap());
             }
-            Host::of(&request).map(|host| host.name)
+            Host::from_request(&request).map(|host| host.name)
         };
         assert_eq!(host(&["A.Example.com.:8080"]).as_deref(), Some("a.example.com"));
         assert_eq!(host(&["[::1]:80"]).as_deref(), Some("[::1]"));

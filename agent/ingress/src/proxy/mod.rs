@@ -48,7 +48,7 @@ use nix::sys::socket::{Backlog, listen};
 use rpc::v1::Desired;
 use rustix::process::{Resource, getrlimit};
 use service::open_files;
-use service::runtime_thread::Apart;
+use service::runtime_thread::RuntimeThread;
 use tokio::net::{TcpListener, UnixListener, UnixStream};
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval, timeout};
@@ -56,13 +56,13 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::words::{self, Greeting};
 use clients::{Clients, Limits};
-use pods::Pods;
+use pods::ConnectionPool;
 use table::{Table, TableBuilder};
 
 /// Threads that serve clients.
 const THREADS_MAX: usize = 8;
 /// How long connections may drain after a handover or after the last Ingress is deleted. Then their clients must reconnect.
-const LEAVE_MAX: Duration = Duration::from_secs(3_600);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(3_600);
 /// The proxy's uid and gid. Neither Debian nor systemd assigns this number ("Users, Groups, UIDs and GIDs on systemd Systems").
 const USER: u32 = 65_520;
 
@@ -81,26 +81,26 @@ fn failed(action: &'static str) -> impl FnOnce(io::Error) -> ServeError {
 /// The state that all connections share.
 struct Server {
     table: Arc<ArcSwap<Table>>,
-    pods: Arc<Pods>,
+    pool: Arc<ConnectionPool>,
     tls: TlsAcceptor,
     /// The round-robin counter.
-    turn: AtomicUsize,
+    round_robin: AtomicUsize,
     clients: Arc<Clients>,
     /// True while the proxy drains: it accepts no connections and closes the existing ones gracefully.
-    leaves: watch::Sender<bool>,
+    draining: watch::Sender<bool>,
 }
 
 impl Server {
     fn new(limits: Limits) -> io::Result<Arc<Self>> {
         let table: Arc<ArcSwap<Table>> = Arc::default();
-        let tls = certificates::config(table.clone()).map_err(io::Error::other)?;
+        let tls = certificates::server_config(table.clone()).map_err(io::Error::other)?;
         Ok(Arc::new(Self {
             table,
-            pods: Arc::default(),
+            pool: Arc::default(),
             tls: TlsAcceptor::from(Arc::new(tls)),
-            turn: AtomicUsize::new(0),
+            round_robin: AtomicUsize::new(0),
             clients: Clients::new(limits),
-            leaves: watch::Sender::new(false),
+            draining: watch::Sender::new(false),
         }))
     }
 
@@ -108,7 +108,7 @@ impl Server {
     fn apply(&self, builder: &mut TableBuilder, message: Desired) {
         let removed = builder.apply(message);
         self.table.store(Arc::new(builder.table.clone()));
-        self.pods.close(&removed);
+        self.pool.close(&removed);
     }
 
     /// Closes idle backend connections. It does not return.
@@ -117,7 +117,7 @@ impl Server {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
-            self.pods.expire();
+            self.pool.expire();
         }
     }
 }
@@ -141,18 +141,18 @@ pub async fn serve(directory: &Path) -> Result<(), ServeError> {
     if let Err(cause) = std::fs::write("/proc/self/oom_score_adj", "0") {
         tracing::warn!(%cause, "failed to reset oom_score_adj; the OOM killer will prefer pods to the proxy");
     }
-    confine(directory).map_err(failed("drop privileges"))?;
+    drop_privileges(directory).map_err(failed("drop privileges"))?;
     let server =
         Server::new(Limits::new(getrlimit(Resource::Nofile).current)).map_err(failed("set up TLS"))?;
     let agents = UnixListener::from_std(agents).map_err(failed("listen on the control socket"))?;
     tokio::select! {
-        served = follow(&server, &agents, threads.min(THREADS_MAX)) => served.map_err(failed("serve Ingresses")),
+        served = serve_control_socket(&server, &agents, threads.min(THREADS_MAX)) => served.map_err(failed("serve Ingresses")),
         () = server.expire_connections() => Ok(()),
     }
 }
 
 /// Drops all privileges. Call it before any thread starts: these system calls affect only the calling thread.
-fn confine(directory: &Path) -> io::Result<()> {
+fn drop_privileges(directory: &Path) -> io::Result<()> {
     nix::unistd::chroot(directory)?;
     nix::unistd::chdir("/")?;
     sys::cred::setgroups(&[])?;
@@ -163,25 +163,25 @@ fn confine(directory: &Path) -> io::Result<()> {
 }
 
 /// Accepts control connections, one at a time, and applies their messages.
-async fn follow(server: &Arc<Server>, agents: &UnixListener, threads: usize) -> io::Result<()> {
+async fn serve_control_socket(server: &Arc<Server>, agents: &UnixListener, threads: usize) -> io::Result<()> {
     let mut builder = TableBuilder::default();
     let mut ports: Option<[OwnedFd; 2]> = None;
     let mut serving = Vec::new();
     loop {
         let (mut agent, _) = agents.accept().await?;
-        match words::greeted(&agent).await {
-            Ok((Greeting::Serve, given)) => ports = Some(words::both(given)?),
-            Ok((Greeting::GoOn, _)) => {}
+        match words::receive_greeting(&agent).await {
+            Ok((Greeting::Serve, given)) => ports = Some(words::listener_pair(given)?),
+            Ok((Greeting::Continue, _)) => {}
             Ok((Greeting::HandOver, _)) => {
                 let given: Vec<_> = ports.iter().flatten().map(AsFd::as_fd).collect();
-                words::greet(&agent, Greeting::Serve, &given).await?;
+                words::send_greeting(&agent, Greeting::Serve, &given).await?;
                 drop(ports);
-                server.leaves.send_replace(true);
+                server.draining.send_replace(true);
                 let drained = async {
-                    server.leaves.closed().await; // until then a thread may still accept a connection
+                    server.draining.closed().await; // until then a thread may still accept a connection
                     server.clients.drained().await;
                 };
-                let ended = timeout(LEAVE_MAX, drained).await;
+                let ended = timeout(DRAIN_TIMEOUT, drained).await;
                 if ended.is_err() {
                     tracing::info!("the drain timeout expired; closing the remaining connections");
                 }
@@ -200,10 +200,10 @@ async fn follow(server: &Arc<Server>, agents: &UnixListener, threads: usize) -> 
             // Clients wait in the listen queue until the first message: without it they would get 404 or the default certificate.
             if let Some(ports) = &ports {
                 while serving.len() < threads {
-                    serving.push(begin(server, ports)?);
+                    serving.push(spawn_worker(server, ports)?);
                 }
             }
-            if let Err(error) = words::done(&mut agent).await {
+            if let Err(error) = words::acknowledge(&mut agent).await {
                 tracing::warn!(%error, "cannot acknowledge a message of the agent");
                 break;
             }
@@ -216,21 +216,24 @@ async fn follow(server: &Arc<Server>, agents: &UnixListener, threads: usize) -> 
 
 /// Returns the agent's next message, or `None` if the connection is closed or unusable.
 async fn receive(agent: &mut UnixStream) -> Option<Desired> {
-    words::hear(agent).await.unwrap_or_else(|error| {
+    words::receive_message(agent).await.unwrap_or_else(|error| {
         tracing::warn!(%error, "cannot read a message of the agent");
         None
     })
 }
 
 /// Starts a thread that accepts connections on both ports.
-fn begin(server: &Arc<Server>, ports: &[OwnedFd; 2]) -> io::Result<Apart> {
+fn spawn_worker(server: &Arc<Server>, ports: &[OwnedFd; 2]) -> io::Result<RuntimeThread> {
     let port = |port: &OwnedFd| port.try_clone().map(std::net::TcpListener::from);
     let (plain, secure) = (port(&ports[0])?, port(&ports[1])?);
     let server = server.clone();
-    Apart::start("visitors", move || async move {
+    RuntimeThread::start("visitors", move || async move {
         match (TcpListener::from_std(plain), TcpListener::from_std(secure)) {
             (Ok(plain), Ok(secure)) => {
-                tokio::join!(server.take(plain, false), server.take(secure, true));
+                tokio::join!(
+                    server.accept_connections(plain, false),
+                    server.accept_connections(secure, true)
+                );
                 std::future::pending::<()>().await; // the thread's connections keep running
             }
             (Err(error), _) | (_, Err(error)) => {

@@ -6,7 +6,7 @@
 pub(super) fn normalize(path: &str, normalized: &mut Vec<u8>) {
     let mut rest = path.as_bytes();
     while let [byte, tail @ ..] = rest {
-        match escape(rest) {
+        match decode_escape(rest) {
             Some(b'/') => normalized.extend_from_slice(b"%2F"),
             Some(decoded) => normalized.push(decoded),
             None => {
@@ -45,7 +45,7 @@ pub(super) fn has_dot_segment(path: &str) -> bool {
 }
 
 /// Returns the byte that a percent-escape at the start of `bytes` encodes.
-fn escape(bytes: &[u8]) -> Option<u8> {
+fn decode_escape(bytes: &[u8]) -> Option<u8> {
     let [b'%', high, low, ..] = bytes else { return None };
     let digit = |byte: &u8| char::from(*byte).to_digit(16);
     u8::try_from(digit(high)? * 16 + digit(low)?).ok()

@@ -13,11 +13,11 @@ type Rank = (Arc<Age>, usize);
 
 /// A clone shares its memory with the original.
 #[derive(Clone, Debug)]
-pub(super) struct Ranked<T>(OrdMap<Vec<u8>, OrdMap<Rank, T>>);
+pub(super) struct RankedMap<T>(OrdMap<Vec<u8>, OrdMap<Rank, T>>);
 
 /// The insertion or removal of one Ingress. A removal must repeat the calls of the insertion in the same order.
 #[derive(Debug)]
-pub(super) struct Edit {
+pub(super) struct IngressEdit {
     operation: Operation,
     age: Arc<Age>,
     position: usize,
@@ -29,9 +29,9 @@ enum Operation {
     Remove,
 }
 
-impl<T: Clone> Ranked<T> {
+impl<T: Clone> RankedMap<T> {
     /// Inserts or removes the value that the Ingress of `edit` sets for `key`.
-    pub(super) fn edit(&mut self, edit: &mut Edit, key: Vec<u8>, value: T) {
+    pub(super) fn edit(&mut self, edit: &mut IngressEdit, key: Vec<u8>, value: T) {
         edit.position += 1;
         let rank = (edit.age.clone(), edit.position);
         match edit.operation {
@@ -59,13 +59,13 @@ impl<T: Clone> Ranked<T> {
     }
 }
 
-impl<T> Default for Ranked<T> {
+impl<T> Default for RankedMap<T> {
     fn default() -> Self {
         Self(OrdMap::new())
     }
 }
 
-impl Edit {
+impl IngressEdit {
     pub(super) fn insert(ingress: &Ingress) -> Self {
         Self::new(Operation::Insert, ingress)
     }

@@ -8,22 +8,22 @@ use bytes::Bytes;
 use http::StatusCode;
 use hyper::body::{Body, Frame};
 
-use super::flow::{Cut, Flow};
+use super::flow::{BodyError, ProxyBody};
 use super::headers::remove_forwarded;
 
 /// The body of one request, shared by its attempts.
-pub(super) struct Replay(Arc<Mutex<Shared>>);
+pub(super) struct ReplayBody(Arc<Mutex<ReplayState>>);
 
 /// The body of one attempt. It fails once a later attempt has begun.
-pub(super) struct Attempt {
-    shared: Arc<Mutex<Shared>>,
+pub(super) struct AttemptBody {
+    shared: Arc<Mutex<ReplayState>>,
     number: usize,
     /// The data of earlier attempts, which is sent first.
     prefix: Option<Bytes>,
 }
 
-struct Shared {
-    source: Flow,
+struct ReplayState {
+    source: ProxyBody,
     attempt: usize,
     /// All data read so far; `None` once the body cannot be sent again.
     recorded: Option<Vec<u8>>,
@@ -32,29 +32,29 @@ struct Shared {
     /// Whether the last read had to wait for the client.
     is_waiting: bool,
     /// The status for the client after the body has failed.
-    fault: Option<StatusCode>,
+    error_status: Option<StatusCode>,
 }
 
-impl Replay {
+impl ReplayBody {
     /// Wraps a body. It can be sent again until more than `recorded_max` bytes were read.
-    pub(super) fn new(source: Flow, recorded_max: usize) -> Self {
-        Self(Arc::new(Mutex::new(Shared {
+    pub(super) fn new(source: ProxyBody, recorded_max: usize) -> Self {
+        Self(Arc::new(Mutex::new(ReplayState {
             is_finished: source.is_end_stream(),
             source,
             attempt: 0,
             recorded: Some(Vec::new()),
             recorded_max,
             is_waiting: false,
-            fault: None,
+            error_status: None,
         })))
     }
 
     /// Returns the body for the next attempt, or `None` if its beginning is lost.
-    pub(super) fn attempt(&self) -> Option<Attempt> {
+    pub(super) fn next_attempt(&self) -> Option<AttemptBody> {
         let mut shared = lock(&self.0);
         let prefix = Bytes::copy_from_slice(shared.recorded.as_ref()?);
         shared.attempt += 1;
-        Some(Attempt {
+        Some(AttemptBody {
             shared: self.0.clone(),
             number: shared.attempt,
             prefix: Some(prefix).filter(|prefix| !prefix.is_empty()),
@@ -67,18 +67,18 @@ impl Replay {
     }
 
     /// Returns the status for the client if the body has failed.
-    pub(super) fn fault(&self) -> Option<StatusCode> {
-        lock(&self.0).fault
+    pub(super) fn error_status(&self) -> Option<StatusCode> {
+        lock(&self.0).error_status
     }
 }
 
-impl Drop for Replay {
+impl Drop for ReplayBody {
     fn drop(&mut self) {
         lock(&self.0).recorded = None;
     }
 }
 
-impl Shared {
+impl ReplayState {
     fn record(&mut self, frame: &Frame<Bytes>) {
         self.is_finished = frame.is_trailers() || self.source.is_end_stream();
         match (&mut self.recorded, frame.data_ref()) {
@@ -91,18 +91,18 @@ impl Shared {
     }
 }
 
-impl Body for Attempt {
+impl Body for AttemptBody {
     type Data = Bytes;
-    type Error = Cut;
+    type Error = BodyError;
 
     fn poll_frame(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Cut>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         let this = self.get_mut();
         let mut shared = lock(&this.shared);
         if shared.attempt != this.number {
-            return Poll::Ready(Some(Err(Cut::Superseded)));
+            return Poll::Ready(Some(Err(BodyError::Superseded)));
         }
         if let Some(prefix) = this.prefix.take() {
             return Poll::Ready(Some(Ok(Frame::data(prefix))));
@@ -117,12 +117,14 @@ impl Body for Attempt {
             Poll::Pending => {}
             Poll::Ready(None) => shared.is_finished = true,
             Poll::Ready(Some(Ok(frame))) => shared.record(frame),
-            Poll::Ready(Some(Err(cut))) => {
+            Poll::Ready(Some(Err(error))) => {
                 shared.recorded = None;
-                shared.fault = Some(match cut {
-                    Cut::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
-                    Cut::Silent => StatusCode::REQUEST_TIMEOUT,
-                    Cut::Broken(_) | Cut::Truncated | Cut::Superseded => StatusCode::BAD_REQUEST,
+                shared.error_status = Some(match error {
+                    BodyError::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
+                    BodyError::IdleTimeout => StatusCode::REQUEST_TIMEOUT,
+                    BodyError::Connection(_) | BodyError::Truncated | BodyError::Superseded => {
+                        StatusCode::BAD_REQUEST
+                    }
                 });
             }
         }
@@ -146,7 +148,7 @@ fn without_forwarded_trailers(frame: Frame<Bytes>) -> Frame<Bytes> {
     }
 }
 
-fn lock(shared: &Mutex<Shared>) -> MutexGuard<'_, Shared> {
+fn lock(shared: &Mutex<ReplayState>) -> MutexGuard<'_, ReplayState> {
     // After a panic the exchange fails, and nothing else uses this state.
     shared.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -14,9 +14,9 @@ use tokio::sync::mpsc;
 
 use super::Server;
 use super::clients::Limits;
-use super::run_test::plain;
+use super::run_test::http_ingress;
 use super::table::TableBuilder;
-use super::table_test::{service, told};
+use super::table_test::{ingress_item, service};
 
 pub(super) async fn listener() -> (TcpListener, u16) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -25,13 +25,13 @@ pub(super) async fn listener() -> (TcpListener, u16) {
 }
 
 /// Runs a proxy on the test's runtime that routes a.example.com to the Service `web`.
-pub(super) async fn proxy(web: Item) -> SocketAddr {
-    proxy_at(listener().await.0, &[web], 80)
+pub(super) async fn start_proxy(web: Item) -> SocketAddr {
+    start_proxy_at(listener().await.0, &[web], 80)
 }
 
-/// As [`proxy`], after each of `updates` has arrived in a complete message.
-fn proxy_at(listener: TcpListener, updates: &[Item], port: u16) -> SocketAddr {
-    let mut ingress = plain("web", "/", "web", &[]);
+/// As [`start_proxy`], after each of `updates` has arrived in a complete message.
+fn start_proxy_at(listener: TcpListener, updates: &[Item], port: u16) -> SocketAddr {
+    let mut ingress = http_ingress("web", "/", "web", &[]);
     let path = &mut ingress.spec.as_mut().unwrap().rules[0]
         .http
         .as_mut()
@@ -42,18 +42,18 @@ fn proxy_at(listener: TcpListener, updates: &[Item], port: u16) -> SocketAddr {
     let (server, mut builder) = (Server::new(Limits::new(None)).unwrap(), TableBuilder::default());
     for web in updates {
         let message = Desired {
-            items: vec![told(&ingress), web.clone()],
+            items: vec![ingress_item(&ingress), web.clone()],
             items_complete: true,
             ..Desired::default()
         };
         server.apply(&mut builder, message);
     }
     let address = listener.local_addr().unwrap();
-    tokio::spawn(async move { server.take(listener, false).await });
+    tokio::spawn(async move { server.accept_connections(listener, false).await });
     address
 }
 
-pub(super) async fn http2(
+pub(super) async fn http2_client(
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
 ) -> SendRequest<Bytes> {
     let (sender, connection) = h2::client::handshake(stream).await.unwrap();
@@ -62,7 +62,7 @@ pub(super) async fn http2(
 }
 
 async fn connect(proxy: SocketAddr) -> SendRequest<Bytes> {
-    http2(TcpStream::connect(proxy).await.unwrap()).await
+    http2_client(TcpStream::connect(proxy).await.unwrap()).await
 }
 
 pub(super) fn request(method: &str, path: &str) -> http::request::Builder {
@@ -113,9 +113,9 @@ fn http2_backend(listener: TcpListener) -> mpsc::UnboundedReceiver<Call> {
 }
 
 /// Sends a request to a backend that reads its body, writes `frame` and closes. The next connection echoes the body.
-async fn call_after(frame: &'static [u8]) -> String {
+async fn call_with_first_reply(frame: &'static [u8]) -> String {
     let (listener, port) = listener().await;
-    let client = connect(proxy(service("web", "grpc", &[port])).await).await;
+    let client = connect(start_proxy(service("web", "grpc", &[port])).await).await;
     tokio::spawn(async move {
         let (mut first, _) = listener.accept().await.unwrap();
         first.write_all(b"\0\0\0\x04\0\0\0\0\0").await.unwrap(); // empty SETTINGS
@@ -139,18 +139,22 @@ async fn call_after(frame: &'static [u8]) -> String {
 async fn request_is_resent_with_its_body_only_if_the_backend_has_not_processed_it() {
     let goaway_before_stream = b"\0\0\x08\x07\0\0\0\0\0\0\0\0\0\0\0\0\0";
     let refused_stream = b"\0\0\x04\x03\0\0\0\0\x01\0\0\0\x07";
-    assert_eq!(call_after(goaway_before_stream).await, "200 payload");
-    assert_eq!(call_after(refused_stream).await, "200 payload");
+    assert_eq!(call_with_first_reply(goaway_before_stream).await, "200 payload");
+    assert_eq!(call_with_first_reply(refused_stream).await, "200 payload");
     let goaway_after_stream = b"\0\0\x08\x07\0\0\0\0\0\0\0\0\x01\0\0\0\0";
     let internal_error = b"\0\0\x04\x03\0\0\0\0\x01\0\0\0\x02";
-    assert!(call_after(goaway_after_stream).await.starts_with("502"));
-    assert!(call_after(internal_error).await.starts_with("502"));
+    assert!(
+        call_with_first_reply(goaway_after_stream)
+            .await
+            .starts_with("502")
+    );
+    assert!(call_with_first_reply(internal_error).await.starts_with("502"));
 }
 
 #[tokio::test]
 async fn body_above_the_replay_limit_is_not_resent() {
     let (listener, port) = listener().await;
-    let client = connect(proxy(service("web", "grpc", &[port])).await).await;
+    let client = connect(start_proxy(service("web", "grpc", &[port])).await).await;
     let mut calls = http2_backend(listener);
     let refuse = async {
         let (request, mut respond) = calls.recv().await.unwrap();
@@ -169,7 +173,7 @@ async fn body_above_the_replay_limit_is_not_resent() {
 #[tokio::test]
 async fn only_a_safe_request_is_resent_when_the_backend_closes_an_idle_connection() {
     let (listener, port) = listener().await;
-    let client = connect(proxy(service("web", "", &[port])).await).await;
+    let client = connect(start_proxy(service("web", "", &[port])).await).await;
     // Each connection serves one request, and closes when the second arrives.
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
@@ -205,7 +209,7 @@ async fn skip_time(seconds: u64) {
 #[tokio::test]
 async fn grpc_stream_stays_open_while_data_moves_in_either_direction() {
     let (listener, port) = listener().await;
-    let mut client = connect(proxy(service("web", "grpc", &[port])).await).await;
+    let mut client = connect(start_proxy(service("web", "grpc", &[port])).await).await;
     let mut calls = http2_backend(listener);
     let head = request("POST", "/").header("content-type", "application/grpc");
     let (response, mut upload) = client.send_request(head.body(()).unwrap(), false).unwrap();
@@ -230,7 +234,7 @@ async fn grpc_stream_stays_open_while_data_moves_in_either_direction() {
 #[tokio::test]
 async fn open_streams_and_slow_clients_do_not_block_other_requests_to_a_backend() {
     let (listener, port) = listener().await;
-    let proxy = proxy(service("web", "grpc", &[port])).await;
+    let proxy = start_proxy(service("web", "grpc", &[port])).await;
     let (slow, mut calls, mut open) = (connect(proxy).await, http2_backend(listener), Vec::new());
     let large = Bytes::from(vec![0; 3 << 20]);
     for number in 0..101 {
@@ -259,7 +263,7 @@ async fn open_streams_and_slow_clients_do_not_block_other_requests_to_a_backend(
 }
 
 /// An ExternalName Service without ports that resolves to these addresses.
-fn external(addresses: &[u16]) -> Item {
+fn external_name_service(addresses: &[u16]) -> Item {
     let mut web = service("web", "", addresses);
     if let Some(item::Item::Service(view)) = &mut web.item {
         view.external_name = "outside.test".to_owned();
@@ -272,6 +276,11 @@ fn external(addresses: &[u16]) -> Item {
 async fn external_name_keeps_its_addresses_across_an_agent_restart_and_cannot_loop() {
     // The name resolves to the proxy itself. The second message is that of a new agent, whose lookup is pending.
     let (listener, port) = listener().await;
-    let client = connect(proxy_at(listener, &[external(&[port]), external(&[])], port)).await;
+    let client = connect(start_proxy_at(
+        listener,
+        &[external_name_service(&[port]), external_name_service(&[])],
+        port,
+    ))
+    .await;
     assert!(call(&client, request("GET", "/"), "").await.starts_with("508"));
 }

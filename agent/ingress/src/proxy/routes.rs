@@ -9,12 +9,12 @@
 
 use std::sync::Arc;
 
-use model::kinds::ingress::pattern::{Pattern, with_rest};
-use model::kinds::ingress::{EXACT, Wishes, certificates, is_of};
+use model::kinds::ingress::pattern::{Pattern, split_rewrite_target};
+use model::kinds::ingress::{EXACT, IngressOptions, certificates, host_matches};
 use proto::v1::{Ingress, IngressBackend, ServiceBackendPort};
 
 use super::path::{normalize, remainder};
-use super::ranked::{Edit, Ranked};
+use super::ranked::{IngressEdit, RankedMap};
 use crate::references::service_key;
 
 /// The backend and settings of one rule.
@@ -24,29 +24,29 @@ pub(super) struct Route {
     pub(super) ingress: Arc<str>,
     /// The key of the Service's item.
     pub(super) service: String,
-    pub(super) port: PortName,
+    pub(super) port: PortReference,
     /// The path of the rule; for a pattern, its literal prefix.
     pub(super) path: String,
-    pub(super) wishes: Arc<Wishes>,
+    pub(super) annotations: Arc<IngressOptions>,
     /// The hosts for which the Ingress has a certificate; `None` for all hosts.
-    pub(super) secured: Option<Arc<[String]>>,
+    pub(super) tls_hosts: Option<Arc<[String]>>,
 }
 
 /// A Service port, as an Ingress references it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum PortName {
+pub(super) enum PortReference {
     Name(String),
     Number(u32),
 }
 
 impl Route {
     /// Returns the path for the backend, if `rewrite-target` changes it.
-    pub(super) fn rewritten(&self, asked: &str) -> Option<String> {
-        let target = self.wishes.rewrite.as_deref()?;
-        match with_rest(target) {
+    pub(super) fn rewrite_path(&self, request_path: &str) -> Option<String> {
+        let target = self.annotations.rewrite.as_deref()?;
+        match split_rewrite_target(target) {
             // A target that equals the rule's path rewrites nothing (ingress-nginx, buildProxyPass).
             None => (target != self.path).then(|| target.to_owned()),
-            Some((before, _)) => Some(format!("{before}{}", remainder(asked, &self.path))),
+            Some((before, _)) => Some(format!("{before}{}", remainder(request_path, &self.path))),
         }
     }
 
@@ -55,9 +55,9 @@ impl Route {
     }
 
     /// Returns whether the Ingress has a certificate for a host.
-    pub(super) fn is_secured(&self, host: &str) -> bool {
-        let hosts = self.secured.as_ref();
-        hosts.is_none_or(|hosts| hosts.iter().any(|pattern| is_of(pattern, host)))
+    pub(super) fn has_tls_for(&self, host: &str) -> bool {
+        let hosts = self.tls_hosts.as_ref();
+        hosts.is_none_or(|hosts| hosts.iter().any(|pattern| host_matches(pattern, host)))
     }
 }
 
@@ -65,24 +65,24 @@ impl Route {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Routes {
     /// The namespaces that have rules for each host or wildcard.
-    hosts: Ranked<Arc<str>>,
+    hosts: RankedMap<Arc<str>>,
     /// By host and normalized path, concatenated. Rules without a host have the empty host.
-    exact: Ranked<Arc<Route>>,
+    exact: RankedMap<Arc<Route>>,
     /// As `exact`, without a trailing slash.
-    prefixes: Ranked<Arc<Route>>,
+    prefixes: RankedMap<Arc<Route>>,
     /// An upper bound for the length of the paths in `prefixes`. It limits the lookups for one request.
-    longest: usize,
+    longest_prefix: usize,
     /// The default backends of Ingresses with rules, by `NAMESPACE/HOST`; for a rule without a host by the empty key.
-    host_defaults: Ranked<Arc<Route>>,
+    host_defaults: RankedMap<Arc<Route>>,
     /// The default backends of Ingresses without rules, by namespace and also by the empty key.
-    catch_alls: Ranked<Arc<Route>>,
+    catch_alls: RankedMap<Arc<Route>>,
     /// The default backends of Ingresses without rules, by each host or wildcard in their `tls`.
-    tls_defaults: Ranked<Arc<Route>>,
+    tls_defaults: RankedMap<Arc<Route>>,
 }
 
 impl Routes {
     /// Adds or removes the routes of an Ingress.
-    pub(super) fn edit(&mut self, edit: &mut Edit, ingress: &Ingress) {
+    pub(super) fn edit(&mut self, edit: &mut IngressEdit, ingress: &Ingress) {
         let (Some(meta), Some(spec)) = (&ingress.metadata, &ingress.spec) else {
             return;
         };
@@ -90,7 +90,7 @@ impl Routes {
         let hosts = named.iter().flat_map(|(_, hosts)| hosts);
         let is_for_all = named.iter().any(|(_, hosts)| hosts.is_empty());
         let secured = (!is_for_all).then(|| hosts.map(|host| (*host).to_owned()).collect());
-        let wishes = Arc::new(Wishes::of(&meta.annotations));
+        let annotations = Arc::new(IngressOptions::from_annotations(&meta.annotations));
         let name: Arc<str> = format!("{}/{}", meta.namespace, meta.name).into();
         let namespace: Arc<str> = meta.namespace.as_str().into();
         let route = |backend: Option<&IngressBackend>, path: &str| {
@@ -98,10 +98,10 @@ impl Routes {
             Some(Arc::new(Route {
                 ingress: name.clone(),
                 service: service_key(&meta.namespace, &service.name),
-                port: port_name(service.port.as_ref()?),
+                port: port_reference(service.port.as_ref()?),
                 path: path.to_owned(),
-                wishes: wishes.clone(),
-                secured: secured.clone(),
+                annotations: annotations.clone(),
+                tls_hosts: secured.clone(),
             }))
         };
         let default = route(spec.default_backend.as_ref(), "/");
@@ -125,7 +125,7 @@ impl Routes {
                 self.host_defaults.edit(edit, default_key.into(), default.clone());
             }
             for path in rule.http.iter().flat_map(|http| &http.paths) {
-                let pattern = Pattern::of(&path.path).filter(|_| wishes.has_patterns);
+                let pattern = Pattern::parse(&path.path).filter(|_| annotations.has_patterns);
                 let text = pattern.map_or(path.path.as_str(), |pattern| pattern.prefix);
                 let Some(route) = route(path.backend.as_ref(), text) else {
                     continue;
@@ -135,7 +135,7 @@ impl Routes {
                     self.exact.edit(edit, key, route);
                 } else {
                     key.pop_if(|last| *last == b'/');
-                    self.longest = self.longest.max(key.len() - host.len());
+                    self.longest_prefix = self.longest_prefix.max(key.len() - host.len());
                     self.prefixes.edit(edit, key, route);
                 }
             }
@@ -188,7 +188,7 @@ impl Routes {
             return None;
         }
         let key = path_key(host, path);
-        let ends = (host.len()..=key.len().min(host.len() + self.longest)).rev();
+        let ends = (host.len()..=key.len().min(host.len() + self.longest_prefix)).rev();
         let mut ends = ends.filter(|end| key.get(*end).is_none_or(|next| *next == b'/'));
         let exact = self.exact.first(&key);
         exact.or_else(|| ends.find_map(|end| self.prefixes.first(&key[..end])))
@@ -202,10 +202,10 @@ fn path_key(host: &str, path: &str) -> Vec<u8> {
     key
 }
 
-fn port_name(port: &ServiceBackendPort) -> PortName {
+fn port_reference(port: &ServiceBackendPort) -> PortReference {
     match port.name.as_str() {
-        "" => PortName::Number(u32::try_from(port.number).unwrap_or(0)),
-        name => PortName::Name(name.to_owned()),
+        "" => PortReference::Number(u32::try_from(port.number).unwrap_or(0)),
+        name => PortReference::Name(name.to_owned()),
     }
 }
 
@@ -214,7 +214,7 @@ mod tests {
     use proptest::prelude::*;
     use proto::v1::{HttpIngressPath, HttpIngressRuleValue, IngressRule};
 
-    use super::super::table_test::{backend, ingress, named};
+    use super::super::table_test::{backend, empty_ingress, ingress};
     use super::*;
 
     /// Returns an Ingress without a host. Each path routes to a Service that is named after its index.
@@ -227,7 +227,7 @@ mod tests {
                 path_type: (*kind).to_owned(),
                 backend: Some(backend(&index.to_string())),
             });
-        let mut ingress = named("paths");
+        let mut ingress = empty_ingress("paths");
         ingress.spec.get_or_insert_default().rules.push(IngressRule {
             host: String::new(),
             http: Some(HttpIngressRuleValue {
@@ -240,12 +240,12 @@ mod tests {
     fn routes(ingresses: &[Ingress]) -> Routes {
         let mut routes = Routes::default();
         for ingress in ingresses {
-            routes.edit(&mut Edit::insert(ingress), ingress);
+            routes.edit(&mut IngressEdit::insert(ingress), ingress);
         }
         routes
     }
 
-    fn found(ingresses: &[Ingress], host: &str, path: &str) -> Option<String> {
+    fn matched_service(ingresses: &[Ingress], host: &str, path: &str) -> Option<String> {
         let routes = routes(ingresses);
         let route = routes.find(host, path)?;
         Some(route.service.trim_start_matches("Service/default/").to_owned())
@@ -292,11 +292,11 @@ mod tests {
     ];
 
     #[test]
-    fn paths_are_taken_as_kubernetes_documents_it() {
+    fn paths_match_as_kubernetes_documents() {
         for (paths, path, wanted) in EXAMPLES {
             let ingress = with_paths(paths);
             assert_eq!(
-                found(&[ingress], "", path).as_deref(),
+                matched_service(&[ingress], "", path).as_deref(),
                 *wanted,
                 "{paths:?} {path}"
             );
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn a_whole_name_goes_before_a_star_and_that_before_no_name() {
+    fn exact_host_wins_over_wildcard_and_wildcard_over_no_host() {
         let mut all = [
             ingress("any", "", "/", "any"),
             ingress("star", "*.foo.com", "/", "star"),
@@ -318,20 +318,24 @@ mod tests {
             ("baz.bar.foo.com", "/", Some("any")),
             ("foo.com", "/", Some("any")),
         ] {
-            assert_eq!(found(&all, host, path).as_deref(), wanted, "{host}{path}");
+            assert_eq!(
+                matched_service(&all, host, path).as_deref(),
+                wanted,
+                "{host}{path}"
+            );
         }
         let spec = all[2].spec.as_mut().unwrap();
         spec.default_backend = Some(backend("rest"));
-        assert_eq!(found(&all, "bar.foo.com", "/").as_deref(), Some("rest"));
+        assert_eq!(matched_service(&all, "bar.foo.com", "/").as_deref(), Some("rest"));
     }
 
     #[test]
-    fn of_two_that_say_the_same_the_first_counts() {
+    fn first_ingress_wins_a_conflict() {
         let all = [
             ingress("a", "x.com", "/", "one"),
             ingress("b", "x.com", "/", "two"),
         ];
-        assert_eq!(found(&all, "x.com", "/").as_deref(), Some("one"));
+        assert_eq!(matched_service(&all, "x.com", "/").as_deref(), Some("one"));
     }
 
     #[test]
@@ -348,27 +352,36 @@ mod tests {
             with_default(ingress("blog", "blog.test", "/blog", "x"), "other"),
             with_default(ingress("guest", "shop.test", "/guest", "x"), "other"),
         ];
-        assert_eq!(found(&all, "blog.test", "/").unwrap(), "Service/other/blog");
-        assert_eq!(found(&all, "unknown.test", "/"), None);
-        all.push(with_default(named("rest"), "other"));
-        assert_eq!(found(&all, "unknown.test", "/").unwrap(), "Service/other/rest");
+        assert_eq!(
+            matched_service(&all, "blog.test", "/").unwrap(),
+            "Service/other/blog"
+        );
+        assert_eq!(matched_service(&all, "unknown.test", "/"), None);
+        all.push(with_default(empty_ingress("rest"), "other"));
+        assert_eq!(
+            matched_service(&all, "unknown.test", "/").unwrap(),
+            "Service/other/rest"
+        );
         all.push(with_default(ingress("hostless", "", "/x", "x"), "other"));
         assert_eq!(
-            found(&all, "unknown.test", "/").unwrap(),
+            matched_service(&all, "unknown.test", "/").unwrap(),
             "Service/other/hostless"
         );
-        assert_eq!(found(&all, "shop.test", "/login"), None);
-        let mut secured = with_default(named("secured"), "third");
+        assert_eq!(matched_service(&all, "shop.test", "/login"), None);
+        let mut secured = with_default(empty_ingress("secured"), "third");
         secured.spec.as_mut().unwrap().tls.push(proto::v1::IngressTls {
             hosts: vec!["tls.test".to_owned(), "shop.test".to_owned()],
             secret_name: "tls".to_owned(),
         });
         all.push(secured);
         for path in ["/", "/x"] {
-            assert_eq!(found(&all, "tls.test", path).unwrap(), "Service/third/secured");
+            assert_eq!(
+                matched_service(&all, "tls.test", path).unwrap(),
+                "Service/third/secured"
+            );
         }
-        all.push(with_default(named("own"), "default"));
-        assert_eq!(found(&all, "shop.test", "/login").unwrap(), "own");
+        all.push(with_default(empty_ingress("own"), "default"));
+        assert_eq!(matched_service(&all, "shop.test", "/login").unwrap(), "own");
     }
 
     #[test]
@@ -388,7 +401,7 @@ mod tests {
             ("/%2561pi/v1", "0"),
             ("/%ff%", "0"),
         ] {
-            assert_eq!(found(&all, "", path).as_deref(), Some(rule), "{path}");
+            assert_eq!(matched_service(&all, "", path).as_deref(), Some(rule), "{path}");
         }
     }
 
@@ -401,14 +414,14 @@ mod tests {
         ];
         let mut routes = routes(&all);
         for (removed, next) in all.iter().zip([Some("default/b"), Some("default/c"), None]) {
-            routes.edit(&mut Edit::remove(removed), removed);
+            routes.edit(&mut IngressEdit::remove(removed), removed);
             assert_eq!(routes.find("x.com", "/").map(|route| &*route.ingress), next);
         }
     }
 
     /// ingress-nginx, docs/examples/rewrite, "Rewrite Target".
     #[test]
-    fn what_follows_the_path_of_a_rule_is_what_its_program_is_asked_for() {
+    fn rewrite_target_keeps_the_captured_remainder() {
         let all = |target: &str| {
             let mut all = [
                 with_paths(&[
@@ -422,7 +435,7 @@ mod tests {
             meta.annotations.insert(key, target.to_owned());
             routes(&all)
         };
-        for (target, asked, wanted) in [
+        for (target, request_path, wanted) in [
             ("/$2", "/something", Some("/")),
             ("/$2", "/something/", Some("/")),
             ("/$2", "/something/new", Some("/new")),
@@ -432,8 +445,12 @@ mod tests {
             ("/$2", "/plain/a", None),
         ] {
             let routes = all(target);
-            let route = routes.find("", asked).unwrap();
-            assert_eq!(route.rewritten(asked).as_deref(), wanted, "{asked}");
+            let route = routes.find("", request_path).unwrap();
+            assert_eq!(
+                route.rewrite_path(request_path).as_deref(),
+                wanted,
+                "{request_path}"
+            );
         }
     }
 
@@ -448,16 +465,16 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_longest_path_that_fits_takes_a_request(
+        fn longest_matching_prefix_wins(
             rules in prop::collection::btree_set("(/[ab]{1,2}){0,3}/?", 1..8),
             path in "(/[ab]{1,2}){1,4}/?",
         ) {
             let rules: Vec<String> = rules.into_iter().map(|rule| format!("/{}", rule.trim_start_matches('/'))).collect();
             let paths: Vec<(&str, &str)> = rules.iter().map(|rule| ("Prefix", rule.as_str())).collect();
-            let taken = found(&[with_paths(&paths)], "", &path);
-            let taken = taken.map(|index| rules[index.parse::<usize>().unwrap()].trim_end_matches('/').len());
+            let matched = matched_service(&[with_paths(&paths)], "", &path);
+            let matched = matched.map(|index| rules[index.parse::<usize>().unwrap()].trim_end_matches('/').len());
             let fitting = rules.iter().filter(|rule| is_prefix(rule, &path));
-            prop_assert_eq!(taken, fitting.map(|rule| rule.trim_end_matches('/').len()).max());
+            prop_assert_eq!(matched, fitting.map(|rule| rule.trim_end_matches('/').len()).max());
         }
     }
 }

@@ -17,15 +17,15 @@ use hyper_util::server::conn::auto;
 use proto::v1::{Ingress, Secret};
 use rpc::v1::{Desired, Item};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject};
-use service::runtime_thread::Apart;
+use service::runtime_thread::RuntimeThread;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::clients::Limits;
 use super::table::TableBuilder;
-use super::table_test::{certificate, ingress, service, told};
-use super::{Server, begin};
+use super::table_test::{certificate, ingress, ingress_item, service};
+use super::{Server, spawn_worker};
 
 type Body = http_body_util::combinators::BoxBody<Bytes, Infallible>;
 
@@ -34,7 +34,10 @@ fn text(text: impl Into<Bytes>) -> Body {
 }
 
 /// A backend that describes the request, echoes its body, or upgrades to an echo protocol.
-async fn program(name: &'static str, mut request: Request<Incoming>) -> Result<Response<Body>, Infallible> {
+async fn backend_handler(
+    name: &'static str,
+    mut request: Request<Incoming>,
+) -> Result<Response<Body>, Infallible> {
     if request.headers().contains_key(UPGRADE) {
         let spoken = hyper::upgrade::on(&mut request);
         tokio::spawn(async move {
@@ -50,7 +53,7 @@ async fn program(name: &'static str, mut request: Request<Incoming>) -> Result<R
         headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
         return Ok(response);
     }
-    let said = format!(
+    let description = format!(
         "{name} {:?} {} {}",
         request.version(),
         request.uri().path_and_query().unwrap(),
@@ -60,7 +63,7 @@ async fn program(name: &'static str, mut request: Request<Incoming>) -> Result<R
             .map_or("", |value| value.to_str().unwrap()),
     );
     if request.uri().path() != "/echo" {
-        return Ok(Response::new(text(said)));
+        return Ok(Response::new(text(description)));
     }
     // Echoes frame by frame and ends with trailers, as gRPC does.
     let body = request
@@ -75,11 +78,11 @@ async fn program(name: &'static str, mut request: Request<Incoming>) -> Result<R
 }
 
 /// Starts a backend and returns its port.
-async fn pod(name: &'static str) -> u16 {
-    pod_with(name, None).await
+async fn start_backend(name: &'static str) -> u16 {
+    start_backend_with_tls(name, None).await
 }
 
-async fn pod_with(name: &'static str, secure: Option<TlsAcceptor>) -> u16 {
+async fn start_backend_with_tls(name: &'static str, secure: Option<TlsAcceptor>) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     tokio::spawn(async move {
@@ -97,7 +100,7 @@ async fn pod_with(name: &'static str, secure: Option<TlsAcceptor>) -> u16 {
 }
 
 async fn serve(name: &'static str, stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static) {
-    let service = service_fn(|request| program(name, request));
+    let service = service_fn(|request| backend_handler(name, request));
     let builder = auto::Builder::new(TokioExecutor::new());
     // An error means that the peer has disconnected.
     let ended = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
@@ -105,40 +108,40 @@ async fn serve(name: &'static str, stream: impl AsyncRead + AsyncWrite + Send + 
 }
 
 /// Returns a port without a listener.
-fn dead() -> u16 {
+fn closed_port() -> u16 {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     listener.local_addr().unwrap().port()
 }
 
-struct Entrance {
+struct TestProxy {
     server: Arc<Server>,
     builder: TableBuilder,
-    plain: SocketAddr,
-    secure: SocketAddr,
-    _thread: Apart,
+    http_ingress: SocketAddr,
+    connect_tls: SocketAddr,
+    _thread: RuntimeThread,
 }
 
-impl Entrance {
-    fn open(items: Vec<Item>, secrets: Vec<Secret>) -> Self {
+impl TestProxy {
+    fn start(items: Vec<Item>, secrets: Vec<Secret>) -> Self {
         let ports = [0, 1].map(|_| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
         let [plain, secure] = [0, 1].map(|index: usize| ports[index].local_addr().unwrap());
         for port in &ports {
             port.set_nonblocking(true).unwrap();
         }
         let server = Server::new(Limits::new(None)).unwrap();
-        let thread = begin(&server, &ports.map(OwnedFd::from)).unwrap();
-        let mut entrance = Self {
+        let thread = spawn_worker(&server, &ports.map(OwnedFd::from)).unwrap();
+        let mut proxy = Self {
             server,
             builder: TableBuilder::default(),
-            plain,
-            secure,
+            http_ingress: plain,
+            connect_tls: secure,
             _thread: thread,
         };
-        entrance.tell(items, secrets);
-        entrance
+        proxy.apply(items, secrets);
+        proxy
     }
 
-    fn tell(&mut self, items: Vec<Item>, secrets: Vec<Secret>) {
+    fn apply(&mut self, items: Vec<Item>, secrets: Vec<Secret>) {
         let message = Desired {
             items,
             secrets,
@@ -147,8 +150,8 @@ impl Entrance {
         self.server.apply(&mut self.builder, message);
     }
 
-    async fn visitor(&self) -> hyper::client::conn::http1::SendRequest<Body> {
-        let stream = TcpStream::connect(self.plain).await.unwrap();
+    async fn connect(&self) -> hyper::client::conn::http1::SendRequest<Body> {
+        let stream = TcpStream::connect(self.http_ingress).await.unwrap();
         let (sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
             .await
             .unwrap();
@@ -157,24 +160,24 @@ impl Entrance {
     }
 
     async fn get(&self, host: &str, path: &str) -> (StatusCode, String) {
-        let response = self.visitor().await.send_request(asking(host, path)).await;
-        read(response.unwrap()).await
+        let response = self.connect().await.send_request(get_request(host, path)).await;
+        read_response(response.unwrap()).await
     }
 }
 
-fn asking(host: &str, path: &str) -> Request<Body> {
+fn get_request(host: &str, path: &str) -> Request<Body> {
     let request = Request::builder().uri(path).header(HOST, host);
     request.body(text("")).unwrap()
 }
 
-async fn read(response: Response<Incoming>) -> (StatusCode, String) {
+async fn read_response(response: Response<Incoming>) -> (StatusCode, String) {
     let status = response.status();
     let body = response.into_body().collect().await.unwrap().to_bytes();
     (status, String::from_utf8(body.to_vec()).unwrap())
 }
 
 /// Returns an Ingress without TLS that has these annotations.
-pub(super) fn plain(name: &str, path: &str, service: &str, annotations: &[(&str, &str)]) -> Ingress {
+pub(super) fn http_ingress(name: &str, path: &str, service: &str, annotations: &[(&str, &str)]) -> Ingress {
     let mut ingress = ingress(name, "a.example.com", path, service);
     ingress.spec.as_mut().unwrap().tls.clear();
     let annotations = annotations
@@ -185,69 +188,77 @@ pub(super) fn plain(name: &str, path: &str, service: &str, annotations: &[(&str,
 }
 
 #[tokio::test]
-async fn a_request_goes_to_a_pod_that_is_there_and_says_who_asks() {
-    let web = pod("web").await;
-    let entrance = Entrance::open(
+async fn request_reaches_a_live_pod_with_the_client_address() {
+    let web = start_backend("web").await;
+    let proxy = TestProxy::start(
         vec![
-            told(&plain("web", "/", "web", &[])),
-            told(&plain("small", "/small", "web", &[("rewrite-target", "/x")])),
-            service("web", "", &[dead(), web, dead()]),
+            ingress_item(&http_ingress("web", "/", "web", &[])),
+            ingress_item(&http_ingress(
+                "small",
+                "/small",
+                "web",
+                &[("rewrite-target", "/x")],
+            )),
+            service("web", "", &[closed_port(), web, closed_port()]),
         ],
         Vec::new(),
     );
     for _ in 0..3 {
-        let answer = entrance.get("A.example.com:80", "/p?q=1").await;
+        let response = proxy.get("A.example.com:80", "/p?q=1").await;
         assert_eq!(
-            answer,
+            response,
             (StatusCode::OK, "web HTTP/1.1 /p?q=1 127.0.0.1".to_owned())
         );
     }
     assert_eq!(
-        entrance.get("a.example.com", "/small/thing?q=1").await.1,
+        proxy.get("a.example.com", "/small/thing?q=1").await.1,
         "web HTTP/1.1 /x?q=1 127.0.0.1"
     );
+    assert_eq!(proxy.get("other.example.com", "/").await.0, StatusCode::NOT_FOUND);
     assert_eq!(
-        entrance.get("other.example.com", "/").await.0,
-        StatusCode::NOT_FOUND
-    );
-    assert_eq!(
-        entrance.get("a.example.com", "/small/../p").await.0,
+        proxy.get("a.example.com", "/small/../p").await.0,
         StatusCode::BAD_REQUEST
     );
 }
 
 #[tokio::test]
-async fn a_change_of_pods_costs_a_kept_connection_nothing() {
-    let (old, new) = (pod("old").await, pod("new").await);
-    let mut entrance = Entrance::open(
-        vec![told(&plain("web", "/", "web", &[])), service("web", "", &[old])],
+async fn keep_alive_connection_survives_endpoint_changes() {
+    let (old, new) = (start_backend("old").await, start_backend("new").await);
+    let mut proxy = TestProxy::start(
+        vec![
+            ingress_item(&http_ingress("web", "/", "web", &[])),
+            service("web", "", &[old]),
+        ],
         Vec::new(),
     );
-    let mut visitor = entrance.visitor().await;
-    let ask = async |visitor: &mut hyper::client::conn::http1::SendRequest<Body>| {
-        visitor.ready().await.unwrap();
-        let response = visitor.send_request(asking("a.example.com", "/")).await.unwrap();
-        read(response).await.1
+    let mut client = proxy.connect().await;
+    let ask = async |client: &mut hyper::client::conn::http1::SendRequest<Body>| {
+        client.ready().await.unwrap();
+        let response = client
+            .send_request(get_request("a.example.com", "/"))
+            .await
+            .unwrap();
+        read_response(response).await.1
     };
-    assert!(ask(&mut visitor).await.starts_with("old"));
-    entrance.tell(vec![service("web", "", &[new])], Vec::new());
-    assert!(ask(&mut visitor).await.starts_with("new"));
-    entrance.tell(vec![service("web", "", &[])], Vec::new());
-    assert!(ask(&mut visitor).await.contains("no backend is available"));
+    assert!(ask(&mut client).await.starts_with("old"));
+    proxy.apply(vec![service("web", "", &[new])], Vec::new());
+    assert!(ask(&mut client).await.starts_with("new"));
+    proxy.apply(vec![service("web", "", &[])], Vec::new());
+    assert!(ask(&mut client).await.contains("no backend is available"));
 }
 
 #[tokio::test]
-async fn what_is_said_by_and_by_comes_through_by_and_by_with_its_trailers() {
-    let echo = pod("echo").await;
-    let entrance = Entrance::open(
+async fn bodies_are_streamed_with_their_trailers() {
+    let echo = start_backend("echo").await;
+    let proxy = TestProxy::start(
         vec![
-            told(&plain("web", "/", "web", &[])),
+            ingress_item(&http_ingress("web", "/", "web", &[])),
             service("web", "kubernetes.io/h2c", &[echo]),
         ],
         Vec::new(),
     );
-    let stream = TcpStream::connect(entrance.plain).await.unwrap();
-    let (mut visitor, connection) =
+    let stream = TcpStream::connect(proxy.http_ingress).await.unwrap();
+    let (mut client, connection) =
         hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream))
             .await
             .unwrap();
@@ -258,7 +269,7 @@ async fn what_is_said_by_and_by_comes_through_by_and_by_with_its_trailers() {
         .uri("http://a.example.com/echo")
         .body(body)
         .unwrap();
-    let mut response = visitor.send_request(request).await.unwrap();
+    let mut response = client.send_request(request).await.unwrap();
     for piece in ["one", "two"] {
         let data = Frame::data(Bytes::from(piece));
         pieces.send(Ok::<_, Infallible>(data)).await.unwrap();
@@ -271,17 +282,20 @@ async fn what_is_said_by_and_by_comes_through_by_and_by_with_its_trailers() {
 }
 
 #[tokio::test]
-async fn what_is_no_http_any_more_goes_both_ways() {
-    let echo = pod("echo").await;
-    let entrance = Entrance::open(
-        vec![told(&plain("web", "/", "web", &[])), service("web", "", &[echo])],
+async fn upgraded_connection_is_bidirectional() {
+    let echo = start_backend("echo").await;
+    let proxy = TestProxy::start(
+        vec![
+            ingress_item(&http_ingress("web", "/", "web", &[])),
+            service("web", "", &[echo]),
+        ],
         Vec::new(),
     );
-    let mut request = asking("a.example.com", "/socket");
+    let mut request = get_request("a.example.com", "/socket");
     let headers = request.headers_mut();
     headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
     headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
-    let response = entrance.visitor().await.send_request(request).await.unwrap();
+    let response = proxy.connect().await.send_request(request).await.unwrap();
     assert_eq!(response.status(), StatusCode::SWITCHING_PROTOCOLS);
     assert_eq!(response.headers()[UPGRADE], "websocket");
     let mut stream = TokioIo::new(hyper::upgrade::on(response).await.unwrap());
@@ -292,36 +306,41 @@ async fn what_is_no_http_any_more_goes_both_ways() {
 }
 
 #[tokio::test]
-async fn what_is_too_much_or_too_slow_is_refused() {
-    let echo = pod("echo").await;
+async fn size_limits_and_timeouts_are_enforced() {
+    let echo = start_backend("echo").await;
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let entrance = Entrance::open(
+    let proxy = TestProxy::start(
         vec![
-            told(&plain("web", "/", "web", &[("proxy-body-size", "10")])),
-            told(&plain("slow", "/slow", "slow", &[("proxy-read-timeout", "1")])),
+            ingress_item(&http_ingress("web", "/", "web", &[("proxy-body-size", "10")])),
+            ingress_item(&http_ingress(
+                "slow",
+                "/slow",
+                "slow",
+                &[("proxy-read-timeout", "1")],
+            )),
             service("web", "", &[echo]),
             service("slow", "", &[silent.local_addr().unwrap().port()]),
         ],
         Vec::new(),
     );
-    let mut large = asking("a.example.com", "/echo");
+    let mut large = get_request("a.example.com", "/echo");
     *large.body_mut() = text("more than ten bytes");
-    let response = entrance.visitor().await.send_request(large).await.unwrap();
+    let response = proxy.connect().await.send_request(large).await.unwrap();
     assert_eq!(response.status(), StatusCode::PAYLOAD_TOO_LARGE);
     assert_eq!(
-        entrance.get("a.example.com", "/slow").await.0,
+        proxy.get("a.example.com", "/slow").await.0,
         StatusCode::GATEWAY_TIMEOUT
     );
-    let mut wordy = asking("a.example.com", "/");
+    let mut wordy = get_request("a.example.com", "/");
     let long = HeaderValue::from_str(&"x".repeat(100 << 10)).unwrap();
     wordy.headers_mut().insert("x-long", long);
-    let response = entrance.visitor().await.send_request(wordy).await.unwrap();
+    let response = proxy.connect().await.send_request(wordy).await.unwrap();
     assert_eq!(response.status(), StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE);
 }
 
 /// Opens a TLS connection that trusts only this certificate.
-async fn secure(
-    entrance: &Entrance,
+async fn connect_tls(
+    proxy: &TestProxy,
     host: &'static str,
     trusted: &Secret,
 ) -> std::io::Result<tokio_rustls::client::TlsStream<TcpStream>> {
@@ -335,13 +354,13 @@ async fn secure(
         .unwrap()
         .with_root_certificates(roots)
         .with_no_client_auth();
-    let stream = TcpStream::connect(entrance.secure).await.unwrap();
+    let stream = TcpStream::connect(proxy.connect_tls).await.unwrap();
     let name = ServerName::try_from(host).unwrap();
     TlsConnector::from(Arc::new(config)).connect(name, stream).await
 }
 
 #[tokio::test]
-async fn pods_are_spoken_to_by_tls_where_their_service_or_the_ingress_says_so() {
+async fn backend_tls_follows_app_protocol_or_annotation() {
     let own = certificate("own", &["pod.invalid"]);
     let certificates = vec![CertificateDer::from_pem_slice(&own.data["tls.crt"]).unwrap()];
     let key = PrivateKeyDer::from_pem_slice(&own.data["tls.key"]).unwrap();
@@ -353,76 +372,93 @@ async fn pods_are_spoken_to_by_tls_where_their_service_or_the_ingress_says_so() 
         .with_single_cert(certificates, key)
         .unwrap();
     config.alpn_protocols = vec!["h2".into(), "http/1.1".into()];
-    let web = pod_with("web", Some(TlsAcceptor::from(Arc::new(config)))).await;
-    let entrance = Entrance::open(
+    let web = start_backend_with_tls("web", Some(TlsAcceptor::from(Arc::new(config)))).await;
+    let proxy = TestProxy::start(
         vec![
-            told(&plain("web", "/", "web", &[])),
-            told(&plain("rpc", "/rpc", "other", &[("backend-protocol", "GRPCS")])),
+            ingress_item(&http_ingress("web", "/", "web", &[])),
+            ingress_item(&http_ingress(
+                "rpc",
+                "/rpc",
+                "other",
+                &[("backend-protocol", "GRPCS")],
+            )),
             service("web", "https", &[web]),
             service("other", "", &[web]),
         ],
         Vec::new(),
     );
     for (path, version) in [("/", "HTTP/1.1"), ("/rpc", "HTTP/2.0"), ("/", "HTTP/1.1")] {
-        let (status, said) = entrance.get("a.example.com", path).await;
+        let (status, description) = proxy.get("a.example.com", path).await;
         assert_eq!(
-            (status, said),
+            (status, description),
             (StatusCode::OK, format!("web {version} {path} 127.0.0.1"))
         );
     }
 }
 
 #[tokio::test]
-async fn a_changed_certificate_is_shown_to_the_next_and_disturbs_nobody() {
-    let web = pod("web").await;
+async fn certificate_rotation_affects_only_new_connections() {
+    let web = start_backend("web").await;
     let first = certificate("tls", &["a.example.com"]);
-    let mut entrance = Entrance::open(
+    let mut proxy = TestProxy::start(
         vec![
-            told(&ingress("web", "a.example.com", "/", "web")),
+            ingress_item(&ingress("web", "a.example.com", "/", "web")),
             service("web", "", &[web]),
         ],
         Vec::new(),
     );
     // An issuer may validate the host over HTTP before the certificate exists.
-    assert_eq!(entrance.get("a.example.com", "/").await.0, StatusCode::OK);
-    entrance.tell(Vec::new(), vec![first.clone()]);
-    let mut plain = entrance.visitor().await;
-    let sent = plain.send_request(asking("a.example.com:80", "/p?q"));
+    assert_eq!(proxy.get("a.example.com", "/").await.0, StatusCode::OK);
+    proxy.apply(Vec::new(), vec![first.clone()]);
+    let mut plain = proxy.connect().await;
+    let sent = plain.send_request(get_request("a.example.com:80", "/p?q"));
     let sent = sent.await.unwrap();
     assert_eq!(sent.status(), StatusCode::PERMANENT_REDIRECT);
     assert_eq!(sent.headers()[LOCATION], "https://a.example.com/p?q");
 
-    let stream = secure(&entrance, "a.example.com", &first).await.unwrap();
-    let (mut visitor, connection) = hyper::client::conn::http1::handshake::<_, Body>(TokioIo::new(stream))
+    let stream = connect_tls(&proxy, "a.example.com", &first).await.unwrap();
+    let (mut client, connection) = hyper::client::conn::http1::handshake::<_, Body>(TokioIo::new(stream))
         .await
         .unwrap();
     tokio::spawn(connection);
-    let answer = visitor.send_request(asking("a.example.com", "/")).await.unwrap();
-    assert_eq!(read(answer).await.0, StatusCode::OK);
+    let response = client
+        .send_request(get_request("a.example.com", "/"))
+        .await
+        .unwrap();
+    assert_eq!(read_response(response).await.0, StatusCode::OK);
 
     let second = certificate("tls", &["a.example.com"]);
-    entrance.tell(Vec::new(), vec![second.clone()]);
-    visitor.ready().await.unwrap();
-    let answer = visitor.send_request(asking("a.example.com", "/")).await.unwrap();
-    assert_eq!(read(answer).await.0, StatusCode::OK);
-    assert!(secure(&entrance, "a.example.com", &first).await.is_err());
-    secure(&entrance, "a.example.com", &second).await.unwrap();
-    let other = secure(&entrance, "other.example.com", &second).await;
+    proxy.apply(Vec::new(), vec![second.clone()]);
+    client.ready().await.unwrap();
+    let response = client
+        .send_request(get_request("a.example.com", "/"))
+        .await
+        .unwrap();
+    assert_eq!(read_response(response).await.0, StatusCode::OK);
+    assert!(connect_tls(&proxy, "a.example.com", &first).await.is_err());
+    connect_tls(&proxy, "a.example.com", &second).await.unwrap();
+    let other = connect_tls(&proxy, "other.example.com", &second).await;
     assert!(other.is_err(), "the certificate is not valid for another host");
 }
 
 #[tokio::test]
-async fn who_leaves_answers_what_was_asked_and_takes_nobody_new() {
-    let web = pod("web").await;
-    let entrance = Entrance::open(
-        vec![told(&plain("web", "/", "web", &[])), service("web", "", &[web])],
+async fn draining_proxy_closes_idle_connections() {
+    let web = start_backend("web").await;
+    let proxy = TestProxy::start(
+        vec![
+            ingress_item(&http_ingress("web", "/", "web", &[])),
+            service("web", "", &[web]),
+        ],
         Vec::new(),
     );
-    let mut visitor = entrance.visitor().await;
-    let answer = visitor.send_request(asking("a.example.com", "/")).await.unwrap();
-    assert_eq!(read(answer).await.0, StatusCode::OK);
-    entrance.server.leaves.send_replace(true);
-    let drained = entrance.server.clients.drained();
+    let mut client = proxy.connect().await;
+    let response = client
+        .send_request(get_request("a.example.com", "/"))
+        .await
+        .unwrap();
+    assert_eq!(read_response(response).await.0, StatusCode::OK);
+    proxy.server.draining.send_replace(true);
+    let drained = proxy.server.clients.drained();
     let all = tokio::time::timeout(Duration::from_secs(5), drained).await;
     assert!(all.is_ok(), "an idle connection ends at once");
 }

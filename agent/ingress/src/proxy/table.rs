@@ -14,8 +14,8 @@ use proto::v1::object::Object as Any;
 use rpc::v1::{Desired, ServiceView, item};
 
 use super::certificates::Certificates;
-use super::ranked::Edit;
-use super::routes::{PortName, Route, Routes};
+use super::ranked::IngressEdit;
+use super::routes::{PortReference, Route, Routes};
 use crate::references::{References, secret_key, secret_keys};
 
 /// The current configuration. A clone shares its memory with the original.
@@ -29,7 +29,7 @@ pub(super) struct Table {
 
 /// The HTTP version towards a backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Speech {
+pub(super) enum HttpVersion {
     Http1,
     /// HTTP/2 with prior knowledge (RFC 9113, 3.3).
     Http2,
@@ -41,12 +41,12 @@ struct Backend {
     ports: Vec<BackendPort>,
     /// The Service has `sessionAffinity: ClientIP`.
     is_sticky: bool,
-    external: Option<External>,
+    external: Option<ExternalName>,
 }
 
 /// The target of an ExternalName Service, outside the cluster.
 #[derive(Debug, PartialEq, Eq)]
-struct External {
+struct ExternalName {
     name: Arc<str>,
     addresses: Vec<IpAddr>,
 }
@@ -55,16 +55,16 @@ struct External {
 struct BackendPort {
     name: String,
     number: u32,
-    speech: Speech,
+    http_version: HttpVersion,
     is_secure: bool,
     pods: Vec<SocketAddr>,
 }
 
 /// The endpoints for a request, in the order in which they are tried.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Choice {
+pub(super) struct EndpointSelection {
     pub(super) pods: Vec<SocketAddr>,
-    pub(super) speech: Speech,
+    pub(super) http_version: HttpVersion,
     /// The endpoints expect TLS.
     pub(super) is_secure: bool,
     /// The DNS name of a backend outside the cluster.
@@ -72,18 +72,24 @@ pub(super) struct Choice {
 }
 
 impl Table {
-    /// Selects up to `most` endpoints: round-robin from `turn`, or by the client's address with session affinity.
-    pub(super) fn choose(&self, route: &Route, client: IpAddr, turn: usize, most: usize) -> Option<Choice> {
+    /// Selects up to `limit` endpoints: round-robin from `turn`, or by the client's address with session affinity.
+    pub(super) fn select_endpoints(
+        &self,
+        route: &Route,
+        client: IpAddr,
+        turn: usize,
+        limit: usize,
+    ) -> Option<EndpointSelection> {
         let service = self.services.get(&route.service)?;
         let declared = service.ports.iter().find(|port| match &route.port {
-            PortName::Name(name) => port.name == *name,
-            PortName::Number(number) => port.number == *number,
+            PortReference::Name(name) => port.name == *name,
+            PortReference::Number(number) => port.number == *number,
         });
         let undeclared;
         let port = match (declared, &service.external, &route.port) {
             (Some(port), ..) => port,
             // An ExternalName Service need not declare ports (ingress-nginx, externalNamePorts).
-            (None, Some(external), PortName::Number(number)) => {
+            (None, Some(external), PortReference::Number(number)) => {
                 undeclared = external.port(*number)?;
                 &undeclared
             }
@@ -91,7 +97,7 @@ impl Table {
         };
         let count = port.pods.len();
         let pods = match service.is_sticky {
-            false => (0..count.min(most))
+            false => (0..count.min(limit))
                 .map(|next| port.pods[turn.wrapping_add(next) % count])
                 .collect(),
             true => {
@@ -102,30 +108,30 @@ impl Table {
                     (client, pod).hash(&mut hasher);
                     hasher.finish()
                 });
-                all.truncate(most);
+                all.truncate(limit);
                 all
             }
         };
-        let speech = match route.wishes.is_grpc {
-            true => Speech::Http2,
-            false => port.speech,
+        let speech = match route.annotations.is_grpc {
+            true => HttpVersion::Http2,
+            false => port.http_version,
         };
-        (count > 0).then_some(Choice {
+        (count > 0).then_some(EndpointSelection {
             pods,
-            speech,
-            is_secure: port.is_secure || route.wishes.is_secure,
+            http_version: speech,
+            is_secure: port.is_secure || route.annotations.uses_backend_tls,
             external_name: service.external.as_ref().map(|external| external.name.clone()),
         })
     }
 }
 
-impl External {
+impl ExternalName {
     fn port(&self, number: u32) -> Option<BackendPort> {
         let port = u16::try_from(number).ok()?;
         Some(BackendPort {
             name: String::new(),
             number,
-            speech: Speech::Http1,
+            http_version: HttpVersion::Http1,
             is_secure: false,
             pods: self
                 .addresses
@@ -147,16 +153,16 @@ impl Backend {
         view.endpoints.is_empty() && name == Some(view.external_name.as_str())
     }
 
-    fn of(view: &ServiceView) -> Self {
+    fn from_view(view: &ServiceView) -> Self {
         let ports = view.ports.iter().enumerate();
         let ports = ports.filter(|(_, port)| port.protocol == "TCP");
         let ports = ports.map(|(index, port)| BackendPort {
             name: port.name.clone(),
             number: port.port,
             // KEP-3726, and the values that were in use before it.
-            speech: match port.app_protocol.as_str() {
-                "kubernetes.io/h2c" | "h2c" | "grpc" => Speech::Http2,
-                _ => Speech::Http1,
+            http_version: match port.app_protocol.as_str() {
+                "kubernetes.io/h2c" | "h2c" | "grpc" => HttpVersion::Http2,
+                _ => HttpVersion::Http1,
             },
             is_secure: matches!(port.app_protocol.as_str(), "https" | "kubernetes.io/wss"),
             pods: {
@@ -172,7 +178,7 @@ impl Backend {
         Self {
             ports: ports.collect(),
             is_sticky: view.affinity_seconds > 0,
-            external: (!view.external_name.is_empty()).then(|| External {
+            external: (!view.external_name.is_empty()).then(|| ExternalName {
                 name: view.external_name.as_str().into(),
                 addresses: view
                     .endpoints
@@ -216,7 +222,9 @@ impl TableBuilder {
             match item.item {
                 Some(item::Item::Service(view)) => {
                     let kept = before.get(&item.key).filter(|old| old.is_pending_in(&view));
-                    let backend = kept.cloned().unwrap_or_else(|| Arc::new(Backend::of(&view)));
+                    let backend = kept
+                        .cloned()
+                        .unwrap_or_else(|| Arc::new(Backend::from_view(&view)));
                     self.table.services.insert(item.key.clone(), backend);
                     services.push(item.key);
                 }
@@ -247,7 +255,7 @@ impl TableBuilder {
     }
 
     fn insert_ingress(&mut self, key: String, ingress: Ingress) {
-        let mut edit = Edit::insert(&ingress);
+        let mut edit = IngressEdit::insert(&ingress);
         self.table.routes.edit(&mut edit, &ingress);
         self.table.certificates.edit(&mut edit, &ingress);
         secret_keys(&ingress).for_each(|secret| self.secrets.add(&secret));
@@ -259,7 +267,7 @@ impl TableBuilder {
         let Some(ingress) = self.ingresses.remove(key) else {
             return Vec::new();
         };
-        let mut edit = Edit::remove(&ingress);
+        let mut edit = IngressEdit::remove(&ingress);
         self.table.routes.edit(&mut edit, &ingress);
         self.table.certificates.edit(&mut edit, &ingress);
         let secrets = secret_keys(&ingress);

@@ -10,7 +10,7 @@ use proto::v1::{
 };
 use rpc::v1::{Desired, Endpoint, Item, ServiceView, ServiceViewPort, item};
 
-use super::table::{Speech, TableBuilder};
+use super::table::{HttpVersion, TableBuilder};
 
 fn meta(name: &str) -> Option<ObjectMeta> {
     Some(ObjectMeta {
@@ -20,7 +20,7 @@ fn meta(name: &str) -> Option<ObjectMeta> {
     })
 }
 
-pub(crate) fn named(name: &str) -> Ingress {
+pub(crate) fn empty_ingress(name: &str) -> Ingress {
     Ingress {
         metadata: meta(name),
         ..Ingress::default()
@@ -41,7 +41,7 @@ pub(crate) fn backend(service: &str) -> IngressBackend {
 
 /// Returns an Ingress with one rule and the certificate `tls` for its host.
 pub(crate) fn ingress(name: &str, host: &str, path: &str, service: &str) -> Ingress {
-    let mut ingress = named(name);
+    let mut ingress = empty_ingress(name);
     let spec = ingress.spec.get_or_insert_default();
     spec.rules.push(IngressRule {
         host: host.to_owned(),
@@ -85,7 +85,7 @@ pub(crate) fn certificate(name: &str, hosts: &[&str]) -> Secret {
     }
 }
 
-pub(crate) fn told(ingress: &Ingress) -> Item {
+pub(crate) fn ingress_item(ingress: &Ingress) -> Item {
     Item {
         key: format!("Ingress/default/{}", ingress.metadata.as_ref().unwrap().name),
         item: Some(item::Item::Object(Box::new(Object {
@@ -96,7 +96,7 @@ pub(crate) fn told(ingress: &Ingress) -> Item {
 }
 
 /// Returns a Service with port 80 whose endpoints are these loopback ports.
-pub(crate) fn service(name: &str, speech: &str, pods: &[u16]) -> Item {
+pub(crate) fn service(name: &str, app_protocol: &str, pods: &[u16]) -> Item {
     let endpoints = pods.iter().map(|port| Endpoint {
         address: "127.0.0.1".to_owned(),
         ports: vec![(*port).into()],
@@ -109,7 +109,7 @@ pub(crate) fn service(name: &str, speech: &str, pods: &[u16]) -> Item {
                 name: "http".to_owned(),
                 protocol: "TCP".to_owned(),
                 port: 80,
-                app_protocol: speech.to_owned(),
+                app_protocol: app_protocol.to_owned(),
                 ..ServiceViewPort::default()
             }],
             endpoints: endpoints.collect(),
@@ -121,7 +121,7 @@ pub(crate) fn service(name: &str, speech: &str, pods: &[u16]) -> Item {
 
 const CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 7));
 
-fn sticky(mut item: Item) -> Item {
+fn with_session_affinity(mut item: Item) -> Item {
     if let Some(item::Item::Service(view)) = &mut item.item {
         view.affinity_seconds = 10;
     }
@@ -129,23 +129,26 @@ fn sticky(mut item: Item) -> Item {
 }
 
 #[test]
-fn pods_take_turns_unless_clients_stay_with_theirs() {
+fn endpoints_are_round_robin_unless_session_affinity_is_set() {
     let mut builder = TableBuilder::default();
     let web = ingress("web", "", "/", "web");
     builder.apply(Desired {
-        items: vec![told(&web), service("web", "kubernetes.io/h2c", &[1, 2, 3])],
+        items: vec![
+            ingress_item(&web),
+            service("web", "kubernetes.io/h2c", &[1, 2, 3]),
+        ],
         ..Desired::default()
     });
     let route = builder.table.routes.find("", "/").unwrap().clone();
     let first = |builder: &TableBuilder, turn| {
-        let choice = builder.table.choose(&route, CLIENT, turn, 2).unwrap();
-        assert_eq!((choice.pods.len(), choice.speech), (2, Speech::Http2));
+        let choice = builder.table.select_endpoints(&route, CLIENT, turn, 2).unwrap();
+        assert_eq!((choice.pods.len(), choice.http_version), (2, HttpVersion::Http2));
         choice.pods[0].port()
     };
     assert_eq!([0, 1, 2, 3].map(|turn| first(&builder, turn)), [1, 2, 3, 1]);
 
     builder.apply(Desired {
-        items: vec![sticky(service("web", "grpc", &[1, 2, 3]))],
+        items: vec![with_session_affinity(service("web", "grpc", &[1, 2, 3]))],
         ..Desired::default()
     });
     let own = first(&builder, 0);
@@ -153,20 +156,20 @@ fn pods_take_turns_unless_clients_stay_with_theirs() {
     // Removing another pod does not move the client.
     let others: Vec<u16> = [1, 2, 3].into_iter().filter(|port| *port != own).collect();
     builder.apply(Desired {
-        items: vec![sticky(service("web", "grpc", &[own, others[0]]))],
+        items: vec![with_session_affinity(service("web", "grpc", &[own, others[0]]))],
         ..Desired::default()
     });
     assert_eq!(first(&builder, 5), own);
 }
 
 #[test]
-fn an_older_ingress_keeps_its_host_and_its_certificate_when_another_names_them() {
+fn older_ingress_keeps_its_host_and_certificate() {
     let mut builder = TableBuilder::default();
     let aged = |name: &str, seconds| {
         let mut ingress = ingress(name, "a.example.com", "/", name);
         ingress.metadata.as_mut().unwrap().creation_timestamp = Some(Timestamp { seconds, nanos: 0 });
         ingress.spec.as_mut().unwrap().tls[0].secret_name = name.to_owned();
-        told(&ingress)
+        ingress_item(&ingress)
     };
     builder.apply(Desired {
         items: vec![aged("a", 20), aged("b", 10)],

@@ -11,14 +11,14 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::process::{Child, Command};
 use tokio::sync::mpsc;
 
-use super::retry_test::{call, http2, listener, proxy, request};
+use super::retry_test::{call, http2_client, listener, request, start_proxy};
 use super::table_test::service;
 
 trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 /// Runs a strict HTTP/1.1 backend. It reports each body that starts with `part`, and whether that body arrived whole.
-async fn backend() -> (u16, mpsc::UnboundedReceiver<&'static str>) {
+async fn start_backend() -> (u16, mpsc::UnboundedReceiver<&'static str>) {
     let (listener, port) = listener().await;
     let (sender, uploads) = mpsc::unbounded_channel();
     tokio::spawn(async move {
@@ -29,7 +29,7 @@ async fn backend() -> (u16, mpsc::UnboundedReceiver<&'static str>) {
     (port, uploads)
 }
 
-async fn line(stream: &mut BufReader<TcpStream>) -> Option<String> {
+async fn read_line(stream: &mut BufReader<TcpStream>) -> Option<String> {
     let mut line = String::new();
     stream.read_line(&mut line).await.ok()?;
     line.strip_suffix("\r\n").map(str::to_owned)
@@ -39,9 +39,9 @@ async fn respond(
     mut stream: BufReader<TcpStream>,
     uploads: mpsc::UnboundedSender<&'static str>,
 ) -> Option<()> {
-    let mut head = vec![line(&mut stream).await?];
+    let mut head = vec![read_line(&mut stream).await?];
     while !head.last()?.is_empty() {
-        head.push(line(&mut stream).await?);
+        head.push(read_line(&mut stream).await?);
     }
     let values = |name: &str| -> Vec<&str> {
         let fields = head.iter().filter_map(|line| line.split_once(": "));
@@ -60,14 +60,14 @@ async fn respond(
     let mut body = String::from_utf8(body).unwrap();
     let mut is_chunked = !values("transfer-encoding").is_empty();
     while is_chunked {
-        let size = line(&mut stream).await;
+        let size = read_line(&mut stream).await;
         match (&size, &*body) {
             (None, "part") => uploads.send("aborted").unwrap(),
             (Some(_), "part") => uploads.send("complete").unwrap(),
             _ => {}
         }
         is_chunked = size? != "0";
-        body += &line(&mut stream).await?;
+        body += &read_line(&mut stream).await?;
         if is_chunked && body == "part" {
             uploads.send("started").unwrap();
         }
@@ -105,10 +105,10 @@ enum Proxy {
 
 impl Proxy {
     /// Returns the proxy and, if it is installed, nginx in front of one backend.
-    async fn both(test: &str, port: u16) -> Vec<Self> {
-        let mut all = vec![Self::Bulkhead(proxy(service("web", "", &[port])).await)];
+    async fn bulkhead_and_nginx(test: &str, port: u16) -> Vec<Self> {
+        let mut all = vec![Self::Bulkhead(start_proxy(service("web", "", &[port])).await)];
         let directory = tempfile::tempdir().unwrap();
-        match nginx(directory.path(), port) {
+        match start_nginx(directory.path(), port) {
             Ok(_process) => all.push(Self::Nginx { directory, _process }),
             Err(error) => skip(test, &format!("the comparison needs nginx: {error}")),
         }
@@ -153,7 +153,7 @@ impl Proxy {
     }
 }
 
-fn nginx(directory: &Path, port: u16) -> std::io::Result<Child> {
+fn start_nginx(directory: &Path, port: u16) -> std::io::Result<Child> {
     let top = directory.display();
     let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];
     let temporary = temporary
@@ -190,10 +190,10 @@ impl Differences {
 
 #[tokio::test]
 async fn http1_requests_reach_the_backend_as_through_nginx() {
-    let (port, _uploads) = backend().await;
+    let (port, _uploads) = start_backend().await;
     let many = format!("{}\r\n", "X-Field: 1\r\n".repeat(150));
     let mut differences = Differences::default();
-    for proxy in Proxy::both("http1_requests_reach_the_backend_as_through_nginx", port).await {
+    for proxy in Proxy::bulkhead_and_nginx("http1_requests_reach_the_backend_as_through_nginx", port).await {
         for (start, rest, expected) in [
             (
                 "GET /body",
@@ -230,9 +230,9 @@ async fn http1_requests_reach_the_backend_as_through_nginx() {
 
 #[tokio::test]
 async fn http2_is_translated_to_http1_as_by_nginx() {
-    let (port, _uploads) = backend().await;
+    let (port, _uploads) = start_backend().await;
     let mut differences = Differences::default();
-    for proxy in Proxy::both("http2_is_translated_to_http1_as_by_nginx", port).await {
+    for proxy in Proxy::bulkhead_and_nginx("http2_is_translated_to_http1_as_by_nginx", port).await {
         let cookies = request("GET", "/cookie")
             .header("cookie", "a=1")
             .header("cookie", "b=2");
@@ -248,7 +248,7 @@ async fn http2_is_translated_to_http1_as_by_nginx() {
             (request("GET", "/short"), "", "stream error"),
         ] {
             let case = format!("{:?} {:?}", head.method_ref(), head.uri_ref());
-            let client = http2(proxy.connect("http2").await).await;
+            let client = http2_client(proxy.connect("http2").await).await;
             differences.check(&proxy, &case, &call(&client, head, body).await, expected);
         }
     }
@@ -258,9 +258,9 @@ async fn http2_is_translated_to_http1_as_by_nginx() {
 /// Versions of nginx differ from each other in these cases, so the RFCs decide.
 #[tokio::test]
 async fn forwarded_messages_declare_exactly_one_correct_length() {
-    let (port, _uploads) = backend().await;
-    let proxy = Proxy::Bulkhead(proxy(service("web", "", &[port])).await);
-    let client = http2(proxy.connect("http2").await).await;
+    let (port, _uploads) = start_backend().await;
+    let proxy = Proxy::Bulkhead(start_proxy(service("web", "", &[port])).await);
+    let client = http2_client(proxy.connect("http2").await).await;
     // RFC 9112, 6.3: Transfer-Encoding overrides Content-Length, which an intermediary must remove.
     assert_eq!(call(&client, request("GET", "/both"), "").await, "200 whole");
     assert!(proxy.http1("GET /both", "\r\n").await.contains("whole"));
@@ -282,10 +282,10 @@ async fn forwarded_messages_declare_exactly_one_correct_length() {
 
 #[tokio::test]
 async fn upload_that_the_client_resets_never_looks_complete() {
-    let (port, mut uploads) = backend().await;
-    for proxy in Proxy::both("upload_that_the_client_resets_never_looks_complete", port).await {
+    let (port, mut uploads) = start_backend().await;
+    for proxy in Proxy::bulkhead_and_nginx("upload_that_the_client_resets_never_looks_complete", port).await {
         for reason in [h2::Reason::NO_ERROR, h2::Reason::CANCEL] {
-            let mut client = http2(proxy.connect("http2").await).await;
+            let mut client = http2_client(proxy.connect("http2").await).await;
             let head = request("PUT", "/body").body(()).unwrap();
             let (_response, mut upload) = client.send_request(head, false).unwrap();
             upload.send_data("part".into(), false).unwrap();

@@ -16,68 +16,68 @@ use tokio::time::{sleep, timeout};
 
 use super::Server;
 use super::clients::Connection;
-use super::flow::{Felt, Pulse};
+use super::flow::{Activity, TrackedStream};
 
 /// How long a connection stays open without a complete request head. It exceeds the keep-alive time of browsers.
-const IDLE_MAX: Duration = Duration::from_secs(75);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 /// How long a TLS handshake may take.
-const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a client may leave pending data unread.
-const STUCK_MAX: Duration = Duration::from_secs(60);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a closing connection without a request may stay open.
-const LEAVE_MAX: Duration = Duration::from_secs(5);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The size of a request's header fields; in HTTP/1 including the request line.
 const HEAD_BYTES_MAX: u32 = 64 << 10;
 /// Header fields of an HTTP/1 message. hyper's default of 100 is below what nginx accepts.
-pub(super) const FIELDS_MAX: usize = 1_000;
+pub(super) const HEADERS_MAX: usize = 1_000;
 /// Concurrent requests on one HTTP/2 connection.
 const STREAMS_MAX: u32 = 256;
 /// The delay after a failed `accept`, which could fail again immediately.
-const PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The client of a connection.
 #[derive(Clone)]
-pub(super) struct Visitor {
+pub(super) struct ClientInfo {
     pub(super) address: IpAddr,
     pub(super) is_secure: bool,
     pub(super) connection: Arc<Connection>,
 }
 
-/// Returns once a connection has had no request for `IDLE_MAX`.
-async fn idle(connection: &Connection) {
+/// Returns once a connection has had no request for `IDLE_TIMEOUT`.
+async fn wait_until_idle(connection: &Connection) {
     loop {
-        connection.pulse.silent(IDLE_MAX).await;
+        connection.activity.idle_for(IDLE_TIMEOUT).await;
         if connection.is_idle() {
             return;
         }
-        connection.pulse.beat();
+        connection.activity.touch();
     }
 }
 
 /// A stream with or without TLS. The trait object makes the HTTP code compile once.
-trait Wire: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Wire for T {}
+trait ClientStream: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> ClientStream for T {}
 
 /// Returns when the proxy starts to drain.
-async fn told(leaves: &mut watch::Receiver<bool>) {
-    drop(leaves.wait_for(|leaves| *leaves).await);
+async fn wait_for_drain(draining: &mut watch::Receiver<bool>) {
+    drop(draining.wait_for(|draining| *draining).await);
 }
 
 impl Server {
     /// Accepts connections on a port until the proxy drains.
-    pub(super) async fn take(self: &Arc<Self>, port: TcpListener, is_secure: bool) {
-        let mut leaves = self.leaves.subscribe();
+    pub(super) async fn accept_connections(self: &Arc<Self>, port: TcpListener, is_secure: bool) {
+        let mut draining = self.draining.subscribe();
         loop {
             let accepted = tokio::select! {
                 biased;
-                () = told(&mut leaves) => return,
+                () = wait_for_drain(&mut draining) => return,
                 accepted = port.accept() => accepted,
             };
             let (stream, address) = match accepted {
                 Ok(accepted) => accepted,
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept a connection");
-                    sleep(PAUSE).await;
+                    sleep(ACCEPT_RETRY_DELAY).await;
                     continue;
                 }
             };
@@ -108,11 +108,11 @@ impl Server {
         if let Err(error) = stream.set_nodelay(true) {
             return tracing::debug!(%address, %error, "a client disconnected");
         }
-        let pulse = Pulse::new();
-        let stream = Felt::new(stream, pulse.clone());
-        let wire: Box<dyn Wire> = match is_secure {
+        let activity = Activity::new();
+        let stream = TrackedStream::new(stream, activity.clone());
+        let wire: Box<dyn ClientStream> = match is_secure {
             false => Box::new(stream),
-            true => match timeout(HANDSHAKE_MAX, self.tls.accept(stream)).await {
+            true => match timeout(HANDSHAKE_TIMEOUT, self.tls.accept(stream)).await {
                 Ok(Ok(stream)) => Box::new(stream),
                 Ok(Err(error)) => {
                     return tracing::debug!(%address, %error, "the TLS handshake with a client failed");
@@ -120,7 +120,7 @@ impl Server {
                 Err(_) => return,
             },
         };
-        let visitor = Visitor {
+        let client_info = ClientInfo {
             address: address.ip().to_canonical(),
             is_secure,
             connection: client.clone(),
@@ -129,35 +129,35 @@ impl Server {
         let (server, notify) = (self.clone(), requested.clone());
         let service = service_fn(move |request| {
             notify.notify_one();
-            let (server, visitor) = (server.clone(), visitor.clone());
-            async move { Ok::<_, Infallible>(server.answer(request, visitor).await) }
+            let (server, client_info) = (server.clone(), client_info.clone());
+            async move { Ok::<_, Infallible>(server.handle_request(request, client_info).await) }
         });
         let mut builder = auto::Builder::new(TokioExecutor::new());
         builder
             .http1()
             .max_buf_size(HEAD_BYTES_MAX as usize)
-            .max_headers(FIELDS_MAX)
+            .max_headers(HEADERS_MAX)
             .preserve_header_case(true);
         builder
             .http2()
             .max_header_list_size(HEAD_BYTES_MAX)
             .max_concurrent_streams(STREAMS_MAX);
         let mut connection = pin!(builder.serve_connection_with_upgrades(TokioIo::new(wire), service));
-        let mut leaves = self.leaves.subscribe();
+        let mut draining = self.draining.subscribe();
         let handed_over = async {
-            told(&mut leaves).await;
+            wait_for_drain(&mut draining).await;
             // Clients retry when a reused connection closes, but not when a new one does.
             tokio::select! {
                 () = requested.notified() => {}
-                () = sleep(LEAVE_MAX) => {}
+                () = sleep(CLOSE_TIMEOUT) => {}
             }
         };
         let ended = tokio::select! {
             ended = connection.as_mut() => ended,
-            () = pulse.stuck(STUCK_MAX) => return, // the client does not read, so a graceful close is impossible
-            () = idle(&client) => {
+            () = activity.write_blocked_for(WRITE_TIMEOUT) => return, // the client does not read, so a graceful close is impossible
+            () = wait_until_idle(&client) => {
                 connection.as_mut().graceful_shutdown();
-                match timeout(LEAVE_MAX, connection).await {
+                match timeout(CLOSE_TIMEOUT, connection).await {
                     Ok(ended) => ended,
                     Err(_) => return,
                 }
@@ -167,8 +167,8 @@ impl Server {
                 connection.as_mut().graceful_shutdown();
                 tokio::select! {
                     ended = connection => ended,
-                    () = pulse.stuck(STUCK_MAX) => return,
-                    () = idle(&client) => return,
+                    () = activity.write_blocked_for(WRITE_TIMEOUT) => return,
+                    () = wait_until_idle(&client) => return,
                 }
             }
         };

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 
-use super::{OciError, refused};
+use super::{OciError, invalid};
 
 /// Flags with a value, in any command.
-const VALUES: &[&str] = &[
+const VALUE_FLAGS: &[&str] = &[
     "root",
     "log",
     "log-format",
@@ -75,7 +75,7 @@ const SWITCHES: &[&str] = &[
     "leave-running",
     "file-locks",
 ];
-const SHORT: &[(&str, &str)] = &[
+const SHORT_FLAGS: &[(&str, &str)] = &[
     ("b", "bundle"),
     ("p", "process"),
     ("d", "detach"),
@@ -93,13 +93,13 @@ const SHORT: &[(&str, &str)] = &[
 ];
 
 /// Returns the long name of a flag. The meaning of `-f` depends on the subcommand.
-fn long<'a>(name: &'a str, verb: Option<&str>) -> &'a str {
-    match (name, verb) {
+fn long_flag_name<'a>(name: &'a str, subcommand: Option<&str>) -> &'a str {
+    match (name, subcommand) {
         ("f", Some("list" | "ps")) => return "format",
         ("f", Some("create" | "run")) => return "config",
         _ => {}
     }
-    SHORT
+    SHORT_FLAGS
         .iter()
         .find(|(short, _)| *short == name)
         .map_or(name, |(_, long)| long)
@@ -109,9 +109,9 @@ fn long<'a>(name: &'a str, verb: Option<&str>) -> &'a str {
 #[derive(Debug, Default)]
 pub(super) struct Arguments {
     /// The subcommand, if any.
-    pub(super) verb: Option<String>,
+    pub(super) subcommand: Option<String>,
     /// The positional arguments.
-    pub(super) words: Vec<String>,
+    pub(super) positionals: Vec<String>,
     values: BTreeMap<String, Vec<String>>,
 }
 
@@ -121,22 +121,23 @@ impl Arguments {
         let mut rest = arguments.into_iter().map(|argument| {
             argument
                 .into_string()
-                .map_err(|argument| refused(format!("argument {argument:?} is not UTF-8")))
+                .map_err(|argument| invalid(format!("argument {argument:?} is not UTF-8")))
         });
         while let Some(argument) = rest.next() {
             let argument = argument?;
             // In `exec ID PROGRAM ...`, everything from the program on belongs to the program. `ps ID OPTIONS` is the same,
             // except for `--format`.
-            let own = matches!(parsed.verb.as_deref(), Some("exec" | "ps")) && !parsed.words.is_empty();
-            let options = parsed.verb.as_deref() == Some("ps") && !argument.starts_with("--");
+            let own =
+                matches!(parsed.subcommand.as_deref(), Some("exec" | "ps")) && !parsed.positionals.is_empty();
+            let options = parsed.subcommand.as_deref() == Some("ps") && !argument.starts_with("--");
             if argument == "--" {
-                parsed.words.extend(rest.collect::<Result<Vec<_>, _>>()?);
+                parsed.positionals.extend(rest.collect::<Result<Vec<_>, _>>()?);
                 break;
             }
-            let is_program = own && (!argument.starts_with('-') || options || parsed.words.len() > 1);
+            let is_program = own && (!argument.starts_with('-') || options || parsed.positionals.len() > 1);
             if is_program {
-                parsed.words.push(argument);
-                parsed.words.extend(rest.collect::<Result<Vec<_>, _>>()?);
+                parsed.positionals.push(argument);
+                parsed.positionals.extend(rest.collect::<Result<Vec<_>, _>>()?);
                 break;
             }
             let Some(flag) = argument
@@ -144,9 +145,9 @@ impl Arguments {
                 .or_else(|| argument.strip_prefix('-'))
                 .filter(|f| !f.is_empty())
             else {
-                match parsed.verb {
-                    None => parsed.verb = Some(argument),
-                    Some(_) => parsed.words.push(argument),
+                match parsed.subcommand {
+                    None => parsed.subcommand = Some(argument),
+                    Some(_) => parsed.positionals.push(argument),
                 }
                 continue;
             };
@@ -154,25 +155,26 @@ impl Arguments {
                 Some((name, value)) => (name, Some(value.to_owned())),
                 None => (flag, None),
             };
-            let long = long(name, parsed.verb.as_deref());
+            let long = long_flag_name(name, parsed.subcommand.as_deref());
             // The last argument of `kill` is a signal, which may look like a flag (`-9`).
-            if parsed.verb.as_deref() == Some("kill") && name.bytes().all(|byte| byte.is_ascii_digit()) {
-                parsed.words.push(name.to_owned());
+            if parsed.subcommand.as_deref() == Some("kill") && name.bytes().all(|byte| byte.is_ascii_digit())
+            {
+                parsed.positionals.push(name.to_owned());
                 continue;
             }
             // `--rootless` takes a value as a global flag, but is a switch for `spec`.
-            let switch = long == "rootless" && parsed.verb.as_deref() == Some("spec");
-            let value = if VALUES.contains(&long) && !switch {
+            let switch = long == "rootless" && parsed.subcommand.as_deref() == Some("spec");
+            let value = if VALUE_FLAGS.contains(&long) && !switch {
                 match value {
                     Some(value) => value,
                     None => rest
                         .next()
-                        .ok_or_else(|| refused(format!("flag needs an argument: --{long}")))??,
+                        .ok_or_else(|| invalid(format!("flag needs an argument: --{long}")))??,
                 }
             } else if SWITCHES.contains(&long) || switch {
                 value.unwrap_or_else(|| "true".to_owned())
             } else {
-                return Err(refused(format!("flag provided but not defined: --{long}")));
+                return Err(invalid(format!("flag provided but not defined: --{long}")));
             };
             parsed.values.entry(long.to_owned()).or_default().push(value);
         }
@@ -185,7 +187,7 @@ impl Arguments {
     }
 
     /// Returns the last value of a flag. As in runc, an empty value counts as absent, because scripts pass unset variables.
-    pub(super) fn text(&self, flag: &str) -> Option<&str> {
+    pub(super) fn non_empty_value(&self, flag: &str) -> Option<&str> {
         self.value(flag).filter(|text| !text.is_empty())
     }
 
@@ -195,7 +197,7 @@ impl Arguments {
     }
 
     /// Whether a switch is on.
-    pub(super) fn is(&self, flag: &str) -> bool {
+    pub(super) fn is_enabled(&self, flag: &str) -> bool {
         matches!(self.value(flag), Some("true" | "t" | "T" | "TRUE" | "True" | "1"))
     }
 
@@ -203,23 +205,23 @@ impl Arguments {
     pub(super) fn number<T: std::str::FromStr>(&self, flag: &str) -> Result<Option<T>, OciError> {
         let parse = |text: &str| {
             text.parse()
-                .map_err(|_| refused(format!("invalid value {text:?} for flag --{flag}")))
+                .map_err(|_| invalid(format!("invalid value {text:?} for flag --{flag}")))
         };
-        self.text(flag).map(parse).transpose()
+        self.non_empty_value(flag).map(parse).transpose()
     }
 
     /// Validates the number of positional arguments.
-    pub(super) fn expect(&self, least: usize, most: usize) -> Result<(), OciError> {
-        let verb = self.verb.as_deref().unwrap_or_default();
-        match self.words.len() {
-            count if count < least && least == 1 && most == 1 => Err(refused(format!(
-                "{verb:?} requires exactly 1 argument: container id cannot be empty"
+    pub(super) fn check_positional_count(&self, least: usize, most: usize) -> Result<(), OciError> {
+        let subcommand = self.subcommand.as_deref().unwrap_or_default();
+        match self.positionals.len() {
+            count if count < least && least == 1 && most == 1 => Err(invalid(format!(
+                "{subcommand:?} requires exactly 1 argument: container id cannot be empty"
             ))),
-            count if count < least => Err(refused(format!(
-                "{verb:?} requires a minimum of {least} arguments"
+            count if count < least => Err(invalid(format!(
+                "{subcommand:?} requires a minimum of {least} arguments"
             ))),
-            count if count > most => Err(refused(format!(
-                "{verb:?} requires at most {most} arguments, not {count}"
+            count if count > most => Err(invalid(format!(
+                "{subcommand:?} requires at most {most} arguments, not {count}"
             ))),
             _ => Ok(()),
         }
@@ -227,19 +229,19 @@ impl Arguments {
 
     /// Returns the validated container ID.
     pub(super) fn id(&self) -> Result<&str, OciError> {
-        let Some(id) = self.words.first() else {
-            return Err(refused("container id cannot be empty"));
+        let Some(id) = self.positionals.first() else {
+            return Err(invalid("container id cannot be empty"));
         };
-        runtime::name::check(id).map_err(|reason| {
+        runtime::name::validate(id).map_err(|reason| {
             // Use crun's wording where it applies.
             match id
                 .chars()
                 .find(|letter| !letter.is_ascii_alphanumeric() && !"_+-.".contains(*letter))
             {
-                Some(letter) => refused(format!(
+                Some(letter) => invalid(format!(
                     "invalid character `{letter}` in the ID {id:?}: it {reason}"
                 )),
-                None => refused(format!("invalid container id {id:?}: it {reason}")),
+                None => invalid(format!("invalid container id {id:?}: it {reason}")),
             }
         })?;
         Ok(id)
@@ -255,13 +257,13 @@ mod tests {
     }
 
     #[test]
-    fn flags_stand_before_and_after_the_id() {
+    fn flags_are_accepted_before_and_after_the_id() {
         for line in [
             "--root /r --log=l create --bundle /b --pid-file p ID",
             "--root=/r --log l create ID -b /b --pid-file=p",
         ] {
             let arguments = parse(line).unwrap();
-            assert_eq!(arguments.verb.as_deref(), Some("create"));
+            assert_eq!(arguments.subcommand.as_deref(), Some("create"));
             assert_eq!(arguments.id().unwrap(), "ID");
             assert_eq!(arguments.value("bundle"), Some("/b"));
             assert_eq!(
@@ -272,28 +274,28 @@ mod tests {
     }
 
     #[test]
-    fn what_follows_the_program_is_its_own() {
+    fn arguments_after_the_exec_program_are_passed_through() {
         let arguments = parse("exec -t ID --env A=b ls -l --root x").unwrap();
-        assert_eq!(arguments.words, ["ID", "ls", "-l", "--root", "x"]);
+        assert_eq!(arguments.positionals, ["ID", "ls", "-l", "--root", "x"]);
         assert_eq!(arguments.values("env"), ["A=b"]);
-        assert!(arguments.is("tty") && arguments.value("root").is_none());
+        assert!(arguments.is_enabled("tty") && arguments.value("root").is_none());
     }
 
     #[test]
-    fn a_short_flag_means_what_its_verb_says() {
+    fn short_flag_meaning_depends_on_the_subcommand() {
         assert_eq!(parse("list -f json").unwrap().value("format"), Some("json"));
-        assert!(parse("delete -f ID").unwrap().is("force"));
+        assert!(parse("delete -f ID").unwrap().is_enabled("force"));
         assert_eq!(parse("run -f c.json ID").unwrap().value("config"), Some("c.json"));
         let ps = parse("ps ID -e -f").unwrap();
-        assert_eq!(ps.words, ["ID", "-e", "-f"]);
+        assert_eq!(ps.positionals, ["ID", "-e", "-f"]);
         let ps = parse("ps ID --format json").unwrap();
-        assert_eq!((ps.words.len(), ps.value("format")), (1, Some("json")));
+        assert_eq!((ps.positionals.len(), ps.value("format")), (1, Some("json")));
     }
 
     #[test]
-    fn bad_words_are_refused() {
-        assert!(parse("state a b").unwrap().expect(1, 1).is_err());
-        assert!(parse("state").unwrap().expect(1, 1).is_err());
+    fn invalid_arguments_are_rejected() {
+        assert!(parse("state a b").unwrap().check_positional_count(1, 1).is_err());
+        assert!(parse("state").unwrap().check_positional_count(1, 1).is_err());
         assert!(
             parse("update --cpu-quota x ID")
                 .unwrap()
@@ -302,9 +304,14 @@ mod tests {
         );
         assert!(parse("create --frobnicate ID").is_err());
         assert!(parse("create --bundle").is_err());
-        assert_eq!(parse("create --pid-file= ID").unwrap().text("pid-file"), None);
+        assert_eq!(
+            parse("create --pid-file= ID")
+                .unwrap()
+                .non_empty_value("pid-file"),
+            None
+        );
         assert!(parse("create ../x").unwrap().id().is_err());
         assert!(parse("create").unwrap().id().is_err());
-        assert_eq!(parse("kill ID -9").unwrap().words, ["ID", "9"]);
+        assert_eq!(parse("kill ID -9").unwrap().positionals, ["ID", "9"]);
     }
 }

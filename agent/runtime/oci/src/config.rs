@@ -7,7 +7,7 @@ use serde::de::{DeserializeOwned, Error, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_json::{Map, Value};
 
-use super::{OciError, hooks, refused};
+use super::{OciError, hooks, invalid};
 use runtime::container;
 
 /// Maximum configuration size. The largest seccomp profiles are about 100 KiB.
@@ -19,7 +19,7 @@ pub fn read_config(text: &[u8], path: &Path, warn: &mut dyn FnMut(&str)) -> Resu
     let mut config: Spec = parse(text, path, warn)?;
     let linux = config.linux_mut().as_mut();
     if let Some(rdt) = linux.and_then(|linux| linux.intel_rdt_mut().as_mut())
-        && counts_as_before(text)
+        && has_legacy_rdt_monitoring(text)
     {
         rdt.set_enable_monitoring(Some(true));
     }
@@ -31,13 +31,13 @@ pub fn read_config(text: &[u8], path: &Path, warn: &mut dyn FnMut(&str)) -> Resu
             one.set_path(None);
         }
     }
-    check(&config)?;
+    validate(&config)?;
     Ok(config)
 }
 
 /// Whether `enableCMT` or `enableMBM` is set (runtime-spec 1.2, config-linux.md, IntelRdt), which 1.3 merges into one field. This
 /// reads the raw JSON, because the `oci_spec` types spell the names differently.
-fn counts_as_before(text: &[u8]) -> bool {
+fn has_legacy_rdt_monitoring(text: &[u8]) -> bool {
     let config: Value = serde_json::from_slice(text).unwrap_or_default(); // already parsed successfully once
     let rdt = &config["linux"]["intelRdt"];
     rdt["enableCMT"] == true || rdt["enableMBM"] == true
@@ -51,7 +51,7 @@ pub(super) fn parse<T: DeserializeOwned>(
     warn: &mut dyn FnMut(&str),
 ) -> Result<T, OciError> {
     if text.len() > CONFIG_BYTES_MAX {
-        return Err(refused(format!(
+        return Err(invalid(format!(
             "{} is larger than {CONFIG_BYTES_MAX} bytes",
             path.display()
         )));
@@ -66,11 +66,11 @@ pub(super) fn parse<T: DeserializeOwned>(
         Err(error) => error,
     };
     // If the repair does not help, report the first error, which identifies the field.
-    let Ok(Unique(mut value)) = serde_json::from_slice(text) else {
+    let Ok(UniqueKeyValue(mut value)) = serde_json::from_slice(text) else {
         return Err(malformed(first));
     };
     let mut unknown = Vec::new();
-    if !mend(&mut value, &mut unknown) {
+    if !repair_process(&mut value, &mut unknown) {
         return Err(malformed(first));
     }
     let parsed = serde_json::from_value(value).map_err(malformed)?;
@@ -85,17 +85,17 @@ pub(super) fn parse<T: DeserializeOwned>(
 }
 
 /// A JSON value that rejects duplicate object keys (runtime-spec 1.2, glossary.md, JSON). A plain `Value` would keep the last.
-struct Unique(Value);
+struct UniqueKeyValue(Value);
 
-impl<'de> Deserialize<'de> for Unique {
+impl<'de> Deserialize<'de> for UniqueKeyValue {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(UniqueVisitor).map(Unique)
+        deserializer.deserialize_any(UniqueKeyVisitor).map(UniqueKeyValue)
     }
 }
 
-struct UniqueVisitor;
+struct UniqueKeyVisitor;
 
-impl<'de> Visitor<'de> for UniqueVisitor {
+impl<'de> Visitor<'de> for UniqueKeyVisitor {
     type Value = Value;
 
     fn expecting(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -128,7 +128,7 @@ impl<'de> Visitor<'de> for UniqueVisitor {
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Value, A::Error> {
         let mut list = Vec::new();
-        while let Some(Unique(item)) = items.next_element()? {
+        while let Some(UniqueKeyValue(item)) = items.next_element()? {
             list.push(item);
         }
         Ok(Value::Array(list))
@@ -136,7 +136,7 @@ impl<'de> Visitor<'de> for UniqueVisitor {
 
     fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Value, A::Error> {
         let mut map = Map::new();
-        while let Some((name, Unique(value))) = entries.next_entry::<String, _>()? {
+        while let Some((name, UniqueKeyValue(value))) = entries.next_entry::<String, _>()? {
             if map.insert(name, value).is_some() {
                 return Err(A::Error::custom("duplicate object key"));
             }
@@ -147,8 +147,8 @@ impl<'de> Visitor<'de> for UniqueVisitor {
 
 /// Adds a missing process user, removes unknown capabilities, and renames two scheduler flags whose names in the specification
 /// (config.md, Linux Process, 1.2) differ from the types. Returns whether anything changed.
-fn mend(value: &mut Value, unknown: &mut Vec<String>) -> bool {
-    const NAMES: [(&str, &str); 2] = [
+fn repair_process(value: &mut Value, unknown: &mut Vec<String>) -> bool {
+    const SCHEDULER_FLAG_RENAMES: [(&str, &str); 2] = [
         ("SCHED_FLAG_RESET_ON_FORK", "SCHED_RESET_ON_FORK"),
         ("SCHED_FLAG_DL_OVERRUN", "SCHED_FLAG_D_L_OVERRUN"),
     ];
@@ -191,7 +191,10 @@ fn mend(value: &mut Value, unknown: &mut Vec<String>) -> bool {
         .pointer_mut("/scheduler/flags")
         .and_then(Value::as_array_mut);
     for flag in flags.into_iter().flatten() {
-        if let Some((_, ours)) = NAMES.iter().find(|(name, _)| flag.as_str() == Some(name)) {
+        if let Some((_, ours)) = SCHEDULER_FLAG_RENAMES
+            .iter()
+            .find(|(name, _)| flag.as_str() == Some(name))
+        {
             *flag = Value::from(*ours);
             changed = true;
         }
@@ -200,11 +203,11 @@ fn mend(value: &mut Value, unknown: &mut Vec<String>) -> bool {
 }
 
 /// Rejects settings that the runtime would otherwise have to ignore.
-fn check(config: &Spec) -> Result<(), OciError> {
+fn validate(config: &Spec) -> Result<(), OciError> {
     // runtime-spec 1.2, config.md, Specification version: "MUST be in SemVer v2.0.0 format".
     let version = config.version();
-    if !is_known(version) {
-        return Err(refused(format!(
+    if !is_supported_version(version) {
+        return Err(invalid(format!(
             "ociVersion: {version:?} is not supported; expected 1.x.y"
         )));
     }
@@ -214,15 +217,15 @@ fn check(config: &Spec) -> Result<(), OciError> {
         .as_ref()
         .is_some_and(|all| all.contains_key(""))
     {
-        return Err(refused("annotations: a key is empty"));
+        return Err(invalid("annotations: a key is empty"));
     }
-    hooks::check(config)?;
-    Ok(container::examine(config)?)
+    hooks::validate(config)?;
+    Ok(container::validate_config(config)?)
 }
 
 /// Whether a version has major version 1 and follows semver.org 2.0.0, items 2 to 10: no leading zeros, and identifiers of
 /// letters, digits and hyphens.
-fn is_known(version: &str) -> bool {
+fn is_supported_version(version: &str) -> bool {
     let identifiers = |text: &str, numeric: bool| {
         text.split('.').all(|one| {
             let letters = one
@@ -249,9 +252,9 @@ fn is_known(version: &str) -> bool {
 
 /// Whether a configuration requests a user namespace. Parses only that field, to avoid a second full parse. Returns false for
 /// malformed input, which the full parse rejects later.
-pub fn asks_for_users(text: &[u8]) -> bool {
+pub fn requests_user_namespace(text: &[u8]) -> bool {
     #[derive(Default, Deserialize)]
-    struct Glance {
+    struct PartialConfig {
         #[serde(default)]
         linux: Option<Linux>,
     }
@@ -265,7 +268,7 @@ pub fn asks_for_users(text: &[u8]) -> bool {
         #[serde(rename = "type", default)]
         typ: String,
     }
-    let linux = serde_json::from_slice::<Glance>(text)
+    let linux = serde_json::from_slice::<PartialConfig>(text)
         .ok()
         .and_then(|glance| glance.linux);
     let namespaces = linux.and_then(|linux| linux.namespaces).unwrap_or_default();
@@ -279,7 +282,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_that_are_none_are_refused() {
+    fn invalid_oci_versions_are_rejected() {
         for (version, good) in [
             ("1.0.0", true),
             ("1.2.1+dev", true),
@@ -299,12 +302,12 @@ mod tests {
         ] {
             let mut config = Spec::default();
             config.set_version(version.to_owned());
-            assert_eq!(check(&config).is_ok(), good, "{version:?}");
+            assert_eq!(validate(&config).is_ok(), good, "{version:?}");
         }
     }
 
     #[test]
-    fn what_the_types_lack_is_mended_and_the_rest_refused() {
+    fn spec_valid_input_is_repaired_and_invalid_input_rejected() {
         let mut warnings = Vec::new();
         let mut parse = |text: &str| {
             parse::<Process>(text.as_bytes(), Path::new("p"), &mut |warning| {
@@ -340,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn counters_are_asked_for_in_old_words_and_new() {
+    fn legacy_and_current_rdt_fields_enable_monitoring() {
         for (field, value, counts) in [
             ("enableCMT", true, true),
             ("enableMBM", true, true),
@@ -358,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_path_of_a_namespace_is_none() {
+    fn empty_namespace_path_is_treated_as_unset() {
         let text = br#"{"ociVersion": "1.2.0", "linux": {"namespaces": [{"type": "ipc", "path": ""}]}}"#;
         let config = read_config(text, Path::new("c"), &mut |_| {}).unwrap();
         let namespaces = config.linux().as_ref().unwrap().namespaces().as_ref().unwrap();
@@ -366,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn a_configuration_beyond_any_sense_is_refused() {
+    fn oversized_config_is_rejected() {
         let text = vec![b' '; CONFIG_BYTES_MAX + 1];
         let refused = read_config(&text, Path::new("config.json"), &mut |_| {}).unwrap_err();
         assert!(refused.to_string().contains("larger than"), "{refused}");

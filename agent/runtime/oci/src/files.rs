@@ -20,15 +20,15 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use nix::libc;
-use runtime::monitor::chain;
+use runtime::monitor::error_chain;
 use tar::{Archive, Builder, EntryType, Header, HeaderMode};
 
 /// The I/O buffer size, which equals the capacity of a pipe.
-const PIECE_BYTES: usize = 64 << 10;
+const BUFFER_BYTES: usize = 64 << 10;
 /// Maximum directory depth to pack. `ctl` unpacks no deeper, and each level holds a descriptor open.
 const DEPTH_MAX: usize = 256;
 /// The exit code of a failed copy, as in GNU tar.
-const FAILED: u8 = 2;
+const EXIT_FAILURE: u8 = 2;
 
 /// Runs the command in `arguments` and prints errors to standard error.
 pub fn main(arguments: &[OsString]) -> ExitCode {
@@ -37,12 +37,16 @@ pub fn main(arguments: &[OsString]) -> ExitCode {
         [verb, directory, name] if verb == "pack" => {
             // Bypass the standard library's stdout, which is line-buffered.
             let output = io::stdout().as_fd().try_clone_to_owned().map(File::from);
-            let output = output.map(|output| io::BufWriter::with_capacity(PIECE_BYTES, output));
+            let output = output.map(|output| io::BufWriter::with_capacity(BUFFER_BYTES, output));
             output.and_then(|output| pack(directory.as_ref(), name.as_ref(), output))
         }
         [verb, directory, rest @ ..] if verb == "unpack" && rest.iter().all(|word| word == "new") => {
-            let times = if rest.is_empty() { Times::Kept } else { Times::New };
-            let input = io::BufReader::with_capacity(PIECE_BYTES, io::stdin());
+            let times = if rest.is_empty() {
+                MtimePolicy::Preserve
+            } else {
+                MtimePolicy::Now
+            };
+            let input = io::BufReader::with_capacity(BUFFER_BYTES, io::stdin());
             unpack(input, directory.as_ref(), times)
         }
         _ => Err(io::Error::other(
@@ -52,25 +56,25 @@ pub fn main(arguments: &[OsString]) -> ExitCode {
     match done {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("{}", chain(&error));
-            ExitCode::from(FAILED)
+            eprintln!("{}", error_chain(&error));
+            ExitCode::from(EXIT_FAILURE)
         }
     }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Times {
-    Kept,
-    New,
+enum MtimePolicy {
+    Preserve,
+    Now,
 }
 
-fn unpack(input: impl Read, directory: &Path, times: Times) -> io::Result<()> {
+fn unpack(input: impl Read, directory: &Path, times: MtimePolicy) -> io::Result<()> {
     // Otherwise the directory would be created, and a typo would go unnoticed.
-    if !fs::metadata(directory).map_err(about(directory))?.is_dir() {
-        return Err(about(directory)(io::ErrorKind::NotADirectory.into()));
+    if !fs::metadata(directory).map_err(with_path(directory))?.is_dir() {
+        return Err(with_path(directory)(io::ErrorKind::NotADirectory.into()));
     }
     let mut archive = Archive::new(input);
-    archive.set_preserve_mtime(times == Times::Kept);
+    archive.set_preserve_mtime(times == MtimePolicy::Preserve);
     archive.unpack(directory)?;
     // Consume the trailing zeros; otherwise the sender would treat the early exit as a failure.
     io::copy(&mut archive.into_inner(), &mut io::sink()).map(drop)
@@ -82,14 +86,14 @@ fn pack(directory: &Path, name: &Path, output: impl Write) -> io::Result<()> {
     let (mut first, mut more) = (None, 0_u64);
     let mut open: Vec<(PathBuf, fs::ReadDir)> = Vec::new();
     let mut next = Some(Ok(name.to_owned()));
-    while let Some(name) = next.take().or_else(|| following(&mut open)) {
-        let found = name.and_then(|name| Ok((look(&directory.join(&name), open.len())?, name)));
+    while let Some(name) = next.take().or_else(|| next_entry(&mut open)) {
+        let found = name.and_then(|name| Ok((read_entry(&directory.join(&name), open.len())?, name)));
         match found {
             Ok(((mut header, content), name)) => match content {
                 Content::File(file) => {
-                    let content = Exactly(file.take(header.size()?));
+                    let content = ExactReader(file.take(header.size()?));
                     let written = builder.append_data(&mut header, &name, content);
-                    written.map_err(about(&directory.join(&name)))?;
+                    written.map_err(with_path(&directory.join(&name)))?;
                 }
                 Content::Link(leads_to) => builder.append_link(&mut header, &name, leads_to)?,
                 Content::Directory(entries) => {
@@ -113,14 +117,14 @@ fn pack(directory: &Path, name: &Path, output: impl Write) -> io::Result<()> {
 }
 
 /// Returns the next entry of the innermost directory that has one left.
-fn following(open: &mut Vec<(PathBuf, fs::ReadDir)>) -> Option<io::Result<PathBuf>> {
+fn next_entry(open: &mut Vec<(PathBuf, fs::ReadDir)>) -> Option<io::Result<PathBuf>> {
     loop {
         let (directory, entries) = open.last_mut()?;
         if let Some(entry) = entries.next() {
             return Some(
                 entry
                     .map(|entry| directory.join(entry.file_name()))
-                    .map_err(about(directory)),
+                    .map_err(with_path(directory)),
             );
         }
         open.pop();
@@ -135,8 +139,8 @@ enum Content {
     None,
 }
 
-fn look(path: &Path, depth: usize) -> io::Result<(Header, Content)> {
-    let meta = fs::symlink_metadata(path).map_err(about(path))?;
+fn read_entry(path: &Path, depth: usize) -> io::Result<(Header, Content)> {
+    let meta = fs::symlink_metadata(path).map_err(with_path(path))?;
     let mut header = Header::new_gnu();
     header.set_metadata_in_mode(&meta, HeaderMode::Complete);
     let content = if meta.is_dir() && depth >= DEPTH_MAX {
@@ -159,13 +163,13 @@ fn look(path: &Path, depth: usize) -> io::Result<(Header, Content)> {
         header.set_entry_type(EntryType::Fifo);
         Ok(Content::None)
     };
-    Ok((header, content.map_err(about(path))?))
+    Ok((header, content.map_err(with_path(path))?))
 }
 
 /// Reads exactly the size in the archive header. A file that grows is truncated, and a file that shrinks is an error.
-struct Exactly(io::Take<File>);
+struct ExactReader(io::Take<File>);
 
-impl Read for Exactly {
+impl Read for ExactReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         match self.0.read(buffer)? {
             0 if self.0.limit() > 0 && !buffer.is_empty() => {
@@ -176,7 +180,7 @@ impl Read for Exactly {
     }
 }
 
-fn about(path: &Path) -> impl FnOnce(io::Error) -> io::Error + '_ {
+fn with_path(path: &Path) -> impl FnOnce(io::Error) -> io::Error + '_ {
     move |error| {
         let path: PathBuf = path.components().collect(); // removes inner `./` components
         io::Error::new(error.kind(), format!("{}: {error}", path.display()))
@@ -191,14 +195,14 @@ mod tests {
 
     use super::*;
 
-    fn packed(directory: &Path, name: &str) -> (Vec<u8>, io::Result<()>) {
+    fn pack_to_vec(directory: &Path, name: &str) -> (Vec<u8>, io::Result<()>) {
         let mut bytes = Vec::new();
         let done = pack(directory, name.as_ref(), &mut bytes);
         (bytes, done)
     }
 
     #[test]
-    fn files_keep_content_mode_and_time_and_links_stay_links() {
+    fn round_trip_preserves_content_mode_mtime_and_symlinks() {
         let [from, to, anew] = [(); 3].map(|()| tempfile::tempdir().unwrap());
         let long = format!("tree/{}", "n".repeat(200));
         fs::create_dir_all(from.path().join("tree/empty")).unwrap();
@@ -208,9 +212,9 @@ mod tests {
         file.set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(1_000))
             .unwrap();
         symlink("/etc", from.path().join("tree/out")).unwrap();
-        let (bytes, done) = packed(from.path(), "./tree");
+        let (bytes, done) = pack_to_vec(from.path(), "./tree");
         done.unwrap();
-        unpack(bytes.as_slice(), to.path(), Times::Kept).unwrap();
+        unpack(bytes.as_slice(), to.path(), MtimePolicy::Preserve).unwrap();
         let meta = fs::metadata(to.path().join(&long)).unwrap();
         assert_eq!((meta.mode() & 0o777, meta.mtime(), meta.len()), (0o750, 1_000, 4));
         assert_eq!(
@@ -218,16 +222,16 @@ mod tests {
             Path::new("/etc")
         );
         assert!(to.path().join("tree/empty").is_dir());
-        unpack(bytes.as_slice(), anew.path(), Times::New).unwrap();
+        unpack(bytes.as_slice(), anew.path(), MtimePolicy::Now).unwrap();
         assert!(fs::metadata(anew.path().join(&long)).unwrap().mtime() > 1_000);
     }
 
     #[test]
-    fn a_socket_is_named_and_what_is_too_deep_is_left_out_and_told() {
+    fn socket_is_archived_and_excess_depth_is_reported() {
         let from = tempfile::tempdir().unwrap();
         let _socket = UnixListener::bind(from.path().join("socket")).unwrap();
         fs::create_dir_all(from.path().join("d/".repeat(DEPTH_MAX + 1))).unwrap();
-        let (bytes, done) = packed(from.path(), ".");
+        let (bytes, done) = pack_to_vec(from.path(), ".");
         assert!(
             done.unwrap_err()
                 .to_string()
@@ -243,21 +247,28 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_there_or_breaks_off_is_an_error() {
+    fn missing_or_truncated_input_is_an_error() {
         let top = tempfile::tempdir().unwrap();
         assert!(
-            packed(top.path(), "./nothing")
+            pack_to_vec(top.path(), "./nothing")
                 .1
                 .unwrap_err()
                 .to_string()
                 .contains("/nothing: No such file")
         );
         fs::write(top.path().join("file"), [1; 4_000]).unwrap();
-        let (bytes, _) = packed(top.path(), "file");
-        assert!(unpack(bytes.as_slice(), &top.path().join("nowhere"), Times::Kept).is_err());
+        let (bytes, _) = pack_to_vec(top.path(), "file");
+        assert!(
+            unpack(
+                bytes.as_slice(),
+                &top.path().join("nowhere"),
+                MtimePolicy::Preserve
+            )
+            .is_err()
+        );
         assert!(!top.path().join("nowhere").exists());
-        assert!(unpack(&bytes[..2_000], top.path(), Times::Kept).is_err());
-        let mut shrunk = Exactly(File::open(top.path().join("file")).unwrap().take(5_000));
+        assert!(unpack(&bytes[..2_000], top.path(), MtimePolicy::Preserve).is_err());
+        let mut shrunk = ExactReader(File::open(top.path().join("file")).unwrap().take(5_000));
         assert!(io::copy(&mut shrunk, &mut io::sink()).is_err());
     }
 }

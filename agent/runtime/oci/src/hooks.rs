@@ -20,14 +20,14 @@ use oci_spec::runtime::{Hook, Process, Spec};
 use sys::process::{self, CStrings, CloneArgs};
 use sys::{cred, fd};
 
-use super::state::{Record, Status};
-use super::{Log, OciError, refused};
+use super::state::{ContainerRecord, Status};
+use super::{Log, OciError, invalid};
 use runtime::container::{Options, StartError, Stdio};
 use runtime::exec::{self, ExecTarget};
 
 /// A lifecycle point at which hooks run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Point {
+pub(super) enum HookPoint {
     Prestart,
     CreateRuntime,
     CreateContainer,
@@ -36,15 +36,15 @@ pub(super) enum Point {
     Poststop,
 }
 
-impl Point {
+impl HookPoint {
     /// All points, with their names in the configuration.
-    pub(super) const ALL: [(Point, &str); 6] = [
-        (Point::Prestart, "prestart"),
-        (Point::CreateRuntime, "createRuntime"),
-        (Point::CreateContainer, "createContainer"),
-        (Point::StartContainer, "startContainer"),
-        (Point::Poststart, "poststart"),
-        (Point::Poststop, "poststop"),
+    pub(super) const ALL: [(HookPoint, &str); 6] = [
+        (HookPoint::Prestart, "prestart"),
+        (HookPoint::CreateRuntime, "createRuntime"),
+        (HookPoint::CreateContainer, "createContainer"),
+        (HookPoint::StartContainer, "startContainer"),
+        (HookPoint::Poststart, "poststart"),
+        (HookPoint::Poststop, "poststop"),
     ];
 
     fn name(self) -> &'static str {
@@ -52,18 +52,18 @@ impl Point {
     }
 
     /// Returns the configured hooks for this point.
-    pub(super) fn of(self, config: &Spec) -> &[Hook] {
+    pub(super) fn hooks(self, config: &Spec) -> &[Hook] {
         let Some(hooks) = config.hooks() else {
             return &[];
         };
         let list = match self {
             #[allow(deprecated)] // docker 20.10 still writes it
-            Point::Prestart => hooks.prestart(),
-            Point::CreateRuntime => hooks.create_runtime(),
-            Point::CreateContainer => hooks.create_container(),
-            Point::StartContainer => hooks.start_container(),
-            Point::Poststart => hooks.poststart(),
-            Point::Poststop => hooks.poststop(),
+            HookPoint::Prestart => hooks.prestart(),
+            HookPoint::CreateRuntime => hooks.create_runtime(),
+            HookPoint::CreateContainer => hooks.create_container(),
+            HookPoint::StartContainer => hooks.start_container(),
+            HookPoint::Poststart => hooks.poststart(),
+            HookPoint::Poststop => hooks.poststop(),
         };
         list.as_deref().unwrap_or_default()
     }
@@ -105,16 +105,16 @@ pub(super) enum HookError {
 }
 
 /// Validates the hooks against the specification before any resource is created.
-pub(super) fn check(config: &Spec) -> Result<(), OciError> {
-    for (point, name) in Point::ALL {
-        for (index, hook) in point.of(config).iter().enumerate() {
+pub(super) fn validate(config: &Spec) -> Result<(), OciError> {
+    for (point, name) in HookPoint::ALL {
+        for (index, hook) in point.hooks(config).iter().enumerate() {
             // runtime-spec 1.2, config.md, POSIX-platform Hooks: path "MUST be an absolute path", timeout "MUST be greater
             // than zero".
             if !hook.path().is_absolute() {
-                return Err(refused(format!("hooks.{name}[{index}].path: must be absolute")));
+                return Err(invalid(format!("hooks.{name}[{index}].path: must be absolute")));
             }
             if hook.timeout().is_some_and(|seconds| seconds <= 0) {
-                return Err(refused(format!(
+                return Err(invalid(format!(
                     "hooks.{name}[{index}].timeout: must be greater than zero"
                 )));
             }
@@ -124,24 +124,30 @@ pub(super) fn check(config: &Spec) -> Result<(), OciError> {
 }
 
 /// Runs the hooks of a point in order and stops at the first failure.
-pub(super) fn run(record: &Record, point: Point, status: Status) -> Result<(), HookError> {
-    let hooks = point.of(&record.config);
+pub(super) fn run(record: &ContainerRecord, point: HookPoint, status: Status) -> Result<(), HookError> {
+    let hooks = point.hooks(&record.config);
     hooks
         .iter()
         .enumerate()
-        .try_for_each(|(index, hook)| one(record, point, index, hook, status))
+        .try_for_each(|(index, hook)| run_hook(record, point, index, hook, status))
 }
 
 /// Runs all hooks of a point. Logs failures and continues.
-pub(super) fn run_all(record: &Record, point: Point, status: Status, log: &Log) {
-    for (index, hook) in point.of(&record.config).iter().enumerate() {
-        if let Err(error) = one(record, point, index, hook, status) {
-            log.warn(&runtime::monitor::chain(&error));
+pub(super) fn run_logging_failures(record: &ContainerRecord, point: HookPoint, status: Status, log: &Log) {
+    for (index, hook) in point.hooks(&record.config).iter().enumerate() {
+        if let Err(error) = run_hook(record, point, index, hook, status) {
+            log.warn(&runtime::monitor::error_chain(&error));
         }
     }
 }
 
-fn one(record: &Record, point: Point, index: usize, hook: &Hook, status: Status) -> Result<(), HookError> {
+fn run_hook(
+    record: &ContainerRecord,
+    point: HookPoint,
+    index: usize,
+    hook: &Hook,
+    status: Status,
+) -> Result<(), HookError> {
     let name = point.name();
     let path = hook.path().display().to_string();
     let step = |action: &'static str| {
@@ -154,10 +160,10 @@ fn one(record: &Record, point: Point, index: usize, hook: &Hook, status: Status)
             source,
         }
     };
-    let mut state = record.describe(status);
-    if matches!(point, Point::CreateContainer | Point::StartContainer) {
+    let mut state = record.to_oci_state(status);
+    if matches!(point, HookPoint::CreateContainer | HookPoint::StartContainer) {
         // runtime-spec 1.2, runtime.md, State: for hooks of the container namespace `pid` is "as seen by the container".
-        state["pid"] = inner_pid(record.pid)
+        state["pid"] = namespaced_pid(record.pid)
             .map_err(step("find the PID in the container's namespace for"))?
             .into();
     }
@@ -167,10 +173,10 @@ fn one(record: &Record, point: Point, index: usize, hook: &Hook, status: Status)
         .map_err(step("create the output file for"))?
         .into();
     let pidfd = match point {
-        Point::StartContainer => {
-            in_container(record, hook, &input, &output).map_err(|error| match error {
-                Failure::Io(source) => step("run")(source),
-                Failure::Start(source) => HookError::Start {
+        HookPoint::StartContainer => {
+            spawn_in_container(record, hook, &input, &output).map_err(|error| match error {
+                SpawnError::Io(source) => step("run")(source),
+                SpawnError::Start(source) => HookError::Start {
                     point: name,
                     index,
                     path: path.clone(),
@@ -178,8 +184,9 @@ fn one(record: &Record, point: Point, index: usize, hook: &Hook, status: Status)
                 },
             })?
         }
-        Point::CreateContainer => {
-            let (kinds, user) = exec::kinds(record.pid).map_err(step("find the namespaces for"))?;
+        HookPoint::CreateContainer => {
+            let (kinds, user) =
+                exec::differing_namespaces(record.pid).map_err(step("find the namespaces for"))?;
             let target = process::pidfd_open(record.pid).map_err(step("find the namespaces for"))?;
             let root = record
                 .config
@@ -187,9 +194,9 @@ fn one(record: &Record, point: Point, index: usize, hook: &Hook, status: Status)
                 .as_ref()
                 .map(|root| record.bundle.join(root.path()));
             let root = root.map(|root| CString::new(root.as_os_str().as_bytes()));
-            let inside = Inside {
+            let inside = ContainerNamespaces {
                 target: target.as_fd(),
-                kinds,
+                clone_flags: kinds,
                 user,
                 root: root.transpose().map_err(io::Error::from).map_err(step("run"))?,
             };
@@ -220,8 +227,8 @@ fn one(record: &Record, point: Point, index: usize, hook: &Hook, status: Status)
             point: name,
             index,
             path,
-            ended: with_signal(code),
-            output: last_words(output).map_err(|source| HookError::Step {
+            ended: format_exit_code(code),
+            output: output_tail(output).map_err(|source| HookError::Step {
                 point: name,
                 index,
                 action: "read the output of",
@@ -233,7 +240,7 @@ fn one(record: &Record, point: Point, index: usize, hook: &Hook, status: Status)
 }
 
 /// Formats an exit code, with the name of the corresponding signal if there is one.
-fn with_signal(code: i32) -> String {
+fn format_exit_code(code: i32) -> String {
     match Signal::try_from(code - 128) {
         // Usually caused by a seccomp filter. The wording is from strsignal(3), as in runc.
         Ok(Signal::SIGSYS) => format!("{code} (SIGSYS, bad system call)"),
@@ -243,7 +250,7 @@ fn with_signal(code: i32) -> String {
 }
 
 /// Returns a process's PID in its own PID namespace: the last value of `NSpid` (proc_pid_status(5)).
-fn inner_pid(pid: i32) -> io::Result<i32> {
+fn namespaced_pid(pid: i32) -> io::Result<i32> {
     let text = fs::read_to_string(format!("/proc/{pid}/status"))?;
     text.lines()
         .find_map(|line| {
@@ -267,7 +274,7 @@ fn state_file(state: &[u8]) -> io::Result<File> {
 /// Maximum hook output to include in an error message.
 const OUTPUT_BYTES_MAX: u64 = 4096;
 
-fn last_words(mut output: File) -> io::Result<String> {
+fn output_tail(mut output: File) -> io::Result<String> {
     let length = output.seek(io::SeekFrom::End(0))?;
     output.seek(io::SeekFrom::Start(length.saturating_sub(OUTPUT_BYTES_MAX)))?;
     let mut bytes = Vec::new();
@@ -296,9 +303,9 @@ fn arguments(hook: &Hook) -> Vec<String> {
 }
 
 /// The context of a hook that runs in the container's namespaces.
-struct Inside<'a> {
+struct ContainerNamespaces<'a> {
     target: BorrowedFd<'a>,
-    kinds: i32,
+    clone_flags: i32,
     user: bool,
     /// The working directory. As in runc, it is the container's root, which is not yet entered.
     root: Option<CString>,
@@ -306,7 +313,12 @@ struct Inside<'a> {
 
 /// Spawns a hook with the runtime's privileges and, if configured, exactly the hook's environment. It runs in the runtime's
 /// namespaces, or in those of `inside`.
-fn spawn(hook: &Hook, inside: Option<Inside<'_>>, input: &File, output: &File) -> io::Result<OwnedFd> {
+fn spawn(
+    hook: &Hook,
+    inside: Option<ContainerNamespaces<'_>>,
+    input: &File,
+    output: &File,
+) -> io::Result<OwnedFd> {
     let path = CString::new(hook.path().as_os_str().as_bytes())?;
     let arguments = CStrings::new(c_strings(&arguments(hook))?);
     // As in runc and crun, inherit the environment if `env` is absent. An empty list means an empty environment.
@@ -332,14 +344,14 @@ fn spawn(hook: &Hook, inside: Option<Inside<'_>>, input: &File, output: &File) -
     };
     let fail = |result: io::Result<()>| {
         if let Err(error) = result {
-            complain(output, &error);
+            write_errno(output, &error);
         }
-        EXIT_CANNOT
+        EXIT_CANNOT_RUN
     };
     let body = || {
-        let Some(Inside {
+        let Some(ContainerNamespaces {
             target,
-            kinds,
+            clone_flags: kinds,
             user,
             root,
         }) = &inside
@@ -374,10 +386,10 @@ fn spawn(hook: &Hook, inside: Option<Inside<'_>>, input: &File, output: &File) -
 }
 
 /// The shell's exit code for a program that cannot be run.
-const EXIT_CANNOT: i32 = 127;
+const EXIT_CANNOT_RUN: i32 = 127;
 
 /// Writes an errno to the hook's output. Does not allocate, because the caller may be a child before exec.
-fn complain(output: &File, error: &io::Error) {
+fn write_errno(output: &File, error: &io::Error) {
     let mut text = *b"cannot be run: error 000";
     let number = error.raw_os_error().unwrap_or(0).unsigned_abs();
     for (place, divisor) in [(21, 100), (22, 10), (23, 1)] {
@@ -387,24 +399,29 @@ fn complain(output: &File, error: &io::Error) {
     drop(fd::write(output.as_fd(), &text));
 }
 
-enum Failure {
+enum SpawnError {
     Io(io::Error),
     Start(StartError),
 }
 
 /// Runs a hook like the container's program, with the same user, privileges, seccomp filter and cgroup. Its executable comes from
 /// the image and is untrusted.
-fn in_container(record: &Record, hook: &Hook, input: &File, output: &File) -> Result<OwnedFd, Failure> {
+fn spawn_in_container(
+    record: &ContainerRecord,
+    hook: &Hook,
+    input: &File,
+    output: &File,
+) -> Result<OwnedFd, SpawnError> {
     let target = record
-        .process()
-        .map_err(|error| Failure::Io(io::Error::other(error)))?
-        .ok_or_else(|| Failure::Io(io::Error::from_raw_os_error(nix::libc::ESRCH)))?;
+        .open_pidfd()
+        .map_err(|error| SpawnError::Io(io::Error::other(error)))?
+        .ok_or_else(|| SpawnError::Io(io::Error::from_raw_os_error(nix::libc::ESRCH)))?;
     let mut process: Process = record.config.process().clone().unwrap_or_default();
     process.set_args(Some(arguments(hook))).set_terminal(Some(false));
     if let Some(environment) = hook.env() {
         process.set_env(Some(environment.clone()));
     }
-    let above = |file: &File| fd::dup_above(file.as_fd(), 3).map_err(Failure::Io);
+    let above = |file: &File| fd::dup_above(file.as_fd(), 3).map_err(SpawnError::Io);
     let stdio = Stdio::Fds([above(input)?, above(output)?, above(output)?]);
     let seccomp = record
         .config
@@ -412,7 +429,7 @@ fn in_container(record: &Record, hook: &Hook, input: &File, output: &File) -> Re
         .as_ref()
         .and_then(|linux| linux.seccomp().as_ref());
     let path = hook.path().display().to_string();
-    let state = record.describe(Status::Created);
+    let state = record.to_oci_state(Status::Created);
     let options = Options {
         program: Some(&path),
         bare_environment: hook.env().is_some(),
@@ -426,8 +443,9 @@ fn in_container(record: &Record, hook: &Hook, input: &File, output: &File) -> Re
     };
     let cgroup = record
         .cgroup()
-        .map_err(|error| Failure::Io(io::Error::other(error)))?;
-    let running = exec::exec(target, &process, seccomp, &cgroup, stdio, &options).map_err(Failure::Start)?;
+        .map_err(|error| SpawnError::Io(io::Error::other(error)))?;
+    let running =
+        exec::exec(target, &process, seccomp, &cgroup, stdio, &options).map_err(SpawnError::Start)?;
     Ok(running.pidfd)
 }
 
@@ -436,7 +454,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hooks_that_the_specification_forbids_are_refused() {
+    fn relative_hook_path_and_zero_timeout_are_rejected() {
         let with = |hook: serde_json::Value| -> Spec {
             let mut spec = Spec::default();
             spec.set_hooks(Some(
@@ -444,10 +462,10 @@ mod tests {
             ));
             spec
         };
-        assert!(check(&with(serde_json::json!({"path": "/bin/x", "timeout": 1}))).is_ok());
-        assert!(check(&with(serde_json::json!({"path": "bin/x"}))).is_err());
-        assert!(check(&with(serde_json::json!({"path": "/bin/x", "timeout": 0}))).is_err());
-        for (index, (point, _)) in Point::ALL.iter().enumerate() {
+        assert!(validate(&with(serde_json::json!({"path": "/bin/x", "timeout": 1}))).is_ok());
+        assert!(validate(&with(serde_json::json!({"path": "bin/x"}))).is_err());
+        assert!(validate(&with(serde_json::json!({"path": "/bin/x", "timeout": 0}))).is_err());
+        for (index, (point, _)) in HookPoint::ALL.iter().enumerate() {
             assert_eq!(*point as usize, index, "the table is in the order of the enum");
         }
     }

@@ -22,21 +22,21 @@ use std::path::PathBuf;
 
 use arguments::Arguments;
 
-pub use config::{CONFIG_BYTES_MAX, asks_for_users, read_config};
+pub use config::{CONFIG_BYTES_MAX, read_config, requests_user_namespace};
 pub use runtime::spec::SPEC_VERSION;
-pub use state::{Record, Status, read_state};
+pub use state::{ContainerRecord, Status, read_state};
 
 /// The newest specification version that is supported. Its additions to `SPEC_VERSION` are implemented.
 const SPEC_VERSION_MAX: &str = "1.3.0";
 /// Root's runtime directory, which lasts until shutdown. It holds container state by default.
-const RUN: &str = "/run/bulkhead";
+const RUN_DIRECTORY: &str = "/run/bulkhead";
 /// The subdirectory that caches compiled seccomp filters, because the same profiles recur.
-const FILTERS: &str = "seccomp-cache";
+const SECCOMP_CACHE_DIRECTORY: &str = "seccomp-cache";
 /// Exit code of a failed command. Engines inspect the error text.
-const FAILED: i32 = 1;
+const EXIT_FAILURE: i32 = 1;
 /// runc's exit codes for an unknown subcommand and for an exec that failed to start its process.
-const UNKNOWN: i32 = 3;
-const EXEC_FAILED: i32 = 255;
+const EXIT_UNKNOWN_COMMAND: i32 = 3;
+const EXIT_EXEC_FAILED: i32 = 255;
 const SIGKILL: i32 = nix::libc::SIGKILL;
 /// The cgroup manager name that leaves a container in its creator's cgroup.
 const NO_CGROUP: &str = "disabled";
@@ -47,7 +47,7 @@ const NO_CGROUP: &str = "disabled";
 pub enum OciError {
     /// Invalid usage or an invalid configuration.
     #[error("{0}")]
-    Refused(String),
+    Invalid(String),
     /// There is no such container.
     #[error("container {id:?} does not exist")]
     NoContainer {
@@ -56,7 +56,7 @@ pub enum OciError {
     },
     /// There is no such command.
     #[error("unknown command {verb:?}: see `bulkhead-runtime --help`")]
-    NoVerb {
+    UnknownCommand {
         /// The unknown subcommand.
         verb: String,
     },
@@ -112,12 +112,12 @@ pub enum OciError {
 impl OciError {
     fn exit_code(&self) -> i32 {
         match self {
-            OciError::NoVerb { .. } => UNKNOWN,
+            OciError::UnknownCommand { .. } => EXIT_UNKNOWN_COMMAND,
             OciError::Exec(error) => match &**error {
-                OciError::Start(error) => error.exit_code().unwrap_or(EXEC_FAILED),
-                _ => EXEC_FAILED,
+                OciError::Start(error) => error.exit_code().unwrap_or(EXIT_EXEC_FAILED),
+                _ => EXIT_EXEC_FAILED,
             },
-            _ => FAILED,
+            _ => EXIT_FAILURE,
         }
     }
 }
@@ -128,14 +128,14 @@ impl From<hooks::HookError> for OciError {
     }
 }
 
-fn refused(message: impl Into<String>) -> OciError {
-    OciError::Refused(message.into())
+fn invalid(message: impl Into<String>) -> OciError {
+    OciError::Invalid(message.into())
 }
 
 /// The global flags.
-struct Globals {
+struct GlobalOptions {
     /// The directory that holds container state between commands.
-    root: PathBuf,
+    state_root: PathBuf,
     /// Run without root privileges.
     rootless: bool,
     log: Log,
@@ -150,32 +150,32 @@ pub fn main(arguments: Vec<OsString>) -> i32 {
     };
     let result = Arguments::parse(arguments).and_then(|arguments| {
         log.configure(&arguments)?;
-        let rootless = arguments.verb.as_deref() != Some("spec") && rootless::asked(&arguments)?;
+        let rootless = arguments.subcommand.as_deref() != Some("spec") && rootless::is_enabled(&arguments)?;
         if let Some(other) = arguments
             .value("cgroup-manager")
             .filter(|name| !matches!(*name, "cgroupfs" | "systemd" | NO_CGROUP))
         {
-            return Err(refused(format!(
+            return Err(invalid(format!(
                 "unknown cgroup manager {other:?}: expected cgroupfs, systemd or {NO_CGROUP}"
             )));
         }
-        let globals = Globals {
-            root: root(&arguments, rootless),
+        let globals = GlobalOptions {
+            state_root: state_root(&arguments, rootless),
             rootless,
             log: log.clone(),
         };
         globals.log.debug(&format!(
             "{} in {}",
-            arguments.verb.as_deref().unwrap_or("-"),
-            globals.root.display()
+            arguments.subcommand.as_deref().unwrap_or("-"),
+            globals.state_root.display()
         ));
-        let _held = verbs::fill_passed(&arguments)?;
+        let _held = verbs::reserve_passed_fds(&arguments)?;
         verbs::run(&globals, &arguments)
     });
     match result {
         Ok(code) => code,
         Err(error) => {
-            log.error(&runtime::monitor::chain(&error));
+            log.error(&runtime::monitor::error_chain(&error));
             error.exit_code()
         }
     }
@@ -183,8 +183,8 @@ pub fn main(arguments: Vec<OsString>) -> i32 {
 
 /// Returns the state directory: `--root` if given, otherwise a directory below /run for root or below the session's runtime
 /// directory for other users.
-fn root(arguments: &Arguments, rootless: bool) -> PathBuf {
-    if let Some(root) = arguments.text("root") {
+fn state_root(arguments: &Arguments, rootless: bool) -> PathBuf {
+    if let Some(root) = arguments.non_empty_value("root") {
         // Make it absolute: its subdirectories are bind mount sources, and a relative source would be resolved against the
         // bundle.
         return std::path::absolute(root).unwrap_or_else(|_| PathBuf::from(root));
@@ -195,13 +195,13 @@ fn root(arguments: &Arguments, rootless: bool) -> PathBuf {
 fn run_directory(rootless: bool) -> PathBuf {
     match rootless.then(rootless::run_directory).flatten() {
         Some(directory) => directory.join("bulkhead"),
-        None => PathBuf::from(RUN),
+        None => PathBuf::from(RUN_DIRECTORY),
     }
 }
 
 /// Returns the seccomp cache directory. Returns `None` if it cannot be created; every start then compiles its filter.
-fn filters(globals: &Globals) -> Option<PathBuf> {
-    let directory = run_directory(globals.rootless).join(FILTERS);
+fn seccomp_cache_directory(globals: &GlobalOptions) -> Option<PathBuf> {
+    let directory = run_directory(globals.rootless).join(SECCOMP_CACHE_DIRECTORY);
     // Only the owner may write there, because write access allows weakening the filters.
     let made = DirBuilder::new().recursive(true).mode(0o700).create(&directory);
     made.is_ok().then_some(directory)
@@ -217,13 +217,13 @@ struct Log {
 
 impl Log {
     fn configure(&mut self, arguments: &Arguments) -> Result<(), OciError> {
-        self.path = arguments.text("log").map(PathBuf::from);
-        self.debug = arguments.is("debug");
+        self.path = arguments.non_empty_value("log").map(PathBuf::from);
+        self.debug = arguments.is_enabled("debug");
         self.json = match arguments.value("log-format") {
             None | Some("text" | "") => false,
             Some("json") => true,
             Some(other) => {
-                return Err(refused(format!(
+                return Err(invalid(format!(
                     "unknown log format {other:?}: expected json or text"
                 )));
             }
@@ -233,7 +233,7 @@ impl Log {
 
     /// Logs a fatal error and also prints it to standard error, which engines use as their error text.
     fn error(&self, message: &str) {
-        let line = self.line("error", message);
+        let line = self.format_line("error", message);
         self.append(&line);
         match (&self.path, self.json) {
             (None, true) => eprintln!("{line}"),
@@ -242,7 +242,7 @@ impl Log {
     }
 
     fn warn(&self, message: &str) {
-        let line = self.line("warning", message);
+        let line = self.format_line("warning", message);
         self.append(&line);
         if self.path.is_none() {
             eprintln!("{line}");
@@ -251,7 +251,7 @@ impl Log {
 
     fn debug(&self, message: &str) {
         if self.debug {
-            let line = self.line("debug", message);
+            let line = self.format_line("debug", message);
             self.append(&line);
             if self.path.is_none() {
                 eprintln!("{line}");
@@ -260,7 +260,7 @@ impl Log {
     }
 
     /// Formats a log line. `--log-format json` produces the format that containerd's shim reads.
-    fn line(&self, level: &str, message: &str) -> String {
+    fn format_line(&self, level: &str, message: &str) -> String {
         let time = format!("{:.0}", jiff::Timestamp::now());
         if self.json {
             serde_json::json!({ "level": level, "msg": message, "time": time }).to_string()

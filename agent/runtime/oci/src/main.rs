@@ -12,26 +12,26 @@ fn main() -> ExitCode {
     let program = words.next().unwrap_or_default();
     let arguments: Vec<OsString> = words.collect();
     match arguments.as_slice() {
-        _ if program == binary::FILES => oci::files::main(&arguments),
+        _ if program == binary::COPY_HELPER => oci::files::main(&arguments),
         // Dispatch before parsing the full command line, because a monitor keeps these allocations for its whole life.
         [verb, flag, directory] if verb == "monitor" && flag == "--dir" => {
             let directory = Path::new(directory).to_owned();
             drop(arguments);
-            ended(monitor::run(&directory))
+            monitor_exit_code(monitor::run(&directory))
         }
-        [verb, monitors, spec] if verb == spare::VERB => {
-            ended(spare::run(&program, Path::new(monitors), spec))
+        [verb, monitors, spec] if verb == spare::SUBCOMMAND => {
+            monitor_exit_code(spare::run(&program, Path::new(monitors), spec))
         }
         // A container's exit code can be any value; the runtime's own codes are small and non-negative.
         _ => ExitCode::from(u8::try_from(oci::main(arguments)).unwrap_or(u8::MAX)),
     }
 }
 
-fn ended(monitor: Result<(), MonitorError>) -> ExitCode {
+fn monitor_exit_code(monitor: Result<(), MonitorError>) -> ExitCode {
     match monitor {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("bulkhead-runtime monitor: {}", monitor::chain(&error));
+            eprintln!("bulkhead-runtime monitor: {}", monitor::error_chain(&error));
             ExitCode::FAILURE
         }
     }

@@ -15,22 +15,22 @@ use std::time::Duration;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use oci_spec::runtime::{Mount, Spec};
 
-use super::state::Directory;
+use super::state::StateDirectory;
 use super::{Log, OciError};
 use runtime::container::selinux_enabled;
 
 /// The variable that holds the notification socket's address, for both the container and the runtime.
-const VARIABLE: &str = "NOTIFY_SOCKET";
+const NOTIFY_SOCKET_VARIABLE: &str = "NOTIFY_SOCKET";
 /// The file name of the runtime's socket.
 const SOCKET: &str = "notify";
 /// The socket's default directory in the container, as in runc. Used if the host socket's path is unsuitable.
-const USUAL: &str = "/run/notify";
+const DEFAULT_DIRECTORY: &str = "/run/notify";
 /// Maximum datagram size, which is systemd's own limit (PIPE_BUF).
 const DATAGRAM_BYTES_MAX: usize = 4096;
 /// Maximum datagrams per batch, so that a flooding sender cannot starve other work. The kernel queues ten.
-const AT_ONCE: usize = 16;
+const BATCH_MAX: usize = 16;
 /// Send timeout, in case the manager's queue is full.
-const TELL_WAIT: Duration = Duration::from_secs(5);
+const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 
 fn step(action: &'static str) -> impl FnOnce(io::Error) -> OciError {
     move |source| OciError::Step { action, source }
@@ -38,50 +38,54 @@ fn step(action: &'static str) -> impl FnOnce(io::Error) -> OciError {
 
 /// The service manager's socket.
 #[derive(Debug)]
-pub(super) struct Manager {
+pub(super) struct ServiceManager {
     address: SocketAddr,
     /// The directory of the runtime's socket in the container.
-    inside: String,
+    container_directory: String,
 }
 
-impl Manager {
+impl ServiceManager {
     /// Returns the manager from the runtime's environment, if any.
-    pub(super) fn of_environment(log: &Log) -> Option<Manager> {
-        let name = std::env::var_os(VARIABLE).filter(|name| !name.is_empty())?;
-        let manager = Manager::parse(&name);
+    pub(super) fn from_environment(log: &Log) -> Option<ServiceManager> {
+        let name = std::env::var_os(NOTIFY_SOCKET_VARIABLE).filter(|name| !name.is_empty())?;
+        let manager = ServiceManager::parse(&name);
         if manager.is_none() {
             log.warn(&format!(
-                "{VARIABLE} {name:?} is neither an absolute path nor an abstract socket (@name): readiness will not be forwarded"
+                "{NOTIFY_SOCKET_VARIABLE} {name:?} is neither an absolute path nor an abstract socket (@name): readiness will not be forwarded"
             ));
         }
         manager
     }
 
-    fn parse(name: &OsStr) -> Option<Manager> {
+    fn parse(name: &OsStr) -> Option<ServiceManager> {
         let address = match name.as_bytes() {
             [b'/', ..] => SocketAddr::from_pathname(name),
             [b'@', name @ ..] => SocketAddr::from_abstract_name(name),
             _ => return None,
         };
-        Some(Manager {
+        Some(ServiceManager {
             address: address.ok()?,
-            inside: inside(name),
+            container_directory: container_directory(name),
         })
     }
 
     /// Mounts the socket's directory into the container and sets the environment variable.
-    pub(super) fn provide(&self, directory: &Directory, config: &mut Spec) -> Result<(), OciError> {
-        let source = directory.notify();
+    pub(super) fn add_to_config(
+        &self,
+        directory: &StateDirectory,
+        config: &mut Spec,
+    ) -> Result<(), OciError> {
+        let source = directory.notify_path();
         let linux = config.linux().as_ref();
         let label = linux.and_then(|linux| linux.mount_label().clone());
-        make(&source, label).map_err(|error| OciError::File {
+        create_directory(&source, label).map_err(|error| OciError::File {
             action: "create",
             path: source.clone(),
             source: error,
         })?;
         let mut mount = Mount::default();
         mount
-            .set_destination(self.inside.clone().into())
+            .set_destination(self.container_directory.clone().into())
             .set_typ(Some("bind".to_owned()))
             .set_source(Some(source))
             .set_options(Some(
@@ -91,16 +95,20 @@ impl Manager {
             ));
         config.mounts_mut().get_or_insert_default().push(mount);
         let process = config.process_mut().get_or_insert_default();
-        process
-            .env_mut()
-            .get_or_insert_default()
-            .push(format!("{VARIABLE}={}/{SOCKET}", self.inside));
+        process.env_mut().get_or_insert_default().push(format!(
+            "{NOTIFY_SOCKET_VARIABLE}={}/{SOCKET}",
+            self.container_directory
+        ));
         Ok(())
     }
 
     /// Binds the runtime's socket before the program runs. Returns `None` if the container was created without one.
-    pub(super) fn listen(self, directory: &Directory, log: &Log) -> Result<Option<Notify>, OciError> {
-        let path = directory.notify();
+    pub(super) fn listen(
+        self,
+        directory: &StateDirectory,
+        log: &Log,
+    ) -> Result<Option<ReadinessSocket>, OciError> {
+        let path = directory.notify_path();
         let socket = match bind(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             result => result.map_err(|source| OciError::File {
@@ -109,7 +117,7 @@ impl Manager {
                 source,
             })?,
         };
-        Ok(Some(Notify {
+        Ok(Some(ReadinessSocket {
             socket,
             manager: self.address,
             log: log.clone(),
@@ -119,17 +127,17 @@ impl Manager {
 
 /// Returns the directory's path in the container. As in crun, it is the path of the host's socket, unless an init system in the
 /// container needs that path for its own socket.
-fn inside(name: &OsStr) -> String {
+fn container_directory(name: &OsStr) -> String {
     let path = Path::new(name);
     match name.to_str() {
         Some(text) if path.is_absolute() && !path.ends_with("systemd/notify") => {
             text.trim_end_matches('/').to_owned()
         }
-        _ => USUAL.to_owned(),
+        _ => DEFAULT_DIRECTORY.to_owned(),
     }
 }
 
-fn make(directory: &Path, label: Option<String>) -> io::Result<()> {
+fn create_directory(directory: &Path, label: Option<String>) -> io::Result<()> {
     DirBuilder::new().mode(0o755).create(directory)?;
     // Override the umask, because the container may run as any user.
     fs::set_permissions(directory, Permissions::from_mode(0o755))?;
@@ -161,23 +169,23 @@ fn bind(directory: &Path) -> io::Result<UnixDatagram> {
 
 /// The runtime's socket, which is open until the program is ready.
 #[derive(Debug)]
-pub(super) struct Notify {
+pub(super) struct ReadinessSocket {
     socket: UnixDatagram,
     manager: SocketAddr,
     log: Log,
 }
 
-impl AsFd for Notify {
+impl AsFd for ReadinessSocket {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.socket.as_fd()
     }
 }
 
-impl Notify {
+impl ReadinessSocket {
     /// Reads pending datagrams and returns whether the program has reported readiness.
-    fn heard(&self) -> io::Result<bool> {
+    fn receive_ready(&self) -> io::Result<bool> {
         let mut bytes = [0; DATAGRAM_BYTES_MAX];
-        for _ in 0..AT_ONCE {
+        for _ in 0..BATCH_MAX {
             match self.socket.recv(&mut bytes) {
                 Ok(count) if is_ready(&bytes[..count]) => return Ok(true),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
@@ -190,23 +198,23 @@ impl Notify {
 
     /// If the program has reported readiness, notifies the manager and returns true. `main` is the PID that the manager must
     /// watch instead of the runtime.
-    pub(super) fn pass_on(&self, main: Option<i32>) -> io::Result<bool> {
-        if !self.heard()? {
+    pub(super) fn forward_if_ready(&self, main: Option<i32>) -> io::Result<bool> {
+        if !self.receive_ready()? {
             return Ok(false);
         }
-        if let Err(error) = self.tell(main) {
+        if let Err(error) = self.send_ready(main) {
             // The program keeps running regardless.
             self.log.warn(&format!(
-                "failed to forward readiness to {VARIABLE} {:?}: {error}",
+                "failed to forward readiness to {NOTIFY_SOCKET_VARIABLE} {:?}: {error}",
                 self.manager
             ));
         }
         Ok(true)
     }
 
-    fn tell(&self, main: Option<i32>) -> io::Result<()> {
+    fn send_ready(&self, main: Option<i32>) -> io::Result<()> {
         let socket = UnixDatagram::unbound()?;
-        socket.set_write_timeout(Some(TELL_WAIT))?;
+        socket.set_write_timeout(Some(SEND_TIMEOUT))?;
         socket.send_to_addr(b"READY=1", &self.manager)?;
         if let Some(pid) = main {
             socket.send_to_addr(format!("MAINPID={pid}").as_bytes(), &self.manager)?;
@@ -228,7 +236,7 @@ impl Notify {
             };
             let ended = polled[1].any().unwrap_or(true);
             // A notification that was sent before the exit still counts.
-            if self.pass_on(Some(pid)).map_err(fail())? || ended {
+            if self.forward_if_ready(Some(pid)).map_err(fail())? || ended {
                 return Ok(());
             }
         }
@@ -247,25 +255,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_manager_is_a_path_or_an_abstract_name() {
+    fn notify_socket_must_be_an_absolute_path_or_abstract_name() {
         let long = format!("/{}", "x".repeat(200));
         for (name, inside) in [
             ("/run/some/socket", Some("/run/some/socket")),
             ("/run/some/socket/", Some("/run/some/socket")),
-            ("/run/systemd/notify", Some(USUAL)),
-            ("/run/user/1000/systemd/notify", Some(USUAL)),
-            ("@abstract", Some(USUAL)),
+            ("/run/systemd/notify", Some(DEFAULT_DIRECTORY)),
+            ("/run/user/1000/systemd/notify", Some(DEFAULT_DIRECTORY)),
+            ("@abstract", Some(DEFAULT_DIRECTORY)),
             ("vsock:2:1234", None),
             ("relative", None),
             (&long, None),
         ] {
-            let manager = Manager::parse(OsStr::new(name));
-            assert_eq!(manager.as_ref().map(|manager| &*manager.inside), inside, "{name}");
+            let manager = ServiceManager::parse(OsStr::new(name));
+            assert_eq!(
+                manager.as_ref().map(|manager| &*manager.container_directory),
+                inside,
+                "{name}"
+            );
         }
     }
 
     #[test]
-    fn one_line_among_others_is_the_word() {
+    fn only_an_exact_ready_line_counts_as_ready() {
         for (datagram, ready) in [
             (&b"READY=1"[..], true),
             (b"STATUS=up\nREADY=1\nMAINPID=7\n", true),

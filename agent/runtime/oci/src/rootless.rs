@@ -13,21 +13,21 @@ use std::path::{Path, PathBuf};
 use nix::libc;
 use oci_spec::runtime::{LinuxIdMapping, LinuxNamespaceType, LinuxResources, Spec};
 use serde_json::Value;
-use sys::process::{self, CStrings, CloneArgs, Ended};
+use sys::process::{self, CStrings, CloneArgs, Termination};
 use sys::{fd, mount, path, socket};
 
 use super::arguments::Arguments;
-use super::{OciError, refused};
+use super::{OciError, invalid};
 
 /// Whether to run rootless: as the flag specifies, otherwise based on the caller's identity. Root in a user namespace is not host
 /// root; rootless podman calls the runtime that way.
-pub(super) fn asked(arguments: &Arguments) -> Result<bool, OciError> {
+pub(super) fn is_enabled(arguments: &Arguments) -> Result<bool, OciError> {
     match arguments.value("rootless") {
         None | Some("auto" | "") => Ok(!nix::unistd::geteuid().is_root() || in_user_namespace()?),
         Some("true" | "t" | "T" | "TRUE" | "True" | "1") => Ok(true),
         Some("false" | "f" | "F" | "FALSE" | "False" | "0") => Ok(false),
         // `spec --rootless` is a switch. Other subcommands must not guess the meaning of an unknown value.
-        Some(other) => Err(refused(format!(
+        Some(other) => Err(invalid(format!(
             "invalid value {other:?} for flag --rootless: expected true, false or auto"
         ))),
     }
@@ -51,37 +51,37 @@ pub(super) fn run_directory() -> Option<PathBuf> {
     if nix::unistd::geteuid().is_root() && env::var_os("USER").is_some_and(|user| user == "root") {
         return None;
     }
-    let told = env::var_os("XDG_RUNTIME_DIR").filter(|directory| !directory.is_empty());
+    let configured = env::var_os("XDG_RUNTIME_DIR").filter(|directory| !directory.is_empty());
     let usual =
         || Some(PathBuf::from(format!("/run/user/{}", nix::unistd::geteuid()))).filter(|path| path.is_dir());
-    told.map(PathBuf::from).or_else(usual)
+    configured.map(PathBuf::from).or_else(usual)
 }
 
 /// Returns the session directory of the user's systemd instance, or `None` for the system instance. Host root uses the system
 /// instance, and so does root in a system container with its own systemd.
-pub(super) fn session() -> Result<Option<PathBuf>, OciError> {
+pub(super) fn systemd_session_directory() -> Result<Option<PathBuf>, OciError> {
     let is_roots = || fs::metadata("/run/systemd/private").is_ok_and(|socket| socket.uid() == 0);
     if nix::unistd::geteuid().is_root() && (!in_user_namespace()? || is_roots()) {
         return Ok(None);
     }
-    let told = env::var_os("XDG_RUNTIME_DIR").filter(|directory| !directory.is_empty());
-    Ok(told.map(PathBuf::from))
+    let configured = env::var_os("XDG_RUNTIME_DIR").filter(|directory| !directory.is_empty());
+    Ok(configured.map(PathBuf::from))
 }
 
 fn step(action: &'static str) -> impl FnOnce(io::Error) -> OciError {
     move |source| OciError::Step { action, source }
 }
 
-type Map = (u32, u32, u32);
+type IdMap = (u32, u32, u32);
 
-fn map(list: Option<&Vec<LinuxIdMapping>>) -> Vec<Map> {
+fn to_id_maps(list: Option<&Vec<LinuxIdMapping>>) -> Vec<IdMap> {
     let list = list.into_iter().flatten();
     list.map(|one| (one.container_id(), one.host_id(), one.size()))
         .collect()
 }
 
 /// Validates the requirements for a non-root user before any resource is created.
-pub(super) fn check(config: &Spec) -> Result<(), OciError> {
+pub(super) fn validate(config: &Spec) -> Result<(), OciError> {
     if nix::unistd::geteuid().is_root() {
         return Ok(());
     }
@@ -89,18 +89,18 @@ pub(super) fn check(config: &Spec) -> Result<(), OciError> {
     let mut namespaces = linux.namespaces().iter().flatten();
     let user = namespaces.find(|one| one.typ() == LinuxNamespaceType::User);
     let Some(user) = user else {
-        return Err(refused(
+        return Err(invalid(
             "rootless container requires user namespaces: linux.namespaces has none of type user (see `spec --rootless`)",
         ));
     };
     if user.path().is_some() {
-        return Err(refused(
+        return Err(invalid(
             "linux.namespaces: a rootless runtime cannot join a user namespace by path",
         ));
     }
     for (name, maps) in [("UID", linux.uid_mappings()), ("GID", linux.gid_mappings())] {
         if maps.as_ref().is_none_or(Vec::is_empty) {
-            return Err(refused(format!(
+            return Err(invalid(format!(
                 "rootless containers requires at least one {name} mapping"
             )));
         }
@@ -111,7 +111,7 @@ pub(super) fn check(config: &Spec) -> Result<(), OciError> {
 /// Enters the user namespace of a validated configuration and returns the configuration to apply inside it. Returns `None` if the
 /// caller is root in its current namespace, because it can then create the namespace normally. Call it before creating any state
 /// that another runtime process must know about.
-pub(super) fn enter(config: &Spec) -> Result<Option<Spec>, OciError> {
+pub(super) fn enter_user_namespace(config: &Spec) -> Result<Option<Spec>, OciError> {
     if nix::unistd::geteuid().is_root() {
         return Ok(None);
     }
@@ -120,10 +120,10 @@ pub(super) fn enter(config: &Spec) -> Result<Option<Spec>, OciError> {
     let mut namespaces = linux.namespaces().clone().unwrap_or_default();
     namespaces.retain(|one| one.typ() != LinuxNamespaceType::User);
     let (uids, gids) = (
-        map(linux.uid_mappings().as_ref()),
-        map(linux.gid_mappings().as_ref()),
+        to_id_maps(linux.uid_mappings().as_ref()),
+        to_id_maps(linux.gid_mappings().as_ref()),
     );
-    become_somebody(&uids, &gids)?;
+    create_user_namespace(&uids, &gids)?;
     process::unshare(libc::CLONE_NEWNS).map_err(step("create a mount namespace"))?;
     // The host's unmounts still propagate in, but no mount propagates to the host.
     mount::mount(None, c"/", None, libc::MS_REC | libc::MS_SLAVE, None)
@@ -137,15 +137,15 @@ pub(super) fn enter(config: &Spec) -> Result<Option<Spec>, OciError> {
 }
 
 /// Creates and enters a user namespace with these ID maps.
-fn become_somebody(uids: &[Map], gids: &[Map]) -> Result<(), OciError> {
+fn create_user_namespace(uids: &[IdMap], gids: &[IdMap]) -> Result<(), OciError> {
     // Mapping only the caller's own ID needs no privileges (user_namespaces(7)).
-    let own = |maps: &[Map], id: u32| matches!(maps, [(_, host, 1)] if *host == id);
+    let own = |maps: &[IdMap], id: u32| matches!(maps, [(_, host, 1)] if *host == id);
     let own_uid = own(uids, nix::unistd::geteuid().as_raw());
     let own_gid = own(gids, nix::unistd::getegid().as_raw());
     let mut helpers = Vec::new();
     let wanted = [("newuidmap", uids, own_uid), ("newgidmap", gids, own_gid)];
     for (program, maps, _) in wanted.into_iter().filter(|(_, _, own)| !own) {
-        helpers.push(Mapper::start(program, maps)?);
+        helpers.push(IdMapHelper::start(program, maps)?);
     }
     process::unshare(libc::CLONE_NEWUSER).map_err(step(
         "create a user namespace (sysctl user.max_user_namespaces or a policy may forbid it)",
@@ -159,41 +159,41 @@ fn become_somebody(uids: &[Map], gids: &[Map]) -> Result<(), OciError> {
         })
     };
     if own_uid {
-        write("uid_map", &lines(uids))?;
+        write("uid_map", &format_id_maps(uids))?;
     }
     if own_gid {
         // Required; otherwise a process could drop a group that denies access to its members (user_namespaces(7)).
         write("setgroups", "deny")?;
-        write("gid_map", &lines(gids))?;
+        write("gid_map", &format_id_maps(gids))?;
     }
-    helpers.into_iter().try_for_each(Mapper::finish)
+    helpers.into_iter().try_for_each(IdMapHelper::finish)
 }
 
-fn lines(maps: &[Map]) -> String {
-    let line = |(inside, host, count): &Map| format!("{inside} {host} {count}\n");
+fn format_id_maps(maps: &[IdMap]) -> String {
+    let line = |(inside, host, count): &IdMap| format!("{inside} {host} {count}\n");
     maps.iter().map(line).collect()
 }
 
 /// A child that waits outside the user namespace until it exists, then executes newuidmap or newgidmap. These privileged programs
 /// check /etc/subuid and /etc/subgid.
-struct Mapper {
+struct IdMapHelper {
     program: &'static str,
     pid: i32,
-    go: std::os::fd::OwnedFd,
+    start_socket: std::os::fd::OwnedFd,
 }
 
-impl Mapper {
-    fn start(program: &'static str, maps: &[Map]) -> Result<Mapper, OciError> {
+impl IdMapHelper {
+    fn start(program: &'static str, maps: &[IdMap]) -> Result<IdMapHelper, OciError> {
         let search = env::var_os("PATH").unwrap_or_else(|| runtime::defaults::PATH.into());
         let found = env::split_paths(&search)
             .map(|one| one.join(program))
             .find(|one| one.is_file());
         let file = found.ok_or_else(|| {
-            refused(format!(
+            invalid(format!(
                 "{program} is not installed: it is required to map subordinate IDs (package uidmap)"
             ))
         })?;
-        let nul = |_| refused("a path has a NUL byte");
+        let nul = |_| invalid("a path has a NUL byte");
         let name = CString::new(file.as_os_str().as_bytes()).map_err(nul)?;
         let mut words = vec![
             name.clone(),
@@ -205,7 +205,7 @@ impl Mapper {
             }
         }
         let (words, environment) = (CStrings::new(words), CStrings::new(Vec::new()));
-        let file = path::open(path::here(), &name, libc::O_PATH, 0, path::Resolve::Free)
+        let file = path::open(path::cwd(), &name, libc::O_PATH, 0, path::Resolve::Unrestricted)
             .map_err(step("open newuidmap or newgidmap"))?;
         let (go, wait) = socket::seqpacket_pair().map_err(step("create a socket pair"))?;
         let body = || {
@@ -223,17 +223,21 @@ impl Mapper {
             ..CloneArgs::default()
         };
         let pid = process::spawn(args, body).map_err(step("start a helper process"))?;
-        Ok(Mapper { program, pid, go })
+        Ok(IdMapHelper {
+            program,
+            pid,
+            start_socket: go,
+        })
     }
 
     fn finish(self) -> Result<(), OciError> {
-        let told = socket::send(self.go.as_fd(), b"0");
-        drop(self.go);
+        let configured = socket::send(self.start_socket.as_fd(), b"0");
+        drop(self.start_socket);
         let ended = process::wait_pid(self.pid).map_err(step("wait for a helper process"))?;
-        told.map_err(step("send to a helper process"))?;
+        configured.map_err(step("send to a helper process"))?;
         match ended {
-            Ended::Exited(0) => Ok(()),
-            _ => Err(refused(format!(
+            Termination::Exited(0) => Ok(()),
+            _ => Err(invalid(format!(
                 "{} refused the configured ID mapping (see its output above); are the IDs in /etc/subuid and /etc/subgid?",
                 self.program
             ))),
@@ -243,25 +247,25 @@ impl Mapper {
 
 /// Whether any limit requires a cgroup. Device rules do not: a user namespace cannot create devices, and bind-mounted host
 /// devices keep their permissions.
-pub(super) fn limits(resources: &LinuxResources) -> bool {
+pub(super) fn needs_cgroup(resources: &LinuxResources) -> bool {
     let mut rest = resources.clone();
     rest.set_devices(None);
     // Swappiness is the only setting for which 0 differs from the default.
     let memory = rest.memory().as_ref();
     let swappiness = memory.is_some_and(|memory| memory.swappiness().is_some());
-    swappiness || !serde_json::to_value(&rest).is_ok_and(|value| is_nothing(&value))
+    swappiness || !serde_json::to_value(&rest).is_ok_and(|value| is_unlimited(&value))
 }
 
 /// Whether a value sets no limit. Engines write complete structures with 0 and false for unset fields, and negative values mean
 /// unlimited.
-fn is_nothing(value: &Value) -> bool {
+fn is_unlimited(value: &Value) -> bool {
     match value {
         Value::Null | Value::Bool(false) => true,
         Value::Bool(true) => false,
         Value::Number(number) => number.as_i64().is_some_and(|number| number <= 0),
         Value::String(text) => text.is_empty(),
         Value::Array(list) => list.is_empty(),
-        Value::Object(fields) => fields.values().all(is_nothing),
+        Value::Object(fields) => fields.values().all(is_unlimited),
     }
 }
 
@@ -272,7 +276,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_limits_something_needs_a_cgroup() {
+    fn only_effective_limits_need_a_cgroup() {
         for (text, needs) in [
             (json!({}), false),
             (json!({ "devices": [{ "allow": false, "access": "rwm" }] }), false),
@@ -288,24 +292,24 @@ mod tests {
             (json!({ "unified": { "memory.high": "1" } }), true),
         ] {
             let resources = serde_json::from_value(text.clone()).unwrap();
-            assert_eq!(limits(&resources), needs, "{text}");
+            assert_eq!(needs_cgroup(&resources), needs, "{text}");
         }
     }
 
     #[test]
-    fn rootless_is_told_or_hangs_on_who_we_are() {
-        let asked = |words: &[&str]| {
+    fn rootless_follows_the_flag_or_the_caller_identity() {
+        let is_rootless = |words: &[&str]| {
             let words = words.iter().map(Into::into).collect();
-            asked(&Arguments::parse(words).unwrap())
+            is_enabled(&Arguments::parse(words).unwrap())
         };
         let ours = !nix::unistd::geteuid().is_root() || in_user_namespace().unwrap();
-        assert_eq!(asked(&["--rootless", "auto", "list"]).unwrap(), ours);
-        assert_eq!(asked(&["list"]).unwrap(), ours);
-        assert!(asked(&["--rootless=true", "list"]).unwrap());
-        assert!(!asked(&["--rootless", "false", "list"]).unwrap());
-        assert!(asked(&["--rootless", "perhaps", "list"]).is_err());
+        assert_eq!(is_rootless(&["--rootless", "auto", "list"]).unwrap(), ours);
+        assert_eq!(is_rootless(&["list"]).unwrap(), ours);
+        assert!(is_rootless(&["--rootless=true", "list"]).unwrap());
+        assert!(!is_rootless(&["--rootless", "false", "list"]).unwrap());
+        assert!(is_rootless(&["--rootless", "perhaps", "list"]).is_err());
         // After `spec`, the flag is a switch and consumes no argument.
         let spec = Arguments::parse(["spec", "--rootless", "--bundle", "x"].map(Into::into).into()).unwrap();
-        assert!(spec.is("rootless") && spec.value("bundle") == Some("x"));
+        assert!(spec.is_enabled("rootless") && spec.value("bundle") == Some("x"));
     }
 }

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::{CONFIG_BYTES_MAX, OciError, SPEC_VERSION};
 use crate::systemd::Unit;
 use runtime::cgroup::{Cgroup, Layout};
-use runtime::rdt::Group;
+use runtime::rdt::ServiceClass;
 
 /// The lifecycle status of a container (runtime-spec 1.2, runtime.md, State; `paused` is a runc extension).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -47,7 +47,7 @@ impl std::fmt::Display for Status {
 /// The persisted state of a container.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Record {
+pub struct ContainerRecord {
     pub(super) id: String,
     pub(super) bundle: PathBuf,
     /// Creation has not finished. If the creator no longer holds the lock, it was interrupted.
@@ -66,8 +66,8 @@ pub struct Record {
     pub(super) no_cgroup: bool,
     /// The Intel RDT class of service.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) rdt: Option<Group>,
-    /// For a container without its own mount namespace: the ID (`mount_of`) of the mount that contains its root. Any mount on top
+    pub(super) rdt: Option<ServiceClass>,
+    /// For a container without its own mount namespace: the ID (`mount_id`) of the mount that contains its root. Any mount on top
     /// of it belongs to the container.
     #[serde(default)]
     pub(super) mounted_over: Option<u64>,
@@ -81,7 +81,7 @@ const STATE: &str = "state.json";
 /// Maximum record size: the largest configuration when serialized, with space for field names that the input omitted.
 const STATE_BYTES_MAX: usize = 4 * CONFIG_BYTES_MAX;
 /// The temporary file for an atomic update of the state.
-const NEW: &str = "state.json.new";
+const STATE_TEMP: &str = "state.json.new";
 /// Held by the one command that changes the container.
 const LOCK: &str = "lock";
 /// The directory of the readiness socket. It exists only if notification was requested at creation.
@@ -89,12 +89,12 @@ const NOTIFY: &str = "notify";
 
 /// A container's directory, locked.
 #[derive(Debug)]
-pub(super) struct Directory {
+pub(super) struct StateDirectory {
     path: PathBuf,
     _lock: Flock<File>,
 }
 
-fn fail<'a>(action: &'static str, path: &'a Path) -> impl FnOnce(io::Error) -> OciError + use<'a> {
+fn file_error<'a>(action: &'static str, path: &'a Path) -> impl FnOnce(io::Error) -> OciError + use<'a> {
     move |source| OciError::File {
         action,
         path: path.to_owned(),
@@ -102,7 +102,7 @@ fn fail<'a>(action: &'static str, path: &'a Path) -> impl FnOnce(io::Error) -> O
     }
 }
 
-impl Directory {
+impl StateDirectory {
     /// Creates and locks the directory. The ID must be unused.
     pub(super) fn create(root: &Path, id: &str) -> Result<Self, OciError> {
         DirBuilder::new()
@@ -110,15 +110,15 @@ impl Directory {
             // The sticky bit protects it from periodic cleanup of the session's directory (XDG Base Directory Specification).
             .mode(0o1700)
             .create(root)
-            .map_err(fail("create", root))?;
+            .map_err(file_error("create", root))?;
         let path = root.join(id);
         match DirBuilder::new().mode(0o700).create(&path) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
-                return Err(super::refused(format!(
+                return Err(super::invalid(format!(
                     "container with given ID already exists: {id}"
                 )));
             }
-            result => result.map_err(fail("create", &path))?,
+            result => result.map_err(file_error("create", &path))?,
         }
         let file = path.join(LOCK);
         OpenOptions::new()
@@ -126,7 +126,7 @@ impl Directory {
             .write(true)
             .mode(0o600)
             .open(&file)
-            .map_err(fail("create", &file))?;
+            .map_err(file_error("create", &file))?;
         Self::lock(path)
     }
 
@@ -148,33 +148,33 @@ impl Directory {
             let lock = OpenOptions::new()
                 .write(true)
                 .open(&file)
-                .map_err(fail("open", &file))?;
+                .map_err(file_error("open", &file))?;
             let lock = Flock::lock(lock, FlockArg::LockExclusive)
-                .map_err(|(_, errno)| fail("lock", &file)(io::Error::from(errno)))?;
+                .map_err(|(_, errno)| file_error("lock", &file)(io::Error::from(errno)))?;
             // During the wait, the container may have been deleted and another created with the same ID.
-            let held = lock.metadata().map_err(fail("stat", &file))?.ino();
+            let held = lock.metadata().map_err(file_error("stat", &file))?.ino();
             match fs::metadata(&file) {
-                Ok(there) if there.ino() == held => return Ok(Directory { path, _lock: lock }),
+                Ok(there) if there.ino() == held => return Ok(StateDirectory { path, _lock: lock }),
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                    return Err(fail("stat", &file)(error));
+                    return Err(file_error("stat", &file)(error));
                 }
                 _ => {}
             }
         }
     }
 
-    pub(super) fn fifo(&self) -> PathBuf {
+    pub(super) fn fifo_path(&self) -> PathBuf {
         self.path.join(FIFO)
     }
 
-    pub(super) fn notify(&self) -> PathBuf {
+    pub(super) fn notify_path(&self) -> PathBuf {
         self.path.join(NOTIFY)
     }
 
     /// Writes the record atomically.
-    pub(super) fn write(&self, record: &Record) -> Result<(), OciError> {
+    pub(super) fn write(&self, record: &ContainerRecord) -> Result<(), OciError> {
         let path = self.path.join(STATE);
-        let new = self.path.join(NEW);
+        let new = self.path.join(STATE_TEMP);
         let bytes = record.to_bytes(&path)?;
         let written = OpenOptions::new()
             .create(true)
@@ -186,33 +186,33 @@ impl Directory {
         // No fsync is needed, because neither the container nor this state survives a reboot.
         written
             .and_then(|()| fs::rename(&new, &path))
-            .map_err(fail("write", &path))
+            .map_err(file_error("write", &path))
     }
 
     /// Reads the record. Returns `None` if creation stopped before writing it.
-    pub(super) fn read(&self) -> Result<Option<Record>, OciError> {
+    pub(super) fn read(&self) -> Result<Option<ContainerRecord>, OciError> {
         read(&self.path)
     }
 
     /// Removes the directory. The lock file is removed last, so that another command can finish the removal after a crash.
     pub(super) fn remove(self) -> Result<(), OciError> {
-        let notify = self.notify();
+        let notify = self.notify_path();
         match fs::remove_dir_all(&notify) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                return Err(fail("remove", &notify)(error));
+                return Err(file_error("remove", &notify)(error));
             }
             _ => {}
         }
-        for name in [FIFO, NEW, STATE, LOCK] {
+        for name in [FIFO, STATE_TEMP, STATE, LOCK] {
             let path = self.path.join(name);
             match fs::remove_file(&path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                    return Err(fail("remove", &path)(error));
+                    return Err(file_error("remove", &path)(error));
                 }
                 _ => {}
             }
         }
-        fs::remove_dir(&self.path).map_err(fail("remove", &self.path))
+        fs::remove_dir(&self.path).map_err(file_error("remove", &self.path))
     }
 
     /// Removes the empty directory of a creator that died before creating the lock. Leaves anything else in place.
@@ -225,13 +225,13 @@ impl Directory {
                     io::ErrorKind::NotFound | io::ErrorKind::NotADirectory | io::ErrorKind::DirectoryNotEmpty
                 ) =>
             {
-                Err(fail("remove", &path)(error))
+                Err(file_error("remove", &path)(error))
             }
             _ => Ok(()),
         }
     }
 
-    pub(super) fn status(&self, record: &Record) -> Result<Status, OciError> {
+    pub(super) fn status(&self, record: &ContainerRecord) -> Result<Status, OciError> {
         match status(&self.path, record)? {
             // This command holds the lock, so the creator has died.
             Status::Creating => Ok(Status::Stopped),
@@ -240,7 +240,7 @@ impl Directory {
     }
 }
 
-fn read(directory: &Path) -> Result<Option<Record>, OciError> {
+fn read(directory: &Path) -> Result<Option<ContainerRecord>, OciError> {
     let path = directory.join(STATE);
     let mut text = Vec::new();
     // Read one byte more than the limit, so that `read_state` rejects an oversized file.
@@ -255,13 +255,13 @@ fn read(directory: &Path) -> Result<Option<Record>, OciError> {
         {
             return Ok(None);
         }
-        result => result.map_err(fail("read", &path))?,
+        result => result.map_err(file_error("read", &path))?,
     };
     read_state(&text, &path).map(Some)
 }
 
 /// Parses a record. `path` appears in error messages.
-pub fn read_state(text: &[u8], path: &Path) -> Result<Record, OciError> {
+pub fn read_state(text: &[u8], path: &Path) -> Result<ContainerRecord, OciError> {
     check_size(text.len(), path)?;
     serde_json::from_slice(text).map_err(|source| OciError::Json {
         path: path.to_owned(),
@@ -271,7 +271,7 @@ pub fn read_state(text: &[u8], path: &Path) -> Result<Record, OciError> {
 
 fn check_size(bytes: usize, path: &Path) -> Result<(), OciError> {
     if bytes > STATE_BYTES_MAX {
-        return Err(super::refused(format!(
+        return Err(super::invalid(format!(
             "{} is larger than {STATE_BYTES_MAX} bytes",
             path.display()
         )));
@@ -279,11 +279,11 @@ fn check_size(bytes: usize, path: &Path) -> Result<(), OciError> {
     Ok(())
 }
 
-fn status(directory: &Path, record: &Record) -> Result<Status, OciError> {
+fn status(directory: &Path, record: &ContainerRecord) -> Result<Status, OciError> {
     if record.creating {
         return Ok(Status::Creating);
     }
-    if record.process()?.is_none() {
+    if record.open_pidfd()?.is_none() {
         return Ok(Status::Stopped);
     }
     if record.cgroup()?.is_frozen()? {
@@ -296,7 +296,7 @@ fn status(directory: &Path, record: &Record) -> Result<Status, OciError> {
 }
 
 /// Reads a container's state without the lock. The file is replaced atomically, and a hook may query it while the lock is held.
-pub(super) fn look(root: &Path, id: &str) -> Result<(Record, Status), OciError> {
+pub(super) fn read_unlocked(root: &Path, id: &str) -> Result<(ContainerRecord, Status), OciError> {
     let directory = root.join(id);
     let record = read(&directory)?.ok_or_else(|| OciError::NoContainer { id: id.to_owned() })?;
     let status = status(&directory, &record)?;
@@ -304,15 +304,15 @@ pub(super) fn look(root: &Path, id: &str) -> Result<(Record, Status), OciError> 
 }
 
 /// Returns the sorted names of all entries that may be containers.
-pub(super) fn ids(root: &Path) -> Result<Vec<String>, OciError> {
+pub(super) fn list_ids(root: &Path) -> Result<Vec<String>, OciError> {
     let entries = match fs::read_dir(root) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        result => result.map_err(fail("read", root))?,
+        result => result.map_err(file_error("read", root))?,
     };
     let mut ids = Vec::new();
     for entry in entries {
         // Valid IDs are always UTF-8.
-        ids.extend(entry.map_err(fail("read", root))?.file_name().into_string());
+        ids.extend(entry.map_err(file_error("read", root))?.file_name().into_string());
     }
     ids.sort_unstable();
     Ok(ids)
@@ -321,7 +321,7 @@ pub(super) fn ids(root: &Path) -> Result<Vec<String>, OciError> {
 /// Returns the user name of the container's creator, or the UID if it has no name.
 pub(super) fn owner(root: &Path, id: &str) -> Result<String, OciError> {
     let path = root.join(id);
-    let uid = fs::metadata(&path).map_err(fail("stat", &path))?.uid();
+    let uid = fs::metadata(&path).map_err(file_error("stat", &path))?.uid();
     let users = fs::read_to_string("/etc/passwd").unwrap_or_default(); // without the file, no user has a name
     let name = users.lines().find_map(|line| {
         let mut fields = line.split(':');
@@ -331,9 +331,9 @@ pub(super) fn owner(root: &Path, id: &str) -> Result<String, OciError> {
     Ok(name.unwrap_or_else(|| format!("#{uid}")))
 }
 
-impl Record {
+impl ContainerRecord {
     /// Returns a pidfd for the container's process, or `None` if it has exited.
-    pub fn process(&self) -> Result<Option<OwnedFd>, OciError> {
+    pub fn open_pidfd(&self) -> Result<Option<OwnedFd>, OciError> {
         if self.pid <= 0 {
             return Ok(None);
         }
@@ -374,7 +374,7 @@ impl Record {
         if !self.no_cgroup {
             return Ok(self.cgroup()?.pids()?);
         }
-        if self.process()?.is_none() {
+        if self.open_pidfd()?.is_none() {
             return Ok(Vec::new());
         }
         let namespace = |pid: &str| {
@@ -385,14 +385,14 @@ impl Record {
             Ok(first) => first,
             // The process is non-dumpable until exec, and is the container's only process until then.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return Ok(vec![self.pid]),
-            Err(error) => return Err(fail("stat", Path::new("/proc"))(error)),
+            Err(error) => return Err(file_error("stat", Path::new("/proc"))(error)),
         };
         if namespace("self").is_ok_and(|ours| ours == first) {
             return Ok(vec![self.pid]);
         }
         let mut pids = Vec::new();
-        for entry in fs::read_dir("/proc").map_err(fail("read", Path::new("/proc")))? {
-            let name = entry.map_err(fail("read", Path::new("/proc")))?.file_name();
+        for entry in fs::read_dir("/proc").map_err(file_error("read", Path::new("/proc")))? {
+            let name = entry.map_err(file_error("read", Path::new("/proc")))?.file_name();
             let Some(name) = name.to_str().filter(|name| name.parse::<i32>().is_ok()) else {
                 continue;
             };
@@ -407,7 +407,7 @@ impl Record {
 
     /// Returns a reduced record with only the data that `delete` and hooks need. It suffices until there is a process to exec
     /// into.
-    pub(super) fn outline(&self) -> Record {
+    pub(super) fn to_minimal(&self) -> ContainerRecord {
         let mut config = Spec::default();
         config
             .set_root(self.config.root().clone())
@@ -416,7 +416,7 @@ impl Record {
             .set_process(None)
             .set_mounts(None)
             .set_linux(None);
-        Record {
+        ContainerRecord {
             id: self.id.clone(),
             bundle: self.bundle.clone(),
             creating: self.creating,
@@ -444,7 +444,7 @@ impl Record {
     }
 
     /// Returns the JSON that `state` and `list` print.
-    pub fn describe(&self, status: Status) -> serde_json::Value {
+    pub fn to_oci_state(&self, status: Status) -> serde_json::Value {
         let rootfs = self
             .config
             .root()
@@ -465,7 +465,7 @@ impl Record {
 }
 
 /// Returns the ID of the mount that contains a path (`mnt_id` in proc_pid_fdinfo(5)).
-pub(super) fn mount_of(path: &Path) -> io::Result<u64> {
+pub(super) fn mount_id(path: &Path) -> io::Result<u64> {
     let file = OpenOptions::new()
         .read(true)
         .custom_flags(nix::libc::O_PATH)

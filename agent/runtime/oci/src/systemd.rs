@@ -1,6 +1,6 @@
 //! The systemd cgroup manager, which requests a transient scope for each container over D-Bus.
 //!
-//! `Unit` identifies the scope, and `start`, `set` and `stop` are the requests. `properties` passes the limits to systemd, so
+//! `Unit` identifies the scope, and `start`, `set_limits` and `stop` are the requests. `properties` passes the limits to systemd, so
 //! that its own cgroup writes do not undo the runtime's. `wire` is the D-Bus encoding and `bus` is the connection. The client is
 //! built in, because zbus would add 800 KiB and threads to a single-threaded 5 MiB runtime, for five methods and one signal.
 //!
@@ -20,8 +20,8 @@ use oci_spec::runtime::LinuxResources;
 use serde::{Deserialize, Serialize};
 
 use bus::Connection;
-pub use properties::ANNOTATION;
-use wire::{Malformed, Value, Writer};
+pub use properties::PROPERTY_ANNOTATION_PREFIX;
+use wire::{MalformedMessage, Value, Writer};
 
 /// An error from a request to systemd.
 #[derive(Debug, thiserror::Error)]
@@ -40,22 +40,22 @@ pub enum SystemdError {
     },
     /// Authentication failed.
     #[error("systemd rejected the authentication: {response:?}")]
-    Unknown {
+    Authentication {
         /// systemd's response.
         response: String,
     },
     /// systemd sent a malformed message.
     #[error("cannot parse systemd's response")]
-    Malformed(#[from] Malformed),
+    Malformed(#[from] MalformedMessage),
     /// systemd returned an error.
-    #[error("systemd rejected {call}: {text} ({name})")]
-    Refused {
+    #[error("systemd rejected {call}: {string_property} ({name})")]
+    Rejected {
         /// The called method.
         call: &'static str,
         /// Name of the error.
         name: String,
         /// The error message.
-        text: String,
+        string_property: String,
     },
     /// A job did not complete successfully.
     #[error("systemd's job for {unit} finished with result {result:?}; see `systemctl status {unit}`")]
@@ -67,7 +67,7 @@ pub enum SystemdError {
     },
     /// systemd did not respond in time.
     #[error("systemd did not respond within {seconds} s")]
-    Late {
+    Timeout {
         /// The timeout, in seconds.
         seconds: u64,
     },
@@ -76,7 +76,7 @@ pub enum SystemdError {
     Invalid(String),
     /// An operation on the scope's placeholder process failed.
     #[error("failed to {action} the scope's placeholder process")]
-    Holder {
+    Placeholder {
         /// The failed operation.
         action: &'static str,
         /// The OS error.
@@ -164,38 +164,39 @@ impl Unit {
     pub fn start(
         &self,
         id: &str,
-        told: &HashMap<String, String>,
+        annotations: &HashMap<String, String>,
         resources: &LinuxResources,
         v2: bool,
-    ) -> Result<Holder, SystemdError> {
-        let told = properties::of_annotations(told)?;
-        let limits = properties::of(resources, v2, &devices()?)?;
+    ) -> Result<ScopePlaceholder, SystemdError> {
+        let annotations = properties::from_annotations(annotations)?;
+        let limits = properties::from_resources(resources, v2, &read_proc_devices()?)?;
         let mut systemd = Connection::open(self.session.as_deref())?;
-        let holder = Holder::new()?;
-        let mut all = properties::of_scope(id, &self.slice, holder.pid as u32, v2);
+        let holder = ScopePlaceholder::new()?;
+        let mut all = properties::for_scope(id, &self.slice, holder.pid as u32, v2);
         all.extend(limits);
         // Of duplicate properties, systemd uses the last.
-        all.extend(told);
+        all.extend(annotations);
         let body = || {
-            let body = Writer::default().text(&self.scope).text("replace");
-            body.properties(&all).no_units()
+            let body = Writer::default().string(&self.scope).string("replace");
+            body.properties(&all).empty_auxiliary_units()
         };
-        let answer = match systemd.call("StartTransientUnit", body()) {
+        let reply = match systemd.call("StartTransientUnit", body()) {
             // A failed unit with this name has not been reset yet.
-            Err(SystemdError::Refused { name, .. }) if name == "org.freedesktop.systemd1.UnitExists" => {
-                let _failed =
-                    forgiving(systemd.call("ResetFailedUnit", Writer::default().text(&self.scope)))?;
+            Err(SystemdError::Rejected { name, .. }) if name == "org.freedesktop.systemd1.UnitExists" => {
+                let _failed = ignore_missing_unit(
+                    systemd.call("ResetFailedUnit", Writer::default().string(&self.scope)),
+                )?;
                 systemd.call("StartTransientUnit", body())?
             }
-            answer => answer?,
+            reply => reply?,
         };
-        self.wait(&mut systemd, &answer)?;
+        self.wait_for_job(&mut systemd, &reply)?;
         Ok(holder)
     }
 
-    fn wait(&self, systemd: &mut Connection, answer: &wire::Message) -> Result<(), SystemdError> {
-        let job = answer.reader().text()?.to_owned();
-        match systemd.job(&job)?.as_str() {
+    fn wait_for_job(&self, systemd: &mut Connection, reply: &wire::Message) -> Result<(), SystemdError> {
+        let job = reply.reader().string()?.to_owned();
+        match systemd.wait_for_job(&job)?.as_str() {
             "done" => Ok(()),
             result => Err(SystemdError::Job {
                 unit: self.scope.clone(),
@@ -205,12 +206,12 @@ impl Unit {
     }
 
     /// Sends updated limits to systemd.
-    pub fn set(&self, resources: &LinuxResources, v2: bool) -> Result<(), SystemdError> {
-        let limits = properties::of_update(resources, v2)?;
+    pub fn set_limits(&self, resources: &LinuxResources, v2: bool) -> Result<(), SystemdError> {
+        let limits = properties::from_updatable_resources(resources, v2)?;
         if limits.is_empty() {
             return Ok(());
         }
-        let body = Writer::default().text(&self.scope).flag(true);
+        let body = Writer::default().string(&self.scope).bool(true);
         let mut systemd = Connection::open(self.session.as_deref())?;
         systemd
             .call("SetUnitProperties", body.properties(&limits))
@@ -226,24 +227,26 @@ impl Unit {
             Err(SystemdError::Connection { .. }) if self.session.is_some() => return Ok(()),
             systemd => systemd?,
         };
-        let stop = Writer::default().text(&self.scope).text("replace");
-        if let Some(answer) = forgiving(systemd.call("StopUnit", stop))? {
-            self.wait(&mut systemd, &answer)?;
+        let stop = Writer::default().string(&self.scope).string("replace");
+        if let Some(reply) = ignore_missing_unit(systemd.call("StopUnit", stop))? {
+            self.wait_for_job(&mut systemd, &reply)?;
         }
-        forgiving(systemd.call("ResetFailedUnit", Writer::default().text(&self.scope))).map(drop)
+        ignore_missing_unit(systemd.call("ResetFailedUnit", Writer::default().string(&self.scope))).map(drop)
     }
 }
 
 /// Maps the NoSuchUnit error to `None`.
-fn forgiving(answer: Result<wire::Message, SystemdError>) -> Result<Option<wire::Message>, SystemdError> {
-    match answer {
-        Err(SystemdError::Refused { name, .. }) if name == "org.freedesktop.systemd1.NoSuchUnit" => Ok(None),
-        answer => answer.map(Some),
+fn ignore_missing_unit(
+    reply: Result<wire::Message, SystemdError>,
+) -> Result<Option<wire::Message>, SystemdError> {
+    match reply {
+        Err(SystemdError::Rejected { name, .. }) if name == "org.freedesktop.systemd1.NoSuchUnit" => Ok(None),
+        reply => reply.map(Some),
     }
 }
 
 /// Reads the kernel's names for major device numbers, which systemd's device rules use.
-fn devices() -> Result<String, SystemdError> {
+fn read_proc_devices() -> Result<String, SystemdError> {
     std::fs::read_to_string(Path::new("/proc/devices")).map_err(|source| SystemdError::Connection {
         action: "read /proc/devices",
         source,
@@ -252,13 +255,13 @@ fn devices() -> Result<String, SystemdError> {
 
 /// A placeholder process in a scope. It exits when this value is dropped or the runtime exits.
 #[derive(Debug)]
-pub struct Holder {
+pub struct ScopePlaceholder {
     pid: i32,
 }
 
-impl Holder {
-    fn new() -> Result<Holder, SystemdError> {
-        let fail = |action| move |source| SystemdError::Holder { action, source };
+impl ScopePlaceholder {
+    fn new() -> Result<ScopePlaceholder, SystemdError> {
+        let fail = |action| move |source| SystemdError::Placeholder { action, source };
         let us = sys::process::pidfd_open(sys::process::getpid()).map_err(fail("watch"))?;
         let args = sys::process::CloneArgs {
             exit_signal: nix::libc::SIGCHLD,
@@ -267,12 +270,12 @@ impl Holder {
         // The child only polls, until the runtime kills it or exits.
         let wait = || i32::from(sys::fd::wait_readable(us.as_fd(), None).is_err());
         let pid = sys::process::spawn(args, wait).map_err(fail("start"))?;
-        Ok(Holder { pid })
+        Ok(ScopePlaceholder { pid })
     }
 
     /// The scope's path in cgroup v2.
     pub fn cgroup(&self) -> Result<PathBuf, SystemdError> {
-        let fail = |source| SystemdError::Holder {
+        let fail = |source| SystemdError::Placeholder {
             action: "find the cgroup of",
             source,
         };
@@ -283,7 +286,7 @@ impl Holder {
     }
 }
 
-impl Drop for Holder {
+impl Drop for ScopePlaceholder {
     fn drop(&mut self) {
         // The child is unreaped, so its PID is still valid. Neither call can fail, and `drop` could not report an error.
         drop(sys::process::kill(self.pid, nix::libc::SIGKILL));
@@ -292,16 +295,16 @@ impl Drop for Holder {
 }
 
 /// Builds a string property.
-fn text(name: &str, value: &str) -> (String, Value) {
-    (name.to_owned(), Value::Text(value.to_owned()))
+fn string_property(name: &str, value: &str) -> (String, Value) {
+    (name.to_owned(), Value::String(value.to_owned()))
 }
 
-fn flag(name: &str, value: bool) -> (String, Value) {
-    (name.to_owned(), Value::Flag(value))
+fn bool_property(name: &str, value: bool) -> (String, Value) {
+    (name.to_owned(), Value::Bool(value))
 }
 
-fn number(name: &str, value: u64) -> (String, Value) {
-    (name.to_owned(), Value::Number(value))
+fn u64_property(name: &str, value: u64) -> (String, Value) {
+    (name.to_owned(), Value::U64(value))
 }
 
 #[cfg(test)]
@@ -309,7 +312,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_path_for_systemd_names_scope_and_slice() {
+    fn systemd_cgroup_path_parses_into_slice_and_scope() {
         for (text, path) in [
             ("system.slice:docker:abc", "/system.slice/docker-abc.scope"),
             (

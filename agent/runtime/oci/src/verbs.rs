@@ -20,14 +20,14 @@ use std::time::Duration;
 use oci_spec::runtime::{LinuxNamespace, LinuxNamespaceType, Process, Spec};
 
 use super::arguments::Arguments;
-use super::config::asks_for_users;
-use super::state::{Directory, Record, Status};
-use super::{Globals, OciError, SPEC_VERSION, refused};
+use super::config::requests_user_namespace;
+use super::state::{ContainerRecord, StateDirectory, Status};
+use super::{GlobalOptions, OciError, SPEC_VERSION, invalid};
 use console::Console;
-use runtime::container::{Running, Stdio};
+use runtime::container::{RunningProcess, Stdio};
 
 /// Timeout for a killed container to exit.
-const END_WAIT: Duration = Duration::from_secs(10);
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 const SIGKILL: i32 = nix::libc::SIGKILL;
 
 const USAGE: &str = "\
@@ -47,7 +47,7 @@ COMMAND [FLAGS] ...
 bulkhead-runtime monitor --dir DIR
 ";
 
-const VERBS: [&str; 17] = [
+const SUBCOMMANDS: [&str; 17] = [
     "create",
     "run",
     "start",
@@ -68,21 +68,21 @@ const VERBS: [&str; 17] = [
 ];
 
 /// Runs the subcommand and returns its exit code.
-pub(super) fn run(globals: &Globals, arguments: &Arguments) -> Result<i32, OciError> {
-    if arguments.is("version") {
+pub(super) fn run(globals: &GlobalOptions, arguments: &Arguments) -> Result<i32, OciError> {
+    if arguments.is_enabled("version") {
         // Exactly three lines: go-runc's parser fails at a fourth.
         println!("bulkhead-runtime version {}", env!("CARGO_PKG_VERSION"));
         println!("commit: {}", option_env!("BULKHEAD_COMMIT").unwrap_or("unknown"));
         println!("spec: {SPEC_VERSION}");
         return Ok(0);
     }
-    if arguments.is("help") || matches!(arguments.verb.as_deref(), Some("help")) {
-        return match arguments.verb.as_deref() {
+    if arguments.is_enabled("help") || matches!(arguments.subcommand.as_deref(), Some("help")) {
+        return match arguments.subcommand.as_deref() {
             // podman assumes checkpoint support if `checkpoint --help` succeeds.
-            Some(verb @ ("checkpoint" | "restore")) => Err(no_criu(verb)),
+            Some(subcommand @ ("checkpoint" | "restore")) => Err(checkpoint_unsupported(subcommand)),
             // The message matches runc's.
-            Some(verb) if verb != "help" && !VERBS.contains(&verb) => {
-                Err(refused(format!("No help topic for '{verb}'")))
+            Some(subcommand) if subcommand != "help" && !SUBCOMMANDS.contains(&subcommand) => {
+                Err(invalid(format!("No help topic for '{subcommand}'")))
             }
             _ => {
                 print!("{USAGE}");
@@ -90,11 +90,11 @@ pub(super) fn run(globals: &Globals, arguments: &Arguments) -> Result<i32, OciEr
             }
         };
     }
-    let Some(verb) = arguments.verb.as_deref() else {
+    let Some(subcommand) = arguments.subcommand.as_deref() else {
         eprint!("{USAGE}");
-        return Err(refused("no command given"));
+        return Err(invalid("no command given"));
     };
-    let (least, most) = match verb {
+    let (least, most) = match subcommand {
         "delete" if arguments.value("regex").is_some() => (0, 0),
         "create" | "run" | "start" | "state" | "delete" | "pause" | "resume" | "update" | "events"
         | "checkpoint" | "restore" => (1, 1),
@@ -102,13 +102,13 @@ pub(super) fn run(globals: &Globals, arguments: &Arguments) -> Result<i32, OciEr
         "exec" | "ps" => (1, usize::MAX),
         _ => (0, 0),
     };
-    if !VERBS.contains(&verb) {
-        return Err(OciError::NoVerb {
-            verb: verb.to_owned(),
+    if !SUBCOMMANDS.contains(&subcommand) {
+        return Err(OciError::UnknownCommand {
+            verb: subcommand.to_owned(),
         });
     }
-    arguments.expect(least, most)?;
-    match verb {
+    arguments.check_positional_count(least, most)?;
+    match subcommand {
         "create" => create::create(globals, arguments),
         "start" => create::start(globals, arguments),
         "run" => create::run(globals, arguments),
@@ -124,18 +124,18 @@ pub(super) fn run(globals: &Globals, arguments: &Arguments) -> Result<i32, OciEr
         "events" => events::events(globals, arguments),
         "spec" => describe::spec(arguments),
         "features" => describe::features(),
-        verb => Err(no_criu(verb)),
+        subcommand => Err(checkpoint_unsupported(subcommand)),
     }
 }
 
 /// Returns the error for checkpoint and restore, which are not supported.
-fn no_criu(verb: &str) -> OciError {
-    refused(format!(
-        "{verb} is not supported: there is no CRIU in this runtime"
+fn checkpoint_unsupported(subcommand: &str) -> OciError {
+    invalid(format!(
+        "{subcommand} is not supported: there is no CRIU in this runtime"
     ))
 }
 
-fn print(value: &serde_json::Value) {
+fn print_json(value: &serde_json::Value) {
     println!("{value:#}");
 }
 
@@ -145,13 +145,17 @@ fn step(action: &'static str) -> impl FnOnce(io::Error) -> OciError {
 
 /// Selects a process's standard streams: the runtime's own, a terminal whose master is sent to the console socket, or a terminal
 /// whose master the runtime relays.
-fn stdio(terminal: bool, detach: bool, arguments: &Arguments) -> Result<(Stdio, Option<Console>), OciError> {
-    match (terminal, arguments.text("console-socket")) {
+fn select_stdio(
+    terminal: bool,
+    detach: bool,
+    arguments: &Arguments,
+) -> Result<(Stdio, Option<Console>), OciError> {
+    match (terminal, arguments.non_empty_value("console-socket")) {
         (false, None) => Ok((Stdio::inherit().map_err(step("copy the standard streams"))?, None)),
-        (false, Some(_)) => Err(refused(
+        (false, Some(_)) => Err(invalid(
             "cannot use console socket if the process has no terminal",
         )),
-        (true, None) if detach => Err(refused(
+        (true, None) if detach => Err(invalid(
             "cannot allocate tty if the runtime will detach without setting console socket",
         )),
         (true, None) => {
@@ -185,22 +189,27 @@ fn stdio(terminal: bool, detach: bool, arguments: &Arguments) -> Result<(Stdio, 
 
 /// Returns the number of descriptors to pass, starting at 3: systemd's (sd_listen_fds(3)), then those of `--preserve-fds`. Sets
 /// the environment so that the process, as PID 1, finds systemd's descriptors.
-fn passed_fds(arguments: &Arguments, process: &mut Process) -> Result<u32, OciError> {
-    let told: u32 = arguments.number("preserve-fds")?.unwrap_or(0);
-    let Some(count) = listened() else {
-        return Ok(told);
+fn prepare_passed_fds(arguments: &Arguments, process: &mut Process) -> Result<u32, OciError> {
+    let preserved: u32 = arguments.number("preserve-fds")?.unwrap_or(0);
+    let Some(count) = listen_fd_count() else {
+        return Ok(preserved);
     };
     process
         .env_mut()
         .get_or_insert_default()
         .extend([format!("LISTEN_FDS={count}"), "LISTEN_PID=1".to_owned()]);
-    told.checked_add(count)
-        .filter(|count| *count < PASSED_MAX)
-        .ok_or_else(|| refused(format!("{told} and {count} descriptors are too many to pass")))
+    preserved
+        .checked_add(count)
+        .filter(|count| *count < PASSED_FDS_MAX)
+        .ok_or_else(|| {
+            invalid(format!(
+                "{preserved} and {count} descriptors are too many to pass"
+            ))
+        })
 }
 
 /// Returns the number of descriptors from systemd. As with crun, a caller that forwards its own descriptors may unset LISTEN_PID.
-fn listened() -> Option<u32> {
+fn listen_fd_count() -> Option<u32> {
     let number = |name: &str| std::env::var(name).ok()?.parse::<u32>().ok();
     let ours = std::env::var_os("LISTEN_PID").is_none() || number("LISTEN_PID") == Some(std::process::id());
     number("LISTEN_FDS").filter(|count| ours && *count > 0)
@@ -208,15 +217,17 @@ fn listened() -> Option<u32> {
 
 /// Fills unused numbers in the range of passed descriptors with placeholders, so that the runtime's own files cannot land there.
 /// Call it before opening any file, and hold the result until the process is spawned.
-pub(super) fn fill_passed(arguments: &Arguments) -> Result<Vec<OwnedFd>, OciError> {
-    let told: u32 = arguments.number("preserve-fds")?.unwrap_or(0);
-    let end = told.saturating_add(listened().unwrap_or(0)).saturating_add(3);
+pub(super) fn reserve_passed_fds(arguments: &Arguments) -> Result<Vec<OwnedFd>, OciError> {
+    let preserved: u32 = arguments.number("preserve-fds")?.unwrap_or(0);
+    let end = preserved
+        .saturating_add(listen_fd_count().unwrap_or(0))
+        .saturating_add(3);
     let mut fillers = Vec::new();
     if end == 3 {
         return Ok(fillers);
     }
-    if end >= PASSED_MAX {
-        return Err(refused(format!("{} descriptors are too many to pass", end - 3)));
+    if end >= PASSED_FDS_MAX {
+        return Err(invalid(format!("{} descriptors are too many to pass", end - 3)));
     }
     let null = File::open("/dev/null").map_err(step("open /dev/null"))?;
     let mut next = OwnedFd::from(null);
@@ -229,12 +240,12 @@ pub(super) fn fill_passed(arguments: &Arguments) -> Result<Vec<OwnedFd>, OciErro
 }
 
 /// Maximum passed descriptors. A process's limit is rarely higher.
-const PASSED_MAX: u32 = 1 << 16;
+const PASSED_FDS_MAX: u32 = 1 << 16;
 
 /// Writes the PID file and sends the pidfd to `--pidfd-socket`, if requested.
-fn tell_pid(arguments: &Arguments, running: &Running) -> Result<(), OciError> {
-    write_pid(arguments, running.pid)?;
-    let Some(path) = arguments.text("pidfd-socket") else {
+fn report_pid(arguments: &Arguments, running: &RunningProcess) -> Result<(), OciError> {
+    write_pid_file(arguments, running.pid)?;
+    let Some(path) = arguments.non_empty_value("pidfd-socket") else {
         return Ok(());
     };
     UnixStream::connect(path)
@@ -246,8 +257,8 @@ fn tell_pid(arguments: &Arguments, running: &Running) -> Result<(), OciError> {
         })
 }
 
-fn write_pid(arguments: &Arguments, pid: i32) -> Result<(), OciError> {
-    let Some(path) = arguments.text("pid-file").map(PathBuf::from) else {
+fn write_pid_file(arguments: &Arguments, pid: i32) -> Result<(), OciError> {
+    let Some(path) = arguments.non_empty_value("pid-file").map(PathBuf::from) else {
         return Ok(());
     };
     // Write to a temporary file and rename, because engines read the file as soon as it exists.
@@ -264,7 +275,7 @@ fn write_pid(arguments: &Arguments, pid: i32) -> Result<(), OciError> {
 
 /// Protects the runtime's executable if a container process could be host root and overwrite it. That includes a joined user
 /// namespace, whose maps are unknown. This may re-execute the runtime, so call it before any side effect.
-fn protect(config: &Spec) -> Result<(), OciError> {
+fn protect_binary(config: &Spec) -> Result<(), OciError> {
     let linux = config.linux().as_ref();
     let namespaces = linux.and_then(|linux| linux.namespaces().as_ref());
     let own = |one: &LinuxNamespace| one.typ() == LinuxNamespaceType::User && one.path().is_none();
@@ -276,17 +287,20 @@ fn protect(config: &Spec) -> Result<(), OciError> {
     runtime::binary::protect().map_err(step("run from a read-only mount"))
 }
 
-/// Like `protect`, for a container without a user namespace. It runs before the full parse, which a re-execution would repeat.
-fn protect_from(config: &[u8]) -> Result<(), OciError> {
-    if asks_for_users(config) {
+/// Like `protect_binary`, for a container without a user namespace. It runs before the full parse, which a re-execution would repeat.
+fn protect_binary_before_parse(config: &[u8]) -> Result<(), OciError> {
+    if requests_user_namespace(config) {
         return Ok(());
     }
     runtime::binary::protect().map_err(step("run from a read-only mount"))
 }
 
 /// Opens and locks a container, for subcommands that change it.
-fn open(globals: &Globals, id: &str) -> Result<(Directory, Record, Status), OciError> {
-    let directory = Directory::open(&globals.root, id)?;
+fn open_container(
+    globals: &GlobalOptions,
+    id: &str,
+) -> Result<(StateDirectory, ContainerRecord, Status), OciError> {
+    let directory = StateDirectory::open(&globals.state_root, id)?;
     let Some(record) = directory.read()? else {
         return Err(OciError::NoContainer { id: id.to_owned() });
     };

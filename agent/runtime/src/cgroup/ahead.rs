@@ -12,7 +12,7 @@ use std::path::Path;
 use super::{Cgroup, CgroupError, Layout};
 
 /// Files that most container starts write. The kernel creates the inode of each on the first lookup.
-const FILES: [&str; 12] = [
+const PREFETCHED_FILES: [&str; 12] = [
     "tasks",
     "cpu.shares",
     "cpu.cfs_period_us",
@@ -29,14 +29,14 @@ const FILES: [&str; 12] = [
 
 /// The intended use of a pre-created cgroup.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Next {
+pub(crate) enum PrecreatedCgroup {
     /// A sibling of the other pod cgroups.
     Pod,
     /// A child of the pod's cgroup.
     Container,
 }
 
-impl Next {
+impl PrecreatedCgroup {
     fn name(self) -> &'static str {
         match self {
             Self::Pod => "next.pod",
@@ -45,26 +45,26 @@ impl Next {
     }
 
     /// Returns the name of the pre-created child cgroup, if any.
-    pub(super) fn below(self) -> Option<&'static str> {
+    pub(super) fn child_name(self) -> Option<&'static str> {
         matches!(self, Self::Pod).then_some(Self::Container.name())
     }
 
     /// Renames the pre-created cgroup to `directory` and returns whether that succeeded. The mkdir(2) that follows reports any
     /// other problem.
-    pub(super) fn take(self, directory: &Path) -> bool {
+    pub(super) fn claim(self, directory: &Path) -> bool {
         fs::rename(directory.with_file_name(self.name()), directory).is_ok()
     }
 }
 
 impl Cgroup {
     /// Pre-creates cgroups below this one for the next pod and its first container.
-    pub fn make_ahead(&self) -> Result<(), CgroupError> {
+    pub fn precreate_children(&self) -> Result<(), CgroupError> {
         let Layout::V1 { hierarchies, .. } = &self.layout else {
             return Ok(());
         };
         for hierarchy in hierarchies {
             let mut path = hierarchy.mount.join(&self.path);
-            for next in [Next::Pod, Next::Container] {
+            for next in [PrecreatedCgroup::Pod, PrecreatedCgroup::Container] {
                 path.push(next.name());
                 // NotFound: the first pod has not created the parent yet, or a pod has just claimed it.
                 if let Err(source) = fs::create_dir(&path)
@@ -81,7 +81,7 @@ impl Cgroup {
                     file.split_once('.')
                         .is_none_or(|(controller, _)| hierarchy.controllers.contains(controller))
                 };
-                for file in FILES.into_iter().filter(is_here) {
+                for file in PREFETCHED_FILES.into_iter().filter(is_here) {
                     // A missing file is reported by the code that needs it.
                     drop(fs::metadata(path.join(file)));
                 }

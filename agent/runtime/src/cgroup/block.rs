@@ -11,7 +11,7 @@ fn io_weight(weight: u16) -> u64 {
 
 /// A weight to write. The first existing file in `files` receives it; `files` is empty if the setting is unsupported.
 struct Weight {
-    what: &'static str,
+    setting: &'static str,
     files: &'static [&'static str],
     /// Major and minor number; `None` for the default weight.
     device: Option<(i64, i64)>,
@@ -20,7 +20,7 @@ struct Weight {
 
 impl Weight {
     /// Formats the line to write to `file`. BFQ uses the v1 range on v2 too.
-    fn line(&self, file: &str) -> String {
+    fn format_line(&self, file: &str) -> String {
         let weight = match file {
             "io.weight" => io_weight(self.weight),
             _ => self.weight.into(),
@@ -53,7 +53,7 @@ fn weights(block: &LinuxBlockIo, v2: bool) -> Vec<Weight> {
         // As in runc and crun, 0 means unchanged.
         if let Some(weight) = weight.filter(|weight| *weight != 0) {
             all.push(Weight {
-                what,
+                setting: what,
                 files,
                 device,
                 weight,
@@ -76,12 +76,14 @@ impl Cgroup {
         let v2 = self.layout.is_v2();
         let controller = if v2 { "io" } else { "blkio" };
         for weight in weights(block, v2) {
-            let found = weight
-                .files
-                .iter()
-                .find_map(|name| Some((self.file(controller, name).ok()?, weight.line(name))));
+            let found = weight.files.iter().find_map(|name| {
+                Some((
+                    self.controller_file(controller, name).ok()?,
+                    weight.format_line(name),
+                ))
+            });
             let (file, line) = found.ok_or_else(|| CgroupError::Unsupported {
-                what: weight.what.into(),
+                what: weight.setting.into(),
             })?;
             write(&file, &line)?;
         }
@@ -123,9 +125,9 @@ impl Cgroup {
             } else {
                 rate.to_string()
             };
-            self.put("io", "io.max", &format!("{major}:{minor} {key}={rate}"))
+            self.write_controller_file("io", "io.max", &format!("{major}:{minor} {key}={rate}"))
         } else {
-            self.put("blkio", name, &format!("{major}:{minor} {rate}"))
+            self.write_controller_file("blkio", name, &format!("{major}:{minor} {rate}"))
         }
     }
 }
@@ -137,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn block_weights_span_the_weights() {
+    fn v1_io_weights_map_onto_the_v2_range() {
         assert_eq!(io_weight(10), 1);
         assert_eq!(io_weight(100), 910);
         assert_eq!(io_weight(1000), 10_000);
@@ -147,7 +149,7 @@ mod tests {
 
     /// runtime-spec 1.2, config-linux.md, Block IO: a per-device weight overrides the default weight.
     #[test]
-    fn weights_of_devices_name_them_and_come_after_that_of_all() {
+    fn device_weights_are_written_after_the_default_weight() {
         let block = json!({"weight": 100, "leafWeight": 0, "weightDevice": [
             {"major": 8, "minor": 16, "weight": 500, "leafWeight": 300},
             {"major": 8, "minor": 0, "leafWeight": 20},
@@ -159,7 +161,7 @@ mod tests {
             all.iter()
                 .map(|weight| {
                     let file = file(weight).unwrap_or_default();
-                    (file.to_owned(), weight.line(file))
+                    (file.to_owned(), weight.format_line(file))
                 })
                 .collect()
         };

@@ -11,7 +11,7 @@ const MINOR_MAX: i64 = (1 << 20) - 1;
 
 /// Rejects rules that would be misinterpreted (a device number out of range, an unknown access letter) and limits that set no
 /// value.
-pub(crate) fn examine(resources: &LinuxResources) -> Result<(), CgroupError> {
+pub(crate) fn validate_resources(resources: &LinuxResources) -> Result<(), CgroupError> {
     for (index, rule) in resources.devices().iter().flatten().enumerate() {
         let refuse = |part: &str| {
             let what = format!("linux.resources.devices[{index}].{part}");
@@ -50,7 +50,7 @@ pub(crate) fn examine(resources: &LinuxResources) -> Result<(), CgroupError> {
 }
 
 /// Formats a rule for the v1 files `devices.allow` and `devices.deny`.
-pub(super) fn line(rule: &LinuxDeviceCgroup) -> String {
+pub(super) fn format_v1_rule(rule: &LinuxDeviceCgroup) -> String {
     let kind = match rule.typ() {
         Some(LinuxDeviceType::B) => "b",
         Some(LinuxDeviceType::C | LinuxDeviceType::U) => "c",
@@ -86,7 +86,7 @@ const TYPE_BLOCK: i32 = 1;
 const TYPE_CHAR: i32 = 2;
 const ACCESS_ALL: i32 = 7;
 
-fn op(code: u8, to: u8, from: u8, offset: i16, immediate: i32) -> Instruction {
+fn instruction(code: u8, to: u8, from: u8, offset: i16, immediate: i32) -> Instruction {
     Instruction {
         code,
         registers: from << 4 | to,
@@ -96,15 +96,17 @@ fn op(code: u8, to: u8, from: u8, offset: i16, immediate: i32) -> Instruction {
 }
 
 /// Compiles the eBPF program for v2. The program returns 1 to allow the access and 0 to deny it.
-pub(super) fn program<'a>(rules: impl DoubleEndedIterator<Item = &'a LinuxDeviceCgroup>) -> Vec<Instruction> {
+pub(super) fn compile_program<'a>(
+    rules: impl DoubleEndedIterator<Item = &'a LinuxDeviceCgroup>,
+) -> Vec<Instruction> {
     // r2 type, r3 access, r4 major, r5 minor
     let mut program = vec![
-        op(LOAD_WORD, 2, 1, 0, 0),
-        op(MOVE, 3, 2, 0, 0),
-        op(AND_IMMEDIATE, 2, 0, 0, 0xffff),
-        op(SHIFT_RIGHT, 3, 0, 0, 16),
-        op(LOAD_WORD, 4, 1, 4, 0),
-        op(LOAD_WORD, 5, 1, 8, 0),
+        instruction(LOAD_WORD, 2, 1, 0, 0),
+        instruction(MOVE, 3, 2, 0, 0),
+        instruction(AND_IMMEDIATE, 2, 0, 0, 0xffff),
+        instruction(SHIFT_RIGHT, 3, 0, 0, 16),
+        instruction(LOAD_WORD, 4, 1, 4, 0),
+        instruction(LOAD_WORD, 5, 1, 8, 0),
     ];
     // The last matching rule wins, so test the rules in reverse order.
     for rule in rules.rev() {
@@ -133,8 +135,8 @@ pub(super) fn program<'a>(rules: impl DoubleEndedIterator<Item = &'a LinuxDevice
         let mut block = Vec::new();
         if access != ACCESS_ALL {
             // An allow rule matches only if it covers all requested access; a deny rule matches if it covers any.
-            block.push(op(MOVE, 0, 3, 0, 0));
-            block.push(op(
+            block.push(instruction(MOVE, 0, 3, 0, 0));
+            block.push(instruction(
                 AND_IMMEDIATE,
                 0,
                 0,
@@ -155,16 +157,16 @@ pub(super) fn program<'a>(rules: impl DoubleEndedIterator<Item = &'a LinuxDevice
         let mut lines = Vec::with_capacity(total);
         for (code, register, value) in &tests[..simple] {
             placed += 1;
-            lines.push(op(*code, *register, 0, (total - placed) as i16, *value));
+            lines.push(instruction(*code, *register, 0, (total - placed) as i16, *value));
         }
         placed += block.len();
         lines.extend(block);
         for (code, register, value) in &tests[simple..] {
             placed += 1;
-            lines.push(op(*code, *register, 0, (total - placed) as i16, *value));
+            lines.push(instruction(*code, *register, 0, (total - placed) as i16, *value));
         }
-        lines.push(op(MOVE_IMMEDIATE, 0, 0, 0, i32::from(rule.allow())));
-        lines.push(op(EXIT, 0, 0, 0, 0));
+        lines.push(instruction(MOVE_IMMEDIATE, 0, 0, 0, i32::from(rule.allow())));
+        lines.push(instruction(EXIT, 0, 0, 0, 0));
         program.extend(lines);
         if tests.is_empty() {
             // This rule matches everything, and the verifier rejects unreachable instructions.
@@ -172,8 +174,8 @@ pub(super) fn program<'a>(rules: impl DoubleEndedIterator<Item = &'a LinuxDevice
         }
     }
     // No rule matches: allow, as in a cgroup without a program.
-    program.push(op(MOVE_IMMEDIATE, 0, 0, 0, 1));
-    program.push(op(EXIT, 0, 0, 0, 0));
+    program.push(instruction(MOVE_IMMEDIATE, 0, 0, 0, 1));
+    program.push(instruction(EXIT, 0, 0, 0, 0));
     program
 }
 
@@ -208,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn last_rule_that_fits_decides() {
+    fn last_matching_device_rule_wins() {
         let rules: Vec<LinuxDeviceCgroup> = serde_json::from_value(json!([
             {"allow": false, "access": "rwm"},
             {"allow": true, "type": "c", "major": 1, "minor": 3, "access": "rw"},
@@ -216,7 +218,7 @@ mod tests {
             {"allow": false, "type": "b", "major": 254, "minor": 7, "access": "r"},
         ]))
         .unwrap();
-        let program = program(rules.iter());
+        let program = compile_program(rules.iter());
         let (read, write, make) = (2, 4, 1);
         assert!(run(&program, TYPE_CHAR, read | write, 1, 3));
         assert!(!run(&program, TYPE_CHAR, make, 1, 3), "beyond the rule's access");
@@ -239,10 +241,10 @@ mod tests {
     }
 
     #[test]
-    fn rules_that_would_be_read_as_others_are_refused() {
+    fn out_of_range_device_rules_are_rejected() {
         let examine = |rule: serde_json::Value| {
             let resources: LinuxResources = serde_json::from_value(json!({ "devices": [rule] })).unwrap();
-            examine(&resources).is_ok()
+            validate_resources(&resources).is_ok()
         };
         assert!(examine(
             json!({"allow": true, "type": "c", "major": 4095, "minor": -1, "access": "rwm"})
@@ -257,11 +259,11 @@ mod tests {
     }
 
     #[test]
-    fn lines_are_v1s() {
+    fn device_rules_use_the_v1_line_format() {
         let rule = serde_json::from_value(json!({"allow": true, "type": "c", "major": 136, "access": "rw"}))
             .unwrap();
-        assert_eq!(line(&rule), "c 136:* rw");
+        assert_eq!(format_v1_rule(&rule), "c 136:* rw");
         let rule = serde_json::from_value(json!({"allow": false})).unwrap();
-        assert_eq!(line(&rule), "a *:* rwm");
+        assert_eq!(format_v1_rule(&rule), "a *:* rwm");
     }
 }

@@ -152,7 +152,7 @@ mod tests {
 ";
 
     #[test]
-    fn hybrid_has_each_hierarchy_once_and_the_unified_tree() {
+    fn hybrid_layout_lists_each_hierarchy_once_plus_v2() {
         let layout = Layout::parse(HYBRID).unwrap();
         assert!(!layout.is_v2());
         assert_eq!(layout.mounts().len(), 4);
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_named_hierarchy_beside_v2_is_v2() {
+    fn v2_with_only_a_named_v1_hierarchy_counts_as_v2() {
         let text: String = HYBRID
             .lines()
             .filter(|line| line.contains("systemd") || line.contains("cgroup2"))

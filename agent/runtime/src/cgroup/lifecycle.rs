@@ -9,15 +9,15 @@ use std::time::{Duration, Instant};
 
 use nix::libc::{EBUSY, ENOTEMPTY, EOPNOTSUPP, ESRCH, SIGKILL};
 
-use super::{Cgroup, CgroupError, read, read_if_there, write, write_if_there};
+use super::{Cgroup, CgroupError, read, read_if_exists, write, write_if_exists};
 
 /// Maximum entries listed per cgroup, and maximum nesting depth. They bound the memory that a container can make the runtime use.
-const LISTED_MAX: usize = 1 << 20;
+const ENTRIES_MAX: usize = 1 << 20;
 const DEPTH_MAX: usize = 64;
 /// Timeout for a freeze. A process in uninterruptible sleep delays it.
-const STATE_WAIT: Duration = Duration::from_secs(5);
+const FREEZE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for killed processes to exit before the next round kills any new processes.
-const KILL_AGAIN: Duration = Duration::from_millis(100);
+const KILL_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Polling interval for states that have no kernel notification.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
@@ -26,8 +26,8 @@ impl Cgroup {
     pub fn pids(&self) -> Result<Vec<i32>, CgroupError> {
         let mut pids = BTreeSet::new();
         for directory in self.directories() {
-            for group in below(&directory)? {
-                pids.extend(members(&group)?);
+            for group in list_subtree(&directory)? {
+                pids.extend(read_pids(&group)?);
             }
         }
         Ok(pids.into_iter().collect())
@@ -36,7 +36,7 @@ impl Cgroup {
     /// Sends SIGKILL to every process in the cgroup and its descendants, including frozen ones. Does not wait for them to exit.
     pub fn kill(&self) -> Result<(), CgroupError> {
         if let Some(unified) = self.unified()
-            && write_if_there(&unified.join("cgroup.kill"), "1")?
+            && write_if_exists(&unified.join("cgroup.kill"), "1")?
         {
             // This killed every process in the v2 tree. The code below finds processes that are only in a v1 cgroup.
         }
@@ -47,7 +47,7 @@ impl Cgroup {
                 return Ok(());
             }
             if self.unified().is_none() {
-                self.freezer_v1("FROZEN")?;
+                self.set_freezer_state_v1("FROZEN")?;
             }
             // PID 0 is a process outside this PID namespace. kill(2) would interpret it as the caller's process group.
             for pid in self.pids()?.into_iter().filter(|pid| *pid > 0) {
@@ -64,26 +64,26 @@ impl Cgroup {
                 }
             }
             // A frozen process handles SIGKILL only after it is thawed.
-            self.freezer_v1("THAWED")?;
-            self.take_back()?;
+            self.set_freezer_state_v1("THAWED")?;
+            self.reclaim_from_other_freezers()?;
         }
         Ok(())
     }
 
     /// Moves processes that were put into another v1 freezer cgroup back into this thawed one. If the other cgroup is frozen,
     /// they would never exit.
-    fn take_back(&self) -> Result<(), CgroupError> {
+    fn reclaim_from_other_freezers(&self) -> Result<(), CgroupError> {
         let Some(freezer) = self.controller("freezer").filter(|path| path.exists()) else {
             return Ok(());
         };
         let mut ours = BTreeSet::new();
-        for group in below(&freezer)? {
-            ours.extend(members(&group)?);
+        for group in list_subtree(&freezer)? {
+            ours.extend(read_pids(&group)?);
         }
         // Skip PID 0, as in `kill`: it would mean the calling process.
         let others = |pid: &i32| *pid > 0 && !ours.contains(pid);
         for pid in self.pids()?.into_iter().filter(others) {
-            match write_if_there(&freezer.join("cgroup.procs"), &pid.to_string()) {
+            match write_if_exists(&freezer.join("cgroup.procs"), &pid.to_string()) {
                 // The process has exited.
                 Err(CgroupError::File { source, .. }) if source.raw_os_error() == Some(ESRCH) => {}
                 result => drop(result?),
@@ -114,7 +114,7 @@ impl Cgroup {
             });
         }
         let state = if frozen { "FROZEN" } else { "THAWED" };
-        if !self.freezer_v1(state)? {
+        if !self.set_freezer_state_v1(state)? {
             return Err(CgroupError::Unsupported {
                 what: "freezing".into(),
             });
@@ -123,12 +123,12 @@ impl Cgroup {
     }
 
     /// Sets the v1 freezer state. Returns false if there is no freezer.
-    fn freezer_v1(&self, state: &str) -> Result<bool, CgroupError> {
+    fn set_freezer_state_v1(&self, state: &str) -> Result<bool, CgroupError> {
         let Some(directory) = self.controller("freezer") else {
             return Ok(false);
         };
         let file = directory.join("freezer.state");
-        if !write_if_there(&file, state)? {
+        if !write_if_exists(&file, state)? {
             return Ok(false);
         }
         self.wait_until("freeze", || {
@@ -147,11 +147,11 @@ impl Cgroup {
     pub fn is_frozen(&self) -> Result<bool, CgroupError> {
         if self.layout.is_v2() {
             let path = self.layout.mounts()[0].join(&self.path).join("cgroup.events");
-            return Ok(read_if_there(&path)?.is_some_and(|text| text.lines().any(|line| line == "frozen 1")));
+            return Ok(read_if_exists(&path)?.is_some_and(|text| text.lines().any(|line| line == "frozen 1")));
         }
         match self.controller("freezer") {
             Some(path) => {
-                Ok(read_if_there(&path.join("freezer.state"))?.is_some_and(|text| text.trim() == "FROZEN"))
+                Ok(read_if_exists(&path.join("freezer.state"))?.is_some_and(|text| text.trim() == "FROZEN"))
             }
             None => Ok(false),
         }
@@ -163,7 +163,7 @@ impl Cgroup {
     pub fn check_unused(&self) -> Result<(), CgroupError> {
         let taken = |reason| {
             let path = self.path();
-            Err(CgroupError::Taken { path, reason })
+            Err(CgroupError::Unusable { path, reason })
         };
         if !self.exists() {
             return Ok(());
@@ -185,7 +185,7 @@ impl Cgroup {
     ) -> Result<(), CgroupError> {
         let begin = Instant::now();
         while !reached()? {
-            if begin.elapsed() > STATE_WAIT {
+            if begin.elapsed() > FREEZE_TIMEOUT {
                 let source = io::ErrorKind::TimedOut.into();
                 return Err(CgroupError::File {
                     action,
@@ -200,22 +200,22 @@ impl Cgroup {
     }
 
     /// Removes the cgroup and its descendants, waiting for exiting processes. A missing cgroup is not an error.
-    pub fn remove(&self, patience: Duration) -> Result<(), CgroupError> {
+    pub fn remove(&self, timeout: Duration) -> Result<(), CgroupError> {
         let begin = Instant::now();
         for directory in self.directories() {
             // Fast path: most cgroups have no children.
-            if remove_free(&directory)? {
+            if remove_if_empty(&directory)? {
                 continue;
             }
-            for group in below(&directory)?.iter().rev() {
-                while !remove_free(group)? {
-                    if begin.elapsed() >= patience {
+            for group in list_subtree(&directory)?.iter().rev() {
+                while !remove_if_empty(group)? {
+                    if begin.elapsed() >= timeout {
                         return Err(CgroupError::Busy {
                             path: group.clone(),
                             waited_ms: begin.elapsed().as_millis(),
                         });
                     }
-                    wait_for_members(group, patience.saturating_sub(begin.elapsed()))?;
+                    wait_for_any_exit(group, timeout.saturating_sub(begin.elapsed()))?;
                 }
             }
         }
@@ -223,16 +223,16 @@ impl Cgroup {
     }
 
     /// Kills every process in the cgroup and removes the cgroup.
-    pub fn end(&self, patience: Duration) -> Result<(), CgroupError> {
+    pub fn kill_and_remove(&self, timeout: Duration) -> Result<(), CgroupError> {
         // Fast path: usually all processes have already exited.
         let mut removed = self.remove(Duration::ZERO);
         let begin = Instant::now();
         while let Err(CgroupError::Busy { .. }) = removed
-            && begin.elapsed() < patience
+            && begin.elapsed() < timeout
         {
             // Repeat the kill, because a process may have entered the cgroup after the previous round.
             self.kill()?;
-            removed = self.remove(KILL_AGAIN);
+            removed = self.remove(KILL_RETRY_INTERVAL);
         }
         removed
     }
@@ -242,7 +242,7 @@ impl Cgroup {
         let mut path = self.path();
         while path.pop() && path != top && path != Path::new("/") {
             for directory in Self::open(&self.layout, &path)?.directories() {
-                if !remove_free(&directory)? {
+                if !remove_if_empty(&directory)? {
                     // The parent has another child cgroup or a process.
                     return Ok(());
                 }
@@ -253,7 +253,7 @@ impl Cgroup {
 }
 
 /// Removes a cgroup if it has no processes and no children. Returns whether the cgroup is now absent.
-fn remove_free(group: &Path) -> Result<bool, CgroupError> {
+fn remove_if_empty(group: &Path) -> Result<bool, CgroupError> {
     match fs::remove_dir(group) {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(true),
@@ -268,14 +268,14 @@ fn remove_free(group: &Path) -> Result<bool, CgroupError> {
 }
 
 /// Waits until one process of the cgroup exits, or sleeps briefly if no PID is listed.
-fn wait_for_members(group: &Path, patience: Duration) -> Result<(), CgroupError> {
-    let Some(pid) = members(group)?.into_iter().find(|pid| *pid > 0) else {
+fn wait_for_any_exit(group: &Path, timeout: Duration) -> Result<(), CgroupError> {
+    let Some(pid) = read_pids(group)?.into_iter().find(|pid| *pid > 0) else {
         // The last thread has exited but has not left the cgroup yet. The kernel sends no notification for that.
         std::thread::sleep(POLL_INTERVAL);
         return Ok(());
     };
     match sys::process::pidfd_open(pid) {
-        Ok(pidfd) => sys::fd::wait_readable(pidfd.as_fd(), Some(patience))
+        Ok(pidfd) => sys::fd::wait_readable(pidfd.as_fd(), Some(timeout))
             .map(drop)
             .map_err(|source| CgroupError::File {
                 action: "wait for a process of",
@@ -289,25 +289,25 @@ fn wait_for_members(group: &Path, patience: Duration) -> Result<(), CgroupError>
 
 /// Lists the processes of one cgroup. A threaded cgroup fails with EOPNOTSUPP; its threaded domain lists all of its processes
 /// (cgroup-v2.rst, Threads).
-fn members(group: &Path) -> Result<Vec<i32>, CgroupError> {
-    let text = match read_if_there(&group.join("cgroup.procs")) {
+fn read_pids(group: &Path) -> Result<Vec<i32>, CgroupError> {
+    let text = match read_if_exists(&group.join("cgroup.procs")) {
         Err(CgroupError::File { source, .. }) if source.raw_os_error() == Some(EOPNOTSUPP) => None,
         text => text?,
     };
     let text = text.unwrap_or_default();
     let pids = text.lines().filter_map(|line| line.parse().ok());
-    Ok(pids.take(LISTED_MAX).collect())
+    Ok(pids.take(ENTRIES_MAX).collect())
 }
 
 /// Returns the directory and all descendant cgroups, parents first.
-fn below(directory: &Path) -> Result<Vec<PathBuf>, CgroupError> {
+fn list_subtree(directory: &Path) -> Result<Vec<PathBuf>, CgroupError> {
     let mut found = vec![directory.to_owned()];
     let mut next = 0;
     let depth = directory.components().count();
     while next < found.len() {
         let here = found[next].clone();
         next += 1;
-        if here.components().count() - depth >= DEPTH_MAX || found.len() >= LISTED_MAX {
+        if here.components().count() - depth >= DEPTH_MAX || found.len() >= ENTRIES_MAX {
             continue;
         }
         let entries = match fs::read_dir(&here) {

@@ -5,20 +5,20 @@ use std::path::{Path, PathBuf};
 use nix::libc::EINVAL;
 use oci_spec::runtime::{LinuxCpu, LinuxMemory, LinuxResources};
 
-use super::{Cgroup, CgroupError, devices, read_if_there, write, write_by};
+use super::{Cgroup, CgroupError, devices, read_if_exists, write, write_reusing_file};
 
 /// Whether the cgroup is new. Device rules can be replaced only before the cgroup has children.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum When {
+pub(super) enum LimitPhase {
     /// By `Cgroup::create`.
     Creation,
     /// By `Cgroup::update`.
-    Later,
+    Update,
 }
 
 /// Converts v1 shares (2..262144) to a v2 weight (1..10000), as runc and crun do. The curve maps the minimum, the maximum and the
 /// default to their counterparts. Otherwise, a container without a CPU request would outweigh one that requests a whole CPU.
-pub fn weight_of_shares(shares: u64) -> u64 {
+pub fn shares_to_weight(shares: u64) -> u64 {
     match shares {
         ..=2 => 1,
         262_144.. => 10_000,
@@ -31,7 +31,7 @@ pub fn weight_of_shares(shares: u64) -> u64 {
 }
 
 /// Formats a limit for v2, where `max` means unlimited.
-fn or_max(value: i64) -> String {
+fn format_v2_limit(value: i64) -> String {
     if value < 0 {
         "max".into()
     } else {
@@ -46,8 +46,8 @@ fn unsupported(name: &str) -> CgroupError {
 }
 
 impl Cgroup {
-    pub(super) fn set(&self, resources: &LinuxResources, when: When) -> Result<(), CgroupError> {
-        devices::examine(resources)?;
+    pub(super) fn set_limits(&self, resources: &LinuxResources, when: LimitPhase) -> Result<(), CgroupError> {
+        devices::validate_resources(resources)?;
         if let Some(cpu) = resources.cpu() {
             self.set_cpu(cpu)?;
         }
@@ -65,14 +65,14 @@ impl Cgroup {
             } else {
                 pids.limit().to_string()
             };
-            self.put("pids", "pids.max", &value)?;
+            self.write_controller_file("pids", "pids.max", &value)?;
         }
         if let Some(block) = resources.block_io() {
             self.set_block_io(block)?;
         }
         if let Some(rules) = resources.devices()
             && !rules.is_empty()
-            && when == When::Creation
+            && when == LimitPhase::Creation
         {
             self.set_devices(rules)?;
         }
@@ -86,21 +86,26 @@ impl Cgroup {
                 });
             }
             if let Some((controller, _)) = name.split_once('.') {
-                self.enable(controller)?;
+                self.enable_controller(controller)?;
             }
             write(&directory.join(name), value)?;
         }
-        self.set_rare(resources)
+        self.set_optional_limits(resources)
     }
 
     /// Returns the path of a controller's file, or `Unsupported` if the host lacks it.
-    pub(super) fn file(&self, controller: &str, name: &str) -> Result<PathBuf, CgroupError> {
+    pub(super) fn controller_file(&self, controller: &str, name: &str) -> Result<PathBuf, CgroupError> {
         let path = self.controller(controller).map(|directory| directory.join(name));
         path.filter(|path| path.exists()).ok_or_else(|| unsupported(name))
     }
 
     /// Writes a controller's file. Resolves the path only once, because the lookup takes longer than the write.
-    pub(super) fn put(&self, controller: &str, name: &str, value: &str) -> Result<(), CgroupError> {
+    pub(super) fn write_controller_file(
+        &self,
+        controller: &str,
+        name: &str,
+        value: &str,
+    ) -> Result<(), CgroupError> {
         let directory = self.controller(controller).ok_or_else(|| unsupported(name))?;
         match write(&directory.join(name), value) {
             Err(CgroupError::File { path, .. }) if !path.exists() => Err(unsupported(name)),
@@ -112,18 +117,20 @@ impl Cgroup {
         let v2 = self.layout.is_v2();
         if let Some(shares) = cpu.shares().filter(|shares| *shares != 0) {
             match v2 {
-                true => self.put("cpu", "cpu.weight", &weight_of_shares(shares).to_string())?,
-                false => self.put("cpu", "cpu.shares", &shares.to_string())?,
+                true => {
+                    self.write_controller_file("cpu", "cpu.weight", &shares_to_weight(shares).to_string())?
+                }
+                false => self.write_controller_file("cpu", "cpu.shares", &shares.to_string())?,
             }
         }
         let period = cpu.period().filter(|period| *period != 0);
         let quota = cpu.quota().filter(|quota| *quota != 0);
         if v2 {
             if period.is_some() || quota.is_some() {
-                let file = self.file("cpu", "cpu.max")?;
-                let now = read_if_there(&file)?.unwrap_or_default();
+                let file = self.controller_file("cpu", "cpu.max")?;
+                let now = read_if_exists(&file)?.unwrap_or_default();
                 let mut now = now.split_whitespace();
-                let quota = quota.map_or_else(|| now.next().unwrap_or("max").to_owned(), or_max);
+                let quota = quota.map_or_else(|| now.next().unwrap_or("max").to_owned(), format_v2_limit);
                 let period = period.map_or_else(String::new, |period| format!(" {period}"));
                 write(&file, &format!("{quota}{period}"))?;
             }
@@ -136,22 +143,22 @@ impl Cgroup {
         } else {
             self.set_quota_v1(period, quota)?;
             if let Some(period) = cpu.realtime_period().filter(|period| *period != 0) {
-                self.put("cpu", "cpu.rt_period_us", &period.to_string())?;
+                self.write_controller_file("cpu", "cpu.rt_period_us", &period.to_string())?;
             }
             if let Some(runtime) = cpu.realtime_runtime().filter(|runtime| *runtime != 0) {
-                self.put("cpu", "cpu.rt_runtime_us", &runtime.to_string())?;
+                self.write_controller_file("cpu", "cpu.rt_runtime_us", &runtime.to_string())?;
             }
         }
         if let Some(burst) = cpu.burst() {
             let name = if v2 { "cpu.max.burst" } else { "cpu.cfs_burst_us" };
-            self.put("cpu", name, &burst.to_string())?;
+            self.write_controller_file("cpu", name, &burst.to_string())?;
         }
         if let Some(idle) = cpu.idle() {
-            self.put("cpu", "cpu.idle", &idle.to_string())?;
+            self.write_controller_file("cpu", "cpu.idle", &idle.to_string())?;
         }
         for (name, value) in [("cpuset.cpus", cpu.cpus()), ("cpuset.mems", cpu.mems())] {
             if let Some(value) = value.as_ref().filter(|value| !value.is_empty()) {
-                self.put("cpuset", name, value)?;
+                self.write_controller_file("cpuset", name, value)?;
             }
         }
         Ok(())
@@ -161,7 +168,7 @@ impl Cgroup {
     /// and fail with EINVAL.
     fn set_quota_v1(&self, period: Option<u64>, quota: Option<i64>) -> Result<(), CgroupError> {
         let set_period = || match period {
-            Some(period) => self.put("cpu", "cpu.cfs_period_us", &period.to_string()),
+            Some(period) => self.write_controller_file("cpu", "cpu.cfs_period_us", &period.to_string()),
             None => Ok(()),
         };
         let again = match (set_period(), quota) {
@@ -172,26 +179,26 @@ impl Cgroup {
             }
         };
         if let Some(quota) = quota {
-            self.put("cpu", "cpu.cfs_quota_us", &quota.to_string())?;
+            self.write_controller_file("cpu", "cpu.cfs_quota_us", &quota.to_string())?;
         }
         if again { set_period() } else { Ok(()) }
     }
 
     fn set_memory_v1(&self, memory: &LinuxMemory) -> Result<(), CgroupError> {
         let limit = memory.limit().filter(|limit| *limit != 0);
-        self.check_before(memory)?;
+        self.check_usage_below_limit(memory)?;
         // A memory limit without a swap setting allows no additional swap, if swap accounting is on. As in runc, unlimited
         // memory also lifts the memory+swap limit, which can never be below the memory limit.
         let swap = memory.swap().filter(|swap| *swap != 0);
         let swap = swap.or(limit.filter(|limit| *limit < 0));
-        let limit_file = self.file("memory", "memory.limit_in_bytes")?;
+        let limit_file = self.controller_file("memory", "memory.limit_in_bytes")?;
         let swap_file = self
             .controller("memory")
             .map(|path| path.join("memory.memsw.limit_in_bytes"));
         let swap_file = swap_file.filter(|path| path.exists());
         match (limit, swap, swap_file) {
             (limit, Some(swap), Some(swap_file)) => {
-                let old = read_if_there(&swap_file)?
+                let old = read_if_exists(&swap_file)?
                     .and_then(|text| text.trim().parse::<i64>().ok())
                     .unwrap_or(-1);
                 // The memory+swap limit can never be below the memory limit, so raise it first and lower it last.
@@ -213,16 +220,16 @@ impl Cgroup {
             (None, _, _) => {}
         }
         if let Some(low) = memory.reservation().filter(|low| *low != 0) {
-            self.put("memory", "memory.soft_limit_in_bytes", &low.to_string())?;
+            self.write_controller_file("memory", "memory.soft_limit_in_bytes", &low.to_string())?;
         }
         if let Some(swappiness) = memory.swappiness() {
-            self.put("memory", "memory.swappiness", &swappiness.to_string())?;
+            self.write_controller_file("memory", "memory.swappiness", &swappiness.to_string())?;
         }
         if memory.disable_oom_killer() == Some(true) {
-            self.put("memory", "memory.oom_control", "1")?;
+            self.write_controller_file("memory", "memory.oom_control", "1")?;
         }
         if let Some(tcp) = memory.kernel_tcp().filter(|tcp| *tcp != 0) {
-            self.put("memory", "memory.kmem.tcp.limit_in_bytes", &tcp.to_string())?;
+            self.write_controller_file("memory", "memory.kmem.tcp.limit_in_bytes", &tcp.to_string())?;
         }
         // `kernel`: the specification deprecates it and the kernel ignores what is written.
         Ok(())
@@ -230,7 +237,7 @@ impl Cgroup {
 
     fn set_memory_v2(&self, memory: &LinuxMemory) -> Result<(), CgroupError> {
         let limit = memory.limit().filter(|limit| *limit != 0);
-        self.check_before(memory)?;
+        self.check_usage_below_limit(memory)?;
         let swap = memory.swap().filter(|swap| *swap != 0);
         if let Some(swap) = swap.or(limit.filter(|limit| *limit < 0)) {
             let value = match (swap, limit) {
@@ -243,7 +250,7 @@ impl Cgroup {
                     });
                 }
             };
-            match self.file("memory", "memory.swap.max") {
+            match self.controller_file("memory", "memory.swap.max") {
                 // As in runc, ignore these values without swap accounting: swap cannot be limited, and engines send them by
                 // default.
                 Err(CgroupError::Unsupported { .. }) if matches!(value.as_str(), "max" | "0") => {}
@@ -251,10 +258,10 @@ impl Cgroup {
             }
         }
         if let Some(limit) = limit {
-            self.put("memory", "memory.max", &or_max(limit))?;
+            self.write_controller_file("memory", "memory.max", &format_v2_limit(limit))?;
         }
         if let Some(low) = memory.reservation().filter(|low| *low != 0) {
-            self.put("memory", "memory.low", &or_max(low))?;
+            self.write_controller_file("memory", "memory.low", &format_v2_limit(low))?;
         }
         if memory.swappiness().is_some() || memory.disable_oom_killer() == Some(true) {
             return Err(CgroupError::Unsupported {
@@ -270,13 +277,13 @@ impl Cgroup {
         let all = rules.iter().chain(&defaults);
         if self.layout.is_v2() {
             let directory = self.controller("").unwrap_or_default();
-            return attach_device_program(&directory, &devices::program(all));
+            return attach_device_program(&directory, &devices::compile_program(all));
         }
-        let mut allow = (None, self.file("devices", "devices.allow")?);
-        let mut deny = (None, self.file("devices", "devices.deny")?);
+        let mut allow = (None, self.controller_file("devices", "devices.allow")?);
+        let mut deny = (None, self.controller_file("devices", "devices.deny")?);
         for rule in all {
             let (file, path) = if rule.allow() { &mut allow } else { &mut deny };
-            write_by(file, path, &devices::line(rule))?;
+            write_reusing_file(file, path, &devices::format_v1_rule(rule))?;
         }
         Ok(())
     }
@@ -300,7 +307,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shares_span_the_weights() {
+    fn cpu_shares_map_onto_the_weight_range() {
         for (shares, weight) in [
             (0, 1),
             (2, 1),
@@ -312,13 +319,13 @@ mod tests {
             (262_144, 10_000),
             (u64::MAX, 10_000),
         ] {
-            assert_eq!(weight_of_shares(shares), weight, "{shares}");
+            assert_eq!(shares_to_weight(shares), weight, "{shares}");
         }
     }
 
     /// memory.swap.max exists only if swap accounting is enabled.
     #[test]
-    fn a_limit_of_swap_that_limits_none_needs_no_accounting() {
+    fn zero_or_unlimited_swap_needs_no_swap_accounting() {
         let mount = tempfile::tempdir().unwrap();
         let directory = mount.path().join("c");
         std::fs::create_dir(&directory).unwrap();

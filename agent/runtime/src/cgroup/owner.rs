@@ -10,13 +10,13 @@ use oci_spec::runtime::{LinuxIdMapping, LinuxNamespaceType, Spec};
 use super::{Cgroup, CgroupError, Layout};
 
 /// The kernel's list of the files that the owner of a delegated cgroup needs.
-const DELEGATE: &str = "/sys/kernel/cgroup/delegate";
+const DELEGATE_LIST_PATH: &str = "/sys/kernel/cgroup/delegate";
 /// runtime-spec 1.2, config-linux.md, Cgroup ownership: if there is no such file "the runtime MUST fall back to" these.
-const FILES: &str = "cgroup.procs\ncgroup.subtree_control\ncgroup.threads\n";
+const DEFAULT_DELEGATED_FILES: &str = "cgroup.procs\ncgroup.subtree_control\ncgroup.threads\n";
 
 /// Returns the host UID that should own the cgroup. Per config-linux.md, Cgroup ownership, there is an owner only if the
 /// container has its own cgroup namespace and a writable `cgroup` mount on /sys/fs/cgroup.
-pub fn wanted_owner(config: &Spec) -> Option<u32> {
+pub fn delegation_owner(config: &Spec) -> Option<u32> {
     let linux = config.linux().as_ref()?;
     let own = |kind: LinuxNamespaceType| {
         let mut all = linux.namespaces().iter().flatten();
@@ -57,16 +57,17 @@ pub(crate) fn host_id(maps: &[LinuxIdMapping], id: u32) -> Option<u32> {
     })
 }
 
-/// Returns the files to chown, given the content of `DELEGATE`.
-fn files(told: Option<&str>) -> Vec<&str> {
-    told.unwrap_or(FILES)
+/// Returns the files to chown, given the content of `DELEGATE_LIST_PATH`.
+fn delegated_files(kernel_list: Option<&str>) -> Vec<&str> {
+    kernel_list
+        .unwrap_or(DEFAULT_DELEGATED_FILES)
         .lines()
         .map(str::trim)
         .filter(|name| !name.is_empty() && !name.contains('/'))
         .collect()
 }
 
-fn give(directory: &Path, files: &[&str], uid: u32) -> Result<(), CgroupError> {
+fn chown_cgroup(directory: &Path, files: &[&str], uid: u32) -> Result<(), CgroupError> {
     let fail = |path: &Path| {
         let path = path.to_owned();
         move |source| CgroupError::File {
@@ -89,12 +90,12 @@ fn give(directory: &Path, files: &[&str], uid: u32) -> Result<(), CgroupError> {
 
 impl Cgroup {
     /// Delegates the cgroup to a user. Does nothing on v1, where delegation is unsafe.
-    pub fn give_to(&self, uid: u32) -> Result<(), CgroupError> {
+    pub fn delegate_to(&self, uid: u32) -> Result<(), CgroupError> {
         let Layout::V2 { mount } = self.layout() else {
             return Ok(());
         };
-        let path = PathBuf::from(DELEGATE);
-        let told = match fs::read_to_string(&path) {
+        let path = PathBuf::from(DELEGATE_LIST_PATH);
+        let kernel_list = match fs::read_to_string(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             text => Some(text.map_err(|source| CgroupError::File {
                 action: "read",
@@ -103,7 +104,11 @@ impl Cgroup {
                 source,
             })?),
         };
-        give(&mount.join(&self.path), &files(told.as_deref()), uid)
+        chown_cgroup(
+            &mount.join(&self.path),
+            &delegated_files(kernel_list.as_deref()),
+            uid,
+        )
     }
 }
 
@@ -123,12 +128,12 @@ mod tests {
             "linux": {"namespaces": [{"type": "cgroup"}]},
         });
         change(&mut config);
-        wanted_owner(&serde_json::from_value(config).unwrap())
+        delegation_owner(&serde_json::from_value(config).unwrap())
     }
 
     /// config-linux.md, Cgroup ownership: "if and only if".
     #[test]
-    fn a_group_goes_to_who_can_use_it_alone() {
+    fn delegation_needs_a_cgroup_namespace_and_writable_mount() {
         assert_eq!(owner(|_| {}), Some(5));
         let maps = json!([{"containerID": 0, "hostID": 1000, "size": 3}, {"containerID": 5, "hostID": 70, "size": 1}]);
         assert_eq!(
@@ -151,24 +156,24 @@ mod tests {
     }
 
     #[test]
-    fn files_that_are_missing_are_no_error_and_others_stay() {
+    fn delegation_chowns_only_listed_files_that_exist() {
         if !nix::unistd::geteuid().is_root() {
             return skip::skip("delegation_chowns_only_listed_files_that_exist", "not root");
         }
         assert_eq!(
-            files(None),
+            delegated_files(None),
             ["cgroup.procs", "cgroup.subtree_control", "cgroup.threads"]
         );
-        let told = "cgroup.procs\nmemory.oom.group\nmemory.reclaim\n";
+        let kernel_list = "cgroup.procs\nmemory.oom.group\nmemory.reclaim\n";
         assert_eq!(
-            files(Some(told)),
+            delegated_files(Some(kernel_list)),
             ["cgroup.procs", "memory.oom.group", "memory.reclaim"]
         );
         let group = tempfile::tempdir().unwrap();
         for name in ["cgroup.procs", "memory.max"] {
             fs::write(group.path().join(name), "").unwrap();
         }
-        give(group.path(), &files(Some(told)), 77).unwrap();
+        chown_cgroup(group.path(), &delegated_files(Some(kernel_list)), 77).unwrap();
         let owner = |name: &str| fs::metadata(group.path().join(name)).unwrap().uid();
         assert_eq!(
             (owner(""), owner("cgroup.procs"), owner("memory.max")),

@@ -5,7 +5,7 @@ use oci_spec::runtime::{LinuxMemory, LinuxResources};
 use super::{Cgroup, CgroupError, write};
 
 impl Cgroup {
-    pub(super) fn set_rare(&self, resources: &LinuxResources) -> Result<(), CgroupError> {
+    pub(super) fn set_optional_limits(&self, resources: &LinuxResources) -> Result<(), CgroupError> {
         for page in resources.hugepage_limits().iter().flatten() {
             let name = format!("hugetlb.{}", page.page_size());
             if page.page_size().contains('/') {
@@ -16,12 +16,12 @@ impl Cgroup {
             } else {
                 "limit_in_bytes"
             };
-            self.enable("hugetlb")?;
+            self.enable_controller("hugetlb")?;
             let limit = page.limit().to_string();
-            self.put("hugetlb", &format!("{name}.{suffix}"), &limit)?;
+            self.write_controller_file("hugetlb", &format!("{name}.{suffix}"), &limit)?;
             // Limit reservations too. They do not count as usage, and an excess would kill the process on first access. Kernels
             // before 5.7 lack this file.
-            if let Ok(reserved) = self.file("hugetlb", &format!("{name}.rsvd.{suffix}")) {
+            if let Ok(reserved) = self.controller_file("hugetlb", &format!("{name}.rsvd.{suffix}")) {
                 write(&reserved, &limit)?;
             }
         }
@@ -41,8 +41,8 @@ impl Cgroup {
                 max(limit.hca_handles()),
                 max(limit.hca_objects())
             );
-            self.enable("rdma")?;
-            self.put("rdma", "rdma.max", &line)?;
+            self.enable_controller("rdma")?;
+            self.write_controller_file("rdma", "rdma.max", &line)?;
         }
         Ok(())
     }
@@ -54,12 +54,12 @@ impl Cgroup {
                 what: format!("{name} with cgroup v2"),
             });
         }
-        self.file(controller, name)
+        self.controller_file(controller, name)
     }
 
     /// Rejects a limit below the current usage, which would otherwise cause OOM kills (runtime-spec 1.2, config-linux.md, Memory,
     /// checkBeforeUpdate).
-    pub fn check_before(&self, memory: &LinuxMemory) -> Result<(), CgroupError> {
+    pub fn check_usage_below_limit(&self, memory: &LinuxMemory) -> Result<(), CgroupError> {
         if memory.check_before_update() != Some(true) {
             return Ok(());
         }

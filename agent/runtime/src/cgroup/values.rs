@@ -1,10 +1,10 @@
 //! Reads the effective limits, usage and counters of a cgroup.
 
-use super::{Cgroup, CgroupError, read_if_there};
+use super::{Cgroup, CgroupError, read_if_exists};
 
 /// Limits read from the kernel. A field is `None` if there is no limit or the file does not exist.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Values {
+pub struct EffectiveLimits {
     /// Microseconds of CPU time in a period.
     pub cpu_quota_us: Option<u64>,
     /// The CPU period, in microseconds.
@@ -70,64 +70,64 @@ pub struct Stats {
 const V1_UNLIMITED: u64 = 0x7fff_ffff_ffff_f000;
 
 /// The number after `key ` in a file of lines `key number`.
-pub(super) fn keyed(text: &str, key: &str) -> Option<u64> {
+pub(super) fn parse_keyed_value(text: &str, key: &str) -> Option<u64> {
     text.lines()
         .find_map(|line| line.strip_prefix(key)?.strip_prefix(' ')?.trim().parse().ok())
 }
 
 impl Cgroup {
-    fn text(&self, controller: &str, name: &str) -> Result<Option<String>, CgroupError> {
+    fn read_string(&self, controller: &str, name: &str) -> Result<Option<String>, CgroupError> {
         match self.controller(controller) {
-            Some(directory) => read_if_there(&directory.join(name)),
+            Some(directory) => read_if_exists(&directory.join(name)),
             None => Ok(None),
         }
     }
 
     /// Reads a file that contains one number. Returns `None` for `max`, -1, the v1 "no limit" value and a missing file.
-    fn number(&self, controller: &str, name: &str) -> Result<Option<u64>, CgroupError> {
+    fn read_number(&self, controller: &str, name: &str) -> Result<Option<u64>, CgroupError> {
         let value = self
-            .text(controller, name)?
+            .read_string(controller, name)?
             .and_then(|text| text.trim().parse::<u64>().ok());
         Ok(value.filter(|value| *value < V1_UNLIMITED))
     }
 
     /// Reads the effective limits.
-    pub fn values(&self) -> Result<Values, CgroupError> {
-        let mut values = Values {
-            pids_max: self.number("pids", "pids.max")?,
-            ..Values::default()
+    pub fn effective_limits(&self) -> Result<EffectiveLimits, CgroupError> {
+        let mut values = EffectiveLimits {
+            pids_max: self.read_number("pids", "pids.max")?,
+            ..EffectiveLimits::default()
         };
         let word = |text: Option<String>| {
             text.map(|text| text.trim().to_owned())
                 .filter(|text| !text.is_empty())
         };
-        values.cpus = word(self.text("cpuset", "cpuset.cpus")?);
-        values.mems = word(self.text("cpuset", "cpuset.mems")?);
+        values.cpus = word(self.read_string("cpuset", "cpuset.cpus")?);
+        values.mems = word(self.read_string("cpuset", "cpuset.mems")?);
         if self.layout().is_v2() {
-            let max = self.text("cpu", "cpu.max")?.unwrap_or_default();
+            let max = self.read_string("cpu", "cpu.max")?.unwrap_or_default();
             let mut max = max.split_whitespace();
             values.cpu_quota_us = max.next().and_then(|quota| quota.parse().ok());
             values.cpu_period_us = max.next().and_then(|period| period.parse().ok());
-            values.cpu_weight = self.number("cpu", "cpu.weight")?;
-            values.memory_max = self.number("memory", "memory.max")?;
-            values.memory_low = self.protected()?;
-            values.oom_group = self.number("memory", "memory.oom.group")?.map(|on| on == 1);
-            values.swap_max = self.number("memory", "memory.swap.max")?;
-            values.io = io_max(&self.text("io", "io.max")?.unwrap_or_default());
+            values.cpu_weight = self.read_number("cpu", "cpu.weight")?;
+            values.memory_max = self.read_number("memory", "memory.max")?;
+            values.memory_low = self.effective_memory_low()?;
+            values.oom_group = self.read_number("memory", "memory.oom.group")?.map(|on| on == 1);
+            values.swap_max = self.read_number("memory", "memory.swap.max")?;
+            values.io = parse_io_max(&self.read_string("io", "io.max")?.unwrap_or_default());
         } else {
-            values.cpu_quota_us = self.number("cpu", "cpu.cfs_quota_us")?;
-            values.cpu_period_us = self.number("cpu", "cpu.cfs_period_us")?;
-            values.cpu_shares = self.number("cpu", "cpu.shares")?;
-            values.memory_max = self.number("memory", "memory.limit_in_bytes")?;
-            values.memory_low = self.number("memory", "memory.soft_limit_in_bytes")?;
-            values.swap_max = self.number("memory", "memory.memsw.limit_in_bytes")?;
+            values.cpu_quota_us = self.read_number("cpu", "cpu.cfs_quota_us")?;
+            values.cpu_period_us = self.read_number("cpu", "cpu.cfs_period_us")?;
+            values.cpu_shares = self.read_number("cpu", "cpu.shares")?;
+            values.memory_max = self.read_number("memory", "memory.limit_in_bytes")?;
+            values.memory_low = self.read_number("memory", "memory.soft_limit_in_bytes")?;
+            values.swap_max = self.read_number("memory", "memory.memsw.limit_in_bytes")?;
             for (kind, name) in [
                 ("rbps", "blkio.throttle.read_bps_device"),
                 ("wbps", "blkio.throttle.write_bps_device"),
                 ("riops", "blkio.throttle.read_iops_device"),
                 ("wiops", "blkio.throttle.write_iops_device"),
             ] {
-                let text = self.text("blkio", name)?.unwrap_or_default();
+                let text = self.read_string("blkio", name)?.unwrap_or_default();
                 values.io.extend(text.lines().filter_map(|line| {
                     let (device, rate) = line.split_once(' ')?;
                     Some(IoThrottle {
@@ -148,17 +148,17 @@ impl Cgroup {
             oom_kills: self.oom_kills()?,
             ..Stats::default()
         };
-        stats.pids = self.number("pids", "pids.current")?.unwrap_or(0);
-        let cpu = self.text("cpu", "cpu.stat")?.unwrap_or_default();
-        stats.cpu_throttled_periods = keyed(&cpu, "nr_throttled").unwrap_or(0);
-        let memory = self.text("memory", "memory.stat")?.unwrap_or_default();
+        stats.pids = self.read_number("pids", "pids.current")?.unwrap_or(0);
+        let cpu = self.read_string("cpu", "cpu.stat")?.unwrap_or_default();
+        stats.cpu_throttled_periods = parse_keyed_value(&cpu, "nr_throttled").unwrap_or(0);
+        let memory = self.read_string("memory", "memory.stat")?.unwrap_or_default();
         let inactive;
         if self.layout().is_v2() {
-            stats.cpu_usage_us = keyed(&cpu, "usage_usec").unwrap_or(0);
-            stats.cpu_throttled_us = keyed(&cpu, "throttled_usec").unwrap_or(0);
-            stats.memory_usage = self.number("memory", "memory.current")?.unwrap_or(0);
-            inactive = keyed(&memory, "inactive_file").unwrap_or(0);
-            for line in self.text("io", "io.stat")?.unwrap_or_default().lines() {
+            stats.cpu_usage_us = parse_keyed_value(&cpu, "usage_usec").unwrap_or(0);
+            stats.cpu_throttled_us = parse_keyed_value(&cpu, "throttled_usec").unwrap_or(0);
+            stats.memory_usage = self.read_number("memory", "memory.current")?.unwrap_or(0);
+            inactive = parse_keyed_value(&memory, "inactive_file").unwrap_or(0);
+            for line in self.read_string("io", "io.stat")?.unwrap_or_default().lines() {
                 for word in line.split_whitespace() {
                     match word.split_once('=') {
                         Some(("rbytes", count)) => stats.io_bytes.0 += count.parse::<u64>().unwrap_or(0),
@@ -168,12 +168,12 @@ impl Cgroup {
                 }
             }
         } else {
-            stats.cpu_usage_us = self.number("cpuacct", "cpuacct.usage")?.unwrap_or(0) / 1_000;
-            stats.cpu_throttled_us = keyed(&cpu, "throttled_time").unwrap_or(0) / 1_000;
-            stats.memory_usage = self.number("memory", "memory.usage_in_bytes")?.unwrap_or(0);
-            inactive = keyed(&memory, "total_inactive_file").unwrap_or(0);
+            stats.cpu_usage_us = self.read_number("cpuacct", "cpuacct.usage")?.unwrap_or(0) / 1_000;
+            stats.cpu_throttled_us = parse_keyed_value(&cpu, "throttled_time").unwrap_or(0) / 1_000;
+            stats.memory_usage = self.read_number("memory", "memory.usage_in_bytes")?.unwrap_or(0);
+            inactive = parse_keyed_value(&memory, "total_inactive_file").unwrap_or(0);
             let text = self
-                .text("blkio", "blkio.throttle.io_service_bytes")?
+                .read_string("blkio", "blkio.throttle.io_service_bytes")?
                 .unwrap_or_default();
             for line in text.lines() {
                 let mut words = line.split_whitespace().skip(1);
@@ -199,7 +199,7 @@ impl Cgroup {
         } else {
             "memory.max_usage_in_bytes"
         };
-        self.number("memory", name)
+        self.read_number("memory", name)
     }
 }
 
@@ -209,7 +209,7 @@ fn device_number(text: &str) -> Option<(u64, u64)> {
 }
 
 /// Parses lines such as `254:0 rbps=1048576 wbps=max riops=max wiops=max`.
-fn io_max(text: &str) -> Vec<IoThrottle> {
+fn parse_io_max(text: &str) -> Vec<IoThrottle> {
     let mut found = Vec::new();
     for line in text.lines() {
         let mut words = line.split_whitespace();

@@ -12,7 +12,7 @@ use oci_spec::runtime::LinuxIdMapping;
 use sys::path::{self, Resolve};
 
 use super::StartError;
-use super::mounts::Context;
+use super::mounts::MountContext;
 use super::options::MountOptions;
 use super::program::invalid;
 use crate::cgroup::host_id;
@@ -23,38 +23,42 @@ const ENTRIES_MAX: usize = 100_000;
 const DEPTH_MAX: usize = 64;
 
 /// Owner and mode of the top directory from the mount options. Unspecified values come from the image.
-pub(super) struct Top {
-    /// A host ID, or `KEEP`.
+pub(super) struct RootAttributes {
+    /// A host ID, or `UNCHANGED_ID`.
     uid: u32,
     gid: u32,
     mode: Option<u32>,
 }
 
 /// fchownat(2): -1 leaves the owner as it is.
-const KEEP: u32 = u32::MAX;
+const UNCHANGED_ID: u32 = u32::MAX;
 
-impl Top {
-    pub(super) fn of(field: &str, options: &MountOptions, context: &Context<'_>) -> Result<Top, StartError> {
-        let told = |name: &str| {
+impl RootAttributes {
+    pub(super) fn from_options(
+        field: &str,
+        options: &MountOptions,
+        context: &MountContext<'_>,
+    ) -> Result<RootAttributes, StartError> {
+        let option = |name: &str| {
             let mut all = options.data.iter().rev();
             all.find_map(|(key, value)| value.as_deref().filter(|_| key == name))
         };
         let owner = |name: &str, maps: &[LinuxIdMapping]| -> Result<u32, StartError> {
-            let Some(text) = told(name) else {
-                return Ok(KEEP);
+            let Some(text) = option(name) else {
+                return Ok(UNCHANGED_ID);
             };
             let id: Option<u32> = text.parse().ok();
             // The ID maps of a joined user namespace are unknown.
-            let mapped = !maps.is_empty() || context.users.is_some();
+            let mapped = !maps.is_empty() || context.user_namespace.is_some();
             let id = id.and_then(|id| if mapped { host_id(maps, id) } else { Some(id) });
             let unknown = format!("{name}={text} is not mapped by linux.{name}Mappings");
             id.ok_or_else(|| invalid(field, unknown))
         };
-        Ok(Top {
+        Ok(RootAttributes {
             uid: owner("uid", context.uid_mappings)?,
             gid: owner("gid", context.gid_mappings)?,
             // The file system rejects a non-numeric mode before this value is used.
-            mode: told("mode").and_then(|mode| u32::from_str_radix(mode, 8).ok()),
+            mode: option("mode").and_then(|mode| u32::from_str_radix(mode, 8).ok()),
         })
     }
 
@@ -80,11 +84,11 @@ pub(super) fn copy(root: BorrowedFd<'_>, place: &CStr, into: BorrowedFd<'_>) -> 
     };
     let into = path::open(into, c".", flags, 0, Resolve::NoLinks)?;
     let mut left = ENTRIES_MAX;
-    tree(from.as_fd(), into.as_fd(), DEPTH_MAX, &mut left)
+    copy_tree(from.as_fd(), into.as_fd(), DEPTH_MAX, &mut left)
 }
 
 /// Copies a directory's owner, mode and entries.
-fn tree(from: BorrowedFd<'_>, into: BorrowedFd<'_>, depth: usize, left: &mut usize) -> io::Result<()> {
+fn copy_tree(from: BorrowedFd<'_>, into: BorrowedFd<'_>, depth: usize, left: &mut usize) -> io::Result<()> {
     let refused = |what: &str, most: usize| {
         let message = format!(
             "more than {most} {what} to copy into a tmpfs; mount it with a size and without tmpcopyup"
@@ -102,7 +106,13 @@ fn tree(from: BorrowedFd<'_>, into: BorrowedFd<'_>, depth: usize, left: &mut usi
             continue;
         }
         *left = left.checked_sub(1).ok_or_else(|| refused("files", ENTRIES_MAX))?;
-        let found = path::open(from, name, libc::O_PATH | libc::O_NOFOLLOW, 0, Resolve::Free)?;
+        let found = path::open(
+            from,
+            name,
+            libc::O_PATH | libc::O_NOFOLLOW,
+            0,
+            Resolve::Unrestricted,
+        )?;
         let stat = path::stat(found.as_fd())?;
         if stat.is_dir() {
             path::mkdir(into, name, 0o700)?;
@@ -110,14 +120,14 @@ fn tree(from: BorrowedFd<'_>, into: BorrowedFd<'_>, depth: usize, left: &mut usi
                 path::open(from, name, flags, 0, Resolve::NoLinks)?,
                 path::open(into, name, flags, 0, Resolve::NoLinks)?,
             );
-            tree(inner.as_fd(), target.as_fd(), depth, left)?;
+            copy_tree(inner.as_fd(), target.as_fd(), depth, left)?;
         } else if stat.is_file() {
             let source = path::open(from, name, libc::O_RDONLY, 0, Resolve::NoLinks)?;
             let create = libc::O_WRONLY | libc::O_CREAT | libc::O_EXCL;
             let target = path::open(into, name, create, 0o600, Resolve::NoLinks)?;
             let mut target = File::from(target);
             io::copy(&mut File::from(source), &mut target)?;
-            own(target.as_fd(), &stat)?;
+            copy_owner_and_mode(target.as_fd(), &stat)?;
         } else if stat.mode & libc::S_IFMT == libc::S_IFLNK {
             let target = nix::fcntl::readlinkat(from, name)?;
             let target = std::ffi::CString::new(target.as_encoded_bytes())?;
@@ -129,11 +139,11 @@ fn tree(from: BorrowedFd<'_>, into: BorrowedFd<'_>, depth: usize, left: &mut usi
             ));
         }
     }
-    own(into, &path::stat(from)?)
+    copy_owner_and_mode(into, &path::stat(from)?)
 }
 
 /// Sets the owner before the mode, because chown clears the setuid and setgid bits.
-fn own(file: BorrowedFd<'_>, stat: &path::Stat) -> io::Result<()> {
+fn copy_owner_and_mode(file: BorrowedFd<'_>, stat: &path::Stat) -> io::Result<()> {
     path::chown(file, c"", stat.uid, stat.gid)?;
     path::chmod(file, stat.mode & 0o7777)
 }

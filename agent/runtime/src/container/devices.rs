@@ -11,10 +11,10 @@ use oci_spec::runtime::{LinuxDevice, LinuxDeviceType, Mount};
 use sys::mount;
 use sys::path::{self, Resolve};
 
-use super::mounts::{Context, clean, fill};
+use super::mounts::{MountContext, normalize_path, populate_dev};
 
 /// Creates a device node. Accepts an existing node of the same type and number.
-pub(super) fn node(
+pub(super) fn create_node(
     dir: BorrowedFd<'_>,
     name: &CStr,
     mode: u32,
@@ -37,23 +37,23 @@ pub(super) fn node(
 
 /// A device node to bind-mount from the host because mknod is not permitted, as in any user namespace.
 #[derive(Debug)]
-pub(super) struct Bound {
+pub(super) struct BindDevice {
     /// The path in the container.
-    pub(super) place: PathBuf,
+    pub(super) path: PathBuf,
     kind: u32,
     device: u64,
 }
 
-impl Bound {
+impl BindDevice {
     /// Clones the host's node, which must have the same path and number, as a detached mount.
-    pub(super) fn tree(&self) -> io::Result<OwnedFd> {
-        let name = CString::new(self.place.as_os_str().as_encoded_bytes())?;
-        let file = path::open(path::here(), &name, libc::O_PATH, 0, Resolve::Free)?;
+    pub(super) fn clone_host_node(&self) -> io::Result<OwnedFd> {
+        let name = CString::new(self.path.as_os_str().as_encoded_bytes())?;
+        let file = path::open(path::cwd(), &name, libc::O_PATH, 0, Resolve::Unrestricted)?;
         let stat = path::stat(file.as_fd())?;
         if stat.mode & libc::S_IFMT != self.kind || stat.rdev != self.device {
             return Err(io::Error::other(format!(
                 "the host's {} is a different device, and a user namespace cannot create device nodes",
-                self.place.display()
+                self.path.display()
             )));
         }
         mount::clone_tree(file.as_fd(), c"", false)
@@ -61,24 +61,24 @@ impl Bound {
 }
 
 /// Creates a device node, or adds it to `bound` if mknod is not permitted.
-pub(super) fn node_or_bound(
+pub(super) fn create_or_bind_node(
     dir: BorrowedFd<'_>,
     name: &CStr,
     place: PathBuf,
-    node: Node,
-    bound: &RefCell<Vec<Bound>>,
+    node: DeviceNode,
+    bound: &RefCell<Vec<BindDevice>>,
 ) -> io::Result<()> {
-    match self::node(dir, name, node.mode, node.device, node.uid, node.gid) {
+    match create_node(dir, name, node.mode, node.device, node.uid, node.gid) {
         Err(error)
             if error.raw_os_error() == Some(libc::EPERM) && node.mode & libc::S_IFMT != libc::S_IFIFO =>
         {
-            bound.borrow_mut().push(Bound {
-                place,
+            bound.borrow_mut().push(BindDevice {
+                path: place,
                 kind: node.mode & libc::S_IFMT,
                 device: node.device,
             });
             // Create the mount point now, because /dev may become read-only.
-            self::node(dir, name, libc::S_IFREG, 0, node.uid, node.gid)
+            create_node(dir, name, libc::S_IFREG, 0, node.uid, node.gid)
         }
         made => made,
     }
@@ -86,7 +86,7 @@ pub(super) fn node_or_bound(
 
 /// Arguments for mknod(2) and chown(2).
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Node {
+pub(super) struct DeviceNode {
     pub(super) mode: u32,
     pub(super) device: u64,
     pub(super) uid: u32,
@@ -94,7 +94,7 @@ pub(super) struct Node {
 }
 
 /// Treats `AlreadyExists` as success.
-pub(super) fn there(made: io::Result<()>) -> io::Result<()> {
+pub(super) fn ignore_already_exists(made: io::Result<()>) -> io::Result<()> {
     match made {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
         result => result,
@@ -102,11 +102,11 @@ pub(super) fn there(made: io::Result<()>) -> io::Result<()> {
 }
 
 /// Creates a device node and its parent directories below `below`, without following symlinks.
-pub(super) fn make(
+pub(super) fn create_device(
     below: BorrowedFd<'_>,
     inside: &Path,
     device: &LinuxDevice,
-    context: &Context<'_>,
+    context: &MountContext<'_>,
 ) -> io::Result<()> {
     let own = |id: u32, root: u32| root.checked_add(id).ok_or(io::ErrorKind::InvalidInput);
     let open = |dir: BorrowedFd<'_>, name: &CStr| {
@@ -127,7 +127,7 @@ pub(super) fn make(
     };
     let mut dir = open(below, c".")?;
     for name in parents {
-        there(path::mkdir(dir.as_fd(), name, 0o755))?;
+        ignore_already_exists(path::mkdir(dir.as_fd(), name, 0o755))?;
         dir = open(dir.as_fd(), name)?;
     }
     let kind = match device.typ() {
@@ -142,36 +142,42 @@ pub(super) fn make(
     let mode = kind | device.file_mode().unwrap_or(0o666) & 0o7777;
     let uid = own(device.uid().unwrap_or(0), context.root_uid)?;
     let gid = own(device.gid().unwrap_or(0), context.root_gid)?;
-    let node = Node {
+    let node = DeviceNode {
         mode,
         device: number,
         uid,
         gid,
     };
-    node_or_bound(dir.as_fd(), last, clean(device.path()), node, &context.bound)
+    create_or_bind_node(
+        dir.as_fd(),
+        last,
+        normalize_path(device.path()),
+        node,
+        &context.bind_devices,
+    )
 }
 
 /// Creates device nodes in the root file system itself: the devices outside /dev, and all devices if nothing is mounted on /dev.
 /// A bind-mounted /dev is left unchanged.
-pub(super) fn outside(mounts: &[Mount], context: &Context<'_>) -> io::Result<()> {
+pub(super) fn create_in_rootfs(mounts: &[Mount], context: &MountContext<'_>) -> io::Result<()> {
     let mounted = mounts
         .iter()
-        .any(|mount| clean(mount.destination()) == Path::new("/dev"));
+        .any(|mount| normalize_path(mount.destination()) == Path::new("/dev"));
     let old = path::umask(0); // all users need access to the nodes
     let made = (|| {
         if !mounted {
-            there(path::mkdir(context.root, c"dev", 0o755))?;
+            ignore_already_exists(path::mkdir(context.root, c"dev", 0o755))?;
             let flags = libc::O_RDONLY | libc::O_DIRECTORY;
             let dev = path::open(context.root, c"dev", flags, 0, Resolve::NoLinks)?;
-            fill(dev.as_fd(), context)?;
+            populate_dev(dev.as_fd(), context)?;
         }
         for device in context.devices {
-            let place = clean(device.path());
+            let place = normalize_path(device.path());
             if !place.starts_with("/dev") {
                 let inside = place.strip_prefix("/").map_err(|_| {
                     io::Error::other(format!("device path {} is not absolute", place.display()))
                 })?;
-                make(context.root, inside, device, context)?;
+                create_device(context.root, inside, device, context)?;
             }
         }
         Ok(())

@@ -2,42 +2,42 @@
 
 use oci_spec::runtime::Spec;
 
-use super::plan::{check_namespaces, refuse_unsupported};
-use super::program::limits;
+use super::plan::{check_namespaces, reject_unsupported};
+use super::program::plan_rlimits;
 use super::{StartError, interfaces, scheduling};
 use super::{mounts, places};
 use crate::{cgroup, rdt, seccomp};
 
 /// Rejects an invalid configuration and names the field, before any directory, cgroup or process is created.
-pub fn examine(config: &Spec) -> Result<(), StartError> {
+pub fn validate_config(config: &Spec) -> Result<(), StartError> {
     if let Some(process) = config.process() {
         scheduling::scheduler(process)?;
         scheduling::io_priority(process)?;
         scheduling::exec_cpus(process)?;
-        limits(process)?;
+        plan_rlimits(process)?;
     }
-    mounts::examine(config.mounts().as_deref().unwrap_or_default())?;
+    mounts::validate(config.mounts().as_deref().unwrap_or_default())?;
     let Some(linux) = config.linux() else {
         return Ok(());
     };
-    refuse_unsupported(config, linux)?;
+    reject_unsupported(config, linux)?;
     check_namespaces(linux)?;
     if let Some(rdt) = linux.intel_rdt() {
-        rdt::examine(rdt)?;
+        rdt::validate(rdt)?;
     }
     if let Some(profile) = linux.seccomp() {
-        seccomp::examine(profile)?;
+        seccomp::validate(profile)?;
     }
     scheduling::time_offsets(linux)?;
     if let Some(policy) = linux.memory_policy() {
         scheduling::memory_policy(policy)?;
     }
-    places::all_covered("linux.maskedPaths", linux.masked_paths())?;
-    places::all_covered("linux.readonlyPaths", linux.readonly_paths())?;
+    places::restricted_targets("linux.maskedPaths", linux.masked_paths())?;
+    places::restricted_targets("linux.readonlyPaths", linux.readonly_paths())?;
     // Whether a target network namespace exists is known only after the namespaces are opened.
     interfaces::plan(linux, true)?;
     if let Some(resources) = linux.resources() {
-        cgroup::examine(resources)?;
+        cgroup::validate_resources(resources)?;
     }
     Ok(())
 }
@@ -48,37 +48,37 @@ mod tests {
 
     use super::*;
 
-    fn refusal(change: impl FnOnce(&mut Value)) -> String {
+    fn validation_error(change: impl FnOnce(&mut Value)) -> String {
         let mut config = json!({"ociVersion": "1.2.0", "linux": {},
             "process": {"user": {"uid": 0, "gid": 0}, "cwd": "/", "args": ["x"]}});
         change(&mut config);
-        match examine(&serde_json::from_value(config).unwrap()) {
+        match validate_config(&serde_json::from_value(config).unwrap()) {
             Ok(()) => String::new(),
-            Err(error) => crate::monitor::chain(&error),
+            Err(error) => crate::monitor::error_chain(&error),
         }
     }
 
     #[test]
-    fn lists_and_places_have_bounds() {
+    fn mount_count_depth_and_path_length_are_limited() {
         let mount = |place: String| json!([{"destination": place, "type": "tmpfs"}]);
         for (depth, good) in [(128, true), (129, false)] {
-            let refusal = refusal(|config| config["mounts"] = mount("/d".repeat(depth)));
+            let refusal = validation_error(|config| config["mounts"] = mount("/d".repeat(depth)));
             assert_eq!(refusal.is_empty(), good, "{depth}: {refusal}");
         }
-        let long = refusal(|config| config["mounts"] = mount(format!("/{}", "d".repeat(4095))));
+        let long = validation_error(|config| config["mounts"] = mount(format!("/{}", "d".repeat(4095))));
         assert!(
             long.contains("longer than 4095 bytes") && long.len() < 300,
             "{long}"
         );
-        let many = refusal(|config| config["linux"]["maskedPaths"] = json!(vec!["/x"; 1025]));
+        let many = validation_error(|config| config["linux"]["maskedPaths"] = json!(vec!["/x"; 1025]));
         assert!(many.contains("linux.maskedPaths"), "{many}");
         let one = mount("/x".into())[0].clone();
-        let many = refusal(|config| config["mounts"] = json!(vec![one; 1025]));
+        let many = validation_error(|config| config["mounts"] = json!(vec![one; 1025]));
         assert!(many.contains("mounts: more than 1024"), "{many}");
     }
 
     #[test]
-    fn each_part_is_looked_at() {
+    fn validation_error_names_the_invalid_field() {
         for (place, value, named) in [
             (
                 "/process/scheduler",
@@ -124,7 +124,7 @@ mod tests {
                 "devices[0].access",
             ),
         ] {
-            let refusal = refusal(|config| {
+            let refusal = validation_error(|config| {
                 let (parent, key) = place.rsplit_once('/').unwrap();
                 config.pointer_mut(parent).unwrap()[key] = value;
             });

@@ -5,30 +5,30 @@ use std::io;
 use nix::libc;
 
 use super::recipe::{self, Plan};
-use super::report::{Failure, Step};
+use super::report::{Step, StepFailure};
 use super::{StartError, inside_proc, program};
 
 /// Names for messages about a process.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Names {
+pub(crate) struct ProcessNames {
     pub(crate) program: String,
     pub(crate) directory: String,
 }
 
 /// The data needed to describe a child's failure after the plan is dropped.
 #[derive(Default)]
-pub(super) struct Explain {
-    names: Names,
+pub(super) struct FailureContext {
+    names: ProcessNames,
     mounts: Vec<String>,
     masked: Vec<String>,
     readonly: Vec<String>,
     sysctls: Vec<String>,
     limits: Vec<u32>,
-    searched: bool,
+    searches_path: bool,
 }
 
-impl Explain {
-    pub(super) fn of(plan: &Plan, names: &Names) -> Explain {
+impl FailureContext {
+    pub(super) fn new(plan: &Plan, names: &ProcessNames) -> FailureContext {
         let path = |target: &recipe::Target| {
             target
                 .prefixes
@@ -36,7 +36,7 @@ impl Explain {
                 .map_or("/".to_owned(), |path| format!("/{}", path.to_string_lossy()))
         };
         let root = plan.root.as_ref();
-        Explain {
+        FailureContext {
             names: names.clone(),
             mounts: root
                 .iter()
@@ -51,23 +51,23 @@ impl Explain {
                 .map(|(name, _)| name.to_string_lossy().into_owned())
                 .collect(),
             limits: plan.process.limits.iter().map(|limit| limit.resource).collect(),
-            searched: !names.program.contains('/'),
+            searches_path: !names.program.contains('/'),
         }
     }
 
-    pub(super) fn error(&self, failure: Failure) -> StartError {
+    pub(super) fn to_error(&self, failure: StepFailure) -> StartError {
         let source = io::Error::from_raw_os_error(failure.errno);
         let index = failure.index as usize;
         let of = |list: &[String]| list.get(index).cloned().unwrap_or_default();
         let action = match failure.step {
-            Step::Find | Step::Exec => {
+            Step::FindExecutable | Step::Exec => {
                 let reason = match failure.errno {
                     // The program was just found, so the missing file is its interpreter (execve(2), ENOENT).
                     libc::ENOENT if matches!(failure.step, Step::Exec) => format!(
                         "exec {}: no such file or directory: the program's interpreter is not in the container",
                         self.names.program
                     ),
-                    libc::ENOENT if self.searched => "executable file not found in $PATH".to_owned(),
+                    libc::ENOENT if self.searches_path => "executable file not found in $PATH".to_owned(),
                     libc::ENOENT => format!("stat {}: no such file or directory", self.names.program),
                     libc::EACCES => "permission denied".to_owned(),
                     libc::ENOEXEC => "exec format error".to_owned(),
@@ -158,14 +158,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn causes_are_told_in_the_words_of_runc() {
-        let names = Names {
+    fn error_messages_match_runc() {
+        let names = ProcessNames {
             program: "/run.sh".into(),
-            ..Names::default()
+            ..ProcessNames::default()
         };
-        let explain = Explain {
+        let explain = FailureContext {
             names,
-            ..Explain::default()
+            ..FailureContext::default()
         };
         for (step, errno, words) in [
             (
@@ -179,13 +179,13 @@ mod tests {
                 "process scheduler can't be used together with AllowedCPUs",
             ),
         ] {
-            let failure = Failure {
+            let failure = StepFailure {
                 step,
                 index: 0,
                 errno,
             };
-            let said = explain.error(failure).to_string();
-            assert!(said.contains(words), "{said}");
+            let message = explain.to_error(failure).to_string();
+            assert!(message.contains(words), "{message}");
         }
     }
 }

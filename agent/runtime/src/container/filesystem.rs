@@ -6,11 +6,11 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use nix::libc;
-use sys::mount::{self, Change, FsContext};
+use sys::mount::{self, AttributeChange, FsContext};
 use sys::path::{self, Resolve};
 
 /// Creates a detached mount. `label` is the SELinux label of its root directory.
-pub(super) fn make(
+pub(super) fn create(
     fstype: &CStr,
     options: &[(CString, Option<CString>)],
     attributes: u64,
@@ -41,7 +41,7 @@ pub(super) fn make(
 /// Creates a detached overlay mount. Uses mount(2), because fsconfig(2) limits a value to 255 bytes and the layer lists of
 /// engines are longer. mount(2) needs a mount point, so this temporarily covers `target` with an empty tmpfs that no other
 /// process can reach.
-pub(super) fn overlay(
+pub(super) fn create_overlay(
     source: Option<&CStr>,
     options: &CStr,
     attributes: u64,
@@ -55,11 +55,11 @@ pub(super) fn overlay(
     mount::mount(source, c"overlay", Some(c"overlay"), 0, Some(options))?;
     let tree = mount::clone_tree(cover.as_fd(), c"overlay", false)?;
     mount::detach_fd(proc, cover.as_fd())?;
-    let change = Change {
+    let change = AttributeChange {
         set: attributes,
         clear: mount::MOUNT_ATTR_ATIME_BITS,
         propagation: 0,
     };
-    mount::change(tree.as_fd(), change, false)?;
+    mount::set_attributes(tree.as_fd(), change, false)?;
     Ok(tree)
 }

@@ -5,36 +5,36 @@ use std::path::Path;
 
 use nix::libc;
 use oci_spec::runtime::Mount;
-use sys::mount::{self, Change};
+use sys::mount::{self, AttributeChange};
 use sys::path::{self, Resolve};
 
 use super::StartError;
-use super::mounts::{Context, READONLY, string};
+use super::mounts::{MountContext, READONLY, field_c_string};
 use super::options::MountOptions;
-use super::places::target;
-use super::recipe::{MountPlan, What};
+use super::places::build_target;
+use super::recipe::{MountKind, MountPlan};
 use super::rootfs::c_path;
 use crate::cgroup::Layout;
 
 /// Plans the mounts of the container's cgroup subtree. On v2 without a cgroup namespace, mounts the whole tree.
-pub(super) fn mount(
+pub(super) fn plan_mounts(
     mount: &Mount,
     options: &MountOptions,
-    context: &Context<'_>,
+    context: &MountContext<'_>,
     plans: &mut Vec<MountPlan>,
 ) -> Result<(), StartError> {
     let attributes = options.change.set;
-    let whole = |path: &Path| target(path, Resolve::InRoot, None);
+    let whole = |path: &Path| build_target(path, Resolve::InRoot, None);
     let attach = |plans: &mut Vec<MountPlan>, place: &Path, host: &Path, kind: &str, controllers: &str| {
         let what = if context.cgroup_namespace && !context.cgroup.layout().is_v2() {
-            What::Within {
-                fstype: string("mounts", kind)?,
-                options: string("mounts", controllers)?,
-                flags: mount::flags_of(attributes),
+            MountKind::Nested {
+                fstype: field_c_string("mounts", kind)?,
+                options: field_c_string("mounts", controllers)?,
+                flags: mount::attributes_to_flags(attributes),
             }
         } else if context.cgroup_namespace {
-            What::New {
-                fstype: string("mounts", kind)?,
+            MountKind::New {
+                fstype: field_c_string("mounts", kind)?,
                 options: Vec::new(),
                 attributes,
                 propagation: 0,
@@ -53,14 +53,14 @@ pub(super) fn mount(
                 path: Some(directory.clone()),
                 source,
             };
-            let tree = mount::clone_tree(path::here(), &c_path(&directory)?, false).map_err(fail)?;
-            let change = Change {
+            let tree = mount::clone_tree(path::cwd(), &c_path(&directory)?, false).map_err(fail)?;
+            let change = AttributeChange {
                 set: attributes,
                 clear: 0,
                 propagation: libc::MS_PRIVATE,
             };
-            mount::change(tree.as_fd(), change, false).map_err(fail)?;
-            What::Tree {
+            mount::set_attributes(tree.as_fd(), change, false).map_err(fail)?;
+            MountKind::Tree {
                 tree,
                 directory: true,
                 unbindable: None,
@@ -69,7 +69,7 @@ pub(super) fn mount(
         };
         plans.push(MountPlan {
             target: whole(place)?,
-            what,
+            kind: what,
         });
         Ok::<(), StartError>(())
     };
@@ -79,7 +79,7 @@ pub(super) fn mount(
         Layout::V1 { hierarchies, unified } => {
             plans.push(MountPlan {
                 target: whole(destination)?,
-                what: What::New {
+                kind: MountKind::New {
                     fstype: c"tmpfs".to_owned(),
                     options: vec![(c"mode".to_owned(), Some(c"755".to_owned()))],
                     attributes: attributes & !mount::MOUNT_ATTR_RDONLY,
@@ -105,7 +105,7 @@ pub(super) fn mount(
             if attributes & mount::MOUNT_ATTR_RDONLY != 0 {
                 plans.push(MountPlan {
                     target: whole(destination)?,
-                    what: What::Change {
+                    kind: MountKind::Change {
                         change: READONLY,
                         recursive: false,
                     },

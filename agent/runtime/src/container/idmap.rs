@@ -7,7 +7,7 @@ use oci_spec::runtime::{LinuxIdMapping, Mount};
 use sys::mount;
 
 use super::StartError;
-use super::mounts::Context;
+use super::mounts::MountContext;
 use super::options::MountOptions;
 use super::program::invalid;
 use crate::sandbox::{self, IdMaps};
@@ -19,11 +19,11 @@ pub(super) fn idmap(
     tree: BorrowedFd<'_>,
     mount: &Mount,
     options: &MountOptions,
-    context: &Context<'_>,
+    context: &MountContext<'_>,
 ) -> Result<Option<OwnedFd>, StartError> {
     let own = match (mount.uid_mappings(), mount.gid_mappings()) {
         (Some(uids), Some(gids)) if !uids.is_empty() && !gids.is_empty() => {
-            Some(sandbox::make_user_namespace(&id_maps(uids, gids)).map_err(StartError::Users)?)
+            Some(sandbox::create_user_namespace(&id_maps(uids, gids)).map_err(StartError::UserNamespace)?)
         }
         (None, None) => None,
         _ => return Err(invalid(field, "uidMappings and gidMappings must both be given")),
@@ -34,7 +34,7 @@ pub(super) fn idmap(
     let users = own
         .as_ref()
         .map(AsFd::as_fd)
-        .or(context.users)
+        .or(context.user_namespace)
         .ok_or_else(|| invalid(field, "idmap without mappings and without a user namespace"))?;
     mount::idmap(tree, users, options.idmap == Some(true)).map_err(|error| StartError::Idmap {
         path: source.to_owned(),
@@ -56,7 +56,7 @@ pub(super) fn id_maps(uids: &[LinuxIdMapping], gids: &[LinuxIdMapping]) -> IdMap
 }
 
 /// Whether any mount is idmapped to the container's user namespace, which must then be created before the mount.
-pub(super) fn needs_users(mounts: &[Mount]) -> bool {
+pub(super) fn needs_user_namespace(mounts: &[Mount]) -> bool {
     mounts.iter().any(|mount| {
         let mapped = mount.uid_mappings().as_ref().is_some_and(|maps| !maps.is_empty());
         let options = mount.options().iter().flatten();

@@ -9,13 +9,13 @@ use oci_spec::runtime::Mount;
 use sys::path::{self, PROC_MAGIC, Resolve};
 
 use super::StartError;
-use super::places::target;
+use super::places::build_target;
 use super::program::invalid;
-use super::recipe::{MountPlan, What};
-use super::report::{Failure, Step, at};
+use super::recipe::{MountKind, MountPlan};
+use super::report::{Step, StepFailure, in_step};
 
 /// Files that may be mounted over. lxcfs replaces the host statistics, and engines replace the last two.
-const FILES: [&[u8]; 11] = [
+const OVERRIDABLE_FILES: [&[u8]; 11] = [
     b"cpuinfo",
     b"diskstats",
     b"loadavg",
@@ -33,7 +33,7 @@ pub(super) const INSIDE: &str = "cannot be mounted because it is inside /proc";
 pub(super) const NOT_PROC: &str = "cannot be mounted because it is not of type proc";
 
 /// For a root-relative path without a leading slash, returns the part below /proc. The result is empty for /proc itself.
-fn inside(path: &[u8]) -> Option<&[u8]> {
+fn path_below_proc(path: &[u8]) -> Option<&[u8]> {
     match path.strip_prefix(b"proc")? {
         [] => Some(&[]),
         [b'/', rest @ ..] => Some(rest),
@@ -42,41 +42,49 @@ fn inside(path: &[u8]) -> Option<&[u8]> {
 }
 
 /// Validates a mount using only its configured destination and type.
-pub(super) fn examine(field: &str, mount: &Mount, kind: &str) -> Result<(), StartError> {
-    let place = target(mount.destination(), Resolve::InRoot, None)?;
+pub(super) fn validate_destination(field: &str, mount: &Mount, kind: &str) -> Result<(), StartError> {
+    let place = build_target(mount.destination(), Resolve::InRoot, None)?;
     let refuse = |reason| {
         let shown = mount.destination().display();
         Err(invalid(field, format!("\"{shown}\" {reason}")))
     };
-    match place.prefixes.last().and_then(|path| inside(path.to_bytes())) {
+    match place
+        .prefixes
+        .last()
+        .and_then(|path| path_below_proc(path.to_bytes()))
+    {
         // The source of a bind mount is checked after it is opened.
         Some([]) if !matches!(kind, "proc" | "bind") => refuse(NOT_PROC),
-        Some(file) if !file.is_empty() && !FILES.contains(&file) => refuse(INSIDE),
+        Some(file) if !file.is_empty() && !OVERRIDABLE_FILES.contains(&file) => refuse(INSIDE),
         _ => Ok(()),
     }
 }
 
 pub(super) const PATH_BYTES: usize = libc::PATH_MAX as usize;
 
-/// Validates the resolved target, which symlinks in the image may have redirected. `top` is the `whereabouts` of the root. Runs
+/// Validates the resolved target, which symlinks in the image may have redirected. `top` is the `resolved_path` of the root. Runs
 /// between clone and exec and must not allocate.
-pub(super) fn check(
+pub(super) fn validate_resolved_target(
     proc: BorrowedFd<'_>,
     top: &[u8],
     place: BorrowedFd<'_>,
     plan: &MountPlan,
     index: usize,
-) -> Result<(), Failure> {
+) -> Result<(), StepFailure> {
     let mut found = [0; PATH_BYTES];
-    let found = at(Step::Target, index, whereabouts(proc, place, &mut found))?;
+    let found = in_step(Step::Target, index, resolved_path(proc, place, &mut found))?;
     let below = found.strip_prefix(top).unwrap_or(found);
     let below = below.strip_prefix(b"/").unwrap_or(below);
-    let Some(file) = inside(below) else { return Ok(()) };
+    let Some(file) = path_below_proc(below) else {
+        return Ok(());
+    };
     let step = if file.is_empty() {
-        let is_proc = match &plan.what {
-            What::Tree { tree, .. } => at(Step::Target, index, path::fs_magic(tree.as_fd()))? == PROC_MAGIC,
-            What::New { fstype, .. } => fstype.as_c_str() == c"proc",
-            What::Within { .. } | What::Overlay { .. } | What::Change { .. } => false,
+        let is_proc = match &plan.kind {
+            MountKind::Tree { tree, .. } => {
+                in_step(Step::Target, index, path::fs_magic(tree.as_fd()))? == PROC_MAGIC
+            }
+            MountKind::New { fstype, .. } => fstype.as_c_str() == c"proc",
+            MountKind::Nested { .. } | MountKind::Overlay { .. } | MountKind::Change { .. } => false,
         };
         if is_proc {
             return Ok(());
@@ -84,25 +92,27 @@ pub(super) fn check(
         Step::NotProc
     } else {
         // /proc/net is a symlink into the process's directory, so check the requested path too.
-        let asked = plan
+        let requested = plan
             .target
             .prefixes
             .last()
-            .and_then(|path| inside(path.to_bytes()));
-        if FILES.contains(&file) || asked.is_some_and(|asked| FILES.contains(&asked)) {
+            .and_then(|path| path_below_proc(path.to_bytes()));
+        if OVERRIDABLE_FILES.contains(&file)
+            || requested.is_some_and(|requested| OVERRIDABLE_FILES.contains(&requested))
+        {
             return Ok(());
         }
         Step::InsideProc
     };
-    at(step, index, Err(io::Error::from_raw_os_error(libc::EPERM)))
+    in_step(step, index, Err(io::Error::from_raw_os_error(libc::EPERM)))
 }
 
-pub(super) fn whereabouts<'a>(
+pub(super) fn resolved_path<'a>(
     proc: BorrowedFd<'_>,
     fd: BorrowedFd<'_>,
     into: &'a mut [u8],
 ) -> io::Result<&'a [u8]> {
-    let length = path::whereabouts(proc, fd, into)?;
+    let length = path::read_fd_path(proc, fd, into)?;
     Ok(&into[..length])
 }
 
@@ -110,14 +120,14 @@ pub(super) fn whereabouts<'a>(
 mod tests {
     use super::*;
 
-    fn examined(destination: &str, kind: &str) -> Result<(), String> {
+    fn validate(destination: &str, kind: &str) -> Result<(), String> {
         let mut mount = Mount::default();
         mount.set_destination(destination.into());
-        examine("mounts[0]", &mount, kind).map_err(|error| error.to_string())
+        validate_destination("mounts[0]", &mount, kind).map_err(|error| error.to_string())
     }
 
     #[test]
-    fn only_what_engines_stand_in_for_is_mounted_below_proc() {
+    fn only_allow_listed_files_can_be_mounted_below_proc() {
         for (destination, kind) in [
             ("/proc", "proc"),
             ("/proc/", "bind"),
@@ -127,7 +137,7 @@ mod tests {
             ("/srv/proc/self", "tmpfs"),
             ("/", "tmpfs"),
         ] {
-            examined(destination, kind).unwrap();
+            validate(destination, kind).unwrap();
         }
         for (destination, kind, reason) in [
             ("/proc", "tmpfs", NOT_PROC),
@@ -136,7 +146,7 @@ mod tests {
             ("proc/sys/kernel", "bind", INSIDE),
             ("/proc/meminfo/x", "proc", INSIDE),
         ] {
-            let error = examined(destination, kind).unwrap_err();
+            let error = validate(destination, kind).unwrap_err();
             assert!(error.contains(reason), "{error}");
         }
     }

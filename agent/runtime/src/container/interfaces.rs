@@ -20,14 +20,14 @@ use super::program::{c_string, invalid};
 pub(crate) struct Interface {
     name: CString,
     /// Its name in the container.
-    inside: CString,
+    container_name: CString,
 }
 
 /// Maximum number of interfaces per container.
 const COUNT_MAX: usize = 256;
 
 /// net/core/dev.c, dev_valid_name; runtime-spec 1.2.1, config-linux.md, Network Devices.
-fn check(field: &str, name: &str) -> Result<CString, StartError> {
+fn validate_name(field: &str, name: &str) -> Result<CString, StartError> {
     let sane = !name.is_empty()
         && name.len() < libc::IFNAMSIZ
         && !matches!(name, "." | "..")
@@ -56,8 +56,8 @@ pub(super) fn plan(linux: &Linux, own: bool) -> Result<Vec<Interface>, StartErro
             .as_deref()
             .filter(|name| !name.is_empty())
             .unwrap_or(name);
-        let inside = check(&field, inside)?;
-        if interfaces.iter().any(|other| other.inside == inside) || inside.as_c_str() == c"lo" {
+        let inside = validate_name(&field, inside)?;
+        if interfaces.iter().any(|other| other.container_name == inside) || inside.as_c_str() == c"lo" {
             return Err(invalid(
                 field,
                 format!("{inside:?} is already the name of another interface in the container"),
@@ -67,8 +67,8 @@ pub(super) fn plan(linux: &Linux, own: bool) -> Result<Vec<Interface>, StartErro
             return Err(invalid(field, format!("more than {COUNT_MAX}")));
         }
         interfaces.push(Interface {
-            name: check(&field, name)?,
-            inside,
+            name: validate_name(&field, name)?,
+            container_name: inside,
         });
     }
     Ok(interfaces)
@@ -85,7 +85,7 @@ const DUMP: u16 = 0x300;
 const CREATE: u16 = 0x400;
 const HEADER_BYTES: usize = 16;
 /// Offset of the interface index. It is the same in link and address messages.
-const INDEX_AT: usize = HEADER_BYTES + 4;
+const INDEX_OFFSET: usize = HEADER_BYTES + 4;
 const IFLA_IFNAME: u16 = 3;
 const IFLA_NET_NS_FD: u16 = 28;
 const IFA_LABEL: u16 = 3;
@@ -93,9 +93,9 @@ const IFA_CACHEINFO: u16 = 6;
 const IFA_FLAGS: u16 = 8;
 const IFA_F_PERMANENT: u32 = 0x80;
 /// Maximum size of one part of a dump response.
-const ANSWER_BYTES_MAX: usize = 64 << 10;
+const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
-fn message(kind: u16, flags: u16, fixed: &[u8], attributes: &[(u16, &[u8])]) -> Vec<u8> {
+fn encode_message(kind: u16, flags: u16, fixed: &[u8], attributes: &[(u16, &[u8])]) -> Vec<u8> {
     let mut bytes = vec![0; HEADER_BYTES];
     bytes.extend_from_slice(fixed);
     for (kind, value) in attributes {
@@ -113,7 +113,7 @@ fn message(kind: u16, flags: u16, fixed: &[u8], attributes: &[(u16, &[u8])]) -> 
 }
 
 /// struct ifinfomsg
-fn link(index: u32, flags: u32, change: u32) -> [u8; 16] {
+fn encode_ifinfomsg(index: u32, flags: u32, change: u32) -> [u8; 16] {
     let mut bytes = [0; 16];
     bytes[4..8].copy_from_slice(&index.to_ne_bytes());
     bytes[8..12].copy_from_slice(&flags.to_ne_bytes());
@@ -130,12 +130,12 @@ fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
 }
 
 /// Sends one request and reads the kernel's response. Does not allocate.
-fn ask(socket: BorrowedFd<'_>, request: &[u8]) -> io::Result<()> {
+fn send_request(socket: BorrowedFd<'_>, request: &[u8]) -> io::Result<()> {
     socket::send(socket, request)?;
-    let mut answer = [0; 1024];
-    let count = fd::read(socket, &mut answer)?;
-    let answer = &answer[..count];
-    match (u16_at(answer, 4), u32_at(answer, HEADER_BYTES)) {
+    let mut response = [0; 1024];
+    let count = fd::read(socket, &mut response)?;
+    let response = &response[..count];
+    match (u16_at(response, 4), u32_at(response, HEADER_BYTES)) {
         (Some(NLMSG_ERROR), Some(0)) => Ok(()),
         (Some(NLMSG_ERROR), Some(code)) => Err(io::Error::from_raw_os_error((code as i32).wrapping_neg())),
         _ => Err(io::Error::from_raw_os_error(libc::EPROTO)),
@@ -143,13 +143,13 @@ fn ask(socket: BorrowedFd<'_>, request: &[u8]) -> io::Result<()> {
 }
 
 /// Returns the requests that restore an interface's addresses, because moving the interface removes them.
-fn addresses(socket: BorrowedFd<'_>, index: u32) -> io::Result<Vec<Vec<u8>>> {
-    socket::send(socket, &message(RTM_GETADDR, REQUEST | DUMP, &[0; 8], &[]))?;
+fn address_restore_requests(socket: BorrowedFd<'_>, index: u32) -> io::Result<Vec<Vec<u8>>> {
+    socket::send(socket, &encode_message(RTM_GETADDR, REQUEST | DUMP, &[0; 8], &[]))?;
     let mut kept = Vec::new();
-    let mut answer = vec![0; ANSWER_BYTES_MAX];
+    let mut response = vec![0; RESPONSE_BYTES_MAX];
     loop {
-        let count = fd::read(socket, &mut answer)?;
-        let mut rest = &answer[..count];
+        let count = fd::read(socket, &mut response)?;
+        let mut rest = &response[..count];
         while let (Some(length), Some(kind)) = (u32_at(rest, 0), u16_at(rest, 4)) {
             let length = length as usize;
             let one = rest
@@ -161,7 +161,7 @@ fn addresses(socket: BorrowedFd<'_>, index: u32) -> io::Result<Vec<Vec<u8>>> {
                     let code = u32_at(one, 0).unwrap_or_default() as i32;
                     return Err(io::Error::from_raw_os_error(code.wrapping_neg()));
                 }
-                RTM_NEWADDR if u32_at(one, 4) == Some(index) => kept.extend(again(one)),
+                RTM_NEWADDR if u32_at(one, 4) == Some(index) => kept.extend(restore_request(one)),
                 _ => {}
             }
             rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
@@ -170,7 +170,7 @@ fn addresses(socket: BorrowedFd<'_>, index: u32) -> io::Result<Vec<Vec<u8>>> {
 }
 
 /// Builds the request that restores a listed address. Returns `None` unless the address is permanent and has global scope.
-fn again(listed: &[u8]) -> Option<Vec<u8>> {
+fn restore_request(listed: &[u8]) -> Option<Vec<u8>> {
     let fixed: [u8; 8] = *listed.first_chunk()?;
     let [_, _, flags, scope, ..] = fixed;
     let mut all_flags = u32::from(flags);
@@ -191,47 +191,62 @@ fn again(listed: &[u8]) -> Option<Vec<u8>> {
     if scope != 0 || all_flags & IFA_F_PERMANENT == 0 {
         return None;
     }
-    Some(message(RTM_NEWADDR, REQUEST | ACK | CREATE, &fixed, &attributes))
+    Some(encode_message(
+        RTM_NEWADDR,
+        REQUEST | ACK | CREATE,
+        &fixed,
+        &attributes,
+    ))
 }
 
 /// Moves the interfaces into the network namespace of a process.
-pub(super) fn give(interfaces: &[Interface], pid: i32) -> Result<(), StartError> {
+pub(super) fn move_all(interfaces: &[Interface], pid: i32) -> Result<(), StartError> {
     interfaces.iter().try_for_each(|interface| {
-        give_one(interface, pid).map_err(|source| StartError::Step {
+        move_interface(interface, pid).map_err(|source| StartError::Step {
             action: format!("move the network interface {}", interface.name.to_string_lossy()),
             source,
         })
     })
 }
 
-fn give_one(interface: &Interface, pid: i32) -> io::Result<()> {
+fn move_interface(interface: &Interface, pid: i32) -> io::Result<()> {
     let socket = socket::netlink_route()?;
     let index = socket::interface_index(&interface.name)?;
-    let mut requests = addresses(socket.as_fd(), index)?;
+    let mut requests = address_restore_requests(socket.as_fd(), index)?;
     let namespace = fs::File::open(format!("/proc/{pid}/ns/net"))?;
     let number = namespace.as_raw_fd().to_ne_bytes();
     let attributes: [(u16, &[u8]); 2] = [
         (IFLA_NET_NS_FD, &number),
-        (IFLA_IFNAME, interface.inside.to_bytes_with_nul()),
+        (IFLA_IFNAME, interface.container_name.to_bytes_with_nul()),
     ];
-    ask(
+    send_request(
         socket.as_fd(),
-        &message(RTM_NEWLINK, REQUEST | ACK, &link(index, 0, 0), &attributes),
+        &encode_message(
+            RTM_NEWLINK,
+            REQUEST | ACK,
+            &encode_ifinfomsg(index, 0, 0),
+            &attributes,
+        ),
     )?;
     let up = libc::IFF_UP as u32;
-    requests.push(message(RTM_NEWLINK, REQUEST | ACK, &link(0, up, up), &[]));
+    requests.push(encode_message(
+        RTM_NEWLINK,
+        REQUEST | ACK,
+        &encode_ifinfomsg(0, up, up),
+        &[],
+    ));
     // A child enters the namespace, so that this process stays in its own.
     let body = || {
         let mut inside = || -> io::Result<()> {
             process::setns(namespace.as_fd(), libc::CLONE_NEWNET)?;
             let socket = socket::netlink_route()?;
             // The interface index may differ in the new namespace.
-            let index = socket::interface_index(&interface.inside)?.to_ne_bytes();
+            let index = socket::interface_index(&interface.container_name)?.to_ne_bytes();
             for request in &mut requests {
-                if let Some(place) = request.get_mut(INDEX_AT..INDEX_AT + 4) {
+                if let Some(place) = request.get_mut(INDEX_OFFSET..INDEX_OFFSET + 4) {
                     place.copy_from_slice(&index);
                 }
-                ask(socket.as_fd(), request)?;
+                send_request(socket.as_fd(), request)?;
             }
             Ok(())
         };
@@ -262,7 +277,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_that_are_none_are_refused() {
+    fn invalid_interface_names_are_rejected() {
         let with = |devices: serde_json::Value| -> Linux {
             serde_json::from_value(json!({ "netDevices": devices })).unwrap()
         };
@@ -287,10 +302,10 @@ mod tests {
     }
 
     #[test]
-    fn an_address_is_asked_for_again_only_when_it_lasts() {
+    fn only_permanent_global_addresses_are_restored() {
         let listed = |scope: u8, flags: u8| {
             let fixed = [2, 24, flags, scope, 7, 0, 0, 0];
-            message(
+            encode_message(
                 RTM_NEWADDR,
                 0,
                 &fixed,
@@ -298,12 +313,12 @@ mod tests {
             )[HEADER_BYTES..]
                 .to_vec()
         };
-        let request = again(&listed(0, 0x80)).unwrap();
+        let request = restore_request(&listed(0, 0x80)).unwrap();
         assert_eq!(request.len(), HEADER_BYTES + 8 + 8, "the label is left out");
-        assert_eq!(again(&listed(253, 0x80)), None);
-        assert_eq!(again(&listed(0, 0)), None);
+        assert_eq!(restore_request(&listed(253, 0x80)), None);
+        assert_eq!(restore_request(&listed(0, 0)), None);
         for length in 0..listed(0, 0x80).len() {
-            again(&listed(0, 0x80)[..length]); // must not panic on truncated input
+            restore_request(&listed(0, 0x80)[..length]); // must not panic on truncated input
         }
     }
 }

@@ -8,23 +8,27 @@ use nix::libc;
 use sys::process::{self, CloneArgs};
 use sys::socket;
 
-use super::explain::{Explain, Names};
-use super::notify::Notify;
+use super::explain::{FailureContext, ProcessNames};
+use super::notify::SeccompAgent;
 use super::recipe::Plan;
-use super::report::{self, Record};
-use super::{Hooks, Running, StartError, child, host, interfaces};
+use super::report::{self, StatusRecord};
+use super::{HookCallback, RunningProcess, StartError, child, host_error, interfaces};
 
 /// A record from the container's process that arrived before the helper reported the PID.
-type Early = (Record, Option<OwnedFd>);
+type EarlyRecord = (StatusRecord, Option<OwnedFd>);
 
 /// Runs a plan. On error, no process is left behind.
-pub(crate) fn launch(mut plan: Plan, names: &Names, hooks: &mut Hooks<'_>) -> Result<Running, StartError> {
-    let (ours, theirs) = socket::seqpacket_pair().map_err(host("create a socket pair"))?;
-    let first = plan.needs_first();
+pub(crate) fn launch(
+    mut plan: Plan,
+    names: &ProcessNames,
+    hooks: &mut HookCallback<'_>,
+) -> Result<RunningProcess, StartError> {
+    let (ours, theirs) = socket::seqpacket_pair().map_err(host_error("create a socket pair"))?;
+    let first = plan.needs_intermediate_child();
     let args = CloneArgs {
         flags: if first { 0 } else { plan.clone_flags },
         exit_signal: libc::SIGCHLD,
-        cgroup: plan.entry.unified.as_ref().map(AsFd::as_fd),
+        cgroup: plan.cgroup_fds.unified.as_ref().map(AsFd::as_fd),
     };
     let spawned = process::spawn(args, || {
         let layers = plan.root.iter().flat_map(|root| &root.layers);
@@ -32,59 +36,59 @@ pub(crate) fn launch(mut plan: Plan, names: &Names, hooks: &mut Hooks<'_>) -> Re
             sys::fd::close_inherited(parents.as_fd());
         }
         if first {
-            child::first(&plan, theirs.as_fd())
+            child::run_intermediate(&plan, theirs.as_fd())
         } else {
-            child::only(&plan, theirs.as_fd())
+            child::run_without_intermediate(&plan, theirs.as_fd())
         }
     });
-    let child = spawned.map_err(host("start a process in the container's cgroup"))?;
+    let child = spawned.map_err(host_error("start a process in the container's cgroup"))?;
     // The parent's copies would keep the container's mounts alive and its pipe ends open.
     drop(theirs);
-    let explain = Explain::of(&plan, names);
+    let explain = FailureContext::new(&plan, names);
     if let Some(ids) = &plan.ids {
         let mapped = ids.write(child).and_then(|()| socket::send(ours.as_fd(), b"0"));
         if let Err(error) = mapped {
-            process::kill(child, libc::SIGKILL).map_err(host("kill a process"))?;
-            process::wait_pid(child).map_err(host("kill a process"))?;
-            return Err(match Record::receive(ours.as_fd()) {
-                Ok(Some((Record::Failed(failure), _))) => explain.error(failure),
-                _ => host("write the ID maps of the user namespace")(error),
+            process::kill(child, libc::SIGKILL).map_err(host_error("kill a process"))?;
+            process::wait_pid(child).map_err(host_error("kill a process"))?;
+            return Err(match StatusRecord::receive(ours.as_fd()) {
+                Ok(Some((StatusRecord::Failed(failure), _))) => explain.to_error(failure),
+                _ => host_error("write the ID maps of the user namespace")(error),
             });
         }
     }
-    let (notify, interfaces) = (plan.notify.take(), std::mem::take(&mut plan.interfaces));
-    let patience = plan.process.die_with_parent.then_some(report::SILENCE_MAX);
+    let (notify, interfaces) = (plan.seccomp_agent.take(), std::mem::take(&mut plan.interfaces));
+    let timeout = plan.process.die_with_parent.then_some(report::RECORD_TIMEOUT);
     let layers = plan.root.take().map(|root| root.layers);
     drop(plan);
     let mut early = VecDeque::new();
     let pid = if first {
-        introduced(&ours, child, &explain, &mut early)?
+        receive_pid(&ours, child, &explain, &mut early)?
     } else {
         child
     };
     drop(layers); // the helper has closed its copies by now
     // The process is an unreaped child, so its PID cannot have been reused.
     let running = match process::pidfd_open(pid) {
-        Ok(pidfd) => Running { pid, pidfd },
+        Ok(pidfd) => RunningProcess { pid, pidfd },
         Err(error) => {
             drop(ours);
-            process::kill(pid, libc::SIGKILL).map_err(host("kill a process"))?;
-            process::wait_pid(pid).map_err(host("kill a process"))?;
-            return Err(host("open a pidfd")(error));
+            process::kill(pid, libc::SIGKILL).map_err(host_error("kill a process"))?;
+            process::wait_pid(pid).map_err(host_error("kill a process"))?;
+            return Err(host_error("open a pidfd")(error));
         }
     };
     let mut before = |pid: i32| -> Result<(), StartError> {
-        interfaces::give(&interfaces, pid)?;
+        interfaces::move_all(&interfaces, pid)?;
         hooks(pid).map_err(StartError::Hook)
     };
-    match follow(&ours, early, &running, &explain, notify, patience, &mut before) {
+    match handle_records(&ours, early, &running, &explain, notify, timeout, &mut before) {
         Ok(()) => Ok(running),
         Err(error) => {
             match process::pidfd_send_signal(running.pidfd.as_fd(), libc::SIGKILL) {
                 Err(error) if error.raw_os_error() == Some(libc::ESRCH) => {}
-                result => result.map_err(host("kill a process"))?,
+                result => result.map_err(host_error("kill a process"))?,
             }
-            let ended = process::wait(running.pidfd.as_fd()).map_err(host("kill a process"))?;
+            let ended = process::wait(running.pidfd.as_fd()).map_err(host_error("kill a process"))?;
             Err(match error {
                 StartError::Died { .. } => StartError::Died { code: ended.code() },
                 error => error,
@@ -95,67 +99,67 @@ pub(crate) fn launch(mut plan: Plan, names: &Names, hooks: &mut Hooks<'_>) -> Re
 
 /// Returns the PID of the container's process, which the helper reports before it exits. Both processes run concurrently, so
 /// records that arrive before the PID are stored in `early`.
-fn introduced(
+fn receive_pid(
     ours: &OwnedFd,
     helper: i32,
-    explain: &Explain,
-    early: &mut VecDeque<Early>,
+    explain: &FailureContext,
+    early: &mut VecDeque<EarlyRecord>,
 ) -> Result<i32, StartError> {
-    let hear = || Record::receive(ours.as_fd()).map_err(host("read from a helper process"));
-    let mut told = hear();
-    let ended = process::wait_pid(helper).map_err(host("wait for a helper process"))?;
+    let receive = || StatusRecord::receive(ours.as_fd()).map_err(host_error("read from a helper process"));
+    let mut received = receive();
+    let ended = process::wait_pid(helper).map_err(host_error("wait for a helper process"))?;
     loop {
-        match told? {
-            Some((Record::Pid(pid), _)) => return Ok(pid),
+        match received? {
+            Some((StatusRecord::Pid(pid), _)) => return Ok(pid),
             Some(record) => early.push_back(record),
             None => break,
         }
         // The helper has exited, so its record is either queued already or will never arrive.
         let more = sys::fd::wait_readable(ours.as_fd(), Some(Duration::ZERO));
-        if !more.map_err(host("read from a helper process"))? {
+        if !more.map_err(host_error("read from a helper process"))? {
             break;
         }
-        told = hear();
+        received = receive();
     }
     Err(match early.pop_front() {
-        Some((Record::Failed(failure), _)) => explain.error(failure),
+        Some((StatusRecord::Failed(failure), _)) => explain.to_error(failure),
         _ => StartError::Died { code: ended.code() },
     })
 }
 
 /// Handles the child's records until it is ready or has executed the program.
-fn follow(
+fn handle_records(
     ours: &OwnedFd,
-    mut early: VecDeque<Early>,
-    running: &Running,
-    explain: &Explain,
-    mut notify: Option<Notify>,
-    patience: Option<Duration>,
+    mut early: VecDeque<EarlyRecord>,
+    running: &RunningProcess,
+    explain: &FailureContext,
+    mut notify: Option<SeccompAgent>,
+    timeout: Option<Duration>,
     hooks: &mut dyn FnMut(i32) -> Result<(), StartError>,
 ) -> Result<(), StartError> {
     let mut at_exec = false;
     loop {
-        let told = match early.pop_front() {
+        let received = match early.pop_front() {
             Some(record) => Some(record),
-            None => Record::receive_within(ours.as_fd(), patience)
-                .map_err(host("read from the container's process"))?,
+            None => StatusRecord::receive_with_timeout(ours.as_fd(), timeout)
+                .map_err(host_error("read from the container's process"))?,
         };
-        let (told, listener) = told.map_or((None, None), |(told, fd)| (Some(told), fd));
-        match told {
-            Some(Record::Hooks) => {
+        let (received, listener) = received.map_or((None, None), |(received, fd)| (Some(received), fd));
+        match received {
+            Some(StatusRecord::Hooks) => {
                 hooks(running.pid)?;
-                socket::send(ours.as_fd(), b"0").map_err(host("write to the container's process"))?;
+                socket::send(ours.as_fd(), b"0").map_err(host_error("write to the container's process"))?;
             }
-            Some(Record::Listener) => match (notify.take(), listener) {
-                (Some(notify), Some(listener)) => notify.hand_over(running.pid, listener.as_fd())?,
+            Some(StatusRecord::Listener) => match (notify.take(), listener) {
+                (Some(notify), Some(listener)) => notify.send_listener(running.pid, listener.as_fd())?,
                 _ => return Err(StartError::Died { code: 0 }),
             },
-            Some(Record::Ready) => return Ok(()),
-            Some(Record::Exec) => at_exec = true,
-            Some(Record::Failed(failure)) => return Err(explain.error(failure)),
+            Some(StatusRecord::Ready) => return Ok(()),
+            Some(StatusRecord::Exec) => at_exec = true,
+            Some(StatusRecord::Failed(failure)) => return Err(explain.to_error(failure)),
             // The exec closed the socket. If the process died instead, that counts as the program's exit.
             None if at_exec => return Ok(()),
-            Some(Record::Pid(_)) | None => return Err(StartError::Died { code: 0 }),
+            Some(StatusRecord::Pid(_)) | None => return Err(StartError::Died { code: 0 }),
         }
     }
 }

@@ -3,7 +3,7 @@
 use super::*;
 
 /// Spawns a helper that exits with `code`, and does not reap it.
-fn helper(code: i32) -> i32 {
+fn spawn_helper(code: i32) -> i32 {
     let args = CloneArgs {
         flags: 0,
         exit_signal: libc::SIGCHLD,
@@ -12,37 +12,37 @@ fn helper(code: i32) -> i32 {
     process::spawn(args, || code).unwrap()
 }
 
-fn explain() -> Explain {
-    Explain::default()
+fn empty_context() -> FailureContext {
+    FailureContext::default()
 }
 
 #[test]
-fn a_process_that_speaks_before_its_helper_is_heard() {
+fn record_sent_before_the_pid_is_queued() {
     let (ours, theirs) = socket::seqpacket_pair().unwrap();
-    for record in [Record::Exec, Record::Pid(4711)] {
+    for record in [StatusRecord::Exec, StatusRecord::Pid(4711)] {
         record.send(theirs.as_fd()).unwrap();
     }
     let mut early = VecDeque::new();
-    let pid = introduced(&ours, helper(0), &explain(), &mut early).unwrap();
+    let pid = receive_pid(&ours, spawn_helper(0), &empty_context(), &mut early).unwrap();
     assert_eq!(pid, 4711);
-    assert!(matches!(early.make_contiguous(), [(Record::Exec, None)]));
+    assert!(matches!(early.make_contiguous(), [(StatusRecord::Exec, None)]));
 }
 
 #[test]
-fn a_helper_that_ends_without_a_word_has_died() {
+fn helper_exit_without_a_record_is_reported_as_died() {
     let (ours, theirs) = socket::seqpacket_pair().unwrap();
     drop(theirs);
     let mut early = VecDeque::new();
-    let died = introduced(&ours, helper(3), &explain(), &mut early).unwrap_err();
+    let died = receive_pid(&ours, spawn_helper(3), &empty_context(), &mut early).unwrap_err();
     assert!(matches!(died, StartError::Died { code: 3 }), "{died}");
 }
 
 #[test]
-fn a_process_without_a_helpers_word_is_not_waited_for() {
+fn missing_pid_record_does_not_block_the_parent() {
     // The process still holds its end of the socket.
     let (ours, theirs) = socket::seqpacket_pair().unwrap();
-    Record::Hooks.send(theirs.as_fd()).unwrap();
+    StatusRecord::Hooks.send(theirs.as_fd()).unwrap();
     let mut early = VecDeque::new();
-    let died = introduced(&ours, helper(9), &explain(), &mut early).unwrap_err();
+    let died = receive_pid(&ours, spawn_helper(9), &empty_context(), &mut early).unwrap_err();
     assert!(matches!(died, StartError::Died { code: 9 }), "{died}");
 }

@@ -10,29 +10,29 @@ use std::path::{Path, PathBuf};
 
 use nix::libc;
 use oci_spec::runtime::{LinuxDevice, LinuxIdMapping, Mount};
-use sys::mount::{self, Change, FsContext};
+use sys::mount::{self, AttributeChange, FsContext};
 use sys::path::{self, Resolve};
 
 use super::idmap::idmap;
 use super::options::{self, MountOptions};
-use super::places::target;
+use super::places::build_target;
 use super::program::invalid;
-use super::recipe::{MountPlan, What};
+use super::recipe::{MountKind, MountPlan};
 use super::rootfs::{self, c_path};
-use super::{StartError, copyup, devices, hierarchies, host, inside_proc};
+use super::{StartError, copyup, devices, hierarchies, host_error, inside_proc};
 use crate::cgroup::Cgroup;
 
 /// Maximum mounts per container, including cgroup hierarchies. Every later clone copies the mount table.
 pub const MOUNTS_MAX: usize = 1024;
 
 /// The inputs for planning mounts.
-pub(super) struct Context<'a> {
+pub(super) struct MountContext<'a> {
     /// The container's root file system.
     pub(super) root: BorrowedFd<'a>,
     /// The container's user namespace, if it already exists.
-    pub(super) users: Option<BorrowedFd<'a>>,
+    pub(super) user_namespace: Option<BorrowedFd<'a>>,
     /// The container has or will have a user namespace.
-    pub(super) in_users: bool,
+    pub(super) has_user_namespace: bool,
     pub(super) root_uid: u32,
     pub(super) root_gid: u32,
     pub(super) cgroup: &'a Cgroup,
@@ -43,13 +43,13 @@ pub(super) struct Context<'a> {
     /// SELinux label of the file systems created for the container.
     pub(super) label: Option<&'a str>,
     /// Devices that mknod could not create and that must be bind-mounted, in the order of `plan`'s mounts.
-    pub(super) bound: RefCell<Vec<devices::Bound>>,
+    pub(super) bind_devices: RefCell<Vec<devices::BindDevice>>,
     /// The /dev that [`dev_ahead`] pre-created for these IDs.
-    pub(super) dev_ahead: Cell<Option<OwnedFd>>,
+    pub(super) precreated_dev: Cell<Option<OwnedFd>>,
     /// Read-only bind mounts in which the child may need to create other mount points. They become read-only last.
-    pub(super) nesting: Vec<PathBuf>,
+    pub(super) deferred_readonly: Vec<PathBuf>,
     /// mountinfo must list the mounts in configuration order.
-    pub(super) in_order: bool,
+    pub(super) ordered_mountinfo: bool,
     /// The container uses the host's network namespace, so sysfs shows the host's interfaces and mounting it may be denied.
     pub(super) host_network: bool,
     /// The container uses the host's IPC namespace and message queues.
@@ -59,42 +59,42 @@ pub(super) struct Context<'a> {
     pub(super) gid_mappings: &'a [LinuxIdMapping],
 }
 
-impl Context<'_> {
+impl MountContext<'_> {
     fn root_ids(&self) -> (u32, u32) {
         (self.root_uid, self.root_gid)
     }
 }
 
 /// Rejects mounts that are invalid on any host. Does not access the file system.
-pub(super) fn examine(mounts: &[Mount]) -> Result<(), StartError> {
+pub(super) fn validate(mounts: &[Mount]) -> Result<(), StartError> {
     if mounts.len() > MOUNTS_MAX {
         return Err(invalid("mounts", format!("more than {MOUNTS_MAX}")));
     }
     for (index, mount) in mounts.iter().enumerate() {
         let field = format!("mounts[{index}]");
         let options = options::parse(mount.options().as_deref().unwrap_or_default());
-        let kind = check(&field, mount, &options)?;
-        target(mount.destination(), Resolve::InRoot, None)?;
+        let kind = validate_mount(&field, mount, &options)?;
+        build_target(mount.destination(), Resolve::InRoot, None)?;
         if let Some(source) = mount.source() {
             c_path(source)?;
         }
-        string(&field, kind)?;
+        field_c_string(&field, kind)?;
         for (key, value) in &options.data {
-            string(&field, key)?;
-            string(&field, value.as_deref().unwrap_or_default())?;
+            field_c_string(&field, key)?;
+            field_c_string(&field, value.as_deref().unwrap_or_default())?;
         }
     }
     Ok(())
 }
 
 /// Validates a mount and returns its type.
-fn check<'a>(field: &str, mount: &'a Mount, options: &MountOptions) -> Result<&'a str, StartError> {
-    let kind = kind(field, mount, options)?;
-    inside_proc::examine(field, mount, kind)?;
+fn validate_mount<'a>(field: &str, mount: &'a Mount, options: &MountOptions) -> Result<&'a str, StartError> {
+    let kind = mount_type(field, mount, options)?;
+    inside_proc::validate_destination(field, mount, kind)?;
     Ok(kind)
 }
 
-fn kind<'a>(field: &str, mount: &'a Mount, options: &MountOptions) -> Result<&'a str, StartError> {
+fn mount_type<'a>(field: &str, mount: &'a Mount, options: &MountOptions) -> Result<&'a str, StartError> {
     if mount.destination().as_os_str().is_empty() {
         return Err(invalid(field, "no destination"));
     }
@@ -108,7 +108,7 @@ fn kind<'a>(field: &str, mount: &'a Mount, options: &MountOptions) -> Result<&'a
     // Options with a value (`size=`, `mode=`) configure a file system, and mount(2) ignores them for a bind mount. An unknown
     // option without a value may be a misspelled restriction.
     let unknown = |(key, value): &&(String, Option<String>)| {
-        value.is_none() && !options::OF_FILE_SYSTEMS.contains(&key.as_str())
+        value.is_none() && !options::SUPERBLOCK_FLAGS.contains(&key.as_str())
     };
     if let Some((name, _)) = options.data.iter().find(unknown) {
         return Err(invalid(field, format!("unknown option of a bind mount: {name}")));
@@ -117,83 +117,83 @@ fn kind<'a>(field: &str, mount: &'a Mount, options: &MountOptions) -> Result<&'a
 }
 
 /// Prepares all mounts in order.
-pub(super) fn plan(mounts: &[Mount], context: &Context<'_>) -> Result<Vec<MountPlan>, StartError> {
-    devices::outside(mounts, context).map_err(host("create device nodes"))?;
+pub(super) fn plan(mounts: &[Mount], context: &MountContext<'_>) -> Result<Vec<MountPlan>, StartError> {
+    devices::create_in_rootfs(mounts, context).map_err(host_error("create device nodes"))?;
     let mut plans = Vec::new();
-    bound(context, &mut plans)?;
+    plan_bind_devices(context, &mut plans)?;
     for (index, mount) in mounts.iter().enumerate() {
         let field = format!("mounts[{index}]");
         let options = options::parse(mount.options().as_deref().unwrap_or_default());
-        let kind = check(&field, mount, &options)?;
+        let kind = validate_mount(&field, mount, &options)?;
         if kind == "bind" {
-            plans.push(bind(&field, mount, &options, context)?);
+            plans.push(plan_bind(&field, mount, &options, context)?);
             continue;
         }
         match kind {
-            "cgroup" | "cgroup2" => hierarchies::mount(mount, &options, context, &mut plans)?,
-            "tmpfs" if clean(mount.destination()) == Path::new("/dev") => {
+            "cgroup" | "cgroup2" => hierarchies::plan_mounts(mount, &options, context, &mut plans)?,
+            "tmpfs" if normalize_path(mount.destination()) == Path::new("/dev") => {
                 plans.push(MountPlan {
-                    target: target(mount.destination(), Resolve::InRoot, None)?,
-                    what: What::Tree {
-                        tree: dev(mount, &options, context)?,
+                    target: build_target(mount.destination(), Resolve::InRoot, None)?,
+                    kind: MountKind::Tree {
+                        tree: create_dev(mount, &options, context)?,
                         directory: true,
                         unbindable: None,
                         again: false,
                     },
                 });
-                bound(context, &mut plans)?;
+                plan_bind_devices(context, &mut plans)?;
             }
-            "tmpfs" if options.copy_up => plans.push(copied(&field, mount, &options, context)?),
-            _ => plans.push(new(&field, mount, kind, &options, context)?),
+            "tmpfs" if options.copy_up => plans.push(plan_copyup(&field, mount, &options, context)?),
+            _ => plans.push(plan_new_filesystem(&field, mount, kind, &options, context)?),
         }
         if plans.len() > MOUNTS_MAX {
             return Err(invalid("mounts", format!("more than {MOUNTS_MAX}")));
         }
     }
-    for mount in mounts.iter().filter(|mount| nests(mount, context)) {
+    for mount in mounts.iter().filter(|mount| is_deferred_readonly(mount, context)) {
         plans.push(MountPlan {
-            target: target(mount.destination(), Resolve::InRoot, None)?,
-            what: What::Change {
+            target: build_target(mount.destination(), Resolve::InRoot, None)?,
+            kind: MountKind::Change {
                 change: READONLY,
                 recursive: false,
             },
         });
     }
-    if context.in_order {
+    if context.ordered_mountinfo {
         let mut made = false;
         for plan in &mut plans {
-            match &mut plan.what {
-                What::Tree { again, .. } => *again = made,
-                What::New { .. } | What::Within { .. } | What::Overlay { .. } => made = true,
-                What::Change { .. } => {}
+            match &mut plan.kind {
+                MountKind::Tree { again, .. } => *again = made,
+                MountKind::New { .. } | MountKind::Nested { .. } | MountKind::Overlay { .. } => made = true,
+                MountKind::Change { .. } => {}
             }
         }
     }
     Ok(plans)
 }
 
-pub(super) const READONLY: Change = Change {
+pub(super) const READONLY: AttributeChange = AttributeChange {
     set: mount::MOUNT_ATTR_RDONLY,
     clear: 0,
     propagation: 0,
 };
 
-fn nests(mount: &Mount, context: &Context<'_>) -> bool {
-    let place = clean(mount.destination());
-    context.nesting.contains(&place)
+fn is_deferred_readonly(mount: &Mount, context: &MountContext<'_>) -> bool {
+    let place = normalize_path(mount.destination());
+    context.deferred_readonly.contains(&place)
 }
 
 /// Plans the pending device bind mounts. Call it after planning the mount that contains them.
-fn bound(context: &Context<'_>, plans: &mut Vec<MountPlan>) -> Result<(), StartError> {
-    for device in context.bound.take() {
-        let tree = device.tree().map_err(|source| StartError::Host {
+fn plan_bind_devices(context: &MountContext<'_>, plans: &mut Vec<MountPlan>) -> Result<(), StartError> {
+    for device in context.bind_devices.take() {
+        let tree = device.clone_host_node().map_err(|source| StartError::Host {
             action: "bind the host's device",
-            path: Some(device.place.clone()),
+            path: Some(device.path.clone()),
             source,
         })?;
         plans.push(MountPlan {
-            target: target(&device.place, Resolve::InRoot, None)?,
-            what: What::Tree {
+            target: build_target(&device.path, Resolve::InRoot, None)?,
+            kind: MountKind::Tree {
                 tree,
                 directory: false,
                 again: false,
@@ -204,31 +204,31 @@ fn bound(context: &Context<'_>, plans: &mut Vec<MountPlan>) -> Result<(), StartE
     Ok(())
 }
 
-pub(super) fn clean(path: &Path) -> PathBuf {
+pub(super) fn normalize_path(path: &Path) -> PathBuf {
     path.components().collect()
 }
 
 /// Plans a tmpfs that is initialized with the image's files at its mount point.
-fn copied(
+fn plan_copyup(
     field: &str,
     mount: &Mount,
     options: &MountOptions,
-    context: &Context<'_>,
+    context: &MountContext<'_>,
 ) -> Result<MountPlan, StartError> {
-    let place = target(mount.destination(), Resolve::InRoot, None)?;
-    let top = copyup::Top::of(field, options, context)?;
+    let place = build_target(mount.destination(), Resolve::InRoot, None)?;
+    let top = copyup::RootAttributes::from_options(field, options, context)?;
     let make = || -> io::Result<OwnedFd> {
-        let tree = tmpfs(mount, options, context.root_ids(), context.label)?
+        let tree = configure_tmpfs(mount, options, context.root_ids(), context.label)?
             .mount(options.change.set & !mount::MOUNT_ATTR_RDONLY)?;
         if let Some(path) = place.prefixes.last() {
             copyup::copy(context.root, path, tree.as_fd())?;
         }
         top.apply(tree.as_fd())?;
-        let change = Change {
+        let change = AttributeChange {
             propagation: 0,
             ..options.change
         };
-        mount::change(tree.as_fd(), change, false)?;
+        mount::set_attributes(tree.as_fd(), change, false)?;
         Ok(tree)
     };
     if options.idmap.is_some() || mount.uid_mappings().is_some() {
@@ -241,7 +241,7 @@ fn copied(
     })?;
     Ok(MountPlan {
         target: place,
-        what: What::Tree {
+        kind: MountKind::Tree {
             tree,
             directory: true,
             unbindable: None,
@@ -251,17 +251,17 @@ fn copied(
 }
 
 /// Plans a file system that the child creates.
-fn new(
+fn plan_new_filesystem(
     field: &str,
     mount: &Mount,
     kind: &str,
     options: &MountOptions,
-    context: &Context<'_>,
+    context: &MountContext<'_>,
 ) -> Result<MountPlan, StartError> {
     if options.idmap.is_some() || mount.uid_mappings().is_some() {
         return Err(invalid(field, "only bind mounts can be idmapped"));
     }
-    if kind == "sysfs" && context.in_users && context.host_network {
+    if kind == "sysfs" && context.has_user_namespace && context.host_network {
         return Err(invalid(
             field,
             "sysfs requires a network namespace that the container's user namespace owns; bind-mount /sys instead",
@@ -275,7 +275,7 @@ fn new(
         Resolve::InRoot
     };
     if kind == "overlay" {
-        return overlay(field, mount, options);
+        return plan_overlay(field, mount, options);
     }
     let mut data = Vec::new();
     if let Some(source) = mount.source() {
@@ -283,39 +283,42 @@ fn new(
     }
     for (key, value) in &options.data {
         data.push((
-            string(field, key)?,
-            value.as_ref().map(|value| string(field, value)).transpose()?,
+            field_c_string(field, key)?,
+            value
+                .as_ref()
+                .map(|value| field_c_string(field, value))
+                .transpose()?,
         ));
     }
     if kind == "tmpfs" && !options.data.iter().any(|(key, _)| key == "mode") {
         // As in runc, use the mode of the covered directory.
-        let place = target(mount.destination(), resolve, None)?;
+        let place = build_target(mount.destination(), resolve, None)?;
         let whole = place.prefixes.last().map_or(c".", |path| path.as_c_str());
         if let Ok(found) = path::open(context.root, whole, libc::O_PATH | libc::O_DIRECTORY, 0, resolve) {
-            let stat = path::stat(found.as_fd()).map_err(host("stat a mount point"))?;
+            let stat = path::stat(found.as_fd()).map_err(host_error("stat a mount point"))?;
             let mode = format!("{:o}", stat.mode & 0o7777);
-            data.push((c"mode".to_owned(), Some(string(field, &mode)?)));
+            data.push((c"mode".to_owned(), Some(field_c_string(field, &mode)?)));
         }
     }
     let mut root_label = None;
     if let Some(label) = context.label {
         match kind {
             "tmpfs" | "devpts" | "ramfs" => {
-                data.push((c"context".to_owned(), Some(string(field, label)?)));
+                data.push((c"context".to_owned(), Some(field_c_string(field, label)?)));
             }
             // The superblock already exists with the IPC namespace, so a later `context` option fails with EINVAL ("same
             // superblock, different security settings", Linux security/selinux/hooks.c, selinux_set_mnt_opts). Label the
             // directory instead; queues inherit its type. Never relabel the host's mqueue.
             "mqueue" if !context.host_ipc && options.change.set & mount::MOUNT_ATTR_RDONLY == 0 => {
-                root_label = Some(string(field, label)?);
+                root_label = Some(field_c_string(field, label)?);
             }
             _ => {}
         }
     }
     Ok(MountPlan {
-        target: target(mount.destination(), resolve, None)?,
-        what: What::New {
-            fstype: string(field, kind)?,
+        target: build_target(mount.destination(), resolve, None)?,
+        kind: MountKind::New {
+            fstype: field_c_string(field, kind)?,
             options: data,
             attributes: attributes(options),
             propagation: options.propagation.map_or(0, |(flag, _)| flag),
@@ -330,7 +333,7 @@ fn attributes(options: &MountOptions) -> u64 {
 }
 
 /// Plans an overlay mount. The options are joined into one string for mount(2).
-fn overlay(field: &str, mount: &Mount, options: &MountOptions) -> Result<MountPlan, StartError> {
+fn plan_overlay(field: &str, mount: &Mount, options: &MountOptions) -> Result<MountPlan, StartError> {
     let all = options.data.iter().map(|(key, value)| match value {
         // Restore the quotes that `mount_options::parse` removed, because SELinux categories contain commas.
         Some(value) if key.ends_with("context") => format!("{key}=\"{value}\""),
@@ -343,26 +346,26 @@ fn overlay(field: &str, mount: &Mount, options: &MountOptions) -> Result<MountPl
         return Err(invalid(field, reason));
     }
     Ok(MountPlan {
-        target: target(mount.destination(), Resolve::InRoot, None)?,
-        what: What::Overlay {
+        target: build_target(mount.destination(), Resolve::InRoot, None)?,
+        kind: MountKind::Overlay {
             source: mount.source().as_deref().map(c_path).transpose()?,
-            options: string(field, &all)?,
+            options: field_c_string(field, &all)?,
             attributes: attributes(options),
             propagation: options.propagation.map_or(0, |(flag, _)| flag),
         },
     })
 }
 
-pub(super) fn string(field: &str, value: &str) -> Result<CString, StartError> {
+pub(super) fn field_c_string(field: &str, value: &str) -> Result<CString, StartError> {
     CString::new(value).map_err(|_| invalid(field, "NUL byte"))
 }
 
 /// Plans a bind mount of a host file or directory.
-fn bind(
+fn plan_bind(
     field: &str,
     mount: &Mount,
     options: &MountOptions,
-    context: &Context<'_>,
+    context: &MountContext<'_>,
 ) -> Result<MountPlan, StartError> {
     let source = mount
         .source()
@@ -377,49 +380,49 @@ fn bind(
             source: error,
         }
     };
-    let tree = mount::clone_tree(path::here(), &c_path(&source)?, options.recursive_bind)
+    let tree = mount::clone_tree(path::cwd(), &c_path(&source)?, options.recursive_bind)
         .map_err(failed("open the source of a mount:"))?;
     let directory = path::stat(tree.as_fd()).map_err(failed("stat"))?.is_dir();
     let idmapped = idmap(field, &source, tree.as_fd(), mount, options, context)?;
-    mount::change(
+    mount::set_attributes(
         tree.as_fd(),
-        Change {
+        AttributeChange {
             propagation: 0,
             ..options.recursive
         },
         true,
     )
     .map_err(failed("set the options of"))?;
-    mount::change(
+    mount::set_attributes(
         tree.as_fd(),
-        Change {
+        AttributeChange {
             propagation: 0,
             ..options.change
         },
         false,
     )
     .map_err(failed("set the options of"))?;
-    if nests(mount, context) {
-        let writable = Change {
+    if is_deferred_readonly(mount, context) {
+        let writable = AttributeChange {
             clear: mount::MOUNT_ATTR_RDONLY,
-            ..Change::default()
+            ..AttributeChange::default()
         };
-        mount::change(tree.as_fd(), writable, false).map_err(failed("set the options of"))?;
+        mount::set_attributes(tree.as_fd(), writable, false).map_err(failed("set the options of"))?;
     }
     // Private by default, so that the container's mounts below a volume do not propagate.
     let (propagation, recursive) = options.propagation.unwrap_or((libc::MS_PRIVATE, true));
     let unbindable = (propagation == libc::MS_UNBINDABLE).then_some(recursive);
     if unbindable.is_none() {
-        let change = Change {
+        let change = AttributeChange {
             propagation,
-            ..Change::default()
+            ..AttributeChange::default()
         };
-        mount::change(tree.as_fd(), change, recursive).map_err(failed("set the propagation of"))?;
+        mount::set_attributes(tree.as_fd(), change, recursive).map_err(failed("set the propagation of"))?;
     }
     drop(idmapped);
     Ok(MountPlan {
-        target: target(mount.destination(), Resolve::InRoot, None)?,
-        what: What::Tree {
+        target: build_target(mount.destination(), Resolve::InRoot, None)?,
+        kind: MountKind::Tree {
             tree,
             directory,
             unbindable,
@@ -429,7 +432,7 @@ fn bind(
 }
 
 /// Configures a tmpfs that is owned by the container's root user.
-fn tmpfs(
+fn configure_tmpfs(
     mount: &Mount,
     options: &MountOptions,
     (uid, gid): (u32, u32),
@@ -459,34 +462,38 @@ fn tmpfs(
 }
 
 /// Creates /dev as a tmpfs. The parent creates the nodes on the detached tree, so that they also work in a user namespace.
-fn dev(mount: &Mount, options: &MountOptions, context: &Context<'_>) -> Result<OwnedFd, StartError> {
+fn create_dev(
+    mount: &Mount,
+    options: &MountOptions,
+    context: &MountContext<'_>,
+) -> Result<OwnedFd, StartError> {
     let is_plain = context.label.is_none() && !context.terminal && context.devices.is_empty();
     if let Some(tree) = context
-        .dev_ahead
+        .precreated_dev
         .take()
-        .filter(|_| is_plain && *mount == crate::defaults::dev())
+        .filter(|_| is_plain && *mount == crate::defaults::dev_mount())
     {
         return Ok(tree);
     }
     let make = || -> io::Result<OwnedFd> {
-        let tmpfs = tmpfs(mount, options, context.root_ids(), context.label)?;
+        let tmpfs = configure_tmpfs(mount, options, context.root_ids(), context.label)?;
         tmpfs.mount(options.change.set & !mount::MOUNT_ATTR_NODEV & !mount::MOUNT_ATTR_RDONLY)
     };
-    let tree = make().map_err(host("create /dev"))?;
+    let tree = make().map_err(host_error("create /dev"))?;
     let old = path::umask(0); // all users need access to the nodes
-    let filled = fill(tree.as_fd(), context);
+    let filled = populate_dev(tree.as_fd(), context);
     path::umask(old);
-    filled.map_err(host("populate /dev"))?;
+    filled.map_err(host_error("populate /dev"))?;
     if options.change.set & mount::MOUNT_ATTR_RDONLY != 0 {
-        mount::change(tree.as_fd(), READONLY, false).map_err(host("make /dev read-only"))?;
+        mount::set_attributes(tree.as_fd(), READONLY, false).map_err(host_error("make /dev read-only"))?;
     }
     Ok(tree)
 }
 
-pub(super) fn fill(dev: BorrowedFd<'_>, context: &Context<'_>) -> io::Result<()> {
-    fill_defaults(dev, context.root_ids(), &context.bound)?;
+pub(super) fn populate_dev(dev: BorrowedFd<'_>, context: &MountContext<'_>) -> io::Result<()> {
+    populate_default_dev(dev, context.root_ids(), &context.bind_devices)?;
     if context.terminal {
-        devices::node(
+        devices::create_node(
             dev,
             c"console",
             libc::S_IFREG | 0o600,
@@ -501,27 +508,27 @@ pub(super) fn fill(dev: BorrowedFd<'_>, context: &Context<'_>) -> io::Result<()>
             if inside == Path::new("ptmx") {
                 continue;
             }
-            devices::make(dev, inside, device, context)?;
+            devices::create_device(dev, inside, device, context)?;
         }
     }
     Ok(())
 }
 
 /// Creates the default devices, symlinks and directories of /dev.
-fn fill_defaults(
+fn populate_default_dev(
     dev: BorrowedFd<'_>,
     (uid, gid): (u32, u32),
-    bound: &RefCell<Vec<devices::Bound>>,
+    bound: &RefCell<Vec<devices::BindDevice>>,
 ) -> io::Result<()> {
     for (name, major, minor) in crate::defaults::DEVICES {
-        let node = devices::Node {
+        let node = devices::DeviceNode {
             mode: libc::S_IFCHR | 0o666,
             device: path::makedev(major, minor),
             uid,
             gid,
         };
         let place = Path::new("/dev").join(name);
-        devices::node_or_bound(dev, &CString::new(name)?, place, node, bound)?;
+        devices::create_or_bind_node(dev, &CString::new(name)?, place, node, bound)?;
     }
     for (name, to) in [
         (c"fd", c"/proc/self/fd"),
@@ -530,11 +537,11 @@ fn fill_defaults(
         (c"stderr", c"/proc/self/fd/2"),
         (c"ptmx", c"pts/ptmx"),
     ] {
-        devices::there(path::symlink(to, dev, name))?;
+        devices::ignore_already_exists(path::symlink(to, dev, name))?;
         path::chown(dev, name, uid, gid)?;
     }
     for name in [c"pts", c"shm", c"mqueue"] {
-        devices::there(path::mkdir(dev, name, 0o755))?;
+        devices::ignore_already_exists(path::mkdir(dev, name, 0o755))?;
         path::chown(dev, name, uid, gid)?;
     }
     Ok(())
@@ -542,12 +549,12 @@ fn fill_defaults(
 
 /// Pre-creates the default /dev for a container whose root user has the host ID `root`. Returns `None` if devices would have to
 /// be bind-mounted.
-pub(crate) fn dev_ahead(root: u32) -> io::Result<Option<OwnedFd>> {
-    let (mount, bound) = (crate::defaults::dev(), RefCell::default());
+pub(crate) fn precreate_dev(root: u32) -> io::Result<Option<OwnedFd>> {
+    let (mount, bound) = (crate::defaults::dev_mount(), RefCell::default());
     let options = options::parse(mount.options().as_deref().unwrap_or_default());
-    let tree = tmpfs(&mount, &options, (root, root), None)?.mount(options.change.set)?;
+    let tree = configure_tmpfs(&mount, &options, (root, root), None)?.mount(options.change.set)?;
     let old = path::umask(0); // all users need access to the nodes
-    let filled = fill_defaults(tree.as_fd(), (root, root), &bound);
+    let filled = populate_default_dev(tree.as_fd(), (root, root), &bound);
     path::umask(old);
     filled.map(|()| bound.into_inner().is_empty().then_some(tree))
 }

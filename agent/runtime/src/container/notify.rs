@@ -14,16 +14,19 @@ use crate::seccomp;
 
 /// The supervisor's socket path, and the metadata to send with the descriptor.
 #[derive(Debug)]
-pub(crate) struct Notify {
+pub(crate) struct SeccompAgent {
     path: PathBuf,
     metadata: Option<String>,
     state: Value,
 }
 
-impl Notify {
+impl SeccompAgent {
     /// Returns `None` if the profile does not use notifications.
-    pub(super) fn of(profile: &LinuxSeccomp, options: &Options<'_>) -> Result<Option<Notify>, StartError> {
-        let Some(path) = seccomp::listener(profile)? else {
+    pub(super) fn from_profile(
+        profile: &LinuxSeccomp,
+        options: &Options<'_>,
+    ) -> Result<Option<SeccompAgent>, StartError> {
+        let Some(path) = seccomp::listener_path(profile)? else {
             return Ok(None);
         };
         let state = options.state.ok_or_else(|| {
@@ -32,7 +35,7 @@ impl Notify {
                 "notifications are not supported here",
             )
         })?;
-        Ok(Some(Notify {
+        Ok(Some(SeccompAgent {
             path: path.to_owned(),
             metadata: profile.listener_metadata().clone(),
             state: state.clone(),
@@ -40,7 +43,7 @@ impl Notify {
     }
 
     /// Sends one JSON document with the descriptor `seccompFd` (runtime-spec 1.2, config-linux.md, The Container Process State).
-    pub(super) fn hand_over(mut self, pid: i32, listener: BorrowedFd<'_>) -> Result<(), StartError> {
+    pub(super) fn send_listener(mut self, pid: i32, listener: BorrowedFd<'_>) -> Result<(), StartError> {
         if self.state["pid"] == 0 {
             self.state["pid"] = pid.into();
         }

@@ -1,7 +1,7 @@
 //! Parses OCI mount options into mount attributes and file system data.
 
 use sys::mount::{
-    Change, MOUNT_ATTR_ATIME_BITS, MOUNT_ATTR_NOATIME, MOUNT_ATTR_NODEV, MOUNT_ATTR_NODIRATIME,
+    AttributeChange, MOUNT_ATTR_ATIME_BITS, MOUNT_ATTR_NOATIME, MOUNT_ATTR_NODEV, MOUNT_ATTR_NODIRATIME,
     MOUNT_ATTR_NOEXEC, MOUNT_ATTR_NOSUID, MOUNT_ATTR_NOSYMFOLLOW, MOUNT_ATTR_RDONLY, MOUNT_ATTR_RELATIME,
     MOUNT_ATTR_STRICTATIME,
 };
@@ -16,9 +16,9 @@ pub struct MountOptions {
     /// `rbind`: include all submounts.
     pub recursive_bind: bool,
     /// Attributes of only this mount.
-    pub change: Change,
+    pub change: AttributeChange,
     /// Attributes of this mount and all submounts (`rro` and similar).
-    pub recursive: Change,
+    pub recursive: AttributeChange,
     /// The `MS_*` propagation type, and whether it is recursive.
     pub propagation: Option<(u64, bool)>,
     /// `idmap` or `ridmap` (true).
@@ -29,24 +29,24 @@ pub struct MountOptions {
     pub data: Vec<(String, Option<String>)>,
 }
 
-fn set(change: &mut Change, bits: u64) {
+fn set(change: &mut AttributeChange, bits: u64) {
     change.set |= bits;
     change.clear &= !bits;
 }
 
-fn clear(change: &mut Change, bits: u64) {
+fn clear(change: &mut AttributeChange, bits: u64) {
     change.clear |= bits;
     change.set &= !bits;
 }
 
-fn atime(change: &mut Change, bits: u64) {
+fn set_atime(change: &mut AttributeChange, bits: u64) {
     // mount_setattr(2): the access time modes form one field, which must be cleared as a whole.
     change.set = change.set & !MOUNT_ATTR_ATIME_BITS | bits;
     change.clear |= MOUNT_ATTR_ATIME_BITS;
 }
 
 /// Applies a named attribute to `change`. Returns false if the name is not an attribute.
-fn attribute(name: &str, change: &mut Change) -> bool {
+fn apply_attribute(name: &str, change: &mut AttributeChange) -> bool {
     match name {
         "ro" => set(change, MOUNT_ATTR_RDONLY),
         "rw" => clear(change, MOUNT_ATTR_RDONLY),
@@ -60,9 +60,9 @@ fn attribute(name: &str, change: &mut Change) -> bool {
         "symfollow" => clear(change, MOUNT_ATTR_NOSYMFOLLOW),
         "nodiratime" => set(change, MOUNT_ATTR_NODIRATIME),
         "diratime" => clear(change, MOUNT_ATTR_NODIRATIME),
-        "noatime" => atime(change, MOUNT_ATTR_NOATIME),
-        "relatime" | "atime" | "norelatime" | "nostrictatime" => atime(change, MOUNT_ATTR_RELATIME),
-        "strictatime" => atime(change, MOUNT_ATTR_STRICTATIME),
+        "noatime" => set_atime(change, MOUNT_ATTR_NOATIME),
+        "relatime" | "atime" | "norelatime" | "nostrictatime" => set_atime(change, MOUNT_ATTR_RELATIME),
+        "strictatime" => set_atime(change, MOUNT_ATTR_STRICTATIME),
         _ => return false,
     }
     true
@@ -70,8 +70,8 @@ fn attribute(name: &str, change: &mut Change) -> bool {
 
 /// Returns the options that apply to any file system, as reported by `features`.
 pub fn mount_options() -> Vec<&'static str> {
-    let mut names = OF_FILE_SYSTEMS.to_vec();
-    names.extend(PLAIN);
+    let mut names = SUPERBLOCK_FLAGS.to_vec();
+    names.extend(PLAIN_OPTIONS);
     names.extend(
         ATTRIBUTES
             .iter()
@@ -82,9 +82,9 @@ pub fn mount_options() -> Vec<&'static str> {
 }
 
 /// Superblock flags that `fsconfig` accepts for any file system.
-pub(super) const OF_FILE_SYSTEMS: [&str; 5] = ["dirsync", "lazytime", "mand", "nomand", "sync"];
+pub(super) const SUPERBLOCK_FLAGS: [&str; 5] = ["dirsync", "lazytime", "mand", "nomand", "sync"];
 
-const PLAIN: [&str; 21] = [
+const PLAIN_OPTIONS: [&str; 21] = [
     "async",
     "bind",
     "defaults",
@@ -132,7 +132,7 @@ const ATTRIBUTES: [(&str, &str); 18] = [
 /// Parses the options. Unknown options become file system data.
 pub fn parse(options: &[String]) -> MountOptions {
     let mut parsed = MountOptions::default();
-    for option in &unquoted(options) {
+    for option in &join_quoted_values(options) {
         match option.as_str() {
             // Inode versions are always on where supported: in XFS and Btrfs, in ext4 since Linux 6.1, and in tmpfs since 6.6.
             // The new mount API has no flag for them.
@@ -153,10 +153,10 @@ pub fn parse(options: &[String]) -> MountOptions {
             "idmap" => parsed.idmap = Some(false),
             "ridmap" => parsed.idmap = Some(true),
             "tmpcopyup" => parsed.copy_up = true,
-            name if attribute(name, &mut parsed.change) => {}
+            name if apply_attribute(name, &mut parsed.change) => {}
             name if name
                 .strip_prefix('r')
-                .is_some_and(|rest| attribute(rest, &mut parsed.recursive)) => {}
+                .is_some_and(|rest| apply_attribute(rest, &mut parsed.recursive)) => {}
             other => parsed.data.push(match other.split_once('=') {
                 Some((key, value)) => (key.to_owned(), Some(value.to_owned())),
                 None => (other.to_owned(), None),
@@ -168,7 +168,7 @@ pub fn parse(options: &[String]) -> MountOptions {
 
 /// Rejoins quoted values and removes the quotes. For mount(2), quotes protect commas in a value, such as SELinux categories, but
 /// engines split the options at those commas anyway. An unclosed quote is an ordinary character.
-fn unquoted(options: &[String]) -> Vec<String> {
+fn join_quoted_values(options: &[String]) -> Vec<String> {
     let last = options.iter().rposition(|option| option.ends_with('"'));
     let mut whole = Vec::with_capacity(options.len());
     let mut rest = options.iter().enumerate();
@@ -197,7 +197,7 @@ fn unquoted(options: &[String]) -> Vec<String> {
 mod tests {
     use super::*;
 
-    fn of(options: &[&str]) -> MountOptions {
+    fn parse_strs(options: &[&str]) -> MountOptions {
         parse(
             &options
                 .iter()
@@ -207,23 +207,26 @@ mod tests {
     }
 
     #[test]
-    fn what_features_tells_is_understood() {
-        for name in PLAIN.into_iter().chain(
+    fn every_advertised_option_is_recognized() {
+        for name in PLAIN_OPTIONS.into_iter().chain(
             ATTRIBUTES
                 .into_iter()
                 .flat_map(|(name, recursive)| [name, recursive]),
         ) {
-            assert!(of(&[name]).data.is_empty(), "{name} would be the file system's");
+            assert!(
+                parse_strs(&[name]).data.is_empty(),
+                "{name} would be the file system's"
+            );
         }
         for (name, recursive) in ATTRIBUTES {
-            assert_eq!(of(&[name]).change, of(&[recursive]).recursive);
+            assert_eq!(parse_strs(&[name]).change, parse_strs(&[recursive]).recursive);
         }
     }
 
     #[test]
     fn a_quoted_value_keeps_its_commas() {
         let data = |options: &[&str]| {
-            let parsed = of(options);
+            let parsed = parse_strs(options);
             assert_eq!(parsed.change.set, MOUNT_ATTR_RDONLY, "{options:?}");
             parsed.data
         };
@@ -241,23 +244,23 @@ mod tests {
     }
 
     #[test]
-    fn what_engines_have_done_is_no_option() {
+    fn engine_volume_options_are_ignored() {
         let words = ["copy", "nocopy", "z", "Z", "U"];
-        assert_eq!(of(&words), MountOptions::default());
+        assert_eq!(parse_strs(&words), MountOptions::default());
     }
 
     #[test]
     fn later_options_win() {
-        assert_eq!(of(&["ro", "rw"]).change.set, 0);
-        assert_eq!(of(&["rw", "ro"]).change.set, MOUNT_ATTR_RDONLY);
-        let times = of(&["noatime", "strictatime"]).change;
+        assert_eq!(parse_strs(&["ro", "rw"]).change.set, 0);
+        assert_eq!(parse_strs(&["rw", "ro"]).change.set, MOUNT_ATTR_RDONLY);
+        let times = parse_strs(&["noatime", "strictatime"]).change;
         assert_eq!(times.set, MOUNT_ATTR_STRICTATIME);
         assert_eq!(times.clear & MOUNT_ATTR_ATIME_BITS, MOUNT_ATTR_ATIME_BITS);
     }
 
     #[test]
-    fn recursive_attributes_and_data_are_told_apart() {
-        let options = of(&[
+    fn recursive_attributes_are_separated_from_filesystem_data() {
+        let options = parse_strs(&[
             "rbind",
             "rro",
             "rnosuid",
@@ -268,7 +271,7 @@ mod tests {
         ]);
         assert!(options.bind && options.recursive_bind);
         assert_eq!(options.recursive.set, MOUNT_ATTR_RDONLY | MOUNT_ATTR_NOSUID);
-        assert_eq!(options.change, Change::default());
+        assert_eq!(options.change, AttributeChange::default());
         assert_eq!(options.propagation, Some((libc::MS_SLAVE, true)));
         assert_eq!(options.idmap, Some(true));
         assert_eq!(
@@ -276,7 +279,7 @@ mod tests {
             [("size".into(), Some("64k".into())), ("newinstance".into(), None)]
         );
         // `relatime` must not parse as a recursive `elatime`, nor `rw` as a recursive `w`.
-        assert_eq!(of(&["relatime"]).change.set, MOUNT_ATTR_RELATIME);
-        assert!(of(&["rw"]).data.is_empty());
+        assert_eq!(parse_strs(&["relatime"]).change.set, MOUNT_ATTR_RELATIME);
+        assert!(parse_strs(&["rw"]).data.is_empty());
     }
 }

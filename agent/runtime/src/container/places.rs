@@ -11,12 +11,16 @@ use super::recipe::Target;
 use super::rootfs::c_path;
 
 /// Maximum masked or read-only paths per container. Engines list a few dozen.
-const COVERED_MAX: usize = 1024;
+const RESTRICTED_PATHS_MAX: usize = 1024;
 /// Maximum depth of a mount target. The plan stores a separate path for each ancestor directory.
 pub const DEPTH_MAX: usize = 128;
 
 /// Builds a target in the container's root. `..` is resolved lexically; it cannot escape the root.
-pub(super) fn target(destination: &Path, resolve: Resolve, magic: Option<i64>) -> Result<Target, StartError> {
+pub(super) fn build_target(
+    destination: &Path,
+    resolve: Resolve,
+    magic: Option<i64>,
+) -> Result<Target, StartError> {
     let refuse = |reason: String| {
         // A prefix of the path is enough to identify it.
         let shown: String = destination.to_string_lossy().chars().take(64).collect();
@@ -54,7 +58,7 @@ pub(super) fn target(destination: &Path, resolve: Resolve, magic: Option<i64>) -
 }
 
 /// Builds a masked or read-only target. A path below /proc must be on a real procfs (CVE-2023-28642).
-fn covered(path: &str) -> Result<Target, StartError> {
+fn restricted_target(path: &str) -> Result<Target, StartError> {
     if !path.starts_with('/') {
         return Err(invalid(path, "must be absolute"));
     }
@@ -63,14 +67,14 @@ fn covered(path: &str) -> Result<Target, StartError> {
     } else {
         None
     };
-    target(Path::new(path), Resolve::InRoot, magic)
+    build_target(Path::new(path), Resolve::InRoot, magic)
 }
 
 /// Builds a list of masked or read-only targets.
-pub(super) fn all_covered(field: &str, list: &Option<Vec<String>>) -> Result<Vec<Target>, StartError> {
+pub(super) fn restricted_targets(field: &str, list: &Option<Vec<String>>) -> Result<Vec<Target>, StartError> {
     let list = list.as_deref().unwrap_or_default();
-    if list.len() > COVERED_MAX {
-        return Err(invalid(field, format!("more than {COVERED_MAX}")));
+    if list.len() > RESTRICTED_PATHS_MAX {
+        return Err(invalid(field, format!("more than {RESTRICTED_PATHS_MAX}")));
     }
-    list.iter().map(|path| covered(path)).collect()
+    list.iter().map(|path| restricted_target(path)).collect()
 }

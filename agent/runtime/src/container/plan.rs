@@ -9,24 +9,26 @@ use std::path::{Path, PathBuf};
 use nix::libc;
 use oci_spec::runtime::{Linux, LinuxNamespace, LinuxNamespaceType, Mount, Spec};
 
-use super::idmap::{id_maps, needs_users};
-use super::mounts::{self, Context};
-use super::program::{Within, c_string, has_variable, home, invalid, plan_process, selinux_enabled};
+use super::idmap::{id_maps, needs_user_namespace};
+use super::mounts::{self, MountContext};
+use super::program::{
+    UserNamespaceKind, c_string, has_variable, home_directory, invalid, plan_process, selinux_enabled,
+};
 use super::recipe::{Plan, RootPlan, Target};
-use super::{Options, StartError, Stdio, host, interfaces, places, rootfs, scheduling};
+use super::{Options, StartError, Stdio, host_error, interfaces, places, rootfs, scheduling};
 use crate::cgroup::Cgroup;
 use crate::sandbox::{self, IdMaps, Sandbox};
 use sys::path::{self, Resolve};
 use sys::schedule::Cpus;
 
-use crate::spec::{ContainerSpec, IdRange, NESTING, Rootfs, WRITABLE};
+use crate::spec::{ContainerSpec, IdRange, NESTING_ANNOTATION, Rootfs, WRITABLE_ANNOTATION};
 
 /// The libc crate lacks this constant for this target.
 const CLONE_NEWTIME: i32 = 0x80;
 
 /// Namespaces in joining order. The user namespace is last, because setns into the others needs privileges in their owning user
 /// namespaces.
-const KINDS: [(LinuxNamespaceType, i32); 8] = [
+const NAMESPACE_KINDS: [(LinuxNamespaceType, i32); 8] = [
     (LinuxNamespaceType::Mount, libc::CLONE_NEWNS),
     (LinuxNamespaceType::Network, libc::CLONE_NEWNET),
     (LinuxNamespaceType::Ipc, libc::CLONE_NEWIPC),
@@ -47,9 +49,11 @@ enum UserNamespace {
 
 impl UserNamespace {
     /// Creates the user namespace now, for steps that need it before the process exists.
-    fn make(&mut self) -> Result<(), StartError> {
+    fn create_now(&mut self) -> Result<(), StartError> {
         if let UserNamespace::Own(ids) = self {
-            *self = UserNamespace::Joined(sandbox::make_user_namespace(ids).map_err(StartError::Users)?);
+            *self = UserNamespace::Joined(
+                sandbox::create_user_namespace(ids).map_err(StartError::UserNamespace)?,
+            );
         }
         Ok(())
     }
@@ -61,7 +65,7 @@ struct Namespaces {
     /// Host UID and GID of the container's root, or of the first mapped ID if root is unmapped.
     root: (u32, u32),
     range: Option<IdRange>,
-    made: u64,
+    create_flags: u64,
 }
 
 /// Builds the complete plan for a container.
@@ -81,14 +85,14 @@ pub(super) fn plan(
         .linux()
         .as_ref()
         .ok_or_else(|| invalid("linux", "missing"))?;
-    refuse_unsupported(config, linux)?;
+    reject_unsupported(config, linux)?;
     if options.bundle.is_none() && linux.intel_rdt().is_some() {
         return Err(invalid("linux.intelRdt", "not supported for pods"));
     }
     let here = PathBuf::from(".");
     let bundle = options.bundle.unwrap_or(&here);
-    let mut namespaces = namespaces(linux, sandbox)?;
-    let shared = namespaces.made & libc::CLONE_NEWNS as u64 == 0;
+    let mut namespaces = resolve_namespaces(linux, sandbox)?;
+    let shared = namespaces.create_flags & libc::CLONE_NEWNS as u64 == 0;
     if shared && (!matches!(namespaces.user, UserNamespace::None) || options.bundle.is_none()) {
         return Err(invalid(
             "linux.namespaces",
@@ -98,37 +102,40 @@ pub(super) fn plan(
     let label = linux.mount_label().as_deref().filter(|_| selinux_enabled());
     let listed = config.mounts().as_deref().unwrap_or_default();
     if !namespaces.joins.is_empty()
-        || namespaces.made & CLONE_NEWTIME as u64 != 0
+        || namespaces.create_flags & CLONE_NEWTIME as u64 != 0
         || matches!(spec.rootfs, Rootfs::Overlay { .. })
-        || needs_users(listed)
+        || needs_user_namespace(listed)
     {
-        namespaces.user.make()?;
+        namespaces.user.create_now()?;
     }
     let users = match &namespaces.user {
         UserNamespace::Joined(users) => Some(users.as_fd()),
         _ => None,
     };
-    let in_users = !matches!(namespaces.user, UserNamespace::None) || options.inside_user;
+    let in_users = !matches!(namespaces.user, UserNamespace::None) || options.inside_user_namespace;
     let (root, layers) = match &spec.rootfs {
         Rootfs::Bundle => {
             let root = config.root().as_ref().ok_or_else(|| invalid("root", "missing"))?;
-            let slave = slave(linux.rootfs_propagation().as_deref());
-            (rootfs::bundle(&bundle.join(root.path()), slave)?, Vec::new())
+            let slave = is_slave(linux.rootfs_propagation().as_deref());
+            (
+                rootfs::clone_bundle_root(&bundle.join(root.path()), slave)?,
+                Vec::new(),
+            )
         }
         Rootfs::Overlay { lowers, upper, work } => {
             let users = users.map(|users| (users, namespaces.range));
-            rootfs::overlay(lowers, upper, work, users, label)?
+            rootfs::create_overlay(lowers, upper, work, users, label)?
         }
     };
-    let cgroup_namespace = namespaces.made & libc::CLONE_NEWCGROUP as u64 != 0;
-    let time_namespace = namespaces.made & CLONE_NEWTIME as u64 != 0;
-    let made = namespaces.made & !(libc::CLONE_NEWCGROUP as u64 | CLONE_NEWTIME as u64);
-    let own = |kind: i32| made & kind as u64 != 0;
+    let cgroup_namespace = namespaces.create_flags & libc::CLONE_NEWCGROUP as u64 != 0;
+    let time_namespace = namespaces.create_flags & CLONE_NEWTIME as u64 != 0;
+    let create_flags = namespaces.create_flags & !(libc::CLONE_NEWCGROUP as u64 | CLONE_NEWTIME as u64);
+    let own = |kind: i32| create_flags & kind as u64 != 0;
     let has = |wanted: i32| own(wanted) || namespaces.joins.iter().any(|(_, kind)| *kind == wanted);
-    let context = Context {
+    let context = MountContext {
         root: root.as_fd(),
-        users,
-        in_users,
+        user_namespace: users,
+        has_user_namespace: in_users,
         root_uid: namespaces.root.0,
         root_gid: namespaces.root.1,
         cgroup,
@@ -137,13 +144,13 @@ pub(super) fn plan(
         terminal: matches!(stdio, Stdio::Terminal { .. }),
         bundle,
         label,
-        bound: Default::default(),
-        dev_ahead: sandbox.and_then(Sandbox::take_dev).into(),
-        nesting: listed_by(config, NESTING, &spec.rootfs)
+        bind_devices: Default::default(),
+        precreated_dev: sandbox.and_then(Sandbox::take_dev).into(),
+        deferred_readonly: annotation_paths(config, NESTING_ANNOTATION, &spec.rootfs)
             .iter()
-            .map(|place| mounts::clean(Path::new(place)))
+            .map(|place| mounts::normalize_path(Path::new(place)))
             .collect(),
-        in_order: options.in_order,
+        ordered_mountinfo: options.ordered_mountinfo,
         host_network: !has(libc::CLONE_NEWNET),
         host_ipc: !has(libc::CLONE_NEWIPC),
         uid_mappings: linux.uid_mappings().as_deref().unwrap_or_default(),
@@ -180,7 +187,7 @@ pub(super) fn plan(
     };
     let mut environment_home = None;
     if !has_variable(process, "HOME") {
-        environment_home = Some(home(root.as_fd(), process.user().uid())?);
+        environment_home = Some(home_directory(root.as_fd(), process.user().uid())?);
     }
     let own_network = own(libc::CLONE_NEWNET) || namespaces.joins_other(linux, libc::CLONE_NEWNET)?;
     let interfaces = interfaces::plan(linux, own_network)?;
@@ -191,18 +198,18 @@ pub(super) fn plan(
         Some(root) if shared || (listed.iter().any(is_overlay) && root.path() != Path::new("/")) => {
             rootfs::c_path(&bundle.join(root.path()))?
         }
-        _ => super::PLACE.to_owned(),
+        _ => super::STAGING_MOUNT_POINT.to_owned(),
     };
     let root = RootPlan {
         root,
         layers,
-        shared,
-        place,
-        writable: writable(listed_by(config, WRITABLE, &spec.rootfs))?,
-        directory: places::target(process.cwd(), Resolve::InRoot, None)?,
+        shares_mount_namespace: shared,
+        staging_path: place,
+        writable: writable_targets(annotation_paths(config, WRITABLE_ANNOTATION, &spec.rootfs))?,
+        working_directory: places::build_target(process.cwd(), Resolve::InRoot, None)?,
         mounts,
-        masked: places::all_covered("linux.maskedPaths", linux.masked_paths())?,
-        readonly: places::all_covered("linux.readonlyPaths", linux.readonly_paths())?,
+        masked: places::restricted_targets("linux.maskedPaths", linux.masked_paths())?,
+        readonly: places::restricted_targets("linux.readonlyPaths", linux.readonly_paths())?,
         readonly_root: config
             .root()
             .as_ref()
@@ -216,7 +223,8 @@ pub(super) fn plan(
         sysctls,
         hooks: !interfaces.is_empty(),
     };
-    let within = Within::of("self", in_users).map_err(host("read /proc/self/setgroups"))?;
+    let within =
+        UserNamespaceKind::detect("self", in_users).map_err(host_error("read /proc/self/setgroups"))?;
     let mut plan = plan_process(
         process,
         linux.seccomp().as_ref(),
@@ -230,7 +238,7 @@ pub(super) fn plan(
         environment_home,
     )?;
     if time_namespace {
-        plan.time = Some(scheduling::time_offsets(linux)?);
+        plan.time_offsets = Some(scheduling::time_offsets(linux)?);
     } else if linux
         .time_offsets()
         .as_ref()
@@ -258,11 +266,11 @@ pub(super) fn plan(
     plan.final_cpus = Some(Cpus::all());
     plan.interfaces = interfaces;
     plan.joins = namespaces.joins;
-    plan.inside_user = options.inside_user;
-    plan.clone_flags = made;
-    if !plan.raise.is_empty() || plan.oom_score_adj.is_some() {
+    plan.inside_user_namespace = options.inside_user_namespace;
+    plan.clone_flags = create_flags;
+    if !plan.raised_rlimits.is_empty() || plan.oom_score_adj.is_some() {
         // These steps need host privileges, which a process spawned in a new user namespace never has.
-        namespaces.user.make()?;
+        namespaces.user.create_now()?;
     }
     match namespaces.user {
         UserNamespace::None => {}
@@ -272,9 +280,9 @@ pub(super) fn plan(
         }
         UserNamespace::Own(ids) => {
             // unshare(2) of a PID namespace applies only to children, so it must be a clone flag.
-            let pid = made & libc::CLONE_NEWPID as u64;
+            let pid = create_flags & libc::CLONE_NEWPID as u64;
             plan.clone_flags = libc::CLONE_NEWUSER as u64 | pid;
-            plan.unshare = (made & !pid) as i32;
+            plan.unshare = (create_flags & !pid) as i32;
             plan.ids = Some(ids);
         }
     }
@@ -285,7 +293,7 @@ pub(super) fn plan(
 
 /// Returns the paths listed in a Bulkhead annotation. Ignored for bundles, because engines copy image annotations into their
 /// configurations.
-fn listed_by(config: &Spec, annotation: &str, rootfs: &Rootfs) -> Vec<String> {
+fn annotation_paths(config: &Spec, annotation: &str, rootfs: &Rootfs) -> Vec<String> {
     let text = match rootfs {
         Rootfs::Overlay { .. } => config.annotations().as_ref().and_then(|all| all.get(annotation)),
         Rootfs::Bundle => None,
@@ -293,15 +301,15 @@ fn listed_by(config: &Spec, annotation: &str, rootfs: &Rootfs) -> Vec<String> {
     text.map_or(Vec::new(), |text| text.lines().map(str::to_owned).collect())
 }
 
-fn writable(listed: Vec<String>) -> Result<Vec<Target>, StartError> {
-    let mut targets = places::all_covered(WRITABLE, &Some(listed))?;
+fn writable_targets(listed: Vec<String>) -> Result<Vec<Target>, StartError> {
+    let mut targets = places::restricted_targets(WRITABLE_ANNOTATION, &Some(listed))?;
     // Do not mount the root on itself: the pivot would then enter a different mount.
     targets.retain(|target| !target.names.is_empty());
     Ok(targets)
 }
 
 /// Rejects unsupported fields instead of ignoring them.
-pub(super) fn refuse_unsupported(config: &Spec, linux: &Linux) -> Result<(), StartError> {
+pub(super) fn reject_unsupported(config: &Spec, linux: &Linux) -> Result<(), StartError> {
     let user = linux
         .namespaces()
         .iter()
@@ -323,7 +331,7 @@ pub(super) fn refuse_unsupported(config: &Spec, linux: &Linux) -> Result<(), Sta
 impl Namespaces {
     /// Whether the configuration joins, by path, a namespace of this kind other than the caller's.
     fn joins_other(&self, linux: &Linux, kind: i32) -> Result<bool, StartError> {
-        let Some((typ, _)) = KINDS.iter().find(|(_, flag)| *flag == kind) else {
+        let Some((typ, _)) = NAMESPACE_KINDS.iter().find(|(_, flag)| *flag == kind) else {
             return Ok(false);
         };
         let named = linux.namespaces().iter().flatten().find(|one| one.typ() == *typ);
@@ -336,9 +344,9 @@ impl Namespaces {
             libc::CLONE_NEWIPC => "ipc",
             _ => "uts",
         };
-        let own =
-            fs::metadata(format!("/proc/self/ns/{own}")).map_err(host("stat the runtime's namespace"))?;
-        let joined = path::stat(namespace.as_fd()).map_err(host("stat a namespace"))?;
+        let own = fs::metadata(format!("/proc/self/ns/{own}"))
+            .map_err(host_error("stat the runtime's namespace"))?;
+        let joined = path::stat(namespace.as_fd()).map_err(host_error("stat a namespace"))?;
         Ok(own.ino() != joined.inode)
     }
 }
@@ -363,16 +371,16 @@ pub(super) fn check_namespaces(linux: &Linux) -> Result<&[LinuxNamespace], Start
     Ok(listed)
 }
 
-fn namespaces(linux: &Linux, sandbox: Option<&Sandbox>) -> Result<Namespaces, StartError> {
+fn resolve_namespaces(linux: &Linux, sandbox: Option<&Sandbox>) -> Result<Namespaces, StartError> {
     let mut found = Namespaces {
         joins: Vec::new(),
         user: UserNamespace::None,
         root: (0, 0),
         range: None,
-        made: 0,
+        create_flags: 0,
     };
     let listed = check_namespaces(linux)?;
-    for (kind, flag) in KINDS {
+    for (kind, flag) in NAMESPACE_KINDS {
         let of_sandbox = sandbox.and_then(|sandbox| match kind {
             LinuxNamespaceType::User => sandbox.user(),
             LinuxNamespaceType::Network => sandbox.net(),
@@ -401,7 +409,7 @@ fn namespaces(linux: &Linux, sandbox: Option<&Sandbox>) -> Result<Namespaces, St
                             "a new user namespace needs uid and gid mappings",
                         ));
                     }
-                    found.root = (host_id(&ids.uids)?, host_id(&ids.gids)?);
+                    found.root = (root_host_id(&ids.uids)?, root_host_id(&ids.gids)?);
                     if let [(0, start, count)] = ids.uids[..] {
                         found.range = Some(IdRange { start, count });
                     }
@@ -409,7 +417,7 @@ fn namespaces(linux: &Linux, sandbox: Option<&Sandbox>) -> Result<Namespaces, St
                     None
                 }
                 None => {
-                    found.made |= flag as u64;
+                    found.create_flags |= flag as u64;
                     None
                 }
             },
@@ -417,7 +425,7 @@ fn namespaces(linux: &Linux, sandbox: Option<&Sandbox>) -> Result<Namespaces, St
                 Some(namespace) => Some(
                     namespace
                         .try_clone_to_owned()
-                        .map_err(host("duplicate a namespace descriptor"))?,
+                        .map_err(host_error("duplicate a namespace descriptor"))?,
                 ),
                 None => None,
             },
@@ -426,7 +434,7 @@ fn namespaces(linux: &Linux, sandbox: Option<&Sandbox>) -> Result<Namespaces, St
             Some(namespace) if kind == LinuxNamespaceType::User => {
                 if found.root == (0, 0) && listed.iter().any(|one| one.typ() == kind) {
                     // The namespace was created and mapped by another process.
-                    found.root = sandbox::root_of(&namespace).map_err(StartError::Users)?;
+                    found.root = sandbox::root_host_ids(&namespace).map_err(StartError::UserNamespace)?;
                 }
                 found.user = UserNamespace::Joined(namespace);
             }
@@ -443,7 +451,7 @@ fn namespaces(linux: &Linux, sandbox: Option<&Sandbox>) -> Result<Namespaces, St
 
 /// Returns the host ID of root, or of the first mapped ID if root is unmapped. The child sets up the container as that ID
 /// (`child::ids`).
-fn host_id(maps: &[(u32, u32, u32)]) -> Result<u32, StartError> {
+fn root_host_id(maps: &[(u32, u32, u32)]) -> Result<u32, StartError> {
     let some = || maps.iter().filter(|(_, _, count)| *count > 0);
     some()
         .find(|(inside, _, _)| *inside == 0)
@@ -475,7 +483,7 @@ fn propagation(name: Option<&str>) -> Result<u64, StartError> {
     })
 }
 
-fn slave(name: Option<&str>) -> bool {
+fn is_slave(name: Option<&str>) -> bool {
     matches!(name, Some("slave" | "rslave"))
 }
 

@@ -15,9 +15,9 @@ use sys::cred::{self, CapSets, Rlimit};
 use sys::path::{self, Resolve};
 use sys::process::CStrings;
 
-use super::notify::Notify;
+use super::notify::SeccompAgent;
 use super::recipe::{Plan, ProcessPlan, StdioPlan};
-use super::{Options, StartError, Stdio, above_stdio, host, scheduling};
+use super::{Options, StartError, Stdio, above_stdio, host_error, scheduling};
 use crate::cgroup::Cgroup;
 use crate::seccomp;
 use crate::{binary, capability};
@@ -48,7 +48,7 @@ pub(crate) fn has_variable(process: &Process, name: &str) -> bool {
 
 /// Deduplicates variables and keeps the last value. environ(7) does not define which duplicate applies, and programs use the
 /// first.
-fn last_of_each<'a>(environment: impl Iterator<Item = &'a str>) -> impl Iterator<Item = &'a str> {
+fn dedup_environment<'a>(environment: impl Iterator<Item = &'a str>) -> impl Iterator<Item = &'a str> {
     let name = |entry: &'a str| entry.split_once('=').map_or(entry, |(name, _)| name);
     let mut entries: Vec<&str> = Vec::new();
     let mut places: HashMap<&str, usize> = HashMap::new();
@@ -72,14 +72,14 @@ fn variable<'a>(process: &'a Process, name: &str) -> Option<&'a str> {
 }
 
 /// Returns the user's home directory from the image's /etc/passwd, or "/" if there is none.
-pub(crate) fn home(root: BorrowedFd<'_>, uid: u32) -> Result<String, StartError> {
+pub(crate) fn home_directory(root: BorrowedFd<'_>, uid: u32) -> Result<String, StartError> {
     let fallback = "/".to_owned();
     // A missing or invalid /etc/passwd is no reason to reject the image.
     let Ok(found) = path::open(root, c"etc/passwd", libc::O_PATH, 0, Resolve::InRoot) else {
         return Ok(fallback);
     };
     if !path::stat(found.as_fd())
-        .map_err(host("stat /etc/passwd"))?
+        .map_err(host_error("stat /etc/passwd"))?
         .is_file()
     {
         return Ok(fallback);
@@ -96,7 +96,7 @@ pub(crate) fn home(root: BorrowedFd<'_>, uid: u32) -> Result<String, StartError>
     };
     let mut text = Vec::new();
     let mut limited = io::Read::take(file, PASSWD_BYTES_MAX);
-    io::Read::read_to_end(&mut limited, &mut text).map_err(host("read /etc/passwd"))?;
+    io::Read::read_to_end(&mut limited, &mut text).map_err(host_error("read /etc/passwd"))?;
     let text = String::from_utf8_lossy(&text);
     let found = text.lines().find_map(|line| {
         let mut fields = line.split(':');
@@ -113,36 +113,39 @@ const PASSWD_BYTES_MAX: u64 = 1 << 20;
 
 /// The kind of user namespace that a process is in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Within {
+pub(crate) enum UserNamespaceKind {
     /// The host's user namespace.
     Host,
     /// The container's or the pod's user namespace.
     Own,
     /// A rootless user namespace, in which setgroups is denied and processes keep their inherited groups.
-    Grouped,
+    SetgroupsDenied,
 }
 
-impl Within {
+impl UserNamespaceKind {
     /// Determines the kind for `pid`, which is a number or `self`.
-    pub(crate) fn of(pid: &str, own: bool) -> io::Result<Within> {
+    pub(crate) fn detect(pid: &str, own: bool) -> io::Result<UserNamespaceKind> {
         let groups = fs::read_to_string(format!("/proc/{pid}/setgroups"))?;
         Ok(match (own, groups.trim()) {
-            (_, "deny") => Within::Grouped,
-            (true, _) => Within::Own,
-            (false, _) => Within::Host,
+            (_, "deny") => UserNamespaceKind::SetgroupsDenied,
+            (true, _) => UserNamespaceKind::Own,
+            (false, _) => UserNamespaceKind::Host,
         })
     }
 }
 
-fn groups(told: Option<&[u32]>, within: Within) -> Result<Option<Vec<u32>>, StartError> {
-    let told = told.unwrap_or_default();
-    match within {
-        Within::Grouped if !told.is_empty() => Err(invalid(
+fn supplementary_groups(
+    configured: Option<&[u32]>,
+    user_namespace: UserNamespaceKind,
+) -> Result<Option<Vec<u32>>, StartError> {
+    let configured = configured.unwrap_or_default();
+    match user_namespace {
+        UserNamespaceKind::SetgroupsDenied if !configured.is_empty() => Err(invalid(
             "process.user.additionalGids",
             "cannot set any additional groups in a rootless container: setgroups is denied in its user namespace",
         )),
-        Within::Grouped => Ok(None),
-        _ => Ok(Some(told.to_owned())),
+        UserNamespaceKind::SetgroupsDenied => Ok(None),
+        _ => Ok(Some(configured.to_owned())),
     }
 }
 
@@ -153,7 +156,7 @@ pub(crate) fn plan_process(
     cgroup: &Cgroup,
     stdio: Stdio,
     options: &Options<'_>,
-    within: Within,
+    user_namespace: UserNamespaceKind,
     home: Option<String>,
 ) -> Result<Plan, StartError> {
     let arguments = process.args().as_deref().unwrap_or_default();
@@ -169,15 +172,17 @@ pub(crate) fn plan_process(
     let home = home.map(|home| format!("HOME={home}"));
     let environment = process.env().as_deref().unwrap_or_default();
     let environment = environment.iter().chain(&home).map(String::as_str);
-    let environment = last_of_each(environment).map(|entry| c_string("process.env", entry));
+    let environment = dedup_environment(environment).map(|entry| c_string("process.env", entry));
     let environment = environment.collect::<Result<Vec<_>, _>>()?;
     let user = process.user();
-    let (capabilities, unbound, ambient) =
-        capabilities(process.capabilities().as_ref(), within != Within::Host)?;
-    let (raise, limits) = limits(process)?;
+    let (capabilities, unbound, ambient) = plan_capabilities(
+        process.capabilities().as_ref(),
+        user_namespace != UserNamespaceKind::Host,
+    )?;
+    let (raise, limits) = plan_rlimits(process)?;
     let stdio = match stdio {
         Stdio::Fds([input, output, error]) => {
-            let above = |fd| above_stdio(fd).map_err(host("duplicate the standard streams"));
+            let above = |fd| above_stdio(fd).map_err(host_error("duplicate the standard streams"));
             StdioPlan::Fds([above(input)?, above(output)?, above(error)?])
         }
         Stdio::Terminal {
@@ -186,7 +191,7 @@ pub(crate) fn plan_process(
             bare_newlines,
         } => StdioPlan::Terminal {
             bare_newlines,
-            socket: above_stdio(socket).map_err(host("duplicate the console socket"))?,
+            socket: above_stdio(socket).map_err(host_error("duplicate the console socket"))?,
             size: size.or_else(|| {
                 let size = process.console_size()?;
                 Some(sys::tty::Size {
@@ -205,67 +210,67 @@ pub(crate) fn plan_process(
         None => None,
     };
     let notify = profile
-        .map(|profile| Notify::of(profile, options))
+        .map(|profile| SeccompAgent::from_profile(profile, options))
         .transpose()?
         .flatten();
     let listener = notify.is_some();
-    let file = options.own_program.then(binary::copy).transpose();
+    let file = options.exec_runtime_binary.then(binary::sealed_copy).transpose();
     Ok(Plan {
-        entry: cgroup.entry()?,
-        proc: open_proc().map_err(host("open /proc"))?,
+        cgroup_fds: cgroup.open_entry_fds()?,
+        proc: open_proc().map_err(host_error("open /proc"))?,
         oom_score_adj: oom_score_adj(process)?,
-        raise,
+        raised_rlimits: raise,
         initial_cpus: None,
         final_cpus: None,
         joins: Vec::new(),
         joins_user: false,
-        inside_user: false,
+        inside_user_namespace: false,
         ids: None,
         unshare: 0,
-        notify,
+        seccomp_agent: notify,
         interfaces: Vec::new(),
         clone_flags: 0,
-        time: None,
+        time_offsets: None,
         cgroup_namespace: false,
         root: None,
         chroot: None,
         process: ProcessPlan {
-            candidates: match options.no_program || options.own_program {
+            candidates: match options.no_program || options.exec_runtime_binary {
                 true => Vec::new(),
-                false => candidates(process, program)?,
+                false => executable_candidates(process, program)?,
             },
-            file: file.map_err(host("copy the runtime's executable"))?,
+            file: file.map_err(host_error("copy the runtime's executable"))?,
             arguments: CStrings::new(strings("process.args", arguments)?),
             environment: CStrings::new(environment),
-            directory: c_string("process.cwd", &process.cwd().to_string_lossy())?,
+            working_directory: c_string("process.cwd", &process.cwd().to_string_lossy())?,
             uid: user.uid(),
             gid: user.gid(),
-            groups: groups(user.additional_gids().as_deref(), within)?,
+            groups: supplementary_groups(user.additional_gids().as_deref(), user_namespace)?,
             umask: user.umask().unwrap_or(0o022),
             limits,
             personality: None,
             scheduler: scheduling::scheduler(process)?,
             io_priority: scheduling::io_priority(process)?,
             memory_policy: None,
-            unbound,
+            dropped_bounding: unbound,
             capabilities,
             ambient,
             no_new_privs: process.no_new_privileges().unwrap_or(false),
             seccomp,
             listener,
-            labels: labels(process)?,
+            labels: security_labels(process)?,
             stdio,
             preserve_fds: options.preserve_fds,
             die_with_parent: options.die_with_parent,
             new_keyring: !options.keep_keyring,
-            key_label: key_label(process)?,
+            key_label: selinux_label(process)?,
             release: None,
         },
     })
 }
 
 /// Returns the candidate paths of the program, as execvp(3) does, using the PATH of the new process.
-fn candidates(process: &Process, program: &str) -> Result<Vec<CString>, StartError> {
+fn executable_candidates(process: &Process, program: &str) -> Result<Vec<CString>, StartError> {
     if program.contains('/') {
         return Ok(vec![c_string("process.args", program)?]);
     }
@@ -284,18 +289,21 @@ fn oom_score_adj(process: &Process) -> Result<Option<CString>, StartError> {
     if !(-1000..=1000).contains(&value) {
         return Err(invalid("process.oomScoreAdj", "must be -1000 to 1000"));
     }
-    let own =
-        fs::read_to_string("/proc/self/oom_score_adj").map_err(host("read /proc/self/oom_score_adj"))?;
+    let own = fs::read_to_string("/proc/self/oom_score_adj")
+        .map_err(host_error("read /proc/self/oom_score_adj"))?;
     if own.trim() == value.to_string() {
         return Ok(None);
     }
     c_string("process.oomScoreAdj", &value.to_string()).map(Some)
 }
 
-type Bits = (CapSets, Vec<u32>, Vec<u32>);
+type CapabilityPlan = (CapSets, Vec<u32>, Vec<u32>);
 
 /// Returns the capability sets, the capabilities to drop from the bounding set, and the ambient capabilities.
-fn capabilities(sets: Option<&LinuxCapabilities>, in_user_namespace: bool) -> Result<Bits, StartError> {
+fn plan_capabilities(
+    sets: Option<&LinuxCapabilities>,
+    in_user_namespace: bool,
+) -> Result<CapabilityPlan, StartError> {
     let mask = |set: Option<&oci_spec::runtime::Capabilities>| set.map_or(0, capability::mask);
     let bounding = mask(sets.and_then(|sets| sets.bounding().as_ref()));
     let permitted = mask(sets.and_then(|sets| sets.permitted().as_ref()));
@@ -339,11 +347,11 @@ fn capabilities(sets: Option<&LinuxCapabilities>, in_user_namespace: bool) -> Re
 }
 
 /// Returns the hard limits to raise with host privileges, and the final values of all limits.
-pub(super) fn limits(process: &Process) -> Result<(Vec<Rlimit>, Vec<Rlimit>), StartError> {
+pub(super) fn plan_rlimits(process: &Process) -> Result<(Vec<Rlimit>, Vec<Rlimit>), StartError> {
     let mut raise = Vec::new();
     let mut limits: Vec<Rlimit> = Vec::new();
     for limit in process.rlimits().iter().flatten() {
-        let resource = RESOURCES
+        let resource = RLIMITS
             .iter()
             .find(|(kind, _, _)| *kind == limit.typ())
             .map_or(u32::MAX, |(_, number, _)| *number);
@@ -354,7 +362,7 @@ pub(super) fn limits(process: &Process) -> Result<(Vec<Rlimit>, Vec<Rlimit>), St
         if limit.soft() > limit.hard() {
             return Err(invalid(field, "the soft limit is above the hard one"));
         }
-        let now = cred::getrlimit(resource).map_err(host("read a resource limit"))?;
+        let now = cred::getrlimit(resource).map_err(host_error("read a resource limit"))?;
         let wanted = Rlimit {
             resource,
             soft: limit.soft(),
@@ -371,7 +379,7 @@ pub(super) fn limits(process: &Process) -> Result<(Vec<Rlimit>, Vec<Rlimit>), St
     Ok((raise, limits))
 }
 
-const RESOURCES: [(PosixRlimitType, u32, &str); 16] = [
+const RLIMITS: [(PosixRlimitType, u32, &str); 16] = [
     (PosixRlimitType::RlimitCpu, libc::RLIMIT_CPU, "RLIMIT_CPU"),
     (PosixRlimitType::RlimitFsize, libc::RLIMIT_FSIZE, "RLIMIT_FSIZE"),
     (PosixRlimitType::RlimitData, libc::RLIMIT_DATA, "RLIMIT_DATA"),
@@ -416,7 +424,7 @@ const RESOURCES: [(PosixRlimitType, u32, &str); 16] = [
 
 /// The name of a limit, for messages.
 pub(super) fn rlimit_name(resource: u32) -> &'static str {
-    RESOURCES
+    RLIMITS
         .iter()
         .find(|(_, number, _)| *number == resource)
         .map_or("?", |(_, _, name)| name)
@@ -424,9 +432,9 @@ pub(super) fn rlimit_name(resource: u32) -> &'static str {
 
 /// Returns the security labels for the exec. If SELinux is disabled, its label is ignored, as in other runtimes. If AppArmor is
 /// disabled, a requested profile is rejected.
-fn labels(process: &Process) -> Result<Vec<(CString, CString)>, StartError> {
+fn security_labels(process: &Process) -> Result<Vec<(CString, CString)>, StartError> {
     let mut labels = Vec::new();
-    if let Some(label) = key_label(process)? {
+    if let Some(label) = selinux_label(process)? {
         labels.push((c"thread-self/attr/exec".to_owned(), label));
     }
     if let Some(profile) = process
@@ -448,7 +456,7 @@ fn labels(process: &Process) -> Result<Vec<(CString, CString)>, StartError> {
 }
 
 /// Returns the SELinux label of the process, which also applies to its keyring.
-fn key_label(process: &Process) -> Result<Option<CString>, StartError> {
+fn selinux_label(process: &Process) -> Result<Option<CString>, StartError> {
     let label = process.selinux_label().as_deref();
     label
         .filter(|label| !label.is_empty() && selinux_enabled())
@@ -459,11 +467,11 @@ fn key_label(process: &Process) -> Result<Option<CString>, StartError> {
 /// Opens the host's /proc and verifies that it is the root of a procfs.
 pub(crate) fn open_proc() -> io::Result<OwnedFd> {
     let proc = path::open(
-        path::here(),
+        path::cwd(),
         c"/proc",
         libc::O_RDONLY | libc::O_DIRECTORY,
         0,
-        Resolve::Free,
+        Resolve::Unrestricted,
     )?;
     // proc(5): the root directory of a procfs has inode 1.
     if path::fs_magic(proc.as_fd())? != path::PROC_MAGIC || path::stat(proc.as_fd())?.inode != 1 {

@@ -4,15 +4,15 @@ use std::ffi::CString;
 use std::os::fd::OwnedFd;
 
 use sys::cred::{CapSets, Rlimit};
-use sys::mount::Change;
+use sys::mount::AttributeChange;
 use sys::path::Resolve;
 use sys::process::CStrings;
 use sys::schedule::{Cpus, MemoryPolicy, Scheduler};
 use sys::tty;
 
 use super::interfaces::Interface;
-use super::notify::Notify;
-use crate::cgroup::Entry;
+use super::notify::SeccompAgent;
+use crate::cgroup::EntryFds;
 use crate::sandbox::IdMaps;
 
 /// A path in the container's root, split into components so that missing ones can be created.
@@ -30,7 +30,7 @@ pub(crate) struct Target {
 
 /// The kind of mount.
 #[derive(Debug)]
-pub(crate) enum What {
+pub(crate) enum MountKind {
     /// A detached tree that the parent created.
     Tree {
         tree: OwnedFd,
@@ -51,7 +51,7 @@ pub(crate) enum What {
     },
     /// Like `New`, but directly inside the last `New` mount. That mount contains no image files, so mounting by path is safe. One
     /// mount(2) takes half the time of the eight descriptor-based calls.
-    Within {
+    Nested {
         fstype: CString,
         options: CString,
         /// `MS_*`.
@@ -65,14 +65,17 @@ pub(crate) enum What {
         propagation: u64,
     },
     /// A change to the attributes of an existing mount.
-    Change { change: Change, recursive: bool },
+    Change {
+        change: AttributeChange,
+        recursive: bool,
+    },
 }
 
 /// One mount.
 #[derive(Debug)]
 pub(crate) struct MountPlan {
     pub(crate) target: Target,
-    pub(crate) what: What,
+    pub(crate) kind: MountKind,
 }
 
 /// The container's root file system, mounts and other namespace settings.
@@ -84,14 +87,14 @@ pub(crate) struct RootPlan {
     /// fs/namespace.c, `dissolve_on_fput`) and takes at least 0.15 ms, so the parent closes them while the child sets up.
     pub(crate) layers: Vec<OwnedFd>,
     /// The container has no mount namespace of its own. Its root stays attached and is entered with chroot.
-    pub(crate) shared: bool,
+    pub(crate) shares_mount_namespace: bool,
     /// An existing host directory on which the root is attached, in the container's mount namespace, until the pivot.
-    pub(crate) place: CString,
+    pub(crate) staging_path: CString,
     /// Directories that stay writable when the root is read-only.
     pub(crate) writable: Vec<Target>,
     pub(crate) mounts: Vec<MountPlan>,
     /// The working directory, which is created if the image lacks it.
-    pub(crate) directory: Target,
+    pub(crate) working_directory: Target,
     pub(crate) masked: Vec<Target>,
     pub(crate) readonly: Vec<Target>,
     pub(crate) readonly_root: bool,
@@ -125,7 +128,7 @@ pub(crate) struct ProcessPlan {
     pub(crate) file: Option<OwnedFd>,
     pub(crate) arguments: CStrings,
     pub(crate) environment: CStrings,
-    pub(crate) directory: CString,
+    pub(crate) working_directory: CString,
     pub(crate) uid: u32,
     pub(crate) gid: u32,
     /// `None` keeps the caller's groups, either by request or because a rootless user namespace denies setgroups.
@@ -138,7 +141,7 @@ pub(crate) struct ProcessPlan {
     pub(crate) io_priority: Option<(u16, u16)>,
     pub(crate) memory_policy: Option<MemoryPolicy>,
     /// Capabilities to drop from the bounding set.
-    pub(crate) unbound: Vec<u32>,
+    pub(crate) dropped_bounding: Vec<u32>,
     pub(crate) capabilities: CapSets,
     pub(crate) ambient: Vec<u32>,
     pub(crate) no_new_privs: bool,
@@ -161,11 +164,11 @@ pub(crate) struct ProcessPlan {
 /// The complete plan for a container or an exec process.
 #[derive(Debug)]
 pub(crate) struct Plan {
-    pub(crate) entry: Entry,
+    pub(crate) cgroup_fds: EntryFds,
     /// The host's procfs, verified.
     pub(crate) proc: OwnedFd,
     pub(crate) oom_score_adj: Option<CString>,
-    pub(crate) raise: Vec<Rlimit>,
+    pub(crate) raised_rlimits: Vec<Rlimit>,
     /// CPU affinity of an exec process before and after it enters the cgroup.
     pub(crate) initial_cpus: Option<Cpus>,
     pub(crate) final_cpus: Option<Cpus>,
@@ -173,13 +176,13 @@ pub(crate) struct Plan {
     /// on the host or in their owning user namespace.
     pub(crate) joins: Vec<(OwnedFd, i32)>,
     /// Used by the parent: the recipient of the seccomp listener.
-    pub(crate) notify: Option<Notify>,
+    pub(crate) seccomp_agent: Option<SeccompAgent>,
     /// Used by the parent: the interfaces to move into the network namespace before the hooks run.
     pub(crate) interfaces: Vec<Interface>,
     /// `joins` includes a user namespace, so the child must switch to mapped IDs.
     pub(crate) joins_user: bool,
     /// The caller is already in the container's user namespace, with any ID.
-    pub(crate) inside_user: bool,
+    pub(crate) inside_user_namespace: bool,
     /// ID maps of the new user namespace. The parent writes them while the child waits.
     pub(crate) ids: Option<IdMaps>,
     /// `CLONE_NEW*` flags to unshare after the IDs are mapped. If these namespaces were created together with the user namespace,
@@ -188,7 +191,7 @@ pub(crate) struct Plan {
     /// `CLONE_NEW*` of the container's process.
     pub(crate) clone_flags: u64,
     /// Create a time namespace and write this to /proc/PID/timens_offsets.
-    pub(crate) time: Option<CString>,
+    pub(crate) time_offsets: Option<CString>,
     pub(crate) cgroup_namespace: bool,
     pub(crate) root: Option<RootPlan>,
     /// For an exec process: the container's root, if it differs from the root of the joined mount namespace.
@@ -199,8 +202,8 @@ pub(crate) struct Plan {
 impl Plan {
     /// Whether an intermediate child must join namespaces and then spawn the container's process as its sibling. A user namespace
     /// must be joined before other namespaces are created, and joining a PID namespace applies only to children.
-    pub(crate) fn needs_first(&self) -> bool {
+    pub(crate) fn needs_intermediate_child(&self) -> bool {
         // Clock offsets must be set before the first process enters the time namespace.
-        !self.joins.is_empty() || self.time.is_some() || self.chroot.is_some()
+        !self.joins.is_empty() || self.time_offsets.is_some() || self.chroot.is_some()
     }
 }

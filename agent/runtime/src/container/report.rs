@@ -50,7 +50,7 @@ pub(crate) enum Step {
     Ids,
     Capabilities,
     NoNewPrivs,
-    Find,
+    FindExecutable,
     Ready,
     Seccomp,
     CloseFds,
@@ -101,7 +101,7 @@ impl Step {
         Step::Ids,
         Step::Capabilities,
         Step::NoNewPrivs,
-        Step::Find,
+        Step::FindExecutable,
         Step::Ready,
         Step::Seccomp,
         Step::CloseFds,
@@ -111,15 +111,15 @@ impl Step {
 
 /// A failed step, with the index of the affected object and the errno.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Failure {
+pub(crate) struct StepFailure {
     pub(crate) step: Step,
     pub(crate) index: u32,
     pub(crate) errno: i32,
 }
 
 /// Attaches the step and index to the error of a failed call.
-pub(crate) fn at<T>(step: Step, index: usize, result: io::Result<T>) -> Result<T, Failure> {
-    result.map_err(|error| Failure {
+pub(crate) fn in_step<T>(step: Step, index: usize, result: io::Result<T>) -> Result<T, StepFailure> {
+    result.map_err(|error| StepFailure {
         step,
         index: index as u32,
         errno: error.raw_os_error().unwrap_or(EIO),
@@ -130,7 +130,7 @@ const EIO: i32 = nix::errno::Errno::EIO as i32;
 
 /// A message from the child.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Record {
+pub(crate) enum StatusRecord {
     /// The intermediate child has spawned the container's process with this PID and exits.
     Pid(i32),
     /// The namespaces exist and the root is not yet entered, so hooks can run. The parent replies with one byte.
@@ -142,25 +142,25 @@ pub(crate) enum Record {
     /// The next call is exec.
     Exec,
     /// A step failed and the child exits.
-    Failed(Failure),
+    Failed(StepFailure),
 }
 
 /// Maximum wait for the next record from a pod's process. Another process in its PID namespace may send it SIGSTOP, which must
 /// not block the pod's monitor forever.
-pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(60);
+pub(crate) const RECORD_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Bytes of a record: kind, step, two unused, then two little-endian numbers.
 const RECORD_BYTES: usize = 12;
 
-impl Record {
+impl StatusRecord {
     fn encode(self) -> [u8; RECORD_BYTES] {
         let (kind, step, first, second) = match self {
-            Record::Pid(pid) => (1, 0, pid as u32, 0),
-            Record::Hooks => (2, 0, 0, 0),
-            Record::Ready => (3, 0, 0, 0),
-            Record::Exec => (4, 0, 0, 0),
-            Record::Listener => (6, 0, 0, 0),
-            Record::Failed(failure) => (5, failure.step as u8, failure.index, failure.errno as u32),
+            StatusRecord::Pid(pid) => (1, 0, pid as u32, 0),
+            StatusRecord::Hooks => (2, 0, 0, 0),
+            StatusRecord::Ready => (3, 0, 0, 0),
+            StatusRecord::Exec => (4, 0, 0, 0),
+            StatusRecord::Listener => (6, 0, 0, 0),
+            StatusRecord::Failed(failure) => (5, failure.step as u8, failure.index, failure.errno as u32),
         };
         let mut bytes = [0; RECORD_BYTES];
         bytes[0] = kind;
@@ -170,16 +170,16 @@ impl Record {
         bytes
     }
 
-    fn decode(bytes: [u8; RECORD_BYTES]) -> Option<Record> {
+    fn decode(bytes: [u8; RECORD_BYTES]) -> Option<StatusRecord> {
         let first = u32::from_le_bytes([bytes[4], bytes[5], bytes[6], bytes[7]]);
         let second = u32::from_le_bytes([bytes[8], bytes[9], bytes[10], bytes[11]]);
         Some(match bytes[0] {
-            1 => Record::Pid(first as i32),
-            2 => Record::Hooks,
-            3 => Record::Ready,
-            4 => Record::Exec,
-            6 => Record::Listener,
-            5 => Record::Failed(Failure {
+            1 => StatusRecord::Pid(first as i32),
+            2 => StatusRecord::Hooks,
+            3 => StatusRecord::Ready,
+            4 => StatusRecord::Exec,
+            6 => StatusRecord::Listener,
+            5 => StatusRecord::Failed(StepFailure {
                 step: *Step::ALL.get(usize::from(bytes[1]))?,
                 index: first,
                 errno: second as i32,
@@ -193,12 +193,12 @@ impl Record {
     }
 
     /// Sends the record with a descriptor.
-    pub(crate) fn send_with(self, socket: BorrowedFd<'_>, fd: BorrowedFd<'_>) -> io::Result<()> {
+    pub(crate) fn send_with_fd(self, socket: BorrowedFd<'_>, fd: BorrowedFd<'_>) -> io::Result<()> {
         sys::socket::send_fds(socket, &self.encode(), &[fd])
     }
 
     /// Receives the next record and its descriptor, if any. Returns `None` when all copies of the peer socket are closed.
-    pub(crate) fn receive(socket: BorrowedFd<'_>) -> io::Result<Option<(Record, Option<OwnedFd>)>> {
+    pub(crate) fn receive(socket: BorrowedFd<'_>) -> io::Result<Option<(StatusRecord, Option<OwnedFd>)>> {
         let mut bytes = [0; RECORD_BYTES];
         match sys::socket::recv_fds(socket, &mut bytes)? {
             (0, _) => Ok(None),
@@ -210,11 +210,11 @@ impl Record {
     }
 
     /// Like `receive`, with the timeout `timeout` (`None`: no timeout).
-    pub(crate) fn receive_within(
+    pub(crate) fn receive_with_timeout(
         socket: BorrowedFd<'_>,
-        patience: Option<Duration>,
-    ) -> io::Result<Option<(Record, Option<OwnedFd>)>> {
-        match sys::fd::wait_readable(socket, patience)? {
+        timeout: Option<Duration>,
+    ) -> io::Result<Option<(StatusRecord, Option<OwnedFd>)>> {
+        match sys::fd::wait_readable(socket, timeout)? {
             true => Self::receive(socket),
             false => Err(io::ErrorKind::TimedOut.into()),
         }
@@ -228,30 +228,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn records_survive_the_socket() {
+    fn status_records_round_trip() {
         for (number, step) in Step::ALL.into_iter().enumerate() {
             assert_eq!(step as usize, number, "the table is in the order of the enum");
-            let record = Record::Failed(Failure {
+            let record = StatusRecord::Failed(StepFailure {
                 step,
                 index: 7,
                 errno: 13,
             });
-            assert_eq!(Record::decode(record.encode()), Some(record));
+            assert_eq!(StatusRecord::decode(record.encode()), Some(record));
         }
-        for record in [Record::Pid(4711), Record::Hooks, Record::Ready, Record::Exec] {
-            assert_eq!(Record::decode(record.encode()), Some(record));
+        for record in [
+            StatusRecord::Pid(4711),
+            StatusRecord::Hooks,
+            StatusRecord::Ready,
+            StatusRecord::Exec,
+        ] {
+            assert_eq!(StatusRecord::decode(record.encode()), Some(record));
         }
-        assert_eq!(Record::decode([9; RECORD_BYTES]), None);
+        assert_eq!(StatusRecord::decode([9; RECORD_BYTES]), None);
     }
 
     #[test]
-    fn a_silent_process_is_not_waited_for_without_end() {
+    fn receive_times_out_without_a_record() {
         let (ours, theirs) = sys::socket::seqpacket_pair().unwrap();
-        let patience = Some(Duration::from_millis(10));
-        let error = Record::receive_within(ours.as_fd(), patience).unwrap_err();
+        let timeout = Some(Duration::from_millis(10));
+        let error = StatusRecord::receive_with_timeout(ours.as_fd(), timeout).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
-        Record::Exec.send(theirs.as_fd()).unwrap();
-        let heard = Record::receive_within(ours.as_fd(), patience).unwrap();
-        assert!(matches!(heard, Some((Record::Exec, None))));
+        StatusRecord::Exec.send(theirs.as_fd()).unwrap();
+        let received = StatusRecord::receive_with_timeout(ours.as_fd(), timeout).unwrap();
+        assert!(matches!(received, Some((StatusRecord::Exec, None))));
     }
 }

@@ -9,12 +9,12 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use nix::libc;
-use sys::mount::{self, Change, FsContext};
+use sys::mount::{self, AttributeChange, FsContext};
 use sys::path::{self, Resolve};
 use sys::process::{self, CloneArgs};
 use sys::socket;
 
-use super::{StartError, host};
+use super::{StartError, host_error};
 use crate::spec::IdRange;
 
 /// overlayfs takes 500 lower layers (OVL_MAX_STACK).
@@ -27,7 +27,7 @@ pub(crate) fn c_path(path: &Path) -> Result<CString, StartError> {
     })
 }
 
-fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> StartError {
+fn path_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> StartError {
     move |source| StartError::Host {
         action,
         path: Some(path.to_owned()),
@@ -37,32 +37,33 @@ fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> StartE
 
 /// Clones the directory's mount and its submounts as a detached tree. With `slave`, later host mounts propagate into the tree;
 /// otherwise it is private.
-pub(crate) fn bundle(directory: &Path, slave: bool) -> Result<OwnedFd, StartError> {
+pub(crate) fn clone_bundle_root(directory: &Path, slave: bool) -> Result<OwnedFd, StartError> {
     if !fs::metadata(directory)
-        .map_err(failed("open the root file system", directory))?
+        .map_err(path_error("open the root file system", directory))?
         .is_dir()
     {
-        return Err(failed("open the root file system", directory)(
+        return Err(path_error("open the root file system", directory)(
             io::Error::from_raw_os_error(libc::ENOTDIR),
         ));
     }
-    let tree = mount::clone_tree(path::here(), &c_path(directory)?, true)
-        .map_err(failed("open the root file system", directory))?;
-    let change = Change {
+    let tree = mount::clone_tree(path::cwd(), &c_path(directory)?, true)
+        .map_err(path_error("open the root file system", directory))?;
+    let change = AttributeChange {
         propagation: if slave { libc::MS_SLAVE } else { libc::MS_PRIVATE },
-        ..Change::default()
+        ..AttributeChange::default()
     };
-    mount::change(tree.as_fd(), change, true).map_err(failed("open the root file system", directory))?;
+    mount::set_attributes(tree.as_fd(), change, true)
+        .map_err(path_error("open the root file system", directory))?;
     Ok(tree)
 }
 
 /// Makes a tree private, so that mounts below it do not propagate to the host.
-pub(crate) fn private(tree: BorrowedFd<'_>) -> io::Result<()> {
-    mount::change(
+pub(crate) fn make_private(tree: BorrowedFd<'_>) -> io::Result<()> {
+    mount::set_attributes(
         tree,
-        Change {
+        AttributeChange {
             propagation: libc::MS_PRIVATE,
-            ..Change::default()
+            ..AttributeChange::default()
         },
         true,
     )
@@ -71,7 +72,7 @@ pub(crate) fn private(tree: BorrowedFd<'_>) -> io::Result<()> {
 /// Creates an overlay and also returns its layer trees ([`RootPlan::layers`](super::recipe::RootPlan::layers)). The overlay is
 /// `volatile`; otherwise every container exit would sync the whole underlying disk. The owner of `upper` must therefore discard
 /// it after a power failure.
-pub(crate) fn overlay(
+pub(crate) fn create_overlay(
     lowers: &[PathBuf],
     upper: &Path,
     work: &Path,
@@ -86,11 +87,11 @@ pub(crate) fn overlay(
     }
     let mut layers = Vec::with_capacity(lowers.len());
     for lower in lowers {
-        let tree = mount::clone_tree(path::here(), &c_path(lower)?, false)
-            .map_err(failed("open the layer", lower))?;
-        private(tree.as_fd()).map_err(failed("open the layer", lower))?;
+        let tree = mount::clone_tree(path::cwd(), &c_path(lower)?, false)
+            .map_err(path_error("open the layer", lower))?;
+        make_private(tree.as_fd()).map_err(path_error("open the layer", lower))?;
         if let Some((users, range)) = users
-            && !shifted(lower, range)?
+            && !is_owned_by_pod(lower, range)?
         {
             mount::idmap(tree.as_fd(), users, false).map_err(|source| StartError::IdmapLayer {
                 path: lower.clone(),
@@ -100,49 +101,49 @@ pub(crate) fn overlay(
         layers.push(tree);
     }
     let root = users.map_or(0, |(_, range)| range.map_or(0, |range| range.start));
-    let directory = fs::File::open(upper).map_err(failed("open the upper layer", upper))?;
+    let directory = fs::File::open(upper).map_err(path_error("open the upper layer", upper))?;
     path::chown(directory.as_fd(), c"", root, root)
-        .map_err(failed("change the owner of the upper layer", upper))?;
+        .map_err(path_error("change the owner of the upper layer", upper))?;
     // "/" gets the mode of the upper directory, so copy the mode of the image's top layer.
     let mode = fs::metadata(&lowers[0])
-        .map_err(failed("open the layer", &lowers[0]))?
+        .map_err(path_error("open the layer", &lowers[0]))?
         .mode()
         & 0o7777;
     directory
         .set_permissions(fs::Permissions::from_mode(mode))
-        .map_err(failed("set the mode of", upper))?;
+        .map_err(path_error("set the mode of", upper))?;
     let attributes = 0;
-    let tree = match by_descriptors(&layers, upper, work, label, attributes) {
-        Err(error) if older_kernel(&error) => by_paths(&layers, upper, work, label),
+    let tree = match mount_overlay_by_fds(&layers, upper, work, label, attributes) {
+        Err(error) if is_unsupported_by_kernel(&error) => mount_overlay_by_paths(&layers, upper, work, label),
         made => made,
     };
     Ok((tree?, layers))
 }
 
 /// Whether the layer is already owned by the pod's IDs. The agent creates such copies on file systems without idmapped mounts.
-fn shifted(lower: &Path, range: Option<IdRange>) -> Result<bool, StartError> {
+fn is_owned_by_pod(lower: &Path, range: Option<IdRange>) -> Result<bool, StartError> {
     let owner = fs::metadata(lower)
-        .map_err(failed("open the layer", lower))?
+        .map_err(path_error("open the layer", lower))?
         .uid();
     Ok(range.is_some_and(|range| owner == range.start))
 }
 
 /// Whether the error indicates an overlayfs without support for `lowerdir+` (before 6.5) or descriptors (before 6.13).
-fn older_kernel(error: &StartError) -> bool {
+fn is_unsupported_by_kernel(error: &StartError) -> bool {
     let StartError::Host { source, .. } = error else {
         return false;
     };
     matches!(source.raw_os_error(), Some(libc::EOPNOTSUPP | libc::EINVAL))
 }
 
-fn by_descriptors(
+fn mount_overlay_by_fds(
     layers: &[OwnedFd],
     upper: &Path,
     work: &Path,
     label: Option<&str>,
     attributes: u64,
 ) -> Result<OwnedFd, StartError> {
-    let overlay = FsContext::open(c"overlay").map_err(host("mount the overlay"))?;
+    let overlay = FsContext::open(c"overlay").map_err(host_error("mount the overlay"))?;
     let set = || -> io::Result<()> {
         overlay.string(c"source", c"bulkhead")?;
         for layer in layers {
@@ -157,28 +158,28 @@ fn by_descriptors(
         }
         Ok(())
     };
-    set().map_err(host("mount the overlay"))?;
-    overlay.mount(attributes).map_err(host("mount the overlay"))
+    set().map_err(host_error("mount the overlay"))?;
+    overlay.mount(attributes).map_err(host_error("mount the overlay"))
 }
 
 /// Fallback for older kernels: a child attaches the layers in its own mount namespace, mounts the overlay by path, and sends back
 /// a detached clone.
-fn by_paths(
+fn mount_overlay_by_paths(
     layers: &[OwnedFd],
     upper: &Path,
     work: &Path,
     label: Option<&str>,
 ) -> Result<OwnedFd, StartError> {
     let writable = [c_path(upper)?, c_path(work)?];
-    let upper = fs::File::open(upper).map_err(failed("open the upper layer", upper))?;
-    let work = fs::File::open(work).map_err(failed("open the work directory", work))?;
+    let upper = fs::File::open(upper).map_err(path_error("open the upper layer", upper))?;
+    let work = fs::File::open(work).map_err(path_error("open the work directory", work))?;
     let fd = |file: BorrowedFd<'_>| std::os::fd::AsRawFd::as_raw_fd(&file);
     let mut names = Vec::with_capacity(layers.len());
     let mut lowerdir = String::new();
     for (index, layer) in layers.iter().enumerate() {
         names.push(
             CString::new(index.to_string())
-                .map_err(|_| host("mount the overlay")(io::ErrorKind::InvalidInput.into()))?,
+                .map_err(|_| host_error("mount the overlay")(io::ErrorKind::InvalidInput.into()))?,
         );
         if index > 0 {
             lowerdir.push(':');
@@ -203,11 +204,11 @@ fn by_paths(
         field: "linux.mountLabel".into(),
         reason: "NUL byte".into(),
     })?;
-    let (ours, theirs) = socket::seqpacket_pair().map_err(host("create a socket pair"))?;
+    let (ours, theirs) = socket::seqpacket_pair().map_err(host_error("create a socket pair"))?;
     let body = || {
         let made = reopen(&writable[0], upper.as_fd())
             .and_then(|()| reopen(&writable[1], work.as_fd()))
-            .and_then(|()| scratch(layers, &names, &options));
+            .and_then(|()| mount_overlay_in_child(layers, &names, &options));
         let sent = match made {
             Ok(tree) => socket::send_fds(theirs.as_fd(), &0i32.to_le_bytes(), &[tree.as_fd()]),
             Err(error) => socket::send(
@@ -222,17 +223,19 @@ fn by_paths(
         exit_signal: libc::SIGCHLD,
         cgroup: None,
     };
-    let pid = process::spawn(args, body).map_err(host("start a helper process"))?;
+    let pid = process::spawn(args, body).map_err(host_error("start a helper process"))?;
     drop(theirs);
     let mut errno = [0; 4];
     let answer = socket::recv_fds(ours.as_fd(), &mut errno);
-    process::wait_pid(pid).map_err(host("wait for a helper process"))?;
-    match answer.map_err(host("read from a helper process"))? {
+    process::wait_pid(pid).map_err(host_error("wait for a helper process"))?;
+    match answer.map_err(host_error("read from a helper process"))? {
         (4, mut fds) if fds.len() == 1 => Ok(fds.remove(0)),
-        (4, _) => Err(host("mount the overlay")(io::Error::from_raw_os_error(
+        (4, _) => Err(host_error("mount the overlay")(io::Error::from_raw_os_error(
             i32::from_le_bytes(errno),
         ))),
-        _ => Err(host("mount the overlay")(io::ErrorKind::UnexpectedEof.into())),
+        _ => Err(host_error("mount the overlay")(
+            io::ErrorKind::UnexpectedEof.into(),
+        )),
     }
 }
 
@@ -243,20 +246,20 @@ pub(super) const OPTIONS_MAX: usize = 4096;
 /// in another mount namespace.
 fn reopen(path: &CString, number: BorrowedFd<'_>) -> io::Result<()> {
     let own = path::open(
-        path::here(),
+        path::cwd(),
         path,
         libc::O_RDONLY | libc::O_DIRECTORY,
         0,
-        Resolve::Free,
+        Resolve::Unrestricted,
     )?;
     sys::fd::dup_onto(own.as_fd(), std::os::fd::AsRawFd::as_raw_fd(&number))
 }
 
 /// Mounts the overlay in the child's own mount namespace. Does not allocate.
-fn scratch(layers: &[OwnedFd], names: &[CString], options: &CString) -> io::Result<OwnedFd> {
+fn mount_overlay_in_child(layers: &[OwnedFd], names: &[CString], options: &CString) -> io::Result<OwnedFd> {
     mount::mount(None, c"/", None, libc::MS_REC | libc::MS_PRIVATE, None)?;
     let scratch = FsContext::open(c"tmpfs")?.mount(0)?;
-    mount::attach_at(scratch.as_fd(), super::PLACE)?;
+    mount::attach_at(scratch.as_fd(), super::STAGING_MOUNT_POINT)?;
     for (layer, name) in layers.iter().zip(names) {
         path::mkdir(scratch.as_fd(), name, 0o700)?;
         let place = path::open(
@@ -271,14 +274,14 @@ fn scratch(layers: &[OwnedFd], names: &[CString], options: &CString) -> io::Resu
     path::mkdir(scratch.as_fd(), c"root", 0o700)?;
     path::fchdir(scratch.as_fd())?;
     mount::mount(Some(c"bulkhead"), c"root", Some(c"overlay"), 0, Some(options))?;
-    mount::clone_tree(path::here(), c"root", false)
+    mount::clone_tree(path::cwd(), c"root", false)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn directory(parent: &Path, name: &str) -> PathBuf {
+    fn create_directory(parent: &Path, name: &str) -> PathBuf {
         let path = parent.join(name);
         fs::create_dir(&path).unwrap();
         path
@@ -286,26 +289,29 @@ mod tests {
 
     /// Kernels before 6.13 use the path-based fallback. It also works on later kernels, so it is tested everywhere.
     #[test]
-    fn both_ways_of_making_an_overlay_show_the_layers() {
+    fn overlay_merges_layers_when_mounted_by_fd_or_by_path() {
         let temp = tempfile::tempdir().unwrap();
-        let lowers = [directory(temp.path(), "top"), directory(temp.path(), "bottom")];
+        let lowers = [
+            create_directory(temp.path(), "top"),
+            create_directory(temp.path(), "bottom"),
+        ];
         fs::write(lowers[0].join("a"), "top").unwrap();
         fs::write(lowers[1].join("a"), "bottom").unwrap();
         fs::write(lowers[1].join("b"), "bottom").unwrap();
         for way in ["descriptors", "paths"] {
             let (upper, work) = (
-                directory(temp.path(), &format!("{way}-u")),
-                directory(temp.path(), &format!("{way}-w")),
+                create_directory(temp.path(), &format!("{way}-u")),
+                create_directory(temp.path(), &format!("{way}-w")),
             );
             let layers: Vec<OwnedFd> = lowers
                 .iter()
-                .map(|lower| mount::clone_tree(path::here(), &c_path(lower).unwrap(), false).unwrap())
+                .map(|lower| mount::clone_tree(path::cwd(), &c_path(lower).unwrap(), false).unwrap())
                 .collect();
             let tree = match way {
-                "descriptors" => by_descriptors(&layers, &upper, &work, None, 0),
-                _ => by_paths(&layers, &upper, &work, None),
+                "descriptors" => mount_overlay_by_fds(&layers, &upper, &work, None, 0),
+                _ => mount_overlay_by_paths(&layers, &upper, &work, None),
             };
-            if tree.as_ref().is_err_and(older_kernel) && way == "descriptors" {
+            if tree.as_ref().is_err_and(is_unsupported_by_kernel) && way == "descriptors" {
                 skip::skip(
                     "overlay_merges_layers_when_mounted_by_fd_or_by_path",
                     "partly: the kernel does not accept overlay layers as descriptors",

@@ -12,7 +12,7 @@ use super::StartError;
 use super::program::{c_string, invalid};
 
 /// linux/sched.h
-fn policy(policy: LinuxSchedulerPolicy) -> Option<u32> {
+fn policy_number(policy: LinuxSchedulerPolicy) -> Option<u32> {
     match policy {
         LinuxSchedulerPolicy::SchedOther => Some(0),
         LinuxSchedulerPolicy::SchedFifo => Some(1),
@@ -25,7 +25,7 @@ fn policy(policy: LinuxSchedulerPolicy) -> Option<u32> {
     }
 }
 
-fn flag(flag: LinuxSchedulerFlag) -> Option<u64> {
+fn flag_bit(flag: LinuxSchedulerFlag) -> Option<u64> {
     match flag {
         LinuxSchedulerFlag::SchedResetOnFork => Some(0x01),
         LinuxSchedulerFlag::SchedFlagReclaim => Some(0x02),
@@ -38,54 +38,56 @@ fn flag(flag: LinuxSchedulerFlag) -> Option<u64> {
 }
 
 pub(super) fn scheduler(process: &Process) -> Result<Option<Scheduler>, StartError> {
-    let Some(told) = process.scheduler() else {
+    let Some(configured) = process.scheduler() else {
         return Ok(None);
     };
     let mut scheduler = Scheduler::default();
-    scheduler.policy = policy(*told.policy())
+    scheduler.policy = policy_number(*configured.policy())
         .ok_or_else(|| invalid("process.scheduler.policy", "the kernel has no such policy"))?;
-    for one in told.flags().iter().flatten() {
-        scheduler.flags |=
-            flag(*one).ok_or_else(|| invalid("process.scheduler.flags", format!("{one} cannot be set")))?;
+    for one in configured.flags().iter().flatten() {
+        scheduler.flags |= flag_bit(*one)
+            .ok_or_else(|| invalid("process.scheduler.flags", format!("{one} cannot be set")))?;
     }
-    let nice = told.nice().unwrap_or(0);
+    let nice = configured.nice().unwrap_or(0);
     if !(-20..=19).contains(&nice) {
         return Err(invalid("process.scheduler.nice", "must be -20 to 19"));
     }
     scheduler.nice = nice;
-    let priority = told.priority().unwrap_or(0);
+    let priority = configured.priority().unwrap_or(0);
     scheduler.priority =
         u32::try_from(priority).map_err(|_| invalid("process.scheduler.priority", "must not be negative"))?;
-    scheduler.runtime = told.runtime().unwrap_or(0);
-    scheduler.deadline = told.deadline().unwrap_or(0);
-    scheduler.period = told.period().unwrap_or(0);
+    scheduler.runtime = configured.runtime().unwrap_or(0);
+    scheduler.deadline = configured.deadline().unwrap_or(0);
+    scheduler.period = configured.period().unwrap_or(0);
     Ok(Some(scheduler))
 }
 
 pub(super) fn io_priority(process: &Process) -> Result<Option<(u16, u16)>, StartError> {
-    let Some(told) = process.io_priority() else {
+    let Some(configured) = process.io_priority() else {
         return Ok(None);
     };
-    let class = match told.class() {
+    let class = match configured.class() {
         IOPriorityClass::IoprioClassRt => 1,
         IOPriorityClass::IoprioClassBe => 2,
         IOPriorityClass::IoprioClassIdle => 3,
     };
-    let level = u16::try_from(told.priority()).ok().filter(|level| *level < 8);
+    let level = u16::try_from(configured.priority())
+        .ok()
+        .filter(|level| *level < 8);
     let level = level.ok_or_else(|| invalid("process.ioPriority.priority", "must be 0 to 7"))?;
     Ok(Some((class, level)))
 }
 
 /// Parses a list such as `0-3,7`. Every number must be below `limit`.
-fn numbers(field: &str, text: &str, most: usize) -> Result<Vec<usize>, StartError> {
-    let wrong = || invalid(field, format!("{text:?} is not a list of numbers below {most}"));
+fn parse_number_list(field: &str, text: &str, limit: usize) -> Result<Vec<usize>, StartError> {
+    let wrong = || invalid(field, format!("{text:?} is not a list of numbers below {limit}"));
     let mut found = Vec::new();
     for part in text.split(',') {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
         let first: usize = first.trim().parse().map_err(|_| wrong())?;
         let last: usize = last.trim().parse().map_err(|_| wrong())?;
         // Bound the length too: a list with more than `limit` entries contains duplicates and would only use memory.
-        if first > last || last >= most || found.len() + (last - first) >= most {
+        if first > last || last >= limit || found.len() + (last - first) >= limit {
             return Err(wrong());
         }
         found.extend(first..=last);
@@ -96,24 +98,28 @@ fn numbers(field: &str, text: &str, most: usize) -> Result<Vec<usize>, StartErro
 /// Returns the CPU affinity of an exec process before and after it enters the container's cgroup (runtime-spec 1.2, config.md,
 /// Linux Process: "not applicable to the container's init process").
 pub(crate) fn exec_cpus(process: &Process) -> Result<(Option<Cpus>, Option<Cpus>), StartError> {
-    let Some(told) = process.exec_cpu_affinity() else {
+    let Some(configured) = process.exec_cpu_affinity() else {
         return Ok((None, None));
     };
     let set = |field: &str, text: &Option<String>| -> Result<Option<Cpus>, StartError> {
         match text.as_deref().filter(|text| !text.is_empty()) {
             None => Ok(None),
-            Some(text) => Ok(Cpus::new(numbers(field, text, sys::schedule::CPUS_MAX)?)),
+            Some(text) => Ok(Cpus::new(parse_number_list(
+                field,
+                text,
+                sys::schedule::CPUS_MAX,
+            )?)),
         }
     };
     Ok((
-        set("process.execCPUAffinity.initial", told.initial())?,
-        set("process.execCPUAffinity.final", told.cpu_affinity_final())?,
+        set("process.execCPUAffinity.initial", configured.initial())?,
+        set("process.execCPUAffinity.final", configured.cpu_affinity_final())?,
     ))
 }
 
-pub(super) fn memory_policy(told: &LinuxMemoryPolicy) -> Result<MemoryPolicy, StartError> {
+pub(super) fn memory_policy(configured: &LinuxMemoryPolicy) -> Result<MemoryPolicy, StartError> {
     // linux/mempolicy.h
-    let mut mode = match told.mode() {
+    let mut mode = match configured.mode() {
         MemoryPolicyModeType::MpolDefault => 0,
         MemoryPolicyModeType::MpolPreferred => 1,
         MemoryPolicyModeType::MpolBind => 2,
@@ -122,7 +128,7 @@ pub(super) fn memory_policy(told: &LinuxMemoryPolicy) -> Result<MemoryPolicy, St
         MemoryPolicyModeType::MpolPreferredMany => 5,
         MemoryPolicyModeType::MpolWeightedInterleave => 6,
     };
-    for flag in told.flags().iter().flatten() {
+    for flag in configured.flags().iter().flatten() {
         mode |= match flag {
             MemoryPolicyFlagType::MpolFNumaBalancing => 1 << 13,
             MemoryPolicyFlagType::MpolFRelativeNodes => 1 << 14,
@@ -130,8 +136,8 @@ pub(super) fn memory_policy(told: &LinuxMemoryPolicy) -> Result<MemoryPolicy, St
         };
     }
     let field = "linux.memoryPolicy.nodes";
-    let nodes = match told.nodes().as_deref().filter(|nodes| !nodes.is_empty()) {
-        Some(text) => numbers(field, text, sys::schedule::NODES_MAX)?,
+    let nodes = match configured.nodes().as_deref().filter(|nodes| !nodes.is_empty()) {
+        Some(text) => parse_number_list(field, text, sys::schedule::NODES_MAX)?,
         None => Vec::new(),
     };
     MemoryPolicy::new(mode, nodes).ok_or_else(|| invalid(field, "too many"))
@@ -182,17 +188,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lists_have_bounds() {
-        assert_eq!(numbers("x", "0-2,5", 8).unwrap(), [0, 1, 2, 5]);
-        assert_eq!(numbers("x", "0-3,4-7", 8).unwrap().len(), 8);
-        assert!(numbers("x", "0-7,0", 8).is_err(), "more than there are");
+    fn number_lists_are_bounded() {
+        assert_eq!(parse_number_list("x", "0-2,5", 8).unwrap(), [0, 1, 2, 5]);
+        assert_eq!(parse_number_list("x", "0-3,4-7", 8).unwrap().len(), 8);
+        assert!(parse_number_list("x", "0-7,0", 8).is_err(), "more than there are");
         for text in ["", "8", "3-1", "-", "1-", "a", "0-99999999999999999999"] {
-            assert!(numbers("x", text, 8).is_err(), "{text:?}");
+            assert!(parse_number_list("x", text, 8).is_err(), "{text:?}");
         }
     }
 
     #[test]
-    fn what_the_kernel_has_not_is_refused() {
+    fn settings_unsupported_by_the_kernel_are_rejected() {
         let with = |key: &str, value: serde_json::Value| -> Process {
             let mut process = json!({"user": {"uid": 0, "gid": 0}, "cwd": "/", "args": ["x"]});
             process[key] = value;

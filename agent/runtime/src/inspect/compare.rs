@@ -4,14 +4,14 @@ use std::path::Path;
 
 use oci_spec::runtime::{LinuxBlockIo, LinuxNamespaceType, LinuxResources};
 
-use super::{MountLine, Observed};
+use super::{MountLine, ObservedIsolation};
 use crate::capability;
-use crate::cgroup::{IoThrottle, weight_of_shares};
-use crate::spec::{ContainerSpec, OOM_GROUP, PidShare, SandboxSpec, Share};
+use crate::cgroup::{IoThrottle, shares_to_weight};
+use crate::spec::{ContainerSpec, NamespaceMode, OOM_GROUP_ANNOTATION, PidNamespaceMode, SandboxSpec};
 
 /// One layer of isolation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Row {
+pub struct LayerComparison {
     /// The name of the layer.
     pub layer: &'static str,
     /// The value in the specification.
@@ -22,8 +22,13 @@ pub struct Row {
     pub isolated: bool,
 }
 
-fn row(layer: &'static str, expected: impl Into<String>, observed: impl Into<String>, isolated: bool) -> Row {
-    Row {
+fn row(
+    layer: &'static str,
+    expected: impl Into<String>,
+    observed: impl Into<String>,
+    isolated: bool,
+) -> LayerComparison {
+    LayerComparison {
         layer,
         expected: expected.into(),
         observed: observed.into(),
@@ -32,10 +37,14 @@ fn row(layer: &'static str, expected: impl Into<String>, observed: impl Into<Str
 }
 
 /// Returns one row per layer, in reading order: identity, visibility, privileges, resources.
-pub fn compare(spec: &ContainerSpec, sandbox: Option<&SandboxSpec>, observed: &Observed) -> Vec<Row> {
-    let mut rows = namespaces(spec, sandbox, observed);
-    rows.push(uid_map(spec, sandbox, observed));
-    privileges(spec, observed, &mut rows);
+pub fn compare(
+    spec: &ContainerSpec,
+    sandbox: Option<&SandboxSpec>,
+    observed: &ObservedIsolation,
+) -> Vec<LayerComparison> {
+    let mut rows = compare_namespaces(spec, sandbox, observed);
+    rows.push(compare_uid_map(spec, sandbox, observed));
+    compare_privileges(spec, observed, &mut rows);
     let empty = LinuxResources::default();
     let resources = spec
         .config
@@ -43,13 +52,17 @@ pub fn compare(spec: &ContainerSpec, sandbox: Option<&SandboxSpec>, observed: &O
         .as_ref()
         .and_then(|linux| linux.resources().as_ref())
         .unwrap_or(&empty);
-    limits(resources, observed, &mut rows);
-    rows.extend(out_of_memory(spec, observed));
-    covered(spec, observed, &mut rows);
+    compare_limits(resources, observed, &mut rows);
+    rows.extend(compare_oom_group(spec, observed));
+    compare_restricted_paths(spec, observed, &mut rows);
     rows
 }
 
-fn namespaces(spec: &ContainerSpec, sandbox: Option<&SandboxSpec>, observed: &Observed) -> Vec<Row> {
+fn compare_namespaces(
+    spec: &ContainerSpec,
+    sandbox: Option<&SandboxSpec>,
+    observed: &ObservedIsolation,
+) -> Vec<LayerComparison> {
     let listed = |kind| {
         let linux = spec.config.linux().as_ref();
         linux
@@ -73,14 +86,17 @@ fn namespaces(spec: &ContainerSpec, sandbox: Option<&SandboxSpec>, observed: &Ob
         (
             "ipc namespace",
             "ipc",
-            of(LinuxNamespaceType::Ipc, sandbox.map(|pod| pod.ipc == Share::Pod)),
+            of(
+                LinuxNamespaceType::Ipc,
+                sandbox.map(|pod| pod.ipc == NamespaceMode::Pod),
+            ),
         ),
         (
             "pid namespace",
             "pid",
             of(
                 LinuxNamespaceType::Pid,
-                sandbox.map(|pod| pod.pid == PidShare::Pod),
+                sandbox.map(|pod| pod.pid == PidNamespaceMode::Pod),
             ),
         ),
         (
@@ -88,7 +104,7 @@ fn namespaces(spec: &ContainerSpec, sandbox: Option<&SandboxSpec>, observed: &Ob
             "net",
             of(
                 LinuxNamespaceType::Network,
-                sandbox.map(|pod| pod.network == Share::Pod),
+                sandbox.map(|pod| pod.network == NamespaceMode::Pod),
             ),
         ),
         ("cgroup namespace", "cgroup", of(LinuxNamespaceType::Cgroup, None)),
@@ -106,7 +122,7 @@ fn namespaces(spec: &ContainerSpec, sandbox: Option<&SandboxSpec>, observed: &Ob
         .collect()
 }
 
-fn map_text(map: &[(u32, u32, u32)]) -> String {
+fn format_id_map(map: &[(u32, u32, u32)]) -> String {
     let parts: Vec<String> = map
         .iter()
         .map(|(inside, host, count)| format!("{inside}:{host}:{count}"))
@@ -114,7 +130,11 @@ fn map_text(map: &[(u32, u32, u32)]) -> String {
     parts.join(",")
 }
 
-fn uid_map(spec: &ContainerSpec, sandbox: Option<&SandboxSpec>, observed: &Observed) -> Row {
+fn compare_uid_map(
+    spec: &ContainerSpec,
+    sandbox: Option<&SandboxSpec>,
+    observed: &ObservedIsolation,
+) -> LayerComparison {
     let own = spec
         .config
         .linux()
@@ -131,13 +151,13 @@ fn uid_map(spec: &ContainerSpec, sandbox: Option<&SandboxSpec>, observed: &Obser
     };
     row(
         "uid map",
-        map_text(&expected),
-        map_text(&observed.uid_map),
+        format_id_map(&expected),
+        format_id_map(&observed.uid_map),
         expected == observed.uid_map,
     )
 }
 
-fn privileges(spec: &ContainerSpec, observed: &Observed, rows: &mut Vec<Row>) {
+fn compare_privileges(spec: &ContainerSpec, observed: &ObservedIsolation, rows: &mut Vec<LayerComparison>) {
     let linux = spec.config.linux().as_ref();
     let process = spec.config.process().as_ref();
     let filter = spec.default_seccomp || linux.is_some_and(|linux| linux.seccomp().is_some());
@@ -199,16 +219,18 @@ fn privileges(spec: &ContainerSpec, observed: &Observed, rows: &mut Vec<Row>) {
         "selinux",
         label.unwrap_or("none"),
         seen.unwrap_or("none"),
-        label.is_none() || label == seen || (seen.is_some() && observed.label_specified.as_deref() == seen),
+        label.is_none()
+            || label == seen
+            || (seen.is_some() && observed.canonical_spec_label.as_deref() == seen),
     ));
 }
 
-fn number(value: Option<u64>) -> String {
+fn format_limit(value: Option<u64>) -> String {
     value.map_or("max".to_owned(), |value| value.to_string())
 }
 
 /// Normalizes a limit from the specification: absent, zero and negative values mean no limit.
-fn wanted(value: Option<i64>) -> Option<u64> {
+fn normalize_limit(value: Option<i64>) -> Option<u64> {
     value
         .and_then(|value| u64::try_from(value).ok())
         .filter(|value| *value != 0)
@@ -221,7 +243,7 @@ fn pages(value: Option<u64>) -> Option<u64> {
     value.map(|value| value / PAGE_BYTES)
 }
 
-fn limits(resources: &LinuxResources, observed: &Observed, rows: &mut Vec<Row>) {
+fn compare_limits(resources: &LinuxResources, observed: &ObservedIsolation, rows: &mut Vec<LayerComparison>) {
     let seen = &observed.limits;
     let expected = observed.cgroup_expected.to_string_lossy().into_owned();
     // The limits also apply to descendant cgroups, where an init system moves itself.
@@ -231,23 +253,23 @@ fn limits(resources: &LinuxResources, observed: &Observed, rows: &mut Vec<Row>) 
     rows.push(row("cgroup", &*expected, paths.join(","), inside));
 
     let cpu = resources.cpu().as_ref();
-    let quota = wanted(cpu.and_then(|cpu| cpu.quota()));
+    let quota = normalize_limit(cpu.and_then(|cpu| cpu.quota()));
     let period = cpu.and_then(|cpu| cpu.period()).filter(|period| *period != 0);
     let shares = cpu.and_then(|cpu| cpu.shares()).filter(|shares| *shares != 0);
     let text = |quota: Option<u64>, period: Option<u64>, share: Option<String>| {
         let period = if quota.is_some() {
-            format!("/{}", number(period))
+            format!("/{}", format_limit(period))
         } else {
             String::new()
         };
         let share = share.map_or(String::new(), |share| format!(" {share}"));
-        format!("{}{period}{share}", number(quota))
+        format!("{}{period}{share}", format_limit(quota))
     };
     let share = |v1: Option<u64>, v2: Option<u64>| match observed.cgroup_v2 {
         true => v2.map(|weight| format!("weight {weight}")),
         false => v1.map(|shares| format!("shares {shares}")),
     };
-    let share_wanted = share(shares, shares.map(weight_of_shares));
+    let share_wanted = share(shares, shares.map(shares_to_weight));
     let share_seen = share(seen.cpu_shares, seen.cpu_weight);
     let same = quota == seen.cpu_quota_us
         && (period.is_none() || period == seen.cpu_period_us)
@@ -260,11 +282,11 @@ fn limits(resources: &LinuxResources, observed: &Observed, rows: &mut Vec<Row>) 
     ));
 
     let memory = resources.memory().as_ref();
-    let limit = wanted(memory.and_then(|memory| memory.limit()));
-    let low = wanted(memory.and_then(|memory| memory.reservation()));
+    let limit = normalize_limit(memory.and_then(|memory| memory.limit()));
+    let low = normalize_limit(memory.and_then(|memory| memory.reservation()));
     let text = |limit, low: Option<u64>| match low {
-        Some(low) => format!("{} soft {low}", number(limit)),
-        None => number(limit),
+        Some(low) => format!("{} soft {low}", format_limit(limit)),
+        None => format_limit(limit),
     };
     // v1 soft limits are deprecated (Documentation/admin-guide/cgroup-v1/memory.rst, section 7), and newer kernels accept the
     // value but ignore it. The runtime cannot change that, and a soft limit provides no isolation.
@@ -281,23 +303,28 @@ fn limits(resources: &LinuxResources, observed: &Observed, rows: &mut Vec<Row>) 
     let pids = resources
         .pids()
         .as_ref()
-        .and_then(|pids| wanted(Some(pids.limit())));
+        .and_then(|pids| normalize_limit(Some(pids.limit())));
     rows.push(row(
         "pids",
-        number(pids),
-        number(seen.pids_max),
+        format_limit(pids),
+        format_limit(seen.pids_max),
         pids == seen.pids_max,
     ));
 
     let io = resources.block_io().as_ref().map(throttles).unwrap_or_default();
-    rows.push(row("block io", io_text(&io), io_text(&seen.io), io == seen.io));
+    rows.push(row(
+        "block io",
+        format_throttles(&io),
+        format_throttles(&seen.io),
+        io == seen.io,
+    ));
 }
 
 /// Compares whether an OOM kill terminates one process or all. The kernel reports this only for v2.
-fn out_of_memory(spec: &ContainerSpec, observed: &Observed) -> Option<Row> {
+fn compare_oom_group(spec: &ContainerSpec, observed: &ObservedIsolation) -> Option<LayerComparison> {
     let seen = observed.limits.oom_group?;
     let annotations = spec.config.annotations().as_ref();
-    let wanted = annotations.is_some_and(|all| all.contains_key(OOM_GROUP));
+    let wanted = annotations.is_some_and(|all| all.contains_key(OOM_GROUP_ANNOTATION));
     let word = |all: bool| {
         if all {
             "all processes end"
@@ -331,7 +358,7 @@ fn throttles(block: &LinuxBlockIo) -> Vec<IoThrottle> {
     all
 }
 
-fn io_text(list: &[IoThrottle]) -> String {
+fn format_throttles(list: &[IoThrottle]) -> String {
     if list.is_empty() {
         return "max".to_owned();
     }
@@ -343,24 +370,28 @@ fn io_text(list: &[IoThrottle]) -> String {
 }
 
 /// Returns the mount that is visible at `path`: the last one with the longest matching mount point.
-fn shown<'a>(mounts: &'a [MountLine], path: &Path) -> Option<&'a MountLine> {
+fn visible_mount<'a>(mounts: &'a [MountLine], path: &Path) -> Option<&'a MountLine> {
     mounts
         .iter()
         .filter(|mount| path.starts_with(&mount.point))
         .max_by_key(|mount| mount.point.components().count())
 }
 
-fn covered(spec: &ContainerSpec, observed: &Observed, rows: &mut Vec<Row>) {
+fn compare_restricted_paths(
+    spec: &ContainerSpec,
+    observed: &ObservedIsolation,
+    rows: &mut Vec<LayerComparison>,
+) {
     let linux = spec.config.linux().as_ref();
     let masked = |path: &str| {
-        shown(&observed.mounts, Path::new(path)).is_some_and(|mount| {
+        visible_mount(&observed.mounts, Path::new(path)).is_some_and(|mount| {
             mount.point == Path::new(path)
                 && ((mount.root == "/null" && matches!(mount.fstype.as_str(), "devtmpfs" | "tmpfs"))
                     || (mount.fstype == "tmpfs" && mount.options.contains("ro")))
         })
     };
     let readonly = |path: &str| {
-        shown(&observed.mounts, Path::new(path)).is_some_and(|mount| mount.options.contains("ro"))
+        visible_mount(&observed.mounts, Path::new(path)).is_some_and(|mount| mount.options.contains("ro"))
     };
     let lists = [
         (
@@ -378,7 +409,7 @@ fn covered(spec: &ContainerSpec, observed: &Observed, rows: &mut Vec<Row>) {
         let list: Vec<&String> = list.into_iter().flatten().collect();
         let there: Vec<&&String> = list
             .iter()
-            .filter(|path| !observed.absent.contains(**path))
+            .filter(|path| !observed.absent_paths.contains(**path))
             .collect();
         let missing: Vec<&str> = there
             .iter()
@@ -397,7 +428,8 @@ fn covered(spec: &ContainerSpec, observed: &Observed, rows: &mut Vec<Row>) {
         .as_ref()
         .and_then(|root| root.readonly())
         .unwrap_or(false);
-    let seen = shown(&observed.mounts, Path::new("/")).is_some_and(|mount| mount.options.contains("ro"));
+    let seen =
+        visible_mount(&observed.mounts, Path::new("/")).is_some_and(|mount| mount.options.contains("ro"));
     let word = |ro: bool| if ro { "read-only" } else { "writable" };
     rows.push(row("root file system", word(wanted), word(seen), !wanted || seen));
 }

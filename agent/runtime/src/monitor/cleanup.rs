@@ -5,12 +5,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::{SOCKET, SOCKET_NEW};
+use super::{SOCKET, SOCKET_TEMP};
 use crate::cgroup::{Cgroup, CgroupError, Layout};
 use crate::spec::SandboxSpec;
 
 /// Timeout for killed processes to exit. The last unmount of a non-volatile overlay can wait for the disk.
-const WAIT: Duration = Duration::from_secs(10);
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An error from cleaning up a pod.
 #[derive(Debug, thiserror::Error)]
@@ -34,8 +34,8 @@ pub enum CleanupError {
 pub fn cleanup(spec: &SandboxSpec, directory: &Path) -> Result<(), CleanupError> {
     let layout = Layout::detect()?;
     let cgroup = Cgroup::open(&layout, &spec.cgroup.path)?;
-    let ended = cgroup.end(WAIT);
-    for name in [SOCKET, SOCKET_NEW] {
+    let ended = cgroup.kill_and_remove(KILL_TIMEOUT);
+    for name in [SOCKET, SOCKET_TEMP] {
         let path = directory.join(name);
         match fs::remove_file(&path) {
             Err(source) if source.kind() != io::ErrorKind::NotFound => {

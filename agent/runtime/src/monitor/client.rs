@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::SOCKET;
-use super::frame::{self, FrameError, HEADER_BYTES, Stream};
+use super::frame::{self, FrameError, HEADER_BYTES, StreamFrame};
 use super::protocol::{PodState, Reply, Request};
 use crate::spec::ContainerSpec;
 
@@ -51,46 +51,46 @@ impl Client {
     }
 
     /// Sends a request without waiting for a response. Used for `Request::Hold`, whose response follows the next request.
-    pub fn tell(&mut self, request: &Request) -> Result<(), ClientError> {
+    pub fn send(&mut self, request: &Request) -> Result<(), ClientError> {
         let mut bytes = Vec::new();
         frame::encode_json(request, &mut bytes)?;
         Ok(self.stream.write_all(&bytes)?)
     }
 
     /// Sends a request and waits for the response.
-    pub fn ask(&mut self, request: &Request) -> Result<Reply, ClientError> {
-        self.tell(request)?;
+    pub fn call(&mut self, request: &Request) -> Result<Reply, ClientError> {
+        self.send(request)?;
         Ok(frame::decode_json(&read_frame(&mut self.stream)?)?)
     }
 
-    fn done(&mut self, request: &Request) -> Result<(), ClientError> {
-        match self.ask(request)? {
+    fn call_expecting_done(&mut self, request: &Request) -> Result<(), ClientError> {
+        match self.call(request)? {
             Reply::Done => Ok(()),
-            reply => Err(refused(reply)),
+            reply => Err(reply_to_error(reply)),
         }
     }
 
-    fn state_of(&mut self, request: &Request) -> Result<PodState, ClientError> {
-        match self.ask(request)? {
+    fn call_expecting_state(&mut self, request: &Request) -> Result<PodState, ClientError> {
+        match self.call(request)? {
             Reply::State(state) => Ok(state),
-            reply => Err(refused(reply)),
+            reply => Err(reply_to_error(reply)),
         }
     }
 
     /// Returns the pod's state as soon as its revision differs from `seen`, or after `wait`.
     pub fn state(&mut self, seen: Option<u64>, wait: Duration) -> Result<PodState, ClientError> {
         let wait_ms = u32::try_from(wait.as_millis()).unwrap_or(u32::MAX);
-        self.state_of(&Request::State { seen, wait_ms })
+        self.call_expecting_state(&Request::State { seen, wait_ms })
     }
 
     /// Starts a container.
     pub fn start(&mut self, spec: ContainerSpec) -> Result<PodState, ClientError> {
-        self.state_of(&Request::Start { spec: Box::new(spec) })
+        self.call_expecting_state(&Request::Start { spec: Box::new(spec) })
     }
 
     /// Signals a container's init process.
     pub fn signal(&mut self, id: &str, signal: i32) -> Result<(), ClientError> {
-        self.done(&Request::Signal {
+        self.call_expecting_done(&Request::Signal {
             id: id.to_owned(),
             signal,
         })
@@ -98,12 +98,12 @@ impl Client {
 
     /// Kills a container.
     pub fn kill(&mut self, id: &str) -> Result<(), ClientError> {
-        self.done(&Request::Kill { id: id.to_owned() })
+        self.call_expecting_done(&Request::Kill { id: id.to_owned() })
     }
 
     /// Removes an exited container.
     pub fn remove(&mut self, id: &str) -> Result<(), ClientError> {
-        self.done(&Request::Remove { id: id.to_owned() })
+        self.call_expecting_done(&Request::Remove { id: id.to_owned() })
     }
 
     /// Runs a hook process in a container, at most once per name.
@@ -114,7 +114,7 @@ impl Client {
         args: &[&str],
         timeout_ms: Option<u64>,
     ) -> Result<PodState, ClientError> {
-        self.state_of(&Request::Hook {
+        self.call_expecting_state(&Request::Hook {
             id: id.to_owned(),
             name: name.to_owned(),
             args: args.iter().map(|&arg| arg.to_owned()).collect(),
@@ -124,24 +124,24 @@ impl Client {
 
     /// Allows the containers of a fenced pod to run until `until_ms`, in milliseconds since boot.
     pub fn renew(&mut self, until_ms: u64) -> Result<(), ClientError> {
-        self.done(&Request::Renew { until_ms })
+        self.call_expecting_done(&Request::Renew { until_ms })
     }
 
     /// Terminates the pod and the monitor.
     pub fn shutdown(&mut self) -> Result<(), ClientError> {
-        self.done(&Request::Shutdown)
+        self.call_expecting_done(&Request::Shutdown)
     }
 
     /// Turns this connection into the stream of an exec process or a container (`Request::Exec`, `Request::Attach`).
     pub fn stream(mut self, request: &Request) -> Result<Session, ClientError> {
-        match self.ask(request)? {
+        match self.call(request)? {
             Reply::Streaming => Ok(Session { stream: self.stream }),
-            reply => Err(refused(reply)),
+            reply => Err(reply_to_error(reply)),
         }
     }
 }
 
-fn refused(reply: Reply) -> ClientError {
+fn reply_to_error(reply: Reply) -> ClientError {
     match reply {
         Reply::Failed { reason, message } => ClientError::Failed { reason, message },
         reply => ClientError::Unexpected {
@@ -166,15 +166,15 @@ pub struct Session {
 
 impl Session {
     /// Sends input or a resize. Empty input closes stdin.
-    pub fn send(&mut self, frame: &Stream) -> Result<(), ClientError> {
+    pub fn send(&mut self, frame: &StreamFrame) -> Result<(), ClientError> {
         let mut bytes = Vec::new();
         frame.encode(&mut bytes)?;
         Ok(self.stream.write_all(&bytes)?)
     }
 
     /// The next frame; `StreamFrame::Exit` is the last.
-    pub fn receive(&mut self) -> Result<Stream, ClientError> {
-        Ok(Stream::decode(&read_frame(&mut self.stream)?)?)
+    pub fn receive(&mut self) -> Result<StreamFrame, ClientError> {
+        Ok(StreamFrame::decode(&read_frame(&mut self.stream)?)?)
     }
 
     /// Clones the handle, so that one thread can send while another receives.

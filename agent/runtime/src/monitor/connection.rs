@@ -6,7 +6,7 @@ use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
 use super::frame::{self, Decoder, FrameError};
-use super::protocol::{Ended, Reply};
+use super::protocol::{ExecExit, Reply};
 
 /// Maximum output buffered for a slow client. At the limit, an exec process blocks on its full pipes. An attached client is
 /// disconnected instead, because it must not block the container.
@@ -66,7 +66,7 @@ impl Connection {
     }
 
     /// Whether more output may be produced.
-    pub(super) fn has_room(&self) -> bool {
+    pub(super) fn has_capacity(&self) -> bool {
         self.pending() < OUT_BYTES_MAX
     }
 
@@ -91,15 +91,15 @@ impl Connection {
     }
 
     /// Returns the next complete frame, if any.
-    pub(super) fn frame(&mut self) -> Result<Option<Vec<u8>>, FrameError> {
+    pub(super) fn next_frame(&mut self) -> Result<Option<Vec<u8>>, FrameError> {
         self.decoder.next()
     }
 
     /// Waits up to `time` for the next complete frame.
-    pub(super) fn frame_within(&mut self, time: Duration) -> io::Result<Vec<u8>> {
+    pub(super) fn wait_for_frame(&mut self, time: Duration) -> io::Result<Vec<u8>> {
         let end = Instant::now() + time;
         loop {
-            if let Some(frame) = self.frame().map_err(io::Error::other)? {
+            if let Some(frame) = self.next_frame().map_err(io::Error::other)? {
                 return Ok(frame);
             }
             let left = end.saturating_duration_since(Instant::now());
@@ -112,18 +112,18 @@ impl Connection {
         }
     }
 
-    pub(super) fn reply(&mut self, reply: &Reply) -> Result<(), FrameError> {
+    pub(super) fn queue_reply(&mut self, reply: &Reply) -> Result<(), FrameError> {
         frame::encode_json(reply, &mut self.out)
     }
 
-    pub(super) fn chunk(&mut self, kind: u8, bytes: &[u8]) -> Result<(), FrameError> {
+    pub(super) fn queue_chunk(&mut self, kind: u8, bytes: &[u8]) -> Result<(), FrameError> {
         frame::encode_chunk(kind, bytes, &mut self.out)
     }
 
     /// Queues the last frame of a stream. The connection closes after the pending output is sent.
-    pub(super) fn end(&mut self, ended: Ended) -> Result<(), FrameError> {
+    pub(super) fn queue_exit(&mut self, ended: ExecExit) -> Result<(), FrameError> {
         self.mode = Mode::Closing;
-        frame::Stream::Exit(ended).encode(&mut self.out)
+        frame::StreamFrame::Exit(ended).encode(&mut self.out)
     }
 
     /// Sends as much output as possible without blocking.
@@ -148,7 +148,7 @@ impl Connection {
     }
 
     /// Sends the remaining output, with a write timeout of `time`.
-    pub(super) fn flush_within(&mut self, time: Duration) -> io::Result<()> {
+    pub(super) fn flush_with_timeout(&mut self, time: Duration) -> io::Result<()> {
         self.stream.set_nonblocking(false)?;
         self.stream.set_write_timeout(Some(time))?;
         self.stream.write_all(&self.out[self.sent..])

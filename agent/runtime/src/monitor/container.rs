@@ -11,38 +11,38 @@ use jiff::Timestamp;
 use nix::libc;
 use oci_spec::runtime::{LinuxSeccomp, Process};
 use serde::{Deserialize, Serialize};
-use sys::process::Ended;
+use sys::process::Termination;
 
 use super::hold::NOT_RELEASED;
 use super::log::{LogError, LogWriter, Output};
-use super::oom::{self, Together};
+use super::oom::{self, OomGroupEmulator};
 use super::protocol::{ContainerState, Exit, Hook, OomKill};
-use super::streams::{Ends, pipes, receive_master};
+use super::streams::{MonitorStreams, create_pipes, receive_master};
 use super::tail::{self, Tail};
-use super::watch::{Input, Member, Read, Source, Watch};
-use crate::cgroup::{Cgroup, CgroupError, Next};
-use crate::container::{self, Hooks, Options, Running, StartError, Stdio};
+use super::watch::{FdOwner, InputBuffer, OutputSource, Poller, ReadOutcome};
+use crate::cgroup::{Cgroup, CgroupError, PrecreatedCgroup};
+use crate::container::{self, HookCallback, Options, RunningProcess, StartError, Stdio};
 use crate::exec::{self, ExecTarget};
 use crate::sandbox::Sandbox;
-use crate::spec::{CgroupSpec, ContainerSpec, OOM_GROUP};
+use crate::spec::{CgroupSpec, ContainerSpec, OOM_GROUP_ANNOTATION};
 use crate::{binary, moment};
 
 /// How long to keep reading the pipes after a process exits, if another process (such as a daemon it spawned) holds them open.
-pub(super) const DRAIN: Duration = Duration::from_millis(250);
+pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_millis(250);
 /// Timeout for a container's remaining processes to exit during removal.
-const REMOVE_WAIT: Duration = Duration::from_secs(10);
+const REMOVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Environment variable that names the cache directory for compiled seccomp filters. If it is unset, every start compiles its
 /// filter.
-pub const SECCOMP_CACHE: &str = "BULKHEAD_SECCOMP_CACHE";
+pub const SECCOMP_CACHE_ENV: &str = "BULKHEAD_SECCOMP_CACHE";
 
 /// Failure reason when the image's layers cannot be idmapped on this host. A retry succeeds with copies that the pod's IDs own.
 pub const NEEDS_COPY: &str = "LayerNotIdmapped";
 
 /// Start options for a pod's containers. They die with the monitor, because only the monitor holds their streams and reaps them.
-pub(super) fn options() -> Options<'static> {
+pub(super) fn start_options() -> Options<'static> {
     static CACHE: OnceLock<Option<PathBuf>> = OnceLock::new();
-    let cache = CACHE.get_or_init(|| std::env::var_os(SECCOMP_CACHE).map(PathBuf::from));
+    let cache = CACHE.get_or_init(|| std::env::var_os(SECCOMP_CACHE_ENV).map(PathBuf::from));
     Options {
         seccomp_cache: cache.as_deref(),
         die_with_parent: true,
@@ -52,7 +52,7 @@ pub(super) fn options() -> Options<'static> {
 
 /// An error from starting a container. The failed start leaves no resources behind.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum OwnError {
+pub(super) enum ContainerStartError {
     #[error(transparent)]
     Log(#[from] LogError),
     #[error("failed to {action}")]
@@ -63,52 +63,58 @@ pub(super) enum OwnError {
     Start(#[from] StartError),
 }
 
-impl OwnError {
+impl ContainerStartError {
     /// Returns the failure reason, using the Kubernetes name if there is one.
     pub(super) fn reason(&self) -> &'static str {
         match self {
             // A transient host error does not indicate a problem with the program, so the start is retried.
-            OwnError::Start(StartError::Program { errno, .. }) if moment::passes_errno(*errno) => {
+            ContainerStartError::Start(StartError::Program { errno, .. })
+                if moment::is_transient_errno(*errno) =>
+            {
                 "RunContainerError"
             }
             // The container's program failed, not the container's setup.
-            OwnError::Start(StartError::Program { .. } | StartError::Died { .. }) => "StartError",
-            OwnError::Start(StartError::Step { .. }) => "RunContainerError",
-            OwnError::Start(StartError::IdmapLayer { source, .. }) if !moment::passes(source) => NEEDS_COPY,
-            OwnError::Start(StartError::Hook(_)) => NOT_RELEASED,
+            ContainerStartError::Start(StartError::Program { .. } | StartError::Died { .. }) => "StartError",
+            ContainerStartError::Start(StartError::Step { .. }) => "RunContainerError",
+            ContainerStartError::Start(StartError::IdmapLayer { source, .. })
+                if !moment::is_transient(source) =>
+            {
+                NEEDS_COPY
+            }
+            ContainerStartError::Start(StartError::Hook(_)) => NOT_RELEASED,
             _ => "CreateContainerError",
         }
     }
 }
 
-fn streams(action: &'static str) -> impl FnOnce(io::Error) -> OwnError {
-    move |source| OwnError::Streams { action, source }
+fn stream_error(action: &'static str) -> impl FnOnce(io::Error) -> ContainerStartError {
+    move |source| ContainerStartError::Streams { action, source }
 }
 
 /// A container from its start to its removal.
 #[derive(Debug)]
-pub(super) struct Owned {
+pub(super) struct ManagedContainer {
     pub(super) key: u64,
     pub(super) id: String,
-    pub(super) running: Running,
+    pub(super) running: RunningProcess,
     pub(super) cgroup: Cgroup,
     started_ms: i64,
     /// `Program` as JSON. It is rarely read, and a parsed seccomp profile with hundreds of names is many times larger.
-    program: Vec<u8>,
+    exec_settings: Vec<u8>,
     host_user: (u32, u32),
     terminal: bool,
-    stdout: Option<Source>,
-    stderr: Option<Source>,
-    pub(super) input: Option<Input>,
+    stdout: Option<OutputSource>,
+    stderr: Option<OutputSource>,
+    pub(super) input: Option<InputBuffer>,
     log: Option<LogWriter>,
     stdout_tail: Tail,
     stderr_tail: Tail,
     /// Keys of the attached connections.
-    pub(super) followers: Vec<u64>,
+    pub(super) attached_clients: Vec<u64>,
     pub(super) hooks: Vec<Hook>,
     stop_signal: i32,
     /// On cgroup v1, kills all processes of the container after an OOM kill.
-    together: Option<Together>,
+    oom_group: Option<OomGroupEmulator>,
     /// The container was terminated because its fence was not renewed in time.
     fenced: bool,
     phase: Phase,
@@ -116,7 +122,7 @@ pub(super) struct Owned {
 
 /// The settings that an exec process inherits from the container's configuration.
 #[derive(Serialize, Deserialize)]
-struct Program<'a> {
+struct ExecSettings<'a> {
     process: Option<Cow<'a, Process>>,
     seccomp: Option<Cow<'a, LinuxSeccomp>>,
     default_seccomp: bool,
@@ -127,21 +133,21 @@ enum Phase {
     Running,
     /// The init process was reaped. The pipes are read until EOF or `until`.
     Draining {
-        ended: Ended,
+        ended: Termination,
         finished_ms: i64,
         until: Instant,
     },
     Exited(Exit),
 }
 
-impl Owned {
+impl ManagedContainer {
     /// Starts the container. If `released` is set, the program runs only after that callback returns.
     pub(super) fn start(
         spec: ContainerSpec,
         sandbox: &Sandbox,
-        watch: &mut Watch,
-        released: Option<&mut Hooks<'_>>,
-    ) -> Result<Owned, OwnError> {
+        watch: &mut Poller,
+        released: Option<&mut HookCallback<'_>>,
+    ) -> Result<ManagedContainer, ContainerStartError> {
         let log = spec.log.clone().map(LogWriter::open).transpose()?;
         let linux = spec.config.linux().as_ref();
         let cgroup = CgroupSpec {
@@ -153,11 +159,15 @@ impl Owned {
                 .and_then(|linux| linux.resources().clone())
                 .unwrap_or_default(),
         };
-        let cgroup = Cgroup::create_of(sandbox.cgroup().layout(), &cgroup, Some(Next::Container))?;
-        match Self::run(spec, sandbox, watch, cgroup.clone(), log, released) {
+        let cgroup = Cgroup::create_or_claim(
+            sandbox.cgroup().layout(),
+            &cgroup,
+            Some(PrecreatedCgroup::Container),
+        )?;
+        match Self::start_in_cgroup(spec, sandbox, watch, cgroup.clone(), log, released) {
             Ok(owned) => Ok(owned),
             Err(error) => {
-                if let Err(also) = cgroup.remove(REMOVE_WAIT) {
+                if let Err(also) = cgroup.remove(REMOVE_TIMEOUT) {
                     eprintln!("failed to remove the cgroup of a container that did not start: {also}");
                 }
                 Err(error)
@@ -165,37 +175,40 @@ impl Owned {
         }
     }
 
-    fn run(
+    fn start_in_cgroup(
         spec: ContainerSpec,
         sandbox: &Sandbox,
-        watch: &mut Watch,
+        watch: &mut Poller,
         cgroup: Cgroup,
         log: Option<LogWriter>,
-        released: Option<&mut Hooks<'_>>,
-    ) -> Result<Owned, OwnError> {
+        released: Option<&mut HookCallback<'_>>,
+    ) -> Result<ManagedContainer, ContainerStartError> {
         let annotations = spec.config.annotations().as_ref();
-        let ends_together = annotations.is_some_and(|all| all.contains_key(OOM_GROUP));
+        let wants_oom_group = annotations.is_some_and(|all| all.contains_key(OOM_GROUP_ANNOTATION));
         // If the kernel lacks group OOM kills, the monitor emulates them.
-        let watches_memory = ends_together && !cgroup.end_together()?;
+        let watches_memory = wants_oom_group && !cgroup.enable_oom_group()?;
         let process = spec.config.process().as_ref();
         let seccomp = spec
             .config
             .linux()
             .as_ref()
             .and_then(|linux| linux.seccomp().as_ref());
-        let program = Program {
+        let program = ExecSettings {
             process: process.map(Cow::Borrowed),
             seccomp: seccomp.map(Cow::Borrowed),
             default_seccomp: spec.default_seccomp,
         };
         let program = serde_json::to_vec(&program)
-            .map_err(|error| streams("serialize the configuration")(error.into()))?;
+            .map_err(|error| stream_error("serialize the configuration")(error.into()))?;
         let terminal = process.is_some_and(|process| process.terminal().unwrap_or(false));
         let user = process.map_or((0, 0), |process| (process.user().uid(), process.user().gid()));
         let host_user = host_ids(sandbox, user);
-        let start = |stdio| container::run(&spec, Some(sandbox), &cgroup, stdio, &options(), released);
+        let start = |stdio| {
+            container::start_with_hooks(&spec, Some(sandbox), &cgroup, stdio, &start_options(), released)
+        };
         let (running, ends) = if terminal {
-            let (ours, theirs) = sys::socket::seqpacket_pair().map_err(streams("create a socket pair"))?;
+            let (ours, theirs) =
+                sys::socket::seqpacket_pair().map_err(stream_error("create a socket pair"))?;
             let stdio = Stdio::Terminal {
                 socket: theirs,
                 size: None,
@@ -207,29 +220,29 @@ impl Owned {
             {
                 Ok((stdin, stdout)) => (
                     running,
-                    Ends {
+                    MonitorStreams {
                         stdin: spec.stdin.then_some(stdin),
                         stdout,
                         stderr: None,
                     },
                 ),
                 Err(error) => {
-                    end(&running);
-                    return Err(streams("receive the terminal")(error));
+                    kill_and_reap(&running);
+                    return Err(stream_error("receive the terminal")(error));
                 }
             }
         } else {
-            let (stdio, ends) = pipes(host_user, spec.stdin).map_err(streams("create pipes"))?;
+            let (stdio, ends) = create_pipes(host_user, spec.stdin).map_err(stream_error("create pipes"))?;
             (start(stdio)?, ends)
         };
-        let key = watch.key();
-        let mut owned = Owned {
+        let key = watch.next_key();
+        let mut owned = ManagedContainer {
             key,
             id: spec.id,
             running,
             cgroup,
             started_ms: Timestamp::now().as_millisecond(),
-            program,
+            exec_settings: program,
             host_user,
             terminal,
             stdout: None,
@@ -238,51 +251,55 @@ impl Owned {
             log,
             stdout_tail: Tail::new(tail::STDOUT_BYTES_MAX),
             stderr_tail: Tail::new(tail::STDERR_BYTES_MAX),
-            followers: Vec::new(),
+            attached_clients: Vec::new(),
             hooks: Vec::new(),
             stop_signal: spec.stop_signal.unwrap_or(libc::SIGTERM),
-            together: None,
+            oom_group: None,
             fenced: false,
             phase: Phase::Running,
         };
         let connected = owned.connect(ends, watch);
-        let connected = connected.map_err(streams("wait for the container's output"));
+        let connected = connected.map_err(stream_error("wait for the container's output"));
         let connected = connected.and_then(|()| {
             if watches_memory {
-                owned.together = Together::new(&owned.cgroup, Member::Memory(key), watch)?;
+                owned.oom_group = OomGroupEmulator::new(&owned.cgroup, FdOwner::OomEvent(key), watch)?;
             }
             Ok(())
         });
         match connected {
             Ok(()) => Ok(owned),
             Err(error) => {
-                end(&owned.running);
+                kill_and_reap(&owned.running);
                 owned.close(watch);
                 Err(error)
             }
         }
     }
 
-    fn connect(&mut self, ends: Ends, watch: &mut Watch) -> io::Result<()> {
-        self.stdout = Some(Source::new(
+    fn connect(&mut self, ends: MonitorStreams, watch: &mut Poller) -> io::Result<()> {
+        self.stdout = Some(OutputSource::new(
             ends.stdout,
-            Member::Output(self.key, Output::Stdout),
+            FdOwner::Output(self.key, Output::Stdout),
             watch,
         )?);
         if let Some(stderr) = ends.stderr {
-            self.stderr = Some(Source::new(
+            self.stderr = Some(OutputSource::new(
                 stderr,
-                Member::Output(self.key, Output::Stderr),
+                FdOwner::Output(self.key, Output::Stderr),
                 watch,
             )?);
         }
         if let Some(stdin) = ends.stdin {
-            self.input = Some(Input::new(stdin, Member::Input(self.key), self.terminal)?);
+            self.input = Some(InputBuffer::new(
+                stdin,
+                FdOwner::InputBuffer(self.key),
+                self.terminal,
+            )?);
         }
         Ok(())
     }
 
-    fn source(&mut self, output: Output) -> &mut Option<Source> {
+    fn source(&mut self, output: Output) -> &mut Option<OutputSource> {
         match output {
             Output::Stdout => &mut self.stdout,
             Output::Stderr => &mut self.stderr,
@@ -291,11 +308,11 @@ impl Owned {
 
     /// Reads once from a stream into the log and the tail. Returns the number of bytes in `buffer`, or `None` if no data was
     /// available.
-    pub(super) fn read(&mut self, output: Output, buffer: &mut [u8], watch: &mut Watch) -> Option<usize> {
+    pub(super) fn read(&mut self, output: Output, buffer: &mut [u8], watch: &mut Poller) -> Option<usize> {
         let read = self.source(output).as_ref()?.read(buffer);
         match read {
-            Read::Nothing => None,
-            Read::End => {
+            ReadOutcome::WouldBlock => None,
+            ReadOutcome::Eof => {
                 if let Some(source) = self.source(output).take() {
                     source.close(watch);
                 }
@@ -304,7 +321,7 @@ impl Owned {
                 }
                 None
             }
-            Read::Bytes(count) => {
+            ReadOutcome::Bytes(count) => {
                 let bytes = &buffer[..count];
                 match output {
                     Output::Stdout => self.stdout_tail.push(bytes),
@@ -327,15 +344,15 @@ impl Owned {
     }
 
     /// Queues input for the process.
-    pub(super) fn feed(&mut self, bytes: &[u8], watch: &mut Watch) {
+    pub(super) fn queue_input(&mut self, bytes: &[u8], watch: &mut Poller) {
         if let Some(input) = &mut self.input {
             input.push(bytes);
-            self.feed_on(watch);
+            self.flush_input(watch);
         }
     }
 
     /// Writes pending input.
-    pub(super) fn feed_on(&mut self, watch: &mut Watch) {
+    pub(super) fn flush_input(&mut self, watch: &mut Poller) {
         if let Some(input) = &mut self.input
             && !input.write(watch)
             && let Some(input) = self.input.take()
@@ -345,22 +362,22 @@ impl Owned {
     }
 
     /// Runs an exec process in the container.
-    pub(super) fn exec(&self, args: Vec<String>, stdio: Stdio) -> Result<Running, StartError> {
+    pub(super) fn exec(&self, args: Vec<String>, stdio: Stdio) -> Result<RunningProcess, StartError> {
         let invalid = |reason: String| StartError::Invalid {
             field: "process".to_owned(),
             reason,
         };
-        let program: Program<'_> =
-            serde_json::from_slice(&self.program).map_err(|error| invalid(error.to_string()))?;
+        let program: ExecSettings<'_> =
+            serde_json::from_slice(&self.exec_settings).map_err(|error| invalid(error.to_string()))?;
         let Some(process) = program.process else {
             return Err(invalid("the container's configuration has no process".to_owned()));
         };
         let mut process = process.into_owned();
         let terminal = matches!(stdio, Stdio::Terminal { .. });
         let options = Options {
-            own_program: args.first().is_some_and(|program| program == binary::FILES),
+            exec_runtime_binary: args.first().is_some_and(|program| program == binary::COPY_HELPER),
             default_seccomp: program.default_seccomp,
-            ..options()
+            ..start_options()
         };
         process.set_args(Some(args));
         process.set_terminal(Some(terminal));
@@ -370,7 +387,7 @@ impl Owned {
                 env.push("TERM=xterm".to_owned());
             }
         }
-        let target = ExecTarget::of(&self.running);
+        let target = ExecTarget::new(&self.running);
         exec::exec(
             target,
             &process,
@@ -397,42 +414,42 @@ impl Owned {
         }
     }
 
-    /// Returns the next time that `finish` or `look_for_kills` must run, if any.
+    /// Returns the next time that `finish` or `poll_oom_kills` must run, if any.
     pub(super) fn deadline(&self) -> Option<Instant> {
         match self.phase {
             Phase::Draining { until, .. } => Some(until),
-            _ => self.together.as_ref()?.due(),
+            _ => self.oom_group.as_ref()?.next_poll_at(),
         }
     }
 
-    pub(super) fn short_of_memory(&mut self, now: Instant) {
-        if let Some(together) = &mut self.together {
-            told("read a container's OOM event", together.told(now));
+    pub(super) fn handle_oom_event(&mut self, now: Instant) {
+        if let Some(together) = &mut self.oom_group {
+            ok_or_log("read a container's OOM event", together.handle_event(now));
         }
     }
 
-    pub(super) fn look_for_kills(&mut self, now: Instant, watch: &mut Watch) {
-        let Some(together) = &mut self.together else {
+    pub(super) fn poll_oom_kills(&mut self, now: Instant, watch: &mut Poller) {
+        let Some(together) = &mut self.oom_group else {
             return;
         };
         let looked = together
-            .look(&self.cgroup, now)
-            .map_err(|error| super::chain(&error));
-        if told("kill a container after an OOM kill", looked) != Some(false)
-            && let Some(together) = self.together.take()
+            .poll(&self.cgroup, now)
+            .map_err(|error| super::error_chain(&error));
+        if ok_or_log("kill a container after an OOM kill", looked) != Some(false)
+            && let Some(together) = self.oom_group.take()
         {
             together.close(watch);
         }
     }
 
     /// Records that the init process was reaped.
-    pub(super) fn ended(&mut self, ended: Ended, now: Instant) {
+    pub(super) fn record_reaped(&mut self, ended: Termination, now: Instant) {
         assert!(self.is_running(), "the init process was reaped twice");
         let finished_ms = Timestamp::now().as_millisecond();
         self.phase = Phase::Draining {
             ended,
             finished_ms,
-            until: now + DRAIN,
+            until: now + DRAIN_TIMEOUT,
         };
         // Without a private PID namespace, other processes of the container may have survived.
         if let Err(error) = self.cgroup.kill() {
@@ -444,7 +461,7 @@ impl Owned {
     }
 
     /// Records the exit once all output is read. Returns true if the state changed.
-    pub(super) fn finish(&mut self, now: Instant, watch: &mut Watch) -> bool {
+    pub(super) fn finish(&mut self, now: Instant, watch: &mut Poller) -> bool {
         let Phase::Draining {
             ended,
             finished_ms,
@@ -463,15 +480,15 @@ impl Owned {
         }
         self.log = None;
         let signal = match ended {
-            Ended::Signaled(signal) => Some(signal),
-            Ended::Exited(_) => None,
+            Termination::Signaled(signal) => Some(signal),
+            Termination::Exited(_) => None,
         };
         let exit = Exit {
             code: ended.code(),
             signal,
             finished_ms,
-            oom: told("read the OOM kill details", self.oom()).flatten(),
-            memory_peak: told("read the peak memory usage", self.cgroup.memory_peak()).flatten(),
+            oom: ok_or_log("read the OOM kill details", self.read_oom_kill()).flatten(),
+            memory_peak: ok_or_log("read the peak memory usage", self.cgroup.memory_peak()).flatten(),
             last_line: self
                 .stderr_tail
                 .last_line()
@@ -486,36 +503,36 @@ impl Owned {
         true
     }
 
-    fn oom(&self) -> Result<Option<OomKill>, CgroupError> {
+    fn read_oom_kill(&self) -> Result<Option<OomKill>, CgroupError> {
         let kills = self.cgroup.oom_kills()?;
         if kills == 0 {
             return Ok(None);
         }
-        let victim = told("read the kernel's log", oom::victim(&self.cgroup.path())).flatten();
+        let victim = ok_or_log("read the kernel's log", oom::find_victim(&self.cgroup.path())).flatten();
         Ok(Some(OomKill {
             kills,
             victim,
             // Read the current limit, because the pod may have been resized since the start.
-            limit: self.cgroup.values()?.memory_max,
+            limit: self.cgroup.effective_limits()?.memory_max,
         }))
     }
 
     /// Closes the container's streams.
-    fn close(&mut self, watch: &mut Watch) {
+    fn close(&mut self, watch: &mut Poller) {
         for source in [self.stdout.take(), self.stderr.take()].into_iter().flatten() {
             source.close(watch);
         }
         if let Some(input) = self.input.take() {
             input.close(watch);
         }
-        if let Some(together) = self.together.take() {
+        if let Some(together) = self.oom_group.take() {
             together.close(watch);
         }
     }
 
     /// Removes the container's cgroup.
     pub(super) fn remove(&self) -> Result<(), CgroupError> {
-        self.cgroup.remove(REMOVE_WAIT)
+        self.cgroup.remove(REMOVE_TIMEOUT)
     }
 
     pub(super) fn signal(&self, signal: i32) -> io::Result<()> {
@@ -529,10 +546,10 @@ impl Owned {
     pub(super) fn fence(&mut self, kill: bool) {
         self.fenced = true;
         let ended = match kill {
-            true => self.cgroup.kill().map_err(|error| super::chain(&error)),
+            true => self.cgroup.kill().map_err(|error| super::error_chain(&error)),
             false => self.signal(self.stop_signal).map_err(|error| error.to_string()),
         };
-        told("terminate a fenced container", ended);
+        ok_or_log("terminate a fenced container", ended);
     }
 
     pub(super) fn state(&self) -> ContainerState {
@@ -548,7 +565,7 @@ impl Owned {
 }
 
 /// Logs an error and returns `None`, so that an unavailable value is omitted instead of guessed.
-fn told<T, E: std::fmt::Display>(action: &str, result: Result<T, E>) -> Option<T> {
+fn ok_or_log<T, E: std::fmt::Display>(action: &str, result: Result<T, E>) -> Option<T> {
     match result {
         Ok(value) => Some(value),
         Err(error) => {
@@ -559,10 +576,10 @@ fn told<T, E: std::fmt::Display>(action: &str, result: Result<T, E>) -> Option<T
 }
 
 /// Kills and reaps a newly started process after a setup failure.
-pub(super) fn end(running: &Running) {
+pub(super) fn kill_and_reap(running: &RunningProcess) {
     let ended = sys::process::pidfd_send_signal(running.pidfd.as_fd(), libc::SIGKILL)
         .and_then(|()| sys::process::wait(running.pidfd.as_fd()));
-    told("kill a process", ended);
+    ok_or_log("kill a process", ended);
 }
 
 /// Maps a container's UID and GID to host IDs.

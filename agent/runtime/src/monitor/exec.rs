@@ -6,19 +6,19 @@ use std::io;
 use std::time::Instant;
 
 use nix::libc;
-use sys::process::Ended;
+use sys::process::Termination;
 
 use super::connection::Connection;
-use super::container::DRAIN;
+use super::container::DRAIN_TIMEOUT;
 use super::frame::FrameError;
-use super::hook::HookOf;
+use super::hook::RunningHook;
 use super::log::Output;
 use super::protocol::{self, stream};
-use super::watch::{Input, Read, Source, Watch};
-use crate::container::{Running, Size};
+use super::watch::{InputBuffer, OutputSource, Poller, ReadOutcome};
+use crate::container::{RunningProcess, Size};
 
 /// Maximum descendants killed when an exec times out. This exceeds the needs of any probe; the rest die with the container.
-const TREE_MAX: usize = 4096;
+const DESCENDANTS_MAX: usize = 4096;
 
 /// One exec'd process.
 #[derive(Debug)]
@@ -26,21 +26,21 @@ pub(super) struct Exec {
     pub(super) key: u64,
     /// The client's connection; `None` for a hook or after the client has disconnected.
     pub(super) client: Option<u64>,
-    pub(super) hook: Option<HookOf>,
-    pub(super) running: Running,
+    pub(super) hook: Option<RunningHook>,
+    pub(super) running: RunningProcess,
     pub(super) terminal: bool,
-    pub(super) stdout: Option<Source>,
-    pub(super) stderr: Option<Source>,
-    pub(super) input: Option<Input>,
+    pub(super) stdout: Option<OutputSource>,
+    pub(super) stderr: Option<OutputSource>,
+    pub(super) input: Option<InputBuffer>,
     /// The time at which the process is killed.
     pub(super) deadline: Option<Instant>,
     pub(super) timed_out: bool,
     /// Set after the process is reaped: its exit status, and the deadline for draining its pipes.
-    pub(super) ended: Option<(Ended, Instant)>,
+    pub(super) ended: Option<(Termination, Instant)>,
 }
 
 impl Exec {
-    fn source(&mut self, output: Output) -> &mut Option<Source> {
+    fn source(&mut self, output: Output) -> &mut Option<OutputSource> {
         match output {
             Output::Stdout => &mut self.stdout,
             Output::Stderr => &mut self.stderr,
@@ -54,48 +54,48 @@ impl Exec {
         output: Output,
         buffer: &mut [u8],
         client: &mut Connection,
-        watch: &mut Watch,
+        watch: &mut Poller,
     ) -> Result<bool, FrameError> {
-        if !client.has_room() {
-            self.arm(false, watch);
+        if !client.has_capacity() {
+            self.set_reading(false, watch);
             return Ok(false);
         }
         let Some(source) = self.source(output) else {
             return Ok(false);
         };
         match source.read(buffer) {
-            Read::Nothing => Ok(false),
-            Read::End => {
+            ReadOutcome::WouldBlock => Ok(false),
+            ReadOutcome::Eof => {
                 if let Some(source) = self.source(output).take() {
                     source.close(watch);
                 }
                 Ok(false)
             }
-            Read::Bytes(count) => {
+            ReadOutcome::Bytes(count) => {
                 let kind = if output == Output::Stdout {
                     stream::STDOUT
                 } else {
                     stream::STDERR
                 };
-                client.chunk(kind, &buffer[..count]).map(|()| true)
+                client.queue_chunk(kind, &buffer[..count]).map(|()| true)
             }
         }
     }
 
     /// Reads once from a hook's stream. Returns whether data was read.
-    pub(super) fn keep(&mut self, output: Output, buffer: &mut [u8], watch: &mut Watch) -> bool {
+    pub(super) fn read_hook_output(&mut self, output: Output, buffer: &mut [u8], watch: &mut Poller) -> bool {
         let Some(source) = self.source(output) else {
             return false;
         };
         match source.read(buffer) {
-            Read::Nothing => false,
-            Read::End => {
+            ReadOutcome::WouldBlock => false,
+            ReadOutcome::Eof => {
                 if let Some(source) = self.source(output).take() {
                     source.close(watch);
                 }
                 false
             }
-            Read::Bytes(count) => {
+            ReadOutcome::Bytes(count) => {
                 if let Some(hook) = &mut self.hook {
                     hook.output.push(&buffer[..count]);
                 }
@@ -104,25 +104,25 @@ impl Exec {
         }
     }
 
-    /// Resumes or pauses reading the output. While a slow client keeps it paused, `result` extends the drain deadline.
-    pub(super) fn arm(&mut self, on: bool, watch: &mut Watch) {
+    /// Resumes or pauses reading the output. While a slow client keeps it paused, `poll_exit` extends the drain deadline.
+    pub(super) fn set_reading(&mut self, on: bool, watch: &mut Poller) {
         for source in [&mut self.stdout, &mut self.stderr].into_iter().flatten() {
-            if let Err(error) = source.arm(on, watch) {
+            if let Err(error) = source.set_reading(on, watch) {
                 eprintln!("failed to wait for an exec's output: {error}");
             }
         }
     }
 
     /// Queues input for the process.
-    pub(super) fn feed(&mut self, bytes: &[u8], watch: &mut Watch) {
+    pub(super) fn queue_input(&mut self, bytes: &[u8], watch: &mut Poller) {
         if let Some(input) = &mut self.input {
             input.push(bytes);
-            self.feed_on(watch);
+            self.flush_input(watch);
         }
     }
 
     /// Writes pending input.
-    pub(super) fn feed_on(&mut self, watch: &mut Watch) {
+    pub(super) fn flush_input(&mut self, watch: &mut Poller) {
         if let Some(input) = &mut self.input
             && !input.write(watch)
             && let Some(input) = self.input.take()
@@ -140,7 +140,7 @@ impl Exec {
     }
 
     /// Hangs up after the client has disconnected. Closing a terminal's master does that; without a terminal, only SIGHUP does.
-    pub(super) fn hang_up(&mut self, watch: &mut Watch) {
+    pub(super) fn hang_up(&mut self, watch: &mut Poller) {
         self.client = None;
         self.close(watch);
         if self.ended.is_none() {
@@ -149,7 +149,7 @@ impl Exec {
     }
 
     /// Closes the monitor's ends of the streams.
-    pub(super) fn close(&mut self, watch: &mut Watch) {
+    pub(super) fn close(&mut self, watch: &mut Poller) {
         for source in [self.stdout.take(), self.stderr.take()].into_iter().flatten() {
             source.close(watch);
         }
@@ -176,42 +176,43 @@ impl Exec {
     }
 
     /// Records that the process was reaped.
-    pub(super) fn ended(&mut self, ended: Ended, now: Instant) {
-        self.ended = Some((ended, now + DRAIN));
+    pub(super) fn record_reaped(&mut self, ended: Termination, now: Instant) {
+        self.ended = Some((ended, now + DRAIN_TIMEOUT));
         self.deadline = None;
     }
 
     /// Returns the exit status once all output is read. `slow` means that the client's output buffer is full.
-    pub(super) fn result(&mut self, slow: bool, now: Instant) -> Option<protocol::Ended> {
+    pub(super) fn poll_exit(&mut self, slow: bool, now: Instant) -> Option<protocol::ExecExit> {
         let (ended, until) = self.ended.as_mut()?;
         // Killing a container also kills its hooks. Wait briefly, because the container's exit is observed slightly later.
-        let is_taken_along = self.hook.is_some() && matches!(ended, Ended::Signaled(libc::SIGKILL));
-        if is_taken_along && !self.timed_out && now < *until {
+        let killed_with_container =
+            self.hook.is_some() && matches!(ended, Termination::Signaled(libc::SIGKILL));
+        if killed_with_container && !self.timed_out && now < *until {
             return None;
         }
         if self.stdout.is_some() || self.stderr.is_some() {
             if slow {
-                *until = now + DRAIN;
+                *until = now + DRAIN_TIMEOUT;
             }
             if now < *until {
                 return None;
             }
         }
         let error = self.timed_out.then(|| "timeout".to_owned());
-        Some(protocol::Ended {
+        Some(protocol::ExecExit {
             code: ended.code(),
             error,
         })
     }
 
     /// Returns the next deadline.
-    pub(super) fn due(&self) -> Option<Instant> {
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
         self.deadline.or(self.ended.map(|(_, until)| until))
     }
 }
 
 /// Signals the process and its process group (each exec starts a session).
-fn signal_group(running: &Running, signal: i32) {
+fn signal_group(running: &RunningProcess, signal: i32) {
     // The process is not reaped yet, so neither ID can have been reused.
     for target in [-running.pid, running.pid] {
         if let Err(error) = sys::process::kill(target, signal)
@@ -226,7 +227,7 @@ fn signal_group(running: &Running, signal: i32) {
 fn descendants(pid: i32) -> Vec<i32> {
     let mut found = vec![pid];
     let mut next = 0;
-    while next < found.len() && found.len() < TREE_MAX {
+    while next < found.len() && found.len() < DESCENDANTS_MAX {
         let parent = found[next];
         next += 1;
         let Ok(threads) = fs::read_dir(format!("/proc/{parent}/task")) else {

@@ -8,21 +8,21 @@ use std::os::fd::{AsFd, BorrowedFd};
 
 use sys::time::{KillTimer, TimerFd, boottime_ms};
 
-use super::container::Owned;
+use super::container::ManagedContainer;
 use super::protocol::Reply;
-use super::request::failed;
+use super::request::failure_reply;
 use super::server::Server;
 use crate::spec::FenceSpec;
 
 /// Interval between repeated SIGKILLs.
-const KILL_AGAIN_MS: u64 = 200;
+const KILL_RETRY_MS: u64 = 200;
 /// Delay after the SIGKILL deadline until the kernel kills the monitor, and with it the containers. This covers a monitor that is
 /// stopped, hung, or busy with another start or removal.
 const LAST_RESORT_MS: u64 = 1_000;
 
 /// The action that is due.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Due {
+enum FenceAction {
     Nothing,
     /// Send the stop signal to the containers.
     End,
@@ -32,16 +32,16 @@ enum Due {
 
 /// The state machine for the fence deadline. It performs no I/O.
 #[derive(Clone, Copy, Debug, Default)]
-struct Limit {
+struct FenceDeadline {
     grace_ms: u64,
     /// Containers may run until this time; 0 before the first renewal.
     until: u64,
     /// Set once the containers have received the stop signal.
-    ending: Option<Ending>,
+    termination: Option<Termination>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Ending {
+struct Termination {
     /// The time at which remaining containers are killed. A renewal cannot cancel a termination, because another pod may be
     /// waiting for it.
     kill_at: u64,
@@ -49,57 +49,57 @@ struct Ending {
     next: u64,
 }
 
-impl Limit {
+impl FenceDeadline {
     /// Extends the deadline; never shortens it.
     fn renew(&mut self, until: u64) {
         self.until = self.until.max(until);
     }
 
     fn may_start(&self, now: u64) -> bool {
-        self.ending.is_none() && now < self.until
+        self.termination.is_none() && now < self.until
     }
 
     /// Returns the action that is due. The caller must execute every returned action.
-    fn due(&mut self, runs: bool, now: u64) -> Due {
+    fn next_action(&mut self, runs: bool, now: u64) -> FenceAction {
         if !runs {
-            self.ending = None;
-            return Due::Nothing;
+            self.termination = None;
+            return FenceAction::Nothing;
         }
-        let begins = self.ending.is_none() && now >= self.until;
+        let begins = self.termination.is_none() && now >= self.until;
         if begins {
             let kill_at = self.kill_at();
-            self.ending = Some(Ending {
+            self.termination = Some(Termination {
                 kill_at,
                 next: kill_at,
             });
         }
-        match &mut self.ending {
+        match &mut self.termination {
             Some(ending) if now >= ending.next => {
-                ending.next = now + KILL_AGAIN_MS;
-                Due::Kill
+                ending.next = now + KILL_RETRY_MS;
+                FenceAction::Kill
             }
-            Some(_) if begins => Due::End,
-            _ => Due::Nothing,
+            Some(_) if begins => FenceAction::End,
+            _ => FenceAction::Nothing,
         }
     }
 
     fn kill_at(&self) -> u64 {
-        match self.ending {
+        match self.termination {
             Some(ending) => ending.kill_at,
             None => self.until.saturating_add(self.grace_ms),
         }
     }
 
     /// Returns the time of the next action, assuming that a container is running.
-    fn next(&self) -> u64 {
-        self.ending.map_or(self.until, |ending| ending.next)
+    fn next_action_at(&self) -> u64 {
+        self.termination.map_or(self.until, |ending| ending.next)
     }
 }
 
 /// A pod's fence, with its timers.
 #[derive(Debug)]
 pub(super) struct Fence {
-    limit: Limit,
+    deadline: FenceDeadline,
     timer: TimerFd,
     last_resort: KillTimer,
 }
@@ -107,9 +107,9 @@ pub(super) struct Fence {
 impl Fence {
     pub(super) fn new(spec: FenceSpec) -> io::Result<Self> {
         Ok(Fence {
-            limit: Limit {
+            deadline: FenceDeadline {
                 grace_ms: spec.grace_ms,
-                ..Limit::default()
+                ..FenceDeadline::default()
             },
             timer: TimerFd::new()?,
             last_resort: KillTimer::new()?,
@@ -124,8 +124,8 @@ impl Fence {
     fn arm(&self, runs: bool) -> io::Result<()> {
         let at = |at: u64| runs.then_some(at);
         self.last_resort
-            .set(at(self.limit.kill_at().saturating_add(LAST_RESORT_MS)))?;
-        self.timer.set(at(self.limit.next()))
+            .set(at(self.deadline.kill_at().saturating_add(LAST_RESORT_MS)))?;
+        self.timer.set(at(self.deadline.next_action_at()))
     }
 }
 
@@ -133,40 +133,40 @@ impl Server {
     /// Allows the pod's containers to run until `until_ms`.
     pub(super) fn renew(&mut self, until_ms: u64) -> Reply {
         let Some(fence) = &mut self.fence else {
-            return failed("NotFenced", "the pod was started without a fence");
+            return failure_reply("NotFenced", "the pod was started without a fence");
         };
-        fence.limit.renew(until_ms);
+        fence.deadline.renew(until_ms);
         self.tick_fence();
         Reply::Done
     }
 
     /// Returns a failure if the fence forbids a start now. Otherwise arms the timers, so that the kernel enforces the deadline
     /// even during the start.
-    pub(super) fn refuse_start(&self) -> Option<Reply> {
+    pub(super) fn check_fence_before_start(&self) -> Option<Reply> {
         let fence = self.fence.as_ref()?;
-        if !fence.limit.may_start(boottime_ms()) {
+        if !fence.deadline.may_start(boottime_ms()) {
             let message = "the pod must not run twice, and no controller has confirmed its node recently";
-            return Some(failed(FENCED, message));
+            return Some(failure_reply(FENCED, message));
         }
         let armed = fence.arm(true).err();
-        armed.map(|error| failed("CreateContainerError", format!("failed to set a timer: {error}")))
+        armed.map(|error| failure_reply("CreateContainerError", format!("failed to set a timer: {error}")))
     }
 
     /// Terminates the containers if the fence has expired.
     pub(super) fn tick_fence(&mut self) {
-        let runs = self.containers.iter().any(Owned::is_running);
+        let runs = self.containers.iter().any(ManagedContainer::is_running);
         let Some(fence) = &mut self.fence else { return };
-        let due = fence.limit.due(runs, boottime_ms());
+        let due = fence.deadline.next_action(runs, boottime_ms());
         let armed = fence.arm(runs);
-        if due != Due::Nothing {
+        if due != FenceAction::Nothing {
             eprintln!("no controller has confirmed the node in time: {due:?}");
             for container in self.containers.iter_mut().filter(|one| one.is_running()) {
-                container.fence(due == Due::Kill);
+                container.fence(due == FenceAction::Kill);
             }
         }
         if let Err(error) = armed {
             eprintln!("terminating the pod, because the fence timer cannot be set: {error}");
-            self.begin_end();
+            self.begin_shutdown();
         }
     }
 }
@@ -180,64 +180,73 @@ mod tests {
 
     use super::*;
 
-    fn limit(grace_ms: u64, until: u64) -> Limit {
-        Limit {
+    fn limit(grace_ms: u64, until: u64) -> FenceDeadline {
+        FenceDeadline {
             grace_ms,
             until,
-            ending: None,
+            termination: None,
         }
     }
 
     #[test]
-    fn nothing_starts_before_somebody_allows_it_and_nothing_is_due_while_nothing_runs() {
+    fn start_is_forbidden_before_the_first_renewal() {
         let mut limit = limit(100, 0);
         assert!(!limit.may_start(5));
-        assert_eq!(limit.due(false, 5), Due::Nothing);
+        assert_eq!(limit.next_action(false, 5), FenceAction::Nothing);
         limit.renew(10);
         assert!(limit.may_start(9) && !limit.may_start(10));
     }
 
     #[test]
-    fn what_runs_is_asked_to_end_and_killed_after_its_grace() {
+    fn expiry_signals_then_kills_after_the_grace_period() {
         let mut limit = limit(100, 50);
-        assert_eq!((limit.due(true, 49), limit.next()), (Due::Nothing, 50));
-        assert_eq!((limit.due(true, 50), limit.next()), (Due::End, 150));
-        assert_eq!(limit.due(true, 149), Due::Nothing);
-        assert_eq!(limit.due(true, 150), Due::Kill);
-        assert_eq!(limit.due(true, 151), Due::Nothing);
-        assert_eq!(limit.due(true, 150 + KILL_AGAIN_MS), Due::Kill);
+        assert_eq!(
+            (limit.next_action(true, 49), limit.next_action_at()),
+            (FenceAction::Nothing, 50)
+        );
+        assert_eq!(
+            (limit.next_action(true, 50), limit.next_action_at()),
+            (FenceAction::End, 150)
+        );
+        assert_eq!(limit.next_action(true, 149), FenceAction::Nothing);
+        assert_eq!(limit.next_action(true, 150), FenceAction::Kill);
+        assert_eq!(limit.next_action(true, 151), FenceAction::Nothing);
+        assert_eq!(limit.next_action(true, 150 + KILL_RETRY_MS), FenceAction::Kill);
     }
 
     #[test]
-    fn a_machine_that_slept_too_long_kills_at_once() {
+    fn suspend_past_the_grace_period_kills_immediately() {
         let mut limit = limit(100, 50);
-        assert_eq!(limit.due(true, 5000), Due::Kill);
+        assert_eq!(limit.next_action(true, 5000), FenceAction::Kill);
     }
 
     #[test]
-    fn a_late_word_revives_nothing_and_allows_the_next_start() {
+    fn late_renewal_allows_restart_but_does_not_cancel_termination() {
         let mut limit = limit(100, 50);
-        assert_eq!(limit.due(true, 60), Due::End);
+        assert_eq!(limit.next_action(true, 60), FenceAction::End);
         limit.renew(10_000);
         assert!(!limit.may_start(70));
-        assert_eq!((limit.due(true, 150), limit.kill_at()), (Due::Kill, 150));
-        assert_eq!(limit.due(false, 160), Due::Nothing);
+        assert_eq!(
+            (limit.next_action(true, 150), limit.kill_at()),
+            (FenceAction::Kill, 150)
+        );
+        assert_eq!(limit.next_action(false, 160), FenceAction::Nothing);
         assert!(limit.may_start(170));
     }
 
     #[test]
-    fn an_earlier_time_takes_nothing_back() {
+    fn renewal_never_shortens_the_deadline() {
         let mut limit = limit(0, 50);
         limit.renew(20);
-        assert_eq!(limit.due(true, 30), Due::Nothing);
-        assert_eq!(limit.due(true, 50), Due::Kill, "without grace");
+        assert_eq!(limit.next_action(true, 30), FenceAction::Nothing);
+        assert_eq!(limit.next_action(true, 50), FenceAction::Kill, "without grace");
     }
 
     proptest! {
-        /// However late and rarely `due` is called, a container starts only before the deadline. The monitor or the kernel kills
+        /// However late and rarely `next_action` is called, a container starts only before the deadline. The monitor or the kernel kills
         /// any container that outlives the deadline plus the grace period.
         #[test]
-        fn nothing_runs_beyond_the_grace_unkilled(
+        fn no_container_outlives_the_grace_period(
             grace in 0_u64..200,
             steps in prop::collection::vec((1_u64..150, prop::option::of(0_u64..300), any::<bool>()), 1..60),
         ) {
@@ -256,22 +265,22 @@ mod tests {
                 if runs && ended_by.is_none() {
                     allowed = limit.until;
                 }
-                match limit.due(runs, now) {
-                    Due::Nothing => {}
-                    Due::End => {
+                match limit.next_action(runs, now) {
+                    FenceAction::Nothing => {}
+                    FenceAction::End => {
                         prop_assert!(now >= allowed);
                         ended_by = Some(allowed + grace);
                     }
-                    Due::Kill => {
+                    FenceAction::Kill => {
                         prop_assert!(now >= allowed + grace);
                         runs = false;
-                        prop_assert_eq!(limit.due(runs, now), Due::Nothing);
+                        prop_assert_eq!(limit.next_action(runs, now), FenceAction::Nothing);
                     }
                 }
                 if runs {
                     prop_assert!(now < allowed + grace, "it should have been killed");
                     prop_assert_eq!(limit.kill_at(), allowed + grace);
-                    prop_assert!(limit.next() > now);
+                    prop_assert!(limit.next_action_at() > now);
                 }
             }
         }

@@ -4,7 +4,7 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::protocol::{Ended, FRAME_BYTES_MAX, stream};
+use super::protocol::{ExecExit, FRAME_BYTES_MAX, stream};
 
 /// Size of the length prefix of each frame.
 pub const HEADER_BYTES: usize = 4;
@@ -36,7 +36,7 @@ pub enum FrameError {
     },
     /// A stream frame without a kind, of an unknown kind, or with a payload of the wrong length.
     #[error("a stream frame of kind {kind:?} with {bytes} bytes is malformed")]
-    Stream {
+    StreamFrame {
         /// The kind byte, if present.
         kind: Option<u8>,
         /// The length after the kind byte.
@@ -46,7 +46,7 @@ pub enum FrameError {
 
 /// Appends one frame.
 pub fn encode(payload: &[u8], into: &mut Vec<u8>) -> Result<(), FrameError> {
-    let length = checked(payload.len())?;
+    let length = checked_length(payload.len())?;
     into.extend_from_slice(&length.to_le_bytes());
     into.extend_from_slice(payload);
     Ok(())
@@ -63,7 +63,7 @@ pub fn decode_json<T: DeserializeOwned>(payload: &[u8]) -> Result<T, FrameError>
     serde_json::from_slice(payload).map_err(|source| FrameError::Json { source })
 }
 
-fn checked(bytes: usize) -> Result<u32, FrameError> {
+fn checked_length(bytes: usize) -> Result<u32, FrameError> {
     if bytes > FRAME_BYTES_MAX {
         return Err(FrameError::TooLong { bytes });
     }
@@ -73,13 +73,13 @@ fn checked(bytes: usize) -> Result<u32, FrameError> {
 /// Returns the payload length from a header.
 pub fn decode_header(header: [u8; HEADER_BYTES]) -> Result<usize, FrameError> {
     let bytes = u32::from_le_bytes(header) as usize;
-    checked(bytes)?;
+    checked_length(bytes)?;
     Ok(bytes)
 }
 
 /// One frame of an exec or attach stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Stream {
+pub enum StreamFrame {
     /// Standard input. An empty payload closes it.
     Stdin(Vec<u8>),
     /// Standard output.
@@ -94,25 +94,25 @@ pub enum Stream {
         rows: u16,
     },
     /// The last frame.
-    Exit(Ended),
+    Exit(ExecExit),
 }
 
-impl Stream {
+impl StreamFrame {
     /// Reads a stream frame's payload.
-    pub fn decode(payload: &[u8]) -> Result<Stream, FrameError> {
+    pub fn decode(payload: &[u8]) -> Result<StreamFrame, FrameError> {
         let Some((kind, body)) = payload.split_first() else {
-            return Err(FrameError::Stream { kind: None, bytes: 0 });
+            return Err(FrameError::StreamFrame { kind: None, bytes: 0 });
         };
         match (*kind, body) {
-            (stream::STDIN, body) => Ok(Stream::Stdin(body.to_vec())),
-            (stream::STDOUT, body) => Ok(Stream::Stdout(body.to_vec())),
-            (stream::STDERR, body) => Ok(Stream::Stderr(body.to_vec())),
-            (stream::RESIZE, &[a, b, c, d]) => Ok(Stream::Resize {
+            (stream::STDIN, body) => Ok(StreamFrame::Stdin(body.to_vec())),
+            (stream::STDOUT, body) => Ok(StreamFrame::Stdout(body.to_vec())),
+            (stream::STDERR, body) => Ok(StreamFrame::Stderr(body.to_vec())),
+            (stream::RESIZE, &[a, b, c, d]) => Ok(StreamFrame::Resize {
                 columns: u16::from_le_bytes([a, b]),
                 rows: u16::from_le_bytes([c, d]),
             }),
-            (stream::EXIT, body) => decode_json(body).map(Stream::Exit),
-            (kind, body) => Err(FrameError::Stream {
+            (stream::EXIT, body) => decode_json(body).map(StreamFrame::Exit),
+            (kind, body) => Err(FrameError::StreamFrame {
                 kind: Some(kind),
                 bytes: body.len(),
             }),
@@ -122,15 +122,15 @@ impl Stream {
     /// Appends the encoded frame to `into`.
     pub fn encode(&self, into: &mut Vec<u8>) -> Result<(), FrameError> {
         match self {
-            Stream::Stdin(bytes) => encode_chunk(stream::STDIN, bytes, into),
-            Stream::Stdout(bytes) => encode_chunk(stream::STDOUT, bytes, into),
-            Stream::Stderr(bytes) => encode_chunk(stream::STDERR, bytes, into),
-            Stream::Resize { columns, rows } => {
+            StreamFrame::Stdin(bytes) => encode_chunk(stream::STDIN, bytes, into),
+            StreamFrame::Stdout(bytes) => encode_chunk(stream::STDOUT, bytes, into),
+            StreamFrame::Stderr(bytes) => encode_chunk(stream::STDERR, bytes, into),
+            StreamFrame::Resize { columns, rows } => {
                 let [a, b] = columns.to_le_bytes();
                 let [c, d] = rows.to_le_bytes();
                 encode_chunk(stream::RESIZE, &[a, b, c, d], into)
             }
-            Stream::Exit(ended) => {
+            StreamFrame::Exit(ended) => {
                 let body = serde_json::to_vec(ended).map_err(|source| FrameError::Json { source })?;
                 encode_chunk(stream::EXIT, &body, into)
             }
@@ -140,7 +140,7 @@ impl Stream {
 
 /// Appends a stream frame without an intermediate copy of its payload.
 pub fn encode_chunk(kind: u8, bytes: &[u8], into: &mut Vec<u8>) -> Result<(), FrameError> {
-    let length = checked(bytes.len() + 1)?;
+    let length = checked_length(bytes.len() + 1)?;
     into.extend_from_slice(&length.to_le_bytes());
     into.push(kind);
     into.extend_from_slice(bytes);
@@ -179,7 +179,7 @@ impl Decoder {
     }
 
     /// Returns the number of buffered bytes.
-    pub fn held(&self) -> usize {
+    pub fn buffered_len(&self) -> usize {
         self.buffer.len()
     }
 }
@@ -191,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_header_beyond_the_limit_is_refused_before_its_payload_arrives() {
+    fn oversized_frame_is_rejected_from_its_header() {
         let mut decoder = Decoder::default();
         decoder.push(&(FRAME_BYTES_MAX as u32 + 1).to_le_bytes());
         assert!(matches!(decoder.next(), Err(FrameError::TooLong { .. })));
@@ -200,13 +200,13 @@ mod tests {
     #[test]
     fn stream_frames_with_a_wrong_kind_or_length_are_refused() {
         for payload in [&[][..], &[9], &[stream::RESIZE, 1, 2, 3], &[stream::EXIT, b'{']] {
-            assert!(Stream::decode(payload).is_err(), "{payload:?}");
+            assert!(StreamFrame::decode(payload).is_err(), "{payload:?}");
         }
     }
 
     proptest! {
         #[test]
-        fn frames_survive_any_cut(
+        fn frames_decode_regardless_of_chunking(
             frames in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..50), 0..10),
             cut in 1usize..7,
         ) {
@@ -223,21 +223,21 @@ mod tests {
                 }
             }
             prop_assert_eq!(seen, frames);
-            prop_assert_eq!(decoder.held(), 0);
+            prop_assert_eq!(decoder.buffered_len(), 0);
         }
 
         #[test]
-        fn streams_come_back_as_they_went(columns: u16, rows: u16, bytes: Vec<u8>, code: i32) {
+        fn stream_frames_round_trip(columns: u16, rows: u16, bytes: Vec<u8>, code: i32) {
             for frame in [
-                Stream::Stdin(bytes.clone()),
-                Stream::Stdout(bytes.clone()),
-                Stream::Stderr(bytes.clone()),
-                Stream::Resize { columns, rows },
-                Stream::Exit(Ended { code, error: None }),
+                StreamFrame::Stdin(bytes.clone()),
+                StreamFrame::Stdout(bytes.clone()),
+                StreamFrame::Stderr(bytes.clone()),
+                StreamFrame::Resize { columns, rows },
+                StreamFrame::Exit(ExecExit { code, error: None }),
             ] {
                 let mut wire = Vec::new();
                 frame.encode(&mut wire).unwrap();
-                prop_assert_eq!(Stream::decode(&wire[HEADER_BYTES..]).unwrap(), frame);
+                prop_assert_eq!(StreamFrame::decode(&wire[HEADER_BYTES..]).unwrap(), frame);
             }
         }
     }

@@ -8,20 +8,20 @@ use std::time::Duration;
 use super::connection::Connection;
 use super::frame;
 use super::protocol::{Reply, Request};
-use super::request::failed;
+use super::request::failure_reply;
 use super::server::Server;
 
 /// Failure reason for a held start that was abandoned through no fault of the container. The client may retry with
 /// `Request::Start`.
 pub const NOT_RELEASED: &str = "NotReleased";
 /// Maximum duration of a hold. Signals and other clients wait that long too.
-const HELD_MAX: Duration = Duration::from_secs(5);
+const HOLD_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Server {
-    pub(super) fn refuse_hold(&self) -> Option<Reply> {
+    pub(super) fn check_hold_allowed(&self) -> Option<Reply> {
         let is_needed = !self.containers.is_empty() || self.fence.is_some();
         is_needed.then(|| {
-            failed(
+            failure_reply(
                 NOT_RELEASED,
                 "only the first container of a pod without a fence can be held",
             )
@@ -30,12 +30,12 @@ impl Server {
 }
 
 /// Waits for `Request::Release`. Any other event aborts the start.
-pub(super) fn released(asker: Option<&mut Connection>) -> Result<(), String> {
-    let word = asker
+pub(super) fn wait_for_release(client: Option<&mut Connection>) -> Result<(), String> {
+    let payload = client
         .ok_or("the client that held the container has disconnected")?
-        .frame_within(HELD_MAX);
-    let word = word.map_err(|error| format!("the container was not released: {error}"))?;
-    match frame::decode_json(&word) {
+        .wait_for_frame(HOLD_TIMEOUT);
+    let payload = payload.map_err(|error| format!("the container was not released: {error}"))?;
+    match frame::decode_json(&payload) {
         Ok(Request::Release) => Ok(()),
         _ => Err("the container was not released: the client sent a different request".to_owned()),
     }

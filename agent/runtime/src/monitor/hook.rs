@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use super::protocol::{Ended, Hook, Reply};
-use super::request::{Streams, failed};
+use super::protocol::{ExecExit, Hook, Reply};
+use super::request::{StreamOptions, failure_reply};
 use super::server::Server;
 use super::tail::{self, Tail};
 
@@ -13,7 +13,7 @@ const HOOKS_MAX: usize = 2;
 
 /// Identifies the hook that an exec process runs.
 #[derive(Debug)]
-pub(super) struct HookOf {
+pub(super) struct RunningHook {
     /// Key of the container.
     pub(super) container: u64,
     pub(super) name: String,
@@ -22,7 +22,7 @@ pub(super) struct HookOf {
 
 impl Server {
     /// Runs a hook, unless one with this name was already requested.
-    pub(super) fn hook(
+    pub(super) fn run_hook(
         &mut self,
         id: &str,
         name: String,
@@ -37,18 +37,18 @@ impl Server {
             return Reply::State(self.state());
         }
         if container.hooks.len() >= HOOKS_MAX {
-            return failed(
+            return failure_reply(
                 "TooManyHooks",
                 format!("container {id} has reached the limit of {HOOKS_MAX} hooks"),
             );
         }
         let container = container.key;
-        let key = match self.exec(None, id, args, Streams::default(), timeout) {
+        let key = match self.exec(None, id, args, StreamOptions::default(), timeout) {
             Ok(key) => key,
             Err(reply) => return reply,
         };
         if let Some(exec) = self.execs.iter_mut().find(|exec| exec.key == key) {
-            exec.hook = Some(HookOf {
+            exec.hook = Some(RunningHook {
                 container,
                 name: name.clone(),
                 output: Tail::new(tail::STDERR_BYTES_MAX),
@@ -61,18 +61,21 @@ impl Server {
                 last_line: String::new(),
             });
         }
-        self.changed();
+        self.bump_revision();
         Reply::State(self.state())
     }
 
     /// Records a hook's result in the pod's state.
-    pub(super) fn hook_ended(&mut self, of: &HookOf, ended: Ended) {
-        let container = self.containers.iter_mut().find(|one| one.key == of.container);
+    pub(super) fn record_hook_exit(&mut self, running_hook: &RunningHook, ended: ExecExit) {
+        let container = self
+            .containers
+            .iter_mut()
+            .find(|one| one.key == running_hook.container);
         let hooks = container.into_iter().flat_map(|container| &mut container.hooks);
-        for hook in hooks.filter(|hook| hook.name == of.name) {
+        for hook in hooks.filter(|hook| hook.name == running_hook.name) {
             hook.ended = Some(ended.clone());
-            hook.last_line = of.output.last_line().unwrap_or_default();
+            hook.last_line = running_hook.output.last_line().unwrap_or_default();
         }
-        self.changed();
+        self.bump_revision();
     }
 }

@@ -18,7 +18,7 @@ const FILE_BYTES_MIN: u64 = 2 * LINE_BYTES_MAX as u64;
 /// Mode of log files. The directory's group (the operator's) can read them.
 const FILE_MODE: u32 = 0o640;
 /// Extra space for the monitor's notices in an otherwise full file.
-const WORDS_BYTES_MAX: u64 = 1 << 10;
+const NOTICE_BYTES_MAX: u64 = 1 << 10;
 /// Buffer capacity that an idle stream may keep for its next partial line.
 const IDLE_BYTES_MAX: usize = 512;
 
@@ -59,14 +59,14 @@ pub struct LogWriter {
     /// The incomplete last line of each stream.
     stdout: Vec<u8>,
     stderr: Vec<u8>,
-    lost: Lost,
+    dropped: DroppedLines,
     /// The last rotation failed, and the failure was logged.
-    is_stuck: bool,
+    rotation_failed: bool,
 }
 
 /// Lines dropped since the last successful write.
 #[derive(Debug, Default)]
-struct Lost {
+struct DroppedLines {
     lines: u64,
     cause: Option<io::Error>,
 }
@@ -88,8 +88,8 @@ impl LogWriter {
             size,
             stdout: Vec::new(),
             stderr: Vec::new(),
-            lost: Lost::default(),
-            is_stuck: false,
+            dropped: DroppedLines::default(),
+            rotation_failed: false,
         })
     }
 
@@ -102,23 +102,23 @@ impl LogWriter {
             lines: 0,
         };
         while !rest.is_empty() {
-            let room = LINE_BYTES_MAX - pending.len();
-            let (piece, whole) = match rest.iter().take(room + 1).position(|byte| *byte == b'\n') {
+            let remaining = LINE_BYTES_MAX - pending.len();
+            let (piece, whole) = match rest.iter().take(remaining + 1).position(|byte| *byte == b'\n') {
                 Some(at) => {
                     let piece = &rest[..at];
                     rest = &rest[at + 1..];
                     (piece, true)
                 }
                 None => {
-                    let (piece, after) = rest.split_at(room.min(rest.len()));
+                    let (piece, after) = rest.split_at(remaining.min(rest.len()));
                     rest = after;
                     (piece, false)
                 }
             };
             pending.extend_from_slice(piece);
             if whole || pending.len() == LINE_BYTES_MAX {
-                self.make_room(&mut batch, pending.len(), now);
-                batch.line(output, whole, &pending, now);
+                self.rotate_if_full(&mut batch, pending.len(), now);
+                batch.push_line(output, whole, &pending, now);
                 pending.clear();
             }
         }
@@ -139,8 +139,8 @@ impl LogWriter {
             bytes: Vec::new(),
             lines: 0,
         };
-        self.make_room(&mut batch, pending.len(), now);
-        batch.line(output, false, &pending, now);
+        self.rotate_if_full(&mut batch, pending.len(), now);
+        batch.push_line(output, false, &pending, now);
         self.append(batch, now);
     }
 
@@ -152,7 +152,7 @@ impl LogWriter {
     }
 
     /// Writes the batch and rotates if another line of length `bytes` would exceed the limit.
-    fn make_room(&mut self, batch: &mut Batch, bytes: usize, now: Timestamp) {
+    fn rotate_if_full(&mut self, batch: &mut Batch, bytes: usize, now: Timestamp) {
         let line = (bytes + PREFIX_BYTES_MAX) as u64;
         if self.size + batch.bytes.len() as u64 + line <= self.spec.bytes_max {
             return;
@@ -172,16 +172,16 @@ impl LogWriter {
         }
         let lost = match self.rotate(now) {
             Ok(lost) => {
-                self.is_stuck = false;
+                self.rotation_failed = false;
                 lost
             }
             Err(error) => {
                 // Log only once, not per line, because the monitor's own log is stored in memory.
-                if !self.is_stuck {
+                if !self.rotation_failed {
                     eprintln!("failed to rotate {}: {error}", self.spec.path.display());
                 }
-                self.is_stuck = true;
-                // Truncate the file and continue. If that also fails, `put` rejects further lines.
+                self.rotation_failed = true;
+                // Truncate the file and continue. If that also fails, `write_all_or_nothing` rejects further lines.
                 self.file.set_len(0).is_ok().then(|| {
                     self.size = 0;
                     error
@@ -192,7 +192,7 @@ impl LogWriter {
             let text = format!(
                 "bulkhead: older log lines were dropped, because a new log file could not be created: {cause}"
             );
-            batch.line(Output::Stderr, true, text.as_bytes(), now);
+            batch.push_line(Output::Stderr, true, text.as_bytes(), now);
         }
     }
 
@@ -200,41 +200,41 @@ impl LogWriter {
         if batch.lines == 0 {
             return;
         }
-        if self.lost.lines > 0 {
+        if self.dropped.lines > 0 {
             let mut notice = Batch {
                 bytes: Vec::new(),
                 lines: 0,
             };
             let cause = self
-                .lost
+                .dropped
                 .cause
                 .as_ref()
                 .map(ToString::to_string)
                 .unwrap_or_default();
-            let text = format!("bulkhead: {} log lines were dropped: {cause}", self.lost.lines);
-            notice.line(Output::Stderr, true, text.as_bytes(), now);
-            match self.put(&notice.bytes) {
-                Ok(()) => self.lost = Lost::default(),
+            let text = format!("bulkhead: {} log lines were dropped: {cause}", self.dropped.lines);
+            notice.push_line(Output::Stderr, true, text.as_bytes(), now);
+            match self.write_all_or_nothing(&notice.bytes) {
+                Ok(()) => self.dropped = DroppedLines::default(),
                 Err(error) => {
-                    self.lost = Lost {
-                        lines: self.lost.lines + batch.lines,
+                    self.dropped = DroppedLines {
+                        lines: self.dropped.lines + batch.lines,
                         cause: Some(error),
                     };
                     return;
                 }
             }
         }
-        if let Err(error) = self.put(&batch.bytes) {
-            self.lost = Lost {
-                lines: self.lost.lines + batch.lines,
+        if let Err(error) = self.write_all_or_nothing(&batch.bytes) {
+            self.dropped = DroppedLines {
+                lines: self.dropped.lines + batch.lines,
                 cause: Some(error),
             };
         }
     }
 
     /// Appends all of `bytes` or nothing, because readers would mistake a truncated line for real output.
-    fn put(&mut self, bytes: &[u8]) -> io::Result<()> {
-        if self.size + bytes.len() as u64 > self.spec.bytes_max + WORDS_BYTES_MAX {
+    fn write_all_or_nothing(&mut self, bytes: &[u8]) -> io::Result<()> {
+        if self.size + bytes.len() as u64 > self.spec.bytes_max + NOTICE_BYTES_MAX {
             return Err(io::Error::other("the log is full and can't be rotated"));
         }
         match self.file.write_all(bytes) {
@@ -253,7 +253,7 @@ impl LogWriter {
     /// fails, reuses the oldest rotated file and returns the cause. On error, the log keeps its previous file.
     fn rotate(&mut self, now: Timestamp) -> io::Result<Option<io::Error>> {
         let keep = self.spec.files_max as usize - 1;
-        let old = rotated(&self.spec.path)?;
+        let old = rotated_files(&self.spec.path)?;
         // Remove first; otherwise the number of files would grow without bound when removal fails.
         for path in old.iter().take((old.len() + 1).saturating_sub(keep.max(1))) {
             remove(path)?;
@@ -269,7 +269,7 @@ impl LogWriter {
         let mut lost = None;
         self.file = match open(&self.spec.path) {
             Ok(file) => file,
-            Err(error) => match take_oldest(&self.spec.path) {
+            Err(error) => match reuse_oldest_file(&self.spec.path) {
                 Ok(file) => {
                     lost = Some(error);
                     file
@@ -289,8 +289,11 @@ impl LogWriter {
 }
 
 /// Truncates the oldest rotated file and renames it to `path`. This works even if the disk has no free inodes.
-fn take_oldest(path: &Path) -> io::Result<File> {
-    let oldest = rotated(path)?.into_iter().next().ok_or(io::ErrorKind::NotFound)?;
+fn reuse_oldest_file(path: &Path) -> io::Result<File> {
+    let oldest = rotated_files(path)?
+        .into_iter()
+        .next()
+        .ok_or(io::ErrorKind::NotFound)?;
     let file = OpenOptions::new().append(true).open(&oldest)?;
     file.set_len(0)?;
     fs::rename(&oldest, path)?;
@@ -314,7 +317,7 @@ fn open(path: &Path) -> io::Result<File> {
 }
 
 /// The rotated files of a log, oldest first.
-pub fn rotated(path: &Path) -> io::Result<Vec<PathBuf>> {
+pub fn rotated_files(path: &Path) -> io::Result<Vec<PathBuf>> {
     let (Some(directory), Some(name)) = (path.parent(), path.file_name()) else {
         return Ok(Vec::new());
     };
@@ -350,7 +353,7 @@ struct Batch {
 }
 
 impl Batch {
-    fn line(&mut self, output: Output, whole: bool, text: &[u8], now: Timestamp) {
+    fn push_line(&mut self, output: Output, whole: bool, text: &[u8], now: Timestamp) {
         let tag = if whole { 'F' } else { 'P' };
         self.bytes
             .extend_from_slice(format!("{now:.9} {} {tag} ", output.name()).as_bytes());
@@ -380,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_are_whole_and_the_unended_one_is_partial_at_the_end() {
+    fn unterminated_last_line_is_tagged_partial() {
         let directory = tempfile::tempdir().unwrap();
         let mut log = writer(directory.path(), 1 << 20, 2);
         log.write(Output::Stdout, b"one\ntw", now());
@@ -395,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_beyond_the_limit_is_cut_into_partial_ones() {
+    fn overlong_line_is_split_into_partial_lines() {
         let directory = tempfile::tempdir().unwrap();
         let mut log = writer(directory.path(), 1 << 20, 2);
         let mut line = vec![b'x'; LINE_BYTES_MAX * 2 + 5];
@@ -430,7 +433,7 @@ mod tests {
     }
 
     #[test]
-    fn rotation_keeps_sizes_and_counts_and_loses_no_line_that_it_keeps() {
+    fn rotation_respects_limits_and_leaves_no_gaps() {
         let directory = tempfile::tempdir().unwrap();
         let mut log = writer(directory.path(), FILE_BYTES_MIN, 3);
         let start = now();
@@ -445,7 +448,7 @@ mod tests {
             log.write(Output::Stdout, text.as_bytes(), at);
         }
         let path = directory.path().join("0.log");
-        let mut files = rotated(&path).unwrap();
+        let mut files = rotated_files(&path).unwrap();
         assert_eq!(files.len(), 2);
         files.push(path);
         let mut numbers = Vec::new();
@@ -467,7 +470,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_somebody_removed_is_begun_anew() {
+    fn deleted_log_file_is_recreated() {
         let directory = tempfile::tempdir().unwrap();
         let mut log = writer(directory.path(), FILE_BYTES_MIN, 3);
         let path = directory.path().join("0.log");
@@ -498,7 +501,7 @@ mod tests {
     }
 
     #[test]
-    fn without_inodes_a_log_stays_within_its_limits_and_loses_its_oldest_lines() {
+    fn inode_exhaustion_drops_the_oldest_lines() {
         use std::os::fd::AsRawFd;
         let disk = sys::mount::FsContext::open(c"tmpfs").unwrap();
         // The root directory uses one inode.
@@ -507,9 +510,9 @@ mod tests {
         let directory = PathBuf::from(format!("/proc/self/fd/{}", disk.as_raw_fd()));
         let mut log = writer(&directory, FILE_BYTES_MIN, 5);
         fill(&mut log, 100);
-        assert!(bytes_in(&directory) <= 2 * (FILE_BYTES_MIN + WORDS_BYTES_MAX));
+        assert!(bytes_in(&directory) <= 2 * (FILE_BYTES_MIN + NOTICE_BYTES_MAX));
         let path = directory.join("0.log");
-        let old = rotated(&path).unwrap();
+        let old = rotated_files(&path).unwrap();
         assert_eq!(old.len(), 1);
         let text = [&old[0], &path]
             .map(|path| fs::read_to_string(path).unwrap())
@@ -527,7 +530,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_cannot_be_renamed_begins_anew_in_its_file() {
+    fn log_is_truncated_when_rename_fails() {
         let directory = tempfile::tempdir().unwrap();
         // With a timestamp suffix, the name exceeds NAME_MAX.
         let spec = LogSpec {
@@ -537,7 +540,7 @@ mod tests {
         };
         let mut log = LogWriter::open(spec.clone()).unwrap();
         fill(&mut log, 100);
-        assert!(bytes_in(directory.path()) <= FILE_BYTES_MIN + WORDS_BYTES_MAX);
+        assert!(bytes_in(directory.path()) <= FILE_BYTES_MIN + NOTICE_BYTES_MAX);
         let text = fs::read_to_string(&spec.path).unwrap();
         assert!(
             text.lines()
@@ -550,12 +553,12 @@ mod tests {
         // A file that cannot be truncated either accepts no more lines.
         log.file = OpenOptions::new().write(true).open("/dev/null").unwrap();
         fill(&mut log, 100);
-        assert!(log.size <= FILE_BYTES_MIN + WORDS_BYTES_MAX);
-        assert!(log.lost.lines > 1_000);
+        assert!(log.size <= FILE_BYTES_MIN + NOTICE_BYTES_MAX);
+        assert!(log.dropped.lines > 1_000);
     }
 
     #[test]
-    fn a_full_disk_drops_lines_and_tells_how_many() {
+    fn full_disk_drops_lines_and_logs_the_count() {
         let directory = tempfile::tempdir().unwrap();
         let mut log = writer(directory.path(), 1 << 20, 2);
         let good = std::mem::replace(

@@ -7,31 +7,31 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use super::watch::{Member, Watch};
+use super::watch::{FdOwner, Poller};
 use crate::cgroup::{Cgroup, CgroupError};
 
 /// How long to poll for a kill after an OOM event. v1 sends the event before the kill, and may print to a slow console in
 /// between.
-const LOOK: Duration = Duration::from_secs(10);
+const POLL_DURATION: Duration = Duration::from_secs(10);
 /// The polling interval.
-const LOOK_PAUSE: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Emulates v2's memory.oom.group on v1: kills the whole container after the kernel kills one process. v1 sends no event for a
 /// host-wide OOM kill.
 #[derive(Debug)]
-pub(super) struct Together {
+pub(super) struct OomGroupEmulator {
     event: OwnedFd,
     token: u64,
     /// The time of the next poll, and the time to stop polling.
-    looking: Option<(Instant, Instant)>,
+    polling: Option<(Instant, Instant)>,
 }
 
-impl Together {
+impl OomGroupEmulator {
     /// Subscribes to OOM events. Returns `None` if the kernel has no memory accounting.
     pub(super) fn new(
         cgroup: &Cgroup,
-        member: Member,
-        watch: &mut Watch,
+        member: FdOwner,
+        watch: &mut Poller,
     ) -> Result<Option<Self>, CgroupError> {
         let Some(event) = cgroup.oom_events()? else {
             return Ok(None);
@@ -44,39 +44,39 @@ impl Together {
                 value: None,
                 source,
             })?;
-        Ok(Some(Together {
+        Ok(Some(OomGroupEmulator {
             event,
             token,
-            looking: None,
+            polling: None,
         }))
     }
 
     /// Handles an OOM event by starting to poll.
-    pub(super) fn told(&mut self, now: Instant) -> io::Result<()> {
+    pub(super) fn handle_event(&mut self, now: Instant) -> io::Result<()> {
         sys::fd::read(self.event.as_fd(), &mut [0; 8])?;
-        self.looking = Some((now, now + LOOK));
+        self.polling = Some((now, now + POLL_DURATION));
         Ok(())
     }
 
-    pub(super) fn due(&self) -> Option<Instant> {
-        self.looking.map(|(next, _)| next)
+    pub(super) fn next_poll_at(&self) -> Option<Instant> {
+        self.polling.map(|(next, _)| next)
     }
 
     /// Polls if a poll is due. Returns true once the container's processes have been killed.
-    pub(super) fn look(&mut self, cgroup: &Cgroup, now: Instant) -> Result<bool, CgroupError> {
-        let Some((next, until)) = self.looking.filter(|(next, _)| now >= *next) else {
+    pub(super) fn poll(&mut self, cgroup: &Cgroup, now: Instant) -> Result<bool, CgroupError> {
+        let Some((next, until)) = self.polling.filter(|(next, _)| now >= *next) else {
             return Ok(false);
         };
         if cgroup.oom_kills()? > 0 {
-            self.looking = None;
+            self.polling = None;
             cgroup.kill()?;
             return Ok(true);
         }
-        self.looking = Some((next.max(now) + LOOK_PAUSE, until)).filter(|_| now < until);
+        self.polling = Some((next.max(now) + POLL_INTERVAL, until)).filter(|_| now < until);
         Ok(false)
     }
 
-    pub(super) fn close(self, watch: &mut Watch) {
+    pub(super) fn close(self, watch: &mut Poller) {
         watch.remove(self.event.as_fd(), self.token);
     }
 }
@@ -87,7 +87,7 @@ const RECORD_BYTES_MAX: usize = 8 << 10;
 const RECORDS_MAX: usize = 20_000;
 
 /// Name of the process that the kernel last killed in `cgroup` (a path below the hierarchy's root) or below it.
-pub(super) fn victim(cgroup: &Path) -> io::Result<Option<String>> {
+pub(super) fn find_victim(cgroup: &Path) -> io::Result<Option<String>> {
     let mut log = OpenOptions::new()
         .read(true)
         .custom_flags(nix::libc::O_NONBLOCK)
@@ -99,7 +99,7 @@ pub(super) fn victim(cgroup: &Path) -> io::Result<Option<String>> {
             Ok(0) => break,
             Ok(count) => {
                 let text = String::from_utf8_lossy(&record[..count]);
-                if let Some(found) = victim_in(&text, cgroup) {
+                if let Some(found) = parse_victim(&text, cgroup) {
                     name = Some(found.to_owned());
                 }
             }
@@ -115,7 +115,7 @@ pub(super) fn victim(cgroup: &Path) -> io::Result<Option<String>> {
 
 /// Parses a record such as `oom-kill:constraint=CONSTRAINT_MEMCG,...,oom_memcg=/a,task_memcg=/a/b,task=name,pid=7,uid=0`
 /// (mm/oom_kill.c, dump_oom_summary). The name may contain commas, so its end is found from the right.
-fn victim_in<'a>(record: &'a str, cgroup: &Path) -> Option<&'a str> {
+fn parse_victim<'a>(record: &'a str, cgroup: &Path) -> Option<&'a str> {
     let (_, text) = record.split_once("oom-kill:constraint=")?;
     let (_, rest) = text.split_once(",task_memcg=")?;
     let (group, rest) = rest.split_once(",task=")?;
@@ -131,10 +131,16 @@ mod tests {
         oom_memcg=/bulkhead/pod-1/web,task_memcg=/bulkhead/pod-1/web,task=a,b,pid=77,uid=100000\n";
 
     #[test]
-    fn a_record_names_the_victim_of_its_own_cgroup_only() {
-        assert_eq!(victim_in(RECORD, Path::new("/bulkhead/pod-1/web")), Some("a,b"));
-        assert_eq!(victim_in(RECORD, Path::new("/bulkhead/pod-1")), Some("a,b"));
-        assert_eq!(victim_in(RECORD, Path::new("/bulkhead/pod-1/we")), None);
-        assert_eq!(victim_in("6,1,2,-;eth0: link up\n", Path::new("/bulkhead")), None);
+    fn victim_is_reported_only_for_the_matching_cgroup() {
+        assert_eq!(
+            parse_victim(RECORD, Path::new("/bulkhead/pod-1/web")),
+            Some("a,b")
+        );
+        assert_eq!(parse_victim(RECORD, Path::new("/bulkhead/pod-1")), Some("a,b"));
+        assert_eq!(parse_victim(RECORD, Path::new("/bulkhead/pod-1/we")), None);
+        assert_eq!(
+            parse_victim("6,1,2,-;eth0: link up\n", Path::new("/bulkhead")),
+            None
+        );
     }
 }

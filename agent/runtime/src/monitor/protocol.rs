@@ -13,11 +13,11 @@ use crate::spec::ContainerSpec;
 /// Maximum frame size in both directions. A larger frame closes the connection.
 pub const FRAME_BYTES_MAX: usize = 4 << 20;
 /// Version of this protocol; a monitor outlives upgrades of its agent.
-pub const VERSION: u32 = HOLDS;
+pub const VERSION: u32 = HOLD_MIN_VERSION;
 /// The first version that supports `Request::Hook`. Older monitors close the connection on that request.
-pub const HOOKS: u32 = 2;
+pub const HOOKS_MIN_VERSION: u32 = 2;
 /// The first version that supports `Request::Hold`.
-pub const HOLDS: u32 = 3;
+pub const HOLD_MIN_VERSION: u32 = 3;
 
 /// A request from an agent.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -192,7 +192,7 @@ pub struct Hook {
     /// The name from the request.
     pub name: String,
     /// Set after the hook has exited.
-    pub ended: Option<Ended>,
+    pub ended: Option<ExecExit>,
     /// The last line of output, truncated to 512 bytes. Empty until the hook has exited.
     pub last_line: String,
 }
@@ -242,14 +242,14 @@ pub mod stream {
     pub const STDERR: u8 = 2;
     /// Client to monitor: terminal size, columns then rows, each u16 little-endian.
     pub const RESIZE: u8 = 3;
-    /// Monitor to client, last: a JSON `super::Ended`.
+    /// Monitor to client, last: a JSON `super::ExecExit`.
     pub const EXIT: u8 = 4;
 }
 
 /// Payload of the exit frame.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Ended {
+pub struct ExecExit {
     /// The exit code, or 128 plus the number of the terminating signal.
     pub code: i32,
     /// The reason why the process could not run or was killed (`timeout`), if any.

@@ -4,16 +4,16 @@ use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
 use super::connection::Mode;
-use super::container::{self, Owned};
+use super::container::{self, ManagedContainer};
 use super::exec::Exec;
-use super::frame::{self, CHUNK_BYTES_MAX, FrameError, Stream};
+use super::frame::{self, CHUNK_BYTES_MAX, FrameError, StreamFrame};
 use super::hold;
 use super::log::Output;
-use super::protocol::{Ended, Reply, Request, TerminalSize, stream};
+use super::protocol::{ExecExit, Reply, Request, TerminalSize, stream};
 use super::server::{CONNECTIONS_MAX, CONTAINERS_MAX, Server};
 use super::streams;
-use super::watch::{Input, Member, Source};
-use crate::container::{Hooks, Size, Stdio};
+use super::watch::{FdOwner, InputBuffer, OutputSource};
+use crate::container::{HookCallback, Size, Stdio};
 use crate::spec::ContainerSpec;
 
 /// Maximum wait for a `State` request. A live agent repeats the request, and a dead agent's connection is not held forever.
@@ -32,13 +32,13 @@ const PIPE_READS_MAX: usize = (1 << 20) / CHUNK_BYTES_MAX;
 
 /// The stream settings of an exec process.
 #[derive(Default)]
-pub(super) struct Streams {
+pub(super) struct StreamOptions {
     stdin: bool,
     tty: bool,
     size: Option<TerminalSize>,
 }
 
-pub(super) fn failed(reason: &str, message: impl Into<String>) -> Reply {
+pub(super) fn failure_reply(reason: &str, message: impl Into<String>) -> Reply {
     Reply::Failed {
         reason: reason.to_owned(),
         message: message.into(),
@@ -54,13 +54,13 @@ impl Server {
         }
     }
 
-    fn try_drive(&mut self, key: u64) -> Result<(), DriveError> {
+    fn try_drive(&mut self, key: u64) -> Result<(), ConnectionError> {
         while self.wants_frames(key) {
             let Some(connection) = self.connections.get_mut(&key) else {
                 return Ok(());
             };
-            match connection.frame()? {
-                Some(frame) => self.take(key, &frame)?,
+            match connection.next_frame()? {
+                Some(frame) => self.handle_frame(key, &frame)?,
                 None => break,
             }
         }
@@ -75,14 +75,14 @@ impl Server {
             return Ok(());
         }
         if interest != connection.interest {
-            self.watch
+            self.poller
                 .modify(connection.fd(), connection.token, interest.0, interest.1)?;
             connection.interest = interest;
         }
-        if let (Mode::Exec(exec), true) = (&connection.mode, connection.has_room())
+        if let (Mode::Exec(exec), true) = (&connection.mode, connection.has_capacity())
             && let Some(exec) = self.execs.iter_mut().find(|one| one.key == *exec)
         {
-            exec.arm(true, &mut self.watch);
+            exec.set_reading(true, &mut self.poller);
         }
         Ok(())
     }
@@ -92,9 +92,9 @@ impl Server {
         let Some(connection) = self.connections.get(&key) else {
             return false;
         };
-        let has_room = |input: Option<&Input>| input.is_none_or(Input::has_room);
+        let has_room = |input: Option<&InputBuffer>| input.is_none_or(InputBuffer::has_capacity);
         match connection.mode {
-            Mode::Requests => connection.has_room(),
+            Mode::Requests => connection.has_capacity(),
             Mode::Waiting { .. } | Mode::Shutdown | Mode::Closing => false,
             Mode::Exec(exec) => has_room(
                 self.execs
@@ -109,37 +109,37 @@ impl Server {
         }
     }
 
-    fn take(&mut self, key: u64, frame: &[u8]) -> Result<(), DriveError> {
+    fn handle_frame(&mut self, key: u64, frame: &[u8]) -> Result<(), ConnectionError> {
         let Some(connection) = self.connections.get(&key) else {
             return Ok(());
         };
         match connection.mode {
             Mode::Requests => {
                 let request = frame::decode_json(frame)?;
-                if let Some(reply) = self.request(key, request)
+                if let Some(reply) = self.handle_request(key, request)
                     && let Some(connection) = self.connections.get_mut(&key)
                 {
-                    connection.reply(&reply)?;
+                    connection.queue_reply(&reply)?;
                 }
             }
             Mode::Exec(exec) => {
                 let Some(exec) = self.execs.iter_mut().find(|one| one.key == exec) else {
                     return Ok(());
                 };
-                match Stream::decode(frame)? {
-                    Stream::Stdin(bytes) => exec.feed(&bytes, &mut self.watch),
-                    Stream::Resize { columns, rows } => exec.resize(columns, rows)?,
-                    _ => return Err(DriveError::Direction),
+                match StreamFrame::decode(frame)? {
+                    StreamFrame::Stdin(bytes) => exec.queue_input(&bytes, &mut self.poller),
+                    StreamFrame::Resize { columns, rows } => exec.resize(columns, rows)?,
+                    _ => return Err(ConnectionError::WrongDirection),
                 }
             }
             Mode::Attach(container) => {
                 let Some(container) = self.containers.iter_mut().find(|one| one.key == container) else {
                     return Ok(());
                 };
-                match Stream::decode(frame)? {
-                    Stream::Stdin(bytes) => container.feed(&bytes, &mut self.watch),
-                    Stream::Resize { columns, rows } => container.resize(columns, rows)?,
-                    _ => return Err(DriveError::Direction),
+                match StreamFrame::decode(frame)? {
+                    StreamFrame::Stdin(bytes) => container.queue_input(&bytes, &mut self.poller),
+                    StreamFrame::Resize { columns, rows } => container.resize(columns, rows)?,
+                    _ => return Err(ConnectionError::WrongDirection),
                 }
             }
             Mode::Waiting { .. } | Mode::Shutdown | Mode::Closing => {}
@@ -148,9 +148,9 @@ impl Server {
     }
 
     /// Queues a response. Closes the connection on failure.
-    pub(super) fn answer(&mut self, key: u64, reply: &Reply) {
+    pub(super) fn send_reply(&mut self, key: u64, reply: &Reply) {
         if let Some(connection) = self.connections.get_mut(&key)
-            && let Err(error) = connection.reply(reply)
+            && let Err(error) = connection.queue_reply(reply)
         {
             eprintln!("failed to send a response: {error}");
             self.close(key);
@@ -158,7 +158,7 @@ impl Server {
     }
 
     /// Handles a request. Returns `None` if there is no immediate response.
-    fn request(&mut self, key: u64, request: Request) -> Option<Reply> {
+    fn handle_request(&mut self, key: u64, request: Request) -> Option<Reply> {
         match request {
             Request::State { seen, wait_ms } => match seen {
                 Some(seen) if seen == self.revision() && wait_ms > 0 => {
@@ -175,15 +175,18 @@ impl Server {
                 _ => Some(Reply::State(self.state())),
             },
             Request::Start { spec } => Some(self.start(*spec, None)),
-            Request::Hold { spec } => {
-                Some(self.refuse_hold().unwrap_or_else(|| self.start(*spec, Some(key))))
-            }
+            Request::Hold { spec } => Some(
+                self.check_hold_allowed()
+                    .unwrap_or_else(|| self.start(*spec, Some(key))),
+            ),
             Request::Release => None,
             Request::Signal { id, signal } => Some(match self.container(&id) {
                 Err(reply) => reply,
                 Ok(container) => match container.signal(signal) {
                     Ok(()) => Reply::Done,
-                    Err(error) => failed("SignalError", format!("failed to send signal {signal}: {error}")),
+                    Err(error) => {
+                        failure_reply("SignalError", format!("failed to send signal {signal}: {error}"))
+                    }
                 },
             }),
             Request::Kill { id } => Some(match self.container(&id) {
@@ -191,7 +194,7 @@ impl Server {
                 Ok(container) if container.exit().is_some() => Reply::Done,
                 Ok(container) => match container.cgroup.kill() {
                     Ok(()) => Reply::Done,
-                    Err(error) => failed("KillError", super::chain(&error)),
+                    Err(error) => failure_reply("KillError", super::error_chain(&error)),
                 },
             }),
             Request::Remove { id } => Some(self.remove(&id)),
@@ -206,7 +209,7 @@ impl Server {
                 Some(key),
                 &id,
                 args,
-                Streams { stdin, tty, size },
+                StreamOptions { stdin, tty, size },
                 timeout_ms.map(Duration::from_millis),
             ) {
                 Ok(exec) => {
@@ -220,18 +223,18 @@ impl Server {
                 name,
                 args,
                 timeout_ms,
-            } => Some(self.hook(&id, name, args, timeout_ms.map(Duration::from_millis))),
+            } => Some(self.run_hook(&id, name, args, timeout_ms.map(Duration::from_millis))),
             Request::Attach { id } => {
                 let Some(container) = self.containers.iter_mut().find(|one| one.id == id) else {
-                    return Some(no_such(&id));
+                    return Some(no_such_container(&id));
                 };
                 if container.exit().is_some() {
-                    return Some(failed(
+                    return Some(failure_reply(
                         "ContainerNotRunning",
                         format!("container {id} has exited"),
                     ));
                 }
-                container.followers.push(key);
+                container.attached_clients.push(key);
                 let container = container.key;
                 self.set_mode(key, Mode::Attach(container));
                 Some(Reply::Streaming)
@@ -239,7 +242,7 @@ impl Server {
             Request::Renew { until_ms } => Some(self.renew(until_ms)),
             Request::Shutdown => {
                 self.set_mode(key, Mode::Shutdown);
-                self.begin_end();
+                self.begin_shutdown();
                 None
             }
         }
@@ -251,11 +254,11 @@ impl Server {
         }
     }
 
-    pub(super) fn container(&self, id: &str) -> Result<&Owned, Reply> {
+    pub(super) fn container(&self, id: &str) -> Result<&ManagedContainer, Reply> {
         self.containers
             .iter()
             .find(|one| one.id == id)
-            .ok_or_else(|| no_such(id))
+            .ok_or_else(|| no_such_container(id))
     }
 
     /// `holder` is the connection that has to release the container.
@@ -263,33 +266,33 @@ impl Server {
         if self.containers.iter().any(|one| one.id == spec.id) {
             return Reply::State(self.state());
         }
-        if self.is_ending() {
-            return failed("ShuttingDown", "the pod is being removed");
+        if self.is_shutting_down() {
+            return failure_reply("ShuttingDown", "the pod is being removed");
         }
         if self.containers.len() >= CONTAINERS_MAX {
-            return failed(
+            return failure_reply(
                 "TooManyContainers",
                 format!("the pod has {CONTAINERS_MAX} containers, which is the limit; remove exited ones"),
             );
         }
-        if let Err(reason) = crate::name::check(&spec.id) {
-            return failed(
+        if let Err(reason) = crate::name::validate(&spec.id) {
+            return failure_reply(
                 "CreateContainerError",
                 format!("container id {:?} {reason}", spec.id),
             );
         }
-        if let Some(refusal) = self.refuse_start() {
+        if let Some(refusal) = self.check_fence_before_start() {
             return refusal;
         }
-        let mut released = |_| hold::released(holder.and_then(|key| self.connections.get_mut(&key)));
-        let released = holder.is_some().then_some(&mut released as &mut Hooks<'_>);
-        match Owned::start(spec, &self.sandbox, &mut self.watch, released) {
+        let mut released = |_| hold::wait_for_release(holder.and_then(|key| self.connections.get_mut(&key)));
+        let released = holder.is_some().then_some(&mut released as &mut HookCallback<'_>);
+        match ManagedContainer::start(spec, &self.sandbox, &mut self.poller, released) {
             Ok(owned) => {
                 self.containers.push(owned);
-                self.changed();
+                self.bump_revision();
                 Reply::State(self.state())
             }
-            Err(error) => failed(error.reason(), super::chain(&error)),
+            Err(error) => failure_reply(error.reason(), super::error_chain(&error)),
         }
     }
 
@@ -298,13 +301,13 @@ impl Server {
             return Reply::Done;
         };
         if self.containers[index].exit().is_none() {
-            return failed("ContainerRunning", format!("container {id} is still running"));
+            return failure_reply("ContainerRunning", format!("container {id} is still running"));
         }
         if let Err(error) = self.containers[index].remove() {
-            return failed("RemoveError", super::chain(&error));
+            return failure_reply("RemoveError", super::error_chain(&error));
         }
         self.containers.remove(index);
-        self.changed();
+        self.bump_revision();
         Reply::Done
     }
 
@@ -314,13 +317,13 @@ impl Server {
         client: Option<u64>,
         id: &str,
         args: Vec<String>,
-        streams: Streams,
+        streams: StreamOptions,
         timeout: Option<Duration>,
     ) -> Result<u64, Reply> {
-        let Streams { stdin, tty, size } = streams;
+        let StreamOptions { stdin, tty, size } = streams;
         let container = self.container(id)?;
         if !container.is_running() {
-            return Err(failed(
+            return Err(failure_reply(
                 "ContainerNotRunning",
                 format!("container {id} has exited"),
             ));
@@ -331,12 +334,12 @@ impl Server {
         };
         let others = self.execs.iter().filter(|exec| exec.hook.is_none());
         if client.is_some() && others.count() >= most {
-            return Err(failed(
+            return Err(failure_reply(
                 "TooManyExecs",
                 format!("the pod has reached the limit of {most} exec processes"),
             ));
         }
-        let refuse = |error: &dyn std::error::Error| failed("ExecError", super::chain(error));
+        let refuse = |error: &dyn std::error::Error| failure_reply("ExecError", super::error_chain(error));
         let io = |error: std::io::Error| refuse(&error);
         let (running, input, stdout, stderr) = if tty {
             let (ours, theirs) = sys::socket::seqpacket_pair().map_err(io)?;
@@ -357,7 +360,7 @@ impl Server {
             match master.and_then(|master| Ok((sys::fd::dup_above(master.as_fd(), 3)?, master))) {
                 Ok((input, stdout)) => (running, stdin.then_some(input), stdout, None),
                 Err(error) => {
-                    container::end(&running);
+                    container::kill_and_reap(&running);
                     return Err(io(error));
                 }
             }
@@ -367,7 +370,7 @@ impl Server {
             let running = container.exec(args, stdio).map_err(|error| refuse(&error))?;
             (running, input, stdout, stderr)
         };
-        let key = self.watch.key();
+        let key = self.poller.next_key();
         let mut exec = Exec {
             key,
             client,
@@ -382,27 +385,30 @@ impl Server {
             ended: None,
         };
         let connected = (|| {
-            exec.stdout = Some(Source::new(
+            exec.stdout = Some(OutputSource::new(
                 stdout,
-                Member::ExecOutput(key, Output::Stdout),
-                &mut self.watch,
+                FdOwner::ExecOutput(key, Output::Stdout),
+                &mut self.poller,
             )?);
             if let Some(stderr) = stderr {
-                exec.stderr = Some(Source::new(
+                exec.stderr = Some(OutputSource::new(
                     stderr,
-                    Member::ExecOutput(key, Output::Stderr),
-                    &mut self.watch,
+                    FdOwner::ExecOutput(key, Output::Stderr),
+                    &mut self.poller,
                 )?);
             }
             if let Some(input) = input {
-                exec.input = Some(Input::new(input, Member::ExecInput(key), tty)?);
+                exec.input = Some(InputBuffer::new(input, FdOwner::ExecInput(key), tty)?);
             }
             Ok(())
         })();
         if let Err(error) = connected {
-            container::end(&exec.running);
-            exec.close(&mut self.watch);
-            return Err(failed("ExecError", super::chain::<std::io::Error>(&error)));
+            container::kill_and_reap(&exec.running);
+            exec.close(&mut self.poller);
+            return Err(failure_reply(
+                "ExecError",
+                super::error_chain::<std::io::Error>(&error),
+            ));
         }
         self.execs.push(exec);
         Ok(key)
@@ -410,7 +416,7 @@ impl Server {
 
     /// Drains the pipes of processes whose drain deadline has passed. The monitor may have been busy with a start or a slow disk
     /// for that whole time.
-    pub(super) fn read_rest(&mut self, now: Instant) {
+    pub(super) fn drain_expired_pipes(&mut self, now: Instant) {
         let over = |until: Option<Instant>| until.is_some_and(|until| now >= until);
         let containers = self.containers.iter().filter(|one| over(one.deadline()));
         let containers: Vec<u64> = containers.map(|one| one.key).collect();
@@ -420,22 +426,22 @@ impl Server {
         for output in [Output::Stdout, Output::Stderr] {
             for key in &containers {
                 let mut reads = 0..PIPE_READS_MAX;
-                while reads.next().is_some() && self.container_output(*key, output) {}
+                while reads.next().is_some() && self.forward_container_output(*key, output) {}
             }
             for key in &execs {
                 let mut reads = 0..PIPE_READS_MAX;
-                while reads.next().is_some() && self.exec_output(*key, output) {}
+                while reads.next().is_some() && self.forward_exec_output(*key, output) {}
             }
         }
     }
 
     /// Reads once from a container and forwards the data to its log and attached clients. Returns whether data was read.
-    pub(super) fn container_output(&mut self, key: u64, output: Output) -> bool {
+    pub(super) fn forward_container_output(&mut self, key: u64, output: Output) -> bool {
         let Some(container) = self.containers.iter_mut().find(|one| one.key == key) else {
             return false;
         };
         let mut buffer = [0; CHUNK_BYTES_MAX];
-        let Some(count) = container.read(output, &mut buffer, &mut self.watch) else {
+        let Some(count) = container.read(output, &mut buffer, &mut self.poller) else {
             return false;
         };
         let kind = if output == Output::Stdout {
@@ -443,43 +449,43 @@ impl Server {
         } else {
             stream::STDERR
         };
-        for follower in container.followers.clone() {
-            let Some(connection) = self.connections.get_mut(&follower) else {
+        for attached in container.attached_clients.clone() {
+            let Some(connection) = self.connections.get_mut(&attached) else {
                 continue;
             };
             // Disconnect a slow client, because it must not block the container.
-            let kept = connection.has_room() && connection.chunk(kind, &buffer[..count]).is_ok();
+            let kept = connection.has_capacity() && connection.queue_chunk(kind, &buffer[..count]).is_ok();
             if kept {
-                self.drive(follower)
+                self.drive(attached)
             } else {
-                self.close(follower)
+                self.close(attached)
             }
         }
         true
     }
 
-    pub(super) fn container_input(&mut self, key: u64) {
+    pub(super) fn flush_container_input(&mut self, key: u64) {
         let Some(container) = self.containers.iter_mut().find(|one| one.key == key) else {
             return;
         };
-        container.feed_on(&mut self.watch);
-        for follower in container.followers.clone() {
-            self.drive(follower);
+        container.flush_input(&mut self.poller);
+        for attached in container.attached_clients.clone() {
+            self.drive(attached);
         }
     }
 
     /// Reads once from an exec process and forwards the data to its client. Returns whether data was read.
-    pub(super) fn exec_output(&mut self, key: u64, output: Output) -> bool {
+    pub(super) fn forward_exec_output(&mut self, key: u64, output: Output) -> bool {
         let Some(exec) = self.execs.iter_mut().find(|one| one.key == key) else {
             return false;
         };
         let Some(client) = exec.client else {
-            return exec.keep(output, &mut [0; CHUNK_BYTES_MAX], &mut self.watch);
+            return exec.read_hook_output(output, &mut [0; CHUNK_BYTES_MAX], &mut self.poller);
         };
         let Some(connection) = self.connections.get_mut(&client) else {
             return false;
         };
-        match exec.read(output, &mut [0; CHUNK_BYTES_MAX], connection, &mut self.watch) {
+        match exec.read(output, &mut [0; CHUNK_BYTES_MAX], connection, &mut self.poller) {
             Ok(more) => {
                 self.drive(client);
                 more
@@ -492,11 +498,11 @@ impl Server {
         }
     }
 
-    pub(super) fn exec_input(&mut self, key: u64) {
+    pub(super) fn flush_exec_input(&mut self, key: u64) {
         let Some(exec) = self.execs.iter_mut().find(|one| one.key == key) else {
             return;
         };
-        exec.feed_on(&mut self.watch);
+        exec.flush_input(&mut self.poller);
         if let Some(client) = exec.client {
             self.drive(client);
         }
@@ -512,16 +518,16 @@ impl Server {
             let slow = exec
                 .client
                 .and_then(|client| self.connections.get(&client))
-                .is_some_and(|connection| !connection.has_room());
-            if let Some(ended) = exec.result(slow, now) {
-                exec.close(&mut self.watch);
+                .is_some_and(|connection| !connection.has_capacity());
+            if let Some(ended) = exec.poll_exit(slow, now) {
+                exec.close(&mut self.poller);
                 results.push((exec.key, exec.client, exec.hook.take(), ended));
             }
         }
         for (key, client, hook, ended) in results {
             self.execs.retain(|exec| exec.key != key);
             if let Some(hook) = hook {
-                self.hook_ended(&hook, ended);
+                self.record_hook_exit(&hook, ended);
             } else if let Some(client) = client {
                 self.end_stream(client, ended);
             }
@@ -529,11 +535,11 @@ impl Server {
     }
 
     /// Sends a stream's last frame.
-    pub(super) fn end_stream(&mut self, key: u64, ended: Ended) {
+    pub(super) fn end_stream(&mut self, key: u64, ended: ExecExit) {
         let Some(connection) = self.connections.get_mut(&key) else {
             return;
         };
-        match connection.end(ended) {
+        match connection.queue_exit(ended) {
             Ok(()) => self.drive(key),
             Err(error) => {
                 eprintln!("failed to send the exit status: {error}");
@@ -543,17 +549,17 @@ impl Server {
     }
 }
 
-fn no_such(id: &str) -> Reply {
-    failed("NoSuchContainer", format!("there is no container {id}"))
+fn no_such_container(id: &str) -> Reply {
+    failure_reply("NoSuchContainer", format!("there is no container {id}"))
 }
 
 /// An error that makes the monitor close a connection.
 #[derive(Debug, thiserror::Error)]
-enum DriveError {
+enum ConnectionError {
     #[error(transparent)]
     Frame(#[from] FrameError),
     #[error(transparent)]
     Io(#[from] std::io::Error),
     #[error("the client sent a frame type that only a monitor may send")]
-    Direction,
+    WrongDirection,
 }

@@ -13,13 +13,13 @@ use nix::sys::stat::{Mode as FileMode, umask};
 use sys::fd::{Event, SignalFd};
 
 use super::connection::{Connection, Mode};
-use super::container::Owned;
+use super::container::ManagedContainer;
 use super::exec::Exec;
 use super::fence::Fence;
 use super::frame::CHUNK_BYTES_MAX;
 use super::protocol::{PodState, Reply, SandboxFds, VERSION};
-use super::watch::{Member, Watch};
-use super::{SOCKET, SOCKET_NEW};
+use super::watch::{FdOwner, Poller};
+use super::{SOCKET, SOCKET_TEMP};
 use crate::sandbox::{Sandbox, SandboxError};
 
 /// Maximum concurrent connections, for the agent, its probes and user terminals. Further clients wait in the listen backlog.
@@ -27,9 +27,9 @@ pub(super) const CONNECTIONS_MAX: usize = 64;
 /// Maximum containers per pod, including exited ones that are not yet removed.
 pub const CONTAINERS_MAX: usize = 128;
 /// Timeout for killed containers to exit during shutdown.
-const END_WAIT: Duration = Duration::from_secs(10);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for the client to read the shutdown response.
-const ANSWER_WAIT: Duration = Duration::from_secs(1);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An error from starting, running or shutting down a monitor.
 #[derive(Debug, thiserror::Error)]
@@ -69,7 +69,7 @@ pub enum MonitorError {
     Sandbox(#[from] SandboxError),
     /// Shutdown could not remove all of the pod's resources.
     #[error("failed to remove some of the pod's resources: {what}")]
-    Left {
+    IncompleteShutdown {
         /// The failures, joined into one string.
         what: String,
     },
@@ -81,7 +81,7 @@ pub(super) fn step(action: &'static str) -> impl FnOnce(io::Error) -> MonitorErr
 
 /// A shutdown in progress.
 #[derive(Debug)]
-struct Ending {
+struct PendingShutdown {
     until: Instant,
 }
 
@@ -90,24 +90,24 @@ struct Ending {
 pub(super) struct Server {
     directory: PathBuf,
     pub(super) sandbox: Sandbox,
-    pub(super) watch: Watch,
+    pub(super) poller: Poller,
     listener: UnixListener,
     listener_token: Option<u64>,
     signals: SignalFd,
     /// In order of starting.
-    pub(super) containers: Vec<Owned>,
+    pub(super) containers: Vec<ManagedContainer>,
     pub(super) execs: Vec<Exec>,
     pub(super) connections: BTreeMap<u64, Connection>,
     /// Set for a pod that must not run twice.
     pub(super) fence: Option<Fence>,
     revision: u64,
-    ending: Option<Ending>,
+    shutdown: Option<PendingShutdown>,
 }
 
 /// Binds under a temporary name and renames, so that an existing socket always accepts connections. Only root may connect.
 fn bind(directory: &Path) -> io::Result<UnixListener> {
     let short = super::short_path(directory)?;
-    let new = short.path().join(SOCKET_NEW);
+    let new = short.path().join(SOCKET_TEMP);
     match fs::remove_file(&new) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
@@ -130,20 +130,20 @@ impl Server {
         fence: Option<Fence>,
     ) -> Result<Server, MonitorError> {
         let parts = (|| {
-            let mut watch = Watch::new()?;
-            watch.add(signals.as_fd(), Member::Signals)?;
+            let mut watch = Poller::new()?;
+            watch.add(signals.as_fd(), FdOwner::Signals)?;
             if let Some(fence) = &fence {
-                watch.add(fence.fd(), Member::Fence)?;
+                watch.add(fence.fd(), FdOwner::Fence)?;
             }
             let listener = bind(directory)?;
-            let token = watch.add(listener.as_fd(), Member::Listener)?;
+            let token = watch.add(listener.as_fd(), FdOwner::Listener)?;
             Ok((watch, listener, token))
         })();
         match parts {
             Ok((watch, listener, token)) => Ok(Server {
                 directory: directory.to_owned(),
                 sandbox,
-                watch,
+                poller: watch,
                 listener,
                 listener_token: Some(token),
                 signals,
@@ -152,7 +152,7 @@ impl Server {
                 connections: BTreeMap::new(),
                 fence,
                 revision: 1,
-                ending: None,
+                shutdown: None,
             }),
             Err(error) => {
                 sandbox.destroy()?;
@@ -166,12 +166,15 @@ impl Server {
         loop {
             let now = Instant::now();
             self.tick(now);
-            if let Some(ending) = &self.ending
+            if let Some(ending) = &self.shutdown
                 && (self.containers.iter().all(|container| container.exit().is_some()) || now >= ending.until)
             {
-                return self.end();
+                return self.finish_shutdown();
             }
-            let events = self.watch.wait(self.timeout()).map_err(step("wait for events"))?;
+            let events = self
+                .poller
+                .wait(self.timeout())
+                .map_err(step("wait for events"))?;
             for event in events {
                 self.handle(event);
             }
@@ -189,44 +192,44 @@ impl Server {
         let next = self
             .containers
             .iter()
-            .filter_map(Owned::deadline)
-            .chain(self.execs.iter().filter_map(Exec::due))
+            .filter_map(ManagedContainer::deadline)
+            .chain(self.execs.iter().filter_map(Exec::next_deadline))
             .chain(waits)
-            .chain(self.ending.as_ref().map(|ending| ending.until))
+            .chain(self.shutdown.as_ref().map(|ending| ending.until))
             .min()?;
         Some(next.saturating_duration_since(Instant::now()))
     }
 
     fn handle(&mut self, event: Event) {
         // An earlier event in the same batch may have removed the member.
-        let Some(member) = self.watch.member(event.token) else {
+        let Some(member) = self.poller.owner(event.token) else {
             return;
         };
         match member {
-            Member::Listener => self.accept(),
-            Member::Signals => self.take_signals(),
-            Member::Fence => {} // handled by the next tick
-            Member::Connection(key) => self.on_connection(key, event),
-            Member::Output(key, output) => {
-                self.container_output(key, output);
+            FdOwner::Listener => self.accept(),
+            FdOwner::Signals => self.handle_signals(),
+            FdOwner::Fence => {} // handled by the next tick
+            FdOwner::Connection(key) => self.on_connection(key, event),
+            FdOwner::Output(key, output) => {
+                self.forward_container_output(key, output);
             }
-            Member::Input(key) => self.container_input(key),
-            Member::Memory(key) => {
+            FdOwner::InputBuffer(key) => self.flush_container_input(key),
+            FdOwner::OomEvent(key) => {
                 if let Some(container) = self.containers.iter_mut().find(|one| one.key == key) {
-                    container.short_of_memory(Instant::now());
+                    container.handle_oom_event(Instant::now());
                 }
             }
-            Member::ExecOutput(key, output) => {
-                self.exec_output(key, output);
+            FdOwner::ExecOutput(key, output) => {
+                self.forward_exec_output(key, output);
             }
-            Member::ExecInput(key) => self.exec_input(key),
+            FdOwner::ExecInput(key) => self.flush_exec_input(key),
         }
     }
 
     fn accept(&mut self) {
         let accepted = self.listener.accept().and_then(|(stream, _)| {
-            let key = self.watch.key();
-            let token = self.watch.add(stream.as_fd(), Member::Connection(key))?;
+            let key = self.poller.next_key();
+            let token = self.poller.add(stream.as_fd(), FdOwner::Connection(key))?;
             Ok((key, Connection::new(stream, token)?))
         });
         match accepted {
@@ -239,7 +242,7 @@ impl Server {
         if self.connections.len() >= CONNECTIONS_MAX
             && let Some(token) = self.listener_token.take()
         {
-            self.watch.remove(self.listener.as_fd(), token);
+            self.poller.remove(self.listener.as_fd(), token);
         }
     }
 
@@ -267,34 +270,34 @@ impl Server {
         let Some(connection) = self.connections.remove(&key) else {
             return;
         };
-        self.watch.remove(connection.fd(), connection.token);
+        self.poller.remove(connection.fd(), connection.token);
         match connection.mode {
             Mode::Exec(exec) => {
                 if let Some(exec) = self.execs.iter_mut().find(|one| one.key == exec) {
-                    exec.hang_up(&mut self.watch);
+                    exec.hang_up(&mut self.poller);
                 }
             }
             Mode::Attach(container) => {
                 if let Some(container) = self.containers.iter_mut().find(|one| one.key == container) {
-                    container.followers.retain(|follower| *follower != key);
+                    container.attached_clients.retain(|follower| *follower != key);
                 }
             }
             _ => {}
         }
         if self.listener_token.is_none() && self.connections.len() < CONNECTIONS_MAX {
-            match self.watch.add(self.listener.as_fd(), Member::Listener) {
+            match self.poller.add(self.listener.as_fd(), FdOwner::Listener) {
                 Ok(token) => self.listener_token = Some(token),
                 Err(error) => eprintln!("failed to resume accepting connections: {error}"),
             }
         }
     }
 
-    fn take_signals(&mut self) {
+    fn handle_signals(&mut self) {
         loop {
             match self.signals.next() {
                 Ok(Some(libc::SIGCHLD)) => self.reap(),
                 // SIGTERM or SIGINT, from a host shutdown or a user, acts like `Shutdown`.
-                Ok(Some(_)) => self.begin_end(),
+                Ok(Some(_)) => self.begin_shutdown(),
                 Ok(None) => return,
                 Err(error) => return eprintln!("failed to read signals: {error}"),
             }
@@ -312,14 +315,14 @@ impl Server {
                         .iter_mut()
                         .find(|one| one.is_running() && one.running.pid == pid)
                     {
-                        container.ended(ended, now);
+                        container.record_reaped(ended, now);
                         self.revision += 1;
                     } else if let Some(exec) = self
                         .execs
                         .iter_mut()
                         .find(|one| one.ended.is_none() && one.running.pid == pid)
                     {
-                        exec.ended(ended, now);
+                        exec.record_reaped(ended, now);
                     }
                 }
                 Ok(None) => return,
@@ -332,29 +335,29 @@ impl Server {
     /// Handles expired deadlines and the consequences of the latest events.
     fn tick(&mut self, now: Instant) {
         self.tick_fence();
-        self.read_rest(now);
+        self.drain_expired_pipes(now);
         let mut finished = Vec::new();
         for container in &mut self.containers {
-            container.look_for_kills(now, &mut self.watch);
-            if container.finish(now, &mut self.watch) {
+            container.poll_oom_kills(now, &mut self.poller);
+            if container.finish(now, &mut self.poller) {
                 self.revision += 1;
                 finished.push((
                     container.exit().map_or(0, |exit| exit.code),
-                    std::mem::take(&mut container.followers),
+                    std::mem::take(&mut container.attached_clients),
                 ));
             }
         }
         for (code, followers) in finished {
             for follower in followers {
-                self.end_stream(follower, super::protocol::Ended { code, error: None });
+                self.end_stream(follower, super::protocol::ExecExit { code, error: None });
             }
         }
         self.tick_execs(now);
-        self.wake(now);
+        self.complete_long_polls(now);
     }
 
     /// Responds to the long polls whose state has changed or whose timeout has expired.
-    fn wake(&mut self, now: Instant) {
+    fn complete_long_polls(&mut self, now: Instant) {
         let revision = self.revision;
         let due: Vec<u64> = self
             .connections
@@ -369,12 +372,12 @@ impl Server {
             if let Some(connection) = self.connections.get_mut(&key) {
                 connection.mode = Mode::Requests;
             }
-            self.answer(key, &reply);
+            self.send_reply(key, &reply);
             self.drive(key);
         }
     }
 
-    pub(super) fn changed(&mut self) {
+    pub(super) fn bump_revision(&mut self) {
         self.revision += 1;
     }
 
@@ -382,8 +385,8 @@ impl Server {
         self.revision
     }
 
-    pub(super) fn is_ending(&self) -> bool {
-        self.ending.is_some()
+    pub(super) fn is_shutting_down(&self) -> bool {
+        self.shutdown.is_some()
     }
 
     pub(super) fn state(&self) -> PodState {
@@ -400,17 +403,17 @@ impl Server {
                 uts: number(self.sandbox.uts()),
                 pid: number(self.sandbox.pid()),
             },
-            containers: self.containers.iter().map(Owned::state).collect(),
+            containers: self.containers.iter().map(ManagedContainer::state).collect(),
         }
     }
 
     /// Kills all processes of the pod. The event loop waits for them to exit.
-    pub(super) fn begin_end(&mut self) {
-        if self.ending.is_some() {
+    pub(super) fn begin_shutdown(&mut self) {
+        if self.shutdown.is_some() {
             return;
         }
-        self.ending = Some(Ending {
-            until: Instant::now() + END_WAIT,
+        self.shutdown = Some(PendingShutdown {
+            until: Instant::now() + SHUTDOWN_TIMEOUT,
         });
         if let Err(error) = self.sandbox.cgroup().kill() {
             eprintln!("failed to kill the pod: {error}");
@@ -418,15 +421,15 @@ impl Server {
     }
 
     /// Removes all resources in reverse order of creation, continuing after failures. Then responds and returns every failure.
-    fn end(mut self) -> Result<(), MonitorError> {
+    fn finish_shutdown(mut self) -> Result<(), MonitorError> {
         let mut failed = Vec::new();
         for container in self.containers.iter().rev() {
             if let Err(error) = container.remove() {
-                failed.push(super::chain(&error));
+                failed.push(super::error_chain(&error));
             }
         }
         if let Err(error) = self.sandbox.destroy() {
-            failed.push(super::chain(&error));
+            failed.push(super::error_chain(&error));
         }
         let socket = self.directory.join(SOCKET);
         if let Err(error) = fs::remove_file(&socket)
@@ -444,8 +447,8 @@ impl Server {
         };
         for connection in self.connections.values_mut() {
             if matches!(connection.mode, Mode::Shutdown) {
-                let told = connection.reply(&reply).map_err(io::Error::other);
-                if let Err(error) = told.and_then(|()| connection.flush_within(ANSWER_WAIT)) {
+                let queued = connection.queue_reply(&reply).map_err(io::Error::other);
+                if let Err(error) = queued.and_then(|()| connection.flush_with_timeout(REPLY_TIMEOUT)) {
                     eprintln!("failed to send the shutdown response: {error}");
                 }
             }
@@ -453,7 +456,7 @@ impl Server {
         if failed.is_empty() {
             Ok(())
         } else {
-            Err(MonitorError::Left { what })
+            Err(MonitorError::IncompleteShutdown { what })
         }
     }
 }

@@ -12,19 +12,19 @@ use std::path::Path;
 use nix::unistd::getppid;
 use oci_spec::runtime::Spec;
 
-use super::container::options;
+use super::container::start_options;
 use super::server::{MonitorError, step};
-use super::title::Title;
-use super::{Process, read_spec};
-use crate::sandbox::Warm;
+use super::title::ProcessTitle;
+use super::{MonitorProcess, read_spec};
+use crate::sandbox::WarmNamespaces;
 use crate::spec::WarmSpec;
 use crate::{capability, defaults, seccomp};
 
 /// The subcommand of a spare. Its arguments are the parent directory of all monitors and a `WarmSpec` as JSON.
-pub const VERB: &str = "spare";
+pub const SUBCOMMAND: &str = "spare";
 /// Maximum length of a directory name. A UUID has 36 bytes, and every `WarmSpec` leaves that much space in the command line.
 pub const NAME_BYTES_MAX: usize = 36;
-/// Stack and heap that a start needs in addition to `rehearse`, with some margin.
+/// Stack and heap that a start needs in addition to `warm_up`, with some margin.
 const STACK_BYTES: usize = 96 << 10;
 const HEAP_BYTES: usize = 48 << 10;
 
@@ -33,11 +33,11 @@ pub fn run(program: &OsStr, monitors: &Path, spec: &OsStr) -> Result<(), Monitor
     let parent = getppid();
     let spec: WarmSpec = serde_json::from_slice(spec.as_encoded_bytes())
         .map_err(|error| step("parse the spare's specification")(error.into()))?;
-    let process = Process::new()?;
-    let title = Title::find().map_err(step("find the command line"))?;
-    let warm = Warm::create(spec)?;
-    rehearse().map_err(step("prepare the default seccomp filter"))?;
-    touch_memory();
+    let process = MonitorProcess::new()?;
+    let title = ProcessTitle::find().map_err(step("find the command line"))?;
+    let warm = WarmNamespaces::create(spec)?;
+    warm_up().map_err(step("prepare the default seccomp filter"))?;
+    prefault_memory();
     let mut name = Vec::new();
     io::stdin()
         .take(NAME_BYTES_MAX as u64)
@@ -64,21 +64,21 @@ pub fn run(program: &OsStr, monitors: &Path, spec: &OsStr) -> Result<(), Monitor
 
 /// Pre-faults the stack and heap that a start needs. The monitor releases the pages when it is idle.
 #[inline(never)]
-fn touch_memory() {
+fn prefault_memory() {
     black_box(&mut [1u8; STACK_BYTES]);
     black_box(vec![1u8; HEAP_BYTES]);
 }
 
 /// Parses a configuration and prepares its seccomp filter, as a start does. This faults in the code and heap pages, and compiles
 /// the filter before the node's first pod needs it.
-fn rehearse() -> io::Result<()> {
-    let config: Spec = serde_json::from_slice(&serde_json::to_vec(&defaults::spec_with(None))?)?;
+fn warm_up() -> io::Result<()> {
+    let config: Spec = serde_json::from_slice(&serde_json::to_vec(&defaults::spec_with_seccomp(None))?)?;
     let held = config
         .process()
         .as_ref()
         .map(capability::bounding)
         .unwrap_or_default();
-    seccomp::prepare_default(&held, options().seccomp_cache)
+    seccomp::prepare_default(&held, start_options().seccomp_cache)
         .map(drop)
         .map_err(io::Error::other)
 }

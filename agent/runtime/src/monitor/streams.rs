@@ -7,7 +7,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use crate::container::Stdio;
 
 /// The monitor's ends of a container's streams.
-pub(super) struct Ends {
+pub(super) struct MonitorStreams {
     pub(super) stdin: Option<OwnedFd>,
     pub(super) stdout: OwnedFd,
     pub(super) stderr: Option<OwnedFd>,
@@ -24,7 +24,7 @@ pub(super) fn receive_master(socket: &OwnedFd) -> io::Result<OwnedFd> {
 }
 
 /// Creates pipes for output and optionally input. The container's user owns them, so that it can open /dev/stdout.
-pub(super) fn pipes(owner: (u32, u32), stdin: bool) -> io::Result<(Stdio, Ends)> {
+pub(super) fn create_pipes(owner: (u32, u32), stdin: bool) -> io::Result<(Stdio, MonitorStreams)> {
     let (stdout, their_stdout) = sys::fd::pipe()?;
     let (stderr, their_stderr) = sys::fd::pipe()?;
     let (their_stdin, stdin) = if stdin {
@@ -39,7 +39,7 @@ pub(super) fn pipes(owner: (u32, u32), stdin: bool) -> io::Result<(Stdio, Ends)>
     std::os::unix::fs::fchown(&their_stderr, Some(owner.0), Some(owner.1))?;
     Ok((
         Stdio::Fds([their_stdin, their_stdout, their_stderr]),
-        Ends {
+        MonitorStreams {
             stdin,
             stdout,
             stderr: Some(stderr),
@@ -52,6 +52,6 @@ pub(super) fn exec_pipes(
     owner: (u32, u32),
     stdin: bool,
 ) -> io::Result<(Stdio, Option<OwnedFd>, OwnedFd, Option<OwnedFd>)> {
-    let (stdio, ends) = pipes(owner, stdin)?;
+    let (stdio, ends) = create_pipes(owner, stdin)?;
     Ok((stdio, ends.stdin, ends.stdout, ends.stderr))
 }

@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_line_skips_blank_ones_and_needs_no_line_end() {
+    fn last_line_skips_blank_lines_and_needs_no_newline() {
         let mut tail = Tail::new(100);
         assert_eq!(tail.last_line(), None);
         tail.push(b"first\nsecond\r\n\n  \n");
@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_line_is_cut_at_a_character() {
+    fn long_line_is_truncated_at_a_character_boundary() {
         let mut tail = Tail::new(STDERR_BYTES_MAX);
         tail.push("a".as_bytes());
         tail.push("\u{e4}".repeat(1000).as_bytes());
@@ -80,7 +80,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_tail_is_the_end_of_all_that_was_written(parts in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..40), 0..20)) {
+        fn tail_holds_the_last_bytes_written(parts in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..40), 0..20)) {
             let mut tail = Tail::new(32);
             let mut all = Vec::new();
             for part in parts {

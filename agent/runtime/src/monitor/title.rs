@@ -6,20 +6,20 @@ use std::io;
 use std::os::unix::fs::FileExt;
 
 /// Index of `arg_start` among the fields after the program name; `arg_end` follows (proc_pid_stat(5), fields 48 and 49).
-const ARGUMENTS: usize = 48 - 3;
+const ARG_START_FIELD: usize = 48 - 3;
 
 /// The location of the command line in the process's memory.
-pub(super) struct Title {
+pub(super) struct ProcessTitle {
     memory: File,
     address: u64,
     bytes: usize,
 }
 
-impl Title {
+impl ProcessTitle {
     pub(super) fn find() -> io::Result<Self> {
         let stat = fs::read_to_string("/proc/self/stat")?;
         let fields = stat.rsplit(") ").next().unwrap_or_default().split(' ');
-        let mut addresses = fields.skip(ARGUMENTS).map(str::parse::<u64>);
+        let mut addresses = fields.skip(ARG_START_FIELD).map(str::parse::<u64>);
         let (Some(Ok(address)), Some(Ok(end))) = (addresses.next(), addresses.next()) else {
             return Err(io::ErrorKind::InvalidData.into());
         };

@@ -11,11 +11,11 @@ use super::log::Output;
 
 /// Idle time after which the monitor releases the memory that it does not need for waiting. It is short because most pods are
 /// quiet, but long compared to the cost of resuming (tens of microseconds).
-const QUIET: Duration = Duration::from_secs(1);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The owner of a descriptor. The numbers are keys of containers, exec processes and connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Member {
+pub(super) enum FdOwner {
     Listener,
     Signals,
     Fence,
@@ -23,9 +23,9 @@ pub(super) enum Member {
     /// Output of a container.
     Output(u64, Output),
     /// Input of a container.
-    Input(u64),
+    InputBuffer(u64),
     /// OOM events of a container.
-    Memory(u64),
+    OomEvent(u64),
     /// Output of an exec'd process.
     ExecOutput(u64, Output),
     /// Input of an exec'd process.
@@ -34,23 +34,23 @@ pub(super) enum Member {
 
 /// The epoll set and the owners of its descriptors.
 #[derive(Debug)]
-pub(super) struct Watch {
+pub(super) struct Poller {
     epoll: Epoll,
-    members: BTreeMap<u64, Member>,
+    owners: BTreeMap<u64, FdOwner>,
     next: u64,
 }
 
-impl Watch {
+impl Poller {
     pub(super) fn new() -> io::Result<Self> {
-        Ok(Watch {
+        Ok(Poller {
             epoll: Epoll::new()?,
-            members: BTreeMap::new(),
+            owners: BTreeMap::new(),
             next: 1,
         })
     }
 
     /// Returns a key that was never used before, so that late events for a removed member match nothing.
-    pub(super) fn key(&mut self) -> u64 {
+    pub(super) fn next_key(&mut self) -> u64 {
         let key = self.next;
         self.next += 1;
         key
@@ -58,23 +58,24 @@ impl Watch {
 
     /// Waits for events. After an idle period, releases memory and continues to wait.
     pub(super) fn wait(&self, timeout: Option<Duration>) -> io::Result<Vec<Event>> {
-        let first = timeout.map_or(QUIET, |timeout| timeout.min(QUIET));
+        let first = timeout.map_or(IDLE_TIMEOUT, |timeout| timeout.min(IDLE_TIMEOUT));
         let events = self.epoll.wait(Some(first))?;
         if !events.is_empty() || timeout == Some(first) {
             return Ok(events);
         }
-        self.epoll.rest(timeout.map(|timeout| timeout - first))
+        self.epoll
+            .wait_releasing_memory(timeout.map(|timeout| timeout - first))
     }
 
-    pub(super) fn member(&self, token: u64) -> Option<Member> {
-        self.members.get(&token).copied()
+    pub(super) fn owner(&self, token: u64) -> Option<FdOwner> {
+        self.owners.get(&token).copied()
     }
 
     /// Registers a descriptor for reading.
-    pub(super) fn add(&mut self, fd: BorrowedFd<'_>, member: Member) -> io::Result<u64> {
-        let token = self.key();
+    pub(super) fn add(&mut self, fd: BorrowedFd<'_>, member: FdOwner) -> io::Result<u64> {
+        let token = self.next_key();
         self.epoll.add(fd, token, true, false)?;
-        self.members.insert(token, member);
+        self.owners.insert(token, member);
         Ok(token)
     }
 
@@ -89,7 +90,7 @@ impl Watch {
     }
 
     pub(super) fn remove(&mut self, fd: BorrowedFd<'_>, token: u64) {
-        self.members.remove(&token);
+        self.owners.remove(&token);
         if let Err(error) = self.epoll.remove(fd) {
             eprintln!("failed to remove a descriptor from epoll: {error}");
         }
@@ -98,51 +99,51 @@ impl Watch {
 
 /// An output stream whose reading can be paused.
 #[derive(Debug)]
-pub(super) struct Source {
+pub(super) struct OutputSource {
     fd: OwnedFd,
     token: u64,
     armed: bool,
 }
 
 /// The result of one read.
-pub(super) enum Read {
+pub(super) enum ReadOutcome {
     /// The number of bytes read.
     Bytes(usize),
     /// No data is available now.
-    Nothing,
+    WouldBlock,
     /// End of the stream.
-    End,
+    Eof,
 }
 
-impl Source {
+impl OutputSource {
     /// Makes the descriptor non-blocking and registers it for reading.
-    pub(super) fn new(fd: OwnedFd, member: Member, watch: &mut Watch) -> io::Result<Self> {
+    pub(super) fn new(fd: OwnedFd, member: FdOwner, watch: &mut Poller) -> io::Result<Self> {
         sys::fd::set_nonblocking(fd.as_fd(), true)?;
         let token = watch.add(fd.as_fd(), member)?;
-        Ok(Source {
+        Ok(OutputSource {
             fd,
             token,
             armed: true,
         })
     }
 
-    pub(super) fn read(&self, buffer: &mut [u8]) -> Read {
+    pub(super) fn read(&self, buffer: &mut [u8]) -> ReadOutcome {
         match sys::fd::read(self.fd.as_fd(), buffer) {
-            Ok(0) => Read::End,
-            Ok(count) => Read::Bytes(count),
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Read::Nothing,
+            Ok(0) => ReadOutcome::Eof,
+            Ok(count) => ReadOutcome::Bytes(count),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => ReadOutcome::WouldBlock,
             // EIO: all slave descriptors of the terminal are closed.
-            Err(error) if error.raw_os_error() == Some(nix::libc::EIO) => Read::End,
+            Err(error) if error.raw_os_error() == Some(nix::libc::EIO) => ReadOutcome::Eof,
             Err(error) => {
                 eprintln!("failed to read a process's output: {error}");
-                Read::End
+                ReadOutcome::Eof
             }
         }
     }
 
     /// Resumes or pauses reading. Pausing removes the descriptor from the set, because epoll keeps reporting hang-ups even with
     /// an empty interest mask.
-    pub(super) fn arm(&mut self, on: bool, watch: &mut Watch) -> io::Result<()> {
+    pub(super) fn set_reading(&mut self, on: bool, watch: &mut Poller) -> io::Result<()> {
         if on == self.armed {
             return Ok(());
         }
@@ -155,11 +156,11 @@ impl Source {
         Ok(())
     }
 
-    pub(super) fn close(self, watch: &mut Watch) {
+    pub(super) fn close(self, watch: &mut Poller) {
         if self.armed {
             watch.remove(self.fd.as_fd(), self.token);
         } else {
-            watch.members.remove(&self.token);
+            watch.owners.remove(&self.token);
         }
     }
 
@@ -171,87 +172,87 @@ impl Source {
 /// Maximum input buffered for a process that does not read. At the limit, the client's frames stay in the socket.
 const INPUT_BYTES_MAX: usize = 64 << 10;
 /// The default end-of-file character of a terminal (VEOF, Control-D).
-const TERMINAL_END: u8 = 4;
+const TERMINAL_EOF: u8 = 4;
 
 /// Buffered input for a process.
 #[derive(Debug)]
-pub(super) struct Input {
+pub(super) struct InputBuffer {
     fd: OwnedFd,
     /// The epoll token, set while data is pending.
     token: Option<u64>,
-    held: Vec<u8>,
-    ending: bool,
+    pending: Vec<u8>,
+    at_eof: bool,
     terminal: bool,
-    member: Member,
+    member: FdOwner,
 }
 
-impl Input {
-    pub(super) fn new(fd: OwnedFd, member: Member, terminal: bool) -> io::Result<Self> {
+impl InputBuffer {
+    pub(super) fn new(fd: OwnedFd, member: FdOwner, terminal: bool) -> io::Result<Self> {
         sys::fd::set_nonblocking(fd.as_fd(), true)?;
-        Ok(Input {
+        Ok(InputBuffer {
             fd,
             token: None,
-            held: Vec::new(),
-            ending: false,
+            pending: Vec::new(),
+            at_eof: false,
             terminal,
             member,
         })
     }
 
-    pub(super) fn has_room(&self) -> bool {
-        self.held.len() < INPUT_BYTES_MAX
+    pub(super) fn has_capacity(&self) -> bool {
+        self.pending.len() < INPUT_BYTES_MAX
     }
 
     /// Queues input. Empty input marks the end of input.
     pub(super) fn push(&mut self, bytes: &[u8]) {
-        if self.ending {
+        if self.at_eof {
             return;
         }
         if bytes.is_empty() {
-            self.ending = true;
+            self.at_eof = true;
             if self.terminal {
-                self.held.push(TERMINAL_END);
+                self.pending.push(TERMINAL_EOF);
             }
         } else {
-            self.held.extend_from_slice(bytes);
+            self.pending.extend_from_slice(bytes);
         }
     }
 
     /// Writes as much as the process accepts. Returns false if the input is finished and the caller must close it.
-    pub(super) fn write(&mut self, watch: &mut Watch) -> bool {
-        while !self.held.is_empty() {
-            match sys::fd::write(self.fd.as_fd(), &self.held) {
+    pub(super) fn write(&mut self, watch: &mut Poller) -> bool {
+        while !self.pending.is_empty() {
+            match sys::fd::write(self.fd.as_fd(), &self.pending) {
                 Ok(count) => {
-                    self.held.drain(..count);
+                    self.pending.drain(..count);
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                 // EPIPE: the process closed its input. EIO: its terminal hung up. Neither is a monitor error.
                 Err(_) => return false,
             }
         }
-        if self.held.is_empty() {
-            self.held = Vec::new();
-            self.disarm(watch);
+        if self.pending.is_empty() {
+            self.pending = Vec::new();
+            self.deregister(watch);
             // Keep a terminal's master open, because closing it would hang up the process.
-            return !self.ending || self.terminal;
+            return !self.at_eof || self.terminal;
         }
-        self.token.is_some() || self.watch(watch).is_ok()
+        self.token.is_some() || self.register(watch).is_ok()
     }
 
-    fn watch(&mut self, watch: &mut Watch) -> io::Result<()> {
+    fn register(&mut self, watch: &mut Poller) -> io::Result<()> {
         let token = watch.add(self.fd.as_fd(), self.member)?;
         watch.modify(self.fd.as_fd(), token, false, true)?;
         self.token = Some(token);
         Ok(())
     }
 
-    fn disarm(&mut self, watch: &mut Watch) {
+    fn deregister(&mut self, watch: &mut Poller) {
         if let Some(token) = self.token.take() {
             watch.remove(self.fd.as_fd(), token);
         }
     }
 
-    pub(super) fn close(mut self, watch: &mut Watch) {
-        self.disarm(watch);
+    pub(super) fn close(mut self, watch: &mut Poller) {
+        self.deregister(watch);
     }
 }

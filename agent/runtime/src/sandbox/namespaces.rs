@@ -7,9 +7,12 @@ use nix::libc;
 use sys::process::CloneArgs;
 use sys::{cred, fd, process, socket};
 
-use super::sysctl::{self, Write};
-use super::{IdMaps, SandboxError, become_root, c_string, errno_of, message, open_namespace, step, tell};
-use crate::spec::{SandboxSpec, Share};
+use super::sysctl::{self, SysctlWrite};
+use super::{
+    IdMaps, SandboxError, become_root, c_string, decode_errno, encode_status, open_namespace, send_status,
+    step,
+};
+use crate::spec::{NamespaceMode, SandboxSpec};
 
 /// The namespaces that the pod does not share with the host.
 #[derive(Debug, Default)]
@@ -22,22 +25,22 @@ pub(super) struct Namespaces {
 
 /// Namespace creation in progress. A child in a new user namespace waits for its ID maps, unshares the other namespaces, and
 /// stays alive until the parent has opened them all.
-pub(super) struct Making {
+pub(super) struct PendingNamespaces {
     pid: i32,
-    ours: OwnedFd,
+    socket: OwnedFd,
     flags: i32,
-    sysctls: Vec<Write>,
+    sysctls: Vec<SysctlWrite>,
     started: Result<(), SandboxError>,
 }
 
-impl Making {
+impl PendingNamespaces {
     /// Starts the helper. Returns `None` if the pod uses only host namespaces. The caller must call `finish`.
-    pub(super) fn start(spec: &SandboxSpec) -> Result<Option<Making>, SandboxError> {
+    pub(super) fn start(spec: &SandboxSpec) -> Result<Option<PendingNamespaces>, SandboxError> {
         let mut flags = 0;
-        if spec.network == Share::Pod {
+        if spec.network == NamespaceMode::Pod {
             flags |= libc::CLONE_NEWNET;
         }
-        if spec.ipc == Share::Pod {
+        if spec.ipc == NamespaceMode::Pod {
             flags |= libc::CLONE_NEWIPC;
         }
         if spec.hostname.is_some() {
@@ -51,7 +54,7 @@ impl Making {
             .as_deref()
             .map(|name| c_string("hostname", name))
             .transpose()?;
-        let sysctls = sysctl::writes(spec, true)?;
+        let sysctls = sysctl::plan_writes(spec, true)?;
         let proc = crate::container::open_proc().map_err(step("open /proc"))?;
         let (ours, theirs) = socket::seqpacket_pair().map_err(step("create a socket pair"))?;
         let ids = spec.users.map(|range| {
@@ -64,7 +67,7 @@ impl Making {
         let body = || {
             fd::close_inherited(ours.as_fd());
             let mapped = if ids.is_some() {
-                await_ids(theirs.as_fd())
+                wait_for_id_maps(theirs.as_fd())
             } else {
                 Ok(())
             };
@@ -80,11 +83,11 @@ impl Making {
                 });
             for (index, one) in sysctls.iter().enumerate().filter(|_| made.is_ok()) {
                 if let Err(error) = one.write(proc.as_fd()) {
-                    let answer = message(error.raw_os_error().unwrap_or(libc::EIO), index as u32 + 1);
+                    let answer = encode_status(error.raw_os_error().unwrap_or(libc::EIO), index as u32 + 1);
                     return i32::from(socket::send(theirs.as_fd(), &answer).is_err());
                 }
             }
-            tell_and_wait(theirs.as_fd(), made)
+            send_status_and_wait(theirs.as_fd(), made)
         };
         let user = ids.as_ref().map_or(0, |_| libc::CLONE_NEWUSER);
         let args = CloneArgs {
@@ -99,9 +102,9 @@ impl Making {
                 .and_then(|()| socket::send(ours.as_fd(), b"0"))
                 .map_err(step("write the ID maps of a user namespace"))
         });
-        Ok(Some(Making {
+        Ok(Some(PendingNamespaces {
             pid,
-            ours,
+            socket: ours,
             flags: flags | user,
             sysctls,
             started,
@@ -110,14 +113,14 @@ impl Making {
 
     /// Waits for the namespaces, opens them, and reaps the helper.
     pub(super) fn finish(self) -> Result<Namespaces, SandboxError> {
-        let Making {
+        let PendingNamespaces {
             pid,
-            ours,
+            socket: ours,
             flags,
             sysctls,
             started,
         } = self;
-        let made = started.and_then(|()| told(&ours, &sysctls));
+        let made = started.and_then(|()| receive_status(&ours, &sysctls));
         let opened = made.and_then(|()| {
             let open = |flag, name| match flags & flag {
                 0 => Ok(None),
@@ -140,7 +143,7 @@ impl Making {
 }
 
 /// Reads the helper's result: an errno, and the 1-based index of the rejected sysctl, if any.
-fn told(ours: &OwnedFd, sysctls: &[Write]) -> Result<(), SandboxError> {
+fn receive_status(ours: &OwnedFd, sysctls: &[SysctlWrite]) -> Result<(), SandboxError> {
     let failed = step("create the pod's namespaces");
     let mut answer = [0; 8];
     match fd::read(ours.as_fd(), &mut answer) {
@@ -150,22 +153,22 @@ fn told(ours: &OwnedFd, sysctls: &[Write]) -> Result<(), SandboxError> {
     }
     let index = u32::from_le_bytes([answer[4], answer[5], answer[6], answer[7]]) as usize;
     let refused = index.checked_sub(1).and_then(|index| sysctls.get(index));
-    match (errno_of(answer), refused) {
+    match (decode_errno(answer), refused) {
         (0, _) => Ok(()),
-        (errno, Some(one)) => Err(one.refused(errno)),
+        (errno, Some(one)) => Err(one.to_error(errno)),
         (errno, None) => Err(failed(io::Error::from_raw_os_error(errno))),
     }
 }
 
 /// Sends the result, then waits until the parent closes its end.
-fn tell_and_wait(socket: BorrowedFd<'_>, result: io::Result<()>) -> i32 {
-    let told = tell(socket, result);
+fn send_status_and_wait(socket: BorrowedFd<'_>, result: io::Result<()>) -> i32 {
+    let sent = send_status(socket, result);
     let mut byte = [0];
-    i32::from(told.and_then(|()| fd::read(socket, &mut byte)).is_err())
+    i32::from(sent.and_then(|()| fd::read(socket, &mut byte)).is_err())
 }
 
 /// Waits until the parent has written the ID maps of the new user namespace, then becomes root in it.
-fn await_ids(socket: BorrowedFd<'_>) -> io::Result<()> {
+fn wait_for_id_maps(socket: BorrowedFd<'_>) -> io::Result<()> {
     if fd::read(socket, &mut [0])? == 0 {
         return Err(io::Error::from_raw_os_error(libc::ECANCELED));
     }

@@ -9,7 +9,9 @@ use sys::path::Resolve;
 use sys::process::CloneArgs;
 use sys::{fd, path, process, socket};
 
-use super::{Sandbox, SandboxError, c_string, errno_of, join_user, message, step, tell};
+use super::{
+    Sandbox, SandboxError, c_string, decode_errno, encode_status, join_user_namespace, send_status, step,
+};
 use crate::spec::SandboxSpec;
 
 /// Returns the namespace that a sysctl belongs to, or `None` for a host-wide sysctl or an invalid name (CVE-2022-0811).
@@ -33,7 +35,7 @@ pub(crate) fn sysctl_namespace(name: &str) -> Option<i32> {
         "kernel.shmmni",
         "kernel.shm_rmid_forced",
     ];
-    let name = exchanged(&file(name));
+    let name = swap_separators(&name_to_path(name));
     match name.as_str() {
         name if name.starts_with("net.") => Some(libc::CLONE_NEWNET),
         name if ipc.contains(&name) || name.starts_with("fs.mqueue.") => Some(libc::CLONE_NEWIPC),
@@ -44,19 +46,19 @@ pub(crate) fn sysctl_namespace(name: &str) -> Option<i32> {
 
 /// Returns the path below /proc of a sysctl that `sysctl_namespace` accepts.
 pub(crate) fn sysctl_path(name: &str) -> String {
-    format!("sys/{}", file(name))
+    format!("sys/{}", name_to_path(name))
 }
 
 /// sysctl.d(5): "If the first separator is a slash, remaining slashes and dots are left intact. If the first separator is a
 /// dot, dots and slashes are interchanged." So an interface's name can have a dot: `net.ipv4.conf.eth0/100.rp_filter`.
-fn file(name: &str) -> String {
+fn name_to_path(name: &str) -> String {
     match name.find(['.', '/']) {
         Some(at) if name[at..].starts_with('/') => name.to_owned(),
-        _ => exchanged(name),
+        _ => swap_separators(name),
     }
 }
 
-fn exchanged(name: &str) -> String {
+fn swap_separators(name: &str) -> String {
     let other = |letter| match letter {
         '.' => '/',
         '/' => '.',
@@ -66,7 +68,7 @@ fn exchanged(name: &str) -> String {
 }
 
 /// A sysctl to write.
-pub(super) struct Write {
+pub(super) struct SysctlWrite {
     name: String,
     path: CString,
     value: CString,
@@ -75,20 +77,20 @@ pub(super) struct Write {
 /// Sysctls that the pod's root user writes while the namespaces are created. The kernel interprets the IDs in the first one in
 /// the writer's user namespace (Linux, net/ipv4/sysctl_net_ipv4.c, ipv4_ping_group_range). Nearly all pods set only these two, so
 /// this also saves a helper process.
-const EARLY: [&str; 2] = [
+const EARLY_SYSCTLS: [&str; 2] = [
     "sys/net/ipv4/ping_group_range",
     "sys/net/ipv4/ip_unprivileged_port_start",
 ];
 
 pub(super) fn is_early(name: &str) -> bool {
-    EARLY.contains(&sysctl_path(name).as_str())
+    EARLY_SYSCTLS.contains(&sysctl_path(name).as_str())
 }
 
-pub(super) fn writes(spec: &SandboxSpec, early: bool) -> Result<Vec<Write>, SandboxError> {
+pub(super) fn plan_writes(spec: &SandboxSpec, early: bool) -> Result<Vec<SysctlWrite>, SandboxError> {
     let mut writes = Vec::new();
     for (name, value) in &spec.sysctls {
         if is_early(name) == early {
-            writes.push(Write {
+            writes.push(SysctlWrite {
                 name: name.clone(),
                 path: c_string("sysctl", &sysctl_path(name))?,
                 value: c_string("sysctl value", value)?,
@@ -98,15 +100,15 @@ pub(super) fn writes(spec: &SandboxSpec, early: bool) -> Result<Vec<Write>, Sand
     Ok(writes)
 }
 
-impl Write {
+impl SysctlWrite {
     /// Writes the value without allocating. `proc` is the host's procfs, which shows each process the sysctls of its own
     /// namespaces.
     pub(super) fn write(&self, proc: BorrowedFd<'_>) -> io::Result<()> {
-        let file = path::open(proc, &self.path, libc::O_WRONLY, 0, Resolve::Free)?;
+        let file = path::open(proc, &self.path, libc::O_WRONLY, 0, Resolve::Unrestricted)?;
         fd::write(file.as_fd(), self.value.to_bytes()).map(drop)
     }
 
-    pub(super) fn refused(&self, errno: i32) -> SandboxError {
+    pub(super) fn to_error(&self, errno: i32) -> SandboxError {
         SandboxError::Sysctl {
             name: self.name.clone(),
             source: io::Error::from_raw_os_error(errno),
@@ -115,8 +117,8 @@ impl Write {
 }
 
 /// Writes the remaining sysctls from a child in the pod's network and IPC namespaces.
-pub(super) fn set(sandbox: &Sandbox, spec: &SandboxSpec) -> Result<(), SandboxError> {
-    let writes = writes(spec, false)?;
+pub(super) fn apply_remaining(sandbox: &Sandbox, spec: &SandboxSpec) -> Result<(), SandboxError> {
+    let writes = plan_writes(spec, false)?;
     if writes.is_empty() {
         return Ok(());
     }
@@ -133,7 +135,7 @@ pub(super) fn set(sandbox: &Sandbox, spec: &SandboxSpec) -> Result<(), SandboxEr
             if let Some(namespace) = namespace
                 && let Err(error) = process::setns(namespace, kind)
             {
-                return i32::from(tell(theirs.as_fd(), Err(error)).is_err());
+                return i32::from(send_status(theirs.as_fd(), Err(error)).is_err());
             }
         }
         // Write as host root first, then retry the denied ones as the pod's root. The owner of the IPC namespace's files differs
@@ -148,7 +150,7 @@ pub(super) fn set(sandbox: &Sandbox, spec: &SandboxSpec) -> Result<(), SandboxEr
                     Err(error)
                         if pass == 0 && user.is_some() && error.raw_os_error() == Some(libc::EACCES) => {}
                     Err(error) => {
-                        let answer = message(error.raw_os_error().unwrap_or(libc::EIO), index as u32);
+                        let answer = encode_status(error.raw_os_error().unwrap_or(libc::EIO), index as u32);
                         return i32::from(socket::send(theirs.as_fd(), &answer).is_err());
                     }
                 }
@@ -156,11 +158,11 @@ pub(super) fn set(sandbox: &Sandbox, spec: &SandboxSpec) -> Result<(), SandboxEr
             if done.iter().all(|done| *done) {
                 break;
             }
-            if let Err(error) = join_user(user) {
-                return i32::from(tell(theirs.as_fd(), Err(error)).is_err());
+            if let Err(error) = join_user_namespace(user) {
+                return i32::from(send_status(theirs.as_fd(), Err(error)).is_err());
             }
         }
-        i32::from(tell(theirs.as_fd(), Ok(())).is_err())
+        i32::from(send_status(theirs.as_fd(), Ok(())).is_err())
     };
     let args = CloneArgs {
         flags: 0,
@@ -175,12 +177,12 @@ pub(super) fn set(sandbox: &Sandbox, spec: &SandboxSpec) -> Result<(), SandboxEr
     if count.map_err(step("set sysctls"))? != answer.len() {
         return Err(step("set sysctls")(io::ErrorKind::UnexpectedEof.into()));
     }
-    match errno_of(answer) {
+    match decode_errno(answer) {
         0 => Ok(()),
         errno => {
             let index = u32::from_le_bytes([answer[4], answer[5], answer[6], answer[7]]) as usize;
             Err(match writes.get(index) {
-                Some(one) => one.refused(errno),
+                Some(one) => one.to_error(errno),
                 None => step("set sysctls")(io::Error::from_raw_os_error(errno)),
             })
         }
@@ -192,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_separator_says_what_the_others_are() {
+    fn first_separator_decides_how_a_sysctl_name_is_split() {
         let (net, ipc) = (Some(libc::CLONE_NEWNET), Some(libc::CLONE_NEWIPC));
         for (name, file, kind) in [
             ("net.ipv4.ip_forward", "net/ipv4/ip_forward", net),

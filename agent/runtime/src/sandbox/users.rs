@@ -12,14 +12,14 @@ use super::{SandboxError, open_namespace, step};
 
 /// Returns the host UID and GID of a user namespace's root, or of the first mapped ID if root is unmapped. A child joins the
 /// namespace so that the maps can be read.
-pub(crate) fn root_of(users: &OwnedFd) -> Result<(u32, u32), SandboxError> {
+pub(crate) fn root_host_ids(users: &OwnedFd) -> Result<(u32, u32), SandboxError> {
     let (ours, theirs) = socket::seqpacket_pair().map_err(step("create a socket pair"))?;
     let body = || {
         fd::close_inherited(ours.as_fd());
         let mut byte = [0];
         let joined = process::setns(users.as_fd(), libc::CLONE_NEWUSER);
-        let told = joined.and_then(|()| socket::send(theirs.as_fd(), b"0"));
-        i32::from(told.and_then(|()| fd::read(theirs.as_fd(), &mut byte)).is_err())
+        let sent = joined.and_then(|()| socket::send(theirs.as_fd(), b"0"));
+        i32::from(sent.and_then(|()| fd::read(theirs.as_fd(), &mut byte)).is_err())
     };
     let args = CloneArgs {
         flags: 0,
@@ -77,7 +77,7 @@ impl IdMaps {
 }
 
 /// Creates a user namespace with these ID maps.
-pub(crate) fn make_user_namespace(maps: &IdMaps) -> Result<OwnedFd, SandboxError> {
+pub(crate) fn create_user_namespace(maps: &IdMaps) -> Result<OwnedFd, SandboxError> {
     let (ours, theirs) = socket::seqpacket_pair().map_err(step("create a socket pair"))?;
     let body = || {
         fd::close_inherited(ours.as_fd());

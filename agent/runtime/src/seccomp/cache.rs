@@ -18,15 +18,15 @@ const VERSION: u32 = 4;
 const SUFFIX: &str = "bpf";
 const HASH_BYTES: usize = 32;
 
-fn unnamed(source: io::Error) -> SeccompError {
+fn key_error(source: io::Error) -> SeccompError {
     SeccompError::Io {
         action: "compute the profile's cache key",
         source,
     }
 }
 
-fn key(text: &[u8]) -> Result<String, SeccompError> {
-    let kernel = fs::read("/proc/sys/kernel/osrelease").map_err(unnamed)?;
+fn cache_key(text: &[u8]) -> Result<String, SeccompError> {
+    let kernel = fs::read("/proc/sys/kernel/osrelease").map_err(key_error)?;
     let library = libseccomp::ScmpVersion::current()
         .map(|version| version.to_string())
         .unwrap_or_default();
@@ -49,36 +49,36 @@ pub(super) fn get_or_compile(
     profile: &LinuxSeccomp,
     directory: &Path,
 ) -> Result<Vec<Instruction>, SeccompError> {
-    let text = serde_json::to_vec(profile).map_err(|error| unnamed(error.into()))?;
-    get_or(&text, directory, || compile::compile(profile))
+    let text = serde_json::to_vec(profile).map_err(|error| key_error(error.into()))?;
+    get_or_insert_with(&text, directory, || compile::compile(profile))
 }
 
 /// Like `get_or_compile`, for the profile that `text` identifies.
-pub(super) fn get_or(
+pub(super) fn get_or_insert_with(
     text: &[u8],
     directory: &Path,
     compile: impl FnOnce() -> Result<Vec<Instruction>, SeccompError>,
 ) -> Result<Vec<Instruction>, SeccompError> {
-    let key = key(text)?;
+    let key = cache_key(text)?;
     let path = directory.join(format!("{key}.{SUFFIX}"));
-    let kept = fs::read(&path).ok().and_then(|bytes| checked(&bytes));
+    let kept = fs::read(&path).ok().and_then(|bytes| decode_verified(&bytes));
     if let Some(program) = kept {
         return Ok(program);
     }
     let program = compile()?;
     // The cache is only an optimization, so a full or read-only disk must not prevent a start.
-    drop(keep(directory, &path, &key, &program));
+    drop(store(directory, &path, &key, &program));
     Ok(program)
 }
 
-fn checked(bytes: &[u8]) -> Option<Vec<Instruction>> {
+fn decode_verified(bytes: &[u8]) -> Option<Vec<Instruction>> {
     let (body, hash) = bytes.split_at_checked(bytes.len().checked_sub(HASH_BYTES)?)?;
     (Sha256::digest(body)[..] == *hash)
         .then(|| compile::decode(body))
         .flatten()
 }
 
-fn keep(directory: &Path, path: &Path, key: &str, program: &[Instruction]) -> io::Result<()> {
+fn store(directory: &Path, path: &Path, key: &str, program: &[Instruction]) -> io::Result<()> {
     fs::create_dir_all(directory)?;
     let mut bytes = compile::encode(program);
     let hash = Sha256::digest(&bytes);
@@ -91,10 +91,10 @@ fn keep(directory: &Path, path: &Path, key: &str, program: &[Instruction]) -> io
         fs::remove_file(&aside)?;
     }
     written?;
-    forget_oldest(directory)
+    evict_oldest(directory)
 }
 
-fn forget_oldest(directory: &Path) -> io::Result<()> {
+fn evict_oldest(directory: &Path) -> io::Result<()> {
     let mut files: Vec<(std::time::SystemTime, PathBuf)> = Vec::new();
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
@@ -121,7 +121,7 @@ mod tests {
     use super::*;
     use oci_spec::runtime::{LinuxSeccompAction, LinuxSyscall};
 
-    fn small(errno: u32) -> LinuxSeccomp {
+    fn small_profile(errno: u32) -> LinuxSeccomp {
         let mut rule = LinuxSyscall::default();
         rule.set_names(vec!["ptrace".into()])
             .set_action(LinuxSeccompAction::ScmpActErrno)
@@ -134,9 +134,9 @@ mod tests {
     }
 
     #[test]
-    fn damaged_file_is_compiled_anew() {
+    fn corrupted_cache_file_is_recompiled() {
         let directory = tempfile::tempdir().unwrap();
-        let program = get_or_compile(&small(1), directory.path()).unwrap();
+        let program = get_or_compile(&small_profile(1), directory.path()).unwrap();
         let path = fs::read_dir(directory.path())
             .unwrap()
             .next()
@@ -146,27 +146,33 @@ mod tests {
         let whole = fs::read(&path).unwrap();
         for length in [0, 8, whole.len() - 1] {
             fs::write(&path, &whole[..length]).unwrap();
-            assert_eq!(get_or_compile(&small(1), directory.path()).unwrap(), program);
+            assert_eq!(
+                get_or_compile(&small_profile(1), directory.path()).unwrap(),
+                program
+            );
             assert_eq!(fs::read(&path).unwrap(), whole);
         }
         let mut changed = whole.clone();
         changed[3] ^= 1;
         fs::write(&path, &changed).unwrap();
-        assert_eq!(get_or_compile(&small(1), directory.path()).unwrap(), program);
+        assert_eq!(
+            get_or_compile(&small_profile(1), directory.path()).unwrap(),
+            program
+        );
     }
 
     #[test]
-    fn directory_that_cannot_be_used_does_no_harm() {
+    fn unusable_cache_directory_is_ignored() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let program = get_or_compile(&small(1), file.path()).unwrap();
-        assert_eq!(program, compile::compile(&small(1)).unwrap());
+        let program = get_or_compile(&small_profile(1), file.path()).unwrap();
+        assert_eq!(program, compile::compile(&small_profile(1)).unwrap());
     }
 
     #[test]
     fn directory_stays_bounded() {
         let directory = tempfile::tempdir().unwrap();
         for errno in 1..=FILES_MAX as u32 + 5 {
-            get_or_compile(&small(errno), directory.path()).unwrap();
+            get_or_compile(&small_profile(errno), directory.path()).unwrap();
         }
         assert_eq!(fs::read_dir(directory.path()).unwrap().count(), FILES_MAX);
     }

@@ -21,7 +21,7 @@ fn invalid(field: impl Into<String>, reason: impl Into<String>) -> SeccompError 
     }
 }
 
-fn library(action: impl Into<String>) -> impl FnOnce(libseccomp::error::SeccompError) -> SeccompError {
+fn library_error(action: impl Into<String>) -> impl FnOnce(libseccomp::error::SeccompError) -> SeccompError {
     let action = action.into();
     move |source| SeccompError::Library { action, source }
 }
@@ -36,7 +36,7 @@ pub(super) fn flags(profile: &LinuxSeccomp) -> Result<u32, SeccompError> {
             LinuxSeccompFilterFlag::SeccompFilterFlagLog => 2,
             LinuxSeccompFilterFlag::SeccompFilterFlagSpecAllow => 4,
             LinuxSeccompFilterFlag::SeccompFilterFlagWaitKillableRecv => {
-                if listener(profile)?.is_none() {
+                if listener_path(profile)?.is_none() {
                     return Err(invalid(
                         "linux.seccomp.flags",
                         "SECCOMP_FILTER_FLAG_WAIT_KILLABLE_RECV requires a SCMP_ACT_NOTIFY rule",
@@ -46,20 +46,20 @@ pub(super) fn flags(profile: &LinuxSeccomp) -> Result<u32, SeccompError> {
             }
         };
     }
-    listener(profile)?;
+    listener_path(profile)?;
     Ok(bits)
 }
 
 /// runtime-spec 1.2, config-linux.md, Seccomp: "When the action doesn't support an errno, the runtime MUST print and error
 /// and fail"; `names` "MUST contain at least one entry"; `listenerMetadata` "MUST NOT be set if `listenerPath` is not set".
-pub(super) fn examine(profile: &LinuxSeccomp) -> Result<(), SeccompError> {
-    action(profile.default_action(), profile.default_errno_ret())?;
+pub(super) fn validate(profile: &LinuxSeccomp) -> Result<(), SeccompError> {
+    convert_action(profile.default_action(), profile.default_errno_ret())?;
     for (index, rule) in profile.syscalls().iter().flatten().enumerate() {
         if rule.names().is_empty() {
             let field = format!("linux.seccomp.syscalls[{index}].names");
             return Err(invalid(field, "must contain at least one"));
         }
-        action(rule.action(), rule.errno_ret())?;
+        convert_action(rule.action(), rule.errno_ret())?;
     }
     if profile.listener_path().is_none() && profile.listener_metadata().is_some() {
         return Err(invalid(
@@ -71,7 +71,7 @@ pub(super) fn examine(profile: &LinuxSeccomp) -> Result<(), SeccompError> {
 }
 
 /// Returns the supervisor's socket path, or `None` if the profile does not use notifications.
-pub(super) fn listener(profile: &LinuxSeccomp) -> Result<Option<&Path>, SeccompError> {
+pub(super) fn listener_path(profile: &LinuxSeccomp) -> Result<Option<&Path>, SeccompError> {
     let notify = LinuxSeccompAction::ScmpActNotify;
     if profile.default_action() == notify {
         return Err(invalid(
@@ -79,18 +79,18 @@ pub(super) fn listener(profile: &LinuxSeccomp) -> Result<Option<&Path>, SeccompE
             "cannot be SCMP_ACT_NOTIFY, which would block the system call that sends the listener",
         ));
     }
-    let mut asked = profile
+    let mut notified = profile
         .syscalls()
         .iter()
         .flatten()
         .filter(|rule| rule.action() == notify)
         .flat_map(|rule| rule.names())
         .peekable();
-    if asked.peek().is_none() {
+    if notified.peek().is_none() {
         // As in runc, ignore a path without notification rules, because there is no descriptor to send.
         return Ok(None);
     }
-    if asked.any(|name| name == "sendmsg") {
+    if notified.any(|name| name == "sendmsg") {
         return Err(invalid(
             "linux.seccomp.syscalls",
             "sendmsg cannot use SCMP_ACT_NOTIFY, because it sends the listener",
@@ -110,7 +110,7 @@ const EPERM: u32 = 1;
 /// The kernel's MAX_ERRNO. libseccomp truncates larger values to 16 bits, which may yield 0 (success).
 const ERRNO_MAX: u32 = 4095;
 
-fn action(action: LinuxSeccompAction, errno: Option<u32>) -> Result<ScmpAction, SeccompError> {
+fn convert_action(action: LinuxSeccompAction, errno: Option<u32>) -> Result<ScmpAction, SeccompError> {
     if action == LinuxSeccompAction::ScmpActErrno && errno.is_some_and(|errno| errno > ERRNO_MAX) {
         return Err(invalid(
             "linux.seccomp",
@@ -144,7 +144,7 @@ fn action(action: LinuxSeccompAction, errno: Option<u32>) -> Result<ScmpAction, 
     })
 }
 
-fn arch(arch: Arch) -> Result<ScmpArch, SeccompError> {
+fn convert_arch(arch: Arch) -> Result<ScmpArch, SeccompError> {
     Ok(match arch {
         Arch::ScmpArchNative => ScmpArch::Native,
         Arch::ScmpArchX86 => ScmpArch::X86,
@@ -175,7 +175,7 @@ fn arch(arch: Arch) -> Result<ScmpArch, SeccompError> {
     })
 }
 
-fn compare(argument: &LinuxSeccompArg) -> Result<ScmpArgCompare, SeccompError> {
+fn convert_comparison(argument: &LinuxSeccompArg) -> Result<ScmpArgCompare, SeccompError> {
     let index = u32::try_from(argument.index()).ok().filter(|index| *index < 6);
     let index = index.ok_or_else(|| invalid("linux.seccomp", "an argument index must be 0 to 5"))?;
     let (op, value) = match argument.op() {
@@ -199,7 +199,7 @@ fn compare(argument: &LinuxSeccompArg) -> Result<ScmpArgCompare, SeccompError> {
 const RULES_MAX: usize = 4096;
 /// Maximum paths through the argument comparisons of all syscalls (see `check_size`). Above it, libseccomp takes minutes or was
 /// never observed to finish.
-const WAYS_MAX: usize = 512;
+const PATHS_MAX: usize = 512;
 
 /// Rejects profiles that libseccomp could not compile in reasonable time. Its tree branches on each comparison, and the rules of
 /// one syscall are nested. R rules with up to A comparisons other than equality can produce R to the power of A paths.
@@ -229,64 +229,66 @@ fn check_size(profile: &LinuxSeccomp) -> Result<(), SeccompError> {
     let ways = ways.fold(0usize, |sum, (count, most)| {
         sum.saturating_add(count.saturating_pow(*most))
     });
-    if ways > WAYS_MAX {
+    if ways > PATHS_MAX {
         return Err(invalid(
             "linux.seccomp.syscalls",
-            format!("the comparisons of arguments have {ways} combinations, more than {WAYS_MAX}"),
+            format!("the comparisons of arguments have {ways} combinations, more than {PATHS_MAX}"),
         ));
     }
     Ok(())
 }
 
 pub(super) fn compile(profile: &LinuxSeccomp) -> Result<Vec<Instruction>, SeccompError> {
-    by_calls(profile).map(ranges::shortened)
+    compile_unoptimized(profile).map(ranges::optimize)
 }
 
 /// Returns the filter as libseccomp compiles it: a binary tree with one leaf per syscall.
-pub(super) fn by_calls(profile: &LinuxSeccomp) -> Result<Vec<Instruction>, SeccompError> {
-    examine(profile)?;
+pub(super) fn compile_unoptimized(profile: &LinuxSeccomp) -> Result<Vec<Instruction>, SeccompError> {
+    validate(profile)?;
     check_size(profile)?;
-    let default = action(profile.default_action(), profile.default_errno_ret())?;
-    let mut filter = ScmpFilterContext::new(default).map_err(library("create a filter"))?;
+    let default = convert_action(profile.default_action(), profile.default_errno_ret())?;
+    let mut filter = ScmpFilterContext::new(default).map_err(library_error("create a filter"))?;
     filter
         .set_ctl_optimize(2)
-        .map_err(library("enable the binary tree optimization"))?;
+        .map_err(library_error("enable the binary tree optimization"))?;
     // Every libseccomp filter includes the native architecture.
     let mut architectures = vec![ScmpArch::native()];
     for one in profile.architectures().iter().flatten() {
-        let listed = arch(*one)?;
-        filter.add_arch(listed).map_err(library(format!("add {one:?}")))?;
+        let listed = convert_arch(*one)?;
+        filter
+            .add_arch(listed)
+            .map_err(library_error(format!("add {one:?}")))?;
         if !architectures.contains(&listed) {
             architectures.push(listed);
         }
     }
     for rule in profile.syscalls().iter().flatten() {
-        let does = action(rule.action(), rule.errno_ret())?;
-        if does == default {
+        let rule_action = convert_action(rule.action(), rule.errno_ret())?;
+        if rule_action == default {
             continue; // libseccomp rejects rules that equal the default action
         }
         let arguments: Vec<_> = rule
             .args()
             .iter()
             .flatten()
-            .map(compare)
+            .map(convert_comparison)
             .collect::<Result<_, _>>()?;
         for name in rule.names() {
             // As in runc and crun, skip syscalls that are newer than the library.
             let Ok(syscall) = ScmpSyscall::from_name(name) else {
                 continue;
             };
-            add(&mut filter, does, syscall, &arguments)
-                .map_err(library(format!("add the rule for {name}")))?;
+            add_rule(&mut filter, rule_action, syscall, &arguments)
+                .map_err(library_error(format!("add the rule for {name}")))?;
         }
     }
     let memory = sys::fd::memfd(c"seccomp").map_err(io("create a memory file"))?;
     filter
         .export_bpf(memory.as_fd())
-        .map_err(library("compile the filter"))?;
+        .map_err(library_error("compile the filter"))?;
     let mut memory = File::from(memory);
     memory.rewind().map_err(io("read the compiled filter"))?;
-    let mut bytes = encode(&newer::prefix(profile, default, &architectures));
+    let mut bytes = encode(&newer::enosys_prefix(profile, default, &architectures));
     memory
         .read_to_end(&mut bytes)
         .map_err(io("read the compiled filter"))?;
@@ -304,17 +306,19 @@ fn io(action: &'static str) -> impl FnOnce(std::io::Error) -> SeccompError {
 
 /// Adds a rule. libseccomp rejects several comparisons of the same argument in one rule; as in runc, each then becomes its own
 /// rule.
-fn add(
+fn add_rule(
     filter: &mut ScmpFilterContext,
-    does: ScmpAction,
+    rule_action: ScmpAction,
     syscall: ScmpSyscall,
     arguments: &[ScmpArgCompare],
 ) -> Result<(), libseccomp::error::SeccompError> {
-    match filter.add_rule_conditional(does, syscall, arguments) {
+    match filter.add_rule_conditional(rule_action, syscall, arguments) {
         Ok(_) => Ok(()),
-        Err(_) if arguments.len() > 1 => arguments
-            .iter()
-            .try_for_each(|one| filter.add_rule_conditional(does, syscall, &[*one]).map(drop)),
+        Err(_) if arguments.len() > 1 => arguments.iter().try_for_each(|one| {
+            filter
+                .add_rule_conditional(rule_action, syscall, &[*one])
+                .map(drop)
+        }),
         Err(error) => Err(error),
     }
 }

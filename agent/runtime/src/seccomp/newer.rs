@@ -14,7 +14,7 @@ const TABLE_END: u32 = 0xf_0000;
 
 /// Returns an architecture's AUDIT_ARCH_* value (linux/audit.h) and a lower bound for its last syscall number. Covers the
 /// architectures that the supported kernels can run. x32 is x86-64 with an extra bit.
-fn known(arch: ScmpArch) -> Option<(u32, u32)> {
+fn audit_arch(arch: ScmpArch) -> Option<(u32, u32)> {
     match arch {
         ScmpArch::X8664 => Some((0xc000_003e, 0)),
         // 402 is msgctl. libseccomp does not report the numbers of syscalls that are also multiplexed through socketcall and
@@ -27,7 +27,7 @@ fn known(arch: ScmpArch) -> Option<(u32, u32)> {
 }
 
 /// Returns the instructions to prepend to the filter. The result is empty if the default action already suits newer syscalls.
-pub(super) fn prefix(
+pub(super) fn enosys_prefix(
     profile: &LinuxSeccomp,
     default: ScmpAction,
     architectures: &[ScmpArch],
@@ -40,20 +40,20 @@ pub(super) fn prefix(
     }
     let mut program = Vec::new();
     for arch in architectures {
-        let Some((seen_as, least)) = known(*arch) else {
+        let Some((seen_as, least)) = audit_arch(*arch) else {
             continue;
         };
         let names = profile.syscalls().iter().flatten().flat_map(|rule| rule.names());
-        let numbers = names.filter_map(|name| number(name, *arch));
+        let numbers = names.filter_map(|name| syscall_number(name, *arch));
         if let Some(last) = numbers.max() {
-            program.extend(section(seen_as, last.max(least)));
+            program.extend(enosys_section(seen_as, last.max(least)));
         }
     }
     program
 }
 
 /// Returns a syscall's number, if the architecture has it and the library knows it.
-fn number(name: &str, arch: ScmpArch) -> Option<u32> {
+fn syscall_number(name: &str, arch: ScmpArch) -> Option<u32> {
     let number = ScmpSyscall::from_name_by_arch(name, arch).ok()?;
     u32::try_from(number.as_raw_syscall())
         .ok()
@@ -61,7 +61,7 @@ fn number(name: &str, arch: ScmpArch) -> Option<u32> {
 }
 
 /// Builds instructions that return ENOSYS for syscalls of `arch` above `last`, and otherwise fall through.
-fn section(arch: u32, last: u32) -> [Instruction; 6] {
+fn enosys_section(arch: u32, last: u32) -> [Instruction; 6] {
     // linux/seccomp.h.
     const ERRNO: u32 = 0x0005_0000;
     let one = |code, jt, jf, k| Instruction { code, jt, jf, k };

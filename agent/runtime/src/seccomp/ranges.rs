@@ -14,14 +14,14 @@ use super::code::{AND, ARCH, IF_ABOVE, IF_AT_LEAST, IF_EQUAL, JUMP, LOAD, NUMBER
 /// Up to this many ranges are tested linearly; longer lists are bisected first. The kernel turns a comparison with two jump
 /// targets, such as every tree leaf, into two instructions (net/core/filter.c, `bpf_convert_filter`). A single syscall between
 /// two ranges with the same action also needs one comparison in a list, but usually two in a tree.
-const IN_A_ROW_MAX: usize = 20;
+const LINEAR_SEARCH_MAX: usize = 20;
 
 /// The filter's outcome for a syscall.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Fate {
-    Answer(u32),
+enum Outcome {
+    Return(u32),
     /// The filter continues at this instruction, which loads an argument.
-    From(usize),
+    ContinueAt(usize),
 }
 
 /// Each entry holds the first value of a range, which extends to the next entry.
@@ -29,14 +29,16 @@ type Ranges<T> = Vec<(u32, T)>;
 
 /// Returns an equivalent filter, shorter if possible. A filter with an instruction that libseccomp is not known to emit stays
 /// unchanged.
-pub(super) fn shortened(program: Vec<Instruction>) -> Vec<Instruction> {
-    let made = fates(&program).and_then(|fates| Writer::default().all(&program, &fates));
-    made.filter(|made| made.len() < program.len()).unwrap_or(program)
+pub(super) fn optimize(program: Vec<Instruction>) -> Vec<Instruction> {
+    let optimized = outcomes(&program).and_then(|fates| Writer::default().emit_program(&program, &fates));
+    optimized
+        .filter(|optimized| optimized.len() < program.len())
+        .unwrap_or(program)
 }
 
 /// Returns the outcomes by architecture and syscall number.
-fn fates(program: &[Instruction]) -> Option<Ranges<Ranges<Fate>>> {
-    ranges(|arch| ranges(|number| fate(program, arch, number)))
+fn outcomes(program: &[Instruction]) -> Option<Ranges<Ranges<Outcome>>> {
+    collect_ranges(|arch| collect_ranges(|number| evaluate(program, arch, number)))
 }
 
 /// A test value, and the highest value for which all comparisons so far have the same result.
@@ -46,7 +48,7 @@ struct Probe {
 }
 
 impl Probe {
-    fn is(&mut self, comparison: u16, with: u32) -> bool {
+    fn compare(&mut self, comparison: u16, with: u32) -> bool {
         if self.value <= with {
             self.last = self.last.min(self.value.max(with.saturating_sub(1)));
         }
@@ -58,14 +60,14 @@ impl Probe {
     }
 }
 
-fn ranges<T: PartialEq>(mut look: impl FnMut(&mut Probe) -> Option<T>) -> Option<Ranges<T>> {
+fn collect_ranges<T: PartialEq>(mut classify: impl FnMut(&mut Probe) -> Option<T>) -> Option<Ranges<T>> {
     let (mut all, mut next) = (Ranges::new(), Some(0));
     while let Some(value) = next {
         let mut probe = Probe {
             value,
             last: u32::MAX,
         };
-        let found = look(&mut probe)?;
+        let found = classify(&mut probe)?;
         if all.last().is_none_or(|(_, before)| *before != found) {
             all.push((value, found));
         }
@@ -74,20 +76,20 @@ fn ranges<T: PartialEq>(mut look: impl FnMut(&mut Probe) -> Option<T>) -> Option
     Some(all)
 }
 
-fn fate(program: &[Instruction], arch: &mut Probe, number: &mut Probe) -> Option<Fate> {
+fn evaluate(program: &[Instruction], arch: &mut Probe, number: &mut Probe) -> Option<Outcome> {
     let (mut at, mut loaded) = (0, None);
     loop {
         let one = program.get(at)?;
         let [mut next, otherwise] = successors(at, one)?;
         match (one.code, one.k) {
-            (RETURN, answer) => return Some(Fate::Answer(answer)),
+            (RETURN, answer) => return Some(Outcome::Return(answer)),
             (LOAD, ARCH | NUMBER) => loaded = Some(one.k),
-            (LOAD, _) => return Some(Fate::From(at)),
+            (LOAD, _) => return Some(Outcome::ContinueAt(at)),
             (JUMP, _) => {}
             (AND, _) => return None,
             (comparison, with) => {
                 let probe = if loaded? == ARCH { &mut *arch } else { &mut *number };
-                if !probe.is(comparison, with) {
+                if !probe.compare(comparison, with) {
                     next = otherwise;
                 }
             }
@@ -108,84 +110,89 @@ fn successors(at: usize, one: &Instruction) -> Option<[usize; 2]> {
 }
 
 /// An instruction index, counted from the end.
-type Place = usize;
+type Position = usize;
 
 /// Writes a filter backwards, because BPF can only jump forward.
 #[derive(Default)]
 struct Writer {
-    backwards: Vec<Instruction>,
-    places: BTreeMap<Fate, Place>,
+    reversed: Vec<Instruction>,
+    positions: BTreeMap<Outcome, Position>,
     /// For each target that is out of a comparison's jump range, the latest unconditional jump to it.
-    detours: BTreeMap<Place, Place>,
+    trampolines: BTreeMap<Position, Position>,
 }
 
 impl Writer {
-    fn all(mut self, program: &[Instruction], fates: &Ranges<Ranges<Fate>>) -> Option<Vec<Instruction>> {
+    fn emit_program(
+        mut self,
+        program: &[Instruction],
+        fates: &Ranges<Ranges<Outcome>>,
+    ) -> Option<Vec<Instruction>> {
         let mut by_arch = Ranges::new();
         for (arch, calls) in fates {
             let placed = calls
                 .iter()
-                .map(|(first, fate)| Some((*first, self.fate(program, *fate)?)));
-            let placed = placed.collect::<Option<Ranges<Place>>>()?;
-            by_arch.push((*arch, self.choice(NUMBER, &placed)));
+                .map(|(first, fate)| Some((*first, self.emit_outcome(program, *fate)?)));
+            let placed = placed.collect::<Option<Ranges<Position>>>()?;
+            by_arch.push((*arch, self.emit_dispatch(NUMBER, &placed)));
         }
-        let begin = self.choice(ARCH, &by_arch);
-        self.go_on_at(begin);
-        self.backwards.reverse();
-        Some(self.backwards)
+        let begin = self.emit_dispatch(ARCH, &by_arch);
+        self.continue_at(begin);
+        self.reversed.reverse();
+        Some(self.reversed)
     }
 
-    fn fate(&mut self, program: &[Instruction], fate: Fate) -> Option<Place> {
+    fn emit_outcome(&mut self, program: &[Instruction], fate: Outcome) -> Option<Position> {
         match fate {
-            _ if self.places.contains_key(&fate) => {}
-            Fate::Answer(answer) => {
+            _ if self.positions.contains_key(&fate) => {}
+            Outcome::Return(answer) => {
                 let place = self.push(RETURN, [0, 0], answer);
-                self.places.insert(fate, place);
+                self.positions.insert(fate, place);
             }
-            Fate::From(begin) => self.keep(program, begin)?,
+            Outcome::ContinueAt(begin) => self.copy_reachable(program, begin)?,
         }
-        self.places.get(&fate).copied()
+        self.positions.get(&fate).copied()
     }
 
     /// Copies the instructions that are reachable from `begin` and not yet written.
-    fn keep(&mut self, program: &[Instruction], begin: usize) -> Option<()> {
+    fn copy_reachable(&mut self, program: &[Instruction], begin: usize) -> Option<()> {
         let (mut reached, mut open) = (BTreeSet::new(), vec![begin]);
         while let Some(at) = open.pop() {
-            if !self.places.contains_key(&Fate::From(at)) && reached.insert(at) {
+            if !self.positions.contains_key(&Outcome::ContinueAt(at)) && reached.insert(at) {
                 open.extend(successors(at, program.get(at)?)?);
             }
         }
         for at in reached.into_iter().rev() {
             let one = &program[at];
-            let [yes, no] = successors(at, one)?.map(|next| self.places.get(&Fate::From(next)).copied());
+            let [yes, no] =
+                successors(at, one)?.map(|next| self.positions.get(&Outcome::ContinueAt(next)).copied());
             let place = match one.code {
-                RETURN => self.fate(program, Fate::Answer(one.k))?,
+                RETURN => self.emit_outcome(program, Outcome::Return(one.k))?,
                 JUMP => yes?,
                 LOAD | AND => {
-                    self.go_on_at(yes?);
+                    self.continue_at(yes?);
                     self.push(one.code, [0, 0], one.k)
                 }
-                comparison => self.compare(comparison, one.k, [yes?, no?]),
+                comparison => self.emit_comparison(comparison, one.k, [yes?, no?]),
             };
-            self.places.insert(Fate::From(at), place);
+            self.positions.insert(Outcome::ContinueAt(at), place);
         }
         Some(())
     }
 
-    fn choice(&mut self, word: u32, ranges: &[(u32, Place)]) -> Place {
-        match self.tree(ranges) {
+    fn emit_dispatch(&mut self, word: u32, ranges: &[(u32, Position)]) -> Position {
+        match self.emit_search_tree(ranges) {
             only if ranges.len() == 1 => only,
             _ => self.push(LOAD, [0, 0], word),
         }
     }
 
-    fn tree(&mut self, ranges: &[(u32, Place)]) -> Place {
-        let is_few = ranges.len() <= IN_A_ROW_MAX;
+    fn emit_search_tree(&mut self, ranges: &[(u32, Position)]) -> Position {
+        let is_few = ranges.len() <= LINEAR_SEARCH_MAX;
         match *ranges {
             [(_, only)] => only,
             [.., (_, around), (one, own), (next, again)] if is_few && around == again && one + 1 == next => {
-                let others = self.tree(&ranges[..ranges.len() - 2]);
-                self.compare(IF_EQUAL, one, [own, others])
+                let others = self.emit_search_tree(&ranges[..ranges.len() - 2]);
+                self.emit_comparison(IF_EQUAL, one, [own, others])
             }
             _ => {
                 let (lower, upper) = ranges.split_at(if is_few {
@@ -193,21 +200,21 @@ impl Writer {
                 } else {
                     ranges.len() / 2
                 });
-                let ways = [self.tree(upper), self.tree(lower)];
-                self.compare(IF_AT_LEAST, upper[0].0, ways)
+                let ways = [self.emit_search_tree(upper), self.emit_search_tree(lower)];
+                self.emit_comparison(IF_AT_LEAST, upper[0].0, ways)
             }
         }
     }
 
-    fn compare(&mut self, comparison: u16, with: u32, ways: [Place; 2]) -> Place {
+    fn emit_comparison(&mut self, comparison: u16, with: u32, ways: [Position; 2]) -> Position {
         let near = ways.map(|place| {
-            let nearest = self.detours.get(&place).copied().unwrap_or(place);
+            let nearest = self.trampolines.get(&place).copied().unwrap_or(place);
             // Leave space for a jump that the other branch may need.
             if self.distance(nearest) < usize::from(u8::MAX) {
                 return nearest;
             }
             let detour = self.jump(place);
-            self.detours.insert(place, detour);
+            self.trampolines.insert(place, detour);
             detour
         });
         let by = near
@@ -216,24 +223,24 @@ impl Writer {
     }
 
     /// Makes the next written instruction continue at `place`.
-    fn go_on_at(&mut self, place: Place) {
+    fn continue_at(&mut self, place: Position) {
         if self.distance(place) > 0 {
             self.jump(place);
         }
     }
 
-    fn jump(&mut self, to: Place) -> Place {
+    fn jump(&mut self, to: Position) -> Position {
         self.push(JUMP, [0, 0], self.distance(to) as u32)
     }
 
     /// Returns the number of instructions between the next written instruction and `to`.
-    fn distance(&self, to: Place) -> usize {
-        self.backwards.len() - 1 - to
+    fn distance(&self, to: Position) -> usize {
+        self.reversed.len() - 1 - to
     }
 
-    fn push(&mut self, code: u16, [jt, jf]: [u8; 2], k: u32) -> Place {
-        self.backwards.push(Instruction { code, jt, jf, k });
-        self.backwards.len() - 1
+    fn push(&mut self, code: u16, [jt, jf]: [u8; 2], k: u32) -> Position {
+        self.reversed.push(Instruction { code, jt, jf, k });
+        self.reversed.len() - 1
     }
 }
 

@@ -11,7 +11,7 @@ use super::*;
 use crate::capability;
 use crate::seccomp::{compile, default_profile};
 
-fn assert_same(
+fn assert_equivalent(
     long: &[Instruction],
     short: &[Instruction],
     arches: &[u32],
@@ -39,7 +39,7 @@ fn assert_same(
 }
 
 #[test]
-fn the_default_profile_has_the_same_answers_in_a_quarter_of_the_instructions() {
+fn optimized_default_profile_is_equivalent_and_4x_shorter() {
     const X32: u32 = 1 << 30;
     let numbers: Vec<u32> = (0..600)
         .chain(X32 - 2..X32 + 600)
@@ -65,11 +65,11 @@ fn the_default_profile_has_the_same_answers_in_a_quarter_of_the_instructions() {
         let mut profile = default_profile(&capability::DEFAULT);
         profile.set_default_errno_ret(Some(errno));
         let (long, short) = (
-            compile::by_calls(&profile).unwrap(),
+            compile::compile_unoptimized(&profile).unwrap(),
             compile::compile(&profile).unwrap(),
         );
         assert!(short.len() * 4 < long.len(), "{} of {}", short.len(), long.len());
-        assert_same(
+        assert_equivalent(
             &long,
             &short,
             &[X86_64, I386, 0, X86_64 + 1, I386 - 1],
@@ -80,7 +80,7 @@ fn the_default_profile_has_the_same_answers_in_a_quarter_of_the_instructions() {
 }
 
 #[test]
-fn a_filter_that_reckons_with_the_number_stays_as_it_is() {
+fn filter_that_masks_the_syscall_number_is_unchanged() {
     let one = |code, k| Instruction {
         code,
         jt: 0,
@@ -88,7 +88,7 @@ fn a_filter_that_reckons_with_the_number_stays_as_it_is() {
         k,
     };
     let program = vec![one(LOAD, NUMBER), one(AND, 1), one(JUMP, 0), one(RETURN, 0)];
-    assert_eq!(shortened(program.clone()), program);
+    assert_eq!(optimize(program.clone()), program);
 }
 
 /// Generates filters that are long enough to exceed the jump range of a comparison.
@@ -110,20 +110,20 @@ fn any_filter() -> impl Strategy<Value = Vec<Instruction>> {
 
 proptest! {
     #[test]
-    fn any_filter_keeps_its_answers(long in any_filter()) {
-        let short = Writer::default().all(&long, &fates(&long).unwrap()).unwrap();
+    fn optimization_preserves_any_filter(long in any_filter()) {
+        let short = Writer::default().emit_program(&long, &outcomes(&long).unwrap()).unwrap();
         let values: Vec<u32> = (0..14).chain([u32::MAX - 1, u32::MAX]).collect();
-        assert_same(&long, &short, &values, &values, &[0, 5, 13]);
+        assert_equivalent(&long, &short, &values, &values, &[0, 5, 13]);
     }
 
     /// Uses more ranges than are tested linearly.
     #[test]
-    fn a_long_list_of_calls_keeps_its_answers(answers in prop::collection::vec(0..3_u32, 1..300)) {
+    fn optimization_preserves_a_long_syscall_list(answers in prop::collection::vec(0..3_u32, 1..300)) {
         let one = |code, jf, k| Instruction { code, jt: 0, jf, k };
         let calls = (0..).zip(&answers);
         let calls = calls.flat_map(|(number, answer)| [one(IF_EQUAL, 1, number), one(RETURN, 0, *answer)]);
         let long: Vec<_> = [one(LOAD, 0, NUMBER)].into_iter().chain(calls).chain([one(RETURN, 0, 0)]).collect();
         let numbers: Vec<u32> = (0..302).chain([u32::MAX]).collect();
-        assert_same(&long, &shortened(long.clone()), &[X86_64], &numbers, &[0]);
+        assert_equivalent(&long, &optimize(long.clone()), &[X86_64], &numbers, &[0]);
     }
 }

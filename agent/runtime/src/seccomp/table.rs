@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::syscalls::{ALLOWED, BY_CAPABILITY, DENIED, DIFFERENCES, Group};
 use crate::capability;
 
-const HEAD: &str = "\
+const PAGE_HEADER: &str = "\
 # Default seccomp profile
 
 Every container runs with this profile unless its security context disables it with `seccompProfile: {type: Unconfined}`.
@@ -22,7 +22,7 @@ This page is generated from `agent/runtime/src/seccomp/syscalls.rs`, and a test 
 |---|---|---|
 ";
 
-const COMPARED: &str = "
+const DIFFERENCES_HEADER: &str = "
 ## Differences from Docker and containerd
 
 | System call | Difference and reason |
@@ -49,7 +49,7 @@ const BY_ARGUMENT: [(&str, &str, &str); 3] = [
 ];
 
 /// Renders `docs/seccomp.md`.
-pub fn table() -> String {
+pub fn render_docs() -> String {
     let mut rows: BTreeMap<&str, (String, &str)> = BTreeMap::new();
     let mut add = |groups: &[Group], answer: &str| {
         for (why, names) in groups {
@@ -84,5 +84,5 @@ pub fn table() -> String {
     let compared = DIFFERENCES
         .iter()
         .map(|(call, why)| format!("| {call} | {why} |\n"));
-    HEAD.to_owned() + &rows.collect::<String>() + COMPARED + &compared.collect::<String>()
+    PAGE_HEADER.to_owned() + &rows.collect::<String>() + DIFFERENCES_HEADER + &compared.collect::<String>()
 }

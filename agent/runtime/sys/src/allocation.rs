@@ -9,38 +9,38 @@ use crate::{fd, process};
 ///
 /// Use it as the `#[global_allocator]` of a test binary to check every container that the tests start.
 #[derive(Debug)]
-pub struct NotInChildren;
+pub struct ChildCheckingAllocator;
 
-fn check() {
+fn abort_if_in_child() {
     if process::is_spawned() {
-        fd::complain(b"a child of process::spawn allocated or freed memory\n");
+        fd::write_stderr(b"a child of process::spawn allocated or freed memory\n");
         process::abort();
     }
 }
 
 // SAFETY: every call forwards its arguments unchanged to the system allocator. The preceding check does not allocate, and either
 // returns or aborts.
-unsafe impl GlobalAlloc for NotInChildren {
+unsafe impl GlobalAlloc for ChildCheckingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        check();
+        abort_if_in_child();
         // SAFETY: the caller upholds the same contract that the system allocator requires.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
-        check();
+        abort_if_in_child();
         // SAFETY: as above; the pointer came from `System`.
         unsafe { System.dealloc(pointer, layout) }
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        check();
+        abort_if_in_child();
         // SAFETY: as above.
         unsafe { System.alloc_zeroed(layout) }
     }
 
     unsafe fn realloc(&self, pointer: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        check();
+        abort_if_in_child();
         // SAFETY: as above.
         unsafe { System.realloc(pointer, layout, size) }
     }
@@ -48,13 +48,13 @@ unsafe impl GlobalAlloc for NotInChildren {
 
 #[cfg(test)]
 mod tests {
-    use super::NotInChildren;
-    use crate::process::{self, CloneArgs, Ended};
+    use super::ChildCheckingAllocator;
+    use crate::process::{self, CloneArgs, Termination};
 
     #[global_allocator]
-    static ALLOCATOR: NotInChildren = NotInChildren;
+    static ALLOCATOR: ChildCheckingAllocator = ChildCheckingAllocator;
 
-    fn ended(body: impl FnOnce() -> i32) -> Ended {
+    fn run_in_child(body: impl FnOnce() -> i32) -> Termination {
         let args = CloneArgs {
             exit_signal: libc::SIGCHLD,
             ..CloneArgs::default()
@@ -64,20 +64,20 @@ mod tests {
     }
 
     #[test]
-    fn a_child_that_allocates_or_frees_is_ended() {
+    fn child_that_allocates_or_frees_is_aborted() {
         let kept = String::from("of the parent");
-        assert_eq!(ended(|| 0), Ended::Exited(0));
+        assert_eq!(run_in_child(|| 0), Termination::Exited(0));
         assert_eq!(
-            ended(|| i32::from(std::hint::black_box(vec![0u8; 10]).is_empty())),
-            Ended::Signaled(libc::SIGABRT)
+            run_in_child(|| i32::from(std::hint::black_box(vec![0u8; 10]).is_empty())),
+            Termination::Signaled(libc::SIGABRT)
         );
         let freed = kept.clone();
         assert_eq!(
-            ended(move || {
+            run_in_child(move || {
                 drop(freed);
                 0
             }),
-            Ended::Signaled(libc::SIGABRT)
+            Termination::Signaled(libc::SIGABRT)
         );
         assert_eq!(kept.len(), 13);
     }

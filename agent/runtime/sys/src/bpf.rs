@@ -3,7 +3,7 @@
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 
-use crate::{cvt, own};
+use crate::{cvt, into_owned_fd};
 
 /// One eBPF instruction.
 #[repr(C)]
@@ -61,7 +61,7 @@ pub fn load_device_program(program: &[Instruction]) -> io::Result<OwnedFd> {
     };
     // SAFETY: the attribute has the kernel's layout and the given size. The instructions and the license outlive the call, and
     // the verifier checks the instructions.
-    own(unsafe {
+    into_owned_fd(unsafe {
         libc::syscall(
             libc::SYS_bpf,
             BPF_PROG_LOAD,

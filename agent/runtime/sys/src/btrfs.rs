@@ -13,18 +13,18 @@ const REFERENCED: u64 = 1;
 
 /// `struct btrfs_ioctl_vol_args`.
 #[repr(C)]
-struct Named {
+struct VolumeArgs {
     unused: i64,
     name: [u8; 4088],
 }
 
 const _: () = assert!(
-    size_of::<Named>() == 0x1000,
+    size_of::<VolumeArgs>() == 0x1000,
     "the size must match the one encoded in the ioctl numbers"
 );
 
-fn call(parent: BorrowedFd<'_>, request: libc::c_ulong, name: &[u8]) -> io::Result<()> {
-    let mut named = Named {
+fn subvolume_ioctl(parent: BorrowedFd<'_>, request: libc::c_ulong, name: &[u8]) -> io::Result<()> {
+    let mut named = VolumeArgs {
         unused: 0,
         name: [0; 4088],
     };
@@ -38,16 +38,16 @@ fn call(parent: BorrowedFd<'_>, request: libc::c_ulong, name: &[u8]) -> io::Resu
 
 /// Creates an empty subvolume in a directory.
 pub fn create(parent: BorrowedFd<'_>, name: &[u8]) -> io::Result<()> {
-    call(parent, CREATE, name)
+    subvolume_ioctl(parent, CREATE, name)
 }
 
 /// Removes a subvolume and its files. Fails with ENOTEMPTY if it contains other subvolumes.
 pub fn destroy(parent: BorrowedFd<'_>, name: &[u8]) -> io::Result<()> {
-    call(parent, DESTROY, name)
+    subvolume_ioctl(parent, DESTROY, name)
 }
 
 /// Sets the size limit of a directory's subvolume. Fails with ENOTCONN if quotas are disabled.
-pub fn limit(subvolume: BorrowedFd<'_>, bytes: u64) -> io::Result<()> {
+pub fn set_limit(subvolume: BorrowedFd<'_>, bytes: u64) -> io::Result<()> {
     // `struct btrfs_ioctl_qgroup_limit_args`: the qgroup (0 for the subvolume's), flags that select the limits, and four limits.
     let mut limits: [u64; 6] = [0, REFERENCED, bytes, 0, 0, 0];
     // SAFETY: the ioctl reads these six integers, which outlive the call.

@@ -6,7 +6,7 @@ use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use crate::{cvt, cvt_int, own};
+use crate::{cvt, cvt_int, into_owned_fd};
 
 /// Closes every descriptor from `first` on.
 pub fn close_from(first: u32) -> io::Result<()> {
@@ -14,7 +14,7 @@ pub fn close_from(first: u32) -> io::Result<()> {
 }
 
 /// Closes every descriptor from `first` on, except the two in `keep`.
-pub fn close_but(first: u32, keep: [BorrowedFd<'_>; 2]) -> io::Result<()> {
+pub fn close_from_except(first: u32, keep: [BorrowedFd<'_>; 2]) -> io::Result<()> {
     let mut keep = keep.map(|fd| fd.as_raw_fd() as u32);
     keep.sort_unstable();
     let mut from = first;
@@ -60,7 +60,7 @@ pub fn dup_onto(fd: BorrowedFd<'_>, target: i32) -> io::Result<()> {
 /// Duplicates onto a number of at least `min`, close-on-exec.
 pub fn dup_above(fd: BorrowedFd<'_>, min: i32) -> io::Result<OwnedFd> {
     // SAFETY: the arguments are integers; the result is a new descriptor.
-    own(libc::c_long::from(unsafe {
+    into_owned_fd(libc::c_long::from(unsafe {
         libc::fcntl(fd.as_raw_fd(), libc::F_DUPFD_CLOEXEC, min)
     }))
 }
@@ -96,7 +96,7 @@ pub fn pipe() -> io::Result<(OwnedFd, OwnedFd)> {
     let mut ends = [0; 2];
     // SAFETY: `ends` holds the two integers that the call writes.
     cvt_int(unsafe { libc::pipe2(ends.as_mut_ptr(), libc::O_CLOEXEC) })?;
-    Ok((own(ends[0].into())?, own(ends[1].into())?))
+    Ok((into_owned_fd(ends[0].into())?, into_owned_fd(ends[1].into())?))
 }
 
 /// Reads once, retrying on EINTR.
@@ -124,7 +124,7 @@ pub fn write(fd: BorrowedFd<'_>, bytes: &[u8]) -> io::Result<usize> {
 }
 
 /// Writes to standard error. Ignores errors, because they cannot be reported anywhere.
-pub fn complain(bytes: &[u8]) {
+pub fn write_stderr(bytes: &[u8]) {
     // SAFETY: the bytes outlive the call and have the given length.
     unsafe { libc::write(2, bytes.as_ptr().cast(), bytes.len()) };
 }
@@ -132,7 +132,7 @@ pub fn complain(bytes: &[u8]) {
 /// Creates a non-blocking, close-on-exec eventfd.
 pub fn eventfd() -> io::Result<OwnedFd> {
     // SAFETY: the arguments are integers.
-    own(libc::c_long::from(unsafe {
+    into_owned_fd(libc::c_long::from(unsafe {
         libc::eventfd(0, libc::EFD_CLOEXEC | libc::EFD_NONBLOCK)
     }))
 }
@@ -140,7 +140,7 @@ pub fn eventfd() -> io::Result<OwnedFd> {
 /// Creates a sealable in-memory file.
 pub fn memfd(name: &CStr) -> io::Result<OwnedFd> {
     // SAFETY: the name is NUL-terminated.
-    own(libc::c_long::from(unsafe {
+    into_owned_fd(libc::c_long::from(unsafe {
         libc::memfd_create(name.as_ptr(), libc::MFD_CLOEXEC | libc::MFD_ALLOW_SEALING)
     }))
 }
@@ -162,7 +162,7 @@ impl SignalFd {
         let set = crate::process::sigset(signals)?;
         // SAFETY: `set` outlives the call; -1 requests a new descriptor.
         let fd = unsafe { libc::signalfd(-1, &raw const set, libc::SFD_CLOEXEC | libc::SFD_NONBLOCK) };
-        own(fd.into()).map(SignalFd)
+        into_owned_fd(fd.into()).map(SignalFd)
     }
 
     /// Returns the next pending signal, if any.
@@ -212,7 +212,7 @@ impl Epoll {
     /// An empty set.
     pub fn new() -> io::Result<Self> {
         // SAFETY: the argument is an integer.
-        own(libc::c_long::from(unsafe {
+        into_owned_fd(libc::c_long::from(unsafe {
             libc::epoll_create1(libc::EPOLL_CLOEXEC)
         }))
         .map(Epoll)
@@ -263,29 +263,29 @@ impl Epoll {
                 self.0.as_raw_fd(),
                 events.as_mut_ptr(),
                 EVENTS_MAX as libc::c_int,
-                milliseconds(timeout),
+                timeout_ms(timeout),
             )
         };
-        taken(&events, cvt_int(ret).map(|count| count as usize))
+        collect_events(&events, cvt_int(ret).map(|count| count as usize))
     }
 
     /// Like `wait`, but releases unused memory first. Intended for long waits.
-    pub fn rest(&self, timeout: Option<Duration>) -> io::Result<Vec<Event>> {
+    pub fn wait_releasing_memory(&self, timeout: Option<Duration>) -> io::Result<Vec<Event>> {
         let mut events = [libc::epoll_event { events: 0, u64: 0 }; EVENTS_MAX];
-        crate::memory::give_back_data();
-        let count = crate::memory::wait_without_code(self.0.as_raw_fd(), &mut events, milliseconds(timeout));
-        taken(&events, count)
+        crate::memory::release_heap_and_stack();
+        let count = crate::memory::drop_code_and_wait(self.0.as_raw_fd(), &mut events, timeout_ms(timeout));
+        collect_events(&events, count)
     }
 }
 
-fn milliseconds(timeout: Option<Duration>) -> libc::c_int {
+fn timeout_ms(timeout: Option<Duration>) -> libc::c_int {
     // Round up, because a wait that returns slightly early would cause a busy loop.
     timeout.map_or(-1, |time| {
         i32::try_from(time.as_nanos().div_ceil(1_000_000)).unwrap_or(i32::MAX)
     })
 }
 
-fn taken(events: &[libc::epoll_event], count: io::Result<usize>) -> io::Result<Vec<Event>> {
+fn collect_events(events: &[libc::epoll_event], count: io::Result<usize>) -> io::Result<Vec<Event>> {
     let count = match count {
         Err(error) if error.raw_os_error() == Some(libc::EINTR) => 0,
         count => count?,
@@ -337,13 +337,13 @@ pub fn wait_readable(fd: BorrowedFd<'_>, timeout: Option<Duration>) -> io::Resul
 
 /// Takes the descriptors that the service manager passed to this process (sd_listen_fds(3)), in order, and sets close-on-exec on
 /// them. A second call returns none. Allocates.
-pub fn handed_over() -> io::Result<Vec<OwnedFd>> {
+pub fn take_listen_fds() -> io::Result<Vec<OwnedFd>> {
     /// The first passed descriptor (SD_LISTEN_FDS_START).
     const START: i32 = 3;
     static TAKEN: AtomicBool = AtomicBool::new(false);
-    let told = |name| std::env::var(name).ok();
-    let is_ours = told("LISTEN_PID").is_some_and(|pid| pid.parse() == Ok(std::process::id()));
-    let count: i32 = told("LISTEN_FDS")
+    let variable = |name| std::env::var(name).ok();
+    let is_ours = variable("LISTEN_PID").is_some_and(|pid| pid.parse() == Ok(std::process::id()));
+    let count: i32 = variable("LISTEN_FDS")
         .and_then(|count| count.parse().ok())
         .unwrap_or(0);
     if !is_ours || TAKEN.swap(true, Ordering::Relaxed) {
@@ -354,7 +354,7 @@ pub fn handed_over() -> io::Result<Vec<OwnedFd>> {
         // SAFETY: the arguments are integers. The call fails if the descriptor is not open.
         cvt_int(unsafe { libc::fcntl(number, libc::F_SETFD, libc::FD_CLOEXEC) })?;
         // The manager opened the descriptor for this process, and only this code takes ownership, once.
-        own(number.into())
+        into_owned_fd(number.into())
     });
     taken.collect()
 }

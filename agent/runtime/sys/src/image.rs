@@ -19,7 +19,7 @@ const DIRECT_IO: u32 = 16;
 
 /// `struct loop_config` of linux/loop.h, with the `struct loop_info64` in it.
 #[repr(C)]
-struct Config {
+struct LoopConfig {
     file: u32,
     block_bytes: u32,
     /// `lo_device` to `lo_sizelimit`.
@@ -32,12 +32,12 @@ struct Config {
 }
 
 const _: () = assert!(
-    size_of::<Config>() == 304,
+    size_of::<LoopConfig>() == 304,
     "the size must match struct loop_config"
 );
 
 /// Returns the number of a free loop device, creating one if necessary. `control` is /dev/loop-control.
-pub fn free_device(control: BorrowedFd<'_>) -> io::Result<i32> {
+pub fn find_free_device(control: BorrowedFd<'_>) -> io::Result<i32> {
     // SAFETY: the ioctl has no argument and accesses no memory of this process.
     cvt_int(unsafe { libc::ioctl(control.as_raw_fd(), GET_FREE as _) })
 }
@@ -45,7 +45,7 @@ pub fn free_device(control: BorrowedFd<'_>) -> io::Result<i32> {
 /// Attaches a file to a loop device until the device is neither open nor mounted. Fails with EBUSY if another process took the
 /// device first.
 pub fn attach(device: BorrowedFd<'_>, file: BorrowedFd<'_>) -> io::Result<()> {
-    let config = Config {
+    let config = LoopConfig {
         file: file.as_raw_fd().cast_unsigned(),
         block_bytes: BLOCK_BYTES,
         places: [0; 5],
@@ -58,7 +58,7 @@ pub fn attach(device: BorrowedFd<'_>, file: BorrowedFd<'_>) -> io::Result<()> {
 }
 
 /// Resizes a loop device to the current size of its file.
-pub fn follow_size(device: BorrowedFd<'_>) -> io::Result<()> {
+pub fn refresh_capacity(device: BorrowedFd<'_>) -> io::Result<()> {
     // SAFETY: the ioctl has no argument and accesses no memory of this process.
     cvt_int(unsafe { libc::ioctl(device.as_raw_fd(), SET_CAPACITY as _) }).map(drop)
 }

@@ -44,7 +44,7 @@ fn cvt_int(ret: libc::c_int) -> io::Result<libc::c_int> {
 }
 
 /// Takes ownership of the descriptor that a syscall has just returned.
-fn own(ret: libc::c_long) -> io::Result<std::os::fd::OwnedFd> {
+fn into_owned_fd(ret: libc::c_long) -> io::Result<std::os::fd::OwnedFd> {
     use std::os::fd::FromRawFd;
     let fd = cvt(ret)?;
     let fd = i32::try_from(fd).map_err(|_| io::Error::from_raw_os_error(libc::EBADF))?;

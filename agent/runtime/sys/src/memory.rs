@@ -6,7 +6,7 @@ use crate::cvt_int;
 
 /// Largest allocation that is cached for reuse; larger ones return to the kernel when freed. This is glibc's initial threshold,
 /// which glibc would otherwise raise, up to 32 MiB, whenever a larger allocation is freed.
-const KEPT_BYTES_MAX: libc::c_int = 128 << 10;
+const CACHED_BYTES_MAX: libc::c_int = 128 << 10;
 /// The page size of x86-64.
 const PAGE_BYTES: usize = 4096;
 /// Amount of stack below the caller to release. It exceeds the depth of decoding a specification and is far below any stack
@@ -23,11 +23,11 @@ static JEMALLOC_SETTINGS: &[u8; 48] = b"background_thread:true,max_background_th
 
 /// Keeps a long-lived process small between bursts of work: limits the arenas and returns freed memory to the kernel
 /// (mallopt(3)). Call it before spawning threads.
-pub fn keep_small() -> io::Result<()> {
+pub fn tune_allocator() -> io::Result<()> {
     let settings = [
         (libc::M_ARENA_MAX, ARENAS_MAX),
-        (libc::M_MMAP_THRESHOLD, KEPT_BYTES_MAX),
-        (libc::M_TRIM_THRESHOLD, KEPT_BYTES_MAX),
+        (libc::M_MMAP_THRESHOLD, CACHED_BYTES_MAX),
+        (libc::M_TRIM_THRESHOLD, CACHED_BYTES_MAX),
     ];
     for (name, value) in settings {
         // SAFETY: mallopt takes two integers and changes how later allocations are served, not those that exist.
@@ -50,7 +50,7 @@ struct Segment {
 const SEGMENTS_MAX: usize = 4;
 
 /// Returns the read-only segments of the executable (elf(5)). Unused array entries are empty.
-fn program() -> [Segment; SEGMENTS_MAX] {
+fn readonly_segments() -> [Segment; SEGMENTS_MAX] {
     let mut segments = [Segment::default(); SEGMENTS_MAX];
     // SAFETY: the argument is an integer.
     let table = unsafe { libc::getauxval(libc::AT_PHDR) } as usize;
@@ -96,24 +96,24 @@ fn drop_pages(segment: Segment) -> io::Result<()> {
 /// Releases memory before a wait: the allocator's free memory, the unused stack, and the program's code. The kernel maps many
 /// file pages around each fault, so a process that has started a container has most of its executable resident. Pages that are
 /// needed again come from the page cache.
-pub fn give_back() -> io::Result<()> {
-    give_back_data();
-    for segment in program() {
+pub fn release_unused() -> io::Result<()> {
+    release_heap_and_stack();
+    for segment in readonly_segments() {
         drop_pages(segment)?;
     }
     Ok(())
 }
 
 /// Releases the allocator's free memory and the unused stack.
-pub(crate) fn give_back_data() {
+pub(crate) fn release_heap_and_stack() {
     // SAFETY: malloc_trim touches only free memory.
     unsafe { libc::malloc_trim(0) };
-    give_back_stack();
+    release_stack();
 }
 
 /// Releases the stack pages that deeper calls have used. This is a separate function, so that its frame covers exactly that area.
 #[inline(never)]
-fn give_back_stack() {
+fn release_stack() {
     let mut below = std::mem::MaybeUninit::<[u8; STACK_BYTES]>::uninit();
     let start = below.as_mut_ptr().addr().next_multiple_of(PAGE_BYTES);
     // SAFETY: the range consists of whole pages of `below`, which holds no data. On failure, the pages just stay resident.
@@ -129,12 +129,12 @@ fn give_back_stack() {
 /// Calls epoll_wait(2) after dropping the program's constants and code from memory, except for these instructions. Both syscalls
 /// are inline, because calling libc's wrappers would fault in the code around them. Returns the result of epoll_wait.
 #[inline(never)]
-pub(crate) fn wait_without_code(
+pub(crate) fn drop_code_and_wait(
     epoll: libc::c_int,
     events: &mut [libc::epoll_event],
     timeout_ms: i32,
 ) -> io::Result<usize> {
-    let segments = program();
+    let segments = readonly_segments();
     for segment in segments {
         if !segment.code {
             drop_pages(segment)?;
@@ -174,7 +174,7 @@ pub(crate) fn wait_without_code(
 #[cfg(test)]
 mod tests {
     /// Returns the resident size of the executable's code mappings, in KiB.
-    fn of_own_file(key: &str) -> u64 {
+    fn code_mapping_kib(key: &str) -> u64 {
         let own = std::fs::read_link("/proc/self/exe").unwrap();
         let text = std::fs::read_to_string("/proc/self/smaps").unwrap();
         let (mut ours, mut sum) = (false, 0);
@@ -189,18 +189,18 @@ mod tests {
     }
 
     #[test]
-    fn code_that_is_not_used_is_given_back_and_comes_again() {
+    fn released_code_pages_fault_back_in() {
         // Touches code in many pages.
         let sorted: Vec<String> = ["b", "a"].map(|text| format!("{text:?}")).into();
-        let before = of_own_file("Rss:");
-        super::give_back().unwrap();
-        let after = of_own_file("Rss:");
+        let before = code_mapping_kib("Rss:");
+        super::release_unused().unwrap();
+        let after = code_mapping_kib("Rss:");
         assert!(after < before, "{before} KiB, then {after} KiB");
         assert_eq!(sorted.join(" "), "\"b\" \"a\"");
     }
 
     #[test]
-    fn the_allocator_takes_the_settings() {
-        super::keep_small().unwrap();
+    fn allocator_accepts_the_tuning() {
+        super::tune_allocator().unwrap();
     }
 }

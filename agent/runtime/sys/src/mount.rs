@@ -5,7 +5,7 @@ use std::ffi::CStr;
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 
-use crate::{cvt, cvt_int, own};
+use crate::{cvt, cvt_int, into_owned_fd};
 
 pub use libc::{
     MOUNT_ATTR_IDMAP, MOUNT_ATTR_NOATIME, MOUNT_ATTR_NODEV, MOUNT_ATTR_NODIRATIME, MOUNT_ATTR_NOEXEC,
@@ -33,7 +33,7 @@ pub fn clone_tree(dir: BorrowedFd<'_>, path: &CStr, recursive: bool) -> io::Resu
         flags |= libc::AT_RECURSIVE as u32;
     }
     // SAFETY: the path is NUL-terminated.
-    own(unsafe { libc::syscall(libc::SYS_open_tree, dir.as_raw_fd(), path.as_ptr(), flags) })
+    into_owned_fd(unsafe { libc::syscall(libc::SYS_open_tree, dir.as_raw_fd(), path.as_ptr(), flags) })
 }
 
 /// Attaches a detached tree at `target`.
@@ -49,7 +49,7 @@ pub fn attach(tree: BorrowedFd<'_>, target: BorrowedFd<'_>) -> io::Result<()> {
 /// Attaches a detached tree at a path, following a final symlink.
 pub fn attach_at(tree: BorrowedFd<'_>, path: &CStr) -> io::Result<()> {
     let flags = MOVE_MOUNT_F_EMPTY_PATH | MOVE_MOUNT_T_SYMLINKS;
-    move_mount(tree, crate::path::here(), path, flags)
+    move_mount(tree, crate::path::cwd(), path, flags)
 }
 
 fn move_mount(tree: BorrowedFd<'_>, target: BorrowedFd<'_>, path: &CStr, flags: u32) -> io::Result<()> {
@@ -75,7 +75,8 @@ impl FsContext {
     /// Opens a context for a file system type.
     pub fn open(fstype: &CStr) -> io::Result<Self> {
         // SAFETY: the type is NUL-terminated.
-        own(unsafe { libc::syscall(libc::SYS_fsopen, fstype.as_ptr(), FSOPEN_CLOEXEC) }).map(FsContext)
+        into_owned_fd(unsafe { libc::syscall(libc::SYS_fsopen, fstype.as_ptr(), FSOPEN_CLOEXEC) })
+            .map(FsContext)
     }
 
     fn config(
@@ -109,7 +110,7 @@ impl FsContext {
     pub fn mount(self, attributes: u64) -> io::Result<OwnedFd> {
         self.config(FSCONFIG_CMD_CREATE, std::ptr::null(), std::ptr::null(), 0)?;
         // SAFETY: the arguments are integers.
-        own(unsafe {
+        into_owned_fd(unsafe {
             libc::syscall(
                 libc::SYS_fsmount,
                 self.0.as_raw_fd(),
@@ -120,7 +121,7 @@ impl FsContext {
     }
 
     /// Reads a message from the context's kernel log, for error reports. Allocates.
-    pub fn complaint(&self) -> Option<String> {
+    pub fn read_kernel_message(&self) -> Option<String> {
         let mut buffer = [0u8; 512];
         let count = crate::fd::read(std::os::fd::AsFd::as_fd(&self.0), &mut buffer).ok()?;
         Some(String::from_utf8_lossy(&buffer[..count]).trim().to_owned())
@@ -129,7 +130,7 @@ impl FsContext {
 
 /// A change to a mount's attributes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Change {
+pub struct AttributeChange {
     /// `MOUNT_ATTR_*` to set.
     pub set: u64,
     /// `MOUNT_ATTR_*` to clear.
@@ -139,20 +140,20 @@ pub struct Change {
 }
 
 /// Changes the mount whose root is `fd`. `recursive` includes submounts.
-pub fn change(fd: BorrowedFd<'_>, change: Change, recursive: bool) -> io::Result<()> {
+pub fn set_attributes(fd: BorrowedFd<'_>, change: AttributeChange, recursive: bool) -> io::Result<()> {
     setattr(fd, change, recursive, 0)
 }
 
 /// Idmaps a detached mount with the maps of a user namespace. `recursive` includes submounts.
 pub fn idmap(fd: BorrowedFd<'_>, users: BorrowedFd<'_>, recursive: bool) -> io::Result<()> {
-    let change = Change {
+    let change = AttributeChange {
         set: MOUNT_ATTR_IDMAP,
-        ..Change::default()
+        ..AttributeChange::default()
     };
     setattr(fd, change, recursive, users.as_raw_fd() as u64)
 }
 
-fn setattr(fd: BorrowedFd<'_>, change: Change, recursive: bool, users: u64) -> io::Result<()> {
+fn setattr(fd: BorrowedFd<'_>, change: AttributeChange, recursive: bool, users: u64) -> io::Result<()> {
     let attr = libc::mount_attr {
         attr_set: change.set,
         attr_clr: change.clear,
@@ -175,7 +176,7 @@ fn setattr(fd: BorrowedFd<'_>, change: Change, recursive: bool, users: u64) -> i
 }
 
 /// Converts `MOUNT_ATTR_*` flags (mount_setattr(2)) to the `MS_*` flags of mount(2). Both default to `relatime`.
-pub fn flags_of(attributes: u64) -> u64 {
+pub fn attributes_to_flags(attributes: u64) -> u64 {
     let pairs = [
         (MOUNT_ATTR_RDONLY, libc::MS_RDONLY),
         (MOUNT_ATTR_NOSUID, libc::MS_NOSUID),
@@ -221,7 +222,7 @@ pub fn detach(path: &CStr) -> io::Result<()> {
 /// Lazily unmounts the mount whose root is `fd`. `proc` must be a procfs and becomes the working directory, because umount2
 /// accepts only a path and `fd` itself may not be a directory.
 pub fn detach_fd(proc: BorrowedFd<'_>, fd: BorrowedFd<'_>) -> io::Result<()> {
-    let path = crate::path::name_in_proc(fd);
+    let path = crate::path::proc_fd_path(fd);
     crate::path::fchdir(proc)?;
     let path = CStr::from_bytes_until_nul(&path).map_err(|_| io::ErrorKind::InvalidData)?;
     // SAFETY: the path is NUL-terminated. Its last component is procfs's link to the mount, which must be followed.
@@ -229,7 +230,7 @@ pub fn detach_fd(proc: BorrowedFd<'_>, fd: BorrowedFd<'_>) -> io::Result<()> {
 }
 
 /// Makes the current directory, a mount's root, the root of the mount namespace, with the old one mounted over it.
-pub fn pivot_here() -> io::Result<()> {
+pub fn pivot_root_to_cwd() -> io::Result<()> {
     // SAFETY: both paths are NUL-terminated.
     cvt(unsafe { libc::syscall(libc::SYS_pivot_root, c".".as_ptr(), c".".as_ptr()) }).map(drop)
 }

@@ -4,13 +4,13 @@ use std::ffi::CStr;
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 
-use crate::{cvt, cvt_int, own};
+use crate::{cvt, cvt_int, into_owned_fd};
 
 /// How a path may be resolved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Resolve {
     /// Normal resolution: symlinks and `..` can lead anywhere.
-    Free,
+    Unrestricted,
     /// The directory acts as the root: symlinks and `..` cannot escape it, and procfs magic links are rejected.
     InRoot,
     /// Like `InRoot`, but rejects all symlinks.
@@ -39,7 +39,7 @@ pub fn open(
     how.flags = (flags | libc::O_CLOEXEC) as u64;
     how.mode = u64::from(mode);
     how.resolve = match resolve {
-        Resolve::Free => 0,
+        Resolve::Unrestricted => 0,
         Resolve::InRoot => libc::RESOLVE_IN_ROOT | libc::RESOLVE_NO_MAGICLINKS,
         Resolve::NoLinks => libc::RESOLVE_IN_ROOT | libc::RESOLVE_NO_MAGICLINKS | libc::RESOLVE_NO_SYMLINKS,
     };
@@ -54,8 +54,8 @@ pub fn open(
                 size_of::<libc::open_how>(),
             )
         };
-        match own(ret) {
-            Err(error) if error.raw_os_error() == Some(libc::EAGAIN) && resolve != Resolve::Free => {}
+        match into_owned_fd(ret) {
+            Err(error) if error.raw_os_error() == Some(libc::EAGAIN) && resolve != Resolve::Unrestricted => {}
             Err(error) if error.raw_os_error() == Some(libc::EINTR) => {}
             result => return result,
         }
@@ -68,7 +68,7 @@ pub fn open(
 const ATTEMPTS_MAX: u32 = 64;
 
 /// Returns the current directory (AT_FDCWD) as a base for `open` and similar functions.
-pub fn here() -> BorrowedFd<'static> {
+pub fn cwd() -> BorrowedFd<'static> {
     // SAFETY: AT_FDCWD is not a descriptor that could be closed, and the kernel accepts it wherever it accepts a directory.
     unsafe { BorrowedFd::borrow_raw(libc::AT_FDCWD) }
 }
@@ -112,7 +112,7 @@ pub fn readlink(dir: BorrowedFd<'_>, name: &CStr, into: &mut [u8]) -> io::Result
 
 /// Returns the NUL-terminated path of a descriptor relative to procfs, such as `self/fd/3`. Does not allocate, so it is usable
 /// before exec.
-pub(crate) fn name_in_proc(fd: BorrowedFd<'_>) -> [u8; 19] {
+pub(crate) fn proc_fd_path(fd: BorrowedFd<'_>) -> [u8; 19] {
     let mut path = *b"self/fd/0000000000\0";
     let mut number = fd.as_raw_fd().unsigned_abs();
     let last = path.len() - 1;
@@ -130,8 +130,8 @@ pub(crate) fn name_in_proc(fd: BorrowedFd<'_>) -> [u8; 19] {
 }
 
 /// Reads the path of an open file through the procfs `proc`, and returns its length.
-pub fn whereabouts(proc: BorrowedFd<'_>, fd: BorrowedFd<'_>, into: &mut [u8]) -> io::Result<usize> {
-    let name = name_in_proc(fd);
+pub fn read_fd_path(proc: BorrowedFd<'_>, fd: BorrowedFd<'_>, into: &mut [u8]) -> io::Result<usize> {
+    let name = proc_fd_path(fd);
     let name = CStr::from_bytes_until_nul(&name).map_err(|_| io::ErrorKind::InvalidData)?;
     readlink(proc, name, into)
 }
@@ -223,7 +223,7 @@ pub fn is_readonly(fd: BorrowedFd<'_>) -> io::Result<bool> {
 }
 
 /// Whether the effective user may execute `path`.
-pub fn may_execute(path: &CStr) -> io::Result<()> {
+pub fn check_executable(path: &CStr) -> io::Result<()> {
     // SAFETY: the path is NUL-terminated.
     cvt_int(unsafe { libc::faccessat(libc::AT_FDCWD, path.as_ptr(), libc::X_OK, libc::AT_EACCESS) }).map(drop)
 }
@@ -241,13 +241,13 @@ pub fn fchdir(dir: BorrowedFd<'_>) -> io::Result<()> {
 }
 
 /// Calls chroot on the current directory. The caller must ensure that the process has no other way to leave it.
-pub fn chroot_here() -> io::Result<()> {
+pub fn chroot_to_cwd() -> io::Result<()> {
     // SAFETY: the path is NUL-terminated.
     cvt_int(unsafe { libc::chroot(c".".as_ptr()) }).map(drop)
 }
 
 /// Whether the current directory is reachable from the root. The kernel prefixes other paths with `(unreachable)`.
-pub fn cwd_is_inside() -> io::Result<bool> {
+pub fn is_cwd_inside_root() -> io::Result<bool> {
     let mut buffer = [0u8; libc::PATH_MAX as usize];
     // SAFETY: the buffer is valid for writes of the given length. This is the raw syscall, because libc turns "unreachable" into
     // ENOENT.

@@ -5,7 +5,7 @@ use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::{cvt, cvt_int, own};
+use crate::{cvt, cvt_int, into_owned_fd};
 
 /// The clone3 arguments for `spawn`.
 #[derive(Clone, Copy, Debug, Default)]
@@ -31,7 +31,7 @@ impl Drop for ExitOnDrop {
 const CLONE_INTO_CGROUP: u64 = 0x2_0000_0000;
 
 /// Flags that would share memory, descriptors or the stack with the parent: none of them is safe behind a safe function.
-const SHARING: u64 = (libc::CLONE_VM
+const SHARING_FLAGS: u64 = (libc::CLONE_VM
     | libc::CLONE_FS
     | libc::CLONE_FILES
     | libc::CLONE_SIGHAND
@@ -49,7 +49,7 @@ const SHARING: u64 = (libc::CLONE_VM
 /// `body` must not allocate or take locks: another thread may have held a lock at the time of the clone, and the child would
 /// deadlock. A panic in `body` exits the child with code 125.
 pub fn spawn(args: CloneArgs<'_>, body: impl FnOnce() -> i32) -> io::Result<i32> {
-    if args.flags & SHARING != 0 {
+    if args.flags & SHARING_FLAGS != 0 {
         return Err(io::Error::from_raw_os_error(libc::EINVAL));
     }
     // SAFETY: clone_args is plain integers, for which zero is valid.
@@ -102,7 +102,7 @@ pub fn getpid() -> i32 {
 /// Opens a pidfd for a process.
 pub fn pidfd_open(pid: i32) -> io::Result<OwnedFd> {
     // SAFETY: pidfd_open takes two integers and accesses no memory of this process.
-    own(unsafe { libc::syscall(libc::SYS_pidfd_open, pid, 0) })
+    into_owned_fd(unsafe { libc::syscall(libc::SYS_pidfd_open, pid, 0) })
 }
 
 /// Sends a signal to the process that `pidfd` refers to. Fails with ESRCH after the process is reaped.
@@ -122,34 +122,34 @@ pub fn pidfd_send_signal(pidfd: BorrowedFd<'_>, signal: i32) -> io::Result<()> {
 
 /// The exit status of a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ended {
+pub enum Termination {
     /// The process exited with this code.
     Exited(i32),
     /// This signal terminated the process.
     Signaled(i32),
 }
 
-impl Ended {
+impl Termination {
     /// Returns the exit code, or 128 plus the signal number, as shells do.
     pub fn code(self) -> i32 {
         match self {
-            Ended::Exited(code) => code,
-            Ended::Signaled(signal) => 128 + signal,
+            Termination::Exited(code) => code,
+            Termination::Signaled(signal) => 128 + signal,
         }
     }
 }
 
-fn ended(info: &libc::siginfo_t) -> Ended {
+fn decode_termination(info: &libc::siginfo_t) -> Termination {
     // SAFETY: waitid filled this in with WEXITED, so that the SIGCHLD member of the union is the valid one.
     let status = unsafe { info.si_status() };
     if info.si_code == libc::CLD_EXITED {
-        Ended::Exited(status)
+        Termination::Exited(status)
     } else {
-        Ended::Signaled(status)
+        Termination::Signaled(status)
     }
 }
 
-fn waitid(kind: libc::idtype_t, id: libc::id_t, options: i32) -> io::Result<Option<(i32, Ended)>> {
+fn waitid(kind: libc::idtype_t, id: libc::id_t, options: i32) -> io::Result<Option<(i32, Termination)>> {
     loop {
         // SAFETY: siginfo_t is plain data, for which zero is valid.
         let mut info: libc::siginfo_t = unsafe { std::mem::zeroed() };
@@ -160,14 +160,14 @@ fn waitid(kind: libc::idtype_t, id: libc::id_t, options: i32) -> io::Result<Opti
             Ok(_) => {
                 // SAFETY: after success the SIGCHLD member is valid, or all zero when WNOHANG found nothing.
                 let pid = unsafe { info.si_pid() };
-                return Ok((pid != 0).then(|| (pid, ended(&info))));
+                return Ok((pid != 0).then(|| (pid, decode_termination(&info))));
             }
         }
     }
 }
 
 /// Waits for a child and reaps it.
-pub fn wait(pidfd: BorrowedFd<'_>) -> io::Result<Ended> {
+pub fn wait(pidfd: BorrowedFd<'_>) -> io::Result<Termination> {
     match waitid(libc::P_PIDFD, pidfd.as_raw_fd() as libc::id_t, 0)? {
         Some((_, ended)) => Ok(ended),
         None => Err(io::Error::from_raw_os_error(libc::ECHILD)),
@@ -175,12 +175,12 @@ pub fn wait(pidfd: BorrowedFd<'_>) -> io::Result<Ended> {
 }
 
 /// Reaps a child if it has exited.
-pub fn try_wait(pidfd: BorrowedFd<'_>) -> io::Result<Option<Ended>> {
+pub fn try_wait(pidfd: BorrowedFd<'_>) -> io::Result<Option<Termination>> {
     Ok(waitid(libc::P_PIDFD, pidfd.as_raw_fd() as libc::id_t, libc::WNOHANG)?.map(|(_, ended)| ended))
 }
 
 /// Waits for a child by PID and reaps it.
-pub fn wait_pid(pid: i32) -> io::Result<Ended> {
+pub fn wait_pid(pid: i32) -> io::Result<Termination> {
     match waitid(libc::P_PID, pid as libc::id_t, 0)? {
         Some((_, ended)) => Ok(ended),
         None => Err(io::Error::from_raw_os_error(libc::ECHILD)),
@@ -188,12 +188,12 @@ pub fn wait_pid(pid: i32) -> io::Result<Ended> {
 }
 
 /// Reaps one exited child, or returns `None` if none has exited. Fails with ECHILD if there are no children.
-pub fn reap_any() -> io::Result<Option<(i32, Ended)>> {
+pub fn reap_any() -> io::Result<Option<(i32, Termination)>> {
     waitid(libc::P_ALL, 0, libc::WNOHANG)
 }
 
 /// Waits for any one child and reaps it. ECHILD when there is no child.
-pub fn wait_any() -> io::Result<Option<(i32, Ended)>> {
+pub fn wait_any() -> io::Result<Option<(i32, Termination)>> {
     waitid(libc::P_ALL, 0, 0)
 }
 
@@ -206,7 +206,7 @@ pub fn setns(fd: BorrowedFd<'_>, kind: i32) -> io::Result<()> {
 
 /// Moves this process into new namespaces.
 pub fn unshare(flags: i32) -> io::Result<()> {
-    if flags as u64 & SHARING & !(libc::CLONE_FS as u64) != 0 {
+    if flags as u64 & SHARING_FLAGS & !(libc::CLONE_FS as u64) != 0 {
         return Err(io::Error::from_raw_os_error(libc::EINVAL));
     }
     // SAFETY: the argument is an integer; with namespace flags only, memory and descriptors stay as they are.
@@ -296,12 +296,12 @@ pub fn reset_signals() -> io::Result<()> {
 /// Makes each of these signals exit this process with 128 plus the signal number, until an exec restores the default action. PID
 /// 1 of a namespace receives only signals for which it has a handler (pid_namespaces(7)).
 pub fn exit_on_signals(signals: &[i32]) -> io::Result<()> {
-    extern "C" fn end(signal: libc::c_int) {
+    extern "C" fn exit_handler(signal: libc::c_int) {
         exit(128 + signal)
     }
     // SAFETY: struct sigaction is plain data, for which zero is valid: no flags, an empty mask.
     let mut action: libc::sigaction = unsafe { std::mem::zeroed() };
-    action.sa_sigaction = end as *const () as libc::sighandler_t;
+    action.sa_sigaction = exit_handler as *const () as libc::sighandler_t;
     for signal in signals {
         // SAFETY: `action` outlives the call. Its handler has the right signature and calls only _exit (signal-safety(7)). The
         // old action may be null.
@@ -394,7 +394,7 @@ pub fn pause() {
 }
 
 /// Ignores SIGCHLD, so that exited children leave no zombies and send no signal.
-pub fn ignore_children() -> io::Result<()> {
+pub fn ignore_sigchld() -> io::Result<()> {
     // SAFETY: SIG_IGN runs no code in this process.
     if unsafe { libc::signal(libc::SIGCHLD, libc::SIG_IGN) } == libc::SIG_ERR {
         return Err(io::Error::last_os_error());

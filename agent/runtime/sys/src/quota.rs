@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_system_without_projects_says_so() {
+    fn file_system_without_project_quotas_returns_errors() {
         let file = File::open("/proc/self").unwrap();
         for refused in [
             project(file.as_fd()).map(drop),

@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sets_have_bounds() {
+    fn cpu_and_node_sets_are_bounded() {
         assert!(Cpus::new([0, 1]).unwrap().apply().is_ok());
         assert!(Cpus::new([CPUS_MAX]).is_none());
         assert!(MemoryPolicy::new(0, [NODES_MAX]).is_none());

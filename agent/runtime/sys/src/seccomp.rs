@@ -3,7 +3,7 @@
 use std::io;
 use std::os::fd::OwnedFd;
 
-use crate::{cvt, own};
+use crate::{cvt, into_owned_fd};
 
 /// One instruction, `struct sock_filter`.
 #[repr(C)]
@@ -37,7 +37,7 @@ pub fn load(program: &[Instruction], flags: u32) -> io::Result<()> {
 /// Like `load`, but returns the descriptor on which a supervisor handles the filter's notifications.
 pub fn load_with_listener(program: &[Instruction], flags: u32) -> io::Result<OwnedFd> {
     const NEW_LISTENER: u32 = 8;
-    own(set_mode(program, flags | NEW_LISTENER)?)
+    into_owned_fd(set_mode(program, flags | NEW_LISTENER)?)
 }
 
 fn set_mode(program: &[Instruction], flags: u32) -> io::Result<libc::c_long> {

@@ -4,7 +4,7 @@ use std::ffi::CStr;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
-use crate::{cvt, cvt_int, own};
+use crate::{cvt, cvt_int, into_owned_fd};
 
 /// Maximum descriptors per message. This is more than the runtime ever sends, and far below the kernel's limit of 253.
 pub const FDS_MAX: usize = 16;
@@ -21,7 +21,7 @@ pub fn seqpacket_pair() -> io::Result<(OwnedFd, OwnedFd)> {
             ends.as_mut_ptr(),
         )
     })?;
-    Ok((own(ends[0].into())?, own(ends[1].into())?))
+    Ok((into_owned_fd(ends[0].into())?, into_owned_fd(ends[1].into())?))
 }
 
 /// Sends one message. A closed peer causes EPIPE, never SIGPIPE.
@@ -135,7 +135,7 @@ pub fn recv_fds(socket: BorrowedFd<'_>, buffer: &mut [u8]) -> io::Result<(usize,
                 let place = unsafe { data.add(index * size_of::<i32>()) };
                 // SAFETY: `place` points to four valid bytes, and the read needs no alignment.
                 let number = unsafe { place.cast::<i32>().read_unaligned() };
-                fds.push(own(number.into())?);
+                fds.push(into_owned_fd(number.into())?);
             }
         }
         // SAFETY: as for CMSG_FIRSTHDR.
@@ -150,7 +150,7 @@ pub fn recv_fds(socket: BorrowedFd<'_>, buffer: &mut [u8]) -> io::Result<(usize,
 /// Opens an rtnetlink(7) socket in this network namespace.
 pub fn netlink_route() -> io::Result<OwnedFd> {
     // SAFETY: the arguments are integers; the result is a new descriptor.
-    own(libc::c_long::from(unsafe {
+    into_owned_fd(libc::c_long::from(unsafe {
         libc::socket(
             libc::AF_NETLINK,
             libc::SOCK_RAW | libc::SOCK_CLOEXEC,
@@ -171,7 +171,7 @@ pub fn interface_index(name: &CStr) -> io::Result<u32> {
 /// Brings the loopback interface of this network namespace up.
 pub fn loopback_up() -> io::Result<()> {
     // SAFETY: the arguments are integers.
-    let socket = own(libc::c_long::from(unsafe {
+    let socket = into_owned_fd(libc::c_long::from(unsafe {
         libc::socket(libc::AF_INET, libc::SOCK_DGRAM | libc::SOCK_CLOEXEC, 0)
     }))?;
     // SAFETY: ifreq is plain data, for which zero is valid.

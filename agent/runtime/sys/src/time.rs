@@ -4,7 +4,7 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::ptr;
 
-use crate::{cvt_int, own};
+use crate::{cvt_int, into_owned_fd};
 
 /// Returns the current time.
 pub fn boottime_ms() -> u64 {
@@ -21,7 +21,7 @@ pub fn boottime_ms() -> u64 {
 
 /// Builds a one-shot timer setting; `None` disarms the timer. A time in the past fires immediately (timer_settime(2),
 /// timerfd_settime(2)).
-fn once(at_ms: Option<u64>) -> libc::itimerspec {
+fn one_shot(at_ms: Option<u64>) -> libc::itimerspec {
     let zero = libc::timespec {
         tv_sec: 0,
         tv_nsec: 0,
@@ -50,12 +50,12 @@ impl TimerFd {
         // SAFETY: the arguments are integers.
         let fd =
             unsafe { libc::timerfd_create(libc::CLOCK_BOOTTIME, libc::TFD_CLOEXEC | libc::TFD_NONBLOCK) };
-        own(fd.into()).map(TimerFd)
+        into_owned_fd(fd.into()).map(TimerFd)
     }
 
     /// Arms the timer, or disarms it with `None`. Discards earlier expirations.
     pub fn set(&self, at_ms: Option<u64>) -> io::Result<()> {
-        let value = once(at_ms);
+        let value = one_shot(at_ms);
         // SAFETY: `value` outlives the call, and the old value may be null.
         let ret = unsafe {
             libc::timerfd_settime(
@@ -95,7 +95,7 @@ impl KillTimer {
 
     /// Arms the timer, or disarms it with `None`.
     pub fn set(&self, at_ms: Option<u64>) -> io::Result<()> {
-        let value = once(at_ms);
+        let value = one_shot(at_ms);
         // SAFETY: the timer belongs to this process and exists as long as `self`; `value` outlives the call.
         let ret =
             unsafe { libc::timer_settime(self.0, libc::TIMER_ABSTIME, &raw const value, ptr::null_mut()) };
@@ -117,7 +117,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn a_timer_comes_when_it_is_set_and_not_when_it_is_not() {
+    fn timer_fires_only_when_armed() {
         let timer = TimerFd::new().unwrap();
         let epoll = Epoll::new().unwrap();
         epoll.add(timer.as_fd(), 7, true, false).unwrap();
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn the_kernel_kills_who_does_not_move_the_time_on() {
+    fn kill_timer_kills_a_stopped_process() {
         let child = crate::process::spawn(
             crate::process::CloneArgs {
                 exit_signal: libc::SIGCHLD,
@@ -158,7 +158,7 @@ mod tests {
         let pidfd = crate::process::pidfd_open(child).unwrap();
         assert_eq!(
             crate::process::wait(std::os::fd::AsFd::as_fd(&pidfd)).unwrap(),
-            crate::process::Ended::Signaled(libc::SIGKILL)
+            crate::process::Termination::Signaled(libc::SIGKILL)
         );
     }
 }

@@ -4,7 +4,7 @@ use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 
 use crate::path::{self, Resolve};
-use crate::{cvt_int, own};
+use crate::{cvt_int, into_owned_fd};
 
 /// A terminal's size in characters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,7 +30,7 @@ pub fn open_pair(root: BorrowedFd<'_>) -> io::Result<(OwnedFd, OwnedFd)> {
     cvt_int(unsafe { libc::ioctl(master.as_raw_fd(), libc::TIOCSPTLCK, &raw const unlocked) })?;
     // SAFETY: TIOCGPTPEER takes the flags of the new descriptor.
     let slave = unsafe { libc::ioctl(master.as_raw_fd(), libc::TIOCGPTPEER, flags | libc::O_CLOEXEC) };
-    Ok((master, own(slave.into())?))
+    Ok((master, into_owned_fd(slave.into())?))
 }
 
 /// Makes the terminal the controlling terminal of this session.

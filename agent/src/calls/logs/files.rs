@@ -5,35 +5,35 @@ use std::io::{self, Read, Seek, SeekFrom};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use runtime::monitor::log::rotated;
+use runtime::monitor::log::rotated_files;
 
-use crate::cri::{LINE_BYTES_MAX, Place};
+use crate::cri::{FileOffset, LINE_BYTES_MAX};
 
 /// Bytes of a file read at once.
 const READ_BYTES: usize = 64 << 10;
 /// The timestamp of a file's first line fits in this many bytes.
 const TIME_BYTES: u64 = 64;
 /// Most attempts to find a file, because rotation may rename it after it was listed.
-const LISTS_MAX: u32 = 3;
+const LIST_ATTEMPTS_MAX: u32 = 3;
 
 /// The files of a run's log, the rotated ones first, read line by line across rotations.
-pub(super) struct Files {
+pub(super) struct LogReader {
     path: PathBuf,
     current: Option<File>,
     inode: u64,
     /// The next file. Once it exists, the current file is no longer written to.
     next: Option<File>,
     /// The start of a line whose end has not been written yet.
-    rest: Vec<u8>,
+    partial_line: Vec<u8>,
     /// The timestamp of the current file's first line, once it is known.
-    first: Option<String>,
-    /// The offset of `rest` in the current file.
+    first_timestamp: Option<String>,
+    /// The offset of `partial_line` in the current file.
     offset: u64,
     /// The position after the last line that was returned.
-    place: Place,
+    place: FileOffset,
 }
 
-impl Files {
+impl LogReader {
     /// Reads the log at this path from its start.
     pub(super) fn new(path: PathBuf) -> Self {
         Self {
@@ -41,18 +41,18 @@ impl Files {
             current: None,
             inode: 0,
             next: None,
-            rest: Vec::new(),
-            first: None,
+            partial_line: Vec::new(),
+            first_timestamp: None,
             offset: 0,
-            place: Place::default(),
+            place: FileOffset::default(),
         }
     }
 
     /// Reads from `place`, and returns whether that position still exists. Otherwise reading starts at the oldest file.
-    pub(super) fn at(path: PathBuf, place: &Place) -> io::Result<(Self, bool)> {
+    pub(super) fn resume_at(path: PathBuf, place: &FileOffset) -> io::Result<(Self, bool)> {
         let mut files = Self::new(path);
-        for _ in 0..LISTS_MAX {
-            let mut paths = rotated(&files.path)?;
+        for _ in 0..LIST_ATTEMPTS_MAX {
+            let mut paths = rotated_files(&files.path)?;
             paths.push(files.path.clone());
             for path in paths {
                 let mut file = match File::open(path) {
@@ -64,10 +64,10 @@ impl Files {
                 let meta = file.metadata()?;
                 let mut begin = Vec::new();
                 Read::by_ref(&mut file).take(TIME_BYTES).read_to_end(&mut begin)?;
-                if time(&begin) == place.file && place.offset <= meta.len() {
+                if leading_timestamp(&begin) == place.file && place.offset <= meta.len() {
                     file.seek(SeekFrom::Start(place.offset))?;
                     (files.current, files.inode) = (Some(file), meta.ino());
-                    (files.first, files.offset) = (Some(place.file.clone()), place.offset);
+                    (files.first_timestamp, files.offset) = (Some(place.file.clone()), place.offset);
                     files.place = place.clone();
                     return Ok((files, true));
                 }
@@ -77,12 +77,12 @@ impl Files {
     }
 
     /// Returns the position after the last line that was returned.
-    pub(super) fn place(&self) -> Place {
+    pub(super) fn place(&self) -> FileOffset {
         self.place.clone()
     }
 
     /// Reads one block and passes its lines with their positions to `take`. Returns false if nothing more can be read now.
-    pub(super) fn read(&mut self, mut take: impl FnMut(&[u8], &dyn Fn() -> Place)) -> io::Result<bool> {
+    pub(super) fn read(&mut self, mut take: impl FnMut(&[u8], &dyn Fn() -> FileOffset)) -> io::Result<bool> {
         let mut buffer = vec![0; READ_BYTES];
         loop {
             let count = match &mut self.current {
@@ -95,15 +95,15 @@ impl Files {
                 {
                     // If the disk has no space for a new file, the writer truncates the current one.
                     file.rewind()?;
-                    self.rest.clear();
-                    (self.first, self.offset) = (None, 0);
+                    self.partial_line.clear();
+                    (self.first_timestamp, self.offset) = (None, 0);
                     continue;
                 }
                 if let Some(next) = self.next.take() {
                     self.inode = next.metadata()?.ino();
                     self.current = Some(next);
-                    self.rest.clear();
-                    (self.first, self.offset) = (None, 0);
+                    self.partial_line.clear();
+                    (self.first_timestamp, self.offset) = (None, 0);
                     continue;
                 }
                 self.next = self.find_next()?;
@@ -113,13 +113,15 @@ impl Files {
                 // The current file is read once more, because lines may have been written between the read and the rotation.
                 continue;
             }
-            self.rest
+            self.partial_line
                 .extend_from_slice(buffer.get(..count).unwrap_or_default());
             let mut begin = 0;
-            while let Some(length) = self.rest.get(begin..).and_then(end_of_line) {
-                let line = self.rest.get(begin..begin + length).unwrap_or_default();
-                let file = self.first.get_or_insert_with(|| time(line));
-                let place = |at: usize| Place {
+            while let Some(length) = self.partial_line.get(begin..).and_then(end_of_line) {
+                let line = self.partial_line.get(begin..begin + length).unwrap_or_default();
+                let file = self
+                    .first_timestamp
+                    .get_or_insert_with(|| leading_timestamp(line));
+                let place = |at: usize| FileOffset {
                     file: file.clone(),
                     offset: self.offset + at as u64,
                 };
@@ -127,11 +129,11 @@ impl Files {
                 begin += length + 1;
                 self.place = place(begin);
             }
-            self.rest.drain(..begin);
+            self.partial_line.drain(..begin);
             self.offset += begin as u64;
-            if self.rest.len() > LINE_BYTES_MAX {
-                self.offset += self.rest.len() as u64;
-                self.rest.clear(); // the monitor never writes such long lines
+            if self.partial_line.len() > LINE_BYTES_MAX {
+                self.offset += self.partial_line.len() as u64;
+                self.partial_line.clear(); // the monitor never writes such long lines
             }
             return Ok(true);
         }
@@ -150,7 +152,7 @@ impl Files {
         if current.is_some() && inode(&self.path)? == current {
             return Ok(None);
         }
-        let mut paths = rotated(&self.path)?;
+        let mut paths = rotated_files(&self.path)?;
         paths.push(self.path.clone());
         // If the current file was removed, reading continues with the oldest remaining file.
         let mut next = 0;
@@ -171,7 +173,7 @@ impl Files {
 }
 
 /// Returns the timestamp at the start of a line or file.
-fn time(bytes: &[u8]) -> String {
+fn leading_timestamp(bytes: &[u8]) -> String {
     let time = bytes.split(|byte| *byte == b' ').next().unwrap_or_default();
     String::from_utf8_lossy(time).into_owned()
 }
@@ -189,7 +191,7 @@ mod tests {
         format!("2026-11-24T10:00:00.000000000Z stdout F {text}\n")
     }
 
-    fn read_all(files: &mut Files) -> Vec<String> {
+    fn read_all(files: &mut LogReader) -> Vec<String> {
         let mut lines = Vec::new();
         while files
             .read(|line, _| {
@@ -207,12 +209,12 @@ mod tests {
     }
 
     #[test]
-    fn rotated_files_come_first_and_a_rotation_meanwhile_loses_nothing() {
+    fn rotated_files_are_read_in_order_without_loss() {
         let top = tempfile::tempdir().unwrap();
         let path = top.path().join("0.log");
         std::fs::write(top.path().join("0.log.20261124-100000.000000001"), line("a")).unwrap();
         std::fs::write(&path, line("b")).unwrap();
-        let mut files = Files::new(path.clone());
+        let mut files = LogReader::new(path.clone());
         assert_eq!(read_all(&mut files), ["a", "b"]);
         // A partly written line is returned once it is complete.
         let mut file = File::options().append(true).open(&path).unwrap();
@@ -229,11 +231,11 @@ mod tests {
     }
 
     #[test]
-    fn lines_that_came_just_before_a_rotation_are_read() {
+    fn lines_written_just_before_a_rotation_are_read() {
         let top = tempfile::tempdir().unwrap();
         let path = top.path().join("0.log");
         std::fs::write(&path, line("a")).unwrap();
-        let mut files = Files::new(path.clone());
+        let mut files = LogReader::new(path.clone());
         assert_eq!(read_all(&mut files), ["a"]);
         // A line is written between the read that reached the end and the search for the next file.
         let mut old = File::options().append(true).open(&path).unwrap();
@@ -246,33 +248,33 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_begins_anew_in_its_file_is_read_on() {
+    fn truncated_log_is_read_from_its_start() {
         let top = tempfile::tempdir().unwrap();
         let path = top.path().join("0.log");
         std::fs::write(&path, [line("a"), line("b")].concat()).unwrap();
-        let mut files = Files::new(path.clone());
+        let mut files = LogReader::new(path.clone());
         assert_eq!(read_all(&mut files), ["a", "b"]);
         std::fs::write(&path, line("c")).unwrap();
         assert_eq!(read_all(&mut files), ["c"]);
     }
 
     #[test]
-    fn a_log_that_is_not_there_yet_has_no_lines() {
+    fn missing_log_has_no_lines() {
         let top = tempfile::tempdir().unwrap();
-        assert!(read_all(&mut Files::new(top.path().join("0.log"))).is_empty());
+        assert!(read_all(&mut LogReader::new(top.path().join("0.log"))).is_empty());
     }
 
     #[test]
-    fn a_place_is_found_again_after_rotations() {
+    fn position_survives_rotations() {
         let top = tempfile::tempdir().unwrap();
         let path = top.path().join("0.log");
         let at = |second: usize, text: &str| line(text).replace("10:00:00", &format!("10:00:0{second}"));
         std::fs::write(&path, at(1, "a") + &at(2, "b")).unwrap();
-        let mut files = Files::new(path.clone());
+        let mut files = LogReader::new(path.clone());
         assert_eq!(read_all(&mut files), ["a", "b"]);
         let behind = files.place();
         let mut places = Vec::new();
-        Files::new(path.clone())
+        LogReader::new(path.clone())
             .read(|_, place| places.push(place()))
             .unwrap();
         let mut old = File::options().append(true).open(&path).unwrap();
@@ -281,12 +283,12 @@ mod tests {
         std::fs::rename(&path, &name).unwrap();
         std::fs::write(&path, at(4, "d")).unwrap();
         for (place, lines) in [(&places[1], &["b", "c", "d"][..]), (&behind, &["c", "d"])] {
-            let (mut files, is_there) = Files::at(path.clone(), place).unwrap();
+            let (mut files, is_there) = LogReader::resume_at(path.clone(), place).unwrap();
             assert!(is_there);
             assert_eq!(read_all(&mut files), lines);
         }
         std::fs::remove_file(name).unwrap();
-        let (mut files, is_there) = Files::at(path, &behind).unwrap();
+        let (mut files, is_there) = LogReader::resume_at(path, &behind).unwrap();
         assert!(!is_there);
         assert_eq!(read_all(&mut files), ["d"]);
     }

@@ -3,32 +3,32 @@
 use domain::base::iana::{Rcode, Rtype};
 
 use super::message::{Query, Reply};
-use super::zone::{Data, Found, Zone};
+use super::zone::{Lookup, RecordData, Zone};
 
 /// Longest chain of ExternalName Services. A longer chain is treated as a loop.
 const ALIASES_MAX: usize = 8;
 
 /// The result of resolving a query.
 #[derive(Debug)]
-pub(super) enum Answer {
+pub(super) enum Resolution {
     /// A response from the cluster's records.
-    Own(Reply),
+    Local(Reply),
     /// The upstream resolvers must be queried for the last alias, or for the queried name if there is none.
-    Elsewhere {
+    Forward {
         /// The CNAME chain from the queried name to the external name.
         aliases: Vec<String>,
     },
 }
 
-/// Resolves a query. `order` is a random seed for the order of a headless Service's endpoints.
-pub(super) fn answer(query: &Query, zone: &Zone, order: u32) -> Answer {
+/// Resolves a query. `seed` is a random seed for the order of a headless Service's endpoints.
+pub(super) fn resolve_query(query: &Query, zone: &Zone, seed: u32) -> Resolution {
     let mut aliases: Vec<String> = Vec::new();
-    let asked = query.text();
+    let query_name = query.lowercase_name();
     loop {
-        let name = aliases.last().unwrap_or(&asked);
+        let name = aliases.last().unwrap_or(&query_name);
         let (rcode, records) = match zone.find(name, query.kind) {
-            Found::Elsewhere => return Answer::Elsewhere { aliases },
-            Found::Alias(other) => {
+            Lookup::NotInCluster => return Resolution::Forward { aliases },
+            Lookup::Alias(other) => {
                 aliases.push(other);
                 match aliases.len() {
                     // A CNAME query is answered by the alias itself.
@@ -37,10 +37,10 @@ pub(super) fn answer(query: &Query, zone: &Zone, order: u32) -> Answer {
                     _ => (Rcode::SERVFAIL, Vec::new()),
                 }
             }
-            Found::Nothing => (Rcode::NXDOMAIN, Vec::new()),
-            Found::Records(records) => (Rcode::NOERROR, shuffled(records, order)),
+            Lookup::NxDomain => (Rcode::NXDOMAIN, Vec::new()),
+            Lookup::Records(records) => (Rcode::NOERROR, shuffle(records, seed)),
         };
-        return Answer::Own(Reply {
+        return Resolution::Local(Reply {
             rcode,
             aliases,
             records,
@@ -49,8 +49,8 @@ pub(super) fn answer(query: &Query, zone: &Zone, order: u32) -> Answer {
 }
 
 /// Shuffles records. Clients use the first one, so a fixed order would send all clients to one endpoint.
-fn shuffled(mut records: Vec<Data>, order: u32) -> Vec<Data> {
-    let mut state = u64::from(order) | 1 << 32;
+fn shuffle(mut records: Vec<RecordData>, seed: u32) -> Vec<RecordData> {
+    let mut state = u64::from(seed) | 1 << 32;
     for last in (1..records.len()).rev() {
         // Knuth's MMIX generator. Its upper bits are uniform enough for this.
         state = state

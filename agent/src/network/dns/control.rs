@@ -15,25 +15,25 @@ use rpc::v1::{Desired, Item, ServiceView, item};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::UnixStream;
 
-use super::Place;
+use super::DnsConfig;
 
 const CONFIGURE: u8 = b'c';
 const UPDATE: u8 = b'u';
 const LISTEN: u8 = b'l';
 const HAND_OVER: u8 = b'h';
-const DONE: u8 = b'.';
+const ACK: u8 = b'.';
 
 /// An update is sent once it has this size, so that the first one does not hold a second copy of all Services in memory.
 const UPDATE_BYTES: usize = 256 << 10;
 /// Largest body: one Service with a million endpoints fits.
 const BODY_BYTES_MAX: usize = 64 << 20;
 /// A process that takes longer to respond is considered hung.
-const RESPONSE_MAX: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A request, as the DNS process receives it.
 pub(super) enum Request {
     /// Sets the cluster's domain and address ranges. It is the first request to a new process.
-    Configure(Place),
+    Configure(DnsConfig),
     /// Adds, replaces and removes Services.
     Update(Box<Desired>),
     /// Starts serving on these sockets.
@@ -44,18 +44,18 @@ pub(super) enum Request {
 
 /// Reads the next request. Returns `None` when the agent has disconnected.
 pub(super) async fn receive(stream: &mut UnixStream) -> io::Result<Option<Request>> {
-    let Some((letter, sockets)) = receive_letter(stream).await? else {
+    let Some((opcode, sockets)) = receive_opcode(stream).await? else {
         return Ok(None);
     };
     let length = stream.read_u32().await? as usize;
     if length > BODY_BYTES_MAX {
-        return Err(too_large(length));
+        return Err(too_large_error(length));
     }
     let mut body = vec![0; length];
     stream.read_exact(&mut body).await?;
-    let request = match letter {
+    let request = match opcode {
         CONFIGURE => Request::Configure(
-            Place::parse(&String::from_utf8_lossy(&body))
+            DnsConfig::parse(&String::from_utf8_lossy(&body))
                 .ok_or_else(|| io::Error::other("invalid address ranges"))?,
         ),
         UPDATE => Request::Update(Box::new(Desired::decode(&body[..]).map_err(io::Error::other)?)),
@@ -68,7 +68,7 @@ pub(super) async fn receive(stream: &mut UnixStream) -> io::Result<Option<Reques
 
 /// Confirms the last request.
 pub(super) async fn respond(stream: &UnixStream, sockets: &[OwnedFd]) -> io::Result<()> {
-    send_letter(stream, DONE, sockets).await
+    send_opcode(stream, ACK, sockets).await
 }
 
 /// The agent's connection to a DNS process.
@@ -86,8 +86,8 @@ impl Client {
         }
     }
 
-    pub(super) async fn configure(&mut self, place: &Place) -> io::Result<()> {
-        self.call(CONFIGURE, place.to_string().as_bytes(), &[])
+    pub(super) async fn configure(&mut self, config: &DnsConfig) -> io::Result<()> {
+        self.call(CONFIGURE, config.to_string().as_bytes(), &[])
             .await
             .map(drop)
     }
@@ -133,48 +133,51 @@ impl Client {
 
     /// Resolves when the process has exited. It never sends anything unrequested.
     pub(super) async fn closed(&self) -> io::Error {
-        receive_letter(&self.stream).await.err().unwrap_or_else(exited)
+        receive_opcode(&self.stream)
+            .await
+            .err()
+            .unwrap_or_else(exited_error)
     }
 
-    async fn call(&mut self, letter: u8, body: &[u8], sockets: &[OwnedFd]) -> io::Result<Vec<OwnedFd>> {
+    async fn call(&mut self, opcode: u8, body: &[u8], sockets: &[OwnedFd]) -> io::Result<Vec<OwnedFd>> {
         let length = u32::try_from(body.len())
             .ok()
             .filter(|_| body.len() <= BODY_BYTES_MAX);
-        let length = length.ok_or_else(|| too_large(body.len()))?;
+        let length = length.ok_or_else(|| too_large_error(body.len()))?;
         let exchange = async {
-            send_letter(&self.stream, letter, sockets).await?;
+            send_opcode(&self.stream, opcode, sockets).await?;
             self.stream
                 .write_all(&[length.to_be_bytes().as_slice(), body].concat())
                 .await?;
-            let (_, sockets) = receive_letter(&self.stream).await?.ok_or_else(exited)?;
+            let (_, sockets) = receive_opcode(&self.stream).await?.ok_or_else(exited_error)?;
             Ok(sockets)
         };
-        let done = tokio::time::timeout(RESPONSE_MAX, exchange).await;
+        let done = tokio::time::timeout(RESPONSE_TIMEOUT, exchange).await;
         done.map_err(|_| io::Error::other("the DNS process does not respond"))?
     }
 }
 
-async fn send_letter(stream: &UnixStream, letter: u8, sockets: &[OwnedFd]) -> io::Result<()> {
+async fn send_opcode(stream: &UnixStream, opcode: u8, sockets: &[OwnedFd]) -> io::Result<()> {
     let sockets: Vec<BorrowedFd> = sockets.iter().map(AsFd::as_fd).collect();
     let send = || match sockets.is_empty() {
-        true => sys::socket::send(stream.as_fd(), &[letter]),
-        false => sys::socket::send_fds(stream.as_fd(), &[letter], &sockets),
+        true => sys::socket::send(stream.as_fd(), &[opcode]),
+        false => sys::socket::send_fds(stream.as_fd(), &[opcode], &sockets),
     };
     stream.async_io(Interest::WRITABLE, send).await
 }
 
-async fn receive_letter(stream: &UnixStream) -> io::Result<Option<(u8, Vec<OwnedFd>)>> {
-    let mut letter = [0];
-    let receive = || sys::socket::recv_fds(stream.as_fd(), &mut letter);
+async fn receive_opcode(stream: &UnixStream) -> io::Result<Option<(u8, Vec<OwnedFd>)>> {
+    let mut opcode = [0];
+    let receive = || sys::socket::recv_fds(stream.as_fd(), &mut opcode);
     let (count, sockets) = stream.async_io(Interest::READABLE, receive).await?;
-    Ok((count > 0).then_some((letter[0], sockets)))
+    Ok((count > 0).then_some((opcode[0], sockets)))
 }
 
-fn exited() -> io::Error {
+fn exited_error() -> io::Error {
     io::Error::other("the DNS process has exited")
 }
 
-fn too_large(bytes: usize) -> io::Error {
+fn too_large_error(bytes: usize) -> io::Error {
     io::Error::other(format!(
         "a request to the DNS process has {bytes} bytes, the limit is {BODY_BYTES_MAX}"
     ))

@@ -13,22 +13,22 @@ use tokio::net::{TcpListener, UdpSocket, UnixListener, UnixStream};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::Place;
+use super::DnsConfig;
 use super::control::{Request, receive, respond};
 use super::forward::Forwarder;
-use super::listen::Way;
-use super::process::{CURRENT, NEXT};
-use super::resolvers::{QUERY_MAX, Resolvers};
+use super::listen::Transport;
+use super::process::{CURRENT_SOCKET, NEXT_SOCKET};
+use super::resolvers::{QUERY_TIMEOUT, Resolvers};
 use super::server::Server;
 use super::zone::Zone;
-use crate::objects::Services;
+use crate::objects::ClusterItems;
 
 /// Lists the upstream resolvers.
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 /// The user and group of the process: unassigned in Debian and by systemd, and distinct from the ingress controller's.
 const USER: u32 = 65_521;
 /// How often a process without an agent checks that it is still the current one.
-const OWNER_CHECK: Duration = Duration::from_secs(2);
+const OWNER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A failure of the DNS process.
 #[derive(Debug, thiserror::Error)]
@@ -43,7 +43,7 @@ pub struct ServeError {
 pub async fn serve(directory: &Path) -> Result<(), ServeError> {
     let failed = |action| move |source| ServeError { action, source };
     std::env::set_current_dir(directory).map_err(failed("enter its directory"))?;
-    let inode = fs::metadata(NEXT)
+    let inode = fs::metadata(NEXT_SOCKET)
         .map_err(failed("find its control socket"))?
         .ino();
     let agents = control_socket().map_err(failed("open its control socket"))?;
@@ -55,11 +55,11 @@ pub async fn serve(directory: &Path) -> Result<(), ServeError> {
     let warn = |error: io::Error| tracing::warn!(%error, "the DNS process failed to release memory");
     tokio::select! {
         done = daemon.accept(&agents, inode) => done.map_err(failed("accept an agent"))?,
-        never = service::manager::stay_small(sys::memory::give_back, warn) => match never {},
+        never = service::manager::release_memory_periodically(sys::memory::release_unused, warn) => match never {},
     }
     // Stop reading queries, and give the forwarded ones time to complete.
     drop((daemon, agents));
-    tokio::time::sleep(QUERY_MAX).await;
+    tokio::time::sleep(QUERY_TIMEOUT).await;
     Ok(())
 }
 
@@ -68,7 +68,7 @@ pub(super) struct Daemon {
     resolv_conf: PathBuf,
     /// `None` before the first request.
     server: Option<Arc<Server>>,
-    services: Services,
+    services: ClusterItems,
     /// Copies for the next process.
     sockets: Vec<OwnedFd>,
     readers: JoinSet<()>,
@@ -79,18 +79,18 @@ impl Daemon {
         Self {
             resolv_conf,
             server: None,
-            services: Services::default(),
+            services: ClusterItems::default(),
             sockets: Vec::new(),
             readers: JoinSet::new(),
         }
     }
 
     /// Executes an agent's requests until it disconnects.
-    pub(super) async fn follow(&mut self, mut agent: UnixStream) -> io::Result<()> {
+    pub(super) async fn serve_agent(&mut self, mut agent: UnixStream) -> io::Result<()> {
         while let Some(request) = receive(&mut agent).await? {
             let is_handover = matches!(request, Request::HandOver);
             match request {
-                Request::Configure(place) => self.configure(&place),
+                Request::Configure(config) => self.configure(&config),
                 Request::Update(update) => self.update(*update)?,
                 Request::Listen(sockets) => sockets.into_iter().try_for_each(|socket| self.listen(socket))?,
                 Request::HandOver => {}
@@ -103,38 +103,43 @@ impl Daemon {
     /// Accepts one agent after the other while the current control socket has this inode.
     async fn accept(&mut self, agents: &UnixListener, inode: u64) -> io::Result<()> {
         loop {
-            if let Ok(accepted) = timeout(OWNER_CHECK, agents.accept()).await {
+            if let Ok(accepted) = timeout(OWNER_CHECK_INTERVAL, agents.accept()).await {
                 let (agent, _) = accepted?;
                 if agent.peer_cred()?.uid() == 0
-                    && let Err(error) = self.follow(agent).await
+                    && let Err(error) = self.serve_agent(agent).await
                 {
                     tracing::info!(%error, "the DNS process lost its connection to the agent");
                 }
             }
-            if !fs::metadata(CURRENT).is_ok_and(|current| current.ino() == inode) {
+            if !fs::metadata(CURRENT_SOCKET).is_ok_and(|current| current.ino() == inode) {
                 return Ok(());
             }
         }
     }
 
-    fn configure(&mut self, place: &Place) {
-        let resolvers = Resolvers::new(self.resolv_conf.clone(), place.servers());
-        let zone = Zone::new(place.zone(), Arc::default());
-        let server = Server::new(zone, Forwarder::new(resolvers), place.pods, place.servers());
+    fn configure(&mut self, config: &DnsConfig) {
+        let resolvers = Resolvers::new(self.resolv_conf.clone(), config.listen_addresses());
+        let zone = Zone::new(config.zone_config(), Arc::default());
+        let server = Server::new(
+            zone,
+            Forwarder::new(resolvers),
+            config.pods,
+            config.listen_addresses(),
+        );
         self.server = Some(Arc::new(server));
     }
 
     fn update(&mut self, update: Desired) -> io::Result<()> {
         for key in &update.removed_items {
-            self.services.by_key.remove(key);
+            self.services.services.remove(key);
         }
         for item in update.items {
             if let Some(item::Item::Service(view)) = item.item {
-                self.services.by_key.insert(item.key, view.into());
+                self.services.services.insert(item.key, view.into());
             }
         }
         let zone = &self.server()?.zone;
-        let facts = zone.load().facts.clone();
+        let facts = zone.load().config.clone();
         zone.store(Arc::new(Zone::new(facts, Arc::new(self.services.clone()))));
         Ok(())
     }
@@ -142,14 +147,14 @@ impl Daemon {
     fn listen(&mut self, socket: OwnedFd) -> io::Result<()> {
         let server = Arc::clone(self.server()?);
         self.sockets.push(socket.try_clone()?);
-        match Way::of_socket(&socket)? {
-            Way::Udp => {
+        match Transport::from_socket(&socket)? {
+            Transport::Udp => {
                 let socket = Arc::new(UdpSocket::from_std(socket.into())?);
-                self.readers.spawn(server.datagrams(socket));
+                self.readers.spawn(server.serve_udp(socket));
             }
-            Way::Tcp => {
+            Transport::Tcp => {
                 let listener = TcpListener::from_std(socket.into())?;
-                self.readers.spawn(server.streams(listener));
+                self.readers.spawn(server.serve_tcp(listener));
             }
         }
         Ok(())

@@ -11,16 +11,16 @@ use tokio::io::Interest;
 use tokio::net::UdpSocket;
 
 /// Largest query that is read. A name has at most 255 bytes, and the other fields are smaller.
-pub(super) const QUESTION_BYTES_MAX: usize = 4_096;
+pub(super) const QUERY_BYTES_MAX: usize = 4_096;
 /// Maximum number of queries per batch. The first response is delayed by about a third of a millisecond.
-const QUESTIONS_MAX: usize = 32;
+const BATCH_QUERIES_MAX: usize = 32;
 
 /// The buffer for one batch of queries.
-pub(super) struct Inbox(Vec<u8>);
+pub(super) struct ReceiveBuffer(Vec<u8>);
 
-impl Inbox {
+impl ReceiveBuffer {
     pub(super) fn new() -> Self {
-        Self(vec![0; QUESTIONS_MAX * QUESTION_BYTES_MAX])
+        Self(vec![0; BATCH_QUERIES_MAX * QUERY_BYTES_MAX])
     }
 
     /// Waits for a query, and returns all queued queries of one batch with their senders.
@@ -29,32 +29,32 @@ impl Inbox {
         socket: &UdpSocket,
     ) -> io::Result<impl Iterator<Item = (&[u8], SocketAddrV4)> + use<'_>> {
         let receive = || {
-            let rooms = self.0.chunks_mut(QUESTION_BYTES_MAX);
-            let mut rooms: Vec<_> = rooms.map(|room| [IoSliceMut::new(room)]).collect();
-            let mut headers = MultiHeaders::<SockaddrIn>::preallocate(QUESTIONS_MAX, None);
+            let buffers = self.0.chunks_mut(QUERY_BYTES_MAX);
+            let mut buffers: Vec<_> = buffers.map(|buffer| [IoSliceMut::new(buffer)]).collect();
+            let mut headers = MultiHeaders::<SockaddrIn>::preallocate(BATCH_QUERIES_MAX, None);
             let all = recvmmsg(
                 socket.as_raw_fd(),
                 &mut headers,
-                &mut rooms,
+                &mut buffers,
                 MsgFlags::empty(),
                 None,
             )?;
             Ok(all.map(|one| (one.bytes, one.address)).collect::<Vec<_>>())
         };
         let received = socket.async_io(Interest::READABLE, receive).await?;
-        let all = self.0.chunks(QUESTION_BYTES_MAX).zip(received);
-        Ok(all.filter_map(|(room, (bytes, from))| Some((room.get(..bytes)?, from?.into()))))
+        let all = self.0.chunks(QUERY_BYTES_MAX).zip(received);
+        Ok(all.filter_map(|(buffer, (bytes, from))| Some((buffer.get(..bytes)?, from?.into()))))
     }
 }
 
 /// Sends responses. A failed send does not affect the other responses.
-pub(super) async fn send(socket: &UdpSocket, mut answers: &[(Bytes, SocketAddrV4)]) {
-    while let Some((_, first)) = answers.first() {
+pub(super) async fn send_batch(socket: &UdpSocket, mut responses: &[(Bytes, SocketAddrV4)]) {
+    while let Some((_, first)) = responses.first() {
         let send = || {
-            let each = answers.iter();
+            let each = responses.iter();
             let each = each.map(|(answer, to)| ([IoSlice::new(answer)], Some(SockaddrIn::from(*to))));
             let (parts, addresses): (Vec<_>, Vec<_>) = each.unzip();
-            let mut headers = MultiHeaders::preallocate(answers.len(), None);
+            let mut headers = MultiHeaders::preallocate(responses.len(), None);
             let sent = sendmmsg(
                 socket.as_raw_fd(),
                 &mut headers,
@@ -74,7 +74,7 @@ pub(super) async fn send(socket: &UdpSocket, mut answers: &[(Bytes, SocketAddrV4
                 tracing::debug!(%error, to = %first, "failed to send a DNS response");
                 1
             });
-        answers = &answers[done..];
+        responses = &responses[done..];
     }
 }
 
@@ -92,27 +92,27 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn more_than_one_call_takes_come_whole_and_in_order_past_those_that_fail() {
+    async fn batches_arrive_in_order_despite_failed_sends() {
         let ((sender, from), (receiver, to)) = (socket().await, socket().await);
         // The kernel refuses to send to port 0.
         let nowhere = SocketAddrV4::new(Ipv4Addr::LOCALHOST, 0);
         let text = |number: usize| Bytes::from(vec![number as u8; number]);
-        let numbers = 0..2 * QUESTIONS_MAX;
+        let numbers = 0..2 * BATCH_QUERIES_MAX;
         let fails = |number: &usize| number % 10 < 2;
         let all = numbers
             .clone()
             .map(|number| (text(number), if fails(&number) { nowhere } else { to }));
-        send(&sender, &all.collect::<Vec<_>>()).await;
+        send_batch(&sender, &all.collect::<Vec<_>>()).await;
         let wanted: Vec<_> = numbers
             .filter(|number| !fails(number))
             .map(|number| (text(number), from))
             .collect();
-        let (mut inbox, mut heard) = (Inbox::new(), Vec::new());
-        while heard.last() != wanted.last() {
+        let (mut inbox, mut received) = (ReceiveBuffer::new(), Vec::new());
+        while received.last() != wanted.last() {
             let some = tokio::time::timeout(std::time::Duration::from_secs(30), inbox.receive(&receiver));
             let some = some.await.expect("the last datagram arrives").unwrap();
-            heard.extend(some.map(|(bytes, from)| (Bytes::copy_from_slice(bytes), from)));
+            received.extend(some.map(|(bytes, from)| (Bytes::copy_from_slice(bytes), from)));
         }
-        assert_eq!(heard, wanted);
+        assert_eq!(received, wanted);
     }
 }

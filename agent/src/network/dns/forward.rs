@@ -10,28 +10,28 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::message::{Asked, Heard};
+use super::message::{UpstreamQuery, UpstreamResponse};
 use super::resolvers::Resolvers;
 
 /// Longest cache time of a response, and the cache time of a negative response.
-const KEPT: Duration = Duration::from_secs(30);
-const NOTHING_KEPT: Duration = Duration::from_secs(5);
+const CACHE_TTL_MAX: Duration = Duration::from_secs(30);
+const NEGATIVE_CACHE_TTL: Duration = Duration::from_secs(5);
 /// How long an expired response is served while no resolver responds.
-const STALE: Duration = Duration::from_secs(60);
+const SERVE_STALE_MAX: Duration = Duration::from_secs(60);
 /// How long to wait for a fresh response before serving the expired one. Clients time out after 5 s.
-const STALE_AFTER: Duration = Duration::from_millis(1_500);
+const SERVE_STALE_AFTER: Duration = Duration::from_millis(1_500);
 /// Responses in each half of the cache. The older half is dropped when the newer half is full.
-const HALF_MAX: usize = 5_000;
-/// Bytes in each half of the cache; about `HALF_MAX` full datagrams.
-const HALF_BYTES_MAX: usize = 6 << 20;
+const GENERATION_ENTRIES_MAX: usize = 5_000;
+/// Bytes in each half of the cache; about `GENERATION_ENTRIES_MAX` full datagrams.
+const GENERATION_BYTES_MAX: usize = 6 << 20;
 /// Concurrent upstream queries. Each needs a socket.
-const ASKED_MAX: usize = 1_000;
+const IN_FLIGHT_MAX: usize = 1_000;
 
 /// A cached response and its time of arrival.
 #[derive(Clone, Debug)]
-pub(super) struct Known {
-    pub(super) heard: Arc<Heard>,
-    pub(super) at: Instant,
+pub(super) struct CachedResponse {
+    pub(super) response: Arc<UpstreamResponse>,
+    pub(super) received_at: Instant,
 }
 
 /// Forwards queries to the upstream resolvers.
@@ -43,15 +43,15 @@ pub(super) struct Forwarder {
 
 #[derive(Debug, Default)]
 struct State {
-    new: Half,
-    old: Half,
+    new: CacheGeneration,
+    old: CacheGeneration,
     /// Upstream queries in progress. The result is `None` if all resolvers fail.
-    asked: HashMap<Asked, watch::Receiver<Option<Option<Known>>>>,
+    in_flight: HashMap<UpstreamQuery, watch::Receiver<Option<Option<CachedResponse>>>>,
 }
 
 #[derive(Debug, Default)]
-struct Half {
-    known: HashMap<Asked, Known>,
+struct CacheGeneration {
+    entries: HashMap<UpstreamQuery, CachedResponse>,
     bytes: usize,
 }
 
@@ -64,69 +64,69 @@ impl Forwarder {
     }
 
     /// Returns the cached response, unless it has expired.
-    pub(super) fn recall(&self, asked: &Asked) -> Option<Known> {
+    pub(super) fn cached(&self, query: &UpstreamQuery) -> Option<CachedResponse> {
         self.state()
-            .find(asked)
-            .filter(|known| known.age() < known.life())
+            .find(query)
+            .filter(|cached| cached.age() < cached.ttl())
     }
 
     /// Returns the cached or a fresh response, or `None` if no resolver responds.
-    pub(super) async fn ask(self: &Arc<Self>, asked: &Asked) -> Option<Known> {
-        let (old, coming) = {
+    pub(super) async fn resolve(self: &Arc<Self>, query: &UpstreamQuery) -> Option<CachedResponse> {
+        let (old, pending) = {
             let mut state = self.state();
-            let known = state.find(asked);
-            match known {
-                Some(known) if known.age() < known.life() => return Some(known),
-                known => (
-                    known.filter(|known| known.age() < known.life() + STALE),
-                    self.coming(&mut state, asked),
+            let cached = state.find(query);
+            match cached {
+                Some(cached) if cached.age() < cached.ttl() => return Some(cached),
+                cached => (
+                    cached.filter(|cached| cached.age() < cached.ttl() + SERVE_STALE_MAX),
+                    self.join_or_start_query(&mut state, query),
                 ),
             }
         };
-        let Some(mut coming) = coming else { return old };
-        let heard = async {
+        let Some(mut pending) = pending else { return old };
+        let response = async {
             // The wait fails if the querying task was dropped at exit.
-            coming.wait_for(Option::is_some).await.ok()?.clone().flatten()
+            pending.wait_for(Option::is_some).await.ok()?.clone().flatten()
         };
         match old {
-            None => heard.await,
-            Some(old) => match tokio::time::timeout(STALE_AFTER, heard).await {
-                Ok(Some(known)) => Some(known),
+            None => response.await,
+            Some(old) => match tokio::time::timeout(SERVE_STALE_AFTER, response).await {
+                Ok(Some(cached)) => Some(cached),
                 Ok(None) | Err(_) => Some(old),
             },
         }
     }
 
     /// Joins or starts the upstream query. Returns `None` if too many queries are in progress.
-    fn coming(
+    fn join_or_start_query(
         self: &Arc<Self>,
         state: &mut State,
-        asked: &Asked,
-    ) -> Option<watch::Receiver<Option<Option<Known>>>> {
-        if let Some(coming) = state.asked.get(asked) {
-            return Some(coming.clone());
+        query: &UpstreamQuery,
+    ) -> Option<watch::Receiver<Option<Option<CachedResponse>>>> {
+        if let Some(pending) = state.in_flight.get(query) {
+            return Some(pending.clone());
         }
-        if state.asked.len() >= ASKED_MAX {
+        if state.in_flight.len() >= IN_FLIGHT_MAX {
             return None;
         }
-        let (sender, coming) = watch::channel(None);
-        state.asked.insert(asked.clone(), coming.clone());
-        let (forwarder, asked) = (Arc::clone(self), asked.clone());
+        let (sender, pending) = watch::channel(None);
+        state.in_flight.insert(query.clone(), pending.clone());
+        let (forwarder, query) = (Arc::clone(self), query.clone());
         tokio::spawn(async move {
-            let heard = forwarder.resolvers.ask(&asked).await;
-            let known = heard.map(|heard| Known {
-                heard: Arc::new(heard),
-                at: Instant::now(),
+            let response = forwarder.resolvers.query(&query).await;
+            let cached = response.map(|response| CachedResponse {
+                response: Arc::new(response),
+                received_at: Instant::now(),
             });
             let mut state = forwarder.state();
-            state.asked.remove(&asked);
-            if let Some(known) = known.clone().filter(|known| !known.heard.is_cut()) {
-                state.keep(asked, known);
+            state.in_flight.remove(&query);
+            if let Some(cached) = cached.clone().filter(|cached| !cached.response.is_truncated()) {
+                state.insert(query, cached);
             }
             drop(state);
-            sender.send_replace(Some(known));
+            sender.send_replace(Some(cached));
         });
-        Some(coming)
+        Some(pending)
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -135,31 +135,35 @@ impl Forwarder {
 }
 
 impl State {
-    fn find(&self, asked: &Asked) -> Option<Known> {
-        let known = self.new.known.get(asked).or_else(|| self.old.known.get(asked));
-        known.cloned()
+    fn find(&self, query: &UpstreamQuery) -> Option<CachedResponse> {
+        let cached = self
+            .new
+            .entries
+            .get(query)
+            .or_else(|| self.old.entries.get(query));
+        cached.cloned()
     }
 
-    fn keep(&mut self, asked: Asked, known: Known) {
-        if self.new.known.len() >= HALF_MAX || self.new.bytes >= HALF_BYTES_MAX {
+    fn insert(&mut self, query: UpstreamQuery, cached: CachedResponse) {
+        if self.new.entries.len() >= GENERATION_ENTRIES_MAX || self.new.bytes >= GENERATION_BYTES_MAX {
             self.old = std::mem::take(&mut self.new);
         }
-        self.new.bytes += known.heard.bytes();
-        if let Some(before) = self.new.known.insert(asked, known) {
-            self.new.bytes -= before.heard.bytes();
+        self.new.bytes += cached.response.size();
+        if let Some(before) = self.new.entries.insert(query, cached) {
+            self.new.bytes -= before.response.size();
         }
     }
 }
 
-impl Known {
+impl CachedResponse {
     pub(super) fn age(&self) -> Duration {
-        self.at.elapsed()
+        self.received_at.elapsed()
     }
 
-    fn life(&self) -> Duration {
-        match self.heard.ttl() {
-            Some(ttl) => KEPT.min(ttl),
-            None => NOTHING_KEPT,
+    fn ttl(&self) -> Duration {
+        match self.response.ttl() {
+            Some(ttl) => CACHE_TTL_MAX.min(ttl),
+            None => NEGATIVE_CACHE_TTL,
         }
     }
 }

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use super::listen::Way;
+use super::listen::Transport;
 
 /// Returns a message that names the port's holders, if they can be found.
-pub(super) fn of(address: SocketAddr, way: Way) -> String {
-    let holders = names(address, way);
+pub(super) fn describe_conflict(address: SocketAddr, transport: Transport) -> String {
+    let holders = owner_processes(address, transport);
     match holders.is_empty() {
         true => "the port is in use".to_owned(),
         false => {
@@ -22,26 +22,26 @@ pub(super) fn of(address: SocketAddr, way: Way) -> String {
 }
 
 /// Returns the processes that hold the port, in the form `dnsmasq (1234)`.
-pub(super) fn names(address: SocketAddr, way: Way) -> BTreeSet<String> {
-    processes(&sockets(address, way)).collect()
+pub(super) fn owner_processes(address: SocketAddr, transport: Transport) -> BTreeSet<String> {
+    processes_with_sockets(&socket_inodes(address, transport)).collect()
 }
 
 /// Returns the inodes of the sockets that are bound to the port at this address or at the wildcard address.
-fn sockets(address: SocketAddr, way: Way) -> BTreeSet<String> {
-    let files = match way {
-        Way::Udp => ["udp", "udp6"],
-        Way::Tcp => ["tcp", "tcp6"],
+fn socket_inodes(address: SocketAddr, transport: Transport) -> BTreeSet<String> {
+    let files = match transport {
+        Transport::Udp => ["udp", "udp6"],
+        Transport::Tcp => ["tcp", "tcp6"],
     };
     let tables = files.map(|file| fs::read_to_string(format!("/proc/thread-self/net/{file}")));
     let tables: Vec<String> = tables.into_iter().filter_map(Result::ok).collect();
     let lines = tables.iter().flat_map(|table| table.lines().skip(1));
-    lines.filter_map(|line| bound(line, address)).collect()
+    lines.filter_map(|line| inode_if_bound(line, address)).collect()
 }
 
 /// Returns the inode in a line of /proc/net, if that socket holds the address.
-fn bound(line: &str, wanted: SocketAddr) -> Option<String> {
-    let mut words = line.split_whitespace();
-    let (address, port) = words.nth(1)?.split_once(':')?;
+fn inode_if_bound(line: &str, wanted: SocketAddr) -> Option<String> {
+    let mut fields = line.split_whitespace();
+    let (address, port) = fields.nth(1)?.split_once(':')?;
     let address = match address.len() {
         // The kernel prints the address in host byte order.
         8 => IpAddr::from(Ipv4Addr::from(
@@ -54,11 +54,11 @@ fn bound(line: &str, wanted: SocketAddr) -> Option<String> {
     let is_same = u16::from_str_radix(port, 16) == Ok(wanted.port())
         && (address == wanted.ip() || address.is_unspecified());
     // After the address: peer, state, queues, timer, retransmissions, uid, time-out.
-    words.nth(7).filter(|_| is_same).map(str::to_owned)
+    fields.nth(7).filter(|_| is_same).map(str::to_owned)
 }
 
 /// Returns the processes that have one of these sockets open, in the form `dnsmasq (1234)`.
-fn processes(sockets: &BTreeSet<String>) -> impl Iterator<Item = String> {
+fn processes_with_sockets(sockets: &BTreeSet<String>) -> impl Iterator<Item = String> {
     let links: BTreeSet<String> = sockets.iter().map(|inode| format!("socket:[{inode}]")).collect();
     let has_one = move |pid: &str| {
         let open = fs::read_dir(format!("/proc/{pid}/fd"))
@@ -85,12 +85,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whoever_has_a_port_is_named_with_its_process() {
+    fn conflict_message_names_the_process_on_the_port() {
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
         let taken = socket.local_addr().unwrap();
         let own = format!("({})", std::process::id());
-        assert!(of(taken, Way::Udp).contains(&own));
-        assert!(!of(taken, Way::Tcp).contains(&own));
-        assert!(!of(SocketAddr::new([127, 0, 0, 2].into(), taken.port()), Way::Udp).contains(&own));
+        assert!(describe_conflict(taken, Transport::Udp).contains(&own));
+        assert!(!describe_conflict(taken, Transport::Tcp).contains(&own));
+        assert!(
+            !describe_conflict(
+                SocketAddr::new([127, 0, 0, 2].into(), taken.port()),
+                Transport::Udp
+            )
+            .contains(&own)
+        );
     }
 }

@@ -9,23 +9,23 @@ use nix::sys::socket::{
     listen, setsockopt, socket, sockopt,
 };
 
-use super::sockets::Sockets;
+use super::sockets::SocketStore;
 use super::{PORT, holder};
 
 /// Size of the receive buffer: several thousand queries.
-const RECEIVED_BYTES_MAX: usize = 4 << 20;
+const RECEIVE_BUFFER_BYTES: usize = 4 << 20;
 /// Length of the accept queue.
 const BACKLOG: i32 = 1_024;
 
 /// The transport of a socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Way {
+pub(super) enum Transport {
     Udp,
     Tcp,
 }
 
-impl Way {
-    pub(super) fn of_socket(socket: &OwnedFd) -> io::Result<Self> {
+impl Transport {
+    pub(super) fn from_socket(socket: &OwnedFd) -> io::Result<Self> {
         Ok(match getsockopt(socket, sockopt::SockType)? {
             SockType::Stream => Self::Tcp,
             _ => Self::Udp,
@@ -35,20 +35,20 @@ impl Way {
 
 /// The sockets that a DNS process still lacks, each with the cause that was last logged.
 pub(super) struct Listeners {
-    missing: Vec<(SocketAddr, Way, String)>,
+    missing: Vec<(SocketAddr, Transport, String)>,
 }
 
 impl Listeners {
     /// Closes the sockets of all other addresses.
-    pub(super) fn new(addresses: &[IpAddr], sockets: &Sockets) -> Self {
-        let ways = [Way::Udp, Way::Tcp];
+    pub(super) fn new(addresses: &[IpAddr], sockets: &SocketStore) -> Self {
+        let transports = [Transport::Udp, Transport::Tcp];
         let all = addresses
             .iter()
-            .flat_map(|address| ways.map(|way| (SocketAddr::new(*address, PORT), way, String::new())));
+            .flat_map(|address| transports.map(|way| (SocketAddr::new(*address, PORT), way, String::new())));
         let missing: Vec<_> = all.collect();
         let names: Vec<String> = missing
             .iter()
-            .map(|(address, way, _)| name(*address, *way))
+            .map(|(address, way, _)| socket_name(*address, *way))
             .collect();
         sockets.retain(&names);
         Self { missing }
@@ -59,10 +59,11 @@ impl Listeners {
     }
 
     /// Tries to open the missing sockets, and returns the ones that it opened.
-    pub(super) fn open(&mut self, sockets: &Sockets) -> Vec<OwnedFd> {
+    pub(super) fn open(&mut self, sockets: &SocketStore) -> Vec<OwnedFd> {
         let mut opened = Vec::new();
         for (address, way, logged) in std::mem::take(&mut self.missing) {
-            let cause = match sockets.get(&name(address, way), || socket_at(address, way)) {
+            let cause = match sockets.get_or_create(&socket_name(address, way), || bind_socket(address, way))
+            {
                 Ok(socket) => {
                     if !logged.is_empty() {
                         tracing::info!(%address, ?way, "DNS is now served on this address");
@@ -70,7 +71,9 @@ impl Listeners {
                     opened.push(socket);
                     continue;
                 }
-                Err(error) if error.kind() == io::ErrorKind::AddrInUse => holder::of(address, way),
+                Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
+                    holder::describe_conflict(address, way)
+                }
                 Err(error) => error.to_string(),
             };
             if logged != cause {
@@ -83,38 +86,38 @@ impl Listeners {
 }
 
 /// Adds a socket of the previous DNS process, unless systemd has already supplied it.
-pub(super) fn adopt(sockets: &Sockets, socket: OwnedFd) -> io::Result<()> {
+pub(super) fn adopt(sockets: &SocketStore, socket: OwnedFd) -> io::Result<()> {
     let address: SockaddrIn = getsockname(socket.as_raw_fd())?;
-    let name = name(SocketAddr::V4(address.into()), Way::of_socket(&socket)?);
-    sockets.get(&name, || Ok(socket)).map(drop)
+    let name = socket_name(SocketAddr::V4(address.into()), Transport::from_socket(&socket)?);
+    sockets.get_or_create(&name, || Ok(socket)).map(drop)
 }
 
 /// Returns the name under which a socket is stored.
-fn name(address: SocketAddr, way: Way) -> String {
+fn socket_name(address: SocketAddr, way: Transport) -> String {
     let way = match way {
-        Way::Udp => "udp",
-        Way::Tcp => "tcp",
+        Transport::Udp => "udp",
+        Transport::Tcp => "tcp",
     };
     format!("dns-{way}-{}", address.ip())
 }
 
 /// Binds a socket even if the address does not exist yet, because the bridge can be recreated at any time.
-fn socket_at(address: SocketAddr, way: Way) -> io::Result<OwnedFd> {
+fn bind_socket(address: SocketAddr, way: Transport) -> io::Result<OwnedFd> {
     let kind = match way {
-        Way::Udp => SockType::Datagram,
-        Way::Tcp => SockType::Stream,
+        Transport::Udp => SockType::Datagram,
+        Transport::Tcp => SockType::Stream,
     };
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
     let socket = socket(AddressFamily::Inet, kind, flags, None)?;
     setsockopt(&socket, sockopt::IpFreebind, &true)?;
     match way {
-        Way::Udp => setsockopt(&socket, sockopt::RcvBufForce, &RECEIVED_BYTES_MAX)
-            .or_else(|_| setsockopt(&socket, sockopt::RcvBuf, &RECEIVED_BYTES_MAX))?,
+        Transport::Udp => setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BUFFER_BYTES)
+            .or_else(|_| setsockopt(&socket, sockopt::RcvBuf, &RECEIVE_BUFFER_BYTES))?,
         // Closed connections must not block the port.
-        Way::Tcp => setsockopt(&socket, sockopt::ReuseAddr, &true)?,
+        Transport::Tcp => setsockopt(&socket, sockopt::ReuseAddr, &true)?,
     }
     bind(socket.as_raw_fd(), &SockaddrStorage::from(address))?;
-    if way == Way::Tcp {
+    if way == Transport::Tcp {
         listen(&socket, Backlog::new(BACKLOG)?)?;
     }
     Ok(socket)

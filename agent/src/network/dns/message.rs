@@ -10,7 +10,7 @@ use domain::base::name::{ToLabelIter, ToName};
 use domain::base::{Message, MessageBuilder, Name, Serial, StaticCompressor, Ttl};
 use domain::rdata::{A, AllRecordData, Cname, Ns, Ptr, Soa, Srv, Txt};
 
-use super::zone::{Data, ZoneFacts};
+use super::zone::{RecordData, ZoneConfig};
 
 /// Largest UDP message. It avoids fragmentation between a pod and its node, and on most paths to a resolver (RFC 9715).
 pub(super) const DATAGRAM_BYTES_MAX: u16 = 1_232;
@@ -33,23 +33,23 @@ pub(super) struct Query {
     name: Name<Bytes>,
     pub(super) kind: Rtype,
     class: Class,
-    recursion: bool,
-    unchecked: bool,
-    extension: Option<Extension>,
+    recursion_desired: bool,
+    checking_disabled: bool,
+    edns: Option<EdnsOptions>,
 }
 
 /// The content of an OPT record.
 #[derive(Clone, Copy, Debug)]
-struct Extension {
-    bytes: u16,
+struct EdnsOptions {
+    udp_payload_size: u16,
     dnssec: bool,
 }
 
 /// A message that is not a supported query.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Unreadable {
+pub(super) enum InvalidQuery {
     /// The client receives this error response.
-    Answered(Bytes),
+    ErrorResponse(Bytes),
     /// It is a response or unparsable, so it gets no response.
     Ignored,
 }
@@ -61,22 +61,22 @@ pub(super) struct Reply {
     /// The CNAME chain, starting after the queried name.
     pub(super) aliases: Vec<String>,
     /// The records of the last name.
-    pub(super) records: Vec<Data>,
+    pub(super) records: Vec<RecordData>,
 }
 
 /// A query to an upstream resolver.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Asked {
+pub(super) struct UpstreamQuery {
     name: Name<Bytes>,
     kind: Rtype,
     class: Class,
     dnssec: bool,
-    unchecked: bool,
+    checking_disabled: bool,
 }
 
 /// The form of a query to an upstream resolver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Dialect {
+pub(super) enum QueryFormat {
     /// With an OPT record (RFC 6891).
     Edns,
     /// RFC 1035 only.
@@ -85,17 +85,17 @@ pub(super) enum Dialect {
 
 /// A response of an upstream resolver.
 #[derive(Debug)]
-pub(super) struct Heard {
+pub(super) struct UpstreamResponse {
     message: Message<Bytes>,
     ttl: Option<Duration>,
 }
 
 impl Query {
-    pub(super) fn read(bytes: &[u8]) -> Result<Self, Unreadable> {
-        let message = Message::from_slice(bytes).map_err(|_| Unreadable::Ignored)?;
+    pub(super) fn parse(bytes: &[u8]) -> Result<Self, InvalidQuery> {
+        let message = Message::from_slice(bytes).map_err(|_| InvalidQuery::Ignored)?;
         let header = message.header();
         if header.qr() {
-            return Err(Unreadable::Ignored);
+            return Err(InvalidQuery::Ignored);
         }
         let refuse = |rcode| {
             let mut builder = MessageBuilder::new_bytes();
@@ -104,7 +104,7 @@ impl Query {
             builder.header_mut().set_opcode(header.opcode());
             builder.header_mut().set_rd(header.rd());
             builder.header_mut().set_rcode(rcode);
-            Unreadable::Answered(builder.finish().freeze())
+            InvalidQuery::ErrorResponse(builder.finish().freeze())
         };
         if header.opcode() != Opcode::QUERY {
             return Err(refuse(Rcode::NOTIMP));
@@ -116,30 +116,32 @@ impl Query {
             name: question.qname().to_name(),
             kind: question.qtype(),
             class: question.qclass(),
-            recursion: header.rd(),
-            unchecked: header.cd(),
-            extension: extension.as_ref().map(|opt| Extension {
-                bytes: opt.udp_payload_size(),
+            recursion_desired: header.rd(),
+            checking_disabled: header.cd(),
+            edns: extension.as_ref().map(|opt| EdnsOptions {
+                udp_payload_size: opt.udp_payload_size(),
                 dnssec: opt.dnssec_ok(),
             }),
         };
         match extension {
             // RFC 6891, section 6.1.3.
-            Some(opt) if opt.version() != 0 => Err(Unreadable::Answered(query.end(
-                query.begin(Rcode::NOERROR, usize::MAX).additional(),
+            Some(opt) if opt.version() != 0 => Err(InvalidQuery::ErrorResponse(query.finish_response(
+                query.start_response(Rcode::NOERROR, usize::MAX).additional(),
                 OptRcode::BADVERS,
             ))),
-            _ if query.class != Class::IN => Err(Unreadable::Answered(query.failure(Rcode::REFUSED))),
+            _ if query.class != Class::IN => {
+                Err(InvalidQuery::ErrorResponse(query.error_response(Rcode::REFUSED)))
+            }
             // Zone transfers and other meta queries are not supported.
             _ if (Rtype::TKEY..=Rtype::MAILA).contains(&query.kind) => {
-                Err(Unreadable::Answered(query.failure(Rcode::NOTIMP)))
+                Err(InvalidQuery::ErrorResponse(query.error_response(Rcode::NOTIMP)))
             }
             _ => Ok(query),
         }
     }
 
     /// Returns the name in lower case, without a trailing dot. Bytes that no cluster name contains, including dots in a label, become `?`.
-    pub(super) fn text(&self) -> String {
+    pub(super) fn lowercase_name(&self) -> String {
         let mut text = String::with_capacity(self.name.len());
         for label in self.name.iter_labels().filter(|label| !label.is_root()) {
             if !text.is_empty() {
@@ -159,35 +161,38 @@ impl Query {
     }
 
     /// Returns the largest response that the client accepts by UDP.
-    pub(super) fn room(&self) -> usize {
+    pub(super) fn udp_size_limit(&self) -> usize {
         let told = self
-            .extension
-            .map_or(DATAGRAM_BYTES_MIN, |extension| extension.bytes);
+            .edns
+            .map_or(DATAGRAM_BYTES_MIN, |extension| extension.udp_payload_size);
         told.clamp(DATAGRAM_BYTES_MIN, DATAGRAM_BYTES_MAX).into()
     }
 
     /// Builds a response with only an error code.
-    pub(super) fn failure(&self, rcode: Rcode) -> Bytes {
-        self.end(self.begin(rcode, usize::MAX).additional(), OptRcode::NOERROR)
+    pub(super) fn error_response(&self, rcode: Rcode) -> Bytes {
+        self.finish_response(
+            self.start_response(rcode, usize::MAX).additional(),
+            OptRcode::NOERROR,
+        )
     }
 
     /// Builds the response for a cluster name.
-    pub(super) fn reply(&self, reply: &Reply, zone: &ZoneFacts, room: usize) -> Bytes {
-        let mut answer = self.begin(reply.rcode, room);
+    pub(super) fn local_response(&self, reply: &Reply, zone: &ZoneConfig, size_limit: usize) -> Bytes {
+        let mut answer = self.start_response(reply.rcode, size_limit);
         answer.header_mut().set_aa(true);
-        let Some(owner) = self.aliases(&mut answer, &reply.aliases) else {
-            return self.cut(answer);
+        let Some(owner) = self.push_cnames(&mut answer, &reply.aliases) else {
+            return self.finish_truncated(answer);
         };
         for data in &reply.records {
-            if !push(&mut answer, &owner, data, zone) {
-                return self.cut(answer);
+            if !push_record(&mut answer, &owner, data, zone) {
+                return self.finish_truncated(answer);
             }
         }
         let mut authority = answer.authority();
         // RFC 2308, section 2: the SOA record carries the TTL of a negative response.
         let is_answered = !reply.records.is_empty() || self.kind == Rtype::CNAME && !reply.aliases.is_empty();
         if !is_answered && reply.rcode != Rcode::SERVFAIL {
-            let soa = name(&zone.domain).zip(authority_of(zone));
+            let soa = parse_name(&zone.domain).zip(soa_record(zone));
             let told = soa.map(|(apex, soa)| authority.push((apex, Class::IN, TTL, soa)));
             if !matches!(told, Some(Ok(()))) {
                 tracing::debug!(zone = zone.domain, "the SOA record does not fit the response");
@@ -195,12 +200,12 @@ impl Query {
         }
         let mut additional = authority.additional();
         for data in &reply.records {
-            if let Data::Port {
+            if let RecordData::Srv {
                 target,
                 address: Some(address),
                 ..
             } = data
-                && let Some(target) = name(target)
+                && let Some(target) = parse_name(target)
                 && additional
                     .push((target, Class::IN, TTL, A::new(*address)))
                     .is_err()
@@ -208,25 +213,31 @@ impl Query {
                 break; // additional records are optional: they only save a query
             }
         }
-        self.end(additional, OptRcode::NOERROR)
+        self.finish_response(additional, OptRcode::NOERROR)
     }
 
     /// Builds the response from an upstream response of this `age`, which is for the last alias or for the queried name.
-    pub(super) fn pass_on(&self, aliases: &[String], heard: &Heard, age: Duration, room: usize) -> Bytes {
-        let message = &heard.message;
-        let mut answer = self.begin(message.header().rcode(), room);
+    pub(super) fn forwarded_response(
+        &self,
+        aliases: &[String],
+        response: &UpstreamResponse,
+        age: Duration,
+        size_limit: usize,
+    ) -> Bytes {
+        let message = &response.message;
+        let mut answer = self.start_response(message.header().rcode(), size_limit);
         answer.header_mut().set_ad(message.header().ad());
-        if self.aliases(&mut answer, aliases).is_none() {
-            return self.cut(answer);
+        if self.push_cnames(&mut answer, aliases).is_none() {
+            return self.finish_truncated(answer);
         }
         let age = u32::try_from(age.as_secs()).unwrap_or(u32::MAX);
         let left = |ttl: Ttl| match ttl.as_secs().checked_sub(age) {
             Some(left) => Ttl::from_secs(left),
             None => TTL_STALE,
         };
-        // `Heard::read` has already validated the sections.
+        // `UpstreamResponse::parse` has already validated the sections.
         let Ok((_, answers, authorities, more)) = message.sections() else {
-            return self.failure(Rcode::SERVFAIL);
+            return self.error_response(Rcode::SERVFAIL);
         };
         for record in answers.flatten() {
             let Ok(data) = record.to_any_record::<AllRecordData<_, _>>() else {
@@ -238,11 +249,11 @@ impl Query {
                 false => answer.push((record.owner(), class, ttl, data.data())),
             };
             if done.is_err() {
-                return self.cut(answer);
+                return self.finish_truncated(answer);
             }
         }
         if message.header().tc() {
-            return self.cut(answer);
+            return self.finish_truncated(answer);
         }
         let mut authority = answer.authority();
         for record in authorities.flatten() {
@@ -264,21 +275,21 @@ impl Query {
                 break;
             }
         }
-        self.end(additional, OptRcode::NOERROR)
+        self.finish_response(additional, OptRcode::NOERROR)
     }
 
-    /// Writes the header and the question, and limits the message to `room`, less the space for an OPT record.
-    fn begin(&self, rcode: Rcode, room: usize) -> AnswerBuilder<Target> {
+    /// Writes the header and the question, and limits the message to `size_limit`, less the space for an OPT record.
+    fn start_response(&self, rcode: Rcode, size_limit: usize) -> AnswerBuilder<Target> {
         let target = StaticCompressor::new(BytesMut::with_capacity(256));
         let mut builder = MessageBuilder::from_target(target).expect("a growable buffer cannot be full");
-        let kept = self.extension.map_or(0, |_| OPT_BYTES);
-        builder.set_push_limit(room.saturating_sub(kept));
+        let kept = self.edns.map_or(0, |_| OPT_BYTES);
+        builder.set_push_limit(size_limit.saturating_sub(kept));
         let header = builder.header_mut();
         header.set_id(self.id);
         header.set_qr(true);
-        header.set_rd(self.recursion);
+        header.set_rd(self.recursion_desired);
         header.set_ra(true);
-        header.set_cd(self.unchecked);
+        header.set_cd(self.checking_disabled);
         header.set_rcode(rcode);
         let mut question = builder.question();
         let pushed = question.push((&self.name, self.kind, self.class));
@@ -287,10 +298,10 @@ impl Query {
     }
 
     /// Writes the CNAME records and returns the final name. Returns `None` if they do not fit or an alias is invalid.
-    fn aliases(&self, answer: &mut AnswerBuilder<Target>, aliases: &[String]) -> Option<Name<Bytes>> {
+    fn push_cnames(&self, answer: &mut AnswerBuilder<Target>, aliases: &[String]) -> Option<Name<Bytes>> {
         let mut owner = self.name.clone();
         for alias in aliases {
-            let alias = name(alias)?;
+            let alias = parse_name(alias)?;
             answer.push((&owner, Class::IN, TTL, Cname::new(&alias))).ok()?;
             owner = alias;
         }
@@ -298,13 +309,13 @@ impl Query {
     }
 
     /// Finishes a truncated response. Clients use the partial data or retry by TCP.
-    fn cut(&self, mut answer: AnswerBuilder<Target>) -> Bytes {
+    fn finish_truncated(&self, mut answer: AnswerBuilder<Target>) -> Bytes {
         answer.header_mut().set_tc(true);
-        self.end(answer.additional(), OptRcode::NOERROR)
+        self.finish_response(answer.additional(), OptRcode::NOERROR)
     }
 
-    fn end(&self, mut additional: AdditionalBuilder<Target>, rcode: OptRcode) -> Bytes {
-        if let Some(extension) = self.extension {
+    fn finish_response(&self, mut additional: AdditionalBuilder<Target>, rcode: OptRcode) -> Bytes {
+        if let Some(extension) = self.edns {
             additional.clear_push_limit();
             let told = additional.opt(|opt| {
                 opt.set_udp_payload_size(DATAGRAM_BYTES_MAX);
@@ -320,18 +331,18 @@ impl Query {
     }
 }
 
-impl Asked {
+impl UpstreamQuery {
     /// Builds the upstream query for `alias`, or else for the queried name. Returns `None` if the alias is invalid.
-    pub(super) fn of(query: &Query, alias: Option<&String>) -> Option<Self> {
+    pub(super) fn from_query(query: &Query, alias: Option<&String>) -> Option<Self> {
         Some(Self {
             name: match alias {
-                Some(alias) => name(alias)?,
+                Some(alias) => parse_name(alias)?,
                 None => query.name.clone(),
             },
             kind: query.kind,
             class: query.class,
-            dnssec: query.extension.is_some_and(|extension| extension.dnssec),
-            unchecked: query.unchecked,
+            dnssec: query.edns.is_some_and(|extension| extension.dnssec),
+            checking_disabled: query.checking_disabled,
         })
     }
 
@@ -340,19 +351,19 @@ impl Asked {
         self.dnssec
     }
 
-    pub(super) fn write(&self, id: u16, dialect: Dialect) -> Bytes {
+    pub(super) fn encode(&self, id: u16, format: QueryFormat) -> Bytes {
         let mut builder = MessageBuilder::new_bytes();
         let header = builder.header_mut();
         header.set_id(id);
         header.set_rd(true);
-        header.set_cd(self.unchecked);
+        header.set_cd(self.checking_disabled);
         // RFC 6840, section 5.7: the AD bit in a query requests that bit in the response.
-        header.set_ad(dialect == Dialect::Edns);
+        header.set_ad(format == QueryFormat::Edns);
         let mut question = builder.question();
         let pushed = question.push((&self.name, self.kind, self.class));
         pushed.expect("a growable buffer cannot be full");
         let mut additional = question.additional();
-        if dialect == Dialect::Plain {
+        if format == QueryFormat::Plain {
             return additional.finish().freeze();
         }
         let told = additional.opt(|opt| {
@@ -365,9 +376,9 @@ impl Asked {
     }
 }
 
-impl Heard {
+impl UpstreamResponse {
     /// Returns `None` for a malformed message, or one that does not match the query and may be spoofed.
-    pub(super) fn read(bytes: &[u8], asked: &Asked, id: u16) -> Option<Self> {
+    pub(super) fn parse(bytes: &[u8], query: &UpstreamQuery, id: u16) -> Option<Self> {
         let message = Message::from_octets(Bytes::copy_from_slice(bytes)).ok()?;
         let header = message.header();
         if !header.qr() || header.id() != id || header.opcode() != Opcode::QUERY {
@@ -378,9 +389,9 @@ impl Heard {
             return Some(Self { message, ttl: None });
         }
         let question = message.sole_question().ok()?;
-        let is_answer = question.qname().name_eq(&asked.name)
-            && question.qtype() == asked.kind
-            && question.qclass() == asked.class;
+        let is_answer = question.qname().name_eq(&query.name)
+            && question.qtype() == query.kind
+            && question.qclass() == query.class;
         if !is_answer {
             return None;
         }
@@ -401,7 +412,7 @@ impl Heard {
     }
 
     /// Whether the response is truncated.
-    pub(super) fn is_cut(&self) -> bool {
+    pub(super) fn is_truncated(&self) -> bool {
         self.message.header().tc()
     }
 
@@ -421,22 +432,22 @@ impl Heard {
         self.ttl
     }
 
-    pub(super) fn bytes(&self) -> usize {
+    pub(super) fn size(&self) -> usize {
         self.message.as_slice().len()
     }
 }
 
-fn name(text: &str) -> Option<Name<Bytes>> {
+fn parse_name(text: &str) -> Option<Name<Bytes>> {
     Name::from_str(text).ok()
 }
 
-fn authority_of(zone: &ZoneFacts) -> Option<Soa<Name<Bytes>>> {
+fn soa_record(zone: &ZoneConfig) -> Option<Soa<Name<Bytes>>> {
     let day = Ttl::from_secs(86_400);
-    let contact = name(&format!("hostmaster.{}", zone.domain))?;
+    let contact = parse_name(&format!("hostmaster.{}", zone.domain))?;
     // The zone is never transferred, so its serial number is constant.
     let serial = Serial::from(1);
     Some(Soa::new(
-        name(&zone.server_name())?,
+        parse_name(&zone.server_name())?,
         contact,
         serial,
         day,
@@ -447,27 +458,32 @@ fn authority_of(zone: &ZoneFacts) -> Option<Soa<Name<Bytes>>> {
 }
 
 /// Appends a record and returns whether it fit. A record with an invalid name is skipped.
-fn push(answer: &mut AnswerBuilder<Target>, owner: &Name<Bytes>, data: &Data, zone: &ZoneFacts) -> bool {
+fn push_record(
+    answer: &mut AnswerBuilder<Target>,
+    owner: &Name<Bytes>,
+    data: &RecordData,
+    zone: &ZoneConfig,
+) -> bool {
     let done = match data {
-        Data::Address(address) => answer.push((owner, Class::IN, TTL, A::new(*address))),
-        Data::Port { number, target, .. } => match name(target) {
+        RecordData::Address(address) => answer.push((owner, Class::IN, TTL, A::new(*address))),
+        RecordData::Srv { number, target, .. } => match parse_name(target) {
             // One priority, and the same weight for all.
             Some(target) => answer.push((owner, Class::IN, TTL, Srv::new(0, 100, *number, target))),
             None => Ok(()),
         },
-        Data::Pointer(target) => match name(target) {
+        RecordData::Pointer(target) => match parse_name(target) {
             Some(target) => answer.push((owner, Class::IN, TTL, Ptr::new(target))),
             None => Ok(()),
         },
-        Data::Server(target) => match name(target) {
+        RecordData::NameServer(target) => match parse_name(target) {
             Some(target) => answer.push((owner, Class::IN, TTL, Ns::new(target))),
             None => Ok(()),
         },
-        Data::Authority => match authority_of(zone) {
+        RecordData::Soa => match soa_record(zone) {
             Some(soa) => answer.push((owner, Class::IN, TTL, soa)),
             None => Ok(()),
         },
-        Data::Text(text) => match Txt::<Bytes>::build_from_slice(text.as_bytes()) {
+        RecordData::Text(text) => match Txt::<Bytes>::build_from_slice(text.as_bytes()) {
             Ok(text) => answer.push((owner, Class::IN, TTL, text)),
             Err(_) => Ok(()),
         },

@@ -8,10 +8,10 @@ use domain::base::{Message, MessageBuilder, Name};
 use domain::rdata::AllRecordData;
 use rpc::v1::{Endpoint, ServiceView, ServiceViewPort};
 
-use super::answer::{Answer, answer};
-use super::message::{Query, Unreadable};
-use super::zone::{Zone, ZoneFacts};
-use crate::objects::Services;
+use super::answer::{Resolution, resolve_query};
+use super::message::{InvalidQuery, Query};
+use super::zone::{Zone, ZoneConfig};
+use crate::objects::ClusterItems;
 
 const TCP: usize = 65_535;
 
@@ -35,17 +35,17 @@ pub(super) fn endpoint(address: &str, hostname: &str, ports: &[u32]) -> Endpoint
     }
 }
 
-pub(super) fn services(views: impl IntoIterator<Item = ServiceView>) -> Arc<Services> {
+pub(super) fn services(views: impl IntoIterator<Item = ServiceView>) -> Arc<ClusterItems> {
     let by_key = views.into_iter().map(|view| {
         (
             format!("Service/{}/{}", view.namespace, view.name),
             Arc::new(view),
         )
     });
-    Arc::new(Services {
+    Arc::new(ClusterItems {
         revision: 1,
-        by_key: by_key.collect(),
-        ..Services::default()
+        services: by_key.collect(),
+        ..ClusterItems::default()
     })
 }
 
@@ -58,14 +58,14 @@ pub(super) fn view(namespace: &str, name: &str, cluster_ip: &str) -> ServiceView
     }
 }
 
-fn alias(name: &str, other: &str) -> ServiceView {
+fn external_name_service(name: &str, other: &str) -> ServiceView {
     ServiceView {
         external_name: other.to_owned(),
         ..view("default", name, "")
     }
 }
 
-fn many(count: u32) -> ServiceView {
+fn headless_service(count: u32) -> ServiceView {
     ServiceView {
         endpoints: (0..count)
             .map(|number| {
@@ -82,7 +82,7 @@ fn many(count: u32) -> ServiceView {
 
 /// Returns a zone with the Services of the specification's examples, and a few more.
 fn zone() -> Zone {
-    let facts = ZoneFacts {
+    let facts = ZoneConfig {
         domain: "cluster.local".to_owned(),
         server: [10, 3, 0, 10].into(),
         ranges: vec!["10.244.0.0/16".parse().unwrap(), "10.3.0.0/16".parse().unwrap()],
@@ -107,12 +107,17 @@ fn zone() -> Zone {
         ("round", "about.default.svc.cluster.local"),
         ("about", "round.default.svc.cluster.local"),
     ];
-    let aliases = aliases.map(|(name, other)| alias(name, other));
-    let others = [kubernetes, headless, view("default", "idle", ""), many(300)];
+    let aliases = aliases.map(|(name, other)| external_name_service(name, other));
+    let others = [
+        kubernetes,
+        headless,
+        view("default", "idle", ""),
+        headless_service(300),
+    ];
     Zone::new(facts, services(others.into_iter().chain(aliases)))
 }
 
-pub(super) fn question(name: &str, kind: Rtype, bytes: Option<u16>) -> Vec<u8> {
+pub(super) fn encode_query(name: &str, kind: Rtype, bytes: Option<u16>) -> Vec<u8> {
     let mut builder = MessageBuilder::new_bytes();
     builder.header_mut().set_id(7);
     builder.header_mut().set_rd(true);
@@ -151,16 +156,20 @@ pub(super) fn records(bytes: &[u8]) -> Vec<String> {
     records
 }
 
-fn ask(zone: &Zone, bytes: &[u8], room: Option<usize>) -> Bytes {
-    let query = Query::read(bytes).unwrap();
-    match answer(&query, zone, 3) {
-        Answer::Own(reply) => query.reply(&reply, &zone.facts, room.unwrap_or_else(|| query.room())),
-        Answer::Elsewhere { aliases } => panic!("a cluster name was forwarded: {aliases:?}"),
+fn resolve_locally(zone: &Zone, bytes: &[u8], size_limit: Option<usize>) -> Bytes {
+    let query = Query::parse(bytes).unwrap();
+    match resolve_query(&query, zone, 3) {
+        Resolution::Local(reply) => query.local_response(
+            &reply,
+            &zone.config,
+            size_limit.unwrap_or_else(|| query.udp_size_limit()),
+        ),
+        Resolution::Forward { aliases } => panic!("a cluster name was forwarded: {aliases:?}"),
     }
 }
 
 #[test]
-fn names_have_the_records_of_the_specification() {
+fn records_match_the_kubernetes_dns_specification() {
     let zone = zone();
     let headless = "headless.default.svc.cluster.local";
     let table: &[(&str, Rtype, Rcode, &[&str])] = &[
@@ -296,7 +305,7 @@ fn names_have_the_records_of_the_specification() {
         ("9.9.244.10.in-addr.arpa", Rtype::PTR, Rcode::NXDOMAIN, &[]),
     ];
     for (name, kind, rcode, wanted) in table {
-        let reply = ask(&zone, &question(name, *kind, None), None);
+        let reply = resolve_locally(&zone, &encode_query(name, *kind, None), None);
         let message = Message::from_slice(&reply).unwrap();
         assert_eq!(message.header().rcode(), *rcode, "{name} {kind}");
         assert_eq!(records(&reply), *wanted, "{name} {kind}");
@@ -307,13 +316,13 @@ fn names_have_the_records_of_the_specification() {
 }
 
 #[test]
-fn what_is_not_the_clusters_is_asked_elsewhere_and_nothing_below_its_domain() {
+fn only_names_outside_the_cluster_domain_are_forwarded() {
     let zone = zone();
     let elsewhere = |name: &str, kind| {
-        let query = Query::read(&question(name, kind, None)).unwrap();
-        match answer(&query, &zone, 0) {
-            Answer::Elsewhere { aliases } => Some(aliases),
-            Answer::Own(_) => None,
+        let query = Query::parse(&encode_query(name, kind, None)).unwrap();
+        match resolve_query(&query, &zone, 0) {
+            Resolution::Forward { aliases } => Some(aliases),
+            Resolution::Local(_) => None,
         }
     };
     for name in ["example.com", "xcluster.local", "local", "1.2.0.192.in-addr.arpa"] {
@@ -333,9 +342,9 @@ fn what_is_not_the_clusters_is_asked_elsewhere_and_nothing_below_its_domain() {
     ] {
         assert_eq!(elsewhere(name, Rtype::A), None, "{name}");
     }
-    let reply = ask(
+    let reply = resolve_locally(
         &zone,
-        &question("round.default.svc.cluster.local", Rtype::A, None),
+        &encode_query("round.default.svc.cluster.local", Rtype::A, None),
         None,
     );
     let circle = Message::from_slice(&reply).unwrap().header().rcode();
@@ -343,10 +352,10 @@ fn what_is_not_the_clusters_is_asked_elsewhere_and_nothing_below_its_domain() {
 }
 
 #[test]
-fn a_question_comes_back_as_it_was_written() {
-    let asked = question("KuberNetes.default.SVC.cluster.LOCAL", Rtype::A, None);
-    let reply = ask(&zone(), &asked, None);
-    assert_eq!(reply[12..asked.len()], asked[12..]);
+fn response_preserves_the_case_of_the_query() {
+    let query_bytes = encode_query("KuberNetes.default.SVC.cluster.LOCAL", Rtype::A, None);
+    let reply = resolve_locally(&zone(), &query_bytes, None);
+    assert_eq!(reply[12..query_bytes.len()], query_bytes[12..]);
     assert_eq!(
         records(&reply),
         ["KuberNetes.default.SVC.cluster.LOCAL 5 IN A 10.3.0.1"]
@@ -354,22 +363,22 @@ fn a_question_comes_back_as_it_was_written() {
 }
 
 #[test]
-fn an_answer_takes_no_more_than_its_asker_has_room_for_and_says_so() {
+fn response_is_truncated_to_the_clients_udp_size() {
     let zone = zone();
-    let asked = |bytes| question("many.default.svc.cluster.local", Rtype::A, bytes);
+    let query_bytes = |bytes| encode_query("many.default.svc.cluster.local", Rtype::A, bytes);
     let mut told = Vec::new();
-    for (bytes, room) in [
+    for (bytes, size_limit) in [
         (None, 512),
         (Some(100), 512),
         (Some(1000), 1000),
         (Some(4096), 1232),
     ] {
-        let reply = ask(&zone, &asked(bytes), None);
+        let reply = resolve_locally(&zone, &query_bytes(bytes), None);
         let message = Message::from_slice(&reply).unwrap();
         // An address takes 16 bytes.
         assert!(
-            reply.len() <= room && reply.len() + 16 >= room,
-            "{} of {room}",
+            reply.len() <= size_limit && reply.len() + 16 >= size_limit,
+            "{} of {size_limit}",
             reply.len()
         );
         assert!(message.header().tc());
@@ -377,18 +386,23 @@ fn an_answer_takes_no_more_than_its_asker_has_room_for_and_says_so() {
         told.push(records(&reply));
     }
     assert!(told[0].len() >= 20);
-    let whole = ask(&zone, &asked(None), Some(TCP));
+    let whole = resolve_locally(&zone, &query_bytes(None), Some(TCP));
     assert!(!Message::from_slice(&whole).unwrap().header().tc());
     assert_eq!(records(&whole).len(), 300);
 }
 
 #[test]
-fn endpoints_of_a_headless_service_take_turns() {
+fn headless_service_endpoints_are_shuffled_evenly() {
     let zone = zone();
-    let query = Query::read(&question("headless.default.svc.cluster.local", Rtype::A, None)).unwrap();
-    let first = |order| match answer(&query, &zone, order) {
-        Answer::Own(reply) => format!("{:?}", reply.records[0]),
-        Answer::Elsewhere { .. } => panic!("a cluster name was forwarded"),
+    let query = Query::parse(&encode_query(
+        "headless.default.svc.cluster.local",
+        Rtype::A,
+        None,
+    ))
+    .unwrap();
+    let first = |order| match resolve_query(&query, &zone, order) {
+        Resolution::Local(reply) => format!("{:?}", reply.records[0]),
+        Resolution::Forward { .. } => panic!("a cluster name was forwarded"),
     };
     let mut firsts = std::collections::BTreeMap::<_, u32>::new();
     for order in 0..3_000 {
@@ -399,15 +413,15 @@ fn endpoints_of_a_headless_service_take_turns() {
 }
 
 #[test]
-fn what_is_no_question_is_refused_or_ignored() {
-    let good = question("kubernetes.default.svc.cluster.local", Rtype::A, Some(1232));
+fn invalid_query_is_rejected_or_ignored() {
+    let good = encode_query("kubernetes.default.svc.cluster.local", Rtype::A, Some(1232));
     let changed = |change: &dyn Fn(&mut Vec<u8>)| {
         let mut bytes = good.clone();
         change(&mut bytes);
-        match Query::read(&bytes) {
+        match Query::parse(&bytes) {
             Ok(_) => None,
-            Err(Unreadable::Ignored) => Some(None),
-            Err(Unreadable::Answered(reply)) => {
+            Err(InvalidQuery::Ignored) => Some(None),
+            Err(InvalidQuery::ErrorResponse(reply)) => {
                 let message = Message::from_slice(&reply).unwrap();
                 assert_eq!(message.header().id(), 7);
                 Some(Some(message.opt_rcode().to_int()))
@@ -440,13 +454,13 @@ fn what_is_no_question_is_refused_or_ignored() {
 proptest::proptest! {
     /// Every input produces either a response within the size limit or no response.
     #[test]
-    fn any_bytes_are_answered_within_bounds(
+    fn response_to_any_input_fits_the_size_limit(
         mut bytes in proptest::collection::vec(proptest::prelude::any::<u8>(), 0..200),
         name in "[a-z.]{0,20}",
         flip in 0..400usize,
     ) {
         let name = name.split('.').filter(|label| !label.is_empty()).collect::<Vec<_>>().join(".");
-        let mut known = question(format!("{name}.default.svc.cluster.local").trim_start_matches('.'), Rtype::A, Some(1232));
+        let mut known = encode_query(format!("{name}.default.svc.cluster.local").trim_start_matches('.'), Rtype::A, Some(1232));
         let length = known.len();
         if let Some(byte) = known.get_mut(flip % (2 * length)) {
             *byte ^= 1 << (flip % 8);
@@ -454,10 +468,10 @@ proptest::proptest! {
         let zone = zone();
         bytes.extend(&known);
         for bytes in [&bytes, &known] {
-            if let Ok(query) = Query::read(bytes)
-                && let Answer::Own(reply) = answer(&query, &zone, 0)
+            if let Ok(query) = Query::parse(bytes)
+                && let Resolution::Local(reply) = resolve_query(&query, &zone, 0)
             {
-                let reply = query.reply(&reply, &zone.facts, query.room());
+                let reply = query.local_response(&reply, &zone.config, query.udp_size_limit());
                 assert!(reply.len() <= 1232);
             }
         }

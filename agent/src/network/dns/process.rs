@@ -1,13 +1,13 @@
 //! Starts the DNS process and replaces the previous one.
 //!
-//! The process whose control socket is named [`CURRENT`] owns the node's DNS. Any other process exits once no agent is connected
+//! The process whose control socket is named [`CURRENT_SOCKET`] owns the node's DNS. Any other process exits once no agent is connected
 //! to it. A replacement has these steps, so a crash of the agent at any point leaves exactly one process:
 //!
 //! | step | after a crash |
 //! |---|---|
 //! | 1. copy the sockets of the current process, which keeps serving | the current process stays |
-//! | 2. start a process at [`NEXT`]; send it the Services, then the sockets | the current process stays, the new one exits |
-//! | 3. rename [`NEXT`] to [`CURRENT`] | the new process stays, the previous one exits |
+//! | 2. start a process at [`NEXT_SOCKET`]; send it the Services, then the sockets | the current process stays, the new one exits |
+//! | 3. rename [`NEXT_SOCKET`] to [`CURRENT_SOCKET`] | the new process stays, the previous one exits |
 
 use std::fs;
 use std::io;
@@ -22,14 +22,14 @@ use tokio::process::{Child, Command};
 use super::control::Client;
 
 /// Names of the control sockets in the directory.
-pub(super) const CURRENT: &str = "socket";
-pub(super) const NEXT: &str = "next";
+pub(super) const CURRENT_SOCKET: &str = "socket";
+pub(super) const NEXT_SOCKET: &str = "next";
 /// The variables that configure logging.
 const ENVIRONMENT: [&str; 2] = ["BULKHEAD_LOG", "JOURNAL_STREAM"];
 
 /// Connects to the current process, if there is one, and returns copies of its sockets.
-pub(super) async fn current(directory: &Path) -> io::Result<Option<(Client, Vec<OwnedFd>)>> {
-    let mut client = match UnixStream::connect(directory.join(CURRENT)).await {
+pub(super) async fn connect_to_current(directory: &Path) -> io::Result<Option<(Client, Vec<OwnedFd>)>> {
+    let mut client = match UnixStream::connect(directory.join(CURRENT_SOCKET)).await {
         Ok(stream) => Client::new(stream),
         Err(error)
             if matches!(
@@ -48,7 +48,7 @@ pub(super) async fn current(directory: &Path) -> io::Result<Option<(Client, Vec<
 /// Starts a process. Its standard input is its control socket.
 pub(super) async fn start(directory: &Path) -> io::Result<(Child, Client)> {
     fs::create_dir_all(directory)?;
-    let path = directory.join(NEXT);
+    let path = directory.join(NEXT_SOCKET);
     match fs::remove_file(&path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
@@ -78,5 +78,5 @@ pub(super) async fn start(directory: &Path) -> io::Result<(Child, Client)> {
 
 /// Makes the process that was started last the current one.
 pub(super) fn promote(directory: &Path) -> io::Result<()> {
-    fs::rename(directory.join(NEXT), directory.join(CURRENT))
+    fs::rename(directory.join(NEXT_SOCKET), directory.join(CURRENT_SOCKET))
 }

@@ -18,22 +18,22 @@ use tokio::time::{Instant, timeout};
 
 use super::control::Client;
 use super::daemon::Daemon;
-use super::names_test::{endpoint, question, records, services, view};
-use super::{Place, Supervisor};
-use crate::objects::Services;
+use super::names_test::{encode_query, endpoint, records, services, view};
+use super::{DnsConfig, Supervisor};
+use crate::objects::ClusterItems;
 
 const SERVER: (Ipv4Addr, u16) = (Ipv4Addr::new(10, 244, 1, 1), 53);
 const SHARED: (Ipv4Addr, u16) = (Ipv4Addr::new(10, 96, 0, 10), 53);
 
 /// A node's DNS server, in the thread's network namespace.
-struct Ground {
-    services: watch::Sender<Arc<Services>>,
-    reached: watch::Receiver<u64>,
+struct TestServer {
+    services: watch::Sender<Arc<ClusterItems>>,
+    applied: watch::Receiver<u64>,
     _resolvers: tempfile::NamedTempFile,
 }
 
 /// Runs a test in a network namespace that has only loopback, with a paused clock.
-fn alone<F: Future<Output = ()>>(name: &str, work: impl FnOnce() -> F + Send + 'static) {
+fn in_isolated_netns<F: Future<Output = ()>>(name: &str, work: impl FnOnce() -> F + Send + 'static) {
     if !nix::unistd::geteuid().is_root() {
         skip::skip(name, "needs root");
         return;
@@ -45,13 +45,13 @@ fn alone<F: Future<Output = ()>>(name: &str, work: impl FnOnce() -> F + Send + '
             .enable_all()
             .start_paused(true)
             .build();
-        runtime.unwrap().block_on(patiently(work()));
+        runtime.unwrap().block_on(run_with_manual_clock(work()));
     });
     thread.join().unwrap();
 }
 
 /// Polls many times before advancing the clock. Tokio's auto-advance would skip time while a datagram is in flight.
-async fn patiently(work: impl Future<Output = ()>) {
+async fn run_with_manual_clock(work: impl Future<Output = ()>) {
     let mut work = std::pin::pin!(work);
     loop {
         for _ in 0..500 {
@@ -65,7 +65,7 @@ async fn patiently(work: impl Future<Output = ()>) {
     }
 }
 
-impl Ground {
+impl TestServer {
     /// Starts a server that forwards to `resolvers`.
     async fn new(resolvers: &[Ipv4Addr]) -> Self {
         let mut file = tempfile::NamedTempFile::new().unwrap();
@@ -74,13 +74,13 @@ impl Ground {
         }
         // The server must skip its own address, or queries would loop.
         writeln!(file, "nameserver {}", SERVER.0).unwrap();
-        let place = Place::parse("10.244.1.0/24 10.244.0.0/16 10.96.0.0/16 cluster.local").unwrap();
+        let place = DnsConfig::parse("10.244.1.0/24 10.244.0.0/16 10.96.0.0/16 cluster.local").unwrap();
         let web = view("default", "web", "10.96.0.7");
         let (told, services) = watch::channel(services([web]));
         let (sender, mut reached) = watch::channel(0);
         let mut supervisor = Supervisor {
             services,
-            reached: sender,
+            applied: sender,
             sockets: Arc::default(),
         };
         // The server's addresses are assigned to loopback.
@@ -96,26 +96,30 @@ impl Ground {
         }
         let (near, far) = UnixStream::pair().unwrap();
         let mut daemon = Daemon::new(file.path().to_owned());
-        tokio::spawn(async move { daemon.follow(far).await });
-        tokio::spawn(async move { supervisor.feed(Client::new(near), &place, || Ok(())).await });
+        tokio::spawn(async move { daemon.serve_agent(far).await });
+        tokio::spawn(async move {
+            supervisor
+                .sync_process(Client::new(near), &place, || Ok(()))
+                .await
+        });
         reached.wait_for(|reached| *reached == 1).await.unwrap();
         Self {
             services: told,
-            reached,
+            applied: reached,
             _resolvers: file,
         }
     }
 
-    async fn ask(&self, name: &str) -> Option<(Rcode, Vec<String>)> {
-        let reply = self.reply(name).await?;
+    async fn resolve(&self, name: &str) -> Option<(Rcode, Vec<String>)> {
+        let reply = self.raw_response(name).await?;
         let rcode = Message::from_slice(&reply).unwrap().header().rcode();
         Some((rcode, records(&reply)))
     }
 
-    async fn reply(&self, name: &str) -> Option<Vec<u8>> {
+    async fn raw_response(&self, name: &str) -> Option<Vec<u8>> {
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await.unwrap();
         socket.connect(SERVER).await.unwrap();
-        socket.send(&question(name, Rtype::A, None)).await.unwrap();
+        socket.send(&encode_query(name, Rtype::A, None)).await.unwrap();
         let mut buffer = [0; 2000];
         // The timeout of C libraries.
         let length = timeout(Duration::from_secs(5), socket.recv(&mut buffer))
@@ -128,17 +132,17 @@ impl Ground {
 
 /// The behaviour of a mock resolver.
 #[derive(Clone, Copy, PartialEq)]
-enum Manner {
-    Right,
+enum ResolverBehavior {
+    Correct,
     Silent,
     /// It sends mismatched responses first.
-    Lying,
+    Spoofing,
     /// It returns SERVFAIL.
     Failing,
     /// It truncates its UDP responses.
-    Short,
+    Truncating,
     /// It answers once.
-    Dying,
+    AnswersOnce,
     /// The first datagram is lost.
     Lossy,
     /// It answers after three seconds.
@@ -150,20 +154,20 @@ enum Manner {
 }
 
 /// Starts a resolver that returns one address for every name. Returns its counter of UDP queries.
-async fn resolver(address: Ipv4Addr, manner: Manner, last: u8) -> Arc<AtomicU32> {
+async fn start_resolver(address: Ipv4Addr, behavior: ResolverBehavior, last: u8) -> Arc<AtomicU32> {
     let count = Arc::new(AtomicU32::new(0));
     let socket = UdpSocket::bind((address, 53)).await.unwrap();
     let listener = TcpListener::bind((address, 53)).await.unwrap();
     let counted = Arc::clone(&count);
     let reply = move |bytes: &[u8], is_short: bool, last: u8| {
-        let asked = Message::from_slice(bytes).unwrap();
-        let rcode = match manner {
-            Manner::Failing => Rcode::SERVFAIL,
+        let query = Message::from_slice(bytes).unwrap();
+        let rcode = match behavior {
+            ResolverBehavior::Failing => Rcode::SERVFAIL,
             _ => Rcode::NOERROR,
         };
-        let mut answer = MessageBuilder::new_bytes().start_answer(asked, rcode).unwrap();
+        let mut answer = MessageBuilder::new_bytes().start_answer(query, rcode).unwrap();
         answer.header_mut().set_tc(is_short);
-        let name = asked.sole_question().unwrap().into_qname();
+        let name = query.sole_question().unwrap().into_qname();
         if rcode == Rcode::NOERROR && !is_short {
             let data = A::new(Ipv4Addr::new(192, 0, 2, last));
             answer.push((name, Class::IN, Ttl::from_secs(60), data)).unwrap();
@@ -175,47 +179,48 @@ async fn resolver(address: Ipv4Addr, manner: Manner, last: u8) -> Arc<AtomicU32>
         loop {
             let (length, from) = socket.recv_from(&mut buffer).await.unwrap();
             let before = counted.fetch_add(1, Ordering::Relaxed);
-            let asked = &buffer[..length];
-            if manner == Manner::Silent || manner == Manner::Dying && before > 0 {
+            let query = &buffer[..length];
+            if behavior == ResolverBehavior::Silent || behavior == ResolverBehavior::AnswersOnce && before > 0
+            {
                 continue;
             }
-            let has_edns = Message::from_slice(asked).unwrap().opt().is_some();
-            match manner {
-                Manner::Lossy if before == 0 => continue,
-                Manner::Slow => tokio::time::sleep(Duration::from_secs(3)).await,
-                Manner::DropsEdns if has_edns => continue,
-                Manner::RejectsEdns if has_edns => {
-                    let header = [asked[0], asked[1], 0x81, 0x01, 0, 0, 0, 0, 0, 0, 0, 0];
+            let has_edns = Message::from_slice(query).unwrap().opt().is_some();
+            match behavior {
+                ResolverBehavior::Lossy if before == 0 => continue,
+                ResolverBehavior::Slow => tokio::time::sleep(Duration::from_secs(3)).await,
+                ResolverBehavior::DropsEdns if has_edns => continue,
+                ResolverBehavior::RejectsEdns if has_edns => {
+                    let header = [query[0], query[1], 0x81, 0x01, 0, 0, 0, 0, 0, 0, 0, 0];
                     socket.send_to(&header, from).await.unwrap();
                     continue;
                 }
                 _ => {}
             }
-            if manner == Manner::Lying {
-                let mut other = reply(asked, false, 66);
+            if behavior == ResolverBehavior::Spoofing {
+                let mut other = reply(query, false, 66);
                 other[0] ^= 1; // another id
                 socket.send_to(&other, from).await.unwrap();
-                let mut other = reply(asked, false, 66);
+                let mut other = reply(query, false, 66);
                 other[13] ^= 1; // another name
                 socket.send_to(&other, from).await.unwrap();
                 socket
-                    .send_to(&reply(asked, false, 66)[..20], from)
+                    .send_to(&reply(query, false, 66)[..20], from)
                     .await
                     .unwrap();
                 // A response from the wrong source port.
                 let stranger = UdpSocket::bind((address, 0)).await.unwrap();
-                stranger.send_to(&reply(asked, false, 66), from).await.unwrap();
+                stranger.send_to(&reply(query, false, 66), from).await.unwrap();
             }
-            let told = reply(asked, manner == Manner::Short, last);
+            let told = reply(query, behavior == ResolverBehavior::Truncating, last);
             socket.send_to(&told, from).await.unwrap();
         }
     });
     tokio::spawn(async move {
         loop {
             let (mut stream, _) = listener.accept().await.unwrap();
-            let mut asked = vec![0; stream.read_u16().await.unwrap().into()];
-            stream.read_exact(&mut asked).await.unwrap();
-            let told = reply(&asked, false, last);
+            let mut query = vec![0; stream.read_u16().await.unwrap().into()];
+            stream.read_exact(&mut query).await.unwrap();
+            let told = reply(&query, false, last);
             stream.write_u16(told.len() as u16).await.unwrap();
             stream.write_all(&told).await.unwrap();
         }
@@ -226,60 +231,59 @@ async fn resolver(address: Ipv4Addr, manner: Manner, last: u8) -> Arc<AtomicU32>
 const FIRST: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 const SECOND: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 3);
 
-fn address(name: &str, last: u8) -> Option<(Rcode, Vec<String>)> {
+fn expected_a_record(name: &str, last: u8) -> Option<(Rcode, Vec<String>)> {
     Some((Rcode::NOERROR, vec![format!("{name} 60 IN A 192.0.2.{last}")]))
 }
 
 #[test]
-fn pods_have_the_names_of_services_at_both_addresses_and_both_ways() {
-    alone("services_resolve_at_both_addresses", || async {
-        let ground = Ground::new(&[]).await;
+fn services_resolve_at_both_addresses_over_udp_and_tcp() {
+    in_isolated_netns("services_resolve_at_both_addresses", || async {
+        let dns = TestServer::new(&[]).await;
         let web = "web.default.svc.cluster.local";
-        let asked = question(web, Rtype::A, None);
+        let query = encode_query(web, Rtype::A, None);
         for server in [SERVER, SHARED] {
             let mut stream = TcpStream::connect(server).await.unwrap();
             // Two queries on one connection.
             for _ in 0..2 {
-                stream.write_u16(asked.len() as u16).await.unwrap();
-                stream.write_all(&asked).await.unwrap();
+                stream.write_u16(query.len() as u16).await.unwrap();
+                stream.write_all(&query).await.unwrap();
                 let mut reply = vec![0; stream.read_u16().await.unwrap().into()];
                 stream.read_exact(&mut reply).await.unwrap();
                 assert_eq!(records(&reply), [format!("{web} 5 IN A 10.96.0.7")]);
             }
         }
         let known = Some((Rcode::NOERROR, vec![format!("{web} 5 IN A 10.96.0.7")]));
-        assert_eq!(ground.ask(web).await, known);
+        assert_eq!(dns.resolve(web).await, known);
 
         // Responses reflect a change as soon as its revision is reported.
-        let mut next = Services::clone(&services([view("default", "other", "10.96.0.8")]));
+        let mut next = ClusterItems::clone(&services([view("default", "other", "10.96.0.8")]));
         next.revision = 9;
-        ground.services.send_replace(Arc::new(next));
-        ground
-            .reached
+        dns.services.send_replace(Arc::new(next));
+        dns.applied
             .clone()
             .wait_for(|reached| *reached == 9)
             .await
             .unwrap();
-        assert_eq!(ground.ask(web).await, Some((Rcode::NXDOMAIN, Vec::new())));
+        assert_eq!(dns.resolve(web).await, Some((Rcode::NXDOMAIN, Vec::new())));
     });
 }
 
 #[test]
-fn the_same_question_again_has_endpoints_in_another_order() {
-    alone("repeated_query_reshuffles", || async {
-        let mut ground = Ground::new(&[]).await;
+fn repeated_query_reshuffles_headless_endpoints() {
+    in_isolated_netns("repeated_query_reshuffles", || async {
+        let mut dns = TestServer::new(&[]).await;
         let mut headless = view("default", "db", "");
         headless.endpoints = ["10.244.1.5", "10.244.1.6"]
             .map(|address| endpoint(address, "", &[]))
             .into();
-        let mut next = Services::clone(&services([headless]));
+        let mut next = ClusterItems::clone(&services([headless]));
         next.revision = 2;
-        ground.services.send_replace(Arc::new(next));
-        ground.reached.wait_for(|reached| *reached == 2).await.unwrap();
+        dns.services.send_replace(Arc::new(next));
+        dns.applied.wait_for(|reached| *reached == 2).await.unwrap();
         let mut lasts = BTreeSet::new();
         for _ in 0..64 {
             // The last byte of the response belongs to the last address.
-            let mut reply = ground.reply("db.default.svc.cluster.local").await.unwrap();
+            let mut reply = dns.raw_response("db.default.svc.cluster.local").await.unwrap();
             lasts.extend(reply.pop());
         }
         assert_eq!(lasts, [5, 6].into());
@@ -287,10 +291,10 @@ fn the_same_question_again_has_endpoints_in_another_order() {
 }
 
 #[test]
-fn others_than_the_nodes_pods_are_not_answered() {
-    alone("only_local_pods_get_responses", || async {
-        let _ground = Ground::new(&[]).await;
-        let asked = question("web.default.svc.cluster.local", Rtype::A, None);
+fn only_local_pods_get_responses() {
+    in_isolated_netns("only_local_pods_get_responses", || async {
+        let _ground = TestServer::new(&[]).await;
+        let query = encode_query("web.default.svc.cluster.local", Rtype::A, None);
         for (from, is_answered) in [
             ([10, 244, 1, 9], true),
             ([10, 244, 2, 9], false),
@@ -306,7 +310,7 @@ fn others_than_the_nodes_pods_are_not_answered() {
                     .success()
             );
             let socket = UdpSocket::bind((from, 0)).await.unwrap();
-            socket.send_to(&asked, SERVER).await.unwrap();
+            socket.send_to(&query, SERVER).await.unwrap();
             let mut buffer = [0; 512];
             let answered = timeout(Duration::from_secs(1), socket.recv(&mut buffer)).await;
             assert_eq!(answered.is_ok(), is_answered, "{from}");
@@ -315,20 +319,23 @@ fn others_than_the_nodes_pods_are_not_answered() {
 }
 
 #[test]
-fn other_names_are_asked_of_the_nodes_resolvers_once_for_all() {
-    alone("external_queries_are_coalesced", || async {
-        let count = resolver(FIRST, Manner::Right, 1).await;
-        let ground = Ground::new(&[FIRST]).await;
-        let asked = || ground.ask("example.com");
-        let (one, other) = tokio::join!(asked(), asked());
+fn external_queries_are_coalesced_and_cached() {
+    in_isolated_netns("external_queries_are_coalesced", || async {
+        let count = start_resolver(FIRST, ResolverBehavior::Correct, 1).await;
+        let dns = TestServer::new(&[FIRST]).await;
+        let query = || dns.resolve("example.com");
+        let (one, other) = tokio::join!(query(), query());
         assert_eq!(
             (&one, &other),
-            (&address("example.com", 1), &address("example.com", 1))
+            (
+                &expected_a_record("example.com", 1),
+                &expected_a_record("example.com", 1)
+            )
         );
-        asked().await;
+        query().await;
         assert_eq!(count.load(Ordering::Relaxed), 1);
         for name in ["example.com.cluster.local", "none.default.svc.cluster.local"] {
-            assert_eq!(ground.ask(name).await, Some((Rcode::NXDOMAIN, Vec::new())));
+            assert_eq!(dns.resolve(name).await, Some((Rcode::NXDOMAIN, Vec::new())));
         }
         assert_eq!(
             count.load(Ordering::Relaxed),
@@ -336,49 +343,68 @@ fn other_names_are_asked_of_the_nodes_resolvers_once_for_all() {
             "nothing below the cluster's domain leaves the node"
         );
         tokio::time::advance(Duration::from_secs(31)).await;
-        asked().await;
+        query().await;
         assert_eq!(count.load(Ordering::Relaxed), 2);
     });
 }
 
 #[test]
-fn a_resolver_that_is_dead_silent_or_fails_is_passed_over() {
-    for manner in [None, Some(Manner::Silent), Some(Manner::Failing)] {
-        alone("unreachable_or_failing_resolver", move || async move {
-            let first = match manner {
-                Some(manner) => Some(resolver(FIRST, manner, 1).await),
+fn unreachable_or_failing_resolver_is_skipped() {
+    for behavior in [
+        None,
+        Some(ResolverBehavior::Silent),
+        Some(ResolverBehavior::Failing),
+    ] {
+        in_isolated_netns("unreachable_or_failing_resolver", move || async move {
+            let first = match behavior {
+                Some(behavior) => Some(start_resolver(FIRST, behavior, 1).await),
                 None => None,
             };
-            resolver(SECOND, Manner::Right, 2).await;
-            let ground = Ground::new(&[FIRST, SECOND]).await;
-            assert_eq!(ground.ask("example.com").await, address("example.com", 2));
+            start_resolver(SECOND, ResolverBehavior::Correct, 2).await;
+            let dns = TestServer::new(&[FIRST, SECOND]).await;
+            assert_eq!(
+                dns.resolve("example.com").await,
+                expected_a_record("example.com", 2)
+            );
             let began = Instant::now();
-            assert_eq!(ground.ask("example.org").await, address("example.org", 2));
+            assert_eq!(
+                dns.resolve("example.org").await,
+                expected_a_record("example.org", 2)
+            );
             assert!(
                 began.elapsed() < Duration::from_secs(1),
                 "the failed resolver is now tried last"
             );
-            let asked = first.map(|count| count.load(Ordering::Relaxed));
-            assert!(manner != Some(Manner::Silent) || asked == Some(3), "{asked:?}");
+            let query = first.map(|count| count.load(Ordering::Relaxed));
+            assert!(
+                behavior != Some(ResolverBehavior::Silent) || query == Some(3),
+                "{query:?}"
+            );
         });
     }
 }
 
 #[test]
 fn only_resolver_is_usable_despite_loss_delay_or_missing_edns() {
-    for manner in [
-        Manner::Lossy,
-        Manner::Slow,
-        Manner::RejectsEdns,
-        Manner::DropsEdns,
+    for behavior in [
+        ResolverBehavior::Lossy,
+        ResolverBehavior::Slow,
+        ResolverBehavior::RejectsEdns,
+        ResolverBehavior::DropsEdns,
     ] {
-        alone("only_resolver_is_usable", move || async move {
-            let count = resolver(FIRST, manner, 1).await;
-            let ground = Ground::new(&[FIRST]).await;
-            assert_eq!(ground.ask("example.com").await, address("example.com", 1));
-            if manner != Manner::Slow {
+        in_isolated_netns("only_resolver_is_usable", move || async move {
+            let count = start_resolver(FIRST, behavior, 1).await;
+            let dns = TestServer::new(&[FIRST]).await;
+            assert_eq!(
+                dns.resolve("example.com").await,
+                expected_a_record("example.com", 1)
+            );
+            if behavior != ResolverBehavior::Slow {
                 let before = count.load(Ordering::Relaxed);
-                assert_eq!(ground.ask("example.org").await, address("example.org", 1));
+                assert_eq!(
+                    dns.resolve("example.org").await,
+                    expected_a_record("example.org", 1)
+                );
                 assert_eq!(
                     count.load(Ordering::Relaxed),
                     before + 1,
@@ -391,44 +417,53 @@ fn only_resolver_is_usable_despite_loss_delay_or_missing_edns() {
 
 #[test]
 fn kube_dns_resolves_to_the_shared_address() {
-    alone("kube_dns_resolves", || async {
-        let ground = Ground::new(&[]).await;
+    in_isolated_netns("kube_dns_resolves", || async {
+        let dns = TestServer::new(&[]).await;
         let name = "kube-dns.kube-system.svc.cluster.local";
         let expected = vec![format!("{name} 5 IN A {}", SHARED.0)];
-        assert_eq!(ground.ask(name).await, Some((Rcode::NOERROR, expected)));
+        assert_eq!(dns.resolve(name).await, Some((Rcode::NOERROR, expected)));
     });
 }
 
 #[test]
-fn nobody_but_the_resolver_answers_for_it() {
-    alone("spoofed_responses_are_ignored", || async {
-        resolver(FIRST, Manner::Lying, 1).await;
-        let ground = Ground::new(&[FIRST]).await;
-        assert_eq!(ground.ask("example.com").await, address("example.com", 1));
+fn spoofed_responses_are_ignored() {
+    in_isolated_netns("spoofed_responses_are_ignored", || async {
+        start_resolver(FIRST, ResolverBehavior::Spoofing, 1).await;
+        let dns = TestServer::new(&[FIRST]).await;
+        assert_eq!(
+            dns.resolve("example.com").await,
+            expected_a_record("example.com", 1)
+        );
     });
 }
 
 #[test]
-fn what_is_too_long_for_a_datagram_is_fetched_by_tcp() {
-    alone("truncated_response_is_retried", || async {
-        resolver(FIRST, Manner::Short, 1).await;
-        let ground = Ground::new(&[FIRST]).await;
-        assert_eq!(ground.ask("example.com").await, address("example.com", 1));
+fn truncated_response_is_retried_over_tcp() {
+    in_isolated_netns("truncated_response_is_retried", || async {
+        start_resolver(FIRST, ResolverBehavior::Truncating, 1).await;
+        let dns = TestServer::new(&[FIRST]).await;
+        assert_eq!(
+            dns.resolve("example.com").await,
+            expected_a_record("example.com", 1)
+        );
     });
 }
 
 #[test]
-fn without_any_resolver_an_old_answer_does_for_a_minute() {
-    alone("stale_response_is_served", || async {
-        resolver(FIRST, Manner::Dying, 1).await;
-        let ground = Ground::new(&[FIRST]).await;
-        assert_eq!(ground.ask("example.com").await, address("example.com", 1));
+fn stale_response_is_served_for_a_minute_without_resolvers() {
+    in_isolated_netns("stale_response_is_served", || async {
+        start_resolver(FIRST, ResolverBehavior::AnswersOnce, 1).await;
+        let dns = TestServer::new(&[FIRST]).await;
+        assert_eq!(
+            dns.resolve("example.com").await,
+            expected_a_record("example.com", 1)
+        );
         tokio::time::advance(Duration::from_secs(40)).await;
-        let (rcode, old) = ground.ask("example.com").await.expect("an answer in time");
+        let (rcode, old) = dns.resolve("example.com").await.expect("an answer in time");
         assert_eq!((rcode, old.len()), (Rcode::NOERROR, 1));
         assert!(old[0].ends_with("A 192.0.2.1"), "{old:?}");
         tokio::time::advance(Duration::from_secs(60)).await;
         let nobody = Some((Rcode::SERVFAIL, Vec::new()));
-        assert_eq!(ground.ask("example.com").await, nobody);
+        assert_eq!(dns.resolve("example.com").await, nobody);
     });
 }

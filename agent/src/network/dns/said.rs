@@ -18,16 +18,16 @@ type Id = [u8; 2];
 
 /// The cache of one socket.
 #[derive(Debug, Default)]
-pub(super) struct Said {
+pub(super) struct ResponseCache {
     /// The zone from which all entries were built.
     zone: Weak<Zone>,
-    answers: HashMap<Box<[u8]>, Box<[u8]>>,
+    responses: HashMap<Box<[u8]>, Box<[u8]>>,
     bytes: usize,
 }
 
-impl Said {
+impl ResponseCache {
     /// Clears the cache if the zone has changed.
-    pub(super) fn follow(&mut self, zone: &Arc<Zone>) {
+    pub(super) fn set_zone(&mut self, zone: &Arc<Zone>) {
         if self.zone.as_ptr() != Arc::as_ptr(zone) {
             *self = Self {
                 zone: Arc::downgrade(zone),
@@ -37,32 +37,32 @@ impl Said {
     }
 
     /// Returns the cached response to a query that is identical except for its id.
-    pub(super) fn again(&self, question: &[u8]) -> Option<Bytes> {
-        let (id, question): (&Id, _) = question.split_first_chunk()?;
-        Some([id, &**self.answers.get(question)?].concat().into())
+    pub(super) fn get(&self, query: &[u8]) -> Option<Bytes> {
+        let (id, query): (&Id, _) = query.split_first_chunk()?;
+        Some([id, &**self.responses.get(query)?].concat().into())
     }
 
-    pub(super) fn keep(&mut self, question: &[u8], answer: &[u8]) {
-        let (Some(question), Some(answer)) = (question.get(size_of::<Id>()..), answer.get(size_of::<Id>()..))
+    pub(super) fn insert(&mut self, query: &[u8], response: &[u8]) {
+        let (Some(query), Some(response)) = (query.get(size_of::<Id>()..), response.get(size_of::<Id>()..))
         else {
             return;
         };
-        let bytes = question.len() + answer.len() + ENTRY_BYTES;
+        let bytes = query.len() + response.len() + ENTRY_BYTES;
         if self.bytes + bytes > BYTES_MAX {
-            (self.answers, self.bytes) = (HashMap::new(), 0);
+            (self.responses, self.bytes) = (HashMap::new(), 0);
         }
         self.bytes += bytes;
-        self.answers.insert(question.into(), answer.into());
+        self.responses.insert(query.into(), response.into());
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::network::dns::zone::ZoneFacts;
+    use crate::network::dns::zone::ZoneConfig;
 
     fn zone() -> Arc<Zone> {
-        let facts = ZoneFacts {
+        let facts = ZoneConfig {
             domain: "cluster.local".to_owned(),
             server: [10, 96, 0, 10].into(),
             ranges: Vec::new(),
@@ -71,26 +71,26 @@ mod tests {
     }
 
     #[test]
-    fn the_same_question_has_the_same_answer_under_its_own_id_until_the_zone_is_another() {
-        let (mut said, first) = (Said::default(), zone());
-        said.follow(&first);
-        said.keep(b"01shop", b"01there");
-        said.follow(&first);
-        assert_eq!(said.again(b"02shop").as_deref(), Some(&b"02there"[..]));
-        assert_eq!((said.again(b"02Shop"), said.again(b"0")), (None, None));
+    fn cached_response_is_reused_until_the_zone_changes() {
+        let (mut cache, first) = (ResponseCache::default(), zone());
+        cache.set_zone(&first);
+        cache.insert(b"01shop", b"01there");
+        cache.set_zone(&first);
+        assert_eq!(cache.get(b"02shop").as_deref(), Some(&b"02there"[..]));
+        assert_eq!((cache.get(b"02Shop"), cache.get(b"0")), (None, None));
         // The next zone is not mistaken for the first, although the allocator could reuse its address.
         drop(first);
-        said.follow(&zone());
-        assert_eq!(said.again(b"02shop"), None);
+        cache.set_zone(&zone());
+        assert_eq!(cache.get(b"02shop"), None);
     }
 
     #[test]
-    fn who_asks_for_ever_new_names_fills_no_memory() {
-        let (mut said, answer) = (Said::default(), [0; 1_000]);
+    fn cache_size_is_bounded() {
+        let (mut cache, response) = (ResponseCache::default(), [0; 1_000]);
         for number in 0..10_000_u64 {
-            said.keep(&number.to_be_bytes(), &answer);
-            assert!(said.again(&number.to_be_bytes()).is_some());
-            assert!(said.answers.len() * answer.len() <= BYTES_MAX);
+            cache.insert(&number.to_be_bytes(), &response);
+            assert!(cache.get(&number.to_be_bytes()).is_some());
+            assert!(cache.responses.len() * response.len() <= BYTES_MAX);
         }
     }
 }

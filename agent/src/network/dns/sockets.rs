@@ -10,12 +10,12 @@ use std::sync::{Mutex, PoisonError};
 
 /// Sockets by name.
 #[derive(Debug, Default)]
-pub(crate) struct Sockets(Mutex<BTreeMap<String, OwnedFd>>);
+pub(crate) struct SocketStore(Mutex<BTreeMap<String, OwnedFd>>);
 
-impl Sockets {
+impl SocketStore {
     /// Takes the sockets that systemd has stored for the agent.
-    pub(crate) fn handed_over() -> Self {
-        let sockets = sys::fd::handed_over().unwrap_or_else(|error| {
+    pub(crate) fn from_systemd() -> Self {
+        let sockets = sys::fd::take_listen_fds().unwrap_or_else(|error| {
             tracing::warn!(%error, "failed to take over sockets from the service manager");
             Vec::new()
         });
@@ -25,13 +25,17 @@ impl Sockets {
     }
 
     /// Returns the socket with this name, and creates it if necessary.
-    pub(super) fn get(&self, name: &str, make: impl FnOnce() -> io::Result<OwnedFd>) -> io::Result<OwnedFd> {
+    pub(super) fn get_or_create(
+        &self,
+        name: &str,
+        make: impl FnOnce() -> io::Result<OwnedFd>,
+    ) -> io::Result<OwnedFd> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(socket) = all.get(name) {
             return socket.try_clone();
         }
         let socket = make()?;
-        if let Err(error) = tell(
+        if let Err(error) = notify_systemd(
             &format!("FDSTORE=1\nFDPOLL=0\nFDNAME={name}"),
             Some(socket.as_fd()),
         ) {
@@ -46,7 +50,7 @@ impl Sockets {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         all.retain(|name, _| {
             let stays = names.contains(name);
-            if !stays && let Err(error) = tell(&format!("FDSTOREREMOVE=1\nFDNAME={name}"), None) {
+            if !stays && let Err(error) = notify_systemd(&format!("FDSTOREREMOVE=1\nFDNAME={name}"), None) {
                 tracing::warn!(%error, name, "failed to remove an unused DNS socket from systemd");
             }
             stays
@@ -55,10 +59,12 @@ impl Sockets {
 }
 
 /// Sends a notification to systemd, optionally with a socket (sd_pid_notify_with_fds(3)).
-fn tell(words: &str, socket: Option<BorrowedFd<'_>>) -> io::Result<()> {
-    match (service::manager::socket()?, socket) {
-        (Some(manager), Some(socket)) => sys::socket::send_fds(manager.as_fd(), words.as_bytes(), &[socket]),
-        (Some(manager), None) => manager.send(words.as_bytes()).map(drop),
+fn notify_systemd(message: &str, socket: Option<BorrowedFd<'_>>) -> io::Result<()> {
+    match (service::manager::notify_socket()?, socket) {
+        (Some(manager), Some(socket)) => {
+            sys::socket::send_fds(manager.as_fd(), message.as_bytes(), &[socket])
+        }
+        (Some(manager), None) => manager.send(message.as_bytes()).map(drop),
         (None, _) => Ok(()),
     }
 }

@@ -11,31 +11,31 @@ use domain::base::iana::Rtype;
 use ipnet::Ipv4Net;
 use rpc::v1::{Endpoint, ServiceView, ServiceViewPort};
 
-use crate::objects::Services;
+use crate::objects::ClusterItems;
 
 /// The version of the specification, for the `dns-version` record.
 const VERSION: &str = "1.1.0";
 /// The suffix of reverse lookups (RFC 1035, section 3.5).
-const REVERSE: &str = ".in-addr.arpa";
+const REVERSE_SUFFIX: &str = ".in-addr.arpa";
 /// Namespace and name of Kubernetes' DNS Service. Charts configure it as the resolver of nginx and HAProxy.
 const KUBE_DNS: (&str, &str) = ("kube-system", "kube-dns");
 
 /// One state of the cluster's records.
 #[derive(Debug)]
 pub(super) struct Zone {
-    pub(super) facts: ZoneFacts,
-    services: Arc<Services>,
+    pub(super) config: ZoneConfig,
+    services: Arc<ClusterItems>,
     /// Stands in for [`KUBE_DNS`] unless a Service of that name exists.
     kube_dns: ServiceView,
     /// Names of addresses.
-    names: OnceLock<HashMap<Ipv4Addr, Vec<String>>>,
+    reverse_names: OnceLock<HashMap<Ipv4Addr, Vec<String>>>,
     /// Addresses of pods, with their namespaces.
     pods: OnceLock<HashSet<(Ipv4Addr, String)>>,
 }
 
 /// The settings of the zone, which do not depend on Services.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct ZoneFacts {
+pub(super) struct ZoneConfig {
     /// The cluster's domain, in lower case and without a dot at its end.
     pub(super) domain: String,
     /// The address of the DNS server.
@@ -46,22 +46,22 @@ pub(super) struct ZoneFacts {
 
 /// The result of a lookup.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Found {
+pub(super) enum Lookup {
     /// The name is not the cluster's.
-    Elsewhere,
+    NotInCluster,
     /// Neither the name nor any name below it exists (NXDOMAIN).
-    Nothing,
+    NxDomain,
     /// The records of the queried type; empty if the name has only other types.
-    Records(Vec<Data>),
+    Records(Vec<RecordData>),
     /// The target of a CNAME.
     Alias(String),
 }
 
 /// The data of a record. Names are fully qualified, without a trailing dot.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Data {
+pub(super) enum RecordData {
     Address(Ipv4Addr),
-    Port {
+    Srv {
         number: u16,
         target: String,
         /// The target's address, which saves the client a query.
@@ -70,55 +70,57 @@ pub(super) enum Data {
     Pointer(String),
     Text(&'static str),
     /// The name server of the zone.
-    Server(String),
+    NameServer(String),
     /// The SOA record.
-    Authority,
+    Soa,
 }
 
 impl Zone {
-    pub(super) fn new(facts: ZoneFacts, services: Arc<Services>) -> Self {
+    pub(super) fn new(facts: ZoneConfig, services: Arc<ClusterItems>) -> Self {
         Self {
             kube_dns: kube_dns(facts.server),
-            facts,
+            config: facts,
             services,
-            names: OnceLock::new(),
+            reverse_names: OnceLock::new(),
             pods: OnceLock::new(),
         }
     }
 
     /// Looks a name up: in lower case, without a dot at its end.
-    pub(super) fn find(&self, name: &str, kind: Rtype) -> Found {
-        if let Some(address) = address_in(name) {
-            return self.name_of(address, kind);
+    pub(super) fn find(&self, name: &str, kind: Rtype) -> Lookup {
+        if let Some(address) = parse_reverse_name(name) {
+            return self.find_reverse(address, kind);
         }
-        let Some(labels) = self.below(name) else {
-            return Found::Elsewhere;
+        let Some(labels) = self.labels_below_domain(name) else {
+            return Lookup::NotInCluster;
         };
         match labels.as_slice() {
-            [] => Found::Records(match kind {
-                Rtype::SOA => vec![Data::Authority],
-                Rtype::NS => vec![Data::Server(self.facts.server_name())],
+            [] => Lookup::Records(match kind {
+                Rtype::SOA => vec![RecordData::Soa],
+                Rtype::NS => vec![RecordData::NameServer(self.config.server_name())],
                 _ => Vec::new(),
             }),
-            ["dns-version"] => Found::only(kind == Rtype::TXT, || Data::Text(VERSION)),
-            ["dns", "ns"] => Found::only(kind == Rtype::A, || Data::Address(self.facts.server)),
-            ["dns" | "svc" | "pod"] => Found::Records(Vec::new()),
-            ["svc" | "pod", namespace] if self.has_namespace(namespace) => Found::Records(Vec::new()),
+            ["dns-version"] => Lookup::record_if(kind == Rtype::TXT, || RecordData::Text(VERSION)),
+            ["dns", "ns"] => Lookup::record_if(kind == Rtype::A, || RecordData::Address(self.config.server)),
+            ["dns" | "svc" | "pod"] => Lookup::Records(Vec::new()),
+            ["svc" | "pod", namespace] if self.has_namespace(namespace) => Lookup::Records(Vec::new()),
             ["svc", namespace, service, rest @ ..] => match self.service(namespace, service) {
-                Some(view) => self.of_service(view, rest, kind),
-                None => Found::Nothing,
+                Some(view) => self.find_in_service(view, rest, kind),
+                None => Lookup::NxDomain,
             },
-            ["pod", namespace, pod] => match dashed(pod).filter(|pod| self.has_pod(*pod, namespace)) {
-                Some(address) => Found::only(kind == Rtype::A, || Data::Address(address)),
-                None => Found::Nothing,
-            },
-            _ => Found::Nothing,
+            ["pod", namespace, pod] => {
+                match parse_dashed_address(pod).filter(|pod| self.has_pod(*pod, namespace)) {
+                    Some(address) => Lookup::record_if(kind == Rtype::A, || RecordData::Address(address)),
+                    None => Lookup::NxDomain,
+                }
+            }
+            _ => Lookup::NxDomain,
         }
     }
 
     /// Returns the labels below the cluster's domain in reverse order, or `None` for a name outside the domain.
-    fn below<'a>(&self, name: &'a str) -> Option<Vec<&'a str>> {
-        let rest = name.strip_suffix(self.facts.domain.as_str())?;
+    fn labels_below_domain<'a>(&self, name: &'a str) -> Option<Vec<&'a str>> {
+        let rest = name.strip_suffix(self.config.domain.as_str())?;
         match rest {
             "" => Some(Vec::new()),
             _ => Some(rest.strip_suffix('.')?.rsplit('.').collect()),
@@ -126,7 +128,7 @@ impl Zone {
     }
 
     fn service(&self, namespace: &str, name: &str) -> Option<&ServiceView> {
-        let found = self.services.by_key.get(&format!("Service/{namespace}/{name}"));
+        let found = self.services.services.get(&format!("Service/{namespace}/{name}"));
         let built_in = ((namespace, name) == KUBE_DNS).then_some(&self.kube_dns);
         found.map(|view| &**view).or(built_in)
     }
@@ -134,43 +136,46 @@ impl Zone {
     /// Whether any name exists below this namespace. Clients apply NXDOMAIN to all names below the queried one (RFC 8020).
     fn has_namespace(&self, namespace: &str) -> bool {
         let first = format!("Service/{namespace}/");
-        let mut from = self.services.by_key.range(first.clone()..);
+        let mut from = self.services.services.range(first.clone()..);
         namespace == KUBE_DNS.0 || from.next().is_some_and(|(key, _)| key.starts_with(&first))
     }
 
     /// Looks up a name at or below a Service. `labels` precede the Service's name, in reverse order.
-    fn of_service(&self, view: &ServiceView, labels: &[&str], kind: Rtype) -> Found {
+    fn find_in_service(&self, view: &ServiceView, labels: &[&str], kind: Rtype) -> Lookup {
         if !view.external_name.is_empty() {
             return match labels {
-                [] => Found::Alias(view.external_name.trim_end_matches('.').to_ascii_lowercase()),
-                _ => Found::Nothing,
+                [] => Lookup::Alias(view.external_name.trim_end_matches('.').to_ascii_lowercase()),
+                _ => Lookup::NxDomain,
             };
         }
         let own = view.cluster_ip.parse().ok();
         if own.is_none() && endpoints(view).next().is_none() {
-            return Found::Nothing;
+            return Lookup::NxDomain;
         }
-        let is_of = |protocol: &str, asked: &str| {
-            let asked = asked.strip_prefix('_');
-            asked.is_some_and(|asked| protocol.eq_ignore_ascii_case(asked))
+        let is_of = |protocol: &str, label: &str| {
+            let label = label.strip_prefix('_');
+            label.is_some_and(|label| protocol.eq_ignore_ascii_case(label))
         };
         let ports = || view.ports.iter().enumerate();
         match labels {
-            [] if kind == Rtype::A => Found::Records(match own {
-                Some(address) => vec![Data::Address(address)],
-                None => endpoints(view).filter_map(address).map(Data::Address).collect(),
+            [] if kind == Rtype::A => Lookup::Records(match own {
+                Some(address) => vec![RecordData::Address(address)],
+                None => endpoints(view)
+                    .filter_map(address)
+                    .map(RecordData::Address)
+                    .collect(),
             }),
             // The specification defines SRV records only for named ports, but clients also query the Service's name.
-            [] if kind == Rtype::SRV => Found::Records(
+            [] if kind == Rtype::SRV => Lookup::Records(
                 ports()
-                    .flat_map(|(index, _)| self.ways(view, own, index))
+                    .flat_map(|(index, _)| self.srv_records(view, own, index))
                     .collect(),
             ),
-            [] => Found::Records(Vec::new()),
+            [] => Lookup::Records(Vec::new()),
             [protocol]
                 if ports().any(|(_, port)| !port.name.is_empty() && is_of(&port.protocol, protocol)) =>
             {
-                Found::Records(Vec::new())
+                Lookup::Records(Vec::new())
             }
             [protocol, name] => {
                 let named = ports().find(|(_, port)| {
@@ -178,60 +183,64 @@ impl Zone {
                         && name.strip_prefix('_') == Some(port.name.as_str())
                         && is_of(&port.protocol, protocol)
                 });
-                let ways = named.map(|(index, _)| self.ways(view, own, index));
-                match ways.filter(|ways| !ways.is_empty()) {
-                    Some(ways) if kind == Rtype::SRV => Found::Records(ways),
-                    Some(_) => Found::Records(Vec::new()),
-                    None => Found::Nothing,
+                let records = named.map(|(index, _)| self.srv_records(view, own, index));
+                match records.filter(|records| !records.is_empty()) {
+                    Some(records) if kind == Rtype::SRV => Lookup::Records(records),
+                    Some(_) => Lookup::Records(Vec::new()),
+                    None => Lookup::NxDomain,
                 }
             }
             [host] => {
                 let hosts = endpoints(view).filter(|endpoint| hostname(endpoint) == *host);
-                let addresses: Vec<_> = hosts.filter_map(address).map(Data::Address).collect();
+                let addresses: Vec<_> = hosts.filter_map(address).map(RecordData::Address).collect();
                 match kind {
-                    _ if addresses.is_empty() => Found::Nothing,
-                    Rtype::A => Found::Records(addresses),
-                    _ => Found::Records(Vec::new()),
+                    _ if addresses.is_empty() => Lookup::NxDomain,
+                    Rtype::A => Lookup::Records(addresses),
+                    _ => Lookup::Records(Vec::new()),
                 }
             }
-            _ => Found::Nothing,
+            _ => Lookup::NxDomain,
         }
     }
 
     /// Returns the SRV records of a port: one for the cluster IP, or one per endpoint of a headless Service.
-    fn ways(&self, view: &ServiceView, own: Option<Ipv4Addr>, index: usize) -> Vec<Data> {
-        let name = self.name(view);
+    fn srv_records(&self, view: &ServiceView, own: Option<Ipv4Addr>, index: usize) -> Vec<RecordData> {
+        let name = self.service_name(view);
         if own.is_some() {
             let port = view.ports.get(index).map(|port| port.port);
-            return Vec::from_iter(port.and_then(|port| way(port, name, own)));
+            return Vec::from_iter(port.and_then(|port| srv_record(port, name, own)));
         }
         let each = endpoints(view).filter_map(|endpoint| {
             let port = endpoint.ports.get(index).copied().filter(|port| *port != 0)?;
-            way(port, format!("{}.{name}", hostname(endpoint)), address(endpoint))
+            srv_record(port, format!("{}.{name}", hostname(endpoint)), address(endpoint))
         });
         each.collect()
     }
 
-    fn name(&self, view: &ServiceView) -> String {
-        format!("{}.{}.svc.{}", view.name, view.namespace, self.facts.domain)
+    fn service_name(&self, view: &ServiceView) -> String {
+        format!("{}.{}.svc.{}", view.name, view.namespace, self.config.domain)
     }
 
-    fn name_of(&self, address: Ipv4Addr, kind: Rtype) -> Found {
-        match self.names.get_or_init(|| self.names()).get(&address) {
+    fn find_reverse(&self, address: Ipv4Addr, kind: Rtype) -> Lookup {
+        match self
+            .reverse_names
+            .get_or_init(|| self.build_reverse_index())
+            .get(&address)
+        {
             Some(names) if kind == Rtype::PTR => {
-                Found::Records(names.iter().cloned().map(Data::Pointer).collect())
+                Lookup::Records(names.iter().cloned().map(RecordData::Pointer).collect())
             }
-            Some(_) => Found::Records(Vec::new()),
-            None if self.facts.ranges.iter().any(|range| range.contains(&address)) => Found::Nothing,
-            None => Found::Elsewhere,
+            Some(_) => Lookup::Records(Vec::new()),
+            None if self.config.ranges.iter().any(|range| range.contains(&address)) => Lookup::NxDomain,
+            None => Lookup::NotInCluster,
         }
     }
 
-    fn names(&self) -> HashMap<Ipv4Addr, Vec<String>> {
+    fn build_reverse_index(&self) -> HashMap<Ipv4Addr, Vec<String>> {
         let mut names: HashMap<Ipv4Addr, Vec<String>> = HashMap::new();
-        names.insert(self.facts.server, vec![self.name(&self.kube_dns)]);
-        for view in self.services.by_key.values() {
-            let name = self.name(view);
+        names.insert(self.config.server, vec![self.service_name(&self.kube_dns)]);
+        for view in self.services.services.values() {
+            let name = self.service_name(view);
             if let Ok(own) = view.cluster_ip.parse() {
                 names.entry(own).or_default().push(name);
                 continue;
@@ -250,7 +259,7 @@ impl Zone {
     /// of a namespace. Here the name exists only while the address is an endpoint of a Service in that namespace.
     fn has_pod(&self, pod: Ipv4Addr, namespace: &str) -> bool {
         let pods = self.pods.get_or_init(|| {
-            let views = self.services.by_key.values();
+            let views = self.services.services.values();
             let endpoints = views.flat_map(|view| endpoints(view).map(move |endpoint| (view, endpoint)));
             endpoints
                 .filter(|(_, endpoint)| !endpoint.node.is_empty())
@@ -261,15 +270,15 @@ impl Zone {
     }
 }
 
-impl ZoneFacts {
+impl ZoneConfig {
     /// The name server's own name, below a label that no Service has.
     pub(super) fn server_name(&self) -> String {
         format!("ns.dns.{}", self.domain)
     }
 }
 
-impl Found {
-    fn only(wanted: bool, data: impl FnOnce() -> Data) -> Self {
+impl Lookup {
+    fn record_if(wanted: bool, data: impl FnOnce() -> RecordData) -> Self {
         Self::Records(wanted.then(data).into_iter().collect())
     }
 }
@@ -290,8 +299,8 @@ fn kube_dns(address: Ipv4Addr) -> ServiceView {
     }
 }
 
-fn way(port: u32, target: String, address: Option<Ipv4Addr>) -> Option<Data> {
-    Some(Data::Port {
+fn srv_record(port: u32, target: String, address: Option<Ipv4Addr>) -> Option<RecordData> {
+    Some(RecordData::Srv {
         number: port.try_into().ok()?,
         target,
         address,
@@ -316,13 +325,13 @@ fn hostname(endpoint: &Endpoint) -> String {
 }
 
 /// Parses a label such as `10-244-1-5`.
-fn dashed(label: &str) -> Option<Ipv4Addr> {
+fn parse_dashed_address(label: &str) -> Option<Ipv4Addr> {
     label.replace('-', ".").parse().ok()
 }
 
 /// The address that a name like 5.1.244.10.in-addr.arpa stands for.
-fn address_in(name: &str) -> Option<Ipv4Addr> {
-    let reversed: Ipv4Addr = name.strip_suffix(REVERSE)?.parse().ok()?;
+fn parse_reverse_name(name: &str) -> Option<Ipv4Addr> {
+    let reversed: Ipv4Addr = name.strip_suffix(REVERSE_SUFFIX)?.parse().ok()?;
     let [a, b, c, d] = reversed.octets();
     Some(Ipv4Addr::new(d, c, b, a))
 }

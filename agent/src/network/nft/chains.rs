@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io;
 
-use super::{BATCH_BEGIN, BATCH_END, LIST, Messages, NFTABLES, Netfilter, REQUEST, Table, attribute};
+use super::{BATCH_BEGIN, BATCH_END, DUMP, MessageBuffer, NFTABLES, Netfilter, REQUEST, Table, attribute};
 
 /// Message types (linux/netfilter/nf_tables.h).
 const DELETE_CHAIN: u16 = NFTABLES | 5;
@@ -24,14 +24,14 @@ impl Netfilter {
         &mut self,
         table: Table,
     ) -> io::Result<BTreeMap<String, Vec<String>>> {
-        let mut request = Messages::default();
-        request.message(GET_RULE, LIST, table.family, |message| {
-            message.text(TABLE, table.name)
+        let mut request = MessageBuffer::default();
+        request.message(GET_RULE, DUMP, table.family, |message| {
+            message.string(TABLE, table.name)
         });
-        let rules = self.list(&request, |message, rules| {
+        let rules = self.dump(&request, |message, rules| {
             if let Some(chain) = attribute(message, RULE_CHAIN) {
-                let comment = attribute(message, RULE_USERDATA).and_then(comment);
-                rules.push((text(chain), comment.unwrap_or_default()));
+                let comment = attribute(message, RULE_USERDATA).and_then(parse_comment);
+                rules.push((decode_string(chain), comment.unwrap_or_default()));
             }
         })?;
         let mut chains = BTreeMap::<String, Vec<String>>::new();
@@ -62,28 +62,28 @@ impl Netfilter {
         table: Table,
         items: impl Iterator<Item = (u16, u16, &'a str)>,
     ) -> io::Result<()> {
-        let mut request = Messages::default();
+        let mut request = MessageBuffer::default();
         request.message(BATCH_BEGIN, REQUEST, 0, |_| {});
         for (kind, attribute, name) in items {
             request.message(kind, REQUEST, table.family, |message| {
-                message.text(TABLE, table.name);
-                message.text(attribute, name);
+                message.string(TABLE, table.name);
+                message.string(attribute, name);
             });
         }
         request.message(BATCH_END, REQUEST, 0, |_| {});
         // The kernel reports errors without being asked for an acknowledgement.
-        self.ask(&request, |_| {})
+        self.request(&request, |_| {})
     }
 }
 
 /// Reads a comment from a rule's user data: type 0, length, value (libnftnl, udata.h).
-fn comment(data: &[u8]) -> Option<String> {
+fn parse_comment(data: &[u8]) -> Option<String> {
     match data {
-        [0, length, value @ ..] => value.get(..usize::from(*length)).map(text),
+        [0, length, value @ ..] => value.get(..usize::from(*length)).map(decode_string),
         _ => None,
     }
 }
 
-fn text(bytes: &[u8]) -> String {
+fn decode_string(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes.strip_suffix(&[0]).unwrap_or(bytes)).into_owned()
 }

@@ -8,58 +8,61 @@ use nix::sys::socket::{MsgFlags, NetlinkAddr, SockFlag, bind, recv, setsockopt, 
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
 
-use super::{ANSWER_BYTES, GROUP, NEW_GENERATION, NEWS_BYTES, TABLES, Table, attribute, messages, open};
+use super::{
+    NEW_GENERATION, NFTABLES_GROUP, NOTIFICATION_BUFFER_BYTES, RESPONSE_BYTES_MAX, TABLES, Table, attribute,
+    messages, open,
+};
 
 /// A subscription to all nftables changes.
 #[derive(Debug)]
-pub(in crate::network) struct News {
+pub(in crate::network) struct ChangeSubscription {
     socket: OwnedFd,
     buffer: Vec<u8>,
 }
 
 /// The tables that other programs have changed.
 #[derive(Debug, Default)]
-pub(in crate::network) struct Changed {
+pub(in crate::network) struct ChangedTables {
     tables: BTreeSet<(u8, Vec<u8>)>,
     /// Notifications were lost, so any table may have changed.
     all: bool,
 }
 
-impl Changed {
-    pub(in crate::network) fn has(&self, table: Table) -> bool {
+impl ChangedTables {
+    pub(in crate::network) fn contains(&self, table: Table) -> bool {
         let is_same =
             |(family, name): &(u8, Vec<u8>)| *family == table.family && name == table.name.as_bytes();
         self.all || self.tables.iter().any(is_same)
     }
 
     /// Whether a table that does not belong to the agent has changed.
-    pub(in crate::network) fn has_others(&self) -> bool {
+    pub(in crate::network) fn contains_foreign(&self) -> bool {
         let is_own = |(_, name): &(u8, Vec<u8>)| TABLES.iter().any(|own| name == own.name.as_bytes());
         self.all || !self.tables.iter().all(is_own)
     }
 }
 
-impl News {
+impl ChangeSubscription {
     pub(in crate::network) fn open() -> io::Result<Self> {
         let socket = open(SockFlag::SOCK_NONBLOCK)?;
-        setsockopt(&socket, sockopt::RcvBufForce, &NEWS_BYTES)?;
-        bind(socket.as_raw_fd(), &NetlinkAddr::new(0, GROUP))?;
+        setsockopt(&socket, sockopt::RcvBufForce, &NOTIFICATION_BUFFER_BYTES)?;
+        bind(socket.as_raw_fd(), &NetlinkAddr::new(0, NFTABLES_GROUP))?;
         Ok(Self {
             socket,
-            buffer: vec![0; ANSWER_BYTES],
+            buffer: vec![0; RESPONSE_BYTES_MAX],
         })
     }
 
     /// Returns a handle that waits for further notifications.
-    pub(in crate::network) fn alarm(&self) -> io::Result<Alarm> {
+    pub(in crate::network) fn waiter(&self) -> io::Result<ChangeWaiter> {
         // Tokio has no netlink socket type, but it can poll any socket.
         let socket = UdpSocket::from_std(self.socket.try_clone()?.into())?;
-        Ok(Alarm { socket })
+        Ok(ChangeWaiter { socket })
     }
 
     /// Reads pending notifications and ignores those caused by the netlink ports `own`. A program's first socket has its process id as port.
-    pub(in crate::network) fn read(&mut self, own: [u32; 2]) -> io::Result<Changed> {
-        let mut changed = Changed::default();
+    pub(in crate::network) fn read(&mut self, own: [u32; 2]) -> io::Result<ChangedTables> {
+        let mut changed = ChangedTables::default();
         loop {
             let length = match recv(self.socket.as_raw_fd(), &mut self.buffer, MsgFlags::MSG_DONTWAIT) {
                 Ok(length) => length,
@@ -89,11 +92,11 @@ impl News {
 
 /// Waits for notifications.
 #[derive(Debug)]
-pub(in crate::network) struct Alarm {
+pub(in crate::network) struct ChangeWaiter {
     socket: UdpSocket,
 }
 
-impl Alarm {
+impl ChangeWaiter {
     /// Resolves when notifications may be pending. It is edge-triggered, so read them before waiting again.
     pub(in crate::network) async fn wait(&self) -> io::Result<()> {
         self.socket.readable().await?;

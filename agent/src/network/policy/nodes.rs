@@ -15,13 +15,13 @@ use crate::network::{Peer, gateway};
 
 /// The nodes that a rule admits.
 #[derive(Clone, Debug)]
-pub(super) enum Nodes {
+pub(super) enum AllowedNodes {
     All,
     /// Nodes whose address is in one of these blocks.
     Within(Vec<IpBlock>),
 }
 
-impl Nodes {
+impl AllowedNodes {
     /// Returns all source addresses of the admitted nodes.
     pub(super) fn elements(&self, peers: &[Peer]) -> Elements {
         let admitted = peers.iter().filter(|peer| self.contains(peer.address));

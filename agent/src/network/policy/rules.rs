@@ -10,28 +10,31 @@ use proto::v1::{IpBlock, NetworkPolicyPort};
 use rpc::v1::PeerRule;
 use sha2::{Digest, Sha256};
 
-use super::nodes::Nodes;
-use super::{ADDRESSES, DIGEST_BYTES, Elements, Key, OWNED, PORTS, SEEN, Set, Wanted};
-use crate::network::nft::{Data, OWN, POLICY, Table};
+use super::nodes::AllowedNodes;
+use super::{
+    ADDRESS_SET_TYPE, DIGEST_BYTES, DesiredTables, Elements, Key, POLICY_CHECKED_MARK, PORT_SET_TYPE,
+    SOURCE_VERIFIED_MARK, Set,
+};
+use crate::network::nft::{ANTI_SPOOF_TABLE, Data, POLICY_TABLE, Table};
 use crate::network::pod::HOST_PREFIX;
 use crate::network::{NetworkConfig, Protocol};
 
 /// The client of a connection, and its server after DNAT.
-const ASKING: &str = "ct original ip saddr";
-const ASKED: &str = "ct reply ip saddr";
-const ASKED_PORT: &str = "ct reply proto-src";
+const CLIENT_ADDRESS: &str = "ct original ip saddr";
+const SERVER_ADDRESS: &str = "ct reply ip saddr";
+const SERVER_PORT: &str = "ct reply proto-src";
 /// `nft` accepts a port in a concatenation only after a match on protocols that have ports.
 const WITH_PORTS: &str = "meta l4proto { tcp, udp, sctp }";
 
 /// The sets that rules refer to, by name.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Uses {
+pub(super) struct ReferencedSets {
     selections: BTreeMap<String, (String, &'static str)>,
     ports: BTreeMap<String, (String, Protocol)>,
-    nodes: BTreeMap<String, Nodes>,
+    nodes: BTreeMap<String, AllowedNodes>,
 }
 
-impl Uses {
+impl ReferencedSets {
     pub(super) fn add(&mut self, other: &Self) {
         self.selections.extend(other.selections.clone());
         self.ports.extend(other.ports.clone());
@@ -39,12 +42,12 @@ impl Uses {
     }
 
     /// Sets of node addresses, by name.
-    pub(super) fn nodes(&self) -> impl Iterator<Item = (&String, &Nodes)> {
+    pub(super) fn nodes(&self) -> impl Iterator<Item = (&String, &AllowedNodes)> {
         self.nodes.iter()
     }
 
     /// Names a set of node addresses after `identity`, which must determine its content.
-    fn node_set(&mut self, identity: &str, nodes: Nodes) -> String {
+    fn node_set(&mut self, identity: &str, nodes: AllowedNodes) -> String {
         let name = format!("nodes-{}", hex::encode(&Sha256::digest(identity)[..DIGEST_BYTES]));
         self.nodes.insert(name.clone(), nodes);
         name
@@ -64,13 +67,15 @@ impl Uses {
 
     fn selection(&mut self, id: &str) -> String {
         let name = format!("sel-{id}");
-        self.selections.insert(name.clone(), (id.to_owned(), ADDRESSES));
+        self.selections
+            .insert(name.clone(), (id.to_owned(), ADDRESS_SET_TYPE));
         name
     }
 
     fn selection_with_port(&mut self, id: &str) -> String {
         let name = format!("named-{id}");
-        self.selections.insert(name.clone(), (id.to_owned(), PORTS));
+        self.selections
+            .insert(name.clone(), (id.to_owned(), PORT_SET_TYPE));
         name
     }
 
@@ -85,7 +90,7 @@ impl Uses {
 #[derive(Debug, Default)]
 pub(super) struct Rules {
     lines: Vec<String>,
-    pub(super) uses: Uses,
+    pub(super) referenced_sets: ReferencedSets,
 }
 
 impl Rules {
@@ -101,40 +106,45 @@ impl Rules {
     }
 
     fn add(&mut self, rule: &PeerRule, from: bool) {
-        let peer = if from { ASKING } else { ASKED };
-        let blocks = block_text(peer, &rule.blocks);
+        let peer = if from { CLIENT_ADDRESS } else { SERVER_ADDRESS };
+        let blocks = block_condition(peer, &rule.blocks);
         let mut peers: Vec<String> = blocks.iter().cloned().collect();
         for id in &rule.selections {
-            peers.push(format!("{peer} @{}", self.uses.selection(id)));
+            peers.push(format!("{peer} @{}", self.referenced_sets.selection(id)));
         }
         let nodes = match &blocks {
-            _ if rule.nodes => Some(self.uses.node_set("all", Nodes::All)),
-            Some(text) if from => Some(self.uses.node_set(text, Nodes::Within(rule.blocks.clone()))),
+            _ if rule.nodes => Some(self.referenced_sets.node_set("all", AllowedNodes::All)),
+            Some(text) if from => Some(
+                self.referenced_sets
+                    .node_set(text, AllowedNodes::Within(rule.blocks.clone())),
+            ),
             _ => None,
         };
         peers.extend(nodes.map(|set| format!("{peer} @{set}")));
         if rule.anybody {
             peers = vec![String::new()];
         }
-        let ports = self.ports(&rule.ports, from);
+        let ports = self.port_conditions(&rule.ports, from);
         for peer in &peers {
-            self.lines.extend(ports.iter().map(|port| joined(peer, port)));
+            self.lines
+                .extend(ports.iter().map(|port| join_conditions(peer, port)));
         }
-        let with_port = |set: String| format!("{WITH_PORTS} {ASKED} . meta l4proto . {ASKED_PORT} @{set}");
+        let with_port =
+            |set: String| format!("{WITH_PORTS} {SERVER_ADDRESS} . meta l4proto . {SERVER_PORT} @{set}");
         for id in &rule.named {
-            let set = self.uses.selection_with_port(id);
+            let set = self.referenced_sets.selection_with_port(id);
             self.lines.push(with_port(set));
         }
         if let Some(blocks) = blocks {
             for id in &rule.named_in_blocks {
-                let set = self.uses.selection_with_port(id);
-                self.lines.push(joined(&blocks, &with_port(set)));
+                let set = self.referenced_sets.selection_with_port(id);
+                self.lines.push(join_conditions(&blocks, &with_port(set)));
             }
         }
     }
 
     /// Returns the conditions for a rule's ports. Named ports of egress rules are handled through `PeerRule::named`.
-    fn ports(&mut self, ports: &[NetworkPolicyPort], from: bool) -> Vec<String> {
+    fn port_conditions(&mut self, ports: &[NetworkPolicyPort], from: bool) -> Vec<String> {
         if ports.is_empty() {
             return vec![String::new()];
         }
@@ -142,7 +152,7 @@ impl Rules {
         for protocol in Protocol::ALL {
             let of_protocol = ports
                 .iter()
-                .filter(|port| Protocol::of_name(&port.protocol) == Some(protocol));
+                .filter(|port| Protocol::from_name(&port.protocol) == Some(protocol));
             let (mut numbers, mut all) = (Vec::new(), false);
             for port in of_protocol {
                 match port.port.as_ref().and_then(|port| port.value.as_ref()) {
@@ -152,8 +162,9 @@ impl Rules {
                         numbers.extend(u32::try_from(*first).ok().zip(u32::try_from(last).ok()));
                     }
                     Some(Value::Text(name)) if from => {
-                        let set = self.uses.port(name, protocol);
-                        let port = format!("{WITH_PORTS} {ASKED} . meta l4proto . {ASKED_PORT} @{set}");
+                        let set = self.referenced_sets.port(name, protocol);
+                        let port =
+                            format!("{WITH_PORTS} {SERVER_ADDRESS} . meta l4proto . {SERVER_PORT} @{set}");
                         lines.push(port);
                     }
                     Some(Value::Text(_)) => {}
@@ -162,11 +173,11 @@ impl Rules {
             if all {
                 lines.push(format!("meta l4proto {protocol}"));
             } else if !numbers.is_empty() {
-                let numbers = merged(numbers)
+                let numbers = merge_ranges(numbers)
                     .into_iter()
-                    .map(|(first, last)| range(first, last));
+                    .map(|(first, last)| format_range(first, last));
                 let numbers = numbers.collect::<Vec<_>>().join(", ");
-                lines.push(format!("meta l4proto {protocol} {ASKED_PORT} {{ {numbers} }}"));
+                lines.push(format!("meta l4proto {protocol} {SERVER_PORT} {{ {numbers} }}"));
             }
         }
         lines
@@ -174,7 +185,7 @@ impl Rules {
 }
 
 /// Joins two conditions, either of which may be empty.
-fn joined(one: &str, other: &str) -> String {
+fn join_conditions(one: &str, other: &str) -> String {
     match (one, other) {
         ("", other) => other.to_owned(),
         (one, "") => one.to_owned(),
@@ -182,7 +193,7 @@ fn joined(one: &str, other: &str) -> String {
     }
 }
 
-fn range<T: fmt::Display + PartialEq>(first: T, last: T) -> String {
+fn format_range<T: fmt::Display + PartialEq>(first: T, last: T) -> String {
     match first == last {
         true => first.to_string(),
         false => format!("{first}-{last}"),
@@ -190,8 +201,8 @@ fn range<T: fmt::Display + PartialEq>(first: T, last: T) -> String {
 }
 
 /// Returns the condition that `peer` is in one of the blocks, or `None` if the blocks are empty.
-fn block_text(peer: &str, blocks: &[IpBlock]) -> Option<String> {
-    let ranges = merged(blocks.iter().flat_map(ranges).collect());
+fn block_condition(peer: &str, blocks: &[IpBlock]) -> Option<String> {
+    let ranges = merge_ranges(blocks.iter().flat_map(block_ranges).collect());
     match ranges.as_slice() {
         [] => None,
         [(0, u32::MAX)] => Some("meta nfproto ipv4".to_owned()),
@@ -199,14 +210,14 @@ fn block_text(peer: &str, blocks: &[IpBlock]) -> Option<String> {
             let address = Ipv4Addr::from_bits;
             let ranges = ranges
                 .iter()
-                .map(|(first, last)| range(address(*first), address(*last)));
+                .map(|(first, last)| format_range(address(*first), address(*last)));
             Some(format!("{peer} {{ {} }}", ranges.collect::<Vec<_>>().join(", ")))
         }
     }
 }
 
 /// Returns the address ranges of a block without its exceptions. An IPv6 block has none, because pods have no IPv6 addresses.
-fn ranges(block: &IpBlock) -> Vec<(u32, u32)> {
+fn block_ranges(block: &IpBlock) -> Vec<(u32, u32)> {
     let bounds = |text: &str| {
         let net: Ipv4Net = text.parse().ok()?;
         Some((net.network().to_bits(), net.broadcast().to_bits()))
@@ -228,7 +239,7 @@ fn ranges(block: &IpBlock) -> Vec<(u32, u32)> {
 }
 
 /// Merges overlapping and adjacent ranges, which `nft` refuses.
-fn merged(mut ranges: Vec<(u32, u32)>) -> Vec<(u32, u32)> {
+fn merge_ranges(mut ranges: Vec<(u32, u32)>) -> Vec<(u32, u32)> {
     ranges.sort_unstable();
     let mut merged: Vec<(u32, u32)> = Vec::new();
     for (first, last) in ranges {
@@ -245,13 +256,13 @@ impl fmt::Display for Key {
         match self {
             Self::Address(address) => write!(f, "{address}"),
             Self::Port(front) => write!(f, "{} . {} . {}", front.address, front.protocol, front.port),
-            Self::At(link, address) => write!(f, "\"{link}\" . {address}"),
-            Self::Itself(address) => write!(f, "{address} . {address}"),
+            Self::InterfaceAddress(link, address) => write!(f, "\"{link}\" . {address}"),
+            Self::Hairpin(address) => write!(f, "{address} . {address}"),
         }
     }
 }
 
-fn set(word: &str, name: &str, kind: &str, elements: &Elements) -> String {
+fn declare_set(keyword: &str, name: &str, kind: &str, elements: &Elements) -> String {
     let shown = elements.iter().map(|(key, data)| match data {
         Data::Verdict(_, chain) if chain.is_empty() => format!("{key} : return"),
         Data::Verdict(_, chain) => format!("{key} : goto {chain}"),
@@ -262,42 +273,43 @@ fn set(word: &str, name: &str, kind: &str, elements: &Elements) -> String {
         true => String::new(),
         false => format!("; elements = {{ {shown} }}"),
     };
-    format!("  {word} {name} {{ type {kind}{elements}; }}\n")
+    format!("  {keyword} {name} {{ type {kind}{elements}; }}\n")
 }
 
 /// Sets and chains of policies.
-pub(super) fn declared<'a>(
+pub(super) fn declarations<'a>(
     sets: impl Iterator<Item = (&'a String, &'a Set)>,
     chains: impl Iterator<Item = (&'a String, &'a String)>,
 ) -> String {
-    let sets = sets.map(|(name, one)| set("set", name, one.kind, &one.elements));
+    let sets = sets.map(|(name, one)| declare_set("set", name, one.kind, &one.selection_elements));
     let chains = chains.map(|(name, rules)| format!("  chain {name} {{\n{rules}  }}\n"));
     sets.chain(chains).collect()
 }
 
 /// Returns the transaction that adds these declarations to the policy table.
-pub(super) fn added(declared: &str) -> String {
-    format!("table {POLICY} {{\n{declared}}}\n")
+pub(super) fn add_script(declared: &str) -> String {
+    format!("table {POLICY_TABLE} {{\n{declared}}}\n")
 }
 
 /// Returns the transaction that removes unreferenced chains and sets.
-pub(super) fn removed<'a>(
+pub(super) fn remove_script<'a>(
     sets: impl Iterator<Item = &'a String>,
     chains: impl Iterator<Item = &'a String>,
 ) -> String {
-    let chains = chains.map(|name| format!("flush chain {POLICY} {name}\ndelete chain {POLICY} {name}\n"));
-    let sets = sets.map(|name| format!("delete set {POLICY} {name}\n"));
+    let chains =
+        chains.map(|name| format!("flush chain {POLICY_TABLE} {name}\ndelete chain {POLICY_TABLE} {name}\n"));
+    let sets = sets.map(|name| format!("delete set {POLICY_TABLE} {name}\n"));
     chains.chain(sets).collect()
 }
 
 /// Returns the transaction that replaces both tables, so that no packet sees them incomplete.
-pub(super) fn anew(config: &NetworkConfig, wanted: &Wanted) -> String {
+pub(super) fn replace_tables_script(config: &NetworkConfig, desired: &DesiredTables) -> String {
     let NetworkConfig { bridge, range, .. } = config;
-    let maps = [("ingress", &wanted.ingress), ("egress", &wanted.egress)];
-    let maps = maps.map(|(name, elements)| set("map", name, "ipv4_addr : verdict", elements));
-    let itself = set("set", "itself", "ipv4_addr . ipv4_addr", &wanted.itself);
-    let own = set("set", "own", "ifname . ipv4_addr", &wanted.own);
-    let declared = declared(wanted.sets.iter(), wanted.chains.iter());
+    let maps = [("ingress", &desired.ingress), ("egress", &desired.egress)];
+    let maps = maps.map(|(name, elements)| declare_set("map", name, "ipv4_addr : verdict", elements));
+    let itself = declare_set("set", "itself", "ipv4_addr . ipv4_addr", &desired.hairpin);
+    let own = declare_set("set", "own", "ifname . ipv4_addr", &desired.allowed_sources);
+    let declared = declarations(desired.sets.iter(), desired.chains.iter());
     // Before Linux 6.17 a map lookup can miss an element that another CPU is replacing, so each lookup runs twice.
     // A connection to a deleted pod is rejected at once, as it is without policies.
     // An ICMP error belongs to its connection and has no ports.
@@ -305,29 +317,29 @@ pub(super) fn anew(config: &NetworkConfig, wanted: &Wanted) -> String {
     // them, so a packet that is in flight while the rules are removed has no mark.
     let policy = format!(
         "{}{itself}{declared}  chain from {{
-    {ASKING} vmap @egress
-    {ASKING} vmap @egress
+    {CLIENT_ADDRESS} vmap @egress
+    {CLIENT_ADDRESS} vmap @egress
     drop
   }}
   chain to {{
-    {ASKED} vmap @ingress
-    {ASKED} vmap @ingress
+    {SERVER_ADDRESS} vmap @ingress
+    {SERVER_ADDRESS} vmap @ingress
     reject with icmp type host-unreachable
   }}
   chain judge {{
     ct state invalid drop
     ct state related meta l4proto icmp return
-    {ASKING} . {ASKED} @itself return
-    {ASKING} {range} jump from
-    {ASKED} {range} jump to
+    {CLIENT_ADDRESS} . {SERVER_ADDRESS} @itself return
+    {CLIENT_ADDRESS} {range} jump from
+    {SERVER_ADDRESS} {range} jump to
   }}
   chain pass {{
     jump judge
-    meta mark set meta mark | {SEEN}
+    meta mark set meta mark | {POLICY_CHECKED_MARK}
   }}
   chain prerouting {{
     type filter hook prerouting priority 300;
-    iifname \"{bridge}\" meta mark & {OWNED} == 0 drop
+    iifname \"{bridge}\" meta mark & {SOURCE_VERIFIED_MARK} == 0 drop
     fib daddr type local accept
     iifname \"{bridge}\" goto pass
     ip daddr {range} goto pass
@@ -340,7 +352,7 @@ pub(super) fn anew(config: &NetworkConfig, wanted: &Wanted) -> String {
         "{own}  chain prerouting {{
     type filter hook prerouting priority -300;
     iifname != \"{HOST_PREFIX}*\" accept
-    ether type ip iifname . ip saddr @own meta mark set meta mark | {OWNED} accept
+    ether type ip iifname . ip saddr @own meta mark set meta mark | {SOURCE_VERIFIED_MARK} accept
     ether type arp iifname . arp saddr ip @own accept
     drop
   }}
@@ -349,5 +361,9 @@ pub(super) fn anew(config: &NetworkConfig, wanted: &Wanted) -> String {
     let replaced = |table: Table, rules: &str| {
         format!("table {table}\ndelete table {table}\ntable {table} {{\n{rules}}}\n")
     };
-    format!("{}{}", replaced(POLICY, &policy), replaced(OWN, &own))
+    format!(
+        "{}{}",
+        replaced(POLICY_TABLE, &policy),
+        replaced(ANTI_SPOOF_TABLE, &own)
+    )
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use sha2::{Digest, Sha256};
 
-use crate::network::nft::SERVICES;
+use crate::network::nft::SERVICES_TABLE;
 
 /// Bytes of the digest in a comment.
 const DIGEST_BYTES: usize = 8;
@@ -50,7 +50,7 @@ impl Chain {
         vec![self.digest(); self.rules.len()]
     }
 
-    fn text(&self) -> String {
+    fn to_script(&self) -> String {
         let digest = self.digest();
         let rules = self.rules.iter();
         let rules: String = rules
@@ -62,9 +62,9 @@ impl Chain {
 
 /// The chains that have rules in the kernel, with the comments of those rules.
 #[derive(Debug, Default)]
-pub(super) struct Installed(pub(super) BTreeMap<String, Vec<String>>);
+pub(super) struct InstalledChains(pub(super) BTreeMap<String, Vec<String>>);
 
-impl Installed {
+impl InstalledChains {
     /// Whether the kernel has exactly the rules of this chain.
     pub(super) fn has(&self, chain: &Chain) -> bool {
         self.0.get(&chain.name).map_or(&[][..], Vec::as_slice) == chain.comments()
@@ -75,10 +75,10 @@ impl Installed {
         let mut flushes = String::new();
         for chain in chains {
             if self.0.insert(chain.name.clone(), chain.comments()).is_some() {
-                flushes += &format!("flush chain {SERVICES} {}\n", chain.name);
+                flushes += &format!("flush chain {SERVICES_TABLE} {}\n", chain.name);
             }
         }
-        let chains: String = chains.iter().map(Chain::text).collect();
-        format!("{flushes}table {SERVICES} {{\n{sets}{chains}}}\n")
+        let chains: String = chains.iter().map(Chain::to_script).collect();
+        format!("{flushes}table {SERVICES_TABLE} {{\n{sets}{chains}}}\n")
     }
 }

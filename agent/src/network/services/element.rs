@@ -2,36 +2,36 @@
 
 use std::net::SocketAddrV4;
 
-use crate::network::front::{EVERY, Front, endpoint_key, read_endpoint};
+use crate::network::front::{ANY_ADDRESS, Frontend, decode_endpoint, endpoint_key};
 use crate::network::nft::{Data, Entry, Verdict};
 
 /// The first number of this node's endpoints for `externalTrafficPolicy: Local`.
-pub(super) const NEAR: u32 = 1 << 16;
+pub(super) const LOCAL_OFFSET: u32 = 1 << 16;
 /// Maximum number of such endpoints; far more than a node has pods.
-pub(super) const NEAR_MAX: u32 = 4096;
+pub(super) const LOCAL_ENDPOINTS_MAX: u32 = 4096;
 
 /// Prefix of the chains that record session affinity.
-pub(super) const LEARN: &str = "learn-";
+pub(super) const AFFINITY_CHAIN_PREFIX: &str = "learn-";
 /// Prefix of the chains that enforce source ranges.
-pub(super) const GUARD: &str = "guard-";
+pub(super) const SOURCE_RANGES_CHAIN_PREFIX: &str = "guard-";
 
 /// A property of a frontend. Each variant has its own set or map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Part {
+pub(super) enum ElementKind {
     /// The frontend has endpoints.
-    Frontend,
+    HasEndpoints,
     /// External traffic goes only to this node's endpoints.
-    Outside,
+    ExternalLocal,
     /// The frontend has no endpoint, so connections are rejected.
-    Refused,
+    Reject,
     /// This node has no endpoint, so external traffic is dropped and a load balancer tries another node.
-    Silent,
+    DropExternal,
     /// The frontend has session affinity.
-    Sticky,
+    Affinity,
     /// Some endpoints are outside the pod network, so their traffic must be masqueraded.
-    Abroad,
+    Masquerade,
     /// The frontend has source ranges.
-    Guarded,
+    SourceRanges,
     /// The number of its endpoints, rounded up to a power of two.
     Size(u32),
     /// One endpoint.
@@ -39,26 +39,26 @@ pub(super) enum Part {
 }
 
 /// The parts whose key is only the frontend.
-const WHOLE: [Part; 7] = [
-    Part::Frontend,
-    Part::Outside,
-    Part::Refused,
-    Part::Silent,
-    Part::Sticky,
-    Part::Abroad,
-    Part::Guarded,
+const KEYED_BY_FRONTEND: [ElementKind; 7] = [
+    ElementKind::HasEndpoints,
+    ElementKind::ExternalLocal,
+    ElementKind::Reject,
+    ElementKind::DropExternal,
+    ElementKind::Affinity,
+    ElementKind::Masquerade,
+    ElementKind::SourceRanges,
 ];
 
-impl Part {
-    fn set(self) -> &'static str {
+impl ElementKind {
+    fn set_name(self) -> &'static str {
         match self {
-            Self::Frontend => "fronts",
-            Self::Outside => "outside",
-            Self::Refused => "refused",
-            Self::Silent => "silent",
-            Self::Sticky => "learning",
-            Self::Abroad => "abroad",
-            Self::Guarded => "guarded",
+            Self::HasEndpoints => "fronts",
+            Self::ExternalLocal => "outside",
+            Self::Reject => "refused",
+            Self::DropExternal => "silent",
+            Self::Affinity => "learning",
+            Self::Masquerade => "abroad",
+            Self::SourceRanges => "guarded",
             Self::Size(_) => "sizes",
             Self::Endpoint(_) => "endpoints",
         }
@@ -66,18 +66,18 @@ impl Part {
 }
 
 /// Returns the sets that the agent fills. Packets fill `affinity` and `self`.
-pub(super) fn sets() -> impl Iterator<Item = &'static str> {
-    WHOLE
+pub(super) fn managed_sets() -> impl Iterator<Item = &'static str> {
+    KEYED_BY_FRONTEND
         .into_iter()
-        .chain([Part::Size(0), Part::Endpoint(0)])
-        .map(Part::set)
+        .chain([ElementKind::Size(0), ElementKind::Endpoint(0)])
+        .map(ElementKind::set_name)
 }
 
 /// One element.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Element {
-    pub(super) front: Front,
-    pub(super) part: Part,
+    pub(super) frontend: Frontend,
+    pub(super) kind: ElementKind,
 }
 
 /// The value of an element.
@@ -86,71 +86,88 @@ pub(super) enum Value {
     /// No value: the element belongs to a plain set.
     Present,
     /// The chain that chooses among this many endpoint numbers, a power of two.
-    Among(u32),
+    ChooseAmong(u32),
     /// The chain that records the client's endpoint for this many seconds.
-    Learn(u32),
+    AffinitySeconds(u32),
     /// The chain that enforces the source ranges with this hash.
-    Guard(u64),
+    SourceRangesHash(u64),
     /// An endpoint.
-    To(SocketAddrV4),
+    Endpoint(SocketAddrV4),
 }
 
 impl Element {
     /// Encodes the element for the kernel. A deletion needs no value.
-    pub(super) fn entry(&self, value: Option<Value>) -> Entry {
-        let mut key = self.front.key();
-        if let Part::Size(number) | Part::Endpoint(number) = self.part {
+    pub(super) fn encode(&self, value: Option<Value>) -> Entry {
+        let mut key = self.frontend.key();
+        if let ElementKind::Size(number) | ElementKind::Endpoint(number) = self.kind {
             // The kernel compares it with the result of `numgen`, which is in host byte order.
             key.extend(number.to_ne_bytes());
         }
         let data = match value {
             None | Some(Value::Present) => Data::None,
-            Some(Value::Among(count)) => Data::Verdict(Verdict::Goto, format!("{}{count}", self.choice())),
+            Some(Value::ChooseAmong(count)) => {
+                Data::Verdict(Verdict::Goto, format!("{}{count}", self.local_chain_prefix()))
+            }
             // Not `goto`: the following rules must still decide on SNAT.
-            Some(Value::Learn(seconds)) => Data::Verdict(Verdict::Jump, format!("{LEARN}{seconds}")),
-            Some(Value::Guard(guard)) => Data::Verdict(Verdict::Jump, format!("{GUARD}{guard}")),
-            Some(Value::To(endpoint)) => Data::Value(endpoint_key(endpoint)),
+            Some(Value::AffinitySeconds(seconds)) => {
+                Data::Verdict(Verdict::Jump, format!("{AFFINITY_CHAIN_PREFIX}{seconds}"))
+            }
+            Some(Value::SourceRangesHash(guard)) => {
+                Data::Verdict(Verdict::Jump, format!("{SOURCE_RANGES_CHAIN_PREFIX}{guard}"))
+            }
+            Some(Value::Endpoint(endpoint)) => Data::Value(endpoint_key(endpoint)),
         };
         Entry {
-            set: self.part.set(),
+            set: self.kind.set_name(),
             key,
             data,
         }
     }
 
     /// Decodes the result of `entry`. Returns `None` for an element that this version cannot have written.
-    pub(super) fn read(entry: &Entry) -> Option<(Self, Value)> {
-        let (front, number) = Front::read(&entry.key)?;
-        let part = match WHOLE.into_iter().find(|part| part.set() == entry.set) {
+    pub(super) fn decode(entry: &Entry) -> Option<(Self, Value)> {
+        let (front, number) = Frontend::decode(&entry.key)?;
+        let part = match KEYED_BY_FRONTEND
+            .into_iter()
+            .find(|part| part.set_name() == entry.set)
+        {
             Some(part) => part,
-            None if entry.set == Part::Size(0).set() => {
-                Part::Size(u32::from_ne_bytes(number.try_into().ok()?))
+            None if entry.set == ElementKind::Size(0).set_name() => {
+                ElementKind::Size(u32::from_ne_bytes(number.try_into().ok()?))
             }
-            None => Part::Endpoint(u32::from_ne_bytes(number.try_into().ok()?)),
+            None => ElementKind::Endpoint(u32::from_ne_bytes(number.try_into().ok()?)),
         };
-        let element = Self { front, part };
+        let element = Self {
+            frontend: front,
+            kind: part,
+        };
         let value = match (part, &entry.data) {
-            (Part::Frontend | Part::Size(_) | Part::Refused | Part::Silent | Part::Abroad, Data::None) => {
-                Value::Present
+            (
+                ElementKind::HasEndpoints
+                | ElementKind::Size(_)
+                | ElementKind::Reject
+                | ElementKind::DropExternal
+                | ElementKind::Masquerade,
+                Data::None,
+            ) => Value::Present,
+            (ElementKind::ExternalLocal, Data::Verdict(Verdict::Goto, chain)) => {
+                Value::ChooseAmong(chain.strip_prefix(element.local_chain_prefix())?.parse().ok()?)
             }
-            (Part::Outside, Data::Verdict(Verdict::Goto, chain)) => {
-                Value::Among(chain.strip_prefix(element.choice())?.parse().ok()?)
+            (ElementKind::Affinity, Data::Verdict(Verdict::Jump, chain)) => {
+                Value::AffinitySeconds(chain.strip_prefix(AFFINITY_CHAIN_PREFIX)?.parse().ok()?)
             }
-            (Part::Sticky, Data::Verdict(Verdict::Jump, chain)) => {
-                Value::Learn(chain.strip_prefix(LEARN)?.parse().ok()?)
+            (ElementKind::SourceRanges, Data::Verdict(Verdict::Jump, chain)) => {
+                Value::SourceRangesHash(chain.strip_prefix(SOURCE_RANGES_CHAIN_PREFIX)?.parse().ok()?)
             }
-            (Part::Guarded, Data::Verdict(Verdict::Jump, chain)) => {
-                Value::Guard(chain.strip_prefix(GUARD)?.parse().ok()?)
-            }
-            (Part::Endpoint(_), Data::Value(endpoint)) => Value::To(read_endpoint(endpoint)?),
+            (ElementKind::Endpoint(_), Data::Value(endpoint)) => Value::Endpoint(decode_endpoint(endpoint)?),
             _ => return None,
         };
         Some((element, value))
     }
 
     /// Returns the prefix of the chains that choose among this node's endpoints.
-    fn choice(&self) -> &'static str {
-        match self.front.address == EVERY {
+    fn local_chain_prefix(&self) -> &'static str {
+        match self.frontend.address == ANY_ADDRESS {
             false => "near-",
             true => "port-near-",
         }

@@ -6,30 +6,30 @@
 use ipnet::Ipv4Net;
 
 use super::chain::Chain;
-use super::element::{GUARD, LEARN, NEAR, NEAR_MAX};
-use crate::network::forward::FORWARDED;
+use super::element::{AFFINITY_CHAIN_PREFIX, LOCAL_ENDPOINTS_MAX, LOCAL_OFFSET, SOURCE_RANGES_CHAIN_PREFIX};
+use crate::network::forward::FORWARDED_MARK;
 use crate::network::node::VXLAN_PORT;
 use crate::network::{NetworkConfig, gateway};
 
 /// Random draws for an endpoint number. Each draw hits an endpoint with a probability above one half. After the last miss, the number is
 /// drawn from the lower half, which has no gaps. Endpoints in that half therefore get at most 1/31 more traffic than the others.
-const TRIES: usize = 5;
+const RANDOM_DRAWS: usize = 5;
 
 /// The `nft` expression for a packet's frontend, and the same with the wildcard address, which node ports use.
-const FRONT: &str = "ip daddr . meta l4proto . th dport";
-const PORT: &str = "ip daddr & 0.0.0.0 . meta l4proto . th dport";
+const FRONTEND_KEY: &str = "ip daddr . meta l4proto . th dport";
+const NODE_PORT_KEY: &str = "ip daddr & 0.0.0.0 . meta l4proto . th dport";
 /// The same expressions for a connection after DNAT, built from its original destination.
-const ASKED_FRONT: &str = "ct original ip daddr . meta l4proto . ct original proto-dst";
-const ASKED_PORT: &str = "ct original ip daddr & 0.0.0.0 . meta l4proto . ct original proto-dst";
+const ORIGINAL_FRONTEND_KEY: &str = "ct original ip daddr . meta l4proto . ct original proto-dst";
+const ORIGINAL_NODE_PORT_KEY: &str = "ct original ip daddr & 0.0.0.0 . meta l4proto . ct original proto-dst";
 
 /// The chain that sends new connections to their Service.
-pub(super) const LEAD: &str = "lead";
-/// The verdict map in which schema level 15 agents keep the content of `fronts` and `sizes`.
-pub(super) const OLD_FRONTS: &str = "frontends";
+pub(super) const DISPATCH_CHAIN: &str = "lead";
+/// The verdict map in which schema level 15 agents keep the content of `fronts` and `size_lookup_chain`.
+pub(super) const LEGACY_FRONTENDS_MAP: &str = "frontends";
 
 /// All sets and maps.
 ///
-/// `fronts` and `sizes` are plain sets instead of one verdict map: whenever a verdict is added anywhere in the table, the kernel
+/// `fronts` and `size_lookup_chain` are plain sets instead of one verdict map: whenever a verdict is added anywhere in the table, the kernel
 /// validates every element of every verdict map, which takes 9 ms for 10,000 Services.
 pub(super) const SETS: &str = "  set fronts { type ipv4_addr . inet_proto . inet_service; }
   set sizes { typeof ip daddr . meta l4proto . th dport . numgen random mod 1; }
@@ -60,9 +60,9 @@ impl SharedChain {
     pub(super) fn chain(&self) -> Chain {
         match self {
             Self::Affinity(seconds) => Chain::new(
-                format!("{LEARN}{seconds}"),
+                format!("{AFFINITY_CHAIN_PREFIX}{seconds}"),
                 &format!(
-                    "meta l4proto {{ tcp, udp, sctp }} update @affinity {{ ct original ip saddr . {ASKED_FRONT} \
+                    "meta l4proto {{ tcp, udp, sctp }} update @affinity {{ ct original ip saddr . {ORIGINAL_FRONTEND_KEY} \
                      timeout {seconds}s : ct reply ip saddr . ct reply proto-src }}"
                 ),
             ),
@@ -73,21 +73,21 @@ impl SharedChain {
                     true => "drop".to_owned(),
                     false => format!("ip saddr {{ {} }} return\ndrop", ranges.join(", ")),
                 };
-                Chain::new(format!("{GUARD}{hash}"), &rules)
+                Chain::new(format!("{SOURCE_RANGES_CHAIN_PREFIX}{hash}"), &rules)
             }
         }
     }
 }
 
 /// Returns the chains that every node has, in the form for a table whose elements are complete.
-pub(super) fn fixed(config: &NetworkConfig) -> Vec<Chain> {
-    let mut chains = choices();
+pub(super) fn fixed_chains(config: &NetworkConfig) -> Vec<Chain> {
+    let mut chains = endpoint_selection_chains();
     chains.extend([
-        sizes("by-size", FRONT, "any"),
-        sizes("port-by-size", PORT, "port-any"),
+        size_lookup_chain("by-size", FRONTEND_KEY, "any"),
+        size_lookup_chain("port-by-size", NODE_PORT_KEY, "port-any"),
     ]);
-    chains.extend(filters(config));
-    chains.extend(translations(config));
+    chains.extend(filter_chains(config));
+    chains.extend(nat_chains(config));
     chains
 }
 
@@ -98,13 +98,13 @@ pub(super) fn drop_unknown() -> Chain {
 }
 
 /// The chains that reject, drop and mark packets.
-fn filters(config: &NetworkConfig) -> [Chain; 8] {
+fn filter_chains(config: &NetworkConfig) -> [Chain; 8] {
     let NetworkConfig { bridge, cluster, .. } = config;
     let unknown = config
         .services
         .map(|services| format!("oifname \"{bridge}\" ip daddr {services} goto unknown"));
     let unknown = unknown.unwrap_or_default();
-    let mark = format!("meta mark set meta mark | {FORWARDED} accept");
+    let mark = format!("meta mark set meta mark | {FORWARDED_MARK} accept");
     [
         Chain::new(
             "deny",
@@ -115,18 +115,18 @@ fn filters(config: &NetworkConfig) -> [Chain; 8] {
             "refuse",
             &format!(
                 "ip daddr 127.0.0.0/8 return
-                {FRONT} @refused goto deny
-                fib daddr type local {PORT} @refused goto deny"
+                {FRONTEND_KEY} @refused goto deny
+                fib daddr type local {NODE_PORT_KEY} @refused goto deny"
             ),
         ),
         Chain::base(
             "refuse-in",
             "filter hook prerouting priority -110",
             &format!(
-                "ct state new {FRONT} vmap @guarded
+                "ct state new {FRONTEND_KEY} vmap @guarded
                 ct state new jump refuse
-                ct state new ip saddr != {cluster} {FRONT} @silent drop
-                ct state new ip saddr != {cluster} fib daddr type local {PORT} @silent drop"
+                ct state new ip saddr != {cluster} {FRONTEND_KEY} @silent drop
+                ct state new ip saddr != {cluster} fib daddr type local {NODE_PORT_KEY} @silent drop"
             ),
         ),
         Chain::base(
@@ -145,15 +145,15 @@ fn filters(config: &NetworkConfig) -> [Chain; 8] {
                 "iifname \"{bridge}\" accept
                 oifname \"{bridge}\" accept
                 ct status dnat ct reply ip saddr {cluster} {mark}
-                meta l4proto {{ tcp, udp, sctp }} ct status dnat {ASKED_FRONT} @abroad {mark}
-                meta l4proto {{ tcp, udp, sctp }} ct status dnat {ASKED_PORT} @abroad {mark}"
+                meta l4proto {{ tcp, udp, sctp }} ct status dnat {ORIGINAL_FRONTEND_KEY} @abroad {mark}
+                meta l4proto {{ tcp, udp, sctp }} ct status dnat {ORIGINAL_NODE_PORT_KEY} @abroad {mark}"
             ),
         ),
     ]
 }
 
 /// The chains that translate addresses.
-fn translations(config: &NetworkConfig) -> [Chain; 6] {
+fn nat_chains(config: &NetworkConfig) -> [Chain; 6] {
     let NetworkConfig {
         bridge,
         cluster,
@@ -168,10 +168,10 @@ fn translations(config: &NetworkConfig) -> [Chain; 6] {
     // The table `inet bulkhead` uses the priorities -100 and 100 too; the first translation of an address wins.
     [
         Chain::new(
-            LEAD,
+            DISPATCH_CHAIN,
             &format!(
-                "{FRONT} @fronts goto by-size
-                fib daddr type local {PORT} @fronts goto port-by-size"
+                "{FRONTEND_KEY} @fronts goto by-size
+                fib daddr type local {NODE_PORT_KEY} @fronts goto port-by-size"
             ),
         ),
         Chain::base(
@@ -179,10 +179,10 @@ fn translations(config: &NetworkConfig) -> [Chain; 6] {
             "nat hook prerouting priority -100",
             &format!(
                 "ip saddr {range} add @self {{ ip saddr . ip saddr }}
-                dnat ip to ip saddr . {FRONT} map @affinity
-                ip saddr != {cluster} {FRONT} vmap @outside
-                ip saddr != {cluster} fib daddr type local {PORT} vmap @outside
-                jump {LEAD}"
+                dnat ip to ip saddr . {FRONTEND_KEY} map @affinity
+                ip saddr != {cluster} {FRONTEND_KEY} vmap @outside
+                ip saddr != {cluster} fib daddr type local {NODE_PORT_KEY} vmap @outside
+                jump {DISPATCH_CHAIN}"
             ),
         ),
         Chain::base(
@@ -190,15 +190,15 @@ fn translations(config: &NetworkConfig) -> [Chain; 6] {
             "nat hook output priority -100",
             &format!(
                 "ip daddr 127.0.0.0/8 return
-                dnat ip to ip saddr . {FRONT} map @affinity
-                jump {LEAD}"
+                dnat ip to ip saddr . {FRONTEND_KEY} map @affinity
+                jump {DISPATCH_CHAIN}"
             ),
         ),
         Chain::new(
             "learn",
             &format!(
-                "meta l4proto {{ tcp, udp, sctp }} ct status dnat {ASKED_FRONT} vmap @learning
-                meta l4proto {{ tcp, udp, sctp }} ct status dnat {ASKED_PORT} vmap @learning"
+                "meta l4proto {{ tcp, udp, sctp }} ct status dnat {ORIGINAL_FRONTEND_KEY} vmap @learning
+                meta l4proto {{ tcp, udp, sctp }} ct status dnat {ORIGINAL_NODE_PORT_KEY} vmap @learning"
             ),
         ),
         // For endpoints that are processes of this node.
@@ -215,8 +215,8 @@ fn translations(config: &NetworkConfig) -> [Chain; 6] {
                 ip saddr {cluster} return
                 ip daddr {cluster} return
                 oifname \"lo\" return
-                meta l4proto {{ tcp, udp, sctp }} ct status dnat {ASKED_FRONT} @abroad masquerade fully-random
-                meta l4proto {{ tcp, udp, sctp }} ct status dnat {ASKED_PORT} @abroad masquerade fully-random"
+                meta l4proto {{ tcp, udp, sctp }} ct status dnat {ORIGINAL_FRONTEND_KEY} @abroad masquerade fully-random
+                meta l4proto {{ tcp, udp, sctp }} ct status dnat {ORIGINAL_NODE_PORT_KEY} @abroad masquerade fully-random"
             ),
         ),
     ]
@@ -224,20 +224,26 @@ fn translations(config: &NetworkConfig) -> [Chain; 6] {
 
 /// Returns the chain that finds the number of a frontend's endpoints, rounded up to a power of two. It searches twice, because the
 /// number can change during a search.
-fn sizes(name: &str, front: &str, choice: &str) -> Chain {
+fn size_lookup_chain(name: &str, front: &str, choice: &str) -> Chain {
     // nft accepts no literal in a concatenation; `numgen random mod 1 offset N` is the constant N.
     let test = |count| format!("{front} . numgen random mod 1 offset {count} @sizes goto {choice}-{count}\n");
-    Chain::new(name, &powers_of_two(NEAR).map(test).collect::<String>().repeat(2))
+    Chain::new(
+        name,
+        &powers_of_two(LOCAL_OFFSET)
+            .map(test)
+            .collect::<String>()
+            .repeat(2),
+    )
 }
 
 /// Returns the chains that pick a random endpoint, one for each power of two.
-fn choices() -> Vec<Chain> {
+fn endpoint_selection_chains() -> Vec<Chain> {
     let mut chains = Vec::new();
-    for (name, front, first, most) in [
-        ("any", FRONT, 0, NEAR),
-        ("near", FRONT, NEAR, NEAR_MAX),
-        ("port-any", PORT, 0, NEAR),
-        ("port-near", PORT, NEAR, NEAR_MAX),
+    for (name, front, first, max) in [
+        ("any", FRONTEND_KEY, 0, LOCAL_OFFSET),
+        ("near", FRONTEND_KEY, LOCAL_OFFSET, LOCAL_ENDPOINTS_MAX),
+        ("port-any", NODE_PORT_KEY, 0, LOCAL_OFFSET),
+        ("port-near", NODE_PORT_KEY, LOCAL_OFFSET, LOCAL_ENDPOINTS_MAX),
     ] {
         let offset = match first {
             0 => String::new(),
@@ -245,13 +251,13 @@ fn choices() -> Vec<Chain> {
         };
         let lookup =
             |count: u32| format!("dnat ip to {front} . numgen random mod {count}{offset} map @endpoints\n");
-        for count in powers_of_two(most) {
+        for count in powers_of_two(max) {
             let rules = match count {
                 1 => lookup(1).repeat(2),
                 // Fall back by only one size, because the kernel limits the depth of chain calls to 16.
                 _ => format!(
                     "{}{}goto {name}-1",
-                    lookup(count).repeat(TRIES),
+                    lookup(count).repeat(RANDOM_DRAWS),
                     lookup(count / 2)
                 ),
             };
@@ -261,6 +267,6 @@ fn choices() -> Vec<Chain> {
     chains
 }
 
-fn powers_of_two(most: u32) -> impl Iterator<Item = u32> {
-    (0..=most.ilog2()).map(|power| 1 << power)
+fn powers_of_two(max: u32) -> impl Iterator<Item = u32> {
+    (0..=max.ilog2()).map(|power| 1 << power)
 }

@@ -2,26 +2,31 @@
 //! needed.
 
 use super::{
-    Container, Hook, Image, KILL_AGAIN_MS, LAST_WORDS_MS, Millis, Next, Observed, Role, Sandbox, Signal,
-    State, Step, Stop, Stopping, Wait, Wanted, outcome,
+    Container, DesiredState, EarliestWakeup, GRACE_MS_MIN, Hook, Image, KILL_RETRY_MS, Millis, NextAction,
+    ObservedState, Role, Sandbox, Signal, State, Step, StopRequest, Stopping, final_result,
 };
-use crate::pod::hook::When;
+use crate::pod::hook::HookKind;
 
 /// Stops containers that must not run, and collects those that have exited. This does not depend on the success of any step for the
 /// whole pod.
-pub(super) fn tend(wanted: &Wanted, observed: &Observed, now: Millis, wait: &mut Wait) -> Option<Next> {
-    if let Some(at) = observed.tend_at.filter(|at| *at > now) {
+pub(super) fn plan_containers(
+    wanted: &DesiredState,
+    observed: &ObservedState,
+    now: Millis,
+    wait: &mut EarliestWakeup,
+) -> Option<NextAction> {
+    if let Some(at) = observed.container_retry_at.filter(|at| *at > now) {
         wait.until(at);
         return None;
     }
     let up = observed.sandbox == Sandbox::Up;
-    let is_over = outcome(wanted.restart, observed).is_some();
+    let is_over = final_result(wanted.restart, observed).is_some();
     for (index, container) in observed.containers.iter().enumerate() {
         match container.state {
             State::Running { stop } if up => {
                 // Sidecars stop when the containers that they serve have finished.
                 let ends_with_pod = is_over && matches!(container.role, Role::Sidecar | Role::Ephemeral);
-                let pod = wanted.ending().map(|stop| stop.grace);
+                let pod = wanted.earliest_stop().map(|stop| stop.grace);
                 let pod = pod.or(ends_with_pod.then_some(wanted.grace));
                 let grace = match (pod, container.must_stop) {
                     (Some(pod), Some(own)) => Some(pod.min(own)),
@@ -31,23 +36,23 @@ pub(super) fn tend(wanted: &Wanted, observed: &Observed, now: Millis, wait: &mut
                 let run = Run {
                     index,
                     container,
-                    pod: wanted.ending(),
+                    pod: wanted.earliest_stop(),
                     replaced: pod.is_none(),
                     is_needed: pod.is_some()
                         && container.role == Role::Sidecar
-                        && later.iter().any(Container::runs),
+                        && later.iter().any(Container::is_running),
                 };
                 let next = match grace {
-                    Some(grace) => run.end(stop, grace, now, wait),
-                    None => run.hook(When::PostStart, container.post_start, wait),
+                    Some(grace) => run.plan_termination(stop, grace, now, wait),
+                    None => run.plan_hook(HookKind::PostStart, container.post_start, wait),
                 };
                 if let Some(next) = next {
-                    return Some(Next::Do(next));
+                    return Some(NextAction::Do(next));
                 }
             }
             // Only a responding or an absent monitor proves that the container has exited.
             State::Ended if matches!(observed.sandbox, Sandbox::Up | Sandbox::Absent) => {
-                return Some(Next::Do(Step::Collect(index)));
+                return Some(NextAction::Do(Step::Collect(index)));
             }
             _ => {}
         }
@@ -58,19 +63,24 @@ pub(super) fn tend(wanted: &Wanted, observed: &Observed, now: Millis, wait: &mut
     for stray in &observed.strays {
         let id = stray.id.clone();
         if !stray.running {
-            return Some(Next::Do(Step::RemoveStray(id)));
+            return Some(NextAction::Do(Step::RemoveStray(id)));
         }
-        match again_at(stray.killed, now) {
+        match next_kill_at(stray.killed, now) {
             Some(at) => wait.until(at),
-            None => return Some(Next::Do(Step::KillStray(id))),
+            None => return Some(NextAction::Do(Step::KillStray(id))),
         }
     }
     None
 }
 
 /// Restarts a sidecar that crashes during its pod's deletion, because later containers may need it to shut down cleanly.
-pub(super) fn revive(wanted: &Wanted, observed: &Observed, now: Millis, wait: &mut Wait) -> Option<Step> {
-    let stop = wanted.stop.filter(|_| wanted.rest.is_none())?;
+pub(super) fn plan_sidecar_restart(
+    wanted: &DesiredState,
+    observed: &ObservedState,
+    now: Millis,
+    wait: &mut EarliestWakeup,
+) -> Option<Step> {
+    let stop = wanted.stop.filter(|_| wanted.suspend.is_none())?;
     if now >= stop.since.saturating_add(stop.grace) || observed.sandbox != Sandbox::Up || !observed.may_start
     {
         return None;
@@ -79,14 +89,14 @@ pub(super) fn revive(wanted: &Wanted, observed: &Observed, now: Millis, wait: &m
         let State::Finished { ok: false, retry_at } = container.state else {
             continue;
         };
-        let is_needed = observed.containers[index + 1..].iter().any(Container::runs);
+        let is_needed = observed.containers[index + 1..].iter().any(Container::is_running);
         if container.role != Role::Sidecar || !container.has_started || !is_needed {
             continue;
         }
         match (retry_at.filter(|at| *at > now), container.image) {
             (Some(at), _) => wait.until(at),
-            (None, Image::Here) => return Some(Step::Start(index)),
-            (None, Image::Wanted) => return Some(Step::FetchImage(index)),
+            (None, Image::Present) => return Some(Step::Start(index)),
+            (None, Image::Needed) => return Some(Step::FetchImage(index)),
             (None, Image::Pulling | Image::Failed { .. }) => {}
         }
     }
@@ -94,9 +104,9 @@ pub(super) fn revive(wanted: &Wanted, observed: &Observed, now: Millis, wait: &m
 }
 
 /// Returns when to repeat SIGKILL, or `None` to send it now.
-fn again_at(killed: Option<Millis>, now: Millis) -> Option<Millis> {
+fn next_kill_at(killed: Option<Millis>, now: Millis) -> Option<Millis> {
     killed
-        .map(|killed| killed.saturating_add(KILL_AGAIN_MS))
+        .map(|killed| killed.saturating_add(KILL_RETRY_MS))
         .filter(|at| *at > now)
 }
 
@@ -105,7 +115,7 @@ struct Run<'a> {
     index: usize,
     container: &'a Container,
     /// The request to stop the whole pod, if any.
-    pod: Option<Stop>,
+    pod: Option<StopRequest>,
     /// The container stops while its pod continues.
     replaced: bool,
     /// Containers that started after this sidecar are still running.
@@ -114,7 +124,7 @@ struct Run<'a> {
 
 impl Run<'_> {
     /// The next step of an unfinished hook.
-    fn hook(&self, when: When, hook: Hook, wait: &mut Wait) -> Option<Step> {
+    fn plan_hook(&self, when: HookKind, hook: Hook, wait: &mut EarliestWakeup) -> Option<Step> {
         match hook {
             Hook::Due => {
                 return Some(Step::Hook {
@@ -122,15 +132,21 @@ impl Run<'_> {
                     when,
                 });
             }
-            Hook::Runs { until: Some(until) } => wait.until(until),
-            Hook::Runs { until: None } | Hook::Over => {}
+            Hook::Running { until: Some(until) } => wait.until(until),
+            Hook::Running { until: None } | Hook::Done => {}
         }
         None
     }
 
     /// The next step of the termination: the preStop hook, the stop signal, then SIGKILL.
-    fn end(&self, stop: Option<Stopping>, grace: Millis, now: Millis, wait: &mut Wait) -> Option<Step> {
-        let waits = self.is_needed || self.container.pre_stop != Hook::Over;
+    fn plan_termination(
+        &self,
+        stop: Option<Stopping>,
+        grace: Millis,
+        now: Millis,
+        wait: &mut EarliestWakeup,
+    ) -> Option<Step> {
+        let waits = self.is_needed || self.container.pre_stop != Hook::Done;
         let Some(stopping) = stop else {
             let signal = if waits && grace > 0 {
                 Signal::Waits
@@ -155,17 +171,17 @@ impl Run<'_> {
         match stopping.signal {
             Signal::Waits if waits && now < deadline => {
                 wait.until(deadline);
-                return self.hook(When::PreStop, self.container.pre_stop, wait);
+                return self.plan_hook(HookKind::PreStop, self.container.pre_stop, wait);
             }
             Signal::Waits => return Some(Step::Signal(self.index)),
-            Signal::Late(at) => deadline = deadline.max(at.saturating_add(LAST_WORDS_MS)),
+            Signal::Late(at) => deadline = deadline.max(at.saturating_add(GRACE_MS_MIN)),
             Signal::AtOnce => {}
         }
         if now < deadline {
             wait.until(deadline);
             return None;
         }
-        match again_at(stopping.killed, now) {
+        match next_kill_at(stopping.killed, now) {
             Some(at) => {
                 wait.until(at);
                 None

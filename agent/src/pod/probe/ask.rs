@@ -10,8 +10,8 @@ use proto::v1::int_or_string::Value;
 use proto::v1::probe::Handler;
 use proto::v1::{Container, HttpGetAction, IntOrString, Probe};
 use runtime::moment;
-use runtime::monitor::chain;
-use runtime::monitor::frame::Stream;
+use runtime::monitor::error_chain;
+use runtime::monitor::frame::StreamFrame;
 use runtime::monitor::protocol::Request;
 use tokio::net::TcpStream;
 
@@ -22,9 +22,9 @@ use crate::pod::monitor::{Client, MonitorError};
 /// The maximum output of an exec probe that is read; Kubernetes' limit.
 const OUTPUT_BYTES_MAX: usize = 10 << 10;
 /// The maximum output that is included in a failure message.
-const TOLD_BYTES_MAX: usize = 256;
+const REPORTED_BYTES_MAX: usize = 256;
 /// The time beyond a probe's timeout for killing its process and reporting the exit.
-const END_WAIT: Duration = Duration::from_secs(5);
+const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The container run to probe.
 #[derive(Clone, Debug)]
@@ -39,77 +39,86 @@ pub(in crate::pod) struct Target {
 
 /// The result of a probe attempt, with a message for the user.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Answer {
-    Well,
+pub(super) enum ProbeOutcome {
+    Success,
     /// Counts as a success, and is reported as an event.
     Warning(String),
     Failed(String),
     /// The probe could not be executed, or the response was truncated. The result is not counted (Kubernetes 1.34,
     /// pkg/kubelet/prober/worker.go, doProbe: "Prober error, throw away the result").
-    Unasked(String),
+    Unknown(String),
 }
 
-impl Answer {
+impl ProbeOutcome {
     /// Prefixes the message of a failure with its context.
-    pub(super) fn about(self, what: &str) -> Self {
+    pub(super) fn with_context(self, what: &str) -> Self {
         match self {
             Self::Failed(reason) => Self::Failed(format!("{what}: {reason}")),
-            Self::Unasked(reason) => Self::Unasked(format!("{what}: {reason}")),
+            Self::Unknown(reason) => Self::Unknown(format!("{what}: {reason}")),
             other => other,
         }
     }
 }
 
 /// Classifies a connection error. A lack of resources on the node is not a failure of the container.
-pub(super) fn unreached(error: &io::Error) -> Answer {
-    match moment::passes(error) || error.kind() == io::ErrorKind::AddrNotAvailable {
-        true => Answer::Unasked(error.to_string()),
-        false => Answer::Failed(error.to_string()),
+pub(super) fn classify_connect_error(error: &io::Error) -> ProbeOutcome {
+    match moment::is_transient(error) || error.kind() == io::ErrorKind::AddrNotAvailable {
+        true => ProbeOutcome::Unknown(error.to_string()),
+        false => ProbeOutcome::Failed(error.to_string()),
     }
 }
 
 /// Executes a probe once.
-pub(super) async fn ask(probe: &Probe, container: &Container, target: &Target, timeout: Duration) -> Answer {
+pub(super) async fn probe_once(
+    probe: &Probe,
+    container: &Container,
+    target: &Target,
+    timeout: Duration,
+) -> ProbeOutcome {
     match &probe.handler {
         Some(Handler::Exec(exec)) => {
-            let command = expanded(&exec.command, container);
-            let asked = tokio::time::timeout(timeout + END_WAIT, run(&command, target, timeout));
-            asked.await.unwrap_or_else(|_| Answer::Failed(timed_out(timeout)))
+            let command = expand_command(&exec.command, container);
+            let result = tokio::time::timeout(timeout + KILL_TIMEOUT, probe_exec(&command, target, timeout));
+            result
+                .await
+                .unwrap_or_else(|_| ProbeOutcome::Failed(timeout_message(timeout)))
         }
-        Some(Handler::HttpGet(get)) => match port(get.port.as_ref(), container) {
+        Some(Handler::HttpGet(get)) => match resolve_port(get.port.as_ref(), container) {
             Ok(port) => http::get(get, port, target.address, timeout).await,
-            Err(reason) => Answer::Unasked(reason),
+            Err(reason) => ProbeOutcome::Unknown(reason),
         },
-        Some(Handler::TcpSocket(socket)) => match port(socket.port.as_ref(), container) {
-            Ok(port) => connect(&socket.host, port, target, timeout).await,
-            Err(reason) => Answer::Unasked(reason),
+        Some(Handler::TcpSocket(socket)) => match resolve_port(socket.port.as_ref(), container) {
+            Ok(port) => probe_tcp(&socket.host, port, target, timeout).await,
+            Err(reason) => ProbeOutcome::Unknown(reason),
         },
         Some(Handler::Grpc(action)) => grpc::check(action, target.address, timeout).await,
-        None => Answer::Unasked("the probe has no handler".to_owned()),
+        None => ProbeOutcome::Unknown("the probe has no handler".to_owned()),
     }
 }
 
 /// Sends the HTTP request of a lifecycle hook. Any response counts as success (Kubernetes, pkg/kubelet/lifecycle/handlers.go,
 /// runHTTPHandler).
-pub(in crate::pod) async fn call(
+pub(in crate::pod) async fn call_http_hook(
     get: &HttpGetAction,
     container: &Container,
     address: IpAddr,
     timeout: Duration,
 ) -> Result<(), String> {
-    let port = port(get.port.as_ref(), container)?;
-    match http::last_answer(get, port, address, timeout).await {
-        Ok(_) | Err(Answer::Well) => Ok(()),
-        Err(Answer::Warning(reason) | Answer::Failed(reason) | Answer::Unasked(reason)) => Err(reason),
+    let port = resolve_port(get.port.as_ref(), container)?;
+    match http::follow_redirects(get, port, address, timeout).await {
+        Ok(_) | Err(ProbeOutcome::Success) => Ok(()),
+        Err(ProbeOutcome::Warning(reason) | ProbeOutcome::Failed(reason) | ProbeOutcome::Unknown(reason)) => {
+            Err(reason)
+        }
     }
 }
 
-pub(super) fn timed_out(timeout: Duration) -> String {
+pub(super) fn timeout_message(timeout: Duration) -> String {
     format!("no answer within {} s", timeout.as_secs())
 }
 
 /// Resolves a port number, or the name of one of the container's ports.
-fn port(port: Option<&IntOrString>, container: &Container) -> Result<u16, String> {
+fn resolve_port(port: Option<&IntOrString>, container: &Container) -> Result<u16, String> {
     let number = match port.and_then(|port| port.value.as_ref()) {
         Some(Value::Number(number)) => *number,
         Some(Value::Text(name)) => container
@@ -124,22 +133,22 @@ fn port(port: Option<&IntOrString>, container: &Container) -> Result<u16, String
     u16::try_from(number).map_err(|_| format!("{number} is not a valid port"))
 }
 
-async fn connect(host: &str, port: u16, target: &Target, timeout: Duration) -> Answer {
+async fn probe_tcp(host: &str, port: u16, target: &Target, timeout: Duration) -> ProbeOutcome {
     let host = match host {
         "" => target.address.to_string(),
         host => host.to_owned(),
     };
-    let asked = tokio::time::timeout(timeout, TcpStream::connect((host.as_str(), port))).await;
-    let answer = match asked {
-        Ok(Ok(_)) => Answer::Well,
-        Ok(Err(error)) => unreached(&error),
-        Err(_) => Answer::Failed(timed_out(timeout)),
+    let result = tokio::time::timeout(timeout, TcpStream::connect((host.as_str(), port))).await;
+    let answer = match result {
+        Ok(Ok(_)) => ProbeOutcome::Success,
+        Ok(Err(error)) => classify_connect_error(&error),
+        Err(_) => ProbeOutcome::Failed(timeout_message(timeout)),
     };
-    answer.about(&format!("dial tcp {host}:{port}"))
+    answer.with_context(&format!("dial tcp {host}:{port}"))
 }
 
 /// Expands the variables in a command that have literal values in the manifest (Kubernetes, ExpandContainerCommandOnlyStatic).
-fn expanded(command: &[String], container: &Container) -> Vec<String> {
+fn expand_command(command: &[String], container: &Container) -> Vec<String> {
     let variables: BTreeMap<&str, &str> = container
         .env
         .iter()
@@ -151,15 +160,19 @@ fn expanded(command: &[String], container: &Container) -> Vec<String> {
         .collect()
 }
 
-async fn run(command: &[String], target: &Target, timeout: Duration) -> Answer {
-    match run_to_end(command, target, timeout).await {
+async fn probe_exec(command: &[String], target: &Target, timeout: Duration) -> ProbeOutcome {
+    match exec_and_wait(command, target, timeout).await {
         Ok(answer) => answer,
         // For example, the program does not exist or the container has just exited.
-        Err(error) => Answer::Unasked(chain(&error)),
+        Err(error) => ProbeOutcome::Unknown(error_chain(&error)),
     }
 }
 
-async fn run_to_end(command: &[String], target: &Target, timeout: Duration) -> Result<Answer, MonitorError> {
+async fn exec_and_wait(
+    command: &[String],
+    target: &Target,
+    timeout: Duration,
+) -> Result<ProbeOutcome, MonitorError> {
     let client = Client::connect(&target.monitor).await?;
     let request = Request::Exec {
         id: target.run.clone(),
@@ -173,22 +186,28 @@ async fn run_to_end(command: &[String], target: &Target, timeout: Duration) -> R
     let mut output = Vec::new();
     loop {
         match session.receive().await? {
-            Stream::Stdout(bytes) | Stream::Stderr(bytes) => {
+            StreamFrame::Stdout(bytes) | StreamFrame::Stderr(bytes) => {
                 let room = OUTPUT_BYTES_MAX.saturating_sub(output.len());
                 output.extend_from_slice(&bytes[..bytes.len().min(room)]);
             }
-            Stream::Exit(ended) => {
+            StreamFrame::Exit(ended) => {
                 if let Some(error) = ended.error {
-                    return Ok(Answer::Failed(format!("command {}: {error}", command.join(" "))));
+                    return Ok(ProbeOutcome::Failed(format!(
+                        "command {}: {error}",
+                        command.join(" ")
+                    )));
                 }
                 if ended.code == 0 {
-                    return Ok(Answer::Well);
+                    return Ok(ProbeOutcome::Success);
                 }
                 let text = String::from_utf8_lossy(&output);
-                let told: String = text.trim().chars().take(TOLD_BYTES_MAX).collect();
-                return Ok(Answer::Failed(format!("exit code {}: {told}", ended.code)));
+                let excerpt: String = text.trim().chars().take(REPORTED_BYTES_MAX).collect();
+                return Ok(ProbeOutcome::Failed(format!(
+                    "exit code {}: {excerpt}",
+                    ended.code
+                )));
             }
-            Stream::Stdin(_) | Stream::Resize { .. } => {}
+            StreamFrame::Stdin(_) | StreamFrame::Resize { .. } => {}
         }
     }
 }
@@ -199,7 +218,7 @@ mod tests {
     use proto::v1::{ContainerPort, EnvVar, ExecAction, TcpSocketAction};
     use tokio::net::TcpListener;
 
-    fn here() -> Target {
+    fn local_target() -> Target {
         Target {
             address: IpAddr::from([127, 0, 0, 1]),
             monitor: "/nonexistent".into(),
@@ -207,7 +226,7 @@ mod tests {
         }
     }
 
-    const PATIENCE: Duration = Duration::from_secs(5);
+    const TIMEOUT: Duration = Duration::from_secs(5);
 
     fn tcp(port: &str) -> Probe {
         Probe {
@@ -222,7 +241,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn tcp_asks_whether_somebody_listens_also_by_a_ports_name() {
+    async fn tcp_probe_connects_by_port_number_or_name() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let number = listener.local_addr().unwrap().port();
         let container = Container {
@@ -234,40 +253,43 @@ mod tests {
             ..Container::default()
         };
         for port in ["web", &number.to_string()] {
-            assert_eq!(ask(&tcp(port), &container, &here(), PATIENCE).await, Answer::Well);
+            assert_eq!(
+                probe_once(&tcp(port), &container, &local_target(), TIMEOUT).await,
+                ProbeOutcome::Success
+            );
         }
-        let unknown = ask(&tcp("other"), &container, &here(), PATIENCE).await;
-        assert!(matches!(unknown, Answer::Unasked(_)), "{unknown:?}");
+        let unknown = probe_once(&tcp("other"), &container, &local_target(), TIMEOUT).await;
+        assert!(matches!(unknown, ProbeOutcome::Unknown(_)), "{unknown:?}");
         drop(listener);
-        let answer = ask(&tcp("web"), &container, &here(), PATIENCE).await;
+        let answer = probe_once(&tcp("web"), &container, &local_target(), TIMEOUT).await;
         assert!(
-            matches!(&answer, Answer::Failed(reason) if reason.contains("127.0.0.1")),
+            matches!(&answer, ProbeOutcome::Failed(reason) if reason.contains("127.0.0.1")),
             "{answer:?}"
         );
     }
 
     #[test]
-    fn a_lack_of_files_here_is_no_fault_of_the_container() {
-        let of = |errno| unreached(&io::Error::from_raw_os_error(errno));
-        assert!(matches!(of(libc::EMFILE), Answer::Unasked(_)));
-        assert!(matches!(of(libc::EADDRNOTAVAIL), Answer::Unasked(_)));
-        assert!(matches!(of(libc::ECONNREFUSED), Answer::Failed(_)));
+    fn exhausted_node_resources_do_not_fail_the_probe() {
+        let of = |errno| classify_connect_error(&io::Error::from_raw_os_error(errno));
+        assert!(matches!(of(libc::EMFILE), ProbeOutcome::Unknown(_)));
+        assert!(matches!(of(libc::EADDRNOTAVAIL), ProbeOutcome::Unknown(_)));
+        assert!(matches!(of(libc::ECONNREFUSED), ProbeOutcome::Failed(_)));
     }
 
     #[tokio::test]
-    async fn a_container_that_cannot_be_asked_has_not_failed() {
+    async fn unreachable_monitor_does_not_fail_the_probe() {
         let probe = Probe {
             handler: Some(Handler::Exec(ExecAction {
                 command: vec!["true".into()],
             })),
             ..Probe::default()
         };
-        let answer = ask(&probe, &Container::default(), &here(), PATIENCE).await;
-        assert!(matches!(answer, Answer::Unasked(_)), "{answer:?}");
+        let answer = probe_once(&probe, &Container::default(), &local_target(), TIMEOUT).await;
+        assert!(matches!(answer, ProbeOutcome::Unknown(_)), "{answer:?}");
     }
 
     #[test]
-    fn a_command_has_the_variables_of_its_manifest() {
+    fn command_expands_the_manifests_variables() {
         let container = Container {
             env: vec![EnvVar {
                 name: "PORT".into(),
@@ -277,6 +299,9 @@ mod tests {
             ..Container::default()
         };
         let command = ["nc", "$(PORT)", "$$(PORT)", "$(HOST)"].map(str::to_owned);
-        assert_eq!(expanded(&command, &container), ["nc", "80", "$(PORT)", "$(HOST)"]);
+        assert_eq!(
+            expand_command(&command, &container),
+            ["nc", "80", "$(PORT)", "$(HOST)"]
+        );
     }
 }

@@ -8,15 +8,15 @@ use std::time::Duration;
 
 use http::uri::PathAndQuery;
 use proto::v1::GrpcAction;
-use runtime::monitor::chain;
+use runtime::monitor::error_chain;
 use tonic::client::Grpc;
 use tonic::transport::Endpoint;
 use tonic::{Code, Request, Status};
 use tonic_prost::ProstCodec;
 
-use super::ask::{Answer, timed_out, unreached};
+use super::ask::{ProbeOutcome, classify_connect_error, timeout_message};
 
-const AGENT: &str = "kube-probe/1.34 bulkhead-probe";
+const PROBE_USER_AGENT: &str = "kube-probe/1.34 bulkhead-probe";
 const CHECK: &str = "/grpc.health.v1.Health/Check";
 /// The status of a healthy server; an index into `STATUSES`.
 const SERVING: i32 = 1;
@@ -35,33 +35,33 @@ struct HealthCheckResponse {
 }
 
 /// Probes the container at `address`.
-pub(super) async fn check(action: &GrpcAction, address: IpAddr, timeout: Duration) -> Answer {
+pub(super) async fn check(action: &GrpcAction, address: IpAddr, timeout: Duration) -> ProbeOutcome {
     let Ok(port) = u16::try_from(action.port) else {
-        return Answer::Unasked(format!("{} is not a valid port", action.port));
+        return ProbeOutcome::Unknown(format!("{} is not a valid port", action.port));
     };
     let server = SocketAddr::new(address, port);
-    let asked = tokio::time::timeout(timeout, ask(server, &action.service)).await;
-    let answer = asked.unwrap_or_else(|_| Answer::Failed(timed_out(timeout)));
-    answer.about(&format!("grpc {server}"))
+    let result = tokio::time::timeout(timeout, call_health_check(server, &action.service)).await;
+    let answer = result.unwrap_or_else(|_| ProbeOutcome::Failed(timeout_message(timeout)));
+    answer.with_context(&format!("grpc {server}"))
 }
 
-async fn ask(server: SocketAddr, service: &str) -> Answer {
+async fn call_health_check(server: SocketAddr, service: &str) -> ProbeOutcome {
     let endpoint = Endpoint::from_shared(format!("http://{server}"));
-    let endpoint = match endpoint.and_then(|endpoint| endpoint.user_agent(AGENT)) {
+    let endpoint = match endpoint.and_then(|endpoint| endpoint.user_agent(PROBE_USER_AGENT)) {
         Ok(endpoint) => endpoint,
-        Err(error) => return Answer::Unasked(chain(&error)),
+        Err(error) => return ProbeOutcome::Unknown(error_chain(&error)),
     };
     let mut client = match endpoint.connect().await {
         Ok(channel) => Grpc::new(channel),
         Err(error) => {
-            return match of_kernel(&error) {
-                Some(cause) => unreached(cause),
-                None => Answer::Failed(chain(&error)),
+            return match find_io_error(&error) {
+                Some(cause) => classify_connect_error(cause),
+                None => ProbeOutcome::Failed(error_chain(&error)),
             };
         }
     };
     if let Err(error) = client.ready().await {
-        return Answer::Failed(chain(&error));
+        return ProbeOutcome::Failed(error_chain(&error));
     }
     let request = Request::new(HealthCheckRequest {
         service: service.to_owned(),
@@ -71,23 +71,23 @@ async fn ask(server: SocketAddr, service: &str) -> Answer {
         .unary(request, PathAndQuery::from_static(CHECK), codec)
         .await
     {
-        Ok(response) => verdict(response.get_ref().status),
-        Err(status) => Answer::Failed(refused(&status)),
+        Ok(response) => evaluate_status(response.get_ref().status),
+        Err(status) => ProbeOutcome::Failed(error_message(&status)),
     }
 }
 
-fn verdict(status: i32) -> Answer {
+fn evaluate_status(status: i32) -> ProbeOutcome {
     if status == SERVING {
-        return Answer::Well;
+        return ProbeOutcome::Success;
     }
     let known = usize::try_from(status)
         .ok()
         .and_then(|status| STATUSES.get(status));
     let word = known.map_or_else(|| status.to_string(), |word| (*word).to_owned());
-    Answer::Failed(format!("service unhealthy (responded with {word})"))
+    ProbeOutcome::Failed(format!("service unhealthy (responded with {word})"))
 }
 
-fn refused(status: &Status) -> String {
+fn error_message(status: &Status) -> String {
     match status.code() {
         Code::Unimplemented => {
             "the server does not implement the health protocol of gRPC (grpc.health.v1.Health)".to_owned()
@@ -97,7 +97,7 @@ fn refused(status: &Status) -> String {
 }
 
 /// Returns the I/O error in the chain of causes, if there is one.
-fn of_kernel<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a io::Error> {
+fn find_io_error<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a io::Error> {
     let mut cause = Some(error);
     while let Some(error) = cause {
         if let Some(error) = error.downcast_ref() {

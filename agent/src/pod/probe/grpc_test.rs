@@ -14,8 +14,8 @@ use tonic::transport::Server;
 
 use super::*;
 
-const HERE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
-const PATIENCE: Duration = Duration::from_secs(5);
+const LOOPBACK: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A health server. The service `slow` never responds, `ill` is not serving, and `other` is unknown.
 #[derive(Clone)]
@@ -59,8 +59,8 @@ impl Service<http::Request<Body>> for Health {
 }
 
 #[tokio::test]
-async fn a_server_is_well_where_it_says_that_it_serves() {
-    let listener = TcpListener::bind((HERE, 0)).await.unwrap();
+async fn only_serving_status_succeeds() {
+    let listener = TcpListener::bind((LOOPBACK, 0)).await.unwrap();
     let port = listener.local_addr().unwrap().port();
     let server = Server::builder().add_service(Health);
     let server = tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
@@ -70,17 +70,17 @@ async fn a_server_is_well_where_it_says_that_it_serves() {
             port: port.into(),
             service: service.to_owned(),
         };
-        async move { check(&action, HERE, timeout).await }
+        async move { check(&action, LOOPBACK, timeout).await }
     };
-    assert_eq!(ask("", PATIENCE).await, Answer::Well);
+    assert_eq!(ask("", TIMEOUT).await, ProbeOutcome::Success);
     for (service, timeout, reason) in [
-        ("ill", PATIENCE, "responded with NOT_SERVING"),
-        ("other", PATIENCE, "NotFound: unknown service"),
+        ("ill", TIMEOUT, "responded with NOT_SERVING"),
+        ("other", TIMEOUT, "NotFound: unknown service"),
         ("slow", Duration::from_millis(200), "no answer within"),
     ] {
         let answer = ask(service, timeout).await;
         assert!(
-            matches!(&answer, Answer::Failed(said) if said.contains(reason)),
+            matches!(&answer, ProbeOutcome::Failed(said) if said.contains(reason)),
             "{answer:?}"
         );
     }
@@ -88,17 +88,17 @@ async fn a_server_is_well_where_it_says_that_it_serves() {
 }
 
 #[tokio::test]
-async fn a_port_where_nobody_listens_fails() {
-    let listener = TcpListener::bind((HERE, 0)).await.unwrap();
+async fn closed_port_fails() {
+    let listener = TcpListener::bind((LOOPBACK, 0)).await.unwrap();
     let port = listener.local_addr().unwrap().port();
     drop(listener);
     let action = GrpcAction {
         port: port.into(),
         ..GrpcAction::default()
     };
-    let answer = check(&action, HERE, PATIENCE).await;
+    let answer = check(&action, LOOPBACK, TIMEOUT).await;
     assert!(
-        matches!(&answer, Answer::Failed(said) if said.contains("refused")),
+        matches!(&answer, ProbeOutcome::Failed(said) if said.contains("refused")),
         "{answer:?}"
     );
 }

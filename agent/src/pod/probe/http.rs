@@ -24,9 +24,8 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::ask::{Answer, timed_out, unreached};
+use super::ask::{ProbeOutcome, classify_connect_error, timeout_message};
 use super::url::Url;
-
 
 /// The maximum number of requests per attempt. Go's client stops at the tenth redirect.
 const REQUESTS_MAX: usize = 10;
@@ -35,10 +34,10 @@ const BODY_BYTES_MAX: usize = 10 << 10;
 /// The maximum number of header lines in a response; more is an error.
 const HEADERS_MAX: usize = 1_000;
 /// Servers recognize probes by the prefix `kube-probe/`, and exempt them from authentication and redirects.
-const AGENT: HeaderValue = HeaderValue::from_static("kube-probe/1.34 bulkhead-probe");
+const PROBE_USER_AGENT: HeaderValue = HeaderValue::from_static("kube-probe/1.34 bulkhead-probe");
 
 /// A response whose body has not been read yet.
-pub(super) struct Head {
+pub(super) struct PendingResponse {
     status: StatusCode,
     location: Option<String>,
     body: Incoming,
@@ -49,55 +48,69 @@ pub(super) struct Head {
 }
 
 /// Probes the container at `address`, or the host that the probe specifies.
-pub(super) async fn get(action: &HttpGetAction, port: u16, address: IpAddr, timeout: Duration) -> Answer {
+pub(super) async fn get(
+    action: &HttpGetAction,
+    port: u16,
+    address: IpAddr,
+    timeout: Duration,
+) -> ProbeOutcome {
     let deadline = Instant::now() + timeout;
-    match last_answer(action, port, address, timeout).await {
-        Ok(head) => verdict(head, deadline).await,
+    match follow_redirects(action, port, address, timeout).await {
+        Ok(head) => evaluate_response(head, deadline).await,
         Err(answer) => answer,
     }
 }
 
 /// Follows redirects to the same host, and returns the final response or the failure.
-pub(super) async fn last_answer(
+pub(super) async fn follow_redirects(
     action: &HttpGetAction,
     port: u16,
     address: IpAddr,
     timeout: Duration,
-) -> Result<Head, Answer> {
+) -> Result<PendingResponse, ProbeOutcome> {
     let deadline = Instant::now() + timeout;
     let host = match action.host.as_str() {
         "" => address.to_string(),
         host => host.to_owned(),
     };
     let first = Url::new(action.scheme == "HTTPS", &host, port, &action.path);
-    let (headers, mut named) = headers(&action.http_headers).map_err(Answer::Failed)?;
+    let (headers, mut host_header) = build_headers(&action.http_headers).map_err(ProbeOutcome::Failed)?;
     let mut url = first.clone();
     let mut referer = None;
     for _ in 0..REQUESTS_MAX {
-        let asked = timeout_at(deadline, ask(&url, &headers, named.as_ref(), referer.as_ref())).await;
-        let head = match asked {
+        let result = timeout_at(
+            deadline,
+            send_get(&url, &headers, host_header.as_ref(), referer.as_ref()),
+        )
+        .await;
+        let head = match result {
             Ok(Ok(head)) => head,
-            Ok(Err(answer)) => return Err(answer.about(&format!("Get \"{url}\""))),
-            Err(_) => return Err(Answer::Failed(format!("Get \"{url}\": {}", timed_out(timeout)))),
+            Ok(Err(answer)) => return Err(answer.with_context(&format!("Get \"{url}\""))),
+            Err(_) => {
+                return Err(ProbeOutcome::Failed(format!(
+                    "Get \"{url}\": {}",
+                    timeout_message(timeout)
+                )));
+            }
         };
         let Some(location) = head.location.as_ref().filter(|_| is_followed(head.status)) else {
             return Ok(head);
         };
         let next = url.join(location).map_err(|reason| {
-            Answer::Failed(format!("failed to follow Location \"{location}\": {reason}"))
+            ProbeOutcome::Failed(format!("failed to follow Location \"{location}\": {reason}"))
         })?;
         if next.host() != first.host() {
             return Ok(head);
         }
         // The probe's own Host header is kept until a redirect has an absolute URL.
         if Url::is_absolute(location) {
-            named = None;
+            host_header = None;
         }
         let referred = !url.is_tls() || next.is_tls();
         referer = referred.then(|| url.to_string());
         url = next;
     }
-    Err(Answer::Failed(format!(
+    Err(ProbeOutcome::Failed(format!(
         "Get \"{url}\": stopped after {REQUESTS_MAX} redirects"
     )))
 }
@@ -108,30 +121,32 @@ fn is_followed(status: StatusCode) -> bool {
 }
 
 /// Evaluates the final response. A truncated response gives no result.
-async fn verdict(mut head: Head, deadline: Instant) -> Answer {
-    let body = match timeout_at(deadline, read(&mut head.body, head.open_ended)).await {
+async fn evaluate_response(mut head: PendingResponse, deadline: Instant) -> ProbeOutcome {
+    let body = match timeout_at(deadline, read_body(&mut head.body, head.open_ended)).await {
         Ok(Ok(body)) => body,
-        Ok(Err(error)) => return Answer::Unasked(format!("the response was truncated: {}", chain(&error))),
-        Err(_) => return Answer::Unasked("timed out reading the response".to_owned()),
+        Ok(Err(error)) => {
+            return ProbeOutcome::Unknown(format!("the response was truncated: {}", chain(&error)));
+        }
+        Err(_) => return ProbeOutcome::Unknown("timed out reading the response".to_owned()),
     };
     match head.status.as_u16() {
-        200..=299 => Answer::Well,
-        300..=399 => Answer::Warning(format!(
+        200..=299 => ProbeOutcome::Success,
+        300..=399 => ProbeOutcome::Warning(format!(
             "Probe terminated redirects, Response body: {}",
             String::from_utf8_lossy(&body)
         )),
-        status => Answer::Failed(format!("HTTP probe failed with statuscode: {status}")),
+        status => ProbeOutcome::Failed(format!("HTTP probe failed with statuscode: {status}")),
     }
 }
 
-async fn read(body: &mut Incoming, open_ended: bool) -> Result<Vec<u8>, hyper::Error> {
+async fn read_body(body: &mut Incoming, open_ended: bool) -> Result<Vec<u8>, hyper::Error> {
     let mut bytes = Vec::new();
     while bytes.len() < BODY_BYTES_MAX {
         let data = match body.frame().await {
             None => break,
             Some(Ok(frame)) => frame.into_data().unwrap_or_default(),
             // Many servers close the connection without a TLS close_notify.
-            Some(Err(error)) if open_ended && is_end(&error) => break,
+            Some(Err(error)) if open_ended && is_unexpected_eof(&error) => break,
             Some(Err(error)) => return Err(error),
         };
         let room = BODY_BYTES_MAX - bytes.len();
@@ -140,7 +155,7 @@ async fn read(body: &mut Incoming, open_ended: bool) -> Result<Vec<u8>, hyper::E
     Ok(bytes)
 }
 
-fn is_end(error: &hyper::Error) -> bool {
+fn is_unexpected_eof(error: &hyper::Error) -> bool {
     let mut cause = std::error::Error::source(error);
     while let Some(error) = cause {
         if let Some(error) = error.downcast_ref::<io::Error>() {
@@ -152,7 +167,7 @@ fn is_end(error: &hyper::Error) -> bool {
 }
 
 /// Returns the headers for all requests, and the probe's own Host header if it has one.
-fn headers(given: &[HttpHeader]) -> Result<(HeaderMap, Option<HeaderValue>), String> {
+fn build_headers(given: &[HttpHeader]) -> Result<(HeaderMap, Option<HeaderValue>), String> {
     let mut headers = HeaderMap::new();
     for header in given {
         let name = HeaderName::from_bytes(header.name.as_bytes());
@@ -162,7 +177,10 @@ fn headers(given: &[HttpHeader]) -> Result<(HeaderMap, Option<HeaderValue>), Str
         headers.append(name, value);
     }
     // The first of several values decides. An empty value suppresses the default header.
-    for (name, default) in [(USER_AGENT, AGENT), (ACCEPT, HeaderValue::from_static("*/*"))] {
+    for (name, default) in [
+        (USER_AGENT, PROBE_USER_AGENT),
+        (ACCEPT, HeaderValue::from_static("*/*")),
+    ] {
         match headers.get(&name) {
             None => drop(headers.insert(name, default)),
             Some(value) if value.is_empty() => drop(headers.remove(name)),
@@ -180,22 +198,26 @@ fn headers(given: &[HttpHeader]) -> Result<(HeaderMap, Option<HeaderValue>), Str
     Ok((headers, host))
 }
 
-async fn ask(
+async fn send_get(
     url: &Url,
     headers: &HeaderMap,
-    named: Option<&HeaderValue>,
+    host_header: Option<&HeaderValue>,
     referer: Option<&String>,
-) -> Result<Head, Answer> {
-    let failed = |error: &dyn std::fmt::Display| Answer::Failed(error.to_string());
+) -> Result<PendingResponse, ProbeOutcome> {
+    let failed = |error: &dyn std::fmt::Display| ProbeOutcome::Failed(error.to_string());
     let stream = TcpStream::connect((url.host(), url.port())).await;
-    let stream = stream.map_err(|error| unreached(&error))?;
-    let peer = stream.peer_addr().map_err(|error| unreached(&error))?;
+    let stream = stream.map_err(|error| classify_connect_error(&error))?;
+    let peer = stream
+        .peer_addr()
+        .map_err(|error| classify_connect_error(&error))?;
     let mut request = Request::new(Empty::<Bytes>::new());
     *request.method_mut() = Method::GET;
     *request.uri_mut() = url.target().parse().map_err(|error| failed(&error))?;
     *request.headers_mut() = headers.clone();
     let own = HeaderValue::try_from(url.authority()).map_err(|error| failed(&error))?;
-    request.headers_mut().insert(HOST, named.cloned().unwrap_or(own));
+    request
+        .headers_mut()
+        .insert(HOST, host_header.cloned().unwrap_or(own));
     if let Some(referer) = referer.and_then(|referer| HeaderValue::try_from(referer).ok()) {
         request.headers_mut().entry(REFERER).or_insert(referer);
     }
@@ -213,11 +235,11 @@ fn server_name(url: &Url, peer: SocketAddr) -> ServerName<'static> {
     name.unwrap_or_else(|_| ServerName::IpAddress(peer.ip().into()))
 }
 
-async fn exchange<S>(stream: S, request: Request<Empty<Bytes>>) -> Result<Head, Answer>
+async fn exchange<S>(stream: S, request: Request<Empty<Bytes>>) -> Result<PendingResponse, ProbeOutcome>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let failed = |error: hyper::Error| Answer::Failed(chain(&error));
+    let failed = |error: hyper::Error| ProbeOutcome::Failed(chain(&error));
     let (mut sender, connection) = http1::Builder::new()
         .title_case_headers(true)
         .allow_spaces_after_header_name_in_responses(true)
@@ -237,7 +259,7 @@ where
     let answer = sender.send_request(request).await.map_err(failed)?;
     let location = answer.headers().get(LOCATION);
     let location = location.map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
-    Ok(Head {
+    Ok(PendingResponse {
         status: answer.status(),
         open_ended: !answer.headers().contains_key(CONTENT_LENGTH)
             && !answer.headers().contains_key(TRANSFER_ENCODING),
@@ -248,12 +270,12 @@ where
 }
 
 fn chain(error: &hyper::Error) -> String {
-    runtime::monitor::chain(error)
+    runtime::monitor::error_chain(error)
 }
 
 /// Like Kubernetes' probes (`InsecureSkipVerify`), this checks that a container responds, not its identity.
 static UNVERIFIED: LazyLock<Arc<rustls::ClientConfig>> = LazyLock::new(|| {
-    let mut config = rpc::unverified_tls::client();
+    let mut config = rpc::unverified_tls::client_config();
     config.resumption = rustls::client::Resumption::disabled(); // each probe does a full handshake
     Arc::new(config)
 });

@@ -11,13 +11,13 @@ use tokio::net::TcpListener;
 
 use super::*;
 
-const HERE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
-const PATIENCE: Duration = Duration::from_secs(5);
+const LOOPBACK: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A server that responds according to the request's path, and records the requests.
 struct Server {
     port: u16,
-    asked: Arc<Mutex<Vec<String>>>,
+    requests: Arc<Mutex<Vec<String>>>,
     _task: AbortOnDropHandle<()>,
 }
 
@@ -30,7 +30,7 @@ impl Server {
         answer: impl Fn(&str) -> String + Send + Sync + 'static,
         tls: Option<ServerConfig>,
     ) -> Self {
-        let listener = TcpListener::bind((HERE, 0)).await.unwrap();
+        let listener = TcpListener::bind((LOOPBACK, 0)).await.unwrap();
         let port = listener.local_addr().unwrap().port();
         let asked = Arc::new(Mutex::new(Vec::new()));
         let kept = Arc::clone(&asked);
@@ -46,17 +46,17 @@ impl Server {
         });
         Self {
             port,
-            asked,
+            requests: asked,
             _task: AbortOnDropHandle::new(task),
         }
     }
 
-    async fn ask(&self, action: &HttpGetAction, timeout: Duration) -> Answer {
-        get(action, self.port, HERE, timeout).await
+    async fn probe(&self, action: &HttpGetAction, timeout: Duration) -> ProbeOutcome {
+        get(action, self.port, LOOPBACK, timeout).await
     }
 
-    fn asked(&self) -> Vec<String> {
-        self.asked.lock().unwrap().clone()
+    fn requests(&self) -> Vec<String> {
+        self.requests.lock().unwrap().clone()
     }
 }
 
@@ -89,16 +89,16 @@ fn health() -> HttpGetAction {
     }
 }
 
-fn to(location: &str) -> String {
+fn redirect_to(location: &str) -> String {
     format!("HTTP/1.1 302 Found\r\nLocation: {location}\r\nContent-Length: 0\r\n\r\n")
 }
 
-fn is_failure(answer: &Answer, words: &str) -> bool {
-    matches!(answer, Answer::Failed(reason) if reason.contains(words))
+fn is_failure(answer: &ProbeOutcome, words: &str) -> bool {
+    matches!(answer, ProbeOutcome::Failed(reason) if reason.contains(words))
 }
 
 #[tokio::test]
-async fn a_status_from_200_to_399_is_well_after_any_number_of_interim_ones() {
+async fn final_status_from_200_to_399_succeeds() {
     for (answer, expected) in [
         ("HTTP/1.1 200 OK\r\n\r\n", Some(true)),
         ("HTTP/1.0 204\r\nContent-Length: 0\r\n\r\n", Some(true)),
@@ -121,47 +121,47 @@ async fn a_status_from_200_to_399_is_well_after_any_number_of_interim_ones() {
         ("HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nhalf", None),
     ] {
         let server = Server::new(move |_| answer.to_owned()).await;
-        let said = match server.ask(&health(), PATIENCE).await {
-            Answer::Well | Answer::Warning(_) => Some(true),
-            Answer::Failed(_) => Some(false),
-            Answer::Unasked(_) => None,
+        let actual = match server.probe(&health(), TIMEOUT).await {
+            ProbeOutcome::Success | ProbeOutcome::Warning(_) => Some(true),
+            ProbeOutcome::Failed(_) => Some(false),
+            ProbeOutcome::Unknown(_) => None,
         };
-        assert_eq!(said, expected, "{answer:?}");
+        assert_eq!(actual, expected, "{answer:?}");
     }
 }
 
 #[tokio::test]
-async fn the_last_answer_on_the_same_host_counts() {
+async fn redirects_are_followed_only_on_the_same_host() {
     let server = Server::new(|path| match path {
-        "/health" => to("login?from=/health"),
+        "/health" => redirect_to("login?from=/health"),
         "/login?from=/health" => "HTTP/1.1 503 No\r\nContent-Length: 0\r\n\r\n".to_owned(),
-        "/good" => to("/fine"),
+        "/good" => redirect_to("/fine"),
         "/fine" => "HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n".to_owned(),
-        "/away" => to("http://localhost:1/x"),
-        "/ftp" => to("ftp://127.0.0.1/"),
-        _ => to("/again"),
+        "/away" => redirect_to("http://localhost:1/x"),
+        "/ftp" => redirect_to("ftp://127.0.0.1/"),
+        _ => redirect_to("/again"),
     })
     .await;
     let ask = async |path: &str| {
         let path = path.to_owned();
-        server.ask(&HttpGetAction { path, ..health() }, PATIENCE).await
+        server.probe(&HttpGetAction { path, ..health() }, TIMEOUT).await
     };
     assert!(is_failure(&ask("/health").await, "statuscode: 503"));
-    assert_eq!(ask("/good").await, Answer::Well);
+    assert_eq!(ask("/good").await, ProbeOutcome::Success);
     assert!(
-        matches!(ask("/away").await, Answer::Warning(_)),
+        matches!(ask("/away").await, ProbeOutcome::Warning(_)),
         "a redirect to another host is not followed"
     );
     assert!(is_failure(&ask("/ftp").await, "unsupported"));
-    let before = server.asked().len();
+    let before = server.requests().len();
     assert!(is_failure(&ask("/circle").await, "stopped after 10 redirects"));
-    assert_eq!(server.asked().len() - before, REQUESTS_MAX);
+    assert_eq!(server.requests().len() - before, REQUESTS_MAX);
 }
 
 #[tokio::test]
-async fn headers_are_those_of_kubernetes() {
+async fn headers_match_kubernetes() {
     let server = Server::new(|path| match path {
-        "/health" => to("/next"),
+        "/health" => redirect_to("/next"),
         _ => "HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n".to_owned(),
     })
     .await;
@@ -175,15 +175,15 @@ async fn headers_are_those_of_kubernetes() {
             .collect(),
         ..health()
     };
-    assert_eq!(server.ask(&health(), PATIENCE).await, Answer::Well);
+    assert_eq!(server.probe(&health(), TIMEOUT).await, ProbeOutcome::Success);
     let own = with(&[
         ("host", "shop.example"),
         ("x-probe", "yes"),
         ("User-Agent", "me"),
         ("Accept", ""),
     ]);
-    assert_eq!(server.ask(&own, PATIENCE).await, Answer::Well);
-    let asked = server.asked();
+    assert_eq!(server.probe(&own, TIMEOUT).await, ProbeOutcome::Success);
+    let asked = server.requests();
     let host = format!("\r\nHost: 127.0.0.1:{}\r\n", server.port);
     for (number, words) in [
         (0, "GET /health HTTP/1.1\r\n"),
@@ -200,12 +200,12 @@ async fn headers_are_those_of_kubernetes() {
         assert!(asked[number].contains(words), "{words:?} in {}", asked[number]);
     }
     assert!(!asked[2].contains("Accept"), "{}", asked[2]);
-    let broken = server.ask(&with(&[("a b", "c")]), PATIENCE).await;
+    let broken = server.probe(&with(&[("a b", "c")]), TIMEOUT).await;
     assert!(is_failure(&broken, "invalid header field name"), "{broken:?}");
 }
 
 #[tokio::test]
-async fn time_is_that_of_the_whole_question_and_a_long_body_is_not_waited_for() {
+async fn timeout_covers_the_whole_probe_and_long_bodies_are_cut() {
     let server = Server::new(|_| {
         format!(
             "HTTP/1.1 200 OK\r\nX-Hang: 1\r\n\r\n{}",
@@ -213,23 +213,23 @@ async fn time_is_that_of_the_whole_question_and_a_long_body_is_not_waited_for() 
         )
     })
     .await;
-    assert_eq!(server.ask(&health(), PATIENCE).await, Answer::Well);
+    assert_eq!(server.probe(&health(), TIMEOUT).await, ProbeOutcome::Success);
     let short = Duration::from_millis(50);
     let server = Server::new(|_| "HTTP/1.1 200 OK\r\nX-Hang: 1\r\n\r\nhalf".to_owned()).await;
-    let answer = server.ask(&health(), short).await;
-    assert!(matches!(answer, Answer::Unasked(_)), "{answer:?}");
+    let answer = server.probe(&health(), short).await;
+    assert!(matches!(answer, ProbeOutcome::Unknown(_)), "{answer:?}");
     let server = Server::new(|_| "HTTP/1.1 200 OK\r\nX-Hang: 1\r\n".to_owned()).await;
     assert!(is_failure(
-        &server.ask(&health(), short).await,
+        &server.probe(&health(), short).await,
         "no answer within"
     ));
 }
 
 /// Produces invalid signatures, to simulate a server whose key is too short for rustls.
 #[derive(Clone, Debug)]
-struct Nonsense(SignatureScheme);
+struct InvalidSigner(SignatureScheme);
 
-impl SigningKey for Nonsense {
+impl SigningKey for InvalidSigner {
     fn choose_scheme(&self, offered: &[SignatureScheme]) -> Option<Box<dyn Signer>> {
         offered
             .contains(&self.0)
@@ -241,7 +241,7 @@ impl SigningKey for Nonsense {
     }
 }
 
-impl Signer for Nonsense {
+impl Signer for InvalidSigner {
     fn sign(&self, _message: &[u8]) -> Result<Vec<u8>, rustls::Error> {
         Ok(vec![7; 64])
     }
@@ -252,7 +252,7 @@ impl Signer for Nonsense {
 }
 
 #[tokio::test]
-async fn no_certificate_is_looked_at() {
+async fn certificates_are_not_verified() {
     for (version, scheme) in [
         (&rustls::version::TLS12, SignatureScheme::RSA_PKCS1_SHA256),
         (&rustls::version::TLS13, SignatureScheme::RSA_PSS_SHA256),
@@ -260,7 +260,7 @@ async fn no_certificate_is_looked_at() {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let key = CertifiedKey::new(
             vec![b"no certificate".to_vec().into()],
-            Arc::new(Nonsense(scheme)),
+            Arc::new(InvalidSigner(scheme)),
         );
         let tls = ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&[version])
@@ -275,8 +275,8 @@ async fn no_certificate_is_looked_at() {
                 host: host.into(),
                 ..health()
             };
-            let answer = server.ask(&action, PATIENCE).await;
-            assert_eq!(answer, Answer::Well, "{version:?} {host}");
+            let answer = server.probe(&action, TIMEOUT).await;
+            assert_eq!(answer, ProbeOutcome::Success, "{version:?} {host}");
         }
     }
 }

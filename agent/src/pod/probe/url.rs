@@ -117,10 +117,10 @@ fn resolve(base: &str, reference: &str) -> String {
     let path = match path {
         "" if query.is_none() => return base.to_owned(),
         "" => base_path.to_owned(),
-        path if path.starts_with('/') => without_dots(path),
+        path if path.starts_with('/') => remove_dot_segments(path),
         path => {
             let directory = base_path.rfind('/').map_or("", |end| &base_path[..end]);
-            without_dots(&format!("{directory}/{path}"))
+            remove_dot_segments(&format!("{directory}/{path}"))
         }
     };
     encode(&match query {
@@ -130,7 +130,7 @@ fn resolve(base: &str, reference: &str) -> String {
 }
 
 /// Removes dot segments from an absolute path (RFC 3986, section 5.2.4).
-fn without_dots(path: &str) -> String {
+fn remove_dot_segments(path: &str) -> String {
     let mut parts: Vec<&str> = Vec::new();
     let mut directory = false;
     for part in path.split('/').skip(1) {
@@ -170,7 +170,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_are_sent_as_a_request_line_can_carry_them() {
+    fn paths_are_percent_encoded() {
         for (path, target) in [
             ("/health?full=1", "/health?full=1"),
             ("health", "/health"),
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn a_location_is_seen_from_where_it_was_sent() {
+    fn location_is_resolved_against_the_request_url() {
         let here = Url::new(false, "10.0.0.1", 8080, "/a/b?c=d");
         for (location, there) in [
             ("/login", "http://10.0.0.1:8080/login"),

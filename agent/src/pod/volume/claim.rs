@@ -15,12 +15,17 @@ use crate::pod::files::Owner;
 const DEPTH_MAX: usize = 200;
 /// The permissions that are added to files and directories. Directories are setgid, so that new files belong to the group (Kubernetes,
 /// SetVolumeOwnership).
-const FILE: u32 = 0o660;
-const DIRECTORY: u32 = 0o2770;
+const FILE_BITS: u32 = 0o660;
+const DIRECTORY_BITS: u32 = 0o2770;
 
 /// Assigns a whole volume to a group, and labels it if SELinux is enabled. Ownership and modes that are already correct are not
 /// rewritten. With `trusts_root` (`OnRootMismatch`), a correct root directory skips the whole volume.
-pub(super) fn give(data: &Path, group: Option<u32>, owner: &Owner, trusts_root: bool) -> io::Result<()> {
+pub(super) fn set_ownership(
+    data: &Path,
+    group: Option<u32>,
+    owner: &Owner,
+    trusts_root: bool,
+) -> io::Result<()> {
     if group.is_none() && owner.label.is_none() {
         return Ok(());
     }
@@ -30,13 +35,13 @@ pub(super) fn give(data: &Path, group: Option<u32>, owner: &Owner, trusts_root: 
     if trusts_root
         && owner.label.is_none()
         && group == Some(found.st_gid)
-        && found.st_mode & DIRECTORY == DIRECTORY
+        && found.st_mode & DIRECTORY_BITS == DIRECTORY_BITS
     {
         return Ok(());
     }
     // Change the root last, so that an interrupted walk is repeated.
     walk(&top, group, owner, 0)?;
-    give_one(top.as_fd(), group, owner).map(drop)
+    set_file_ownership(top.as_fd(), group, owner).map(drop)
 }
 
 /// Walks by descriptor only, because other pods may replace entries with symbolic links meanwhile.
@@ -56,7 +61,7 @@ fn walk(directory: &OwnedFd, group: Option<u32>, owner: &Owner, depth: usize) ->
             Err(Errno::NOENT) => continue, // removed since the listing
             found => found?,
         };
-        if give_one(found.as_fd(), group, owner)? == FileType::Directory {
+        if set_file_ownership(found.as_fd(), group, owner)? == FileType::Directory {
             let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
             let below = openat(&found, ".", flags, Mode::empty())?;
             walk(&below, group, owner, depth + 1)?;
@@ -65,7 +70,7 @@ fn walk(directory: &OwnedFd, group: Option<u32>, owner: &Owner, depth: usize) ->
     Ok(())
 }
 
-fn give_one(file: BorrowedFd<'_>, group: Option<u32>, owner: &Owner) -> io::Result<FileType> {
+fn set_file_ownership(file: BorrowedFd<'_>, group: Option<u32>, owner: &Owner) -> io::Result<FileType> {
     let found = fstat(file)?;
     let kind = FileType::from_raw_mode(found.st_mode);
     if kind == FileType::Symlink {
@@ -76,9 +81,9 @@ fn give_one(file: BorrowedFd<'_>, group: Option<u32>, owner: &Owner) -> io::Resu
             chownat(file, "", None, Some(Gid::from_raw(group)), AtFlags::EMPTY_PATH)?;
         }
         let more = if kind == FileType::Directory {
-            DIRECTORY
+            DIRECTORY_BITS
         } else {
-            FILE
+            FILE_BITS
         };
         // Set the mode after the owner, because chown(2) clears set-id bits.
         let mode = found.st_mode & 0o7777;
@@ -87,7 +92,7 @@ fn give_one(file: BorrowedFd<'_>, group: Option<u32>, owner: &Owner) -> io::Resu
             chmod(name, Mode::from_raw_mode(mode | more))?;
         }
     }
-    owner.mark_open(file)?;
+    owner.set_label_on_fd(file)?;
     Ok(kind)
 }
 
@@ -99,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_group_gets_all_files_and_on_root_mismatch_only_the_root_is_looked_at() {
+    fn fs_group_is_recursive_and_on_root_mismatch_checks_only_the_root() {
         let top = tempfile::tempdir().unwrap();
         let (data, outside) = (top.path().join("data"), top.path().join("outside"));
         let (below, file) = (data.join("below"), data.join("below/file"));
@@ -123,15 +128,18 @@ mod tests {
         };
         let found = |path: &Path| {
             let found = fs::metadata(path).unwrap();
-            (found.gid(), found.mode() & DIRECTORY)
+            (found.gid(), found.mode() & DIRECTORY_BITS)
         };
-        give(&data, Some(group), &owner, true).unwrap();
-        assert_eq!([found(&data), found(&below)], [(group, DIRECTORY); 2]);
-        assert_eq!([found(&file), found(&outside)], [(group, FILE), (own, 0o600)]);
+        set_ownership(&data, Some(group), &owner, true).unwrap();
+        assert_eq!([found(&data), found(&below)], [(group, DIRECTORY_BITS); 2]);
+        assert_eq!(
+            [found(&file), found(&outside)],
+            [(group, FILE_BITS), (own, 0o600)]
+        );
         close(&file);
-        give(&data, Some(group), &owner, true).unwrap();
+        set_ownership(&data, Some(group), &owner, true).unwrap();
         assert_eq!(found(&file), (group, 0o600));
-        give(&data, Some(group), &owner, false).unwrap();
-        assert_eq!(found(&file), (group, FILE));
+        set_ownership(&data, Some(group), &owner, false).unwrap();
+        assert_eq!(found(&file), (group, FILE_BITS));
     }
 }

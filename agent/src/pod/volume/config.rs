@@ -59,8 +59,8 @@ pub(super) fn source(volume: &Volume) -> Option<Source<'_>> {
 
 impl Source<'_> {
     /// Treats an optional object as required until the agent knows whether it exists.
-    pub(super) fn known_by(mut self, configs: &Configs) -> Self {
-        self.optional &= configs.knows(self.kind);
+    pub(super) fn required_until_synced(mut self, configs: &Configs) -> Self {
+        self.optional &= configs.is_complete_for(self.kind);
         self
     }
 
@@ -74,13 +74,13 @@ pub(super) fn has_content(path: &Path) -> bool {
     path.join(DATA).exists()
 }
 
-/// Creates or updates the volume. If a required object was deleted, the volume stays unchanged. `places` are the mount points inside
+/// Creates or updates the volume. If a required object was deleted, the volume stays unchanged. `mount_points` are the mount points inside
 /// the volume.
 pub(super) fn prepare(
     path: &Path,
     source: &Source<'_>,
     content: Option<Content<'_>>,
-    places: &[PathBuf],
+    mount_points: &[PathBuf],
     owner: &Owner,
     group: Option<u32>,
 ) -> Result<(), VolumeError> {
@@ -95,7 +95,7 @@ pub(super) fn prepare(
             });
         }
     };
-    Ok(write(path, &payload, places, owner, group)?)
+    Ok(write(path, &payload, mount_points, owner, group)?)
 }
 
 /// The mode of a file. As in Kubernetes, the group that owns a volume's files can always read them.
@@ -141,20 +141,20 @@ pub(super) fn payload(
 pub(super) fn write(
     path: &Path,
     payload: &Payload,
-    places: &[PathBuf],
+    mount_points: &[PathBuf],
     owner: &Owner,
     group: Option<u32>,
 ) -> Result<(), FileError> {
-    files::make_dir(path, 0o755)?;
-    owner.give(path, 0, group.unwrap_or(0))?;
+    files::create_dir(path, 0o755)?;
+    owner.assign(path, 0, group.unwrap_or(0))?;
     let data = path.join(DATA);
     let current = match fs::read_link(&data) {
         Ok(target) => Some(target),
         Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-        Err(error) => return Err(files::failed("read", &data)(error)),
+        Err(error) => return Err(files::file_error("read", &data)(error)),
     };
     let target = match current {
-        Some(target) if holds(&path.join(&target), payload, places) => target,
+        Some(target) if is_up_to_date(&path.join(&target), payload, mount_points) => target,
         _ => replace(path, payload, owner, group)?,
     };
     // The visible names are the first components of the paths.
@@ -169,18 +169,18 @@ pub(super) fn write(
     for name in &names {
         let link = path.join(name);
         match symlink(Path::new(DATA).join(name), &link) {
-            Ok(()) => owner.give(&link, 0, group.unwrap_or(0))?,
+            Ok(()) => owner.assign(&link, 0, group.unwrap_or(0))?,
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-            Err(error) => return Err(files::failed("create", &link)(error)),
+            Err(error) => return Err(files::file_error("create", &link)(error)),
         }
     }
-    for entry in fs::read_dir(path).map_err(files::failed("list", path))? {
-        let entry = entry.map_err(files::failed("list", path))?;
+    for entry in fs::read_dir(path).map_err(files::file_error("list", path))? {
+        let entry = entry.map_err(files::file_error("list", path))?;
         let name = PathBuf::from(entry.file_name());
         if name == Path::new(DATA) || name == target || names.contains(&name) {
             continue;
         }
-        let kind = entry.file_type().map_err(files::failed("inspect", path))?;
+        let kind = entry.file_type().map_err(files::file_error("inspect", path))?;
         if kind.is_symlink() {
             files::remove_file(&entry.path())?;
         } else if name.as_os_str().as_encoded_bytes().starts_with(b"..") {
@@ -199,42 +199,42 @@ fn replace(path: &Path, payload: &Payload, owner: &Owner, group: Option<u32>) ->
         match fs::create_dir(path.join(&name)) {
             Ok(()) => break name,
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => number += 1,
-            Err(error) => return Err(files::failed("create", &path.join(&name))(error)),
+            Err(error) => return Err(files::file_error("create", &path.join(&name))(error)),
         }
     };
     let directory = path.join(&name);
-    owner.give(&directory, 0, group.unwrap_or(0))?;
+    owner.assign(&directory, 0, group.unwrap_or(0))?;
     for (relative, (bytes, mode)) in payload {
         let mut made = directory.clone();
         for part in relative.parent().into_iter().flat_map(Path::components) {
             made.push(part);
             if !made.is_dir() {
-                files::make_dir(&made, 0o755)?;
-                owner.give(&made, 0, group.unwrap_or(0))?;
+                files::create_dir(&made, 0o755)?;
+                owner.assign(&made, 0, group.unwrap_or(0))?;
             }
         }
         let file = directory.join(relative);
-        fs::write(&file, bytes).map_err(files::failed("write", &file))?;
-        owner.give(&file, 0, group.unwrap_or(0))?;
+        fs::write(&file, bytes).map_err(files::file_error("write", &file))?;
+        owner.assign(&file, 0, group.unwrap_or(0))?;
         fs::set_permissions(&file, fs::Permissions::from_mode(*mode))
-            .map_err(files::failed("set the mode of", &file))?;
+            .map_err(files::file_error("set the mode of", &file))?;
     }
     let new = path.join(DATA_NEW);
     files::remove_file(&new)?;
-    symlink(&name, &new).map_err(files::failed("create", &new))?;
-    owner.give(&new, 0, group.unwrap_or(0))?;
+    symlink(&name, &new).map_err(files::file_error("create", &new))?;
+    owner.assign(&new, 0, group.unwrap_or(0))?;
     let data = path.join(DATA);
-    fs::rename(&new, &data).map_err(files::failed("replace", &data))?;
+    fs::rename(&new, &data).map_err(files::file_error("replace", &data))?;
     Ok(name)
 }
 
 /// Whether a directory already has these contents, ignoring mount points. An unreadable directory is rewritten.
-fn holds(directory: &Path, payload: &Payload, places: &[PathBuf]) -> bool {
+fn is_up_to_date(directory: &Path, payload: &Payload, mount_points: &[PathBuf]) -> bool {
     let Ok(count) = count_files(directory) else {
         return false;
     };
     let is_made = |place: &&PathBuf| !payload.contains_key(*place) && directory.join(place).is_file();
-    let made: BTreeSet<&PathBuf> = places.iter().filter(is_made).collect();
+    let made: BTreeSet<&PathBuf> = mount_points.iter().filter(is_made).collect();
     count == payload.len() + made.len()
         && payload.iter().all(|(relative, (bytes, mode))| {
             let file = directory.join(relative);

@@ -13,7 +13,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use model::Kind;
-use model::huge_pages::Size;
+use model::huge_pages::PageSize;
 use oci_spec::runtime::Mount;
 use proto::v1::volume::Source;
 use proto::v1::{
@@ -63,7 +63,7 @@ pub(super) enum VolumeError {
     )]
     Propagation { path: PathBuf, propagation: String },
     #[error("NFS volumes require `hostUsers: true`, because the kernel cannot idmap NFS mounts")]
-    Users,
+    NfsNeedsHostUsers,
     #[error("the pod has no volume `{name}`")]
     Unknown { name: String },
     #[error("medium: {0}")]
@@ -74,7 +74,7 @@ pub(super) enum VolumeError {
 
 /// The owner of a volume's files.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Whose {
+enum FileOwnership {
     Node,
     /// The files come from a ConfigMap, a Secret or the pod's fields, and are read-only for containers.
     Manifest,
@@ -83,21 +83,21 @@ enum Whose {
     Claim,
 }
 
-impl Whose {
-    fn of(volume: &Volume) -> Whose {
+impl FileOwnership {
+    fn for_volume(volume: &Volume) -> FileOwnership {
         match &volume.source {
-            Some(Source::HostPath(_) | Source::Nfs(_)) => Whose::Node,
+            Some(Source::HostPath(_) | Source::Nfs(_)) => FileOwnership::Node,
             Some(
                 Source::ConfigMap(_) | Source::Secret(_) | Source::DownwardApi(_) | Source::Projected(_),
-            ) => Whose::Manifest,
-            Some(Source::PersistentVolumeClaim(_) | Source::Ephemeral(_)) => Whose::Claim,
-            Some(Source::EmptyDir(_)) | None => Whose::Pod,
+            ) => FileOwnership::Manifest,
+            Some(Source::PersistentVolumeClaim(_) | Source::Ephemeral(_)) => FileOwnership::Claim,
+            Some(Source::EmptyDir(_)) | None => FileOwnership::Pod,
         }
     }
 }
 
 /// The inputs for preparing a pod's volumes.
-pub(super) struct Volumes<'a> {
+pub(super) struct PodVolumes<'a> {
     pub(super) pod: &'a Pod,
     /// The pod's spec.
     pub(super) spec: &'a PodSpec,
@@ -106,7 +106,7 @@ pub(super) struct Volumes<'a> {
     pub(super) paths: &'a Paths,
     pub(super) owner: &'a Owner,
     /// The pod has a user namespace, so mounts of the node's files are idmapped.
-    pub(super) users: bool,
+    pub(super) has_user_namespace: bool,
 }
 
 /// A failure to prepare the named volume.
@@ -117,12 +117,12 @@ pub(super) struct PrepareError {
     source: VolumeError,
 }
 
-impl Volumes<'_> {
+impl PodVolumes<'_> {
     /// Creates or updates every volume. This is idempotent. `account` has the ServiceAccount's tokens. `fresh` means that no container
     /// runs; only then are the files of claims assigned to the pod's `fsGroup`.
-    pub(super) fn prepare(&self, account: &account::Content, fresh: bool) -> Result<(), PrepareError> {
+    pub(super) fn prepare(&self, account: &account::TokenResult, fresh: bool) -> Result<(), PrepareError> {
         for volume in &self.spec.volumes {
-            if Whose::of(volume) == Whose::Claim && !fresh {
+            if FileOwnership::for_volume(volume) == FileOwnership::Claim && !fresh {
                 continue;
             }
             self.prepare_one(volume, account).map_err(|source| PrepareError {
@@ -131,7 +131,7 @@ impl Volumes<'_> {
             })?;
         }
         if self.shares_memory() {
-            self.shared_memory().map_err(|source| PrepareError {
+            self.mount_shm().map_err(|source| PrepareError {
                 volume: "/dev/shm".to_owned(),
                 source,
             })?;
@@ -146,16 +146,16 @@ impl Volumes<'_> {
             .and_then(|context| context.fs_group)
     }
 
-    fn prepare_one(&self, volume: &Volume, account: &account::Content) -> Result<(), VolumeError> {
+    fn prepare_one(&self, volume: &Volume, account: &account::TokenResult) -> Result<(), VolumeError> {
         match &volume.source {
             Some(Source::HostPath(host)) => host_path::prepare(host),
             Some(Source::Nfs(_)) => Ok(()), // already mounted by a separate process
             Some(Source::ConfigMap(_) | Source::Secret(_)) => self.prepare_files(volume, account),
             Some(Source::DownwardApi(_) | Source::Projected(_)) => self.prepare_projected(volume, account),
             Some(Source::PersistentVolumeClaim(claim)) => self.prepare_claim(claim),
-            Some(Source::Ephemeral(_)) => Err(unnamed(volume)),
-            Some(Source::EmptyDir(source)) => self.prepare_empty(&volume.name, source),
-            None => self.prepare_empty(&volume.name, &EmptyDirVolumeSource::default()),
+            Some(Source::Ephemeral(_)) => Err(unresolved_ephemeral(volume)),
+            Some(Source::EmptyDir(source)) => self.prepare_empty_dir(&volume.name, source),
+            None => self.prepare_empty_dir(&volume.name, &EmptyDirVolumeSource::default()),
         }
     }
 
@@ -168,9 +168,11 @@ impl Volumes<'_> {
         let owner = self.owner_of_claims()?;
         let context = self.spec.security_context.as_ref();
         let trusts_root = context.is_some_and(|context| context.fs_group_change_policy == "OnRootMismatch");
-        claim::give(&data, self.fs_group(), &owner, trusts_root).map_err(|error| VolumeError::Claim {
-            claim: source.claim_name.clone(),
-            source: error,
+        claim::set_ownership(&data, self.fs_group(), &owner, trusts_root).map_err(|error| {
+            VolumeError::Claim {
+                claim: source.claim_name.clone(),
+                source: error,
+            }
         })
     }
 
@@ -178,30 +180,31 @@ impl Volumes<'_> {
         let volume = source.volume.as_ref().ok_or_else(|| VolumeError::NoVolume {
             claim: source.claim_name.clone(),
         })?;
-        Ok(crate::volumes::data_of(&self.paths.claims, volume))
+        Ok(crate::volumes::data_dir(&self.paths.claims, volume))
     }
 
     /// The owner of a claim's files has neither the pod's ids nor its categories, because the next pod has different ones.
     fn owner_of_claims(&self) -> Result<Owner, VolumeError> {
         Ok(Owner {
             root: 0,
-            label: selinux::shared(self.spec, None)?,
+            label: selinux::shared_files_label(self.spec, None)?,
         })
     }
 
     /// Files of a ConfigMap or a Secret.
-    fn prepare_files(&self, volume: &Volume, account: &account::Content) -> Result<(), VolumeError> {
-        let Some(source) = config::source(volume).map(|source| source.known_by(self.configs)) else {
+    fn prepare_files(&self, volume: &Volume, account: &account::TokenResult) -> Result<(), VolumeError> {
+        let Some(source) = config::source(volume).map(|source| source.required_until_synced(self.configs))
+        else {
             return Ok(());
         };
         let path = self.paths.volume(&volume.name);
-        let places = self.places_in(&volume.name);
+        let mount_points = self.mount_points_in(&volume.name);
         if source.kind == Kind::Secret {
             // Secrets are never written to a disk.
-            self.tmpfs(&path, None, 0o755, self.fs_group())?;
+            self.mount_tmpfs(&path, None, 0o755, self.fs_group())?;
         }
         let content = match (volume.name.as_str(), account) {
-            (account::VOLUME, Ok(tokens)) => Some(Content::of(&tokens.files)),
+            (account::VOLUME, Ok(tokens)) => Some(Content::from_bytes(&tokens.files)),
             // Keep the existing files, as for a deleted Secret.
             (account::VOLUME, Err(_)) if config::has_content(&path) => None,
             (account::VOLUME, Err(reason)) => {
@@ -210,18 +213,29 @@ impl Volumes<'_> {
             }
             _ => source.content(self.namespace, self.configs),
         };
-        config::prepare(&path, &source, content, &places, self.owner, self.fs_group())
+        config::prepare(
+            &path,
+            &source,
+            content,
+            &mount_points,
+            self.owner,
+            self.fs_group(),
+        )
     }
 
-    fn prepare_empty(&self, name: &str, source: &EmptyDirVolumeSource) -> Result<(), VolumeError> {
+    fn prepare_empty_dir(&self, name: &str, source: &EmptyDirVolumeSource) -> Result<(), VolumeError> {
         let path = self.paths.volume(name);
         if !source.medium.is_empty() {
-            let limit = source.size_limit.as_ref().map(model::quantity::of).transpose();
+            let limit = source
+                .size_limit
+                .as_ref()
+                .map(model::quantity::from_proto)
+                .transpose();
             let limit = limit.map_err(VolumeError::SizeLimit)?;
             let bytes = limit.filter(|limit| !limit.is_zero()).map(|limit| limit.bytes());
-            return match Size::of_medium(&source.medium, self.spec).map_err(VolumeError::Pages)? {
-                Some(size) => self.hugetlbfs(&path, size, bytes),
-                None => self.tmpfs(&path, bytes, 0o777, self.fs_group()),
+            return match PageSize::from_medium(&source.medium, self.spec).map_err(VolumeError::Pages)? {
+                Some(size) => self.mount_hugetlbfs(&path, size, bytes),
+                None => self.mount_tmpfs(&path, bytes, 0o777, self.fs_group()),
             };
         }
         if path.is_dir() {
@@ -230,23 +244,23 @@ impl Volumes<'_> {
         // Build the directory under a temporary name, so that an incomplete one is never used as the volume. Volume names never start
         // with a dot.
         let new = self.paths.volume(&format!(".{name}"));
-        files::make_dir(&new, 0o777)?;
-        self.own(&new, 0o777, self.fs_group())?;
-        Ok(fs::rename(&new, &path).map_err(files::failed("finish creating", &path))?)
+        files::create_dir(&new, 0o777)?;
+        self.set_root_ownership(&new, 0o777, self.fs_group())?;
+        Ok(fs::rename(&new, &path).map_err(files::file_error("finish creating", &path))?)
     }
 
     /// Sets the owner and mode of a volume's root. With `fsGroup`, its files belong to that group (Kubernetes, "Configure a Security
     /// Context").
-    fn own(&self, path: &Path, mode: u32, group: Option<u32>) -> Result<(), VolumeError> {
-        self.owner.give(path, 0, group.unwrap_or(0))?;
+    fn set_root_ownership(&self, path: &Path, mode: u32, group: Option<u32>) -> Result<(), VolumeError> {
+        self.owner.assign(path, 0, group.unwrap_or(0))?;
         let mode = if group.is_some() { mode | 0o2000 } else { mode };
         // Set the mode after the owner, because chown(2) clears set-id bits.
         fs::set_permissions(path, fs::Permissions::from_mode(mode))
-            .map_err(files::failed("set the mode of", path))?;
+            .map_err(files::file_error("set the mode of", path))?;
         Ok(())
     }
 
-    fn tmpfs(
+    fn mount_tmpfs(
         &self,
         path: &Path,
         bytes: Option<i64>,
@@ -261,7 +275,7 @@ impl Volumes<'_> {
         )?)
     }
 
-    fn hugetlbfs(&self, path: &Path, size: Size, bytes: Option<i64>) -> Result<(), VolumeError> {
+    fn mount_hugetlbfs(&self, path: &Path, size: PageSize, bytes: Option<i64>) -> Result<(), VolumeError> {
         // Round up, because the kernel rounds down, even to zero.
         let bytes = bytes.map(|bytes| bytes.saturating_add(size.bytes - 1));
         let options = format!(
@@ -273,7 +287,7 @@ impl Volumes<'_> {
         // The `mode` option ignores set-id bits (Linux, fs/hugetlbfs/inode.c, hugetlbfs_parse_param).
         match self.fs_group() {
             Some(_) => Ok(fs::set_permissions(path, fs::Permissions::from_mode(0o2777))
-                .map_err(files::failed("set the mode of", path))?),
+                .map_err(files::file_error("set the mode of", path))?),
             None => Ok(()),
         }
     }
@@ -292,15 +306,15 @@ impl Volumes<'_> {
         self.spec.containers.len() > 1 && !self.spec.host_ipc
     }
 
-    fn shared_memory(&self) -> Result<(), VolumeError> {
-        self.tmpfs(&self.paths.shm(), Some(SHM_BYTES), 0o1777, None)
+    fn mount_shm(&self) -> Result<(), VolumeError> {
+        self.mount_tmpfs(&self.paths.shm(), Some(SHM_BYTES), 0o1777, None)
     }
 
     /// Returns a container's volume mounts and its /dev/shm mount. The descriptors must stay open until the container has started,
     /// because the mount sources refer to them.
     pub(super) fn mounts(&self, container: &Container) -> Result<(Vec<Mount>, Vec<OwnedFd>), VolumeError> {
         let mut mounts = Vec::new();
-        let mut held = Vec::new();
+        let mut open_fds = Vec::new();
         if self.shares_memory() {
             let options = ["rbind", "rprivate", "nosuid", "nodev", "noexec"];
             mounts.push(bind("/dev/shm", &self.paths.shm(), &options));
@@ -313,21 +327,21 @@ impl Volumes<'_> {
             let volume = volume.ok_or_else(|| VolumeError::Unknown {
                 name: mount.name.clone(),
             })?;
-            mounts.push(self.mount(volume, mount, &mut held)?);
+            mounts.push(self.mount(volume, mount, &mut open_fds)?);
         }
-        Ok((mounts, held))
+        Ok((mounts, open_fds))
     }
 
     fn mount(
         &self,
         volume: &Volume,
         mount: &VolumeMount,
-        held: &mut Vec<OwnedFd>,
+        open_fds: &mut Vec<OwnedFd>,
     ) -> Result<Mount, VolumeError> {
         let mut options = vec!["rbind"];
         let mut source = self.paths.volume(&volume.name);
-        let whose = Whose::of(volume);
-        let mut read_only = mount.read_only || whose == Whose::Manifest;
+        let ownership = FileOwnership::for_volume(volume);
+        let mut read_only = mount.read_only || ownership == FileOwnership::Manifest;
         match &volume.source {
             Some(Source::HostPath(host)) => {
                 if host.r#type.is_empty() {
@@ -335,23 +349,23 @@ impl Volumes<'_> {
                     host_path::prepare(host)?;
                 }
                 source = PathBuf::from(&host.path);
-                if self.users {
+                if self.has_user_namespace {
                     options.push("ridmap");
                 }
             }
             Some(Source::Nfs(share)) => {
                 // The kernel cannot idmap NFS, so the files would belong to ids that the next pod does not have.
-                if self.users {
-                    return Err(VolumeError::Users);
+                if self.has_user_namespace {
+                    return Err(VolumeError::NfsNeedsHostUsers);
                 }
                 options.extend(["nodev", "nosuid"]);
                 read_only |= share.read_only;
             }
-            Some(Source::Ephemeral(_)) => return Err(unnamed(volume)),
+            Some(Source::Ephemeral(_)) => return Err(unresolved_ephemeral(volume)),
             Some(Source::PersistentVolumeClaim(claim)) => {
                 source = self.data_of(claim)?;
                 options.extend(["nodev", "nosuid"]);
-                if self.users {
+                if self.has_user_namespace {
                     options.push("ridmap");
                 }
                 read_only |= claim.read_only;
@@ -365,14 +379,14 @@ impl Volumes<'_> {
             )
             | None => options.push("nodev"),
         }
-        options.insert(1, propagation::option(&mount.mount_propagation, &source)?);
+        options.insert(1, propagation::mount_option(&mount.mount_propagation, &source)?);
         if !mount.sub_path.is_empty() {
-            let writable = whose != Whose::Manifest;
+            let writable = ownership != FileOwnership::Manifest;
             let of_claims = self.owner_of_claims()?;
-            let give = match whose {
-                Whose::Node => None,
-                Whose::Claim => Some(&of_claims),
-                Whose::Manifest | Whose::Pod => Some(self.owner),
+            let give = match ownership {
+                FileOwnership::Node => None,
+                FileOwnership::Claim => Some(&of_claims),
+                FileOwnership::Manifest | FileOwnership::Pod => Some(self.owner),
             };
             let fd = sub_path::open(&source, &mount.sub_path, writable, give).map_err(|error| {
                 VolumeError::SubPath {
@@ -381,8 +395,8 @@ impl Volumes<'_> {
                     source: error,
                 }
             })?;
-            source = sub_path::name(&fd);
-            held.push(fd);
+            source = sub_path::proc_fd_path(&fd);
+            open_fds.push(fd);
         }
         if read_only {
             options.extend(["ro", "rro"]);
@@ -392,14 +406,14 @@ impl Volumes<'_> {
 
     /// The read-only mounts in which the runtime may create mount points for nested mounts. The node's own directories are excluded
     /// and never modified.
-    pub(super) fn nesting<'b>(&self, container: &'b Container) -> Vec<&'b str> {
+    pub(super) fn nestable_mounts<'b>(&self, container: &'b Container) -> Vec<&'b str> {
         let own = |mount: &&VolumeMount| {
             let mut volumes = self.spec.volumes.iter();
             let volume = volumes.find(|volume| volume.name == mount.name);
-            volume.is_some_and(|volume| match Whose::of(volume) {
-                Whose::Node => false,
-                Whose::Manifest => true,
-                Whose::Pod | Whose::Claim => mount.read_only,
+            volume.is_some_and(|volume| match FileOwnership::for_volume(volume) {
+                FileOwnership::Node => false,
+                FileOwnership::Manifest => true,
+                FileOwnership::Pod | FileOwnership::Claim => mount.read_only,
             })
         };
         let mounts = container.volume_mounts.iter().filter(own);
@@ -407,8 +421,8 @@ impl Volumes<'_> {
     }
 
     /// The paths inside a volume at which other volumes are mounted.
-    fn places_in(&self, volume: &str) -> Vec<PathBuf> {
-        let mut places = Vec::new();
+    fn mount_points_in(&self, volume: &str) -> Vec<PathBuf> {
+        let mut mount_points = Vec::new();
         for container in self.spec.init_containers.iter().chain(&self.spec.containers) {
             let is_whole = |mount: &&VolumeMount| {
                 mount.name == volume && mount.sub_path.is_empty() && mount.sub_path_expr.is_empty()
@@ -416,30 +430,38 @@ impl Volumes<'_> {
             for top in container.volume_mounts.iter().filter(is_whole) {
                 let others = container.volume_mounts.iter().map(|mount| &mount.mount_path);
                 let below = others.filter_map(|other| Path::new(other).strip_prefix(&top.mount_path).ok());
-                places.extend(below.map(Path::to_owned));
+                mount_points.extend(below.map(Path::to_owned));
             }
         }
-        places
+        mount_points
     }
 
     /// The current contents of the ConfigMaps and Secrets in the volumes, each with whether a missing object is known not to exist.
     /// The volumes are updated when this changes.
-    pub(super) fn shown<'b>(
+    pub(super) fn config_contents<'b>(
         spec: &PodSpec,
         namespace: &str,
         configs: &'b Configs,
     ) -> Vec<(bool, Option<Content<'b>>)> {
         let volumes = spec.volumes.iter();
-        let sources =
-            volumes.flat_map(|volume| config::source(volume).into_iter().chain(projected::keys(volume)));
+        let sources = volumes.flat_map(|volume| {
+            config::source(volume)
+                .into_iter()
+                .chain(projected::config_sources(volume))
+        });
         sources
-            .map(|source| (configs.knows(source.kind), source.content(namespace, configs)))
+            .map(|source| {
+                (
+                    configs.is_complete_for(source.kind),
+                    source.content(namespace, configs),
+                )
+            })
             .collect()
     }
 }
 
 /// The error for an unresolved ephemeral volume. A controller normally replaces it with the name of its claim.
-fn unnamed(volume: &Volume) -> VolumeError {
+fn unresolved_ephemeral(volume: &Volume) -> VolumeError {
     VolumeError::NoVolume {
         claim: volume.name.clone(),
     }

@@ -9,9 +9,9 @@ use proto::v1::volume_projection::Source as Projection;
 use proto::v1::{DownwardApiVolumeFile, ObjectMeta, ServiceAccountTokenProjection, Volume, volume};
 
 use super::config::{self, Payload};
-use super::{VolumeError, Volumes};
+use super::{PodVolumes, VolumeError};
 use crate::configs::Content;
-use crate::node_status::Room;
+use crate::node_status::ResourceAmounts;
 use crate::pod::{account, downward};
 
 /// In Kubernetes, each namespace has a ConfigMap of this name with the cluster's CA. Here the CA arrives with the pod's token, unless a
@@ -19,7 +19,7 @@ use crate::pod::{account, downward};
 const CA_MAP: &str = "kube-root-ca.crt";
 
 /// One of the sources of a volume.
-enum Part<'a> {
+enum ProjectedSource<'a> {
     /// Keys of a ConfigMap or a Secret.
     Keys(config::Source<'a>),
     /// Fields of the pod.
@@ -29,28 +29,28 @@ enum Part<'a> {
 }
 
 /// Returns the sources and the default file mode of a projected or downwardAPI volume, and `None` for other volumes.
-fn parts(volume: &Volume) -> Option<(Vec<Part<'_>>, Option<i32>)> {
+fn projected_sources(volume: &Volume) -> Option<(Vec<ProjectedSource<'_>>, Option<i32>)> {
     match volume.source.as_ref()? {
-        volume::Source::DownwardApi(it) => Some((vec![Part::Fields(&it.items)], it.default_mode)),
+        volume::Source::DownwardApi(it) => Some((vec![ProjectedSource::Fields(&it.items)], it.default_mode)),
         volume::Source::Projected(it) => {
             let sources = it.sources.iter().filter_map(|one| one.source.as_ref());
             let parts = sources.map(|source| match source {
-                Projection::Secret(secret) => Part::Keys(config::Source {
+                Projection::Secret(secret) => ProjectedSource::Keys(config::Source {
                     kind: Kind::Secret,
                     name: &secret.name,
                     items: &secret.items,
                     default_mode: it.default_mode,
                     optional: secret.optional == Some(true),
                 }),
-                Projection::ConfigMap(map) => Part::Keys(config::Source {
+                Projection::ConfigMap(map) => ProjectedSource::Keys(config::Source {
                     kind: Kind::ConfigMap,
                     name: &map.name,
                     items: &map.items,
                     default_mode: it.default_mode,
                     optional: map.optional == Some(true),
                 }),
-                Projection::DownwardApi(fields) => Part::Fields(&fields.items),
-                Projection::ServiceAccountToken(token) => Part::Token(token),
+                Projection::DownwardApi(fields) => ProjectedSource::Fields(&fields.items),
+                Projection::ServiceAccountToken(token) => ProjectedSource::Token(token),
             });
             Some((parts.collect(), it.default_mode))
         }
@@ -65,20 +65,20 @@ fn parts(volume: &Volume) -> Option<(Vec<Part<'_>>, Option<i32>)> {
 }
 
 /// ConfigMaps and Secrets in a volume.
-pub(super) fn keys(volume: &Volume) -> impl Iterator<Item = config::Source<'_>> {
-    let parts = parts(volume).into_iter().flat_map(|(parts, _)| parts);
+pub(super) fn config_sources(volume: &Volume) -> impl Iterator<Item = config::Source<'_>> {
+    let parts = projected_sources(volume).into_iter().flat_map(|(parts, _)| parts);
     parts.filter_map(|part| match part {
-        Part::Keys(source) => Some(source),
-        Part::Fields(_) | Part::Token(_) => None,
+        ProjectedSource::Keys(source) => Some(source),
+        ProjectedSource::Fields(_) | ProjectedSource::Token(_) => None,
     })
 }
 
 /// Paths of the pod's fields in a volume.
-pub(in crate::pod) fn fields(volume: &Volume) -> impl Iterator<Item = &str> {
-    let parts = parts(volume).into_iter().flat_map(|(parts, _)| parts);
+pub(in crate::pod) fn field_paths(volume: &Volume) -> impl Iterator<Item = &str> {
+    let parts = projected_sources(volume).into_iter().flat_map(|(parts, _)| parts);
     let files = parts.flat_map(|part| match part {
-        Part::Fields(files) => files,
-        Part::Keys(_) | Part::Token(_) => &[],
+        ProjectedSource::Fields(files) => files,
+        ProjectedSource::Keys(_) | ProjectedSource::Token(_) => &[],
     });
     files.filter_map(|file| match &file.source {
         Some(From::FieldRef(field)) => Some(field.field_path.as_str()),
@@ -86,25 +86,25 @@ pub(in crate::pod) fn fields(volume: &Volume) -> impl Iterator<Item = &str> {
     })
 }
 
-impl Volumes<'_> {
+impl PodVolumes<'_> {
     /// Creates or updates the volume. If a source was deleted, the volume stays unchanged.
     pub(super) fn prepare_projected(
         &self,
         volume: &Volume,
-        account: &account::Content,
+        account: &account::TokenResult,
     ) -> Result<(), VolumeError> {
-        let Some((parts, mode)) = parts(volume) else {
+        let Some((parts, mode)) = projected_sources(volume) else {
             return Ok(());
         };
         let path = self.paths.volume(&volume.name);
-        let is_secret = |part: &Part| match part {
-            Part::Keys(source) => source.kind == Kind::Secret,
-            Part::Token(_) => true,
-            Part::Fields(_) => false,
+        let is_secret = |part: &ProjectedSource| match part {
+            ProjectedSource::Keys(source) => source.kind == Kind::Secret,
+            ProjectedSource::Token(_) => true,
+            ProjectedSource::Fields(_) => false,
         };
         if parts.iter().any(is_secret) {
             // Secrets and tokens are never written to a disk.
-            self.tmpfs(&path, None, 0o755, self.fs_group())?;
+            self.mount_tmpfs(&path, None, 0o755, self.fs_group())?;
         }
         let payload = match self.payload(parts, mode, account) {
             Err(VolumeError::NotFound { .. } | VolumeError::Account { .. }) if config::has_content(&path) => {
@@ -112,7 +112,7 @@ impl Volumes<'_> {
             }
             payload => payload?,
         };
-        let places = self.places_in(&volume.name);
+        let places = self.mount_points_in(&volume.name);
         Ok(config::write(
             &path,
             &payload,
@@ -125,16 +125,16 @@ impl Volumes<'_> {
     /// Collects the files of all sources. For equal paths, the later source wins.
     fn payload(
         &self,
-        parts: Vec<Part<'_>>,
+        parts: Vec<ProjectedSource<'_>>,
         default_mode: Option<i32>,
-        account: &account::Content,
+        account: &account::TokenResult,
     ) -> Result<Payload, VolumeError> {
         let group = self.fs_group();
         let mut payload = Payload::new();
         for part in parts {
             match part {
-                Part::Keys(source) => {
-                    let source = source.known_by(self.configs);
+                ProjectedSource::Keys(source) => {
+                    let source = source.required_until_synced(self.configs);
                     let given = account.as_ref().ok().filter(|_| source.name == CA_MAP);
                     let given = given.and_then(|tokens| tokens.files.get_key_value(account::CA));
                     let given: BTreeMap<_, _> = given
@@ -142,7 +142,7 @@ impl Volumes<'_> {
                         .into_iter()
                         .collect();
                     let made = source.content(self.namespace, self.configs);
-                    match made.or((!given.is_empty()).then(|| Content::of(&given))) {
+                    match made.or((!given.is_empty()).then(|| Content::from_bytes(&given))) {
                         Some(content) => payload.extend(config::payload(&source, content, group)?),
                         None if source.optional => {}
                         None => {
@@ -153,23 +153,24 @@ impl Volumes<'_> {
                         }
                     }
                 }
-                Part::Fields(files) => {
+                ProjectedSource::Fields(files) => {
                     for file in files {
-                        let text = self.said(file).unwrap_or_default();
+                        let text = self.downward_value(file).unwrap_or_default();
                         let mode = config::mode(file.mode.or(default_mode), group);
                         payload.insert(PathBuf::from(&file.path), (text.into_bytes(), mode));
                     }
                 }
-                Part::Token(ServiceAccountTokenProjection { path, audience, .. }) => {
+                ProjectedSource::Token(ServiceAccountTokenProjection { path, audience, .. }) => {
                     let tokens = account.as_ref().map_err(|reason| VolumeError::Account {
                         reason: reason.clone(),
                     })?;
-                    let token = tokens
-                        .meant_for(audience)
-                        .cloned()
-                        .ok_or_else(|| VolumeError::Account {
-                            reason: format!("the controller issued no token for `{audience}`"),
-                        })?;
+                    let token =
+                        tokens
+                            .for_audience(audience)
+                            .cloned()
+                            .ok_or_else(|| VolumeError::Account {
+                                reason: format!("the controller issued no token for `{audience}`"),
+                            })?;
                     payload.insert(PathBuf::from(path), (token, config::mode(default_mode, group)));
                 }
             }
@@ -177,15 +178,18 @@ impl Volumes<'_> {
         Ok(payload)
     }
 
-    fn said(&self, file: &DownwardApiVolumeFile) -> Option<String> {
+    fn downward_value(&self, file: &DownwardApiVolumeFile) -> Option<String> {
         let none = ObjectMeta::default();
         match file.source.as_ref()? {
             From::FieldRef(field) => {
-                downward::field(self.pod.metadata.as_ref().unwrap_or(&none), &field.field_path)
+                downward::field_value(self.pod.metadata.as_ref().unwrap_or(&none), &field.field_path)
             }
-            From::ResourceFieldRef(from) => {
-                downward::resource(self.spec, "", from, Room::here().with_disk(&self.paths.data))
-            }
+            From::ResourceFieldRef(from) => downward::resource_value(
+                self.spec,
+                "",
+                from,
+                ResourceAmounts::node_allocatable().with_disk(&self.paths.data),
+            ),
         }
     }
 }

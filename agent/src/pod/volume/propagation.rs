@@ -10,13 +10,13 @@ use std::path::Path;
 use super::VolumeError;
 
 /// Returns the bind mount's option. Fails if the mount that contains the volume cannot propagate.
-pub(super) fn option(propagation: &str, source: &Path) -> Result<&'static str, VolumeError> {
+pub(super) fn mount_option(propagation: &str, source: &Path) -> Result<&'static str, VolumeError> {
     let (option, groups): (_, &[&str]) = match propagation {
         "HostToContainer" => ("rslave", &["shared:", "master:"][..]),
         "Bidirectional" => ("rshared", &["shared:"][..]),
         _ => return Ok("rprivate"),
     };
-    let fields = fields(source).map_err(|error| VolumeError::HostPath {
+    let fields = optional_fields(source).map_err(|error| VolumeError::HostPath {
         action: "find the mount of",
         path: source.to_owned(),
         source: error,
@@ -34,7 +34,7 @@ pub(super) fn option(propagation: &str, source: &Path) -> Result<&'static str, V
 }
 
 /// Returns the optional mountinfo fields, such as `shared:1`, of the mount that contains a path.
-fn fields(path: &Path) -> io::Result<Vec<String>> {
+fn optional_fields(path: &Path) -> io::Result<Vec<String>> {
     let file = File::options()
         .read(true)
         .custom_flags(libc::O_PATH | libc::O_CLOEXEC)
@@ -43,11 +43,11 @@ fn fields(path: &Path) -> io::Result<Vec<String>> {
     let id = about.lines().find_map(|line| line.strip_prefix("mnt_id:"));
     let id = id.map(str::trim).unwrap_or_default();
     let mounts = std::fs::read_to_string("/proc/self/mountinfo")?;
-    Ok(optional(&mounts, id))
+    Ok(parse_optional_fields(&mounts, id))
 }
 
 /// Finds the optional fields of the mount with this id in a mountinfo file (proc_pid_mountinfo(5)).
-fn optional(mounts: &str, id: &str) -> Vec<String> {
+fn parse_optional_fields(mounts: &str, id: &str) -> Vec<String> {
     let line = mounts.lines().find(|line| line.split(' ').next() == Some(id));
     let fields = line.into_iter().flat_map(|line| line.split(' ').skip(6));
     fields
@@ -61,21 +61,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_mount_passes_on_stands_before_its_dash() {
+    fn optional_fields_end_at_the_dash() {
         let mounts = "21 1 8:1 / / rw shared:1 - ext4 /dev/sda1 rw\n\
                       22 21 8:2 / /a rw shared:3 master:1 - ext4 /dev/sda2 rw\n\
                       23 21 8:3 / /shared:4 rw - ext4 /dev/sda3 rw\n";
-        assert_eq!(optional(mounts, "21"), ["shared:1"]);
-        assert_eq!(optional(mounts, "22"), ["shared:3", "master:1"]);
-        assert!(optional(mounts, "23").is_empty() && optional(mounts, "2").is_empty());
+        assert_eq!(parse_optional_fields(mounts, "21"), ["shared:1"]);
+        assert_eq!(parse_optional_fields(mounts, "22"), ["shared:3", "master:1"]);
+        assert!(
+            parse_optional_fields(mounts, "23").is_empty() && parse_optional_fields(mounts, "2").is_empty()
+        );
     }
 
     #[test]
-    fn nothing_is_looked_at_where_nothing_is_to_be_passed_on() {
+    fn private_propagation_does_not_check_the_mount() {
         let absent = Path::new("/nowhere/at/all");
         for said in ["", "None"] {
-            assert_eq!(option(said, absent).unwrap(), "rprivate");
+            assert_eq!(mount_option(said, absent).unwrap(), "rprivate");
         }
-        assert!(option("HostToContainer", absent).is_err());
+        assert!(mount_option("HostToContainer", absent).is_err());
     }
 }

@@ -41,7 +41,7 @@ pub(super) fn open(
                         // Do not follow links, because a container may have replaced the new directory with one.
                         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
                         let made = openat(&here, name, flags, Mode::empty())?;
-                        make_like(root.as_fd(), made.as_fd(), give)?;
+                        inherit_from_root(root.as_fd(), made.as_fd(), give)?;
                     }
                     // It was created meanwhile, or is a dangling link. The open below decides.
                     Err(Errno::EXIST) => {}
@@ -56,13 +56,13 @@ pub(super) fn open(
 }
 
 /// Gives a new directory the mode and group of the volume's root.
-fn make_like(root: BorrowedFd<'_>, made: BorrowedFd<'_>, give: Option<&Owner>) -> io::Result<()> {
+fn inherit_from_root(root: BorrowedFd<'_>, made: BorrowedFd<'_>, give: Option<&Owner>) -> io::Result<()> {
     let top = fstat(root)?;
     if let Some(owner) = give {
         let (uid, gid) = (Uid::from_raw(owner.root), Gid::from_raw(top.st_gid));
         chownat(made, "", Some(uid), Some(gid), AtFlags::EMPTY_PATH)?;
         // A new file inherits its directory's SELinux type but its creator's level, which lacks the pod's categories.
-        owner.mark_open(made)?;
+        owner.set_label_on_fd(made)?;
     }
     // Set the mode after the owner, because chown(2) clears set-id bits. Use a path, because fchmod(2) rejects O_PATH descriptors.
     let name = format!("/proc/self/fd/{}", made.as_raw_fd());
@@ -70,6 +70,6 @@ fn make_like(root: BorrowedFd<'_>, made: BorrowedFd<'_>, give: Option<&Owner>) -
 }
 
 /// Returns a path through which another root process can open this descriptor.
-pub(super) fn name(fd: &OwnedFd) -> PathBuf {
+pub(super) fn proc_fd_path(fd: &OwnedFd) -> PathBuf {
     PathBuf::from(format!("/proc/{}/fd/{}", std::process::id(), fd.as_raw_fd()))
 }

@@ -10,7 +10,7 @@ use proto::v1::{
 
 use crate::ledger::Change;
 
-fn me() -> Owner {
+fn current_user() -> Owner {
     Owner {
         root: rustix::process::getuid().as_raw(),
         label: None,
@@ -58,7 +58,7 @@ fn prepare(path: &Path, source: &ConfigMapVolumeSource, map: Option<ConfigMap>) 
         &source,
         source.content("default", &configs),
         &places,
-        &me(),
+        &current_user(),
         None,
     )
 }
@@ -74,7 +74,7 @@ fn visible(path: &Path) -> Vec<String> {
 }
 
 #[test]
-fn a_config_map_shows_and_changes_at_once() {
+fn config_map_volume_is_updated_atomically() {
     let temp = tempfile::tempdir().unwrap();
     let path = temp.path().join("v");
     let update = |entries: &[(&str, &str)]| {
@@ -113,7 +113,7 @@ fn items_choose_paths_and_modes() {
 }
 
 #[test]
-fn places_for_other_mounts_outlive_changes() {
+fn nested_mount_points_survive_updates() {
     let temp = tempfile::tempdir().unwrap();
     let path = temp.path().join("v");
     let update = |entries: &[(&str, &str)]| {
@@ -146,7 +146,7 @@ fn a_missing_config_map_is_refused_unless_it_is_optional() {
 }
 
 #[test]
-fn an_optional_secret_is_neither_left_out_nor_taken_away_before_a_controller_has_spoken() {
+fn optional_secret_volume_is_unchanged_until_the_first_sync() {
     let temp = tempfile::tempdir().unwrap();
     let path = temp.path().join("v");
     let volume = Volume {
@@ -158,13 +158,13 @@ fn an_optional_secret_is_neither_left_out_nor_taken_away_before_a_controller_has
         ..Volume::default()
     };
     let update = |configs: &Configs| {
-        let source = config::source(&volume).unwrap().known_by(configs);
+        let source = config::source(&volume).unwrap().required_until_synced(configs);
         config::prepare(
             &path,
             &source,
             source.content("default", configs),
             &[],
-            &me(),
+            &current_user(),
             None,
         )
     };
@@ -184,15 +184,15 @@ fn an_optional_secret_is_neither_left_out_nor_taken_away_before_a_controller_has
         secrets: vec![secret],
         ..Change::default()
     };
-    update(&untold.after(&brought).unwrap()).unwrap();
+    update(&untold.with_change(&brought).unwrap()).unwrap();
     update(&untold).unwrap();
     assert_eq!(visible(&path), ["user"], "the next agent leaves it as it is");
-    update(&untold.after(&Change::default()).unwrap()).unwrap();
+    update(&untold.with_change(&Change::default()).unwrap()).unwrap();
     assert_eq!(visible(&path), Vec::<String>::new());
 }
 
 #[test]
-fn host_paths_are_what_their_type_says() {
+fn host_path_is_checked_against_its_type() {
     let temp = tempfile::tempdir().unwrap();
     let check = |name: &str, kind: &str| {
         host_path::prepare(&HostPathVolumeSource {
@@ -239,21 +239,21 @@ fn a_sub_path_never_leaves_its_volume() {
     assert!(sub_path::open(&volume, "out/passwd", false, None).is_err());
     assert!(sub_path::open(&volume, "absolute/secret", false, None).is_err());
     assert!(sub_path::open(&volume, "new/deep", false, None).is_err());
-    let fd = sub_path::open(&volume, "new/deep", true, Some(&me())).unwrap();
+    let fd = sub_path::open(&volume, "new/deep", true, Some(&current_user())).unwrap();
     assert!(volume.join("new/deep").is_dir());
-    let name = sub_path::name(&fd);
+    let name = sub_path::proc_fd_path(&fd);
     assert!(name.ends_with(fd.as_raw_fd().to_string()));
     assert_eq!(fs::read_link(name).unwrap(), volume.join("new/deep"));
 }
 
 #[test]
-fn a_new_sub_path_may_be_written_by_whom_the_volume_may() {
+fn new_sub_path_inherits_the_volumes_group_and_mode() {
     let temp = tempfile::tempdir().unwrap();
     let volume = temp.path().join("v");
     fs::create_dir(&volume).unwrap();
     std::os::unix::fs::chown(&volume, None, Some(2000)).unwrap();
     fs::set_permissions(&volume, fs::Permissions::from_mode(0o2775)).unwrap();
-    sub_path::open(&volume, "new/deep", true, Some(&me())).unwrap();
+    sub_path::open(&volume, "new/deep", true, Some(&current_user())).unwrap();
     sub_path::open(&volume, "of-the-node", true, None).unwrap();
     for made in ["new", "new/deep", "of-the-node"] {
         let meta = fs::metadata(volume.join(made)).unwrap();
@@ -262,7 +262,7 @@ fn a_new_sub_path_may_be_written_by_whom_the_volume_may() {
 }
 
 #[test]
-fn mounts_are_read_only_where_said_and_idmapped_where_they_belong_to_the_node() {
+fn config_mounts_are_read_only_and_host_paths_are_idmapped() {
     let spec = PodSpec {
         volumes: vec![
             Volume {
@@ -299,17 +299,17 @@ fn mounts_are_read_only_where_said_and_idmapped_where_they_belong_to_the_node() 
         thresholds: Default::default(),
     };
     let paths = Paths::new(&settings, "u1");
-    let owner = me();
+    let owner = current_user();
     let configs = Configs::default();
     let pod = Pod::default();
-    let volumes = Volumes {
+    let volumes = PodVolumes {
         pod: &pod,
         spec: &spec,
         namespace: "default",
         configs: &configs,
         paths: &paths,
         owner: &owner,
-        users: true,
+        has_user_namespace: true,
     };
     let container = Container {
         volume_mounts: ["host", "map", "scratch"]

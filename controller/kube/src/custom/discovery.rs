@@ -5,18 +5,18 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 use http::{Response, StatusCode};
-use model::custom::{Definition, Definitions, newest_first, singular};
+use model::custom::{Definition, Definitions, singular, sort_versions_by_priority};
 use model::{Kind, explain};
 use serde_json::{Map, Value, json};
 use tonic::body::Body;
 
 use crate::discovery::VERBS;
 use crate::openapi::{self, PARAMETERS, TITLE};
-use crate::place::Place;
+use crate::place::Route;
 use crate::{VERSION, shown};
 
 /// The verbs of subresources.
-const PART_VERBS: [&str; 3] = ["get", "patch", "update"];
+const SUBRESOURCE_VERBS: [&str; 3] = ["get", "patch", "update"];
 
 /// Returns the versions of each group, the preferred one first.
 fn groups(definitions: &Definitions) -> BTreeMap<&str, Vec<&str>> {
@@ -26,7 +26,7 @@ fn groups(definitions: &Definitions) -> BTreeMap<&str, Vec<&str>> {
         versions.extend(definition.versions().iter().map(|version| version.name()));
     }
     for versions in groups.values_mut() {
-        newest_first(versions);
+        sort_versions_by_priority(versions);
         versions.dedup();
     }
     groups
@@ -39,16 +39,16 @@ fn group(name: &str, versions: &[&str]) -> Value {
 }
 
 /// Adds the groups of CRDs to a discovery response in either format.
-pub(crate) fn with_groups(answer: &mut Value, definitions: &Definitions) {
+pub(crate) fn add_crd_groups(document: &mut Value, definitions: &Definitions) {
     let groups = groups(definitions);
-    if let Some(Value::Array(there)) = answer.get_mut("groups") {
-        there.extend(groups.iter().map(|(name, versions)| group(name, versions)));
+    if let Some(Value::Array(entries)) = document.get_mut("groups") {
+        entries.extend(groups.iter().map(|(name, versions)| group(name, versions)));
     }
-    if let Some(Value::Array(there)) = answer.get_mut("items") {
-        there.extend(groups.iter().map(|(name, versions)| {
+    if let Some(Value::Array(entries)) = document.get_mut("items") {
+        entries.extend(groups.iter().map(|(name, versions)| {
             let versions = versions.iter().map(|version| {
-                let resources = of(definitions, name, version);
-                let resources = resources.map(|definition| aggregated(definition, version));
+                let resources = crds_in_version(definitions, name, version);
+                let resources = resources.map(|definition| aggregated_resource(definition, version));
                 let resources: Vec<Value> = resources.collect();
                 json!({ "version": version, "freshness": "Current", "resources": resources })
             });
@@ -56,7 +56,7 @@ pub(crate) fn with_groups(answer: &mut Value, definitions: &Definitions) {
             json!({ "metadata": { "name": name, "creationTimestamp": null }, "versions": versions })
         }));
     }
-    if let Some(Value::Object(paths)) = answer.get_mut("paths") {
+    if let Some(Value::Object(paths)) = document.get_mut("paths") {
         let mut hasher = DefaultHasher::new();
         for definition in definitions.established() {
             (definition.name(), definition.revision()).hash(&mut hasher);
@@ -74,7 +74,7 @@ pub(crate) fn with_groups(answer: &mut Value, definitions: &Definitions) {
 }
 
 /// Returns the CRDs of a group that have this version.
-fn of<'a>(
+fn crds_in_version<'a>(
     definitions: &'a Definitions,
     group: &'a str,
     version: &'a str,
@@ -86,7 +86,7 @@ fn of<'a>(
 }
 
 /// Serves the discovery paths that concern only custom resources.
-pub(crate) fn answer(place: &Place, definitions: &Definitions) -> Option<Response<Body>> {
+pub(crate) fn serve_discovery(place: &Route, definitions: &Definitions) -> Option<Response<Body>> {
     let groups = groups(definitions);
     let known = |text: &str| {
         let (group, version) = text.split_once('/')?;
@@ -94,31 +94,31 @@ pub(crate) fn answer(place: &Place, definitions: &Definitions) -> Option<Respons
         let version = versions.iter().find(|known| **known == version)?;
         Some((*group, *version))
     };
-    let answer = match place {
-        Place::Group(name) => {
+    let document = match place {
+        Route::Group(name) => {
             let mut group = group(name, groups.get(name.as_str())?);
             (group["kind"], group["apiVersion"]) = ("APIGroup".into(), "v1".into());
             group
         }
-        Place::Resources(text) => {
+        Route::Resources(text) => {
             let (group, version) = known(text)?;
-            let resources = of(definitions, group, version);
+            let resources = crds_in_version(definitions, group, version);
             let resources: Vec<Value> = resources
-                .flat_map(|definition| listed(definition, version))
+                .flat_map(|definition| legacy_resources(definition, version))
                 .collect();
             json!({ "kind": "APIResourceList", "apiVersion": "v1", "groupVersion": text, "resources": resources })
         }
-        Place::Schema(text) => {
+        Route::OpenApiV3(text) => {
             let (group, version) = known(text)?;
-            schemas(definitions, group, version)
+            openapi_document(definitions, group, version)
         }
         _ => return None,
     };
-    Some(shown::json(StatusCode::OK, &answer))
+    Some(shown::json(StatusCode::OK, &document))
 }
 
 /// Returns the subresources, each with the group, version and kind of its content.
-fn parts(definition: &Definition, version: &str) -> Vec<(&'static str, Value)> {
+fn subresources(definition: &Definition, version: &str) -> Vec<(&'static str, Value)> {
     let own = json!({ "group": definition.group(), "version": version, "kind": definition.names().kind });
     let scale = json!({ "group": "autoscaling", "version": "v1", "kind": "Scale" });
     let found = definition.version(version);
@@ -132,32 +132,33 @@ fn parts(definition: &Definition, version: &str) -> Vec<(&'static str, Value)> {
 }
 
 /// Describes a resource and its subresources in the legacy discovery format.
-fn listed(definition: &Arc<Definition>, version: &str) -> Vec<Value> {
+fn legacy_resources(definition: &Arc<Definition>, version: &str) -> Vec<Value> {
     let (names, namespaced) = (definition.names(), definition.kind().namespaced());
     let mut resources = vec![json!({
         "name": names.plural, "singularName": singular(names), "namespaced": namespaced, "kind": names.kind,
         "verbs": VERBS, "shortNames": names.short_names, "categories": names.categories,
     })];
-    for (part, shows) in parts(definition, version) {
+    for (part, shows) in subresources(definition, version) {
         resources.push(json!({
             "name": format!("{}/{part}", names.plural), "singularName": "", "namespaced": namespaced,
-            "group": shows["group"], "version": shows["version"], "kind": shows["kind"], "verbs": PART_VERBS,
+            "group": shows["group"], "version": shows["version"], "kind": shows["kind"], "verbs": SUBRESOURCE_VERBS,
         }));
     }
     resources
 }
 
 /// Describes a resource in the aggregated discovery format.
-fn aggregated(definition: &Arc<Definition>, version: &str) -> Value {
+fn aggregated_resource(definition: &Arc<Definition>, version: &str) -> Value {
     let names = definition.names();
     let scope = if definition.kind().namespaced() {
         "Namespaced"
     } else {
         "Cluster"
     };
-    let parts = parts(definition, version).into_iter();
-    let parts =
-        parts.map(|(part, shows)| json!({ "subresource": part, "responseKind": shows, "verbs": PART_VERBS }));
+    let parts = subresources(definition, version).into_iter();
+    let parts = parts.map(
+        |(part, shows)| json!({ "subresource": part, "responseKind": shows, "verbs": SUBRESOURCE_VERBS }),
+    );
     json!({
         "resource": names.plural, "scope": scope, "singularResource": singular(names), "verbs": VERBS,
         "responseKind": { "group": definition.group(), "version": version, "kind": names.kind },
@@ -166,13 +167,13 @@ fn aggregated(definition: &Arc<Definition>, version: &str) -> Value {
 }
 
 /// Builds the OpenAPI 3 document of a group version.
-fn schemas(definitions: &Definitions, group: &str, version: &str) -> Value {
+fn openapi_document(definitions: &Definitions, group: &str, version: &str) -> Value {
     let mut schemas = BTreeMap::new();
     if let Ok(metadata) = explain::find(Kind::ConfigMap, "metadata") {
-        openapi::gather("ObjectMeta", &metadata, &mut schemas);
+        openapi::collect_schemas("ObjectMeta", &metadata, &mut schemas);
     }
     let mut paths = Map::new();
-    for definition in of(definitions, group, version) {
+    for definition in crds_in_version(definitions, group, version) {
         let names = definition.names();
         let own = json!({ "group": group, "version": version, "kind": names.kind });
         let text = definition

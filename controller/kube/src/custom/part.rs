@@ -1,4 +1,4 @@
-//! The `status` and `scale` subresources of custom resources.
+//! The `status` and `scale_object` subresources of custom resources.
 
 use http::{Method, Request, Response, StatusCode};
 use model::{custom, patch};
@@ -7,89 +7,89 @@ use rpc::apply_mode::ApplyMode;
 use serde_json::{Value, json};
 use tonic::body::Body;
 
-use super::Custom;
-use crate::body::{self, How, Patch};
-use crate::call::Call;
+use super::CrdVersion;
+use crate::body::{self, Patch, PatchType};
+use crate::call::RequestContext;
 use crate::failure::{self, Failure};
 use crate::place::Target;
-use crate::write::{ATTEMPTS_MAX, apply, fit, item, patch_with_retry, written};
-use crate::{Held, list, shown};
+use crate::write::{ATTEMPTS_MAX, apply, apply_item, normalize_body, patch_with_retry, write_response};
+use crate::{ByteCharge, list, shown};
 
 /// The body of a PUT or PATCH.
-enum Change {
-    Whole(Value),
-    Part(Patch),
+enum WriteBody {
+    Put(Value),
+    Patch(Patch),
 }
 
-impl Change {
-    async fn read(request: Request<Body>, hold: Held) -> Result<Self, Failure> {
+impl WriteBody {
+    async fn read(request: Request<Body>, hold: ByteCharge) -> Result<Self, Failure> {
         match *request.method() {
-            Method::PATCH => Patch::read(request, hold).await.map(Self::Part),
-            _ => body::read(request, hold).await.map(Self::Whole),
+            Method::PATCH => Patch::read(request, hold).await.map(Self::Patch),
+            _ => body::read(request, hold).await.map(Self::Put),
         }
     }
 
     /// Returns the body as the client sent it.
     fn value(&self) -> &Value {
         match self {
-            Self::Whole(value) => value,
-            Self::Part(patch) => &patch.value,
+            Self::Put(value) => value,
+            Self::Patch(patch) => &patch.value,
         }
     }
 }
 
 /// Applies a change to the JSON of an object.
-fn changed(custom: &Custom, live: &Value, change: &Change) -> Result<Value, Failure> {
+fn apply_change(custom: &CrdVersion, live: &Value, change: &WriteBody) -> Result<Value, Failure> {
     let change = match change {
-        Change::Whole(value) => return Ok(value.clone()),
-        Change::Part(patch) => patch,
+        WriteBody::Put(value) => return Ok(value.clone()),
+        WriteBody::Patch(patch) => patch,
     };
-    match change.how {
+    match change.patch_type {
         // Field ownership is not tracked for a status, so omitted fields keep their values.
-        How::Apply => {
+        PatchType::Apply => {
             let schema = custom.version().schema();
-            Ok(custom::joined(schema, live, &change.value, None, &[]))
+            Ok(custom::merge_applied(schema, live, &change.value, None, &[]))
         }
-        How::Patch(patch::Patch::Strategic) => Err(strategic()),
-        How::Patch(how) => {
-            let patched = patch::patched_json(live.clone(), None, &change.value, how);
+        PatchType::Patch(patch::PatchType::Strategic) => Err(strategic_merge_unsupported()),
+        PatchType::Patch(how) => {
+            let patched = patch::apply_to_json(live.clone(), None, &change.value, how);
             patched.map_err(|cause| failure::invalid(format!("the patch: {cause}")))
         }
     }
 }
 
 /// The error for a strategic merge patch of a custom resource, with Kubernetes' message.
-pub(crate) fn strategic() -> Failure {
-    failure::media_type(
+pub(crate) fn strategic_merge_unsupported() -> Failure {
+    failure::unsupported_media_type(
         "the body of the request was in an unknown format - accepted media types include: application/json-patch+json, \
          application/merge-patch+json, application/apply-patch+yaml",
     )
 }
 
 pub(crate) async fn write_status(
-    call: &Call,
+    call: &RequestContext,
     target: &Target,
-    custom: &Custom,
+    custom: &CrdVersion,
     request: Request<Body>,
-    hold: Held,
+    hold: ByteCharge,
 ) -> Result<Response<Body>, Failure> {
-    let change = Change::read(request, hold).await?;
-    if let Change::Whole(value) = change {
+    let change = WriteBody::read(request, hold).await?;
+    if let WriteBody::Put(value) = change {
         let object = status_only(target, custom, value)?;
-        let response = apply(call, target, item(object, ApplyMode::Status), "", "status").await?;
-        return written(call, target, response, StatusCode::OK);
+        let response = apply(call, target, apply_item(object, ApplyMode::Status), "", "status").await?;
+        return write_response(call, target, response, StatusCode::OK);
     }
     patch_with_retry(call, target, ApplyMode::PatchStatus, "status", |live| {
-        let patched = changed(custom, &custom.version().shown(&live), &change)?;
+        let patched = apply_change(custom, &custom.version().to_client_json(&live), &change)?;
         Ok((status_only(target, custom, patched)?, Vec::new()))
     })
     .await
 }
 
 /// Builds the object for a status write: the status, the identity and the resourceVersion of `whole`.
-fn status_only(target: &Target, custom: &Custom, mut whole: Value) -> Result<Object, Failure> {
+fn status_only(target: &Target, custom: &CrdVersion, mut whole: Value) -> Result<Object, Failure> {
     let status = whole.get_mut("status").map(Value::take);
-    let whole = fit(target, whole)?;
+    let whole = normalize_body(target, whole)?;
     let text = |name: &str| whole["metadata"][name].as_str().unwrap_or_default().to_owned();
     let metadata = ObjectMeta {
         name: target.name.clone(),
@@ -98,26 +98,26 @@ fn status_only(target: &Target, custom: &Custom, mut whole: Value) -> Result<Obj
         resource_version: text("resourceVersion"),
         ..ObjectMeta::default()
     };
-    let mut object = custom.version().written(metadata, Value::Null);
+    let mut object = custom.version().to_stored(metadata, Value::Null);
     custom::set_status(&mut object, status.filter(|status| !status.is_null()));
     Ok(object)
 }
 
 /// Returns the value at a path such as `.spec.replicas`.
-fn at<'v>(value: &'v Value, path: &str) -> &'v Value {
+fn value_at<'v>(value: &'v Value, path: &str) -> &'v Value {
     let mut steps = path.trim_start_matches('.').split('.');
     steps
         .try_fold(value, |value, step| value.get(step))
         .unwrap_or(&Value::Null)
 }
 
-fn scale(custom: &Custom, object: &Value) -> Value {
+fn scale_object(custom: &CrdVersion, object: &Value) -> Value {
     let metadata = &object["metadata"];
     let paths = custom.version().scale().cloned().unwrap_or_default();
-    let replicas = |path: &str| at(object, path).as_i64().unwrap_or_default();
+    let replicas = |path: &str| value_at(object, path).as_i64().unwrap_or_default();
     let selector = match paths.label_selector_path.as_str() {
         "" => &Value::Null,
-        path => at(object, path),
+        path => value_at(object, path),
     };
     json!({
         "kind": "Scale", "apiVersion": "autoscaling/v1",
@@ -133,25 +133,25 @@ fn scale(custom: &Custom, object: &Value) -> Value {
 }
 
 pub(crate) async fn read_scale(
-    call: &Call,
+    call: &RequestContext,
     target: &Target,
-    custom: &Custom,
+    custom: &CrdVersion,
 ) -> Result<Response<Body>, Failure> {
     let live = list::get(call, target, false).await?;
-    let scale = scale(custom, &custom.version().shown(&live));
+    let scale = scale_object(custom, &custom.version().to_client_json(&live));
     Ok(shown::json(StatusCode::OK, &scale))
 }
 
-pub(crate) async fn rescale(
-    call: &Call,
+pub(crate) async fn write_scale(
+    call: &RequestContext,
     target: &Target,
-    custom: &Custom,
+    custom: &CrdVersion,
     request: Request<Body>,
-    hold: Held,
+    hold: ByteCharge,
 ) -> Result<Response<Body>, Failure> {
-    let change = Change::read(request, hold).await?;
-    if matches!(&change, Change::Part(patch) if patch.how == How::Apply) {
-        return Err(strategic());
+    let change = WriteBody::read(request, hold).await?;
+    if matches!(&change, WriteBody::Patch(patch) if patch.patch_type == PatchType::Apply) {
+        return Err(strategic_merge_unsupported());
     }
     let path = custom
         .version()
@@ -159,13 +159,15 @@ pub(crate) async fn rescale(
         .map(|scale| scale.spec_replicas_path.clone());
     let path = path.unwrap_or_default();
     for _ in 0..ATTEMPTS_MAX {
-        let mut live = custom.version().shown(&list::get(call, target, false).await?);
-        let before = scale(custom, &live);
-        let wanted = changed(custom, &before, &change)?;
+        let mut live = custom
+            .version()
+            .to_client_json(&list::get(call, target, false).await?);
+        let before = scale_object(custom, &live);
+        let wanted = apply_change(custom, &before, &change)?;
         let named = wanted["metadata"]["resourceVersion"].as_str().unwrap_or_default();
         let is_named = !named.is_empty() && change.value()["metadata"]["resourceVersion"].is_string();
         if is_named && *named != before["metadata"]["resourceVersion"] {
-            return Err(target.subject().modified());
+            return Err(target.subject().modified_conflict());
         }
         let replicas = match &wanted["spec"]["replicas"] {
             Value::Null => 0, // typed clients omit a zero
@@ -182,20 +184,20 @@ pub(crate) async fn rescale(
             place = &mut place[step];
         }
         *place = replicas.into();
-        let (object, _) = custom.read(call, target, live)?;
-        match apply(call, target, item(object, ApplyMode::Patch), "", "scale").await {
+        let (object, _) = custom.parse_object(call, target, live)?;
+        match apply(call, target, apply_item(object, ApplyMode::Patch), "", "scale").await {
             Err(failure) if failure.code() == StatusCode::CONFLICT && !is_named => {}
-            answer => {
-                let object = answer?
+            response => {
+                let object = response?
                     .results
                     .into_iter()
                     .next()
                     .and_then(|result| result.object);
                 let object = object.ok_or_else(|| failure::conflict("the object was deleted"))?;
-                let scale = scale(custom, &custom.version().shown(&object));
+                let scale = scale_object(custom, &custom.version().to_client_json(&object));
                 return Ok(shown::json(StatusCode::OK, &scale));
             }
         }
     }
-    Err(target.subject().modified())
+    Err(target.subject().modified_conflict())
 }

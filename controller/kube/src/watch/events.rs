@@ -13,7 +13,7 @@ use tonic::body::Body;
 use tonic::{Code, Status};
 use tower::ServiceExt;
 
-use crate::call::Call;
+use crate::call::RequestContext;
 
 /// The flag and the length before each message (gRPC, doc/PROTOCOL-HTTP2.md).
 const PREFIX_BYTES: usize = 5;
@@ -26,15 +26,15 @@ pub(super) struct Events {
 }
 
 /// One encoded event.
-pub(super) struct Encoded {
+pub(super) struct EncodedEvent {
     pub(super) message: Vec<u8>,
     /// The event counts as unread for as long as this frame exists.
     pub(super) last_frame: Bytes,
 }
 
 impl Events {
-    pub(super) async fn open(call: &Call, watch: WatchRequest) -> Result<Self, Status> {
-        let (metadata, extensions, watch) = call.ask(watch).into_parts();
+    pub(super) async fn open(call: &RequestContext, watch: WatchRequest) -> Result<Self, Status> {
+        let (metadata, extensions, watch) = call.grpc_request(watch).into_parts();
         let message = watch.encode_to_vec();
         let length = u32::try_from(message.len()).unwrap_or(u32::MAX);
         let frame = [&[0][..], &length.to_be_bytes(), &message].concat();
@@ -46,7 +46,7 @@ impl Events {
         request.headers_mut().insert(CONTENT_TYPE, grpc);
         *request.extensions_mut() = extensions;
         let Ok(response) = call.channel().oneshot(request).await;
-        check(response.headers())?;
+        check_grpc_status(response.headers())?;
         Ok(Self {
             body: response.into_body(),
             partial: Vec::new(),
@@ -54,18 +54,23 @@ impl Events {
     }
 
     /// Returns the next event, or none at the end of the watch.
-    pub(super) async fn next(&mut self) -> Result<Option<Encoded>, Status> {
+    pub(super) async fn next(&mut self) -> Result<Option<EncodedEvent>, Status> {
         while let Some(frame) = self.body.frame().await.transpose()? {
             let frame = match frame.into_data() {
                 Ok(frame) => frame,
-                Err(other) => return other.trailers_ref().map_or(Ok(()), check).map(|()| None),
+                Err(other) => {
+                    return other
+                        .trailers_ref()
+                        .map_or(Ok(()), check_grpc_status)
+                        .map(|()| None);
+                }
             };
             self.partial.reserve_exact(frame.len());
             self.partial.extend_from_slice(&frame);
             if let Some(([_, length @ ..], message)) = self.partial.split_first_chunk::<PREFIX_BYTES>()
                 && message.len() >= u32::from_be_bytes(*length) as usize
             {
-                return Ok(Some(Encoded {
+                return Ok(Some(EncodedEvent {
                     message: std::mem::take(&mut self.partial),
                     last_frame: frame,
                 }));
@@ -80,7 +85,7 @@ pub(super) fn decode(message: &[u8]) -> Result<WatchEvent, Status> {
     event.map_err(|cause| Status::internal(format!("cannot decode a watch event: {cause}")))
 }
 
-fn check(headers: &HeaderMap) -> Result<(), Status> {
+fn check_grpc_status(headers: &HeaderMap) -> Result<(), Status> {
     let failure = Status::from_header_map(headers).filter(|status| status.code() != Code::Ok);
     failure.map_or(Ok(()), Err)
 }

@@ -8,34 +8,34 @@ use state::conditions;
 use state::key::ObjectKey;
 use state::record::{PodRecord, millis};
 
-use super::Figure;
+use super::ContainerUsage;
 
 /// For this long after its start, a pod's CPU usage counts only while it is ready, because startup is CPU-intensive.
-const BEGINNING_MS: i64 = 300_000;
+const CPU_INITIALIZATION_MS: i64 = 300_000;
 /// An unready pod whose readiness last changed within this time after its start counts as never ready.
-const NEVER_READY_MS: i64 = 30_000;
+const INITIAL_READINESS_DELAY_MS: i64 = 30_000;
 /// The longest time from the start of the last measurement until now.
-const MEASURED_MS: i64 = 30_000;
+const METRIC_WINDOW_MS: i64 = 30_000;
 
 /// A pod with its measured usage.
-pub(super) struct Pod<'a> {
+pub(super) struct MeasuredPod<'a> {
     pub(super) key: &'a ObjectKey,
     pub(super) record: &'a PodRecord,
     /// `None` if it has no measurement.
-    pub(super) figures: Option<&'a [Figure]>,
+    pub(super) usage: Option<&'a [ContainerUsage]>,
 }
 
 /// The result for one metric.
 #[derive(Debug, PartialEq)]
-pub(super) struct Measured {
+pub(super) struct MetricResult {
     /// The recommended replica count.
-    pub(super) wish: i32,
+    pub(super) recommendation: i32,
     pub(super) value: MetricValueStatus,
 }
 
 /// How a pod enters the calculation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Standing {
+enum PodGroup {
     Counted,
     Unready,
     Unmeasured,
@@ -43,54 +43,54 @@ enum Standing {
 
 /// Total usage and total target, in hundredths.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Sums {
+struct UsageTotals {
     used: u128,
-    wanted: u128,
+    target: u128,
     pods: u128,
 }
 
-impl Sums {
+impl UsageTotals {
     fn add(&mut self, used: u128, wanted: u128) {
         self.used += used;
-        self.wanted += wanted;
+        self.target += wanted;
         self.pods += 1;
     }
 
-    fn grows(self) -> bool {
-        self.used > self.wanted
+    fn is_above_target(self) -> bool {
+        self.used > self.target
     }
 
-    fn shrinks(self) -> bool {
-        self.used < self.wanted
+    fn is_below_target(self) -> bool {
+        self.used < self.target
     }
 
     /// Whether the usage is within the tolerance of 10 %.
-    fn is_near(self) -> bool {
-        self.used.abs_diff(self.wanted) * 10 <= self.wanted
+    fn is_within_tolerance(self) -> bool {
+        self.used.abs_diff(self.target) * 10 <= self.target
     }
 
     /// Returns the replica count that meets the target. It stays at `current` if the result would scale in the opposite direction, as can
     /// happen with the surge pods of a rollout.
-    fn wish(self, current: i32) -> i32 {
-        if self.is_near() {
+    fn recommend(self, current: i32) -> i32 {
+        if self.is_within_tolerance() {
             return current;
         }
-        let wish = (self.used * self.pods).div_ceil(self.wanted.max(1));
-        let wish = i32::try_from(wish).unwrap_or(i32::MAX);
-        match self.grows() {
-            true => wish.max(current),
-            false => wish.min(current),
+        let recommendation = (self.used * self.pods).div_ceil(self.target.max(1));
+        let recommendation = i32::try_from(recommendation).unwrap_or(i32::MAX);
+        match self.is_above_target() {
+            true => recommendation.max(current),
+            false => recommendation.min(current),
         }
     }
 }
 
 /// Evaluates one resource metric for a workload with `current` replicas.
-pub(super) fn measure(
+pub(super) fn evaluate_metric(
     source: &ResourceMetricSource,
-    pods: &[Pod],
+    pods: &[MeasuredPod],
     current: i32,
     now: i64,
-) -> Result<Measured, String> {
+) -> Result<MetricResult, String> {
     let none = MetricTarget::default();
     let target = source.target.as_ref().unwrap_or(&none);
     let is_share = target.r#type == UTILIZATION;
@@ -99,7 +99,7 @@ pub(super) fn measure(
         .average_value
         .as_ref()
         .map(|value| amount(source, &value.text));
-    let (mut counted, mut requested) = (Sums::default(), 0);
+    let (mut counted, mut requested) = (UsageTotals::default(), 0);
     let (mut unready, mut unmeasured) = (Vec::new(), Vec::new());
     for pod in pods {
         let request = if is_share { request(source, pod)? } else { 0 };
@@ -108,14 +108,14 @@ pub(super) fn measure(
             false => value.unwrap_or(0) * 100,
         };
         let used = used(source, pod);
-        match standing(source, pod, used.is_some(), now) {
-            Standing::Counted => {
+        match classify_pod(source, pod, used.is_some(), now) {
+            PodGroup::Counted => {
                 counted.add(used.unwrap_or(0) * 100, wanted);
                 requested += request;
             }
-            Standing::Unready => unready.push(wanted),
+            PodGroup::Unready => unready.push(wanted),
             // For scaling down, assume that it uses its whole request, or the target if that is higher.
-            Standing::Unmeasured => unmeasured.push((wanted, wanted.max(request * 100))),
+            PodGroup::Unmeasured => unmeasured.push((wanted, wanted.max(request * 100))),
         }
     }
     if counted.pods == 0 {
@@ -130,67 +130,71 @@ pub(super) fn measure(
     let share = (counted.used).checked_div(requested).filter(|_| is_share);
     let value = MetricValueStatus {
         average_utilization: share.map(|share| i32::try_from(share).unwrap_or(i32::MAX)),
-        average_value: Some(shown(source, counted.used / 100 / counted.pods)),
+        average_value: Some(to_quantity(source, counted.used / 100 / counted.pods)),
     };
     let mut all = counted;
     for (wanted, most) in unmeasured {
-        if counted.shrinks() {
+        if counted.is_below_target() {
             all.add(most, wanted);
-        } else if counted.grows() {
+        } else if counted.is_above_target() {
             all.add(0, wanted);
         }
     }
-    if counted.grows() {
+    if counted.is_above_target() {
         unready.into_iter().for_each(|wanted| all.add(0, wanted));
     }
-    let turns = counted.grows() && all.shrinks() || counted.shrinks() && all.grows();
-    let wish = if turns { current } else { all.wish(current) };
-    Ok(Measured { wish, value })
+    let turns = counted.is_above_target() && all.is_below_target()
+        || counted.is_below_target() && all.is_above_target();
+    let wish = if turns { current } else { all.recommend(current) };
+    Ok(MetricResult {
+        recommendation: wish,
+        value,
+    })
 }
 
-fn standing(source: &ResourceMetricSource, pod: &Pod, is_measured: bool, now: i64) -> Standing {
+fn classify_pod(source: &ResourceMetricSource, pod: &MeasuredPod, is_measured: bool, now: i64) -> PodGroup {
     let (status, is_cpu) = (&pod.record.status, source.name == "cpu");
-    let is_settled = status.ready && status.ready_since.saturating_add(MEASURED_MS) <= now;
+    let is_settled = status.ready && status.ready_since.saturating_add(METRIC_WINDOW_MS) <= now;
     if is_settled {
         return match is_measured {
-            true => Standing::Counted,
-            false => Standing::Unmeasured,
+            true => PodGroup::Counted,
+            false => PodGroup::Unmeasured,
         };
     }
-    let said = status.decoded();
-    if said.phase == "Pending" || said.phase.is_empty() {
-        return Standing::Unready;
+    let decoded = status.decoded();
+    if decoded.phase == "Pending" || decoded.phase.is_empty() {
+        return PodGroup::Unready;
     }
     if !is_measured {
-        return Standing::Unmeasured;
+        return PodGroup::Unmeasured;
     }
-    let Some(start) = said.start_time.as_ref().map(|start| millis(Some(start))) else {
+    let Some(start) = decoded.start_time.as_ref().map(|start| millis(Some(start))) else {
         return if is_cpu {
-            Standing::Unready
+            PodGroup::Unready
         } else {
-            Standing::Counted
+            PodGroup::Counted
         };
     };
-    let turned = conditions::get(&said.conditions, "Ready");
+    let turned = conditions::get(&decoded.conditions, "Ready");
     let turned = turned.map_or(0, |ready| millis(ready.last_transition_time.as_ref()));
-    let is_beginning = start.saturating_add(BEGINNING_MS) > now;
-    let was_never_ready = !status.ready && start.saturating_add(NEVER_READY_MS) > turned;
+    let is_beginning = start.saturating_add(CPU_INITIALIZATION_MS) > now;
+    let was_never_ready = !status.ready && start.saturating_add(INITIAL_READINESS_DELAY_MS) > turned;
     match is_cpu && (is_beginning || was_never_ready) {
-        true => Standing::Unready,
-        false => Standing::Counted,
+        true => PodGroup::Unready,
+        false => PodGroup::Counted,
     }
 }
 
-fn is_meant(source: &ResourceMetricSource, container: &str) -> bool {
+fn selects_container(source: &ResourceMetricSource, container: &str) -> bool {
     source.container.is_empty() || source.container == container
 }
 
 /// Returns a pod's usage in millionths of a CPU or in bytes; `None` if the selected containers have no measurement.
-fn used(source: &ResourceMetricSource, pod: &Pod) -> Option<u128> {
+fn used(source: &ResourceMetricSource, pod: &MeasuredPod) -> Option<u128> {
     let meant = pod
-        .figures?
+        .usage?
         .iter()
-        .filter(|figure| is_meant(source, &figure.container));
+        .filter(|figure| selects_container(source, &figure.container));
     let used = meant.map(|figure| match source.name.as_str() {
         "cpu" => u128::from(figure.cpu),
         _ => u128::from(figure.memory),
@@ -198,10 +202,15 @@ fn used(source: &ResourceMetricSource, pod: &Pod) -> Option<u128> {
     used.reduce(|sum, one| sum + one)
 }
 
-fn request(source: &ResourceMetricSource, pod: &Pod) -> Result<u128, String> {
+fn request(source: &ResourceMetricSource, pod: &MeasuredPod) -> Result<u128, String> {
     let (name, mut sum) = (source.name.as_str(), None);
-    let containers = pod.record.template.spec().into_iter().flat_map(sidecar::lasting);
-    for container in containers.filter(|container| is_meant(source, &container.name)) {
+    let containers = pod
+        .record
+        .template
+        .spec()
+        .into_iter()
+        .flat_map(sidecar::long_running);
+    for container in containers.filter(|container| selects_container(source, &container.name)) {
         let resources = container.resources.as_ref();
         // A missing request defaults to the limit.
         let request = resources.and_then(|it| it.requests.get(name).or_else(|| it.limits.get(name)));
@@ -227,7 +236,7 @@ fn amount(source: &ResourceMetricSource, text: &str) -> u128 {
     u128::try_from(units).unwrap_or(0)
 }
 
-fn shown(source: &ResourceMetricSource, amount: u128) -> proto::v1::Quantity {
+fn to_quantity(source: &ResourceMetricSource, amount: u128) -> proto::v1::Quantity {
     let amount = i64::try_from(amount).unwrap_or(i64::MAX);
     match source.name.as_str() {
         "cpu" => Amount::from_millis(amount.saturating_add(999) / 1000).to_decimal(),

@@ -5,15 +5,15 @@ use std::collections::VecDeque;
 use proto::v1::{HorizontalPodAutoscalerBehavior, HpaScalingPolicy, HpaScalingRules};
 
 /// How long recommendations and changes are kept. Validation limits windows and periods to an hour.
-const KEPT_MS: i64 = 3_600_000;
+const HISTORY_MS: i64 = 3_600_000;
 /// The default stabilization window for scaling down.
-const DOWN_SECONDS: i32 = 300;
+const SCALE_DOWN_WINDOW_SECONDS: i32 = 300;
 const PERCENT: &str = "Percent";
 
 /// An autoscaler's recent recommendations and changes, with their times in milliseconds, oldest first.
 #[derive(Clone, Debug, Default)]
 pub(super) struct History {
-    wishes: VecDeque<(i64, i32)>,
+    recommendations: VecDeque<(i64, i32)>,
     /// Changes of the replica count.
     changes: VecDeque<(i64, i32)>,
 }
@@ -27,34 +27,38 @@ pub(super) struct Limit {
 
 /// A recommendation after stabilization and rate limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Paced {
+pub(super) struct LimitedScale {
     pub(super) replicas: i32,
     /// Stabilization overrode the recommendation.
-    pub(super) is_held: bool,
+    pub(super) is_stabilized: bool,
     pub(super) limit: Option<Limit>,
 }
 
 /// The scaling rules of one direction.
-struct Rules {
+struct ScalingRules {
     window_ms: i64,
     select: String,
     policies: Vec<HpaScalingPolicy>,
 }
 
-impl Rules {
-    fn of(said: Option<&HpaScalingRules>, seconds: i32, policies: &[(&str, i32)]) -> Rules {
-        let said = said.cloned().unwrap_or_default();
+impl ScalingRules {
+    fn with_defaults(
+        configured: Option<&HpaScalingRules>,
+        seconds: i32,
+        policies: &[(&str, i32)],
+    ) -> ScalingRules {
+        let configured = configured.cloned().unwrap_or_default();
         let usual = policies.iter().map(|(kind, value)| HpaScalingPolicy {
             r#type: (*kind).to_owned(),
             value: *value,
             period_seconds: 15,
         });
-        Rules {
-            window_ms: i64::from(said.stabilization_window_seconds.unwrap_or(seconds)) * 1000,
-            select: said.select_policy,
-            policies: match said.policies.is_empty() {
+        ScalingRules {
+            window_ms: i64::from(configured.stabilization_window_seconds.unwrap_or(seconds)) * 1000,
+            select: configured.select_policy,
+            policies: match configured.policies.is_empty() {
                 true => usual.collect(),
-                false => said.policies,
+                false => configured.policies,
             },
         }
     }
@@ -74,68 +78,82 @@ impl Rules {
 
 impl History {
     /// Seeds an empty history with the current replica count.
-    pub(super) fn begin(&mut self, replicas: i32, now: i64) {
+    pub(super) fn initialize(&mut self, replicas: i32, now: i64) {
         // The clock was set back, so the recorded times are invalid.
-        if self.wishes.back().is_some_and(|(at, _)| *at > now) {
+        if self.recommendations.back().is_some_and(|(at, _)| *at > now) {
             *self = History::default();
         }
-        if self.wishes.is_empty() {
-            self.wishes.push_back((now, replicas));
+        if self.recommendations.is_empty() {
+            self.recommendations.push_back((now, replicas));
         }
     }
 
     /// Records a recommendation and a change of the replica count.
-    pub(super) fn note(&mut self, now: i64, wish: Option<i32>, change: i32) {
-        self.wishes.extend(wish.map(|wish| (now, wish)));
+    pub(super) fn record(&mut self, now: i64, recommendation: Option<i32>, change: i32) {
+        self.recommendations
+            .extend(recommendation.map(|recommendation| (now, recommendation)));
         if change != 0 {
             self.changes.push_back((now, change));
         }
-        for kept in [&mut self.wishes, &mut self.changes] {
-            while kept.front().is_some_and(|(at, _)| *at < now - KEPT_MS) {
+        for kept in [&mut self.recommendations, &mut self.changes] {
+            while kept.front().is_some_and(|(at, _)| *at < now - HISTORY_MS) {
                 kept.pop_front();
             }
         }
     }
 
     /// Stabilizes and rate-limits a recommendation.
-    pub(super) fn pace(
+    pub(super) fn apply_behavior(
         &self,
         behavior: Option<&HorizontalPodAutoscalerBehavior>,
         (least, most): (i32, i32),
         current: i32,
-        wish: i32,
+        recommendation: i32,
         now: i64,
-    ) -> Paced {
+    ) -> LimitedScale {
         let behavior = behavior.cloned().unwrap_or_default();
-        let up = Rules::of(behavior.scale_up.as_ref(), 0, &[(PERCENT, 100), ("Pods", 4)]);
-        let down = Rules::of(behavior.scale_down.as_ref(), DOWN_SECONDS, &[(PERCENT, 100)]);
-        let wished = |window: i64| {
-            let lately = self.wishes.iter().rev();
+        let up = ScalingRules::with_defaults(behavior.scale_up.as_ref(), 0, &[(PERCENT, 100), ("Pods", 4)]);
+        let down = ScalingRules::with_defaults(
+            behavior.scale_down.as_ref(),
+            SCALE_DOWN_WINDOW_SECONDS,
+            &[(PERCENT, 100)],
+        );
+        let recent = |window: i64| {
+            let lately = self.recommendations.iter().rev();
             let lately = lately.take_while(move |(at, _)| *at > now - window);
-            lately.map(|(_, wish)| *wish).chain([wish])
+            lately
+                .map(|(_, recommendation)| *recommendation)
+                .chain([recommendation])
         };
-        let lowest = wished(up.window_ms).min().unwrap_or(wish);
-        let highest = wished(down.window_ms).max().unwrap_or(wish);
+        let lowest = recent(up.window_ms).min().unwrap_or(recommendation);
+        let highest = recent(down.window_ms).max().unwrap_or(recommendation);
         let held = current.max(lowest).min(highest);
         let (replicas, limit) = if held > current {
-            self.up(&up, most, current, held, now)
+            self.limit_scale_up(&up, most, current, held, now)
         } else if held < current {
-            self.down(&down, least, current, held, now)
+            self.limit_scale_down(&down, least, current, held, now)
         } else {
             (held, None)
         };
-        Paced {
+        LimitedScale {
             replicas,
-            is_held: held != wish,
+            is_stabilized: held != recommendation,
             limit,
         }
     }
 
-    fn up(&self, rules: &Rules, most: i32, current: i32, wish: i32, now: i64) -> (i32, Option<Limit>) {
+    fn limit_scale_up(
+        &self,
+        rules: &ScalingRules,
+        most: i32,
+        current: i32,
+        recommendation: i32,
+        now: i64,
+    ) -> (i32, Option<Limit>) {
         let by = |policy: &HpaScalingPolicy| {
-            let began = self.at_begin(policy, current, now);
+            let began = self.replicas_at_period_start(policy, current, now);
             match policy.r#type.as_str() {
-                PERCENT => share(began, 100 + i64::from(policy.value), 99),
+                PERCENT => percent_of(began, 100 + i64::from(policy.value), 99),
                 _ => began.saturating_add(policy.value),
             }
         };
@@ -152,14 +170,24 @@ impl History {
             }
         };
         let allowed = allowed.min(most);
-        (wish.min(allowed), (wish > allowed).then_some(limit))
+        (
+            recommendation.min(allowed),
+            (recommendation > allowed).then_some(limit),
+        )
     }
 
-    fn down(&self, rules: &Rules, least: i32, current: i32, wish: i32, now: i64) -> (i32, Option<Limit>) {
+    fn limit_scale_down(
+        &self,
+        rules: &ScalingRules,
+        least: i32,
+        current: i32,
+        recommendation: i32,
+        now: i64,
+    ) -> (i32, Option<Limit>) {
         let by = |policy: &HpaScalingPolicy| {
-            let began = self.at_begin(policy, current, now);
+            let began = self.replicas_at_period_start(policy, current, now);
             match policy.r#type.as_str() {
-                PERCENT => share(began, (100 - i64::from(policy.value)).max(0), 0),
+                PERCENT => percent_of(began, (100 - i64::from(policy.value)).max(0), 0),
                 _ => began.saturating_sub(policy.value),
             }
         };
@@ -176,11 +204,14 @@ impl History {
             }
         };
         let allowed = allowed.max(least);
-        (wish.max(allowed), (wish < allowed).then_some(limit))
+        (
+            recommendation.max(allowed),
+            (recommendation < allowed).then_some(limit),
+        )
     }
 
     /// Returns the replica count at the start of a policy's period.
-    fn at_begin(&self, policy: &HpaScalingPolicy, current: i32, now: i64) -> i32 {
+    fn replicas_at_period_start(&self, policy: &HpaScalingPolicy, current: i32, now: i64) -> i32 {
         let since = now - i64::from(policy.period_seconds) * 1000;
         let lately = self.changes.iter().rev().take_while(|(at, _)| *at > since);
         lately.fold(current, |count, (_, change)| count.saturating_sub(*change))
@@ -188,7 +219,7 @@ impl History {
 }
 
 /// Returns `percent` of `count`. `more` is 99 to round up, or 0 to round down.
-fn share(count: i32, percent: i64, more: i64) -> i32 {
+fn percent_of(count: i32, percent: i64, more: i64) -> i32 {
     let share = (i64::from(count).saturating_mul(percent).saturating_add(more)) / 100;
     i32::try_from(share).unwrap_or(i32::MAX)
 }
@@ -215,14 +246,16 @@ mod tests {
     #[test]
     fn growth_at_most_doubles_or_adds_four_in_fifteen_seconds() {
         let mut history = History::default();
-        history.begin(3, 0);
-        let pace = |history: &History, current, now| history.pace(None, (1, 100), current, 50, now).replicas;
+        history.initialize(3, 0);
+        let pace = |history: &History, current, now| {
+            history.apply_behavior(None, (1, 100), current, 50, now).replicas
+        };
         assert_eq!(pace(&history, 3, 15 * S), 7);
         assert_eq!(pace(&history, 10, 15 * S), 20);
-        history.note(15 * S, Some(50), 4);
+        history.record(15 * S, Some(50), 4);
         assert_eq!(pace(&history, 7, 16 * S), 7, "it is the same fifteen seconds");
         assert_eq!(pace(&history, 7, 31 * S), 14);
-        let paced = history.pace(None, (1, 10), 7, 50, 31 * S);
+        let paced = history.apply_behavior(None, (1, 10), 7, 50, 31 * S);
         assert_eq!(
             (paced.replicas, paced.limit.unwrap().reason),
             (10, "TooManyReplicas")
@@ -230,31 +263,35 @@ mod tests {
     }
 
     #[test]
-    fn the_highest_wish_of_five_minutes_keeps_pods() {
+    fn scale_down_uses_highest_recent_recommendation() {
         let mut history = History::default();
-        history.begin(10, 0);
-        history.note(100 * S, Some(6), 0);
-        let pace = |now: i64| history.pace(None, (1, 100), 10, 2, now);
-        assert_eq!((pace(200 * S).replicas, pace(200 * S).is_held), (10, true));
+        history.initialize(10, 0);
+        history.record(100 * S, Some(6), 0);
+        let pace = |now: i64| history.apply_behavior(None, (1, 100), 10, 2, now);
+        assert_eq!((pace(200 * S).replicas, pace(200 * S).is_stabilized), (10, true));
         assert_eq!(pace(301 * S).replicas, 6);
         assert_eq!(pace(401 * S).replicas, 2);
-        let grows = history.pace(None, (1, 100), 10, 12, 200 * S);
-        assert_eq!((grows.replicas, grows.is_held), (12, false));
+        let grows = history.apply_behavior(None, (1, 100), 10, 12, 200 * S);
+        assert_eq!((grows.replicas, grows.is_stabilized), (12, false));
     }
 
     #[test]
-    fn behavior_says_how_fast_and_whether() {
+    fn custom_behavior_limits_or_disables_scaling() {
         let mut history = History::default();
-        history.begin(10, 0);
+        history.initialize(10, 0);
         let slow = HorizontalPodAutoscalerBehavior {
             scale_up: Some(rules(Some(60), "Min", &[("Pods", 2, 60), ("Percent", 50, 60)])),
             scale_down: Some(rules(Some(0), "Disabled", &[])),
         };
-        let pace = |history: &History, wish, now| history.pace(Some(&slow), (1, 100), 10, wish, now).replicas;
+        let pace = |history: &History, recommendation, now| {
+            history
+                .apply_behavior(Some(&slow), (1, 100), 10, recommendation, now)
+                .replicas
+        };
         assert_eq!(pace(&history, 30, 30 * S), 10, "a minute ago ten were enough");
         assert_eq!(pace(&history, 30, 61 * S), 12);
         assert_eq!(pace(&history, 1, 61 * S), 10);
-        history.note(50 * S, None, 2);
+        history.record(50 * S, None, 2);
         assert_eq!(
             pace(&history, 30, 61 * S),
             10,
@@ -265,6 +302,11 @@ mod tests {
             ..HorizontalPodAutoscalerBehavior::default()
         };
         let fresh = History::default();
-        assert_eq!(fresh.pace(Some(&down), (1, 100), 10, 1, 61 * S).replicas, 7);
+        assert_eq!(
+            fresh
+                .apply_behavior(Some(&down), (1, 100), 10, 1, 61 * S)
+                .replicas,
+            7
+        );
     }
 }

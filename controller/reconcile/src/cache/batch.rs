@@ -3,7 +3,7 @@
 use proto::state::v1::command::Kind as Body;
 use proto::state::v1::{Command, Key, Operation, Transaction};
 use proto::v1::Event;
-use state::event::Notice;
+use state::event::PendingEvent;
 use state::key::ObjectKey;
 use state::record::timestamp;
 
@@ -15,7 +15,7 @@ use crate::controllers::{BATCH_MAX, Step};
 pub struct Batch {
     /// The command to propose.
     pub command: Command,
-    events: Vec<Notice>,
+    events: Vec<PendingEvent>,
     /// The objects that the steps were decided for, each with the index of its first operation.
     pub(super) keys: Vec<(usize, ObjectKey)>,
     pub(super) origin: Origin,
@@ -41,32 +41,32 @@ impl Batch {
 }
 
 /// The batches of one turn.
-pub(super) struct Batches<'a> {
+pub(super) struct BatchBuilder<'a> {
     now: i64,
     origin: Origin,
     /// The steps of these objects get commands of their own, so that another rejection affects no other object.
-    refused: &'a Retries,
+    rejected: &'a Retries,
     /// Steps with a command of their own.
     single: Vec<Batch>,
     /// Shared commands. They come last, so that they cannot invalidate a precondition in `single`.
-    together: Vec<Batch>,
+    shared: Vec<Batch>,
 }
 
-impl<'a> Batches<'a> {
-    pub(super) fn new(now: i64, origin: Origin, refused: &'a Retries) -> Batches<'a> {
-        Batches {
+impl<'a> BatchBuilder<'a> {
+    pub(super) fn new(now: i64, origin: Origin, refused: &'a Retries) -> BatchBuilder<'a> {
+        BatchBuilder {
             now,
             origin,
-            refused,
+            rejected: refused,
             single: Vec::new(),
-            together: Vec::new(),
+            shared: Vec::new(),
         }
     }
 
     pub(super) fn add(&mut self, key: &ObjectKey, step: Step) {
-        let single = !step.preconditions.is_empty() || step.level > 1 || self.refused.contains(key);
+        let single = !step.preconditions.is_empty() || step.level > 1 || self.rejected.contains(key);
         if !single
-            && let Some(batch) = self.together.last_mut()
+            && let Some(batch) = self.shared.last_mut()
             && let Some(Body::Transaction(transaction)) = &mut batch.command.kind
             && transaction.operations.len() + step.operations.len() <= BATCH_MAX
         {
@@ -82,7 +82,7 @@ impl<'a> Batches<'a> {
         let batches = if single {
             &mut self.single
         } else {
-            &mut self.together
+            &mut self.shared
         };
         batches.push(Batch {
             command: Command {
@@ -101,8 +101,8 @@ impl<'a> Batches<'a> {
         });
     }
 
-    pub(super) fn done(mut self) -> Vec<Batch> {
-        self.single.append(&mut self.together);
+    pub(super) fn finish(mut self) -> Vec<Batch> {
+        self.single.append(&mut self.shared);
         self.single
     }
 }

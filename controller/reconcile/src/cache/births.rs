@@ -14,17 +14,17 @@ use smol_str::SmolStr;
 use state::State;
 use state::event;
 use state::key::ObjectKey;
-use state::level::BORN_BOUND;
+use state::level::BIND_AT_CREATION;
 use state::record::Template;
-use state::storage::{Reach, has_claims};
+use state::storage::{ClaimPlacement, has_claims};
 
-use super::Board;
-use super::classes::{ClassKey, Manager, Shape};
-use super::places::TOLD_MAX;
+use super::Reconciler;
+use super::classes::{ClassKey, PodOwner, PodShape};
+use super::places::EVENTS_MAX;
 use crate::controllers::Step;
 
 /// The pods that one operation creates.
-struct Birth<'a> {
+struct PodCreation<'a> {
     create: &'a mut CreatePods,
     owner: ObjectKey,
     template: Arc<Template>,
@@ -32,33 +32,37 @@ struct Birth<'a> {
     step: usize,
 }
 
-impl Board {
+impl Reconciler {
     /// Assigns nodes to the pods that the steps of one turn create.
-    pub(super) fn place_new(&mut self, state: &State, steps: &mut [(&ObjectKey, Step)]) {
-        let Some(mut births) = births(state, steps).filter(|births| !births.is_empty()) else {
+    pub(super) fn schedule_at_creation(&mut self, state: &State, steps: &mut [(&ObjectKey, Step)]) {
+        let Some(mut creations) = pod_creations(state, steps).filter(|creations| !creations.is_empty())
+        else {
             return;
         };
-        if self.is_anybody_first(state) {
+        if self.has_schedulable_pods(state) {
             return;
         }
-        births.sort_by_key(|birth| Reverse(birth.template.priority()));
+        creations.sort_by_key(|creation| Reverse(creation.template.priority()));
         let (mut placed, mut events) = (Vec::new(), Vec::new());
         // The highest priority among pods that must wait. Pods of lower priority must not take capacity before them.
         let mut least = i32::MIN;
-        for mut birth in births {
-            let priority = birth.template.priority();
+        for mut creation in creations {
+            let priority = creation.template.priority();
             if priority < least {
                 break;
             }
             // After a rejection the pods are created without nodes, because a node may have been the cause.
-            if !self.refused.contains(&birth.owner) && !birth.template.spec().is_some_and(has_claims) {
-                self.place_birth(state, &mut birth, &mut placed);
+            if !self.rejected.contains(&creation.owner) && !creation.template.spec().is_some_and(has_claims) {
+                self.schedule_creation(state, &mut creation, &mut placed);
             }
-            for pod in &birth.create.pods {
+            for pod in &creation.create.pods {
                 if pod.node.is_empty() {
                     least = priority;
-                } else if events.len() < TOLD_MAX {
-                    events.push((birth.step, event::born(birth.owner.namespace(), pod, self.now)));
+                } else if events.len() < EVENTS_MAX {
+                    events.push((
+                        creation.step,
+                        event::pod_scheduled_at_creation(creation.owner.namespace(), pod, self.now),
+                    ));
                 }
             }
         }
@@ -67,56 +71,56 @@ impl Board {
         }
         // Undo the tentative counts. Only applied changes count, so a rejection needs no repair.
         for (key, nodes) in placed {
-            self.classes.close(&key, |class| {
-                nodes.iter().for_each(|node| class.place(node, -1, true))
+            self.classes.update_and_prune(&key, |class| {
+                nodes.iter().for_each(|node| class.adjust_node(node, -1, true))
             });
-            self.news.taken.extend(nodes);
+            self.triggers.reserved.extend(nodes);
         }
     }
 
-    fn place_birth(
+    fn schedule_creation(
         &mut self,
         state: &State,
-        birth: &mut Birth<'_>,
+        creation: &mut PodCreation<'_>,
         placed: &mut Vec<(ClassKey, Vec<SmolStr>)>,
     ) {
-        for pods in birth
+        for pods in creation
             .create
             .pods
             .chunk_by_mut(|one, next| one.pinned == next.pinned)
         {
             let pinned = pods[0].pinned.as_str();
             let key = ClassKey {
-                manager: Manager::of(&birth.owner, &birth.template),
-                shape: Shape {
-                    namespace: birth.owner.namespace().into(),
-                    template: birth.template.clone(),
+                owner: PodOwner::for_pod(&creation.owner, &creation.template),
+                shape: PodShape {
+                    namespace: creation.owner.namespace().into(),
+                    template: creation.template.clone(),
                     pinned: (!pinned.is_empty()).then(|| pinned.into()),
                 },
             };
-            self.classes.open(key.clone());
-            let (chosen, _) = self.choose(state, &key, &Ok(Reach::default()), pods.len());
+            self.classes.get_or_create(key.clone());
+            let (chosen, _) = self.choose_nodes(state, &key, &Ok(ClaimPlacement::default()), pods.len());
             for (pod, node) in pods.iter_mut().zip(&chosen) {
                 node.as_str().clone_into(&mut pod.node);
             }
-            self.classes.count_placed(&key, &chosen, 1);
+            self.classes.adjust_tentative(&key, &chosen, 1);
             placed.push((key, chosen));
         }
     }
 }
 
 /// Returns the pods that these steps create. `None` if the steps also change inputs of scheduling, or if a template is unknown.
-fn births<'a>(state: &State, steps: &'a mut [(&ObjectKey, Step)]) -> Option<Vec<Birth<'a>>> {
+fn pod_creations<'a>(state: &State, steps: &'a mut [(&ObjectKey, Step)]) -> Option<Vec<PodCreation<'a>>> {
     let mut operations = steps.iter().flat_map(|(_, step)| &step.operations);
-    if state.level() < BORN_BOUND || operations.any(moves_the_ground) {
+    if state.level() < BIND_AT_CREATION || operations.any(affects_scheduling) {
         return None;
     }
-    let mut births = Vec::new();
+    let mut creations = Vec::new();
     for (step, (_, Step { operations, .. })) in steps.iter_mut().enumerate() {
         for operation in operations {
             if let Op::CreatePods(create) = operation {
-                let (owner, template) = state.foresee(create)?;
-                births.push(Birth {
+                let (owner, template) = state.preview_pod_template(create)?;
+                creations.push(PodCreation {
                     create,
                     owner,
                     template,
@@ -125,11 +129,11 @@ fn births<'a>(state: &State, steps: &'a mut [(&ObjectKey, Step)]) -> Option<Vec<
             }
         }
     }
-    Some(births)
+    Some(creations)
 }
 
 /// Whether an operation may change nodes, namespaces or existing pods.
-fn moves_the_ground(operation: &Op) -> bool {
+fn affects_scheduling(operation: &Op) -> bool {
     let is_ground = |object: &Option<Object>| {
         matches!(
             object.as_ref().and_then(object::try_kind),

@@ -9,36 +9,38 @@ use model::Kind;
 use smol_str::SmolStr;
 use state::State;
 use state::key::ObjectKey;
-use state::record::{PodRecord, Record, SETTLED_MS_MAX, Template, is_new, may_be_unknown, millis};
+use state::record::{
+    PodRecord, ROUTING_WAIT_MS_MAX, Record, Template, is_recently_ready, may_be_unrouted, millis,
+};
 
-use super::relations::Relations;
+use super::relations::AffinityIndex;
 
 /// A hasher with a fixed seed. Maps with it are only for lookups: no decision depends on their order.
-pub(crate) type Fixed = foldhash::fast::FixedState;
-pub(crate) type ClassMap<T> = HashMap<ClassKey, T, Fixed>;
-pub(crate) type ClassSet = HashSet<ClassKey, Fixed>;
+pub(crate) type FixedHasher = foldhash::fast::FixedState;
+pub(crate) type ClassMap<T> = HashMap<ClassKey, T, FixedHasher>;
+pub(crate) type ClassSet = HashSet<ClassKey, FixedHasher>;
 
 /// The controller of a class's pods.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) enum Manager {
+pub(crate) enum PodOwner {
     /// The controller's uid.
     Uid(Arc<str>),
     /// Pods of this namespace without a controller.
-    Nobody(SmolStr),
+    Unowned(SmolStr),
 }
 
-impl Manager {
-    pub(crate) fn of(key: &ObjectKey, template: &Template) -> Manager {
-        match &template.manager {
-            Some(uid) => Manager::Uid(uid.clone()),
-            None => Manager::Nobody(key.namespace().into()),
+impl PodOwner {
+    pub(crate) fn for_pod(key: &ObjectKey, template: &Template) -> PodOwner {
+        match &template.controller_uid {
+            Some(uid) => PodOwner::Uid(uid.clone()),
+            None => PodOwner::Unowned(key.namespace().into()),
         }
     }
 }
 
 /// The properties of a pod that scheduling depends on.
 #[derive(Clone, Debug)]
-pub(crate) struct Shape {
+pub(crate) struct PodShape {
     pub(crate) namespace: SmolStr,
     /// Compared by content, because the state may recreate an equal template.
     pub(crate) template: Arc<Template>,
@@ -46,18 +48,18 @@ pub(crate) struct Shape {
     pub(crate) pinned: Option<Arc<str>>,
 }
 
-impl Shape {
-    pub(crate) fn of(key: &ObjectKey, pod: &PodRecord) -> Shape {
-        Shape {
+impl PodShape {
+    pub(crate) fn for_pod(key: &ObjectKey, pod: &PodRecord) -> PodShape {
+        PodShape {
             namespace: key.namespace().into(),
             template: pod.template.clone(),
-            pinned: pod.pinned.clone(),
+            pinned: pod.pinned_node.clone(),
         }
     }
 }
 
-impl PartialEq for Shape {
-    fn eq(&self, other: &Shape) -> bool {
+impl PartialEq for PodShape {
+    fn eq(&self, other: &PodShape) -> bool {
         let (one, another) = (&self.template, &other.template);
         self.pinned == other.pinned
             && self.namespace == other.namespace
@@ -65,9 +67,9 @@ impl PartialEq for Shape {
     }
 }
 
-impl Eq for Shape {}
+impl Eq for PodShape {}
 
-impl Hash for Shape {
+impl Hash for PodShape {
     fn hash<H: Hasher>(&self, state: &mut H) {
         self.namespace.hash(state);
         self.template.hash.hash(state);
@@ -78,22 +80,22 @@ impl Hash for Shape {
 /// Identifies a class: the pods of one template and one controller.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct ClassKey {
-    pub(crate) manager: Manager,
-    pub(crate) shape: Shape,
+    pub(crate) owner: PodOwner,
+    pub(crate) shape: PodShape,
 }
 
 impl ClassKey {
-    pub(crate) fn of(key: &ObjectKey, pod: &PodRecord) -> ClassKey {
+    pub(crate) fn for_pod(key: &ObjectKey, pod: &PodRecord) -> ClassKey {
         ClassKey {
-            manager: Manager::of(key, &pod.template),
-            shape: Shape::of(key, pod),
+            owner: PodOwner::for_pod(key, &pod.template),
+            shape: PodShape::for_pod(key, pod),
         }
     }
 }
 
 /// The number of available pods.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Available {
+pub(crate) struct Availability {
     pub(crate) count: i32,
     /// When another pod may become available.
     pub(crate) next: Option<i64>,
@@ -103,18 +105,18 @@ pub(crate) struct Available {
 
 /// The number of a class's pods on one node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Here {
+pub(crate) struct NodeCounts {
     pub(crate) active: u32,
     /// Including terminating pods.
     pub(crate) running: u32,
 }
 
 /// Pod counts for each node that has any.
-pub(crate) type OnNode = BTreeMap<SmolStr, Here>;
+pub(crate) type CountsByNode = BTreeMap<SmolStr, NodeCounts>;
 
 /// The pod counts of one class.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Class {
+pub(crate) struct PodClass {
     pods: usize,
     /// Neither finished nor terminating.
     pub(crate) active: i32,
@@ -123,17 +125,17 @@ pub(crate) struct Class {
     /// Not finished, including terminating pods.
     pub(crate) running: i32,
     /// Terminating pods that must exit before they are replaced.
-    pub(crate) leaving: i32,
+    pub(crate) blocking: i32,
     /// Counts of ready pods, by the time in milliseconds and the revision at which they became ready.
     ready_since: BTreeMap<(i64, u64), i32>,
     /// Finished pods that are not being deleted.
     pub(crate) finished: BTreeSet<ObjectKey>,
     /// Unscheduled active pods, with their creation times.
-    pub(crate) waiting: BTreeSet<(i64, ObjectKey)>,
-    pub(crate) on_node: OnNode,
+    pub(crate) unscheduled: BTreeSet<(i64, ObjectKey)>,
+    pub(crate) on_node: CountsByNode,
 }
 
-impl Class {
+impl PodClass {
     /// Counts the pods that have been ready for `min_ready_seconds` and, if a Service selects them, that all nodes route to. `settled`: the
     /// revision that all nodes have reached.
     pub(crate) fn available(
@@ -142,24 +144,24 @@ impl Class {
         settled: u64,
         now: i64,
         is_served: impl FnOnce() -> bool,
-    ) -> Available {
+    ) -> Availability {
         let wait = i64::from(min_ready_seconds.max(0)) * 1000;
-        let longest = now.saturating_sub(wait.max(SETTLED_MS_MAX));
+        let longest = now.saturating_sub(wait.max(ROUTING_WAIT_MS_MAX));
         let lately = || self.ready_since.range((longest.saturating_add(1), 0)..);
-        let is_on_its_way = |since: i64, turned: u64| turned > settled && may_be_unknown(since, now);
-        let is_served = lately().any(|((since, turned), _)| is_on_its_way(*since, *turned)) && is_served();
-        let mut available = Available {
+        let is_propagating = |since: i64, turned: u64| turned > settled && may_be_unrouted(since, now);
+        let is_served = lately().any(|((since, turned), _)| is_propagating(*since, *turned)) && is_served();
+        let mut available = Availability {
             count: self.ready,
-            ..Available::default()
+            ..Availability::default()
         };
         for ((since, turned), count) in lately() {
-            let is_new = is_new(*since, wait, now);
-            let is_unknown = is_served && is_on_its_way(*since, *turned);
+            let is_new = is_recently_ready(*since, wait, now);
+            let is_unknown = is_served && is_propagating(*since, *turned);
             if !is_new && !is_unknown {
                 continue;
             }
             available.count -= count;
-            let wait = if is_new { wait } else { SETTLED_MS_MAX };
+            let wait = if is_new { wait } else { ROUTING_WAIT_MS_MAX };
             let next = available.next.into_iter().chain([since.saturating_add(wait)]);
             available.next = next.min();
             if is_unknown {
@@ -169,40 +171,42 @@ impl Class {
         available
     }
 
-    fn enter(&mut self, key: &ObjectKey, pod: &PodRecord) {
-        self.count(pod, 1);
+    fn add_pod(&mut self, key: &ObjectKey, pod: &PodRecord) {
+        self.adjust_counts(pod, 1);
         if pod.status.finished && pod.deleted.is_none() {
             self.finished.insert(key.clone());
         }
-        if waits(pod) {
-            self.waiting.insert((millis(pod.created.as_ref()), key.clone()));
+        if needs_scheduling(pod) {
+            self.unscheduled
+                .insert((millis(pod.created.as_ref()), key.clone()));
         }
     }
 
-    fn leave(&mut self, key: &ObjectKey, pod: &PodRecord) {
-        self.count(pod, -1);
+    fn remove_pod(&mut self, key: &ObjectKey, pod: &PodRecord) {
+        self.adjust_counts(pod, -1);
         if pod.status.finished {
             self.finished.remove(key);
         }
-        if waits(pod) {
-            self.waiting.remove(&(millis(pod.created.as_ref()), key.clone()));
+        if needs_scheduling(pod) {
+            self.unscheduled
+                .remove(&(millis(pod.created.as_ref()), key.clone()));
         }
     }
 
-    fn count(&mut self, pod: &PodRecord, one: i32) {
+    fn adjust_counts(&mut self, pod: &PodRecord, one: i32) {
         self.pods = self.pods.saturating_add_signed(one as isize);
-        if pod.bound() && !pod.status.finished {
-            self.place(&pod.node, one, pod.active());
+        if pod.is_bound() && !pod.status.finished {
+            self.adjust_node(&pod.node, one, pod.is_active());
         }
         self.running += one * i32::from(!pod.status.finished);
-        if !pod.active() {
-            self.leaving += one * i32::from(pod.holds_its_place());
+        if !pod.is_active() {
+            self.blocking += one * i32::from(pod.may_run_fenced());
             return;
         }
         self.active += one;
         if pod.status.ready {
             self.ready += one;
-            let turned = (pod.status.ready_since, pod.turned_revision);
+            let turned = (pod.status.ready_since, pod.routing_revision);
             let since = self.ready_since.entry(turned).or_default();
             *since += one;
             if *since == 0 {
@@ -212,9 +216,9 @@ impl Class {
     }
 }
 
-impl Class {
+impl PodClass {
     /// Adds `one` (1 or -1) to a node's counts.
-    pub(super) fn place(&mut self, node: &SmolStr, one: i32, is_active: bool) {
+    pub(super) fn adjust_node(&mut self, node: &SmolStr, one: i32, is_active: bool) {
         let here = self.on_node.entry(node.clone()).or_default();
         here.running = here.running.saturating_add_signed(one);
         here.active = here.active.saturating_add_signed(one * i32::from(is_active));
@@ -225,78 +229,79 @@ impl Class {
 }
 
 /// Whether a pod needs to be scheduled.
-pub(crate) fn waits(pod: &PodRecord) -> bool {
-    pod.active() && !pod.bound()
+pub(crate) fn needs_scheduling(pod: &PodRecord) -> bool {
+    pod.is_active() && !pod.is_bound()
 }
 
 /// The classes of one controller.
-type Group = HashMap<Shape, Class, Fixed>;
+type ClassesByShape = HashMap<PodShape, PodClass, FixedHasher>;
 
 /// All pods of a cluster, by class.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Classes {
-    groups: HashMap<Manager, Group, Fixed>,
-    relations: Relations,
+pub(crate) struct PodClasses {
+    groups: HashMap<PodOwner, ClassesByShape, FixedHasher>,
+    relations: AffinityIndex,
     /// The number of classes per priority.
     priorities: BTreeMap<i32, usize>,
 }
 
-impl Classes {
+impl PodClasses {
     /// Counts all pods of a state.
-    pub(crate) fn count(state: &State) -> Classes {
-        let mut classes = Classes::default();
+    pub(crate) fn from_state(state: &State) -> PodClasses {
+        let mut classes = PodClasses::default();
         for (key, record) in state.entries(Kind::Pod, None, None) {
             if let Record::Pod(pod) = record {
-                classes.enter(key, pod);
+                classes.add_pod(key, pod);
             }
         }
         classes
     }
 
     /// Updates the counts after a pod was created, changed or removed.
-    pub(super) fn exchange(
-        &mut self,
-        key: &ObjectKey,
-        before: Option<&PodRecord>,
-        after: Option<&PodRecord>,
-    ) {
+    pub(super) fn update(&mut self, key: &ObjectKey, before: Option<&PodRecord>, after: Option<&PodRecord>) {
         if let (Some(was), Some(is)) = (before, after)
             && Arc::ptr_eq(&was.template, &is.template)
-            && was.pinned == is.pinned
-            && let Some(class) = self.get_mut(&ClassKey::of(key, is))
+            && was.pinned_node == is.pinned_node
+            && let Some(class) = self.get_mut(&ClassKey::for_pod(key, is))
         {
-            class.leave(key, was);
-            return class.enter(key, is);
+            class.remove_pod(key, was);
+            return class.add_pod(key, is);
         }
-        before.into_iter().for_each(|pod| self.leave(key, pod));
-        after.into_iter().for_each(|pod| self.enter(key, pod));
+        before.into_iter().for_each(|pod| self.remove_pod(key, pod));
+        after.into_iter().for_each(|pod| self.add_pod(key, pod));
     }
 
     /// Adds a pod.
-    fn enter(&mut self, key: &ObjectKey, pod: &PodRecord) {
-        self.open(ClassKey::of(key, pod)).enter(key, pod);
+    fn add_pod(&mut self, key: &ObjectKey, pod: &PodRecord) {
+        self.get_or_create(ClassKey::for_pod(key, pod)).add_pod(key, pod);
     }
 
     /// Returns a class, and creates it if necessary.
-    pub(super) fn open(&mut self, key: ClassKey) -> &mut Class {
-        let ClassKey { manager, shape } = key;
+    pub(super) fn get_or_create(&mut self, key: ClassKey) -> &mut PodClass {
+        let ClassKey {
+            owner: manager,
+            shape,
+        } = key;
         let group = self.groups.entry(manager.clone()).or_default();
         group.entry(shape).or_insert_with_key(|shape| {
             *self.priorities.entry(shape.template.priority()).or_default() += 1;
             let shape = shape.clone();
-            self.relations.enter(&Arc::new(ClassKey { manager, shape }));
-            Class::default()
+            self.relations.add_class(&Arc::new(ClassKey {
+                owner: manager,
+                shape,
+            }));
+            PodClass::default()
         })
     }
 
     /// Removes a pod as it was counted.
-    fn leave(&mut self, key: &ObjectKey, pod: &PodRecord) {
-        self.close(&ClassKey::of(key, pod), |class| class.leave(key, pod));
+    fn remove_pod(&mut self, key: &ObjectKey, pod: &PodRecord) {
+        self.update_and_prune(&ClassKey::for_pod(key, pod), |class| class.remove_pod(key, pod));
     }
 
     /// Applies `last` to a class, and removes the class if it has no pods then.
-    pub(super) fn close(&mut self, class_key: &ClassKey, last: impl FnOnce(&mut Class)) {
-        let Some(group) = self.groups.get_mut(&class_key.manager) else {
+    pub(super) fn update_and_prune(&mut self, class_key: &ClassKey, last: impl FnOnce(&mut PodClass)) {
+        let Some(group) = self.groups.get_mut(&class_key.owner) else {
             return;
         };
         let Some(class) = group.get_mut(&class_key.shape) else {
@@ -308,7 +313,7 @@ impl Classes {
         }
         group.remove(&class_key.shape);
         if group.is_empty() {
-            self.groups.remove(&class_key.manager);
+            self.groups.remove(&class_key.owner);
         }
         let priority = class_key.shape.template.priority();
         if let Some(classes) = self.priorities.get_mut(&priority) {
@@ -317,18 +322,18 @@ impl Classes {
                 self.priorities.remove(&priority);
             }
         }
-        self.relations.leave(class_key);
+        self.relations.remove_class(class_key);
     }
 
     /// Adds (`one` is 1) or removes (-1) tentative bindings in a class's per-node counts.
-    pub(crate) fn count_placed(&mut self, key: &ClassKey, nodes: &[SmolStr], one: i32) {
+    pub(crate) fn adjust_tentative(&mut self, key: &ClassKey, nodes: &[SmolStr], one: i32) {
         if let Some(class) = self.get_mut(key) {
-            nodes.iter().for_each(|node| class.place(node, one, true));
+            nodes.iter().for_each(|node| class.adjust_node(node, one, true));
         }
     }
 
     /// Whether any pod has a lower priority.
-    pub(super) fn has_below(&self, priority: i32) -> bool {
+    pub(super) fn has_lower_priority(&self, priority: i32) -> bool {
         self.priorities
             .keys()
             .next()
@@ -336,46 +341,52 @@ impl Classes {
     }
 
     /// Returns all classes, unordered.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&Shape, &Class)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&PodShape, &PodClass)> {
         self.groups.values().flatten()
     }
 
     /// Returns the label indices for inter-pod affinity.
-    pub(crate) fn relations(&self) -> &Relations {
+    pub(crate) fn relations(&self) -> &AffinityIndex {
         &self.relations
     }
 
-    pub(crate) fn get(&self, key: &ClassKey) -> Option<&Class> {
-        self.groups.get(&key.manager)?.get(&key.shape)
+    pub(crate) fn get(&self, key: &ClassKey) -> Option<&PodClass> {
+        self.groups.get(&key.owner)?.get(&key.shape)
     }
 
-    fn get_mut(&mut self, key: &ClassKey) -> Option<&mut Class> {
-        self.groups.get_mut(&key.manager)?.get_mut(&key.shape)
+    fn get_mut(&mut self, key: &ClassKey) -> Option<&mut PodClass> {
+        self.groups.get_mut(&key.owner)?.get_mut(&key.shape)
     }
 
     /// Returns the classes of the controller with this uid, unordered.
-    pub(crate) fn of<'a>(&'a self, uid: &str) -> impl Iterator<Item = (&'a Template, &'a Class)> + use<'a> {
-        self.all(&Manager::Uid(uid.into()))
+    pub(crate) fn owned_by<'a>(
+        &'a self,
+        uid: &str,
+    ) -> impl Iterator<Item = (&'a Template, &'a PodClass)> + use<'a> {
+        self.for_owner(&PodOwner::Uid(uid.into()))
     }
 
     /// Returns a namespace's classes without a controller, unordered.
-    pub(crate) fn of_nobody<'a>(
+    pub(crate) fn unowned_in<'a>(
         &'a self,
         namespace: &str,
-    ) -> impl Iterator<Item = (&'a Template, &'a Class)> + use<'a> {
-        self.all(&Manager::Nobody(namespace.into()))
+    ) -> impl Iterator<Item = (&'a Template, &'a PodClass)> + use<'a> {
+        self.for_owner(&PodOwner::Unowned(namespace.into()))
     }
 
-    fn all<'a>(&'a self, manager: &Manager) -> impl Iterator<Item = (&'a Template, &'a Class)> + use<'a> {
+    fn for_owner<'a>(
+        &'a self,
+        manager: &PodOwner,
+    ) -> impl Iterator<Item = (&'a Template, &'a PodClass)> + use<'a> {
         let group = self.groups.get(manager).into_iter().flatten();
         group.map(|(shape, class)| (shape.template.as_ref(), class))
     }
 
     /// Returns the per-node counts of each class of one controller. Pods without a controller are unrelated, so they have none.
-    pub(crate) fn on_node(&self, manager: &Manager) -> impl Iterator<Item = &OnNode> {
+    pub(crate) fn on_node(&self, manager: &PodOwner) -> impl Iterator<Item = &CountsByNode> {
         let group = match manager {
-            Manager::Uid(_) => self.groups.get(manager),
-            Manager::Nobody(_) => None,
+            PodOwner::Uid(_) => self.groups.get(manager),
+            PodOwner::Unowned(_) => None,
         };
         let classes = group.into_iter().flat_map(HashMap::values);
         classes
@@ -384,11 +395,11 @@ impl Classes {
     }
 
     /// Returns the classes with unscheduled pods.
-    pub(super) fn waiting(&self) -> impl Iterator<Item = ClassKey> {
+    pub(super) fn with_unscheduled_pods(&self) -> impl Iterator<Item = ClassKey> {
         self.groups.iter().flat_map(|(manager, group)| {
-            let classes = group.iter().filter(|(_, class)| !class.waiting.is_empty());
+            let classes = group.iter().filter(|(_, class)| !class.unscheduled.is_empty());
             classes.map(|(shape, _)| ClassKey {
-                manager: manager.clone(),
+                owner: manager.clone(),
                 shape: shape.clone(),
             })
         })

@@ -8,78 +8,78 @@ use proto::state::v1::operation::Operation as Op;
 use proto::v1::PodSpec;
 use smol_str::SmolStr;
 use state::State;
-use state::event::{self, Notice};
+use state::event::{self, PendingEvent};
 use state::key::ObjectKey;
 use state::record::{PodRecord, Template};
-use state::storage::{self, Reach};
+use state::storage::{self, ClaimPlacement};
 
-use super::Board;
-use super::batch::{Batch, Batches, Origin};
-use super::classes::{Class, ClassKey, ClassMap, ClassSet};
+use super::Reconciler;
+use super::batch::{Batch, BatchBuilder, Origin};
+use super::classes::{ClassKey, ClassMap, ClassSet, PodClass};
 use super::retries::Retries;
 use crate::controllers::{BATCH_MAX, Step};
 use crate::scheduler::{
-    Ask, Bonds, Fleet, REASON_MS, Reservations, Said, concerns, has_exclusive_claim, say, summary,
-    told_of_claims,
+    InterPodConstraints, NodeIndex, PlacementRequest, REASON_UPDATE_MS, ReasonUpdate, VolumeReservations,
+    affects_constraints, explain_with_claims, has_exclusive_claim, summary, update_reason,
 };
 
 /// Pods scheduled in one turn. The rest waits for the next turn, so that the reconcilers are not starved.
-const PLACED_MAX: usize = 10 * BATCH_MAX;
+const SCHEDULED_MAX: usize = 10 * BATCH_MAX;
 
 /// Events per turn for scheduled pods, and separately for unschedulable pods. A member keeps 10,000 events; more would displace
 /// the important ones.
-pub(super) const TOLD_MAX: usize = BATCH_MAX;
+pub(super) const EVENTS_MAX: usize = BATCH_MAX;
 
 /// The classes that have pending pods.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Places {
+pub(super) struct SchedulingQueue {
     /// Classes to try in the next turn.
     due: ClassSet,
     /// Every class with waiting pods is due.
     is_all_due: bool,
     /// Classes that no node fits.
-    parked: ClassMap<Parked>,
+    parked: ClassMap<ParkedClass>,
     /// Nodes that may now fit pods that they rejected before.
-    better: BTreeSet<SmolStr>,
+    improved_nodes: BTreeSet<SmolStr>,
     /// Nodes have changed since the parked classes got their reasons.
-    is_moved: bool,
+    have_nodes_changed: bool,
     /// When the next reason is due for an update.
-    tell: Option<i64>,
+    next_reason_update: Option<i64>,
     /// A parked class has inter-pod constraints.
-    is_any_looking: bool,
+    has_inter_pod_constraints: bool,
     /// Classes with pods that were bound or left a node since the last turn.
-    movers: ClassSet,
+    moved_classes: ClassSet,
     /// Labels of nodes or namespaces have changed since the last turn.
-    is_regrouped: bool,
+    has_topology_changed: bool,
 }
 
 #[derive(Clone, Debug)]
-struct Parked {
+struct ParkedClass {
     /// The number of parked pods.
     pods: usize,
     message: String,
     /// The class has inter-pod constraints.
-    looks_at_pods: bool,
+    depends_on_pods: bool,
     /// Nodes have changed, or some pods do not have the message yet.
     is_stale: bool,
     /// The earliest time to update the message.
-    again: i64,
+    update_at: i64,
 }
 
-impl Parked {
+impl ParkedClass {
     /// Merges two groups of one class, keeping the first message.
-    fn with(self, other: Parked) -> Parked {
-        Parked {
+    fn merge(self, other: ParkedClass) -> ParkedClass {
+        ParkedClass {
             pods: self.pods + other.pods,
             message: self.message,
-            looks_at_pods: self.looks_at_pods || other.looks_at_pods,
+            depends_on_pods: self.depends_on_pods || other.depends_on_pods,
             is_stale: self.is_stale || other.is_stale,
-            again: self.again.min(other.again),
+            update_at: self.update_at.min(other.update_at),
         }
     }
 }
 
-impl Places {
+impl SchedulingQueue {
     pub(super) fn add(&mut self, classes: impl IntoIterator<Item = ClassKey>) {
         self.due.extend(classes);
     }
@@ -98,108 +98,113 @@ impl Places {
     }
 
     /// Records a node's change. `better` names the node if it may fit more pods now.
-    pub(super) fn moved(&mut self, better: Option<SmolStr>) {
-        self.is_moved = true;
-        self.better.extend(better);
+    pub(super) fn node_changed(&mut self, better: Option<SmolStr>) {
+        self.have_nodes_changed = true;
+        self.improved_nodes.extend(better);
     }
 
     /// Records that a pod was bound to a node or left it.
     pub(super) fn pod_moved(&mut self, class: impl FnOnce() -> ClassKey) {
-        if self.is_any_looking {
-            self.movers.insert(class());
+        if self.has_inter_pod_constraints {
+            self.moved_classes.insert(class());
         }
     }
 
     /// Records that topology domains have changed.
-    pub(super) fn regrouped(&mut self) {
-        self.is_regrouped = true;
-        self.is_moved = true;
+    pub(super) fn topology_changed(&mut self) {
+        self.has_topology_changed = true;
+        self.have_nodes_changed = true;
     }
 
     pub(super) fn due(&self) -> Option<i64> {
-        let is_changed = !self.parked.is_empty() && (self.is_moved || !self.better.is_empty());
+        let is_changed =
+            !self.parked.is_empty() && (self.have_nodes_changed || !self.improved_nodes.is_empty());
         match is_changed || self.is_all_due || !self.due.is_empty() {
             true => Some(i64::MIN),
-            false => self.tell,
+            false => self.next_reason_update,
         }
     }
 
-    fn park(&mut self, class: ClassKey, parked: Parked) {
+    fn park(&mut self, class: ClassKey, parked: ParkedClass) {
         if parked.is_stale {
-            self.tell = self.tell.into_iter().chain([parked.again]).min();
+            self.next_reason_update = self
+                .next_reason_update
+                .into_iter()
+                .chain([parked.update_at])
+                .min();
         }
-        self.is_any_looking |= parked.looks_at_pods;
+        self.has_inter_pod_constraints |= parked.depends_on_pods;
         self.parked.insert(class, parked);
     }
 
-    pub(super) fn hasten(&mut self, now: i64) {
+    pub(super) fn reset_timers(&mut self, now: i64) {
         for parked in self.parked.values_mut() {
-            parked.again = parked.again.min(now);
+            parked.update_at = parked.update_at.min(now);
         }
-        self.tell = self.tell.map(|tell| tell.min(now));
+        self.next_reason_update = self.next_reason_update.map(|tell| tell.min(now));
     }
 }
 
-impl Board {
+impl Reconciler {
     /// Returns the reason for each unschedulable pod.
-    pub fn unplaced(&self) -> impl Iterator<Item = &str> {
-        let parked = self.places.parked.values();
+    pub fn unschedulable_reasons(&self) -> impl Iterator<Item = &str> {
+        let parked = self.pending.parked.values();
         parked.flat_map(|parked| std::iter::repeat_n(parked.message.as_str(), parked.pods))
     }
 
     /// Binds each pending pod that fits a node, and records the reason in the status of the other pods.
-    pub fn place(&mut self, state: &State, now: i64) -> Vec<Batch> {
-        self.take_in(state, now);
+    pub fn schedule(&mut self, state: &State, now: i64) -> Vec<Batch> {
+        self.process_changes(state, now);
         self.wake_parked(state, now);
         let retried: Vec<ObjectKey> = self.unscheduled.expired(now).cloned().collect();
         // The pod that represented a class may have been deleted since, so all classes are checked.
-        if std::mem::take(&mut self.places.is_all_due) || !retried.is_empty() {
-            self.places.add(self.classes.waiting());
+        if std::mem::take(&mut self.pending.is_all_due) || !retried.is_empty() {
+            self.pending.add(self.classes.with_unscheduled_pods());
         }
         // Order by priority, then by age.
-        let due = self.places.due.drain();
+        let due = self.pending.due.drain();
         let mut due: Vec<_> = due
             .filter_map(|class| {
-                let first = self.classes.get(&class)?.waiting.first()?.clone();
+                let first = self.classes.get(&class)?.unscheduled.first()?.clone();
                 let priority = class.shape.template.priority();
                 Some(((Reverse(priority), first), class))
             })
             .collect();
         due.sort_unstable_by(|(one, _), (other, _)| one.cmp(other));
         let retries = std::mem::take(&mut self.unscheduled);
-        let mut turn = Turn {
+        let mut cycle = SchedulingCycle {
             state,
             now,
-            batches: Batches::new(now, Origin::Scheduler, &retries),
+            batches: BatchBuilder::new(now, Origin::Scheduler, &retries),
             retries: &retries,
-            reservations: Reservations::default(),
+            reservations: VolumeReservations::default(),
             postponed: BTreeSet::new(),
-            room: PLACED_MAX,
-            unplaced: 0,
+            operations_left: SCHEDULED_MAX,
+            unschedulable: 0,
             placed: Vec::new(),
-            ending: BTreeSet::new(),
-            held: Vec::new(),
+            victims: BTreeSet::new(),
+            reserved_nodes: Vec::new(),
         };
-        let holds = self.holds(state);
+        let holds = self.nominations(state);
         let had_loads = self.loads.is_some();
         for (_, class) in due {
-            self.hold(&holds, &class, true);
-            self.place_class(&mut turn, class.clone());
-            self.hold(&holds, &class, false);
+            self.reserve_nominations(&holds, &class, true);
+            self.schedule_class(&mut cycle, class.clone());
+            self.reserve_nominations(&holds, &class, false);
         }
-        let Turn {
+        let SchedulingCycle {
             batches,
             placed,
-            held,
+            reserved_nodes: held,
             postponed,
             ..
-        } = turn;
+        } = cycle;
         // Loads that were built in this turn include its bindings, which would be counted again when they are applied.
         let is_ahead = !had_loads && placed.iter().any(|(_, nodes)| !nodes.is_empty());
-        if self.places.parked.is_empty() || is_ahead {
+        if self.pending.parked.is_empty() || is_ahead {
             self.loads = None;
         }
-        let batches = batches.done();
+        let batches = batches.finish();
         self.unscheduled = retries;
         for key in retried.iter().filter(|key| !postponed.contains(*key)) {
             self.unscheduled.mark_attempted(key);
@@ -209,178 +214,188 @@ impl Board {
         }
         // Undo the tentative counts. Only applied changes count, so a rejection needs no repair.
         for (class, nodes) in placed {
-            self.classes.count_placed(&class, &nodes, -1);
-            self.news.taken.extend(nodes);
+            self.classes.adjust_tentative(&class, &nodes, -1);
+            self.triggers.reserved.extend(nodes);
         }
         batches
     }
 
     /// Whether pending pods may be schedulable now, or have a nominated node.
-    pub(super) fn is_anybody_first(&mut self, state: &State) -> bool {
+    pub(super) fn has_schedulable_pods(&mut self, state: &State) -> bool {
         self.wake_parked(state, self.now);
-        self.places.is_all_due || !self.places.due.is_empty() || !self.nominated.is_empty()
+        self.pending.is_all_due || !self.pending.due.is_empty() || !self.nominated.is_empty()
     }
 
     /// Wakes the parked classes that a changed node may fit, or whose reason is due for an update.
     fn wake_parked(&mut self, state: &State, now: i64) {
-        let (classes, nodes, places) = (&self.classes, &self.nodes, &mut self.places);
+        let (classes, nodes, places) = (&self.classes, &self.nodes, &mut self.pending);
         let (better, is_moved) = (
-            std::mem::take(&mut places.better),
-            std::mem::take(&mut places.is_moved),
+            std::mem::take(&mut places.improved_nodes),
+            std::mem::take(&mut places.have_nodes_changed),
         );
-        let movers = std::mem::take(&mut places.movers);
-        let is_regrouped = std::mem::take(&mut places.is_regrouped);
-        if !is_moved && places.tell.is_none_or(|tell| now < tell) {
+        let movers = std::mem::take(&mut places.moved_classes);
+        let is_regrouped = std::mem::take(&mut places.has_topology_changed);
+        if !is_moved && places.next_reason_update.is_none_or(|tell| now < tell) {
             return;
         }
         let (mut tell, mut is_any_looking) = (None, false);
         places.parked.retain(|class, parked| {
-            if classes.get(class).is_none_or(|class| class.waiting.is_empty()) {
+            if classes
+                .get(class)
+                .is_none_or(|class| class.unscheduled.is_empty())
+            {
                 return false;
             }
             parked.is_stale |= is_moved;
             let mut better = better.iter().filter_map(|name| nodes.get(name));
             let shape = &class.shape;
-            is_any_looking |= parked.looks_at_pods;
+            is_any_looking |= parked.depends_on_pods;
             let mut movers = movers.iter();
-            if better.any(|node| node.takes(&shape.template, shape.pinned.as_deref()))
-                || (parked.looks_at_pods
-                    && (is_regrouped || movers.any(|mover| concerns(state, &mover.shape, shape))))
-                || (parked.is_stale && parked.again <= now)
+            if better.any(|node| node.fits(&shape.template, shape.pinned.as_deref()))
+                || (parked.depends_on_pods
+                    && (is_regrouped || movers.any(|mover| affects_constraints(state, &mover.shape, shape))))
+                || (parked.is_stale && parked.update_at <= now)
             {
                 places.due.insert(class.clone());
             } else if parked.is_stale {
-                tell = tell.into_iter().chain([parked.again]).min();
+                tell = tell.into_iter().chain([parked.update_at]).min();
             }
             true
         });
-        places.tell = tell;
-        places.is_any_looking = is_any_looking;
+        places.next_reason_update = tell;
+        places.has_inter_pod_constraints = is_any_looking;
     }
 
-    fn place_class(&mut self, turn: &mut Turn, key: ClassKey) {
+    fn schedule_class(&mut self, cycle: &mut SchedulingCycle, key: ClassKey) {
         let Some(class) = self.classes.get(&key) else {
             return;
         };
-        if turn.room == 0 {
-            self.places.due.insert(key);
+        if cycle.operations_left == 0 {
+            self.pending.due.insert(key);
             return;
         }
         let template = &key.shape.template;
         // Pods with their own claims have their volumes on different nodes, so each is scheduled separately.
-        let is_each_alone = template.spec().is_some_and(storage::has_own_claims);
-        let waiting = class.waiting.len();
-        let pods = turn.pods(class, if is_each_alone { waiting } else { turn.room });
+        let is_each_alone = template.spec().is_some_and(storage::has_per_pod_claims);
+        let waiting = class.unscheduled.len();
+        let pods = cycle.pending_pods(
+            class,
+            if is_each_alone {
+                waiting
+            } else {
+                cycle.operations_left
+            },
+        );
         let Some((first, _)) = pods.first().cloned() else {
             return;
         };
-        if !is_each_alone && turn.is_paused(&first) {
+        if !is_each_alone && cycle.is_paused(&first) {
             return;
         }
-        self.places.parked.remove(&key);
+        self.pending.parked.remove(&key);
         let (mut placed, mut paused) = (0, 0);
-        let mut left: Option<Parked> = None;
+        let mut left: Option<ParkedClass> = None;
         for group in pods.chunks(if is_each_alone { 1 } else { pods.len() }) {
-            if turn.room == 0 {
-                self.places.due.insert(key.clone());
+            if cycle.operations_left == 0 {
+                self.pending.due.insert(key.clone());
                 break;
             }
             // It represents the group, whose pods have the same claims.
             let first = &group[0].0;
-            if turn.is_paused(first) {
+            if cycle.is_paused(first) {
                 paused += 1;
                 continue;
             }
-            let Some(reach) = turn.reach(first, template) else {
-                turn.postponed.insert(first.clone());
-                self.places.due.insert(key.clone());
+            let Some(reach) = cycle.claim_placement(first, template) else {
+                cycle.postponed.insert(first.clone());
+                self.pending.due.insert(key.clone());
                 continue;
             };
-            let count = turn.count(first, template, group.len());
-            let (chosen, refusal) = self.choose(turn.state, &key, &reach, count);
+            let count = cycle.bind_limit(first, template, group.len());
+            let (chosen, refusal) = self.choose_nodes(cycle.state, &key, &reach, count);
             for (node, (pod_key, pod)) in chosen.iter().zip(group) {
-                turn.bind(first, pod_key, pod, node);
+                cycle.bind(first, pod_key, pod, node);
             }
-            self.classes.count_placed(&key, &chosen, 1);
+            self.classes.adjust_tentative(&key, &chosen, 1);
             placed += chosen.len();
-            turn.placed.push((key.clone(), chosen));
+            cycle.placed.push((key.clone(), chosen));
             let Some(refusal) = refusal else { continue };
             let parked = match (is_each_alone, self.classes.get(&key)) {
                 (false, Some(class)) => {
-                    let all = turn.pods(class, waiting);
+                    let all = cycle.pending_pods(class, waiting);
                     let left = &all[placed.min(all.len())..];
-                    self.preempt(turn, &key, first, &reach, left);
-                    turn.tell(first, waiting, left, refusal)
+                    self.preempt(cycle, &key, first, &reach, left);
+                    cycle.report_unschedulable(first, waiting, left, refusal)
                 }
                 _ => {
-                    self.preempt(turn, &key, first, &reach, group);
-                    turn.tell(first, waiting, group, refusal)
+                    self.preempt(cycle, &key, first, &reach, group);
+                    cycle.report_unschedulable(first, waiting, group, refusal)
                 }
             };
             left = Some(match left {
                 None => parked,
-                Some(before) => before.with(parked),
+                Some(before) => before.merge(parked),
             });
         }
         if let Some(parked) = left {
-            self.places.park(key, parked);
+            self.pending.park(key, parked);
         } else if placed + paused < waiting {
-            self.places.due.insert(key);
+            self.pending.due.insert(key);
         }
     }
 
     /// Chooses nodes for up to `count` pods of a class. If it finds fewer, it also returns the reason.
-    pub(super) fn choose(
+    pub(super) fn choose_nodes(
         &mut self,
         state: &State,
         key: &ClassKey,
-        reach: &Result<Reach, String>,
+        reach: &Result<ClaimPlacement, String>,
         count: usize,
-    ) -> (Vec<SmolStr>, Option<Refusal>) {
+    ) -> (Vec<SmolStr>, Option<Unschedulable>) {
         let (classes, nodes, shape) = (&self.classes, &mut self.nodes, &key.shape);
-        let mut bonds = Bonds::of(state, classes, nodes, shape);
+        let mut bonds = InterPodConstraints::build(state, classes, nodes, shape);
         let chosen = match reach {
             Err(_) => Vec::new(),
             Ok(reach) => {
                 let beside = match shape.pinned {
-                    None => classes.on_node(&key.manager).collect(),
+                    None => classes.on_node(&key.owner).collect(),
                     Some(_) => Vec::new(), // there is only one candidate
                 };
-                let ask = Ask {
+                let ask = PlacementRequest {
                     template: &shape.template,
                     pinned: shape.pinned.as_deref(),
-                    only: reach.only.as_ref().map(|only| &only.nodes),
-                    beside,
+                    allowed_nodes: reach.restriction.as_ref().map(|only| &only.nodes),
+                    siblings: beside,
                 };
                 nodes.choose(&ask, &mut bonds, count)
             }
         };
-        let refusal = (chosen.len() < count).then(|| Refusal {
-            message: why(nodes, reach, &shape.template, &bonds, shape.pinned.as_deref()),
-            looks_at_pods: !bonds.is_empty(),
+        let refusal = (chosen.len() < count).then(|| Unschedulable {
+            message: unschedulable_message(nodes, reach, &shape.template, &bonds, shape.pinned.as_deref()),
+            depends_on_pods: !bonds.is_empty(),
         });
         (chosen, refusal)
     }
 }
 
 /// The reason why pods are unschedulable.
-pub(super) struct Refusal {
+pub(super) struct Unschedulable {
     message: String,
-    looks_at_pods: bool,
+    depends_on_pods: bool,
 }
 
 /// Explains why no node fits a template. `pinned`: the only node that its pods may use.
-fn why(
-    nodes: &Fleet,
-    reach: &Result<Reach, String>,
+fn unschedulable_message(
+    nodes: &NodeIndex,
+    reach: &Result<ClaimPlacement, String>,
     template: &Template,
-    bonds: &Bonds,
+    bonds: &InterPodConstraints,
     pinned: Option<&str>,
 ) -> String {
     let only = pinned.and_then(|name| Some((name, nodes.get(name)?)));
     let all = pinned.is_none().then(|| nodes.iter()).into_iter().flatten();
     let nodes = all.map(|(name, slot)| (name.as_str(), slot)).chain(only);
-    let reasons = told_of_claims(reach, nodes, template, bonds, pinned);
+    let reasons = explain_with_claims(reach, nodes, template, bonds, pinned);
     reasons.map_or_else(String::new, |reasons| summary(&reasons))
 }
 
@@ -389,31 +404,31 @@ fn spec_with_claims(template: &Template) -> Option<&PodSpec> {
 }
 
 /// One scheduling turn.
-pub(super) struct Turn<'a> {
+pub(super) struct SchedulingCycle<'a> {
     pub(super) state: &'a State,
     pub(super) now: i64,
-    batches: Batches<'a>,
+    batches: BatchBuilder<'a>,
     retries: &'a Retries,
-    reservations: Reservations,
+    reservations: VolumeReservations,
     /// Pods that wait for the next turn, because a binding of this turn takes one of their claims or volumes.
     postponed: BTreeSet<ObjectKey>,
     /// Operations left in this turn.
-    room: usize,
+    operations_left: usize,
     /// Pods that got a reason in this turn. It is a separate count, so that many bindings do not suppress these events.
-    unplaced: usize,
+    unschedulable: usize,
     /// The chosen nodes, by class.
     placed: Vec<(ClassKey, Vec<SmolStr>)>,
     /// Preemption victims.
-    pub(super) ending: BTreeSet<ObjectKey>,
+    pub(super) victims: BTreeSet<ObjectKey>,
     /// Nodes with capacity reserved for a preemptor.
-    pub(super) held: Vec<SmolStr>,
+    pub(super) reserved_nodes: Vec<SmolStr>,
 }
 
-impl<'a> Turn<'a> {
+impl<'a> SchedulingCycle<'a> {
     /// Returns the pending pods of a class, the oldest first.
-    fn pods(&self, class: &Class, count: usize) -> Vec<(ObjectKey, &'a PodRecord)> {
+    fn pending_pods(&self, class: &PodClass, count: usize) -> Vec<(ObjectKey, &'a PodRecord)> {
         let state = self.state;
-        let waiting = class.waiting.iter().take(count).filter_map(|(_, key)| {
+        let waiting = class.unscheduled.iter().take(count).filter_map(|(_, key)| {
             let pod = state.records().get(key)?.pod()?;
             Some((key.clone(), pod.as_ref()))
         });
@@ -425,15 +440,19 @@ impl<'a> Turn<'a> {
     }
 
     /// Returns `None` if the pod has to wait for the next turn.
-    fn reach(&self, pod: &ObjectKey, template: &Template) -> Option<Result<Reach, String>> {
+    fn claim_placement(
+        &self,
+        pod: &ObjectKey,
+        template: &Template,
+    ) -> Option<Result<ClaimPlacement, String>> {
         match spec_with_claims(template) {
-            Some(spec) => self.reservations.reach(self.state, pod, spec),
-            None => Some(Ok(Reach::default())),
+            Some(spec) => self.reservations.claim_placement(self.state, pod, spec),
+            None => Some(Ok(ClaimPlacement::default())),
         }
     }
 
     /// Returns how many pods of a group to bind in this turn. After a rejection, one pod tests whether the cause persists.
-    fn count(&self, first: &ObjectKey, template: &Template, pods: usize) -> usize {
+    fn bind_limit(&self, first: &ObjectKey, template: &Template, pods: usize) -> usize {
         let is_exclusive =
             spec_with_claims(template).is_some_and(|spec| has_exclusive_claim(self.state, first, spec));
         match is_exclusive || self.retries.contains(first) {
@@ -451,16 +470,16 @@ impl<'a> Turn<'a> {
             uid: pod.uid.as_ref().to_owned(),
             node: node.as_str().to_owned(),
         });
-        let is_told = PLACED_MAX - self.room < TOLD_MAX;
-        self.step(
+        let has_event = SCHEDULED_MAX - self.operations_left < EVENTS_MAX;
+        self.add_operation(
             first,
             bind,
-            is_told.then(|| event::placed(key, pod, node, self.now)),
+            has_event.then(|| event::pod_scheduled(key, pod, node, self.now)),
         );
     }
 
     /// `first`: the pod that represents the group, and backs off if the step is rejected.
-    fn step(&mut self, first: &ObjectKey, operation: Op, event: Option<Notice>) {
+    fn add_operation(&mut self, first: &ObjectKey, operation: Op, event: Option<PendingEvent>) {
         let step = Step {
             operations: vec![operation],
             events: event.into_iter().collect(),
@@ -470,45 +489,45 @@ impl<'a> Turn<'a> {
     }
 
     pub(super) fn add(&mut self, first: &ObjectKey, step: Step) {
-        self.room = self.room.saturating_sub(step.operations.len());
+        self.operations_left = self.operations_left.saturating_sub(step.operations.len());
         self.batches.add(first, step);
     }
 
     /// Records why these pods are unschedulable. `waiting`: the number of pending pods in their class.
-    fn tell(
+    fn report_unschedulable(
         &mut self,
         first: &ObjectKey,
         waiting: usize,
         pods: &[(ObjectKey, &PodRecord)],
-        refusal: Refusal,
-    ) -> Parked {
-        let Refusal {
+        refusal: Unschedulable,
+    ) -> ParkedClass {
+        let Unschedulable {
             message,
-            looks_at_pods,
+            depends_on_pods: looks_at_pods,
         } = refusal;
         let mut next = None;
         for (key, pod) in pods {
-            let said = match self.room {
-                0 => Said::Later(self.now),
-                _ => say(key, pod, &message, waiting, self.now),
+            let update = match self.operations_left {
+                0 => ReasonUpdate::Later(self.now),
+                _ => update_reason(key, pod, &message, waiting, self.now),
             };
-            match said {
-                Said::Same => {}
-                Said::Later(time) => next = next.into_iter().chain([time]).min(),
-                Said::Now(status) => {
-                    let is_told = self.unplaced < TOLD_MAX;
-                    self.unplaced += 1;
-                    let event = is_told.then(|| event::unplaced(key, pod, &message, self.now));
-                    self.step(first, status, event);
+            match update {
+                ReasonUpdate::Same => {}
+                ReasonUpdate::Later(time) => next = next.into_iter().chain([time]).min(),
+                ReasonUpdate::Now(status) => {
+                    let has_event = self.unschedulable < EVENTS_MAX;
+                    self.unschedulable += 1;
+                    let event = has_event.then(|| event::failed_scheduling(key, pod, &message, self.now));
+                    self.add_operation(first, status, event);
                 }
             }
         }
-        Parked {
+        ParkedClass {
             pods: pods.len(),
             message,
-            looks_at_pods,
+            depends_on_pods: looks_at_pods,
             is_stale: next.is_some(),
-            again: next.unwrap_or(self.now.saturating_add(REASON_MS)),
+            update_at: next.unwrap_or(self.now.saturating_add(REASON_UPDATE_MS)),
         }
     }
 }

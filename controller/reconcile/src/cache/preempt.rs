@@ -9,40 +9,42 @@ use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{Preempt, Victim};
 use smol_str::SmolStr;
 use state::State;
-use state::event::{self, Notice};
+use state::event::{self, PendingEvent};
 use state::key::ObjectKey;
 use state::level::PREEMPTION;
 use state::record::PodRecord;
-use state::storage::Reach;
+use state::storage::ClaimPlacement;
 
-use super::Board;
+use super::Reconciler;
 use super::classes::ClassKey;
-use super::places::Turn;
+use super::places::SchedulingCycle;
 use crate::controllers::Step;
-use crate::scheduler::preempt::{Loads, Market, Offer, is_freed, may_preempt};
-use crate::scheduler::{Ask, Bonds};
+use crate::scheduler::preempt::{
+    LoadsByPriority, PreemptionCandidate, PreemptionSearch, has_terminating_victims, may_preempt,
+};
+use crate::scheduler::{InterPodConstraints, PlacementRequest};
 
 /// Pods of one class that may preempt in one turn. The rest waits for later turns.
 const PODS_MAX: usize = 50;
 
 /// Capacity that is reserved for a nominated pod.
-pub(super) struct Hold {
+pub(super) struct Nomination {
     priority: i32,
     class: ClassKey,
     node: SmolStr,
 }
 
-impl Board {
+impl Reconciler {
     /// Tracks whether a pod has a nominated node.
-    pub(super) fn note_nominated(
+    pub(super) fn track_nomination(
         &mut self,
         key: &ObjectKey,
         before: Option<&PodRecord>,
         after: Option<&PodRecord>,
     ) {
         let (was, is) = (
-            before.and_then(PodRecord::nominated),
-            after.and_then(PodRecord::nominated),
+            before.and_then(PodRecord::nominated_node),
+            after.and_then(PodRecord::nominated_node),
         );
         if was == is {
             return;
@@ -52,111 +54,124 @@ impl Board {
             None => self.nominated.remove(key),
         };
         // Other pods may use the released capacity.
-        self.places.moved(was);
+        self.pending.node_changed(was);
     }
 
     /// Returns the reservations, highest priority first. A pod that no longer fits its nominated node has none.
-    pub(super) fn holds(&self, state: &State) -> Vec<Hold> {
+    pub(super) fn nominations(&self, state: &State) -> Vec<Nomination> {
         let holds = self.nominated.iter().filter_map(|key| {
             let pod = state.records().get(key)?.pod()?;
-            let node = pod.nominated()?;
+            let node = pod.nominated_node()?;
             let slot = self.nodes.get(&node)?;
-            let could_go = slot.could_take(&pod.template, pod.pinned.as_deref());
-            could_go.then(|| Hold {
+            let could_go = slot.fits_when_empty(&pod.template, pod.pinned_node.as_deref());
+            could_go.then(|| Nomination {
                 priority: pod.template.priority(),
-                class: ClassKey::of(key, pod),
+                class: ClassKey::for_pod(key, pod),
                 node,
             })
         });
-        let mut holds: Vec<Hold> = holds.collect();
+        let mut holds: Vec<Nomination> = holds.collect();
         holds.sort_by_key(|hold| Reverse(hold.priority));
         holds
     }
 
     /// Applies or releases the reservations of other classes whose priority is at least that of `class`.
-    pub(super) fn hold(&mut self, holds: &[Hold], class: &ClassKey, is_held: bool) {
+    pub(super) fn reserve_nominations(&mut self, holds: &[Nomination], class: &ClassKey, is_held: bool) {
         let least = class.shape.template.priority();
         let others = holds.iter().take_while(|hold| hold.priority >= least);
         for hold in others.filter(|hold| hold.class != *class) {
             let requests = &hold.class.shape.template.requests;
-            self.nodes.hold(&hold.node, requests, is_held);
+            self.nodes.set_reserved(&hold.node, requests, is_held);
         }
     }
 
     /// Preempts pods of lower priority for some unschedulable pods of a class.
     pub(super) fn preempt(
         &mut self,
-        turn: &mut Turn,
+        cycle: &mut SchedulingCycle,
         key: &ClassKey,
         first: &ObjectKey,
-        reach: &Result<Reach, String>,
+        reach: &Result<ClaimPlacement, String>,
         pods: &[(ObjectKey, &PodRecord)],
     ) {
-        let (state, shape) = (turn.state, &key.shape);
+        let (state, shape) = (cycle.state, &key.shape);
         let template = shape.template.as_ref();
-        let is_hopeless = !may_preempt(template) || !self.classes.has_below(template.priority());
+        let is_hopeless = !may_preempt(template) || !self.classes.has_lower_priority(template.priority());
         if state.level() < PREEMPTION || (is_hopeless && self.nominated.is_empty()) {
             return;
         }
-        let none = Reach::default();
+        let none = ClaimPlacement::default();
         let reach = reach.as_ref().ok();
-        let ask = Ask {
+        let ask = PlacementRequest {
             template,
             pinned: shape.pinned.as_deref(),
-            only: reach.unwrap_or(&none).only.as_ref().map(|only| &only.nodes),
-            beside: Vec::new(),
+            allowed_nodes: reach
+                .unwrap_or(&none)
+                .restriction
+                .as_ref()
+                .map(|only| &only.nodes),
+            siblings: Vec::new(),
         };
-        let mut bonds = Bonds::of(state, &self.classes, &mut self.nodes, shape);
-        let mut market = (!is_hopeless && reach.is_some()).then(|| {
-            let loads = self.loads.get_or_insert_with(|| Loads::of(&self.classes));
-            Market::open(state, &self.nodes, loads, &bonds, &ask)
+        let mut bonds = InterPodConstraints::build(state, &self.classes, &mut self.nodes, shape);
+        let mut search = (!is_hopeless && reach.is_some()).then(|| {
+            let loads = self
+                .loads
+                .get_or_insert_with(|| LoadsByPriority::from_classes(&self.classes));
+            PreemptionSearch::new(state, &self.nodes, loads, &bonds, &ask)
         });
         // Pods with a nominated node come first, so that no other pod counts on their capacity.
-        let has_room = |(_, pod): &&(ObjectKey, &PodRecord)| pod.nominated().is_some();
-        let others = pods.iter().filter(|pod| !has_room(pod));
-        for (pod_key, pod) in pods.iter().filter(has_room).chain(others).take(PODS_MAX) {
-            let nominated = pod.nominated();
-            let is_waiting = |node: &&SmolStr| market.is_some() && is_freed(state, node, template);
+        let is_nominated = |(_, pod): &&(ObjectKey, &PodRecord)| pod.nominated_node().is_some();
+        let others = pods.iter().filter(|pod| !is_nominated(pod));
+        for (pod_key, pod) in pods.iter().filter(is_nominated).chain(others).take(PODS_MAX) {
+            let nominated = pod.nominated_node();
+            let is_waiting =
+                |node: &&SmolStr| search.is_some() && has_terminating_victims(state, node, template);
             let node = match nominated.as_ref().filter(is_waiting) {
                 Some(node) => node.clone(),
                 None => {
-                    let next = market.as_mut();
-                    let offer = next.and_then(|market| market.next(&self.nodes, &bonds, &turn.ending));
+                    let next = search.as_mut();
+                    let offer =
+                        next.and_then(|search| search.next_candidate(&self.nodes, &bonds, &cycle.victims));
                     let Some(offer) = offer else {
-                        market = None; // the remaining pods would get the same result
+                        search = None; // the remaining pods would get the same result
                         if nominated.is_some() {
-                            turn.give_up(first, pod_key, pod);
+                            cycle.clear_nomination(first, pod_key, pod);
                         }
                         continue;
                     };
                     let node = offer.node.clone();
-                    if nominated.as_ref() != Some(&node) || !offer.victims.is_empty() {
-                        turn.end_for(first, (pod_key, pod), offer);
+                    if nominated.as_ref() != Some(&node) || !offer.select_victims.is_empty() {
+                        cycle.preempt_victims(first, (pod_key, pod), offer);
                     }
                     node
                 }
             };
-            self.nodes.hold(&node, &template.requests, true);
+            self.nodes.set_reserved(&node, &template.requests, true);
             if let Some(slot) = self.nodes.get(&node) {
-                bonds.placed(slot);
+                bonds.record_placement(slot);
             }
-            if let Some(market) = &mut market {
-                market.look_at(&self.nodes, &bonds, &node, &turn.ending);
+            if let Some(search) = &mut search {
+                search.evaluate_node(&self.nodes, &bonds, &node, &cycle.victims);
             }
-            turn.held.push(node);
+            cycle.reserved_nodes.push(node);
         }
     }
 }
 
-impl Turn<'_> {
-    fn end_for(&mut self, first: &ObjectKey, (key, pod): (&ObjectKey, &PodRecord), offer: Offer) {
-        let events = offer.victims.iter();
+impl SchedulingCycle<'_> {
+    fn preempt_victims(
+        &mut self,
+        first: &ObjectKey,
+        (key, pod): (&ObjectKey, &PodRecord),
+        offer: PreemptionCandidate,
+    ) {
+        let events = offer.select_victims.iter();
         let events = events.map(|victim| event::preempted(victim.key, victim.pod, key, self.now));
         let events = events.collect();
-        let victims = offer.victims.iter().map(|victim| Victim {
+        let victims = offer.select_victims.iter().map(|victim| Victim {
             pod: Some(victim.key.to_proto()),
             uid: victim.pod.uid.as_ref().to_owned(),
-            breaks_budget: victim.is_kept,
+            breaks_budget: victim.violates_budget,
         });
         let preempt = Preempt {
             pod: Some(key.to_proto()),
@@ -164,13 +179,13 @@ impl Turn<'_> {
             node: offer.node.as_str().to_owned(),
             victims: victims.collect(),
         };
-        self.ending
-            .extend(offer.victims.iter().map(|victim| victim.key.clone()));
+        self.victims
+            .extend(offer.select_victims.iter().map(|victim| victim.key.clone()));
         self.propose(first, preempt, events);
     }
 
     /// Clears a pod's nomination.
-    fn give_up(&mut self, first: &ObjectKey, key: &ObjectKey, pod: &PodRecord) {
+    fn clear_nomination(&mut self, first: &ObjectKey, key: &ObjectKey, pod: &PodRecord) {
         let preempt = Preempt {
             pod: Some(key.to_proto()),
             uid: pod.uid.as_ref().to_owned(),
@@ -179,7 +194,7 @@ impl Turn<'_> {
         self.propose(first, preempt, Vec::new());
     }
 
-    fn propose(&mut self, first: &ObjectKey, preempt: Preempt, events: Vec<Notice>) {
+    fn propose(&mut self, first: &ObjectKey, preempt: Preempt, events: Vec<PendingEvent>) {
         let step = Step {
             operations: vec![Op::Preempt(Box::new(preempt))],
             events,

@@ -4,16 +4,16 @@ use std::collections::{BTreeSet, HashMap};
 
 use state::key::ObjectKey;
 
-use super::classes::Fixed;
+use super::classes::FixedHasher;
 
 /// Keys with their due times, in milliseconds since 1970. If a key is added twice, the earlier time wins.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Queue {
-    times: HashMap<ObjectKey, i64, Fixed>,
+pub(super) struct WorkQueue {
+    times: HashMap<ObjectKey, i64, FixedHasher>,
     order: BTreeSet<(i64, ObjectKey)>,
 }
 
-impl Queue {
+impl WorkQueue {
     pub(super) fn add(&mut self, key: ObjectKey, due: i64) {
         match self.times.get_mut(&key) {
             Some(there) if *there <= due => return,
@@ -29,7 +29,7 @@ impl Queue {
     }
 
     /// Removes and returns the due keys, sorted.
-    pub(super) fn take(&mut self, now: i64) -> Vec<ObjectKey> {
+    pub(super) fn take_due(&mut self, now: i64) -> Vec<ObjectKey> {
         let mut due = Vec::new();
         while self.order.first().is_some_and(|(time, _)| *time <= now)
             && let Some((_, key)) = self.order.pop_first()
@@ -42,12 +42,12 @@ impl Queue {
     }
 
     /// Returns the earliest due time.
-    pub(super) fn next(&self) -> Option<i64> {
+    pub(super) fn next_due(&self) -> Option<i64> {
         self.order.first().map(|(due, _)| *due)
     }
 
     /// Makes every key due at `now` at the latest, because the clock was set back.
-    pub(super) fn hasten(&mut self, now: i64) {
+    pub(super) fn reset_timers(&mut self, now: i64) {
         for key in self.times.keys().cloned().collect::<Vec<_>>() {
             self.add(key, now);
         }
@@ -64,16 +64,16 @@ mod tests {
     }
 
     #[test]
-    fn of_two_times_the_earlier_counts() {
-        let mut queue = Queue::default();
+    fn earlier_due_time_wins() {
+        let mut queue = WorkQueue::default();
         for (name, due) in [("a", 5), ("b", 3), ("a", 2), ("a", 9), ("c", 4)] {
             queue.add(key(name), due);
         }
-        assert_eq!(queue.next(), Some(2));
-        assert_eq!(queue.take(3), [key("a"), key("b")]);
-        assert_eq!(queue.next(), Some(4));
-        queue.hasten(1);
-        assert_eq!(queue.take(1), [key("c")]);
-        assert_eq!((queue.next(), queue.take(i64::MAX)), (None, Vec::new()));
+        assert_eq!(queue.next_due(), Some(2));
+        assert_eq!(queue.take_due(3), [key("a"), key("b")]);
+        assert_eq!(queue.next_due(), Some(4));
+        queue.reset_timers(1);
+        assert_eq!(queue.take_due(1), [key("c")]);
+        assert_eq!((queue.next_due(), queue.take_due(i64::MAX)), (None, Vec::new()));
     }
 }

@@ -6,76 +6,76 @@ use std::sync::Arc;
 
 use model::selector::Labels;
 use smol_str::SmolStr;
-use state::fit::Pods;
+use state::fit::AffinityTerm;
 
-use super::classes::{ClassKey, Fixed};
+use super::classes::{ClassKey, FixedHasher};
 
-type Keys = HashSet<Arc<ClassKey>, Fixed>;
+type Keys = HashSet<Arc<ClassKey>, FixedHasher>;
 /// Keyed by a hash of namespace and label, so each hit must still be matched against the selector.
-type Index = HashMap<u64, Keys, Fixed>;
+type Index = HashMap<u64, Keys, FixedHasher>;
 type Label<'a> = (&'a str, &'a str);
 
 /// The indices for affinity and anti-affinity.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Relations {
+pub(crate) struct AffinityIndex {
     /// Classes by namespace, and by each of their labels.
-    labelled: Index,
+    by_label: Index,
     /// Classes with anti-affinity, by a label that their selector requires.
-    wary: Index,
+    anti_affinity: Index,
 }
 
 /// The namespace key of terms that may select pods in any namespace.
 const ANYWHERE: &str = "";
 
-fn mark(namespace: &str, label: Option<Label>) -> u64 {
-    Fixed::default().hash_one((namespace, label))
+fn index_key(namespace: &str, label: Option<Label>) -> u64 {
+    FixedHasher::default().hash_one((namespace, label))
 }
 
-/// Returns a class's keys in `labelled`.
-fn labels_of(key: &ClassKey) -> impl Iterator<Item = u64> {
+/// Returns a class's keys in `by_label`.
+fn label_keys(key: &ClassKey) -> impl Iterator<Item = u64> {
     let namespace = key.shape.namespace.as_ref();
     let labels = key.shape.template.labels().iter();
-    let labels = labels.map(move |(key, value)| mark(namespace, Some((key.as_str(), value.as_str()))));
-    labels.chain([mark(namespace, None)])
+    let labels = labels.map(move |(key, value)| index_key(namespace, Some((key.as_str(), value.as_str()))));
+    labels.chain([index_key(namespace, None)])
 }
 
-/// Returns a class's keys in `wary`.
-fn wary_of(key: &ClassKey) -> impl Iterator<Item = u64> {
-    let wishes = key.shape.template.wishes.iter();
-    let terms = wishes.flat_map(|wishes| &wishes.apart);
-    terms.map(|term: &Pods| {
-        let namespace: &str = if term.is_own() {
+/// Returns a class's keys in `anti_affinity`.
+fn anti_affinity_keys(key: &ClassKey) -> impl Iterator<Item = u64> {
+    let wishes = key.shape.template.constraints.iter();
+    let terms = wishes.flat_map(|wishes| &wishes.anti_affinity);
+    terms.map(|term: &AffinityTerm| {
+        let namespace: &str = if term.is_same_namespace() {
             &key.shape.namespace
         } else {
             ANYWHERE
         };
-        mark(namespace, term.certain())
+        index_key(namespace, term.required_label())
     })
 }
 
-impl Relations {
-    pub(super) fn enter(&mut self, key: &Arc<ClassKey>) {
-        for mark in labels_of(key) {
-            self.labelled.entry(mark).or_default().insert(key.clone());
+impl AffinityIndex {
+    pub(super) fn add_class(&mut self, key: &Arc<ClassKey>) {
+        for mark in label_keys(key) {
+            self.by_label.entry(mark).or_default().insert(key.clone());
         }
-        for mark in wary_of(key) {
-            self.wary.entry(mark).or_default().insert(key.clone());
+        for mark in anti_affinity_keys(key) {
+            self.anti_affinity.entry(mark).or_default().insert(key.clone());
         }
     }
 
-    pub(super) fn leave(&mut self, key: &ClassKey) {
-        labels_of(key).for_each(|mark| remove(&mut self.labelled, mark, key));
-        wary_of(key).for_each(|mark| remove(&mut self.wary, mark, key));
+    pub(super) fn remove_class(&mut self, key: &ClassKey) {
+        label_keys(key).for_each(|mark| remove(&mut self.by_label, mark, key));
+        anti_affinity_keys(key).for_each(|mark| remove(&mut self.anti_affinity, mark, key));
     }
 
     /// Returns the classes of a namespace that match a selector, unordered.
-    pub(crate) fn meant<'a>(
+    pub(crate) fn matching<'a>(
         &'a self,
         namespace: &str,
         selector: &'a Labels,
     ) -> impl Iterator<Item = &'a ClassKey> + use<'a> {
-        let labels = selector.certain().map(Some).chain([None]);
-        let found = labels.map(|label| self.labelled.get(&mark(namespace, label)));
+        let labels = selector.required_labels().map(Some).chain([None]);
+        let found = labels.map(|label| self.by_label.get(&index_key(namespace, label)));
         // If no class has a required label, no class matches.
         let least = found.min_by_key(|keys| keys.map_or(0, HashSet::len)).flatten();
         let near = least.into_iter().flatten().map(|key| &**key);
@@ -86,17 +86,21 @@ impl Relations {
     }
 
     /// Returns the classes whose anti-affinity may select pods with these labels, unordered and without duplicates.
-    pub(crate) fn wary_of(&self, namespace: &str, labels: &BTreeMap<String, String>) -> Vec<&ClassKey> {
-        if self.wary.is_empty() {
+    pub(crate) fn repelling(&self, namespace: &str, labels: &BTreeMap<String, String>) -> Vec<&ClassKey> {
+        if self.anti_affinity.is_empty() {
             return Vec::new();
         }
         let labels = labels
             .iter()
             .map(|(key, value)| Some((key.as_str(), value.as_str())));
-        let mut found = HashSet::<&ClassKey, Fixed>::default();
+        let mut found = HashSet::<&ClassKey, FixedHasher>::default();
         for label in labels.chain([None]) {
             for namespace in [namespace, ANYWHERE] {
-                let keys = self.wary.get(&mark(namespace, label)).into_iter().flatten();
+                let keys = self
+                    .anti_affinity
+                    .get(&index_key(namespace, label))
+                    .into_iter()
+                    .flatten();
                 found.extend(keys.map(|key| &**key));
             }
         }
@@ -116,12 +120,12 @@ fn remove(index: &mut Index, mark: u64, key: &ClassKey) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cache::classes::{Manager, Shape};
+    use crate::cache::classes::{PodOwner, PodShape};
     use proto::v1::{ObjectMeta, PodTemplate, PodTemplateSpec};
     use state::record::Template;
 
     #[test]
-    fn who_is_meant_is_found_and_forgotten() {
+    fn index_finds_matching_classes_until_removed() {
         let class = |namespace: &str, labels: &[Label]| {
             let labels = labels
                 .iter()
@@ -131,8 +135,8 @@ mod tests {
                 ..ObjectMeta::default()
             });
             Arc::new(ClassKey {
-                manager: Manager::Nobody(namespace.into()),
-                shape: Shape {
+                owner: PodOwner::Unowned(namespace.into()),
+                shape: PodShape {
                     namespace: namespace.into(),
                     template: Arc::new(Template::new(PodTemplateSpec::from(PodTemplate {
                         metadata,
@@ -148,10 +152,10 @@ mod tests {
             class("a", &[]),
             class("b", &[("app", "web")]),
         ];
-        let mut relations = Relations::default();
-        classes.iter().for_each(|class| relations.enter(class));
-        let meant = |relations: &Relations, selector: &str| {
-            relations.meant("a", &Labels::parse(selector).unwrap()).count()
+        let mut relations = AffinityIndex::default();
+        classes.iter().for_each(|class| relations.add_class(class));
+        let meant = |relations: &AffinityIndex, selector: &str| {
+            relations.matching("a", &Labels::parse(selector).unwrap()).count()
         };
         for (selector, count) in [
             ("app=web", 2),
@@ -162,9 +166,11 @@ mod tests {
         ] {
             assert_eq!(meant(&relations, selector), count, "{selector}");
         }
-        relations.leave(&classes[0]);
+        relations.remove_class(&classes[0]);
         assert_eq!(meant(&relations, "app=web"), 1);
-        classes[1..].iter().for_each(|class| relations.leave(class));
-        assert_eq!(relations, Relations::default());
+        classes[1..]
+            .iter()
+            .for_each(|class| relations.remove_class(class));
+        assert_eq!(relations, AffinityIndex::default());
     }
 }

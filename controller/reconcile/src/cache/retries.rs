@@ -53,7 +53,7 @@ impl Retries {
     }
 
     /// Returns the time of the next retry.
-    pub(super) fn next(&self) -> Option<i64> {
+    pub(super) fn next_retry(&self) -> Option<i64> {
         let pending = self.0.values().filter(|retry| !retry.is_attempted);
         pending.map(|retry| retry.not_before).min()
     }
@@ -76,7 +76,7 @@ impl Retries {
     }
 
     /// Expires every backoff, because the clock was set back.
-    pub(super) fn hasten(&mut self, now: i64) {
+    pub(super) fn reset_timers(&mut self, now: i64) {
         for retry in self.0.values_mut() {
             retry.not_before = retry.not_before.min(now);
         }

@@ -6,18 +6,22 @@ use state::conditions;
 use state::key::ObjectKey;
 use state::record::timestamp;
 
-use super::{Look, View, set_status};
+use super::{ReconcileContext, ReconcileResult, set_status};
 
-pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
-    let mut look = Look::default();
-    let record = view.state.records().get(key).filter(|record| !record.deleting());
+pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileResult {
+    let mut result = ReconcileResult::default();
+    let record = view
+        .state
+        .records()
+        .get(key)
+        .filter(|record| !record.is_terminating());
     let Some(budget) = record.and_then(|record| record.typed::<PodDisruptionBudget>()) else {
-        return look;
+        return result;
     };
     let meta = budget.metadata.clone().unwrap_or_default();
-    let standing = view.state.standing(budget);
+    let counts = view.state.budget_status(budget);
     // The reasons are Kubernetes' (pkg/apis/policy/v1, DisruptionAllowedCondition).
-    let (status, reason) = match standing.allowed() {
+    let (status, reason) = match counts.disruptions_allowed() {
         0 => ("False", "InsufficientPods"),
         _ => ("True", "SufficientPods"),
     };
@@ -28,17 +32,17 @@ pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
         observed_generation: meta.generation,
         ..Condition::default()
     };
-    let there = budget.status.as_ref();
-    let conditions = there.map_or(&[][..], |status| &status.conditions);
+    let stored = budget.status.as_ref();
+    let conditions = stored.map_or(&[][..], |status| &status.conditions);
     let status = PodDisruptionBudgetStatus {
         observed_generation: meta.generation,
-        disruptions_allowed: standing.allowed(),
-        current_healthy: standing.healthy,
-        desired_healthy: standing.desired,
-        expected_pods: standing.expected,
-        conditions: conditions::with(conditions, &[allowed], &timestamp(view.now)),
+        disruptions_allowed: counts.disruptions_allowed(),
+        current_healthy: counts.healthy,
+        desired_healthy: counts.desired,
+        expected_pods: counts.expected,
+        conditions: conditions::merge(conditions, &[allowed], &timestamp(view.now)),
     };
-    if there != Some(&status) {
+    if stored != Some(&status) {
         let object = PodDisruptionBudget {
             metadata: Some(ObjectMeta {
                 uid: meta.uid,
@@ -49,7 +53,7 @@ pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
             status: Some(status),
             ..PodDisruptionBudget::default()
         };
-        look.alone(set_status(object::from(object), Vec::new()), Vec::new());
+        result.add_operation(set_status(object::from(object), Vec::new()), Vec::new());
     }
-    look
+    result
 }

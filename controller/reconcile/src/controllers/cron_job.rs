@@ -4,7 +4,7 @@
 //! resumed schedule ignores earlier times (kubernetes#63371). A Job is named after its time and is created in the step that records the
 //! time, so a time never gets two Jobs.
 
-use model::kinds::cron_job::{FAILED, FORBID, REPLACE, SUCCESSFUL};
+use model::kinds::cron_job::{DEFAULT_FAILED_HISTORY, DEFAULT_SUCCESSFUL_HISTORY, FORBID, REPLACE};
 use model::schedule::{self, Schedule};
 use model::{Kind, object};
 use proto::state::v1::Put;
@@ -12,13 +12,15 @@ use proto::state::v1::operation::Operation as Op;
 use proto::v1::{
     CronJob, CronJobSpec, CronJobStatus, Job, JobTemplateSpec, Object, ObjectMeta, ObjectReference,
 };
-use state::event::{Notice, Subject};
+use state::event::{EventSubject, PendingEvent};
 use state::key::ObjectKey;
-use state::record::{controller, millis, timestamp};
+use state::record::{controller_ref, millis, timestamp};
 use state::{conditions, identity};
 
-use super::replica_set::reference;
-use super::{BATCH_MAX, Look, View, absent, delete, set_status, unchanged};
+use super::replica_set::controller_reference;
+use super::{
+    BATCH_MAX, ReconcileContext, ReconcileResult, delete, expect_absent, expect_version, set_status,
+};
 
 /// The annotation with a Job's scheduled time.
 const SCHEDULED_AT: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
@@ -29,18 +31,18 @@ const CLOCK_SKEW_SECONDS_MAX: i64 = 30;
 /// Newest Jobs listed in `status.active`; the limit bounds the replicated status.
 const ACTIVE_MAX: usize = 100;
 
-pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
-    let mut look = Look::default();
+pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileResult {
+    let mut result = ReconcileResult::default();
     let Some(record) = view.state.records().get(key) else {
-        return look;
+        return result;
     };
     if let Some(cron) = record.typed::<CronJob>()
         && let (Some(meta), Some(spec)) = (&cron.metadata, &cron.spec)
         && let Some(template) = &spec.job_template
-        && !record.deleting()
-        && !view.is_leaving(key.namespace())
+        && !record.is_terminating()
+        && !view.is_namespace_terminating(key.namespace())
     {
-        let turn = Turn {
+        let turn = CronJobSync {
             view,
             key,
             cron,
@@ -49,14 +51,14 @@ pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
             template,
             now: view.now.div_euclid(1000),
         };
-        turn.run(&mut look);
+        turn.run(&mut result);
     }
-    look
+    result
 }
 
 /// One reconcile of a CronJob. Times are seconds since 1970.
-struct Turn<'a> {
-    view: &'a View<'a>,
+struct CronJobSync<'a> {
+    view: &'a ReconcileContext<'a>,
     key: &'a ObjectKey,
     cron: &'a CronJob,
     meta: &'a ObjectMeta,
@@ -66,59 +68,59 @@ struct Turn<'a> {
 }
 
 /// A Job that the CronJob owns.
-struct Made<'a> {
+struct OwnedJob<'a> {
     key: &'a ObjectKey,
     meta: &'a ObjectMeta,
     /// Its final condition: Complete or Failed.
-    ended: Option<&'static str>,
+    outcome: Option<&'static str>,
     completed: Option<proto::Timestamp>,
-    is_going: bool,
+    is_terminating: bool,
 }
 
-impl Turn<'_> {
-    fn run(&self, look: &mut Look) {
+impl CronJobSync<'_> {
+    fn run(&self, result: &mut ReconcileResult) {
         let jobs = self.jobs();
         let before = self.cron.status.clone().unwrap_or_default();
-        let mut status = self.counted(&before);
-        let mut events = self.ends(&before, &jobs);
+        let mut status = self.status_with_start(&before);
+        let mut events = self.completion_events(&before, &jobs);
         let completed = jobs.iter().filter_map(|job| job.completed);
         status.last_successful_time = completed
             .chain(before.last_successful_time)
             .max_by_key(|time| millis(Some(time)));
-        let active: Vec<&Made> = jobs.iter().filter(|job| job.ended.is_none()).collect();
+        let active: Vec<&OwnedJob> = jobs.iter().filter(|job| job.outcome.is_none()).collect();
         let newest = active.iter().rev().take(ACTIVE_MAX);
         status.active = newest.map(|job| reference_to(job.key, &job.meta.uid)).collect();
         let mut operations = Vec::new();
         let mut preconditions = Vec::new();
-        if let Some((time, shown)) = self.due(look, &mut status, &active, &mut events) {
-            let job = self.job(time, shown);
+        if let Some((time, shown)) = self.due_time(result, &mut status, &active, &mut events) {
+            let job = self.build_job(time, shown);
             let meta = object::meta(&job);
-            let made = ObjectKey::new(Kind::Job, self.key.namespace(), &meta.name);
+            let job_key = ObjectKey::new(Kind::Job, self.key.namespace(), &meta.name);
             status.last_schedule_time = Some(timestamp(time * 1000));
-            match self.view.state.records().get(&made) {
+            match self.view.state.records().get(&job_key) {
                 // This time ran before the clock was set back.
-                Some(_) if jobs.iter().any(|job| *job.key == made) => {}
+                Some(_) if jobs.iter().any(|job| *job.key == job_key) => {}
                 // Another Job has this name, so the time is skipped.
                 Some(_) => {
-                    let message = format!("{} already exists and belongs to another owner", made.name());
+                    let message = format!("{} already exists and belongs to another owner", job_key.name());
                     events.push(self.subject().warning("FailedCreate", message));
                 }
                 None => {
-                    status.active.insert(0, reference_to(&made, &meta.uid));
+                    status.active.insert(0, reference_to(&job_key, &meta.uid));
                     events.push(
                         self.subject()
-                            .normal("SuccessfulCreate", format!("Created job {}", made.name())),
+                            .normal("SuccessfulCreate", format!("Created job {}", job_key.name())),
                     );
-                    preconditions.push(absent(made.to_proto()));
+                    preconditions.push(expect_absent(job_key.to_proto()));
                     operations.push(Op::Put(Box::new(Put { object: Some(job) })));
                 }
             }
         }
-        self.forget(look, &jobs);
+        self.prune_history(result, &jobs);
         if status == before {
             return;
         }
-        preconditions.push(unchanged(self.key, &self.meta.resource_version));
+        preconditions.push(expect_version(self.key, &self.meta.resource_version));
         let object = CronJob {
             metadata: Some(ObjectMeta {
                 uid: self.meta.uid.clone(),
@@ -130,33 +132,33 @@ impl Turn<'_> {
             ..CronJob::default()
         };
         operations.push(set_status(object::from(object), Vec::new()));
-        look.step(preconditions, operations, events);
+        result.add_step(preconditions, operations, events);
     }
 
     /// Returns the CronJob's Jobs, the oldest first.
-    fn jobs(&self) -> Vec<Made<'_>> {
+    fn jobs(&self) -> Vec<OwnedJob<'_>> {
         let uid = self.meta.uid.as_str();
         let owned = self.view.state.owned(uid).filter_map(|(key, record)| {
-            controller(record.owners()).filter(|owner| owner.uid == uid)?;
+            controller_ref(record.owners()).filter(|owner| owner.uid == uid)?;
             let job = record.job()?;
             let status = job.status.as_ref();
             let conditions = status.map_or(&[][..], |status| &status.conditions);
             let mut ends = ["Complete", "Failed"].into_iter();
-            Some(Made {
+            Some(OwnedJob {
                 key,
                 meta: job.metadata.as_ref()?,
-                ended: ends.find(|end| conditions::holds(conditions, end)),
+                outcome: ends.find(|end| conditions::is_true(conditions, end)),
                 completed: status.and_then(|status| status.completion_time),
-                is_going: record.deleting(),
+                is_terminating: record.is_terminating(),
             })
         });
-        let mut jobs: Vec<Made> = owned.collect();
+        let mut jobs: Vec<OwnedJob> = owned.collect();
         jobs.sort_by_key(|job| (millis(job.meta.creation_timestamp.as_ref()), job.key));
         jobs
     }
 
     /// Returns the status with the time from which the schedule counts.
-    fn counted(&self, before: &CronJobStatus) -> CronJobStatus {
+    fn status_with_start(&self, before: &CronJobStatus) -> CronJobStatus {
         let mut status = before.clone();
         let counts_for = match self.spec.suspend {
             true => String::new(),
@@ -191,7 +193,7 @@ impl Turn<'_> {
         }
         // Validation has accepted both.
         let schedule = Schedule::parse(&self.spec.schedule).ok();
-        let zone = schedule::zone(&self.spec.time_zone).ok();
+        let zone = schedule::time_zone(&self.spec.time_zone).ok();
         let next = schedule
             .zip(zone)
             .and_then(|(schedule, zone)| schedule.next(self.now, &zone));
@@ -199,26 +201,26 @@ impl Turn<'_> {
     }
 
     /// Returns the scheduled time that is due now, and its text in the CronJob's time zone.
-    fn due(
+    fn due_time(
         &self,
-        look: &mut Look,
+        result: &mut ReconcileResult,
         status: &mut CronJobStatus,
-        active: &[&Made],
-        events: &mut Vec<Notice>,
+        active: &[&OwnedJob],
+        events: &mut Vec<PendingEvent>,
     ) -> Option<(i64, String)> {
         if self.spec.suspend {
             return None;
         }
         // Validation has accepted both; an unparsable schedule never runs.
         let schedule = Schedule::parse(&self.spec.schedule).ok()?;
-        let zone = schedule::zone(&self.spec.time_zone).ok()?;
+        let zone = schedule::time_zone(&self.spec.time_zone).ok()?;
         let marks = [status.last_schedule_time, status.counts_from];
         let last = marks.into_iter().flatten().map(|time| time.seconds).max()?;
         let time = schedule.latest(last, self.now, &zone);
         let next = schedule.next(time.unwrap_or(last), &zone);
-        look.again(next.map(|next| next.saturating_mul(1000)));
+        result.requeue(next.map(|next| next.saturating_mul(1000)));
         let time = time?;
-        let shown = schedule::text(time, &zone);
+        let shown = schedule::format_in_zone(time, &zone);
         if let Some(seconds) = self.spec.starting_deadline_seconds {
             let deadline = time.saturating_add(i64::from(seconds));
             if self.now > deadline {
@@ -228,22 +230,23 @@ impl Turn<'_> {
                 status.counts_from = Some(timestamp(time * 1000));
                 return None;
             }
-            look.again(Some(deadline.saturating_add(1).saturating_mul(1000)));
+            result.requeue(Some(deadline.saturating_add(1).saturating_mul(1000)));
         }
         match self.spec.concurrency_policy.as_str() {
             FORBID | REPLACE if active.is_empty() => Some((time, shown)),
             FORBID => None,
             // Foreground deletion keeps its pods from running beside the next Job's.
             REPLACE => {
-                let running: Vec<&Made> = active.iter().filter(|job| !job.is_going).copied().collect();
-                self.delete(look, &running, "Foreground");
+                let running: Vec<&OwnedJob> =
+                    active.iter().filter(|job| !job.is_terminating).copied().collect();
+                self.delete(result, &running, "Foreground");
                 None
             }
             _ => Some((time, shown)),
         }
     }
 
-    fn job(&self, time: i64, shown: String) -> Object {
+    fn build_job(&self, time: i64, shown: String) -> Object {
         let name = format!("{}-{}", self.meta.name, time.div_euclid(60));
         let mut meta = self.template.metadata.clone().unwrap_or_default();
         meta.annotations.insert(SCHEDULED_AT.to_owned(), shown);
@@ -256,7 +259,7 @@ impl Turn<'_> {
                 labels: meta.labels,
                 annotations: meta.annotations,
                 finalizers: meta.finalizers,
-                owner_references: vec![reference(Kind::CronJob, self.meta)],
+                owner_references: vec![controller_reference(Kind::CronJob, self.meta)],
                 ..ObjectMeta::default()
             }),
             spec: self.template.spec.clone(),
@@ -265,48 +268,61 @@ impl Turn<'_> {
     }
 
     /// Returns the events for active Jobs that have finished.
-    fn ends(&self, before: &CronJobStatus, jobs: &[Made]) -> Vec<Notice> {
-        let was_active = |job: &&Made| before.active.iter().any(|active| active.uid == job.meta.uid);
-        let told = jobs.iter().filter(was_active).filter_map(|job| {
-            let message = format!("Saw completed job: {}, condition: {}", job.key.name(), job.ended?);
+    fn completion_events(&self, before: &CronJobStatus, jobs: &[OwnedJob]) -> Vec<PendingEvent> {
+        let was_active = |job: &&OwnedJob| before.active.iter().any(|active| active.uid == job.meta.uid);
+        let events = jobs.iter().filter(was_active).filter_map(|job| {
+            let message = format!(
+                "Saw completed job: {}, condition: {}",
+                job.key.name(),
+                job.outcome?
+            );
             Some(self.subject().normal("SawCompletedJob", message))
         });
-        told.collect()
+        events.collect()
     }
 
     /// Deletes the oldest finished Jobs above the history limits.
-    fn forget(&self, look: &mut Look, jobs: &[Made]) {
+    fn prune_history(&self, result: &mut ReconcileResult, jobs: &[OwnedJob]) {
         for (end, limit) in [
             (
                 "Complete",
-                self.spec.successful_jobs_history_limit.unwrap_or(SUCCESSFUL),
+                self.spec
+                    .successful_jobs_history_limit
+                    .unwrap_or(DEFAULT_SUCCESSFUL_HISTORY),
             ),
-            ("Failed", self.spec.failed_jobs_history_limit.unwrap_or(FAILED)),
+            (
+                "Failed",
+                self.spec
+                    .failed_jobs_history_limit
+                    .unwrap_or(DEFAULT_FAILED_HISTORY),
+            ),
         ] {
-            let ended = jobs.iter().filter(|job| job.ended == Some(end) && !job.is_going);
-            let mut ended: Vec<&Made> = ended.collect();
+            let ended = jobs
+                .iter()
+                .filter(|job| job.outcome == Some(end) && !job.is_terminating);
+            let mut ended: Vec<&OwnedJob> = ended.collect();
             // A Job that a fast clock created would otherwise displace the history of later runs.
             let latest = (self.now + CLOCK_SKEW_SECONDS_MAX) * 1000;
             ended.sort_by_key(|job| millis(job.meta.creation_timestamp.as_ref()) <= latest);
             let surplus = ended.len().saturating_sub(usize::try_from(limit).unwrap_or(0));
-            self.delete(look, &ended[..surplus], "Background");
+            self.delete(result, &ended[..surplus], "Background");
         }
     }
 
-    fn delete(&self, look: &mut Look, jobs: &[&Made], propagation: &str) {
+    fn delete(&self, result: &mut ReconcileResult, jobs: &[&OwnedJob], propagation: &str) {
         for jobs in jobs.chunks(BATCH_MAX) {
             let deletes = jobs.iter().map(|job| delete(job.key, &job.meta.uid, propagation));
-            let told = jobs.iter().map(|job| {
+            let events = jobs.iter().map(|job| {
                 let message = format!("Deleted job {}", job.key.name());
                 self.subject().normal("SuccessfulDelete", message)
             });
-            look.step(Vec::new(), deletes.collect(), told.collect());
-            look.changed.extend(jobs.iter().map(|job| job.key.clone()));
+            result.add_step(Vec::new(), deletes.collect(), events.collect());
+            result.changed.extend(jobs.iter().map(|job| job.key.clone()));
         }
     }
 
-    fn subject(&self) -> Subject<'_> {
-        Subject {
+    fn subject(&self) -> EventSubject<'_> {
+        EventSubject {
             key: self.key,
             uid: &self.meta.uid,
             version: &self.meta.resource_version,

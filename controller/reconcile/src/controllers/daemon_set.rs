@@ -14,7 +14,7 @@
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
-use model::kinds::daemon_set::{mark, tolerate};
+use model::kinds::daemon_set::{add_default_tolerations, revision_hash};
 use model::kinds::stateful_set::REVISION;
 use model::{Kind, object};
 use proto::state::v1::operation::Operation as Op;
@@ -22,53 +22,60 @@ use proto::state::v1::{CreatePods, NewPod};
 use proto::v1::{
     DaemonSet, DaemonSetSpec, DaemonSetStatus, ObjectMeta, PodTemplateSpec, RollingUpdateDaemonSet,
 };
-use state::event::Subject;
-use state::int_or_percent::share;
+use state::event::EventSubject;
+use state::int_or_percent::resolve_count;
 use state::key::ObjectKey;
-use state::record::{PodRecord, SETTLED_MS_MAX, Template, controller, is_new, may_be_unknown, millis};
-use state::view::endpoints::is_served;
+use state::record::{
+    PodRecord, ROUTING_WAIT_MS_MAX, Template, controller_ref, is_recently_ready, may_be_unrouted, millis,
+};
+use state::view::endpoints::is_selected_by_service;
 
-use super::replica_set::{Taker, adoptable, allowed, failing, hindrance, new_pods, pods, put_owned};
-use super::revisions::{Owner, Revisions};
-use super::{BATCH_MAX, Look, OPERATIONS_MAX, View, delete, set_status, unchanged};
+use super::replica_set::{
+    PodAdopter, admitted_pod_count, adopt_object, adoptable, creation_blocker, new_pods, pods,
+    with_replica_failure,
+};
+use super::revisions::{RevisionOwner, Revisions};
+use super::{
+    BATCH_MAX, OPERATIONS_MAX, ReconcileContext, ReconcileResult, delete, expect_version, set_status,
+};
 
 /// Finished pods kept per node until a pod is available there. The time between them determines the next backoff.
 const FINISHED_KEPT: usize = 2;
 /// Shortest backoff after a finished pod.
-const RETRY_MS: i64 = 1_000;
+const BACKOFF_MS: i64 = 1_000;
 /// Longest backoff.
-const RETRY_MS_MAX: i64 = 900_000;
+const BACKOFF_MS_MAX: i64 = 900_000;
 
-pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
-    let mut look = Look::default();
+pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileResult {
+    let mut result = ReconcileResult::default();
     let Some(record) = view.state.records().get(key) else {
-        return look;
+        return result;
     };
     let Some(set) = record.typed::<DaemonSet>() else {
-        return look;
+        return result;
     };
-    let owner = controller(record.owners());
+    let owner = controller_ref(record.owners());
     let abandoned = owner.is_some_and(|owner| !view.state.has_uid(owner.uid.as_str()));
-    if record.deleting() || abandoned || view.is_leaving(key.namespace()) {
-        return look;
+    if record.is_terminating() || abandoned || view.is_namespace_terminating(key.namespace()) {
+        return result;
     }
     if let (Some(meta), Some(spec)) = (&set.metadata, &set.spec)
         && let Some(template) = &spec.template
     {
-        let owner = Owner {
+        let owner = RevisionOwner {
             view,
             key,
             meta,
             template,
             limit: spec.revision_history_limit,
         };
-        if adopt(&owner, spec, &mut look) {
-            return look; // pods are counted once the change of ownership is applied
+        if adopt(&owner, spec, &mut result) {
+            return result; // pods are counted once the change of ownership is applied
         }
-        let Some(revisions) = Revisions::of(&owner, &mut look, None) else {
-            return look; // the template must be stored as a revision before pods are created from it
+        let Some(revisions) = Revisions::sync(&owner, &mut result, None) else {
+            return result; // the template must be stored as a revision before pods are created from it
         };
-        let turn = Turn {
+        let turn = DaemonSetSync {
             view,
             key,
             set,
@@ -77,47 +84,49 @@ pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
             template,
             revision: revisions.update,
         };
-        turn.run(&mut look);
+        turn.run(&mut result);
         let used = LazyCell::new(|| {
             pods(view.state, &meta.uid)
-                .map(|(_, pod)| mark_of(pod))
+                .map(|(_, pod)| revision_label(pod))
                 .collect::<BTreeSet<_>>()
         });
-        revisions.forget(&owner, &mut look, |name| used.contains(&Some(mark(name))));
+        revisions.prune_history(&owner, &mut result, |name| {
+            used.contains(&Some(revision_hash(name)))
+        });
     }
-    look
+    result
 }
 
 /// Adopts orphaned pods and revisions, and releases pods that no longer match the selector. Returns whether there were any.
-fn adopt(owner: &Owner, spec: &DaemonSetSpec, look: &mut Look) -> bool {
-    let taker = Taker {
+fn adopt(owner: &RevisionOwner, spec: &DaemonSetSpec, result: &mut ReconcileResult) -> bool {
+    let taker = PodAdopter {
         view: owner.view,
         key: owner.key,
         meta: owner.meta,
         selector: spec.selector.as_ref(),
         template: Some(owner.template),
     };
-    let adopted = taker.adopt(look);
-    let released = taker.release(look);
+    let adopted = taker.adopt(result);
+    let released = taker.release(result);
     let prefix = format!("{}-", owner.key.name());
     let (kind, namespace) = (Kind::ControllerRevision, owner.key.namespace());
     let near = spec.selector.iter();
     let near = near.flat_map(|selector| adoptable(owner.view.state, kind, namespace, selector));
     let revisions: Vec<_> = near.filter(|(key, _)| key.name().starts_with(&prefix)).collect();
     for (orphan, record) in &revisions {
-        put_owned(look, orphan, record.object(orphan), Kind::DaemonSet, owner.meta);
+        adopt_object(result, orphan, record.object(orphan), Kind::DaemonSet, owner.meta);
     }
     adopted || released || !revisions.is_empty()
 }
 
 /// Returns a pod's revision label.
-fn mark_of(pod: &PodRecord) -> Option<&str> {
+fn revision_label(pod: &PodRecord) -> Option<&str> {
     pod.template.labels().get(REVISION).map(String::as_str)
 }
 
 /// A pod that is neither finished nor terminating.
 #[derive(Clone, Copy)]
-struct Member<'a> {
+struct ActivePod<'a> {
     key: &'a ObjectKey,
     pod: &'a PodRecord,
     is_available: bool,
@@ -125,36 +134,36 @@ struct Member<'a> {
 
 /// The DaemonSet's pods on one node.
 #[derive(Default)]
-struct Seat<'a> {
+struct NodePods<'a> {
     /// The node should have a pod.
     is_wanted: bool,
     /// An existing pod may stay, even if the node would not get a new one.
-    is_kept: bool,
+    may_stay: bool,
     /// The pod with the current template.
-    new: Option<Member<'a>>,
+    new: Option<ActivePod<'a>>,
     /// The pod with an older template.
-    old: Option<Member<'a>>,
+    old: Option<ActivePod<'a>>,
     /// A terminating pod may still be running.
-    is_leaving: bool,
+    has_terminating: bool,
     /// Finished pods, the newest first.
     finished: Vec<(&'a ObjectKey, &'a PodRecord)>,
 }
 
 /// By node.
-type Seats<'a> = BTreeMap<&'a str, Seat<'a>>;
+type PodsByNode<'a> = BTreeMap<&'a str, NodePods<'a>>;
 
-impl Seat<'_> {
-    fn has(&self, what: fn(&Member) -> bool) -> bool {
+impl NodePods<'_> {
+    fn any_pod(&self, what: fn(&ActivePod) -> bool) -> bool {
         self.new.iter().chain(&self.old).any(what)
     }
 
     fn is_available(&self) -> bool {
-        self.has(|member| member.is_available)
+        self.any_pod(|member| member.is_available)
     }
 }
 
 /// The update strategy for available outdated pods.
-enum Pace {
+enum UpdateStrategy {
     /// The user deletes them.
     OnDelete,
     /// This many nodes may lack an available pod.
@@ -163,12 +172,12 @@ enum Pace {
     Surge(usize),
 }
 
-impl Pace {
+impl UpdateStrategy {
     /// Resolves the strategy for `wanted` nodes. Percentages round up, as in Kubernetes.
-    fn of(spec: &DaemonSetSpec, wanted: usize) -> Pace {
+    fn from_spec(spec: &DaemonSetSpec, wanted: usize) -> UpdateStrategy {
         let strategy = spec.update_strategy.as_ref();
         if strategy.is_some_and(|strategy| strategy.r#type == "OnDelete") {
-            return Pace::OnDelete;
+            return UpdateStrategy::OnDelete;
         }
         let wanted = i32::try_from(wanted).unwrap_or(i32::MAX);
         let none = RollingUpdateDaemonSet::default();
@@ -176,13 +185,13 @@ impl Pace {
         let rolling = rolling.unwrap_or(&none);
         let count = |value: i32| usize::try_from(value).unwrap_or(0);
         let surge = rolling.max_surge.as_ref();
-        match surge.map_or(0, |value| share(Some(value), wanted, true)) {
+        match surge.map_or(0, |value| resolve_count(Some(value), wanted, true)) {
             0 => {
                 let unavailable = rolling.max_unavailable.as_ref();
-                let unavailable = unavailable.map_or(1, |value| share(Some(value), wanted, true));
-                Pace::Unavailable(count(unavailable))
+                let unavailable = unavailable.map_or(1, |value| resolve_count(Some(value), wanted, true));
+                UpdateStrategy::Unavailable(count(unavailable))
             }
-            surge => Pace::Surge(count(surge)),
+            surge => UpdateStrategy::Surge(count(surge)),
         }
     }
 }
@@ -196,8 +205,8 @@ struct Plan<'a> {
 }
 
 /// One reconcile of a DaemonSet.
-struct Turn<'a> {
-    view: &'a View<'a>,
+struct DaemonSetSync<'a> {
+    view: &'a ReconcileContext<'a>,
     key: &'a ObjectKey,
     set: &'a DaemonSet,
     meta: &'a ObjectMeta,
@@ -207,65 +216,70 @@ struct Turn<'a> {
     revision: &'a str,
 }
 
-impl<'a> Turn<'a> {
-    fn run(&self, look: &mut Look) {
+impl<'a> DaemonSetSync<'a> {
+    fn run(&self, result: &mut ReconcileResult) {
         let mut plan = Plan::default();
-        let seats = self.seats(look, &mut plan);
-        let wanted = seats.values().filter(|seat| seat.is_wanted).count();
-        let pace = Pace::of(self.spec, wanted);
-        self.fill(look, &seats, &pace, &mut plan);
-        self.replace(&seats, &pace, &mut plan);
-        let mut hindrance = match plan.create.is_empty() {
+        let by_node = self.pods_by_node(result, &mut plan);
+        let wanted = by_node.values().filter(|node_pods| node_pods.is_wanted).count();
+        let strategy = UpdateStrategy::from_spec(self.spec, wanted);
+        self.sync_nodes(result, &by_node, &strategy, &mut plan);
+        self.replace_outdated(&by_node, &strategy, &mut plan);
+        let mut failure_message = match plan.create.is_empty() {
             true => None,
-            false => hindrance(self.view.state, self.key, self.template),
+            false => creation_blocker(self.view.state, self.key, self.template),
         };
-        if hindrance.is_none() {
+        if failure_message.is_none() {
             let missing = plan.create.len();
-            let (leave, why) = allowed(self.view, self.key, Some(self.template), look, missing);
-            hindrance = why;
-            self.create(look, plan.create.get(..leave).unwrap_or_default());
+            let (allowed_count, why) =
+                admitted_pod_count(self.view, self.key, Some(self.template), result, missing);
+            failure_message = why;
+            self.create(result, plan.create.get(..allowed_count).unwrap_or_default());
         }
-        self.delete(look, &plan.delete);
-        self.status(look, &seats, hindrance);
+        self.delete(result, &plan.delete);
+        self.update_status(result, &by_node, failure_message);
     }
 
     /// Groups the pods by node, including matching nodes without pods. Of duplicates on a node, the best stays.
-    fn seats(&self, look: &mut Look, plan: &mut Plan<'a>) -> Seats<'a> {
+    fn pods_by_node(&self, result: &mut ReconcileResult, plan: &mut Plan<'a>) -> PodsByNode<'a> {
         let mut template = self.template.clone();
-        tolerate(template.spec.get_or_insert_default());
+        add_default_tolerations(template.spec.get_or_insert_default());
         let template = Template::new(template);
-        let nodes = self.view.nodes.iter().filter(|(_, node)| node.keeps(&template));
-        let seats = nodes.map(|(name, node)| {
-            let seat = Seat {
-                is_kept: true,
-                is_wanted: node.is_meant_by(&template),
-                ..Seat::default()
+        let nodes = self
+            .view
+            .nodes
+            .iter()
+            .filter(|(_, node)| node.allows_running(&template));
+        let by_node = nodes.map(|(name, node)| {
+            let node_pods = NodePods {
+                may_stay: true,
+                is_wanted: node.is_eligible_for(&template),
+                ..NodePods::default()
             };
-            (name.as_str(), seat)
+            (name.as_str(), node_pods)
         });
-        let mut seats: Seats = seats.collect();
+        let mut by_node: PodsByNode = by_node.collect();
         let mut all: Vec<_> = pods(self.view.state, &self.meta.uid).collect();
-        all.sort_by_cached_key(|(_, pod)| self.made(pod)); // the input is ordered by key
+        all.sort_by_cached_key(|(_, pod)| self.created_at(pod)); // the input is ordered by key
         for (key, pod) in all {
-            let seat = seats
-                .entry(pod.pinned.as_deref().unwrap_or(&pod.node))
+            let node_pods = by_node
+                .entry(pod.pinned_node.as_deref().unwrap_or(&pod.node))
                 .or_default();
             if pod.deleted.is_some() {
-                seat.is_leaving |= !pod.status.finished;
+                node_pods.has_terminating |= !pod.status.finished;
                 continue;
             }
             if pod.status.finished {
-                seat.finished.insert(0, (key, pod));
+                node_pods.finished.insert(0, (key, pod));
                 continue;
             }
-            let member = Member {
+            let member = ActivePod {
                 key,
                 pod,
-                is_available: self.is_available(look, key, pod),
+                is_available: self.is_available(result, key, pod),
             };
-            let place = match self.is_new(pod) {
-                true => &mut seat.new,
-                false => &mut seat.old,
+            let place = match self.is_up_to_date(pod) {
+                true => &mut node_pods.new,
+                false => &mut node_pods.old,
             };
             let surplus = match place {
                 Some(there) if member.is_available && !there.is_available => place.replace(member),
@@ -274,134 +288,155 @@ impl<'a> Turn<'a> {
             };
             plan.delete.extend(surplus.map(|member| (member.key, member.pod)));
         }
-        seats
+        by_node
     }
 
-    fn is_new(&self, pod: &PodRecord) -> bool {
-        mark_of(pod) == Some(mark(self.revision))
+    fn is_up_to_date(&self, pod: &PodRecord) -> bool {
+        revision_label(pod) == Some(revision_hash(self.revision))
     }
 
     /// Whether a pod has been ready for `minReadySeconds` and, if a Service selects it, every node routes to it.
-    fn is_available(&self, look: &mut Look, key: &ObjectKey, pod: &PodRecord) -> bool {
+    fn is_available(&self, result: &mut ReconcileResult, key: &ObjectKey, pod: &PodRecord) -> bool {
         if !pod.status.ready {
             return false;
         }
         let (since, now) = (pod.status.ready_since, self.view.now);
         let wait = i64::from(self.spec.min_ready_seconds.max(0)) * 1000;
-        if is_new(since, wait, now) {
-            look.again(Some(since.saturating_add(wait)));
+        if is_recently_ready(since, wait, now) {
+            result.requeue(Some(since.saturating_add(wait)));
             return false;
         }
-        let is_on_its_way = pod.turned_revision > self.view.settled && may_be_unknown(since, now);
-        if !is_on_its_way || !is_served(self.view.state, key, pod) {
+        let is_propagating = pod.routing_revision > self.view.settled && may_be_unrouted(since, now);
+        if !is_propagating || !is_selected_by_service(self.view.state, key, pod) {
             return true;
         }
-        look.again(Some(since.saturating_add(SETTLED_MS_MAX)));
-        look.settles = look.settles.into_iter().chain([pod.turned_revision]).min();
+        result.requeue(Some(since.saturating_add(ROUTING_WAIT_MS_MAX)));
+        result.requeue_at_revision = result
+            .requeue_at_revision
+            .into_iter()
+            .chain([pod.routing_revision])
+            .min();
         false
     }
 
     /// Creates pods on matching nodes that have none, and deletes the pods on other nodes.
-    fn fill(&self, look: &mut Look, seats: &Seats<'a>, pace: &Pace, plan: &mut Plan<'a>) {
-        let may_stand_beside = matches!(pace, Pace::Surge(_));
-        for (node, seat) in seats {
-            if !seat.is_wanted {
-                let active = seat.new.iter().chain(&seat.old).filter(|_| !seat.is_kept);
+    fn sync_nodes(
+        &self,
+        result: &mut ReconcileResult,
+        by_node: &PodsByNode<'a>,
+        strategy: &UpdateStrategy,
+        plan: &mut Plan<'a>,
+    ) {
+        let may_stand_beside = matches!(strategy, UpdateStrategy::Surge(_));
+        for (node, node_pods) in by_node {
+            if !node_pods.is_wanted {
+                let active = node_pods
+                    .new
+                    .iter()
+                    .chain(&node_pods.old)
+                    .filter(|_| !node_pods.may_stay);
                 plan.delete.extend(active.map(|member| (member.key, member.pod)));
-                plan.delete.extend(&seat.finished);
+                plan.delete.extend(&node_pods.finished);
                 continue;
             }
-            let kept = if seat.is_available() { 0 } else { FINISHED_KEPT };
-            plan.delete.extend(seat.finished.iter().skip(kept));
-            if seat.has(|_| true) || (seat.is_leaving && !may_stand_beside) {
+            let kept = if node_pods.is_available() {
+                0
+            } else {
+                FINISHED_KEPT
+            };
+            plan.delete.extend(node_pods.finished.iter().skip(kept));
+            if node_pods.any_pod(|_| true) || (node_pods.has_terminating && !may_stand_beside) {
                 continue;
             }
-            match self.next_try(&seat.finished) {
-                Some(time) if self.view.now < time => look.again(Some(time)),
+            match self.backoff_until(&node_pods.finished) {
+                Some(time) if self.view.now < time => result.requeue(Some(time)),
                 _ => plan.create.push(*node),
             }
         }
     }
 
     /// Replaces as many outdated pods as the strategy allows now.
-    fn replace(&self, seats: &Seats<'a>, pace: &Pace, plan: &mut Plan<'a>) {
-        let wanted = || seats.iter().filter(|(_, seat)| seat.is_wanted);
+    fn replace_outdated(&self, by_node: &PodsByNode<'a>, strategy: &UpdateStrategy, plan: &mut Plan<'a>) {
+        let wanted = || by_node.iter().filter(|(_, node_pods)| node_pods.is_wanted);
         // Nodes with an available old pod and no new one.
         let mut candidates = Vec::new();
-        for (node, seat) in wanted() {
-            let Some(old) = seat.old else { continue };
-            let goes = match (&seat.new, pace) {
+        for (node, node_pods) in wanted() {
+            let Some(old) = node_pods.old else { continue };
+            let should_delete = match (&node_pods.new, strategy) {
                 (Some(new), _) => new.is_available || !old.is_available,
-                (None, Pace::OnDelete) => false,
+                (None, UpdateStrategy::OnDelete) => false,
                 (None, _) => !old.is_available,
             };
-            if goes {
+            if should_delete {
                 plan.delete.push((old.key, old.pod));
-                if seat.new.is_none() && matches!(pace, Pace::Surge(_)) {
+                if node_pods.new.is_none() && matches!(strategy, UpdateStrategy::Surge(_)) {
                     plan.create.push(*node);
                 }
-            } else if seat.new.is_none() {
+            } else if node_pods.new.is_none() {
                 candidates.push((*node, old));
             }
         }
         if candidates.is_empty() {
             return;
         }
-        match *pace {
-            Pace::OnDelete => {}
-            Pace::Unavailable(most) => {
-                let is_proven = wanted().any(|(_, seat)| seat.new.is_some_and(|new| new.is_available));
+        match *strategy {
+            UpdateStrategy::OnDelete => {}
+            UpdateStrategy::Unavailable(most) => {
+                let is_proven =
+                    wanted().any(|(_, node_pods)| node_pods.new.is_some_and(|new| new.is_available));
                 // A lost node may stay away indefinitely, so it must not block the rollout. It gets its new pod when it returns.
-                let missing = wanted().filter(|(node, seat)| {
-                    !seat.is_available() && !self.refuses(seat, is_proven) && self.view.state.is_heard(node)
+                let missing = wanted().filter(|(node, node_pods)| {
+                    !node_pods.is_available()
+                        && !self.keeps_failing(node_pods, is_proven)
+                        && self.view.state.is_node_alive(node)
                 });
-                let room = most.saturating_sub(missing.count());
-                let old = candidates.into_iter().take(room);
+                let budget = most.saturating_sub(missing.count());
+                let old = candidates.into_iter().take(budget);
                 plan.delete.extend(old.map(|(_, old)| (old.key, old.pod)));
             }
-            Pace::Surge(most) => {
-                let beside = wanted().filter(|(_, seat)| {
-                    let pair = seat.new.zip(seat.old);
+            UpdateStrategy::Surge(most) => {
+                let beside = wanted().filter(|(_, node_pods)| {
+                    let pair = node_pods.new.zip(node_pods.old);
                     pair.is_some_and(|(new, old)| !new.is_available && old.is_available)
                 });
-                let room = most.saturating_sub(beside.count());
+                let budget = most.saturating_sub(beside.count());
                 plan.create
-                    .extend(candidates.into_iter().take(room).map(|(node, _)| node));
+                    .extend(candidates.into_iter().take(budget).map(|(node, _)| node));
             }
         }
     }
 
     /// Whether a node keeps terminating its pods, for example under disk pressure, and so must not block the rollout. This requires that
     /// it did so before the rollout, or that the new pods run on another node.
-    fn refuses(&self, seat: &Seat, is_proven: bool) -> bool {
-        let mut finished = seat.finished.iter();
-        finished.any(|(_, pod)| is_proven || !self.is_new(pod))
+    fn keeps_failing(&self, node_pods: &NodePods, is_proven: bool) -> bool {
+        let mut finished = node_pods.finished.iter();
+        finished.any(|(_, pod)| is_proven || !self.is_up_to_date(pod))
     }
 
     /// Returns the end of the backoff after finished pods.
-    fn next_try(&self, finished: &[(&ObjectKey, &PodRecord)]) -> Option<i64> {
+    fn backoff_until(&self, finished: &[(&ObjectKey, &PodRecord)]) -> Option<i64> {
         let (_, last) = finished.first()?;
-        let before = finished.get(1).map_or(0, |(_, before)| self.made(before));
+        let before = finished.get(1).map_or(0, |(_, before)| self.created_at(before));
         let between = match before {
             0 => 0,
-            before => self.made(last).saturating_sub(before),
+            before => self.created_at(last).saturating_sub(before),
         };
-        let pause = between.saturating_mul(2).clamp(RETRY_MS, RETRY_MS_MAX);
-        Some(self.made(last).saturating_add(pause))
+        let pause = between.saturating_mul(2).clamp(BACKOFF_MS, BACKOFF_MS_MAX);
+        Some(self.created_at(last).saturating_add(pause))
     }
 
     /// Returns a pod's creation time. A time far in the future means that the clock was set back, and becomes 0 so that it causes no
     /// backoff.
-    fn made(&self, pod: &PodRecord) -> i64 {
+    fn created_at(&self, pod: &PodRecord) -> i64 {
         let created = millis(pod.created.as_ref());
-        if created > self.view.now.saturating_add(RETRY_MS_MAX) {
+        if created > self.view.now.saturating_add(BACKOFF_MS_MAX) {
             return 0;
         }
         created
     }
 
-    fn subject(&self) -> Subject<'_> {
-        Subject {
+    fn subject(&self) -> EventSubject<'_> {
+        EventSubject {
             key: self.key,
             uid: &self.meta.uid,
             version: &self.meta.resource_version,
@@ -409,7 +444,7 @@ impl<'a> Turn<'a> {
         }
     }
 
-    fn create(&self, look: &mut Look, nodes: &[&str]) {
+    fn create(&self, result: &mut ReconcileResult, nodes: &[&str]) {
         let nodes = nodes.iter().take(OPERATIONS_MAX);
         let new = nodes
             .zip(new_pods(self.view.state, self.subject()))
@@ -420,48 +455,52 @@ impl<'a> Turn<'a> {
         let new: Vec<NewPod> = new.collect();
         for pods in new.chunks(BATCH_MAX) {
             let names = pods.iter().map(|pod| pod.name.as_str());
-            let events = self.subject().pods("SuccessfulCreate", "Created", names);
+            let events = self.subject().pod_events("SuccessfulCreate", "Created", names);
             let create = CreatePods {
                 owner: Some(self.key.to_proto()),
                 uid: self.meta.uid.clone(),
                 pods: pods.to_vec(),
                 revision: self.revision.to_owned(),
             };
-            let unchanged = unchanged(self.key, &self.meta.resource_version);
-            look.step(vec![unchanged], vec![Op::CreatePods(Box::new(create))], events);
+            let unchanged = expect_version(self.key, &self.meta.resource_version);
+            result.add_step(vec![unchanged], vec![Op::CreatePods(Box::new(create))], events);
         }
     }
 
-    fn delete(&self, look: &mut Look, pods: &[(&ObjectKey, &PodRecord)]) {
+    fn delete(&self, result: &mut ReconcileResult, pods: &[(&ObjectKey, &PodRecord)]) {
         for pods in pods.chunks(BATCH_MAX).take(OPERATIONS_MAX / BATCH_MAX) {
             let names = pods.iter().map(|(key, _)| key.name());
-            let events = self.subject().pods("SuccessfulDelete", "Deleted", names);
+            let events = self.subject().pod_events("SuccessfulDelete", "Deleted", names);
             let deletes = pods.iter().map(|(key, pod)| delete(key, &pod.uid, "Background"));
-            let unchanged = unchanged(self.key, &self.meta.resource_version);
-            look.step(vec![unchanged], deletes.collect(), events);
-            look.changed.extend(pods.iter().map(|(key, _)| (*key).clone()));
+            let unchanged = expect_version(self.key, &self.meta.resource_version);
+            result.add_step(vec![unchanged], deletes.collect(), events);
+            result.changed.extend(pods.iter().map(|(key, _)| (*key).clone()));
         }
     }
 
-    fn status(&self, look: &mut Look, seats: &Seats, failure: Option<String>) {
-        let count = |of: fn(&Seat) -> bool| {
-            let seats = seats.values().filter(|seat| of(seat)).count();
-            i32::try_from(seats).unwrap_or(i32::MAX)
+    fn update_status(&self, result: &mut ReconcileResult, by_node: &PodsByNode, failure: Option<String>) {
+        let count = |of: fn(&NodePods) -> bool| {
+            let by_node = by_node.values().filter(|node_pods| of(node_pods)).count();
+            i32::try_from(by_node).unwrap_or(i32::MAX)
         };
-        let desired = count(|seat| seat.is_wanted);
-        let available = count(|seat| seat.is_wanted && seat.is_available());
+        let desired = count(|node_pods| node_pods.is_wanted);
+        let available = count(|node_pods| node_pods.is_wanted && node_pods.is_available());
         let there = self.set.status.as_ref();
         let there = there.map_or(&[][..], |status| &status.conditions);
         let status = DaemonSetStatus {
-            current_number_scheduled: count(|seat| seat.is_wanted && seat.has(|_| true)),
-            number_misscheduled: count(|seat| !seat.is_wanted && (seat.is_leaving || seat.has(|_| true))),
+            current_number_scheduled: count(|node_pods| node_pods.is_wanted && node_pods.any_pod(|_| true)),
+            number_misscheduled: count(|node_pods| {
+                !node_pods.is_wanted && (node_pods.has_terminating || node_pods.any_pod(|_| true))
+            }),
             desired_number_scheduled: desired,
-            number_ready: count(|seat| seat.is_wanted && seat.has(|member| member.pod.status.ready)),
+            number_ready: count(|node_pods| {
+                node_pods.is_wanted && node_pods.any_pod(|member| member.pod.status.ready)
+            }),
             observed_generation: self.meta.generation,
-            updated_number_scheduled: count(|seat| seat.is_wanted && seat.new.is_some()),
+            updated_number_scheduled: count(|node_pods| node_pods.is_wanted && node_pods.new.is_some()),
             number_available: available,
             number_unavailable: desired - available,
-            conditions: failing(there, failure, self.view.now),
+            conditions: with_replica_failure(there, failure, self.view.now),
         };
         if self.set.status.as_ref() == Some(&status) {
             return;
@@ -477,6 +516,6 @@ impl<'a> Turn<'a> {
             status: Some(status),
             ..Default::default()
         };
-        look.alone(set_status(object::from(object), Vec::new()), Vec::new());
+        result.add_operation(set_status(object::from(object), Vec::new()), Vec::new());
     }
 }

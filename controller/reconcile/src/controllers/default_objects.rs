@@ -10,61 +10,68 @@ use state::identity;
 use state::key::ObjectKey;
 use state::level::{self, AGGREGATED_ROLES};
 use state::namespaces;
-use state::rbac::aggregate::{aggregated, is_outdated};
+use state::rbac::aggregate::{aggregated_rules, is_outdated};
 use state::rbac::defaults::{self, AUTOUPDATE};
 use state::rbac::rules;
 use state::record::Record;
 
-use super::{Look, Step, View, absent, unchanged};
+use super::{ReconcileContext, ReconcileResult, Step, expect_absent, expect_version};
 
 /// The schema level that introduced these kinds.
 const LEVEL: u32 = 3;
 
 /// Returns the keys of all default objects, whether they exist or not.
 pub(crate) fn keys(state: &State) -> impl Iterator<Item = ObjectKey> {
-    let namespaces = namespaces::of_every_cluster(state.level()).iter();
+    let namespaces = namespaces::system_namespaces(state.level()).iter();
     let namespaces = namespaces.map(|name| ObjectKey::new(Kind::Namespace, "", name));
-    namespaces.chain(objects(state).filter_map(ObjectKey::of))
+    namespaces.chain(objects(state).filter_map(ObjectKey::from_object))
 }
 
 /// Returns the default objects that the cluster's schema level supports.
 fn objects(state: &State) -> impl Iterator<Item = &'static Object> {
     let objects = match state.level() >= AGGREGATED_ROLES {
         true => defaults::objects(),
-        false => defaults::plain_objects(),
+        false => defaults::unaggregated_objects(),
     };
     let level = state.level();
     objects
         .iter()
-        .filter(move |object| level::of_object(object) <= level)
+        .filter(move |object| level::for_object(object) <= level)
 }
 
-pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
-    let mut look = Look::default();
+pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileResult {
+    let mut result = ReconcileResult::default();
     let state = view.state;
     if state.settings().is_none() {
-        return look;
+        return result;
     }
     let there = state.records().get(key);
     if key.kind == Kind::Namespace {
-        let comes = namespaces::of_every_cluster(state.level()).contains(&key.name());
+        let comes = namespaces::system_namespaces(state.level()).contains(&key.name());
         match there {
-            None if comes => make(&mut look, state, namespaces::namespace(key.name()), "namespace"),
-            Some(record @ Record::Whole(there)) if !record.deleting() => name(&mut look, key, there),
+            None if comes => create_object(
+                &mut result,
+                state,
+                namespaces::new_namespace(key.name()),
+                "namespace",
+            ),
+            Some(record @ Record::Whole(there)) if !record.is_terminating() => {
+                add_name_label(&mut result, key, there)
+            }
             _ => {}
         }
-        return look;
+        return result;
     }
     let is_it = |wanted: &&Object| {
         object::try_kind(wanted) == Some(key.kind) && object::meta(wanted).name == key.name()
     };
     let wanted = objects(state).find(is_it);
     match (there, wanted) {
-        (None, Some(wanted)) => make(&mut look, state, wanted.clone(), defaults::LABEL.1),
-        (Some(Record::Whole(there)), Some(wanted)) => complete(&mut look, state, there, wanted),
+        (None, Some(wanted)) => create_object(&mut result, state, wanted.clone(), defaults::LABEL.1),
+        (Some(Record::Whole(there)), Some(wanted)) => add_missing_defaults(&mut result, state, there, wanted),
         _ => {}
     }
-    if look.steps.is_empty()
+    if result.steps.is_empty()
         && let Some(Record::Whole(object)) = there
         && state.level() >= AGGREGATED_ROLES
         && let Some(Any::ClusterRole(role)) = &object.object
@@ -72,35 +79,35 @@ pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
     {
         // Apply fills in the aggregated rules.
         let seen = &object::meta(object).resource_version;
-        look.put(key, seen, object.as_ref().clone());
+        result.put(key, seen, object.as_ref().clone());
     }
-    look
+    result
 }
 
 /// Adds Kubernetes' name label to a namespace. A new cluster's namespaces lack it.
-fn name(look: &mut Look, key: &ObjectKey, there: &Object) {
+fn add_name_label(result: &mut ReconcileResult, key: &ObjectKey, there: &Object) {
     let meta = object::meta(there);
     let labels = namespaces::labels(meta);
     if labels != meta.labels {
         let mut named = there.clone();
         object::meta_mut(&mut named).labels = labels;
-        look.put(key, &meta.resource_version, named);
+        result.put(key, &meta.resource_version, named);
     }
 }
 
 /// Creates an object. Its uid derives from `owner` and the revision, so a recreated object gets a new one.
-pub(super) fn make(look: &mut Look, state: &State, mut wanted: Object, owner: &str) {
+pub(super) fn create_object(result: &mut ReconcileResult, state: &State, mut wanted: Object, owner: &str) {
     let key = object::key(&wanted);
     let revision = state.revision().to_string();
     let parts = [owner, &key.kind, &key.namespace, &key.name, &revision];
     object::meta_mut(&mut wanted).uid = identity::uid(&parts);
-    put_new(look, absent(key), wanted);
+    put_with_level(result, expect_absent(key), wanted);
 }
 
 /// Adds the rules and subjects of a newer version, unless the object has opted out of updates. Users' additions stay.
-fn complete(look: &mut Look, state: &State, there: &Object, wanted: &Object) {
+fn add_missing_defaults(result: &mut ReconcileResult, state: &State, there: &Object, wanted: &Object) {
     let annotations = &object::meta(there).annotations;
-    if annotations.get(AUTOUPDATE).is_some_and(|said| said == "false") {
+    if annotations.get(AUTOUPDATE).is_some_and(|value| value == "false") {
         return;
     }
     let mut completed = there.clone();
@@ -109,7 +116,7 @@ fn complete(look: &mut Look, state: &State, there: &Object, wanted: &Object) {
         (Some(Any::ClusterRole(there)), Some(Any::ClusterRole(wanted)))
             if wanted.aggregation_rule.is_some() =>
         {
-            if keeps_rules_of(look, state, there, wanted) {
+            if migrate_user_rules(result, state, there, wanted) {
                 return;
             }
             there.aggregation_rule.clone_from(&wanted.aggregation_rule);
@@ -130,19 +137,24 @@ fn complete(look: &mut Look, state: &State, there: &Object, wanted: &Object) {
         _ => {}
     }
     if completed != *there {
-        put_new(look, seen(there), completed);
+        put_with_level(result, expect_unchanged(there), completed);
     }
 }
 
 /// Before a role of an older version becomes aggregated, moves the rules that users added to its source role. Returns whether that is still
 /// in progress.
-fn keeps_rules_of(look: &mut Look, state: &State, there: &ClusterRole, wanted: &ClusterRole) -> bool {
+fn migrate_user_rules(
+    result: &mut ReconcileResult,
+    state: &State,
+    there: &ClusterRole,
+    wanted: &ClusterRole,
+) -> bool {
     let name = wanted.metadata.as_ref().map_or("", |meta| &meta.name);
-    let part_key = ObjectKey::new(Kind::ClusterRole, "", &defaults::part_of(name));
+    let part_key = ObjectKey::new(Kind::ClusterRole, "", &defaults::aggregate_source_name(name));
     let Some(Record::Whole(part)) = state.records().get(&part_key) else {
         return true; // the source role must be created first
     };
-    let coming = aggregated(state, wanted).unwrap_or_default();
+    let coming = aggregated_rules(state, wanted).unwrap_or_default();
     // Include the source role's own rules: if it has lost its label, they would otherwise be added again and again.
     let known: [&[PolicyRule]; 3] = [&coming, &wanted.rules, rules(part).unwrap_or_default()];
     let kept = there
@@ -153,25 +165,25 @@ fn keeps_rules_of(look: &mut Look, state: &State, there: &ClusterRole, wanted: &
     if kept.is_empty() {
         return false;
     }
-    let seen = seen(part);
+    let seen = expect_unchanged(part);
     let mut part = part.as_ref().clone();
     if let Some(Any::ClusterRole(part)) = &mut part.object {
         part.rules.extend(kept);
     }
-    look.changed.push(part_key);
-    put_new(look, seen, part);
+    result.changed.push(part_key);
+    put_with_level(result, seen, part);
     true
 }
 
-fn seen(object: &Object) -> Precondition {
+fn expect_unchanged(object: &Object) -> Precondition {
     let meta = object::meta(object);
     let key = ObjectKey::new(object::kind(object), &meta.namespace, &meta.name);
-    unchanged(&key, &meta.resource_version)
+    expect_version(&key, &meta.resource_version)
 }
 
 /// Writes an object with a schema level, so that older members do not apply it and drop unknown fields.
-fn put_new(look: &mut Look, precondition: Precondition, object: Object) {
-    look.steps.push(Step {
+fn put_with_level(result: &mut ReconcileResult, precondition: Precondition, object: Object) {
+    result.steps.push(Step {
         preconditions: vec![precondition],
         operations: vec![Op::Put(Box::new(Put { object: Some(object) }))],
         events: Vec::new(),

@@ -4,30 +4,30 @@ use proto::state::v1::Remove;
 use proto::state::v1::operation::Operation as Op;
 use state::key::ObjectKey;
 
-use super::{Look, OPERATIONS_MAX, View, delete};
+use super::{OPERATIONS_MAX, ReconcileContext, ReconcileResult, delete};
 
-pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
-    let mut look = Look::default();
+pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileResult {
+    let mut result = ReconcileResult::default();
     let state = view.state;
-    let Some(record) = state.records().get(key).filter(|record| record.deleting()) else {
-        return look;
+    let Some(record) = state.records().get(key).filter(|record| record.is_terminating()) else {
+        return result;
     };
-    if state.objects_of(key.name()).next().is_none() {
+    if state.custom_resources_of(key.name()).next().is_none() {
         if record.finalizers().is_empty() {
             let remove = Remove {
                 key: Some(key.to_proto()),
                 uid: record.uid().to_owned(),
             };
-            look.alone(Op::Remove(remove), Vec::new());
+            result.add_operation(Op::Remove(remove), Vec::new());
         }
-        return look;
+        return result;
     }
     let staying = state
-        .objects_of(key.name())
-        .filter(|(_, record)| !record.deleting());
+        .custom_resources_of(key.name())
+        .filter(|(_, record)| !record.is_terminating());
     for (key, record) in staying.take(OPERATIONS_MAX) {
-        look.changed.push(key.clone());
-        look.alone(delete(key, record.uid(), "Background"), Vec::new());
+        result.changed.push(key.clone());
+        result.add_operation(delete(key, record.uid(), "Background"), Vec::new());
     }
-    look
+    result
 }

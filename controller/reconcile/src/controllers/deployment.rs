@@ -12,16 +12,16 @@ use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{Precondition, Put, Scale};
 use proto::v1::{Deployment, DeploymentSpec, ObjectMeta, PodTemplateSpec, ReplicaSet, ReplicaSetSpec};
 use state::REVISION_ANNOTATION;
-use state::event::{Notice, Subject};
+use state::event::{EventSubject, PendingEvent};
 use state::identity;
 use state::key::ObjectKey;
-use state::record::{controller, millis};
+use state::record::{controller_ref, millis};
 
-use super::replica_set::{Counts, adoptable, counts, put_owned, reference};
-use super::{Look, View, absent, delete, unchanged};
+use super::replica_set::{ReplicaCounts, adopt_object, adoptable, controller_reference, count_replicas};
+use super::{ReconcileContext, ReconcileResult, delete, expect_absent, expect_version};
 
 /// The default of `revisionHistoryLimit`.
-const HISTORY: i32 = 10;
+const DEFAULT_HISTORY_LIMIT: i32 = 10;
 /// The user's note on the cause of a revision. It is copied to the ReplicaSet for the rollout history.
 const CHANGE_CAUSE: &str = "kubernetes.io/change-cause";
 
@@ -29,11 +29,11 @@ const CHANGE_CAUSE: &str = "kubernetes.io/change-cause";
 struct Revision<'a> {
     key: &'a ObjectKey,
     set: &'a ReplicaSet,
-    counts: Counts,
+    counts: ReplicaCounts,
     /// The current `spec.replicas`.
-    asked: i32,
+    current_replicas: i32,
     /// The new `spec.replicas`.
-    wanted: i32,
+    target_replicas: i32,
 }
 
 impl Revision<'_> {
@@ -50,31 +50,36 @@ impl Revision<'_> {
     }
 
     /// Returns the pods that count against `maxSurge`: its replicas, or its remaining at-most-once pods if those are more.
-    fn held(&self) -> i32 {
-        self.asked.max(self.counts.fenced)
+    fn surge_count(&self) -> i32 {
+        self.current_replicas.max(self.counts.fenced)
     }
 
     /// Returns the pods that stay available after scaling, which deletes unavailable pods first.
     fn available(&self) -> i32 {
-        self.counts.available.min(self.wanted)
+        self.counts.available.min(self.target_replicas)
     }
 }
 
-pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
-    let mut look = Look::default();
+pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileResult {
+    let mut result = ReconcileResult::default();
     let Some(record) = view.state.records().get(key) else {
-        return look;
+        return result;
     };
     if let Some(deployment) = record.deployment()
-        && !record.deleting()
-        && !view.is_leaving(key.namespace())
+        && !record.is_terminating()
+        && !view.is_namespace_terminating(key.namespace())
     {
-        look_at(&mut look, view, key, deployment);
+        reconcile_deployment(&mut result, view, key, deployment);
     }
-    look
+    result
 }
 
-fn look_at(look: &mut Look, view: &View, key: &ObjectKey, deployment: &Deployment) {
+fn reconcile_deployment(
+    result: &mut ReconcileResult,
+    view: &ReconcileContext,
+    key: &ObjectKey,
+    deployment: &Deployment,
+) {
     let (Some(meta), Some(spec)) = (&deployment.metadata, &deployment.spec) else {
         return;
     };
@@ -82,7 +87,7 @@ fn look_at(look: &mut Look, view: &View, key: &ObjectKey, deployment: &Deploymen
     if let Some(selector) = &spec.selector {
         let orphans = adoptable(view.state, Kind::ReplicaSet, key.namespace(), selector);
         for (orphan, record) in &orphans {
-            put_owned(look, orphan, record.object(orphan), Kind::Deployment, meta);
+            adopt_object(result, orphan, record.object(orphan), Kind::Deployment, meta);
         }
         if !orphans.is_empty() {
             return; // one of them may be the current revision, and all of their pods count
@@ -90,19 +95,23 @@ fn look_at(look: &mut Look, view: &View, key: &ObjectKey, deployment: &Deploymen
     }
     let mut old = revisions(view, &meta.uid);
     for revision in &old {
-        look.again(revision.counts.next_available);
-        look.settles = look.settles.into_iter().chain(revision.counts.settles).min();
+        result.requeue(revision.counts.next_available);
+        result.requeue_at_revision = result
+            .requeue_at_revision
+            .into_iter()
+            .chain(revision.counts.settles)
+            .min();
     }
     // Prefer an exact match to an equivalent template, which would replace the running pods.
     let place = old
         .iter()
-        .position(|revision| same_template(revision.set, template))
+        .position(|revision| has_equal_template(revision.set, template))
         .or_else(|| {
             old.iter()
-                .position(|revision| means_template(revision.set, template))
+                .position(|revision| has_equivalent_template(revision.set, template))
         });
     let mut current = place.map(|place| old.remove(place));
-    let mut turn = Turn {
+    let mut sync = DeploymentSync {
         view,
         key,
         deployment,
@@ -112,22 +121,23 @@ fn look_at(look: &mut Look, view: &View, key: &ObjectKey, deployment: &Deploymen
         preconditions: Vec::new(),
         events: Vec::new(),
         changed: Vec::new(),
-        again: None,
+        requeue_at: None,
     };
-    let made = turn.rollout(&mut old, &mut current, template);
-    turn.status(&old, current.as_ref(), made.as_deref());
-    look.again(turn.again);
-    if !turn.operations.is_empty() {
-        turn.preconditions.push(unchanged(key, &meta.resource_version));
-        look.changed.extend(turn.changed);
-        look.step(turn.preconditions, turn.operations, turn.events);
+    let created = sync.rollout(&mut old, &mut current, template);
+    sync.update_status(&old, current.as_ref(), created.as_deref());
+    result.requeue(sync.requeue_at);
+    if !sync.operations.is_empty() {
+        sync.preconditions
+            .push(expect_version(key, &meta.resource_version));
+        result.changed.extend(sync.changed);
+        result.add_step(sync.preconditions, sync.operations, sync.events);
     }
 }
 
 /// Returns a Deployment's ReplicaSets, oldest first.
-fn revisions<'a>(view: &View<'a>, uid: &str) -> Vec<Revision<'a>> {
+fn revisions<'a>(view: &ReconcileContext<'a>, uid: &str) -> Vec<Revision<'a>> {
     let owned = view.state.owned(uid).filter(|(_, record)| {
-        !record.deleting() && controller(record.owners()).is_some_and(|owner| owner.uid == uid)
+        !record.is_terminating() && controller_ref(record.owners()).is_some_and(|owner| owner.uid == uid)
     });
     let mut revisions: Vec<Revision> = owned
         .filter_map(|(key, record)| {
@@ -136,9 +146,9 @@ fn revisions<'a>(view: &View<'a>, uid: &str) -> Vec<Revision<'a>> {
             Some(Revision {
                 key,
                 set,
-                counts: counts(view, set),
-                asked,
-                wanted: asked,
+                counts: count_replicas(view, set),
+                current_replicas: asked,
+                target_replicas: asked,
             })
         })
         .collect();
@@ -157,22 +167,22 @@ fn replicas(set: &ReplicaSet) -> i32 {
 }
 
 /// One reconcile of a Deployment, which produces one transaction.
-struct Turn<'a> {
-    view: &'a View<'a>,
+struct DeploymentSync<'a> {
+    view: &'a ReconcileContext<'a>,
     key: &'a ObjectKey,
     deployment: &'a Deployment,
     meta: &'a ObjectMeta,
     spec: &'a DeploymentSpec,
     operations: Vec<Op>,
     preconditions: Vec<Precondition>,
-    events: Vec<Notice>,
+    events: Vec<PendingEvent>,
     /// The ReplicaSets that the transaction changes.
     changed: Vec<ObjectKey>,
     /// When the status changes by time alone.
-    again: Option<i64>,
+    requeue_at: Option<i64>,
 }
 
-impl Turn<'_> {
+impl DeploymentSync<'_> {
     /// Writes the replicas of each ReplicaSet and the number of the current revision.
     fn commit(&mut self, revisions: &[&Revision], current: Option<(&Revision, u64)>) {
         for revision in revisions {
@@ -194,34 +204,42 @@ impl Turn<'_> {
                 set.metadata.get_or_insert_default().annotations = annotations;
                 let spec = set.spec.get_or_insert_default();
                 spec.min_ready_seconds = self.spec.min_ready_seconds;
-                spec.replicas = Some(revision.wanted);
+                spec.replicas = Some(revision.target_replicas);
                 self.operations.push(Op::Put(Box::new(Put {
                     object: Some(object::from(set)),
                 })));
-                self.scaled(revision.key.name(), revision.asked, revision.wanted);
-            } else if revision.wanted != revision.asked {
-                self.scaled(revision.key.name(), revision.asked, revision.wanted);
+                self.record_scale_event(
+                    revision.key.name(),
+                    revision.current_replicas,
+                    revision.target_replicas,
+                );
+            } else if revision.target_replicas != revision.current_replicas {
+                self.record_scale_event(
+                    revision.key.name(),
+                    revision.current_replicas,
+                    revision.target_replicas,
+                );
                 self.operations.push(Op::Scale(Scale {
                     key: Some(revision.key.to_proto()),
                     uid: meta.uid.clone(),
-                    replicas: revision.wanted,
+                    replicas: revision.target_replicas,
                 }));
             } else {
                 continue;
             }
             self.preconditions
-                .push(unchanged(revision.key, &meta.resource_version));
+                .push(expect_version(revision.key, &meta.resource_version));
             self.changed.push(revision.key.clone());
         }
     }
 
-    fn scaled(&mut self, set: &str, from: i32, to: i32) {
+    fn record_scale_event(&mut self, set: &str, from: i32, to: i32) {
         let direction = match from.cmp(&to) {
             Ordering::Less => "up",
             Ordering::Greater => "down",
             Ordering::Equal => return,
         };
-        let subject = Subject {
+        let subject = EventSubject {
             key: self.key,
             uid: &self.meta.uid,
             version: &self.meta.resource_version,
@@ -232,7 +250,7 @@ impl Turn<'_> {
     }
 
     /// Records the current revision on the Deployment.
-    fn mark(&mut self, number: u64) {
+    fn annotate_revision(&mut self, number: u64) {
         let number = number.to_string();
         if self.meta.annotations.get(REVISION_ANNOTATION) != Some(&number) {
             let mut marked = self.deployment.clone();
@@ -249,7 +267,7 @@ impl Turn<'_> {
 
     /// Creates the ReplicaSet for a template and returns its name.
     fn create(&mut self, template: &PodTemplateSpec, replicas: i32, number: u64) -> String {
-        let hash = template_hash::of(template);
+        let hash = template_hash::compute(template);
         let key_of = |name: &str| ObjectKey::new(Kind::ReplicaSet, self.key.namespace(), name);
         let revision = self.view.state.revision().to_string();
         let mut name = format!("{}-{hash}", self.meta.name);
@@ -280,7 +298,7 @@ impl Turn<'_> {
                 name: name.clone(),
                 labels,
                 annotations,
-                owner_references: vec![reference(Kind::Deployment, self.meta)],
+                owner_references: vec![controller_reference(Kind::Deployment, self.meta)],
                 ..Default::default()
             }),
             spec: Some(ReplicaSetSpec {
@@ -291,8 +309,8 @@ impl Turn<'_> {
             }),
             ..Default::default()
         };
-        self.preconditions.push(absent(key_of(&name).to_proto()));
-        self.scaled(&name, 0, replicas);
+        self.preconditions.push(expect_absent(key_of(&name).to_proto()));
+        self.record_scale_event(&name, 0, replicas);
         self.operations.push(Op::Put(Box::new(Put {
             object: Some(object::from(set)),
         })));
@@ -300,11 +318,11 @@ impl Turn<'_> {
     }
 
     /// Deletes the oldest empty ReplicaSets above the history limit.
-    fn forget(&mut self, old: &[Revision]) {
-        let limit = self.spec.revision_history_limit.unwrap_or(HISTORY);
+    fn prune_history(&mut self, old: &[Revision]) {
+        let limit = self.spec.revision_history_limit.unwrap_or(DEFAULT_HISTORY_LIMIT);
         let mut idle: Vec<&Revision> = old
             .iter()
-            .filter(|old| old.asked == 0 && old.wanted == 0 && old.counts.running == 0)
+            .filter(|old| old.current_replicas == 0 && old.target_replicas == 0 && old.counts.running == 0)
             .collect();
         idle.sort_by_key(|old| old.number());
         let surplus = idle.len().saturating_sub(usize::try_from(limit).unwrap_or(0));
@@ -324,8 +342,8 @@ fn revision_of(meta: Option<&ObjectMeta>) -> u64 {
 }
 
 /// Whether a ReplicaSet's template equals this one, except for the hash label.
-fn same_template<'a>(set: &'a ReplicaSet, template: &'a PodTemplateSpec) -> bool {
-    let Some(made) = set.spec.as_ref().and_then(|spec| spec.template.as_ref()) else {
+fn has_equal_template<'a>(set: &'a ReplicaSet, template: &'a PodTemplateSpec) -> bool {
+    let Some(created) = set.spec.as_ref().and_then(|spec| spec.template.as_ref()) else {
         return false;
     };
     let labels = |template: &'a PodTemplateSpec| {
@@ -337,11 +355,11 @@ fn same_template<'a>(set: &'a ReplicaSet, template: &'a PodTemplateSpec) -> bool
         meta.labels.clear();
         meta
     };
-    made.spec == template.spec && labels(made).eq(labels(template)) && rest(made) == rest(template)
+    created.spec == template.spec && labels(created).eq(labels(template)) && rest(created) == rest(template)
 }
 
 /// Whether a ReplicaSet's template is equivalent to this one, possibly in another notation.
-fn means_template(set: &ReplicaSet, template: &PodTemplateSpec) -> bool {
-    let made = set.spec.as_ref().and_then(|spec| spec.template.as_ref());
-    made.is_some_and(|made| same::templates(made, template))
+fn has_equivalent_template(set: &ReplicaSet, template: &PodTemplateSpec) -> bool {
+    let created = set.spec.as_ref().and_then(|spec| spec.template.as_ref());
+    created.is_some_and(|created| same::templates_equal(created, template))
 }

@@ -13,33 +13,33 @@ use state::key::ObjectKey;
 use state::namespaces;
 use state::record::Record;
 
-use super::{Look, OPERATIONS_MAX, View, delete};
+use super::{OPERATIONS_MAX, ReconcileContext, ReconcileResult, delete};
 
-pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
-    let mut look = Look::default();
+pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileResult {
+    let mut result = ReconcileResult::default();
     let state = view.state;
     let Some(record) = state.records().get(key) else {
-        return look;
+        return result;
     };
-    if !record.deleting() {
-        if !stays(state, key) {
-            left_behind(&mut look, state, key, record);
+    if !record.is_terminating() {
+        if !is_immortal_namespace(state, key) {
+            collect_if_orphaned(&mut result, state, key, record);
         }
-    } else if !waits_for_others(key.kind) && is_foreground(record) {
-        owned_first(&mut look, state, key, record);
+    } else if !has_own_removal(key.kind) && is_foreground(record) {
+        delete_dependents_first(&mut result, state, key, record);
     }
-    look
+    result
 }
 
 /// Deletes an object whose owners are all deleted. One existing owner keeps it.
-fn left_behind(look: &mut Look, state: &State, key: &ObjectKey, record: &Record) {
+fn collect_if_orphaned(result: &mut ReconcileResult, state: &State, key: &ObjectKey, record: &Record) {
     let lives = |owner: &OwnerReference| state.has_uid(owner.uid.as_str());
     let living = record.owners().iter().filter(|owner| lives(owner)).count();
     if living == record.owners().len() {
         return;
     }
     if living == 0 {
-        look.alone(delete(key, record.uid(), "Background"), Vec::new());
+        result.add_operation(delete(key, record.uid(), "Background"), Vec::new());
         return;
     }
     // Like Kubernetes' garbage collector, drop the references to deleted owners.
@@ -47,11 +47,11 @@ fn left_behind(look: &mut Look, state: &State, key: &ObjectKey, record: &Record)
     let meta = object::meta_mut(&mut object);
     meta.owner_references.retain(lives);
     let seen = meta.resource_version.clone();
-    look.put(key, &seen, object);
+    result.put(key, &seen, object);
 }
 
 /// Whether another reconciler decides when objects of this kind are removed.
-fn waits_for_others(kind: Kind) -> bool {
+fn has_own_removal(kind: Kind) -> bool {
     matches!(
         kind,
         Kind::Pod
@@ -69,43 +69,43 @@ fn is_foreground(record: &Record) -> bool {
 }
 
 /// Foreground deletion: deletes the dependents, then removes the object.
-fn owned_first(look: &mut Look, state: &State, key: &ObjectKey, record: &Record) {
+fn delete_dependents_first(result: &mut ReconcileResult, state: &State, key: &ObjectKey, record: &Record) {
     let dependents = state
         .owned(record.uid())
-        .filter(|(key, owned)| !stays(state, key) && !is_kept(state, owned));
-    let (ending, staying): (Vec<_>, Vec<_>) = dependents.partition(|(_, owned)| owned.deleting());
+        .filter(|(key, owned)| !is_immortal_namespace(state, key) && !has_live_owner(state, owned));
+    let (terminating, staying): (Vec<_>, Vec<_>) = dependents.partition(|(_, owned)| owned.is_terminating());
     // Owners in a cycle would wait for each other.
-    let above = LazyCell::new(|| owners_above(state, record));
+    let above = LazyCell::new(|| transitive_owners(state, record));
     if !staying.is_empty() {
         for (key, owned) in staying.into_iter().take(OPERATIONS_MAX) {
-            look.changed.push(key.clone());
-            look.alone(delete(key, owned.uid(), "Foreground"), Vec::new());
+            result.changed.push(key.clone());
+            result.add_operation(delete(key, owned.uid(), "Foreground"), Vec::new());
         }
-    } else if ending.iter().all(|(_, owned)| above.contains(owned.uid())) {
+    } else if terminating.iter().all(|(_, owned)| above.contains(owned.uid())) {
         let remove = Remove {
             key: Some(key.to_proto()),
             uid: record.uid().to_owned(),
         };
-        look.alone(Op::Remove(remove), Vec::new());
+        result.add_operation(Op::Remove(remove), Vec::new());
     }
 }
 
 /// Whether this is a namespace that cannot be deleted.
-fn stays(state: &State, key: &ObjectKey) -> bool {
-    key.kind == Kind::Namespace && namespaces::stays(state.level(), key.name())
+fn is_immortal_namespace(state: &State, key: &ObjectKey) -> bool {
+    key.kind == Kind::Namespace && namespaces::is_immortal(state.level(), key.name())
 }
 
 /// Whether an object has an owner that exists and is not being deleted.
-fn is_kept(state: &State, record: &Record) -> bool {
+fn has_live_owner(state: &State, record: &Record) -> bool {
     record.owners().iter().any(|owner| {
         let key = state.object_key_by_uid(owner.uid.as_str());
         let owner = key.and_then(|key| state.records().get(key));
-        owner.is_some_and(|owner| !owner.deleting())
+        owner.is_some_and(|owner| !owner.is_terminating())
     })
 }
 
 /// Returns the uids of an object's direct and indirect owners.
-fn owners_above<'a>(state: &'a State, record: &'a Record) -> BTreeSet<&'a str> {
+fn transitive_owners<'a>(state: &'a State, record: &'a Record) -> BTreeSet<&'a str> {
     let mut above = BTreeSet::new();
     let mut next = vec![record];
     while let Some(record) = next.pop() {

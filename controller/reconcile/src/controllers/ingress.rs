@@ -1,43 +1,46 @@
 //! Updates the status of Ingresses: whether the built-in controller serves them, and the nodes' addresses.
 
-use model::kinds::ingress::{NODE_LABEL, NODE_TROUBLE, SERVED};
+use model::kinds::ingress::{NODE_LABEL, NODE_UNAVAILABLE_CONDITION, SERVED};
 use model::object;
 use proto::v1::{
     Condition, Ingress, IngressStatus, LoadBalancerIngress, LoadBalancerStatus, Node, ObjectMeta,
 };
 use state::conditions;
 use state::key::ObjectKey;
-use state::level::{INGRESSES, of_node};
-use state::nodes::entrance;
+use state::level::{INGRESSES, agent_level};
+use state::nodes::load_balancer_address;
 
 use super::service::ADDRESSES_MAX;
-use super::{Look, View, set_status, unchanged};
+use super::{ReconcileContext, ReconcileResult, expect_version, set_status};
 
-pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
-    let mut look = Look::default();
+pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileResult {
+    let mut result = ReconcileResult::default();
     let Some(ingress) = view
         .state
         .records()
         .get(key)
         .and_then(|record| record.typed::<Ingress>())
     else {
-        return look;
+        return result;
     };
-    let served = view.state.serves(ingress);
-    let nodes = view.state.nodes().filter_map(ingress_entrance);
+    let served = view.state.check_ingress_served(ingress);
+    let nodes = view.state.nodes().filter_map(ingress_address);
     let addresses = nodes.map(|address| LoadBalancerIngress {
         ip: address.to_owned(),
         ..LoadBalancerIngress::default()
     });
     let none = IngressStatus::default();
     let there = ingress.status.as_ref().unwrap_or(&none);
-    let said = there.load_balancer.as_ref().map_or(&[][..], |said| &said.ingress);
+    let stored = there
+        .load_balancer
+        .as_ref()
+        .map_or(&[][..], |stored| &stored.ingress);
     let wanted: Vec<LoadBalancerIngress> = match served {
         Ok(()) => addresses.take(ADDRESSES_MAX).collect(),
-        Err(_) if conditions::holds(&there.conditions, SERVED) => Vec::new(),
+        Err(_) if conditions::is_true(&there.conditions, SERVED) => Vec::new(),
         Err(_) if view.state.has_built_in_class(ingress) => Vec::new(),
         // Keep the addresses that another ingress controller has written.
-        Err(_) => said.to_vec(),
+        Err(_) => stored.to_vec(),
     };
     let condition = Condition {
         r#type: SERVED.to_owned(),
@@ -46,13 +49,13 @@ pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
         message: served.err().unwrap_or_default(),
         ..Condition::default()
     };
-    let is_told = conditions::get(&there.conditions, SERVED)
-        .is_some_and(|said| said.status == condition.status && said.message == condition.message);
-    if is_told && said == wanted {
-        return look;
+    let is_current = conditions::get(&there.conditions, SERVED)
+        .is_some_and(|stored| stored.status == condition.status && stored.message == condition.message);
+    if is_current && stored == wanted {
+        return result;
     }
     let meta = ingress.metadata.clone().unwrap_or_default();
-    let told = Ingress {
+    let update = Ingress {
         metadata: Some(ObjectMeta {
             name: meta.name,
             namespace: meta.namespace,
@@ -66,18 +69,22 @@ pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
         ..Ingress::default()
     };
     // Another ingress controller may write the status concurrently.
-    let seen = vec![unchanged(key, &meta.resource_version)];
-    look.step(seen, vec![set_status(object::from(told), Vec::new())], Vec::new());
-    look
+    let seen = vec![expect_version(key, &meta.resource_version)];
+    result.add_step(
+        seen,
+        vec![set_status(object::from(update), Vec::new())],
+        Vec::new(),
+    );
+    result
 }
 
 /// Returns the address at which a node serves Ingresses; `None` if it is excluded, has a problem or its agent is too old.
-pub(crate) fn ingress_entrance(node: &Node) -> Option<&str> {
+pub(crate) fn ingress_address(node: &Node) -> Option<&str> {
     let labels = &node.metadata.as_ref()?.labels;
     let is_out = labels.get(NODE_LABEL).is_some_and(|value| value == "false");
-    let has_trouble = conditions::holds(&node.status.as_ref()?.conditions, NODE_TROUBLE);
-    match is_out || has_trouble || of_node(node) < INGRESSES {
+    let has_trouble = conditions::is_true(&node.status.as_ref()?.conditions, NODE_UNAVAILABLE_CONDITION);
+    match is_out || has_trouble || agent_level(node) < INGRESSES {
         true => None,
-        false => entrance(node),
+        false => load_balancer_address(node),
     }
 }

@@ -8,47 +8,52 @@ use std::collections::BTreeSet;
 
 use model::Kind;
 use model::indexes::Indexes;
-use model::kinds::job::{CONTROLLER_UID, replaces_ended};
+use model::kinds::job::{CONTROLLER_UID, replaces_only_terminated_pods};
 use model::name::GENERATED_PREFIX_MAX;
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::precondition::Expect;
 use proto::state::v1::{GiveUp, NewPod, Precondition, Remove};
 use proto::v1::{Condition, Job, JobSpec, JobStatus, LabelSelector, ObjectMeta};
-use state::event::{Notice, Subject};
+use state::event::{EventSubject, PendingEvent};
 use state::key::ObjectKey;
-use state::record::{PodRecord, controller, millis, timestamp};
+use state::record::{PodRecord, controller_ref, millis, timestamp};
 use state::{conditions, identity, job, rbac};
 
-use super::replica_set::{Taker, active_pods, allowed, create, failing, order, unfinished_pods};
-use super::{BATCH_MAX, Look, OPERATIONS_MAX, View, delete, set_status, unchanged, victims};
+use super::replica_set::{
+    PodAdopter, active_pods, add_create_steps, admitted_pod_count, create, unfinished_pods,
+    with_replica_failure,
+};
+use super::{
+    BATCH_MAX, OPERATIONS_MAX, ReconcileContext, ReconcileResult, delete, expect_version, set_status, victims,
+};
 
-pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
-    let mut look = Look::default();
+pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileResult {
+    let mut result = ReconcileResult::default();
     let Some(record) = view.state.records().get(key) else {
-        return look;
+        return result;
     };
-    let Some(job) = record.job() else { return look };
-    let owner = controller(record.owners());
+    let Some(job) = record.job() else { return result };
+    let owner = controller_ref(record.owners());
     let is_abandoned = owner.is_some_and(|owner| !view.state.has_uid(owner.uid.as_str()));
-    if record.deleting() || is_abandoned || view.is_leaving(key.namespace()) {
-        return look;
+    if record.is_terminating() || is_abandoned || view.is_namespace_terminating(key.namespace()) {
+        return result;
     }
     if let (Some(meta), Some(spec)) = (&job.metadata, &job.spec) {
-        let turn = Turn {
+        let sync = JobSync {
             view,
             key,
             job,
             meta,
             spec,
         };
-        turn.run(&mut look);
+        sync.run(&mut result);
     }
-    look
+    result
 }
 
 /// One reconcile of a Job.
-struct Turn<'a> {
-    view: &'a View<'a>,
+struct JobSync<'a> {
+    view: &'a ReconcileContext<'a>,
     key: &'a ObjectKey,
     job: &'a Job,
     meta: &'a ObjectMeta,
@@ -57,47 +62,47 @@ struct Turn<'a> {
 
 /// Counts of the Job's pods.
 #[derive(Default)]
-struct Counts {
+struct PodCounts {
     active: i32,
     ready: i32,
     /// Including terminating pods.
     running: i32,
     /// Terminating pods that must exit before they are replaced.
-    leaving: i32,
+    blocking: i32,
 }
 
 /// The outcome of a Job.
-enum Verdict {
-    Open,
+enum JobOutcome {
+    Undecided,
     Success { reason: String, message: String },
     Failure { reason: String, message: String },
 }
 
-fn success(reason: &str, message: &str) -> Verdict {
-    Verdict::Success {
+fn success(reason: &str, message: &str) -> JobOutcome {
+    JobOutcome::Success {
         reason: reason.to_owned(),
         message: message.to_owned(),
     }
 }
 
-fn failure(reason: &str, message: &str) -> Verdict {
-    Verdict::Failure {
+fn failure(reason: &str, message: &str) -> JobOutcome {
+    JobOutcome::Failure {
         reason: reason.to_owned(),
         message: message.to_owned(),
     }
 }
 
-impl Turn<'_> {
-    fn run(&self, look: &mut Look) {
+impl JobSync<'_> {
+    fn run(&self, result: &mut ReconcileResult) {
         let before = self.job.status.clone().unwrap_or_default();
         let ended = ["Complete", "Failed"].into_iter().find_map(|name| {
             let condition = conditions::get(&before.conditions, name)?;
             (condition.status == "True").then_some(condition)
         });
         if let Some(ended) = ended {
-            return self.expire(look, ended);
+            return self.delete_after_ttl(result, ended);
         }
-        if self.adopt(look) {
+        if self.adopt(result) {
             return; // pods are counted once the change of ownership is applied
         }
         let counts = self.counts();
@@ -108,62 +113,62 @@ impl Turn<'_> {
             ..before.clone()
         };
         if job::is_indexed(self.spec) {
-            job::trim(self.spec, &mut status);
+            job::trim_indexes(self.spec, &mut status);
         }
-        let mut events = self.begin(&mut status);
-        match self.verdict(look, &status, &counts) {
-            Verdict::Open => self.balance(look, &mut status, &counts),
-            Verdict::Success { reason, message } => {
+        let mut events = self.update_suspension(&mut status);
+        match self.decide_outcome(result, &status, &counts) {
+            JobOutcome::Undecided => self.sync_pods(result, &mut status, &counts),
+            JobOutcome::Success { reason, message } => {
                 let reached = (reason.as_str(), message.as_str());
-                self.set(&mut status, "SuccessCriteriaMet", reached);
-                self.delete(look, counts.active);
+                self.set_condition(&mut status, "SuccessCriteriaMet", reached);
+                self.delete(result, counts.active);
                 if counts.running == 0 {
-                    self.set(&mut status, "Complete", reached);
+                    self.set_condition(&mut status, "Complete", reached);
                     status.completion_time = Some(timestamp(self.view.now));
                     events.push(self.subject().normal("Completed", "Job completed".to_owned()));
                 }
             }
-            Verdict::Failure { reason, message } => {
+            JobOutcome::Failure { reason, message } => {
                 let why = (reason.as_str(), message.as_str());
                 // Deleting a pod changes the Job's counts and would fail the precondition, so the decision is recorded first.
-                if conditions::holds(&before.conditions, "FailureTarget") {
-                    self.give_up(look, why);
+                if conditions::is_true(&before.conditions, "FailureTarget") {
+                    self.terminate_all_pods(result, why);
                 }
-                self.set(&mut status, "FailureTarget", why);
+                self.set_condition(&mut status, "FailureTarget", why);
                 if counts.running == 0 {
-                    self.set(&mut status, "Failed", why);
+                    self.set_condition(&mut status, "Failed", why);
                     events.push(self.subject().warning(&reason, message));
                 }
             }
         }
         if status != before {
-            self.tell(look, &before, status, events);
+            self.update_status(result, &before, status, events);
         }
     }
 
-    fn counts(&self) -> Counts {
-        let mut counts = Counts::default();
+    fn counts(&self) -> PodCounts {
+        let mut counts = PodCounts::default();
         for (_, class) in self.view.classes(&self.meta.uid) {
             counts.active += class.active;
             counts.ready += class.ready;
             counts.running += class.running;
-            counts.leaving += class.leaving;
+            counts.blocking += class.blocking;
         }
-        if replaces_ended(self.spec) {
-            counts.leaving = counts.running - counts.active;
+        if replaces_only_terminated_pods(self.spec) {
+            counts.blocking = counts.running - counts.active;
         }
         counts
     }
 
     /// Adopts orphans that match the selector and releases pods that no longer match (Kubernetes, pkg/controller/job/job_controller.go,
     /// getPodsForJob). Returns whether the set of pods changes.
-    fn adopt(&self, look: &mut Look) -> bool {
+    fn adopt(&self, result: &mut ReconcileResult) -> bool {
         let generated = LabelSelector {
             match_labels: [(CONTROLLER_UID.to_owned(), self.meta.uid.clone())].into(),
             ..LabelSelector::default()
         };
-        let template = job::template(self.job);
-        let taker = Taker {
+        let template = job::pod_template(self.job);
+        let adopter = PodAdopter {
             view: self.view,
             key: self.key,
             meta: self.meta,
@@ -179,17 +184,17 @@ impl Turn<'_> {
                 |index| active_pods(self.view.state, &self.meta.uid).all(|(_, own)| own.index != Some(index));
             !job::is_indexed(self.spec) || pod.index.is_some_and(is_free)
         };
-        let adopted = taker.adopt_if(look, is_usable);
-        taker.release(look) || adopted
+        let adopted = adopter.adopt_if(result, is_usable);
+        adopter.release(result) || adopted
     }
 
     /// Records the start, suspension and resumption.
-    fn begin(&self, status: &mut JobStatus) -> Vec<Notice> {
+    fn update_suspension(&self, status: &mut JobStatus) -> Vec<PendingEvent> {
         let now = timestamp(self.view.now);
-        let was_suspended = conditions::holds(&status.conditions, "Suspended");
+        let was_suspended = conditions::is_true(&status.conditions, "Suspended");
         match (was_suspended, self.spec.suspend) {
             (false, true) => {
-                self.set(status, "Suspended", ("JobSuspended", "Job suspended"));
+                self.set_condition(status, "Suspended", ("JobSuspended", "Job suspended"));
                 vec![self.subject().normal("Suspended", "Job suspended".to_owned())]
             }
             (true, false) => {
@@ -197,7 +202,7 @@ impl Turn<'_> {
                     status: "False".to_owned(),
                     ..condition("Suspended", ("JobResumed", "Job resumed"))
                 };
-                status.conditions = conditions::with(&status.conditions, &[resumed], &now);
+                status.conditions = conditions::merge(&status.conditions, &[resumed], &now);
                 status.start_time = Some(now);
                 vec![self.subject().normal("Resumed", "Job resumed".to_owned())]
             }
@@ -209,7 +214,12 @@ impl Turn<'_> {
         }
     }
 
-    fn verdict(&self, look: &mut Look, status: &JobStatus, counts: &Counts) -> Verdict {
+    fn decide_outcome(
+        &self,
+        result: &mut ReconcileResult,
+        status: &JobStatus,
+        counts: &PodCounts,
+    ) -> JobOutcome {
         if let Some(target) = conditions::get(&status.conditions, "FailureTarget") {
             return failure(&target.reason, &target.message);
         }
@@ -231,10 +241,10 @@ impl Turn<'_> {
                     "Job was active longer than specified deadline",
                 );
             }
-            look.again(Some(deadline));
+            result.requeue(Some(deadline));
         }
         if job::is_indexed(self.spec)
-            && let Some(verdict) = self.verdict_of_indexes(status)
+            && let Some(verdict) = self.outcome_of_indexes(status)
         {
             return verdict;
         }
@@ -244,13 +254,13 @@ impl Turn<'_> {
         };
         match is_enough {
             true => success("CompletionsReached", "Reached expected number of succeeded pods"),
-            false => Verdict::Open,
+            false => JobOutcome::Undecided,
         }
     }
 
     /// Returns the outcome that individual indexes decide, with Kubernetes' reasons (pkg/controller/job/job_controller.go).
-    fn verdict_of_indexes(&self, status: &JobStatus) -> Option<Verdict> {
-        let given_up = Indexes::of(&status.failed_indexes).count();
+    fn outcome_of_indexes(&self, status: &JobStatus) -> Option<JobOutcome> {
+        let given_up = Indexes::parse_or_empty(&status.failed_indexes).count();
         if self.spec.max_failed_indexes.is_some_and(|most| given_up > most) {
             let message = "Job has exceeded the specified maximal number of failed indexes";
             return Some(failure("MaxFailedIndexesExceeded", message));
@@ -275,29 +285,32 @@ impl Turn<'_> {
     }
 
     /// Creates or deletes pods to reach the wanted number.
-    fn balance(&self, look: &mut Look, status: &mut JobStatus, counts: &Counts) {
-        let wanted = job::wanted(self.job, counts.active);
-        self.delete(look, (counts.active - wanted).max(self.beyond()));
-        let mut missing = usize::try_from(wanted - counts.active - counts.leaving).unwrap_or(0);
-        let mut hindrance = self.missing_account().filter(|_| missing > 0);
-        if hindrance.is_none() {
+    fn sync_pods(&self, result: &mut ReconcileResult, status: &mut JobStatus, counts: &PodCounts) {
+        let wanted = job::desired_active_pods(self.job, counts.active);
+        self.delete(
+            result,
+            (counts.active - wanted).max(self.pods_beyond_completions()),
+        );
+        let mut missing = usize::try_from(wanted - counts.active - counts.blocking).unwrap_or(0);
+        let mut failure_message = self.missing_account().filter(|_| missing > 0);
+        if failure_message.is_none() {
             let template = self.spec.template.as_ref();
-            (missing, hindrance) = allowed(self.view, self.key, template, look, missing);
+            (missing, failure_message) = admitted_pod_count(self.view, self.key, template, result, missing);
         }
-        let is_kept = hindrance.is_some() && missing == 0;
-        if missing > 0 && !is_kept && job::is_indexed(self.spec) {
-            self.create_indexed(look, status, missing);
-        } else if missing > 0 && !is_kept {
-            match job::next_try(status, self.view.now) {
-                Some(time) => look.again(Some(time)),
-                None => self.create(look, missing),
+        let is_blocked = failure_message.is_some() && missing == 0;
+        if missing > 0 && !is_blocked && job::is_indexed(self.spec) {
+            self.create_indexed(result, status, missing);
+        } else if missing > 0 && !is_blocked {
+            match job::backoff_until(status, self.view.now) {
+                Some(time) => result.requeue(Some(time)),
+                None => self.create(result, missing),
             }
         }
-        status.conditions = failing(&status.conditions, hindrance, self.view.now);
+        status.conditions = with_replica_failure(&status.conditions, failure_message, self.view.now);
     }
 
     /// Counts the pods whose indexes were removed by scaling an Indexed Job down.
-    fn beyond(&self) -> i32 {
+    fn pods_beyond_completions(&self) -> i32 {
         // Only a Job with equal completions and parallelism can be scaled down.
         if !job::is_indexed(self.spec) || self.spec.completions != self.spec.parallelism {
             return 0;
@@ -309,34 +322,34 @@ impl Turn<'_> {
     }
 
     /// Checks only the uid: more pods may finish meanwhile, and apply checks the number of pods again.
-    fn this(&self) -> Precondition {
+    fn expect_uid(&self) -> Precondition {
         Precondition {
             key: Some(self.key.to_proto()),
             expect: Some(Expect::Uid(self.meta.uid.clone())),
         }
     }
 
-    fn create(&self, look: &mut Look, missing: usize) {
-        create(self.view, self.subject(), self.this(), look, missing);
+    fn create(&self, result: &mut ReconcileResult, missing: usize) {
+        create(self.view, self.subject(), self.expect_uid(), result, missing);
     }
 
     /// Creates pods for the lowest free indexes. Names and uids derive from the Job, the index and the revision, so a late command of
     /// an old leader creates no duplicate.
-    fn create_indexed(&self, look: &mut Look, status: &JobStatus, missing: usize) {
+    fn create_indexed(&self, result: &mut ReconcileResult, status: &JobStatus, missing: usize) {
         let state = self.view.state;
         let there = unfinished_pods(state, &self.meta.uid)
-            .filter(|(_, pod)| job::has_its_place(Some(self.spec), pod));
+            .filter(|(_, pod)| job::blocks_replacement(Some(self.spec), pod));
         let taken: BTreeSet<i32> = there.filter_map(|(_, pod)| pod.index).collect();
         let most = missing.min(OPERATIONS_MAX);
-        let (due, again) = job::due(self.spec, status, &taken, most, self.view.now);
-        look.again(again);
+        let (due, again) = job::next_indexes(self.spec, status, &taken, most, self.view.now);
+        result.requeue(again);
         let revision = state.revision().to_string();
         let new = due.into_iter().map(|index| {
             let number = index.to_string();
             // Only a CronJob creates Jobs whose names are too long for the suffix.
-            let room = GENERATED_PREFIX_MAX.saturating_sub(number.len() + 2);
+            let max_len = GENERATED_PREFIX_MAX.saturating_sub(number.len() + 2);
             let job = self.key.name();
-            let prefix = format!("{}-{number}-", job.get(..room).unwrap_or(job));
+            let prefix = format!("{}-{number}-", job.get(..max_len).unwrap_or(job));
             let mut names = (0_u64..).map(|counter| {
                 let counter = counter.to_string();
                 let parts = [&*self.meta.uid, &*revision, &*number, &*counter];
@@ -351,27 +364,30 @@ impl Turn<'_> {
                 ..NewPod::default()
             }
         });
-        order(self.subject(), &self.this(), look, new.collect());
+        add_create_steps(self.subject(), &self.expect_uid(), result, new.collect());
     }
 
     fn missing_account(&self) -> Option<String> {
         let spec = self.spec.template.as_ref()?.spec.as_ref()?;
         let (namespace, name) = (self.key.namespace(), &spec.service_account_name);
-        (!self.view.state.has_account(namespace, name)).then(|| rbac::no_account(namespace, name))
+        (!self.view.state.has_service_account(namespace, name))
+            .then(|| rbac::missing_account_error(namespace, name))
     }
 
     /// Terminates all pods of a failed Job but keeps them, with their logs. Kubernetes deletes them, which hides the cause of the
     /// failure (kubernetes/kubernetes#74848).
-    fn give_up(&self, look: &mut Look, (reason, message): (&str, &str)) {
+    fn terminate_all_pods(&self, result: &mut ReconcileResult, (reason, message): (&str, &str)) {
         let state = self.view.state;
-        let active = active_pods(state, &self.meta.uid).filter(|(_, pod)| !pod.status.given_up);
+        let active = active_pods(state, &self.meta.uid).filter(|(_, pod)| !pod.status.terminate_and_keep);
         let active: Vec<_> = active.take(OPERATIONS_MAX).collect();
         for pods in active.chunks(BATCH_MAX) {
-            let (kept, gone): (Vec<_>, Vec<_>) = pods.iter().partition(|(_, pod)| state.keeps_given_up(pod));
+            let (kept, gone): (Vec<_>, Vec<_>) = pods
+                .iter()
+                .partition(|(_, pod)| state.can_terminate_and_keep(pod));
             let names = gone.iter().map(|(key, _)| key.name());
             let events = match gone.is_empty() {
                 true => Vec::new(),
-                false => self.subject().pods("SuccessfulDelete", "Deleted", names),
+                false => self.subject().pod_events("SuccessfulDelete", "Deleted", names),
             };
             let kept = kept.iter().map(|(key, pod)| {
                 Op::GiveUp(Box::new(GiveUp {
@@ -382,33 +398,33 @@ impl Turn<'_> {
                 }))
             });
             let gone = gone.iter().map(|(key, pod)| delete(key, &pod.uid, "Background"));
-            look.step(Vec::new(), kept.chain(gone).collect(), events);
-            look.changed.extend(pods.iter().map(|(key, _)| (*key).clone()));
+            result.add_step(Vec::new(), kept.chain(gone).collect(), events);
+            result.changed.extend(pods.iter().map(|(key, _)| (*key).clone()));
         }
     }
 
     /// Deletes `count` surplus pods without counting them as failed.
-    fn delete(&self, look: &mut Look, count: i32) {
+    fn delete(&self, result: &mut ReconcileResult, count: i32) {
         let count = usize::try_from(count).unwrap_or(0).min(OPERATIONS_MAX);
         let victims = self.victims(count);
         for pods in victims.chunks(BATCH_MAX) {
             let names = pods.iter().map(|(key, _)| key.name());
-            let events = self.subject().pods("SuccessfulDelete", "Deleted", names);
+            let events = self.subject().pod_events("SuccessfulDelete", "Deleted", names);
             let deletes = pods.iter().map(|(key, pod)| {
                 Op::Discard(Remove {
                     key: Some(key.to_proto()),
                     uid: pod.uid.as_ref().to_owned(),
                 })
             });
-            let expected = vec![unchanged(self.key, &self.meta.resource_version)];
-            look.step(expected, deletes.collect(), events);
-            look.changed.extend(pods.iter().map(|(key, _)| (*key).clone()));
+            let expected = vec![expect_version(self.key, &self.meta.resource_version)];
+            result.add_step(expected, deletes.collect(), events);
+            result.changed.extend(pods.iter().map(|(key, _)| (*key).clone()));
         }
     }
 
     fn victims(&self, count: usize) -> Vec<(&ObjectKey, &PodRecord)> {
         if count == 0 || !job::is_indexed(self.spec) {
-            return victims::of(self.view, self.meta, count);
+            return victims::pods_to_delete(self.view, self.meta, count);
         }
         let active = active_pods(self.view.state, &self.meta.uid);
         let mut active: Vec<_> = active.collect();
@@ -418,29 +434,35 @@ impl Turn<'_> {
     }
 
     /// Deletes a finished Job and its pods when its TTL expires.
-    fn expire(&self, look: &mut Look, ended: &Condition) {
+    fn delete_after_ttl(&self, result: &mut ReconcileResult, ended: &Condition) {
         let Some(seconds) = self.spec.ttl_seconds_after_finished else {
             return;
         };
         let ended = millis(ended.last_transition_time.as_ref());
         let time = ended.saturating_add(i64::from(seconds) * 1000);
         if self.view.now < time {
-            return look.again(Some(time));
+            return result.requeue(Some(time));
         }
-        let expected = vec![unchanged(self.key, &self.meta.resource_version)];
-        look.step(
+        let expected = vec![expect_version(self.key, &self.meta.resource_version)];
+        result.add_step(
             expected,
             vec![delete(self.key, &self.meta.uid, "Background")],
             Vec::new(),
         );
     }
 
-    fn set(&self, status: &mut JobStatus, name: &str, why: (&str, &str)) {
+    fn set_condition(&self, status: &mut JobStatus, name: &str, why: (&str, &str)) {
         let now = timestamp(self.view.now);
-        status.conditions = conditions::with(&status.conditions, &[condition(name, why)], &now);
+        status.conditions = conditions::merge(&status.conditions, &[condition(name, why)], &now);
     }
 
-    fn tell(&self, look: &mut Look, before: &JobStatus, status: JobStatus, events: Vec<Notice>) {
+    fn update_status(
+        &self,
+        result: &mut ReconcileResult,
+        before: &JobStatus,
+        status: JobStatus,
+        events: Vec<PendingEvent>,
+    ) {
         // The next reconcile repairs stale counts, but a new condition requires an unchanged Job.
         let is_decided = status.conditions != before.conditions;
         // Apply keeps its own values of these fields.
@@ -450,7 +472,7 @@ impl Turn<'_> {
             index_failures: Vec::new(),
             ..status
         };
-        let expected = is_decided.then(|| unchanged(self.key, &self.meta.resource_version));
+        let expected = is_decided.then(|| expect_version(self.key, &self.meta.resource_version));
         let object = Job {
             metadata: Some(ObjectMeta {
                 uid: self.meta.uid.clone(),
@@ -462,12 +484,12 @@ impl Turn<'_> {
             ..Job::default()
         };
         let set = set_status(model::object::from(object), Vec::new());
-        look.step(expected.into_iter().collect(), vec![set], events);
+        result.add_step(expected.into_iter().collect(), vec![set], events);
     }
 
-    fn subject(&self) -> Subject<'_> {
+    fn subject(&self) -> EventSubject<'_> {
         debug_assert_eq!(self.key.kind, Kind::Job);
-        Subject {
+        EventSubject {
             key: self.key,
             uid: &self.meta.uid,
             version: &self.meta.resource_version,

@@ -13,19 +13,19 @@ use state::conditions;
 use state::key::ObjectKey;
 use state::record::Record;
 
-use super::{Look, OPERATIONS_MAX, View, default_objects, delete, set_status};
+use super::{OPERATIONS_MAX, ReconcileContext, ReconcileResult, default_objects, delete, set_status};
 
-pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
-    let mut look = Look::default();
+pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileResult {
+    let mut result = ReconcileResult::default();
     match view.state.records().get(key) {
         None => {}
-        Some(record) if record.deleting() => terminate(&mut look, view.state, key, record),
-        Some(record) => create_account(&mut look, view.state, key.name(), record),
+        Some(record) if record.is_terminating() => terminate(&mut result, view.state, key, record),
+        Some(record) => create_account(&mut result, view.state, key.name(), record),
     }
-    look
+    result
 }
 
-fn create_account(look: &mut Look, state: &State, name: &str, record: &Record) {
+fn create_account(result: &mut ReconcileResult, state: &State, name: &str, record: &Record) {
     if state.has_record(Kind::ServiceAccount, name, default::SERVICE_ACCOUNT) || state.settings().is_none() {
         return;
     }
@@ -37,39 +37,45 @@ fn create_account(look: &mut Look, state: &State, name: &str, record: &Record) {
         }),
         ..Default::default()
     };
-    default_objects::make(look, state, object::from(account), record.uid());
+    default_objects::create_object(result, state, object::from(account), record.uid());
 }
 
-fn terminate(look: &mut Look, state: &State, key: &ObjectKey, record: &Record) {
+fn terminate(result: &mut ReconcileResult, state: &State, key: &ObjectKey, record: &Record) {
     let (name, Some(namespace)) = (key.name(), record.namespace()) else {
         return;
     };
     let has_finalizers = !record.finalizers().is_empty() || foreign_finalizers(namespace).next().is_some();
-    if !has_finalizers && state.content(name).next().is_none() {
+    if !has_finalizers && state.namespace_content(name).next().is_none() {
         let remove = Remove {
             key: Some(key.to_proto()),
             uid: record.uid().to_owned(),
         };
-        return look.alone(Op::Remove(remove), Vec::new());
+        return result.add_operation(Op::Remove(remove), Vec::new());
     }
-    report(look, state, name, namespace, record.uid());
+    report_remaining(result, state, name, namespace, record.uid());
     let has_pods = state.entries(Kind::Pod, Some(name), None).next().is_some();
     let due = state
-        .content(name)
-        .filter(|(key, record)| !record.deleting() && (key.kind == Kind::Pod || !has_pods));
+        .namespace_content(name)
+        .filter(|(key, record)| !record.is_terminating() && (key.kind == Kind::Pod || !has_pods));
     for (key, record) in due.take(OPERATIONS_MAX) {
-        look.changed.push(key.clone());
-        look.alone(delete(key, record.uid(), "Background"), Vec::new());
+        result.changed.push(key.clone());
+        result.add_operation(delete(key, record.uid(), "Background"), Vec::new());
     }
 }
 
 /// Updates the conditions that list the remaining objects and finalizers.
-fn report(look: &mut Look, state: &State, name: &str, namespace: &Namespace, uid: &str) {
+fn report_remaining(
+    result: &mut ReconcileResult,
+    state: &State,
+    name: &str,
+    namespace: &Namespace,
+    uid: &str,
+) {
     let current = namespace
         .status
         .as_ref()
         .map_or(&[][..], |status| &status.conditions);
-    let mut changed = state.remaining(name).conditions();
+    let mut changed = state.remaining_content(name).conditions();
     changed.retain(|wanted| {
         conditions::get(current, &wanted.r#type).is_none_or(|current| current.message != wanted.message)
     });
@@ -88,5 +94,5 @@ fn report(look: &mut Look, state: &State, name: &str, namespace: &Namespace, uid
         }),
         ..Default::default()
     };
-    look.alone(set_status(object::from(update), Vec::new()), Vec::new());
+    result.add_operation(set_status(object::from(update), Vec::new()), Vec::new());
 }

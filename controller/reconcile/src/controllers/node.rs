@@ -2,39 +2,41 @@
 
 use std::collections::BTreeMap;
 
-use model::taint::{self, NO_EXECUTE, Stay, UNREACHABLE};
+use model::taint::{self, NO_EXECUTE, TolerationPeriod, UNREACHABLE};
 use model::{Kind, object};
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{Precondition, Remove};
 use proto::v1::{Condition, Node, NodeStatus, ObjectMeta, Pod, PodStatus, Taint};
 use state::conditions;
-use state::event::{self, Notice, Subject};
+use state::event::{self, EventSubject, PendingEvent};
 use state::key::ObjectKey;
-use state::level::BUDGETS;
-use state::nodes::{SILENT, is_lost};
-use state::record::{PodRecord, controller, millis};
+use state::level::DISRUPTION_BUDGETS;
+use state::nodes::{NODE_STATUS_UNKNOWN, is_lost};
+use state::record::{PodRecord, controller_ref, millis};
 
-use super::{Lease, Look, OPERATIONS_MAX, View, delete, fence, set_status, unchanged};
+use super::{
+    Lease, OPERATIONS_MAX, ReconcileContext, ReconcileResult, delete, expect_version, fence, set_status,
+};
 
 /// Nodes lost within this time count as lost together, probably by one cause such as a switch or the leader's own network.
-const AT_ONCE_MS: i64 = 60_000;
+const MASS_LOSS_WINDOW_MS: i64 = 60_000;
 
 /// The reason of a pod that is unready because its node is lost.
-const LOST: &str = "NodeLost";
+const NODE_LOST: &str = "NodeLost";
 
 /// Whether the pods of lost nodes are replaced.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Replacement {
+pub(crate) enum ReplacementMode {
     /// Pods of lost nodes are replaced on other nodes.
     #[default]
-    Goes,
+    Active,
     /// More than half of the nodes were lost together. A network failure is the likelier cause, so no pod is replaced.
     Paused { message: String },
 }
 
 /// Reconciles a node, which may be deleted and still have pods.
-pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
-    let mut look = Look::default();
+pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileResult {
+    let mut result = ReconcileResult::default();
     let name = key.name();
     let lease = view.leases.get(name);
     let Some(node) = view.state.node(name) else {
@@ -43,58 +45,70 @@ pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
             Some(Lease::Lost { past_ms, .. }) => *past_ms,
             Some(Lease::Live) | None => 0,
         };
-        let (sure, rest) = ended(view, &mut look, name, past_ms);
-        let rest = rest.into_iter().filter(|(_, pod)| !pod.holds_its_place());
-        for (key, pod) in rest.chain(sure).take(OPERATIONS_MAX) {
-            remove(&mut look, Vec::new(), key, pod, view.now);
+        let (stopped, rest) = partition_fenced(view, &mut result, name, past_ms);
+        let rest = rest.into_iter().filter(|(_, pod)| !pod.may_run_fenced());
+        for (key, pod) in rest.chain(stopped).take(OPERATIONS_MAX) {
+            remove(&mut result, Vec::new(), key, pod, view.now);
         }
-        return look;
+        return result;
     };
-    let Some(lease) = lease else { return look };
-    readiness(&mut look, view, key, node, *lease);
+    let Some(lease) = lease else { return result };
+    update_conditions(&mut result, view, key, node, *lease);
     if *lease == Lease::Live {
-        evict(&mut look, view, name, node);
+        evict_by_taints(&mut result, view, name, node);
     }
     if let Lease::Lost { past_ms, since } = *lease {
         let since = lost_since(node).unwrap_or(since);
         // An at-most-once pod is removed only while the node is marked lost. The node is marked ready before it gets a new lease, so a
         // late removal fails its precondition.
         let past_ms = if is_lost(node) { past_ms } else { 0 };
-        let (sure, rest) = ended(view, &mut look, name, past_ms);
+        let (stopped, rest) = partition_fenced(view, &mut result, name, past_ms);
         for (key, pod) in rest {
-            lost_pod(&mut look, view, key, pod, since);
+            handle_pod_on_lost_node(&mut result, view, key, pod, since);
         }
         let version = node.metadata.as_ref().map_or("", |meta| &meta.resource_version);
-        for (pod_key, pod) in sure {
-            if !goes(&mut look, view, pod_key, pod, since) {
+        for (pod_key, pod) in stopped {
+            if !should_remove(&mut result, view, pod_key, pod, since) {
                 continue;
             }
-            remove(&mut look, vec![unchanged(key, version)], pod_key, pod, view.now);
+            remove(
+                &mut result,
+                vec![expect_version(key, version)],
+                pod_key,
+                pod,
+                view.now,
+            );
         }
     }
-    look
+    result
 }
 
 type Pods<'a> = Vec<(&'a ObjectKey, &'a PodRecord)>;
 
 /// Splits the pods of a node whose lease expired `past_ms` ago into at-most-once pods that have certainly stopped, and the rest.
-fn ended<'a>(view: &View<'a>, look: &mut Look, node: &str, past_ms: i64) -> (Pods<'a>, Pods<'a>) {
+fn partition_fenced<'a>(
+    view: &ReconcileContext<'a>,
+    result: &mut ReconcileResult,
+    node: &str,
+    past_ms: i64,
+) -> (Pods<'a>, Pods<'a>) {
     let lease_ms = view.state.lease_ms();
     let pods = view.state.pod_records_on(node);
     let pods = pods.map(|(key, pod)| (key, pod.as_ref()));
-    pods.filter(|(_, pod)| !pod.is_kept()).partition(|(_, pod)| {
-        let left = fence::ended_after(pod, lease_ms) - past_ms;
-        if pod.holds_its_place() && left > 0 {
-            look.again(Some(view.now.saturating_add(left)));
-        }
-        pod.holds_its_place() && left <= 0
-    })
+    pods.filter(|(_, pod)| !pod.awaits_finalizers())
+        .partition(|(_, pod)| {
+            let left = fence::fence_delay_ms(pod, lease_ms) - past_ms;
+            if pod.may_run_fenced() && left > 0 {
+                result.requeue(Some(view.now.saturating_add(left)));
+            }
+            pod.may_run_fenced() && left <= 0
+        })
 }
 
-pub(crate) fn replacement<'a>(
+pub(crate) fn replacement_mode<'a>(
     nodes: impl Iterator<Item = &'a Node>,
     leases: &BTreeMap<String, Lease>,
-) -> Replacement {
+) -> ReplacementMode {
     let (mut count, mut lost) = (0, Vec::new());
     for node in nodes {
         let name = node.metadata.as_ref().map_or("", |meta| meta.name.as_str());
@@ -109,7 +123,7 @@ pub(crate) fn replacement<'a>(
     lost.sort_unstable();
     // Check the window before each loss, so that a later single loss does not end the pause after a mass loss.
     let losses = lost.iter().filter_map(|last| {
-        let from = last.saturating_sub(AT_ONCE_MS);
+        let from = last.saturating_sub(MASS_LOSS_WINDOW_MS);
         // Nodes that were lost long before do not count towards the total.
         let long_ago = lost.partition_point(|since| *since < from);
         let at_once = lost.partition_point(|since| since <= last) - long_ago;
@@ -117,60 +131,60 @@ pub(crate) fn replacement<'a>(
         (at_once * 2 > before).then_some((at_once, before))
     });
     let Some((at_once, before)) = losses.max() else {
-        return Replacement::Goes;
+        return ReplacementMode::Active;
     };
     let message = format!(
         "{at_once} of {before} nodes were lost at once; their pods stay until some are back or deleted"
     );
-    Replacement::Paused { message }
+    ReplacementMode::Paused { message }
 }
 
 /// Returns the committed time of a node's loss. A new leader sees the leases of all silent nodes expire together, so this is more
 /// accurate.
 fn lost_since(node: &Node) -> Option<i64> {
     let conditions = node.status.as_ref().map_or(&[][..], |status| &status.conditions);
-    let ready = conditions::get(conditions, "Ready").filter(|ready| ready.reason == SILENT)?;
+    let ready = conditions::get(conditions, "Ready").filter(|ready| ready.reason == NODE_STATUS_UNKNOWN)?;
     Some(millis(ready.last_transition_time.as_ref()))
 }
 
 /// Deletes pods that do not tolerate the node's NoExecute taints, or whose `tolerationSeconds` have passed.
-fn evict(look: &mut Look, view: &View, name: &str, node: &Node) {
+fn evict_by_taints(result: &mut ReconcileResult, view: &ReconcileContext, name: &str, node: &Node) {
     let taints = node.spec.as_ref().map_or(&[][..], |spec| &spec.taints);
-    let ending: Vec<&Taint> = taints.iter().filter(|taint| taint.effect == NO_EXECUTE).collect();
-    if ending.is_empty() {
+    let no_execute: Vec<&Taint> = taints.iter().filter(|taint| taint.effect == NO_EXECUTE).collect();
+    if no_execute.is_empty() {
         return;
     }
     let mut leaving = Vec::new();
     for (key, pod) in view
         .state
         .unfinished_pods_on(name)
-        .filter(|(_, pod)| pod.active())
+        .filter(|(_, pod)| pod.is_active())
     {
-        let until = ending.iter().filter_map(|taint| {
+        let until = no_execute.iter().filter_map(|taint| {
             // For a pod that is newer than the taint, the time counts from its creation.
             let since = millis(taint.time_added.as_ref()).max(millis(pod.created.as_ref()));
-            stays_until(taint, pod, since)
+            tolerated_until(taint, pod, since)
         });
         match until.min() {
             None => {}
-            Some(until) if until > view.now => look.again(Some(until)),
+            Some(until) if until > view.now => result.requeue(Some(until)),
             Some(_) => leaving.push((key, pod)),
         }
     }
     for (key, pod) in leaving.into_iter().take(OPERATIONS_MAX) {
         let message = format!("Deleted the pod: it does not tolerate a taint of node {name}");
-        let event = event::of_pod(key, pod, view.now, |pod| {
+        let event = event::for_pod(key, pod, view.now, |pod| {
             pod.normal("TaintManagerEviction", message)
         });
-        look.changed.push(key.clone());
+        result.changed.push(key.clone());
         let mut operations = Vec::new();
-        if view.state.level() >= BUDGETS {
+        if view.state.level() >= DISRUPTION_BUDGETS {
             // Reason and message as in Kubernetes (pkg/controller/tainteviction).
-            operations.push(tell(
+            operations.push(set_pod_condition(
                 key,
                 pod,
                 Condition {
-                    r#type: conditions::DISRUPTED.to_owned(),
+                    r#type: conditions::DISRUPTION_TARGET.to_owned(),
                     status: "True".to_owned(),
                     reason: "DeletionByTaintManager".to_owned(),
                     message: "Taint manager: deleting due to NoExecute taint".to_owned(),
@@ -179,12 +193,12 @@ fn evict(look: &mut Look, view: &View, name: &str, node: &Node) {
             ));
         }
         operations.push(delete(key, &pod.uid, "Background"));
-        look.step(Vec::new(), operations, vec![event]);
+        result.add_step(Vec::new(), operations, vec![event]);
     }
 }
 
 /// Returns the operation that adds a condition to a pod's status.
-fn tell(key: &ObjectKey, pod: &PodRecord, condition: Condition) -> Op {
+fn set_pod_condition(key: &ObjectKey, pod: &PodRecord, condition: Condition) -> Op {
     let status = Pod {
         metadata: Some(ObjectMeta {
             name: key.name().to_owned(),
@@ -202,16 +216,22 @@ fn tell(key: &ObjectKey, pod: &PodRecord, condition: Condition) -> Op {
 }
 
 /// Returns until when a pod tolerates a taint that was added at `since`; `None`: forever.
-fn stays_until(taint: &Taint, pod: &PodRecord, since: i64) -> Option<i64> {
-    match taint::stay(taint, pod.template.tolerations()) {
-        Stay::No => Some(since),
-        Stay::For(seconds) => Some(since.saturating_add(i64::from(seconds.max(0)) * 1000)),
-        Stay::Always => None,
+fn tolerated_until(taint: &Taint, pod: &PodRecord, since: i64) -> Option<i64> {
+    match taint::toleration_period(taint, pod.template.tolerations()) {
+        TolerationPeriod::Untolerated => Some(since),
+        TolerationPeriod::Seconds(seconds) => Some(since.saturating_add(i64::from(seconds.max(0)) * 1000)),
+        TolerationPeriod::Forever => None,
     }
 }
 
 /// Updates the node's conditions.
-fn readiness(look: &mut Look, view: &View, key: &ObjectKey, node: &Node, lease: Lease) {
+fn update_conditions(
+    result: &mut ReconcileResult,
+    view: &ReconcileContext,
+    key: &ObjectKey,
+    node: &Node,
+    lease: Lease,
+) {
     let there = node.status.as_ref().map_or(&[][..], |status| &status.conditions);
     let condition = |kind: &str, status: &str, reason: &str, message: &str| Condition {
         r#type: kind.to_owned(),
@@ -224,14 +244,15 @@ fn readiness(look: &mut Look, view: &View, key: &ObjectKey, node: &Node, lease: 
         Lease::Live => condition("Ready", "True", "AgentReady", "the agent answers"),
         Lease::Lost { .. } => {
             // A node that never joined already has a message with the cause.
-            let told = conditions::get(there, "Ready").filter(|ready| ready.reason == SILENT);
-            let message = told.map_or("the agent stopped sending heartbeats", |ready| &ready.message);
-            condition("Ready", "Unknown", SILENT, message)
+            let reported =
+                conditions::get(there, "Ready").filter(|ready| ready.reason == NODE_STATUS_UNKNOWN);
+            let message = reported.map_or("the agent stopped sending heartbeats", |ready| &ready.message);
+            condition("Ready", "Unknown", NODE_STATUS_UNKNOWN, message)
         }
     }];
     let mut removed = Vec::new();
     match (lease, view.replacement) {
-        (Lease::Lost { .. }, Replacement::Paused { message }) => {
+        (Lease::Lost { .. }, ReplacementMode::Paused { message }) => {
             wanted.push(condition("ReplacementPaused", "True", "MassNodeLoss", message));
         }
         _ if conditions::get(there, "ReplacementPaused").is_some() => {
@@ -249,13 +270,13 @@ fn readiness(look: &mut Look, view: &View, key: &ObjectKey, node: &Node, lease: 
         return;
     }
     let meta = node.metadata.clone().unwrap_or_default();
-    let subject = Subject {
+    let subject = EventSubject {
         key,
         uid: &meta.uid,
         version: &meta.resource_version,
         now: view.now,
     };
-    let events = wanted.iter().map(|it| told(subject, it)).collect();
+    let events = wanted.iter().map(|it| condition_event(subject, it)).collect();
     let object = Node {
         metadata: Some(ObjectMeta {
             name: meta.name.clone(),
@@ -268,10 +289,10 @@ fn readiness(look: &mut Look, view: &View, key: &ObjectKey, node: &Node, lease: 
         }),
         ..Default::default()
     };
-    look.alone(set_status(object::from(object), removed), events);
+    result.add_operation(set_status(object::from(object), removed), events);
 }
 
-fn told(node: Subject, condition: &Condition) -> Notice {
+fn condition_event(node: EventSubject, condition: &Condition) -> PendingEvent {
     let (name, text) = (node.key.name(), &condition.message);
     match (condition.r#type.as_str(), condition.status.as_str()) {
         ("Ready", "True") => node.normal("NodeReady", format!("Node {name} is ready: {text}")),
@@ -283,11 +304,17 @@ fn told(node: Subject, condition: &Condition) -> Notice {
 /// Whether to remove a pod from a node that was lost at `since`. Terminating pods are removed, and so are pods that a controller replaces,
 /// unless their data is only on that node. A StatefulSet's pod stays while it may run, because its replacement has the same name. A pod
 /// that tolerates the loss stays as long as its toleration specifies.
-fn goes(look: &mut Look, view: &View, key: &ObjectKey, pod: &PodRecord, since: i64) -> bool {
+fn should_remove(
+    result: &mut ReconcileResult,
+    view: &ReconcileContext,
+    key: &ObjectKey,
+    pod: &PodRecord,
+    since: i64,
+) -> bool {
     if pod.ordinal.is_some() && !pod.template.fenced && !pod.status.finished {
         return false;
     }
-    let owner = controller(pod.template.owners()).map(|owner| owner.kind.as_str());
+    let owner = controller_ref(pod.template.owners()).map(|owner| owner.kind.as_str());
     let replacing = [
         Kind::ReplicaSet,
         Kind::Job,
@@ -296,18 +323,18 @@ fn goes(look: &mut Look, view: &View, key: &ObjectKey, pod: &PodRecord, since: i
     ]
     .map(Kind::as_str);
     let replaced = owner.is_some_and(|owner| replacing.contains(&owner));
-    let replaced = matches!(view.replacement, Replacement::Goes) && replaced && !pod.status.finished;
+    let replaced = matches!(view.replacement, ReplacementMode::Active) && replaced && !pod.status.finished;
     if pod.deleted.is_some() || !replaced {
         return pod.deleted.is_some();
     }
-    if view.state.has_data_on_its_node(key, pod) {
+    if view.state.has_node_local_data(key, pod) {
         return false;
     }
     if pod.template.tolerations().is_empty() {
         return true;
     }
-    match stays_until(&taint::own(UNREACHABLE, NO_EXECUTE), pod, since) {
-        Some(until) if until > view.now => look.again(Some(until)),
+    match tolerated_until(&taint::system_taint(UNREACHABLE, NO_EXECUTE), pod, since) {
+        Some(until) if until > view.now => result.requeue(Some(until)),
         Some(_) => return true,
         None => {}
     }
@@ -316,19 +343,25 @@ fn goes(look: &mut Look, view: &View, key: &ObjectKey, pod: &PodRecord, since: i
 
 /// Removes a pod from a lost node, or marks it unready. A bare pod stays because nothing would replace it, and an at-most-once pod stays
 /// until it has certainly stopped.
-fn lost_pod(look: &mut Look, view: &View, key: &ObjectKey, pod: &PodRecord, since: i64) {
-    if goes(look, view, key, pod, since) && !pod.holds_its_place() {
-        remove(look, Vec::new(), key, pod, view.now);
+fn handle_pod_on_lost_node(
+    result: &mut ReconcileResult,
+    view: &ReconcileContext,
+    key: &ObjectKey,
+    pod: &PodRecord,
+    since: i64,
+) {
+    if should_remove(result, view, key, pod, since) && !pod.may_run_fenced() {
+        remove(result, Vec::new(), key, pod, view.now);
         return;
     }
-    let told = || {
+    let reported = || {
         let conditions = pod.status.decoded().conditions;
-        conditions::get(&conditions, "Ready").is_some_and(|ready| ready.reason == LOST)
+        conditions::get(&conditions, "Ready").is_some_and(|ready| ready.reason == NODE_LOST)
     };
-    if pod.status.finished || told() {
+    if pod.status.finished || reported() {
         return;
     }
-    let unknown = match (view.state.has_data_on_its_node(key, pod), pod.holds_its_place()) {
+    let unknown = match (view.state.has_node_local_data(key, pod), pod.may_run_fenced()) {
         (true, _) => "the pod cannot move, because its data is there",
         (_, true) => "the pod must not run twice, so it is not replaced until it has certainly stopped",
         _ => "the pod's state is unknown",
@@ -337,23 +370,29 @@ fn lost_pod(look: &mut Look, view: &View, key: &ObjectKey, pod: &PodRecord, sinc
     let lost = Condition {
         r#type: "Ready".to_owned(),
         status: "False".to_owned(),
-        reason: LOST.to_owned(),
+        reason: NODE_LOST.to_owned(),
         message: message.clone(),
         ..Default::default()
     };
-    look.changed.push(key.clone());
-    let event = event::of_pod(key, pod, view.now, |pod| pod.warning("NodeNotReady", message));
-    look.alone(tell(key, pod, lost), vec![event]);
+    result.changed.push(key.clone());
+    let event = event::for_pod(key, pod, view.now, |pod| pod.warning("NodeNotReady", message));
+    result.add_operation(set_pod_condition(key, pod, lost), vec![event]);
 }
 
 /// Removes a pod without waiting for its node, which is lost or deleted.
-fn remove(look: &mut Look, preconditions: Vec<Precondition>, key: &ObjectKey, pod: &PodRecord, now: i64) {
+fn remove(
+    result: &mut ReconcileResult,
+    preconditions: Vec<Precondition>,
+    key: &ObjectKey,
+    pod: &PodRecord,
+    now: i64,
+) {
     let message = format!("Removed the pod: its node {} is lost or was deleted", pod.node);
-    let event = event::of_pod(key, pod, now, |pod| pod.warning("NodeLost", message));
+    let event = event::for_pod(key, pod, now, |pod| pod.warning("NodeLost", message));
     let remove = Op::Remove(Remove {
         key: Some(key.to_proto()),
         uid: pod.uid.as_ref().to_owned(),
     });
-    look.changed.push(key.clone());
-    look.step(preconditions, vec![remove], vec![event]);
+    result.changed.push(key.clone());
+    result.add_step(preconditions, vec![remove], vec![event]);
 }

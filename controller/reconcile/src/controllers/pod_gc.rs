@@ -4,14 +4,14 @@
 
 use state::key::ObjectKey;
 
-use super::{Look, View, delete};
+use super::{ReconcileContext, ReconcileResult, delete};
 
-pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
-    let mut look = Look::default();
+pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileResult {
+    let mut result = ReconcileResult::default();
     if view.surplus_pods.contains(key)
         && let Some(record) = view.state.records().get(key)
     {
-        look.alone(delete(key, record.uid(), "Background"), Vec::new());
+        result.add_operation(delete(key, record.uid(), "Background"), Vec::new());
     }
-    look
+    result
 }

@@ -15,27 +15,29 @@ use proto::v1::{
     ReplicaSetStatus, ReplicationController,
 };
 use state::State;
-use state::event::Subject;
+use state::event::EventSubject;
 use state::key::ObjectKey;
 use state::quantity::HostPort;
-use state::record::{PodRecord, Record, Template, controller, millis, timestamp};
-use state::view::endpoints::is_served;
+use state::record::{PodRecord, Record, Template, controller_ref, millis, timestamp};
+use state::view::endpoints::is_selected_by_service;
 use state::{conditions, identity, rbac};
 
-use super::{BATCH_MAX, Look, OPERATIONS_MAX, View, delete, set_status, unchanged, victims};
+use super::{
+    BATCH_MAX, OPERATIONS_MAX, ReconcileContext, ReconcileResult, delete, expect_version, set_status, victims,
+};
 
 /// The condition of a workload that cannot create pods.
-pub(super) const FAILURE: &str = "ReplicaFailure";
+pub(super) const REPLICA_FAILURE: &str = "ReplicaFailure";
 /// Finished pods that a ReplicaSet keeps for diagnosis.
 const FINISHED_KEPT: usize = 5;
 /// The backoff after a pod has finished, for example because its node rejected it. It doubles with each further one.
-const RETRY_MS: i64 = 1000;
+const BACKOFF_MS: i64 = 1000;
 /// Longest backoff.
-const RETRY_MS_MAX: i64 = 60_000;
+const BACKOFF_MS_MAX: i64 = 60_000;
 
 /// The pod counts of a ReplicaSet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Counts {
+pub(super) struct ReplicaCounts {
     /// Neither finished nor terminating.
     pub(super) active: i32,
     pub(super) labelled: i32,
@@ -44,7 +46,7 @@ pub(super) struct Counts {
     /// Including terminating pods.
     pub(super) running: i32,
     /// Terminating pods that must exit before they are replaced.
-    pub(super) leaving: i32,
+    pub(super) blocking: i32,
     /// At-most-once pods that are active or may still run.
     pub(super) fenced: i32,
     /// When another pod may become available.
@@ -66,7 +68,7 @@ pub(super) fn active_pods<'a>(
     state: &'a State,
     uid: &'a str,
 ) -> impl Iterator<Item = (&'a ObjectKey, &'a PodRecord)> {
-    unfinished_pods(state, uid).filter(|(_, pod)| pod.active())
+    unfinished_pods(state, uid).filter(|(_, pod)| pod.is_active())
 }
 
 /// Like [`active_pods`], including the terminating pods.
@@ -83,17 +85,17 @@ fn managed_pods<'a>(
 ) -> impl Iterator<Item = (&'a ObjectKey, &'a PodRecord)> {
     owned.filter_map(move |(key, record)| {
         let Record::Pod(pod) = record else { return None };
-        let managed = controller(pod.template.owners()).is_some_and(|owner| owner.uid == uid);
+        let managed = controller_ref(pod.template.owners()).is_some_and(|owner| owner.uid == uid);
         managed.then_some((key, pod.as_ref()))
     })
 }
 
-pub(super) fn counts(view: &View, set: &ReplicaSet) -> Counts {
+pub(super) fn count_replicas(view: &ReconcileContext, set: &ReplicaSet) -> ReplicaCounts {
     let uid = set.metadata.as_ref().map_or("", |meta| meta.uid.as_str());
     let spec = set.spec.as_ref();
     let min_ready = spec.map_or(0, |spec| spec.min_ready_seconds);
     let wanted = spec.and_then(|spec| spec.template.as_ref()?.metadata.as_ref());
-    let mut counts = Counts::default();
+    let mut counts = ReplicaCounts::default();
     for (template, class) in view.classes(uid) {
         let labels = template.labels();
         let labelled = wanted.is_none_or(|meta| {
@@ -105,7 +107,7 @@ pub(super) fn counts(view: &View, set: &ReplicaSet) -> Counts {
             let mut alike = pods(view.state, uid).filter(|(_, pod)| pod.template.hash == template.hash);
             alike
                 .next()
-                .is_some_and(|(key, pod)| is_served(view.state, key, pod))
+                .is_some_and(|(key, pod)| is_selected_by_service(view.state, key, pod))
         };
         let available = class.available(min_ready, view.settled, view.now, is_served);
         counts.active += class.active;
@@ -113,94 +115,98 @@ pub(super) fn counts(view: &View, set: &ReplicaSet) -> Counts {
         counts.ready += class.ready;
         counts.available += available.count;
         counts.running += class.running;
-        counts.leaving += class.leaving;
-        counts.fenced += class.leaving + if template.fenced { class.active } else { 0 };
+        counts.blocking += class.blocking;
+        counts.fenced += class.blocking + if template.fenced { class.active } else { 0 };
         counts.next_available = counts.next_available.into_iter().chain(available.next).min();
         counts.settles = counts.settles.into_iter().chain(available.settles).min();
     }
     counts
 }
 
-pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
-    let mut look = Look::default();
+pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileResult {
+    let mut result = ReconcileResult::default();
     let Some(record) = view.state.records().get(key) else {
-        return look;
+        return result;
     };
     let older = record.typed::<ReplicationController>().map(as_replica_set);
     let Some(set) = record.replica_set().map(Cow::Borrowed).or(older.map(Cow::Owned)) else {
-        return look;
+        return result;
     };
-    let owner = controller(record.owners());
+    let owner = controller_ref(record.owners());
     let abandoned = owner.is_some_and(|owner| !view.state.has_uid(owner.uid.as_str()));
-    if record.deleting() || abandoned || view.is_leaving(key.namespace()) {
-        return look;
+    if record.is_terminating() || abandoned || view.is_namespace_terminating(key.namespace()) {
+        return result;
     }
     if let Some(meta) = &set.metadata {
-        let turn = Turn {
+        let sync = ReplicaSetSync {
             view,
             key,
             set: &set,
             meta,
         };
-        turn.run(&mut look);
+        sync.run(&mut result);
     }
-    look
+    result
 }
 
 /// One reconcile of a ReplicaSet.
-struct Turn<'a> {
-    view: &'a View<'a>,
+struct ReplicaSetSync<'a> {
+    view: &'a ReconcileContext<'a>,
     key: &'a ObjectKey,
     set: &'a ReplicaSet,
     meta: &'a ObjectMeta,
 }
 
-impl Turn<'_> {
-    fn run(&self, look: &mut Look) {
+impl ReplicaSetSync<'_> {
+    fn run(&self, result: &mut ReconcileResult) {
         let spec = self.set.spec.as_ref();
-        let taker = Taker {
+        let adopter = PodAdopter {
             view: self.view,
             key: self.key,
             meta: self.meta,
             selector: spec.and_then(|spec| spec.selector.as_ref()),
             template: spec.and_then(|spec| spec.template.as_ref()),
         };
-        let adopted = taker.adopt(look);
-        if taker.release(look) || adopted {
+        let adopted = adopter.adopt(result);
+        if adopter.release(result) || adopted {
             return; // pods are counted once the change of ownership is applied
         }
         let wanted = self.set.spec.as_ref().and_then(|spec| spec.replicas);
         let wanted = wanted.unwrap_or(1).max(0);
-        let counts = counts(self.view, self.set);
-        look.again(counts.next_available);
-        look.settles = counts.settles;
-        let finished = self.finished();
+        let counts = count_replicas(self.view, self.set);
+        result.requeue(counts.next_available);
+        result.requeue_at_revision = counts.settles;
+        let finished = self.finished_pods();
         let old = finished.iter().skip(FINISHED_KEPT).copied();
-        self.delete(look, &[], old.collect());
-        let mut hindrance = self.hindrance();
+        self.delete(result, &[], old.collect());
+        let mut failure_message = self.creation_blocker();
         if counts.active < wanted {
-            let missing = usize::try_from(wanted - counts.active - counts.leaving).unwrap_or(0);
-            if missing > 0 && hindrance.is_none() {
+            let missing = usize::try_from(wanted - counts.active - counts.blocking).unwrap_or(0);
+            if missing > 0 && failure_message.is_none() {
                 let template = spec.and_then(|spec| spec.template.as_ref());
-                let (leave, why) = allowed(self.view, self.key, template, look, missing);
-                hindrance = why;
-                match self.next_try(&finished) {
-                    Some(time) if self.view.now < time => look.again(Some(time)),
+                let (allowed_count, why) = admitted_pod_count(self.view, self.key, template, result, missing);
+                failure_message = why;
+                match self.backoff_until(&finished) {
+                    Some(time) if self.view.now < time => result.requeue(Some(time)),
                     _ => {
-                        let unchanged = unchanged(self.key, &self.meta.resource_version);
-                        create(self.view, self.subject(), unchanged, look, leave);
-                        if hindrance.is_none() && !self.view.refused.contains(self.key) {
+                        let unchanged = expect_version(self.key, &self.meta.resource_version);
+                        create(self.view, self.subject(), unchanged, result, allowed_count);
+                        if failure_message.is_none() && !self.view.rejected.contains(self.key) {
                             return; // the new pods trigger another reconcile, which writes the status
                         }
-                        hindrance = hindrance.or_else(|| self.blocked());
+                        failure_message = failure_message.or_else(|| self.ingress_conflict());
                     }
                 }
             }
         } else if counts.active > wanted {
             let surplus = usize::try_from(counts.active - wanted).unwrap_or(0);
             let surplus = surplus.min(OPERATIONS_MAX);
-            let victims = victims::of(self.view, self.meta, surplus);
-            self.delete(look, &[unchanged(self.key, &self.meta.resource_version)], victims);
+            let victims = victims::pods_to_delete(self.view, self.meta, surplus);
+            self.delete(
+                result,
+                &[expect_version(self.key, &self.meta.resource_version)],
+                victims,
+            );
         }
         let there = self.set.status.as_ref();
         let there = there.map_or(&[][..], |status| &status.conditions);
@@ -210,7 +216,11 @@ impl Turn<'_> {
             ready_replicas: counts.ready,
             available_replicas: counts.available,
             observed_generation: self.meta.generation,
-            conditions: failing(there, hindrance.filter(|_| counts.active < wanted), self.view.now),
+            conditions: with_replica_failure(
+                there,
+                failure_message.filter(|_| counts.active < wanted),
+                self.view.now,
+            ),
         };
         if self.set.status.as_ref() != Some(&status) {
             let metadata = ObjectMeta {
@@ -232,12 +242,12 @@ impl Turn<'_> {
                     ..Default::default()
                 }),
             };
-            look.alone(set_status(object, Vec::new()), Vec::new());
+            result.add_operation(set_status(object, Vec::new()), Vec::new());
         }
     }
 
-    fn subject(&self) -> Subject<'_> {
-        Subject {
+    fn subject(&self) -> EventSubject<'_> {
+        EventSubject {
             key: self.key,
             uid: &self.meta.uid,
             version: &self.meta.resource_version,
@@ -245,30 +255,37 @@ impl Turn<'_> {
         }
     }
 
-    fn delete(&self, look: &mut Look, preconditions: &[Precondition], pods: Vec<(&ObjectKey, &PodRecord)>) {
+    fn delete(
+        &self,
+        result: &mut ReconcileResult,
+        preconditions: &[Precondition],
+        pods: Vec<(&ObjectKey, &PodRecord)>,
+    ) {
         for pods in pods.chunks(BATCH_MAX) {
             let names = pods.iter().map(|(key, _)| key.name());
-            let events = self.subject().pods("SuccessfulDelete", "Deleted", names);
+            let events = self.subject().pod_events("SuccessfulDelete", "Deleted", names);
             let deletes = pods.iter().map(|(key, pod)| delete(key, &pod.uid, "Background"));
-            look.step(preconditions.to_vec(), deletes.collect(), events);
-            look.changed.extend(pods.iter().map(|(key, _)| (*key).clone()));
+            result.add_step(preconditions.to_vec(), deletes.collect(), events);
+            result.changed.extend(pods.iter().map(|(key, _)| (*key).clone()));
         }
     }
 
-    fn hindrance(&self) -> Option<String> {
+    fn creation_blocker(&self) -> Option<String> {
         let template = self.set.spec.as_ref()?.template.as_ref()?;
-        hindrance(self.view.state, self.key, template)
+        creation_blocker(self.view.state, self.key, template)
     }
 
     /// Returns a conflict of the pods' host ports with an Ingress. It does not stop creation attempts, because deleting the Ingress would
     /// not trigger a reconcile.
-    fn blocked(&self) -> Option<String> {
+    fn ingress_conflict(&self) -> Option<String> {
         let template = self.set.spec.as_ref()?.template.as_ref()?;
-        self.view.state.blocks(&HostPort::of(template.spec.as_ref()?))
+        self.view
+            .state
+            .host_port_ingress_conflict(&HostPort::from_spec(template.spec.as_ref()?))
     }
 
     /// Returns the finished pods, newest first.
-    fn finished(&self) -> Vec<(&ObjectKey, &PodRecord)> {
+    fn finished_pods(&self) -> Vec<(&ObjectKey, &PodRecord)> {
         let keys = self
             .view
             .classes(&self.meta.uid)
@@ -276,23 +293,23 @@ impl Turn<'_> {
         let mut finished: Vec<(&ObjectKey, &PodRecord)> = keys
             .filter_map(|key| Some((key, self.view.state.records().get(key)?.pod()?.as_ref())))
             .collect();
-        finished.sort_by_key(|(key, pod)| (Reverse(self.made(pod)), *key));
+        finished.sort_by_key(|(key, pod)| (Reverse(self.created_at(pod)), *key));
         finished
     }
 
     /// Returns the end of the backoff after finished pods.
-    fn next_try(&self, finished: &[(&ObjectKey, &PodRecord)]) -> Option<i64> {
+    fn backoff_until(&self, finished: &[(&ObjectKey, &PodRecord)]) -> Option<i64> {
         let (_, last) = finished.first()?;
         let doubled = finished.len().saturating_sub(1).min(16);
-        let wait = RETRY_MS.saturating_mul(1 << doubled).min(RETRY_MS_MAX);
-        Some(self.made(last).saturating_add(wait))
+        let wait = BACKOFF_MS.saturating_mul(1 << doubled).min(BACKOFF_MS_MAX);
+        Some(self.created_at(last).saturating_add(wait))
     }
 
     /// Returns a pod's creation time. A time far in the future means that the clock was set back, and becomes 0 so that it causes no
     /// backoff.
-    fn made(&self, pod: &PodRecord) -> i64 {
+    fn created_at(&self, pod: &PodRecord) -> i64 {
         let created = millis(pod.created.as_ref());
-        if created > self.view.now.saturating_add(RETRY_MS_MAX) {
+        if created > self.view.now.saturating_add(BACKOFF_MS_MAX) {
             return 0;
         }
         created
@@ -300,38 +317,46 @@ impl Turn<'_> {
 }
 
 /// Adopts and releases pods for a workload, like Kubernetes' `ControllerRefManager`.
-pub(super) struct Taker<'a> {
-    pub(super) view: &'a View<'a>,
+pub(super) struct PodAdopter<'a> {
+    pub(super) view: &'a ReconcileContext<'a>,
     pub(super) key: &'a ObjectKey,
     pub(super) meta: &'a ObjectMeta,
     pub(super) selector: Option<&'a LabelSelector>,
     pub(super) template: Option<&'a PodTemplateSpec>,
 }
 
-impl Taker<'_> {
+impl PodAdopter<'_> {
     /// Adopts orphaned pods that match the selector. Returns whether there were any.
-    pub(super) fn adopt(&self, look: &mut Look) -> bool {
-        self.adopt_if(look, |_| true)
+    pub(super) fn adopt(&self, result: &mut ReconcileResult) -> bool {
+        self.adopt_if(result, |_| true)
     }
 
-    /// Like [`Taker::adopt`], for the pods that `is_usable` accepts.
-    pub(super) fn adopt_if(&self, look: &mut Look, is_usable: impl Fn(&PodRecord) -> bool) -> bool {
+    /// Like [`PodAdopter::adopt`], for the pods that `is_usable` accepts.
+    pub(super) fn adopt_if(
+        &self,
+        result: &mut ReconcileResult,
+        is_usable: impl Fn(&PodRecord) -> bool,
+    ) -> bool {
         let Some(selector) = self.selector else {
             return false;
         };
-        let mut free = self.view.classes.of_nobody(self.key.namespace());
-        let labels = LazyCell::new(|| selective(selector));
-        let is_meant = |template: &Template| labels.as_ref().is_some_and(|it| it.matches(template.labels()));
-        if !free.any(|(template, class)| class.active > 0 && is_meant(template)) {
+        let mut free = self.view.classes.unowned_in(self.key.namespace());
+        let labels = LazyCell::new(|| nonempty_selector(selector));
+        let is_selected =
+            |template: &Template| labels.as_ref().is_some_and(|it| it.matches(template.labels()));
+        if !free.any(|(template, class)| class.active > 0 && is_selected(template)) {
             return false;
         }
         let mut found = false;
         for (orphan, record) in adoptable(self.view.state, Kind::Pod, self.key.namespace(), selector) {
             let Record::Pod(pod) = record else { continue };
             // Only a DaemonSet can use a pod that is pinned to its node.
-            if pod.active() && pod.pinned.is_some() == (self.key.kind == Kind::DaemonSet) && is_usable(pod) {
+            if pod.is_active()
+                && pod.pinned_node.is_some() == (self.key.kind == Kind::DaemonSet)
+                && is_usable(pod)
+            {
                 found = true;
-                put_owned(look, orphan, record.object(orphan), self.key.kind, self.meta);
+                adopt_object(result, orphan, record.object(orphan), self.key.kind, self.meta);
             }
         }
         found
@@ -339,7 +364,7 @@ impl Taker<'_> {
 
     /// Releases pods that no longer match the selector, for example after a user relabelled one to debug it. They keep running. Returns
     /// whether there were any.
-    pub(super) fn release(&self, look: &mut Look) -> bool {
+    pub(super) fn release(&self, result: &mut ReconcileResult) -> bool {
         let uid = &self.meta.uid;
         let template = self.template.and_then(|template| template.metadata.as_ref());
         // The common case: all pods have the template's labels.
@@ -355,40 +380,44 @@ impl Taker<'_> {
             return false; // otherwise each new pod would be released and replaced
         }
         // A released at-most-once pod would run beside its replacement.
-        let goes = |template: &Template| !template.fenced && !selector.matches(template.labels());
+        let should_release = |template: &Template| !template.fenced && !selector.matches(template.labels());
         let mut classes = self.view.classes(uid);
-        if !classes.any(|(template, class)| class.active > 0 && goes(template)) {
+        if !classes.any(|(template, class)| class.active > 0 && should_release(template)) {
             return false;
         }
-        for (key, pod) in active_pods(self.view.state, uid).filter(|(_, pod)| goes(&pod.template)) {
+        for (key, pod) in active_pods(self.view.state, uid).filter(|(_, pod)| should_release(&pod.template)) {
             let mut object: Object = object::from(pod.assemble(key));
             let meta = object::meta_mut(&mut object);
             meta.owner_references.retain(|owner| owner.uid != *uid);
             let seen = meta.resource_version.clone();
-            look.changed.push(key.clone());
-            look.put(key, &seen, object);
+            result.changed.push(key.clone());
+            result.put(key, &seen, object);
         }
         true
     }
 }
 
 /// Returns why no pod can be created from a template.
-pub(super) fn hindrance(state: &State, owner: &ObjectKey, template: &PodTemplateSpec) -> Option<String> {
+pub(super) fn creation_blocker(
+    state: &State,
+    owner: &ObjectKey,
+    template: &PodTemplateSpec,
+) -> Option<String> {
     let spec = template.spec.as_ref()?;
     let (namespace, name) = (owner.namespace(), &spec.service_account_name);
-    if !state.has_account(namespace, name) {
-        return Some(rbac::no_account(namespace, name));
+    if !state.has_service_account(namespace, name) {
+        return Some(rbac::missing_account_error(namespace, name));
     }
-    let priority = state.class_of(spec).err();
-    priority.or_else(|| state.services().refuses(&HostPort::of(spec)))
+    let priority = state.resolve_priority_class(spec).err();
+    priority.or_else(|| state.services().host_port_conflict(&HostPort::from_spec(spec)))
 }
 
 /// Returns how many of the missing pods Pod Security and quotas admit, and the reason for rejecting the rest.
-pub(super) fn allowed(
-    view: &View,
+pub(super) fn admitted_pod_count(
+    view: &ReconcileContext,
     owner: &ObjectKey,
     template: Option<&PodTemplateSpec>,
-    look: &mut Look,
+    result: &mut ReconcileResult,
     missing: usize,
 ) -> (usize, Option<String>) {
     let (state, Some(template), 1..) = (view.state, template, missing) else {
@@ -397,49 +426,59 @@ pub(super) fn allowed(
     let (pods, error) = match state.pod_security_error(owner.namespace(), owner.name(), template) {
         Some(error) => (0, Some(error)),
         None => {
-            let allowance = state.allowance(owner.namespace(), template, missing);
-            look.is_short |= allowance.why.is_some();
-            (allowance.pods, allowance.why)
+            let allowance = state.pod_allowance(owner.namespace(), template, missing);
+            result.is_quota_blocked |= allowance.reason.is_some();
+            (allowance.pods, allowance.reason)
         }
     };
     if let (Some(error), Some(record)) = (&error, state.records().get(owner)) {
-        let subject = Subject {
+        let subject = EventSubject {
             key: owner,
             uid: record.uid(),
             version: &record.resource_version().to_string(),
             now: view.now,
         };
-        look.failed_create = Some(subject.warning("FailedCreate", format!("Error creating: {error}")));
+        result.failed_create = Some(subject.warning("FailedCreate", format!("Error creating: {error}")));
     }
     (pods, error)
 }
 
 /// Returns the conditions with `ReplicaFailure` set or removed.
-pub(super) fn failing(there: &[Condition], failure: Option<String>, now: i64) -> Vec<Condition> {
+pub(super) fn with_replica_failure(there: &[Condition], failure: Option<String>, now: i64) -> Vec<Condition> {
     match failure {
-        None => there.iter().filter(|it| it.r#type != FAILURE).cloned().collect(),
+        None => there
+            .iter()
+            .filter(|it| it.r#type != REPLICA_FAILURE)
+            .cloned()
+            .collect(),
         Some(message) => {
             let failed = Condition {
-                r#type: FAILURE.to_owned(),
+                r#type: REPLICA_FAILURE.to_owned(),
                 status: "True".to_owned(),
                 reason: "FailedCreate".to_owned(),
                 message,
                 ..Default::default()
             };
-            conditions::with(there, &[failed], &timestamp(now))
+            conditions::merge(there, &[failed], &timestamp(now))
         }
     }
 }
 
 /// Creates up to `missing` pods from an owner's template, under a precondition.
-pub(super) fn create(view: &View, owner: Subject, expected: Precondition, look: &mut Look, missing: usize) {
+pub(super) fn create(
+    view: &ReconcileContext,
+    owner: EventSubject,
+    expected: Precondition,
+    result: &mut ReconcileResult,
+    missing: usize,
+) {
     let new = new_pods(view.state, owner).take(missing.min(OPERATIONS_MAX));
-    order(owner, &expected, look, new.collect());
+    add_create_steps(owner, &expected, result, new.collect());
 }
 
 /// Returns an endless sequence of pods with free names. Names and uids derive from the owner and the revision, so reconciling the same
 /// state yields the same pods, and a late command of an old leader creates no duplicate.
-pub(super) fn new_pods<'a>(state: &'a State, owner: Subject<'a>) -> impl Iterator<Item = NewPod> {
+pub(super) fn new_pods<'a>(state: &'a State, owner: EventSubject<'a>) -> impl Iterator<Item = NewPod> {
     let prefix = [owner.key.name(), "-"].concat();
     let mut taken = BTreeSet::new();
     let all = identity::names_and_uids(prefix, &[owner.uid, &state.revision().to_string()]);
@@ -455,19 +494,24 @@ pub(super) fn new_pods<'a>(state: &'a State, owner: Subject<'a>) -> impl Iterato
 }
 
 /// Adds the steps that create these pods, in batches, under a precondition.
-pub(super) fn order(owner: Subject, expected: &Precondition, look: &mut Look, mut new: Vec<NewPod>) {
+pub(super) fn add_create_steps(
+    owner: EventSubject,
+    expected: &Precondition,
+    result: &mut ReconcileResult,
+    mut new: Vec<NewPod>,
+) {
     while !new.is_empty() {
         let rest = new.split_off(new.len().min(BATCH_MAX));
         let pods = std::mem::replace(&mut new, rest);
         let names = pods.iter().map(|pod| pod.name.as_str());
-        let events = owner.pods("SuccessfulCreate", "Created", names);
+        let events = owner.pod_events("SuccessfulCreate", "Created", names);
         let create = CreatePods {
             owner: Some(owner.key.to_proto()),
             uid: owner.uid.to_owned(),
             pods,
             ..CreatePods::default()
         };
-        look.step(
+        result.add_step(
             vec![expected.clone()],
             vec![Op::CreatePods(Box::new(create))],
             events,
@@ -476,22 +520,22 @@ pub(super) fn order(owner: Subject, expected: &Precondition, look: &mut Look, mu
 }
 
 /// Writes an object with a new controller reference.
-pub(super) fn put_owned(
-    look: &mut Look,
+pub(super) fn adopt_object(
+    result: &mut ReconcileResult,
     key: &ObjectKey,
     mut object: Object,
     kind: Kind,
     owner: &ObjectMeta,
 ) {
     let meta = object::meta_mut(&mut object);
-    meta.owner_references.push(reference(kind, owner));
+    meta.owner_references.push(controller_reference(kind, owner));
     let seen = meta.resource_version.clone();
-    look.changed.push(key.clone());
-    look.put(key, &seen, object);
+    result.changed.push(key.clone());
+    result.put(key, &seen, object);
 }
 
 /// Parses a selector; `None` if it matches everything.
-fn selective(selector: &LabelSelector) -> Option<Labels> {
+fn nonempty_selector(selector: &LabelSelector) -> Option<Labels> {
     // Stored selectors are validated. An invalid one matches nothing.
     Labels::from_selector(selector)
         .ok()
@@ -505,7 +549,7 @@ pub(super) fn adoptable<'a>(
     namespace: &str,
     selector: &LabelSelector,
 ) -> Vec<(&'a ObjectKey, &'a Record)> {
-    let labels = LazyCell::new(|| selective(selector));
+    let labels = LazyCell::new(|| nonempty_selector(selector));
     let first = ObjectKey::new(kind, namespace, "");
     let near = state
         .unmanaged_keys()
@@ -513,13 +557,13 @@ pub(super) fn adoptable<'a>(
         .take_while(|key| key.kind == kind && key.namespace() == namespace);
     near.filter_map(|key| Some((key, state.records().get(key)?)))
         .filter(|(key, record)| {
-            !record.deleting() && labels.as_ref().is_some_and(|it| it.matches(&record.labels(key)))
+            !record.is_terminating() && labels.as_ref().is_some_and(|it| it.matches(&record.labels(key)))
         })
         .collect()
 }
 
 /// Builds a controller reference to an owner.
-pub(super) fn reference(kind: Kind, owner: &ObjectMeta) -> OwnerReference {
+pub(super) fn controller_reference(kind: Kind, owner: &ObjectMeta) -> OwnerReference {
     OwnerReference {
         api_version: kind.api_version().to_owned(),
         kind: kind.as_str().to_owned(),

@@ -7,19 +7,19 @@ use proto::state::v1::operation::Operation as Op;
 use proto::v1::{ControllerRevision, ControllerRevisionData, ObjectMeta, PodTemplateSpec};
 use state::identity;
 use state::key::ObjectKey;
-use state::record::controller;
+use state::record::controller_ref;
 
-use super::replica_set::reference;
-use super::{Look, View, absent, delete};
+use super::replica_set::controller_reference;
+use super::{ReconcileContext, ReconcileResult, delete, expect_absent};
 
 /// The user's note on the cause of a change. The revision keeps it for `rollout history`.
 const CHANGE_CAUSE: &str = "kubernetes.io/change-cause";
 /// The default of `revisionHistoryLimit`.
-const HISTORY: i32 = 10;
+const DEFAULT_HISTORY_LIMIT: i32 = 10;
 
 /// A workload that has revisions.
-pub(super) struct Owner<'a> {
-    pub(super) view: &'a View<'a>,
+pub(super) struct RevisionOwner<'a> {
+    pub(super) view: &'a ReconcileContext<'a>,
     pub(super) key: &'a ObjectKey,
     pub(super) meta: &'a ObjectMeta,
     /// The template for new pods.
@@ -39,13 +39,17 @@ pub(super) struct Revisions<'a> {
 }
 
 impl<'a> Revisions<'a> {
-    /// Returns `None` and adds a step to store the template if it has no revision yet. `told` is the last revision that all pods had, if
+    /// Returns `None` and adds a step to store the template if it has no revision yet. `current_name` is the last revision that all pods had, if
     /// known.
-    pub(super) fn of(owner: &Owner<'a>, look: &mut Look, told: Option<&str>) -> Option<Revisions<'a>> {
+    pub(super) fn sync(
+        owner: &RevisionOwner<'a>,
+        result: &mut ReconcileResult,
+        current_name: Option<&str>,
+    ) -> Option<Revisions<'a>> {
         let (template, uid) = (owner.template, &owner.meta.uid);
         let owned = owner.view.state.owned(uid).filter(|(_, record)| {
-            let manager = controller(record.owners());
-            !record.deleting() && manager.is_some_and(|manager| manager.uid == *uid)
+            let manager = controller_ref(record.owners());
+            !record.is_terminating() && manager.is_some_and(|manager| manager.uid == *uid)
         });
         let mut all: Vec<_> = owned
             .filter_map(|(key, record)| Some((key, record.typed::<ControllerRevision>()?)))
@@ -53,14 +57,14 @@ impl<'a> Revisions<'a> {
         all.sort_by_key(|(key, kept)| (kept.revision, *key));
         let newest = all.last().map_or(0, |(_, kept)| kept.revision);
         let kept = |kept: &ControllerRevision, is: fn(&PodTemplateSpec, &PodTemplateSpec) -> bool| {
-            let made = kept.data.as_ref().and_then(|data| data.template.as_ref());
-            made.is_some_and(|made| is(made, template))
+            let stored = kept.data.as_ref().and_then(|data| data.template.as_ref());
+            stored.is_some_and(|stored| is(stored, template))
         };
         // Prefer an exact match to an equivalent template, which would replace the running pods.
         let exact = all.iter().rev().find(|(_, one)| kept(one, PartialEq::eq));
-        let found = exact.or_else(|| all.iter().rev().find(|(_, one)| kept(one, same::templates)));
+        let found = exact.or_else(|| all.iter().rev().find(|(_, one)| kept(one, same::templates_equal)));
         let Some((key, update)) = found.copied() else {
-            make(owner, look, newest.saturating_add(1));
+            create_revision(owner, result, newest.saturating_add(1));
             return None;
         };
         if update.revision < newest {
@@ -68,11 +72,12 @@ impl<'a> Revisions<'a> {
             let mut again = update.clone();
             again.revision = newest.saturating_add(1);
             let seen = update.metadata.as_ref().map_or("", |meta| &meta.resource_version);
-            look.changed.push(key.clone());
-            look.put(key, seen, object::from(again));
+            result.changed.push(key.clone());
+            result.put(key, seen, object::from(again));
         }
         let update = key.name();
-        let current = told.and_then(|told| all.iter().find(|(key, _)| key.name() == told));
+        let current =
+            current_name.and_then(|current_name| all.iter().find(|(key, _)| key.name() == current_name));
         Some(Revisions {
             current: current.map_or(update, |(key, _)| key.name()),
             update,
@@ -81,25 +86,30 @@ impl<'a> Revisions<'a> {
     }
 
     /// Deletes the oldest unused revisions above the history limit.
-    pub(super) fn forget(&self, owner: &Owner, look: &mut Look, is_used: impl Fn(&str) -> bool) {
-        let limit = owner.limit.unwrap_or(HISTORY);
+    pub(super) fn prune_history(
+        &self,
+        owner: &RevisionOwner,
+        result: &mut ReconcileResult,
+        is_used: impl Fn(&str) -> bool,
+    ) {
+        let limit = owner.limit.unwrap_or(DEFAULT_HISTORY_LIMIT);
         let is_idle = |name: &str| ![self.update, self.current].contains(&name) && !is_used(name);
         let idle: Vec<_> = self.all.iter().filter(|(key, _)| is_idle(key.name())).collect();
         let surplus = idle.len().saturating_sub(usize::try_from(limit).unwrap_or(0));
         for (key, kept) in idle.into_iter().take(surplus) {
             let uid = kept.metadata.as_ref().map_or("", |meta| &meta.uid);
-            look.changed.push((*key).clone());
-            look.alone(delete(key, uid, "Background"), Vec::new());
+            result.changed.push((*key).clone());
+            result.add_operation(delete(key, uid, "Background"), Vec::new());
         }
     }
 }
 
 /// Stores the template as a revision. It is named after the template's hash, unless that name is taken.
-fn make(owner: &Owner, look: &mut Look, number: i32) {
+fn create_revision(owner: &RevisionOwner, result: &mut ReconcileResult, number: i32) {
     let (state, set, template) = (owner.view.state, owner.key.name(), owner.template);
-    let hash = template_hash::of(template);
-    let room = SUBDOMAIN_MAX - 1 - hash.len();
-    let mut name = format!("{}-{hash}", set.get(..room).unwrap_or(set));
+    let hash = template_hash::compute(template);
+    let max_len = SUBDOMAIN_MAX - 1 - hash.len();
+    let mut name = format!("{}-{hash}", set.get(..max_len).unwrap_or(set));
     for counter in 0_u64.. {
         if !state.has_record(Kind::ControllerRevision, owner.key.namespace(), &name) {
             break;
@@ -121,7 +131,7 @@ fn make(owner: &Owner, look: &mut Look, number: i32) {
             name,
             labels: labels.unwrap_or_default(),
             annotations: causes.map(|(name, text)| (name.clone(), text.clone())).collect(),
-            owner_references: vec![reference(owner.key.kind, owner.meta)],
+            owner_references: vec![controller_reference(owner.key.kind, owner.meta)],
             ..Default::default()
         }),
         data: Some(ControllerRevisionData {
@@ -133,5 +143,5 @@ fn make(owner: &Owner, look: &mut Look, number: i32) {
     let put = Op::Put(Box::new(Put {
         object: Some(object::from(kept)),
     }));
-    look.step(vec![absent(key.to_proto())], vec![put], Vec::new());
+    result.add_step(vec![expect_absent(key.to_proto())], vec![put], Vec::new());
 }

@@ -6,29 +6,32 @@ use model::object;
 use proto::v1::{LoadBalancerIngress, LoadBalancerStatus, Node, ObjectMeta, Service, ServiceStatus};
 use state::State;
 use state::key::ObjectKey;
-use state::nodes::entrance;
+use state::nodes::load_balancer_address;
 use state::services::is_local_balancer;
-use state::view::endpoints::{service, serving_nodes};
+use state::view::endpoints::{as_service, serving_nodes};
 
-use super::{Look, View, set_status};
+use super::{ReconcileContext, ReconcileResult, set_status};
 
 /// Most addresses in one status: enough for DNS records and external load balancers, and few enough that a node change does not
 /// write long lists for thousands of Services.
 pub(super) const ADDRESSES_MAX: usize = 100;
 /// The `ipMode` for traffic that reaches the node with the listed address as its destination.
-const AS_ADDRESSED: &str = "VIP";
+const IP_MODE_VIP: &str = "VIP";
 
-pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
-    let mut look = Look::default();
-    let Some(service) = view.state.records().get(key).and_then(service) else {
-        return look;
+pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileResult {
+    let mut result = ReconcileResult::default();
+    let Some(service) = view.state.records().get(key).and_then(as_service) else {
+        return result;
     };
     let none = ServiceStatus::default();
     let there = service.status.as_ref().unwrap_or(&none);
-    let wanted = ingress(view.state, key, service);
-    let said = there.load_balancer.as_ref().map_or(&[][..], |said| &said.ingress);
-    if said == wanted {
-        return look;
+    let wanted = load_balancer_addresses(view.state, key, service);
+    let stored = there
+        .load_balancer
+        .as_ref()
+        .map_or(&[][..], |stored| &stored.ingress);
+    if stored == wanted {
+        return result;
     }
     let meta = service.metadata.clone().unwrap_or_default();
     let service = Service {
@@ -44,11 +47,11 @@ pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
         }),
         ..Service::default()
     };
-    look.alone(set_status(object::from(service), Vec::new()), Vec::new());
-    look
+    result.add_operation(set_status(object::from(service), Vec::new()), Vec::new());
+    result
 }
 
-fn ingress(state: &State, key: &ObjectKey, service: &Service) -> Vec<LoadBalancerIngress> {
+fn load_balancer_addresses(state: &State, key: &ObjectKey, service: &Service) -> Vec<LoadBalancerIngress> {
     let Some(spec) = service.spec.as_ref().filter(|spec| spec.r#type == LOAD_BALANCER) else {
         return Vec::new();
     };
@@ -60,10 +63,10 @@ fn ingress(state: &State, key: &ObjectKey, service: &Service) -> Vec<LoadBalance
     let ingress = state
         .nodes()
         .filter(serves)
-        .filter_map(entrance)
+        .filter_map(load_balancer_address)
         .map(|address| LoadBalancerIngress {
             ip: address.to_owned(),
-            ip_mode: AS_ADDRESSED.to_owned(),
+            ip_mode: IP_MODE_VIP.to_owned(),
             ..LoadBalancerIngress::default()
         });
     ingress.take(ADDRESSES_MAX).collect()

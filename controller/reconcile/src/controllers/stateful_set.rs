@@ -9,69 +9,69 @@ mod order;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use model::kinds::stateful_set::{PARALLEL, REVISION, is_on_delete, partition, unavailable_max};
+use model::kinds::stateful_set::{PARALLEL, REVISION, is_on_delete, max_unavailable, partition};
 use model::{Kind, object};
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{CreatePods, NewPod};
 use proto::v1::{ObjectMeta, StatefulSet, StatefulSetSpec, StatefulSetStatus};
-use state::event::Subject;
+use state::event::EventSubject;
 use state::key::ObjectKey;
-use state::record::{PodRecord, SETTLED_MS_MAX, is_new, may_be_unknown, millis};
-use state::view::endpoints::is_served;
+use state::record::{PodRecord, ROUTING_WAIT_MS_MAX, is_recently_ready, may_be_unrouted, millis};
+use state::view::endpoints::is_selected_by_service;
 use state::{identity, ordinal};
 
-use super::replica_set::{Taker, adoptable, allowed, pods, put_owned};
-use super::revisions::{Owner, Revisions};
-use super::{BATCH_MAX, Look, View, delete, set_status, unchanged};
-use order::{Rules, Seen, Stage};
+use super::replica_set::{PodAdopter, admitted_pod_count, adopt_object, adoptable, pods};
+use super::revisions::{RevisionOwner, Revisions};
+use super::{BATCH_MAX, ReconcileContext, ReconcileResult, delete, expect_version, set_status};
+use order::{ObservedPod, OrderingRules, PodStage};
 
 /// Shortest time from the creation of a pod that has finished, for example because its node rejected it, to its replacement.
-const RETRY_MS: i64 = 10_000;
+const BACKOFF_MS: i64 = 10_000;
 
-pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
-    let mut look = Look::default();
+pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileResult {
+    let mut result = ReconcileResult::default();
     let Some(record) = view.state.records().get(key) else {
-        return look;
+        return result;
     };
     if let Some(set) = record.typed::<StatefulSet>()
         && let (Some(meta), Some(spec)) = (&set.metadata, &set.spec)
-        && !record.deleting()
-        && !view.is_leaving(key.namespace())
+        && !record.is_terminating()
+        && !view.is_namespace_terminating(key.namespace())
     {
-        let turn = Turn {
+        let sync = StatefulSetSync {
             view,
             key,
             set,
             meta,
             spec,
         };
-        turn.run(&mut look);
+        sync.run(&mut result);
     }
-    look
+    result
 }
 
 /// The pods of a set by their ordinals.
 type Pods<'a> = BTreeMap<i32, (&'a ObjectKey, &'a PodRecord)>;
 
 /// One reconcile of a StatefulSet.
-struct Turn<'a> {
-    view: &'a View<'a>,
+struct StatefulSetSync<'a> {
+    view: &'a ReconcileContext<'a>,
     key: &'a ObjectKey,
     set: &'a StatefulSet,
     meta: &'a ObjectMeta,
     spec: &'a StatefulSetSpec,
 }
 
-impl Turn<'_> {
-    fn run(&self, look: &mut Look) {
-        if self.adopt(look) {
+impl StatefulSetSync<'_> {
+    fn run(&self, result: &mut ReconcileResult) {
+        if self.adopt(result) {
             return; // pods are counted once the change of ownership is applied
         }
         let pods = self.pods();
         let Some(template) = &self.spec.template else {
             return;
         };
-        let owner = Owner {
+        let owner = RevisionOwner {
             view: self.view,
             key: self.key,
             meta: self.meta,
@@ -79,43 +79,45 @@ impl Turn<'_> {
             limit: self.spec.revision_history_limit,
         };
         let lowest = pods.values().next().map(|(_, pod)| revision_of(pod));
-        let told = self
+        let current_name = self
             .set
             .status
             .as_ref()
             .map(|status| status.current_revision.as_str());
-        let told = told.filter(|told| !told.is_empty()).or(lowest);
-        let Some(revisions) = Revisions::of(&owner, look, told) else {
+        let current_name = current_name
+            .filter(|current_name| !current_name.is_empty())
+            .or(lowest);
+        let Some(revisions) = Revisions::sync(&owner, result, current_name) else {
             return; // the template must be stored as a revision before pods are created from it
         };
-        let seen: BTreeMap<i32, Seen> = pods
+        let observed: BTreeMap<i32, ObservedPod> = pods
             .iter()
             .map(|(ordinal, (key, pod))| {
-                let seen = Seen {
-                    stage: self.stage(look, key, pod),
+                let observed = ObservedPod {
+                    stage: self.stage(result, key, pod),
                     outdated: revision_of(pod) != revisions.update,
                 };
-                (*ordinal, seen)
+                (*ordinal, observed)
             })
             .collect();
         let rules = self.rules();
-        let next = rules.next(&seen);
-        if self.keep_claims(look, &rules, &pods, &next) {
+        let next = rules.plan(&observed);
+        if self.sync_claims(result, &rules, &pods, &next) {
             return; // the claims' owners must be updated before their pods are deleted
         }
-        self.delete(look, &next.deleted, &pods);
+        self.delete(result, &next.deleted, &pods);
         let (old, new): (Vec<i32>, Vec<i32>) = next
-            .made
+            .created
             .into_iter()
             .partition(|ordinal| !is_on_delete(self.spec) && *ordinal < rules.updated.start);
-        self.create(look, &old, revisions.current);
-        self.create(look, &new, revisions.update);
+        self.create(result, &old, revisions.current);
+        self.create(result, &new, revisions.update);
         let used: BTreeSet<&str> = pods.values().map(|(_, pod)| revision_of(pod)).collect();
-        revisions.forget(&owner, look, |name| used.contains(name));
-        self.status(look, &rules, &seen, &pods, &revisions);
+        revisions.prune_history(&owner, result, |name| used.contains(name));
+        self.update_status(result, &rules, &observed, &pods, &revisions);
     }
 
-    fn rules(&self) -> Rules {
+    fn rules(&self) -> OrderingRules {
         let start = self.spec.ordinals.as_ref().map_or(0, |ordinals| ordinals.start);
         let end = start.saturating_add(self.spec.replicas.unwrap_or(1).max(0));
         let kept = start.saturating_add(partition(self.spec)).min(end);
@@ -123,11 +125,11 @@ impl Turn<'_> {
             true => end..end,
             false => kept..end,
         };
-        Rules {
+        OrderingRules {
             wanted: start..end,
             ordered: self.spec.pod_management_policy != PARALLEL,
             updated,
-            unavailable_max: usize::try_from(unavailable_max(self.spec)).unwrap_or(1),
+            unavailable_max: usize::try_from(max_unavailable(self.spec)).unwrap_or(1),
         }
     }
 
@@ -140,48 +142,53 @@ impl Turn<'_> {
 
     fn ordinal(&self, key: &ObjectKey, pod: &PodRecord) -> Option<i32> {
         pod.ordinal
-            .filter(|number| key.name() == ordinal::name(self.key.name(), *number))
+            .filter(|number| key.name() == ordinal::pod_name(self.key.name(), *number))
     }
 
-    fn stage(&self, look: &mut Look, key: &ObjectKey, pod: &PodRecord) -> Stage {
+    fn stage(&self, result: &mut ReconcileResult, key: &ObjectKey, pod: &PodRecord) -> PodStage {
         if pod.deleted.is_some() {
-            return Stage::Leaving;
+            return PodStage::Terminating;
         }
         if pod.status.finished {
-            let made = millis(pod.created.as_ref());
-            let next = made.saturating_add(RETRY_MS);
+            let created = millis(pod.created.as_ref());
+            let next = created.saturating_add(BACKOFF_MS);
             // A creation time in the future means that the clock was set back.
-            let due = next <= self.view.now || made > self.view.now;
+            let due = next <= self.view.now || created > self.view.now;
             if !due {
-                look.again(Some(next));
+                result.requeue(Some(next));
             }
-            return Stage::Ended { due };
+            return PodStage::Finished { due };
         }
         if !pod.status.ready {
             // The first change of readiness sets this revision.
-            return match pod.turned_revision {
-                0 => Stage::Starting,
-                _ => Stage::Unready,
+            return match pod.routing_revision {
+                0 => PodStage::Starting,
+                _ => PodStage::Unready,
             };
         }
         let since = pod.status.ready_since;
         let wait = i64::from(self.spec.min_ready_seconds.max(0)) * 1000;
-        if is_new(since, wait, self.view.now) {
-            look.again(Some(since.saturating_add(wait)));
-            return Stage::Ready;
+        if is_recently_ready(since, wait, self.view.now) {
+            result.requeue(Some(since.saturating_add(wait)));
+            return PodStage::Ready;
         }
         // As for a Deployment, the pod is not available until every node routes to it.
-        let is_on_its_way = pod.turned_revision > self.view.settled && may_be_unknown(since, self.view.now);
-        if is_on_its_way && is_served(self.view.state, key, pod) {
-            look.again(Some(since.saturating_add(SETTLED_MS_MAX)));
-            look.settles = look.settles.into_iter().chain([pod.turned_revision]).min();
-            return Stage::Ready;
+        let is_propagating =
+            pod.routing_revision > self.view.settled && may_be_unrouted(since, self.view.now);
+        if is_propagating && is_selected_by_service(self.view.state, key, pod) {
+            result.requeue(Some(since.saturating_add(ROUTING_WAIT_MS_MAX)));
+            result.requeue_at_revision = result
+                .requeue_at_revision
+                .into_iter()
+                .chain([pod.routing_revision])
+                .min();
+            return PodStage::Ready;
         }
-        Stage::Available
+        PodStage::Available
     }
 
-    fn subject(&self) -> Subject<'_> {
-        Subject {
+    fn subject(&self) -> EventSubject<'_> {
+        EventSubject {
             key: self.key,
             uid: &self.meta.uid,
             version: &self.meta.resource_version,
@@ -189,21 +196,21 @@ impl Turn<'_> {
         }
     }
 
-    fn delete(&self, look: &mut Look, ordinals: &[i32], pods: &Pods) {
+    fn delete(&self, result: &mut ReconcileResult, ordinals: &[i32], pods: &Pods) {
         let gone: Vec<_> = ordinals.iter().filter_map(|ordinal| pods.get(ordinal)).collect();
         for gone in gone.chunks(BATCH_MAX) {
             let names = gone.iter().map(|(key, _)| key.name());
-            let events = self.subject().pods("SuccessfulDelete", "Deleted", names);
+            let events = self.subject().pod_events("SuccessfulDelete", "Deleted", names);
             let deletes = gone.iter().map(|(key, pod)| delete(key, &pod.uid, "Background"));
-            let unchanged = unchanged(self.key, &self.meta.resource_version);
-            look.step(vec![unchanged], deletes.collect(), events);
-            look.changed.extend(gone.iter().map(|(key, _)| (*key).clone()));
+            let unchanged = expect_version(self.key, &self.meta.resource_version);
+            result.add_step(vec![unchanged], deletes.collect(), events);
+            result.changed.extend(gone.iter().map(|(key, _)| (*key).clone()));
         }
     }
 
     /// Creates pods from a revision if their names are free. Uids derive from the set, the ordinal and the state's revision, so a late
     /// command of an old leader creates no duplicate.
-    fn create(&self, look: &mut Look, ordinals: &[i32], revision: &str) {
+    fn create(&self, result: &mut ReconcileResult, ordinals: &[i32], revision: &str) {
         let state = self.view.state;
         let spec = self
             .spec
@@ -211,13 +218,13 @@ impl Turn<'_> {
             .as_ref()
             .and_then(|template| template.spec.as_ref());
         let account = spec.map_or("", |spec| &spec.service_account_name);
-        if !state.has_account(self.key.namespace(), account) {
+        if !state.has_service_account(self.key.namespace(), account) {
             return; // `why` reports this, and creating the ServiceAccount wakes the set
         }
         let now = state.revision().to_string();
         let named = ordinals
             .iter()
-            .map(|number| (*number, ordinal::name(self.key.name(), *number)));
+            .map(|number| (*number, ordinal::pod_name(self.key.name(), *number)));
         let free = named.filter(|(_, name)| !state.has_record(Kind::Pod, self.key.namespace(), name));
         let mut new: Vec<NewPod> = free
             .map(|(number, name)| NewPod {
@@ -228,25 +235,25 @@ impl Turn<'_> {
             })
             .collect();
         let template = state.revision_template(self.key.namespace(), revision);
-        let (leave, _) = allowed(self.view, self.key, template, look, new.len());
-        new.truncate(leave); // `why` reports the quota that blocks the rest
+        let (allowed_count, _) = admitted_pod_count(self.view, self.key, template, result, new.len());
+        new.truncate(allowed_count); // `why` reports the quota that blocks the rest
         for pods in new.chunks(BATCH_MAX) {
             let names = pods.iter().map(|pod| pod.name.as_str());
-            let events = self.subject().pods("SuccessfulCreate", "Created", names);
+            let events = self.subject().pod_events("SuccessfulCreate", "Created", names);
             let create = CreatePods {
                 owner: Some(self.key.to_proto()),
                 uid: self.meta.uid.clone(),
                 pods: pods.to_vec(),
                 revision: revision.to_owned(),
             };
-            let unchanged = unchanged(self.key, &self.meta.resource_version);
-            look.step(vec![unchanged], vec![Op::CreatePods(Box::new(create))], events);
+            let unchanged = expect_version(self.key, &self.meta.resource_version);
+            result.add_step(vec![unchanged], vec![Op::CreatePods(Box::new(create))], events);
         }
     }
 
     /// Adopts orphaned pods and revisions, and releases pods that no longer match the selector (Kubernetes,
     /// pkg/controller/statefulset/stateful_set.go, getPodsForStatefulSet). Returns whether there were any.
-    fn adopt(&self, look: &mut Look) -> bool {
+    fn adopt(&self, result: &mut ReconcileResult) -> bool {
         let Some(selector) = &self.spec.selector else {
             return false;
         };
@@ -260,32 +267,38 @@ impl Turn<'_> {
             .filter(|(key, record)| record.pod().is_some_and(|pod| self.ordinal(key, pod).is_some()));
         let orphans: Vec<_> = revisions.chain(pods).collect();
         for (orphan, record) in &orphans {
-            put_owned(look, orphan, record.object(orphan), Kind::StatefulSet, self.meta);
+            adopt_object(
+                result,
+                orphan,
+                record.object(orphan),
+                Kind::StatefulSet,
+                self.meta,
+            );
         }
-        let taker = Taker {
+        let adopter = PodAdopter {
             view: self.view,
             key: self.key,
             meta: self.meta,
             selector: Some(selector),
             template: self.spec.template.as_ref(),
         };
-        taker.release(look) || !orphans.is_empty()
+        adopter.release(result) || !orphans.is_empty()
     }
 
-    fn status(
+    fn update_status(
         &self,
-        look: &mut Look,
-        rules: &Rules,
-        seen: &BTreeMap<i32, Seen>,
+        result: &mut ReconcileResult,
+        rules: &OrderingRules,
+        observed: &BTreeMap<i32, ObservedPod>,
         pods: &Pods,
         revisions: &Revisions,
     ) {
         let count = |counts: &dyn Fn(&PodRecord) -> bool| {
-            let active = pods.values().filter(|(_, pod)| pod.active() && counts(pod));
+            let active = pods.values().filter(|(_, pod)| pod.is_active() && counts(pod));
             i32::try_from(active.count()).unwrap_or(i32::MAX)
         };
         let of = |revision: &str| count(&|pod| revision_of(pod) == revision);
-        let available = seen.values().filter(|pod| pod.stage == Stage::Available);
+        let available = observed.values().filter(|pod| pod.stage == PodStage::Available);
         let mut status = StatefulSetStatus {
             observed_generation: self.meta.generation,
             replicas: count(&|_| true),
@@ -314,7 +327,7 @@ impl Turn<'_> {
             status: Some(status),
             ..Default::default()
         };
-        look.alone(set_status(object::from(object), Vec::new()), Vec::new());
+        result.add_operation(set_status(object::from(object), Vec::new()), Vec::new());
     }
 }
 

@@ -4,54 +4,59 @@
 use std::collections::BTreeMap;
 
 use model::Kind;
-use model::kinds::persistent_volume::home;
+use model::kinds::persistent_volume::node_name;
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{BindClaim, Remove};
 use proto::v1::{PersistentVolume, PersistentVolumeClaim};
-use state::fit::Slot;
+use state::fit::NodeInfo;
 use state::key::ObjectKey;
 use state::storage;
 
-use super::{Look, View};
+use super::{ReconcileContext, ReconcileResult};
 
 /// The retry interval for a claim that found no node for its volume.
-const AGAIN_MS: i64 = 10_000;
+const RETRY_MS: i64 = 10_000;
 
-pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
-    let mut look = Look::default();
+pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileResult {
+    let mut result = ReconcileResult::default();
     let state = view.state;
     let Some(record) = state.records().get(key) else {
-        return look;
+        return result;
     };
-    if !record.deleting() {
+    if !record.is_terminating() {
         if let Some(claim) = record.typed::<PersistentVolumeClaim>() {
-            bind(&mut look, view, key, claim);
+            bind(&mut result, view, key, claim);
         }
-        return look;
+        return result;
     }
-    let goes = match key.kind {
+    let can_remove = match key.kind {
         Kind::PersistentVolumeClaim => state
             .claim(key.namespace(), key.name())
             .is_some_and(|claim| state.users_of_claim(claim).is_empty()),
         // A deleted node never confirms the removal. If it joins again, the data is still there and stays.
         _ => state.volume(key.name()).is_some_and(|volume| {
-            let is_node_there = home(volume).is_some_and(|node| state.node(node).is_some());
-            !(storage::is_bound(volume) || storage::is_to_be_removed(volume) && is_node_there)
+            let is_node_there = node_name(volume).is_some_and(|node| state.node(node).is_some());
+            !(storage::is_bound(volume) || storage::needs_data_deletion(volume) && is_node_there)
         }),
     };
-    if goes && record.finalizers().is_empty() {
+    if can_remove && record.finalizers().is_empty() {
         let remove = Remove {
             key: Some(key.to_proto()),
             uid: record.uid().to_owned(),
         };
-        look.alone(Op::Remove(remove), Vec::new());
+        result.add_operation(Op::Remove(remove), Vec::new());
     }
-    look
+    result
 }
 
 /// Binds a claim with immediate binding mode, or one that names an existing volume.
-fn bind(look: &mut Look, view: &View, key: &ObjectKey, claim: &PersistentVolumeClaim) {
-    let Ok(offer) = view.state.offer(claim) else {
+fn bind(
+    result: &mut ReconcileResult,
+    view: &ReconcileContext,
+    key: &ObjectKey,
+    claim: &PersistentVolumeClaim,
+) {
+    let Ok(offer) = view.state.binding_options(claim) else {
         return; // `ctl why` reports the cause, and resolving it triggers a reconcile
     };
     if offer.is_bound || !offer.is_immediate {
@@ -59,10 +64,10 @@ fn bind(look: &mut Look, view: &View, key: &ObjectKey, claim: &PersistentVolumeC
     }
     let node = match offer.orphan {
         Some(orphan) => orphan.node.to_owned(),
-        None if !offer.there.is_empty() => String::new(), // any existing volume may be used
-        None => match roomiest(view) {
+        None if !offer.candidates.is_empty() => String::new(), // any existing volume may be used
+        None => match node_with_most_storage(view) {
             Some(node) => node,
-            None => return look.again(Some(view.now.saturating_add(AGAIN_MS))),
+            None => return result.requeue(Some(view.now.saturating_add(RETRY_MS))),
         },
     };
     let bind = BindClaim {
@@ -70,22 +75,27 @@ fn bind(look: &mut Look, view: &View, key: &ObjectKey, claim: &PersistentVolumeC
         uid: claim.metadata.as_ref().map_or("", |meta| &meta.uid).to_owned(),
         node,
     };
-    look.alone(Op::BindClaim(bind), Vec::new());
+    result.add_operation(Op::BindClaim(bind), Vec::new());
 }
 
 /// Returns the schedulable node with the most storage left after the capacities of its volumes.
-fn roomiest(view: &View) -> Option<String> {
+fn node_with_most_storage(view: &ReconcileContext) -> Option<String> {
     let state = view.state;
     let volumes = state.entries(Kind::PersistentVolume, None, None);
     let mut promised: BTreeMap<&str, i64> = BTreeMap::new();
     for volume in volumes.filter_map(|(_, record)| record.typed::<PersistentVolume>()) {
-        if let Some(sum) = home(volume).map(|home| promised.entry(home).or_default()) {
-            *sum = sum.saturating_add(storage::size_of(volume));
+        if let Some(sum) = node_name(volume).map(|home| promised.entry(home).or_default()) {
+            *sum = sum.saturating_add(storage::capacity_bytes(volume));
         }
     }
     let nodes = state.entries(Kind::Node, None, None).map(|(key, _)| key.name());
-    let open = nodes.filter_map(|name| Some((name, Slot::of(state, name).filter(Slot::is_open)?)));
-    let lack = |name: &str, slot: &Slot| {
+    let open = nodes.filter_map(|name| {
+        Some((
+            name,
+            NodeInfo::from_state(state, name).filter(NodeInfo::accepts_volumes)?,
+        ))
+    });
+    let lack = |name: &str, slot: &NodeInfo| {
         promised
             .get(name)
             .copied()

@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 use model::wellknown;
 use proto::v1::ObjectMeta;
 use state::key::ObjectKey;
-use state::record::{PodRecord, controller, millis};
+use state::record::{PodRecord, controller_ref, millis};
 
-use super::View;
+use super::ReconcileContext;
 use super::replica_set::active_pods;
-use crate::cache::classes::Manager;
+use crate::cache::classes::PodOwner;
 
 /// The facts about a pod that decide its rank.
 #[derive(Clone, Copy, Debug)]
@@ -21,7 +21,7 @@ struct Candidate<'a> {
     /// The value of its deletion cost annotation.
     cost: i32,
     /// Pods of the same workload on its node.
-    neighbours: u32,
+    pods_per_node: u32,
     /// Milliseconds since 1970; 0 if it is not ready.
     ready_since: i64,
     restarts: i32,
@@ -30,7 +30,7 @@ struct Candidate<'a> {
 }
 
 impl<'a> Candidate<'a> {
-    fn of(key: &'a ObjectKey, pod: &PodRecord, neighbours: u32) -> Self {
+    fn new(key: &'a ObjectKey, pod: &PodRecord, neighbours: u32) -> Self {
         let status = pod.status.decoded();
         let annotations = pod
             .template
@@ -40,7 +40,7 @@ impl<'a> Candidate<'a> {
             .map(|meta| &meta.annotations);
         let restarts = status.container_statuses.iter().map(|one| one.restart_count);
         Candidate {
-            bound: pod.bound(),
+            bound: pod.is_bound(),
             phase: match status.phase.as_str() {
                 "Running" => 2,
                 "Unknown" => 1,
@@ -48,7 +48,7 @@ impl<'a> Candidate<'a> {
             },
             ready: pod.status.ready,
             cost: annotations.map_or(0, wellknown::deletion_cost),
-            neighbours,
+            pods_per_node: neighbours,
             ready_since: if pod.status.ready {
                 pod.status.ready_since
             } else {
@@ -65,18 +65,18 @@ impl<'a> Candidate<'a> {
     /// second does not outweigh the later criteria.
     ///
     /// Kubernetes breaks remaining ties at random. Here the newest pod is deleted, so that the result is deterministic.
-    fn order(self, now: i64) -> impl Ord + use<'a> {
+    fn deletion_rank(self, now: i64) -> impl Ord + use<'a> {
         let state = (
             self.bound,
             self.phase,
             self.ready,
             self.cost,
-            Reverse(self.neighbours),
+            Reverse(self.pods_per_node),
         );
         let age = (
-            magnitude(self.ready_since, now),
+            age_magnitude(self.ready_since, now),
             Reverse(self.restarts),
-            magnitude(self.created, now),
+            age_magnitude(self.created, now),
         );
         (
             state,
@@ -89,7 +89,7 @@ impl<'a> Candidate<'a> {
 }
 
 /// Returns the binary logarithm of an age in nanoseconds, as in Kubernetes. An unset time ranks lowest.
-fn magnitude(time: i64, now: i64) -> i64 {
+fn age_magnitude(time: i64, now: i64) -> i64 {
     if time == 0 {
         return -2;
     }
@@ -98,34 +98,34 @@ fn magnitude(time: i64, now: i64) -> i64 {
 }
 
 /// Returns the first `count` pods to delete.
-pub(super) fn of<'a>(
-    view: &View<'a>,
+pub(super) fn pods_to_delete<'a>(
+    view: &ReconcileContext<'a>,
     set: &'a ObjectMeta,
     count: usize,
 ) -> Vec<(&'a ObjectKey, &'a PodRecord)> {
     if count == 0 {
         return Vec::new();
     }
-    let on_node = neighbours(view, set);
+    let on_node = pods_per_node(view, set);
     let mut active: Vec<_> = active_pods(view.state, &set.uid).collect();
     active.sort_by_cached_key(|(key, pod)| {
         let neighbours = on_node.get(pod.node.as_str()).copied().unwrap_or(0);
-        Candidate::of(key, pod, neighbours).order(view.now)
+        Candidate::new(key, pod, neighbours).deletion_rank(view.now)
     });
     active.truncate(count);
     active
 }
 
 /// Counts, per node, the pods of this ReplicaSet and of its Deployment's other ReplicaSets.
-fn neighbours<'a>(view: &View<'a>, set: &'a ObjectMeta) -> BTreeMap<&'a str, u32> {
-    let owner = controller(&set.owner_references);
+fn pods_per_node<'a>(view: &ReconcileContext<'a>, set: &'a ObjectMeta) -> BTreeMap<&'a str, u32> {
+    let owner = controller_ref(&set.owner_references);
     let siblings = owner.into_iter().flat_map(|owner| view.state.owned(&owner.uid));
     let siblings = siblings
         .map(|(_, record)| record.uid())
         .filter(|uid| *uid != set.uid);
     let mut on_node: BTreeMap<&str, u32> = BTreeMap::new();
     for uid in siblings.chain([set.uid.as_str()]) {
-        for (node, here) in view.classes.on_node(&Manager::Uid(uid.into())).flatten() {
+        for (node, here) in view.classes.on_node(&PodOwner::Uid(uid.into())).flatten() {
             *on_node.entry(node).or_default() += here.active;
         }
     }
@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_rule_decides_where_those_before_it_do_not() {
+    fn each_criterion_breaks_ties_of_earlier_ones() {
         const HOUR: i64 = 3_600_000;
         let now = 1000 * HOUR;
         // This pod ranks last by every criterion.
@@ -146,7 +146,7 @@ mod tests {
             phase: 2,
             ready: true,
             cost: 10,
-            neighbours: 1,
+            pods_per_node: 1,
             ready_since: now - 100 * HOUR,
             restarts: 0,
             created: now - 200 * HOUR,
@@ -166,7 +166,7 @@ mod tests {
             ..last
         };
         let crowded = Candidate {
-            neighbours: 2,
+            pods_per_node: 2,
             ..last
         };
         let cheap = Candidate { cost: -1, ..last };
@@ -204,12 +204,15 @@ mod tests {
             last,
         ];
         for pair in wanted.windows(2) {
-            assert!(pair[0].order(now) < pair[1].order(now), "{pair:#?}");
+            assert!(
+                pair[0].deletion_rank(now) < pair[1].deletion_rank(now),
+                "{pair:#?}"
+            );
         }
         let a_second_later = Candidate {
             ready_since: last.ready_since + 1000,
             ..last
         };
-        assert!(restarted.order(now) < a_second_later.order(now));
+        assert!(restarted.deletion_rank(now) < a_second_later.deletion_rank(now));
     }
 }

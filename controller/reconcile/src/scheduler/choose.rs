@@ -8,31 +8,31 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::iter::Peekable;
 
 use smol_str::SmolStr;
-use state::fit::{Slot, Use, affinity, taint};
+use state::fit::{NodeInfo, Utilization, affinity, taint};
 use state::record::Template;
 
-use super::bonds::{Bonds, Cost};
-use super::fleet::{ByName, Fleet, move_to};
-use super::images::Leads;
-use crate::cache::classes::OnNode;
+use super::bonds::{Cost, InterPodConstraints};
+use super::fleet::{ByName, NodeIndex, reposition};
+use super::images::ImageBonuses;
+use crate::cache::classes::CountsByNode;
 
 /// The pods to find nodes for.
-pub(crate) struct Ask<'a> {
+pub(crate) struct PlacementRequest<'a> {
     pub(crate) template: &'a Template,
     /// The only node that they may use.
     pub(crate) pinned: Option<&'a str>,
     /// The only nodes that have the volumes of their claims.
-    pub(crate) only: Option<&'a BTreeSet<String>>,
+    pub(crate) allowed_nodes: Option<&'a BTreeSet<String>>,
     /// The nodes of the same controller's pods.
-    pub(crate) beside: Vec<&'a OnNode>,
+    pub(crate) siblings: Vec<&'a CountsByNode>,
 }
 
-impl Ask<'_> {
+impl PlacementRequest<'_> {
     /// Returns the candidate nodes; `None`: all nodes.
-    fn names(&self) -> Option<Vec<&str>> {
+    fn candidate_names(&self) -> Option<Vec<&str>> {
         let named = self.template.spec().map_or("", |spec| spec.node_name.as_str());
         let named = self.pinned.or(Some(named).filter(|name| !name.is_empty()));
-        match (named, self.only) {
+        match (named, self.allowed_nodes) {
             (Some(name), only) => {
                 let has_data = only.is_none_or(|only| only.contains(name));
                 Some([name].into_iter().filter(|_| has_data).collect())
@@ -43,15 +43,15 @@ impl Ask<'_> {
     }
 
     /// Whether a node is a candidate.
-    pub(super) fn comes_into_question(&self, node: &str) -> bool {
+    pub(super) fn is_candidate(&self, node: &str) -> bool {
         let named = self.template.spec().map_or("", |spec| spec.node_name.as_str());
         self.pinned.is_none_or(|pinned| pinned == node)
             && (named.is_empty() || named == node)
-            && self.only.is_none_or(|only| only.contains(node))
+            && self.allowed_nodes.is_none_or(|only| only.contains(node))
     }
 
-    fn beside(&self, node: &str) -> u32 {
-        let counts = self.beside.iter().filter_map(|there| there.get(node));
+    fn siblings_on(&self, node: &str) -> u32 {
+        let counts = self.siblings.iter().filter_map(|there| there.get(node));
         counts.map(|here| here.active).sum()
     }
 }
@@ -60,37 +60,37 @@ impl Ask<'_> {
 /// affinity, the fewest pods of the same controller, and usage less the image bonus.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
-    crowd: i64,
-    shuns: u32,
+    spread_count: i64,
+    soft_taints: u32,
     cost: Cost,
-    beside: u32,
-    place: Use,
+    siblings: u32,
+    utilization: Utilization,
     name: SmolStr,
 }
 
 /// Nodes in the same topology domains, which other pods affect equally.
-struct Group {
+struct DomainGroup {
     values: Vec<Option<SmolStr>>,
     nodes: BinaryHeap<Reverse<Rank>>,
 }
 
 /// A lower bound of ranks.
-struct Least {
-    crowd: i64,
+struct RankBound {
+    spread_count: i64,
     cost: Cost,
-    beside: u32,
+    siblings: u32,
 }
 
-impl Least {
+impl RankBound {
     /// Whether a node at this position in the order may rank before `other`.
-    fn may_precede(&self, (place, name): &Place, other: &Rank) -> bool {
-        let least = (self.crowd, 0, self.cost, self.beside, *place, name);
+    fn may_precede(&self, (place, name): &NodePosition, other: &Rank) -> bool {
+        let least = (self.spread_count, 0, self.cost, self.siblings, *place, name);
         let Rank {
-            crowd,
-            shuns,
+            spread_count: crowd,
+            soft_taints: shuns,
             cost,
-            beside,
-            place,
+            siblings: beside,
+            utilization: place,
             name,
         } = other;
         least < (*crowd, *shuns, *cost, *beside, *place, name)
@@ -98,63 +98,72 @@ impl Least {
 }
 
 struct Search<'a, 'b> {
-    ask: &'a Ask<'a>,
-    least_beside: u32,
-    leads: &'a Leads,
-    bonds: &'a mut Bonds<'b>,
+    request: &'a PlacementRequest<'a>,
+    min_siblings: u32,
+    bonuses: &'a ImageBonuses,
+    constraints: &'a mut InterPodConstraints<'b>,
     slots: &'a mut ByName,
     /// The visited feasible nodes.
-    groups: Vec<Group>,
+    groups: Vec<DomainGroup>,
     /// The position of each group in `groups`.
     index: BTreeMap<Vec<Option<SmolStr>>, usize>,
 }
 
-impl Fleet {
+impl NodeIndex {
     /// Returns a lower bound of the same controller's pods per node.
-    fn least_beside(&self, ask: &Ask) -> u32 {
-        let [there] = ask.beside.as_slice() else {
+    fn min_siblings(&self, request: &PlacementRequest) -> u32 {
+        let [there] = request.siblings.as_slice() else {
             return 0;
         };
-        if there.len() < self.slots.len() {
+        if there.len() < self.by_name.len() {
             return 0;
         }
-        let counts = self.with(there).map(|(_, here)| here.active);
+        let counts = self.join_by_name(there).map(|(_, here)| here.active);
         let (nodes, least) = counts.fold((0, u32::MAX), |(nodes, least), here| (nodes + 1, least.min(here)));
-        if nodes == self.slots.len() { least } else { 0 }
+        if nodes == self.by_name.len() { least } else { 0 }
     }
 
     /// Chooses nodes for up to `count` pods and reserves their requests there.
-    pub(crate) fn choose(&mut self, ask: &Ask, bonds: &mut Bonds, count: usize) -> Vec<SmolStr> {
-        let least_beside = self.least_beside(ask);
-        let names = ask.names();
-        let leads = match &names {
-            Some(names) if names.len() < 2 => Leads::default(), // there is at most one candidate
-            _ => self.holders.leads(ask.template, self.slots.len()),
+    pub(crate) fn choose(
+        &mut self,
+        ask: &PlacementRequest,
+        bonds: &mut InterPodConstraints,
+        count: usize,
+    ) -> Vec<SmolStr> {
+        let least_beside = self.min_siblings(ask);
+        let names = ask.candidate_names();
+        let bonuses = match &names {
+            Some(names) if names.len() < 2 => ImageBonuses::default(), // there is at most one candidate
+            _ => self.images.bonuses_for(ask.template, self.by_name.len()),
         };
-        let Fleet { slots, order, .. } = self;
+        let NodeIndex {
+            by_name: slots,
+            order,
+            ..
+        } = self;
         let (chosen, moved) = {
             let (mut all, mut mixed, mut some);
-            let rest: &mut dyn Iterator<Item = Place> = match names {
-                None if leads.is_empty() => {
+            let rest: &mut dyn Iterator<Item = NodePosition> = match names {
+                None if bonuses.is_empty() => {
                     all = order.iter().cloned();
                     &mut all
                 }
                 None => {
-                    let ahead = in_order(leads.nodes().map(SmolStr::as_str), slots, &leads);
-                    let others = order.iter().filter(|(_, name)| !leads.has(name));
-                    mixed = merged(ahead, others.cloned());
+                    let ahead = sort_by_utilization(bonuses.nodes().map(SmolStr::as_str), slots, &bonuses);
+                    let others = order.iter().filter(|(_, name)| !bonuses.contains(name));
+                    mixed = merge_sorted(ahead, others.cloned());
                     &mut mixed
                 }
                 Some(names) => {
-                    some = in_order(names.into_iter(), slots, &leads);
+                    some = sort_by_utilization(names.into_iter(), slots, &bonuses);
                     &mut some
                 }
             };
             let search = Search {
-                ask,
-                least_beside,
-                leads: &leads,
-                bonds,
+                request: ask,
+                min_siblings: least_beside,
+                bonuses: &bonuses,
+                constraints: bonds,
                 slots: &mut *slots,
                 groups: Vec::new(),
                 index: BTreeMap::new(),
@@ -162,34 +171,35 @@ impl Fleet {
             search.run(&mut rest.peekable(), count)
         };
         for (name, before) in moved {
-            let place = slots.get(&name).and_then(Slot::place);
-            move_to(order, name, Some(before), place);
+            let place = slots.get(&name).and_then(NodeInfo::utilization);
+            reposition(order, name, Some(before), place);
         }
         chosen
     }
 }
 
 /// A node's position in the order by utilization.
-type Place = (Use, SmolStr);
+type NodePosition = (Utilization, SmolStr);
 
 /// Returns the schedulable nodes among `names`, the emptiest first.
-fn in_order<'a>(
+fn sort_by_utilization<'a>(
     names: impl Iterator<Item = &'a str>,
     slots: &ByName,
-    leads: &Leads,
-) -> std::vec::IntoIter<Place> {
+    bonuses: &ImageBonuses,
+) -> std::vec::IntoIter<NodePosition> {
     let found = names.filter_map(|name| slots.get_key_value(name));
-    let found = found.filter_map(|(name, slot)| Some((leads.place(name, slot.place()?), name.clone())));
-    let mut found: Vec<Place> = found.collect();
+    let found =
+        found.filter_map(|(name, slot)| Some((bonuses.apply_bonus(name, slot.utilization()?), name.clone())));
+    let mut found: Vec<NodePosition> = found.collect();
     found.sort_unstable();
     found.into_iter()
 }
 
 /// Merges two sorted sequences.
-fn merged(
-    one: impl Iterator<Item = Place>,
-    other: impl Iterator<Item = Place>,
-) -> impl Iterator<Item = Place> {
+fn merge_sorted(
+    one: impl Iterator<Item = NodePosition>,
+    other: impl Iterator<Item = NodePosition>,
+) -> impl Iterator<Item = NodePosition> {
     let (mut one, mut other) = (one.peekable(), other.peekable());
     std::iter::from_fn(move || {
         let next = other.peek();
@@ -202,25 +212,25 @@ impl Search<'_, '_> {
     /// Returns the chosen nodes and their previous usage.
     fn run(
         mut self,
-        rest: &mut Peekable<&mut dyn Iterator<Item = Place>>,
+        rest: &mut Peekable<&mut dyn Iterator<Item = NodePosition>>,
         count: usize,
-    ) -> (Vec<SmolStr>, BTreeMap<SmolStr, Use>) {
+    ) -> (Vec<SmolStr>, BTreeMap<SmolStr, Utilization>) {
         let (mut chosen, mut moved) = (Vec::new(), BTreeMap::new());
         while chosen.len() < count {
-            let least = self.least();
+            let least = self.lower_bound();
             let mut best = self.best();
-            let is_open = |place: &Place, best: &Option<(Rank, usize)>| {
+            let is_open = |place: &NodePosition, best: &Option<(Rank, usize)>| {
                 let best = best.as_ref().map(|(rank, _)| rank);
                 best.is_none_or(|best| least.may_precede(place, best))
             };
             while let Some(place) = rest.next_if(|place| is_open(place, &best)) {
-                if let Some(found) = self.look_at(place)
+                if let Some(found) = self.visit(place)
                     && best.as_ref().is_none_or(|best| found < *best)
                 {
                     best = Some(found);
                 }
             }
-            let Some((name, place)) = best.and_then(|(_, group)| self.take(group)) else {
+            let Some((name, place)) = best.and_then(|(_, group)| self.assign(group)) else {
                 break;
             };
             moved.entry(name.clone()).or_insert(place);
@@ -234,45 +244,47 @@ impl Search<'_, '_> {
         let groups = self.groups.iter().enumerate();
         let tops = groups.filter_map(|(index, group)| {
             let Reverse(top) = group.nodes.peek()?;
-            Some((self.judge(top, &group.values)?, index))
+            Some((self.rank_in_group(top, &group.values)?, index))
         });
         tops.min()
     }
 
     /// Combines a node's rank with its group's cost; `None` if it is not feasible now.
-    fn judge(&self, rank: &Rank, values: &[Option<SmolStr>]) -> Option<Rank> {
-        let cost = self.bonds.judge_group(values)?;
-        self.bonds.allows_crowd(rank.crowd).then(|| Rank {
-            cost: rank.cost.and(cost),
-            ..rank.clone()
-        })
+    fn rank_in_group(&self, rank: &Rank, values: &[Option<SmolStr>]) -> Option<Rank> {
+        let cost = self.constraints.domain_cost(values)?;
+        self.constraints
+            .allows_spread_count(rank.spread_count)
+            .then(|| Rank {
+                cost: rank.cost.plus(cost),
+                ..rank.clone()
+            })
     }
 
     /// Returns a lower bound for the ranks of unvisited nodes.
-    fn least(&self) -> Least {
-        let (crowd, mut cost) = self.bonds.least();
-        cost.dislike -= affinity::most_liking(self.ask.template);
-        Least {
-            crowd,
+    fn lower_bound(&self) -> RankBound {
+        let (crowd, mut cost) = self.constraints.lower_bounds();
+        cost.affinity -= affinity::max_score(self.request.template);
+        RankBound {
+            spread_count: crowd,
             cost,
-            beside: self.least_beside,
+            siblings: self.min_siblings,
         }
     }
 
     /// Visits the next node, and returns its rank if it is feasible now.
-    fn look_at(&mut self, (place, name): Place) -> Option<(Rank, usize)> {
+    fn visit(&mut self, (place, name): NodePosition) -> Option<(Rank, usize)> {
         let slot = self.slots.get(&name)?;
-        if !slot.takes(self.ask.template, self.ask.pinned) || !self.bonds.may_ever_allow(slot) {
+        if !slot.fits(self.request.template, self.request.pinned) || !self.constraints.may_ever_allow(slot) {
             return None;
         }
-        let values = self.bonds.group(slot);
-        let rank = self.rank(slot, self.ask.beside(&name), place, name);
-        let found = self.judge(&rank, &values);
+        let values = self.constraints.domains_of(slot);
+        let rank = self.rank(slot, self.request.siblings_on(&name), place, name);
+        let found = self.rank_in_group(&rank, &values);
         let index = match self.index.get(&values) {
             Some(index) => *index,
             None => {
                 self.index.insert(values.clone(), self.groups.len());
-                self.groups.push(Group {
+                self.groups.push(DomainGroup {
                     values,
                     nodes: BinaryHeap::new(),
                 });
@@ -283,37 +295,37 @@ impl Search<'_, '_> {
         found.map(|found| (found, index))
     }
 
-    fn rank(&self, slot: &Slot, beside: u32, place: Use, name: SmolStr) -> Rank {
-        let template = self.ask.template;
+    fn rank(&self, slot: &NodeInfo, beside: u32, place: Utilization, name: SmolStr) -> Rank {
+        let template = self.request.template;
         let liking = Cost {
-            dislike: -affinity::liking(slot, template),
-            uneven: 0,
+            affinity: -affinity::score(slot, template),
+            spread: 0,
         };
         Rank {
-            crowd: self.bonds.crowd(slot),
-            shuns: taint::shuns(slot, template),
-            cost: self.bonds.cost(slot).and(liking),
-            beside,
-            place,
+            spread_count: self.constraints.spread_count(slot),
+            soft_taints: taint::count_prefer_no_schedule(slot, template),
+            cost: self.constraints.cost(slot).plus(liking),
+            siblings: beside,
+            utilization: place,
             name,
         }
     }
 
     /// Assigns a pod to the best node of a group. Returns the node and its previous usage.
-    fn take(&mut self, group: usize) -> Option<(SmolStr, Use)> {
+    fn assign(&mut self, group: usize) -> Option<(SmolStr, Utilization)> {
         let Reverse(taken) = self.groups[group].nodes.pop()?;
         let name = taken.name;
         let slot = self.slots.get_mut(&name)?;
-        let before = slot.place()?;
-        slot.take(&self.ask.template.requests);
+        let before = slot.utilization()?;
+        slot.reserve(&self.request.template.requests);
         let slot = self.slots.get(&name)?;
-        self.bonds.placed(slot);
-        if let Some(place) = slot.place()
-            && slot.takes(self.ask.template, self.ask.pinned)
-            && self.bonds.may_ever_allow(slot)
+        self.constraints.record_placement(slot);
+        if let Some(place) = slot.utilization()
+            && slot.fits(self.request.template, self.request.pinned)
+            && self.constraints.may_ever_allow(slot)
         {
-            let place = self.leads.place(&name, place);
-            let rank = self.rank(slot, taken.beside + 1, place, name.clone());
+            let place = self.bonuses.apply_bonus(&name, place);
+            let rank = self.rank(slot, taken.siblings + 1, place, name.clone());
             self.groups[group].nodes.push(Reverse(rank));
         }
         Some((name, before))

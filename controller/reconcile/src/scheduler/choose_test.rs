@@ -14,10 +14,10 @@ use proto::v1::{
 };
 use state::State;
 use state::key::ObjectKey;
-use state::record::{PodRecord, Record, Status};
+use state::record::{CompactStatus, PodRecord, Record};
 
 use super::*;
-use crate::cache::classes::{ClassKey, Classes};
+use crate::cache::classes::{ClassKey, PodClasses};
 
 const HOST: &str = "kubernetes.io/hostname";
 const ZONE: &str = "zone";
@@ -28,16 +28,16 @@ fn quantity(text: String) -> Quantity {
 }
 
 #[derive(Clone, Debug)]
-struct Machine {
+struct NodeParams {
     cpu: u32,
     pods: u32,
     zone: Option<u32>,
-    is_shy: bool,
+    is_tainted: bool,
     /// The size in MiB of each app's image, if the node has it.
     images: [Option<i64>; 3],
 }
 
-fn node(number: usize, machine: &Machine) -> Node {
+fn node(number: usize, machine: &NodeParams) -> Node {
     let name = format!("n{number}");
     let mut labels: BTreeMap<String, String> = [(HOST.to_owned(), name.clone())].into();
     if let Some(zone) = machine.zone {
@@ -50,7 +50,7 @@ fn node(number: usize, machine: &Machine) -> Node {
     };
     let images = APPS.iter().zip(machine.images).filter_map(|(app, size)| {
         Some(ContainerImage {
-            names: vec![model::image::in_full(app)?],
+            names: vec![model::image::normalize(app)?],
             size_bytes: size? << 20,
         })
     });
@@ -62,7 +62,7 @@ fn node(number: usize, machine: &Machine) -> Node {
             ..ObjectMeta::default()
         }),
         spec: Some(NodeSpec {
-            taints: machine.is_shy.then_some(taint).into_iter().collect(),
+            taints: machine.is_tainted.then_some(taint).into_iter().collect(),
             ..NodeSpec::default()
         }),
         status: Some(NodeStatus {
@@ -86,24 +86,24 @@ fn node(number: usize, machine: &Machine) -> Node {
 
 /// The kinds of constraints. Each is combined with a topology key and an app.
 #[derive(Clone, Copy, Debug)]
-enum Wish {
-    Near,
-    Apart,
-    LikedNear,
-    LikedApart,
+enum Constraint {
+    Affinity,
+    AntiAffinity,
+    PreferredAffinity,
+    PreferredAntiAffinity,
     Zone,
     Spread(i32),
     SpreadAnyway,
 }
 
-type Wanted = (usize, Vec<(Wish, &'static str, usize)>);
+type PodParams = (usize, Vec<(Constraint, &'static str, usize)>);
 
-fn template((app, wishes): &Wanted) -> PodTemplateSpec {
+fn template((app, constraints): &PodParams) -> PodTemplateSpec {
     let labels =
         |app: usize| -> BTreeMap<String, String> { [("app".to_owned(), APPS[app].to_owned())].into() };
     let mut affinity = Affinity::default();
     let mut spread = Vec::new();
-    for (wish, key, other) in wishes {
+    for (constraint, key, other) in constraints {
         let selector = Some(LabelSelector {
             match_labels: labels(*other),
             ..LabelSelector::default()
@@ -126,20 +126,20 @@ fn template((app, wishes): &Wanted) -> PodTemplateSpec {
             label_selector: selector.clone(),
             ..TopologySpreadConstraint::default()
         };
-        match wish {
-            Wish::Near => near
+        match constraint {
+            Constraint::Affinity => near
                 .required_during_scheduling_ignored_during_execution
                 .push(term),
-            Wish::Apart => apart
+            Constraint::AntiAffinity => apart
                 .required_during_scheduling_ignored_during_execution
                 .push(term),
-            Wish::LikedNear => near
+            Constraint::PreferredAffinity => near
                 .preferred_during_scheduling_ignored_during_execution
                 .push(weighted(7)),
-            Wish::LikedApart => apart
+            Constraint::PreferredAntiAffinity => apart
                 .preferred_during_scheduling_ignored_during_execution
                 .push(weighted(5)),
-            Wish::Zone => {
+            Constraint::Zone => {
                 let nodes: &mut NodeAffinity = affinity.node_affinity.get_or_insert_default();
                 let there = NodeSelectorRequirement {
                     key: ZONE.to_owned(),
@@ -156,8 +156,8 @@ fn template((app, wishes): &Wanted) -> PodTemplateSpec {
                         }),
                     });
             }
-            Wish::Spread(skew) => spread.push(even(*skew, "DoNotSchedule")),
-            Wish::SpreadAnyway => spread.push(even(1, "ScheduleAnyway")),
+            Constraint::Spread(skew) => spread.push(even(*skew, "DoNotSchedule")),
+            Constraint::SpreadAnyway => spread.push(even(1, "ScheduleAnyway")),
         }
     }
     let requests = [("cpu".to_owned(), quantity("500m".to_owned()))].into();
@@ -182,94 +182,102 @@ fn template((app, wishes): &Wanted) -> PodTemplateSpec {
     })
 }
 
-fn any_machine() -> impl Strategy<Value = Machine> {
+fn any_node_params() -> impl Strategy<Value = NodeParams> {
     let zone = prop::option::weighted(0.9, 0..3_u32);
     let images = prop::array::uniform3(prop::option::weighted(0.4, 1..1500_i64));
     (1..4_u32, 1..7_u32, zone, prop::bool::weighted(0.2), images).prop_map(
-        |(cpu, pods, zone, is_shy, images)| Machine {
+        |(cpu, pods, zone, is_shy, images)| NodeParams {
             images,
             cpu,
             pods,
             zone,
-            is_shy,
+            is_tainted: is_shy,
         },
     )
 }
 
-fn any_wanted() -> impl Strategy<Value = Wanted> {
-    let wish = prop::sample::select(vec![
-        Wish::Near,
-        Wish::Apart,
-        Wish::LikedNear,
-        Wish::LikedApart,
-        Wish::Zone,
-        Wish::Spread(1),
-        Wish::Spread(2),
-        Wish::SpreadAnyway,
+fn any_pod_params() -> impl Strategy<Value = PodParams> {
+    let constraint = prop::sample::select(vec![
+        Constraint::Affinity,
+        Constraint::AntiAffinity,
+        Constraint::PreferredAffinity,
+        Constraint::PreferredAntiAffinity,
+        Constraint::Zone,
+        Constraint::Spread(1),
+        Constraint::Spread(2),
+        Constraint::SpreadAnyway,
     ]);
-    let wish = (wish, prop::sample::select(vec![HOST, ZONE]), 0..APPS.len());
-    (0..APPS.len(), prop::collection::vec(wish, 0..3))
+    let constraint = (constraint, prop::sample::select(vec![HOST, ZONE]), 0..APPS.len());
+    (0..APPS.len(), prop::collection::vec(constraint, 0..3))
 }
 
-fn add(state: &mut State, number: usize, wanted: &Wanted, node: &str) -> ObjectKey {
+fn add_pod(state: &mut State, number: usize, wanted: &PodParams, node: &str) -> ObjectKey {
     let key = ObjectKey::new(Kind::Pod, "default", &format!("p{number}"));
     let pod = PodRecord {
         template: state.intern(template(wanted)),
         uid: format!("p{number}").into(),
         resource_version: 1,
         desired_revision: 1,
-        turned_revision: 1,
+        routing_revision: 1,
         generation: 1,
         created: None,
         deleted: None,
-        grace: None,
+        grace_seconds: None,
         node: node.into(),
         ordinal: None,
         index: None,
-        pinned: None,
-        status: Status::new(&PodStatus::default()),
+        pinned_node: None,
+        status: CompactStatus::new(&PodStatus::default()),
     };
     state.insert(key.clone(), Record::Pod(Arc::new(pod)));
     key
 }
 
-fn ask<'a>(key: &'a ClassKey, classes: &'a Classes) -> Ask<'a> {
-    Ask {
+fn placement_request<'a>(key: &'a ClassKey, classes: &'a PodClasses) -> PlacementRequest<'a> {
+    PlacementRequest {
         template: &key.shape.template,
         pinned: None,
-        only: None,
-        beside: classes.get(key).map(|class| &class.on_node).into_iter().collect(),
+        allowed_nodes: None,
+        siblings: classes.get(key).map(|class| &class.on_node).into_iter().collect(),
     }
 }
 
 /// Rebuilds a node index with its image index, as the reconciler has it.
-fn anew(fleet: &Fleet) -> Fleet {
-    let mut anew = Fleet::default();
-    fleet
+fn rebuild(node_index: &NodeIndex) -> NodeIndex {
+    let mut rebuilt = NodeIndex::default();
+    node_index
         .iter()
-        .for_each(|(name, slot)| anew.insert(name.clone(), slot.clone()));
-    anew
+        .for_each(|(name, slot)| rebuilt.insert(name.clone(), slot.clone()));
+    rebuilt
 }
 
 /// Finds the best node for one pod by exhaustive search.
-fn best(fleet: &mut Fleet, state: &State, classes: &Classes, key: &ClassKey, ask: &Ask) -> Option<SmolStr> {
-    let bonds = Bonds::of(state, classes, fleet, &key.shape);
-    let leads = fleet.holders.leads(ask.template, fleet.slots.len());
-    let fitting = fleet
+fn best_by_exhaustive_search(
+    node_index: &mut NodeIndex,
+    state: &State,
+    classes: &PodClasses,
+    key: &ClassKey,
+    ask: &PlacementRequest,
+) -> Option<SmolStr> {
+    let bonds = InterPodConstraints::build(state, classes, node_index, &key.shape);
+    let leads = node_index
+        .images
+        .bonuses_for(ask.template, node_index.by_name.len());
+    let fitting = node_index
         .iter()
-        .filter(|(_, slot)| slot.takes(ask.template, None) && bonds.misfit(slot).is_none());
+        .filter(|(_, slot)| slot.fits(ask.template, None) && bonds.first_violation(slot).is_none());
     let ranks = fitting.filter_map(|(name, slot)| {
-        let cost = bonds.cost(slot).and(bonds.judge_group(&bonds.group(slot))?);
-        let dislike = cost.dislike - affinity::liking(slot, ask.template);
-        let shuns = taint::shuns(slot, ask.template);
-        let beside = ask.beside(name);
+        let cost = bonds.cost(slot).plus(bonds.domain_cost(&bonds.domains_of(slot))?);
+        let dislike = cost.affinity - affinity::score(slot, ask.template);
+        let shuns = taint::count_prefer_no_schedule(slot, ask.template);
+        let beside = ask.siblings_on(name);
         Some((
-            bonds.crowd(slot),
+            bonds.spread_count(slot),
             shuns,
             dislike,
-            cost.uneven,
+            cost.spread,
             beside,
-            leads.place(name, slot.place()?),
+            leads.apply_bonus(name, slot.utilization()?),
             name.clone(),
         ))
     });
@@ -280,10 +288,10 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 400, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn counting_on_decides_as_counting_anew(
-        machines in prop::collection::vec(any_machine(), 1..9),
-        others in prop::collection::vec((any_wanted(), 0..9_usize), 0..6),
-        wanted in any_wanted(),
+    fn incremental_search_matches_exhaustive_search(
+        machines in prop::collection::vec(any_node_params(), 1..9),
+        others in prop::collection::vec((any_pod_params(), 0..9_usize), 0..6),
+        wanted in any_pod_params(),
         count in 1..12_usize,
     ) {
         let mut state = State::new();
@@ -293,25 +301,25 @@ proptest! {
             state.insert(key, Record::Whole(Arc::new(object::from(node))));
         }
         for (number, (other, node)) in others.iter().enumerate() {
-            add(&mut state, 100 + number, other, &format!("n{}", node % machines.len()));
+            add_pod(&mut state, 100 + number, other, &format!("n{}", node % machines.len()));
         }
-        let waiting: Vec<_> = (0..count).map(|number| add(&mut state, number, &wanted, "")).collect();
+        let waiting: Vec<_> = (0..count).map(|number| add_pod(&mut state, number, &wanted, "")).collect();
         let pod = state.records().get(&waiting[0]).and_then(|record| record.pod()).unwrap();
-        let key = ClassKey::of(&waiting[0], pod);
-        let mut classes = Classes::count(&state);
+        let key = ClassKey::for_pod(&waiting[0], pod);
+        let mut classes = PodClasses::from_state(&state);
 
-        let mut fleet = anew(&Fleet::of(&state));
-        let mut bonds = Bonds::of(&state, &classes, &mut fleet, &key.shape);
-        let chosen = fleet.choose(&ask(&key, &classes), &mut bonds, count);
-        prop_assert!(anew(&fleet) == fleet, "the node order differs from a rebuilt one");
+        let mut node_index = rebuild(&NodeIndex::for_filtering(&state));
+        let mut bonds = InterPodConstraints::build(&state, &classes, &mut node_index, &key.shape);
+        let chosen = node_index.choose(&placement_request(&key, &classes), &mut bonds, count);
+        prop_assert!(rebuild(&node_index) == node_index, "the node order differs from a rebuilt one");
 
-        let mut fleet = anew(&Fleet::of(&state));
+        let mut node_index = rebuild(&NodeIndex::for_filtering(&state));
         for number in 0..count {
-            let best = best(&mut fleet, &state, &classes, &key, &ask(&key, &classes));
+            let best = best_by_exhaustive_search(&mut node_index, &state, &classes, &key, &placement_request(&key, &classes));
             prop_assert_eq!(best.as_ref(), chosen.get(number), "pod {} of {:?}", number, &chosen);
             let Some(best) = best else { break };
-            fleet.slots.get_mut(&best).unwrap().take(&key.shape.template.requests);
-            classes.count_placed(&key, &[best], 1);
+            node_index.by_name.get_mut(&best).unwrap().reserve(&key.shape.template.requests);
+            classes.adjust_tentative(&key, &[best], 1);
         }
     }
 }

@@ -7,15 +7,15 @@
 use std::collections::BTreeSet;
 
 use model::Kind;
-use model::kinds::persistent_volume_claim::ONE_POD;
+use model::kinds::persistent_volume_claim::READ_WRITE_ONCE_POD;
 use proto::v1::{PersistentVolumeClaim, PodSpec};
 use state::State;
 use state::key::ObjectKey;
-use state::storage::{self, Only, Reach};
+use state::storage::{self, ClaimPlacement, NodeRestriction};
 
 /// The claims and volumes that the bindings of one turn take.
 #[derive(Debug, Default)]
-pub(crate) struct Reservations {
+pub(crate) struct VolumeReservations {
     /// Claims that get their volume in this turn, or their only pod.
     claims: BTreeSet<ObjectKey>,
     /// Names of existing volumes that get their claim in this turn.
@@ -23,7 +23,7 @@ pub(crate) struct Reservations {
 }
 
 /// An unbound claim that existing volumes match.
-struct Demand<'a> {
+struct UnboundClaim<'a> {
     claim: String,
     /// Names of the volumes in the order of preference, each with its nodes; `None`: every node.
     volumes: Vec<(&'a str, Option<BTreeSet<String>>)>,
@@ -31,29 +31,29 @@ struct Demand<'a> {
     is_provisioned: bool,
 }
 
-impl Reservations {
+impl VolumeReservations {
     /// Returns the nodes that a pod's claims allow, or the reason why they allow none. Returns `None` if the answer depends on a
     /// binding of this turn: the pod then waits for the next turn.
-    pub(crate) fn reach(
+    pub(crate) fn claim_placement(
         &self,
         state: &State,
         pod: &ObjectKey,
         spec: &PodSpec,
-    ) -> Option<Result<Reach, String>> {
+    ) -> Option<Result<ClaimPlacement, String>> {
         if claims(state, pod, spec).any(|(key, _)| self.claims.contains(&key)) {
             return None;
         }
-        let reach = match state.reach_of_claims(pod, spec) {
-            Ok(reach) if reach.binds => reach,
+        let reach = match state.claim_placement(pod, spec) {
+            Ok(reach) if reach.binds_claim => reach,
             other => return Some(other),
         };
-        let demands = demands(state, pod, spec);
+        let demands = unbound_claims(state, pod, spec);
         let mut wanted = demands.iter().flat_map(|demand| &demand.volumes);
         let is_contested = wanted.any(|(name, _)| self.volumes.contains(*name));
         if !is_contested && demands.len() < 2 {
             return Some(Ok(reach));
         }
-        let mut nodes = match &reach.only {
+        let mut nodes = match &reach.restriction {
             Some(only) => only.nodes.clone(),
             None => state
                 .entries(Kind::Node, None, None)
@@ -77,15 +77,15 @@ impl Reservations {
             return (!is_contested).then_some(Err(message));
         }
         let claim = demands.first()?.claim.clone();
-        Some(Ok(Reach {
-            only: Some(Only { nodes, claim }),
+        Some(Ok(ClaimPlacement {
+            restriction: Some(NodeRestriction { nodes, claim }),
             ..reach
         }))
     }
 
     /// Records that a pod is bound to a node in this turn.
     pub(crate) fn reserve(&mut self, state: &State, pod: &ObjectKey, spec: &PodSpec, node: &str) {
-        let demands = demands(state, pod, spec);
+        let demands = unbound_claims(state, pod, spec);
         let volumes = self.assign(&demands, node).into_iter().flatten();
         self.volumes.extend(volumes.map(str::to_owned));
         let exclusive = claims(state, pod, spec).filter(|(_, claim)| is_exclusive(state, claim));
@@ -93,7 +93,7 @@ impl Reservations {
     }
 
     /// Returns the volumes that binding takes on a node, chosen in the same order; `None` if a claim gets no volume there.
-    fn assign<'a>(&self, demands: &[Demand<'a>], node: &str) -> Option<Vec<&'a str>> {
+    fn assign<'a>(&self, demands: &[UnboundClaim<'a>], node: &str) -> Option<Vec<&'a str>> {
         let mut taken = Vec::new();
         for demand in demands {
             let free = demand.volumes.iter().find(|(name, nodes)| {
@@ -117,7 +117,7 @@ pub(crate) fn has_exclusive_claim(state: &State, pod: &ObjectKey, spec: &PodSpec
 
 fn is_exclusive(state: &State, claim: &PersistentVolumeClaim) -> bool {
     let mut modes = claim.spec.iter().flat_map(|spec| &spec.access_modes);
-    state.volume_of(claim).is_none() || modes.any(|mode| mode == ONE_POD)
+    state.bound_volume(claim).is_none() || modes.any(|mode| mode == READ_WRITE_ONCE_POD)
 }
 
 /// Returns the existing claims of a pod, in the order in which they are bound.
@@ -126,7 +126,7 @@ fn claims<'a>(
     pod: &'a ObjectKey,
     spec: &PodSpec,
 ) -> impl Iterator<Item = (ObjectKey, &'a PersistentVolumeClaim)> + use<'a> {
-    storage::claims(spec, pod.name())
+    storage::claim_names(spec, pod.name())
         .into_iter()
         .filter_map(move |name| {
             let key = ObjectKey::new(Kind::PersistentVolumeClaim, pod.namespace(), &name);
@@ -134,17 +134,21 @@ fn claims<'a>(
         })
 }
 
-fn demands<'a>(state: &'a State, pod: &'a ObjectKey, spec: &PodSpec) -> Vec<Demand<'a>> {
+fn unbound_claims<'a>(state: &'a State, pod: &'a ObjectKey, spec: &PodSpec) -> Vec<UnboundClaim<'a>> {
     let demands = claims(state, pod, spec).filter_map(|(key, claim)| {
-        // `reach_of_claims` reports a claim without an offer.
-        let offer = state.offer(claim).ok()?;
-        if offer.is_bound || offer.there.is_empty() {
+        // `claim_placement` reports a claim without an offer.
+        let offer = state.binding_options(claim).ok()?;
+        if offer.is_bound || offer.candidates.is_empty() {
             return None;
         }
-        let volumes = offer.there.iter().copied();
-        let volumes = volumes
-            .filter_map(|volume| Some((volume.metadata.as_ref()?.name.as_str(), state.nodes_of(volume))));
-        Some(Demand {
+        let volumes = offer.candidates.iter().copied();
+        let volumes = volumes.filter_map(|volume| {
+            Some((
+                volume.metadata.as_ref()?.name.as_str(),
+                state.volume_nodes(volume),
+            ))
+        });
+        Some(UnboundClaim {
             claim: key.name().to_owned(),
             volumes: volumes.collect(),
             is_provisioned: offer.class.is_some(),

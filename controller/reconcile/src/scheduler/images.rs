@@ -8,34 +8,34 @@ use std::collections::{BTreeMap, HashMap};
 use model::image;
 use proto::v1::ContainerImage;
 use smol_str::SmolStr;
-use state::fit::Use;
+use state::fit::Utilization;
 use state::record::Template;
 
-use crate::cache::classes::Fixed;
+use crate::cache::classes::FixedHasher;
 
 /// Smaller images are ignored because they pull quickly, as in Kubernetes.
 const BYTES_MIN: i64 = 23 << 20;
 /// The total image size that gets the full bonus. Kubernetes uses this size per container.
 const BYTES_MAX: i64 = 1000 << 20;
 /// The smallest bonus: 5 % of the node's CPU and memory, and two pods.
-const LEAD_MIN: Use = (100, 2);
+const BONUS_MIN: Utilization = (100, 2);
 /// The largest bonus: 25 %, and ten pods.
-const LEAD_MAX: Use = (500, 10);
+const BONUS_MAX: Utilization = (500, 10);
 /// Most nodes with a bonus for one template, the first by name. The search visits each of them, however few pods there are.
-const HOLDERS_MAX: usize = 256;
+const BONUS_NODES_MAX: usize = 256;
 
 /// For each full image name, the nodes that have the image and its size there.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct Holders(HashMap<String, BTreeMap<SmolStr, i64>, Fixed>);
+pub(super) struct ImageIndex(HashMap<String, BTreeMap<SmolStr, i64>, FixedHasher>);
 
 /// The nodes that have images of a template, with the total size of those images.
 #[derive(Debug, Default)]
-pub(super) struct Leads(HashMap<SmolStr, i64, Fixed>);
+pub(super) struct ImageBonuses(HashMap<SmolStr, i64, FixedHasher>);
 
-impl Holders {
+impl ImageIndex {
     /// Updates the index after a node's images have changed.
-    pub(super) fn exchange(&mut self, node: &SmolStr, before: &[ContainerImage], now: &[ContainerImage]) {
-        for (name, _) in counted(before) {
+    pub(super) fn update(&mut self, node: &SmolStr, before: &[ContainerImage], now: &[ContainerImage]) {
+        for (name, _) in large_images(before) {
             if let Some(nodes) = self.0.get_mut(name) {
                 nodes.remove(node);
                 if nodes.is_empty() {
@@ -43,7 +43,7 @@ impl Holders {
                 }
             }
         }
-        for (name, bytes) in counted(now) {
+        for (name, bytes) in large_images(now) {
             self.0
                 .entry(name.clone())
                 .or_default()
@@ -52,42 +52,45 @@ impl Holders {
     }
 
     /// Selects the nodes that get a bonus for a template. `nodes`: the size of the cluster.
-    pub(super) fn leads(&self, template: &Template, nodes: usize) -> Leads {
-        let mut leads = Leads::default();
+    pub(super) fn bonuses_for(&self, template: &Template, nodes: usize) -> ImageBonuses {
+        let mut bonuses = ImageBonuses::default();
         let Some(spec) = template.spec().filter(|_| !self.0.is_empty()) else {
-            return leads;
+            return bonuses;
         };
         let containers = spec.containers.iter().chain(&spec.init_containers);
-        let mut names: Vec<String> = containers.filter_map(|it| image::in_full(&it.image)).collect();
+        let mut names: Vec<String> = containers.filter_map(|it| image::normalize(&it.image)).collect();
         names.sort_unstable();
         names.dedup();
         let all = names.iter().filter_map(|name| self.0.get(name));
         // If most nodes have an image, the emptiest probably has it too. A bonus for only some of them would unbalance the load.
         let mut rare: Vec<_> = all
-            .filter(|holders| holders.len() <= HOLDERS_MAX.max(nodes / 2))
+            .filter(|holders| holders.len() <= BONUS_NODES_MAX.max(nodes / 2))
             .collect();
         rare.sort_by_key(|holders| holders.len());
-        for (node, bytes) in rare.iter().flat_map(|holders| holders.iter().take(HOLDERS_MAX)) {
-            if leads.0.len() < HOLDERS_MAX || leads.0.contains_key(node) {
-                let sum = leads.0.entry(node.clone()).or_default();
+        for (node, bytes) in rare
+            .iter()
+            .flat_map(|holders| holders.iter().take(BONUS_NODES_MAX))
+        {
+            if bonuses.0.len() < BONUS_NODES_MAX || bonuses.0.contains_key(node) {
+                let sum = bonuses.0.entry(node.clone()).or_default();
                 *sum = sum.saturating_add(*bytes);
             }
         }
-        leads
+        bonuses
     }
 }
 
-fn counted(images: &[ContainerImage]) -> impl Iterator<Item = (&String, i64)> {
+fn large_images(images: &[ContainerImage]) -> impl Iterator<Item = (&String, i64)> {
     let large = images.iter().filter(|image| image.size_bytes >= BYTES_MIN);
     large.flat_map(|image| image.names.iter().map(|name| (name, image.size_bytes)))
 }
 
-impl Leads {
+impl ImageBonuses {
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    pub(super) fn has(&self, node: &SmolStr) -> bool {
+    pub(super) fn contains(&self, node: &SmolStr) -> bool {
         self.0.contains_key(node)
     }
 
@@ -97,15 +100,15 @@ impl Leads {
     }
 
     /// Returns a node's utilization less its bonus.
-    pub(super) fn place(&self, node: &SmolStr, (used, pods): Use) -> Use {
+    pub(super) fn apply_bonus(&self, node: &SmolStr, (used, pods): Utilization) -> Utilization {
         let Some(bytes) = self.0.get(node) else {
             return (used, pods);
         };
         let above = BYTES_MAX.min(*bytes) - BYTES_MIN;
-        let lead = |least: i64, most: i64| least + (most - least) * above / (BYTES_MAX - BYTES_MIN);
+        let bonus = |least: i64, most: i64| least + (most - least) * above / (BYTES_MAX - BYTES_MIN);
         // Clamp at 0; otherwise all pods without requests would go to this node.
-        let used = (used - lead(LEAD_MIN.0, LEAD_MAX.0)).max(0);
-        (used, pods - lead(LEAD_MIN.1, LEAD_MAX.1))
+        let used = (used - bonus(BONUS_MIN.0, BONUS_MAX.0)).max(0);
+        (used, pods - bonus(BONUS_MIN.1, BONUS_MAX.1))
     }
 }
 
@@ -127,21 +130,21 @@ mod tests {
         Template::new(PodTemplate { metadata: None, spec }.into())
     }
 
-    fn give(holders: &mut Holders, node: &str, name: &str, size_bytes: i64) {
-        let names = image::in_full(name).into_iter().collect();
-        holders.exchange(&node.into(), &[], &[ContainerImage { names, size_bytes }]);
+    fn add_image(holders: &mut ImageIndex, node: &str, name: &str, size_bytes: i64) {
+        let names = image::normalize(name).into_iter().collect();
+        holders.update(&node.into(), &[], &[ContainerImage { names, size_bytes }]);
     }
 
     #[test]
-    fn a_lead_grows_with_the_bytes_of_different_images_up_to_its_bound() {
-        let mut holders = Holders::default();
+    fn bonus_grows_with_image_size_up_to_its_limit() {
+        let mut holders = ImageIndex::default();
         for (name, bytes) in [("a", BYTES_MIN), ("b", BYTES_MAX - BYTES_MIN), ("huge", i64::MAX)] {
-            give(&mut holders, "n1", name, bytes);
+            add_image(&mut holders, "n1", name, bytes);
         }
         let place = |images: &[&str]| {
             holders
-                .leads(&template(images), 2)
-                .place(&"n1".into(), (1000, 20))
+                .bonuses_for(&template(images), 2)
+                .apply_bonus(&"n1".into(), (1000, 20))
         };
         assert_eq!(place(&["other"]), (1000, 20));
         assert_eq!(place(&["a", "a:latest"]), (900, 18));
@@ -150,15 +153,15 @@ mod tests {
     }
 
     #[test]
-    fn few_nodes_have_a_lead_and_none_for_what_most_of_many_have() {
-        let mut holders = Holders::default();
+    fn bonus_nodes_are_limited_and_common_images_ignored() {
+        let mut holders = ImageIndex::default();
         for number in 0..300 {
-            give(&mut holders, &format!("n{number}"), "common", BYTES_MIN);
+            add_image(&mut holders, &format!("n{number}"), "common", BYTES_MIN);
         }
-        give(&mut holders, "z", "rare", BYTES_MIN);
+        add_image(&mut holders, "z", "rare", BYTES_MIN);
         let both = template(&["common", "rare"]);
-        let leads = holders.leads(&both, 1000);
-        assert!(leads.nodes().count() == HOLDERS_MAX && leads.has(&"z".into()));
-        assert_eq!(holders.leads(&both, 400).nodes().collect::<Vec<_>>(), ["z"]);
+        let bonuses = holders.bonuses_for(&both, 1000);
+        assert!(bonuses.nodes().count() == BONUS_NODES_MAX && bonuses.contains(&"z".into()));
+        assert_eq!(holders.bonuses_for(&both, 400).nodes().collect::<Vec<_>>(), ["z"]);
     }
 }

@@ -12,63 +12,63 @@ use std::sync::Arc;
 use model::kinds::priority_class::NEVER;
 use smol_str::SmolStr;
 use state::State;
-use state::fit::Slot;
+use state::fit::NodeInfo;
 use state::key::ObjectKey;
-use state::load::Load;
+use state::load::NodeLoad;
 use state::record::{PodRecord, Template, millis};
 
-use super::choose::Ask;
-use super::{Bonds, Fleet};
-use crate::cache::classes::Classes;
+use super::choose::PlacementRequest;
+use super::{InterPodConstraints, NodeIndex};
+use crate::cache::classes::PodClasses;
 
 /// Nodes that are evaluated pod by pod. The nodes that need the lowest-priority victims come first.
 const NODES_MAX: usize = 100;
 
 /// The total requests per priority and node. It is kept only while some pod may preempt, so ordinary scheduling does not pay for it.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Loads {
-    of: BTreeMap<i32, BTreeMap<SmolStr, Load>>,
+pub(crate) struct LoadsByPriority {
+    by_priority: BTreeMap<i32, BTreeMap<SmolStr, NodeLoad>>,
 }
 
-impl Loads {
-    pub(crate) fn of(classes: &Classes) -> Loads {
-        let mut loads = Loads::default();
+impl LoadsByPriority {
+    pub(crate) fn from_classes(classes: &PodClasses) -> LoadsByPriority {
+        let mut loads = LoadsByPriority::default();
         for (shape, class) in classes.iter().filter(|(_, class)| !class.on_node.is_empty()) {
-            let nodes = loads.of.entry(shape.template.priority()).or_default();
+            let nodes = loads.by_priority.entry(shape.template.priority()).or_default();
             for (node, here) in class.on_node.iter().filter(|(_, here)| here.running > 0) {
                 let load = nodes.entry(node.clone()).or_default();
                 load.add_all(&shape.template.requests, here.running);
             }
         }
-        loads.of.retain(|_, nodes| !nodes.is_empty());
+        loads.by_priority.retain(|_, nodes| !nodes.is_empty());
         loads
     }
 
     /// Adds a pod's requests.
-    pub(crate) fn enter(&mut self, pod: &PodRecord) {
-        if let Some(requests) = pod.requests().filter(|_| pod.bound()) {
-            let nodes = self.of.entry(pod.template.priority()).or_default();
+    pub(crate) fn add_pod(&mut self, pod: &PodRecord) {
+        if let Some(requests) = pod.requests().filter(|_| pod.is_bound()) {
+            let nodes = self.by_priority.entry(pod.template.priority()).or_default();
             nodes.entry(pod.node.clone()).or_default().add(requests);
         }
     }
 
     /// Subtracts a pod's requests.
-    pub(crate) fn leave(&mut self, pod: &PodRecord) {
-        let Some(requests) = pod.requests().filter(|_| pod.bound()) else {
+    pub(crate) fn remove_pod(&mut self, pod: &PodRecord) {
+        let Some(requests) = pod.requests().filter(|_| pod.is_bound()) else {
             return;
         };
         let priority = pod.template.priority();
-        let Some(nodes) = self.of.get_mut(&priority) else {
+        let Some(nodes) = self.by_priority.get_mut(&priority) else {
             return;
         };
         if let Some(load) = nodes.get_mut(&pod.node) {
-            load.take_off(requests);
+            load.subtract(requests);
             if load.pods() == 0 {
                 nodes.remove(&pod.node);
             }
         }
         if nodes.is_empty() {
-            self.of.remove(&priority);
+            self.by_priority.remove(&priority);
         }
     }
 }
@@ -81,7 +81,7 @@ pub(crate) fn may_preempt(template: &Template) -> bool {
 }
 
 /// Whether pods of lower priority are already terminating on a node, so that no further victims are needed yet.
-pub(crate) fn is_freed(state: &State, node: &str, template: &Template) -> bool {
+pub(crate) fn has_terminating_victims(state: &State, node: &str, template: &Template) -> bool {
     let mut pods = state.unfinished_pods_on(node);
     pods.any(|(_, pod)| {
         pod.deleted.is_some() && !pod.status.finished && pod.template.priority() < template.priority()
@@ -89,10 +89,10 @@ pub(crate) fn is_freed(state: &State, node: &str, template: &Template) -> bool {
 }
 
 /// A node and the victims that make a pod fit there.
-pub(crate) struct Offer<'a> {
+pub(crate) struct PreemptionCandidate<'a> {
     pub(crate) node: SmolStr,
     /// Empty if terminating pods already free enough.
-    pub(crate) victims: Vec<Victim<'a>>,
+    pub(crate) select_victims: Vec<Victim<'a>>,
 }
 
 /// A pod that would be preempted.
@@ -100,98 +100,100 @@ pub(crate) struct Victim<'a> {
     pub(crate) key: &'a ObjectKey,
     pub(crate) pod: &'a PodRecord,
     /// Preempting it violates a PodDisruptionBudget.
-    pub(crate) is_kept: bool,
+    pub(crate) violates_budget: bool,
 }
 
 /// The smallest wins: violated budgets, highest priority, sum of priorities, number of victims, then the newest victim.
-type Price = (usize, i64, i64, usize, Reverse<i64>, SmolStr);
+type PreemptionCost = (usize, i64, i64, usize, Reverse<i64>, SmolStr);
 
 /// The preemption candidates for the pods of one template.
-pub(crate) struct Market<'a, 'b> {
+pub(crate) struct PreemptionSearch<'a, 'b> {
     state: &'a State,
-    ask: &'b Ask<'b>,
+    request: &'b PlacementRequest<'b>,
     /// Nodes that have not been evaluated pod by pod; the last is next.
-    far: Vec<(usize, SmolStr)>,
+    unevaluated: Vec<(usize, SmolStr)>,
     /// Evaluated nodes, by their price at the time of evaluation.
-    near: BTreeMap<Price, Vec<Victim<'a>>>,
+    evaluated: BTreeMap<PreemptionCost, Vec<Victim<'a>>>,
 }
 
-impl<'a, 'b> Market<'a, 'b> {
-    pub(crate) fn open(
+impl<'a, 'b> PreemptionSearch<'a, 'b> {
+    pub(crate) fn new(
         state: &'a State,
-        fleet: &Fleet,
-        loads: &Loads,
-        bonds: &Bonds,
-        ask: &'b Ask<'b>,
+        node_index: &NodeIndex,
+        loads: &LoadsByPriority,
+        constraints: &InterPodConstraints,
+        ask: &'b PlacementRequest<'b>,
     ) -> Self {
         let below: Vec<_> = loads
-            .of
+            .by_priority
             .range(..ask.template.priority())
             .map(|(_, nodes)| nodes)
             .collect();
         // Counts the priority levels that must be removed before the pod fits.
-        let steps = |name: &SmolStr, slot: &Slot| {
+        let steps = |name: &SmolStr, slot: &NodeInfo| {
             let mut without = slot.clone();
             below.iter().position(|nodes| {
                 nodes.get(name).is_some_and(|load| {
-                    without.relieve(load);
-                    without.takes(ask.template, ask.pinned)
+                    without.release_all(load);
+                    without.fits(ask.template, ask.pinned)
                 })
             })
         };
-        let nodes = fleet
+        let nodes = node_index
             .iter()
-            .filter(|(name, slot)| ask.comes_into_question(name) && bonds.misfit(slot).is_none());
+            .filter(|(name, slot)| ask.is_candidate(name) && constraints.first_violation(slot).is_none());
         let mut far: Vec<(usize, SmolStr)> = nodes
             .filter_map(|(name, slot)| Some((steps(name, slot)?, name.clone())))
             .collect();
         far.sort_unstable_by(|one, other| other.cmp(one));
-        Market {
+        PreemptionSearch {
             state,
-            ask,
-            far,
-            near: BTreeMap::new(),
+            request: ask,
+            unevaluated: far,
+            evaluated: BTreeMap::new(),
         }
     }
 
-    /// Returns the best candidate for one more pod. `ending`: the victims that were already chosen.
-    pub(crate) fn next(
+    /// Returns the best candidate for one more pod. `chosen_victims`: the victims that were already chosen.
+    pub(crate) fn next_candidate(
         &mut self,
-        fleet: &Fleet,
-        bonds: &Bonds,
-        ending: &BTreeSet<ObjectKey>,
-    ) -> Option<Offer<'a>> {
-        while self.near.len() < NODES_MAX
-            && let Some((_, name)) = self.far.pop()
+        node_index: &NodeIndex,
+        constraints: &InterPodConstraints,
+        chosen_victims: &BTreeSet<ObjectKey>,
+    ) -> Option<PreemptionCandidate<'a>> {
+        while self.evaluated.len() < NODES_MAX
+            && let Some((_, name)) = self.unevaluated.pop()
         {
-            self.look_at(fleet, bonds, &name, ending);
+            self.evaluate_node(node_index, constraints, &name, chosen_victims);
         }
-        let (price, victims) = self.near.pop_first()?;
-        Some(Offer {
+        let (price, victims) = self.evaluated.pop_first()?;
+        Some(PreemptionCandidate {
             node: price.5,
-            victims,
+            select_victims: victims,
         })
     }
 
     /// Evaluates a node again.
-    pub(crate) fn look_at(
+    pub(crate) fn evaluate_node(
         &mut self,
-        fleet: &Fleet,
-        bonds: &Bonds,
+        node_index: &NodeIndex,
+        constraints: &InterPodConstraints,
         name: &SmolStr,
-        ending: &BTreeSet<ObjectKey>,
+        chosen_victims: &BTreeSet<ObjectKey>,
     ) {
-        self.near.retain(|price, _| price.5 != *name);
-        let slot = fleet.get(name).filter(|slot| bonds.misfit(slot).is_none());
+        self.evaluated.retain(|price, _| price.5 != *name);
+        let slot = node_index
+            .get(name)
+            .filter(|slot| constraints.first_violation(slot).is_none());
         if let Some(slot) = slot
-            && let Some(victims) = victims(self.state, name, slot, self.ask, ending)
+            && let Some(victims) = select_victims(self.state, name, slot, self.request, chosen_victims)
         {
-            self.near.insert(price(&victims, name), victims);
+            self.evaluated.insert(preemption_cost(&victims, name), victims);
         }
     }
 }
 
-fn price(victims: &[Victim], node: &SmolStr) -> Price {
+fn preemption_cost(victims: &[Victim], node: &SmolStr) -> PreemptionCost {
     let priorities = || {
         victims
             .iter()
@@ -202,7 +204,7 @@ fn price(victims: &[Victim], node: &SmolStr) -> Price {
         .map(|victim| millis(victim.pod.created.as_ref()))
         .max();
     (
-        victims.iter().filter(|victim| victim.is_kept).count(),
+        victims.iter().filter(|victim| victim.violates_budget).count(),
         priorities().max().unwrap_or(i64::MIN),
         // As in Kubernetes, each victim adds a positive amount, even with a negative priority.
         priorities()
@@ -215,26 +217,26 @@ fn price(victims: &[Victim], node: &SmolStr) -> Price {
 }
 
 /// Returns the lower-priority pods of a node that do not fit beside the preemptor. `None` if removing all of them is not enough.
-fn victims<'a>(
+fn select_victims<'a>(
     state: &'a State,
     name: &str,
-    slot: &Slot,
-    ask: &Ask,
-    ending: &BTreeSet<ObjectKey>,
+    slot: &NodeInfo,
+    request: &PlacementRequest,
+    chosen_victims: &BTreeSet<ObjectKey>,
 ) -> Option<Vec<Victim<'a>>> {
     let mut slot = slot.clone();
     let mut staying: Vec<(&ObjectKey, &Arc<PodRecord>)> = Vec::new();
     for (key, pod) in state.unfinished_pods_on(name) {
-        let is_below = pod.template.priority() < ask.template.priority();
+        let is_below = pod.template.priority() < request.template.priority();
         let Some(requests) = pod.requests().filter(|_| is_below) else {
             continue;
         };
         slot.release(requests);
-        if pod.active() && !ending.contains(key) {
+        if pod.is_active() && !chosen_victims.contains(key) {
             staying.push((key, pod));
         }
     }
-    if !slot.takes(ask.template, ask.pinned) {
+    if !slot.fits(request.template, request.pinned) {
         return None;
     }
     // The budgets' allowed disruptions go to the lowest priorities first.
@@ -245,18 +247,22 @@ fn victims<'a>(
             *key,
         )
     });
-    let kept = state.kept_of(&staying);
+    let kept = state.blocked_evictions(&staying);
     let mut staying: Vec<Victim> = staying
         .into_iter()
         .zip(kept)
-        .map(|((key, pod), is_kept)| Victim { key, pod, is_kept })
+        .map(|((key, pod), is_kept)| Victim {
+            key,
+            pod,
+            violates_budget: is_kept,
+        })
         .collect();
     // Try to keep pods that a budget protects first, then higher priorities, then older pods.
     staying.reverse();
-    staying.sort_by_key(|victim| !victim.is_kept);
+    staying.sort_by_key(|victim| !victim.violates_budget);
     staying.retain(|victim| {
-        slot.take(&victim.pod.template.requests);
-        let fits = slot.takes(ask.template, ask.pinned);
+        slot.reserve(&victim.pod.template.requests);
+        let fits = slot.fits(request.template, request.pinned);
         if !fits {
             slot.release(&victim.pod.template.requests);
         }

@@ -6,52 +6,52 @@ use model::object;
 use proto::state::v1::operation::Operation as Op;
 use proto::v1::{Condition, ObjectMeta, Pod, PodStatus};
 use state::conditions;
-use state::fit::{Misfit, Slot, tell};
+use state::fit::{FilterFailure, NodeInfo, describe_failure};
 use state::key::ObjectKey;
 use state::record::{PodRecord, Template, millis, timestamp};
 
-use super::{Bonds, NodeReason};
+use super::{InterPodConstraints, NodeReason};
 use crate::controllers::set_status;
 
 /// The shortest interval between updates of a pod's reason, so that pending pods do not flood the log.
-pub(crate) const REASON_MS: i64 = 10_000;
-/// If only the numbers in a reason have changed, each group of this many pending pods lengthens that interval by [`REASON_MS`].
-const TOLD_MAX: usize = 100;
+pub(crate) const REASON_UPDATE_MS: i64 = 10_000;
+/// If only the numbers in a reason have changed, each group of this many pending pods lengthens that interval by [`REASON_UPDATE_MS`].
+const PODS_PER_INTERVAL: usize = 100;
 
 /// The nodes, grouped by why they reject a template.
-pub(crate) struct Reasons<'a> {
+pub(crate) struct RejectedNodes<'a> {
     template: &'a Template,
-    bonds: &'a Bonds<'a>,
+    constraints: &'a InterPodConstraints<'a>,
     /// The only candidate node; empty for all nodes.
     named: &'a str,
-    groups: BTreeMap<Misfit, Vec<(&'a str, &'a Slot)>>,
+    groups: BTreeMap<FilterFailure, Vec<(&'a str, &'a NodeInfo)>>,
 }
 
-impl<'a> Reasons<'a> {
+impl<'a> RejectedNodes<'a> {
     /// Returns `None` if a node fits. `pinned`: the only node that the pods may use.
-    pub(crate) fn of(
-        nodes: impl Iterator<Item = (&'a str, &'a Slot)>,
+    pub(crate) fn collect(
+        nodes: impl Iterator<Item = (&'a str, &'a NodeInfo)>,
         template: &'a Template,
-        bonds: &'a Bonds<'a>,
+        bonds: &'a InterPodConstraints<'a>,
         pinned: Option<&'a str>,
-    ) -> Option<Reasons<'a>> {
-        let asked = template.spec().map_or("", |spec| spec.node_name.as_str());
-        let named = pinned.unwrap_or(asked);
-        let mut groups: BTreeMap<Misfit, Vec<(&str, &Slot)>> = BTreeMap::new();
+    ) -> Option<RejectedNodes<'a>> {
+        let requested = template.spec().map_or("", |spec| spec.node_name.as_str());
+        let named = pinned.unwrap_or(requested);
+        let mut groups: BTreeMap<FilterFailure, Vec<(&str, &NodeInfo)>> = BTreeMap::new();
         for (name, slot) in nodes.filter(|(name, _)| named.is_empty() || *name == named) {
-            let misfit = slot.misfit(template, pinned);
-            let misfit = misfit.or_else(|| bonds.misfit(slot).map(Misfit::Bond))?;
+            let misfit = slot.run_filters(template, pinned);
+            let misfit = misfit.or_else(|| bonds.first_violation(slot).map(FilterFailure::InterPod))?;
             groups.entry(misfit).or_default().push((name, slot));
         }
-        Some(Reasons {
+        Some(RejectedNodes {
             template,
-            bonds,
+            constraints: bonds,
             named,
             groups,
         })
     }
 
-    pub(crate) fn told(&self) -> Vec<NodeReason> {
+    pub(crate) fn messages(&self) -> Vec<NodeReason> {
         if self.groups.is_empty() {
             let message = match self.named {
                 "" => "no node has joined".to_owned(),
@@ -63,11 +63,11 @@ impl<'a> Reasons<'a> {
             }];
         }
         let groups = self.groups.iter().map(|(misfit, nodes)| {
-            let slots: Vec<&Slot> = nodes.iter().map(|(_, slot)| *slot).collect();
+            let slots: Vec<&NodeInfo> = nodes.iter().map(|(_, slot)| *slot).collect();
             NodeReason {
                 message: match misfit {
-                    Misfit::Bond(rule) => self.bonds.tell(*rule, &slots),
-                    _ => tell(misfit, &slots, self.template),
+                    FilterFailure::InterPod(rule) => self.constraints.describe_violation(*rule, &slots),
+                    _ => describe_failure(misfit, &slots, self.template),
                 },
                 nodes: nodes.iter().map(|(name, _)| (*name).to_owned()).collect(),
             }
@@ -93,7 +93,7 @@ pub(crate) fn summary(reasons: &[NodeReason]) -> String {
 }
 
 /// The decision about updating a pod's reason.
-pub(crate) enum Said {
+pub(crate) enum ReasonUpdate {
     /// The pod already has this reason.
     Same,
     /// The reason was updated recently; retry at this time.
@@ -103,23 +103,29 @@ pub(crate) enum Said {
 }
 
 /// Decides whether to update a pod's reason. `others`: the number of pending pods in its class.
-pub(crate) fn say(key: &ObjectKey, pod: &PodRecord, message: &str, others: usize, now: i64) -> Said {
+pub(crate) fn update_reason(
+    key: &ObjectKey,
+    pod: &PodRecord,
+    message: &str,
+    others: usize,
+    now: i64,
+) -> ReasonUpdate {
     let status = pod.status.decoded();
     if let Some(there) = conditions::get(&status.conditions, "PodScheduled")
         && there.status == "False"
     {
         if there.message == message {
-            return Said::Same;
+            return ReasonUpdate::Same;
         }
-        let times = match kind(&there.message).eq(kind(message)) {
-            true => 1 + others / TOLD_MAX,
+        let times = match words_without_numbers(&there.message).eq(words_without_numbers(message)) {
+            true => 1 + others / PODS_PER_INTERVAL,
             false => 1,
         };
-        let stays = REASON_MS.saturating_mul(i64::try_from(times).unwrap_or(i64::MAX));
+        let stays = REASON_UPDATE_MS.saturating_mul(i64::try_from(times).unwrap_or(i64::MAX));
         // A time in the future means that the clock was set back, and causes no delay.
         let since = millis(there.last_update_time.as_ref());
         if (0..stays).contains(&now.saturating_sub(since)) {
-            return Said::Later(since.saturating_add(stays));
+            return ReasonUpdate::Later(since.saturating_add(stays));
         }
     }
     let condition = Condition {
@@ -143,11 +149,11 @@ pub(crate) fn say(key: &ObjectKey, pod: &PodRecord, message: &str, others: usize
         }),
         ..Default::default()
     };
-    Said::Now(set_status(object::from(pod), Vec::new()))
+    ReasonUpdate::Now(set_status(object::from(pod), Vec::new()))
 }
 
 /// Returns the words of a message that contain no digit.
-fn kind(message: &str) -> impl Iterator<Item = &str> {
+fn words_without_numbers(message: &str) -> impl Iterator<Item = &str> {
     message
         .split(' ')
         .filter(|word| !word.contains(|c: char| c.is_ascii_digit()))

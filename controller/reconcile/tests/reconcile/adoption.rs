@@ -6,11 +6,11 @@ use model::object::{self, from};
 use proto::v1::{JobSpec, Object, ObjectMeta};
 
 use crate::board::Leader;
-use crate::daemon_set::daemon_of;
-use crate::job::{active, end, status};
+use crate::daemon_set::daemon_set_variant;
+use crate::job::{active_pods, finish_pod, status};
 use crate::replication_controller::controller;
 use crate::support::*;
-use crate::volumes::node_says;
+use crate::volumes::node_report;
 
 fn job_of_mode(mode: &str) -> Object {
     let spec = JobSpec {
@@ -27,7 +27,7 @@ fn workloads() -> [Object; 6] {
         job_of_mode("Indexed"),
         from(stateful_set("a", 1, "db:1")),
         from(deployment("a", 1, "web:1")),
-        from(daemon_of("agent:1", 0)),
+        from(daemon_set_variant("agent:1", 0)),
         from(controller("a", 1, "web:1")),
     ]
 }
@@ -35,14 +35,14 @@ fn workloads() -> [Object; 6] {
 /// Runs a workload and edits the metadata of its pod. Returns the leader, and that metadata before the edit and in the end.
 fn edit_pod(workload: Object, edit: impl Fn(&mut ObjectMeta)) -> (Leader, ObjectMeta, ObjectMeta) {
     let mut leader = Leader::with_nodes(&["n1"]);
-    leader.apply(&node_says(leader.now, "n1", |_| {}));
+    leader.apply(&node_report(leader.now, "n1", |_| {}));
     assert!(leader.run(vec![put(workload)]));
-    leader.rest();
-    let mut pod = from(active(&leader).remove(0));
+    leader.converge();
+    let mut pod = from(active_pods(&leader).remove(0));
     let before = object::meta(&pod).clone();
     edit(object::meta_mut(&mut pod));
     assert!(leader.run(vec![put(pod)]));
-    leader.rest();
+    leader.converge();
     let after = get_pod(&leader.state, &before.name).metadata.unwrap();
     (leader, before, after)
 }
@@ -55,8 +55,8 @@ fn workload_readopts_a_pod_that_lost_its_owner() {
         assert_eq!(after.owner_references, before.owner_references, "{kind:?}");
         assert_eq!(leader.state.count(Kind::Pod), 1, "{kind:?}");
         if kind == Kind::Job {
-            let pod = active(&leader).remove(0);
-            end(&mut leader, &pod, "Succeeded");
+            let pod = active_pods(&leader).remove(0);
+            finish_pod(&mut leader, &pod, "Succeeded");
             assert_eq!((status(&leader).succeeded, status(&leader).failed), (1, 0));
         }
     }

@@ -2,7 +2,7 @@
 
 use model::{default, object, read};
 use proto::v1::Object;
-use state::rbac::{ADMINS, Who};
+use state::rbac::{ADMINS, RbacUser};
 use state::{SCHEMA_LEVEL, State, advice};
 
 use crate::support::*;
@@ -36,16 +36,16 @@ roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: reader}
 subjects: [{kind: ServiceAccount, name: default, namespace: default}]
 ";
 
-fn admin() -> Who {
-    Who::authenticated("ada", &[ADMINS.to_owned()])
+fn admin() -> RbacUser {
+    RbacUser::authenticated("ada", &[ADMINS.to_owned()])
 }
 
 /// Applies manifests and returns their warnings, each with the index of its object.
-fn told(state: &mut State, who: &Who, manifests: &[&str]) -> Vec<(usize, String)> {
+fn apply_and_warn(state: &mut State, who: &RbacUser, manifests: &[&str]) -> Vec<(usize, String)> {
     let read = read::manifests("a.yaml", manifests.join("---").as_bytes()).unwrap();
     let objects = read.into_iter().map(|manifest| {
         let mut object = manifest.object;
-        default::object(&mut object);
+        default::apply_defaults(&mut object);
         let uid = object::display(&object);
         object::meta_mut(&mut object).uid = uid;
         object
@@ -53,16 +53,16 @@ fn told(state: &mut State, who: &Who, manifests: &[&str]) -> Vec<(usize, String)
     let objects: Vec<Object> = objects.collect();
     run(state, 1, objects.iter().cloned().map(put).collect());
     let applied: Vec<Option<&Object>> = objects.iter().map(Some).collect();
-    let advice = advice::on(state, who, &applied).into_iter();
+    let advice = advice::for_applied(state, who, &applied).into_iter();
     advice
         .map(|advice| (advice.item, format!("{}: {}", advice.path, advice.message)))
         .collect()
 }
 
 #[track_caller]
-fn one(told: &[(usize, String)], item: usize, parts: &[&str]) {
-    let [(of, text)] = told else {
-        panic!("{told:?}");
+fn assert_one_warning(warnings: &[(usize, String)], item: usize, parts: &[&str]) {
+    let [(of, text)] = warnings else {
+        panic!("{warnings:?}");
     };
     assert_eq!(*of, item, "{text}");
     for part in parts {
@@ -71,7 +71,7 @@ fn one(told: &[(usize, String)], item: usize, parts: &[&str]) {
 }
 
 #[test]
-fn rights_that_no_token_opens_are_told_whatever_comes_first() {
+fn missing_token_warning_appears_in_any_apply_order() {
     let all = [WEB, ACCOUNT, ROLE, BINDING];
     let of_web = [
         "spec.template.spec.serviceAccountName: ",
@@ -79,18 +79,18 @@ fn rights_that_no_token_opens_are_told_whatever_comes_first() {
         "RoleBinding default/robot-reads",
         "automountServiceAccountToken: true",
     ];
-    one(&told(&mut cluster(), &admin(), &all), 0, &of_web);
+    assert_one_warning(&apply_and_warn(&mut cluster(), &admin(), &all), 0, &of_web);
     // Whichever object is applied last triggers the warning.
     for last in 0..all.len() {
         let mut state = cluster();
         for (_, before) in all.iter().enumerate().filter(|(place, _)| *place != last) {
-            told(&mut state, &admin(), &[before]);
+            apply_and_warn(&mut state, &admin(), &[before]);
         }
-        let said = told(&mut state, &admin(), &[all[last]]);
+        let warnings = apply_and_warn(&mut state, &admin(), &[all[last]]);
         match last {
-            0 => one(&said, 0, &of_web),
-            _ => one(
-                &said,
+            0 => assert_one_warning(&warnings, 0, &of_web),
+            _ => assert_one_warning(
+                &warnings,
                 0,
                 &["Deployment default/web", "automountServiceAccountToken: true"],
             ),
@@ -99,72 +99,72 @@ fn rights_that_no_token_opens_are_told_whatever_comes_first() {
 }
 
 #[test]
-fn whatever_makes_pods_is_looked_at() {
+fn jobs_get_the_missing_token_warning() {
     let job = "
 kind: Job
 apiVersion: batch/v1
 metadata: {name: once}
 spec: {template: {spec: {restartPolicy: Never, containers: [{name: c, image: i}]}}}
 ";
-    let said = told(&mut cluster(), &admin(), &[job, ACCOUNT, ROLE, BINDING]);
-    one(
-        &said,
+    let warnings = apply_and_warn(&mut cluster(), &admin(), &[job, ACCOUNT, ROLE, BINDING]);
+    assert_one_warning(
+        &warnings,
         0,
         &["spec.template.spec.serviceAccountName: ", "account default"],
     );
 }
 
 #[test]
-fn manifests_are_looked_at_without_a_cluster_too() {
+fn manifests_get_warnings_without_a_cluster() {
     let text = [WEB, ACCOUNT, BINDING, ROLE].join("---");
     let objects = read::manifests("a.yaml", text.as_bytes()).unwrap().into_iter();
     let mut objects: Vec<Object> = objects.map(|manifest| manifest.object).collect();
-    objects.iter_mut().for_each(default::object);
-    let advice = advice::among(&objects);
+    objects.iter_mut().for_each(default::apply_defaults);
+    let advice = advice::for_manifests(&objects);
     assert_eq!((advice.len(), advice[0].item), (1, 0), "{advice:?}");
     // Without a cluster, a missing role may still exist there.
-    assert_eq!(advice::among(&objects[..3]), []);
+    assert_eq!(advice::for_manifests(&objects[..3]), []);
 }
 
 #[test]
-fn whoever_says_if_there_is_a_token_hears_nothing() {
+fn explicit_automount_suppresses_the_warning() {
     for word in ["true", "false"] {
         let says = format!("metadata: {{name: default}}\nautomountServiceAccountToken: {word}\n");
         let account = ACCOUNT.replace("metadata: {name: default}\n", &says);
         assert_eq!(
-            told(&mut cluster(), &admin(), &[WEB, &account, ROLE, BINDING]),
+            apply_and_warn(&mut cluster(), &admin(), &[WEB, &account, ROLE, BINDING]),
             []
         );
         let pod = format!("spec: {{automountServiceAccountToken: {word}, service");
         let web = WEB.replace("spec: {service", &pod);
         assert_eq!(
-            told(&mut cluster(), &admin(), &[&web, ACCOUNT, ROLE, BINDING]),
+            apply_and_warn(&mut cluster(), &admin(), &[&web, ACCOUNT, ROLE, BINDING]),
             []
         );
     }
-    assert_eq!(told(&mut cluster(), &admin(), &[WEB, ACCOUNT]), []);
+    assert_eq!(apply_and_warn(&mut cluster(), &admin(), &[WEB, ACCOUNT]), []);
 }
 
 #[test]
-fn a_pod_that_names_an_account_of_its_own_has_its_token_and_hears_nothing() {
+fn named_service_account_gets_a_token_and_no_warning() {
     let named = |text: &str| text.replace("name: default", "name: robot");
     let web = WEB.replace("AccountName: default", "AccountName: robot");
     let all = [web, named(ACCOUNT), ROLE.to_owned(), named(BINDING)];
     let all = all.each_ref().map(String::as_str);
     let mut state = cluster();
-    one(&told(&mut state, &admin(), &all), 0, &["account robot"]); // below the schema level of tokens for named accounts
+    assert_one_warning(&apply_and_warn(&mut state, &admin(), &all), 0, &["account robot"]); // below the schema level of tokens for named accounts
     let mut state = cluster();
-    raise(&mut state, SCHEMA_LEVEL);
-    assert_eq!(told(&mut state, &admin(), &all), []);
+    raise_level(&mut state, SCHEMA_LEVEL);
+    assert_eq!(apply_and_warn(&mut state, &admin(), &all), []);
     let mut spec = pod_spec("web:1", &[]);
     for (account, gets_one) in [("robot", true), ("absent", true), ("default", false), ("", false)] {
         account.clone_into(&mut spec.service_account_name);
-        assert_eq!(state.gives_token("default", &spec), gets_one, "{account}");
+        assert_eq!(state.mounts_token("default", &spec), gets_one, "{account}");
     }
 }
 
 #[test]
-fn the_rights_of_all_accounts_of_a_namespace_are_those_of_the_silent_pod_too() {
+fn group_binding_triggers_the_missing_token_warning() {
     let group = BINDING.replace(
         "{kind: ServiceAccount, name: default, namespace: default}",
         "{kind: Group, name: \"system:serviceaccounts:default\"}",
@@ -175,29 +175,32 @@ apiVersion: v1
 metadata: {name: alone}
 spec: {containers: [{name: c, image: i}]}
 ";
-    let said = told(&mut cluster(), &admin(), &[ROLE, &group, pod]);
-    one(&said, 2, &["spec.serviceAccountName: ", "account default"]);
+    let warnings = apply_and_warn(&mut cluster(), &admin(), &[ROLE, &group, pod]);
+    assert_one_warning(&warnings, 2, &["spec.serviceAccountName: ", "account default"]);
     let everybody = group.replace("system:serviceaccounts:default", "system:authenticated");
-    assert_eq!(told(&mut cluster(), &admin(), &[ROLE, &everybody, pod]), []);
+    assert_eq!(
+        apply_and_warn(&mut cluster(), &admin(), &[ROLE, &everybody, pod]),
+        []
+    );
 }
 
 #[test]
-fn nobody_is_told_of_workloads_that_they_may_not_see() {
+fn warnings_omit_workloads_the_user_cannot_read() {
     let mut state = cluster();
-    told(&mut state, &admin(), &[WEB, ACCOUNT, ROLE]);
-    let stranger = Who::authenticated("eve", &[]);
-    assert_eq!(told(&mut state, &stranger, &[BINDING]), []);
+    apply_and_warn(&mut state, &admin(), &[WEB, ACCOUNT, ROLE]);
+    let stranger = RbacUser::authenticated("eve", &[]);
+    assert_eq!(apply_and_warn(&mut state, &stranger, &[BINDING]), []);
 }
 
 #[test]
-fn roles_that_are_not_there_and_rules_without_effect_are_told() {
+fn missing_roles_and_unknown_resources_get_warnings() {
     let missing = BINDING.replace(
         "kind: Role, name: reader",
         "kind: ClusterRole, name: \"system:auth-delegator\"",
     );
-    let said = told(&mut cluster(), &admin(), &[&missing]);
-    one(
-        &said,
+    let warnings = apply_and_warn(&mut cluster(), &admin(), &[&missing]);
+    assert_one_warning(
+        &warnings,
         0,
         &["roleRef.name: there is no ClusterRole system:auth-delegator"],
     );
@@ -206,12 +209,12 @@ fn roles_that_are_not_there_and_rules_without_effect_are_told() {
         {apiGroups: [apps], resources: [deployments/scale], verbs: [get]}, \
         {apiGroups: [\"*\"], resources: [\"*\"], verbs: [\"*\"]}]";
     let role = ROLE.replace("[{apiGroups: [\"\"], resources: [pods], verbs: [get]}]", rules);
-    let said = told(&mut cluster(), &admin(), &[&role]);
-    one(&said, 0, &["rules: grants nothing for podtemplates: "]);
+    let warnings = apply_and_warn(&mut cluster(), &admin(), &[&role]);
+    assert_one_warning(&warnings, 0, &["rules: grants nothing for podtemplates: "]);
 }
 
 #[test]
-fn whoever_names_a_priority_class_that_is_missing_is_told() {
+fn missing_priority_class_gets_a_warning() {
     let class = |policy: &str| {
         format!(
             "kind: PriorityClass\napiVersion: scheduling.k8s.io/v1\nmetadata: {{name: high}}\nvalue: 1000\n\
@@ -220,34 +223,37 @@ fn whoever_names_a_priority_class_that_is_missing_is_told() {
     };
     let web = WEB.replace("serviceAccountName: default", "priorityClassName: high");
     let path = "spec.template.spec.priorityClassName: ";
-    let said = told(&mut cluster(), &admin(), &[&class("PreemptLowerPriority"), &web]);
-    assert_eq!(said, []);
-    assert_eq!(told(&mut cluster(), &admin(), &[&class("Never"), &web]), []);
-    let said = told(&mut cluster(), &admin(), &[&web]);
-    one(&said, 0, &[path, "there is no priority class high"]);
+    let warnings = apply_and_warn(&mut cluster(), &admin(), &[&class("PreemptLowerPriority"), &web]);
+    assert_eq!(warnings, []);
+    assert_eq!(
+        apply_and_warn(&mut cluster(), &admin(), &[&class("Never"), &web]),
+        []
+    );
+    let warnings = apply_and_warn(&mut cluster(), &admin(), &[&web]);
+    assert_one_warning(&warnings, 0, &[path, "there is no priority class high"]);
 }
 
 #[test]
-fn who_shares_files_by_accident_or_fences_what_cannot_move_is_told() {
-    let said = |mode: &str, class: &str, change: &dyn Fn(String) -> String| {
+fn shared_claims_and_needless_fences_get_warnings() {
+    let warnings = |mode: &str, class: &str, change: &dyn Fn(String) -> String| {
         let mut state = cluster();
-        raise(&mut state, SCHEMA_LEVEL);
-        settle(&mut state);
+        raise_level(&mut state, SCHEMA_LEVEL);
+        reconcile_until_idle(&mut state);
         let claim = format!(
             "\n{{kind: PersistentVolumeClaim, apiVersion: v1, metadata: {{name: files}}, spec: {{accessModes: [{mode}], \
              storageClassName: {class}, resources: {{requests: {{storage: 1Gi}}}}}}}}\n"
         );
         let volumes = "volumes: [{name: data, persistentVolumeClaim: {claimName: files}}]";
         let web = change(WEB.replace("serviceAccountName: default", volumes));
-        told(&mut state, &admin(), &[&claim, &web])
+        apply_and_warn(&mut state, &admin(), &[&claim, &web])
     };
     let recreated = |web: String| web.replace("  template:", "  strategy: {type: Recreate}\n  template:");
-    let shared = said("ReadWriteOnce", "local", &|web| web);
-    one(&shared, 1, &["pvc/files", "strategy: {type: Recreate}"]);
-    assert_eq!(said("ReadWriteOnce", "local", &recreated), []);
-    assert_eq!(said("ReadWriteMany", "local", &|web| web), []);
-    one(
-        &said("ReadWriteOnce", "fast", &recreated),
+    let shared = warnings("ReadWriteOnce", "local", &|web| web);
+    assert_one_warning(&shared, 1, &["pvc/files", "strategy: {type: Recreate}"]);
+    assert_eq!(warnings("ReadWriteOnce", "local", &recreated), []);
+    assert_eq!(warnings("ReadWriteMany", "local", &|web| web), []);
+    assert_one_warning(
+        &warnings("ReadWriteOnce", "fast", &recreated),
         0,
         &["`ctl create storageclass fast`"],
     );
@@ -255,8 +261,8 @@ fn who_shares_files_by_accident_or_fences_what_cannot_move_is_told() {
         let asked = "metadata: {annotations: {bulkhead.io/at-most-once: 'true'}, labels:";
         recreated(web).replace("metadata: {labels:", asked)
     };
-    one(
-        &said("ReadWriteOnce", "local", &fenced),
+    assert_one_warning(
+        &warnings("ReadWriteOnce", "local", &fenced),
         1,
         &["at-most-once", "remove it"],
     );

@@ -8,11 +8,11 @@ use proto::v1::{Deployment, Pod};
 use reconcile::scheduler::explain;
 
 use crate::board::Leader;
-use crate::daemon_set::daemon_of;
+use crate::daemon_set::daemon_set_variant;
 use crate::support::*;
 
 /// Creates n1 and n2 in zone a, and n3 and n4 in zone b. n1 and n3 have SSDs.
-fn zones() -> Leader {
+fn two_zone_cluster() -> Leader {
     let mut leader = Leader::with_nodes(&["n1", "n2", "n3", "n4"]);
     for (node, zone, disk) in [
         ("n1", "a", "ssd"),
@@ -20,7 +20,7 @@ fn zones() -> Leader {
         ("n3", "b", "ssd"),
         ("n4", "b", "hdd"),
     ] {
-        leader.mark_node(node, &[("zone", zone), ("disk", disk), ("cores", &node[1..])]);
+        leader.set_node_labels(node, &[("zone", zone), ("disk", disk), ("cores", &node[1..])]);
     }
     leader
 }
@@ -43,7 +43,7 @@ pub(crate) fn with_spec(mut deployment: Deployment, spec: &str) -> Deployment {
 }
 
 impl Leader {
-    fn mark_node(&mut self, node: &str, marks: &[(&str, &str)]) {
+    fn set_node_labels(&mut self, node: &str, marks: &[(&str, &str)]) {
         let mut object = self.state.get(&key("Node", node)).unwrap();
         let labels = &mut object::meta_mut(&mut object).labels;
         for (key, value) in marks {
@@ -55,24 +55,24 @@ impl Leader {
     fn deploy_with(&mut self, name: &str, replicas: i32, spec: &str) {
         let deployment = with_spec(deployment(name, replicas, "web:1"), spec);
         assert!(self.run(vec![put(from(deployment))]));
-        self.rest();
+        self.converge();
     }
 
     /// Simulates the agents cleaning up all terminating pods.
-    fn end_pods(&mut self) {
+    fn clean_up_terminating_pods(&mut self) {
         let pods = self
             .state
             .list(Kind::Pod, None, None)
             .filter_map(object::into::<Pod>);
-        let going = pods.filter(|pod| pod.metadata.as_ref().unwrap().deletion_timestamp.is_some());
-        for pod in going.collect::<Vec<_>>() {
+        let terminating = pods.filter(|pod| pod.metadata.as_ref().unwrap().deletion_timestamp.is_some());
+        for pod in terminating.collect::<Vec<_>>() {
             let (meta, node) = (pod.metadata.unwrap(), pod.spec.unwrap().node_name);
             self.apply(&report_by_uid(self.now, &meta.uid, &node, None, true));
         }
     }
 
     /// Formats a Deployment's pod count per node; `-` stands for unscheduled pods.
-    fn spread(&self, name: &str) -> String {
+    fn distribution(&self, name: &str) -> String {
         let pods = self
             .state
             .list(Kind::Pod, None, None)
@@ -92,7 +92,7 @@ impl Leader {
     }
 
     /// Returns why a pod of a Deployment is unschedulable.
-    fn why(&self, name: &str) -> String {
+    fn unschedulable_reason(&self, name: &str) -> String {
         let pods = self
             .state
             .list(Kind::Pod, None, None)
@@ -102,20 +102,20 @@ impl Leader {
             .find(|pod| pod.metadata.as_ref().unwrap().labels["app"] == name)
             .unwrap();
         let reasons = explain(&self.state, &object::key(&from(waiting)));
-        let told = reasons
+        let messages = reasons
             .iter()
             .map(|reason| format!("{}: {}", reason.nodes.join(" "), reason.message));
-        told.collect::<Vec<_>>().join("; ")
+        messages.collect::<Vec<_>>().join("; ")
     }
 }
 
-fn nodes_where(requirement: &str) -> String {
+fn node_affinity(requirement: &str) -> String {
     format!(
         "affinity: {{nodeAffinity: {{requiredDuringSchedulingIgnoredDuringExecution: {{nodeSelectorTerms: [{requirement}]}}}}}}"
     )
 }
 
-fn pods(kind: &str, key: &str, labels: &str) -> String {
+fn pod_affinity(kind: &str, key: &str, labels: &str) -> String {
     format!(
         "affinity: {{{kind}: {{requiredDuringSchedulingIgnoredDuringExecution: [{{topologyKey: {key}, labelSelector: {{matchLabels: \
          {labels}}}}}]}}}}"
@@ -132,178 +132,178 @@ fn spread(skew: i32, key: &str, when: &str, app: &str) -> String {
 const HOST: &str = "kubernetes.io/hostname";
 
 #[test]
-fn pods_go_to_nodes_that_one_term_of_their_affinity_means() {
-    let mut leader = zones();
+fn pods_go_to_nodes_matching_any_required_term() {
+    let mut leader = two_zone_cluster();
     let fast = "{matchExpressions: [{key: disk, operator: In, values: [ssd]}, {key: zone, operator: NotIn, values: [b]}]}";
-    leader.deploy_with("fast", 2, &nodes_where(fast));
-    assert_eq!(leader.spread("fast"), "n1 2");
+    leader.deploy_with("fast", 2, &node_affinity(fast));
+    assert_eq!(leader.distribution("fast"), "n1 2");
     let named = "{matchFields: [{key: metadata.name, operator: In, values: [n4]}]}, {matchExpressions: [{key: cores, operator: Lt, \
      values: ['2']}]}";
-    leader.deploy_with("named", 2, &nodes_where(named));
-    assert_eq!(leader.spread("named"), "n1 1, n4 1");
+    leader.deploy_with("named", 2, &node_affinity(named));
+    assert_eq!(leader.distribution("named"), "n1 1, n4 1");
     let none = "{matchExpressions: [{key: disk, operator: In, values: [tape]}, {key: zone, operator: In, values: [b]}]}";
-    leader.deploy_with("none", 1, &nodes_where(none));
+    leader.deploy_with("none", 1, &node_affinity(none));
     assert_eq!(
-        leader.why("none"),
+        leader.unschedulable_reason("none"),
         "n1 n2 n3 n4: outside of nodeAffinity; nearest is n3, which lacks disk=tape"
     );
-    leader.mark_node("n2", &[("disk", "tape"), ("zone", "b")]);
-    leader.rest();
-    assert_eq!(leader.spread("none"), "n2 1");
-    leader.mark_node("n1", &[("disk", "hdd")]);
-    leader.rest();
+    leader.set_node_labels("n2", &[("disk", "tape"), ("zone", "b")]);
+    leader.converge();
+    assert_eq!(leader.distribution("none"), "n2 1");
+    leader.set_node_labels("n1", &[("disk", "hdd")]);
+    leader.converge();
     assert_eq!(
-        leader.spread("fast"),
+        leader.distribution("fast"),
         "n1 2",
         "affinity is ignored during execution"
     );
 }
 
 #[test]
-fn the_most_liked_of_the_nodes_that_fit_is_taken() {
-    let mut leader = zones();
+fn preferred_node_affinity_picks_the_highest_weight() {
+    let mut leader = two_zone_cluster();
     let liked = "affinity: {nodeAffinity: {preferredDuringSchedulingIgnoredDuringExecution: [\
         {weight: 10, preference: {matchExpressions: [{key: disk, operator: In, values: [ssd]}]}}, \
         {weight: 5, preference: {matchExpressions: [{key: zone, operator: In, values: [b]}]}}]}}";
     leader.deploy_with("web", 7, liked);
-    assert_eq!(leader.spread("web"), "n1 1, n3 6", "a node takes six pods");
+    assert_eq!(leader.distribution("web"), "n1 1, n3 6", "a node takes six pods");
 }
 
 #[test]
-fn a_daemon_set_has_its_pods_where_their_affinity_lets_them_be() {
-    let mut leader = zones();
-    let mut set = daemon_of("log:1", 0);
-    let fast = nodes_where("{matchExpressions: [{key: disk, operator: In, values: [ssd]}]}");
+fn daemon_set_follows_node_affinity() {
+    let mut leader = two_zone_cluster();
+    let mut set = daemon_set_variant("log:1", 0);
+    let fast = node_affinity("{matchExpressions: [{key: disk, operator: In, values: [ssd]}]}");
     let affinity = with_spec(deployment("x", 1, "x"), &fast).spec.unwrap().template;
     let template = set.spec.as_mut().unwrap().template.as_mut().unwrap();
     template.spec.as_mut().unwrap().affinity = affinity.unwrap().spec.clone().unwrap().affinity;
     assert!(leader.run(vec![put(from(set))]));
-    leader.rest();
-    assert_eq!(leader.spread("log"), "n1 1, n3 1");
-    leader.mark_node("n1", &[("disk", "hdd")]);
-    leader.mark_node("n2", &[("disk", "ssd")]);
-    leader.rest();
-    assert_eq!(leader.spread("log"), "n2 1, n3 1");
+    leader.converge();
+    assert_eq!(leader.distribution("log"), "n1 1, n3 1");
+    leader.set_node_labels("n1", &[("disk", "hdd")]);
+    leader.set_node_labels("n2", &[("disk", "ssd")]);
+    leader.converge();
+    assert_eq!(leader.distribution("log"), "n2 1, n3 1");
 }
 
 #[test]
-fn pods_that_keep_apart_wait_for_a_node_of_their_own() {
-    let mut leader = zones();
-    leader.deploy_with("db", 5, &pods("podAntiAffinity", HOST, "{app: db}"));
-    assert_eq!(leader.spread("db"), "- 1, n1 1, n2 1, n3 1, n4 1");
+fn anti_affinity_keeps_a_pod_pending_until_a_node_joins() {
+    let mut leader = two_zone_cluster();
+    leader.deploy_with("db", 5, &pod_affinity("podAntiAffinity", HOST, "{app: db}"));
+    assert_eq!(leader.distribution("db"), "- 1, n1 1, n2 1, n3 1, n4 1");
     assert_eq!(
-        leader.why("db"),
+        leader.unschedulable_reason("db"),
         "n1 n2 n3 n4: with pods app=db there, against podAntiAffinity; nearest is n1, where 1 would have to go"
     );
     leader.apply(&join(leader.now, "n5"));
     leader.apply(&node_status(leader.now, "n5", &[("cpu", "2")]));
-    leader.rest();
-    assert_eq!(leader.spread("db"), "n1 1, n2 1, n3 1, n4 1, n5 1");
+    leader.converge();
+    assert_eq!(leader.distribution("db"), "n1 1, n2 1, n3 1, n4 1, n5 1");
 }
 
 #[test]
-fn required_anti_affinity_counts_both_ways() {
-    let mut leader = zones();
-    let loud = pods("podAntiAffinity", "zone", "{app: web}");
+fn required_anti_affinity_applies_in_both_directions() {
+    let mut leader = two_zone_cluster();
+    let loud = pod_affinity("podAntiAffinity", "zone", "{app: web}");
     leader.deploy_with("loud", 1, &loud);
-    assert_eq!(leader.spread("loud"), "n1 1");
+    assert_eq!(leader.distribution("loud"), "n1 1");
     leader.deploy_with("web", 2, "affinity: {}");
-    assert_eq!(leader.spread("web"), "n3 1, n4 1");
+    assert_eq!(leader.distribution("web"), "n3 1, n4 1");
     leader.deploy_with("louder", 1, &loud);
     leader.cordon("n3", true);
     leader.cordon("n4", true);
     leader.deploy_with("web", 3, "affinity: {}");
-    assert_eq!(leader.spread("web"), "- 1, n3 1, n4 1");
+    assert_eq!(leader.distribution("web"), "- 1, n3 1, n4 1");
     assert!(
         leader
-            .why("web")
+            .unschedulable_reason("web")
             .starts_with("n1 n2: with pods of ReplicaSet/loud"),
         "{}",
-        leader.why("web")
+        leader.unschedulable_reason("web")
     );
     // Deleting the last of these pods opens the zone.
     leader.run(vec![delete("Deployment", "loud"), delete("Deployment", "louder")]);
     for _ in 0..3 {
-        leader.rest();
-        leader.end_pods();
+        leader.converge();
+        leader.clean_up_terminating_pods();
     }
-    leader.rest();
-    assert_ne!(leader.spread("web"), "- 1, n3 1, n4 1");
+    leader.converge();
+    assert_ne!(leader.distribution("web"), "- 1, n3 1, n4 1");
 }
 
 #[test]
-fn pods_follow_others_and_the_first_of_a_group_goes_anywhere() {
-    let mut leader = zones();
-    leader.deploy_with("web", 2, &pods("podAffinity", "zone", "{app: cache}"));
-    assert_eq!(leader.spread("web"), "- 2");
+fn pod_affinity_follows_pods_and_frees_the_first() {
+    let mut leader = two_zone_cluster();
+    leader.deploy_with("web", 2, &pod_affinity("podAffinity", "zone", "{app: cache}"));
+    assert_eq!(leader.distribution("web"), "- 2");
     assert!(
         leader
-            .why("web")
+            .unschedulable_reason("web")
             .contains("without pods app=cache in their zone, as podAffinity asks"),
         "{}",
-        leader.why("web")
+        leader.unschedulable_reason("web")
     );
-    let group = pods("podAffinity", "zone", "{app: cache}");
+    let group = pod_affinity("podAffinity", "zone", "{app: cache}");
     leader.cordon("n1", true);
     leader.cordon("n2", true);
     leader.deploy_with("cache", 3, &group);
     leader.cordon("n1", false);
     leader.cordon("n2", false);
     leader.deploy_with("cache", 4, &group);
-    assert_eq!(leader.spread("cache"), "n3 2, n4 2");
-    assert_eq!(leader.spread("web"), "n3 1, n4 1");
+    assert_eq!(leader.distribution("cache"), "n3 2, n4 2");
+    assert_eq!(leader.distribution("web"), "n3 1, n4 1");
 }
 
 #[test]
-fn pods_are_spread_over_zones_and_wait_rather_than_be_uneven() {
-    let mut leader = zones();
+fn hard_spread_keeps_pods_pending_at_max_skew() {
+    let mut leader = two_zone_cluster();
     let even = spread(1, "zone", "DoNotSchedule", "web");
     leader.cordon("n2", true);
     leader.deploy_with("web", 6, &even);
-    assert_eq!(leader.spread("web"), "n1 3, n3 2, n4 1");
+    assert_eq!(leader.distribution("web"), "n1 3, n3 2, n4 1");
     leader.cordon("n1", true);
     leader.deploy_with("web", 8, &even);
-    assert_eq!(leader.spread("web"), "- 1, n1 3, n3 2, n4 2");
-    let why = leader.why("web");
+    assert_eq!(leader.distribution("web"), "- 1, n1 3, n3 2, n4 2");
+    let why = leader.unschedulable_reason("web");
     assert!(
         why.contains("n3 n4: with more pods in their zone than maxSkew 1 allows"),
         "{why}"
     );
     leader.cordon("n2", false);
-    leader.rest();
-    assert_eq!(leader.spread("web"), "n1 3, n2 1, n3 2, n4 2");
+    leader.converge();
+    assert_eq!(leader.distribution("web"), "n1 3, n2 1, n3 2, n4 2");
     leader.cordon("n2", true);
     leader.deploy_with("any", 6, &spread(1, "zone", "ScheduleAnyway", "any"));
-    assert_eq!(leader.spread("any"), "n3 3, n4 3");
+    assert_eq!(leader.distribution("any"), "n3 3, n4 3");
 }
 
 #[test]
-fn who_does_not_have_the_label_is_no_place_to_spread_to() {
+fn node_without_the_topology_key_is_rejected() {
     let mut leader = Leader::with_nodes(&["n1"]);
     leader.deploy_with("web", 1, &spread(1, "zone", "DoNotSchedule", "web"));
     assert_eq!(
-        leader.why("web"),
+        leader.unschedulable_reason("web"),
         "n1: without the label zone, which affinity or spread needs"
     );
-    leader.mark_node("n1", &[("zone", "a")]);
-    leader.rest();
-    assert_eq!(leader.spread("web"), "n1 1");
+    leader.set_node_labels("n1", &[("zone", "a")]);
+    leader.converge();
+    assert_eq!(leader.distribution("web"), "n1 1");
 }
 
 #[test]
-fn a_spread_says_which_zones_count_and_how_many_there_have_to_be() {
+fn spread_honors_min_domains_and_node_policies() {
     let placed = |more: &str, beside: &str, tainted: &[&str]| {
-        let mut leader = zones();
+        let mut leader = two_zone_cluster();
         for node in tainted {
-            leader.taint(node, Some(taint::own("gpu", taint::NO_SCHEDULE)));
+            leader.taint(node, Some(taint::system_taint("gpu", taint::NO_SCHEDULE)));
         }
         let even = spread(1, "zone", "DoNotSchedule", "web").replace("maxSkew", &format!("{more} maxSkew"));
         leader.deploy_with("web", 4, &format!("{even}, {beside}"));
-        leader.spread("web")
+        leader.distribution("web")
     };
     assert_eq!(placed("minDomains: 2,", "", &[]), "n1 1, n2 1, n3 1, n4 1");
     assert_eq!(placed("minDomains: 3,", "", &[]), "- 2, n1 1, n3 1");
-    let zone = nodes_where("{matchExpressions: [{key: zone, operator: In, values: [a]}]}");
+    let zone = node_affinity("{matchExpressions: [{key: zone, operator: In, values: [a]}]}");
     assert_eq!(placed("", &zone, &[]), "n1 2, n2 2");
     assert_eq!(placed("nodeAffinityPolicy: Ignore,", &zone, &[]), "- 3, n1 1");
     assert_eq!(placed("", "", &["n3", "n4"]), "- 3, n1 1");
@@ -315,15 +315,15 @@ fn a_spread_says_which_zones_count_and_how_many_there_have_to_be() {
 
 /// The state of an existing pod with the labels `app: a` and `v: one` on n1.
 #[derive(Clone, Copy, Debug)]
-enum There {
+enum ExistingPod {
     Running,
-    Going,
+    Terminating,
     InOtherNamespace,
 }
 
 /// Whether a pod of the same app, with this label `v` and this spec, is scheduled beside the existing pod.
-fn joins(there: There, v: &str, spec: &str) -> bool {
-    let mut leader = zones();
+fn is_colocated(there: ExistingPod, v: &str, spec: &str) -> bool {
+    let mut leader = two_zone_cluster();
     assert!(leader.run(vec![put(namespace("other"))]));
     let make = |leader: &mut Leader, name: &str, namespace: &str, v: &str, spec: &str| {
         let text = format!(
@@ -334,18 +334,18 @@ fn joins(there: There, v: &str, spec: &str) -> bool {
             .unwrap()
             .remove(0)
             .object;
-        default::object(&mut pod);
+        default::apply_defaults(&mut pod);
         object::meta_mut(&mut pod).uid = uid(name);
         assert!(leader.run(vec![put(pod)]));
-        leader.rest();
+        leader.converge();
     };
     let namespace = match there {
-        There::Running | There::Going => "default",
-        There::InOtherNamespace => "other",
+        ExistingPod::Running | ExistingPod::Terminating => "default",
+        ExistingPod::InOtherNamespace => "other",
     };
     make(&mut leader, "first", namespace, "one", "");
-    assert_eq!(leader.spread("a"), "n1 1");
-    if matches!(there, There::Going) {
+    assert_eq!(leader.distribution("a"), "n1 1");
+    if matches!(there, ExistingPod::Terminating) {
         assert!(leader.run(vec![delete("Pod", "first")]));
     }
     make(&mut leader, "second", "default", v, spec);
@@ -353,14 +353,14 @@ fn joins(there: There, v: &str, spec: &str) -> bool {
 }
 
 #[test]
-fn a_term_means_pods_by_namespace_and_own_labels_and_those_that_go_count_but_for_a_spread() {
-    use There::{Going, InOtherNamespace, Running};
+fn terms_select_by_namespace_label_keys_and_lifecycle() {
+    use ExistingPod::{InOtherNamespace, Running, Terminating};
     let with = |spec: String, more: &str| spec.replace("topologyKey", &format!("{more}, topologyKey"));
-    let apart = || pods("podAntiAffinity", "zone", "{app: a}");
+    let apart = || pod_affinity("podAntiAffinity", "zone", "{app: a}");
     let even = || spread(1, "zone", "DoNotSchedule", "a");
     for (there, v, spec, is_placed) in [
         (Running, "one", apart(), false),
-        (Going, "one", apart(), false),
+        (Terminating, "one", apart(), false),
         (Running, "one", with(apart(), "matchLabelKeys: [v]"), false),
         (Running, "two", with(apart(), "matchLabelKeys: [v]"), true),
         (Running, "one", with(apart(), "mismatchLabelKeys: [v]"), true),
@@ -385,10 +385,25 @@ fn a_term_means_pods_by_namespace_and_own_labels_and_those_that_go_count_but_for
             with(apart(), "namespaceSelector: {matchLabels: {a: b}}"),
             true,
         ),
-        (Running, "one", pods("podAntiAffinity", "rack", "{app: a}"), true),
-        (Running, "one", pods("podAffinity", "rack", "{app: a}"), false),
+        (
+            Running,
+            "one",
+            pod_affinity("podAntiAffinity", "rack", "{app: a}"),
+            true,
+        ),
+        (
+            Running,
+            "one",
+            pod_affinity("podAffinity", "rack", "{app: a}"),
+            false,
+        ),
         (Running, "two", with(even(), "nodeAffinityPolicy: Ignore"), false),
-        (Going, "two", with(even(), "nodeAffinityPolicy: Ignore"), true),
+        (
+            Terminating,
+            "two",
+            with(even(), "nodeAffinityPolicy: Ignore"),
+            true,
+        ),
         (
             Running,
             "two",
@@ -396,6 +411,6 @@ fn a_term_means_pods_by_namespace_and_own_labels_and_those_that_go_count_but_for
             true,
         ),
     ] {
-        assert_eq!(joins(there, v, &spec), is_placed, "{there:?} {v} {spec}");
+        assert_eq!(is_colocated(there, v, &spec), is_placed, "{there:?} {v} {spec}");
     }
 }

@@ -16,24 +16,24 @@ use state::{SCHEMA_LEVEL, State};
 use crate::support::*;
 
 #[test]
-fn settings_make_the_default_namespace_once() {
+fn settings_are_immutable_and_create_the_default_namespace() {
     let mut state = cluster();
-    let before = bytes(&state);
-    applied(&state.apply(&command(5, Body::Settings(settings()))));
-    assert_eq!(bytes(&state), before);
+    let before = snapshot_bytes(&state);
+    assert_applied(&state.apply(&command(5, Body::Settings(settings()))));
+    assert_eq!(snapshot_bytes(&state), before);
     let other = ClusterSettings {
         cluster_id: "c2".to_owned(),
         ..settings()
     };
     assert_eq!(
-        refused(&state.apply(&command(5, Body::Settings(other)))).0,
+        expect_rejection(&state.apply(&command(5, Body::Settings(other)))).0,
         "AlreadyExists"
     );
     assert_eq!(state.count(model::Kind::Namespace), 1);
 }
 
 #[test]
-fn a_lease_that_is_no_good_makes_no_cluster() {
+fn invalid_lease_length_is_rejected() {
     let mut state = State::new();
     let with = |lease_ms| {
         let settings = ClusterSettings {
@@ -43,45 +43,48 @@ fn a_lease_that_is_no_good_makes_no_cluster() {
         command(0, Body::Settings(settings))
     };
     for lease_ms in [1, 2_999, 180_001] {
-        assert_eq!(refused(&state.apply(&with(lease_ms))).0, "Invalid");
+        assert_eq!(expect_rejection(&state.apply(&with(lease_ms))).0, "Invalid");
     }
     assert!(state.settings().is_none());
-    applied(&state.apply(&with(60_000)));
+    assert_applied(&state.apply(&with(60_000)));
     assert_eq!((state.lease_ms(), cluster().lease_ms()), (60_000, 6_000));
 }
 
 #[test]
-fn a_transaction_is_carried_out_whole_or_not_at_all() {
+fn transaction_is_atomic() {
     let mut state = cluster();
-    let before = bytes(&state);
+    let before = snapshot_bytes(&state);
     let outcome = state.apply(&transaction(
         1,
-        vec![put(config("a", "1")), delete("ConfigMap", "missing")],
+        vec![put(config_map("a", "1")), delete("ConfigMap", "missing")],
     ));
-    assert_eq!(refused(&outcome).0, "NotFound");
+    assert_eq!(expect_rejection(&outcome).0, "NotFound");
     match outcome.reply.reply {
         Some(Reply::Refused(refused)) => assert_eq!(refused.index, 1),
         other => panic!("{other:?}"),
     }
-    assert_eq!(bytes(&state), before);
+    assert_eq!(snapshot_bytes(&state), before);
 }
 
 #[test]
-fn a_refused_command_takes_nothing_of_its_neighbours_along() {
-    let one = |name: &str| transaction(1, vec![put(config(name, "1"))]);
-    let half = transaction(1, vec![put(config("half", "1")), delete("ConfigMap", "missing")]);
+fn rejected_command_does_not_affect_other_commands() {
+    let one = |name: &str| transaction(1, vec![put(config_map(name, "1"))]);
+    let half = transaction(
+        1,
+        vec![put(config_map("half", "1")), delete("ConfigMap", "missing")],
+    );
     let commands = [one("a"), half.clone(), one("b"), half, one("c")];
     let mut state = cluster();
-    let applied = commands.map(|command| state.apply(&command).applied());
+    let applied = commands.map(|command| state.apply(&command).is_applied());
     assert_eq!(applied, [true, false, true, false, true]);
     assert_eq!(state.count(model::Kind::ConfigMap), 3);
 }
 
 #[test]
-fn a_dry_run_answers_and_changes_nothing() {
+fn dry_run_replies_and_changes_nothing() {
     let mut state = cluster();
-    let before = bytes(&state);
-    let mut dry = transaction(1, vec![put(config("a", "1"))]);
+    let before = snapshot_bytes(&state);
+    let mut dry = transaction(1, vec![put(config_map("a", "1"))]);
     dry.request_id = "r".to_owned();
     if let Some(Body::Transaction(transaction)) = &mut dry.kind {
         transaction.dry_run = true;
@@ -92,19 +95,19 @@ fn a_dry_run_answers_and_changes_nothing() {
         Some(Reply::Applied(applied)) => assert_eq!(meta(&applied.objects[0]).name, "a"),
         other => panic!("{other:?}"),
     }
-    assert_eq!(bytes(&state), before);
+    assert_eq!(snapshot_bytes(&state), before);
 }
 
 #[test]
-fn a_bind_has_not_the_size_of_the_largest_operation() {
+fn operation_is_hardly_larger_than_a_bind() {
     let (bind, operation) = (size_of::<Bind>(), size_of::<Operation>());
     assert!(operation <= bind + 8, "{operation} bytes beside {bind}");
 }
 
 #[test]
-fn a_retry_gets_the_first_answer() {
+fn retry_gets_the_cached_reply() {
     let mut state = cluster();
-    let mut create = transaction(1, vec![put(config("a", "1"))]);
+    let mut create = transaction(1, vec![put(config_map("a", "1"))]);
     create.request_id = "r1".to_owned();
     let first = state.apply(&create);
     run(&mut state, 2, vec![delete("ConfigMap", "a")]);
@@ -115,10 +118,10 @@ fn a_retry_gets_the_first_answer() {
 }
 
 #[test]
-fn a_put_that_changes_nothing_is_no_change() {
+fn unchanged_put_keeps_the_revision() {
     let mut state = cluster();
     for object in [
-        config("a", "1"),
+        config_map("a", "1"),
         from(pod("p")),
         from(deployment("d", 2, "web:1")),
         namespace("n"),
@@ -139,7 +142,7 @@ fn a_put_that_changes_nothing_is_no_change() {
 }
 
 #[test]
-fn generation_rises_with_the_spec_alone() {
+fn only_spec_changes_raise_the_generation() {
     let mut state = cluster();
     run(&mut state, 1, vec![put(from(deployment("d", 2, "web:1")))]);
     let first = meta(&get(&state, "Deployment", "d")).clone();
@@ -158,15 +161,15 @@ fn generation_rises_with_the_spec_alone() {
 }
 
 #[test]
-fn each_changed_object_is_one_step_of_the_revision() {
+fn each_changed_object_gets_its_own_revision() {
     let mut state = cluster();
     let before = state.revision();
     let outcome = run(
         &mut state,
         1,
         vec![
-            put(config("a", "1")),
-            put(config("b", "1")),
+            put(config_map("a", "1")),
+            put(config_map("b", "1")),
             delete("ConfigMap", "a"),
         ],
     );
@@ -175,7 +178,7 @@ fn each_changed_object_is_one_step_of_the_revision() {
     let kinds: Vec<&str> = outcome
         .changes
         .iter()
-        .map(|change| change.happened.as_str())
+        .map(|change| change.change_type.as_str())
         .collect();
     assert_eq!(kinds, ["ADDED", "ADDED", "DELETED"]);
     for change in &outcome.changes {
@@ -187,9 +190,9 @@ fn each_changed_object_is_one_step_of_the_revision() {
 }
 
 #[test]
-fn preconditions_hold_or_nothing_happens() {
+fn failed_precondition_rejects_the_transaction() {
     let mut state = cluster();
-    run(&mut state, 1, vec![put(config("a", "1"))]);
+    run(&mut state, 1, vec![put(config_map("a", "1"))]);
     let version = meta(&get(&state, "ConfigMap", "a")).resource_version.clone();
     let cases = [
         (Expect::Absent(true), Some("AlreadyExists")),
@@ -209,38 +212,38 @@ fn preconditions_hold_or_nothing_happens() {
         }
         let outcome = state.apply(&command);
         match reason {
-            Some(reason) => assert_eq!(refused(&outcome).0, reason, "{expect:?}"),
-            None => applied(&outcome),
+            Some(reason) => assert_eq!(expect_rejection(&outcome).0, reason, "{expect:?}"),
+            None => assert_applied(&outcome),
         }
     }
 }
 
 #[test]
-fn nothing_is_created_without_a_live_namespace() {
+fn create_needs_an_active_namespace() {
     let mut state = cluster();
-    let mut object = config("a", "1");
+    let mut object = config_map("a", "1");
     meta_mut(&mut object).namespace = "prod".to_owned();
     assert_eq!(
-        refused(&state.apply(&transaction(1, vec![put(object.clone())]))).0,
+        expect_rejection(&state.apply(&transaction(1, vec![put(object.clone())]))).0,
         "NotFound"
     );
     run(&mut state, 2, vec![put(namespace("prod")), put(object)]);
     run(&mut state, 3, vec![delete("Namespace", "prod")]);
-    let mut late = config("b", "1");
+    let mut late = config_map("b", "1");
     meta_mut(&mut late).namespace = "prod".to_owned();
-    let (reason, message) = refused(&state.apply(&transaction(4, vec![put(late)])));
+    let (reason, message) = expect_rejection(&state.apply(&transaction(4, vec![put(late)])));
     assert_eq!(reason, "Forbidden");
     assert!(message.contains("being deleted"), "{message}");
 }
 
 #[test]
-fn senseless_objects_are_refused() {
+fn invalid_objects_are_rejected() {
     let mut state = cluster();
-    let mut nameless = config("a", "1");
+    let mut nameless = config_map("a", "1");
     meta_mut(&mut nameless).name.clear();
-    let mut anonymous = config("a", "1");
+    let mut anonymous = config_map("a", "1");
     meta_mut(&mut anonymous).uid.clear();
-    let large = config("a", &"x".repeat(state::OBJECT_BYTES_MAX));
+    let large = config_map("a", &"x".repeat(state::OBJECT_BYTES_MAX));
     let event = from(proto::v1::Event {
         metadata: Some(ObjectMeta {
             name: "e".to_owned(),
@@ -250,7 +253,7 @@ fn senseless_objects_are_refused() {
     });
     for object in [nameless, anonymous, large, event, proto::v1::Object::default()] {
         assert_eq!(
-            refused(&state.apply(&transaction(1, vec![put(object)]))).0,
+            expect_rejection(&state.apply(&transaction(1, vec![put(object)]))).0,
             "Invalid"
         );
     }
@@ -259,15 +262,15 @@ fn senseless_objects_are_refused() {
         ..Default::default()
     });
     assert_eq!(
-        refused(&state.apply(&transaction(1, vec![put(node)]))).0,
+        expect_rejection(&state.apply(&transaction(1, vec![put(node)]))).0,
         "Forbidden"
     );
     let many = vec![delete("ConfigMap", "a"); state::OPERATIONS_MAX + 1];
-    assert_eq!(refused(&state.apply(&transaction(1, many))).0, "Invalid");
+    assert_eq!(expect_rejection(&state.apply(&transaction(1, many))).0, "Invalid");
 }
 
 #[test]
-fn a_refusal_of_what_is_too_large_names_the_limit() {
+fn size_rejections_name_the_limit() {
     let mut state = cluster();
     let text = |most: usize| "x".repeat(most + 1);
     let settings = || command(1, Body::Settings(settings()));
@@ -287,18 +290,18 @@ fn a_refusal_of_what_is_too_large_names_the_limit() {
         uses_left: 1,
         ..Default::default()
     };
-    applied(&state.apply(&token(TokenKind::Create(made))));
+    assert_applied(&state.apply(&token(TokenKind::Create(made))));
     let mut caller = settings();
     caller.actor = text(state::ACTOR_BYTES_MAX);
     let mut verb = settings();
     verb.verb = text(state::ACTOR_BYTES_MAX);
     let mut request = settings();
     request.request_id = text(state::REQUEST_ID_BYTES_MAX);
-    let large = put(config("a", &text(state::OBJECT_BYTES_MAX)));
+    let large = put(config_map("a", &text(state::OBJECT_BYTES_MAX)));
     let remembered = Op::Apply(Box::new(Apply {
-        object: Some(config("a", "small")),
+        object: Some(config_map("a", "small")),
         manager: "ctl".to_owned(),
-        said: Some(config("a", &text(state::OBJECT_BYTES_MAX))),
+        said: Some(config_map("a", &text(state::OBJECT_BYTES_MAX))),
     }));
     for (command, limit) in [
         (caller, state::ACTOR_BYTES_MAX),
@@ -308,7 +311,7 @@ fn a_refusal_of_what_is_too_large_names_the_limit() {
         (transaction(1, vec![remembered]), state::OBJECT_BYTES_MAX),
         (token(TokenKind::Use(joiner)), 512),
     ] {
-        let (reason, message) = refused(&state.apply(&command));
+        let (reason, message) = expect_rejection(&state.apply(&command));
         assert_eq!(reason, "Invalid");
         assert!(message.contains(&format!("the limit is {limit}")), "{message}");
     }
@@ -322,19 +325,19 @@ fn meta_of_node(name: &str) -> ObjectMeta {
 }
 
 #[test]
-fn another_object_under_the_same_name_is_a_conflict() {
+fn put_with_another_uid_is_a_conflict() {
     let mut state = cluster();
-    run(&mut state, 1, vec![put(config("a", "1"))]);
-    let mut other = config("a", "2");
+    run(&mut state, 1, vec![put(config_map("a", "1"))]);
+    let mut other = config_map("a", "2");
     meta_mut(&mut other).uid = "new".to_owned();
     assert_eq!(
-        refused(&state.apply(&transaction(2, vec![put(other)]))).0,
+        expect_rejection(&state.apply(&transaction(2, vec![put(other)]))).0,
         "Conflict"
     );
 }
 
 #[test]
-fn scale_sets_replicas_and_nothing_else() {
+fn scale_sets_only_the_replicas() {
     let mut state = cluster();
     run(&mut state, 1, vec![put(from(deployment("d", 2, "web:1")))]);
     let scale = |replicas| {
@@ -351,7 +354,7 @@ fn scale_sets_replicas_and_nothing_else() {
     }
     assert_eq!(run(&mut state, 3, vec![scale(5)]).changes.len(), 0);
     assert_eq!(
-        refused(&state.apply(&transaction(4, vec![scale(-1)]))).0,
+        expect_rejection(&state.apply(&transaction(4, vec![scale(-1)]))).0,
         "Invalid"
     );
 }
@@ -367,24 +370,24 @@ fn a_pod_is_bound_once() {
         ("PodScheduled", "True")
     );
     assert_eq!(
-        refused(&state.apply(&transaction(3, vec![bind("p", "n1")]))).0,
+        expect_rejection(&state.apply(&transaction(3, vec![bind("p", "n1")]))).0,
         "Conflict"
     );
     assert_eq!(state.pods_on("n1").count(), 1);
     run(&mut state, 4, vec![put(from(crate::support::pod("q")))]);
     assert_eq!(
-        refused(&state.apply(&transaction(5, vec![bind("q", "n9")]))).0,
+        expect_rejection(&state.apply(&transaction(5, vec![bind("q", "n9")]))).0,
         "NotFound"
     );
 }
 
 #[test]
-fn a_bound_pod_does_not_move() {
+fn bound_pod_cannot_change_its_node() {
     let mut state = cluster_with_bound_pod("p");
     let mut moved = pod("p");
     moved.spec.as_mut().unwrap().node_name = "n2".to_owned();
     assert_eq!(
-        refused(&state.apply(&transaction(3, vec![put(from(moved))]))).0,
+        expect_rejection(&state.apply(&transaction(3, vec![put(from(moved))]))).0,
         "Invalid"
     );
     let revision = state.revision();
@@ -397,17 +400,17 @@ fn a_bound_pod_does_not_move() {
 }
 
 #[test]
-fn nodes_get_the_next_free_range_and_keep_it() {
+fn nodes_get_the_next_free_pod_cidr_and_keep_it() {
     let mut state = cluster();
     for name in ["n1", "n2", "n3"] {
-        applied(&state.apply(&join(1, name)));
+        assert_applied(&state.apply(&join(1, name)));
     }
     assert_eq!(cidrs(&state), ["10.244.0.0/24", "10.244.1.0/24", "10.244.2.0/24"]);
     run(&mut state, 2, vec![delete("Node", "n2")]);
-    let before = bytes(&state);
-    applied(&state.apply(&join(3, "n3")));
-    assert_eq!(bytes(&state), before, "joining again changes nothing");
-    applied(&state.apply(&join(4, "n4")));
+    let before = snapshot_bytes(&state);
+    assert_applied(&state.apply(&join(3, "n3")));
+    assert_eq!(snapshot_bytes(&state), before, "joining again changes nothing");
+    assert_applied(&state.apply(&join(4, "n4")));
     assert_eq!(cidrs(&state), ["10.244.0.0/24", "10.244.2.0/24", "10.244.1.0/24"]);
     let mut moved = get(&state, "Node", "n1");
     if let Some(Any::Node(node)) = &mut moved.object {
@@ -418,7 +421,7 @@ fn nodes_get_the_next_free_range_and_keep_it() {
         });
     }
     assert_eq!(
-        refused(&state.apply(&transaction(5, vec![put(moved)]))).0,
+        expect_rejection(&state.apply(&transaction(5, vec![put(moved)]))).0,
         "Invalid"
     );
 }
@@ -431,7 +434,7 @@ fn cidrs(state: &State) -> Vec<&str> {
 }
 
 #[test]
-fn a_node_carries_the_usual_labels() {
+fn node_gets_the_well_known_labels() {
     let mut state = cluster();
     let info = NodeSystemInfo {
         architecture: "arm64".to_owned(),
@@ -448,7 +451,7 @@ fn a_node_carries_the_usual_labels() {
         status,
         ..Default::default()
     };
-    applied(&state.apply(&command(1, Body::NodeJoin(NodeJoin { node: Some(node) }))));
+    assert_applied(&state.apply(&command(1, Body::NodeJoin(NodeJoin { node: Some(node) }))));
     let labels = meta(&get(&state, "Node", "n1")).labels.clone();
     let labels: Vec<(&str, &str)> = labels
         .iter()
@@ -464,7 +467,7 @@ fn a_node_carries_the_usual_labels() {
         ]
     );
     // Raising the level adds the deprecated labels, even to nodes that do not report again.
-    raise(&mut state, SCHEMA_LEVEL);
+    raise_level(&mut state, SCHEMA_LEVEL);
     let old = |state: &State| {
         let labels = meta(&get(state, "Node", "n1")).labels.clone();
         ["beta.kubernetes.io/arch", "beta.kubernetes.io/os"].map(|name| labels[name].clone())
@@ -475,43 +478,43 @@ fn a_node_carries_the_usual_labels() {
     run(&mut state, 2, vec![put(bare)]);
     assert_eq!(old(&state), ["arm64", "linux"], "a manifest leaves them alone");
     let revision = state.revision();
-    raise(&mut state, SCHEMA_LEVEL);
+    raise_level(&mut state, SCHEMA_LEVEL);
     assert_eq!(state.revision(), revision);
 }
 
 #[test]
-fn ranges_run_out_with_a_message() {
+fn join_is_rejected_when_pod_cidrs_are_exhausted() {
     let mut state = State::new();
     let small = ClusterSettings {
         pod_cidr: "10.0.0.0/23".to_owned(),
         ..settings()
     };
     assert_eq!(
-        refused(&state.apply(&join(0, "n0"))).0,
+        expect_rejection(&state.apply(&join(0, "n0"))).0,
         "Conflict",
         "not before there are settings"
     );
-    applied(&state.apply(&command(0, Body::Settings(small))));
-    applied(&state.apply(&join(1, "n1")));
-    applied(&state.apply(&join(2, "n2")));
-    let (reason, message) = refused(&state.apply(&join(3, "n3")));
+    assert_applied(&state.apply(&command(0, Body::Settings(small))));
+    assert_applied(&state.apply(&join(1, "n1")));
+    assert_applied(&state.apply(&join(2, "n2")));
+    let (reason, message) = expect_rejection(&state.apply(&join(3, "n3")));
     assert_eq!(reason, "Forbidden");
     assert!(message.contains("10.0.0.0/23"), "{message}");
 }
 
 #[test]
-fn lists_go_by_name_and_can_be_cut() {
+fn lists_are_sorted_and_can_be_continued() {
     let mut state = cluster();
     run(
         &mut state,
         1,
         vec![
             put(namespace("other")),
-            put(config("c", "1")),
-            put(config("a", "1")),
+            put(config_map("c", "1")),
+            put(config_map("a", "1")),
         ],
     );
-    let mut elsewhere = config("b", "1");
+    let mut elsewhere = config_map("b", "1");
     meta_mut(&mut elsewhere).namespace = "other".to_owned();
     run(&mut state, 2, vec![put(elsewhere)]);
     let names = |namespace: Option<&str>, after: Option<&str>| -> Vec<String> {
@@ -526,9 +529,9 @@ fn lists_go_by_name_and_can_be_cut() {
 }
 
 #[test]
-fn a_command_of_a_newer_schema_is_refused() {
+fn command_of_a_newer_level_is_rejected() {
     let mut state = cluster();
-    let mut newer = transaction(1, vec![put(config("a", "1"))]);
+    let mut newer = transaction(1, vec![put(config_map("a", "1"))]);
     newer.level = SCHEMA_LEVEL + 1;
-    assert_eq!(refused(&state.apply(&newer)).0, "Invalid");
+    assert_eq!(expect_rejection(&state.apply(&newer)).0, "Invalid");
 }

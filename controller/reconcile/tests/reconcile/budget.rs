@@ -19,13 +19,13 @@ use crate::support::*;
 
 /// A budget's `minAvailable` or `maxUnavailable`.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Bound {
-    Least(&'static str),
-    Most(&'static str),
+pub(crate) enum BudgetLimit {
+    MinAvailable(&'static str),
+    MaxUnavailable(&'static str),
 }
 
 /// Builds a budget for the pods with this `app` label, or for all pods if it is empty.
-pub(crate) fn budget(name: &str, app: &str, bound: Bound) -> PodDisruptionBudget {
+pub(crate) fn budget(name: &str, app: &str, bound: BudgetLimit) -> PodDisruptionBudget {
     let share = |text: &str| {
         let number = text.parse().map(Value::Number);
         Some(IntOrString {
@@ -34,11 +34,11 @@ pub(crate) fn budget(name: &str, app: &str, bound: Bound) -> PodDisruptionBudget
     };
     let labels = (!app.is_empty()).then(|| ("app".to_owned(), app.to_owned()));
     let (min_available, max_unavailable) = match bound {
-        Bound::Least(least) => (share(least), None),
-        Bound::Most(most) => (None, share(most)),
+        BudgetLimit::MinAvailable(least) => (share(least), None),
+        BudgetLimit::MaxUnavailable(most) => (None, share(most)),
     };
     PodDisruptionBudget {
-        metadata: Some(beside(name)),
+        metadata: Some(meta_with_other_uid(name)),
         spec: Some(PodDisruptionBudgetSpec {
             selector: Some(LabelSelector {
                 match_labels: labels.into_iter().collect(),
@@ -65,7 +65,7 @@ fn status(leader: &Leader, name: &str) -> PodDisruptionBudgetStatus {
 }
 
 /// Returns the names of the pods that are not terminating.
-fn staying(state: &State) -> Vec<String> {
+fn active_pod_names(state: &State) -> Vec<String> {
     let pods = state.list(Kind::Pod, None, None);
     pods.filter(|pod| object::meta(pod).deletion_timestamp.is_none())
         .map(|pod| object::meta(&pod).name.clone())
@@ -73,41 +73,51 @@ fn staying(state: &State) -> Vec<String> {
 }
 
 /// Creates a cluster with a Deployment `web` whose pods are ready.
-fn serving(replicas: i32) -> Leader {
+fn leader_with_ready_pods(replicas: i32) -> Leader {
     let mut leader = Leader::with_nodes(&["n1", "n2"]);
     leader.run(vec![put(from(deployment("web", replicas, "web:1")))]);
-    leader.rest();
-    start(&mut leader);
+    leader.converge();
+    run_agents(&mut leader);
     leader
 }
 
 /// Simulates the agents: pods become ready, and terminating pods are cleaned up.
-pub(crate) fn start(leader: &mut Leader) {
+pub(crate) fn run_agents(leader: &mut Leader) {
     let pods = leader.state.list(Kind::Pod, None, None);
     let pods: Vec<Pod> = pods.filter_map(object::into::<Pod>).collect();
     for pod in pods {
         let (meta, node) = (pod.metadata.unwrap(), pod.spec.unwrap().node_name);
-        let is_going = meta.deletion_timestamp.is_some();
-        let status = (!is_going).then(|| running(true));
-        leader.apply(&report_by_uid(leader.now, &meta.uid, &node, status, is_going));
+        let is_terminating = meta.deletion_timestamp.is_some();
+        let status = (!is_terminating).then(|| running(true));
+        leader.apply(&report_by_uid(
+            leader.now,
+            &meta.uid,
+            &node,
+            status,
+            is_terminating,
+        ));
     }
-    leader.rest();
+    leader.converge();
 }
 
 #[test]
-fn of_two_evictions_that_race_one_waits_until_another_pod_is_ready() {
-    let mut leader = serving(3);
-    leader.run(vec![put(from(budget("web", "web", Bound::Most("1"))))]);
-    leader.rest();
-    let told = status(&leader, "web");
+fn second_eviction_waits_for_a_ready_replacement() {
+    let mut leader = leader_with_ready_pods(3);
+    leader.run(vec![put(from(budget(
+        "web",
+        "web",
+        BudgetLimit::MaxUnavailable("1"),
+    )))]);
+    leader.converge();
+    let budget_status = status(&leader, "web");
     let counts = (
-        told.disruptions_allowed,
-        told.current_healthy,
-        told.desired_healthy,
-        told.expected_pods,
+        budget_status.disruptions_allowed,
+        budget_status.current_healthy,
+        budget_status.desired_healthy,
+        budget_status.expected_pods,
     );
     assert_eq!(counts, (1, 3, 2, 3));
-    let pods = staying(&leader.state);
+    let pods = active_pod_names(&leader.state);
     assert!(leader.run(vec![evict(&pods[0])]));
     let target = get_pod(&leader.state, &pods[0]).status.unwrap().conditions;
     assert!(
@@ -118,15 +128,15 @@ fn of_two_evictions_that_race_one_waits_until_another_pod_is_ready() {
     let outcome = leader
         .state
         .apply(&transaction(leader.now, vec![evict(&pods[1])]));
-    let (reason, message) = refused(&outcome);
+    let (reason, message) = expect_rejection(&outcome);
     assert_eq!(reason, "Conflict");
     assert!(
         message.contains("poddisruptionbudget/web") && message.contains("maxUnavailable: 1"),
         "{message}"
     );
-    leader.rest();
+    leader.converge();
     assert_eq!(status(&leader, "web").conditions[0].reason, "InsufficientPods");
-    start(&mut leader);
+    run_agents(&mut leader);
     assert!(leader.run(vec![evict(&pods[1])]));
     assert!(
         leader.run(vec![evict(&pods[1])]),
@@ -135,9 +145,9 @@ fn of_two_evictions_that_race_one_waits_until_another_pod_is_ready() {
 }
 
 #[test]
-fn what_an_agent_says_leaves_the_mark_of_an_eviction() {
-    let mut leader = serving(1);
-    let name = staying(&leader.state).remove(0);
+fn agent_report_keeps_the_disruption_target_condition() {
+    let mut leader = leader_with_ready_pods(1);
+    let name = active_pod_names(&leader.state).remove(0);
     leader.run(vec![evict(&name)]);
     let pod = get_pod(&leader.state, &name);
     let ended = PodStatus {
@@ -158,27 +168,31 @@ fn what_an_agent_says_leaves_the_mark_of_an_eviction() {
 }
 
 #[test]
-fn a_budget_that_never_lets_a_pod_go_says_so() {
+fn unsatisfiable_budget_is_reported_as_permanent() {
     for (bound, never) in [
-        (Bound::Least("2"), true),
-        (Bound::Least("100%"), true),
-        (Bound::Most("0"), true),
-        (Bound::Least("1"), false),
-        (Bound::Least("51%"), true),
-        (Bound::Most("1%"), false),
+        (BudgetLimit::MinAvailable("2"), true),
+        (BudgetLimit::MinAvailable("100%"), true),
+        (BudgetLimit::MaxUnavailable("0"), true),
+        (BudgetLimit::MinAvailable("1"), false),
+        (BudgetLimit::MinAvailable("51%"), true),
+        (BudgetLimit::MaxUnavailable("1%"), false),
     ] {
-        let mut leader = serving(2);
+        let mut leader = leader_with_ready_pods(2);
         leader.run(vec![put(from(budget("web", "web", bound)))]);
-        let pod = staying(&leader.state).remove(0);
-        let kept = leader.state.kept(&key("Pod", &pod));
-        assert_eq!(kept.map(|kept| kept.never), never.then_some(true), "{bound:?}");
+        let pod = active_pod_names(&leader.state).remove(0);
+        let kept = leader.state.eviction_blocker(&key("Pod", &pod));
+        assert_eq!(
+            kept.map(|kept| kept.is_permanent),
+            never.then_some(true),
+            "{bound:?}"
+        );
     }
 }
 
 #[test]
-fn a_pod_that_is_not_ready_goes_where_it_is_not_missed_or_the_budget_says_so() {
-    let mut leader = serving(3);
-    let crashing = staying(&leader.state).remove(0);
+fn unready_pod_eviction_follows_the_unhealthy_pod_policy() {
+    let mut leader = leader_with_ready_pods(3);
+    let crashing = active_pod_names(&leader.state).remove(0);
     let pod = get_pod(&leader.state, &crashing);
     let (meta, spec) = (pod.metadata.unwrap(), pod.spec.unwrap());
     leader.apply(&report_by_uid(
@@ -188,13 +202,13 @@ fn a_pod_that_is_not_ready_goes_where_it_is_not_missed_or_the_budget_says_so() {
         Some(running(false)),
         false,
     ));
-    for (least, policy, goes) in [("2", "", true), ("3", "", false), ("3", "AlwaysAllow", true)] {
-        let mut budget = budget("web", "web", Bound::Least(least));
+    for (least, policy, is_allowed) in [("2", "", true), ("3", "", false), ("3", "AlwaysAllow", true)] {
+        let mut budget = budget("web", "web", BudgetLimit::MinAvailable(least));
         policy.clone_into(&mut budget.spec.as_mut().unwrap().unhealthy_pod_eviction_policy);
         leader.run(vec![put(from(budget))]);
-        let kept = leader.state.kept(&key("Pod", &crashing));
-        assert_eq!(kept.is_none(), goes, "{least} {policy}");
-        assert!(kept.is_none_or(|kept| kept.reason.contains("unhealthyPodEvictionPolicy")));
+        let kept = leader.state.eviction_blocker(&key("Pod", &crashing));
+        assert_eq!(kept.is_none(), is_allowed, "{least} {policy}");
+        assert!(kept.is_none_or(|kept| kept.blocked_message.contains("unhealthyPodEvictionPolicy")));
     }
 }
 
@@ -206,7 +220,7 @@ enum Step {
     Gone(usize),
     Delete(usize),
     Create(usize, usize),
-    Budget(usize, usize, Bound),
+    Budget(usize, usize, BudgetLimit),
 }
 
 const APPS: [&str; 3] = ["", "a", "b"];
@@ -214,7 +228,10 @@ const APPS: [&str; 3] = ["", "a", "b"];
 fn any_step() -> impl Strategy<Value = Step> {
     let phase = prop::sample::select(vec!["Pending", "Running", "Running", "Running", "Failed"]);
     let share = || prop::sample::select(vec!["0", "1", "2", "3", "30%", "50%", "100%"]);
-    let bound = prop_oneof![share().prop_map(Bound::Least), share().prop_map(Bound::Most)];
+    let bound = prop_oneof![
+        share().prop_map(BudgetLimit::MinAvailable),
+        share().prop_map(BudgetLimit::MaxUnavailable)
+    ];
     prop_oneof![
         6 => (0..8_usize).prop_map(Step::Evict),
         6 => (0..8_usize, phase, prop::bool::weighted(0.8))
@@ -227,7 +244,7 @@ fn any_step() -> impl Strategy<Value = Step> {
 }
 
 /// Returns the healthy and the desired count of each budget that selects a pod, by a full scan.
-fn counted(state: &State, pod: &Pod) -> Vec<(i32, i32)> {
+fn reference_counts(state: &State, pod: &Pod) -> Vec<(i32, i32)> {
     let pods = state.list(Kind::Pod, None, None);
     let pods: Vec<Pod> = pods.filter_map(object::into::<Pod>).collect();
     let budgets = state.list(Kind::PodDisruptionBudget, None, None);
@@ -275,10 +292,10 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 200, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn evictions_that_race_never_pass_a_budget(steps in prop::collection::vec(any_step(), 1..80)) {
+    fn concurrent_evictions_never_violate_a_budget(steps in prop::collection::vec(any_step(), 1..80)) {
         let mut state = cluster();
-        raise(&mut state, SCHEMA_LEVEL);
-        applied(&state.apply(&join(0, "n1")));
+        raise_level(&mut state, SCHEMA_LEVEL);
+        assert_applied(&state.apply(&join(0, "n1")));
         make_ready(&mut state, "n1");
         let mut uids: BTreeMap<String, usize> = BTreeMap::new();
         for (now, step) in (1_000..).zip(steps) {
@@ -308,12 +325,12 @@ proptest! {
                 Step::Report(pod, phase, ready) => {
                     let status = PodStatus { phase: phase.to_owned(), ..running(ready && phase == "Running") };
                     if let Some(uid) = uid_of(&state, pod) {
-                        applied(&state.apply(&report_by_uid(now, &uid, "n1", Some(status), false)));
+                        assert_applied(&state.apply(&report_by_uid(now, &uid, "n1", Some(status), false)));
                     }
                 }
                 Step::Gone(pod) => {
                     if let Some(uid) = uid_of(&state, pod) {
-                        applied(&state.apply(&report_by_uid(now, &uid, "n1", None, true)));
+                        assert_applied(&state.apply(&report_by_uid(now, &uid, "n1", None, true)));
                     }
                 }
                 Step::Delete(pod) => {
@@ -326,15 +343,15 @@ proptest! {
                     let Some(pod) = state.get(&key("Pod", &name(number))).and_then(object::into::<Pod>) else {
                         continue;
                     };
-                    let budgets = counted(&state, &pod);
+                    let budgets = reference_counts(&state, &pod);
                     let outcome = state.apply(&transaction(now, vec![evict(&name(number))]));
                     let is_idle = pod.metadata.as_ref().unwrap().deletion_timestamp.is_some()
                         || !has_phase(&pod, &["Running"]);
-                    let goes = budgets.iter().all(|(healthy, desired)| match is_healthy(&pod) {
+                    let is_allowed = budgets.iter().all(|(healthy, desired)| match is_healthy(&pod) {
                         true => healthy > desired,
                         false => is_idle || healthy >= desired,
                     });
-                    prop_assert_eq!(outcome.applied(), goes, "{:?} {:?}", budgets, outcome.reply);
+                    prop_assert_eq!(outcome.is_applied(), is_allowed, "{:?} {:?}", budgets, outcome.reply);
                 }
             }
             state::invariant::check(&state).unwrap();

@@ -69,15 +69,15 @@ fn scale(cluster: &mut Cluster, name: &str, replicas: i32) {
 }
 
 #[test]
-fn a_deployment_runs_spread_over_the_nodes_and_says_so() {
+fn deployment_spreads_its_pods_and_reports_status() {
     let mut cluster = Cluster::new(&["n1", "n2", "n3"]);
     cluster.put(from(deployment("web", 6, "web:1")));
-    cluster.settle(|_| {});
-    assert_eq!(cluster.counts(), (6, 6));
+    cluster.converge(|_| {});
+    assert_eq!(cluster.active_and_ready(), (6, 6));
     assert!(
-        cluster.spread().values().all(|count| *count == 2),
+        cluster.pods_per_node().values().all(|count| *count == 2),
         "{:?}",
-        cluster.spread()
+        cluster.pods_per_node()
     );
     let status = get_deployment(&cluster, "web").status.unwrap();
     let counts = (
@@ -115,31 +115,31 @@ fn a_deployment_runs_spread_over_the_nodes_and_says_so() {
 fn applying_the_same_manifest_again_changes_nothing() {
     let mut cluster = Cluster::new(&["n1"]);
     cluster.put(from(deployment("web", 2, "web:1")));
-    cluster.settle(|_| {});
+    cluster.converge(|_| {});
     let revision = cluster.state.revision();
     cluster.put(from(deployment("web", 2, "web:1")));
-    cluster.settle(|_| {});
+    cluster.converge(|_| {});
     assert_eq!(cluster.state.revision(), revision);
 }
 
 #[test]
-fn scaling_up_and_down_ends_at_the_number() {
+fn scaling_converges_to_the_replica_count() {
     let mut cluster = Cluster::new(&["n1", "n2"]);
     cluster.put(from(deployment("web", 3, "web:1")));
     for replicas in [3, 7, 2, 0, 1] {
         scale(&mut cluster, "web", replicas);
-        cluster.settle(|_| {});
+        cluster.converge(|_| {});
         let count = usize::try_from(replicas).unwrap();
-        assert_eq!(cluster.counts(), (count, count));
+        assert_eq!(cluster.active_and_ready(), (count, count));
     }
     assert_eq!(revisions(&cluster).len(), 1);
 }
 
 #[test]
-fn a_deployment_takes_everything_with_it() {
+fn deleting_a_deployment_deletes_its_dependents() {
     let mut cluster = Cluster::new(&["n1"]);
     cluster.put(from(deployment("web", 3, "web:1")));
-    cluster.settle(|_| {});
+    cluster.converge(|_| {});
     for propagation in ["Foreground", "Background"] {
         let delete = DeleteOp {
             key: Some(key("Deployment", "web")),
@@ -148,20 +148,20 @@ fn a_deployment_takes_everything_with_it() {
         };
         let command = transaction(cluster.now, vec![Op::Delete(delete)]);
         assert!(cluster.apply(&command));
-        cluster.settle(|_| {});
+        cluster.converge(|_| {});
         assert_eq!((cluster.pods().len(), revisions(&cluster).len()), (0, 0));
         assert!(cluster.state.get(&key("Deployment", "web")).is_none());
         cluster.put(from(deployment("web", 3, "web:1")));
-        cluster.settle(|_| {});
-        assert_eq!(cluster.counts(), (3, 3));
+        cluster.converge(|_| {});
+        assert_eq!(cluster.active_and_ready(), (3, 3));
     }
 }
 
 #[test]
-fn orphaned_revisions_are_adopted_again() {
+fn orphaned_replica_sets_are_readopted() {
     let mut cluster = Cluster::new(&["n1"]);
     cluster.put(from(deployment("web", 2, "web:1")));
-    cluster.settle(|_| {});
+    cluster.converge(|_| {});
     let uids = |cluster: &Cluster| -> Vec<String> {
         cluster
             .pods()
@@ -177,12 +177,12 @@ fn orphaned_revisions_are_adopted_again() {
     };
     let command = transaction(cluster.now, vec![Op::Delete(delete)]);
     assert!(cluster.apply(&command));
-    cluster.settle(|_| {});
+    cluster.converge(|_| {});
     assert_eq!(uids(&cluster), before);
     let mut again = deployment("web", 2, "web:1");
     again.metadata.as_mut().unwrap().uid = "second".to_owned();
     cluster.put(from(again));
-    cluster.settle(|cluster| assert_eq!((cluster.pods().len(), revisions(cluster).len()), (2, 1)));
+    cluster.converge(|cluster| assert_eq!((cluster.pods().len(), revisions(cluster).len()), (2, 1)));
     assert_eq!(uids(&cluster), before);
     assert_eq!(
         revisions(&cluster)[0].metadata.as_ref().unwrap().owner_references[0].uid,
@@ -191,11 +191,11 @@ fn orphaned_revisions_are_adopted_again() {
 }
 
 #[test]
-fn a_template_that_comes_back_is_the_newest_revision() {
+fn rollback_reuses_the_replica_set_as_newest_revision() {
     let mut cluster = Cluster::new(&["n1"]);
     for image in ["web:1", "web:2", "web:1"] {
         cluster.put(from(deployment("web", 2, image)));
-        cluster.settle(|_| {});
+        cluster.converge(|_| {});
         assert_eq!(cluster.images().into_iter().collect::<Vec<_>>(), [image]);
     }
     let marked = meta(&get(&cluster.state, "Deployment", "web"))
@@ -206,7 +206,7 @@ fn a_template_that_comes_back_is_the_newest_revision() {
 }
 
 #[test]
-fn old_revisions_are_forgotten_beyond_the_limit() {
+fn old_revisions_are_pruned_to_the_history_limit() {
     for strategy in ["RollingUpdate", "Recreate"] {
         let mut cluster = Cluster::new(&["n1"]);
         for number in 0..6 {
@@ -215,30 +215,30 @@ fn old_revisions_are_forgotten_beyond_the_limit() {
             spec.revision_history_limit = Some(2);
             spec.strategy.get_or_insert_default().r#type = strategy.to_owned();
             cluster.put(from(deployment));
-            cluster.settle(|_| {});
+            cluster.converge(|_| {});
         }
         assert_eq!(revisions(&cluster).len(), 3, "{strategy}");
     }
 }
 
 #[test]
-fn a_rollout_that_gets_nowhere_says_so_and_keeps_the_old_pods() {
+fn stuck_rollout_exceeds_its_deadline_and_keeps_old_pods() {
     let mut cluster = Cluster::new(&["n1"]);
     cluster.put(from(rolling("web", 4, "web:1", 1, 1)));
-    cluster.settle(|_| {});
-    cluster.broken.insert("web:2".to_owned());
+    cluster.converge(|_| {});
+    cluster.broken_images.insert("web:2".to_owned());
     let mut next = rolling("web", 4, "web:2", 1, 1);
     next.spec.as_mut().unwrap().progress_deadline_seconds = Some(60);
     cluster.put(from(next));
-    cluster.settle(|_| {});
-    assert_eq!(cluster.counts().1, 3);
+    cluster.converge(|_| {});
+    assert_eq!(cluster.active_and_ready().1, 3);
     cluster.now += 61_000;
-    cluster.settle(|_| {});
+    cluster.converge(|_| {});
     assert_eq!(progressing(&cluster, "web").reason, "ProgressDeadlineExceeded");
-    assert_eq!(cluster.counts().1, 3);
+    assert_eq!(cluster.active_and_ready().1, 3);
     cluster.put(from(rolling("web", 4, "web:1", 1, 1)));
-    cluster.settle(|_| {});
-    assert_eq!(cluster.counts(), (4, 4));
+    cluster.converge(|_| {});
+    assert_eq!(cluster.active_and_ready(), (4, 4));
     assert_eq!(progressing(&cluster, "web").reason, "NewReplicaSetAvailable");
 }
 
@@ -254,31 +254,31 @@ fn recreate_never_runs_two_revisions_at_once() {
         from(deployment)
     };
     cluster.put(recreate("web:1"));
-    cluster.settle(|_| {});
+    cluster.converge(|_| {});
     cluster.put(recreate("web:2"));
-    cluster.settle(|cluster| assert!(cluster.images().len() <= 1));
-    assert_eq!(cluster.counts(), (3, 3));
+    cluster.converge(|cluster| assert!(cluster.images().len() <= 1));
+    assert_eq!(cluster.active_and_ready(), (3, 3));
     assert!(cluster.images().contains("web:2"));
 }
 
 #[test]
-fn pods_that_are_dear_to_delete_stay_when_a_deployment_shrinks() {
+fn scale_down_keeps_pods_with_high_deletion_cost() {
     let mut cluster = Cluster::new(&["n1", "n2"]);
     cluster.put(from(deployment("web", 6, "web:1")));
-    cluster.settle(|_| {});
+    cluster.converge(|_| {});
     let pods: Vec<Object> = cluster.state.list(model::Kind::Pod, None, None).collect();
-    let dear: BTreeSet<String> = pods.iter().take(2).map(|pod| meta(pod).name.clone()).collect();
+    let costly: BTreeSet<String> = pods.iter().take(2).map(|pod| meta(pod).name.clone()).collect();
     for mut pod in pods.into_iter().take(2) {
         let cost = (model::wellknown::DELETION_COST.to_owned(), "100".to_owned());
         meta_mut(&mut pod).annotations.extend([cost]);
         cluster.put(pod);
     }
     scale(&mut cluster, "web", 2);
-    cluster.settle(|_| {});
+    cluster.converge(|_| {});
     let left = cluster.state.list(model::Kind::Pod, None, None);
     assert_eq!(
         left.map(|pod| meta(&pod).name.clone()).collect::<BTreeSet<_>>(),
-        dear
+        costly
     );
 }
 
@@ -286,72 +286,72 @@ fn pods_that_are_dear_to_delete_stay_when_a_deployment_shrinks() {
 fn a_paused_deployment_is_scaled_but_not_rolled_out() {
     let mut cluster = Cluster::new(&["n1"]);
     cluster.put(from(deployment("web", 3, "web:1")));
-    cluster.settle(|_| {});
+    cluster.converge(|_| {});
     let paused = |paused| {
         let mut deployment = deployment("web", 5, "web:2");
         deployment.spec.as_mut().unwrap().paused = paused;
         from(deployment)
     };
     cluster.put(paused(true));
-    cluster.settle(|_| {});
-    assert_eq!(cluster.counts(), (5, 5));
+    cluster.converge(|_| {});
+    assert_eq!(cluster.active_and_ready(), (5, 5));
     assert!(!cluster.images().contains("web:2"));
     assert_eq!(progressing(&cluster, "web").reason, "DeploymentPaused");
     cluster.put(paused(false));
-    cluster.settle(|_| {});
+    cluster.converge(|_| {});
     assert_eq!(cluster.images().into_iter().collect::<Vec<_>>(), ["web:2"]);
     assert_eq!(progressing(&cluster, "web").reason, "NewReplicaSetAvailable");
 }
 
 #[test]
-fn a_rollout_that_is_paused_or_scaled_half_way_keeps_what_is_healthy() {
+fn pausing_or_scaling_mid_rollout_keeps_healthy_pods() {
     let mut cluster = Cluster::new(&["n1"]);
     cluster.put(from(deployment("web", 4, "web:1")));
-    cluster.settle(|_| {});
-    cluster.broken.insert("web:2".to_owned());
+    cluster.converge(|_| {});
+    cluster.broken_images.insert("web:2".to_owned());
     let mut next = deployment("web", 4, "web:2");
     cluster.put(from(next.clone()));
-    cluster.settle(|_| {});
-    assert_eq!(cluster.counts(), (5, 3));
+    cluster.converge(|_| {});
+    assert_eq!(cluster.active_and_ready(), (5, 3));
     next.spec.as_mut().unwrap().paused = true;
     cluster.put(from(next));
-    cluster.settle(|_| {});
-    assert_eq!(cluster.counts(), (5, 3));
+    cluster.converge(|_| {});
+    assert_eq!(cluster.active_and_ready(), (5, 3));
     // Scaling up is proportional; scaling down removes the broken pods first.
     for (replicas, counts) in [(8, (10, 6)), (6, (8, 6))] {
         scale(&mut cluster, "web", replicas);
-        cluster.settle(|_| {});
-        assert_eq!(cluster.counts(), counts);
+        cluster.converge(|_| {});
+        assert_eq!(cluster.active_and_ready(), counts);
     }
 }
 
 #[test]
-fn what_is_scaled_up_half_way_through_a_rollout_grows_in_proportion() {
+fn scaling_up_mid_rollout_is_proportional() {
     let mut cluster = Cluster::new(&["n1"]);
     cluster.put(from(deployment("web", 4, "web:1")));
-    cluster.settle(|_| {});
-    cluster.broken.insert("web:2".to_owned());
+    cluster.converge(|_| {});
+    cluster.broken_images.insert("web:2".to_owned());
     cluster.put(from(deployment("web", 4, "web:2")));
-    cluster.settle(|_| {});
+    cluster.converge(|_| {});
     scale(&mut cluster, "web", 8);
-    cluster.settle(|_| {});
-    assert_eq!(cluster.counts(), (10, 6));
+    cluster.converge(|_| {});
+    assert_eq!(cluster.active_and_ready(), (10, 6));
 }
 
 #[test]
-fn a_pod_that_its_replica_set_no_longer_means_goes_on_by_itself() {
+fn relabelled_pod_is_released_and_replaced() {
     let mut cluster = Cluster::new(&["n1"]);
     cluster.put(from(deployment("web", 2, "web:1")));
-    cluster.settle(|_| {});
+    cluster.converge(|_| {});
     let mut pod = from(cluster.pods().remove(0));
     meta_mut(&mut pod).labels.clear();
     cluster.put(pod);
-    cluster.settle(|_| {});
-    assert_eq!(cluster.counts(), (3, 3));
+    cluster.converge(|_| {});
+    assert_eq!(cluster.active_and_ready(), (3, 3));
 }
 
 #[test]
-fn pods_must_be_ready_for_a_while_to_count() {
+fn availability_waits_for_min_ready_seconds() {
     let mut cluster = Cluster::new(&["n1"]);
     let mut deployment = rolling("web", 2, "web:1", 1, 0);
     deployment.spec.as_mut().unwrap().min_ready_seconds = 10;
@@ -370,7 +370,7 @@ fn pods_must_be_ready_for_a_while_to_count() {
 }
 
 #[test]
-fn pods_that_fail_for_good_are_replaced_ever_more_slowly_and_few_are_kept() {
+fn failed_pods_are_replaced_with_backoff_and_pruned() {
     let mut cluster = Cluster::new(&["n1"]);
     cluster.put(from(deployment("web", 1, "web:1")));
     let mut seen = BTreeSet::new();
@@ -397,7 +397,7 @@ fn pods_that_fail_for_good_are_replaced_ever_more_slowly_and_few_are_kept() {
 }
 
 #[test]
-fn many_pods_come_in_batches() {
+fn many_pods_are_created_in_batches() {
     let mut cluster = Cluster::new(&[]);
     cluster.put(from(deployment("web", 1200, "web:1")));
     cluster.step();
@@ -409,7 +409,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 40, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_rollout_stays_within_its_bounds(
+    fn rollout_respects_max_surge_and_max_unavailable(
         replicas in 1_i32..9,
         surge in 0_i32..4,
         unavailable in 0_i32..4,
@@ -419,12 +419,12 @@ proptest! {
         let mut cluster = Cluster::new(&["n1", "n2", "n3"]);
         cluster.start_ms = start_ms;
         cluster.put(from(rolling("web", replicas, "web:0", surge, unavailable)));
-        cluster.settle(|_| {});
+        cluster.converge(|_| {});
         let most = usize::try_from(replicas + surge).unwrap();
         let missing = if surge == 0 && unavailable == 0 { 1 } else { unavailable };
         let least = usize::try_from((replicas - missing).max(0)).unwrap();
         let within = |cluster: &Cluster| {
-            let (active, ready) = cluster.counts();
+            let (active, ready) = cluster.active_and_ready();
             assert!(active <= most, "{active} pods, at most {most} are allowed");
             assert!(ready >= least, "{ready} pods are ready, at least {least} have to be");
         };
@@ -436,21 +436,21 @@ proptest! {
                 within(&cluster);
             }
         }
-        cluster.settle(within);
+        cluster.converge(within);
         let wanted = usize::try_from(replicas).unwrap();
-        prop_assert_eq!(cluster.counts(), (wanted, wanted));
+        prop_assert_eq!(cluster.active_and_ready(), (wanted, wanted));
         prop_assert_eq!(cluster.images().into_iter().collect::<Vec<_>>(), vec![format!("web:{rounds}")]);
     }
 }
 
 #[test]
-fn objects_survive_the_simulation_as_bytes() {
+fn simulated_state_survives_a_snapshot() {
     let mut cluster = Cluster::new(&["n1"]);
     cluster.put(from(deployment("web", 3, "web:1")));
-    cluster.settle(|_| {});
+    cluster.converge(|_| {});
     let copy = state::State::decode(cluster.state.encode()).unwrap();
     state::invariant::check(&copy).unwrap();
-    assert_eq!(bytes(&copy), bytes(&cluster.state));
+    assert_eq!(snapshot_bytes(&copy), snapshot_bytes(&cluster.state));
     let objects = |state: &state::State| -> Vec<Object> {
         model::Kind::ALL
             .into_iter()

@@ -36,10 +36,10 @@ fn write(leader: &mut Leader, spec: CronJobSpec) {
         ..CronJob::default()
     };
     assert!(leader.run(vec![put(object::from(cron))]));
-    now(leader);
+    run_due(leader);
 }
 
-fn begun(spec: CronJobSpec) -> Leader {
+fn leader_with_cron_job(spec: CronJobSpec) -> Leader {
     let mut leader = Leader::with_nodes(&["n1"]);
     leader.now = BEGIN + 30_000;
     write(&mut leader, spec);
@@ -47,24 +47,24 @@ fn begun(spec: CronJobSpec) -> Leader {
 }
 
 /// Runs the leader until this time.
-fn until(leader: &mut Leader, time: i64) {
+fn run_until(leader: &mut Leader, time: i64) {
     loop {
         let mut turns = 0..200;
-        while leader.turn() {
+        while leader.run_turn() {
             assert!(turns.next().is_some(), "the leader does not converge");
         }
-        let next = leader.due().map(|due| due.max(leader.now + 10));
+        let next = leader.next_due().map(|due| due.max(leader.now + 10));
         let Some(next) = next.filter(|next| *next <= time) else {
             break;
         };
         leader.now = next;
     }
     leader.now = time;
-    while leader.turn() {}
+    while leader.run_turn() {}
 }
 
-fn now(leader: &mut Leader) {
-    until(leader, leader.now);
+fn run_due(leader: &mut Leader) {
+    run_until(leader, leader.now);
 }
 
 fn jobs(leader: &Leader) -> Vec<Job> {
@@ -76,13 +76,13 @@ fn jobs(leader: &Leader) -> Vec<Job> {
 }
 
 /// Returns the scheduled times of the existing Jobs, in minutes since `BEGIN`.
-fn minutes(leader: &Leader) -> Vec<i64> {
+fn job_minutes(leader: &Leader) -> Vec<i64> {
     let names = jobs(leader).into_iter().map(|job| job.metadata.unwrap().name);
     let minute = |name: String| name.strip_prefix("report-").unwrap().parse::<i64>().unwrap();
     names.map(|name| minute(name) - BEGIN / MINUTE).collect()
 }
 
-fn end(leader: &mut Leader, minute: i64, how: &str) {
+fn finish_job(leader: &mut Leader, minute: i64, how: &str) {
     let name = format!("report-{}", BEGIN / MINUTE + minute);
     let there = object::into::<Job>(get(&leader.state, "Job", &name)).unwrap();
     let ended_at = Timestamp {
@@ -107,7 +107,7 @@ fn end(leader: &mut Leader, minute: i64, how: &str) {
         ..SetStatus::default()
     };
     assert!(leader.run(vec![Op::SetStatus(Box::new(set))]));
-    now(leader);
+    run_due(leader);
 }
 
 fn status(leader: &Leader) -> proto::v1::CronJobStatus {
@@ -116,11 +116,11 @@ fn status(leader: &Leader) -> proto::v1::CronJobStatus {
 }
 
 #[test]
-fn a_job_comes_at_each_time_with_what_its_template_says() {
-    let mut leader = begun(spec("*/10 * * * *"));
-    assert_eq!(minutes(&leader), [0; 0]);
-    until(&mut leader, BEGIN + 25 * MINUTE);
-    assert_eq!(minutes(&leader), [10, 20]);
+fn job_is_created_from_the_template_at_each_time() {
+    let mut leader = leader_with_cron_job(spec("*/10 * * * *"));
+    assert_eq!(job_minutes(&leader), [0; 0]);
+    run_until(&mut leader, BEGIN + 25 * MINUTE);
+    assert_eq!(job_minutes(&leader), [10, 20]);
     let job = jobs(&leader).remove(0);
     let meta = job.metadata.unwrap();
     assert_eq!(meta.labels["app"], "report");
@@ -131,115 +131,119 @@ fn a_job_comes_at_each_time_with_what_its_template_says() {
 }
 
 #[test]
-fn after_a_time_without_leaders_only_the_latest_comes() {
-    let mut leader = begun(spec("0 * * * *"));
+fn only_the_latest_missed_time_runs() {
+    let mut leader = leader_with_cron_job(spec("0 * * * *"));
     leader.now = BEGIN + 300 * HOUR + 5 * MINUTE;
-    now(&mut leader);
-    assert_eq!(minutes(&leader), [300 * 60]);
+    run_due(&mut leader);
+    assert_eq!(job_minutes(&leader), [300 * 60]);
     let late = CronJobSpec {
         starting_deadline_seconds: Some(60),
         ..spec("0 * * * *")
     };
-    let mut leader = begun(late);
+    let mut leader = leader_with_cron_job(late);
     leader.now = BEGIN + 3 * HOUR + 5 * MINUTE;
-    now(&mut leader);
-    assert_eq!(minutes(&leader), [0; 0], "too late");
-    until(&mut leader, BEGIN + 4 * HOUR);
-    assert_eq!(minutes(&leader), [240]);
+    run_due(&mut leader);
+    assert_eq!(job_minutes(&leader), [0; 0], "too late");
+    run_until(&mut leader, BEGIN + 4 * HOUR);
+    assert_eq!(job_minutes(&leader), [240]);
 }
 
 #[test]
-fn what_passed_before_a_change_was_never_planned() {
+fn times_before_a_schedule_change_are_skipped() {
     let suspended = CronJobSpec {
         suspend: true,
         ..spec("0 * * * *")
     };
-    let mut leader = begun(suspended);
-    until(&mut leader, BEGIN + 150 * MINUTE);
+    let mut leader = leader_with_cron_job(suspended);
+    run_until(&mut leader, BEGIN + 150 * MINUTE);
     write(&mut leader, spec("0 * * * *"));
-    assert_eq!(minutes(&leader), [0; 0]);
+    assert_eq!(job_minutes(&leader), [0; 0]);
     // The last scheduled time, 01:00, was before the change.
     write(&mut leader, spec("0 1 * * *"));
-    assert_eq!(minutes(&leader), [0; 0]);
+    assert_eq!(job_minutes(&leader), [0; 0]);
     write(&mut leader, spec("0 * * * *"));
-    until(&mut leader, BEGIN + 3 * HOUR);
-    assert_eq!(minutes(&leader), [180]);
+    run_until(&mut leader, BEGIN + 3 * HOUR);
+    assert_eq!(job_minutes(&leader), [180]);
 }
 
 #[test]
-fn one_that_still_runs_is_waited_for_or_replaced() {
+fn concurrency_policy_forbids_or_replaces_a_running_job() {
     let with = |policy: &str| CronJobSpec {
         concurrency_policy: policy.to_owned(),
         ..spec("*/10 * * * *")
     };
-    let mut leader = begun(with("Forbid"));
-    until(&mut leader, BEGIN + 35 * MINUTE);
-    assert_eq!(minutes(&leader), [10]);
-    end(&mut leader, 10, "Complete");
-    assert_eq!(minutes(&leader), [10, 30], "the latest that passed");
-    let mut leader = begun(with("Replace"));
-    until(&mut leader, BEGIN + 10 * MINUTE);
+    let mut leader = leader_with_cron_job(with("Forbid"));
+    run_until(&mut leader, BEGIN + 35 * MINUTE);
+    assert_eq!(job_minutes(&leader), [10]);
+    finish_job(&mut leader, 10, "Complete");
+    assert_eq!(job_minutes(&leader), [10, 30], "the latest that passed");
+    let mut leader = leader_with_cron_job(with("Replace"));
+    run_until(&mut leader, BEGIN + 10 * MINUTE);
     let pods = leader.state.list(Kind::Pod, None, None).count();
-    assert_eq!((minutes(&leader), pods), (vec![10], 1));
-    until(&mut leader, BEGIN + 20 * MINUTE);
-    assert_eq!(minutes(&leader), [10], "its pod is still terminating");
+    assert_eq!((job_minutes(&leader), pods), (vec![10], 1));
+    run_until(&mut leader, BEGIN + 20 * MINUTE);
+    assert_eq!(job_minutes(&leader), [10], "its pod is still terminating");
     let pod = leader.state.list(Kind::Pod, None, None).next().unwrap();
     let uid = object::meta(&pod).uid.clone();
     leader.apply(&report_by_uid(leader.now, &uid, "n1", None, true));
-    until(&mut leader, BEGIN + 20 * MINUTE + 1000);
-    assert_eq!(minutes(&leader), [20]);
+    run_until(&mut leader, BEGIN + 20 * MINUTE + 1000);
+    assert_eq!(job_minutes(&leader), [20]);
 }
 
 #[test]
-fn as_many_as_wanted_are_kept_of_those_that_ended() {
-    let mut leader = begun(CronJobSpec {
+fn history_limits_prune_finished_jobs() {
+    let mut leader = leader_with_cron_job(CronJobSpec {
         successful_jobs_history_limit: Some(1),
         failed_jobs_history_limit: Some(0),
         ..spec("*/10 * * * *")
     });
     for (minute, how) in [(10, "Complete"), (20, "Complete"), (30, "Failed")] {
-        until(&mut leader, BEGIN + minute * MINUTE);
-        end(&mut leader, minute, how);
+        run_until(&mut leader, BEGIN + minute * MINUTE);
+        finish_job(&mut leader, minute, how);
     }
-    assert_eq!(minutes(&leader), [20]);
+    assert_eq!(job_minutes(&leader), [20]);
     let successful = status(&leader).last_successful_time.unwrap();
     assert_eq!(successful.seconds, (BEGIN + 20 * MINUTE) / 1000);
 }
 
 #[test]
-fn a_clock_that_was_wrong_holds_nothing_up_and_one_that_is_corrected_repeats_nothing() {
-    let mut leader = begun(spec("0 * * * *"));
-    until(&mut leader, BEGIN + HOUR);
+fn clock_corrections_neither_block_nor_repeat_runs() {
+    let mut leader = leader_with_cron_job(spec("0 * * * *"));
+    run_until(&mut leader, BEGIN + HOUR);
     // The clock is set back by an hour; the repeated time has already run.
     leader.now = BEGIN + 10 * MINUTE;
-    until(&mut leader, BEGIN + 90 * MINUTE);
-    assert_eq!(minutes(&leader), [60]);
+    run_until(&mut leader, BEGIN + 90 * MINUTE);
+    assert_eq!(job_minutes(&leader), [60]);
     // The clock runs a month ahead and is then corrected.
     leader.now = BEGIN + 720 * HOUR;
-    now(&mut leader);
+    run_due(&mut leader);
     leader.now = BEGIN + 95 * MINUTE;
-    until(&mut leader, BEGIN + 2 * HOUR);
-    assert!(minutes(&leader).contains(&120), "{:?}", minutes(&leader));
+    run_until(&mut leader, BEGIN + 2 * HOUR);
+    assert!(job_minutes(&leader).contains(&120), "{:?}", job_minutes(&leader));
 }
 
 #[test]
 fn schedule_resumes_at_once_when_a_clock_that_ran_ahead_is_corrected() {
-    let mut leader = begun(CronJobSpec {
+    let mut leader = leader_with_cron_job(CronJobSpec {
         successful_jobs_history_limit: Some(1),
         ..spec("*/10 * * * *")
     });
     leader.now = BEGIN + 2 * HOUR;
-    now(&mut leader);
-    end(&mut leader, 120, "Complete");
+    run_due(&mut leader);
+    finish_job(&mut leader, 120, "Complete");
     leader.now = BEGIN + MINUTE;
-    until(&mut leader, BEGIN + 10 * MINUTE);
-    assert_eq!(minutes(&leader), [10, 120]);
-    end(&mut leader, 10, "Complete");
-    assert_eq!(minutes(&leader), [10], "the history keeps the run that came last");
+    run_until(&mut leader, BEGIN + 10 * MINUTE);
+    assert_eq!(job_minutes(&leader), [10, 120]);
+    finish_job(&mut leader, 10, "Complete");
+    assert_eq!(
+        job_minutes(&leader),
+        [10],
+        "the history keeps the run that came last"
+    );
 }
 
 #[test]
-fn a_nightly_one_comes_once_in_the_nights_in_which_clocks_are_set() {
+fn nightly_job_runs_once_across_dst_changes() {
     const DAY: i64 = 24 * HOUR;
     // Berlin skips 02:00 to 03:00 on 29 March 2026, and repeats it on 25 October. The times are UTC.
     for (day, times) in [(87, [90, 60, 30]), (297, [30, 30, 90])] {
@@ -250,10 +254,10 @@ fn a_nightly_one_comes_once_in_the_nights_in_which_clocks_are_set() {
             ..spec("30 2 * * *")
         };
         write(&mut leader, nightly);
-        until(&mut leader, BEGIN + (day + 2) * DAY);
+        run_until(&mut leader, BEGIN + (day + 2) * DAY);
         let nights = (day - 1..)
             .zip(times)
             .map(|(day, time)| day * DAY / MINUTE + time);
-        assert_eq!(minutes(&leader), nights.collect::<Vec<_>>());
+        assert_eq!(job_minutes(&leader), nights.collect::<Vec<_>>());
     }
 }

@@ -32,7 +32,7 @@ fn rolling(unavailable: i32, surge: i32) -> Option<DaemonSetUpdateStrategy> {
 }
 
 /// Builds one of five DaemonSet variants: plain, `maxSurge`, `OnDelete`, a node selector, and at-most-once.
-pub(crate) fn daemon_of(image: &str, shape: usize) -> DaemonSet {
+pub(crate) fn daemon_set_variant(image: &str, shape: usize) -> DaemonSet {
     let labels: BTreeMap<String, String> = [("app".to_owned(), "log".to_owned())].into();
     let mut template = PodTemplateSpec::from(PodTemplate {
         metadata: Some(ObjectMeta {
@@ -58,7 +58,7 @@ pub(crate) fn daemon_of(image: &str, shape: usize) -> DaemonSet {
             let annotations = &mut template.metadata.as_mut().unwrap().annotations;
             annotations.insert(
                 at_most_once::ANNOTATION.to_owned(),
-                at_most_once::ASKED.to_owned(),
+                at_most_once::ENABLED.to_owned(),
             );
         }
         _ => {}
@@ -101,7 +101,7 @@ fn is_ready(pod: &Pod) -> bool {
 }
 
 /// Returns the node and image of each pod, sorted.
-fn there(state: &State) -> Vec<(String, String)> {
+fn placements(state: &State) -> Vec<(String, String)> {
     let pods = pods(state);
     let mut there: Vec<_> = pods
         .iter()
@@ -111,7 +111,7 @@ fn there(state: &State) -> Vec<(String, String)> {
     there
 }
 
-fn on(nodes: &[&str], image: &str) -> Vec<(String, String)> {
+fn expected_on(nodes: &[&str], image: &str) -> Vec<(String, String)> {
     let on = nodes.iter().map(|node| ((*node).to_owned(), image.to_owned()));
     on.collect()
 }
@@ -121,14 +121,16 @@ fn status(state: &State) -> DaemonSetStatus {
     set.status.unwrap()
 }
 
-/// Alternates single agent reports and reconciles until nothing changes. Pods with a broken image never become ready. `look` is called with
+/// Alternates single agent reports and reconciles until nothing changes. Pods with a broken image never become ready. `inspect` is called with
 /// every state.
-fn work(leader: &mut Leader, look: impl Fn(&State)) {
+fn run_agents(leader: &mut Leader, inspect: impl Fn(&State)) {
     for _ in 0..200 {
-        leader.rest();
-        look(&leader.state);
+        leader.converge();
+        inspect(&leader.state);
         let pods = pods(&leader.state);
-        let heard = pods.iter().filter(|pod| !leader.silent.contains_key(node(pod)));
+        let heard = pods
+            .iter()
+            .filter(|pod| !leader.lost_nodes.contains_key(node(pod)));
         let next = heard.into_iter().find_map(|pod| {
             let meta = pod.metadata.as_ref().unwrap();
             let starts = !is_ready(pod) && !image(pod).contains("broken");
@@ -141,7 +143,7 @@ fn work(leader: &mut Leader, look: impl Fn(&State)) {
         let Some((uid, node, status)) = next else { return };
         let gone = status.is_none();
         leader.apply(&report_by_uid(leader.now, &uid, &node, status, gone));
-        look(&leader.state);
+        inspect(&leader.state);
     }
     panic!("the pods never converge");
 }
@@ -150,50 +152,53 @@ fn apply(leader: &mut Leader, set: DaemonSet) {
     assert!(leader.run(vec![put(from(set))]));
 }
 
-fn grow(leader: &mut Leader, node: &str, cpu: &str) {
+fn set_node_cpu(leader: &mut Leader, node: &str, cpu: &str) {
     let amounts = [("cpu", cpu), ("memory", "4Gi"), ("pods", "6")];
     leader.apply(&node_status(leader.now, node, &amounts));
 }
 
 #[test]
-fn every_node_has_one_that_is_cordoned_or_joins_later_too() {
+fn cordoned_and_new_nodes_get_a_pod() {
     let mut leader = Leader::with_nodes(&["n1", "n2"]);
     leader.cordon("n2", true);
-    apply(&mut leader, daemon_of("log:1", 0));
-    work(&mut leader, |_| {});
-    assert_eq!(there(&leader.state), on(&["n1", "n2"], "log:1"));
+    apply(&mut leader, daemon_set_variant("log:1", 0));
+    run_agents(&mut leader, |_| {});
+    assert_eq!(placements(&leader.state), expected_on(&["n1", "n2"], "log:1"));
     leader.apply(&join(leader.now, "n3"));
-    grow(&mut leader, "n3", "2");
-    work(&mut leader, |_| {});
-    assert_eq!(there(&leader.state), on(&["n1", "n2", "n3"], "log:1"));
+    set_node_cpu(&mut leader, "n3", "2");
+    run_agents(&mut leader, |_| {});
+    assert_eq!(
+        placements(&leader.state),
+        expected_on(&["n1", "n2", "n3"], "log:1")
+    );
     let status = status(&leader.state);
     assert_eq!((status.desired_number_scheduled, status.number_available), (3, 3));
 }
 
 #[test]
-fn labels_of_nodes_add_and_remove_pods() {
+fn node_labels_add_and_remove_pods() {
     let mut leader = Leader::with_nodes(&["n1", "n2"]);
-    apply(&mut leader, daemon_of("log:1", 3));
-    work(&mut leader, |_| {});
-    assert_eq!(there(&leader.state), []);
+    apply(&mut leader, daemon_set_variant("log:1", 3));
+    run_agents(&mut leader, |_| {});
+    assert_eq!(placements(&leader.state), []);
     leader.label_node("n2", "ssd");
-    work(&mut leader, |_| {});
-    assert_eq!(there(&leader.state), on(&["n2"], "log:1"));
+    run_agents(&mut leader, |_| {});
+    assert_eq!(placements(&leader.state), expected_on(&["n2"], "log:1"));
     leader.label_node("n1", "ssd");
     leader.label_node("n2", "hdd");
-    leader.rest();
+    leader.converge();
     assert_eq!(status(&leader.state).number_misscheduled, 1);
-    work(&mut leader, |_| {});
-    assert_eq!(there(&leader.state), on(&["n1"], "log:1"));
+    run_agents(&mut leader, |_| {});
+    assert_eq!(placements(&leader.state), expected_on(&["n1"], "log:1"));
     assert_eq!(status(&leader.state).number_misscheduled, 0);
 }
 
 #[test]
-fn a_pod_waits_for_room_on_its_node_and_goes_nowhere_else() {
+fn pod_waits_for_capacity_on_its_own_node() {
     let mut leader = Leader::with_nodes(&["n1", "n2"]);
-    grow(&mut leader, "n1", "100m");
-    apply(&mut leader, daemon_of("log:1", 0));
-    leader.rest();
+    set_node_cpu(&mut leader, "n1", "100m");
+    apply(&mut leader, daemon_set_variant("log:1", 0));
+    leader.converge();
     let waiting = pods(&leader.state)
         .into_iter()
         .find(|pod| node(pod).is_empty())
@@ -210,14 +215,14 @@ fn a_pod_waits_for_room_on_its_node_and_goes_nowhere_else() {
     // The pinned node survives a snapshot.
     leader.state = State::decode(leader.state.encode()).unwrap();
     let outcome = leader.state.apply(&transaction(leader.now, vec![elsewhere]));
-    assert_eq!(refused(&outcome).0, "Conflict");
-    grow(&mut leader, "n1", "2");
-    leader.rest();
-    assert_eq!(there(&leader.state), on(&["n1", "n2"], "log:1"));
+    assert_eq!(expect_rejection(&outcome).0, "Conflict");
+    set_node_cpu(&mut leader, "n1", "2");
+    leader.converge();
+    assert_eq!(placements(&leader.state), expected_on(&["n1", "n2"], "log:1"));
 }
 
 /// Counts the nodes that have a ready pod.
-fn served(state: &State) -> usize {
+fn nodes_with_ready_pod(state: &State) -> usize {
     let pods = pods(state);
     let ready = pods
         .iter()
@@ -226,125 +231,131 @@ fn served(state: &State) -> usize {
 }
 
 #[test]
-fn a_rollout_keeps_to_what_may_be_unavailable() {
+fn rollout_respects_max_unavailable() {
     let nodes = ["n1", "n2", "n3", "n4"];
     for unavailable in [1, 2] {
         let mut leader = Leader::with_nodes(&nodes);
-        apply(&mut leader, daemon_of("log:1", 0));
-        work(&mut leader, |_| {});
-        let mut next = daemon_of("log:2", 0);
+        apply(&mut leader, daemon_set_variant("log:1", 0));
+        run_agents(&mut leader, |_| {});
+        let mut next = daemon_set_variant("log:2", 0);
         next.spec.as_mut().unwrap().update_strategy = rolling(unavailable, 0);
         apply(&mut leader, next);
-        work(&mut leader, |state| {
-            assert!(served(state) + unavailable as usize >= nodes.len());
+        run_agents(&mut leader, |state| {
+            assert!(nodes_with_ready_pod(state) + unavailable as usize >= nodes.len());
             assert!(pods(state).len() <= nodes.len(), "no two on one node");
         });
-        assert_eq!(there(&leader.state), on(&nodes, "log:2"));
+        assert_eq!(placements(&leader.state), expected_on(&nodes, "log:2"));
         assert_eq!(status(&leader.state).updated_number_scheduled, 4);
     }
 }
 
 #[test]
-fn with_surge_no_node_is_ever_without() {
+fn surge_keeps_a_ready_pod_on_every_node() {
     let nodes = ["n1", "n2", "n3"];
     let mut leader = Leader::with_nodes(&nodes);
-    apply(&mut leader, daemon_of("log:1", 1));
-    work(&mut leader, |_| {});
-    apply(&mut leader, daemon_of("log:2", 1));
-    work(&mut leader, |state| {
-        assert_eq!(served(state), nodes.len());
+    apply(&mut leader, daemon_set_variant("log:1", 1));
+    run_agents(&mut leader, |_| {});
+    apply(&mut leader, daemon_set_variant("log:2", 1));
+    run_agents(&mut leader, |state| {
+        assert_eq!(nodes_with_ready_pod(state), nodes.len());
         let new = pods(state).iter().filter(|pod| !is_ready(pod)).count();
         assert!(new <= 1, "one node at a time");
     });
-    assert_eq!(there(&leader.state), on(&nodes, "log:2"));
+    assert_eq!(placements(&leader.state), expected_on(&nodes, "log:2"));
 }
 
 #[test]
-fn a_mended_template_mends_a_stuck_rollout() {
+fn fixed_template_repairs_a_stuck_rollout() {
     let nodes = ["n1", "n2", "n3"];
     for shape in [0, 1] {
         let mut leader = Leader::with_nodes(&nodes);
-        apply(&mut leader, daemon_of("log:1", shape));
-        work(&mut leader, |_| {});
-        apply(&mut leader, daemon_of("broken:1", shape));
-        work(&mut leader, |_| {});
-        let broken = there(&leader.state)
+        apply(&mut leader, daemon_set_variant("log:1", shape));
+        run_agents(&mut leader, |_| {});
+        apply(&mut leader, daemon_set_variant("broken:1", shape));
+        run_agents(&mut leader, |_| {});
+        let broken = placements(&leader.state)
             .iter()
             .filter(|(_, image)| image == "broken:1")
             .count();
         assert_eq!(broken, 1, "it goes no further");
-        apply(&mut leader, daemon_of("log:2", shape));
-        work(&mut leader, |state| assert!(served(state) >= 2));
-        assert_eq!(there(&leader.state), on(&nodes, "log:2"));
+        apply(&mut leader, daemon_set_variant("log:2", shape));
+        run_agents(&mut leader, |state| assert!(nodes_with_ready_pod(state) >= 2));
+        assert_eq!(placements(&leader.state), expected_on(&nodes, "log:2"));
     }
 }
 
 #[test]
-fn on_delete_waits_for_people() {
+fn on_delete_updates_only_deleted_pods() {
     let mut leader = Leader::with_nodes(&["n1", "n2"]);
-    apply(&mut leader, daemon_of("log:1", 2));
-    work(&mut leader, |_| {});
-    apply(&mut leader, daemon_of("log:2", 2));
-    work(&mut leader, |_| {});
-    assert_eq!(there(&leader.state), on(&["n1", "n2"], "log:1"));
+    apply(&mut leader, daemon_set_variant("log:1", 2));
+    run_agents(&mut leader, |_| {});
+    apply(&mut leader, daemon_set_variant("log:2", 2));
+    run_agents(&mut leader, |_| {});
+    assert_eq!(placements(&leader.state), expected_on(&["n1", "n2"], "log:1"));
     let first = pods(&leader.state).remove(0);
     let (name, place) = (
         first.metadata.as_ref().unwrap().name.clone(),
         node(&first).to_owned(),
     );
     leader.run(vec![delete("Pod", &name)]);
-    work(&mut leader, |_| {});
-    assert!(there(&leader.state).contains(&(place, "log:2".to_owned())));
+    run_agents(&mut leader, |_| {});
+    assert!(placements(&leader.state).contains(&(place, "log:2".to_owned())));
     assert_eq!(status(&leader.state).updated_number_scheduled, 1);
 }
 
 #[test]
 fn the_pod_of_a_lost_node_stays_until_the_node_is_deleted() {
     let mut leader = Leader::with_nodes(&["n1", "n2", "n3"]);
-    apply(&mut leader, daemon_of("log:1", 0));
-    work(&mut leader, |_| {});
-    leader.silent.insert("n1".to_owned(), leader.now);
-    leader.rest();
-    assert_eq!(there(&leader.state), on(&["n1", "n2", "n3"], "log:1"));
+    apply(&mut leader, daemon_set_variant("log:1", 0));
+    run_agents(&mut leader, |_| {});
+    leader.lost_nodes.insert("n1".to_owned(), leader.now);
+    leader.converge();
+    assert_eq!(
+        placements(&leader.state),
+        expected_on(&["n1", "n2", "n3"], "log:1")
+    );
     assert_eq!(status(&leader.state).number_unavailable, 1);
     leader.run(vec![delete("Node", "n1")]);
-    leader.rest();
-    assert_eq!(there(&leader.state), on(&["n2", "n3"], "log:1"));
+    leader.converge();
+    assert_eq!(placements(&leader.state), expected_on(&["n2", "n3"], "log:1"));
     assert_eq!(status(&leader.state).number_unavailable, 0);
 }
 
 #[test]
-fn a_lost_node_holds_up_no_other_in_a_rollout() {
+fn lost_node_does_not_block_a_rollout() {
     for is_late in [false, true] {
         let mut leader = Leader::with_nodes(&["n1", "n2", "n3"]);
-        apply(&mut leader, daemon_of("log:1", 0));
-        work(&mut leader, |_| {});
+        apply(&mut leader, daemon_set_variant("log:1", 0));
+        run_agents(&mut leader, |_| {});
         if is_late {
             // The node is lost while its new pod starts, so that pod never becomes ready.
-            apply(&mut leader, daemon_of("log:2", 0));
-            leader.rest();
+            apply(&mut leader, daemon_set_variant("log:2", 0));
+            leader.converge();
         }
-        leader.silent.insert("n1".to_owned(), leader.now);
-        leader.rest();
-        apply(&mut leader, daemon_of("log:2", 0));
-        work(&mut leader, |state| assert!(served(state) >= 1));
-        let others = there(&leader.state).into_iter();
+        leader.lost_nodes.insert("n1".to_owned(), leader.now);
+        leader.converge();
+        apply(&mut leader, daemon_set_variant("log:2", 0));
+        run_agents(&mut leader, |state| assert!(nodes_with_ready_pod(state) >= 1));
+        let others = placements(&leader.state).into_iter();
         let others: Vec<_> = others
             .filter(|(node, _)| ["n2", "n3"].contains(&node.as_str()))
             .collect();
-        assert_eq!(others, on(&["n2", "n3"], "log:2"));
-        leader.silent.clear();
-        work(&mut leader, |_| {});
-        assert_eq!(there(&leader.state), on(&["n1", "n2", "n3"], "log:2"));
+        assert_eq!(others, expected_on(&["n2", "n3"], "log:2"));
+        leader.lost_nodes.clear();
+        run_agents(&mut leader, |_| {});
+        assert_eq!(
+            placements(&leader.state),
+            expected_on(&["n1", "n2", "n3"], "log:2")
+        );
     }
 }
 
 /// A node keeps failing its pods. They are replaced with backoff, while the rollout continues on the other nodes.
 #[test]
-fn a_node_that_refuses_pods_is_asked_ever_later_and_holds_up_no_other() {
+fn failing_node_backs_off_and_does_not_block_a_rollout() {
     let mut leader = Leader::with_nodes(&["n1", "n2", "n3"]);
-    apply(&mut leader, daemon_of("log:1", 0));
-    work(&mut leader, |_| {});
+    apply(&mut leader, daemon_set_variant("log:1", 0));
+    run_agents(&mut leader, |_| {});
     let mut made = Vec::new();
     let refuse = |leader: &mut Leader| {
         let all = pods(&leader.state);
@@ -363,7 +374,7 @@ fn a_node_that_refuses_pods_is_asked_ever_later_and_holds_up_no_other() {
     for _ in 0..8 {
         refuse(&mut leader);
         let before = leader.now;
-        leader.rest();
+        leader.converge();
         let newest = pods(&leader.state)
             .iter()
             .filter(|pod| node(pod) == "n1")
@@ -375,9 +386,9 @@ fn a_node_that_refuses_pods_is_asked_ever_later_and_holds_up_no_other() {
     }
     assert!(made[7] > made[2], "{made:?}");
     refuse(&mut leader);
-    apply(&mut leader, daemon_of("log:2", 0));
+    apply(&mut leader, daemon_set_variant("log:2", 0));
     for _ in 0..20 {
-        leader.turn();
+        leader.run_turn();
         refuse(&mut leader);
         for pod in pods(&leader.state)
             .iter()
@@ -390,18 +401,18 @@ fn a_node_that_refuses_pods_is_asked_ever_later_and_holds_up_no_other() {
         }
         leader.now += 200;
     }
-    let others: Vec<_> = there(&leader.state)
+    let others: Vec<_> = placements(&leader.state)
         .into_iter()
         .filter(|(node, _)| node != "n1" && !node.is_empty())
         .collect();
-    assert_eq!(others, on(&["n2", "n3"], "log:2"));
+    assert_eq!(others, expected_on(&["n2", "n3"], "log:2"));
 }
 
 #[test]
-fn pods_that_are_left_behind_are_taken_over() {
+fn orphaned_pods_are_adopted() {
     let mut leader = Leader::with_nodes(&["n1", "n2"]);
-    apply(&mut leader, daemon_of("log:1", 0));
-    work(&mut leader, |_| {});
+    apply(&mut leader, daemon_set_variant("log:1", 0));
+    run_agents(&mut leader, |_| {});
     let names = |state: &State| {
         let pods = pods(state).into_iter();
         pods.map(|pod| pod.metadata.unwrap().name).collect::<Vec<_>>()
@@ -412,29 +423,32 @@ fn pods_that_are_left_behind_are_taken_over() {
         propagation: "Orphan".to_owned(),
         ..Default::default()
     })]);
-    leader.rest();
+    leader.converge();
     assert_eq!(names(&leader.state), before);
-    let mut again = daemon_of("log:1", 0);
+    let mut again = daemon_set_variant("log:1", 0);
     again.metadata.as_mut().unwrap().uid = uid("another");
     apply(&mut leader, again);
-    work(&mut leader, |_| {});
+    run_agents(&mut leader, |_| {});
     assert_eq!(names(&leader.state), before);
     assert_eq!(status(&leader.state).number_available, 2);
 }
 
 #[test]
-fn the_next_node_waits_until_the_last_pod_was_ready_for_long_enough() {
+fn rollout_waits_for_min_ready_seconds() {
     let mut leader = Leader::with_nodes(&["n1", "n2", "n3"]);
     let set = |image| {
-        let mut set = daemon_of(image, 0);
+        let mut set = daemon_set_variant(image, 0);
         set.spec.as_mut().unwrap().min_ready_seconds = 600;
         set
     };
     apply(&mut leader, set("log:1"));
-    work(&mut leader, |_| {});
+    run_agents(&mut leader, |_| {});
     apply(&mut leader, set("log:2"));
-    work(&mut leader, |_| {});
-    assert_eq!(there(&leader.state), on(&["n1", "n2", "n3"], "log:2"));
+    run_agents(&mut leader, |_| {});
+    assert_eq!(
+        placements(&leader.state),
+        expected_on(&["n1", "n2", "n3"], "log:2")
+    );
     let made = |pod: Pod| pod.metadata.unwrap().creation_timestamp.unwrap().seconds;
     let mut times: Vec<i64> = pods(&leader.state).into_iter().map(made).collect();
     times.sort_unstable();
@@ -442,17 +456,17 @@ fn the_next_node_waits_until_the_last_pod_was_ready_for_long_enough() {
 }
 
 #[test]
-fn a_pod_without_room_on_its_node_ends_a_less_important_one_there() {
+fn daemon_pod_preempts_on_its_node() {
     let mut leader = Leader::with_nodes(&["n1"]);
     let mut filler = pod("filler");
     filler.spec = Some(pod_spec("web:1", &[("cpu", "2")]));
     assert!(leader.run(vec![put(from(filler))]));
-    work(&mut leader, |_| {});
-    assert_eq!(there(&leader.state), on(&["n1"], "web:1"));
-    let mut set = daemon_of("log:1", 0);
+    run_agents(&mut leader, |_| {});
+    assert_eq!(placements(&leader.state), expected_on(&["n1"], "web:1"));
+    let mut set = daemon_set_variant("log:1", 0);
     let template = set.spec.as_mut().unwrap().template.as_mut().unwrap();
     "system-node-critical".clone_into(&mut template.spec.as_mut().unwrap().priority_class_name);
     apply(&mut leader, set);
-    work(&mut leader, |_| {});
-    assert_eq!(there(&leader.state), on(&["n1"], "log:1"));
+    run_agents(&mut leader, |_| {});
+    assert_eq!(placements(&leader.state), expected_on(&["n1"], "log:1"));
 }

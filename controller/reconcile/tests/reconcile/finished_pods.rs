@@ -9,7 +9,7 @@ use proto::v1::{JobSpec, PodStatus};
 use state::{PodVersions, State};
 
 use crate::board::Leader;
-use crate::job::{active, begun, end, holding, status};
+use crate::job::{active_pods, finish_pod, leader_with_job, status, true_conditions};
 use crate::support::*;
 
 fn finished(phase: &str, reason: &str) -> PodStatus {
@@ -37,12 +37,12 @@ fn pod_gc_deletes_evicted_then_oldest_pods_above_the_threshold() {
     ] {
         leader.now += 1000;
         leader.run(vec![put(from(pod(name)))]);
-        leader.rest();
+        leader.converge();
         leader.apply(&report(leader.now, name, "n1", status));
     }
     let mut left = |threshold| {
         leader.set_terminated_pod_gc_threshold(threshold);
-        leader.rest();
+        leader.converge();
         names(&leader.state).join(" ")
     };
     assert_eq!(left(0), "evicted new old running");
@@ -53,7 +53,7 @@ fn pod_gc_deletes_evicted_then_oldest_pods_above_the_threshold() {
 #[test]
 fn pod_gc_changes_no_count_of_a_job() {
     for (mode, policy) in [("NonIndexed", "TerminatingOrFailed"), ("Indexed", "Failed")] {
-        let mut leader = begun(JobSpec {
+        let mut leader = leader_with_job(JobSpec {
             completions: Some(6),
             parallelism: Some(2),
             completion_mode: mode.to_owned(),
@@ -62,21 +62,22 @@ fn pod_gc_changes_no_count_of_a_job() {
         });
         leader.set_terminated_pod_gc_threshold(1);
         for phase in ["Failed"].into_iter().chain(["Succeeded"; 6]) {
-            let pod = active(&leader).remove(0);
-            end(&mut leader, &pod, phase);
-            leader.rest();
-            assert_eq!(leader.state.count(Kind::Pod), active(&leader).len() + 1);
+            let pod = active_pods(&leader).remove(0);
+            finish_pod(&mut leader, &pod, phase);
+            leader.converge();
+            assert_eq!(leader.state.count(Kind::Pod), active_pods(&leader).len() + 1);
         }
         assert_eq!((status(&leader).succeeded, status(&leader).failed), (6, 1));
-        assert!(holding(&leader).contains(&"Complete CompletionsReached".to_owned()));
+        assert!(true_conditions(&leader).contains(&"Complete CompletionsReached".to_owned()));
     }
 }
 
 #[test]
 fn pod_versions_report_exactly_the_changes_among_many_finished_pods() {
     let mut state = cluster();
-    applied(&state.apply(&join(0, "n1")));
-    let write = |state: &mut State, operations: Vec<Op>| applied(&state.apply(&transaction(0, operations)));
+    assert_applied(&state.apply(&join(0, "n1")));
+    let write =
+        |state: &mut State, operations: Vec<Op>| assert_applied(&state.apply(&transaction(0, operations)));
     let all = |state: &State| -> BTreeMap<String, u64> {
         let versions = state.pod_versions_on("n1");
         versions.map(|(uid, version)| (uid.to_owned(), version)).collect()
@@ -90,7 +91,7 @@ fn pod_versions_report_exactly_the_changes_among_many_finished_pods() {
             vec![put(from(pod(&name(number)))), bind(&name(number), "n1")],
         );
         if number >= 2 {
-            applied(&state.apply(&report(0, &name(number - 2), "n1", finished("Succeeded", ""))));
+            assert_applied(&state.apply(&report(0, &name(number - 2), "n1", finished("Succeeded", ""))));
         }
         if number % 10 == 9 {
             let mut relabelled = get(&state, "Pod", &name(number - 5));

@@ -9,14 +9,14 @@ use state::{Outcome, State};
 
 use crate::support::*;
 
-fn by(actor: &str, verb: &str, now: i64, operation: Op) -> Command {
+fn user_command(actor: &str, verb: &str, now: i64, operation: Op) -> Command {
     let mut command = transaction(now, vec![operation]);
     command.actor = actor.to_owned();
     command.verb = verb.to_owned();
     command
 }
 
-fn told(past: &[Past]) -> Vec<(u64, &str, &str, bool)> {
+fn summarize(past: &[Past]) -> Vec<(u64, &str, &str, bool)> {
     past.iter()
         .map(|past| {
             (
@@ -52,21 +52,21 @@ fn scale(replicas: i32) -> Op {
 }
 
 #[test]
-fn each_change_of_a_person_is_noted_and_none_of_the_cluster() {
+fn only_user_changes_are_recorded() {
     let mut state = cluster();
     let web = model::object::from(deployment("web", 2, "web:1"));
-    applied(&state.apply(&by("ada", "apply", 1_000, put(web.clone()))));
+    assert_applied(&state.apply(&user_command("ada", "apply", 1_000, put(web.clone()))));
     let created = state.revision();
-    applied(&state.apply(&by("bob", "scale", 2_000, scale(5))));
+    assert_applied(&state.apply(&user_command("bob", "scale", 2_000, scale(5))));
     let scaled = state.revision();
     // Neither the cluster's own change nor a change without effect is recorded.
-    applied(&state.apply(&transaction(3_000, vec![scale(4)])));
-    applied(&state.apply(&by("bob", "scale", 4_000, scale(4))));
-    applied(&state.apply(&by("ada", "delete", 5_000, delete("Deployment", "web"))));
+    assert_applied(&state.apply(&transaction(3_000, vec![scale(4)])));
+    assert_applied(&state.apply(&user_command("bob", "scale", 4_000, scale(4))));
+    assert_applied(&state.apply(&user_command("ada", "delete", 5_000, delete("Deployment", "web"))));
     let deleted = state.revision();
     let history = state.history(&key("Deployment", "web"));
     assert_eq!(
-        told(&history),
+        summarize(&history),
         [
             (created, "ada", "apply", true),
             (scaled, "bob", "scale", true),
@@ -84,19 +84,19 @@ fn each_change_of_a_person_is_noted_and_none_of_the_cluster() {
         history,
         "a snapshot carries it"
     );
-    assert_eq!(copy.past(scaled).as_ref(), history.get(1));
+    assert_eq!(copy.history_entry(scaled).as_ref(), history.get(1));
 }
 
 #[test]
-fn what_was_there_before_the_first_noted_change_is_known() {
+fn first_recorded_change_also_records_the_previous_version() {
     let mut state = cluster();
-    applied(&state.apply(&transaction(1_000, vec![put(config("a", "old"))])));
+    assert_applied(&state.apply(&transaction(1_000, vec![put(config_map("a", "old"))])));
     let before = state.revision();
-    applied(&state.apply(&by("ada", "apply", 2_000, put(config("a", "new")))));
+    assert_applied(&state.apply(&user_command("ada", "apply", 2_000, put(config_map("a", "new")))));
     let history = state.history(&key("ConfigMap", "a"));
     let after = state.revision();
     assert_eq!(
-        told(&history),
+        summarize(&history),
         [(before, "", "", true), (after, "ada", "apply", true)]
     );
 }
@@ -104,85 +104,115 @@ fn what_was_there_before_the_first_noted_change_is_known() {
 #[test]
 fn pods_have_no_history() {
     let mut state = cluster();
-    applied(&state.apply(&by("ada", "run", 1_000, put(model::object::from(pod("p"))))));
+    assert_applied(&state.apply(&user_command(
+        "ada",
+        "run",
+        1_000,
+        put(model::object::from(pod("p"))),
+    )));
     assert_eq!(state.history(&key("Pod", "p")), []);
 }
 
 #[test]
-fn of_one_object_the_oldest_forms_go() {
+fn oldest_versions_of_an_object_are_evicted() {
     let mut state = cluster();
-    for number in 0..state::FORMS_MAX + 5 {
-        applied(&state.apply(&by("ada", "apply", 1_000, put(config("a", &number.to_string())))));
+    for number in 0..state::HISTORY_VERSIONS_MAX + 5 {
+        assert_applied(&state.apply(&user_command(
+            "ada",
+            "apply",
+            1_000,
+            put(config_map("a", &number.to_string())),
+        )));
     }
     let history = state.history(&key("ConfigMap", "a"));
-    assert_eq!(history.len(), state::FORMS_MAX);
+    assert_eq!(history.len(), state::HISTORY_VERSIONS_MAX);
     assert_eq!(history.last().map(|past| past.revision), Some(state.revision()));
     state::invariant::check(&state).unwrap();
 }
 
 /// Regression test: this once caused an endless loop in every member.
 #[test]
-fn a_form_that_another_object_took_the_place_of_is_let_go() {
+fn overwritten_history_entry_is_dropped() {
     let mut state = cluster();
-    let mut owner = config("a", "0");
+    let mut owner = config_map("a", "0");
     model::object::meta_mut(&mut owner).finalizers = vec!["example.com/a".to_owned()];
-    applied(&state.apply(&by("ada", "apply", 1_000, put(owner))));
+    assert_applied(&state.apply(&user_command("ada", "apply", 1_000, put(owner))));
     // The cluster's own changes are not recorded.
-    applied(&state.apply(&transaction(2_000, vec![put(owned("b", "a"))])));
-    applied(&state.apply(&transaction(2_000, vec![delete("ConfigMap", "a")])));
+    assert_applied(&state.apply(&transaction(2_000, vec![put(owned_config_map("b", "a"))])));
+    assert_applied(&state.apply(&transaction(2_000, vec![delete("ConfigMap", "a")])));
     // The owner is already terminating, so only the dependent changes. The dependent's version is later recorded under the same revision.
     let orphan = Op::Delete(DeleteOp {
         key: Some(key("ConfigMap", "a")),
         propagation: "Orphan".to_owned(),
         ..Default::default()
     });
-    applied(&state.apply(&by("ada", "delete", 3_000, orphan)));
-    applied(&state.apply(&by("ada", "delete", 4_000, delete("ConfigMap", "b"))));
+    assert_applied(&state.apply(&user_command("ada", "delete", 3_000, orphan)));
+    assert_applied(&state.apply(&user_command("ada", "delete", 4_000, delete("ConfigMap", "b"))));
     let history = state.history(&key("ConfigMap", "a"));
     let own = |past: &Past| past.key == Some(key("ConfigMap", "a"));
     assert!(history.iter().all(own), "{history:?}");
     // The first put removes the finalizer and so the object; the next recreates it.
-    for number in 0..state::FORMS_MAX + 5 {
-        applied(&state.apply(&by("ada", "apply", 5_000, put(config("a", &number.to_string())))));
+    for number in 0..state::HISTORY_VERSIONS_MAX + 5 {
+        assert_applied(&state.apply(&user_command(
+            "ada",
+            "apply",
+            5_000,
+            put(config_map("a", &number.to_string())),
+        )));
     }
     let history = state.history(&key("ConfigMap", "a"));
-    assert_eq!(history.len(), state::FORMS_MAX);
+    assert_eq!(history.len(), state::HISTORY_VERSIONS_MAX);
     state::invariant::check(&state).unwrap();
 }
 
 #[test]
-fn large_forms_push_out_their_own_and_then_the_oldest_of_all() {
+fn byte_limits_evict_own_then_oldest_versions() {
     let mut state = cluster();
-    applied(&state.apply(&by("ada", "apply", 1_000, put(config("small", "1")))));
+    assert_applied(&state.apply(&user_command(
+        "ada",
+        "apply",
+        1_000,
+        put(config_map("small", "1")),
+    )));
     let large = |number: usize| format!("{number}{}", "x".repeat(900_000));
     for number in 0..4 {
-        applied(&state.apply(&by("ada", "apply", 1_000, put(config("large", &large(number))))));
+        assert_applied(&state.apply(&user_command(
+            "ada",
+            "apply",
+            1_000,
+            put(config_map("large", &large(number))),
+        )));
     }
     assert_eq!(state.history(&key("ConfigMap", "large")).len(), 2);
     assert_eq!(state.history(&key("ConfigMap", "small")).len(), 1);
     for number in 0..40 {
         let name = format!("large-{number}");
-        applied(&state.apply(&by("ada", "apply", 1_000, put(config(&name, &large(number))))));
+        assert_applied(&state.apply(&user_command(
+            "ada",
+            "apply",
+            1_000,
+            put(config_map(&name, &large(number))),
+        )));
     }
     assert_eq!(state.history(&key("ConfigMap", "small")), [], "it was the oldest");
     state::invariant::check(&state).unwrap();
 }
 
 #[test]
-fn a_managers_word_is_kept_until_the_object_goes_and_shows_nowhere() {
+fn last_applied_config_lives_as_long_as_the_object() {
     let mut state = cluster();
-    let apply = |manager: &str, object, said| {
+    let apply = |manager: &str, object, configs| {
         let apply = Apply {
             object: Some(object),
             manager: manager.to_owned(),
-            said: Some(said),
+            said: Some(configs),
         };
         transaction(1_000, vec![Op::Apply(Box::new(apply))])
     };
-    let shown = objects(&state.apply(&apply("ctl", config("a", "1"), config("a", "said"))));
+    let shown = objects(&state.apply(&apply("ctl", config_map("a", "1"), config_map("a", "said"))));
     assert_eq!(shown, 1);
     let revision = state.revision();
-    let shown = objects(&state.apply(&apply("ci", config("a", "1"), config("a", "too"))));
+    let shown = objects(&state.apply(&apply("ci", config_map("a", "1"), config_map("a", "too"))));
     assert_eq!(
         (shown, state.revision()),
         (0, revision),
@@ -190,56 +220,60 @@ fn a_managers_word_is_kept_until_the_object_goes_and_shows_nowhere() {
     );
     let copy = State::decode(state.encode()).unwrap();
     for state in [&state, &copy] {
-        let said = state.said(&key("ConfigMap", "a"));
-        let managers: Vec<&str> = said.iter().map(|(manager, _)| manager.as_str()).collect();
+        let configs = state.last_applied(&key("ConfigMap", "a"));
+        let managers: Vec<&str> = configs.iter().map(|(manager, _)| manager.as_str()).collect();
         assert_eq!(managers, ["ctl", "ci"]);
-        assert_eq!(said[1].1, config("a", "too"));
+        assert_eq!(configs[1].1, config_map("a", "too"));
     }
     for number in 2..state::MANAGERS_MAX {
         let name = format!("m{number}");
-        applied(&state.apply(&apply(&name, config("a", "1"), config("a", "1"))));
+        assert_applied(&state.apply(&apply(&name, config_map("a", "1"), config_map("a", "1"))));
     }
-    let refused = state.apply(&apply("one-more", config("a", "1"), config("a", "1")));
-    assert!(!refused.applied());
-    applied(&state.apply(&transaction(1_000, vec![delete("ConfigMap", "a")])));
-    assert_eq!(state.said(&key("ConfigMap", "a")), []);
+    let refused = state.apply(&apply("one-more", config_map("a", "1"), config_map("a", "1")));
+    assert!(!refused.is_applied());
+    assert_applied(&state.apply(&transaction(1_000, vec![delete("ConfigMap", "a")])));
+    assert_eq!(state.last_applied(&key("ConfigMap", "a")), []);
 }
 
 fn apply(manager: &str, value: &str) -> Op {
     Op::Apply(Box::new(Apply {
-        object: Some(config("a", value)),
+        object: Some(config_map("a", value)),
         manager: manager.to_owned(),
-        said: Some(config("a", value)),
+        said: Some(config_map("a", value)),
     }))
 }
 
-fn words(past: &Past) -> Option<Vec<(&str, Option<Object>)>> {
-    let said = past.said.as_ref()?.said.iter();
-    Some(said.map(|one| (one.manager.as_str(), one.said.clone())).collect())
+fn applied_configs(past: &Past) -> Option<Vec<(&str, Option<Object>)>> {
+    let configs = past.said.as_ref()?.said.iter();
+    Some(
+        configs
+            .map(|one| (one.manager.as_str(), one.said.clone()))
+            .collect(),
+    )
 }
 
 #[test]
-fn a_form_keeps_what_had_been_said_of_it_from_level_seven_on() {
+fn versions_keep_last_applied_configs_from_level_7() {
     let mut state = cluster();
-    raise(&mut state, 6);
-    applied(&state.apply(&by("ada", "apply", 1_000, apply("ctl", "1"))));
-    applied(&state.apply(&by("ada", "apply", 1_000, apply("ctl", "2"))));
-    raise(&mut state, 7);
+    raise_level(&mut state, 6);
+    assert_applied(&state.apply(&user_command("ada", "apply", 1_000, apply("ctl", "1"))));
+    assert_applied(&state.apply(&user_command("ada", "apply", 1_000, apply("ctl", "2"))));
+    raise_level(&mut state, 7);
     // Another manager applies the same object: the object is unchanged, but the configuration is recorded.
-    applied(&state.apply(&by("bob", "apply", 1_000, apply("ci", "2"))));
-    applied(&state.apply(&by("ada", "apply", 1_000, apply("ctl", "3"))));
-    applied(&state.apply(&by("ada", "delete", 1_000, delete("ConfigMap", "a"))));
+    assert_applied(&state.apply(&user_command("bob", "apply", 1_000, apply("ci", "2"))));
+    assert_applied(&state.apply(&user_command("ada", "apply", 1_000, apply("ctl", "3"))));
+    assert_applied(&state.apply(&user_command("ada", "delete", 1_000, delete("ConfigMap", "a"))));
     let copy = State::decode(state.encode()).unwrap();
     state::invariant::check(&copy).unwrap();
     for state in [&state, &copy] {
         let past = state.history(&key("ConfigMap", "a"));
-        let said = |value: &str| Some(config("a", value));
+        let configs = |value: &str| Some(config_map("a", value));
         assert_eq!(
-            past.iter().map(words).collect::<Vec<_>>(),
+            past.iter().map(applied_configs).collect::<Vec<_>>(),
             [
                 None,
-                Some(vec![("ctl", said("2")), ("ci", said("2"))]),
-                Some(vec![("ctl", said("3")), ("ci", said("2"))]),
+                Some(vec![("ctl", configs("2")), ("ci", configs("2"))]),
+                Some(vec![("ctl", configs("3")), ("ci", configs("2"))]),
                 None
             ]
         );
@@ -247,91 +281,101 @@ fn a_form_keeps_what_had_been_said_of_it_from_level_seven_on() {
 }
 
 #[test]
-fn an_undo_takes_the_place_of_all_that_was_said() {
+fn undo_replaces_all_last_applied_configs() {
     let mut state = cluster();
-    raise(&mut state, 7);
+    raise_level(&mut state, 7);
     for manager in ["ctl", "ci"] {
-        applied(&state.apply(&by("ada", "apply", 1_000, apply(manager, "2"))));
+        assert_applied(&state.apply(&user_command("ada", "apply", 1_000, apply(manager, "2"))));
     }
     let undo = |managers: &[&str]| {
-        let said = managers.iter().map(|manager| LastApply {
+        let configs = managers.iter().map(|manager| LastApply {
             manager: (*manager).to_owned(),
-            said: Some(config("a", "1")),
+            said: Some(config_map("a", "1")),
         });
         let undo = Undo {
-            object: Some(config("a", "1")),
-            said: said.collect(),
+            object: Some(config_map("a", "1")),
+            said: configs.collect(),
         };
-        by("ada", "undo", 2_000, Op::Undo(Box::new(undo)))
+        user_command("ada", "undo", 2_000, Op::Undo(Box::new(undo)))
     };
-    assert_eq!(state::level::of(&undo(&[])), 7);
+    assert_eq!(state::level::for_command(&undo(&[])), 7);
     for refused in [&["ctl", "ctl"][..], &[""], &["m"; state::MANAGERS_MAX + 1]] {
-        assert!(!state.apply(&undo(refused)).applied());
+        assert!(!state.apply(&undo(refused)).is_applied());
     }
     assert_eq!(objects(&state.apply(&undo(&["old"]))), 1);
-    let said = state.said(&key("ConfigMap", "a"));
-    assert_eq!(said, [("old".to_owned(), config("a", "1"))]);
-    applied(&state.apply(&undo(&[])));
-    assert_eq!(state.said(&key("ConfigMap", "a")), []);
+    let configs = state.last_applied(&key("ConfigMap", "a"));
+    assert_eq!(configs, [("old".to_owned(), config_map("a", "1"))]);
+    assert_applied(&state.apply(&undo(&[])));
+    assert_eq!(state.last_applied(&key("ConfigMap", "a")), []);
 }
 
 /// Creates and deletes a namespace with one object. Returns the key of that object, whose history remains.
-fn namespace_that_was(state: &mut State) -> proto::state::v1::Key {
-    let mut inside = config("a", "1");
+fn create_and_delete_namespace(state: &mut State) -> proto::state::v1::Key {
+    let mut inside = config_map("a", "1");
     model::object::meta_mut(&mut inside).namespace = "team".to_owned();
     let inside_key = model::object::key(&inside);
-    applied(&state.apply(&by("ada", "create", 1_000, put(namespace("team")))));
-    applied(&state.apply(&by("ada", "apply", 1_000, put(inside))));
-    applied(&state.apply(&by("ada", "delete", 1_000, delete("Namespace", "team"))));
-    settle(state);
+    assert_applied(&state.apply(&user_command("ada", "create", 1_000, put(namespace("team")))));
+    assert_applied(&state.apply(&user_command("ada", "apply", 1_000, put(inside))));
+    assert_applied(&state.apply(&user_command("ada", "delete", 1_000, delete("Namespace", "team"))));
+    reconcile_until_idle(state);
     assert_eq!(state.get(&key("Namespace", "team")), None);
     assert_eq!(state.history(&inside_key).len(), 1);
     inside_key
 }
 
 #[test]
-fn a_namespace_that_is_made_again_has_nothing_of_the_one_before() {
+fn recreated_namespace_starts_without_history() {
     let mut state = cluster();
-    raise(&mut state, 7);
-    let inside = namespace_that_was(&mut state);
+    raise_level(&mut state, 7);
+    let inside = create_and_delete_namespace(&mut state);
     let mut back = state.clone();
     let undo = Undo {
         object: Some(namespace("team")),
         said: Vec::new(),
     };
-    applied(&back.apply(&by("ada", "undo", 3_000, Op::Undo(Box::new(undo)))));
+    assert_applied(&back.apply(&user_command("ada", "undo", 3_000, Op::Undo(Box::new(undo)))));
     assert_eq!(back.history(&inside).len(), 1, "an undo keeps the history");
-    applied(&state.apply(&by("bob", "create", 3_000, put(namespace("team")))));
+    assert_applied(&state.apply(&user_command("bob", "create", 3_000, put(namespace("team")))));
     assert_eq!(state.history(&inside), []);
     state::invariant::check(&state).unwrap();
 }
 
 #[test]
-fn what_an_older_version_kept_of_former_namespaces_goes_with_the_upgrade() {
+fn upgrade_drops_the_history_of_former_namespaces() {
     let mut state = cluster();
-    raise(&mut state, 6);
-    let inside = namespace_that_was(&mut state);
-    applied(&state.apply(&by("bob", "create", 3_000, put(namespace("team")))));
+    raise_level(&mut state, 6);
+    let inside = create_and_delete_namespace(&mut state);
+    assert_applied(&state.apply(&user_command("bob", "create", 3_000, put(namespace("team")))));
     assert_eq!(state.history(&inside).len(), 1, "as on members of that level");
-    let mut own = config("b", "1");
+    let mut own = config_map("b", "1");
     model::object::meta_mut(&mut own).namespace = "team".to_owned();
     let own_key = model::object::key(&own);
-    applied(&state.apply(&by("bob", "apply", 3_000, put(own))));
-    raise(&mut state, 7);
+    assert_applied(&state.apply(&user_command("bob", "apply", 3_000, put(own))));
+    raise_level(&mut state, 7);
     assert_eq!(state.history(&inside), []);
     assert_eq!(state.history(&own_key).len(), 1);
     state::invariant::check(&state).unwrap();
 }
 
 #[test]
-fn what_the_cluster_made_again_is_not_what_was_deleted() {
+fn object_recreated_by_the_cluster_gets_its_own_version() {
     let mut state = cluster();
-    raise(&mut state, 7);
-    applied(&state.apply(&by("ada", "apply", 1_000, put(config("a", "deleted")))));
-    applied(&state.apply(&by("ada", "delete", 1_000, delete("ConfigMap", "a"))));
+    raise_level(&mut state, 7);
+    assert_applied(&state.apply(&user_command(
+        "ada",
+        "apply",
+        1_000,
+        put(config_map("a", "deleted")),
+    )));
+    assert_applied(&state.apply(&user_command("ada", "delete", 1_000, delete("ConfigMap", "a"))));
     // The cluster itself recreates the object.
-    applied(&state.apply(&transaction(2_000, vec![put(config("a", "made again"))])));
-    applied(&state.apply(&by("ada", "apply", 3_000, put(config("a", "changed")))));
+    assert_applied(&state.apply(&transaction(2_000, vec![put(config_map("a", "made again"))])));
+    assert_applied(&state.apply(&user_command(
+        "ada",
+        "apply",
+        3_000,
+        put(config_map("a", "changed")),
+    )));
     let past = state.history(&key("ConfigMap", "a"));
     let actors: Vec<&str> = past.iter().map(|past| past.actor.as_str()).collect();
     assert_eq!(actors, ["ada", "ada", "", "ada"]);

@@ -13,7 +13,7 @@ const NODES: [&str; 3] = ["n1", "n2", "n3"];
 
 impl Leader {
     /// Reports a node's previous status with these images and their sizes in MiB.
-    pub(crate) fn has_images(&mut self, node: &str, images: &[(&str, i64)]) {
+    pub(crate) fn report_images(&mut self, node: &str, images: &[(&str, i64)]) {
         let there = self.state.get(&key("Node", node));
         let Some(before) = there.and_then(|node| object::into::<Node>(node)?.status) else {
             return;
@@ -23,7 +23,7 @@ impl Leader {
             panic!("no status");
         };
         let images = images.iter().map(|(name, size)| ContainerImage {
-            names: vec![image::in_full(name).unwrap()],
+            names: vec![image::normalize(name).unwrap()],
             size_bytes: size << 20,
         });
         batch.nodes[0].status.insert(before).images = images.collect();
@@ -31,10 +31,10 @@ impl Leader {
     }
 
     /// Applies Deployments and returns the number of pods on each node.
-    fn spreads(&mut self, deployments: impl IntoIterator<Item = Deployment>) -> [usize; 3] {
+    fn deploy_and_count(&mut self, deployments: impl IntoIterator<Item = Deployment>) -> [usize; 3] {
         for deployment in deployments {
             assert!(self.run(vec![put(from(deployment))]));
-            self.rest();
+            self.converge();
         }
         let pods = self.state.list(Kind::Pod, None, None);
         let nodes = pods.map(|pod| object::into::<Pod>(pod).unwrap().spec.unwrap().node_name);
@@ -46,35 +46,42 @@ impl Leader {
 /// Creates three nodes, of which the last has the image `web` with this size in MiB.
 fn with_image(size: i64) -> Leader {
     let mut leader = Leader::with_nodes(&NODES);
-    leader.has_images("n3", &[("web", size)]);
-    leader.rest();
+    leader.report_images("n3", &[("web", size)]);
+    leader.converge();
     leader
 }
 
 #[test]
-fn a_pod_goes_where_its_image_is_if_that_is_large_and_still_there() {
+fn pod_prefers_a_node_with_its_large_image() {
     let one = |image| [deployment("web", 1, image)];
-    assert_eq!(with_image(23).spreads(one("web")), [0, 0, 1]);
+    assert_eq!(with_image(23).deploy_and_count(one("web")), [0, 0, 1]);
     assert_eq!(
-        with_image(23).spreads(one("docker.io/library/web:latest")),
+        with_image(23).deploy_and_count(one("docker.io/library/web:latest")),
         [0, 0, 1]
     );
-    assert_eq!(with_image(22).spreads(one("web")), [1, 0, 0]);
-    assert_eq!(with_image(23).spreads(one("web:2")), [1, 0, 0]);
+    assert_eq!(with_image(22).deploy_and_count(one("web")), [1, 0, 0]);
+    assert_eq!(with_image(23).deploy_and_count(one("web:2")), [1, 0, 0]);
     let mut leader = with_image(23);
-    leader.has_images("n3", &[]);
-    assert_eq!(leader.spreads(one("web")), [1, 0, 0]);
+    leader.report_images("n3", &[]);
+    assert_eq!(leader.deploy_and_count(one("web")), [1, 0, 0]);
 }
 
 #[test]
-fn replicas_keep_apart_wherever_their_image_is() {
-    assert_eq!(with_image(5000).spreads([deployment("web", 4, "web")]), [1, 1, 2]);
+fn spreading_replicas_outranks_image_locality() {
+    assert_eq!(
+        with_image(5000).deploy_and_count([deployment("web", 4, "web")]),
+        [1, 1, 2]
+    );
 }
 
 #[test]
-fn pods_of_many_workloads_do_not_all_go_where_their_image_is() {
+fn image_bonus_is_bounded() {
     let many = (0..5).map(|number| deployment(&format!("web-{number}"), 1, "web"));
-    assert_eq!(with_image(23).spreads(many), [1, 1, 3], "a bonus of two pods");
+    assert_eq!(
+        with_image(23).deploy_and_count(many),
+        [1, 1, 3],
+        "a bonus of two pods"
+    );
     let large = (0..3).map(|number| {
         let mut deployment = deployment(&format!("web-{number}"), 1, "web");
         let template = deployment.spec.as_mut().unwrap().template.as_mut().unwrap();
@@ -82,23 +89,23 @@ fn pods_of_many_workloads_do_not_all_go_where_their_image_is() {
         deployment
     });
     assert_eq!(
-        with_image(5000).spreads(large),
+        with_image(5000).deploy_and_count(large),
         [1, 0, 2],
         "and of a quarter of a node"
     );
 }
 
 #[test]
-fn an_image_counts_less_than_a_rule_and_than_the_least_that_a_pod_prefers() {
+fn filters_and_preferences_outrank_image_locality() {
     let mut leader = with_image(5000);
     leader.cordon("n3", true);
-    assert_eq!(leader.spreads([deployment("web", 1, "web")]), [1, 0, 0]);
+    assert_eq!(leader.deploy_and_count([deployment("web", 1, "web")]), [1, 0, 0]);
     let mut leader = with_image(5000);
     leader.label_node("n2", "ssd");
     let prefers = "affinity: {nodeAffinity: {preferredDuringSchedulingIgnoredDuringExecution: [{weight: 1, preference: \
                    {matchExpressions: [{key: disk, operator: Exists}]}}]}}";
     assert_eq!(
-        leader.spreads([with_spec(deployment("web", 1, "web"), prefers)]),
+        leader.deploy_and_count([with_spec(deployment("web", 1, "web"), prefers)]),
         [0, 1, 0]
     );
 }

@@ -15,18 +15,21 @@ use proto::v1::{
     PodFailurePolicyOnExitCodesRequirement, PodFailurePolicyOnPodConditionsPattern, PodFailurePolicyRule,
     PodStatus, SuccessPolicy, SuccessPolicyRule,
 };
-use reconcile::{Board, Lease, World};
-use state::view::View;
+use reconcile::{Lease, NodeLiveness, Reconciler};
+use state::view::NodeView;
 use state::{SCHEMA_LEVEL, State};
 
 use crate::budget::evict;
-use crate::job::{active, any_fate, begun, change, delete_pod, end, happen, holding, say, status};
+use crate::job::{
+    active_pods, any_pod_event, apply_pod_event, delete_pod, finish_pod, leader_with_job, put_job,
+    report_pod, status, true_conditions,
+};
 use crate::support::*;
 
 /// The label and annotation with a pod's completion index.
 const INDEX: &str = "batch.kubernetes.io/job-completion-index";
 
-fn parts(completions: i32, parallelism: i32) -> JobSpec {
+fn indexed_spec(completions: i32, parallelism: i32) -> JobSpec {
     JobSpec {
         completion_mode: "Indexed".to_owned(),
         completions: Some(completions),
@@ -46,9 +49,9 @@ fn indexes(pods: &[Pod]) -> Vec<i32> {
 }
 
 #[test]
-fn each_pod_knows_its_part_and_the_lowest_come_first() {
-    let mut leader = begun(parts(5, 2));
-    let pods = active(&leader);
+fn pods_get_their_index_and_the_lowest_start_first() {
+    let mut leader = leader_with_job(indexed_spec(5, 2));
+    let pods = active_pods(&leader);
     assert_eq!(indexes(&pods), [0, 1]);
     let pod = pods.iter().find(|pod| index(pod) == 1).unwrap();
     let (meta, spec) = (pod.metadata.as_ref().unwrap(), pod.spec.as_ref().unwrap());
@@ -61,14 +64,14 @@ fn each_pod_knows_its_part_and_the_lowest_come_first() {
     // The index survives a snapshot.
     let copy = State::decode(leader.state.encode()).unwrap();
     assert_eq!(get_pod(&copy, &meta.name), *pod);
-    end(&mut leader, pod, "Succeeded");
-    leader.rest();
-    assert_eq!(indexes(&active(&leader)), [0, 2]);
+    finish_pod(&mut leader, pod, "Succeeded");
+    leader.converge();
+    assert_eq!(indexes(&active_pods(&leader)), [0, 2]);
     assert_eq!(status(&leader).completed_indexes, "1");
     for _ in 0..4 {
-        let pod = active(&leader).remove(0);
-        end(&mut leader, &pod, "Succeeded");
-        leader.rest();
+        let pod = active_pods(&leader).remove(0);
+        finish_pod(&mut leader, &pod, "Succeeded");
+        leader.converge();
     }
     assert_eq!(
         (
@@ -77,33 +80,36 @@ fn each_pod_knows_its_part_and_the_lowest_come_first() {
         ),
         ("0-4", 5)
     );
-    assert_eq!(holding(&leader)[1], "Complete CompletionsReached");
+    assert_eq!(true_conditions(&leader)[1], "Complete CompletionsReached");
 }
 
 /// Simulates four large nodes. Each pod finishes as soon as it is bound, with the phase that `fate` returns for its index.
-fn work(state: &mut State, fate: impl Fn(i32) -> &'static str, parallelism: usize) {
+fn run_to_completion(state: &mut State, fate: impl Fn(i32) -> &'static str, parallelism: usize) {
     let nodes = ["n1", "n2", "n3", "n4"];
     for node in nodes {
-        applied(&state.apply(&join(0, node)));
-        applied(&state.apply(&node_status(0, node, &[("pods", "110")])));
+        assert_applied(&state.apply(&join(0, node)));
+        assert_applied(&state.apply(&node_status(0, node, &[("pods", "110")])));
     }
-    let mut board = Board::of(state);
-    board.hear(World {
+    let mut reconciler = Reconciler::from_state(state);
+    reconciler.update_liveness(NodeLiveness {
         leases: nodes.map(|node| (node.to_owned(), Lease::Live)).into(),
-        ..World::default()
+        ..NodeLiveness::default()
     });
-    let follow = |state: &mut State, board: &mut Board, command: &Command| {
+    let follow = |state: &mut State, reconciler: &mut Reconciler, command: &Command| {
         let outcome = state.apply(command);
-        outcome.changes.iter().for_each(|change| board.follow(change));
-        outcome.applied()
+        outcome
+            .changes
+            .iter()
+            .for_each(|change| reconciler.observe(change));
+        outcome.is_applied()
     };
     let mut now = 1_000_000;
     for _ in 0..10_000 {
-        let batches = board.next(state, now);
+        let batches = reconciler.next_batches(state, now);
         if !batches.is_empty() {
             for batch in &batches {
-                if !follow(state, &mut board, &batch.command) {
-                    board.refused(batch, now);
+                if !follow(state, &mut reconciler, &batch.command) {
+                    reconciler.record_failure(batch, now);
                 }
             }
             continue;
@@ -128,8 +134,8 @@ fn work(state: &mut State, fate: impl Fn(i32) -> &'static str, parallelism: usiz
                 pods: updates,
                 ..StatusBatch::default()
             };
-            assert!(follow(state, &mut board, &command(now, Body::Status(batch))));
-        } else if let Some(due) = board.due() {
+            assert!(follow(state, &mut reconciler, &command(now, Body::Status(batch))));
+        } else if let Some(due) = reconciler.next_due() {
             now = due.max(now + 1);
         } else {
             return;
@@ -139,22 +145,22 @@ fn work(state: &mut State, fate: impl Fn(i32) -> &'static str, parallelism: usiz
 }
 
 #[test]
-fn of_a_thousand_parts_those_that_fail_are_given_up_and_all_others_are_done() {
+fn failed_indexes_do_not_stop_the_other_indexes() {
     let mut state = cluster();
-    raise(&mut state, SCHEMA_LEVEL);
+    raise_level(&mut state, SCHEMA_LEVEL);
     let spec = JobSpec {
         backoff_limit: Some(i32::MAX),
         backoff_limit_per_index: Some(1),
-        ..parts(1000, 100)
+        ..indexed_spec(1000, 100)
     };
     run(&mut state, 1_000, vec![put(object::from(job("a", spec)))]);
     let fate = |index: i32| if index % 10 == 3 { "Failed" } else { "Succeeded" };
-    work(&mut state, fate, 100);
+    run_to_completion(&mut state, fate, 100);
     let status = object::into::<Job>(get(&state, "Job", "a"))
         .unwrap()
         .status
         .unwrap();
-    let given_up = Indexes::of(&status.failed_indexes);
+    let given_up = Indexes::parse_or_empty(&status.failed_indexes);
     assert!((0..1000).all(|index| given_up.contains(index) == (index % 10 == 3)));
     assert!(status.completed_indexes.starts_with("0-2,4-12,14-22,"));
     // Each failed index was tried twice.
@@ -167,22 +173,25 @@ fn of_a_thousand_parts_those_that_fail_are_given_up_and_all_others_are_done() {
 }
 
 #[test]
-fn too_many_indexes_that_were_given_up_end_the_others() {
-    let mut leader = begun(JobSpec {
+fn max_failed_indexes_terminates_the_job() {
+    let mut leader = leader_with_job(JobSpec {
         backoff_limit: Some(i32::MAX),
         backoff_limit_per_index: Some(0),
         max_failed_indexes: Some(0),
-        ..parts(3, 2)
+        ..indexed_spec(3, 2)
     });
-    let pod = active(&leader).remove(0);
-    end(&mut leader, &pod, "Failed");
-    leader.rest();
-    assert_eq!(holding(&leader), ["FailureTarget MaxFailedIndexesExceeded"]);
+    let pod = active_pods(&leader).remove(0);
+    finish_pod(&mut leader, &pod, "Failed");
+    leader.converge();
+    assert_eq!(
+        true_conditions(&leader),
+        ["FailureTarget MaxFailedIndexesExceeded"]
+    );
     assert_eq!((status(&leader).active, status(&leader).terminating), (0, 1));
 }
 
 #[test]
-fn a_success_policy_ends_what_is_no_longer_needed() {
+fn success_policy_terminates_the_remaining_pods() {
     let rule = |indexes: &str, count| SuccessPolicyRule {
         succeeded_indexes: indexes.to_owned(),
         succeeded_count: count,
@@ -194,20 +203,21 @@ fn a_success_policy_ends_what_is_no_longer_needed() {
         (rule("0-1", Some(1)), &[1], true),
         (rule("0-1", None), &[1], false),
     ] {
-        let mut leader = begun(JobSpec {
+        let mut leader = leader_with_job(JobSpec {
             success_policy: Some(SuccessPolicy { rules: vec![rule] }),
-            ..parts(4, 3)
+            ..indexed_spec(4, 3)
         });
         for index_done in done {
-            let pods = active(&leader);
+            let pods = active_pods(&leader);
             let pod = pods.iter().find(|pod| index(pod) == *index_done).unwrap();
-            end(&mut leader, pod, "Succeeded");
-            leader.turn();
+            finish_pod(&mut leader, pod, "Succeeded");
+            leader.run_turn();
         }
-        leader.rest();
-        let told = holding(&leader);
+        leader.converge();
+        let conditions = true_conditions(&leader);
         assert_eq!(
-            told.first()
+            conditions
+                .first()
                 .is_some_and(|it| it == "SuccessCriteriaMet SuccessPolicy"),
             is_enough
         );
@@ -262,66 +272,70 @@ fn failed(exit_code: i32) -> Option<PodStatus> {
 }
 
 #[test]
-fn the_first_rule_that_fits_decides_what_a_failure_means() {
+fn first_matching_failure_rule_applies() {
     let rules = || vec![rule("Ignore", &[7], ""), rule("FailJob", &[7, 42], "")];
     for (code, failures, reason) in [
         (7, 0, None),
         (42, 1, Some("PodFailurePolicy")),
         (1, 1, Some("BackoffLimitExceeded")),
     ] {
-        let mut leader = begun(with_policy(rules()));
-        let pod = active(&leader).remove(0);
-        say(&mut leader, &pod, failed(code));
-        leader.rest();
+        let mut leader = leader_with_job(with_policy(rules()));
+        let pod = active_pods(&leader).remove(0);
+        report_pod(&mut leader, &pod, failed(code));
+        leader.converge();
         assert_eq!(status(&leader).failed, failures, "{code}");
         let target = status(&leader).conditions.into_iter().next();
         assert_eq!(target.as_ref().map(|it| it.reason.as_str()), reason, "{code}");
-        assert_eq!(active(&leader).len(), usize::from(reason.is_none()), "{code}");
+        assert_eq!(
+            active_pods(&leader).len(),
+            usize::from(reason.is_none()),
+            "{code}"
+        );
         assert!(code != 42 || target.unwrap().message.contains("exit code 42"));
     }
 }
 
 #[test]
-fn who_ignores_disruptions_is_tried_again_when_evicted_or_when_a_node_is_lost() {
-    let mut leader = begun(with_policy(vec![rule("Ignore", &[], "DisruptionTarget")]));
-    let pod = active(&leader).remove(0);
+fn ignore_rule_retries_after_eviction_or_node_loss() {
+    let mut leader = leader_with_job(with_policy(vec![rule("Ignore", &[], "DisruptionTarget")]));
+    let pod = active_pods(&leader).remove(0);
     leader.run(vec![evict(&pod.metadata.as_ref().unwrap().name)]);
-    leader.rest();
+    leader.converge();
     assert_eq!(
-        active(&leader).len(),
+        active_pods(&leader).len(),
         0,
         "the next one waits until this one has ended"
     );
-    say(&mut leader, &pod, failed(137));
-    leader.rest();
-    let pod = active(&leader).remove(0);
+    report_pod(&mut leader, &pod, failed(137));
+    leader.converge();
+    let pod = active_pods(&leader).remove(0);
     let node = pod.spec.as_ref().unwrap().node_name.clone();
-    leader.silent.insert(node, leader.now);
-    leader.rest();
-    assert_eq!((active(&leader).len(), status(&leader).failed), (1, 0));
-    let pod = active(&leader).remove(0);
+    leader.lost_nodes.insert(node, leader.now);
+    leader.converge();
+    assert_eq!((active_pods(&leader).len(), status(&leader).failed), (1, 0));
+    let pod = active_pods(&leader).remove(0);
     delete_pod(&mut leader, &pod);
-    say(&mut leader, &pod, None);
-    leader.rest();
+    report_pod(&mut leader, &pod, None);
+    leader.converge();
     assert_eq!(status(&leader).failed, 1, "a user's deletion is no disruption");
 }
 
 #[test]
-fn a_policy_means_the_pod_of_one_part_alone() {
-    let mut leader = begun(parts(3, 3));
-    for pod in active(&leader) {
+fn network_policy_can_select_one_index() {
+    let mut leader = leader_with_job(indexed_spec(3, 3));
+    for pod in active_pods(&leader) {
         let status = PodStatus {
             pod_ip: format!("10.244.0.{}", 10 + index(&pod)),
             ..running(true)
         };
-        say(&mut leader, &pod, Some(status));
+        report_pod(&mut leader, &pod, Some(status));
     }
     let second = LabelSelector {
         match_labels: [(INDEX.to_owned(), "1".to_owned())].into(),
         ..LabelSelector::default()
     };
     leader.run(vec![put(object::from(NetworkPolicy {
-        metadata: Some(beside("a")),
+        metadata: Some(meta_with_other_uid("a")),
         spec: Some(NetworkPolicySpec {
             ingress: vec![NetworkPolicyIngressRule {
                 from: vec![NetworkPolicyPeer {
@@ -335,7 +349,7 @@ fn a_policy_means_the_pod_of_one_part_alone() {
         }),
         ..NetworkPolicy::default()
     }))]);
-    let view = View::of(&leader.state);
+    let view = NodeView::from_state(&leader.state);
     let meant = view.items().all().filter_map(|item| match &item.item {
         Some(item::Item::Selected(pods)) => Some(pods.addresses.clone()),
         _ => None,
@@ -345,8 +359,8 @@ fn a_policy_means_the_pod_of_one_part_alone() {
 }
 
 #[test]
-fn who_is_no_longer_needed_counts_for_nothing_though_its_node_is_emptied() {
-    let mut leader = begun(JobSpec {
+fn discarded_pod_is_not_counted_when_evicted() {
+    let mut leader = leader_with_job(JobSpec {
         success_policy: Some(SuccessPolicy {
             rules: vec![SuccessPolicyRule {
                 succeeded_indexes: "0".to_owned(),
@@ -354,32 +368,32 @@ fn who_is_no_longer_needed_counts_for_nothing_though_its_node_is_emptied() {
             }],
         }),
         pod_replacement_policy: "Failed".to_owned(),
-        ..parts(2, 2)
+        ..indexed_spec(2, 2)
     });
-    let pods = active(&leader);
+    let pods = active_pods(&leader);
     let of = |part: i32| pods.iter().find(|pod| index(pod) == part).unwrap();
-    end(&mut leader, of(0), "Succeeded");
-    leader.rest();
-    assert_eq!(active(&leader).len(), 0);
+    finish_pod(&mut leader, of(0), "Succeeded");
+    leader.converge();
+    assert_eq!(active_pods(&leader).len(), 0);
     assert!(leader.run(vec![evict(&of(1).metadata.as_ref().unwrap().name)]));
-    say(&mut leader, of(1), failed(143));
-    leader.rest();
+    report_pod(&mut leader, of(1), failed(143));
+    leader.converge();
     assert_eq!(status(&leader).failed, 0);
-    assert_eq!(holding(&leader)[1], "Complete SuccessPolicy");
+    assert_eq!(true_conditions(&leader)[1], "Complete SuccessPolicy");
 }
 
 #[test]
-fn one_that_shrinks_ends_the_parts_that_it_no_longer_has() {
-    let mut leader = begun(parts(5, 5));
-    let pods = active(&leader);
+fn scaling_down_deletes_the_removed_indexes() {
+    let mut leader = leader_with_job(indexed_spec(5, 5));
+    let pods = active_pods(&leader);
     for done in [0, 4] {
         let pod = pods.iter().find(|pod| index(pod) == done).unwrap();
-        end(&mut leader, pod, "Succeeded");
+        finish_pod(&mut leader, pod, "Succeeded");
     }
-    leader.rest();
-    change(&mut leader, parts(3, 3));
-    leader.rest();
-    assert_eq!(indexes(&active(&leader)), [1, 2]);
+    leader.converge();
+    put_job(&mut leader, indexed_spec(3, 3));
+    leader.converge();
+    assert_eq!(indexes(&active_pods(&leader)), [1, 2]);
     assert_eq!(
         (
             status(&leader).completed_indexes.as_str(),
@@ -393,34 +407,34 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 100, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn no_index_has_two_pods_at_a_time_or_is_done_twice(
-        fates in prop::collection::vec(any_fate(), 1..80),
+    fn no_index_has_two_pods_or_completes_twice(
+        fates in prop::collection::vec(any_pod_event(), 1..80),
         limit in prop::option::of(0..3_i32),
         waits in any::<bool>(),
     ) {
-        let mut leader = begun(JobSpec {
+        let mut leader = leader_with_job(JobSpec {
             backoff_limit: Some(1000),
             backoff_limit_per_index: limit,
             pod_replacement_policy: if waits { "Failed".to_owned() } else { String::new() },
-            ..parts(6, 3)
+            ..indexed_spec(6, 3)
         });
         let mut last = JobStatus::default();
         for fate in &fates {
-            happen(&mut leader, fate);
+            apply_pod_event(&mut leader, fate);
             let mut there: BTreeMap<i32, usize> = BTreeMap::new();
             let pods = leader.state.list(Kind::Pod, None, None).filter_map(object::into::<Pod>);
             for pod in pods {
-                let is_going = pod.metadata.as_ref().unwrap().deletion_timestamp.is_some();
+                let is_terminating = pod.metadata.as_ref().unwrap().deletion_timestamp.is_some();
                 let has_ended = ["Succeeded", "Failed"].contains(&&*pod.status.as_ref().unwrap().phase);
-                *there.entry(index(&pod)).or_default() += usize::from(!has_ended && (waits || !is_going));
+                *there.entry(index(&pod)).or_default() += usize::from(!has_ended && (waits || !is_terminating));
             }
             prop_assert!(there.values().all(|count| *count <= 1), "{there:?}");
             prop_assert!(there.values().sum::<usize>() <= 3);
             let status = status(&leader);
-            let done = Indexes::of(&status.completed_indexes);
+            let done = Indexes::parse_or_empty(&status.completed_indexes);
             prop_assert_eq!(done.count(), status.succeeded);
             prop_assert!(status.succeeded >= last.succeeded && status.failed >= last.failed);
-            let given_up = Indexes::of(&status.failed_indexes);
+            let given_up = Indexes::parse_or_empty(&status.failed_indexes);
             prop_assert!((0..6).all(|index| !(done.contains(index) && given_up.contains(index))));
             last = status;
         }

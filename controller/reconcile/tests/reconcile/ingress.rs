@@ -1,7 +1,7 @@
 //! Ingress classes, Ingress status addresses, and conflicts over the ingress ports.
 
 use model::Kind;
-use model::kinds::ingress::{NODE_LABEL, NODE_TROUBLE, addresses};
+use model::kinds::ingress::{NODE_LABEL, NODE_UNAVAILABLE_CONDITION, format_addresses};
 use model::object::{self, from};
 use proto::state::v1::command::Kind as Body;
 use proto::state::v1::operation::Operation as Op;
@@ -13,12 +13,12 @@ use proto::v1::{
     ServiceBackendPort,
 };
 use state::level::INGRESSES;
-use state::rbac::{ADMINS, Who};
-use state::view::View;
+use state::rbac::{ADMINS, RbacUser};
+use state::view::NodeView;
 use state::{SCHEMA_LEVEL, State, advice};
 
 use crate::board::Leader;
-use crate::service::balanced;
+use crate::service::service_of_type;
 use crate::support::*;
 
 fn ingress(name: &str, class: &str) -> Object {
@@ -59,7 +59,7 @@ fn class(name: &str, controller: &str) -> Object {
 }
 
 /// Builds an agent's node status report.
-fn says(name: &str, level: u32, trouble: bool) -> Command {
+fn node_report(name: &str, level: u32, trouble: bool) -> Command {
     let status = NodeStatus {
         addresses: vec![NodeAddress {
             r#type: "InternalIP".to_owned(),
@@ -70,7 +70,7 @@ fn says(name: &str, level: u32, trouble: bool) -> Command {
             ..Default::default()
         }),
         conditions: vec![Condition {
-            r#type: NODE_TROUBLE.to_owned(),
+            r#type: NODE_UNAVAILABLE_CONDITION.to_owned(),
             status: if trouble { "True" } else { "False" }.to_owned(),
             ..Default::default()
         }],
@@ -86,34 +86,34 @@ fn says(name: &str, level: u32, trouble: bool) -> Command {
     command(0, Body::Status(batch))
 }
 
-fn reached(state: &State, name: &str) -> String {
-    addresses(&object::into(get(state, "Ingress", name)).unwrap())
+fn status_addresses(state: &State, name: &str) -> String {
+    format_addresses(&object::into(get(state, "Ingress", name)).unwrap())
 }
 
 /// Creates a cluster with the default objects and four nodes. The last node's agent is too old for Ingresses.
-fn whole() -> State {
+fn four_node_cluster() -> State {
     let mut state = cluster();
-    raise(&mut state, SCHEMA_LEVEL);
+    raise_level(&mut state, SCHEMA_LEVEL);
     for (name, level) in [
         ("n1", SCHEMA_LEVEL),
         ("n2", SCHEMA_LEVEL),
         ("n3", SCHEMA_LEVEL),
         ("n4", INGRESSES - 1),
     ] {
-        applied(&state.apply(&join(0, name)));
-        applied(&state.apply(&says(name, level, false)));
+        assert_applied(&state.apply(&join(0, name)));
+        assert_applied(&state.apply(&node_report(name, level, false)));
         make_ready(&mut state, name);
     }
-    settle(&mut state);
+    reconcile_until_idle(&mut state);
     state
 }
 
 #[test]
-fn an_ingress_is_reached_at_the_nodes_that_serve_it() {
-    let mut state = whole();
+fn status_lists_the_nodes_that_serve_the_ingress() {
+    let mut state = four_node_cluster();
     run(&mut state, 1, vec![put(ingress("shop", ""))]);
-    settle(&mut state);
-    assert_eq!(reached(&state, "shop"), "192.0.2.1,192.0.2.2,192.0.2.3");
+    reconcile_until_idle(&mut state);
+    assert_eq!(status_addresses(&state, "shop"), "192.0.2.1,192.0.2.2,192.0.2.3");
     let shop: Ingress = object::into(get(&state, "Ingress", "shop")).unwrap();
     assert_eq!(shop.spec.unwrap().ingress_class_name, "bulkhead", "the default");
 
@@ -121,14 +121,14 @@ fn an_ingress_is_reached_at_the_nodes_that_serve_it() {
     let labels = &mut object::meta_mut(&mut node).labels;
     labels.insert(NODE_LABEL.to_owned(), "false".to_owned());
     run(&mut state, 1, vec![put(node)]);
-    applied(&state.apply(&says("n3", SCHEMA_LEVEL, true)));
-    settle(&mut state);
-    assert_eq!(reached(&state, "shop"), "192.0.2.1");
+    assert_applied(&state.apply(&node_report("n3", SCHEMA_LEVEL, true)));
+    reconcile_until_idle(&mut state);
+    assert_eq!(status_addresses(&state, "shop"), "192.0.2.1");
 }
 
 #[test]
-fn nobody_serves_an_ingress_of_another_class_until_there_is_one_of_that_name() {
-    let mut state = whole();
+fn ingress_of_a_foreign_or_missing_class_is_not_served() {
+    let mut state = four_node_cluster();
     run(
         &mut state,
         1,
@@ -138,24 +138,24 @@ fn nobody_serves_an_ingress_of_another_class_until_there_is_one_of_that_name() {
             put(ingress("old", "kong")),
         ],
     );
-    settle(&mut state);
+    reconcile_until_idle(&mut state);
     for (name, why) in [
         ("shop", "belongs to example.com/x"),
         ("old", "there is no IngressClass kong"),
     ] {
         let ingress: Ingress = object::into(get(&state, "Ingress", name)).unwrap();
-        assert_eq!(reached(&state, name), "");
+        assert_eq!(status_addresses(&state, name), "");
         let said = &ingress.status.unwrap().conditions[0];
         assert!(said.status == "False" && said.message.contains(why), "{said:?}");
     }
     run(&mut state, 1, vec![put(class("kong", "bulkhead.io/ingress"))]);
-    settle(&mut state);
-    assert_eq!(reached(&state, "old"), "192.0.2.1,192.0.2.2,192.0.2.3");
+    reconcile_until_idle(&mut state);
+    assert_eq!(status_addresses(&state, "old"), "192.0.2.1,192.0.2.2,192.0.2.3");
 }
 
 #[test]
-fn where_another_controller_says_that_it_serves_an_ingress_stays() {
-    let mut state = whole();
+fn status_of_another_ingress_controller_is_kept() {
+    let mut state = four_node_cluster();
     run(&mut state, 1, vec![put(ingress("shop", "theirs"))]);
     let mut told: Ingress = object::into(get(&state, "Ingress", "shop")).unwrap();
     let balancer = told
@@ -172,13 +172,13 @@ fn where_another_controller_says_that_it_serves_an_ingress_stays() {
         ..Default::default()
     };
     run(&mut state, 1, vec![Op::SetStatus(Box::new(status))]);
-    settle(&mut state);
-    assert_eq!(reached(&state, "shop"), "lb.example.com");
+    reconcile_until_idle(&mut state);
+    assert_eq!(status_addresses(&state, "shop"), "lb.example.com");
     let (admin, shop) = (
-        Who::authenticated("root", &[ADMINS.to_owned()]),
+        RbacUser::authenticated("root", &[ADMINS.to_owned()]),
         get(&state, "Ingress", "shop"),
     );
-    let warned = advice::on(&state, &admin, &[Some(&shop)]);
+    let warned = advice::for_applied(&state, &admin, &[Some(&shop)]);
     assert!(
         warned
             .iter()
@@ -186,21 +186,21 @@ fn where_another_controller_says_that_it_serves_an_ingress_stays() {
         "{warned:?}"
     );
     run(&mut state, 1, vec![put(class("theirs", "bulkhead.io/ingress"))]);
-    settle(&mut state);
-    assert_eq!(reached(&state, "shop"), "192.0.2.1,192.0.2.2,192.0.2.3");
+    reconcile_until_idle(&mut state);
+    assert_eq!(status_addresses(&state, "shop"), "192.0.2.1,192.0.2.2,192.0.2.3");
 }
 
 #[test]
-fn classes_that_manifests_of_others_name_are_served_until_somebody_makes_them() {
-    let mut state = whole();
+fn well_known_classes_are_served_until_they_are_defined() {
+    let mut state = four_node_cluster();
     let mut older = cluster();
-    raise(&mut older, INGRESSES);
+    raise_level(&mut older, INGRESSES);
     for (name, class) in [("shop", "nginx"), ("blog", "traefik")] {
         for state in [&mut state, &mut older] {
             run(state, 1, vec![put(ingress(name, class))]);
-            settle(state);
+            reconcile_until_idle(state);
         }
-        assert_eq!(reached(&state, name), "192.0.2.1,192.0.2.2,192.0.2.3");
+        assert_eq!(status_addresses(&state, name), "192.0.2.1,192.0.2.2,192.0.2.3");
         let old: Ingress = object::into(get(&older, "Ingress", name)).unwrap();
         assert_eq!(
             old.status.unwrap().conditions[0].status,
@@ -209,15 +209,15 @@ fn classes_that_manifests_of_others_name_are_served_until_somebody_makes_them() 
         );
     }
     run(&mut state, 1, vec![put(class("nginx", "k8s.io/ingress-nginx"))]);
-    settle(&mut state);
-    assert_eq!(reached(&state, "shop"), "");
-    assert_eq!(reached(&state, "blog"), "192.0.2.1,192.0.2.2,192.0.2.3");
+    reconcile_until_idle(&mut state);
+    assert_eq!(status_addresses(&state, "shop"), "");
+    assert_eq!(status_addresses(&state, "blog"), "192.0.2.1,192.0.2.2,192.0.2.3");
 }
 
 #[test]
-fn the_ports_of_the_nodes_are_those_of_ingresses_or_of_one_other() {
-    let mut state = whole();
-    let web = || put(from(balanced("web", "LoadBalancer", "10.96.1.1")));
+fn ingress_ports_conflict_with_services_and_host_ports() {
+    let mut state = four_node_cluster();
+    let web = || put(from(service_of_type("web", "LoadBalancer", "10.96.1.1")));
     let with_port = || {
         let mut pod = pod("p");
         let spec = pod.spec.insert(pod_spec("web:1", &[]));
@@ -232,7 +232,7 @@ fn the_ports_of_the_nodes_are_those_of_ingresses_or_of_one_other() {
     for (other, name) in [(web(), "service default/web"), (with_port(), "pod default/p")] {
         let mut state = state.clone();
         run(&mut state, 1, vec![other]);
-        let (_, message) = refused(&state.apply(&transaction(1, vec![put(ingress("shop", ""))])));
+        let (_, message) = expect_rejection(&state.apply(&transaction(1, vec![put(ingress("shop", ""))])));
         assert!(message.contains(name), "{message}");
         // An Ingress of another class causes no conflict.
         run(&mut state, 1, vec![put(ingress("shop", "kong"))]);
@@ -243,13 +243,13 @@ fn the_ports_of_the_nodes_are_those_of_ingresses_or_of_one_other() {
         vec![put(ingress("shop", "")), put(ingress("more", ""))],
     );
     for other in [web(), with_port()] {
-        let (_, message) = refused(&state.apply(&transaction(1, vec![other])));
+        let (_, message) = expect_rejection(&state.apply(&transaction(1, vec![other])));
         assert!(message.contains("taken by ingress default/more"), "{message}");
     }
 }
 
 #[test]
-fn a_set_whose_pods_are_refused_says_so_and_gets_them_when_the_ports_are_free() {
+fn replica_set_reports_a_port_conflict_and_recovers() {
     let mut leader = Leader::with_nodes(&["n1"]);
     let mut web = deployment("web", 1, "web:1");
     let template = web.spec.as_mut().unwrap().template.as_mut().unwrap();
@@ -262,9 +262,9 @@ fn a_set_whose_pods_are_refused_says_so_and_gets_them_when_the_ports_are_free() 
             ..Default::default()
         });
     assert!(leader.run(vec![delete("Service", "entrance")]));
-    leader.rest();
+    leader.converge();
     assert!(leader.run(vec![put(ingress("shop", "")), put(from(web))]));
-    leader.rest();
+    leader.converge();
     let status = |state: &State| {
         let set = state.list(Kind::ReplicaSet, None, None).next().unwrap();
         object::into::<ReplicaSet>(set).unwrap().status.unwrap()
@@ -278,21 +278,21 @@ fn a_set_whose_pods_are_refused_says_so_and_gets_them_when_the_ports_are_free() 
     );
 
     assert!(leader.run(vec![delete("Ingress", "shop")]));
-    leader.rest();
+    leader.converge();
     let made = status(&leader.state);
     assert_eq!((made.replicas, made.conditions), (1, Vec::new()));
 }
 
 #[test]
-fn nodes_that_serve_ingresses_are_told_of_them_and_need_their_certificates() {
-    let mut state = whole();
+fn serving_nodes_receive_ingresses_and_certificates() {
+    let mut state = four_node_cluster();
     let objects = vec![put(ingress("shop", "")), put(ingress("other", "kong"))];
     run(&mut state, 1, objects);
     let mut node = get(&state, "Node", "n2");
     let labels = &mut object::meta_mut(&mut node).labels;
     labels.insert(NODE_LABEL.to_owned(), "false".to_owned());
     run(&mut state, 1, vec![put(node)]);
-    let view = View::of(&state);
+    let view = NodeView::from_state(&state);
     let items = view.items();
     let keys: Vec<&str> = items.all().map(|item| item.key.as_str()).collect();
     assert_eq!(keys, ["Ingress/default/shop", "Node/n2"]);
@@ -305,11 +305,11 @@ fn nodes_that_serve_ingresses_are_told_of_them_and_need_their_certificates() {
 }
 
 #[test]
-fn whoever_applies_an_ingress_is_told_that_nobody_serves_it_or_trusts_its_certificate() {
-    let mut state = whole();
+fn unserved_ingress_and_missing_secret_get_warnings() {
+    let mut state = four_node_cluster();
     let told = |object: &Object| {
-        let who = Who::authenticated("ada", &[ADMINS.to_owned()]);
-        let said = advice::on(&state, &who, &[Some(object)]).into_iter();
+        let who = RbacUser::authenticated("ada", &[ADMINS.to_owned()]);
+        let said = advice::for_applied(&state, &who, &[Some(object)]).into_iter();
         said.map(|advice| (advice.path, advice.message))
             .collect::<Vec<_>>()
     };
@@ -330,7 +330,7 @@ fn whoever_applies_an_ingress_is_told_that_nobody_serves_it_or_trusts_its_certif
     }
     run(&mut state, 1, vec![put(open)]);
     assert_eq!(
-        View::of(&state).items().certificates("n1"),
+        NodeView::from_state(&state).items().certificates("n1"),
         Default::default(),
         "a Secret without a name is asked for"
     );

@@ -1,6 +1,6 @@
 //! What nodes receive of Ingresses whose annotations restrict access.
 
-use model::kinds::ingress::{Redirect, Wishes};
+use model::kinds::ingress::{IngressOptions, Redirect};
 use model::{default, object, read};
 use proto::node::v1::item::Item;
 use proto::v1::{Ingress, Object};
@@ -10,7 +10,7 @@ use crate::support::*;
 
 fn parse(name: &str, text: &str) -> Object {
     let mut object = read::manifests("test", text.as_bytes()).unwrap().remove(0).object;
-    default::object(&mut object);
+    default::apply_defaults(&mut object);
     object::meta_mut(&mut object).uid = uid(name);
     object
 }
@@ -31,8 +31,8 @@ fn ingress(annotation: &str, path: &str) -> Object {
 
 fn cluster_with_node() -> State {
     let mut state = cluster();
-    raise(&mut state, SCHEMA_LEVEL);
-    applied(&state.apply(&join(0, "n1")));
+    raise_level(&mut state, SCHEMA_LEVEL);
+    assert_applied(&state.apply(&join(0, "n1")));
     state
 }
 
@@ -63,7 +63,7 @@ fn protected_paths_have_no_backend_after_the_class_falls_to_the_nodes() {
         2,
         vec![proto::state::v1::operation::Operation::Delete(removal)],
     );
-    settle(&mut state);
+    reconcile_until_idle(&mut state);
     let path = on_node(&state)
         .unwrap()
         .spec
@@ -96,7 +96,7 @@ fn https_only_annotations_become_a_forced_redirect() {
         run(&mut state, 1, vec![put(ingress(annotation, "/"))]);
         let annotations = on_node(&state).unwrap().metadata.unwrap().annotations;
         assert_eq!(
-            Wishes::of(&annotations).redirect,
+            IngressOptions::from_annotations(&annotations).redirect,
             Redirect::Always,
             "{annotation}"
         );

@@ -9,47 +9,47 @@ use proto::state::v1::Command;
 use proto::v1::{Job, Pod};
 use state::SCHEMA_LEVEL;
 
-use crate::daemon_set::daemon_of;
+use crate::daemon_set::daemon_set_variant;
 use crate::simulation::Cluster;
 use crate::support::*;
-use crate::volumes::{claim, node_says, volumes};
+use crate::volumes::{claim, node_report, volumes};
 
 /// Steps without a change after which the cluster counts as converged.
-const QUIET: usize = 30;
+const IDLE_STEPS: usize = 30;
 
 /// Creates three nodes with 4 CPUs each.
 fn new_cluster() -> Cluster {
     let (mut state, nodes) = (cluster(), ["n1", "n2", "n3"]);
-    raise(&mut state, SCHEMA_LEVEL);
-    let mut cluster = Cluster::of(state, &nodes);
+    raise_level(&mut state, SCHEMA_LEVEL);
+    let mut cluster = Cluster::from_state(state, &nodes);
     for name in nodes {
-        assert!(cluster.apply(&node_says(cluster.now, name, |_| {})));
+        assert!(cluster.apply(&node_report(cluster.now, name, |_| {})));
     }
-    cluster.settle(|_| {});
+    cluster.converge(|_| {});
     cluster
 }
 
-/// Runs with a new leader per step until nothing changes. `look` is called with every state.
-fn stumble(cluster: &mut Cluster, mut look: impl FnMut(&Cluster)) {
+/// Runs with a new leader per step until nothing changes. `inspect` is called with every state.
+fn run_with_failovers(cluster: &mut Cluster, mut inspect: impl FnMut(&Cluster)) {
     let (mut late, mut quiet): (Vec<Command>, usize) = (Vec::new(), 0);
     for _ in 0..2000 {
         cluster.now += 500;
         let before = cluster.state.revision();
-        let mut decided = planned(&cluster.state, cluster.now, &cluster.world());
-        decided.extend(placed(&cluster.state, cluster.now).0);
+        let mut decided = full_reconcile(&cluster.state, cluster.now, &cluster.liveness());
+        decided.extend(full_schedule(&cluster.state, cluster.now).0);
         for command in decided.first().into_iter().chain(&late) {
             cluster.apply(command);
-            look(cluster);
+            inspect(cluster);
         }
         late = decided;
-        cluster.agents();
-        look(cluster);
+        cluster.run_agents();
+        inspect(cluster);
         quiet = if cluster.state.revision() == before {
             quiet + 1
         } else {
             0
         };
-        if quiet > QUIET {
+        if quiet > IDLE_STEPS {
             return;
         }
     }
@@ -64,26 +64,26 @@ fn uids(cluster: &Cluster) -> impl Iterator<Item = String> {
 fn roll_out(cluster: &mut Cluster, with_image: impl Fn(&str) -> proto::v1::Object) {
     let mut ever = BTreeSet::new();
     cluster.put(with_image("a:1"));
-    stumble(cluster, |cluster| ever.extend(uids(cluster)));
-    assert_eq!(cluster.counts(), (3, 3));
+    run_with_failovers(cluster, |cluster| ever.extend(uids(cluster)));
+    assert_eq!(cluster.active_and_ready(), (3, 3));
     cluster.put(with_image("a:2"));
-    stumble(cluster, |cluster| {
+    run_with_failovers(cluster, |cluster| {
         assert!(
-            cluster.pods().len() <= 3 && cluster.counts().1 >= 2,
+            cluster.pods().len() <= 3 && cluster.active_and_ready().1 >= 2,
             "{:?}",
-            cluster.counts()
+            cluster.active_and_ready()
         );
         ever.extend(uids(cluster));
     });
     assert_eq!(
-        (cluster.counts(), cluster.images()),
+        (cluster.active_and_ready(), cluster.images()),
         ((3, 3), ["a:2".to_owned()].into())
     );
     assert_eq!(ever.len(), 6);
 }
 
 #[test]
-fn a_stateful_set_replaces_each_pod_once_and_makes_each_volume_once() {
+fn stateful_set_replaces_each_pod_and_creates_each_volume_once() {
     let mut cluster = new_cluster();
     roll_out(&mut cluster, |image| {
         let mut set = stateful_set("db", 3, image);
@@ -100,11 +100,11 @@ fn a_stateful_set_replaces_each_pod_once_and_makes_each_volume_once() {
 
 #[test]
 fn a_daemon_set_replaces_each_pod_once() {
-    roll_out(&mut new_cluster(), |image| from(daemon_of(image, 0)));
+    roll_out(&mut new_cluster(), |image| from(daemon_set_variant(image, 0)));
 }
 
 #[test]
-fn a_time_of_a_cron_job_has_one_job_and_that_as_many_pods_as_it_wants() {
+fn cron_job_creates_one_job_per_time_with_no_extra_pods() {
     let mut cluster = new_cluster();
     let text = "{apiVersion: batch/v1, kind: CronJob, metadata: {name: a}, spec: {schedule: '@hourly', jobTemplate: {spec: \
                 {parallelism: 2, template: {spec: {restartPolicy: Never, containers: [{name: a, image: a}]}}}}}}";
@@ -113,13 +113,13 @@ fn a_time_of_a_cron_job_has_one_job_and_that_as_many_pods_as_it_wants() {
         .remove(0)
         .object;
     *object::meta_mut(&mut cron) = meta("a");
-    model::default::object(&mut cron);
+    model::default::apply_defaults(&mut cron);
     cluster.put(cron);
-    stumble(&mut cluster, |_| {});
+    run_with_failovers(&mut cluster, |_| {});
     let mut ever = BTreeSet::new();
     for hours in 1..=2 {
         cluster.now += 3_600_000;
-        stumble(&mut cluster, |cluster| ever.extend(uids(cluster)));
+        run_with_failovers(&mut cluster, |cluster| ever.extend(uids(cluster)));
         let jobs = cluster
             .state
             .list(Kind::Job, None, None)
@@ -129,9 +129,9 @@ fn a_time_of_a_cron_job_has_one_job_and_that_as_many_pods_as_it_wants() {
 }
 
 #[test]
-fn one_pod_ends_for_an_important_one_and_no_second() {
+fn preemption_takes_only_one_victim() {
     let mut cluster = new_cluster();
-    cluster.end_ms = 3000;
+    cluster.termination_ms = 3000;
     let large = |name: &str, class: &str| {
         let mut spec = pod_spec("a:1", &[("cpu", "3")]);
         class.clone_into(&mut spec.priority_class_name);
@@ -143,12 +143,12 @@ fn one_pod_ends_for_an_important_one_and_no_second() {
     for name in ["a", "b", "c"] {
         cluster.put(large(name, ""));
     }
-    stumble(&mut cluster, |_| {});
-    assert_eq!(cluster.counts(), (3, 3));
+    run_with_failovers(&mut cluster, |_| {});
+    assert_eq!(cluster.active_and_ready(), (3, 3));
     cluster.put(large("important", "system-cluster-critical"));
-    stumble(&mut cluster, |cluster| {
-        assert!(cluster.counts().1 >= 2, "two pods were preempted")
+    run_with_failovers(&mut cluster, |cluster| {
+        assert!(cluster.active_and_ready().1 >= 2, "two pods were preempted")
     });
-    assert_eq!(cluster.counts(), (3, 3));
+    assert_eq!(cluster.active_and_ready(), (3, 3));
     assert_ne!(get_pod(&cluster.state, "important").spec.unwrap().node_name, "");
 }

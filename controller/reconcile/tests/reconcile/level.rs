@@ -39,43 +39,43 @@ fn agent_of_level(name: &str, level: u32) -> proto::state::v1::Command {
 }
 
 #[test]
-fn a_command_needs_what_is_in_it() {
-    let plain = transaction(0, vec![put(from(pod("a"))), put(config("b", "c"))]);
-    assert_eq!(level::of(&plain), SCHEMA_LEVEL_MIN);
-    let newer = transaction(0, vec![put(config("b", "c")), put(from(with_token("a")))]);
-    assert_eq!(level::of(&newer), 4);
-    assert_eq!(level::of(&agent_of_level("n1", 0)), SCHEMA_LEVEL_MIN);
-    assert_eq!(level::of(&agent_of_level("n1", SCHEMA_LEVEL_MIN)), 4);
+fn command_level_follows_its_fields() {
+    let plain = transaction(0, vec![put(from(pod("a"))), put(config_map("b", "c"))]);
+    assert_eq!(level::for_command(&plain), SCHEMA_LEVEL_MIN);
+    let newer = transaction(0, vec![put(config_map("b", "c")), put(from(with_token("a")))]);
+    assert_eq!(level::for_command(&newer), 4);
+    assert_eq!(level::for_command(&agent_of_level("n1", 0)), SCHEMA_LEVEL_MIN);
+    assert_eq!(level::for_command(&agent_of_level("n1", SCHEMA_LEVEL_MIN)), 4);
     assert_eq!(
-        level::of(&command(0, Body::Settings(settings()))),
+        level::for_command(&command(0, Body::Settings(settings()))),
         SCHEMA_LEVEL_MIN
     );
     let longer = ClusterSettings {
         lease_ms: 60_000,
         ..settings()
     };
-    assert_eq!(level::of(&command(0, Body::Settings(longer))), 6);
+    assert_eq!(level::for_command(&command(0, Body::Settings(longer))), 6);
     let raise = command(0, Body::RaiseLevel(RaiseLevel { level: 7 }));
-    assert_eq!(level::of(&raise), 7);
+    assert_eq!(level::for_command(&raise), 7);
 }
 
 #[test]
-fn a_level_is_raised_kept_in_snapshots_and_never_falls() {
+fn level_survives_snapshots_and_never_falls() {
     let mut state = cluster();
     assert_eq!(state.level(), SCHEMA_LEVEL_MIN);
-    raise(&mut state, SCHEMA_LEVEL);
-    raise(&mut state, SCHEMA_LEVEL_MIN);
+    raise_level(&mut state, SCHEMA_LEVEL);
+    raise_level(&mut state, SCHEMA_LEVEL_MIN);
     assert_eq!(state.level(), SCHEMA_LEVEL);
     let again = State::decode(state.encode()).unwrap();
     assert_eq!(again.level(), SCHEMA_LEVEL);
 }
 
 #[test]
-fn a_pod_goes_only_where_the_agent_understands_it() {
+fn pod_needs_an_agent_of_its_level() {
     let mut state = cluster();
-    raise(&mut state, SCHEMA_LEVEL);
+    raise_level(&mut state, SCHEMA_LEVEL);
     for name in ["n1", "n2"] {
-        applied(&state.apply(&join(0, name)));
+        assert_applied(&state.apply(&join(0, name)));
         make_ready(&mut state, name);
     }
     run(
@@ -84,9 +84,9 @@ fn a_pod_goes_only_where_the_agent_understands_it() {
         vec![put(from(with_token("a"))), put(from(pod("b")))],
     );
     let place = |state: &mut State| {
-        let (commands, unplaced) = placed(state, 2);
+        let (commands, unplaced) = full_schedule(state, 2);
         for command in commands {
-            applied(&state.apply(&command));
+            assert_applied(&state.apply(&command));
         }
         unplaced
     };
@@ -102,8 +102,8 @@ fn a_pod_goes_only_where_the_agent_understands_it() {
         node: "n1".to_owned(),
     };
     let late = transaction(2, vec![proto::state::v1::operation::Operation::Bind(bind)]);
-    assert_eq!(refused(&state.apply(&late)).0, "Conflict");
-    applied(&state.apply(&agent_of_level("n2", SCHEMA_LEVEL)));
+    assert_eq!(expect_rejection(&state.apply(&late)).0, "Conflict");
+    assert_applied(&state.apply(&agent_of_level("n2", SCHEMA_LEVEL)));
     assert_eq!(place(&mut state), [""; 0]);
     assert_eq!(get_pod(&state, "a").spec.unwrap().node_name, "n2");
     assert_eq!(
@@ -113,10 +113,10 @@ fn a_pod_goes_only_where_the_agent_understands_it() {
 }
 
 #[test]
-fn a_late_placement_finds_the_room_taken() {
+fn late_binding_is_rejected_if_the_node_is_full() {
     let mut state = cluster();
-    applied(&state.apply(&join(0, "n1")));
-    applied(&state.apply(&node_status(0, "n1", &[("cpu", "1"), ("memory", "1Gi")])));
+    assert_applied(&state.apply(&join(0, "n1")));
+    assert_applied(&state.apply(&node_status(0, "n1", &[("cpu", "1"), ("memory", "1Gi")])));
     make_ready(&mut state, "n1");
     let asking = |name: &str| Pod {
         spec: Some(pod_spec("web:1", &[("cpu", "600m")])),
@@ -135,11 +135,11 @@ fn a_late_placement_finds_the_room_taken() {
         };
         transaction(2, vec![proto::state::v1::operation::Operation::Bind(bind)])
     };
-    applied(&state.apply(&bind("a")));
+    assert_applied(&state.apply(&bind("a")));
     // Below the level of the fit check, apply does not check capacity.
-    applied(&state.apply(&bind("b")));
-    raise(&mut state, SCHEMA_LEVEL);
-    let (reason, message) = refused(&state.apply(&bind("c")));
+    assert_applied(&state.apply(&bind("b")));
+    raise_level(&mut state, SCHEMA_LEVEL);
+    let (reason, message) = expect_rejection(&state.apply(&bind("c")));
     assert_eq!(reason, "Conflict");
     assert!(message.contains("lack cpu (need 600m"), "{message}");
 }

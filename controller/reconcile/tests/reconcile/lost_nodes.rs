@@ -2,27 +2,31 @@
 
 use model::object::from;
 use proto::v1::Condition;
-use reconcile::{Lease, World};
+use reconcile::{Lease, NodeLiveness};
 
 use crate::simulation::Cluster;
 use crate::support::*;
 
 #[test]
-fn the_pods_of_a_lost_node_run_elsewhere_and_it_may_come_back() {
+fn lost_nodes_pods_are_replaced_and_it_can_return() {
     let mut cluster = Cluster::new(&["n1", "n2", "n3"]);
     cluster.put(from(deployment("web", 6, "web:1")));
     let mut bare = pod("bare");
     bare.spec.as_mut().unwrap().node_name = "n1".to_owned();
     cluster.put(from(bare));
-    cluster.settle(|_| {});
-    cluster.silence("n1");
+    cluster.converge(|_| {});
+    cluster.stop_heartbeats("n1");
     let start = cluster.now;
-    while cluster.counts().1 < 6 || cluster.spread().get("n1") != Some(&1) {
+    while cluster.active_and_ready().1 < 6 || cluster.pods_per_node().get("n1") != Some(&1) {
         cluster.step();
-        assert!(cluster.now <= start + 10_000, "{:?}", cluster.spread());
+        assert!(cluster.now <= start + 10_000, "{:?}", cluster.pods_per_node());
     }
-    cluster.settle(|_| {});
-    assert_eq!(cluster.counts(), (7, 6), "the bare pod stays and is not ready");
+    cluster.converge(|_| {});
+    assert_eq!(
+        cluster.active_and_ready(),
+        (7, 6),
+        "the bare pod stays and is not ready"
+    );
     assert_eq!(
         ready_of(&cluster, "n1"),
         ("Unknown".to_owned(), "NodeStatusUnknown".to_owned())
@@ -33,10 +37,10 @@ fn the_pods_of_a_lost_node_run_elsewhere_and_it_may_come_back() {
             .iter()
             .any(|condition| condition.reason == "NodeLost")
     );
-    cluster.wake("n1");
-    cluster.settle(|_| {});
+    cluster.resume_heartbeats("n1");
+    cluster.converge(|_| {});
     assert_eq!(ready_of(&cluster, "n1").0, "True");
-    assert_eq!(cluster.counts(), (7, 7));
+    assert_eq!(cluster.active_and_ready(), (7, 7));
 }
 
 fn ready_of(cluster: &Cluster, node: &str) -> (String, String) {
@@ -60,52 +64,52 @@ fn condition_of(cluster: &Cluster, node: &str, kind: &str) -> Option<Condition> 
 }
 
 #[test]
-fn losing_most_nodes_at_once_moves_nothing_and_says_so() {
+fn mass_node_loss_pauses_replacement() {
     let mut cluster = Cluster::new(&["n1", "n2", "n3"]);
     cluster.put(from(deployment("web", 6, "web:1")));
-    cluster.settle(|_| {});
-    let before = cluster.spread();
-    cluster.silence("n1");
-    cluster.silence("n2");
-    cluster.settle(|_| {});
-    assert_eq!(cluster.spread(), before);
+    cluster.converge(|_| {});
+    let before = cluster.pods_per_node();
+    cluster.stop_heartbeats("n1");
+    cluster.stop_heartbeats("n2");
+    cluster.converge(|_| {});
+    assert_eq!(cluster.pods_per_node(), before);
     let paused = condition_of(&cluster, "n1", "ReplacementPaused").unwrap();
     assert!(paused.message.starts_with("2 of 3 nodes"), "{}", paused.message);
-    cluster.wake("n2");
-    cluster.settle(|_| {});
+    cluster.resume_heartbeats("n2");
+    cluster.converge(|_| {});
     assert!(condition_of(&cluster, "n1", "ReplacementPaused").is_none());
-    assert_eq!(cluster.counts(), (6, 6));
-    assert_eq!(cluster.spread().get("n1"), None);
+    assert_eq!(cluster.active_and_ready(), (6, 6));
+    assert_eq!(cluster.pods_per_node().get("n1"), None);
 }
 
 #[test]
-fn a_later_loss_of_one_node_does_not_end_what_a_mass_loss_began() {
+fn later_single_loss_does_not_end_the_pause() {
     let mut cluster = Cluster::new(&["n1", "n2", "n3", "n4", "n5"]);
     cluster.put(from(deployment("web", 5, "web:1")));
-    cluster.settle(|_| {});
-    let before = cluster.spread();
+    cluster.converge(|_| {});
+    let before = cluster.pods_per_node();
     for nodes in [&["n1", "n2", "n3"][..], &["n4"]] {
         for node in nodes {
-            cluster.silence(node);
+            cluster.stop_heartbeats(node);
         }
-        cluster.settle(|_| {});
+        cluster.converge(|_| {});
         cluster.now += 120_000;
-        assert_eq!(cluster.spread(), before);
+        assert_eq!(cluster.pods_per_node(), before);
     }
 }
 
 #[test]
-fn nodes_that_were_lost_one_by_one_are_not_a_mass_loss_for_a_new_leader() {
+fn gradual_losses_are_no_mass_loss_for_a_new_leader() {
     let mut cluster = Cluster::new(&["n1", "n2", "n3", "n4"]);
     cluster.put(from(deployment("web", 4, "web:1")));
-    cluster.settle(|_| {});
+    cluster.converge(|_| {});
     for node in ["n1", "n2", "n3"] {
         cluster.now += 120_000;
-        cluster.silence(node);
-        cluster.settle(|_| {});
+        cluster.stop_heartbeats(node);
+        cluster.converge(|_| {});
     }
     assert_eq!(
-        cluster.spread().into_iter().collect::<Vec<_>>(),
+        cluster.pods_per_node().into_iter().collect::<Vec<_>>(),
         [("n4".to_owned(), 4)]
     );
     let lease = |node: &str| match node {
@@ -116,41 +120,41 @@ fn nodes_that_were_lost_one_by_one_are_not_a_mass_loss_for_a_new_leader() {
         },
     };
     let leases = ["n1", "n2", "n3", "n4"].map(|node| (node.to_owned(), lease(node)));
-    let commands = planned(
+    let commands = full_reconcile(
         &cluster.state,
         cluster.now,
-        &World {
+        &NodeLiveness {
             leases: leases.into(),
-            ..World::default()
+            ..NodeLiveness::default()
         },
     );
     assert_eq!(commands, []);
 }
 
 #[test]
-fn pods_of_a_deleted_node_go() {
+fn pods_of_a_deleted_node_are_removed() {
     let mut cluster = Cluster::new(&["n1", "n2"]);
     cluster.put(from(deployment("web", 4, "web:1")));
-    cluster.settle(|_| {});
+    cluster.converge(|_| {});
     let command = transaction(cluster.now, vec![delete("Node", "n1")]);
     assert!(cluster.apply(&command));
-    cluster.settle(|_| {});
+    cluster.converge(|_| {});
     assert_eq!(
-        cluster.spread().into_iter().collect::<Vec<_>>(),
+        cluster.pods_per_node().into_iter().collect::<Vec<_>>(),
         [("n2".to_owned(), 4)]
     );
 }
 
 #[test]
-fn a_pod_that_was_deleted_on_a_lost_node_goes_without_it() {
+fn pod_deleted_on_a_lost_node_is_removed() {
     let mut cluster = Cluster::new(&["n1", "n2", "n3"]);
     let mut bare = pod("bare");
     bare.spec.as_mut().unwrap().node_name = "n1".to_owned();
     cluster.put(from(bare));
-    cluster.settle(|_| {});
-    cluster.silence("n1");
+    cluster.converge(|_| {});
+    cluster.stop_heartbeats("n1");
     let command = transaction(cluster.now, vec![delete("Pod", "bare")]);
     assert!(cluster.apply(&command));
-    cluster.settle(|_| {});
+    cluster.converge(|_| {});
     assert!(cluster.state.get(&key("Pod", "bare")).is_none());
 }

@@ -18,9 +18,9 @@ fn terminating(content: Vec<Object>) -> Leader {
     let mut leader = Leader::with_nodes(&["n1"]);
     let objects = [namespace("shop")].into_iter().chain(content);
     assert!(leader.run(objects.map(put).collect()));
-    leader.rest();
+    leader.converge();
     assert!(leader.run(vec![delete("Namespace", "shop")]));
-    leader.rest();
+    leader.converge();
     leader
 }
 
@@ -40,7 +40,7 @@ fn other_objects_stay_until_the_last_pod_is_removed() {
         metadata: Some(meta("closed")),
         ..Default::default()
     });
-    let content = [from(pod("web")), policy, config("settings", "1")];
+    let content = [from(pod("web")), policy, config_map("settings", "1")];
     let mut leader = terminating(content.map(|object| in_shop(object, &[])).into());
     let pod = leader.state.by_uid(&uid("web")).unwrap();
     assert!(object::meta(&pod).deletion_timestamp.is_some());
@@ -50,20 +50,20 @@ fn other_objects_stay_until_the_last_pod_is_removed() {
     );
     assert!(message(&leader, "NamespaceContentRemaining").contains("pods. has 1 resource instances"));
 
-    assert!(leader.apply(&gone(leader.now, "web", "n1")));
-    leader.rest();
+    assert!(leader.apply(&report_cleaned_up(leader.now, "web", "n1")));
+    leader.converge();
     assert!(!leader.state.contains(&key("Namespace", "shop")));
 }
 
 #[test]
 fn conditions_follow_the_remaining_finalizers_up_to_a_limit() {
     let many = Vec::from_iter((10..50).map(|number| format!("example.com/f{number}")));
-    let mut leader = terminating(vec![in_shop(config("held", "1"), &many)]);
+    let mut leader = terminating(vec![in_shop(config_map("held", "1"), &many)]);
     assert!(
         message(&leader, "NamespaceFinalizersRemaining").ends_with("f41 in 1 resource instances, and 8 more")
     );
-    assert!(leader.run(vec![put(in_shop(config("held", "1"), &many[..1]))]));
-    leader.rest();
+    assert!(leader.run(vec![put(in_shop(config_map("held", "1"), &many[..1]))]));
+    leader.converge();
     assert_eq!(
         message(&leader, "NamespaceFinalizersRemaining"),
         "Some content in the namespace has finalizers remaining: example.com/f10 in 1 resource instances"
@@ -86,6 +86,6 @@ fn spec_finalizer_keeps_an_empty_namespace() {
         "All content successfully removed"
     );
     assert!(leader.run(vec![put(namespace("shop"))]));
-    leader.rest();
+    leader.converge();
     assert!(!leader.state.contains(&key("Namespace", "shop")));
 }

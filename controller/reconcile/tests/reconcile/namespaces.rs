@@ -15,14 +15,14 @@ fn names(state: &State) -> Vec<String> {
 }
 
 #[test]
-fn they_are_there_from_the_first_moment_or_come_with_the_level() {
+fn system_namespaces_are_created_at_init_or_upgrade() {
     let mut new = State::new();
-    raise(&mut new, SCHEMA_LEVEL);
-    applied(&new.apply(&command(0, Body::Settings(settings()))));
+    raise_level(&mut new, SCHEMA_LEVEL);
+    assert_applied(&new.apply(&command(0, Body::Settings(settings()))));
     assert_eq!(names(&new), ALL);
 
     let mut upgraded = cluster();
-    settle(&mut upgraded);
+    reconcile_until_idle(&mut upgraded);
     assert_eq!(
         names(&upgraded),
         ["default"],
@@ -30,24 +30,27 @@ fn they_are_there_from_the_first_moment_or_come_with_the_level() {
     );
     // A namespace that a user created is kept.
     run(&mut upgraded, 1, vec![put(namespace("kube-public"))]);
-    raise(&mut upgraded, SCHEMA_LEVEL);
-    settle(&mut upgraded);
+    raise_level(&mut upgraded, SCHEMA_LEVEL);
+    reconcile_until_idle(&mut upgraded);
     assert_eq!(names(&upgraded), ALL);
     assert_eq!(
         meta(&get(&upgraded, "Namespace", "kube-public")).uid,
         uid("kube-public")
     );
     for name in ALL {
-        let account = model::object::key_of(Kind::ServiceAccount, name, "default");
+        let account = model::object::make_key(Kind::ServiceAccount, name, "default");
         assert!(upgraded.contains(&account), "{name}");
         let labels = meta(&get(&upgraded, "Namespace", name)).labels.clone();
         assert_eq!(labels["kubernetes.io/metadata.name"], name, "selectors find it");
     }
-    assert!(upgraded.occupied().is_none(), "a backup can be restored into it");
+    assert!(
+        upgraded.restore_obstacle().is_none(),
+        "a backup can be restored into it"
+    );
 }
 
 #[test]
-fn what_kubernetes_keeps_stays_and_the_last_one_comes_again() {
+fn system_namespaces_are_protected_or_recreated() {
     let mut state = cluster();
     run(&mut state, 1, vec![put(namespace("kube-system"))]);
     let mut within = pod("a");
@@ -55,19 +58,20 @@ fn what_kubernetes_keeps_stays_and_the_last_one_comes_again() {
     run(&mut state, 1, vec![put(from(within))]);
     // The deletion begins at a level at which the namespace is not yet protected.
     run(&mut state, 2, vec![delete("Namespace", "kube-system")]);
-    raise(&mut state, SCHEMA_LEVEL);
-    settle(&mut state);
+    raise_level(&mut state, SCHEMA_LEVEL);
+    reconcile_until_idle(&mut state);
     assert_eq!(names(&state), ALL);
     let again = get(&state, "Namespace", "kube-system");
     assert!(meta(&again).deletion_timestamp.is_none() && meta(&again).uid != uid("kube-system"));
 
     for name in ["default", "kube-system", "kube-public"] {
-        let (reason, message) = refused(&state.apply(&transaction(3, vec![delete("Namespace", name)])));
+        let (reason, message) =
+            expect_rejection(&state.apply(&transaction(3, vec![delete("Namespace", name)])));
         assert_eq!(reason, "Forbidden");
         assert_eq!(message, format!("the namespace {name} cannot be deleted"));
     }
     run(&mut state, 4, vec![delete("Namespace", "kube-node-lease")]);
-    settle(&mut state);
+    reconcile_until_idle(&mut state);
     assert_eq!(names(&state), ALL);
     assert!(
         meta(&get(&state, "Namespace", "kube-node-lease"))

@@ -7,7 +7,7 @@ use proto::v1::object::Object as Any;
 use proto::v1::{JobSpec, Object, RollingUpdateStatefulSetStrategy, StatefulSetUpdateStrategy};
 
 use crate::board::Leader;
-use crate::daemon_set::daemon_of;
+use crate::daemon_set::daemon_set_variant;
 use crate::replication_controller::controller;
 use crate::support::*;
 
@@ -16,12 +16,16 @@ const VIOLATION: &str =
 
 fn leader() -> Leader {
     let mut leader = Leader::with_nodes(&["n1"]);
-    leader.rest();
+    leader.converge();
     leader
 }
 
 fn with_host_pid(mut workload: Object) -> Object {
-    let template = object::pods(&mut workload).unwrap().template.as_mut().unwrap();
+    let template = object::workload_mut(&mut workload)
+        .unwrap()
+        .template
+        .as_mut()
+        .unwrap();
     template.spec.as_mut().unwrap().host_pid = true;
     workload
 }
@@ -44,7 +48,7 @@ fn set_default(leader: &mut Leader, level: &str) {
 
 fn write(leader: &mut Leader, object: Object) {
     assert!(leader.run(vec![put(object)]));
-    leader.rest();
+    leader.converge();
 }
 
 #[test]
@@ -53,7 +57,7 @@ fn no_workload_creates_a_violating_pod_until_the_level_is_lowered() {
         from(deployment("web", 1, "web:1")),
         from(stateful_set("web", 1, "web:1")),
         from(controller("web", 1, "web:1")),
-        from(daemon_of("log:1", 0)),
+        from(daemon_set_variant("log:1", 0)),
         from(job("work", JobSpec::default())),
     ] {
         let (mut leader, workload) = (leader(), with_host_pid(workload));
@@ -61,12 +65,18 @@ fn no_workload_creates_a_violating_pod_until_the_level_is_lowered() {
         enforce(&mut leader, "baseline");
         write(&mut leader, workload.clone());
         assert_eq!(leader.state.count(Kind::Pod), 0, "{kind}");
-        let events = leader.told();
+        let events = leader.take_events();
         let reports = |(_, reason, message): &(String, String, String)| {
             reason == "FailedCreate" && message.ends_with(VIOLATION)
         };
         assert!(events.iter().any(reports), "{kind}: {events:?}");
-        assert!(leader.state.keeps_from(&workload).unwrap().ends_with(VIOLATION));
+        assert!(
+            leader
+                .state
+                .pod_creation_blocker(&workload)
+                .unwrap()
+                .ends_with(VIOLATION)
+        );
         enforce(&mut leader, "privileged");
         assert_eq!(leader.state.count(Kind::Pod), 1, "{kind}");
     }

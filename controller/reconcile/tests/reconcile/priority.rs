@@ -4,15 +4,15 @@ use model::object::{self, from};
 use proptest::prelude::*;
 use proto::v1::object::Object as Any;
 use proto::v1::{Object, ObjectMeta, Pod, PodSpec, PriorityClass, ReplicaSet};
-use reconcile::Board;
+use reconcile::Reconciler;
 use state::{SCHEMA_LEVEL, State};
 
 use crate::board::Leader;
-use crate::budget::{Bound, budget};
+use crate::budget::{BudgetLimit, budget};
 use crate::simulation::Cluster;
 use crate::support::*;
 
-pub(crate) fn class(name: &str, value: i32, global_default: bool) -> Object {
+pub(crate) fn priority_class(name: &str, value: i32, global_default: bool) -> Object {
     from(PriorityClass {
         metadata: Some(ObjectMeta {
             namespace: String::new(),
@@ -25,7 +25,7 @@ pub(crate) fn class(name: &str, value: i32, global_default: bool) -> Object {
     })
 }
 
-fn of_class(name: &str, class: &str, priority: i32) -> Pod {
+fn pod_with_class(name: &str, class: &str, priority: i32) -> Pod {
     let mut pod = pod(name);
     let spec = pod.spec.insert(pod_spec("web:1", &[("cpu", "1")]));
     class.clone_into(&mut spec.priority_class_name);
@@ -33,33 +33,36 @@ fn of_class(name: &str, class: &str, priority: i32) -> Pod {
     pod
 }
 
-fn said(state: &State, name: &str) -> (String, i32) {
+fn class_and_priority(state: &State, name: &str) -> (String, i32) {
     let spec = get_pod(state, name).spec.unwrap();
     (spec.priority_class_name, spec.priority)
 }
 
 #[test]
-fn a_pod_has_the_number_that_its_class_had_when_it_was_made() {
+fn priority_is_resolved_at_pod_creation() {
     let mut state = cluster();
-    run(&mut state, 1, vec![put(class("high", 1000, false))]);
-    run(&mut state, 1, vec![put(from(of_class("a", "high", 0)))]);
-    run(&mut state, 1, vec![put(from(of_class("b", "", 0)))]);
-    run(&mut state, 1, vec![put(class("usual", 10, true))]);
-    run(&mut state, 1, vec![put(from(of_class("c", "", 0)))]);
-    run(&mut state, 1, vec![put(from(of_class("d", "high", 1000)))]);
+    run(&mut state, 1, vec![put(priority_class("high", 1000, false))]);
+    run(&mut state, 1, vec![put(from(pod_with_class("a", "high", 0)))]);
+    run(&mut state, 1, vec![put(from(pod_with_class("b", "", 0)))]);
+    run(&mut state, 1, vec![put(priority_class("usual", 10, true))]);
+    run(&mut state, 1, vec![put(from(pod_with_class("c", "", 0)))]);
+    run(&mut state, 1, vec![put(from(pod_with_class("d", "high", 1000)))]);
     run(&mut state, 1, vec![delete("PriorityClass", "high")]);
-    let all = ["a", "b", "c", "d"].map(|name| said(&state, name));
+    let all = ["a", "b", "c", "d"].map(|name| class_and_priority(&state, name));
     let high = ("high".to_owned(), 1000);
     assert_eq!(
         all,
         [high.clone(), (String::new(), 0), ("usual".to_owned(), 10), high]
     );
     for (pod, part) in [
-        (of_class("e", "high", 0), "priority class high does not exist"),
-        (of_class("e", "usual", 11), "11 is not 10"),
-        (of_class("e", "", 7), "7 is not 10"),
+        (
+            pod_with_class("e", "high", 0),
+            "priority class high does not exist",
+        ),
+        (pod_with_class("e", "usual", 11), "11 is not 10"),
+        (pod_with_class("e", "", 7), "7 is not 10"),
     ] {
-        let (reason, message) = refused(&state.apply(&transaction(1, vec![put(from(pod))])));
+        let (reason, message) = expect_rejection(&state.apply(&transaction(1, vec![put(from(pod))])));
         assert!(
             reason == "Forbidden" && message.contains(part),
             "{reason}: {message}"
@@ -68,43 +71,50 @@ fn a_pod_has_the_number_that_its_class_had_when_it_was_made() {
 }
 
 #[test]
-fn the_most_important_pods_get_the_room_that_there_is() {
+fn higher_priority_pods_are_scheduled_first() {
     let mut state = cluster();
-    applied(&state.apply(&join(0, "n1")));
-    applied(&state.apply(&node_status(0, "n1", &[("cpu", "2"), ("memory", "1Gi")])));
+    assert_applied(&state.apply(&join(0, "n1")));
+    assert_applied(&state.apply(&node_status(0, "n1", &[("cpu", "2"), ("memory", "1Gi")])));
     make_ready(&mut state, "n1");
     run(
         &mut state,
         1,
-        vec![put(class("high", 1000, false)), put(class("low", -1, false))],
+        vec![
+            put(priority_class("high", 1000, false)),
+            put(priority_class("low", -1, false)),
+        ],
     );
     let pods = [("a", "low"), ("b", ""), ("c", "high"), ("d", "")];
     for (time, (name, class)) in pods.into_iter().enumerate() {
         let time = 1 + i64::try_from(time).unwrap();
-        run(&mut state, 1000 * time, vec![put(from(of_class(name, class, 0)))]);
+        run(
+            &mut state,
+            1000 * time,
+            vec![put(from(pod_with_class(name, class, 0)))],
+        );
     }
-    for command in placed(&state, 9000).0 {
-        applied(&state.apply(&command));
+    for command in full_schedule(&state, 9000).0 {
+        assert_applied(&state.apply(&command));
     }
     let placed = pods.map(|(name, _)| !get_pod(&state, name).spec.unwrap().node_name.is_empty());
     assert_eq!(placed, [false, true, true, false], "of equal ones the older");
 }
 
 /// Creates PriorityClasses, and nodes that each fit two pods of one CPU.
-fn small(nodes: &[&str]) -> Cluster {
+fn small_cluster(nodes: &[&str]) -> Cluster {
     let mut state = cluster();
-    raise(&mut state, SCHEMA_LEVEL);
-    let mut cluster = Cluster::of(state, &[]);
+    raise_level(&mut state, SCHEMA_LEVEL);
+    let mut cluster = Cluster::from_state(state, &[]);
     for name in nodes {
         cluster.apply(&join(cluster.now, name));
         let amounts = [("cpu", "2"), ("memory", "1Gi"), ("pods", "9")];
         cluster.apply(&node_status(cluster.now, name, &amounts));
     }
-    cluster.end_ms = 5_000;
+    cluster.termination_ms = 5_000;
     for (name, value) in [("high", 1000), ("middle", 10), ("low", -1)] {
-        cluster.put(class(name, value, false));
+        cluster.put(priority_class(name, value, false));
     }
-    let mut modest = class("modest", 2000, false);
+    let mut modest = priority_class("modest", 2000, false);
     if let Some(Any::PriorityClass(class)) = &mut modest.object {
         "Never".clone_into(&mut class.preemption_policy);
     }
@@ -113,7 +123,7 @@ fn small(nodes: &[&str]) -> Cluster {
 }
 
 /// Returns the node and name of each pod, sorted; `-` stands for no node.
-fn places(cluster: &Cluster) -> Vec<String> {
+fn placements(cluster: &Cluster) -> Vec<String> {
     let pods = cluster.pods().into_iter().map(|pod| {
         let (name, node) = (pod.metadata.unwrap().name, pod.spec.unwrap().node_name);
         format!("{} {name}", if node.is_empty() { "-" } else { &node })
@@ -124,17 +134,17 @@ fn places(cluster: &Cluster) -> Vec<String> {
 }
 
 #[test]
-fn the_least_important_pods_end_for_one_that_has_no_room_and_nobody_else_gets_it() {
-    let mut cluster = small(&["n1", "n2"]);
+fn preemption_evicts_the_lowest_priority_and_reserves_capacity() {
+    let mut cluster = small_cluster(&["n1", "n2"]);
     for (name, class) in [("a", "middle"), ("b", "low"), ("c", "middle"), ("d", "middle")] {
-        cluster.put(from(of_class(name, class, 0)));
-        cluster.settle(|_| {});
+        cluster.put(from(pod_with_class(name, class, 0)));
+        cluster.converge(|_| {});
     }
     let node = get_pod(&cluster.state, "b").spec.unwrap().node_name;
     // This pod cannot preempt, but would fit into the capacity that the victim frees.
-    cluster.put(from(of_class("waits", "low", 0)));
-    cluster.settle(|_| {});
-    cluster.put(from(of_class("new", "high", 0)));
+    cluster.put(from(pod_with_class("waits", "low", 0)));
+    cluster.converge(|_| {});
+    cluster.put(from(pod_with_class("new", "high", 0)));
     cluster.step();
     let status = get_pod(&cluster.state, "new").status.unwrap();
     assert_eq!(status.nominated_node_name, node);
@@ -146,8 +156,8 @@ fn the_least_important_pods_end_for_one_that_has_no_room_and_nobody_else_gets_it
             .iter()
             .any(|condition| condition.reason == "PreemptionByScheduler")
     );
-    cluster.settle(|cluster| assert!(cluster.pods().len() >= 5, "only one pod is preempted"));
-    let places = places(&cluster);
+    cluster.converge(|cluster| assert!(cluster.pods().len() >= 5, "only one pod is preempted"));
+    let places = placements(&cluster);
     assert_eq!(places[0], "- waits");
     assert!(places.contains(&format!("{node} new")), "{places:?}");
     assert_eq!(
@@ -157,79 +167,85 @@ fn the_least_important_pods_end_for_one_that_has_no_room_and_nobody_else_gets_it
 }
 
 #[test]
-fn a_new_leader_keeps_the_room_that_others_give_up() {
+fn new_leader_keeps_the_nomination() {
     let mut leader = Leader::with_nodes(&["n1"]);
-    leader.run(vec![put(class("high", 1000, false))]);
-    leader.run(["a", "b"].map(|name| put(from(of_class(name, "", 0)))).into());
-    leader.rest();
-    let mut large = of_class("large", "high", 0);
+    leader.run(vec![put(priority_class("high", 1000, false))]);
+    leader.run(
+        ["a", "b"]
+            .map(|name| put(from(pod_with_class(name, "", 0))))
+            .into(),
+    );
+    leader.converge();
+    let mut large = pod_with_class("large", "high", 0);
     large.spec.as_mut().unwrap().containers = pod_spec("web:1", &[("cpu", "2")]).containers;
     leader.run(vec![put(from(large))]);
-    leader.rest();
+    leader.converge();
     let (mut state, now) = (leader.state, leader.now);
-    applied(&state.apply(&gone(now, "a", "n1")));
-    run(&mut state, now, vec![put(from(of_class("late", "", 0)))]);
-    let mut board = Board::of(&state);
-    for batch in board.place(&state, now) {
-        applied(&state.apply(&batch.command));
+    assert_applied(&state.apply(&report_cleaned_up(now, "a", "n1")));
+    run(&mut state, now, vec![put(from(pod_with_class("late", "", 0)))]);
+    let mut reconciler = Reconciler::from_state(&state);
+    for batch in reconciler.schedule(&state, now) {
+        assert_applied(&state.apply(&batch.command));
     }
     assert_eq!(get_pod(&state, "late").spec.unwrap().node_name, "");
     assert_eq!(get_pod(&state, "large").status.unwrap().nominated_node_name, "n1");
 }
 
 #[test]
-fn nobody_ends_for_a_pod_whose_class_says_so_or_where_that_would_not_help() {
-    let mut cluster = small(&["n1"]);
+fn no_preemption_if_forbidden_or_useless() {
+    let mut cluster = small_cluster(&["n1"]);
     for name in ["a", "b"] {
-        cluster.put(from(of_class(name, "low", 0)));
+        cluster.put(from(pod_with_class(name, "low", 0)));
     }
-    cluster.settle(|_| {});
-    cluster.put(from(of_class("meek", "modest", 0)));
-    let mut large = of_class("large", "high", 0);
+    cluster.converge(|_| {});
+    cluster.put(from(pod_with_class("meek", "modest", 0)));
+    let mut large = pod_with_class("large", "high", 0);
     large.spec = Some(PodSpec {
         priority_class_name: "high".to_owned(),
         ..pod_spec("web:1", &[("cpu", "3")])
     });
     cluster.put(from(large));
-    let mut elsewhere = of_class("elsewhere", "high", 0);
+    let mut elsewhere = pod_with_class("elsewhere", "high", 0);
     let selector = &mut elsewhere.spec.as_mut().unwrap().node_selector;
     selector.insert("disk".to_owned(), "ssd".to_owned());
     cluster.put(from(elsewhere));
-    cluster.settle(|_| {});
+    cluster.converge(|_| {});
     assert_eq!(
-        places(&cluster),
+        placements(&cluster),
         ["- elsewhere", "- large", "- meek", "n1 a", "n1 b"]
     );
 }
 
 #[test]
-fn a_deployment_waits_for_its_class_and_says_so() {
+fn deployment_reports_a_missing_priority_class_and_recovers() {
     let mut cluster = Cluster::new(&["n1"]);
     let mut web = deployment("web", 2, "web:1");
     let template = web.spec.as_mut().unwrap().template.as_mut().unwrap();
     "high".clone_into(&mut template.spec.as_mut().unwrap().priority_class_name);
     cluster.put(from(web));
-    cluster.settle(|_| {});
-    assert_eq!(cluster.counts(), (0, 0));
+    cluster.converge(|_| {});
+    assert_eq!(cluster.active_and_ready(), (0, 0));
     let sets: Vec<Object> = cluster.state.list(model::Kind::ReplicaSet, None, None).collect();
     let set = object::of::<ReplicaSet>(&sets[0]).unwrap();
     let condition = &set.status.as_ref().unwrap().conditions[0];
     assert_eq!(condition.r#type, "ReplicaFailure");
     assert!(condition.message.contains("priority class high"), "{condition:?}");
-    cluster.put(class("high", 1000, false));
-    cluster.settle(|_| {});
-    assert_eq!(cluster.counts(), (2, 2));
+    cluster.put(priority_class("high", 1000, false));
+    cluster.converge(|_| {});
+    assert_eq!(cluster.active_and_ready(), (2, 2));
 }
 
 /// Returns a pod's CPU request in millicores, and its priority.
-fn weight(pod: &Pod) -> (i64, i32) {
+fn cpu_and_priority(pod: &Pod) -> (i64, i32) {
     let spec = pod.spec.as_ref().unwrap();
     let requests = &spec.containers[0].resources.as_ref().unwrap().requests;
-    let cpu = model::quantity::of(&requests["cpu"]).unwrap().cpu_millis();
+    let cpu = model::quantity::from_proto(&requests["cpu"])
+        .unwrap()
+        .cpu_millis();
     (cpu, spec.priority)
 }
 
-fn is_going(pod: &Pod) -> bool {
+fn is_terminating(pod: &Pod) -> bool {
     pod.metadata.as_ref().unwrap().deletion_timestamp.is_some()
 }
 
@@ -239,12 +255,12 @@ proptest! {
     /// For any Deployments in any order: no pod stays pending while pods of lower priority hold the capacity that it needs, and the
     /// victims' replacements do not take it back, so the cluster converges.
     #[test]
-    fn the_important_have_their_room_and_nobody_ends_others_in_turn(
+    fn preemption_converges_without_priority_inversion(
         sets in prop::collection::vec((0..4_usize, 1..4_i32, 1..5_i32), 1..7),
         end_s in 0..20_i64,
     ) {
-        let mut cluster = small(&["n1", "n2", "n3"]);
-        cluster.end_ms = 1000 * end_s;
+        let mut cluster = small_cluster(&["n1", "n2", "n3"]);
+        cluster.termination_ms = 1000 * end_s;
         for (number, (class, cpu, replicas)) in sets.iter().enumerate() {
             let mut set = deployment(&format!("web-{number}"), *replicas, "web:1");
             let template = set.spec.as_mut().unwrap().template.as_mut().unwrap();
@@ -257,12 +273,12 @@ proptest! {
                 cluster.step();
             }
         }
-        cluster.settle(|_| {});
+        cluster.converge(|_| {});
         let pods = cluster.pods();
         for pod in &pods {
-            prop_assert!(!is_going(pod), "no pod is still terminating");
+            prop_assert!(!is_terminating(pod), "no pod is still terminating");
         }
-        let of = |node: &'static str| pods.iter().filter(move |pod| pod.spec.as_ref().unwrap().node_name == node).map(weight);
+        let of = |node: &'static str| pods.iter().filter(move |pod| pod.spec.as_ref().unwrap().node_name == node).map(cpu_and_priority);
         for (cpu, priority) in of("").filter(|(_, priority)| *priority < 2000) {
             for node in ["n1", "n2", "n3"] {
                 let above: i64 = of(node).filter(|(_, other)| *other >= priority).map(|(cpu, _)| cpu).sum();
@@ -273,22 +289,22 @@ proptest! {
 }
 
 #[test]
-fn a_budget_keeps_its_pods_where_others_can_end_instead() {
-    let mut cluster = small(&["n1", "n2"]);
+fn preemption_avoids_violating_a_budget() {
+    let mut cluster = small_cluster(&["n1", "n2"]);
     for (name, app) in [("a", "web"), ("b", "web"), ("c", "shop"), ("d", "shop")] {
-        let mut pod = of_class(name, "low", 0);
+        let mut pod = pod_with_class(name, "low", 0);
         pod.metadata
             .as_mut()
             .unwrap()
             .labels
             .insert("app".to_owned(), app.to_owned());
         cluster.put(from(pod));
-        cluster.settle(|_| {});
+        cluster.converge(|_| {});
     }
-    cluster.put(from(budget("web", "web", Bound::Least("2"))));
+    cluster.put(from(budget("web", "web", BudgetLimit::MinAvailable("2"))));
     for name in ["new-1", "new-2"] {
-        cluster.put(from(of_class(name, "high", 0)));
-        cluster.settle(|_| {});
+        cluster.put(from(pod_with_class(name, "high", 0)));
+        cluster.converge(|_| {});
     }
     let left = |cluster: &Cluster| {
         let names = cluster.pods().into_iter().map(|pod| pod.metadata.unwrap().name);
@@ -297,8 +313,8 @@ fn a_budget_keeps_its_pods_where_others_can_end_instead() {
         names.join(" ")
     };
     assert_eq!(left(&cluster), "a b new-1 new-2");
-    cluster.put(from(of_class("new-3", "high", 0)));
-    cluster.settle(|_| {});
+    cluster.put(from(pod_with_class("new-3", "high", 0)));
+    cluster.converge(|_| {});
     assert_eq!(
         left(&cluster).split(' ').count(),
         4,
@@ -307,7 +323,7 @@ fn a_budget_keeps_its_pods_where_others_can_end_instead() {
 }
 
 #[test]
-fn room_is_made_where_the_least_important_then_the_fewest_then_the_youngest_end() {
+fn victims_are_chosen_by_priority_then_count_then_age() {
     // The node, class and CPUs of each pod, oldest first. In each case n2 must be chosen.
     let cases: [&[(&str, &str, &str)]; 4] = [
         &[("n2", "low", "1"), ("n2", "low", "1"), ("n1", "middle", "2")],
@@ -323,9 +339,13 @@ fn room_is_made_where_the_least_important_then_the_fewest_then_the_youngest_end(
     for pods in cases {
         let mut leader = Leader::with_nodes(&["n1", "n2"]);
         let classes = [("high", 1000), ("middle", 10), ("low", -1)];
-        leader.run(classes.map(|(name, value)| put(class(name, value, false))).into());
+        leader.run(
+            classes
+                .map(|(name, value)| put(priority_class(name, value, false)))
+                .into(),
+        );
         for (number, (node, class, cpu)) in pods.iter().chain(&[("", "high", "2")]).enumerate() {
-            let mut pod = of_class(&format!("p{number}"), class, 0);
+            let mut pod = pod_with_class(&format!("p{number}"), class, 0);
             let spec = pod.spec.as_mut().unwrap();
             spec.containers = pod_spec("web:1", &[("cpu", cpu)]).containers;
             if !node.is_empty() {
@@ -333,7 +353,7 @@ fn room_is_made_where_the_least_important_then_the_fewest_then_the_youngest_end(
             }
             leader.now += 2000;
             assert!(leader.run(vec![put(from(pod))]));
-            leader.rest();
+            leader.converge();
         }
         let status = get_pod(&leader.state, &format!("p{}", pods.len()))
             .status

@@ -10,7 +10,7 @@ use proto::state::v1::{
     Remove, Scale, SetStatus, Transaction, Undo,
 };
 use proto::v1::{ContainerPort, Object, OwnerReference, Pod};
-use reconcile::{Lease, World};
+use reconcile::{Lease, NodeLiveness};
 use state::{Outcome, State, invariant};
 
 use crate::rotation::{ca_begin, ca_holder, ca_id};
@@ -70,8 +70,8 @@ fn any_object() -> impl Strategy<Value = Object> {
         let mut object = match KINDS[kind] {
             "Namespace" => super::support::namespace("x"),
             "Node" => model::object::from(proto::v1::Node::default()),
-            "Pod" => model::object::from(asking(number)),
-            "ConfigMap" => config("x", &number.to_string()),
+            "Pod" => model::object::from(pod_variant(number)),
+            "ConfigMap" => config_map("x", &number.to_string()),
             "Deployment" => model::object::from(deployment("x", number, &format!("web:{}", number % 2))),
             _ => {
                 let spec = deployment("x", number, "web:1").spec.unwrap();
@@ -103,7 +103,7 @@ fn any_object() -> impl Strategy<Value = Object> {
 }
 
 /// Builds a pod with no, small or large requests, or with a host port.
-fn asking(number: i32) -> Pod {
+fn pod_variant(number: i32) -> Pod {
     let requests = match number {
         0 => &[][..],
         1 => &[("cpu", "300m")][..],
@@ -124,27 +124,27 @@ fn asking(number: i32) -> Pod {
 }
 
 /// Creates a cluster with a node that fits only some of the pods.
-fn cluster_with_room() -> State {
+fn cluster_with_small_node() -> State {
     let mut state = cluster();
-    applied(&state.apply(&join(0, "n1")));
-    applied(&state.apply(&node_status(0, "n1", &[("cpu", "2"), ("memory", "1Gi")])));
+    assert_applied(&state.apply(&join(0, "n1")));
+    assert_applied(&state.apply(&node_status(0, "n1", &[("cpu", "2"), ("memory", "1Gi")])));
     make_ready(&mut state, "n1");
     state
 }
 
 /// Picks one of a few pod names. Fully random commands would hardly ever bind a pod.
-fn any_tenant() -> impl Strategy<Value = String> {
+fn any_pod_name() -> impl Strategy<Value = String> {
     (0..4).prop_map(|number| format!("p{number}"))
 }
 
 fn any_operation() -> impl Strategy<Value = Op> {
     let propagation = prop::sample::select(vec!["", "Background", "Foreground", "Orphan"]);
     prop_oneof![
-        5 => (any_tenant(), 0..4_i32).prop_map(|(name, number)| {
-            put(model::object::from(Pod { metadata: Some(meta(&name)), ..asking(number) }))
+        5 => (any_pod_name(), 0..4_i32).prop_map(|(name, number)| {
+            put(model::object::from(Pod { metadata: Some(meta(&name)), ..pod_variant(number) }))
         }),
-        5 => any_tenant().prop_map(|name| bind(&name, "n1")),
-        1 => any_tenant().prop_map(|name| delete("Pod", &name)),
+        5 => any_pod_name().prop_map(|name| bind(&name, "n1")),
+        1 => any_pod_name().prop_map(|name| delete("Pod", &name)),
         6 => any_object().prop_map(|object| Op::Put(Box::new(Put { object: Some(object) }))),
         3 => (any_object(), any_object(), 0..11_u32).prop_map(|(object, said, manager)| {
             let manager = if manager == 10 { String::new() } else { format!("m{manager}") };
@@ -192,7 +192,7 @@ pub(crate) fn any_command() -> impl Strategy<Value = Command> {
         2 => (any_uid(), any_name(), any::<bool>(), any::<bool>()).prop_map(|(uid, node, ready, gone)| {
             report_by_uid(0, &uid, &node, Some(running(ready)), gone).kind.unwrap()
         }),
-        3 => (any_tenant(), 0..4_u8).prop_map(|(name, how)| {
+        3 => (any_pod_name(), 0..4_u8).prop_map(|(name, how)| {
             let mut status = running(how > 1);
             if how == 0 {
                 "Succeeded".clone_into(&mut status.phase);
@@ -227,79 +227,79 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 200, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn whatever_comes_the_invariants_hold(commands in prop::collection::vec(any_command(), 1..60)) {
-        let mut state = cluster_with_room();
+    fn random_commands_keep_the_invariants(commands in prop::collection::vec(any_command(), 1..60)) {
+        let mut state = cluster_with_small_node();
         for command in &commands {
             let before = state.clone();
-            let before_bytes = bytes(&before);
+            let before_bytes = snapshot_bytes(&before);
             // Decoding rebuilds all indices from the objects.
-            let mut anew = State::decode([&before_bytes]).unwrap();
+            let mut rebuilt = State::decode([&before_bytes]).unwrap();
             let outcome = state.apply(command);
-            prop_assert_eq!(&anew.apply(command), &outcome);
-            prop_assert_eq!(bytes(&anew), bytes(&state));
+            prop_assert_eq!(&rebuilt.apply(command), &outcome);
+            prop_assert_eq!(snapshot_bytes(&rebuilt), snapshot_bytes(&state));
             invariant::check(&state).unwrap();
             if let (Some(Body::Status(batch)), "") = (&command.kind, command.request_id.as_str()) {
                 let time = command.time.unwrap_or_default();
-                let is_news = batch.pods.iter().any(|update| before.is_news(update, time));
-                prop_assert_eq!(is_news, !outcome.changes.is_empty(), "a report's effect can be predicted without applying it");
+                let has_effect = batch.pods.iter().any(|update| before.changes_pod_status(update, time));
+                prop_assert_eq!(has_effect, !outcome.changes.is_empty(), "a report's effect can be predicted without applying it");
             }
-            if !outcome.applied() {
-                let kept = |state: &State| bytes(&state.for_backup());
+            if !outcome.is_applied() {
+                let kept = |state: &State| snapshot_bytes(&state.for_backup());
                 prop_assert_eq!(kept(&state), kept(&before), "a rejection changes only the reply cache");
             }
             // The revision rises by exactly one for each change.
             let steps: Vec<u64> = outcome.changes.iter().map(|change| change.revision).collect();
             prop_assert_eq!(steps, (before.revision() + 1..=state.revision()).collect::<Vec<_>>());
-            prop_assert_eq!(bytes(&before), before_bytes, "a snapshot never changes");
+            prop_assert_eq!(snapshot_bytes(&before), before_bytes, "a snapshot never changes");
         }
-        let encoded = bytes(&state);
+        let encoded = snapshot_bytes(&state);
         let decoded = State::decode(encoded.chunks(7)).unwrap();
         invariant::check(&decoded).unwrap();
-        prop_assert_eq!(bytes(&decoded), encoded);
+        prop_assert_eq!(snapshot_bytes(&decoded), encoded);
     }
 
     #[test]
-    fn commands_together_come_to_what_they_come_to_one_by_one(
+    fn apply_without_objects_gives_the_same_state(
         commands in prop::collection::vec(any_command(), 1..60),
         cut in 0..60_usize,
     ) {
-        let mut one_by_one = cluster_with_room();
+        let mut one_by_one = cluster_with_small_node();
         let mut together = one_by_one.clone();
         let outcomes: Vec<Outcome> = commands.iter().map(|command| one_by_one.apply(command)).collect();
         let (first, second) = commands.split_at(cut.min(commands.len()));
         let follow = |state: &mut State, commands: &[Command]| -> Vec<Outcome> {
-            commands.iter().map(|command| state.apply_unanswered(command)).collect()
+            commands.iter().map(|command| state.apply_without_objects(command)).collect()
         };
         let mut all = follow(&mut together, first);
         let between = together.clone();
-        let between_bytes = bytes(&between);
+        let between_bytes = snapshot_bytes(&between);
         all.extend(follow(&mut together, second));
-        let told = |outcome: Outcome| (outcome.applied(), outcome.changes, outcome.replaced);
-        prop_assert!(all.into_iter().map(told).eq(outcomes.into_iter().map(told)));
+        let summary = |outcome: Outcome| (outcome.is_applied(), outcome.changes, outcome.replaced);
+        prop_assert!(all.into_iter().map(summary).eq(outcomes.into_iter().map(summary)));
         invariant::check(&together).unwrap();
-        prop_assert_eq!(bytes(&together), bytes(&one_by_one));
-        prop_assert_eq!(bytes(&between), between_bytes, "a snapshot never changes");
+        prop_assert_eq!(snapshot_bytes(&together), snapshot_bytes(&one_by_one));
+        prop_assert_eq!(snapshot_bytes(&between), between_bytes, "a snapshot never changes");
     }
 
     /// From any state the reconcilers converge, and their commands keep the invariants.
     #[test]
-    fn the_loops_come_to_rest(commands in prop::collection::vec(any_command(), 1..60), lost in any::<bool>()) {
+    fn reconcilers_converge_from_any_state(commands in prop::collection::vec(any_command(), 1..60), lost in any::<bool>()) {
         let mut state = cluster();
         for command in &commands {
             state.apply(command);
         }
         let lease = if lost { Lease::Lost { since: 0, past_ms: 1 << 40 } } else { Lease::Live };
         let leases = ["n1", "a", "b"].map(|name| (name.to_owned(), lease));
-        let world = World {
+        let world = NodeLiveness {
             leases: leases.into(),
-            ..World::default()
+            ..NodeLiveness::default()
         };
         let mut now = 1_000_000;
         let mut quiet = 0;
         for _ in 0..400 {
             now += 1000;
-            let mut commands = planned(&state, now, &world);
-            commands.extend(placed(&state, now).0);
+            let mut commands = full_reconcile(&state, now, &world);
+            commands.extend(full_schedule(&state, now).0);
             let before = state.revision();
             for command in commands {
                 state.apply(&command);
@@ -314,7 +314,7 @@ proptest! {
     }
 
     #[test]
-    fn no_bytes_make_the_state_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+    fn arbitrary_bytes_cause_no_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
         if let Ok(command) = Command::decode(bytes.as_slice()) {
             let mut state = cluster();
             state.apply(&command);
@@ -325,11 +325,11 @@ proptest! {
     }
 
     #[test]
-    fn a_damaged_snapshot_is_refused_or_is_a_state(at in any::<prop::sample::Index>(), bit in 0..8_u32) {
+    fn damaged_snapshot_causes_no_panic(at in any::<prop::sample::Index>(), bit in 0..8_u32) {
         let mut state = cluster();
-        applied(&state.apply(&join(0, "n1")));
-        run(&mut state, 1, vec![put(model::object::from(pod("p"))), put(config("a", "1"))]);
-        let mut encoded = bytes(&state);
+        assert_applied(&state.apply(&join(0, "n1")));
+        run(&mut state, 1, vec![put(model::object::from(pod("p"))), put(config_map("a", "1"))]);
+        let mut encoded = snapshot_bytes(&state);
         let index = at.index(encoded.len());
         encoded[index] ^= 1 << bit;
         drop(State::decode([&encoded]));
@@ -338,13 +338,13 @@ proptest! {
 }
 
 #[test]
-fn chunks_are_bounded() {
+fn snapshot_chunks_are_bounded() {
     let mut state = cluster();
     for number in 0..40 {
         run(
             &mut state,
             1,
-            vec![put(config(&format!("c{number}"), &"x".repeat(100_000)))],
+            vec![put(config_map(&format!("c{number}"), &"x".repeat(100_000)))],
         );
     }
     let sizes: Vec<usize> = state.encode().map(|chunk| chunk.len()).collect();
@@ -361,7 +361,7 @@ fn pods_of_one_template_share_it() {
     run(&mut state, 1, pods);
     let template = model::object::from(pod("x")).encoded_len();
     assert!(
-        bytes(&state).len() < 1000 * (template + 60),
+        snapshot_bytes(&state).len() < 1000 * (template + 60),
         "a pod takes little more than its name and uid"
     );
 }

@@ -19,7 +19,7 @@ fn amount(text: &str) -> Quantity {
 
 pub(crate) fn quota(name: &str, hard: &[(&str, String)]) -> ResourceQuota {
     ResourceQuota {
-        metadata: Some(beside(name)),
+        metadata: Some(meta_with_other_uid(name)),
         spec: Some(ResourceQuotaSpec {
             hard: hard
                 .iter()
@@ -32,10 +32,10 @@ pub(crate) fn quota(name: &str, hard: &[(&str, String)]) -> ResourceQuota {
 }
 
 /// Builds a LimitRange with a default CPU request and a maximum per container.
-pub(crate) fn bounds(name: &str, usual: &str, most: &str) -> LimitRange {
+pub(crate) fn limit_range(name: &str, usual: &str, most: &str) -> LimitRange {
     let of = |text: &str| [("cpu".to_owned(), amount(text))].into();
     LimitRange {
-        metadata: Some(beside(name)),
+        metadata: Some(meta_with_other_uid(name)),
         spec: Some(LimitRangeSpec {
             limits: vec![LimitRangeItem {
                 r#type: "Container".to_owned(),
@@ -56,7 +56,7 @@ fn used(state: &State, name: &str) -> String {
 
 fn with_quota(hard: &[(&str, &str)]) -> State {
     let mut state = cluster();
-    raise(&mut state, SCHEMA_LEVEL);
+    raise_level(&mut state, SCHEMA_LEVEL);
     let hard: Vec<(&str, String)> = hard
         .iter()
         .map(|(name, text)| (*name, (*text).to_owned()))
@@ -65,7 +65,7 @@ fn with_quota(hard: &[(&str, &str)]) -> State {
     state
 }
 
-fn asking(name: &str, cpu: &str) -> Pod {
+fn pod_requesting(name: &str, cpu: &str) -> Pod {
     Pod {
         spec: Some(pod_spec("web:1", &[("cpu", cpu)])),
         ..pod(name)
@@ -73,15 +73,15 @@ fn asking(name: &str, cpu: &str) -> Pod {
 }
 
 #[test]
-fn a_transaction_is_taken_or_refused_as_a_whole_and_says_what_is_left() {
+fn quota_rejects_a_whole_transaction_and_reports_the_rest() {
     let mut state = with_quota(&[("pods", "3"), ("requests.cpu", "2")]);
-    run(&mut state, 1, vec![put(from(asking("a", "500m")))]);
+    run(&mut state, 1, vec![put(from(pod_requesting("a", "500m")))]);
     assert_eq!(
         (used(&state, "pods"), used(&state, "requests.cpu")),
         ("1".into(), "500m".into())
     );
-    let more = ["b", "c"].map(|name| put(from(asking(name, "1"))));
-    let (reason, message) = refused(&state.apply(&transaction(1, more.to_vec())));
+    let more = ["b", "c"].map(|name| put(from(pod_requesting(name, "1"))));
+    let (reason, message) = expect_rejection(&state.apply(&transaction(1, more.to_vec())));
     assert_eq!(reason, "Forbidden");
     assert_eq!(
         message,
@@ -94,9 +94,9 @@ fn a_transaction_is_taken_or_refused_as_a_whole_and_says_what_is_left() {
         &mut state,
         1,
         vec![
-            put(from(asking("b", "1500m"))),
+            put(from(pod_requesting("b", "1500m"))),
             delete("Pod", "a"),
-            put(from(asking("c", "500m"))),
+            put(from(pod_requesting("c", "500m"))),
         ],
     );
     assert_eq!(
@@ -106,33 +106,33 @@ fn a_transaction_is_taken_or_refused_as_a_whole_and_says_what_is_left() {
 }
 
 #[test]
-fn a_pod_takes_nothing_once_it_has_ended() {
+fn finished_pod_releases_its_quota() {
     let mut state = with_quota(&[("pods", "1"), ("count/pods", "2")]);
-    applied(&state.apply(&join(0, "n1")));
-    applied(&state.apply(&node_status(0, "n1", &[("cpu", "2"), ("memory", "1Gi")])));
+    assert_applied(&state.apply(&join(0, "n1")));
+    assert_applied(&state.apply(&node_status(0, "n1", &[("cpu", "2"), ("memory", "1Gi")])));
     make_ready(&mut state, "n1");
     run(&mut state, 1, vec![put(from(pod("a"))), bind("a", "n1")]);
-    refused(&state.apply(&transaction(1, vec![put(from(pod("b")))])));
+    expect_rejection(&state.apply(&transaction(1, vec![put(from(pod("b")))])));
     let ended = PodStatus {
         phase: "Succeeded".to_owned(),
         ..PodStatus::default()
     };
-    applied(&state.apply(&report(2, "a", "n1", ended)));
+    assert_applied(&state.apply(&report(2, "a", "n1", ended)));
     assert_eq!(
         (used(&state, "pods"), used(&state, "count/pods")),
         ("0".into(), "1".into())
     );
     run(&mut state, 3, vec![put(from(pod("b")))]);
-    let (_, message) = refused(&state.apply(&transaction(1, vec![put(from(pod("c")))])));
+    let (_, message) = expect_rejection(&state.apply(&transaction(1, vec![put(from(pod("c")))])));
     assert!(message.contains("count/pods=1"), "{message}");
 }
 
 #[test]
-fn a_quota_of_cpu_asks_each_container_for_its_own_unless_a_limit_range_gives_it() {
+fn cpu_quota_needs_explicit_or_default_limits() {
     let mut state = with_quota(&[("limits.cpu", "2")]);
-    let (_, message) = refused(&state.apply(&transaction(1, vec![put(from(pod("a")))])));
+    let (_, message) = expect_rejection(&state.apply(&transaction(1, vec![put(from(pod("a")))])));
     assert!(message.contains("must specify limits.cpu for: main"), "{message}");
-    run(&mut state, 1, vec![put(from(bounds("bounds", "100m", "1")))]);
+    run(&mut state, 1, vec![put(from(limit_range("bounds", "100m", "1")))]);
     run(&mut state, 1, vec![put(from(pod("a")))]);
     assert_eq!(used(&state, "limits.cpu"), "1");
     let made = get_pod(&state, "a");
@@ -145,11 +145,11 @@ fn a_quota_of_cpu_asks_each_container_for_its_own_unless_a_limit_range_gives_it(
         made.metadata.unwrap().annotations["kubernetes.io/limit-ranger"],
         "LimitRanger plugin set: cpu request for container main; cpu limit for container main"
     );
-    let mut large = asking("b", "1");
+    let mut large = pod_requesting("b", "1");
     let container = &mut large.spec.as_mut().unwrap().containers[0];
     let limits = &mut container.resources.as_mut().unwrap().limits;
     limits.insert("cpu".to_owned(), amount("1500m"));
-    let (reason, message) = refused(&state.apply(&transaction(1, vec![put(from(large))])));
+    let (reason, message) = expect_rejection(&state.apply(&transaction(1, vec![put(from(large))])));
     assert_eq!(reason, "Forbidden");
     assert_eq!(
         message,
@@ -158,11 +158,11 @@ fn a_quota_of_cpu_asks_each_container_for_its_own_unless_a_limit_range_gives_it(
 }
 
 #[test]
-fn a_controller_makes_as_many_pods_as_there_is_room_for_and_says_why_not_more() {
+fn replica_set_fills_its_quota_and_reports_the_rest() {
     let mut leader = Leader::with_nodes(&["n1", "n2"]);
     leader.run(vec![put(from(quota("compute", &[("pods", "3".to_owned())])))]);
     leader.run(vec![put(from(deployment("web", 5, "web:1")))]);
-    leader.rest();
+    leader.converge();
     assert_eq!(used(&leader.state, "pods"), "3");
     let failure = |leader: &Leader| {
         let sets = leader.state.list(Kind::ReplicaSet, None, None);
@@ -172,13 +172,13 @@ fn a_controller_makes_as_many_pods_as_there_is_room_for_and_says_why_not_more() 
             .find(|it| it.r#type == "ReplicaFailure")
             .map(|it| it.message)
     };
-    let told = failure(&leader).unwrap();
+    let message = failure(&leader).unwrap();
     assert_eq!(
-        told,
+        message,
         "exceeded quota: compute, requested: pods=1, limited: pods=3"
     );
     leader.run(vec![put(from(quota("compute", &[("pods", "5".to_owned())])))]);
-    leader.rest();
+    leader.converge();
     assert_eq!(
         (used(&leader.state, "pods"), failure(&leader)),
         ("5".into(), None)
@@ -186,55 +186,59 @@ fn a_controller_makes_as_many_pods_as_there_is_room_for_and_says_why_not_more() 
 }
 
 #[test]
-fn a_quota_counts_only_what_its_scopes_mean() {
+fn quota_counts_only_pods_in_its_scopes() {
     let mut state = cluster();
-    raise(&mut state, SCHEMA_LEVEL);
+    raise_level(&mut state, SCHEMA_LEVEL);
     let mut idle = quota("compute", &[("pods", "1".to_owned())]);
     idle.spec.as_mut().unwrap().scopes = vec!["BestEffort".to_owned()];
     run(&mut state, 1, vec![put(from(idle))]);
     run(
         &mut state,
         1,
-        vec![put(from(asking("a", "1"))), put(from(pod("b")))],
+        vec![put(from(pod_requesting("a", "1"))), put(from(pod("b")))],
     );
     assert_eq!(used(&state, "pods"), "1");
-    refused(&state.apply(&transaction(1, vec![put(from(pod("c")))])));
-    run(&mut state, 1, vec![put(from(asking("c", "1")))]);
+    expect_rejection(&state.apply(&transaction(1, vec![put(from(pod("c")))])));
+    run(&mut state, 1, vec![put(from(pod_requesting("c", "1")))]);
 }
 
 #[test]
 fn objects_are_counted_by_kind_and_namespace() {
     let mut state = with_quota(&[("configmaps", "2"), ("count/deployments.apps", "1")]);
-    run(&mut state, 1, vec![put(config("a", "1")), put(config("b", "1"))]);
-    refused(&state.apply(&transaction(1, vec![put(config("c", "1"))])));
-    run(&mut state, 1, vec![put(config("b", "2"))]);
+    run(
+        &mut state,
+        1,
+        vec![put(config_map("a", "1")), put(config_map("b", "1"))],
+    );
+    expect_rejection(&state.apply(&transaction(1, vec![put(config_map("c", "1"))])));
+    run(&mut state, 1, vec![put(config_map("b", "2"))]);
     run(&mut state, 1, vec![put(namespace("other"))]);
-    let mut elsewhere = config("c", "1");
+    let mut elsewhere = config_map("c", "1");
     let meta: &mut ObjectMeta = object::meta_mut(&mut elsewhere);
     "other".clone_into(&mut meta.namespace);
     run(&mut state, 1, vec![put(elsewhere)]);
     run(&mut state, 1, vec![put(from(deployment("web", 1, "web:1")))]);
     let (_, message) =
-        refused(&state.apply(&transaction(1, vec![put(from(deployment("shop", 1, "web:1")))])));
+        expect_rejection(&state.apply(&transaction(1, vec![put(from(deployment("shop", 1, "web:1")))])));
     assert!(message.contains("count/deployments.apps=1"), "{message}");
     run(&mut state, 1, vec![delete("ConfigMap", "a")]);
     assert_eq!(used(&state, "configmaps"), "1");
 }
 
 /// Creates a pod with these resources and volumes under a LimitRange of one item. Returns the pod or the rejection.
-fn bounded(item: &str, container: &str, volumes: &str) -> Result<Pod, String> {
+fn create_under_limit_range(item: &str, container: &str, volumes: &str) -> Result<Pod, String> {
     let made = |kind: &str, name: &str, spec: String| {
         let text = format!("{{apiVersion: v1, kind: {kind}, metadata: {{name: {name}}}, spec: {{{spec}}}}}");
         let mut object = read::manifests("f.yaml", text.as_bytes())
             .unwrap()
             .remove(0)
             .object;
-        default::object(&mut object);
+        default::apply_defaults(&mut object);
         object::meta_mut(&mut object).uid = uid(name);
         put(object)
     };
     let mut state = cluster();
-    raise(&mut state, SCHEMA_LEVEL);
+    raise_level(&mut state, SCHEMA_LEVEL);
     run(
         &mut state,
         1,
@@ -243,19 +247,22 @@ fn bounded(item: &str, container: &str, volumes: &str) -> Result<Pod, String> {
     let spec =
         format!("containers: [{{name: main, image: i, resources: {{{container}}}}}], volumes: [{volumes}]");
     let outcome = state.apply(&transaction(1, vec![made("Pod", "a", spec)]));
-    match outcome.applied() {
+    match outcome.is_applied() {
         true => Ok(get_pod(&state, "a")),
-        false => Err(refused(&outcome).1),
+        false => Err(expect_rejection(&outcome).1),
     }
 }
 
 #[test]
-fn a_limit_range_gives_and_bounds_huge_pages_and_their_request_stays_their_limit() {
+fn limit_range_defaults_and_bounds_huge_pages() {
     const PAGES: &str = "hugepages-2Mi";
     let usual = "type: Container, min: {hugepages-2Mi: 4Mi}, default: {hugepages-2Mi: 6Mi}, max: {hugepages-2Mi: 8Mi}, \
                  maxLimitRequestRatio: {hugepages-2Mi: 1}";
     for (container, has) in [("", "6Mi"), ("limits: {hugepages-2Mi: 8Mi}", "8Mi")] {
-        let mut spec = bounded(usual, container, "").unwrap().spec.unwrap();
+        let mut spec = create_under_limit_range(usual, container, "")
+            .unwrap()
+            .spec
+            .unwrap();
         let resources = spec.containers.remove(0).resources.unwrap();
         assert_eq!(
             [&resources.requests[PAGES], &resources.limits[PAGES]],
@@ -295,7 +302,7 @@ fn a_limit_range_gives_and_bounds_huge_pages_and_their_request_stays_their_limit
             "the pod: the maximum hugepages-2Mi is 2Mi",
         ),
     ] {
-        let refusal = bounded(item, container, volumes).unwrap_err();
+        let refusal = create_under_limit_range(item, container, volumes).unwrap_err();
         assert!(refusal.contains(why), "{refusal}");
     }
 }

@@ -8,20 +8,20 @@ use proto::v1::{
     AggregationRule, ClusterRole, ClusterRoleBinding, Deployment, LabelSelector, Namespace, Object,
     ObjectMeta, PolicyRule, ReplicaSet, Role, RoleBinding, RoleRef, ServiceAccount, Subject,
 };
-use reconcile::World;
-use state::rbac::{self, Access, Grant, Uncovered, Who};
+use reconcile::NodeLiveness;
+use state::rbac::{self, Access, EscalationError, Grant, RbacUser};
 use state::{SCHEMA_LEVEL, State, level};
 
 use crate::support::*;
 
-fn texts(words: &str) -> Vec<String> {
+fn split_list(words: &str) -> Vec<String> {
     words.split(',').map(|word| word.trim().to_owned()).collect()
 }
 
 /// Parses `GROUPS RESOURCES VERBS`, each a comma-separated list. `v1` stands for the core group.
 fn rule(text: &str) -> PolicyRule {
     let mut words = text.split(' ');
-    let mut next = || texts(words.next().unwrap());
+    let mut next = || split_list(words.next().unwrap());
     let groups = next();
     PolicyRule {
         api_groups: groups
@@ -78,7 +78,7 @@ fn subject(kind: &str, name: &str) -> Subject {
     }
 }
 
-fn bind_here(name: &str, role: (&str, &str), who: Subject) -> Object {
+fn role_binding(name: &str, role: (&str, &str), who: Subject) -> Object {
     object::from(RoleBinding {
         metadata: Some(ObjectMeta {
             namespace: "default".to_owned(),
@@ -90,7 +90,7 @@ fn bind_here(name: &str, role: (&str, &str), who: Subject) -> Object {
     })
 }
 
-fn bind_everywhere(name: &str, role: &str, who: Subject) -> Object {
+fn cluster_role_binding(name: &str, role: &str, who: Subject) -> Object {
     object::from(ClusterRoleBinding {
         metadata: named(name, &format!("cluster-binding-{name}")),
         role_ref: role_ref("ClusterRole", role),
@@ -99,9 +99,9 @@ fn bind_everywhere(name: &str, role: &str, who: Subject) -> Object {
     })
 }
 
-fn who(name: &str, groups: &[&str]) -> Who {
+fn user(name: &str, groups: &[&str]) -> RbacUser {
     let groups: Vec<String> = groups.iter().map(|group| (*group).to_owned()).collect();
-    Who::authenticated(name, &groups)
+    RbacUser::authenticated(name, &groups)
 }
 
 /// Parses `VERB RESOURCE[/SUBRESOURCE] NAMESPACE [NAME]`; `-` stands for no namespace.
@@ -113,21 +113,21 @@ fn access(text: &str) -> Access {
     };
     let namespace = words[2].trim_start_matches('-');
     let name = words.get(3).copied().unwrap_or_default();
-    let access = Access::to(words[0], Kind::parse(resource).unwrap(), namespace, name);
+    let access = Access::for_object(words[0], Kind::parse(resource).unwrap(), namespace, name);
     match part {
-        Some(part) => access.part(part),
+        Some(part) => access.subresource(part),
         None => access,
     }
 }
 
-fn may(state: &State, who: &Who, text: &str) -> bool {
-    rbac::allows(state, who, &access(text)).is_some()
+fn is_allowed(state: &State, who: &RbacUser, text: &str) -> bool {
+    rbac::authorize(state, who, &access(text)).is_some()
 }
 
 /// Runs the reconcilers until they produce no step.
-fn settle(state: &mut State) {
+fn reconcile_until_idle(state: &mut State) {
     for _ in 0..20 {
-        let commands = planned(state, 1_000, &World::default());
+        let commands = full_reconcile(state, 1_000, &NodeLiveness::default());
         if commands.is_empty() {
             state::invariant::check(state).unwrap();
             return;
@@ -140,7 +140,7 @@ fn settle(state: &mut State) {
 }
 
 #[test]
-fn rules_mean_what_they_mean_in_kubernetes() {
+fn rules_match_as_in_kubernetes() {
     let mut state = cluster();
     let mut only_one = rule("v1 secrets get,delete");
     only_one.resource_names = vec!["db".to_owned()];
@@ -156,25 +156,33 @@ fn rules_mean_what_they_mean_in_kubernetes() {
             put(cluster_role("scaler", &["* */scale update"])),
             put(one_secret),
             put(role("all", &["* * *"])),
-            put(bind_everywhere("reader", "reader", subject("Group", "readers"))),
-            put(bind_everywhere("scaler", "scaler", subject("User", "ann"))),
-            put(bind_here("one", ("Role", "one-secret"), subject("User", "ann"))),
-            put(bind_here(
+            put(cluster_role_binding(
+                "reader",
+                "reader",
+                subject("Group", "readers"),
+            )),
+            put(cluster_role_binding("scaler", "scaler", subject("User", "ann"))),
+            put(role_binding(
+                "one",
+                ("Role", "one-secret"),
+                subject("User", "ann"),
+            )),
+            put(role_binding(
                 "bob",
                 ("ClusterRole", "reader"),
                 subject("User", "bob"),
             )),
-            put(bind_here(
+            put(role_binding(
                 "sa",
                 ("Role", "all"),
                 subject("ServiceAccount", "robot"),
             )),
-            put(bind_here("gone", ("Role", "missing"), subject("User", "eve"))),
+            put(role_binding("gone", ("Role", "missing"), subject("User", "eve"))),
         ],
     );
-    let (ann, bob, eve) = (who("ann", &[]), who("bob", &[]), who("eve", &[]));
-    let reader = who("rita", &["readers"]);
-    let robot = who("system:serviceaccount:default:robot", &[]);
+    let (ann, bob, eve) = (user("ann", &[]), user("bob", &[]), user("eve", &[]));
+    let reader = user("rita", &["readers"]);
+    let robot = user("system:serviceaccount:default:robot", &[]);
     for (who, text, expected) in [
         // A ClusterRoleBinding applies in each namespace and across all of them.
         (&reader, "get pods shop web", true),
@@ -199,7 +207,7 @@ fn rules_mean_what_they_mean_in_kubernetes() {
         // A service account does not match a user of the same name.
         (&robot, "delete deployments default web", true),
         (&robot, "delete deployments shop web", false),
-        (&who("robot", &[]), "delete deployments default web", false),
+        (&user("robot", &[]), "delete deployments default web", false),
         // A RoleBinding covers its own Namespace object and no other.
         (&robot, "get namespaces - default", true),
         (&robot, "get namespaces - shop", false),
@@ -207,26 +215,26 @@ fn rules_mean_what_they_mean_in_kubernetes() {
         (&robot, "list namespaces -", false),
         (&bob, "get namespaces - default", false),
         (
-            &who("system:serviceaccount:shop:robot", &[]),
+            &user("system:serviceaccount:shop:robot", &[]),
             "get pods default",
             false,
         ),
         // A binding to a missing role grants nothing.
         (&eve, "get pods default web", false),
-        (&who("x", &["bulkhead:admins"]), "delete nodes - n1", true),
+        (&user("x", &["bulkhead:admins"]), "delete nodes - n1", true),
     ] {
-        assert_eq!(may(&state, who, text), expected, "{} {text}", who.name);
+        assert_eq!(is_allowed(&state, who, text), expected, "{} {text}", who.name);
     }
-    let grant = rbac::allows(&state, &bob, &access("list pods default")).unwrap();
+    let grant = rbac::authorize(&state, &bob, &access("list pods default")).unwrap();
     let expected = Grant::Bound {
-        binding: "RoleBinding default/bob".to_owned(),
+        binding_parts: "RoleBinding default/bob".to_owned(),
         role: "ClusterRole reader".to_owned(),
     };
     assert_eq!(grant, expected);
 }
 
 #[test]
-fn nobody_gives_what_they_do_not_hold() {
+fn user_cannot_grant_permissions_they_lack() {
     let mut state = cluster();
     run(
         &mut state,
@@ -236,13 +244,17 @@ fn nobody_gives_what_they_do_not_hold() {
                 "dev",
                 &["v1 pods,pods/log get,list", "apps * *", "* */status get"],
             )),
-            put(bind_here("dev", ("ClusterRole", "dev"), subject("User", "dev"))),
+            put(role_binding(
+                "dev",
+                ("ClusterRole", "dev"),
+                subject("User", "dev"),
+            )),
         ],
     );
-    let dev = who("dev", &[]);
+    let dev = user("dev", &[]);
     let holds = |namespace: &str, rules: &[&str]| {
         let rules: Vec<PolicyRule> = rules.iter().map(|text| rule(text)).collect();
-        rbac::holds(&state, &dev, namespace, &rules)
+        rbac::check_escalation(&state, &dev, namespace, &rules)
     };
     assert_eq!(holds("default", &["v1 pods get", "apps deployments *"]), Ok(()));
     // Several rules can cover one together.
@@ -256,20 +268,23 @@ fn nobody_gives_what_they_do_not_hold() {
         ("shop", "v1 pods get", "get pods"),
         ("", "v1 pods get", "get pods"),
     ] {
-        let expected = Err(Uncovered::Right(missing.to_owned()));
+        let expected = Err(EscalationError::MissingPermission(missing.to_owned()));
         assert_eq!(holds(namespace, &[wanted]), expected, "{wanted} in `{namespace}`");
     }
-    let admin = who("root", &["bulkhead:admins"]);
-    assert_eq!(rbac::holds(&state, &admin, "", &[rule("* * *")]), Ok(()));
+    let admin = user("root", &["bulkhead:admins"]);
+    assert_eq!(
+        rbac::check_escalation(&state, &admin, "", &[rule("* * *")]),
+        Ok(())
+    );
 
     // A rule for all names covers a rule for one name.
     let mut one = rule("v1 pods get");
     one.resource_names = vec!["web".to_owned()];
-    assert_eq!(rbac::holds(&state, &dev, "default", &[one]), Ok(()));
+    assert_eq!(rbac::check_escalation(&state, &dev, "default", &[one]), Ok(()));
 }
 
 #[test]
-fn a_role_with_too_many_single_rights_is_not_looked_at() {
+fn role_with_too_many_permissions_is_rejected() {
     let state = cluster();
     let many = |count: usize| (0..count).map(|number| number.to_string()).collect::<Vec<_>>();
     let huge = PolicyRule {
@@ -279,28 +294,30 @@ fn a_role_with_too_many_single_rights_is_not_looked_at() {
         ..Default::default()
     };
     assert_eq!(
-        rbac::holds(&state, &who("x", &[]), "", &[huge]),
-        Err(Uncovered::TooMany)
+        rbac::check_escalation(&state, &user("x", &[]), "", &[huge]),
+        Err(EscalationError::TooMany)
     );
 }
 
 #[test]
-fn each_namespace_has_a_service_account_and_the_cluster_its_roles() {
+fn default_service_accounts_and_roles_are_created() {
     let mut state = cluster();
     run(&mut state, 1, vec![put(namespace("shop"))]);
-    settle(&mut state);
+    reconcile_until_idle(&mut state);
     let account = |state: &State, namespace: &str| {
-        state.get(&object::key_of(Kind::ServiceAccount, namespace, "default"))
+        state.get(&object::make_key(Kind::ServiceAccount, namespace, "default"))
     };
     let first = account(&state, "shop").unwrap();
     assert!(account(&state, "default").is_some());
     for name in ["cluster-admin", "admin", "edit", "view"] {
         assert!(
-            state.get(&object::key_of(Kind::ClusterRole, "", name)).is_some(),
+            state
+                .get(&object::make_key(Kind::ClusterRole, "", name))
+                .is_some(),
             "{name}"
         );
     }
-    let binding = object::key_of(Kind::ClusterRoleBinding, "", "cluster-admin");
+    let binding = object::make_key(Kind::ClusterRoleBinding, "", "cluster-admin");
     assert!(state.get(&binding).is_some());
 
     // A deleted default account is recreated with a new uid.
@@ -310,32 +327,32 @@ fn each_namespace_has_a_service_account_and_the_cluster_its_roles() {
         ..Default::default()
     });
     run(&mut state, 2, vec![gone]);
-    settle(&mut state);
+    reconcile_until_idle(&mut state);
     let second = account(&state, "shop").unwrap();
     assert_ne!(object::meta(&first).uid, object::meta(&second).uid);
 
     // It is not recreated in a terminating namespace, which would then never become empty.
     run(&mut state, 3, vec![delete("Namespace", "shop")]);
-    settle(&mut state);
+    reconcile_until_idle(&mut state);
     assert!(state.get(&key_of_namespace("shop")).is_none());
 }
 
 fn key_of_namespace(name: &str) -> proto::state::v1::Key {
-    object::key_of(Kind::Namespace, "", name)
+    object::make_key(Kind::Namespace, "", name)
 }
 
 #[test]
-fn a_default_role_gets_back_what_it_lacks_unless_it_is_to_be_left_alone() {
+fn default_role_is_repaired_unless_autoupdate_is_off() {
     let mut state = cluster();
-    settle(&mut state);
-    let key = object::key_of(Kind::ClusterRole, "", "view");
+    reconcile_until_idle(&mut state);
+    let key = object::make_key(Kind::ClusterRole, "", "view");
     let read = |state: &State| object::into::<ClusterRole>(state.get(&key).unwrap()).unwrap();
     let whole = read(&state);
     let mut less = whole.clone();
     less.rules.truncate(1);
     less.rules.push(rule("v1 nodes get"));
     run(&mut state, 1, vec![put(object::from(less.clone()))]);
-    settle(&mut state);
+    reconcile_until_idle(&mut state);
     let completed = read(&state);
     assert!(whole.rules.iter().all(|rule| completed.rules.contains(rule)));
     assert!(completed.rules.contains(&rule("v1 nodes get")));
@@ -343,45 +360,50 @@ fn a_default_role_gets_back_what_it_lacks_unless_it_is_to_be_left_alone() {
     let annotations = &mut less.metadata.as_mut().unwrap().annotations;
     annotations.insert(rbac::defaults::AUTOUPDATE.to_owned(), "false".to_owned());
     run(&mut state, 2, vec![put(object::from(less))]);
-    settle(&mut state);
+    reconcile_until_idle(&mut state);
     assert_eq!(read(&state).rules.len(), 2);
 }
 
 #[test]
-fn a_reader_reads_no_secrets_and_an_editor_gives_no_rights() {
+fn view_cannot_read_secrets_and_edit_cannot_bind_roles() {
     let mut state = cluster();
-    settle(&mut state);
+    reconcile_until_idle(&mut state);
     run(
         &mut state,
         1,
         vec![
-            put(bind_here("v", ("ClusterRole", "view"), subject("User", "v"))),
-            put(bind_here("e", ("ClusterRole", "edit"), subject("User", "e"))),
-            put(bind_here("a", ("ClusterRole", "admin"), subject("User", "a"))),
+            put(role_binding("v", ("ClusterRole", "view"), subject("User", "v"))),
+            put(role_binding("e", ("ClusterRole", "edit"), subject("User", "e"))),
+            put(role_binding("a", ("ClusterRole", "admin"), subject("User", "a"))),
         ],
     );
-    let (view, edit, admin) = (who("v", &[]), who("e", &[]), who("a", &[]));
-    assert!(may(&state, &view, "get pods/log default web"));
-    assert!(!may(&state, &view, "get secrets default db"));
-    assert!(!may(&state, &view, "create pods/exec default web"));
-    assert!(may(&state, &edit, "create pods/exec default web"));
-    assert!(may(&state, &edit, "update secrets default db"));
-    assert!(!may(&state, &edit, "create rolebindings default"));
-    assert!(may(&state, &admin, "create rolebindings default"));
-    assert!(!may(&state, &admin, "create clusterrolebindings -"));
-    assert!(!may(&state, &admin, "list nodes -"));
+    let (view, edit, admin) = (user("v", &[]), user("e", &[]), user("a", &[]));
+    assert!(is_allowed(&state, &view, "get pods/log default web"));
+    assert!(!is_allowed(&state, &view, "get secrets default db"));
+    assert!(!is_allowed(&state, &view, "create pods/exec default web"));
+    assert!(is_allowed(&state, &edit, "create pods/exec default web"));
+    assert!(is_allowed(&state, &edit, "update secrets default db"));
+    assert!(!is_allowed(&state, &edit, "create rolebindings default"));
+    assert!(is_allowed(&state, &admin, "create rolebindings default"));
+    assert!(!is_allowed(&state, &admin, "create clusterrolebindings -"));
+    assert!(!is_allowed(&state, &admin, "list nodes -"));
     // A namespace's admin can grant `admin`, but not `cluster-admin`.
     let rules = |name: &str| {
         let role = role_ref("ClusterRole", name).unwrap();
-        rbac::rules_of(&state, "default", &role).unwrap().to_vec()
+        rbac::resolve_role_rules(&state, "default", &role)
+            .unwrap()
+            .to_vec()
     };
-    assert_eq!(rbac::holds(&state, &admin, "default", &rules("admin")), Ok(()));
-    assert!(rbac::holds(&state, &admin, "default", &rules("cluster-admin")).is_err());
-    assert!(rbac::holds(&state, &edit, "default", &rules("admin")).is_err());
+    assert_eq!(
+        rbac::check_escalation(&state, &admin, "default", &rules("admin")),
+        Ok(())
+    );
+    assert!(rbac::check_escalation(&state, &admin, "default", &rules("cluster-admin")).is_err());
+    assert!(rbac::check_escalation(&state, &edit, "default", &rules("admin")).is_err());
 }
 
 #[test]
-fn a_pod_needs_the_service_account_that_it_names() {
+fn pod_needs_its_service_account() {
     let mut state = cluster();
     let named = |account: &str| {
         let mut pod = pod("web");
@@ -403,7 +425,7 @@ fn a_pod_needs_the_service_account_that_it_names() {
     }));
     for operation in [named("robot"), apply] {
         let outcome = state.apply(&transaction(1, vec![operation]));
-        let (reason, message) = refused(&outcome);
+        let (reason, message) = expect_rejection(&outcome);
         assert_eq!(reason, "Forbidden");
         assert!(
             message.contains("service account robot does not exist"),
@@ -424,7 +446,7 @@ fn a_pod_needs_the_service_account_that_it_names() {
 }
 
 #[test]
-fn the_default_account_is_no_change_of_a_pod() {
+fn explicit_default_account_does_not_change_a_pod() {
     let mut state = cluster();
     run(&mut state, 1, vec![put(object::from(pod("web")))]);
     let there = get_pod(&state, "web");
@@ -434,13 +456,13 @@ fn the_default_account_is_no_change_of_a_pod() {
 }
 
 #[test]
-fn a_deployment_waits_for_its_service_account_and_says_so() {
+fn deployment_reports_a_missing_account_and_recovers() {
     let mut state = cluster();
     let mut web = deployment("web", 2, "web:1");
     let template = web.spec.as_mut().unwrap().template.as_mut().unwrap();
     template.spec.as_mut().unwrap().service_account_name = "robot".to_owned();
     run(&mut state, 1, vec![put(object::from(web))]);
-    settle(&mut state);
+    reconcile_until_idle(&mut state);
     let set = |state: &State| -> ReplicaSet {
         let set = state.list(Kind::ReplicaSet, None, None).next().unwrap();
         object::into(set).unwrap()
@@ -453,26 +475,26 @@ fn a_deployment_waits_for_its_service_account_and_says_so() {
         "{}",
         conditions[0].message
     );
-    let told = |state: &State| -> Vec<String> {
+    let messages = |state: &State| -> Vec<String> {
         let web: Deployment = object::into(get(state, "Deployment", "web")).unwrap();
         let conditions = web.status.unwrap().conditions.into_iter();
         conditions.skip(2).map(|condition| condition.message).collect()
     };
-    assert_eq!(told(&state), [conditions[0].message.as_str()]);
+    assert_eq!(messages(&state), [conditions[0].message.as_str()]);
 
     let account = ServiceAccount {
         metadata: Some(meta("robot")),
         ..Default::default()
     };
     run(&mut state, 2, vec![put(object::from(account))]);
-    settle(&mut state);
+    reconcile_until_idle(&mut state);
     assert_eq!(state.count(Kind::Pod), 2);
     assert_eq!(set(&state).status.unwrap().conditions, []);
-    assert!(told(&state).is_empty());
+    assert!(messages(&state).is_empty());
 }
 
 #[test]
-fn a_namespace_takes_its_service_accounts_and_roles_along() {
+fn namespace_deletion_removes_accounts_and_roles() {
     let mut state = cluster();
     let there = object::from(Namespace {
         metadata: named("shop", "shop"),
@@ -482,9 +504,9 @@ fn a_namespace_takes_its_service_accounts_and_roles_along() {
     let mut shop_role = role("r", &["v1 pods get"]);
     object::meta_mut(&mut shop_role).namespace = "shop".to_owned();
     run(&mut state, 2, vec![put(shop_role)]);
-    settle(&mut state);
+    reconcile_until_idle(&mut state);
     run(&mut state, 3, vec![delete("Namespace", "shop")]);
-    settle(&mut state);
+    reconcile_until_idle(&mut state);
     assert_eq!(state.list(Kind::Role, Some("shop"), None).count(), 0);
     assert!(state.get(&key_of_namespace("shop")).is_none());
 }
@@ -499,13 +521,13 @@ fn labelled(name: &str, label: &str, rules: &[&str]) -> Object {
 
 fn rules_in(state: &State, name: &str) -> Vec<PolicyRule> {
     let role = role_ref("ClusterRole", name).unwrap();
-    rbac::rules_of(state, "", &role).unwrap().to_vec()
+    rbac::resolve_role_rules(state, "", &role).unwrap().to_vec()
 }
 
 #[test]
-fn an_aggregated_role_has_the_rules_of_those_that_it_selects_whatever_it_says() {
+fn aggregated_role_gets_only_the_selected_rules() {
     let mut state = cluster();
-    raise(&mut state, SCHEMA_LEVEL);
+    raise_level(&mut state, SCHEMA_LEVEL);
     let selector = LabelSelector {
         match_labels: [("to-watch".to_owned(), "true".to_owned())].into(),
         ..Default::default()
@@ -517,7 +539,7 @@ fn an_aggregated_role_has_the_rules_of_those_that_it_selects_whatever_it_says() 
     role.aggregation_rule = Some(AggregationRule {
         cluster_role_selectors: vec![selector],
     });
-    assert_eq!(level::of(&transaction(0, vec![put(all.clone())])), 6);
+    assert_eq!(level::for_command(&transaction(0, vec![put(all.clone())])), 6);
     let pods = labelled("pods", "to-watch", &["v1 pods get", "v1 nodes get"]);
     run(&mut state, 1, vec![put(pods), put(all)]);
     assert_eq!(
@@ -531,27 +553,27 @@ fn an_aggregated_role_has_the_rules_of_those_that_it_selects_whatever_it_says() 
         2,
         vec![put(jobs), put(cluster_role("other", &["* * *"]))],
     );
-    settle(&mut state);
+    reconcile_until_idle(&mut state);
     let three = [rule("batch jobs get"), rule("v1 pods get"), rule("v1 nodes get")];
     assert_eq!(rules_in(&state, "all"), three);
     run(&mut state, 3, vec![delete("ClusterRole", "pods")]);
-    settle(&mut state);
+    reconcile_until_idle(&mut state);
     assert_eq!(rules_in(&state, "all").len(), 2);
 }
 
 #[test]
-fn a_cluster_that_learns_of_aggregated_roles_keeps_what_people_added() {
+fn upgrade_to_aggregated_roles_keeps_user_rules() {
     let mut state = cluster();
-    settle(&mut state);
+    reconcile_until_idle(&mut state);
     let read = |state: &State, name: &str| -> ClusterRole {
-        object::into(state.get(&object::key_of(Kind::ClusterRole, "", name)).unwrap()).unwrap()
+        object::into(state.get(&object::make_key(Kind::ClusterRole, "", name)).unwrap()).unwrap()
     };
     let mut edit = read(&state, "edit");
     assert!(edit.aggregation_rule.is_none());
     edit.rules.push(rule("v1 nodes get"));
     run(&mut state, 1, vec![put(object::from(edit.clone()))]);
-    raise(&mut state, SCHEMA_LEVEL);
-    settle(&mut state);
+    raise_level(&mut state, SCHEMA_LEVEL);
+    reconcile_until_idle(&mut state);
     let whole = read(&state, "edit");
     assert!(whole.aggregation_rule.is_some());
     assert!(edit.rules.iter().all(|rule| whole.rules.contains(rule)));
@@ -565,15 +587,15 @@ fn a_cluster_that_learns_of_aggregated_roles_keeps_what_people_added() {
         2,
         vec![put(labelled("jobs", label, &["batch jobs get"]))],
     );
-    settle(&mut state);
+    reconcile_until_idle(&mut state);
     for name in ["view", "edit", "admin"] {
         assert!(rules_in(&state, name).contains(&rule("batch jobs get")), "{name}");
     }
 
     // A new cluster gets the same roles.
     let mut new = cluster();
-    raise(&mut new, SCHEMA_LEVEL);
-    settle(&mut new);
+    raise_level(&mut new, SCHEMA_LEVEL);
+    reconcile_until_idle(&mut new);
     let sorted = |state: &State, name: &str| {
         let mut rules: Vec<String> = rules_in(state, name)
             .iter()
@@ -583,7 +605,7 @@ fn a_cluster_that_learns_of_aggregated_roles_keeps_what_people_added() {
         rules
     };
     run(&mut state, 3, vec![delete("ClusterRole", "jobs")]);
-    settle(&mut state);
+    reconcile_until_idle(&mut state);
     assert_eq!(sorted(&new, "view"), sorted(&state, "view"));
     assert_eq!(sorted(&new, "edit").len() + 1, sorted(&state, "edit").len());
 
@@ -591,5 +613,5 @@ fn a_cluster_that_learns_of_aggregated_roles_keeps_what_people_added() {
     let mut part = object::from(read(&state, "system:aggregate-to-edit"));
     object::meta_mut(&mut part).labels.clear();
     run(&mut state, 4, vec![put(part), put(object::from(edit))]);
-    settle(&mut state);
+    reconcile_until_idle(&mut state);
 }

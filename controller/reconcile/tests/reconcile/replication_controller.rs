@@ -25,20 +25,20 @@ pub(crate) fn controller(name: &str, replicas: i32, image: &str) -> ReplicationC
 }
 
 #[test]
-fn it_has_as_many_pods_as_it_says_and_takes_over_those_that_are_there() {
+fn replication_controller_scales_adopts_and_replaces_pods() {
     let mut state = cluster();
-    raise(&mut state, SCHEMA_LEVEL);
-    let mut cluster = Cluster::of(state, &["n1", "n2", "n3"]);
+    raise_level(&mut state, SCHEMA_LEVEL);
+    let mut cluster = Cluster::from_state(state, &["n1", "n2", "n3"]);
     cluster.put(from(controller("web", 3, "web:1")));
-    cluster.settle(|_| {});
+    cluster.converge(|_| {});
     let scale = Scale {
         key: Some(key("ReplicationController", "web")),
         replicas: 5,
         ..Default::default()
     };
     assert!(cluster.apply(&transaction(cluster.now, vec![Op::Scale(scale)])));
-    cluster.settle(|_| {});
-    assert_eq!(cluster.counts(), (5, 5));
+    cluster.converge(|_| {});
+    assert_eq!(cluster.active_and_ready(), (5, 5));
     let there: ReplicationController =
         object::into(get(&cluster.state, "ReplicationController", "web")).unwrap();
     let status = there.status.unwrap();
@@ -54,14 +54,14 @@ fn it_has_as_many_pods_as_it_says_and_takes_over_those_that_are_there() {
         ..Default::default()
     };
     assert!(cluster.apply(&transaction(cluster.now, vec![Op::Delete(delete)])));
-    cluster.settle(|_| {});
+    cluster.converge(|_| {});
     let mut again = from(controller("web", 5, "web:1"));
     "another".clone_into(&mut meta_mut(&mut again).uid);
     cluster.put(again);
-    cluster.settle(|_| {});
+    cluster.converge(|_| {});
     assert_eq!(names(&cluster), before);
     // The pods of a lost node are replaced.
-    cluster.silence("n1");
-    cluster.settle(|_| {});
-    assert_eq!(cluster.counts(), (5, 5));
+    cluster.stop_heartbeats("n1");
+    cluster.converge(|_| {});
+    assert_eq!(cluster.active_and_ready(), (5, 5));
 }

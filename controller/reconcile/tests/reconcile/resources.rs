@@ -7,13 +7,13 @@ use reconcile::scheduler;
 use state::{SCHEMA_LEVEL, State};
 
 use crate::board::Leader;
-use crate::quota::{bounds, quota};
+use crate::quota::{limit_range, quota};
 use crate::support::*;
 use crate::taints::toleration;
 
 const GPU: &str = "example.com/gpu";
 
-fn asking(name: &str, requests: &[(&str, &str)]) -> Pod {
+fn pod_requesting(name: &str, requests: &[(&str, &str)]) -> Pod {
     Pod {
         spec: Some(pod_spec("web:1", requests)),
         ..pod(name)
@@ -21,7 +21,12 @@ fn asking(name: &str, requests: &[(&str, &str)]) -> Pod {
 }
 
 /// Builds the status report of a node with two CPUs, this schema level, one more resource and these true conditions.
-fn says(node: &str, level: u32, besides: (&str, &str), conditions: &[&str]) -> proto::state::v1::Command {
+fn node_report(
+    node: &str,
+    level: u32,
+    besides: (&str, &str),
+    conditions: &[&str],
+) -> proto::state::v1::Command {
     let amounts = [("cpu", "2"), ("memory", "4Gi"), besides];
     let mut command = node_status(1, node, &amounts);
     let Some(Body::Status(batch)) = &mut command.kind else {
@@ -40,7 +45,7 @@ fn node_of(state: &State, pod: &str) -> String {
     get_pod(state, pod).spec.unwrap().node_name
 }
 
-fn why(state: &State, pod: &str) -> String {
+fn unschedulable_reason(state: &State, pod: &str) -> String {
     let reasons = scheduler::explain(state, &key("Pod", pod)).into_iter();
     reasons
         .map(|reason| reason.message)
@@ -49,18 +54,18 @@ fn why(state: &State, pod: &str) -> String {
 }
 
 impl Leader {
-    fn hear(&mut self, node: &str, gpus: &str, conditions: &[&str]) {
-        assert!(self.apply(&says(node, SCHEMA_LEVEL, (GPU, gpus), conditions)));
-        self.rest();
+    fn report_node(&mut self, node: &str, gpus: &str, conditions: &[&str]) {
+        assert!(self.apply(&node_report(node, SCHEMA_LEVEL, (GPU, gpus), conditions)));
+        self.converge();
     }
 
-    fn make(&mut self, pod: Pod) {
+    fn put_pod(&mut self, pod: Pod) {
         assert!(self.run(vec![put(from(pod))]));
-        self.rest();
+        self.converge();
     }
 
     /// Reports a pod's status with this observed generation.
-    fn reports(&mut self, pod: &str, generation: i32, conditions: &[&str]) {
+    fn report_generation(&mut self, pod: &str, generation: i32, conditions: &[&str]) {
         let mut status = PodStatus {
             observed_generation: generation,
             start_time: Some(time(1)),
@@ -70,22 +75,22 @@ impl Leader {
             .conditions
             .extend(conditions.iter().map(|name| condition(name, "True")));
         assert!(self.apply(&report(2, pod, "n1", status)));
-        self.rest();
+        self.converge();
     }
 }
 
 #[test]
-fn an_extended_resource_is_given_out_once_and_again_when_there_is_more() {
+fn extended_resource_is_not_overcommitted() {
     let mut leader = Leader::with_nodes(&["n1", "n2"]);
-    leader.hear("n1", "0", &[]);
-    leader.hear("n2", "0", &[]);
-    leader.make(asking("a", &[(GPU, "2")]));
-    assert!(why(&leader.state, "a").starts_with("have no example.com/gpu"));
-    leader.hear("n2", "3", &[]);
+    leader.report_node("n1", "0", &[]);
+    leader.report_node("n2", "0", &[]);
+    leader.put_pod(pod_requesting("a", &[(GPU, "2")]));
+    assert!(unschedulable_reason(&leader.state, "a").starts_with("have no example.com/gpu"));
+    leader.report_node("n2", "3", &[]);
     assert_eq!(node_of(&leader.state, "a"), "n2");
-    leader.make(asking("b", &[(GPU, "2")]));
+    leader.put_pod(pod_requesting("b", &[(GPU, "2")]));
     assert_eq!(
-        why(&leader.state, "b"),
+        unschedulable_reason(&leader.state, "b"),
         "lack example.com/gpu (need 2, most free 1)"
     );
     assert!(!leader.run(vec![bind("b", "n2")]), "nor by a late command");
@@ -94,30 +99,32 @@ fn an_extended_resource_is_given_out_once_and_again_when_there_is_more() {
         ..PodStatus::default()
     };
     leader.apply(&report(2, "a", "n2", ended));
-    leader.rest();
+    leader.converge();
     assert_eq!(node_of(&leader.state, "b"), "n2");
 }
 
 #[test]
-fn huge_pages_are_given_out_once() {
+fn huge_pages_are_not_overcommitted() {
     const PAGES: &str = "hugepages-2Mi";
     let mut leader = Leader::with_nodes(&["n1"]);
-    leader.hear("n1", "0", &[]);
-    leader.make(asking("a", &[(PAGES, "4Mi")]));
-    assert!(why(&leader.state, "a").starts_with("have no hugepages-2Mi (reserve huge pages"));
-    assert!(leader.apply(&says("n1", SCHEMA_LEVEL, (PAGES, "6144Ki"), &[])));
-    leader.make(asking("b", &[(PAGES, "4Mi")]));
+    leader.report_node("n1", "0", &[]);
+    leader.put_pod(pod_requesting("a", &[(PAGES, "4Mi")]));
+    assert!(
+        unschedulable_reason(&leader.state, "a").starts_with("have no hugepages-2Mi (reserve huge pages")
+    );
+    assert!(leader.apply(&node_report("n1", SCHEMA_LEVEL, (PAGES, "6144Ki"), &[])));
+    leader.put_pod(pod_requesting("b", &[(PAGES, "4Mi")]));
     assert_eq!(node_of(&leader.state, "a"), "n1");
     assert_eq!(
-        why(&leader.state, "b"),
+        unschedulable_reason(&leader.state, "b"),
         "lack hugepages-2Mi (need 4Mi, most free 2Mi)"
     );
 }
 
 #[test]
-fn only_who_has_the_extended_resource_ends_for_a_more_important_pod() {
+fn preemption_takes_only_the_holder_of_the_extended_resource() {
     let mut leader = Leader::with_nodes(&["n1"]);
-    leader.hear("n1", "1", &[]);
+    leader.report_node("n1", "1", &[]);
     let mut class = PriorityClass {
         metadata: Some(meta("high")),
         value: 9,
@@ -125,21 +132,21 @@ fn only_who_has_the_extended_resource_ends_for_a_more_important_pod() {
     };
     class.metadata.as_mut().unwrap().namespace.clear();
     assert!(leader.run(vec![put(from(class))]));
-    leader.make(asking("with", &[(GPU, "1")]));
-    leader.make(asking("without", &[("cpu", "1")]));
-    let mut important = asking("important", &[(GPU, "1")]);
+    leader.put_pod(pod_requesting("with", &[(GPU, "1")]));
+    leader.put_pod(pod_requesting("without", &[("cpu", "1")]));
+    let mut important = pod_requesting("important", &[(GPU, "1")]);
     "high".clone_into(&mut important.spec.as_mut().unwrap().priority_class_name);
-    leader.make(important);
-    let goes = |name: &str| {
+    leader.put_pod(important);
+    let is_terminating = |name: &str| {
         get_pod(&leader.state, name)
             .metadata
             .unwrap()
             .deletion_timestamp
             .is_some()
     };
-    assert_eq!([goes("with"), goes("without")], [true, false]);
-    leader.apply(&gone(3, "with", "n1"));
-    leader.rest();
+    assert_eq!([is_terminating("with"), is_terminating("without")], [true, false]);
+    leader.apply(&report_cleaned_up(3, "with", "n1"));
+    leader.converge();
     assert_eq!(node_of(&leader.state, "important"), "n1");
 }
 
@@ -148,77 +155,77 @@ fn a_quota_counts_an_extended_resource() {
     let mut leader = Leader::with_nodes(&[]);
     let hard = [("requests.example.com/gpu", "3".to_owned())];
     assert!(leader.run(vec![put(from(quota("gpus", &hard)))]));
-    leader.make(asking("a", &[(GPU, "2")]));
-    assert!(!leader.run(vec![put(from(asking("b", &[(GPU, "2")])))]));
-    leader.make(asking("c", &[(GPU, "1")]));
+    leader.put_pod(pod_requesting("a", &[(GPU, "2")]));
+    assert!(!leader.run(vec![put(from(pod_requesting("b", &[(GPU, "2")])))]));
+    leader.put_pod(pod_requesting("c", &[(GPU, "1")]));
 }
 
 #[test]
-fn a_node_under_pressure_takes_only_pods_that_tolerate_it_until_that_is_over() {
+fn node_under_pressure_accepts_only_tolerating_pods() {
     for (condition, taint) in [
         ("MemoryPressure", "node.kubernetes.io/memory-pressure"),
         ("DiskPressure", "node.kubernetes.io/disk-pressure"),
         ("PIDPressure", "node.kubernetes.io/pid-pressure"),
     ] {
         let mut leader = Leader::with_nodes(&["n1"]);
-        leader.hear("n1", "0", &[condition]);
-        leader.make(asking("a", &[("memory", "1Mi")]));
-        assert!(why(&leader.state, "a").starts_with(&format!("with {condition}")));
+        leader.report_node("n1", "0", &[condition]);
+        leader.put_pod(pod_requesting("a", &[("memory", "1Mi")]));
+        assert!(unschedulable_reason(&leader.state, "a").starts_with(&format!("with {condition}")));
         let mut tolerant = pod("b");
         tolerant.spec.as_mut().unwrap().tolerations = vec![toleration(taint, "NoSchedule", None)];
-        leader.make(tolerant);
+        leader.put_pod(tolerant);
         assert_eq!(["a", "b"].map(|pod| node_of(&leader.state, pod)), ["", "n1"]);
-        leader.hear("n1", "0", &[]);
+        leader.report_node("n1", "0", &[]);
         assert_eq!(node_of(&leader.state, "a"), "n1");
     }
 }
 
 #[test]
-fn pressure_keeps_no_pod_away_while_a_member_would_not_know_that() {
+fn pressure_is_ignored_below_its_schema_level() {
     for (level, binds) in [(11, true), (12, false)] {
         let mut state = cluster();
-        raise(&mut state, level);
-        applied(&state.apply(&join(0, "n1")));
-        applied(&state.apply(&says("n1", level, (GPU, "0"), &["DiskPressure"])));
+        raise_level(&mut state, level);
+        assert_applied(&state.apply(&join(0, "n1")));
+        assert_applied(&state.apply(&node_report("n1", level, (GPU, "0"), &["DiskPressure"])));
         make_ready(&mut state, "n1");
         run(&mut state, 1, vec![put(from(pod("a")))]);
         let outcome = state.apply(&transaction(2, vec![bind("a", "n1")]));
-        assert_eq!(outcome.applied(), binds, "at level {level}");
+        assert_eq!(outcome.is_applied(), binds, "at level {level}");
     }
 }
 
 /// Creates a node with two CPUs, and on it a pod `a` with this CPU request.
 fn with_pod(cpu: &str) -> Leader {
     let mut leader = Leader::with_nodes(&["n1"]);
-    leader.hear("n1", "0", &[]);
-    leader.make(asking("a", &[("cpu", cpu)]));
-    leader.reports("a", 1, &[]);
+    leader.report_node("n1", "0", &[]);
+    leader.put_pod(pod_requesting("a", &[("cpu", cpu)]));
+    leader.report_generation("a", 1, &[]);
     leader
 }
 
 #[test]
-fn a_pod_that_shrinks_holds_its_room_until_its_node_has_done_it() {
+fn shrinking_pod_holds_its_capacity_until_resized() {
     let mut leader = with_pod("2");
     assert!(leader.run(vec![put(from(quota("cpus", &[("cpu", "3".to_owned())])))]));
     let used = |state: &State| {
         let quota: ResourceQuota = object::into(get(state, "ResourceQuota", "cpus")).unwrap();
         quota.status.unwrap().used["cpu"].text.clone()
     };
-    leader.make(asking("b", &[("cpu", "1")]));
-    leader.make(asking("a", &[("cpu", "1")]));
+    leader.put_pod(pod_requesting("b", &[("cpu", "1")]));
+    leader.put_pod(pod_requesting("a", &[("cpu", "1")]));
     let mut shown = get_pod(&leader.state, "a");
     assert!(shown.spec.as_ref().unwrap().held_requests.is_empty());
     // Neither another change of the pod nor an incomplete resize releases the capacity.
     let labels = &mut shown.metadata.as_mut().unwrap().labels;
     labels.insert("a".to_owned(), "b".to_owned());
-    leader.make(shown);
-    leader.reports("a", 1, &["Other"]);
-    leader.reports("a", 2, &[model::resize::IN_PROGRESS]);
+    leader.put_pod(shown);
+    leader.report_generation("a", 1, &["Other"]);
+    leader.report_generation("a", 2, &[model::resize::IN_PROGRESS]);
     assert_eq!(
         (node_of(&leader.state, "b"), used(&leader.state)),
         (String::new(), "3".to_owned())
     );
-    leader.reports("a", 2, &[]);
+    leader.report_generation("a", 2, &[]);
     assert_eq!(
         (node_of(&leader.state, "b"), used(&leader.state)),
         ("n1".to_owned(), "2".to_owned())
@@ -227,24 +234,28 @@ fn a_pod_that_shrinks_holds_its_room_until_its_node_has_done_it() {
 }
 
 #[test]
-fn a_pod_that_grows_has_its_room_at_once() {
+fn growing_pod_reserves_its_capacity_at_once() {
     let mut leader = with_pod("1");
-    leader.make(asking("a", &[("cpu", "2")]));
-    leader.make(asking("b", &[("cpu", "1")]));
-    assert_eq!(why(&leader.state, "b"), "lack cpu (need 1, most free 0)");
+    leader.put_pod(pod_requesting("a", &[("cpu", "2")]));
+    leader.put_pod(pod_requesting("b", &[("cpu", "1")]));
+    assert_eq!(
+        unschedulable_reason(&leader.state, "b"),
+        "lack cpu (need 1, most free 0)"
+    );
 }
 
 #[test]
-fn a_resize_keeps_to_its_class_its_node_and_the_bounds_of_its_namespace() {
-    let refusal =
-        |state: &State, pod: Pod| refused(&state.clone().apply(&transaction(5, vec![put(from(pod))]))).1;
+fn resize_respects_qos_class_node_size_and_namespace_limits() {
+    let refusal = |state: &State, pod: Pod| {
+        expect_rejection(&state.clone().apply(&transaction(5, vec![put(from(pod))]))).1
+    };
     let has = |state: &State, cpu: &str, part: &str| {
-        let message = refusal(state, asking("a", &[("cpu", cpu)]));
+        let message = refusal(state, pod_requesting("a", &[("cpu", cpu)]));
         assert!(message.contains(part), "{message}");
     };
     let mut state = with_pod("1").state;
     has(&state, "3", "it would request 3 of cpu, and node n1 has 2 in all");
-    let mut guaranteed = asking("a", &[("cpu", "1"), ("memory", "1Gi")]);
+    let mut guaranteed = pod_requesting("a", &[("cpu", "1"), ("memory", "1Gi")]);
     let resources = guaranteed.spec.as_mut().unwrap().containers[0]
         .resources
         .as_mut()
@@ -257,10 +268,10 @@ fn a_resize_keeps_to_its_class_its_node_and_the_bounds_of_its_namespace() {
         vec![put(from(quota("cpus", &[("cpu", "1700m".to_owned())])))],
     );
     has(&state, "1800m", "cpus");
-    run(&mut state, 3, vec![put(from(bounds("usual", "1", "1500m")))]);
+    run(&mut state, 3, vec![put(from(limit_range("usual", "1", "1500m")))]);
     has(&state, "1600m", "LimitRange");
-    applied(&state.apply(&report(4, "a", "n1", running(true))));
+    assert_applied(&state.apply(&report(4, "a", "n1", running(true))));
     has(&state, "500m", "has not started the pod yet");
-    applied(&state.apply(&says("n1", 11, (GPU, "0"), &[])));
+    assert_applied(&state.apply(&node_report("n1", 11, (GPU, "0"), &[])));
     has(&state, "500m", "upgrade it first");
 }

@@ -17,7 +17,7 @@ use crate::support::*;
 mod reattach;
 
 /// Returns the commands that restore these parts.
-fn restoring(id: &str, now: i64, parts: &[Vec<u8>]) -> Vec<Command> {
+fn restore_commands(id: &str, now: i64, parts: &[Vec<u8>]) -> Vec<Command> {
     let mut commands: Vec<Command> = (0..)
         .zip(parts)
         .map(|(part, records)| restore(id, now, part, records))
@@ -53,9 +53,9 @@ fn abandon(id: &str, now: i64) -> Command {
     )
 }
 
-fn parts(state: &State) -> Vec<Vec<u8>> {
+fn backup_parts(state: &State) -> Vec<Vec<u8>> {
     // One part per record, which is smaller than the encoder's chunks.
-    let bytes = bytes(&state.for_backup());
+    let bytes = snapshot_bytes(&state.for_backup());
     let mut parts = Vec::new();
     let mut rest = &bytes[..];
     while !rest.is_empty() {
@@ -72,15 +72,15 @@ fn parts(state: &State) -> Vec<Vec<u8>> {
 #[track_caller]
 fn restored_into(mut target: State, source: &State) -> State {
     let mut late = target.clone();
-    for command in restoring("r", 5_000, &parts(source)) {
+    for command in restore_commands("r", 5_000, &backup_parts(source)) {
         late = State::decode(late.encode()).unwrap();
         let outcome = target.apply(&command);
-        applied(&outcome);
+        assert_applied(&outcome);
         assert!(outcome.changes.is_empty(), "watches must list again");
         assert_eq!(late.apply(&command), outcome);
         invariant::check(&target).unwrap();
     }
-    assert_eq!(bytes(&late), bytes(&target));
+    assert_eq!(snapshot_bytes(&late), snapshot_bytes(&target));
     target
 }
 
@@ -90,7 +90,7 @@ fn new_cluster() -> State {
         cluster_id: "c2".to_owned(),
         ..settings()
     };
-    applied(&state.apply(&command(0, Body::Settings(settings))));
+    assert_applied(&state.apply(&command(0, Body::Settings(settings))));
     state
 }
 
@@ -115,8 +115,8 @@ fn old_cluster() -> Cluster {
     for name in ["lone", "done", "goes"] {
         old.put(from(pod(name)));
     }
-    old.put(config("settings", "1"));
-    old.settle(|_| {});
+    old.put(config_map("settings", "1"));
+    old.converge(|_| {});
     let on = |name: &str| get_pod(&old.state, name).spec.unwrap().node_name;
     let ended = PodStatus {
         phase: "Succeeded".to_owned(),
@@ -126,12 +126,12 @@ fn old_cluster() -> Cluster {
     assert!(old.apply(&ended));
     let goes = transaction(old.now, vec![delete("Pod", "goes")]);
     assert!(old.apply(&goes));
-    assert_eq!(old.counts().0, 6);
+    assert_eq!(old.active_and_ready().0, 6);
     old
 }
 
 #[test]
-fn what_was_backed_up_comes_back_with_uids_order_and_history() {
+fn restore_keeps_objects_uids_and_history() {
     let old = old_cluster().state;
     let state = restored_into(new_cluster(), &old);
     for kind in [
@@ -161,7 +161,7 @@ fn what_was_backed_up_comes_back_with_uids_order_and_history() {
 }
 
 #[test]
-fn no_pod_is_believed_to_run_before_its_node_has_joined() {
+fn restored_pods_are_unbound_until_a_node_joins() {
     let old = old_cluster().state;
     let mut state = restored_into(new_cluster(), &old);
     assert!(
@@ -182,16 +182,16 @@ fn no_pod_is_believed_to_run_before_its_node_has_joined() {
     // While the old nodes are silent, nothing is scheduled or removed.
     let mut cluster = Cluster::new(&[]);
     cluster.state = state.clone();
-    cluster.silence("n1");
-    cluster.silence("n2");
+    cluster.stop_heartbeats("n1");
+    cluster.stop_heartbeats("n2");
     cluster.now += 10_000_000;
-    cluster.settle(|_| {});
-    assert_eq!(cluster.counts(), (6, 0));
+    cluster.converge(|_| {});
+    assert_eq!(cluster.active_and_ready(), (6, 0));
     assert_eq!(
-        cluster.spread().len(),
+        cluster.pods_per_node().len(),
         1,
         "none is on a node: {:?}",
-        cluster.spread()
+        cluster.pods_per_node()
     );
     let ready = node(&cluster.state, "n1").status.unwrap().conditions;
     let ready = ready
@@ -208,20 +208,20 @@ fn no_pod_is_believed_to_run_before_its_node_has_joined() {
     assert!(cluster.apply(&join(cluster.now, "n2")));
     let room = [("cpu", "8"), ("memory", "16Gi"), ("pods", "110")];
     assert!(cluster.apply(&node_status(cluster.now, "n2", &room)));
-    cluster.wake("n2");
-    cluster.settle(|_| {});
-    assert_eq!(cluster.spread()["n2"], 5);
-    assert_eq!(cluster.spread()[""], 1);
+    cluster.resume_heartbeats("n2");
+    cluster.converge(|_| {});
+    assert_eq!(cluster.pods_per_node()["n2"], 5);
+    assert_eq!(cluster.pods_per_node()[""], 1);
     assert_eq!(get_pod(&cluster.state, "done").status.unwrap().phase, "Succeeded");
     // A node that has not joined can be deleted.
     run(&mut state, 9_000, vec![delete("Node", "n1")]);
 }
 
 #[test]
-fn nodes_keep_what_people_set_and_have_ranges_of_the_new_cluster() {
+fn restored_nodes_keep_user_settings_and_get_free_cidrs() {
     let mut old = cluster();
     for name in ["n1", "n2", "n3"] {
-        applied(&old.apply(&join(0, name)));
+        assert_applied(&old.apply(&join(0, name)));
     }
     let mut labelled = get(&old, "Node", "n1");
     model::object::meta_mut(&mut labelled)
@@ -232,8 +232,8 @@ fn nodes_keep_what_people_set_and_have_ranges_of_the_new_cluster() {
     run(&mut old, 1, vec![put(labelled), put(from(cordoned))]);
     // Two nodes have joined the new cluster, one under an old name, and have the first two pod CIDRs.
     let mut new = new_cluster();
-    applied(&new.apply(&join(0, "n9")));
-    applied(&new.apply(&join(0, "n3")));
+    assert_applied(&new.apply(&join(0, "n9")));
+    assert_applied(&new.apply(&join(0, "n3")));
     let state = restored_into(new, &old);
     let range = |name: &str| node(&state, name).spec.unwrap().pod_cidr;
     assert_eq!(range("n9"), "10.244.0.0/24");
@@ -249,18 +249,18 @@ fn nodes_keep_what_people_set_and_have_ranges_of_the_new_cluster() {
         ..settings()
     };
     let mut full = State::new();
-    applied(&full.apply(&command(0, Body::Settings(narrow))));
+    assert_applied(&full.apply(&command(0, Body::Settings(narrow))));
     let mut last = None;
-    for command in restoring("r", 1, &parts(&old)) {
+    for command in restore_commands("r", 1, &backup_parts(&old)) {
         last = Some(full.apply(&command));
     }
-    let (reason, message) = refused(&last.unwrap());
+    let (reason, message) = expect_rejection(&last.unwrap());
     assert_eq!(reason, "Forbidden");
     assert!(message.contains("10.9.0.0/23"), "{message}");
 }
 
 #[test]
-fn tokens_and_answers_of_the_old_cluster_do_not_come_back_and_those_of_the_new_stay() {
+fn restore_keeps_the_new_clusters_tokens_and_replies() {
     let token = |id: &str| {
         let token = Token {
             id: id.to_owned(),
@@ -276,11 +276,11 @@ fn tokens_and_answers_of_the_old_cluster_do_not_come_back_and_those_of_the_new_s
         )
     };
     let mut old = cluster();
-    applied(&old.apply(&token("old")));
-    let mut asked = transaction(1, vec![put(config("a", "1"))]);
+    assert_applied(&old.apply(&token("old")));
+    let mut asked = transaction(1, vec![put(config_map("a", "1"))]);
     asked.request_id = "request-of-old".to_owned();
-    applied(&old.apply(&asked));
-    let backup = bytes(&old.for_backup());
+    assert_applied(&old.apply(&asked));
+    let backup = snapshot_bytes(&old.for_backup());
     for word in ["zq9-hash-zq9", "request-of-old"] {
         assert!(
             !backup.windows(word.len()).any(|some| some == word.as_bytes()),
@@ -288,17 +288,17 @@ fn tokens_and_answers_of_the_old_cluster_do_not_come_back_and_those_of_the_new_s
         );
     }
     let mut new = new_cluster();
-    applied(&new.apply(&token("new")));
+    assert_applied(&new.apply(&token("new")));
     // A hand-made backup that contains them does not restore them either.
     let mut by_hand = new.clone();
-    applied(&by_hand.apply(&restore("h", 1, 0, &bytes(&old))));
+    assert_applied(&by_hand.apply(&restore("h", 1, 0, &snapshot_bytes(&old))));
     let last = Restore {
         id: "h".to_owned(),
         part: 1,
         last: true,
         ..Default::default()
     };
-    applied(&by_hand.apply(&command(1, Body::Restore(last))));
+    assert_applied(&by_hand.apply(&command(1, Body::Restore(last))));
     for state in [restored_into(new, &old), by_hand] {
         let ids: Vec<&str> = state.tokens().map(|token| token.id.as_str()).collect();
         assert_eq!(ids, ["new"]);
@@ -308,45 +308,48 @@ fn tokens_and_answers_of_the_old_cluster_do_not_come_back_and_those_of_the_new_s
 }
 
 #[test]
-fn a_cluster_that_has_something_is_left_alone() {
+fn restore_into_a_nonempty_cluster_is_rejected() {
     let old = old_cluster().state;
     let mut new = new_cluster();
-    run(&mut new, 1, vec![put(config("mine", "1"))]);
-    let before = bytes(&new);
-    for command in restoring("r", 2, &parts(&old)) {
-        let (reason, message) = refused(&new.apply(&command));
+    run(&mut new, 1, vec![put(config_map("mine", "1"))]);
+    let before = snapshot_bytes(&new);
+    for command in restore_commands("r", 2, &backup_parts(&old)) {
+        let (reason, message) = expect_rejection(&new.apply(&command));
         assert_eq!(reason, "Conflict");
         assert!(message.contains("ConfigMap default/mine"), "{message}");
     }
-    assert_eq!(bytes(&new), before);
+    assert_eq!(snapshot_bytes(&new), before);
     // Default objects and nodes do not count as content.
     let mut own = Cluster::new(&["n1"]);
-    own.settle(|_| {});
-    assert!(own.state.occupied().is_none());
+    own.converge(|_| {});
+    assert!(own.state.restore_obstacle().is_none());
     restored_into(own.state, &old);
     let mut none = State::new();
-    assert_eq!(refused(&none.apply(&restore("r", 1, 0, b""))).0, "Conflict");
+    assert_eq!(
+        expect_rejection(&none.apply(&restore("r", 1, 0, b""))).0,
+        "Conflict"
+    );
 }
 
 #[test]
-fn something_that_comes_during_a_restore_stops_it() {
+fn write_during_a_restore_makes_it_fail() {
     let old = old_cluster().state;
     let mut new = new_cluster();
-    let mut commands = restoring("r", 2, &parts(&old));
+    let mut commands = restore_commands("r", 2, &backup_parts(&old));
     let last = commands.pop().unwrap();
     for command in &commands {
-        applied(&new.apply(command));
+        assert_applied(&new.apply(command));
     }
-    run(&mut new, 3, vec![put(config("mine", "1"))]);
-    assert_eq!(refused(&new.apply(&last)).0, "Conflict");
+    run(&mut new, 3, vec![put(config_map("mine", "1"))]);
+    assert_eq!(expect_rejection(&new.apply(&last)).0, "Conflict");
     assert!(new.contains(&key("ConfigMap", "mine")));
     assert!(!new.contains(&key("Deployment", "web")));
 }
 
 #[test]
-fn until_the_last_part_the_cluster_is_as_empty_as_before_and_what_was_put_aside_goes() {
+fn staged_parts_are_invisible_and_expire() {
     let old = old_cluster().state;
-    let parts = parts(&old);
+    let parts = backup_parts(&old);
     let before = new_cluster();
     let part = |state: &mut State, id: &str, now, number: usize| {
         let command = restore(id, now, number as u64, &parts[number]);
@@ -354,56 +357,56 @@ fn until_the_last_part_the_cluster_is_as_empty_as_before_and_what_was_put_aside_
     };
     let mut begun = before.clone();
     for number in 0..3 {
-        applied(&part(&mut begun, "r", 1, number));
+        assert_applied(&part(&mut begun, "r", 1, number));
     }
     assert_eq!(begun.revision(), before.revision());
     assert_eq!(begun.list(Kind::Pod, None, None).count(), 0);
     assert_ne!(
-        bytes(&begun),
-        bytes(&before),
+        snapshot_bytes(&begun),
+        snapshot_bytes(&before),
         "a member that joins now gets the parts too"
     );
 
     // Only an abandon command with the right id drops the parts.
     let mut given_up = begun.clone();
-    applied(&given_up.apply(&abandon("other", 2)));
-    assert_eq!(bytes(&given_up), bytes(&begun));
-    applied(&given_up.apply(&abandon("r", 2)));
-    assert_eq!(bytes(&given_up), bytes(&before));
+    assert_applied(&given_up.apply(&abandon("other", 2)));
+    assert_eq!(snapshot_bytes(&given_up), snapshot_bytes(&begun));
+    assert_applied(&given_up.apply(&abandon("r", 2)));
+    assert_eq!(snapshot_bytes(&given_up), snapshot_bytes(&before));
 
     // A second attempt replaces the first, whose next part is rejected.
     let mut other = begun.clone();
-    applied(&part(&mut other, "s", 2, 0));
-    assert_eq!(refused(&part(&mut other, "r", 2, 3)).0, "Conflict");
-    applied(&part(&mut other, "s", 2, 1));
+    assert_applied(&part(&mut other, "s", 2, 0));
+    assert_eq!(expect_rejection(&part(&mut other, "r", 2, 3)).0, "Conflict");
+    assert_applied(&part(&mut other, "s", 2, 1));
 
     // A part is skipped or repeated.
-    assert_eq!(refused(&part(&mut begun, "r", 2, 4)).0, "Conflict");
-    assert_eq!(refused(&part(&mut begun, "r", 2, 2)).0, "Conflict");
-    applied(&part(&mut begun, "r", 2, 3));
+    assert_eq!(expect_rejection(&part(&mut begun, "r", 2, 4)).0, "Conflict");
+    assert_eq!(expect_rejection(&part(&mut begun, "r", 2, 2)).0, "Conflict");
+    assert_applied(&part(&mut begun, "r", 2, 3));
 
     // The attempt expires after ten minutes without a part.
     let tick = |now| command(now, Body::Status(Default::default()));
-    applied(&begun.apply(&tick(600_002)));
-    applied(&part(&mut begun.clone(), "r", 600_002, 4));
-    applied(&begun.apply(&tick(600_003)));
-    assert_eq!(bytes(&begun), bytes(&before));
-    assert_eq!(refused(&part(&mut begun, "r", 600_003, 4)).0, "Conflict");
+    assert_applied(&begun.apply(&tick(600_002)));
+    assert_applied(&part(&mut begun.clone(), "r", 600_002, 4));
+    assert_applied(&begun.apply(&tick(600_003)));
+    assert_eq!(snapshot_bytes(&begun), snapshot_bytes(&before));
+    assert_eq!(expect_rejection(&part(&mut begun, "r", 600_003, 4)).0, "Conflict");
 }
 
 #[test]
-fn a_backup_that_is_damaged_or_cut_changes_nothing() {
+fn damaged_or_truncated_backup_changes_nothing() {
     let old = old_cluster().state;
-    let whole = parts(&old);
+    let whole = backup_parts(&old);
     let tried = |parts: &[Vec<u8>]| {
         let mut state = new_cluster();
         let mut last = None;
-        for command in restoring("r", 1, parts) {
+        for command in restore_commands("r", 1, parts) {
             last = Some(state.apply(&command));
         }
         (state, last.unwrap())
     };
-    assert!(tried(&whole).1.applied());
+    assert!(tried(&whole).1.is_applied());
     let without_end = whole[..whole.len() - 1].to_vec();
     let without_one = [&whole[..3], &whole[4..]].concat();
     let exchanged = [&whole[1..], &whole[..1]].concat();
@@ -417,23 +420,23 @@ fn a_backup_that_is_damaged_or_cut_changes_nothing() {
         vec![vec![0xff; 20]],
     ] {
         let (mut state, outcome) = tried(&parts);
-        let (reason, message) = refused(&outcome);
+        let (reason, message) = expect_rejection(&outcome);
         assert_eq!(reason, "Invalid");
         assert!(message.starts_with("the backup is incomplete"), "{message}");
-        applied(&state.apply(&abandon("r", 1)));
-        assert_eq!(bytes(&state), bytes(&new_cluster()));
+        assert_applied(&state.apply(&abandon("r", 1)));
+        assert_eq!(snapshot_bytes(&state), snapshot_bytes(&new_cluster()));
     }
 }
 
 #[test]
-fn a_state_that_never_was_is_refused() {
+fn inconsistent_backup_is_rejected() {
     // The backup has an object without its namespace: each record decodes, but the state is inconsistent.
     let mut old = cluster();
     run(&mut old, 1, vec![put(namespace("a"))]);
-    let mut inside = config("c", "1");
+    let mut inside = config_map("c", "1");
     "a".clone_into(&mut model::object::meta_mut(&mut inside).namespace);
     run(&mut old, 2, vec![put(inside)]);
-    let whole = parts(&old);
+    let whole = backup_parts(&old);
     let bare: Vec<Vec<u8>> = whole
         .iter()
         .filter(|part| {
@@ -452,20 +455,20 @@ fn a_state_that_never_was_is_refused() {
     bare.push(end);
     let mut new = new_cluster();
     let mut last = None;
-    for command in restoring("r", 1, &bare) {
+    for command in restore_commands("r", 1, &bare) {
         last = Some(new.apply(&command));
     }
-    let (reason, message) = refused(&last.unwrap());
+    let (reason, message) = expect_rejection(&last.unwrap());
     assert_eq!(reason, "Invalid");
     assert!(message.contains("its namespace does not exist"), "{message}");
 }
 
 #[test]
-fn restores_without_an_id_or_with_a_senseless_one_are_refused() {
+fn restore_with_an_invalid_id_is_rejected() {
     let mut new = new_cluster();
     for id in ["", &"x".repeat(state::REQUEST_ID_BYTES_MAX + 1)] {
-        assert_eq!(refused(&new.apply(&restore(id, 1, 0, b""))).0, "Invalid");
-        assert_eq!(refused(&new.apply(&abandon(id, 1))).0, "Invalid");
+        assert_eq!(expect_rejection(&new.apply(&restore(id, 1, 0, b""))).0, "Invalid");
+        assert_eq!(expect_rejection(&new.apply(&abandon(id, 1))).0, "Invalid");
     }
 }
 
@@ -474,14 +477,14 @@ proptest! {
 
     /// Any state can be restored, keeps the invariants, and gets the revision jump.
     #[test]
-    fn every_state_comes_back(commands in prop::collection::vec(any_command(), 1..60)) {
+    fn every_state_can_be_restored(commands in prop::collection::vec(any_command(), 1..60)) {
         let mut old = cluster();
-        applied(&old.apply(&join(0, "n1")));
+        assert_applied(&old.apply(&join(0, "n1")));
         for command in &commands {
             old.apply(command);
         }
         let mut target = new_cluster();
-        raise(&mut target, old.level());
+        raise_level(&mut target, old.level());
         let new = restored_into(target, &old);
         prop_assert!(new.revision() >= old.revision() + REVISION_JUMP);
         for kind in Kind::ALL {
@@ -492,20 +495,20 @@ proptest! {
     }
 
     #[test]
-    fn no_bytes_of_a_restore_break_the_state(
+    fn arbitrary_restore_bytes_keep_the_invariants(
         pieces in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..60), 0..4),
         at in any::<prop::sample::Index>(),
         flip in 1..=255_u8,
     ) {
         let mut state = new_cluster();
-        for command in restoring("r", 1, &pieces) {
+        for command in restore_commands("r", 1, &pieces) {
             state.apply(&command);
             invariant::check(&state).unwrap();
         }
-        let mut altered = bytes(&old_small().for_backup());
+        let mut altered = snapshot_bytes(&old_small().for_backup());
         let at = at.index(altered.len());
         altered[at] ^= flip;
-        for command in restoring("s", 1, &[altered]) {
+        for command in restore_commands("s", 1, &[altered]) {
             state.apply(&command);
             invariant::check(&state).unwrap();
         }
@@ -514,34 +517,37 @@ proptest! {
 
 fn old_small() -> State {
     let mut state = cluster_with_bound_pod("p");
-    run(&mut state, 3_000, vec![put(config("c", "1"))]);
+    run(&mut state, 3_000, vec![put(config_map("c", "1"))]);
     state
 }
 
 #[test]
-fn a_backup_that_is_older_than_volumes_has_none_made_anew_and_none_removed() {
-    use crate::volumes::{claim, having, node_says, nodes, place, volumes};
+fn old_backup_neither_recreates_nor_removes_volumes() {
+    use crate::volumes::{claim, cluster_with_nodes, node_report, pod_with_claims, schedule_all, volumes};
 
-    let mut source = nodes(&["n1"]);
+    let mut source = cluster_with_nodes(&["n1"]);
     run(
         &mut source,
         1,
-        vec![put(from(claim("db", "1Gi"))), put(from(having("a", &["db"])))],
+        vec![
+            put(from(claim("db", "1Gi"))),
+            put(from(pod_with_claims("a", &["db"]))),
+        ],
     );
-    assert_eq!(place(&mut source), [""; 0]);
+    assert_eq!(schedule_all(&mut source), [""; 0]);
     // The backup predates the provisioning of this volume, and the creation of another.
     assert!(!volumes(&source)[0].status.as_ref().unwrap().made);
     let mut target = cluster();
-    raise(&mut target, state::SCHEMA_LEVEL);
+    raise_level(&mut target, state::SCHEMA_LEVEL);
     let mut state = restored_into(target, &source);
     let uid = volumes(&state).remove(0).metadata.unwrap().uid;
-    applied(&state.apply(&join(6000, "n1")));
+    assert_applied(&state.apply(&join(6000, "n1")));
     let there = [uid.as_str(), "younger"].map(|uid| proto::v1::NodeVolume {
         uid: uid.to_owned(),
         ..Default::default()
     });
-    applied(&state.apply(&node_says(6000, "n1", |status| status.volumes = there.to_vec())));
-    settle(&mut state);
+    assert_applied(&state.apply(&node_report(6000, "n1", |status| status.volumes = there.to_vec())));
+    reconcile_until_idle(&mut state);
     let [volume] = &volumes(&state)[..] else {
         panic!("{:?}", volumes(&state))
     };

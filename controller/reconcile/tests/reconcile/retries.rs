@@ -5,16 +5,16 @@ use model::{Kind, read};
 use proto::state::v1::command::Kind as Body;
 use proto::state::v1::operation::Operation as Op;
 use proto::v1::{Object, Pod};
-use reconcile::{Batch, Board};
+use reconcile::{Batch, Reconciler};
 use state::State;
 
 use crate::support::*;
-use crate::volumes::{claim, having, nodes};
+use crate::volumes::{claim, cluster_with_nodes, pod_with_claims};
 
 /// A leader whose state machine can be made to reject operations.
 struct Leader {
     state: State,
-    board: Board,
+    reconciler: Reconciler,
     now: i64,
     /// When an operation was rejected.
     rejections: Vec<i64>,
@@ -22,10 +22,10 @@ struct Leader {
 
 impl Leader {
     fn new(names: &[&str], objects: Vec<Object>) -> Leader {
-        let mut state = nodes(names);
+        let mut state = cluster_with_nodes(names);
         run(&mut state, 0, objects.into_iter().map(put).collect());
         Leader {
-            board: Board::of(&state),
+            reconciler: Reconciler::from_state(&state),
             state,
             now: 0,
             rejections: Vec::new(),
@@ -37,27 +37,28 @@ impl Leader {
         outcome
             .changes
             .iter()
-            .for_each(|change| self.board.follow(change));
+            .for_each(|change| self.reconciler.observe(change));
     }
 
     /// Runs all turns that are due now. The state machine must accept every batch without an operation that `rejects` matches.
     fn run_turns(&mut self, rejects: impl Fn(&Op) -> bool) {
         for _ in 0..50 {
-            if self.board.due().is_none_or(|due| due > self.now) {
+            if self.reconciler.next_due().is_none_or(|due| due > self.now) {
                 return;
             }
-            for batch in self.board.next(&self.state, self.now) {
+            for batch in self.reconciler.next_batches(&self.state, self.now) {
                 if let Some(index) = operations(&batch).position(&rejects) {
                     self.rejections.push(self.now);
-                    self.board.refused_at(&batch, index.try_into().unwrap(), self.now);
+                    self.reconciler
+                        .record_rejection(&batch, index.try_into().unwrap(), self.now);
                     continue;
                 }
                 let outcome = self.state.apply(&batch.command);
-                applied(&outcome);
+                assert_applied(&outcome);
                 outcome
                     .changes
                     .iter()
-                    .for_each(|change| self.board.follow(change));
+                    .for_each(|change| self.reconciler.observe(change));
             }
         }
         panic!("the leader is still busy after 50 turns");
@@ -93,7 +94,7 @@ fn binds(operation: &Op, pod: &str) -> bool {
 
 fn deployment_with_claim(name: &str, replicas: i32, claim: &str) -> Object {
     let mut deployment = deployment(name, replicas, "web:1");
-    deployment.spec.as_mut().unwrap().template.as_mut().unwrap().spec = having(name, &[claim]).spec;
+    deployment.spec.as_mut().unwrap().template.as_mut().unwrap().spec = pod_with_claims(name, &[claim]).spec;
     from(deployment)
 }
 
@@ -142,15 +143,18 @@ fn deployments_that_share_a_new_claim_start_on_one_node() {
 fn read_write_once_pod_claim_gets_exactly_one_of_its_waiting_pods() {
     let mut single = claim("data", "1Gi");
     single.spec.as_mut().unwrap().access_modes = vec!["ReadWriteOncePod".to_owned()];
-    let mut leader = Leader::new(&["n1"], vec![from(single), from(having("first", &["data"]))]);
+    let mut leader = Leader::new(
+        &["n1"],
+        vec![from(single), from(pod_with_claims("first", &["data"]))],
+    );
     leader.run_turns(|_| false);
     // The claim is bound and unused when its next pods arrive.
     let deleted = run(&mut leader.state, 0, vec![delete("Pod", "first")]).changes;
-    let gone = leader.state.apply(&gone(0, "first", "n1")).changes;
+    let gone = leader.state.apply(&report_cleaned_up(0, "first", "n1")).changes;
     deleted
         .iter()
         .chain(&gone)
-        .for_each(|change| leader.board.follow(change));
+        .for_each(|change| leader.reconciler.observe(change));
     leader.put(deployment_with_claim("web", 2, "data"));
     leader.put(deployment_with_claim("worker", 1, "data"));
     leader.run_turns(|_| false);
@@ -160,7 +164,7 @@ fn read_write_once_pod_claim_gets_exactly_one_of_its_waiting_pods() {
 #[test]
 fn claims_that_compete_for_static_volumes_get_one_each() {
     let mut objects = static_storage(&["n1", "n1"], &["a", "b", "c"]);
-    objects.extend(["a", "b", "c"].map(|name| from(having(name, &[name]))));
+    objects.extend(["a", "b", "c"].map(|name| from(pod_with_claims(name, &[name]))));
     let mut leader = Leader::new(&["n1", "n2"], objects);
     leader.run_turns(|_| false);
     assert_eq!(leader.nodes(), ["n1", "n1", ""]);
@@ -170,12 +174,12 @@ fn claims_that_compete_for_static_volumes_get_one_each() {
 fn pod_with_two_claims_needs_a_node_with_two_volumes() {
     let schedule = |volumes: &[&str]| {
         let mut objects = static_storage(volumes, &["a", "b"]);
-        objects.push(from(having("both", &["a", "b"])));
+        objects.push(from(pod_with_claims("both", &["a", "b"])));
         let mut leader = Leader::new(&["n1", "n2"], objects);
         leader.run_turns(|_| false);
         (
             leader.nodes().concat(),
-            leader.board.unplaced().collect::<String>(),
+            leader.reconciler.unschedulable_reasons().collect::<String>(),
         )
     };
     assert_eq!(schedule(&["n1", "n2", "n2"]).0, "n2");
@@ -220,7 +224,7 @@ fn rejected_binding_backs_off_and_leaves_its_capacity_to_other_pods() {
 #[test]
 fn rejected_reconciler_step_backs_off_although_its_object_keeps_changing() {
     let orphan = |name: &str, now: i64| {
-        let mut object = owned(name, "missing");
+        let mut object = owned_config_map(name, "missing");
         object::meta_mut(&mut object).owner_references[0].name = format!("owner-{now}");
         object
     };

@@ -6,7 +6,7 @@ use proto::v1::object::Object as Any;
 use crate::simulation::Cluster;
 use crate::support::*;
 
-fn is_late(cluster: &Cluster) -> bool {
+fn is_deadline_exceeded(cluster: &Cluster) -> bool {
     let Some(Any::Deployment(deployment)) = get(&cluster.state, "Deployment", "web").object else {
         panic!("no deployment");
     };
@@ -17,7 +17,7 @@ fn is_late(cluster: &Cluster) -> bool {
 }
 
 #[test]
-fn what_follows_a_failed_rollout_does_not_begin_as_failed() {
+fn rollout_after_a_failed_one_gets_a_new_deadline() {
     for (strategy, next) in [
         ("RollingUpdate", "web:1"),
         ("RollingUpdate", "web:3"),
@@ -25,7 +25,7 @@ fn what_follows_a_failed_rollout_does_not_begin_as_failed() {
         ("Recreate", "web:3"),
     ] {
         let mut cluster = Cluster::new(&["n1"]);
-        cluster.broken.insert("web:2".to_owned());
+        cluster.broken_images.insert("web:2".to_owned());
         let with = |image: &str| {
             let mut deployment = deployment("web", 1, image);
             let spec = deployment.spec.as_mut().unwrap();
@@ -35,19 +35,19 @@ fn what_follows_a_failed_rollout_does_not_begin_as_failed() {
         };
         for image in ["web:1", "web:2"] {
             cluster.put(with(image));
-            cluster.settle(|_| {});
+            cluster.converge(|_| {});
         }
         cluster.now += 61_000;
-        cluster.settle(|_| {});
-        assert!(is_late(&cluster), "{strategy}");
+        cluster.converge(|_| {});
+        assert!(is_deadline_exceeded(&cluster), "{strategy}");
         cluster.put(with(next));
-        cluster.settle(|cluster| assert!(!is_late(cluster), "{strategy} {next}"));
-        assert_eq!(cluster.counts(), (1, 1));
+        cluster.converge(|cluster| assert!(!is_deadline_exceeded(cluster), "{strategy} {next}"));
+        assert_eq!(cluster.active_and_ready(), (1, 1));
     }
 }
 
 #[test]
-fn each_revision_keeps_why_it_was_made() {
+fn each_revision_keeps_its_change_cause() {
     let mut cluster = Cluster::new(&["n1"]);
     // The last one is a rollback, which leaves the annotation unchanged.
     for (image, cause) in [("web:1", "first"), ("web:2", "second"), ("web:1", "second")] {
@@ -55,7 +55,7 @@ fn each_revision_keeps_why_it_was_made() {
         let annotations = &mut model::object::meta_mut(&mut object).annotations;
         annotations.insert("kubernetes.io/change-cause".to_owned(), cause.to_owned());
         cluster.put(object);
-        cluster.settle(|_| {});
+        cluster.converge(|_| {});
     }
     let sets = cluster.state.list(model::Kind::ReplicaSet, None, None);
     let mut causes: Vec<(String, String)> = sets
@@ -73,12 +73,12 @@ fn each_revision_keeps_why_it_was_made() {
 }
 
 #[test]
-fn a_pod_that_failed_before_the_clock_was_set_back_is_replaced_all_the_same() {
+fn failed_pod_is_replaced_after_the_clock_is_set_back() {
     const HOUR_MS: i64 = 3_600_000;
     let mut cluster = Cluster::new(&["n1"]);
     cluster.now += HOUR_MS;
     cluster.put(model::object::from(deployment("web", 1, "web:1")));
-    cluster.settle(|_| {});
+    cluster.converge(|_| {});
     let failed = PodStatus {
         phase: "Failed".to_owned(),
         ..Default::default()
@@ -86,12 +86,12 @@ fn a_pod_that_failed_before_the_clock_was_set_back_is_replaced_all_the_same() {
     let uid = cluster.pods()[0].metadata.as_ref().unwrap().uid.clone();
     cluster.apply(&report_by_uid(cluster.now, &uid, "n1", Some(failed), false));
     cluster.now -= HOUR_MS;
-    cluster.settle(|_| {});
+    cluster.converge(|_| {});
     assert_eq!(cluster.pods().len(), 2);
 }
 
 #[test]
-fn ready_pods_count_at_once_whatever_their_nodes_clock_says() {
+fn readiness_ignores_a_node_clock_that_runs_ahead() {
     const HOUR_MS: i64 = 3_600_000;
     for (kind, object) in [
         ("Deployment", model::object::from(deployment("web", 2, "web:1"))),
@@ -102,7 +102,7 @@ fn ready_pods_count_at_once_whatever_their_nodes_clock_says() {
     ] {
         let mut cluster = Cluster::new(&["n1"]);
         cluster.put(object.clone());
-        cluster.settle(|_| {});
+        cluster.converge(|_| {});
         // The pods become ready again, with a timestamp an hour ahead.
         let mut ahead = running(true);
         for condition in &mut ahead.conditions {
@@ -115,11 +115,11 @@ fn ready_pods_count_at_once_whatever_their_nodes_clock_says() {
             }
         }
         let mut more = object;
-        if let Some(replicas) = model::object::pods(&mut more).and_then(|pods| pods.replicas) {
+        if let Some(replicas) = model::object::workload_mut(&mut more).and_then(|pods| pods.replicas) {
             *replicas = Some(3);
         }
         cluster.put(more);
-        cluster.settle(|_| {});
+        cluster.converge(|_| {});
         assert_eq!(cluster.pods().len(), 3, "{kind}");
         let progress = model::object::progress(&get(&cluster.state, kind, "web"), cluster.now / 1000);
         assert_eq!(progress, model::rules::Progress::Reached, "{kind}");
@@ -127,7 +127,7 @@ fn ready_pods_count_at_once_whatever_their_nodes_clock_says() {
 }
 
 #[test]
-fn a_template_in_another_notation_is_the_revision_that_there_was() {
+fn equivalent_template_reuses_its_revision() {
     let with = |image: &str, cpu: &str| {
         let mut deployment = deployment("web", 1, image);
         let template = deployment.spec.as_mut().unwrap().template.as_mut().unwrap();
@@ -137,7 +137,7 @@ fn a_template_in_another_notation_is_the_revision_that_there_was() {
     let mut cluster = Cluster::new(&["n1"]);
     for (image, cpu) in [("web:1", "0.1"), ("web:2", "0.1"), ("web:1", "100m")] {
         cluster.put(with(image, cpu));
-        cluster.settle(|_| {});
+        cluster.converge(|_| {});
     }
     let sets: Vec<_> = cluster.state.list(model::Kind::ReplicaSet, None, None).collect();
     assert_eq!(sets.len(), 2);
@@ -160,6 +160,6 @@ fn a_template_in_another_notation_is_the_revision_that_there_was() {
     }
     cluster.now += 1_000;
     cluster.put(second);
-    cluster.settle(|_| {});
+    cluster.converge(|_| {});
     assert_eq!(runs(&cluster), uid("second"));
 }

@@ -31,13 +31,13 @@ fn step(now: i64, step: Step) -> Command {
 }
 
 /// Returns the phase and the members that have the key.
-fn shown(state: &State) -> (&str, &[u64]) {
+fn phase_and_holders(state: &State) -> (&str, &[u64]) {
     let rotation = state.ca_rotation().unwrap();
     (&rotation.phase, &rotation.members)
 }
 
 #[test]
-fn a_new_ca_spreads_signs_and_is_left_alone_in_this_order() {
+fn rotation_phases_advance_in_order() {
     let mut state = cluster();
     assert!(state.ca_rotation().is_none());
     for early in [
@@ -45,47 +45,53 @@ fn a_new_ca_spreads_signs_and_is_left_alone_in_this_order() {
         Step::Issue(ca_id(1)),
         Step::Finish(ca_id(1)),
     ] {
-        assert_eq!(refused(&state.apply(&step(0, early))).0, "Conflict");
+        assert_eq!(expect_rejection(&state.apply(&step(0, early))).0, "Conflict");
     }
-    applied(&state.apply(&step(1000, ca_begin(1, 2, 0))));
+    assert_applied(&state.apply(&step(1000, ca_begin(1, 2, 0))));
     for member in [3, 1, 3] {
-        applied(&state.apply(&step(2000, Step::Hold(ca_holder(1, member)))));
+        assert_applied(&state.apply(&step(2000, Step::Hold(ca_holder(1, member)))));
     }
-    assert_eq!(shown(&state), (SPREADING, &[1, 2, 3][..]));
+    assert_eq!(phase_and_holders(&state), (SPREADING, &[1, 2, 3][..]));
     assert_eq!(
-        refused(&state.apply(&step(0, Step::Finish(ca_id(1))))).0,
+        expect_rejection(&state.apply(&step(0, Step::Finish(ca_id(1))))).0,
         "Conflict"
     );
     for _again in 0..2 {
-        applied(&state.apply(&step(3000, Step::Issue(ca_id(1)))));
+        assert_applied(&state.apply(&step(3000, Step::Issue(ca_id(1)))));
     }
-    applied(&state.apply(&step(4000, Step::Hold(ca_holder(1, 4)))));
-    assert_eq!(shown(&state), (ISSUING, &[1, 2, 3, 4][..]));
+    assert_applied(&state.apply(&step(4000, Step::Hold(ca_holder(1, 4)))));
+    assert_eq!(phase_and_holders(&state), (ISSUING, &[1, 2, 3, 4][..]));
     assert_eq!(state.ca_rotation().unwrap().since, Some(time(3000)));
     // Another rotation now would need two old CAs to be trusted.
-    assert_eq!(refused(&state.apply(&step(0, ca_begin(2, 1, 1)))).0, "Conflict");
-    for _again in 0..2 {
-        applied(&state.apply(&step(5000, Step::Finish(ca_id(1)))));
-    }
-    assert_eq!(shown(&state), (FINISHED, &[][..]));
     assert_eq!(
-        refused(&state.apply(&step(0, ca_begin(1, 1, 0)))).0,
+        expect_rejection(&state.apply(&step(0, ca_begin(2, 1, 1)))).0,
+        "Conflict"
+    );
+    for _again in 0..2 {
+        assert_applied(&state.apply(&step(5000, Step::Finish(ca_id(1)))));
+    }
+    assert_eq!(phase_and_holders(&state), (FINISHED, &[][..]));
+    assert_eq!(
+        expect_rejection(&state.apply(&step(0, ca_begin(1, 1, 0)))).0,
         "AlreadyExists"
     );
     // This member still assumes the previous CA.
-    assert_eq!(refused(&state.apply(&step(0, ca_begin(2, 1, 0)))).0, "Conflict");
-    applied(&state.apply(&step(6000, ca_begin(2, 1, 1))));
-    assert_eq!(shown(&state), (SPREADING, &[1][..]));
+    assert_eq!(
+        expect_rejection(&state.apply(&step(0, ca_begin(2, 1, 0)))).0,
+        "Conflict"
+    );
+    assert_applied(&state.apply(&step(6000, ca_begin(2, 1, 1))));
+    assert_eq!(phase_and_holders(&state), (SPREADING, &[1][..]));
 }
 
 #[test]
-fn one_that_does_not_sign_yet_gives_way_to_another() {
+fn spreading_rotation_can_be_replaced() {
     let mut state = cluster();
-    applied(&state.apply(&step(0, ca_begin(1, 1, 0))));
-    applied(&state.apply(&step(0, ca_begin(2, 3, 0))));
-    assert_eq!(shown(&state), (SPREADING, &[3][..]));
+    assert_applied(&state.apply(&step(0, ca_begin(1, 1, 0))));
+    assert_applied(&state.apply(&step(0, ca_begin(2, 3, 0))));
+    assert_eq!(phase_and_holders(&state), (SPREADING, &[3][..]));
     for late in [Step::Hold(ca_holder(1, 2)), Step::Issue(ca_id(1))] {
-        assert_eq!(refused(&state.apply(&step(0, late))).0, "Conflict");
+        assert_eq!(expect_rejection(&state.apply(&step(0, late))).0, "Conflict");
     }
     for ca in ["", "ca", &"g".repeat(64)] {
         let named = Step::Begin(CaBegin {
@@ -93,12 +99,12 @@ fn one_that_does_not_sign_yet_gives_way_to_another() {
             member: 1,
             before: ca_id(0),
         });
-        assert_eq!(refused(&state.apply(&step(0, named))).0, "Invalid");
+        assert_eq!(expect_rejection(&state.apply(&step(0, named))).0, "Invalid");
     }
 }
 
 #[test]
-fn whoever_joins_again_is_known_by_the_ca_that_signed_for_it_now() {
+fn rejoin_updates_the_certificate_issuer() {
     let by = |issuer: &str| {
         let mut joins = join(0, "n1");
         let Some(Body::NodeJoin(joining)) = &mut joins.kind else {
@@ -111,19 +117,19 @@ fn whoever_joins_again_is_known_by_the_ca_that_signed_for_it_now() {
     };
     let mut state = cluster();
     for issuer in ["old", "new"] {
-        assert_eq!(level::of(&by(issuer)), 6);
-        applied(&state.apply(&by(issuer)));
+        assert_eq!(level::for_command(&by(issuer)), 6);
+        assert_applied(&state.apply(&by(issuer)));
         let node = state.nodes().next().unwrap().status.clone().unwrap();
         assert_eq!(node.node_info.unwrap().certificate_issuer, issuer);
     }
 }
 
 #[test]
-fn it_is_in_snapshots_and_in_no_backup_and_older_members_do_not_apply_it() {
+fn rotation_needs_level_6_and_is_in_snapshots_but_not_backups() {
     let begin = step(0, ca_begin(1, 1, 0));
-    assert_eq!(level::of(&begin), 6);
+    assert_eq!(level::for_command(&begin), 6);
     let mut state = cluster();
-    applied(&state.apply(&begin));
+    assert_applied(&state.apply(&begin));
     let copy = State::decode(state.encode()).unwrap();
     assert_eq!(copy.ca_rotation(), state.ca_rotation());
     assert!(state.for_backup().ca_rotation().is_none());

@@ -12,14 +12,14 @@ use crate::support::*;
 fn nodes(nodes: &[(&str, &str, &str)]) -> State {
     let mut state = cluster();
     for (name, cpu, memory) in nodes {
-        applied(&state.apply(&join(0, name)));
-        applied(&state.apply(&node_status(0, name, &[("cpu", cpu), ("memory", memory)])));
+        assert_applied(&state.apply(&join(0, name)));
+        assert_applied(&state.apply(&node_status(0, name, &[("cpu", cpu), ("memory", memory)])));
         make_ready(&mut state, name);
     }
     state
 }
 
-fn asking(name: &str, requests: &[(&str, &str)]) -> Pod {
+fn pod_requesting(name: &str, requests: &[(&str, &str)]) -> Pod {
     Pod {
         spec: Some(pod_spec("web:1", requests)),
         ..pod(name)
@@ -35,10 +35,10 @@ fn change_node(state: &mut State, name: &str, change: impl Fn(&mut Node)) {
 }
 
 /// Schedules all pods. Returns the reasons of the unschedulable ones.
-fn place(state: &mut State, now: i64) -> Vec<String> {
-    let (commands, unplaced) = placed(state, now);
+fn schedule_all(state: &mut State, now: i64) -> Vec<String> {
+    let (commands, unplaced) = full_schedule(state, now);
     for command in commands {
-        applied(&state.apply(&command));
+        assert_applied(&state.apply(&command));
         state::invariant::check(state).unwrap();
     }
     unplaced
@@ -49,15 +49,18 @@ fn node_of(state: &State, name: &str) -> String {
 }
 
 #[test]
-fn a_pod_goes_where_there_is_most_room() {
+fn pod_goes_to_the_least_utilized_node() {
     let mut state = nodes(&[("n1", "2", "1Gi"), ("n2", "8", "16Gi")]);
     for name in ["a", "b", "c"] {
         run(
             &mut state,
             1,
-            vec![put(from(asking(name, &[("cpu", "500m"), ("memory", "512Mi")])))],
+            vec![put(from(pod_requesting(
+                name,
+                &[("cpu", "500m"), ("memory", "512Mi")],
+            )))],
         );
-        assert_eq!(place(&mut state, 2), [""; 0]);
+        assert_eq!(schedule_all(&mut state, 2), [""; 0]);
     }
     assert_eq!(
         ["a", "b", "c"].map(|name| node_of(&state, name)),
@@ -79,47 +82,59 @@ fn the_message_names_each_group_of_nodes() {
             node.spec.as_mut().unwrap().unschedulable = true
         });
     }
-    run(&mut state, 1, vec![put(from(asking("p", &[("memory", "2Gi")])))]);
+    run(
+        &mut state,
+        1,
+        vec![put(from(pod_requesting("p", &[("memory", "2Gi")])))],
+    );
     let expected = "0 of 5 nodes fit: 3 lack memory (need 2Gi, most free 1Gi), 2 cordoned";
-    assert_eq!(place(&mut state, 2), [expected]);
-    let said = get_pod(&state, "p").status.unwrap().conditions.remove(0);
+    assert_eq!(schedule_all(&mut state, 2), [expected]);
+    let reported = get_pod(&state, "p").status.unwrap().conditions.remove(0);
     assert_eq!(
-        (said.status.as_str(), said.reason.as_str(), said.message.as_str()),
+        (
+            reported.status.as_str(),
+            reported.reason.as_str(),
+            reported.message.as_str()
+        ),
         ("False", "Unschedulable", expected)
     );
     let reasons = explain(&state, &key("Pod", "p"));
     assert_eq!(reasons[0].nodes, ["n1", "n2", "n3"]);
     assert_eq!(reasons[1].message, "cordoned");
     let revision = state.revision();
-    place(&mut state, 60_000);
+    schedule_all(&mut state, 60_000);
     assert_eq!(state.revision(), revision, "the same reason is written once");
     change_node(&mut state, "n4", |node| {
         node.spec.as_mut().unwrap().unschedulable = false
     });
     assert!(explain(&state, &key("Pod", "p")).is_empty());
-    assert_eq!(place(&mut state, 3), [""; 0]);
+    assert_eq!(schedule_all(&mut state, 3), [""; 0]);
     assert_eq!(get_pod(&state, "p").status.unwrap().conditions[0].status, "True");
 }
 
 #[test]
-fn a_reason_whose_figures_change_is_not_written_all_the_time() {
+fn reason_updates_are_rate_limited() {
     let mut state = nodes(&[("n1", "4", "1Gi")]);
-    run(&mut state, 1, vec![put(from(asking("p", &[("memory", "2Gi")])))]);
-    place(&mut state, 1000);
-    applied(&state.apply(&node_status(1500, "n1", &[("cpu", "4"), ("memory", "1500Mi")])));
+    run(
+        &mut state,
+        1,
+        vec![put(from(pod_requesting("p", &[("memory", "2Gi")])))],
+    );
+    schedule_all(&mut state, 1000);
+    assert_applied(&state.apply(&node_status(1500, "n1", &[("cpu", "4"), ("memory", "1500Mi")])));
     let revision = state.revision();
-    place(&mut state, 2000);
+    schedule_all(&mut state, 2000);
     assert_eq!(state.revision(), revision);
-    place(&mut state, 12_000);
+    schedule_all(&mut state, 12_000);
     assert_ne!(state.revision(), revision);
 }
 
 #[test]
 fn no_node_is_ever_overcommitted() {
     let mut state = nodes(&[("n1", "1", "1Gi"), ("n2", "1", "1Gi")]);
-    let pods = (0..6).map(|number| put(from(asking(&format!("p{number}"), &[("cpu", "400m")]))));
+    let pods = (0..6).map(|number| put(from(pod_requesting(&format!("p{number}"), &[("cpu", "400m")]))));
     run(&mut state, 1, pods.collect());
-    let unplaced = place(&mut state, 2);
+    let unplaced = schedule_all(&mut state, 2);
     assert_eq!(unplaced.len(), 2);
     assert_eq!(
         unplaced[0],
@@ -129,9 +144,9 @@ fn no_node_is_ever_overcommitted() {
 }
 
 #[test]
-fn a_limit_counts_where_no_request_is_made() {
+fn limit_counts_if_there_is_no_request() {
     let mut state = nodes(&[("n1", "1", "1Gi")]);
-    let mut greedy = asking("p", &[]);
+    let mut greedy = pod_requesting("p", &[]);
     let limits = [("cpu".to_owned(), proto::v1::Quantity { text: "2".to_owned() })].into();
     greedy.spec.as_mut().unwrap().containers[0]
         .resources
@@ -140,13 +155,13 @@ fn a_limit_counts_where_no_request_is_made() {
         .limits = limits;
     run(&mut state, 1, vec![put(from(greedy))]);
     assert_eq!(
-        place(&mut state, 2),
+        schedule_all(&mut state, 2),
         ["0 of 1 nodes fit: 1 lack cpu (need 2, most free 1)"]
     );
 }
 
 #[test]
-fn labels_ports_and_names_are_respected() {
+fn selectors_host_ports_and_node_names_are_respected() {
     let mut state = nodes(&[("n1", "4", "4Gi"), ("n2", "4", "4Gi")]);
     change_node(&mut state, "n2", |node| {
         node.metadata
@@ -186,7 +201,7 @@ fn labels_ports_and_names_are_respected() {
     for object in objects {
         run(&mut state, 1, vec![put(from(object))]);
     }
-    let mut unplaced = place(&mut state, 2);
+    let mut unplaced = schedule_all(&mut state, 2);
     unplaced.sort();
     assert_eq!(
         unplaced,
@@ -203,7 +218,7 @@ fn labels_ports_and_names_are_respected() {
 }
 
 #[test]
-fn a_host_port_is_taken_on_its_address_alone() {
+fn host_port_is_reserved_per_address() {
     let taking = |name: &str, address: &str, protocol: &str| {
         let mut pod = pod(name);
         pod.spec.as_mut().unwrap().containers[0].ports = vec![ContainerPort {
@@ -217,24 +232,24 @@ fn a_host_port_is_taken_on_its_address_alone() {
     };
     let one = |state: &mut State, name: &str, address: &str, protocol: &str| {
         run(state, 1, vec![taking(name, address, protocol)]);
-        let said = place(state, 2);
+        let reported = schedule_all(state, 2);
         run(state, 3, vec![delete("Pod", name)]);
-        said
+        reported
     };
     let here = "10.0.0.1";
     let mut state = nodes(&[("n1", "4", "4Gi")]);
     run(&mut state, 1, vec![taking("a", here, "TCP")]);
-    assert_eq!(place(&mut state, 2), [""; 0]);
+    assert_eq!(schedule_all(&mut state, 2), [""; 0]);
     // Below the schema level, a port is reserved on all addresses.
     let taken = ["0 of 1 nodes fit: 1 with host port 53/TCP taken"];
     assert_eq!(one(&mut state, "b", "10.0.0.2", "TCP"), taken);
-    raise(&mut state, SCHEMA_LEVEL);
+    raise_level(&mut state, SCHEMA_LEVEL);
     run(
         &mut state,
         1,
         vec![taking("c", "10.0.0.2", ""), taking("d", "", "UDP")],
     );
-    assert_eq!(place(&mut state, 2), [""; 0]);
+    assert_eq!(schedule_all(&mut state, 2), [""; 0]);
     for (address, protocol, taken) in [
         (here, "TCP", "10.0.0.1:53/TCP"),
         ("10.0.0.2", "", "10.0.0.2:53/TCP"),
@@ -242,9 +257,9 @@ fn a_host_port_is_taken_on_its_address_alone() {
         ("0.0.0.0", "", "53/TCP"),
         (here, "UDP", "10.0.0.1:53/UDP"),
     ] {
-        let said = one(&mut state, "e", address, protocol);
+        let reported = one(&mut state, "e", address, protocol);
         assert_eq!(
-            said,
+            reported,
             [format!("0 of 1 nodes fit: 1 with host port {taken} taken")]
         );
     }
@@ -252,36 +267,39 @@ fn a_host_port_is_taken_on_its_address_alone() {
 }
 
 #[test]
-fn without_nodes_the_message_says_so() {
+fn reason_reports_missing_or_unready_nodes() {
     let mut state = cluster();
     run(&mut state, 1, vec![put(from(pod("p")))]);
-    assert_eq!(place(&mut state, 2), ["no node has joined"]);
-    applied(&state.apply(&join(3, "n1")));
-    assert_eq!(place(&mut state, 60_000), ["0 of 1 nodes fit: 1 not ready"]);
+    assert_eq!(schedule_all(&mut state, 2), ["no node has joined"]);
+    assert_applied(&state.apply(&join(3, "n1")));
+    assert_eq!(
+        schedule_all(&mut state, 60_000),
+        ["0 of 1 nodes fit: 1 not ready"]
+    );
 }
 
 #[test]
-fn a_node_takes_so_many_pods_and_no_more() {
+fn node_accepts_at_most_110_pods_by_default() {
     let mut state = nodes(&[("n1", "400", "400Gi")]);
     let pods = (0..112).map(|number| put(from(pod(&format!("p{number}")))));
     run(&mut state, 1, pods.collect());
-    let unplaced = place(&mut state, 2);
+    let unplaced = schedule_all(&mut state, 2);
     assert_eq!(unplaced, ["0 of 1 nodes fit: 1 full of pods"; 2]);
 }
 
 #[test]
-fn a_binding_to_a_node_that_was_cordoned_meanwhile_is_refused() {
+fn binding_to_a_newly_cordoned_node_is_rejected() {
     let mut state = nodes(&[("n1", "4", "4Gi")]);
     run(&mut state, 1, vec![put(from(pod("p")))]);
-    let (commands, _) = placed(&state, 2);
+    let (commands, _) = full_schedule(&state, 2);
     change_node(&mut state, "n1", |node| {
         node.spec.as_mut().unwrap().unschedulable = true
     });
-    assert_eq!(refused(&state.apply(&commands[0])).0, "Conflict");
+    assert_eq!(expect_rejection(&state.apply(&commands[0])).0, "Conflict");
 }
 
 #[test]
-fn pods_that_are_bound_together_keep_what_is_their_own_of_a_status() {
+fn pods_bound_together_keep_their_own_status() {
     let mut state = nodes(&[("n1", "4", "4Gi")]);
     let asks = [("a", &[][..]), ("b", &[("cpu", "1")]), ("c", &[])];
     for (name, requests) in asks {

@@ -6,8 +6,8 @@ use model::{Kind, object};
 use proptest::prelude::*;
 use proto::state::v1::Key;
 use proto::v1::{EndpointSlice, Object, ObjectMeta, Pod, Service, ServiceSpec};
-use state::view::slices::{self, PodCache, Slices};
-use state::{Names, SCHEMA_LEVEL, Scope, State, invariant};
+use state::view::slices::{self, PodCache, SliceGenerator};
+use state::{NameFilter, SCHEMA_LEVEL, Scope, State, invariant};
 
 use crate::support::*;
 
@@ -16,7 +16,7 @@ const NAMESPACES: [&str; 3] = ["a", "a-b", "aa"];
 
 fn with_namespaces() -> State {
     let mut state = cluster();
-    raise(&mut state, SCHEMA_LEVEL);
+    raise_level(&mut state, SCHEMA_LEVEL);
     run(&mut state, 1, NAMESPACES.map(|name| put(namespace(name))).into());
     state
 }
@@ -32,7 +32,7 @@ fn metadata(namespace: &str, name: &str) -> Option<ObjectMeta> {
     })
 }
 
-fn place(object: &Object) -> (String, String) {
+fn namespaced_name(object: &Object) -> (String, String) {
     let key = object::key(object);
     (key.namespace, key.name)
 }
@@ -46,8 +46,8 @@ fn paged(next: impl Fn(Option<&Key>) -> Option<Object>) -> Vec<Object> {
 fn selection_by_name_and_node_equals_a_full_scan() {
     let mut state = with_namespaces();
     for node in ["n1", "n2"] {
-        applied(&state.apply(&join(1, node)));
-        applied(&state.apply(&node_status(1, node, &[("pods", "110")])));
+        assert_applied(&state.apply(&join(1, node)));
+        assert_applied(&state.apply(&node_status(1, node, &[("pods", "110")])));
         make_ready(&mut state, node);
     }
     for namespace in ["default", "a", "a-b", "aa"] {
@@ -74,10 +74,10 @@ fn selection_by_name_and_node_equals_a_full_scan() {
     invariant::check(&state).unwrap();
     for namespace in [None, Some("a"), Some("default"), Some("none")] {
         for names in [
-            Names::All,
-            Names::Exact("web"),
-            Names::Exact("w"),
-            Names::Prefix("web-"),
+            NameFilter::All,
+            NameFilter::Exact("web"),
+            NameFilter::Exact("w"),
+            NameFilter::Prefix("web-"),
         ] {
             for node in [None, Some("n1"), Some("n2"), Some("n")] {
                 let scope = Scope {
@@ -90,9 +90,9 @@ fn selection_by_name_and_node_equals_a_full_scan() {
                     let name = &object::meta(object).name;
                     let spec = object::of::<Pod>(object).unwrap().spec.as_ref().unwrap();
                     let is_named = match names {
-                        Names::All => true,
-                        Names::Exact(exact) => name == exact,
-                        Names::Prefix(prefix) => name.starts_with(prefix),
+                        NameFilter::All => true,
+                        NameFilter::Exact(exact) => name == exact,
+                        NameFilter::Prefix(prefix) => name.starts_with(prefix),
                     };
                     is_named && node.is_none_or(|node| node == spec.node_name)
                 };
@@ -128,14 +128,14 @@ proptest! {
             };
             let service = Service { metadata: metadata(namespace, &name), spec: Some(spec), ..Service::default() };
             run(&mut state, 2, vec![put(object::from(service))]);
-            expected.push((namespace.to_owned(), slices::name(namespace, &name, 0)));
+            expected.push((namespace.to_owned(), slices::slice_name(namespace, &name, 0)));
         }
         expected.sort();
-        let (slices, pods) = (Slices { state: &state, controllers: &[] }, PodCache::default());
+        let (slices, pods) = (SliceGenerator { state: &state, controllers: &[] }, PodCache::default());
         let scope = Scope::all(Kind::EndpointSlice, None);
         let all = paged(|after| slices.select(scope, None, after, &pods).next());
         prop_assert_eq!(&all, &slices.list(Kind::EndpointSlice, None));
-        let listed = all.iter().map(place).filter(|(namespace, _)| namespace != "default");
+        let listed = all.iter().map(namespaced_name).filter(|(namespace, _)| namespace != "default");
         prop_assert_eq!(Vec::from_iter(listed), expected);
         for slice in all {
             prop_assert_eq!(slices.get(Kind::EndpointSlice, &object::key(&slice)), Some(slice));

@@ -9,7 +9,7 @@ use state::{SCHEMA_LEVEL, State};
 
 use crate::support::*;
 
-fn at(name: &str, address: &str) -> Command {
+fn report_address(name: &str, address: &str) -> Command {
     let status = NodeStatus {
         addresses: vec![NodeAddress {
             r#type: "InternalIP".to_owned(),
@@ -27,7 +27,7 @@ fn at(name: &str, address: &str) -> Command {
     command(0, Body::Status(batch))
 }
 
-pub(crate) fn balanced(name: &str, of: &str, address: &str) -> Service {
+pub(crate) fn service_of_type(name: &str, of: &str, address: &str) -> Service {
     Service {
         metadata: Some(meta(name)),
         spec: Some(ServiceSpec {
@@ -44,53 +44,56 @@ pub(crate) fn balanced(name: &str, of: &str, address: &str) -> Service {
     }
 }
 
-fn outside(state: &State, name: &str) -> String {
+fn external_addresses(state: &State, name: &str) -> String {
     let object = get(state, "Service", name);
-    model::kinds::service::outside(object::of(&object).unwrap())
+    model::kinds::service::format_external_ips(object::of(&object).unwrap())
 }
 
 #[test]
-fn a_balancer_is_reached_at_the_nodes_that_are_ready() {
+fn load_balancer_status_lists_the_ready_nodes() {
     let mut state = cluster();
-    raise(&mut state, SCHEMA_LEVEL);
+    raise_level(&mut state, SCHEMA_LEVEL);
     for (name, address) in [("n1", "192.0.2.1"), ("n2", "192.0.2.2"), ("n3", "192.0.2.3")] {
-        applied(&state.apply(&join(0, name)));
-        applied(&state.apply(&at(name, address)));
+        assert_applied(&state.apply(&join(0, name)));
+        assert_applied(&state.apply(&report_address(name, address)));
     }
     let services = [
         ("web", "LoadBalancer", "10.96.1.1"),
         ("api", "ClusterIP", "10.96.1.2"),
     ];
-    let services = services.map(|(name, of, address)| put(from(balanced(name, of, address))));
+    let services = services.map(|(name, of, address)| put(from(service_of_type(name, of, address))));
     run(&mut state, 1, services.into());
-    settle(&mut state);
-    assert_eq!(outside(&state, "web"), "<pending>");
+    reconcile_until_idle(&mut state);
+    assert_eq!(external_addresses(&state, "web"), "<pending>");
     make_ready(&mut state, "n1");
     make_ready(&mut state, "n3");
-    settle(&mut state);
-    assert_eq!(outside(&state, "web"), "192.0.2.1,192.0.2.3");
+    reconcile_until_idle(&mut state);
+    assert_eq!(external_addresses(&state, "web"), "192.0.2.1,192.0.2.3");
     let mut node = get(&state, "Node", "n1");
     let label = "node.kubernetes.io/exclude-from-external-load-balancers";
     let labels = &mut object::meta_mut(&mut node).labels;
     labels.insert(label.to_owned(), String::new());
     run(&mut state, 1, vec![put(node)]);
-    settle(&mut state);
-    assert_eq!(outside(&state, "web"), "192.0.2.3");
+    reconcile_until_idle(&mut state);
+    assert_eq!(external_addresses(&state, "web"), "192.0.2.3");
     let mut web = get(&state, "Service", "web");
     if let Some(Any::Service(web)) = &mut web.object {
         "ClusterIP".clone_into(&mut web.spec.as_mut().unwrap().r#type);
     }
     run(&mut state, 1, vec![put(web)]);
-    settle(&mut state);
-    assert_eq!(["web", "api"].map(|name| outside(&state, name)), ["", ""]);
+    reconcile_until_idle(&mut state);
+    assert_eq!(
+        ["web", "api"].map(|name| external_addresses(&state, name)),
+        ["", ""]
+    );
 }
 
 #[test]
-fn a_port_of_the_nodes_is_a_pods_or_a_services() {
+fn host_port_and_service_port_conflict() {
     let mut state = cluster();
-    raise(&mut state, SCHEMA_LEVEL);
-    applied(&state.apply(&join(0, "n1")));
-    applied(&state.apply(&at("n1", "192.0.2.1")));
+    raise_level(&mut state, SCHEMA_LEVEL);
+    assert_applied(&state.apply(&join(0, "n1")));
+    assert_applied(&state.apply(&report_address("n1", "192.0.2.1")));
     let with_port = |name: &str, address: &str| {
         let mut pod = pod(name);
         let spec = pod.spec.insert(pod_spec("web:1", &[]));
@@ -102,20 +105,20 @@ fn a_port_of_the_nodes_is_a_pods_or_a_services() {
         });
         put(from(pod))
     };
-    let web = || put(from(balanced("web", "LoadBalancer", "10.96.1.1")));
+    let web = || put(from(service_of_type("web", "LoadBalancer", "10.96.1.1")));
     run(
         &mut state,
         1,
         vec![with_port("near", "127.0.0.1"), with_port("a", "")],
     );
-    let (_, message) = refused(&state.apply(&transaction(1, vec![web()])));
+    let (_, message) = expect_rejection(&state.apply(&transaction(1, vec![web()])));
     assert!(message.contains("taken by pod default/a"), "{message}");
     run(&mut state, 1, vec![delete("Pod", "a"), web()]);
-    let (_, message) = refused(&state.apply(&transaction(1, vec![with_port("b", "")])));
+    let (_, message) = expect_rejection(&state.apply(&transaction(1, vec![with_port("b", "")])));
     assert!(message.contains("taken by service default/web"), "{message}");
-    let mut outside = balanced("outside", "ClusterIP", "10.96.1.2");
+    let mut outside = service_of_type("outside", "ClusterIP", "10.96.1.2");
     outside.spec.as_mut().unwrap().external_i_ps = vec!["192.0.2.1".to_owned()];
-    let (_, message) = refused(&state.apply(&transaction(1, vec![put(from(outside))])));
+    let (_, message) = expect_rejection(&state.apply(&transaction(1, vec![put(from(outside))])));
     assert!(message.contains("the address of node n1"), "{message}");
     state::invariant::check(&state).unwrap();
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use proto::state::v1::Command;
 use proto::v1::Pod;
 use proto::v1::object::Object as Any;
-use reconcile::{Batch, Board, Lease, World};
+use reconcile::{Batch, Lease, NodeLiveness, Reconciler};
 use state::{State, invariant};
 
 use crate::support::*;
@@ -19,36 +19,36 @@ pub(crate) struct Cluster {
     pub state: State,
     pub now: i64,
     /// The leader's reconciler, which observes every change.
-    board: Board,
+    reconciler: Reconciler,
     /// Nodes without heartbeats, with the time of their last one.
-    silent: BTreeMap<String, i64>,
+    last_heartbeats: BTreeMap<String, i64>,
     /// The time that a pod takes to become ready, and to terminate.
     pub start_ms: i64,
-    pub end_ms: i64,
+    pub termination_ms: i64,
     /// Images whose pods never become ready.
-    pub broken: BTreeSet<String>,
+    pub broken_images: BTreeSet<String>,
     /// When the agents first saw each pod, and when they saw its deletion.
-    seen: BTreeMap<String, i64>,
-    ending: BTreeMap<String, i64>,
+    started_at: BTreeMap<String, i64>,
+    terminating_since: BTreeMap<String, i64>,
 }
 
 impl Cluster {
     pub(crate) fn new(nodes: &[&str]) -> Cluster {
-        Cluster::of(cluster(), nodes)
+        Cluster::from_state(cluster(), nodes)
     }
 
     /// Adds nodes to a state that has none.
-    pub(crate) fn of(state: State, nodes: &[&str]) -> Cluster {
+    pub(crate) fn from_state(state: State, nodes: &[&str]) -> Cluster {
         let mut cluster = Cluster {
-            board: Board::of(&state),
+            reconciler: Reconciler::from_state(&state),
             state,
             now: 1_000_000,
-            silent: BTreeMap::new(),
+            last_heartbeats: BTreeMap::new(),
             start_ms: 1000,
-            end_ms: 0,
-            broken: BTreeSet::new(),
-            seen: BTreeMap::new(),
-            ending: BTreeMap::new(),
+            termination_ms: 0,
+            broken_images: BTreeSet::new(),
+            started_at: BTreeMap::new(),
+            terminating_since: BTreeMap::new(),
         };
         for name in nodes {
             cluster.apply(&join(cluster.now, name));
@@ -70,8 +70,8 @@ impl Cluster {
         outcome
             .changes
             .iter()
-            .for_each(|change| self.board.follow(change));
-        outcome.applied()
+            .for_each(|change| self.reconciler.observe(change));
+        outcome.is_applied()
     }
 
     pub(crate) fn put(&mut self, object: proto::v1::Object) {
@@ -80,28 +80,28 @@ impl Cluster {
         assert!(self.apply(&command), "{:?}", copy.apply(&command).reply);
     }
 
-    pub(crate) fn silence(&mut self, node: &str) {
-        self.silent.insert(node.to_owned(), self.now);
+    pub(crate) fn stop_heartbeats(&mut self, node: &str) {
+        self.last_heartbeats.insert(node.to_owned(), self.now);
     }
 
-    pub(crate) fn wake(&mut self, node: &str) {
-        self.silent.remove(node);
+    pub(crate) fn resume_heartbeats(&mut self, node: &str) {
+        self.last_heartbeats.remove(node);
     }
 
-    pub(crate) fn world(&self) -> World {
+    pub(crate) fn liveness(&self) -> NodeLiveness {
         let length = i64::from(self.state.lease_ms());
-        let lease = |name: &str| match self.silent.get(name) {
+        let lease = |name: &str| match self.last_heartbeats.get(name) {
             Some(last) if last + length <= self.now => Lease::Lost {
                 since: last + length,
                 past_ms: self.now - last - length,
             },
             _ => Lease::Live,
         };
-        World {
-            leases: World::nodes(&self.state)
+        NodeLiveness {
+            leases: NodeLiveness::tracked_nodes(&self.state)
                 .map(|name| (name.to_owned(), lease(name)))
                 .collect(),
-            ..World::default()
+            ..NodeLiveness::default()
         }
     }
 
@@ -109,34 +109,34 @@ impl Cluster {
     pub(crate) fn step(&mut self) -> bool {
         self.now += STEP_MS;
         let before = self.state.revision();
-        if self.board.revision() != self.state.revision() {
-            self.board = Board::of(&self.state); // a test has changed the state directly
+        if self.reconciler.revision() != self.state.revision() {
+            self.reconciler = Reconciler::from_state(&self.state); // a test has changed the state directly
         }
-        self.board.hear(self.world());
-        for batch in self.board.plan(&self.state, self.now) {
+        self.reconciler.update_liveness(self.liveness());
+        for batch in self.reconciler.reconcile_due(&self.state, self.now) {
             self.propose(&batch);
         }
-        for batch in self.board.place(&self.state, self.now) {
+        for batch in self.reconciler.schedule(&self.state, self.now) {
             assert!(self.propose(&batch), "a fresh binding is accepted");
         }
-        self.agents();
+        self.run_agents();
         self.state.revision() != before
     }
 
     /// Lets every agent with heartbeats report its pods.
-    pub(crate) fn agents(&mut self) {
+    pub(crate) fn run_agents(&mut self) {
         let names: Vec<String> = self
             .state
             .nodes()
             .map(|n| n.metadata.as_ref().unwrap().name.clone())
             .collect();
         for name in &names {
-            if self.silent.contains_key(name) {
+            if self.last_heartbeats.contains_key(name) {
                 continue;
             }
             let pods: Vec<Pod> = self.state.pods_on(name).collect();
             for pod in pods {
-                self.agent(name, &pod);
+                self.report_pod(name, &pod);
             }
         }
     }
@@ -144,25 +144,28 @@ impl Cluster {
     fn propose(&mut self, batch: &Batch) -> bool {
         let applied = self.apply(&batch.command);
         if !applied {
-            self.board.refused(batch, self.now);
+            self.reconciler.record_failure(batch, self.now);
         }
         applied
     }
 
     /// Reports the status of one pod.
-    fn agent(&mut self, node: &str, pod: &Pod) {
+    fn report_pod(&mut self, node: &str, pod: &Pod) {
         let metadata = pod.metadata.as_ref().unwrap();
         if metadata.deletion_timestamp.is_some() {
-            let since = *self.ending.entry(metadata.uid.clone()).or_insert(self.now);
-            if self.now < since + self.end_ms {
+            let since = *self
+                .terminating_since
+                .entry(metadata.uid.clone())
+                .or_insert(self.now);
+            if self.now < since + self.termination_ms {
                 return;
             }
             self.apply(&report_by_uid(self.now, &metadata.uid, node, None, true));
             return;
         }
-        let seen = *self.seen.entry(metadata.uid.clone()).or_insert(self.now);
+        let seen = *self.started_at.entry(metadata.uid.clone()).or_insert(self.now);
         let broken = self
-            .broken
+            .broken_images
             .contains(&pod.spec.as_ref().unwrap().containers[0].image);
         let ready = self.now >= seen + self.start_ms && !broken;
         self.apply(&report_by_uid(
@@ -175,13 +178,13 @@ impl Cluster {
     }
 
     /// Steps until nothing has changed for longer than any timer. `each` is called after every step.
-    pub(crate) fn settle(&mut self, mut each: impl FnMut(&Cluster)) {
+    pub(crate) fn converge(&mut self, mut each: impl FnMut(&Cluster)) {
         let mut quiet = 0;
         for _ in 0..2000 {
             quiet = if self.step() { 0 } else { quiet + 1 };
             each(self);
-            if quiet > 30 + self.end_ms / STEP_MS {
-                self.rests();
+            if quiet > 30 + self.termination_ms / STEP_MS {
+                self.assert_converged();
                 return;
             }
         }
@@ -189,12 +192,12 @@ impl Cluster {
     }
 
     /// Asserts that neither the incremental nor a full reconcile finds anything to do.
-    fn rests(&self) {
-        let mut board = self.board.clone();
-        assert_eq!(board.next(&self.state, self.now), []);
-        assert_eq!(board.differs(&self.state), None);
-        assert_eq!(planned(&self.state, self.now, &self.world()), []);
-        assert_eq!(placed(&self.state, self.now).0, []);
+    fn assert_converged(&self) {
+        let mut reconciler = self.reconciler.clone();
+        assert_eq!(reconciler.next_batches(&self.state, self.now), []);
+        assert_eq!(reconciler.mismatch_with_rebuild(&self.state), None);
+        assert_eq!(full_reconcile(&self.state, self.now, &self.liveness()), []);
+        assert_eq!(full_schedule(&self.state, self.now).0, []);
     }
 
     pub(crate) fn pods(&self) -> Vec<Pod> {
@@ -207,7 +210,7 @@ impl Cluster {
     }
 
     /// Counts the pods that are not terminating, and the ready ones among them.
-    pub(crate) fn counts(&self) -> (usize, usize) {
+    pub(crate) fn active_and_ready(&self) -> (usize, usize) {
         let pods = self.pods();
         let active = pods
             .iter()
@@ -222,7 +225,7 @@ impl Cluster {
     }
 
     /// Counts the pods on each node.
-    pub(crate) fn spread(&self) -> BTreeMap<String, usize> {
+    pub(crate) fn pods_per_node(&self) -> BTreeMap<String, usize> {
         let mut spread = BTreeMap::new();
         for pod in self.pods() {
             *spread.entry(pod.spec.unwrap().node_name).or_default() += 1;

@@ -14,8 +14,8 @@ use crate::support::*;
 
 fn new_cluster(nodes: &[&str]) -> Cluster {
     let mut state = cluster();
-    raise(&mut state, SCHEMA_LEVEL);
-    Cluster::of(state, nodes)
+    raise_level(&mut state, SCHEMA_LEVEL);
+    Cluster::from_state(state, nodes)
 }
 
 fn with_partition(mut set: StatefulSet, partition: i32) -> Object {
@@ -62,7 +62,7 @@ fn each_pod_has_the_identity_of_its_ordinal() {
     "peers".clone_into(&mut spec.service_name);
     "Parallel".clone_into(&mut spec.pod_management_policy);
     cluster.put(from(set));
-    cluster.settle(|_| {});
+    cluster.converge(|_| {});
     assert_eq!(names(&cluster), ["db-0", "db-1"]);
     let revision = status(&cluster).update_revision;
     let pod = pods(&cluster).remove("db-1").unwrap();
@@ -83,21 +83,21 @@ fn each_pod_has_the_identity_of_its_ordinal() {
         (spec.hostname.as_str(), spec.subdomain.as_str()),
         ("db-1", "peers")
     );
-    let copy = State::decode([bytes(&cluster.state)]).unwrap();
+    let copy = State::decode([snapshot_bytes(&cluster.state)]).unwrap();
     assert_eq!(get_pod(&copy, "db-1"), get_pod(&cluster.state, "db-1"));
 }
 
 #[test]
-fn a_mended_template_reaches_what_a_broken_one_has_stopped() {
+fn fixed_template_repairs_a_stuck_rollout() {
     let mut cluster = new_cluster(&["n1"]);
-    cluster.broken.insert("db:2".to_owned());
+    cluster.broken_images.insert("db:2".to_owned());
     cluster.put(from(stateful_set("db", 3, "db:1")));
-    cluster.settle(|_| {});
+    cluster.converge(|_| {});
     cluster.put(from(stateful_set("db", 3, "db:2")));
-    cluster.settle(|cluster| assert!(cluster.counts().1 >= 2, "more than one is missing"));
+    cluster.converge(|cluster| assert!(cluster.active_and_ready().1 >= 2, "more than one is missing"));
     assert_eq!(images(&cluster), ["db:1", "db:1", "db:2"]);
     cluster.put(from(stateful_set("db", 3, "db:3")));
-    cluster.settle(|cluster| assert!(cluster.counts().1 >= 2, "more than one is missing"));
+    cluster.converge(|cluster| assert!(cluster.active_and_ready().1 >= 2, "more than one is missing"));
     assert_eq!(images(&cluster), ["db:3"; 3]);
     let status = status(&cluster);
     assert_eq!(status.current_revision, status.update_revision);
@@ -105,36 +105,36 @@ fn a_mended_template_reaches_what_a_broken_one_has_stopped() {
 }
 
 #[test]
-fn below_the_partition_pods_are_made_again_as_they_were() {
+fn pods_below_the_partition_keep_their_revision() {
     let mut cluster = new_cluster(&["n1"]);
     cluster.put(from(stateful_set("db", 3, "db:1")));
-    cluster.settle(|_| {});
+    cluster.converge(|_| {});
     cluster.put(with_partition(stateful_set("db", 3, "db:2"), 2));
-    cluster.settle(|_| {});
+    cluster.converge(|_| {});
     assert_eq!(images(&cluster), ["db:1", "db:1", "db:2"]);
     assert!(cluster.apply(&transaction(
         cluster.now,
         vec![delete("Pod", "db-0"), delete("Pod", "db-2")]
     )));
-    cluster.settle(|_| {});
+    cluster.converge(|_| {});
     assert_eq!(images(&cluster), ["db:1", "db:1", "db:2"]);
     let status = status(&cluster);
     assert_eq!((status.current_replicas, status.updated_replicas), (2, 1));
 }
 
 #[test]
-fn the_highest_go_first_and_one_by_one() {
+fn ordered_scaling_changes_one_pod_at_a_time() {
     let mut cluster = new_cluster(&["n1"]);
-    cluster.end_ms = 3000;
+    cluster.termination_ms = 3000;
     cluster.put(from(stateful_set("db", 4, "db:1")));
-    cluster.settle(|cluster| {
-        let (active, ready) = cluster.counts();
+    cluster.converge(|cluster| {
+        let (active, ready) = cluster.active_and_ready();
         assert!(active <= ready + 1, "the next is made before the last is ready");
     });
-    assert_eq!(cluster.counts(), (4, 4));
+    assert_eq!(cluster.active_and_ready(), (4, 4));
     cluster.put(from(stateful_set("db", 1, "db:1")));
-    cluster.settle(|cluster| {
-        let active = cluster.counts().0;
+    cluster.converge(|cluster| {
+        let active = cluster.active_and_ready().0;
         assert!(names(cluster).len() <= active + 1, "two pods terminate at once");
         assert!(names(cluster).iter().any(|name| name == "db-0"));
     });
@@ -149,16 +149,21 @@ fn pods_that_were_ready_survive_a_scale_down_and_a_rollout_while_all_are_unready
     ] {
         let mut cluster = new_cluster(&["n1"]);
         cluster.put(from(stateful_set("db", 3, "db:1")));
-        cluster.settle(|_| {});
+        cluster.converge(|_| {});
         let before = uids(&cluster);
-        cluster.broken.insert("db:1".to_owned());
-        cluster.settle(|_| {});
+        cluster.broken_images.insert("db:1".to_owned());
+        cluster.converge(|_| {});
         cluster.put(from(change));
-        cluster.settle(|cluster| assert_eq!((uids(cluster), cluster.counts()), (before.clone(), (3, 0))));
-        cluster.broken.clear();
-        cluster.settle(|cluster| {
+        cluster.converge(|cluster| {
+            assert_eq!(
+                (uids(cluster), cluster.active_and_ready()),
+                (before.clone(), (3, 0))
+            )
+        });
+        cluster.broken_images.clear();
+        cluster.converge(|cluster| {
             assert!(
-                names(cluster).len() <= cluster.counts().0 + 1,
+                names(cluster).len() <= cluster.active_and_ready().0 + 1,
                 "two pods terminate"
             )
         });
@@ -167,10 +172,10 @@ fn pods_that_were_ready_survive_a_scale_down_and_a_rollout_while_all_are_unready
 }
 
 #[test]
-fn a_set_that_is_made_again_takes_over_the_pods_of_the_one_before() {
+fn recreated_set_adopts_orphaned_pods() {
     let mut cluster = new_cluster(&["n1"]);
     cluster.put(from(stateful_set("db", 2, "db:1")));
-    cluster.settle(|_| {});
+    cluster.converge(|_| {});
     let before = uids(&cluster);
     let orphan = DeleteOp {
         key: Some(key("StatefulSet", "db")),
@@ -178,12 +183,12 @@ fn a_set_that_is_made_again_takes_over_the_pods_of_the_one_before() {
         ..Default::default()
     };
     assert!(cluster.apply(&transaction(cluster.now, vec![Op::Delete(orphan)])));
-    cluster.settle(|_| {});
+    cluster.converge(|_| {});
     assert_eq!(uids(&cluster), before);
     let mut again = stateful_set("db", 2, "db:1");
     again.metadata.as_mut().unwrap().uid = uid("another");
     cluster.put(from(again));
-    cluster.settle(|_| {});
+    cluster.converge(|_| {});
     assert_eq!(uids(&cluster), before);
     assert_eq!(status(&cluster).updated_replicas, 2);
     let owners = pods(&cluster)
@@ -193,7 +198,7 @@ fn a_set_that_is_made_again_takes_over_the_pods_of_the_one_before() {
 }
 
 #[test]
-fn on_a_lost_node_a_pod_stays_until_it_can_not_run_there() {
+fn pod_on_a_lost_node_stays_until_it_cannot_be_running() {
     let fenced = |asked: bool| {
         let mut cluster = new_cluster(&["n1", "n2", "n3"]);
         let mut set = stateful_set("db", 1, "db:1");
@@ -202,36 +207,36 @@ fn on_a_lost_node_a_pod_stays_until_it_can_not_run_there() {
             let annotations = &mut template.metadata.as_mut().unwrap().annotations;
             annotations.insert(
                 model::at_most_once::ANNOTATION.to_owned(),
-                model::at_most_once::ASKED.to_owned(),
+                model::at_most_once::ENABLED.to_owned(),
             );
         }
         cluster.put(from(set));
-        cluster.settle(|_| {});
+        cluster.converge(|_| {});
         let node = pods(&cluster).remove("db-0").unwrap().spec.unwrap().node_name;
-        cluster.silence(&node);
+        cluster.stop_heartbeats(&node);
         cluster.now += 120_000;
-        cluster.settle(|_| {});
+        cluster.converge(|_| {});
         (cluster, node)
     };
     let (cluster, _) = fenced(true);
-    assert_eq!(cluster.counts(), (1, 1), "the fenced pod was replaced");
+    assert_eq!(cluster.active_and_ready(), (1, 1), "the fenced pod was replaced");
     let (mut cluster, node) = fenced(false);
-    assert_eq!(cluster.counts(), (1, 0));
+    assert_eq!(cluster.active_and_ready(), (1, 0));
     // A new template does not create a second pod.
     let before = uids(&cluster);
     cluster.put(from(stateful_set("db", 1, "db:2")));
-    cluster.settle(|_| {});
+    cluster.converge(|_| {});
     assert_eq!(uids(&cluster), before);
     assert!(cluster.apply(&transaction(cluster.now, vec![delete("Node", &node)])));
-    cluster.settle(|_| {});
+    cluster.converge(|_| {});
     assert_eq!(
-        (images(&cluster), cluster.counts()),
+        (images(&cluster), cluster.active_and_ready()),
         (vec!["db:2".to_owned()], (1, 1))
     );
 }
 
 #[test]
-fn on_delete_waits_for_people_and_numbers_begin_where_they_are_told() {
+fn on_delete_and_start_ordinal_are_respected() {
     let set = |image| {
         let mut set = stateful_set("db", 2, image);
         let spec = set.spec.as_mut().unwrap();
@@ -241,30 +246,30 @@ fn on_delete_waits_for_people_and_numbers_begin_where_they_are_told() {
     };
     let mut cluster = new_cluster(&["n1"]);
     cluster.put(set("db:1"));
-    cluster.settle(|_| {});
+    cluster.converge(|_| {});
     assert_eq!(names(&cluster), ["db-5", "db-6"]);
     cluster.put(set("db:2"));
-    cluster.settle(|_| {});
+    cluster.converge(|_| {});
     assert_eq!(images(&cluster), ["db:1", "db:1"]);
     assert!(cluster.apply(&transaction(cluster.now, vec![delete("Pod", "db-5")])));
-    cluster.settle(|_| {});
+    cluster.converge(|_| {});
     assert_eq!(images(&cluster), ["db:2", "db:1"]);
 }
 
 #[test]
-fn a_pod_that_ends_is_followed_whatever_it_says() {
+fn finished_pod_is_replaced_in_any_phase() {
     for phase in ["Succeeded", "Failed"] {
         let mut cluster = new_cluster(&["n1"]);
         cluster.put(from(stateful_set("db", 1, "db:1")));
-        cluster.settle(|_| {});
+        cluster.converge(|_| {});
         let before = uids(&cluster);
         let ended = PodStatus {
             phase: phase.to_owned(),
             ..running(false)
         };
         assert!(cluster.apply(&report_by_uid(cluster.now, &before[0], "n1", Some(ended), false)));
-        cluster.settle(|_| {});
-        assert_eq!(cluster.counts(), (1, 1), "{phase}");
+        cluster.converge(|_| {});
+        assert_eq!(cluster.active_and_ready(), (1, 1), "{phase}");
         assert_ne!(uids(&cluster), before, "{phase}");
     }
 }
@@ -279,13 +284,13 @@ fn revisions(cluster: &Cluster) -> Vec<i32> {
 }
 
 #[test]
-fn old_templates_are_kept_up_to_the_limit_and_while_a_pod_has_them() {
+fn revisions_are_kept_up_to_the_limit_and_while_in_use() {
     let mut cluster = new_cluster(&["n1"]);
     let mut roll = |image: u32, partition| {
         let mut set = stateful_set("db", 2, &format!("db:{image}"));
         set.spec.as_mut().unwrap().revision_history_limit = Some(1);
         cluster.put(with_partition(set, partition));
-        cluster.settle(|_| {});
+        cluster.converge(|_| {});
         revisions(&cluster)
     };
     roll(1, 0);
@@ -297,14 +302,14 @@ fn old_templates_are_kept_up_to_the_limit_and_while_a_pod_has_them() {
 }
 
 #[test]
-fn the_next_pod_is_made_or_replaced_once_the_last_was_ready_for_long_enough() {
+fn next_pod_waits_for_min_ready_seconds() {
     let mut cluster = new_cluster(&["n1"]);
     for image in ["db:1", "db:2"] {
         let mut set = stateful_set("db", 2, image);
         set.spec.as_mut().unwrap().min_ready_seconds = 10;
         cluster.put(from(set));
         let mut came = BTreeMap::new();
-        cluster.settle(|cluster| {
+        cluster.converge(|cluster| {
             let count = images(cluster).iter().filter(|has| *has == image).count();
             came.entry(count).or_insert(cluster.now);
         });
@@ -317,7 +322,7 @@ fn the_next_pod_is_made_or_replaced_once_the_last_was_ready_for_long_enough() {
 }
 
 #[test]
-fn parallel_pods_come_and_go_at_once_and_as_many_are_replaced_as_may_be_unavailable() {
+fn parallel_policy_scales_at_once_and_respects_max_unavailable() {
     let set = |replicas, image| {
         let mut set = stateful_set("db", replicas, image);
         let spec = set.spec.as_mut().unwrap();
@@ -334,16 +339,16 @@ fn parallel_pods_come_and_go_at_once_and_as_many_are_replaced_as_may_be_unavaila
     };
     let mut cluster = new_cluster(&["n1"]);
     cluster.put(set(5, "db:1"));
-    cluster.settle(|cluster| assert!([0, 5].contains(&cluster.counts().0)));
+    cluster.converge(|cluster| assert!([0, 5].contains(&cluster.active_and_ready().0)));
     cluster.put(set(5, "db:2"));
     let mut fewest = 5;
-    cluster.settle(|cluster| fewest = fewest.min(cluster.counts().1));
+    cluster.converge(|cluster| fewest = fewest.min(cluster.active_and_ready().1));
     assert_eq!(
         (fewest, images(&cluster)),
         (3, vec!["db:2".to_owned(); 5]),
         "30 % of 5 are 2"
     );
     cluster.put(set(1, "db:2"));
-    cluster.settle(|cluster| assert!([5, 1].contains(&cluster.counts().0)));
+    cluster.converge(|cluster| assert!([5, 1].contains(&cluster.active_and_ready().0)));
     assert_eq!(names(&cluster), ["db-0"]);
 }

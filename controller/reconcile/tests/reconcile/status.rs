@@ -5,28 +5,28 @@ use proto::state::v1::SetStatus;
 use proto::state::v1::operation::Operation as Op;
 use proto::v1::{Node, NodeStatus, Object, Pod, PodStatus};
 
-use state::{Began, Change, Outcome};
+use state::{Change, Outcome, PodStartTimes};
 
 use crate::support::*;
 
 #[test]
-fn the_same_report_twice_is_one_change() {
+fn repeated_report_changes_nothing() {
     let mut state = cluster_with_bound_pod("p");
-    applied(&state.apply(&report(3000, "p", "n1", running(true))));
+    assert_applied(&state.apply(&report(3000, "p", "n1", running(true))));
     let revision = state.revision();
     let outcome = state.apply(&report(9000, "p", "n1", running(true)));
     assert_eq!((state.revision(), outcome.changes.len()), (revision, 0));
 }
 
 #[test]
-fn a_node_hears_of_what_it_is_to_do_not_of_its_own_reports() {
+fn own_status_reports_are_not_sent_back_to_the_node() {
     let mut state = cluster_with_bound_pod("p");
-    let told = state.revision();
-    assert_eq!(state.pods_changed_on("n1", told).count(), 0);
-    applied(&state.apply(&report(3000, "p", "n1", running(true))));
-    assert_eq!(state.pods_changed_on("n1", told).count(), 0);
+    let delivered = state.revision();
+    assert_eq!(state.pods_changed_on("n1", delivered).count(), 0);
+    assert_applied(&state.apply(&report(3000, "p", "n1", running(true))));
+    assert_eq!(state.pods_changed_on("n1", delivered).count(), 0);
     run(&mut state, 4000, vec![delete("Pod", "p")]);
-    assert_eq!(state.pods_changed_on("n1", told).count(), 1);
+    assert_eq!(state.pods_changed_on("n1", delivered).count(), 1);
     assert_eq!(
         state.pod_versions_on("n1").collect::<Vec<_>>(),
         [(uid("p").as_str(), state.revision())]
@@ -34,23 +34,23 @@ fn a_node_hears_of_what_it_is_to_do_not_of_its_own_reports() {
 }
 
 #[test]
-fn only_the_node_that_has_a_pod_speaks_for_it() {
+fn only_the_pods_node_can_report_its_status() {
     let mut state = cluster_with_bound_pod("p");
     let revision = state.revision();
-    applied(&state.apply(&report(3000, "p", "n2", running(true))));
-    applied(&state.apply(&report(3000, "unknown", "n1", running(true))));
+    assert_applied(&state.apply(&report(3000, "p", "n2", running(true))));
+    assert_applied(&state.apply(&report(3000, "unknown", "n1", running(true))));
     assert_eq!(state.revision(), revision);
 }
 
 #[test]
-fn a_transition_keeps_its_time_until_the_next() {
+fn transition_time_changes_only_with_the_status() {
     let mut state = cluster_with_bound_pod("p");
-    applied(&state.apply(&report(3000, "p", "n1", running(true))));
+    assert_applied(&state.apply(&report(3000, "p", "n1", running(true))));
     let mut later = running(true);
     later.message = "more to say".to_owned();
-    applied(&state.apply(&report(4000, "p", "n1", later)));
+    assert_applied(&state.apply(&report(4000, "p", "n1", later)));
     assert_eq!(ready(&get_pod(&state, "p")), ("True".to_owned(), 3));
-    applied(&state.apply(&report(5000, "p", "n1", running(false))));
+    assert_applied(&state.apply(&report(5000, "p", "n1", running(false))));
     assert_eq!(ready(&get_pod(&state, "p")), ("False".to_owned(), 5));
 }
 
@@ -67,9 +67,9 @@ fn ready(pod: &Pod) -> (String, i64) {
 }
 
 #[test]
-fn a_report_leaves_the_schedulers_word_alone() {
+fn report_keeps_the_pod_scheduled_condition() {
     let mut state = cluster_with_bound_pod("p");
-    applied(&state.apply(&report(3000, "p", "n1", running(true))));
+    assert_applied(&state.apply(&report(3000, "p", "n1", running(true))));
     let status = get_pod(&state, "p").status.unwrap();
     assert!(
         status
@@ -81,39 +81,39 @@ fn a_report_leaves_the_schedulers_word_alone() {
 }
 
 #[test]
-fn a_finished_pod_does_not_come_back_to_life() {
+fn finished_pod_cannot_return_to_running() {
     let mut state = cluster_with_bound_pod("p");
     let failed = PodStatus {
         phase: "Failed".to_owned(),
         ..Default::default()
     };
-    applied(&state.apply(&report(3000, "p", "n1", failed)));
-    applied(&state.apply(&report(4000, "p", "n1", running(true))));
+    assert_applied(&state.apply(&report(3000, "p", "n1", failed)));
+    assert_applied(&state.apply(&report(4000, "p", "n1", running(true))));
     assert_eq!(get_pod(&state, "p").status.unwrap().phase, "Failed");
 }
 
 #[test]
-fn an_oversized_or_senseless_status_is_left_out() {
+fn oversized_status_and_unknown_phase_are_ignored() {
     let mut state = cluster_with_bound_pod("p");
     let revision = state.revision();
     let large = PodStatus {
         message: "x".repeat(state::STATUS_BYTES_MAX),
         ..running(true)
     };
-    applied(&state.apply(&report(3000, "p", "n1", large)));
+    assert_applied(&state.apply(&report(3000, "p", "n1", large)));
     assert_eq!(state.revision(), revision);
     let odd = PodStatus {
         phase: "Dancing".to_owned(),
         ..Default::default()
     };
-    applied(&state.apply(&report(3000, "p", "n1", odd)));
+    assert_applied(&state.apply(&report(3000, "p", "n1", odd)));
     assert_eq!(get_pod(&state, "p").status.unwrap().phase, "Pending");
 }
 
 #[test]
-fn a_nodes_report_leaves_its_readiness_to_the_leader() {
+fn node_report_cannot_change_the_ready_condition() {
     let mut state = cluster();
-    applied(&state.apply(&join(0, "n1")));
+    assert_applied(&state.apply(&join(0, "n1")));
     let ready = Node {
         metadata: Some(proto::v1::ObjectMeta {
             namespace: String::new(),
@@ -125,8 +125,8 @@ fn a_nodes_report_leaves_its_readiness_to_the_leader() {
         }),
         ..Default::default()
     };
-    run(&mut state, 1, vec![set(from(ready))]);
-    applied(&state.apply(&node_status(2, "n1", &[("cpu", "4")])));
+    run(&mut state, 1, vec![set_status(from(ready))]);
+    assert_applied(&state.apply(&node_status(2, "n1", &[("cpu", "4")])));
     let node = state.nodes().next().unwrap();
     let status = node.status.as_ref().unwrap();
     assert_eq!(status.conditions[0].status, "True");
@@ -134,9 +134,9 @@ fn a_nodes_report_leaves_its_readiness_to_the_leader() {
 }
 
 #[test]
-fn conditions_of_a_pod_are_set_one_by_one() {
+fn pod_conditions_are_merged_by_type() {
     let mut state = cluster_with_bound_pod("p");
-    applied(&state.apply(&report(3000, "p", "n1", running(true))));
+    assert_applied(&state.apply(&report(3000, "p", "n1", running(true))));
     let lost = Pod {
         metadata: Some(meta("p")),
         status: Some(PodStatus {
@@ -145,13 +145,13 @@ fn conditions_of_a_pod_are_set_one_by_one() {
         }),
         ..Default::default()
     };
-    run(&mut state, 4000, vec![set(from(lost))]);
+    run(&mut state, 4000, vec![set_status(from(lost))]);
     let pod = get_pod(&state, "p");
     assert_eq!(ready(&pod), ("False".to_owned(), 4));
     assert_eq!(pod.status.unwrap().phase, "Running");
 }
 
-fn set(object: Object) -> Op {
+fn set_status(object: Object) -> Op {
     Op::SetStatus(Box::new(SetStatus {
         object: Some(object),
         ..Default::default()
@@ -159,15 +159,20 @@ fn set(object: Object) -> Op {
 }
 
 #[test]
-fn a_pod_begins_once_to_run_and_tells_how_long_it_took() {
+fn start_times_are_reported_once() {
     let mut state = cluster();
-    applied(&state.apply(&join(0, "n1")));
+    assert_applied(&state.apply(&join(0, "n1")));
     run(&mut state, 1_500, vec![put(from(pod("p")))]);
     run(&mut state, 2_250, vec![bind("p", "n1")]);
-    let began =
-        |outcome: &Outcome| -> Vec<Began> { outcome.changes.iter().filter_map(Change::began).collect() };
+    let began = |outcome: &Outcome| -> Vec<PodStartTimes> {
+        outcome
+            .changes
+            .iter()
+            .filter_map(Change::pod_start_times)
+            .collect()
+    };
     let first = state.apply(&report(3_000, "p", "n1", running(false)));
-    let expected = Began {
+    let expected = PodStartTimes {
         namespace: "default".to_owned(),
         name: "p".to_owned(),
         uid: uid("p"),

@@ -16,7 +16,7 @@ use proto::v1::{
     Node, NodeAddress, NodeStatus, Object, ObjectMeta, OwnerReference, Pod, PodSpec, PodStatus, PodTemplate,
     PodTemplateSpec, Quantity, ResourceRequirements, StatefulSet, StatefulSetSpec,
 };
-use reconcile::{Board, World};
+use reconcile::{NodeLiveness, Reconciler};
 use state::{Outcome, State, invariant};
 
 pub(crate) fn time(millis: i64) -> Timestamp {
@@ -89,7 +89,7 @@ pub(crate) fn settings() -> ClusterSettings {
 /// Creates a state with settings and the `default` namespace.
 pub(crate) fn cluster() -> State {
     let mut state = State::new();
-    applied(&state.apply(&command(0, Body::Settings(settings()))));
+    assert_applied(&state.apply(&command(0, Body::Settings(settings()))));
     state
 }
 
@@ -108,7 +108,7 @@ pub(crate) fn meta(name: &str) -> ObjectMeta {
 }
 
 /// Builds metadata with a distinct uid, for an object that has the same name as another.
-pub(crate) fn beside(name: &str) -> ObjectMeta {
+pub(crate) fn meta_with_other_uid(name: &str) -> ObjectMeta {
     ObjectMeta {
         uid: uid(&format!("{name}-too")),
         ..meta(name)
@@ -126,7 +126,7 @@ pub(crate) fn namespace(name: &str) -> Object {
     })
 }
 
-pub(crate) fn config(name: &str, value: &str) -> Object {
+pub(crate) fn config_map(name: &str, value: &str) -> Object {
     let data = [("key".to_owned(), value.to_owned())].into();
     model::object::from(ConfigMap {
         metadata: Some(meta(name)),
@@ -274,7 +274,7 @@ pub(crate) fn report(now: i64, pod: &str, node: &str, status: PodStatus) -> Comm
     report_by_uid(now, &uid(pod), node, Some(status), false)
 }
 
-pub(crate) fn gone(now: i64, pod: &str, node: &str) -> Command {
+pub(crate) fn report_cleaned_up(now: i64, pod: &str, node: &str) -> Command {
     report_by_uid(now, &uid(pod), node, None, true)
 }
 
@@ -326,13 +326,13 @@ pub(crate) fn bind(pod: &str, node: &str) -> Op {
 }
 
 #[track_caller]
-pub(crate) fn applied(outcome: &Outcome) {
-    assert!(outcome.applied(), "{:?}", outcome.reply);
+pub(crate) fn assert_applied(outcome: &Outcome) {
+    assert!(outcome.is_applied(), "{:?}", outcome.reply);
 }
 
 /// Asserts that a command was rejected, and returns the reason and the message.
 #[track_caller]
-pub(crate) fn refused(outcome: &Outcome) -> (String, String) {
+pub(crate) fn expect_rejection(outcome: &Outcome) -> (String, String) {
     assert!(outcome.changes.is_empty(), "a refused command changes nothing");
     match &outcome.reply.reply {
         Some(Reply::Refused(refused)) => (refused.reason.clone(), refused.message.clone()),
@@ -344,7 +344,7 @@ pub(crate) fn refused(outcome: &Outcome) -> (String, String) {
 #[track_caller]
 pub(crate) fn run(state: &mut State, now: i64, operations: Vec<Op>) -> Outcome {
     let outcome = state.apply(&transaction(now, operations));
-    applied(&outcome);
+    assert_applied(&outcome);
     invariant::check(state).unwrap();
     outcome
 }
@@ -366,13 +366,13 @@ pub(crate) fn get_pod(state: &State, name: &str) -> Pod {
 /// Creates a cluster with a node n1 and a pod bound to it.
 pub(crate) fn cluster_with_bound_pod(name: &str) -> State {
     let mut state = cluster();
-    applied(&state.apply(&join(0, "n1")));
+    assert_applied(&state.apply(&join(0, "n1")));
     run(&mut state, 1000, vec![put(model::object::from(pod(name)))]);
     run(&mut state, 2000, vec![bind(name, "n1")]);
     state
 }
 
-pub(crate) fn bytes(state: &State) -> Vec<u8> {
+pub(crate) fn snapshot_bytes(state: &State) -> Vec<u8> {
     state.encode().flatten().collect()
 }
 
@@ -397,30 +397,33 @@ pub(crate) fn make_ready(state: &mut State, name: &str) {
 }
 
 /// Raises the cluster's schema level.
-pub(crate) fn raise(state: &mut State, level: u32) {
-    applied(&state.apply(&command(1, Body::RaiseLevel(RaiseLevel { level }))));
+pub(crate) fn raise_level(state: &mut State, level: u32) {
+    assert_applied(&state.apply(&command(1, Body::RaiseLevel(RaiseLevel { level }))));
 }
 
 /// Returns the commands of a full reconcile.
-pub(crate) fn planned(state: &State, now: i64, world: &World) -> Vec<Command> {
-    let mut board = Board::of(state);
-    board.hear(world.clone());
-    let batches = board.plan(state, now).into_iter();
+pub(crate) fn full_reconcile(state: &State, now: i64, liveness: &NodeLiveness) -> Vec<Command> {
+    let mut reconciler = Reconciler::from_state(state);
+    reconciler.update_liveness(liveness.clone());
+    let batches = reconciler.reconcile_due(state, now).into_iter();
     batches.map(|batch| batch.command).collect()
 }
 
 /// Returns the commands of a full scheduling turn, and the reasons of the unschedulable pods.
-pub(crate) fn placed(state: &State, now: i64) -> (Vec<Command>, Vec<String>) {
-    let mut board = Board::of(state);
-    let batches = board.place(state, now).into_iter();
+pub(crate) fn full_schedule(state: &State, now: i64) -> (Vec<Command>, Vec<String>) {
+    let mut reconciler = Reconciler::from_state(state);
+    let batches = reconciler.schedule(state, now).into_iter();
     let commands = batches.map(|batch| batch.command).collect();
-    (commands, board.unplaced().map(str::to_owned).collect())
+    (
+        commands,
+        reconciler.unschedulable_reasons().map(str::to_owned).collect(),
+    )
 }
 
 /// Runs the reconcilers until they produce no step.
-pub(crate) fn settle(state: &mut State) {
+pub(crate) fn reconcile_until_idle(state: &mut State) {
     for _ in 0..50 {
-        let commands = planned(state, 100_000, &World::default());
+        let commands = full_reconcile(state, 100_000, &NodeLiveness::default());
         if commands.is_empty() {
             return;
         }
@@ -433,8 +436,8 @@ pub(crate) fn settle(state: &mut State) {
 }
 
 /// Builds a ConfigMap that another ConfigMap owns.
-pub(crate) fn owned(name: &str, owner: &str) -> Object {
-    let mut object = config(name, "1");
+pub(crate) fn owned_config_map(name: &str, owner: &str) -> Object {
+    let mut object = config_map(name, "1");
     model::object::meta_mut(&mut object).owner_references = vec![OwnerReference {
         api_version: "v1".to_owned(),
         kind: "ConfigMap".to_owned(),

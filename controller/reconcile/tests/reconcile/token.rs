@@ -25,7 +25,7 @@ fn token(id: &str) -> Token {
     }
 }
 
-fn usage(now: i64, id: &str, role: &str, name: &str) -> Command {
+fn use_token(now: i64, id: &str, role: &str, name: &str) -> Command {
     change(
         now,
         Change::Use(UseToken {
@@ -38,38 +38,47 @@ fn usage(now: i64, id: &str, role: &str, name: &str) -> Command {
 }
 
 #[test]
-fn a_token_is_for_one_role_one_name_and_one_use() {
+fn token_is_limited_to_its_role_name_and_uses() {
     let mut state = cluster();
-    applied(&state.apply(&change(0, Change::Create(token("t")))));
+    assert_applied(&state.apply(&change(0, Change::Create(token("t")))));
     assert_eq!(
-        refused(&state.apply(&change(0, Change::Create(token("t"))))).0,
+        expect_rejection(&state.apply(&change(0, Change::Create(token("t"))))).0,
         "AlreadyExists"
     );
-    assert_eq!(refused(&state.apply(&usage(1, "x", "node", "n1"))).0, "NotFound");
     assert_eq!(
-        refused(&state.apply(&usage(1, "t", "member", "n1"))).0,
+        expect_rejection(&state.apply(&use_token(1, "x", "node", "n1"))).0,
+        "NotFound"
+    );
+    assert_eq!(
+        expect_rejection(&state.apply(&use_token(1, "t", "member", "n1"))).0,
         "Forbidden"
     );
-    assert_eq!(refused(&state.apply(&usage(1, "t", "node", "n2"))).0, "Forbidden");
-    applied(&state.apply(&usage(1, "t", "node", "n1")));
     assert_eq!(
-        refused(&state.apply(&usage(2, "t", "node", "n1"))),
+        expect_rejection(&state.apply(&use_token(1, "t", "node", "n2"))).0,
+        "Forbidden"
+    );
+    assert_applied(&state.apply(&use_token(1, "t", "node", "n1")));
+    assert_eq!(
+        expect_rejection(&state.apply(&use_token(2, "t", "node", "n1"))),
         ("Forbidden".to_owned(), "the token has been used".to_owned())
     );
 }
 
 #[test]
-fn an_expired_or_revoked_token_opens_nothing() {
+fn expired_or_revoked_token_is_rejected() {
     let mut state = cluster();
-    applied(&state.apply(&change(0, Change::Create(token("t")))));
+    assert_applied(&state.apply(&change(0, Change::Create(token("t")))));
     assert_eq!(
-        refused(&state.apply(&usage(60_000, "t", "node", "n1"))).0,
+        expect_rejection(&state.apply(&use_token(60_000, "t", "node", "n1"))).0,
         "Expired"
     );
-    applied(&state.apply(&change(1, Change::Revoke("t".to_owned()))));
-    assert_eq!(refused(&state.apply(&usage(2, "t", "node", "n1"))).0, "NotFound");
+    assert_applied(&state.apply(&change(1, Change::Revoke("t".to_owned()))));
     assert_eq!(
-        refused(&state.apply(&change(3, Change::Revoke("t".to_owned())))).0,
+        expect_rejection(&state.apply(&use_token(2, "t", "node", "n1"))).0,
+        "NotFound"
+    );
+    assert_eq!(
+        expect_rejection(&state.apply(&change(3, Change::Revoke("t".to_owned())))).0,
         "NotFound"
     );
 }
@@ -87,14 +96,14 @@ fn a_token_without_a_hash_or_role_is_refused() {
     };
     for token in [hashless, roleless] {
         assert_eq!(
-            refused(&state.apply(&change(0, Change::Create(token)))).0,
+            expect_rejection(&state.apply(&change(0, Change::Create(token)))).0,
             "Invalid"
         );
     }
 }
 
 /// Builds the command with which a machine uses a token and joins as this node.
-fn joining(id: &str, name: &str, machine: u8) -> Command {
+fn join_with_token(id: &str, name: &str, machine: u8) -> Command {
     let metadata = ObjectMeta {
         name: name.to_owned(),
         uid: format!("uid-{name}-{machine}"),
@@ -120,49 +129,52 @@ fn joining(id: &str, name: &str, machine: u8) -> Command {
 /// Creates a cluster with single-use tokens for any name.
 fn with_tokens(ids: &[&str]) -> State {
     let mut state = cluster();
-    raise(&mut state, SCHEMA_LEVEL);
+    raise_level(&mut state, SCHEMA_LEVEL);
     for id in ids {
         let token = Token {
             name: String::new(),
             ..token(id)
         };
-        applied(&state.apply(&change(0, Change::Create(token))));
+        assert_applied(&state.apply(&change(0, Change::Create(token))));
     }
     state
 }
 
 #[test]
-fn the_machine_that_used_a_token_may_use_it_again_and_nobody_else() {
+fn only_the_same_machine_can_reuse_a_token() {
     let mut state = with_tokens(&["t", "u"]);
-    assert_eq!(level::of(&joining("t", "n1", 1)), 7);
-    applied(&state.apply(&joining("t", "n1", 1)));
+    assert_eq!(level::for_command(&join_with_token("t", "n1", 1)), 7);
+    assert_applied(&state.apply(&join_with_token("t", "n1", 1)));
     assert_eq!(state.token("t").unwrap().uses_left, 0);
     // A retry after a lost reply.
-    applied(&state.apply(&joining("t", "n1", 1)));
+    assert_applied(&state.apply(&join_with_token("t", "n1", 1)));
     assert_eq!(state.nodes().count(), 1);
     for (name, machine) in [("n1", 2), ("n2", 1)] {
-        let (reason, message) = refused(&state.apply(&joining("t", name, machine)));
+        let (reason, message) = expect_rejection(&state.apply(&join_with_token("t", name, machine)));
         assert_eq!(
             (reason.as_str(), message.as_str()),
             ("Forbidden", "the token has been used")
         );
     }
     // A join that is rejected for its name does not use up the token.
-    assert_eq!(refused(&state.apply(&joining("u", "n1", 2))).0, "AlreadyExists");
-    applied(&state.apply(&joining("u", "n2", 2)));
+    assert_eq!(
+        expect_rejection(&state.apply(&join_with_token("u", "n1", 2))).0,
+        "AlreadyExists"
+    );
+    assert_applied(&state.apply(&join_with_token("u", "n2", 2)));
 }
 
 #[test]
-fn whose_name_is_gone_or_revoked_or_anothers_needs_another_token() {
+fn deletion_revocation_or_takeover_prevents_token_reuse() {
     let used = |state: &mut State| {
         assert_eq!(
-            refused(&state.apply(&joining("t", "n1", 1))).1,
+            expect_rejection(&state.apply(&join_with_token("t", "n1", 1))).1,
             "the token has been used"
         );
     };
     let joined = || {
         let mut state = with_tokens(&["t"]);
-        applied(&state.apply(&joining("t", "n1", 1)));
+        assert_applied(&state.apply(&join_with_token("t", "n1", 1)));
         state
     };
     let mut deleted = joined();
@@ -175,12 +187,12 @@ fn whose_name_is_gone_or_revoked_or_anothers_needs_another_token() {
         issued_until: Some(time(2_000)),
         expires: Some(time(9_000)),
     };
-    applied(&revoked.apply(&command(2, Body::Revocation(revocation))));
+    assert_applied(&revoked.apply(&command(2, Body::Revocation(revocation))));
     used(&mut revoked);
 
     let mut taken_over = joined();
-    applied(&taken_over.apply(&change(1, Change::Create(token("made-out")))));
-    applied(&taken_over.apply(&joining("made-out", "n1", 2)));
+    assert_applied(&taken_over.apply(&change(1, Change::Create(token("made-out")))));
+    assert_applied(&taken_over.apply(&join_with_token("made-out", "n1", 2)));
     used(&mut taken_over);
-    applied(&taken_over.apply(&joining("made-out", "n1", 2)));
+    assert_applied(&taken_over.apply(&join_with_token("made-out", "n1", 2)));
 }

@@ -20,7 +20,7 @@ use state::{SCHEMA_LEVEL, State};
 use crate::support::*;
 
 /// Builds the status report of an agent at the current schema level.
-pub(crate) fn node_says(now: i64, name: &str, change: impl FnOnce(&mut NodeStatus)) -> Command {
+pub(crate) fn node_report(now: i64, name: &str, change: impl FnOnce(&mut NodeStatus)) -> Command {
     let mut command = node_status(now, name, &[("cpu", "4"), ("memory", "4Gi")]);
     let Some(Body::Status(StatusBatch { nodes, .. })) = &mut command.kind else {
         panic!("{command:?}");
@@ -35,20 +35,23 @@ pub(crate) fn node_says(now: i64, name: &str, change: impl FnOnce(&mut NodeStatu
     command
 }
 
-pub(crate) fn nodes(names: &[&str]) -> State {
+pub(crate) fn cluster_with_nodes(names: &[&str]) -> State {
     let mut state = cluster();
-    raise(&mut state, SCHEMA_LEVEL);
+    raise_level(&mut state, SCHEMA_LEVEL);
     for name in names {
-        applied(&state.apply(&join(0, name)));
-        applied(&state.apply(&node_says(0, name, |_| {})));
+        assert_applied(&state.apply(&join(0, name)));
+        assert_applied(&state.apply(&node_report(0, name, |_| {})));
         make_ready(&mut state, name);
     }
-    settle(&mut state);
+    reconcile_until_idle(&mut state);
     state
 }
 
-pub(crate) fn class(name: &str, change: impl FnOnce(&mut proto::v1::StorageClass)) -> proto::v1::Object {
-    let mut class = storage_class::local(name);
+pub(crate) fn storage_class(
+    name: &str,
+    change: impl FnOnce(&mut proto::v1::StorageClass),
+) -> proto::v1::Object {
+    let mut class = storage_class::local_class(name);
     class.metadata.get_or_insert_default().uid = uid(&format!("class-{name}"));
     change(&mut class);
     from(class)
@@ -74,7 +77,7 @@ pub(crate) fn claim(name: &str, size: &str) -> PersistentVolumeClaim {
     }
 }
 
-pub(crate) fn having(name: &str, claims: &[&str]) -> Pod {
+pub(crate) fn pod_with_claims(name: &str, claims: &[&str]) -> Pod {
     let mut pod = pod(name);
     let volumes = claims.iter().map(|claim| Volume {
         name: (*claim).to_owned(),
@@ -88,9 +91,9 @@ pub(crate) fn having(name: &str, claims: &[&str]) -> Pod {
 }
 
 /// Schedules all pods. Returns the reasons of the unschedulable ones.
-pub(crate) fn place(state: &mut State) -> Vec<String> {
+pub(crate) fn schedule_all(state: &mut State) -> Vec<String> {
     for _ in 0..10 {
-        let (commands, unplaced) = placed(state, 100_000);
+        let (commands, unplaced) = full_schedule(state, 100_000);
         let before = state.revision();
         for command in commands {
             state.apply(&command);
@@ -113,17 +116,17 @@ pub(crate) fn volumes(state: &State) -> Vec<PersistentVolume> {
 }
 
 pub(crate) fn phase(volume: &PersistentVolume) -> (&str, bool) {
-    let going = volume.metadata.as_ref().unwrap().deletion_timestamp.is_some();
-    (&volume.status.as_ref().unwrap().phase, going)
+    let is_terminating = volume.metadata.as_ref().unwrap().deletion_timestamp.is_some();
+    (&volume.status.as_ref().unwrap().phase, is_terminating)
 }
 
-fn says(node: &str, uid: &str, removed: bool) -> Command {
+fn volume_report(node: &str, uid: &str, removed: bool) -> Command {
     let volume = NodeVolume {
         uid: uid.to_owned(),
         removed,
         ..NodeVolume::default()
     };
-    node_says(2, node, |status| status.volumes = vec![volume])
+    node_report(2, node, |status| status.volumes = vec![volume])
 }
 
 fn removals(state: &State) -> usize {
@@ -134,47 +137,47 @@ fn removals(state: &State) -> usize {
 }
 
 #[test]
-fn all_pods_of_a_claim_go_to_the_node_of_the_first() {
-    let mut state = nodes(&["n1", "n2", "n3"]);
-    run(&mut state, 1, vec![put(from(having("a", &["db"])))]);
+fn all_pods_of_a_claim_run_on_the_node_of_the_first() {
+    let mut state = cluster_with_nodes(&["n1", "n2", "n3"]);
+    run(&mut state, 1, vec![put(from(pod_with_claims("a", &["db"])))]);
     assert_eq!(
-        place(&mut state),
+        schedule_all(&mut state),
         ["pvc/db: it does not exist; the pod waits for it"]
     );
     run(&mut state, 1, vec![put(from(claim("db", "10Gi")))]);
-    assert_eq!(place(&mut state), [""; 0]);
+    assert_eq!(schedule_all(&mut state), [""; 0]);
     let home = node_of(&state, "a");
     let volume = volumes(&state).remove(0);
     assert_eq!(
-        model::kinds::persistent_volume::home(&volume),
+        model::kinds::persistent_volume::node_name(&volume),
         Some(home.as_str())
     );
     for name in ["b", "c", "d"] {
-        run(&mut state, 1, vec![put(from(having(name, &["db"])))]);
-        assert_eq!(place(&mut state), [""; 0]);
+        run(&mut state, 1, vec![put(from(pod_with_claims(name, &["db"])))]);
+        assert_eq!(schedule_all(&mut state), [""; 0]);
         assert_eq!(node_of(&state, name), home);
     }
     assert_eq!(volumes(&state).len(), 1);
     // A binding that ignores the volume's node is rejected.
-    run(&mut state, 1, vec![put(from(having("e", &["db"])))]);
+    run(&mut state, 1, vec![put(from(pod_with_claims("e", &["db"])))]);
     let other = if home == "n1" { "n2" } else { "n1" };
-    let (reason, message) = refused(&state.apply(&transaction(2, vec![bind("e", other)])));
+    let (reason, message) = expect_rejection(&state.apply(&transaction(2, vec![bind("e", other)])));
     assert_eq!(reason, "Conflict");
     assert!(
         message.ends_with(&format!("pvc/db: its data are on {home}")),
         "{message}"
     );
     // The pod as its node receives it.
-    let told = state.with_volumes(get_pod(&state, "a"));
-    let Some(Source::PersistentVolumeClaim(source)) = &told.spec.unwrap().volumes[0].source else {
+    let result = state.resolve_volumes(get_pod(&state, "a"));
+    let Some(Source::PersistentVolumeClaim(source)) = &result.spec.unwrap().volumes[0].source else {
         panic!("no claim");
     };
     assert_eq!(source.volume.as_ref().unwrap().uid, volume.metadata.unwrap().uid);
 }
 
 #[test]
-fn a_pod_brings_claims_of_its_own_and_they_go_with_it() {
-    let mut state = nodes(&["n1"]);
+fn ephemeral_claim_is_created_and_deleted_with_its_pod() {
+    let mut state = cluster_with_nodes(&["n1"]);
     let bringing = |name: &str, id: &str| {
         let mut pod = pod(name);
         pod.metadata.as_mut().unwrap().uid = uid(id);
@@ -190,26 +193,26 @@ fn a_pod_brings_claims_of_its_own_and_they_go_with_it() {
         put(from(pod))
     };
     let volume_of = |state: &State, pod: &str| {
-        let told = state.with_volumes(get_pod(state, pod)).spec.unwrap();
-        match &told.volumes[0].source {
+        let result = state.resolve_volumes(get_pod(state, pod)).spec.unwrap();
+        match &result.volumes[0].source {
             Some(Source::PersistentVolumeClaim(source)) => source.volume.clone().unwrap().uid,
             other => panic!("{other:?}"),
         }
     };
     run(&mut state, 1, vec![bringing("a", "first")]);
-    assert_eq!(place(&mut state), [""; 0]);
+    assert_eq!(schedule_all(&mut state), [""; 0]);
     assert!(state.contains(&key("PersistentVolumeClaim", "a-work")));
     let first = volume_of(&state, "a");
 
     // A new pod of the same name gets a fresh volume, however soon it is created.
     run(&mut state, 2, vec![delete("Pod", "a")]);
-    applied(&state.apply(&gone(2, "first", "n1")));
+    assert_applied(&state.apply(&report_cleaned_up(2, "first", "n1")));
     run(&mut state, 3, vec![bringing("a", "second")]);
-    assert_eq!(place(&mut state), [""; 0]);
+    assert_eq!(schedule_all(&mut state), [""; 0]);
     assert_ne!(volume_of(&state, "a"), first);
     run(&mut state, 4, vec![delete("Pod", "a")]);
-    applied(&state.apply(&gone(4, "second", "n1")));
-    settle(&mut state);
+    assert_applied(&state.apply(&report_cleaned_up(4, "second", "n1")));
+    reconcile_until_idle(&mut state);
     assert!(!state.contains(&key("PersistentVolumeClaim", "a-work")));
 
     // The pod does not use an existing claim of that name.
@@ -218,7 +221,7 @@ fn a_pod_brings_claims_of_its_own_and_they_go_with_it() {
         5,
         vec![put(from(claim("b-work", "1Gi"))), bringing("b", "third")],
     );
-    let waits = place(&mut state);
+    let waits = schedule_all(&mut state);
     assert!(
         waits[0].starts_with("pvc/b-work: it is not owned by the pod"),
         "{waits:?}"
@@ -226,18 +229,18 @@ fn a_pod_brings_claims_of_its_own_and_they_go_with_it() {
 }
 
 #[test]
-fn pods_of_one_set_that_begin_together_share_a_node() {
-    let mut state = nodes(&["n1", "n2", "n3"]);
+fn replicas_with_a_new_shared_claim_start_on_one_node() {
+    let mut state = cluster_with_nodes(&["n1", "n2", "n3"]);
     let mut set = deployment("web", 4, "web:1");
     let template = set.spec.as_mut().unwrap().template.as_mut().unwrap();
-    template.spec = having("x", &["files"]).spec;
+    template.spec = pod_with_claims("x", &["files"]).spec;
     run(
         &mut state,
         1,
         vec![put(from(claim("files", "1Gi"))), put(from(set))],
     );
-    settle(&mut state);
-    assert_eq!(place(&mut state), [""; 0]);
+    reconcile_until_idle(&mut state);
+    assert_eq!(schedule_all(&mut state), [""; 0]);
     let pods = state
         .list(model::Kind::Pod, None, None)
         .filter_map(object::into::<Pod>);
@@ -249,32 +252,35 @@ fn pods_of_one_set_that_begin_together_share_a_node() {
 }
 
 #[test]
-fn a_deleted_claim_waits_for_its_pods_and_its_volume_for_the_node() {
-    let mut state = nodes(&["n1"]);
+fn deletion_waits_for_the_pods_and_then_for_the_node() {
+    let mut state = cluster_with_nodes(&["n1"]);
     run(
         &mut state,
         1,
-        vec![put(from(claim("db", "1Gi"))), put(from(having("a", &["db"])))],
+        vec![
+            put(from(claim("db", "1Gi"))),
+            put(from(pod_with_claims("a", &["db"]))),
+        ],
     );
-    place(&mut state);
+    schedule_all(&mut state);
     let uid_of_volume = volumes(&state)[0].metadata.clone().unwrap().uid;
     run(&mut state, 2, vec![delete("PersistentVolumeClaim", "db")]);
-    settle(&mut state);
+    reconcile_until_idle(&mut state);
     assert!(state.contains(&key("PersistentVolumeClaim", "db")));
     let early = Op::Remove(Remove {
         key: Some(key("PersistentVolumeClaim", "db")),
         uid: String::new(),
     });
-    refused(&state.apply(&transaction(2, vec![early])));
+    expect_rejection(&state.apply(&transaction(2, vec![early])));
     // A report of an unrequested removal changes nothing.
-    applied(&state.apply(&says("n1", &uid_of_volume, true)));
+    assert_applied(&state.apply(&volume_report("n1", &uid_of_volume, true)));
     assert_eq!(
         (phase(&volumes(&state)[0]), removals(&state)),
         (("Bound", false), 0)
     );
     run(&mut state, 3, vec![delete("Pod", "a")]);
-    applied(&state.apply(&gone(3, "a", "n1")));
-    settle(&mut state);
+    assert_applied(&state.apply(&report_cleaned_up(3, "a", "n1")));
+    reconcile_until_idle(&mut state);
     assert!(!state.contains(&key("PersistentVolumeClaim", "db")));
     assert_eq!(
         (phase(&volumes(&state)[0]), removals(&state)),
@@ -286,36 +292,36 @@ fn a_deleted_claim_waits_for_its_pods_and_its_volume_for_the_node() {
     run(
         &mut state,
         4,
-        vec![put(from(again)), put(from(having("b", &["db"])))],
+        vec![put(from(again)), put(from(pod_with_claims("b", &["db"])))],
     );
-    place(&mut state);
+    schedule_all(&mut state);
     assert_eq!(volumes(&state).len(), 2);
-    applied(&state.apply(&says("n1", &uid_of_volume, true)));
+    assert_applied(&state.apply(&volume_report("n1", &uid_of_volume, true)));
     assert_eq!((volumes(&state).len(), removals(&state)), (1, 0));
     assert_ne!(volumes(&state)[0].metadata.as_ref().unwrap().uid, uid_of_volume);
 }
 
 #[test]
-fn retained_data_stay_and_are_another_claims_once_nobody_is_named() {
-    let mut state = nodes(&["n1", "n2"]);
-    let kept = class("kept", |class| "Retain".clone_into(&mut class.reclaim_policy));
+fn retained_volume_is_reused_after_claim_ref_is_cleared() {
+    let mut state = cluster_with_nodes(&["n1", "n2"]);
+    let kept = storage_class("kept", |class| "Retain".clone_into(&mut class.reclaim_policy));
     run(&mut state, 0, vec![put(kept)]);
     let mut first = claim("db", "1Gi");
     first.spec.as_mut().unwrap().storage_class_name = Some("kept".to_owned());
     run(
         &mut state,
         1,
-        vec![put(from(first)), put(from(having("a", &["db"])))],
+        vec![put(from(first)), put(from(pod_with_claims("a", &["db"])))],
     );
-    place(&mut state);
+    schedule_all(&mut state);
     let home = node_of(&state, "a");
     run(
         &mut state,
         2,
         vec![delete("Pod", "a"), delete("PersistentVolumeClaim", "db")],
     );
-    applied(&state.apply(&gone(3, "a", &home)));
-    settle(&mut state);
+    assert_applied(&state.apply(&report_cleaned_up(3, "a", &home)));
+    reconcile_until_idle(&mut state);
     let mut volume = volumes(&state).remove(0);
     assert_eq!((phase(&volume), removals(&state)), (("Released", false), 0));
     let mut second = claim("new", "1Gi");
@@ -323,38 +329,41 @@ fn retained_data_stay_and_are_another_claims_once_nobody_is_named() {
     run(
         &mut state,
         4,
-        vec![put(from(second)), put(from(having("b", &["new"])))],
+        vec![put(from(second)), put(from(pod_with_claims("b", &["new"])))],
     );
-    let told = place(&mut state);
-    assert!(told[0].contains("is reserved for another claim"), "{told:?}");
+    let result = schedule_all(&mut state);
+    assert!(result[0].contains("is reserved for another claim"), "{result:?}");
     volume.spec.as_mut().unwrap().claim_ref = None;
     run(&mut state, 5, vec![put(from(volume))]);
-    assert_eq!(place(&mut state), [""; 0]);
+    assert_eq!(schedule_all(&mut state), [""; 0]);
     assert_eq!(node_of(&state, "b"), home);
     assert_eq!(phase(&volumes(&state)[0]), ("Bound", false));
 }
 
 #[test]
-fn a_volume_was_made_once_its_node_says_so_and_a_lost_node_is_waited_for() {
-    let mut state = nodes(&["n1", "n2"]);
+fn volume_is_provisioned_only_by_its_nodes_report() {
+    let mut state = cluster_with_nodes(&["n1", "n2"]);
     run(
         &mut state,
         1,
-        vec![put(from(claim("db", "1Gi"))), put(from(having("a", &["db"])))],
+        vec![
+            put(from(claim("db", "1Gi"))),
+            put(from(pod_with_claims("a", &["db"]))),
+        ],
     );
-    place(&mut state);
+    schedule_all(&mut state);
     let home = node_of(&state, "a");
     let other = if home == "n1" { "n2" } else { "n1" };
     let uid = volumes(&state)[0].metadata.clone().unwrap().uid;
     let is_made = |state: &State| volumes(state)[0].status.as_ref().unwrap().made;
-    let told = |state: &State| state.pod_versions_on(&home).next().unwrap().1;
-    let before = told(&state);
-    applied(&state.apply(&says(other, &uid, false)));
+    let result = |state: &State| state.pod_versions_on(&home).next().unwrap().1;
+    let before = result(&state);
+    assert_applied(&state.apply(&volume_report(other, &uid, false)));
     assert!(!is_made(&state));
-    applied(&state.apply(&says(&home, &uid, false)));
+    assert_applied(&state.apply(&volume_report(&home, &uid, false)));
     assert!(is_made(&state));
-    assert!(told(&state) > before, "the agent waits for that");
-    applied(&state.apply(&node_says(9, &home, |_| {})));
+    assert!(result(&state) > before, "the agent waits for that");
+    assert_applied(&state.apply(&node_report(9, &home, |_| {})));
     assert!(is_made(&state), "a node that does not list it has lost it");
     // The volume stays after its node is deleted, because the node may join again.
     let delete_pod = Op::Delete(DeleteOp {
@@ -363,38 +372,44 @@ fn a_volume_was_made_once_its_node_says_so_and_a_lost_node_is_waited_for() {
         ..Default::default()
     });
     run(&mut state, 5, vec![delete_pod, delete("Node", &home)]);
-    run(&mut state, 6, vec![put(from(having("b", &["db"])))]);
-    let told = place(&mut state);
-    assert!(told[0].contains("no longer a node of the cluster"), "{told:?}");
+    run(&mut state, 6, vec![put(from(pod_with_claims("b", &["db"])))]);
+    let result = schedule_all(&mut state);
+    assert!(
+        result[0].contains("no longer a node of the cluster"),
+        "{result:?}"
+    );
     assert_eq!(volumes(&state).len(), 1);
 }
 
 #[test]
-fn a_claim_says_what_it_waits_for() {
-    let mut state = nodes(&["n1"]);
+fn pending_claim_reports_a_missing_storage_class() {
+    let mut state = cluster_with_nodes(&["n1"]);
     let mut odd = claim("db", "1Gi");
     odd.spec.as_mut().unwrap().storage_class_name = Some("fast".to_owned());
     run(
         &mut state,
         1,
-        vec![put(from(odd)), put(from(having("a", &["db"])))],
+        vec![put(from(odd)), put(from(pod_with_claims("a", &["db"])))],
     );
-    let told = place(&mut state);
+    let result = schedule_all(&mut state);
     let wanted = "pvc/db: there is no StorageClass fast, only local, local-path, standard: `ctl create storageclass fast`";
-    assert!(told[0].starts_with(wanted), "{told:?}");
-    run(&mut state, 2, vec![put(class("fast", |_| {}))]);
-    assert_eq!(place(&mut state), [""; 0]);
+    assert!(result[0].starts_with(wanted), "{result:?}");
+    run(&mut state, 2, vec![put(storage_class("fast", |_| {}))]);
+    assert_eq!(schedule_all(&mut state), [""; 0]);
 }
 
 #[test]
-fn a_claim_that_is_applied_again_keeps_its_volume_and_may_grow() {
-    let mut state = nodes(&["n1"]);
+fn reapplied_claim_keeps_its_volume_and_can_grow() {
+    let mut state = cluster_with_nodes(&["n1"]);
     run(
         &mut state,
         1,
-        vec![put(from(claim("db", "1Gi"))), put(from(having("a", &["db"])))],
+        vec![
+            put(from(claim("db", "1Gi"))),
+            put(from(pod_with_claims("a", &["db"]))),
+        ],
     );
-    place(&mut state);
+    schedule_all(&mut state);
     run(&mut state, 2, vec![put(from(claim("db", "2Gi")))]);
     let claim: PersistentVolumeClaim = object::into(get(&state, "PersistentVolumeClaim", "db")).unwrap();
     let name = volumes(&state)[0].metadata.as_ref().unwrap().name.clone();
@@ -406,7 +421,7 @@ fn a_claim_that_is_applied_again_keeps_its_volume_and_may_grow() {
     );
 }
 
-fn written(name: &str, class: &str, size: &str, source: Place) -> PersistentVolume {
+fn static_volume(name: &str, class: &str, size: &str, source: Place) -> PersistentVolume {
     let size = Quantity {
         text: size.to_owned(),
     };
@@ -429,8 +444,8 @@ fn written(name: &str, class: &str, size: &str, source: Place) -> PersistentVolu
 }
 
 #[test]
-fn a_claim_takes_the_smallest_written_volume_that_fits_and_its_data_are_never_removed() {
-    let mut state = nodes(&["n1", "n2"]);
+fn claim_binds_the_smallest_static_volume_and_keeps_its_data() {
+    let mut state = cluster_with_nodes(&["n1", "n2"]);
     let host = || {
         Place::HostPath(HostPathVolumeSource {
             path: "/srv".to_owned(),
@@ -440,8 +455,8 @@ fn a_claim_takes_the_smallest_written_volume_that_fits_and_its_data_are_never_re
     let mut wanted = claim("db", "5Gi");
     wanted.spec.as_mut().unwrap().storage_class_name = Some("manual".to_owned());
     run(&mut state, 1, vec![put(from(wanted))]);
-    settle(&mut state);
-    let volumes_of = |name, class, size| put(from(written(name, class, size, host())));
+    reconcile_until_idle(&mut state);
+    let volumes_of = |name, class, size| put(from(static_volume(name, class, size, host())));
     run(
         &mut state,
         2,
@@ -453,22 +468,22 @@ fn a_claim_takes_the_smallest_written_volume_that_fits_and_its_data_are_never_re
         ],
     );
     // The claim is bound without a pod, because no node has to be chosen.
-    settle(&mut state);
+    reconcile_until_idle(&mut state);
     let bound: PersistentVolumeClaim = object::into(get(&state, "PersistentVolumeClaim", "db")).unwrap();
     assert_eq!(bound.spec.unwrap().volume_name, "fits");
     assert_eq!(bound.status.unwrap().capacity["storage"].text, "10Gi");
-    run(&mut state, 3, vec![put(from(having("a", &["db"])))]);
-    assert_eq!(place(&mut state), [""; 0]);
-    let told = state.with_volumes(get_pod(&state, "a")).spec.unwrap();
-    assert!(matches!(&told.volumes[0].source, Some(Source::HostPath(host)) if host.path == "/srv"));
+    run(&mut state, 3, vec![put(from(pod_with_claims("a", &["db"])))]);
+    assert_eq!(schedule_all(&mut state), [""; 0]);
+    let result = state.resolve_volumes(get_pod(&state, "a")).spec.unwrap();
+    assert!(matches!(&result.volumes[0].source, Some(Source::HostPath(host)) if host.path == "/srv"));
     run(
         &mut state,
         4,
         vec![delete("Pod", "a"), delete("PersistentVolumeClaim", "db")],
     );
     let node = node_of(&state, "a");
-    applied(&state.apply(&gone(5, "a", &node)));
-    settle(&mut state);
+    assert_applied(&state.apply(&report_cleaned_up(5, "a", &node)));
+    reconcile_until_idle(&mut state);
     let phases: Vec<_> = volumes(&state)
         .iter()
         .map(|one| phase(one).0.to_owned())
@@ -478,11 +493,11 @@ fn a_claim_takes_the_smallest_written_volume_that_fits_and_its_data_are_never_re
 }
 
 #[test]
-fn pods_go_where_written_local_volumes_are() {
-    let mut state = nodes(&["n1", "n2", "n3"]);
+fn pods_follow_static_local_volumes() {
+    let mut state = cluster_with_nodes(&["n1", "n2", "n3"]);
     let local = |name: &str, node: &str| {
         let path = "/mnt/disk".to_owned();
-        let mut volume = written(name, "disks", "10Gi", Place::Local(LocalVolumeSource { path }));
+        let mut volume = static_volume(name, "disks", "10Gi", Place::Local(LocalVolumeSource { path }));
         let is_there = NodeSelectorRequirement {
             key: "kubernetes.io/hostname".to_owned(),
             operator: "In".to_owned(),
@@ -499,7 +514,7 @@ fn pods_go_where_written_local_volumes_are() {
         });
         put(from(volume))
     };
-    let disks = class("disks", |class| {
+    let disks = storage_class("disks", |class| {
         "kubernetes.io/no-provisioner".clone_into(&mut class.provisioner);
     });
     run(
@@ -507,20 +522,20 @@ fn pods_go_where_written_local_volumes_are() {
         1,
         vec![put(disks), local("v2", "n2"), local("v3", "n3")],
     );
-    let mut told = Vec::new();
+    let mut result = Vec::new();
     for name in ["a", "b", "c"] {
         let mut wanted = claim(name, "1Gi");
         wanted.spec.as_mut().unwrap().storage_class_name = Some("disks".to_owned());
         run(
             &mut state,
             2,
-            vec![put(from(wanted)), put(from(having(name, &[name])))],
+            vec![put(from(wanted)), put(from(pod_with_claims(name, &[name])))],
         );
-        told = place(&mut state);
+        result = schedule_all(&mut state);
     }
     assert!(
-        told[0].contains("no free PersistentVolume of the class disks"),
-        "{told:?}"
+        result[0].contains("no free PersistentVolume of the class disks"),
+        "{result:?}"
     );
     let mut there = ["a", "b", "c"].map(|name| node_of(&state, name));
     there.sort();
@@ -528,44 +543,44 @@ fn pods_go_where_written_local_volumes_are() {
 }
 
 #[test]
-fn a_claim_for_one_pod_has_one_and_a_claim_that_waits_for_none_gets_its_volume_at_once() {
-    let mut state = nodes(&["n1"]);
+fn immediate_read_write_once_pod_claim_serves_one_pod() {
+    let mut state = cluster_with_nodes(&["n1"]);
     let mut alone = claim("db", "1Gi");
     let spec = alone.spec.as_mut().unwrap();
     spec.access_modes = vec!["ReadWriteOncePod".to_owned()];
     spec.storage_class_name = Some("now".to_owned());
-    let now = class("now", |class| {
+    let now = storage_class("now", |class| {
         "Immediate".clone_into(&mut class.volume_binding_mode)
     });
     run(&mut state, 1, vec![put(now), put(from(alone))]);
-    settle(&mut state);
+    reconcile_until_idle(&mut state);
     assert_eq!(volumes(&state).len(), 1);
-    run(&mut state, 2, vec![put(from(having("a", &["db"])))]);
-    assert_eq!(place(&mut state), [""; 0]);
-    run(&mut state, 3, vec![put(from(having("b", &["db"])))]);
+    run(&mut state, 2, vec![put(from(pod_with_claims("a", &["db"])))]);
+    assert_eq!(schedule_all(&mut state), [""; 0]);
+    run(&mut state, 3, vec![put(from(pod_with_claims("b", &["db"])))]);
     assert_eq!(
-        place(&mut state),
+        schedule_all(&mut state),
         ["pvc/db: pod/a uses it, and it is for one pod (ReadWriteOncePod)"]
     );
     run(&mut state, 4, vec![delete("Pod", "a")]);
-    applied(&state.apply(&gone(5, "a", "n1")));
-    assert_eq!(place(&mut state), [""; 0]);
+    assert_applied(&state.apply(&report_cleaned_up(5, "a", "n1")));
+    assert_eq!(schedule_all(&mut state), [""; 0]);
 }
 
 #[test]
-fn a_claim_that_waits_for_no_pod_goes_where_there_is_most_room_and_is_an_image_if_its_class_says_so() {
-    let mut state = nodes(&["n1", "n2"]);
+fn immediate_claim_uses_the_node_with_most_storage() {
+    let mut state = cluster_with_nodes(&["n1", "n2"]);
     for (name, size) in [("n1", "10Gi"), ("n2", "100Gi")] {
         let disk = Quantity {
             text: size.to_owned(),
         };
-        let says = node_says(1, name, |status| {
+        let says = node_report(1, name, |status| {
             status.allocatable.insert("ephemeral-storage".to_owned(), disk);
         });
-        applied(&state.apply(&says));
+        assert_applied(&state.apply(&says));
         make_ready(&mut state, name);
     }
-    let now = class("now", |class| {
+    let now = storage_class("now", |class| {
         "Immediate".clone_into(&mut class.volume_binding_mode);
         class.parameters.insert("backing".to_owned(), "image".to_owned());
     });
@@ -576,14 +591,14 @@ fn a_claim_that_waits_for_no_pod_goes_where_there_is_most_room_and_is_an_image_i
         run(
             &mut state,
             2,
-            vec![put(from(claim)), put(from(having(name, &[name])))],
+            vec![put(from(claim)), put(from(pod_with_claims(name, &[name])))],
         );
-        settle(&mut state);
-        assert_eq!(place(&mut state), [""; 0]);
+        reconcile_until_idle(&mut state);
+        assert_eq!(schedule_all(&mut state), [""; 0]);
         assert_eq!(node_of(&state, name), node, "{name}");
-        let told = state.with_volumes(get_pod(&state, name)).spec.unwrap();
-        let Some(Source::PersistentVolumeClaim(source)) = &told.volumes[0].source else {
-            panic!("{told:?}");
+        let result = state.resolve_volumes(get_pod(&state, name)).spec.unwrap();
+        let Some(Source::PersistentVolumeClaim(source)) = &result.volumes[0].source else {
+            panic!("{result:?}");
         };
         assert!(source.volume.as_ref().unwrap().image);
     }

@@ -6,10 +6,10 @@ use proto::v1::object::Object as Any;
 
 /// Copies the fields that a replacement omits from the stored object. The state itself keeps the cluster's own labels and
 /// annotations. An undo, or a write with a resourceVersion, is complete: omitting the owners there releases the object.
-pub(super) fn keep(object: &mut Object, live: &Object, undoes: bool) {
+pub(super) fn copy_omitted_fields(object: &mut Object, live: &Object, is_undo: bool) {
     let owners = &object::meta(live).owner_references;
     let meta = object::meta_mut(object);
-    if meta.owner_references.is_empty() && meta.resource_version.is_empty() && !undoes {
+    if meta.owner_references.is_empty() && meta.resource_version.is_empty() && !is_undo {
         meta.owner_references.clone_from(owners);
     }
     if let (Some(Any::Node(new)), Some(Any::Node(old))) = (&mut object.object, &live.object) {
@@ -39,7 +39,7 @@ pub(super) fn keep(object: &mut Object, live: &Object, undoes: bool) {
 }
 
 /// Clears the fields that the cluster sets. They were validated, and the state sets them again.
-pub(super) fn bare(object: &mut Object) {
+pub(super) fn clear_server_set_fields(object: &mut Object) {
     object::clear_status(object);
     let meta = object::meta_mut(object);
     meta.uid.clear();

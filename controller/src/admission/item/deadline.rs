@@ -7,18 +7,18 @@ use proto::v1::{Object, Pod, ResourceQuota};
 use state::State;
 
 /// Returns the reason for rejecting the change, if any.
-pub(super) fn refusal(state: &State, live: &Object, wanted: &Object) -> Option<FieldError> {
+pub(super) fn check_quota_scope(state: &State, live: &Object, wanted: &Object) -> Option<FieldError> {
     let deadline = |pod| object::of::<Pod>(pod)?.spec.as_ref()?.active_deadline_seconds;
     if deadline(live).is_some() || deadline(wanted).is_none() {
         return None;
     }
-    let goes_by_it = |quota: &Object| {
+    let is_scoped_by_deadline = |quota: &Object| {
         let spec = object::of::<ResourceQuota>(quota).and_then(|quota| quota.spec.as_ref());
         let mut all = spec.into_iter().flat_map(scopes);
         all.any(|scope| [TERMINATING, NOT_TERMINATING].contains(&scope.scope_name.as_str()))
     };
     let mut quotas = state.list(Kind::ResourceQuota, Some(&object::meta(live).namespace), None);
-    quotas.find(goes_by_it).map(|quota| FieldError {
+    quotas.find(is_scoped_by_deadline).map(|quota| FieldError {
         path: "spec.activeDeadlineSeconds".to_owned(),
         message: format!(
             "cannot be added to an existing pod, because it changes the pod's scope in {}: delete the pod and create it again",

@@ -7,24 +7,28 @@ use proto::v1::{Node, Object, Pod};
 use state::{State, level};
 
 /// Returns the stored pod with the requested ephemeral containers, or the reason for rejecting them.
-pub(super) fn with_more(state: &State, live: &Object, wanted: &Object) -> Result<Object, FieldError> {
+pub(super) fn add_ephemeral_containers(
+    state: &State,
+    live: &Object,
+    wanted: &Object,
+) -> Result<Object, FieldError> {
     let refuse = |path: &str, message: String| {
         Err(FieldError {
             path: path.to_owned(),
             message,
         })
     };
-    let (Some(Any::Pod(there)), Some(Any::Pod(pod))) = (&live.object, &wanted.object) else {
+    let (Some(Any::Pod(stored)), Some(Any::Pod(pod))) = (&live.object, &wanted.object) else {
         return refuse("kind", "only pods have ephemeral containers".to_owned());
     };
-    if let Some(path) = super::part::beside(there, pod) {
+    if let Some(path) = super::part::find_forbidden_change(stored, pod) {
         return refuse(
             path,
             "cannot be changed through the ephemeralcontainers subresource".to_owned(),
         );
     }
     let of = |pod: &Pod| pod.spec.clone().unwrap_or_default();
-    let (before, after) = (of(there), of(pod));
+    let (before, after) = (of(stored), of(pod));
     let (old, new) = (&before.ephemeral_containers, &after.ephemeral_containers);
     if !new.starts_with(old) {
         let message =
@@ -32,17 +36,17 @@ pub(super) fn with_more(state: &State, live: &Object, wanted: &Object) -> Result
                 .to_owned();
         return refuse("spec.ephemeralContainers", message);
     }
-    let phase = there.status.as_ref().map_or("", |status| status.phase.as_str());
+    let phase = stored.status.as_ref().map_or("", |status| status.phase.as_str());
     if before.node_name.is_empty() || matches!(phase, "Succeeded" | "Failed") {
         let message = format!("{} is not running", object::display(live));
         return refuse("spec.ephemeralContainers", message);
     }
-    let node = state.get(&object::key_of(model::Kind::Node, "", &before.node_name));
-    let knows = node
+    let node = state.get(&object::make_key(model::Kind::Node, "", &before.node_name));
+    let node_level = node
         .as_ref()
         .and_then(object::of::<Node>)
-        .map_or(0, level::of_node);
-    if knows < level::EPHEMERAL_CONTAINERS {
+        .map_or(0, level::agent_level);
+    if node_level < level::EPHEMERAL_CONTAINERS {
         let message = format!(
             "the agent of node {} is too old to start ephemeral containers: upgrade it first",
             before.node_name

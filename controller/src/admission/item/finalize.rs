@@ -1,10 +1,10 @@
-//! The `finalize` subresource of a namespace: the only way to change `spec.finalizers` after creation.
+//! The `admit_finalize` subresource of a namespace: the only way to change `spec.finalizers` after creation.
 
 use model::kinds::namespace::{CONTENT_FINALIZER, normalize_finalizers};
 use model::{object, validate};
 use proto::v1::{Namespace, Object};
 
-use super::{Admission, Admitted, bare};
+use super::{Admission, AdmittedItem, clear_server_set_fields};
 use crate::admission::refusal::{Reason, invalid};
 
 /// Maximum number of objects whose finalizers one request removes. They are written in one transaction; the client can repeat the request.
@@ -12,7 +12,12 @@ const RELEASED_MAX: usize = 500;
 
 impl Admission<'_> {
     /// Applies `spec.finalizers` and removals from `metadata.finalizers`. Labels are ignored, because they set the Pod Security level.
-    pub(super) fn finalize(&mut self, item: usize, given: &Object, live: Option<Object>) -> Option<Admitted> {
+    pub(super) fn admit_finalize(
+        &mut self,
+        item: usize,
+        given: &Object,
+        live: Option<Object>,
+    ) -> Option<AdmittedItem> {
         let Some(wanted) = object::of::<Namespace>(given) else {
             self.refuse(item, "kind", Reason::Invalid, "only a namespace can be finalized");
             return None;
@@ -22,7 +27,7 @@ impl Admission<'_> {
             self.refuse(item, "", Reason::NotFound, message);
             return None;
         };
-        if !self.is_seen(item, given, &live) {
+        if !self.check_preconditions(item, given, &live) {
             return None;
         }
         let finalizers = wanted.spec.clone().unwrap_or_default().finalizers;
@@ -30,9 +35,9 @@ impl Admission<'_> {
         // Without this finalizer Kubernetes removes the namespace and orphans its content. An object cannot exist without its
         // namespace here, so the content loses its finalizers instead. Pods still terminate first.
         if meta.deletion_timestamp.is_some() && !finalizers.iter().any(|name| name == CONTENT_FINALIZER) {
-            let room = RELEASED_MAX.saturating_sub(self.released.len());
+            let remaining = RELEASED_MAX.saturating_sub(self.released.len());
             self.released
-                .extend(self.state.objects_with_finalizers(&meta.name).take(room));
+                .extend(self.state.objects_with_finalizers(&meta.name).take(remaining));
         }
         let mut namespace = object::of::<Namespace>(&live)?.clone();
         if namespace.spec.is_some() || !finalizers.is_empty() {
@@ -44,15 +49,15 @@ impl Admission<'_> {
         object::meta_mut(&mut object)
             .finalizers
             .retain(|name| kept.contains(name));
-        let errors = validate::changed(&live, &object).into_iter();
+        let errors = validate::new_errors(&live, &object).into_iter();
         self.refusals.extend(errors.map(|error| invalid(item, error)));
-        bare(&mut object);
+        clear_server_set_fields(&mut object);
         object::meta_mut(&mut object).uid.clone_from(&meta.uid);
-        Some(Admitted {
+        Some(AdmittedItem {
             item,
             object,
             live: Some(live),
-            said: None,
+            last_applied: None,
             is_status: false,
         })
     }

@@ -8,7 +8,7 @@ use serde_json::Value;
 ///
 /// Generators emit placeholders, such as `acceptedNames: {kind: "", plural: ""}` (controller-gen) and `loadBalancer: {}` (`kubectl create
 /// --dry-run`). Some published CRDs also list `storedVersions`. Kubernetes ignores all of them.
-pub(super) fn differs(given: &Object, live: &Object) -> bool {
+pub(super) fn changes_status(given: &Object, live: &Object) -> bool {
     object::status_bytes(given) != 0
         && !object::status_equal(given, live)
         && object::kind(given) != Kind::CustomResourceDefinition

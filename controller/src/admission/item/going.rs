@@ -4,9 +4,12 @@ use model::{default, object};
 use proto::v1::Object;
 
 /// Returns the reason for rejecting `new`. `is_change` means that the write is a patch or a replacement of the existing object.
-pub(super) fn refusal(new: &Object, live: &Object, is_change: bool) -> Option<String> {
+pub(super) fn check_write(new: &Object, live: &Object, is_change: bool) -> Option<String> {
     // An operator may need to update its custom resource before it removes its finalizer, and to annotate other objects.
-    if finalizes(new, live) || object::kind(live).is_custom() || (is_change && is_of_metadata(new, live)) {
+    if removes_finalizers(new, live)
+        || object::kind(live).is_custom()
+        || (is_change && changes_only_metadata(new, live))
+    {
         return None;
     }
     let what = object::display(live);
@@ -21,16 +24,16 @@ pub(super) fn refusal(new: &Object, live: &Object, is_change: bool) -> Option<St
 }
 
 /// Returns whether the write removes finalizers and adds none.
-fn finalizes(new: &Object, live: &Object) -> bool {
+fn removes_finalizers(new: &Object, live: &Object) -> bool {
     let (new, old) = (&object::meta(new).finalizers, &object::meta(live).finalizers);
     new.len() < old.len() && new.iter().all(|finalizer| old.contains(finalizer))
 }
 
 /// Returns whether only the metadata changes. The state itself rejects new finalizers.
-fn is_of_metadata(new: &Object, live: &Object) -> bool {
+fn changes_only_metadata(new: &Object, live: &Object) -> bool {
     let rest = |object: &Object| {
         let mut object = object.clone();
-        default::object(&mut object);
+        default::apply_defaults(&mut object);
         object::clear_status(&mut object);
         *object::meta_mut(&mut object) = Default::default();
         object

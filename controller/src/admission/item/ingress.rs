@@ -4,11 +4,16 @@ use model::kinds::ingress::check_addresses;
 use model::object;
 use proto::v1::{Ingress, IngressStatus, Object, ObjectMeta};
 
-use super::{Admission, Admitted};
+use super::{Admission, AdmittedItem};
 use crate::admission::refusal::{Reason, invalid};
 
 impl Admission<'_> {
-    pub(super) fn ingress_status(&mut self, item: usize, given: &Object, live: &Object) -> Option<Admitted> {
+    pub(super) fn admit_ingress_status(
+        &mut self,
+        item: usize,
+        given: &Object,
+        live: &Object,
+    ) -> Option<AdmittedItem> {
         let (new, old) = (object::of::<Ingress>(given)?, object::of::<Ingress>(live)?);
         if self.state.has_built_in_class(old) {
             let message = format!(
@@ -30,22 +35,22 @@ impl Admission<'_> {
             // Conditions are a Bulkhead extension that only the cluster writes.
             conditions: old.status.clone().unwrap_or_default().conditions,
         };
-        let there = object::meta(live);
+        let stored = object::meta(live);
         let only = Ingress {
             metadata: Some(ObjectMeta {
-                name: there.name.clone(),
-                namespace: there.namespace.clone(),
-                uid: there.uid.clone(),
+                name: stored.name.clone(),
+                namespace: stored.namespace.clone(),
+                uid: stored.uid.clone(),
                 ..ObjectMeta::default()
             }),
             status: Some(status),
             ..Ingress::default()
         };
-        self.is_seen(item, given, live).then(|| Admitted {
+        self.check_preconditions(item, given, live).then(|| AdmittedItem {
             item,
             object: object::from(only),
             live: Some(live.clone()),
-            said: None,
+            last_applied: None,
             is_status: true,
         })
     }

@@ -3,7 +3,7 @@
 use proto::v1::Pod;
 
 /// Returns a changed field that needs the permission to update the whole pod, if any.
-pub(super) fn beside(there: &Pod, wanted: &Pod) -> Option<&'static str> {
+pub(super) fn find_forbidden_change(stored: &Pod, wanted: &Pod) -> Option<&'static str> {
     let images = |pod: &Pod| -> Vec<String> {
         let all = pod
             .spec
@@ -11,10 +11,10 @@ pub(super) fn beside(there: &Pod, wanted: &Pod) -> Option<&'static str> {
             .flat_map(|spec| spec.init_containers.iter().chain(&spec.containers));
         all.map(|container| container.image.clone()).collect()
     };
-    let [before, after] = [there, wanted].map(|pod| pod.spec.clone().unwrap_or_default());
-    let [old, new] = [there, wanted].map(|pod| pod.metadata.clone().unwrap_or_default());
+    let [before, after] = [stored, wanted].map(|pod| pod.spec.clone().unwrap_or_default());
+    let [old, new] = [stored, wanted].map(|pod| pod.metadata.clone().unwrap_or_default());
     let others = [
-        ("spec", images(there) != images(wanted)),
+        ("spec", images(stored) != images(wanted)),
         ("spec.tolerations", before.tolerations != after.tolerations),
         (
             "spec.activeDeadlineSeconds",

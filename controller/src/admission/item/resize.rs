@@ -6,17 +6,17 @@ use proto::v1::{Object, Pod, PodSpec};
 use state::State;
 
 /// Returns the reasons why the change is not a valid resize.
-pub(super) fn refusals(state: &State, live: &Object, wanted: &Object) -> Vec<FieldError> {
+pub(super) fn validate_resize(state: &State, live: &Object, wanted: &Object) -> Vec<FieldError> {
     let refuse = |path: &str, message: &str| {
         vec![FieldError {
             path: path.to_owned(),
             message: message.to_owned(),
         }]
     };
-    let (Some(there), Some(pod)) = (object::of::<Pod>(live), object::of::<Pod>(wanted)) else {
+    let (Some(stored), Some(pod)) = (object::of::<Pod>(live), object::of::<Pod>(wanted)) else {
         return refuse("kind", "only pods can be resized");
     };
-    if !state.resizes() {
+    if !state.supports_resize() {
         return refuse(
             "spec",
             "a controller is too old to resize pods: upgrade all controllers first",
@@ -24,17 +24,17 @@ pub(super) fn refusals(state: &State, live: &Object, wanted: &Object) -> Vec<Fie
     }
     let none = PodSpec::default();
     let (before, after) = (
-        there.spec.as_ref().unwrap_or(&none),
+        stored.spec.as_ref().unwrap_or(&none),
         pod.spec.as_ref().unwrap_or(&none),
     );
-    let resized = match resize::resized(before, after) {
+    let resized = match resize::apply_resize(before, after) {
         Ok(spec) => object::from(Pod {
             spec: Some(spec),
-            ..there.clone()
+            ..stored.clone()
         }),
         Err(errors) => return errors,
     };
-    match super::part::beside(there, pod) {
+    match super::part::find_forbidden_change(stored, pod) {
         Some(path) => refuse(path, "a resize can change only the CPU and memory of containers"),
         None => validate::update(&resized, wanted),
     }

@@ -10,8 +10,8 @@ use tonic::Status;
 use tonic::body::Body;
 
 use crate::api::cost;
-use crate::api::intake::Held;
-use crate::api::wire::{self, Frames, Input, MESSAGE_BYTES_MAX, PREFIX_BYTES};
+use crate::api::intake::Charge;
+use crate::api::wire::{self, MESSAGE_BYTES_MAX, MessageSplitter, MethodInfo, PREFIX_BYTES};
 
 /// A unary request must arrive completely within this time.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -20,7 +20,7 @@ pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Clone, Copy)]
 pub(super) enum Checks {
     /// Limits the encoded and the decoded size, and rejects fields that this request type does not have.
-    Strict(&'static Input),
+    Strict(&'static MethodInfo),
     /// Only limits the size. Unknown fields pass, because an agent may be newer than this controller.
     SizeOnly {
         is_streamed: bool,
@@ -33,32 +33,34 @@ pub(super) enum Checks {
 pub(super) async fn receive(
     body: Body,
     checks: Checks,
-    mut held: Held,
-) -> Result<(Body, Option<Held>), Status> {
+    mut charge: Charge,
+) -> Result<(Body, Option<Charge>), Status> {
     let bytes = match checks {
-        Checks::Strict(input) if input.streamed => return Ok((streamed(body, Some(input), held), None)),
+        Checks::Strict(input) if input.streams_request => {
+            return Ok((check_stream(body, Some(input), charge), None));
+        }
         Checks::SizeOnly {
             is_streamed: true, ..
-        } => return Ok((streamed(body, None, held), None)),
+        } => return Ok((check_stream(body, None, charge), None)),
         Checks::Strict(input) => {
-            let bytes = collect(body, MESSAGE_BYTES_MAX, &mut held).await?;
+            let bytes = collect(body, MESSAGE_BYTES_MAX, &mut charge).await?;
             let bytes = bytes.ok_or_else(|| wire::too_large(MESSAGE_BYTES_MAX + 1))?;
-            cost::reserve_for_body(input, &bytes, &mut held).await?;
+            cost::reserve_for_body(input, &bytes, &mut charge).await?;
             wire::check_all(input, &bytes)?;
             bytes
         }
         Checks::SizeOnly { unary_bytes_max, .. } => {
-            let bytes = collect(body, unary_bytes_max, &mut held).await?;
+            let bytes = collect(body, unary_bytes_max, &mut charge).await?;
             bytes.ok_or_else(|| {
                 Status::out_of_range(format!("the request has more than {unary_bytes_max} bytes"))
             })?
         }
     };
-    Ok((Body::new(Full::new(bytes)), Some(held)))
+    Ok((Body::new(Full::new(bytes)), Some(charge)))
 }
 
 /// Buffers the body of a unary request. Returns none if it exceeds `bytes_max`.
-async fn collect(body: Body, bytes_max: usize, held: &mut Held) -> Result<Option<Bytes>, Status> {
+async fn collect(body: Body, bytes_max: usize, charge: &mut Charge) -> Result<Option<Bytes>, Status> {
     let collecting = async {
         let mut body = Limited::new(body, bytes_max + PREFIX_BYTES);
         let mut bytes = BytesMut::new();
@@ -69,7 +71,7 @@ async fn collect(body: Body, bytes_max: usize, held: &mut Held) -> Result<Option
                 Err(cause) => return Err(Status::from_error(cause)),
             };
             if let Ok(more) = frame.into_data() {
-                held.more(more.len())?;
+                charge.add(more.len())?;
                 bytes.extend_from_slice(&more);
             }
         }
@@ -81,18 +83,18 @@ async fn collect(body: Body, bytes_max: usize, held: &mut Held) -> Result<Option
 }
 
 /// Wraps the body of a streaming request. Each message is passed on when it is complete, and checked if `input` gives its type.
-fn streamed(body: Body, input: Option<&'static Input>, held: Held) -> Body {
+fn check_stream(body: Body, input: Option<&'static MethodInfo>, charge: Charge) -> Body {
     struct Checked {
         body: Body,
-        input: Option<&'static Input>,
-        frames: Frames,
-        held: Held,
+        input: Option<&'static MethodInfo>,
+        frames: MessageSplitter,
+        held: Charge,
     }
     let start = Some(Checked {
         body,
         input,
-        frames: Frames::default(),
-        held,
+        frames: MessageSplitter::default(),
+        held: charge,
     });
     let data = |bytes: Bytes| Ok(Frame::data(bytes));
     let checked = stream::unfold(start, move |checked| async move {
@@ -100,11 +102,11 @@ fn streamed(body: Body, input: Option<&'static Input>, held: Held) -> Body {
         loop {
             let next = match checked.input {
                 Some(input) => checked.frames.next(input),
-                None => checked.frames.cut(),
+                None => checked.frames.next_unchecked(),
             };
             match next {
                 Ok(Some(frame)) => {
-                    checked.held.less(frame.len());
+                    checked.held.release(frame.len());
                     return Some((data(frame), Some(checked)));
                 }
                 Ok(None) => {}
@@ -113,7 +115,7 @@ fn streamed(body: Body, input: Option<&'static Input>, held: Held) -> Body {
             match checked.body.frame().await {
                 Some(Ok(frame)) => match frame.into_data() {
                     Ok(bytes) => {
-                        if let Err(status) = checked.held.more(bytes.len()) {
+                        if let Err(status) = checked.held.add(bytes.len()) {
                             return Some((Err(status), None));
                         }
                         checked.frames.push(bytes);
@@ -123,7 +125,7 @@ fn streamed(body: Body, input: Option<&'static Input>, held: Held) -> Body {
                 Some(Err(status)) => return Some((Err(status), None)),
                 None => {
                     // Pass on an incomplete message, so that the server reports it.
-                    let rest = checked.frames.rest();
+                    let rest = checked.frames.into_remainder();
                     return (!rest.is_empty()).then(|| (data(rest), None));
                 }
             }
@@ -135,14 +137,18 @@ fn streamed(body: Body, input: Option<&'static Input>, held: Held) -> Body {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::intake::Intake;
+    use crate::api::intake::BufferQuota;
 
     #[tokio::test]
-    async fn a_stream_holds_what_is_no_whole_message_yet_until_it_ends() {
-        let intake = Intake::default();
+    async fn partial_message_is_charged_until_the_stream_is_dropped() {
+        let intake = BufferQuota::default();
         // One message of three bytes, and the beginning of the next.
         let sent = Bytes::from_static(&[0, 0, 0, 0, 3, 1, 2, 3, 0, 0]);
-        let mut body = streamed(Body::new(Full::new(sent)), None, intake.hold("n1".to_owned()));
+        let mut body = check_stream(
+            Body::new(Full::new(sent)),
+            None,
+            intake.start_charge("n1".to_owned()),
+        );
         let message = body.frame().await.unwrap().unwrap().into_data().unwrap();
         assert_eq!((message.len(), intake.total_bytes()), (8, 2));
         drop(body);

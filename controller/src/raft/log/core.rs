@@ -7,9 +7,10 @@ use std::thread::JoinHandle;
 
 use super::super::types::{LogId, Vote};
 use super::format::{
-    self, Cover, Encoded, FRAME_OVERHEAD, FrameBuilder, Place, RECORD_HEADER, Record, SEGMENT_HEADER,
+    self, EncodedRecord, FRAME_OVERHEAD, FrameBuilder, RECORD_HEADER, Record, RecordLocation, SEGMENT_HEADER,
+    SegmentEncryption,
 };
-use super::index::Source;
+use super::index::OpenSegment;
 use super::{ENTRY_BYTES_MAX, LogError};
 use crate::store::{Dir, File};
 use seal::{Keys, TAG_BYTES};
@@ -35,7 +36,7 @@ const _: () = assert!(
     "the largest entry fits a segment"
 );
 
-pub(super) struct Core<D: Dir> {
+pub(super) struct SegmentWriter<D: Dir> {
     pub(super) dir: D,
     /// New segments are encrypted with the first key.
     pub(super) keys: Keys,
@@ -56,20 +57,20 @@ pub(super) struct Core<D: Dir> {
     pub(super) committed_written: Option<LogId>,
     pub(super) purged: Option<LogId>,
     /// The next segment's file, zero-filled in advance. `None` in modes without real threads.
-    pub(super) spare: Option<Spare<D::File>>,
+    pub(super) spare: Option<PreallocatedSegment<D::File>>,
     /// A write failed. The kernel may have dropped the dirty pages, so a second sync could falsely succeed.
     pub(super) failed: bool,
 }
 
 pub(super) struct Segment<F> {
     pub(super) number: u64,
-    pub(super) source: Source<F>,
+    pub(super) source: OpenSegment<F>,
     /// The highest log index ever written to this segment.
     pub(super) last_index: Option<u64>,
 }
 
 /// The next segment's file, which a background thread fills with zeros.
-pub(super) enum Spare<F> {
+pub(super) enum PreallocatedSegment<F> {
     /// Preallocation starts when the active segment is half full.
     Wanted,
     Filling {
@@ -79,15 +80,15 @@ pub(super) enum Spare<F> {
 }
 
 /// A result of a write that the index must record.
-pub(super) enum Effect<F> {
-    Placed(u64, Place),
-    Opened(u64, Source<F>),
+pub(super) enum IndexUpdate<F> {
+    Placed(u64, RecordLocation),
+    Opened(u64, OpenSegment<F>),
     Removed(u64),
 }
 
-impl<D: Dir> Core<D> {
+impl<D: Dir> SegmentWriter<D> {
     /// Writes the records in order and syncs them. After a failure, all later calls fail too.
-    pub(super) fn commit(&mut self, records: Vec<Record>) -> Result<Vec<Effect<D::File>>, LogError> {
+    pub(super) fn commit(&mut self, records: Vec<Record>) -> Result<Vec<IndexUpdate<D::File>>, LogError> {
         if self.failed {
             return Err(LogError::Failed);
         }
@@ -96,7 +97,7 @@ impl<D: Dir> Core<D> {
         result
     }
 
-    fn try_commit(&mut self, records: Vec<Record>) -> Result<Vec<Effect<D::File>>, LogError> {
+    fn try_commit(&mut self, records: Vec<Record>) -> Result<Vec<IndexUpdate<D::File>>, LogError> {
         let mut effects = Vec::new();
         let mut frame = FrameBuilder::new();
         let mut placed = Vec::new();
@@ -152,14 +153,14 @@ impl<D: Dir> Core<D> {
         &mut self,
         frame: FrameBuilder,
         placed: &mut Vec<(u64, usize)>,
-        effects: &mut Vec<Effect<D::File>>,
+        effects: &mut Vec<IndexUpdate<D::File>>,
     ) -> Result<(), LogError> {
         if self.offset as usize + frame.len() > self.active_bytes as usize {
             self.roll(effects)?;
         }
         let offset = self.offset;
         let segment = self.segments.back_mut().expect("there is always one");
-        let Cover::Sealed(key) = &*segment.source.cover else {
+        let SegmentEncryption::Sealed(key) = &*segment.source.encryption else {
             panic!("recovery starts a new segment after a plaintext one");
         };
         let (bytes, places) = frame.seal(key, segment.number, offset, self.next_frame);
@@ -171,26 +172,26 @@ impl<D: Dir> Core<D> {
         })?;
         for (index, at) in placed.drain(..) {
             segment.last_index = segment.last_index.max(Some(index));
-            effects.push(Effect::Placed(index, places[at]));
+            effects.push(IndexUpdate::Placed(index, places[at]));
         }
         self.offset += bytes.len() as u32;
         self.next_frame += 1;
-        self.begin_spare();
+        self.start_preallocation();
         Ok(())
     }
 
     /// Starts zero-filling the next segment in the background, because that is slow.
-    fn begin_spare(&mut self) {
+    fn start_preallocation(&mut self) {
         let next = self.segments.back().map_or(1, |last| last.number + 1);
-        if self.offset < self.active_bytes / 2 || !matches!(self.spare, Some(Spare::Wanted)) {
+        if self.offset < self.active_bytes / 2 || !matches!(self.spare, Some(PreallocatedSegment::Wanted)) {
             return;
         }
         let (dir, bytes) = (self.dir.clone(), self.segment_bytes);
         let thread = std::thread::Builder::new()
             .name("log-spare".to_owned())
-            .spawn(move || fill(&dir, next, bytes));
+            .spawn(move || preallocate(&dir, next, bytes));
         match thread {
-            Ok(thread) => self.spare = Some(Spare::Filling { number: next, thread }),
+            Ok(thread) => self.spare = Some(PreallocatedSegment::Filling { number: next, thread }),
             Err(cause) => {
                 tracing::warn!(error = %cause, "failed to start the preallocation thread; the next segment is created on demand")
             }
@@ -198,30 +199,30 @@ impl<D: Dir> Core<D> {
     }
 
     /// Returns the preallocated file of a segment, or creates it now.
-    fn filled(&mut self, number: u64) -> io::Result<D::File> {
+    fn take_preallocated(&mut self, number: u64) -> io::Result<D::File> {
         match self.spare.take() {
-            Some(Spare::Filling {
+            Some(PreallocatedSegment::Filling {
                 number: ready,
                 thread,
             }) if ready == number => {
-                self.spare = Some(Spare::Wanted);
+                self.spare = Some(PreallocatedSegment::Wanted);
                 let filled = thread
                     .join()
                     .map_err(|_| io::Error::other("the thread that fills segments panicked"))?;
                 filled.or_else(|cause| {
                     tracing::warn!(error = %cause, "failed to preallocate the next segment; creating it now");
-                    fill(&self.dir, number, self.segment_bytes) // space may have been freed since
+                    preallocate(&self.dir, number, self.segment_bytes) // space may have been freed since
                 })
             }
             other => {
                 self.spare = other;
-                fill(&self.dir, number, self.segment_bytes)
+                preallocate(&self.dir, number, self.segment_bytes)
             }
         }
     }
 
     /// Starts a new segment. Its first frame is a checkpoint of the records that must survive the removal of older segments.
-    pub(super) fn roll(&mut self, effects: &mut Vec<Effect<D::File>>) -> Result<(), LogError> {
+    pub(super) fn roll(&mut self, effects: &mut Vec<IndexUpdate<D::File>>) -> Result<(), LogError> {
         let number = self.segments.back().map_or(1, |last| last.number + 1);
         let mut checkpoint = FrameBuilder::new();
         let records = [
@@ -230,7 +231,7 @@ impl<D: Dir> Core<D> {
             Some(Record::Committed(self.committed_written)),
             self.purged.map(Record::Purged),
         ];
-        let encoded: Vec<Encoded> = records
+        let encoded: Vec<EncodedRecord> = records
             .iter()
             .flatten()
             .map(Record::encode)
@@ -243,15 +244,15 @@ impl<D: Dir> Core<D> {
             checkpoint.len() <= CHECKPOINT_BYTES_MAX,
             "vote and log ids are small"
         );
-        let (header, key) = format::segment_header(number, self.keys.writing());
+        let (header, key) = format::segment_header(number, self.keys.active());
         let (bytes, _) = checkpoint.seal(&key, number, SEGMENT_HEADER as u32, self.next_frame);
         let name = format::segment_name(number);
         let file = self
             .create_segment(&name, number, &[&header[..], &bytes].concat())
             .map_err(|source| LogError::Write { file: name, source })?;
-        let source = Source {
+        let source = OpenSegment {
             file: Arc::new(file),
-            cover: Arc::new(Cover::Sealed(key)),
+            encryption: Arc::new(SegmentEncryption::Sealed(key)),
         };
         self.segments.push_back(Segment {
             number,
@@ -261,13 +262,13 @@ impl<D: Dir> Core<D> {
         self.offset = (SEGMENT_HEADER + bytes.len()) as u32;
         self.active_bytes = self.segment_bytes;
         self.next_frame += 1;
-        effects.push(Effect::Opened(number, source));
+        effects.push(IndexUpdate::Opened(number, source));
         Ok(())
     }
 
     /// Creates a segment atomically: zeros, header and checkpoint are synced before the rename.
     fn create_segment(&mut self, name: &str, number: u64, start: &[u8]) -> io::Result<D::File> {
-        let file = self.filled(number)?;
+        let file = self.take_preallocated(number)?;
         file.write_at(start, 0)?;
         file.sync()?;
         self.dir.rename(&format!("{name}.tmp"), name)?;
@@ -276,7 +277,7 @@ impl<D: Dir> Core<D> {
     }
 
     /// Removes purged segments, oldest first so that a crash leaves no gap. The active segment is never removed.
-    fn remove_segments(&mut self, effects: &mut Vec<Effect<D::File>>) -> Result<(), LogError> {
+    fn remove_segments(&mut self, effects: &mut Vec<IndexUpdate<D::File>>) -> Result<(), LogError> {
         let purged = self.purged.map(|id| id.index);
         let mut removed = false;
         while self.segments.len() > 1 && self.segments[0].last_index <= purged {
@@ -285,7 +286,7 @@ impl<D: Dir> Core<D> {
             self.dir
                 .remove(&name)
                 .map_err(|source| LogError::Write { file: name, source })?;
-            effects.push(Effect::Removed(segment.number));
+            effects.push(IndexUpdate::Removed(segment.number));
             removed = true;
         }
         if removed {
@@ -301,7 +302,7 @@ impl<D: Dir> Core<D> {
 
 /// Creates and syncs a zero-filled file under the segment's temporary name. On failure the file is removed, so that it does not occupy the
 /// last free space.
-fn fill<D: Dir>(dir: &D, number: u64, bytes: u32) -> io::Result<D::File> {
+fn preallocate<D: Dir>(dir: &D, number: u64, bytes: u32) -> io::Result<D::File> {
     let name = format!("{}.tmp", format::segment_name(number));
     let file = dir.create(&name)?;
     if let Err(cause) = write_zeros(&file, bytes as usize) {

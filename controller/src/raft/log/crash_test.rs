@@ -9,7 +9,7 @@ use openraft::EntryPayload;
 use openraft::type_config::TypeConfigExt;
 use proptest::prelude::*;
 
-use super::core::Spare;
+use super::core::PreallocatedSegment;
 use super::format::Record;
 use super::*;
 use crate::raft::types::Proposal;
@@ -42,7 +42,7 @@ impl Model {
         self.entries.last().map_or(purged, |(id, _)| id.index + 1)
     }
 
-    async fn of<D: Dir>(store: &mut LogStore<D>) -> Self {
+    async fn from_store<D: Dir>(store: &mut LogStore<D>) -> Self {
         let mut reader = store.get_log_reader().await;
         let entries = reader.try_get_log_entries(..).await.unwrap();
         let entries = entries.iter().map(|entry| match &entry.payload {
@@ -154,7 +154,7 @@ pub(super) fn keys() -> Keys {
 }
 
 pub(super) fn open<D: Dir>(dir: &D) -> Result<LogStore<D>, LogError> {
-    LogStore::open(dir.clone(), SEGMENT, keys(), WriteBy::Caller)
+    LogStore::open(dir.clone(), SEGMENT, keys(), WriteMode::Caller)
 }
 
 /// Runs the steps until one fails. Returns the valid states after recovery: the last acknowledged one, and the one being written.
@@ -186,7 +186,7 @@ async fn check_recovery(steps: &[Step], fault: Fault, seed: u64) {
     let allowed = run_until_failure(steps, &dir).await;
     let after = dir.after_crash(Fault::None);
     let mut store = open(&after).expect("a crash is not damage");
-    let mut found = Model::of(&mut store).await;
+    let mut found = Model::from_store(&mut store).await;
     assert!(
         allowed.contains(&found),
         "{fault:?}, seed {seed}: found {found:?}, allowed {allowed:?}"
@@ -201,11 +201,15 @@ async fn check_recovery(steps: &[Step], fault: Fault, seed: u64) {
     }
     drop(store);
     let mut store = open(&after.after_crash(Fault::None)).unwrap();
-    assert_eq!(Model::of(&mut store).await, found, "{fault:?}, seed {seed}");
+    assert_eq!(
+        Model::from_store(&mut store).await,
+        found,
+        "{fault:?}, seed {seed}"
+    );
 }
 
 /// Records every complete frame by its salt. Two different frames with one salt would reuse nonces.
-fn note_frames(dir: &SimDir, seen: &mut BTreeMap<[u8; SALT_BYTES], Vec<u8>>) {
+fn record_frame_salts(dir: &SimDir, seen: &mut BTreeMap<[u8; SALT_BYTES], Vec<u8>>) {
     for name in dir.list().unwrap() {
         let Some(number) = format::segment_number(name.trim_end_matches(".tmp")) else {
             continue;
@@ -258,16 +262,16 @@ proptest! {
             let mut dir = SimDir::new(Fault::CrashAt(crashes[0]), seed.into());
             for crash in crashes[1..].iter().chain([&u64::MAX]) {
                 if let Ok(mut store) = open(&dir) {
-                    let mut model = Model::of(&mut store).await;
+                    let mut model = Model::from_store(&mut store).await;
                     for step in &steps {
                         if run(*step, &mut model, &mut store).await.is_err() {
                             break;
                         }
                     }
                 }
-                note_frames(&dir, &mut seen); // includes frames that the crash will tear
+                record_frame_salts(&dir, &mut seen); // includes frames that the crash will tear
                 dir = dir.after_crash(Fault::CrashAt(*crash));
-                note_frames(&dir, &mut seen);
+                record_frame_salts(&dir, &mut seen);
             }
         });
     }
@@ -280,15 +284,15 @@ proptest! {
 
 /// The writer thread receives the commit index only with the next write, and this test makes none.
 #[test]
-fn what_is_committed_is_known_after_a_clean_end() {
+fn commit_index_survives_clean_shutdown() {
     block_on(async {
         let dir = SimDir::new(Fault::None, 1);
         let committed = Some(LogId::new_term_index(1, 0));
-        let mut store = LogStore::open(dir.clone(), SEGMENT, keys(), WriteBy::Thread).unwrap();
+        let mut store = LogStore::open(dir.clone(), SEGMENT, keys(), WriteMode::Thread).unwrap();
         append(&mut store, vec![entry(1, 0, 10)]).await.unwrap();
         store.save_committed(committed).await.unwrap();
         drop(store);
-        let mut store = LogStore::open(dir, SEGMENT, keys(), WriteBy::Caller).unwrap();
+        let mut store = LogStore::open(dir, SEGMENT, keys(), WriteMode::Caller).unwrap();
         assert_eq!(store.read_committed().await.unwrap(), committed);
     });
 }
@@ -296,7 +300,7 @@ fn what_is_committed_is_known_after_a_clean_end() {
 /// Entries can be committed by a quorum before they reach the local disk. Startup applies up to the commit index, so the log must contain
 /// those entries, even after a crash during a segment roll.
 #[test]
-fn what_is_committed_is_in_the_log_after_a_crash_at_any_disk_operation() {
+fn commit_index_never_exceeds_log_after_crash() {
     async fn workload(dir: &SimDir) -> io::Result<()> {
         let mut store = open(dir).map_err(io::Error::from)?;
         for index in 0..20 {
@@ -326,7 +330,7 @@ fn what_is_committed_is_in_the_log_after_a_crash_at_any_disk_operation() {
 
 /// On a slow disk, one batch can contain entries and a purge beyond them, and can span a segment roll.
 #[test]
-fn entries_that_are_purged_as_they_are_written_are_no_damage_after_a_crash_at_any_disk_operation() {
+fn append_and_purge_in_one_batch_survive_any_crash() {
     let purged = LogId::new_term_index(1, 20);
     let workload = |dir: &SimDir| -> Result<(), LogError> {
         let entries = |range: Range<u64>| range.map(|index| Record::Entry(entry(1, index, 900)));
@@ -382,7 +386,7 @@ fn any_flipped_bit_before_the_last_frame_refuses_to_start() {
                 }
                 Err(other) => panic!("{other}"),
                 // Reserved and padding bytes carry nothing.
-                Ok(mut store) => assert_eq!(Model::of(&mut store).await, model, "byte {offset}"),
+                Ok(mut store) => assert_eq!(Model::from_store(&mut store).await, model, "byte {offset}"),
             }
         }
         assert!(refused > last_frame * 9 / 10, "{refused} of {last_frame}");
@@ -390,10 +394,10 @@ fn any_flipped_bit_before_the_last_frame_refuses_to_start() {
 }
 
 #[test]
-fn a_segment_that_had_no_room_ahead_is_made_when_it_is_needed() {
+fn failed_preallocation_is_retried_on_roll() {
     let dir = SimDir::new(Fault::None, 1);
     let (mut core, _) = recover::open(dir.clone(), SEGMENT, keys()).unwrap();
-    core.spare = Some(Spare::Filling {
+    core.spare = Some(PreallocatedSegment::Filling {
         number: 2,
         thread: std::thread::spawn(|| Err(io::ErrorKind::StorageFull.into())),
     });
@@ -430,11 +434,11 @@ fn a_missing_segment_refuses_to_start() {
 }
 
 #[test]
-fn a_newer_format_is_named() {
+fn newer_format_version_is_reported() {
     let dir = SimDir::new(Fault::None, 1);
     drop(open(&dir).unwrap());
     let file = dir.open(&format::segment_name(1)).unwrap();
-    let (mut header, _) = format::segment_header(1, keys().writing());
+    let (mut header, _) = format::segment_header(1, keys().active());
     header[8] = 3;
     let crc = crc32c::crc32c(&header[..72]);
     header[72..76].copy_from_slice(&crc.to_le_bytes());
@@ -446,7 +450,7 @@ fn a_newer_format_is_named() {
 async fn entries_beyond_the_cache_are_read_from_disk() {
     let tmp = tempfile::tempdir().unwrap();
     let dir = OsDir::open(tmp.path()).unwrap();
-    let mut store = LogStore::open(dir, SEGMENT_BYTES, keys(), WriteBy::Thread).unwrap();
+    let mut store = LogStore::open(dir, SEGMENT_BYTES, keys(), WriteMode::Thread).unwrap();
     let count = 3 * index::CACHE_BYTES_MAX as u64 / (1 << 20);
     for index in 0..count {
         append(&mut store, vec![entry(1, index, 1 << 20)]).await.unwrap();

@@ -53,7 +53,7 @@ pub(super) enum Record {
 
 /// The location and checksum of a record's payload.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Place {
+pub(super) struct RecordLocation {
     pub(super) segment: u64,
     /// The offset of its frame.
     pub(super) frame: u32,
@@ -63,15 +63,15 @@ pub(super) struct Place {
 }
 
 /// The encryption of a segment's records.
-pub(super) enum Cover {
+pub(super) enum SegmentEncryption {
     /// Unencrypted: version 1.
-    Clear,
+    Plaintext,
     Sealed(FileKey),
 }
 
 /// Why a segment cannot be decoded.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Bad {
+pub(super) enum SegmentError {
     SegmentHeader,
     /// Written by a newer version.
     Version(u32),
@@ -83,9 +83,9 @@ pub(super) enum Bad {
     Altered,
 }
 
-impl Bad {
+impl SegmentError {
     /// Describes the damage to a frame's records.
-    pub(super) fn what(&self) -> &'static str {
+    pub(super) fn description(&self) -> &'static str {
         match self {
             Self::Altered => "a record was altered or moved: authentication failed",
             _ => "a record is bad",
@@ -117,36 +117,42 @@ pub(super) fn segment_header(number: u64, key: &Key) -> ([u8; SEGMENT_HEADER], F
 }
 
 /// Parses a segment's header.
-pub(super) fn open_segment(bytes: &[u8], number: u64, keys: &Keys) -> Result<Cover, Bad> {
+pub(super) fn open_segment(
+    bytes: &[u8],
+    number: u64,
+    keys: &Keys,
+) -> Result<SegmentEncryption, SegmentError> {
     if bytes.len() < CLEAR_SEGMENT_HEADER || &bytes[..8] != SEGMENT_MAGIC {
-        return Err(Bad::SegmentHeader);
+        return Err(SegmentError::SegmentHeader);
     }
     if u32_at(bytes, 8) != CLEAR_VERSION {
         return match seal::open_file(bytes, SEGMENT_MAGIC, number, keys) {
-            Ok(key) => Ok(Cover::Sealed(key)),
-            Err(HeaderError::Damaged) => Err(Bad::SegmentHeader),
-            Err(HeaderError::Version(version)) => Err(Bad::Version(version)),
-            Err(HeaderError::Key(cause)) => Err(Bad::Key(cause)),
+            Ok(key) => Ok(SegmentEncryption::Sealed(key)),
+            Err(HeaderError::Damaged) => Err(SegmentError::SegmentHeader),
+            Err(HeaderError::Version(version)) => Err(SegmentError::Version(version)),
+            Err(HeaderError::Key(cause)) => Err(SegmentError::Key(cause)),
         };
     }
     let whole = crc32c::crc32c(&bytes[..24]) == u32_at(bytes, 24)
         && u64_at(bytes, 16) == number
         && [12, 28].iter().all(|reserved| u32_at(bytes, *reserved) == 0);
-    whole.then_some(Cover::Clear).ok_or(Bad::SegmentHeader)
+    whole
+        .then_some(SegmentEncryption::Plaintext)
+        .ok_or(SegmentError::SegmentHeader)
 }
 
-impl Cover {
+impl SegmentEncryption {
     /// The offset of the first frame.
     pub(super) fn first_frame(&self) -> usize {
         match self {
-            Self::Clear => CLEAR_SEGMENT_HEADER,
+            Self::Plaintext => CLEAR_SEGMENT_HEADER,
             Self::Sealed(_) => SEGMENT_HEADER,
         }
     }
 
     fn salt_bytes(&self) -> usize {
         match self {
-            Self::Clear => 0,
+            Self::Plaintext => 0,
             Self::Sealed(_) => SALT_BYTES,
         }
     }
@@ -159,7 +165,7 @@ impl Cover {
 
 /// The associated data of a record. Together with the record's offset in the frame, which is the nonce, it fixes the record's location.
 /// `head` is the start of the frame.
-fn binding(segment: u64, frame: u32, head: &[u8], record: &[u8]) -> Vec<u8> {
+fn associated_data(segment: u64, frame: u32, head: &[u8], record: &[u8]) -> Vec<u8> {
     [
         &segment.to_le_bytes()[..],
         &frame.to_le_bytes(),
@@ -208,7 +214,7 @@ impl FrameBuilder {
     }
 
     /// Appends an encoded record and returns its position in the frame.
-    pub(super) fn push(&mut self, record: &Encoded) -> usize {
+    pub(super) fn push(&mut self, record: &EncodedRecord) -> usize {
         let at = self.bytes.len();
         let len = record.payload.len() + TAG_BYTES;
         self.bytes.reserve(RECORD_HEADER + len + TAIL_BYTES);
@@ -222,7 +228,13 @@ impl FrameBuilder {
     }
 
     /// Returns the bytes to write at `offset` of the segment, and the location of each record's payload.
-    pub(super) fn seal(self, key: &FileKey, segment: u64, offset: u32, number: u64) -> (Vec<u8>, Vec<Place>) {
+    pub(super) fn seal(
+        self,
+        key: &FileKey,
+        segment: u64,
+        offset: u32,
+        number: u64,
+    ) -> (Vec<u8>, Vec<RecordLocation>) {
         let (len, mut bytes) = (self.len(), self.bytes);
         let mut sealer = key.begin();
         let (head, _) = bytes.split_at_mut(FRAME_OVERHEAD);
@@ -236,11 +248,11 @@ impl FrameBuilder {
         for (at, end) in self.records {
             let (header, payload) = bytes[at..end].split_at_mut(RECORD_HEADER);
             let (plain, tag) = payload.split_at_mut(payload.len() - TAG_BYTES);
-            let place = binding(segment, offset, &head, header);
+            let place = associated_data(segment, offset, &head, header);
             tag.copy_from_slice(&sealer.seal(at as u32, &place, plain));
             let crc = record_crc(u32_at(header, 0), payload);
             header[RECORD_CRC_AT..].copy_from_slice(&crc.to_le_bytes());
-            places.push(Place {
+            places.push(RecordLocation {
                 segment,
                 frame: offset,
                 offset: offset + (at + RECORD_HEADER) as u32,
@@ -274,12 +286,12 @@ const KIND_TRUNCATED: u32 = 4;
 const KIND_ENTRY: u32 = 5;
 
 /// An encoded record.
-pub(super) struct Encoded {
+pub(super) struct EncodedRecord {
     kind: u32,
     payload: Vec<u8>,
 }
 
-impl Encoded {
+impl EncodedRecord {
     /// The size of the record in a frame.
     pub(super) fn len(&self) -> usize {
         RECORD_HEADER + self.payload.len() + TAG_BYTES
@@ -287,7 +299,7 @@ impl Encoded {
 }
 
 impl Record {
-    pub(super) fn encode(&self) -> Result<Encoded, postcard::Error> {
+    pub(super) fn encode(&self) -> Result<EncodedRecord, postcard::Error> {
         let (kind, payload) = match self {
             Self::Vote(vote) => (KIND_VOTE, postcard::to_stdvec(vote)?),
             Self::Committed(id) => (KIND_COMMITTED, postcard::to_stdvec(id)?),
@@ -295,41 +307,41 @@ impl Record {
             Self::TruncatedAfter(index) => (KIND_TRUNCATED, postcard::to_stdvec(index)?),
             Self::Entry(entry) => (KIND_ENTRY, postcard::to_stdvec(entry)?),
         };
-        Ok(Encoded { kind, payload })
+        Ok(EncodedRecord { kind, payload })
     }
 
-    fn decode(kind: u32, payload: &[u8]) -> Result<Self, Bad> {
+    fn decode(kind: u32, payload: &[u8]) -> Result<Self, SegmentError> {
         let record = match kind {
             KIND_VOTE => postcard::from_bytes(payload).map(Self::Vote),
             KIND_COMMITTED => postcard::from_bytes(payload).map(Self::Committed),
             KIND_PURGED => postcard::from_bytes(payload).map(Self::Purged),
             KIND_TRUNCATED => postcard::from_bytes(payload).map(Self::TruncatedAfter),
             KIND_ENTRY => postcard::from_bytes(payload).map(Self::Entry),
-            _ => return Err(Bad::Record),
+            _ => return Err(SegmentError::Record),
         };
-        record.map_err(|_| Bad::Record)
+        record.map_err(|_| SegmentError::Record)
     }
 }
 
 /// Verifies and decodes one entry from its payload and the start of its frame.
 pub(super) fn decode_entry(
-    cover: &Cover,
-    place: &Place,
+    cover: &SegmentEncryption,
+    place: &RecordLocation,
     head: &[u8],
     mut payload: Vec<u8>,
-) -> Result<Entry, Bad> {
+) -> Result<Entry, SegmentError> {
     if record_crc(KIND_ENTRY, &payload) != place.crc {
-        return Err(Bad::Record);
+        return Err(SegmentError::Record);
     }
-    if let Cover::Sealed(key) = cover {
+    if let SegmentEncryption::Sealed(key) = cover {
         let header = [KIND_ENTRY.to_le_bytes(), place.len.to_le_bytes()].concat();
-        let place_bytes = binding(place.segment, place.frame, head, &header);
+        let place_bytes = associated_data(place.segment, place.frame, head, &header);
         let salt = head[FRAME_HEADER..].try_into().expect("as long as a salt");
         let position = place.offset - place.frame - RECORD_HEADER as u32;
         let opened = key.opener(salt).open(position, &place_bytes, &mut payload);
-        opened.map_err(|_| Bad::Altered)?;
+        opened.map_err(|_| SegmentError::Altered)?;
     }
-    postcard::from_bytes(&payload).map_err(|_| Bad::Record)
+    postcard::from_bytes(&payload).map_err(|_| SegmentError::Record)
 }
 
 /// A frame with a valid checksum.
@@ -343,21 +355,21 @@ pub(super) struct Frame<'a> {
 }
 
 /// Returns the frame at `offset` of a segment, or `None` if only zeros follow.
-pub(super) fn frame_at(bytes: &[u8], segment: u64, offset: usize) -> Result<Option<Frame<'_>>, Bad> {
+pub(super) fn frame_at(bytes: &[u8], segment: u64, offset: usize) -> Result<Option<Frame<'_>>, SegmentError> {
     let rest = &bytes[offset..];
     if rest.len() < FRAME_HEADER || rest[..FRAME_HEADER].iter().all(|b| *b == 0) {
         return if rest.iter().all(|b| *b == 0) {
             Ok(None)
         } else {
-            Err(Bad::Frame)
+            Err(SegmentError::Frame)
         };
     }
     if u32_at(rest, 0) != FRAME_MAGIC {
-        return Err(Bad::Frame);
+        return Err(SegmentError::Frame);
     }
     let end = FRAME_HEADER + u32_at(rest, 4) as usize;
     if aligned(end) > rest.len() || frame_crc(&rest[..end], segment, offset as u32) != u32_at(rest, 16) {
-        return Err(Bad::Frame);
+        return Err(SegmentError::Frame);
     }
     Ok(Some(Frame {
         number: u64_at(rest, 8),
@@ -368,7 +380,7 @@ pub(super) fn frame_at(bytes: &[u8], segment: u64, offset: usize) -> Result<Opti
 }
 
 /// Whether a valid frame starts after `offset`. If so, a bad frame at `offset` is damage and not a torn tail.
-pub(super) fn frame_after(bytes: &[u8], segment: u64, offset: usize) -> bool {
+pub(super) fn has_frame_after(bytes: &[u8], segment: u64, offset: usize) -> bool {
     let mut at = aligned(offset + 1);
     while at + FRAME_HEADER <= bytes.len() {
         if u32_at(bytes, at) == FRAME_MAGIC && matches!(frame_at(bytes, segment, at), Ok(Some(_))) {
@@ -381,7 +393,7 @@ pub(super) fn frame_after(bytes: &[u8], segment: u64, offset: usize) -> bool {
 
 /// Whether the bad frame at `offset` can be a torn write. The file held durable zeros before the write, so a torn frame lacks a sector, or
 /// lacks its end if the process was killed. Any other bad frame was once complete and may have been acknowledged.
-pub(super) fn torn(bytes: &[u8], offset: usize) -> bool {
+pub(super) fn is_torn(bytes: &[u8], offset: usize) -> bool {
     let rest = &bytes[offset..];
     if rest.len() < FRAME_HEADER {
         return false; // no frame fits there
@@ -403,12 +415,16 @@ pub(super) fn torn(bytes: &[u8], offset: usize) -> bool {
 
 impl Frame<'_> {
     /// Decodes the records, each with the location of its payload.
-    pub(super) fn records(&self, segment: u64, cover: &Cover) -> Result<Vec<(Record, Place)>, Bad> {
+    pub(super) fn records(
+        &self,
+        segment: u64,
+        cover: &SegmentEncryption,
+    ) -> Result<Vec<(Record, RecordLocation)>, SegmentError> {
         let mut at = cover.frame_head();
-        let head = self.bytes.get(..at).ok_or(Bad::Record)?;
+        let head = self.bytes.get(..at).ok_or(SegmentError::Record)?;
         let opener = match cover {
-            Cover::Clear => None,
-            Cover::Sealed(key) => {
+            SegmentEncryption::Plaintext => None,
+            SegmentEncryption::Sealed(key) => {
                 let salt = head[FRAME_HEADER..].try_into().expect("as long as a salt");
                 Some(key.opener(salt))
             }
@@ -417,27 +433,27 @@ impl Frame<'_> {
         while at < self.bytes.len() {
             let rest = &self.bytes[at..];
             if rest.len() < RECORD_HEADER {
-                return Err(Bad::Record);
+                return Err(SegmentError::Record);
             }
             let (kind, len, crc) = (u32_at(rest, 0), u32_at(rest, 4), u32_at(rest, RECORD_CRC_AT));
             let payload = rest
                 .get(RECORD_HEADER..RECORD_HEADER + len as usize)
-                .ok_or(Bad::Record)?;
+                .ok_or(SegmentError::Record)?;
             if record_crc(kind, payload) != crc {
-                return Err(Bad::Record);
+                return Err(SegmentError::Record);
             }
             let frame = self.offset as u32;
             let record = match &opener {
                 None => Record::decode(kind, payload)?,
                 Some(opener) => {
                     let mut payload = payload.to_vec();
-                    let place = binding(segment, frame, head, rest);
+                    let place = associated_data(segment, frame, head, rest);
                     let opened = opener.open(at as u32, &place, &mut payload);
-                    opened.map_err(|_| Bad::Altered)?;
+                    opened.map_err(|_| SegmentError::Altered)?;
                     Record::decode(kind, &payload)?
                 }
             };
-            let place = Place {
+            let place = RecordLocation {
                 segment,
                 frame,
                 offset: frame + (at + RECORD_HEADER) as u32,

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use openraft::EntryPayload;
 
 use super::super::types::{Entry, LogId, Vote};
-use super::format::{self, Cover, Place};
+use super::format::{self, RecordLocation, SegmentEncryption};
 use crate::store::File;
 
 /// The size of the entry cache for followers and `apply`. Older entries are read from their segment.
@@ -26,36 +26,36 @@ pub(super) struct Index<F> {
     /// The newest entries, including all entries that are not yet on disk.
     tail: VecDeque<Entry>,
     tail_bytes: usize,
-    files: BTreeMap<u64, Source<F>>,
+    files: BTreeMap<u64, OpenSegment<F>>,
 }
 
 /// An open segment.
-pub(super) struct Source<F> {
+pub(super) struct OpenSegment<F> {
     pub(super) file: Arc<F>,
-    pub(super) cover: Arc<Cover>,
+    pub(super) encryption: Arc<SegmentEncryption>,
 }
 
-impl<F> Clone for Source<F> {
+impl<F> Clone for OpenSegment<F> {
     fn clone(&self) -> Self {
         Self {
             file: self.file.clone(),
-            cover: self.cover.clone(),
+            encryption: self.encryption.clone(),
         }
     }
 }
 
 struct Slot {
     term: u64,
-    place: Option<Place>,
+    place: Option<RecordLocation>,
 }
 
 /// A cached entry, or its location on disk.
-pub(super) enum Found<F> {
+pub(super) enum EntrySource<F> {
     Cached(Entry),
-    OnDisk(Source<F>, Place),
+    OnDisk(OpenSegment<F>, RecordLocation),
 }
 
-pub(super) fn bytes_of(entry: &Entry) -> usize {
+pub(super) fn entry_size(entry: &Entry) -> usize {
     match &entry.payload {
         EntryPayload::Normal(proposal) => ENTRY_OVERHEAD + proposal.0.len(),
         EntryPayload::Blank => ENTRY_OVERHEAD,
@@ -98,7 +98,7 @@ impl<F: File> Index<F> {
         (!self.slots.is_empty()).then_some(self.first)
     }
 
-    pub(super) fn add_file(&mut self, segment: u64, source: Source<F>) {
+    pub(super) fn add_file(&mut self, segment: u64, source: OpenSegment<F>) {
         self.files.insert(segment, source);
     }
 
@@ -106,7 +106,7 @@ impl<F: File> Index<F> {
         self.files.remove(&segment);
     }
 
-    pub(super) fn push(&mut self, entry: Entry, place: Option<Place>) {
+    pub(super) fn push(&mut self, entry: Entry, place: Option<RecordLocation>) {
         let index = entry.log_id.index;
         if self.slots.is_empty() {
             self.first = index;
@@ -116,13 +116,13 @@ impl<F: File> Index<F> {
             term: entry.log_id.leader_id.term,
             place,
         });
-        self.tail_bytes += bytes_of(&entry);
+        self.tail_bytes += entry_size(&entry);
         self.tail.push_back(entry);
         self.evict();
     }
 
     /// Records that an entry is on disk and can be evicted. Does nothing if the entry was purged or truncated.
-    pub(super) fn place(&mut self, index: u64, place: Place) {
+    pub(super) fn set_location(&mut self, index: u64, place: RecordLocation) {
         if let Some(slot) = index
             .checked_sub(self.first)
             .and_then(|at| self.slots.get_mut(at as usize))
@@ -138,7 +138,7 @@ impl<F: File> Index<F> {
                 return; // not written yet: the writer's queue bounds how many these are
             }
             let entry = self.tail.pop_front().expect("not empty");
-            self.tail_bytes -= bytes_of(&entry);
+            self.tail_bytes -= entry_size(&entry);
         }
     }
 
@@ -148,7 +148,7 @@ impl<F: File> Index<F> {
         while self.slots.len() > keep {
             self.slots.pop_back();
             if let Some(entry) = self.tail.pop_back() {
-                self.tail_bytes -= bytes_of(&entry);
+                self.tail_bytes -= entry_size(&entry);
             }
         }
     }
@@ -162,7 +162,7 @@ impl<F: File> Index<F> {
         while self.first <= upto.index && !self.slots.is_empty() {
             if self.tail.len() == self.slots.len() {
                 let entry = self.tail.pop_front().expect("as long as the slots");
-                self.tail_bytes -= bytes_of(&entry);
+                self.tail_bytes -= entry_size(&entry);
             }
             self.slots.pop_front();
             self.first += 1;
@@ -173,7 +173,7 @@ impl<F: File> Index<F> {
     }
 
     /// Returns the stored entries from the start of the range: at most `bytes_max` bytes, but at least one entry.
-    pub(super) fn find(&self, range: Range<u64>, bytes_max: usize) -> Vec<Found<F>> {
+    pub(super) fn find(&self, range: Range<u64>, bytes_max: usize) -> Vec<EntrySource<F>> {
         let start = range.start.max(self.first);
         let tail_first = self.end() - self.tail.len() as u64;
         let mut bytes = 0;
@@ -182,14 +182,14 @@ impl<F: File> Index<F> {
             let (entry, len) = match index.checked_sub(tail_first) {
                 Some(at) => {
                     let entry = &self.tail[at as usize];
-                    (Found::Cached(entry.clone()), bytes_of(entry))
+                    (EntrySource::Cached(entry.clone()), entry_size(entry))
                 }
                 None => {
                     let place = self.slots[(index - self.first) as usize]
                         .place
                         .expect("not in memory, so on disk");
                     (
-                        Found::OnDisk(self.files[&place.segment].clone(), place),
+                        EntrySource::OnDisk(self.files[&place.segment].clone(), place),
                         place.len as usize,
                     )
                 }
@@ -204,17 +204,17 @@ impl<F: File> Index<F> {
     }
 }
 
-impl<F: File> Found<F> {
+impl<F: File> EntrySource<F> {
     /// Returns the entry, and reads and verifies it if it is not cached.
     pub(super) fn load(self) -> io::Result<Entry> {
         match self {
             Self::Cached(entry) => Ok(entry),
             Self::OnDisk(source, place) => {
-                let mut head = vec![0; source.cover.frame_head()];
+                let mut head = vec![0; source.encryption.frame_head()];
                 source.file.read_at(&mut head, place.frame.into())?;
                 let mut payload = vec![0; place.len as usize];
                 source.file.read_at(&mut payload, place.offset.into())?;
-                format::decode_entry(&source.cover, &place, &head, payload).map_err(|_| {
+                format::decode_entry(&source.encryption, &place, &head, payload).map_err(|_| {
                     let name = format::segment_name(place.segment);
                     let offset = place.offset;
                     io::Error::new(

@@ -26,9 +26,9 @@ use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use prometheus_client::metrics::histogram::Histogram;
 
 use self::index::Index;
-use self::writer::{Done, Op, Writer};
+use self::writer::{Completion, Op, Writer};
 use super::types::{Entry, LogId, Types, Vote};
-use crate::figures::SECONDS;
+use crate::figures::LATENCY_BUCKETS;
 use crate::store::Dir;
 use seal::{KeyError, Keys};
 
@@ -133,7 +133,7 @@ pub(crate) fn segments(dir: &impl Dir) -> Result<Vec<u64>, LogError> {
 
 /// Where writes are executed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum WriteBy {
+pub enum WriteMode {
     /// On a dedicated thread.
     Thread,
     /// Synchronously in the caller.
@@ -164,10 +164,10 @@ impl<D: Dir> Clone for Reader<D> {
 
 impl<D: Dir> LogStore<D> {
     /// Opens or creates the log in `dir`, and verifies all of it.
-    pub fn open(dir: D, segment_bytes: u32, keys: Keys, write_by: WriteBy) -> Result<Self, LogError> {
+    pub fn open(dir: D, segment_bytes: u32, keys: Keys, write_by: WriteMode) -> Result<Self, LogError> {
         let (core, index) = recover::open(dir, segment_bytes, keys)?;
         let index = Arc::new(Mutex::new(index));
-        let writes = Histogram::new(SECONDS);
+        let writes = Histogram::new(LATENCY_BUCKETS);
         let writer = Writer::start(core, index.clone(), write_by, writes.clone())?;
         Ok(Self {
             reader: Reader { index },
@@ -281,7 +281,7 @@ impl<D: Dir> RaftLogStorage<Types> for LogStore<D> {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
-        self.writer.durably(|done| Op::Vote(*vote, done)).await?;
+        self.writer.send_and_sync(|done| Op::Vote(*vote, done)).await?;
         self.reader.lock().vote = Some(*vote);
         Ok(())
     }
@@ -308,18 +308,20 @@ impl<D: Dir> RaftLogStorage<Types> for LogStore<D> {
             }
         }
         self.writer
-            .send(Op::Append(entries, Done::Flushed(callback)))
+            .send(Op::Append(entries, Completion::Flushed(callback)))
             .await
     }
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
         let after = last_log_id.map(|id| id.index());
-        self.writer.durably(|done| Op::Truncate(after, done)).await?;
+        self.writer
+            .send_and_sync(|done| Op::Truncate(after, done))
+            .await?;
         self.reader.lock().truncate_after(after);
         Ok(())
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
-        self.writer.durably(|done| Op::Purge(log_id, done)).await
+        self.writer.send_and_sync(|done| Op::Purge(log_id, done)).await
     }
 }

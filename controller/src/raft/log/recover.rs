@@ -15,9 +15,9 @@ use std::io;
 use std::sync::Arc;
 
 use super::LogError;
-use super::core::{Core, Effect, Segment};
-use super::format::{self, Bad, Cover, Record};
-use super::index::{Index, Source};
+use super::core::{IndexUpdate, Segment, SegmentWriter};
+use super::format::{self, Record, SegmentEncryption, SegmentError};
+use super::index::{Index, OpenSegment};
 use crate::store::{Dir, File};
 use seal::Keys;
 
@@ -30,10 +30,10 @@ pub(super) fn open<D: Dir>(
     dir: D,
     segment_bytes: u32,
     keys: Keys,
-) -> Result<(Core<D>, Index<D::File>), LogError> {
+) -> Result<(SegmentWriter<D>, Index<D::File>), LogError> {
     let mut recovery = Recovery {
         index: Index::new(),
-        core: Core {
+        core: SegmentWriter {
             dir,
             keys,
             segment_bytes,
@@ -58,7 +58,7 @@ pub(super) fn open<D: Dir>(
 }
 
 struct Recovery<D: Dir> {
-    core: Core<D>,
+    core: SegmentWriter<D>,
     index: Index<D::File>,
 }
 
@@ -68,7 +68,7 @@ fn damaged(file: String, offset: usize, what: &'static str) -> LogError {
 
 /// Returns the length of a file without its trailing zeros. Segments are preallocated, and a new member should not load a whole segment
 /// into memory.
-fn used(file: &impl File, len: usize) -> io::Result<usize> {
+fn len_without_trailing_zeros(file: &impl File, len: usize) -> io::Result<usize> {
     let mut chunk = vec![0; len.min(CHUNK_BYTES)];
     let mut end = len;
     while end > 0 {
@@ -118,18 +118,18 @@ impl<D: Dir> Recovery<D> {
             return Err(damaged(name, 0, "it is longer than any segment"));
         }
         let len = len as usize;
-        let used = used(&file, len).map_err(read_error(&name))?;
+        let used = len_without_trailing_zeros(&file, len).map_err(read_error(&name))?;
         let mut bytes = vec![0; len.min(used + SLACK)];
         file.read_at(&mut bytes, 0).map_err(read_error(&name))?;
         let cover = match format::open_segment(&bytes, number, &self.core.keys) {
             Ok(cover) => Arc::new(cover),
-            Err(Bad::Version(version)) => return Err(LogError::Version { file: name, version }),
-            Err(Bad::Key(source)) => return Err(LogError::Key { file: name, source }),
+            Err(SegmentError::Version(version)) => return Err(LogError::Version { file: name, version }),
+            Err(SegmentError::Key(source)) => return Err(LogError::Key { file: name, source }),
             Err(_) => return Err(damaged(name, 0, "its header is bad")),
         };
         let before = self.core.segments.back();
-        if matches!(*cover, Cover::Clear)
-            && before.is_some_and(|before| matches!(*before.source.cover, Cover::Sealed(_)))
+        if matches!(*cover, SegmentEncryption::Plaintext)
+            && before.is_some_and(|before| matches!(*before.source.encryption, SegmentEncryption::Sealed(_)))
         {
             return Err(damaged(
                 name,
@@ -140,9 +140,9 @@ impl<D: Dir> Recovery<D> {
         let first_frame = cover.first_frame();
         let mut segment = Segment {
             number,
-            source: Source {
+            source: OpenSegment {
                 file: Arc::new(file),
-                cover: cover.clone(),
+                encryption: cover.clone(),
             },
             last_index: None,
         };
@@ -160,7 +160,9 @@ impl<D: Dir> Recovery<D> {
                     }
                     self.core.next_frame += 1;
                     let records = frame.records(number, &cover);
-                    for (record, place) in records.map_err(|bad| damaged(name.clone(), offset, bad.what()))? {
+                    for (record, place) in
+                        records.map_err(|bad| damaged(name.clone(), offset, bad.description()))?
+                    {
                         if let Record::Entry(entry) = &record {
                             segment.last_index = segment.last_index.max(Some(entry.log_id.index));
                         }
@@ -174,8 +176,8 @@ impl<D: Dir> Recovery<D> {
                 Err(_)
                     if last
                         && offset > first_frame
-                        && format::torn(&bytes, offset)
-                        && !format::frame_after(&bytes, number, offset) =>
+                        && format::is_torn(&bytes, offset)
+                        && !format::has_frame_after(&bytes, number, offset) =>
                 {
                     tracing::warn!(
                         file = name,
@@ -217,7 +219,7 @@ impl<D: Dir> Recovery<D> {
         file.sync()
     }
 
-    fn replay(&mut self, record: Record, place: format::Place) -> Result<(), &'static str> {
+    fn replay(&mut self, record: Record, place: format::RecordLocation) -> Result<(), &'static str> {
         match record {
             Record::Vote(vote) => self.index.vote = Some(vote),
             Record::Committed(id) => self.index.committed = id,
@@ -233,7 +235,7 @@ impl<D: Dir> Recovery<D> {
         Ok(())
     }
 
-    fn finish(mut self) -> Result<(Core<D>, Index<D::File>), LogError> {
+    fn finish(mut self) -> Result<(SegmentWriter<D>, Index<D::File>), LogError> {
         // On a slow disk, entries are written in one batch with a purge. A segment that starts before those entries can already have the
         // purge in its checkpoint.
         if let Some(purged) = self.index.purged {
@@ -251,20 +253,20 @@ impl<D: Dir> Recovery<D> {
         self.core.committed = self.index.committed;
         self.core.committed_written = self.index.committed;
         self.core.purged = self.index.purged;
-        let writing = self.core.keys.writing().id();
+        let writing = self.core.keys.active().id();
         let goes_on = self
             .core
             .segments
             .back()
-            .is_some_and(|last| match &*last.source.cover {
-                Cover::Clear => false,
-                Cover::Sealed(key) => key.id() == writing, // else the old key would be needed until it is full
+            .is_some_and(|last| match &*last.source.encryption {
+                SegmentEncryption::Plaintext => false,
+                SegmentEncryption::Sealed(key) => key.id() == writing, // else the old key would be needed until it is full
             });
         if !goes_on {
             let mut effects = Vec::new();
             self.core.roll(&mut effects)?;
             for effect in effects {
-                if let Effect::Opened(segment, source) = effect {
+                if let IndexUpdate::Opened(segment, source) = effect {
                     self.index.add_file(segment, source);
                 }
             }

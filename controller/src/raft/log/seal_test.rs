@@ -9,10 +9,10 @@ use super::crash_test::{SEGMENT, append, block_on, entry, keys, open};
 use super::*;
 use crate::store::File;
 use crate::store::sim::{Fault, SimDir, SimFile};
-use seal::{Key, key_of};
+use seal::{Key, key_id_from_header};
 
 /// A version 1 log from `init` of a new cluster, without its trailing zeros. The last frame has the commit index.
-const CLEAR: &str = "\
+const PLAINTEXT_LOG: &str = "\
 QkhSQUZUTEcBAAAAAAAAAAEAAAAAAAAAKrun+QAAAABCRlJNDQAAAAEAAAAAAAAA7QxsRgAAAAACAAAAAQAAAG2pUDUAAAAAQkZS\
 TUUAAAACAAAAAAAAAAvkj+wAAAAABQAAACkAAABIbmY1AAACAQEBAQECYzEOMTI3LjAuMC4xOjc0NDMOMTI3LjAuMC4xOjc0NDQB\
 AAAABAAAABxvsq4BAQEAAAAAQkZSTRAAAAADAAAAAAAAAJGNWroAAAAAAQAAAAQAAAAf7NlcAQEBAUJGUk0PAAAABAAAAAAAAAAT\
@@ -21,7 +21,7 @@ ZDIxMS00Mzk4LWI0YWYtYzNmNDFhNWMxN2JjEgYIsKuu2AYYATpUCiRhNjMzNDQ1Zi05ZjhkLTQyYWQt
 MjQSDTEwLjI0NC4wLjAvMTYaDDEwLjk2LjAuMC8xNiINY2x1c3Rlci5sb2NhbCgYAEJGUk0PAAAABgAAAAAAAAB76VXnAAAAAAIA\
 AAADAAAAA0ngPAEBAgA=";
 /// A string that occurs in that log.
-const CLEAR_TEXT: &[u8] = b"10.244.0.0/16";
+const PLAINTEXT_MARKER: &[u8] = b"10.244.0.0/16";
 
 fn bytes_of(dir: &SimDir, name: &str) -> (SimFile, Vec<u8>) {
     let file = dir.open(name).unwrap();
@@ -48,7 +48,7 @@ fn frames(bytes: &[u8], number: u64) -> Vec<(usize, usize)> {
 }
 
 /// Copies a frame over another frame of the same length, with a valid number and checksum.
-fn put_in_place_of(frame: &[u8], bytes: &[u8], at: usize) -> Vec<u8> {
+fn relocate_frame(frame: &[u8], bytes: &[u8], at: usize) -> Vec<u8> {
     let len = format::FRAME_HEADER + u32::from_le_bytes(frame[4..8].try_into().unwrap()) as usize;
     let mut moved = frame[..len].to_vec();
     moved[8..16].copy_from_slice(&bytes[at + 8..at + 16]); // the frame number expected at this offset
@@ -58,7 +58,7 @@ fn put_in_place_of(frame: &[u8], bytes: &[u8], at: usize) -> Vec<u8> {
 }
 
 async fn with_entries(dir: &SimDir, count: u64, keys: &Keys) {
-    let mut store = LogStore::open(dir.clone(), SEGMENT, keys.clone(), WriteBy::Caller).unwrap();
+    let mut store = LogStore::open(dir.clone(), SEGMENT, keys.clone(), WriteMode::Caller).unwrap();
     let first = store.last().map_or(0, |id| id.index + 1);
     for index in first..first + count {
         append(&mut store, vec![entry(1, index, 100)]).await.unwrap();
@@ -72,7 +72,7 @@ async fn indexes(store: &LogStore<SimDir>) -> Vec<u64> {
 }
 
 #[test]
-fn a_frame_of_another_place_or_log_is_refused() {
+fn frame_from_another_offset_or_log_is_rejected() {
     block_on(async {
         let dir = SimDir::new(Fault::None, 1);
         let other = SimDir::new(Fault::None, 1);
@@ -87,7 +87,7 @@ fn a_frame_of_another_place_or_log_is_refused() {
         assert_eq!(len, next_len);
         for frame in [&bytes[next..next + len], &foreign[at..at + len]] {
             let copy = dir.after_crash(Fault::None);
-            let moved = put_in_place_of(frame, &bytes, at);
+            let moved = relocate_frame(frame, &bytes, at);
             let file = copy.open(&name).unwrap();
             file.write_at(&moved, at as u64).unwrap();
             match open(&copy).err().expect("refused") {
@@ -99,7 +99,7 @@ fn a_frame_of_another_place_or_log_is_refused() {
             }
         }
         // Control: the original frame, rewritten in the same way, is accepted.
-        let own = put_in_place_of(&bytes[at..at + len], &bytes, at);
+        let own = relocate_frame(&bytes[at..at + len], &bytes, at);
         let copy = dir.after_crash(Fault::None);
         copy.open(&name).unwrap().write_at(&own, at as u64).unwrap();
         assert_eq!(indexes(&open(&copy).unwrap()).await, [0, 1, 2, 3, 4]);
@@ -107,7 +107,7 @@ fn a_frame_of_another_place_or_log_is_refused() {
 }
 
 #[test]
-fn a_last_frame_that_was_whole_is_not_cut() {
+fn corrupt_last_frame_is_not_treated_as_torn() {
     block_on(async {
         let dir = SimDir::new(Fault::None, 1);
         with_entries(&dir, 5, &keys()).await;
@@ -136,7 +136,7 @@ fn a_last_frame_that_was_whole_is_not_cut() {
 }
 
 #[test]
-fn a_new_key_seals_what_is_new_and_old_ones_open_what_is_old() {
+fn rotated_key_encrypts_new_segments_and_old_ones_stay_readable() {
     block_on(async {
         let dir = SimDir::new(Fault::None, 1);
         with_entries(&dir, 3, &keys()).await;
@@ -144,10 +144,10 @@ fn a_new_key_seals_what_is_new_and_old_ones_open_what_is_old() {
         let all = [vec![fresh.clone()], keys().all().to_vec()].concat();
         let rotated = Keys::new(Path::new("storage.keys"), all);
         with_entries(&dir, 3, &rotated).await;
-        let sealed_with = |number| key_of(&bytes_of(&dir, &format::segment_name(number)).1);
-        assert_eq!(sealed_with(1), Some(keys().writing().id()));
+        let sealed_with = |number| key_id_from_header(&bytes_of(&dir, &format::segment_name(number)).1);
+        assert_eq!(sealed_with(1), Some(keys().active().id()));
         assert_eq!(sealed_with(2), Some(fresh.id()));
-        let mut store = LogStore::open(dir.clone(), SEGMENT, rotated, WriteBy::Caller).unwrap();
+        let mut store = LogStore::open(dir.clone(), SEGMENT, rotated, WriteMode::Caller).unwrap();
         assert_eq!(indexes(&store).await, [0, 1, 2, 3, 4, 5]);
         assert_eq!(
             dir.list().unwrap().len(),
@@ -156,7 +156,7 @@ fn a_new_key_seals_what_is_new_and_old_ones_open_what_is_old() {
         );
 
         let only_fresh = || Keys::new(Path::new("storage.keys"), vec![fresh.clone()]);
-        let opened = LogStore::open(dir.clone(), SEGMENT, only_fresh(), WriteBy::Caller);
+        let opened = LogStore::open(dir.clone(), SEGMENT, only_fresh(), WriteMode::Caller);
         let refused = opened.err().expect("its key is missing");
         let LogError::Key { file, source } = &refused else {
             panic!("{refused}")
@@ -168,7 +168,7 @@ fn a_new_key_seals_what_is_new_and_old_ones_open_what_is_old() {
         );
         store.purge(LogId::new_term_index(1, 2)).await.unwrap();
         drop(store);
-        let store = LogStore::open(dir.clone(), SEGMENT, only_fresh(), WriteBy::Caller).unwrap();
+        let store = LogStore::open(dir.clone(), SEGMENT, only_fresh(), WriteMode::Caller).unwrap();
         assert_eq!(
             indexes(&store).await,
             [3, 4, 5],
@@ -177,18 +177,18 @@ fn a_new_key_seals_what_is_new_and_old_ones_open_what_is_old() {
     });
 }
 
-fn clear_log() -> SimDir {
+fn plaintext_log() -> SimDir {
     let dir = SimDir::new(Fault::None, 1);
-    let bytes = BASE64.decode(CLEAR).unwrap();
+    let bytes = BASE64.decode(PLAINTEXT_LOG).unwrap();
     crate::store::replace(&dir, &format::segment_name(1), &bytes).unwrap();
     dir
 }
 
 #[test]
-fn a_log_of_the_version_before_is_read_and_sealed_from_there_on() {
+fn plaintext_log_is_read_and_new_segments_are_encrypted() {
     block_on(async {
-        let dir = clear_log();
-        assert!(contains(&dir, CLEAR_TEXT));
+        let dir = plaintext_log();
+        assert!(contains(&dir, PLAINTEXT_MARKER));
         let mut store = open(&dir).unwrap();
         assert_eq!(indexes(&store).await, [0, 1, 2]);
         assert_eq!(
@@ -205,22 +205,22 @@ fn a_log_of_the_version_before_is_read_and_sealed_from_there_on() {
         assert_eq!(dir.list().unwrap().len(), 2);
         store.purge(LogId::new_term_index(1, 2)).await.unwrap();
         assert!(
-            !contains(&dir, CLEAR_TEXT),
+            !contains(&dir, PLAINTEXT_MARKER),
             "the purge removes the plaintext segment"
         );
     });
 }
 
 #[test]
-fn a_torn_tail_of_the_version_before_is_cut_and_damage_told() {
+fn plaintext_log_truncates_torn_tail_and_reports_corruption() {
     block_on(async {
-        let torn = clear_log();
-        let len = BASE64.decode(CLEAR).unwrap().len();
+        let torn = plaintext_log();
+        let len = BASE64.decode(PLAINTEXT_LOG).unwrap().len();
         let file = torn.open(&format::segment_name(1)).unwrap();
         file.write_at(&[0; 16], len as u64 - 16).unwrap();
         assert_eq!(indexes(&open(&torn).unwrap()).await, [0, 1, 2]);
         for offset in [200, len - 2] {
-            let damaged = clear_log();
+            let damaged = plaintext_log();
             damaged.damage(&format::segment_name(1), offset);
             assert!(
                 matches!(open(&damaged), Err(LogError::Damaged { .. })),
@@ -231,11 +231,11 @@ fn a_torn_tail_of_the_version_before_is_cut_and_damage_told() {
 }
 
 #[test]
-fn a_segment_that_is_not_sealed_is_refused_after_one_that_is() {
+fn plaintext_segment_after_encrypted_one_is_rejected() {
     block_on(async {
         let dir = SimDir::new(Fault::None, 1);
         with_entries(&dir, 1, &keys()).await;
-        let mut clear = BASE64.decode(CLEAR).unwrap();
+        let mut clear = BASE64.decode(PLAINTEXT_LOG).unwrap();
         clear[16] = 2; // its number
         let crc = crc32c::crc32c(&clear[..24]);
         clear[24..28].copy_from_slice(&crc.to_le_bytes());

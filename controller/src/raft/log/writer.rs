@@ -9,10 +9,10 @@ use openraft::storage::IOFlushed;
 use prometheus_client::metrics::histogram::Histogram;
 use tokio::sync::{mpsc, oneshot};
 
-use super::core::{Core, Effect, FRAME_BYTES, Spare};
+use super::core::{FRAME_BYTES, IndexUpdate, PreallocatedSegment, SegmentWriter};
 use super::format::Record;
 use super::index::Index;
-use super::{LogError, WriteBy};
+use super::{LogError, WriteMode};
 use crate::raft::types::{Entry, LogId, Types, Vote};
 use crate::store::Dir;
 
@@ -22,16 +22,16 @@ const QUEUE_MAX: usize = 1024;
 const BATCH_MAX: usize = 1024;
 
 /// The callback for a durable write.
-pub(super) enum Done {
+pub(super) enum Completion {
     Flushed(IOFlushed<Types>),
-    Told(oneshot::Sender<Result<(), io::Error>>),
+    Oneshot(oneshot::Sender<Result<(), io::Error>>),
 }
 
-impl Done {
-    fn tell(self, result: Result<(), io::Error>) {
+impl Completion {
+    fn complete(self, result: Result<(), io::Error>) {
         match self {
             Self::Flushed(callback) => callback.io_completed(result),
-            Self::Told(sender) => {
+            Self::Oneshot(sender) => {
                 if sender.send(result).is_err() {
                     tracing::debug!("the caller no longer waits for this write");
                 }
@@ -41,11 +41,11 @@ impl Done {
 }
 
 pub(super) enum Op {
-    Append(Vec<Entry>, Done),
-    Vote(Vote, Done),
+    Append(Vec<Entry>, Completion),
+    Vote(Vote, Completion),
     Committed(Option<LogId>),
-    Truncate(Option<u64>, Done),
-    Purge(LogId, Done),
+    Truncate(Option<u64>, Completion),
+    Purge(LogId, Completion),
 }
 
 pub(super) enum Writer<D: Dir> {
@@ -56,32 +56,32 @@ pub(super) enum Writer<D: Dir> {
         /// `None` for a task, which exits when the queue is closed.
         thread: Option<JoinHandle<()>>,
     },
-    Caller(Box<Hand<D>>),
+    Caller(Box<BatchExecutor<D>>),
 }
 
 /// Executes batches on the core and the index.
-pub(super) struct Hand<D: Dir> {
-    core: Core<D>,
+pub(super) struct BatchExecutor<D: Dir> {
+    core: SegmentWriter<D>,
     index: Arc<Mutex<Index<D::File>>>,
     writes: Histogram,
 }
 
 impl<D: Dir> Writer<D> {
     pub(super) fn start(
-        core: Core<D>,
+        core: SegmentWriter<D>,
         index: Arc<Mutex<Index<D::File>>>,
-        write_by: WriteBy,
+        write_by: WriteMode,
         writes: Histogram,
     ) -> Result<Self, LogError> {
-        let mut hand = Hand { core, index, writes };
+        let mut executor = BatchExecutor { core, index, writes };
         match write_by {
-            WriteBy::Caller => Ok(Self::Caller(Box::new(hand))),
-            WriteBy::Thread => {
-                hand.core.spare = Some(Spare::Wanted);
+            WriteMode::Caller => Ok(Self::Caller(Box::new(executor))),
+            WriteMode::Thread => {
+                executor.core.spare = Some(PreallocatedSegment::Wanted);
                 let (ops, queue) = mpsc::channel(QUEUE_MAX);
                 let thread = std::thread::Builder::new()
                     .name("log-writer".to_owned())
-                    .spawn(move || hand.run(queue))
+                    .spawn(move || executor.run(queue))
                     .map_err(LogError::Thread)?;
                 Ok(Self::Queue {
                     ops: Some(ops),
@@ -89,9 +89,9 @@ impl<D: Dir> Writer<D> {
                     thread: Some(thread),
                 })
             }
-            WriteBy::Task => {
+            WriteMode::Task => {
                 let (ops, queue) = mpsc::channel(QUEUE_MAX);
-                tokio::spawn(hand.run_in_simulated_time(queue));
+                tokio::spawn(executor.run_in_simulated_time(queue));
                 Ok(Self::Queue {
                     ops: Some(ops),
                     committed: None,
@@ -103,8 +103,8 @@ impl<D: Dir> Writer<D> {
 
     pub(super) async fn send(&mut self, op: Op) -> Result<(), io::Error> {
         match self {
-            Self::Caller(hand) => {
-                hand.carry_out(vec![op]);
+            Self::Caller(executor) => {
+                executor.execute(vec![op]);
                 Ok(())
             }
             Self::Queue { committed, .. } if matches!(op, Op::Committed(_)) => {
@@ -123,9 +123,9 @@ impl<D: Dir> Writer<D> {
     }
 
     /// Queues a write and waits until it is durable.
-    pub(super) async fn durably(&mut self, op: impl FnOnce(Done) -> Op) -> Result<(), io::Error> {
+    pub(super) async fn send_and_sync(&mut self, op: impl FnOnce(Completion) -> Op) -> Result<(), io::Error> {
         let (sender, receiver) = oneshot::channel();
-        self.send(op(Done::Told(sender))).await?;
+        self.send(op(Completion::Oneshot(sender))).await?;
         receiver
             .await
             .map_err(|_| io::Error::other("the log's writer has ended"))?
@@ -135,7 +135,7 @@ impl<D: Dir> Writer<D> {
 impl<D: Dir> Drop for Writer<D> {
     fn drop(&mut self) {
         match self {
-            Self::Caller(hand) => hand.finish(),
+            Self::Caller(executor) => executor.finish(),
             Self::Queue {
                 ops,
                 committed,
@@ -157,10 +157,10 @@ impl<D: Dir> Drop for Writer<D> {
     }
 }
 
-impl<D: Dir> Hand<D> {
+impl<D: Dir> BatchExecutor<D> {
     fn run(&mut self, mut queue: mpsc::Receiver<Op>) {
         while let Some(first) = queue.blocking_recv() {
-            self.carry_out(batch(first, &mut queue));
+            self.execute(batch(first, &mut queue));
         }
         self.finish();
     }
@@ -168,12 +168,12 @@ impl<D: Dir> Hand<D> {
     async fn run_in_simulated_time(mut self, mut queue: mpsc::Receiver<Op>) {
         while let Some(first) = queue.recv().await {
             tokio::time::sleep(self.core.dir.latency()).await;
-            self.carry_out(batch(first, &mut queue));
+            self.execute(batch(first, &mut queue));
         }
         self.finish();
     }
 
-    fn carry_out(&mut self, batch: Vec<Op>) {
+    fn execute(&mut self, batch: Vec<Op>) {
         let mut records = Vec::new();
         let mut done = Vec::new();
         for op in batch {
@@ -204,12 +204,13 @@ impl<D: Dir> Hand<D> {
             return; // only the commit index, which waits for the next write
         }
         match self.commit(records) {
-            Ok(()) => done.into_iter().for_each(|done| done.tell(Ok(()))),
+            Ok(()) => done.into_iter().for_each(|done| done.complete(Ok(()))),
             Err(cause) => {
                 let kind = io::Error::from(cause);
-                tracing::error!(error = %crate::chain(&kind), "the log can't be written");
-                done.into_iter()
-                    .for_each(|done| done.tell(Err(io::Error::new(kind.kind(), crate::chain(&kind)))));
+                tracing::error!(error = %crate::error_chain(&kind), "the log can't be written");
+                done.into_iter().for_each(|done| {
+                    done.complete(Err(io::Error::new(kind.kind(), crate::error_chain(&kind))))
+                });
             }
         }
     }
@@ -224,9 +225,9 @@ impl<D: Dir> Hand<D> {
         }
         for effect in effects {
             match effect {
-                Effect::Placed(entry, place) => index.place(entry, place),
-                Effect::Opened(segment, source) => index.add_file(segment, source),
-                Effect::Removed(segment) => index.remove_file(segment),
+                IndexUpdate::Placed(entry, place) => index.set_location(entry, place),
+                IndexUpdate::Opened(segment, source) => index.add_file(segment, source),
+                IndexUpdate::Removed(segment) => index.remove_file(segment),
             }
         }
         index.evict();
@@ -236,7 +237,7 @@ impl<D: Dir> Hand<D> {
     /// Writes the pending commit index before a clean shutdown.
     fn finish(&mut self) {
         // No thread may still write to the directory when it is next opened.
-        if let Some(Spare::Filling { thread, .. }) = self.core.spare.take()
+        if let Some(PreallocatedSegment::Filling { thread, .. }) = self.core.spare.take()
             && let Ok(Err(cause)) = thread.join()
         {
             tracing::debug!(error = %cause, "failed to preallocate the next segment");
@@ -245,7 +246,7 @@ impl<D: Dir> Hand<D> {
             && !self.core.failed
             && let Err(cause) = self.commit(Vec::new())
         {
-            tracing::warn!(error = %crate::chain(&cause), "failed to save the commit index; the next start gets it from the leader");
+            tracing::warn!(error = %crate::error_chain(&cause), "failed to save the commit index; the next start gets it from the leader");
         }
     }
 }
@@ -265,7 +266,7 @@ fn batch(first: Op, queue: &mut mpsc::Receiver<Op>) -> Vec<Op> {
 impl Op {
     fn bytes(&self) -> usize {
         match self {
-            Self::Append(entries, _) => entries.iter().map(super::index::bytes_of).sum(),
+            Self::Append(entries, _) => entries.iter().map(super::index::entry_size).sum(),
             _ => 64,
         }
     }

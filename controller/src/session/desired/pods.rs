@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use model::object;
-use model::uses::{self, Used};
+use model::uses::{self, ObjectRef};
 use proto::v1::Pod;
 use rpc::v1::{Desired, HeldPod, Leaving};
 use state::{PodVersions, State};
@@ -18,13 +18,13 @@ pub(super) struct SentPods {
     /// The node's pods at the last update.
     compared: PodVersions,
     /// How many of the pods reference each object.
-    references: BTreeMap<Used, usize>,
+    references: BTreeMap<ObjectRef, usize>,
 }
 
 #[derive(Debug)]
 struct SentPod {
     version: u64,
-    uses: BTreeSet<Used>,
+    uses: BTreeSet<ObjectRef>,
 }
 
 impl SentPods {
@@ -48,7 +48,7 @@ impl SentPods {
     }
 
     /// Returns the ConfigMaps, Secrets and ServiceAccounts that the pods reference.
-    pub(super) fn used(&self) -> impl Iterator<Item = &Used> {
+    pub(super) fn used(&self) -> impl Iterator<Item = &ObjectRef> {
         self.references.keys()
     }
 
@@ -75,11 +75,14 @@ impl SentPods {
             };
             self.insert(uid, version.max(held.unwrap_or(0)), &pod);
             if held.is_none_or(|held| held < version) {
-                let leaving = state.leaves_at(uid).map(|revision| Leaving {
+                let leaving = state.unrouted_revision(uid).map(|revision| Leaving {
                     uid: uid.to_owned(),
                     revision,
                 });
-                outdated.push((account::decided(state, state.with_volumes(pod)), leaving));
+                outdated.push((
+                    account::resolve_automount(state, state.resolve_volumes(pod)),
+                    leaving,
+                ));
             }
         }
         self.compared = current;
@@ -87,7 +90,7 @@ impl SentPods {
     }
 
     fn insert(&mut self, uid: &str, version: u64, pod: &Pod) {
-        let uses = uses::of(pod);
+        let uses = uses::referenced_objects(pod);
         for used in &uses {
             *self.references.entry(used.clone()).or_default() += 1;
         }

@@ -1,23 +1,23 @@
 //! Warnings for Ingresses: no controller, no trusted certificate, or annotations without effect.
 
 use model::kinds::ingress::support::{Support, classify};
-use model::kinds::ingress::{class, is_served_by_others};
+use model::kinds::ingress::{class_name, is_served_by_others};
 use model::{Kind, object};
 use proto::v1::{Ingress, Object};
 
-use super::Said;
+use super::FieldWarning;
 use crate::store::State;
 
 /// The CRD that shows that cert-manager is installed.
 const CERTIFICATES: &str = "certificates.cert-manager.io";
 
-pub(super) fn said(state: &State, applied: &Object) -> Vec<Said> {
+pub(super) fn warnings(state: &State, applied: &Object) -> Vec<FieldWarning> {
     let Some(ingress) = object::of::<Ingress>(applied) else {
         return Vec::new();
     };
     let tls = ingress.spec.iter().flat_map(|spec| &spec.tls).enumerate();
     let open = tls.filter(|(_, tls)| tls.secret_name.is_empty());
-    let mut said: Vec<Said> = open
+    let mut found: Vec<FieldWarning> = open
         .map(|(index, _)| {
             let message = "names no Secret: clients get a certificate that no browser trusts, unless another Ingress has one \
                            for the host";
@@ -26,24 +26,24 @@ pub(super) fn said(state: &State, applied: &Object) -> Vec<Said> {
         .collect();
     if state.has_built_in_class(ingress) {
         let annotations = object::meta(applied).annotations.iter();
-        said.extend(annotations.filter_map(|(key, value)| annotation_warning(state, key, value)));
-        return said;
+        found.extend(annotations.filter_map(|(key, value)| annotation_warning(state, key, value)));
+        return found;
     }
     // Without a cluster, the existing classes are unknown. An Ingress without a class gets the cluster's default.
-    let is_known = state.settings().is_some() && !class(ingress).is_empty();
-    if let Err(why) = state.serves(ingress)
+    let is_known = state.settings().is_some() && !class_name(ingress).is_empty();
+    if let Err(why) = state.check_ingress_served(ingress)
         && is_known
         && !is_served_by_others(ingress)
     {
         let message = format!(
             "no ingress controller serves it: {why}; remove the field to use the built-in controller"
         );
-        said.push(("spec.ingressClassName".to_owned(), message));
+        found.push(("spec.ingressClassName".to_owned(), message));
     }
-    said
+    found
 }
 
-fn annotation_warning(state: &State, key: &str, value: &str) -> Option<Said> {
+fn annotation_warning(state: &State, key: &str, value: &str) -> Option<FieldWarning> {
     let message = match classify(key, value) {
         Support::Accepted => return None,
         Support::NeedsCertManager if state.has_record(Kind::CustomResourceDefinition, "", CERTIFICATES) => {

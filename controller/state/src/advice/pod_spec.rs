@@ -5,13 +5,13 @@ use model::{default, object};
 use proto::v1::object::Object as Any;
 use proto::v1::{Container, Object, PodSpec};
 
-use super::{Said, is_workload, spec_of_pods};
+use super::{FieldWarning, is_workload, template_spec};
 use crate::key::ObjectKey;
-use crate::record::controller;
+use crate::record::controller_ref;
 use crate::store::State;
 
 /// Returns the warnings for a pod or for the pod template of a workload.
-pub(super) fn warnings(state: &State, applied: &Object) -> Vec<Said> {
+pub(super) fn warnings(state: &State, applied: &Object) -> Vec<FieldWarning> {
     let Some((path, spec)) = pod_spec(applied) else {
         return Vec::new();
     };
@@ -23,7 +23,7 @@ pub(super) fn warnings(state: &State, applied: &Object) -> Vec<Said> {
     ] {
         for (index, container) in containers.iter().enumerate() {
             let path = format!("{path}.{list}[{index}].securityContext");
-            warnings.extend(capabilities(&path, &spec, container));
+            warnings.extend(capability_warnings(&path, &spec, container));
             warnings.extend(root_contradiction(&path, &spec, container));
         }
     }
@@ -33,21 +33,21 @@ pub(super) fn warnings(state: &State, applied: &Object) -> Vec<Said> {
 /// The path and the value of an object's pod spec. A pod of a workload has none: the workload received the warnings.
 fn pod_spec(applied: &Object) -> Option<(String, PodSpec)> {
     if let Some(Any::Pod(pod)) = &applied.object {
-        let is_managed = controller(&object::meta(applied).owner_references).is_some();
+        let is_managed = controller_ref(&object::meta(applied).owner_references).is_some();
         return Some(("spec".to_owned(), pod.spec.clone().filter(|_| !is_managed)?));
     }
     let kind = object::try_kind(applied).filter(|kind| is_workload(*kind))?;
-    Some((format!("{}.spec", kind.template_path()), spec_of_pods(applied)?))
+    Some((format!("{}.spec", kind.template_path()), template_spec(applied)?))
 }
 
 /// Warns that a pod loses its user namespace without having requested access to the host.
-fn implied_host_users(state: &State, applied: &Object, path: &str, spec: &PodSpec) -> Option<Said> {
+fn implied_host_users(state: &State, applied: &Object, path: &str, spec: &PodSpec) -> Option<FieldWarning> {
     if spec.host_users != Some(true) || default::shares_host(spec) {
         return None;
     }
     let cause = default::user_namespace_obstacle(spec)?;
     // The stored object includes its defaults. The last applied configurations show whether a user wrote the field.
-    let last_applied = state.said(&ObjectKey::of(applied)?.to_proto());
+    let last_applied = state.last_applied(&ObjectKey::from_object(applied)?.to_proto());
     let mut written = last_applied.iter().filter_map(|(_, manifest)| pod_spec(manifest));
     if written.any(|(_, spec)| spec.host_users.is_some()) {
         return None;
@@ -56,7 +56,7 @@ fn implied_host_users(state: &State, applied: &Object, path: &str, spec: &PodSpe
     Some((format!("{path}.hostUsers"), message))
 }
 
-fn capabilities(path: &str, spec: &PodSpec, container: &Container) -> Vec<Said> {
+fn capability_warnings(path: &str, spec: &PodSpec, container: &Container) -> Vec<FieldWarning> {
     let context = container.security_context.as_ref();
     let sets = context.and_then(|context| context.capabilities.as_ref());
     let Some(sets) = sets.filter(|_| spec.host_users != Some(true)) else {
@@ -79,7 +79,7 @@ fn capabilities(path: &str, spec: &PodSpec, container: &Container) -> Vec<Said> 
 }
 
 /// Kubernetes accepts this combination, and the kubelet refuses to start the container (pkg/kubelet/kuberuntime, verifyRunAsNonRoot).
-fn root_contradiction(path: &str, spec: &PodSpec, container: &Container) -> Option<Said> {
+fn root_contradiction(path: &str, spec: &PodSpec, container: &Container) -> Option<FieldWarning> {
     let (own, pod) = (
         container.security_context.as_ref(),
         spec.security_context.as_ref(),

@@ -5,34 +5,35 @@ use model::{Kind, object};
 use proto::v1::object::Object as Any;
 use proto::v1::{NetworkPolicy, Object, PodTemplate, PodTemplateSpec};
 
-use super::{Said, listed};
+use super::{FieldWarning, format_names};
 use crate::store::State;
-use crate::view::holding;
+use crate::view::policies_selecting;
 
-const WHY: &str = "with hostNetwork they have the address of their node, which may reach all its pods";
+const HOST_NETWORK_REASON: &str =
+    "with hostNetwork they have the address of their node, which may reach all its pods";
 
-pub(super) fn said(state: &State, applied: &Object) -> Option<Said> {
+pub(super) fn warning(state: &State, applied: &Object) -> Option<FieldWarning> {
     match &applied.object {
-        Some(Any::NetworkPolicy(policy)) => selects_nodes(state, policy),
+        Some(Any::NetworkPolicy(policy)) => policy_warning(state, policy),
         Some(Any::Pod(pod)) => {
             let template = PodTemplateSpec::from(PodTemplate {
                 metadata: pod.metadata.clone(),
                 spec: pod.spec.clone(),
             });
-            is_selected(state, applied, "spec", &template)
+            pod_warning(state, applied, "spec", &template)
         }
         _ => {
             let path = object::try_kind(applied)
-                .filter(|kind| kind.makes_pods())?
+                .filter(|kind| kind.creates_pods())?
                 .template_path();
             let mut workload = applied.clone();
-            let template = object::pods(&mut workload)?.template.take()?;
-            is_selected(state, applied, &format!("{path}.spec"), &template)
+            let template = object::workload_mut(&mut workload)?.template.take()?;
+            pod_warning(state, applied, &format!("{path}.spec"), &template)
         }
     }
 }
 
-fn selects_nodes(state: &State, policy: &NetworkPolicy) -> Option<Said> {
+fn policy_warning(state: &State, policy: &NetworkPolicy) -> Option<FieldWarning> {
     let namespace = &policy.metadata.as_ref()?.namespace;
     let pods = state.entries(Kind::Pod, Some(namespace), None);
     let names = pods.filter_map(|(key, record)| {
@@ -41,19 +42,27 @@ fn selects_nodes(state: &State, policy: &NetworkPolicy) -> Option<Said> {
         (is_node && selects(policy, &pod.labels(key))).then(|| key.name().to_owned())
     });
     let names: Vec<String> = names.collect();
-    let message = format!("does not apply to {}: {WHY}", listed(&names)?);
+    let message = format!(
+        "does not apply to {}: {HOST_NETWORK_REASON}",
+        format_names(&names)?
+    );
     Some(("spec.podSelector".to_owned(), message))
 }
 
-fn is_selected(state: &State, applied: &Object, path: &str, template: &PodTemplateSpec) -> Option<Said> {
+fn pod_warning(
+    state: &State,
+    applied: &Object,
+    path: &str,
+    template: &PodTemplateSpec,
+) -> Option<FieldWarning> {
     if !template.spec.as_ref()?.host_network {
         return None;
     }
     let labels = template.metadata.clone().unwrap_or_default().labels;
-    let names = holding(state, &object::meta(applied).namespace, &labels);
+    let names = policies_selecting(state, &object::meta(applied).namespace, &labels);
     let message = format!(
-        "no NetworkPolicy applies to these pods, including {}: {WHY}",
-        listed(&names)?
+        "no NetworkPolicy applies to these pods, including {}: {HOST_NETWORK_REASON}",
+        format_names(&names)?
     );
     Some((format!("{path}.hostNetwork"), message))
 }

@@ -5,24 +5,24 @@ use std::collections::BTreeSet;
 use model::Kind;
 use proto::state::v1::CreatePods;
 
-use super::{Reason, Refusal, Trial, refuse};
+use super::{ApplyContext, Rejection, RejectionReason, reject};
 use crate::key::ObjectKey;
 use crate::record::Record;
 
-impl Trial {
+impl ApplyContext {
     /// Requires that exactly the pods of DaemonSets are pinned. A node never gets a second at-most-once pod, even from a late command of
     /// an old leader.
-    pub(super) fn require_nodes(
+    pub(super) fn check_pinned_nodes(
         &self,
         key: &ObjectKey,
         owner: &Record,
         create: &CreatePods,
         is_fenced: bool,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         let is_daemon = key.kind == Kind::DaemonSet;
         if create.pods.iter().any(|pod| pod.pinned.is_empty() == is_daemon) {
             let message = "pods of a DaemonSet must be pinned to a node, and other pods must not";
-            return refuse(Reason::Invalid, message);
+            return reject(RejectionReason::Invalid, message);
         }
         if !is_daemon || !is_fenced {
             return Ok(());
@@ -31,15 +31,15 @@ impl Trial {
             .state
             .owned(owner.uid())
             .filter_map(|(_, record)| record.pod());
-        let there = pods.filter(|pod| pod.active() || pod.holds_its_place());
-        let mut taken: BTreeSet<&str> = there.filter_map(|pod| pod.pinned.as_deref()).collect();
+        let there = pods.filter(|pod| pod.is_active() || pod.may_run_fenced());
+        let mut taken: BTreeSet<&str> = there.filter_map(|pod| pod.pinned_node.as_deref()).collect();
         match create.pods.iter().find(|pod| !taken.insert(&pod.pinned)) {
             Some(pod) => {
                 let message = format!(
                     "{key} has a pod on Node {} that runs or may still run",
                     pod.pinned
                 );
-                refuse(Reason::Conflict, message)
+                reject(RejectionReason::Conflict, message)
             }
             None => Ok(()),
         }

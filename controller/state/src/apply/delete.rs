@@ -5,12 +5,12 @@ use std::sync::Arc;
 use proto::state::v1::{DeleteOp, Remove};
 use proto::v1::object::Object as Any;
 
-use super::{Reason, Refusal, Trial, refuse, transaction};
+use super::{ApplyContext, Rejection, RejectionReason, reject, transaction};
 use crate::job::DISCARDED;
 use crate::key::ObjectKey;
 use crate::level;
 use crate::namespaces;
-use crate::record::{PodRecord, Record, Status};
+use crate::record::{CompactStatus, PodRecord, Record};
 use model::Kind;
 use model::object::{self, FOREGROUND};
 
@@ -28,64 +28,64 @@ enum Propagation {
     Orphan,
 }
 
-fn cannot_go<T>(key: &ObjectKey) -> Result<T, Refusal> {
+fn reject_protected_namespace<T>(key: &ObjectKey) -> Result<T, Rejection> {
     let message = format!("the namespace {} cannot be deleted", key.name());
-    refuse(Reason::Forbidden, message)
+    reject(RejectionReason::Forbidden, message)
 }
 
-impl Trial {
-    pub(super) fn delete(&mut self, delete: &DeleteOp) -> Result<(), Refusal> {
-        let key = transaction::key(delete.key.as_ref())?;
+impl ApplyContext {
+    pub(super) fn delete(&mut self, delete: &DeleteOp) -> Result<(), Rejection> {
+        let key = transaction::parse_key(delete.key.as_ref())?;
         let propagation = match delete.propagation.as_str() {
             "" | "Background" => Propagation::Background,
             "Foreground" => Propagation::Foreground,
             "Orphan" => Propagation::Orphan,
-            other => return refuse(Reason::Invalid, format!("unknown propagation `{other}`")),
+            other => return reject(RejectionReason::Invalid, format!("unknown propagation `{other}`")),
         };
         if delete.grace_period_seconds.is_some_and(|seconds| seconds < 0) {
-            return refuse(Reason::Invalid, "gracePeriodSeconds is below 0");
+            return reject(RejectionReason::Invalid, "gracePeriodSeconds is below 0");
         }
         let record = self.find(&key, &delete.uid)?;
         if propagation == Propagation::Orphan {
-            self.orphan(record.uid());
+            self.orphan_dependents(record.uid());
         }
         match (&record, key.kind) {
             (Record::Pod(pod), _) => {
-                if pod.active() {
-                    self.count_end(pod, false);
+                if pod.is_active() {
+                    self.count_on_deactivation(pod, false);
                 }
                 self.delete_pod(&key, pod, delete.grace_period_seconds);
             }
             (_, Kind::Namespace) => return self.delete_namespace(&key, &record),
-            (_, Kind::CustomResourceDefinition) if self.has_objects(&key) => {
-                self.mark(&key, &record, record.finalizers().to_vec());
+            (_, Kind::CustomResourceDefinition) if self.has_custom_resources(&key) => {
+                self.mark_terminating(&key, &record, record.finalizers().to_vec());
             }
-            (_, Kind::Node | Kind::CustomResourceDefinition) => self.let_go(&key, &record, false),
+            (_, Kind::Node | Kind::CustomResourceDefinition) => self.erase_or_mark(&key, &record, false),
             // These wait for pods and nodes.
             (_, Kind::PersistentVolumeClaim | Kind::PersistentVolume) => {
-                self.mark(&key, &record, record.finalizers().to_vec());
+                self.mark_terminating(&key, &record, record.finalizers().to_vec());
             }
             _ => {
                 let owns = self.state.by_owner.contains_key(record.uid());
-                self.let_go(&key, &record, propagation == Propagation::Foreground && owns);
+                self.erase_or_mark(&key, &record, propagation == Propagation::Foreground && owns);
             }
         }
         Ok(())
     }
 
     /// Deletes a Job's surplus pod without counting it.
-    pub(super) fn discard(&mut self, discard: &Remove) -> Result<(), Refusal> {
-        let key = transaction::key(discard.key.as_ref())?;
+    pub(super) fn discard(&mut self, discard: &Remove) -> Result<(), Rejection> {
+        let key = transaction::parse_key(discard.key.as_ref())?;
         let Record::Pod(pod) = self.find(&key, &discard.uid)? else {
-            return refuse(Reason::Invalid, format!("{key} is not a pod"));
+            return reject(RejectionReason::Invalid, format!("{key} is not a pod"));
         };
-        let pod = self.target(&key, &pod, DISCARDED);
+        let pod = self.mark_disruption_target(&key, &pod, DISCARDED);
         self.delete_pod(&key, &pod, None);
         Ok(())
     }
 
     /// Removes an object, or marks it as terminating if finalizers or foreground deletion keep it.
-    fn let_go(&mut self, key: &ObjectKey, record: &Record, foreground: bool) {
+    fn erase_or_mark(&mut self, key: &ObjectKey, record: &Record, foreground: bool) {
         let mut finalizers = record.finalizers().to_vec();
         finalizers.retain(|finalizer| finalizer != FOREGROUND);
         if foreground && self.state.level() >= level::FINALIZERS {
@@ -94,7 +94,7 @@ impl Trial {
         if finalizers.is_empty() && !foreground {
             self.erase(key);
         } else {
-            self.mark(key, record, finalizers);
+            self.mark_terminating(key, record, finalizers);
         }
     }
 
@@ -104,39 +104,39 @@ impl Trial {
             .spec()
             .and_then(|spec| spec.termination_grace_period_seconds);
         let grace = grace.or(own).unwrap_or(GRACE_SECONDS).max(0);
-        if pod.template.finalizers().is_empty() && pod.goes_at_once(grace) {
+        if pod.template.finalizers().is_empty() && pod.can_remove_at_once(grace) {
             self.erase(key);
             return;
         }
         // A second request may only shorten the grace period.
-        if pod.grace.is_some_and(|granted| granted <= grace) && pod.deleted.is_some() {
+        if pod.grace_seconds.is_some_and(|granted| granted <= grace) && pod.deleted.is_some() {
             return;
         }
-        let mut ending = pod.clone();
-        if ending.deleted.is_none() {
-            ending.deleted = Some(self.time);
-            ending.generation = self.generation_when_deleted(ending.generation);
-            ending.turned_revision = self.state.revision + 1;
+        let mut terminating = pod.clone();
+        if terminating.deleted.is_none() {
+            terminating.deleted = Some(self.time);
+            terminating.generation = self.generation_when_deleted(terminating.generation);
+            terminating.routing_revision = self.state.revision + 1;
         }
-        ending.grace = Some(grace);
-        self.store_pod(key.clone(), ending);
+        terminating.grace_seconds = Some(grace);
+        self.store_pod(key.clone(), terminating);
     }
 
-    fn delete_namespace(&mut self, key: &ObjectKey, record: &Record) -> Result<(), Refusal> {
-        if namespaces::stays(self.state.level(), key.name()) {
-            return cannot_go(key);
+    fn delete_namespace(&mut self, key: &ObjectKey, record: &Record) -> Result<(), Rejection> {
+        if namespaces::is_immortal(self.state.level(), key.name()) {
+            return reject_protected_namespace(key);
         }
-        if self.occupied(key.name()) {
-            self.mark(key, record, record.finalizers().to_vec());
+        if self.is_namespace_in_use(key.name()) {
+            self.mark_terminating(key, record, record.finalizers().to_vec());
         } else {
-            self.let_go(key, record, false);
+            self.erase_or_mark(key, record, false);
         }
         Ok(())
     }
 
     /// Marks an object as terminating. Reconcilers then clean up and remove it.
-    fn mark(&mut self, key: &ObjectKey, record: &Record, finalizers: Vec<String>) {
-        if record.deleting() && record.finalizers() == finalizers {
+    fn mark_terminating(&mut self, key: &ObjectKey, record: &Record, finalizers: Vec<String>) {
+        if record.is_terminating() && record.finalizers() == finalizers {
             return;
         }
         let mut object = record.object(key);
@@ -161,7 +161,7 @@ impl Trial {
     }
 
     /// Removes an owner's references from all of its dependents.
-    fn orphan(&mut self, uid: &str) {
+    fn orphan_dependents(&mut self, uid: &str) {
         let keys: Vec<ObjectKey> = self.state.owned(uid).map(|(key, _)| key.clone()).collect();
         for key in keys {
             match self.state.records.get(&key).cloned() {
@@ -189,41 +189,41 @@ impl Trial {
     }
 
     /// Removes an object without waiting for an agent or for dependents. Finalizers still keep it, but a pod then counts as finished.
-    pub(super) fn remove(&mut self, key: &ObjectKey, uid: &str) -> Result<(), Refusal> {
+    pub(super) fn remove(&mut self, key: &ObjectKey, uid: &str) -> Result<(), Rejection> {
         let mut record = self.find(key, uid)?;
         if key.kind == Kind::Namespace {
             // A namespace whose deletion began before it became protected is removed, and then recreated.
-            if namespaces::stays(self.state.level(), key.name()) && !record.deleting() {
-                return cannot_go(key);
+            if namespaces::is_immortal(self.state.level(), key.name()) && !record.is_terminating() {
+                return reject_protected_namespace(key);
             }
-            if self.occupied(key.name()) {
-                return refuse(Reason::Conflict, format!("{key} is not empty"));
+            if self.is_namespace_in_use(key.name()) {
+                return reject(RejectionReason::Conflict, format!("{key} is not empty"));
             }
         }
-        if key.kind == Kind::CustomResourceDefinition && self.has_objects(key) {
-            return refuse(Reason::Conflict, format!("{key} still has objects"));
+        if key.kind == Kind::CustomResourceDefinition && self.has_custom_resources(key) {
+            return reject(RejectionReason::Conflict, format!("{key} still has objects"));
         }
         if let Record::Pod(pod) = &record
-            && pod.active()
+            && pod.is_active()
         {
-            self.count_end(pod, false);
+            self.count_on_deactivation(pod, false);
             // The reason is Kubernetes' (pkg/controller/podgc).
-            let lost = self.target(key, pod, "DeletionByPodGC");
+            let lost = self.mark_disruption_target(key, pod, "DeletionByPodGC");
             record = Record::Pod(lost);
         }
         match &record {
             Record::Whole(_) if key.kind == Kind::PersistentVolumeClaim => self.remove_claim(key, &record)?,
             Record::Whole(_) if key.kind == Kind::PersistentVolume => self.remove_volume(key, &record)?,
             Record::Pod(pod) if !pod.template.finalizers().is_empty() => {
-                let mut ending = pod.as_ref().clone();
-                if ending.deleted.is_none() {
-                    ending.deleted = Some(self.time);
-                    ending.generation = self.generation_when_deleted(ending.generation);
+                let mut terminating = pod.as_ref().clone();
+                if terminating.deleted.is_none() {
+                    terminating.deleted = Some(self.time);
+                    terminating.generation = self.generation_when_deleted(terminating.generation);
                 }
-                ending.grace = Some(0);
-                self.finish_pod(key, pod, ending);
+                terminating.grace_seconds = Some(0);
+                self.finish_pod(key, pod, terminating);
             }
-            _ => self.let_go(key, &record, false),
+            _ => self.erase_or_mark(key, &record, false),
         }
         Ok(())
     }
@@ -233,46 +233,46 @@ impl Trial {
         if !ended.status.finished {
             let mut status = ended.status.decoded();
             "Failed".clone_into(&mut status.phase);
-            ended.status = Status::new(&status);
+            ended.status = CompactStatus::new(&status);
         }
-        let of = |pod: &PodRecord| (pod.deleted, pod.grace, pod.status.clone());
+        let of = |pod: &PodRecord| (pod.deleted, pod.grace_seconds, pod.status.clone());
         if of(before) != of(&ended) {
             self.store_pod(key.clone(), ended);
         }
     }
 
     /// Removes a terminating object after its last finalizer was removed, unless something else keeps it.
-    pub(super) fn finalized(&mut self, key: &ObjectKey, before: &[String]) {
+    pub(super) fn erase_if_finalized(&mut self, key: &ObjectKey, before: &[String]) {
         let Some(record) = self.state.records.get(key) else {
             return;
         };
-        if before.is_empty() || !record.deleting() || !record.finalizers().is_empty() {
+        if before.is_empty() || !record.is_terminating() || !record.finalizers().is_empty() {
             return;
         }
-        let goes = match record {
-            Record::Pod(pod) => pod.goes_at_once(pod.grace.unwrap_or(GRACE_SECONDS)),
+        let can_erase = match record {
+            Record::Pod(pod) => pod.can_remove_at_once(pod.grace_seconds.unwrap_or(GRACE_SECONDS)),
             Record::Whole(_) => match key.kind {
-                Kind::Namespace => !self.occupied(key.name()),
-                Kind::CustomResourceDefinition => !self.has_objects(key),
+                Kind::Namespace => !self.is_namespace_in_use(key.name()),
+                Kind::CustomResourceDefinition => !self.has_custom_resources(key),
                 Kind::PersistentVolumeClaim | Kind::PersistentVolume => false, // a reconciler removes these
                 _ => true,
             },
         };
-        if goes {
+        if can_erase {
             self.erase(key);
         }
     }
 
     /// Whether a CustomResourceDefinition has custom resources.
-    fn has_objects(&self, definition: &ObjectKey) -> bool {
-        self.state.objects_of(definition.name()).next().is_some()
+    fn has_custom_resources(&self, definition: &ObjectKey) -> bool {
+        self.state.custom_resources_of(definition.name()).next().is_some()
     }
 
     /// Whether objects or `spec.finalizers` keep a namespace. The field exists from level 16, so older entries replay as before.
-    fn occupied(&self, namespace: &str) -> bool {
+    fn is_namespace_in_use(&self, namespace: &str) -> bool {
         let stored = self.state.namespace(namespace);
         let is_held =
             stored.is_some_and(|it| model::kinds::namespace::foreign_finalizers(it).next().is_some());
-        is_held || self.state.content(namespace).next().is_some()
+        is_held || self.state.namespace_content(namespace).next().is_some()
     }
 }

@@ -4,23 +4,26 @@ use std::sync::Arc;
 
 use proto::state::v1::Evict;
 
-use super::job::targeted;
-use super::{Reason, Refusal, Trial, refuse, transaction};
+use super::job::with_disruption_target;
+use super::{ApplyContext, Rejection, RejectionReason, reject, transaction};
 use crate::key::ObjectKey;
 use crate::record::{PodRecord, Record};
 
-impl Trial {
+impl ApplyContext {
     /// Checks and deletes in one step, so the second of two concurrent evictions sees the result of the first.
-    pub(super) fn evict(&mut self, evict: &Evict) -> Result<(), Refusal> {
-        let key = transaction::key(evict.pod.as_ref())?;
+    pub(super) fn evict(&mut self, evict: &Evict) -> Result<(), Rejection> {
+        let key = transaction::parse_key(evict.pod.as_ref())?;
         if evict.grace_period_seconds.is_some_and(|seconds| seconds < 0) {
-            return refuse(Reason::Invalid, "gracePeriodSeconds is below 0");
+            return reject(RejectionReason::Invalid, "gracePeriodSeconds is below 0");
         }
         let Record::Pod(pod) = self.find(&key, &evict.uid)? else {
-            return refuse(Reason::Invalid, format!("{key} is not a pod"));
+            return reject(RejectionReason::Invalid, format!("{key} is not a pod"));
         };
-        if let Some(kept) = self.state.kept_pod(&key, &pod) {
-            return refuse(Reason::Conflict, format!("{key} cannot be evicted: {kept}"));
+        if let Some(kept) = self.state.pod_eviction_blocker(&key, &pod) {
+            return reject(
+                RejectionReason::Conflict,
+                format!("{key} cannot be evicted: {kept}"),
+            );
         }
         self.deleted.push(key.to_proto());
         // Reason and message as in Kubernetes (pkg/registry/core/pod/storage/eviction.go).
@@ -40,10 +43,13 @@ impl Trial {
     ) {
         let mut pod = pod.as_ref().clone();
         // A terminating pod keeps its existing reason.
-        if pod.active() {
-            pod = self.target(key, &pod.into(), reason).as_ref().clone();
-            pod.status = targeted(&pod.status.decoded(), reason, message, &self.time);
-            self.count_end(&pod, false);
+        if pod.is_active() {
+            pod = self
+                .mark_disruption_target(key, &pod.into(), reason)
+                .as_ref()
+                .clone();
+            pod.status = with_disruption_target(&pod.status.decoded(), reason, message, &self.time);
+            self.count_on_deactivation(&pod, false);
         }
         self.delete_pod(key, &pod, grace);
     }

@@ -1,78 +1,86 @@
 //! Counts each pod of a Job once, in the command that finishes it. So no list of counted pods and no finalizer is needed.
 //!
-//! Most Jobs count a terminating pod when its deletion is requested ([`Trial::count_end`]). With `podReplacementPolicy: Failed` the pod
-//! counts when it has finished or is removed ([`Trial::count_ended`]), because only then is the cause of its failure known.
+//! Most Jobs count a terminating pod when its deletion is requested ([`ApplyContext::count_on_deactivation`]). With `podReplacementPolicy: Failed` the pod
+//! counts when it has finished or is removed ([`ApplyContext::count_on_finish`]), because only then is the cause of its failure known.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use model::kinds::job::{GIVEN_UP, replaces_ended};
+use model::kinds::job::{GIVEN_UP, replaces_only_terminated_pods};
 use proto::state::v1::{CreatePods, GiveUp};
 use proto::v1::object::Object as Any;
 use proto::v1::{Condition, Job, JobSpec, JobStatus, Object, PodStatus};
 
-use super::{Reason, Refusal, Trial, refuse, transaction};
-use crate::conditions::{self, DISRUPTED};
-use crate::job::{DISCARDED, End, POLICY, count, has_its_place, is_indexed, pending, trim};
+use super::{ApplyContext, Rejection, RejectionReason, reject, transaction};
+use crate::conditions::{self, DISRUPTION_TARGET};
+use crate::job::{
+    DISCARDED, FinishedPod, POD_FAILURE_POLICY, blocks_replacement, count_finished_pod, is_indexed,
+    pending_index_filter, trim_indexes,
+};
 use crate::key::ObjectKey;
-use crate::record::{PodRecord, Record, Status, controller};
+use crate::record::{CompactStatus, PodRecord, Record, controller_ref};
 
-impl Trial {
+impl ApplyContext {
     /// Counts a pod that stops being active: it has succeeded or failed, or is being deleted or removed.
-    pub(super) fn count_end(&mut self, pod: &PodRecord, succeeded: bool) {
-        let end = End {
+    pub(super) fn count_on_deactivation(&mut self, pod: &PodRecord, succeeded: bool) {
+        let end = FinishedPod {
             index: pod.index,
             succeeded,
-            told: None,
+            name_and_status: None,
             time: self.time,
         };
-        self.count_in_job(pod, &end, |spec| !replaces_ended(spec));
+        self.count_in_job(pod, &end, |spec| !replaces_only_terminated_pods(spec));
     }
 
     /// Counts a changed or removed pod if this change finishes it.
-    pub(super) fn count_ended(&mut self, key: &ObjectKey, before: &Record, after: Option<&Record>) {
+    pub(super) fn count_on_finish(&mut self, key: &ObjectKey, before: &Record, after: Option<&Record>) {
         let (Some(before), after) = (before.pod(), after.and_then(Record::pod)) else {
             return;
         };
         if before.status.finished || after.is_some_and(|pod| !pod.status.finished) {
             return;
         }
-        if !self.is_of_job(before, replaces_ended) {
+        if !self.job_matches(before, replaces_only_terminated_pods) {
             return;
         }
         let status = after.unwrap_or(before).status.decoded();
-        let target = conditions::get(&status.conditions, DISRUPTED);
+        let target = conditions::get(&status.conditions, DISRUPTION_TARGET);
         if target.is_some_and(|target| target.reason == DISCARDED) {
             return;
         }
-        let end = End {
+        let end = FinishedPod {
             index: before.index,
             succeeded: after.is_some() && status.phase == "Succeeded",
-            told: Some((format!("{}/{}", key.namespace(), key.name()), &status)),
+            name_and_status: Some((format!("{}/{}", key.namespace(), key.name()), &status)),
             time: self.time,
         };
         self.count_in_job(before, &end, |_| true);
     }
 
     /// Records the reason for a pod's termination, if its Job evaluates that when the pod finishes.
-    pub(super) fn target(&mut self, key: &ObjectKey, pod: &Arc<PodRecord>, reason: &str) -> Arc<PodRecord> {
-        if pod.status.finished || !self.is_of_job(pod, replaces_ended) {
+    pub(super) fn mark_disruption_target(
+        &mut self,
+        key: &ObjectKey,
+        pod: &Arc<PodRecord>,
+        reason: &str,
+    ) -> Arc<PodRecord> {
+        if pod.status.finished || !self.job_matches(pod, replaces_only_terminated_pods) {
             return pod.clone();
         }
         let mut marked = pod.as_ref().clone();
-        marked.status = targeted(&pod.status.decoded(), reason, "", &self.time);
+        marked.status = with_disruption_target(&pod.status.decoded(), reason, "", &self.time);
         self.store_pod_status(key.clone(), marked);
         let stored = self.state.records.get(key).and_then(Record::pod);
         stored.unwrap_or(pod).clone()
     }
 
     /// Terminates a pod but keeps it, so that its logs stay readable. It counts when it has finished.
-    pub(super) fn give_up(&mut self, give_up: &GiveUp) -> Result<(), Refusal> {
-        let key = transaction::key(give_up.pod.as_ref())?;
+    pub(super) fn terminate_and_keep(&mut self, give_up: &GiveUp) -> Result<(), Rejection> {
+        let key = transaction::parse_key(give_up.pod.as_ref())?;
         let Record::Pod(pod) = self.find(&key, &give_up.uid)? else {
-            return refuse(Reason::Invalid, format!("{key} is not a pod"));
+            return reject(RejectionReason::Invalid, format!("{key} is not a pod"));
         };
-        if !pod.active() {
+        if !pod.is_active() {
             return Ok(()); // it has finished or is terminating already
         }
         let mut status = pod.status.decoded();
@@ -83,15 +91,15 @@ impl Trial {
             message: give_up.message.clone(),
             ..Condition::default()
         };
-        status.conditions = conditions::with(&status.conditions, &[condition], &self.time);
+        status.conditions = conditions::merge(&status.conditions, &[condition], &self.time);
         let mut ending = pod.as_ref().clone();
-        ending.status = Status::new(&status);
+        ending.status = CompactStatus::new(&status);
         self.store_pod(key, ending);
         Ok(())
     }
 
     fn job_of(&self, pod: &PodRecord) -> Option<(&ObjectKey, &Arc<Object>)> {
-        let owner = controller(pod.template.owners())?;
+        let owner = controller_ref(pod.template.owners())?;
         let key = self.state.by_uid.get(owner.uid.as_str())?;
         match self.state.records.get(key)? {
             Record::Whole(object) if matches!(object.object, Some(Any::Job(_))) => Some((key, object)),
@@ -99,35 +107,35 @@ impl Trial {
         }
     }
 
-    fn is_of_job(&self, pod: &PodRecord, which: fn(&JobSpec) -> bool) -> bool {
-        let job = self.job_of(pod).and_then(|(_, object)| spec_of(object));
+    fn job_matches(&self, pod: &PodRecord, which: fn(&JobSpec) -> bool) -> bool {
+        let job = self.job_of(pod).and_then(|(_, object)| job_spec(object));
         job.is_some_and(which)
     }
 
-    fn count_in_job(&mut self, pod: &PodRecord, end: &End, which: fn(&JobSpec) -> bool) {
+    fn count_in_job(&mut self, pod: &PodRecord, end: &FinishedPod, which: fn(&JobSpec) -> bool) {
         let Some((key, object)) = self.job_of(pod) else {
             return;
         };
         let none = JobSpec::default();
-        if !which(spec_of(object).unwrap_or(&none)) {
+        if !which(job_spec(object).unwrap_or(&none)) {
             return;
         }
         let (key, mut object) = (key.clone(), Arc::unwrap_or_clone(object.clone()));
         if let Some(Any::Job(job)) = &mut object.object {
             let status = job.status.get_or_insert_default();
-            count(job.spec.as_ref().unwrap_or(&none), status, end);
+            count_finished_pod(job.spec.as_ref().unwrap_or(&none), status, end);
         }
         self.store(key, object);
     }
 
     /// Requires that each new pod of an Indexed Job has an unfinished index that no other pod has, even in a late command of an old
     /// leader.
-    pub(super) fn require_indexes(
+    pub(super) fn check_completion_indexes(
         &self,
         key: &ObjectKey,
         owner: &Record,
         create: &CreatePods,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         let job = owner.job();
         let indexed = job
             .and_then(|job| job.spec.as_ref())
@@ -138,7 +146,7 @@ impl Trial {
             .any(|pod| pod.index.is_some() != indexed.is_some())
         {
             let message = "pods of an Indexed Job must have an index, and other pods must not";
-            return refuse(Reason::Invalid, message);
+            return reject(RejectionReason::Invalid, message);
         }
         let Some(spec) = indexed else { return Ok(()) };
         let none = JobStatus::default();
@@ -147,37 +155,45 @@ impl Trial {
             .state
             .owned_unfinished(owner.uid())
             .filter_map(|(_, record)| record.pod());
-        let there = pods.filter(|pod| has_its_place(Some(spec), pod));
+        let there = pods.filter(|pod| blocks_replacement(Some(spec), pod));
         let mut taken: BTreeSet<i32> = there.filter_map(|pod| pod.index).collect();
-        let is_pending = pending(spec, status);
+        let is_pending = pending_index_filter(spec, status);
         let mut new = create.pods.iter().filter_map(|pod| pod.index);
         match new.find(|index| !is_pending(*index) || !taken.insert(*index)) {
-            Some(index) => refuse(Reason::Conflict, format!("{key} needs no pod for index {index}")),
+            Some(index) => reject(
+                RejectionReason::Conflict,
+                format!("{key} needs no pod for index {index}"),
+            ),
             None => Ok(()),
         }
     }
 }
 
 /// Returns a pod's status with a DisruptionTarget condition.
-pub(super) fn targeted(status: &PodStatus, reason: &str, message: &str, time: &proto::Timestamp) -> Status {
+pub(super) fn with_disruption_target(
+    status: &PodStatus,
+    reason: &str,
+    message: &str,
+    time: &proto::Timestamp,
+) -> CompactStatus {
     let target = Condition {
-        r#type: DISRUPTED.to_owned(),
+        r#type: DISRUPTION_TARGET.to_owned(),
         status: "True".to_owned(),
         reason: reason.to_owned(),
         message: message.to_owned(),
         ..Condition::default()
     };
     let mut status = status.clone();
-    status.conditions = conditions::with(&status.conditions, &[target], time);
-    Status::new(&status)
+    status.conditions = conditions::merge(&status.conditions, &[target], time);
+    CompactStatus::new(&status)
 }
 
-fn spec_of(object: &Object) -> Option<&JobSpec> {
+fn job_spec(object: &Object) -> Option<&JobSpec> {
     model::object::of::<Job>(object)?.spec.as_ref()
 }
 
 /// Keeps the counts that apply maintains, because the writer of a Job's status may have seen fewer finished pods.
-pub(super) fn keep_counts(new: &mut Object, old: &Object) {
+pub(super) fn preserve_counts(new: &mut Object, old: &Object) {
     let (Some(Any::Job(new)), Some(Any::Job(old))) = (&mut new.object, &old.object) else {
         return;
     };
@@ -191,7 +207,7 @@ pub(super) fn keep_counts(new: &mut Object, old: &Object) {
     let Some(spec) = old
         .spec
         .as_ref()
-        .filter(|spec| is_indexed(spec) || replaces_ended(spec))
+        .filter(|spec| is_indexed(spec) || replaces_only_terminated_pods(spec))
     else {
         return;
     };
@@ -199,10 +215,11 @@ pub(super) fn keep_counts(new: &mut Object, old: &Object) {
         status.completed_indexes.clone_from(&counted.completed_indexes);
         status.failed_indexes.clone_from(&counted.failed_indexes);
         status.index_failures.clone_from(&counted.index_failures);
-        trim(spec, status);
+        trim_indexes(spec, status);
     }
     // Apply set this condition when the pod failed.
-    let target = conditions::get(&counted.conditions, "FailureTarget").filter(|it| it.reason == POLICY);
+    let target =
+        conditions::get(&counted.conditions, "FailureTarget").filter(|it| it.reason == POD_FAILURE_POLICY);
     if let Some(target) = target
         && conditions::get(&status.conditions, "FailureTarget").is_none()
     {

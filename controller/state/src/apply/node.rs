@@ -7,18 +7,18 @@ use proto::v1::object::Object as Any;
 use proto::v1::{Node, NodeSpec, NodeSystemInfo, Object, ObjectMeta, Taint};
 use proto::{Message, Timestamp};
 
-use super::{Reason, Refusal, Trial, refuse};
+use super::{ApplyContext, Rejection, RejectionReason, reject};
 use crate::OBJECT_BYTES_MAX;
-use crate::cidr::Ranges;
+use crate::cidr::NodeCidrs;
 use crate::key::ObjectKey;
-use crate::level::OLD_NODE_LABELS;
+use crate::level::BETA_NODE_LABELS;
 use crate::record::Record;
 use model::taint::NO_EXECUTE;
 use model::{Kind, object};
 
 /// The labels of every node: hostname, OS and architecture, the last two also under their deprecated names. A manifest that omits them does
 /// not remove them.
-const LABELS: [&str; 5] = [
+const WELL_KNOWN_LABELS: [&str; 5] = [
     "kubernetes.io/hostname",
     "kubernetes.io/os",
     "kubernetes.io/arch",
@@ -26,13 +26,13 @@ const LABELS: [&str; 5] = [
     "beta.kubernetes.io/arch",
 ];
 /// The number of labels below the schema level that adds the deprecated names.
-const NEW_LABELS: usize = 3;
+const STABLE_LABEL_COUNT: usize = 3;
 
 /// The operating system of a node that has not reported one.
 const OPERATING_SYSTEM: &str = "linux";
 
 /// Sets `timeAdded` of NoExecute taints. Existing taints keep their time.
-pub(super) fn stamp_taints(new: &mut Object, old: &Object, time: Timestamp) {
+pub(super) fn set_taint_times(new: &mut Object, old: &Object, time: Timestamp) {
     let (Some(Any::Node(new)), Some(Any::Node(old))) = (&mut new.object, &old.object) else {
         return;
     };
@@ -46,14 +46,14 @@ pub(super) fn stamp_taints(new: &mut Object, old: &Object, time: Timestamp) {
     }
 }
 
-impl Trial {
-    pub(super) fn join(&mut self, join: &NodeJoin) -> Result<(), Refusal> {
+impl ApplyContext {
+    pub(super) fn join(&mut self, join: &NodeJoin) -> Result<(), Rejection> {
         let Some(joining) = &join.node else {
-            return refuse(Reason::Invalid, "the node is missing");
+            return reject(RejectionReason::Invalid, "the node is missing");
         };
         let meta = joining.metadata.clone().unwrap_or_default();
         if meta.name.is_empty() || meta.name.contains('/') {
-            return refuse(Reason::Invalid, "a node needs a name without `/`");
+            return reject(RejectionReason::Invalid, "a node needs a name without `/`");
         }
         let bytes = joining.encoded_len();
         if bytes > OBJECT_BYTES_MAX {
@@ -61,10 +61,10 @@ impl Trial {
                 "node {} has {bytes} bytes; the limit is {OBJECT_BYTES_MAX}",
                 meta.name
             );
-            return refuse(Reason::Invalid, message);
+            return reject(RejectionReason::Invalid, message);
         }
         let Some(settings) = self.state.settings.clone() else {
-            return refuse(Reason::Conflict, "the cluster has no settings yet");
+            return reject(RejectionReason::Conflict, "the cluster has no settings yet");
         };
         let key = ObjectKey::new(Kind::Node, "", &meta.name);
         let info = joining
@@ -76,7 +76,7 @@ impl Trial {
             let mut object = there.as_ref().clone();
             let labels = &mut object::meta_mut(&mut object).labels;
             labels.extend(meta.labels);
-            label(labels, &meta.name, &info, self.state.level());
+            set_well_known_labels(labels, &meta.name, &info, self.state.level());
             if let (Some(Any::Node(node)), false) = (&mut object.object, info.certificate_issuer.is_empty()) {
                 let known = node
                     .status
@@ -88,32 +88,32 @@ impl Trial {
             if object != *there {
                 self.store(key.clone(), object);
             }
-            self.show(&key);
+            self.add_to_reply(&key);
             return Ok(());
         }
-        if let Some(pod) = self.state.may_still_run_on(&meta.name) {
+        if let Some(pod) = self.state.fenced_pod_on_deleted_node(&meta.name) {
             let (namespace, pod) = (pod.namespace, pod.name);
             let message = format!(
                 "node {} was deleted, and its pod {namespace}/{pod}, which must not run twice, may still run there: the pod is removed \
                  after the lease and its grace period",
                 meta.name
             );
-            return refuse(Reason::Conflict, message);
+            return reject(RejectionReason::Conflict, message);
         }
         if meta.uid.is_empty() || self.state.by_uid.contains_key(meta.uid.as_str()) {
-            return refuse(Reason::Invalid, format!("{key} needs a unique uid"));
+            return reject(RejectionReason::Invalid, format!("{key} needs a unique uid"));
         }
-        let ranges = match Ranges::of(&settings) {
+        let ranges = match NodeCidrs::from_settings(&settings) {
             Ok(ranges) => ranges,
-            Err(message) => return refuse(Reason::Invalid, message),
+            Err(message) => return reject(RejectionReason::Invalid, message),
         };
-        let taken = self.state.ranges.iter().map(|(first, _)| *first);
-        let Some(pod_cidr) = ranges.free(taken) else {
+        let taken = self.state.pod_cidrs.iter().map(|(first, _)| *first);
+        let Some(pod_cidr) = ranges.first_free(taken) else {
             let message = format!("every range of podCIDR {} is taken by a node", settings.pod_cidr);
-            return refuse(Reason::Forbidden, message);
+            return reject(RejectionReason::Forbidden, message);
         };
         let mut labels = meta.labels;
-        label(&mut labels, &meta.name, &info, self.state.level());
+        set_well_known_labels(&mut labels, &meta.name, &info, self.state.level());
         let unschedulable = joining.spec.as_ref().is_some_and(|spec| spec.unschedulable);
         let mut status = joining.status.clone().unwrap_or_default();
         status.conditions.clear();
@@ -140,14 +140,14 @@ impl Trial {
         };
         object::set_type_meta(&mut object);
         self.store(key.clone(), object);
-        self.show(&key);
+        self.add_to_reply(&key);
         Ok(())
     }
 
     /// Adds the labels of a new schema level to existing nodes, whose agents may not report again for a while.
     pub(super) fn label_nodes(&mut self) {
         let level = self.state.level();
-        if level < OLD_NODE_LABELS {
+        if level < BETA_NODE_LABELS {
             return;
         }
         let nodes = self.state.entries(Kind::Node, None, None);
@@ -160,7 +160,7 @@ impl Trial {
             };
             let info = node.status.as_ref().and_then(|status| status.node_info.clone());
             let labels = &mut node.metadata.get_or_insert_default().labels;
-            label(labels, key.name(), &info.unwrap_or_default(), level);
+            set_well_known_labels(labels, key.name(), &info.unwrap_or_default(), level);
             if record.object(&key) != object {
                 self.store(key, object);
             }
@@ -169,22 +169,27 @@ impl Trial {
 }
 
 /// Returns the labels that every node has at this schema level.
-pub(super) fn labels_of_every_node(level: u32) -> &'static [&'static str] {
-    match level >= OLD_NODE_LABELS {
-        true => &LABELS,
-        false => &LABELS[..NEW_LABELS],
+pub(super) fn well_known_labels(level: u32) -> &'static [&'static str] {
+    match level >= BETA_NODE_LABELS {
+        true => &WELL_KNOWN_LABELS,
+        false => &WELL_KNOWN_LABELS[..STABLE_LABEL_COUNT],
     }
 }
 
 /// Sets the well-known labels of a node.
-pub(super) fn label(labels: &mut BTreeMap<String, String>, name: &str, info: &NodeSystemInfo, level: u32) {
+pub(super) fn set_well_known_labels(
+    labels: &mut BTreeMap<String, String>,
+    name: &str,
+    info: &NodeSystemInfo,
+    level: u32,
+) {
     let os = if info.operating_system.is_empty() {
         OPERATING_SYSTEM
     } else {
         &info.operating_system
     };
     let arch = info.architecture.as_str();
-    for (label, value) in labels_of_every_node(level).iter().zip([name, os, arch, os, arch]) {
+    for (label, value) in well_known_labels(level).iter().zip([name, os, arch, os, arch]) {
         // The architecture is known once the agent has reported.
         if !value.is_empty() {
             labels.insert((*label).to_owned(), value.to_owned());

@@ -2,44 +2,50 @@
 
 use proto::state::v1::Preempt;
 
-use super::{Reason, Refusal, Trial, refuse, transaction};
+use super::{ApplyContext, Rejection, RejectionReason, reject, transaction};
 use crate::OPERATIONS_MAX;
-use crate::record::{Record, Status};
+use crate::record::{CompactStatus, Record};
 
-impl Trial {
+impl ApplyContext {
     /// The scheduler may have seen an older state. So each victim must still exist, have a lower priority and be allowed by its budgets,
     /// unless the scheduler chose to violate them.
-    pub(super) fn preempt(&mut self, preempt: &Preempt) -> Result<(), Refusal> {
-        let key = transaction::key(preempt.pod.as_ref())?;
+    pub(super) fn preempt(&mut self, preempt: &Preempt) -> Result<(), Rejection> {
+        let key = transaction::parse_key(preempt.pod.as_ref())?;
         let Record::Pod(pod) = self.find(&key, &preempt.uid)? else {
-            return refuse(Reason::Invalid, format!("{key} is not a pod"));
+            return reject(RejectionReason::Invalid, format!("{key} is not a pod"));
         };
-        if pod.bound() || !pod.active() {
-            return refuse(Reason::Conflict, format!("{key} is not waiting for a node"));
+        if pod.is_bound() || !pod.is_active() {
+            return reject(
+                RejectionReason::Conflict,
+                format!("{key} is not waiting for a node"),
+            );
         }
         if preempt.victims.len() > OPERATIONS_MAX {
-            return refuse(
-                Reason::Invalid,
+            return reject(
+                RejectionReason::Invalid,
                 format!("more than {OPERATIONS_MAX} preemption victims for {key}"),
             );
         }
         for victim in &preempt.victims {
-            let other = transaction::key(victim.pod.as_ref())?;
+            let other = transaction::parse_key(victim.pod.as_ref())?;
             let Record::Pod(ending) = self.find(&other, &victim.uid)? else {
-                return refuse(Reason::Invalid, format!("{other} is not a pod"));
+                return reject(RejectionReason::Invalid, format!("{other} is not a pod"));
             };
             let is_below = ending.template.priority() < pod.template.priority();
-            if !is_below || *ending.node != *preempt.node || !ending.active() {
+            if !is_below || *ending.node != *preempt.node || !ending.is_active() {
                 let message = format!(
                     "{other} is not on {}, is already terminating, or has no lower priority than {key}",
                     preempt.node
                 );
-                return refuse(Reason::Conflict, message);
+                return reject(RejectionReason::Conflict, message);
             }
             if !victim.breaks_budget
-                && let Some(kept) = self.state.kept_pod(&other, &ending)
+                && let Some(kept) = self.state.pod_eviction_blocker(&other, &ending)
             {
-                return refuse(Reason::Conflict, format!("{other} cannot be preempted: {kept}"));
+                return reject(
+                    RejectionReason::Conflict,
+                    format!("{other} cannot be preempted: {kept}"),
+                );
             }
             // The reason is Kubernetes' (pkg/apis/core/v1, PodReasonPreemptionByScheduler).
             let message = format!(
@@ -55,7 +61,7 @@ impl Trial {
         if status.nominated_node_name != preempt.node {
             status.nominated_node_name.clone_from(&preempt.node);
             let mut changed = pod.as_ref().clone();
-            changed.status = Status::new(&status);
+            changed.status = CompactStatus::new(&status);
             self.store_pod_status(key, changed);
         }
         Ok(())

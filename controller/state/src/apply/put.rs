@@ -8,17 +8,17 @@ use proto::v1::object::Object as Any;
 use proto::v1::{NodeSpec, Object, ObjectMeta, Pod, PodSpec, PodStatus, PodTemplate, PodTemplateSpec};
 use smol_str::SmolStr;
 
-use super::check::{check, check_said, named};
-use super::node::{labels_of_every_node, stamp_taints};
-use super::{Reason, Refusal, Trial, refuse, storage, transaction};
+use super::check::{check_applied_config, check_object, is_valid_name};
+use super::node::{set_taint_times, well_known_labels};
+use super::{ApplyContext, Rejection, RejectionReason, reject, storage, transaction};
 use crate::definitions;
 use crate::job;
 use crate::key::ObjectKey;
-use crate::level::{PATTERNS, UNDO_OF_APPLIES, needed_of_agents};
+use crate::level::{INGRESS_PATH_PATTERNS, LAST_APPLIED_IN_HISTORY, required_agent_level};
 use crate::ordinal;
 use crate::qos;
-use crate::rbac::aggregate::with_rules;
-use crate::record::{PodRecord, Record, Status, Template};
+use crate::rbac::aggregate::with_aggregated_rules;
+use crate::record::{CompactStatus, PodRecord, Record, Template};
 use crate::said;
 use crate::storage::has_claims;
 use crate::{MANAGERS_MAX, OPERATIONS_MAX, REVISION_ANNOTATION};
@@ -29,93 +29,96 @@ const NODES_NAMED_MAX: usize = 5;
 /// Longest uid: a UUID, with a margin for other formats.
 const UID_BYTES_MAX: usize = 128;
 
-impl Trial {
-    pub(super) fn put(&mut self, object: &Object) -> Result<(), Refusal> {
-        let Some(key) = ObjectKey::of(object) else {
-            return refuse(Reason::Invalid, "the object is empty");
+impl ApplyContext {
+    pub(super) fn put(&mut self, object: &Object) -> Result<(), Rejection> {
+        let Some(key) = ObjectKey::from_object(object) else {
+            return reject(RejectionReason::Invalid, "the object is empty");
         };
         self.write_new(&key, object)?;
-        self.show(&key);
+        self.add_to_reply(&key);
         Ok(())
     }
 
     /// Writes an earlier version of an object, and restores the last applied configurations of that version.
-    pub(super) fn undo(&mut self, undo: &Undo) -> Result<(), Refusal> {
+    pub(super) fn undo(&mut self, undo: &Undo) -> Result<(), Rejection> {
         let object = undo.object.as_ref();
-        let Some((key, object)) = object.and_then(|object| Some((ObjectKey::of(object)?, object))) else {
-            return refuse(Reason::Invalid, "the undo has no object");
+        let Some((key, object)) = object.and_then(|object| Some((ObjectKey::from_object(object)?, object)))
+        else {
+            return reject(RejectionReason::Invalid, "the undo has no object");
         };
         if undo.said.len() > MANAGERS_MAX {
             let message = format!("the undo of {key} has more than {MANAGERS_MAX} field managers");
-            return refuse(Reason::Invalid, message);
+            return reject(RejectionReason::Invalid, message);
         }
         let mut managers = BTreeSet::new();
         for one in &undo.said {
-            check_said(&key, &one.manager, one.said.as_ref())?;
+            check_applied_config(&key, &one.manager, one.said.as_ref())?;
             if !managers.insert(one.manager.as_str()) {
-                return refuse(Reason::Invalid, "the undo lists a field manager twice");
+                return reject(RejectionReason::Invalid, "the undo lists a field manager twice");
             }
         }
         self.write(&key, object)?;
         if self.state.records.contains_key(&key) {
-            self.state.said.replace(&key, said::encoded(&undo.said));
+            self.state
+                .last_applied
+                .replace(&key, said::encode_configs(&undo.said));
         }
-        self.show(&key);
+        self.add_to_reply(&key);
         Ok(())
     }
 
     /// Writes a merged object and records the manager's applied configuration. The reply contains the object if it changed.
-    pub(super) fn apply_merged(&mut self, apply: &Apply) -> Result<(), Refusal> {
-        let (Some(object), Some(said)) = (&apply.object, &apply.said) else {
-            return refuse(
-                Reason::Invalid,
+    pub(super) fn apply_merged(&mut self, apply: &Apply) -> Result<(), Rejection> {
+        let (Some(object), Some(config)) = (&apply.object, &apply.said) else {
+            return reject(
+                RejectionReason::Invalid,
                 "the apply has no object, or no applied configuration",
             );
         };
-        let Some(key) = ObjectKey::of(object) else {
-            return refuse(Reason::Invalid, "the object is empty");
+        let Some(key) = ObjectKey::from_object(object) else {
+            return reject(RejectionReason::Invalid, "the object is empty");
         };
         let manager = apply.manager.as_str();
-        check_said(&key, manager, Some(said))?;
+        check_applied_config(&key, manager, Some(config))?;
         let revision = self.state.revision;
         self.write_new(&key, object)?;
         // Removing the last finalizer deletes the object, and its applied configurations with it.
         let there = self.state.records.contains_key(&key);
-        if there && !self.state.said.set(&key, manager, said) {
+        if there && !self.state.last_applied.set(&key, manager, config) {
             let message = format!(
                 "{key} is applied by {MANAGERS_MAX} managers already: apply it as one of them (--field-manager)"
             );
-            return refuse(Reason::Invalid, message);
+            return reject(RejectionReason::Invalid, message);
         }
         if self.state.revision != revision {
-            self.show(&key);
+            self.add_to_reply(&key);
         }
         Ok(())
     }
 
     /// Writes an object for a put or an apply. A recreated namespace does not inherit the history of a deleted one. An undo does not come
     /// here: it keeps that history, so that the namespace's objects can be restored too.
-    fn write_new(&mut self, key: &ObjectKey, object: &Object) -> Result<(), Refusal> {
-        let made = key.kind == Kind::Namespace && !self.state.records.contains_key(key);
+    fn write_new(&mut self, key: &ObjectKey, object: &Object) -> Result<(), Rejection> {
+        let is_new_namespace = key.kind == Kind::Namespace && !self.state.records.contains_key(key);
         self.write(key, object)?;
-        if made && self.state.level() >= UNDO_OF_APPLIES {
+        if is_new_namespace && self.state.level() >= LAST_APPLIED_IN_HISTORY {
             let now = self.state.revision;
             self.state.history.forget_namespace(key.name(), now);
         }
         Ok(())
     }
 
-    fn write(&mut self, key: &ObjectKey, object: &Object) -> Result<(), Refusal> {
+    fn write(&mut self, key: &ObjectKey, object: &Object) -> Result<(), Rejection> {
         // Aggregation overrides the rules in the manifest: users cannot set them, and they are correct from the first write.
-        let aggregated = with_rules(&self.state, object);
+        let aggregated = with_aggregated_rules(&self.state, object);
         let object = aggregated.as_ref().unwrap_or(object);
-        let classed = self.state.with_class(object);
+        let classed = self.state.with_default_ingress_class(object);
         let object = classed.as_ref().unwrap_or(object);
-        check(key, object)?;
-        self.require_addresses(object)?;
-        self.require_agents(key, object)?;
-        let second = self.state.second_default(key, object);
-        second.map_or(Ok(()), |message| refuse(Reason::Forbidden, message))?;
+        check_object(key, object)?;
+        self.check_addresses(object)?;
+        self.check_agent_levels(key, object)?;
+        let second = self.state.duplicate_default_error(key, object);
+        second.map_or(Ok(()), |message| reject(RejectionReason::Forbidden, message))?;
         match self.state.records.get(key).cloned() {
             None => self.create(key, object),
             Some(Record::Pod(pod)) => self.replace_pod(key, &pod, object),
@@ -124,12 +127,12 @@ impl Trial {
     }
 
     /// Rejects addresses and ports that are in use, because admission may have seen an older state.
-    fn require_addresses(&self, object: &Object) -> Result<(), Refusal> {
-        if let Some(message) = self.state.blocked(object) {
-            return refuse(Reason::Conflict, message);
+    fn check_addresses(&self, object: &Object) -> Result<(), Rejection> {
+        if let Some(message) = self.state.ingress_port_conflict(object) {
+            return reject(RejectionReason::Conflict, message);
         }
-        if let Some(message) = self.state.misleads(object) {
-            return refuse(Reason::Invalid, message);
+        if let Some(message) = self.state.manual_endpoints_error(object) {
+            return reject(RejectionReason::Invalid, message);
         }
         let (Some(Any::Service(service)), Some(settings)) = (&object.object, self.state.settings()) else {
             return Ok(());
@@ -137,19 +140,23 @@ impl Trial {
         let taken = self
             .state
             .services()
-            .refusals(settings, service)
+            .conflicts(settings, service)
             .into_iter()
             .next();
         taken.map_or(Ok(()), |taken| {
-            refuse(Reason::Conflict, format!("{}: {}", taken.path, taken.message))
+            reject(
+                RejectionReason::Conflict,
+                format!("{}: {}", taken.path, taken.message),
+            )
         })
     }
 
     /// Rejects an object that older agents would not enforce: they would admit traffic that it denies, or misroute its path patterns.
-    fn require_agents(&self, key: &ObjectKey, object: &Object) -> Result<(), Refusal> {
+    fn check_agent_levels(&self, key: &ObjectKey, object: &Object) -> Result<(), Rejection> {
         // Below this schema level, even the newest agent treats a pattern as a plain path.
-        let is_plain = matches!(object.object, Some(Any::Ingress(_))) && self.state.level() < PATTERNS;
-        let Some(level) = needed_of_agents(object).filter(|_| !is_plain) else {
+        let is_plain =
+            matches!(object.object, Some(Any::Ingress(_))) && self.state.level() < INGRESS_PATH_PATTERNS;
+        let Some(level) = required_agent_level(object).filter(|_| !is_plain) else {
             return Ok(());
         };
         let old = self.state.nodes_below(level);
@@ -160,8 +167,8 @@ impl Trial {
         };
         match shown {
             [] => Ok(()),
-            _ => refuse(
-                Reason::Forbidden,
+            _ => reject(
+                RejectionReason::Forbidden,
                 format!(
                     "{key} would not be enforced on {}{more}, whose agents are of an earlier version: upgrade them first",
                     shown.join(", ")
@@ -170,80 +177,85 @@ impl Trial {
         }
     }
 
-    pub(super) fn create(&mut self, key: &ObjectKey, object: &Object) -> Result<(), Refusal> {
+    pub(super) fn create(&mut self, key: &ObjectKey, object: &Object) -> Result<(), Rejection> {
         let uid = &object::meta(object).uid;
         if uid.is_empty() || uid.len() > UID_BYTES_MAX {
-            return refuse(Reason::Invalid, format!("{key} needs a uid"));
+            return reject(RejectionReason::Invalid, format!("{key} needs a uid"));
         }
         if self.state.by_uid.contains_key(uid.as_str()) {
-            return refuse(Reason::Conflict, format!("the uid of {key} is taken"));
+            return reject(RejectionReason::Conflict, format!("the uid of {key} is taken"));
         }
         if key.kind == Kind::Node {
-            return refuse(
-                Reason::Forbidden,
+            return reject(
+                RejectionReason::Forbidden,
                 format!("{key} does not exist; a node is created when its agent joins"),
             );
         }
         if key.kind.namespaced() {
-            self.require_namespace(key)?;
+            self.check_namespace(key)?;
         }
         if key.kind.is_custom()
-            && let Some(message) = self.state.lacks_definition(key)
+            && let Some(message) = self.state.missing_crd_error(key)
         {
-            return refuse(Reason::Forbidden, message);
+            return reject(RejectionReason::Forbidden, message);
         }
         if let Some(Any::Pod(pod)) = &object.object {
             return self.create_pod(key, pod);
         }
-        self.require_bounds(key, object, None)?;
+        self.check_claim_limits(key, object, None)?;
         let mut object = object.clone();
         object::set_type_meta(&mut object);
         let meta = object::meta_mut(&mut object);
-        stamp(meta, key);
+        normalize_metadata(meta, key);
         meta.generation = i32::from(key.kind.has_status());
         meta.creation_timestamp = Some(self.time);
         meta.deletion_timestamp = None;
         meta.deletion_grace_period_seconds = None;
-        object::begin_status(&mut object);
-        storage::was_made(&mut object);
-        definitions::accept(&self.state, &mut object, &self.time);
+        object::init_status(&mut object);
+        storage::mark_provisioned(&mut object);
+        definitions::accept_names(&self.state, &mut object, &self.time);
         self.store(key.clone(), object);
         Ok(())
     }
 
-    fn create_pod(&mut self, key: &ObjectKey, pod: &Pod) -> Result<(), Refusal> {
+    fn create_pod(&mut self, key: &ObjectKey, pod: &Pod) -> Result<(), Rejection> {
         let mut spec = pod.spec.clone().unwrap_or_default();
         let mut meta = pod.metadata.clone().unwrap_or_default();
         self.admit(key.namespace(), &mut meta, &mut spec)?;
-        let status = first_status(&spec);
+        let status = initial_status(&spec);
         let new = NewPod {
             uid: meta.uid.clone(),
             ..NewPod::default()
         };
-        let template = self.state.intern(template(meta, Some(spec)));
-        self.require_ports(&template)?;
+        let template = self.state.intern(shared_template(meta, Some(spec)));
+        self.check_host_ports(&template)?;
         self.store_new_pod(key.clone(), &new, template, status)
     }
 
-    fn require_ports(&self, template: &Template) -> Result<(), Refusal> {
+    fn check_host_ports(&self, template: &Template) -> Result<(), Rejection> {
         let ports = &template.requests.ports;
-        let refusal = self.state.services().refuses(ports);
-        let refusal = refusal.or_else(|| self.state.blocks(ports));
-        refusal.map_or(Ok(()), |message| refuse(Reason::Conflict, message))
+        let refusal = self.state.services().host_port_conflict(ports);
+        let refusal = refusal.or_else(|| self.state.host_port_ingress_conflict(ports));
+        refusal.map_or(Ok(()), |message| reject(RejectionReason::Conflict, message))
     }
 
-    fn admit(&self, namespace: &str, meta: &mut ObjectMeta, spec: &mut PodSpec) -> Result<(), Refusal> {
-        let admitted = self.state.admitted(namespace, meta, spec);
-        admitted.or_else(|message| refuse(Reason::Forbidden, message))
+    fn admit(&self, namespace: &str, meta: &mut ObjectMeta, spec: &mut PodSpec) -> Result<(), Rejection> {
+        let admitted = self.state.admit_pod(namespace, meta, spec);
+        admitted.or_else(|message| reject(RejectionReason::Forbidden, message))
     }
 
-    fn require_bounds(&self, key: &ObjectKey, object: &Object, old: Option<&Object>) -> Result<(), Refusal> {
+    fn check_claim_limits(
+        &self,
+        key: &ObjectKey,
+        object: &Object,
+        old: Option<&Object>,
+    ) -> Result<(), Rejection> {
         if key.kind != Kind::PersistentVolumeClaim {
             return Ok(());
         }
         let broken = self.state.claim_out_of_bounds(object, old);
         broken.map_or(Ok(()), |message| {
-            refuse(Reason::Forbidden, format!("{key}: {message}"))
+            reject(RejectionReason::Forbidden, format!("{key}: {message}"))
         })
     }
 
@@ -252,87 +264,96 @@ impl Trial {
         key: ObjectKey,
         new: &NewPod,
         template: Arc<Template>,
-        status: Status,
-    ) -> Result<(), Refusal> {
+        status: CompactStatus,
+    ) -> Result<(), Rejection> {
         let mut record = PodRecord {
             template: template.clone(),
             uid: new.uid.as_str().into(),
             resource_version: 0,
             desired_revision: 0,
-            turned_revision: 0,
+            routing_revision: 0,
             generation: 1,
             created: Some(self.time),
             deleted: None,
-            grace: None,
+            grace_seconds: None,
             node: SmolStr::default(),
             ordinal: new.ordinal,
             index: new.index,
-            pinned: (!new.pinned.is_empty()).then(|| new.pinned.as_str().into()),
+            pinned_node: (!new.pinned.is_empty()).then(|| new.pinned.as_str().into()),
             status,
         };
         if !new.node.is_empty() {
             if template.spec().is_some_and(has_claims) {
-                return refuse(
-                    Reason::Invalid,
+                return reject(
+                    RejectionReason::Invalid,
                     format!("{key} has claims and cannot be bound at creation"),
                 );
             }
-            self.seat(&key, &mut record, &new.node)?;
+            self.assign_node(&key, &mut record, &new.node)?;
         }
         self.store_pod(key.clone(), record);
-        self.make_claims(&key, &new.uid, &template)
+        self.create_ephemeral_claims(&key, &new.uid, &template)
     }
 
     /// Creates pods from their owner's template. The reply does not contain them.
-    pub(super) fn create_pods(&mut self, create: &CreatePods) -> Result<(), Refusal> {
-        let owner = transaction::key(create.owner.as_ref())?;
+    pub(super) fn create_pods(&mut self, create: &CreatePods) -> Result<(), Rejection> {
+        let owner = transaction::parse_key(create.owner.as_ref())?;
         if create.pods.len() > OPERATIONS_MAX {
-            return refuse(Reason::Invalid, format!("more than {OPERATIONS_MAX} pods"));
+            return reject(
+                RejectionReason::Invalid,
+                format!("more than {OPERATIONS_MAX} pods"),
+            );
         }
         let record = self.find(&owner, &create.uid)?;
-        if record.deleting() {
-            return refuse(Reason::Conflict, format!("{owner} is being deleted"));
+        if record.is_terminating() {
+            return reject(RejectionReason::Conflict, format!("{owner} is being deleted"));
         }
-        let content = self.state.template_of(&owner, &record, &create.revision)?;
+        let content = self.state.owner_template(&owner, &record, &create.revision)?;
         if let Some(spec) = &content.spec {
             let account = ObjectKey::new(
                 Kind::ServiceAccount,
                 owner.namespace(),
                 &spec.service_account_name,
             );
-            self.require_account(&account)?;
+            self.check_service_account(&account)?;
         }
         let meta = content.metadata.as_ref();
-        let is_fenced = meta.is_some_and(|meta| at_most_once::is_asked(&meta.annotations));
+        let is_fenced = meta.is_some_and(|meta| at_most_once::is_requested(&meta.annotations));
         // A StatefulSet cannot get surplus pods, because each pod has a fixed name.
         let is_replicated = matches!(owner.kind, Kind::ReplicaSet | Kind::ReplicationController);
         let counted = is_replicated && is_fenced;
         if counted || owner.kind == Kind::Job {
-            self.require_room(&owner, &record, create.pods.len())?;
+            self.check_replica_limit(&owner, &record, create.pods.len())?;
         }
-        self.require_nodes(&owner, &record, create, is_fenced)?;
-        self.require_indexes(&owner, &record, create)?;
-        let template = self.state.shared(&owner, &record, content)?;
-        let status = first_status(template.spec().unwrap_or(&PodSpec::default()));
-        self.require_ports(&template)?;
+        self.check_pinned_nodes(&owner, &record, create, is_fenced)?;
+        self.check_completion_indexes(&owner, &record, create)?;
+        let template = self.state.intern_for_owner(&owner, &record, content)?;
+        let status = initial_status(template.spec().unwrap_or(&PodSpec::default()));
+        self.check_host_ports(&template)?;
         for (index, pod) in create.pods.iter().enumerate() {
             let key = ObjectKey::new(Kind::Pod, owner.namespace(), &pod.name);
-            if !named(key.name()) || pod.uid.is_empty() || pod.uid.len() > UID_BYTES_MAX {
-                return refuse(Reason::Invalid, "a new pod needs a name and a uid");
+            if !is_valid_name(key.name()) || pod.uid.is_empty() || pod.uid.len() > UID_BYTES_MAX {
+                return reject(RejectionReason::Invalid, "a new pod needs a name and a uid");
             }
             let is_set = owner.kind == Kind::StatefulSet;
             let is_named = match pod.ordinal {
-                Some(number) => is_set && pod.name == ordinal::name(owner.name(), number),
+                Some(number) => is_set && pod.name == ordinal::pod_name(owner.name(), number),
                 None => !is_set,
             };
             if !is_named {
-                return refuse(Reason::Invalid, format!("{key} is not named after its ordinal"));
+                return reject(
+                    RejectionReason::Invalid,
+                    format!("{key} is not named after its ordinal"),
+                );
             }
             if self.state.records.contains_key(&key) || self.state.by_uid.contains_key(pod.uid.as_str()) {
-                return refuse(Reason::AlreadyExists, format!("{key} or its uid exists already"));
+                return reject(
+                    RejectionReason::AlreadyExists,
+                    format!("{key} or its uid exists already"),
+                );
             }
             if index == 0 {
-                self.require_namespace(&key)?;
+                self.check_namespace(&key)?;
             }
             self.store_new_pod(key, pod, template.clone(), status.clone())?;
         }
@@ -341,32 +362,32 @@ impl Trial {
 
     /// Rejects surplus at-most-once pods and Job pods, even in a late command of an old leader. At-most-once pods count until they have
     /// terminated.
-    fn require_room(&self, key: &ObjectKey, owner: &Record, new: usize) -> Result<(), Refusal> {
+    fn check_replica_limit(&self, key: &ObjectKey, owner: &Record, new: usize) -> Result<(), Rejection> {
         let pods = self.state.owned_unfinished(owner.uid());
         let spec = owner.job().and_then(|job| job.spec.as_ref());
         let there = pods.filter(|(_, record)| {
             let pod = record.pod();
-            pod.is_some_and(|pod| job::has_its_place(spec, pod))
+            pod.is_some_and(|pod| job::blocks_replacement(spec, pod))
         });
         let there = there.count();
         let wanted = match owner.job() {
-            Some(job) => job::wanted(job, i32::try_from(there).unwrap_or(i32::MAX)),
+            Some(job) => job::desired_active_pods(job, i32::try_from(there).unwrap_or(i32::MAX)),
             None => owner.replicas().unwrap_or(1),
         };
         let wanted = usize::try_from(wanted).unwrap_or(0);
         if there + new > wanted {
-            return refuse(
-                Reason::Conflict,
+            return reject(
+                RejectionReason::Conflict,
                 format!("{key} needs {wanted} pods and has {there} that run or may still run"),
             );
         }
         Ok(())
     }
 
-    fn require_namespace(&self, key: &ObjectKey) -> Result<(), Refusal> {
+    fn check_namespace(&self, key: &ObjectKey) -> Result<(), Rejection> {
         let Some(namespace) = self.state.namespace(key.namespace()) else {
-            return refuse(
-                Reason::NotFound,
+            return reject(
+                RejectionReason::NotFound,
                 format!("namespace {} does not exist", key.namespace()),
             );
         };
@@ -379,31 +400,31 @@ impl Trial {
                 "namespace {} is being deleted; nothing new can be created in it",
                 key.namespace()
             );
-            return refuse(Reason::Forbidden, message);
+            return reject(RejectionReason::Forbidden, message);
         }
         Ok(())
     }
 
-    fn replace_pod(&mut self, key: &ObjectKey, old: &PodRecord, object: &Object) -> Result<(), Refusal> {
-        same_uid(key, &old.uid, object)?;
+    fn replace_pod(&mut self, key: &ObjectKey, old: &PodRecord, object: &Object) -> Result<(), Rejection> {
+        check_uid(key, &old.uid, object)?;
         let Some(Any::Pod(pod)) = &object.object else {
-            return refuse(Reason::Invalid, "the object is not a pod");
+            return reject(RejectionReason::Invalid, "the object is not a pod");
         };
         let mut spec = pod.spec.clone().unwrap_or_default();
-        if old.bound() {
+        if old.is_bound() {
             if !spec.node_name.is_empty() && spec.node_name != *old.node {
-                return refuse(
-                    Reason::Invalid,
+                return reject(
+                    RejectionReason::Invalid,
                     format!("{key} is bound to {} and cannot move", old.node),
                 );
             }
             // The template keeps the `nodeName` that was originally requested.
-            let asked = old.template.spec().map(|spec| spec.node_name.as_str());
-            asked.unwrap_or_default().clone_into(&mut spec.node_name);
+            let requested = old.template.spec().map(|spec| spec.node_name.as_str());
+            requested.unwrap_or_default().clone_into(&mut spec.node_name);
         }
         let mut meta = pod.metadata.clone().unwrap_or_default();
         if old.ordinal.is_some() {
-            ordinal::strip(&mut meta.labels);
+            ordinal::strip_labels(&mut meta.labels);
             let shared = old.template.spec().map(|spec| spec.hostname.as_str());
             shared.unwrap_or_default().clone_into(&mut spec.hostname);
             if let Some(shared) = old.template.spec() {
@@ -411,69 +432,79 @@ impl Trial {
             }
         }
         if old.index.is_some() {
-            job::strip(&mut meta);
+            job::strip_index_metadata(&mut meta);
             let shared = old.template.spec().map(|spec| spec.hostname.as_str());
             shared.unwrap_or_default().clone_into(&mut spec.hostname);
         }
         self.resize(key, old, &mut spec)?;
-        let new = template(meta, Some(spec));
+        let new = shared_template(meta, Some(spec));
         if new == old.template.content {
             return Ok(());
         }
         let finalizers = new.metadata.as_ref().map_or(&[][..], |meta| &meta.finalizers);
         let before = old.template.finalizers();
-        may_keep(key, old.deleted.is_some(), before, finalizers)?;
+        check_no_new_finalizers(key, old.deleted.is_some(), before, finalizers)?;
         let mut record = old.clone();
         if new.spec != old.template.content.spec {
             record.generation = record.generation.saturating_add(1);
         }
         record.template = self.state.intern(new);
         self.store_pod(key.clone(), record);
-        self.finalized(key, before);
+        self.erase_if_finalized(key, before);
         Ok(())
     }
 
-    fn replace(&mut self, key: &ObjectKey, old: &Object, object: &Object) -> Result<(), Refusal> {
+    fn replace(&mut self, key: &ObjectKey, old: &Object, object: &Object) -> Result<(), Rejection> {
         let before = object::meta(old);
-        same_uid(key, &before.uid, object)?;
-        self.require_bounds(key, object, Some(old))?;
+        check_uid(key, &before.uid, object)?;
+        self.check_claim_limits(key, object, Some(old))?;
         let mut new = object.clone();
         object::set_type_meta(&mut new);
         let meta = object::meta_mut(&mut new);
-        stamp(meta, key);
+        normalize_metadata(meta, key);
         meta.uid.clone_from(&before.uid);
         meta.resource_version.clone_from(&before.resource_version);
         meta.generation = before.generation;
         meta.creation_timestamp.clone_from(&before.creation_timestamp);
         meta.deletion_timestamp.clone_from(&before.deletion_timestamp);
         meta.deletion_grace_period_seconds = before.deletion_grace_period_seconds;
-        keep_own(meta, before, key.kind, self.state.level());
-        object::take_status(&mut new, old);
-        definitions::accept(&self.state, &mut new, &self.time);
+        keep_system_metadata(meta, before, key.kind, self.state.level());
+        object::copy_status(&mut new, old);
+        definitions::accept_names(&self.state, &mut new, &self.time);
         self.keep_binding(&mut new, old)?;
-        stamp_taints(&mut new, old, self.time);
-        let spec_changed = carry_over(key, &mut new, old)?;
+        set_taint_times(&mut new, old, self.time);
+        let spec_changed = keep_immutable_fields(key, &mut new, old)?;
         if new == *old {
             return Ok(());
         }
-        let going = before.deletion_timestamp.is_some();
-        may_keep(key, going, &before.finalizers, &object::meta(&new).finalizers)?;
+        let is_terminating = before.deletion_timestamp.is_some();
+        check_no_new_finalizers(
+            key,
+            is_terminating,
+            &before.finalizers,
+            &object::meta(&new).finalizers,
+        )?;
         if spec_changed {
             let meta = object::meta_mut(&mut new);
             meta.generation = meta.generation.saturating_add(1);
         }
         self.store(key.clone(), new);
-        self.follow_size(key);
-        self.finalized(key, &before.finalizers);
+        self.expand_volume(key);
+        self.erase_if_finalized(key, &before.finalizers);
         Ok(())
     }
 }
 
 /// Rejects new finalizers on a terminating object; they could delay its deletion forever.
-fn may_keep(key: &ObjectKey, going: bool, before: &[String], new: &[String]) -> Result<(), Refusal> {
+fn check_no_new_finalizers(
+    key: &ObjectKey,
+    is_terminating: bool,
+    before: &[String],
+    new: &[String],
+) -> Result<(), Rejection> {
     match new.iter().find(|finalizer| !before.contains(finalizer)) {
-        Some(finalizer) if going => refuse(
-            Reason::Forbidden,
+        Some(finalizer) if is_terminating => reject(
+            RejectionReason::Forbidden,
             format!("{key} is being deleted: no finalizer can be added ({finalizer})"),
         ),
         _ => Ok(()),
@@ -481,19 +512,19 @@ fn may_keep(key: &ObjectKey, going: bool, before: &[String], new: &[String]) -> 
 }
 
 /// Returns the status of a new pod.
-pub(super) fn first_status(spec: &PodSpec) -> Status {
-    Status::new(&PodStatus {
+pub(super) fn initial_status(spec: &PodSpec) -> CompactStatus {
+    CompactStatus::new(&PodStatus {
         phase: "Pending".to_owned(),
         qos_class: qos::class(spec).to_owned(),
         ..Default::default()
     })
 }
 
-fn same_uid(key: &ObjectKey, there: &str, object: &Object) -> Result<(), Refusal> {
+fn check_uid(key: &ObjectKey, there: &str, object: &Object) -> Result<(), Rejection> {
     let uid = &object::meta(object).uid;
     if !uid.is_empty() && uid != there {
-        return refuse(
-            Reason::Conflict,
+        return reject(
+            RejectionReason::Conflict,
             format!("{key} is a different object: its uid is {there}"),
         );
     }
@@ -501,13 +532,13 @@ fn same_uid(key: &ObjectKey, there: &str, object: &Object) -> Result<(), Refusal
 }
 
 /// Normalizes the metadata of an object that is stored.
-fn stamp(meta: &mut ObjectMeta, key: &ObjectKey) {
+fn normalize_metadata(meta: &mut ObjectMeta, key: &ObjectKey) {
     meta.generate_name.clear();
     key.namespace().clone_into(&mut meta.namespace);
 }
 
 /// Builds the template that pods share. It omits the default service account, which is added when a pod is assembled.
-pub(crate) fn template(meta: ObjectMeta, mut spec: Option<PodSpec>) -> PodTemplateSpec {
+pub(crate) fn shared_template(meta: ObjectMeta, mut spec: Option<PodSpec>) -> PodTemplateSpec {
     if let Some(spec) = &mut spec
         && spec.service_account_name == default::SERVICE_ACCOUNT
     {
@@ -527,7 +558,7 @@ pub(crate) fn template(meta: ObjectMeta, mut spec: Option<PodSpec>) -> PodTempla
 }
 
 /// Keeps the labels and annotations that the cluster sets, if a manifest omits them.
-fn keep_own(meta: &mut ObjectMeta, before: &ObjectMeta, kind: Kind, level: u32) {
+fn keep_system_metadata(meta: &mut ObjectMeta, before: &ObjectMeta, kind: Kind, level: u32) {
     let keep = |new: &mut BTreeMap<String, String>, old: &BTreeMap<String, String>, names: &[&str]| {
         let kept = old.iter().filter(|(name, _)| names.contains(&name.as_str()));
         for (name, value) in kept {
@@ -535,7 +566,7 @@ fn keep_own(meta: &mut ObjectMeta, before: &ObjectMeta, kind: Kind, level: u32) 
         }
     };
     match kind {
-        Kind::Node => keep(&mut meta.labels, &before.labels, labels_of_every_node(level)),
+        Kind::Node => keep(&mut meta.labels, &before.labels, well_known_labels(level)),
         Kind::Deployment | Kind::ReplicaSet => {
             keep(&mut meta.annotations, &before.annotations, &[REVISION_ANNOTATION]);
         }
@@ -544,7 +575,7 @@ fn keep_own(meta: &mut ObjectMeta, before: &ObjectMeta, kind: Kind, level: u32) 
 }
 
 /// Copies the fields that a put cannot change. Returns whether the spec differs.
-fn carry_over(key: &ObjectKey, new: &mut Object, old: &Object) -> Result<bool, Refusal> {
+fn keep_immutable_fields(key: &ObjectKey, new: &mut Object, old: &Object) -> Result<bool, Rejection> {
     if let (Some(Any::Node(new)), Some(Any::Node(old))) = (&mut new.object, &old.object) {
         let before: &NodeSpec = match &old.spec {
             Some(spec) => spec,
@@ -552,8 +583,8 @@ fn carry_over(key: &ObjectKey, new: &mut Object, old: &Object) -> Result<bool, R
         };
         let spec = new.spec.get_or_insert_default();
         if !spec.pod_cidr.is_empty() && spec.pod_cidr != before.pod_cidr {
-            return refuse(
-                Reason::Invalid,
+            return reject(
+                RejectionReason::Invalid,
                 format!("the podCIDR of {key} is {} and cannot change", before.pod_cidr),
             );
         }

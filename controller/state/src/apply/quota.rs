@@ -3,33 +3,38 @@
 
 use proto::v1::object::Object as Any;
 
-use super::{Reason, Refusal, Trial, refuse};
+use super::{ApplyContext, Rejection, RejectionReason, reject};
 use crate::record::Record;
 
-impl Trial {
+impl ApplyContext {
     /// Rejects a transaction that exceeds a quota. `ends`: the number of changes after each operation.
-    pub(super) fn require_quotas(&self, ends: &[usize]) -> Result<(), Refusal> {
-        for (quota, _) in self.quotas_behind() {
-            let Some(message) = self.state.exceeded(&quota) else {
+    pub(super) fn check_quotas(&self, ends: &[usize]) -> Result<(), Rejection> {
+        for (quota, _) in self.outdated_quotas() {
+            let Some(message) = self.state.quota_exceeded_error(&quota) else {
                 continue;
             };
             // Blame the last change that adds to the usage.
             let found = self.changes.iter().enumerate().rev().find_map(|(index, change)| {
                 let (key, old, new) = change.records()?;
-                let adds = self.state.adds_to(&quota, &key, old.as_ref(), new.as_ref());
+                let adds = self
+                    .state
+                    .increases_exceeded_usage(&quota, &key, old.as_ref(), new.as_ref());
                 (adds && key.namespace() == quota.namespace()).then_some((index, key))
             });
             let Some((change, key)) = found else { continue };
             let operation = ends.partition_point(|end| *end <= change);
-            let refusal = refuse(Reason::Forbidden, format!("{key} is forbidden: {message}"));
-            return refusal.map_err(|refusal: Refusal| refusal.at(operation));
+            let refusal = reject(
+                RejectionReason::Forbidden,
+                format!("{key} is forbidden: {message}"),
+            );
+            return refusal.map_err(|refusal: Rejection| refusal.with_index(operation));
         }
         Ok(())
     }
 
     /// Writes the current usage to the quotas' status.
-    pub(super) fn settle_quotas(&mut self) {
-        for (key, status) in self.quotas_behind() {
+    pub(super) fn update_quota_status(&mut self) {
+        for (key, status) in self.outdated_quotas() {
             let Some(Record::Whole(object)) = self.state.records.get(&key) else {
                 continue;
             };
@@ -42,12 +47,12 @@ impl Trial {
     }
 
     /// Returns the quotas whose usage this command has changed.
-    fn quotas_behind(&self) -> Vec<(crate::key::ObjectKey, proto::v1::ResourceQuotaStatus)> {
+    fn outdated_quotas(&self) -> Vec<(crate::key::ObjectKey, proto::v1::ResourceQuotaStatus)> {
         if !self.state.has_quotas() {
             return Vec::new();
         }
         if self.replaced {
-            return self.state.quotas_behind(None);
+            return self.state.outdated_quota_statuses(None);
         }
         let mut namespaces: Vec<&str> = Vec::new();
         for change in &self.changes {
@@ -58,6 +63,6 @@ impl Trial {
         }
         namespaces.sort_unstable();
         namespaces.dedup();
-        self.state.quotas_behind(Some(&namespaces))
+        self.state.outdated_quota_statuses(Some(&namespaces))
     }
 }

@@ -23,13 +23,13 @@ use proto::state::v1::{Restore, StoredRestore};
 use proto::v1::object::Object as Any;
 use proto::v1::{Condition, Node, NodeStatus};
 
-use super::node::labels_of_every_node;
-use super::put::first_status;
-use super::{Reason, Refusal, Trial, refuse};
-use crate::cidr::{Ranges, first_address};
+use super::node::well_known_labels;
+use super::put::initial_status;
+use super::{ApplyContext, Rejection, RejectionReason, reject};
+use crate::cidr::{NodeCidrs, first_address};
 use crate::key::ObjectKey;
-use crate::level::UNDO_OF_APPLIES;
-use crate::nodes::SILENT;
+use crate::level::LAST_APPLIED_IN_HISTORY;
+use crate::nodes::NODE_STATUS_UNKNOWN;
 use crate::rbac::defaults;
 use crate::record::{PodRecord, Record, millis};
 use crate::snapshot::REVISION_MAX;
@@ -45,11 +45,11 @@ pub const RESTORE_BYTES_MAX: usize = 1 << 30;
 /// Milliseconds without a new part after which an attempt's staged parts are dropped.
 const ABANDONED_MS: i64 = 10 * 60_000;
 /// The overhead of a staged part.
-const PART_BYTES: usize = 64;
+const PART_OVERHEAD_BYTES: usize = 64;
 
 /// The parts that one attempt has sent so far.
 #[derive(Clone)]
-pub(crate) struct Stage {
+pub(crate) struct StagedRestore {
     id: String,
     /// The time of its last command.
     time: Timestamp,
@@ -57,8 +57,8 @@ pub(crate) struct Stage {
     bytes: usize,
 }
 
-impl Stage {
-    fn begin(id: &str, time: Timestamp) -> Self {
+impl StagedRestore {
+    fn new(id: &str, time: Timestamp) -> Self {
         Self {
             id: id.to_owned(),
             time,
@@ -69,13 +69,13 @@ impl Stage {
 
     /// Adds a part. Returns false if the total exceeds the limit.
     fn push(&mut self, records: &[u8]) -> bool {
-        self.bytes += records.len() + PART_BYTES;
+        self.bytes += records.len() + PART_OVERHEAD_BYTES;
         self.parts.push_back(records.into());
         self.bytes <= RESTORE_BYTES_MAX
     }
 
     /// Returns the parts for a snapshot.
-    pub(crate) fn stored(self) -> impl Iterator<Item = StoredRestore> + Send {
+    pub(crate) fn into_records(self) -> impl Iterator<Item = StoredRestore> + Send {
         let Self { id, time, parts, .. } = self;
         parts.into_iter().map(move |records| StoredRestore {
             id: id.clone(),
@@ -85,15 +85,15 @@ impl Stage {
     }
 
     /// Adds a part from a snapshot. Returns false if it belongs to another attempt or exceeds the limit.
-    pub(crate) fn take(stage: &mut Option<Arc<Stage>>, stored: &StoredRestore) -> bool {
-        let begun =
-            stage.get_or_insert_with(|| Arc::new(Stage::begin(&stored.id, stored.time.unwrap_or_default())));
+    pub(crate) fn push_record(stage: &mut Option<Arc<StagedRestore>>, stored: &StoredRestore) -> bool {
+        let begun = stage
+            .get_or_insert_with(|| Arc::new(StagedRestore::new(&stored.id, stored.time.unwrap_or_default())));
         begun.id == stored.id && Arc::make_mut(begun).push(&stored.records)
     }
 }
 
 /// Prints only sizes, because the parts contain Secrets.
-impl fmt::Debug for Stage {
+impl fmt::Debug for StagedRestore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
@@ -112,18 +112,18 @@ impl State {
         State {
             tokens: Default::default(),
             replies: Default::default(),
-            stage: None,
+            staged_restore: None,
             rotation: None,
             ..self.clone()
         }
     }
 
     /// Returns why a backup cannot be restored into this state: it has an object that a new cluster lacks.
-    pub fn occupied(&self) -> Option<String> {
+    pub fn restore_obstacle(&self) -> Option<String> {
         let mut objects = self
             .records
             .keys()
-            .filter(|key| !is_of_a_new_cluster(self.level(), key));
+            .filter(|key| !exists_in_new_cluster(self.level(), key));
         let first = objects.next()?;
         let more = match objects.count() {
             0 => String::new(),
@@ -136,10 +136,14 @@ impl State {
 }
 
 /// Whether `init`, the leader or a node's join creates this object.
-fn is_of_a_new_cluster(level: u32, key: &ObjectKey) -> bool {
-    static ROLES: LazyLock<Vec<ObjectKey>> =
-        LazyLock::new(|| defaults::objects().iter().filter_map(ObjectKey::of).collect());
-    let namespaces = namespaces::of_every_cluster(level);
+fn exists_in_new_cluster(level: u32, key: &ObjectKey) -> bool {
+    static ROLES: LazyLock<Vec<ObjectKey>> = LazyLock::new(|| {
+        defaults::objects()
+            .iter()
+            .filter_map(ObjectKey::from_object)
+            .collect()
+    });
+    let namespaces = namespaces::system_namespaces(level);
     match key.kind {
         Kind::Node => true,
         Kind::Namespace => namespaces.contains(&key.name()),
@@ -150,76 +154,76 @@ fn is_of_a_new_cluster(level: u32, key: &ObjectKey) -> bool {
     }
 }
 
-impl Trial {
+impl ApplyContext {
     /// Drops the staged parts of an abandoned attempt.
-    pub(super) fn drop_abandoned(&mut self) {
+    pub(super) fn drop_abandoned_restore(&mut self) {
         let now = millis(Some(&self.time));
-        let over = |stage: &Arc<Stage>| now > millis(Some(&stage.time)).saturating_add(ABANDONED_MS);
-        if self.state.stage.as_ref().is_some_and(over) {
-            self.state.stage = None;
+        let over = |stage: &Arc<StagedRestore>| now > millis(Some(&stage.time)).saturating_add(ABANDONED_MS);
+        if self.state.staged_restore.as_ref().is_some_and(over) {
+            self.state.staged_restore = None;
         }
     }
 
-    pub(super) fn restore(&mut self, restore: &Restore) -> Result<(), Refusal> {
+    pub(super) fn restore(&mut self, restore: &Restore) -> Result<(), Rejection> {
         if restore.id.is_empty() || restore.id.len() > REQUEST_ID_BYTES_MAX {
             let message = format!("a restore needs an id of 1 to {REQUEST_ID_BYTES_MAX} bytes");
-            return refuse(Reason::Invalid, message);
+            return reject(RejectionReason::Invalid, message);
         }
         if restore.abandon {
             if self
                 .state
-                .stage
+                .staged_restore
                 .as_ref()
                 .is_some_and(|stage| stage.id == restore.id)
             {
-                self.state.stage = None;
+                self.state.staged_restore = None;
             }
             return Ok(());
         }
         if self.state.settings.is_none() {
-            return refuse(Reason::Conflict, "the cluster has no settings yet");
+            return reject(RejectionReason::Conflict, "the cluster has no settings yet");
         }
-        if let Some(message) = self.state.occupied() {
-            return refuse(Reason::Conflict, message);
+        if let Some(message) = self.state.restore_obstacle() {
+            return reject(RejectionReason::Conflict, message);
         }
-        let mut stage = match self.state.stage.take() {
-            _ if restore.part == 0 => Stage::begin(&restore.id, self.time),
+        let mut stage = match self.state.staged_restore.take() {
+            _ if restore.part == 0 => StagedRestore::new(&restore.id, self.time),
             Some(stage) if stage.id == restore.id => Arc::unwrap_or_clone(stage),
             _ => {
-                return refuse(
-                    Reason::Conflict,
+                return reject(
+                    RejectionReason::Conflict,
                     "another restore has started, or this one was abandoned",
                 );
             }
         };
         if stage.parts.len() as u64 != restore.part {
-            return refuse(Reason::Conflict, "a part of the backup is missing");
+            return reject(RejectionReason::Conflict, "a part of the backup is missing");
         }
         stage.time = self.time;
         if !stage.push(&restore.records) {
             let message = format!("the backup has more than {RESTORE_BYTES_MAX} bytes");
-            return refuse(Reason::Invalid, message);
+            return reject(RejectionReason::Invalid, message);
         }
         if !restore.last {
-            self.state.stage = Some(Arc::new(stage));
+            self.state.staged_restore = Some(Arc::new(stage));
             return Ok(());
         }
         match State::decode(&stage.parts) {
-            Ok(backup) => self.replace_by(backup),
-            Err(cause) => refuse(
-                Reason::Invalid,
+            Ok(backup) => self.replace_with_backup(backup),
+            Err(cause) => reject(
+                RejectionReason::Invalid,
                 format!("the backup is incomplete or corrupt: {cause}"),
             ),
         }
     }
 
-    fn replace_by(&mut self, backup: State) -> Result<(), Refusal> {
+    fn replace_with_backup(&mut self, backup: State) -> Result<(), Rejection> {
         if backup.settings.is_none() {
-            return refuse(Reason::Invalid, "the backup has no cluster settings");
+            return reject(RejectionReason::Invalid, "the backup has no cluster settings");
         }
         if backup.level() > self.state.level() {
-            return refuse(
-                Reason::Invalid,
+            return reject(
+                RejectionReason::Invalid,
                 format!(
                     "the backup has schema level {}, and the cluster supports only {}: upgrade all members",
                     backup.level(),
@@ -230,10 +234,10 @@ impl Trial {
         let newest = backup.revision.max(self.state.revision);
         let revision = newest.checked_add(REVISION_JUMP);
         let Some(revision) = revision.filter(|revision| *revision < REVISION_MAX / 2) else {
-            return refuse(Reason::Invalid, "the backup's revision is out of range");
+            return reject(RejectionReason::Invalid, "the backup's revision is out of range");
         };
         let new = std::mem::replace(&mut self.state, backup);
-        let restored = self.settle_in(&new, revision);
+        let restored = self.adapt_backup(&new, revision);
         match restored {
             Ok(()) => self.replaced = true,
             Err(_) => self.state = new,
@@ -242,8 +246,8 @@ impl Trial {
     }
 
     /// Adapts the backup's state to the new cluster.
-    fn settle_in(&mut self, new: &State, revision: u64) -> Result<(), Refusal> {
-        if self.state.level() < UNDO_OF_APPLIES && new.level() >= UNDO_OF_APPLIES {
+    fn adapt_backup(&mut self, new: &State, revision: u64) -> Result<(), Rejection> {
+        if self.state.level() < LAST_APPLIED_IN_HISTORY && new.level() >= LAST_APPLIED_IN_HISTORY {
             self.state.forget_former_namespaces();
         }
         self.state.level = new.level;
@@ -251,15 +255,15 @@ impl Trial {
         self.state.tokens = new.tokens.clone();
         self.state.replies = new.replies.clone();
         self.state.rotation = new.rotation.clone();
-        self.state.stage = None;
+        self.state.staged_restore = None;
         self.state.revision = revision;
         self.restore_pods();
         self.restore_nodes(new)?;
         // The bytes come from a client and may be inconsistent.
         match invariant::check(&self.state) {
             Ok(()) => Ok(()),
-            Err(violation) => refuse(
-                Reason::Invalid,
+            Err(violation) => reject(
+                RejectionReason::Invalid,
                 format!("the backup is inconsistent: {violation}"),
             ),
         }
@@ -270,7 +274,7 @@ impl Trial {
         let pods = self.state.entries(Kind::Pod, None, None);
         let pods: Vec<(ObjectKey, Arc<PodRecord>)> = pods
             .filter_map(|(key, record)| Some((key.clone(), record.pod()?.clone())))
-            .filter(|(_, pod)| pod.bound() || pod.deleted.is_some())
+            .filter(|(_, pod)| pod.is_bound() || pod.deleted.is_some())
             .collect();
         for (key, pod) in pods {
             if pod.deleted.is_some() && pod.template.finalizers().is_empty() {
@@ -280,7 +284,7 @@ impl Trial {
             let mut pod = Arc::unwrap_or_clone(pod);
             pod.node = "".into();
             if !pod.status.finished {
-                pod.status = first_status(pod.template.spec().unwrap_or(&Default::default()));
+                pod.status = initial_status(pod.template.spec().unwrap_or(&Default::default()));
             }
             self.state.revision += 1;
             pod.resource_version = self.state.revision;
@@ -291,9 +295,10 @@ impl Trial {
 
     /// Nodes that have joined the new cluster stay, and get the user's settings from the backed-up Node of their name. The other Nodes wait
     /// for their machines, and keep their pod CIDRs if those are free.
-    fn restore_nodes(&mut self, new: &State) -> Result<(), Refusal> {
+    fn restore_nodes(&mut self, new: &State) -> Result<(), Rejection> {
         let settings = self.state.settings.clone().unwrap_or_default();
-        let ranges = Ranges::of(&settings).or_else(|message| refuse(Reason::Invalid, message))?;
+        let ranges = NodeCidrs::from_settings(&settings)
+            .or_else(|message| reject(RejectionReason::Invalid, message))?;
         let nodes = |state: &State| -> Vec<(ObjectKey, Node)> {
             let nodes = state.entries(Kind::Node, None, None);
             nodes
@@ -301,14 +306,14 @@ impl Trial {
                 .collect()
         };
         let joined = nodes(new);
-        let mut taken: Vec<String> = joined.iter().map(|(_, node)| range(node)).collect();
+        let mut taken: Vec<String> = joined.iter().map(|(_, node)| pod_cidr_of(node)).collect();
         let (mut kept, mut moved) = (Vec::new(), Vec::new());
         for (key, node) in nodes(&self.state) {
             if new.records.contains_key(&key) {
                 continue;
             }
-            let range = range(&node);
-            if ranges.has(&range) && !taken.contains(&range) {
+            let range = pod_cidr_of(&node);
+            if ranges.contains(&range) && !taken.contains(&range) {
                 taken.push(range);
                 kept.push((key, node));
             } else {
@@ -317,24 +322,24 @@ impl Trial {
         }
         let mut taken: BTreeSet<u32> = taken.iter().filter_map(|range| first_address(range)).collect();
         for (_, node) in &mut moved {
-            let Some(range) = ranges.free(taken.iter().copied()) else {
+            let Some(range) = ranges.first_free(taken.iter().copied()) else {
                 let message = format!(
                     "podCIDR {} has no range for each node of the backup",
                     settings.pod_cidr
                 );
-                return refuse(Reason::Forbidden, message);
+                return reject(RejectionReason::Forbidden, message);
             };
             taken.extend(first_address(&range));
             node.spec.get_or_insert_default().pod_cidr = range;
         }
         for (key, mut node) in kept.into_iter().chain(moved) {
             node.status = Some(NodeStatus {
-                conditions: vec![self.not_joined()],
+                conditions: vec![self.not_joined_condition()],
                 ..Default::default()
             });
             self.set_node(key, node);
         }
-        let own = labels_of_every_node(self.state.level());
+        let own = well_known_labels(self.state.level());
         for (key, node) in joined {
             let before = self.state.records.get(&key).and_then(Record::node).cloned();
             let node = before.map_or_else(
@@ -346,11 +351,11 @@ impl Trial {
         Ok(())
     }
 
-    fn not_joined(&self) -> Condition {
+    fn not_joined_condition(&self) -> Condition {
         Condition {
             r#type: "Ready".to_owned(),
             status: "Unknown".to_owned(),
-            reason: SILENT.to_owned(),
+            reason: NODE_STATUS_UNKNOWN.to_owned(),
             message: crate::storage::reattach::NOT_JOINED.to_owned(),
             last_transition_time: Some(self.time),
             ..Default::default()
@@ -367,7 +372,7 @@ impl Trial {
     }
 }
 
-fn range(node: &Node) -> String {
+fn pod_cidr_of(node: &Node) -> String {
     node.spec
         .as_ref()
         .map(|spec| spec.pod_cidr.clone())

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use proto::Message;
 use proto::state::v1::Revocation;
 
-use super::{Reason, Refusal, Trial, refuse};
+use super::{ApplyContext, Rejection, RejectionReason, reject};
 use crate::NODE_REVOCATION_SECONDS;
 use crate::level::EXPIRED_CERTIFICATES;
 use crate::record::millis;
@@ -15,18 +15,21 @@ const REVOCATIONS_MAX: usize = 10_000;
 /// The size limit of one revocation, which has a name and two times.
 const REVOCATION_BYTES_MAX: usize = 512;
 
-impl Trial {
-    pub(super) fn revoke(&mut self, revocation: &Revocation) -> Result<(), Refusal> {
+impl ApplyContext {
+    pub(super) fn revoke(&mut self, revocation: &Revocation) -> Result<(), Rejection> {
         if revocation.identity.is_empty() || revocation.issued_until.is_none() || revocation.expires.is_none()
         {
-            return refuse(Reason::Invalid, "a revocation needs an identity and two times");
+            return reject(
+                RejectionReason::Invalid,
+                "a revocation needs an identity and two times",
+            );
         }
         let bytes = revocation.encoded_len();
         if bytes > REVOCATION_BYTES_MAX {
             let message = format!("the revocation has {bytes} bytes; the limit is {REVOCATION_BYTES_MAX}");
-            return refuse(Reason::Invalid, message);
+            return reject(RejectionReason::Invalid, message);
         }
-        self.forget_identity(&revocation.identity);
+        self.forget_token_identity(&revocation.identity);
         let now = millis(Some(&self.time));
         let until = |revocation: &Revocation| millis(revocation.issued_until.as_ref());
         let kept = &self.state.revocations;
@@ -42,8 +45,8 @@ impl Trial {
         }
         let kept = &mut self.state.revocations;
         if kept.len() >= REVOCATIONS_MAX && !kept.contains_key(&revocation.identity) {
-            return refuse(
-                Reason::Forbidden,
+            return reject(
+                RejectionReason::Forbidden,
                 format!("{REVOCATIONS_MAX} revocations are in force; wait until one expires"),
             );
         }

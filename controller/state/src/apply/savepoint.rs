@@ -13,9 +13,9 @@ pub(super) struct Savepoint {
 }
 
 impl Savepoint {
-    pub(super) fn of(state: &State) -> Savepoint {
+    pub(super) fn new(state: &State) -> Savepoint {
         let mut rest = state.clone();
-        rest.exchange_objects(&mut State::new());
+        rest.swap_objects(&mut State::new());
         Savepoint {
             rest,
             records: Vec::new(),
@@ -23,17 +23,17 @@ impl Savepoint {
     }
 
     /// Records a write.
-    pub(super) fn note(&mut self, key: &ObjectKey, before: Option<&Record>) {
+    pub(super) fn record_write(&mut self, key: &ObjectKey, before: Option<&Record>) {
         self.records.push((key.clone(), before.cloned()));
     }
 
     /// Rolls the state back.
-    pub(super) fn restore(self, state: &mut State) {
+    pub(super) fn roll_back(self, state: &mut State) {
         for (key, record) in self.records.into_iter().rev() {
-            state.exchange(&key, record);
+            state.replace_record(&key, record);
         }
         let mut before = self.rest;
-        before.exchange_objects(state);
+        before.swap_objects(state);
         *state = before;
     }
 }

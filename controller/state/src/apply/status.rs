@@ -7,12 +7,12 @@ use proto::v1::object::Object as Any;
 use proto::v1::{Condition, PodStatus};
 use proto::{Message, Timestamp};
 
-use super::{Reason, Refusal, Trial, job, node, refuse};
-use crate::conditions::DISRUPTED;
+use super::{ApplyContext, Rejection, RejectionReason, job, node, reject};
+use crate::conditions::DISRUPTION_TARGET;
 use crate::key::ObjectKey;
-use crate::record::{PodRecord, Record, Status, is_finished};
+use crate::record::{CompactStatus, PodRecord, Record, is_finished};
 use crate::store::State;
-use crate::{NODE_OWN_CONDITIONS, OBJECT_BYTES_MAX, STATUS_BYTES_MAX, conditions};
+use crate::{LEADER_NODE_CONDITIONS, OBJECT_BYTES_MAX, STATUS_BYTES_MAX, conditions};
 use model::kinds::job::GIVEN_UP;
 use model::{Kind, object};
 
@@ -22,34 +22,34 @@ const PHASES: [&str; 5] = ["Pending", "Running", "Succeeded", "Failed", "Unknown
 /// The meaning of an agent's report about a pod.
 enum Report {
     /// The pod is terminating, and its node has cleaned it up.
-    Gone,
+    CleanedUp,
     /// The pod's complete new status.
     Status(Box<PodStatus>),
 }
 
 impl State {
     /// Whether a report changes anything; agents repeat all reports periodically. `time`: when it would be written.
-    pub fn is_news(&self, update: &PodStatusUpdate, time: Timestamp) -> bool {
-        match self.reported(update, &time) {
+    pub fn changes_pod_status(&self, update: &PodStatusUpdate, time: Timestamp) -> bool {
+        match self.interpret_report(update, &time) {
             None => false,
-            Some((_, pod, Report::Gone)) => !pod.is_kept(),
-            Some((_, pod, Report::Status(status))) => !pod.status.says(&status),
+            Some((_, pod, Report::CleanedUp)) => !pod.awaits_finalizers(),
+            Some((_, pod, Report::Status(status))) => !pod.status.equals(&status),
         }
     }
 
     /// Returns the reported pod and the report's meaning. `None` if the pod is deleted or on another node, or if the report is unusable.
-    fn reported(
+    fn interpret_report(
         &self,
         update: &PodStatusUpdate,
         time: &Timestamp,
     ) -> Option<(&ObjectKey, &Arc<PodRecord>, Report)> {
         let key = self.by_uid.get(update.uid.as_str())?;
         let pod = self.records.get(key)?.pod()?;
-        if !pod.bound() || pod.node.as_str() != update.node {
+        if !pod.is_bound() || pod.node.as_str() != update.node {
             return None;
         }
         if update.gone && pod.deleted.is_some() {
-            return Some((key, pod, Report::Gone));
+            return Some((key, pod, Report::CleanedUp));
         }
         // The session checks this limit too. A larger status would only bloat the log.
         let status = update.status.as_ref();
@@ -65,7 +65,7 @@ impl State {
             new.qos_class.clone_from(&old.qos_class);
         }
         // An agent cannot change the conditions that the leader sets.
-        let kept = ["PodScheduled", DISRUPTED, GIVEN_UP].into_iter();
+        let kept = ["PodScheduled", DISRUPTION_TARGET, GIVEN_UP].into_iter();
         let kept: Vec<Condition> = kept
             .filter_map(|name| conditions::get(&old.conditions, name).cloned())
             .collect();
@@ -73,53 +73,53 @@ impl State {
             let name = condition.r#type.as_str();
             name != "PodScheduled" && kept.iter().all(|kept| kept.r#type != name)
         });
-        let others = conditions::replaced(&old.conditions, &new.conditions, time);
+        let others = conditions::replace_all(&old.conditions, &new.conditions, time);
         new.conditions = kept.into_iter().chain(others).collect();
         Some((key, pod, Report::Status(Box::new(new))))
     }
 }
 
-impl Trial {
+impl ApplyContext {
     /// A batch is never rejected. Outdated reports, about deleted pods or pods on other nodes, are skipped.
-    pub(super) fn status_batch(&mut self, batch: &StatusBatch) {
+    pub(super) fn apply_status_batch(&mut self, batch: &StatusBatch) {
         for update in &batch.pods {
-            self.pod_status(update);
+            self.apply_pod_status(update);
         }
         for update in &batch.nodes {
-            self.node_status(update);
+            self.apply_node_status(update);
         }
     }
 
-    fn pod_status(&mut self, update: &PodStatusUpdate) {
-        let Some((key, pod, told)) = self.state.reported(update, &self.time) else {
+    fn apply_pod_status(&mut self, update: &PodStatusUpdate) {
+        let Some((key, pod, reported_status)) = self.state.interpret_report(update, &self.time) else {
             return;
         };
         let (key, pod) = (key.clone(), pod.clone());
-        match told {
-            Report::Gone if pod.template.finalizers().is_empty() => self.erase(&key),
-            Report::Gone => self.finish_pod(&key, &pod, pod.as_ref().clone()),
+        match reported_status {
+            Report::CleanedUp if pod.template.finalizers().is_empty() => self.erase(&key),
+            Report::CleanedUp => self.finish_pod(&key, &pod, pod.as_ref().clone()),
             Report::Status(status) => self.set_pod_status(key, &pod, &status),
         }
     }
 
     fn set_pod_status(&mut self, key: ObjectKey, pod: &Arc<PodRecord>, status: &PodStatus) {
         let succeeded = status.phase == "Succeeded";
-        let (told, status) = (status, Status::new(status));
-        if pod.active() && status.finished {
-            self.count_end(pod, succeeded);
+        let (reported_status, status) = (status, CompactStatus::new(status));
+        if pod.is_active() && status.finished {
+            self.count_on_deactivation(pod, succeeded);
         }
         if status != pod.status {
             let mut changed = pod.as_ref().clone();
             if status.ready != pod.status.ready {
-                changed.turned_revision = self.state.revision + 1;
+                changed.routing_revision = self.state.revision + 1;
             }
             changed.status = status;
-            self.settle_size(&mut changed, told);
+            self.release_held_requests(&mut changed, reported_status);
             self.store_pod_status(key, changed);
         }
     }
 
-    fn node_status(&mut self, update: &NodeStatusUpdate) {
+    fn apply_node_status(&mut self, update: &NodeStatusUpdate) {
         let key = ObjectKey::new(Kind::Node, "", &update.name);
         let Some(Record::Whole(object)) = self.state.records.get(&key).cloned() else {
             return;
@@ -135,7 +135,7 @@ impl Trial {
         let old = node.status.take().unwrap_or_default();
         let mut new = status.clone();
         // An agent cannot set the conditions that the leader derives from leases.
-        let own = |condition: &Condition| NODE_OWN_CONDITIONS.contains(&condition.r#type.as_str());
+        let own = |condition: &Condition| LEADER_NODE_CONDITIONS.contains(&condition.r#type.as_str());
         new.conditions.retain(|condition| !own(condition));
         let mut merged: Vec<Condition> = old
             .conditions
@@ -143,26 +143,30 @@ impl Trial {
             .filter(|condition| own(condition))
             .cloned()
             .collect();
-        merged.extend(conditions::replaced(&old.conditions, &new.conditions, &self.time));
+        merged.extend(conditions::replace_all(
+            &old.conditions,
+            &new.conditions,
+            &self.time,
+        ));
         new.conditions = merged;
         if let Some(info) = &new.node_info {
             let labels = &mut node.metadata.get_or_insert_default().labels;
-            node::label(labels, &update.name, info, self.state.level());
+            node::set_well_known_labels(labels, &update.name, info, self.state.level());
         }
         let volumes = new.volumes.clone();
         node.status = Some(new);
         if changed != *object {
             self.store(key, changed);
         }
-        self.volumes_of_node(&update.name, &volumes);
+        self.apply_volume_reports(&update.name, &volumes);
     }
 
-    pub(super) fn set_status(&mut self, set: &SetStatus) -> Result<(), Refusal> {
+    pub(super) fn set_status(&mut self, set: &SetStatus) -> Result<(), Rejection> {
         let Some(given) = &set.object else {
-            return refuse(Reason::Invalid, "the status has no object");
+            return reject(RejectionReason::Invalid, "the status has no object");
         };
-        let Some(key) = ObjectKey::of(given) else {
-            return refuse(Reason::Invalid, "the object is empty");
+        let Some(key) = ObjectKey::from_object(given) else {
+            return reject(RejectionReason::Invalid, "the object is empty");
         };
         let bytes = given.encoded_len();
         // The status of a custom resource has the same limit as the rest of the object.
@@ -172,20 +176,20 @@ impl Trial {
         };
         if bytes > most {
             let message = format!("the status of {key} has {bytes} bytes; the limit is {most}");
-            return refuse(Reason::Invalid, message);
+            return reject(RejectionReason::Invalid, message);
         }
         let record = self.find(&key, &object::meta(given).uid)?;
         let time = self.time;
         // Merges the conditions by type and drops those in `remove_conditions`.
         let merge = |old: &[Condition], new: &[Condition]| {
-            let mut merged = conditions::with(old, new, &time);
+            let mut merged = conditions::merge(old, new, &time);
             merged.retain(|condition| !set.remove_conditions.contains(&condition.r#type));
             merged
         };
         let old = match record {
             Record::Pod(pod) => {
                 let Some(Any::Pod(given)) = &given.object else {
-                    return refuse(Reason::Invalid, "the object is not a pod");
+                    return reject(RejectionReason::Invalid, "the object is not a pod");
                 };
                 let given = given.status.clone().unwrap_or_default();
                 let mut status = pod.status.decoded();
@@ -200,20 +204,20 @@ impl Trial {
             Record::Whole(object) => object,
         };
         if !key.kind.has_status() {
-            return refuse(Reason::Invalid, format!("{key} has no status"));
+            return reject(RejectionReason::Invalid, format!("{key} has no status"));
         }
         let before = object::conditions(&old);
         let mut new = old.as_ref().clone();
         // For these kinds each condition has its own writer. Other kinds replace their status as a whole.
         let one_by_one = matches!(key.kind, Kind::Node | Kind::Namespace);
         if !one_by_one {
-            object::take_status(&mut new, given);
-            job::keep_counts(&mut new, &old);
+            object::copy_status(&mut new, given);
+            job::preserve_counts(&mut new, &old);
         }
         if let Some(conditions) = object::conditions_mut(&mut new) {
             *conditions = match one_by_one {
                 true => merge(before, object::conditions(given)),
-                false => conditions::replaced(before, conditions, &time),
+                false => conditions::replace_all(before, conditions, &time),
             };
         }
         if !object::status_equal(&new, &old) {

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use model::kinds::persistent_volume::{HOSTNAME, home, is_own, own_path};
-use model::kinds::persistent_volume_claim::{BOUND, NODE};
+use model::kinds::persistent_volume::{HOSTNAME, is_provisioned, node_name, provisioned_path};
+use model::kinds::persistent_volume_claim::{BOUND, SELECTED_NODE_ANNOTATION};
 use model::kinds::storage_class;
 use model::{Kind, object};
 use proto::state::v1::BindClaim;
@@ -15,27 +15,32 @@ use proto::v1::{
     PersistentVolumeSpec, PersistentVolumeStatus, PodSpec, Quantity, StorageClass, VolumeNodeAffinity,
 };
 
-use super::{Reason, Refusal, Trial, refuse, transaction};
+use super::{ApplyContext, Rejection, RejectionReason, reject, transaction};
 use crate::identity;
 use crate::key::ObjectKey;
-use crate::level::QUOTAS;
-use crate::record::{Record, Template, controller};
-use crate::storage::{self, listed};
+use crate::level::VOLUME_SIZE_LIMITS;
+use crate::record::{Record, Template, controller_ref};
+use crate::storage::{self, format_nodes};
 
 /// The phase of an unbound volume.
 const AVAILABLE: &str = "Available";
 /// The phase of a volume whose claim was deleted.
 const RELEASED: &str = "Released";
 
-impl Trial {
+impl ApplyContext {
     /// Binds a pod's claims when the pod is bound to this node. Rejects the binding if their data is on another node.
-    pub(super) fn bind_claims(&mut self, pod: &ObjectKey, spec: &PodSpec, node: &str) -> Result<(), Refusal> {
-        for name in storage::claims(spec, pod.name()) {
-            let claim = self.state.claim_for(pod, &name).cloned();
-            let bound = claim.and_then(|claim| self.give_volume(claim, node));
+    pub(super) fn bind_claims(
+        &mut self,
+        pod: &ObjectKey,
+        spec: &PodSpec,
+        node: &str,
+    ) -> Result<(), Rejection> {
+        for name in storage::claim_names(spec, pod.name()) {
+            let claim = self.state.usable_claim(pod, &name).cloned();
+            let bound = claim.and_then(|claim| self.select_and_bind_volume(claim, node));
             if let Err(why) = bound {
-                return refuse(
-                    Reason::Conflict,
+                return reject(
+                    RejectionReason::Conflict,
                     format!("{pod} cannot be bound to Node {node}: pvc/{name}: {why}"),
                 );
             }
@@ -44,12 +49,12 @@ impl Trial {
     }
 
     /// Creates the claims of a new pod's ephemeral volumes. The pod owns them, so they are deleted after it.
-    pub(super) fn make_claims(
+    pub(super) fn create_ephemeral_claims(
         &mut self,
         pod: &ObjectKey,
         uid: &str,
         template: &Template,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         for volume in template.spec().map_or(&[][..], |spec| &spec.volumes) {
             let Some(VolumeSource::Ephemeral(source)) = &volume.source else {
                 continue;
@@ -58,7 +63,7 @@ impl Trial {
             let key = ObjectKey::new(Kind::PersistentVolumeClaim, pod.namespace(), &name);
             if let Some(there) = self.state.records.get(&key).cloned() {
                 // Replace a claim that an earlier pod of this name left behind. Any other claim stays; the pod then waits and reports why.
-                let owner = controller(there.owners());
+                let owner = controller_ref(there.owners());
                 let is_left = owner.is_some_and(|owner| {
                     owner.kind == Kind::Pod.as_str() && !self.state.by_uid.contains_key(owner.uid.as_str())
                 });
@@ -67,14 +72,14 @@ impl Trial {
                 }
             }
             let claim = source.volume_claim_template.clone().unwrap_or_default();
-            let said = claim.metadata.unwrap_or_default();
+            let claim_meta = claim.metadata.unwrap_or_default();
             let claim = PersistentVolumeClaim {
                 metadata: Some(ObjectMeta {
                     name,
                     namespace: pod.namespace().to_owned(),
                     uid: identity::uid(&["claim", uid, &volume.name]),
-                    labels: said.labels,
-                    annotations: said.annotations,
+                    labels: claim_meta.labels,
+                    annotations: claim_meta.annotations,
                     owner_references: vec![OwnerReference {
                         api_version: Kind::Pod.api_version().to_owned(),
                         kind: Kind::Pod.as_str().to_owned(),
@@ -94,37 +99,43 @@ impl Trial {
     }
 
     /// Binds a claim before a pod uses it.
-    pub(super) fn bind_claim(&mut self, bind: &BindClaim) -> Result<(), Refusal> {
-        let key = transaction::key(bind.claim.as_ref())?;
+    pub(super) fn bind_claim(&mut self, bind: &BindClaim) -> Result<(), Rejection> {
+        let key = transaction::parse_key(bind.claim.as_ref())?;
         let Some(claim) = self
             .find(&key, &bind.uid)?
             .typed::<PersistentVolumeClaim>()
             .cloned()
         else {
-            return refuse(Reason::Invalid, format!("{key} is not a claim"));
+            return reject(RejectionReason::Invalid, format!("{key} is not a claim"));
         };
-        let going = claim
+        let is_terminating = claim
             .metadata
             .as_ref()
             .is_some_and(|meta| meta.deletion_timestamp.is_some());
-        if going || self.state.volume_of(&claim).is_some() {
-            return refuse(Reason::Conflict, format!("{key} is terminating or already bound"));
+        if is_terminating || self.state.bound_volume(&claim).is_some() {
+            return reject(
+                RejectionReason::Conflict,
+                format!("{key} is terminating or already bound"),
+            );
         }
         if !bind.node.is_empty() && self.state.node(&bind.node).is_none() {
-            return refuse(Reason::NotFound, format!("Node {} does not exist", bind.node));
+            return reject(
+                RejectionReason::NotFound,
+                format!("Node {} does not exist", bind.node),
+            );
         }
-        let given = self.give_volume(claim, &bind.node);
-        given.or_else(|why| refuse(Reason::Conflict, format!("{key} gets no volume: {why}")))
+        let given = self.select_and_bind_volume(claim, &bind.node);
+        given.or_else(|why| reject(RejectionReason::Conflict, format!("{key} gets no volume: {why}")))
     }
 
     /// Binds a claim to a volume that the node has or can provision. With an empty `node`, any existing volume may be used.
-    fn give_volume(&mut self, claim: PersistentVolumeClaim, node: &str) -> Result<(), String> {
-        let offer = self.state.offer(&claim)?;
+    fn select_and_bind_volume(&mut self, claim: PersistentVolumeClaim, node: &str) -> Result<(), String> {
+        let offer = self.state.binding_options(&claim)?;
         let has_it = |volume: &&&PersistentVolume| {
-            let nodes = self.state.nodes_of(volume);
+            let nodes = self.state.volume_nodes(volume);
             node.is_empty() || nodes.is_none_or(|nodes| nodes.contains(node))
         };
-        let volume = match (offer.there.iter().find(has_it), offer.class) {
+        let volume = match (offer.candidates.iter().find(has_it), offer.class) {
             (Some(_), _) if offer.is_bound => return Ok(()),
             (Some(volume), _) => (*volume).clone(),
             (None, Some(class)) if !node.is_empty() && offer.orphan.is_none_or(|data| data.node == node) => {
@@ -133,17 +144,18 @@ impl Trial {
             }
             (None, _) => {
                 let nodes = offer.nodes(&self.state).unwrap_or_default();
-                return Err(format!("its data are on {}", listed(&nodes)));
+                return Err(format!("its data are on {}", format_nodes(&nodes)));
             }
         };
-        self.give(claim, volume);
+        self.store_binding(claim, volume);
         Ok(())
     }
 
-    fn give(&mut self, mut claim: PersistentVolumeClaim, mut volume: PersistentVolume) {
+    fn store_binding(&mut self, mut claim: PersistentVolumeClaim, mut volume: PersistentVolume) {
         let meta = claim.metadata.get_or_insert_default();
-        if let Some(home) = home(&volume) {
-            meta.annotations.insert(NODE.to_owned(), home.to_owned());
+        if let Some(home) = node_name(&volume) {
+            meta.annotations
+                .insert(SELECTED_NODE_ANNOTATION.to_owned(), home.to_owned());
         }
         let of_volume = volume.spec.get_or_insert_default();
         of_volume.claim_ref = Some(ObjectReference {
@@ -164,23 +176,23 @@ impl Trial {
         status.capacity.clone_from(&of_volume.capacity);
         BOUND.clone_into(&mut volume.status.get_or_insert_default().phase);
         for object in [object::from(volume), object::from(claim)] {
-            if let Some(key) = ObjectKey::of(&object) {
+            if let Some(key) = ObjectKey::from_object(&object) {
                 self.store(key, object);
             }
         }
     }
 
     /// Keeps the binding fields of a claim or volume if a manifest omits them. A claim's capacity follows its new request.
-    pub(super) fn keep_binding(&self, new: &mut Object, old: &Object) -> Result<(), Refusal> {
+    pub(super) fn keep_binding(&self, new: &mut Object, old: &Object) -> Result<(), Rejection> {
         if let Some(volume) = object::of::<PersistentVolume>(old) {
-            keep_owner(new, volume);
+            keep_claim_ref(new, volume);
             return Ok(());
         }
         let Some(before) = object::of::<PersistentVolumeClaim>(old) else {
             return Ok(());
         };
         let (Some(volume), Some(mut claim)) = (
-            self.state.volume_of(before),
+            self.state.bound_volume(before),
             object::of::<PersistentVolumeClaim>(new).cloned(),
         ) else {
             return Ok(());
@@ -190,30 +202,30 @@ impl Trial {
             spec.volume_name.clone_from(&old.volume_name);
             spec.storage_class_name.clone_from(&old.storage_class_name);
         }
-        if let Some(home) = home(volume) {
+        if let Some(home) = node_name(volume) {
             let annotations = &mut claim.metadata.get_or_insert_default().annotations;
-            annotations.insert(NODE.to_owned(), home.to_owned());
+            annotations.insert(SELECTED_NODE_ANNOTATION.to_owned(), home.to_owned());
         }
-        let size = size(&claim);
-        if size != self::size(before) {
-            self.may_grow(volume)?;
+        let size = requested_size(&claim);
+        if size != requested_size(before) {
+            self.check_expandable(volume)?;
             claim.status.get_or_insert_default().capacity = size;
         }
         *new = object::from(claim);
         Ok(())
     }
 
-    fn may_grow(&self, volume: &PersistentVolume) -> Result<(), Refusal> {
-        if !is_own(volume) {
+    fn check_expandable(&self, volume: &PersistentVolume) -> Result<(), Rejection> {
+        if !is_provisioned(volume) {
             let message = "the size cannot change: its volume was not provisioned by Bulkhead";
-            return refuse(Reason::Forbidden, message);
+            return reject(RejectionReason::Forbidden, message);
         }
         let name = volume.spec.as_ref().map_or("", |spec| &spec.storage_class_name);
-        if self.state.may_grow(name) {
+        if self.state.allows_expansion(name) {
             return Ok(());
         }
-        refuse(
-            Reason::Forbidden,
+        reject(
+            RejectionReason::Forbidden,
             format!(
                 "the size cannot change: the StorageClass {name} does not have allowVolumeExpansion: true"
             ),
@@ -221,13 +233,13 @@ impl Trial {
     }
 
     /// Expands the volume of an expanded claim.
-    pub(super) fn follow_size(&mut self, key: &ObjectKey) {
+    pub(super) fn expand_volume(&mut self, key: &ObjectKey) {
         if key.kind != Kind::PersistentVolumeClaim {
             return;
         }
         let claim = self.state.claim(key.namespace(), key.name());
         let Some((claim, mut volume)) =
-            claim.and_then(|claim| Some((claim, self.state.volume_of(claim)?.clone())))
+            claim.and_then(|claim| Some((claim, self.state.bound_volume(claim)?.clone())))
         else {
             return;
         };
@@ -237,32 +249,35 @@ impl Trial {
             spec.capacity = size;
             let name = volume.metadata.as_ref().map_or("", |meta| &meta.name);
             let key = ObjectKey::new(Kind::PersistentVolume, "", name);
-            let (node, owner) = (home(&volume).map(str::to_owned), owner_of(&volume));
+            let (node, owner) = (node_name(&volume).map(str::to_owned), claim_ref_of(&volume));
             self.store(key, object::from(volume));
-            if self.state.level() >= QUOTAS
+            if self.state.level() >= VOLUME_SIZE_LIMITS
                 && let Some(node) = node
             {
-                self.tell_pods(&node, &owner);
+                self.resend_pods_with_claim(&node, &owner);
             }
         }
     }
 
     /// Removes a terminating claim that no pod uses. Its volume is then deleted or released.
-    pub(super) fn remove_claim(&mut self, key: &ObjectKey, record: &Record) -> Result<(), Refusal> {
+    pub(super) fn remove_claim(&mut self, key: &ObjectKey, record: &Record) -> Result<(), Rejection> {
         let Some(claim) = self.state.claim(key.namespace(), key.name()) else {
-            return refuse(Reason::Invalid, format!("{key} is not a claim"));
+            return reject(RejectionReason::Invalid, format!("{key} is not a claim"));
         };
         if let Some(pod) = self.state.users_of_claim(claim).first() {
-            return refuse(Reason::Conflict, format!("{key} is in use by {pod}"));
+            return reject(RejectionReason::Conflict, format!("{key} is in use by {pod}"));
         }
         if !record.finalizers().is_empty() {
-            return refuse(Reason::Conflict, format!("{key} is kept by its finalizers"));
+            return reject(
+                RejectionReason::Conflict,
+                format!("{key} is kept by its finalizers"),
+            );
         }
-        let volume = self.state.volume_of(claim).cloned();
+        let volume = self.state.bound_volume(claim).cloned();
         self.erase(key);
         let Some(mut volume) = volume else { return Ok(()) };
         RELEASED.clone_into(&mut volume.status.get_or_insert_default().phase);
-        let stays = storage::stays(&volume);
+        let stays = storage::is_retained(&volume);
         let meta = volume.metadata.get_or_insert_default();
         let volume_key = ObjectKey::new(Kind::PersistentVolume, "", &meta.name);
         if stays && meta.deletion_timestamp.is_some() && meta.finalizers.is_empty() {
@@ -277,21 +292,24 @@ impl Trial {
     }
 
     /// Removes a terminating volume whose data is retained or whose node was deleted.
-    pub(super) fn remove_volume(&mut self, key: &ObjectKey, record: &Record) -> Result<(), Refusal> {
+    pub(super) fn remove_volume(&mut self, key: &ObjectKey, record: &Record) -> Result<(), Rejection> {
         let Some(volume) = self.state.volume(key.name()) else {
-            return refuse(Reason::Invalid, format!("{key} is not a volume"));
+            return reject(RejectionReason::Invalid, format!("{key} is not a volume"));
         };
         if storage::is_bound(volume) {
-            return refuse(Reason::Conflict, format!("{key} belongs to a claim"));
+            return reject(RejectionReason::Conflict, format!("{key} belongs to a claim"));
         }
         if !record.finalizers().is_empty() {
-            return refuse(Reason::Conflict, format!("{key} is kept by its finalizers"));
+            return reject(
+                RejectionReason::Conflict,
+                format!("{key} is kept by its finalizers"),
+            );
         }
-        if let Some(node) = home(volume).filter(|_| storage::is_to_be_removed(volume))
+        if let Some(node) = node_name(volume).filter(|_| storage::needs_data_deletion(volume))
             && self.state.node(node).is_some()
         {
-            return refuse(
-                Reason::Conflict,
+            return reject(
+                RejectionReason::Conflict,
                 format!("{key} is deleted once {node} has removed its data"),
             );
         }
@@ -300,25 +318,26 @@ impl Trial {
     }
 
     /// Applies a node's report about the volumes on its disk.
-    pub(super) fn volumes_of_node(&mut self, node: &str, volumes: &[NodeVolume]) {
-        for told in volumes {
+    pub(super) fn apply_volume_reports(&mut self, node: &str, volumes: &[NodeVolume]) {
+        for report in volumes {
             // Unknown volumes are ignored and stay on the disk.
-            let key = self.state.by_uid.get(told.uid.as_str()).cloned();
+            let key = self.state.by_uid.get(report.uid.as_str()).cloned();
             let Some(key) = key.filter(|key| key.kind == Kind::PersistentVolume) else {
                 continue;
             };
             let volume = self.state.volume(key.name()).cloned();
-            let Some(mut volume) = volume.filter(|volume| home(volume) == Some(node) && is_own(volume))
+            let Some(mut volume) =
+                volume.filter(|volume| node_name(volume) == Some(node) && is_provisioned(volume))
             else {
                 continue;
             };
             let status = volume.status.get_or_insert_default();
-            if !told.removed && !status.made {
+            if !report.removed && !status.made {
                 status.made = true;
-                let owner = owner_of(&volume);
+                let owner = claim_ref_of(&volume);
                 self.store(key, object::from(volume));
-                self.tell_pods(node, &owner);
-            } else if told.removed && storage::is_to_be_removed(&volume) {
+                self.resend_pods_with_claim(node, &owner);
+            } else if report.removed && storage::needs_data_deletion(&volume) {
                 let kept = volume
                     .metadata
                     .as_ref()
@@ -331,10 +350,11 @@ impl Trial {
     }
 
     /// Resends the node's pods that mount this claim. The agent waits for confirmation that the volume is provisioned, or for its new size.
-    fn tell_pods(&mut self, node: &str, claim: &ObjectReference) {
+    fn resend_pods_with_claim(&mut self, node: &str, claim: &ObjectReference) {
         let pods = self.state.pod_records_on(node).filter(|(key, pod)| {
             let spec = pod.template.spec();
-            let has_it = spec.is_some_and(|spec| storage::claims(spec, key.name()).contains(&claim.name));
+            let has_it =
+                spec.is_some_and(|spec| storage::claim_names(spec, key.name()).contains(&claim.name));
             key.namespace() == claim.namespace && has_it
         });
         let pods: Vec<_> = pods
@@ -347,8 +367,8 @@ impl Trial {
 }
 
 /// Marks a built-in volume that a user recreates as provisioned. Its directory existed before, so no node may create an empty one.
-pub(super) fn was_made(object: &mut Object) {
-    if let Some(volume) = object::of::<PersistentVolume>(object).filter(|volume| is_own(volume)) {
+pub(super) fn mark_provisioned(object: &mut Object) {
+    if let Some(volume) = object::of::<PersistentVolume>(object).filter(|volume| is_provisioned(volume)) {
         let mut volume = volume.clone();
         volume.status.get_or_insert_default().made = true;
         *object = object::from(volume);
@@ -356,7 +376,7 @@ pub(super) fn was_made(object: &mut Object) {
 }
 
 /// A bound volume keeps its `claimRef`. A released volume becomes available once its `claimRef` is cleared.
-fn keep_owner(new: &mut Object, before: &PersistentVolume) {
+fn keep_claim_ref(new: &mut Object, before: &PersistentVolume) {
     let Some(mut volume) = object::of::<PersistentVolume>(new).cloned() else {
         return;
     };
@@ -365,11 +385,11 @@ fn keep_owner(new: &mut Object, before: &PersistentVolume) {
     if storage::is_bound(before) {
         spec.claim_ref = owner;
     } else if spec.claim_ref.as_ref().is_none_or(|owner| owner.uid.is_empty()) {
-        let going = before
+        let is_terminating = before
             .metadata
             .as_ref()
             .is_some_and(|meta| meta.deletion_timestamp.is_some());
-        if !going {
+        if !is_terminating {
             AVAILABLE.clone_into(&mut volume.status.get_or_insert_default().phase);
         }
     }
@@ -377,13 +397,13 @@ fn keep_owner(new: &mut Object, before: &PersistentVolume) {
 }
 
 /// Returns the volume's `claimRef`.
-fn owner_of(volume: &PersistentVolume) -> ObjectReference {
+fn claim_ref_of(volume: &PersistentVolume) -> ObjectReference {
     let owner = volume.spec.as_ref().and_then(|spec| spec.claim_ref.clone());
     owner.unwrap_or_default()
 }
 
 /// Returns the claim's resource requests.
-fn size(claim: &PersistentVolumeClaim) -> BTreeMap<String, Quantity> {
+fn requested_size(claim: &PersistentVolumeClaim) -> BTreeMap<String, Quantity> {
     let resources = claim.spec.as_ref().and_then(|spec| spec.resources.as_ref());
     let requests = resources.map(|resources| resources.requests.clone());
     requests.unwrap_or_default()
@@ -415,7 +435,7 @@ fn new_volume(
     let mode = claim.spec.as_ref().map(|spec| spec.volume_mode.clone());
     PersistentVolume {
         spec: Some(PersistentVolumeSpec {
-            capacity: size(claim),
+            capacity: requested_size(claim),
             access_modes: modes.unwrap_or_default(),
             persistent_volume_reclaim_policy: class.reclaim_policy.clone(),
             storage_class_name: class
@@ -423,7 +443,9 @@ fn new_volume(
                 .as_ref()
                 .map(|meta| meta.name.clone())
                 .unwrap_or_default(),
-            source: Some(Source::Local(LocalVolumeSource { path: own_path(&uid) })),
+            source: Some(Source::Local(LocalVolumeSource {
+                path: provisioned_path(&uid),
+            })),
             node_affinity: Some(VolumeNodeAffinity {
                 required: Some(NodeSelector {
                     node_selector_terms: vec![term],
@@ -441,7 +463,7 @@ fn new_volume(
             ..ObjectMeta::default()
         }),
         status: Some(PersistentVolumeStatus {
-            image: storage_class::makes_images(class),
+            image: storage_class::is_image_backed(class),
             made: existing.is_some(),
             ..PersistentVolumeStatus::default()
         }),

@@ -10,30 +10,30 @@ use proto::v1::{
     ControllerRevision, OwnerReference, PodTemplate, PodTemplateSpec, ReplicationController, StatefulSet,
 };
 
-use super::put::template;
-use super::{Reason, Refusal, refuse};
+use super::put::shared_template;
+use super::{Rejection, RejectionReason, reject};
 use crate::job;
 use crate::key::ObjectKey;
-use crate::record::{Record, Template, controller};
+use crate::record::{Record, Template, controller_ref};
 use crate::store::State;
 
 impl State {
     /// Returns the owner and the shared template of the pods that an operation would create; `None` if the template would be rejected.
-    pub fn foresee(&self, create: &CreatePods) -> Option<(ObjectKey, Arc<Template>)> {
+    pub fn preview_pod_template(&self, create: &CreatePods) -> Option<(ObjectKey, Arc<Template>)> {
         let owner = ObjectKey::from_proto(create.owner.as_ref()?)?;
         let record = self.records.get(&owner)?;
-        let content = self.template_of(&owner, record, &create.revision).ok()?;
-        let shared = self.shared(&owner, record, content).ok()?;
+        let content = self.owner_template(&owner, record, &create.revision).ok()?;
+        let shared = self.intern_for_owner(&owner, record, content).ok()?;
         Some((owner, shared))
     }
 
     /// Returns the shared template for this content, with the owner reference and the namespace's defaults.
-    pub(super) fn shared(
+    pub(super) fn intern_for_owner(
         &self,
         owner: &ObjectKey,
         record: &Record,
         content: PodTemplateSpec,
-    ) -> Result<Arc<Template>, Refusal> {
+    ) -> Result<Arc<Template>, Rejection> {
         let PodTemplate { metadata, spec } = content.into();
         let (mut meta, mut spec) = (metadata.unwrap_or_default(), spec.unwrap_or_default());
         meta.owner_references = vec![OwnerReference {
@@ -44,37 +44,40 @@ impl State {
             controller: Some(true),
             block_owner_deletion: Some(true),
         }];
-        let admitted = self.admitted(owner.namespace(), &mut meta, &mut spec);
-        admitted.or_else(|message| refuse(Reason::Forbidden, message))?;
-        Ok(self.intern(template(meta, Some(spec))))
+        let admitted = self.admit_pod(owner.namespace(), &mut meta, &mut spec);
+        admitted.or_else(|message| reject(RejectionReason::Forbidden, message))?;
+        Ok(self.intern(shared_template(meta, Some(spec))))
     }
 
     /// Returns the template of an owner's new pods.
-    pub(super) fn template_of(
+    pub(super) fn owner_template(
         &self,
         owner: &ObjectKey,
         record: &Record,
         revision: &str,
-    ) -> Result<PodTemplateSpec, Refusal> {
-        if let Some(content) = made_of(record) {
+    ) -> Result<PodTemplateSpec, Rejection> {
+        if let Some(content) = inline_template(record) {
             return Ok(content);
         }
         if !matches!(owner.kind, Kind::StatefulSet | Kind::DaemonSet) {
-            return refuse(Reason::Invalid, format!("{owner} does not create pods"));
+            return reject(RejectionReason::Invalid, format!("{owner} does not create pods"));
         }
         let key = ObjectKey::new(Kind::ControllerRevision, owner.namespace(), revision);
         let kept = self.records.get(&key).filter(|kept| {
-            let manager = controller(kept.owners());
+            let manager = controller_ref(kept.owners());
             manager.is_some_and(|manager| manager.uid == record.uid())
         });
         let kept = kept.and_then(|kept| kept.typed::<ControllerRevision>()?.data.as_ref());
         let Some(mut template) = kept.and_then(|data| data.template.clone()) else {
-            return refuse(Reason::Conflict, format!("{owner} has no revision {revision}"));
+            return reject(
+                RejectionReason::Conflict,
+                format!("{owner} has no revision {revision}"),
+            );
         };
         let mut mark = revision;
         if owner.kind == Kind::DaemonSet {
-            mark = daemon_set::mark(revision);
-            daemon_set::tolerate(template.spec.get_or_insert_default());
+            mark = daemon_set::revision_hash(revision);
+            daemon_set::add_default_tolerations(template.spec.get_or_insert_default());
         }
         let labels = &mut template.metadata.get_or_insert_default().labels;
         labels.insert(REVISION.to_owned(), mark.to_owned());
@@ -89,9 +92,9 @@ impl State {
 }
 
 /// Returns the template of a Job, ReplicationController or ReplicaSet; `None` for other kinds.
-fn made_of(owner: &Record) -> Option<PodTemplateSpec> {
+fn inline_template(owner: &Record) -> Option<PodTemplateSpec> {
     if let Some(job) = owner.job() {
-        return Some(job::template(job));
+        return Some(job::pod_template(job));
     }
     if let Some(controller) = owner.typed::<ReplicationController>() {
         return controller.spec.as_ref()?.template.clone();

@@ -6,7 +6,7 @@ use proto::Message;
 use proto::state::v1::token_change::Change;
 use proto::state::v1::{Token, TokenChange, TokenUser, UseToken};
 
-use super::{Reason, Refusal, Trial, refuse};
+use super::{ApplyContext, Rejection, RejectionReason, reject};
 use crate::record::millis;
 
 /// Most stored tokens; more than any cluster has joins in an hour. At the limit, expired tokens are dropped.
@@ -18,26 +18,26 @@ const USERS_MAX: usize = 1000;
 /// Largest user record: the longest name and a hash.
 const USER_BYTES_MAX: usize = 512;
 /// The prefix of a node's name in its certificate.
-const NODE_IDENTITY: &str = "system:node:";
+const NODE_IDENTITY_PREFIX: &str = "system:node:";
 
-impl Trial {
-    pub(super) fn token(&mut self, change: &TokenChange) -> Result<(), Refusal> {
+impl ApplyContext {
+    pub(super) fn apply_token_change(&mut self, change: &TokenChange) -> Result<(), Rejection> {
         match &change.change {
             Some(Change::Create(token)) => self.create_token(token),
             Some(Change::Use(usage)) => self.use_token(usage),
             Some(Change::Revoke(id)) => match self.state.tokens.remove(id) {
                 Some(_) => Ok(()),
-                None => refuse(Reason::NotFound, "the token does not exist"),
+                None => reject(RejectionReason::NotFound, "the token does not exist"),
             },
-            None => refuse(Reason::Invalid, "the token change is empty"),
+            None => reject(RejectionReason::Invalid, "the token change is empty"),
         }
     }
 
-    fn create_token(&mut self, token: &Token) -> Result<(), Refusal> {
+    fn create_token(&mut self, token: &Token) -> Result<(), Rejection> {
         let role = matches!(token.role.as_str(), "member" | "node");
         if token.id.is_empty() || token.secret_hash.is_empty() || !role {
-            return refuse(
-                Reason::Invalid,
+            return reject(
+                RejectionReason::Invalid,
                 "a token needs an id, a hash and the role member or node",
             );
         }
@@ -45,20 +45,20 @@ impl Trial {
         if bytes > TOKEN_BYTES_MAX {
             let message =
                 format!("the token has {bytes} bytes with its names; the limit is {TOKEN_BYTES_MAX}");
-            return refuse(Reason::Invalid, message);
+            return reject(RejectionReason::Invalid, message);
         }
         if self.state.tokens.contains_key(&token.id) {
-            return refuse(Reason::AlreadyExists, "the token exists already");
+            return reject(RejectionReason::AlreadyExists, "the token exists already");
         }
         if self.state.tokens.len() >= TOKENS_MAX {
             let now = millis(Some(&self.time));
             self.state.tokens = std::mem::take(&mut self.state.tokens)
                 .into_iter()
-                .filter(|(_, token)| !expired(token, now))
+                .filter(|(_, token)| !is_expired(token, now))
                 .collect();
             if self.state.tokens.len() >= TOKENS_MAX {
-                return refuse(
-                    Reason::Forbidden,
+                return reject(
+                    RejectionReason::Forbidden,
                     format!("there are {TOKENS_MAX} tokens; revoke some"),
                 );
             }
@@ -69,12 +69,12 @@ impl Trial {
         Ok(())
     }
 
-    fn use_token(&mut self, usage: &UseToken) -> Result<(), Refusal> {
+    fn use_token(&mut self, usage: &UseToken) -> Result<(), Rejection> {
         let Some(token) = self.state.tokens.get(&usage.id).cloned() else {
-            return refuse(Reason::NotFound, "the token is unknown or was revoked");
+            return reject(RejectionReason::NotFound, "the token is unknown or was revoked");
         };
-        if expired(&token, millis(Some(&self.time))) {
-            return refuse(Reason::Expired, "the token has expired");
+        if is_expired(&token, millis(Some(&self.time))) {
+            return reject(RejectionReason::Expired, "the token has expired");
         }
         let user = TokenUser {
             name: usage.name.clone(),
@@ -85,21 +85,21 @@ impl Trial {
             let message = format!(
                 "the name and machine id of the joining machine have {bytes} bytes; the limit is {USER_BYTES_MAX}"
             );
-            return refuse(Reason::Invalid, message);
+            return reject(RejectionReason::Invalid, message);
         }
         let again = !user.machine.is_empty() && token.users.contains(&user);
         if token.uses_left == 0 && !again {
-            return refuse(Reason::Forbidden, "the token has been used");
+            return reject(RejectionReason::Forbidden, "the token has been used");
         }
         if token.role != usage.role {
-            return refuse(
-                Reason::Forbidden,
+            return reject(
+                RejectionReason::Forbidden,
                 format!("the token is for a {}, not for a {}", token.role, usage.role),
             );
         }
         if !token.name.is_empty() && token.name != usage.name {
-            return refuse(
-                Reason::Forbidden,
+            return reject(
+                RejectionReason::Forbidden,
                 format!("the token is for {}, not for {}", token.name, usage.name),
             );
         }
@@ -107,12 +107,15 @@ impl Trial {
             let name = &usage.name;
             // Taking over an existing node needs a token that was issued for that name.
             if usage.join.is_some() && token.name.is_empty() && self.state.node(name).is_some() {
-                return refuse(Reason::AlreadyExists, format!("there already is a node {name}"));
+                return reject(
+                    RejectionReason::AlreadyExists,
+                    format!("there already is a node {name}"),
+                );
             }
             if let Some(revocation) = &usage.revocation {
                 self.revoke(revocation)?;
             }
-            self.forget_user(&usage.role, name);
+            self.forget_token_user(&usage.role, name);
             let mut used = token.as_ref().clone();
             used.uses_left -= 1;
             used.users.retain(|user| user.name != *name);
@@ -130,7 +133,7 @@ impl Trial {
     }
 
     /// Stops earlier users of this name from reusing their tokens, because the name was taken over or deleted.
-    pub(super) fn forget_user(&mut self, role: &str, name: &str) {
+    pub(super) fn forget_token_user(&mut self, role: &str, name: &str) {
         let is_theirs =
             |token: &Token| token.role == role && token.users.iter().any(|user| user.name == name);
         let theirs: Vec<Token> = self
@@ -145,15 +148,15 @@ impl Trial {
         }
     }
 
-    /// Like `forget_user`, for an identity whose certificates are revoked.
-    pub(super) fn forget_identity(&mut self, identity: &str) {
-        if let Some(node) = identity.strip_prefix(NODE_IDENTITY) {
-            self.forget_user("node", node);
+    /// Like `forget_token_user`, for an identity whose certificates are revoked.
+    pub(super) fn forget_token_identity(&mut self, identity: &str) {
+        if let Some(node) = identity.strip_prefix(NODE_IDENTITY_PREFIX) {
+            self.forget_token_user("node", node);
         }
     }
 }
 
 /// A token without an expiry time never expires.
-fn expired(token: &Token, now: i64) -> bool {
+fn is_expired(token: &Token, now: i64) -> bool {
     token.expires.as_ref().is_some_and(|end| millis(Some(end)) <= now)
 }

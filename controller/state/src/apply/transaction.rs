@@ -8,80 +8,87 @@ use proto::state::v1::{Bind, Command, Key, Precondition, Scale, Transaction};
 use proto::v1::object::Object as Any;
 use proto::v1::{Condition, Object};
 
-use super::{Reason, Refusal, Trial, refuse};
-use crate::fit::Slot;
-use crate::history::Change;
+use super::{ApplyContext, Rejection, RejectionReason, reject};
+use crate::fit::NodeInfo;
+use crate::history::ChangeInfo;
 use crate::key::ObjectKey;
-use crate::record::{PodRecord, Record, Status};
+use crate::record::{CompactStatus, PodRecord, Record};
 use crate::store::State;
 use crate::{OPERATIONS_MAX, conditions, fit, level, rbac, storage};
 use model::{Kind, object};
 
-impl Trial {
-    pub(super) fn transaction(
+impl ApplyContext {
+    pub(super) fn apply_transaction(
         &mut self,
         transaction: &Transaction,
         command: &Command,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         if transaction.operations.len() > OPERATIONS_MAX || transaction.preconditions.len() > OPERATIONS_MAX {
-            return refuse(
-                Reason::Invalid,
+            return reject(
+                RejectionReason::Invalid,
                 format!("more than {OPERATIONS_MAX} operations or preconditions"),
             );
         }
         for (index, precondition) in transaction.preconditions.iter().enumerate() {
-            self.expect(precondition).map_err(|refusal| refusal.at(index))?;
+            self.check_precondition(precondition)
+                .map_err(|refusal| refusal.with_index(index))?;
         }
         let mut accounts = Vec::new();
         let mut ends = Vec::new();
         for (index, operation) in transaction.operations.iter().enumerate() {
             accounts.extend(
-                self.new_account_use(operation.operation.as_ref())
+                self.account_of_new_pod(operation.operation.as_ref())
                     .map(|used| (index, used)),
             );
-            self.noted(operation.operation.as_ref(), command)
-                .map_err(|refusal| refusal.at(index))?;
+            self.apply_with_history(operation.operation.as_ref(), command)
+                .map_err(|refusal| refusal.with_index(index))?;
             ends.push(self.changes.len());
         }
         // Checked last, because a manifest may list a pod before its ServiceAccount.
         for (index, used) in accounts {
-            self.require_account(&used).map_err(|refusal| refusal.at(index))?;
+            self.check_service_account(&used)
+                .map_err(|refusal| refusal.with_index(index))?;
         }
-        self.require_quotas(&ends)
+        self.check_quotas(&ends)
     }
 
     /// Applies an operation, and records a user's change in the object's history.
-    fn noted(&mut self, operation: Option<&Op>, command: &Command) -> Result<(), Refusal> {
-        let about = operation.filter(|_| !command.actor.is_empty()).and_then(about);
+    fn apply_with_history(&mut self, operation: Option<&Op>, command: &Command) -> Result<(), Rejection> {
+        let about = operation
+            .filter(|_| !command.actor.is_empty())
+            .and_then(history_key);
         // Pods have no history: they are numerous and nearly immutable. Leases are renewed every few seconds and would evict useful
         // entries.
         let Some(key) = about.filter(|key| !matches!(key.kind, Kind::Pod | Kind::Lease)) else {
-            return self.operation(operation);
+            return self.apply_operation(operation);
         };
         let record = |state: &State| {
-            let record = state.records.get(&key).filter(|record| !record.deleting());
+            let record = state.records.get(&key).filter(|record| !record.is_terminating());
             record.cloned()
         };
         let (revision, before) = (self.state.revision, record(&self.state));
-        let said = (self.state.level() >= level::UNDO_OF_APPLIES).then(|| self.state.said.words(&key));
-        self.operation(operation)?;
+        let last_applied = (self.state.level() >= level::LAST_APPLIED_IN_HISTORY)
+            .then(|| self.state.last_applied.get_encoded(&key));
+        self.apply_operation(operation)?;
         if self.state.revision == revision {
             return Ok(());
         }
         let after = record(&self.state);
-        let change = Change {
+        let change = ChangeInfo {
             revision: self.state.revision,
             time: command.time,
             actor: &command.actor,
             verb: &command.verb,
             created: before.is_none(),
         };
-        self.state.history.note(&key, before, after, said, &change);
+        self.state
+            .history
+            .record_change(&key, before, after, last_applied, &change);
         Ok(())
     }
 
     /// Returns the service account of a pod that this operation creates.
-    fn new_account_use(&self, operation: Option<&Op>) -> Option<ObjectKey> {
+    fn account_of_new_pod(&self, operation: Option<&Op>) -> Option<ObjectKey> {
         let object = match operation? {
             Op::Put(put) => put.object.as_ref()?,
             Op::Apply(apply) => apply.object.as_ref()?,
@@ -91,42 +98,45 @@ impl Trial {
         let Some(Any::Pod(pod)) = &object.object else {
             return None;
         };
-        let key = ObjectKey::of(object)?;
+        let key = ObjectKey::from_object(object)?;
         let name = &pod.spec.as_ref()?.service_account_name;
         let new = !self.state.records.contains_key(&key);
         new.then(|| ObjectKey::new(Kind::ServiceAccount, key.namespace(), name))
     }
 
     /// Rejects a missing service account, as Kubernetes' ServiceAccount admission plugin does.
-    pub(super) fn require_account(&self, account: &ObjectKey) -> Result<(), Refusal> {
-        match self.state.has_account(account.namespace(), account.name()) {
+    pub(super) fn check_service_account(&self, account: &ObjectKey) -> Result<(), Rejection> {
+        match self
+            .state
+            .has_service_account(account.namespace(), account.name())
+        {
             true => Ok(()),
-            false => refuse(
-                Reason::Forbidden,
-                rbac::no_account(account.namespace(), account.name()),
+            false => reject(
+                RejectionReason::Forbidden,
+                rbac::missing_account_error(account.namespace(), account.name()),
             ),
         }
     }
 
-    fn expect(&self, precondition: &Precondition) -> Result<(), Refusal> {
-        let key = key(precondition.key.as_ref())?;
+    fn check_precondition(&self, precondition: &Precondition) -> Result<(), Rejection> {
+        let key = parse_key(precondition.key.as_ref())?;
         let record = self.state.records.get(&key);
         match (&precondition.expect, record) {
             (Some(Expect::Absent(true)), None) => Ok(()),
             (Some(Expect::Absent(true)), Some(_)) => {
-                refuse(Reason::AlreadyExists, format!("{key} exists already"))
+                reject(RejectionReason::AlreadyExists, format!("{key} exists already"))
             }
-            (_, None) => refuse(Reason::NotFound, format!("{key} does not exist")),
-            (Some(Expect::Uid(uid)), Some(record)) if record.uid() != uid => refuse(
-                Reason::Conflict,
+            (_, None) => reject(RejectionReason::NotFound, format!("{key} does not exist")),
+            (Some(Expect::Uid(uid)), Some(record)) if record.uid() != uid => reject(
+                RejectionReason::Conflict,
                 format!("{key} is a different object: its uid is {}", record.uid()),
             ),
             (Some(Expect::ResourceVersion(version)), Some(record))
                 if record.resource_version().to_string() != *version =>
             {
                 let now = record.resource_version();
-                refuse(
-                    Reason::Conflict,
+                reject(
+                    RejectionReason::Conflict,
                     format!("{key} has changed: its resourceVersion is {now}, not {version}"),
                 )
             }
@@ -134,11 +144,11 @@ impl Trial {
         }
     }
 
-    fn operation(&mut self, operation: Option<&Op>) -> Result<(), Refusal> {
+    fn apply_operation(&mut self, operation: Option<&Op>) -> Result<(), Rejection> {
         match operation {
             Some(Op::Put(put)) => match &put.object {
                 Some(object) => self.put(object),
-                None => refuse(Reason::Invalid, "the put has no object"),
+                None => reject(RejectionReason::Invalid, "the put has no object"),
             },
             Some(Op::Apply(apply)) => self.apply_merged(apply),
             Some(Op::Undo(undo)) => self.undo(undo),
@@ -150,7 +160,7 @@ impl Trial {
             Some(Op::SetStatus(set)) => self.set_status(set),
             Some(Op::Scale(scale)) => self.scale(scale),
             Some(Op::Remove(remove)) => {
-                let key = key(remove.key.as_ref())?;
+                let key = parse_key(remove.key.as_ref())?;
                 self.remove(&key, &remove.uid)
             }
             Some(Op::CreatePods(create)) => self.create_pods(create),
@@ -158,27 +168,30 @@ impl Trial {
             Some(Op::BindClaim(bind)) => self.bind_claim(bind),
             Some(Op::Evict(evict)) => self.evict(evict),
             Some(Op::Preempt(preempt)) => self.preempt(preempt),
-            Some(Op::GiveUp(give_up)) => self.give_up(give_up),
-            None => refuse(Reason::Invalid, "the operation is empty"),
+            Some(Op::GiveUp(give_up)) => self.terminate_and_keep(give_up),
+            None => reject(RejectionReason::Invalid, "the operation is empty"),
         }
     }
 
-    fn bind(&mut self, bind: &Bind) -> Result<(), Refusal> {
-        let key = key(bind.pod.as_ref())?;
+    fn bind(&mut self, bind: &Bind) -> Result<(), Rejection> {
+        let key = parse_key(bind.pod.as_ref())?;
         let Record::Pod(pod) = self.find(&key, &bind.uid)? else {
-            return refuse(Reason::Invalid, format!("{key} is not a pod"));
+            return reject(RejectionReason::Invalid, format!("{key} is not a pod"));
         };
-        if pod.bound() {
-            return refuse(
-                Reason::Conflict,
+        if pod.is_bound() {
+            return reject(
+                RejectionReason::Conflict,
                 format!("{key} is bound to {} already", pod.node),
             );
         }
         if pod.deleted.is_some() || pod.status.finished {
-            return refuse(Reason::Conflict, format!("{key} is terminating or finished"));
+            return reject(
+                RejectionReason::Conflict,
+                format!("{key} is terminating or finished"),
+            );
         }
         let mut bound = pod.as_ref().clone();
-        self.seat(&key, &mut bound, &bind.node)?;
+        self.assign_node(&key, &mut bound, &bind.node)?;
         if let Some(spec) = pod.template.spec() {
             self.bind_claims(&key, spec, &bind.node)?;
         }
@@ -187,45 +200,53 @@ impl Trial {
     }
 
     /// Sets the node of a pod that is about to be stored, if the pod fits there.
-    pub(super) fn seat(&mut self, key: &ObjectKey, pod: &mut PodRecord, name: &str) -> Result<(), Refusal> {
-        let Some(node) = Slot::of(&self.state, name) else {
-            return refuse(Reason::NotFound, format!("Node {name} does not exist"));
+    pub(super) fn assign_node(
+        &mut self,
+        key: &ObjectKey,
+        pod: &mut PodRecord,
+        name: &str,
+    ) -> Result<(), Rejection> {
+        let Some(node) = NodeInfo::from_state(&self.state, name) else {
+            return reject(RejectionReason::NotFound, format!("Node {name} does not exist"));
         };
-        if let Some(pinned) = &pod.pinned
+        if let Some(pinned) = &pod.pinned_node
             && **pinned != *name
         {
-            return refuse(Reason::Conflict, format!("{key} is pinned to Node {pinned}"));
+            return reject(
+                RejectionReason::Conflict,
+                format!("{key} is pinned to Node {pinned}"),
+            );
         }
         // The scheduler may have seen an older state, without the pods that another leader bound.
-        if self.state.level() >= level::ROOM_WHEN_BOUND
-            && let Some(why) = fit::misfit(&node, pod)
+        if self.state.level() >= level::FIT_CHECK_ON_BIND
+            && let Some(why) = fit::rejection_message(&node, pod)
         {
-            return refuse(
-                Reason::Conflict,
+            return reject(
+                RejectionReason::Conflict,
                 format!("{key} cannot be bound to Node {name}: {why}"),
             );
         }
         // As in Kubernetes, a pod with `nodeName` may use a cordoned node.
         let spec = pod.template.spec();
-        let named = pod.pinned.is_some() || spec.is_some_and(|spec| spec.node_name == name);
-        let bears_it = named || fit::bears_cordon(&pod.template);
-        if !bears_it && node.cordoned {
-            return refuse(Reason::Conflict, format!("Node {name} is cordoned"));
+        let named = pod.pinned_node.is_some() || spec.is_some_and(|spec| spec.node_name == name);
+        let tolerates_cordon = named || fit::tolerates_cordon(&pod.template);
+        if !tolerates_cordon && node.cordoned {
+            return reject(RejectionReason::Conflict, format!("Node {name} is cordoned"));
         }
         pod.node = name.into();
         // All pods of a node share one string.
         if pod.node.is_heap_allocated()
-            && let Some(known) = self.state.by_node.key(name)
+            && let Some(existing) = self.state.by_node.key(name)
         {
-            pod.node = known.clone();
+            pod.node = existing.clone();
         }
-        pod.status = self.scheduled(&pod.status);
+        pod.status = self.scheduled_status(&pod.status);
         Ok(())
     }
 
     /// Returns a pod's status after binding.
-    fn scheduled(&mut self, before: &Status) -> Status {
-        if let Some((_, after)) = self.bound.as_ref().filter(|(last, _)| last == before) {
+    fn scheduled_status(&mut self, before: &CompactStatus) -> CompactStatus {
+        if let Some((_, after)) = self.last_bound_status.as_ref().filter(|(last, _)| last == before) {
             return after.clone();
         }
         let mut status = before.decoded();
@@ -234,24 +255,24 @@ impl Trial {
             status: "True".to_owned(),
             ..Default::default()
         };
-        status.conditions = conditions::with(&status.conditions, &[scheduled], &self.time);
+        status.conditions = conditions::merge(&status.conditions, &[scheduled], &self.time);
         status.nominated_node_name.clear(); // the nomination is fulfilled
-        let after = Status::new(&status);
-        self.bound = Some((before.clone(), after.clone()));
+        let after = CompactStatus::new(&status);
+        self.last_bound_status = Some((before.clone(), after.clone()));
         after
     }
 
-    fn scale(&mut self, scale: &Scale) -> Result<(), Refusal> {
-        let key = key(scale.key.as_ref())?;
+    fn scale(&mut self, scale: &Scale) -> Result<(), Rejection> {
+        let key = parse_key(scale.key.as_ref())?;
         if scale.replicas < 0 {
-            return refuse(
-                Reason::Invalid,
+            return reject(
+                RejectionReason::Invalid,
                 format!("{key} cannot have {} replicas", scale.replicas),
             );
         }
         let mut object = self.find(&key, &scale.uid)?.object(&key);
-        let Some(replicas) = object::pods(&mut object).and_then(|pods| pods.replicas) else {
-            return refuse(Reason::Invalid, format!("{key} has no replicas"));
+        let Some(replicas) = object::workload_mut(&mut object).and_then(|pods| pods.replicas) else {
+            return reject(RejectionReason::Invalid, format!("{key} has no replicas"));
         };
         if *replicas != Some(scale.replicas) {
             *replicas = Some(scale.replicas);
@@ -259,12 +280,12 @@ impl Trial {
             meta.generation = meta.generation.saturating_add(1);
             self.store(key.clone(), object);
         }
-        self.show(&key);
+        self.add_to_reply(&key);
         Ok(())
     }
 
     /// Adds the object to the reply, or its last version if this operation removed it.
-    pub(super) fn show(&mut self, key: &ObjectKey) {
+    pub(super) fn add_to_reply(&mut self, key: &ObjectKey) {
         let object = match self.state.records.get(key) {
             Some(Record::Whole(object)) => Some(object.clone()),
             Some(pod) => Some(Arc::new(pod.object(key))),
@@ -279,7 +300,7 @@ impl Trial {
 
 impl State {
     /// Whether a transaction has a single operation that can only be rejected before its first write.
-    pub(super) fn is_one_step(&self, transaction: &Transaction) -> bool {
+    pub(super) fn is_single_write(&self, transaction: &Transaction) -> bool {
         let [operation] = transaction.operations.as_slice() else {
             return false;
         };
@@ -287,15 +308,14 @@ impl State {
         let whole = |object: &Option<Object>| {
             object
                 .as_ref()
-                .and_then(ObjectKey::of)
+                .and_then(ObjectKey::from_object)
                 .filter(|key| key.kind != Kind::Pod && !self.indices.quotas.has_any(key.namespace()))
         };
         match &operation.operation {
             Some(Op::Put(put)) => whole(&put.object).is_some(),
             Some(Op::Undo(undo)) => whole(&undo.object).is_some(),
-            Some(Op::Apply(apply)) => {
-                whole(&apply.object).is_some_and(|key| self.said.has_room(&key, &apply.manager))
-            }
+            Some(Op::Apply(apply)) => whole(&apply.object)
+                .is_some_and(|key| self.last_applied.accepts_manager(&key, &apply.manager)),
             Some(Op::Bind(bind)) => !self.binds_claims(bind),
             Some(Op::Scale(_)) => true,
             _ => false,
@@ -312,11 +332,11 @@ impl State {
 }
 
 /// Returns the object that a user's operation changes; `None` for operations that only the cluster issues.
-fn about(operation: &Op) -> Option<ObjectKey> {
+fn history_key(operation: &Op) -> Option<ObjectKey> {
     match operation {
-        Op::Put(put) => ObjectKey::of(put.object.as_ref()?),
-        Op::Apply(apply) => ObjectKey::of(apply.object.as_ref()?),
-        Op::Undo(undo) => ObjectKey::of(undo.object.as_ref()?),
+        Op::Put(put) => ObjectKey::from_object(put.object.as_ref()?),
+        Op::Apply(apply) => ObjectKey::from_object(apply.object.as_ref()?),
+        Op::Undo(undo) => ObjectKey::from_object(undo.object.as_ref()?),
         Op::Delete(delete) => ObjectKey::from_proto(delete.key.as_ref()?),
         Op::Scale(scale) => ObjectKey::from_proto(scale.key.as_ref()?),
         Op::Bind(_) | Op::SetStatus(_) | Op::Remove(_) => None,
@@ -326,18 +346,20 @@ fn about(operation: &Op) -> Option<ObjectKey> {
 }
 
 /// Returns the rejection message for a kind that is not stored in the state.
-pub(super) fn not_stored(kind: Kind) -> String {
+pub(super) fn not_stored_message(kind: Kind) -> String {
     format!("{} are kept outside the log", kind.plural())
 }
 
 /// Parses and validates the key of an operation.
-pub(super) fn key(key: Option<&Key>) -> Result<ObjectKey, Refusal> {
+pub(super) fn parse_key(key: Option<&Key>) -> Result<ObjectKey, Rejection> {
     let Some(key) = key else {
-        return refuse(Reason::Invalid, "a key is missing");
+        return reject(RejectionReason::Invalid, "a key is missing");
     };
     match ObjectKey::from_proto(key) {
-        Some(key) if !key.kind.about().stored => refuse(Reason::Invalid, not_stored(key.kind)),
+        Some(key) if !key.kind.about().stored => {
+            reject(RejectionReason::Invalid, not_stored_message(key.kind))
+        }
         Some(key) => Ok(key),
-        None => refuse(Reason::Invalid, format!("unknown kind `{}`", key.kind)),
+        None => reject(RejectionReason::Invalid, format!("unknown kind `{}`", key.kind)),
     }
 }

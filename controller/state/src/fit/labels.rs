@@ -7,13 +7,13 @@ use std::collections::BTreeMap;
 
 /// The concatenated keys and values, with the end offset of each.
 #[derive(Debug, PartialEq)]
-pub(super) struct Labels {
+pub(super) struct PackedLabels {
     text: String,
     ends: Vec<(usize, usize)>,
 }
 
-impl Labels {
-    pub(super) fn of(labels: &BTreeMap<String, String>) -> Labels {
+impl PackedLabels {
+    pub(super) fn new(labels: &BTreeMap<String, String>) -> PackedLabels {
         let mut text = String::with_capacity(labels.iter().map(|(key, value)| key.len() + value.len()).sum());
         let mut push = |part: &str| {
             text.push_str(part);
@@ -21,7 +21,7 @@ impl Labels {
         };
         let ends = labels.iter().map(|(key, value)| (push(key), push(value)));
         let ends = ends.collect();
-        Labels { text, ends }
+        PackedLabels { text, ends }
     }
 
     #[inline]
@@ -44,8 +44,8 @@ mod tests {
 
     proptest! {
         #[test]
-        fn they_are_those_of_the_map(map in prop::collection::btree_map("[aü]{0,2}", "[aü]{0,2}", 0..5), key in "[aü]{0,3}") {
-            let labels = Labels::of(&map);
+        fn lookup_matches_btree_map(map in prop::collection::btree_map("[aü]{0,2}", "[aü]{0,2}", 0..5), key in "[aü]{0,3}") {
+            let labels = PackedLabels::new(&map);
             prop_assert_eq!(labels.get(&key), map.get(&key).map(String::as_str));
         }
     }

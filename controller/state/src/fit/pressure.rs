@@ -4,28 +4,28 @@
 //! Unlike Bulkhead, Kubernetes schedules pods with requests on a node under memory pressure, including the replacement of a pod that was
 //! just evicted there.
 
-use model::taint::{NO_SCHEDULE, is_tolerated, own};
+use model::taint::{NO_SCHEDULE, is_tolerated, system_taint};
 use proto::v1::Condition;
 
-use super::Slot;
-use super::reason::Misfit;
+use super::NodeInfo;
+use super::reason::FilterFailure;
 use crate::conditions;
 use crate::record::Template;
 
 /// The pressure conditions, each with its taint.
-const KINDS: [(&str, &str); 3] = [
+const CONDITIONS: [(&str, &str); 3] = [
     ("MemoryPressure", "node.kubernetes.io/memory-pressure"),
     ("DiskPressure", "node.kubernetes.io/disk-pressure"),
     ("PIDPressure", "node.kubernetes.io/pid-pressure"),
 ];
 
-/// Whether each condition of `KINDS` is true.
+/// Whether each condition of `CONDITIONS` is true.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Pressure([bool; KINDS.len()]);
+pub(super) struct Pressure([bool; CONDITIONS.len()]);
 
 impl Pressure {
-    pub(super) fn of(conditions: &[Condition]) -> Pressure {
-        Pressure(KINDS.map(|(name, _)| conditions::holds(conditions, name)))
+    pub(super) fn from_conditions(conditions: &[Condition]) -> Pressure {
+        Pressure(CONDITIONS.map(|(name, _)| conditions::is_true(conditions, name)))
     }
 
     pub(super) fn is_none(self) -> bool {
@@ -34,9 +34,9 @@ impl Pressure {
 }
 
 #[cold]
-pub(super) fn misfit(node: &Slot, template: &Template) -> Option<Misfit> {
-    let mut kinds = KINDS.iter().zip(node.pressure.0);
-    let keeps_away = |key: &str| !is_tolerated(&own(key, NO_SCHEDULE), template.tolerations());
+pub(super) fn check(node: &NodeInfo, template: &Template) -> Option<FilterFailure> {
+    let mut kinds = CONDITIONS.iter().zip(node.pressure.0);
+    let keeps_away = |key: &str| !is_tolerated(&system_taint(key, NO_SCHEDULE), template.tolerations());
     let ((condition, _), _) = kinds.find(|((_, key), holds)| *holds && keeps_away(key))?;
-    Some(Misfit::Pressure(condition))
+    Some(FilterFailure::Pressure(condition))
 }

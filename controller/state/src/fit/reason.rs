@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
-use model::huge_pages::Size;
+use model::huge_pages::PageSize;
 
-use super::{Slot, affinity};
-use crate::quantity::{HostPort, show_bytes, show_cpu};
+use super::{NodeInfo, affinity};
+use crate::quantity::{HostPort, format_bytes, format_cpu};
 use crate::record::Template;
 
 /// The reason why a node rejects a pod. Messages list the reasons in this order.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Misfit {
+pub enum FilterFailure {
     /// Too little free memory.
     Memory,
     /// Too little free CPU.
@@ -42,66 +42,70 @@ pub enum Misfit {
     /// The node does not match the required `nodeAffinity`.
     Affinity,
     /// The inter-pod constraint with this index is violated. Only the scheduler checks these.
-    Bond(usize),
+    InterPod(usize),
     /// The node has this pressure condition.
     Pressure(&'static str),
     /// The node is unschedulable.
     Cordoned,
     /// The agent's schema level is too low for the pod.
-    Older,
+    AgentTooOld,
     /// The node's pod network is unavailable.
-    CutOff,
+    NetworkUnavailable,
     /// The node is not ready.
     NotReady,
 }
 
 /// Describes nodes that reject a pod for the same reason.
-pub fn tell(misfit: &Misfit, slots: &[&Slot], template: &Template) -> String {
+pub fn describe_failure(misfit: &FilterFailure, slots: &[&NodeInfo], template: &Template) -> String {
     let requests = &template.requests;
-    let most = |of: fn(&Slot) -> i64| slots.iter().map(|slot| of(slot)).max().unwrap_or(0).max(0);
+    let most = |of: fn(&NodeInfo) -> i64| slots.iter().map(|slot| of(slot)).max().unwrap_or(0).max(0);
     match misfit {
-        Misfit::NotReady => "not ready".to_owned(),
-        Misfit::Cordoned => "cordoned".to_owned(),
-        Misfit::CutOff => "without a network for pods (`ctl why node/NAME`)".to_owned(),
-        Misfit::Older => "with an agent too old for the pod's spec".to_owned(),
-        Misfit::Label { key, value } => format!("without the label {key}={value}"),
-        Misfit::Taint { key, value, effect } => {
+        FilterFailure::NotReady => "not ready".to_owned(),
+        FilterFailure::Cordoned => "cordoned".to_owned(),
+        FilterFailure::NetworkUnavailable => "without a network for pods (`ctl why node/NAME`)".to_owned(),
+        FilterFailure::AgentTooOld => "with an agent too old for the pod's spec".to_owned(),
+        FilterFailure::Label { key, value } => format!("without the label {key}={value}"),
+        FilterFailure::Taint { key, value, effect } => {
             let equals = if value.is_empty() { "" } else { "=" };
             format!("with the taint {key}{equals}{value}:{effect}")
         }
-        Misfit::Affinity => format!("outside of nodeAffinity{}", affinity::nearest(slots, template)),
-        Misfit::Bond(_) => "violate an inter-pod constraint".to_owned(),
-        Misfit::Port(port) => format!("with host port {port} taken"),
-        Misfit::Memory => format!(
+        FilterFailure::Affinity => format!(
+            "outside of nodeAffinity{}",
+            affinity::describe_nearest(slots, template)
+        ),
+        FilterFailure::InterPod(_) => "violate an inter-pod constraint".to_owned(),
+        FilterFailure::Port(port) => format!("with host port {port} taken"),
+        FilterFailure::Memory => format!(
             "lack memory (need {}, most free {})",
-            show_bytes(requests.memory),
-            show_bytes(most(Slot::free_memory))
+            format_bytes(requests.memory),
+            format_bytes(most(NodeInfo::free_memory))
         ),
-        Misfit::Cpu => format!(
+        FilterFailure::Cpu => format!(
             "lack cpu (need {}, most free {})",
-            show_cpu(requests.cpu),
-            show_cpu(most(Slot::free_cpu))
+            format_cpu(requests.cpu),
+            format_cpu(most(NodeInfo::free_cpu))
         ),
-        Misfit::Storage => format!(
+        FilterFailure::Storage => format!(
             "lack ephemeral-storage (need {}, most free {})",
-            show_bytes(requests.storage),
-            show_bytes(most(Slot::free_storage))
+            format_bytes(requests.storage),
+            format_bytes(most(NodeInfo::free_storage))
         ),
-        Misfit::Extended(name, _) if slots.iter().all(|slot| slot.extended(name) == 0) => {
-            match Size::of(name) {
+        FilterFailure::Extended(name, _) if slots.iter().all(|slot| slot.extended(name) == 0) => {
+            match PageSize::from_resource(name) {
                 Some(_) => format!("have no {name} (reserve huge pages in the nodes' kernels)"),
                 None => format!("have no {name} (declare it with the agent's `--resource` flag)"),
             }
         }
-        Misfit::Extended(name, need) => {
+        FilterFailure::Extended(name, need) => {
             let free = slots.iter().map(|slot| slot.free_extended(name));
-            let [need, most] = [*need, free.fold(0, i64::max)].map(|amount| match Size::of(name) {
-                Some(_) => show_bytes(amount),
-                None => amount.to_string(),
-            });
+            let [need, most] =
+                [*need, free.fold(0, i64::max)].map(|amount| match PageSize::from_resource(name) {
+                    Some(_) => format_bytes(amount),
+                    None => amount.to_string(),
+                });
             format!("lack {name} (need {need}, most free {most})")
         }
-        Misfit::Pressure(condition) => format!("with {condition} (`ctl why node/NAME`)"),
-        Misfit::Pods => "full of pods".to_owned(),
+        FilterFailure::Pressure(condition) => format!("with {condition} (`ctl why node/NAME`)"),
+        FilterFailure::Pods => "full of pods".to_owned(),
     }
 }

@@ -1,13 +1,13 @@
 //! The filter for `nodeSelector`.
 
-use super::Slot;
-use super::reason::Misfit;
+use super::NodeInfo;
+use super::reason::FilterFailure;
 use crate::record::Template;
 
-pub(super) fn misfit(node: &Slot, template: &Template) -> Option<Misfit> {
+pub(super) fn check(node: &NodeInfo, template: &Template) -> Option<FilterFailure> {
     let wanted = template.spec().into_iter().flat_map(|spec| &spec.node_selector);
     let mut missing = wanted.filter(|(key, value)| node.label(key) != Some(value));
-    missing.next().map(|(key, value)| Misfit::Label {
+    missing.next().map(|(key, value)| FilterFailure::Label {
         key: key.clone(),
         value: value.clone(),
     })

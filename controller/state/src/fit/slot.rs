@@ -7,32 +7,32 @@ use model::taint::NO_EXECUTE;
 use model::{Kind, object};
 use proto::v1::{ContainerImage, Node, Object, ObjectMeta, Quantity, Taint};
 
-use super::labels::Labels;
+use super::labels::PackedLabels;
 use super::pressure::Pressure;
-use super::reason::Misfit;
-use super::{RULES, affinity, selector, taint};
-use crate::by_text::ByNode;
+use super::reason::FilterFailure;
+use super::{FILTERS, affinity, selector, taint};
+use crate::by_text::NodeNameMap;
 use crate::key::ObjectKey;
-use crate::load::Load;
-use crate::quantity::{Requests, amount, bytes, cpu};
+use crate::load::NodeLoad;
+use crate::quantity::{Requests, bytes, cpu, parse_entry};
 use crate::record::{Record, Template};
 use crate::store::State;
 use crate::{conditions, level};
 
 /// The pod capacity of a node that reports none (Kubernetes' default).
-const PODS: i64 = 110;
+const DEFAULT_POD_CAPACITY: i64 = 110;
 
 /// A node's usage: the combined shares of CPU and memory, then the number of pods. Smaller is emptier.
-pub type Use = (i64, i64);
+pub type Utilization = (i64, i64);
 
 /// A node's capacity, conditions and current load, like kube-scheduler's `NodeInfo`.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Slot {
-    node: Arc<Labelled>,
+pub struct NodeInfo {
+    node: Arc<LabelledNode>,
     pub(super) ready: bool,
     pub(crate) cordoned: bool,
     /// Its pod network is unavailable, for example because it cannot encrypt as the cluster requires.
-    pub(super) cut_off: bool,
+    pub(super) network_unavailable: bool,
     /// Its pressure conditions.
     pub(super) pressure: Pressure,
     /// Most nodes have no taint, and this saves reading the Node.
@@ -45,32 +45,32 @@ pub struct Slot {
     pub storage: i64,
     pub(super) pods_max: i64,
     /// The total requests of its pods.
-    pub load: Load,
+    pub load: NodeLoad,
     /// The sum of the requested shares of CPU and memory, in thousandths.
     used: i64,
     /// Host ports are taken per `hostIP`. Below that schema level a port is taken on all addresses.
-    pub(super) by_address: bool,
+    pub(super) ports_by_address: bool,
 }
 
 /// A stored Node with an index of its labels.
 #[derive(Debug, PartialEq)]
-struct Labelled {
+struct LabelledNode {
     object: Arc<Object>,
-    labels: Labels,
+    labels: PackedLabels,
 }
 
 /// All nodes without their pods, by name. Every member uses them to check each binding.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Slots(ByNode<Arc<Slot>>);
+pub(crate) struct NodeInfos(NodeNameMap<Arc<NodeInfo>>);
 
-impl Slots {
+impl NodeInfos {
     /// Updates the index after an object was created, changed or removed.
-    pub(crate) fn exchange(&mut self, key: &ObjectKey, new: Option<&Record>) {
+    pub(crate) fn update(&mut self, key: &ObjectKey, new: Option<&Record>) {
         if key.kind != Kind::Node {
             return;
         }
         if let Some(Record::Whole(node)) = new
-            && let Some(slot) = Slot::empty(node)
+            && let Some(slot) = NodeInfo::empty(node)
         {
             self.0.insert(key.name().into(), Arc::new(slot));
         } else {
@@ -79,86 +79,89 @@ impl Slots {
     }
 }
 
-impl Slot {
+impl NodeInfo {
     /// Returns the node with its current load; `None` if it does not exist.
-    pub fn of(state: &State, name: &str) -> Option<Slot> {
-        let mut slot = Slot::clone(state.indices.slots.0.get(name)?);
+    pub fn from_state(state: &State, name: &str) -> Option<NodeInfo> {
+        let mut slot = NodeInfo::clone(state.indices.slots.0.get(name)?);
         if state.level() < level::PRESSURE {
             slot.pressure = Pressure::default();
         }
-        slot.by_address = state.level() >= level::PORTS_BY_ADDRESS;
+        slot.ports_by_address = state.level() >= level::PORTS_BY_ADDRESS;
         slot.set_load(state.load_of(name).clone());
         Some(slot)
     }
 
     /// Builds the slot from only the Node, without its pods.
-    fn empty(object: &Arc<Object>) -> Option<Slot> {
+    fn empty(object: &Arc<Object>) -> Option<NodeInfo> {
         let node = object::of::<Node>(object)?;
         let none = BTreeMap::new();
         let status = node.status.as_ref();
         let has = status.map_or(&none, |status| &status.allocatable);
-        Some(Slot {
-            node: Arc::new(Labelled {
+        Some(NodeInfo {
+            node: Arc::new(LabelledNode {
                 object: object.clone(),
-                labels: Labels::of(&object::meta(object).labels),
+                labels: PackedLabels::new(&object::meta(object).labels),
             }),
-            ready: status.is_some_and(|status| conditions::holds(&status.conditions, "Ready")),
+            ready: status.is_some_and(|status| conditions::is_true(&status.conditions, "Ready")),
             cordoned: node.spec.as_ref().is_some_and(|spec| spec.unschedulable),
-            cut_off: status.is_some_and(|status| conditions::holds(&status.conditions, "NetworkUnavailable")),
+            network_unavailable: status
+                .is_some_and(|status| conditions::is_true(&status.conditions, "NetworkUnavailable")),
             is_tainted: node.spec.as_ref().is_some_and(|spec| !spec.taints.is_empty()),
-            pressure: status.map_or_else(Pressure::default, |status| Pressure::of(&status.conditions)),
-            level: level::of_node(node),
-            cpu: amount(has, "cpu", cpu).unwrap_or(0),
-            memory: amount(has, "memory", bytes).unwrap_or(0),
-            storage: amount(has, "ephemeral-storage", bytes).unwrap_or(0),
-            pods_max: amount(has, "pods", bytes).unwrap_or(PODS),
-            load: Load::default(),
+            pressure: status.map_or_else(Pressure::default, |status| {
+                Pressure::from_conditions(&status.conditions)
+            }),
+            level: level::agent_level(node),
+            cpu: parse_entry(has, "cpu", cpu).unwrap_or(0),
+            memory: parse_entry(has, "memory", bytes).unwrap_or(0),
+            storage: parse_entry(has, "ephemeral-storage", bytes).unwrap_or(0),
+            pods_max: parse_entry(has, "pods", bytes).unwrap_or(DEFAULT_POD_CAPACITY),
+            load: NodeLoad::default(),
             used: 0,
-            by_address: false,
+            ports_by_address: false,
         })
     }
 
     /// Replaces the total requests of its pods.
     #[inline]
-    pub fn set_load(&mut self, load: Load) {
+    pub fn set_load(&mut self, load: NodeLoad) {
         self.load = load;
-        self.measure();
+        self.update_utilization();
     }
 
     /// Whether this load leaves more of any resource free than the current one.
-    pub fn has_more_room_with(&self, load: &Load) -> bool {
+    pub fn has_more_capacity_with(&self, load: &NodeLoad) -> bool {
         let before = &self.load;
         load.cpu() < before.cpu()
             || load.memory() < before.memory()
             || load.storage() < before.storage()
             || load.pods() < before.pods()
             || load.has_less_extended_than(before)
-            || load.lacks_ports_of(before)
+            || load.has_freed_ports_since(before)
     }
 
     /// Reserves a pod's requests.
     #[inline]
-    pub fn take(&mut self, requests: &Requests) {
+    pub fn reserve(&mut self, requests: &Requests) {
         self.load.add(requests);
-        self.measure();
+        self.update_utilization();
     }
 
     /// Releases a pod's requests.
     #[inline]
     pub fn release(&mut self, requests: &Requests) {
-        self.load.take_off(requests);
-        self.measure();
+        self.load.subtract(requests);
+        self.update_utilization();
     }
 
     /// Releases the requests of several pods.
     #[inline]
-    pub fn relieve(&mut self, load: &Load) {
-        self.load.take_off_all(load);
-        self.measure();
+    pub fn release_all(&mut self, load: &NodeLoad) {
+        self.load.subtract_all(load);
+        self.update_utilization();
     }
 
     #[inline]
-    fn measure(&mut self) {
+    fn update_utilization(&mut self) {
         let share = |used: i64, all: i64| i128::from(used) * 1000 / i128::from(all.max(1));
         let used = share(self.load.cpu(), self.cpu) + share(self.load.memory(), self.memory);
         self.used = i64::try_from(used).unwrap_or(i64::MAX);
@@ -198,7 +201,7 @@ impl Slot {
 
     /// Whether it has a NoExecute taint.
     #[inline]
-    pub fn ends_pods(&self) -> bool {
+    pub fn has_no_execute_taint(&self) -> bool {
         self.taints().iter().any(|taint| taint.effect == NO_EXECUTE)
     }
 
@@ -226,7 +229,7 @@ impl Slot {
     /// Returns its capacity of an extended resource. Few pods request one, so the value is not cached.
     #[inline]
     pub(super) fn extended(&self, name: &str) -> i64 {
-        let has = self.allocatable().and_then(|has| amount(has, name, bytes));
+        let has = self.allocatable().and_then(|has| parse_entry(has, name, bytes));
         has.unwrap_or(0)
     }
 
@@ -242,7 +245,7 @@ impl Slot {
 
     /// Returns its position in the order of schedulable nodes; `None` if it is unready or full.
     #[inline]
-    pub fn place(&self) -> Option<Use> {
+    pub fn utilization(&self) -> Option<Utilization> {
         (self.ready && self.free_pods() > 0).then(|| (self.used, self.load.pods()))
     }
 
@@ -260,75 +263,75 @@ impl Slot {
 
     /// Whether the node matches a pod's node selector and required affinity.
     #[inline]
-    pub fn is_within(&self, template: &Template) -> bool {
-        selector::misfit(self, template).is_none() && affinity::misfit(self, template).is_none()
+    pub fn matches_node_selector(&self, template: &Template) -> bool {
+        selector::check(self, template).is_none() && affinity::check(self, template).is_none()
     }
 
     /// Whether it accepts pods with claims.
     #[inline]
-    pub fn is_open(&self) -> bool {
-        self.ready && !self.cordoned && !self.cut_off && self.level >= level::VOLUMES
+    pub fn accepts_volumes(&self) -> bool {
+        self.ready && !self.cordoned && !self.network_unavailable && self.level >= level::VOLUMES
     }
 
     /// Whether the pod may run here and fits. `pinned`: the only node that it may use.
     #[inline]
-    pub fn takes(&self, template: &Template, pinned: Option<&str>) -> bool {
+    pub fn fits(&self, template: &Template, pinned: Option<&str>) -> bool {
         pinned.is_none_or(|node| node == self.name())
-            && self.is_named_by(template)
-            && self.misfit(template, pinned).is_none()
+            && self.matches_node_name(template)
+            && self.run_filters(template, pinned).is_none()
     }
 
     /// Whether the pod would fit if the node were empty.
-    pub fn could_take(&self, template: &Template, pinned: Option<&str>) -> bool {
+    pub fn fits_when_empty(&self, template: &Template, pinned: Option<&str>) -> bool {
         let mut empty = self.clone();
-        empty.set_load(Load::default());
-        empty.takes(template, pinned)
+        empty.set_load(NodeLoad::default());
+        empty.fits(template, pinned)
     }
 
     /// Whether the node matches the pod, ignoring capacity and readiness.
     #[inline]
-    pub fn is_meant_by(&self, template: &Template) -> bool {
-        self.keeps(template) && taint::misfit(self, template).is_none()
+    pub fn is_eligible_for(&self, template: &Template) -> bool {
+        self.allows_running(template) && taint::check(self, template).is_none()
     }
 
     /// Whether a pod that runs here may stay. NoSchedule taints do not evict it.
     #[inline]
-    pub fn keeps(&self, template: &Template) -> bool {
-        let is_asked_for = self.is_named_by(template) && self.is_within(template);
-        is_asked_for && taint::ends(self, template).is_none()
+    pub fn allows_running(&self, template: &Template) -> bool {
+        let is_asked_for = self.matches_node_name(template) && self.matches_node_selector(template);
+        is_asked_for && taint::check_no_execute(self, template).is_none()
     }
 
     #[inline]
-    fn is_named_by(&self, template: &Template) -> bool {
+    fn matches_node_name(&self, template: &Template) -> bool {
         let named = template.spec().map_or("", |spec| spec.node_name.as_str());
         named.is_empty() || named == self.name()
     }
 
     /// Runs the filters and returns the first failure. `pinned`: the only node that the pod may use.
     #[inline]
-    pub fn misfit(&self, template: &Template, pinned: Option<&str>) -> Option<Misfit> {
+    pub fn run_filters(&self, template: &Template, pinned: Option<&str>) -> Option<FilterFailure> {
         // A pinned pod may use a cordoned node, like a DaemonSet's pods in Kubernetes.
-        let counts = |misfit: &Misfit| pinned.is_none() || *misfit != Misfit::Cordoned;
-        let mut misfits = RULES.iter().filter_map(|misfit| misfit(self, template));
+        let counts = |misfit: &FilterFailure| pinned.is_none() || *misfit != FilterFailure::Cordoned;
+        let mut misfits = FILTERS.iter().filter_map(|misfit| misfit(self, template));
         misfits.find(counts)
     }
 
     /// Whether it may fit a pod that it rejected before.
-    pub fn is_better_than(&self, before: &Slot) -> bool {
+    pub fn may_fit_more_than(&self, before: &NodeInfo) -> bool {
         let more = self.free_cpu() > before.free_cpu()
             || self.free_memory() > before.free_memory()
             || self.free_storage() > before.free_storage()
             || self.free_pods() > before.free_pods();
         let open = (self.ready && !before.ready)
             || (before.cordoned && !self.cordoned)
-            || (before.cut_off && !self.cut_off)
+            || (before.network_unavailable && !self.network_unavailable)
             || (!before.pressure.is_none() && self.pressure != before.pressure);
-        let other = self.level > before.level || self.by_address != before.by_address;
+        let other = self.level > before.level || self.ports_by_address != before.ports_by_address;
         let is_other_node = !Arc::ptr_eq(&self.node, &before.node);
         let marks = is_other_node
             && (self.labels() != before.labels()
                 || self.taints() != before.taints()
                 || self.allocatable() != before.allocatable());
-        more || open || other || marks || before.has_more_room_with(&self.load)
+        more || open || other || marks || before.has_more_capacity_with(&self.load)
     }
 }

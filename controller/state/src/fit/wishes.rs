@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use model::selector::{Labels, Nodes};
+use model::selector::{Labels, NodeMatcher};
 use proto::v1::{LabelSelector, PodAffinityTerm, PodSpec, TopologySpreadConstraint, WeightedPodAffinityTerm};
 
 use crate::namespaces;
@@ -10,25 +10,25 @@ use crate::store::State;
 
 /// A template's scheduling constraints. Preferred terms have a weight.
 #[derive(Debug, Default)]
-pub struct Wishes {
+pub struct SchedulingConstraints {
     /// The required node affinity terms; `None` allows all nodes.
-    pub nodes: Option<Vec<Nodes>>,
-    pub(super) liked: Vec<(i64, Nodes)>,
+    pub required_nodes: Option<Vec<NodeMatcher>>,
+    pub(super) preferred_nodes: Vec<(i64, NodeMatcher)>,
     /// The required pod affinity terms.
-    pub near: Vec<Pods>,
+    pub affinity: Vec<AffinityTerm>,
     /// The preferred pod affinity terms.
-    pub liked_near: Vec<(i64, Pods)>,
+    pub preferred_affinity: Vec<(i64, AffinityTerm)>,
     /// The required pod anti-affinity terms. They also keep the selected pods away.
-    pub apart: Vec<Pods>,
+    pub anti_affinity: Vec<AffinityTerm>,
     /// The preferred pod anti-affinity terms.
-    pub liked_apart: Vec<(i64, Pods)>,
+    pub preferred_anti_affinity: Vec<(i64, AffinityTerm)>,
     /// The topology spread constraints.
-    pub spread: Vec<Spread>,
+    pub spread: Vec<SpreadConstraint>,
 }
 
 /// A pod affinity or anti-affinity term.
 #[derive(Debug)]
-pub struct Pods {
+pub struct AffinityTerm {
     /// The `topologyKey`: nodes with the same value of this label form one domain.
     pub key: String,
     /// `None` selects no pod.
@@ -40,7 +40,7 @@ pub struct Pods {
 
 /// A topology spread constraint.
 #[derive(Debug)]
-pub struct Spread {
+pub struct SpreadConstraint {
     /// The largest allowed difference between the pod counts of two domains.
     pub max_skew: i64,
     /// The `topologyKey`.
@@ -52,52 +52,62 @@ pub struct Spread {
     /// With fewer domains than this, the minimum count is taken as 0.
     pub min_domains: usize,
     /// Only nodes that match the pod's node selector and affinity count.
-    pub honors_nodes: bool,
+    pub honors_node_affinity: bool,
     /// Only nodes whose taints the pod tolerates count.
     pub honors_taints: bool,
 }
 
-impl Wishes {
+impl SchedulingConstraints {
     /// Returns `None` if the spec has no constraints, which is the common case. `own`: the pod's labels.
-    pub(crate) fn of(spec: &PodSpec, own: &BTreeMap<String, String>) -> Option<Box<Wishes>> {
+    pub(crate) fn parse(
+        spec: &PodSpec,
+        own: &BTreeMap<String, String>,
+    ) -> Option<Box<SchedulingConstraints>> {
         if spec.affinity.is_none() && spec.topology_spread_constraints.is_empty() {
             return None;
         }
-        let mut wishes = Wishes::default();
+        let mut parsed = SchedulingConstraints::default();
         let affinity = spec.affinity.as_ref();
         if let Some(nodes) = affinity.and_then(|affinity| affinity.node_affinity.as_ref()) {
             let required = nodes.required_during_scheduling_ignored_during_execution.as_ref();
             // Stored specs are validated. A term that cannot be parsed matches nothing.
-            wishes.nodes = required.map(|required| {
+            parsed.required_nodes = required.map(|required| {
                 let terms = required.node_selector_terms.iter();
-                terms.filter_map(|term| Nodes::of(term).ok()).collect()
+                terms
+                    .filter_map(|term| NodeMatcher::from_term(term).ok())
+                    .collect()
             });
             let preferred = nodes.preferred_during_scheduling_ignored_during_execution.iter();
-            let liked = preferred
-                .filter_map(|one| Some((i64::from(one.weight), Nodes::of(one.preference.as_ref()?).ok()?)));
-            wishes.liked = liked.collect();
+            let liked = preferred.filter_map(|one| {
+                Some((
+                    i64::from(one.weight),
+                    NodeMatcher::from_term(one.preference.as_ref()?).ok()?,
+                ))
+            });
+            parsed.preferred_nodes = liked.collect();
         }
-        let all = |terms: &[PodAffinityTerm]| -> Vec<Pods> {
-            terms.iter().map(|term| Pods::of(term, own)).collect()
+        let all = |terms: &[PodAffinityTerm]| -> Vec<AffinityTerm> {
+            terms.iter().map(|term| AffinityTerm::parse(term, own)).collect()
         };
-        let weighted = |terms: &[WeightedPodAffinityTerm]| -> Vec<(i64, Pods)> {
+        let weighted = |terms: &[WeightedPodAffinityTerm]| -> Vec<(i64, AffinityTerm)> {
             let terms = terms
                 .iter()
                 .filter_map(|one| Some((one.weight, one.pod_affinity_term.as_ref()?)));
-            let terms = terms.map(|(weight, term)| (i64::from(weight), Pods::of(term, own)));
+            let terms = terms.map(|(weight, term)| (i64::from(weight), AffinityTerm::parse(term, own)));
             terms.collect()
         };
         if let Some(pods) = affinity.and_then(|affinity| affinity.pod_affinity.as_ref()) {
-            wishes.near = all(&pods.required_during_scheduling_ignored_during_execution);
-            wishes.liked_near = weighted(&pods.preferred_during_scheduling_ignored_during_execution);
+            parsed.affinity = all(&pods.required_during_scheduling_ignored_during_execution);
+            parsed.preferred_affinity = weighted(&pods.preferred_during_scheduling_ignored_during_execution);
         }
         if let Some(pods) = affinity.and_then(|affinity| affinity.pod_anti_affinity.as_ref()) {
-            wishes.apart = all(&pods.required_during_scheduling_ignored_during_execution);
-            wishes.liked_apart = weighted(&pods.preferred_during_scheduling_ignored_during_execution);
+            parsed.anti_affinity = all(&pods.required_during_scheduling_ignored_during_execution);
+            parsed.preferred_anti_affinity =
+                weighted(&pods.preferred_during_scheduling_ignored_during_execution);
         }
         let constraints = spec.topology_spread_constraints.iter();
-        wishes.spread = constraints.map(|one| Spread::of(one, own)).collect();
-        Some(Box::new(wishes))
+        parsed.spread = constraints.map(|one| SpreadConstraint::parse(one, own)).collect();
+        Some(Box::new(parsed))
     }
 }
 
@@ -117,9 +127,9 @@ fn selector(
     Some(labels)
 }
 
-impl Pods {
-    fn of(term: &PodAffinityTerm, own: &BTreeMap<String, String>) -> Pods {
-        Pods {
+impl AffinityTerm {
+    fn parse(term: &PodAffinityTerm, own: &BTreeMap<String, String>) -> AffinityTerm {
+        AffinityTerm {
             key: term.topology_key.clone(),
             selector: selector(
                 term.label_selector.as_ref(),
@@ -136,17 +146,17 @@ impl Pods {
     }
 
     /// Whether the term applies only to the pod's own namespace.
-    pub fn is_own(&self) -> bool {
+    pub fn is_same_namespace(&self) -> bool {
         self.namespaces.is_empty() && self.namespace_selector.is_none()
     }
 
     /// Returns a label that every selected pod has.
-    pub fn certain(&self) -> Option<(&str, &str)> {
-        self.selector.as_ref()?.certain().next()
+    pub fn required_label(&self) -> Option<(&str, &str)> {
+        self.selector.as_ref()?.required_labels().next()
     }
 
     /// Whether this term, of a pod in the namespace `own`, selects pods with this namespace and these labels.
-    pub fn means(
+    pub fn selects(
         &self,
         state: &State,
         own: &str,
@@ -154,11 +164,12 @@ impl Pods {
         labels: &BTreeMap<String, String>,
     ) -> bool {
         let selector = self.selector.as_ref();
-        selector.is_some_and(|selector| selector.matches(labels)) && self.is_within(state, own, namespace)
+        selector.is_some_and(|selector| selector.matches(labels))
+            && self.selects_namespace(state, own, namespace)
     }
 
-    fn is_within(&self, state: &State, own: &str, namespace: &str) -> bool {
-        if self.is_own() {
+    fn selects_namespace(&self, state: &State, own: &str, namespace: &str) -> bool {
+        if self.is_same_namespace() {
             return own == namespace;
         }
         let selector = self.namespace_selector.as_ref();
@@ -171,21 +182,22 @@ impl Pods {
 
     /// Returns the namespaces that the term applies to.
     pub fn namespaces<'a>(&'a self, state: &'a State, own: &'a str) -> Vec<&'a str> {
-        match (&self.namespace_selector, self.is_own()) {
+        match (&self.namespace_selector, self.is_same_namespace()) {
             (_, true) => vec![own],
             (None, false) => self.namespaces.iter().map(String::as_str).collect(),
             (Some(_), false) => {
                 let all = state.entries(model::Kind::Namespace, None, None);
                 let all = all.map(|(key, _)| key.name());
-                all.filter(|name| self.is_within(state, own, name)).collect()
+                all.filter(|name| self.selects_namespace(state, own, name))
+                    .collect()
             }
         }
     }
 }
 
-impl Spread {
-    fn of(one: &TopologySpreadConstraint, own: &BTreeMap<String, String>) -> Spread {
-        Spread {
+impl SpreadConstraint {
+    fn parse(one: &TopologySpreadConstraint, own: &BTreeMap<String, String>) -> SpreadConstraint {
+        SpreadConstraint {
             max_skew: i64::from(one.max_skew),
             key: one.topology_key.clone(),
             is_hard: one.when_unsatisfiable != "ScheduleAnyway",
@@ -193,13 +205,13 @@ impl Spread {
             min_domains: one
                 .min_domains
                 .map_or(1, |count| usize::try_from(count).unwrap_or(1)),
-            honors_nodes: one.node_affinity_policy != "Ignore",
+            honors_node_affinity: one.node_affinity_policy != "Ignore",
             honors_taints: one.node_taints_policy == "Honor",
         }
     }
 }
 
-impl std::fmt::Display for Pods {
+impl std::fmt::Display for AffinityTerm {
     fn fmt(&self, f: &mut std::fmt::Formatter) -> std::fmt::Result {
         match &self.selector {
             None => f.write_str("of no labelSelector"),

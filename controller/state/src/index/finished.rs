@@ -44,7 +44,7 @@ impl PodVersions {
 impl State {
     /// Returns the versions of the pods that are bound to a node.
     pub fn pod_versions(&self, node: &str) -> PodVersions {
-        let Some(tenants) = self.by_node.get(node) else {
+        let Some(node_pods) = self.by_node.get(node) else {
             return PodVersions::default();
         };
         let unfinished = self.unfinished_pods_on(node);
@@ -52,14 +52,14 @@ impl State {
             unfinished: unfinished
                 .map(|(_, pod)| (pod.uid.clone(), pod.desired_revision))
                 .collect(),
-            finished: tenants.finished_versions.clone(),
+            finished: node_pods.finished_versions.clone(),
         }
     }
 
     /// Whether the pod with this uid is bound to the node.
     pub fn is_bound_to(&self, uid: &str, node: &str) -> bool {
         let pod = self.by_uid.get(uid).and_then(|key| self.records.get(key)?.pod());
-        pod.is_some_and(|pod| pod.bound() && pod.node == node)
+        pod.is_some_and(|pod| pod.is_bound() && pod.node == node)
     }
 
     /// Returns the dependents of an owner, except finished pods.
@@ -80,8 +80,8 @@ impl State {
         &'a self,
         node: &str,
     ) -> impl Iterator<Item = (&'a ObjectKey, &'a Arc<PodRecord>)> + use<'a> {
-        let tenants = self.by_node.get(node).into_iter();
-        let keys = tenants.flat_map(|tenants| &tenants.pods.unfinished);
+        let node_pods = self.by_node.get(node).into_iter();
+        let keys = node_pods.flat_map(|node_pods| &node_pods.pods.unfinished);
         keys.filter_map(|key| Some((key, self.records.get(key)?.pod()?)))
     }
 }
@@ -94,7 +94,7 @@ pub(super) enum Phase {
 }
 
 impl Phase {
-    pub(super) fn of(pod: Option<&Arc<PodRecord>>) -> Phase {
+    pub(super) fn from_pod(pod: Option<&Arc<PodRecord>>) -> Phase {
         match pod.is_some_and(|pod| pod.status.finished) {
             true => Phase::Finished,
             false => Phase::Unfinished,
@@ -126,14 +126,14 @@ impl KeysByPhase {
     }
 
     pub(super) fn insert(&mut self, key: &ObjectKey, phase: Phase) {
-        self.part(phase).insert(key.clone());
+        self.set_for(phase).insert(key.clone());
     }
 
     pub(super) fn remove(&mut self, key: &ObjectKey, phase: Phase) {
-        self.part(phase).remove(key);
+        self.set_for(phase).remove(key);
     }
 
-    fn part(&mut self, phase: Phase) -> &mut OrdSet<ObjectKey> {
+    fn set_for(&mut self, phase: Phase) -> &mut OrdSet<ObjectKey> {
         match phase {
             Phase::Unfinished => &mut self.unfinished,
             Phase::Finished => &mut self.finished,

@@ -24,7 +24,7 @@ pub struct IngressHosts<'a> {
 
 /// One way in which an Ingress affects the requests for a host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Use<'a> {
+enum HostUse<'a> {
     Rule,
     /// The path and its type.
     Path(&'a str, &'a str),
@@ -43,7 +43,7 @@ impl<'a> IngressHosts<'a> {
         let records = state.entries(Kind::Ingress, None, None);
         for ingress in records.filter_map(|(_, record)| record.typed::<Ingress>()) {
             let Some(meta) = &ingress.metadata else { continue };
-            for host in BTreeSet::from_iter(uses(ingress).into_iter().map(|(host, _)| host)) {
+            for host in BTreeSet::from_iter(host_uses(ingress).into_iter().map(|(host, _)| host)) {
                 index.by_host.entry(host).or_default().push(meta);
                 if let Some((_, parent)) = host.split_once('.') {
                     index.by_parent.entry(parent).or_default().insert(host);
@@ -56,10 +56,10 @@ impl<'a> IngressHosts<'a> {
     /// Returns the first host of another namespace for which `new` has a rule, path or certificate that `old` lacks.
     pub fn conflict(&self, old: Option<&Ingress>, new: &Ingress) -> Option<FieldError> {
         let namespace = new.metadata.as_ref()?.namespace.as_str();
-        let (before, after) = (old.map(uses).unwrap_or_default(), uses(new));
+        let (before, after) = (old.map(host_uses).unwrap_or_default(), host_uses(new));
         let hosts = BTreeSet::from_iter(after.difference(&before).map(|(host, _)| *host));
         hosts.into_iter().find_map(|host| {
-            let owner = &self.objector(namespace, host)?.namespace;
+            let owner = &self.blocking_ingress(namespace, host)?.namespace;
             let what = match host {
                 "" => "requests without a matching host are".to_owned(),
                 host => format!("host {host} is"),
@@ -75,34 +75,34 @@ impl<'a> IngressHosts<'a> {
 
     /// Finds an Ingress that keeps `namespace` from using `host`. A new host also needs the consent of the wildcard that covers it,
     /// and a new wildcard needs the consent of every host that it covers.
-    fn objector(&self, namespace: &str, host: &str) -> Option<&'a ObjectMeta> {
+    fn blocking_ingress(&self, namespace: &str, host: &str) -> Option<&'a ObjectMeta> {
         let mut users = self.by_host.get(host).into_iter().flatten();
         let is_new = users.all(|meta| meta.namespace != namespace);
         let overlapping = || match host.split_once('.').filter(|_| is_new)? {
             ("*", parent) => {
                 let mut covered = self.by_parent.get(parent)?.iter();
-                covered.find_map(|host| self.owner(namespace, host))
+                covered.find_map(|host| self.foreign_owner(namespace, host))
             }
-            (_, parent) => self.owner(namespace, &format!("*.{parent}")),
+            (_, parent) => self.foreign_owner(namespace, &format!("*.{parent}")),
         };
-        self.owner(namespace, host).or_else(overlapping)
+        self.foreign_owner(namespace, host).or_else(overlapping)
     }
 
     /// The oldest Ingress of exactly this host, unless `namespace` owns the host or has consent.
-    fn owner(&self, namespace: &str, host: &str) -> Option<&'a ObjectMeta> {
+    fn foreign_owner(&self, namespace: &str, host: &str) -> Option<&'a ObjectMeta> {
         let users = self.by_host.get(host)?;
         let oldest = *users
             .iter()
             .min_by_key(|meta| millis(meta.creation_timestamp.as_ref()))?;
         let is_allowed = users.iter().any(|meta| match meta.namespace == namespace {
             // A guest can put the host into an Ingress that is older than the owner's. That must not lock the owner out.
-            true => oldest.namespace == namespace || self.shares(meta, &oldest.namespace),
-            false => self.shares(meta, namespace),
+            true => oldest.namespace == namespace || self.is_shared_with(meta, &oldest.namespace),
+            false => self.is_shared_with(meta, namespace),
         });
         (!is_allowed).then_some(oldest)
     }
 
-    fn shares(&self, ingress: &ObjectMeta, guest: &str) -> bool {
+    fn is_shared_with(&self, ingress: &ObjectMeta, guest: &str) -> bool {
         let namespace = self.state.namespace(&ingress.namespace);
         let metas = namespace
             .and_then(|it| it.metadata.as_ref())
@@ -114,20 +114,24 @@ impl<'a> IngressHosts<'a> {
     }
 }
 
-fn uses(ingress: &Ingress) -> BTreeSet<(&str, Use<'_>)> {
+fn host_uses(ingress: &Ingress) -> BTreeSet<(&str, HostUse<'_>)> {
     let mut uses = BTreeSet::new();
     let Some(spec) = &ingress.spec else { return uses };
     for rule in &spec.rules {
         let host = rule.host.as_str();
-        uses.insert((host, Use::Rule));
-        uses.extend(spec.default_backend.as_ref().map(|_| (host, Use::DefaultBackend)));
+        uses.insert((host, HostUse::Rule));
+        uses.extend(
+            spec.default_backend
+                .as_ref()
+                .map(|_| (host, HostUse::DefaultBackend)),
+        );
         let paths = rule.http.iter().flat_map(|http| &http.paths);
-        uses.extend(paths.map(|path| (host, Use::Path(&path.path, &path.path_type))));
+        uses.extend(paths.map(|path| (host, HostUse::Path(&path.path, &path.path_type))));
     }
     if spec.rules.is_empty() {
-        uses.insert(("", Use::DefaultBackend));
+        uses.insert(("", HostUse::DefaultBackend));
     }
     let hosts = spec.tls.iter().flat_map(|tls| &tls.hosts);
-    uses.extend(hosts.map(|host| (host.as_str(), Use::Certificate)));
+    uses.extend(hosts.map(|host| (host.as_str(), HostUse::Certificate)));
     uses
 }

@@ -7,11 +7,11 @@ use model::kinds::job::{COMPLETION_INDEX, INDEXED};
 use proto::v1::env_var_source::Source;
 use proto::v1::{EnvVar, EnvVarSource, JobSpec, JobStatus, ObjectFieldSelector, ObjectMeta, PodTemplateSpec};
 
-use super::{next_try, wait_after};
+use super::{backoff_after, backoff_until};
 use crate::record::millis;
 
 /// The environment variable with a container's index.
-const VARIABLE: &str = "JOB_COMPLETION_INDEX";
+const INDEX_VARIABLE: &str = "JOB_COMPLETION_INDEX";
 
 /// Whether the Job's `completionMode` is `Indexed`.
 pub fn is_indexed(spec: &JobSpec) -> bool {
@@ -19,14 +19,18 @@ pub fn is_indexed(spec: &JobSpec) -> bool {
 }
 
 /// Adds the index variable to each container. It is a field reference, so that all pods share one template.
-pub(super) fn tell(template: &mut PodTemplateSpec) {
+pub(super) fn add_index_variable(template: &mut PodTemplateSpec) {
     let spec = template.spec.get_or_insert_default();
     for container in spec.init_containers.iter_mut().chain(&mut spec.containers) {
-        if container.env.iter().any(|variable| variable.name == VARIABLE) {
+        if container
+            .env
+            .iter()
+            .any(|variable| variable.name == INDEX_VARIABLE)
+        {
             continue; // as in Kubernetes, the user's value wins
         }
         container.env.push(EnvVar {
-            name: VARIABLE.to_owned(),
+            name: INDEX_VARIABLE.to_owned(),
             value_from: Some(EnvVarSource {
                 source: Some(Source::FieldRef(ObjectFieldSelector {
                     api_version: String::new(),
@@ -39,14 +43,14 @@ pub(super) fn tell(template: &mut PodTemplateSpec) {
 }
 
 /// Adds a pod's index label and annotation.
-pub(crate) fn identify(meta: &mut ObjectMeta, index: i32) {
+pub(crate) fn add_index_metadata(meta: &mut ObjectMeta, index: i32) {
     for map in [&mut meta.labels, &mut meta.annotations] {
         map.insert(COMPLETION_INDEX.to_owned(), index.to_string());
     }
 }
 
 /// Removes a pod's index label and annotation.
-pub(crate) fn strip(meta: &mut ObjectMeta) {
+pub(crate) fn strip_index_metadata(meta: &mut ObjectMeta) {
     meta.labels.remove(COMPLETION_INDEX);
     meta.annotations.remove(COMPLETION_INDEX);
 }
@@ -57,24 +61,26 @@ pub(crate) fn hostname(pod: &str) -> &str {
 }
 
 /// Drops the indexes that a scaled-down Job no longer has.
-pub fn trim(spec: &JobSpec, status: &mut JobStatus) {
+pub fn trim_indexes(spec: &JobSpec, status: &mut JobStatus) {
     let end = spec.completions.unwrap_or(0);
-    let done = Indexes::of(&status.completed_indexes).below(end);
+    let done = Indexes::parse_or_empty(&status.completed_indexes).retain_below(end);
     status.succeeded = done.count();
     status.completed_indexes = done.to_string();
-    status.failed_indexes = Indexes::of(&status.failed_indexes).below(end).to_string();
+    status.failed_indexes = Indexes::parse_or_empty(&status.failed_indexes)
+        .retain_below(end)
+        .to_string();
     status.index_failures.retain(|it| it.index < end);
 }
 
 /// Returns a predicate for the indexes that still need a pod.
-pub(crate) fn pending(spec: &JobSpec, status: &JobStatus) -> impl Fn(i32) -> bool + use<> {
+pub(crate) fn pending_index_filter(spec: &JobSpec, status: &JobStatus) -> impl Fn(i32) -> bool + use<> {
     let end = spec.completions.unwrap_or(0);
-    let ended = [&status.completed_indexes, &status.failed_indexes].map(|text| Indexes::of(text));
+    let ended = [&status.completed_indexes, &status.failed_indexes].map(|text| Indexes::parse_or_empty(text));
     move |index| (0..end).contains(&index) && ended.iter().all(|ended| !ended.contains(index))
 }
 
 /// Returns up to `most` of the lowest indexes that may get a pod now, and when the next backoff expires. `taken`: indexes with a pod.
-pub fn due(
+pub fn next_indexes(
     spec: &JobSpec,
     status: &JobStatus,
     taken: &BTreeSet<i32>,
@@ -82,15 +88,15 @@ pub fn due(
     now: i64,
 ) -> (Vec<i32>, Option<i64>) {
     if spec.backoff_limit_per_index.is_none()
-        && let Some(time) = next_try(status, now)
+        && let Some(time) = backoff_until(status, now)
     {
         return (Vec::new(), Some(time));
     }
     let mut again = None;
     let failed: BTreeMap<i32, _> = status.index_failures.iter().map(|it| (it.index, it)).collect();
-    let given_up = Indexes::of(&status.failed_indexes);
+    let given_up = Indexes::parse_or_empty(&status.failed_indexes);
     let mut due = Vec::new();
-    for index in Indexes::of(&status.completed_indexes).missing(spec.completions.unwrap_or(0)) {
+    for index in Indexes::parse_or_empty(&status.completed_indexes).missing(spec.completions.unwrap_or(0)) {
         if due.len() == most {
             break;
         }
@@ -98,7 +104,8 @@ pub fn due(
             continue;
         }
         let failures = failed.get(&index);
-        let next = failures.and_then(|it| wait_after(it.count, millis(it.last_failure_time.as_ref()), now));
+        let next =
+            failures.and_then(|it| backoff_after(it.count, millis(it.last_failure_time.as_ref()), now));
         match next {
             Some(time) => again = again.into_iter().chain([time]).min(),
             None => due.push(index),
@@ -111,9 +118,9 @@ pub fn due(
 pub fn succeeded_by_policy(spec: &JobSpec, status: &JobStatus) -> Option<String> {
     let policy = spec.success_policy.as_ref()?;
     let end = spec.completions.unwrap_or(0);
-    let done = Indexes::of(&status.completed_indexes).below(end);
+    let done = Indexes::parse_or_empty(&status.completed_indexes).retain_below(end);
     let holds = policy.rules.iter().position(|rule| {
-        let wanted = Indexes::of(&rule.succeeded_indexes);
+        let wanted = Indexes::parse_or_empty(&rule.succeeded_indexes);
         let (count, all) = match rule.succeeded_indexes.is_empty() {
             true => (done.count(), end),
             false => {

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use model::kinds::persistent_volume_claim::STORAGE;
 use model::kinds::resource_quota::{
-    BEST_EFFORT, CROSS_NAMESPACE, Measure, NOT_BEST_EFFORT, NOT_TERMINATING, PRIORITY_CLASS, TERMINATING,
+    BEST_EFFORT, CROSS_NAMESPACE, NOT_BEST_EFFORT, NOT_TERMINATING, PRIORITY_CLASS, QuotaResource,
+    TERMINATING,
 };
 use model::{Kind, sidecar};
 use proto::v1::{
@@ -13,7 +14,7 @@ use proto::v1::{
     Service,
 };
 
-use super::thousandths;
+use super::to_thousandths;
 use crate::key::ObjectKey;
 use crate::qos;
 use crate::record::Record;
@@ -22,7 +23,7 @@ use crate::record::Record;
 const ONE: i128 = 1000;
 
 /// Whether a change cannot affect any usage. Most changes affect only a status.
-pub(super) fn is_same(kind: Kind, old: Option<&Record>, new: Option<&Record>) -> bool {
+pub(super) fn is_unchanged(kind: Kind, old: Option<&Record>, new: Option<&Record>) -> bool {
     match (old, new) {
         (Some(Record::Pod(old)), Some(Record::Pod(new))) => {
             Arc::ptr_eq(&old.template, &new.template) && old.status.finished == new.status.finished
@@ -32,35 +33,39 @@ pub(super) fn is_same(kind: Kind, old: Option<&Record>, new: Option<&Record>) ->
     }
 }
 
-pub(super) fn of(measure: &Measure, key: &ObjectKey, record: &Record) -> i128 {
+pub(super) fn for_record(measure: &QuotaResource, key: &ObjectKey, record: &Record) -> i128 {
     match measure {
-        Measure::Objects(kind) => one_if(*kind == key.kind),
+        QuotaResource::Objects(kind) => one_if(*kind == key.kind),
         // A terminating pod counts until it has finished. Kubernetes releases its quota when the grace period expires, although it may
         // still run.
-        Measure::Pods | Measure::Requests(_) | Measure::Limits(_) => match record {
+        QuotaResource::Pods | QuotaResource::Requests(_) | QuotaResource::Limits(_) => match record {
             Record::Pod(pod) if !pod.status.finished => {
-                pod.template.spec().map_or(0, |spec| of_new_pod(measure, spec))
+                pod.template.spec().map_or(0, |spec| for_new_pod(measure, spec))
             }
             _ => 0,
         },
-        Measure::Storage(class) => claim(record)
-            .filter(|claim| is_of(claim, class.as_deref()))
+        QuotaResource::Storage(class) => claim(record)
+            .filter(|claim| has_class(claim, class.as_deref()))
             .map_or(0, size),
-        Measure::Claims(class) => one_if(claim(record).is_some_and(|claim| is_of(claim, Some(class)))),
-        Measure::LoadBalancers => one_if(service(record).is_some_and(|(kind, _)| kind == "LoadBalancer")),
-        Measure::NodePorts => service(record).map_or(0, |(_, ports)| ports),
+        QuotaResource::Claims(class) => {
+            one_if(claim(record).is_some_and(|claim| has_class(claim, Some(class))))
+        }
+        QuotaResource::LoadBalancers => {
+            one_if(service_usage(record).is_some_and(|(kind, _)| kind == "LoadBalancer"))
+        }
+        QuotaResource::NodePorts => service_usage(record).map_or(0, |(_, ports)| ports),
     }
 }
 
 /// Returns the usage of a new pod.
-pub(super) fn of_new_pod(measure: &Measure, spec: &PodSpec) -> i128 {
+pub(super) fn for_new_pod(measure: &QuotaResource, spec: &PodSpec) -> i128 {
     match measure {
-        Measure::Pods | Measure::Objects(Kind::Pod) => ONE,
-        Measure::Requests(name) => {
-            let held = spec.held_requests.get(name).map_or(0, thousandths);
+        QuotaResource::Pods | QuotaResource::Objects(Kind::Pod) => ONE,
+        QuotaResource::Requests(name) => {
+            let held = spec.held_requests.get(name).map_or(0, to_thousandths);
             sum(spec, |container| amount(container, name, false)).max(held)
         }
-        Measure::Limits(name) => sum(spec, |container| amount(container, name, true)),
+        QuotaResource::Limits(name) => sum(spec, |container| amount(container, name, true)),
         _ => 0,
     }
 }
@@ -71,7 +76,7 @@ fn one_if(holds: bool) -> i128 {
 
 /// Returns the largest sum over containers that run at the same time, as in scheduling.
 fn sum(spec: &PodSpec, amount: impl Fn(&Container) -> Option<i128>) -> i128 {
-    let sums = sidecar::together(spec).into_iter();
+    let sums = sidecar::concurrent_sets(spec).into_iter();
     let sums = sums.map(|containers| containers.into_iter().filter_map(&amount).sum::<i128>());
     sums.max().unwrap_or(0)
 }
@@ -80,18 +85,18 @@ fn sum(spec: &PodSpec, amount: impl Fn(&Container) -> Option<i128>) -> i128 {
 fn amount(container: &Container, name: &str, is_limit: bool) -> Option<i128> {
     let resources = container.resources.as_ref()?;
     let limit = resources.limits.get(name);
-    let said: Option<&Quantity> = match is_limit {
+    let quantity: Option<&Quantity> = match is_limit {
         true => limit,
         false => resources.requests.get(name).or(limit),
     };
-    said.map(thousandths)
+    quantity.map(to_thousandths)
 }
 
 /// Lists the containers that do not specify a CPU or memory value that a quota counts. `name`: the quota's key.
-pub(super) fn missing(name: &str, measure: &Measure, spec: &PodSpec) -> Option<String> {
+pub(super) fn missing_resources(name: &str, measure: &QuotaResource, spec: &PodSpec) -> Option<String> {
     let (resource, is_limit) = match measure {
-        Measure::Requests(resource) => (resource, false),
-        Measure::Limits(resource) => (resource, true),
+        QuotaResource::Requests(resource) => (resource, false),
+        QuotaResource::Limits(resource) => (resource, true),
         _ => return None,
     };
     if !["cpu", "memory"].contains(&resource.as_str()) {
@@ -107,7 +112,7 @@ fn claim(record: &Record) -> Option<&PersistentVolumeClaim> {
     record.typed()
 }
 
-fn is_of(claim: &PersistentVolumeClaim, class: Option<&str>) -> bool {
+fn has_class(claim: &PersistentVolumeClaim, class: Option<&str>) -> bool {
     let named = claim
         .spec
         .as_ref()
@@ -119,29 +124,29 @@ fn size(claim: &PersistentVolumeClaim) -> i128 {
     let none = BTreeMap::new();
     let resources = claim.spec.as_ref().and_then(|spec| spec.resources.as_ref());
     let requests = resources.map_or(&none, |resources| &resources.requests);
-    requests.get(STORAGE).map_or(0, thousandths)
+    requests.get(STORAGE).map_or(0, to_thousandths)
 }
 
 /// Returns a Service's type and its number of node ports.
-fn service(record: &Record) -> Option<(&str, i128)> {
+fn service_usage(record: &Record) -> Option<(&str, i128)> {
     let spec = record.typed::<Service>()?.spec.as_ref()?;
     let ports = spec.ports.iter().filter(|port| port.node_port != 0).count();
     Some((&spec.r#type, ONE * i128::try_from(ports).unwrap_or(0)))
 }
 
 /// Whether a pod matches all scopes of a quota.
-pub(super) fn is_meant(scopes: &[ScopedResourceSelectorRequirement], spec: &PodSpec) -> bool {
-    scopes.iter().all(|scope| holds(scope, spec))
+pub(super) fn matches_scopes(scopes: &[ScopedResourceSelectorRequirement], spec: &PodSpec) -> bool {
+    scopes.iter().all(|scope| matches_scope(scope, spec))
 }
 
-fn holds(scope: &ScopedResourceSelectorRequirement, spec: &PodSpec) -> bool {
+fn matches_scope(scope: &ScopedResourceSelectorRequirement, spec: &PodSpec) -> bool {
     let is_idle = || qos::class(spec) == "BestEffort";
     match scope.scope_name.as_str() {
         TERMINATING => spec.active_deadline_seconds.is_some(),
         NOT_TERMINATING => spec.active_deadline_seconds.is_none(),
         BEST_EFFORT => is_idle(),
         NOT_BEST_EFFORT => !is_idle(),
-        CROSS_NAMESPACE => looks_elsewhere(spec),
+        CROSS_NAMESPACE => has_cross_namespace_affinity(spec),
         PRIORITY_CLASS => {
             let class = &spec.priority_class_name;
             match scope.operator.as_str() {
@@ -156,7 +161,7 @@ fn holds(scope: &ScopedResourceSelectorRequirement, spec: &PodSpec) -> bool {
 }
 
 /// Whether the pod's affinity terms refer to other namespaces.
-fn looks_elsewhere(spec: &PodSpec) -> bool {
+fn has_cross_namespace_affinity(spec: &PodSpec) -> bool {
     let Some(affinity) = &spec.affinity else {
         return false;
     };

@@ -10,7 +10,7 @@ use crate::record::Record;
 use crate::store::State;
 
 /// Returns the distinct rules of all other ClusterRoles that this one selects; `None` if it is not aggregated.
-pub fn aggregated(state: &State, role: &ClusterRole) -> Option<Vec<PolicyRule>> {
+pub fn aggregated_rules(state: &State, role: &ClusterRole) -> Option<Vec<PolicyRule>> {
     let selectors = &role.aggregation_rule.as_ref()?.cluster_role_selectors;
     // Validation has rejected invalid selectors.
     let selectors: Vec<Labels> = selectors
@@ -35,11 +35,11 @@ pub fn aggregated(state: &State, role: &ClusterRole) -> Option<Vec<PolicyRule>> 
 }
 
 /// Returns an aggregated ClusterRole with its rules filled in; `None` for other objects.
-pub(crate) fn with_rules(state: &State, role: &Object) -> Option<Object> {
+pub(crate) fn with_aggregated_rules(state: &State, role: &Object) -> Option<Object> {
     let Some(Any::ClusterRole(role)) = &role.object else {
         return None;
     };
-    let rules = aggregated(state, role)?;
+    let rules = aggregated_rules(state, role)?;
     Some(object::from(ClusterRole {
         rules,
         ..*role.clone()
@@ -48,7 +48,7 @@ pub(crate) fn with_rules(state: &State, role: &Object) -> Option<Object> {
 
 /// Whether an aggregated role's rules differ from those of the roles that it selects.
 pub fn is_outdated(state: &State, role: &ClusterRole) -> bool {
-    let Some(rules) = aggregated(state, role) else {
+    let Some(rules) = aggregated_rules(state, role) else {
         return false;
     };
     // Ignore the order; otherwise roles that select each other would be rewritten forever.

@@ -2,30 +2,32 @@
 
 use proto::v1::PolicyRule;
 
-use super::{has, has_resource, with_group};
+use super::{contains_or_wildcard, has_resource, with_group};
 
 /// Most single permissions that a role may expand to, because each is compared with every held rule. A role with fifty resources and ten
 /// verbs has 500.
-const PARTS_MAX: usize = 10_000;
+const PERMISSIONS_MAX: usize = 10_000;
 
 /// The reason why an escalation check fails.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Uncovered {
+pub enum EscalationError {
     /// The user lacks this permission.
     #[error("{0}")]
-    Right(String),
+    MissingPermission(String),
     /// The role has too many permissions to check.
-    #[error("the role has more than {PARTS_MAX} single permissions: use * or split it into several roles")]
+    #[error(
+        "the role has more than {PERMISSIONS_MAX} single permissions: use * or split it into several roles"
+    )]
     TooMany,
 }
 
 /// One verb on one resource or URL.
-struct Part<'a> {
+struct Permission<'a> {
     verb: &'a str,
-    what: What<'a>,
+    target: Target<'a>,
 }
 
-enum What<'a> {
+enum Target<'a> {
     Resource {
         group: &'a str,
         resource: &'a str,
@@ -35,16 +37,16 @@ enum What<'a> {
     Path(&'a str),
 }
 
-pub(super) fn check(held: &[&PolicyRule], wanted: &[PolicyRule]) -> Result<(), Uncovered> {
-    let mut left = PARTS_MAX;
+pub(super) fn check(held: &[&PolicyRule], wanted: &[PolicyRule]) -> Result<(), EscalationError> {
+    let mut left = PERMISSIONS_MAX;
     for rule in wanted {
-        let count = count(rule).filter(|count| *count <= left);
-        left -= count.ok_or(Uncovered::TooMany)?;
-        each(
+        let count = count_permissions(rule).filter(|count| *count <= left);
+        left -= count.ok_or(EscalationError::TooMany)?;
+        for_each_permission(
             rule,
             &mut |part| match held.iter().any(|held| covers(held, &part)) {
                 true => Ok(()),
-                false => Err(Uncovered::Right(shown(&part))),
+                false => Err(EscalationError::MissingPermission(format_permission(&part))),
             },
         )?;
     }
@@ -52,7 +54,7 @@ pub(super) fn check(held: &[&PolicyRule], wanted: &[PolicyRule]) -> Result<(), U
 }
 
 /// Counts the single permissions of a rule; `None` on overflow.
-fn count(rule: &PolicyRule) -> Option<usize> {
+fn count_permissions(rule: &PolicyRule) -> Option<usize> {
     let resources = rule
         .api_groups
         .len()
@@ -62,10 +64,10 @@ fn count(rule: &PolicyRule) -> Option<usize> {
     things.checked_mul(rule.verbs.len())
 }
 
-fn each(
+fn for_each_permission(
     rule: &PolicyRule,
-    then: &mut impl FnMut(Part<'_>) -> Result<(), Uncovered>,
-) -> Result<(), Uncovered> {
+    then: &mut impl FnMut(Permission<'_>) -> Result<(), EscalationError>,
+) -> Result<(), EscalationError> {
     let names: Vec<Option<&str>> = match rule.resource_names.as_slice() {
         [] => vec![None],
         names => names.iter().map(|name| Some(name.as_str())).collect(),
@@ -74,38 +76,38 @@ fn each(
         for group in &rule.api_groups {
             for resource in &rule.resources {
                 for name in names.iter().copied() {
-                    let what = What::Resource {
+                    let what = Target::Resource {
                         group,
                         resource,
                         name,
                     };
-                    then(Part { verb, what })?;
+                    then(Permission { verb, target: what })?;
                 }
             }
         }
         for path in &rule.non_resource_ur_ls {
-            let what = What::Path(path);
-            then(Part { verb, what })?;
+            let what = Target::Path(path);
+            then(Permission { verb, target: what })?;
         }
     }
     Ok(())
 }
 
-fn covers(held: &PolicyRule, part: &Part<'_>) -> bool {
-    has(&held.verbs, part.verb)
-        && match part.what {
-            What::Resource {
+fn covers(held: &PolicyRule, part: &Permission<'_>) -> bool {
+    contains_or_wildcard(&held.verbs, part.verb)
+        && match part.target {
+            Target::Resource {
                 group,
                 resource,
                 name,
             } => {
-                has(&held.api_groups, group)
+                contains_or_wildcard(&held.api_groups, group)
                     && has_resource(&held.resources, resource)
                     && (held.resource_names.is_empty()
                         || name.is_some_and(|name| held.resource_names.iter().any(|held| held == name)))
             }
             // A `*` at the end of a path means everything below it.
-            What::Path(path) => held.non_resource_ur_ls.iter().any(|held| {
+            Target::Path(path) => held.non_resource_ur_ls.iter().any(|held| {
                 held == path
                     || held
                         .strip_suffix('*')
@@ -114,10 +116,10 @@ fn covers(held: &PolicyRule, part: &Part<'_>) -> bool {
         }
 }
 
-fn shown(part: &Part<'_>) -> String {
-    match part.what {
-        What::Path(path) => format!("{} {path}", part.verb),
-        What::Resource {
+fn format_permission(part: &Permission<'_>) -> String {
+    match part.target {
+        Target::Path(path) => format!("{} {path}", part.verb),
+        Target::Resource {
             group,
             resource,
             name,

@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 
 use model::default::RBAC_GROUP;
 use model::kinds::{ingress_class, priority_class, storage_class};
-use model::rules::Least;
+use model::rules::BuiltinRole;
 use model::{Kind, object};
 use proto::v1::object::Object as Any;
 use proto::v1::{
@@ -21,7 +21,7 @@ pub const LABEL: (&str, &str) = ("kubernetes.io/bootstrapping", "rbac-defaults")
 /// Unless this annotation is `false`, the cluster adds missing rules to the object, as Kubernetes does.
 pub const AUTOUPDATE: &str = "rbac.authorization.kubernetes.io/autoupdate";
 /// The API group of resources that Kubernetes lacks: certificates, images, members and tokens.
-pub const OWN_GROUP: &str = "bulkhead.io";
+pub const BULKHEAD_GROUP: &str = "bulkhead.io";
 
 const READ: &[&str] = &["get", "list", "watch"];
 const WRITE: &[&str] = &["create", "delete", "deletecollection", "patch", "update"];
@@ -37,18 +37,21 @@ const RBAC_VERBS: &[&str] = &[
 ];
 
 /// The name prefix of the role that holds an aggregated role's built-in rules.
-const PART: &str = "system:aggregate-to-";
+const AGGREGATE_PREFIX: &str = "system:aggregate-to-";
 
 /// Returns all default objects. An aggregated role follows the roles that it selects.
 pub fn objects() -> &'static [Object] {
-    static OBJECTS: LazyLock<Vec<Object>> = LazyLock::new(make);
+    static OBJECTS: LazyLock<Vec<Object>> = LazyLock::new(build_objects);
     &OBJECTS
 }
 
 /// Returns the default objects for a schema level without aggregated roles.
-pub fn plain_objects() -> &'static [Object] {
+pub fn unaggregated_objects() -> &'static [Object] {
     static OBJECTS: LazyLock<Vec<Object>> = LazyLock::new(|| {
-        let plain = objects().iter().filter(|object| !is_part(object)).cloned();
+        let plain = objects()
+            .iter()
+            .filter(|object| !is_aggregate_source(object))
+            .cloned();
         let plain = plain.map(|mut object| {
             if let Some(Any::ClusterRole(role)) = &mut object.object {
                 role.aggregation_rule = None;
@@ -60,25 +63,25 @@ pub fn plain_objects() -> &'static [Object] {
     &OBJECTS
 }
 
-fn is_part(object: &Object) -> bool {
-    object::meta(object).name.starts_with(PART)
+fn is_aggregate_source(object: &Object) -> bool {
+    object::meta(object).name.starts_with(AGGREGATE_PREFIX)
 }
 
 /// Returns the name of the role that holds a built-in aggregated role's own rules, including those that users added before it was
 /// aggregated.
-pub fn part_of(role: &str) -> String {
-    format!("{PART}{role}")
+pub fn aggregate_source_name(role: &str) -> String {
+    format!("{AGGREGATE_PREFIX}{role}")
 }
 
 /// Returns the rules that allow everything.
-pub fn everything() -> Vec<PolicyRule> {
+pub fn allow_all_rules() -> Vec<PolicyRule> {
     let mut paths = rule(&[], &[], &["*"]);
     paths.non_resource_ur_ls = vec!["*".to_owned()];
     vec![rule(&["*"], &["*"], &["*"]), paths]
 }
 
 /// Returns the label that aggregates a role into the role `to`.
-fn label(to: &str) -> (String, String) {
+fn aggregate_label(to: &str) -> (String, String) {
     (
         format!("rbac.authorization.k8s.io/aggregate-to-{to}"),
         "true".to_owned(),
@@ -86,20 +89,20 @@ fn label(to: &str) -> (String, String) {
 }
 
 /// Builds an aggregated role and the role with its own rules. The result also has the rules of `before`.
-fn role(
+fn aggregated_role(
     name: &str,
     before: Option<&ClusterRole>,
     own: Vec<PolicyRule>,
     gives_to: Option<&str>,
 ) -> [ClusterRole; 2] {
-    let mut part = meta(&part_of(name));
-    part.labels.extend([label(name)]);
+    let mut part = meta(&aggregate_source_name(name));
+    part.labels.extend([aggregate_label(name)]);
     let mut whole = meta(name);
-    whole.labels.extend(gives_to.map(label));
+    whole.labels.extend(gives_to.map(aggregate_label));
     let mut rules = before.map(|before| before.rules.clone()).unwrap_or_default();
     rules.extend(own.clone());
     let selector = LabelSelector {
-        match_labels: [label(name)].into(),
+        match_labels: [aggregate_label(name)].into(),
         ..Default::default()
     };
     [
@@ -120,7 +123,7 @@ fn role(
 }
 
 /// Subresources other than `status` and `scale`, and whether each needs write access.
-const PARTS: [(Kind, &str, bool); 8] = [
+const SUBRESOURCES: [(Kind, &str, bool); 8] = [
     (Kind::Pod, "log", false),
     (Kind::Pod, "attach", true),
     (Kind::Pod, "exec", true),
@@ -132,13 +135,13 @@ const PARTS: [(Kind, &str, bool); 8] = [
 ];
 
 /// Builds one rule per API group, for the resources and subresources of the selected kinds.
-fn rules_of(kinds: impl Fn(Kind) -> bool, writes: bool, verbs: &[&str]) -> Vec<PolicyRule> {
+fn rules_for_kinds(kinds: impl Fn(Kind) -> bool, writes: bool, verbs: &[&str]) -> Vec<PolicyRule> {
     let mut groups: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
     for kind in Kind::ALL.into_iter().filter(|kind| kinds(*kind)) {
         let resources = groups.entry(kind.group()).or_default();
         resources.insert(kind.plural().to_owned());
         let observed = kind.has_status() && kind.namespaced() && !writes;
-        let parts = PARTS
+        let parts = SUBRESOURCES
             .iter()
             .filter(|(of, _, written)| *of == kind && *written == writes);
         let parts = parts.map(|(_, part, _)| *part);
@@ -154,21 +157,21 @@ fn rules_of(kinds: impl Fn(Kind) -> bool, writes: bool, verbs: &[&str]) -> Vec<P
     rules.collect()
 }
 
-fn make() -> Vec<Object> {
-    let reads = |least: Least| move |kind: Kind| kind.about().read_by == least;
-    let writes = |least: Least| move |kind: Kind| kind.about().written_by == least;
-    let view = rules_of(reads(Least::View), false, READ);
-    let mut edit = rules_of(reads(Least::Edit), false, READ);
-    edit.extend(rules_of(writes(Least::Edit), true, WRITE));
+fn build_objects() -> Vec<Object> {
+    let reads = |least: BuiltinRole| move |kind: Kind| kind.about().read_by == least;
+    let writes = |least: BuiltinRole| move |kind: Kind| kind.about().written_by == least;
+    let view = rules_for_kinds(reads(BuiltinRole::View), false, READ);
+    let mut edit = rules_for_kinds(reads(BuiltinRole::Edit), false, READ);
+    edit.extend(rules_for_kinds(writes(BuiltinRole::Edit), true, WRITE));
     edit.push(rule(&[""], &["serviceaccounts"], &["impersonate"]));
     edit.push(rule(&[""], &["serviceaccounts/token"], &["create"]));
-    let admin = rules_of(writes(Least::Admin), true, RBAC_VERBS);
-    let view = role("view", None, view, Some("edit"));
-    let edit = role("edit", Some(&view[1]), edit, Some("admin"));
-    let admin = role("admin", Some(&edit[1]), admin, None);
+    let admin = rules_for_kinds(writes(BuiltinRole::Admin), true, RBAC_VERBS);
+    let view = aggregated_role("view", None, view, Some("edit"));
+    let edit = aggregated_role("edit", Some(&view[1]), edit, Some("admin"));
+    let admin = aggregated_role("admin", Some(&edit[1]), admin, None);
     let cluster_admin = ClusterRole {
         metadata: Some(meta("cluster-admin")),
-        rules: everything(),
+        rules: allow_all_rules(),
         ..Default::default()
     };
     // Charts bind this role for programs that review tokens and access, such as Vault and metrics proxies.
@@ -200,11 +203,15 @@ fn make() -> Vec<Object> {
         }],
         ..Default::default()
     };
-    let classes = priority_class::of_the_cluster().map(object::from);
+    let classes = priority_class::builtin_classes().map(object::from);
     let objects = roles.map(object::from).chain([object::from(binding)]);
-    let storage = storage_class::of_the_cluster().map(object::from);
-    let entrance = object::from(ingress_class::of_the_cluster());
-    objects.chain(classes).chain(storage).chain([entrance]).collect()
+    let storage = storage_class::builtin_classes().map(object::from);
+    let default_ingress_class = object::from(ingress_class::builtin_class());
+    objects
+        .chain(classes)
+        .chain(storage)
+        .chain([default_ingress_class])
+        .collect()
 }
 
 fn meta(name: &str) -> ObjectMeta {
@@ -218,11 +225,11 @@ fn meta(name: &str) -> ObjectMeta {
 }
 
 fn rule(groups: &[&str], resources: &[&str], verbs: &[&str]) -> PolicyRule {
-    let texts = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect();
+    let to_strings = |to_strings: &[&str]| to_strings.iter().map(|text| (*text).to_owned()).collect();
     PolicyRule {
-        verbs: texts(verbs),
-        api_groups: texts(groups),
-        resources: texts(resources),
+        verbs: to_strings(verbs),
+        api_groups: to_strings(groups),
+        resources: to_strings(resources),
         ..Default::default()
     }
 }
@@ -233,7 +240,7 @@ mod tests {
 
     /// Formats a role's own rules as lines like `list,watch of pods pods/log`.
     fn own_rules(role: &str) -> Vec<String> {
-        let name = part_of(role);
+        let name = aggregate_source_name(role);
         let mut roles = objects().iter().filter_map(object::of::<ClusterRole>);
         let role = roles.find(|role| role.metadata.as_ref().is_some_and(|meta| meta.name == name));
         let rules = role.expect("the role exists").rules.iter();
@@ -243,7 +250,7 @@ mod tests {
     }
 
     /// Allows extra resources, so that adding a kind does not break the test.
-    fn has(rule: &str, verbs: &str, resources: &str) -> bool {
+    fn rule_covers(rule: &str, verbs: &str, resources: &str) -> bool {
         let Some((found, there)) = rule.split_once(" of ") else {
             return false;
         };
@@ -252,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn roles_may_do_what_the_kinds_say() {
+    fn default_roles_grant_the_declared_access() {
         let read = "get,list,watch";
         let write = "create,delete,deletecollection,patch,update";
         let both = "create,delete,deletecollection,get,list,patch,update,watch";
@@ -284,7 +291,7 @@ mod tests {
         ] {
             let rules = own_rules(role);
             assert!(
-                rules.iter().any(|rule| has(rule, verbs, resources)),
+                rules.iter().any(|rule| rule_covers(rule, verbs, resources)),
                 "{role} {resources}: {rules:?}"
             );
         }

@@ -2,17 +2,17 @@
 
 use model::kinds::ingress::PORTS;
 
-use super::holders::is_outward;
-use super::{Claim, Services};
+use super::holders::is_external;
+use super::{Allocation, ServiceIndex};
 use crate::quantity::HostPort;
 
-impl Services {
+impl ServiceIndex {
     /// Describes the Service or pod that uses an ingress port.
-    pub(crate) fn at_the_entrance(&self) -> Option<String> {
+    pub(crate) fn ingress_port_holder(&self) -> Option<String> {
         PORTS.iter().find_map(|port| {
-            let claim = Claim::AtNodes(*port, "TCP".to_owned());
-            let service = self.claims.get(&claim).map(|key| ("service", key));
-            let (what, key) = service.or_else(|| Some(("pod", self.holders.pod(*port, "TCP")?)))?;
+            let claim = Allocation::NodePort(*port, "TCP".to_owned());
+            let service = self.allocations.get(&claim).map(|key| ("service", key));
+            let (what, key) = service.or_else(|| Some(("pod", self.holders.pod_with_port(*port, "TCP")?)))?;
             Some(format!(
                 "{claim} is taken by {what} {}/{}",
                 key.namespace(),
@@ -22,8 +22,8 @@ impl Services {
     }
 
     /// Whether any of these host ports is an ingress port.
-    pub(crate) fn blocks_the_entrance(ports: &[HostPort]) -> bool {
-        let mut outward = ports.iter().filter(|port| is_outward(port));
+    pub(crate) fn includes_ingress_port(ports: &[HostPort]) -> bool {
+        let mut outward = ports.iter().filter(|port| is_external(port));
         outward.any(|port| port.protocol == "TCP" && PORTS.iter().any(|own| i32::from(*own) == port.port))
     }
 }

@@ -12,16 +12,16 @@ use crate::record::{PodRecord, Record};
 
 /// An index over nodes and pods. A clone shares everything with the original.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct Holders {
+pub(super) struct HostUsage {
     /// Nodes by address. Two nodes can have the same address if one replaced the other.
     addresses: OrdSet<(Ipv4Addr, ObjectKey)>,
     /// Pods by host port and protocol.
     ports: OrdMap<(i32, String), OrdSet<ObjectKey>>,
 }
 
-impl Holders {
+impl HostUsage {
     /// Updates the index after an object was created, changed or removed.
-    pub(super) fn exchange(&mut self, key: &ObjectKey, old: Option<&Record>, new: Option<&Record>) {
+    pub(super) fn update(&mut self, key: &ObjectKey, old: Option<&Record>, new: Option<&Record>) {
         match key.kind {
             Kind::Node => {
                 let [old, new] = [old, new].map(|record| addresses(record.and_then(Record::node)));
@@ -37,15 +37,15 @@ impl Holders {
                 let [old, new] =
                     [old, new].map(|record| ports(record.and_then(Record::pod).map(AsRef::as_ref)));
                 if old != new {
-                    self.exchange_ports(key, old, new);
+                    self.update_ports(key, old, new);
                 }
             }
             _ => {}
         }
     }
 
-    fn exchange_ports(&mut self, key: &ObjectKey, old: &[HostPort], new: &[HostPort]) {
-        for port in old.iter().filter(|port| is_outward(port)).map(number) {
+    fn update_ports(&mut self, key: &ObjectKey, old: &[HostPort], new: &[HostPort]) {
+        for port in old.iter().filter(|port| is_external(port)).map(port_key) {
             if let Some(pods) = self.ports.get_mut(&port) {
                 pods.remove(key);
                 if pods.is_empty() {
@@ -53,30 +53,30 @@ impl Holders {
                 }
             }
         }
-        for port in new.iter().filter(|port| is_outward(port)).map(number) {
+        for port in new.iter().filter(|port| is_external(port)).map(port_key) {
             self.ports.entry(port).or_default().insert(key.clone());
         }
     }
 
     /// Returns the node that has this address.
-    pub(super) fn node(&self, address: Ipv4Addr) -> Option<&str> {
+    pub(super) fn node_with_address(&self, address: Ipv4Addr) -> Option<&str> {
         let first = (address, ObjectKey::new(Kind::Node, "", ""));
         let (found, node) = self.addresses.range(first..).next()?;
         (*found == address).then(|| node.name())
     }
 
     /// Returns a pod that uses this host port.
-    pub(super) fn pod(&self, port: u16, protocol: &str) -> Option<&ObjectKey> {
+    pub(super) fn pod_with_port(&self, port: u16, protocol: &str) -> Option<&ObjectKey> {
         self.ports.get(&(port.into(), protocol.to_owned()))?.get_min()
     }
 }
 
-fn number(port: &HostPort) -> (i32, String) {
+fn port_key(port: &HostPort) -> (i32, String) {
     (port.port, port.protocol.clone())
 }
 
 /// Whether the port may be reachable from outside the node. A loopback port conflicts with no Service.
-pub(super) fn is_outward(port: &HostPort) -> bool {
+pub(super) fn is_external(port: &HostPort) -> bool {
     !port
         .address
         .parse::<Ipv4Addr>()

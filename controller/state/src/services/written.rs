@@ -3,31 +3,31 @@
 use std::net::Ipv4Addr;
 
 use imbl::OrdSet;
-use model::kinds::endpoint_slice::{SERVICE, SKIP_MIRROR, port_of};
+use model::kinds::endpoint_slice::{SERVICE_NAME_LABEL, SKIP_MIRROR, port_for_service_port};
 use model::{Kind, object};
 use proto::v1::object::Object as Any;
 use proto::v1::{Endpoint, EndpointAddress, EndpointConditions, EndpointPort, Endpoints, Object, Service};
 
-use super::addresses;
+use super::service_address_range;
 use crate::key::ObjectKey;
 use crate::record::Record;
 use crate::store::State;
 
 /// Endpoints with the same ports.
-pub(crate) struct Group {
+pub(crate) struct EndpointGroup {
     pub(crate) ports: Vec<EndpointPort>,
     pub(crate) endpoints: Vec<Endpoint>,
 }
 
 /// The manual endpoint objects of each Service. A clone shares all data with the original.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Written {
+pub(crate) struct ManualEndpoints {
     by_service: OrdSet<(ObjectKey, ObjectKey)>,
 }
 
-impl Written {
+impl ManualEndpoints {
     /// Updates the index after an object was created, changed or removed.
-    pub(super) fn exchange(&mut self, key: &ObjectKey, old: Option<&Record>, new: Option<&Record>) {
+    pub(super) fn update(&mut self, key: &ObjectKey, old: Option<&Record>, new: Option<&Record>) {
         if !matches!(key.kind, Kind::EndpointSlice | Kind::Endpoints) {
             return;
         }
@@ -46,7 +46,7 @@ impl Written {
         }
     }
 
-    fn of<'a>(&'a self, service: &'a ObjectKey) -> impl Iterator<Item = &'a ObjectKey> {
+    fn for_service<'a>(&'a self, service: &'a ObjectKey) -> impl Iterator<Item = &'a ObjectKey> {
         let first = (service.clone(), ObjectKey::new(Kind::Namespace, "", ""));
         let all = self.by_service.range(first..);
         all.take_while(move |(other, _)| other == service)
@@ -58,7 +58,7 @@ impl Written {
 pub fn service_of(object: &Object) -> Option<ObjectKey> {
     let meta = object::meta(object);
     let name = match object::try_kind(object)? {
-        Kind::EndpointSlice => meta.labels.get(SERVICE)?,
+        Kind::EndpointSlice => meta.labels.get(SERVICE_NAME_LABEL)?,
         // The writer of this label maintains an EndpointSlice too.
         Kind::Endpoints if meta.labels.get(SKIP_MIRROR).is_some_and(|skip| skip == "true") => return None,
         Kind::Endpoints => &meta.name,
@@ -68,7 +68,7 @@ pub fn service_of(object: &Object) -> Option<ObjectKey> {
 }
 
 /// Converts the subsets of an Endpoints object to the form of EndpointSlices.
-pub(crate) fn groups(endpoints: &Endpoints) -> impl Iterator<Item = Group> {
+pub(crate) fn endpoint_groups(endpoints: &Endpoints) -> impl Iterator<Item = EndpointGroup> {
     let endpoint = |address: &EndpointAddress, ready| Endpoint {
         addresses: vec![address.ip.clone()],
         conditions: Some(EndpointConditions {
@@ -84,7 +84,7 @@ pub(crate) fn groups(endpoints: &Endpoints) -> impl Iterator<Item = Group> {
         let ready = subset.addresses.iter().map(|address| endpoint(address, true));
         let others = subset.not_ready_addresses.iter();
         let others = others.map(|address| endpoint(address, false));
-        Group {
+        EndpointGroup {
             ports: subset.ports.clone(),
             endpoints: ready.chain(others).collect(),
         }
@@ -92,25 +92,25 @@ pub(crate) fn groups(endpoints: &Endpoints) -> impl Iterator<Item = Group> {
 }
 
 /// Whether a Service has a selector.
-fn selects(service: &Service) -> bool {
+fn has_selector(service: &Service) -> bool {
     let spec = service.spec.as_ref();
     spec.is_some_and(|spec| !spec.selector.is_empty())
 }
 
 impl State {
     /// Returns the manual endpoints of a Service.
-    pub(crate) fn written(&self, service: &ObjectKey) -> Vec<Group> {
+    pub(crate) fn manual_endpoints(&self, service: &ObjectKey) -> Vec<EndpointGroup> {
         let mut all = Vec::new();
-        for key in self.services().written.of(service) {
+        for key in self.services().manual_endpoints.for_service(service) {
             let Some(Record::Whole(object)) = self.records.get(key) else {
                 continue;
             };
             match &object.object {
-                Some(Any::EndpointSlice(slice)) => all.push(Group {
+                Some(Any::EndpointSlice(slice)) => all.push(EndpointGroup {
                     ports: slice.ports.clone(),
                     endpoints: slice.endpoints.clone(),
                 }),
-                Some(Any::Endpoints(endpoints)) => all.extend(groups(endpoints)),
+                Some(Any::Endpoints(endpoints)) => all.extend(endpoint_groups(endpoints)),
                 _ => {}
             }
         }
@@ -118,41 +118,42 @@ impl State {
     }
 
     /// Whether a Service has manual endpoints for one of its ports, or any if it has no ports.
-    pub fn is_written(&self, service: &Service) -> bool {
-        let (Some(key), Some(spec)) = (super::key(service), &service.spec) else {
+    pub fn has_manual_endpoints(&self, service: &Service) -> bool {
+        let (Some(key), Some(spec)) = (super::service_key(service), &service.spec) else {
             return false;
         };
-        let serves = |group: &Group| {
+        let serves = |group: &EndpointGroup| {
             let mut ports = spec.ports.iter();
-            spec.ports.is_empty() || ports.any(|port| port_of(&group.ports, &port.name, &port.protocol) > 0)
+            spec.ports.is_empty()
+                || ports.any(|port| port_for_service_port(&group.ports, &port.name, &port.protocol) > 0)
         };
-        let groups = self.written(&key);
+        let groups = self.manual_endpoints(&key);
         groups
             .iter()
             .any(|group| !group.endpoints.is_empty() && serves(group))
     }
 
     /// Validates manual endpoints, and rejects a selector on a Service that has an Endpoints object.
-    pub(crate) fn misleads(&self, object: &Object) -> Option<String> {
-        let service = |key: &ObjectKey| self.records.get(key).and_then(super::service);
+    pub(crate) fn manual_endpoints_error(&self, object: &Object) -> Option<String> {
+        let service = |key: &ObjectKey| self.records.get(key).and_then(super::as_service);
         match &object.object {
             Some(Any::Endpoints(endpoints)) => {
                 let key = service_of(object)?;
-                if service(&key).is_some_and(selects) {
+                if service(&key).is_some_and(has_selector) {
                     return Some(format!(
                         "{key} selects pods, and its Endpoints follow from them: remove its selector, or write an EndpointSlice with the \
-                         label {SERVICE}"
+                         label {SERVICE_NAME_LABEL}"
                     ));
                 }
                 let addresses = endpoints.subsets.iter().flat_map(|subset| &subset.addresses);
-                self.circle(addresses.map(|address| address.ip.as_str()))
+                self.service_address_error(addresses.map(|address| address.ip.as_str()))
             }
             Some(Any::EndpointSlice(slice)) => {
                 let addresses = slice.endpoints.iter().flat_map(|one| &one.addresses);
-                self.circle(addresses.map(String::as_str))
+                self.service_address_error(addresses.map(String::as_str))
             }
-            Some(Any::Service(written)) if selects(written) => {
-                let key = super::key(written)?;
+            Some(Any::Service(written)) if has_selector(written) => {
+                let key = super::service_key(written)?;
                 let endpoints = ObjectKey::new(Kind::Endpoints, key.namespace(), key.name());
                 self.records.contains_key(&endpoints).then(|| {
                     format!(
@@ -165,8 +166,8 @@ impl State {
     }
 
     /// Rejects Service addresses as endpoints: a packet is translated only once, so it would be lost or loop.
-    fn circle<'a>(&self, mut written: impl Iterator<Item = &'a str>) -> Option<String> {
-        let range = addresses(self.settings()?)?;
+    fn service_address_error<'a>(&self, mut written: impl Iterator<Item = &'a str>) -> Option<String> {
+        let range = service_address_range(self.settings()?)?;
         let inside = written.find(|text| {
             let address = text.parse::<Ipv4Addr>();
             address.is_ok_and(|address| range.contains(&u32::from(address)))

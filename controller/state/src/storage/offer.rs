@@ -2,36 +2,36 @@
 
 use std::collections::BTreeSet;
 
-use model::kinds::persistent_volume_claim::{STORAGE, bytes};
-use model::kinds::storage_class::{is_default, is_immediate, makes_volumes};
+use model::kinds::persistent_volume_claim::{STORAGE, requested_bytes};
+use model::kinds::storage_class::{is_default, is_immediate, provisions_volumes};
 use model::selector::Labels;
 use model::{Kind, quantity};
 use proto::v1::{PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimSpec, StorageClass};
 
 use super::is_bound;
-use super::reattach::Orphan;
+use super::reattach::OrphanedVolume;
 use crate::key::ObjectKey;
 use crate::record::millis;
 use crate::store::State;
 
 /// Most StorageClasses that a message lists.
-const CLASSES_TOLD_MAX: usize = 8;
+const LISTED_CLASSES_MAX: usize = 8;
 
 /// The ways to bind a claim; there is always at least one.
-pub struct Offer<'a> {
+pub struct BindingOptions<'a> {
     /// Matching volumes, best first. For a bound claim, only its volume.
-    pub there: Vec<&'a PersistentVolume>,
+    pub candidates: Vec<&'a PersistentVolume>,
     /// The claim is already bound.
     pub is_bound: bool,
     /// The class that provisions a volume if no existing one can be used.
     pub class: Option<&'a StorageClass>,
     /// Existing data of the claim. The class creates the PersistentVolume for this data instead of provisioning an empty one.
-    pub orphan: Option<Orphan<'a>>,
+    pub orphan: Option<OrphanedVolume<'a>>,
     /// The claim is bound without waiting for a pod.
     pub is_immediate: bool,
 }
 
-impl Offer<'_> {
+impl BindingOptions<'_> {
     /// Returns the nodes on which pods can use the claim; `None` for all nodes.
     pub(crate) fn nodes(&self, state: &State) -> Option<BTreeSet<String>> {
         if let Some(orphan) = self.orphan {
@@ -41,8 +41,8 @@ impl Offer<'_> {
             return None;
         }
         let mut all = BTreeSet::new();
-        for volume in &self.there {
-            all.extend(state.nodes_of(volume)?);
+        for volume in &self.candidates {
+            all.extend(state.volume_nodes(volume)?);
         }
         Some(all)
     }
@@ -50,34 +50,34 @@ impl Offer<'_> {
 
 impl State {
     /// Returns the ways to bind a claim, or the reason why it must wait.
-    pub fn offer(&self, claim: &PersistentVolumeClaim) -> Result<Offer<'_>, String> {
-        let of = |volume, is_bound| Offer {
-            there: vec![volume],
+    pub fn binding_options(&self, claim: &PersistentVolumeClaim) -> Result<BindingOptions<'_>, String> {
+        let of = |volume, is_bound| BindingOptions {
+            candidates: vec![volume],
             is_bound,
             class: None,
             orphan: None,
             is_immediate: true,
         };
-        if let Some(volume) = self.volume_of(claim) {
+        if let Some(volume) = self.bound_volume(claim) {
             return Ok(of(volume, true));
         }
         let none = PersistentVolumeClaimSpec::default();
         let spec = claim.spec.as_ref().unwrap_or(&none);
         if !spec.volume_name.is_empty() {
-            return Ok(of(self.named(claim, &spec.volume_name)?, false));
+            return Ok(of(self.requested_volume(claim, &spec.volume_name)?, false));
         }
         let class_name = match spec.storage_class_name.as_deref() {
             Some(name) => name,
             None => self
-                .default_storage()
+                .default_storage_class()
                 .ok_or_else(|| "it names no storageClassName, and no class is the default".to_owned())?,
         };
-        let class = self.class(class_name);
-        let mut there = self.fitting(claim, spec, class_name);
+        let class = self.storage_class(class_name);
+        let mut there = self.matching_volumes(claim, spec, class_name);
         // A provisioned volume has no labels, so it cannot match a selector.
-        let makes = class.filter(|class| makes_volumes(class) && spec.selector.is_none());
+        let makes = class.filter(|class| provisions_volumes(class) && spec.selector.is_none());
         if there.is_empty() && makes.is_none() {
-            return Err(self.lack(class_name, class));
+            return Err(self.no_volume_reason(class_name, class));
         }
         // A PersistentVolume whose claimRef names the claim is an administrator's choice, and takes precedence.
         let is_reserved = there.first().is_some_and(|volume| {
@@ -91,8 +91,8 @@ impl State {
         if orphan.is_some() {
             there.clear();
         }
-        Ok(Offer {
-            there,
+        Ok(BindingOptions {
+            candidates: there,
             is_bound: false,
             class: makes,
             orphan,
@@ -101,31 +101,36 @@ impl State {
     }
 
     /// Whether claims of a class may be expanded. A deleted class allows it.
-    pub fn may_grow(&self, class: &str) -> bool {
-        self.class(class).is_none_or(|class| class.allow_volume_expansion)
+    pub fn allows_expansion(&self, class: &str) -> bool {
+        self.storage_class(class)
+            .is_none_or(|class| class.allow_volume_expansion)
     }
 
-    fn class(&self, name: &str) -> Option<&StorageClass> {
+    fn storage_class(&self, name: &str) -> Option<&StorageClass> {
         self.records
             .get(&ObjectKey::new(Kind::StorageClass, "", name))?
             .typed()
     }
 
-    fn classes(&self) -> impl Iterator<Item = &StorageClass> {
+    fn storage_classes(&self) -> impl Iterator<Item = &StorageClass> {
         let classes = self.entries(Kind::StorageClass, None, None);
         classes.filter_map(|(_, record)| record.typed())
     }
 
     /// Returns the default StorageClass. Of several the newest wins, as in Kubernetes.
-    fn default_storage(&self) -> Option<&str> {
-        let defaults = self.classes().filter(|class| is_default(class));
+    fn default_storage_class(&self) -> Option<&str> {
+        let defaults = self.storage_classes().filter(|class| is_default(class));
         let metas = defaults.filter_map(|class| class.metadata.as_ref());
         let newest = metas.max_by_key(|meta| millis(meta.creation_timestamp.as_ref()));
         newest.map(|meta| meta.name.as_str())
     }
 
     /// Returns the volume in a claim's `volumeName`, if it is available.
-    fn named(&self, claim: &PersistentVolumeClaim, name: &str) -> Result<&PersistentVolume, String> {
+    fn requested_volume(
+        &self,
+        claim: &PersistentVolumeClaim,
+        name: &str,
+    ) -> Result<&PersistentVolume, String> {
         let Some(volume) = self.volume(name) else {
             return Err(format!("there is no volume {name}"));
         };
@@ -146,7 +151,7 @@ impl State {
     }
 
     /// Returns the matching volumes: those reserved for the claim first, then by ascending size.
-    fn fitting(
+    fn matching_volumes(
         &self,
         claim: &PersistentVolumeClaim,
         spec: &PersistentVolumeClaimSpec,
@@ -156,12 +161,12 @@ impl State {
             .selector
             .as_ref()
             .map(|selector| Labels::from_selector(selector).ok());
-        let wanted = bytes(spec).unwrap_or(0);
+        let wanted = requested_bytes(spec).unwrap_or(0);
         let volumes = self.entries(Kind::PersistentVolume, None, None);
         let volumes = volumes.filter_map(|(_, record)| record.typed::<PersistentVolume>());
         let fitting = volumes.filter_map(|volume| {
             let (of, meta) = (volume.spec.as_ref()?, volume.metadata.as_ref()?);
-            let size = quantity::of(of.capacity.get(STORAGE)?).ok()?.bytes();
+            let size = quantity::from_proto(of.capacity.get(STORAGE)?).ok()?.bytes();
             let is_selected = match &labels {
                 None => true,
                 Some(labels) => labels.as_ref().is_some_and(|labels| labels.matches(&meta.labels)),
@@ -184,7 +189,7 @@ impl State {
     }
 
     /// Explains why a claim of this class gets no volume.
-    fn lack(&self, name: &str, class: Option<&StorageClass>) -> String {
+    fn no_volume_reason(&self, name: &str, class: Option<&StorageClass>) -> String {
         match class {
             Some(_) => format!(
                 "no free PersistentVolume of the class {name} is large enough, and the class does not provision volumes"
@@ -194,8 +199,8 @@ impl State {
                     .to_owned()
             }
             None => {
-                let names = self.classes().filter_map(|class| Some(class.metadata.as_ref()?.name.as_str()));
-                let names: Vec<&str> = names.take(CLASSES_TOLD_MAX).collect();
+                let names = self.storage_classes().filter_map(|class| Some(class.metadata.as_ref()?.name.as_str()));
+                let names: Vec<&str> = names.take(LISTED_CLASSES_MAX).collect();
                 format!(
                     "there is no StorageClass {name}, only {}: `ctl create storageclass {name}` creates it",
                     names.join(", ")

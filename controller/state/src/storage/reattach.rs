@@ -6,13 +6,13 @@
 
 use std::collections::BTreeSet;
 
-use model::kinds::persistent_volume::own_path;
+use model::kinds::persistent_volume::provisioned_path;
 use model::{Kind, object};
 use proto::v1::{Node, NodeVolume, Object, PersistentVolumeClaim};
 
-use super::listed;
+use super::format_nodes;
 use crate::level::VOLUME_REATTACHMENT;
-use crate::record::controller;
+use crate::record::controller_ref;
 use crate::store::State;
 
 /// The message of the Ready condition that a restore gives to the nodes of the backup.
@@ -22,7 +22,7 @@ const UID_BYTES_MAX: usize = 128;
 
 /// A volume on a node's disk that has no PersistentVolume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Orphan<'a> {
+pub struct OrphanedVolume<'a> {
     /// The node that has the data.
     pub node: &'a str,
     pub(crate) uid: &'a str,
@@ -32,15 +32,18 @@ pub struct Orphan<'a> {
 pub fn affects_claims(before: Option<&Object>, after: Option<&Object>) -> bool {
     let [before, after] = [before, after].map(|side| side.and_then(object::of::<Node>));
     let [old, new] = [before, after].map(|node| {
-        let volumes = node.into_iter().flat_map(inherited);
+        let volumes = node.into_iter().flat_map(inherited_volumes);
         volumes.map(|volume| (&volume.uid, &volume.claim))
     });
-    before.is_some_and(is_awaited) != after.is_some_and(is_awaited) || old.ne(new)
+    before.is_some_and(awaits_rejoin) != after.is_some_and(awaits_rejoin) || old.ne(new)
 }
 
 impl State {
     /// Returns the existing data of an unbound claim, or the reason why the claim must wait.
-    pub(crate) fn orphan_for(&self, claim: &PersistentVolumeClaim) -> Result<Option<Orphan<'_>>, String> {
+    pub(crate) fn orphan_for(
+        &self,
+        claim: &PersistentVolumeClaim,
+    ) -> Result<Option<OrphanedVolume<'_>>, String> {
         let Some(meta) = claim
             .metadata
             .as_ref()
@@ -49,19 +52,19 @@ impl State {
             return Ok(None);
         };
         // A generic ephemeral volume always starts empty.
-        if controller(&meta.owner_references).is_some_and(|owner| owner.kind == Kind::Pod.as_str()) {
+        if controller_ref(&meta.owner_references).is_some_and(|owner| owner.kind == Kind::Pod.as_str()) {
             return Ok(None);
         }
         let name = format!("{}/{}", meta.namespace, meta.name);
         let (mut orphans, mut awaited) = (Vec::new(), BTreeSet::new());
         for node in self.nodes() {
             let node_name = node.metadata.as_ref().map_or("", |meta| &meta.name);
-            if is_awaited(node) {
+            if awaits_rejoin(node) {
                 awaited.insert(node_name.to_owned());
             }
             let matching =
-                inherited(node).filter(|volume| volume.claim == name && self.is_orphan(&volume.uid));
-            orphans.extend(matching.map(|volume| Orphan {
+                inherited_volumes(node).filter(|volume| volume.claim == name && self.is_orphan(&volume.uid));
+            orphans.extend(matching.map(|volume| OrphanedVolume {
                 node: node_name,
                 uid: &volume.uid,
             }));
@@ -72,15 +75,15 @@ impl State {
             [] => Err(format!(
                 "its data may be on a node that has not joined since the restore ({}): join that node, or delete it with \
                  `ctl delete node/NAME` if it is lost",
-                listed(&awaited)
+                format_nodes(&awaited)
             )),
             [first, second, ..] => Err(format!(
                 "{} volumes from before the restore belong to a claim with this name, including {} on {} and {} on {}: move the \
                  unwanted ones out of the agent's volumes directory",
                 orphans.len(),
-                own_path(first.uid),
+                provisioned_path(first.uid),
                 first.node,
-                own_path(second.uid),
+                provisioned_path(second.uid),
                 second.node
             )),
         }
@@ -96,13 +99,13 @@ impl State {
     }
 }
 
-fn is_awaited(node: &Node) -> bool {
+fn awaits_rejoin(node: &Node) -> bool {
     let mut conditions = node.status.iter().flat_map(|status| &status.conditions);
     conditions.any(|condition| condition.r#type == "Ready" && condition.message == NOT_JOINED)
 }
 
 /// The volumes that a node had before it joined this cluster.
-fn inherited(node: &Node) -> impl Iterator<Item = &NodeVolume> {
+fn inherited_volumes(node: &Node) -> impl Iterator<Item = &NodeVolume> {
     let volumes = node.status.iter().flat_map(|status| &status.volumes);
     volumes.filter(|volume| !volume.removed && !volume.claim.is_empty())
 }

@@ -19,43 +19,43 @@ use model::{Kind, object};
 use proto::node::v1::{Endpoint, ServiceView, ServiceViewPort};
 use proto::v1::{Pod, PodSpec, Service, ServicePort, ServiceSpec};
 
-use super::selectors::Selectors;
-use crate::change::{Change, Happened};
+use super::selectors::SelectorIndex;
+use crate::change::{Change, ChangeType};
 use crate::job;
 use crate::key::ObjectKey;
 use crate::record::{PodRecord, Record};
-use crate::services::written::{Group, service_of};
-use crate::services::{kubernetes, kubernetes_key};
+use crate::services::written::{EndpointGroup, service_of};
+use crate::services::{kubernetes_key, kubernetes_service};
 use crate::store::State;
 
 /// The pods of each Service, updated incrementally so that no change scans all pods.
 #[derive(Debug, Default)]
-pub(crate) struct Endpoints {
-    selectors: Selectors,
+pub(crate) struct EndpointTracker {
+    selectors: SelectorIndex,
     /// The selected pods of each Service, ready or not; `None` until they are computed.
     pods: BTreeMap<ObjectKey, Option<BTreeSet<ObjectKey>>>,
-    /// The endpoints of the `kubernetes` Service.
+    /// The endpoints of the `kubernetes_view` Service.
     controllers: Vec<SocketAddrV4>,
 }
 
-impl Endpoints {
+impl EndpointTracker {
     /// Indexes all Services and pods of a state.
-    pub(crate) fn of(state: &State) -> Self {
+    pub(crate) fn from_state(state: &State) -> Self {
         let mut endpoints = Self::default();
         for (key, record) in state.entries(Kind::Service, None, None) {
-            endpoints.selectors.exchange(key, None, service(record));
+            endpoints.selectors.update(key, None, as_service(record));
             endpoints.pods.insert(key.clone(), Some(BTreeSet::new()));
         }
         for (key, record) in state.entries(Kind::Pod, None, None) {
             if let Some(pod) = record.pod() {
-                endpoints.put(key, pod);
+                endpoints.add_pod(key, pod);
             }
         }
         endpoints
     }
 
-    /// Sets the endpoints of the `kubernetes` Service and returns its key.
-    pub(crate) fn lead_to(&mut self, controllers: Vec<SocketAddrV4>) -> ObjectKey {
+    /// Sets the endpoints of the `kubernetes_view` Service and returns its key.
+    pub(crate) fn set_api_endpoints(&mut self, controllers: Vec<SocketAddrV4>) -> ObjectKey {
         self.controllers = controllers;
         kubernetes_key()
     }
@@ -66,18 +66,18 @@ impl Endpoints {
     }
 
     /// Records one change and returns the Services that it may affect. Most pod status reports affect none.
-    pub(crate) fn follow(&mut self, change: &Change) -> Vec<ObjectKey> {
+    pub(crate) fn observe(&mut self, change: &Change) -> Vec<ObjectKey> {
         if let Some((key, before, after)) = change.pod() {
-            return self.follow_pod(key, before, after);
+            return self.observe_pod(key, before, after);
         }
         match change.kind() {
             Some(Kind::Service) => {
-                let after = (change.happened != Happened::Deleted).then(|| change.object());
-                let before = match change.happened {
-                    Happened::Deleted => Some(change.object()),
+                let after = (change.change_type != ChangeType::Deleted).then(|| change.object());
+                let before = match change.change_type {
+                    ChangeType::Deleted => Some(change.object()),
                     _ => change.before(),
                 };
-                self.follow_service(before.and_then(object::of), after.and_then(object::of))
+                self.observe_service(before.and_then(object::of), after.and_then(object::of))
             }
             Some(Kind::EndpointSlice | Kind::Endpoints) => {
                 let both = [change.before(), Some(change.object())].into_iter().flatten();
@@ -87,21 +87,21 @@ impl Endpoints {
         }
     }
 
-    fn follow_pod(
+    fn observe_pod(
         &mut self,
         key: &ObjectKey,
         before: Option<&PodRecord>,
         after: Option<&PodRecord>,
     ) -> Vec<ObjectKey> {
         if let (Some(before), Some(after)) = (before, after)
-            && counts_alike(before, after)
+            && is_same_endpoint(before, after)
         {
             return Vec::new();
         }
         let mut services = BTreeSet::new();
         if let Some(before) = before {
             let labels = before.labels(key);
-            for service in self.selectors.of(key.namespace(), &labels) {
+            for service in self.selectors.matching(key.namespace(), &labels) {
                 if let Some(Some(pods)) = self.pods.get_mut(service) {
                     pods.remove(key);
                 }
@@ -109,14 +109,14 @@ impl Endpoints {
             }
         }
         if let Some(after) = after {
-            services.extend(self.put(key, after));
+            services.extend(self.add_pod(key, after));
         }
         services.into_iter().collect()
     }
 
-    fn put(&mut self, key: &ObjectKey, pod: &PodRecord) -> Vec<ObjectKey> {
+    fn add_pod(&mut self, key: &ObjectKey, pod: &PodRecord) -> Vec<ObjectKey> {
         let labels = pod.labels(key);
-        let services = self.selectors.of(key.namespace(), &labels);
+        let services = self.selectors.matching(key.namespace(), &labels);
         let services: Vec<ObjectKey> = services.cloned().collect();
         for service in &services {
             if let Some(Some(pods)) = self.pods.get_mut(service) {
@@ -126,12 +126,12 @@ impl Endpoints {
         services
     }
 
-    fn follow_service(&mut self, before: Option<&Service>, after: Option<&Service>) -> Vec<ObjectKey> {
+    fn observe_service(&mut self, before: Option<&Service>, after: Option<&Service>) -> Vec<ObjectKey> {
         let Some(meta) = after.or(before).and_then(|service| service.metadata.as_ref()) else {
             return Vec::new();
         };
         let key = ObjectKey::new(Kind::Service, &meta.namespace, &meta.name);
-        self.selectors.exchange(&key, before, after);
+        self.selectors.update(&key, before, after);
         let selector = |service: Option<&Service>| Some(service?.spec.as_ref()?.selector.clone());
         if after.is_none() {
             self.pods.remove(&key);
@@ -142,24 +142,24 @@ impl Endpoints {
     }
 
     /// Builds a Service's item; `None` if it does not exist. `state` must contain all observed changes.
-    pub(crate) fn view(&mut self, state: &State, key: &ObjectKey) -> Option<ServiceView> {
-        let Some(service) = state.records.get(key).and_then(service) else {
-            return self.kubernetes(state, key);
+    pub(crate) fn service_view(&mut self, state: &State, key: &ObjectKey) -> Option<ServiceView> {
+        let Some(service) = state.records.get(key).and_then(as_service) else {
+            return self.kubernetes_view(state, key);
         };
         let spec = service.spec.as_ref()?;
         let known = self.pods.entry(key.clone()).or_default();
-        let pods = known.get_or_insert_with(|| keys(state, key.namespace(), spec));
+        let pods = known.get_or_insert_with(|| selected_pod_keys(state, key.namespace(), spec));
         let pods = pods
             .iter()
             .filter_map(|key| Some((key, state.records.get(key)?.pod()?.as_ref())));
-        Some(view(key, spec, pods, &state.written(key)))
+        Some(service_view(key, spec, pods, &state.manual_endpoints(key)))
     }
 
-    fn kubernetes(&self, state: &State, key: &ObjectKey) -> Option<ServiceView> {
+    fn kubernetes_view(&self, state: &State, key: &ObjectKey) -> Option<ServiceView> {
         if self.controllers.is_empty() || *key != kubernetes_key() {
             return None;
         }
-        let service = kubernetes(state.settings()?)?;
+        let service = kubernetes_service(state.settings()?)?;
         let endpoints = self.controllers.iter().map(|address| Endpoint {
             address: address.ip().to_string(),
             ports: vec![address.port().into()],
@@ -167,20 +167,20 @@ impl Endpoints {
         });
         Some(ServiceView {
             endpoints: endpoints.collect(),
-            ..view(key, service.spec.as_ref()?, std::iter::empty(), &[])
+            ..service_view(key, service.spec.as_ref()?, std::iter::empty(), &[])
         })
     }
 }
 
 /// Whether any Service selects a pod, ready or not. It uses an index.
-pub fn is_served(state: &State, key: &ObjectKey, pod: &PodRecord) -> bool {
+pub fn is_selected_by_service(state: &State, key: &ObjectKey, pod: &PodRecord) -> bool {
     let labels = pod.labels(key);
-    let mut services = state.services().selectors.of(key.namespace(), &labels);
+    let mut services = state.services().selectors.matching(key.namespace(), &labels);
     services.next().is_some()
 }
 
 /// Whether two versions of a pod are equal in all fields that endpoints depend on.
-pub(super) fn counts_alike(before: &PodRecord, after: &PodRecord) -> bool {
+pub(super) fn is_same_endpoint(before: &PodRecord, after: &PodRecord) -> bool {
     std::sync::Arc::ptr_eq(&before.template, &after.template)
         && before.node == after.node
         && before.deleted.is_some() == after.deleted.is_some()
@@ -190,7 +190,7 @@ pub(super) fn counts_alike(before: &PodRecord, after: &PodRecord) -> bool {
 }
 
 /// Returns the Service in a record.
-pub fn service(record: &Record) -> Option<&Service> {
+pub fn as_service(record: &Record) -> Option<&Service> {
     match record {
         Record::Whole(object) => object::of(object),
         Record::Pod(_) => None,
@@ -198,32 +198,34 @@ pub fn service(record: &Record) -> Option<&Service> {
 }
 
 /// Returns the pods that a Service selects, ready or not.
-pub fn selected(state: &State, service: &Service) -> Vec<Pod> {
+pub fn selected_pods(state: &State, service: &Service) -> Vec<Pod> {
     let (Some(meta), Some(spec)) = (&service.metadata, &service.spec) else {
         return Vec::new();
     };
-    let pods = keys(state, &meta.namespace, spec).into_iter();
+    let pods = selected_pod_keys(state, &meta.namespace, spec).into_iter();
     pods.filter_map(|key| Some(state.records.get(&key)?.pod()?.assemble(&key)))
         .collect()
 }
 
 /// Returns the nodes whose endpoints receive a Service's traffic: ready ones, or terminating ones while none is ready.
 pub fn serving_nodes(state: &State, key: &ObjectKey, spec: &ServiceSpec) -> BTreeSet<String> {
-    let keys = keys(state, key.namespace(), spec);
+    let keys = selected_pod_keys(state, key.namespace(), spec);
     let pods = keys
         .iter()
         .filter_map(|key| Some((key, state.records.get(key)?.pod()?.as_ref())));
-    let endpoints = view(key, spec, pods, &state.written(key)).endpoints.into_iter();
+    let endpoints = service_view(key, spec, pods, &state.manual_endpoints(key))
+        .endpoints
+        .into_iter();
     let serving = endpoints.filter(|endpoint| !endpoint.near_only);
     serving.map(|endpoint| endpoint.node).collect()
 }
 
 /// Finds the selected pods by scanning the namespace. The selector is evaluated once per template.
-pub(super) fn keys(state: &State, namespace: &str, spec: &ServiceSpec) -> BTreeSet<ObjectKey> {
+pub(super) fn selected_pod_keys(state: &State, namespace: &str, spec: &ServiceSpec) -> BTreeSet<ObjectKey> {
     if spec.selector.is_empty() {
         return BTreeSet::new();
     }
-    let is_meant = |labels: &BTreeMap<String, String>| {
+    let is_selected = |labels: &BTreeMap<String, String>| {
         let mut selector = spec.selector.iter();
         selector.all(|(key, value)| labels.get(key) == Some(value))
     };
@@ -231,14 +233,14 @@ pub(super) fn keys(state: &State, namespace: &str, spec: &ServiceSpec) -> BTreeS
     let pods = state.entries(Kind::Pod, Some(namespace), None);
     let meant = pods.filter(|(key, record)| {
         let Some(pod) = record.pod() else { return false };
-        if pod.is_one_of_many() {
-            return is_meant(&pod.labels(key));
+        if pod.has_own_identity() {
+            return is_selected(&pod.labels(key));
         }
         let template = std::sync::Arc::as_ptr(&pod.template);
         match last {
             Some((same, meant)) if same == template => meant,
             _ => {
-                let meant = is_meant(pod.template.labels());
+                let meant = is_selected(pod.template.labels());
                 last = Some((template, meant));
                 meant
             }
@@ -249,32 +251,32 @@ pub(super) fn keys(state: &State, namespace: &str, spec: &ServiceSpec) -> BTreeS
 
 /// The state of a pod that can receive traffic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Worth {
+enum Readiness {
     Ready,
     /// Terminating, but still serving.
-    Ending,
+    Terminating,
 }
 
-fn worth(spec: &ServiceSpec, pod: &PodRecord) -> Option<Worth> {
+fn readiness(spec: &ServiceSpec, pod: &PodRecord) -> Option<Readiness> {
     match (pod.status.ready, pod.deleted.is_some()) {
-        _ if pod.status.finished || !pod.bound() => None,
-        _ if spec.publish_not_ready_addresses => Some(Worth::Ready),
+        _ if pod.status.finished || !pod.is_bound() => None,
+        _ if spec.publish_not_ready_addresses => Some(Readiness::Ready),
         (false, _) => None,
-        (true, false) => Some(Worth::Ready),
-        (true, true) => Some(Worth::Ending),
+        (true, false) => Some(Readiness::Ready),
+        (true, true) => Some(Readiness::Terminating),
     }
 }
 
 /// Builds a Service's item from its selected pods and its manual endpoints.
-fn view<'a>(
+fn service_view<'a>(
     key: &ObjectKey,
     spec: &ServiceSpec,
     pods: impl Iterator<Item = (&'a ObjectKey, &'a PodRecord)>,
-    written: &[Group],
+    manual: &[EndpointGroup],
 ) -> ServiceView {
-    let (mut ready, mut ending) = of_people(spec, written);
+    let (mut ready, mut terminating) = manual_endpoints(spec, manual);
     for (pod_key, pod) in pods {
-        let (Some(address), Some(worth)) = (pod.status.address, worth(spec, pod)) else {
+        let (Some(address), Some(worth)) = (pod.status.address, readiness(spec, pod)) else {
             continue;
         };
         let default = PodSpec::default();
@@ -287,8 +289,8 @@ fn view<'a>(
             near_only: false,
         };
         match worth {
-            Worth::Ready => ready.push(endpoint),
-            Worth::Ending => ending.push(endpoint),
+            Readiness::Ready => ready.push(endpoint),
+            Readiness::Terminating => terminating.push(endpoint),
         }
     }
     let affinity = spec
@@ -307,7 +309,7 @@ fn view<'a>(
         },
         external_name: spec.external_name.clone(),
         ports: spec.ports.iter().map(port).collect(),
-        endpoints: counted(ready, ending, external_local || internal_local),
+        endpoints: active_endpoints(ready, terminating, external_local || internal_local),
         affinity_seconds: seconds
             .and_then(|seconds| u32::try_from(seconds).ok())
             .unwrap_or(0),
@@ -336,14 +338,15 @@ pub(super) fn hostname(service: &ObjectKey, key: &ObjectKey, pod: &PodRecord) ->
 }
 
 /// Returns the ready and the terminating manual endpoints.
-fn of_people(spec: &ServiceSpec, written: &[Group]) -> (Vec<Endpoint>, Vec<Endpoint>) {
-    let (mut ready, mut ending) = (Vec::new(), Vec::new());
-    for group in written {
+fn manual_endpoints(spec: &ServiceSpec, manual: &[EndpointGroup]) -> (Vec<Endpoint>, Vec<Endpoint>) {
+    let (mut ready, mut terminating) = (Vec::new(), Vec::new());
+    for group in manual {
         let ports = spec.ports.iter();
-        let ports = ports.map(|port| endpoint_slice::port_of(&group.ports, &port.name, &port.protocol));
+        let ports =
+            ports.map(|port| endpoint_slice::port_for_service_port(&group.ports, &port.name, &port.protocol));
         let ports: Vec<u32> = ports.collect();
         for one in &group.endpoints {
-            let (is_ready, serves_on) = endpoint_slice::condition(one);
+            let (is_ready, serves_on) = endpoint_slice::ready_and_draining(one);
             let endpoint = Endpoint {
                 address: one.addresses.first().cloned().unwrap_or_default(),
                 ports: ports.clone(),
@@ -353,25 +356,25 @@ fn of_people(spec: &ServiceSpec, written: &[Group]) -> (Vec<Endpoint>, Vec<Endpo
             };
             match is_ready || spec.publish_not_ready_addresses {
                 true => ready.push(endpoint),
-                false if serves_on => ending.push(endpoint),
+                false if serves_on => terminating.push(endpoint),
                 false => {}
             }
         }
     }
-    (ready, ending)
+    (ready, terminating)
 }
 
 /// Returns the ready endpoints, or the terminating ones if none is ready. With a `Local` traffic policy, a node without ready endpoints
 /// also uses its own terminating ones.
-fn counted(ready: Vec<Endpoint>, mut ending: Vec<Endpoint>, local: bool) -> Vec<Endpoint> {
+fn active_endpoints(ready: Vec<Endpoint>, mut terminating: Vec<Endpoint>, local: bool) -> Vec<Endpoint> {
     if ready.is_empty() {
-        return ending;
+        return terminating;
     }
     let mut all = ready;
     if local {
         let nodes: BTreeSet<String> = all.iter().map(|endpoint| endpoint.node.clone()).collect();
-        ending.retain(|endpoint| !nodes.contains(&endpoint.node));
-        all.extend(ending.into_iter().map(|endpoint| Endpoint {
+        terminating.retain(|endpoint| !nodes.contains(&endpoint.node));
+        all.extend(terminating.into_iter().map(|endpoint| Endpoint {
             near_only: true,
             ..endpoint
         }));

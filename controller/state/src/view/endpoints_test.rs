@@ -16,12 +16,12 @@ use proto::v1::{
     PodStatus, Service, ServicePort, ServiceSpec,
 };
 
-use super::Endpoints;
+use super::EndpointTracker;
 use crate::change::Change;
 use crate::key::ObjectKey;
 use crate::store::State;
-use crate::view::slices::Slices;
-use crate::view::{View, items};
+use crate::view::slices::SliceGenerator;
+use crate::view::{NodeView, items};
 
 const NODES: [&str; 2] = ["n1", "n2"];
 
@@ -48,7 +48,7 @@ fn put(object: Object) -> Command {
 }
 
 fn key(kind: Kind, name: &str) -> Key {
-    object::key_of(kind, "default", name)
+    object::make_key(kind, "default", name)
 }
 
 fn meta(name: &str, uid: &str) -> ObjectMeta {
@@ -99,7 +99,7 @@ fn service(name: &str, spec: ServiceSpec) -> Object {
         }),
         ..Default::default()
     });
-    model::default::object(&mut object);
+    model::default::apply_defaults(&mut object);
     object
 }
 
@@ -166,7 +166,7 @@ fn report(uid: &str, node: &str, phase: &str, ready: bool, address: &str) -> Com
     }))
 }
 
-fn gone(uid: &str, node: &str) -> Command {
+fn report_cleaned_up(uid: &str, node: &str) -> Command {
     command(Body::Status(StatusBatch {
         pods: vec![PodStatusUpdate {
             uid: uid.to_owned(),
@@ -179,7 +179,7 @@ fn gone(uid: &str, node: &str) -> Command {
 }
 
 fn view(state: &State, name: &str) -> Option<ServiceView> {
-    Endpoints::of(state).view(state, &ObjectKey::new(Kind::Service, "default", name))
+    EndpointTracker::from_state(state).service_view(state, &ObjectKey::new(Kind::Service, "default", name))
 }
 
 /// Returns the endpoint addresses; a star marks those that only serve their own node.
@@ -193,7 +193,7 @@ fn addresses(state: &State, name: &str) -> Vec<String> {
 }
 
 #[test]
-fn the_ready_ones_count_and_without_any_those_that_end() {
+fn terminating_pods_serve_only_if_none_is_ready() {
     let mut state = cluster();
     let web = ServiceSpec {
         selector: labels(&[("app", "web")]),
@@ -215,7 +215,7 @@ fn the_ready_ones_count_and_without_any_those_that_end() {
         ..web.clone()
     };
     for (name, spec) in [("web", web), ("early", early), ("near", near)] {
-        assert!(state.apply(&put(service(name, spec))).applied());
+        assert!(state.apply(&put(service(name, spec))).is_applied());
     }
     for (name, node) in [("a", "n1"), ("b", "n1"), ("c", "n2")] {
         state.apply(&put(pod(name, name, labels(&[("app", "web"), ("tier", "x")]))));
@@ -258,7 +258,7 @@ fn the_ready_ones_count_and_without_any_those_that_end() {
 }
 
 #[test]
-fn nodes_hear_of_a_pod_that_was_served_until_it_is_gone() {
+fn terminating_endpoint_is_announced_until_removed() {
     let mut state = cluster();
     let web = ServiceSpec {
         selector: labels(&[("app", "web")]),
@@ -270,24 +270,24 @@ fn nodes_hear_of_a_pod_that_was_served_until_it_is_gone() {
         state.apply(&bind(name, name, "n1"));
         state.apply(&report(name, "n1", "Running", true, "10.244.0.2"));
     }
-    let told = |state: &State| -> Vec<String> {
+    let announced = |state: &State| -> Vec<String> {
         let items = items(state, "n2").into_iter();
         let ending = items.filter(|item| matches!(item.item, Some(item::Item::Ending(_))));
         ending
             .map(|item| format!("{} {}", item.key, item.version))
             .collect()
     };
-    assert!(told(&state).is_empty());
+    assert!(announced(&state).is_empty());
     state.apply(&delete(Kind::Pod, "a"));
     state.apply(&delete(Kind::Pod, "b"));
     state.apply(&report("a", "n1", "Running", false, "10.244.0.2"));
-    assert_eq!(told(&state), ["Pod/default/a 10.244.0.2"]);
-    state.apply(&gone("a", "n1"));
-    assert!(told(&state).is_empty());
+    assert_eq!(announced(&state), ["Pod/default/a 10.244.0.2"]);
+    state.apply(&report_cleaned_up("a", "n1"));
+    assert!(announced(&state).is_empty());
 }
 
 #[test]
-fn nodes_hear_of_a_pod_that_went_at_once_until_somebody_has_its_address_again() {
+fn force_deleted_pod_is_announced_until_its_ip_is_reused() {
     let mut state = cluster();
     let web = ServiceSpec {
         selector: labels(&[("app", "web")]),
@@ -302,12 +302,12 @@ fn nodes_hear_of_a_pod_that_went_at_once_until_somebody_has_its_address_again() 
     };
     begin(&mut state, "a", "web", "10.244.0.2");
     begin(&mut state, "b", "other", "10.244.0.3");
-    let mut view = View::of(&state);
-    let gone = |state: &State, view: &mut View, changes: &[Change]| -> Vec<String> {
+    let mut view = NodeView::from_state(&state);
+    let gone = |state: &State, view: &mut NodeView, changes: &[Change]| -> Vec<String> {
         for change in changes {
-            view.follow(change);
+            view.observe(change);
         }
-        view.renew(state);
+        view.refresh(state);
         let all = view.items().all().filter_map(|item| match &item.item {
             Some(item::Item::Gone(pod)) => Some(pod.address.clone()),
             _ => None,
@@ -328,7 +328,7 @@ fn nodes_hear_of_a_pod_that_went_at_once_until_somebody_has_its_address_again() 
 }
 
 #[test]
-fn slices_tell_of_all_pods_how_they_are() {
+fn endpoint_slices_report_each_pods_conditions() {
     let mut state = cluster();
     let web = ServiceSpec {
         selector: labels(&[("app", "web")]),
@@ -353,7 +353,7 @@ fn slices_tell_of_all_pods_how_they_are() {
         state.apply(&report(name, "n1", "Running", ready, address));
     }
     state.apply(&delete(Kind::Pod, "c"));
-    let slices = Slices {
+    let slices = SliceGenerator {
         state: &state,
         controllers: &[],
     };
@@ -364,7 +364,7 @@ fn slices_tell_of_all_pods_how_they_are() {
         .find(|slice| slice.metadata.as_ref().unwrap().name.starts_with("web-"));
     let web = web.expect("one for the Service");
     assert_eq!((web.ports[0].name.as_str(), web.ports[0].port), ("http", 8080));
-    let told = web.endpoints.iter().map(|endpoint| {
+    let announced = web.endpoints.iter().map(|endpoint| {
         let is = endpoint.conditions.unwrap();
         let pod = endpoint.target_ref.clone().unwrap().name;
         (
@@ -380,8 +380,8 @@ fn slices_tell_of_all_pods_how_they_are() {
         ("c", false, true, true),
     ];
     let expected = expected.map(|(pod, ready, serving, ends)| (pod.to_owned(), ready, serving, ends));
-    assert_eq!(told.collect::<Vec<_>>(), expected);
-    let key = |kind, name: &str| object::key_of(kind, "default", name);
+    assert_eq!(announced.collect::<Vec<_>>(), expected);
+    let key = |kind, name: &str| object::make_key(kind, "default", name);
     let name = &web.metadata.as_ref().unwrap().name;
     assert!(
         slices
@@ -397,7 +397,7 @@ fn slices_tell_of_all_pods_how_they_are() {
 }
 
 #[test]
-fn who_is_written_down_for_a_service_serves_it() {
+fn manual_endpoint_slice_backs_its_service() {
     let mut state = cluster();
     let ports = vec![ServicePort {
         name: "sql".to_owned(),
@@ -411,7 +411,7 @@ fn who_is_written_down_for_a_service_serves_it() {
             ..Default::default()
         },
     )));
-    let mut followed = View::of(&state);
+    let mut followed = NodeView::from_state(&state);
     let endpoint = |address: &str, ready| v1::Endpoint {
         addresses: vec![address.to_owned()],
         conditions: Some(v1::EndpointConditions {
@@ -434,23 +434,23 @@ fn who_is_written_down_for_a_service_serves_it() {
         }],
         ..Default::default()
     });
-    model::default::object(&mut slice);
+    model::default::apply_defaults(&mut slice);
     let applied = state.apply(&put(slice));
-    assert!(applied.applied());
+    assert!(applied.is_applied());
     assert_eq!(addresses(&state, "db"), ["192.0.2.7"]);
     assert_eq!(view(&state, "db").unwrap().endpoints[0].ports, [6543]);
-    let news = applied.changes.iter().map(|change| followed.follow(change));
+    let news = applied.changes.iter().map(|change| followed.observe(change));
     assert_eq!(news.filter(|is_news| *is_news).count(), 1);
-    assert!(followed.renew(&state), "the item changes");
+    assert!(followed.refresh(&state), "the item changes");
 }
 
 #[test]
-fn the_first_address_leads_to_the_controllers() {
+fn first_service_address_routes_to_the_members() {
     let state = cluster();
-    let mut endpoints = Endpoints::of(&state);
-    let key = endpoints.lead_to(vec!["192.0.2.1:7443".parse().unwrap()]);
+    let mut endpoints = EndpointTracker::from_state(&state);
+    let key = endpoints.set_api_endpoints(vec!["192.0.2.1:7443".parse().unwrap()]);
     assert_eq!(key.to_string(), "Service default/kubernetes");
-    let view = endpoints.view(&state, &key).unwrap();
+    let view = endpoints.service_view(&state, &key).unwrap();
     assert_eq!((view.cluster_ip.as_str(), view.ports[0].port), ("10.96.0.1", 443));
     assert_eq!(
         (view.endpoints[0].address.as_str(), &view.endpoints[0].ports),
@@ -482,7 +482,7 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 /// Applies a step. A pod's uid is its name and the revision of its creation.
-fn carry_out(state: &mut State, step: Step) -> Vec<Change> {
+fn apply_step(state: &mut State, step: Step) -> Vec<Change> {
     let uid = |state: &State, name: &str| {
         let there = state.get(&key(Kind::Pod, name));
         there
@@ -519,7 +519,7 @@ fn carry_out(state: &mut State, step: Step) -> Vec<Change> {
             )]
         }
         Step::Delete(n) => vec![delete(Kind::Pod, &format!("p{n}"))],
-        Step::Gone(n) => vec![gone(&uid(state, &format!("p{n}")), NODES[n % 2])],
+        Step::Gone(n) => vec![report_cleaned_up(&uid(state, &format!("p{n}")), NODES[n % 2])],
     };
     commands
         .iter()
@@ -529,31 +529,31 @@ fn carry_out(state: &mut State, step: Step) -> Vec<Change> {
 
 proptest! {
     #[test]
-    fn following_says_the_same_as_a_look_at_everything(steps in proptest::collection::vec(step(), 0..40)) {
+    fn incremental_view_matches_full_recomputation(steps in proptest::collection::vec(step(), 0..40)) {
         let mut state = cluster();
-        let mut followed = Endpoints::of(&state);
-        let mut whole = View::of(&state);
+        let mut followed = EndpointTracker::from_state(&state);
+        let mut whole = NodeView::from_state(&state);
         let mut views: BTreeMap<ObjectKey, ServiceView> = BTreeMap::new();
         for step in steps {
-            let changes = carry_out(&mut state, step);
+            let changes = apply_step(&mut state, step);
             for change in &changes {
-                whole.follow(change);
+                whole.observe(change);
             }
-            whole.renew(&state);
+            whole.refresh(&state);
             // A fresh view does not know of force-deleted pods.
             let lasting = whole.items().all().filter(|item| !item.key.starts_with("Gone/"));
             prop_assert!(lasting.eq(&items(&state, "n1")));
-            for service in changes.iter().flat_map(|change| followed.follow(change)).collect::<Vec<_>>() {
-                match followed.view(&state, &service) {
+            for service in changes.iter().flat_map(|change| followed.observe(change)).collect::<Vec<_>>() {
+                match followed.service_view(&state, &service) {
                     Some(view) => views.insert(service, view),
                     None => views.remove(&service),
                 };
             }
-            let mut fresh = Endpoints::of(&state);
+            let mut fresh = EndpointTracker::from_state(&state);
             let services: Vec<ObjectKey> = fresh.services().collect();
             let wanted: BTreeMap<ObjectKey, ServiceView> = services
                 .into_iter()
-                .filter_map(|key| Some((key.clone(), fresh.view(&state, &key)?)))
+                .filter_map(|key| Some((key.clone(), fresh.service_view(&state, &key)?)))
                 .collect();
             prop_assert_eq!(&views, &wanted);
         }

@@ -17,37 +17,37 @@ use crate::store::State;
 
 /// Tracks Ingresses, their classes, and the nodes' ingress label.
 #[derive(Debug, Default)]
-pub(super) struct Ingresses {
+pub(super) struct IngressTracker {
     /// Ingresses and nodes whose items must be recomputed.
     due: BTreeSet<ObjectKey>,
     /// An IngressClass changed, so all Ingresses must be recomputed.
-    is_class_new: bool,
+    has_class_changed: bool,
     /// The Secrets that each Ingress references.
     secrets: BTreeMap<ObjectKey, BTreeSet<String>>,
     /// The number of Ingresses that reference each Secret, by NAMESPACE/NAME.
     references: BTreeMap<String, usize>,
-    /// Secrets that changed, or gained or lost a reference, since the last `renew`.
+    /// Secrets that changed, or gained or lost a reference, since the last `refresh`.
     due_secrets: BTreeSet<String>,
 }
 
-impl Ingresses {
-    pub(super) fn of(state: &State) -> Self {
+impl IngressTracker {
+    pub(super) fn from_state(state: &State) -> Self {
         let nodes = state.entries(Kind::Node, None, None);
         Self {
             due: nodes.map(|(key, _)| key.clone()).collect(),
-            is_class_new: true,
+            has_class_changed: true,
             ..Self::default()
         }
     }
 
     pub(super) fn is_due(&self) -> bool {
-        self.is_class_new || !self.due.is_empty() || !self.due_secrets.is_empty()
+        self.has_class_changed || !self.due.is_empty() || !self.due_secrets.is_empty()
     }
 
-    pub(super) fn follow(&mut self, change: &Change) {
+    pub(super) fn observe(&mut self, change: &Change) {
         match change.kind() {
-            Some(Kind::Ingress) => self.due.extend(ObjectKey::of(change.object())),
-            Some(Kind::IngressClass) => self.is_class_new = true,
+            Some(Kind::Ingress) => self.due.extend(ObjectKey::from_object(change.object())),
+            Some(Kind::IngressClass) => self.has_class_changed = true,
             Some(Kind::Secret) => {
                 let meta = object::meta(change.object());
                 let secret = format!("{}/{}", meta.namespace, meta.name);
@@ -58,7 +58,7 @@ impl Ingresses {
             Some(Kind::Node) => {
                 let is_out = |node: &Object| object::meta(node).labels.get(NODE_LABEL).cloned();
                 if change.before().map(is_out) != Some(is_out(change.object())) {
-                    self.due.extend(ObjectKey::of(change.object()));
+                    self.due.extend(ObjectKey::from_object(change.object()));
                 }
             }
             _ => {}
@@ -66,23 +66,23 @@ impl Ingresses {
     }
 
     /// Updates the items and returns whether any changed.
-    pub(super) fn renew(&mut self, state: &State, items: &mut Items) -> bool {
+    pub(super) fn refresh(&mut self, state: &State, items: &mut Items) -> bool {
         let mut due = std::mem::take(&mut self.due);
-        if std::mem::take(&mut self.is_class_new) {
+        if std::mem::take(&mut self.has_class_changed) {
             let all = state.entries(Kind::Ingress, None, None);
             due.extend(all.map(|(key, _)| key.clone()));
         }
-        let mut news = false;
+        let mut has_changed = false;
         for key in due {
             let object = state.records.get(&key).and_then(|record| match key.kind {
-                Kind::Node => excluded(record.node()?),
+                Kind::Node => excluded_node(record.node()?),
                 _ => record
                     .typed::<Ingress>()
                     .filter(|ingress| state.has_built_in_class(ingress))
-                    .map(|ingress| told(&model::kinds::ingress::support::for_nodes(ingress))),
+                    .map(|ingress| strip_for_nodes(&model::kinds::ingress::support::for_nodes(ingress))),
             });
             let secrets = object.as_ref().map(secrets).unwrap_or_default();
-            self.reference(&key, secrets);
+            self.set_references(&key, secrets);
             let name = match key.namespace() {
                 "" => format!("{}/{}", key.kind.as_str(), key.name()),
                 namespace => format!("{}/{namespace}/{}", key.kind.as_str(), key.name()),
@@ -93,18 +93,18 @@ impl Ingresses {
                 version: version(&object.encode_to_vec()),
                 item: Some(item::Item::Object(Box::new(object))),
             });
-            news |= items.put(&name, item);
+            has_changed |= items.put(&name, item);
         }
         for secret in std::mem::take(&mut self.due_secrets) {
             let is_referenced = self.references.contains_key(&secret);
             let version = is_referenced.then(|| secret_version(state, &secret));
-            news |= items.certificates.set(&secret, version);
+            has_changed |= items.certificates.set(&secret, version);
         }
-        news
+        has_changed
     }
 
     /// Replaces the set of Secrets that an Ingress references.
-    fn reference(&mut self, ingress: &ObjectKey, secrets: BTreeSet<String>) {
+    fn set_references(&mut self, ingress: &ObjectKey, secrets: BTreeSet<String>) {
         let before = self.secrets.remove(ingress).unwrap_or_default();
         for secret in secrets.difference(&before) {
             *self.references.entry(secret.clone()).or_default() += 1;
@@ -139,13 +139,13 @@ fn secrets(object: &Object) -> BTreeSet<String> {
 }
 
 /// Strips an Ingress to the fields that nodes use: its identity, its spec and the enforced annotations.
-fn told(ingress: &Ingress) -> Object {
+fn strip_for_nodes(ingress: &Ingress) -> Object {
     let meta = ingress.metadata.clone().unwrap_or_default();
     let annotations = meta.annotations.into_iter();
-    let of = wellknown::Of::Kind(Kind::Ingress);
+    let of = wellknown::AppliesTo::Kind(Kind::Ingress);
     let obeyed = |key: &str| {
-        let known = wellknown::find(wellknown::Place::Annotation, of, key);
-        known.is_some_and(|known| matches!(known.here, wellknown::Here::Obeyed(_)))
+        let known = wellknown::find(wellknown::KeyLocation::Annotation, of, key);
+        known.is_some_and(|known| matches!(known.handling, wellknown::Handling::Honored(_)))
     };
     object::from(Ingress {
         metadata: Some(ObjectMeta {
@@ -162,7 +162,7 @@ fn told(ingress: &Ingress) -> Object {
 }
 
 /// Returns the item content for a node whose label excludes it from serving Ingresses.
-fn excluded(node: &Node) -> Option<Object> {
+fn excluded_node(node: &Node) -> Option<Object> {
     let meta = node.metadata.as_ref()?;
     let label = meta.labels.get(NODE_LABEL).filter(|value| *value == "false")?;
     Some(object::from(Node {

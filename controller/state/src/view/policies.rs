@@ -7,7 +7,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use model::kinds::network_policy::{EGRESS, INGRESS, is_about, port_of_name, selects_ingress_controller};
+use model::kinds::network_policy::{
+    EGRESS, INGRESS, has_policy_type, resolve_named_port, selects_ingress_controller,
+};
 use model::selector::Labels;
 use model::{Kind, object};
 use proto::node::v1::{PeerRule, PolicyView, SelectedPods, Selection, item};
@@ -16,7 +18,7 @@ use proto::v1::{LabelSelector, NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPo
 use sha2::{Digest, Sha256};
 use smol_str::SmolStr;
 
-use crate::change::{Change, Happened};
+use crate::change::{Change, ChangeType};
 use crate::key::ObjectKey;
 use crate::namespaces;
 use crate::record::{PodRecord, Record};
@@ -29,7 +31,7 @@ const ID_BYTES: usize = 16;
 
 /// The namespaces of a selection.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum Places {
+pub(super) enum NamespaceScope {
     One(String),
     All,
     /// The namespaces with matching labels.
@@ -38,34 +40,34 @@ pub(super) enum Places {
 
 /// The pods that a rule selects.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Asked {
-    places: Places,
+pub(super) struct PodQuery {
+    scope: NamespaceScope,
     pods: LabelSelector,
     /// A named port and its protocol. Only pods that have this port are selected.
     port: Option<(String, String)>,
 }
 
-impl Asked {
+impl PodQuery {
     fn id(&self) -> String {
         let mut digest = Sha256::new();
-        note_selector(&mut digest, &self.pods);
-        match &self.places {
-            Places::One(name) => note(&mut digest, &["one", name]),
-            Places::All => note(&mut digest, &["all"]),
-            Places::With(labels) => {
-                note(&mut digest, &["with"]);
-                note_selector(&mut digest, labels);
+        hash_selector(&mut digest, &self.pods);
+        match &self.scope {
+            NamespaceScope::One(name) => hash_strings(&mut digest, &["one", name]),
+            NamespaceScope::All => hash_strings(&mut digest, &["all"]),
+            NamespaceScope::With(labels) => {
+                hash_strings(&mut digest, &["with"]);
+                hash_selector(&mut digest, labels);
             }
         }
         if let Some((name, protocol)) = &self.port {
-            note(&mut digest, &[name, protocol]);
+            hash_strings(&mut digest, &[name, protocol]);
         }
         hex(&digest.finalize()[..ID_BYTES])
     }
 }
 
 /// Hashes strings with their count and lengths, so that different lists have different encodings.
-fn note(digest: &mut Sha256, texts: &[&str]) {
+fn hash_strings(digest: &mut Sha256, texts: &[&str]) {
     digest.update((texts.len() as u64).to_le_bytes());
     for text in texts {
         digest.update((text.len() as u64).to_le_bytes());
@@ -73,16 +75,16 @@ fn note(digest: &mut Sha256, texts: &[&str]) {
     }
 }
 
-fn note_selector(digest: &mut Sha256, selector: &LabelSelector) {
+fn hash_selector(digest: &mut Sha256, selector: &LabelSelector) {
     let labels = selector.match_labels.iter();
     let labels: Vec<&str> = labels.flat_map(|(key, value)| [key.as_str(), value]).collect();
-    note(digest, &labels);
+    hash_strings(digest, &labels);
     for expression in &selector.match_expressions {
-        note(digest, &[&expression.key, &expression.operator]);
+        hash_strings(digest, &[&expression.key, &expression.operator]);
         let values: Vec<&str> = expression.values.iter().map(String::as_str).collect();
-        note(digest, &values);
+        hash_strings(digest, &values);
     }
-    note(digest, &[]);
+    hash_strings(digest, &[]);
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -90,45 +92,45 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 /// A selected pod's address, and the number of the named port if there is one.
-type Member = (u32, u32);
+type SelectedPod = (u32, u32);
 
 /// One selection.
 #[derive(Debug)]
-struct Selected {
-    asked: Asked,
+struct TrackedSelection {
+    query: PodQuery,
     /// The parsed pod selector. An invalid selector selects no pod.
     labels: Option<Labels>,
     /// The policies that use it, and whether each uses it in an ingress rule.
     users: BTreeMap<ObjectKey, bool>,
     /// `None` until it is computed, and after its namespaces have changed.
-    known: Option<Known>,
+    matches: Option<Matches>,
     /// The nodes for which an item exists.
-    told: BTreeSet<SmolStr>,
+    published_nodes: BTreeSet<SmolStr>,
 }
 
 #[derive(Debug, Default)]
-struct Known {
-    /// The matching namespaces, for `Places::With`.
+struct Matches {
+    /// The matching namespaces, for `NamespaceScope::With`.
     namespaces: BTreeSet<String>,
-    pods: BTreeMap<SmolStr, BTreeMap<ObjectKey, Member>>,
+    pods: BTreeMap<SmolStr, BTreeMap<ObjectKey, SelectedPod>>,
 }
 
-impl Selected {
-    fn new(asked: Asked) -> Self {
+impl TrackedSelection {
+    fn new(queries: PodQuery) -> Self {
         Self {
-            labels: Labels::from_selector(&asked.pods).ok(),
-            asked,
+            labels: Labels::from_selector(&queries.pods).ok(),
+            query: queries,
             users: BTreeMap::new(),
-            known: None,
-            told: BTreeSet::new(),
+            matches: None,
+            published_nodes: BTreeSet::new(),
         }
     }
 
-    fn has_place(&self, known: &Known, namespace: &str) -> bool {
-        match &self.asked.places {
-            Places::One(name) => name == namespace,
-            Places::All => true,
-            Places::With(_) => known.namespaces.contains(namespace),
+    fn includes_namespace(&self, matches: &Matches, namespace: &str) -> bool {
+        match &self.query.scope {
+            NamespaceScope::One(name) => name == namespace,
+            NamespaceScope::All => true,
+            NamespaceScope::With(_) => matches.namespaces.contains(namespace),
         }
     }
 
@@ -138,24 +140,25 @@ impl Selected {
             .is_some_and(|selector| selector.matches(labels))
     }
 
-    fn member(&self, known: &Known, key: &ObjectKey, pod: &PodRecord) -> Option<Member> {
-        let is_meant = self.has_place(known, key.namespace()) && self.has_labels(&pod.labels(key));
-        is_meant.then(|| self.place_of(pod)).flatten()
+    fn select_pod(&self, matches: &Matches, key: &ObjectKey, pod: &PodRecord) -> Option<SelectedPod> {
+        let is_selected =
+            self.includes_namespace(matches, key.namespace()) && self.has_labels(&pod.labels(key));
+        is_selected.then(|| self.address_and_port(pod)).flatten()
     }
 
     /// Returns a selected pod's address and port.
-    fn place_of(&self, pod: &PodRecord) -> Option<Member> {
+    fn address_and_port(&self, pod: &PodRecord) -> Option<SelectedPod> {
         let address = address(pod)?;
-        let port = match &self.asked.port {
+        let port = match &self.query.port {
             None => 0,
-            Some((name, protocol)) => port_of_name(pod.template.spec()?, name, protocol)?.into(),
+            Some((name, protocol)) => resolve_named_port(pod.template.spec()?, name, protocol)?.into(),
         };
         Some((address, port))
     }
 
-    fn look(&self, state: &State) -> Known {
-        let mut known = Known::default();
-        if let Places::With(selector) = &self.asked.places
+    fn compute_matches(&self, state: &State) -> Matches {
+        let mut matches = Matches::default();
+        if let NamespaceScope::With(selector) = &self.query.scope
             && let Ok(labels) = Labels::from_selector(selector)
         {
             let meant = |record: &Record| match record {
@@ -164,11 +167,11 @@ impl Selected {
             };
             let all = state.entries(Kind::Namespace, None, None);
             let meant = all.filter(|(_, record)| meant(record));
-            known.namespaces = meant.map(|(key, _)| key.name().to_owned()).collect();
+            matches.namespaces = meant.map(|(key, _)| key.name().to_owned()).collect();
         }
-        let place = match &self.asked.places {
-            Places::One(name) => Some(name.as_str()),
-            Places::All | Places::With(_) => None,
+        let place = match &self.query.scope {
+            NamespaceScope::One(name) => Some(name.as_str()),
+            NamespaceScope::All | NamespaceScope::With(_) => None,
         };
         // Many pods share a template, so the last result is reused.
         let mut last = None;
@@ -176,26 +179,26 @@ impl Selected {
             let Some(pod) = record.pod() else { continue };
             let template = Arc::as_ptr(&pod.template);
             let has_labels = match last {
-                Some((same, has_labels)) if same == template && !pod.is_one_of_many() => has_labels,
+                Some((same, has_labels)) if same == template && !pod.has_own_identity() => has_labels,
                 _ => self.has_labels(&pod.labels(key)),
             };
             last = Some((template, has_labels));
             if has_labels
-                && self.has_place(&known, key.namespace())
-                && let Some(member) = self.place_of(pod)
+                && self.includes_namespace(&matches, key.namespace())
+                && let Some(member) = self.address_and_port(pod)
             {
-                let there = known.pods.entry(pod.node.clone()).or_default();
+                let there = matches.pods.entry(pod.node.clone()).or_default();
                 there.insert(key.clone(), member);
             }
         }
-        known
+        matches
     }
 }
 
 /// Returns the address by which a pod can be selected. Finished pods and `hostNetwork` pods have none.
 fn address(pod: &PodRecord) -> Option<u32> {
     let is_node = pod.template.spec().is_some_and(|spec| spec.host_network);
-    let counts = pod.bound() && !pod.status.finished && !is_node;
+    let counts = pod.is_bound() && !pod.status.finished && !is_node;
     pod.status
         .address
         .filter(|_| counts)
@@ -204,7 +207,7 @@ fn address(pod: &PodRecord) -> Option<u32> {
 
 /// An item that must be recomputed.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Due {
+enum StaleItem {
     Policy(ObjectKey),
     Selection(String),
     Pods(String, SmolStr),
@@ -212,24 +215,24 @@ enum Due {
 
 /// All policies and their selected pods, updated incrementally.
 #[derive(Debug, Default)]
-pub(crate) struct Policies {
+pub(crate) struct PolicyTracker {
     /// The ids of each policy's selections.
-    named: BTreeMap<ObjectKey, BTreeSet<String>>,
-    selections: BTreeMap<String, Selected>,
+    selection_ids: BTreeMap<ObjectKey, BTreeSet<String>>,
+    selections: BTreeMap<String, TrackedSelection>,
     /// Ids by namespace. Selections that span namespaces are under the empty name.
-    by_place: BTreeMap<String, BTreeSet<String>>,
-    due: BTreeSet<Due>,
+    by_namespace: BTreeMap<String, BTreeSet<String>>,
+    due: BTreeSet<StaleItem>,
 }
 
 /// An item by its key; `None` removes the item.
-pub(super) type Told = (String, Option<item::Item>);
+pub(super) type ItemUpdate = (String, Option<item::Item>);
 
-impl Policies {
-    /// Indexes all policies. `renew` computes their pods.
-    pub(crate) fn of(state: &State) -> Self {
+impl PolicyTracker {
+    /// Indexes all policies. `refresh` computes their pods.
+    pub(crate) fn from_state(state: &State) -> Self {
         let mut policies = Self::default();
         for (key, record) in state.entries(Kind::NetworkPolicy, None, None) {
-            policies.exchange(key, policy(record));
+            policies.update_policy(key, as_policy(record));
         }
         policies
     }
@@ -239,47 +242,48 @@ impl Policies {
     }
 
     /// Applies one change.
-    pub(crate) fn follow(&mut self, change: &Change) {
+    pub(crate) fn observe(&mut self, change: &Change) {
         if let Some((key, before, after)) = change.pod() {
-            return self.follow_pod(key, before, after);
+            return self.observe_pod(key, before, after);
         }
-        let is_gone = change.happened == Happened::Deleted;
-        let Some(key) = ObjectKey::of(change.object()) else {
+        let is_gone = change.change_type == ChangeType::Deleted;
+        let Some(key) = ObjectKey::from_object(change.object()) else {
             return;
         };
         match change.kind() {
             Some(Kind::NetworkPolicy) => {
                 let policy = object::of(change.object()).filter(|_| !is_gone);
-                self.exchange(&key, policy);
+                self.update_policy(&key, policy);
             }
             Some(Kind::Namespace) => {
                 let labels = |object: &Object| namespaces::labels(object::meta(object));
                 let before = change.before().map(labels);
                 let after = (!is_gone).then(|| labels(change.object()));
                 if before != after {
-                    self.follow_namespace(key.name(), after.as_ref());
+                    self.observe_namespace(key.name(), after.as_ref());
                 }
             }
             _ => {}
         }
     }
 
-    fn follow_namespace(&mut self, name: &str, labels: Option<&BTreeMap<String, String>>) {
+    fn observe_namespace(&mut self, name: &str, labels: Option<&BTreeMap<String, String>>) {
         for (id, selected) in &mut self.selections {
-            let (Places::With(selector), Some(known)) = (&selected.asked.places, &selected.known) else {
+            let (NamespaceScope::With(selector), Some(matches)) = (&selected.query.scope, &selected.matches)
+            else {
                 continue;
             };
-            let is_meant = labels.is_some_and(|labels| {
+            let is_selected = labels.is_some_and(|labels| {
                 Labels::from_selector(selector).is_ok_and(|selector| selector.matches(labels))
             });
-            if is_meant != known.namespaces.contains(name) {
-                selected.known = None;
-                self.due.insert(Due::Selection(id.clone()));
+            if is_selected != matches.namespaces.contains(name) {
+                selected.matches = None;
+                self.due.insert(StaleItem::Selection(id.clone()));
             }
         }
     }
 
-    fn follow_pod(&mut self, key: &ObjectKey, before: Option<&PodRecord>, after: Option<&PodRecord>) {
+    fn observe_pod(&mut self, key: &ObjectKey, before: Option<&PodRecord>, after: Option<&PodRecord>) {
         if let (Some(before), Some(after)) = (before, after)
             && Arc::ptr_eq(&before.template, &after.template)
             && before.node == after.node
@@ -288,25 +292,26 @@ impl Policies {
             return; // true of most status reports
         }
         let ids = [key.namespace(), ""].into_iter();
-        for id in ids.filter_map(|place| self.by_place.get(place)).flatten() {
+        for id in ids.filter_map(|place| self.by_namespace.get(place)).flatten() {
             let Some(selected) = self.selections.get_mut(id) else {
                 continue;
             };
-            let Some(mut known) = selected.known.take() else {
+            let Some(mut matches) = selected.matches.take() else {
                 continue;
             };
-            let new = after.and_then(|pod| Some((pod.node.clone(), selected.member(&known, key, pod)?)));
-            let mut put = |node: &SmolStr, member: Option<Member>| {
-                let there = known.pods.entry(node.clone()).or_default();
+            let new =
+                after.and_then(|pod| Some((pod.node.clone(), selected.select_pod(&matches, key, pod)?)));
+            let mut put = |node: &SmolStr, member: Option<SelectedPod>| {
+                let there = matches.pods.entry(node.clone()).or_default();
                 let old = match member {
                     Some(member) => there.insert(key.clone(), member),
                     None => there.remove(key),
                 };
                 if there.is_empty() {
-                    known.pods.remove(node);
+                    matches.pods.remove(node);
                 }
                 if old != member {
-                    self.due.insert(Due::Pods(id.clone(), node.clone()));
+                    self.due.insert(StaleItem::Pods(id.clone(), node.clone()));
                 }
             };
             let moved = before.filter(|before| new.as_ref().is_none_or(|(node, _)| *node != before.node));
@@ -316,106 +321,114 @@ impl Policies {
             if let Some((node, member)) = new {
                 put(&node, Some(member));
             }
-            selected.known = Some(known);
+            selected.matches = Some(matches);
         }
     }
 
     /// Records a created, updated or deleted policy.
-    fn exchange(&mut self, key: &ObjectKey, new: Option<&NetworkPolicy>) {
-        let mut asked = Vec::new();
+    fn update_policy(&mut self, key: &ObjectKey, new: Option<&NetworkPolicy>) {
+        let mut queries = Vec::new();
         if let Some(policy) = new {
-            view(key, policy, &mut asked);
+            policy_view(key, policy, &mut queries);
         }
-        let mut uses: BTreeMap<String, (Asked, bool)> = BTreeMap::new();
-        for (asked, from) in asked {
-            uses.entry(asked.id()).or_insert((asked, false)).1 |= from;
+        let mut uses: BTreeMap<String, (PodQuery, bool)> = BTreeMap::new();
+        for (queries, from) in queries {
+            uses.entry(queries.id()).or_insert((queries, false)).1 |= from;
         }
         let before = match new {
-            Some(_) => self.named.insert(key.clone(), uses.keys().cloned().collect()),
-            None => self.named.remove(key),
+            Some(_) => self
+                .selection_ids
+                .insert(key.clone(), uses.keys().cloned().collect()),
+            None => self.selection_ids.remove(key),
         };
-        self.due.insert(Due::Policy(key.clone()));
+        self.due.insert(StaleItem::Policy(key.clone()));
         for id in before.unwrap_or_default() {
             if !uses.contains_key(&id) {
-                self.leave(&id, key);
+                self.release_selection(&id, key);
             }
         }
-        for (id, (asked, from)) in uses {
-            let place = match &asked.places {
-                Places::One(name) => name.clone(),
-                Places::All | Places::With(_) => String::new(),
+        for (id, (queries, from)) in uses {
+            let place = match &queries.scope {
+                NamespaceScope::One(name) => name.clone(),
+                NamespaceScope::All | NamespaceScope::With(_) => String::new(),
             };
-            self.by_place.entry(place).or_default().insert(id.clone());
+            self.by_namespace.entry(place).or_default().insert(id.clone());
             let selected = self.selections.entry(id.clone());
-            let selected = selected.or_insert_with(|| Selected::new(asked));
+            let selected = selected.or_insert_with(|| TrackedSelection::new(queries));
             if selected.users.insert(key.clone(), from) != Some(from) {
-                self.due.insert(Due::Selection(id));
+                self.due.insert(StaleItem::Selection(id));
             }
         }
     }
 
-    fn leave(&mut self, id: &str, key: &ObjectKey) {
+    fn release_selection(&mut self, id: &str, key: &ObjectKey) {
         if let Some(selected) = self.selections.get_mut(id) {
             selected.users.remove(key);
-            self.due.insert(Due::Selection(id.to_owned()));
+            self.due.insert(StaleItem::Selection(id.to_owned()));
         }
     }
 
     /// Returns the items that changed since the last call. `state` must contain exactly the changes that were followed.
-    pub(super) fn renew(&mut self, state: &State) -> Vec<Told> {
-        let mut told = Vec::new();
+    pub(super) fn refresh(&mut self, state: &State) -> Vec<ItemUpdate> {
+        let mut updates = Vec::new();
         for due in std::mem::take(&mut self.due) {
             match due {
-                Due::Policy(key) => {
-                    let policy = state.records.get(&key).and_then(policy);
-                    let view = policy.map(|policy| item::Item::Policy(view(&key, policy, &mut Vec::new())));
-                    told.push((super::name(&key), view));
+                StaleItem::Policy(key) => {
+                    let policy = state.records.get(&key).and_then(as_policy);
+                    let view =
+                        policy.map(|policy| item::Item::Policy(policy_view(&key, policy, &mut Vec::new())));
+                    updates.push((super::item_key(&key), view));
                 }
-                Due::Selection(id) => self.renew_selection(state, &id, &mut told),
-                Due::Pods(id, node) => {
+                StaleItem::Selection(id) => self.refresh_selection(state, &id, &mut updates),
+                StaleItem::Pods(id, node) => {
                     if let Some(selected) = self.selections.get_mut(&id) {
-                        told.push(pods_on(&id, selected, &node));
+                        updates.push(pods_on(&id, selected, &node));
                     }
                 }
             }
         }
-        told
+        updates
     }
 
-    fn renew_selection(&mut self, state: &State, id: &str, told: &mut Vec<Told>) {
+    fn refresh_selection(&mut self, state: &State, id: &str, updates: &mut Vec<ItemUpdate>) {
         let Some(selected) = self.selections.get_mut(id) else {
             return;
         };
         if selected.users.is_empty() {
-            told.push((format!("{SELECTION}{id}"), None));
-            let nodes = std::mem::take(&mut selected.told);
-            told.extend(nodes.iter().map(|node| (key_of_pods(id, node), None)));
+            updates.push((format!("{SELECTION}{id}"), None));
+            let nodes = std::mem::take(&mut selected.published_nodes);
+            updates.extend(nodes.iter().map(|node| (key_of_pods(id, node), None)));
             self.selections.remove(id);
-            self.by_place.retain(|_, ids| {
+            self.by_namespace.retain(|_, ids| {
                 ids.remove(id);
                 !ids.is_empty()
             });
             return;
         }
-        if selected.known.is_none() {
-            let known = selected.look(state);
-            let nodes: BTreeSet<SmolStr> = known.pods.keys().chain(&selected.told).cloned().collect();
-            selected.known = Some(known);
-            told.extend(nodes.iter().map(|node| pods_on(id, selected, node)));
+        if selected.matches.is_none() {
+            let matches = selected.compute_matches(state);
+            let nodes: BTreeSet<SmolStr> = matches
+                .pods
+                .keys()
+                .chain(&selected.published_nodes)
+                .cloned()
+                .collect();
+            selected.matches = Some(matches);
+            updates.extend(nodes.iter().map(|node| pods_on(id, selected, node)));
         }
-        let namespaces = match (&selected.asked.places, &selected.known) {
-            (Places::One(name), _) => vec![name.clone()],
-            (Places::With(_), Some(known)) => known.namespaces.iter().cloned().collect(),
+        let namespaces = match (&selected.query.scope, &selected.matches) {
+            (NamespaceScope::One(name), _) => vec![name.clone()],
+            (NamespaceScope::With(_), Some(matches)) => matches.namespaces.iter().cloned().collect(),
             _ => Vec::new(),
         };
         let selection = Selection {
             id: id.to_owned(),
-            everywhere: selected.asked.places == Places::All,
+            everywhere: selected.query.scope == NamespaceScope::All,
             namespaces,
-            pod_selector: Some(selected.asked.pods.clone()),
+            pod_selector: Some(selected.query.pods.clone()),
             from: selected.users.values().any(|from| *from),
         };
-        told.push((format!("{SELECTION}{id}"), Some(item::Item::Selection(selection))));
+        updates.push((format!("{SELECTION}{id}"), Some(item::Item::Selection(selection))));
     }
 }
 
@@ -424,16 +437,19 @@ fn key_of_pods(id: &str, node: &str) -> String {
 }
 
 /// The pods of a selection that are on one node.
-fn pods_on(id: &str, selected: &mut Selected, node: &SmolStr) -> Told {
-    let pods = selected.known.as_ref().and_then(|known| known.pods.get(node));
+fn pods_on(id: &str, selected: &mut TrackedSelection, node: &SmolStr) -> ItemUpdate {
+    let pods = selected
+        .matches
+        .as_ref()
+        .and_then(|matches| matches.pods.get(node));
     let Some(pods) = pods else {
-        selected.told.remove(node);
+        selected.published_nodes.remove(node);
         return (key_of_pods(id, node), None);
     };
-    selected.told.insert(node.clone());
+    selected.published_nodes.insert(node.clone());
     // Sorted by address, so that a different pod name does not change the item.
-    let members: BTreeSet<Member> = pods.values().copied().collect();
-    let port = selected.asked.port.as_ref();
+    let members: BTreeSet<SelectedPod> = pods.values().copied().collect();
+    let port = selected.query.port.as_ref();
     let selected = SelectedPods {
         selection: id.to_owned(),
         node: node.as_str().to_owned(),
@@ -448,22 +464,26 @@ fn pods_on(id: &str, selected: &mut Selected, node: &SmolStr) -> Told {
 }
 
 /// Returns the policy in a record.
-pub(crate) fn policy(record: &Record) -> Option<&NetworkPolicy> {
+pub(crate) fn as_policy(record: &Record) -> Option<&NetworkPolicy> {
     match record {
         Record::Whole(object) => object::of(object),
         Record::Pod(_) => None,
     }
 }
 
-/// Builds a policy's item. `asked` receives its selectors, each with whether it belongs to an ingress rule.
-pub(super) fn view(key: &ObjectKey, policy: &NetworkPolicy, asked: &mut Vec<(Asked, bool)>) -> PolicyView {
+/// Builds a policy's item. `queries` receives its selectors, each with whether it belongs to an ingress rule.
+pub(super) fn policy_view(
+    key: &ObjectKey,
+    policy: &NetworkPolicy,
+    queries: &mut Vec<(PodQuery, bool)>,
+) -> PolicyView {
     let spec = policy.spec.clone().unwrap_or_default();
-    let (ingress, egress) = (is_about(&spec, INGRESS), is_about(&spec, EGRESS));
+    let (ingress, egress) = (has_policy_type(&spec, INGRESS), has_policy_type(&spec, EGRESS));
     let from = spec.ingress.iter().filter(|_| ingress);
-    let from = from.map(|rule| peer_rule(key.namespace(), &rule.from, &rule.ports, true, asked));
+    let from = from.map(|rule| peer_rule(key.namespace(), &rule.from, &rule.ports, true, queries));
     let from = from.collect();
     let to = spec.egress.iter().filter(|_| egress);
-    let to = to.map(|rule| peer_rule(key.namespace(), &rule.to, &rule.ports, false, asked));
+    let to = to.map(|rule| peer_rule(key.namespace(), &rule.to, &rule.ports, false, queries));
     PolicyView {
         namespace: key.namespace().to_owned(),
         name: key.name().to_owned(),
@@ -480,11 +500,11 @@ fn peer_rule(
     peers: &[NetworkPolicyPeer],
     ports: &[NetworkPolicyPort],
     from: bool,
-    asked: &mut Vec<(Asked, bool)>,
+    queries: &mut Vec<(PodQuery, bool)>,
 ) -> PeerRule {
-    let mut ask = |asking: Asked| {
+    let mut ask = |asking: PodQuery| {
         let id = asking.id();
-        asked.push((asking, from));
+        queries.push((asking, from));
         id
     };
     let mut rule = PeerRule {
@@ -502,8 +522,8 @@ fn peer_rule(
         });
     let names: Vec<(String, String)> = names.collect();
     let is_all_by_name = !ports.is_empty() && names.len() == ports.len();
-    let anywhere = |name: &(String, String)| Asked {
-        places: Places::All,
+    let anywhere = |name: &(String, String)| PodQuery {
+        scope: NamespaceScope::All,
         pods: LabelSelector::default(),
         port: Some(name.clone()),
     };
@@ -516,18 +536,18 @@ fn peer_rule(
             continue;
         }
         let places = match &peer.namespace_selector {
-            None => Places::One(namespace.to_owned()),
-            Some(selector) if *selector == LabelSelector::default() => Places::All,
-            Some(selector) => Places::With(selector.clone()),
+            None => NamespaceScope::One(namespace.to_owned()),
+            Some(selector) if *selector == LabelSelector::default() => NamespaceScope::All,
+            Some(selector) => NamespaceScope::With(selector.clone()),
         };
-        let asking = Asked {
-            places,
+        let asking = PodQuery {
+            scope: places,
             pods: peer.pod_selector.clone().unwrap_or_default(),
             port: None,
         };
         for name in &names {
             let port = Some(name.clone());
-            rule.named.push(ask(Asked {
+            rule.named.push(ask(PodQuery {
                 port,
                 ..asking.clone()
             }));

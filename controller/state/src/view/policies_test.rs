@@ -23,10 +23,10 @@ use proto::v1::{
 
 use crate::change::Change;
 use crate::store::State;
-use crate::view::{View, policies_after};
+use crate::view::{NodeView, policies_after};
 
 const NODES: [&str; 2] = ["n1", "n2"];
-const SPACES: [&str; 2] = ["a", "b"];
+const NAMESPACES: [&str; 2] = ["a", "b"];
 
 fn command(kind: Body) -> Command {
     Command {
@@ -52,7 +52,7 @@ fn put(object: Object) -> Command {
 
 fn delete(kind: Kind, namespace: &str, name: &str) -> Command {
     transaction(Op::Delete(DeleteOp {
-        key: Some(object::key_of(kind, namespace, name)),
+        key: Some(object::make_key(kind, namespace, name)),
         grace_period_seconds: (kind == Kind::Pod).then_some(0),
         ..Default::default()
     }))
@@ -106,7 +106,7 @@ fn cluster(level: u32) -> State {
         let node = Some(node(name, level));
         state.apply(&command(Body::NodeJoin(NodeJoin { node })));
     }
-    for name in SPACES {
+    for name in NAMESPACES {
         state.apply(&put(namespace(name, BTreeMap::new())));
     }
     state
@@ -114,15 +114,15 @@ fn cluster(level: u32) -> State {
 
 /// A test pod. Its namespace, node, name and address derive from its number.
 #[derive(Clone, Debug, PartialEq)]
-struct Client {
+struct TestPod {
     number: usize,
     labels: BTreeMap<String, String>,
     host_network: bool,
 }
 
-impl Client {
-    fn space(&self) -> &'static str {
-        SPACES[self.number % 2]
+impl TestPod {
+    fn namespace(&self) -> &'static str {
+        NAMESPACES[self.number % 2]
     }
 
     fn address(&self) -> Ipv4Addr {
@@ -144,7 +144,7 @@ impl Client {
         object::from(Pod {
             metadata: Some(ObjectMeta {
                 labels: self.labels.clone(),
-                ..meta(self.space(), &format!("p{}", self.number), uid)
+                ..meta(self.namespace(), &format!("p{}", self.number), uid)
             }),
             spec: Some(PodSpec {
                 host_network: self.host_network,
@@ -163,17 +163,17 @@ impl Client {
 
 /// The reference model of the cluster.
 #[derive(Clone, Debug, Default)]
-struct Truth {
-    pods: BTreeMap<usize, Client>,
+struct ReferenceModel {
+    pods: BTreeMap<usize, TestPod>,
     spaces: BTreeMap<&'static str, BTreeMap<String, String>>,
     policies: BTreeMap<usize, NetworkPolicySpec>,
 }
 
 #[derive(Clone, Debug)]
 enum Step {
-    Pod(Client),
+    Pod(TestPod),
     NoPod(usize),
-    Space(usize, BTreeMap<String, String>),
+    Namespace(usize, BTreeMap<String, String>),
     Policy(usize, NetworkPolicySpec),
     NoPolicy(usize),
 }
@@ -256,21 +256,23 @@ fn spec() -> impl Strategy<Value = NetworkPolicySpec> {
 
 fn step() -> impl Strategy<Value = Step> {
     let client =
-        (0..6_usize, labels(), prop::bool::weighted(0.1)).prop_map(|(number, labels, host_network)| Client {
-            number,
-            labels,
-            host_network,
+        (0..6_usize, labels(), prop::bool::weighted(0.1)).prop_map(|(number, labels, host_network)| {
+            TestPod {
+                number,
+                labels,
+                host_network,
+            }
         });
     prop_oneof![
         4 => client.prop_map(Step::Pod),
         1 => (0..6_usize).prop_map(Step::NoPod),
-        1 => (0..2_usize, labels()).prop_map(|(number, labels)| Step::Space(number, labels)),
+        1 => (0..2_usize, labels()).prop_map(|(number, labels)| Step::Namespace(number, labels)),
         4 => (0..4_usize, spec()).prop_map(|(number, spec)| Step::Policy(number, spec)),
         1 => (0..4_usize).prop_map(Step::NoPolicy),
     ]
 }
 
-fn carry_out(state: &mut State, truth: &mut Truth, step: Step) -> Vec<Change> {
+fn apply_step(state: &mut State, truth: &mut ReferenceModel, step: Step) -> Vec<Change> {
     let commands = match step {
         Step::Pod(client) => {
             let name = format!("p{}", client.number);
@@ -282,7 +284,7 @@ fn carry_out(state: &mut State, truth: &mut Truth, step: Step) -> Vec<Change> {
                 ..Default::default()
             };
             let bind = Bind {
-                pod: Some(object::key_of(Kind::Pod, client.space(), &name)),
+                pod: Some(object::make_key(Kind::Pod, client.namespace(), &name)),
                 uid: uid.clone(),
                 node: node.to_owned(),
             };
@@ -297,7 +299,7 @@ fn carry_out(state: &mut State, truth: &mut Truth, step: Step) -> Vec<Change> {
                 ..Default::default()
             };
             let commands = vec![
-                delete(Kind::Pod, client.space(), &name),
+                delete(Kind::Pod, client.namespace(), &name),
                 put(client.object(&uid)),
                 transaction(Op::Bind(bind)),
                 command(Body::Status(report)),
@@ -307,17 +309,17 @@ fn carry_out(state: &mut State, truth: &mut Truth, step: Step) -> Vec<Change> {
         }
         Step::NoPod(number) => {
             truth.pods.remove(&number);
-            vec![delete(Kind::Pod, SPACES[number % 2], &format!("p{number}"))]
+            vec![delete(Kind::Pod, NAMESPACES[number % 2], &format!("p{number}"))]
         }
-        Step::Space(number, labels) => {
-            truth.spaces.insert(SPACES[number], labels.clone());
-            vec![put(namespace(SPACES[number], labels))]
+        Step::Namespace(number, labels) => {
+            truth.spaces.insert(NAMESPACES[number], labels.clone());
+            vec![put(namespace(NAMESPACES[number], labels))]
         }
         Step::Policy(number, spec) => {
             truth.policies.insert(number, spec.clone());
             vec![put(object::from(NetworkPolicy {
                 metadata: Some(meta(
-                    SPACES[number % 2],
+                    NAMESPACES[number % 2],
                     &format!("n{number}"),
                     &format!("policy-{number}"),
                 )),
@@ -329,7 +331,7 @@ fn carry_out(state: &mut State, truth: &mut Truth, step: Step) -> Vec<Change> {
             truth.policies.remove(&number);
             vec![delete(
                 Kind::NetworkPolicy,
-                SPACES[number % 2],
+                NAMESPACES[number % 2],
                 &format!("n{number}"),
             )]
         }
@@ -338,7 +340,7 @@ fn carry_out(state: &mut State, truth: &mut Truth, step: Step) -> Vec<Change> {
     changes.collect()
 }
 
-fn meant(selector: &LabelSelector, labels: &BTreeMap<String, String>) -> bool {
+fn selector_matches(selector: &LabelSelector, labels: &BTreeMap<String, String>) -> bool {
     Labels::from_selector(selector).unwrap().matches(labels)
 }
 
@@ -347,15 +349,15 @@ fn in_block(block: &IpBlock, address: Ipv4Addr) -> bool {
     block.except.iter().all(|_| address.octets()[2] != 1)
 }
 
-impl Truth {
+impl ReferenceModel {
     /// Whether Kubernetes' documentation allows a connection to a port of `to`.
-    fn lets(&self, from: &Client, to: &Client, port: i32) -> bool {
-        let is_open = |pod: &Client, other: &Client, ingress: bool| {
+    fn allows(&self, from: &TestPod, to: &TestPod, port: i32) -> bool {
+        let is_open = |pod: &TestPod, other: &TestPod, ingress: bool| {
             let word = if ingress { "Ingress" } else { "Egress" };
             let policies = self.policies.iter().filter(|(number, spec)| {
-                SPACES[**number % 2] == pod.space()
+                NAMESPACES[**number % 2] == pod.namespace()
                     && spec.policy_types.iter().any(|one| one == word)
-                    && meant(spec.pod_selector.as_ref().unwrap(), &pod.labels)
+                    && selector_matches(spec.pod_selector.as_ref().unwrap(), &pod.labels)
             });
             let policies: Vec<_> = policies.map(|(_, spec)| spec).collect();
             let rules = policies.iter().flat_map(|spec| match ingress {
@@ -386,28 +388,28 @@ impl Truth {
         is_open(from, to, false) && is_open(to, from, true)
     }
 
-    fn is_peer(&self, peer: &NetworkPolicyPeer, pod: &Client, other: &Client) -> bool {
+    fn is_peer(&self, peer: &NetworkPolicyPeer, pod: &TestPod, other: &TestPod) -> bool {
         if let Some(block) = &peer.ip_block {
             return in_block(block, other.address());
         }
         let none = BTreeMap::new();
-        let space = self.spaces.get(other.space()).unwrap_or(&none);
+        let space = self.spaces.get(other.namespace()).unwrap_or(&none);
         let in_space = match &peer.namespace_selector {
-            None => pod.space() == other.space(),
-            Some(selector) => meant(selector, space),
+            None => pod.namespace() == other.namespace(),
+            Some(selector) => selector_matches(selector, space),
         };
         in_space
             && peer
                 .pod_selector
                 .as_ref()
-                .is_none_or(|selector| meant(selector, &other.labels))
+                .is_none_or(|selector| selector_matches(selector, &other.labels))
     }
 }
 
 /// Evaluates the items as a node would.
-struct Told<'a>(Vec<&'a Item>);
+struct NodeEvaluator<'a>(Vec<&'a Item>);
 
-impl Told<'_> {
+impl NodeEvaluator<'_> {
     fn policies(&self) -> impl Iterator<Item = &PolicyView> {
         self.0.iter().filter_map(|item| match &item.item {
             Some(item::Item::Policy(policy)) => Some(policy),
@@ -426,25 +428,25 @@ impl Told<'_> {
         })
     }
 
-    fn lets(&self, from: &Client, to: &Client, port: i32) -> bool {
+    fn allows(&self, from: &TestPod, to: &TestPod, port: i32) -> bool {
         self.is_open(from, to, false, to, port) && self.is_open(to, from, true, to, port)
     }
 
-    fn is_open(&self, pod: &Client, other: &Client, ingress: bool, to: &Client, port: i32) -> bool {
+    fn is_open(&self, pod: &TestPod, other: &TestPod, ingress: bool, to: &TestPod, port: i32) -> bool {
         let policies = self.policies().filter(|policy| {
             let is_about = if ingress { policy.ingress } else { policy.egress };
             is_about
-                && policy.namespace == pod.space()
-                && meant(policy.pod_selector.as_ref().unwrap(), &pod.labels)
+                && policy.namespace == pod.namespace()
+                && selector_matches(policy.pod_selector.as_ref().unwrap(), &pod.labels)
         });
         let policies: Vec<_> = policies.collect();
         let mut rules = policies
             .iter()
             .flat_map(|policy| if ingress { &policy.from } else { &policy.to });
-        policies.is_empty() || rules.any(|rule| self.rule(rule, other, ingress, to, port))
+        policies.is_empty() || rules.any(|rule| self.rule_allows(rule, other, ingress, to, port))
     }
 
-    fn rule(&self, rule: &PeerRule, other: &Client, ingress: bool, to: &Client, port: i32) -> bool {
+    fn rule_allows(&self, rule: &PeerRule, other: &TestPod, ingress: bool, to: &TestPod, port: i32) -> bool {
         let in_blocks = rule.blocks.iter().any(|block| in_block(block, other.address()));
         let has_peer = rule.anybody
             || in_blocks
@@ -467,28 +469,28 @@ impl Told<'_> {
 
 proptest! {
     #[test]
-    fn what_nodes_are_told_lets_through_what_kubernetes_would(
+    fn items_allow_the_same_connections_as_kubernetes(
         steps in proptest::collection::vec(step(), 1..30),
     ) {
         let mut state = cluster(proto::SCHEMA_LEVEL);
-        let mut truth = Truth::default();
-        let mut view = View::of(&state);
+        let mut truth = ReferenceModel::default();
+        let mut view = NodeView::from_state(&state);
         for step in steps {
-            for change in carry_out(&mut state, &mut truth, step) {
-                view.follow(&change);
+            for change in apply_step(&mut state, &mut truth, step) {
+                view.observe(&change);
             }
-            view.renew(&state);
+            view.refresh(&state);
             let followed: Vec<&Item> = view.items().all().collect();
-            let fresh = View::of(&state);
+            let fresh = NodeView::from_state(&state);
             prop_assert_eq!(&followed, &fresh.items().all().collect::<Vec<_>>());
         }
-        let told = Told(view.items().all().collect());
+        let evaluator = NodeEvaluator(view.items().all().collect());
         // Policies do not apply to host-network pods.
-        let pods: Vec<&Client> = truth.pods.values().filter(|pod| !pod.host_network).collect();
+        let pods: Vec<&TestPod> = truth.pods.values().filter(|pod| !pod.host_network).collect();
         for from in &pods {
             for to in pods.iter().filter(|to| to.number != from.number) {
                 for port in [8080, 8081, 9] {
-                    let (is, should) = (told.lets(from, to, port), truth.lets(from, to, port));
+                    let (is, should) = (evaluator.allows(from, to, port), truth.allows(from, to, port));
                     prop_assert_eq!(is, should, "{:?} to {:?} at {}", from, to, port);
                 }
             }
@@ -500,7 +502,7 @@ proptest! {
 #[test]
 fn every_namespace_is_selected_by_its_name() {
     let mut state = cluster(proto::SCHEMA_LEVEL);
-    let mut view = View::of(&state);
+    let mut view = NodeView::from_state(&state);
     let mut commands = Vec::new();
     for space in ["default", "a", "later"] {
         let names = [("kubernetes.io/metadata.name".to_owned(), space.to_owned())];
@@ -527,12 +529,12 @@ fn every_namespace_is_selected_by_its_name() {
     let mut selected = |commands: &[Command]| {
         for command in commands {
             let outcome = state.apply(command);
-            assert!(outcome.applied(), "{:?}", outcome.reply);
+            assert!(outcome.is_applied(), "{:?}", outcome.reply);
             for change in &outcome.changes {
-                view.follow(change);
+                view.observe(change);
             }
         }
-        view.renew(&state);
+        view.refresh(&state);
         let spaces = view.items().all().filter_map(|item| match &item.item {
             Some(item::Item::Selection(selection)) => Some(selection.namespaces.clone()),
             _ => None,
@@ -547,7 +549,7 @@ fn every_namespace_is_selected_by_its_name() {
 }
 
 #[test]
-fn a_policy_is_refused_while_an_agent_would_leave_pods_open() {
+fn policy_is_rejected_while_an_agent_cannot_enforce_it() {
     let policy = || {
         put(object::from(NetworkPolicy {
             metadata: Some(meta("a", "deny", "policy")),
@@ -563,7 +565,7 @@ fn a_policy_is_refused_while_an_agent_would_leave_pods_open() {
     assert_eq!(old.level_needed_on("n1"), crate::SCHEMA_LEVEL_MIN);
     let mut new = cluster(10);
     let before = new.revision();
-    assert!(new.apply(&policy()).applied());
+    assert!(new.apply(&policy()).is_applied());
     assert_eq!(
         new.level_needed_on("n1"),
         10,

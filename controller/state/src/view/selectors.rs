@@ -8,18 +8,18 @@ use proto::v1::Service;
 use crate::key::ObjectKey;
 
 /// Label keys, or their values in the same order.
-type Words = Vec<String>;
+type Strings = Vec<String>;
 
 /// Services by namespace, selector keys and selector values. A selector has only exact values, so each distinct set of keys needs one
 /// lookup, and most namespaces have only a few such sets.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Selectors {
-    namespaces: OrdMap<String, OrdMap<Words, OrdMap<Words, OrdSet<ObjectKey>>>>,
+pub(crate) struct SelectorIndex {
+    namespaces: OrdMap<String, OrdMap<Strings, OrdMap<Strings, OrdSet<ObjectKey>>>>,
 }
 
-impl Selectors {
+impl SelectorIndex {
     /// Updates the index after a Service was created, changed or removed.
-    pub(crate) fn exchange(&mut self, key: &ObjectKey, old: Option<&Service>, new: Option<&Service>) {
+    pub(crate) fn update(&mut self, key: &ObjectKey, old: Option<&Service>, new: Option<&Service>) {
         let (old, new) = (old.and_then(selector), new.and_then(selector));
         if old == new {
             return;
@@ -57,14 +57,14 @@ impl Selectors {
     }
 
     /// Returns the Services of a namespace that select a pod with these labels.
-    pub(crate) fn of<'a>(
+    pub(crate) fn matching<'a>(
         &'a self,
         namespace: &str,
         labels: &'a BTreeMap<String, String>,
     ) -> impl Iterator<Item = &'a ObjectKey> {
         let alike = self.namespaces.get(namespace).into_iter().flatten();
         let same = alike.filter_map(|(keys, by_values)| {
-            let values: Option<Words> = keys.iter().map(|key| labels.get(key).cloned()).collect();
+            let values: Option<Strings> = keys.iter().map(|key| labels.get(key).cloned()).collect();
             by_values.get(&values?)
         });
         same.flatten()
@@ -77,7 +77,7 @@ fn selector(service: &Service) -> Option<&BTreeMap<String, String>> {
     (!selector.is_empty()).then_some(selector)
 }
 
-fn split(selector: &BTreeMap<String, String>) -> (Words, Words) {
+fn split(selector: &BTreeMap<String, String>) -> (Strings, Strings) {
     (
         selector.keys().cloned().collect(),
         selector.values().cloned().collect(),
@@ -109,16 +109,16 @@ mod tests {
 
     proptest! {
         #[test]
-        fn those_are_found_whose_selector_has_nothing_that_the_labels_lack(
+        fn index_finds_exactly_the_matching_services(
             steps in proptest::collection::vec((0..6_usize, proptest::option::of(labels())), 0..20),
             pod in labels(),
         ) {
-            let mut selectors = Selectors::default();
+            let mut selectors = SelectorIndex::default();
             let mut there: BTreeMap<usize, Service> = BTreeMap::new();
             let key = |number: usize| ObjectKey::new(Kind::Service, "a", &number.to_string());
             for (number, selector) in steps {
                 let new = selector.as_ref().map(service);
-                selectors.exchange(&key(number), there.get(&number), new.as_ref());
+                selectors.update(&key(number), there.get(&number), new.as_ref());
                 match new {
                     Some(new) => there.insert(number, new),
                     None => there.remove(&number),
@@ -130,13 +130,13 @@ mod tests {
             };
             let wanted: OrdSet<ObjectKey> =
                 there.iter().filter(|(_, service)| meant(service)).map(|(number, _)| key(*number)).collect();
-            let found: OrdSet<ObjectKey> = selectors.of("a", &pod).cloned().collect();
+            let found: OrdSet<ObjectKey> = selectors.matching("a", &pod).cloned().collect();
             prop_assert_eq!(found, wanted);
-            prop_assert_eq!(selectors.of("b", &pod).count(), 0);
+            prop_assert_eq!(selectors.matching("b", &pod).count(), 0);
             for (number, service) in &there {
-                selectors.exchange(&key(*number), Some(service), None);
+                selectors.update(&key(*number), Some(service), None);
             }
-            prop_assert_eq!(selectors, Selectors::default());
+            prop_assert_eq!(selectors, SelectorIndex::default());
         }
     }
 }

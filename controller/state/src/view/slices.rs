@@ -8,7 +8,7 @@ pub use listing::PodCache;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddrV4;
 
-use model::kinds::endpoint_slice::{SERVICE, condition};
+use model::kinds::endpoint_slice::{SERVICE_NAME_LABEL, ready_and_draining};
 use model::kinds::service::{EXTERNAL_NAME, HEADLESS, pod_port};
 use model::{Kind, object};
 use proto::state::v1::Key;
@@ -17,14 +17,14 @@ use proto::v1::{
     Object, ObjectMeta, ObjectReference, OwnerReference, PodSpec, Service, ServiceSpec,
 };
 
-use super::endpoints::{counts_alike, hostname, keys, service};
+use super::endpoints::{as_service, hostname, is_same_endpoint, selected_pod_keys};
 use super::zones::zone;
 use crate::change::Change;
 use crate::identity;
 use crate::key::ObjectKey;
 use crate::record::{PodRecord, Record};
-use crate::services::written::{Group, groups, service_of};
-use crate::services::{kubernetes, kubernetes_key};
+use crate::services::written::{EndpointGroup, endpoint_groups, service_of};
+use crate::services::{kubernetes_key, kubernetes_service};
 use crate::store::State;
 
 /// The label that marks an EndpointSlice as managed, and the names of Kubernetes' controllers as its values.
@@ -35,7 +35,7 @@ const BY_ENDPOINTS: &str = "endpointslicemirroring-controller.k8s.io";
 const ENDPOINTS_MAX: usize = 1_000;
 
 /// Returns whether objects of this kind are generated when they are read.
-pub fn is_made(kind: Kind) -> bool {
+pub fn is_generated_kind(kind: Kind) -> bool {
     matches!(kind, Kind::EndpointSlice | Kind::Endpoints)
 }
 
@@ -43,31 +43,31 @@ pub fn is_made(kind: Kind) -> bool {
 pub fn service_name(generated: &Object) -> &str {
     let meta = object::meta(generated);
     match object::try_kind(generated) {
-        Some(Kind::EndpointSlice) => meta.labels.get(SERVICE).map_or("", String::as_str),
+        Some(Kind::EndpointSlice) => meta.labels.get(SERVICE_NAME_LABEL).map_or("", String::as_str),
         _ => &meta.name,
     }
 }
 
 /// Returns the name of a Service's EndpointSlice with this index. It is the same on every member.
-pub fn name(namespace: &str, service: &str, index: usize) -> String {
+pub fn slice_name(namespace: &str, service: &str, index: usize) -> String {
     identity::name(&format!("{service}-"), &[namespace, service, &index.to_string()])
 }
 
 /// Generates EndpointSlices and Endpoints from a state.
 #[derive(Clone, Copy, Debug)]
-pub struct Slices<'a> {
+pub struct SliceGenerator<'a> {
     /// The Services and pods.
     pub state: &'a State,
     /// The endpoints of the `kubernetes` Service, which are not part of the state.
     pub controllers: &'a [SocketAddrV4],
 }
 
-impl Slices<'_> {
+impl SliceGenerator<'_> {
     /// Returns the Services whose generated objects a change may affect.
-    pub fn touched(&self, change: &Change) -> Vec<Key> {
+    pub fn affected_services(&self, change: &Change) -> Vec<Key> {
         if let Some((key, before, after)) = change.pod() {
             if let (Some(before), Some(after)) = (before, after)
-                && counts_alike(before, after)
+                && is_same_endpoint(before, after)
             {
                 return Vec::new();
             }
@@ -75,14 +75,14 @@ impl Slices<'_> {
             let pods = [before, after].into_iter().flatten();
             let services = pods.flat_map(|pod| {
                 let labels = pod.labels(key);
-                let services = selectors.of(key.namespace(), &labels);
+                let services = selectors.matching(key.namespace(), &labels);
                 services.map(ObjectKey::to_proto).collect::<Vec<_>>()
             });
             return services.collect();
         }
         match change.kind() {
             Some(Kind::Service) => {
-                let key = ObjectKey::of(change.object());
+                let key = ObjectKey::from_object(change.object());
                 key.map(|key| key.to_proto()).into_iter().collect()
             }
             Some(Kind::Endpoints) => {
@@ -94,24 +94,24 @@ impl Slices<'_> {
     }
 
     /// Returns the objects generated from one Service.
-    pub fn of_service(&self, kind: Kind, service: &Key) -> Vec<Object> {
-        self.of_one(
+    pub fn generate_for_service(&self, kind: Kind, service: &Key) -> Vec<Object> {
+        self.generate_for_key(
             kind,
             &ObjectKey::new(Kind::Service, &service.namespace, &service.name),
         )
     }
 
-    fn of_one(&self, kind: Kind, key: &ObjectKey) -> Vec<Object> {
-        let stored = self.state.records.get(key).and_then(service);
+    fn generate_for_key(&self, kind: Kind, key: &ObjectKey) -> Vec<Object> {
+        let stored = self.state.records.get(key).and_then(as_service);
         let spec = stored.and_then(|service| service.spec.as_ref());
-        let pods = spec.map(|spec| keys(self.state, key.namespace(), spec));
-        self.of(kind, key, &pods.unwrap_or_default())
+        let pods = spec.map(|spec| selected_pod_keys(self.state, key.namespace(), spec));
+        self.generate(kind, key, &pods.unwrap_or_default())
     }
 
-    fn of(&self, kind: Kind, key: &ObjectKey, pods: &BTreeSet<ObjectKey>) -> Vec<Object> {
-        let stored = self.state.records.get(key).and_then(service);
+    fn generate(&self, kind: Kind, key: &ObjectKey, pods: &BTreeSet<ObjectKey>) -> Vec<Object> {
+        let stored = self.state.records.get(key).and_then(as_service);
         let own = match stored {
-            None if *key == kubernetes_key() => self.state.settings().and_then(kubernetes),
+            None if *key == kubernetes_key() => self.state.settings().and_then(kubernetes_service),
             _ => None,
         };
         let Some(Service {
@@ -126,11 +126,11 @@ impl Slices<'_> {
             return Vec::new();
         }
         let (by, groups) = match (&own, spec.selector.is_empty()) {
-            (Some(_), _) => (BY_SELECTOR, vec![self.of_controllers(spec)]),
-            (None, false) => (BY_SELECTOR, self.of_pods(key, spec, pods)),
+            (Some(_), _) => (BY_SELECTOR, vec![self.api_group(spec)]),
+            (None, false) => (BY_SELECTOR, self.pod_groups(key, spec, pods)),
             // Users write the Endpoints of a Service without a selector, and those are mirrored to EndpointSlices.
             (None, true) if kind == Kind::Endpoints => return Vec::new(),
-            (None, true) => (BY_ENDPOINTS, self.of_endpoints(key)),
+            (None, true) => (BY_ENDPOINTS, self.mirrored_groups(key)),
         };
         let meta = ObjectMeta {
             namespace: key.namespace().to_owned(),
@@ -141,14 +141,14 @@ impl Slices<'_> {
             ..ObjectMeta::default()
         };
         if kind == Kind::Endpoints {
-            return vec![endpoints(key, meta, groups)];
+            return vec![build_endpoints(key, meta, groups)];
         }
-        let parts = groups.into_iter().flat_map(parts).enumerate();
-        let made = parts.map(|(index, group)| slice(key, meta.clone(), spec, by, index, group));
-        made.collect()
+        let parts = groups.into_iter().flat_map(split_group).enumerate();
+        let slices = parts.map(|(index, group)| build_slice(key, meta.clone(), spec, by, index, group));
+        slices.collect()
     }
 
-    fn of_controllers(&self, spec: &ServiceSpec) -> Group {
+    fn api_group(&self, spec: &ServiceSpec) -> EndpointGroup {
         let port = self.controllers.first().map_or(0, SocketAddrV4::port);
         let endpoint = |address: &SocketAddrV4| Endpoint {
             addresses: vec![address.ip().to_string()],
@@ -158,24 +158,29 @@ impl Slices<'_> {
             }),
             ..Endpoint::default()
         };
-        Group {
+        EndpointGroup {
             ports: ports(spec, &[port.into()]),
             endpoints: self.controllers.iter().map(endpoint).collect(),
         }
     }
 
-    fn of_endpoints(&self, service: &ObjectKey) -> Vec<Group> {
+    fn mirrored_groups(&self, service: &ObjectKey) -> Vec<EndpointGroup> {
         let key = ObjectKey::new(Kind::Endpoints, service.namespace(), service.name());
         let Some(Record::Whole(object)) = self.state.records.get(&key) else {
             return Vec::new();
         };
         let counts = service_of(object).is_some();
         let written = object::of::<Endpoints>(object).filter(|_| counts);
-        written.into_iter().flat_map(groups).collect()
+        written.into_iter().flat_map(endpoint_groups).collect()
     }
 
     /// Groups the pods of a Service by their port numbers. Without pods, there is one empty group.
-    fn of_pods(&self, key: &ObjectKey, spec: &ServiceSpec, pods: &BTreeSet<ObjectKey>) -> Vec<Group> {
+    fn pod_groups(
+        &self,
+        key: &ObjectKey,
+        spec: &ServiceSpec,
+        pods: &BTreeSet<ObjectKey>,
+    ) -> Vec<EndpointGroup> {
         let numbers = |pod: &PodSpec| -> Vec<u32> {
             let ports = spec.ports.iter();
             ports.map(|port| pod_port(port, pod)).collect()
@@ -184,7 +189,7 @@ impl Slices<'_> {
         let mut groups: BTreeMap<Vec<u32>, Vec<Endpoint>> = BTreeMap::new();
         for pod_key in pods {
             let pod = self.state.records.get(pod_key).and_then(Record::pod);
-            let Some(pod) = pod.filter(|pod| pod.bound() && !pod.status.finished) else {
+            let Some(pod) = pod.filter(|pod| pod.is_bound() && !pod.status.finished) else {
                 continue;
             };
             if let Some(endpoint) = self.endpoint(key, spec, pod_key, pod) {
@@ -195,7 +200,7 @@ impl Slices<'_> {
         if groups.is_empty() {
             groups.insert(numbers(&none), Vec::new());
         }
-        let groups = groups.into_iter().map(|(numbers, endpoints)| Group {
+        let groups = groups.into_iter().map(|(numbers, endpoints)| EndpointGroup {
             ports: ports(spec, &numbers),
             endpoints,
         });
@@ -246,24 +251,24 @@ fn ports(spec: &ServiceSpec, numbers: &[u32]) -> Vec<EndpointPort> {
 }
 
 /// Splits a group into groups that each fit one EndpointSlice.
-fn parts(group: Group) -> Vec<Group> {
+fn split_group(group: EndpointGroup) -> Vec<EndpointGroup> {
     if group.endpoints.is_empty() {
         return vec![group];
     }
-    let parts = group.endpoints.chunks(ENDPOINTS_MAX).map(|part| Group {
+    let parts = group.endpoints.chunks(ENDPOINTS_MAX).map(|part| EndpointGroup {
         ports: group.ports.clone(),
         endpoints: part.to_vec(),
     });
     parts.collect()
 }
 
-fn slice(
+fn build_slice(
     key: &ObjectKey,
     mut meta: ObjectMeta,
     spec: &ServiceSpec,
     by: &str,
     index: usize,
-    group: Group,
+    group: EndpointGroup,
 ) -> Object {
     let owner = OwnerReference {
         api_version: Kind::Service.api_version().to_owned(),
@@ -274,13 +279,13 @@ fn slice(
         block_owner_deletion: Some(true),
     };
     meta.uid = identity::uid(&["EndpointSlice", &owner.uid, &index.to_string()]);
-    meta.name = name(key.namespace(), key.name(), index);
+    meta.name = slice_name(key.namespace(), key.name(), index);
     meta.generate_name = format!("{}-", key.name());
     if !owner.uid.is_empty() {
         meta.owner_references.push(owner);
     }
     meta.labels.extend([
-        (SERVICE.to_owned(), key.name().to_owned()),
+        (SERVICE_NAME_LABEL.to_owned(), key.name().to_owned()),
         (MANAGED_BY.to_owned(), by.to_owned()),
     ]);
     if spec.cluster_ip == HEADLESS {
@@ -296,10 +301,10 @@ fn slice(
     })
 }
 
-fn endpoints(key: &ObjectKey, mut meta: ObjectMeta, groups: Vec<Group>) -> Object {
+fn build_endpoints(key: &ObjectKey, mut meta: ObjectMeta, groups: Vec<EndpointGroup>) -> Object {
     meta.uid = identity::uid(&["Endpoints", &meta.uid]);
     meta.name = key.name().to_owned();
-    let mut room = ENDPOINTS_MAX;
+    let mut remaining = ENDPOINTS_MAX;
     let mut subsets = Vec::new();
     for group in groups {
         let mut subset = EndpointSubset {
@@ -307,7 +312,7 @@ fn endpoints(key: &ObjectKey, mut meta: ObjectMeta, groups: Vec<Group>) -> Objec
             ..EndpointSubset::default()
         };
         for endpoint in group.endpoints {
-            let (is_ready, _) = condition(&endpoint);
+            let (is_ready, _) = ready_and_draining(&endpoint);
             let ends = endpoint.conditions.is_some_and(|is| is.terminating == Some(true));
             let all = match (is_ready, ends) {
                 (true, _) => &mut subset.addresses,
@@ -315,12 +320,12 @@ fn endpoints(key: &ObjectKey, mut meta: ObjectMeta, groups: Vec<Group>) -> Objec
                 // As in Kubernetes, Endpoints omit terminating pods.
                 (false, true) => continue,
             };
-            if room == 0 {
+            if remaining == 0 {
                 let key = "endpoints.kubernetes.io/over-capacity".to_owned();
                 meta.annotations.insert(key, "truncated".to_owned());
                 continue;
             }
-            room -= 1;
+            remaining -= 1;
             all.push(EndpointAddress {
                 ip: endpoint.addresses.into_iter().next().unwrap_or_default(),
                 hostname: endpoint.hostname,

@@ -8,9 +8,9 @@ use model::{Kind, object};
 use proto::node::v1::{Encryption, Tunnel, item};
 use proto::v1::{Namespace, Node, Object};
 
-use crate::change::{Change, Happened};
-use crate::encryption::{Phase, Standing, info};
-use crate::level::{ENCRYPTION_PORTS, of_node};
+use crate::change::{Change, ChangeType};
+use crate::encryption::{EncryptionStatus, Phase, reported_info};
+use crate::level::{ENCRYPTION_PORTS, agent_level};
 use crate::store::State;
 
 /// The key of the item with the encryption phase.
@@ -18,79 +18,79 @@ const KEY: &str = "Encryption";
 
 /// Follows the nodes, and the namespace that holds the encryption settings.
 #[derive(Debug)]
-pub(super) struct Tunnels {
+pub(super) struct TunnelTracker {
     /// Names of nodes whose item may have changed.
     due: BTreeSet<String>,
     /// The phase or the port may have changed.
-    is_standing_new: bool,
-    is_told: bool,
+    has_settings_changed: bool,
+    is_enabled: bool,
 }
 
-impl Tunnels {
+impl TunnelTracker {
     pub(super) fn new() -> Self {
         Self {
             due: BTreeSet::new(),
-            is_standing_new: true,
-            is_told: false,
+            has_settings_changed: true,
+            is_enabled: false,
         }
     }
 
     pub(super) fn is_due(&self) -> bool {
-        self.is_standing_new || !self.due.is_empty()
+        self.has_settings_changed || !self.due.is_empty()
     }
 
-    pub(super) fn follow(&mut self, change: &Change) {
+    pub(super) fn observe(&mut self, change: &Change) {
         match change.kind() {
             Some(Kind::Node) => {
                 let tunnel = |node: &Object| object::of::<Node>(node).and_then(tunnel);
                 let is_old = |node: &Object| object::of::<Node>(node).is_some_and(ignores_port);
-                let is_old_now = change.happened != Happened::Deleted && is_old(change.object());
-                let was_old = match change.happened {
-                    Happened::Deleted => is_old(change.object()),
+                let is_old_now = change.change_type != ChangeType::Deleted && is_old(change.object());
+                let was_old = match change.change_type {
+                    ChangeType::Deleted => is_old(change.object()),
                     _ => change.before().is_some_and(is_old),
                 };
-                self.is_standing_new |= was_old != is_old_now;
-                let is_news = change.before().map(tunnel) != Some(tunnel(change.object()));
-                if self.is_told && (is_news || change.happened == Happened::Deleted) {
+                self.has_settings_changed |= was_old != is_old_now;
+                let has_changed = change.before().map(tunnel) != Some(tunnel(change.object()));
+                if self.is_enabled && (has_changed || change.change_type == ChangeType::Deleted) {
                     self.due.insert(object::meta(change.object()).name.clone());
                 }
             }
             Some(Kind::Namespace) if object::meta(change.object()).name == NAMESPACE => {
                 let standing = |object: &Object| {
                     let ports = encryption::ports(&object::meta(object).annotations);
-                    (object::of::<Namespace>(object).map(standing), ports)
+                    (object::of::<Namespace>(object).map(encryption_status), ports)
                 };
-                self.is_standing_new |= change.before().map(standing) != Some(standing(change.object()));
+                self.has_settings_changed |= change.before().map(standing) != Some(standing(change.object()));
             }
             _ => {}
         }
     }
 
     /// Returns the changed items by key. `None` removes an item.
-    pub(super) fn renew(&mut self, state: &State) -> Vec<(String, Option<item::Item>)> {
-        let mut told = Vec::new();
-        if std::mem::take(&mut self.is_standing_new) {
-            let Standing { phase, key } = state.encryption();
-            let was_told = std::mem::replace(&mut self.is_told, phase > Phase::Plain);
-            if was_told != self.is_told {
+    pub(super) fn refresh(&mut self, state: &State) -> Vec<(String, Option<item::Item>)> {
+        let mut updates = Vec::new();
+        if std::mem::take(&mut self.has_settings_changed) {
+            let EncryptionStatus { phase, key } = state.encryption();
+            let was_enabled = std::mem::replace(&mut self.is_enabled, phase > Phase::Plain);
+            if was_enabled != self.is_enabled {
                 let names = state
                     .nodes()
                     .filter_map(|node| Some(node.metadata.as_ref()?.name.clone()));
                 self.due.extend(names);
             }
-            let encryption = self.is_told.then_some(item::Item::Encryption(Encryption {
+            let encryption = self.is_enabled.then_some(item::Item::Encryption(Encryption {
                 sends: phase >= Phase::Switching,
-                closed: phase == Phase::Closed,
+                closed: phase == Phase::Enforced,
                 key,
                 port: port(state),
             }));
-            told.push((KEY.to_owned(), encryption));
+            updates.push((KEY.to_owned(), encryption));
         }
         for name in std::mem::take(&mut self.due) {
-            let tunnel = state.node(&name).filter(|_| self.is_told).and_then(tunnel);
-            told.push((format!("Tunnel/{name}"), tunnel.map(item::Item::Tunnel)));
+            let tunnel = state.node(&name).filter(|_| self.is_enabled).and_then(tunnel);
+            updates.push((format!("Tunnel/{name}"), tunnel.map(item::Item::Tunnel)));
         }
-        told
+        updates
     }
 }
 
@@ -106,12 +106,12 @@ fn port(state: &State) -> u32 {
 }
 
 fn ignores_port(node: &Node) -> bool {
-    info(node).is_some() && of_node(node) < ENCRYPTION_PORTS
+    reported_info(node).is_some() && agent_level(node) < ENCRYPTION_PORTS
 }
 
-fn standing(namespace: &Namespace) -> Standing {
+fn encryption_status(namespace: &Namespace) -> EncryptionStatus {
     let status = namespace.status.as_ref();
-    Standing::of(status.map_or(&[], |status| &status.conditions))
+    EncryptionStatus::from_conditions(status.map_or(&[], |status| &status.conditions))
 }
 
 /// Returns `None` until the node has keys, a pod range and an address.

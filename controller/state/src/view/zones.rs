@@ -6,7 +6,7 @@ use model::Kind;
 use proto::node::v1::{Item, NodeZone, item};
 use proto::v1::Node;
 
-use super::made;
+use super::versioned_item;
 use crate::change::Change;
 use crate::key::ObjectKey;
 use crate::store::State;
@@ -16,7 +16,7 @@ pub(super) const ZONE: &str = "topology.kubernetes.io/zone";
 
 /// Tracks the zone label of nodes.
 #[derive(Debug, Default)]
-pub(super) struct Zones {
+pub(super) struct ZoneTracker {
     /// Nodes whose items must be recomputed.
     due: BTreeSet<ObjectKey>,
 }
@@ -25,8 +25,8 @@ pub(super) fn zone(node: &Node) -> Option<&String> {
     node.metadata.as_ref()?.labels.get(ZONE)
 }
 
-impl Zones {
-    pub(super) fn of(state: &State) -> Self {
+impl ZoneTracker {
+    pub(super) fn from_state(state: &State) -> Self {
         let nodes = state.entries(Kind::Node, None, None);
         Self {
             due: nodes.map(|(key, _)| key.clone()).collect(),
@@ -37,26 +37,26 @@ impl Zones {
         !self.due.is_empty()
     }
 
-    pub(super) fn follow(&mut self, change: &Change) {
+    pub(super) fn observe(&mut self, change: &Change) {
         if change.kind() != Some(Kind::Node) {
             return;
         }
         let label = |object| model::object::meta(object).labels.get(ZONE);
         // Most changes of a Node are status reports.
         if change.before().map(label) != Some(label(change.object())) {
-            self.due.extend(ObjectKey::of(change.object()));
+            self.due.extend(ObjectKey::from_object(change.object()));
         }
     }
 
     /// Returns the items that may have changed.
-    pub(super) fn renew(&mut self, state: &State) -> Vec<(String, Option<Item>)> {
+    pub(super) fn refresh(&mut self, state: &State) -> Vec<(String, Option<Item>)> {
         let due = std::mem::take(&mut self.due).into_iter();
         let items = due.map(|key| {
             let name = format!("Zone/{}", key.name());
             let zone = state.node(key.name()).and_then(zone).cloned();
             let item = zone.map(|zone| {
                 let node = key.name().to_owned();
-                made(name.clone(), item::Item::Zone(NodeZone { node, zone }))
+                versioned_item(name.clone(), item::Item::Zone(NodeZone { node, zone }))
             });
             (name, item)
         });

@@ -11,10 +11,10 @@ use crate::error::CtlError;
 use crate::output::{Output, Table};
 
 /// The polling interval for the progress of the rotation.
-const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(clap::Args)]
-pub(super) struct RotateCa {
+pub(super) struct RotateCaArgs {
     /// Only show the progress, and the controllers and nodes that still use the old CA
     #[arg(long, conflicts_with_all = ["finish", "force"])]
     status: bool,
@@ -26,24 +26,24 @@ pub(super) struct RotateCa {
     #[arg(long)]
     force: bool,
     /// How long to wait until all controllers have the new CA
-    #[arg(long, default_value = "60s", value_name = "DURATION", value_parser = age::parse)]
+    #[arg(long, default_value = "60s", value_name = "DURATION", value_parser = age::parse_duration)]
     timeout: u64,
 }
 
-pub(super) async fn run(args: RotateCa, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
+pub(super) async fn run(args: RotateCaArgs, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     if args.status {
-        return show(&step(cluster, "", false).await?, out);
+        return print_progress(&send_step(cluster, "", false).await?, out);
     }
     if args.finish {
-        let done = step(cluster, "FINISH", args.force).await?;
+        let done = send_step(cluster, "FINISH", args.force).await?;
         out.line("the old CA is retired: what it signed is refused")?;
-        return rejoin(
+        return print_rejoin_hints(
             &done.lost_nodes.into_iter().chain(done.nodes).collect::<Vec<_>>(),
             out,
         );
     }
     let began = Instant::now();
-    let mut progress = step(cluster, "BEGIN", args.force).await?;
+    let mut progress = send_step(cluster, "BEGIN", args.force).await?;
     while progress.phase == SPREADING {
         if began.elapsed() >= Duration::from_secs(args.timeout) {
             let what = match progress.members.as_slice() {
@@ -58,21 +58,21 @@ pub(super) async fn run(args: RotateCa, cluster: &Cluster, out: &mut Output) -> 
                 seconds: args.timeout,
             });
         }
-        tokio::time::sleep(LOOK_INTERVAL).await;
-        progress = step(cluster, "", false).await?;
+        tokio::time::sleep(POLL_INTERVAL).await;
+        progress = send_step(cluster, "", false).await?;
     }
     out.line("a new CA signs from now on, the old one is trusted as before; nodes renew their certificates by themselves")?;
     out.line("next: `ctl auth renew` in each context, then `ctl auth rotate-ca --finish` retires the old CA")
 }
 
-async fn step(cluster: &Cluster, step: &str, force: bool) -> Result<RotateCaResponse, CtlError> {
+async fn send_step(cluster: &Cluster, step: &str, force: bool) -> Result<RotateCaResponse, CtlError> {
     let step = step.to_owned();
     let request = RotateCaRequest { step, force };
     // Steps are idempotent, except a forced BEGIN, which replaces the new CA again.
-    let answer = match request.step == "BEGIN" && force {
+    let response = match request.step == "BEGIN" && force {
         true => {
             cluster
-                .once(request, async |mut api, request| api.rotate_ca(request).await)
+                .call_once(request, async |mut api, request| api.rotate_ca(request).await)
                 .await
         }
         false => {
@@ -81,11 +81,15 @@ async fn step(cluster: &Cluster, step: &str, force: bool) -> Result<RotateCaResp
                 .await
         }
     };
-    answer.map_err(|status| cluster.error(status))
+    response.map_err(|status| cluster.convert_status(status))
 }
 
-fn show(progress: &RotateCaResponse, out: &mut Output) -> Result<(), CtlError> {
-    let since = progress.since.as_ref().map(age::stamp).unwrap_or_default();
+fn print_progress(progress: &RotateCaResponse, out: &mut Output) -> Result<(), CtlError> {
+    let since = progress
+        .since
+        .as_ref()
+        .map(age::format_timestamp)
+        .unwrap_or_default();
     match progress.phase.as_str() {
         "" => return out.line("the cluster has its first CA"),
         FINISHED => out.line(format_args!(
@@ -104,17 +108,17 @@ fn show(progress: &RotateCaResponse, out: &mut Output) -> Result<(), CtlError> {
         FINISHED => "to join again",
         _ => "its machine: it has to join again once the old CA is retired",
     };
-    let heard = match progress.phase.as_str() {
+    let live_node_status = match progress.phase.as_str() {
         FINISHED => lost,
         _ => "a certificate of the new CA",
     };
-    rows("node", &progress.nodes, heard);
+    rows("node", &progress.nodes, live_node_status);
     rows("node", &progress.lost_nodes, lost);
     out.table(&table)
 }
 
 /// Prints how to rejoin each node that has no certificate from the new CA.
-fn rejoin(nodes: &[String], out: &mut Output) -> Result<(), CtlError> {
+fn print_rejoin_hints(nodes: &[String], out: &mut Output) -> Result<(), CtlError> {
     for node in nodes {
         out.line(format_args!(
             "node/{node} has to join again: ctl token create --name {node}"

@@ -10,7 +10,7 @@ use crate::error::CtlError;
 use crate::output::{Output, Table};
 
 /// A resource or non-resource path, and the resource names that the rule is limited to.
-type What = (String, String);
+type ResourceAndNames = (String, String);
 
 pub(super) async fn list(
     user: Option<String>,
@@ -23,12 +23,12 @@ pub(super) async fn list(
         user: user.unwrap_or_default(),
         groups,
     };
-    let answer = cluster
+    let response = cluster
         .call(request, async |mut api, request| api.review_rules(request).await)
         .await
-        .map_err(|status| cluster.error(status))?;
+        .map_err(|status| cluster.convert_status(status))?;
     let mut table = Table::new(["RESOURCES", "NAMES", "VERBS"]);
-    for ((what, names), verbs) in rows(&answer.rules) {
+    for ((what, names), verbs) in verbs_by_resource(&response.rules) {
         let verbs = verbs.into_iter().collect::<Vec<_>>().join(",");
         table.row(vec![what, names, verbs]);
     }
@@ -36,8 +36,8 @@ pub(super) async fn list(
 }
 
 /// Groups the permitted verbs by resource.
-fn rows(rules: &[PolicyRule]) -> BTreeMap<What, BTreeSet<String>> {
-    let mut rows: BTreeMap<What, BTreeSet<String>> = BTreeMap::new();
+fn verbs_by_resource(rules: &[PolicyRule]) -> BTreeMap<ResourceAndNames, BTreeSet<String>> {
+    let mut rows: BTreeMap<ResourceAndNames, BTreeSet<String>> = BTreeMap::new();
     for rule in rules {
         let resources = rule.api_groups.iter().flat_map(|group| {
             let with_group = move |resource: &String| match (group.as_str(), resource.split_once('/')) {
@@ -62,13 +62,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_resource_stands_once_with_all_its_verbs() {
-        let texts = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect();
+    fn verbs_of_a_resource_are_merged_into_one_row() {
+        let strings = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect();
         let rule = |groups: &[&str], resources: &[&str], names: &[&str], verbs: &[&str]| PolicyRule {
-            api_groups: texts(groups),
-            resources: texts(resources),
-            resource_names: texts(names),
-            verbs: texts(verbs),
+            api_groups: strings(groups),
+            resources: strings(resources),
+            resource_names: strings(names),
+            verbs: strings(verbs),
             ..PolicyRule::default()
         };
         let rules = [
@@ -76,7 +76,7 @@ mod tests {
             rule(&["apps"], &["deployments"], &[], &["delete", "get"]),
             rule(&[""], &["secrets"], &["db"], &["get"]),
         ];
-        let rows = rows(&rules).into_iter();
+        let rows = verbs_by_resource(&rules).into_iter();
         let rows =
             rows.map(|((what, names), verbs)| format!("{what} {names} {}", Vec::from_iter(verbs).join(",")));
         assert_eq!(

@@ -5,21 +5,21 @@ use base64::engine::general_purpose::STANDARD;
 use rpc::tls::CONTROLLER_NAME;
 use serde_json::{Value, json};
 
-use crate::bearer::Token;
+use crate::bearer::TokenSource;
 use crate::config::{Context, Credentials};
 use crate::error::CtlError;
 
 /// The Kubernetes API listens this many ports below the native API (`controller/src/rest.rs`).
-const BELOW_API: u16 = 1000;
+const KUBE_PORT_OFFSET: u16 = 1000;
 
 /// Builds a kubeconfig. A kubeconfig cluster has one server, so further controllers get their own contexts: NAME-2 and so on.
-pub(super) fn of(context: &Context) -> Result<Value, CtlError> {
+pub(super) fn from_context(context: &Context) -> Result<Value, CtlError> {
     let user = match context.credentials()? {
         Credentials::Certificate { cert, key } => json!({
             "client-certificate-data": STANDARD.encode(cert), "client-key-data": STANDARD.encode(key),
         }),
-        Credentials::Token(Token::Text(token)) => json!({ "token": token }),
-        Credentials::Token(Token::File(path)) => json!({ "tokenFile": path }),
+        Credentials::Token(TokenSource::Text(token)) => json!({ "token": token }),
+        Credentials::Token(TokenSource::File(path)) => json!({ "tokenFile": path }),
     };
     let (mut clusters, mut contexts) = (Vec::new(), Vec::new());
     for (place, endpoint) in context.endpoints.iter().enumerate() {
@@ -28,7 +28,7 @@ pub(super) fn of(context: &Context) -> Result<Value, CtlError> {
             place => format!("{}-{}", context.name, place + 1),
         };
         clusters.push(json!({ "name": name, "cluster": {
-            "server": server(endpoint)?,
+            "server": server_url(endpoint)?,
             "certificate-authority-data": STANDARD.encode(&context.ca),
             // Every controller's certificate has this name, regardless of its address.
             "tls-server-name": CONTROLLER_NAME,
@@ -41,14 +41,14 @@ pub(super) fn of(context: &Context) -> Result<Value, CtlError> {
     }))
 }
 
-fn server(endpoint: &str) -> Result<String, CtlError> {
+fn server_url(endpoint: &str) -> Result<String, CtlError> {
     let parts = endpoint.rsplit_once(':');
     let parts =
-        parts.and_then(|(host, port)| Some((host, port.parse::<u16>().ok()?.checked_sub(BELOW_API)?)));
+        parts.and_then(|(host, port)| Some((host, port.parse::<u16>().ok()?.checked_sub(KUBE_PORT_OFFSET)?)));
     match parts {
         Some((host, port)) => Ok(format!("https://{host}:{port}")),
-        None => Err(CtlError::refused(format!(
-            "{endpoint} is not HOST:PORT with a port above {BELOW_API}; the Kubernetes API listens {BELOW_API} ports below the native API"
+        None => Err(CtlError::rejected(format!(
+            "{endpoint} is not HOST:PORT with a port above {KUBE_PORT_OFFSET}; the Kubernetes API listens {KUBE_PORT_OFFSET} ports below the native API"
         ))),
     }
 }
@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_context_becomes_one_for_each_controller() {
+    fn kubeconfig_has_one_context_per_controller() {
         let context = Context {
             name: "prod".to_owned(),
             endpoints: vec!["192.0.2.1:7443".to_owned(), "[2001:db8::2]:7443".to_owned()],
@@ -67,7 +67,7 @@ mod tests {
             key: "KEY".to_owned(),
             ..Context::default()
         };
-        let config = of(&context).unwrap();
+        let config = from_context(&context).unwrap();
         assert_eq!(config["current-context"], "prod");
         assert_eq!(
             config["clusters"][0]["cluster"]["server"],
@@ -86,6 +86,6 @@ mod tests {
             endpoints: vec!["192.0.2.1:443".to_owned()],
             ..context
         };
-        assert!(of(&low).is_err());
+        assert!(from_context(&low).is_err());
     }
 }

@@ -5,9 +5,9 @@ use model::selector::Labels;
 use proto::v1::int_or_string::Value;
 use proto::v1::{IntOrString, LabelSelector, Object, PodDisruptionBudget, PodDisruptionBudgetSpec};
 
-use super::named;
+use super::metadata_with_name;
 use crate::error::CtlError;
-use crate::made::Made;
+use crate::made::CreateOptions;
 
 #[derive(clap::Args)]
 pub(super) struct BudgetArgs {
@@ -28,18 +28,18 @@ pub(super) struct BudgetArgs {
     #[arg(long, value_name = "N")]
     max_unavailable: Option<String>,
     #[command(flatten)]
-    pub(super) made: Made,
+    pub(super) made: CreateOptions,
 }
 
 impl BudgetArgs {
     /// Builds the object, without a namespace.
-    pub(super) fn object(&self) -> Result<Object, CtlError> {
+    pub(super) fn build(&self) -> Result<Object, CtlError> {
         Ok(object::from(PodDisruptionBudget {
-            metadata: Some(named(&self.name)),
+            metadata: Some(metadata_with_name(&self.name)),
             spec: Some(PodDisruptionBudgetSpec {
-                selector: Some(selector(&self.selector)?),
-                min_available: self.min_available.as_deref().map(share),
-                max_unavailable: self.max_unavailable.as_deref().map(share),
+                selector: Some(parse_selector(&self.selector)?),
+                min_available: self.min_available.as_deref().map(parse_int_or_percent),
+                max_unavailable: self.max_unavailable.as_deref().map(parse_int_or_percent),
                 ..PodDisruptionBudgetSpec::default()
             }),
             ..PodDisruptionBudget::default()
@@ -48,7 +48,7 @@ impl BudgetArgs {
 }
 
 /// Parses a number or a percentage. The server rejects any other string.
-fn share(text: &str) -> IntOrString {
+fn parse_int_or_percent(text: &str) -> IntOrString {
     let number = text.parse().map(Value::Number);
     IntOrString {
         value: Some(number.unwrap_or_else(|_| Value::Text(text.to_owned()))),
@@ -56,7 +56,7 @@ fn share(text: &str) -> IntOrString {
 }
 
 /// Parses an equality-based selector. Other operators need a manifest.
-fn selector(text: &str) -> Result<LabelSelector, CtlError> {
+fn parse_selector(text: &str) -> Result<LabelSelector, CtlError> {
     Labels::parse(text).map_err(|error| CtlError::Usage(format!("--selector {text}: {error}")))?;
     let pairs = text.split(',').map(|pair| {
         let (key, value) = pair.split_once('=')?;

@@ -3,14 +3,14 @@
 use model::{Kind, object};
 use proto::v1::{CronJob, CronJobSpec, Job, JobTemplateSpec, Object, ObjectMeta, OwnerReference};
 
-use super::{job, named};
+use super::{job, metadata_with_name};
 use crate::cluster::Cluster;
 use crate::error::CtlError;
-use crate::made::Made;
+use crate::made::CreateOptions;
 use crate::target;
 
 /// The annotation with which kubectl marks a manually created Job.
-const INSTANTIATED: (&str, &str) = ("cronjob.kubernetes.io/instantiate", "manual");
+const MANUAL_ANNOTATION: (&str, &str) = ("cronjob.kubernetes.io/instantiate", "manual");
 
 #[derive(clap::Args)]
 pub(super) struct CronJobArgs {
@@ -26,7 +26,7 @@ pub(super) struct CronJobArgs {
     #[arg(long, value_name = "POLICY", value_parser = ["OnFailure", "Never"], default_value = "OnFailure")]
     restart: String,
     #[command(flatten)]
-    pub(super) made: Made,
+    pub(super) made: CreateOptions,
     /// Command and arguments that replace the image's entrypoint
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<String>,
@@ -34,14 +34,14 @@ pub(super) struct CronJobArgs {
 
 impl CronJobArgs {
     /// Builds the object, without a namespace.
-    pub(super) fn object(&self) -> Object {
+    pub(super) fn build(&self) -> Object {
         object::from(CronJob {
-            metadata: Some(named(&self.name)),
+            metadata: Some(metadata_with_name(&self.name)),
             spec: Some(CronJobSpec {
                 schedule: self.schedule.clone(),
                 job_template: Some(JobTemplateSpec {
                     metadata: None,
-                    spec: Some(job::spec(&self.image, &self.command, &self.restart)),
+                    spec: Some(job::job_spec(&self.image, &self.command, &self.restart)),
                 }),
                 ..CronJobSpec::default()
             }),
@@ -51,22 +51,22 @@ impl CronJobArgs {
 }
 
 /// Fetches a CronJob and builds a Job from its template. The CronJob owns this Job like its scheduled ones.
-pub(super) async fn run_of(cluster: &Cluster, from: &str, name: &str) -> Result<Object, CtlError> {
-    let word = from.split_once('/').ok_or_else(|| another(from))?;
+pub(super) async fn instantiate(cluster: &Cluster, from: &str, name: &str) -> Result<Object, CtlError> {
+    let word = from.split_once('/').ok_or_else(|| not_a_cron_job(from))?;
     if Kind::parse(word.0).ok() != Some(Kind::CronJob) {
-        return Err(another(from));
+        return Err(not_a_cron_job(from));
     }
     let key = target::key(Kind::CronJob, &cluster.namespace, word.1.to_owned());
     let cron: Option<CronJob> = object::into(cluster.get(key).await?);
-    let cron = cron.ok_or_else(|| another(from))?;
-    Ok(job_of(&cron, name))
+    let cron = cron.ok_or_else(|| not_a_cron_job(from))?;
+    Ok(job_from_template(&cron, name))
 }
 
-fn another(from: &str) -> CtlError {
+fn not_a_cron_job(from: &str) -> CtlError {
     CtlError::Usage(format!("--from {from}: expected a CronJob, as cronjob/NAME"))
 }
 
-fn job_of(cron: &CronJob, name: &str) -> Object {
+fn job_from_template(cron: &CronJob, name: &str) -> Object {
     let template = cron
         .spec
         .clone()
@@ -75,7 +75,7 @@ fn job_of(cron: &CronJob, name: &str) -> Object {
         .unwrap_or_default();
     let meta = template.metadata.unwrap_or_default();
     let mut annotations = meta.annotations;
-    annotations.insert(INSTANTIATED.0.to_owned(), INSTANTIATED.1.to_owned());
+    annotations.insert(MANUAL_ANNOTATION.0.to_owned(), MANUAL_ANNOTATION.1.to_owned());
     let owner = cron.metadata.clone().unwrap_or_default();
     object::from(Job {
         metadata: Some(ObjectMeta {
@@ -89,7 +89,7 @@ fn job_of(cron: &CronJob, name: &str) -> Object {
                 controller: Some(true),
                 block_owner_deletion: None,
             }],
-            ..named(name)
+            ..metadata_with_name(name)
         }),
         spec: template.spec,
         ..Job::default()
@@ -101,14 +101,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_run_now_is_what_the_template_says_and_belongs_to_its_cron_job() {
+    fn manual_job_uses_the_template_and_is_owned_by_the_cron_job() {
         let text = "{apiVersion: batch/v1, kind: CronJob, metadata: {name: report, uid: u1}, spec: {schedule: '@daily', jobTemplate: \
                     {metadata: {labels: {app: report}}, spec: {backoffLimit: 2, template: {spec: {restartPolicy: Never, containers: \
                     [{name: a, image: 'a:1'}]}}}}}}";
         let read = model::read::manifests("c.yaml", text.as_bytes())
             .unwrap()
             .remove(0);
-        let job: Job = object::into(job_of(&object::into(read.object).unwrap(), "now")).unwrap();
+        let job: Job = object::into(job_from_template(&object::into(read.object).unwrap(), "now")).unwrap();
         let meta = job.metadata.unwrap();
         assert_eq!(
             (meta.name.as_str(), meta.labels["app"].as_str()),

@@ -9,24 +9,24 @@ use clap::Subcommand;
 use model::object;
 use proto::v1::{ConfigMap, Object, Secret};
 
-use super::named;
-use crate::cluster::chain;
+use super::metadata_with_name;
+use crate::cluster::format_error_chain;
 use crate::error::CtlError;
 use crate::files;
-use crate::made::Made;
+use crate::made::CreateOptions;
 
 #[derive(clap::Args)]
-pub(super) struct Map {
+pub(super) struct ConfigMapArgs {
     /// Name of the ConfigMap
     name: String,
     #[command(flatten)]
-    data: Data,
+    data: DataSources,
     #[command(flatten)]
-    pub(super) made: Made,
+    pub(super) made: CreateOptions,
 }
 
 #[derive(clap::Args)]
-pub(super) struct SecretVerb {
+pub(super) struct SecretArgs {
     #[command(subcommand)]
     pub(super) verb: SecretKind,
 }
@@ -34,26 +34,26 @@ pub(super) struct SecretVerb {
 #[derive(Subcommand)]
 pub(super) enum SecretKind {
     /// Create a Secret from literals, files or directories
-    Generic(Generic),
+    Generic(GenericSecretArgs),
     /// Create a TLS Secret from a certificate and its private key
-    Tls(Tls),
+    Tls(TlsSecretArgs),
     /// Create an image pull Secret with the credentials of a registry
-    DockerRegistry(Registry),
+    DockerRegistry(RegistrySecretArgs),
 }
 
 impl SecretKind {
     /// Returns the Secret, without a namespace, and the dry-run and output flags.
-    pub(super) fn made(self) -> Result<(Object, Made), CtlError> {
+    pub(super) fn build(self) -> Result<(Object, CreateOptions), CtlError> {
         Ok(match self {
-            Self::Generic(args) => (args.object()?, args.made),
-            Self::Tls(args) => (args.object()?, args.made),
-            Self::DockerRegistry(args) => (args.object()?, args.made),
+            Self::Generic(args) => (args.build()?, args.made),
+            Self::Tls(args) => (args.build()?, args.made),
+            Self::DockerRegistry(args) => (args.build()?, args.made),
         })
     }
 }
 
 #[derive(clap::Args)]
-pub(super) struct Tls {
+pub(super) struct TlsSecretArgs {
     /// Name of the Secret
     name: String,
     /// PEM file with the certificate, followed by any intermediate certificates
@@ -63,11 +63,11 @@ pub(super) struct Tls {
     #[arg(long, value_name = "FILE")]
     key: PathBuf,
     #[command(flatten)]
-    made: Made,
+    made: CreateOptions,
 }
 
 #[derive(clap::Args)]
-pub(super) struct Registry {
+pub(super) struct RegistrySecretArgs {
     /// Name of the Secret
     name: String,
     /// Address of the registry
@@ -98,15 +98,15 @@ pub(super) struct Registry {
     #[arg(long, value_name = "FILE", conflicts_with_all = ["username", "password", "email"])]
     from_file: Option<String>,
     #[command(flatten)]
-    made: Made,
+    made: CreateOptions,
 }
 
 #[derive(clap::Args)]
-pub(super) struct Generic {
+pub(super) struct GenericSecretArgs {
     /// Name of the Secret
     name: String,
     #[command(flatten)]
-    data: Data,
+    data: DataSources,
     /// Type of the Secret, such as kubernetes.io/tls; it determines the required keys
     #[arg(
         long = "type",
@@ -116,11 +116,11 @@ pub(super) struct Generic {
     )]
     of: String,
     #[command(flatten)]
-    pub(super) made: Made,
+    pub(super) made: CreateOptions,
 }
 
 #[derive(clap::Args)]
-struct Data {
+struct DataSources {
     /// Add a key with a literal value; may be repeated
     #[arg(long, value_name = "KEY=VALUE")]
     from_literal: Vec<String>,
@@ -132,11 +132,11 @@ struct Data {
     from_env_file: Vec<PathBuf>,
 }
 
-impl Map {
+impl ConfigMapArgs {
     /// Builds the object, without a namespace.
-    pub(super) fn object(&self) -> Result<Object, CtlError> {
+    pub(super) fn build(&self) -> Result<Object, CtlError> {
         let mut map = ConfigMap {
-            metadata: Some(named(&self.name)),
+            metadata: Some(metadata_with_name(&self.name)),
             ..ConfigMap::default()
         };
         for (key, value) in self.data.read()? {
@@ -153,34 +153,35 @@ impl Map {
     }
 }
 
-impl Generic {
+impl GenericSecretArgs {
     /// Builds the object, without a namespace.
-    pub(super) fn object(&self) -> Result<Object, CtlError> {
-        Ok(secret(&self.name, &self.of, self.data.read()?))
+    pub(super) fn build(&self) -> Result<Object, CtlError> {
+        Ok(new_secret(&self.name, &self.of, self.data.read()?))
     }
 }
 
-impl Tls {
-    fn object(&self) -> Result<Object, CtlError> {
+impl TlsSecretArgs {
+    fn build(&self) -> Result<Object, CtlError> {
         let (_, cert) = files::load(&self.cert)?;
         let (_, key) = files::load(&self.key)?;
-        fit(&cert, &key).map_err(|why| {
-            CtlError::refused(format!(
+        validate_key_pair(&cert, &key).map_err(|why| {
+            CtlError::rejected(format!(
                 "{} and {}: {why}",
                 self.cert.display(),
                 self.key.display()
             ))
         })?;
         let data = [("tls.crt".to_owned(), cert), ("tls.key".to_owned(), key)];
-        Ok(secret(&self.name, "kubernetes.io/tls", data.into()))
+        Ok(new_secret(&self.name, "kubernetes.io/tls", data.into()))
     }
 }
 
 /// Rejects invalid PEM and a key that does not match the certificate. An unknown key type is accepted, because the consumer may support it.
-fn fit(cert: &[u8], key: &[u8]) -> Result<(), String> {
+fn validate_key_pair(cert: &[u8], key: &[u8]) -> Result<(), String> {
     let text = |bytes| std::str::from_utf8(bytes).map_err(|_| "not PEM".to_owned());
-    let certificates = rpc::tls::certificates(text(cert)?, "certificate").map_err(|error| chain(&error))?;
-    let key = rpc::tls::private_key(text(key)?).map_err(|error| chain(&error))?;
+    let certificates =
+        rpc::tls::certificates(text(cert)?, "certificate").map_err(|error| format_error_chain(&error))?;
+    let key = rpc::tls::private_key(text(key)?).map_err(|error| format_error_chain(&error))?;
     let provider = rustls::crypto::ring::default_provider();
     match rustls::sign::CertifiedKey::from_der(certificates, key, &provider) {
         Err(rustls::Error::InconsistentKeys(_)) => {
@@ -190,11 +191,11 @@ fn fit(cert: &[u8], key: &[u8]) -> Result<(), String> {
     }
 }
 
-impl Registry {
-    fn object(&self) -> Result<Object, CtlError> {
+impl RegistrySecretArgs {
+    fn build(&self) -> Result<Object, CtlError> {
         let config = match &self.from_file {
-            Some(word) => {
-                let path = word.strip_prefix(".dockerconfigjson=").unwrap_or(word);
+            Some(argument) => {
+                let path = argument.strip_prefix(".dockerconfigjson=").unwrap_or(argument);
                 files::load(Path::new(path))?.1
             }
             None => {
@@ -216,41 +217,45 @@ impl Registry {
             }
         };
         let data = [(".dockerconfigjson".to_owned(), config)];
-        Ok(secret(&self.name, "kubernetes.io/dockerconfigjson", data.into()))
+        Ok(new_secret(
+            &self.name,
+            "kubernetes.io/dockerconfigjson",
+            data.into(),
+        ))
     }
 }
 
-fn secret(name: &str, of: &str, data: BTreeMap<String, Vec<u8>>) -> Object {
+fn new_secret(name: &str, of: &str, data: BTreeMap<String, Vec<u8>>) -> Object {
     object::from(Secret {
-        metadata: Some(named(name)),
+        metadata: Some(metadata_with_name(name)),
         data,
         r#type: of.to_owned(),
         ..Secret::default()
     })
 }
 
-impl Data {
+impl DataSources {
     fn read(&self) -> Result<BTreeMap<String, Vec<u8>>, CtlError> {
         let mut data = BTreeMap::new();
         let mut add = |key: String, value: Vec<u8>| match data.insert(key.clone(), value) {
             None => Ok(()),
             Some(_) => Err(CtlError::Usage(format!("the key `{key}` is given twice"))),
         };
-        for word in &self.from_literal {
-            match word.split_once('=') {
+        for argument in &self.from_literal {
+            match argument.split_once('=') {
                 Some((key, value)) if !key.is_empty() => add(key.to_owned(), value.as_bytes().to_vec())?,
                 _ => {
-                    let message = format!("--from-literal {word}: expected KEY=VALUE");
+                    let message = format!("--from-literal {argument}: expected KEY=VALUE");
                     return Err(CtlError::Usage(message));
                 }
             }
         }
-        for word in &self.from_file {
-            if let Some((key, path)) = word.split_once('=') {
+        for argument in &self.from_file {
+            if let Some((key, path)) = argument.split_once('=') {
                 add(key.to_owned(), files::load(Path::new(path))?.1)?;
                 continue;
             }
-            for path in files_of(Path::new(word))? {
+            for path in list_files(Path::new(argument))? {
                 let name = path.file_name().unwrap_or(path.as_os_str());
                 add(name.to_string_lossy().into_owned(), files::load(&path)?.1)?;
             }
@@ -258,8 +263,8 @@ impl Data {
         for path in &self.from_env_file {
             let (name, bytes) = files::load(path)?;
             let text = String::from_utf8(bytes)
-                .map_err(|_| CtlError::refused(format!("{name}: not valid UTF-8")))?;
-            for (key, value) in variables(&text) {
+                .map_err(|_| CtlError::rejected(format!("{name}: not valid UTF-8")))?;
+            for (key, value) in parse_env_file(&text) {
                 add(key, value.into_bytes())?;
             }
         }
@@ -268,18 +273,18 @@ impl Data {
 }
 
 /// Parses an env file as kubectl does: quotes have no meaning, and `#` starts a comment only at the beginning of a line.
-fn variables(text: &str) -> impl Iterator<Item = (String, String)> {
+fn parse_env_file(text: &str) -> impl Iterator<Item = (String, String)> {
     let text = text.trim_start_matches('\u{feff}');
     let lines = text.lines().map(str::trim_start);
-    let said = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
-    said.map(|line| match line.split_once('=') {
+    let entries = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
+    entries.map(|line| match line.split_once('=') {
         Some((key, value)) => (key.to_owned(), value.to_owned()),
         None => (line.to_owned(), std::env::var(line).unwrap_or_default()),
     })
 }
 
 /// Returns `path` itself if it is a file, or else the files directly in that directory.
-fn files_of(path: &Path) -> Result<Vec<PathBuf>, CtlError> {
+fn list_files(path: &Path) -> Result<Vec<PathBuf>, CtlError> {
     if !path.is_dir() {
         return Ok(vec![path.to_owned()]);
     }
@@ -294,23 +299,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn data_is_made_of_words_files_and_directories() {
+    fn data_is_read_from_literals_files_and_directories() {
         let directory = tempfile::tempdir().unwrap();
         let path = |name: &str| directory.path().join(name);
         std::fs::write(path("a.conf"), "a=1\n").unwrap();
         std::fs::write(path("b.bin"), b"\xff").unwrap();
         std::fs::create_dir(path("inner")).unwrap();
         let map = |literal: &str, file: String| {
-            let map = Map {
+            let map = ConfigMapArgs {
                 name: "m".to_owned(),
-                data: Data {
+                data: DataSources {
                     from_literal: vec![literal.to_owned()],
                     from_file: vec![file],
                     from_env_file: Vec::new(),
                 },
-                made: Made::default(),
+                made: CreateOptions::default(),
             };
-            map.object().map(|object| model::write::json(&object))
+            map.build().map(|object| model::write::json(&object))
         };
         let all = map("k=v=w", directory.path().display().to_string()).unwrap();
         assert_eq!(all["data"], serde_json::json!({"a.conf": "a=1\n", "k": "v=w"}));

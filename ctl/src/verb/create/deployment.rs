@@ -8,9 +8,9 @@ use proto::v1::{
     PodTemplate, PodTemplateSpec,
 };
 
-use super::named;
+use super::metadata_with_name;
 use crate::error::CtlError;
-use crate::made::{self, Made};
+use crate::made::{self, CreateOptions};
 
 #[derive(clap::Args)]
 pub(super) struct DeploymentArgs {
@@ -26,7 +26,7 @@ pub(super) struct DeploymentArgs {
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(i32).range(1..=65535))]
     port: Option<i32>,
     #[command(flatten)]
-    pub(super) made: Made,
+    pub(super) made: CreateOptions,
     /// Command and arguments that replace the image's entrypoint
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<String>,
@@ -34,7 +34,7 @@ pub(super) struct DeploymentArgs {
 
 impl DeploymentArgs {
     /// Builds the object, without a namespace.
-    pub(super) fn object(&self) -> Result<Object, CtlError> {
+    pub(super) fn build(&self) -> Result<Object, CtlError> {
         if self.images.len() > 1 && !self.command.is_empty() {
             let message = "a command requires a single --image; write a manifest for several containers";
             return Err(CtlError::Usage(message.to_owned()));
@@ -42,10 +42,10 @@ impl DeploymentArgs {
         let labels = BTreeMap::from([("app".to_owned(), self.name.clone())]);
         let mut containers: Vec<Container> = Vec::new();
         for image in &self.images {
-            let name = made::image_name(image);
+            let name = made::name_from_image(image);
             let same = containers
                 .iter()
-                .filter(|other| made::image_name(&other.image) == name);
+                .filter(|other| made::name_from_image(&other.image) == name);
             let name = match same.count() {
                 0 => name,
                 count => format!("{name}-{}", count + 1),
@@ -67,7 +67,7 @@ impl DeploymentArgs {
         Ok(object::from(Deployment {
             metadata: Some(ObjectMeta {
                 labels: labels.clone(),
-                ..named(&self.name)
+                ..metadata_with_name(&self.name)
             }),
             spec: Some(DeploymentSpec {
                 replicas: Some(self.replicas),

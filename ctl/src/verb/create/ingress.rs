@@ -8,9 +8,9 @@ use proto::v1::{
     IngressSpec, IngressTls, Object, ServiceBackendPort,
 };
 
-use super::named;
+use super::metadata_with_name;
 use crate::error::CtlError;
-use crate::made::Made;
+use crate::made::CreateOptions;
 
 #[derive(clap::Args)]
 pub(super) struct IngressArgs {
@@ -26,12 +26,12 @@ pub(super) struct IngressArgs {
     #[arg(long, value_name = "CLASS")]
     class: Option<String>,
     #[command(flatten)]
-    pub(super) made: Made,
+    pub(super) made: CreateOptions,
 }
 
 impl IngressArgs {
     /// Builds the object, without a namespace.
-    pub(super) fn object(&self) -> Result<Object, CtlError> {
+    pub(super) fn build(&self) -> Result<Object, CtlError> {
         if self.rule.is_empty() && self.default_backend.is_none() {
             let message = "specify at least one --rule or a --default-backend";
             return Err(CtlError::Usage(message.to_owned()));
@@ -58,7 +58,7 @@ impl IngressArgs {
             let path = HttpIngressPath {
                 path: path.to_owned(),
                 path_type: path_type.to_owned(),
-                backend: Some(backend(service).ok_or_else(wrong)?),
+                backend: Some(parse_backend(service).ok_or_else(wrong)?),
             };
             match rules.iter_mut().find(|rule| rule.host == host) {
                 Some(rule) => rule.http.get_or_insert_default().paths.push(path),
@@ -77,12 +77,12 @@ impl IngressArgs {
         let wrong =
             |text: &String| CtlError::Usage(format!("--default-backend `{text}` must be SERVICE:PORT"));
         let default_backend = self.default_backend.as_ref();
-        let default_backend = default_backend.map(|text| backend(text).ok_or_else(|| wrong(text)));
+        let default_backend = default_backend.map(|text| parse_backend(text).ok_or_else(|| wrong(text)));
         let tls = tls
             .into_iter()
             .map(|(secret_name, hosts)| IngressTls { hosts, secret_name });
         Ok(object::from(Ingress {
-            metadata: Some(named(&self.name)),
+            metadata: Some(metadata_with_name(&self.name)),
             spec: Some(IngressSpec {
                 default_backend: default_backend.transpose()?,
                 tls: tls.collect(),
@@ -94,7 +94,7 @@ impl IngressArgs {
     }
 }
 
-fn backend(text: &str) -> Option<IngressBackend> {
+fn parse_backend(text: &str) -> Option<IngressBackend> {
     let (name, port) = text.split_once(':')?;
     let port = match port.parse() {
         Ok(number) => ServiceBackendPort {

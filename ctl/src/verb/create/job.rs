@@ -3,8 +3,8 @@
 use model::object;
 use proto::v1::{Container, Job, JobSpec, Object, PodSpec, PodTemplate, PodTemplateSpec};
 
-use super::named;
-use crate::made::{self, Made};
+use super::metadata_with_name;
+use crate::made::{self, CreateOptions};
 
 #[derive(clap::Args)]
 pub(super) struct JobArgs {
@@ -22,7 +22,7 @@ pub(super) struct JobArgs {
     #[arg(long, value_name = "CRONJOB", conflicts_with = "command")]
     pub(super) from: Option<String>,
     #[command(flatten)]
-    pub(super) made: Made,
+    pub(super) made: CreateOptions,
     /// Command and arguments that replace the image's entrypoint
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<String>,
@@ -30,20 +30,20 @@ pub(super) struct JobArgs {
 
 impl JobArgs {
     /// Builds the object, without a namespace.
-    pub(super) fn object(&self) -> Object {
+    pub(super) fn build(&self) -> Object {
         let image = self.image.as_deref().unwrap_or_default();
         object::from(Job {
-            metadata: Some(named(&self.name)),
-            spec: Some(spec(image, &self.command, "Never")),
+            metadata: Some(metadata_with_name(&self.name)),
+            spec: Some(job_spec(image, &self.command, "Never")),
             ..Job::default()
         })
     }
 }
 
 /// Builds the spec of a Job with one container.
-pub(super) fn spec(image: &str, command: &[String], restart_policy: &str) -> JobSpec {
+pub(super) fn job_spec(image: &str, command: &[String], restart_policy: &str) -> JobSpec {
     let container = Container {
-        name: made::image_name(image),
+        name: made::name_from_image(image),
         image: image.to_owned(),
         command: command.to_vec(),
         ..Container::default()

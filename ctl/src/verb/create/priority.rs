@@ -3,8 +3,8 @@
 use model::object;
 use proto::v1::{Object, PriorityClass};
 
-use super::named;
-use crate::made::Made;
+use super::metadata_with_name;
+use crate::made::CreateOptions;
 
 #[derive(clap::Args)]
 pub(super) struct PriorityArgs {
@@ -23,14 +23,14 @@ pub(super) struct PriorityArgs {
     #[arg(long, value_name = "POLICY", default_value = "PreemptLowerPriority")]
     preemption_policy: String,
     #[command(flatten)]
-    pub(super) made: Made,
+    pub(super) made: CreateOptions,
 }
 
 impl PriorityArgs {
     /// Builds the PriorityClass.
-    pub(super) fn object(&self) -> Object {
+    pub(super) fn build(&self) -> Object {
         object::from(PriorityClass {
-            metadata: Some(named(&self.name)),
+            metadata: Some(metadata_with_name(&self.name)),
             value: self.value,
             global_default: self.global_default,
             description: self.description.clone(),

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use model::object;
 use proto::v1::{Object, Quantity, ResourceQuota, ResourceQuotaSpec};
 
-use super::named;
+use super::metadata_with_name;
 use crate::error::CtlError;
-use crate::made::Made;
+use crate::made::CreateOptions;
 
 #[derive(clap::Args)]
 pub(super) struct QuotaArgs {
@@ -20,12 +20,12 @@ pub(super) struct QuotaArgs {
     #[arg(long, value_name = "SCOPE", value_delimiter = ',')]
     scopes: Vec<String>,
     #[command(flatten)]
-    pub(super) made: Made,
+    pub(super) made: CreateOptions,
 }
 
 impl QuotaArgs {
     /// Builds the object, without a namespace.
-    pub(super) fn object(&self) -> Result<Object, CtlError> {
+    pub(super) fn build(&self) -> Result<Object, CtlError> {
         let mut hard = BTreeMap::new();
         for one in &self.hard {
             let Some((name, text)) = one.split_once('=') else {
@@ -39,7 +39,7 @@ impl QuotaArgs {
             }
         }
         Ok(object::from(ResourceQuota {
-            metadata: Some(named(&self.name)),
+            metadata: Some(metadata_with_name(&self.name)),
             spec: Some(ResourceQuotaSpec {
                 hard,
                 scopes: self.scopes.clone(),

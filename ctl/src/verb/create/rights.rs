@@ -8,22 +8,22 @@ use proto::v1::{
     RoleRef, Subject,
 };
 
-use super::named;
+use super::metadata_with_name;
 use crate::error::CtlError;
-use crate::made::Made;
+use crate::made::CreateOptions;
 use crate::target;
 
 /// The API group of roles, users and groups.
-const RBAC: &str = "rbac.authorization.k8s.io";
+const RBAC_GROUP: &str = "rbac.authorization.k8s.io";
 
 #[derive(clap::Args)]
 pub(super) struct RoleArgs {
     /// Name of the Role
     name: String,
     #[command(flatten)]
-    rules: Rules,
+    rules: RuleArgs,
     #[command(flatten)]
-    pub(super) made: Made,
+    pub(super) made: CreateOptions,
 }
 
 #[derive(clap::Args)]
@@ -31,16 +31,16 @@ pub(super) struct ClusterRoleArgs {
     /// Name of the ClusterRole
     name: String,
     #[command(flatten)]
-    rules: Rules,
+    rules: RuleArgs,
     /// Aggregate the rules of all ClusterRoles with these labels
     #[arg(long, value_name = "LABEL=VALUE", value_delimiter = ',', conflicts_with_all = ["verbs", "resources", "names"])]
     aggregation_rule: Vec<String>,
     #[command(flatten)]
-    pub(super) made: Made,
+    pub(super) made: CreateOptions,
 }
 
 #[derive(clap::Args)]
-struct Rules {
+struct RuleArgs {
     /// Allowed verbs, such as get,list,watch; `*` for all
     #[arg(id = "verbs", long = "verb", value_name = "VERB", value_delimiter = ',')]
     verbs: Vec<String>,
@@ -78,9 +78,9 @@ pub(super) struct RoleBindingArgs {
     #[arg(long, value_name = "NAME")]
     clusterrole: Option<String>,
     #[command(flatten)]
-    subjects: Subjects,
+    subjects: SubjectArgs,
     #[command(flatten)]
-    pub(super) made: Made,
+    pub(super) made: CreateOptions,
 }
 
 #[derive(clap::Args)]
@@ -91,13 +91,13 @@ pub(super) struct ClusterRoleBindingArgs {
     #[arg(long, value_name = "NAME")]
     clusterrole: String,
     #[command(flatten)]
-    subjects: Subjects,
+    subjects: SubjectArgs,
     #[command(flatten)]
-    pub(super) made: Made,
+    pub(super) made: CreateOptions,
 }
 
 #[derive(clap::Args)]
-struct Subjects {
+struct SubjectArgs {
     /// User to bind; may be repeated
     #[arg(long = "user", value_name = "NAME")]
     users: Vec<String>,
@@ -111,31 +111,31 @@ struct Subjects {
 
 impl RoleArgs {
     /// Builds the object, without a namespace.
-    pub(super) fn object(&self) -> Result<Object, CtlError> {
+    pub(super) fn build(&self) -> Result<Object, CtlError> {
         Ok(object::from(Role {
-            metadata: Some(named(&self.name)),
-            rules: self.rules.policy()?,
+            metadata: Some(metadata_with_name(&self.name)),
+            rules: self.rules.policy_rules()?,
             ..Role::default()
         }))
     }
 }
 
 impl ClusterRoleArgs {
-    pub(super) fn object(&self) -> Result<Object, CtlError> {
+    pub(super) fn build(&self) -> Result<Object, CtlError> {
         let mut role = ClusterRole {
-            metadata: Some(named(&self.name)),
+            metadata: Some(metadata_with_name(&self.name)),
             ..ClusterRole::default()
         };
         if self.aggregation_rule.is_empty() {
-            role.rules = self.rules.policy()?;
+            role.rules = self.rules.policy_rules()?;
         } else {
             let labels = self
                 .aggregation_rule
                 .iter()
-                .map(|word| match word.split_once('=') {
+                .map(|argument| match argument.split_once('=') {
                     Some((label, value)) if !label.is_empty() => Ok((label.to_owned(), value.to_owned())),
                     _ => Err(CtlError::Usage(format!(
-                        "--aggregation-rule {word}: expected LABEL=VALUE"
+                        "--aggregation-rule {argument}: expected LABEL=VALUE"
                     ))),
                 });
             let selector = LabelSelector {
@@ -150,9 +150,9 @@ impl ClusterRoleArgs {
     }
 }
 
-impl Rules {
+impl RuleArgs {
     /// Builds one rule for each API group, as kubectl does.
-    fn policy(&self) -> Result<Vec<PolicyRule>, CtlError> {
+    fn policy_rules(&self) -> Result<Vec<PolicyRule>, CtlError> {
         if self.verbs.is_empty() || self.resources.is_empty() {
             let message = "specify verbs and resources, such as --verb get,list --resource pods";
             return Err(CtlError::Usage(message.to_owned()));
@@ -167,14 +167,14 @@ impl Rules {
             verbs = vec!["*".to_owned()];
         }
         let mut groups: BTreeMap<String, Vec<String>> = BTreeMap::new();
-        for word in &self.resources {
-            let (resource, part) = match word.split_once('/') {
+        for argument in &self.resources {
+            let (resource, part) = match argument.split_once('/') {
                 Some((resource, part)) => (resource, format!("/{part}")),
-                None => (word.as_str(), String::new()),
+                None => (argument.as_str(), String::new()),
             };
-            let meant = target::resource(resource);
-            let resources = groups.entry(meant.group).or_default();
-            let resource = format!("{}{part}", meant.resource);
+            let parsed = target::parse_rbac_resource(resource);
+            let resources = groups.entry(parsed.group).or_default();
+            let resource = format!("{}{part}", parsed.resource);
             if !resources.contains(&resource) {
                 resources.push(resource);
             }
@@ -192,56 +192,56 @@ impl Rules {
 
 impl RoleBindingArgs {
     /// Builds the object, without a namespace.
-    pub(super) fn object(&self) -> Result<Object, CtlError> {
+    pub(super) fn build(&self) -> Result<Object, CtlError> {
         let role = match (&self.role, &self.clusterrole) {
-            (Some(role), _) => reference("Role", role),
-            (None, role) => reference("ClusterRole", role.as_deref().unwrap_or_default()),
+            (Some(role), _) => role_ref("Role", role),
+            (None, role) => role_ref("ClusterRole", role.as_deref().unwrap_or_default()),
         };
         Ok(object::from(RoleBinding {
-            metadata: Some(named(&self.name)),
+            metadata: Some(metadata_with_name(&self.name)),
             role_ref: Some(role),
-            subjects: self.subjects.all()?,
+            subjects: self.subjects.build()?,
             ..RoleBinding::default()
         }))
     }
 }
 
 impl ClusterRoleBindingArgs {
-    pub(super) fn object(&self) -> Result<Object, CtlError> {
+    pub(super) fn build(&self) -> Result<Object, CtlError> {
         Ok(object::from(ClusterRoleBinding {
-            metadata: Some(named(&self.name)),
-            role_ref: Some(reference("ClusterRole", &self.clusterrole)),
-            subjects: self.subjects.all()?,
+            metadata: Some(metadata_with_name(&self.name)),
+            role_ref: Some(role_ref("ClusterRole", &self.clusterrole)),
+            subjects: self.subjects.build()?,
             ..ClusterRoleBinding::default()
         }))
     }
 }
 
-fn reference(kind: &str, name: &str) -> RoleRef {
+fn role_ref(kind: &str, name: &str) -> RoleRef {
     RoleRef {
-        api_group: RBAC.to_owned(),
+        api_group: RBAC_GROUP.to_owned(),
         kind: kind.to_owned(),
         name: name.to_owned(),
     }
 }
 
-impl Subjects {
-    fn all(&self) -> Result<Vec<Subject>, CtlError> {
+impl SubjectArgs {
+    fn build(&self) -> Result<Vec<Subject>, CtlError> {
         let person = |kind: &'static str| {
             move |name: &String| Subject {
                 kind: kind.to_owned(),
-                api_group: RBAC.to_owned(),
+                api_group: RBAC_GROUP.to_owned(),
                 name: name.clone(),
                 ..Subject::default()
             }
         };
         let mut subjects: Vec<Subject> = self.users.iter().map(person("User")).collect();
         subjects.extend(self.groups.iter().map(person("Group")));
-        for word in &self.accounts {
-            let (namespace, name) = match word.split_once(':') {
+        for argument in &self.accounts {
+            let (namespace, name) = match argument.split_once(':') {
                 Some((namespace, name)) if !namespace.is_empty() && !name.is_empty() => (namespace, name),
                 _ => {
-                    let message = format!("--serviceaccount {word}: expected NAMESPACE:NAME");
+                    let message = format!("--serviceaccount {argument}: expected NAMESPACE:NAME");
                     return Err(CtlError::Usage(message));
                 }
             };

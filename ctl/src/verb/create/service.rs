@@ -8,12 +8,12 @@ use model::object;
 use proto::v1::int_or_string::Value;
 use proto::v1::{IntOrString, Object, ObjectMeta, Service, ServicePort, ServiceSpec};
 
-use super::named;
+use super::metadata_with_name;
 use crate::error::CtlError;
-use crate::made::Made;
+use crate::made::CreateOptions;
 
 #[derive(clap::Args)]
-pub(super) struct ServiceVerb {
+pub(super) struct ServiceArgs {
     #[command(subcommand)]
     verb: ServiceType,
 }
@@ -28,27 +28,27 @@ enum ServiceType {
     NodePort(NodePort),
     /// Create a LoadBalancer Service, which is reachable on its own ports on every node
     #[command(name = "loadbalancer")]
-    LoadBalancer(Ports),
+    LoadBalancer(CommonServiceArgs),
     /// Create an ExternalName Service, which is a DNS alias
     #[command(name = "externalname")]
     ExternalName(ExternalName),
 }
 
 #[derive(clap::Args)]
-struct Ports {
+struct CommonServiceArgs {
     /// Name of the Service, and the value of the `app` label that it selects
     name: String,
     /// Service port, and the target port of the pods if it differs; may be repeated
     #[arg(long, value_name = "PORT[:TARGET]", value_delimiter = ',')]
     tcp: Vec<String>,
     #[command(flatten)]
-    made: Made,
+    made: CreateOptions,
 }
 
 #[derive(clap::Args)]
 struct ClusterIp {
     #[command(flatten)]
-    ports: Ports,
+    ports: CommonServiceArgs,
     /// Cluster IP, or `None` for a headless Service [default: a free address]
     #[arg(long = "clusterip", value_name = "ADDRESS")]
     address: Option<String>,
@@ -57,7 +57,7 @@ struct ClusterIp {
 #[derive(clap::Args)]
 struct NodePort {
     #[command(flatten)]
-    ports: Ports,
+    ports: CommonServiceArgs,
     /// Port to open on every node [default: a free port]
     #[arg(long, value_name = "PORT")]
     node_port: Option<i32>,
@@ -66,17 +66,17 @@ struct NodePort {
 #[derive(clap::Args)]
 struct ExternalName {
     #[command(flatten)]
-    ports: Ports,
+    ports: CommonServiceArgs,
     /// DNS name that the Service resolves to
     #[arg(long, value_name = "NAME")]
     external_name: String,
 }
 
-impl ServiceVerb {
+impl ServiceArgs {
     /// Returns the Service, without a namespace, and the dry-run and output flags.
-    pub(super) fn made(self) -> Result<(Object, Made), CtlError> {
+    pub(super) fn build(self) -> Result<(Object, CreateOptions), CtlError> {
         let mut spec = ServiceSpec::default();
-        let (of, ports) = match self.verb {
+        let (service_type, ports) = match self.verb {
             ServiceType::ClusterIp(args) => {
                 spec.cluster_ip = args.address.unwrap_or_default();
                 (CLUSTER_IP, args.ports)
@@ -100,23 +100,23 @@ impl ServiceVerb {
             }
         };
         let node_port = spec.ports.pop().map_or(0, |port| port.node_port);
-        if ports.tcp.is_empty() && of != EXTERNAL_NAME && spec.cluster_ip != HEADLESS {
+        if ports.tcp.is_empty() && service_type != EXTERNAL_NAME && spec.cluster_ip != HEADLESS {
             return Err(CtlError::Usage(
                 "specify a port with --tcp PORT[:TARGET]".to_owned(),
             ));
         }
-        let written = ports.tcp.iter().map(|text| port(text));
+        let written = ports.tcp.iter().map(|text| parse_service_port(text));
         spec.ports = written.collect::<Result<_, _>>()?;
         spec.ports.iter_mut().for_each(|port| port.node_port = node_port);
-        of.clone_into(&mut spec.r#type);
+        service_type.clone_into(&mut spec.r#type);
         let labels = BTreeMap::from([("app".to_owned(), ports.name.clone())]);
-        if of != EXTERNAL_NAME {
+        if service_type != EXTERNAL_NAME {
             spec.selector.clone_from(&labels);
         }
         let service = Service {
             metadata: Some(ObjectMeta {
                 labels,
-                ..named(&ports.name)
+                ..metadata_with_name(&ports.name)
             }),
             spec: Some(spec),
             ..Service::default()
@@ -126,7 +126,7 @@ impl ServiceVerb {
 }
 
 /// Parses `80`, `80:8080` or `80:http`. The port gets the name that kubectl would give it.
-fn port(text: &str) -> Result<ServicePort, CtlError> {
+fn parse_service_port(text: &str) -> Result<ServicePort, CtlError> {
     let (port, target) = text.split_once(':').unwrap_or((text, text));
     let Ok(number) = port.parse() else {
         return Err(CtlError::Usage(format!(
@@ -136,14 +136,14 @@ fn port(text: &str) -> Result<ServicePort, CtlError> {
     Ok(ServicePort {
         name: text.replace(':', "-"),
         port: number,
-        target_port: Some(self::target(target)),
+        target_port: Some(parse_target_port(target)),
         protocol: "TCP".to_owned(),
         ..ServicePort::default()
     })
 }
 
 /// Parses a target port, which is a number or a name.
-pub(crate) fn target(text: &str) -> IntOrString {
+pub(crate) fn parse_target_port(text: &str) -> IntOrString {
     let value = match text.parse() {
         Ok(number) => Value::Number(number),
         Err(_) => Value::Text(text.to_owned()),

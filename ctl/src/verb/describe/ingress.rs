@@ -1,18 +1,18 @@
 //! Describes an Ingress: its addresses, rules and backends.
 
-use model::kinds::ingress::{addresses, certificates, class};
+use model::kinds::ingress::{certificates, class_name, format_addresses};
 use proto::v1::{Ingress, IngressBackend};
 
-use super::{conditions, field};
+use super::{print_conditions, print_field};
 use crate::error::CtlError;
 use crate::output::{Output, Table};
 
-pub(super) fn ingress(ingress: &Ingress, out: &mut Output) -> Result<(), CtlError> {
+pub(super) fn print_ingress(ingress: &Ingress, out: &mut Output) -> Result<(), CtlError> {
     let Some(spec) = &ingress.spec else { return Ok(()) };
-    field(out, "Class", class(ingress))?;
-    field(out, "Address", &addresses(ingress))?;
+    print_field(out, "Class", class_name(ingress))?;
+    print_field(out, "Address", &format_addresses(ingress))?;
     if let Some(backend) = &spec.default_backend {
-        field(out, "Default backend", &place(backend))?;
+        print_field(out, "Default backend", &format_backend(backend))?;
     }
     if !spec.tls.is_empty() {
         out.line("TLS:")?;
@@ -36,21 +36,21 @@ pub(super) fn ingress(ingress: &Ingress, out: &mut Output) -> Result<(), CtlErro
                     format!("  {host}"),
                     path.path.clone(),
                     path.path_type.clone(),
-                    path.backend.as_ref().map(place).unwrap_or_default(),
+                    path.backend.as_ref().map(format_backend).unwrap_or_default(),
                 ]);
             }
         }
         out.table(&table)?;
     }
-    let said = ingress
+    let status_conditions = ingress
         .status
         .as_ref()
         .map_or(&[][..], |status| &status.conditions);
-    conditions(out, said)
+    print_conditions(out, status_conditions)
 }
 
 /// Formats a backend as `web:80`.
-fn place(backend: &IngressBackend) -> String {
+fn format_backend(backend: &IngressBackend) -> String {
     let service = backend.service.clone().unwrap_or_default();
     let port = service.port.unwrap_or_default();
     match port.name.as_str() {

@@ -1,32 +1,38 @@
 //! Describes a NetworkPolicy: the pods that it selects and the traffic that it allows.
 
-use model::kinds::network_policy::{EGRESS, INGRESS, is_about, selector_text, selects};
+use model::kinds::network_policy::{EGRESS, INGRESS, has_policy_type, selector_text, selects};
 use model::object;
 use model::selector::Labels;
 use proto::v1::int_or_string::Value;
 use proto::v1::{LabelSelector, NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort, Pod};
 
-use super::field;
+use super::print_field;
 use crate::cluster::{Cluster, Query};
 use crate::error::CtlError;
 use crate::output::{Output, Table};
 
-pub(super) async fn policy(
+pub(super) async fn print_policy(
     policy: &NetworkPolicy,
     cluster: &Cluster,
     out: &mut Output,
 ) -> Result<(), CtlError> {
     let Some(spec) = &policy.spec else { return Ok(()) };
-    field(out, "Selector", &selector_text(spec))?;
-    field(out, "Pods", &pods(policy, cluster).await?)?;
+    print_field(out, "Selector", &selector_text(spec))?;
+    print_field(out, "Pods", &selected_pod_names(policy, cluster).await?)?;
     let ingress = spec.ingress.iter().map(|rule| (&*rule.from, &*rule.ports));
-    direction(out, INGRESS, "FROM", is_about(spec, INGRESS), ingress.collect())?;
+    print_direction(
+        out,
+        INGRESS,
+        "FROM",
+        has_policy_type(spec, INGRESS),
+        ingress.collect(),
+    )?;
     let egress = spec.egress.iter().map(|rule| (&*rule.to, &*rule.ports));
-    direction(out, EGRESS, "TO", is_about(spec, EGRESS), egress.collect())
+    print_direction(out, EGRESS, "TO", has_policy_type(spec, EGRESS), egress.collect())
 }
 
 /// Returns the names of the selected pods.
-async fn pods(policy: &NetworkPolicy, cluster: &Cluster) -> Result<String, CtlError> {
+async fn selected_pod_names(policy: &NetworkPolicy, cluster: &Cluster) -> Result<String, CtlError> {
     let namespace = policy.metadata.as_ref().map(|meta| meta.namespace.clone());
     let query = Query {
         kind: "Pod".to_owned(),
@@ -36,7 +42,7 @@ async fn pods(policy: &NetworkPolicy, cluster: &Cluster) -> Result<String, CtlEr
     let pods = match cluster.list(&query).await {
         Ok(list) => list.items,
         // The user may lack permission to list pods.
-        Err(CtlError::Refused(lines)) => return Ok(format!("not to be had: {}", lines.join("; "))),
+        Err(CtlError::Rejected(lines)) => return Ok(format!("not to be had: {}", lines.join("; "))),
         Err(failed) => return Err(failed),
     };
     let pods = pods.into_iter().filter_map(object::into::<Pod>);
@@ -54,7 +60,7 @@ async fn pods(policy: &NetworkPolicy, cluster: &Cluster) -> Result<String, CtlEr
 
 type Rule<'a> = (&'a [NetworkPolicyPeer], &'a [NetworkPolicyPort]);
 
-fn direction(
+fn print_direction(
     out: &mut Output,
     title: &str,
     side: &'static str,
@@ -62,29 +68,29 @@ fn direction(
     rules: Vec<Rule<'_>>,
 ) -> Result<(), CtlError> {
     if !is_about {
-        return field(out, title, "everybody: it does not speak of this direction");
+        return print_field(out, title, "everybody: it does not speak of this direction");
     }
     if rules.is_empty() {
-        return field(out, title, "nobody");
+        return print_field(out, title, "nobody");
     }
     out.line(format!("{title}:"))?;
     let mut table = Table::new([format!("  {side}").as_str(), "PORTS"]);
     for (peers, ports) in rules {
         let ports = match ports {
             [] => "all".to_owned(),
-            ports => ports.iter().map(port).collect::<Vec<_>>().join(", "),
+            ports => ports.iter().map(format_port).collect::<Vec<_>>().join(", "),
         };
         if peers.is_empty() {
             table.row(vec!["  everybody".to_owned(), ports.clone()]);
         }
         for one in peers {
-            table.row(vec![format!("  {}", peer(one)), ports.clone()]);
+            table.row(vec![format!("  {}", format_peer(one)), ports.clone()]);
         }
     }
     out.table(&table)
 }
 
-fn peer(peer: &NetworkPolicyPeer) -> String {
+fn format_peer(peer: &NetworkPolicyPeer) -> String {
     if let Some(block) = &peer.ip_block {
         return match block.except.is_empty() {
             true => block.cidr.clone(),
@@ -106,7 +112,7 @@ fn text(selector: &LabelSelector) -> String {
     Labels::from_selector(selector).map_or_else(|error| error.to_string(), |labels| labels.to_string())
 }
 
-fn port(port: &NetworkPolicyPort) -> String {
+fn format_port(port: &NetworkPolicyPort) -> String {
     let value = port.port.as_ref().and_then(|port| port.value.as_ref());
     match (value, port.end_port) {
         (None, _) => format!("all of {}", port.protocol),
@@ -123,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn peers_and_ports_are_said_in_words() {
+    fn peers_and_ports_are_formatted_as_text() {
         let labels = |text: &str| {
             let labels = text
                 .split_once('=')
@@ -134,7 +140,7 @@ mod tests {
             })
         };
         let of = |pods, namespaces| {
-            peer(&NetworkPolicyPeer {
+            format_peer(&NetworkPolicyPeer {
                 pod_selector: pods,
                 namespace_selector: namespaces,
                 ip_block: None,
@@ -154,7 +160,7 @@ mod tests {
             ip_block: Some(block),
             ..NetworkPolicyPeer::default()
         };
-        assert_eq!(peer(&block), "10.0.0.0/8 without 10.1.0.0/16");
+        assert_eq!(format_peer(&block), "10.0.0.0/8 without 10.1.0.0/16");
         let range = NetworkPolicyPort {
             protocol: "UDP".to_owned(),
             port: Some(IntOrString {
@@ -162,6 +168,6 @@ mod tests {
             }),
             end_port: Some(90),
         };
-        assert_eq!(port(&range), "80-90/UDP");
+        assert_eq!(format_port(&range), "80-90/UDP");
     }
 }

@@ -2,14 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use model::kinds::resource_quota::{lines, scopes};
+use model::kinds::resource_quota::{scopes, usage_lines};
 use proto::v1::{LimitRange, Quantity, ResourceQuota};
 
-use super::field;
+use super::print_field;
 use crate::error::CtlError;
 use crate::output::{Output, Table};
 
-pub(super) fn quota(quota: &ResourceQuota, out: &mut Output) -> Result<(), CtlError> {
+pub(super) fn print_quota(quota: &ResourceQuota, out: &mut Output) -> Result<(), CtlError> {
     let scopes = quota.spec.as_ref().map(scopes).unwrap_or_default();
     if !scopes.is_empty() {
         let shown = scopes.iter().map(|scope| match scope.values.is_empty() {
@@ -22,16 +22,16 @@ pub(super) fn quota(quota: &ResourceQuota, out: &mut Output) -> Result<(), CtlEr
                 scope.values.join(", ")
             ),
         });
-        field(out, "Scopes", &shown.collect::<Vec<_>>().join(", "))?;
+        print_field(out, "Scopes", &shown.collect::<Vec<_>>().join(", "))?;
     }
     let mut table = Table::new(["RESOURCE", "USED", "HARD"]);
-    for line in lines(quota) {
+    for line in usage_lines(quota) {
         table.row([line.name, line.used, line.hard].map(str::to_owned).to_vec());
     }
     out.table(&table)
 }
 
-pub(super) fn limits(range: &LimitRange, out: &mut Output) -> Result<(), CtlError> {
+pub(super) fn print_limit_range(range: &LimitRange, out: &mut Output) -> Result<(), CtlError> {
     let mut table = Table::new([
         "TYPE",
         "RESOURCE",

@@ -1,71 +1,79 @@
 //! Describes a Service: its addresses and endpoints.
 
-use model::kinds::endpoint_slice::SERVICE;
-use model::kinds::service::{EXTERNAL_NAME, outside, pod_port, selector_text};
+use model::kinds::endpoint_slice::SERVICE_NAME_LABEL;
+use model::kinds::service::{EXTERNAL_NAME, format_external_ips, format_selector, pod_port};
 use model::object;
 use proto::v1::int_or_string::Value;
 use proto::v1::{EndpointSlice, ObjectMeta, Pod, Service, ServicePort, ServiceSpec};
 
-use super::field;
+use super::print_field;
 use crate::cluster::{Cluster, Query};
 use crate::error::CtlError;
 use crate::output::{Output, Table};
 
-pub(super) async fn service(service: &Service, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
+pub(super) async fn print_service(
+    service: &Service,
+    cluster: &Cluster,
+    out: &mut Output,
+) -> Result<(), CtlError> {
     let Some(spec) = &service.spec else { return Ok(()) };
-    field(out, "Type", &spec.r#type)?;
+    print_field(out, "Type", &spec.r#type)?;
     if spec.r#type == EXTERNAL_NAME {
-        return field(out, "Stands for", &spec.external_name);
+        return print_field(out, "Stands for", &spec.external_name);
     }
-    field(out, "Address", &spec.cluster_ip)?;
-    field(out, "Outside", &outside(service))?;
-    field(out, "Selector", &selector_text(spec))?;
+    print_field(out, "Address", &spec.cluster_ip)?;
+    print_field(out, "Outside", &format_external_ips(service))?;
+    print_field(out, "Selector", &format_selector(spec))?;
     if spec.session_affinity == "ClientIP" {
-        field(out, "Affinity", "a client stays with its pod")?;
+        print_field(out, "Affinity", "a client stays with its pod")?;
     }
-    ports(spec, out)?;
+    print_ports(spec, out)?;
     let meta = service.metadata.clone().unwrap_or_default();
     if spec.selector.is_empty() {
-        return written(&meta, cluster, out).await;
+        return print_manual_endpoints(&meta, cluster, out).await;
     }
     let query = Query {
         kind: "Pod".to_owned(),
         namespace: meta.namespace,
-        labels: selector_text(spec),
+        labels: format_selector(spec),
         ..Query::default()
     };
     let pods = match cluster.list(&query).await {
         Ok(list) => list.items,
         // The user may lack permission to list pods.
-        Err(CtlError::Refused(lines)) => {
-            return field(out, "Endpoints", &format!("not to be had: {}", lines.join("; ")));
+        Err(CtlError::Rejected(lines)) => {
+            return print_field(out, "Endpoints", &format!("not to be had: {}", lines.join("; ")));
         }
         Err(failed) => return Err(failed),
     };
     let pods: Vec<Pod> = pods.into_iter().filter_map(object::into).collect();
     if pods.is_empty() {
-        return field(out, "Endpoints", "none: no pod has these labels");
+        return print_field(out, "Endpoints", "none: no pod has these labels");
     }
     out.line("Endpoints:")?;
     let mut table = Table::new(["  POD", "READY", "ADDRESS", "NODE"]);
     for pod in &pods {
-        table.row(endpoint(spec, pod));
+        table.row(endpoint_row(spec, pod));
     }
     out.table(&table)
 }
 
 /// Prints the endpoints of a Service without a selector.
-async fn written(meta: &ObjectMeta, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
+async fn print_manual_endpoints(
+    meta: &ObjectMeta,
+    cluster: &Cluster,
+    out: &mut Output,
+) -> Result<(), CtlError> {
     let query = Query {
         kind: "EndpointSlice".to_owned(),
         namespace: meta.namespace.clone(),
-        labels: format!("{SERVICE}={}", meta.name),
+        labels: format!("{SERVICE_NAME_LABEL}={}", meta.name),
         ..Query::default()
     };
     let slices = match cluster.list(&query).await {
         Ok(list) => list.items,
-        Err(CtlError::Refused(lines)) => {
-            return field(out, "Endpoints", &format!("not to be had: {}", lines.join("; ")));
+        Err(CtlError::Rejected(lines)) => {
+            return print_field(out, "Endpoints", &format!("not to be had: {}", lines.join("; ")));
         }
         Err(failed) => return Err(failed),
     };
@@ -80,16 +88,16 @@ async fn written(meta: &ObjectMeta, cluster: &Cluster, out: &mut Output) -> Resu
         places.collect::<Vec<_>>()
     });
     match places.collect::<Vec<_>>().join(" ").as_str() {
-        "" => field(
+        "" => print_field(
             out,
             "Endpoints",
             "none: it selects no pods, and no EndpointSlice names it",
         ),
-        places => field(out, "Endpoints", places),
+        places => print_field(out, "Endpoints", places),
     }
 }
 
-fn ports(spec: &ServiceSpec, out: &mut Output) -> Result<(), CtlError> {
+fn print_ports(spec: &ServiceSpec, out: &mut Output) -> Result<(), CtlError> {
     if spec.ports.is_empty() {
         return Ok(());
     }
@@ -103,14 +111,14 @@ fn ports(spec: &ServiceSpec, out: &mut Output) -> Result<(), CtlError> {
         table.row(vec![
             format!("  {}/{}", port.port, port.protocol),
             port.name.clone(),
-            target(port),
+            format_target_port(port),
             node_port,
         ]);
     }
     out.table(&table)
 }
 
-fn target(port: &ServicePort) -> String {
+fn format_target_port(port: &ServicePort) -> String {
     match port.target_port.as_ref().and_then(|target| target.value.as_ref()) {
         Some(Value::Number(number)) => number.to_string(),
         Some(Value::Text(name)) => name.clone(),
@@ -118,7 +126,7 @@ fn target(port: &ServicePort) -> String {
     }
 }
 
-fn endpoint(spec: &ServiceSpec, pod: &Pod) -> Vec<String> {
+fn endpoint_row(spec: &ServiceSpec, pod: &Pod) -> Vec<String> {
     let meta = pod.metadata.clone().unwrap_or_default();
     let status = pod.status.clone().unwrap_or_default();
     let pod_spec = pod.spec.clone().unwrap_or_default();

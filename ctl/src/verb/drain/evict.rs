@@ -16,12 +16,12 @@ use crate::error::CtlError;
 use crate::output::Output;
 
 /// The delay before a blocked eviction is retried. Replacement pods must become ready meanwhile.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Concurrent eviction calls. A full node needs about a hundred in total.
 const CALLS_MAX: usize = 16;
 
 /// The pods whose eviction was blocked, each with the reason.
-type Kept<'a> = Vec<(&'a Object, EvictResponse)>;
+type BlockedEvictions<'a> = Vec<(&'a Object, EvictResponse)>;
 
 /// Evicts all pods, or fails with the blocked ones. If waiting cannot help, it fails before it evicts any pod. Returns the pods that it
 /// could not submit because the controllers lack the eviction API, and therefore have no budgets.
@@ -34,40 +34,44 @@ pub(super) async fn run<'a>(
 ) -> Result<Vec<&'a Object>, CtlError> {
     let end = Instant::now() + Duration::from_secs(seconds);
     let mut left = pods;
-    let mut told = BTreeSet::new();
+    let mut reported = BTreeSet::new();
     let mut dry_run = true;
     loop {
-        let Some(kept) = ask(&left, grace_period, dry_run, cluster).await? else {
+        let Some(blocked) = request_evictions(&left, grace_period, dry_run, cluster).await? else {
             return Ok(left);
         };
-        let never: Vec<String> = kept.iter().filter(|(_, why)| why.never).map(line).collect();
+        let never: Vec<String> = blocked
+            .iter()
+            .filter(|(_, why)| why.never)
+            .map(describe_blocked)
+            .collect();
         if !never.is_empty() {
-            return Err(CtlError::Refused(never));
+            return Err(CtlError::Rejected(never));
         }
         if dry_run {
             dry_run = false;
             continue;
         }
-        if kept.is_empty() {
+        if blocked.is_empty() {
             return Ok(Vec::new());
         }
-        let lines = kept.iter().map(line).collect::<Vec<_>>();
-        if Instant::now() + PAUSE > end {
+        let lines = blocked.iter().map(describe_blocked).collect::<Vec<_>>();
+        if Instant::now() + RETRY_DELAY > end {
             let what = lines.join("; ");
             return Err(CtlError::TimedOut { what, seconds });
         }
         for line in lines {
-            if !told.contains(&line) {
+            if !reported.contains(&line) {
                 out.note(&line);
-                told.insert(line);
+                reported.insert(line);
             }
         }
-        tokio::time::sleep(PAUSE).await;
-        left = kept.into_iter().map(|(pod, _)| pod).collect();
+        tokio::time::sleep(RETRY_DELAY).await;
+        left = blocked.into_iter().map(|(pod, _)| pod).collect();
     }
 }
 
-fn line((pod, why): &(&Object, EvictResponse)) -> String {
+fn describe_blocked((pod, why): &(&Object, EvictResponse)) -> String {
     let meta = object::meta(pod);
     let hint = match why.never {
         true => ". Change the budget or the number of replicas, or drain with --disable-eviction",
@@ -80,28 +84,28 @@ fn line((pod, why): &(&Object, EvictResponse)) -> String {
 }
 
 /// Requests the eviction of each pod. Returns `None` if the controller lacks the eviction API.
-async fn ask<'a>(
+async fn request_evictions<'a>(
     pods: &[&'a Object],
     grace_period: Option<i32>,
     dry_run: bool,
     cluster: &Cluster,
-) -> Result<Option<Kept<'a>>, CtlError> {
+) -> Result<Option<BlockedEvictions<'a>>, CtlError> {
     let calls = pods.iter().map(|pod| async {
-        let answer = evict(pod, grace_period, dry_run, cluster).await;
-        (*pod, answer)
+        let response = evict(pod, grace_period, dry_run, cluster).await;
+        (*pod, response)
     });
     let mut answers = stream::iter(calls).buffered(CALLS_MAX);
-    let mut kept = Kept::new();
-    while let Some((pod, answer)) = answers.next().await {
-        match answer {
+    let mut blocked = BlockedEvictions::new();
+    while let Some((pod, response)) = answers.next().await {
+        match response {
             Ok(why) if why.kept.is_empty() => {}
-            Ok(why) => kept.push((pod, why)),
+            Ok(why) => blocked.push((pod, why)),
             Err(status) if status.code() == Code::NotFound => {} // already deleted
             Err(status) if status.code() == Code::Unimplemented => return Ok(None),
-            Err(status) => return Err(cluster.error(status)),
+            Err(status) => return Err(cluster.convert_status(status)),
         }
     }
-    Ok(Some(kept))
+    Ok(Some(blocked))
 }
 
 /// Evicts one pod. The call is idempotent, because evicting a terminating pod succeeds.

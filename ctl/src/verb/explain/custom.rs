@@ -5,50 +5,54 @@ use std::fmt::Display;
 use model::custom::Definition;
 use serde_json::{Map, Value};
 
-use super::{DEPTH_MAX, line, paragraphs};
+use super::{DEPTH_MAX, push_line, push_paragraphs};
 use crate::error::CtlError;
 
 /// Explains a kind, or its field at `path`.
-pub(super) fn text(definition: &Definition, path: &str, recursive: bool) -> Result<String, CtlError> {
+pub(super) fn explain_custom(
+    definition: &Definition,
+    path: &str,
+    recursive: bool,
+) -> Result<String, CtlError> {
     let names = definition.names();
     let version = definition.versions().into_iter().next();
     let version =
-        version.ok_or_else(|| CtlError::refused(format!("no version of {} is served", names.kind)))?;
+        version.ok_or_else(|| CtlError::rejected(format!("no version of {} is served", names.kind)))?;
     let schema = version.schema_text().unwrap_or("{}");
     let schema: Value = serde_json::from_str(schema)
-        .map_err(|cause| CtlError::refused(format!("the schema of {} is invalid: {cause}", names.kind)))?;
+        .map_err(|cause| CtlError::rejected(format!("the schema of {} is invalid: {cause}", names.kind)))?;
     let mut text = String::new();
     for (word, value) in [
         ("GROUP:", definition.group()),
         ("KIND:", names.kind.as_str()),
         ("VERSION:", version.name()),
     ] {
-        line(&mut text, format_args!("{word:<12}{value}"));
+        push_line(&mut text, format_args!("{word:<12}{value}"));
     }
     let mut found = &schema;
     let mut name = "";
     for step in path.split('.').filter(|step| !step.is_empty()) {
         let fields = fields(found);
         let below = fields.and_then(|fields| fields.get(step));
-        found = below.ok_or_else(|| CtlError::refused(format!("{}.{path}: unknown field", names.kind)))?;
+        found = below.ok_or_else(|| CtlError::rejected(format!("{}.{path}: unknown field", names.kind)))?;
         name = step;
     }
     if !name.is_empty() {
-        line(&mut text, format_args!("\nFIELD: {name} <{}>", kind(found)));
+        push_line(&mut text, format_args!("\nFIELD: {name} <{}>", type_name(found)));
     }
-    line(&mut text, "\nDESCRIPTION:");
-    paragraphs(&mut text, &about(found));
+    push_line(&mut text, "\nDESCRIPTION:");
+    push_paragraphs(&mut text, &description(found));
     let Some(fields) = fields(found) else {
         return Ok(text);
     };
-    line(&mut text, "FIELDS:");
+    push_line(&mut text, "FIELDS:");
     for (name, field) in fields {
         let title = title(found, name, field);
         match recursive {
-            true => tree(&mut text, &title, field, 1),
+            true => push_schema_tree(&mut text, &title, field, 1),
             false => {
-                line(&mut text, format_args!("  {title}"));
-                paragraphs(&mut text, about(field).get(..1).unwrap_or_default());
+                push_line(&mut text, format_args!("  {title}"));
+                push_paragraphs(&mut text, description(field).get(..1).unwrap_or_default());
             }
         }
     }
@@ -59,13 +63,13 @@ fn title(parent: &Value, name: &str, field: &Value) -> String {
     let required = parent["required"].as_array().into_iter().flatten();
     let is_required = required.into_iter().any(|one| one == name);
     let required = if is_required { " -required-" } else { "" };
-    format!("{name}\t<{}>{required}", kind(field))
+    format!("{name}\t<{}>{required}", type_name(field))
 }
 
-fn tree(text: &mut String, title: &dyn Display, field: &Value, depth: usize) {
-    line(text, format_args!("{}{title}", "  ".repeat(depth)));
+fn push_schema_tree(text: &mut String, title: &dyn Display, field: &Value, depth: usize) {
+    push_line(text, format_args!("{}{title}", "  ".repeat(depth)));
     for (name, below) in fields(field).into_iter().flatten().filter(|_| depth < DEPTH_MAX) {
-        tree(text, &self::title(field, name, below), below, depth + 1);
+        push_schema_tree(text, &self::title(field, name, below), below, depth + 1);
     }
 }
 
@@ -81,12 +85,12 @@ fn fields(schema: &Value) -> Option<&Map<String, Value>> {
     })
 }
 
-fn kind(schema: &Value) -> String {
+fn type_name(schema: &Value) -> String {
     let own = schema["type"].as_str();
     match own {
-        Some("array") => format!("[]{}", kind(&schema["items"])),
+        Some("array") => format!("[]{}", type_name(&schema["items"])),
         Some("object") if schema["additionalProperties"].is_object() => {
-            format!("map[string]{}", kind(&schema["additionalProperties"]))
+            format!("map[string]{}", type_name(&schema["additionalProperties"]))
         }
         Some("object") => "Object".to_owned(),
         Some(own) => own.to_owned(),
@@ -95,7 +99,7 @@ fn kind(schema: &Value) -> String {
     }
 }
 
-fn about(schema: &Value) -> Vec<String> {
+fn description(schema: &Value) -> Vec<String> {
     let words = schema["description"]
         .as_str()
         .unwrap_or("Nothing is said about it.");

@@ -4,16 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 
 use model::Kind;
-use model::explain::{self, Explained};
+use model::explain::{self, FieldDoc};
 
 /// Returns the page: the kinds in alphabetical order with their fields, then each nested type once.
-pub(super) fn page() -> Result<String, String> {
+pub(super) fn render_reference() -> Result<String, String> {
     let mut text = String::from(
         "# Field reference\n\nThis page lists every field of every built-in kind. `ctl explain --all` generates it from the schema; `ctl explain pod.spec` shows a single field.\n",
     );
     let mut types = BTreeMap::new();
     let kinds: BTreeSet<&str> = Kind::ALL.into_iter().map(Kind::as_str).collect();
-    for kind in kinds.into_iter().filter_map(Kind::named) {
+    for kind in kinds.into_iter().filter_map(Kind::from_name) {
         let found = explain::find(kind, "")?;
         let scope = if kind.namespaced() {
             "namespaced"
@@ -24,34 +24,34 @@ pub(super) fn page() -> Result<String, String> {
         let names: String = std::iter::once(format!("`{}`", kind.plural()))
             .chain(short)
             .collect();
-        line(
+        push_line(
             &mut text,
             format_args!("\n## {kind}\n\n`{}`; {names}; {scope}\n", kind.api_version()),
         );
-        section(&mut text, &found, &mut types);
+        push_section(&mut text, &found, &mut types);
     }
-    line(&mut text, "\n# Types");
-    let mut told = BTreeSet::new();
+    push_line(&mut text, "\n# Types");
+    let mut written = BTreeSet::new();
     while let Some((name, found)) = types.pop_first() {
-        if !told.insert(name.clone()) {
+        if !written.insert(name.clone()) {
             continue;
         }
-        line(&mut text, format_args!("\n## {name}\n"));
+        push_line(&mut text, format_args!("\n## {name}\n"));
         let mut further = BTreeMap::new();
-        section(&mut text, &found, &mut further);
-        types.extend(further.into_iter().filter(|(name, _)| !told.contains(name)));
+        push_section(&mut text, &found, &mut further);
+        types.extend(further.into_iter().filter(|(name, _)| !written.contains(name)));
     }
     Ok(text)
 }
 
 /// Writes a type's description and a row for each field. Adds the field types that have fields of their own to `types`.
-fn section(text: &mut String, found: &Explained, types: &mut BTreeMap<String, Explained>) {
-    for paragraph in found.about() {
-        line(text, format_args!("{paragraph}\n"));
+fn push_section(text: &mut String, found: &FieldDoc, types: &mut BTreeMap<String, FieldDoc>) {
+    for paragraph in found.description() {
+        push_line(text, format_args!("{paragraph}\n"));
     }
-    line(text, "| field | type | description |\n|---|---|---|");
+    push_line(text, "| field | type | description |\n|---|---|---|");
     for field in found.fields() {
-        let kind = field.kind();
+        let kind = field.type_name();
         let own = kind.trim_start_matches("[]").trim_start_matches("map[string]");
         let shown = match field.fields().is_empty() {
             true => format!("`{kind}`"),
@@ -60,7 +60,7 @@ fn section(text: &mut String, found: &Explained, types: &mut BTreeMap<String, Ex
                 format!("[`{kind}`](#{})", own.to_lowercase())
             }
         };
-        let mut about = field.about().join(" ");
+        let mut about = field.description().join(" ");
         if field.is_required() {
             about.push_str(" **Required.**");
         }
@@ -70,11 +70,11 @@ fn section(text: &mut String, found: &Explained, types: &mut BTreeMap<String, Ex
         }
         // An unescaped bar would end the table cell.
         let about = about.replace('|', "\\|");
-        line(text, format_args!("| `{}` | {shown} | {about} |", field.name()));
+        push_line(text, format_args!("| `{}` | {shown} | {about} |", field.name()));
     }
     let unsupported = found.unsupported();
     if !unsupported.is_empty() {
-        line(
+        push_line(
             text,
             format_args!(
                 "\nUnsupported fields, which are rejected: {}.",
@@ -84,7 +84,7 @@ fn section(text: &mut String, found: &Explained, types: &mut BTreeMap<String, Ex
     }
 }
 
-fn line(text: &mut String, line: impl std::fmt::Display) {
+fn push_line(text: &mut String, line: impl std::fmt::Display) {
     // Writing to a String cannot fail.
     writeln!(text, "{line}").unwrap_or_default();
 }
@@ -94,9 +94,9 @@ mod tests {
     use super::*;
 
     /// Collects the fields, at any depth, that `text` does not list.
-    fn walk(found: &Explained, seen: &mut BTreeSet<String>, missing: &mut Vec<String>, text: &str) {
+    fn walk(found: &FieldDoc, seen: &mut BTreeSet<String>, missing: &mut Vec<String>, text: &str) {
         for field in found.fields() {
-            let kind = field.kind();
+            let kind = field.type_name();
             if !text.contains(&format!("| `{}` | ", field.name())) {
                 missing.push(format!("{} of {kind}", field.name()));
             }
@@ -107,21 +107,21 @@ mod tests {
     }
 
     #[test]
-    fn the_documentation_is_this_page() {
+    fn field_reference_is_up_to_date() {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/fields.md");
         if std::env::var_os("BULKHEAD_UPDATE_DOCS").is_some_and(|value| value == "1") {
-            std::fs::write(path, format!("{}\n", page().unwrap().trim_end())).unwrap();
+            std::fs::write(path, format!("{}\n", render_reference().unwrap().trim_end())).unwrap();
         }
         let written = std::fs::read_to_string(path).unwrap();
         assert!(
-            written.trim_end() == page().unwrap().trim_end(),
+            written.trim_end() == render_reference().unwrap().trim_end(),
             "the field reference is out of date; run `BULKHEAD_UPDATE_DOCS=1 cargo test -p ctl`"
         );
     }
 
     #[test]
-    fn the_page_has_every_field_and_every_link_leads_somewhere() {
-        let text = page().unwrap();
+    fn reference_lists_every_field_and_has_no_broken_link() {
+        let text = render_reference().unwrap();
         let (mut seen, mut missing) = (BTreeSet::new(), Vec::new());
         for kind in Kind::ALL {
             assert!(text.contains(&format!("\n## {kind}\n")), "{kind}");

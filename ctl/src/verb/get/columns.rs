@@ -45,8 +45,8 @@ impl Columns {
 
     /// Returns the cells for an object. A missing value is `<none>`.
     pub(super) fn row(&self, object: &Object) -> Vec<String> {
-        let value = custom::json(object);
-        let cell = |template: &Template| match template.fill_with(&value, ",") {
+        let value = custom::to_json(object);
+        let cell = |template: &Template| match template.render_with(&value, ",") {
             Ok(text) if !text.is_empty() => text,
             _ => "<none>".to_owned(),
         };
@@ -61,8 +61,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_are_read_as_loosely_as_kubectl_does() {
-        let map = object::named(Kind::ConfigMap, "shop", "a");
+    fn braces_and_leading_dot_are_optional() {
+        let map = object::with_key(Kind::ConfigMap, "shop", "a");
         let columns: Columns = "NAME:.metadata.name,IN:metadata.namespace,KIND:{.kind},X:.spec.x[*].y"
             .parse()
             .unwrap();

@@ -17,7 +17,7 @@ const START_SECONDS: u64 = 300;
 
 /// The flags that attach `ctl run` to its pod.
 #[derive(clap::Args)]
-pub(super) struct Session {
+pub(super) struct SessionArgs {
     /// Attach, and pass standard input to the container
     #[arg(short = 'i', long)]
     pub(super) stdin: bool,
@@ -32,31 +32,36 @@ pub(super) struct Session {
     rm: bool,
 }
 
-impl Session {
+impl SessionArgs {
     /// Returns whether any flag requests a session.
-    pub(super) fn is_held(&self) -> bool {
+    pub(super) fn is_requested(&self) -> bool {
         self.stdin || self.tty || self.attach || self.rm
     }
 
     /// Stays attached until the container exits, then deletes the pod if `--rm` is set.
-    pub(super) async fn hold(&self, cluster: &Cluster, key: &Key, out: &mut Output) -> Result<(), CtlError> {
-        let ended = self.follow(cluster, key, out).await;
+    pub(super) async fn run(&self, cluster: &Cluster, key: &Key, out: &mut Output) -> Result<(), CtlError> {
+        let ended = self.attach_or_stream_logs(cluster, key, out).await;
         if self.rm {
-            remove(cluster, key, out).await?;
+            delete_pod(cluster, key, out).await?;
         }
         ended
     }
 
-    async fn follow(&self, cluster: &Cluster, key: &Key, out: &mut Output) -> Result<(), CtlError> {
-        waiting::until(cluster, key, "to start", START_SECONDS, out, begun).await?;
-        let has_ended = end(cluster, key).await?.is_some();
-        let is_talk = (self.stdin || self.tty) && !has_ended;
+    async fn attach_or_stream_logs(
+        &self,
+        cluster: &Cluster,
+        key: &Key,
+        out: &mut Output,
+    ) -> Result<(), CtlError> {
+        waiting::until(cluster, key, "to start", START_SECONDS, out, start_progress).await?;
+        let has_ended = terminated_state(cluster, key).await?.is_some();
+        let is_interactive = (self.stdin || self.tty) && !has_ended;
         // Output from before the attach, such as a prompt, is in the log.
-        logs::print(cluster, &key.name, !is_talk, out).await?;
-        if is_talk {
-            return attach::to(cluster, &key.name, self.stdin, self.tty, out).await;
+        logs::print_pod_logs(cluster, &key.name, !is_interactive, out).await?;
+        if is_interactive {
+            return attach::attach_to_pod(cluster, &key.name, self.stdin, self.tty, out).await;
         }
-        match end(cluster, key).await? {
+        match terminated_state(cluster, key).await? {
             Some(end) if end.exit_code != 0 => Err(CtlError::Exited(end.exit_code)),
             _ => Ok(()),
         }
@@ -64,7 +69,7 @@ impl Session {
 }
 
 /// Returns whether the container has started, or the reason why it is waiting.
-fn begun(object: Option<&Object>) -> Progress {
+fn start_progress(object: Option<&Object>) -> Progress {
     let Some(pod) = object.and_then(object::of::<Pod>) else {
         return Progress::Failed("the pod was deleted".to_owned());
     };
@@ -88,27 +93,30 @@ fn begun(object: Option<&Object>) -> Progress {
 }
 
 /// Returns the container's terminated state, if it has exited.
-async fn end(cluster: &Cluster, key: &Key) -> Result<Option<ContainerStateTerminated>, CtlError> {
+async fn terminated_state(
+    cluster: &Cluster,
+    key: &Key,
+) -> Result<Option<ContainerStateTerminated>, CtlError> {
     let pod = cluster.get(key.clone()).await?;
     let status = object::into::<Pod>(pod).and_then(|pod| pod.status);
     let first = status.and_then(|status| status.container_statuses.into_iter().next());
     Ok(first.and_then(|one| one.state).and_then(|state| state.terminated))
 }
 
-async fn remove(cluster: &Cluster, key: &Key, out: &mut Output) -> Result<(), CtlError> {
+async fn delete_pod(cluster: &Cluster, key: &Key, out: &mut Output) -> Result<(), CtlError> {
     let request = DeleteRequest {
         targets: vec![DeleteOp {
             key: Some(key.clone()),
             ..DeleteOp::default()
         }],
-        request_id: apply::request_id().map_err(|status| cluster.error(status))?,
+        request_id: apply::new_request_id().map_err(|status| cluster.convert_status(status))?,
         ..DeleteRequest::default()
     };
     cluster
         .call(request, async |mut api, request| api.delete(request).await)
         .await
-        .map_err(|status| cluster.error(status))?;
-    out.note(format_args!("{} deleted", target::shown(key)));
+        .map_err(|status| cluster.convert_status(status))?;
+    out.note(format_args!("{} deleted", target::display_key(key)));
     Ok(())
 }
 
@@ -121,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_session_begins_with_the_program_and_says_until_then_what_it_waits_for() {
+    fn start_progress_reports_the_waiting_reason_until_running() {
         let pod = |state: ContainerState| {
             object::from(Pod {
                 status: Some(PodStatus {
@@ -141,12 +149,14 @@ mod tests {
             }),
             ..ContainerState::default()
         });
-        assert!(matches!(begun(Some(&waiting)), Progress::Waiting(why) if why == "ImagePullBackOff"));
+        assert!(
+            matches!(start_progress(Some(&waiting)), Progress::Waiting(why) if why == "ImagePullBackOff")
+        );
         let running = pod(ContainerState {
             running: Some(ContainerStateRunning::default()),
             ..ContainerState::default()
         });
-        assert!(matches!(begun(Some(&running)), Progress::Reached));
-        assert!(matches!(begun(None), Progress::Failed(_)));
+        assert!(matches!(start_progress(Some(&running)), Progress::Reached));
+        assert!(matches!(start_progress(None), Progress::Failed(_)));
     }
 }

@@ -10,7 +10,7 @@ use crate::output::Output;
 use crate::{change, target};
 
 #[derive(clap::Args)]
-pub(super) struct Resources {
+pub(super) struct ResourcesArgs {
     /// Pod or workload, such as pod/web-1 or deployment/web
     #[arg(required = true, value_name = "KIND/NAME", num_args = 1..=2)]
     target: Vec<String>,
@@ -18,17 +18,17 @@ pub(super) struct Resources {
     #[arg(short, long, value_name = "CONTAINER", alias = "containers")]
     container: Option<String>,
     /// Resource requests, such as cpu=500m,memory=256Mi
-    #[arg(long, value_name = "NAME=AMOUNT", value_delimiter = ',', value_parser = amount, required_unless_present = "limits")]
+    #[arg(long, value_name = "NAME=AMOUNT", value_delimiter = ',', value_parser = parse_quantity_pair, required_unless_present = "limits")]
     requests: Vec<(String, Quantity)>,
     /// Resource limits, such as cpu=1,memory=512Mi
-    #[arg(long, value_name = "NAME=AMOUNT", value_delimiter = ',', value_parser = amount)]
+    #[arg(long, value_name = "NAME=AMOUNT", value_delimiter = ',', value_parser = parse_quantity_pair)]
     limits: Vec<(String, Quantity)>,
     /// `server` runs all checks in the cluster but changes nothing
     #[arg(long, value_name = "WHERE", value_parser = ["server", "none"], default_value = "none")]
     dry_run: String,
 }
 
-fn amount(word: &str) -> Result<(String, Quantity), String> {
+fn parse_quantity_pair(word: &str) -> Result<(String, Quantity), String> {
     let (name, text) = word
         .split_once('=')
         .ok_or("expected NAME=AMOUNT, such as cpu=500m")?;
@@ -38,22 +38,25 @@ fn amount(word: &str) -> Result<(String, Quantity), String> {
 }
 
 /// Runs `ctl set resources`.
-pub(super) async fn run(args: Resources, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
-    let key = target::one(&args.target, &cluster.namespace)?;
+pub(super) async fn run(args: ResourcesArgs, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
+    let key = target::parse_single(&args.target, &cluster.namespace)?;
     let dry_run = args.dry_run == "server";
-    let set = |object: &mut Object| set(object, &args);
+    let set = |object: &mut Object| set_resources(object, &args);
     let changed = match key.kind == Kind::Pod.as_str() {
-        true => change::size(cluster, &key, dry_run, set).await?,
-        false => change::one(cluster, &key, "set resources", dry_run, set).await?,
+        true => change::resize_pod(cluster, &key, dry_run, set).await?,
+        false => change::update_object(cluster, &key, "set resources", dry_run, set).await?,
     };
     let what = if changed { "updated" } else { "unchanged" };
     let suffix = if dry_run { " (server dry run)" } else { "" };
-    out.line(format_args!("{} resources {what}{suffix}", target::shown(&key)))
+    out.line(format_args!(
+        "{} resources {what}{suffix}",
+        target::display_key(&key)
+    ))
 }
 
-fn set(object: &mut Object, args: &Resources) -> Result<(), CtlError> {
+fn set_resources(object: &mut Object, args: &ResourcesArgs) -> Result<(), CtlError> {
     let spec = pod_spec(object);
-    let spec = spec.ok_or_else(|| CtlError::refused("only pods and workloads have resources"))?;
+    let spec = spec.ok_or_else(|| CtlError::rejected("only pods and workloads have resources"))?;
     let containers: Vec<_> = match &args.container {
         None => spec.containers.iter_mut().collect(),
         Some(name) => {
@@ -62,7 +65,9 @@ fn set(object: &mut Object, args: &Resources) -> Result<(), CtlError> {
         }
     };
     if let (Some(name), true) = (&args.container, containers.is_empty()) {
-        return Err(CtlError::refused(format!("there is no container named `{name}`")));
+        return Err(CtlError::rejected(format!(
+            "there is no container named `{name}`"
+        )));
     }
     for container in containers {
         let resources = container.resources.get_or_insert_default();

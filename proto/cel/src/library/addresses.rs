@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use super::{Listed, is_no};
+use super::{Signatures, invalid_string};
 use crate::Value::{Bool, Cidr, Int, Ip, Text};
-use crate::{Key, Meter, Outcome, Type, Value, unfit};
+use crate::{CostMeter, EvalResult, Key, Type, Value, no_overload};
 
-pub(super) const LISTED: Listed = &[
+pub(super) const SIGNATURES: Signatures = &[
     (Some(Type::Ip), "ip/1 .ip/0"),
     (Some(Type::Cidr), "cidr/1 .masked/0"),
     (Some(Type::Url), "url/1"),
@@ -28,11 +28,11 @@ pub(super) const LISTED: Listed = &[
     (Some(Type::Map), ".getQuery/0"),
 ];
 
-pub(super) fn call(name: &'static str, arguments: &[Value], meter: &mut Meter) -> Outcome {
+pub(super) fn call(name: &'static str, arguments: &[Value], meter: &mut CostMeter) -> EvalResult {
     Ok(match (name, arguments) {
-        ("ip", [Text(text)]) => Ip(ip(text)?),
-        ("isIP", [Text(text)]) => Bool(ip(text).is_ok()),
-        ("ip.isCanonical", [Text(text)]) => Bool(ip(text)?.to_string() == **text),
+        ("ip", [Text(text)]) => Ip(parse_ip(text)?),
+        ("isIP", [Text(text)]) => Bool(parse_ip(text).is_ok()),
+        ("ip.isCanonical", [Text(text)]) => Bool(parse_ip(text)?.to_string() == **text),
         ("family", [Ip(address)]) => Int(if address.is_ipv4() { 4 } else { 6 }),
         ("isUnspecified", [Ip(address)]) => Bool(address.is_unspecified()),
         ("isLoopback", [Ip(address)]) => Bool(address.is_loopback()),
@@ -48,34 +48,34 @@ pub(super) fn call(name: &'static str, arguments: &[Value], meter: &mut Meter) -
                     || is_link_local(*address)),
             )
         }
-        ("cidr", [Text(text)]) => cidr(text).map(|(address, bits)| Cidr(address, bits))?,
-        ("isCIDR", [Text(text)]) => Bool(cidr(text).is_ok()),
+        ("cidr", [Text(text)]) => parse_cidr(text).map(|(address, bits)| Cidr(address, bits))?,
+        ("isCIDR", [Text(text)]) => Bool(parse_cidr(text).is_ok()),
         ("ip", [Cidr(address, _)]) => Ip(*address),
         ("masked", [Cidr(address, bits)]) => Cidr(masked(*address, *bits), *bits),
         ("prefixLength", [Cidr(_, bits)]) => Int(i64::from(*bits)),
         ("containsIP" | "containsCIDR", [Cidr(own, bits), other]) => {
             let (other, others) = match (name, other) {
                 ("containsIP", Ip(address)) => (*address, u8::MAX),
-                ("containsIP", Text(text)) => (ip(text)?, u8::MAX),
+                ("containsIP", Text(text)) => (parse_ip(text)?, u8::MAX),
                 ("containsCIDR", Cidr(address, bits)) => (*address, *bits),
-                ("containsCIDR", Text(text)) => cidr(text)?,
-                _ => return unfit(name, arguments),
+                ("containsCIDR", Text(text)) => parse_cidr(text)?,
+                _ => return no_overload(name, arguments),
             };
             Bool(others >= *bits && masked(other, *bits) == masked(*own, *bits))
         }
         ("isURL", [Text(text)]) => Bool(is_url(text)),
         ("url", [Text(text)]) if is_url(text) => Value::Url(text.clone()),
-        ("url", [Text(text)]) => return is_no("URL", text),
+        ("url", [Text(text)]) => return invalid_string("URL", text),
         (_, [Value::Url(text)]) => match (name, Url::parse(text)) {
-            ("getScheme", Some(url)) => Value::text(&url.scheme.to_ascii_lowercase()),
-            ("getHost", Some(url)) => Value::text(url.host),
-            ("getHostname", Some(url)) => Value::text(url.name),
-            ("getPort", Some(url)) => Value::text(url.port),
-            ("getEscapedPath", Some(url)) => Value::text(&escaped(url.path)),
+            ("getScheme", Some(url)) => Value::string(&url.scheme.to_ascii_lowercase()),
+            ("getHost", Some(url)) => Value::string(url.host),
+            ("getHostname", Some(url)) => Value::string(url.hostname),
+            ("getPort", Some(url)) => Value::string(url.port),
+            ("getEscapedPath", Some(url)) => Value::string(&percent_encode(url.path)),
             ("getQuery", Some(url)) => query(url.query, meter)?,
-            _ => return unfit(name, arguments),
+            _ => return no_overload(name, arguments),
         },
-        _ => return unfit(name, arguments),
+        _ => return no_overload(name, arguments),
     })
 }
 
@@ -85,23 +85,23 @@ pub(crate) fn is_url(text: &str) -> bool {
 }
 
 /// Parses an address as Kubernetes does: zones, leading zeros and IPv4-mapped IPv6 addresses are invalid.
-fn ip(text: &str) -> Outcome<IpAddr> {
+fn parse_ip(text: &str) -> EvalResult<IpAddr> {
     let address = text
         .parse::<IpAddr>()
         .ok()
         .filter(|address| address.to_canonical() == *address);
-    address.map_or_else(|| is_no("IP address", text), Ok)
+    address.map_or_else(|| invalid_string("IP address", text), Ok)
 }
 
-fn cidr(text: &str) -> Outcome<(IpAddr, u8)> {
+fn parse_cidr(text: &str) -> EvalResult<(IpAddr, u8)> {
     let (address, written) = text.split_once('/').unwrap_or_default();
-    match (ip(address), written.parse::<u8>()) {
+    match (parse_ip(address), written.parse::<u8>()) {
         (Ok(address), Ok(bits))
             if bits.to_string() == written && bits <= if address.is_ipv4() { 32 } else { 128 } =>
         {
             Ok((address, bits))
         }
-        _ => is_no("CIDR", text),
+        _ => invalid_string("CIDR", text),
     }
 }
 
@@ -126,7 +126,7 @@ struct Url<'a> {
     scheme: &'a str,
     /// The host name and port.
     host: &'a str,
-    name: &'a str,
+    hostname: &'a str,
     port: &'a str,
     path: &'a str,
     query: &'a str,
@@ -153,7 +153,7 @@ impl<'a> Url<'a> {
             let authority;
             (authority, rest) = behind.split_at(behind.find('/').unwrap_or(behind.len()));
             url.host = authority.rsplit('@').next()?;
-            (url.name, url.port) = match url.host.strip_prefix('[') {
+            (url.hostname, url.port) = match url.host.strip_prefix('[') {
                 Some(host) => host
                     .strip_suffix(']')
                     .map(|name| (name, ""))
@@ -168,12 +168,12 @@ impl<'a> Url<'a> {
         }
         // Without a leading slash, the text after the scheme is opaque and not a path.
         url.path = if rest.starts_with('/') { rest } else { "" };
-        decoded(url.path).map(|_| url)
+        percent_decode(url.path).map(|_| url)
     }
 }
 
 /// Returns `None` if a percent sign is not followed by two hexadecimal digits.
-fn decoded(text: &str) -> Option<String> {
+fn percent_decode(text: &str) -> Option<String> {
     let mut parts = text.split('%');
     let mut bytes = parts.next()?.as_bytes().to_vec();
     for part in parts {
@@ -184,7 +184,7 @@ fn decoded(text: &str) -> Option<String> {
     Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-fn escaped(path: &str) -> String {
+fn percent_encode(path: &str) -> String {
     let mut text = String::new();
     for byte in path.bytes() {
         match byte.is_ascii_alphanumeric() || b"-._~!$&'()*+,;=:@/[]%".contains(&byte) {
@@ -195,16 +195,16 @@ fn escaped(path: &str) -> String {
     text
 }
 
-fn query(text: &str, meter: &mut Meter) -> Outcome {
+fn query(text: &str, meter: &mut CostMeter) -> EvalResult {
     let mut all = BTreeMap::<Key, Vec<Value>>::new();
     for pair in text.replace('+', " ").split('&').filter(|pair| !pair.is_empty()) {
-        meter.steps(2)?;
+        meter.charge_steps(2)?;
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
         // As in Go, malformed pairs are skipped.
-        if let (Some(name), Some(value)) = (decoded(name), decoded(value)) {
+        if let (Some(name), Some(value)) = (percent_decode(name), percent_decode(value)) {
             all.entry(Key::Text(name.into()))
                 .or_default()
-                .push(Value::text(&value));
+                .push(Value::string(&value));
         }
     }
     Ok(Value::map(

@@ -1,46 +1,46 @@
 //! Kubernetes' named string formats. `format.dns1123Label().validate(self)` returns the errors, or no value if the string is valid.
 
-use super::Listed;
+use super::Signatures;
 use crate::Value::{Format, Text};
 use crate::format;
 use crate::name::{self, NameResult};
-use crate::{Meter, Outcome, Type, Value, unfit};
+use crate::{CostMeter, EvalResult, Type, Value, no_overload};
 
-const NAMED: &str = "format.dns1123Label/0 format.dns1123Subdomain/0 format.dns1035Label/0 format.qualifiedName/0 \
+const FORMAT_CONSTRUCTORS: &str = "format.dns1123Label/0 format.dns1123Subdomain/0 format.dns1035Label/0 format.qualifiedName/0 \
     format.dns1123LabelPrefix/0 format.dns1123SubdomainPrefix/0 format.dns1035LabelPrefix/0 format.labelValue/0 \
     format.uri/0 format.uuid/0 format.byte/0 format.date/0 format.datetime/0";
 
-pub(super) const LISTED: Listed = &[
-    (Some(Type::Format), NAMED),
+pub(super) const SIGNATURES: Signatures = &[
+    (Some(Type::Format), FORMAT_CONSTRUCTORS),
     (Some(Type::Optional), "format.named/1 .validate/1"),
 ];
 
-pub(super) fn call(name: &'static str, arguments: &[Value], _: &mut Meter) -> Outcome {
+pub(super) fn call(name: &'static str, arguments: &[Value], _: &mut CostMeter) -> EvalResult {
     let own = |name: &'static str| name.trim_start_matches("format.").trim_end_matches("/0");
     Ok(match (name, arguments) {
         (_, []) => Format(own(name)),
         ("format.named", [Text(wanted)]) => Value::optional(
-            NAMED
+            FORMAT_CONSTRUCTORS
                 .split(' ')
                 .map(own)
                 .find(|known| **known == **wanted)
                 .map(Format),
         ),
         ("validate", [Format(format), Text(text)]) => {
-            let causes = check(format, text)
+            let causes = validate_format(format, text)
                 .err()
-                .map(|cause| Value::list(vec![Value::text(&cause)]));
+                .map(|cause| Value::list(vec![Value::string(&cause)]));
             Value::optional(causes)
         }
-        _ => return unfit(name, arguments),
+        _ => return no_overload(name, arguments),
     })
 }
 
-fn check(format: &str, text: &str) -> NameResult {
+fn validate_format(format: &str, text: &str) -> NameResult {
     // A name prefix may end in a hyphen.
     if let Some(format) = format.strip_suffix("Prefix") {
         let begun = text.strip_suffix('-').filter(|begun| !begun.is_empty());
-        return check(
+        return validate_format(
             format,
             &begun.map_or_else(|| text.to_owned(), |begun| format!("{begun}a")),
         );
@@ -49,10 +49,12 @@ fn check(format: &str, text: &str) -> NameResult {
         "dns1035Label" if text.starts_with(|c: char| c.is_ascii_digit()) => {
             Err("must begin with a letter".to_owned())
         }
-        "dns1035Label" | "dns1123Label" => name::dns1123_label(text),
-        "dns1123Subdomain" => name::dns1123_subdomain(text),
-        "qualifiedName" => name::label_key(text),
-        "labelValue" => name::label_value(text),
-        _ => format::wrong(format, text).map_or(Ok(()), |wanted| Err(format!("must be {wanted}"))),
+        "dns1035Label" | "dns1123Label" => name::validate_dns1123_label(text),
+        "dns1123Subdomain" => name::validate_dns1123_subdomain(text),
+        "qualifiedName" => name::validate_label_key(text),
+        "labelValue" => name::validate_label_value(text),
+        _ => {
+            format::describe_mismatch(format, text).map_or(Ok(()), |wanted| Err(format!("must be {wanted}")))
+        }
     }
 }

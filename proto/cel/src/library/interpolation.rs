@@ -3,15 +3,15 @@
 //! Deviation: Kubernetes pins an older version of `format`, which quotes strings within lists and maps, groups the digits of `%f` and writes
 //! `%e` with a superscript exponent. This module follows the specification.
 
-use super::conversions::written;
+use super::conversions::convert_to_string;
 use crate::Value::{Bool, Bytes, Double, List, Map, Text};
-use crate::{Meter, Outcome, Value, unfit, wrong};
+use crate::{CostMeter, EvalResult, Value, no_overload, runtime_error};
 
 /// The digits after the decimal point that a clause may request: cel-go's limit.
 const PRECISION_MAX: usize = 100;
 const DEFAULT_PRECISION: usize = 6;
 
-pub(super) fn format(mut rest: &str, values: &[Value], meter: &mut Meter) -> Outcome {
+pub(super) fn format(mut rest: &str, values: &[Value], meter: &mut CostMeter) -> EvalResult {
     let (mut text, mut values) = (String::new(), values.iter());
     while let Some((before, clause)) = rest.split_once('%') {
         text.push_str(before);
@@ -27,18 +27,18 @@ pub(super) fn format(mut rest: &str, values: &[Value], meter: &mut Meter) -> Out
         };
         let precision = precision.filter(|precision| *precision <= PRECISION_MAX);
         let (Some(verb), Some(precision)) = (after.chars().next(), precision) else {
-            return wrong("format() has an invalid clause");
+            return runtime_error("format() has an invalid clause");
         };
         rest = &after[verb.len_utf8()..];
         let Some(value) = values.next() else {
-            return wrong("format() has more clauses than values");
+            return runtime_error("format() has more clauses than values");
         };
         let part = substitute(verb, precision, value, meter)?;
-        meter.steps(1)?;
-        meter.bytes(part.len())?;
+        meter.charge_steps(1)?;
+        meter.charge_bytes(part.len())?;
         text.push_str(&part);
     }
-    Ok(Value::text(&(text + rest)))
+    Ok(Value::string(&(text + rest)))
 }
 
 /// Escapes only quotes, backslashes and the control characters that have a letter escape.
@@ -52,10 +52,10 @@ pub(super) fn quote(text: &str) -> Value {
             None => quoted.push(character),
         }
     }
-    Value::text(&(quoted + "\""))
+    Value::string(&(quoted + "\""))
 }
 
-fn substitute(verb: char, precision: usize, value: &Value, meter: &mut Meter) -> Outcome<String> {
+fn substitute(verb: char, precision: usize, value: &Value, meter: &mut CostMeter) -> EvalResult<String> {
     let sign = |whole: i128| if whole < 0 { "-" } else { "" };
     let hex = |bytes: &[u8]| {
         let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
@@ -63,7 +63,7 @@ fn substitute(verb: char, precision: usize, value: &Value, meter: &mut Meter) ->
             .filter_map(|digit| char::from_digit(digit.into(), 16))
             .collect()
     };
-    Ok(match (verb, value, value.whole(), value.number()) {
+    Ok(match (verb, value, value.as_integer(), value.as_f64()) {
         ('s', ..) | ('d', _, _, Some(_)) => display(value, meter)?,
         ('f' | 'e', _, _, Some(number)) if !number.is_finite() => display(value, meter)?,
         ('f', _, _, Some(number)) => format!("{number:.precision$}"),
@@ -75,7 +75,7 @@ fn substitute(verb: char, precision: usize, value: &Value, meter: &mut Meter) ->
         ('x', Text(text), ..) => hex(text.as_bytes()),
         ('x', Bytes(bytes), ..) => hex(bytes),
         ('X', ..) => substitute('x', precision, value, meter)?.to_ascii_uppercase(),
-        _ => return unfit(&format!("%{verb}"), std::slice::from_ref(value)),
+        _ => return no_overload(&format!("%{verb}"), std::slice::from_ref(value)),
     })
 }
 
@@ -89,17 +89,17 @@ pub(super) fn with_signed_exponent(number: &str) -> String {
 }
 
 /// The text of `%s`.
-fn display(value: &Value, meter: &mut Meter) -> Outcome<String> {
+fn display(value: &Value, meter: &mut CostMeter) -> EvalResult<String> {
     let text = match value {
         List(list) => {
             let items = list.items.iter().map(|item| display(item, meter));
-            format!("[{}]", items.collect::<Outcome<Vec<_>>>()?.join(", "))
+            format!("[{}]", items.collect::<EvalResult<Vec<_>>>()?.join(", "))
         }
         Map(map) => {
             let entries = map.entries.iter();
             let entries =
-                entries.map(|(key, value)| Ok((display(&key.value(), meter)?, display(value, meter)?)));
-            let mut entries = entries.collect::<Outcome<Vec<_>>>()?;
+                entries.map(|(key, value)| Ok((display(&key.to_value(), meter)?, display(value, meter)?)));
+            let mut entries = entries.collect::<EvalResult<Vec<_>>>()?;
             entries.sort();
             let entries: Vec<String> = entries
                 .into_iter()
@@ -112,8 +112,8 @@ fn display(value: &Value, meter: &mut Meter) -> Outcome<String> {
         Double(number) => number.to_string(),
         Value::Null => "null".to_owned(),
         Value::Type(of) => of.name().to_owned(),
-        value => written(value)?,
+        value => convert_to_string(value)?,
     };
-    meter.steps(1)?;
-    meter.bytes(text.len()).map(|()| text)
+    meter.charge_steps(1)?;
+    meter.charge_bytes(text.len()).map(|()| text)
 }

@@ -1,11 +1,11 @@
 //! Durations and timestamps. The parts of a timestamp are in UTC unless the call names a time zone.
 
-use super::{Listed, is_no};
+use super::{Signatures, invalid_string};
 use crate::Value::{Duration, Int, Text, Timestamp};
 use crate::time;
-use crate::{Meter, Outcome, Type, Value, unfit, wrong};
+use crate::{CostMeter, EvalResult, Type, Value, no_overload, runtime_error};
 
-pub(super) const LISTED: Listed = &[
+pub(super) const SIGNATURES: Signatures = &[
     (Some(Type::Duration), "duration/1"),
     (Some(Type::Timestamp), "timestamp/1"),
     (
@@ -21,7 +21,7 @@ pub(super) const LISTED: Listed = &[
 /// One second in nanoseconds.
 pub(super) const SECOND: i128 = 1_000_000_000;
 /// The Unix seconds of the years 1 to 9999.
-const YEARS: std::ops::Range<i128> = -62_135_596_800..253_402_300_800;
+const TIMESTAMP_RANGE: std::ops::Range<i128> = -62_135_596_800..253_402_300_800;
 const UNITS: [(&str, i128); 8] = [
     ("ns", 1),
     ("us", 1_000),
@@ -33,17 +33,17 @@ const UNITS: [(&str, i128); 8] = [
     ("h", 3_600 * SECOND),
 ];
 
-pub(super) fn call(name: &'static str, arguments: &[Value], _: &mut Meter) -> Outcome {
+pub(super) fn call(name: &'static str, arguments: &[Value], _: &mut CostMeter) -> EvalResult {
     match (name, arguments) {
         ("duration", [value @ Duration(_)]) | ("timestamp", [value @ Timestamp(_)]) => Ok(value.clone()),
-        ("duration", [Text(text)]) => match duration(text) {
+        ("duration", [Text(text)]) => match parse_duration(text) {
             Some(nanos) => Ok(Duration(nanos)),
-            None => is_no("duration", text),
+            None => invalid_string("duration", text),
         },
-        ("timestamp", [Int(seconds)]) => timestamp(i128::from(*seconds) * SECOND),
+        ("timestamp", [Int(seconds)]) => checked_timestamp(i128::from(*seconds) * SECOND),
         ("timestamp", [Text(text)]) => match time::parse(text) {
-            Some((seconds, nanos)) => timestamp(i128::from(seconds) * SECOND + i128::from(nanos)),
-            None => is_no("time", text),
+            Some((seconds, nanos)) => checked_timestamp(i128::from(seconds) * SECOND + i128::from(nanos)),
+            None => invalid_string("time", text),
         },
         ("getHours", [Duration(nanos)]) => Ok(Int(nanos / 3_600_000_000_000)),
         ("getMinutes", [Duration(nanos)]) => Ok(Int(nanos / 60_000_000_000)),
@@ -51,21 +51,21 @@ pub(super) fn call(name: &'static str, arguments: &[Value], _: &mut Meter) -> Ou
         // The total, as in Kubernetes. cel-spec specifies only the milliseconds within the second.
         ("getMilliseconds", [Duration(nanos)]) => Ok(Int(nanos / 1_000_000)),
         (_, [Timestamp(nanos)]) => {
-            part(name, *nanos).map_or_else(|| unfit(name, arguments), |it| Ok(Int(it)))
+            timestamp_component(name, *nanos).map_or_else(|| no_overload(name, arguments), |it| Ok(Int(it)))
         }
         (_, [Timestamp(nanos), Text(zone)]) => {
-            let local = nanos + offset(zone, *nanos)? * SECOND;
-            part(name, local).map_or_else(|| unfit(name, arguments), |it| Ok(Int(it)))
+            let local = nanos + utc_offset(zone, *nanos)? * SECOND;
+            timestamp_component(name, local).map_or_else(|| no_overload(name, arguments), |it| Ok(Int(it)))
         }
-        _ => unfit(name, arguments),
+        _ => no_overload(name, arguments),
     }
 }
 
 /// Returns the seconds by which a zone, `Europe/Berlin` or `-02:30`, is ahead of UTC at a time (langdef.md, "Timezones").
-fn offset(zone: &str, nanos: i128) -> Outcome<i128> {
+fn utc_offset(zone: &str, nanos: i128) -> EvalResult<i128> {
     let Some((hours, minutes)) = zone.split_once(':') else {
-        let Ok(zone) = time::zone(zone) else {
-            return is_no("time zone", zone);
+        let Ok(zone) = time::time_zone(zone) else {
+            return invalid_string("time zone", zone);
         };
         // jiff's range ends about a day before the year 10000.
         let time =
@@ -77,11 +77,11 @@ fn offset(zone: &str, nanos: i128) -> Outcome<i128> {
             let sign = if hours.starts_with('-') { -1 } else { 1 };
             Ok(i128::from(whole) * 3_600 + sign * i128::from(minutes) * 60)
         }
-        _ => is_no("time zone", zone),
+        _ => invalid_string("time zone", zone),
     }
 }
 
-fn part(name: &str, nanos: i128) -> Option<i64> {
+fn timestamp_component(name: &str, nanos: i128) -> Option<i64> {
     let (year, civil) = time::to_civil(nanos.div_euclid(SECOND) as i64);
     Some(match name {
         "getFullYear" => year,
@@ -98,32 +98,32 @@ fn part(name: &str, nanos: i128) -> Option<i64> {
     })
 }
 
-pub(super) fn timestamp(nanos: i128) -> Outcome {
-    match YEARS.contains(&nanos.div_euclid(SECOND)) {
+pub(super) fn checked_timestamp(nanos: i128) -> EvalResult {
+    match TIMESTAMP_RANGE.contains(&nanos.div_euclid(SECOND)) {
         true => Ok(Timestamp(nanos)),
-        false => wrong("timestamp overflow"),
+        false => runtime_error("timestamp overflow"),
     }
 }
 
-pub(super) fn written(nanos: i128) -> String {
+pub(super) fn format_timestamp(nanos: i128) -> String {
     time::format(nanos.div_euclid(SECOND) as i64, nanos.rem_euclid(SECOND) as i32)
 }
 
 /// Parses a duration such as `1h30m` into nanoseconds, as Go's `time.ParseDuration` does.
-pub fn duration(text: &str) -> Option<i64> {
+pub fn parse_duration(text: &str) -> Option<i64> {
     let mut rest = text.strip_prefix(['-', '+']).unwrap_or(text);
     if rest == "0" {
         return Some(0);
     }
     let mut sum = 0_i128;
     loop {
-        let (number, behind) = rest.split_at(rest.find(|c: char| !c.is_ascii_digit() && c != '.')?);
-        let (unit, nanos) = UNITS.into_iter().find(|(unit, _)| behind.starts_with(unit))?;
+        let (number, after) = rest.split_at(rest.find(|c: char| !c.is_ascii_digit() && c != '.')?);
+        let (unit, nanos) = UNITS.into_iter().find(|(unit, _)| after.starts_with(unit))?;
         let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
         let fraction = &fraction[..fraction.len().min(18)]; // further digits are below a nanosecond
         let digits: i128 = [whole, fraction].concat().parse().ok()?;
         sum = sum.checked_add(digits.checked_mul(nanos)? / 10_i128.pow(fraction.len() as u32))?;
-        rest = &behind[unit.len()..];
+        rest = &after[unit.len()..];
         if rest.is_empty() {
             return i64::try_from(if text.starts_with('-') { -sum } else { sum }).ok();
         }

@@ -5,38 +5,38 @@
 
 use serde_json::{Map, Value};
 
-use super::OF_ALL;
+use super::HEADER_FIELDS;
 use super::schema::{Schema, Type};
-use crate::read::REFUSALS_MAX;
+use crate::read::ERRORS_MAX;
 use crate::validate::limits::OBJECT_BYTES_MAX;
 
 /// Every integer up to this magnitude has an exact `f64`.
 const EXACT_INTEGER_MAX: f64 = (1_u64 << 53) as f64;
 
-/// Removes the fields that the schema does not specify. Returns their paths, at most [`REFUSALS_MAX`].
+/// Removes the fields that the schema does not specify. Returns their paths, at most [`ERRORS_MAX`].
 pub(super) fn prune(schema: &Schema, object: &mut Value) -> Vec<String> {
     let mut pruner = Pruner::default();
-    pruner.value(schema, object, Unknown::Prune);
+    pruner.prune_value(schema, object, UnknownFields::Prune);
     pruner.removed
 }
 
 /// Applies defaults to a whole object. `apiVersion`, `kind` and `metadata` are not part of the stored body and get no defaults.
-pub(super) fn complete(schema: &Schema, object: &mut Value) {
+pub(super) fn default_object(schema: &Schema, object: &mut Value) {
     if let Value::Object(fields) = object {
-        default_fields(schema, fields, &OF_ALL, &mut Growth(0));
+        default_fields(schema, fields, &HEADER_FIELDS, &mut AddedBytes(0));
     }
 }
 
 /// Returns a copy of a value with its defaults applied.
 pub(super) fn defaulted(schema: &Schema, value: &Value) -> Value {
     let mut value = value.clone();
-    apply_defaults(schema, &mut value, &mut Growth(0));
+    apply_defaults(schema, &mut value, &mut AddedBytes(0));
     value
 }
 
 /// The treatment of fields that a schema does not specify.
 #[derive(Clone, Copy, PartialEq)]
-enum Unknown {
+enum UnknownFields {
     Prune,
     Preserve,
 }
@@ -50,9 +50,9 @@ struct Pruner {
 impl Pruner {
     /// `x-kubernetes-preserve-unknown-fields` on a list applies to its items, through any number of nested lists. Pruning resumes at each
     /// field that has a schema of its own (`skipPrune`).
-    fn value(&mut self, schema: &Schema, value: &mut Value, inherited: Unknown) {
-        let unknown = if schema.preserves {
-            Unknown::Preserve
+    fn prune_value(&mut self, schema: &Schema, value: &mut Value, inherited: UnknownFields) {
+        let unknown = if schema.preserve_unknown_fields {
+            UnknownFields::Preserve
         } else {
             inherited
         };
@@ -61,7 +61,7 @@ impl Pruner {
             Value::Object(fields) => {
                 let is_resource = length == 0 || schema.embedded;
                 fields.retain(|name, value| {
-                    if is_resource && OF_ALL.contains(&name.as_str()) {
+                    if is_resource && HEADER_FIELDS.contains(&name.as_str()) {
                         return true;
                     }
                     if length > 0 {
@@ -70,10 +70,10 @@ impl Pruner {
                     self.path.push_str(name);
                     let specified = schema.field(name);
                     if let Some(schema) = specified {
-                        self.value(schema, value, Unknown::Prune);
+                        self.prune_value(schema, value, UnknownFields::Prune);
                     }
-                    let is_kept = specified.is_some() || unknown == Unknown::Preserve;
-                    if !is_kept && self.removed.len() < REFUSALS_MAX {
+                    let is_kept = specified.is_some() || unknown == UnknownFields::Preserve;
+                    if !is_kept && self.removed.len() < ERRORS_MAX {
                         self.removed.push(self.path.clone());
                     }
                     self.path.truncate(length);
@@ -84,7 +84,7 @@ impl Pruner {
                 let Some(schema) = &schema.items else { return };
                 for (index, item) in items.iter_mut().enumerate() {
                     self.path.push_str(&format!("[{index}]"));
-                    self.value(schema, item, unknown);
+                    self.prune_value(schema, item, unknown);
                     self.path.truncate(length);
                 }
             }
@@ -94,11 +94,11 @@ impl Pruner {
 }
 
 /// The bytes of JSON that defaults have added to one object. Each empty list item of two bytes can receive kilobytes of defaults.
-struct Growth(usize);
+struct AddedBytes(usize);
 
-impl Growth {
+impl AddedBytes {
     /// Counts one more default. Returns false once the defaults alone exceed the size limit, for which the object will be rejected.
-    fn allows(&mut self, name: &str, default: &Value) -> bool {
+    fn try_add(&mut self, name: &str, default: &Value) -> bool {
         if self.0 > OBJECT_BYTES_MAX {
             return false;
         }
@@ -108,11 +108,11 @@ impl Growth {
 }
 
 /// A null that is not `nullable` is replaced by the default, also as a list item or a map value.
-fn apply_defaults(schema: &Schema, value: &mut Value, growth: &mut Growth) {
+fn apply_defaults(schema: &Schema, value: &mut Value, growth: &mut AddedBytes) {
     if let Some(default) = schema
         .default
         .as_deref()
-        .filter(|default| value.is_null() && !schema.nullable && growth.allows("", default))
+        .filter(|default| value.is_null() && !schema.nullable && growth.try_add("", default))
     {
         value.clone_from(default);
     }
@@ -127,7 +127,7 @@ fn apply_defaults(schema: &Schema, value: &mut Value, growth: &mut Growth) {
         }
         // Kubernetes stores `1.0` as `1`. Typed clients cannot decode `1.0` into an integer.
         Value::Number(number)
-            if number.is_f64() && (schema.of == Some(Type::Integer) || schema.int_or_string) =>
+            if number.is_f64() && (schema.value_type == Some(Type::Integer) || schema.int_or_string) =>
         {
             let float = number.as_f64().unwrap_or_default();
             if float.fract() == 0.0 && float.abs() <= EXACT_INTEGER_MAX {
@@ -138,12 +138,17 @@ fn apply_defaults(schema: &Schema, value: &mut Value, growth: &mut Growth) {
     }
 }
 
-fn default_fields(schema: &Schema, fields: &mut Map<String, Value>, skipped: &[&str], growth: &mut Growth) {
+fn default_fields(
+    schema: &Schema,
+    fields: &mut Map<String, Value>,
+    skipped: &[&str],
+    growth: &mut AddedBytes,
+) {
     for (name, property) in &schema.properties {
         if let Some(default) = property.default.as_deref()
             && !fields.contains_key(name)
             && !skipped.contains(&name.as_str())
-            && growth.allows(name, default)
+            && growth.try_add(name, default)
         {
             fields.insert(name.clone(), default.clone());
         }
@@ -168,9 +173,9 @@ mod tests {
         let note = json!({ "type": "string", "default": "x".repeat(10_000) });
         let item = json!({ "type": "object", "properties": { "note": note } });
         let root = json!({ "type": "object", "properties": { "list": { "type": "array", "items": item } } });
-        let (schema, _) = Schema::read(&root, "");
+        let (schema, _) = Schema::parse(&root, "");
         let mut object = json!({ "list": vec![json!({}); 1_000] });
-        complete(&schema, &mut object);
+        default_object(&schema, &mut object);
         let bytes = object.to_string().len();
         assert!(
             (OBJECT_BYTES_MAX..2 * OBJECT_BYTES_MAX).contains(&bytes),

@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use serde_json::{Map, Value};
 
 use super::fill::defaulted;
-use super::schema::{List, Schema};
+use super::schema::{ListType, Schema};
 
 /// The schema of values that no schema specifies.
 static ANY: Schema = Schema::unknown();
@@ -16,26 +16,32 @@ static ANY: Schema = Schema::unknown();
 /// of the other managers.
 ///
 /// A null in `new` is copied like any other value. Defaulting then removes it where the schema does not allow null.
-pub fn joined(schema: &Schema, live: &Value, new: &Value, last: Option<&Value>, others: &[&Value]) -> Value {
+pub fn merge_applied(
+    schema: &Schema,
+    live: &Value,
+    new: &Value,
+    last: Option<&Value>,
+    others: &[&Value],
+) -> Value {
     let others = others.to_vec();
-    merge(schema, live, new, &Applied { last, others })
+    merge(schema, live, new, &LastApplied { last, others })
 }
 
 /// Returns the paths at which `new` would overwrite a value that another manager has applied (`other`) and that is still live.
-pub fn disputes(schema: &Schema, live: &Value, new: &Value, other: &Value) -> Vec<String> {
+pub fn apply_conflicts(schema: &Schema, live: &Value, new: &Value, other: &Value) -> Vec<String> {
     let mut paths = Vec::new();
     find_conflicts(schema, live, new, other, "", &mut paths);
     paths
 }
 
 /// The values that the managers last applied at one path.
-struct Applied<'a> {
+struct LastApplied<'a> {
     /// By the manager that applies now.
     last: Option<&'a Value>,
     others: Vec<&'a Value>,
 }
 
-impl<'a> Applied<'a> {
+impl<'a> LastApplied<'a> {
     fn field(&self, name: &str) -> Self {
         Self {
             last: self.last.and_then(|last| last.get(name)),
@@ -44,7 +50,7 @@ impl<'a> Applied<'a> {
     }
 }
 
-fn merge(schema: &Schema, live: &Value, new: &Value, applied: &Applied<'_>) -> Value {
+fn merge(schema: &Schema, live: &Value, new: &Value, applied: &LastApplied<'_>) -> Value {
     match (live, new) {
         (Value::Object(live), Value::Object(new)) if !schema.atomic => {
             let mut merged = Map::new();
@@ -52,7 +58,7 @@ fn merge(schema: &Schema, live: &Value, new: &Value, applied: &Applied<'_>) -> V
                 let (schema, applied) = (schema.field(name).unwrap_or(&ANY), applied.field(name));
                 let value = match new.get(name) {
                     Some(new) => Some(merge(schema, live, new, &applied)),
-                    None => omit(schema, live, &applied),
+                    None => merge_omitted_field(schema, live, &applied),
                 };
                 merged.extend(value.map(|value| (name.clone(), value)));
             }
@@ -61,7 +67,7 @@ fn merge(schema: &Schema, live: &Value, new: &Value, applied: &Applied<'_>) -> V
             }
             Value::Object(merged)
         }
-        (Value::Array(live), Value::Array(new)) if schema.list != List::Atomic => {
+        (Value::Array(live), Value::Array(new)) if schema.list_type != ListType::Atomic => {
             Value::Array(merge_items(schema, live, new, applied))
         }
         (_, new) => new.clone(),
@@ -69,7 +75,7 @@ fn merge(schema: &Schema, live: &Value, new: &Value, applied: &Applied<'_>) -> V
 }
 
 /// Returns the remainder of a field that the manifest omits. Defaults are removed together with the applied value that caused them.
-fn omit(schema: &Schema, live: &Value, applied: &Applied<'_>) -> Option<Value> {
+fn merge_omitted_field(schema: &Schema, live: &Value, applied: &LastApplied<'_>) -> Option<Value> {
     let Some(last) = applied.last else {
         return Some(live.clone());
     };
@@ -79,7 +85,7 @@ fn omit(schema: &Schema, live: &Value, applied: &Applied<'_>) -> Option<Value> {
         .iter()
         .map(|other| defaulted(schema, other))
         .collect();
-    let applied = Applied {
+    let applied = LastApplied {
         last: Some(&last),
         others: others.iter().collect(),
     };
@@ -87,7 +93,7 @@ fn omit(schema: &Schema, live: &Value, applied: &Applied<'_>) -> Option<Value> {
 }
 
 /// Removes the values that only this manager has set.
-fn remove_owned(schema: &Schema, live: &Value, applied: &Applied<'_>) -> Option<Value> {
+fn remove_owned(schema: &Schema, live: &Value, applied: &LastApplied<'_>) -> Option<Value> {
     let Some(last) = applied.last else {
         return Some(live.clone());
     };
@@ -100,7 +106,7 @@ fn remove_owned(schema: &Schema, live: &Value, applied: &Applied<'_>) -> Option<
             let rest: Map<String, Value> = rest.collect();
             (!rest.is_empty()).then_some(Value::Object(rest))
         }
-        Value::Array(list) if schema.list != List::Atomic => {
+        Value::Array(list) if schema.list_type != ListType::Atomic => {
             let rest = merge_items(schema, list, &[], applied);
             (!rest.is_empty()).then_some(Value::Array(rest))
         }
@@ -109,34 +115,34 @@ fn remove_owned(schema: &Schema, live: &Value, applied: &Applied<'_>) -> Option<
 }
 
 /// Returns the manifest's items in its order, followed by the items that other writers have added.
-fn merge_items(schema: &Schema, live: &[Value], new: &[Value], applied: &Applied<'_>) -> Vec<Value> {
+fn merge_items(schema: &Schema, live: &[Value], new: &[Value], applied: &LastApplied<'_>) -> Vec<Value> {
     let last = applied
         .last
-        .map(|last| index(schema, items(last)))
+        .map(|last| index_by_key(schema, items(last)))
         .unwrap_or_default();
     let others: Vec<_> = applied
         .others
         .iter()
-        .map(|other| index(schema, items(other)))
+        .map(|other| index_by_key(schema, items(other)))
         .collect();
-    let applied = |key: &str| Applied {
+    let applied = |key: &str| LastApplied {
         last: last.get(key).copied(),
         others: others
             .iter()
             .filter_map(|other| other.get(key).copied())
             .collect(),
     };
-    let (live_items, new_items) = (index(schema, live), index(schema, new));
+    let (live_items, new_items) = (index_by_key(schema, live), index_by_key(schema, new));
     let item_schema = schema.items.as_deref().unwrap_or(&ANY);
     let merged = new.iter().map(|item| {
-        let key = key(schema, item);
+        let key = item_key(schema, item);
         match live_items.get(&key) {
             Some(live) => merge(item_schema, live, item, &applied(&key)),
             None => item.clone(),
         }
     });
     let foreign = live.iter().filter(|item| {
-        let key = key(schema, item);
+        let key = item_key(schema, item);
         let applied = applied(&key);
         !new_items.contains_key(&key) && (applied.last.is_none() || !applied.others.is_empty())
     });
@@ -148,14 +154,14 @@ fn items(list: &Value) -> &[Value] {
 }
 
 /// Indexes the items of a set or list map by key, so that a merge takes linear time.
-fn index<'a>(schema: &Schema, items: &'a [Value]) -> HashMap<String, &'a Value> {
-    items.iter().map(|item| (key(schema, item), item)).collect()
+fn index_by_key<'a>(schema: &Schema, items: &'a [Value]) -> HashMap<String, &'a Value> {
+    items.iter().map(|item| (item_key(schema, item), item)).collect()
 }
 
 /// An omitted key field counts as its default (structured-merge-diff, typed/helpers.go, `keyedAssociativeListItemToPathElement`).
-fn key(schema: &Schema, item: &Value) -> String {
+fn item_key(schema: &Schema, item: &Value) -> String {
     let item = defaulted(schema.items.as_deref().unwrap_or(&ANY), item);
-    schema.list.key(&item).unwrap_or_default()
+    schema.list_type.key(&item).unwrap_or_default()
 }
 
 fn find_conflicts(
@@ -181,11 +187,13 @@ fn find_conflicts(
                 }
             }
         }
-        (Value::Array(live), Value::Array(new), Value::Array(other)) if schema.list != List::Atomic => {
+        (Value::Array(live), Value::Array(new), Value::Array(other))
+            if schema.list_type != ListType::Atomic =>
+        {
             let item_schema = schema.items.as_deref().unwrap_or(&ANY);
-            let (live, other) = (index(schema, live), index(schema, other));
+            let (live, other) = (index_by_key(schema, live), index_by_key(schema, other));
             for (position, item) in new.iter().enumerate() {
-                let key = key(schema, item);
+                let key = item_key(schema, item);
                 if let (Some(live), Some(other)) = (live.get(&key), other.get(&key)) {
                     find_conflicts(
                         item_schema,

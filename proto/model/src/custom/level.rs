@@ -4,7 +4,7 @@
 use proto::v1::CustomResourceDefinition;
 use serde_json::Value;
 
-use super::{rule, value};
+use super::{parse_json, rule};
 
 /// Pattern syntax that needs schema level 16: Unicode classes, quoting and octal escapes.
 const NEWER_ESCAPES: [&str; 7] = [r"\p", r"\P", r"\Q", r"\0", r"\1", r"\2", r"\3"];
@@ -70,7 +70,7 @@ fn rules(schema: &Value) -> &[Value] {
 fn any_schema(definition: &CustomResourceDefinition, test: &dyn Fn(&Value) -> bool) -> bool {
     let versions = definition.spec.iter().flat_map(|spec| &spec.versions);
     let mut schemas = versions.filter_map(|version| version.schema.as_ref()?.open_apiv3_schema.as_ref());
-    schemas.any(|schema| any_nested(&value(schema), test))
+    schemas.any(|schema| any_nested(&parse_json(schema), test))
 }
 
 fn any_nested(schema: &Value, test: &dyn Fn(&Value) -> bool) -> bool {

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use serde_json::{Map, Value};
 
-use super::rule::{self, Rule, Site};
-use crate::read::REFUSALS_MAX;
+use super::rule::{self, Rule, RuleLocation};
+use crate::read::ERRORS_MAX;
 use crate::validate::FieldError;
 use cel::pattern::Pattern;
 
@@ -17,25 +17,25 @@ const PATTERNS_BYTES_MAX: usize = 128 << 20;
 #[derive(Clone, Debug, Default)]
 pub struct Schema {
     /// `None` allows any type.
-    pub(super) of: Option<Type>,
+    pub(super) value_type: Option<Type>,
     pub(super) nullable: bool,
     /// `x-kubernetes-preserve-unknown-fields`.
-    pub(super) preserves: bool,
+    pub(super) preserve_unknown_fields: bool,
     pub(super) int_or_string: bool,
     /// `x-kubernetes-embedded-resource`: the value is a complete object of some kind.
     pub(super) embedded: bool,
     pub(super) properties: BTreeMap<String, Schema>,
     /// `additionalProperties`.
-    pub(super) others: Option<Box<Schema>>,
+    pub(super) additional_properties: Option<Box<Schema>>,
     pub(super) items: Option<Box<Schema>>,
     pub(super) default: Option<Box<Value>>,
-    pub(super) list: List,
+    pub(super) list_type: ListType,
     /// `x-kubernetes-map-type: atomic`: an apply replaces the whole map.
     pub(super) atomic: bool,
-    pub(super) limits: Option<Box<Limits>>,
+    pub(super) constraints: Option<Box<Constraints>>,
     pub(super) rules: Vec<Rule>,
     /// Whether this schema or a nested one has CEL rules.
-    is_ruled: bool,
+    contains_rules: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,7 +50,7 @@ pub(super) enum Type {
 
 /// `x-kubernetes-list-type`: how list items are identified.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(super) enum List {
+pub(super) enum ListType {
     /// The list is one value, and its items have no identity.
     #[default]
     Atomic,
@@ -60,12 +60,12 @@ pub(super) enum List {
     Map(Vec<String>),
 }
 
-impl List {
+impl ListType {
     /// Returns the key that identifies an item, or `None` in an atomic list.
     pub(super) fn key(&self, item: &Value) -> Option<String> {
         match self {
             Self::Atomic => None,
-            Self::Set => Some(super::json(item.clone()).text),
+            Self::Set => Some(super::canonical_json(item.clone()).text),
             Self::Map(keys) => Some(keys.iter().map(|name| item[name].to_string() + "\0").collect()),
         }
     }
@@ -73,11 +73,11 @@ impl List {
 
 /// The constraints on a value besides its type. Most schemas have none.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Limits {
+pub(super) struct Constraints {
     pub(super) format: String,
     pub(super) pattern: Option<Arc<Pattern>>,
     /// `enum`. An empty list allows any value.
-    pub(super) values: Vec<Value>,
+    pub(super) enum_values: Vec<Value>,
     pub(super) minimum: Option<(f64, bool)>,
     pub(super) maximum: Option<(f64, bool)>,
     pub(super) multiple_of: Option<f64>,
@@ -93,9 +93,9 @@ pub(super) struct Limits {
 }
 
 /// Keywords that only document a schema and are ignored.
-const SILENT: [&str; 6] = ["$schema", "description", "example", "externalDocs", "id", "title"];
+const IGNORED_KEYWORDS: [&str; 6] = ["$schema", "description", "example", "externalDocs", "id", "title"];
 /// Keywords that Kubernetes also rejects in a CRD, with the error message.
-const REFUSED: [(&str, &str); 6] = [
+const FORBIDDEN_KEYWORDS: [(&str, &str); 6] = [
     ("$ref", "references are not allowed; inline the schema"),
     ("additionalItems", "is not possible in a CustomResourceDefinition"),
     ("definitions", "is not possible in a CustomResourceDefinition"),
@@ -111,7 +111,7 @@ const REFUSED: [(&str, &str); 6] = [
 ];
 
 /// The state for parsing one schema.
-struct Reader {
+struct SchemaParser {
     /// The path of the root schema.
     root: String,
     errors: Vec<FieldError>,
@@ -122,13 +122,13 @@ struct Reader {
 
 /// The context of a nested schema.
 #[derive(Clone, Copy, PartialEq)]
-enum Place {
+enum Context {
     /// A structural schema, which must specify a type.
-    Whole,
+    Structural,
     /// A structural schema below a list without keys, where a value cannot be matched to its previous value.
     Unkeyed,
     /// Below `anyOf`, `allOf`, `oneOf` or `not`, where a schema only adds constraints.
-    Condition,
+    Combinator,
 }
 
 impl Schema {
@@ -140,52 +140,54 @@ impl Schema {
     /// The `const` form of `anything`, for statics.
     pub(super) const fn unknown() -> Self {
         Self {
-            of: None,
+            value_type: None,
             nullable: true,
-            preserves: true,
+            preserve_unknown_fields: true,
             int_or_string: false,
             embedded: false,
             properties: BTreeMap::new(),
-            others: None,
+            additional_properties: None,
             items: None,
             default: None,
-            list: List::Atomic,
+            list_type: ListType::Atomic,
             atomic: false,
-            limits: None,
+            constraints: None,
             rules: Vec::new(),
-            is_ruled: false,
+            contains_rules: false,
         }
     }
 
     /// Whether the schema has CEL rules at any depth.
     pub(super) fn has_rules(&self) -> bool {
-        self.is_ruled
+        self.contains_rules
     }
 
     /// Parses a schema and returns it with its errors. `path` is the schema's path in the CRD.
-    pub fn read(value: &Value, path: &str) -> (Self, Vec<FieldError>) {
-        let mut reader = Reader {
+    pub fn parse(value: &Value, path: &str) -> (Self, Vec<FieldError>) {
+        let mut reader = SchemaParser {
             root: path.to_owned(),
             errors: Vec::new(),
             patterns: BTreeMap::new(),
             patterns_bytes: 0,
         };
-        let schema = reader.schema(value, path, Place::Whole);
-        if schema.of != Some(Type::Object) {
-            reader.refuse(path, "type", "must be object at the root of the schema");
+        let schema = reader.parse_schema(value, path, Context::Structural);
+        if schema.value_type != Some(Type::Object) {
+            reader.add_error(path, "type", "must be object at the root of the schema");
         }
         (schema, reader.errors)
     }
 
     /// Returns the schema of a field, from `properties` or `additionalProperties`.
     pub(super) fn field(&self, name: &str) -> Option<&Schema> {
-        self.properties.get(name).or(self.others.as_deref())
+        self.properties
+            .get(name)
+            .or(self.additional_properties.as_deref())
     }
 }
 
-impl Reader {
-    fn refuse(&mut self, path: &str, field: &str, message: impl Into<String>) {
-        if self.errors.len() < REFUSALS_MAX {
+impl SchemaParser {
+    fn add_error(&mut self, path: &str, field: &str, message: impl Into<String>) {
+        if self.errors.len() < ERRORS_MAX {
             self.errors.push(FieldError {
                 path: format!("{path}.{field}"),
                 message: message.into(),
@@ -193,26 +195,29 @@ impl Reader {
         }
     }
 
-    fn schema(&mut self, value: &Value, path: &str, place: Place) -> Schema {
-        let Value::Object(said) = value else {
-            self.refuse(path, "type", "is required: a schema is a mapping");
+    fn parse_schema(&mut self, value: &Value, path: &str, context: Context) -> Schema {
+        let Value::Object(keywords) = value else {
+            self.add_error(path, "type", "is required: a schema is a mapping");
             return Schema::anything();
         };
         let mut schema = Schema::default();
-        let (mut limits, mut has_limits) = (Limits::default(), false);
-        for (name, value) in said {
+        let (mut limits, mut has_limits) = (Constraints::default(), false);
+        for (name, value) in keywords {
             // Rules are parsed last, because they are type-checked against the schema.
-            let is_silent = value.is_null() || SILENT.contains(&name.as_str()) || name == rule::FIELD;
-            let is_unkeyed =
-                name == "items" && said.get("x-kubernetes-list-type").is_none_or(|it| it != "map");
-            let place = if is_unkeyed && place == Place::Whole {
-                Place::Unkeyed
+            let is_silent =
+                value.is_null() || IGNORED_KEYWORDS.contains(&name.as_str()) || name == rule::FIELD;
+            let is_unkeyed = name == "items"
+                && keywords
+                    .get("x-kubernetes-list-type")
+                    .is_none_or(|it| it != "map");
+            let context = if is_unkeyed && context == Context::Structural {
+                Context::Unkeyed
             } else {
-                place
+                context
             };
-            if !is_silent && !self.own(name, value, path, &mut schema, place) {
+            if !is_silent && !self.parse_structural_keyword(name, value, path, &mut schema, context) {
                 has_limits = true;
-                self.limit(name, value, path, &mut limits);
+                self.parse_constraint(name, value, path, &mut limits);
             }
         }
         // Bounds are inclusive unless these keywords make them exclusive.
@@ -221,63 +226,70 @@ impl Reader {
             ("exclusiveMaximum", &mut limits.maximum),
         ] {
             if let Some((_, is_outside)) = end {
-                *is_outside = said.get(name) == Some(&Value::Bool(true));
+                *is_outside = keywords.get(name) == Some(&Value::Bool(true));
             }
         }
-        self.list(said, path, &mut schema);
-        self.agree(&schema, path, place);
+        self.parse_merge_types(keywords, path, &mut schema);
+        self.validate_structural(&schema, path, context);
         // `additionalProperties: true` is valid beside `properties`.
-        let has_value_schema = said.get("additionalProperties").is_some_and(Value::is_object);
-        if has_value_schema && !schema.properties.is_empty() && place != Place::Condition {
-            self.refuse(path, "additionalProperties", "cannot be combined with properties");
+        let has_value_schema = keywords.get("additionalProperties").is_some_and(Value::is_object);
+        if has_value_schema && !schema.properties.is_empty() && context != Context::Combinator {
+            self.add_error(path, "additionalProperties", "cannot be combined with properties");
         }
-        schema.limits = has_limits.then(|| Box::new(limits));
-        schema.rules = self.rules(&value[rule::FIELD], path, &schema, place);
+        schema.constraints = has_limits.then(|| Box::new(limits));
+        schema.rules = self.parse_rules(&value[rule::FIELD], path, &schema, context);
         let mut below = schema
             .properties
             .values()
-            .chain(schema.others.as_deref())
+            .chain(schema.additional_properties.as_deref())
             .chain(schema.items.as_deref());
-        schema.is_ruled = !schema.rules.is_empty() || below.any(Schema::has_rules);
+        schema.contains_rules = !schema.rules.is_empty() || below.any(Schema::has_rules);
         schema
     }
 
-    fn rules(&mut self, said: &Value, path: &str, schema: &Schema, place: Place) -> Vec<Rule> {
-        let site = Site {
+    fn parse_rules(&mut self, keywords: &Value, path: &str, schema: &Schema, context: Context) -> Vec<Rule> {
+        let site = RuleLocation {
             schema,
             is_root: path == self.root,
-            has_past: place == Place::Whole,
+            is_correlatable: context == Context::Structural,
         };
         let mut rules = Vec::new();
-        match said {
+        match keywords {
             Value::Null => {}
-            _ if place == Place::Condition => {
-                self.refuse(
+            _ if context == Context::Combinator => {
+                self.add_error(
                     path,
                     rule::FIELD,
                     "is not possible below allOf, anyOf, oneOf or not",
                 );
             }
             Value::Array(all) => {
-                for (index, said) in all.iter().enumerate() {
-                    match Rule::read(said, site) {
+                for (index, keywords) in all.iter().enumerate() {
+                    match Rule::parse(keywords, site) {
                         Ok(rule) => rules.push(rule),
                         Err((field, why)) => {
-                            self.refuse(path, &format!("{}[{index}].{field}", rule::FIELD), why)
+                            self.add_error(path, &format!("{}[{index}].{field}", rule::FIELD), why)
                         }
                     }
                 }
             }
-            _ => self.refuse(path, rule::FIELD, "must be a list of rules"),
+            _ => self.add_error(path, rule::FIELD, "must be a list of rules"),
         }
         rules
     }
 
     /// Parses a keyword that defines the structure of a value. Returns false for any other keyword.
-    fn own(&mut self, name: &str, value: &Value, path: &str, schema: &mut Schema, place: Place) -> bool {
+    fn parse_structural_keyword(
+        &mut self,
+        name: &str,
+        value: &Value,
+        path: &str,
+        schema: &mut Schema,
+        context: Context,
+    ) -> bool {
         match name {
             "type" => {
-                schema.of = match value.as_str() {
+                schema.value_type = match value.as_str() {
                     Some("array") => Some(Type::Array),
                     Some("boolean") => Some(Type::Boolean),
                     Some("integer") => Some(Type::Integer),
@@ -286,36 +298,38 @@ impl Reader {
                     Some("string") => Some(Type::String),
                     _ => {
                         let message = "must be array, boolean, integer, number, object or string";
-                        self.refuse(path, name, message);
+                        self.add_error(path, name, message);
                         None
                     }
                 };
             }
-            "nullable" => schema.nullable = self.flag(name, value, path),
-            "x-kubernetes-preserve-unknown-fields" => schema.preserves = self.flag(name, value, path),
-            "x-kubernetes-int-or-string" => schema.int_or_string = self.flag(name, value, path),
-            "x-kubernetes-embedded-resource" => schema.embedded = self.flag(name, value, path),
+            "nullable" => schema.nullable = self.parse_bool(name, value, path),
+            "x-kubernetes-preserve-unknown-fields" => {
+                schema.preserve_unknown_fields = self.parse_bool(name, value, path)
+            }
+            "x-kubernetes-int-or-string" => schema.int_or_string = self.parse_bool(name, value, path),
+            "x-kubernetes-embedded-resource" => schema.embedded = self.parse_bool(name, value, path),
             "default" => schema.default = Some(Box::new(value.clone())),
             "properties" => {
                 let Value::Object(properties) = value else {
-                    self.refuse(path, name, "must be a mapping of schemas");
+                    self.add_error(path, name, "must be a mapping of schemas");
                     return true;
                 };
                 for (field, value) in properties {
-                    let below = self.schema(value, &format!("{path}.properties[{field}]"), place);
+                    let below = self.parse_schema(value, &format!("{path}.properties[{field}]"), context);
                     schema.properties.insert(field.clone(), below);
                 }
             }
             "additionalProperties" => match value {
-                Value::Bool(true) => schema.others = Some(Box::new(Schema::anything())),
+                Value::Bool(true) => schema.additional_properties = Some(Box::new(Schema::anything())),
                 Value::Bool(false) => {}
                 value => {
-                    let below = self.schema(value, &format!("{path}.additionalProperties"), place);
-                    schema.others = Some(Box::new(below));
+                    let below = self.parse_schema(value, &format!("{path}.additionalProperties"), context);
+                    schema.additional_properties = Some(Box::new(below));
                 }
             },
             "items" => {
-                let below = self.schema(value, &format!("{path}.items"), place);
+                let below = self.parse_schema(value, &format!("{path}.items"), context);
                 schema.items = Some(Box::new(below));
             }
             _ => return false,
@@ -323,7 +337,7 @@ impl Reader {
         true
     }
 
-    fn limit(&mut self, name: &str, value: &Value, path: &str, limits: &mut Limits) {
+    fn parse_constraint(&mut self, name: &str, value: &Value, path: &str, limits: &mut Constraints) {
         let ends = match name {
             "minLength" | "maxLength" => Some(&mut limits.length),
             "minItems" | "maxItems" => Some(&mut limits.items),
@@ -333,46 +347,46 @@ impl Reader {
         if let Some(ends) = ends {
             ends[usize::from(name.starts_with("max"))] = value.as_u64();
             if value.as_u64().is_none() {
-                self.refuse(path, name, "must be a non-negative integer");
+                self.add_error(path, name, "must be a non-negative integer");
             }
             return;
         }
         match name {
-            "format" => limits.format = self.text(name, value, path),
+            "format" => limits.format = self.parse_string(name, value, path),
             "pattern" => {
-                let source = self.text(name, value, path);
-                match self.pattern(source) {
+                let source = self.parse_string(name, value, path);
+                match self.parse_pattern(source) {
                     Ok(pattern) => limits.pattern = Some(pattern),
-                    Err(cause) => self.refuse(path, name, cause),
+                    Err(cause) => self.add_error(path, name, cause),
                 }
             }
             "enum" => match value {
-                Value::Array(values) => limits.values.clone_from(values),
-                _ => self.refuse(path, name, "must be a list"),
+                Value::Array(values) => limits.enum_values.clone_from(values),
+                _ => self.add_error(path, name, "must be a list"),
             },
-            "minimum" => limits.minimum = self.number(name, value, path).map(|end| (end, false)),
-            "maximum" => limits.maximum = self.number(name, value, path).map(|end| (end, false)),
-            "multipleOf" => limits.multiple_of = self.number(name, value, path).filter(|of| *of > 0.0),
-            "exclusiveMinimum" | "exclusiveMaximum" => drop(self.flag(name, value, path)),
-            "required" => limits.required = self.texts(name, value, path),
-            "allOf" => limits.all_of = self.conditions(name, value, path),
-            "anyOf" => limits.any_of = self.conditions(name, value, path),
-            "oneOf" => limits.one_of = self.conditions(name, value, path),
+            "minimum" => limits.minimum = self.parse_number(name, value, path).map(|end| (end, false)),
+            "maximum" => limits.maximum = self.parse_number(name, value, path).map(|end| (end, false)),
+            "multipleOf" => limits.multiple_of = self.parse_number(name, value, path).filter(|of| *of > 0.0),
+            "exclusiveMinimum" | "exclusiveMaximum" => drop(self.parse_bool(name, value, path)),
+            "required" => limits.required = self.parse_strings(name, value, path),
+            "allOf" => limits.all_of = self.parse_subschemas(name, value, path),
+            "anyOf" => limits.any_of = self.parse_subschemas(name, value, path),
+            "oneOf" => limits.one_of = self.parse_subschemas(name, value, path),
             "not" => {
-                let below = self.schema(value, &format!("{path}.not"), Place::Condition);
+                let below = self.parse_schema(value, &format!("{path}.not"), Context::Combinator);
                 limits.not = Some(Box::new(below));
             }
             "uniqueItems" if *value == Value::Bool(false) => {}
-            "uniqueItems" => self.refuse(path, name, "is not possible: write x-kubernetes-list-type: set"),
+            "uniqueItems" => self.add_error(path, name, "is not possible: write x-kubernetes-list-type: set"),
             "x-kubernetes-list-type" | "x-kubernetes-list-map-keys" | "x-kubernetes-map-type" => {}
             _ => {
-                let known = REFUSED.iter().find(|(refused, _)| *refused == name);
-                self.refuse(path, name, known.map_or("unknown field", |(_, message)| message));
+                let known = FORBIDDEN_KEYWORDS.iter().find(|(refused, _)| *refused == name);
+                self.add_error(path, name, known.map_or("unknown field", |(_, message)| message));
             }
         }
     }
 
-    fn pattern(&mut self, source: String) -> Result<Arc<Pattern>, String> {
+    fn parse_pattern(&mut self, source: String) -> Result<Arc<Pattern>, String> {
         if let Some(pattern) = self.patterns.get(&source) {
             return Ok(pattern.clone());
         }
@@ -391,90 +405,91 @@ impl Reader {
     }
 
     /// Parses the list and map types, which span several keywords.
-    fn list(&mut self, said: &Map<String, Value>, path: &str, schema: &mut Schema) {
-        let keys = said.get("x-kubernetes-list-map-keys");
+    fn parse_merge_types(&mut self, keywords: &Map<String, Value>, path: &str, schema: &mut Schema) {
+        let keys = keywords.get("x-kubernetes-list-map-keys");
         let keys = keys.map_or_else(Vec::new, |keys| {
-            self.texts("x-kubernetes-list-map-keys", keys, path)
+            self.parse_strings("x-kubernetes-list-map-keys", keys, path)
         });
-        schema.list = match said
+        schema.list_type = match keywords
             .get("x-kubernetes-list-type")
             .map(|kind| kind.as_str().unwrap_or("?"))
         {
-            None | Some("atomic") => List::Atomic,
-            Some("set") => List::Set,
-            Some("map") if !keys.is_empty() => List::Map(keys),
+            None | Some("atomic") => ListType::Atomic,
+            Some("set") => ListType::Set,
+            Some("map") if !keys.is_empty() => ListType::Map(keys),
             Some("map") => {
                 let message = "is required: it names the fields that identify an item";
-                self.refuse(path, "x-kubernetes-list-map-keys", message);
-                List::Atomic
+                self.add_error(path, "x-kubernetes-list-map-keys", message);
+                ListType::Atomic
             }
             Some(_) => {
-                self.refuse(path, "x-kubernetes-list-type", "must be atomic, set or map");
-                List::Atomic
+                self.add_error(path, "x-kubernetes-list-type", "must be atomic, set or map");
+                ListType::Atomic
             }
         };
-        match said
+        match keywords
             .get("x-kubernetes-map-type")
             .map(|kind| kind.as_str().unwrap_or("?"))
         {
             None | Some("granular") => {}
             Some("atomic") => schema.atomic = true,
-            Some(_) => self.refuse(path, "x-kubernetes-map-type", "must be granular or atomic"),
+            Some(_) => self.add_error(path, "x-kubernetes-map-type", "must be granular or atomic"),
         }
     }
 
     /// Checks the requirements for a structural schema.
-    fn agree(&mut self, schema: &Schema, path: &str, place: Place) {
-        if place == Place::Condition {
+    fn validate_structural(&mut self, schema: &Schema, path: &str, context: Context) {
+        if context == Context::Combinator {
             return;
         }
-        let needs_type = !schema.int_or_string && !schema.preserves;
-        if schema.of.is_none() && needs_type {
-            self.refuse(path, "type", "is required");
+        let needs_type = !schema.int_or_string && !schema.preserve_unknown_fields;
+        if schema.value_type.is_none() && needs_type {
+            self.add_error(path, "type", "is required");
         }
-        if schema.of == Some(Type::Array) && schema.items.is_none() {
-            self.refuse(path, "items", "is required");
+        if schema.value_type == Some(Type::Array) && schema.items.is_none() {
+            self.add_error(path, "items", "is required");
         }
-        if schema.embedded && schema.of != Some(Type::Object) {
-            self.refuse(path, "type", "must be object for an embedded resource");
+        if schema.embedded && schema.value_type != Some(Type::Object) {
+            self.add_error(path, "type", "must be object for an embedded resource");
         }
     }
 
-    fn conditions(&mut self, name: &str, value: &Value, path: &str) -> Vec<Schema> {
+    fn parse_subschemas(&mut self, name: &str, value: &Value, path: &str) -> Vec<Schema> {
         let Value::Array(values) = value else {
-            self.refuse(path, name, "must be a list of schemas");
+            self.add_error(path, name, "must be a list of schemas");
             return Vec::new();
         };
         let values = values.iter().enumerate();
-        let schemas = values
-            .map(|(index, value)| self.schema(value, &format!("{path}.{name}[{index}]"), Place::Condition));
+        let schemas = values.map(|(index, value)| {
+            self.parse_schema(value, &format!("{path}.{name}[{index}]"), Context::Combinator)
+        });
         schemas.collect()
     }
 
-    fn flag(&mut self, name: &str, value: &Value, path: &str) -> bool {
+    fn parse_bool(&mut self, name: &str, value: &Value, path: &str) -> bool {
         value.as_bool().unwrap_or_else(|| {
-            self.refuse(path, name, "must be true or false");
+            self.add_error(path, name, "must be true or false");
             false
         })
     }
 
-    fn number(&mut self, name: &str, value: &Value, path: &str) -> Option<f64> {
+    fn parse_number(&mut self, name: &str, value: &Value, path: &str) -> Option<f64> {
         let number = value.as_f64();
         if number.is_none() {
-            self.refuse(path, name, "must be a number");
+            self.add_error(path, name, "must be a number");
         }
         number
     }
 
-    fn text(&mut self, name: &str, value: &Value, path: &str) -> String {
+    fn parse_string(&mut self, name: &str, value: &Value, path: &str) -> String {
         let text = value.as_str().map(str::to_owned);
         text.unwrap_or_else(|| {
-            self.refuse(path, name, "must be a string");
+            self.add_error(path, name, "must be a string");
             String::new()
         })
     }
 
-    fn texts(&mut self, name: &str, value: &Value, path: &str) -> Vec<String> {
+    fn parse_strings(&mut self, name: &str, value: &Value, path: &str) -> Vec<String> {
         let texts = value.as_array().map(|values| {
             let texts = values.iter().filter_map(Value::as_str);
             texts.map(str::to_owned).collect::<Vec<_>>()
@@ -482,7 +497,7 @@ impl Reader {
         match (texts, value.as_array()) {
             (Some(texts), Some(values)) if texts.len() == values.len() => texts,
             _ => {
-                self.refuse(path, name, "must be a list of strings");
+                self.add_error(path, name, "must be a list of strings");
                 Vec::new()
             }
         }

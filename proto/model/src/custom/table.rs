@@ -11,7 +11,7 @@ use crate::jsonpath::Template;
 impl Version<'_> {
     /// Returns the columns after the name: the CRD's `additionalPrinterColumns`, or else the age.
     pub fn columns(&self) -> Vec<CustomResourceColumnDefinition> {
-        let own = &self.said.additional_printer_columns;
+        let own = &self.spec.additional_printer_columns;
         if !own.is_empty() {
             return own.clone();
         }
@@ -29,7 +29,7 @@ impl Version<'_> {
         let cells = columns.map(|column| {
             // Errors yield an empty cell: an invalid path was rejected with the CRD, so the object merely lacks the field.
             let template: Option<Template> = format!("{{{}}}", column.json_path).parse().ok();
-            let text = template.and_then(|template| template.fill(object).ok());
+            let text = template.and_then(|template| template.render(object).ok());
             let text = text.filter(|text| !text.is_empty());
             text.map_or(Value::Null, |text| cell(&column.r#type, text, now))
         });

@@ -2,32 +2,34 @@
 
 use proto::v1::ClusterRole;
 
-use crate::rules::{self, About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules, Scope};
+use crate::rules::{
+    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
+};
 use crate::validate::Errors;
 use crate::{name, rbac, workload};
 
-impl Rules for ClusterRole {
-    const ABOUT: About = About {
+impl KindRules for ClusterRole {
+    const INFO: KindInfo = KindInfo {
         api_version: "rbac.authorization.k8s.io/v1",
         plural: "clusterroles",
-        short: &[],
+        short_names: &[],
         categories: &[],
         scope: Scope::Cluster,
-        name: name::path_segment,
-        made_by: MadeBy::People,
+        validate_name: name::validate_path_segment,
+        created_by: CreatedBy::Users,
         pruned: true,
-        read_by: Least::ClusterAdmin,
-        written_by: Least::ClusterAdmin,
+        read_by: BuiltinRole::ClusterAdmin,
+        written_by: BuiltinRole::ClusterAdmin,
         stored: true,
-        rank: Rank::Named,
-        idle: None,
+        rank: CreationOrder::Referenced,
+        inactive_reason: None,
     };
 
-    fn complete(&mut self) {}
+    fn apply_defaults(&mut self) {}
 
-    fn check(&self, errors: &mut Errors) {
+    fn validate(&self, errors: &mut Errors) {
         for (index, rule) in self.rules.iter().enumerate() {
-            rbac::rule(errors, &format!("rules[{index}]"), rule);
+            rbac::validate_rule(errors, &format!("rules[{index}]"), rule);
         }
         let Some(aggregation) = &self.aggregation_rule else {
             return;
@@ -37,21 +39,21 @@ impl Rules for ClusterRole {
             errors.add(path, "at least one selector is required");
         }
         for (index, selector) in aggregation.cluster_role_selectors.iter().enumerate() {
-            workload::requirements(errors, &format!("{path}[{index}]"), selector);
+            workload::validate_label_selector(errors, &format!("{path}[{index}]"), selector);
         }
     }
 
-    fn check_change(&self, _: &Self, _: &mut Errors) {}
+    fn validate_update(&self, _: &Self, _: &mut Errors) {}
 
     fn progress(&self, _: i64) -> Progress {
         Progress::Reached
     }
 
-    fn pods(&mut self) -> Option<Pods<'_>> {
+    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
         None
     }
 
-    fn row(&self, _: i64) -> Vec<Cell> {
-        vec![rules::name(self), rbac::created(self)]
+    fn table_row(&self, _: i64) -> Vec<Cell> {
+        vec![rules::name_cell(self), rbac::created_cell(self)]
     }
 }

@@ -2,55 +2,57 @@
 
 use proto::v1::ClusterRoleBinding;
 
-use crate::rules::{self, About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules, Scope};
+use crate::rules::{
+    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
+};
 use crate::validate::Errors;
 use crate::{name, rbac};
 
-impl Rules for ClusterRoleBinding {
-    const ABOUT: About = About {
+impl KindRules for ClusterRoleBinding {
+    const INFO: KindInfo = KindInfo {
         api_version: "rbac.authorization.k8s.io/v1",
         plural: "clusterrolebindings",
-        short: &[],
+        short_names: &[],
         categories: &[],
         scope: Scope::Cluster,
-        name: name::path_segment,
-        made_by: MadeBy::People,
+        validate_name: name::validate_path_segment,
+        created_by: CreatedBy::Users,
         pruned: true,
-        read_by: Least::ClusterAdmin,
-        written_by: Least::ClusterAdmin,
+        read_by: BuiltinRole::ClusterAdmin,
+        written_by: BuiltinRole::ClusterAdmin,
         stored: true,
-        rank: Rank::Named,
-        idle: None,
+        rank: CreationOrder::Referenced,
+        inactive_reason: None,
     };
 
-    fn complete(&mut self) {
-        rbac::complete(&mut self.role_ref, &mut self.subjects);
+    fn apply_defaults(&mut self) {
+        rbac::default_binding(&mut self.role_ref, &mut self.subjects);
     }
 
-    fn check(&self, errors: &mut Errors) {
-        rbac::role_ref(errors, self.role_ref.as_ref(), &["ClusterRole"]);
-        rbac::subjects(errors, &self.subjects);
+    fn validate(&self, errors: &mut Errors) {
+        rbac::validate_role_ref(errors, self.role_ref.as_ref(), &["ClusterRole"]);
+        rbac::validate_subjects(errors, &self.subjects);
     }
 
-    fn check_change(&self, before: &Self, errors: &mut Errors) {
-        rbac::role_change(errors, before.role_ref.as_ref(), self.role_ref.as_ref());
+    fn validate_update(&self, before: &Self, errors: &mut Errors) {
+        rbac::validate_role_ref_update(errors, before.role_ref.as_ref(), self.role_ref.as_ref());
     }
 
     fn progress(&self, _: i64) -> Progress {
         Progress::Reached
     }
 
-    fn pods(&mut self) -> Option<Pods<'_>> {
+    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
         None
     }
 
-    fn row(&self, now: i64) -> Vec<Cell> {
+    fn table_row(&self, now: i64) -> Vec<Cell> {
         let mut row = vec![
-            rules::name(self),
-            rbac::role(self.role_ref.as_ref()),
-            rules::age(self, now),
+            rules::name_cell(self),
+            rbac::role_cell(self.role_ref.as_ref()),
+            rules::age_cell(self, now),
         ];
-        row.extend(rbac::people(&self.subjects));
+        row.extend(rbac::subject_cells(&self.subjects));
         row
     }
 }

@@ -3,37 +3,40 @@
 use proto::v1::ConfigMap;
 
 use crate::name;
-use crate::rules::{self, About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules, Scope, cell};
+use crate::rules::{
+    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
+    cell,
+};
 use crate::validate::{CONFIG_BYTES_MAX, Errors};
 
-impl Rules for ConfigMap {
-    const ABOUT: About = About {
+impl KindRules for ConfigMap {
+    const INFO: KindInfo = KindInfo {
         api_version: "v1",
         plural: "configmaps",
-        short: &["cm"],
+        short_names: &["cm"],
         categories: &[],
         scope: Scope::Namespaced,
-        name: name::dns1123_subdomain,
-        made_by: MadeBy::People,
+        validate_name: name::validate_dns1123_subdomain,
+        created_by: CreatedBy::Users,
         pruned: true,
-        read_by: Least::View,
-        written_by: Least::Edit,
+        read_by: BuiltinRole::View,
+        written_by: BuiltinRole::Edit,
         stored: true,
-        rank: Rank::Named,
-        idle: None,
+        rank: CreationOrder::Referenced,
+        inactive_reason: None,
     };
 
-    fn complete(&mut self) {}
+    fn apply_defaults(&mut self) {}
 
-    fn check(&self, errors: &mut Errors) {
+    fn validate(&self, errors: &mut Errors) {
         let mut bytes = 0;
         for (key, value) in &self.data {
             bytes += value.len();
-            errors.check(format!("data[{key}]"), name::config_key(key));
+            errors.check(format!("data[{key}]"), name::validate_config_key(key));
         }
         for (key, value) in &self.binary_data {
             bytes += value.len();
-            errors.check(format!("binaryData[{key}]"), name::config_key(key));
+            errors.check(format!("binaryData[{key}]"), name::validate_config_key(key));
             if self.data.contains_key(key) {
                 errors.add(format!("binaryData[{key}]"), "the same key is in data");
             }
@@ -46,7 +49,7 @@ impl Rules for ConfigMap {
         }
     }
 
-    fn check_change(&self, before: &Self, errors: &mut Errors) {
+    fn validate_update(&self, before: &Self, errors: &mut Errors) {
         if before.immutable != Some(true) {
             return;
         }
@@ -66,15 +69,15 @@ impl Rules for ConfigMap {
         Progress::Reached
     }
 
-    fn pods(&mut self) -> Option<Pods<'_>> {
+    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
         None
     }
 
-    fn row(&self, now: i64) -> Vec<Cell> {
+    fn table_row(&self, now: i64) -> Vec<Cell> {
         vec![
-            rules::name(self),
+            rules::name_cell(self),
             cell("DATA", self.data.len() + self.binary_data.len()),
-            rules::age(self, now),
+            rules::age_cell(self, now),
         ]
     }
 }

@@ -3,33 +3,36 @@
 use proto::v1::ControllerRevision;
 
 use crate::name;
-use crate::rules::{self, About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules, Scope, cell};
+use crate::rules::{
+    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
+    cell,
+};
 use crate::validate::Errors;
 
-impl Rules for ControllerRevision {
-    const ABOUT: About = About {
+impl KindRules for ControllerRevision {
+    const INFO: KindInfo = KindInfo {
         api_version: "apps/v1",
         plural: "controllerrevisions",
-        short: &[],
+        short_names: &[],
         categories: &[],
         scope: Scope::Namespaced,
-        name: name::dns1123_subdomain,
-        made_by: MadeBy::Cluster {
+        validate_name: name::validate_dns1123_subdomain,
+        created_by: CreatedBy::Cluster {
             instead: Some("StatefulSet"),
         },
         pruned: false,
-        read_by: Least::View,
-        written_by: Least::ClusterAdmin,
+        read_by: BuiltinRole::View,
+        written_by: BuiltinRole::ClusterAdmin,
         stored: true,
-        rank: Rank::Workload,
-        idle: None,
+        rank: CreationOrder::Workload,
+        inactive_reason: None,
     };
 
-    fn complete(&mut self) {}
+    fn apply_defaults(&mut self) {}
 
-    fn check(&self, _: &mut Errors) {}
+    fn validate(&self, _: &mut Errors) {}
 
-    fn check_change(&self, before: &Self, errors: &mut Errors) {
+    fn validate_update(&self, before: &Self, errors: &mut Errors) {
         if before.data != self.data {
             errors.add("data", "cannot change");
         }
@@ -40,21 +43,21 @@ impl Rules for ControllerRevision {
     }
 
     /// The revision's owner creates the pods, not the revision.
-    fn pods(&mut self) -> Option<Pods<'_>> {
+    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
         None
     }
 
-    fn row(&self, now: i64) -> Vec<Cell> {
+    fn table_row(&self, now: i64) -> Vec<Cell> {
         let owners = self.metadata.iter().flat_map(|meta| &meta.owner_references);
         let mut managers = owners.filter(|owner| owner.controller == Some(true));
         let controller = managers
             .next()
             .map(|owner| format!("{}/{}", owner.kind.to_ascii_lowercase(), owner.name));
         vec![
-            rules::name(self),
+            rules::name_cell(self),
             cell("CONTROLLER", controller.as_deref().unwrap_or("<none>")),
             cell("REVISION", self.revision),
-            rules::age(self, now),
+            rules::age_cell(self, now),
         ]
     }
 }

@@ -3,17 +3,20 @@
 use proto::v1::{Condition, CronJob, CronJobSpec, CronJobStatus};
 
 use super::job;
-use crate::rules::{self, About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules, Scope, Status, cell};
-use crate::schedule::{Schedule, zone};
+use crate::rules::{
+    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
+    WorkloadFields, cell,
+};
+use crate::schedule::{Schedule, time_zone};
 use crate::validate::{self, Errors};
 use crate::{age, default, name, workload};
 
 /// Job names append a dash and the scheduled minute, and must still be valid label values.
 const NAME_BYTES_MAX: usize = 52;
 /// The default `successfulJobsHistoryLimit`.
-pub const SUCCESSFUL: i32 = 3;
+pub const DEFAULT_SUCCESSFUL_HISTORY: i32 = 3;
 /// The default `failedJobsHistoryLimit`.
-pub const FAILED: i32 = 1;
+pub const DEFAULT_FAILED_HISTORY: i32 = 1;
 /// The concurrency policy that starts no Job while the previous one is running.
 pub const FORBID: &str = "Forbid";
 /// The concurrency policy that replaces a running Job.
@@ -22,42 +25,44 @@ pub const REPLACE: &str = "Replace";
 /// kubectl's placeholder for an empty table cell.
 const NONE: &str = "<none>";
 
-impl Rules for CronJob {
-    const ABOUT: About = About {
+impl KindRules for CronJob {
+    const INFO: KindInfo = KindInfo {
         api_version: "batch/v1",
         plural: "cronjobs",
-        short: &["cj"],
+        short_names: &["cj"],
         categories: &["all"],
         scope: Scope::Namespaced,
-        name: cron_job_name,
-        made_by: MadeBy::People,
+        validate_name: validate_cron_job_name,
+        created_by: CreatedBy::Users,
         pruned: true,
-        read_by: Least::View,
-        written_by: Least::Edit,
+        read_by: BuiltinRole::View,
+        written_by: BuiltinRole::Edit,
         stored: true,
-        rank: Rank::Workload,
-        idle: None,
+        rank: CreationOrder::Workload,
+        inactive_reason: None,
     };
 
-    fn complete(&mut self) {
+    fn apply_defaults(&mut self) {
         let Some(spec) = &mut self.spec else { return };
-        default::text(&mut spec.concurrency_policy, "Allow");
-        spec.successful_jobs_history_limit.get_or_insert(SUCCESSFUL);
-        spec.failed_jobs_history_limit.get_or_insert(FAILED);
+        default::set_if_empty(&mut spec.concurrency_policy, "Allow");
+        spec.successful_jobs_history_limit
+            .get_or_insert(DEFAULT_SUCCESSFUL_HISTORY);
+        spec.failed_jobs_history_limit
+            .get_or_insert(DEFAULT_FAILED_HISTORY);
         let template = spec.job_template.as_mut();
         if let Some(spec) = template.and_then(|template| template.spec.as_mut()) {
-            job::complete(spec);
+            job::default_spec(spec);
         }
     }
 
-    fn check(&self, errors: &mut Errors) {
+    fn validate(&self, errors: &mut Errors) {
         let Some(spec) = &self.spec else {
             return errors.add("spec", "is required");
         };
         if errors.required("spec.schedule".to_owned(), &spec.schedule) {
             errors.check("spec.schedule", Schedule::parse(&spec.schedule).map(|_| ()));
         }
-        errors.check("spec.timeZone", zone(&spec.time_zone).map(|_| ()));
+        errors.check("spec.timeZone", time_zone(&spec.time_zone).map(|_| ()));
         for (field, value) in [
             ("startingDeadlineSeconds", spec.starting_deadline_seconds),
             ("successfulJobsHistoryLimit", spec.successful_jobs_history_limit),
@@ -71,32 +76,32 @@ impl Rules for CronJob {
             return errors.add("spec.jobTemplate", "is required");
         };
         if let Some(meta) = &template.metadata {
-            validate::written_metadata(errors, "spec.jobTemplate.metadata", meta);
+            validate::validate_template_metadata(errors, "spec.jobTemplate.metadata", meta);
         }
         match &template.spec {
-            Some(spec) => job::check(errors, "spec.jobTemplate.spec", spec),
+            Some(spec) => job::validate_spec(errors, "spec.jobTemplate.spec", spec),
             None => errors.add("spec.jobTemplate.spec", "is required"),
         }
     }
 
-    fn check_change(&self, _: &Self, _: &mut Errors) {}
+    fn validate_update(&self, _: &Self, _: &mut Errors) {}
 
     /// A CronJob has no rollout to wait for.
     fn progress(&self, _: i64) -> Progress {
         Progress::Reached
     }
 
-    fn pods(&mut self) -> Option<Pods<'_>> {
+    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
         let spec = self.spec.get_or_insert_default();
         let template = spec.job_template.get_or_insert_default();
-        Some(Pods {
+        Some(WorkloadFields {
             replicas: None,
             template: &mut template.spec.get_or_insert_default().template,
-            rolls: false,
+            rolls_out: false,
         })
     }
 
-    fn row(&self, now: i64) -> Vec<Cell> {
+    fn table_row(&self, now: i64) -> Vec<Cell> {
         let none = (CronJobSpec::default(), CronJobStatus::default());
         let spec = self.spec.as_ref().unwrap_or(&none.0);
         let status = self.status.as_ref().unwrap_or(&none.1);
@@ -107,7 +112,7 @@ impl Rules for CronJob {
         let [containers, images, _] = workload::cells(job.and_then(|job| job.template.as_ref()), None);
         let last = status.last_schedule_time.as_ref();
         vec![
-            rules::name(self),
+            rules::name_cell(self),
             cell("SCHEDULE", &spec.schedule),
             cell(
                 "TIMEZONE",
@@ -123,7 +128,7 @@ impl Rules for CronJob {
                 "LAST SCHEDULE",
                 last.map_or_else(|| NONE.to_owned(), |last| age::since(Some(last), now)),
             ),
-            rules::age(self, now),
+            rules::age_cell(self, now),
             containers,
             images,
         ]
@@ -131,7 +136,7 @@ impl Rules for CronJob {
 }
 
 impl Status for CronJobStatus {
-    fn first() -> Self {
+    fn initial() -> Self {
         Self::default()
     }
 
@@ -144,8 +149,8 @@ impl Status for CronJobStatus {
     }
 }
 
-fn cron_job_name(text: &str) -> Result<(), String> {
-    name::dns1123_subdomain(text)?;
+fn validate_cron_job_name(text: &str) -> Result<(), String> {
+    name::validate_dns1123_subdomain(text)?;
     match text.len() {
         ..=NAME_BYTES_MAX => Ok(()),
         length => Err(format!(

@@ -4,7 +4,10 @@
 use proto::v1::{ClusterCustomObject, Condition, CustomObject, CustomObjectStatus, Json};
 use serde_json::Value;
 
-use crate::rules::{self, About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules, Scope, Status};
+use crate::rules::{
+    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
+    WorkloadFields,
+};
 use crate::validate::Errors;
 use crate::{custom, name};
 
@@ -15,7 +18,7 @@ const API_VERSION: &str = "bulkhead.io/v1";
 fn name_of_both(text: &str) -> name::NameResult {
     match text.split_once(custom::SEPARATOR) {
         Some((definition, own)) => {
-            name::dns1123_subdomain(definition).and_then(|()| name::dns1123_subdomain(own))
+            name::validate_dns1123_subdomain(definition).and_then(|()| name::validate_dns1123_subdomain(own))
         }
         None => Err("must begin with the name of its CustomResourceDefinition and a colon".to_owned()),
     }
@@ -35,41 +38,41 @@ fn check(spec: Option<&Json>, status: Option<&CustomObjectStatus>, errors: &mut 
 
 macro_rules! custom {
     ($kind:ident, $plural:literal, $scope:ident) => {
-        impl Rules for $kind {
-            const ABOUT: About = About {
+        impl KindRules for $kind {
+            const INFO: KindInfo = KindInfo {
                 api_version: API_VERSION,
                 plural: $plural,
-                short: &[],
+                short_names: &[],
                 categories: &[],
                 scope: Scope::$scope,
-                name: name_of_both,
-                made_by: MadeBy::People,
+                validate_name: name_of_both,
+                created_by: CreatedBy::Users,
                 pruned: false,
-                read_by: Least::ClusterAdmin,
-                written_by: Least::ClusterAdmin,
+                read_by: BuiltinRole::ClusterAdmin,
+                written_by: BuiltinRole::ClusterAdmin,
                 stored: true,
-                rank: Rank::Report, // after every object that it may reference
-                idle: None,
+                rank: CreationOrder::Dependent, // after every object that it may reference
+                inactive_reason: None,
             };
 
-            fn complete(&mut self) {}
+            fn apply_defaults(&mut self) {}
 
-            fn check(&self, errors: &mut Errors) {
+            fn validate(&self, errors: &mut Errors) {
                 check(self.spec.as_ref(), self.status.as_ref(), errors);
             }
 
-            fn check_change(&self, _: &Self, _: &mut Errors) {}
+            fn validate_update(&self, _: &Self, _: &mut Errors) {}
 
             fn progress(&self, _: i64) -> Progress {
                 Progress::Reached
             }
 
-            fn pods(&mut self) -> Option<Pods<'_>> {
+            fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
                 None
             }
 
-            fn row(&self, now: i64) -> Vec<Cell> {
-                vec![rules::name(self), rules::age(self, now)]
+            fn table_row(&self, now: i64) -> Vec<Cell> {
+                vec![rules::name_cell(self), rules::age_cell(self, now)]
             }
         }
     };
@@ -78,7 +81,7 @@ custom!(CustomObject, "customobjects", Namespaced);
 custom!(ClusterCustomObject, "clustercustomobjects", Cluster);
 
 impl Status for CustomObjectStatus {
-    fn first() -> Self {
+    fn initial() -> Self {
         Self::default()
     }
 

@@ -11,55 +11,56 @@ use serde_json::Value;
 use crate::custom::{self, ESTABLISHED, Schema};
 use crate::jsonpath::Template;
 use crate::rules::{
-    self, About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules, Scope, Status, cell, holds,
+    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
+    WorkloadFields, cell, has_condition,
 };
 use crate::validate::Errors;
 use crate::{Kind, age, default, name};
 
 /// Suffixes of Kubernetes' own API groups. A CRD in such a group needs the approval annotation.
-const PROTECTED: [&str; 2] = [".k8s.io", ".kubernetes.io"];
-const APPROVED: &str = "api-approved.kubernetes.io";
+const PROTECTED_GROUP_SUFFIXES: [&str; 2] = [".k8s.io", ".kubernetes.io"];
+const APPROVAL_ANNOTATION: &str = "api-approved.kubernetes.io";
 /// Kubernetes' own limit.
 const SELECTABLE_MAX: usize = 8;
 /// Maximum number of versions. Each has its own schema, and all must fit in the size limit of one object.
 const VERSIONS_MAX: usize = 32;
 
-impl Rules for CustomResourceDefinition {
-    const ABOUT: About = About {
+impl KindRules for CustomResourceDefinition {
+    const INFO: KindInfo = KindInfo {
         api_version: "apiextensions.k8s.io/v1",
         plural: "customresourcedefinitions",
-        short: &["crd", "crds"],
+        short_names: &["crd", "crds"],
         categories: &["api-extensions"],
         scope: Scope::Cluster,
-        name: name::dns1123_subdomain,
-        made_by: MadeBy::People,
-        pruned: false,        // pruning would delete all its custom resources
-        read_by: Least::View, // discovery already shows every user which kinds exist
-        written_by: Least::ClusterAdmin,
+        validate_name: name::validate_dns1123_subdomain,
+        created_by: CreatedBy::Users,
+        pruned: false,              // pruning would delete all its custom resources
+        read_by: BuiltinRole::View, // discovery already shows every user which kinds exist
+        written_by: BuiltinRole::ClusterAdmin,
         stored: true,
-        rank: Rank::Place,
-        idle: None,
+        rank: CreationOrder::Foundation,
+        inactive_reason: None,
     };
 
-    fn complete(&mut self) {
+    fn apply_defaults(&mut self) {
         let Some(spec) = &mut self.spec else { return };
         let conversion = spec.conversion.get_or_insert_default();
-        default::text(&mut conversion.strategy, "None");
+        default::set_if_empty(&mut conversion.strategy, "None");
         if let Some(names) = &mut spec.names {
             (names.singular, names.list_kind) = (custom::singular(names), custom::list_kind(names));
         }
     }
 
-    fn check(&self, errors: &mut Errors) {
+    fn validate(&self, errors: &mut Errors) {
         let Some(spec) = &self.spec else { return };
-        group(errors, self, spec);
+        validate_group(errors, self, spec);
         if let Some(names) = &spec.names {
             let own = format!("{}.{}", names.plural, spec.group);
             let given = self.metadata.as_ref().map_or("", |meta| &meta.name);
             if !given.is_empty() && given != own {
                 errors.add("metadata.name", format!("must be {own}: plural and group"));
             }
-            self::names(errors, names);
+            validate_names(errors, names);
         }
         if let Some(conversion) = &spec.conversion
             && conversion.strategy != "None"
@@ -72,10 +73,10 @@ impl Rules for CustomResourceDefinition {
             };
             errors.add("spec.conversion.strategy", message);
         }
-        versions(errors, &spec.versions);
+        validate_versions(errors, &spec.versions);
     }
 
-    fn check_change(&self, before: &Self, errors: &mut Errors) {
+    fn validate_update(&self, before: &Self, errors: &mut Errors) {
         let (Some(spec), Some(old)) = (&self.spec, &before.spec) else {
             return;
         };
@@ -101,7 +102,7 @@ impl Rules for CustomResourceDefinition {
 
     fn progress(&self, _: i64) -> Progress {
         let conditions = self.status.as_ref().map_or(&[][..], |status| &status.conditions);
-        match holds(conditions, ESTABLISHED, "True") {
+        match has_condition(conditions, ESTABLISHED, "True") {
             true => Progress::Reached,
             false => {
                 let refused = conditions.iter().find(|condition| condition.status == "False");
@@ -110,21 +111,24 @@ impl Rules for CustomResourceDefinition {
         }
     }
 
-    fn pods(&mut self) -> Option<Pods<'_>> {
+    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
         None
     }
 
-    fn row(&self, _: i64) -> Vec<Cell> {
-        let made = self.metadata.as_ref().and_then(|meta| meta.creation_timestamp);
+    fn table_row(&self, _: i64) -> Vec<Cell> {
+        let created = self.metadata.as_ref().and_then(|meta| meta.creation_timestamp);
         vec![
-            rules::name(self),
-            cell("CREATED AT", made.as_ref().map_or_else(String::new, age::stamp)),
+            rules::name_cell(self),
+            cell(
+                "CREATED AT",
+                created.as_ref().map_or_else(String::new, age::format_timestamp),
+            ),
         ]
     }
 }
 
 impl Status for CustomResourceDefinitionStatus {
-    fn first() -> Self {
+    fn initial() -> Self {
         Self::default()
     }
 
@@ -137,9 +141,13 @@ impl Status for CustomResourceDefinitionStatus {
     }
 }
 
-fn group(errors: &mut Errors, definition: &CustomResourceDefinition, spec: &CustomResourceDefinitionSpec) {
+fn validate_group(
+    errors: &mut Errors,
+    definition: &CustomResourceDefinition,
+    spec: &CustomResourceDefinitionSpec,
+) {
     let group = spec.group.as_str();
-    errors.check("spec.group", name::dns1123_subdomain(group));
+    errors.check("spec.group", name::validate_dns1123_subdomain(group));
     let is_own = Kind::ALL.into_iter().any(|kind| kind.group() == group);
     if is_own || !group.contains('.') {
         let message =
@@ -147,28 +155,35 @@ fn group(errors: &mut Errors, definition: &CustomResourceDefinition, spec: &Cust
         errors.add("spec.group", message);
     }
     let annotations = definition.metadata.as_ref().map(|meta| &meta.annotations);
-    let is_approved = annotations.is_some_and(|annotations| annotations.contains_key(APPROVED));
-    if PROTECTED.iter().any(|end| group.ends_with(end)) && !is_approved {
-        let message =
-            format!("is reserved for Kubernetes: the annotation {APPROVED} must link to the API approval");
+    let is_approved = annotations.is_some_and(|annotations| annotations.contains_key(APPROVAL_ANNOTATION));
+    if PROTECTED_GROUP_SUFFIXES.iter().any(|end| group.ends_with(end)) && !is_approved {
+        let message = format!(
+            "is reserved for Kubernetes: the annotation {APPROVAL_ANNOTATION} must link to the API approval"
+        );
         errors.add("spec.group", message);
     }
 }
 
 /// Validates a DNS label that begins with a letter (RFC 1035, section 2.3.1).
-fn word(text: &str) -> name::NameResult {
+fn validate_dns1035_label(text: &str) -> name::NameResult {
     match text.starts_with(|c: char| c.is_ascii_digit()) {
         true => Err("must begin with a letter".to_owned()),
-        false => name::dns1123_label(text),
+        false => name::validate_dns1123_label(text),
     }
 }
 
-fn names(errors: &mut Errors, names: &CustomResourceDefinitionNames) {
+fn validate_names(errors: &mut Errors, names: &CustomResourceDefinitionNames) {
     let path = |field: &str| format!("spec.names.{field}");
-    errors.check(path("plural"), word(&names.plural));
-    errors.check(path("singular"), word(&names.singular));
-    errors.check(path("kind"), word(&names.kind.to_ascii_lowercase()));
-    errors.check(path("listKind"), word(&names.list_kind.to_ascii_lowercase()));
+    errors.check(path("plural"), validate_dns1035_label(&names.plural));
+    errors.check(path("singular"), validate_dns1035_label(&names.singular));
+    errors.check(
+        path("kind"),
+        validate_dns1035_label(&names.kind.to_ascii_lowercase()),
+    );
+    errors.check(
+        path("listKind"),
+        validate_dns1035_label(&names.list_kind.to_ascii_lowercase()),
+    );
     if names.kind == names.list_kind {
         errors.add(path("listKind"), "must differ from kind");
     }
@@ -177,12 +192,12 @@ fn names(errors: &mut Errors, names: &CustomResourceDefinitionNames) {
         ("categories", &names.categories),
     ] {
         for (index, one) in words.iter().enumerate() {
-            errors.check(path(&format!("{field}[{index}]")), word(one));
+            errors.check(path(&format!("{field}[{index}]")), validate_dns1035_label(one));
         }
     }
 }
 
-fn versions(errors: &mut Errors, versions: &[CustomResourceDefinitionVersion]) {
+fn validate_versions(errors: &mut Errors, versions: &[CustomResourceDefinitionVersion]) {
     if versions.len() > VERSIONS_MAX {
         errors.add(
             "spec.versions",
@@ -198,16 +213,16 @@ fn versions(errors: &mut Errors, versions: &[CustomResourceDefinitionVersion]) {
     let mut seen = BTreeSet::new();
     for (index, version) in versions.iter().enumerate() {
         let path = format!("spec.versions[{index}]");
-        errors.check(format!("{path}.name"), word(&version.name));
+        errors.check(format!("{path}.name"), validate_dns1035_label(&version.name));
         if !seen.insert(&version.name) {
             errors.add(format!("{path}.name"), format!("{} appears twice", version.name));
         }
-        schema(errors, &path, version);
-        parts(errors, &path, version);
+        validate_schema(errors, &path, version);
+        validate_version_paths(errors, &path, version);
     }
 }
 
-fn schema(errors: &mut Errors, path: &str, version: &CustomResourceDefinitionVersion) {
+fn validate_schema(errors: &mut Errors, path: &str, version: &CustomResourceDefinitionVersion) {
     let path = format!("{path}.schema.openAPIV3Schema");
     let schema = version
         .schema
@@ -216,11 +231,11 @@ fn schema(errors: &mut Errors, path: &str, version: &CustomResourceDefinitionVer
     match schema.map(|schema| serde_json::from_str::<Value>(&schema.text)) {
         None => errors.add(path, "is required: it defines the fields of this version"),
         Some(Err(cause)) => errors.add(path, format!("must be a schema: {cause}")),
-        Some(Ok(value)) => errors.list.extend(Schema::read(&value, &path).1),
+        Some(Ok(value)) => errors.list.extend(Schema::parse(&value, &path).1),
     }
 }
 
-fn parts(errors: &mut Errors, path: &str, version: &CustomResourceDefinitionVersion) {
+fn validate_version_paths(errors: &mut Errors, path: &str, version: &CustomResourceDefinitionVersion) {
     let scale = version
         .subresources
         .as_ref()
@@ -231,8 +246,8 @@ fn parts(errors: &mut Errors, path: &str, version: &CustomResourceDefinitionVers
             ("statusReplicasPath", &scale.status_replicas_path, ".status."),
             ("labelSelectorPath", &scale.label_selector_path, "."),
         ] {
-            let is_silent = field == "labelSelectorPath" && text.is_empty();
-            if !is_silent && (!text.starts_with(begin) || !is_plain(text)) {
+            let is_unset = field == "labelSelectorPath" && text.is_empty();
+            if !is_unset && (!text.starts_with(begin) || !is_simple_path(text)) {
                 let message = format!("must be a path of fields, as {begin}replicas");
                 errors.add(format!("{path}.subresources.scale.{field}"), message);
             }
@@ -252,7 +267,7 @@ fn parts(errors: &mut Errors, path: &str, version: &CustomResourceDefinitionVers
         errors.add(format!("{path}.selectableFields"), message);
     }
     for (index, field) in fields.iter().enumerate() {
-        if !is_plain(&field.json_path) {
+        if !is_simple_path(&field.json_path) {
             let message = "must be a path of fields, as .spec.color";
             errors.add(format!("{path}.selectableFields[{index}].jsonPath"), message);
         }
@@ -260,7 +275,7 @@ fn parts(errors: &mut Errors, path: &str, version: &CustomResourceDefinitionVers
 }
 
 /// Whether a JSONPath consists only of `.field` segments.
-fn is_plain(path: &str) -> bool {
+fn is_simple_path(path: &str) -> bool {
     let field =
         |field: &str| !field.is_empty() && field.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
     path.strip_prefix('.')

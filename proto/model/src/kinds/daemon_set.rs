@@ -6,34 +6,37 @@ use proto::v1::{
     PodSpec, RollingUpdateDaemonSet, Toleration,
 };
 
-use crate::rules::{self, About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules, Scope, Status, cell};
+use crate::rules::{
+    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
+    WorkloadFields, cell,
+};
 use crate::validate::Errors;
 use crate::{at_most_once, default, name, taint, workload};
 
-impl Rules for DaemonSet {
-    const ABOUT: About = About {
+impl KindRules for DaemonSet {
+    const INFO: KindInfo = KindInfo {
         api_version: "apps/v1",
         plural: "daemonsets",
-        short: &["ds"],
+        short_names: &["ds"],
         categories: &["all"],
         scope: Scope::Namespaced,
-        name: name::dns1123_subdomain,
-        made_by: MadeBy::People,
+        validate_name: name::validate_dns1123_subdomain,
+        created_by: CreatedBy::Users,
         pruned: true,
-        read_by: Least::View,
-        written_by: Least::Edit,
+        read_by: BuiltinRole::View,
+        written_by: BuiltinRole::Edit,
         stored: true,
-        rank: Rank::Workload,
-        idle: None,
+        rank: CreationOrder::Workload,
+        inactive_reason: None,
     };
 
-    fn complete(&mut self) {
+    fn apply_defaults(&mut self) {
         let Some(spec) = &mut self.spec else { return };
         spec.revision_history_limit.get_or_insert(10);
         let strategy = spec
             .update_strategy
             .get_or_insert_with(DaemonSetUpdateStrategy::default);
-        default::text(&mut strategy.r#type, "RollingUpdate");
+        default::set_if_empty(&mut strategy.r#type, "RollingUpdate");
         if strategy.r#type == "RollingUpdate" {
             let number = |number| IntOrString {
                 value: Some(Value::Number(number)),
@@ -44,10 +47,10 @@ impl Rules for DaemonSet {
             rolling.max_unavailable.get_or_insert_with(|| number(1));
             rolling.max_surge.get_or_insert_with(|| number(0));
         }
-        workload::complete(&mut spec.template);
+        workload::default_template(&mut spec.template);
     }
 
-    fn check(&self, errors: &mut Errors) {
+    fn validate(&self, errors: &mut Errors) {
         let Some(spec) = &self.spec else {
             return errors.add("spec", "is required");
         };
@@ -60,12 +63,12 @@ impl Rules for DaemonSet {
         if let Some(limit) = spec.revision_history_limit {
             errors.range("spec.revisionHistoryLimit".to_owned(), limit, 0, i32::MAX);
         }
-        strategy(errors, spec);
-        workload::selector(errors, spec.selector.as_ref(), spec.template.as_ref());
-        workload::template(errors, spec.template.as_ref());
+        validate_strategy(errors, spec);
+        workload::validate_selector(errors, spec.selector.as_ref(), spec.template.as_ref());
+        workload::validate_template(errors, spec.template.as_ref());
     }
 
-    fn check_change(&self, before: &Self, errors: &mut Errors) {
+    fn validate_update(&self, before: &Self, errors: &mut Errors) {
         let selector = |it: &Self| it.spec.as_ref().and_then(|spec| spec.selector.clone());
         if selector(before) != selector(self) {
             errors.add(
@@ -79,20 +82,20 @@ impl Rules for DaemonSet {
     fn progress(&self, _: i64) -> Progress {
         let meta = self.metadata.clone().unwrap_or_default();
         let status = self.status.clone().unwrap_or_default();
-        let say = |text: String| Progress::Waiting(format!("daemonset/{}: {text}", meta.name));
+        let waiting = |text: String| Progress::Waiting(format!("daemonset/{}: {text}", meta.name));
         if status.observed_generation < meta.generation {
-            return say("waiting for the spec to be observed".to_owned());
+            return waiting("waiting for the spec to be observed".to_owned());
         }
         let wanted = status.desired_number_scheduled;
         // With `OnDelete`, old pods stay until a user deletes them, so do not wait for the update.
         if !is_on_delete(self.spec.as_ref()) && status.updated_number_scheduled < wanted {
-            return say(format!(
+            return waiting(format!(
                 "{} of {wanted} new pods have been updated",
                 status.updated_number_scheduled
             ));
         }
         if status.number_available < wanted {
-            return say(format!(
+            return waiting(format!(
                 "{} of {wanted} updated pods are available",
                 status.number_available
             ));
@@ -100,16 +103,16 @@ impl Rules for DaemonSet {
         Progress::Reached
     }
 
-    fn pods(&mut self) -> Option<Pods<'_>> {
+    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
         let spec = self.spec.get_or_insert_default();
-        Some(Pods {
+        Some(WorkloadFields {
             replicas: None,
             template: &mut spec.template,
-            rolls: true,
+            rolls_out: true,
         })
     }
 
-    fn row(&self, now: i64) -> Vec<Cell> {
+    fn table_row(&self, now: i64) -> Vec<Cell> {
         let spec = self.spec.as_ref();
         let template = spec.and_then(|spec| spec.template.as_ref());
         let status = self.status.clone().unwrap_or_default();
@@ -121,14 +124,14 @@ impl Rules for DaemonSet {
             false => labels.join(","),
         };
         let mut row = vec![
-            rules::name(self),
+            rules::name_cell(self),
             cell("DESIRED", status.desired_number_scheduled),
             cell("CURRENT", status.current_number_scheduled),
             cell("READY", status.number_ready),
             cell("UP-TO-DATE", status.updated_number_scheduled),
             cell("AVAILABLE", status.number_available),
             cell("NODE SELECTOR", nodes),
-            rules::age(self, now),
+            rules::age_cell(self, now),
         ];
         row.extend(workload::cells(
             template,
@@ -139,7 +142,7 @@ impl Rules for DaemonSet {
 }
 
 impl Status for DaemonSetStatus {
-    fn first() -> Self {
+    fn initial() -> Self {
         Self::default()
     }
 
@@ -154,13 +157,13 @@ impl Status for DaemonSetStatus {
 
 /// Returns the `controller-revision-hash` label for a revision's pods. It is only the hash suffix, because the DaemonSet's name
 /// may be too long for a label value.
-pub fn mark(revision: &str) -> &str {
+pub fn revision_hash(revision: &str) -> &str {
     revision.rsplit_once('-').map_or(revision, |(_, hash)| hash)
 }
 
 /// Adds tolerations for node condition taints, because DaemonSet pods must run regardless. A `hostNetwork` pod also tolerates an
 /// unavailable pod network.
-pub fn tolerate(spec: &mut PodSpec) {
+pub fn add_default_tolerations(spec: &mut PodSpec) {
     let own = [
         ("not-ready", taint::NO_EXECUTE),
         ("unreachable", taint::NO_EXECUTE),
@@ -188,7 +191,7 @@ fn is_on_delete(spec: Option<&DaemonSetSpec>) -> bool {
     strategy.is_some_and(|strategy| strategy.r#type == "OnDelete")
 }
 
-fn strategy(errors: &mut Errors, spec: &DaemonSetSpec) {
+fn validate_strategy(errors: &mut Errors, spec: &DaemonSetSpec) {
     let rolling = spec
         .update_strategy
         .as_ref()
@@ -200,7 +203,8 @@ fn strategy(errors: &mut Errors, spec: &DaemonSetSpec) {
         return;
     }
     let surge_path = format!("{path}.maxSurge");
-    let mut share = |name: &str, value| workload::share(errors, format!("{path}.{name}"), value, true);
+    let mut share =
+        |name: &str, value| workload::validate_int_or_percent(errors, format!("{path}.{name}"), value, true);
     let unavailable = share("maxUnavailable", rolling.max_unavailable.as_ref());
     let surge = share("maxSurge", rolling.max_surge.as_ref());
     match (unavailable, surge) {
@@ -228,7 +232,7 @@ fn strategy(errors: &mut Errors, spec: &DaemonSetSpec) {
         errors.add(surge_path.clone(), message);
     }
     let meta = template.and_then(|template| template.metadata.as_ref());
-    if meta.is_some_and(|meta| at_most_once::is_asked(&meta.annotations)) {
+    if meta.is_some_and(|meta| at_most_once::is_requested(&meta.annotations)) {
         let message = format!(
             "must be 0: the pods ask for {}, so a new pod must not run alongside the old one",
             at_most_once::ANNOTATION

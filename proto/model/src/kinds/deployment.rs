@@ -6,34 +6,37 @@ use proto::v1::{
     RollingUpdateDeployment,
 };
 
-use crate::rules::{self, About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules, Scope, Status, cell};
+use crate::rules::{
+    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
+    WorkloadFields, cell,
+};
 use crate::validate::Errors;
 use crate::{at_most_once, default, name, workload};
 
-impl Rules for Deployment {
-    const ABOUT: About = About {
+impl KindRules for Deployment {
+    const INFO: KindInfo = KindInfo {
         api_version: "apps/v1",
         plural: "deployments",
-        short: &["deploy"],
+        short_names: &["deploy"],
         categories: &["all"],
         scope: Scope::Namespaced,
-        name: name::dns1123_subdomain,
-        made_by: MadeBy::People,
+        validate_name: name::validate_dns1123_subdomain,
+        created_by: CreatedBy::Users,
         pruned: true,
-        read_by: Least::View,
-        written_by: Least::Edit,
+        read_by: BuiltinRole::View,
+        written_by: BuiltinRole::Edit,
         stored: true,
-        rank: Rank::Workload,
-        idle: None,
+        rank: CreationOrder::Workload,
+        inactive_reason: None,
     };
 
-    fn complete(&mut self) {
+    fn apply_defaults(&mut self) {
         let Some(spec) = &mut self.spec else { return };
         spec.replicas.get_or_insert(1);
         spec.revision_history_limit.get_or_insert(10);
         spec.progress_deadline_seconds.get_or_insert(600);
         let strategy = spec.strategy.get_or_insert_with(DeploymentStrategy::default);
-        default::text(&mut strategy.r#type, "RollingUpdate");
+        default::set_if_empty(&mut strategy.r#type, "RollingUpdate");
         if strategy.r#type == "RollingUpdate" {
             let quarter = || IntOrString {
                 value: Some(Value::Text("25%".to_owned())),
@@ -44,14 +47,14 @@ impl Rules for Deployment {
             rolling.max_unavailable.get_or_insert_with(quarter);
             rolling.max_surge.get_or_insert_with(quarter);
         }
-        workload::complete(&mut spec.template);
+        workload::default_template(&mut spec.template);
     }
 
-    fn check(&self, errors: &mut Errors) {
+    fn validate(&self, errors: &mut Errors) {
         let Some(spec) = &self.spec else {
             return errors.add("spec", "is required");
         };
-        workload::replicas(errors, spec.replicas);
+        workload::validate_replicas(errors, spec.replicas);
         errors.range(
             "spec.minReadySeconds".to_owned(),
             spec.min_ready_seconds,
@@ -71,14 +74,14 @@ impl Rules for Deployment {
             errors.add("spec.progressDeadlineSeconds", message);
         }
         if let Some(written) = &spec.strategy {
-            strategy(errors, written);
+            validate_strategy(errors, written);
         }
-        workload::selector(errors, spec.selector.as_ref(), spec.template.as_ref());
-        workload::template(errors, spec.template.as_ref());
-        runs_at_most_once(errors, spec);
+        workload::validate_selector(errors, spec.selector.as_ref(), spec.template.as_ref());
+        workload::validate_template(errors, spec.template.as_ref());
+        validate_at_most_once(errors, spec);
     }
 
-    fn check_change(&self, before: &Self, errors: &mut Errors) {
+    fn validate_update(&self, before: &Self, errors: &mut Errors) {
         let selector = |it: &Self| it.spec.as_ref().and_then(|spec| spec.selector.clone());
         if selector(before) != selector(self) {
             errors.add(
@@ -93,9 +96,9 @@ impl Rules for Deployment {
         let meta = self.metadata.clone().unwrap_or_default();
         let status = self.status.clone().unwrap_or_default();
         let wanted = self.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1);
-        let say = |text: String| Progress::Waiting(format!("deployment/{}: {text}", meta.name));
+        let waiting = |text: String| Progress::Waiting(format!("deployment/{}: {text}", meta.name));
         if status.observed_generation < meta.generation {
-            return say("waiting for the spec to be observed".to_owned());
+            return waiting("waiting for the spec to be observed".to_owned());
         }
         let stuck = status
             .conditions
@@ -105,19 +108,19 @@ impl Rules for Deployment {
             return Progress::Failed(format!("exceeded its progress deadline: {}", condition.message));
         }
         if status.updated_replicas < wanted {
-            return say(format!(
+            return waiting(format!(
                 "{} of {wanted} new replicas have been updated",
                 status.updated_replicas
             ));
         }
         if status.replicas > status.updated_replicas {
-            return say(format!(
+            return waiting(format!(
                 "{} old replicas are pending termination",
                 status.replicas - status.updated_replicas
             ));
         }
         if status.available_replicas < status.updated_replicas {
-            return say(format!(
+            return waiting(format!(
                 "{} of {} updated replicas are available",
                 status.available_replicas, status.updated_replicas
             ));
@@ -125,25 +128,25 @@ impl Rules for Deployment {
         Progress::Reached
     }
 
-    fn pods(&mut self) -> Option<Pods<'_>> {
+    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
         let spec = self.spec.get_or_insert_default();
-        Some(Pods {
+        Some(WorkloadFields {
             replicas: Some(&mut spec.replicas),
             template: &mut spec.template,
-            rolls: true,
+            rolls_out: true,
         })
     }
 
-    fn row(&self, now: i64) -> Vec<Cell> {
+    fn table_row(&self, now: i64) -> Vec<Cell> {
         let spec = self.spec.as_ref();
         let wanted = spec.and_then(|spec| spec.replicas).unwrap_or(1);
         let status = self.status.clone().unwrap_or_default();
         let mut row = vec![
-            rules::name(self),
+            rules::name_cell(self),
             cell("READY", format!("{}/{wanted}", status.ready_replicas)),
             cell("UP-TO-DATE", status.updated_replicas),
             cell("AVAILABLE", status.available_replicas),
-            rules::age(self, now),
+            rules::age_cell(self, now),
         ];
         row.extend(workload::cells(
             spec.and_then(|spec| spec.template.as_ref()),
@@ -154,7 +157,7 @@ impl Rules for Deployment {
 }
 
 impl Status for DeploymentStatus {
-    fn first() -> Self {
+    fn initial() -> Self {
         Self::default()
     }
 
@@ -168,12 +171,12 @@ impl Status for DeploymentStatus {
 }
 
 /// An at-most-once pod must not run alongside the pod that it replaces, so its rollout cannot surge.
-fn runs_at_most_once(errors: &mut Errors, spec: &DeploymentSpec) {
+fn validate_at_most_once(errors: &mut Errors, spec: &DeploymentSpec) {
     let meta = spec
         .template
         .as_ref()
         .and_then(|template| template.metadata.as_ref());
-    if !meta.is_some_and(|meta| at_most_once::is_asked(&meta.annotations)) {
+    if !meta.is_some_and(|meta| at_most_once::is_requested(&meta.annotations)) {
         return;
     }
     let surge = |strategy: &DeploymentStrategy| match strategy.r#type.as_str() {
@@ -200,7 +203,7 @@ fn runs_at_most_once(errors: &mut Errors, spec: &DeploymentSpec) {
     }
 }
 
-fn strategy(errors: &mut Errors, strategy: &DeploymentStrategy) {
+fn validate_strategy(errors: &mut Errors, strategy: &DeploymentStrategy) {
     let path = "spec.strategy";
     let Some(rolling) = &strategy.rolling_update else {
         return;
@@ -210,13 +213,13 @@ fn strategy(errors: &mut Errors, strategy: &DeploymentStrategy) {
         errors.add(path, "is for type: RollingUpdate only");
         return;
     }
-    let unavailable = workload::share(
+    let unavailable = workload::validate_int_or_percent(
         errors,
         format!("{path}.maxUnavailable"),
         rolling.max_unavailable.as_ref(),
         true,
     );
-    let surge = workload::share(
+    let surge = workload::validate_int_or_percent(
         errors,
         format!("{path}.maxSurge"),
         rolling.max_surge.as_ref(),

@@ -5,45 +5,48 @@ use std::net::Ipv4Addr;
 
 use proto::v1::{Endpoint, EndpointPort, EndpointSlice};
 
-use super::service::is_special;
-use crate::default::text;
+use super::service::is_special_address;
+use crate::default::set_if_empty;
 use crate::name;
-use crate::rules::{self, About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules, Scope, cell};
-use crate::text::shown;
+use crate::rules::{
+    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
+    cell,
+};
+use crate::text::excerpt;
 use crate::validate::Errors;
 
 /// The label that names the slice's Service.
-pub const SERVICE: &str = "kubernetes.io/service-name";
+pub const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 /// If this label is `true`, an Endpoints object is ignored, because an equivalent EndpointSlice exists.
 pub const SKIP_MIRROR: &str = "endpointslice.kubernetes.io/skip-mirror";
 /// Kubernetes' own limits.
 const ENDPOINTS_MAX: usize = 1_000;
 const PORTS_MAX: usize = 100;
 
-impl Rules for EndpointSlice {
-    const ABOUT: About = About {
+impl KindRules for EndpointSlice {
+    const INFO: KindInfo = KindInfo {
         api_version: "discovery.k8s.io/v1",
         plural: "endpointslices",
-        short: &[],
+        short_names: &[],
         categories: &[],
         scope: Scope::Namespaced,
-        name: name::dns1123_subdomain,
-        made_by: MadeBy::People,
+        validate_name: name::validate_dns1123_subdomain,
+        created_by: CreatedBy::Users,
         pruned: true,
-        read_by: Least::View,
+        read_by: BuiltinRole::View,
         // Write access would let a user route a Service's clients to any address, bypassing NetworkPolicies. Kubernetes restricts
         // it too, since 1.22 (CVE-2021-25740).
-        written_by: Least::ClusterAdmin,
+        written_by: BuiltinRole::ClusterAdmin,
         stored: true,
-        rank: Rank::Named,
-        idle: None,
+        rank: CreationOrder::Referenced,
+        inactive_reason: None,
     };
 
-    fn complete(&mut self) {
-        complete_ports(&mut self.ports);
+    fn apply_defaults(&mut self) {
+        default_ports(&mut self.ports);
     }
 
-    fn check(&self, errors: &mut Errors) {
+    fn validate(&self, errors: &mut Errors) {
         if self.endpoints.len() > ENDPOINTS_MAX {
             let count = self.endpoints.len();
             let message =
@@ -51,12 +54,12 @@ impl Rules for EndpointSlice {
             return errors.add("endpoints", message);
         }
         for (index, one) in self.endpoints.iter().enumerate() {
-            endpoint(errors, &format!("endpoints[{index}]"), one);
+            validate_endpoint(errors, &format!("endpoints[{index}]"), one);
         }
-        ports(errors, "ports", &self.ports);
+        validate_ports(errors, "ports", &self.ports);
     }
 
-    fn check_change(&self, before: &Self, errors: &mut Errors) {
+    fn validate_update(&self, before: &Self, errors: &mut Errors) {
         if self.address_type != before.address_type {
             errors.add("addressType", "cannot change: delete it and create it again");
         }
@@ -66,27 +69,27 @@ impl Rules for EndpointSlice {
         Progress::Reached
     }
 
-    fn pods(&mut self) -> Option<Pods<'_>> {
+    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
         None
     }
 
-    fn row(&self, now: i64) -> Vec<Cell> {
+    fn table_row(&self, now: i64) -> Vec<Cell> {
         let addresses = self.endpoints.iter().flat_map(|endpoint| &endpoint.addresses);
         vec![
-            rules::name(self),
+            rules::name_cell(self),
             cell("ADDRESSTYPE", &self.address_type),
             cell(
                 "PORTS",
-                some(self.ports.iter().map(|port| port.port.to_string()), "<unset>"),
+                abbreviate_list(self.ports.iter().map(|port| port.port.to_string()), "<unset>"),
             ),
-            cell("ENDPOINTS", some(addresses.cloned(), "<unset>")),
-            rules::age(self, now),
+            cell("ENDPOINTS", abbreviate_list(addresses.cloned(), "<unset>")),
+            rules::age_cell(self, now),
         ]
     }
 }
 
 /// Formats the first few items and the number of remaining ones for a table cell, as kubectl does.
-pub(super) fn some(all: impl Iterator<Item = String>, none: &str) -> String {
+pub(super) fn abbreviate_list(all: impl Iterator<Item = String>, none: &str) -> String {
     const SHOWN: usize = 3;
     let all: Vec<String> = all.collect();
     match all.len() {
@@ -96,13 +99,13 @@ pub(super) fn some(all: impl Iterator<Item = String>, none: &str) -> String {
     }
 }
 
-pub(super) fn complete_ports(ports: &mut [EndpointPort]) {
+pub(super) fn default_ports(ports: &mut [EndpointPort]) {
     for port in ports {
-        text(&mut port.protocol, "TCP");
+        set_if_empty(&mut port.protocol, "TCP");
     }
 }
 
-pub(super) fn ports(errors: &mut Errors, path: &str, ports: &[EndpointPort]) {
+pub(super) fn validate_ports(errors: &mut Errors, path: &str, ports: &[EndpointPort]) {
     if ports.len() > PORTS_MAX {
         let message = format!("are {}, at most {PORTS_MAX} are allowed", ports.len());
         return errors.add(path, message);
@@ -111,24 +114,27 @@ pub(super) fn ports(errors: &mut Errors, path: &str, ports: &[EndpointPort]) {
     for (index, port) in ports.iter().enumerate() {
         let path = format!("{path}[{index}]");
         if !port.name.is_empty() {
-            errors.check(format!("{path}.name"), name::dns1123_label(&port.name));
+            errors.check(format!("{path}.name"), name::validate_dns1123_label(&port.name));
         }
         if !names.insert(&port.name) {
             errors.add(
                 format!("{path}.name"),
-                format!("`{}` appears twice", shown(&port.name)),
+                format!("`{}` appears twice", excerpt(&port.name)),
             );
         }
         if port.port != 0 {
             errors.range(format!("{path}.port"), port.port, 1, 65_535);
         }
         if !port.app_protocol.is_empty() {
-            errors.check(format!("{path}.appProtocol"), name::label_key(&port.app_protocol));
+            errors.check(
+                format!("{path}.appProtocol"),
+                name::validate_label_key(&port.app_protocol),
+            );
         }
     }
 }
 
-fn endpoint(errors: &mut Errors, path: &str, endpoint: &Endpoint) {
+fn validate_endpoint(errors: &mut Errors, path: &str, endpoint: &Endpoint) {
     let [text] = endpoint.addresses.as_slice() else {
         let message = format!(
             "are {}, and an endpoint has one: write each as an endpoint of its own",
@@ -136,15 +142,15 @@ fn endpoint(errors: &mut Errors, path: &str, endpoint: &Endpoint) {
         );
         return errors.add(format!("{path}.addresses"), message);
     };
-    address(errors, format!("{path}.addresses[0]"), text);
-    hostname(errors, path, &endpoint.hostname);
+    validate_address(errors, format!("{path}.addresses[0]"), text);
+    validate_hostname(errors, path, &endpoint.hostname);
 }
 
-pub(super) fn address(errors: &mut Errors, path: String, text: &str) {
+pub(super) fn validate_address(errors: &mut Errors, path: String, text: &str) {
     match text.parse::<Ipv4Addr>() {
-        Err(_) => errors.add(path, format!("`{}` is not an IPv4 address", shown(text))),
+        Err(_) => errors.add(path, format!("`{}` is not an IPv4 address", excerpt(text))),
         // Such an address would route clients to a node's local services or to a cloud metadata service.
-        Ok(address) if is_special(address) => {
+        Ok(address) if is_special_address(address) => {
             errors.add(
                 path,
                 format!("{address} is a loopback, link-local, multicast, broadcast or unspecified address"),
@@ -154,14 +160,14 @@ pub(super) fn address(errors: &mut Errors, path: String, text: &str) {
     }
 }
 
-pub(super) fn hostname(errors: &mut Errors, path: &str, text: &str) {
+pub(super) fn validate_hostname(errors: &mut Errors, path: &str, text: &str) {
     if !text.is_empty() {
-        errors.check(format!("{path}.hostname"), name::dns1123_label(text));
+        errors.check(format!("{path}.hostname"), name::validate_dns1123_label(text));
     }
 }
 
 /// Returns the endpoint port for a Service port, or 0 if the endpoints do not serve it.
-pub fn port_of(ports: &[EndpointPort], name: &str, protocol: &str) -> u32 {
+pub fn port_for_service_port(ports: &[EndpointPort], name: &str, protocol: &str) -> u32 {
     let same = ports
         .iter()
         .find(|port| port.name == name && port.protocol == protocol);
@@ -169,9 +175,9 @@ pub fn port_of(ports: &[EndpointPort], name: &str, protocol: &str) -> u32 {
 }
 
 /// Returns whether an endpoint is ready, and whether it is serving while terminating. Unset conditions take their defaults.
-pub fn condition(endpoint: &Endpoint) -> (bool, bool) {
-    let said = endpoint.conditions.unwrap_or_default();
-    let ready = said.ready.unwrap_or(true);
-    let ends = said.terminating == Some(true);
-    (ready, ends && said.serving.unwrap_or(ready))
+pub fn ready_and_draining(endpoint: &Endpoint) -> (bool, bool) {
+    let conditions = endpoint.conditions.unwrap_or_default();
+    let ready = conditions.ready.unwrap_or(true);
+    let is_terminating = conditions.terminating == Some(true);
+    (ready, is_terminating && conditions.serving.unwrap_or(ready))
 }

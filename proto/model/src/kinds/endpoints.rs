@@ -2,39 +2,44 @@
 
 use proto::v1::Endpoints;
 
-use super::endpoint_slice::{address, complete_ports, hostname, ports, some};
+use super::endpoint_slice::{
+    abbreviate_list, default_ports, validate_address, validate_hostname, validate_ports,
+};
 use crate::name;
-use crate::rules::{self, About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules, Scope, cell};
+use crate::rules::{
+    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
+    cell,
+};
 use crate::validate::Errors;
 
 /// Maximum number of addresses in one object. Kubernetes' controllers truncate at this number
 /// (`endpoints.kubernetes.io/over-capacity`).
 const ADDRESSES_MAX: usize = 1_000;
 
-impl Rules for Endpoints {
-    const ABOUT: About = About {
+impl KindRules for Endpoints {
+    const INFO: KindInfo = KindInfo {
         api_version: "v1",
         plural: "endpoints",
-        short: &["ep"],
+        short_names: &["ep"],
         categories: &[],
         scope: Scope::Namespaced,
-        name: name::dns1123_subdomain,
-        made_by: MadeBy::People,
+        validate_name: name::validate_dns1123_subdomain,
+        created_by: CreatedBy::Users,
         pruned: true,
-        read_by: Least::View,
-        written_by: Least::ClusterAdmin, // as for EndpointSlices
+        read_by: BuiltinRole::View,
+        written_by: BuiltinRole::ClusterAdmin, // as for EndpointSlices
         stored: true,
-        rank: Rank::Named,
-        idle: None,
+        rank: CreationOrder::Referenced,
+        inactive_reason: None,
     };
 
-    fn complete(&mut self) {
+    fn apply_defaults(&mut self) {
         for subset in &mut self.subsets {
-            complete_ports(&mut subset.ports);
+            default_ports(&mut subset.ports);
         }
     }
 
-    fn check(&self, errors: &mut Errors) {
+    fn validate(&self, errors: &mut Errors) {
         let counts = self.subsets.iter();
         let count: usize = counts
             .map(|subset| subset.addresses.len() + subset.not_ready_addresses.len())
@@ -52,25 +57,25 @@ impl Rules for Endpoints {
             ] {
                 for (index, one) in all.iter().enumerate() {
                     let path = format!("{path}.{field}[{index}]");
-                    address(errors, format!("{path}.ip"), &one.ip);
-                    hostname(errors, &path, &one.hostname);
+                    validate_address(errors, format!("{path}.ip"), &one.ip);
+                    validate_hostname(errors, &path, &one.hostname);
                 }
             }
-            ports(errors, &format!("{path}.ports"), &subset.ports);
+            validate_ports(errors, &format!("{path}.ports"), &subset.ports);
         }
     }
 
-    fn check_change(&self, _: &Self, _: &mut Errors) {}
+    fn validate_update(&self, _: &Self, _: &mut Errors) {}
 
     fn progress(&self, _: i64) -> Progress {
         Progress::Reached
     }
 
-    fn pods(&mut self) -> Option<Pods<'_>> {
+    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
         None
     }
 
-    fn row(&self, now: i64) -> Vec<Cell> {
+    fn table_row(&self, now: i64) -> Vec<Cell> {
         let places = self.subsets.iter().flat_map(|subset| {
             let addresses = subset.addresses.iter();
             addresses.flat_map(|address| match subset.ports.is_empty() {
@@ -84,9 +89,9 @@ impl Rules for Endpoints {
             })
         });
         vec![
-            rules::name(self),
-            cell("ENDPOINTS", some(places, "<none>")),
-            rules::age(self, now),
+            rules::name_cell(self),
+            cell("ENDPOINTS", abbreviate_list(places, "<none>")),
+            rules::age_cell(self, now),
         ]
     }
 }

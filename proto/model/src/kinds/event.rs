@@ -3,15 +3,17 @@
 use proto::Timestamp;
 use proto::v1::{Event, MicroTime};
 
-use crate::rules::{About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules, Scope, cell};
+use crate::rules::{
+    BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields, cell,
+};
 use crate::validate::Errors;
 use crate::{age, default, name};
 
 /// The namespaces for events about cluster-scoped objects.
-const OF_THE_CLUSTER: [&str; 2] = [default::NAMESPACE, "kube-system"];
+const CLUSTER_EVENT_NAMESPACES: [&str; 2] = [default::NAMESPACE, "kube-system"];
 
 /// Fills in the legacy fields, which tables and most clients read, from the newer fields.
-pub fn say_both_ways(event: &mut Event) {
+pub fn fill_legacy_fields(event: &mut Event) {
     let plain = |time: &MicroTime| Timestamp {
         seconds: time.seconds,
         nanos: 0,
@@ -36,29 +38,29 @@ pub fn say_both_ways(event: &mut Event) {
     }
 }
 
-impl Rules for Event {
-    const ABOUT: About = About {
+impl KindRules for Event {
+    const INFO: KindInfo = KindInfo {
         api_version: "v1",
         plural: "events",
-        short: &["ev"],
+        short_names: &["ev"],
         categories: &[],
         scope: Scope::Namespaced,
-        name: name::dns1123_subdomain,
-        made_by: MadeBy::Cluster { instead: None },
+        validate_name: name::validate_dns1123_subdomain,
+        created_by: CreatedBy::Cluster { instead: None },
         pruned: false,
-        read_by: Least::View,
-        written_by: Least::ClusterAdmin,
+        read_by: BuiltinRole::View,
+        written_by: BuiltinRole::ClusterAdmin,
         stored: false, // events are numerous and short-lived, and their number is capped
-        rank: Rank::Report,
-        idle: None,
+        rank: CreationOrder::Dependent,
+        inactive_reason: None,
     };
 
-    fn complete(&mut self) {
-        default::text(&mut self.r#type, "Normal");
+    fn apply_defaults(&mut self) {
+        default::set_if_empty(&mut self.r#type, "Normal");
     }
 
     /// Kubernetes, pkg/apis/core/validation/events.go: an event must not refer to an object in another namespace.
-    fn check(&self, errors: &mut Errors) {
+    fn validate(&self, errors: &mut Errors) {
         let Some(about) = self
             .involved_object
             .as_ref()
@@ -68,7 +70,7 @@ impl Rules for Event {
         };
         let own = self.metadata.as_ref().map_or("", |meta| &meta.namespace);
         match about.namespace.as_str() {
-            "" if OF_THE_CLUSTER.contains(&own) => {}
+            "" if CLUSTER_EVENT_NAMESPACES.contains(&own) => {}
             "" => errors.add(
                 "involvedObject.namespace",
                 "is required, except for events in default and kube-system",
@@ -81,17 +83,17 @@ impl Rules for Event {
         }
     }
 
-    fn check_change(&self, _: &Self, _: &mut Errors) {}
+    fn validate_update(&self, _: &Self, _: &mut Errors) {}
 
     fn progress(&self, _: i64) -> Progress {
         Progress::Reached
     }
 
-    fn pods(&mut self) -> Option<Pods<'_>> {
+    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
         None
     }
 
-    fn row(&self, now: i64) -> Vec<Cell> {
+    fn table_row(&self, now: i64) -> Vec<Cell> {
         let about = self.involved_object.clone().unwrap_or_default();
         let last = self.last_timestamp.as_ref().or(self.first_timestamp.as_ref());
         let mut seen = age::since(last, now);

@@ -9,12 +9,15 @@ use proto::v1::{
 
 use crate::kind::KindError;
 use crate::kinds::Kind;
-use crate::rules::{self, About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules, Scope, Status, cell};
+use crate::rules::{
+    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
+    WorkloadFields, cell,
+};
 use crate::validate::Errors;
 use crate::{name, quantity};
 
 /// The older API version, whose only metric is `targetCPUUtilizationPercentage`.
-pub const OLDER_VERSION: &str = "autoscaling/v1";
+pub const LEGACY_API_VERSION: &str = "autoscaling/v1";
 /// The target type that is a percentage of the resource requests.
 pub const UTILIZATION: &str = "Utilization";
 /// The metric type for whole pods.
@@ -27,33 +30,33 @@ const CPU_PERCENT: i32 = 80;
 const WINDOW_SECONDS_MAX: i32 = 3600;
 const PERIOD_SECONDS_MAX: i32 = 1800;
 
-impl Rules for HorizontalPodAutoscaler {
-    const ABOUT: About = About {
+impl KindRules for HorizontalPodAutoscaler {
+    const INFO: KindInfo = KindInfo {
         api_version: "autoscaling/v2",
         plural: "horizontalpodautoscalers",
-        short: &["hpa"],
+        short_names: &["hpa"],
         categories: &["all"],
         scope: Scope::Namespaced,
-        name: name::dns1123_subdomain,
-        made_by: MadeBy::People,
+        validate_name: name::validate_dns1123_subdomain,
+        created_by: CreatedBy::Users,
         pruned: true,
-        read_by: Least::View,
-        written_by: Least::Edit,
+        read_by: BuiltinRole::View,
+        written_by: BuiltinRole::Edit,
         stored: true,
-        rank: Rank::Workload,
-        idle: None,
+        rank: CreationOrder::Workload,
+        inactive_reason: None,
     };
 
-    fn complete(&mut self) {
+    fn apply_defaults(&mut self) {
         let Some(spec) = &mut self.spec else { return };
-        modernise(spec);
+        convert_spec_to_v2(spec);
         spec.min_replicas.get_or_insert(1);
         if spec.metrics.is_empty() {
-            spec.metrics.push(cpu(CPU_PERCENT));
+            spec.metrics.push(cpu_metric(CPU_PERCENT));
         }
     }
 
-    fn check(&self, errors: &mut Errors) {
+    fn validate(&self, errors: &mut Errors) {
         let Some(spec) = &self.spec else {
             return errors.add("spec", "is required");
         };
@@ -61,11 +64,15 @@ impl Rules for HorizontalPodAutoscaler {
             None => errors.add("spec.scaleTargetRef", "is required"),
             Some(target) => check_target(errors, target),
         }
-        let least = spec.min_replicas.unwrap_or(1);
+        let min_replicas = spec.min_replicas.unwrap_or(1);
         // Kubernetes allows 0 only with metric sources that are not supported here.
-        errors.range("spec.minReplicas".to_owned(), least, 1, i32::MAX);
-        if spec.max_replicas < least.max(1) {
-            let message = format!("must be at least {}, is {}", least.max(1), spec.max_replicas);
+        errors.range("spec.minReplicas".to_owned(), min_replicas, 1, i32::MAX);
+        if spec.max_replicas < min_replicas.max(1) {
+            let message = format!(
+                "must be at least {}, is {}",
+                min_replicas.max(1),
+                spec.max_replicas
+            );
             errors.add("spec.maxReplicas", message);
         }
         for (index, metric) in spec.metrics.iter().enumerate() {
@@ -81,39 +88,39 @@ impl Rules for HorizontalPodAutoscaler {
         }
     }
 
-    fn check_change(&self, _: &Self, _: &mut Errors) {}
+    fn validate_update(&self, _: &Self, _: &mut Errors) {}
 
     fn progress(&self, _: i64) -> Progress {
         Progress::Reached
     }
 
-    fn pods(&mut self) -> Option<Pods<'_>> {
+    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
         None
     }
 
-    fn row(&self, now: i64) -> Vec<Cell> {
+    fn table_row(&self, now: i64) -> Vec<Cell> {
         let spec = self.spec.clone().unwrap_or_default();
         let status = self.status.clone().unwrap_or_default();
         let target = spec.scale_target_ref.clone().unwrap_or_default();
         let targets: Vec<String> = spec
             .metrics
             .iter()
-            .map(|metric| against(metric, &status.current_metrics))
+            .map(|metric| format_metric(metric, &status.current_metrics))
             .collect();
         vec![
-            rules::name(self),
+            rules::name_cell(self),
             cell("REFERENCE", format!("{}/{}", target.kind, target.name)),
             cell("TARGETS", targets.join(", ")),
             cell("MINPODS", spec.min_replicas.unwrap_or(1)),
             cell("MAXPODS", spec.max_replicas),
             cell("REPLICAS", status.current_replicas),
-            rules::age(self, now),
+            rules::age_cell(self, now),
         ]
     }
 }
 
 impl Status for HorizontalPodAutoscalerStatus {
-    fn first() -> Self {
+    fn initial() -> Self {
         Self::default()
     }
 
@@ -127,23 +134,23 @@ impl Status for HorizontalPodAutoscalerStatus {
 }
 
 /// Converts an autoscaling/v1 spec to autoscaling/v2.
-fn modernise(spec: &mut HorizontalPodAutoscalerSpec) {
+fn convert_spec_to_v2(spec: &mut HorizontalPodAutoscalerSpec) {
     if let Some(percent) = spec.target_cpu_utilization_percentage.take() {
-        spec.metrics = vec![cpu(percent)];
+        spec.metrics = vec![cpu_metric(percent)];
     }
 }
 
 /// Converts a freshly parsed object to autoscaling/v2, so that it can be compared with the stored form.
-pub(crate) fn read_older(object: &mut Object) {
+pub(crate) fn convert_to_v2(object: &mut Object) {
     if let Some(Any::HorizontalPodAutoscaler(autoscaler)) = &mut object.object
         && let Some(spec) = &mut autoscaler.spec
     {
-        modernise(spec);
+        convert_spec_to_v2(spec);
     }
 }
 
 /// Returns a metric that targets this percentage of the pods' CPU requests.
-pub fn cpu(percent: i32) -> MetricSpec {
+pub fn cpu_metric(percent: i32) -> MetricSpec {
     MetricSpec {
         r#type: RESOURCE.to_owned(),
         resource: Some(ResourceMetricSource {
@@ -160,7 +167,7 @@ pub fn cpu(percent: i32) -> MetricSpec {
 }
 
 /// Returns the resource source of a metric of either type.
-pub fn source(metric: &MetricSpec) -> Option<&ResourceMetricSource> {
+pub fn metric_source(metric: &MetricSpec) -> Option<&ResourceMetricSource> {
     match metric.r#type.as_str() {
         CONTAINER_RESOURCE => metric.container_resource.as_ref(),
         _ => metric.resource.as_ref(),
@@ -168,9 +175,9 @@ pub fn source(metric: &MetricSpec) -> Option<&ResourceMetricSource> {
 }
 
 /// Returns the kind of the scale target.
-pub fn scaled(target: &CrossVersionObjectReference) -> Result<Kind, String> {
-    let kind = Kind::named(&target.kind).filter(|kind| kind.has_replicas());
-    let kind = kind.ok_or_else(|| format!("must be {}", Kind::those(Kind::has_replicas)))?;
+pub fn target_kind(target: &CrossVersionObjectReference) -> Result<Kind, String> {
+    let kind = Kind::from_name(&target.kind).filter(|kind| kind.has_replicas());
+    let kind = kind.ok_or_else(|| format!("must be {}", Kind::list_matching(Kind::has_replicas)))?;
     match target.api_version.as_str() {
         "" => Ok(kind),
         version if version == kind.api_version() => Ok(kind),
@@ -186,10 +193,10 @@ pub fn scaled(target: &CrossVersionObjectReference) -> Result<Kind, String> {
 fn check_target(errors: &mut Errors, target: &CrossVersionObjectReference) {
     let path = |field: &str| format!("spec.scaleTargetRef.{field}");
     if errors.required(path("kind"), &target.kind) {
-        errors.check(path("kind"), scaled(target).map(|_| ()));
+        errors.check(path("kind"), target_kind(target).map(|_| ()));
     }
     if errors.required(path("name"), &target.name) {
-        errors.check(path("name"), name::dns1123_subdomain(&target.name));
+        errors.check(path("name"), name::validate_dns1123_subdomain(&target.name));
     }
 }
 
@@ -224,15 +231,15 @@ fn check_source(errors: &mut Errors, path: &str, source: &ResourceMetricSource, 
         return errors.add(format!("{path}.target"), "is required");
     };
     let path = format!("{path}.target");
-    let is_share = target.r#type == UTILIZATION;
-    match (is_share, target.average_utilization, &target.average_value) {
+    let is_utilization = target.r#type == UTILIZATION;
+    match (is_utilization, target.average_utilization, &target.average_value) {
         (true, _, Some(_)) => errors.add(format!("{path}.averageValue"), "needs type AverageValue"),
         (false, 1.., _) => errors.add(format!("{path}.averageUtilization"), "needs type Utilization"),
         (true, percent, None) => {
             errors.range(format!("{path}.averageUtilization"), percent, 1, i32::MAX);
         }
         (false, _, value) => {
-            let amount = value.as_ref().map(quantity::of);
+            let amount = value.as_ref().map(quantity::from_proto);
             if !matches!(amount, Some(Ok(amount)) if !amount.is_zero() && !amount.is_negative()) {
                 errors.add(
                     format!("{path}.averageValue"),
@@ -257,8 +264,8 @@ fn check_rules(errors: &mut Errors, path: &str, rules: &HpaScalingRules) {
 }
 
 /// Formats the current and target values as `cpu: 12%/80%`. A missing measurement appears as `<unknown>`.
-fn against(metric: &MetricSpec, measured: &[MetricStatus]) -> String {
-    let Some(source) = source(metric) else {
+fn format_metric(metric: &MetricSpec, measured: &[MetricStatus]) -> String {
+    let Some(source) = metric_source(metric) else {
         return String::new();
     };
     let target = source.target.clone().unwrap_or_default();
@@ -268,13 +275,13 @@ fn against(metric: &MetricSpec, measured: &[MetricStatus]) -> String {
         let same = status.name == source.name && status.container == source.container;
         status.current.as_ref().filter(|_| same)
     });
-    let is_share = target.r#type == UTILIZATION;
-    let shown = |value: &MetricValueStatus| match is_share {
+    let is_utilization = target.r#type == UTILIZATION;
+    let shown = |value: &MetricValueStatus| match is_utilization {
         true => value.average_utilization.map(|percent| format!("{percent}%")),
         false => value.average_value.as_ref().map(|value| value.text.clone()),
     };
     let current = found.and_then(shown).unwrap_or_else(|| "<unknown>".to_owned());
-    let wanted = match is_share {
+    let wanted = match is_utilization {
         true => format!("{}%", target.average_utilization),
         false => target
             .average_value

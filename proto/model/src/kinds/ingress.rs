@@ -1,6 +1,6 @@
 //! Ingress: routes external HTTP requests to Services by host and path (Kubernetes, pkg/apis/networking/validation).
 //!
-//! The IngressClass determines which controller serves an Ingress; resolving it needs cluster state and happens elsewhere. [`Wishes`] holds
+//! The IngressClass determines which controller serves an Ingress; resolving it needs cluster state and happens elsewhere. [`IngressOptions`] holds
 //! the settings from ingress-nginx annotations.
 
 pub mod pattern;
@@ -14,15 +14,18 @@ use proto::v1::{
     LoadBalancerIngress,
 };
 
-use crate::rules::{self, About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules, Scope, Status, cell};
-use crate::text::shown;
+use crate::rules::{
+    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
+    WorkloadFields, cell,
+};
+use crate::text::excerpt;
 use crate::validate::{Errors, FieldError};
 use crate::{name, schema};
 
 /// The path type that matches only the exact path.
 pub const EXACT: &str = "Exact";
 /// The legacy annotation that names the class if `ingressClassName` is unset.
-pub const CLASS: &str = "kubernetes.io/ingress.class";
+pub const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 /// The annotation, on an Ingress or its namespace, that lists the namespaces which may add rules to its hosts; `*` is all.
 pub const SHARE_HOSTS: &str = "ingress.bulkhead.io/share-hosts-with";
 /// The condition that reports whether the built-in ingress controller serves the Ingress.
@@ -30,7 +33,7 @@ pub const SERVED: &str = "Served";
 /// A node with this label set to `false` serves no Ingress.
 pub const NODE_LABEL: &str = "bulkhead.io/ingress";
 /// The condition of a node that cannot serve Ingresses because another process uses the ports.
-pub const NODE_TROUBLE: &str = "IngressUnavailable";
+pub const NODE_UNAVAILABLE_CONDITION: &str = "IngressUnavailable";
 /// The host ports on which nodes serve Ingresses.
 pub const PORTS: [u16; 2] = [80, 443];
 /// The type of Secrets that contain a TLS certificate.
@@ -38,10 +41,10 @@ pub const TLS_SECRET: &str = "kubernetes.io/tls";
 /// The number of hosts that a table shows, as in kubectl.
 const HOSTS_SHOWN: usize = 3;
 /// The ADDRESS cell of an Ingress that no controller serves.
-const NOBODY: &str = "<nobody>";
+const NO_CONTROLLER: &str = "<nobody>";
 /// Forbidden substrings and suffixes of a path (Kubernetes, invalidPathSequences and invalidPathSuffixes).
-const PATH_SEQUENCES: [&str; 5] = ["//", "/./", "/../", "%2f", "%2F"];
-const PATH_SUFFIXES: [&str; 2] = ["/..", "/."];
+const FORBIDDEN_PATH_SEQUENCES: [&str; 5] = ["//", "/./", "/../", "%2f", "%2F"];
+const FORBIDDEN_PATH_SUFFIXES: [&str; 2] = ["/..", "/."];
 
 /// The supported ingress-nginx annotations (ingress-nginx, docs/user-guide/nginx-configuration/annotations.md).
 pub(crate) const REDIRECT: &str = "nginx.ingress.kubernetes.io/ssl-redirect";
@@ -55,26 +58,26 @@ pub(crate) const TIMEOUTS: [&str; 2] = [
     "nginx.ingress.kubernetes.io/proxy-send-timeout",
 ];
 
-impl Rules for Ingress {
-    const ABOUT: About = About {
+impl KindRules for Ingress {
+    const INFO: KindInfo = KindInfo {
         api_version: "networking.k8s.io/v1",
         plural: "ingresses",
-        short: &["ing"],
+        short_names: &["ing"],
         categories: &[],
         scope: Scope::Namespaced,
-        name: name::dns1123_subdomain,
-        made_by: MadeBy::People,
+        validate_name: name::validate_dns1123_subdomain,
+        created_by: CreatedBy::Users,
         pruned: true,
-        read_by: Least::View,
-        written_by: Least::Edit,
+        read_by: BuiltinRole::View,
+        written_by: BuiltinRole::Edit,
         stored: true,
-        rank: Rank::Named,
-        idle: None,
+        rank: CreationOrder::Referenced,
+        inactive_reason: None,
     };
 
-    fn complete(&mut self) {}
+    fn apply_defaults(&mut self) {}
 
-    fn check(&self, errors: &mut Errors) {
+    fn validate(&self, errors: &mut Errors) {
         let Some(spec) = &self.spec else {
             return errors.add("spec", "is required");
         };
@@ -84,7 +87,7 @@ impl Rules for Ingress {
         if let Some(backend) = &spec.default_backend {
             check_backend(errors, "spec.defaultBackend", backend);
         }
-        let are_patterns = pattern::are_patterns(self);
+        let are_patterns = pattern::is_regex_enabled(self);
         for (index, rule) in spec.rules.iter().enumerate() {
             let path = format!("spec.rules[{index}]");
             if !rule.host.is_empty() {
@@ -113,52 +116,52 @@ impl Rules for Ingress {
             if !tls.secret_name.is_empty() {
                 errors.check(
                     format!("{path}.secretName"),
-                    name::dns1123_subdomain(&tls.secret_name),
+                    name::validate_dns1123_subdomain(&tls.secret_name),
                 );
             }
         }
         check_class(errors, self, spec);
     }
 
-    fn check_change(&self, _: &Self, _: &mut Errors) {}
+    fn validate_update(&self, _: &Self, _: &mut Errors) {}
 
     fn progress(&self, _: i64) -> Progress {
         let status = self.status.as_ref();
-        let is_told = status.is_some_and(|status| !status.conditions.is_empty());
-        match is_told && (!addresses(self).is_empty() || !is_served(self)) {
+        let has_conditions = status.is_some_and(|status| !status.conditions.is_empty());
+        match has_conditions && (!format_addresses(self).is_empty() || !is_served(self)) {
             true => Progress::Reached, // a third-party controller may never report an address
             false => Progress::Waiting("no node serves it yet".to_owned()),
         }
     }
 
-    fn pods(&mut self) -> Option<Pods<'_>> {
+    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
         None
     }
 
-    fn row(&self, now: i64) -> Vec<Cell> {
+    fn table_row(&self, now: i64) -> Vec<Cell> {
         let none = IngressSpec::default();
         let spec = self.spec.as_ref().unwrap_or(&none);
-        let class = match class(self) {
+        let class = match class_name(self) {
             "" => "<none>",
             class => class,
         };
-        let address = match addresses(self) {
-            none if none.is_empty() && !is_served(self) => NOBODY.to_owned(),
+        let address = match format_addresses(self) {
+            none if none.is_empty() && !is_served(self) => NO_CONTROLLER.to_owned(),
             addresses => addresses,
         };
         vec![
-            rules::name(self),
+            rules::name_cell(self),
             cell("CLASS", class),
-            cell("HOSTS", hosts_text(spec)),
+            cell("HOSTS", format_hosts(spec)),
             cell("ADDRESS", address),
             cell("PORTS", if spec.tls.is_empty() { "80" } else { "80, 443" }),
-            rules::age(self, now),
+            rules::age_cell(self, now),
         ]
     }
 }
 
 impl Status for IngressStatus {
-    fn first() -> Self {
+    fn initial() -> Self {
         Self::default()
     }
 
@@ -172,12 +175,12 @@ impl Status for IngressStatus {
 }
 
 /// Returns the name of the Ingress's class, or an empty string if it names none.
-pub fn class(ingress: &Ingress) -> &str {
+pub fn class_name(ingress: &Ingress) -> &str {
     let named = ingress.spec.as_ref().map_or("", |spec| &spec.ingress_class_name);
     let annotations = ingress.metadata.as_ref().map(|meta| &meta.annotations);
     match named {
         "" => annotations
-            .and_then(|annotations| annotations.get(CLASS))
+            .and_then(|annotations| annotations.get(CLASS_ANNOTATION))
             .map_or("", String::as_str),
         named => named,
     }
@@ -186,17 +189,17 @@ pub fn class(ingress: &Ingress) -> &str {
 /// Returns true unless the `Served` condition is false.
 fn is_served(ingress: &Ingress) -> bool {
     let status = ingress.status.as_ref();
-    !status.is_some_and(|status| rules::holds(&status.conditions, SERVED, "False"))
+    !status.is_some_and(|status| rules::has_condition(&status.conditions, SERVED, "False"))
 }
 
 /// Whether a third-party controller has reported an address for an Ingress that the built-in controller does not serve.
 pub fn is_served_by_others(ingress: &Ingress) -> bool {
-    !is_served(ingress) && entrances(ingress).next().is_some()
+    !is_served(ingress) && load_balancer_addresses(ingress).next().is_some()
 }
 
 /// Formats the load balancer addresses: `192.0.2.1,192.0.2.2`.
-pub fn addresses(ingress: &Ingress) -> String {
-    let all = entrances(ingress).map(|one| {
+pub fn format_addresses(ingress: &Ingress) -> String {
+    let all = load_balancer_addresses(ingress).map(|one| {
         if one.ip.is_empty() {
             one.hostname.as_str()
         } else {
@@ -206,7 +209,7 @@ pub fn addresses(ingress: &Ingress) -> String {
     Vec::from_iter(all).join(",")
 }
 
-fn entrances(ingress: &Ingress) -> impl Iterator<Item = &LoadBalancerIngress> {
+fn load_balancer_addresses(ingress: &Ingress) -> impl Iterator<Item = &LoadBalancerIngress> {
     let status = ingress.status.as_ref();
     let balancer = status.and_then(|status| status.load_balancer.as_ref());
     balancer.into_iter().flat_map(|balancer| &balancer.ingress)
@@ -215,22 +218,23 @@ fn entrances(ingress: &Ingress) -> impl Iterator<Item = &LoadBalancerIngress> {
 /// Validates the addresses that a third-party controller reports (Kubernetes, ValidateIngressLoadBalancerStatus).
 pub fn check_addresses(ingress: &Ingress) -> Vec<FieldError> {
     let mut errors = Vec::new();
-    for (index, one) in entrances(ingress).enumerate() {
+    for (index, one) in load_balancer_addresses(ingress).enumerate() {
         let mut refuse = |field: &str, message: String| {
             let path = format!("status.loadBalancer.ingress[{index}].{field}");
             errors.push(FieldError { path, message });
         };
         if !one.ip.is_empty() && one.ip.parse::<IpAddr>().is_err() {
-            refuse("ip", format!("`{}` is not an IP address", shown(&one.ip)));
+            refuse("ip", format!("`{}` is not an IP address", excerpt(&one.ip)));
         }
         if one.hostname.parse::<IpAddr>().is_ok() {
             refuse(
                 "hostname",
                 "is an address, and must be a name: write it as ip".to_owned(),
             );
-        } else if let (false, Err(message)) =
-            (one.hostname.is_empty(), name::dns1123_subdomain(&one.hostname))
-        {
+        } else if let (false, Err(message)) = (
+            one.hostname.is_empty(),
+            name::validate_dns1123_subdomain(&one.hostname),
+        ) {
             refuse("hostname", message);
         }
     }
@@ -238,7 +242,7 @@ pub fn check_addresses(ingress: &Ingress) -> Vec<FieldError> {
 }
 
 /// Formats the HOSTS column as kubectl does (pkg/printers/internalversion, formatHosts).
-fn hosts_text(spec: &IngressSpec) -> String {
+fn format_hosts(spec: &IngressSpec) -> String {
     let hosts = spec.rules.iter().map(|rule| rule.host.as_str());
     let hosts: Vec<&str> = hosts.filter(|host| !host.is_empty()).collect();
     let shown = hosts[..HOSTS_SHOWN.min(hosts.len())].join(",");
@@ -274,7 +278,7 @@ pub fn certificates(spec: &IngressSpec) -> impl Iterator<Item = (&str, Vec<&str>
 }
 
 /// Whether a host matches a name, in which a leading `*.` stands for exactly one label (Kubernetes, "Hostname wildcards").
-pub fn is_of(pattern: &str, host: &str) -> bool {
+pub fn host_matches(pattern: &str, host: &str) -> bool {
     match pattern.strip_prefix("*.") {
         Some(rest) => host
             .split_once('.')
@@ -290,12 +294,12 @@ fn check_host(host: &str) -> Result<(), String> {
         ));
     }
     match host.strip_prefix("*.") {
-        Some(rest) => name::dns1123_subdomain(rest),
+        Some(rest) => name::validate_dns1123_subdomain(rest),
         None if host.contains('*') => Err(format!(
             "`{}`: a wildcard must be the whole first label, as in *.example.com",
-            shown(host)
+            excerpt(host)
         )),
-        None => name::dns1123_subdomain(host),
+        None => name::validate_dns1123_subdomain(host),
     }
 }
 
@@ -306,16 +310,21 @@ fn check_path(path: &HttpIngressPath) -> Result<(), String> {
         return Ok(());
     }
     if !text.starts_with('/') {
-        return Err(format!("must begin with /, is `{}`", shown(text)));
+        return Err(format!("must begin with /, is `{}`", excerpt(text)));
     }
     if looks_like_pattern(path) {
         return Ok(());
     }
-    let wrong = PATH_SEQUENCES.iter().find(|wrong| text.contains(**wrong));
+    let wrong = FORBIDDEN_PATH_SEQUENCES
+        .iter()
+        .find(|wrong| text.contains(**wrong));
     if let Some(wrong) = wrong {
         return Err(format!("must not contain {wrong}"));
     }
-    match PATH_SUFFIXES.iter().find(|wrong| text.ends_with(**wrong)) {
+    match FORBIDDEN_PATH_SUFFIXES
+        .iter()
+        .find(|wrong| text.ends_with(**wrong))
+    {
         Some(wrong) => Err(format!("must not end with {wrong}")),
         None => Ok(()),
     }
@@ -331,14 +340,17 @@ fn check_backend(errors: &mut Errors, path: &str, backend: &IngressBackend) {
     let Some(service) = &backend.service else { return }; // schema validation reports the missing field
     let path = format!("{path}.service");
     if !service.name.is_empty() {
-        errors.check(format!("{path}.name"), name::dns1123_label(&service.name));
+        errors.check(
+            format!("{path}.name"),
+            name::validate_dns1123_label(&service.name),
+        );
     }
     let Some(port) = &service.port else { return };
     let path = format!("{path}.port");
     match (port.name.as_str(), port.number) {
         ("", 0) => errors.add(path, "needs a name or a number"),
         ("", number) => errors.range(format!("{path}.number"), number, 1, 65_535),
-        (name, 0) => errors.check(format!("{path}.name"), name::dns1123_label(name)),
+        (name, 0) => errors.check(format!("{path}.name"), name::validate_dns1123_label(name)),
         _ => errors.add(path, "must have a name or a number, not both"),
     }
 }
@@ -346,15 +358,15 @@ fn check_backend(errors: &mut Errors, path: &str, backend: &IngressBackend) {
 fn check_class(errors: &mut Errors, ingress: &Ingress, spec: &IngressSpec) {
     let named = spec.ingress_class_name.as_str();
     if !named.is_empty() {
-        errors.check("spec.ingressClassName", name::dns1123_subdomain(named));
+        errors.check("spec.ingressClassName", name::validate_dns1123_subdomain(named));
     }
     let annotations = ingress.metadata.as_ref().map(|meta| &meta.annotations);
-    if let Some(other) = annotations.and_then(|annotations| annotations.get(CLASS))
+    if let Some(other) = annotations.and_then(|annotations| annotations.get(CLASS_ANNOTATION))
         && !named.is_empty()
         && other != named
     {
         errors.add(
-            format!("metadata.annotations[{CLASS}]"),
+            format!("metadata.annotations[{CLASS_ANNOTATION}]"),
             format!("must be spec.ingressClassName, {named}: remove it"),
         );
     }
@@ -365,7 +377,7 @@ fn check_class(errors: &mut Errors, ingress: &Ingress, spec: &IngressSpec) {
 pub enum Redirect {
     /// Redirect if the Ingress has a certificate for the host.
     #[default]
-    Secured,
+    IfCertificate,
     /// Always.
     Always,
     /// Never.
@@ -374,7 +386,7 @@ pub enum Redirect {
 
 /// The settings that an Ingress configures through annotations.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Wishes {
+pub struct IngressOptions {
     /// When a plain HTTP request is redirected to HTTPS.
     pub redirect: Redirect,
     /// The path that replaces the client's path in the backend request. `$1` or `$2` stands for the part after the rule's prefix.
@@ -384,38 +396,38 @@ pub struct Wishes {
     /// Whether to use HTTP/2 to the backend, regardless of the Service's `appProtocol`.
     pub is_grpc: bool,
     /// Whether to use TLS to the backend, regardless of the Service's `appProtocol`.
-    pub is_secure: bool,
+    pub uses_backend_tls: bool,
     /// Maximum size of a request body.
     pub body_bytes_max: Option<u64>,
     /// The timeout for reading from or writing to the backend.
-    pub silence_seconds: Option<u32>,
+    pub backend_timeout_seconds: Option<u32>,
 }
 
-impl Wishes {
+impl IngressOptions {
     /// Parses the annotations. Invalid values, which an earlier version may have stored, are ignored.
-    pub fn of(annotations: &BTreeMap<String, String>) -> Self {
+    pub fn from_annotations(annotations: &BTreeMap<String, String>) -> Self {
         let get = |key: &str| annotations.get(key).map(String::as_str);
         let protocol = get(PROTOCOL).unwrap_or_default();
-        let is_spoken = |names: &[&str]| names.iter().any(|name| protocol.eq_ignore_ascii_case(name));
+        let is_protocol = |names: &[&str]| names.iter().any(|name| protocol.eq_ignore_ascii_case(name));
         let seconds = TIMEOUTS.iter().filter_map(|key| get(key)?.parse::<u32>().ok());
         Self {
             redirect: match (get(FORCED_REDIRECT), get(REDIRECT)) {
                 (Some("true"), _) => Redirect::Always,
                 (_, Some("false")) => Redirect::Never,
-                _ => Redirect::Secured,
+                _ => Redirect::IfCertificate,
             },
             rewrite: get(REWRITE).filter(|path| !path.is_empty()).map(str::to_owned),
             has_patterns: get(REGEX) == Some("true") || get(REWRITE).is_some_and(|path| path.contains('$')),
-            is_grpc: is_spoken(&["GRPC", "GRPCS"]),
-            is_secure: is_spoken(&["HTTPS", "GRPCS"]),
-            body_bytes_max: get(BODY_SIZE).and_then(bytes).filter(|most| *most > 0),
-            silence_seconds: seconds.max().filter(|seconds| *seconds > 0),
+            is_grpc: is_protocol(&["GRPC", "GRPCS"]),
+            uses_backend_tls: is_protocol(&["HTTPS", "GRPCS"]),
+            body_bytes_max: get(BODY_SIZE).and_then(parse_size).filter(|most| *most > 0),
+            backend_timeout_seconds: seconds.max().filter(|seconds| *seconds > 0),
         }
     }
 }
 
 /// Parses an nginx size (nginx, "Configuration file measurement units").
-fn bytes(text: &str) -> Option<u64> {
+fn parse_size(text: &str) -> Option<u64> {
     let digits = text.trim_end_matches(|letter: char| letter.is_ascii_alphabetic());
     let shift = match text[digits.len()..].to_ascii_lowercase().as_str() {
         "" => 0,
@@ -432,21 +444,21 @@ pub(crate) fn check_namespaces(text: &str) -> Result<(), String> {
     let mut names = text.split(',').map(str::trim);
     names.try_for_each(|one| match one {
         "" | "*" => Ok(()),
-        one => name::dns1123_label(one),
+        one => name::validate_dns1123_label(one),
     })
 }
 
 pub(crate) fn check_size(text: &str) -> Result<(), String> {
-    match bytes(text) {
+    match parse_size(text) {
         Some(_) => Ok(()),
-        None => Err(format!("must be a size such as 8m, is `{}`", shown(text))),
+        None => Err(format!("must be a size such as 8m, is `{}`", excerpt(text))),
     }
 }
 
 pub(crate) fn check_seconds(text: &str) -> Result<(), String> {
     match text.parse::<u32>() {
         Ok(_) => Ok(()),
-        Err(_) => Err(format!("must be a number of seconds, is `{}`", shown(text))),
+        Err(_) => Err(format!("must be a number of seconds, is `{}`", excerpt(text))),
     }
 }
 
@@ -460,17 +472,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn wishes_are_those_of_the_well_known_controller() {
-        let wishes = |annotations: &[(&str, &str)]| {
+    fn options_follow_ingress_nginx_annotations() {
+        let options = |annotations: &[(&str, &str)]| {
             let annotations = annotations.iter();
-            Wishes::of(
+            IngressOptions::from_annotations(
                 &annotations
                     .map(|(key, value)| (format!("nginx.ingress.kubernetes.io/{key}"), (*value).to_owned()))
                     .collect(),
             )
         };
-        assert_eq!(wishes(&[]), Wishes::default());
-        let all = wishes(&[
+        assert_eq!(options(&[]), IngressOptions::default());
+        let all = options(&[
             ("ssl-redirect", "false"),
             ("backend-protocol", "GRPCS"),
             ("proxy-body-size", "8m"),
@@ -478,31 +490,31 @@ mod tests {
             ("proxy-send-timeout", "20"),
             ("rewrite-target", "/"),
         ]);
-        let wanted = Wishes {
+        let wanted = IngressOptions {
             redirect: Redirect::Never,
             rewrite: Some("/".to_owned()),
             has_patterns: false,
             is_grpc: true,
-            is_secure: true,
+            uses_backend_tls: true,
             body_bytes_max: Some(8 << 20),
-            silence_seconds: Some(20),
+            backend_timeout_seconds: Some(20),
         };
         assert_eq!(all, wanted);
         assert_eq!(
-            wishes(&[("proxy-body-size", "0")]).body_bytes_max,
+            options(&[("proxy-body-size", "0")]).body_bytes_max,
             None,
             "no limit"
         );
-        assert_eq!(bytes("1t"), None);
-        assert_eq!(bytes("99999999999999999999g"), None);
+        assert_eq!(parse_size("1t"), None);
+        assert_eq!(parse_size("99999999999999999999g"), None);
     }
 
     /// Kubernetes' documentation, "Hostname wildcards".
     #[test]
-    fn a_star_is_one_label() {
-        assert!(is_of("*.foo.com", "bar.foo.com"));
-        assert!(!is_of("*.foo.com", "baz.bar.foo.com"));
-        assert!(!is_of("*.foo.com", "foo.com"));
-        assert!(is_of("foo.com", "foo.com"));
+    fn wildcard_matches_exactly_one_label() {
+        assert!(host_matches("*.foo.com", "bar.foo.com"));
+        assert!(!host_matches("*.foo.com", "baz.bar.foo.com"));
+        assert!(!host_matches("*.foo.com", "foo.com"));
+        assert!(host_matches("foo.com", "foo.com"));
     }
 }

@@ -3,7 +3,10 @@
 use proto::v1::{IngressClass, IngressClassSpec, ObjectMeta};
 
 use crate::name;
-use crate::rules::{self, About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules, Scope, cell};
+use crate::rules::{
+    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
+    cell,
+};
 use crate::validate::Errors;
 
 /// The annotation that marks the default class, which applies to Ingresses that name no class.
@@ -11,33 +14,33 @@ pub const DEFAULT: &str = "ingressclass.kubernetes.io/is-default-class";
 /// The name of the built-in ingress controller.
 pub const CONTROLLER: &str = "bulkhead.io/ingress";
 /// The name of the built-in class.
-const OF_THE_CLUSTER: &str = "bulkhead";
+const BUILTIN_NAME: &str = "bulkhead";
 /// Class names that manifests use because common controllers create them. Unless such a class exists in the cluster, the built-in
 /// controller serves its Ingresses, and either supports or explicitly rejects each of their annotations.
-pub const OF_OTHERS: [&str; 2] = ["nginx", "traefik"];
+pub const EMULATED_CLASSES: [&str; 2] = ["nginx", "traefik"];
 /// Maximum length of a controller name, as in Kubernetes.
 const CONTROLLER_BYTES_MAX: usize = 250;
 
-impl Rules for IngressClass {
-    const ABOUT: About = About {
+impl KindRules for IngressClass {
+    const INFO: KindInfo = KindInfo {
         api_version: "networking.k8s.io/v1",
         plural: "ingressclasses",
-        short: &[],
+        short_names: &[],
         categories: &[],
         scope: Scope::Cluster,
-        name: name::dns1123_subdomain,
-        made_by: MadeBy::People,
+        validate_name: name::validate_dns1123_subdomain,
+        created_by: CreatedBy::Users,
         pruned: true,
-        read_by: Least::ClusterAdmin,
-        written_by: Least::ClusterAdmin,
+        read_by: BuiltinRole::ClusterAdmin,
+        written_by: BuiltinRole::ClusterAdmin,
         stored: true,
-        rank: Rank::Named,
-        idle: None,
+        rank: CreationOrder::Referenced,
+        inactive_reason: None,
     };
 
-    fn complete(&mut self) {}
+    fn apply_defaults(&mut self) {}
 
-    fn check(&self, errors: &mut Errors) {
+    fn validate(&self, errors: &mut Errors) {
         let controller = controller(self);
         if controller.len() > CONTROLLER_BYTES_MAX {
             let message = format!(
@@ -53,7 +56,7 @@ impl Rules for IngressClass {
         }
     }
 
-    fn check_change(&self, before: &Self, errors: &mut Errors) {
+    fn validate_update(&self, before: &Self, errors: &mut Errors) {
         if controller(self) != controller(before) {
             let message = format!(
                 "cannot change from {}: delete the class and create it again",
@@ -67,16 +70,16 @@ impl Rules for IngressClass {
         Progress::Reached
     }
 
-    fn pods(&mut self) -> Option<Pods<'_>> {
+    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
         None
     }
 
-    fn row(&self, now: i64) -> Vec<Cell> {
+    fn table_row(&self, now: i64) -> Vec<Cell> {
         vec![
-            rules::name(self),
+            rules::name_cell(self),
             cell("CONTROLLER", controller(self)),
             cell("PARAMETERS", "<none>"),
-            rules::age(self, now),
+            rules::age_cell(self, now),
         ]
     }
 }
@@ -93,14 +96,14 @@ pub fn is_served(class: &IngressClass) -> bool {
 /// Whether this is a default class.
 pub fn is_default(class: &IngressClass) -> bool {
     let meta = class.metadata.as_ref();
-    meta.is_some_and(|meta| meta.annotations.get(DEFAULT).is_some_and(|said| said == "true"))
+    meta.is_some_and(|meta| meta.annotations.get(DEFAULT).is_some_and(|value| value == "true"))
 }
 
 /// Returns the built-in class, which is the default.
-pub fn of_the_cluster() -> IngressClass {
+pub fn builtin_class() -> IngressClass {
     IngressClass {
         metadata: Some(ObjectMeta {
-            name: OF_THE_CLUSTER.to_owned(),
+            name: BUILTIN_NAME.to_owned(),
             annotations: [(DEFAULT.to_owned(), "true".to_owned())].into(),
             ..ObjectMeta::default()
         }),

@@ -5,7 +5,10 @@ mod policy;
 use proto::v1::object::Object as Any;
 use proto::v1::{Affinity, Condition, Job, JobSpec, JobStatus, Object, PodTemplate, PodTemplateSpec};
 
-use crate::rules::{self, About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules, Scope, Status, cell};
+use crate::rules::{
+    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
+    WorkloadFields, cell,
+};
 use crate::validate::{Errors, pod};
 use crate::{age, name, workload};
 
@@ -21,34 +24,34 @@ pub const CONTROLLER_UID: &str = "batch.kubernetes.io/controller-uid";
 /// The condition of a pod that its Job has abandoned. The pod is terminated, but its logs are kept.
 pub const GIVEN_UP: &str = "bulkhead.io/GivenUp";
 
-impl Rules for Job {
-    const ABOUT: About = About {
+impl KindRules for Job {
+    const INFO: KindInfo = KindInfo {
         api_version: "batch/v1",
         plural: "jobs",
-        short: &[],
+        short_names: &[],
         categories: &["all"],
         scope: Scope::Namespaced,
-        name: job_name,
-        made_by: MadeBy::People,
+        validate_name: validate_job_name,
+        created_by: CreatedBy::Users,
         pruned: true,
-        read_by: Least::View,
-        written_by: Least::Edit,
+        read_by: BuiltinRole::View,
+        written_by: BuiltinRole::Edit,
         stored: true,
-        rank: Rank::Workload,
-        idle: None,
+        rank: CreationOrder::Workload,
+        inactive_reason: None,
     };
 
-    fn complete(&mut self) {
+    fn apply_defaults(&mut self) {
         if let Some(spec) = &mut self.spec {
-            complete(spec);
+            default_spec(spec);
         }
     }
 
-    fn check(&self, errors: &mut Errors) {
+    fn validate(&self, errors: &mut Errors) {
         let Some(spec) = &self.spec else {
             return errors.add("spec", "is required");
         };
-        check(errors, "spec", spec);
+        validate_spec(errors, "spec", spec);
         // Pod names are NAME-INDEX plus a five-character suffix.
         let last = spec.completions.unwrap_or(1).saturating_sub(1).max(0);
         let most = name::GENERATED_PREFIX_MAX - format!("-{last}-").len();
@@ -63,11 +66,11 @@ impl Rules for Job {
         if spec.completion_mode == INDEXED
             && let Some(meta) = self.metadata.as_ref().filter(|meta| !meta.name.is_empty())
         {
-            errors.check("metadata.name", name::dns1123_label(&meta.name)); // it becomes part of host names
+            errors.check("metadata.name", name::validate_dns1123_label(&meta.name)); // it becomes part of host names
         }
     }
 
-    fn check_change(&self, before: &Self, errors: &mut Errors) {
+    fn validate_update(&self, before: &Self, errors: &mut Errors) {
         let has_begun = before
             .status
             .as_ref()
@@ -87,7 +90,7 @@ impl Rules for Job {
             ),
             (
                 "template",
-                before.template == after.template || (waits && goes_elsewhere(before, after)),
+                before.template == after.template || (waits && differs_only_in_scheduling(before, after)),
             ),
             ("completionMode", before.completion_mode == after.completion_mode),
             ("selector", before.selector == after.selector),
@@ -112,34 +115,34 @@ impl Rules for Job {
     fn progress(&self, _: i64) -> Progress {
         let conditions = self.status.as_ref().map_or(&[][..], |status| &status.conditions);
         let is_suspended = self.spec.as_ref().is_some_and(|spec| spec.suspend);
-        if let Some(failed) = holding(conditions, "Failed") {
+        if let Some(failed) = find_true_condition(conditions, "Failed") {
             return Progress::Failed(format!("{}: {}", failed.reason, failed.message));
         }
-        if is_suspended || holding(conditions, "Complete").is_some() {
+        if is_suspended || find_true_condition(conditions, "Complete").is_some() {
             return Progress::Reached;
         }
         let name = self.metadata.as_ref().map_or("", |meta| &meta.name);
         Progress::Waiting(format!("job/{name}: {} pods have succeeded", self.completions()))
     }
 
-    fn pods(&mut self) -> Option<Pods<'_>> {
+    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
         let spec = self.spec.get_or_insert_default();
-        Some(Pods {
+        Some(WorkloadFields {
             replicas: None,
             template: &mut spec.template,
-            rolls: false,
+            rolls_out: false,
         })
     }
 
-    fn row(&self, now: i64) -> Vec<Cell> {
+    fn table_row(&self, now: i64) -> Vec<Cell> {
         let template = self.spec.as_ref().and_then(|spec| spec.template.as_ref());
         let [containers, images, _] = workload::cells(template, None);
         vec![
-            rules::name(self),
-            cell("STATUS", self.word()),
+            rules::name_cell(self),
+            cell("STATUS", self.status_text()),
             cell("COMPLETIONS", self.completions()),
             cell("DURATION", self.duration(now)),
-            rules::age(self, now),
+            rules::age_cell(self, now),
             containers,
             images,
         ]
@@ -147,7 +150,7 @@ impl Rules for Job {
 }
 
 impl Status for JobStatus {
-    fn first() -> Self {
+    fn initial() -> Self {
         Self::default()
     }
 
@@ -161,7 +164,7 @@ impl Status for JobStatus {
 }
 
 /// Applies the defaults to a Job spec.
-pub(super) fn complete(spec: &mut JobSpec) {
+pub(super) fn default_spec(spec: &mut JobSpec) {
     if spec.parallelism.is_none() {
         spec.completions.get_or_insert(1);
     }
@@ -171,11 +174,11 @@ pub(super) fn complete(spec: &mut JobSpec) {
             Some(_) => i32::MAX, // the per-index limit applies instead
             None => BACKOFF_LIMIT,
         });
-    workload::complete(&mut spec.template);
+    workload::default_template(&mut spec.template);
 }
 
 /// Validates the spec of a Job or of a Job template.
-pub(super) fn check(errors: &mut Errors, path: &str, spec: &JobSpec) {
+pub(super) fn validate_spec(errors: &mut Errors, path: &str, spec: &JobSpec) {
     for (field, value) in [
         ("parallelism", spec.parallelism),
         ("completions", spec.completions),
@@ -188,8 +191,8 @@ pub(super) fn check(errors: &mut Errors, path: &str, spec: &JobSpec) {
             errors.range(format!("{path}.{field}"), value, 0, i32::MAX);
         }
     }
-    policy::indexes(errors, path, spec);
-    policy::failures(errors, path, spec);
+    policy::validate_indexed(errors, path, spec);
+    policy::validate_failure_policy(errors, path, spec);
     match (&spec.selector, spec.manual_selector) {
         (Some(_), false) => {
             let message = "is generated: omit it, or set manualSelector: true to adopt existing pods";
@@ -200,28 +203,28 @@ pub(super) fn check(errors: &mut Errors, path: &str, spec: &JobSpec) {
             let message = "is not for CronJobs: their Jobs would adopt each other's pods";
             errors.add(format!("{path}.manualSelector"), message);
         }
-        (selector, true) => workload::selector(errors, selector.as_ref(), spec.template.as_ref()),
+        (selector, true) => workload::validate_selector(errors, selector.as_ref(), spec.template.as_ref()),
     }
-    template(errors, &format!("{path}.template"), spec.template.as_ref());
+    validate_template(errors, &format!("{path}.template"), spec.template.as_ref());
 }
 
 /// Removes the generated selector, which is not stored. Kubernetes API clients receive it to find the Job's pods, and send it
 /// back.
-pub(crate) fn forget_made_selector(object: &mut Object) {
+pub(crate) fn remove_generated_selector(object: &mut Object) {
     let Some(Any::Job(job)) = &mut object.object else {
         return;
     };
     if let (Some(meta), Some(spec)) = (&job.metadata, &mut job.spec)
         && !spec.manual_selector
     {
-        let made = [(CONTROLLER_UID.to_owned(), meta.uid.clone())].into();
+        let generated = [(CONTROLLER_UID.to_owned(), meta.uid.clone())].into();
         spec.selector
-            .take_if(|selector| selector.match_labels == made && selector.match_expressions.is_empty());
+            .take_if(|selector| selector.match_labels == generated && selector.match_expressions.is_empty());
     }
 }
 
 /// Whether a terminating pod is replaced only after it has fully terminated.
-pub fn replaces_ended(spec: &JobSpec) -> bool {
+pub fn replaces_only_terminated_pods(spec: &JobSpec) -> bool {
     match spec.pod_replacement_policy.as_str() {
         "" => spec.pod_failure_policy.is_some(),
         policy => policy == "Failed",
@@ -229,7 +232,7 @@ pub fn replaces_ended(spec: &JobSpec) -> bool {
 }
 
 /// Whether only the scheduling directives differ. A queue controller sets them when it resumes a suspended Job.
-fn goes_elsewhere(before: &JobSpec, after: &JobSpec) -> bool {
+fn differs_only_in_scheduling(before: &JobSpec, after: &JobSpec) -> bool {
     let parts = |spec: &JobSpec| {
         let template = PodTemplate::from(spec.template.clone().unwrap_or_default());
         let (mut meta, mut pods) = (
@@ -251,25 +254,25 @@ fn goes_elsewhere(before: &JobSpec, after: &JobSpec) -> bool {
 }
 
 /// The table cells of a Job, as in kubectl (pkg/printers/internalversion, `printJob`).
-trait Shown {
-    fn word(&self) -> &'static str;
+trait JobColumns {
+    fn status_text(&self) -> &'static str;
     fn completions(&self) -> String;
     fn duration(&self, now: i64) -> String;
 }
 
-impl Shown for Job {
-    fn word(&self) -> &'static str {
+impl JobColumns for Job {
+    fn status_text(&self) -> &'static str {
         let conditions = self.status.as_ref().map_or(&[][..], |status| &status.conditions);
-        let is_going = self
+        let is_terminating = self
             .metadata
             .as_ref()
             .is_some_and(|meta| meta.deletion_timestamp.is_some());
         let first = |words: &[&'static str]| {
             let mut words = words.iter().copied();
-            words.find(|word| holding(conditions, word).is_some())
+            words.find(|word| find_true_condition(conditions, word).is_some())
         };
         first(&["Complete", "Failed"])
-            .or(is_going.then_some("Terminating"))
+            .or(is_terminating.then_some("Terminating"))
             .or_else(|| first(&["Suspended", "FailureTarget", "SuccessCriteriaMet"]))
             .unwrap_or("Running")
     }
@@ -292,29 +295,30 @@ impl Shown for Job {
         let Some(start) = &status.start_time else {
             return String::new();
         };
-        let failed = holding(&status.conditions, "Failed").and_then(|it| it.last_transition_time.as_ref());
+        let failed =
+            find_true_condition(&status.conditions, "Failed").and_then(|it| it.last_transition_time.as_ref());
         let end = status.completion_time.as_ref().or(failed);
-        age::duration(end.map_or(now, |end| end.seconds) - start.seconds)
+        age::format_duration(end.map_or(now, |end| end.seconds) - start.seconds)
     }
 }
 
-fn holding<'a>(conditions: &'a [Condition], name: &str) -> Option<&'a Condition> {
+fn find_true_condition<'a>(conditions: &'a [Condition], name: &str) -> Option<&'a Condition> {
     conditions
         .iter()
         .find(|condition| condition.r#type == name && condition.status == "True")
 }
 
 /// A Job's name must also be a valid label value, because its pods carry it in a label.
-fn job_name(text: &str) -> Result<(), String> {
-    name::dns1123_subdomain(text)?;
-    name::label_value(text)
+fn validate_job_name(text: &str) -> Result<(), String> {
+    name::validate_dns1123_subdomain(text)?;
+    name::validate_label_value(text)
 }
 
-fn template(errors: &mut Errors, path: &str, template: Option<&PodTemplateSpec>) {
+fn validate_template(errors: &mut Errors, path: &str, template: Option<&PodTemplateSpec>) {
     let Some(template) = template else {
         return errors.add(path, "is required");
     };
-    pod::template(errors, path, template);
+    pod::validate_template(errors, path, template);
     if let Some(spec) = &template.spec
         && !matches!(spec.restart_policy.as_str(), "OnFailure" | "Never")
     {

@@ -3,30 +3,33 @@
 use proto::Timestamp;
 use proto::v1::{Lease, LeaseSpec};
 
-use crate::rules::{self, About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules, Scope, cell};
+use crate::rules::{
+    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
+    cell,
+};
 use crate::validate::Errors;
 use crate::{age, name};
 
-impl Rules for Lease {
-    const ABOUT: About = About {
+impl KindRules for Lease {
+    const INFO: KindInfo = KindInfo {
         api_version: "coordination.k8s.io/v1",
         plural: "leases",
-        short: &[],
+        short_names: &[],
         categories: &[],
         scope: Scope::Namespaced,
-        name: name::dns1123_subdomain,
-        made_by: MadeBy::People,
+        validate_name: name::validate_dns1123_subdomain,
+        created_by: CreatedBy::Users,
         pruned: false, // programs create them and would lose their leadership
-        read_by: Least::View,
-        written_by: Least::Edit,
+        read_by: BuiltinRole::View,
+        written_by: BuiltinRole::Edit,
         stored: true,
-        rank: Rank::Named,
-        idle: None,
+        rank: CreationOrder::Referenced,
+        inactive_reason: None,
     };
 
-    fn complete(&mut self) {}
+    fn apply_defaults(&mut self) {}
 
-    fn check(&self, errors: &mut Errors) {
+    fn validate(&self, errors: &mut Errors) {
         let spec = spec(self);
         if let Some(seconds) = spec.lease_duration_seconds {
             errors.range("spec.leaseDurationSeconds".to_owned(), seconds, 1, i32::MAX);
@@ -36,26 +39,26 @@ impl Rules for Lease {
         }
     }
 
-    fn check_change(&self, _: &Self, _: &mut Errors) {}
+    fn validate_update(&self, _: &Self, _: &mut Errors) {}
 
     fn progress(&self, _: i64) -> Progress {
         Progress::Reached
     }
 
-    fn pods(&mut self) -> Option<Pods<'_>> {
+    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
         None
     }
 
-    fn row(&self, now: i64) -> Vec<Cell> {
+    fn table_row(&self, now: i64) -> Vec<Cell> {
         let spec = spec(self);
         let renewed = spec.renew_time.map(|time| Timestamp {
             seconds: time.seconds,
             nanos: time.nanos,
         });
         vec![
-            rules::name(self),
+            rules::name_cell(self),
             cell("HOLDER", spec.holder_identity.unwrap_or_default()),
-            rules::age(self, now),
+            rules::age_cell(self, now),
             rules::wide("RENEWED", age::since(renewed.as_ref(), now)),
         ]
     }

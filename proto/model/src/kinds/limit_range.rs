@@ -6,10 +6,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use proto::v1::{LimitRange, LimitRangeItem, Quantity};
 
 use super::persistent_volume_claim::STORAGE;
-use crate::default::REQUESTED;
-use crate::huge_pages::{SIZES, Size};
+use crate::default::STANDARD_RESOURCES;
+use crate::huge_pages::{PageSize, SIZES};
 use crate::quantity::{self, Amount};
-use crate::rules::{self, About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules, Scope};
+use crate::rules::{
+    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
+};
 use crate::validate::Errors;
 use crate::{name, schema};
 
@@ -20,68 +22,68 @@ pub const POD: &str = "Pod";
 /// The type of limits that apply to PersistentVolumeClaims.
 pub const CLAIM: &str = "PersistentVolumeClaim";
 
-impl Rules for LimitRange {
-    const ABOUT: About = About {
+impl KindRules for LimitRange {
+    const INFO: KindInfo = KindInfo {
         api_version: "v1",
         plural: "limitranges",
-        short: &["limits"],
+        short_names: &["limits"],
         categories: &[],
         scope: Scope::Namespaced,
-        name: name::dns1123_subdomain,
-        made_by: MadeBy::People,
+        validate_name: name::validate_dns1123_subdomain,
+        created_by: CreatedBy::Users,
         pruned: true,
-        read_by: Least::View,
+        read_by: BuiltinRole::View,
         // As in Kubernetes, the users of a namespace cannot change their own limits.
-        written_by: Least::ClusterAdmin,
+        written_by: BuiltinRole::ClusterAdmin,
         stored: true,
-        rank: Rank::Named,
-        idle: None,
+        rank: CreationOrder::Referenced,
+        inactive_reason: None,
     };
 
-    fn complete(&mut self) {
+    fn apply_defaults(&mut self) {
         let items = self.spec.iter_mut().flat_map(|spec| &mut spec.limits);
         for item in items.filter(|item| item.r#type == CONTAINER) {
-            fill(&mut item.default, &item.max);
-            fill(&mut item.default_request, &item.default);
-            fill(&mut item.default_request, &item.min);
+            fill_missing(&mut item.default, &item.max);
+            fill_missing(&mut item.default_request, &item.default);
+            fill_missing(&mut item.default_request, &item.min);
         }
     }
 
-    fn check(&self, errors: &mut Errors) {
+    fn validate(&self, errors: &mut Errors) {
         let mut types = BTreeSet::new();
         for (index, item) in self.spec.iter().flat_map(|spec| &spec.limits).enumerate() {
             let path = format!("spec.limits[{index}]");
             if !types.insert(item.r#type.as_str()) {
                 errors.add(format!("{path}.type"), format!("{} appears twice", item.r#type));
             }
-            check(errors, &path, item);
+            validate_item(errors, &path, item);
         }
     }
 
-    fn check_change(&self, _: &Self, _: &mut Errors) {}
+    fn validate_update(&self, _: &Self, _: &mut Errors) {}
 
     fn progress(&self, _: i64) -> Progress {
         Progress::Reached
     }
 
-    fn pods(&mut self) -> Option<Pods<'_>> {
+    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
         None
     }
 
-    fn row(&self, now: i64) -> Vec<Cell> {
-        vec![rules::name(self), rules::age(self, now)]
+    fn table_row(&self, now: i64) -> Vec<Cell> {
+        vec![rules::name_cell(self), rules::age_cell(self, now)]
     }
 }
 
-fn fill(wanted: &mut BTreeMap<String, Quantity>, from: &BTreeMap<String, Quantity>) {
+fn fill_missing(wanted: &mut BTreeMap<String, Quantity>, from: &BTreeMap<String, Quantity>) {
     for (name, amount) in from {
         wanted.entry(name.clone()).or_insert_with(|| amount.clone());
     }
 }
 
-fn check(errors: &mut Errors, path: &str, item: &LimitRangeItem) {
+fn validate_item(errors: &mut Errors, path: &str, item: &LimitRangeItem) {
     let named: Vec<&str> = match item.r#type.as_str() {
-        CONTAINER | POD => REQUESTED
+        CONTAINER | POD => STANDARD_RESOURCES
             .into_iter()
             .chain(SIZES.map(|size| size.resource))
             .collect(),
@@ -109,7 +111,7 @@ fn check(errors: &mut Errors, path: &str, item: &LimitRangeItem) {
         for (name, written) in amounts {
             let path = format!("{path}[{name}]");
             errors.check(&path, schema::one_of(name, &named));
-            match quantity::of(written) {
+            match quantity::from_proto(written) {
                 Err(error) => errors.add(path, error.to_string()),
                 Ok(amount) if amount.is_negative() => errors.add(path, "must not be negative"),
                 Ok(amount) if field == "maxLimitRequestRatio" && amount < Amount::from_units(1) => {
@@ -117,7 +119,10 @@ fn check(errors: &mut Errors, path: &str, item: &LimitRangeItem) {
                 }
                 // Defaults are copied into containers, so they must be valid there.
                 Ok(amount) if is_default => {
-                    errors.check(&path, Size::of(name).map_or(Ok(()), |size| size.check(amount)));
+                    errors.check(
+                        &path,
+                        PageSize::from_resource(name).map_or(Ok(()), |size| size.validate_amount(amount)),
+                    );
                 }
                 Ok(_) => {}
             }
@@ -126,15 +131,15 @@ fn check(errors: &mut Errors, path: &str, item: &LimitRangeItem) {
     if item.r#type == CLAIM && item.min.is_empty() && item.max.is_empty() {
         errors.add(path, "must set min or max for storage");
     }
-    order(errors, path, item);
-    unshared(errors, path, item);
+    validate_ordering(errors, path, item);
+    validate_huge_page_defaults(errors, path, item);
 }
 
 /// Huge pages cannot be overcommitted, so the default request must equal the default limit.
-fn unshared(errors: &mut Errors, path: &str, item: &LimitRangeItem) {
+fn validate_huge_page_defaults(errors: &mut Errors, path: &str, item: &LimitRangeItem) {
     for name in SIZES.map(|size| size.resource) {
         if let (Some(request), Some(limit)) = (item.default_request.get(name), item.default.get(name))
-            && let (Ok(requested), Ok(limited)) = (quantity::of(request), quantity::of(limit))
+            && let (Ok(requested), Ok(limited)) = (quantity::from_proto(request), quantity::from_proto(limit))
             && requested < limited
         {
             let message = format!("cannot be overcommitted: must be default, {}", limit.text);
@@ -144,7 +149,7 @@ fn unshared(errors: &mut Errors, path: &str, item: &LimitRangeItem) {
 }
 
 /// Validates that `min <= defaultRequest <= default <= max`.
-fn order(errors: &mut Errors, path: &str, item: &LimitRangeItem) {
+fn validate_ordering(errors: &mut Errors, path: &str, item: &LimitRangeItem) {
     let pairs = [
         ("min", &item.min, "max", &item.max),
         ("min", &item.min, "defaultRequest", &item.default_request),
@@ -154,7 +159,7 @@ fn order(errors: &mut Errors, path: &str, item: &LimitRangeItem) {
     for (low, lows, high, highs) in pairs {
         for (name, less) in lows {
             let Some(more) = highs.get(name) else { continue };
-            if let (Ok(least), Ok(most)) = (quantity::of(less), quantity::of(more))
+            if let (Ok(least), Ok(most)) = (quantity::from_proto(less), quantity::from_proto(more))
                 && least > most
             {
                 let message = format!("{} is more than {high}, {}", less.text, more.text);

@@ -2,7 +2,10 @@
 
 use proto::v1::{Condition, Namespace, NamespaceStatus};
 
-use crate::rules::{self, About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules, Scope, Status, cell};
+use crate::rules::{
+    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
+    WorkloadFields, cell,
+};
 use crate::validate::Errors;
 use crate::{name, pod_security, wellknown};
 
@@ -29,34 +32,34 @@ pub fn normalize_finalizers(namespace: &mut Namespace) {
     }
 }
 
-impl Rules for Namespace {
-    const ABOUT: About = About {
+impl KindRules for Namespace {
+    const INFO: KindInfo = KindInfo {
         api_version: "v1",
         plural: "namespaces",
-        short: &["ns"],
+        short_names: &["ns"],
         categories: &[],
         scope: Scope::Cluster,
-        name: name::dns1123_label,
-        made_by: MadeBy::People,
+        validate_name: name::validate_dns1123_label,
+        created_by: CreatedBy::Users,
         pruned: false, // pruning would delete all its content
-        read_by: Least::View,
-        written_by: Least::ClusterAdmin,
+        read_by: BuiltinRole::View,
+        written_by: BuiltinRole::ClusterAdmin,
         stored: true,
-        rank: Rank::Place,
-        idle: None,
+        rank: CreationOrder::Foundation,
+        inactive_reason: None,
     };
 
     /// Always sets the name label, as Kubernetes does (pkg/apis/core/v1/defaults.go, SetDefaults_Namespace).
-    fn complete(&mut self) {
+    fn apply_defaults(&mut self) {
         let meta = self.metadata.get_or_insert_default();
-        if name::dns1123_label(&meta.name).is_ok() {
+        if name::validate_dns1123_label(&meta.name).is_ok() {
             let (label, name) = (wellknown::NAMESPACE_NAME.to_owned(), meta.name.clone());
             meta.labels.insert(label, name);
         }
         normalize_finalizers(self);
     }
 
-    fn check(&self, errors: &mut Errors) {
+    fn validate(&self, errors: &mut Errors) {
         if let Some(meta) = &self.metadata
             && meta.name != pod_security::SETTINGS_NAMESPACE
             && meta.annotations.contains_key(pod_security::DEFAULT_LEVEL)
@@ -80,34 +83,38 @@ impl Rules for Namespace {
         // Kubernetes, pkg/apis/core/validation, validateFinalizerName.
         for finalizer in foreign_finalizers(self) {
             let result = match finalizer.contains('/') {
-                true => name::label_key(finalizer),
+                true => name::validate_label_key(finalizer),
                 false => Err(format!(
                     "`{}` must have a domain, such as example.com/cleanup",
-                    crate::text::shown(finalizer)
+                    crate::text::excerpt(finalizer)
                 )),
             };
             errors.check("spec.finalizers", result);
         }
     }
 
-    fn check_change(&self, _: &Self, _: &mut Errors) {}
+    fn validate_update(&self, _: &Self, _: &mut Errors) {}
 
     fn progress(&self, _: i64) -> Progress {
         Progress::Reached
     }
 
-    fn pods(&mut self) -> Option<Pods<'_>> {
+    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
         None
     }
 
-    fn row(&self, now: i64) -> Vec<Cell> {
+    fn table_row(&self, now: i64) -> Vec<Cell> {
         let phase = self.status.as_ref().map_or("Active", |status| &status.phase);
-        vec![rules::name(self), cell("STATUS", phase), rules::age(self, now)]
+        vec![
+            rules::name_cell(self),
+            cell("STATUS", phase),
+            rules::age_cell(self, now),
+        ]
     }
 }
 
 impl Status for NamespaceStatus {
-    fn first() -> Self {
+    fn initial() -> Self {
         Self {
             phase: "Active".to_owned(),
             conditions: Vec::new(),

@@ -6,11 +6,14 @@ use std::net::IpAddr;
 use proto::v1::int_or_string::Value;
 use proto::v1::{IpBlock, NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort, NetworkPolicySpec, PodSpec};
 
-use crate::rules::{self, About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules, Scope, cell};
+use crate::rules::{
+    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
+    cell,
+};
 use crate::selector::Labels;
-use crate::text::shown;
+use crate::text::excerpt;
 use crate::validate::Errors;
-use crate::workload::requirements;
+use crate::workload::validate_label_selector;
 use crate::{default, name, sidecar};
 
 /// The policy type for incoming connections.
@@ -23,24 +26,24 @@ pub const INGRESS_CONTROLLER: &str = "bulkhead.io/ingress-controller";
 const PEERS_MAX: usize = 500;
 const PORTS_MAX: usize = 100;
 
-impl Rules for NetworkPolicy {
-    const ABOUT: About = About {
+impl KindRules for NetworkPolicy {
+    const INFO: KindInfo = KindInfo {
         api_version: "networking.k8s.io/v1",
         plural: "networkpolicies",
-        short: &["netpol"],
+        short_names: &["netpol"],
         categories: &[],
         scope: Scope::Namespaced,
-        name: name::dns1123_subdomain,
-        made_by: MadeBy::People,
+        validate_name: name::validate_dns1123_subdomain,
+        created_by: CreatedBy::Users,
         pruned: true,
-        read_by: Least::View,
-        written_by: Least::Edit,
+        read_by: BuiltinRole::View,
+        written_by: BuiltinRole::Edit,
         stored: true,
-        rank: Rank::Named,
-        idle: None,
+        rank: CreationOrder::Referenced,
+        inactive_reason: None,
     };
 
-    fn complete(&mut self) {
+    fn apply_defaults(&mut self) {
         let spec = self.spec.get_or_insert_default();
         spec.pod_selector.get_or_insert_default();
         if spec.policy_types.is_empty() {
@@ -52,16 +55,16 @@ impl Rules for NetworkPolicy {
         let ingress = spec.ingress.iter_mut().flat_map(|rule| &mut rule.ports);
         let egress = spec.egress.iter_mut().flat_map(|rule| &mut rule.ports);
         for port in ingress.chain(egress) {
-            default::text(&mut port.protocol, "TCP");
+            default::set_if_empty(&mut port.protocol, "TCP");
         }
     }
 
-    fn check(&self, errors: &mut Errors) {
+    fn validate(&self, errors: &mut Errors) {
         let Some(spec) = &self.spec else {
             return errors.add("spec", "is required");
         };
         if let Some(selector) = &spec.pod_selector {
-            requirements(errors, "spec.podSelector", selector);
+            validate_label_selector(errors, "spec.podSelector", selector);
         }
         for (index, rule) in spec.ingress.iter().enumerate() {
             let path = format!("spec.ingress[{index}]");
@@ -81,37 +84,37 @@ impl Rules for NetworkPolicy {
                 INGRESS | EGRESS => {}
                 other => errors.add(
                     path,
-                    format!("must be {INGRESS} or {EGRESS}, is `{}`", shown(other)),
+                    format!("must be {INGRESS} or {EGRESS}, is `{}`", excerpt(other)),
                 ),
             }
         }
     }
 
-    fn check_change(&self, _: &Self, _: &mut Errors) {}
+    fn validate_update(&self, _: &Self, _: &mut Errors) {}
 
     /// Nodes enforce a policy as soon as they receive it, so there is nothing to wait for.
     fn progress(&self, _: i64) -> Progress {
         Progress::Reached
     }
 
-    fn pods(&mut self) -> Option<Pods<'_>> {
+    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
         None
     }
 
-    fn row(&self, now: i64) -> Vec<Cell> {
+    fn table_row(&self, now: i64) -> Vec<Cell> {
         vec![
-            rules::name(self),
+            rules::name_cell(self),
             cell(
                 "POD-SELECTOR",
-                self.spec.as_ref().map_or_else(none, selector_text),
+                self.spec.as_ref().map_or_else(none_cell, selector_text),
             ),
-            rules::age(self, now),
+            rules::age_cell(self, now),
         ]
     }
 }
 
 /// Returns kubectl's text for a selector that selects everything.
-fn none() -> String {
+fn none_cell() -> String {
     "<none>".to_owned()
 }
 
@@ -120,7 +123,7 @@ pub fn selector_text(spec: &NetworkPolicySpec) -> String {
     let selector = spec.pod_selector.as_ref().map(Labels::from_selector);
     let selector = selector.and_then(Result::ok).unwrap_or_default();
     match selector.is_empty() {
-        true => none(),
+        true => none_cell(),
         false => selector.to_string(),
     }
 }
@@ -136,13 +139,13 @@ pub fn selects(policy: &NetworkPolicy, labels: &BTreeMap<String, String>) -> boo
 }
 
 /// Whether `policyTypes` contains this direction.
-pub fn is_about(spec: &NetworkPolicySpec, direction: &str) -> bool {
+pub fn has_policy_type(spec: &NetworkPolicySpec, direction: &str) -> bool {
     spec.policy_types.iter().any(|one| one == direction)
 }
 
 /// Returns the number of a pod's named port. `protocol` is spelled as in manifests, such as `TCP`.
-pub fn port_of_name(pod: &PodSpec, name: &str, protocol: &str) -> Option<u16> {
-    let mut ports = sidecar::lasting(pod).flat_map(|container| &container.ports);
+pub fn resolve_named_port(pod: &PodSpec, name: &str, protocol: &str) -> Option<u16> {
+    let mut ports = sidecar::long_running(pod).flat_map(|container| &container.ports);
     let port = ports.find(|port| port.name == name && port.protocol == protocol)?;
     u16::try_from(port.container_port).ok()
 }
@@ -168,7 +171,7 @@ pub fn selects_ingress_controller(peer: &NetworkPolicyPeer) -> bool {
 
 /// Whether an address is inside a block's `cidr` and outside its `except` ranges.
 pub fn block_contains(block: &IpBlock, address: IpAddr) -> bool {
-    let contains = |text: &String| Range::parse(text).is_some_and(|range| range.contains(address));
+    let contains = |text: &String| Cidr::parse(text).is_some_and(|range| range.contains(address));
     contains(&block.cidr) && !block.except.iter().any(contains)
 }
 
@@ -177,7 +180,7 @@ pub fn includes_port(ports: &[NetworkPolicyPort], pod: &PodSpec, protocol: &str,
     let includes = |port: &NetworkPolicyPort| match port.port.as_ref().and_then(|port| port.value.as_ref()) {
         None => true,
         Some(Value::Number(first)) => (*first..=port.end_port.unwrap_or(*first)).contains(&i32::from(number)),
-        Some(Value::Text(name)) => port_of_name(pod, name, protocol) == Some(number),
+        Some(Value::Text(name)) => resolve_named_port(pod, name, protocol) == Some(number),
     };
     ports.is_empty()
         || ports
@@ -211,7 +214,7 @@ fn check_port(errors: &mut Errors, path: &str, port: &NetworkPolicyPort) {
     let value = port.port.as_ref().and_then(|port| port.value.as_ref());
     match value {
         Some(Value::Number(number)) => errors.range(field, *number, 1, 65_535),
-        Some(Value::Text(text)) => errors.check(field, name::port(text)),
+        Some(Value::Text(text)) => errors.check(field, name::validate_port_name(text)),
         None => {}
     }
     let Some(end) = port.end_port else { return };
@@ -232,7 +235,7 @@ fn check_peer(errors: &mut Errors, path: &str, peer: &NetworkPolicyPeer) {
     for (field, selector) in selectors {
         if let Some(selector) = selector {
             selects = true;
-            requirements(errors, &format!("{path}.{field}"), selector);
+            validate_label_selector(errors, &format!("{path}.{field}"), selector);
         }
     }
     match &peer.ip_block {
@@ -254,15 +257,15 @@ fn check_block(errors: &mut Errors, path: &str, block: &IpBlock) {
     if !errors.required(field.clone(), &block.cidr) {
         return;
     }
-    let whole = Range::parse(&block.cidr);
+    let whole = Cidr::parse(&block.cidr);
     if whole.is_none() {
-        errors.add(field, not_a_range(&block.cidr));
+        errors.add(field, invalid_cidr_message(&block.cidr));
     }
     for (index, text) in block.except.iter().enumerate() {
         let field = format!("{path}.except[{index}]");
-        match (&whole, Range::parse(text)) {
-            (_, None) => errors.add(field, not_a_range(text)),
-            (Some(whole), Some(part)) if !whole.has_part(&part) => {
+        match (&whole, Cidr::parse(text)) {
+            (_, None) => errors.add(field, invalid_cidr_message(text)),
+            (Some(whole), Some(part)) if !whole.strictly_contains(&part) => {
                 errors.add(field, format!("must be a part of {}, is {text}", block.cidr));
             }
             _ => {}
@@ -270,17 +273,17 @@ fn check_block(errors: &mut Errors, path: &str, block: &IpBlock) {
     }
 }
 
-pub(super) fn not_a_range(text: &str) -> String {
-    format!("must be a CIDR such as 10.0.0.0/8, is `{}`", shown(text))
+pub(super) fn invalid_cidr_message(text: &str) -> String {
+    format!("must be a CIDR such as 10.0.0.0/8, is `{}`", excerpt(text))
 }
 
 /// A CIDR range.
-pub(super) struct Range {
+pub(super) struct Cidr {
     address: IpAddr,
     prefix: u32,
 }
 
-impl Range {
+impl Cidr {
     pub(super) fn parse(text: &str) -> Option<Self> {
         let (address, prefix) = text.split_once('/')?;
         let address: IpAddr = address.parse().ok()?;
@@ -296,7 +299,7 @@ impl Range {
     }
 
     /// Whether `part` is a strict subset of this range.
-    fn has_part(&self, part: &Self) -> bool {
+    fn strictly_contains(&self, part: &Self) -> bool {
         self.contains(part.address) && part.prefix > self.prefix
     }
 

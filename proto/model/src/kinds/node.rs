@@ -4,35 +4,36 @@ use proto::v1::{Condition, Node, NodeStatus};
 
 use crate::name;
 use crate::rules::{
-    self, About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules, Scope, Status, cell, wide,
+    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
+    WorkloadFields, cell, wide,
 };
 use crate::validate::{Errors, taint};
 
-impl Rules for Node {
-    const ABOUT: About = About {
+impl KindRules for Node {
+    const INFO: KindInfo = KindInfo {
         api_version: "v1",
         plural: "nodes",
-        short: &["no"],
+        short_names: &["no"],
         categories: &[],
         scope: Scope::Cluster,
-        name: name::dns1123_subdomain,
-        made_by: MadeBy::Joining,
+        validate_name: name::validate_dns1123_subdomain,
+        created_by: CreatedBy::NodeJoin,
         pruned: false,
-        read_by: Least::ClusterAdmin,
-        written_by: Least::ClusterAdmin,
+        read_by: BuiltinRole::ClusterAdmin,
+        written_by: BuiltinRole::ClusterAdmin,
         stored: true,
-        rank: Rank::Place,
-        idle: None,
+        rank: CreationOrder::Foundation,
+        inactive_reason: None,
     };
 
-    fn complete(&mut self) {}
+    fn apply_defaults(&mut self) {}
 
-    fn check(&self, errors: &mut Errors) {
+    fn validate(&self, errors: &mut Errors) {
         let taints = self.spec.as_ref().map_or(&[][..], |spec| &spec.taints);
-        taint::taints(errors, "spec.taints", taints);
+        taint::validate_taints(errors, "spec.taints", taints);
     }
 
-    fn check_change(&self, before: &Self, errors: &mut Errors) {
+    fn validate_update(&self, before: &Self, errors: &mut Errors) {
         let range = |it: &Self| {
             it.spec
                 .as_ref()
@@ -45,25 +46,25 @@ impl Rules for Node {
 
     fn progress(&self, _: i64) -> Progress {
         let status = self.status.as_ref();
-        match status.is_some_and(|status| rules::holds(&status.conditions, "Ready", "True")) {
+        match status.is_some_and(|status| rules::has_condition(&status.conditions, "Ready", "True")) {
             true => Progress::Reached,
             false => Progress::Waiting(String::new()),
         }
     }
 
-    fn pods(&mut self) -> Option<Pods<'_>> {
+    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
         None
     }
 
-    fn row(&self, now: i64) -> Vec<Cell> {
+    fn table_row(&self, now: i64) -> Vec<Cell> {
         let status = self.status.clone().unwrap_or_default();
         let info = status.node_info.unwrap_or_default();
         let mut addresses = status.addresses.iter();
         let address = addresses.find(|address| address.r#type == "InternalIP");
         vec![
-            rules::name(self),
-            cell("STATUS", state(self)),
-            rules::age(self, now),
+            rules::name_cell(self),
+            cell("STATUS", status_text(self)),
+            rules::age_cell(self, now),
             cell("VERSION", info.agent_version),
             wide("INTERNAL-IP", address.map_or("", |address| &address.address)),
             wide("POD-CIDR", self.spec.as_ref().map_or("", |spec| &spec.pod_cidr)),
@@ -77,7 +78,7 @@ impl Rules for Node {
 }
 
 impl Status for NodeStatus {
-    fn first() -> Self {
+    fn initial() -> Self {
         Self::default()
     }
 
@@ -91,7 +92,7 @@ impl Status for NodeStatus {
 }
 
 /// Returns Ready, NotReady or Unknown, with a suffix if the node is unschedulable.
-pub fn state(node: &Node) -> String {
+pub fn status_text(node: &Node) -> String {
     let status = node.status.as_ref();
     let mut conditions = status.into_iter().flat_map(|status| &status.conditions);
     let ready = conditions.find(|condition| condition.r#type == "Ready");

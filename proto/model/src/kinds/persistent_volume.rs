@@ -4,66 +4,71 @@
 use proto::v1::persistent_volume_spec::Source;
 use proto::v1::{Condition, NodeSelector, PersistentVolume, PersistentVolumeSpec, PersistentVolumeStatus};
 
-use super::persistent_volume_claim::{FILES, access_modes, capacity, modes, size};
-use crate::rules::{self, About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules, Scope, Status, cell};
+use super::persistent_volume_claim::{
+    FILESYSTEM, format_access_modes, format_capacity, validate_modes, validate_size,
+};
+use crate::rules::{
+    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
+    WorkloadFields, cell,
+};
 use crate::validate::{Errors, limits, placement, volume};
 use crate::{default, name};
 
 /// The reclaim policy that keeps the data.
 pub const RETAIN: &str = "Retain";
 /// The directory of dynamically provisioned volumes, relative to the agent's data directory.
-const OWN: &str = "volumes/";
+const PROVISIONED_DIR: &str = "volumes/";
 
 /// Maximum number of mount options. Together they must fit in the one page that the kernel accepts.
 const MOUNT_OPTIONS_MAX: usize = 32;
 const MOUNT_OPTION_BYTES_MAX: usize = 100;
 
-impl Rules for PersistentVolume {
-    const ABOUT: About = About {
+impl KindRules for PersistentVolume {
+    const INFO: KindInfo = KindInfo {
         api_version: "v1",
         plural: "persistentvolumes",
-        short: &["pv"],
+        short_names: &["pv"],
         categories: &[],
         scope: Scope::Cluster,
-        name: name::dns1123_subdomain,
-        made_by: MadeBy::People,
+        validate_name: name::validate_dns1123_subdomain,
+        created_by: CreatedBy::Users,
         pruned: false, // pruning would orphan its data
-        read_by: Least::ClusterAdmin,
-        written_by: Least::ClusterAdmin,
+        read_by: BuiltinRole::ClusterAdmin,
+        written_by: BuiltinRole::ClusterAdmin,
         stored: true,
-        rank: Rank::Named,
-        idle: None,
+        rank: CreationOrder::Referenced,
+        inactive_reason: None,
     };
 
-    fn complete(&mut self) {
+    fn apply_defaults(&mut self) {
         if let Some(spec) = &mut self.spec {
-            default::text(&mut spec.volume_mode, FILES);
-            default::text(&mut spec.persistent_volume_reclaim_policy, RETAIN);
+            default::set_if_empty(&mut spec.volume_mode, FILESYSTEM);
+            default::set_if_empty(&mut spec.persistent_volume_reclaim_policy, RETAIN);
         }
     }
 
-    fn check(&self, errors: &mut Errors) {
+    fn validate(&self, errors: &mut Errors) {
         let Some(spec) = &self.spec else { return };
-        size(errors, "spec.capacity", &spec.capacity);
-        modes(errors, "spec", &spec.access_modes, &spec.volume_mode);
+        validate_size(errors, "spec.capacity", &spec.capacity);
+        validate_modes(errors, "spec", &spec.access_modes, &spec.volume_mode);
         if !spec.storage_class_name.is_empty() {
             errors.check(
                 "spec.storageClassName",
-                name::dns1123_subdomain(&spec.storage_class_name),
+                name::validate_dns1123_subdomain(&spec.storage_class_name),
             );
         }
         match &spec.source {
             None => errors.add("spec", "needs hostPath, local or nfs as its source"),
-            Some(Source::HostPath(host)) => volume::host_path(errors, "spec.hostPath.path", host),
-            Some(Source::Nfs(share)) => volume::nfs(errors, "spec.nfs", share),
+            Some(Source::HostPath(host)) => volume::validate_host_path(errors, "spec.hostPath.path", host),
+            Some(Source::Nfs(share)) => volume::validate_nfs(errors, "spec.nfs", share),
             Some(Source::Local(local)) => {
                 let uid = self.metadata.as_ref().map_or("", |meta| &meta.uid);
-                if uid.is_empty() || local.path != own_path(uid) {
+                if uid.is_empty() || local.path != provisioned_path(uid) {
                     let host = proto::v1::HostPathVolumeSource {
                         path: local.path.clone(),
                         ..Default::default()
                     };
-                    volume::host_path(errors, "spec.local.path", &host);
+                    volume::validate_host_path(errors, "spec.local.path", &host);
                 }
                 if spec.node_affinity.is_none() {
                     errors.add(
@@ -73,11 +78,11 @@ impl Rules for PersistentVolume {
                 }
             }
         }
-        mount_options(errors, spec);
-        affinity(errors, spec);
+        validate_mount_options(errors, spec);
+        validate_affinity(errors, spec);
     }
 
-    fn check_change(&self, before: &Self, errors: &mut Errors) {
+    fn validate_update(&self, before: &Self, errors: &mut Errors) {
         let (Some(new), Some(old)) = (&self.spec, &before.spec) else {
             return;
         };
@@ -94,36 +99,36 @@ impl Rules for PersistentVolume {
         Progress::Reached
     }
 
-    fn pods(&mut self) -> Option<Pods<'_>> {
+    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
         None
     }
 
-    fn row(&self, now: i64) -> Vec<Cell> {
+    fn table_row(&self, now: i64) -> Vec<Cell> {
         let spec = self.spec.clone().unwrap_or_default();
         let phase = self.status.as_ref().map_or("", |status| &status.phase);
-        let going = self
+        let is_terminating = self
             .metadata
             .as_ref()
             .is_some_and(|meta| meta.deletion_timestamp.is_some());
         let claim = spec.claim_ref.as_ref();
         let claim = claim.map_or_else(String::new, |claim| format!("{}/{}", claim.namespace, claim.name));
         vec![
-            rules::name(self),
-            cell("CAPACITY", capacity(&spec.capacity)),
-            cell("ACCESS MODES", access_modes(&spec.access_modes)),
+            rules::name_cell(self),
+            cell("CAPACITY", format_capacity(&spec.capacity)),
+            cell("ACCESS MODES", format_access_modes(&spec.access_modes)),
             cell("RECLAIM POLICY", &spec.persistent_volume_reclaim_policy),
-            cell("STATUS", if going { "Terminating" } else { phase }),
+            cell("STATUS", if is_terminating { "Terminating" } else { phase }),
             cell("CLAIM", claim),
             cell("STORAGECLASS", &spec.storage_class_name),
             cell("VOLUMEATTRIBUTESCLASS", "<unset>"),
             cell("REASON", ""),
-            rules::age(self, now),
-            rules::wide("NODE", home(self).unwrap_or_default()),
+            rules::age_cell(self, now),
+            rules::wide("NODE", node_name(self).unwrap_or_default()),
         ]
     }
 }
 
-fn mount_options(errors: &mut Errors, spec: &PersistentVolumeSpec) {
+fn validate_mount_options(errors: &mut Errors, spec: &PersistentVolumeSpec) {
     let list = "spec.mountOptions";
     if !spec.mount_options.is_empty() && !matches!(spec.source, Some(Source::Nfs(_))) {
         errors.add(
@@ -131,7 +136,7 @@ fn mount_options(errors: &mut Errors, spec: &PersistentVolumeSpec) {
             "is for nfs: other volumes are directories of the node, mounted already",
         );
     }
-    if limits::count(
+    if limits::report_excess(
         errors,
         list,
         spec.mount_options.len(),
@@ -156,12 +161,12 @@ fn mount_options(errors: &mut Errors, spec: &PersistentVolumeSpec) {
 }
 
 /// Validates the volume's node affinity.
-fn affinity(errors: &mut Errors, spec: &PersistentVolumeSpec) {
+fn validate_affinity(errors: &mut Errors, spec: &PersistentVolumeSpec) {
     let Some(affinity) = &spec.node_affinity else {
         return;
     };
     match &affinity.required {
-        Some(selector) => placement::node_selector(errors, "spec.nodeAffinity.required", selector),
+        Some(selector) => placement::validate_node_selector(errors, "spec.nodeAffinity.required", selector),
         None => errors.add(
             "spec.nodeAffinity.required",
             "is required: without a term no node has it",
@@ -174,7 +179,7 @@ fn terms(selector: Option<&NodeSelector>) -> &[proto::v1::NodeSelectorTerm] {
 }
 
 /// Returns the node's name if the volume's node affinity selects exactly one node.
-pub fn home(volume: &PersistentVolume) -> Option<&str> {
+pub fn node_name(volume: &PersistentVolume) -> Option<&str> {
     let affinity = volume.spec.as_ref()?.node_affinity.as_ref()?;
     let [term] = terms(affinity.required.as_ref()) else {
         return None;
@@ -192,18 +197,18 @@ pub fn home(volume: &PersistentVolume) -> Option<&str> {
 pub const HOSTNAME: &str = "kubernetes.io/hostname";
 
 /// Returns the unique path of a dynamically provisioned volume.
-pub fn own_path(uid: &str) -> String {
-    format!("{OWN}{uid}/data")
+pub fn provisioned_path(uid: &str) -> String {
+    format!("{PROVISIONED_DIR}{uid}/data")
 }
 
 /// Whether the cluster provisioned the volume, so that an agent creates and removes its directory.
-pub fn is_own(volume: &PersistentVolume) -> bool {
+pub fn is_provisioned(volume: &PersistentVolume) -> bool {
     let source = volume.spec.as_ref().and_then(|spec| spec.source.as_ref());
-    matches!(source, Some(Source::Local(local)) if local.path.starts_with(OWN))
+    matches!(source, Some(Source::Local(local)) if local.path.starts_with(PROVISIONED_DIR))
 }
 
 impl Status for PersistentVolumeStatus {
-    fn first() -> Self {
+    fn initial() -> Self {
         Self {
             phase: "Available".to_owned(),
             ..Self::default()

@@ -8,7 +8,10 @@ use proto::v1::{
     Quantity,
 };
 
-use crate::rules::{self, About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules, Scope, Status, cell};
+use crate::rules::{
+    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
+    WorkloadFields, cell,
+};
 use crate::validate::Errors;
 use crate::{default, name, quantity, workload};
 
@@ -17,51 +20,51 @@ pub const STORAGE: &str = "storage";
 /// The phase of a claim that is bound to a volume.
 pub const BOUND: &str = "Bound";
 /// Kubernetes' annotation for the node that stores the claim's data.
-pub const NODE: &str = "volume.kubernetes.io/selected-node";
+pub const SELECTED_NODE_ANNOTATION: &str = "volume.kubernetes.io/selected-node";
 /// The legacy annotation that preceded `storageClassName`.
-pub const CLASS: &str = "volume.beta.kubernetes.io/storage-class";
+pub const CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
 /// The access mode that restricts the volume to a single pod.
-pub const ONE_POD: &str = "ReadWriteOncePod";
+pub const READ_WRITE_ONCE_POD: &str = "ReadWriteOncePod";
 /// The only supported `volumeMode`. Raw block devices are not supported.
-pub(super) const FILES: &str = "Filesystem";
+pub(super) const FILESYSTEM: &str = "Filesystem";
 /// The access modes and their abbreviations in tables.
 const MODES: [(&str, &str); 4] = [
     ("ReadWriteOnce", "RWO"),
     ("ReadOnlyMany", "ROX"),
     ("ReadWriteMany", "RWX"),
-    (ONE_POD, "RWOP"),
+    (READ_WRITE_ONCE_POD, "RWOP"),
 ];
 
-impl Rules for PersistentVolumeClaim {
-    const ABOUT: About = About {
+impl KindRules for PersistentVolumeClaim {
+    const INFO: KindInfo = KindInfo {
         api_version: "v1",
         plural: "persistentvolumeclaims",
-        short: &["pvc"],
+        short_names: &["pvc"],
         categories: &[],
         scope: Scope::Namespaced,
-        name: name::dns1123_subdomain,
-        made_by: MadeBy::People,
+        validate_name: name::validate_dns1123_subdomain,
+        created_by: CreatedBy::Users,
         pruned: false, // pruning would delete its data
-        read_by: Least::View,
-        written_by: Least::Edit,
+        read_by: BuiltinRole::View,
+        written_by: BuiltinRole::Edit,
         stored: true,
-        rank: Rank::Named,
-        idle: None,
+        rank: CreationOrder::Referenced,
+        inactive_reason: None,
     };
 
-    fn complete(&mut self) {
+    fn apply_defaults(&mut self) {
         if let Some(spec) = &mut self.spec {
-            complete(self.metadata.as_ref(), spec);
+            default_spec(self.metadata.as_ref(), spec);
         }
     }
 
-    fn check(&self, errors: &mut Errors) {
+    fn validate(&self, errors: &mut Errors) {
         if let Some(wanted) = &self.spec {
-            spec(errors, "spec", wanted);
+            validate_spec(errors, "spec", wanted);
         }
     }
 
-    fn check_change(&self, before: &Self, errors: &mut Errors) {
+    fn validate_update(&self, before: &Self, errors: &mut Errors) {
         let (Some(new), Some(old)) = (&self.spec, &before.spec) else {
             return;
         };
@@ -79,7 +82,7 @@ impl Rules for PersistentVolumeClaim {
         if !new.volume_name.is_empty() && new.volume_name != old.volume_name {
             errors.add("spec.volumeName", message);
         }
-        growth(errors, "spec", new, old);
+        validate_resize(errors, "spec", new, old);
     }
 
     /// A claim is bound only after a pod that uses it is scheduled, so a client may be waiting for a pod that does not exist yet.
@@ -91,51 +94,58 @@ impl Rules for PersistentVolumeClaim {
         }
     }
 
-    fn pods(&mut self) -> Option<Pods<'_>> {
+    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
         None
     }
 
-    fn row(&self, now: i64) -> Vec<Cell> {
+    fn table_row(&self, now: i64) -> Vec<Cell> {
         let spec = self.spec.clone().unwrap_or_default();
         let status = self.status.clone().unwrap_or_default();
-        let going = self
+        let is_terminating = self
             .metadata
             .as_ref()
             .is_some_and(|meta| meta.deletion_timestamp.is_some());
         vec![
-            rules::name(self),
-            cell("STATUS", if going { "Terminating" } else { &status.phase }),
+            rules::name_cell(self),
+            cell(
+                "STATUS",
+                if is_terminating {
+                    "Terminating"
+                } else {
+                    &status.phase
+                },
+            ),
             cell("VOLUME", &spec.volume_name),
-            cell("CAPACITY", capacity(&status.capacity)),
-            cell("ACCESS MODES", access_modes(&status.access_modes)),
+            cell("CAPACITY", format_capacity(&status.capacity)),
+            cell("ACCESS MODES", format_access_modes(&status.access_modes)),
             cell("STORAGECLASS", spec.storage_class_name.unwrap_or_default()),
             cell("VOLUMEATTRIBUTESCLASS", "<unset>"),
-            rules::age(self, now),
+            rules::age_cell(self, now),
         ]
     }
 }
 
 /// Applies the defaults to a claim, or to a claim template of a StatefulSet or pod.
-pub(crate) fn complete(meta: Option<&ObjectMeta>, spec: &mut PersistentVolumeClaimSpec) {
-    default::text(&mut spec.volume_mode, FILES);
+pub(crate) fn default_spec(meta: Option<&ObjectMeta>, spec: &mut PersistentVolumeClaimSpec) {
+    default::set_if_empty(&mut spec.volume_mode, FILESYSTEM);
     // The legacy annotation takes precedence over the field (Kubernetes, GetPersistentVolumeClaimClass).
-    if let Some(class) = meta.and_then(|meta| meta.annotations.get(CLASS)) {
+    if let Some(class) = meta.and_then(|meta| meta.annotations.get(CLASS_ANNOTATION)) {
         spec.storage_class_name = Some(class.clone());
     }
 }
 
 /// Validates the spec of a claim.
-pub(crate) fn spec(errors: &mut Errors, path: &str, spec: &PersistentVolumeClaimSpec) {
-    modes(errors, path, &spec.access_modes, &spec.volume_mode);
-    if spec.access_modes.len() > 1 && spec.access_modes.iter().any(|mode| mode == ONE_POD) {
+pub(crate) fn validate_spec(errors: &mut Errors, path: &str, spec: &PersistentVolumeClaimSpec) {
+    validate_modes(errors, path, &spec.access_modes, &spec.volume_mode);
+    if spec.access_modes.len() > 1 && spec.access_modes.iter().any(|mode| mode == READ_WRITE_ONCE_POD) {
         errors.add(
             format!("{path}.accessModes"),
-            format!("{ONE_POD} cannot be combined with others"),
+            format!("{READ_WRITE_ONCE_POD} cannot be combined with others"),
         );
     }
     let requests = spec.resources.as_ref().map(|resources| &resources.requests);
     let requests = requests.unwrap_or(const { &BTreeMap::new() });
-    size(errors, &format!("{path}.resources.requests"), requests);
+    validate_size(errors, &format!("{path}.resources.requests"), requests);
     for (field, given) in [
         (
             "storageClassName",
@@ -144,16 +154,16 @@ pub(crate) fn spec(errors: &mut Errors, path: &str, spec: &PersistentVolumeClaim
         ("volumeName", &spec.volume_name),
     ] {
         if !given.is_empty() {
-            errors.check(format!("{path}.{field}"), name::dns1123_subdomain(given));
+            errors.check(format!("{path}.{field}"), name::validate_dns1123_subdomain(given));
         }
     }
     if let Some(selector) = &spec.selector {
-        workload::requirements(errors, &format!("{path}.selector"), selector);
+        workload::validate_label_selector(errors, &format!("{path}.selector"), selector);
     }
 }
 
 /// Validates the access modes and the volume mode.
-pub(super) fn modes(errors: &mut Errors, path: &str, modes: &[String], volume_mode: &str) {
+pub(super) fn validate_modes(errors: &mut Errors, path: &str, modes: &[String], volume_mode: &str) {
     if modes.is_empty() {
         errors.add(
             format!("{path}.accessModes"),
@@ -165,19 +175,19 @@ pub(super) fn modes(errors: &mut Errors, path: &str, modes: &[String], volume_mo
         errors.one_of(format!("{path}.accessModes[{index}]"), mode, &known);
     }
     match volume_mode {
-        FILES => {}
+        FILESYSTEM => {}
         "Block" => errors.add(
             format!("{path}.volumeMode"),
             "Block is not supported yet: write Filesystem",
         ),
-        mode => errors.one_of(format!("{path}.volumeMode"), mode, &[FILES]),
+        mode => errors.one_of(format!("{path}.volumeMode"), mode, &[FILESYSTEM]),
     }
 }
 
 /// Validates the storage size, which must be the only entry in its map.
-pub(super) fn size(errors: &mut Errors, path: &str, amounts: &BTreeMap<String, Quantity>) {
+pub(super) fn validate_size(errors: &mut Errors, path: &str, amounts: &BTreeMap<String, Quantity>) {
     let storage = format!("{path}[{STORAGE}]");
-    match amounts.get(STORAGE).map(quantity::of) {
+    match amounts.get(STORAGE).map(quantity::from_proto) {
         None => errors.add(storage, "is required, as 10Gi"),
         Some(Err(error)) => errors.add(storage, error.to_string()),
         Some(Ok(amount)) if amount.is_negative() || amount.is_zero() => {
@@ -194,13 +204,13 @@ pub(super) fn size(errors: &mut Errors, path: &str, amounts: &BTreeMap<String, Q
 }
 
 /// Rejects a smaller size, because a volume cannot shrink.
-pub(super) fn growth(
+pub(super) fn validate_resize(
     errors: &mut Errors,
     path: &str,
     new: &PersistentVolumeClaimSpec,
     old: &PersistentVolumeClaimSpec,
 ) {
-    if let (Some(is), Some(was)) = (bytes(new), bytes(old))
+    if let (Some(is), Some(was)) = (requested_bytes(new), requested_bytes(old))
         && is < was
     {
         let message = "cannot shrink: make a smaller claim and copy the data";
@@ -209,18 +219,18 @@ pub(super) fn growth(
 }
 
 /// Returns the requested size in bytes.
-pub fn bytes(spec: &PersistentVolumeClaimSpec) -> Option<i64> {
+pub fn requested_bytes(spec: &PersistentVolumeClaimSpec) -> Option<i64> {
     let size = spec.resources.as_ref()?.requests.get(STORAGE)?;
-    Some(quantity::of(size).ok()?.bytes())
+    Some(quantity::from_proto(size).ok()?.bytes())
 }
 
 /// Formats the capacity for a table.
-pub(super) fn capacity(capacity: &BTreeMap<String, Quantity>) -> &str {
+pub(super) fn format_capacity(capacity: &BTreeMap<String, Quantity>) -> &str {
     capacity.get(STORAGE).map_or("", |size| &size.text)
 }
 
 /// Formats access modes for a table: `RWO,RWX`.
-pub(super) fn access_modes(modes: &[String]) -> String {
+pub(super) fn format_access_modes(modes: &[String]) -> String {
     let short = modes.iter().filter_map(|mode| {
         let known = MODES.iter().find(|(known, _)| known == mode)?;
         Some(known.1)
@@ -229,7 +239,7 @@ pub(super) fn access_modes(modes: &[String]) -> String {
 }
 
 impl Status for PersistentVolumeClaimStatus {
-    fn first() -> Self {
+    fn initial() -> Self {
         Self {
             phase: "Pending".to_owned(),
             ..Self::default()

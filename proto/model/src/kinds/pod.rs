@@ -6,43 +6,44 @@ mod summary;
 use proto::v1::{Condition, Pod, PodStatus};
 
 use crate::rules::{
-    self, About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules, Scope, Status, cell, wide,
+    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
+    WorkloadFields, cell, wide,
 };
 use crate::validate::limits::POD_NAMES_BYTES_MAX;
 use crate::validate::{self, Errors};
 use crate::{at_most_once, default, name, sidecar};
 
-pub use summary::{Summary, end_text, summary};
+pub use summary::{Summary, describe_termination, summarize};
 
 /// A longer reason would make the table row unreadable.
 const REASON_CHARS_MAX: usize = 80;
 
-impl Rules for Pod {
-    const ABOUT: About = About {
+impl KindRules for Pod {
+    const INFO: KindInfo = KindInfo {
         api_version: "v1",
         plural: "pods",
-        short: &["po"],
+        short_names: &["po"],
         categories: &["all"],
         scope: Scope::Namespaced,
-        name: name::dns1123_subdomain,
-        made_by: MadeBy::People,
+        validate_name: name::validate_dns1123_subdomain,
+        created_by: CreatedBy::Users,
         pruned: true,
-        read_by: Least::View,
-        written_by: Least::Edit,
+        read_by: BuiltinRole::View,
+        written_by: BuiltinRole::Edit,
         stored: true,
-        rank: Rank::Pod,
-        idle: None,
+        rank: CreationOrder::Pod,
+        inactive_reason: None,
     };
 
-    fn complete(&mut self) {
+    fn apply_defaults(&mut self) {
         if let Some(spec) = &mut self.spec {
-            default::pod_spec(spec);
+            default::default_pod_spec(spec);
             // As in Kubernetes, this default applies only to pods, not to templates.
-            default::text(&mut spec.service_account_name, default::SERVICE_ACCOUNT);
+            default::set_if_empty(&mut spec.service_account_name, default::SERVICE_ACCOUNT);
         }
     }
 
-    fn check(&self, errors: &mut Errors) {
+    fn validate(&self, errors: &mut Errors) {
         let names = self
             .metadata
             .as_ref()
@@ -55,21 +56,21 @@ impl Rules for Pod {
             errors.add("metadata.name", message);
         }
         match &self.spec {
-            Some(spec) => validate::pod::spec(errors, "spec", spec),
+            Some(spec) => validate::pod::validate_spec(errors, "spec", spec),
             None => errors.add("spec", "is required"),
         }
     }
 
-    fn check_change(&self, before: &Self, errors: &mut Errors) {
+    fn validate_update(&self, before: &Self, errors: &mut Errors) {
         if let (Some(before), Some(after)) = (&before.spec, &self.spec) {
-            change::check(errors, before, after);
+            change::validate_update(errors, before, after);
         }
         // The annotation is immutable, because the node reads it when the pod starts.
-        let asked = |pod: &Self| {
+        let is_at_most_once = |pod: &Self| {
             let meta = pod.metadata.as_ref();
-            meta.is_some_and(|meta| at_most_once::is_asked(&meta.annotations))
+            meta.is_some_and(|meta| at_most_once::is_requested(&meta.annotations))
         };
-        if asked(before) != asked(self) {
+        if is_at_most_once(before) != is_at_most_once(self) {
             errors.add(
                 format!("metadata.annotations[{}]", at_most_once::ANNOTATION),
                 "cannot change in a pod: delete the pod and create it again",
@@ -83,11 +84,13 @@ impl Rules for Pod {
         if status.phase == "Succeeded" {
             return Progress::Reached;
         }
-        let Summary { word, reason, .. } = summary(self, now);
+        let Summary {
+            status: word, reason, ..
+        } = summarize(self, now);
         if status.phase == "Failed" {
             return Progress::Failed(reason);
         }
-        if rules::holds(&status.conditions, "Ready", "True") {
+        if rules::has_condition(&status.conditions, "Ready", "True") {
             return Progress::Reached;
         }
         let name = self.metadata.as_ref().map_or("", |meta| &meta.name);
@@ -95,37 +98,37 @@ impl Rules for Pod {
         Progress::Waiting(format!("pod/{name} {word}{dash}{reason}"))
     }
 
-    fn pods(&mut self) -> Option<Pods<'_>> {
+    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
         None
     }
 
-    fn row(&self, now: i64) -> Vec<Cell> {
+    fn table_row(&self, now: i64) -> Vec<Cell> {
         let Summary {
             ready,
             restarts,
-            word,
+            status: word,
             reason,
-        } = summary(self, now);
+        } = summarize(self, now);
         let containers = self
             .spec
             .as_ref()
-            .map_or(0, |spec| sidecar::lasting(spec).count());
+            .map_or(0, |spec| sidecar::long_running(spec).count());
         vec![
-            rules::name(self),
+            rules::name_cell(self),
             cell("READY", format!("{ready}/{containers}")),
             cell("STATUS", word),
             cell("RESTARTS", restarts),
-            rules::age(self, now),
+            rules::age_cell(self, now),
             wide("IP", self.status.as_ref().map_or("", |status| &status.pod_ip)),
             wide("NODE", self.spec.as_ref().map_or("", |spec| &spec.node_name)),
             // The free-text column must come last.
-            cell("REASON", shortened(reason)),
+            cell("REASON", truncate_reason(reason)),
         ]
     }
 }
 
 impl Status for PodStatus {
-    fn first() -> Self {
+    fn initial() -> Self {
         Self {
             phase: "Pending".to_owned(),
             ..Self::default()
@@ -142,7 +145,7 @@ impl Status for PodStatus {
 }
 
 /// Truncates a reason for a table. `ctl describe` and `ctl why` show it in full.
-fn shortened(reason: String) -> String {
+fn truncate_reason(reason: String) -> String {
     match reason.char_indices().nth(REASON_CHARS_MAX) {
         None => reason,
         Some((end, _)) => format!("{}...", reason[..end].trim_end()),

@@ -4,35 +4,38 @@
 use proto::v1::int_or_string::Value;
 use proto::v1::{Condition, IntOrString, PodDisruptionBudget, PodDisruptionBudgetStatus};
 
-use crate::rules::{self, About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules, Scope, Status, cell};
+use crate::rules::{
+    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
+    WorkloadFields, cell,
+};
 use crate::validate::Errors;
 use crate::{name, workload};
 
-impl Rules for PodDisruptionBudget {
-    const ABOUT: About = About {
+impl KindRules for PodDisruptionBudget {
+    const INFO: KindInfo = KindInfo {
         api_version: "policy/v1",
         plural: "poddisruptionbudgets",
-        short: &["pdb"],
+        short_names: &["pdb"],
         categories: &[],
         scope: Scope::Namespaced,
-        name: name::dns1123_subdomain,
-        made_by: MadeBy::People,
+        validate_name: name::validate_dns1123_subdomain,
+        created_by: CreatedBy::Users,
         pruned: true,
-        read_by: Least::View,
-        written_by: Least::Edit,
+        read_by: BuiltinRole::View,
+        written_by: BuiltinRole::Edit,
         stored: true,
-        rank: Rank::Named,
-        idle: None,
+        rank: CreationOrder::Referenced,
+        inactive_reason: None,
     };
 
-    fn complete(&mut self) {}
+    fn apply_defaults(&mut self) {}
 
-    fn check(&self, errors: &mut Errors) {
+    fn validate(&self, errors: &mut Errors) {
         let Some(spec) = &self.spec else {
             return errors.add("spec", "is required");
         };
         if let Some(selector) = &spec.selector {
-            workload::requirements(errors, "spec.selector", selector);
+            workload::validate_label_selector(errors, "spec.selector", selector);
         }
         match (&spec.min_available, &spec.max_unavailable) {
             (Some(_), Some(_)) => errors.add("spec.maxUnavailable", "cannot be combined with minAvailable"),
@@ -44,38 +47,44 @@ impl Rules for PodDisruptionBudget {
             ("minAvailable", &spec.min_available),
             ("maxUnavailable", &spec.max_unavailable),
         ] {
-            workload::share(errors, format!("spec.{field}"), value.as_ref(), true);
+            workload::validate_int_or_percent(errors, format!("spec.{field}"), value.as_ref(), true);
         }
     }
 
-    fn check_change(&self, _: &Self, _: &mut Errors) {}
+    fn validate_update(&self, _: &Self, _: &mut Errors) {}
 
     fn progress(&self, _: i64) -> Progress {
         Progress::Reached
     }
 
-    fn pods(&mut self) -> Option<Pods<'_>> {
+    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
         None
     }
 
-    fn row(&self, now: i64) -> Vec<Cell> {
+    fn table_row(&self, now: i64) -> Vec<Cell> {
         let spec = self.spec.clone().unwrap_or_default();
         let allowed = self
             .status
             .as_ref()
             .map_or(0, |status| status.disruptions_allowed);
         vec![
-            rules::name(self),
-            cell("MIN AVAILABLE", shown(spec.min_available.as_ref())),
-            cell("MAX UNAVAILABLE", shown(spec.max_unavailable.as_ref())),
+            rules::name_cell(self),
+            cell(
+                "MIN AVAILABLE",
+                format_int_or_percent(spec.min_available.as_ref()),
+            ),
+            cell(
+                "MAX UNAVAILABLE",
+                format_int_or_percent(spec.max_unavailable.as_ref()),
+            ),
             cell("ALLOWED DISRUPTIONS", allowed),
-            rules::age(self, now),
+            rules::age_cell(self, now),
         ]
     }
 }
 
 impl Status for PodDisruptionBudgetStatus {
-    fn first() -> Self {
+    fn initial() -> Self {
         Self::default()
     }
 
@@ -89,7 +98,7 @@ impl Status for PodDisruptionBudgetStatus {
 }
 
 /// Formats a number or percentage as it was written.
-pub fn shown(value: Option<&IntOrString>) -> String {
+pub fn format_int_or_percent(value: Option<&IntOrString>) -> String {
     match value.and_then(|value| value.value.as_ref()) {
         Some(Value::Number(number)) => number.to_string(),
         Some(Value::Text(text)) => text.clone(),

@@ -2,7 +2,10 @@
 
 use proto::v1::{ObjectMeta, PriorityClass};
 
-use crate::rules::{self, About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules, Scope, cell};
+use crate::rules::{
+    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
+    cell,
+};
 use crate::validate::Errors;
 use crate::{default, name};
 
@@ -11,9 +14,9 @@ const VALUE_MAX: i32 = 1_000_000_000;
 /// The preemption policy of pods that are scheduled first but never preempt other pods.
 pub const NEVER: &str = "Never";
 /// The default `preemptionPolicy`.
-const POLICY: &str = "PreemptLowerPriority";
+const DEFAULT_POLICY: &str = "PreemptLowerPriority";
 /// The name prefix that is reserved for built-in classes.
-const SYSTEM: &str = "system-";
+const SYSTEM_PREFIX: &str = "system-";
 /// The lowest priority of pods that are critical to their node or cluster.
 pub const CRITICAL: i32 = 2_000_000_000;
 /// The built-in classes.
@@ -22,36 +25,38 @@ const SYSTEM_CLASSES: [(&str, i32); 2] = [
     ("system-node-critical", 2_000_001_000),
 ];
 
-impl Rules for PriorityClass {
-    const ABOUT: About = About {
+impl KindRules for PriorityClass {
+    const INFO: KindInfo = KindInfo {
         api_version: "scheduling.k8s.io/v1",
         plural: "priorityclasses",
-        short: &["pc"],
+        short_names: &["pc"],
         categories: &[],
         scope: Scope::Cluster,
-        name: name::dns1123_subdomain,
-        made_by: MadeBy::People,
+        validate_name: name::validate_dns1123_subdomain,
+        created_by: CreatedBy::Users,
         pruned: true,
-        read_by: Least::ClusterAdmin,
-        written_by: Least::ClusterAdmin,
+        read_by: BuiltinRole::ClusterAdmin,
+        written_by: BuiltinRole::ClusterAdmin,
         stored: true,
-        rank: Rank::Named,
-        idle: None,
+        rank: CreationOrder::Referenced,
+        inactive_reason: None,
     };
 
-    fn complete(&mut self) {
-        default::text(&mut self.preemption_policy, POLICY);
+    fn apply_defaults(&mut self) {
+        default::set_if_empty(&mut self.preemption_policy, DEFAULT_POLICY);
     }
 
-    fn check(&self, errors: &mut Errors) {
+    fn validate(&self, errors: &mut Errors) {
         let name = self.metadata.as_ref().map_or("", |meta| &meta.name);
-        if name.starts_with(SYSTEM) {
+        if name.starts_with(SYSTEM_PREFIX) {
             match SYSTEM_CLASSES.iter().find(|(known, _)| *known == name) {
                 Some((_, value)) if *value == self.value => {}
                 Some((_, value)) => errors.add("value", format!("must be {value} for {name}")),
                 None => errors.add(
                     "metadata.name",
-                    format!("must not begin with {SYSTEM}: the prefix is reserved for built-in classes"),
+                    format!(
+                        "must not begin with {SYSTEM_PREFIX}: the prefix is reserved for built-in classes"
+                    ),
                 ),
             }
         } else if self.value > VALUE_MAX {
@@ -59,7 +64,7 @@ impl Rules for PriorityClass {
         }
     }
 
-    fn check_change(&self, before: &Self, errors: &mut Errors) {
+    fn validate_update(&self, before: &Self, errors: &mut Errors) {
         let message = "cannot change: delete the class and create it again";
         if before.value != self.value {
             errors.add("value", message);
@@ -73,30 +78,30 @@ impl Rules for PriorityClass {
         Progress::Reached
     }
 
-    fn pods(&mut self) -> Option<Pods<'_>> {
+    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
         None
     }
 
-    fn row(&self, now: i64) -> Vec<Cell> {
+    fn table_row(&self, now: i64) -> Vec<Cell> {
         vec![
-            rules::name(self),
+            rules::name_cell(self),
             cell("VALUE", self.value),
             cell("GLOBAL-DEFAULT", self.global_default),
-            rules::age(self, now),
+            rules::age_cell(self, now),
             cell("PREEMPTIONPOLICY", &self.preemption_policy),
         ]
     }
 }
 
 /// Returns the built-in classes, which always exist.
-pub fn of_the_cluster() -> [PriorityClass; 2] {
+pub fn builtin_classes() -> [PriorityClass; 2] {
     SYSTEM_CLASSES.map(|(name, value)| PriorityClass {
         metadata: Some(ObjectMeta {
             name: name.to_owned(),
             ..ObjectMeta::default()
         }),
         value,
-        preemption_policy: POLICY.to_owned(),
+        preemption_policy: DEFAULT_POLICY.to_owned(),
         ..PriorityClass::default()
     })
 }

@@ -2,52 +2,55 @@
 
 use proto::v1::{Condition, ReplicaSet, ReplicaSetStatus};
 
-use crate::rules::{self, About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules, Scope, Status, cell};
+use crate::rules::{
+    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
+    WorkloadFields, cell,
+};
 use crate::validate::Errors;
 use crate::{name, workload};
 
-impl Rules for ReplicaSet {
-    const ABOUT: About = About {
+impl KindRules for ReplicaSet {
+    const INFO: KindInfo = KindInfo {
         api_version: "apps/v1",
         plural: "replicasets",
-        short: &["rs"],
+        short_names: &["rs"],
         categories: &["all"],
         scope: Scope::Namespaced,
-        name: name::dns1123_subdomain,
-        made_by: MadeBy::Cluster {
+        validate_name: name::validate_dns1123_subdomain,
+        created_by: CreatedBy::Cluster {
             instead: Some("Deployment"),
         },
         pruned: false,
-        read_by: Least::View,
-        written_by: Least::Edit,
+        read_by: BuiltinRole::View,
+        written_by: BuiltinRole::Edit,
         stored: true,
-        rank: Rank::Workload,
-        idle: None,
+        rank: CreationOrder::Workload,
+        inactive_reason: None,
     };
 
-    fn complete(&mut self) {
+    fn apply_defaults(&mut self) {
         if let Some(spec) = &mut self.spec {
             spec.replicas.get_or_insert(1);
-            workload::complete(&mut spec.template);
+            workload::default_template(&mut spec.template);
         }
     }
 
-    fn check(&self, errors: &mut Errors) {
+    fn validate(&self, errors: &mut Errors) {
         let Some(spec) = &self.spec else {
             return errors.add("spec", "is required");
         };
-        workload::replicas(errors, spec.replicas);
+        workload::validate_replicas(errors, spec.replicas);
         errors.range(
             "spec.minReadySeconds".to_owned(),
             spec.min_ready_seconds,
             0,
             i32::MAX,
         );
-        workload::selector(errors, spec.selector.as_ref(), spec.template.as_ref());
-        workload::template(errors, spec.template.as_ref());
+        workload::validate_selector(errors, spec.selector.as_ref(), spec.template.as_ref());
+        workload::validate_template(errors, spec.template.as_ref());
     }
 
-    fn check_change(&self, before: &Self, errors: &mut Errors) {
+    fn validate_update(&self, before: &Self, errors: &mut Errors) {
         let selector = |it: &Self| it.spec.as_ref().and_then(|spec| spec.selector.clone());
         if selector(before) != selector(self) {
             errors.add("spec.selector", "cannot change");
@@ -59,24 +62,24 @@ impl Rules for ReplicaSet {
         Progress::Reached
     }
 
-    fn pods(&mut self) -> Option<Pods<'_>> {
+    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
         let spec = self.spec.get_or_insert_default();
-        Some(Pods {
+        Some(WorkloadFields {
             replicas: Some(&mut spec.replicas),
             template: &mut spec.template,
-            rolls: false,
+            rolls_out: false,
         })
     }
 
-    fn row(&self, now: i64) -> Vec<Cell> {
+    fn table_row(&self, now: i64) -> Vec<Cell> {
         let spec = self.spec.as_ref();
         let status = self.status.clone().unwrap_or_default();
         let mut row = vec![
-            rules::name(self),
+            rules::name_cell(self),
             cell("DESIRED", spec.and_then(|spec| spec.replicas).unwrap_or(1)),
             cell("CURRENT", status.replicas),
             cell("READY", status.ready_replicas),
-            rules::age(self, now),
+            rules::age_cell(self, now),
         ];
         row.extend(workload::cells(
             spec.and_then(|spec| spec.template.as_ref()),
@@ -87,7 +90,7 @@ impl Rules for ReplicaSet {
 }
 
 impl Status for ReplicaSetStatus {
-    fn first() -> Self {
+    fn initial() -> Self {
         Self::default()
     }
 

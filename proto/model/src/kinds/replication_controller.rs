@@ -3,31 +3,34 @@
 use proto::v1::{LabelSelector, ReplicaSet, ReplicaSetSpec, ReplicationController};
 
 use crate::object::Typed;
-use crate::rules::{self, About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules, Scope, cell};
-use crate::validate::{Errors, labels};
+use crate::rules::{
+    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
+    cell,
+};
+use crate::validate::{Errors, validate_labels};
 use crate::{name, workload};
 
-impl Rules for ReplicationController {
-    const ABOUT: About = About {
+impl KindRules for ReplicationController {
+    const INFO: KindInfo = KindInfo {
         api_version: "v1",
         plural: "replicationcontrollers",
-        short: &["rc"],
+        short_names: &["rc"],
         categories: &["all"],
         scope: Scope::Namespaced,
-        name: name::dns1123_subdomain,
-        made_by: MadeBy::People,
+        validate_name: name::validate_dns1123_subdomain,
+        created_by: CreatedBy::Users,
         pruned: true,
-        read_by: Least::View,
-        written_by: Least::Edit,
+        read_by: BuiltinRole::View,
+        written_by: BuiltinRole::Edit,
         stored: true,
-        rank: Rank::Workload,
-        idle: None,
+        rank: CreationOrder::Workload,
+        inactive_reason: None,
     };
 
-    fn complete(&mut self) {
+    fn apply_defaults(&mut self) {
         let Some(spec) = &mut self.spec else { return };
         spec.replicas.get_or_insert(1);
-        workload::complete(&mut spec.template);
+        workload::default_template(&mut spec.template);
         let template = spec
             .template
             .as_ref()
@@ -41,14 +44,14 @@ impl Rules for ReplicationController {
         }
     }
 
-    fn check(&self, errors: &mut Errors) {
+    fn validate(&self, errors: &mut Errors) {
         let Some(spec) = &self.spec else {
             return errors.add("spec", "is required");
         };
-        workload::replicas(errors, spec.replicas);
+        workload::validate_replicas(errors, spec.replicas);
         let path = "spec.minReadySeconds".to_owned();
         errors.range(path, spec.min_ready_seconds, 0, i32::MAX);
-        labels(errors, "spec.selector", &spec.selector);
+        validate_labels(errors, "spec.selector", &spec.selector);
         let template = spec
             .template
             .as_ref()
@@ -59,10 +62,10 @@ impl Rules for ReplicationController {
         } else if !spec.selector.iter().all(has) {
             errors.add("spec.template.metadata.labels", "do not match the selector");
         }
-        workload::template(errors, spec.template.as_ref());
+        workload::validate_template(errors, spec.template.as_ref());
     }
 
-    fn check_change(&self, _: &Self, _: &mut Errors) {}
+    fn validate_update(&self, _: &Self, _: &mut Errors) {}
 
     fn progress(&self, _: i64) -> Progress {
         let status = self.status.clone().unwrap_or_default();
@@ -81,24 +84,24 @@ impl Rules for ReplicationController {
         }
     }
 
-    fn pods(&mut self) -> Option<Pods<'_>> {
+    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
         let spec = self.spec.get_or_insert_default();
-        Some(Pods {
+        Some(WorkloadFields {
             replicas: Some(&mut spec.replicas),
             template: &mut spec.template,
-            rolls: false,
+            rolls_out: false,
         })
     }
 
-    fn row(&self, now: i64) -> Vec<Cell> {
+    fn table_row(&self, now: i64) -> Vec<Cell> {
         let (spec, status) = (self.spec.clone().unwrap_or_default(), self.status.as_ref());
         let selector = selector(&spec.selector);
         let mut row = vec![
-            rules::name(self),
+            rules::name_cell(self),
             cell("DESIRED", spec.replicas.unwrap_or(1)),
             cell("CURRENT", status.map_or(0, |status| status.replicas)),
             cell("READY", status.map_or(0, |status| status.ready_replicas)),
-            rules::age(self, now),
+            rules::age_cell(self, now),
         ];
         row.extend(workload::cells(spec.template.as_ref(), Some(&selector)));
         row

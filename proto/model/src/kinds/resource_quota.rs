@@ -5,8 +5,11 @@ use proto::v1::{
     Condition, ResourceQuota, ResourceQuotaSpec, ResourceQuotaStatus, ScopedResourceSelectorRequirement,
 };
 
-use crate::default::REQUESTED;
-use crate::rules::{self, About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules, Scope, Status, cell};
+use crate::default::STANDARD_RESOURCES;
+use crate::rules::{
+    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
+    WorkloadFields, cell,
+};
 use crate::validate::Errors;
 use crate::{Kind, name, quantity, schema};
 
@@ -23,9 +26,9 @@ pub const PRIORITY_CLASS: &str = "PriorityClass";
 /// The scope of pods with inter-pod affinity terms that refer to other namespaces.
 pub const CROSS_NAMESPACE: &str = "CrossNamespacePodAffinity";
 /// The string that follows the class name in a per-StorageClass resource name.
-const OF_CLASS: &str = ".storageclass.storage.k8s.io/";
+const STORAGE_CLASS_INFIX: &str = ".storageclass.storage.k8s.io/";
 /// The kinds whose object count can be named by the plural, without `count/`.
-const SHORT: [Kind; 6] = [
+const LEGACY_COUNTED_KINDS: [Kind; 6] = [
     Kind::ConfigMap,
     Kind::PersistentVolumeClaim,
     Kind::ReplicationController,
@@ -36,7 +39,7 @@ const SHORT: [Kind; 6] = [
 
 /// The quantity that a resource name in `hard` measures.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Measure {
+pub enum QuotaResource {
     /// All objects of a kind, including terminated pods.
     Objects(Kind),
     /// Pods that have not terminated.
@@ -55,45 +58,48 @@ pub enum Measure {
     NodePorts,
 }
 
-impl Measure {
+impl QuotaResource {
     /// Parses a resource name from `hard`.
-    pub fn of(text: &str) -> Result<Measure, String> {
+    pub fn parse(text: &str) -> Result<QuotaResource, String> {
         if let Some(counted) = text.strip_prefix("count/") {
             let found = Kind::ALL.into_iter().find(|kind| {
                 let group = kind.group();
                 let rest = counted.strip_prefix(kind.plural());
                 let is_same = match rest.and_then(|rest| rest.strip_prefix('.')) {
-                    Some(said) => said == group,
+                    Some(suffix) => suffix == group,
                     None => rest == Some("") && group.is_empty(),
                 };
                 is_same && kind.namespaced() && kind.about().stored
             });
-            let found = found.map(Measure::Objects);
+            let found = found.map(QuotaResource::Objects);
             return found.ok_or_else(|| {
                 "does not name a namespaced kind: use its plural and group, as in count/deployments.apps"
                     .to_owned()
             });
         }
-        if let Some(kind) = SHORT.into_iter().find(|kind| kind.plural() == text) {
-            return Ok(Measure::Objects(kind));
+        if let Some(kind) = LEGACY_COUNTED_KINDS
+            .into_iter()
+            .find(|kind| kind.plural() == text)
+        {
+            return Ok(QuotaResource::Objects(kind));
         }
-        if let Some((class, what)) = text.split_once(OF_CLASS) {
+        if let Some((class, what)) = text.split_once(STORAGE_CLASS_INFIX) {
             return match what {
-                "requests.storage" => Ok(Measure::Storage(Some(class.to_owned()))),
-                "persistentvolumeclaims" => Ok(Measure::Claims(class.to_owned())),
+                "requests.storage" => Ok(QuotaResource::Storage(Some(class.to_owned()))),
+                "persistentvolumeclaims" => Ok(QuotaResource::Claims(class.to_owned())),
                 _ => Err(format!(
                     "a StorageClass quota supports requests.storage and persistentvolumeclaims, not {what}"
                 )),
             };
         }
-        let is_requested = |name: &&str| REQUESTED.contains(name);
+        let is_requested = |name: &&str| STANDARD_RESOURCES.contains(name);
         // Extended resources cannot be overcommitted, so their requests equal their limits.
         let is_extended = |name: &&str| name.starts_with(crate::huge_pages::PREFIX) || name.contains('/');
         match text {
-            "pods" => return Ok(Measure::Pods),
-            "services.loadbalancers" => return Ok(Measure::LoadBalancers),
-            "services.nodeports" => return Ok(Measure::NodePorts),
-            "requests.storage" => return Ok(Measure::Storage(None)),
+            "pods" => return Ok(QuotaResource::Pods),
+            "services.loadbalancers" => return Ok(QuotaResource::LoadBalancers),
+            "services.nodeports" => return Ok(QuotaResource::NodePorts),
+            "requests.storage" => return Ok(QuotaResource::Storage(None)),
             _ => {}
         }
         let requested = text
@@ -103,47 +109,52 @@ impl Measure {
             .or(Some(text).filter(|name| is_requested(name) || name.starts_with(crate::huge_pages::PREFIX)));
         let limited = text.strip_prefix("limits.").filter(is_requested);
         match (requested, limited) {
-            (Some(name), _) => Ok(Measure::Requests(name.to_owned())),
-            (None, Some(name)) => Ok(Measure::Limits(name.to_owned())),
-            (None, None) => Err(format!("is not a quota resource{}", hint(text))),
+            (Some(name), _) => Ok(QuotaResource::Requests(name.to_owned())),
+            (None, Some(name)) => Ok(QuotaResource::Limits(name.to_owned())),
+            (None, None) => Err(format!("is not a quota resource{}", suggest_name(text))),
         }
     }
 
     /// Whether the measure covers non-terminated pods. Scopes apply only to such measures.
-    pub fn is_of_pods(&self) -> bool {
-        matches!(self, Measure::Pods | Measure::Requests(_) | Measure::Limits(_))
+    pub fn is_pod_resource(&self) -> bool {
+        matches!(
+            self,
+            QuotaResource::Pods | QuotaResource::Requests(_) | QuotaResource::Limits(_)
+        )
     }
 
     /// Whether the amounts are bytes, which are conventionally written with binary suffixes.
     pub fn is_bytes(&self) -> bool {
         match self {
-            Measure::Storage(_) => true,
-            Measure::Requests(name) | Measure::Limits(name) => name != "cpu" && !name.contains('/'),
+            QuotaResource::Storage(_) => true,
+            QuotaResource::Requests(name) | QuotaResource::Limits(name) => {
+                name != "cpu" && !name.contains('/')
+            }
             _ => false,
         }
     }
 
     /// Whether fractional amounts are allowed.
     fn is_divisible(&self) -> bool {
-        matches!(self, Measure::Requests(name) | Measure::Limits(name) if name == "cpu")
+        matches!(self, QuotaResource::Requests(name) | QuotaResource::Limits(name) if name == "cpu")
     }
 }
 
 /// Suggests a similar valid name.
-fn hint(text: &str) -> String {
+fn suggest_name(text: &str) -> String {
     let fixed = [
         "pods",
         "services.loadbalancers",
         "services.nodeports",
         "requests.storage",
     ];
-    let kinds = SHORT.map(Kind::plural);
-    let amounts = REQUESTED
+    let kinds = LEGACY_COUNTED_KINDS.map(Kind::plural);
+    let amounts = STANDARD_RESOURCES
         .iter()
         .flat_map(|name| ["requests", "limits"].map(|what| format!("{what}.{name}")));
     let amounts: Vec<String> = amounts.collect();
-    let all = fixed.into_iter().chain(kinds).chain(REQUESTED);
-    if let Some(near) = schema::nearest(text, all.chain(amounts.iter().map(String::as_str))) {
+    let all = fixed.into_iter().chain(kinds).chain(STANDARD_RESOURCES);
+    if let Some(near) = schema::closest_name(text, all.chain(amounts.iter().map(String::as_str))) {
         return format!("; did you mean `{near}`?");
     }
     let counted = Kind::ALL
@@ -156,49 +167,49 @@ fn hint(text: &str) -> String {
     })
 }
 
-impl Rules for ResourceQuota {
-    const ABOUT: About = About {
+impl KindRules for ResourceQuota {
+    const INFO: KindInfo = KindInfo {
         api_version: "v1",
         plural: "resourcequotas",
-        short: &["quota"],
+        short_names: &["quota"],
         categories: &[],
         scope: Scope::Namespaced,
-        name: name::dns1123_subdomain,
-        made_by: MadeBy::People,
+        validate_name: name::validate_dns1123_subdomain,
+        created_by: CreatedBy::Users,
         pruned: true,
-        read_by: Least::View,
-        written_by: Least::ClusterAdmin,
+        read_by: BuiltinRole::View,
+        written_by: BuiltinRole::ClusterAdmin,
         stored: true,
-        rank: Rank::Named,
-        idle: None,
+        rank: CreationOrder::Referenced,
+        inactive_reason: None,
     };
 
-    fn complete(&mut self) {}
+    fn apply_defaults(&mut self) {}
 
-    fn check(&self, errors: &mut Errors) {
+    fn validate(&self, errors: &mut Errors) {
         let Some(spec) = &self.spec else { return };
         let scopes = scopes(spec);
         for (name, written) in &spec.hard {
             let path = format!("spec.hard[{name}]");
-            let measure = match Measure::of(name) {
+            let measure = match QuotaResource::parse(name) {
                 Ok(measure) => measure,
                 Err(message) => {
                     errors.add(path, message);
                     continue;
                 }
             };
-            match quantity::of(written) {
+            match quantity::from_proto(written) {
                 Err(error) => errors.add(&path, error.to_string()),
                 Ok(amount) if amount.is_negative() => errors.add(&path, "must not be negative"),
-                Ok(amount) if !amount.is_whole() && !measure.is_divisible() => {
+                Ok(amount) if !amount.is_integer() && !measure.is_divisible() => {
                     errors.add(&path, "must be a whole number");
                 }
                 Ok(_) => {}
             }
-            let is_idle = scopes.iter().any(|one| one.scope_name == BEST_EFFORT);
-            if !scopes.is_empty() && !measure.is_of_pods() {
+            let is_best_effort = scopes.iter().any(|one| one.scope_name == BEST_EFFORT);
+            if !scopes.is_empty() && !measure.is_pod_resource() {
                 errors.add(path, "cannot be combined with scopes, which apply only to pods");
-            } else if is_idle && measure != Measure::Pods {
+            } else if is_best_effort && measure != QuotaResource::Pods {
                 errors.add(path, "is always 0 for pods with the scope BestEffort");
             }
         }
@@ -210,7 +221,7 @@ impl Rules for ResourceQuota {
         }
         let expressions = spec.scope_selector.iter().flat_map(|it| &it.match_expressions);
         for (index, scope) in expressions.enumerate() {
-            expression(
+            validate_scope_expression(
                 errors,
                 &format!("spec.scopeSelector.matchExpressions[{index}]"),
                 scope,
@@ -218,7 +229,7 @@ impl Rules for ResourceQuota {
         }
     }
 
-    fn check_change(&self, before: &Self, errors: &mut Errors) {
+    fn validate_update(&self, before: &Self, errors: &mut Errors) {
         let (Some(new), Some(old)) = (&self.spec, &before.spec) else {
             return;
         };
@@ -235,14 +246,14 @@ impl Rules for ResourceQuota {
         Progress::Reached
     }
 
-    fn pods(&mut self) -> Option<Pods<'_>> {
+    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
         None
     }
 
     /// As in kubectl, limits have their own column.
-    fn row(&self, now: i64) -> Vec<Cell> {
+    fn table_row(&self, now: i64) -> Vec<Cell> {
         let [mut requests, mut limits] = [Vec::new(), Vec::new()];
-        for line in lines(self) {
+        for line in usage_lines(self) {
             let column = if line.name.starts_with("limits.") {
                 &mut limits
             } else {
@@ -251,16 +262,16 @@ impl Rules for ResourceQuota {
             column.push(format!("{}: {}/{}", line.name, line.used, line.hard));
         }
         vec![
-            rules::name(self),
+            rules::name_cell(self),
             cell("REQUEST", requests.join(", ")),
             cell("LIMIT", limits.join(", ")),
-            rules::age(self, now),
+            rules::age_cell(self, now),
         ]
     }
 }
 
 /// Validates one expression of a scope selector.
-fn expression(errors: &mut Errors, path: &str, scope: &ScopedResourceSelectorRequirement) {
+fn validate_scope_expression(errors: &mut Errors, path: &str, scope: &ScopedResourceSelectorRequirement) {
     let has_values = matches!(scope.operator.as_str(), "In" | "NotIn");
     if has_values && scope.values.is_empty() {
         errors.add(
@@ -289,7 +300,7 @@ pub fn scopes(spec: &ResourceQuotaSpec) -> Vec<ScopedResourceSelectorRequirement
 }
 
 /// One resource of a quota, formatted for display.
-pub struct Line<'a> {
+pub struct UsageLine<'a> {
     /// The resource name in `hard`.
     pub name: &'a str,
     /// The current usage.
@@ -299,10 +310,10 @@ pub struct Line<'a> {
 }
 
 /// Returns the resources of a quota, sorted by name.
-pub fn lines(quota: &ResourceQuota) -> impl Iterator<Item = Line<'_>> {
+pub fn usage_lines(quota: &ResourceQuota) -> impl Iterator<Item = UsageLine<'_>> {
     let used = quota.status.as_ref().map(|status| &status.used);
     let hard = quota.spec.iter().flat_map(|spec| &spec.hard);
-    hard.map(move |(name, amount)| Line {
+    hard.map(move |(name, amount)| UsageLine {
         name,
         used: used
             .and_then(|used| used.get(name))
@@ -312,7 +323,7 @@ pub fn lines(quota: &ResourceQuota) -> impl Iterator<Item = Line<'_>> {
 }
 
 impl Status for ResourceQuotaStatus {
-    fn first() -> Self {
+    fn initial() -> Self {
         Self::default()
     }
 
@@ -330,29 +341,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_of_kubernetes_count_what_they_say() {
+    fn kubernetes_resource_names_parse() {
         for (text, measure) in [
-            ("pods", Measure::Pods),
-            ("count/pods", Measure::Objects(Kind::Pod)),
-            ("count/deployments.apps", Measure::Objects(Kind::Deployment)),
-            ("services", Measure::Objects(Kind::Service)),
-            ("cpu", Measure::Requests("cpu".to_owned())),
-            ("requests.memory", Measure::Requests("memory".to_owned())),
+            ("pods", QuotaResource::Pods),
+            ("count/pods", QuotaResource::Objects(Kind::Pod)),
+            ("count/deployments.apps", QuotaResource::Objects(Kind::Deployment)),
+            ("services", QuotaResource::Objects(Kind::Service)),
+            ("cpu", QuotaResource::Requests("cpu".to_owned())),
+            ("requests.memory", QuotaResource::Requests("memory".to_owned())),
             (
                 "limits.ephemeral-storage",
-                Measure::Limits("ephemeral-storage".to_owned()),
+                QuotaResource::Limits("ephemeral-storage".to_owned()),
             ),
             (
                 "requests.example.com/gpu",
-                Measure::Requests("example.com/gpu".to_owned()),
+                QuotaResource::Requests("example.com/gpu".to_owned()),
             ),
-            ("requests.storage", Measure::Storage(None)),
+            ("requests.storage", QuotaResource::Storage(None)),
             (
                 "fast.storageclass.storage.k8s.io/requests.storage",
-                Measure::Storage(Some("fast".to_owned())),
+                QuotaResource::Storage(Some("fast".to_owned())),
             ),
         ] {
-            assert_eq!(Measure::of(text), Ok(measure), "{text}");
+            assert_eq!(QuotaResource::parse(text), Ok(measure), "{text}");
         }
         for (text, part) in [
             ("count/deployments", "count/deployments.apps"),
@@ -361,20 +372,20 @@ mod tests {
             ("request.cpu", "requests.cpu"),
             ("requests.pods", "not a quota resource"),
         ] {
-            let message = Measure::of(text).unwrap_err();
+            let message = QuotaResource::parse(text).unwrap_err();
             assert!(message.contains(part), "{text}: {message}");
         }
     }
 
     #[test]
-    fn a_quota_shows_limits_apart() {
+    fn table_shows_limits_in_their_own_column() {
         let mut quota = ResourceQuota::default();
         let spec = quota.spec.get_or_insert_default();
         for (name, text) in [("limits.cpu", "4"), ("pods", "10")] {
             let text = text.to_owned();
             spec.hard.insert(name.to_owned(), proto::v1::Quantity { text });
         }
-        let row = quota.row(0);
+        let row = quota.table_row(0);
         assert_eq!((&*row[1].text, &*row[2].text), ("pods: 0/10", "limits.cpu: 0/4"));
     }
 }

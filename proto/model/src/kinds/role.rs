@@ -2,30 +2,32 @@
 
 use proto::v1::Role;
 
-use crate::rules::{self, About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules, Scope};
+use crate::rules::{
+    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
+};
 use crate::validate::Errors;
 use crate::{name, rbac};
 
-impl Rules for Role {
-    const ABOUT: About = About {
+impl KindRules for Role {
+    const INFO: KindInfo = KindInfo {
         api_version: "rbac.authorization.k8s.io/v1",
         plural: "roles",
-        short: &[],
+        short_names: &[],
         categories: &[],
         scope: Scope::Namespaced,
-        name: name::path_segment,
-        made_by: MadeBy::People,
+        validate_name: name::validate_path_segment,
+        created_by: CreatedBy::Users,
         pruned: true,
-        read_by: Least::Admin,
-        written_by: Least::Admin,
+        read_by: BuiltinRole::Admin,
+        written_by: BuiltinRole::Admin,
         stored: true,
-        rank: Rank::Named,
-        idle: None,
+        rank: CreationOrder::Referenced,
+        inactive_reason: None,
     };
 
-    fn complete(&mut self) {}
+    fn apply_defaults(&mut self) {}
 
-    fn check(&self, errors: &mut Errors) {
+    fn validate(&self, errors: &mut Errors) {
         for (index, rule) in self.rules.iter().enumerate() {
             let path = format!("rules[{index}]");
             if !rule.non_resource_ur_ls.is_empty() {
@@ -34,21 +36,21 @@ impl Rules for Role {
                     "non-resource URLs are not namespaced: only a ClusterRole can name them",
                 );
             }
-            rbac::rule(errors, &path, rule);
+            rbac::validate_rule(errors, &path, rule);
         }
     }
 
-    fn check_change(&self, _: &Self, _: &mut Errors) {}
+    fn validate_update(&self, _: &Self, _: &mut Errors) {}
 
     fn progress(&self, _: i64) -> Progress {
         Progress::Reached
     }
 
-    fn pods(&mut self) -> Option<Pods<'_>> {
+    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
         None
     }
 
-    fn row(&self, _: i64) -> Vec<Cell> {
-        vec![rules::name(self), rbac::created(self)]
+    fn table_row(&self, _: i64) -> Vec<Cell> {
+        vec![rules::name_cell(self), rbac::created_cell(self)]
     }
 }

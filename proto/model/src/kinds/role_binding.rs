@@ -2,62 +2,64 @@
 
 use proto::v1::RoleBinding;
 
-use crate::rules::{self, About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules, Scope};
+use crate::rules::{
+    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
+};
 use crate::validate::Errors;
 use crate::{default, name, rbac};
 
-impl Rules for RoleBinding {
-    const ABOUT: About = About {
+impl KindRules for RoleBinding {
+    const INFO: KindInfo = KindInfo {
         api_version: "rbac.authorization.k8s.io/v1",
         plural: "rolebindings",
-        short: &[],
+        short_names: &[],
         categories: &[],
         scope: Scope::Namespaced,
-        name: name::path_segment,
-        made_by: MadeBy::People,
+        validate_name: name::validate_path_segment,
+        created_by: CreatedBy::Users,
         pruned: true,
-        read_by: Least::Admin,
-        written_by: Least::Admin,
+        read_by: BuiltinRole::Admin,
+        written_by: BuiltinRole::Admin,
         stored: true,
-        rank: Rank::Named,
-        idle: None,
+        rank: CreationOrder::Referenced,
+        inactive_reason: None,
     };
 
-    fn complete(&mut self) {
-        rbac::complete(&mut self.role_ref, &mut self.subjects);
+    fn apply_defaults(&mut self) {
+        rbac::default_binding(&mut self.role_ref, &mut self.subjects);
         let namespace = self.metadata.as_ref().map_or("", |meta| &meta.namespace);
         // Kubernetes stores an empty namespace and interprets it as the binding's (pkg/registry/rbac/validation/rule.go,
         // appliesToUser).
         let accounts = self.subjects.iter_mut();
         for subject in accounts.filter(|subject| subject.kind == default::ACCOUNT_KIND) {
-            default::text(&mut subject.namespace, namespace);
+            default::set_if_empty(&mut subject.namespace, namespace);
         }
     }
 
-    fn check(&self, errors: &mut Errors) {
-        rbac::role_ref(errors, self.role_ref.as_ref(), &["Role", "ClusterRole"]);
-        rbac::subjects(errors, &self.subjects);
+    fn validate(&self, errors: &mut Errors) {
+        rbac::validate_role_ref(errors, self.role_ref.as_ref(), &["Role", "ClusterRole"]);
+        rbac::validate_subjects(errors, &self.subjects);
     }
 
-    fn check_change(&self, before: &Self, errors: &mut Errors) {
-        rbac::role_change(errors, before.role_ref.as_ref(), self.role_ref.as_ref());
+    fn validate_update(&self, before: &Self, errors: &mut Errors) {
+        rbac::validate_role_ref_update(errors, before.role_ref.as_ref(), self.role_ref.as_ref());
     }
 
     fn progress(&self, _: i64) -> Progress {
         Progress::Reached
     }
 
-    fn pods(&mut self) -> Option<Pods<'_>> {
+    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
         None
     }
 
-    fn row(&self, now: i64) -> Vec<Cell> {
+    fn table_row(&self, now: i64) -> Vec<Cell> {
         let mut row = vec![
-            rules::name(self),
-            rbac::role(self.role_ref.as_ref()),
-            rules::age(self, now),
+            rules::name_cell(self),
+            rbac::role_cell(self.role_ref.as_ref()),
+            rules::age_cell(self, now),
         ];
-        row.extend(rbac::people(&self.subjects));
+        row.extend(rbac::subject_cells(&self.subjects));
         row
     }
 }

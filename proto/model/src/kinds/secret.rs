@@ -2,12 +2,15 @@
 
 use proto::v1::Secret;
 
-use crate::rules::{self, About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules, Scope, cell};
+use crate::rules::{
+    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
+    cell,
+};
 use crate::validate::{CONFIG_BYTES_MAX, Errors};
 use crate::{default, name};
 
 /// The keys that a type requires: all of a list, or at least one.
-enum Keys {
+enum RequiredKeys {
     All(&'static [&'static str]),
     Any(&'static [&'static str]),
     /// One key, whose value must be JSON.
@@ -15,43 +18,49 @@ enum Keys {
 }
 
 /// The types with required keys. Any other type is user-defined.
-const TYPES: &[(&str, Keys)] = &[
-    ("kubernetes.io/tls", Keys::All(&["tls.crt", "tls.key"])),
-    ("kubernetes.io/basic-auth", Keys::Any(&["username", "password"])),
-    ("kubernetes.io/ssh-auth", Keys::All(&["ssh-privatekey"])),
-    ("kubernetes.io/dockercfg", Keys::Json(".dockercfg")),
-    ("kubernetes.io/dockerconfigjson", Keys::Json(".dockerconfigjson")),
+const TYPES: &[(&str, RequiredKeys)] = &[
+    ("kubernetes.io/tls", RequiredKeys::All(&["tls.crt", "tls.key"])),
+    (
+        "kubernetes.io/basic-auth",
+        RequiredKeys::Any(&["username", "password"]),
+    ),
+    ("kubernetes.io/ssh-auth", RequiredKeys::All(&["ssh-privatekey"])),
+    ("kubernetes.io/dockercfg", RequiredKeys::Json(".dockercfg")),
+    (
+        "kubernetes.io/dockerconfigjson",
+        RequiredKeys::Json(".dockerconfigjson"),
+    ),
 ];
 /// This type is not supported: the cluster would have to generate its token.
 const SERVICE_ACCOUNT: &str = "kubernetes.io/service-account-token";
 
-impl Rules for Secret {
-    const ABOUT: About = About {
+impl KindRules for Secret {
+    const INFO: KindInfo = KindInfo {
         api_version: "v1",
         plural: "secrets",
-        short: &[],
+        short_names: &[],
         categories: &[],
         scope: Scope::Namespaced,
-        name: name::dns1123_subdomain,
-        made_by: MadeBy::People,
+        validate_name: name::validate_dns1123_subdomain,
+        created_by: CreatedBy::Users,
         pruned: true,
-        read_by: Least::Edit, // `view` must not expose Secrets
-        written_by: Least::Edit,
+        read_by: BuiltinRole::Edit, // `view` must not expose Secrets
+        written_by: BuiltinRole::Edit,
         stored: true,
-        rank: Rank::Named,
-        idle: None,
+        rank: CreationOrder::Referenced,
+        inactive_reason: None,
     };
 
-    fn complete(&mut self) {
-        default::text(&mut self.r#type, default::SECRET_TYPE);
-        string_data(self);
+    fn apply_defaults(&mut self) {
+        default::set_if_empty(&mut self.r#type, default::SECRET_TYPE);
+        merge_string_data(self);
     }
 
-    fn check(&self, errors: &mut Errors) {
+    fn validate(&self, errors: &mut Errors) {
         let mut bytes = 0;
         for (key, value) in &self.data {
             bytes += value.len();
-            errors.check(format!("data[{key}]"), name::config_key(key));
+            errors.check(format!("data[{key}]"), name::validate_config_key(key));
         }
         if bytes > CONFIG_BYTES_MAX {
             let message = format!("has {bytes} bytes, at most {CONFIG_BYTES_MAX} are allowed");
@@ -67,18 +76,18 @@ impl Rules for Secret {
         };
         let has = |key: &&str| self.data.contains_key(*key);
         match keys {
-            Keys::All(keys) => {
+            RequiredKeys::All(keys) => {
                 for key in keys.iter().filter(|key| !has(key)) {
                     errors.add(format!("data[{key}]"), format!("is required by type {kind}"));
                 }
             }
-            Keys::Any(keys) if !keys.iter().any(has) => {
+            RequiredKeys::Any(keys) if !keys.iter().any(has) => {
                 let message = format!("type {kind} needs one of {}", keys.join(" and "));
                 errors.add("data", message);
             }
-            Keys::Any(_) => {}
+            RequiredKeys::Any(_) => {}
             // Check only the JSON syntax, and keep the content out of the error message.
-            Keys::Json(key) => match self.data.get(*key) {
+            RequiredKeys::Json(key) => match self.data.get(*key) {
                 None => errors.add(format!("data[{key}]"), format!("is required by type {kind}")),
                 Some(value) if serde_json::from_slice::<serde_json::Value>(value).is_err() => {
                     errors.add(format!("data[{key}]"), "is not JSON");
@@ -88,7 +97,7 @@ impl Rules for Secret {
         }
     }
 
-    fn check_change(&self, before: &Self, errors: &mut Errors) {
+    fn validate_update(&self, before: &Self, errors: &mut Errors) {
         if before.r#type != self.r#type {
             let message = format!(
                 "cannot change from {}; delete the secret and create it again",
@@ -112,22 +121,22 @@ impl Rules for Secret {
         Progress::Reached
     }
 
-    fn pods(&mut self) -> Option<Pods<'_>> {
+    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
         None
     }
 
-    fn row(&self, now: i64) -> Vec<Cell> {
+    fn table_row(&self, now: i64) -> Vec<Cell> {
         vec![
-            rules::name(self),
+            rules::name_cell(self),
             cell("TYPE", &self.r#type),
             cell("DATA", self.data.len()),
-            rules::age(self, now),
+            rules::age_cell(self, now),
         ]
     }
 }
 
 /// Moves `stringData` into `data`.
-pub(crate) fn string_data(secret: &mut Secret) {
+pub(crate) fn merge_string_data(secret: &mut Secret) {
     let written = std::mem::take(&mut secret.string_data);
     let bytes = written.into_iter().map(|(key, value)| (key, value.into_bytes()));
     secret.data.extend(bytes);

@@ -10,13 +10,14 @@ use std::ops::RangeInclusive;
 use proto::v1::int_or_string::Value;
 use proto::v1::{Condition, IntOrString, PodSpec, Service, ServicePort, ServiceSpec, ServiceStatus};
 
-use super::network_policy::{Range, not_a_range};
-use crate::default::text;
+use super::network_policy::{Cidr, invalid_cidr_message};
+use crate::default::set_if_empty;
 use crate::rules::{
-    self, About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules, Scope, Status, cell, wide,
+    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
+    WorkloadFields, cell, wide,
 };
-use crate::text::shown;
-use crate::validate::{Errors, labels};
+use crate::text::excerpt;
+use crate::validate::{Errors, validate_labels};
 use crate::{name, sidecar};
 
 /// The `clusterIP` of a headless Service, whose DNS name resolves to the pods.
@@ -52,7 +53,7 @@ pub const SAME_NODE: &str = "PreferSameNode";
 const PORTS_MAX: usize = 250;
 
 /// Whether the Service has or needs a cluster IP.
-pub fn has_address(spec: &ServiceSpec) -> bool {
+pub fn has_cluster_ip(spec: &ServiceSpec) -> bool {
     spec.r#type != EXTERNAL_NAME && spec.cluster_ip != HEADLESS
 }
 
@@ -66,12 +67,12 @@ pub fn has_node_ports(spec: &ServiceSpec) -> bool {
 }
 
 /// Whether the Service occupies ports on the nodes.
-pub fn is_at_nodes(spec: &ServiceSpec) -> bool {
+pub fn uses_node_ports_or_addresses(spec: &ServiceSpec) -> bool {
     matches!(spec.r#type.as_str(), NODE_PORT | LOAD_BALANCER)
 }
 
 /// Whether the Service is reachable from outside the cluster.
-fn is_reached_from_outside(spec: &ServiceSpec) -> bool {
+fn is_externally_reachable(spec: &ServiceSpec) -> bool {
     match spec.r#type.as_str() {
         NODE_PORT | LOAD_BALANCER => true,
         CLUSTER_IP => !spec.external_i_ps.is_empty(),
@@ -79,27 +80,27 @@ fn is_reached_from_outside(spec: &ServiceSpec) -> bool {
     }
 }
 
-impl Rules for Service {
-    const ABOUT: About = About {
+impl KindRules for Service {
+    const INFO: KindInfo = KindInfo {
         api_version: "v1",
         plural: "services",
-        short: &["svc"],
+        short_names: &["svc"],
         categories: &["all"],
         scope: Scope::Namespaced,
-        name: name::dns1123_label, // it becomes a label of a DNS name
-        made_by: MadeBy::People,
+        validate_name: name::validate_dns1123_label, // it becomes a label of a DNS name
+        created_by: CreatedBy::Users,
         pruned: true,
-        read_by: Least::View,
-        written_by: Least::Edit,
+        read_by: BuiltinRole::View,
+        written_by: BuiltinRole::Edit,
         stored: true,
-        rank: Rank::Named,
-        idle: None,
+        rank: CreationOrder::Referenced,
+        inactive_reason: None,
     };
 
-    fn complete(&mut self) {
+    fn apply_defaults(&mut self) {
         let Some(spec) = &mut self.spec else { return };
-        text(&mut spec.r#type, CLUSTER_IP);
-        text(&mut spec.session_affinity, "None");
+        set_if_empty(&mut spec.r#type, CLUSTER_IP);
+        set_if_empty(&mut spec.session_affinity, "None");
         match spec.session_affinity.as_str() {
             CLIENT_IP => {
                 let config = spec.session_affinity_config.get_or_insert_default();
@@ -109,10 +110,10 @@ impl Rules for Service {
             _ => spec.session_affinity_config = None, // as in Kubernetes: it would have no effect
         }
         if spec.r#type != EXTERNAL_NAME {
-            text(&mut spec.internal_traffic_policy, CLUSTER);
+            set_if_empty(&mut spec.internal_traffic_policy, CLUSTER);
         }
-        if is_reached_from_outside(spec) {
-            text(&mut spec.external_traffic_policy, CLUSTER);
+        if is_externally_reachable(spec) {
+            set_if_empty(&mut spec.external_traffic_policy, CLUSTER);
         }
         if spec.r#type == LOAD_BALANCER {
             spec.allocate_load_balancer_node_ports.get_or_insert(true);
@@ -125,7 +126,7 @@ impl Rules for Service {
             }
         }
         for port in &mut spec.ports {
-            text(&mut port.protocol, "TCP");
+            set_if_empty(&mut port.protocol, "TCP");
             let target = port.target_port.get_or_insert_default();
             // Clients send 0 for an unset `targetPort`.
             if matches!(&target.value, None | Some(Value::Number(0))) {
@@ -134,20 +135,20 @@ impl Rules for Service {
         }
     }
 
-    fn check(&self, errors: &mut Errors) {
+    fn validate(&self, errors: &mut Errors) {
         let Some(spec) = &self.spec else {
             return errors.add("spec", "is required");
         };
-        labels(errors, "spec.selector", &spec.selector);
-        addresses(errors, spec);
-        external_name(errors, spec);
-        ports(errors, spec);
-        affinity(errors, spec);
-        traffic(errors, spec);
+        validate_labels(errors, "spec.selector", &spec.selector);
+        validate_addresses(errors, spec);
+        validate_external_name(errors, spec);
+        validate_ports(errors, spec);
+        validate_affinity(errors, spec);
+        validate_traffic_settings(errors, spec);
     }
 
     /// The cluster IP is immutable, because clients depend on it.
-    fn check_change(&self, before: &Self, errors: &mut Errors) {
+    fn validate_update(&self, before: &Self, errors: &mut Errors) {
         let (Some(spec), Some(before)) = (&self.spec, &before.spec) else {
             return;
         };
@@ -166,27 +167,27 @@ impl Rules for Service {
         Progress::Reached
     }
 
-    fn pods(&mut self) -> Option<Pods<'_>> {
+    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
         None
     }
 
-    fn row(&self, now: i64) -> Vec<Cell> {
+    fn table_row(&self, now: i64) -> Vec<Cell> {
         let none = ServiceSpec::default();
         let spec = self.spec.as_ref().unwrap_or(&none);
         vec![
-            rules::name(self),
+            rules::name_cell(self),
             cell("TYPE", &spec.r#type),
             cell("CLUSTER-IP", &spec.cluster_ip),
-            cell("EXTERNAL-IP", outside(self)),
-            cell("PORT(S)", ports_text(spec)),
-            rules::age(self, now),
-            wide("SELECTOR", selector_text(spec)),
+            cell("EXTERNAL-IP", format_external_ips(self)),
+            cell("PORT(S)", format_ports(spec)),
+            rules::age_cell(self, now),
+            wide("SELECTOR", format_selector(spec)),
         ]
     }
 }
 
 impl Status for ServiceStatus {
-    fn first() -> Self {
+    fn initial() -> Self {
         Self::default()
     }
 
@@ -201,19 +202,19 @@ impl Status for ServiceStatus {
 
 /// Carries allocated values over from the stored Service `before`. Values that the new type does not use are cleared unless the
 /// update changed them, so a user can change the type without editing the address.
-pub fn follow(service: &mut Service, before: &Service) {
+pub fn carry_over_allocations(service: &mut Service, before: &Service) {
     let (Some(spec), Some(before)) = (&mut service.spec, &before.spec) else {
         return;
     };
     if spec.r#type != EXTERNAL_NAME && before.r#type != EXTERNAL_NAME {
-        text(&mut spec.cluster_ip, &before.cluster_ip);
+        set_if_empty(&mut spec.cluster_ip, &before.cluster_ip);
     } else if spec.r#type == EXTERNAL_NAME && spec.cluster_ip == before.cluster_ip {
         spec.cluster_ip.clear();
     }
     if spec.r#type != EXTERNAL_NAME && spec.external_name == before.external_name {
         spec.external_name.clear();
     }
-    if !is_reached_from_outside(spec) && spec.external_traffic_policy == before.external_traffic_policy {
+    if !is_externally_reachable(spec) && spec.external_traffic_policy == before.external_traffic_policy {
         spec.external_traffic_policy.clear();
     }
     if spec.r#type != LOAD_BALANCER
@@ -258,7 +259,7 @@ fn keep_node_ports(ports: &mut [ServicePort], before: &[ServicePort]) {
     }
 }
 
-fn addresses(errors: &mut Errors, spec: &ServiceSpec) {
+fn validate_addresses(errors: &mut Errors, spec: &ServiceSpec) {
     let path = "spec.clusterIP";
     match spec.cluster_ip.as_str() {
         "" => {}
@@ -274,29 +275,29 @@ fn addresses(errors: &mut Errors, spec: &ServiceSpec) {
         }
         HEADLESS => {}
         text if text.parse::<Ipv4Addr>().is_err() => {
-            let message = format!("must be an IPv4 address or None, is `{}`", shown(text));
+            let message = format!("must be an IPv4 address or None, is `{}`", excerpt(text));
             errors.add(path, message);
         }
         _ => {}
     }
-    let wish = spec.load_balancer_ip.as_str();
-    if !wish.is_empty() && wish.parse::<Ipv4Addr>().is_err() {
+    let requested_ip = spec.load_balancer_ip.as_str();
+    if !requested_ip.is_empty() && requested_ip.parse::<Ipv4Addr>().is_err() {
         errors.add(
             "spec.loadBalancerIP",
-            format!("`{}` is not an IPv4 address", shown(wish)),
+            format!("`{}` is not an IPv4 address", excerpt(requested_ip)),
         );
     }
     let mut seen = std::collections::BTreeSet::new();
     for (index, text) in spec.external_i_ps.iter().enumerate() {
         let path = format!("spec.externalIPs[{index}]");
         if !seen.insert(text) {
-            errors.add(path, format!("{} appears twice", shown(text)));
+            errors.add(path, format!("{} appears twice", excerpt(text)));
             continue;
         }
         match text.parse::<Ipv4Addr>() {
-            Err(_) => errors.add(path, format!("`{}` is not an IPv4 address", shown(text))),
+            Err(_) => errors.add(path, format!("`{}` is not an IPv4 address", excerpt(text))),
             // Such an address would shadow a cloud metadata service or the node's local services.
-            Ok(address) if is_special(address) => {
+            Ok(address) if is_special_address(address) => {
                 errors.add(
                     path,
                     format!(
@@ -312,7 +313,7 @@ fn addresses(errors: &mut Errors, spec: &ServiceSpec) {
     }
 }
 
-pub(super) fn is_special(address: Ipv4Addr) -> bool {
+pub(super) fn is_special_address(address: Ipv4Addr) -> bool {
     address.is_unspecified()
         || address.is_loopback()
         || address.is_link_local()
@@ -320,7 +321,7 @@ pub(super) fn is_special(address: Ipv4Addr) -> bool {
         || address.is_broadcast()
 }
 
-fn external_name(errors: &mut Errors, spec: &ServiceSpec) {
+fn validate_external_name(errors: &mut Errors, spec: &ServiceSpec) {
     let path = "spec.externalName";
     let text = spec.external_name.as_str();
     if spec.r#type != EXTERNAL_NAME {
@@ -341,12 +342,12 @@ fn external_name(errors: &mut Errors, spec: &ServiceSpec) {
     }
     errors.check(
         path,
-        name::dns1123_subdomain(text.strip_suffix('.').unwrap_or(text)),
+        name::validate_dns1123_subdomain(text.strip_suffix('.').unwrap_or(text)),
     );
 }
 
-fn ports(errors: &mut Errors, spec: &ServiceSpec) {
-    if spec.ports.is_empty() && has_address(spec) {
+fn validate_ports(errors: &mut Errors, spec: &ServiceSpec) {
+    if spec.ports.is_empty() && has_cluster_ip(spec) {
         errors.add(
             "spec.ports",
             "at least one port is required; without an address (clusterIP: None) there may be none",
@@ -365,9 +366,9 @@ fn ports(errors: &mut Errors, spec: &ServiceSpec) {
     for (index, port) in spec.ports.iter().enumerate() {
         let path = format!("spec.ports[{index}]");
         if !port.name.is_empty() {
-            errors.check(format!("{path}.name"), name::dns1123_label(&port.name));
+            errors.check(format!("{path}.name"), name::validate_dns1123_label(&port.name));
             if let Some(first) = names.insert(port.name.as_str(), index) {
-                let message = format!("`{}` is the name of spec.ports[{first}] too", shown(&port.name));
+                let message = format!("`{}` is the name of spec.ports[{first}] too", excerpt(&port.name));
                 errors.add(format!("{path}.name"), message);
             }
         } else if spec.ports.len() > 1 {
@@ -385,10 +386,13 @@ fn ports(errors: &mut Errors, spec: &ServiceSpec) {
                 );
                 errors.add(format!("{path}.port"), message);
             }
-            target(errors, format!("{path}.targetPort"), port.target_port.as_ref());
+            validate_target_port(errors, format!("{path}.targetPort"), port.target_port.as_ref());
         }
         if !port.app_protocol.is_empty() {
-            errors.check(format!("{path}.appProtocol"), name::label_key(&port.app_protocol));
+            errors.check(
+                format!("{path}.appProtocol"),
+                name::validate_label_key(&port.app_protocol),
+            );
         }
         if port.node_port == 0 {
             continue;
@@ -417,15 +421,15 @@ fn ports(errors: &mut Errors, spec: &ServiceSpec) {
     }
 }
 
-fn target(errors: &mut Errors, path: String, target: Option<&IntOrString>) {
+fn validate_target_port(errors: &mut Errors, path: String, target: Option<&IntOrString>) {
     match target.and_then(|target| target.value.as_ref()) {
         Some(Value::Number(number)) => errors.range(path, *number, 1, 65_535),
-        Some(Value::Text(text)) => errors.check(path, name::port(text)),
+        Some(Value::Text(text)) => errors.check(path, name::validate_port_name(text)),
         None => {}
     }
 }
 
-fn affinity(errors: &mut Errors, spec: &ServiceSpec) {
+fn validate_affinity(errors: &mut Errors, spec: &ServiceSpec) {
     let config = spec.session_affinity_config.as_ref();
     if let Some(seconds) = config.and_then(|config| config.client_ip.as_ref()?.timeout_seconds) {
         let path = "spec.sessionAffinityConfig.clientIP.timeoutSeconds".to_owned();
@@ -433,8 +437,8 @@ fn affinity(errors: &mut Errors, spec: &ServiceSpec) {
     }
 }
 
-fn traffic(errors: &mut Errors, spec: &ServiceSpec) {
-    if !is_reached_from_outside(spec) && !spec.external_traffic_policy.is_empty() {
+fn validate_traffic_settings(errors: &mut Errors, spec: &ServiceSpec) {
+    if !is_externally_reachable(spec) && !spec.external_traffic_policy.is_empty() {
         let message =
             "is for services that are reached from outside: types NodePort and LoadBalancer, or externalIPs";
         errors.add("spec.externalTrafficPolicy", message);
@@ -445,10 +449,10 @@ fn traffic(errors: &mut Errors, spec: &ServiceSpec) {
             "is for type: LoadBalancer only",
         );
     }
-    sources(errors, spec);
+    validate_source_ranges(errors, spec);
 }
 
-fn sources(errors: &mut Errors, spec: &ServiceSpec) {
+fn validate_source_ranges(errors: &mut Errors, spec: &ServiceSpec) {
     let path = "spec.loadBalancerSourceRanges";
     let ranges = &spec.load_balancer_source_ranges;
     if ranges.is_empty() {
@@ -464,8 +468,8 @@ fn sources(errors: &mut Errors, spec: &ServiceSpec) {
         return errors.add(path, message);
     }
     for (index, text) in ranges.iter().enumerate() {
-        if !Range::parse(text).is_some_and(|range| range.is_ipv4()) {
-            errors.add(format!("{path}[{index}]"), not_a_range(text));
+        if !Cidr::parse(text).is_some_and(|range| range.is_ipv4()) {
+            errors.add(format!("{path}[{index}]"), invalid_cidr_message(text));
         }
     }
 }
@@ -476,7 +480,7 @@ pub fn pod_port(port: &ServicePort, pod: &PodSpec) -> u32 {
         None => port.port,
         Some(Value::Number(number)) => *number,
         Some(Value::Text(name)) => {
-            let mut all = sidecar::lasting(pod).flat_map(|container| &container.ports);
+            let mut all = sidecar::long_running(pod).flat_map(|container| &container.ports);
             let same = all.find(|there| there.name == *name && there.protocol == port.protocol);
             same.map_or(0, |there| there.container_port)
         }
@@ -485,7 +489,7 @@ pub fn pod_port(port: &ServicePort, pod: &PodSpec) -> u32 {
 }
 
 /// Formats the EXTERNAL-IP column as kubectl does.
-pub fn outside(service: &Service) -> String {
+pub fn format_external_ips(service: &Service) -> String {
     let Some(spec) = &service.spec else {
         return String::new();
     };
@@ -506,7 +510,7 @@ pub fn outside(service: &Service) -> String {
 }
 
 /// Formats the ports: `80/TCP,443:30443/TCP`.
-pub fn ports_text(spec: &ServiceSpec) -> String {
+pub fn format_ports(spec: &ServiceSpec) -> String {
     let port = |port: &ServicePort| match port.node_port {
         0 => format!("{}/{}", port.port, port.protocol),
         node => format!("{}:{node}/{}", port.port, port.protocol),
@@ -515,7 +519,7 @@ pub fn ports_text(spec: &ServiceSpec) -> String {
 }
 
 /// Formats the selector: `app=web,tier=front`.
-pub fn selector_text(spec: &ServiceSpec) -> String {
+pub fn format_selector(spec: &ServiceSpec) -> String {
     let pairs = spec.selector.iter().map(|(key, value)| format!("{key}={value}"));
     pairs.collect::<Vec<_>>().join(",")
 }

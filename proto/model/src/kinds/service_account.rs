@@ -3,43 +3,45 @@
 use proto::v1::ServiceAccount;
 
 use crate::name;
-use crate::rules::{self, About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules, Scope};
+use crate::rules::{
+    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
+};
 use crate::validate::{Errors, pod};
 
-impl Rules for ServiceAccount {
-    const ABOUT: About = About {
+impl KindRules for ServiceAccount {
+    const INFO: KindInfo = KindInfo {
         api_version: "v1",
         plural: "serviceaccounts",
-        short: &["sa"],
+        short_names: &["sa"],
         categories: &[],
         scope: Scope::Namespaced,
-        name: name::dns1123_subdomain,
-        made_by: MadeBy::People,
+        validate_name: name::validate_dns1123_subdomain,
+        created_by: CreatedBy::Users,
         pruned: true,
-        read_by: Least::View,
-        written_by: Least::Edit,
+        read_by: BuiltinRole::View,
+        written_by: BuiltinRole::Edit,
         stored: true,
-        rank: Rank::Named,
-        idle: None,
+        rank: CreationOrder::Referenced,
+        inactive_reason: None,
     };
 
-    fn complete(&mut self) {}
+    fn apply_defaults(&mut self) {}
 
-    fn check(&self, errors: &mut Errors) {
-        pod::pull_secrets(errors, "", &self.image_pull_secrets);
+    fn validate(&self, errors: &mut Errors) {
+        pod::validate_pull_secrets(errors, "", &self.image_pull_secrets);
     }
 
-    fn check_change(&self, _: &Self, _: &mut Errors) {}
+    fn validate_update(&self, _: &Self, _: &mut Errors) {}
 
     fn progress(&self, _: i64) -> Progress {
         Progress::Reached
     }
 
-    fn pods(&mut self) -> Option<Pods<'_>> {
+    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
         None
     }
 
-    fn row(&self, now: i64) -> Vec<Cell> {
-        vec![rules::name(self), rules::age(self, now)]
+    fn table_row(&self, now: i64) -> Vec<Cell> {
+        vec![rules::name_cell(self), rules::age_cell(self, now)]
     }
 }

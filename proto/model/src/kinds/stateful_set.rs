@@ -11,7 +11,10 @@ use proto::v1::{
 
 use super::persistent_volume_claim as claim;
 
-use crate::rules::{self, About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules, Scope, Status, cell};
+use crate::rules::{
+    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
+    WorkloadFields, cell,
+};
 use crate::validate::{self, Errors};
 use crate::{Kind, default, name, workload};
 
@@ -29,56 +32,56 @@ pub const REVISION: &str = "controller-revision-hash";
 /// Maximum name length. The name must fit in a label value with a hash suffix, and in a host name with an ordinal suffix.
 const NAME_MAX: usize = 52;
 
-impl Rules for StatefulSet {
-    const ABOUT: About = About {
+impl KindRules for StatefulSet {
+    const INFO: KindInfo = KindInfo {
         api_version: "apps/v1",
         plural: "statefulsets",
-        short: &["sts"],
+        short_names: &["sts"],
         categories: &["all"],
         scope: Scope::Namespaced,
-        name: short_label,
-        made_by: MadeBy::People,
+        validate_name,
+        created_by: CreatedBy::Users,
         pruned: true,
-        read_by: Least::View,
-        written_by: Least::Edit,
+        read_by: BuiltinRole::View,
+        written_by: BuiltinRole::Edit,
         stored: true,
-        rank: Rank::Workload,
-        idle: None,
+        rank: CreationOrder::Workload,
+        inactive_reason: None,
     };
 
-    fn complete(&mut self) {
+    fn apply_defaults(&mut self) {
         let Some(spec) = &mut self.spec else { return };
         spec.replicas.get_or_insert(1);
         spec.revision_history_limit.get_or_insert(10);
-        default::text(&mut spec.pod_management_policy, "OrderedReady");
+        default::set_if_empty(&mut spec.pod_management_policy, "OrderedReady");
         let strategy = spec.update_strategy.get_or_insert_default();
-        default::text(&mut strategy.r#type, "RollingUpdate");
-        workload::complete(&mut spec.template);
+        default::set_if_empty(&mut strategy.r#type, "RollingUpdate");
+        workload::default_template(&mut spec.template);
         for template in &mut spec.volume_claim_templates {
             // Manifests exported from a cluster include these fields.
             template.status = None;
-            for (said, is) in [
+            for (value, is) in [
                 (
                     &mut template.api_version,
                     Kind::PersistentVolumeClaim.api_version(),
                 ),
                 (&mut template.kind, Kind::PersistentVolumeClaim.as_str()),
             ] {
-                if said == is {
-                    said.clear();
+                if value == is {
+                    value.clear();
                 }
             }
             if let Some(spec) = &mut template.spec {
-                claim::complete(template.metadata.as_ref(), spec);
+                claim::default_spec(template.metadata.as_ref(), spec);
             }
         }
     }
 
-    fn check(&self, errors: &mut Errors) {
+    fn validate(&self, errors: &mut Errors) {
         let Some(spec) = &self.spec else {
             return errors.add("spec", "is required");
         };
-        workload::replicas(errors, spec.replicas);
+        workload::validate_replicas(errors, spec.replicas);
         let start = spec.ordinals.as_ref().map_or(0, |ordinals| ordinals.start);
         for (path, number) in [
             ("spec.minReadySeconds", spec.min_ready_seconds),
@@ -93,22 +96,22 @@ impl Rules for StatefulSet {
         if !spec.service_name.is_empty() {
             errors.check(
                 "spec.serviceName".to_owned(),
-                name::dns1123_label(&spec.service_name),
+                name::validate_dns1123_label(&spec.service_name),
             );
         }
         if let Some(written) = &spec.update_strategy {
-            strategy(errors, written);
+            validate_strategy(errors, written);
         }
-        workload::selector(errors, spec.selector.as_ref(), spec.template.as_ref());
-        claims(errors, &spec.volume_claim_templates);
+        workload::validate_selector(errors, spec.selector.as_ref(), spec.template.as_ref());
+        validate_claim_templates(errors, &spec.volume_claim_templates);
         let mut template = spec.template.clone();
         if let Some(pods) = template.as_mut().and_then(|template| template.spec.as_mut()) {
             mount_claims(pods, &spec.volume_claim_templates, str::to_owned);
         }
-        workload::template(errors, template.as_ref());
+        workload::validate_template(errors, template.as_ref());
     }
 
-    fn check_change(&self, before: &Self, errors: &mut Errors) {
+    fn validate_update(&self, before: &Self, errors: &mut Errors) {
         let (Some(was), Some(is)) = (&before.spec, &self.spec) else {
             return;
         };
@@ -136,7 +139,7 @@ impl Rules for StatefulSet {
         for (index, (new, old)) in new_claims.iter().zip(old_claims).enumerate() {
             if let (Some(new), Some(old)) = (&new.spec, &old.spec) {
                 let path = format!("spec.volumeClaimTemplates[{index}].spec");
-                claim::growth(errors, &path, new, old);
+                claim::validate_resize(errors, &path, new, old);
             }
         }
     }
@@ -147,25 +150,25 @@ impl Rules for StatefulSet {
         let spec = self.spec.clone().unwrap_or_default();
         let status = self.status.clone().unwrap_or_default();
         let wanted = spec.replicas.unwrap_or(1);
-        let say = |text: String| Progress::Waiting(format!("statefulset/{}: {text}", meta.name));
+        let waiting = |text: String| Progress::Waiting(format!("statefulset/{}: {text}", meta.name));
         if status.observed_generation < meta.generation {
-            return say("waiting for the spec to be observed".to_owned());
+            return waiting("waiting for the spec to be observed".to_owned());
         }
         let updated = wanted.saturating_sub(partition(&spec)).max(0);
         if !is_on_delete(&spec) && status.updated_replicas < updated {
-            return say(format!(
+            return waiting(format!(
                 "{} of {updated} new pods have been updated",
                 status.updated_replicas
             ));
         }
         if status.replicas > wanted {
-            return say(format!(
+            return waiting(format!(
                 "{} pods are pending termination",
                 status.replicas - wanted
             ));
         }
         if status.available_replicas < wanted {
-            return say(format!(
+            return waiting(format!(
                 "{} of {wanted} pods are available",
                 status.available_replicas
             ));
@@ -173,23 +176,23 @@ impl Rules for StatefulSet {
         Progress::Reached
     }
 
-    fn pods(&mut self) -> Option<Pods<'_>> {
+    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
         let spec = self.spec.get_or_insert_default();
-        Some(Pods {
+        Some(WorkloadFields {
             replicas: Some(&mut spec.replicas),
             template: &mut spec.template,
-            rolls: true,
+            rolls_out: true,
         })
     }
 
-    fn row(&self, now: i64) -> Vec<Cell> {
+    fn table_row(&self, now: i64) -> Vec<Cell> {
         let spec = self.spec.as_ref();
         let wanted = spec.and_then(|spec| spec.replicas).unwrap_or(1);
         let ready = self.status.as_ref().map_or(0, |status| status.ready_replicas);
         let mut row = vec![
-            rules::name(self),
+            rules::name_cell(self),
             cell("READY", format!("{ready}/{wanted}")),
-            rules::age(self, now),
+            rules::age_cell(self, now),
         ];
         let [containers, images, _] = workload::cells(spec.and_then(|spec| spec.template.as_ref()), None);
         row.extend([containers, images]);
@@ -198,7 +201,7 @@ impl Rules for StatefulSet {
 }
 
 impl Status for StatefulSetStatus {
-    fn first() -> Self {
+    fn initial() -> Self {
         Self::default()
     }
 
@@ -251,13 +254,16 @@ pub fn mount_claims(pods: &mut PodSpec, templates: &[PersistentVolumeClaim], nam
     }
 }
 
-fn claims(errors: &mut Errors, templates: &[PersistentVolumeClaim]) {
+fn validate_claim_templates(errors: &mut Errors, templates: &[PersistentVolumeClaim]) {
     let mut names = BTreeSet::new();
     for (index, template) in templates.iter().enumerate() {
         let path = format!("spec.volumeClaimTemplates[{index}]");
         let meta = template.metadata.clone().unwrap_or_default();
         if errors.required(format!("{path}.metadata.name"), &meta.name) {
-            errors.check(format!("{path}.metadata.name"), name::dns1123_label(&meta.name));
+            errors.check(
+                format!("{path}.metadata.name"),
+                name::validate_dns1123_label(&meta.name),
+            );
             if !names.insert(meta.name.clone()) {
                 errors.add(
                     format!("{path}.metadata.name"),
@@ -266,9 +272,9 @@ fn claims(errors: &mut Errors, templates: &[PersistentVolumeClaim]) {
             }
         }
         let of_meta = format!("{path}.metadata");
-        validate::written_metadata(errors, &of_meta, &meta);
-        validate::well_known(errors, &of_meta, Kind::PersistentVolumeClaim, &meta);
-        for (field, said, is) in [
+        validate::validate_template_metadata(errors, &of_meta, &meta);
+        validate::validate_well_known_keys(errors, &of_meta, Kind::PersistentVolumeClaim, &meta);
+        for (field, value, is) in [
             (
                 "apiVersion",
                 &template.api_version,
@@ -276,12 +282,12 @@ fn claims(errors: &mut Errors, templates: &[PersistentVolumeClaim]) {
             ),
             ("kind", &template.kind, Kind::PersistentVolumeClaim.as_str()),
         ] {
-            if !said.is_empty() {
+            if !value.is_empty() {
                 errors.add(format!("{path}.{field}"), format!("must be {is} or unset"));
             }
         }
         if let Some(spec) = &template.spec {
-            claim::spec(errors, &format!("{path}.spec"), spec);
+            claim::validate_spec(errors, &format!("{path}.spec"), spec);
         }
     }
 }
@@ -297,8 +303,8 @@ fn without_sizes(templates: &[PersistentVolumeClaim]) -> Vec<PersistentVolumeCla
 }
 
 /// Kubernetes accepts longer names but then never creates a pod (k8s#64023).
-fn short_label(text: &str) -> Result<(), String> {
-    name::dns1123_label(text)?;
+fn validate_name(text: &str) -> Result<(), String> {
+    name::validate_dns1123_label(text)?;
     if text.len() > NAME_MAX {
         return Err(format!(
             "must have at most {NAME_MAX} characters, has {}: its pod names append a suffix",
@@ -308,7 +314,7 @@ fn short_label(text: &str) -> Result<(), String> {
     Ok(())
 }
 
-fn strategy(errors: &mut Errors, strategy: &StatefulSetUpdateStrategy) {
+fn validate_strategy(errors: &mut Errors, strategy: &StatefulSetUpdateStrategy) {
     let Some(rolling) = &strategy.rolling_update else {
         return;
     };
@@ -319,13 +325,13 @@ fn strategy(errors: &mut Errors, strategy: &StatefulSetUpdateStrategy) {
     errors.range(format!("{path}.partition"), rolling.partition, 0, i32::MAX);
     let path = format!("{path}.maxUnavailable");
     let unavailable = rolling.max_unavailable.as_ref();
-    if workload::share(errors, path.clone(), unavailable, true) == Some(0) {
+    if workload::validate_int_or_percent(errors, path.clone(), unavailable, true) == Some(0) {
         errors.add(path, "must not be 0: the rollout could not progress");
     }
 }
 
 /// Returns `maxUnavailable` for a rolling update. It is at least one, and a percentage is rounded up.
-pub fn unavailable_max(spec: &StatefulSetSpec) -> i32 {
+pub fn max_unavailable(spec: &StatefulSetSpec) -> i32 {
     let strategy = spec.update_strategy.as_ref();
     let rolling = strategy.and_then(|strategy| strategy.rolling_update.as_ref());
     let written = rolling.and_then(|rolling| rolling.max_unavailable.as_ref()?.value.as_ref());

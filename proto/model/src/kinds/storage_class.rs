@@ -2,69 +2,72 @@
 
 use proto::v1::{ObjectMeta, StorageClass};
 
-use crate::rules::{self, About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules, Scope, cell};
+use crate::rules::{
+    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
+    cell,
+};
 use crate::validate::Errors;
 use crate::{default, name};
 
 /// The annotation that marks the default class, which applies to claims that name no class.
 pub const DEFAULT: &str = "storageclass.kubernetes.io/is-default-class";
 /// The provisioner of directories on node disks, followed by its aliases from single-node distributions.
-const LOCAL: [&str; 4] = [
+const LOCAL_PROVISIONERS: [&str; 4] = [
     "bulkhead.io/local",
     "rancher.io/local-path",
     "k8s.io/minikube-hostpath",
     "docker.io/hostpath",
 ];
 /// The aliases whose original provisioners have no parameters and ignore any that a class sets.
-const WITHOUT_PARAMETERS: [&str; 2] = [LOCAL[2], LOCAL[3]];
+const WITHOUT_PARAMETERS: [&str; 2] = [LOCAL_PROVISIONERS[2], LOCAL_PROVISIONERS[3]];
 /// The only supported parameter, and its allowed values.
 const BACKING: &str = "backing";
 const BACKINGS: [&str; 2] = ["directory", "image"];
 /// The provisioner of classes with statically provisioned volumes.
-const NOBODY: &str = "kubernetes.io/no-provisioner";
+const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
 /// The binding mode that delays binding until the claim's first pod is scheduled.
-const FIRST_POD: &str = "WaitForFirstConsumer";
+const WAIT_FOR_FIRST_CONSUMER: &str = "WaitForFirstConsumer";
 /// The names of the built-in classes. Third-party manifests use the last two without defining them, because single-node
 /// distributions provide them.
-const OF_THE_CLUSTER: [&str; 3] = ["local", "local-path", "standard"];
+const BUILTIN_NAMES: [&str; 3] = ["local", "local-path", "standard"];
 
-impl Rules for StorageClass {
-    const ABOUT: About = About {
+impl KindRules for StorageClass {
+    const INFO: KindInfo = KindInfo {
         api_version: "storage.k8s.io/v1",
         plural: "storageclasses",
-        short: &["sc"],
+        short_names: &["sc"],
         categories: &[],
         scope: Scope::Cluster,
-        name: name::dns1123_subdomain,
-        made_by: MadeBy::People,
+        validate_name: name::validate_dns1123_subdomain,
+        created_by: CreatedBy::Users,
         pruned: true,
-        read_by: Least::ClusterAdmin,
-        written_by: Least::ClusterAdmin,
+        read_by: BuiltinRole::ClusterAdmin,
+        written_by: BuiltinRole::ClusterAdmin,
         stored: true,
-        rank: Rank::Named,
-        idle: None,
+        rank: CreationOrder::Referenced,
+        inactive_reason: None,
     };
 
-    fn complete(&mut self) {
-        default::text(&mut self.reclaim_policy, "Delete");
-        default::text(&mut self.volume_binding_mode, "Immediate");
+    fn apply_defaults(&mut self) {
+        default::set_if_empty(&mut self.reclaim_policy, "Delete");
+        default::set_if_empty(&mut self.volume_binding_mode, "Immediate");
     }
 
-    fn check(&self, errors: &mut Errors) {
-        if !self.provisioner.is_empty() && self.provisioner != NOBODY && !makes_volumes(self) {
+    fn validate(&self, errors: &mut Errors) {
+        if !self.provisioner.is_empty() && self.provisioner != NO_PROVISIONER && !provisions_volumes(self) {
             let message = format!(
                 "unknown provisioner {}: use {} for directories on node disks",
-                self.provisioner, LOCAL[0]
+                self.provisioner, LOCAL_PROVISIONERS[0]
             );
             errors.add("provisioner", message);
         }
-        let lets_be = WITHOUT_PARAMETERS.contains(&self.provisioner.as_str());
+        let ignores_parameters = WITHOUT_PARAMETERS.contains(&self.provisioner.as_str());
         for (name, value) in self
             .parameters
             .iter()
-            .filter(|(name, _)| *name == BACKING || !lets_be)
+            .filter(|(name, _)| *name == BACKING || !ignores_parameters)
         {
-            if name != BACKING || !makes_volumes(self) {
+            if name != BACKING || !provisions_volumes(self) {
                 let message = format!("`{name}` is not a parameter of {}: remove it", self.provisioner);
                 errors.add("parameters", message);
             } else if !BACKINGS.contains(&value.as_str()) {
@@ -76,9 +79,9 @@ impl Rules for StorageClass {
         }
     }
 
-    fn check_change(&self, before: &Self, errors: &mut Errors) {
+    fn validate_update(&self, before: &Self, errors: &mut Errors) {
         // Allow a change between aliases, because third-party manifests may redefine a built-in class.
-        let provisioner = match makes_volumes(self) && makes_volumes(before) {
+        let provisioner = match provisions_volumes(self) && provisions_volumes(before) {
             true => &self.provisioner,
             false => &before.provisioner,
         };
@@ -96,7 +99,7 @@ impl Rules for StorageClass {
                 errors.add(field, message);
             }
         }
-        if makes_images(self) != makes_images(before) {
+        if is_image_backed(self) != is_image_backed(before) {
             errors.add("parameters", message);
         }
     }
@@ -105,12 +108,12 @@ impl Rules for StorageClass {
         Progress::Reached
     }
 
-    fn pods(&mut self) -> Option<Pods<'_>> {
+    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
         None
     }
 
-    fn row(&self, now: i64) -> Vec<Cell> {
-        let mut name = rules::name(self);
+    fn table_row(&self, now: i64) -> Vec<Cell> {
+        let mut name = rules::name_cell(self);
         if is_default(self) {
             name.text.push_str(" (default)");
         }
@@ -120,7 +123,7 @@ impl Rules for StorageClass {
             cell("RECLAIMPOLICY", &self.reclaim_policy),
             cell("VOLUMEBINDINGMODE", &self.volume_binding_mode),
             cell("ALLOWVOLUMEEXPANSION", self.allow_volume_expansion),
-            rules::age(self, now),
+            rules::age_cell(self, now),
         ]
     }
 }
@@ -128,16 +131,16 @@ impl Rules for StorageClass {
 /// Whether this is a default class.
 pub fn is_default(class: &StorageClass) -> bool {
     let meta = class.metadata.as_ref();
-    meta.is_some_and(|meta| meta.annotations.get(DEFAULT).is_some_and(|said| said == "true"))
+    meta.is_some_and(|meta| meta.annotations.get(DEFAULT).is_some_and(|value| value == "true"))
 }
 
 /// Whether the class provisions volumes dynamically.
-pub fn makes_volumes(class: &StorageClass) -> bool {
-    LOCAL.contains(&class.provisioner.as_str())
+pub fn provisions_volumes(class: &StorageClass) -> bool {
+    LOCAL_PROVISIONERS.contains(&class.provisioner.as_str())
 }
 
 /// Whether the class's volumes are file system images.
-pub fn makes_images(class: &StorageClass) -> bool {
+pub fn is_image_backed(class: &StorageClass) -> bool {
     class
         .parameters
         .get(BACKING)
@@ -146,14 +149,14 @@ pub fn makes_images(class: &StorageClass) -> bool {
 
 /// Whether claims are bound before a pod uses them.
 pub fn is_immediate(class: &StorageClass) -> bool {
-    class.volume_binding_mode != FIRST_POD
+    class.volume_binding_mode != WAIT_FOR_FIRST_CONSUMER
 }
 
 /// Returns the built-in classes. The first is the default.
-pub fn of_the_cluster() -> [StorageClass; 3] {
-    OF_THE_CLUSTER.map(|name| {
-        let mut class = local(name);
-        if name == OF_THE_CLUSTER[0] {
+pub fn builtin_classes() -> [StorageClass; 3] {
+    BUILTIN_NAMES.map(|name| {
+        let mut class = local_class(name);
+        if name == BUILTIN_NAMES[0] {
             let annotations = &mut class.metadata.get_or_insert_default().annotations;
             annotations.insert(DEFAULT.to_owned(), "true".to_owned());
         }
@@ -162,15 +165,15 @@ pub fn of_the_cluster() -> [StorageClass; 3] {
 }
 
 /// Returns a class that provisions a directory on the node of a claim's first pod.
-pub fn local(name: &str) -> StorageClass {
+pub fn local_class(name: &str) -> StorageClass {
     StorageClass {
         metadata: Some(ObjectMeta {
             name: name.to_owned(),
             ..ObjectMeta::default()
         }),
-        provisioner: LOCAL[0].to_owned(),
+        provisioner: LOCAL_PROVISIONERS[0].to_owned(),
         reclaim_policy: "Delete".to_owned(),
-        volume_binding_mode: FIRST_POD.to_owned(),
+        volume_binding_mode: WAIT_FOR_FIRST_CONSUMER.to_owned(),
         allow_volume_expansion: true,
         ..StorageClass::default()
     }

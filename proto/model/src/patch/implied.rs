@@ -13,7 +13,7 @@ use serde_json::Value;
 use crate::{default, extended, quantity, read, write};
 
 /// The locations of the pod spec in workloads. A Pod's own spec is immutable.
-const SPECS: [&str; 2] = ["/spec/template/spec", "/spec/jobTemplate/spec/template/spec"];
+const POD_SPEC_POINTERS: [&str; 2] = ["/spec/template/spec", "/spec/jobTemplate/spec/template/spec"];
 /// The annotation in which `kubectl apply` sends the manifest.
 const MANIFEST: &str = "/metadata/annotations/kubectl.kubernetes.io~1last-applied-configuration";
 const REQUESTS: &str = "/resources/requests";
@@ -34,7 +34,7 @@ pub struct Adjustment {
 /// patch. An invalid manifest is left unchanged for the parser to reject.
 pub fn renew_defaults(before: &Value, patch: &Value, after: &mut Value) -> Vec<Adjustment> {
     let is_changed = |spec: &&str| before.pointer(spec) != after.pointer(spec);
-    let Some(spec) = SPECS.into_iter().find(is_changed) else {
+    let Some(spec) = POD_SPEC_POINTERS.into_iter().find(is_changed) else {
         return Vec::new();
     };
     let (Some(old_defaults), Some(new_defaults)) = (defaulted(before, spec), defaulted(after, spec)) else {
@@ -43,16 +43,18 @@ pub fn renew_defaults(before: &Value, patch: &Value, after: &mut Value) -> Vec<A
     let manifest = patch.pointer(MANIFEST).and_then(Value::as_str);
     let manifest: Option<Value> = manifest.and_then(|text| serde_json::from_str(text).ok());
     let mut adjustments = Vec::new();
-    for field in Field::all(after, spec) {
-        let Some(old) = field.of(before) else { continue };
-        let new = field.of(&new_defaults);
-        let was_default = field.of(&old_defaults) == Some(old);
-        if !was_default || new == Some(old) || field.of(after) != Some(old) || field.is_written(patch) {
+    for field in DerivedField::all(after, spec) {
+        let Some(old) = field.value_in(before) else {
+            continue;
+        };
+        let new = field.value_in(&new_defaults);
+        let was_default = field.value_in(&old_defaults) == Some(old);
+        if !was_default || new == Some(old) || field.value_in(after) != Some(old) || field.is_set_by(patch) {
             continue;
         }
         match (&manifest, new) {
-            (Some(manifest), _) if field.of(manifest).is_none() => {}
-            (None, Some(new)) if field.is_refused(old, new) => adjustments.push(Adjustment {
+            (Some(manifest), _) if field.value_in(manifest).is_none() => {}
+            (None, Some(new)) if field.would_be_rejected(old, new) => adjustments.push(Adjustment {
                 path: field.path(),
                 message: format!("changed from {old} to {new}, because its default depends on a field that this patch changes"),
             }),
@@ -65,39 +67,39 @@ pub fn renew_defaults(before: &Value, patch: &Value, after: &mut Value) -> Vec<A
 
 /// Returns the object with all derived fields reset to their defaults.
 fn defaulted(object: &Value, spec: &'static str) -> Option<Value> {
-    let fields = Some(Field::all(object, spec)).filter(|fields| fields.len() <= FIELDS_MAX)?;
+    let fields = Some(DerivedField::all(object, spec)).filter(|fields| fields.len() <= FIELDS_MAX)?;
     let mut object = object.clone();
     for field in fields {
         field.remove(&mut object);
     }
-    let read = read::parts("patched", write::value_json(&object).as_bytes());
+    let read = read::partial_manifests("patched", write::value_json(&object).as_bytes());
     let mut object = read.ok()?.pop()?.object;
-    default::object(&mut object);
+    default::apply_defaults(&mut object);
     Some(write::json(&object))
 }
 
 /// A field whose default derives from other fields ([`default::pod_spec`]). Except for the name, its parts are JSON pointers (RFC 6901).
-struct Field {
+struct DerivedField {
     spec: &'static str,
-    container: Option<Container>,
+    container: Option<ContainerRef>,
     /// The field's parent, relative to the container or the spec.
-    within: &'static str,
+    parent: &'static str,
     name: String,
 }
 
-struct Container {
+struct ContainerRef {
     list: &'static str,
     /// The index in the object where the field was found. Other objects are searched by name.
     index: usize,
     name: Value,
 }
 
-impl Field {
+impl DerivedField {
     fn all(object: &Value, spec: &'static str) -> Vec<Self> {
         let mut fields = vec![Self {
             spec,
             container: None,
-            within: "",
+            parent: "",
             name: "hostUsers".to_owned(),
         }];
         for list in ["/initContainers", "/containers"] {
@@ -110,12 +112,12 @@ impl Field {
                 let security = security.map(|name| ("/securityContext", name));
                 fields.extend(requests.chain(security).map(|(within, name)| Self {
                     spec,
-                    container: Some(Container {
+                    container: Some(ContainerRef {
                         list,
                         index,
                         name: container["name"].clone(),
                     }),
-                    within,
+                    parent: within,
                     name: name.to_owned(),
                 }));
             }
@@ -124,44 +126,44 @@ impl Field {
     }
 
     /// Returns the field's value in an object or a partial object.
-    fn of<'a>(&self, object: &'a Value) -> Option<&'a Value> {
+    fn value_in<'a>(&self, object: &'a Value) -> Option<&'a Value> {
         let mut holder = object.pointer(self.spec)?;
         if let Some(container) = &self.container {
             let mut all = holder.pointer(container.list)?.as_array()?.iter();
             holder = all.find(|other| other["name"] == container.name)?;
         }
-        holder.pointer(self.within)?.get(&self.name)
+        holder.pointer(self.parent)?.get(&self.name)
     }
 
     /// Returns the pointer to the field's parent in the object where it was found.
-    fn holder(&self) -> String {
+    fn parent_pointer(&self) -> String {
         match &self.container {
-            Some(Container { list, index, .. }) => format!("{}{list}/{index}{}", self.spec, self.within),
+            Some(ContainerRef { list, index, .. }) => format!("{}{list}/{index}{}", self.spec, self.parent),
             None => self.spec.to_owned(),
         }
     }
 
     fn remove(&self, object: &mut Value) {
-        if let Some(Value::Object(holder)) = object.pointer_mut(&self.holder()) {
+        if let Some(Value::Object(holder)) = object.pointer_mut(&self.parent_pointer()) {
             holder.shift_remove(&self.name);
         }
     }
 
     /// Whether the patch sets the field. For a JSON patch, whether an operation targets the field or one of its ancestors.
-    fn is_written(&self, patch: &Value) -> bool {
+    fn is_set_by(&self, patch: &Value) -> bool {
         let Value::Array(operations) = patch else {
-            return self.of(patch).is_some();
+            return self.value_in(patch).is_some();
         };
-        let own = format!("{}/{}/", self.holder(), self.name.replace('/', "~1"));
+        let own = format!("{}/{}/", self.parent_pointer(), self.name.replace('/', "~1"));
         let mut paths = operations.iter().filter_map(|one| one["path"].as_str());
         paths.any(|path| own.strip_prefix(path).is_some_and(|rest| rest.starts_with('/')))
     }
 
     /// Whether the old default would fail validation in the new template.
-    fn is_refused(&self, old: &Value, new: &Value) -> bool {
+    fn would_be_rejected(&self, old: &Value, new: &Value) -> bool {
         let amount = |value: &Value| quantity::parse(value.as_str()?).ok();
         match (amount(old), amount(new)) {
-            (Some(request), Some(limit)) if extended::is_unshared(&self.name) => request != limit,
+            (Some(request), Some(limit)) if extended::forbids_overcommit(&self.name) => request != limit,
             (Some(request), Some(limit)) => request > limit,
             _ => *new == true,
         }
@@ -171,10 +173,10 @@ impl Field {
     fn path(&self) -> String {
         let dotted = |pointer: &str| pointer.replace('/', ".");
         let mut path = dotted(self.spec.trim_start_matches('/'));
-        if let Some(Container { list, index, .. }) = &self.container {
-            path += &format!("{}[{index}]{}", dotted(list), dotted(self.within));
+        if let Some(ContainerRef { list, index, .. }) = &self.container {
+            path += &format!("{}[{index}]{}", dotted(list), dotted(self.parent));
         }
-        match self.within {
+        match self.parent {
             REQUESTS => format!("{path}[{}]", self.name),
             _ => format!("{path}.{}", self.name),
         }

@@ -11,9 +11,9 @@
 
 use serde_json::Value;
 
-use super::{PatchError, refuse};
+use super::{PatchError, patch_error};
 use crate::json_size::{DEPTH_MAX, JsonSize, NODES_MAX};
-use crate::text::shown;
+use crate::text::excerpt;
 
 /// Maximum number of operations in one patch (Kubernetes, apiserver/pkg/endpoints/handlers/patch.go, `maxJSONPatchOperations`).
 pub const OPERATIONS_MAX: usize = 10_000;
@@ -26,11 +26,11 @@ const MOVES_MAX: usize = 10_000_000;
 /// Applies all operations. After an error, the document is partly changed.
 pub(super) fn apply(document: &mut Value, patch: &Value) -> Result<(), PatchError> {
     let Value::Array(operations) = patch else {
-        return refuse("", "must be a list of operations (RFC 6902)");
+        return patch_error("", "must be a list of operations (RFC 6902)");
     };
     if operations.len() > OPERATIONS_MAX {
         let count = operations.len();
-        return refuse(
+        return patch_error(
             "",
             format!("has {count} operations, the limit is {OPERATIONS_MAX}"),
         );
@@ -43,8 +43,8 @@ pub(super) fn apply(document: &mut Value, patch: &Value) -> Result<(), PatchErro
     };
     for (index, operation) in operations.iter().enumerate() {
         editor.execute(operation).or_else(|cause| {
-            let path = shown(operation["path"].as_str().unwrap_or_default());
-            refuse(
+            let path = excerpt(operation["path"].as_str().unwrap_or_default());
+            patch_error(
                 "",
                 format!("operation '/{index}' failed at path '{path}': {cause}"),
             )
@@ -91,12 +91,12 @@ impl Editor<'_> {
             "test" => Err(OperationError::Mismatch),
             "move" => {
                 let moved = self.remove(pointer(operation, "from")?)?;
-                self.count_moves(JsonSize::of_value(&moved).nodes)?;
+                self.count_moves(JsonSize::from_value(&moved).nodes)?;
                 self.add(path, moved)
             }
             "copy" => {
                 let from = pointer(operation, "from")?;
-                let size = JsonSize::of_value(self.get(from)?);
+                let size = JsonSize::from_value(self.get(from)?);
                 self.copied_bytes += size.string_bytes + size.nodes;
                 self.copied_nodes += size.nodes;
                 if self.copied_bytes > COPY_BYTES_MAX || self.copied_nodes > NODES_MAX {
@@ -216,7 +216,7 @@ fn index(token: &str, length: usize) -> Result<usize, OperationError> {
 
 /// Operations can stack values that are each shallow enough for the parser.
 fn check_depth(path: &str, value: &Value) -> Result<(), OperationError> {
-    match path.matches('/').count() + JsonSize::of_value(value).depth > DEPTH_MAX {
+    match path.matches('/').count() + JsonSize::from_value(value).depth > DEPTH_MAX {
         true => Err(OperationError::Depth),
         false => Ok(()),
     }

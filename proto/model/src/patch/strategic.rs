@@ -6,8 +6,8 @@ use std::collections::{HashMap, HashSet};
 use prost_reflect::{FieldDescriptor, MessageDescriptor};
 use serde_json::{Map, Value};
 
-use super::{PatchError, refuse};
-use crate::merge::keys;
+use super::{PatchError, patch_error};
+use crate::merge::merge_keys;
 use crate::schema;
 
 /// Selects how an object or a list is patched: `merge`, `replace` or `delete`.
@@ -61,7 +61,7 @@ impl Merger {
                 self.merge_fields(&mut fields, patch, message, path)?;
             }
             Some(Some("delete")) => fields.clear(),
-            Some(_) => return refuse(&below(path, DIRECTIVE), "must be merge, replace or delete"),
+            Some(_) => return patch_error(&join_path(path, DIRECTIVE), "must be merge, replace or delete"),
         }
         *target = Value::Object(fields);
         Ok(())
@@ -82,13 +82,13 @@ impl Merger {
                 continue;
             };
             let key = field(list).as_ref().and_then(merge_key);
-            let wanted = self.positions(items(order, &below(path, name))?, key)?;
+            let wanted = self.positions(items(order, &join_path(path, name))?, key)?;
             let before = fields.get(list).and_then(Value::as_array);
             let before = self.positions(before.map_or(&[][..], Vec::as_slice), key)?;
             orders.push((list, key, wanted, before));
         }
         for (name, value) in patch {
-            let path = below(path, name);
+            let path = join_path(path, name);
             if name == DIRECTIVE || name == RETAIN || name.starts_with(ORDER) {
                 continue;
             }
@@ -100,7 +100,7 @@ impl Merger {
                 continue;
             }
             if name.starts_with('$') {
-                return refuse(&path, "this directive is not supported");
+                return patch_error(&path, "this directive is not supported");
             }
             if value.is_null() {
                 fields.remove(name);
@@ -109,7 +109,12 @@ impl Merger {
             let target = fields.entry(name.clone()).or_insert(Value::Null);
             match field(name) {
                 Some(field) if field.is_list() => self.merge_list(target, value, &field, &path)?,
-                field => self.merge(target, value, field.as_ref().and_then(inner).as_ref(), &path)?,
+                field => self.merge(
+                    target,
+                    value,
+                    field.as_ref().and_then(message_type).as_ref(),
+                    &path,
+                )?,
             }
         }
         for (list, key, wanted, before) in orders {
@@ -118,9 +123,9 @@ impl Merger {
             }
         }
         if let Some(retained) = patch.get(RETAIN) {
-            let retained = items(retained, &below(path, RETAIN))?;
+            let retained = items(retained, &join_path(path, RETAIN))?;
             let retained: HashSet<&str> = retained.iter().filter_map(Value::as_str).collect();
-            self.count(fields.keys().map(|name| 1 + name.len() / STEP_BYTES).sum())?;
+            self.charge_steps(fields.keys().map(|name| 1 + name.len() / STEP_BYTES).sum())?;
             fields.retain(|name, _| retained.contains(name.as_str()));
         }
         Ok(())
@@ -135,7 +140,7 @@ impl Merger {
         path: &str,
     ) -> Result<(), PatchError> {
         let key = merge_key(field);
-        let is_merged = key.is_some() || schema::facts(field).set;
+        let is_merged = key.is_some() || schema::field_options(field).set;
         let Some(patch_items) = patch.as_array().filter(|_| is_merged) else {
             *target = patch.clone(); // validation rejects a value that is not a list
             return Ok(());
@@ -150,7 +155,7 @@ impl Merger {
             && let Some(index) = patch_items.iter().position(|item| item.get(key).is_none())
         {
             let message = "is missing: it is the merge key of this list";
-            return refuse(&format!("{path}[{index}].{key}"), message);
+            return patch_error(&format!("{path}[{index}].{key}"), message);
         }
         let mut list = match target.take() {
             Value::Array(list) => list,
@@ -169,7 +174,7 @@ impl Merger {
                 list.len() - 1
             });
             let path = format!("{path}[{index}]");
-            self.merge(&mut list[place], item, inner(field).as_ref(), &path)?;
+            self.merge(&mut list[place], item, message_type(field).as_ref(), &path)?;
         }
         self.reorder(&mut list, key, &wanted, &before)?;
         *target = Value::Array(list);
@@ -238,14 +243,14 @@ impl Merger {
     /// Returns the merge key of an item, or the whole item in a list without one, as JSON text.
     fn identity(&mut self, item: &Value, key: Option<&str>) -> Result<String, PatchError> {
         let identity = key.map_or(item, |key| &item[key]).to_string();
-        self.count(1 + identity.len() / STEP_BYTES)?;
+        self.charge_steps(1 + identity.len() / STEP_BYTES)?;
         Ok(identity)
     }
 
-    fn count(&mut self, steps: usize) -> Result<(), PatchError> {
+    fn charge_steps(&mut self, steps: usize) -> Result<(), PatchError> {
         self.steps += steps;
         match self.steps > STEPS_MAX {
-            true => refuse(
+            true => patch_error(
                 "",
                 format!("visits more than {STEPS_MAX} list items; name each item only once"),
             ),
@@ -256,11 +261,11 @@ impl Merger {
 
 /// A strategic merge uses one key, even where server-side apply uses two.
 fn merge_key(field: &FieldDescriptor) -> Option<&'static str> {
-    keys(field)?.first().copied()
+    merge_keys(field)?.first().copied()
 }
 
 /// Returns the message type of a field. A map has none, because the schema does not know its keys.
-fn inner(field: &FieldDescriptor) -> Option<MessageDescriptor> {
+fn message_type(field: &FieldDescriptor) -> Option<MessageDescriptor> {
     let kind = field.kind();
     kind.as_message().filter(|_| !field.is_map()).cloned()
 }
@@ -268,11 +273,11 @@ fn inner(field: &FieldDescriptor) -> Option<MessageDescriptor> {
 fn items<'a>(directive: &'a Value, path: &str) -> Result<&'a [Value], PatchError> {
     match directive {
         Value::Array(items) => Ok(items),
-        _ => refuse(path, "must be a list"),
+        _ => patch_error(path, "must be a list"),
     }
 }
 
-fn below(path: &str, name: &str) -> String {
+fn join_path(path: &str, name: &str) -> String {
     match path {
         "" => name.to_owned(),
         path => format!("{path}.{name}"),

@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 
 use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 
-use super::{DEPTH_MAX, Holds, Shapes};
+use super::{DEPTH_MAX, FieldType, WireSchema};
 use crate::json_size::JsonSize;
 use crate::schema;
 use crate::wire::{Fields, Value};
@@ -30,8 +30,11 @@ pub struct TooManyItems;
 
 /// Checks one encoded object of the message type with this full name.
 pub(crate) fn check_object(message: &str, bytes: &[u8]) -> Result<(), TooManyItems> {
-    static SHAPES: LazyLock<Option<Shapes>> =
-        LazyLock::new(|| Some(Shapes::of(schema::message(schema::OBJECT)?.parent_pool())));
+    static SHAPES: LazyLock<Option<WireSchema>> = LazyLock::new(|| {
+        Some(WireSchema::from_pool(
+            schema::message_descriptor(schema::OBJECT)?.parent_pool(),
+        ))
+    });
     // Most objects are too short to exceed the limit, and then the descriptors are never loaded.
     if bytes.len() <= OBJECT_DECODED_BYTES_MAX / WORST_BYTES {
         return Ok(());
@@ -45,10 +48,10 @@ pub(crate) fn check_object(message: &str, bytes: &[u8]) -> Result<(), TooManyIte
     }
 }
 
-impl Shapes {
+impl WireSchema {
     /// Estimates the memory of a decoded message without the content of its strings, and checks each object in it.
     pub fn decoded_size(&self, message: &str, bytes: &[u8]) -> Result<usize, TooManyItems> {
-        match self.places.get(message) {
+        match self.index_by_name.get(message) {
             Some(place) => self.measure(*place, bytes, DEPTH_MAX),
             None => Ok(bytes.len() * WORST_BYTES),
         }
@@ -67,12 +70,12 @@ impl Shapes {
                 size += ENTRY_BYTES;
                 continue;
             };
-            size += match (field.holds, value) {
-                (Holds::Message(inner), Value::Bytes(bytes)) => {
+            size += match (field.value_type, value) {
+                (FieldType::Message(inner), Value::Bytes(bytes)) => {
                     field.heap_bytes + self.measure(inner, bytes, depth - 1)?
                 }
-                (Holds::Number, Value::Bytes(packed)) => field.heap_bytes * packed.len(),
-                (Holds::Text, Value::Bytes(text)) if Some(place) == self.json => json_bytes(text)?,
+                (FieldType::Number, Value::Bytes(packed)) => field.heap_bytes * packed.len(),
+                (FieldType::Text, Value::Bytes(text)) if Some(place) == self.json => json_bytes(text)?,
                 _ => field.heap_bytes,
             };
         }
@@ -84,7 +87,7 @@ impl Shapes {
 }
 
 fn json_bytes(text: &[u8]) -> Result<usize, TooManyItems> {
-    let size = JsonSize::of_text(text);
+    let size = JsonSize::from_text(text);
     size.check().map_err(|_| TooManyItems)?;
     Ok(size.nodes * JSON_NODE_BYTES + size.path_bytes / JSON_PATH_DIVISOR)
 }
@@ -99,14 +102,14 @@ impl StructSizes {
         let is_allocated =
             field.is_list() || field.is_map() || field.parent_message().full_name() == schema::OBJECT;
         match field.kind() {
-            Kind::Message(message) if is_allocated => self.of(&message).max(ENTRY_BYTES),
+            Kind::Message(message) if is_allocated => self.struct_size(&message).max(ENTRY_BYTES),
             Kind::Message(_) => ENTRY_BYTES,
             Kind::String | Kind::Bytes => HANDLE_BYTES,
             _ => size_of::<u64>(),
         }
     }
 
-    fn of(&mut self, message: &MessageDescriptor) -> usize {
+    fn struct_size(&mut self, message: &MessageDescriptor) -> usize {
         // Only the kinds inside an `Object` and recursive messages are boxed (proto/build.rs).
         if message.full_name() == schema::OBJECT {
             return HANDLE_BYTES;
@@ -120,7 +123,7 @@ impl StructSizes {
         for field in message.fields() {
             let size = match field.kind() {
                 _ if field.is_list() || field.is_map() => HANDLE_BYTES,
-                Kind::Message(inner) => self.of(&inner),
+                Kind::Message(inner) => self.struct_size(&inner),
                 Kind::String | Kind::Bytes => HANDLE_BYTES,
                 _ => size_of::<u64>(),
             };
@@ -150,8 +153,8 @@ mod tests {
             ("Volume", size_of::<Volume>()),
             ("PodSpec", size_of::<PodSpec>()),
         ] {
-            let message = schema::message(&format!("bulkhead.v1.{name}")).unwrap();
-            let estimate = StructSizes::default().of(&message);
+            let message = schema::message_descriptor(&format!("bulkhead.v1.{name}")).unwrap();
+            let estimate = StructSizes::default().struct_size(&message);
             assert!(
                 (real * 3 / 4..real * 3 / 2).contains(&estimate),
                 "{name}: {estimate}, really {real}"

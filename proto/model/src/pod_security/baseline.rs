@@ -6,7 +6,9 @@ use proto::v1::{
     AppArmorProfile, Container, SeLinuxOptions, SeccompProfile, lifecycle_handler, probe, volume,
 };
 
-use super::{Failure, Subject, named, plural, quoted, restricted, setters, users};
+use super::{
+    EvaluatedPod, Failure, describe_setters, format_names, format_names_with_verb, plural, quoted, restricted,
+};
 
 /// Capabilities that a container may add.
 const CAPABILITIES: [&str; 13] = [
@@ -51,7 +53,7 @@ const APP_ARMOR_ANNOTATION: &str = "container.apparmor.security.beta.kubernetes.
 const UNCONFINED: &str = "Unconfined";
 
 /// Runs the checks in Kubernetes' order, which is the order of the message.
-pub(super) fn check(pod: &Subject<'_>) -> Vec<Failure> {
+pub(super) fn check(pod: &EvaluatedPod<'_>) -> Vec<Failure> {
     let failures = [
         app_armor(pod),
         capabilities(pod).filter(|_| !pod.is_restricted_since(restricted::CAPABILITIES_SINCE)),
@@ -68,17 +70,17 @@ pub(super) fn check(pod: &Subject<'_>) -> Vec<Failure> {
     failures.into_iter().flatten().collect()
 }
 
-fn is_allowed(pod: &Subject<'_>, table: &[(&str, u32)], value: &str) -> bool {
+fn is_allowed(pod: &EvaluatedPod<'_>, table: &[(&str, u32)], value: &str) -> bool {
     let mut rows = table.iter();
     rows.any(|(allowed, since)| *allowed == value && pod.standard.version.is_at_least(*since))
 }
 
-fn app_armor(pod: &Subject<'_>) -> Option<Failure> {
+fn app_armor(pod: &EvaluatedPod<'_>) -> Option<Failure> {
     let is_off = |profile: Option<&AppArmorProfile>| profile.is_some_and(|it| it.r#type == UNCONFINED);
     let context = pod.spec.security_context.as_ref();
     let in_pod = is_off(context.and_then(|context| context.app_armor_profile.as_ref()));
     let containers = pod.containers_where(|context| is_off(context.app_armor_profile.as_ref()));
-    let mut places = Vec::from_iter(setters(in_pod, &containers));
+    let mut places = Vec::from_iter(describe_setters(in_pod, &containers));
     let mut values = Vec::from_iter(places.first().map(|_| UNCONFINED.to_owned()));
     let annotations = pod.meta.into_iter().flat_map(|meta| &meta.annotations);
     let annotations = annotations.filter(|(key, value)| {
@@ -100,7 +102,7 @@ fn app_armor(pod: &Subject<'_>) -> Option<Failure> {
     Some(Failure { reason, detail })
 }
 
-fn capabilities(pod: &Subject<'_>) -> Option<Failure> {
+fn capabilities(pod: &EvaluatedPod<'_>) -> Option<Failure> {
     Some(Failure {
         reason: "non-default capabilities",
         detail: added_capabilities(pod, &CAPABILITIES)?,
@@ -108,7 +110,7 @@ fn capabilities(pod: &Subject<'_>) -> Option<Failure> {
 }
 
 /// Describes the containers that add capabilities outside `allowed`.
-pub(super) fn added_capabilities(pod: &Subject<'_>, allowed: &[&str]) -> Option<String> {
+pub(super) fn added_capabilities(pod: &EvaluatedPod<'_>, allowed: &[&str]) -> Option<String> {
     let mut forbidden = BTreeSet::new();
     let containers = pod.containers_where(|context| {
         let added = context.capabilities.iter().flat_map(|sets| &sets.add);
@@ -116,13 +118,13 @@ pub(super) fn added_capabilities(pod: &Subject<'_>, allowed: &[&str]) -> Option<
         forbidden.extend(added.iter().copied().cloned());
         !added.is_empty()
     });
-    let (containers, forbidden) = (setters(false, &containers)?, quoted(forbidden));
+    let (containers, forbidden) = (describe_setters(false, &containers)?, quoted(forbidden));
     Some(format!(
         "{containers} must not include {forbidden} in securityContext.capabilities.add"
     ))
 }
 
-fn host_namespaces(pod: &Subject<'_>) -> Option<Failure> {
+fn host_namespaces(pod: &EvaluatedPod<'_>) -> Option<Failure> {
     let fields = [
         (pod.spec.host_network, "hostNetwork=true"),
         (pod.spec.host_pid, "hostPID=true"),
@@ -140,17 +142,17 @@ fn host_namespaces(pod: &Subject<'_>) -> Option<Failure> {
     })
 }
 
-fn host_paths(pod: &Subject<'_>) -> Option<Failure> {
+fn host_paths(pod: &EvaluatedPod<'_>) -> Option<Failure> {
     let volumes = pod.spec.volumes.iter();
     let volumes = volumes.filter(|one| matches!(one.source, Some(volume::Source::HostPath(_))));
     let names = Vec::from_iter(volumes.map(|one| one.name.as_str()));
     (!names.is_empty()).then(|| Failure {
         reason: "hostPath volumes",
-        detail: named("volume", &names),
+        detail: format_names("volume", &names),
     })
 }
 
-fn host_ports(pod: &Subject<'_>) -> Option<Failure> {
+fn host_ports(pod: &EvaluatedPod<'_>) -> Option<Failure> {
     let (mut containers, mut ports) = (Vec::<&str>::new(), BTreeSet::<String>::new());
     for container in pod.containers() {
         let numbers = container.ports.iter().map(|port| port.host_port);
@@ -160,7 +162,10 @@ fn host_ports(pod: &Subject<'_>) -> Option<Failure> {
         ports.extend(numbers.map(|number| number.to_string()));
     }
     (!ports.is_empty()).then(|| {
-        let (containers, noun) = (users("container", &containers), plural("hostPort", ports.len()));
+        let (containers, noun) = (
+            format_names_with_verb("container", &containers),
+            plural("hostPort", ports.len()),
+        );
         Failure {
             reason: "hostPort",
             detail: format!("{containers} {noun} {}", Vec::from_iter(ports).join(", ")),
@@ -169,7 +174,7 @@ fn host_ports(pod: &Subject<'_>) -> Option<Failure> {
 }
 
 /// The node sends probes and hooks, so a `host` would let a pod direct the node's requests.
-fn probe_hosts(pod: &Subject<'_>) -> Option<Failure> {
+fn probe_hosts(pod: &EvaluatedPod<'_>) -> Option<Failure> {
     let (mut containers, mut hosts) = (BTreeSet::new(), BTreeSet::new());
     for container in pod.containers() {
         for host in handler_hosts(container).filter(|host| !host.is_empty()) {
@@ -179,8 +184,8 @@ fn probe_hosts(pod: &Subject<'_>) -> Option<Failure> {
     }
     let reason = "probe or lifecycle host";
     (!hosts.is_empty()).then(|| {
-        let containers = users("container", &Vec::from_iter(containers));
-        let detail = format!("{containers} {}", named(reason, &Vec::from_iter(hosts)));
+        let containers = format_names_with_verb("container", &Vec::from_iter(containers));
+        let detail = format!("{containers} {}", format_names(reason, &Vec::from_iter(hosts)));
         Failure { reason, detail }
     })
 }
@@ -205,25 +210,25 @@ fn handler_hosts(container: &Container) -> impl Iterator<Item = &str> {
     }))
 }
 
-fn privileged(pod: &Subject<'_>) -> Option<Failure> {
+fn privileged(pod: &EvaluatedPod<'_>) -> Option<Failure> {
     let containers = pod.containers_where(|context| context.privileged == Some(true));
-    let containers = setters(false, &containers)?;
+    let containers = describe_setters(false, &containers)?;
     Some(Failure {
         reason: "privileged",
         detail: format!("{containers} must not set securityContext.privileged=true"),
     })
 }
 
-fn proc_mount(pod: &Subject<'_>) -> Option<Failure> {
+fn proc_mount(pod: &EvaluatedPod<'_>) -> Option<Failure> {
     let containers = pod.containers_where(|context| context.proc_mount == "Unmasked");
-    let containers = setters(false, &containers)?;
+    let containers = describe_setters(false, &containers)?;
     Some(Failure {
         reason: "procMount",
         detail: format!("{containers} must not set securityContext.procMount to \"Unmasked\""),
     })
 }
 
-fn se_linux(pod: &Subject<'_>) -> Option<Failure> {
+fn se_linux(pod: &EvaluatedPod<'_>) -> Option<Failure> {
     let (mut types, mut has_user, mut has_role) = (BTreeSet::new(), false, false);
     let mut is_forbidden = |options: Option<&SeLinuxOptions>| {
         let Some(options) = options else { return false };
@@ -236,7 +241,7 @@ fn se_linux(pod: &Subject<'_>) -> Option<Failure> {
     let context = pod.spec.security_context.as_ref();
     let in_pod = is_forbidden(context.and_then(|context| context.se_linux_options.as_ref()));
     let containers = pod.containers_where(|context| is_forbidden(context.se_linux_options.as_ref()));
-    let places = setters(in_pod, &containers)?;
+    let places = describe_setters(in_pod, &containers)?;
     let fields = [
         (!types.is_empty()).then(|| format!("{} {}", plural("type", types.len()), quoted(&types))),
         has_user.then(|| "user may not be set".to_owned()),
@@ -251,7 +256,7 @@ fn se_linux(pod: &Subject<'_>) -> Option<Failure> {
 
 /// Before 1.19 Kubernetes checks annotations instead of fields. Bulkhead checks the fields at every version, because only the
 /// fields can disable seccomp here.
-pub(super) fn seccomp(pod: &Subject<'_>) -> Option<Failure> {
+pub(super) fn seccomp(pod: &EvaluatedPod<'_>) -> Option<Failure> {
     let is_off = |profile: Option<&SeccompProfile>| profile.is_some_and(|it| it.r#type == UNCONFINED);
     let context = pod.spec.security_context.as_ref();
     let in_pod = is_off(context.and_then(|context| context.seccomp_profile.as_ref()));
@@ -259,14 +264,14 @@ pub(super) fn seccomp(pod: &Subject<'_>) -> Option<Failure> {
     let containers = pod.containers_where(|context| {
         is_off(context.seccomp_profile.as_ref()) && context.privileged != Some(true)
     });
-    let places = setters(in_pod, &containers)?;
+    let places = describe_setters(in_pod, &containers)?;
     Some(Failure {
         reason: "seccompProfile",
         detail: format!("{places} must not set securityContext.seccompProfile.type to \"{UNCONFINED}\""),
     })
 }
 
-fn sysctls(pod: &Subject<'_>) -> Option<Failure> {
+fn sysctls(pod: &EvaluatedPod<'_>) -> Option<Failure> {
     let all = pod
         .spec
         .security_context

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use proto::v1::volume::Source;
 
-use super::{Failure, Subject, baseline, named, setters, users};
+use super::{EvaluatedPod, Failure, baseline, describe_setters, format_names, format_names_with_verb};
 
 /// The minor release from which this level has its own capability check.
 pub(super) const CAPABILITIES_SINCE: u32 = 22;
@@ -12,7 +12,7 @@ pub(super) const CAPABILITIES_SINCE: u32 = 22;
 pub(super) const SECCOMP_SINCE: u32 = 19;
 
 /// Runs the checks in Kubernetes' order, which is the order of the message.
-pub(super) fn check(pod: &Subject<'_>) -> Vec<Failure> {
+pub(super) fn check(pod: &EvaluatedPod<'_>) -> Vec<Failure> {
     let failures = [
         (8, escalation(pod)),
         (CAPABILITIES_SINCE, capabilities(pod)),
@@ -28,21 +28,21 @@ pub(super) fn check(pod: &Subject<'_>) -> Vec<Failure> {
     applicable.filter_map(|(_, failure)| failure).collect()
 }
 
-fn escalation(pod: &Subject<'_>) -> Option<Failure> {
+fn escalation(pod: &EvaluatedPod<'_>) -> Option<Failure> {
     let containers = pod.containers_where(|context| context.allow_privilege_escalation != Some(false));
-    let containers = setters(false, &containers)?;
+    let containers = describe_setters(false, &containers)?;
     Some(Failure {
         reason: "allowPrivilegeEscalation != false",
         detail: format!("{containers} must set securityContext.allowPrivilegeEscalation=false"),
     })
 }
 
-fn capabilities(pod: &Subject<'_>) -> Option<Failure> {
+fn capabilities(pod: &EvaluatedPod<'_>) -> Option<Failure> {
     let keeping = pod.containers_where(|context| {
         let mut dropped = context.capabilities.iter().flat_map(|sets| &sets.drop);
         !dropped.any(|name| name == "ALL")
     });
-    let keeping = setters(false, &keeping)
+    let keeping = describe_setters(false, &keeping)
         .map(|containers| format!("{containers} must set securityContext.capabilities.drop=[\"ALL\"]"));
     let adding = baseline::added_capabilities(pod, &["NET_BIND_SERVICE"]);
     let details = Vec::from_iter(keeping.into_iter().chain(adding));
@@ -52,7 +52,7 @@ fn capabilities(pod: &Subject<'_>) -> Option<Failure> {
     })
 }
 
-fn volumes(pod: &Subject<'_>) -> Option<Failure> {
+fn volumes(pod: &EvaluatedPod<'_>) -> Option<Failure> {
     let (mut names, mut types) = (Vec::new(), BTreeSet::new());
     for volume in &pod.spec.volumes {
         types.insert(match &volume.source {
@@ -72,23 +72,23 @@ fn volumes(pod: &Subject<'_>) -> Option<Failure> {
         names.push(volume.name.as_str());
     }
     (!names.is_empty()).then(|| {
-        let types = named("restricted volume type", &Vec::from_iter(types));
+        let types = format_names("restricted volume type", &Vec::from_iter(types));
         Failure {
             reason: "restricted volume types",
-            detail: format!("{} {types}", users("volume", &names)),
+            detail: format!("{} {types}", format_names_with_verb("volume", &names)),
         }
     })
 }
 
-fn run_as_non_root(pod: &Subject<'_>) -> Option<Failure> {
+fn run_as_non_root(pod: &EvaluatedPod<'_>) -> Option<Failure> {
     let context = pod.spec.security_context.as_ref();
     let of_pod = context.and_then(|context| context.run_as_non_root);
     let explicit = pod.containers_where(|context| context.run_as_non_root == Some(false));
-    let detail = match setters(of_pod == Some(false), &explicit) {
+    let detail = match describe_setters(of_pod == Some(false), &explicit) {
         Some(places) => format!("{places} must not set securityContext.runAsNonRoot=false"),
         None => {
             let unset = pod.containers_where(|context| context.run_as_non_root.or(of_pod).is_none());
-            let containers = setters(false, &unset)?;
+            let containers = describe_setters(false, &unset)?;
             format!("pod or {containers} must set securityContext.runAsNonRoot=true")
         }
     };
@@ -96,10 +96,10 @@ fn run_as_non_root(pod: &Subject<'_>) -> Option<Failure> {
     Some(Failure { reason, detail })
 }
 
-fn run_as_user(pod: &Subject<'_>) -> Option<Failure> {
+fn run_as_user(pod: &EvaluatedPod<'_>) -> Option<Failure> {
     let context = pod.spec.security_context.as_ref();
     let in_pod = context.is_some_and(|context| context.run_as_user == Some(0));
-    let places = setters(
+    let places = describe_setters(
         in_pod,
         &pod.containers_where(|context| context.run_as_user == Some(0)),
     )?;

@@ -5,9 +5,10 @@ use std::rc::Rc;
 use proto::v1::object::Object as Any;
 
 use super::tree::{Entry, Node, Value};
-use super::walk::{self, Walk};
+use super::walk::{self, Walker};
 use super::{
-    DEPTH_MAX, Manifest, NODES_MAX, Position, REFUSALS_MAX, Reader, Rules, nearest_position, parent, refusal,
+    DEPTH_MAX, ERRORS_MAX, Manifest, NODES_MAX, Position, Reader, Validation, manifest_error,
+    nearest_position, parent,
 };
 use crate::kinds::{horizontal_pod_autoscaler, job, service};
 use crate::{Kind, KindError, default, object, schema, text, validate};
@@ -18,36 +19,37 @@ const LIST_FIELDS: [&str; 4] = ["apiVersion", "kind", "metadata", "items"];
 const KEYS_MAX: usize = 64;
 
 impl Reader<'_> {
-    pub(super) fn document(&mut self, root: &Rc<Node>) {
-        self.item(root, DEPTH_MAX, None);
+    pub(super) fn read_document(&mut self, root: &Rc<Node>) {
+        self.read_item(root, DEPTH_MAX, None);
     }
 
-    fn refuse(&mut self, at: Position, path: &str, message: impl Into<String>) {
-        self.refusals.push(refusal(self.file, at, path, message.into()));
+    fn add_error(&mut self, at: Position, path: &str, message: impl Into<String>) {
+        self.errors
+            .push(manifest_error(self.file, at, path, message.into()));
     }
 
     /// Skips or rejects an object of an unsupported kind.
-    fn leave_out(&mut self, at: Position, why: &str) {
-        match &mut self.left_out {
-            Some(left_out) => left_out.push(refusal(self.file, at, "kind", why.to_owned())),
+    fn skip_unsupported(&mut self, at: Position, why: &str) {
+        match &mut self.skipped {
+            Some(left_out) => left_out.push(manifest_error(self.file, at, "kind", why.to_owned())),
             None => {
                 let message = format!(
                     "{why}; take this object out to apply the rest, as `ctl apply --skip-unsupported` does"
                 );
-                self.refuse(at, "kind", message);
+                self.add_error(at, "kind", message);
             }
         }
     }
 
     /// Reads an object or a list. `levels` is the remaining nesting depth for lists. `of` is the default apiVersion and kind for
     /// the items of a typed list such as `PodList`.
-    fn item(&mut self, root: &Rc<Node>, levels: usize, of: Option<(&str, &str)>) {
+    fn read_item(&mut self, root: &Rc<Node>, levels: usize, of: Option<(&str, &str)>) {
         self.nodes += 1;
         if self.nodes > NODES_MAX {
             // The limit is reported once, either here or in the walk.
             if self.nodes == NODES_MAX + 1 {
-                self.refuse(
-                    root.at,
+                self.add_error(
+                    root.position,
                     "",
                     format!("aliases expand to more than {NODES_MAX} values"),
                 );
@@ -57,15 +59,15 @@ impl Reader<'_> {
         if !matches!(root.value, Value::Map(_)) {
             let message = format!(
                 "an object is a mapping with apiVersion, kind and metadata; this is {}",
-                root.what()
+                root.describe_type()
             );
-            return self.refuse(root.at, "", message);
+            return self.add_error(root.position, "", message);
         }
-        let silent = |name| walk::entry(root, name).is_none();
-        let (kind, api_version) = match of.filter(|_| silent("kind") && silent("apiVersion")) {
+        let is_absent = |name| walk::find_entry(root, name).is_none();
+        let (kind, api_version) = match of.filter(|_| is_absent("kind") && is_absent("apiVersion")) {
             Some((api_version, kind)) => (
-                Some((kind.to_owned(), root.at)),
-                Some((api_version.to_owned(), root.at)),
+                Some((kind.to_owned(), root.position)),
+                Some((api_version.to_owned(), root.position)),
             ),
             None => (self.type_field(root, "kind"), self.type_field(root, "apiVersion")),
         };
@@ -78,59 +80,62 @@ impl Reader<'_> {
             kinds.any(|ours| ours.as_str() == *listed && ours.api_version() == api_version)
         });
         if (kind == "List" || listed.is_some()) && levels > 0 {
-            return self.list(root, levels - 1, listed.map(|kind| (api_version.as_str(), kind)));
+            return self.read_list(root, levels - 1, listed.map(|kind| (api_version.as_str(), kind)));
         }
         let found = Kind::from_manifest(&api_version, &kind);
-        if let (Err(_), Some(definition)) = (&found, self.definition(&api_version, &kind)) {
+        if let (Err(_), Some(definition)) = (&found, self.find_definition(&api_version, &kind)) {
             let version = api_version.split_once('/').map_or("", |(_, version)| version);
             if let Some(version) = definition.version(version) {
-                self.custom(root, &version);
+                self.read_custom_resource(root, &version);
             }
             return;
         }
         match found {
-            Ok(kind) => self.object(root, kind),
+            Ok(kind) => self.read_object(root, kind),
             Err(error @ KindError::Version { .. }) => {
-                self.refuse(version_at, "apiVersion", error.to_string())
+                self.add_error(version_at, "apiVersion", error.to_string())
             }
             Err(KindError::Unsupported { kind }) => {
-                self.leave_out(kind_at, &format!("{kind} is not supported yet"));
+                self.skip_unsupported(kind_at, &format!("{kind} is not supported yet"));
             }
             // Probably a custom resource, as in many Helm charts. A misspelled kind would have a suggestion.
             Err(error @ KindError::Unknown { suggestion: None, .. }) => {
-                self.leave_out(kind_at, &error.to_string());
+                self.skip_unsupported(kind_at, &error.to_string());
             }
-            Err(error) => self.refuse(kind_at, "kind", error.to_string()),
+            Err(error) => self.add_error(kind_at, "kind", error.to_string()),
         }
     }
 
     /// Returns `kind` or `apiVersion` with its position. Reports an error if it is missing or empty.
     fn type_field(&mut self, root: &Rc<Node>, name: &str) -> Option<(String, Position)> {
-        match walk::entry(root, name).map(|entry| &entry.value) {
+        match walk::find_entry(root, name).map(|entry| &entry.value) {
             Some(node) if !node.is_null() => match &node.value {
-                Value::Scalar { text, .. } if !text.is_empty() => return Some((text.clone(), node.at)),
-                _ => self.refuse(node.at, name, "must be a string"),
+                Value::Scalar { text, .. } if !text.is_empty() => return Some((text.clone(), node.position)),
+                _ => self.add_error(node.position, name, "must be a string"),
             },
             _ => {
                 // Errors beyond the limit are only counted, so skip the search for a hint.
-                let told = self.refusals.refusals.len() < REFUSALS_MAX;
-                match told.then(|| misspelled(root, name)).flatten() {
+                let is_reported = self.errors.errors.len() < ERRORS_MAX;
+                match is_reported.then(|| find_misspelled_key(root, name)).flatten() {
                     Some(entry) => {
-                        let message = format!("is missing; is `{}` meant?", text::shown(&entry.key));
-                        self.refuse(entry.at, name, message);
+                        let message = format!("is missing; is `{}` meant?", text::excerpt(&entry.set_key));
+                        self.add_error(entry.position, name, message);
                     }
                     None => {
-                        let kind = walk::entry(root, "kind").and_then(|entry| match &entry.value.value {
-                            Value::Scalar { text, .. } => Kind::ALL.iter().find(|kind| kind.as_str() == text),
-                            _ => None,
-                        });
+                        let kind =
+                            walk::find_entry(root, "kind").and_then(|entry| match &entry.value.value {
+                                Value::Scalar { text, .. } => {
+                                    Kind::ALL.iter().find(|kind| kind.as_str() == text)
+                                }
+                                _ => None,
+                            });
                         let message = match kind {
                             Some(kind) => {
                                 format!("is missing; a {} has {}", kind.as_str(), kind.api_version())
                             }
                             None => "is missing".to_owned(),
                         };
-                        self.refuse(root.at, name, message);
+                        self.add_error(root.position, name, message);
                     }
                 }
             }
@@ -138,73 +143,79 @@ impl Reader<'_> {
         None
     }
 
-    fn list(&mut self, root: &Rc<Node>, levels: usize, of: Option<(&str, &str)>) {
+    fn read_list(&mut self, root: &Rc<Node>, levels: usize, of: Option<(&str, &str)>) {
         let Value::Map(entries) = &root.value else { return };
         for entry in entries {
-            if !LIST_FIELDS.contains(&entry.key.as_str()) {
-                let hint = schema::hint(schema::nearest(&entry.key, LIST_FIELDS).as_deref());
-                self.refuse(entry.at, &entry.key, format!("unknown field{hint}"));
+            if !LIST_FIELDS.contains(&entry.set_key.as_str()) {
+                let hint = schema::did_you_mean(schema::closest_name(&entry.set_key, LIST_FIELDS).as_deref());
+                self.add_error(entry.position, &entry.set_key, format!("unknown field{hint}"));
             }
         }
-        match walk::entry(root, "items").map(|entry| &entry.value) {
-            None => self.refuse(root.at, "items", "is missing"),
+        match walk::find_entry(root, "items").map(|entry| &entry.value) {
+            None => self.add_error(root.position, "items", "is missing"),
             Some(node) if node.is_null() => {}
             Some(node) => match &node.value {
-                Value::List(items) => items.iter().for_each(|item| self.item(item, levels, of)),
-                _ => self.refuse(node.at, "items", format!("must be a list, is {}", node.what())),
+                Value::List(items) => items.iter().for_each(|item| self.read_item(item, levels, of)),
+                _ => self.add_error(
+                    node.position,
+                    "items",
+                    format!("must be a list, is {}", node.describe_type()),
+                ),
             },
         }
     }
 
-    fn object(&mut self, root: &Rc<Node>, kind: Kind) {
-        let inner = schema::Outline::of(&kind.message());
-        let mut walk = Walk::new(inner, &mut self.nodes);
-        let message = walk.message(root, inner);
-        let (positions, refused, empty) = (walk.positions, walk.refusals, walk.empty);
-        for (at, path, message) in &refused {
-            self.refusals.push(refusal(self.file, *at, path, message.clone()));
+    fn read_object(&mut self, root: &Rc<Node>, kind: Kind) {
+        let inner = schema::MessageInfo::get(&kind.message_name());
+        let mut walk = Walker::new(inner, &mut self.nodes);
+        let message = walk.read_message(root, inner);
+        let (positions, parse_errors, empty) = (walk.positions, walk.errors, walk.empty);
+        for (at, path, message) in &parse_errors {
+            self.errors
+                .push(manifest_error(self.file, *at, path, message.clone()));
         }
         let Some(message) = message else { return };
-        if let Err(cause) = crate::plain::check_object(&kind.message(), &message) {
-            return self.refuse(root.at, "", cause.to_string());
+        if let Err(cause) = crate::plain::check_object(&kind.message_name(), &message) {
+            return self.add_error(root.position, "", cause.to_string());
         }
-        let mut object = schema::decoded(&message, kind);
-        horizontal_pod_autoscaler::read_older(&mut object);
-        job::forget_made_selector(&mut object);
+        let mut object = schema::decode_object(&message, kind);
+        horizontal_pod_autoscaler::convert_to_v2(&mut object);
+        job::remove_generated_selector(&mut object);
         if !kind.namespaced() {
             // Kubernetes clears it too, because tools set the namespace on every object, including the Namespace itself.
             object::meta_mut(&mut object).namespace.clear();
         }
         let mut defaulted = object.clone();
-        default::object(&mut defaulted);
+        default::apply_defaults(&mut defaulted);
         let errors = match self.rules {
-            Rules::OfChange(before) => {
+            Validation::Update(before) => {
                 // Do as the server will. Otherwise the node ports of the old type would make the new type invalid.
                 if let (Some(Any::Service(new)), Some(old)) = (&mut defaulted.object, object::of(before)) {
-                    service::follow(new, old);
+                    service::carry_over_allocations(new, old);
                 }
-                validate::changed(before, &defaulted)
+                validate::new_errors(before, &defaulted)
             }
-            Rules::OfWhole => validate::object(&defaulted),
-            Rules::None => Vec::new(),
+            Validation::Full => validate::object(&defaulted),
+            Validation::None => Vec::new(),
         };
         for error in errors {
             // Suppress follow-up errors. A field that was rejected above now appears to be missing, and so does the sibling that
             // a misspelled name was meant to be.
             let around = parent(&error.path);
             let missing = error.message.contains("required");
-            let said = refused.iter().take(REFUSALS_MAX).any(|(_, path, _)| {
-                below(&error.path, path) || missing && !around.is_empty() && below(path, around)
+            let is_follow_up = parse_errors.iter().take(ERRORS_MAX).any(|(_, path, _)| {
+                is_at_or_below(&error.path, path)
+                    || missing && !around.is_empty() && is_at_or_below(path, around)
             });
-            if !said {
-                let at = nearest_position(&positions, &error.path).unwrap_or(root.at);
-                self.refuse(at, &error.path, error.message);
+            if !is_follow_up {
+                let at = nearest_position(&positions, &error.path).unwrap_or(root.position);
+                self.add_error(at, &error.path, error.message);
             }
         }
         self.manifests.push(Manifest {
             object,
             file: self.file.to_owned(),
-            line: root.at.line,
+            line: root.position.line,
             empty,
             positions,
         });
@@ -213,20 +224,20 @@ impl Reader<'_> {
 
 /// Finds a key that resembles `name`. Searches only the first keys and skips long ones, since a real object has few keys and a
 /// typo adds few characters.
-fn misspelled<'n>(root: &'n Node, name: &str) -> Option<&'n Entry> {
+fn find_misspelled_key<'n>(root: &'n Node, name: &str) -> Option<&'n Entry> {
     let Value::Map(entries) = &root.value else {
         return None;
     };
     let first = entries.iter().take(KEYS_MAX);
     let others: Vec<&Entry> = first
-        .filter(|entry| entry.key != name && entry.key.len() < 2 * name.len())
+        .filter(|entry| entry.set_key != name && entry.set_key.len() < 2 * name.len())
         .collect();
-    let nearest = schema::nearest(name, others.iter().map(|entry| entry.key.as_str()))?;
-    others.into_iter().find(|entry| entry.key == nearest)
+    let nearest = schema::closest_name(name, others.iter().map(|entry| entry.set_key.as_str()))?;
+    others.into_iter().find(|entry| entry.set_key == nearest)
 }
 
 /// Whether `path` is `ancestor` or one of its descendants.
-fn below(path: &str, ancestor: &str) -> bool {
+fn is_at_or_below(path: &str, ancestor: &str) -> bool {
     path.strip_prefix(ancestor)
         .is_some_and(|rest| rest.is_empty() || ancestor.is_empty() || rest.starts_with(['.', '[']))
 }

@@ -2,14 +2,14 @@
 
 use std::borrow::Cow;
 
-use super::{Position, TEXT_BYTES_MAX, end_of};
+use super::{Position, TEXT_BYTES_MAX, end_position};
 
 /// The byte order mark. Windows programs start files with it, so concatenated files also contain it in the middle.
-const MARK: char = '\u{feff}';
+const BYTE_ORDER_MARK: char = '\u{feff}';
 
 /// Decodes a file, or returns an error with its position. Lines of the result end with `\n`, and byte order marks at the start of
 /// documents are removed.
-pub(super) fn text(bytes: &[u8]) -> Result<Cow<'_, str>, (Position, String)> {
+pub(super) fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, (Position, String)> {
     let start = Position { line: 1, column: 1 };
     if bytes.len() > TEXT_BYTES_MAX {
         let message = format!(
@@ -19,9 +19,9 @@ pub(super) fn text(bytes: &[u8]) -> Result<Cow<'_, str>, (Position, String)> {
         );
         return Err((start, message));
     }
-    let text = match units(bytes) {
-        Some(Units::Four) => return Err((start, "the file is UTF-32; save it as UTF-8".to_owned())),
-        Some(Units::Two(unit)) => {
+    let text = match detect_wide_encoding(bytes) {
+        Some(WideEncoding::Utf32) => return Err((start, "the file is UTF-32; save it as UTF-8".to_owned())),
+        Some(WideEncoding::Utf16(unit)) => {
             let (pairs, rest) = bytes.as_chunks::<2>();
             let decoded: Result<String, _> =
                 char::decode_utf16(pairs.iter().map(|pair| unit(*pair))).collect();
@@ -36,7 +36,7 @@ pub(super) fn text(bytes: &[u8]) -> Result<Cow<'_, str>, (Position, String)> {
                 let (good, bad) = bytes.split_at(error.valid_up_to());
                 let byte = bad.first().copied().unwrap_or_default();
                 let message = format!("invalid UTF-8: byte 0x{byte:02x}; save the file as UTF-8");
-                return Err((end_of(&String::from_utf8_lossy(good)), message));
+                return Err((end_position(&String::from_utf8_lossy(good)), message));
             }
         },
     };
@@ -45,31 +45,31 @@ pub(super) fn text(bytes: &[u8]) -> Result<Cow<'_, str>, (Position, String)> {
     if let Some(index) = text.find(control) {
         let byte = text.as_bytes()[index];
         let message = format!("control character 0x{byte:02x} is not allowed; is this a text file?");
-        return Err((end_of(&text[..index]), message));
+        return Err((end_position(&text[..index]), message));
     }
-    Ok(without_marks(with_new_lines(text)))
+    Ok(strip_byte_order_marks(normalize_newlines(text)))
 }
 
 /// The code unit size of a UTF-16 or UTF-32 file.
-enum Units {
-    Two(fn([u8; 2]) -> u16),
-    Four,
+enum WideEncoding {
+    Utf16(fn([u8; 2]) -> u16),
+    Utf32,
 }
 
 /// YAML 1.2.2, section 5.2: the first bytes identify the encoding, because the first character is a byte order mark or ASCII.
-fn units(bytes: &[u8]) -> Option<Units> {
+fn detect_wide_encoding(bytes: &[u8]) -> Option<WideEncoding> {
     match bytes {
         [0, 0, 0xfe, 0xff, ..] | [0, 0, 0, _, ..] | [0xff, 0xfe, 0, 0, ..] | [_, 0, 0, 0, ..] => {
-            Some(Units::Four)
+            Some(WideEncoding::Utf32)
         }
-        [0xfe, 0xff, ..] | [0, _, ..] => Some(Units::Two(u16::from_be_bytes)),
-        [0xff, 0xfe, ..] | [_, 0, ..] => Some(Units::Two(u16::from_le_bytes)),
+        [0xfe, 0xff, ..] | [0, _, ..] => Some(WideEncoding::Utf16(u16::from_be_bytes)),
+        [0xff, 0xfe, ..] | [_, 0, ..] => Some(WideEncoding::Utf16(u16::from_le_bytes)),
         _ => None,
     }
 }
 
 /// YAML treats a lone `\r` as a line break (1.2.2, section 5.4). Normalize it, so that line lookups agree with the parser.
-fn with_new_lines(text: Cow<'_, str>) -> Cow<'_, str> {
+fn normalize_newlines(text: Cow<'_, str>) -> Cow<'_, str> {
     let lone = |(at, _): (usize, &str)| text.as_bytes().get(at + 1) != Some(&b'\n');
     if text.match_indices('\r').any(lone) {
         return Cow::Owned(text.replace("\r\n", "\n").replace('\r', "\n"));
@@ -78,14 +78,14 @@ fn with_new_lines(text: Cow<'_, str>) -> Cow<'_, str> {
 }
 
 /// Removes the byte order mark at the start of each `---`-separated document of a concatenated file.
-fn without_marks(text: Cow<'_, str>) -> Cow<'_, str> {
-    if !text.contains(MARK) {
+fn strip_byte_order_marks(text: Cow<'_, str>) -> Cow<'_, str> {
+    if !text.contains(BYTE_ORDER_MARK) {
         return text;
     }
     let mut kept = String::with_capacity(text.len());
     let mut begins = true;
     for line in text.split_inclusive('\n') {
-        let rest = match line.strip_prefix(MARK) {
+        let rest = match line.strip_prefix(BYTE_ORDER_MARK) {
             Some(rest) if begins || rest.starts_with("---") => rest,
             _ => line,
         };
@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_text_is_the_same_however_it_was_saved() {
+    fn all_supported_encodings_decode_to_the_same_text() {
         let wanted = "a: \u{e4}\n---\nb: 1\n";
         let utf16 = |unit: fn(u16) -> [u8; 2], mark: &str| -> Vec<u8> {
             format!("{mark}{wanted}").encode_utf16().flat_map(unit).collect()
@@ -120,12 +120,12 @@ mod tests {
             ("big-endian", utf16(u16::to_be_bytes, "\u{feff}")),
             ("little-endian without a mark", utf16(u16::to_le_bytes, "")),
         ] {
-            assert_eq!(text(&bytes).as_deref(), Ok(wanted), "{how}");
+            assert_eq!(decode(&bytes).as_deref(), Ok(wanted), "{how}");
         }
     }
 
     #[test]
-    fn what_is_no_text_is_refused() {
+    fn invalid_encodings_and_binary_files_are_rejected() {
         for (bytes, reason) in [
             (&b"\xff\xfea"[..], "damaged UTF-16"),
             (b"\xff\xfe\x00\xd8", "damaged UTF-16"),
@@ -134,7 +134,7 @@ mod tests {
             (b"a: \xe4", "invalid UTF-8: byte 0xe4"),
             (b"PK\x03\x04", "0x03"),
         ] {
-            let (_, message) = text(bytes).expect_err(reason);
+            let (_, message) = decode(bytes).expect_err(reason);
             assert!(message.contains(reason), "{message}");
         }
     }

@@ -4,15 +4,15 @@
 use serde::de::IgnoredAny;
 use serde_json::Deserializer;
 
-use super::{Position, end_of};
+use super::{Position, end_position};
 
 /// Returns each JSON object with its start position. Any input other than several JSON objects is returned whole.
-pub(super) fn values(text: &str) -> Vec<(Position, &str)> {
+pub(super) fn split_values(text: &str) -> Vec<(Position, &str)> {
     let start = Position { line: 1, column: 1 };
-    several(text).unwrap_or_else(|| vec![(start, text)])
+    split_concatenated(text).unwrap_or_else(|| vec![(start, text)])
 }
 
-fn several(text: &str) -> Option<Vec<(Position, &str)>> {
+fn split_concatenated(text: &str) -> Option<Vec<(Position, &str)>> {
     if !text.trim_start().starts_with('{') {
         return None;
     }
@@ -26,7 +26,7 @@ fn several(text: &str) -> Option<Vec<(Position, &str)>> {
         let end = values.byte_offset();
         let part = &text[begin..end];
         parts.push((at, part));
-        let behind = end_of(part);
+        let behind = end_position(part);
         at = match behind.line {
             1 => Position {
                 line: at.line,
@@ -47,8 +47,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn several_values_know_their_places() {
-        let parts = values("{\"a\": 1} {\"b\":\n2}{}\n");
+    fn concatenated_values_keep_their_positions() {
+        let parts = split_values("{\"a\": 1} {\"b\":\n2}{}\n");
         let places: Vec<(u32, u32, &str)> = parts
             .iter()
             .map(|(at, part)| (at.line, at.column, *part))
@@ -60,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_json_stays_one_text() {
+    fn other_input_is_not_split() {
         for text in [
             "{a: 1}\n---\n{b: 2}\n",
             "{\"a\": 1}\n---\n{\"b\": 2}\n",
@@ -69,7 +69,7 @@ mod tests {
             "",
             "{{ x }}",
         ] {
-            assert_eq!(values(text).len(), 1, "{text}");
+            assert_eq!(split_values(text).len(), 1, "{text}");
         }
     }
 }

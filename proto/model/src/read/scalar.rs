@@ -2,7 +2,7 @@
 
 /// The type that a YAML parser gives to an unquoted scalar.
 #[derive(Debug, PartialEq, Eq, Clone, Copy)]
-pub(super) enum Plain {
+pub(super) enum ScalarType {
     Null,
     Boolean,
     /// `yes`, `no`, `on`, `off`, `y`, `n`: booleans in YAML 1.1, which Kubernetes uses, but strings in YAML 1.2.
@@ -12,44 +12,44 @@ pub(super) enum Plain {
 }
 
 /// Returns the type of an unquoted scalar.
-pub(super) fn plain(text: &str) -> Plain {
+pub(super) fn resolve_type(text: &str) -> ScalarType {
     match text {
-        "" | "~" | "null" | "Null" | "NULL" => return Plain::Null,
+        "" | "~" | "null" | "Null" | "NULL" => return ScalarType::Null,
         _ => {}
     }
-    match boolean(text) {
-        Some(Boolean::New(_)) => return Plain::Boolean,
-        Some(Boolean::Old(_)) => return Plain::OldBoolean,
+    match parse_boolean(text) {
+        Some(Boolean::Yaml12(_)) => return ScalarType::Boolean,
+        Some(Boolean::Yaml11(_)) => return ScalarType::OldBoolean,
         None => {}
     }
     // A 64-bit integer is a number in any base. Larger values are numbers only in decimal.
     let fits = |number: i128| i64::try_from(number).is_ok() || u64::try_from(number).is_ok();
-    if integer(text).is_some_and(fits) || float(text) {
-        Plain::Number
+    if parse_integer(text).is_some_and(fits) || is_float(text) {
+        ScalarType::Number
     } else {
-        Plain::Text
+        ScalarType::Text
     }
 }
 
 /// A boolean literal, by the YAML version that defines it.
 pub(super) enum Boolean {
-    New(bool),
-    Old(bool),
+    Yaml12(bool),
+    Yaml11(bool),
 }
 
-pub(super) fn boolean(text: &str) -> Option<Boolean> {
+pub(super) fn parse_boolean(text: &str) -> Option<Boolean> {
     Some(match text {
-        "true" | "True" | "TRUE" => Boolean::New(true),
-        "false" | "False" | "FALSE" => Boolean::New(false),
-        "yes" | "Yes" | "YES" | "on" | "On" | "ON" | "y" | "Y" => Boolean::Old(true),
-        "no" | "No" | "NO" | "off" | "Off" | "OFF" | "n" | "N" => Boolean::Old(false),
+        "true" | "True" | "TRUE" => Boolean::Yaml12(true),
+        "false" | "False" | "FALSE" => Boolean::Yaml12(false),
+        "yes" | "Yes" | "YES" | "on" | "On" | "ON" | "y" | "Y" => Boolean::Yaml11(true),
+        "no" | "No" | "NO" | "off" | "Off" | "OFF" | "n" | "N" => Boolean::Yaml11(false),
         _ => return None,
     })
 }
 
 /// Parses an integer in any format that Kubernetes accepts: decimal, `0x1f`, `0o17`, `017`, `0b1`, `1_000`, `1e3`, `2.0`. Returns
 /// `None` if it is not an integer or exceeds 128 bits.
-pub(super) fn integer(text: &str) -> Option<i128> {
+pub(super) fn parse_integer(text: &str) -> Option<i128> {
     // No supported integer is this long.
     if text.len() > 64 {
         return None;
@@ -125,7 +125,7 @@ pub(super) fn is_old_octal(text: &str) -> bool {
 }
 
 /// Whether YAML parsers read the scalar as a floating-point number.
-fn float(text: &str) -> bool {
+fn is_float(text: &str) -> bool {
     let digits = text.strip_prefix(['-', '+']).unwrap_or(text);
     if matches!(digits, ".inf" | ".Inf" | ".INF" | ".nan" | ".NaN" | ".NAN") {
         return true;
@@ -172,17 +172,17 @@ mod tests {
             ("00", 0),
             ("0e9999", 0),
         ] {
-            assert_eq!(integer(text), Some(number), "{text}");
+            assert_eq!(parse_integer(text), Some(number), "{text}");
         }
         for text in [
             "", "-", "0x", "0899", "1.5", "1e-1", "half", "--1", "0o-7", "1e999", "0x-1",
         ] {
-            assert_eq!(integer(text), None, "{text}");
+            assert_eq!(parse_integer(text), None, "{text}");
         }
     }
 
     #[test]
-    fn unquoted_texts_are_told_from_numbers() {
+    fn unquoted_strings_are_distinguished_from_numbers() {
         for text in [
             "1.10",
             "1e3",
@@ -195,7 +195,7 @@ mod tests {
             "0x1_f",
             "99999999999999999999",
         ] {
-            assert_eq!(plain(text), Plain::Number, "{text}");
+            assert_eq!(resolve_type(text), ScalarType::Number, "{text}");
         }
         for text in [
             "1.2.3",
@@ -214,10 +214,10 @@ mod tests {
             "nan",
             "0x1p4",
         ] {
-            assert_eq!(plain(text), Plain::Text, "{text}");
+            assert_eq!(resolve_type(text), ScalarType::Text, "{text}");
         }
         for text in ["on", "No", "y", "N"] {
-            assert_eq!(plain(text), Plain::OldBoolean, "{text}");
+            assert_eq!(resolve_type(text), ScalarType::OldBoolean, "{text}");
         }
         for (text, canonical) in [
             ("8080", true),

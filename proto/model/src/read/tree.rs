@@ -5,16 +5,16 @@ use std::rc::Rc;
 
 use granit_parser::{ErrorKind, Event, Marker, Options, Parser, ScalarStyle, ScanError};
 
-use super::scalar::{self, Plain};
-use super::{DEPTH_MAX, NODES_MAX, Position, REFUSALS_MAX};
-use crate::text::shown;
+use super::scalar::{self, ScalarType};
+use super::{DEPTH_MAX, ERRORS_MAX, NODES_MAX, Position};
+use crate::text::excerpt;
 
 /// The prefix of YAML syntax errors.
 pub(super) const SYNTAX: &str = "not valid YAML";
 
 /// A value and its start position. Aliases share the node of their anchor.
 pub(super) struct Node {
-    pub(super) at: Position,
+    pub(super) position: Position,
     pub(super) value: Value,
     /// The height of this subtree. It is limited even with nested aliases, which bounds every recursion over the tree.
     height: usize,
@@ -31,8 +31,8 @@ pub(super) enum Value {
 }
 
 pub(super) struct Entry {
-    pub(super) key: String,
-    pub(super) at: Position,
+    pub(super) set_key: String,
+    pub(super) position: Position,
     pub(super) value: Rc<Node>,
 }
 
@@ -43,7 +43,7 @@ impl Node {
     }
 
     /// Describes the node's type for error messages.
-    pub(super) fn what(&self) -> &'static str {
+    pub(super) fn describe_type(&self) -> &'static str {
         match &self.value {
             Value::Scalar { .. } => "a single value",
             Value::List(_) => "a list",
@@ -53,7 +53,7 @@ impl Node {
 }
 
 /// A collection that is still being parsed.
-enum Open {
+enum OpenCollection {
     List {
         at: Position,
         anchor: usize,
@@ -64,7 +64,7 @@ enum Open {
         at: Position,
         anchor: usize,
         entries: Vec<Entry>,
-        key: Option<(String, Position)>,
+        set_key: Option<(String, Position)>,
         seen: HashSet<String>,
         height: usize,
     },
@@ -72,19 +72,22 @@ enum Open {
 
 /// Returns the non-empty documents that parse. After an error, parsing continues with the next document. `origin` is the position
 /// of `text` in the file. `nodes` counts the file's values; see [`NODES_MAX`].
-pub(super) fn documents(
+pub(super) fn parse_documents(
     text: &str,
     origin: Position,
     nodes: &mut usize,
-    refuse: &mut dyn FnMut(Position, String),
+    report: &mut dyn FnMut(Position, String),
 ) -> Vec<Rc<Node>> {
-    let position = |marker: &Marker| moved(position(marker), origin);
+    let position = |marker: &Marker| offset_position(position(marker), origin);
     let mut errors = 0;
     let mut syntax = |error: &ScanError| {
         errors += 1;
         // Finding the line takes linear time, so do it only for errors that are reported.
-        let text = if errors <= REFUSALS_MAX { text } else { "" };
-        (moved(place(error, text), origin), syntax(error, text))
+        let text = if errors <= ERRORS_MAX { text } else { "" };
+        (
+            offset_position(error_position(error, text), origin),
+            syntax_error_message(error, text),
+        )
     };
     let mut options = Options::default();
     options.emit_comments = false;
@@ -118,10 +121,10 @@ pub(super) fn documents(
                 }
                 Ok(())
             }
-            Some(Ok((event, span))) => builder.event(event, position(&span.start), refuse),
+            Some(Ok((event, span))) => builder.handle_event(event, position(&span.start), report),
             Some(Err(error)) => {
                 let (at, message) = syntax(&error);
-                refuse(at, message);
+                report(at, message);
                 Err(Fatal::Document)
             }
         };
@@ -136,7 +139,7 @@ pub(super) fn documents(
                     Ok(false) => return documents,
                     Err(error) => {
                         let (at, message) = syntax(&error);
-                        refuse(at, message);
+                        report(at, message);
                         return documents;
                     }
                 }
@@ -153,7 +156,7 @@ enum Fatal {
 
 #[derive(Default)]
 struct Builder {
-    open: Vec<Open>,
+    open: Vec<OpenCollection>,
     anchors: HashMap<usize, Rc<Node>>,
     root: Option<Rc<Node>>,
     /// Set after an error that makes the tree differ from the author's intent.
@@ -162,15 +165,15 @@ struct Builder {
 }
 
 impl Builder {
-    fn event(
+    fn handle_event(
         &mut self,
         event: Event,
         at: Position,
-        refuse: &mut dyn FnMut(Position, String),
+        report: &mut dyn FnMut(Position, String),
     ) -> Result<(), Fatal> {
         if let Some(tag) = event.tag() {
             self.broken = true;
-            refuse(
+            report(
                 at,
                 format!(
                     "tags are not supported: remove `{}`; use quotes for a string",
@@ -180,61 +183,69 @@ impl Builder {
         }
         self.nodes += 1;
         if self.nodes > NODES_MAX {
-            refuse(at, format!("more than {NODES_MAX} values; split the file"));
+            report(at, format!("more than {NODES_MAX} values; split the file"));
             return Err(Fatal::File);
         }
         match event {
             Event::Scalar(text, style, anchor, _) => {
                 if self.wants_key() {
-                    return self.key(text.into_owned(), style, at, refuse);
+                    return self.set_key(text.into_owned(), style, at, report);
                 }
                 let value = Value::Scalar {
                     text: text.into_owned(),
                     plain: style == ScalarStyle::Plain,
                 };
-                self.put(Node { at, value, height: 1 }, anchor, refuse)
+                self.finish_node(
+                    Node {
+                        position: at,
+                        value,
+                        height: 1,
+                    },
+                    anchor,
+                    report,
+                )
             }
             Event::SequenceStart(_, anchor, _) => {
-                self.complex_key(at, refuse)?;
+                self.reject_complex_key(at, report)?;
                 self.push(
-                    Open::List {
+                    OpenCollection::List {
                         at,
                         anchor,
                         items: Vec::new(),
                         height: 0,
                     },
                     at,
-                    refuse,
+                    report,
                 )
             }
             Event::MappingStart(_, anchor, _) => {
-                self.complex_key(at, refuse)?;
-                let open = Open::Map {
+                self.reject_complex_key(at, report)?;
+                let open = OpenCollection::Map {
                     at,
                     anchor,
                     entries: Vec::new(),
-                    key: None,
+                    set_key: None,
                     seen: HashSet::new(),
                     height: 0,
                 };
-                self.push(open, at, refuse)
+                self.push(open, at, report)
             }
             Event::SequenceEnd | Event::MappingEnd => {
                 let (node, anchor) = match self.open.pop() {
-                    Some(Open::List {
+                    Some(OpenCollection::List {
                         at,
                         anchor,
                         items,
                         height,
                     }) => (
                         Node {
-                            at,
+                            position: at,
                             value: Value::List(items),
                             height: height + 1,
                         },
                         anchor,
                     ),
-                    Some(Open::Map {
+                    Some(OpenCollection::Map {
                         at,
                         anchor,
                         entries,
@@ -242,7 +253,7 @@ impl Builder {
                         ..
                     }) => (
                         Node {
-                            at,
+                            position: at,
                             value: Value::Map(entries),
                             height: height + 1,
                         },
@@ -251,17 +262,17 @@ impl Builder {
                     // Unreachable, because the parser balances start and end events.
                     None => return Err(Fatal::Document),
                 };
-                self.put(node, anchor, refuse)
+                self.finish_node(node, anchor, report)
             }
             Event::Alias(id) => {
                 if self.wants_key() {
-                    refuse(at, "an alias cannot be a key".to_owned());
+                    report(at, "an alias cannot be a key".to_owned());
                     return Err(Fatal::Document);
                 }
                 match self.anchors.get(&id).cloned() {
-                    Some(node) => self.attach(node, at, refuse),
+                    Some(node) => self.attach(node, at, report),
                     None => {
-                        refuse(at, "the alias is inside the node that it refers to".to_owned());
+                        report(at, "the alias is inside the node that it refers to".to_owned());
                         Err(Fatal::Document)
                     }
                 }
@@ -272,12 +283,12 @@ impl Builder {
 
     fn push(
         &mut self,
-        open: Open,
+        open: OpenCollection,
         at: Position,
-        refuse: &mut dyn FnMut(Position, String),
+        report: &mut dyn FnMut(Position, String),
     ) -> Result<(), Fatal> {
         if self.open.len() >= DEPTH_MAX {
-            refuse(at, format!("nested deeper than {DEPTH_MAX} levels"));
+            report(at, format!("nested deeper than {DEPTH_MAX} levels"));
             return Err(Fatal::Document);
         }
         self.open.push(open);
@@ -285,13 +296,17 @@ impl Builder {
     }
 
     fn wants_key(&self) -> bool {
-        matches!(self.open.last(), Some(Open::Map { key: None, .. }))
+        matches!(self.open.last(), Some(OpenCollection::Map { set_key: None, .. }))
     }
 
-    fn complex_key(&self, at: Position, refuse: &mut dyn FnMut(Position, String)) -> Result<(), Fatal> {
+    fn reject_complex_key(
+        &self,
+        at: Position,
+        report: &mut dyn FnMut(Position, String),
+    ) -> Result<(), Fatal> {
         if self.wants_key() {
             // An unrendered template such as `image: {{ .Values.image }}` parses as a mapping used as a key.
-            refuse(
+            report(
                 at,
                 "a key must be a name, not a list or a mapping; is this a template that was not rendered?"
                     .to_owned(),
@@ -301,76 +316,82 @@ impl Builder {
         Ok(())
     }
 
-    fn key(
+    fn set_key(
         &mut self,
         text: String,
         style: ScalarStyle,
         at: Position,
-        refuse: &mut dyn FnMut(Position, String),
+        report: &mut dyn FnMut(Position, String),
     ) -> Result<(), Fatal> {
-        let Some(Open::Map { key, seen, .. }) = self.open.last_mut() else {
+        let Some(OpenCollection::Map {
+            set_key: key, seen, ..
+        }) = self.open.last_mut()
+        else {
             return Ok(());
         };
         let plain = style == ScalarStyle::Plain;
         if plain && text == "<<" {
             self.broken = true;
-            refuse(
+            report(
                 at,
                 "merge keys (`<<`) are not supported: write the fields out".to_owned(),
             );
-        } else if let Some(taken_for) = plain.then(|| taken_for(&text)).flatten() {
+        } else if let Some(taken_for) = plain.then(|| coerced_key_type(&text)).flatten() {
             self.broken = true;
-            let shown = shown(&text);
-            refuse(
+            let shown = excerpt(&text);
+            report(
                 at,
                 format!("the key `{shown}` must be quoted: YAML takes it for {taken_for}"),
             );
         } else if !seen.insert(text.clone()) {
             // Both entries are well-formed, so the rest of the document can still be checked.
-            refuse(at, format!("duplicate key `{}`", shown(&text)));
+            report(at, format!("duplicate key `{}`", excerpt(&text)));
         }
         *key = Some((text, at));
         Ok(())
     }
 
-    fn put(
+    fn finish_node(
         &mut self,
         node: Node,
         anchor: usize,
-        refuse: &mut dyn FnMut(Position, String),
+        report: &mut dyn FnMut(Position, String),
     ) -> Result<(), Fatal> {
-        let at = node.at;
+        let at = node.position;
         let node = Rc::new(node);
         if anchor != 0 {
             self.anchors.insert(anchor, Rc::clone(&node));
         }
-        self.attach(node, at, refuse)
+        self.attach(node, at, report)
     }
 
     fn attach(
         &mut self,
         node: Rc<Node>,
         at: Position,
-        refuse: &mut dyn FnMut(Position, String),
+        report: &mut dyn FnMut(Position, String),
     ) -> Result<(), Fatal> {
         if self.open.len() + node.height > DEPTH_MAX {
-            refuse(at, format!("nested deeper than {DEPTH_MAX} levels"));
+            report(at, format!("nested deeper than {DEPTH_MAX} levels"));
             return Err(Fatal::Document);
         }
         match self.open.last_mut() {
             None => self.root = Some(node),
-            Some(Open::List { items, height, .. }) => {
+            Some(OpenCollection::List { items, height, .. }) => {
                 *height = (*height).max(node.height);
                 items.push(node);
             }
-            Some(Open::Map {
-                entries, key, height, ..
+            Some(OpenCollection::Map {
+                entries,
+                set_key: key,
+                height,
+                ..
             }) => {
                 if let Some((name, at)) = key.take() {
                     *height = (*height).max(node.height);
                     entries.push(Entry {
-                        key: name,
-                        at,
+                        set_key: name,
+                        position: at,
                         value: node,
                     });
                 }
@@ -381,18 +402,18 @@ impl Builder {
 }
 
 /// Returns the type of an unquoted key if Kubernetes' parser would alter it. That parser reads `1.0` as `1` and `y` as `true`.
-fn taken_for(key: &str) -> Option<&'static str> {
-    match scalar::plain(key) {
-        Plain::Text => None,
-        Plain::Number if scalar::is_canonical(key) => None,
-        Plain::Number => Some("a number"),
-        Plain::Null => Some("nothing"),
-        Plain::Boolean | Plain::OldBoolean => Some("a boolean"),
+fn coerced_key_type(key: &str) -> Option<&'static str> {
+    match scalar::resolve_type(key) {
+        ScalarType::Text => None,
+        ScalarType::Number if scalar::is_canonical(key) => None,
+        ScalarType::Number => Some("a number"),
+        ScalarType::Null => Some("nothing"),
+        ScalarType::Boolean | ScalarType::OldBoolean => Some("a boolean"),
     }
 }
 
 /// Converts a position in a fragment that starts at `origin` to a position in the file.
-fn moved(at: Position, origin: Position) -> Position {
+fn offset_position(at: Position, origin: Position) -> Position {
     Position {
         line: at.line.saturating_add(origin.line - 1),
         column: match at.line {
@@ -412,7 +433,7 @@ fn position(marker: &Marker) -> Position {
 
 /// Returns the position of an error. For a tab on a continuation line, the parser reports only the start of the value, so this
 /// finds the tab.
-fn place(error: &ScanError, text: &str) -> Position {
+fn error_position(error: &ScanError, text: &str) -> Position {
     let begin = position(error.marker());
     if !matches!(error.kind(), ErrorKind::TabInPlainScalar) {
         return begin;
@@ -429,7 +450,7 @@ fn place(error: &ScanError, text: &str) -> Position {
     tab.unwrap_or(begin)
 }
 
-fn syntax(error: &ScanError, text: &str) -> String {
+fn syntax_error_message(error: &ScanError, text: &str) -> String {
     let line = text.lines().nth(error.marker().line().saturating_sub(1));
     // Search the whole line, because the parser fails somewhere inside the braces.
     if line.is_some_and(|line| line.contains("{{")) {
@@ -450,7 +471,7 @@ fn syntax(error: &ScanError, text: &str) -> String {
         _ => {
             let first = error.marker().line().saturating_sub(2);
             let near = text.lines().enumerate().skip(first).take(2);
-            let mut glued = near.filter(|(_, line)| is_glued(line));
+            let mut glued = near.filter(|(_, line)| lacks_space_after_dash(line));
             let hint = match glued.next() {
                 Some((index, _)) => format!("; write a space after the `-` of line {}", index + 1),
                 None if error.info().contains("expected key") => {
@@ -464,7 +485,7 @@ fn syntax(error: &ScanError, text: &str) -> String {
 }
 
 /// Whether a line looks like a list item without the space after the dash: `-name: web`.
-fn is_glued(line: &str) -> bool {
+fn lacks_space_after_dash(line: &str) -> bool {
     let item = line.trim_start().strip_prefix('-');
     item.is_some_and(|item| item.starts_with(|c: char| c.is_ascii_alphabetic()) && item.contains(':'))
 }

@@ -3,13 +3,13 @@
 //! The tables here cover pods and fields that all kinds share. Kind-specific fields are declared in the schema with the `(nothing)` option.
 
 use super::Position;
-use super::scalar::{self, Plain};
+use super::scalar::{self, ScalarType};
 use super::tree::{Entry, Node, Value};
 use crate::schema;
-use crate::text::shown;
+use crate::text::excerpt;
 
 /// Unsupported fields that are lists in Kubernetes, where an empty list has no effect. For any other field a list is an error.
-const LISTS: [&str; 10] = [
+const LIST_FIELDS: [&str; 10] = [
     "claims",
     "finalizers",
     "managedFields",
@@ -23,7 +23,7 @@ const LISTS: [&str; 10] = [
 ];
 
 /// Unsupported fields that are mappings. Helm templates render an unset value as `overhead: {}`.
-const MAPS: [&str; 2] = ["overhead", "resources"];
+const MAP_FIELDS: [&str; 2] = ["overhead", "resources"];
 
 /// Unsupported fields and their values that match Bulkhead's behaviour. They are accepted because Kubernetes and its tools write defaults
 /// explicitly. An empty string counts as unset where Kubernetes' field is not a pointer.
@@ -35,7 +35,7 @@ const DEFAULTS: [(&str, &[&str]); 4] = [
 ];
 
 /// The advice for unsupported fields that should be replaced instead of removed.
-const INSTEAD: [(&str, &str); 4] = [
+const REPLACEMENTS: [(&str, &str); 4] = [
     ("resources", "write them in each container"),
     (
         "restartPolicy",
@@ -53,7 +53,7 @@ type Field = (&'static str, &'static [&'static str]);
 
 /// Unsupported object fields that may have no effect, with their subfields. A misspelling in them is reported as such, because the
 /// corrected object would be accepted.
-const PARTS: [(&str, &[Field]); 1] = [("os", &[("name", &["linux", "windows"])])];
+const OBJECT_FIELDS: [(&str, &[Field]); 1] = [("os", &[("name", &["linux", "windows"])])];
 
 /// Minimum length of a value that gets a suggestion. Shorter values are too similar to each other.
 const HINT_MIN: usize = 4;
@@ -62,7 +62,7 @@ const HINT_MIN: usize = 4;
 const ITEMS_MAX: usize = 256;
 
 /// The context of an unsupported field.
-pub(super) struct Place<'a> {
+pub(super) struct FieldContext<'a> {
     /// The field's entry and its siblings.
     pub(super) entries: &'a [Entry],
     /// The name of the enclosing message.
@@ -73,7 +73,7 @@ pub(super) struct Place<'a> {
     pub(super) restart_policy: &'a str,
 }
 
-impl Place<'_> {
+impl FieldContext<'_> {
     fn is_status(&self) -> bool {
         self.path == "status" || self.path.starts_with("status.")
     }
@@ -81,12 +81,12 @@ impl Place<'_> {
 
 /// Returns the field that an entry sets. `serviceAccount` is a deprecated alias that applies only if `serviceAccountName` is empty
 /// (Kubernetes, pkg/apis/core/v1/conversion.go). The entry that does not apply gets the alias' name, which is no field.
-pub(super) fn present_name<'n>(entry: &'n Entry, entries: &[Entry], message: &str) -> &'n str {
-    let has = |key: &str| entries.iter().any(|entry| entry.key == key);
-    let is_empty = |key| text(entries, key).is_none_or(str::is_empty);
+pub(super) fn effective_field_name<'n>(entry: &'n Entry, entries: &[Entry], message: &str) -> &'n str {
+    let has = |key: &str| entries.iter().any(|entry| entry.set_key == key);
+    let is_empty = |key| scalar_field(entries, key).is_none_or(str::is_empty);
     let alias_applies =
         || !has("serviceAccountName") || is_empty("serviceAccountName") && !is_empty("serviceAccount");
-    match (message, entry.key.as_str()) {
+    match (message, entry.set_key.as_str()) {
         ("PodSpec", "serviceAccount") if alias_applies() => "serviceAccountName",
         ("PodSpec", "serviceAccountName") if alias_applies() => "serviceAccount",
         (_, key) => key,
@@ -100,80 +100,83 @@ pub(super) fn is_init_container(path: &str) -> bool {
 }
 
 /// An error in an unsupported field or one of its subfields.
-pub(super) struct Reason {
+pub(super) struct FieldProblem {
     pub(super) at: Position,
     /// The path relative to the enclosing message.
-    pub(super) step: String,
+    pub(super) relative_path: String,
     pub(super) message: String,
 }
 
 /// Returns the errors for an unsupported field. There are none if its value has no effect.
-pub(super) fn refusals(entry: &Entry, place: &Place) -> Vec<Reason> {
+pub(super) fn find_problems(entry: &Entry, place: &FieldContext) -> Vec<FieldProblem> {
     let mut reasons = match place.is_status() {
         true => Vec::new(),
         false => misspelled(entry),
     };
-    if !says_nothing(entry, place) {
-        reasons.push(Reason {
-            at: entry.at,
-            step: entry.key.clone(),
-            message: instead(entry, place),
+    if !is_no_op(entry, place) {
+        reasons.push(FieldProblem {
+            at: entry.position,
+            relative_path: entry.set_key.clone(),
+            message: unsupported_message(entry, place),
         });
     }
     reasons
 }
 
 /// Builds the error message, with advice, for an unsupported field.
-fn instead(entry: &Entry, place: &Place) -> String {
-    let instead = INSTEAD.iter().find(|(name, _)| *name == entry.key);
+fn unsupported_message(entry: &Entry, place: &FieldContext) -> String {
+    let instead = REPLACEMENTS.iter().find(|(name, _)| *name == entry.set_key);
     let what = match instead {
         Some((_, what)) => *what,
         // Removing only the source would turn the volume into an `emptyDir`.
         None if place.message == "Volume" => "remove the volume and its mounts",
         None => "remove it",
     };
-    let word = text(place.entries, &entry.key).filter(|word| word.len() >= HINT_MIN);
-    let near = word.and_then(|word| schema::nearest(word, defaults(place.message, &entry.key)));
-    format!("not supported yet: {what}{}", schema::hint(near.as_deref()))
+    let word = scalar_field(place.entries, &entry.set_key).filter(|word| word.len() >= HINT_MIN);
+    let near = word.and_then(|word| schema::closest_name(word, no_op_values(place.message, &entry.set_key)));
+    format!(
+        "not supported yet: {what}{}",
+        schema::did_you_mean(near.as_deref())
+    )
 }
 
 /// Returns the values of a field that have no effect.
-fn defaults(message: &str, field: &str) -> impl Iterator<Item = &'static str> + use<> {
+fn no_op_values(message: &str, field: &str) -> impl Iterator<Item = &'static str> + use<> {
     let shared = DEFAULTS.iter().find(|(name, _)| *name == field);
-    let own = schema::nothing(message, field).map_or(&[][..], |own| own.values);
+    let own = schema::no_op_values(message, field).map_or(&[][..], |own| own.values);
     let shared = shared.map_or(&[][..], |(_, values)| *values);
     shared.iter().copied().chain(own.iter().copied())
 }
 
 fn is_list(message: &str, field: &str) -> bool {
-    LISTS.contains(&field) || schema::nothing(message, field).is_some_and(|own| own.is_list)
+    LIST_FIELDS.contains(&field) || schema::no_op_values(message, field).is_some_and(|own| own.is_list)
 }
 
 /// Finds misspellings in an unsupported object that would otherwise be accepted.
-fn misspelled(entry: &Entry) -> Vec<Reason> {
-    let Some((key, fields)) = PARTS.iter().find(|(name, _)| *name == entry.key) else {
+fn misspelled(entry: &Entry) -> Vec<FieldProblem> {
+    let Some((key, fields)) = OBJECT_FIELDS.iter().find(|(name, _)| *name == entry.set_key) else {
         return Vec::new();
     };
     misspelled_in(&entry.value, key, fields)
 }
 
-fn misspelled_in(node: &Node, path: &str, fields: &[Field]) -> Vec<Reason> {
+fn misspelled_in(node: &Node, path: &str, fields: &[Field]) -> Vec<FieldProblem> {
     let Value::Map(entries) = &node.value else {
         return Vec::new();
     };
     let wrong = entries.iter().filter_map(|entry| {
-        let Some((name, words)) = fields.iter().find(|(name, _)| *name == entry.key) else {
-            let near = schema::nearest(&entry.key, fields.iter().map(|(name, _)| *name));
-            return Some(Reason {
-                at: entry.at,
-                step: format!("{path}.{}", shown(&entry.key)),
-                message: format!("unknown field{}", schema::hint(near.as_deref())),
+        let Some((name, words)) = fields.iter().find(|(name, _)| *name == entry.set_key) else {
+            let near = schema::closest_name(&entry.set_key, fields.iter().map(|(name, _)| *name));
+            return Some(FieldProblem {
+                at: entry.position,
+                relative_path: format!("{path}.{}", excerpt(&entry.set_key)),
+                message: format!("unknown field{}", schema::did_you_mean(near.as_deref())),
             });
         };
-        let word = text(entries, name).filter(|_| !words.is_empty())?;
-        Some(Reason {
-            at: entry.value.at,
-            step: format!("{path}.{name}"),
+        let word = scalar_field(entries, name).filter(|_| !words.is_empty())?;
+        Some(FieldProblem {
+            at: entry.value.position,
+            relative_path: format!("{path}.{name}"),
             message: schema::one_of(word, words).err()?,
         })
     });
@@ -182,12 +185,14 @@ fn misspelled_in(node: &Node, path: &str, fields: &[Field]) -> Vec<Reason> {
 
 /// Whether the entry has no effect. Helm templates render `readinessGates: []` and `overhead: null`, Kubernetes writes its defaults, and
 /// some fields are irrelevant to Bulkhead.
-fn says_nothing(entry: &Entry, place: &Place) -> bool {
-    let key = entry.key.as_str();
+fn is_no_op(entry: &Entry, place: &FieldContext) -> bool {
+    let key = entry.set_key.as_str();
     let is_default = |node: &Node| match &node.value {
         // A string may be quoted, but a number or boolean may not.
-        Value::Scalar { text, plain } if *plain || text.is_empty() || scalar::plain(text) == Plain::Text => {
-            defaults(place.message, key).any(|value| value == text)
+        Value::Scalar { text, plain }
+            if *plain || text.is_empty() || scalar::resolve_type(text) == ScalarType::Text =>
+        {
+            no_op_values(place.message, key).any(|value| value == text)
         }
         _ => false,
     };
@@ -199,26 +204,28 @@ fn says_nothing(entry: &Entry, place: &Place) -> bool {
         _ if place.is_status() => true,
         // Kubernetes repeats `clusterIP` in this list.
         Value::List(items) if key == "clusterIPs" => {
-            let address = text(place.entries, "clusterIP");
+            let address = scalar_field(place.entries, "clusterIP");
             items.len() <= ITEMS_MAX
                 && items
                     .iter()
-                    .all(|item| single(item).is_some_and(|text| Some(text) == address))
+                    .all(|item| as_scalar(item).is_some_and(|text| Some(text) == address))
         }
         Value::List(items) => {
             is_list(place.message, key)
                 && items.len() <= ITEMS_MAX
                 && items.iter().all(|item| is_default(item))
         }
-        Value::Map(fields) if fields.is_empty() => MAPS.contains(&key),
+        Value::Map(fields) if fields.is_empty() => MAP_FIELDS.contains(&key),
         // An upper bound for the volume's size. Bulkhead provisions exactly the requested size.
         Value::Map(fields) if key == "limits" && place.message == "VolumeResources" => {
-            fields.len() == 1 && fields[0].key == "storage"
+            fields.len() == 1 && fields[0].set_key == "storage"
         }
         Value::Map(_) if is_misspelled(&entry.value, key) => true,
         // Every node runs Linux.
-        Value::Map(fields) if key == "os" => fields.len() == 1 && text(fields, "name") == Some("linux"),
-        // `present_name` has chosen the other entry of this pair.
+        Value::Map(fields) if key == "os" => {
+            fields.len() == 1 && scalar_field(fields, "name") == Some("linux")
+        }
+        // `effective_field_name` has chosen the other entry of this pair.
         Value::Scalar { .. } if matches!(key, "serviceAccount" | "serviceAccountName") => true,
         Value::Scalar { text: policy, .. } if key == "restartPolicy" => policy == place.restart_policy,
         _ => !is_list(place.message, key) && is_default(&entry.value),
@@ -226,17 +233,17 @@ fn says_nothing(entry: &Entry, place: &Place) -> bool {
 }
 
 fn is_misspelled(node: &Node, key: &str) -> bool {
-    let part = PARTS.iter().find(|(name, _)| *name == key);
+    let part = OBJECT_FIELDS.iter().find(|(name, _)| *name == key);
     part.is_some_and(|(_, fields)| !misspelled_in(node, "", fields).is_empty())
 }
 
 /// Returns the value of a field if it is a non-null scalar.
-pub(super) fn text<'n>(entries: &'n [Entry], key: &str) -> Option<&'n str> {
-    let entry = entries.iter().find(|entry| entry.key == key)?;
-    single(&entry.value)
+pub(super) fn scalar_field<'n>(entries: &'n [Entry], key: &str) -> Option<&'n str> {
+    let entry = entries.iter().find(|entry| entry.set_key == key)?;
+    as_scalar(&entry.value)
 }
 
-fn single(node: &Node) -> Option<&str> {
+fn as_scalar(node: &Node) -> Option<&str> {
     match &node.value {
         Value::Scalar { text, .. } if !node.is_null() => Some(text.as_str()),
         _ => None,

@@ -8,11 +8,13 @@ use base64::alphabet::STANDARD;
 use base64::engine::general_purpose::{GeneralPurpose, PAD};
 use base64::{DecodeError, Engine};
 
-use super::scalar::{self, Boolean, Plain};
+use super::scalar::{self, Boolean, ScalarType};
 use super::tree::{Entry, Node, Value};
-use super::unsupported::{self, Place};
-use super::{NODES_MAX, Position, REFUSALS_MAX};
-use crate::schema::{Count, Field, INT_OR_STRING, JSON, MICRO_TIME, Outline, QUANTITY, TIMESTAMP, Type};
+use super::unsupported::{self, FieldContext};
+use super::{ERRORS_MAX, NODES_MAX, Position};
+use crate::schema::{
+    Cardinality, Field, INT_OR_STRING, JSON, MICRO_TIME, MessageInfo, QUANTITY, TIMESTAMP, Type,
+};
 use crate::{custom, quantity, schema, text, wire};
 use cel::time;
 
@@ -20,12 +22,12 @@ use cel::time;
 static BASE64: GeneralPurpose = GeneralPurpose::new(&STANDARD, PAD.with_decode_allow_trailing_bits(true));
 
 /// A field value in its wire representation.
-enum Held {
+enum WireValue {
     Number(u64),
     Bytes(Vec<u8>),
 }
 
-impl Held {
+impl WireValue {
     fn zero(of: Type) -> Self {
         match of {
             Type::String | Type::Bytes | Type::Message(_) => Self::Bytes(Vec::new()),
@@ -45,10 +47,10 @@ impl Held {
     }
 
     /// Whether the value is equivalent to leaving the field unset.
-    fn is_silent(&self, field: &Field) -> bool {
-        let unsaid = field.facts().unsaid;
-        match (self, field.holds) {
-            _ if field.count != Count::One => false,
+    fn is_same_as_unset(&self, field: &Field) -> bool {
+        let unsaid = field.options().implicit_value;
+        match (self, field.value_type) {
+            _ if field.cardinality != Cardinality::One => false,
             (Self::Bytes(bytes), Type::Message(_)) => unsaid == Some("{}") && bytes.is_empty(),
             (Self::Bytes(bytes), _) => {
                 unsaid.map(str::as_bytes) == Some(bytes) || bytes.is_empty() && !field.has_presence
@@ -60,7 +62,7 @@ impl Held {
 }
 
 /// Encodes a message with these fields.
-fn made<const N: usize>(outline: &Outline, fields: [(&str, Held); N]) -> Vec<u8> {
+fn encode_message<const N: usize>(outline: &MessageInfo, fields: [(&str, WireValue); N]) -> Vec<u8> {
     let mut message = Vec::new();
     for (name, value) in fields {
         value.put(
@@ -72,29 +74,29 @@ fn made<const N: usize>(outline: &Outline, fields: [(&str, Held); N]) -> Vec<u8>
 }
 
 /// The state of walking one object.
-pub(super) struct Walk<'a> {
+pub(super) struct Walker<'a> {
     /// The current field path, for error messages.
     path: String,
     /// The source position of each field.
     pub(super) positions: HashMap<String, Position>,
     /// The errors, as position, path and message.
-    pub(super) refusals: Vec<(Position, String, String)>,
+    pub(super) errors: Vec<(Position, String, String)>,
     /// The fields that are explicitly set to an empty value, which the encoded message cannot represent.
     pub(super) empty: Vec<String>,
     /// The object's top-level message, for hints about misplaced fields.
-    root: &'a Outline,
+    root: &'a MessageInfo,
     /// The restart policy of the current pod.
     restart_policy: String,
     /// The number of values visited in the whole file.
     nodes: &'a mut usize,
 }
 
-impl<'a> Walk<'a> {
-    pub(super) fn new(root: &'a Outline, nodes: &'a mut usize) -> Walk<'a> {
-        Walk {
+impl<'a> Walker<'a> {
+    pub(super) fn new(root: &'a MessageInfo, nodes: &'a mut usize) -> Walker<'a> {
+        Walker {
             path: String::new(),
             positions: HashMap::new(),
-            refusals: Vec::new(),
+            errors: Vec::new(),
             empty: Vec::new(),
             root,
             restart_policy: String::new(),
@@ -102,13 +104,13 @@ impl<'a> Walk<'a> {
         }
     }
 
-    pub(super) fn refuse(&mut self, at: Position, message: impl Into<String>) {
-        self.refusals.push((at, self.path.clone(), message.into()));
+    pub(super) fn add_error(&mut self, at: Position, message: impl Into<String>) {
+        self.errors.push((at, self.path.clone(), message.into()));
     }
 
-    fn refuse_below(&mut self, at: Position, step: &str, message: impl Into<String>) {
+    fn add_child_error(&mut self, at: Position, step: &str, message: impl Into<String>) {
         let length = self.enter(step, at);
-        self.refuse(at, message);
+        self.add_error(at, message);
         self.path.truncate(length);
     }
 
@@ -123,16 +125,16 @@ impl<'a> Walk<'a> {
         length
     }
 
-    /// Restores the path from before [`Walk::enter`].
+    /// Restores the path from before [`Walker::enter`].
     pub(super) fn leave(&mut self, length: usize) {
         self.path.truncate(length);
     }
 
     /// Counts a value. Returns false beyond the limit; the file is then treated as an alias bomb and the rest is skipped.
-    pub(super) fn count(&mut self, at: Position) -> bool {
+    pub(super) fn count_node(&mut self, at: Position) -> bool {
         *self.nodes += 1;
         if *self.nodes == NODES_MAX + 1 {
-            self.refuse(at, format!("aliases expand to more than {NODES_MAX} values"));
+            self.add_error(at, format!("aliases expand to more than {NODES_MAX} values"));
         }
         *self.nodes <= NODES_MAX
     }
@@ -142,65 +144,66 @@ impl<'a> Walk<'a> {
         match &node.value {
             Value::Map(entries) => Some(entries),
             _ => {
-                self.refuse(
-                    node.at,
-                    format!("must be a mapping of fields, is {}", node.what()),
+                self.add_error(
+                    node.position,
+                    format!("must be a mapping of fields, is {}", node.describe_type()),
                 );
                 None
             }
         }
     }
 
-    pub(super) fn message(&mut self, node: &Node, outline: &Outline) -> Option<Vec<u8>> {
+    pub(super) fn read_message(&mut self, node: &Node, outline: &MessageInfo) -> Option<Vec<u8>> {
         match outline.full_name {
-            QUANTITY => return self.quantity(node, outline),
-            INT_OR_STRING => return self.int_or_string(node, outline),
-            TIMESTAMP | MICRO_TIME => return self.timestamp(node, outline),
+            QUANTITY => return self.read_quantity(node, outline),
+            INT_OR_STRING => return self.read_int_or_string(node, outline),
+            TIMESTAMP | MICRO_TIME => return self.read_timestamp(node, outline),
             JSON => {
-                let text = custom::json(self.anything(node)?).text;
-                return Some(made(outline, [("text", Held::Bytes(text.into()))]));
+                let text = custom::canonical_json(self.untyped_value(node)?).text;
+                return Some(encode_message(outline, [("text", WireValue::Bytes(text.into()))]));
             }
             _ => {}
         }
         let entries = self.entries(node)?;
         if outline.name() == "PodSpec" {
-            let policy = unsupported::text(entries, "restartPolicy").unwrap_or("Always");
+            let policy = unsupported::scalar_field(entries, "restartPolicy").unwrap_or("Always");
             policy.clone_into(&mut self.restart_policy);
         }
         // For a duplicate key, which is already an error, only the last entry is checked further.
         let mut fields = BTreeMap::new();
         for entry in entries {
-            if !self.count(entry.at) {
+            if !self.count_node(entry.position) {
                 return None;
             }
-            let name = unsupported::present_name(entry, entries, outline.name());
+            let name = unsupported::effective_field_name(entry, entries, outline.name());
             let field = outline.field(name);
-            let Some(field) = field.filter(|field| !self.is_of_init_containers_alone(outline, field)) else {
-                self.unlisted(entry, entries, outline);
+            let Some(field) = field.filter(|field| !self.is_misplaced_init_container_field(outline, field))
+            else {
+                self.handle_unsupported_key(entry, entries, outline);
                 continue;
             };
             if entry.value.is_null() {
-                let length = self.enter(name, entry.at);
+                let length = self.enter(name, entry.position);
                 self.empty.push(self.path.clone());
                 self.path.truncate(length);
                 continue;
             }
             // Setting a second case of a `oneof` would silently discard the first.
-            if let Some(other) = beside(outline, field, entries, entry) {
-                let at = self.positions.get(&self.path).copied().unwrap_or(node.at);
-                self.refuse(at, format!("{other} and {} exclude each other", entry.key));
+            if let Some(other) = conflicting_oneof_key(outline, field, entries, entry) {
+                let at = self.positions.get(&self.path).copied().unwrap_or(node.position);
+                self.add_error(at, format!("{other} and {} exclude each other", entry.set_key));
                 continue;
             }
             let at = if matches!(entry.value.value, Value::Scalar { .. }) {
-                entry.value.at
+                entry.value.position
             } else {
-                entry.at
+                entry.position
             };
             let length = self.enter(name, at);
             let known = self.empty.len();
-            if let Some(mut values) = self.field(&entry.value, field) {
-                values.retain(|value| !value.is_silent(field));
-                if values.is_empty() && field.count != Count::Map {
+            if let Some(mut values) = self.read_field(&entry.value, field) {
+                values.retain(|value| !value.is_same_as_unset(field));
+                if values.is_empty() && field.cardinality != Cardinality::Map {
                     self.empty.truncate(known); // an omitted field has no empty subfields
                     self.empty.push(self.path.clone());
                 }
@@ -217,58 +220,62 @@ impl<'a> Walk<'a> {
 
     /// Whether the field is allowed only on init containers. On other containers, Kubernetes accepts a value that equals the
     /// pod's own policy.
-    fn is_of_init_containers_alone(&self, outline: &Outline, field: &Field) -> bool {
+    fn is_misplaced_init_container_field(&self, outline: &MessageInfo, field: &Field) -> bool {
         (outline.full_name, field.name) == ("bulkhead.v1.Container", "restartPolicy")
             && !unsupported::is_init_container(&self.path)
     }
 
     /// Handles a key that is not a supported field at this position. `entries` holds the entry and its siblings.
-    fn unlisted(&mut self, entry: &Entry, entries: &[Entry], outline: &Outline) {
-        let step = text::shown(&entry.key);
-        let is_known = outline.field(&entry.key).is_some();
-        if is_known || outline.reserved.contains(&entry.key.as_str()) {
-            let place = Place {
+    fn handle_unsupported_key(&mut self, entry: &Entry, entries: &[Entry], outline: &MessageInfo) {
+        let step = text::excerpt(&entry.set_key);
+        let is_known = outline.field(&entry.set_key).is_some();
+        if is_known || outline.reserved.contains(&entry.set_key.as_str()) {
+            let place = FieldContext {
                 entries,
                 message: outline.name(),
                 path: &self.path,
                 restart_policy: &self.restart_policy,
             };
-            for reason in unsupported::refusals(entry, &place) {
-                self.refuse_below(reason.at, &reason.step, reason.message);
+            for reason in unsupported::find_problems(entry, &place) {
+                self.add_child_error(reason.at, &reason.relative_path, reason.message);
             }
             return;
         }
-        if self.refusals.len() >= REFUSALS_MAX {
+        if self.errors.len() >= ERRORS_MAX {
             // This error is only counted. Computing hints for it would slow down a file with many wrong keys.
-            return self.refuse_below(entry.at, &step, "unknown field");
+            return self.add_child_error(entry.position, &step, "unknown field");
         }
         let names = outline
             .fields
             .iter()
             .map(|field| field.name)
             .chain(outline.reserved.iter().copied());
-        let suggestion = schema::nearest(&entry.key, names);
-        let elsewhere = || place_of(self.root, &entry.key).map(|path| format!("; did you mean `{path}`?"));
+        let suggestion = schema::closest_name(&entry.set_key, names);
+        let elsewhere =
+            || find_field_path(self.root, &entry.set_key).map(|path| format!("; did you mean `{path}`?"));
         let hint = match suggestion {
-            Some(_) => schema::hint(suggestion.as_deref()),
+            Some(_) => schema::did_you_mean(suggestion.as_deref()),
             None => elsewhere().unwrap_or_default(),
         };
         let message = format!("unknown field{hint}");
-        self.refuse_below(entry.at, &step, message);
+        self.add_child_error(entry.position, &step, message);
     }
 
     /// Converts a field's single value, list items or map entries.
-    fn field(&mut self, node: &Node, field: &Field) -> Option<Vec<Held>> {
-        if field.count == Count::Map {
-            return self.map(node, field);
+    fn read_field(&mut self, node: &Node, field: &Field) -> Option<Vec<WireValue>> {
+        if field.cardinality == Cardinality::Map {
+            return self.read_map(node, field);
         }
-        if field.count == Count::List {
+        if field.cardinality == Cardinality::List {
             let Value::List(items) = &node.value else {
                 let hint = match &node.value {
                     Value::Scalar { .. } => "; write it as `- ` and the value, or in [ ]",
                     _ => "; put `- ` in front",
                 };
-                self.refuse(node.at, format!("must be a list, is {}{hint}", node.what()));
+                self.add_error(
+                    node.position,
+                    format!("must be a list, is {}{hint}", node.describe_type()),
+                );
                 return None;
             };
             let mut values = Vec::with_capacity(items.len());
@@ -276,54 +283,57 @@ impl<'a> Walk<'a> {
                 let length = self.path.len();
                 // Writing to a String cannot fail.
                 write!(self.path, "[{index}]").unwrap_or_default();
-                self.positions.insert(self.path.clone(), item.at);
-                if !self.count(item.at) {
+                self.positions.insert(self.path.clone(), item.position);
+                if !self.count_node(item.position) {
                     return None;
                 }
                 let value = if item.is_null() {
-                    self.refuse(item.at, "an item must not be null");
+                    self.add_error(item.position, "an item must not be null");
                     None
                 } else {
-                    self.value(item, field.holds)
+                    self.read_value(item, field.value_type)
                 };
                 // A rejected item keeps a placeholder, so that errors in later items have the right index.
-                values.push(value.unwrap_or_else(|| Held::zero(field.holds)));
+                values.push(value.unwrap_or_else(|| WireValue::zero(field.value_type)));
                 self.path.truncate(length);
             }
             return Some(values);
         }
-        self.value(node, field.holds).map(|value| vec![value])
+        self.read_value(node, field.value_type).map(|value| vec![value])
     }
 
-    fn map(&mut self, node: &Node, field: &Field) -> Option<Vec<Held>> {
-        let (pair, kind) = (field.holds.message()?, field.value());
+    fn read_map(&mut self, node: &Node, field: &Field) -> Option<Vec<WireValue>> {
+        let (pair, kind) = (field.value_type.message()?, field.element_type());
         let mut values = Vec::new();
         for entry in self.entries(node)? {
-            if !self.count(entry.at) {
+            if !self.count_node(entry.position) {
                 return None;
             }
-            let length = self.enter(&format!("[{}]", entry.key), entry.at);
+            let length = self.enter(&format!("[{}]", entry.set_key), entry.position);
             let value = match (kind, entry.value.is_null()) {
                 // A label written as `app:` has an empty string as its value, as in Kubernetes.
-                (Type::String | Type::Bytes, true) => Some(Held::zero(kind)),
+                (Type::String | Type::Bytes, true) => Some(WireValue::zero(kind)),
                 (_, true) => {
-                    self.refuse(entry.at, "must have a value");
+                    self.add_error(entry.position, "must have a value");
                     None
                 }
-                (_, false) => self.value(&entry.value, kind),
+                (_, false) => self.read_value(&entry.value, kind),
             };
             if let Some(value) = value {
-                let key = Held::Bytes(entry.key.as_str().into());
-                values.push(Held::Bytes(made(pair, [("key", key), ("value", value)])));
+                let key = WireValue::Bytes(entry.set_key.as_str().into());
+                values.push(WireValue::Bytes(encode_message(
+                    pair,
+                    [("key", key), ("value", value)],
+                )));
             }
             self.path.truncate(length);
         }
         Some(values)
     }
 
-    fn value(&mut self, node: &Node, kind: Type) -> Option<Held> {
+    fn read_value(&mut self, node: &Node, kind: Type) -> Option<WireValue> {
         if let Some(outline) = kind.message() {
-            return self.message(node, outline).map(Held::Bytes);
+            return self.read_message(node, outline).map(WireValue::Bytes);
         }
         let Value::Scalar { text, plain } = &node.value else {
             let wanted = match kind {
@@ -332,17 +342,20 @@ impl<'a> Walk<'a> {
                 Type::Bytes => "base64",
                 _ => "a number",
             };
-            self.refuse(node.at, format!("must be {wanted}, is {}", node.what()));
+            self.add_error(
+                node.position,
+                format!("must be {wanted}, is {}", node.describe_type()),
+            );
             return None;
         };
         let result = match kind {
-            Type::String => string(text, *plain).map(|()| Held::Bytes(text.as_str().into())),
-            Type::Bool => boolean(text, *plain).map(Held::signed),
-            Type::Int32 => integer::<i32>(text, *plain).map(Held::signed),
-            Type::Uint32 => integer::<u32>(text, *plain).map(Held::signed),
-            Type::Int64 => integer::<i64>(text, *plain).map(Held::signed),
-            Type::Uint64 => integer(text, *plain).map(Held::Number),
-            Type::Bytes => bytes(text).map(Held::Bytes).map_err(|what| {
+            Type::String => check_string(text, *plain).map(|()| WireValue::Bytes(text.as_str().into())),
+            Type::Bool => parse_boolean(text, *plain).map(WireValue::signed),
+            Type::Int32 => parse_integer::<i32>(text, *plain).map(WireValue::signed),
+            Type::Uint32 => parse_integer::<u32>(text, *plain).map(WireValue::signed),
+            Type::Int64 => parse_integer::<i64>(text, *plain).map(WireValue::signed),
+            Type::Uint64 => parse_integer(text, *plain).map(WireValue::Number),
+            Type::Bytes => decode_base64(text).map(WireValue::Bytes).map_err(|what| {
                 let plain = if self.root.name() == "Secret" {
                     "stringData"
                 } else {
@@ -352,62 +365,70 @@ impl<'a> Walk<'a> {
             }),
             _ => Err("the schema has a type here that no manifest can write".to_owned()),
         };
-        result.map_err(|message| self.refuse(node.at, message)).ok()
+        result
+            .map_err(|message| self.add_error(node.position, message))
+            .ok()
     }
 
-    fn scalar<'n>(&mut self, node: &'n Node, wanted: &str) -> Option<(&'n str, bool)> {
+    fn read_scalar<'n>(&mut self, node: &'n Node, wanted: &str) -> Option<(&'n str, bool)> {
         match &node.value {
             Value::Scalar { text, plain } => Some((text, *plain)),
             _ => {
-                self.refuse(node.at, format!("must be {wanted}, is {}", node.what()));
-                None
-            }
-        }
-    }
-
-    fn quantity(&mut self, node: &Node, outline: &Outline) -> Option<Vec<u8>> {
-        let (text, plain) = self.scalar(node, "a quantity such as 500m or 1Gi")?;
-        if let Some(octal) = scalar::integer(text).filter(|_| plain && scalar::is_old_octal(text)) {
-            // Kubernetes parses `010` as 8.
-            self.refuse(
-                node.at,
-                format!(
-                    "YAML takes {} for the octal number {octal}: write {octal}, or without the leading 0",
-                    short(text)
-                ),
-            );
-            return None;
-        }
-        if let Err(error) = quantity::parse(text) {
-            self.refuse(node.at, error.to_string());
-            return None;
-        }
-        Some(made(outline, [("text", Held::Bytes(text.into()))]))
-    }
-
-    fn int_or_string(&mut self, node: &Node, outline: &Outline) -> Option<Vec<u8>> {
-        let (text, plain) = self.scalar(node, "a number or a string")?;
-        if !plain || scalar::plain(text) == Plain::Text {
-            return Some(made(outline, [("text", Held::Bytes(text.into()))]));
-        }
-        match integer::<i32>(text, true) {
-            Ok(number) => Some(made(outline, [("number", Held::signed(number))])),
-            Err(_) => {
-                self.refuse(
-                    node.at,
-                    format!("must be a whole number or a string, is {}", short(text)),
+                self.add_error(
+                    node.position,
+                    format!("must be {wanted}, is {}", node.describe_type()),
                 );
                 None
             }
         }
     }
 
-    fn timestamp(&mut self, node: &Node, outline: &Outline) -> Option<Vec<u8>> {
-        let (text, _) = self.scalar(node, "a time such as 2026-01-31T10:00:00Z")?;
+    fn read_quantity(&mut self, node: &Node, outline: &MessageInfo) -> Option<Vec<u8>> {
+        let (text, plain) = self.read_scalar(node, "a quantity such as 500m or 1Gi")?;
+        if let Some(octal) = scalar::parse_integer(text).filter(|_| plain && scalar::is_old_octal(text)) {
+            // Kubernetes parses `010` as 8.
+            self.add_error(
+                node.position,
+                format!(
+                    "YAML takes {} for the octal number {octal}: write {octal}, or without the leading 0",
+                    quote_excerpt(text)
+                ),
+            );
+            return None;
+        }
+        if let Err(error) = quantity::parse(text) {
+            self.add_error(node.position, error.to_string());
+            return None;
+        }
+        Some(encode_message(outline, [("text", WireValue::Bytes(text.into()))]))
+    }
+
+    fn read_int_or_string(&mut self, node: &Node, outline: &MessageInfo) -> Option<Vec<u8>> {
+        let (text, plain) = self.read_scalar(node, "a number or a string")?;
+        if !plain || scalar::resolve_type(text) == ScalarType::Text {
+            return Some(encode_message(outline, [("text", WireValue::Bytes(text.into()))]));
+        }
+        match parse_integer::<i32>(text, true) {
+            Ok(number) => Some(encode_message(outline, [("number", WireValue::signed(number))])),
+            Err(_) => {
+                self.add_error(
+                    node.position,
+                    format!("must be a whole number or a string, is {}", quote_excerpt(text)),
+                );
+                None
+            }
+        }
+    }
+
+    fn read_timestamp(&mut self, node: &Node, outline: &MessageInfo) -> Option<Vec<u8>> {
+        let (text, _) = self.read_scalar(node, "a time such as 2026-01-31T10:00:00Z")?;
         let Some((seconds, nanos)) = time::parse(text) else {
-            self.refuse(
-                node.at,
-                format!("must be a time such as 2026-01-31T10:00:00Z, is {}", short(text)),
+            self.add_error(
+                node.position,
+                format!(
+                    "must be a time such as 2026-01-31T10:00:00Z, is {}",
+                    quote_excerpt(text)
+                ),
             );
             return None;
         };
@@ -415,36 +436,48 @@ impl<'a> Walk<'a> {
             MICRO_TIME => nanos - nanos % 1000,
             _ => nanos,
         };
-        Some(made(
+        Some(encode_message(
             outline,
-            [("seconds", Held::signed(seconds)), ("nanos", Held::signed(nanos))],
+            [
+                ("seconds", WireValue::signed(seconds)),
+                ("nanos", WireValue::signed(nanos)),
+            ],
         ))
     }
 }
 
 /// Returns the key of an earlier entry that sets another case of the same `oneof`.
-fn beside<'n>(outline: &Outline, field: &Field, entries: &'n [Entry], entry: &Entry) -> Option<&'n str> {
+fn conflicting_oneof_key<'n>(
+    outline: &MessageInfo,
+    field: &Field,
+    entries: &'n [Entry],
+    entry: &Entry,
+) -> Option<&'n str> {
     let oneof = field.oneof?;
-    let before = entries.iter().take_while(|other| other.key != entry.key);
+    let before = entries.iter().take_while(|other| other.set_key != entry.set_key);
     let mut written = before.filter(|other| !other.value.is_null());
     let other = written.find(|other| {
         outline
-            .field(&other.key)
+            .field(&other.set_key)
             .is_some_and(|case| case.oneof == Some(oneof))
     })?;
-    Some(&other.key)
+    Some(&other.set_key)
 }
 
 /// Finds the shallowest path in the object that has a field of this name. Most unknown fields are only misplaced, such as
 /// `containers` directly under a Deployment's `spec`.
-fn place_of(root: &Outline, name: &str) -> Option<String> {
+fn find_field_path(root: &MessageInfo, name: &str) -> Option<String> {
     let mut level = vec![(String::new(), root)];
     // The schema has no recursive messages yet. The depth limit guards against future ones.
     for _ in 0..8 {
         let mut next = Vec::new();
         for (path, message) in level {
             for field in message.fields {
-                let step = if field.count == Count::List { "[]" } else { "" };
+                let step = if field.cardinality == Cardinality::List {
+                    "[]"
+                } else {
+                    ""
+                };
                 let path = if path.is_empty() {
                     field.name.to_owned()
                 } else {
@@ -454,8 +487,8 @@ fn place_of(root: &Outline, name: &str) -> Option<String> {
                     return Some(path);
                 }
                 if let (Some(inner), false) = (
-                    field.holds.message(),
-                    field.count == Count::Map || field.name == "status",
+                    field.value_type.message(),
+                    field.cardinality == Cardinality::Map || field.name == "status",
                 ) {
                     next.push((format!("{path}{step}"), inner));
                 }
@@ -467,42 +500,44 @@ fn place_of(root: &Outline, name: &str) -> Option<String> {
 }
 
 /// Quotes and truncates a string for an error message.
-fn short(text: &str) -> String {
-    format!("`{}`", text::shown(text))
+fn quote_excerpt(text: &str) -> String {
+    format!("`{}`", text::excerpt(text))
 }
 
-fn string(text: &str, plain: bool) -> Result<(), String> {
-    let taken_for = match scalar::plain(text) {
+fn check_string(text: &str, plain: bool) -> Result<(), String> {
+    let taken_for = match scalar::resolve_type(text) {
         _ if !plain => return Ok(()),
-        Plain::Text => return Ok(()),
-        Plain::Null => "nothing",
-        Plain::Boolean | Plain::OldBoolean => "a boolean",
-        Plain::Number => "a number",
+        ScalarType::Text => return Ok(()),
+        ScalarType::Null => "nothing",
+        ScalarType::Boolean | ScalarType::OldBoolean => "a boolean",
+        ScalarType::Number => "a number",
     };
     Err(format!(
         "must be a string, is {taken_for}: write \"{text}\" with quotes"
     ))
 }
 
-fn boolean(text: &str, plain: bool) -> Result<bool, String> {
-    match scalar::boolean(text) {
-        Some(Boolean::New(value)) if plain => Ok(value),
-        Some(Boolean::New(value)) => Err(format!(
+fn parse_boolean(text: &str, plain: bool) -> Result<bool, String> {
+    match scalar::parse_boolean(text) {
+        Some(Boolean::Yaml12(value)) if plain => Ok(value),
+        Some(Boolean::Yaml12(value)) => Err(format!(
             "must be true or false, is a string: write {value} without quotes"
         )),
-        Some(Boolean::Old(value)) => Err(format!("must be true or false: write {value} instead of {text}")),
-        None => Err(format!("must be true or false, is {}", short(text))),
+        Some(Boolean::Yaml11(value)) => {
+            Err(format!("must be true or false: write {value} instead of {text}"))
+        }
+        None => Err(format!("must be true or false, is {}", quote_excerpt(text))),
     }
 }
 
-fn integer<T: TryFrom<i128> + Bounds>(text: &str, plain: bool) -> Result<T, String> {
-    match scalar::integer(text) {
+fn parse_integer<T: TryFrom<i128> + Bounds>(text: &str, plain: bool) -> Result<T, String> {
+    match scalar::parse_integer(text) {
         Some(number) if plain => T::try_from(number)
             .map_err(|_| format!("{number} is out of range: from {} to {}", T::MIN, T::MAX)),
         Some(number) => Err(format!(
             "must be a number, is a string: write {number} without quotes"
         )),
-        None => Err(format!("must be a whole number, is {}", short(text))),
+        None => Err(format!("must be a whole number, is {}", quote_excerpt(text))),
     }
 }
 
@@ -523,7 +558,7 @@ macro_rules! bounds {
 bounds!(i32, u32, i64, u64);
 
 /// Decodes base64, or describes the error.
-fn bytes(text: &str) -> Result<Vec<u8>, String> {
+fn decode_base64(text: &str) -> Result<Vec<u8>, String> {
     // Line breaks inside are allowed, as in Kubernetes.
     let joined: String = text.chars().filter(|c| !matches!(c, '\n' | '\r')).collect();
     let code = joined.trim_end();
@@ -533,16 +568,16 @@ fn bytes(text: &str) -> Result<Vec<u8>, String> {
             _ => None,
         };
         match wrong {
-            Some(wrong) => format!("has `{}`", text::printable(&wrong.to_string())),
+            Some(wrong) => format!("has `{}`", text::escape_unprintable(&wrong.to_string())),
             None => "is incomplete".to_owned(),
         }
     })
 }
 
 /// Looks up a key in a mapping. The caller reads `apiVersion` and `kind` with it before the walk.
-pub(super) fn entry<'n>(node: &'n Rc<Node>, key: &str) -> Option<&'n Entry> {
+pub(super) fn find_entry<'n>(node: &'n Rc<Node>, key: &str) -> Option<&'n Entry> {
     match &node.value {
-        Value::Map(entries) => entries.iter().find(|entry| entry.key == key),
+        Value::Map(entries) => entries.iter().find(|entry| entry.set_key == key),
         _ => None,
     }
 }

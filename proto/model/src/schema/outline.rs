@@ -2,21 +2,21 @@
 //! because parsing the descriptors took two thirds of a short `ctl` command.
 
 /// The schema level of a kind that declares none. No member or agent supports it.
-pub(crate) const NOBODY: u32 = u32::MAX;
+pub(crate) const UNSUPPORTED_LEVEL: u32 = u32::MAX;
 
 /// All messages, sorted by full name.
-static ALL: &[Outline] = include!(concat!(env!("OUT_DIR"), "/message_info.rs"));
+static ALL: &[MessageInfo] = include!(concat!(env!("OUT_DIR"), "/message_info.rs"));
 
 /// The description of a message.
-pub(crate) struct Outline {
+pub(crate) struct MessageInfo {
     pub(crate) full_name: &'static str,
     /// Sorted by field number.
     pub(crate) fields: &'static [Field],
     /// Fields that exist in Kubernetes but are not supported.
     pub(crate) reserved: &'static [&'static str],
-    pub(crate) nothing: &'static [Nothing],
+    pub(crate) no_ops: &'static [NoOpValues],
     /// The message is atomic wherever it is used.
-    pub(crate) is_whole: bool,
+    pub(crate) is_atomic: bool,
     /// One of its fields is a discriminator that determines which other fields may be set.
     pub(crate) is_union: bool,
     /// A field or value at any depth has a schema level. The level computation skips other messages.
@@ -29,13 +29,13 @@ pub(crate) struct Field {
     pub(crate) name: &'static str,
     pub(crate) number: u32,
     /// For a map, this is the entry message, with the key in field 1 and the value in field 2.
-    pub(crate) holds: Type,
-    pub(crate) count: Count,
+    pub(crate) value_type: Type,
+    pub(crate) cardinality: Cardinality,
     /// For a case of a `oneof`, the field number of the first case.
     pub(crate) oneof: Option<u32>,
     /// An explicit zero differs from an unset field.
     pub(crate) has_presence: bool,
-    facts: Option<&'static Facts>,
+    options: Option<&'static FieldOptions>,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -47,24 +47,24 @@ pub(crate) enum Type {
     Int64,
     Uint32,
     Uint64,
-    Message(Place),
+    Message(MessageIndex),
     /// A type that no object uses; the build rejects such a field.
     Other,
 }
 
 /// The index of a message in `ALL`.
 #[derive(Clone, Copy, PartialEq)]
-pub(crate) struct Place(u16);
+pub(crate) struct MessageIndex(u16);
 
 #[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Count {
+pub(crate) enum Cardinality {
     One,
     List,
     Map,
 }
 
 /// A field's options from `schema/options.proto`.
-pub(crate) struct Facts {
+pub(crate) struct FieldOptions {
     /// The schema level that introduced the field.
     pub(crate) since: Option<u32>,
     /// The merge keys of a list.
@@ -74,37 +74,37 @@ pub(crate) struct Facts {
     /// The field is written even if it is zero.
     pub(crate) always: bool,
     /// The allowed values. An empty list allows any value.
-    pub(crate) values: &'static [Word],
+    pub(crate) values: &'static [AllowedValue],
     /// The field must be set.
     pub(crate) required: bool,
     /// The value that is equivalent to leaving the field unset.
-    pub(crate) unsaid: Option<&'static str>,
+    pub(crate) implicit_value: Option<&'static str>,
     atomic: bool,
 }
 
 /// One allowed value of a field.
-pub(crate) struct Word {
+pub(crate) struct AllowedValue {
     pub(crate) text: &'static str,
     /// The schema level that introduced the value, or 0 for the field's own level.
     pub(crate) since: u32,
 }
 
 /// The values that are accepted for an unsupported field, because they have no effect.
-pub(crate) struct Nothing {
+pub(crate) struct NoOpValues {
     pub(crate) name: &'static str,
     /// The values apply to the items of a list.
     pub(crate) is_list: bool,
     pub(crate) values: &'static [&'static str],
 }
 
-impl Outline {
+impl MessageInfo {
     pub(crate) fn find(full_name: &str) -> Option<&'static Self> {
         let place = ALL.binary_search_by_key(&full_name, |message| message.full_name);
         place.ok().map(|place| &ALL[place])
     }
 
     /// Looks up a name that is hard-coded in this crate. Panics if the schema lacks it.
-    pub(crate) fn of(full_name: &str) -> &'static Self {
+    pub(crate) fn get(full_name: &str) -> &'static Self {
         Self::find(full_name).unwrap_or_else(|| panic!("the schema has no {full_name}"))
     }
 
@@ -116,7 +116,7 @@ impl Outline {
         self.fields.iter().find(|field| field.name == name)
     }
 
-    pub(crate) fn numbered(&self, number: u32) -> Option<&'static Field> {
+    pub(crate) fn field_by_number(&self, number: u32) -> Option<&'static Field> {
         // Field numbers have few gaps, so a backward search finds the field almost at once.
         let mut before = self.fields.iter().take(number as usize);
         before.rfind(|field| field.number == number)
@@ -124,44 +124,44 @@ impl Outline {
 }
 
 impl Field {
-    pub(crate) fn facts(&self) -> &'static Facts {
-        self.facts.unwrap_or(&Facts {
+    pub(crate) fn options(&self) -> &'static FieldOptions {
+        self.options.unwrap_or(&FieldOptions {
             since: None,
             keys: &[],
             set: false,
             always: false,
             values: &[],
             required: false,
-            unsaid: None,
+            implicit_value: None,
             atomic: false,
         })
     }
 
     /// Returns the type of the field, of its list items, or of its map values.
-    pub(crate) fn value(&self) -> Type {
-        match (self.count, self.holds.message()) {
-            (Count::Map, Some(entry)) => entry.fields[1].holds,
-            _ => self.holds,
+    pub(crate) fn element_type(&self) -> Type {
+        match (self.cardinality, self.value_type.message()) {
+            (Cardinality::Map, Some(entry)) => entry.fields[1].value_type,
+            _ => self.value_type,
         }
     }
 
     /// Whether the field is atomic: it is owned and merged as a whole.
     pub(crate) fn is_atomic(&self) -> bool {
-        self.facts().atomic || self.holds.message().is_some_and(|message| message.is_whole)
+        self.options().atomic || self.value_type.message().is_some_and(|message| message.is_atomic)
     }
 }
 
 impl Type {
-    pub(crate) fn message(self) -> Option<&'static Outline> {
+    pub(crate) fn message(self) -> Option<&'static MessageInfo> {
         match self {
-            Self::Message(place) => Some(place.outline()),
+            Self::Message(place) => Some(place.info()),
             _ => None,
         }
     }
 }
 
-impl Place {
-    pub(crate) fn outline(self) -> &'static Outline {
+impl MessageIndex {
+    pub(crate) fn info(self) -> &'static MessageInfo {
         &ALL[usize::from(self.0)]
     }
 }
@@ -171,16 +171,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_field_that_the_types_were_made_of_is_found_by_name_and_by_number() {
+    fn generated_constants_match_the_descriptors() {
         let messages = crate::schema::POOL.all_messages();
         for message in messages.filter(|message| message.package_name().starts_with("bulkhead.")) {
-            let outline = Outline::of(message.full_name());
+            let outline = MessageInfo::get(message.full_name());
             assert_eq!(outline.name(), message.name());
             for number in 0..200 {
-                let (found, wanted) = (outline.numbered(number), message.get_field(number));
+                let (found, wanted) = (outline.field_by_number(number), message.get_field(number));
                 assert_eq!(found.map(|it| it.name), wanted.as_ref().map(|it| it.name()));
                 let Some(wanted) = wanted else { continue };
-                let held = outline.field(wanted.name()).unwrap().holds.message();
+                let held = outline.field(wanted.name()).unwrap().value_type.message();
                 assert_eq!(
                     held.map(|it| it.full_name),
                     wanted.kind().as_message().map(|it| it.full_name())

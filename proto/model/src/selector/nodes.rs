@@ -4,26 +4,26 @@ use std::fmt;
 
 use proto::v1::{NodeSelectorRequirement, NodeSelectorTerm, ObjectMeta};
 
-use super::{Requirement, SelectorError, Test, refused};
+use super::{Predicate, Requirement, SelectorError, selector_error};
 
 /// The only node field that `matchFields` supports (Kubernetes, pkg/apis/core/validation: `nodeFieldSelectorValidators`).
-pub const NAME: &str = "metadata.name";
+pub const NODE_NAME_FIELD: &str = "metadata.name";
 
 /// A parsed node selector term.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Nodes {
+pub struct NodeMatcher {
     labels: Vec<Requirement>,
     /// Requirements on the node's name.
     fields: Vec<Requirement>,
 }
 
-impl Nodes {
+impl NodeMatcher {
     /// Parses a term.
-    pub fn of(term: &NodeSelectorTerm) -> Result<Nodes, SelectorError> {
+    pub fn from_term(term: &NodeSelectorTerm) -> Result<NodeMatcher, SelectorError> {
         let all = |list: &[NodeSelectorRequirement]| -> Result<Vec<Requirement>, SelectorError> {
             list.iter().map(requirement).collect()
         };
-        Ok(Nodes {
+        Ok(NodeMatcher {
             labels: all(&term.match_expressions)?,
             fields: all(&term.match_fields)?,
         })
@@ -32,30 +32,33 @@ impl Nodes {
     /// Whether a node matches. As in Kubernetes, an empty term matches no node.
     pub fn matches(&self, node: &ObjectMeta) -> bool {
         let is_empty = self.labels.is_empty() && self.fields.is_empty();
-        !is_empty && self.missing(node).next().is_none()
+        !is_empty && self.unmet_requirements(node).next().is_none()
     }
 
     /// Returns the requirements that a node does not meet.
-    pub fn missing<'a>(&'a self, node: &'a ObjectMeta) -> impl Iterator<Item = impl fmt::Display + 'a> + 'a {
+    pub fn unmet_requirements<'a>(
+        &'a self,
+        node: &'a ObjectMeta,
+    ) -> impl Iterator<Item = impl fmt::Display + 'a> + 'a {
         let labels = self.labels.iter().filter(|requirement| {
             let value = node.labels.get(&requirement.key);
-            !requirement.test.holds(value.map(String::as_str))
+            !requirement.test.matches(value.map(String::as_str))
         });
         let fields = self.fields.iter();
-        labels.chain(fields.filter(|requirement| !requirement.test.holds(Some(&node.name))))
+        labels.chain(fields.filter(|requirement| !requirement.test.matches(Some(&node.name))))
     }
 }
 
 fn requirement(written: &NodeSelectorRequirement) -> Result<Requirement, SelectorError> {
     let number = |text: &String| {
         text.parse::<i64>()
-            .map_err(|_| refused("Gt and Lt need a whole number"))
+            .map_err(|_| selector_error("Gt and Lt need a whole number"))
     };
     let test = match (written.operator.as_str(), written.values.as_slice()) {
-        ("Gt", [least]) => Test::Above(number(least)?),
-        ("Lt", [most]) => Test::Below(number(most)?),
-        ("Gt" | "Lt", _) => return Err(refused("Gt and Lt need one value")),
-        (operator, values) => Test::of(operator, values)?,
+        ("Gt", [least]) => Predicate::GreaterThan(number(least)?),
+        ("Lt", [most]) => Predicate::LessThan(number(most)?),
+        ("Gt" | "Lt", _) => return Err(selector_error("Gt and Lt need one value")),
+        (operator, values) => Predicate::parse(operator, values)?,
     };
     Ok(Requirement {
         key: written.key.clone(),
@@ -76,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_fits_a_term_when_all_of_it_holds() {
+    fn node_matches_only_if_all_requirements_hold() {
         let labels = [("disk", "ssd"), ("cores", "16")];
         let node = ObjectMeta {
             name: "n1".to_owned(),
@@ -92,7 +95,7 @@ mod tests {
                 .collect(),
             match_fields: fields
                 .iter()
-                .map(|(operator, values)| requirement(NAME, operator, values))
+                .map(|(operator, values)| requirement(NODE_NAME_FIELD, operator, values))
                 .collect(),
         };
         for (term, missing) in [
@@ -114,18 +117,21 @@ mod tests {
             ),
             (term(&[], &[("NotIn", &["n1"])]), "metadata.name!=n1"),
         ] {
-            let nodes = Nodes::of(&term).unwrap();
-            let lacks: Vec<String> = nodes.missing(&node).map(|one| one.to_string()).collect();
+            let nodes = NodeMatcher::from_term(&term).unwrap();
+            let lacks: Vec<String> = nodes
+                .unmet_requirements(&node)
+                .map(|one| one.to_string())
+                .collect();
             assert_eq!(lacks.join(","), missing, "{term:?}");
             assert_eq!(nodes.matches(&node), missing.is_empty(), "{term:?}");
         }
-        assert!(!Nodes::of(&term(&[], &[])).unwrap().matches(&node));
+        assert!(!NodeMatcher::from_term(&term(&[], &[])).unwrap().matches(&node));
         for wrong in [
             ("cores", "Gt", &["many"][..]),
             ("cores", "Gt", &["1", "2"]),
             ("a", "Is", &[]),
         ] {
-            assert!(Nodes::of(&term(&[wrong], &[])).is_err(), "{wrong:?}");
+            assert!(NodeMatcher::from_term(&term(&[wrong], &[])).is_err(), "{wrong:?}");
         }
     }
 }

@@ -6,10 +6,10 @@ use proto::v1::{
     Container, EnvVarSource, PodSpec, Quantity, ResourceRequirements, env_from_source, env_var_source,
 };
 
-use super::probe::{self, Purpose};
+use super::probe::{self, ProbeType};
 use super::{Errors, downward, lifecycle, limits, security, volume};
-use crate::default::{REQUESTED, is_requested};
-use crate::huge_pages::{self, Size};
+use crate::default::{STANDARD_RESOURCES, is_requestable};
+use crate::huge_pages::{self, PageSize};
 use crate::{extended, image, name, quantity, resize, sidecar};
 
 /// Bulkhead's resource names for block I/O limits.
@@ -22,9 +22,18 @@ const IO_LIMITS: [&str; 4] = [
 /// No process fits in less than a page, so a smaller limit means that the unit is missing.
 const MEMORY_MIN: i64 = 4096;
 
-pub(super) fn container(errors: &mut Errors, path: &str, container: &Container, pod: &PodSpec, init: bool) {
+pub(super) fn validate_container(
+    errors: &mut Errors,
+    path: &str,
+    container: &Container,
+    pod: &PodSpec,
+    init: bool,
+) {
     if errors.required(format!("{path}.name"), &container.name) {
-        errors.check(format!("{path}.name"), name::dns1123_label(&container.name));
+        errors.check(
+            format!("{path}.name"),
+            name::validate_dns1123_label(&container.name),
+        );
     }
     if errors.required(format!("{path}.image"), &container.image) {
         errors.check(
@@ -41,19 +50,19 @@ pub(super) fn container(errors: &mut Errors, path: &str, container: &Container, 
         }
         let path = format!("{path}.{field}");
         match text.starts_with('/') {
-            true => errors.check(path, limits::place(text)),
+            true => errors.check(path, limits::validate_mount_path(text)),
             false => errors.add(path, "must be an absolute path"),
         }
     }
-    limits::strings(errors, path, container);
-    ports(errors, path, container, pod);
-    environment(errors, path, container, pod);
+    limits::validate_args_and_env_size(errors, path, container);
+    validate_ports(errors, path, container, pod);
+    validate_env(errors, path, container, pod);
     if let Some(requirements) = &container.resources {
-        resources(errors, &format!("{path}.resources"), requirements);
+        validate_resources(errors, &format!("{path}.resources"), requirements);
     }
     resize::check_policy(errors, path, container, pod);
-    volume::mounts(errors, path, container, pod);
-    let sidecar = init && sidecar::is_one(container);
+    volume::validate_mounts(errors, path, container, pod);
+    let sidecar = init && sidecar::is_sidecar(container);
     if !init && !container.restart_policy.is_empty() {
         errors.add(
             format!("{path}.restartPolicy"),
@@ -64,13 +73,13 @@ pub(super) fn container(errors: &mut Errors, path: &str, container: &Container, 
         let path = format!("{path}.lifecycle");
         match init && !sidecar {
             true => errors.add(path, "an init container has no hooks: it runs to completion"),
-            false => lifecycle::lifecycle(errors, &path, lifecycle, container, pod),
+            false => lifecycle::validate_lifecycle(errors, &path, lifecycle, container, pod),
         }
     }
     let probes = [
-        ("livenessProbe", &container.liveness_probe, Purpose::Liveness),
-        ("readinessProbe", &container.readiness_probe, Purpose::Readiness),
-        ("startupProbe", &container.startup_probe, Purpose::Startup),
+        ("livenessProbe", &container.liveness_probe, ProbeType::Liveness),
+        ("readinessProbe", &container.readiness_probe, ProbeType::Readiness),
+        ("startupProbe", &container.startup_probe, ProbeType::Startup),
     ];
     for (field, written, purpose) in probes {
         match written {
@@ -80,21 +89,23 @@ pub(super) fn container(errors: &mut Errors, path: &str, container: &Container, 
                     "an init container has no probes: it runs to completion",
                 );
             }
-            Some(written) => probe::probe(errors, &format!("{path}.{field}"), written, purpose, container),
+            Some(written) => {
+                probe::validate_probe(errors, &format!("{path}.{field}"), written, purpose, container)
+            }
             None => {}
         }
     }
     if let Some(context) = &container.security_context {
-        security::container(errors, &format!("{path}.securityContext"), context, pod);
+        security::validate_container_context(errors, &format!("{path}.securityContext"), context, pod);
     }
 }
 
-fn ports(errors: &mut Errors, path: &str, container: &Container, pod: &PodSpec) {
+fn validate_ports(errors: &mut Errors, path: &str, container: &Container, pod: &PodSpec) {
     let mut names = BTreeSet::new();
     for (index, port) in container.ports.iter().enumerate() {
         let path = format!("{path}.ports[{index}]");
         if !port.name.is_empty() {
-            errors.check(format!("{path}.name"), name::port(&port.name));
+            errors.check(format!("{path}.name"), name::validate_port_name(&port.name));
             if !names.insert(&port.name) {
                 errors.add(
                     format!("{path}.name"),
@@ -123,11 +134,11 @@ fn ports(errors: &mut Errors, path: &str, container: &Container, pod: &PodSpec) 
     }
 }
 
-fn environment(errors: &mut Errors, path: &str, container: &Container, pod: &PodSpec) {
+fn validate_env(errors: &mut Errors, path: &str, container: &Container, pod: &PodSpec) {
     for (index, from) in container.env_from.iter().enumerate() {
         let path = format!("{path}.envFrom[{index}]");
         if !from.prefix.is_empty() {
-            errors.check(format!("{path}.prefix"), name::env(&from.prefix));
+            errors.check(format!("{path}.prefix"), name::validate_env_name(&from.prefix));
         }
         let (field, name) = match &from.source {
             Some(env_from_source::Source::ConfigMapRef(map)) => ("configMapRef", &map.name),
@@ -138,13 +149,16 @@ fn environment(errors: &mut Errors, path: &str, container: &Container, pod: &Pod
             }
         };
         if errors.required(format!("{path}.{field}.name"), name) {
-            errors.check(format!("{path}.{field}.name"), name::dns1123_subdomain(name));
+            errors.check(
+                format!("{path}.{field}.name"),
+                name::validate_dns1123_subdomain(name),
+            );
         }
     }
     for (index, variable) in container.env.iter().enumerate() {
         let path = format!("{path}.env[{index}]");
         if errors.required(format!("{path}.name"), &variable.name) {
-            errors.check(format!("{path}.name"), name::env(&variable.name));
+            errors.check(format!("{path}.name"), name::validate_env_name(&variable.name));
         }
         if let Some(source) = &variable.value_from {
             if !variable.value.is_empty() {
@@ -153,21 +167,26 @@ fn environment(errors: &mut Errors, path: &str, container: &Container, pod: &Pod
                     "value and valueFrom exclude each other",
                 );
             }
-            value_from(errors, &format!("{path}.valueFrom"), source, pod);
+            validate_value_from(errors, &format!("{path}.valueFrom"), source, pod);
         }
     }
 }
 
-fn value_from(errors: &mut Errors, path: &str, from: &EnvVarSource, pod: &PodSpec) {
+fn validate_value_from(errors: &mut Errors, path: &str, from: &EnvVarSource, pod: &PodSpec) {
     let (field, name, key) = match &from.source {
         Some(env_var_source::Source::ConfigMapKeyRef(it)) => ("configMapKeyRef", &it.name, &it.key),
         Some(env_var_source::Source::SecretKeyRef(it)) => ("secretKeyRef", &it.name, &it.key),
         Some(env_var_source::Source::FieldRef(it)) => {
             let path = format!("{path}.fieldRef.fieldPath");
-            return field_path(errors, path, &it.field_path, &FIELD_PATHS);
+            return validate_field_path(errors, path, &it.field_path, &FIELD_PATHS);
         }
         Some(env_var_source::Source::ResourceFieldRef(it)) => {
-            return downward::resource(errors, &format!("{path}.resourceFieldRef"), it, pod);
+            return downward::validate_resource_field_ref(
+                errors,
+                &format!("{path}.resourceFieldRef"),
+                it,
+                pod,
+            );
         }
         None => {
             return errors.add(
@@ -178,10 +197,10 @@ fn value_from(errors: &mut Errors, path: &str, from: &EnvVarSource, pod: &PodSpe
     };
     let path = format!("{path}.{field}");
     if errors.required(format!("{path}.name"), name) {
-        errors.check(format!("{path}.name"), name::dns1123_subdomain(name));
+        errors.check(format!("{path}.name"), name::validate_dns1123_subdomain(name));
     }
     if errors.required(format!("{path}.key"), key) {
-        errors.check(format!("{path}.key"), name::config_key(key));
+        errors.check(format!("{path}.key"), name::validate_config_key(key));
     }
 }
 
@@ -199,7 +218,7 @@ const FIELD_PATHS: [&str; 9] = [
 ];
 
 /// Validates a `fieldPath`, which must be one of `fields` or name a single label or annotation.
-pub(super) fn field_path(errors: &mut Errors, path: String, text: &str, fields: &[&str]) {
+pub(super) fn validate_field_path(errors: &mut Errors, path: String, text: &str, fields: &[&str]) {
     if !errors.required(path.clone(), text) || fields.contains(&text) {
         return;
     }
@@ -210,9 +229,9 @@ pub(super) fn field_path(errors: &mut Errors, path: String, text: &str, fields: 
     match subscript {
         // As in `metadata.annotations`, the prefix of an annotation key may contain upper-case letters.
         Some(key) if text.starts_with("metadata.annotations") => {
-            errors.check(path, name::label_key(&key.to_ascii_lowercase()));
+            errors.check(path, name::validate_label_key(&key.to_ascii_lowercase()));
         }
-        Some(key) => errors.check(path, name::label_key(key)),
+        Some(key) => errors.check(path, name::validate_label_key(key)),
         None => {
             let mut allowed = fields.to_vec();
             allowed.extend(["metadata.labels['KEY']", "metadata.annotations['KEY']"]);
@@ -221,12 +240,12 @@ pub(super) fn field_path(errors: &mut Errors, path: String, text: &str, fields: 
     }
 }
 
-fn resources(errors: &mut Errors, path: &str, resources: &ResourceRequirements) {
-    amounts(errors, &format!("{path}.limits"), &resources.limits, &IO_LIMITS);
+fn validate_resources(errors: &mut Errors, path: &str, resources: &ResourceRequirements) {
+    validate_quantities(errors, &format!("{path}.limits"), &resources.limits, &IO_LIMITS);
     let memory = resources
         .limits
         .get("memory")
-        .map(|limit| (limit, quantity::of(limit)));
+        .map(|limit| (limit, quantity::from_proto(limit)));
     if let Some((limit, Ok(amount))) = memory
         && !amount.is_zero()
         && (0..MEMORY_MIN).contains(&amount.bytes())
@@ -239,7 +258,7 @@ fn resources(errors: &mut Errors, path: &str, resources: &ResourceRequirements) 
     }
     // A defaulted request is a copy of its limit, whose errors were already reported.
     let copied =
-        |name: &str, request: &Quantity| is_requested(name) && resources.limits.get(name) == Some(request);
+        |name: &str, request: &Quantity| is_requestable(name) && resources.limits.get(name) == Some(request);
     let own = resources
         .requests
         .iter()
@@ -247,9 +266,9 @@ fn resources(errors: &mut Errors, path: &str, resources: &ResourceRequirements) 
     let own = own
         .map(|(name, request)| (name.clone(), request.clone()))
         .collect();
-    amounts(errors, &format!("{path}.requests"), &own, &[]);
+    validate_quantities(errors, &format!("{path}.requests"), &own, &[]);
     for (name, request) in &resources.requests {
-        let is_whole = extended::is_unshared(name);
+        let is_whole = extended::forbids_overcommit(name);
         let Some(limit) = resources.limits.get(name) else {
             if is_whole {
                 let message = "cannot be overcommitted, and needs a limit: add it to limits";
@@ -257,7 +276,8 @@ fn resources(errors: &mut Errors, path: &str, resources: &ResourceRequirements) 
             }
             continue;
         };
-        let (Ok(requested), Ok(limited)) = (quantity::of(request), quantity::of(limit)) else {
+        let (Ok(requested), Ok(limited)) = (quantity::from_proto(request), quantity::from_proto(limit))
+        else {
             continue;
         };
         if requested > limited {
@@ -268,7 +288,7 @@ fn resources(errors: &mut Errors, path: &str, resources: &ResourceRequirements) 
             errors.add(format!("{path}.requests[{name}]"), message);
         }
     }
-    let mut kinds = resources.limits.keys().filter(|name| extended::is_one(name));
+    let mut kinds = resources.limits.keys().filter(|name| extended::is_extended(name));
     if let Some(name) = kinds.nth(extended::KINDS_MAX) {
         let most = extended::KINDS_MAX;
         let message = format!("is one too many: at most {most} extended resources are possible");
@@ -276,16 +296,19 @@ fn resources(errors: &mut Errors, path: &str, resources: &ResourceRequirements) 
     }
 }
 
-fn amounts(errors: &mut Errors, path: &str, amounts: &BTreeMap<String, Quantity>, more: &[&str]) {
+fn validate_quantities(errors: &mut Errors, path: &str, amounts: &BTreeMap<String, Quantity>, more: &[&str]) {
     for (name, written) in amounts {
         let path = format!("{path}[{name}]");
-        let pages = Size::of(name);
-        if extended::is_one(name) {
-            errors.check(&path, extended::check(name));
-        } else if pages.is_none() && !REQUESTED.contains(&name.as_str()) && !more.contains(&name.as_str()) {
-            let mut allowed = REQUESTED.to_vec();
+        let pages = PageSize::from_resource(name);
+        if extended::is_extended(name) {
+            errors.check(&path, extended::validate_name(name));
+        } else if pages.is_none()
+            && !STANDARD_RESOURCES.contains(&name.as_str())
+            && !more.contains(&name.as_str())
+        {
+            let mut allowed = STANDARD_RESOURCES.to_vec();
             allowed.extend(more);
-            let hint = crate::schema::nearest(name, allowed.iter().copied());
+            let hint = crate::schema::closest_name(name, allowed.iter().copied());
             let message = match hint {
                 Some(near) => format!("unknown resource; did you mean `{near}`?"),
                 None if IO_LIMITS.contains(&name.as_str()) => "can be a limit only".to_owned(),
@@ -293,18 +316,18 @@ fn amounts(errors: &mut Errors, path: &str, amounts: &BTreeMap<String, Quantity>
                     let sizes = huge_pages::SIZES.map(|size| size.resource);
                     format!(
                         "no node has pages of this size: write {}",
-                        crate::schema::list(&sizes)
+                        crate::schema::join_with_or(&sizes)
                     )
                 }
                 None => format!(
                     "unknown resource: only {} are possible, and names with a domain of their own, as example.com/gpu",
-                    crate::schema::list(&allowed).replace(" or ", " and ")
+                    crate::schema::join_with_or(&allowed).replace(" or ", " and ")
                 ),
             };
             errors.add(path, message);
             continue;
         }
-        match quantity::of(written) {
+        match quantity::from_proto(written) {
             Err(error) => errors.add(path, error.to_string()),
             Ok(amount) if amount.is_negative() => errors.add(path, "must not be negative"),
             Ok(amount) if name == "cpu" && amount.cpu_millis() / 1000 >= limits::CPUS_MAX => {
@@ -315,13 +338,13 @@ fn amounts(errors: &mut Errors, path: &str, amounts: &BTreeMap<String, Quantity>
                 let message = format!("`{}` is more CPUs than any machine has{hint}", written.text);
                 errors.add(path, message);
             }
-            Ok(amount) if more.contains(&name.as_str()) && (amount.is_zero() || !amount.is_whole()) => {
+            Ok(amount) if more.contains(&name.as_str()) && (amount.is_zero() || !amount.is_integer()) => {
                 errors.add(path, "must be a whole number above 0");
             }
-            Ok(amount) if extended::is_one(name) && !amount.is_whole() => {
+            Ok(amount) if extended::is_extended(name) && !amount.is_integer() => {
                 errors.add(path, "must be a whole number");
             }
-            Ok(amount) => errors.check(&path, pages.map_or(Ok(()), |size| size.check(amount))),
+            Ok(amount) => errors.check(&path, pages.map_or(Ok(()), |size| size.validate_amount(amount))),
         }
     }
 }

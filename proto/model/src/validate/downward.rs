@@ -17,18 +17,23 @@ const FIELD_PATHS: [&str; 5] = [
 ];
 
 /// Validates the sources of a volume's files. Their paths are validated elsewhere.
-pub(super) fn sources(errors: &mut Errors, path: &str, items: &[DownwardApiVolumeFile], pod: &PodSpec) {
+pub(super) fn validate_file_sources(
+    errors: &mut Errors,
+    path: &str,
+    items: &[DownwardApiVolumeFile],
+    pod: &PodSpec,
+) {
     for (index, item) in items.iter().enumerate() {
         let path = format!("{path}.items[{index}]");
         match &item.source {
             Some(Source::FieldRef(field)) => {
                 let path = format!("{path}.fieldRef.fieldPath");
-                container::field_path(errors, path, &field.field_path, &FIELD_PATHS);
+                container::validate_field_path(errors, path, &field.field_path, &FIELD_PATHS);
             }
             Some(Source::ResourceFieldRef(from)) => {
                 let path = format!("{path}.resourceFieldRef");
                 if errors.required(format!("{path}.containerName"), &from.container_name) {
-                    resource(errors, &path, from, pod);
+                    validate_resource_field_ref(errors, &path, from, pod);
                 }
             }
             None => errors.add(path, "one of fieldRef and resourceFieldRef is required"),
@@ -37,7 +42,12 @@ pub(super) fn sources(errors: &mut Errors, path: &str, items: &[DownwardApiVolum
 }
 
 /// Validates a `resourceFieldRef`.
-pub(super) fn resource(errors: &mut Errors, path: &str, from: &ResourceFieldSelector, pod: &PodSpec) {
+pub(super) fn validate_resource_field_ref(
+    errors: &mut Errors,
+    path: &str,
+    from: &ResourceFieldSelector,
+    pod: &PodSpec,
+) {
     let name = from.container_name.as_str();
     let mut containers = pod.init_containers.iter().chain(&pod.containers);
     if !name.is_empty() && !containers.any(|container| container.name == name) {
@@ -47,10 +57,10 @@ pub(super) fn resource(errors: &mut Errors, path: &str, from: &ResourceFieldSele
     errors.required(format!("{path}.resource"), &from.resource);
     let Some(divisor) = &from.divisor else { return };
     let path = format!("{path}.divisor");
-    match quantity::of(divisor) {
+    match quantity::from_proto(divisor) {
         Err(error) => errors.add(path, error.to_string()),
         Ok(amount) if amount.is_negative() => errors.add(path, "must not be negative"),
-        Ok(amount) if !from.resource.ends_with(".cpu") && !amount.is_whole() => {
+        Ok(amount) if !from.resource.ends_with(".cpu") && !amount.is_integer() => {
             errors.add(path, "must be a whole number of bytes, as 1Mi");
         }
         Ok(_) => {}

@@ -5,9 +5,9 @@ use proto::v1::{Container, Lifecycle, LifecycleHandler, PodSpec};
 
 use super::{Errors, probe};
 use crate::default::GRACE_SECONDS;
-use crate::text::shown;
+use crate::text::excerpt;
 
-pub(super) fn lifecycle(
+pub(super) fn validate_lifecycle(
     errors: &mut Errors,
     path: &str,
     lifecycle: &Lifecycle,
@@ -19,7 +19,7 @@ pub(super) fn lifecycle(
         ("preStop", &lifecycle.pre_stop),
     ] {
         if let Some(hook) = hook {
-            handler(errors, &format!("{path}.{field}"), hook, container, pod);
+            validate_handler(errors, &format!("{path}.{field}"), hook, container, pod);
         }
     }
     if !lifecycle.stop_signal.is_empty() && !is_signal(&lifecycle.stop_signal) {
@@ -27,7 +27,7 @@ pub(super) fn lifecycle(
             format!("{path}.stopSignal"),
             format!(
                 "must be the name of a signal, as SIGTERM or SIGRTMIN+3, is `{}`",
-                shown(&lifecycle.stop_signal)
+                excerpt(&lifecycle.stop_signal)
             ),
         );
     }
@@ -58,10 +58,18 @@ const SIGNALS: [&str; 31] = [
     "VTALRM", "WINCH", "XCPU", "XFSZ",
 ];
 
-fn handler(errors: &mut Errors, path: &str, hook: &LifecycleHandler, container: &Container, pod: &PodSpec) {
+fn validate_handler(
+    errors: &mut Errors,
+    path: &str,
+    hook: &LifecycleHandler,
+    container: &Container,
+    pod: &PodSpec,
+) {
     match &hook.handler {
-        Some(Handler::Exec(exec)) => probe::exec(errors, &format!("{path}.exec"), exec),
-        Some(Handler::HttpGet(get)) => probe::http_get(errors, &format!("{path}.httpGet"), get, container),
+        Some(Handler::Exec(exec)) => probe::validate_exec(errors, &format!("{path}.exec"), exec),
+        Some(Handler::HttpGet(get)) => {
+            probe::validate_http_get(errors, &format!("{path}.httpGet"), get, container)
+        }
         Some(Handler::Sleep(sleep)) => {
             let grace = pod.termination_grace_period_seconds.unwrap_or(GRACE_SECONDS);
             if !(0..=grace.max(0)).contains(&sleep.seconds) {

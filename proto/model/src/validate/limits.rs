@@ -5,7 +5,7 @@ use proto::v1::probe::Handler;
 use proto::v1::{Container, PodSpec};
 
 use super::Errors;
-use crate::text::shown;
+use crate::text::excerpt;
 
 /// Size limit of a stored object, of the same order as in etcd and Kubernetes.
 pub const OBJECT_BYTES_MAX: usize = 1 << 20;
@@ -42,18 +42,18 @@ pub const GROUPS_MAX: usize = 65_535;
 pub const CPUS_MAX: i64 = 1_000_000;
 
 /// Reports the first list item beyond the limit. Returns true if there is one.
-pub(crate) fn count(errors: &mut Errors, path: &str, count: usize, most: usize, what: &str) -> bool {
-    if count > most {
+pub(crate) fn report_excess(errors: &mut Errors, path: &str, count: usize, max: usize, what: &str) -> bool {
+    if count > max {
         errors.add(
-            format!("{path}[{most}]"),
-            format!("is one too many: {count} {what}, at most {most} are possible"),
+            format!("{path}[{max}]"),
+            format!("is one too many: {count} {what}, at most {max} are possible"),
         );
     }
-    count > most
+    count > max
 }
 
 /// Validates the number of containers, counting them in start order.
-pub(super) fn containers(errors: &mut Errors, path: &str, spec: &PodSpec) {
+pub(super) fn validate_container_count(errors: &mut Errors, path: &str, spec: &PodSpec) {
     let (init, main) = (spec.init_containers.len(), spec.containers.len());
     if init + main <= CONTAINERS_MAX {
         return;
@@ -74,7 +74,7 @@ pub(super) fn containers(errors: &mut Errors, path: &str, spec: &PodSpec) {
 
 /// Validates the number of exec probes that can run concurrently. A startup probe finishes before the container's other probes
 /// start. `containers` holds the long-running containers with their field paths.
-pub(super) fn exec_probes(errors: &mut Errors, containers: &[(String, &Container)]) {
+pub(super) fn validate_exec_probe_count(errors: &mut Errors, containers: &[(String, &Container)]) {
     let mut count = 0;
     for (path, container) in containers {
         for (field, probe) in [
@@ -97,8 +97,8 @@ pub(super) fn exec_probes(errors: &mut Errors, containers: &[(String, &Container
 }
 
 /// Validates the size of the command, arguments and environment that a container's manifest specifies.
-pub(super) fn strings(errors: &mut Errors, path: &str, container: &Container) {
-    let mut all = Strings::default();
+pub(super) fn validate_args_and_env_size(errors: &mut Errors, path: &str, container: &Container) {
+    let mut all = ExecSize::default();
     for (field, words) in [("command", &container.command), ("args", &container.args)] {
         for (index, word) in words.iter().enumerate() {
             all.add(errors, format!("{path}.{field}[{index}]"), word, 0);
@@ -116,8 +116,8 @@ pub(super) fn strings(errors: &mut Errors, path: &str, container: &Container) {
 }
 
 /// Validates the size of an additional command, such as a probe or hook.
-pub(super) fn words(errors: &mut Errors, path: &str, words: &[String]) {
-    let mut all = Strings::default();
+pub(super) fn validate_command_size(errors: &mut Errors, path: &str, words: &[String]) {
+    let mut all = ExecSize::default();
     for (index, word) in words.iter().enumerate() {
         all.add(errors, format!("{path}[{index}]"), word, 0);
     }
@@ -125,11 +125,11 @@ pub(super) fn words(errors: &mut Errors, path: &str, words: &[String]) {
 
 /// The total size of one program's arguments and environment.
 #[derive(Default)]
-struct Strings {
+struct ExecSize {
     bytes: usize,
 }
 
-impl Strings {
+impl ExecSize {
     /// `more` is the length of any prefix that precedes the text.
     fn add(&mut self, errors: &mut Errors, path: String, text: &str, more: usize) {
         let bytes = text.len() + more;
@@ -156,20 +156,20 @@ impl Strings {
 }
 
 /// Validates that the kernel accepts a path.
-pub(super) fn path(text: &str, most: usize) -> Result<(), String> {
+pub(super) fn validate_path(text: &str, max: usize) -> Result<(), String> {
     if text.contains('\0') {
         return Err("must not have a NUL".to_owned());
     }
-    if text.len() > most {
+    if text.len() > max {
         return Err(format!(
-            "has {} bytes; at most {most} are possible here",
+            "has {} bytes; at most {max} are possible here",
             text.len()
         ));
     }
     match text.split('/').find(|name| name.len() > NAME_BYTES_MAX) {
         Some(name) => Err(format!(
             "`{}` has {} bytes; a file or directory can have a name of at most {NAME_BYTES_MAX}",
-            shown(name),
+            excerpt(name),
             name.len()
         )),
         None => Ok(()),
@@ -177,8 +177,8 @@ pub(super) fn path(text: &str, most: usize) -> Result<(), String> {
 }
 
 /// Validates a mount path, including its depth.
-pub(super) fn place(text: &str) -> Result<(), String> {
-    path(text, PATH_BYTES_MAX)?;
+pub(super) fn validate_mount_path(text: &str) -> Result<(), String> {
+    validate_path(text, PATH_BYTES_MAX)?;
     let depth = text.split('/').filter(|name| !name.is_empty()).count();
     if depth > DEPTH_MAX {
         return Err(format!(

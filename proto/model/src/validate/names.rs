@@ -6,7 +6,7 @@ use proto::v1::{PodDnsConfig, PodSpec};
 
 use super::{Errors, limits};
 use crate::name::{self, NameResult};
-use crate::text::shown;
+use crate::text::excerpt;
 
 /// The number of name servers that C libraries query (resolv.conf(5), MAXNS).
 const NAMESERVERS_MAX: usize = 3;
@@ -14,19 +14,19 @@ const NAMESERVERS_MAX: usize = 3;
 const SEARCHES_MAX: usize = 32;
 const SEARCHES_BYTES_MAX: usize = 2_048;
 
-pub(super) fn names(errors: &mut Errors, path: &str, spec: &PodSpec) {
+pub(super) fn validate_hostname_and_dns(errors: &mut Errors, path: &str, spec: &PodSpec) {
     for (field, label) in [("hostname", &spec.hostname), ("subdomain", &spec.subdomain)] {
         if !label.is_empty() {
-            errors.check(format!("{path}.{field}"), name::dns1123_label(label));
+            errors.check(format!("{path}.{field}"), name::validate_dns1123_label(label));
         }
     }
     for (index, alias) in spec.host_aliases.iter().enumerate() {
         let path = format!("{path}.hostAliases[{index}]");
-        errors.check(format!("{path}.ip"), address(&alias.ip));
+        errors.check(format!("{path}.ip"), validate_ip(&alias.ip));
         for (index, hostname) in alias.hostnames.iter().enumerate() {
             errors.check(
                 format!("{path}.hostnames[{index}]"),
-                name::dns1123_subdomain(hostname),
+                name::validate_dns1123_subdomain(hostname),
             );
         }
     }
@@ -38,13 +38,13 @@ pub(super) fn names(errors: &mut Errors, path: &str, spec: &PodSpec) {
         );
     }
     if let Some(config) = config {
-        dns_config(errors, &format!("{path}.dnsConfig"), config);
+        validate_dns_config(errors, &format!("{path}.dnsConfig"), config);
     }
 }
 
-fn dns_config(errors: &mut Errors, path: &str, config: &PodDnsConfig) {
+fn validate_dns_config(errors: &mut Errors, path: &str, config: &PodDnsConfig) {
     let servers = format!("{path}.nameservers");
-    limits::count(
+    limits::report_excess(
         errors,
         &servers,
         config.nameservers.len(),
@@ -52,12 +52,12 @@ fn dns_config(errors: &mut Errors, path: &str, config: &PodDnsConfig) {
         "resolvers",
     );
     for (index, server) in config.nameservers.iter().enumerate().take(NAMESERVERS_MAX) {
-        errors.check(format!("{servers}[{index}]"), address(server));
+        errors.check(format!("{servers}[{index}]"), validate_ip(server));
     }
     let searches = format!("{path}.searches");
-    limits::count(errors, &searches, config.searches.len(), SEARCHES_MAX, "domains");
+    limits::report_excess(errors, &searches, config.searches.len(), SEARCHES_MAX, "domains");
     for (index, domain) in config.searches.iter().enumerate().take(SEARCHES_MAX) {
-        errors.check(format!("{searches}[{index}]"), search(domain));
+        errors.check(format!("{searches}[{index}]"), validate_search_domain(domain));
     }
     let bytes = config
         .searches
@@ -84,16 +84,18 @@ fn dns_config(errors: &mut Errors, path: &str, config: &PodDnsConfig) {
 }
 
 /// Validates a search domain. Unlike a host name, it may contain `_`, end with a dot, or be the root domain.
-fn search(domain: &str) -> NameResult {
+fn validate_search_domain(domain: &str) -> NameResult {
     match domain {
         "." => Ok(()),
-        domain => name::dns1123_subdomain(&domain.strip_suffix('.').unwrap_or(domain).replace('_', "0")),
+        domain => {
+            name::validate_dns1123_subdomain(&domain.strip_suffix('.').unwrap_or(domain).replace('_', "0"))
+        }
     }
 }
 
-fn address(text: &str) -> NameResult {
+fn validate_ip(text: &str) -> NameResult {
     match text.parse::<IpAddr>() {
         Ok(_) => Ok(()),
-        Err(_) => Err(format!("`{}` is not an IP address", shown(text))),
+        Err(_) => Err(format!("`{}` is not an IP address", excerpt(text))),
     }
 }

@@ -10,8 +10,8 @@ use proto::v1::{
 
 use super::{Errors, limits};
 use crate::kinds::stateful_set::{POD_INDEX, POD_NAME};
-use crate::selector::NAME;
-use crate::text::shown;
+use crate::selector::NODE_NAME_FIELD;
+use crate::text::excerpt;
 use crate::{name, workload};
 
 /// Maximum number of terms in a list, and of constraints in a pod. The scheduler may evaluate each against every node and its
@@ -24,19 +24,19 @@ const COMPLETION_INDEX: &str = "batch.kubernetes.io/job-completion-index";
 const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
 
-pub(super) fn affinity(errors: &mut Errors, path: &str, affinity: &Affinity) {
+pub(super) fn validate_affinity(errors: &mut Errors, path: &str, affinity: &Affinity) {
     if let Some(nodes) = &affinity.node_affinity {
         let path = format!("{path}.nodeAffinity");
         if let Some(selector) = &nodes.required_during_scheduling_ignored_during_execution {
-            node_selector(errors, &format!("{path}.{REQUIRED}"), selector);
+            validate_node_selector(errors, &format!("{path}.{REQUIRED}"), selector);
         }
         let path = format!("{path}.{PREFERRED}");
         let terms = &nodes.preferred_during_scheduling_ignored_during_execution;
-        if !limits::count(errors, &path, terms.len(), COUNT_MAX, "terms") {
+        if !limits::report_excess(errors, &path, terms.len(), COUNT_MAX, "terms") {
             for (index, term) in terms.iter().enumerate() {
                 errors.range(format!("{path}[{index}].weight"), term.weight, 1, WEIGHT_MAX);
                 if let Some(nodes) = &term.preference {
-                    node_term(errors, &format!("{path}[{index}].preference"), nodes);
+                    validate_node_term(errors, &format!("{path}[{index}].preference"), nodes);
                 }
             }
         }
@@ -52,46 +52,52 @@ pub(super) fn affinity(errors: &mut Errors, path: &str, affinity: &Affinity) {
         ("podAntiAffinity", required, preferred)
     });
     for (field, required, preferred) in near.into_iter().chain(apart) {
-        pod_terms(errors, &format!("{path}.{field}"), required, preferred);
+        validate_pod_terms(errors, &format!("{path}.{field}"), required, preferred);
     }
 }
 
 /// Validates a node selector, whose terms are alternatives.
-pub(crate) fn node_selector(errors: &mut Errors, path: &str, selector: &NodeSelector) {
+pub(crate) fn validate_node_selector(errors: &mut Errors, path: &str, selector: &NodeSelector) {
     let path = format!("{path}.nodeSelectorTerms");
     let terms = &selector.node_selector_terms;
     if terms.is_empty() {
         errors.add(&path, "is required: without a term no node fits");
     }
-    if limits::count(errors, &path, terms.len(), COUNT_MAX, "terms") {
+    if limits::report_excess(errors, &path, terms.len(), COUNT_MAX, "terms") {
         return;
     }
     for (index, term) in terms.iter().enumerate() {
-        node_term(errors, &format!("{path}[{index}]"), term);
+        validate_node_term(errors, &format!("{path}[{index}]"), term);
     }
 }
 
-fn node_term(errors: &mut Errors, path: &str, term: &NodeSelectorTerm) {
+fn validate_node_term(errors: &mut Errors, path: &str, term: &NodeSelectorTerm) {
     for (index, expression) in term.match_expressions.iter().enumerate() {
         let path = format!("{path}.matchExpressions[{index}]");
         if !expression.key.is_empty() {
-            errors.check(format!("{path}.key"), name::label_key(&expression.key));
+            errors.check(format!("{path}.key"), name::validate_label_key(&expression.key));
         }
-        operator(errors, &path, expression);
+        validate_operator(errors, &path, expression);
         for (index, value) in expression.values.iter().enumerate() {
-            errors.check(format!("{path}.values[{index}]"), name::label_value(value));
+            errors.check(
+                format!("{path}.values[{index}]"),
+                name::validate_label_value(value),
+            );
         }
     }
     for (index, field) in term.match_fields.iter().enumerate() {
         let path = format!("{path}.matchFields[{index}]");
         if !field.key.is_empty() {
-            errors.one_of(format!("{path}.key"), &field.key, &[NAME]);
+            errors.one_of(format!("{path}.key"), &field.key, &[NODE_NAME_FIELD]);
         }
         if !field.operator.is_empty() {
             errors.one_of(format!("{path}.operator"), &field.operator, &["In", "NotIn"]);
         }
         match field.values.as_slice() {
-            [node] => errors.check(format!("{path}.values[0]"), name::dns1123_subdomain(node)),
+            [node] => errors.check(
+                format!("{path}.values[0]"),
+                name::validate_dns1123_subdomain(node),
+            ),
             _ => errors.add(
                 format!("{path}.values"),
                 "must be one name; write a term for each",
@@ -101,7 +107,7 @@ fn node_term(errors: &mut Errors, path: &str, term: &NodeSelectorTerm) {
 }
 
 /// Validates that the values suit the operator.
-fn operator(errors: &mut Errors, path: &str, expression: &NodeSelectorRequirement) {
+fn validate_operator(errors: &mut Errors, path: &str, expression: &NodeSelectorRequirement) {
     let path = format!("{path}.values");
     match (expression.operator.as_str(), expression.values.as_slice()) {
         ("In" | "NotIn", []) => errors.add(path, "is required with In and NotIn"),
@@ -114,32 +120,32 @@ fn operator(errors: &mut Errors, path: &str, expression: &NodeSelectorRequiremen
     }
 }
 
-fn pod_terms(
+fn validate_pod_terms(
     errors: &mut Errors,
     path: &str,
     required: &[PodAffinityTerm],
     preferred: &[WeightedPodAffinityTerm],
 ) {
     let required_path = format!("{path}.{REQUIRED}");
-    if !limits::count(errors, &required_path, required.len(), COUNT_MAX, "terms") {
+    if !limits::report_excess(errors, &required_path, required.len(), COUNT_MAX, "terms") {
         for (index, term) in required.iter().enumerate() {
-            pod_term(errors, &format!("{required_path}[{index}]"), term);
+            validate_pod_term(errors, &format!("{required_path}[{index}]"), term);
         }
     }
     let path = format!("{path}.{PREFERRED}");
-    if !limits::count(errors, &path, preferred.len(), COUNT_MAX, "terms") {
+    if !limits::report_excess(errors, &path, preferred.len(), COUNT_MAX, "terms") {
         for (index, one) in preferred.iter().enumerate() {
             errors.range(format!("{path}[{index}].weight"), one.weight, 1, WEIGHT_MAX);
             if let Some(term) = &one.pod_affinity_term {
-                pod_term(errors, &format!("{path}[{index}].podAffinityTerm"), term);
+                validate_pod_term(errors, &format!("{path}[{index}].podAffinityTerm"), term);
             }
         }
     }
 }
 
-fn pod_term(errors: &mut Errors, path: &str, term: &PodAffinityTerm) {
-    topology_key(errors, path, &term.topology_key);
-    if limits::count(
+fn validate_pod_term(errors: &mut Errors, path: &str, term: &PodAffinityTerm) {
+    validate_topology_key(errors, path, &term.topology_key);
+    if limits::report_excess(
         errors,
         &format!("{path}.namespaces"),
         term.namespaces.len(),
@@ -151,13 +157,13 @@ fn pod_term(errors: &mut Errors, path: &str, term: &PodAffinityTerm) {
     for (index, namespace) in term.namespaces.iter().enumerate() {
         errors.check(
             format!("{path}.namespaces[{index}]"),
-            name::dns1123_label(namespace),
+            name::validate_dns1123_label(namespace),
         );
     }
     if let Some(selector) = &term.namespace_selector {
-        workload::requirements(errors, &format!("{path}.namespaceSelector"), selector);
+        workload::validate_label_selector(errors, &format!("{path}.namespaceSelector"), selector);
     }
-    pods(
+    validate_pod_selector(
         errors,
         path,
         term.label_selector.as_ref(),
@@ -168,31 +174,36 @@ fn pod_term(errors: &mut Errors, path: &str, term: &PodAffinityTerm) {
     );
 }
 
-fn topology_key(errors: &mut Errors, path: &str, key: &str) {
+fn validate_topology_key(errors: &mut Errors, path: &str, key: &str) {
     if !key.is_empty() {
-        errors.check(format!("{path}.topologyKey"), name::label_key(key));
+        errors.check(format!("{path}.topologyKey"), name::validate_label_key(key));
     }
 }
 
 /// Validates a pod selector and its label key lists, such as `matchLabelKeys`.
-fn pods(errors: &mut Errors, path: &str, selector: Option<&LabelSelector>, own: &[(&str, &Vec<String>)]) {
-    let (mut asked, mut named) = (BTreeSet::new(), BTreeSet::new());
+fn validate_pod_selector(
+    errors: &mut Errors,
+    path: &str,
+    selector: Option<&LabelSelector>,
+    own: &[(&str, &Vec<String>)],
+) {
+    let (mut selector_keys, mut named) = (BTreeSet::new(), BTreeSet::new());
     if let Some(selector) = selector {
         let path = format!("{path}.labelSelector");
-        workload::requirements(errors, &path, selector);
+        workload::validate_label_selector(errors, &path, selector);
         let labels = selector.match_labels.keys();
         let labels = labels.map(|key| (format!("{path}.matchLabels[{key}]"), key));
         let expressions = selector.match_expressions.iter().enumerate();
         let expressions = expressions
             .map(|(index, expression)| (format!("{path}.matchExpressions[{index}].key"), &expression.key));
         for (path, key) in labels.chain(expressions) {
-            of_single_pods(errors, path, key);
-            asked.insert(key.as_str());
+            reject_per_pod_label(errors, path, key);
+            selector_keys.insert(key.as_str());
         }
     }
     for (field, keys) in own {
         let path = format!("{path}.{field}");
-        if limits::count(errors, &path, keys.len(), COUNT_MAX, "labels") {
+        if limits::report_excess(errors, &path, keys.len(), COUNT_MAX, "labels") {
             continue;
         }
         if selector.is_none() && !keys.is_empty() {
@@ -200,14 +211,14 @@ fn pods(errors: &mut Errors, path: &str, selector: Option<&LabelSelector>, own: 
         }
         for (index, key) in keys.iter().enumerate() {
             let path = format!("{path}[{index}]");
-            errors.check(&path, name::label_key(key));
-            of_single_pods(errors, path.clone(), key);
+            errors.check(&path, name::validate_label_key(key));
+            reject_per_pod_label(errors, path.clone(), key);
             // A key in `mismatchLabelKeys` may also be in the selector, which can require that the label exists.
-            let is_twice = *field == "matchLabelKeys" && asked.contains(key.as_str());
+            let is_twice = *field == "matchLabelKeys" && selector_keys.contains(key.as_str());
             if is_twice || !named.insert(key) {
                 errors.add(
                     path,
-                    format!("`{}` is already in the selector or a key list", shown(key)),
+                    format!("`{}` is already in the selector or a key list", excerpt(key)),
                 );
             }
         }
@@ -215,22 +226,26 @@ fn pods(errors: &mut Errors, path: &str, selector: Option<&LabelSelector>, own: 
 }
 
 /// Rejects per-pod labels, because pods are counted by the labels that all pods of a template share.
-fn of_single_pods(errors: &mut Errors, path: String, key: &str) {
+fn reject_per_pod_label(errors: &mut Errors, path: String, key: &str) {
     if matches!(key, POD_NAME | POD_INDEX | COMPLETION_INDEX) {
         let message = "is not supported here yet: write a label that all pods of the workload have";
         errors.add(path, message);
     }
 }
 
-pub(super) fn spread(errors: &mut Errors, path: &str, constraints: &[TopologySpreadConstraint]) {
-    if limits::count(errors, path, constraints.len(), COUNT_MAX, "constraints") {
+pub(super) fn validate_spread_constraints(
+    errors: &mut Errors,
+    path: &str,
+    constraints: &[TopologySpreadConstraint],
+) {
+    if limits::report_excess(errors, path, constraints.len(), COUNT_MAX, "constraints") {
         return;
     }
     let mut seen = BTreeSet::new();
     for (index, one) in constraints.iter().enumerate() {
         let path = format!("{path}[{index}]");
         errors.range(format!("{path}.maxSkew"), one.max_skew, 1, i32::MAX);
-        topology_key(errors, &path, &one.topology_key);
+        validate_topology_key(errors, &path, &one.topology_key);
         let is_hard = one.when_unsatisfiable == "DoNotSchedule";
         if let Some(domains) = one.min_domains {
             let path = format!("{path}.minDomains");
@@ -240,7 +255,7 @@ pub(super) fn spread(errors: &mut Errors, path: &str, constraints: &[TopologySpr
             }
         }
         let own = [("matchLabelKeys", &one.match_label_keys)];
-        pods(errors, &path, one.label_selector.as_ref(), &own);
+        validate_pod_selector(errors, &path, one.label_selector.as_ref(), &own);
         if !seen.insert((&one.topology_key, &one.when_unsatisfiable)) {
             let message = format!(
                 "duplicates another constraint for {} with the same whenUnsatisfiable",

@@ -5,79 +5,84 @@ use std::collections::BTreeMap;
 use proto::v1::{Container, LocalObjectReference, PodSpec, PodTemplateSpec};
 
 use super::{
-    EPHEMERAL, Errors, container, labels, limits, names, placement, security, taint, volume, well_known,
-    written_metadata,
+    EPHEMERAL_CONTAINERS_MESSAGE, Errors, container, limits, names, placement, security, taint,
+    validate_labels, validate_template_metadata, validate_well_known_keys, volume,
 };
 use crate::{Kind, name, sidecar};
 
 /// Validates the metadata and spec of a pod template.
-pub(crate) fn template(errors: &mut Errors, path: &str, template: &PodTemplateSpec) {
+pub(crate) fn validate_template(errors: &mut Errors, path: &str, template: &PodTemplateSpec) {
     if let Some(meta) = &template.metadata {
-        written_metadata(errors, &format!("{path}.metadata"), meta);
-        well_known(errors, &format!("{path}.metadata"), Kind::Pod, meta);
+        validate_template_metadata(errors, &format!("{path}.metadata"), meta);
+        validate_well_known_keys(errors, &format!("{path}.metadata"), Kind::Pod, meta);
     }
     match &template.spec {
         Some(inner) => {
             if !inner.ephemeral_containers.is_empty() {
-                errors.add(format!("{path}.spec.ephemeralContainers"), EPHEMERAL);
+                errors.add(
+                    format!("{path}.spec.ephemeralContainers"),
+                    EPHEMERAL_CONTAINERS_MESSAGE,
+                );
             }
-            spec(errors, &format!("{path}.spec"), inner);
+            validate_spec(errors, &format!("{path}.spec"), inner);
         }
         None => errors.add(format!("{path}.spec"), "is required"),
     }
 }
 
 /// Validates the spec of a pod or pod template.
-pub(crate) fn spec(errors: &mut Errors, path: &str, spec: &PodSpec) {
-    names::names(errors, path, spec);
+pub(crate) fn validate_spec(errors: &mut Errors, path: &str, spec: &PodSpec) {
+    names::validate_hostname_and_dns(errors, path, spec);
     if !spec.held_requests.is_empty() {
         errors.add(format!("{path}.heldRequests"), "is set by the cluster: remove it");
     }
     if !spec.node_name.is_empty() {
         errors.check(
             format!("{path}.nodeName"),
-            name::dns1123_subdomain(&spec.node_name),
+            name::validate_dns1123_subdomain(&spec.node_name),
         );
     }
     if !spec.service_account_name.is_empty() {
         errors.check(
             format!("{path}.serviceAccountName"),
-            name::dns1123_subdomain(&spec.service_account_name),
+            name::validate_dns1123_subdomain(&spec.service_account_name),
         );
     }
     if !spec.priority_class_name.is_empty() {
         errors.check(
             format!("{path}.priorityClassName"),
-            name::dns1123_subdomain(&spec.priority_class_name),
+            name::validate_dns1123_subdomain(&spec.priority_class_name),
         );
     }
-    pull_secrets(errors, path, &spec.image_pull_secrets);
-    labels(errors, &format!("{path}.nodeSelector"), &spec.node_selector);
-    taint::tolerations(errors, &format!("{path}.tolerations"), &spec.tolerations);
+    validate_pull_secrets(errors, path, &spec.image_pull_secrets);
+    validate_labels(errors, &format!("{path}.nodeSelector"), &spec.node_selector);
+    taint::validate_tolerations(errors, &format!("{path}.tolerations"), &spec.tolerations);
     if let Some(affinity) = &spec.affinity {
-        placement::affinity(errors, &format!("{path}.affinity"), affinity);
+        placement::validate_affinity(errors, &format!("{path}.affinity"), affinity);
     }
     let constraints = &spec.topology_spread_constraints;
-    placement::spread(errors, &format!("{path}.topologySpreadConstraints"), constraints);
+    placement::validate_spread_constraints(errors, &format!("{path}.topologySpreadConstraints"), constraints);
     if let Some(seconds) = spec.active_deadline_seconds {
         errors.range(format!("{path}.activeDeadlineSeconds"), seconds, 1, i32::MAX);
     }
-    host(errors, path, spec);
+    validate_host_namespaces(errors, path, spec);
     if let Some(context) = &spec.security_context {
-        security::pod(errors, &format!("{path}.securityContext"), context, spec);
+        security::validate_pod_context(errors, &format!("{path}.securityContext"), context, spec);
     }
-    volume::volumes(errors, &format!("{path}.volumes"), spec);
+    volume::validate_volumes(errors, &format!("{path}.volumes"), spec);
     if spec.containers.is_empty() {
         errors.add(format!("{path}.containers"), "at least one container is required");
     }
-    limits::containers(errors, path, spec);
-    let mut all = containers(path, spec);
+    limits::validate_container_count(errors, path, spec);
+    let mut all = containers_with_paths(path, spec);
     all.truncate(limits::CONTAINERS_MAX); // the excess was reported above
     let init = spec.init_containers.len();
-    let lasting = all.iter().enumerate();
-    let lasting = lasting.filter(|(index, (_, each))| *index >= init || sidecar::is_one(each));
-    let lasting: Vec<(String, &Container)> = lasting.map(|(_, (path, each))| (path.clone(), *each)).collect();
-    limits::exec_probes(errors, &lasting);
+    let long_running = all.iter().enumerate();
+    let long_running = long_running.filter(|(index, (_, each))| *index >= init || sidecar::is_sidecar(each));
+    let long_running: Vec<(String, &Container)> = long_running
+        .map(|(_, (path, each))| (path.clone(), *each))
+        .collect();
+    limits::validate_exec_probe_count(errors, &long_running);
     let mut names = BTreeMap::new();
     for (path, container) in &all {
         if let Some(first) = names.insert(container.name.as_str(), path.clone())
@@ -90,7 +95,7 @@ pub(crate) fn spec(errors: &mut Errors, path: &str, spec: &PodSpec) {
         }
     }
     for (index, (path, each)) in all.iter().enumerate() {
-        container::container(errors, path, each, spec, index < init);
+        container::validate_container(errors, path, each, spec, index < init);
         if !each.target_container_name.is_empty() {
             errors.add(
                 format!("{path}.targetContainerName"),
@@ -100,8 +105,8 @@ pub(crate) fn spec(errors: &mut Errors, path: &str, spec: &PodSpec) {
     }
     for (index, each) in spec.ephemeral_containers.iter().enumerate() {
         let path = format!("{path}.ephemeralContainers[{index}]");
-        container::container(errors, &path, each, spec, false);
-        ephemeral(errors, &path, each, spec);
+        container::validate_container(errors, &path, each, spec, false);
+        validate_ephemeral_container(errors, &path, each, spec);
         if let Some(first) = names.insert(each.name.as_str(), path.clone()) {
             errors.add(
                 format!("{path}.name"),
@@ -109,12 +114,12 @@ pub(crate) fn spec(errors: &mut Errors, path: &str, spec: &PodSpec) {
             );
         }
     }
-    ports(errors, &lasting);
+    validate_host_ports(errors, &long_running);
 }
 
 /// Rejects the fields that ephemeral containers cannot have (Kubernetes, pkg/apis/core/validation, validateEphemeralContainers).
-fn ephemeral(errors: &mut Errors, path: &str, container: &Container, pod: &PodSpec) {
-    for (field, is_said) in [
+fn validate_ephemeral_container(errors: &mut Errors, path: &str, container: &Container, pod: &PodSpec) {
+    for (field, is_set) in [
         ("ports", !container.ports.is_empty()),
         ("livenessProbe", container.liveness_probe.is_some()),
         ("readinessProbe", container.readiness_probe.is_some()),
@@ -129,7 +134,7 @@ fn ephemeral(errors: &mut Errors, path: &str, container: &Container, pod: &PodSp
                 .is_some_and(|resources| !resources.requests.is_empty() || !resources.limits.is_empty()),
         ),
     ] {
-        if is_said {
+        if is_set {
             errors.add(
                 format!("{path}.{field}"),
                 "is not allowed in an ephemeral container",
@@ -147,12 +152,12 @@ fn ephemeral(errors: &mut Errors, path: &str, container: &Container, pod: &PodSp
 }
 
 /// Validates the `imagePullSecrets` below `path`. An empty path means the top level of the object.
-pub(crate) fn pull_secrets(errors: &mut Errors, path: &str, secrets: &[LocalObjectReference]) {
+pub(crate) fn validate_pull_secrets(errors: &mut Errors, path: &str, secrets: &[LocalObjectReference]) {
     let list = match path {
         "" => "imagePullSecrets".to_owned(),
         path => format!("{path}.imagePullSecrets"),
     };
-    if limits::count(errors, &list, secrets.len(), limits::PULL_SECRETS_MAX, "Secrets") {
+    if limits::report_excess(errors, &list, secrets.len(), limits::PULL_SECRETS_MAX, "Secrets") {
         return;
     }
     for (index, secret) in secrets.iter().enumerate() {
@@ -160,14 +165,14 @@ pub(crate) fn pull_secrets(errors: &mut Errors, path: &str, secrets: &[LocalObje
         if !secret.name.is_empty() {
             errors.check(
                 format!("{list}[{index}].name"),
-                name::dns1123_subdomain(&secret.name),
+                name::validate_dns1123_subdomain(&secret.name),
             );
         }
     }
 }
 
 /// Returns the init containers and then the app containers, each with its field path.
-fn containers<'a>(path: &str, spec: &'a PodSpec) -> Vec<(String, &'a Container)> {
+fn containers_with_paths<'a>(path: &str, spec: &'a PodSpec) -> Vec<(String, &'a Container)> {
     let init = spec.init_containers.iter().enumerate();
     let init = init.map(|(index, each)| (format!("{path}.initContainers[{index}]"), each));
     let main = spec.containers.iter().enumerate();
@@ -175,7 +180,7 @@ fn containers<'a>(path: &str, spec: &'a PodSpec) -> Vec<(String, &'a Container)>
         .collect()
 }
 
-fn host(errors: &mut Errors, path: &str, spec: &PodSpec) {
+fn validate_host_namespaces(errors: &mut Errors, path: &str, spec: &PodSpec) {
     if spec.host_users == Some(false) {
         let shares = [
             (spec.host_network, "hostNetwork"),
@@ -200,7 +205,7 @@ fn host(errors: &mut Errors, path: &str, spec: &PodSpec) {
 }
 
 /// Rejects conflicting host ports within one pod.
-fn ports(errors: &mut Errors, containers: &[(String, &Container)]) {
+fn validate_host_ports(errors: &mut Errors, containers: &[(String, &Container)]) {
     let mut taken: BTreeMap<(i32, &str), Vec<(&str, String)>> = BTreeMap::new();
     for (path, container) in containers {
         for (index, port) in container.ports.iter().enumerate() {

@@ -9,18 +9,24 @@ use crate::name;
 
 /// The type of a probe.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Purpose {
+pub(super) enum ProbeType {
     Liveness,
     Readiness,
     Startup,
 }
 
-pub(super) fn probe(errors: &mut Errors, path: &str, probe: &Probe, purpose: Purpose, container: &Container) {
+pub(super) fn validate_probe(
+    errors: &mut Errors,
+    path: &str,
+    probe: &Probe,
+    purpose: ProbeType,
+    container: &Container,
+) {
     match &probe.handler {
-        Some(Handler::Exec(action)) => exec(errors, &format!("{path}.exec"), action),
-        Some(Handler::HttpGet(get)) => http_get(errors, &format!("{path}.httpGet"), get, container),
+        Some(Handler::Exec(action)) => validate_exec(errors, &format!("{path}.exec"), action),
+        Some(Handler::HttpGet(get)) => validate_http_get(errors, &format!("{path}.httpGet"), get, container),
         Some(Handler::TcpSocket(socket)) => {
-            port(
+            validate_port(
                 errors,
                 &format!("{path}.tcpSocket"),
                 socket.port.as_ref(),
@@ -62,14 +68,14 @@ pub(super) fn probe(errors: &mut Errors, path: &str, probe: &Probe, purpose: Pur
         1,
         i32::MAX,
     );
-    if purpose != Purpose::Readiness && probe.success_threshold > 1 {
+    if purpose != ProbeType::Readiness && probe.success_threshold > 1 {
         errors.add(
             format!("{path}.successThreshold"),
             "must be 1: only a readiness probe may ask for more",
         );
     }
     if let Some(seconds) = probe.termination_grace_period_seconds {
-        if purpose == Purpose::Readiness {
+        if purpose == ProbeType::Readiness {
             errors.add(
                 format!("{path}.terminationGracePeriodSeconds"),
                 "a readiness probe never terminates a container",
@@ -84,18 +90,18 @@ pub(super) fn probe(errors: &mut Errors, path: &str, probe: &Probe, purpose: Pur
     }
 }
 
-/// Validates an `exec` action.
-pub(super) fn exec(errors: &mut Errors, path: &str, action: &ExecAction) {
+/// Validates an `validate_exec` action.
+pub(super) fn validate_exec(errors: &mut Errors, path: &str, action: &ExecAction) {
     let path = format!("{path}.command");
     if action.command.is_empty() {
         errors.add(&path, "is required");
     }
-    limits::words(errors, &path, &action.command);
+    limits::validate_command_size(errors, &path, &action.command);
 }
 
 /// Validates an `httpGet` action.
-pub(super) fn http_get(errors: &mut Errors, path: &str, get: &HttpGetAction, container: &Container) {
-    port(errors, path, get.port.as_ref(), container);
+pub(super) fn validate_http_get(errors: &mut Errors, path: &str, get: &HttpGetAction, container: &Container) {
+    validate_port(errors, path, get.port.as_ref(), container);
     for (index, header) in get.http_headers.iter().enumerate() {
         let path = format!("{path}.httpHeaders[{index}]");
         let token = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
@@ -117,13 +123,13 @@ pub(super) fn http_get(errors: &mut Errors, path: &str, get: &HttpGetAction, con
     }
 }
 
-fn port(errors: &mut Errors, path: &str, port: Option<&IntOrString>, container: &Container) {
+fn validate_port(errors: &mut Errors, path: &str, port: Option<&IntOrString>, container: &Container) {
     let path = format!("{path}.port");
     match port.and_then(|port| port.value.as_ref()) {
         None => errors.add(path, "is required"),
         Some(Value::Number(number)) => errors.range(path, *number, 1, 65_535),
         Some(Value::Text(text)) => {
-            if let Err(message) = name::port(text) {
+            if let Err(message) = name::validate_port_name(text) {
                 errors.add(path, message);
             } else if !container.ports.iter().any(|port| port.name == *text) {
                 errors.add(path, format!("the container has no port named `{text}`"));

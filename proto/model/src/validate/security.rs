@@ -6,7 +6,7 @@ use proto::v1::{PodSecurityContext, PodSpec, SecurityContext};
 
 use super::{Errors, limits};
 use crate::default::USER_NAMESPACE_IDS;
-use crate::text::shown;
+use crate::text::excerpt;
 
 /// The capabilities of Linux 6.
 const CAPABILITIES: [&str; 42] = [
@@ -57,44 +57,47 @@ const CAPABILITIES: [&str; 42] = [
 /// The sysctls that affect only the pod, each with the values that the kernel accepts (ip-sysctl.rst, kernel.rst, net.rst). They are the
 /// safe sysctls of Kubernetes 1.34 ("Using sysctls in a Kubernetes Cluster"), plus network sysctls that VPNs and busy servers need and that
 /// Kubernetes allows only after configuration.
-const SYSCTLS: [(&str, Numbers); 19] = [
-    ("kernel.shm_rmid_forced", Numbers::UpTo(1, 1)),
-    ("net.core.somaxconn", Numbers::UpTo(1, INT_MAX)),
-    ("net.ipv4.conf.all.rp_filter", Numbers::UpTo(1, 2)),
-    ("net.ipv4.conf.all.src_valid_mark", Numbers::UpTo(1, 1)),
-    ("net.ipv4.ip_forward", Numbers::UpTo(1, 1)),
-    ("net.ipv4.ip_local_port_range", Numbers::UpTo(2, PORT_MAX)),
-    ("net.ipv4.ip_local_reserved_ports", Numbers::Ranges),
-    ("net.ipv4.ip_unprivileged_port_start", Numbers::UpTo(1, PORT_MAX)),
-    ("net.ipv4.ping_group_range", Numbers::UpTo(2, u32::MAX)),
-    ("net.ipv4.tcp_fin_timeout", Numbers::UpTo(1, INT_MAX)),
-    ("net.ipv4.tcp_keepalive_intvl", Numbers::UpTo(1, INT_MAX)),
-    ("net.ipv4.tcp_keepalive_probes", Numbers::UpTo(1, 255)),
-    ("net.ipv4.tcp_keepalive_time", Numbers::UpTo(1, INT_MAX)),
-    ("net.ipv4.tcp_rmem", Numbers::UpTo(3, INT_MAX)),
-    ("net.ipv4.tcp_syncookies", Numbers::UpTo(1, 2)),
-    ("net.ipv4.tcp_tw_reuse", Numbers::UpTo(1, 2)),
-    ("net.ipv4.tcp_wmem", Numbers::UpTo(3, INT_MAX)),
-    ("net.ipv6.conf.all.disable_ipv6", Numbers::UpTo(1, 1)),
-    ("net.ipv6.conf.all.forwarding", Numbers::UpTo(1, 1)),
+const SYSCTLS: [(&str, SysctlFormat); 19] = [
+    ("kernel.shm_rmid_forced", SysctlFormat::UpTo(1, 1)),
+    ("net.core.somaxconn", SysctlFormat::UpTo(1, INT_MAX)),
+    ("net.ipv4.conf.all.rp_filter", SysctlFormat::UpTo(1, 2)),
+    ("net.ipv4.conf.all.src_valid_mark", SysctlFormat::UpTo(1, 1)),
+    ("net.ipv4.ip_forward", SysctlFormat::UpTo(1, 1)),
+    ("net.ipv4.ip_local_port_range", SysctlFormat::UpTo(2, PORT_MAX)),
+    ("net.ipv4.ip_local_reserved_ports", SysctlFormat::Ranges),
+    (
+        "net.ipv4.ip_unprivileged_port_start",
+        SysctlFormat::UpTo(1, PORT_MAX),
+    ),
+    ("net.ipv4.ping_group_range", SysctlFormat::UpTo(2, u32::MAX)),
+    ("net.ipv4.tcp_fin_timeout", SysctlFormat::UpTo(1, INT_MAX)),
+    ("net.ipv4.tcp_keepalive_intvl", SysctlFormat::UpTo(1, INT_MAX)),
+    ("net.ipv4.tcp_keepalive_probes", SysctlFormat::UpTo(1, 255)),
+    ("net.ipv4.tcp_keepalive_time", SysctlFormat::UpTo(1, INT_MAX)),
+    ("net.ipv4.tcp_rmem", SysctlFormat::UpTo(3, INT_MAX)),
+    ("net.ipv4.tcp_syncookies", SysctlFormat::UpTo(1, 2)),
+    ("net.ipv4.tcp_tw_reuse", SysctlFormat::UpTo(1, 2)),
+    ("net.ipv4.tcp_wmem", SysctlFormat::UpTo(3, INT_MAX)),
+    ("net.ipv6.conf.all.disable_ipv6", SysctlFormat::UpTo(1, 1)),
+    ("net.ipv6.conf.all.forwarding", SysctlFormat::UpTo(1, 1)),
 ];
 const PORT_MAX: u32 = 65_535;
 const INT_MAX: u32 = i32::MAX as u32;
 
 /// The format of a sysctl's value.
 #[derive(Clone, Copy)]
-enum Numbers {
+enum SysctlFormat {
     /// The maximum count of numbers, and the maximum of each.
     UpTo(usize, u32),
     /// Ports and port ranges: `80,8000-8010`.
     Ranges,
 }
 
-impl Numbers {
+impl SysctlFormat {
     fn check(self, text: &str) -> Result<(), String> {
         let within = |word: &str, most: u32| word.parse::<u32>().is_ok_and(|number| number <= most);
         let (good, wanted) = match self {
-            Numbers::UpTo(count, most) => {
+            SysctlFormat::UpTo(count, most) => {
                 let words: Vec<&str> = text.split_whitespace().take(count + 1).collect();
                 let good = words.len() <= count && words.iter().all(|word| within(word, most));
                 let wanted = match count {
@@ -103,7 +106,7 @@ impl Numbers {
                 };
                 (good, wanted)
             }
-            Numbers::Ranges => {
+            SysctlFormat::Ranges => {
                 let mut ports = text.trim().split(',').flat_map(|range| range.splitn(2, '-'));
                 let good = text.trim().is_empty() || ports.all(|port| within(port, PORT_MAX));
                 (good, "ports and ranges, as 80,8000-8010".to_owned())
@@ -111,17 +114,22 @@ impl Numbers {
         };
         match good {
             true => Ok(()),
-            false => Err(format!("must be {wanted}, is `{}`", shown(text))),
+            false => Err(format!("must be {wanted}, is `{}`", excerpt(text))),
         }
     }
 }
 
-pub(super) fn pod(errors: &mut Errors, path: &str, context: &PodSecurityContext, spec: &PodSpec) {
-    id(errors, format!("{path}.runAsUser"), context.run_as_user, spec);
-    id(errors, format!("{path}.runAsGroup"), context.run_as_group, spec);
-    id(errors, format!("{path}.fsGroup"), context.fs_group, spec);
+pub(super) fn validate_pod_context(
+    errors: &mut Errors,
+    path: &str,
+    context: &PodSecurityContext,
+    spec: &PodSpec,
+) {
+    validate_id(errors, format!("{path}.runAsUser"), context.run_as_user, spec);
+    validate_id(errors, format!("{path}.runAsGroup"), context.run_as_group, spec);
+    validate_id(errors, format!("{path}.fsGroup"), context.fs_group, spec);
     let groups = context.supplemental_groups.iter().take(limits::GROUPS_MAX);
-    limits::count(
+    limits::report_excess(
         errors,
         &format!("{path}.supplementalGroups"),
         context.supplemental_groups.len(),
@@ -129,16 +137,16 @@ pub(super) fn pod(errors: &mut Errors, path: &str, context: &PodSecurityContext,
         "groups",
     );
     for (index, group) in groups.enumerate() {
-        id(
+        validate_id(
             errors,
             format!("{path}.supplementalGroups[{index}]"),
             Some(*group),
             spec,
         );
     }
-    sysctls(errors, path, context, spec);
+    validate_sysctls(errors, path, context, spec);
     if let Some(seccomp) = &context.seccomp_profile {
-        profile(
+        validate_profile(
             errors,
             &format!("{path}.seccompProfile"),
             &seccomp.r#type,
@@ -146,7 +154,7 @@ pub(super) fn pod(errors: &mut Errors, path: &str, context: &PodSecurityContext,
         );
     }
     if let Some(armor) = &context.app_armor_profile {
-        profile(
+        validate_profile(
             errors,
             &format!("{path}.appArmorProfile"),
             &armor.r#type,
@@ -155,7 +163,7 @@ pub(super) fn pod(errors: &mut Errors, path: &str, context: &PodSecurityContext,
     }
 }
 
-fn sysctls(errors: &mut Errors, path: &str, context: &PodSecurityContext, spec: &PodSpec) {
+fn validate_sysctls(errors: &mut Errors, path: &str, context: &PodSecurityContext, spec: &PodSpec) {
     let mut names = BTreeSet::new();
     for (index, sysctl) in context.sysctls.iter().enumerate() {
         let path = format!("{path}.sysctls[{index}]");
@@ -167,7 +175,8 @@ fn sysctls(errors: &mut Errors, path: &str, context: &PodSecurityContext, spec: 
             Some((_, numbers)) => errors.check(value, numbers.check(&sysctl.value)),
             None => {
                 let names = SYSCTLS.iter().map(|(name, _)| *name);
-                let hint = crate::schema::hint(crate::schema::nearest(&dotted, names).as_deref());
+                let hint =
+                    crate::schema::did_you_mean(crate::schema::closest_name(&dotted, names).as_deref());
                 errors.add(
                     &path,
                     format!("not supported yet: not one of the sysctls that affect only the pod{hint}"),
@@ -184,13 +193,13 @@ fn sysctls(errors: &mut Errors, path: &str, context: &PodSecurityContext, spec: 
             errors.add(&path, "would change the node's IPC: not with hostIPC: true");
         }
         if !names.insert(dotted) {
-            errors.add(&path, format!("`{}` is written twice", shown(&sysctl.name)));
+            errors.add(&path, format!("`{}` is written twice", excerpt(&sysctl.name)));
         }
     }
 }
 
 /// Validates a user or group id, which must be within the pod's user namespace.
-fn id(errors: &mut Errors, path: String, id: Option<u32>, spec: &PodSpec) {
+fn validate_id(errors: &mut Errors, path: String, id: Option<u32>, spec: &PodSpec) {
     let Some(id) = id else { return };
     if id > i32::MAX as u32 {
         errors.add(path, format!("must be from 0 to {}, is {id}", i32::MAX));
@@ -203,7 +212,7 @@ fn id(errors: &mut Errors, path: String, id: Option<u32>, spec: &PodSpec) {
     }
 }
 
-fn profile(errors: &mut Errors, path: &str, kind: &str, localhost: &str) {
+fn validate_profile(errors: &mut Errors, path: &str, kind: &str, localhost: &str) {
     if !errors.required(format!("{path}.type"), kind) {
         return;
     }
@@ -214,27 +223,37 @@ fn profile(errors: &mut Errors, path: &str, kind: &str, localhost: &str) {
         } else if localhost.starts_with('/') || localhost.split('/').any(|part| part == "..") {
             errors.add(path, "must be a relative path without `..`");
         } else {
-            errors.check(path, limits::path(localhost, limits::INNER_PATH_BYTES_MAX));
+            errors.check(
+                path,
+                limits::validate_path(localhost, limits::INNER_PATH_BYTES_MAX),
+            );
         }
     } else if !localhost.is_empty() {
         errors.add(path, "is for type: Localhost only");
     }
 }
 
-pub(super) fn container(errors: &mut Errors, path: &str, context: &SecurityContext, spec: &PodSpec) {
-    id(errors, format!("{path}.runAsUser"), context.run_as_user, spec);
-    id(errors, format!("{path}.runAsGroup"), context.run_as_group, spec);
+pub(super) fn validate_container_context(
+    errors: &mut Errors,
+    path: &str,
+    context: &SecurityContext,
+    spec: &PodSpec,
+) {
+    validate_id(errors, format!("{path}.runAsUser"), context.run_as_user, spec);
+    validate_id(errors, format!("{path}.runAsGroup"), context.run_as_group, spec);
     let mut admin = false;
     if let Some(sets) = &context.capabilities {
         for (field, names) in [("add", &sets.add), ("drop", &sets.drop)] {
             for (index, name) in names.iter().enumerate() {
                 let short = name.strip_prefix("CAP_").unwrap_or(name);
                 if !CAPABILITIES.contains(&short) {
-                    let hint = crate::schema::hint(crate::schema::nearest(short, CAPABILITIES).as_deref());
+                    let hint = crate::schema::did_you_mean(
+                        crate::schema::closest_name(short, CAPABILITIES).as_deref(),
+                    );
                     let path = format!("{path}.capabilities.{field}[{index}]");
                     errors.add(
                         path,
-                        format!("`{}` is not a capability of Linux{hint}", shown(name)),
+                        format!("`{}` is not a capability of Linux{hint}", excerpt(name)),
                     );
                 }
                 // Kubernetes rejects only this spelling (pkg/apis/core/validation, ValidateSecurityContext).
@@ -267,7 +286,7 @@ pub(super) fn container(errors: &mut Errors, path: &str, context: &SecurityConte
         );
     }
     if let Some(seccomp) = &context.seccomp_profile {
-        profile(
+        validate_profile(
             errors,
             &format!("{path}.seccompProfile"),
             &seccomp.r#type,
@@ -275,7 +294,7 @@ pub(super) fn container(errors: &mut Errors, path: &str, context: &SecurityConte
         );
     }
     if let Some(armor) = &context.app_armor_profile {
-        profile(
+        validate_profile(
             errors,
             &format!("{path}.appArmorProfile"),
             &armor.r#type,

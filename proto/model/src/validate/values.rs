@@ -1,4 +1,4 @@
-//! Validates the constraints that the schema declares: `required`, and the `values` of string enumerations.
+//! Validates the constraints that the schema declares: `required`, and the `validate_schema_constraints` of string enumerations.
 
 use std::fmt::Write;
 
@@ -6,52 +6,52 @@ use proto::Message;
 use proto::v1::Object;
 
 use super::Errors;
-use crate::schema::{self, Count, OBJECT, Outline, Word};
+use crate::schema::{self, AllowedValue, Cardinality, MessageInfo, OBJECT};
 use crate::wire::{Fields, Value};
 
 /// Validates all user-written fields. Skips a field that already has an error, since that error is more specific.
-pub(super) fn values(errors: &mut Errors, object: &Object) {
+pub(super) fn validate_schema_constraints(errors: &mut Errors, object: &Object) {
     // An encoded `Object` has one field, whose number identifies the kind.
     for (number, value) in Fields(&object.encode_to_vec()) {
-        let kind = Outline::of(OBJECT)
-            .numbered(number)
-            .and_then(|case| case.holds.message());
+        let kind = MessageInfo::get(OBJECT)
+            .field_by_number(number)
+            .and_then(|case| case.value_type.message());
         if let (Some(kind), Value::Bytes(bytes)) = (kind, value) {
-            message(errors, kind, bytes, &mut String::new());
+            validate_message(errors, kind, bytes, &mut String::new());
         }
     }
 }
 
-fn message(errors: &mut Errors, outline: &Outline, bytes: &[u8], path: &mut String) {
+fn validate_message(errors: &mut Errors, outline: &MessageInfo, bytes: &[u8], path: &mut String) {
     let length = path.len();
     // The items of a list are consecutive in the encoding.
     let (mut last, mut index) = (0, 0_usize);
     for (number, value) in Fields(bytes) {
         (last, index) = (number, if number == last { index + 1 } else { 0 });
-        let (Some(field), Value::Bytes(bytes)) = (outline.numbered(number), value) else {
+        let (Some(field), Value::Bytes(bytes)) = (outline.field_by_number(number), value) else {
             continue;
         };
-        let below = field.holds.message().filter(|below| below.has_rules);
+        let below = field.value_type.message().filter(|below| below.has_rules);
         // Skip the status, which users do not write.
-        if below.is_none() && field.facts().values.is_empty() || path.is_empty() && field.name == "status" {
+        if below.is_none() && field.options().values.is_empty() || path.is_empty() && field.name == "status" {
             continue;
         }
         enter(path, field.name);
-        if field.count == Count::List {
+        if field.cardinality == Cardinality::List {
             // Writing to a String cannot fail.
             write!(path, "[{index}]").unwrap_or_default();
         }
         match below {
-            Some(below) => message(errors, below, bytes, path),
-            None if field.count == Count::Map => {} // the valid keys depend on more than the schema
-            None => text(errors, field.facts().values, bytes, path),
+            Some(below) => validate_message(errors, below, bytes, path),
+            None if field.cardinality == Cardinality::Map => {} // the valid keys depend on more than the schema
+            None => validate_enum_value(errors, field.options().values, bytes, path),
         }
         path.truncate(length);
     }
-    for field in outline.fields.iter().filter(|field| field.facts().required) {
+    for field in outline.fields.iter().filter(|field| field.options().required) {
         if Fields(bytes).all(|(number, _)| number != field.number) {
             enter(path, field.name);
-            if !is_told(errors, path) {
+            if !has_error_at(errors, path) {
                 errors.add(path.as_str(), "is required");
             }
             path.truncate(length);
@@ -59,9 +59,9 @@ fn message(errors: &mut Errors, outline: &Outline, bytes: &[u8], path: &mut Stri
     }
 }
 
-fn text(errors: &mut Errors, values: &[Word], text: &[u8], path: &str) {
+fn validate_enum_value(errors: &mut Errors, values: &[AllowedValue], text: &[u8], path: &str) {
     let is_allowed = values.iter().any(|word| word.text.as_bytes() == text);
-    if !is_allowed && !is_told(errors, path) {
+    if !is_allowed && !has_error_at(errors, path) {
         let allowed: Vec<&str> = values.iter().map(|word| word.text).collect();
         errors.check(path, schema::one_of(&String::from_utf8_lossy(text), &allowed));
     }
@@ -74,6 +74,6 @@ fn enter(path: &mut String, name: &str) {
     path.push_str(name);
 }
 
-fn is_told(errors: &Errors, path: &str) -> bool {
+fn has_error_at(errors: &Errors, path: &str) -> bool {
     errors.list.iter().any(|error| error.path == path)
 }

@@ -8,8 +8,8 @@ use proto::v1::{
     KeyToPath, NfsVolumeSource, PodSpec, ProjectedVolumeSource, VolumeMount, volume_projection,
 };
 
-use super::{Errors, downward, limits, written_metadata};
-use crate::huge_pages::Size;
+use super::{Errors, downward, limits, validate_template_metadata};
+use crate::huge_pages::PageSize;
 use crate::kinds::persistent_volume_claim;
 use crate::{name, quantity};
 
@@ -18,16 +18,16 @@ const SERVER_BYTES_MAX: usize = 253;
 /// Minimum lifetime of a projected token, as in Kubernetes.
 const TOKEN_SECONDS_MIN: i32 = 600;
 
-pub(super) fn volumes(errors: &mut Errors, path: &str, pod: &PodSpec) {
+pub(super) fn validate_volumes(errors: &mut Errors, path: &str, pod: &PodSpec) {
     let volumes = &pod.volumes;
-    if limits::count(errors, path, volumes.len(), limits::VOLUMES_MAX, "volumes") {
+    if limits::report_excess(errors, path, volumes.len(), limits::VOLUMES_MAX, "volumes") {
         return;
     }
     let mut names = BTreeSet::new();
     for (index, volume) in volumes.iter().enumerate() {
         let path = format!("{path}[{index}]");
         if errors.required(format!("{path}.name"), &volume.name) {
-            errors.check(format!("{path}.name"), name::dns1123_label(&volume.name));
+            errors.check(format!("{path}.name"), name::validate_dns1123_label(&volume.name));
             if !names.insert(&volume.name) {
                 errors.add(
                     format!("{path}.name"),
@@ -36,11 +36,15 @@ pub(super) fn volumes(errors: &mut Errors, path: &str, pod: &PodSpec) {
             }
         }
         match &volume.source {
-            Some(Source::EmptyDir(empty)) => empty_dir(errors, &format!("{path}.emptyDir"), empty, pod),
-            Some(Source::HostPath(host)) => host_path(errors, &format!("{path}.hostPath.path"), host),
+            Some(Source::EmptyDir(empty)) => {
+                validate_empty_dir(errors, &format!("{path}.emptyDir"), empty, pod)
+            }
+            Some(Source::HostPath(host)) => {
+                validate_host_path(errors, &format!("{path}.hostPath.path"), host)
+            }
             Some(Source::Nfs(share)) => {
                 let path = format!("{path}.nfs");
-                nfs(errors, &path, share);
+                validate_nfs(errors, &path, share);
                 if pod.host_users == Some(false) {
                     errors.add(
                         path,
@@ -50,32 +54,32 @@ pub(super) fn volumes(errors: &mut Errors, path: &str, pod: &PodSpec) {
             }
             Some(Source::ConfigMap(map)) => {
                 let path = format!("{path}.configMap");
-                object(errors, format!("{path}.name"), &map.name);
-                default_mode(errors, &path, map.default_mode);
-                files(errors, &path, &map.items, &mut None);
+                validate_reference(errors, format!("{path}.name"), &map.name);
+                validate_default_mode(errors, &path, map.default_mode);
+                validate_key_items(errors, &path, &map.items, &mut None);
             }
             Some(Source::Secret(secret)) => {
                 let path = format!("{path}.secret");
-                object(errors, format!("{path}.secretName"), &secret.secret_name);
-                default_mode(errors, &path, secret.default_mode);
-                files(errors, &path, &secret.items, &mut None);
+                validate_reference(errors, format!("{path}.secretName"), &secret.secret_name);
+                validate_default_mode(errors, &path, secret.default_mode);
+                validate_key_items(errors, &path, &secret.items, &mut None);
             }
             Some(Source::DownwardApi(it)) => {
                 let path = format!("{path}.downwardAPI");
-                default_mode(errors, &path, it.default_mode);
-                fields(errors, &path, &it.items, pod, &mut None);
+                validate_default_mode(errors, &path, it.default_mode);
+                validate_downward_api_items(errors, &path, &it.items, pod, &mut None);
             }
-            Some(Source::Projected(it)) => projected(errors, &format!("{path}.projected"), it, pod),
+            Some(Source::Projected(it)) => validate_projected(errors, &format!("{path}.projected"), it, pod),
             Some(Source::PersistentVolumeClaim(claim)) => {
                 let path = format!("{path}.persistentVolumeClaim");
-                object(errors, format!("{path}.claimName"), &claim.claim_name);
+                validate_reference(errors, format!("{path}.claimName"), &claim.claim_name);
                 if claim.volume.is_some() {
                     errors.add(format!("{path}.volume"), "is set only by the cluster: remove it");
                 }
             }
             Some(Source::Ephemeral(source)) => {
                 let path = format!("{path}.ephemeral.volumeClaimTemplate");
-                ephemeral(errors, &path, source);
+                validate_ephemeral(errors, &path, source);
             }
             // Defaulting turns this into an `emptyDir`.
             None => {}
@@ -84,12 +88,12 @@ pub(super) fn volumes(errors: &mut Errors, path: &str, pod: &PodSpec) {
 }
 
 /// Validates a generic ephemeral volume.
-fn ephemeral(errors: &mut Errors, path: &str, source: &EphemeralVolumeSource) {
+fn validate_ephemeral(errors: &mut Errors, path: &str, source: &EphemeralVolumeSource) {
     let Some(claim) = &source.volume_claim_template else {
         return; // schema validation reports the missing field
     };
     if let Some(meta) = &claim.metadata {
-        written_metadata(errors, &format!("{path}.metadata"), meta);
+        validate_template_metadata(errors, &format!("{path}.metadata"), meta);
         if !meta.name.is_empty() {
             errors.add(
                 format!("{path}.metadata.name"),
@@ -98,15 +102,15 @@ fn ephemeral(errors: &mut Errors, path: &str, source: &EphemeralVolumeSource) {
         }
     }
     if let Some(spec) = &claim.spec {
-        persistent_volume_claim::spec(errors, &format!("{path}.spec"), spec);
+        persistent_volume_claim::validate_spec(errors, &format!("{path}.spec"), spec);
     }
 }
 
-fn empty_dir(errors: &mut Errors, path: &str, empty: &EmptyDirVolumeSource, pod: &PodSpec) {
-    if let Err(message) = Size::of_medium(&empty.medium, pod) {
+fn validate_empty_dir(errors: &mut Errors, path: &str, empty: &EmptyDirVolumeSource, pod: &PodSpec) {
+    if let Err(message) = PageSize::from_medium(&empty.medium, pod) {
         errors.add(format!("{path}.medium"), message);
     }
-    match empty.size_limit.as_ref().map(quantity::of) {
+    match empty.size_limit.as_ref().map(quantity::from_proto) {
         Some(Err(error)) => errors.add(format!("{path}.sizeLimit"), error.to_string()),
         Some(Ok(amount)) if amount.is_negative() => {
             errors.add(format!("{path}.sizeLimit"), "must not be negative");
@@ -116,25 +120,25 @@ fn empty_dir(errors: &mut Errors, path: &str, empty: &EmptyDirVolumeSource, pod:
 }
 
 /// Validates a `hostPath` source.
-pub(crate) fn host_path(errors: &mut Errors, field: &str, host: &HostPathVolumeSource) {
-    absolute(errors, field, &host.path, "node");
+pub(crate) fn validate_host_path(errors: &mut Errors, field: &str, host: &HostPathVolumeSource) {
+    validate_absolute_path(errors, field, &host.path, "node");
 }
 
-fn absolute(errors: &mut Errors, field: &str, path: &str, whose: &str) {
+fn validate_absolute_path(errors: &mut Errors, field: &str, path: &str, whose: &str) {
     if !errors.required(field.to_owned(), path) {
         return;
     }
     if !path.starts_with('/') {
         errors.add(field, format!("must be an absolute path of the {whose}"));
     }
-    if steps_up(path) {
+    if has_parent_component(path) {
         errors.add(field, "must not have `..`");
     }
-    errors.check(field, limits::path(path, limits::PATH_BYTES_MAX));
+    errors.check(field, limits::validate_path(path, limits::PATH_BYTES_MAX));
 }
 
 /// Validates an NFS export.
-pub(crate) fn nfs(errors: &mut Errors, path: &str, share: &NfsVolumeSource) {
+pub(crate) fn validate_nfs(errors: &mut Errors, path: &str, share: &NfsVolumeSource) {
     let field = format!("{path}.server");
     // The server becomes the prefix of the mount source, `server:/path`.
     let is_name = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b':' | b'_');
@@ -143,7 +147,7 @@ pub(crate) fn nfs(errors: &mut Errors, path: &str, share: &NfsVolumeSource) {
     {
         errors.add(field, "must be the name or the address of a server");
     }
-    absolute(errors, &format!("{path}.path"), &share.path, "server");
+    validate_absolute_path(errors, &format!("{path}.path"), &share.path, "server");
     if !share.options.is_empty() {
         errors.add(
             format!("{path}.options"),
@@ -153,19 +157,19 @@ pub(crate) fn nfs(errors: &mut Errors, path: &str, share: &NfsVolumeSource) {
 }
 
 /// Validates the name of a referenced ConfigMap, Secret or PersistentVolumeClaim.
-fn object(errors: &mut Errors, path: String, name: &str) {
+fn validate_reference(errors: &mut Errors, path: String, name: &str) {
     if errors.required(path.clone(), name) {
-        errors.check(path, name::dns1123_subdomain(name));
+        errors.check(path, name::validate_dns1123_subdomain(name));
     }
 }
 
 /// Validates a projected volume.
-fn projected(errors: &mut Errors, path: &str, volume: &ProjectedVolumeSource, pod: &PodSpec) {
+fn validate_projected(errors: &mut Errors, path: &str, volume: &ProjectedVolumeSource, pod: &PodSpec) {
     use volume_projection::Source;
 
-    default_mode(errors, path, volume.default_mode);
+    validate_default_mode(errors, path, volume.default_mode);
     let list = format!("{path}.sources");
-    if limits::count(
+    if limits::report_excess(
         errors,
         &list,
         volume.sources.len(),
@@ -180,21 +184,27 @@ fn projected(errors: &mut Errors, path: &str, volume: &ProjectedVolumeSource, po
         match &one.source {
             Some(Source::Secret(secret)) => {
                 let path = format!("{path}.secret");
-                object(errors, format!("{path}.name"), &secret.name);
-                files(errors, &path, &secret.items, &mut paths);
+                validate_reference(errors, format!("{path}.name"), &secret.name);
+                validate_key_items(errors, &path, &secret.items, &mut paths);
             }
             Some(Source::ConfigMap(map)) => {
                 let path = format!("{path}.configMap");
-                object(errors, format!("{path}.name"), &map.name);
-                files(errors, &path, &map.items, &mut paths);
+                validate_reference(errors, format!("{path}.name"), &map.name);
+                validate_key_items(errors, &path, &map.items, &mut paths);
             }
             Some(Source::DownwardApi(it)) => {
-                fields(errors, &format!("{path}.downwardAPI"), &it.items, pod, &mut paths);
+                validate_downward_api_items(
+                    errors,
+                    &format!("{path}.downwardAPI"),
+                    &it.items,
+                    pod,
+                    &mut paths,
+                );
             }
             Some(Source::ServiceAccountToken(token)) => {
                 let path = format!("{path}.serviceAccountToken");
-                place(errors, &path, &token.path, &mut paths);
-                if let Some(message) = crate::audience::refusal(&token.audience) {
+                validate_file_path(errors, &path, &token.path, &mut paths);
+                if let Some(message) = crate::audience::validation_error(&token.audience) {
                     errors.add(format!("{path}.audience"), message);
                 }
                 if let Some(seconds) = token.expiration_seconds {
@@ -209,19 +219,19 @@ fn projected(errors: &mut Errors, path: &str, volume: &ProjectedVolumeSource, po
 }
 
 /// Validates the files of a downward API source.
-fn fields<'a>(
+fn validate_downward_api_items<'a>(
     errors: &mut Errors,
     path: &str,
     items: &'a [DownwardApiVolumeFile],
     pod: &PodSpec,
     paths: &mut UsedPaths<'a>,
 ) {
-    downward::sources(errors, path, items, pod);
+    downward::validate_file_sources(errors, path, items, pod);
     for (index, item) in items.iter().enumerate() {
         let path = format!("{path}.items[{index}]");
-        place(errors, &path, &item.path, paths);
+        validate_file_path(errors, &path, &item.path, paths);
         if let Some(bits) = item.mode {
-            mode(errors, format!("{path}.mode"), bits);
+            validate_mode(errors, format!("{path}.mode"), bits);
         }
     }
 }
@@ -231,55 +241,63 @@ fn fields<'a>(
 type UsedPaths<'a> = Option<BTreeSet<&'a str>>;
 
 /// Validates the path of a file in its volume.
-fn place<'a>(errors: &mut Errors, path: &str, text: &'a str, paths: &mut UsedPaths<'a>) {
+fn validate_file_path<'a>(errors: &mut Errors, path: &str, text: &'a str, paths: &mut UsedPaths<'a>) {
     let path = format!("{path}.path");
     if !errors.required(path.clone(), text) {
         return;
     }
-    if text.starts_with('/') || text.starts_with("..") || steps_up(text) {
+    if text.starts_with('/') || text.starts_with("..") || has_parent_component(text) {
         errors.add(path.clone(), "must be a relative path without `..`");
     }
-    errors.check(path.clone(), limits::path(text, limits::INNER_PATH_BYTES_MAX));
+    errors.check(
+        path.clone(),
+        limits::validate_path(text, limits::INNER_PATH_BYTES_MAX),
+    );
     if paths.as_mut().is_some_and(|paths| !paths.insert(text)) {
         errors.add(path, format!("`{text}` is written twice"));
     }
 }
 
-fn default_mode(errors: &mut Errors, path: &str, default_mode: Option<i32>) {
+fn validate_default_mode(errors: &mut Errors, path: &str, default_mode: Option<i32>) {
     if let Some(bits) = default_mode {
-        mode(errors, format!("{path}.defaultMode"), bits);
+        validate_mode(errors, format!("{path}.defaultMode"), bits);
     }
 }
 
 /// Validates the `items` of a ConfigMap or Secret source.
-fn files<'a>(errors: &mut Errors, path: &str, items: &'a [KeyToPath], paths: &mut UsedPaths<'a>) {
+fn validate_key_items<'a>(
+    errors: &mut Errors,
+    path: &str,
+    items: &'a [KeyToPath],
+    paths: &mut UsedPaths<'a>,
+) {
     for (index, item) in items.iter().enumerate() {
         let path = format!("{path}.items[{index}]");
         if errors.required(format!("{path}.key"), &item.key) {
-            errors.check(format!("{path}.key"), name::config_key(&item.key));
+            errors.check(format!("{path}.key"), name::validate_config_key(&item.key));
         }
-        place(errors, &path, &item.path, paths);
+        validate_file_path(errors, &path, &item.path, paths);
         if let Some(bits) = item.mode {
-            mode(errors, format!("{path}.mode"), bits);
+            validate_mode(errors, format!("{path}.mode"), bits);
         }
     }
 }
 
-fn mode(errors: &mut Errors, path: String, bits: i32) {
+fn validate_mode(errors: &mut Errors, path: String, bits: i32) {
     if !(0..=0o777).contains(&bits) {
         let message = format!("must be from 0 to 0777 (511 in decimal), is {bits}; octal needs a leading 0");
         errors.add(path, message);
     }
 }
 
-fn steps_up(path: &str) -> bool {
+fn has_parent_component(path: &str) -> bool {
     path.split('/').any(|part| part == "..")
 }
 
-pub(super) fn mounts(errors: &mut Errors, path: &str, container: &Container, pod: &PodSpec) {
+pub(super) fn validate_mounts(errors: &mut Errors, path: &str, container: &Container, pod: &PodSpec) {
     let count = container.volume_mounts.len();
     let list = format!("{path}.volumeMounts");
-    if limits::count(errors, &list, count, limits::MOUNTS_MAX, "mounts")
+    if limits::report_excess(errors, &list, count, limits::MOUNTS_MAX, "mounts")
         || pod.volumes.len() > limits::VOLUMES_MAX
     {
         return;
@@ -291,10 +309,11 @@ pub(super) fn mounts(errors: &mut Errors, path: &str, container: &Container, pod
             && !pod.volumes.iter().any(|volume| volume.name == mount.name)
         {
             // A hint costs an edit distance for each volume, so errors that are only counted get none.
-            let is_shown = errors.list.len() < crate::read::REFUSALS_MAX;
+            let is_shown = errors.list.len() < crate::read::ERRORS_MAX;
             let volumes = if is_shown { &pod.volumes[..] } else { &[] };
             let names = volumes.iter().map(|volume| volume.name.as_str());
-            let hint = crate::schema::hint(crate::schema::nearest(&mount.name, names).as_deref());
+            let hint =
+                crate::schema::did_you_mean(crate::schema::closest_name(&mount.name, names).as_deref());
             errors.add(
                 format!("{path}.name"),
                 format!("the pod has no volume `{}`{hint}", mount.name),
@@ -303,12 +322,15 @@ pub(super) fn mounts(errors: &mut Errors, path: &str, container: &Container, pod
         if errors.required(format!("{path}.mountPath"), &mount.mount_path) {
             // Kubernetes accepts relative paths and colons, and compares the paths as written (pkg/apis/core/validation,
             // ValidateVolumeMounts).
-            if steps_up(&mount.mount_path) {
+            if has_parent_component(&mount.mount_path) {
                 errors.add(format!("{path}.mountPath"), "must not have `..`");
             } else if mount.mount_path.trim_end_matches('/').is_empty() {
                 errors.add(format!("{path}.mountPath"), "must not be the root");
             } else {
-                errors.check(format!("{path}.mountPath"), limits::place(&mount.mount_path));
+                errors.check(
+                    format!("{path}.mountPath"),
+                    limits::validate_mount_path(&mount.mount_path),
+                );
             }
             if !paths.insert(&mount.mount_path) {
                 errors.add(
@@ -322,20 +344,20 @@ pub(super) fn mounts(errors: &mut Errors, path: &str, container: &Container, pod
             ("subPathExpr", &mount.sub_path_expr),
         ] {
             let path = format!("{path}.{field}");
-            if inner.starts_with('/') || steps_up(inner) {
+            if inner.starts_with('/') || has_parent_component(inner) {
                 errors.add(path.clone(), "must be a relative path without `..`");
             }
-            errors.check(path, limits::path(inner, limits::PATH_BYTES_MAX));
+            errors.check(path, limits::validate_path(inner, limits::PATH_BYTES_MAX));
         }
         if !mount.sub_path.is_empty() && !mount.sub_path_expr.is_empty() {
             errors.add(format!("{path}.subPathExpr"), "cannot be combined with subPath");
         }
-        passing_on(errors, &path, mount, container);
+        validate_propagation(errors, &path, mount, container);
     }
 }
 
 /// Validates `mountPropagation` and `recursiveReadOnly`.
-fn passing_on(errors: &mut Errors, path: &str, mount: &VolumeMount, container: &Container) {
+fn validate_propagation(errors: &mut Errors, path: &str, mount: &VolumeMount, container: &Container) {
     let context = container.security_context.as_ref();
     let privileged = context.is_some_and(|context| context.privileged == Some(true));
     if mount.mount_propagation == "Bidirectional" && !privileged {

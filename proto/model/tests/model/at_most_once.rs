@@ -1,13 +1,13 @@
 //! Tests of Bulkhead's pod annotations, including where the at-most-once annotation is allowed and which settings conflict with
 //! it.
 
-use crate::refusals::{check, pod};
+use crate::refusals::{assert_single_error, pod};
 use model::read::manifests;
 use model::validate;
 
 const KEY: &str = "bulkhead.io/at-most-once";
 
-fn asking(value: &str) -> String {
+fn annotated_pod(value: &str) -> String {
     pod("", "").replace(
         "metadata: {name: p",
         &format!("metadata: {{annotations: {{{KEY}: {value}}}, name: p"),
@@ -31,20 +31,20 @@ fn accepted(text: &str) -> proto::v1::Object {
 }
 
 #[test]
-fn only_true_and_false_are_understood() {
+fn annotation_accepts_only_true_and_false() {
     let path = format!("metadata.annotations[{KEY}]");
     for value in ["\"yes\"", "\"True\"", "\"\"", "\"1\""] {
-        check(&asking(value), &path, "must be true or false");
+        assert_single_error(&annotated_pod(value), &path, "must be true or false");
     }
-    check(&asking("true"), &path, "must be a string, is a boolean");
-    accepted(&asking("\"true\""));
-    accepted(&asking("\"false\""));
+    assert_single_error(&annotated_pod("true"), &path, "must be a string, is a boolean");
+    accepted(&annotated_pod("\"true\""));
+    accepted(&annotated_pod("\"false\""));
 }
 
 #[test]
-fn a_misspelt_annotation_of_ours_is_refused() {
-    let misspelt = |key: &str| asking("\"true\"").replace(KEY, key);
-    for (key, told) in [
+fn misspelled_bulkhead_annotation_is_rejected() {
+    let misspelt = |key: &str| annotated_pod("\"true\"").replace(KEY, key);
+    for (key, message) in [
         (
             "bulkhead.io/at-most-onze",
             "unknown annotation; did you mean `bulkhead.io/at-most-once`?",
@@ -54,11 +54,11 @@ fn a_misspelt_annotation_of_ours_is_refused() {
             "unknown annotation; did you mean `bulkhead.io/oom-kill`?",
         ),
     ] {
-        check(&misspelt(key), &format!("metadata.annotations[{key}]"), told);
+        assert_single_error(&misspelt(key), &format!("metadata.annotations[{key}]"), message);
     }
     accepted(&misspelt("example.com/at-most-onze"));
-    let oom_kill = |value: &str| asking(value).replace(KEY, "bulkhead.io/oom-kill");
-    check(
+    let oom_kill = |value: &str| annotated_pod(value).replace(KEY, "bulkhead.io/oom-kill");
+    assert_single_error(
         &oom_kill("proces"),
         "metadata.annotations[bulkhead.io/oom-kill]",
         "must be container or process",
@@ -68,12 +68,12 @@ fn a_misspelt_annotation_of_ours_is_refused() {
 }
 
 #[test]
-fn on_a_workload_itself_it_is_refused_with_its_place() {
+fn annotation_on_a_workload_points_to_the_template() {
     let above = deployment("true", ", strategy: {type: Recreate}").replace(
         "metadata: {name: d}",
         &format!("metadata: {{name: d, annotations: {{{KEY}: \"true\"}}}}"),
     );
-    check(
+    assert_single_error(
         &above,
         &format!("metadata.annotations[{KEY}]"),
         "is a pod annotation and has no effect here: write it into spec.template.metadata.annotations",
@@ -81,14 +81,14 @@ fn on_a_workload_itself_it_is_refused_with_its_place() {
 }
 
 #[test]
-fn a_rollout_must_not_begin_with_one_more() {
+fn at_most_once_deployment_must_not_surge() {
     for strategy in [
         "",
         ", strategy: {type: RollingUpdate}",
         ", strategy: {rollingUpdate: {maxSurge: 1}}",
         ", strategy: {rollingUpdate: {maxSurge: 1%}}",
     ] {
-        check(
+        assert_single_error(
             &deployment("true", strategy),
             "spec.strategy",
             "would start new pods beside the old ones",
@@ -105,14 +105,14 @@ fn a_rollout_must_not_begin_with_one_more() {
 }
 
 #[test]
-fn a_pod_cannot_change_its_mind() {
-    let (plain, asks) = (accepted(&pod("", "")), accepted(&asking("\"true\"")));
-    for (old, new) in [(&plain, &asks), (&asks, &plain)] {
+fn annotation_is_immutable_on_a_pod() {
+    let (plain, annotated) = (accepted(&pod("", "")), accepted(&annotated_pod("\"true\"")));
+    for (old, new) in [(&plain, &annotated), (&annotated, &plain)] {
         let refused = validate::update(old, new);
         assert_eq!(refused.len(), 1, "{refused:?}");
         assert_eq!(refused[0].path, format!("metadata.annotations[{KEY}]"));
     }
-    let denies = accepted(&asking("\"false\""));
+    let denies = accepted(&annotated_pod("\"false\""));
     assert_eq!(
         validate::update(&plain, &denies),
         [],

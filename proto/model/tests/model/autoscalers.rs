@@ -16,7 +16,7 @@ fn read(version: &str, spec: &str) -> Result<HorizontalPodAutoscalerSpec, String
 }
 
 #[test]
-fn a_metric_says_what_is_to_be_used() {
+fn metrics_and_scaling_bounds_are_validated() {
     let metric = |of: &str| format!(", metrics: [{{{of}}}]");
     let resource = |target: &str| {
         metric(&format!(
@@ -71,7 +71,7 @@ fn a_metric_says_what_is_to_be_used() {
 }
 
 #[test]
-fn the_older_version_says_percent_of_cpu() {
+fn v1_cpu_percentage_converts_to_a_v2_metric() {
     let older = read("v1", ", targetCPUUtilizationPercentage: 70").unwrap();
     let newer = read(
         "v2",
@@ -82,7 +82,7 @@ fn the_older_version_says_percent_of_cpu() {
 }
 
 #[test]
-fn only_what_has_replicas_is_scaled() {
+fn scale_target_must_have_replicas() {
     let scaled = |kind: &str, version: &str| {
         let text = format!(
             "{{apiVersion: autoscaling/v2, kind: HorizontalPodAutoscaler, metadata: {{name: a}}, spec: \

@@ -13,7 +13,7 @@ fn read(spec: &str) -> Result<PodDisruptionBudget, String> {
 }
 
 #[test]
-fn a_budget_says_one_number_or_share() {
+fn budget_needs_exactly_one_count_or_percentage() {
     for (spec, path) in [
         ("minAvailable: 1", ""),
         ("maxUnavailable: 50%, selector: {matchLabels: {a: b}}", ""),
@@ -40,7 +40,7 @@ fn a_budget_says_one_number_or_share() {
 }
 
 #[test]
-fn an_empty_selector_is_another_thing_than_none() {
+fn empty_selector_differs_from_no_selector() {
     let spec = |text: &str| read(text).unwrap().spec.unwrap();
     assert_eq!(
         spec("minAvailable: 1, selector: {}").selector,
@@ -54,13 +54,13 @@ fn an_empty_selector_is_another_thing_than_none() {
 }
 
 #[test]
-fn a_table_says_how_many_may_go() {
+fn table_shows_allowed_disruptions() {
     let mut budget = read("maxUnavailable: 25%").unwrap();
     budget.status = Some(PodDisruptionBudgetStatus {
         disruptions_allowed: 2,
         ..PodDisruptionBudgetStatus::default()
     });
-    let row = object::row(&object::from(budget), 0);
+    let row = object::table_row(&object::from(budget), 0);
     let cells: Vec<&str> = row.iter().map(|cell| cell.text.as_str()).collect();
     assert_eq!(cells[..4], ["a", "N/A", "25%", "2"]);
 }

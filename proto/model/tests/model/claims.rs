@@ -1,6 +1,6 @@
 //! Validation of PersistentVolumeClaims, PersistentVolumes and StorageClasses, and of updates to them.
 
-use crate::refusals::check;
+use crate::refusals::assert_single_error;
 use model::{default, object, read, validate};
 use proto::v1::{Object, StatefulSet};
 
@@ -8,7 +8,7 @@ fn read(text: &str) -> Object {
     let mut all =
         read::manifests("f.yaml", text.as_bytes()).unwrap_or_else(|refused| panic!("{refused}\n{text}"));
     let mut object = all.remove(0).object;
-    default::object(&mut object);
+    default::apply_defaults(&mut object);
     object
 }
 
@@ -34,7 +34,7 @@ fn class(provisioner: &str) -> String {
 const SIZE: &str = ", resources: {requests: {storage: 1Gi}}";
 
 #[test]
-fn what_other_clusters_take_is_taken() {
+fn common_storage_manifests_are_accepted() {
     for text in [
         claim(SIZE),
         claim(&format!(
@@ -56,7 +56,7 @@ fn what_other_clusters_take_is_taken() {
 }
 
 #[test]
-fn what_nobody_could_keep_is_refused_by_name() {
+fn invalid_or_unsupported_storage_is_rejected() {
     let storage = "spec.resources.requests[storage]";
     for (more, path, message) in [
         (", resources: {requests: {}}", storage, "is required"),
@@ -76,25 +76,25 @@ fn what_nobody_could_keep_is_refused_by_name() {
             "not supported yet",
         ),
     ] {
-        check(&claim(more), path, message);
+        assert_single_error(&claim(more), path, message);
     }
-    check(&volume(""), "spec", "needs hostPath, local or nfs");
-    check(
+    assert_single_error(&volume(""), "spec", "needs hostPath, local or nfs");
+    assert_single_error(
         &volume(", local: {path: /mnt/1}"),
         "spec.nodeAffinity",
         "is required with local",
     );
-    check(
+    assert_single_error(
         &volume(", hostPath: {path: /a}, mountOptions: [soft]"),
         "spec.mountOptions",
         "is for nfs",
     );
-    check(
+    assert_single_error(
         &volume(", nfs: {server: files, path: /b}, mountOptions: ['soft,addr=1']"),
         "spec.mountOptions[0]",
         "must be one option",
     );
-    check(
+    assert_single_error(
         &class("ebs.csi.aws.com"),
         "provisioner",
         "unknown provisioner ebs.csi.aws.com",
@@ -102,7 +102,7 @@ fn what_nobody_could_keep_is_refused_by_name() {
 }
 
 #[test]
-fn a_claim_with_data_may_only_grow() {
+fn bound_claim_may_only_grow() {
     let paths = |bound: bool, size: &str, more: &str| {
         let name = if bound { ", volumeName: v" } else { "" };
         let old = read(&claim(&format!("{SIZE}{name}")));
@@ -119,7 +119,7 @@ fn a_claim_with_data_may_only_grow() {
     assert_eq!(paths(false, "500Mi", other), [""; 0]);
 }
 
-fn set(templates: &str) -> String {
+fn stateful_set(templates: &str) -> String {
     format!(
         "{{apiVersion: apps/v1, kind: StatefulSet, metadata: {{name: db}}, spec: {{selector: {{matchLabels: {{a: b}}}}, template: \
          {{metadata: {{labels: {{a: b}}}}, spec: {{containers: [{{name: c, image: i, volumeMounts: [{{name: data, mountPath: \
@@ -128,9 +128,10 @@ fn set(templates: &str) -> String {
 }
 
 #[test]
-fn containers_of_a_set_mount_its_claims_by_their_names() {
+fn stateful_set_mounts_claim_templates_by_name() {
     let spec = format!("spec: {{accessModes: [ReadWriteOnce]{SIZE}}}");
-    let named = |name: &str, more: &str| set(&format!("{{metadata: {{name: {name}}}, {spec}{more}}}"));
+    let named =
+        |name: &str, more: &str| stateful_set(&format!("{{metadata: {{name: {name}}}, {spec}{more}}}"));
     // A template as exported from a cluster.
     let written = read(&named(
         "data",
@@ -142,13 +143,15 @@ fn containers_of_a_set_mount_its_claims_by_their_names() {
         .unwrap();
     let template = &template.volume_claim_templates[0];
     assert_eq!((template.kind.as_str(), &template.status), ("", &None));
-    check(
+    assert_single_error(
         &named("other", ""),
         "spec.template.spec.containers[0].volumeMounts[0].name",
         "the pod has no volume `data`",
     );
-    check(
-        &set("{metadata: {name: data}, spec: {accessModes: [], resources: {requests: {storage: 1Gi}}}}"),
+    assert_single_error(
+        &stateful_set(
+            "{metadata: {name: data}, spec: {accessModes: [], resources: {requests: {storage: 1Gi}}}}",
+        ),
         "spec.volumeClaimTemplates[0].spec.accessModes",
         "is required",
     );
@@ -167,7 +170,7 @@ fn containers_of_a_set_mount_its_claims_by_their_names() {
 }
 
 #[test]
-fn a_class_keeps_what_its_volumes_were_made_by() {
+fn storage_class_provisioning_fields_are_immutable() {
     let with = |more: &str| read(&class(&format!("bulkhead.io/local{more}")));
     let plain = object::into::<proto::v1::StorageClass>(with("")).unwrap();
     assert_eq!(
@@ -189,7 +192,7 @@ fn a_class_keeps_what_its_volumes_were_made_by() {
         assert_eq!(errors.map(|error| error.path).collect::<Vec<_>>(), changed);
     }
     for provisioner in ["bulkhead.io/local", "docker.io/hostpath"] {
-        check(
+        assert_single_error(
             &class(&format!("{provisioner}, parameters: {{backing: file}}")),
             "parameters",
             "backing must be directory or image",

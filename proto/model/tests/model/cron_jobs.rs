@@ -1,6 +1,6 @@
 //! Validation of CronJobs.
 
-use crate::refusals::check;
+use crate::refusals::assert_single_error;
 
 fn cron(name: &str, spec: &str) -> String {
     format!(
@@ -10,7 +10,7 @@ fn cron(name: &str, spec: &str) -> String {
 }
 
 #[test]
-fn what_could_not_come_as_it_is_written_is_refused() {
+fn invalid_cron_job_fields_are_rejected() {
     let long = "a".repeat(53);
     for (name, spec, path, message) in [
         (
@@ -45,13 +45,13 @@ fn what_could_not_come_as_it_is_written_is_refused() {
         ),
         (&long, "schedule: '@daily'", "metadata.name", "has 53 characters"),
     ] {
-        check(&cron(name, spec), path, message);
+        assert_single_error(&cron(name, spec), path, message);
     }
 }
 
 #[test]
-fn its_jobs_are_looked_at_as_jobs_are() {
-    check(
+fn job_template_is_validated_like_a_job() {
+    assert_single_error(
         "{apiVersion: batch/v1, kind: CronJob, metadata: {name: a}, spec: {schedule: '@daily', jobTemplate: {spec: {template: {spec: \
          {containers: [{name: a, image: a:1}]}}}}}}\n",
         "spec.jobTemplate.spec.template.spec.restartPolicy",

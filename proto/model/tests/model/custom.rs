@@ -47,7 +47,7 @@ fn definitions(text: &str) -> Definitions {
         read::manifests("crd.yaml", text.as_bytes()).unwrap_or_else(|refusals| panic!("{refusals}"));
     let mut definitions = Definitions::default();
     for manifest in manifests {
-        definitions.expect(manifest.object);
+        definitions.insert_pending(manifest.object);
     }
     definitions
 }
@@ -61,8 +61,8 @@ fn gadget() -> Arc<Definition> {
 }
 
 #[test]
-fn a_definition_is_found_by_each_of_its_names() {
-    let known = definitions(GADGETS);
+fn crd_resolves_by_each_of_its_names() {
+    let crds = definitions(GADGETS);
     for name in [
         "gadgets",
         "gadget",
@@ -71,10 +71,10 @@ fn a_definition_is_found_by_each_of_its_names() {
         "gadgets.example.com",
         "gadgets.v1.example.com",
     ] {
-        assert!(known.typed(name).is_some(), "{name}");
+        assert!(crds.resolve_name(name).is_some(), "{name}");
     }
     for name in ["gadgets.example.org", "gadgets.v2.example.com", "widgets"] {
-        assert!(known.typed(name).is_none(), "{name}");
+        assert!(crds.resolve_name(name).is_none(), "{name}");
     }
     let versions = gadget();
     let versions: Vec<&str> = versions.versions().iter().map(|version| version.name()).collect();
@@ -82,7 +82,7 @@ fn a_definition_is_found_by_each_of_its_names() {
 }
 
 #[test]
-fn defaults_come_and_what_is_unknown_goes() {
+fn defaults_are_applied_and_unknown_fields_pruned() {
     let definition = gadget();
     let version = definition.version("v1").unwrap();
     let mut object = json!({
@@ -97,7 +97,7 @@ fn defaults_come_and_what_is_unknown_goes() {
         version.prune(&mut object),
         ["spec.lost", "spec.parts[0].extra", "more"]
     );
-    version.complete(&mut object);
+    version.apply_defaults(&mut object);
     assert_eq!(
         object["spec"],
         json!({
@@ -105,15 +105,15 @@ fn defaults_come_and_what_is_unknown_goes() {
             "template": { "apiVersion": "v1", "kind": "Pod", "spec": { "any": "thing" } },
         })
     );
-    assert_eq!(version.check(&object), []);
+    assert_eq!(version.validate(&object), []);
 }
 
 #[test]
-fn each_rule_of_a_schema_is_told_with_its_place() {
+fn schema_violations_are_reported_with_their_paths() {
     let definition = gadget();
     let version = definition.version("v1").unwrap();
     let wrong = |spec: Value| {
-        let errors = version.check(&json!({ "spec": spec }));
+        let errors = version.validate(&json!({ "spec": spec }));
         let errors: Vec<String> = errors.iter().map(ToString::to_string).collect();
         errors.join("; ")
     };
@@ -151,14 +151,14 @@ fn each_rule_of_a_schema_is_told_with_its_place() {
 }
 
 #[test]
-fn a_manifest_is_read_where_its_kind_is_known() {
-    let known = definitions(GADGETS);
+fn custom_resource_parses_only_with_its_crd() {
+    let crds = definitions(GADGETS);
     let text = "apiVersion: example.com/v1\nkind: Gadget\nmetadata: {name: a, labels: {a: b}}\nspec: {size: 3, limits: {cpu: 1}}\n";
-    let manifests = read::manifests_with("a.yaml", text.as_bytes(), &known).unwrap();
+    let manifests = read::manifests_with("a.yaml", text.as_bytes(), &crds).unwrap();
     let object = &manifests[0].object;
     assert_eq!(object::display(object), "gadgets.example.com/a");
     let definition = gadget();
-    let shown = definition.version("v1").unwrap().shown(object);
+    let shown = definition.version("v1").unwrap().to_client_json(object);
     assert_eq!(
         (
             &shown["metadata"]["name"],
@@ -168,7 +168,7 @@ fn a_manifest_is_read_where_its_kind_is_known() {
         (&json!("a"), &json!(1), &json!("red"))
     );
     let wrong = text.replace("size: 3", "size: 0, sise: 1");
-    let refused = read::manifests_with("a.yaml", wrong.as_bytes(), &known)
+    let refused = read::manifests_with("a.yaml", wrong.as_bytes(), &crds)
         .unwrap_err()
         .to_string();
     assert_eq!(
@@ -182,21 +182,21 @@ fn a_manifest_is_read_where_its_kind_is_known() {
 }
 
 #[test]
-fn an_apply_leaves_others_what_is_theirs() {
+fn apply_keeps_fields_of_other_managers() {
     let definition = gadget();
     let version = definition.version("v1").unwrap();
-    let joined = |live: Value, new: Value, said: Option<Value>, others: &[Value]| {
+    let joined = |live: Value, new: Value, last_applied: Option<Value>, others: &[Value]| {
         let others: Vec<&Value> = others.iter().collect();
-        custom::joined(version.schema(), &live, &new, said.as_ref(), &others)
+        custom::merge_applied(version.schema(), &live, &new, last_applied.as_ref(), &others)
     };
     let live = json!({ "spec": { "size": 3, "color": "blue", "parts": [{ "name": "x" }, { "name": "y", "weight": 1 }] } });
     // A field that this manager applied earlier and now omits is removed. A field that no manager applied is kept.
-    let said = json!({ "spec": { "size": 3, "parts": [{ "name": "x" }] } });
+    let last_applied = json!({ "spec": { "size": 3, "parts": [{ "name": "x" }] } });
     assert_eq!(
         joined(
             live.clone(),
             json!({ "spec": { "size": 4 } }),
-            Some(said.clone()),
+            Some(last_applied.clone()),
             &[]
         ),
         json!({ "spec": { "size": 4, "color": "blue", "parts": [{ "name": "y", "weight": 1 }] } })
@@ -206,11 +206,11 @@ fn an_apply_leaves_others_what_is_theirs() {
     let both = joined(
         live.clone(),
         json!({ "spec": { "size": 4 } }),
-        Some(said),
+        Some(last_applied),
         std::slice::from_ref(&other),
     );
     assert_eq!(both["spec"]["parts"].as_array().unwrap().len(), 2);
-    let disputed = |new: Value, other: &Value| custom::disputes(version.schema(), &live, &new, other);
+    let disputed = |new: Value, other: &Value| custom::apply_conflicts(version.schema(), &live, &new, other);
     assert_eq!(
         disputed(
             json!({ "spec": { "size": 5 } }),
@@ -229,7 +229,7 @@ fn an_apply_leaves_others_what_is_theirs() {
 }
 
 #[test]
-fn what_makes_no_structural_schema_is_refused() {
+fn non_structural_schema_is_rejected() {
     let refused = |from: &str, to: &str| {
         let text = GADGETS.replacen(from, to, 1);
         assert_ne!(text, GADGETS);
@@ -259,8 +259,8 @@ fn what_makes_no_structural_schema_is_refused() {
             "properties[size].x-kubernetes-validations[0].rule: a value is expected",
         ),
     ] {
-        let told = refused(size, to);
-        assert!(told.contains(words), "{to}: {told}");
+        let message = refused(size, to);
+        assert!(message.contains(words), "{to}: {message}");
     }
     assert!(
         refused("storage: false", "storage: true").contains("exactly one must have storage: true, 2 have it")
@@ -292,7 +292,7 @@ fn a_definition_of_half_a_megabyte_is_read_and_written_back() {
     let definitions = definitions(&text);
     let definition = definitions.get("gadgets.example.com").unwrap();
     let mut object = json!({ "field0": { "field1": { "field2": { "field3": {} } } } });
-    definition.version("v1").unwrap().complete(&mut object);
+    definition.version("v1").unwrap().apply_defaults(&mut object);
     assert_eq!(object["field0"]["field1"]["field2"]["field3"]["field3"], "3");
     let manifest = read::manifests("crd.yaml", text.as_bytes()).unwrap().remove(0);
     let again = read::manifests("again", write::yaml(&manifest.object).as_bytes())
@@ -313,9 +313,9 @@ fn with_schema(schema: &str) -> Definitions {
 
 /// Runs a function on the version of a CRD whose `spec` has this schema.
 fn with_spec<T>(schema: &str, run: impl FnOnce(custom::Version<'_>) -> T) -> T {
-    let known = with_schema(&format!("{{type: object, properties: {{spec: {schema}}}}}"));
-    let definition = known.get("gadgets.example.com").expect("the CRD");
-    run(definition.kept().expect("its storage version"))
+    let crds = with_schema(&format!("{{type: object, properties: {{spec: {schema}}}}}"));
+    let definition = crds.get("gadgets.example.com").expect("the CRD");
+    run(definition.storage_version().expect("its storage version"))
 }
 
 /// apiextensions-apiserver, pkg/apiserver/schema: `pruning.Prune`, `defaulting.PruneNonNullableNullsWithoutDefaults`, `defaulting.Default`.
@@ -364,8 +364,8 @@ fn pruning_and_defaulting_follow_kubernetes() {
         let mut object = json!({ "spec": written });
         with_spec(&schema, |version| {
             version.prune(&mut object);
-            version.complete(&mut object);
-            assert_eq!(version.check(&object), [], "{schema}");
+            version.apply_defaults(&mut object);
+            assert_eq!(version.validate(&object), [], "{schema}");
         });
         assert_eq!(object["spec"], stored, "{schema}");
     }
@@ -373,7 +373,7 @@ fn pruning_and_defaulting_follow_kubernetes() {
 
 #[test]
 fn a_schema_can_require_the_header_and_restrict_the_name() {
-    let known = with_schema(
+    let crds = with_schema(
         "{type: object, required: [apiVersion, kind, metadata], properties: {
            kind: {type: string, enum: [Gadget]},
            metadata: {type: object, properties: {name: {type: string, maxLength: 8}}},
@@ -382,7 +382,7 @@ fn a_schema_can_require_the_header_and_restrict_the_name() {
     let read = |metadata: &str| {
         let text =
             format!("{{apiVersion: example.com/v1, kind: Gadget, metadata: {metadata}, status: {{}}}}");
-        let read = read::manifests_with("a.yaml", text.as_bytes(), &known);
+        let read = read::manifests_with("a.yaml", text.as_bytes(), &crds);
         read.map(drop).map_err(|refusals| refusals.to_string())
     };
     assert_eq!(read("{name: short}"), Ok(()));
@@ -412,15 +412,15 @@ fn applies_are_compared_with_their_defaults() {
     };
     with_spec(&schema, |version| {
         let stored = |mut object: Value| {
-            version.complete(&mut object);
+            version.apply_defaults(&mut object);
             object
         };
         let live = stored(manifest(80));
         for new in [manifest(80), manifest(81), json!({ "spec": {} })] {
-            let merged = custom::joined(version.schema(), &live, &new, Some(&manifest(80)), &[]);
+            let merged = custom::merge_applied(version.schema(), &live, &new, Some(&manifest(80)), &[]);
             assert_eq!(stored(merged), stored(new));
         }
-        let conflicts = |new: &Value| custom::disputes(version.schema(), &live, new, &manifest(80));
+        let conflicts = |new: &Value| custom::apply_conflicts(version.schema(), &live, new, &manifest(80));
         assert_eq!(conflicts(&manifest(81)), ["spec.atomic"]);
         assert_eq!(conflicts(&live), [""; 0]);
     });
@@ -432,7 +432,7 @@ fn a_long_set_is_merged() {
     let object = json!({ "spec": Vec::from_iter(0..30_000) });
     let schema = "{type: array, items: {type: integer}, x-kubernetes-list-type: set}";
     let merged = with_spec(schema, |version| {
-        custom::joined(version.schema(), &object, &object, Some(&object), &[])
+        custom::merge_applied(version.schema(), &object, &object, Some(&object), &[])
     });
     assert!(merged == object);
 }
@@ -447,7 +447,7 @@ fn the_patterns_of_a_schema_share_a_memory_limit() {
             )
         };
         let schema = json!({ "type": "object", "properties": Value::Object((0..40).map(field).collect()) });
-        custom::Schema::read(&schema, "").1
+        custom::Schema::parse(&schema, "").1
     };
     assert_eq!(errors(|_| 250), [], "equal patterns count once");
     assert!(

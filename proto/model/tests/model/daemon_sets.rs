@@ -5,19 +5,19 @@ use model::{object, read};
 use proto::v1::DaemonSet;
 
 /// Returns the error paths of a DaemonSet with this strategy and these extra container fields, both in flow-style YAML.
-fn paths(strategy: &str, more: &str) -> Vec<String> {
+fn error_paths(strategy: &str, more: &str) -> Vec<String> {
     let text = format!(
         "{{apiVersion: apps/v1, kind: DaemonSet, metadata: {{name: log}}, spec: {{updateStrategy: {strategy}, \
          selector: {{matchLabels: {{app: log}}}}, template: {{metadata: {{labels: {{app: log}}}}, \
          spec: {{containers: [{{name: log, image: i{more}}}]}}}}}}}}"
     );
     let refused = read::manifests("log.yaml", text.as_bytes()).err();
-    let refusals = refused.into_iter().flat_map(|refused| refused.refusals);
+    let refusals = refused.into_iter().flat_map(|refused| refused.errors);
     refusals.map(|refusal| refusal.path).collect()
 }
 
 #[test]
-fn a_new_pod_comes_before_the_old_one_goes_or_after_it() {
+fn exactly_one_of_max_surge_and_max_unavailable_is_nonzero() {
     let path = |name: &str| vec![format!("spec.updateStrategy.rollingUpdate.{name}")];
     for (rolling, wrong) in [
         ("{}", vec![]),
@@ -28,24 +28,27 @@ fn a_new_pod_comes_before_the_old_one_goes_or_after_it() {
         ("{maxUnavailable: some}", path("maxUnavailable")),
     ] {
         assert_eq!(
-            paths(&format!("{{rollingUpdate: {rolling}}}"), ""),
+            error_paths(&format!("{{rollingUpdate: {rolling}}}"), ""),
             wrong,
             "{rolling}"
         );
     }
-    assert_eq!(paths("{type: OnDelete}", ""), Vec::<String>::new());
+    assert_eq!(error_paths("{type: OnDelete}", ""), Vec::<String>::new());
 }
 
 #[test]
-fn two_pods_cannot_have_one_port_of_their_node() {
+fn surge_is_rejected_with_a_host_port() {
     let surge = "{rollingUpdate: {maxSurge: 1, maxUnavailable: 0}}";
     let port = ", ports: [{containerPort: 80, hostPort: 80}]";
-    assert_eq!(paths("{}", port), Vec::<String>::new());
-    assert_eq!(paths(surge, port), ["spec.updateStrategy.rollingUpdate.maxSurge"]);
+    assert_eq!(error_paths("{}", port), Vec::<String>::new());
+    assert_eq!(
+        error_paths(surge, port),
+        ["spec.updateStrategy.rollingUpdate.maxSurge"]
+    );
 }
 
 #[test]
-fn it_is_there_once_every_node_has_an_available_pod_of_the_newest_template() {
+fn rollout_completes_when_all_updated_pods_are_available() {
     let mut set = DaemonSet::default();
     set.spec.get_or_insert_default();
     let mut progress = |updated, available| {

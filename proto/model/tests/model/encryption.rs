@@ -1,6 +1,6 @@
 //! Validation of the annotations that configure encryption of pod traffic.
 
-use crate::refusals::{check, pod};
+use crate::refusals::{assert_single_error, pod};
 use model::read::manifests;
 
 const KEY: &str = "bulkhead.io/encryption";
@@ -12,36 +12,36 @@ fn namespace(name: &str, annotation: &str) -> String {
 }
 
 #[test]
-fn one_namespace_says_it_for_the_cluster_and_no_other_object_does() {
+fn encryption_annotation_is_allowed_only_on_kube_system() {
     for value in ["wireguard", "none"] {
         let text = namespace("kube-system", &format!("{KEY}: {value}"));
         manifests("f.yaml", text.as_bytes()).unwrap();
     }
     let path = format!("metadata.annotations[{KEY}]");
-    let asking = format!("{KEY}: wireguard");
-    let told = "is for the whole cluster: write it into the namespace kube-system";
-    check(&namespace("shop", &asking), &path, told);
-    let annotated = format!("metadata: {{annotations: {{{asking}}}, name: p");
-    check(
+    let annotation = format!("{KEY}: wireguard");
+    let message = "is for the whole cluster: write it into the namespace kube-system";
+    assert_single_error(&namespace("shop", &annotation), &path, message);
+    let annotated = format!("metadata: {{annotations: {{{annotation}}}, name: p");
+    assert_single_error(
         &pod("", "").replace("metadata: {name: p", &annotated),
         &path,
-        told,
+        message,
     );
 }
 
 #[test]
-fn a_way_to_encrypt_that_there_is_not_is_refused() {
+fn invalid_encryption_annotations_are_rejected() {
     let path = format!("metadata.annotations[{KEY}]");
     let text = namespace("kube-system", &format!("{KEY}: ipsec"));
-    check(&text, &path, "must be wireguard or none");
+    assert_single_error(&text, &path, "must be wireguard or none");
     let text = namespace("kube-system", "bulkhead.io/encription: wireguard");
-    check(
+    assert_single_error(
         &text,
         "metadata.annotations[bulkhead.io/encription]",
         "unknown annotation; did you mean `bulkhead.io/encryption`?",
     );
     let text = namespace("kube-system", &format!("{KEY}-keys: {}", "x".repeat(65)));
-    check(
+    assert_single_error(
         &text,
         &format!("metadata.annotations[{KEY}-keys]"),
         "has 65 bytes, at most 64 are allowed",
@@ -62,7 +62,7 @@ fn wireguard_port_must_be_unprivileged_and_free_of_other_cluster_ports() {
             "would use port 30000, which is in the range of node ports",
         ),
     ] {
-        check(
+        assert_single_error(
             &text(value),
             &format!("metadata.annotations[{KEY}-port]"),
             message,

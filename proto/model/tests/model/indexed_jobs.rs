@@ -10,12 +10,12 @@ fn job(name: &str, spec: &str) -> Result<Object, String> {
     let text = format!("{{apiVersion: batch/v1, kind: Job, metadata: {{name: {name}}}, spec: {{{spec}}}}}");
     let mut read = read::manifests("a.yaml", text.as_bytes()).map_err(|refusals| refusals.to_string())?;
     let mut object = read.remove(0).object;
-    default::object(&mut object);
+    default::apply_defaults(&mut object);
     Ok(object)
 }
 
 #[test]
-fn policies_are_taken_or_refused_by_name() {
+fn job_policies_are_validated_field_by_field() {
     let indexed = "completionMode: Indexed, completions: 5, ";
     let each = "completionMode: Indexed, completions: 5, backoffLimitPerIndex: 1, ";
     for (before, policy, path) in [
@@ -120,7 +120,7 @@ fn policies_are_taken_or_refused_by_name() {
 }
 
 #[test]
-fn with_a_limit_for_each_index_there_is_none_for_all() {
+fn per_index_backoff_limit_lifts_the_default_limit() {
     let spec = |text: &str| {
         let object = job("a", &format!("{text}, {TEMPLATE}")).unwrap();
         object::into::<Job>(object).unwrap().spec.unwrap()
@@ -131,7 +131,7 @@ fn with_a_limit_for_each_index_there_is_none_for_all() {
 }
 
 #[test]
-fn the_name_of_an_indexed_job_leaves_room_for_its_indexes() {
+fn indexed_job_name_must_fit_its_largest_index() {
     let of = |length: usize, completions: i32| {
         let spec = format!("completionMode: Indexed, completions: {completions}, {TEMPLATE}");
         job(&"a".repeat(length), &spec).is_ok()
@@ -143,28 +143,29 @@ fn the_name_of_an_indexed_job_leaves_room_for_its_indexes() {
 }
 
 #[test]
-fn what_waits_may_be_sent_elsewhere_and_what_is_elastic_may_grow() {
+fn suspended_job_may_be_rescheduled_and_elastic_job_resized() {
     let changed = |before: &Object, spec: &str| validate::update(before, &job("a", spec).unwrap()).is_empty();
-    let mut waits = job("a", &format!("suspend: true, {TEMPLATE}")).unwrap();
+    let mut suspended = job("a", &format!("suspend: true, {TEMPLATE}")).unwrap();
     let elsewhere = TEMPLATE.replace("spec: {", "spec: {nodeSelector: {disk: ssd}, ");
-    assert!(changed(&waits, &elsewhere));
-    assert!(!changed(&waits, &TEMPLATE.replace("a:1", "a:2")));
+    assert!(changed(&suspended, &elsewhere));
+    assert!(!changed(&suspended, &TEMPLATE.replace("a:1", "a:2")));
     // Kubernetes, KEP-2926: node affinity is the only affinity that may change.
-    let liking = |affinity: &str| TEMPLATE.replace("spec: {", &format!("spec: {{affinity: {{{affinity}}}, "));
+    let with_affinity =
+        |affinity: &str| TEMPLATE.replace("spec: {", &format!("spec: {{affinity: {{{affinity}}}, "));
     let term = "matchExpressions: [{key: disk, operator: Exists}]";
     let nodes = format!(
         "nodeAffinity: {{requiredDuringSchedulingIgnoredDuringExecution: {{nodeSelectorTerms: [{{{term}}}]}}}}"
     );
-    assert!(changed(&waits, &liking(&nodes)));
+    assert!(changed(&suspended, &with_affinity(&nodes)));
     let pods = "podAffinity: {requiredDuringSchedulingIgnoredDuringExecution: [{topologyKey: zone, labelSelector: {}}]}";
-    assert!(!changed(&waits, &liking(pods)));
-    if let Some(proto::v1::object::Object::Job(job)) = &mut waits.object {
+    assert!(!changed(&suspended, &with_affinity(pods)));
+    if let Some(proto::v1::object::Object::Job(job)) = &mut suspended.object {
         job.status = Some(JobStatus {
             start_time: Some(Timestamp { seconds: 1, nanos: 0 }),
             ..JobStatus::default()
         });
     }
-    assert!(!changed(&waits, &elsewhere), "the Job has started");
+    assert!(!changed(&suspended, &elsewhere), "the Job has started");
     let of = |completions: i32, parallelism: i32| {
         format!("completionMode: Indexed, completions: {completions}, parallelism: {parallelism}, {TEMPLATE}")
     };

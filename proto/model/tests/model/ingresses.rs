@@ -1,6 +1,6 @@
 //! Validation and table output of Ingresses.
 
-use crate::refusals::check;
+use crate::refusals::assert_single_error;
 use model::read::manifests;
 use model::{object, rules::Cell};
 
@@ -17,7 +17,7 @@ fn with_path(path: &str) -> String {
 }
 
 #[test]
-fn what_no_node_could_serve_is_refused_with_its_place() {
+fn invalid_ingress_is_rejected_with_its_field_path() {
     let rule = |host: &str| {
         manifest(&format!(
             "rules: [{{host: \"{host}\"}}], defaultBackend: {{{SERVICE}}}"
@@ -52,12 +52,12 @@ fn what_no_node_could_serve_is_refused_with_its_place() {
             "`A_` is not a DNS-1123 name",
         ),
     ] {
-        check(&text, place, message);
+        assert_single_error(&text, place, message);
     }
 }
 
 #[test]
-fn what_manifests_of_others_say_is_taken() {
+fn common_third_party_ingresses_are_accepted() {
     for text in [
         with_path("path: \"/\", pathType: ImplementationSpecific"),
         with_path("pathType: ImplementationSpecific"),
@@ -73,7 +73,7 @@ fn what_manifests_of_others_say_is_taken() {
 }
 
 #[test]
-fn a_row_is_that_of_kubectl() {
+fn table_row_matches_kubectl() {
     let rules = ["a.x", "b.x", "c.x", "d.x"]
         .map(|host| format!("{{host: {host}}}"))
         .join(", ");
@@ -81,7 +81,7 @@ fn a_row_is_that_of_kubectl() {
         "ingressClassName: nginx, defaultBackend: {{{SERVICE}}}, tls: [{{secretName: s}}], rules: [{rules}]"
     ));
     let object = manifests("f.yaml", text.as_bytes()).unwrap().remove(0).object;
-    let row: Vec<Cell> = object::row(&object, 0);
+    let row: Vec<Cell> = object::table_row(&object, 0);
     let texts: Vec<&str> = row.iter().map(|cell| cell.text.as_str()).collect();
     assert_eq!(
         texts[..5],

@@ -14,7 +14,7 @@ fn job(name: &str, spec: &str) -> Object {
         .unwrap_or_else(|refusals| panic!("{refusals}"))
         .remove(0)
         .object;
-    default::object(&mut object);
+    default::apply_defaults(&mut object);
     object
 }
 
@@ -27,7 +27,7 @@ fn spec(object: &Object) -> proto::v1::JobSpec {
 }
 
 #[test]
-fn how_a_pod_ends_has_to_be_said() {
+fn restart_policy_must_be_never_or_on_failure() {
     for (policy, is_right) in [
         ("", false),
         ("restartPolicy: Always, ", false),
@@ -41,10 +41,10 @@ fn how_a_pod_ends_has_to_be_said() {
         match read::manifests("job.yaml", text.as_bytes()) {
             Ok(_) => assert!(is_right, "{policy}"),
             Err(refusals) => {
-                let told = refusals.to_string();
+                let output = refusals.to_string();
                 assert!(
-                    !is_right && told.contains("spec.template.spec.restartPolicy: must be set for a Job"),
-                    "{told}"
+                    !is_right && output.contains("spec.template.spec.restartPolicy: must be set for a Job"),
+                    "{output}"
                 );
             }
         }
@@ -52,27 +52,27 @@ fn how_a_pod_ends_has_to_be_said() {
 }
 
 #[test]
-fn parallelism_alone_makes_a_queue() {
-    for (said, parallelism, completions) in [
+fn parallelism_without_completions_is_a_work_queue() {
+    for (fields, parallelism, completions) in [
         ("", 1, Some(1)),
         ("parallelism: 3, ", 3, None),
         ("completions: 3, ", 1, Some(3)),
         ("completions: 3, parallelism: 2, ", 2, Some(3)),
     ] {
-        let mut object = job("a", &format!("{said}{TEMPLATE}"));
-        default::object(&mut object);
+        let mut object = job("a", &format!("{fields}{TEMPLATE}"));
+        default::apply_defaults(&mut object);
         let spec = spec(&object);
         assert_eq!(
             (spec.parallelism, spec.completions),
             (Some(parallelism), completions),
-            "{said}"
+            "{fields}"
         );
         assert_eq!(spec.backoff_limit, Some(6));
     }
 }
 
 #[test]
-fn what_is_not_enforced_is_refused_by_name() {
+fn unsupported_job_fields_are_rejected() {
     for field in [
         "managedBy: example.com/other",
         "scheduling: {schedulingPolicy: {}}",
@@ -89,7 +89,7 @@ fn what_is_not_enforced_is_refused_by_name() {
 }
 
 #[test]
-fn a_job_that_is_there_keeps_its_work() {
+fn template_and_completions_are_immutable() {
     let before = job("a", &format!("completions: 2, {TEMPLATE}"));
     let other = TEMPLATE.replace("a:1", "a:2");
     let changed = validate::update(&before, &job("a", &format!("completions: 3, {other}")));
@@ -108,13 +108,13 @@ fn a_job_that_is_there_keeps_its_work() {
 }
 
 #[test]
-fn tables_say_how_far_it_is() {
-    let told = |spec: &str, status: JobStatus| {
+fn table_and_progress_reflect_job_status() {
+    let output = |spec: &str, status: JobStatus| {
         let mut object = job("a", &format!("{spec}{TEMPLATE}"));
         if let Some(proto::v1::object::Object::Job(job)) = &mut object.object {
             job.status = Some(status);
         }
-        let row = object::row(&object, 100);
+        let row = object::table_row(&object, 100);
         let cells = row[1..4].iter().map(|cell| cell.text.clone()).collect::<Vec<_>>();
         (cells.join(" "), object::progress(&object, 100))
     };
@@ -138,18 +138,18 @@ fn tables_say_how_far_it_is() {
     };
     let waits = Progress::Waiting("job/a: 0/3 pods have succeeded".to_owned());
     assert_eq!(
-        told("completions: 3, ", runs.clone()),
+        output("completions: 3, ", runs.clone()),
         ("Running 0/3 10s".to_owned(), waits)
     );
-    assert_eq!(told("parallelism: 3, ", runs).0, "Running 0/1 of 3 10s");
+    assert_eq!(output("parallelism: 3, ", runs).0, "Running 0/1 of 3 10s");
     let complete = JobStatus {
         completion_time: at(30),
         ..ended("Complete")
     };
     assert_eq!(
-        told("", complete),
+        output("", complete),
         ("Complete 1/1 20s".to_owned(), Progress::Reached)
     );
     let failed = Progress::Failed("Why: so".to_owned());
-    assert_eq!(told("", ended("Failed")), ("Failed 1/1 30s".to_owned(), failed));
+    assert_eq!(output("", ended("Failed")), ("Failed 1/1 30s".to_owned(), failed));
 }

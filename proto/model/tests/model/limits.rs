@@ -1,13 +1,13 @@
 //! A pod that no node could run is rejected at the first excess item, with the limit in the message. A pod at the limit is
 //! accepted.
 
-use crate::refusals::{check, pod};
+use crate::refusals::{assert_single_error, pod};
 use model::read::manifests;
 use model::validate::{self, limits};
 use model::{Kind, default, object};
 use proto::v1::{ConfigMap, Container, Pod};
 
-fn fits(text: &str) {
+fn assert_accepted(text: &str) {
     if let Err(refusals) = manifests("f.yaml", text.as_bytes()) {
         panic!("{refusals}");
     }
@@ -28,9 +28,9 @@ fn containers(init: usize, main: usize) -> String {
 }
 
 #[test]
-fn a_pod_has_no_more_containers_than_its_monitor_holds() {
-    fits(&containers(0, 128));
-    fits(&containers(28, 100));
+fn container_count_is_limited_to_the_monitor_capacity() {
+    assert_accepted(&containers(0, 128));
+    assert_accepted(&containers(28, 100));
     for (init, main, path) in [
         (0, 129, "spec.containers[128]"),
         (0, 5000, "spec.containers[128]"),
@@ -41,14 +41,14 @@ fn a_pod_has_no_more_containers_than_its_monitor_holds() {
             "is one too many: the pod has {} containers with its init containers, and a node runs at most 128",
             init + main
         );
-        check(&containers(init, main), path, &message);
+        assert_single_error(&containers(init, main), path, &message);
     }
 }
 
 #[test]
-fn a_program_is_started_with_no_more_than_linux_takes() {
+fn args_and_env_are_limited_as_by_execve() {
     let long = |bytes: usize| "x".repeat(bytes);
-    fits(&pod(&format!(", args: [{}]", long(limits::STRING_BYTES_MAX)), ""));
+    assert_accepted(&pod(&format!(", args: [{}]", long(limits::STRING_BYTES_MAX)), ""));
     for (field, path) in [
         (format!("args: [a, {}]", long(131_072)), "args[1]"),
         (
@@ -61,7 +61,7 @@ fn a_program_is_started_with_no_more_than_linux_takes() {
         ),
     ] {
         let message = "has 131072 bytes, and Linux takes at most 131071";
-        check(
+        assert_single_error(
             &pod(&format!(", {field}"), ""),
             &format!("spec.containers[0].{path}"),
             message,
@@ -71,7 +71,7 @@ fn a_program_is_started_with_no_more_than_linux_takes() {
         .unwrap()
         .remove(0)
         .object;
-    default::object(&mut object);
+    default::apply_defaults(&mut object);
     let mut many: Pod = object::into(object).unwrap();
     many.spec.as_mut().unwrap().containers[0].args = vec![String::new(); 250_000];
     let refused = validate::object(&object::from(many));
@@ -85,7 +85,7 @@ fn a_program_is_started_with_no_more_than_linux_takes() {
 }
 
 #[test]
-fn paths_are_those_that_a_file_system_takes() {
+fn paths_must_fit_file_system_limits() {
     let name = "n".repeat(256);
     let long = "/n".repeat(2048);
     let mounted = |mount: &str| {
@@ -135,7 +135,7 @@ fn paths_are_those_that_a_file_system_takes() {
             "must not have a NUL",
         ),
     ] {
-        let refused = manifests("f.yaml", text.as_bytes()).unwrap_err().refusals;
+        let refused = manifests("f.yaml", text.as_bytes()).unwrap_err().errors;
         assert_eq!(refused.len(), 1, "{refused:#?}");
         assert_eq!(refused[0].path, path);
         assert!(refused[0].message.contains(message), "{}", refused[0]);
@@ -145,8 +145,8 @@ fn paths_are_those_that_a_file_system_takes() {
         let meta = format!("name: {}, namespace: {namespace}", "p".repeat(length));
         pod("", "").replace("name: p", &meta)
     };
-    fits(&named(154));
-    check(
+    assert_accepted(&named(154));
+    assert_single_error(
         &named(155),
         "metadata.name",
         "has 218 characters with its namespace; at most 217",
@@ -154,7 +154,7 @@ fn paths_are_those_that_a_file_system_takes() {
 }
 
 #[test]
-fn lists_end_where_a_node_does() {
+fn volume_mount_and_probe_counts_are_limited() {
     let volumes = |count| many(count, |number| format!("{{name: v{number}}}"));
     let mounts = |count| many(count, |number| format!("{{name: v0, mountPath: /m{number}}}"));
     let probes = |count| {
@@ -171,9 +171,9 @@ fn lists_end_where_a_node_does() {
             ", volumes: [{name: v0}]",
         )
     };
-    fits(&pod("", &format!(", volumes: [{}]", volumes(800))));
-    fits(&mounted(960));
-    fits(&probes(48));
+    assert_accepted(&pod("", &format!(", volumes: [{}]", volumes(800))));
+    assert_accepted(&mounted(960));
+    assert_accepted(&probes(48));
     for (text, path, message) in [
         (
             pod("", &format!(", volumes: [{}]", volumes(801))),
@@ -191,19 +191,19 @@ fn lists_end_where_a_node_does() {
             "is one too many: a pod can have 48",
         ),
     ] {
-        check(&text, path, message);
+        assert_single_error(&text, path, message);
     }
 }
 
 #[test]
-fn amounts_are_those_of_machines_and_kernels() {
+fn implausible_cpu_and_sysctl_values_are_rejected() {
     let sysctl = |name: &str, value: &str| {
         pod(
             "",
             &format!(", securityContext: {{sysctls: [{{name: {name}, value: \"{value}\"}}]}}"),
         )
     };
-    check(
+    assert_single_error(
         &pod(", resources: {limits: {cpu: 500M}}", ""),
         "spec.containers[0].resources.limits[cpu]",
         "`500M` is more CPUs than any machine has; did you mean `500m`?",
@@ -214,8 +214,8 @@ fn amounts_are_those_of_machines_and_kernels() {
         ("kernel.shm_rmid_forced", "1", "yes"),
         ("net.ipv4.tcp_rmem", "4096\\t131072\\t6291456", "1 2 3 4"),
     ] {
-        fits(&sysctl(name, good));
-        check(
+        assert_accepted(&sysctl(name, good));
+        assert_single_error(
             &sysctl(name, bad),
             "spec.securityContext.sysctls[0].value",
             "must be ",
@@ -224,12 +224,12 @@ fn amounts_are_those_of_machines_and_kernels() {
 }
 
 #[test]
-fn an_object_has_no_more_than_is_stored() {
+fn object_size_is_limited() {
     let map = |data: &str| {
         format!("{{apiVersion: v1, kind: ConfigMap, metadata: {{name: m}}, data: {{{data}}}}}\n")
     };
-    fits(&map(&format!("a: {}", "x".repeat(1_000_000))));
-    check(
+    assert_accepted(&map(&format!("a: {}", "x".repeat(1_000_000))));
+    assert_single_error(
         &map(&format!("a: {}", "x".repeat((1 << 20) - 10))),
         "",
         "the object has 10486",
@@ -238,7 +238,7 @@ fn an_object_has_no_more_than_is_stored() {
         data: (0..30_000)
             .map(|number| (format!("k{number}"), "x".to_owned()))
             .collect(),
-        ..object::into(object::named(Kind::ConfigMap, "default", "m")).unwrap()
+        ..object::into(object::with_key(Kind::ConfigMap, "default", "m")).unwrap()
     };
     let refused = validate::object(&object::from(keys));
     assert_eq!(refused.len(), 1, "{refused:?}");
@@ -250,12 +250,12 @@ fn an_object_has_no_more_than_is_stored() {
 }
 
 #[test]
-fn what_was_stored_under_older_rules_can_still_be_changed() {
+fn object_stored_under_older_rules_can_be_updated() {
     let mut before = manifests("f.yaml", containers(0, 1).as_bytes())
         .unwrap()
         .remove(0)
         .object;
-    default::object(&mut before);
+    default::apply_defaults(&mut before);
     let mut pod: Pod = object::into(before).unwrap();
     let spec = pod.spec.as_mut().unwrap();
     let first = spec.containers[0].clone();
@@ -270,15 +270,15 @@ fn what_was_stored_under_older_rules_can_still_be_changed() {
     object::meta_mut(&mut labelled)
         .labels
         .insert("a".to_owned(), "b".to_owned());
-    assert_eq!(validate::changed(&stored, &labelled), []);
+    assert_eq!(validate::new_errors(&stored, &labelled), []);
     let yaml = model::write::yaml(&labelled);
     assert!(manifests("f.yaml", yaml.as_bytes()).is_err());
-    assert!(model::read::changed("f.yaml", yaml.as_bytes(), &stored).is_ok());
+    assert!(model::read::edited_manifests("f.yaml", yaml.as_bytes(), &stored).is_ok());
     object::meta_mut(&mut labelled)
         .labels
         .insert("a".to_owned(), "b c".to_owned());
     assert_eq!(
-        validate::changed(&stored, &labelled).len(),
+        validate::new_errors(&stored, &labelled).len(),
         1,
         "a new error is reported"
     );

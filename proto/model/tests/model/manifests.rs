@@ -1,7 +1,7 @@
 //! Realistic manifests: supported ones are parsed, defaulted, validated and written back unchanged; in the others, every unsupported field
 //! is reported.
 
-use crate::refusals::{check, pod};
+use crate::refusals::{assert_single_error, pod};
 use model::custom::Definitions;
 use model::read::{Manifest, manifests};
 use model::{default, object, validate, write};
@@ -26,7 +26,7 @@ const ACCEPTED: [(&str, &str); 12] = [
 ];
 
 #[test]
-fn manifests_of_the_supported_fields_are_read_and_written_back_equal() {
+fn supported_manifests_round_trip() {
     for (name, text) in ACCEPTED {
         for manifest in read(name, text) {
             let yaml = write::yaml(&manifest.object);
@@ -35,7 +35,7 @@ fn manifests_of_the_supported_fields_are_read_and_written_back_equal() {
             assert_eq!(again[0].object, manifest.object, "{name}\n{yaml}");
 
             let mut defaulted = manifest.object.clone();
-            default::object(&mut defaulted);
+            default::apply_defaults(&mut defaulted);
             assert_eq!(validate::object(&defaulted), [], "{name}");
             let yaml = write::yaml(&defaulted);
             assert_eq!(
@@ -49,11 +49,11 @@ fn manifests_of_the_supported_fields_are_read_and_written_back_equal() {
 }
 
 #[test]
-fn every_field_that_is_not_listed_is_named_with_its_place() {
+fn every_unsupported_field_is_reported_with_its_line() {
     let text = include_str!("manifests/unsupported.yaml");
     let refusals = manifests("unsupported.yaml", text.as_bytes()).expect_err("it has unsupported fields");
     let refused: Vec<(u32, String)> = refusals
-        .refusals
+        .errors
         .iter()
         .map(|refusal| (refusal.line, refusal.to_string()))
         .collect();
@@ -71,7 +71,7 @@ fn every_field_that_is_not_listed_is_named_with_its_place() {
 }
 
 #[test]
-fn advice_loses_nothing_that_was_asked_for() {
+fn errors_suggest_an_equivalent_replacement() {
     for (container, spec, path, message) in [
         (
             "",
@@ -110,9 +110,9 @@ fn advice_loses_nothing_that_was_asked_for() {
             "not supported yet: write them in each container",
         ),
     ] {
-        check(&pod(container, spec), &format!("spec.{path}"), message);
+        assert_single_error(&pod(container, spec), &format!("spec.{path}"), message);
     }
-    check(
+    assert_single_error(
         "{apiVersion: cert-manager.io/v1, kind: Certificate, metadata: {name: a}}\n",
         "kind",
         "unknown kind `Certificate`; take this object out to apply the rest",
@@ -120,7 +120,7 @@ fn advice_loses_nothing_that_was_asked_for() {
 }
 
 #[test]
-fn what_could_change_nothing_here_is_taken() {
+fn settings_without_effect_are_accepted() {
     for (container, spec) in [
         (
             ", resizePolicy: [{resourceName: cpu, restartPolicy: NotRequired}]",
@@ -136,7 +136,7 @@ fn what_could_change_nothing_here_is_taken() {
 }
 
 #[test]
-fn a_pod_that_kubernetes_made_is_taken() {
+fn pod_exported_from_kubernetes_is_accepted() {
     let stay = |key: &str| {
         format!(
             "{{effect: NoExecute, key: node.kubernetes.io/{key}, operator: Exists, tolerationSeconds: 300}}"
@@ -144,10 +144,10 @@ fn a_pod_that_kubernetes_made_is_taken() {
     };
     let stay = format!("tolerations: [{}, {}]", stay("not-ready"), stay("unreachable"));
     let status = "{phase: Running, containerStatuses: [{name: c, resources: {requests: {cpu: 1}}, user: {linux: {uid: 0}}, volumeMounts: [{name: v, mountPath: /v, recursiveReadOnly: Disabled}]}]}";
-    let made = format!(
+    let exported = format!(
         "{{apiVersion: v1, kind: Pod, metadata: {{name: p}}, spec: {{containers: [{{name: c, image: i}}], {stay}}}, status: {status}}}\n"
     );
-    assert_eq!(read("f.yaml", &made).len(), 1);
+    assert_eq!(read("f.yaml", &exported).len(), 1);
     let token = "{serviceAccountToken: {expirationSeconds: 3607, path: token}}";
     let ca = "{configMap: {name: kube-root-ca.crt, items: [{key: ca.crt, path: ca.crt}]}}";
     let namespace = "{downwardAPI: {items: [{path: namespace, fieldRef: {apiVersion: v1, fieldPath: metadata.namespace}}]}}";
@@ -158,7 +158,7 @@ fn a_pod_that_kubernetes_made_is_taken() {
         ),
     );
     let mut object = read("f.yaml", &its_own).remove(0).object;
-    default::object(&mut object);
+    default::apply_defaults(&mut object);
     assert_eq!(validate::object(&object), []);
 }
 
@@ -177,13 +177,13 @@ fn output_has_kubernetes_order_and_zeros() {
 }
 
 #[test]
-fn of_a_pod_only_images_may_change() {
+fn pod_update_may_change_images_but_not_args() {
     let make = |image: &str, extra: &str| {
         let text = format!(
             "apiVersion: v1\nkind: Pod\nmetadata: {{name: p}}\nspec: {{containers: [{{name: c, image: {image}{extra}}}]}}\n"
         );
         let mut object = read("f.yaml", &text).remove(0).object;
-        default::object(&mut object);
+        default::apply_defaults(&mut object);
         object
     };
     let old = make("a:1", "");
@@ -200,7 +200,7 @@ fn of_a_pod_only_images_may_change() {
 }
 
 #[test]
-fn what_is_misspelled_in_an_object_that_would_be_taken_is_named_itself() {
+fn nested_misspellings_get_suggestions() {
     for (spec, path, message) in [
         (
             "tolerations: [{key: a, operatro: Exists}]",
@@ -223,7 +223,7 @@ fn what_is_misspelled_in_an_object_that_would_be_taken_is_named_itself() {
             "must be ClusterFirst, ClusterFirstWithHostNet, Default or None, is `ClusterFrist`; did you mean `ClusterFirst`?",
         ),
     ] {
-        check(&pod("", &format!(", {spec}")), &format!("spec.{path}"), message);
+        assert_single_error(&pod("", &format!(", {spec}")), &format!("spec.{path}"), message);
     }
     let text = "apiVersion: v1\nkind: Pod\nmetadata: {name: a}\nspec:\n  containers: [{name: a, image: b}]\n  tolerations:\n  - key: a\n    operatro: Exists\n";
     let refused = manifests("f.yaml", text.as_bytes()).unwrap_err().to_string();
@@ -234,31 +234,31 @@ fn what_is_misspelled_in_an_object_that_would_be_taken_is_named_itself() {
 }
 
 #[test]
-fn objects_of_kinds_that_are_not_here_can_be_left_out() {
+fn unsupported_kinds_can_be_skipped() {
     let text = "{apiVersion: v1, kind: Namespace, metadata: {name: shop}}\n---\n\
         {apiVersion: example.com/v1, kind: Widget, metadata: {name: w}}\n---\n\
         {apiVersion: admissionregistration.k8s.io/v1, kind: ValidatingWebhookConfiguration, metadata: {name: v}}\n";
     let (known, left_out) =
-        model::read::of_known_kinds("f.yaml", text.as_bytes(), &Definitions::default()).unwrap();
+        model::read::supported_manifests("f.yaml", text.as_bytes(), &Definitions::default()).unwrap();
     assert_eq!(known.len(), 1);
-    let said = left_out.to_string();
-    let lines: Vec<&str> = said.lines().collect();
-    assert_eq!(lines.len(), 2, "{said}");
+    let report = left_out.to_string();
+    let lines: Vec<&str> = report.lines().collect();
+    assert_eq!(lines.len(), 2, "{report}");
     assert!(
         lines[0].starts_with("f.yaml:3:") && lines[0].contains("`Widget`"),
-        "{said}"
+        "{report}"
     );
-    assert!(lines[1].starts_with("f.yaml:5:"), "{said}");
+    assert!(lines[1].starts_with("f.yaml:5:"), "{report}");
     // Errors in the other objects are still reported.
     let wrong = format!("{text}---\n{{apiVersion: v1, kind: Namespace, metadata: {{nam: a}}}}\n");
     let refusals =
-        model::read::of_known_kinds("f.yaml", wrong.as_bytes(), &Definitions::default()).unwrap_err();
+        model::read::supported_manifests("f.yaml", wrong.as_bytes(), &Definitions::default()).unwrap_err();
     assert!(refusals.to_string().contains("metadata.nam"), "{refusals}");
 }
 
 /// Legacy storage settings from charts and from manifests for other provisioners.
 #[test]
-fn older_words_for_storage_mean_what_they_did() {
+fn legacy_storage_settings_keep_their_meaning() {
     let text = "
 apiVersion: v1
 kind: PersistentVolumeClaim
@@ -275,7 +275,7 @@ parameters: {type: pd-ssd}
 ";
     let read = manifests("f.yaml", text.as_bytes()).unwrap();
     let mut object = read[0].object.clone();
-    default::object(&mut object);
+    default::apply_defaults(&mut object);
     let claim: proto::v1::PersistentVolumeClaim = object::into(object).unwrap();
     assert_eq!(
         claim.spec.unwrap().storage_class_name.as_deref(),
@@ -293,7 +293,7 @@ parameters: {type: pd-ssd}
 
 /// Helm charts render unset fields as null.
 #[test]
-fn a_field_with_nothing_but_empty_ones_is_empty_itself() {
+fn field_with_only_empty_children_is_empty() {
     let text = pod(
         ", lifecycle: {preStop: null}",
         ", affinity: {nodeAffinity: null, podAffinity: null, podAntiAffinity: }, dnsConfig: {options: []}",
@@ -305,20 +305,20 @@ fn a_field_with_nothing_but_empty_ones_is_empty_itself() {
         read.empty
     );
     assert_eq!(
-        model::merge::not_empty(&read.object, &read.empty),
+        model::merge::invalid_empty_paths(&read.object, &read.empty),
         Vec::<&str>::new()
     );
 }
 
 #[test]
-fn a_class_that_is_there_may_be_brought_by_another_name_of_its_provisioner() {
+fn storage_class_may_switch_between_provisioner_aliases() {
     let class = |provisioner: &str| {
         let text = format!(
             "{{apiVersion: storage.k8s.io/v1, kind: StorageClass, metadata: {{name: local-path}}, \
              provisioner: {provisioner}, volumeBindingMode: WaitForFirstConsumer}}"
         );
         let mut object = manifests("f.yaml", text.as_bytes()).unwrap().remove(0).object;
-        default::object(&mut object);
+        default::apply_defaults(&mut object);
         object
     };
     let own = class("bulkhead.io/local");

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use model::merge::{self, Known};
+use model::merge::{self, LastApplied};
 use model::{default, read, recall, same};
 use proptest::prelude::*;
 use proto::v1::Object;
@@ -14,12 +14,12 @@ fn object(yaml: &str) -> Object {
 
 /// A simulated cluster with one object.
 #[derive(Default)]
-struct One {
+struct Cluster {
     live: Option<Object>,
-    said: Vec<(&'static str, Object)>,
+    last_applied: Vec<(&'static str, Object)>,
 }
 
-impl One {
+impl Cluster {
     fn apply(&mut self, manager: &'static str, yaml: &str) -> Object {
         let manifest = read::manifests("test.yaml", yaml.as_bytes())
             .expect("the manifest is valid")
@@ -28,26 +28,26 @@ impl One {
     }
 
     fn apply_object(&mut self, manager: &'static str, new: Object, empty: BTreeSet<String>) -> Object {
-        let said = merge::said(&new);
+        let record = merge::to_last_applied(&new);
         let mut merged = match &self.live {
             None => new,
             Some(live) => {
-                let mine = self.said.iter().find(|(name, _)| *name == manager);
-                let others = self.said.iter().filter(|(name, _)| *name != manager);
-                let others: Vec<Object> = others.map(|(_, said)| said.clone()).collect();
-                let known = Known {
-                    said: mine.map(|(_, said)| said),
+                let mine = self.last_applied.iter().find(|(name, _)| *name == manager);
+                let others = self.last_applied.iter().filter(|(name, _)| *name != manager);
+                let others: Vec<Object> = others.map(|(_, record)| record.clone()).collect();
+                let known = LastApplied {
+                    own: mine.map(|(_, record)| record),
                     others: &others,
                 };
                 merge::apply(live, &new, &empty, known)
             }
         };
-        default::object(&mut merged);
+        default::apply_defaults(&mut merged);
         if let Some(live) = &self.live {
-            same::keep(&mut merged, live);
+            same::keep_live_spelling(&mut merged, live);
         }
-        self.said.retain(|(name, _)| *name != manager);
-        self.said.push((manager, said));
+        self.last_applied.retain(|(name, _)| *name != manager);
+        self.last_applied.push((manager, record));
         self.live = Some(merged.clone());
         merged
     }
@@ -55,97 +55,109 @@ impl One {
     /// Replaces the whole object, as a client that does not use apply would.
     fn write(&mut self, yaml: &str) {
         let mut written = object(yaml);
-        default::object(&mut written);
+        default::apply_defaults(&mut written);
         self.live = Some(written);
     }
 }
 
 /// Builds a Deployment with extra lines in its spec, pod spec and container.
-fn web(spec: &str, pod: &str, container: &str) -> String {
+fn deployment(spec: &str, pod: &str, container: &str) -> String {
     format!(
         "apiVersion: apps/v1\nkind: Deployment\nmetadata: {{name: web}}\nspec:\n  selector: {{matchLabels: {{app: web}}}}\n{spec}  \
          template:\n    metadata: {{labels: {{app: web}}}}\n    spec:\n{pod}      containers:\n      - name: main\n        image: web:1\n{container}"
     )
 }
 
-fn shows(object: &Object, path: &str) -> serde_json::Value {
+fn value_at(object: &Object, path: &str) -> serde_json::Value {
     let json = model::write::json(object);
     json.pointer(path).cloned().unwrap_or_default()
 }
 
 #[test]
-fn a_field_that_another_set_stays_and_one_that_the_last_apply_set_goes() {
-    let mut one = One::default();
+fn apply_removes_its_own_omitted_fields_and_keeps_others() {
+    let mut one = Cluster::default();
     one.apply(
         "ctl",
-        &web("  minReadySeconds: 5\n", "", "        workingDir: /a\n"),
+        &deployment("  minReadySeconds: 5\n", "", "        workingDir: /a\n"),
     );
     // Another writer scales the Deployment and adds an environment variable.
-    one.write(&web(
+    one.write(&deployment(
         "  minReadySeconds: 5\n  replicas: 7\n",
         "",
         "        workingDir: /a\n        env: [{name: A, value: b}]\n",
     ));
-    let merged = one.apply("ctl", &web("", "", ""));
-    assert_eq!(shows(&merged, "/spec/replicas"), 7);
-    assert_eq!(shows(&merged, "/spec/minReadySeconds"), serde_json::Value::Null);
+    let merged = one.apply("ctl", &deployment("", "", ""));
+    assert_eq!(value_at(&merged, "/spec/replicas"), 7);
     assert_eq!(
-        shows(&merged, "/spec/template/spec/containers/0/workingDir"),
+        value_at(&merged, "/spec/minReadySeconds"),
         serde_json::Value::Null
     );
     assert_eq!(
-        shows(&merged, "/spec/template/spec/containers/0/env/0/value"),
+        value_at(&merged, "/spec/template/spec/containers/0/workingDir"),
+        serde_json::Value::Null
+    );
+    assert_eq!(
+        value_at(&merged, "/spec/template/spec/containers/0/env/0/value"),
         "b"
     );
 }
 
 #[test]
-fn a_number_that_was_applied_and_then_scaled_is_the_scalers_until_it_is_mentioned_again() {
-    let mut one = One::default();
-    one.apply("ctl", &web("  replicas: 3\n", "", ""));
-    one.write(&web("  replicas: 5\n", "", ""));
-    assert_eq!(shows(&one.apply("ctl", &web("", "", "")), "/spec/replicas"), 5);
+fn scaled_replicas_are_kept_until_applied_again() {
+    let mut one = Cluster::default();
+    one.apply("ctl", &deployment("  replicas: 3\n", "", ""));
+    one.write(&deployment("  replicas: 5\n", "", ""));
     assert_eq!(
-        shows(
-            &one.apply("ctl", &web("  replicas: 2\n", "", "")),
+        value_at(&one.apply("ctl", &deployment("", "", "")), "/spec/replicas"),
+        5
+    );
+    assert_eq!(
+        value_at(
+            &one.apply("ctl", &deployment("  replicas: 2\n", "", "")),
             "/spec/replicas"
         ),
         2
     );
     // No other writer has set it since, so omitting it restores Kubernetes' default.
-    assert_eq!(shows(&one.apply("ctl", &web("", "", "")), "/spec/replicas"), 1);
+    assert_eq!(
+        value_at(&one.apply("ctl", &deployment("", "", "")), "/spec/replicas"),
+        1
+    );
 }
 
 #[test]
-fn a_zero_that_is_written_counts() {
-    let mut one = One::default();
-    one.apply("ctl", &web("", "", ""));
-    one.write(&web("  paused: true\n", "", ""));
-    assert_eq!(shows(&one.apply("ctl", &web("", "", "")), "/spec/paused"), true);
+fn explicit_zero_values_are_applied() {
+    let mut one = Cluster::default();
+    one.apply("ctl", &deployment("", "", ""));
+    one.write(&deployment("  paused: true\n", "", ""));
     assert_eq!(
-        shows(
-            &one.apply("ctl", &web("  paused: false\n", "", "")),
+        value_at(&one.apply("ctl", &deployment("", "", "")), "/spec/paused"),
+        true
+    );
+    assert_eq!(
+        value_at(
+            &one.apply("ctl", &deployment("  paused: false\n", "", "")),
             "/spec/paused"
         ),
         serde_json::Value::Null
     );
-    one.write(&web("", "", "        args: [a]\n"));
-    let merged = one.apply("ctl", &web("", "", "        args: []\n"));
+    one.write(&deployment("", "", "        args: [a]\n"));
+    let merged = one.apply("ctl", &deployment("", "", "        args: []\n"));
     assert_eq!(
-        shows(&merged, "/spec/template/spec/containers/0/args"),
+        value_at(&merged, "/spec/template/spec/containers/0/args"),
         serde_json::Value::Null
     );
-    one.write(&web("", "      nodeSelector: {disk: fast}\n", ""));
-    let merged = one.apply("ctl", &web("", "      nodeSelector: null\n", ""));
+    one.write(&deployment("", "      nodeSelector: {disk: fast}\n", ""));
+    let merged = one.apply("ctl", &deployment("", "      nodeSelector: null\n", ""));
     assert_eq!(
-        shows(&merged, "/spec/template/spec/nodeSelector"),
+        value_at(&merged, "/spec/template/spec/nodeSelector"),
         serde_json::Value::Null
     );
 }
 
 #[test]
-fn only_fields_that_are_not_there_can_be_empty() {
-    let web = object(&web("", "", ""));
+fn only_unset_fields_can_be_declared_empty() {
+    let web = object(&deployment("", "", ""));
     let paths = [
         "spec.paused",
         "spec.template.spec.containers[0].args",
@@ -158,42 +170,42 @@ fn only_fields_that_are_not_there_can_be_empty() {
     ];
     let paths = paths.map(str::to_owned);
     assert_eq!(
-        merge::not_empty(&web, &paths),
+        merge::invalid_empty_paths(&web, &paths),
         paths.iter().skip(2).collect::<Vec<_>>()
     );
 }
 
 #[test]
-fn a_default_follows_what_it_comes_from() {
+fn derived_default_follows_its_source_field() {
     let limit = |cpu: &str| format!("        resources: {{limits: {{cpu: {cpu}}}}}\n");
-    let mut one = One::default();
-    let first = one.apply("ctl", &web("", "", &limit("1")));
+    let mut one = Cluster::default();
+    let first = one.apply("ctl", &deployment("", "", &limit("1")));
     assert_eq!(
-        shows(&first, "/spec/template/spec/containers/0/resources/requests/cpu"),
+        value_at(&first, "/spec/template/spec/containers/0/resources/requests/cpu"),
         "1"
     );
-    let second = one.apply("ctl", &web("", "      hostNetwork: true\n", &limit("2")));
+    let second = one.apply("ctl", &deployment("", "      hostNetwork: true\n", &limit("2")));
     assert_eq!(
-        shows(&second, "/spec/template/spec/containers/0/resources/requests/cpu"),
+        value_at(&second, "/spec/template/spec/containers/0/resources/requests/cpu"),
         "2"
     );
-    assert_eq!(shows(&second, "/spec/template/spec/hostUsers"), true);
+    assert_eq!(value_at(&second, "/spec/template/spec/hostUsers"), true);
 }
 
 #[test]
-fn a_strategy_of_another_type_keeps_nothing_of_the_old_one() {
-    let mut one = One::default();
-    one.apply("ctl", &web("", "", ""));
-    one.write(&web(
+fn changing_strategy_type_drops_the_old_settings() {
+    let mut one = Cluster::default();
+    one.apply("ctl", &deployment("", "", ""));
+    one.write(&deployment(
         "  strategy: {type: RollingUpdate, rollingUpdate: {maxSurge: 5}}\n",
         "",
         "",
     ));
-    let same = one.apply("ctl", &web("  strategy: {type: RollingUpdate}\n", "", ""));
-    assert_eq!(shows(&same, "/spec/strategy/rollingUpdate/maxSurge"), 5);
-    let other = one.apply("ctl", &web("  strategy: {type: Recreate}\n", "", ""));
+    let same = one.apply("ctl", &deployment("  strategy: {type: RollingUpdate}\n", "", ""));
+    assert_eq!(value_at(&same, "/spec/strategy/rollingUpdate/maxSurge"), 5);
+    let other = one.apply("ctl", &deployment("  strategy: {type: Recreate}\n", "", ""));
     assert_eq!(
-        shows(&other, "/spec/strategy"),
+        value_at(&other, "/spec/strategy"),
         serde_json::json!({"type": "Recreate"})
     );
 }
@@ -201,13 +213,13 @@ fn a_strategy_of_another_type_keeps_nothing_of_the_old_one() {
 #[test]
 fn a_variable_and_a_volume_change_their_source() {
     let with = |variable: &str, volume: &str| {
-        web(
+        deployment(
             "",
             &format!("      volumes:\n      - {{name: v, {volume}}}\n"),
             &format!("        env:\n        - {{name: A, {variable}}}\n"),
         )
     };
-    let mut one = One::default();
+    let mut one = Cluster::default();
     // The object is written without apply, so it has no applied configuration.
     one.write(&with("value: b", "emptyDir: {}"));
     let merged = one.apply(
@@ -217,43 +229,46 @@ fn a_variable_and_a_volume_change_their_source() {
             "configMap: {name: c}",
         ),
     );
-    let pod = shows(&merged, "/spec/template/spec");
+    let pod = value_at(&merged, "/spec/template/spec");
     assert_eq!(pod.pointer("/containers/0/env/0/value"), None);
     assert_eq!(pod.pointer("/volumes/0/emptyDir"), None);
     assert_eq!(pod.pointer("/volumes/0/configMap/name"), Some(&"c".into()));
 }
 
 #[test]
-fn ports_are_told_apart_by_number_and_protocol() {
-    let mut one = One::default();
+fn ports_merge_by_number_and_protocol() {
+    let mut one = Cluster::default();
     one.apply(
         "ctl",
-        &web(
+        &deployment(
             "",
             "",
             "        ports: [{containerPort: 53}, {containerPort: 53, protocol: UDP}]\n",
         ),
     );
-    one.write(&web("", "", "        ports: [{containerPort: 53, name: dns}, {containerPort: 53, protocol: UDP}, {containerPort: 80}]\n"));
-    let merged = one.apply("ctl", &web("", "", "        ports: [{containerPort: 53}]\n"));
+    one.write(&deployment("", "", "        ports: [{containerPort: 53, name: dns}, {containerPort: 53, protocol: UDP}, {containerPort: 80}]\n"));
+    let merged = one.apply(
+        "ctl",
+        &deployment("", "", "        ports: [{containerPort: 53}]\n"),
+    );
     let ports = serde_json::json!([
         {"name": "dns", "containerPort": 53, "protocol": "TCP"},
         {"containerPort": 80, "protocol": "TCP"}
     ]);
-    assert_eq!(shows(&merged, "/spec/template/spec/containers/0/ports"), ports);
+    assert_eq!(value_at(&merged, "/spec/template/spec/containers/0/ports"), ports);
 }
 
 #[test]
-fn a_container_that_another_put_in_front_stays_in_front() {
-    let mut one = One::default();
-    one.apply("ctl", &web("", "", "      - {name: log, image: log:1}\n"));
-    let front = web("", "", "      - {name: log, image: log:1}\n").replace(
+fn injected_container_keeps_its_position() {
+    let mut one = Cluster::default();
+    one.apply("ctl", &deployment("", "", "      - {name: log, image: log:1}\n"));
+    let front = deployment("", "", "      - {name: log, image: log:1}\n").replace(
         "      - name: main",
         "      - {name: mesh, image: mesh:1}\n      - name: main",
     );
     one.write(&front);
-    let merged = one.apply("ctl", &web("", "", "      - {name: new, image: new:1}\n"));
-    let containers = shows(&merged, "/spec/template/spec/containers");
+    let merged = one.apply("ctl", &deployment("", "", "      - {name: new, image: new:1}\n"));
+    let containers = value_at(&merged, "/spec/template/spec/containers");
     let names: Vec<&str> = containers
         .as_array()
         .unwrap()
@@ -270,40 +285,40 @@ fn managers_do_not_remove_each_others_fields() {
             "apiVersion: v1\nkind: ConfigMap\nmetadata: {{name: a, labels: {{{labels}}}}}\ndata: {{k: v}}\n"
         )
     };
-    let mut one = One::default();
+    let mut one = Cluster::default();
     one.apply("ctl", &with("both: x, a: x"));
     one.apply("ci", &with("both: x, b: x"));
     let merged = one.apply("ctl", &with(""));
     assert_eq!(
-        shows(&merged, "/metadata/labels"),
+        value_at(&merged, "/metadata/labels"),
         serde_json::json!({"both": "x", "b": "x"})
     );
-    assert_eq!(shows(&merged, "/data/k"), "v");
+    assert_eq!(value_at(&merged, "/data/k"), "v");
     assert_eq!(
-        shows(&one.apply("ci", &with("")), "/metadata/labels"),
+        value_at(&one.apply("ci", &with("")), "/metadata/labels"),
         serde_json::Value::Null
     );
 }
 
 #[test]
-fn of_data_digests_are_kept_and_they_suffice() {
+fn secret_data_is_recorded_and_merged_by_digest() {
     let secret =
         |data: &str| format!("apiVersion: v1\nkind: Secret\nmetadata: {{name: s}}\ndata: {{{data}}}\n");
-    let said = merge::said(&object(&secret("a: aHVudGVyMg==")));
-    let encoded = format!("{:?}", model::write::json(&said));
+    let record = merge::to_last_applied(&object(&secret("a: aHVudGVyMg==")));
+    let encoded = format!("{:?}", model::write::json(&record));
     assert!(!encoded.contains("aHVudGVyMg"), "{encoded}");
-    let mut one = One::default();
+    let mut one = Cluster::default();
     one.apply("ctl", &secret("a: aHVudGVyMg==, b: Yg=="));
     one.write(&secret("a: aHVudGVyMg==, b: b3RoZXI=, c: Yw=="));
     let merged = one.apply("ctl", &secret(""));
     assert_eq!(
-        shows(&merged, "/data"),
+        value_at(&merged, "/data"),
         serde_json::json!({"b": "b3RoZXI=", "c": "Yw=="})
     );
 }
 
 /// Pairs of equivalent spellings of container fields and pod fields.
-const SAME: [(&str, &str, &str, &str); 9] = [
+const EQUIVALENT: [(&str, &str, &str, &str); 9] = [
     (
         "",
         "resources: {limits: {cpu: 1, memory: 1Gi}}",
@@ -340,26 +355,29 @@ const SAME: [(&str, &str, &str, &str); 9] = [
     ),
 ];
 
-fn one_way(pod: &str, container: &str) -> String {
+fn deployment_with(pod: &str, container: &str) -> String {
     let line = |indent: &str, text: &str| match text {
         "" => String::new(),
         text => format!("{indent}{text}\n"),
     };
-    web("", &line("      ", pod), &line("        ", container))
+    deployment("", &line("      ", pod), &line("        ", container))
 }
 
 #[test]
-fn another_way_to_write_the_same_is_no_change() {
-    for (pod, container, other_pod, other_container) in SAME {
-        let (one, other) = (one_way(pod, container), one_way(other_pod, other_container));
+fn equivalent_spelling_is_not_a_change() {
+    for (pod, container, other_pod, other_container) in EQUIVALENT {
+        let (one, other) = (
+            deployment_with(pod, container),
+            deployment_with(other_pod, other_container),
+        );
         for (first, second) in [(&one, &other), (&other, &one)] {
-            let mut cluster = One::default();
+            let mut cluster = Cluster::default();
             let there = cluster.apply("ctl", first);
             assert_eq!(cluster.apply("ctl", second), there, "{first}{second}");
             // The same applies alongside a real change, when the whole object is replaced.
             let mut changed = object(&second.replace("web:1", "web:2"));
-            default::object(&mut changed);
-            same::keep(&mut changed, &there);
+            default::apply_defaults(&mut changed);
+            same::keep_live_spelling(&mut changed, &there);
             let there = model::write::yaml(&there).replace("web:1", "web:2");
             assert_eq!(model::write::yaml(&changed), there, "{first}{second}");
         }
@@ -367,7 +385,7 @@ fn another_way_to_write_the_same_is_no_change() {
 }
 
 #[test]
-fn what_means_something_else_is_a_change() {
+fn different_value_is_a_change() {
     for (container, other) in [
         (
             "resources: {limits: {cpu: 1}}",
@@ -381,10 +399,10 @@ fn what_means_something_else_is_a_change() {
         ("securityContext: {privileged: true}", ""),
         ("args: [a, b]", "args: [b, a]"),
     ] {
-        let mut cluster = One::default();
-        let there = cluster.apply("ctl", &one_way("", container));
+        let mut cluster = Cluster::default();
+        let there = cluster.apply("ctl", &deployment_with("", container));
         assert_ne!(
-            cluster.apply("ctl", &one_way("", other)),
+            cluster.apply("ctl", &deployment_with("", other)),
             there,
             "{container} {other}"
         );
@@ -392,14 +410,14 @@ fn what_means_something_else_is_a_change() {
 }
 
 #[test]
-fn an_amount_that_was_written_anew_is_still_its_managers() {
-    let limit = |cpu: &str| one_way("", &format!("resources: {{limits: {{cpu: {cpu}}}}}"));
-    let mut one = One::default();
+fn respelled_quantity_keeps_its_manager() {
+    let limit = |cpu: &str| deployment_with("", &format!("resources: {{limits: {{cpu: {cpu}}}}}"));
+    let mut one = Cluster::default();
     one.apply("ctl", &limit("1"));
     one.apply("ctl", &limit("1000m"));
-    let merged = one.apply("ctl", &web("", "", ""));
+    let merged = one.apply("ctl", &deployment("", "", ""));
     assert_eq!(
-        shows(&merged, "/spec/template/spec/containers/0/resources/limits"),
+        value_at(&merged, "/spec/template/spec/containers/0/resources/limits"),
         serde_json::Value::Null
     );
 }
@@ -431,11 +449,11 @@ fn manifest() -> impl Strategy<Value = String> {
         "        securityContext: {runAsUser: 5}\n",
         "      - {name: side, image: side:1}\n",
     ]);
-    (spec, pod, container).prop_map(|(spec, pod, container)| web(&spec, &pod, &container))
+    (spec, pod, container).prop_map(|(spec, pod, container)| deployment(&spec, &pod, &container))
 }
 
 /// Simulates another writer, which sets metadata and replicas to values that none of the manifests above use.
-fn disturb(one: &mut One) {
+fn write_as_another_client(one: &mut Cluster) {
     let live = one.live.as_mut().expect("it was applied");
     model::object::meta_mut(live)
         .labels
@@ -457,14 +475,14 @@ fn disturb(one: &mut One) {
 }
 
 #[test]
-fn a_default_that_follows_from_the_namespace_goes_with_what_it_came_from() {
+fn namespace_default_is_removed_with_its_subject() {
     let binding = |subjects: &str| {
         format!(
             "{{apiVersion: rbac.authorization.k8s.io/v1, kind: RoleBinding, metadata: {{name: b, namespace: shop}}, \
              roleRef: {{kind: Role, name: r}}{subjects}}}\n"
         )
     };
-    let mut one = One::default();
+    let mut one = Cluster::default();
     let subjects = ", subjects: [{kind: ServiceAccount, name: s}]";
     let first = one.apply("ctl", &binding(subjects));
     assert_eq!(model::write::json(&first)["subjects"][0]["namespace"], "shop");
@@ -477,22 +495,22 @@ proptest! {
 
     /// Without other writers, the result equals a first apply of the last manifest.
     #[test]
-    fn manifests_of_one_manager_leave_only_the_last(manifests in prop::collection::vec(manifest(), 1..5)) {
-        let mut one = One::default();
+    fn single_manager_converges_to_its_last_manifest(manifests in prop::collection::vec(manifest(), 1..5)) {
+        let mut one = Cluster::default();
         let mut last = Object::default();
         for manifest in &manifests {
             last = one.apply("ctl", manifest);
         }
-        let fresh = One::default().apply("ctl", &manifests[manifests.len() - 1]);
+        let fresh = Cluster::default().apply("ctl", &manifests[manifests.len() - 1]);
         prop_assert_eq!(model::write::yaml(&last), model::write::yaml(&fresh));
     }
 
     #[test]
-    fn an_apply_twice_is_the_same_as_once(first in manifest(), second in manifest(), others in any::<bool>()) {
-        let mut one = One::default();
+    fn apply_is_idempotent(first in manifest(), second in manifest(), others in any::<bool>()) {
+        let mut one = Cluster::default();
         one.apply("ctl", &first);
         if others {
-            disturb(&mut one);
+            write_as_another_client(&mut one);
         }
         let once = one.apply("ctl", &second);
         let twice = one.apply("ctl", &second);
@@ -500,35 +518,35 @@ proptest! {
     }
 
     #[test]
-    fn what_others_set_and_no_manifest_mentions_stays(first in manifest(), then in prop::collection::vec(manifest(), 1..4)) {
-        let mut one = One::default();
+    fn unmentioned_fields_of_other_writers_are_kept(first in manifest(), then in prop::collection::vec(manifest(), 1..4)) {
+        let mut one = Cluster::default();
         one.apply("ctl", &first);
-        disturb(&mut one);
+        write_as_another_client(&mut one);
         for manifest in &then {
             let merged = one.apply("ctl", manifest);
-            prop_assert_eq!(shows(&merged, "/metadata/labels/team"), "red");
-            let env = shows(&merged, "/spec/template/spec/containers/0/env");
+            prop_assert_eq!(value_at(&merged, "/metadata/labels/team"), "red");
+            let env = value_at(&merged, "/spec/template/spec/containers/0/env");
             prop_assert!(env.as_array().is_some_and(|env| env.iter().any(|it| it["name"] == "MESH")), "{}", env);
         }
         if then.iter().all(|manifest| !manifest.contains("replicas")) {
-            prop_assert_eq!(shows(one.live.as_ref().unwrap(), "/spec/replicas"), 9);
+            prop_assert_eq!(value_at(one.live.as_ref().unwrap(), "/spec/replicas"), 9);
         }
     }
 
     /// Every field in a manifest is set in the object, regardless of earlier writers.
     #[test]
-    fn what_is_mentioned_is_set(first in manifest(), second in manifest()) {
-        let mut one = One::default();
+    fn every_manifest_field_is_set(first in manifest(), second in manifest()) {
+        let mut one = Cluster::default();
         one.apply("ci", &first);
-        disturb(&mut one);
+        write_as_another_client(&mut one);
         one.apply("ctl", &second);
         let mut merged = one.live.clone().unwrap();
         // Applying the manifest again, without any recorded configuration, must change nothing.
         let manifest = read::manifests("m.yaml", second.as_bytes()).unwrap().remove(0);
         let empty = manifest.empty.into_iter().collect();
-        let mut again = merge::apply(&merged, &manifest.object, &empty, Known::default());
-        default::object(&mut again);
-        default::object(&mut merged);
+        let mut again = merge::apply(&merged, &manifest.object, &empty, LastApplied::default());
+        default::apply_defaults(&mut again);
+        default::apply_defaults(&mut merged);
         prop_assert_eq!(model::write::yaml(&again), model::write::yaml(&merged));
     }
 }
@@ -539,27 +557,27 @@ proptest! {
     /// A manager's earlier configuration can be inferred from the fields that its next apply removed. The inferred configuration
     /// behaves like a recorded one.
     #[test]
-    fn what_was_said_follows_from_what_an_apply_took_away(
+    fn inferred_last_applied_behaves_like_the_recorded_one(
         first in manifest(),
         second in manifest(),
         third in manifest(),
         others in any::<bool>(),
     ) {
-        let mut one = One::default();
-        one.apply("ctl", &web("", "", ""));
+        let mut one = Cluster::default();
+        one.apply("ctl", &deployment("", "", ""));
         if others {
-            disturb(&mut one);
+            write_as_another_client(&mut one);
         }
         let before = one.apply("ctl", &first);
         let after = one.apply("ctl", &second);
-        let (_, said) = &mut one.said[0];
-        *said = recall::said(said, &before, &after);
+        let (_, record) = &mut one.last_applied[0];
+        *record = recall::infer_last_applied(record, &before, &after);
         one.live = Some(before);
         let again = one.apply("ctl", &second);
         prop_assert_eq!(model::write::yaml(&again), model::write::yaml(&after));
         if !others {
             let last = one.apply("ctl", &third);
-            let fresh = One::default().apply("ctl", &third);
+            let fresh = Cluster::default().apply("ctl", &third);
             prop_assert_eq!(model::write::yaml(&last), model::write::yaml(&fresh));
         }
     }

@@ -1,6 +1,6 @@
 //! Defaulting, validation and pod selection of NetworkPolicies.
 
-use crate::refusals::check;
+use crate::refusals::assert_single_error;
 use model::kinds::network_policy::selects;
 use model::read::manifests;
 use model::{default, object, write};
@@ -16,7 +16,7 @@ fn read(spec: &str) -> Object {
     let mut read =
         manifests("f.yaml", manifest(spec).as_bytes()).unwrap_or_else(|refusals| panic!("{refusals}"));
     let mut object = read.remove(0).object;
-    default::object(&mut object);
+    default::apply_defaults(&mut object);
     object
 }
 
@@ -25,7 +25,7 @@ fn policy(spec: &str) -> NetworkPolicySpec {
 }
 
 #[test]
-fn the_directions_are_those_that_kubernetes_takes() {
+fn policy_types_default_as_in_kubernetes() {
     for (spec, types) in [
         ("", "Ingress"),
         ("podSelector: {}", "Ingress"),
@@ -40,7 +40,7 @@ fn the_directions_are_those_that_kubernetes_takes() {
 }
 
 #[test]
-fn a_selector_that_is_empty_is_another_than_none() {
+fn empty_selector_differs_from_no_selector() {
     let spec = policy(
         "ingress: [{from: [{podSelector: {}}, {namespaceSelector: {}}, {namespaceSelector: {}, podSelector: {matchLabels: {a: b}}}]}, {}]",
     );
@@ -63,7 +63,7 @@ fn a_selector_that_is_empty_is_another_than_none() {
 }
 
 /// Each case has a spec and the only expected error: its path relative to the spec, and the start of its message.
-const REFUSED: &[(&str, &str, &str)] = &[
+const INVALID: &[(&str, &str, &str)] = &[
     ("ingress: [{from: [{}]}]", "ingress[0].from[0]", "selects nothing"),
     (
         "egress: [{to: [{podSelector: {}, ipBlock: {cidr: 10.0.0.0/8}}]}]",
@@ -128,9 +128,9 @@ const REFUSED: &[(&str, &str, &str)] = &[
 ];
 
 #[test]
-fn what_can_not_be_is_refused_by_name() {
-    for (spec, path, message) in REFUSED {
-        check(&manifest(spec), &format!("spec.{path}"), message);
+fn invalid_policies_are_rejected_with_their_field_path() {
+    for (spec, path, message) in INVALID {
+        assert_single_error(&manifest(spec), &format!("spec.{path}"), message);
     }
     for spec in [
         "ingress: [{from: [{ipBlock: {cidr: 10.0.0.0/8, except: [10.1.0.0/16]}}], ports: [{port: 80, endPort: 80}, {protocol: SCTP}]}]",
@@ -142,7 +142,7 @@ fn what_can_not_be_is_refused_by_name() {
 }
 
 #[test]
-fn a_policy_holds_for_the_pods_that_it_selects() {
+fn policy_applies_to_the_pods_that_it_selects() {
     let of = |spec: &str| object::into::<NetworkPolicy>(read(spec)).unwrap();
     let labels = [("app".to_owned(), "web".to_owned())].into();
     assert!(selects(&of(""), &labels));

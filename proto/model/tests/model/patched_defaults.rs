@@ -1,6 +1,6 @@
 //! Tests of how a patch affects template defaults that derive from the patched fields.
 
-use model::patch::{Patch, patched_json, renew_defaults};
+use model::patch::{PatchType, apply_to_json, renew_defaults};
 use model::{default, object, read, write};
 use proto::v1::Object;
 use serde_json::{Value, json};
@@ -27,11 +27,11 @@ fn manifest(fields: &Value) -> Value {
 fn stored(manifest: &Value) -> Object {
     let read = read::manifests("f.json", manifest.to_string().as_bytes());
     let mut object = read.unwrap().remove(0).object;
-    default::object(&mut object);
+    default::apply_defaults(&mut object);
     object
 }
 
-fn part(mut container: Value) -> Value {
+fn container_patch(mut container: Value) -> Value {
     container["name"] = "main".into();
     json!({ "spec": { "template": { "spec": { "containers": [container] } } } })
 }
@@ -39,17 +39,17 @@ fn part(mut container: Value) -> Value {
 /// Returns the patched object and the reported paths, or the error.
 fn patch(live: &Object, patch: &Value) -> Result<(Value, Vec<String>), String> {
     let how = match patch.is_array() {
-        true => Patch::Json,
-        false => Patch::Strategic,
+        true => PatchType::Json,
+        false => PatchType::Strategic,
     };
     let before = write::client_json(live);
-    let mut after = patched_json(before.clone(), object::try_kind(live), patch, how).unwrap();
-    let told = renew_defaults(&before, patch, &mut after);
-    let read = read::changed("body", after.to_string().as_bytes(), live);
+    let mut after = apply_to_json(before.clone(), object::try_kind(live), patch, how).unwrap();
+    let adjusted = renew_defaults(&before, patch, &mut after);
+    let read = read::edited_manifests("body", after.to_string().as_bytes(), live);
     let mut object = read.map_err(|refusals| refusals.to_string())?.remove(0).object;
-    default::object(&mut object);
-    let told = told.into_iter().map(|adjustment| adjustment.path);
-    Ok((write::client_json(&object), told.collect()))
+    default::apply_defaults(&mut object);
+    let adjusted = adjusted.into_iter().map(|adjustment| adjustment.path);
+    Ok((write::client_json(&object), adjusted.collect()))
 }
 
 fn limit(name: &str, amount: &str) -> Value {
@@ -61,7 +61,7 @@ fn privileged(is: Value) -> Value {
 }
 
 #[test]
-fn a_default_that_would_be_refused_follows_and_is_told() {
+fn invalidated_default_is_recomputed_and_reported() {
     for (old, new, paths) in [
         (
             limit("memory", "1Gi"),
@@ -82,37 +82,43 @@ fn a_default_that_would_be_refused_follows_and_is_told() {
             ],
         ),
     ] {
-        let (after, told) = patch(&stored(&manifest(&old)), &part(new.clone())).unwrap();
-        let anew = write::client_json(&stored(&manifest(&new)));
-        assert_eq!(after.pointer(SPEC), anew.pointer(SPEC));
+        let (after, adjusted) = patch(&stored(&manifest(&old)), &container_patch(new.clone())).unwrap();
+        let fresh = write::client_json(&stored(&manifest(&new)));
+        assert_eq!(after.pointer(SPEC), fresh.pointer(SPEC));
         let paths = paths.iter().map(|path| format!("spec.template.spec.{path}"));
-        assert_eq!(told, paths.collect::<Vec<_>>());
+        assert_eq!(adjusted, paths.collect::<Vec<_>>());
     }
 }
 
 #[test]
-fn what_may_have_been_written_and_still_fits_stays() {
+fn still_valid_default_is_kept() {
     let live = stored(&manifest(&limit("memory", "1Gi")));
-    let (after, told) = patch(&live, &part(limit("memory", "2Gi"))).unwrap();
+    let (after, adjusted) = patch(&live, &container_patch(limit("memory", "2Gi"))).unwrap();
     let resources = &after.pointer(SPEC).unwrap()["containers"][1]["resources"];
     assert_eq!(resources["requests"]["memory"], "1Gi");
-    assert!(told.is_empty(), "{told:?}");
+    assert!(adjusted.is_empty(), "{adjusted:?}");
 }
 
 #[test]
-fn what_is_written_is_refused_rather_than_changed() {
+fn explicit_value_is_rejected_instead_of_adjusted() {
     let both = |request, limit| json!({ "requests": { "cpu": request }, "limits": { "cpu": limit } });
     let pointer = format!("{SPEC}/containers/1/resources");
     for (old, change) in [
-        (both("2", "3"), part(limit("cpu", "1"))),
-        (both("2", "2"), part(json!({ "resources": both("2", "1") }))),
+        (both("2", "3"), container_patch(limit("cpu", "1"))),
+        (
+            both("2", "2"),
+            container_patch(json!({ "resources": both("2", "1") })),
+        ),
         (
             both("2", "2"),
             json!([{ "op": "replace", "path": pointer, "value": both("2", "1") }]),
         ),
         (
             both("2", "2"),
-            applied(part(limit("cpu", "1")), &json!({ "resources": both("2", "1") })),
+            with_last_applied(
+                container_patch(limit("cpu", "1")),
+                &json!({ "resources": both("2", "1") }),
+            ),
         ),
     ] {
         let refused = patch(&stored(&manifest(&json!({ "resources": old }))), &change).unwrap_err();
@@ -124,7 +130,7 @@ fn what_is_written_is_refused_rather_than_changed() {
 }
 
 /// Adds the last-applied annotation to a patch, as `kubectl apply` does.
-fn applied(mut change: Value, fields: &Value) -> Value {
+fn with_last_applied(mut change: Value, fields: &Value) -> Value {
     let whole = manifest(fields).to_string();
     change["metadata"]["annotations"] = json!({ "kubectl.kubernetes.io/last-applied-configuration": whole });
     change
@@ -132,22 +138,26 @@ fn applied(mut change: Value, fields: &Value) -> Value {
 
 /// Most importantly, a pod that is no longer privileged regains its user namespace and seccomp filter.
 #[test]
-fn a_patch_with_its_manifest_ends_as_that_would_if_it_were_new() {
+fn patch_with_last_applied_equals_a_fresh_create() {
     for (old, change, new) in [
         (limit("cpu", "1"), limit("cpu", "2"), limit("cpu", "2")),
         (limit("cpu", "2"), limit("cpu", "1"), limit("cpu", "1")),
         (privileged(true.into()), privileged(Value::Null), json!({})),
         (json!({}), privileged(true.into()), privileged(true.into())),
     ] {
-        let (after, told) = patch(&stored(&manifest(&old)), &applied(part(change), &new)).unwrap();
-        let anew = write::client_json(&stored(&manifest(&new)));
-        assert_eq!(after.pointer(SPEC), anew.pointer(SPEC), "from {old}");
-        assert!(told.is_empty(), "{told:?}");
+        let (after, adjusted) = patch(
+            &stored(&manifest(&old)),
+            &with_last_applied(container_patch(change), &new),
+        )
+        .unwrap();
+        let fresh = write::client_json(&stored(&manifest(&new)));
+        assert_eq!(after.pointer(SPEC), fresh.pointer(SPEC), "from {old}");
+        assert!(adjusted.is_empty(), "{adjusted:?}");
     }
 }
 
 #[test]
-fn the_template_of_a_cron_job_follows_too() {
+fn cron_job_template_defaults_are_recomputed() {
     let cron_job = |amount| {
         let mut template = manifest(&limit("cpu", amount))["spec"]["template"].take();
         template["spec"]["restartPolicy"] = "Never".into();
@@ -156,7 +166,7 @@ fn the_template_of_a_cron_job_follows_too() {
             "spec": { "schedule": "@daily", "jobTemplate": { "spec": { "template": template } } },
         })
     };
-    let change = json!({ "spec": { "jobTemplate": part(limit("cpu", "1")) } });
+    let change = json!({ "spec": { "jobTemplate": container_patch(limit("cpu", "1")) } });
     let (after, _) = patch(&stored(&cron_job("2")), &change).unwrap();
     assert_eq!(after, write::client_json(&stored(&cron_job("1"))));
 }

@@ -1,10 +1,10 @@
 //! Validation of affinity and topology spread constraints.
 
-use crate::refusals::{check, pod};
+use crate::refusals::{assert_single_error, pod};
 use model::read::manifests;
 
 /// Each case has the spec's fields and the only expected error: its path relative to the spec, and its message.
-const REFUSED: &[(&str, &str, &str)] = &[
+const INVALID: &[(&str, &str, &str)] = &[
     (
         "affinity: {nodeAffinity: {requiredDuringSchedulingIgnoredDuringExecution: {}}}",
         "affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution.nodeSelectorTerms",
@@ -68,14 +68,14 @@ const REFUSED: &[(&str, &str, &str)] = &[
 ];
 
 #[test]
-fn what_no_node_could_mean_is_refused() {
-    for (spec, path, message) in REFUSED {
-        check(&pod("", &format!(", {spec}")), &format!("spec.{path}"), message);
+fn invalid_scheduling_constraints_are_rejected() {
+    for (spec, path, message) in INVALID {
+        assert_single_error(&pod("", &format!(", {spec}")), &format!("spec.{path}"), message);
     }
 }
 
 #[test]
-fn what_kubernetes_takes_is_taken() {
+fn constraints_valid_in_kubernetes_are_accepted() {
     for spec in [
         "affinity: {}",
         "affinity: {podAntiAffinity: {}}",

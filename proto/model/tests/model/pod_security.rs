@@ -17,7 +17,7 @@ fn evaluate(manifest: &str, standard: &str) -> Option<String> {
         .expect("a valid pod")
         .remove(0)
         .object;
-    default::object(&mut pod);
+    default::apply_defaults(&mut pod);
     let pod: Pod = object::into(pod).expect("a pod");
     let violations = standard.evaluate(pod.metadata.as_ref(), pod.spec.as_ref().expect("a spec"));
     violations.map(|violations| violations.to_string())
@@ -43,7 +43,7 @@ fn verdicts_and_messages_equal_those_of_kube_apiserver() {
 }
 
 #[test]
-fn bulkhead_defaults_count_for_restricted_but_a_user_namespace_does_not_replace_run_as_non_root() {
+fn restricted_accepts_defaults_but_requires_run_as_non_root() {
     let pod = |context: &str| {
         crate::refusals::pod(
             &format!(", securityContext: {{capabilities: {{drop: [ALL]}}{context}}}"),

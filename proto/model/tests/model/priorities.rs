@@ -4,7 +4,7 @@ use model::{default, object, validate};
 use proto::v1::{ObjectMeta, PriorityClass};
 
 #[test]
-fn classes_keep_to_the_names_and_values_that_are_left_to_people() {
+fn system_names_and_values_are_reserved() {
     let class = |name: &str, value| {
         let mut class = object::from(PriorityClass {
             metadata: Some(ObjectMeta {
@@ -14,7 +14,7 @@ fn classes_keep_to_the_names_and_values_that_are_left_to_people() {
             value,
             ..PriorityClass::default()
         });
-        default::object(&mut class);
+        default::apply_defaults(&mut class);
         class
     };
     let paths = |errors: Vec<validate::FieldError>| -> Vec<String> {

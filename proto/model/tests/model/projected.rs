@@ -6,7 +6,7 @@ use model::read;
 /// Returns the paths of a pod's validation errors.
 fn paths(text: &str) -> Vec<String> {
     let refused = read::manifests("f.yaml", text.as_bytes()).err();
-    let refusals = refused.into_iter().flat_map(|refused| refused.refusals);
+    let refusals = refused.into_iter().flat_map(|refused| refused.errors);
     refusals.map(|refusal| refusal.path).collect()
 }
 
@@ -17,7 +17,7 @@ fn volume(source: &str) -> Vec<String> {
 }
 
 #[test]
-fn a_file_shows_what_is_known_of_a_pod_before_it_runs() {
+fn downward_api_files_expose_only_fields_known_before_start() {
     let field =
         |path: &str| format!("downwardAPI: {{items: [{{path: f, fieldRef: {{fieldPath: \"{path}\"}}}}]}}");
     for path in ["metadata.labels", "metadata.labels['a.b/c']", "metadata.uid"] {
@@ -48,7 +48,7 @@ fn a_file_shows_what_is_known_of_a_pod_before_it_runs() {
 }
 
 #[test]
-fn a_path_is_had_once_in_all_of_a_projected_volume() {
+fn projected_sources_need_unique_paths_and_valid_fields() {
     let twice = "projected: {sources: [{configMap: {name: a, items: [{key: k, path: p}]}}, {serviceAccountToken: {path: p}}]}";
     assert_eq!(volume(twice), ["projected.sources[1].serviceAccountToken.path"]);
     let short = "projected: {sources: [{serviceAccountToken: {path: p, expirationSeconds: 599}}, {secret: {name: A}}]}";
@@ -60,7 +60,7 @@ fn a_path_is_had_once_in_all_of_a_projected_volume() {
 }
 
 #[test]
-fn sources_and_rules_that_we_do_not_have_are_refused_by_name() {
+fn unsupported_sources_and_restart_rules_are_rejected() {
     for name in ["clusterTrustBundle", "podCertificate"] {
         let found = volume(&format!("projected: {{sources: [{{{name}: {{path: p}}}}]}}"));
         assert!(
@@ -76,7 +76,7 @@ fn sources_and_rules_that_we_do_not_have_are_refused_by_name() {
 }
 
 #[test]
-fn tolerations_that_kubernetes_refuses_are_refused() {
+fn tolerations_invalid_in_kubernetes_are_rejected() {
     for (text, wrong) in [
         ("{operator: Exists}", None),
         (

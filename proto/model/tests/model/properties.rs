@@ -17,7 +17,7 @@ const SEEDS: [&str; 5] = [
 ];
 
 /// Fragments that are YAML syntax or that cause parse errors.
-fn piece() -> impl Strategy<Value = Vec<u8>> {
+fn yaml_fragment() -> impl Strategy<Value = Vec<u8>> {
     let pieces = [
         "\n",
         "\t",
@@ -66,7 +66,7 @@ fn piece() -> impl Strategy<Value = Vec<u8>> {
 }
 
 /// Strings that need quoting or escaping.
-fn text() -> impl Strategy<Value = String> {
+fn tricky_string() -> impl Strategy<Value = String> {
     let hard = [
         "",
         " ",
@@ -126,7 +126,7 @@ fn text() -> impl Strategy<Value = String> {
     ]
 }
 
-fn map(values: BTreeMap<String, String>) -> proto::v1::Object {
+fn config_map(values: BTreeMap<String, String>) -> proto::v1::Object {
     let metadata = Some(ObjectMeta {
         name: "a".to_owned(),
         annotations: values
@@ -145,21 +145,21 @@ fn map(values: BTreeMap<String, String>) -> proto::v1::Object {
 
 proptest! {
     #[test]
-    fn no_bytes_panic(bytes in vec(any::<u8>(), 0..400)) {
+    fn arbitrary_bytes_do_not_panic(bytes in vec(any::<u8>(), 0..400)) {
         if let Ok(read) = manifests("f", &bytes) {
             prop_assert!(read.is_empty(), "random bytes are no object");
         }
     }
 
     #[test]
-    fn no_pieces_of_yaml_panic(pieces in vec(piece(), 0..60)) {
+    fn yaml_fragments_do_not_panic(pieces in vec(yaml_fragment(), 0..60)) {
         if let Err(refusals) = manifests("f", &pieces.concat()) {
             prop_assert!(!refusals.to_string().is_empty());
         }
     }
 
     #[test]
-    fn no_damaged_manifest_panics(seed in 0..SEEDS.len(), at in any::<prop::sample::Index>(), cut in 0_usize..40, piece in piece()) {
+    fn corrupted_manifests_do_not_panic(seed in 0..SEEDS.len(), at in any::<prop::sample::Index>(), cut in 0_usize..40, piece in yaml_fragment()) {
         let mut bytes = SEEDS[seed].as_bytes().to_vec();
         let start = at.index(bytes.len());
         let end = (start + cut).min(bytes.len());
@@ -171,7 +171,7 @@ proptest! {
             },
             Err(refusals) => {
                 let lines = bytes.iter().filter(|byte| **byte == b'\n' || **byte == b'\r').count() + 2;
-                for refusal in &refusals.refusals {
+                for refusal in &refusals.errors {
                     prop_assert!(refusal.line >= 1 && refusal.line as usize <= lines + 2 && refusal.column >= 1, "{}", refusal);
                 }
             }
@@ -179,8 +179,8 @@ proptest! {
     }
 
     #[test]
-    fn any_text_of_a_config_map_is_read_back_equal(values in btree_map("[a-z]{1,4}", text(), 0..5)) {
-        let object = map(values);
+    fn config_map_strings_round_trip(values in btree_map("[a-z]{1,4}", tricky_string(), 0..5)) {
+        let object = config_map(values);
         let yaml = write::yaml(&object);
         let read = manifests("f", yaml.as_bytes()).map_err(|refusals| TestCaseError::fail(format!("{refusals}\n{yaml}")))?;
         prop_assert_eq!(&read[0].object, &object, "{}", yaml);
@@ -190,7 +190,7 @@ proptest! {
     }
 
     #[test]
-    fn any_binary_is_read_back_equal(bytes in vec(any::<u8>(), 0..100)) {
+    fn binary_data_round_trips(bytes in vec(any::<u8>(), 0..100)) {
         let metadata = Some(ObjectMeta { name: "a".to_owned(), ..Default::default() });
         let binary_data = BTreeMap::from([("b".to_owned(), bytes)]);
         let object = object::from(ConfigMap { metadata, binary_data, ..Default::default() });
@@ -199,7 +199,7 @@ proptest! {
     }
 
     #[test]
-    fn any_words_of_a_container_are_read_back_equal(
+    fn container_fields_round_trip(
         command in vec("[^\0]{0,12}", 0..4),
         value in "[^\0]{0,30}",
         cpu in 0_u32..100_000,

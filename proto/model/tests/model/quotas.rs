@@ -9,12 +9,12 @@ fn manifest(text: &str) -> Object {
 }
 
 /// Returns the paths of the validation errors.
-fn wrong(text: &str) -> Vec<String> {
+fn validation_errors(text: &str) -> Vec<String> {
     let mut read = match read::manifests("m.yaml", text.as_bytes()) {
         Ok(mut read) => read.remove(0).object,
         Err(refusals) => return vec![refusals.to_string()],
     };
-    default::object(&mut read);
+    default::apply_defaults(&mut read);
     let errors = validate::object(&read);
     errors.into_iter().map(|error| error.to_string()).collect()
 }
@@ -25,7 +25,7 @@ fn a_limit_range_fills_its_defaults_as_kubernetes_does() {
         "{apiVersion: v1, kind: LimitRange, metadata: {name: a}, spec: {limits: [{type: Container, max: {cpu: 2}, min: {cpu: 100m, \
          memory: 1Mi}, default: {cpu: 1}}]}}",
     );
-    default::object(&mut range);
+    default::apply_defaults(&mut range);
     let item = object::of::<LimitRange>(&range)
         .unwrap()
         .spec
@@ -33,20 +33,23 @@ fn a_limit_range_fills_its_defaults_as_kubernetes_does() {
         .unwrap()
         .limits
         .remove(0);
-    let said = |amounts: &std::collections::BTreeMap<String, proto::v1::Quantity>| {
+    let format_amounts = |amounts: &std::collections::BTreeMap<String, proto::v1::Quantity>| {
         let all = amounts
             .iter()
             .map(|(name, amount)| format!("{name}={}", amount.text));
         all.collect::<Vec<_>>().join(",")
     };
     assert_eq!(
-        (said(&item.default), said(&item.default_request)),
+        (
+            format_amounts(&item.default),
+            format_amounts(&item.default_request)
+        ),
         ("cpu=1".into(), "cpu=1,memory=1Mi".into())
     );
 }
 
 #[test]
-fn what_makes_no_sense_in_bounds_and_quotas_is_named() {
+fn invalid_limit_ranges_and_quotas_are_rejected() {
     let range = |item: &str| {
         format!("{{apiVersion: v1, kind: LimitRange, metadata: {{name: a}}, spec: {{limits: [{item}]}}}}")
     };
@@ -81,30 +84,37 @@ fn what_makes_no_sense_in_bounds_and_quotas_is_named() {
             "matchExpressions[0].values",
         ),
     ] {
-        let wrong = wrong(&text);
+        let wrong = validation_errors(&text);
         assert!(wrong.iter().any(|one| one.contains(part)), "{text}: {wrong:?}");
     }
     let right = quota("{hard: {requests.cpu: 1500m, count/jobs.batch: 3}, scopeSelector: {}}");
     assert_eq!(
-        wrong(&right.replace("count/jobs.batch: 3", "pods: 3")),
+        validation_errors(&right.replace("count/jobs.batch: 3", "pods: 3")),
         Vec::<String>::new()
     );
 }
 
 #[test]
-fn bounds_of_huge_pages_have_a_level_and_give_whole_pages_that_are_not_shared() {
+fn huge_page_limits_need_level_14_and_whole_equal_defaults() {
     let range = |item: &str| {
         format!("{{apiVersion: v1, kind: LimitRange, metadata: {{name: a}}, spec: {{limits: [{{{item}}}]}}}}")
     };
-    let level = |text: &str| level::of(&manifest(text), "bulkhead.v1.Object");
+    let level = |text: &str| level::required(&manifest(text), "bulkhead.v1.Object");
     assert_eq!(level(&range("type: Container, max: {cpu: 1}")), 11);
     for field in ["min", "max", "default", "defaultRequest", "maxLimitRequestRatio"] {
         for size in ["2Mi", "1Gi"] {
             let text = range(&format!("type: Container, {field}: {{hugepages-{size}: 1Gi}}"));
-            assert_eq!((wrong(&text), level(&text)), (Vec::new(), 14), "{text}");
+            assert_eq!(
+                (validation_errors(&text), level(&text)),
+                (Vec::new(), 14),
+                "{text}"
+            );
         }
     }
-    assert_eq!(wrong(&range("type: Pod, max: {hugepages-2Mi: 3Mi}")), [""; 0]);
+    assert_eq!(
+        validation_errors(&range("type: Pod, max: {hugepages-2Mi: 3Mi}")),
+        [""; 0]
+    );
     for (item, part) in [
         (
             "type: Container, default: {hugepages-2Mi: 4Mi}, defaultRequest: {hugepages-2Mi: 2Mi}",
@@ -120,18 +130,20 @@ fn bounds_of_huge_pages_have_a_level_and_give_whole_pages_that_are_not_shared() 
             "max[hugepages-2Mi]",
         ),
     ] {
-        let wrong = wrong(&range(item));
+        let wrong = validation_errors(&range(item));
         assert!(wrong.iter().any(|one| one.contains(part)), "{item}: {wrong:?}");
     }
 }
 
 #[test]
-fn ephemeral_containers_are_no_part_of_a_template() {
+fn ephemeral_containers_are_rejected_in_a_template() {
     let text = "{apiVersion: apps/v1, kind: Deployment, metadata: {name: a}, spec: {selector: {matchLabels: {a: b}}, template: {metadata: \
                 {labels: {a: b}}, spec: {containers: [{name: m, image: i}], ephemeralContainers: [{name: d, image: i}]}}}}";
     assert!(
-        wrong(text).iter().any(|one| one.contains("ctl debug")),
+        validation_errors(text)
+            .iter()
+            .any(|one| one.contains("ctl debug")),
         "{:?}",
-        wrong(text)
+        validation_errors(text)
     );
 }

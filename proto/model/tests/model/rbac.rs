@@ -1,6 +1,6 @@
 //! Validation of ServiceAccounts, roles and bindings, and of updates to them.
 
-use crate::refusals::check;
+use crate::refusals::assert_single_error;
 use model::read::manifests;
 use model::{default, object, validate};
 use proto::v1::{Object, Pod, RoleBinding};
@@ -11,17 +11,17 @@ fn read(text: &str) -> Object {
         .expect("a manifest")
         .remove(0)
         .object;
-    default::object(&mut object);
+    default::apply_defaults(&mut object);
     assert_eq!(validate::object(&object), [], "{text}");
     object
 }
 
-fn thing(kind: &str, rest: &str) -> String {
+fn rbac_manifest(kind: &str, rest: &str) -> String {
     format!("{{apiVersion: rbac.authorization.k8s.io/v1, kind: {kind}, metadata: {{name: x}}{rest}}}\n")
 }
 
 fn binding(kind: &str, role: &str, subject: &str) -> String {
-    thing(
+    rbac_manifest(
         kind,
         &format!(
             ", roleRef: {{apiGroup: rbac.authorization.k8s.io, kind: {role}, name: r}}, subjects: [{subject}]"
@@ -30,11 +30,11 @@ fn binding(kind: &str, role: &str, subject: &str) -> String {
 }
 
 #[test]
-fn what_kubernetes_takes_is_taken() {
+fn rbac_objects_valid_in_kubernetes_are_accepted() {
     for text in [
-        thing("Role", ""),
-        thing("Role", ", rules: [{apiGroups: [''], resources: [pods, pods/log], verbs: [get], resourceNames: [a]}]"),
-        thing("ClusterRole", ", rules: [{nonResourceURLs: [/healthz, /x/*], verbs: [get]}]"),
+        rbac_manifest("Role", ""),
+        rbac_manifest("Role", ", rules: [{apiGroups: [''], resources: [pods, pods/log], verbs: [get], resourceNames: [a]}]"),
+        rbac_manifest("ClusterRole", ", rules: [{nonResourceURLs: [/healthz, /x/*], verbs: [get]}]"),
         "{apiVersion: rbac.authorization.k8s.io/v1, kind: ClusterRole, metadata: {name: 'system:a b'}}".to_owned(),
         "{apiVersion: v1, kind: ServiceAccount, metadata: {name: robot}, automountServiceAccountToken: false}".to_owned(),
         "{apiVersion: v1, kind: ServiceAccount, metadata: {name: robot}, automountServiceAccountToken: true}".to_owned(),
@@ -46,8 +46,8 @@ fn what_kubernetes_takes_is_taken() {
 }
 
 #[test]
-fn groups_of_subjects_and_roles_are_filled_in() {
-    let text = thing(
+fn api_groups_of_subjects_and_role_ref_are_defaulted() {
+    let text = rbac_manifest(
         "RoleBinding",
         ", roleRef: {kind: Role, name: r}, subjects: [{kind: Group, name: g}, {kind: ServiceAccount, name: s, namespace: shop}]",
     );
@@ -62,7 +62,7 @@ fn groups_of_subjects_and_roles_are_filled_in() {
 }
 
 #[test]
-fn what_means_nothing_is_refused() {
+fn invalid_rules_and_bindings_are_rejected() {
     let rules = |rule: &str| format!(", rules: [{rule}]");
     for (kind, rule, path, message) in [
         (
@@ -96,7 +96,7 @@ fn what_means_nothing_is_refused() {
             "a rule is about resources or",
         ),
     ] {
-        check(&thing(kind, &rules(rule)), path, message);
+        assert_single_error(&rbac_manifest(kind, &rules(rule)), path, message);
     }
     let of_user = |kind: &str, subject: &str| binding(kind, "ClusterRole", subject);
     for (text, path, message) in [
@@ -138,14 +138,14 @@ fn what_means_nothing_is_refused() {
             "roleRef.kind",
             "must be ClusterRole",
         ),
-        (thing("RoleBinding", ""), "roleRef", "is required"),
+        (rbac_manifest("RoleBinding", ""), "roleRef", "is required"),
         (
-            thing("ClusterRole", ", aggregationRule: {}"),
+            rbac_manifest("ClusterRole", ", aggregationRule: {}"),
             "aggregationRule.clusterRoleSelectors",
             "at least one selector",
         ),
         (
-            thing(
+            rbac_manifest(
                 "ClusterRole",
                 ", aggregationRule: {clusterRoleSelectors: [{}, {matchExpressions: [{key: a, operator: Has}]}]}",
             ),
@@ -153,17 +153,17 @@ fn what_means_nothing_is_refused() {
             "must be In",
         ),
         (
-            thing("Role", ", aggregationRule: {}"),
+            rbac_manifest("Role", ", aggregationRule: {}"),
             "aggregationRule",
             "unknown field",
         ),
     ] {
-        check(&text, path, message);
+        assert_single_error(&text, path, message);
     }
 }
 
 #[test]
-fn a_binding_keeps_its_role() {
+fn role_ref_is_immutable() {
     let before = read(&binding("RoleBinding", "Role", "{kind: User, name: a}"));
     let others = read(&binding("RoleBinding", "Role", "{kind: User, name: b}"));
     assert_eq!(validate::update(&before, &others), []);
@@ -190,7 +190,7 @@ fn a_pod_without_a_service_account_has_the_default_one() {
         pod(", serviceAccountName: robot, automountServiceAccountToken: true"),
         "robot"
     );
-    check(
+    assert_single_error(
         &crate::refusals::pod("", ", serviceAccountName: Robot"),
         "spec.serviceAccountName",
         "`Robot` is not a DNS-1123 name",
@@ -198,13 +198,13 @@ fn a_pod_without_a_service_account_has_the_default_one() {
 }
 
 #[test]
-fn an_account_without_a_namespace_is_of_the_namespace_of_its_binding() {
+fn subject_namespace_defaults_to_that_of_the_binding() {
     let account = "{kind: ServiceAccount, name: s}";
     let text = binding("RoleBinding", "Role", account);
     let read =
         object::into::<RoleBinding>(read(&text.replace("name: x", "name: x, namespace: shop"))).unwrap();
     assert_eq!(read.subjects[0].namespace, "shop");
-    check(
+    assert_single_error(
         &binding("ClusterRoleBinding", "ClusterRole", account),
         "subjects[0].namespace",
         "is required: a ClusterRoleBinding has no namespace",

@@ -4,11 +4,11 @@ use model::read::manifests;
 
 /// Returns each error as `PATH: MESSAGE`.
 #[track_caller]
-fn refused(text: &str) -> Vec<String> {
+fn error_lines(text: &str) -> Vec<String> {
     match manifests("f.yaml", text.as_bytes()) {
         Ok(_) => panic!("nothing refused\n{text}"),
         Err(refusals) => refusals
-            .refusals
+            .errors
             .iter()
             .map(|refusal| format!("{}: {}", refusal.path, refusal.message))
             .collect(),
@@ -17,8 +17,8 @@ fn refused(text: &str) -> Vec<String> {
 
 /// Asserts that the manifest has exactly this error.
 #[track_caller]
-pub(crate) fn check(text: &str, path: &str, message: &str) {
-    let refused = refused(text);
+pub(crate) fn assert_single_error(text: &str, path: &str, message: &str) {
+    let refused = error_lines(text);
     assert_eq!(refused.len(), 1, "{refused:#?}\n{text}");
     assert!(
         refused[0].starts_with(&format!("{path}: {message}")),

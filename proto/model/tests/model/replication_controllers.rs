@@ -10,12 +10,12 @@ fn read(spec: &str) -> Result<ReplicationController, String> {
     );
     let mut read = read::manifests("a.yaml", text.as_bytes()).map_err(|refusals| refusals.to_string())?;
     let mut object = read.remove(0).object;
-    default::object(&mut object);
+    default::apply_defaults(&mut object);
     Ok(object::into(object).unwrap())
 }
 
 #[test]
-fn its_pods_are_those_with_the_labels_of_its_template() {
+fn selector_and_labels_default_to_the_template_labels() {
     let labels = [("app".to_owned(), "a".to_owned())].into();
     let controller = read("").unwrap();
     assert_eq!(controller.spec.unwrap().selector, labels);

@@ -1,7 +1,7 @@
 //! Container resources other than CPU and memory, and in-place resize.
 
-use crate::refusals::{check, pod};
-use model::huge_pages::{SIZES, Size};
+use crate::refusals::{assert_single_error, pod};
+use model::huge_pages::{PageSize, SIZES};
 use model::{default, extended, object, read, resize};
 use proto::v1::{Pod, PodSpec};
 
@@ -11,7 +11,7 @@ fn spec(container: &str, rest: &str) -> PodSpec {
     let text = pod(container, rest);
     let mut read = read::manifests("f.yaml", text.as_bytes()).expect("a good pod");
     let mut object = read.remove(0).object;
-    default::object(&mut object);
+    default::apply_defaults(&mut object);
     let pod = object::into::<Pod>(object);
     pod.and_then(|pod| pod.spec).expect("a spec")
 }
@@ -24,19 +24,19 @@ fn the_limit_of_an_extended_resource_is_its_request() {
 }
 
 #[test]
-fn huge_pages_are_not_shared_and_a_volume_has_those_of_its_pod() {
+fn huge_page_requests_equal_limits_and_volumes_match_the_pod() {
     let text = pod(
         ", resources: {requests: {hugepages-2Mi: 2Mi}, limits: {hugepages-2Mi: 4Mi}}",
         "",
     );
-    check(
+    assert_single_error(
         &text,
         &format!("{RESOURCES}.requests[hugepages-2Mi]"),
         "cannot be overcommitted: must be the limit, 4Mi",
     );
     let [small, large] = SIZES;
     let size = |limits: &str, medium: &str| {
-        Size::of_medium(
+        PageSize::from_medium(
             medium,
             &spec(&format!(", resources: {{limits: {{{limits}}}}}"), ""),
         )
@@ -59,7 +59,7 @@ fn huge_pages_are_not_shared_and_a_volume_has_those_of_its_pod() {
             .contains("write hugepages-1Gi")
     );
     let text = pod("", ", volumes: [{name: v, emptyDir: {medium: HugePages}}]");
-    check(
+    assert_single_error(
         &text,
         "spec.volumes[0].emptyDir.medium",
         "needs pages: write hugepages-2Mi",
@@ -67,7 +67,7 @@ fn huge_pages_are_not_shared_and_a_volume_has_those_of_its_pod() {
 }
 
 #[test]
-fn an_extended_resource_is_taken_whole_and_not_shared() {
+fn extended_resources_are_integers_without_overcommit() {
     for (resources, field, message) in [
         ("limits: {a.b/c: 500m}", "limits[a.b/c]", "must be a whole number"),
         ("limits: {a.b/c: -1}", "limits[a.b/c]", "must not be negative"),
@@ -98,16 +98,16 @@ fn an_extended_resource_is_taken_whole_and_not_shared() {
         ),
     ] {
         let text = pod(&format!(", resources: {{{resources}}}"), "");
-        check(&text, &format!("{RESOURCES}.{field}"), message);
+        assert_single_error(&text, &format!("{RESOURCES}.{field}"), message);
     }
     let many = (0..=extended::KINDS_MAX).map(|number| format!("a.b/c{number:02}: 1"));
     let many = many.collect::<Vec<_>>().join(", ");
     let text = pod(&format!(", resources: {{limits: {{{many}}}}}"), "");
-    check(&text, &format!("{RESOURCES}.limits[a.b/c32]"), "is one too many");
+    assert_single_error(&text, &format!("{RESOURCES}.limits[a.b/c32]"), "is one too many");
 }
 
 #[test]
-fn a_policy_that_asks_for_nothing_is_not_stored() {
+fn default_resize_policy_is_not_stored() {
     let idle = ", resizePolicy: [{resourceName: cpu, restartPolicy: NotRequired}, {resourceName: memory}]";
     assert_eq!(spec(idle, ""), spec("", ""));
     let one =
@@ -118,20 +118,20 @@ fn a_policy_that_asks_for_nothing_is_not_stored() {
         [false, true]
     );
     let path = "spec.containers[0].resizePolicy";
-    check(
+    assert_single_error(
         &pod(one, ", restartPolicy: Never"),
         path,
         "cannot be RestartContainer",
     );
     let twice = pod(", resizePolicy: [{resourceName: cpu}, {resourceName: cpu}]", "");
-    check(
+    assert_single_error(
         &twice,
         &format!("{path}[1].resourceName"),
         "cpu has a policy already",
     );
     let other = pod(", resizePolicy: [{resourceName: disk}]", "");
-    check(&other, &format!("{path}[0].resourceName"), "");
-    check(
+    assert_single_error(&other, &format!("{path}[0].resourceName"), "");
+    assert_single_error(
         &pod("", ", heldRequests: {cpu: 1}"),
         "spec.heldRequests",
         "is set by the cluster",
@@ -139,15 +139,15 @@ fn a_policy_that_asks_for_nothing_is_not_stored() {
 }
 
 #[test]
-fn a_resize_changes_and_adds_cpu_and_memory_and_takes_nothing_away() {
+fn resize_changes_cpu_and_memory_but_removes_nothing() {
     let with = |resources: &str| spec(&format!(", resources: {{{resources}}}"), "");
     let before = with("limits: {cpu: 1, ephemeral-storage: 1Gi}");
     let wanted = with("limits: {cpu: 2, memory: 1Gi, ephemeral-storage: 2Gi}");
     let after = with("limits: {cpu: 2, memory: 1Gi, ephemeral-storage: 1Gi}");
     assert!(resize::differs(&before, &after) && !resize::differs(&before, &before));
-    assert_eq!(resize::resized(&before, &wanted), Ok(after));
+    assert_eq!(resize::apply_resize(&before, &wanted), Ok(after));
     let refused = |before: &PodSpec, wanted: &PodSpec| -> Vec<String> {
-        let errors = resize::resized(before, wanted).expect_err("refusals");
+        let errors = resize::apply_resize(before, wanted).expect_err("refusals");
         errors.into_iter().map(|error| error.path).collect()
     };
     assert_eq!(
@@ -165,5 +165,5 @@ fn a_resize_changes_and_adds_cpu_and_memory_and_takes_nothing_away() {
         ["spec.initContainers[0].resources"]
     );
     let sidecar = |cpu| first(", restartPolicy: Always", cpu);
-    assert_eq!(resize::resized(&sidecar(1), &sidecar(2)), Ok(sidecar(2)));
+    assert_eq!(resize::apply_resize(&sidecar(1), &sidecar(2)), Ok(sidecar(2)));
 }

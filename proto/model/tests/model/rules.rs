@@ -1,6 +1,6 @@
 //! CEL validation rules of a CRD: which rules are rejected, and how the others validate custom resources.
 
-use model::custom::{Definitions, Meter};
+use model::custom::{CostMeter, Definitions};
 use model::read;
 use proto::v1::ObjectMeta;
 use serde_json::{Value, json};
@@ -78,40 +78,44 @@ fn definitions(text: &str) -> Definitions {
     let mut manifests =
         read::manifests("crd.yaml", text.as_bytes()).unwrap_or_else(|refusals| panic!("{refusals}"));
     let mut definitions = Definitions::default();
-    definitions.expect(manifests.remove(0).object);
+    definitions.insert_pending(manifests.remove(0).object);
     definitions
 }
 
-fn broken_of(metadata: ObjectMeta, spec: Value, before: Option<Value>) -> Vec<String> {
+fn violations_with_metadata(metadata: ObjectMeta, spec: Value, before: Option<Value>) -> Vec<String> {
     let definitions = definitions(ROUTES);
     let version = definitions
         .get("routes.example.com")
-        .and_then(|it| it.kept())
+        .and_then(|it| it.storage_version())
         .expect("ROUTES has a storage version");
-    let object = |spec| version.written(metadata.clone(), json!({ "spec": spec }));
-    let broken = version.broken(&object(spec), before.map(object).as_ref(), &mut Meter::default());
-    let told = broken.iter().map(|broken| match broken.reason {
+    let object = |spec| version.to_stored(metadata.clone(), json!({ "spec": spec }));
+    let broken = version.rule_violations(
+        &object(spec),
+        before.map(object).as_ref(),
+        &mut CostMeter::default(),
+    );
+    let message = broken.iter().map(|broken| match broken.reason {
         "FieldValueInvalid" => format!("{}: {}", broken.error.path, broken.error.message),
         reason => format!("{}: {} {reason}", broken.error.path, broken.error.message),
     });
-    told.collect()
+    message.collect()
 }
 
-fn broken(spec: Value, before: Option<Value>) -> Vec<String> {
-    broken_of(named("one"), spec, before)
+fn violations(spec: Value, before: Option<Value>) -> Vec<String> {
+    violations_with_metadata(named("one"), spec, before)
 }
 
 #[test]
-fn each_rule_is_held_against_the_value_that_it_stands_at() {
+fn each_rule_validates_the_value_of_its_schema() {
     let right = json!({
         "least": 5, "time-out": "30s", "share": 1, "port": "http", "class": null, "size": 3, "hosts": ["a", "b"], "limits": { "cpu": "1m" },
     });
-    assert_eq!(broken(right, None), [""; 0]);
+    assert_eq!(violations(right, None), [""; 0]);
     let wrong = json!({
         "least": 6, "time-out": "1d", "share": 1.5, "port": 0, "size": 2, "hosts": ["a", "::1", "a"], "limits": { "cpu": "0", "gpu": "x" },
     });
     assert_eq!(
-        broken(wrong, None),
+        violations(wrong, None),
         [
             "spec.least: must be at most 5 FieldValueForbidden",
             "spec: failed rule: self.?time__dash__out.orValue(duration('1s')) < duration('1m')",
@@ -127,7 +131,7 @@ fn each_rule_is_held_against_the_value_that_it_stands_at() {
 }
 
 #[test]
-fn rules_see_the_name_also_where_it_is_still_to_be_made() {
+fn rules_see_the_name_from_generate_name() {
     let begun = |begun: &str| ObjectMeta {
         generate_name: begun.to_owned(),
         ..Default::default()
@@ -138,24 +142,24 @@ fn rules_see_the_name_also_where_it_is_still_to_be_made() {
         (begun("123"), 0),
         (begun("1234"), 1),
     ] {
-        assert_eq!(broken_of(metadata, json!({}), None).len(), count);
+        assert_eq!(violations_with_metadata(metadata, json!({}), None).len(), count);
     }
 }
 
 #[test]
-fn a_change_is_held_against_what_was_there() {
+fn transition_rules_compare_with_the_previous_value() {
     let listener = |name: &str, port: u16| json!({ "name": name, "port": port });
     let before = json!({ "class": "a", "size": 9, "zones": ["a", "b"], "listeners": [listener("a", 1), listener("b", 2)] });
     let moved = json!({ "class": "a", "size": 9, "zones": ["b", "a"], "listeners": [listener("c", 3), listener("a", 1)] });
-    assert_eq!(broken(moved.clone(), Some(before.clone())), [""; 0]);
+    assert_eq!(violations(moved.clone(), Some(before.clone())), [""; 0]);
     assert_eq!(
-        broken(moved, Some(json!({ "class": null }))),
+        violations(moved, Some(json!({ "class": null }))),
         [""; 0],
         "nothing was there"
     );
     let changed = json!({ "class": "b", "size": 8, "zones": ["a", "c"], "listeners": [listener("b", 1)] });
     assert_eq!(
-        broken(changed, Some(before)),
+        violations(changed, Some(before)),
         [
             "spec.class: is immutable",
             "spec.listeners[0].port: is immutable",
@@ -166,29 +170,29 @@ fn a_change_is_held_against_what_was_there() {
 }
 
 #[test]
-fn what_was_wrong_before_there_was_a_rule_may_stay_as_it_is() {
+fn unchanged_invalid_values_are_ratcheted() {
     let before = json!({ "hosts": ["::1"], "port": 0 });
     assert_eq!(
-        broken(json!({ "hosts": ["::1"], "port": 1 }), Some(before.clone())),
+        violations(json!({ "hosts": ["::1"], "port": 1 }), Some(before.clone())),
         [""; 0]
     );
     assert_eq!(
-        broken(json!({ "hosts": ["::1", "a"], "port": 0 }), Some(before)),
+        violations(json!({ "hosts": ["::1", "a"], "port": 0 }), Some(before)),
         ["spec.hosts[0]: is an address"]
     );
 }
 
 #[test]
-fn an_object_that_makes_a_rule_dear_is_refused() {
+fn object_that_exceeds_the_cost_limit_is_rejected() {
     let hosts =
         |count: usize| json!({ "hosts": Vec::from_iter((0..count).map(|number| format!("h{number}"))) });
-    assert_eq!(broken(hosts(100), None), [""; 0]);
-    let told = "spec.hosts: are not unique (the rule could not be evaluated: it exceeds the cost limit of 1000000 steps)";
-    assert_eq!(broken(hosts(1000), None), [told]);
+    assert_eq!(violations(hosts(100), None), [""; 0]);
+    let message = "spec.hosts: are not unique (the rule could not be evaluated: it exceeds the cost limit of 1000000 steps)";
+    assert_eq!(violations(hosts(1000), None), [message]);
 }
 
 #[test]
-fn a_rule_that_can_not_be_carried_out_is_refused_with_its_definition() {
+fn invalid_rule_is_rejected_with_its_crd() {
     let share = "rule: self * 2.0 <= 2.0";
     for (from, to, words) in [
         (
@@ -244,8 +248,8 @@ fn a_rule_that_can_not_be_carried_out_is_refused_with_its_definition() {
         ),
     ] {
         let refusals = read::manifests("crd.yaml", ROUTES.replacen(from, to, 1).as_bytes()).err();
-        let told = refusals.map(|refusals| refusals.to_string()).unwrap_or_default();
-        assert!(told.contains(words), "{to}: {told}");
+        let message = refusals.map(|refusals| refusals.to_string()).unwrap_or_default();
+        assert!(message.contains(words), "{to}: {message}");
     }
 }
 
@@ -266,17 +270,17 @@ fn patterns_are_read_as_go_reads_them() {
         ));
         let version = definitions
             .get("routes.example.com")
-            .and_then(|it| it.kept())
+            .and_then(|it| it.storage_version())
             .expect("ROUTES has a storage version");
         for (text, count) in [(right, 0), (other, 1)] {
-            let said = json!({ "spec": { "text": text } });
-            let broken = version.broken(
-                &version.written(named("one"), said.clone()),
+            let content = json!({ "spec": { "text": text } });
+            let broken = version.rule_violations(
+                &version.to_stored(named("one"), content.clone()),
                 None,
-                &mut Meter::default(),
+                &mut CostMeter::default(),
             );
             assert_eq!(
-                (version.check(&said).len(), broken.len()),
+                (version.validate(&content).len(), broken.len()),
                 (count, count),
                 "{pattern} {text}"
             );

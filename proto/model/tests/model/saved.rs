@@ -3,7 +3,7 @@
 use model::read::manifests;
 
 /// Returns the lines of the error output.
-fn refused(text: &str) -> Vec<String> {
+fn error_lines(text: &str) -> Vec<String> {
     match manifests("f.yaml", text.as_bytes()) {
         Ok(read) => panic!("nothing refused, {} objects read", read.len()),
         Err(refusals) => refusals.to_string().lines().map(str::to_owned).collect(),
@@ -11,7 +11,7 @@ fn refused(text: &str) -> Vec<String> {
 }
 
 #[test]
-fn a_character_that_only_looks_right_is_named_with_its_place() {
+fn lookalike_character_is_reported_with_its_position() {
     let begin = "apiVersion: v1\nkind: ConfigMap\nmetadata:\n  name: a\n";
     for (right, wrong, place, what) in [
         (
@@ -54,7 +54,7 @@ fn a_character_that_only_looks_right_is_named_with_its_place() {
             "a byte-order mark (U+FEFF): remove it",
         ),
     ] {
-        let refused = refused(&begin.replace(right, wrong));
+        let refused = error_lines(&begin.replace(right, wrong));
         let start = format!("f.yaml:{place}: ");
         assert!(
             refused
@@ -66,8 +66,8 @@ fn a_character_that_only_looks_right_is_named_with_its_place() {
 }
 
 #[test]
-fn a_fence_of_markdown_is_recognised() {
-    let fenced = refused("```yaml\napiVersion: v1\nkind: Namespace\nmetadata: {name: a}\n```\n");
+fn markdown_code_fence_is_recognized() {
+    let fenced = error_lines("```yaml\napiVersion: v1\nkind: Namespace\nmetadata: {name: a}\n```\n");
     assert_eq!(
         fenced[0],
         "f.yaml:1:1: not valid YAML: ``` begins and ends code in Markdown; remove the line"
@@ -75,9 +75,9 @@ fn a_fence_of_markdown_is_recognised() {
 }
 
 #[test]
-fn texts_of_any_script_are_shown_as_they_are_and_never_steer_a_terminal() {
+fn errors_keep_non_latin_text_and_escape_control_sequences() {
     let named = |name: &str| {
-        let refused = refused(&format!(
+        let refused = error_lines(&format!(
             "apiVersion: v1\nkind: Namespace\nmetadata: {{name: \"{name}\"}}\n"
         ));
         refused[0].clone()
@@ -95,12 +95,13 @@ fn texts_of_any_script_are_shown_as_they_are_and_never_steer_a_terminal() {
     }
     let steering = named("a\\e[31m");
     assert!(steering.contains("`a\\u{1b}[31m`"), "{steering}");
-    let key = refused("apiVersion: v1\nkind: Namespace\nmetadata: {name: a, labels: {\"a\\e[31m\": b}}\n");
+    let key =
+        error_lines("apiVersion: v1\nkind: Namespace\nmetadata: {name: a, labels: {\"a\\e[31m\": b}}\n");
     assert!(!key[0].contains('\u{1b}'), "{key:?}");
 }
 
 #[test]
-fn a_manifest_is_read_however_it_was_saved() {
+fn manifest_parses_in_every_supported_encoding() {
     let text = "apiVersion: v1\nkind: ConfigMap\nmetadata:\n  name: a\ndata:\n  k: \"\u{e4}\u{6211}\"\n";
     let wanted = &manifests("f.yaml", text.as_bytes()).unwrap()[0].object;
     let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();

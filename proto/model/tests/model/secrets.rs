@@ -1,11 +1,11 @@
 //! Validation of Secrets and of the pods that reference them.
 
-use crate::refusals::{check, pod};
+use crate::refusals::{assert_single_error, pod};
 use model::read::manifests;
 use model::write;
 
 #[test]
-fn secrets_have_what_their_types_ask_for() {
+fn secret_types_require_their_keys() {
     let secret = |rest: &str| format!("{{apiVersion: v1, kind: Secret, metadata: {{name: s}}, {rest}}}\n");
     for (rest, path, message) in [
         ("stringData: {a/b: c}", "data[a/b]", "`a/b` may have letters"),
@@ -50,10 +50,10 @@ fn secrets_have_what_their_types_ask_for() {
             "kubernetes.io/service-account-token is not supported yet; `ctl create token ACCOUNT`",
         ),
     ] {
-        check(&secret(rest), path, message);
+        assert_single_error(&secret(rest), path, message);
     }
     let large = "x".repeat(1024 * 1024 + 1);
-    check(
+    assert_single_error(
         &secret(&format!("stringData: {{a: {large}}}")),
         "data",
         "has 1048577 bytes, at most 1048576 are allowed",
@@ -75,13 +75,13 @@ fn secrets_have_what_their_types_ask_for() {
             "is required",
         ),
     ] {
-        check(
+        assert_single_error(
             &pod(container, ""),
             &format!("spec.containers[0].{path}"),
             message,
         );
     }
-    check(
+    assert_single_error(
         &pod("", ", volumes: [{name: v, secret: {}}]"),
         "spec.volumes[0].secret.secretName",
         "is required",

@@ -1,7 +1,7 @@
 //! Defaulting and validation of Services, and the values that an update preserves.
 
-use crate::refusals::check;
-use model::kinds::service::follow;
+use crate::refusals::assert_single_error;
+use model::kinds::service::carry_over_allocations;
 use model::read::manifests;
 use model::{default, object, validate};
 use proto::v1::int_or_string::Value;
@@ -17,7 +17,7 @@ fn read(spec: &str) -> Object {
     let mut read =
         manifests("f.yaml", manifest(spec).as_bytes()).unwrap_or_else(|refusals| panic!("{refusals}"));
     let mut object = read.remove(0).object;
-    default::object(&mut object);
+    default::apply_defaults(&mut object);
     object
 }
 
@@ -51,7 +51,7 @@ fn kubernetes_defaults_are_filled_in() {
 }
 
 /// Each case has a spec and the only expected error: its path relative to the spec, and the start of its message.
-const REFUSED: &[(&str, &str, &str)] = &[
+const INVALID: &[(&str, &str, &str)] = &[
     (
         "type: NodePorts, ports: [{port: 80}]",
         "type",
@@ -194,14 +194,14 @@ const REFUSED: &[(&str, &str, &str)] = &[
 ];
 
 #[test]
-fn each_mistake_is_refused_with_its_place() {
-    for (spec, path, message) in REFUSED {
-        check(&manifest(spec), &format!("spec.{path}"), message);
+fn invalid_services_are_rejected_with_their_field_path() {
+    for (spec, path, message) in INVALID {
+        assert_single_error(&manifest(spec), &format!("spec.{path}"), message);
     }
 }
 
 /// Builds a stored Service with an allocated cluster IP and node port.
-fn chosen(spec: &str, address: &str, node_port: i32) -> Service {
+fn allocated(spec: &str, address: &str, node_port: i32) -> Service {
     let mut service = service(spec);
     let it = service.spec.as_mut().unwrap();
     address.clone_into(&mut it.cluster_ip);
@@ -210,16 +210,16 @@ fn chosen(spec: &str, address: &str, node_port: i32) -> Service {
 }
 
 /// Changes only the type, as a patch would.
-fn turned(before: &Service, of: &str) -> Service {
+fn with_type(before: &Service, of: &str) -> Service {
     let mut service = before.clone();
     of.clone_into(&mut service.spec.as_mut().unwrap().r#type);
     service
 }
 
 #[test]
-fn what_was_chosen_stays_as_long_as_the_type_has_it() {
-    let before = chosen("type: NodePort, ports: [{port: 80}]", "10.96.3.4", 31_000);
-    let mut named = turned(&before, "ExternalName");
+fn allocations_are_kept_while_the_type_uses_them() {
+    let before = allocated("type: NodePort, ports: [{port: 80}]", "10.96.3.4", 31_000);
+    let mut named = with_type(&before, "ExternalName");
     "mail.example".clone_into(&mut named.spec.as_mut().unwrap().external_name);
     for (after, address, node_port) in [
         (
@@ -243,13 +243,13 @@ fn what_was_chosen_stays_as_long_as_the_type_has_it() {
             30_500,
         ),
         (service(PORT), "10.96.3.4", 0),
-        (turned(&before, "ClusterIP"), "10.96.3.4", 0),
+        (with_type(&before, "ClusterIP"), "10.96.3.4", 0),
         (named, "", 0),
     ] {
         let mut object = object::from(after);
-        default::object(&mut object);
+        default::apply_defaults(&mut object);
         let mut service: Service = object::into(object).unwrap();
-        follow(&mut service, &before);
+        carry_over_allocations(&mut service, &before);
         let it = spec(&service);
         assert_eq!(
             (it.cluster_ip.as_str(), it.ports[0].node_port),
@@ -263,9 +263,9 @@ fn what_was_chosen_stays_as_long_as_the_type_has_it() {
 }
 
 #[test]
-fn an_address_can_not_change() {
-    let before = object::from(chosen(PORT, "10.96.3.4", 0));
-    let after = object::from(chosen(PORT, "10.96.3.5", 0));
+fn cluster_ip_is_immutable() {
+    let before = object::from(allocated(PORT, "10.96.3.4", 0));
+    let after = object::from(allocated(PORT, "10.96.3.5", 0));
     let errors = validate::update(&before, &after);
     assert_eq!(errors.len(), 1, "{errors:?}");
     assert_eq!(errors[0].path, "spec.clusterIP");
@@ -276,7 +276,7 @@ fn an_address_can_not_change() {
 }
 
 #[test]
-fn endpoints_lead_nowhere_that_means_something_else_to_a_node() {
+fn endpoint_slices_reject_special_addresses() {
     let slice = |rest: &str| {
         format!("{{apiVersion: discovery.k8s.io/v1, kind: EndpointSlice, metadata: {{name: s}}, {rest}}}\n")
     };
@@ -287,7 +287,7 @@ fn endpoints_lead_nowhere_that_means_something_else_to_a_node() {
         let text = slice(&format!(
             "addressType: IPv4, endpoints: [{{addresses: [{address}]}}]"
         ));
-        check(
+        assert_single_error(
             &text,
             "endpoints[0].addresses[0]",
             &format!("{address} is a loopback, link-local"),
@@ -311,19 +311,19 @@ fn endpoints_lead_nowhere_that_means_something_else_to_a_node() {
             "`` appears twice",
         ),
     ] {
-        check(&slice(rest), path, message);
+        assert_single_error(&slice(rest), path, message);
     }
 }
 
 /// `kubectl patch`, `kubectl apply` and `ctl edit` send all other fields back unchanged.
 #[test]
-fn a_change_of_the_type_alone_is_not_refused_for_what_the_old_type_brought() {
+fn type_change_tolerates_leftovers_of_the_old_type() {
     let before = read("type: LoadBalancer, clusterIP: 10.96.0.8, ports: [{port: 80, nodePort: 30080}]");
     let changed = |kind: &str, node_port: u16| {
         let mut after = model::write::json(&before);
         after["spec"]["type"] = kind.into();
         after["spec"]["ports"][0]["nodePort"] = node_port.into();
-        model::read::changed("f.json", after.to_string().as_bytes(), &before).map(drop)
+        model::read::edited_manifests("f.json", after.to_string().as_bytes(), &before).map(drop)
     };
     assert_eq!(changed("NodePort", 30080), Ok(()));
     assert_eq!(changed("ClusterIP", 30080), Ok(()));

@@ -1,27 +1,27 @@
 //! Validation and rollout progress of StatefulSets.
 
-use crate::refusals::check;
+use crate::refusals::assert_single_error;
 use model::rules::Progress;
 use model::{object, read, validate};
 use proto::v1::{Object, StatefulSet, StatefulSetStatus};
 
-fn text(name: &str, more: &str) -> String {
+fn manifest(name: &str, more: &str) -> String {
     format!(
         "{{apiVersion: apps/v1, kind: StatefulSet, metadata: {{name: {name}}}, spec: {{selector: {{matchLabels: {{a: b}}}}, \
          template: {{metadata: {{labels: {{a: b}}}}, spec: {{containers: [{{name: c, image: i}}]}}}}{more}}}}}\n"
     )
 }
 
-fn set(more: &str) -> Object {
-    let mut all = read::manifests("f.yaml", text("db", more).as_bytes()).expect("the manifest is valid");
+fn stateful_set(more: &str) -> Object {
+    let mut all = read::manifests("f.yaml", manifest("db", more).as_bytes()).expect("the manifest is valid");
     all.remove(0).object
 }
 
 #[test]
-fn what_could_not_work_is_refused_by_name() {
+fn invalid_stateful_set_fields_are_rejected() {
     let long = "a".repeat(53);
-    check(
-        &text(&long, ""),
+    assert_single_error(
+        &manifest(&long, ""),
         "metadata.name",
         "must have at most 52 characters",
     );
@@ -44,8 +44,8 @@ fn what_could_not_work_is_refused_by_name() {
         ("ordinals: {start: -1}", "ordinals.start", "must be at least 0"),
         ("serviceName: a.b", "serviceName", ""),
     ] {
-        check(
-            &text("db", &format!(", {more}")),
+        assert_single_error(
+            &manifest("db", &format!(", {more}")),
             &format!("spec.{path}"),
             message,
         );
@@ -53,9 +53,9 @@ fn what_could_not_work_is_refused_by_name() {
 }
 
 #[test]
-fn what_pods_are_found_by_cannot_change() {
+fn service_name_and_management_policy_are_immutable() {
     let paths = |more| {
-        let changed = validate::update(&set(""), &set(more)).into_iter();
+        let changed = validate::update(&stateful_set(""), &stateful_set(more)).into_iter();
         changed.map(|error| error.path).collect::<Vec<_>>()
     };
     assert_eq!(paths(", serviceName: peers"), ["spec.serviceName"]);
@@ -67,9 +67,9 @@ fn what_pods_are_found_by_cannot_change() {
 }
 
 #[test]
-fn a_partitioned_rollout_is_waited_for_down_to_the_partition() {
+fn partitioned_rollout_completes_at_the_partition() {
     let progress = |more: &str, updated, available| {
-        let mut set: StatefulSet = object::into(set(&format!(", replicas: 3{more}"))).expect("one");
+        let mut set: StatefulSet = object::into(stateful_set(&format!(", replicas: 3{more}"))).expect("one");
         set.status = Some(StatefulSetStatus {
             replicas: 3,
             updated_replicas: updated,
@@ -94,7 +94,7 @@ fn a_partitioned_rollout_is_waited_for_down_to_the_partition() {
 }
 
 #[test]
-fn its_pods_are_its_own_and_run_for_ever() {
+fn template_must_match_the_selector_and_restart_always() {
     for (from, to, path) in [
         (
             "spec: {containers",
@@ -114,8 +114,8 @@ fn its_pods_are_its_own_and_run_for_ever() {
         ("{matchLabels: {a: b}}", "{}", "spec.selector"),
     ] {
         for kind in ["StatefulSet", "DaemonSet"] {
-            check(
-                &text("db", "").replace("StatefulSet", kind).replace(from, to),
+            assert_single_error(
+                &manifest("db", "").replace("StatefulSet", kind).replace(from, to),
                 path,
                 "",
             );

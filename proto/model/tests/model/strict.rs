@@ -5,11 +5,11 @@ mod bounds;
 use model::read::manifests;
 
 /// Returns the lines of the error output.
-fn refused(text: &str) -> Vec<String> {
-    refused_bytes(text.as_bytes())
+fn error_lines(text: &str) -> Vec<String> {
+    error_lines_for_bytes(text.as_bytes())
 }
 
-fn refused_bytes(bytes: &[u8]) -> Vec<String> {
+fn error_lines_for_bytes(bytes: &[u8]) -> Vec<String> {
     match manifests("f.yaml", bytes) {
         Ok(read) => panic!("nothing refused, {} objects read", read.len()),
         Err(refusals) => refusals.to_string().lines().map(str::to_owned).collect(),
@@ -32,21 +32,21 @@ fn pod(lines: &str) -> String {
 }
 
 #[track_caller]
-fn assert_refused(text: &str, lines: &[&str]) {
-    assert_eq!(refused(text), lines, "\n{text}");
+fn assert_errors(text: &str, lines: &[&str]) {
+    assert_eq!(error_lines(text), lines, "\n{text}");
 }
 
 #[test]
-fn an_unknown_field_gets_place_path_and_suggestion() {
-    assert_refused(
+fn unknown_field_error_has_position_path_and_suggestion() {
+    assert_errors(
         &pod("imge: nginx"),
         &["f.yaml:9:5: spec.containers[0].imge: unknown field; did you mean `image`?"],
     );
 }
 
 #[test]
-fn a_field_of_kubernetes_is_not_supported_yet() {
-    assert_refused(
+fn unsupported_kubernetes_field_is_reported_as_such() {
+    assert_errors(
         &pod("volumeDevices: [{name: a, devicePath: /dev/a}]"),
         &["f.yaml:9:5: spec.containers[0].volumeDevices: not supported yet: remove it"],
     );
@@ -55,17 +55,17 @@ fn a_field_of_kubernetes_is_not_supported_yet() {
 
 /// Otherwise a manifest that was applied earlier would require newer agents and recreate its pods.
 #[test]
-fn a_default_that_is_written_out_is_read_as_silence() {
+fn explicit_default_parses_like_an_unset_field() {
     let with = |spec: &str| {
         format!(
             "apiVersion: v1\nkind: Pod\nmetadata: {{name: a}}\nspec: {{containers: [{{name: a, image: b}}]{spec}}}\n"
         )
     };
     let plain = accepted(&with(""));
-    let said = accepted(&with(
+    let explicit = accepted(&with(
         ", dnsPolicy: ClusterFirst, dnsConfig: {}, subdomain: '', hostAliases: [], setHostnameAsFQDN: false",
     ));
-    assert_eq!(said[0].object, plain[0].object);
+    assert_eq!(explicit[0].object, plain[0].object);
     let paths = [
         "dnsPolicy",
         "dnsConfig",
@@ -74,7 +74,7 @@ fn a_default_that_is_written_out_is_read_as_silence() {
         "setHostnameAsFQDN",
     ];
     assert_eq!(
-        said[0].empty,
+        explicit[0].empty,
         paths.map(|path| format!("spec.{path}")),
         "they replace what was there"
     );
@@ -82,7 +82,7 @@ fn a_default_that_is_written_out_is_read_as_silence() {
 }
 
 #[test]
-fn a_default_of_kubernetes_is_taken_where_it_is_what_happens_anyway() {
+fn kubernetes_defaults_without_effect_are_accepted() {
     let with = |spec: &str| {
         format!(
             "apiVersion: v1\nkind: Pod\nmetadata: {{name: a}}\nspec: {{containers: [{{name: a, image: b}}], {spec}}}\n"
@@ -91,8 +91,8 @@ fn a_default_of_kubernetes_is_taken_where_it_is_what_happens_anyway() {
     accepted(&with(
         "dnsPolicy: \"ClusterFirst\", schedulerName: default-scheduler, enableServiceLinks: true, priority: 0",
     ));
-    let links = |said: bool| {
-        accepted(&with(&format!("enableServiceLinks: {said}")))
+    let links = |explicit: bool| {
+        accepted(&with(&format!("enableServiceLinks: {explicit}")))
             .remove(0)
             .object
     };
@@ -112,14 +112,14 @@ fn a_default_of_kubernetes_is_taken_where_it_is_what_happens_anyway() {
         "stdin: false\nstdinOnce: false\ntty: false\nterminationMessagePolicy: File",
     ));
     accepted("apiVersion: v1\nkind: Namespace\nmetadata: {name: a}\nspec: {finalizers: [kubernetes]}\n");
-    let refused = refused(&with("schedulerName: mine"));
+    let refused = error_lines(&with("schedulerName: mine"));
     let message = "schedulerName: not supported yet: remove it";
     assert!(refused.len() == 1 && refused[0].ends_with(message), "{refused:?}");
 }
 
 #[test]
-fn a_duplicate_key_is_refused_at_its_second_place() {
-    assert_refused(
+fn duplicate_key_is_reported_at_its_second_occurrence() {
+    assert_errors(
         &pod("image: nginx:2\nimge: nginx"),
         &[
             "f.yaml:9:5: duplicate key `image`",
@@ -129,8 +129,8 @@ fn a_duplicate_key_is_refused_at_its_second_place() {
 }
 
 #[test]
-fn wrong_types_say_what_to_write() {
-    assert_refused(
+fn type_errors_suggest_a_fix() {
+    assert_errors(
         &pod(
             "command: sleep 10\nargs: [1, true, \"2\"]\nworkingDir: {a: b}\nports: {containerPort: 80}\nvolumeDevices: [{}]",
         ),
@@ -143,7 +143,7 @@ fn wrong_types_say_what_to_write() {
             "f.yaml:13:5: spec.containers[0].volumeDevices: not supported yet: remove it",
         ],
     );
-    assert_refused(
+    assert_errors(
         &pod("ports:\n- containerPort: \"80\"\n- containerPort: 1.5\n- containerPort: 99999999999"),
         &[
             "f.yaml:10:22: spec.containers[0].ports[0].containerPort: must be a number, is a string: write 80 without quotes",
@@ -154,8 +154,8 @@ fn wrong_types_say_what_to_write() {
 }
 
 #[test]
-fn old_booleans_are_refused() {
-    assert_refused(
+fn yaml_1_1_booleans_are_rejected() {
+    assert_errors(
         &pod("securityContext:\n  privileged: yes\n  runAsNonRoot: \"true\"\nenv:\n- name: A\n  value: on"),
         &[
             "f.yaml:10:19: spec.containers[0].securityContext.privileged: must be true or false: write true instead of yes",
@@ -166,16 +166,16 @@ fn old_booleans_are_refused() {
 }
 
 #[test]
-fn an_unquoted_number_is_no_label() {
-    assert_refused(
+fn unquoted_number_is_rejected_as_a_label_value() {
+    assert_errors(
         "apiVersion: v1\nkind: Namespace\nmetadata:\n  name: a\n  labels:\n    ver: 1.10\n",
         &["f.yaml:6:10: metadata.labels[ver]: must be a string, is a number: write \"1.10\" with quotes"],
     );
 }
 
 #[test]
-fn a_bad_quantity_says_what_was_meant() {
-    assert_refused(
+fn invalid_quantity_error_suggests_a_suffix() {
+    assert_errors(
         &pod("resources:\n  limits:\n    memory: 128MB\n    cpu: half"),
         &[
             "f.yaml:11:17: spec.containers[0].resources.limits[memory]: `128MB` is not a quantity such as 500m, 0.5, 2 or 1Gi; did you mean Mi or M?",
@@ -185,49 +185,49 @@ fn a_bad_quantity_says_what_was_meant() {
 }
 
 #[test]
-fn a_tab_is_refused_with_its_place() {
-    assert_refused(
+fn tab_indentation_is_reported_with_its_position() {
+    assert_errors(
         "apiVersion: v1\nkind: Namespace\nmetadata:\n\tname: a\n",
         &["f.yaml:4:2: a tab cannot indent YAML: use spaces"],
     );
-    assert_refused(
+    assert_errors(
         "apiVersion: v1\nkind: Namespace\nmetadata:\n  name: a\n  \tlabels: {}\n",
         &["f.yaml:5:3: a tab cannot indent YAML: use spaces"],
     );
 }
 
 #[test]
-fn an_alias_is_read_as_what_it_repeats() {
+fn alias_expands_to_its_anchor() {
     let read = accepted(
         "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: a, labels: &l {app: web}, annotations: *l}\ndata: *l\n",
     );
     assert_eq!(model::object::meta(&read[0].object).annotations["app"], "web");
-    assert_refused(
+    assert_errors(
         "a: &a [*a]\n",
         &["f.yaml:1:8: the alias is inside the node that it refers to"],
     );
-    assert_refused("a: *b\n", &["f.yaml:1:4: an alias to an undefined anchor"]);
+    assert_errors("a: *b\n", &["f.yaml:1:4: an alias to an undefined anchor"]);
 }
 
 #[test]
-fn invalid_utf8_has_a_place() {
+fn invalid_utf8_is_reported_with_its_position() {
     assert_eq!(
-        refused_bytes(b"apiVersion: v1\nkind: \xff"),
+        error_lines_for_bytes(b"apiVersion: v1\nkind: \xff"),
         ["f.yaml:2:7: invalid UTF-8: byte 0xff; save the file as UTF-8"]
     );
     assert_eq!(
-        refused_bytes(b"\xff\xfea"),
+        error_lines_for_bytes(b"\xff\xfea"),
         ["f.yaml:1:1: the file is damaged UTF-16; save it as UTF-8"]
     );
     assert_eq!(
-        refused_bytes(b"kind: Pod\0\nwhat: follows"),
+        error_lines_for_bytes(b"kind: Pod\0\nwhat: follows"),
         ["f.yaml:1:10: control character 0x00 is not allowed; is this a text file?"]
     );
 }
 
 #[test]
-fn a_name_that_dns_cannot_have_is_refused() {
-    assert_refused(
+fn name_that_is_not_a_dns_label_is_rejected() {
+    assert_errors(
         "apiVersion: v1\nkind: Namespace\nmetadata:\n  name: My_Team\n",
         &[
             "f.yaml:4:9: metadata.name: `My_Team` is not a DNS-1123 label: lower case letters, digits and `-`, a letter or digit at both ends; for example `my-team`",
@@ -236,30 +236,30 @@ fn a_name_that_dns_cannot_have_is_refused() {
 }
 
 #[test]
-fn kinds_are_told_apart() {
-    assert_refused(
+fn kind_errors_distinguish_unsupported_unknown_and_missing() {
+    assert_errors(
         "apiVersion: v1\nkind: LeaseCandidate\nmetadata: {name: a}\n",
         &[
             "f.yaml:2:7: kind: LeaseCandidate is not supported yet; take this object out to apply the rest, as `ctl apply --skip-unsupported` does",
         ],
     );
-    assert_refused(
+    assert_errors(
         "apiVersion: v1\nkind: Pood\n",
         &["f.yaml:2:7: kind: unknown kind `Pood`; did you mean `Pod`?"],
     );
-    assert_refused(
+    assert_errors(
         "apiVersion: extensions/v1beta1\nkind: Deployment\n",
         &["f.yaml:1:13: apiVersion: Deployment has apiVersion apps/v1, not `extensions/v1beta1`"],
     );
-    assert_refused(
+    assert_errors(
         "kind: Pod\n",
         &["f.yaml:1:1: apiVersion: is missing; a Pod has v1"],
     );
-    assert_refused(
+    assert_errors(
         "apiVersion: v1\nind: Pod\n",
         &["f.yaml:2:1: kind: is missing; is `ind` meant?"],
     );
-    assert_refused(
+    assert_errors(
         "hello\n",
         &["f.yaml:1:1: an object is a mapping with apiVersion, kind and metadata; this is a single value"],
     );
@@ -267,7 +267,7 @@ fn kinds_are_told_apart() {
 
 #[test]
 fn tags_and_merges_are_refused() {
-    let refused = refused(
+    let refused = error_lines(
         "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: a}\ndata:\n  <<: {a: b}\n  c: !!str 5\n  on: x\n",
     );
     assert_eq!(
@@ -281,13 +281,13 @@ fn tags_and_merges_are_refused() {
 }
 
 #[test]
-fn every_error_of_every_document_is_told_at_once() {
+fn errors_of_all_documents_are_reported_at_once() {
     let text = format!(
         "{}---\napiVersion: v1\nkind: [\n---\n{}---\napiVersion: v1\nkind: ConfigMap\nmetadata: {{name: ok}}\n",
         pod("imge: a"),
         pod("imagePullPolicy: Allways"),
     );
-    let refused = refused(&text);
+    let refused = error_lines(&text);
     assert_eq!(refused.len(), 4, "{refused:#?}");
     assert!(refused[0].starts_with("f.yaml:9:5: "), "{refused:#?}");
     assert!(refused[1].contains("not valid YAML"), "{refused:#?}");
@@ -299,7 +299,7 @@ fn every_error_of_every_document_is_told_at_once() {
 
 #[test]
 fn an_unrendered_template_is_recognised() {
-    let refused = refused("apiVersion: v1\nkind: Namespace\nmetadata:\n  name: {{ .Values.name }}\n");
+    let refused = error_lines("apiVersion: v1\nkind: Namespace\nmetadata:\n  name: {{ .Values.name }}\n");
     assert!(
         refused[0].contains("template that was not rendered"),
         "{refused:?}"
@@ -309,7 +309,7 @@ fn an_unrendered_template_is_recognised() {
 #[test]
 fn an_object_written_twice_is_refused() {
     let one = "apiVersion: v1\nkind: Namespace\nmetadata: {name: a}\n";
-    assert_refused(
+    assert_errors(
         &format!("{one}---\n{one}"),
         &["f.yaml:7:18: metadata.name: namespace/a is written twice; the first is at f.yaml:1"],
     );
@@ -329,7 +329,7 @@ fn octal_modes_are_read_as_kubernetes_reads_them() {
         );
     }
     let text = "apiVersion: v1\nkind: Pod\nmetadata: {name: a}\nspec:\n  containers: [{name: a, image: b}]\n  volumes: [{name: v, configMap: {name: c, defaultMode: \"0644\"}}]\n";
-    assert_refused(
+    assert_errors(
         text,
         &[
             "f.yaml:6:57: spec.volumes[0].configMap.defaultMode: must be a number, is a string: write 420 without quotes",
@@ -338,7 +338,7 @@ fn octal_modes_are_read_as_kubernetes_reads_them() {
 }
 
 #[test]
-fn what_kubernetes_prints_is_read() {
+fn kubectl_list_output_is_accepted() {
     let read = accepted(
         "\u{feff}apiVersion: v1\r\nkind: List\r\nmetadata: {resourceVersion: \"\"}\r\nitems:\r\n- apiVersion: v1\r\n  kind: ConfigMap\r\n  metadata:\r\n    name: a\r\n    creationTimestamp: null\r\n  data:\r\n    empty:\r\n  binaryData: {x: aGk=}\r\n- apiVersion: apps/v1\r\n  kind: Deployment\r\n  metadata: {name: d, creationTimestamp: \"2026-01-31T10:00:00Z\"}\r\n  spec:\r\n    selector: {matchLabels: {a: b}}\r\n    template: {metadata: {creationTimestamp: null, labels: {a: b}}, spec: {containers: [{name: c, image: i}]}}\r\n  status: {}\r\n",
     );
@@ -347,7 +347,7 @@ fn what_kubernetes_prints_is_read() {
 }
 
 #[test]
-fn empty_documents_and_comments_are_nothing() {
+fn empty_documents_and_comments_are_ignored() {
     assert!(accepted("").is_empty());
     assert!(accepted("# nothing\n---\n---\n# here\n...\n").is_empty());
     assert_eq!(
@@ -364,26 +364,26 @@ fn json_is_read_also_with_tabs() {
 }
 
 #[test]
-fn a_field_in_the_wrong_place_is_told_the_right_one() {
-    assert_refused(
+fn misplaced_field_error_suggests_the_right_path() {
+    assert_errors(
         "apiVersion: apps/v1\nkind: Deployment\nmetadata: {name: a}\nspec:\n  containers: []\n  selector: {matchLabels: {a: b}}\n",
         &["f.yaml:5:3: spec.containers: unknown field; did you mean `spec.template.spec.containers`?"],
     );
 }
 
 #[test]
-fn a_namespace_that_names_a_namespace_is_in_none() {
+fn namespace_field_of_a_namespace_is_cleared() {
     let read = accepted("apiVersion: v1\nkind: Namespace\nmetadata: {name: a, namespace: b}\n");
     assert_eq!(model::object::meta(&read[0].object).namespace, "");
 }
 
 #[test]
-fn a_line_of_a_template_is_recognised_wherever_it_stands() {
+fn helm_directive_is_recognized_on_any_line() {
     for text in [
         "{{- if .Values.enabled }}\napiVersion: v1\n{{- end }}\n",
         "apiVersion: v1\nkind: Namespace\nmetadata:\n  labels:\n    {{- include \"labels\" . | nindent 4 }}\n",
     ] {
-        let refused = refused(text);
+        let refused = error_lines(text);
         assert!(
             refused[0].contains("template that was not rendered"),
             "{refused:?}"
@@ -392,12 +392,12 @@ fn a_line_of_a_template_is_recognised_wherever_it_stands() {
 }
 
 #[test]
-fn items_of_a_list_of_one_kind_need_not_name_it() {
+fn typed_list_items_may_omit_their_kind() {
     let read = accepted(
         "apiVersion: v1\nkind: ConfigMapList\nitems:\n- metadata: {name: a}\n- apiVersion: v1\n  kind: ConfigMap\n  metadata: {name: b}\n",
     );
     assert_eq!(read.len(), 2);
-    assert_refused(
+    assert_errors(
         "apiVersion: v1\nkind: List\nitems:\n- metadata: {name: a}\n",
         &[
             "f.yaml:4:3: kind: is missing",
@@ -414,14 +414,14 @@ fn json_objects_one_after_another_are_read() {
         )
     };
     assert_eq!(accepted(&format!("{}{}", one("a"), one("b"))).len(), 2);
-    assert_refused(
+    assert_errors(
         &format!("{}{}", one("a"), one("b").replace("name", "nmae")),
         &["f.yaml:2:56: metadata.nmae: unknown field; did you mean `name`?"],
     );
 }
 
 #[test]
-fn keys_and_texts_that_kubernetes_reads_otherwise_are_refused() {
+fn scalars_that_kubernetes_would_coerce_are_rejected() {
     let keys = [
         ("y", "a boolean"),
         ("N", "a boolean"),
@@ -432,7 +432,7 @@ fn keys_and_texts_that_kubernetes_reads_otherwise_are_refused() {
         ("Null", "nothing"),
     ];
     for (key, what) in keys {
-        assert_refused(
+        assert_errors(
             &format!("apiVersion: v1\nkind: ConfigMap\nmetadata: {{name: a}}\ndata:\n  {key}: v\n"),
             &[&format!(
                 "f.yaml:5:3: the key `{key}` must be quoted: YAML takes it for {what}"
@@ -446,13 +446,13 @@ fn keys_and_texts_that_kubernetes_reads_otherwise_are_refused() {
         model::write::json(&read[0].object)["data"],
         serde_json::json!({"8080": "v", "1.0": "w", "1.2.3": "x"})
     );
-    assert_refused(
+    assert_errors(
         &pod("env:\n- name: A\n  value: y\n- name: B\n  value: 123e4567"),
         &[
             "f.yaml:11:14: spec.containers[0].env[0].value: must be a string, is a boolean: write \"y\" with quotes",
         ],
     );
-    assert_refused(
+    assert_errors(
         &pod("resources: {limits: {cpu: 010}}"),
         &[
             "f.yaml:9:31: spec.containers[0].resources.limits[cpu]: YAML takes `010` for the octal number 8: write 8, or without the leading 0",
@@ -461,7 +461,7 @@ fn keys_and_texts_that_kubernetes_reads_otherwise_are_refused() {
 }
 
 #[test]
-fn what_is_written_is_quoted_such_that_it_is_read_again() {
+fn ambiguous_strings_are_quoted_and_round_trip() {
     let text = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: a}\ndata: {\"y\": \"n\", \"1.0\": \"010\", \"null\": \"~\", \"on\": \"1_000.5\", \"0x1f\": \"\", a: \"<<\", b: \"=\", c: \"!x\", d: \"12:30\", e: \"a\\tb\\r\\n c \\u2028 \\u0085 \"}\n";
     let read = accepted(text);
     let again = accepted(&model::write::yaml(&read[0].object));
@@ -469,22 +469,22 @@ fn what_is_written_is_quoted_such_that_it_is_read_again() {
 }
 
 #[test]
-fn an_empty_list_is_nothing_only_where_a_list_may_stand() {
+fn empty_list_is_ignored_only_for_list_fields() {
     let volume = |source: &str| {
         format!(
             "apiVersion: v1\nkind: Pod\nmetadata: {{name: a}}\nspec: {{containers: [{{name: a, image: b}}], tolerations: [], volumes: [{{name: v, {source}}}]}}\n"
         )
     };
     accepted(&volume("flocker: null"));
-    assert_refused(
+    assert_errors(
         &volume("flocker: []"),
         &["f.yaml:4:80: spec.volumes[0].flocker: not supported yet: remove the volume and its mounts"],
     );
 }
 
 #[test]
-fn what_is_refused_hides_no_neighbour_and_moves_none() {
-    assert_refused(
+fn rejected_item_does_not_hide_or_shift_later_errors() {
+    assert_errors(
         "apiVersion: v1\nkind: Pod\nmetadata: {name: a}\nspec:\n  containers:\n  - 5\n  - name: b\n    image: [c]\n    imagePullPolicy: Sometimes\n  - name: C\n    image: d\n",
         &[
             "f.yaml:6:5: spec.containers[0]: must be a mapping of fields, is a single value",
@@ -496,7 +496,7 @@ fn what_is_refused_hides_no_neighbour_and_moves_none() {
 }
 
 #[test]
-fn what_kubernetes_takes_is_taken() {
+fn unusual_containers_valid_in_kubernetes_are_accepted() {
     accepted(&pod(
         "ports: [{containerPort: 80, name: http}, {containerPort: 80, name: metrics}]",
     ));
@@ -505,14 +505,14 @@ fn what_kubernetes_takes_is_taken() {
         "securityContext: {capabilities: {drop: [all], add: [net_admin]}}",
     ));
     let mut object = read[0].object.clone();
-    model::default::object(&mut object);
+    model::default::apply_defaults(&mut object);
     let sets = &model::write::json(&object)["spec"]["containers"][0]["securityContext"]["capabilities"];
     assert_eq!(*sets, serde_json::json!({"add": ["NET_ADMIN"], "drop": ["ALL"]}));
 }
 
 #[test]
-fn resources_of_nobody_are_unknown() {
-    let refused = refused(&pod(
+fn unknown_resource_names_are_rejected() {
+    let refused = error_lines(&pod(
         "resources: {limits: {hugepages-3Mi: 1Gi, example.com/gpu: 1, gpus: 1}}",
     ));
     let starts = [
@@ -526,7 +526,7 @@ fn resources_of_nobody_are_unknown() {
 }
 
 #[test]
-fn slips_of_indentation_are_named() {
+fn indentation_errors_get_a_hint() {
     for (text, hint) in [
         (
             "a:\n  - b:\n      -name: web\n       image: x\n",

@@ -6,7 +6,7 @@ use proto::v1::{Condition, Deployment, DeploymentSpec, DeploymentStatus, Node, O
 
 /// Returns a kind's column headings, with the `-o wide` columns in brackets.
 fn heading(kind: Kind) -> String {
-    let row = object::row(&object::named(kind, "", ""), 0);
+    let row = object::table_row(&object::with_key(kind, "", ""), 0);
     let columns = row.iter().map(|cell| match cell.wide {
         true => format!("[{}]", cell.column),
         false => cell.column.to_owned(),
@@ -15,7 +15,7 @@ fn heading(kind: Kind) -> String {
 }
 
 #[test]
-fn columns_stay_where_they_are() {
+fn column_order_is_stable() {
     let binding = "NAME, ROLE, AGE, [USERS], [GROUPS], [SERVICEACCOUNTS]";
     for (kind, columns) in [
         (
@@ -104,7 +104,7 @@ fn columns_stay_where_they_are() {
 }
 
 #[test]
-fn a_rollout_is_waited_for_until_all_of_it_is_available() {
+fn rollout_completes_when_all_replicas_are_updated_and_available() {
     let progress = |replicas, updated, available| {
         let deployment = Deployment {
             metadata: Some(ObjectMeta {
@@ -133,7 +133,7 @@ fn a_rollout_is_waited_for_until_all_of_it_is_available() {
 }
 
 #[test]
-fn a_node_is_waited_for_until_it_is_ready() {
+fn node_progress_is_reached_when_ready() {
     let mut node = object::from(Node::default());
     assert_eq!(object::progress(&node, 0), Progress::Waiting(String::new()));
     let conditions = object::conditions_mut(&mut node).expect("nodes have conditions");

@@ -3,8 +3,8 @@
 mod containers;
 mod valid_in_kubernetes;
 
-use crate::refusals::{check, pod};
-use containers::CONTAINER;
+use crate::refusals::{assert_single_error, pod};
+use containers::INVALID_CONTAINERS;
 
 fn deployment(spec: &str, pod: &str, image: &str) -> String {
     format!(
@@ -13,7 +13,7 @@ fn deployment(spec: &str, pod: &str, image: &str) -> String {
 }
 
 /// Each case has pod spec fields and the only expected error: its path relative to the spec, and the start of its message.
-const SPEC: &[(&str, &str, &str)] = &[
+const INVALID_POD_SPECS: &[(&str, &str, &str)] = &[
     (
         "restartPolicy: Onfailure",
         "restartPolicy",
@@ -174,7 +174,7 @@ const SPEC: &[(&str, &str, &str)] = &[
 ];
 
 /// The same for the fields of a Deployment's spec.
-const DEPLOYMENT: &[(&str, &str, &str)] = &[
+const INVALID_DEPLOYMENTS: &[(&str, &str, &str)] = &[
     ("replicas: -1", "replicas", "must be at least 0, is -1"),
     (
         "strategy: {type: Rolling}",
@@ -209,9 +209,9 @@ const DEPLOYMENT: &[(&str, &str, &str)] = &[
 ];
 
 #[test]
-fn each_rule_of_containers_refuses_what_it_forbids_and_nothing_else() {
-    for (fields, path, message) in CONTAINER {
-        check(
+fn each_invalid_container_yields_exactly_its_error() {
+    for (fields, path, message) in INVALID_CONTAINERS {
+        assert_single_error(
             &pod(&format!(", {fields}"), ""),
             &format!("spec.containers[0].{path}"),
             message,
@@ -220,44 +220,44 @@ fn each_rule_of_containers_refuses_what_it_forbids_and_nothing_else() {
 }
 
 #[test]
-fn each_rule_of_pods_refuses_what_it_forbids_and_nothing_else() {
-    for (fields, path, message) in SPEC {
-        check(&pod("", &format!(", {fields}")), &format!("spec.{path}"), message);
+fn each_invalid_pod_spec_yields_exactly_its_error() {
+    for (fields, path, message) in INVALID_POD_SPECS {
+        assert_single_error(&pod("", &format!(", {fields}")), &format!("spec.{path}"), message);
     }
 }
 
 #[test]
-fn each_rule_of_deployments_refuses_what_it_forbids_and_nothing_else() {
-    for (fields, path, message) in DEPLOYMENT {
-        check(
+fn each_invalid_deployment_yields_exactly_its_error() {
+    for (fields, path, message) in INVALID_DEPLOYMENTS {
+        assert_single_error(
             &deployment(&format!(", {fields}"), "", "i"),
             &format!("spec.{path}"),
             message,
         );
     }
-    check(
+    assert_single_error(
         &deployment("", ", restartPolicy: Never", "i"),
         "spec.template.spec.restartPolicy",
         "must be Always here",
     );
-    check(
+    assert_single_error(
         &deployment("", ", activeDeadlineSeconds: 60", "i"),
         "spec.template.spec.activeDeadlineSeconds",
         "is for pods and Jobs",
     );
-    check(
+    assert_single_error(
         &deployment("", "", "I"),
         "spec.template.spec.containers[0].image",
         "`I` is not a repository name",
     );
     let other = deployment("", "", "i").replace("labels: {a: b}", "labels: {a: c}");
-    check(
+    assert_single_error(
         &other,
         "spec.template.metadata.labels",
         "do not match the selector `a=b`",
     );
     let all = deployment("", "", "i").replace("{matchLabels: {a: b}}", "{}");
-    check(&all, "spec.selector", "must not be empty");
+    assert_single_error(&all, "spec.selector", "must not be empty");
 }
 
 #[test]
@@ -301,7 +301,7 @@ fn mounts_are_checked_against_each_other() {
             "needs readOnly: true",
         ),
     ] {
-        check(
+        assert_single_error(
             &with(mounts),
             &format!("spec.containers[0].volumeMounts{path}"),
             message,
@@ -360,13 +360,13 @@ fn metadata_is_checked() {
             "must be a whole number",
         ),
     ] {
-        check(&map(meta, data), path, message);
+        assert_single_error(&map(meta, data), path, message);
     }
     let slow = pod("", "").replace(
         "name: p",
         "name: p, annotations: {kubernetes.io/egress-bandwidth: 10}",
     );
-    check(
+    assert_single_error(
         &slow,
         "metadata.annotations[kubernetes.io/egress-bandwidth]",
         "must be a string, is a number",
@@ -375,7 +375,7 @@ fn metadata_is_checked() {
         "name: p",
         "name: p, annotations: {container.apparmor.security.beta.kubernetes.io/c: localhost/a}",
     );
-    check(
+    assert_single_error(
         &armored,
         "metadata.annotations[container.apparmor.security.beta.kubernetes.io/c]",
         "not supported yet: write securityContext.appArmorProfile",
@@ -385,14 +385,14 @@ fn metadata_is_checked() {
             format!("name: p, annotations: {{seccomp.security.alpha.kubernetes.io/pod: {value}}}");
         pod("", "").replace("name: p", &annotation)
     };
-    check(
+    assert_single_error(
         &filtered("localhost/a.json"),
         "metadata.annotations[seccomp.security.alpha.kubernetes.io/pod]",
         "not supported yet: write securityContext.seccompProfile",
     );
     assert!(model::read::manifests("f.yaml", filtered("runtime/default").as_bytes()).is_ok());
     let owner = "{apiVersion: v1, kind: Node, name: o, uid: u, controller: true}";
-    check(
+    assert_single_error(
         &map(
             &format!("name: a, ownerReferences: [{owner}, {owner}]"),
             "data: {}",
@@ -401,7 +401,7 @@ fn metadata_is_checked() {
         "only one owner can be the controller",
     );
     let slow = slow.replace("bandwidth: 10", "bandwidth: \"10\"");
-    check(
+    assert_single_error(
         &slow,
         "metadata.annotations[kubernetes.io/egress-bandwidth]",
         "must be from 1k to 1P",
@@ -415,12 +415,12 @@ fn pod_security_labels_are_validated() {
             "{{apiVersion: v1, kind: Namespace, metadata: {{name: a, labels: {{pod-security.kubernetes.io/{label}}}}}}}\n"
         )
     };
-    check(
+    assert_single_error(
         &labelled("enforce: strict"),
         "metadata.labels[pod-security.kubernetes.io/enforce]",
         "Invalid value: \"strict\": must be one of privileged, baseline, restricted",
     );
-    check(
+    assert_single_error(
         &labelled("warn-version: v1.05"),
         "metadata.labels[pod-security.kubernetes.io/warn-version]",
         "Invalid value: \"v1.05\": must be \"latest\" or \"v1.x\"",

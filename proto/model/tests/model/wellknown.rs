@@ -1,24 +1,24 @@
 //! Checks that each well-known label and annotation is handled as its table row specifies.
 
-use crate::refusals::{check, pod};
+use crate::refusals::{assert_single_error, pod};
 use model::Kind;
 use model::kinds::ingress::support::{Support, classify};
 use model::read::manifests;
-use model::wellknown::{self, Here, INGRESSES, Of, Place, TABLE};
+use model::wellknown::{self, AppliesTo, Handling, INGRESSES, KeyLocation, TABLE};
 
-const POD: Of = Of::Kind(Kind::Pod);
+const POD: AppliesTo = AppliesTo::Kind(Kind::Pod);
 
 /// Builds an object of the row's kind with this label or annotation.
-fn annotated(place: Place, of: Of, key: &str, value: &str) -> String {
+fn annotated(place: KeyLocation, of: AppliesTo, key: &str, value: &str) -> String {
     let field = match place {
-        Place::Label => "labels",
+        KeyLocation::Label => "labels",
         _ => "annotations",
     };
     let meta = format!("metadata: {{name: kube-system, {field}: {{{key}: \"{value}\"}}}}");
     let of = match of {
         POD => return pod("", "").replace("metadata: {name: p}", &meta),
-        Of::Kind(kind) => kind,
-        Of::Any | Of::Absent(_) => Kind::ConfigMap,
+        AppliesTo::Kind(kind) => kind,
+        AppliesTo::Any | AppliesTo::UnsupportedKind(_) => Kind::ConfigMap,
     };
     let rest = match of {
         Kind::StorageClass => ", provisioner: bulkhead.io/local",
@@ -36,23 +36,23 @@ fn annotated(place: Place, of: Of, key: &str, value: &str) -> String {
 }
 
 #[test]
-fn each_row_is_obeyed_taken_or_refused_by_name() {
+fn each_key_is_handled_as_its_row_specifies() {
     for row in TABLE
         .iter()
         .chain(INGRESSES)
-        .filter(|row| row.place != Place::Taint)
+        .filter(|row| row.location != KeyLocation::Taint)
     {
         let key = row.key.replace('*', "c");
-        let found = wellknown::find(row.place, row.of, &key).expect("each row is found");
+        let found = wellknown::find(row.location, row.applies_to, &key).expect("each row is found");
         assert_eq!(found.key, row.key, "a wildcard row shadows this row");
-        let field = if row.place == Place::Label {
+        let field = if row.location == KeyLocation::Label {
             "labels"
         } else {
             "annotations"
         };
-        let (good, bad): (&[&str], Option<&str>) = match row.here {
-            Here::Refused(harmless, message) => (harmless, Some(message)),
-            Here::Obeyed(check) => {
+        let (good, bad): (&[&str], Option<&str>) = match row.handling {
+            Handling::Unsupported(harmless, message) => (harmless, Some(message)),
+            Handling::Honored(check) => {
                 let value = [
                     "true",
                     "1M",
@@ -73,29 +73,29 @@ fn each_row_is_obeyed_taken_or_refused_by_name() {
                     None,
                 )
             }
-            Here::Says => (&["x"], None),
+            Handling::Informational => (&["x"], None),
         };
         for value in good {
-            let text = annotated(row.place, row.of, &key, value);
+            let text = annotated(row.location, row.applies_to, &key, value);
             assert!(manifests("f.yaml", text.as_bytes()).is_ok(), "{text}");
         }
-        if let (Some(message), Of::Kind(Kind::Ingress)) = (bad, row.of) {
+        if let (Some(message), AppliesTo::Kind(Kind::Ingress)) = (bad, row.applies_to) {
             // Admission rejects it, and only for the built-in classes.
             assert_eq!(classify(&key, "other"), Support::Unsupported(message.to_owned()));
         } else if let Some(message) = bad {
-            let text = annotated(row.place, row.of, &key, "other");
-            check(&text, &format!("metadata.{field}[{key}]"), message);
+            let text = annotated(row.location, row.applies_to, &key, "other");
+            assert_single_error(&text, &format!("metadata.{field}[{key}]"), message);
         }
     }
 }
 
 #[test]
-fn what_an_absent_kind_carries_is_decided_when_it_comes() {
+fn unsupported_kind_rows_name_no_supported_kind() {
     for row in TABLE {
-        if let Of::Absent(kind) = row.of {
+        if let AppliesTo::UnsupportedKind(kind) = row.applies_to {
             let key = row.key;
             assert_eq!(
-                Kind::named(kind),
+                Kind::from_name(kind),
                 None,
                 "the kind is supported now: decide how to handle {key}"
             );
@@ -104,40 +104,40 @@ fn what_an_absent_kind_carries_is_decided_when_it_comes() {
 }
 
 #[test]
-fn what_would_change_who_reaches_a_service_is_refused() {
-    const SERVICE: Of = Of::Kind(Kind::Service);
+fn unsupported_service_routing_keys_are_rejected() {
+    const SERVICE: AppliesTo = AppliesTo::Kind(Kind::Service);
     for (place, key, value, message) in [
         (
-            Place::Annotation,
+            KeyLocation::Annotation,
             "service.beta.kubernetes.io/load-balancer-source-ranges",
             "10.0.0.0/8",
             "not supported: write spec.loadBalancerSourceRanges",
         ),
         (
-            Place::Annotation,
+            KeyLocation::Annotation,
             "service.kubernetes.io/topology-mode",
             "Auto",
             "not supported: write spec.trafficDistribution",
         ),
         (
-            Place::Label,
+            KeyLocation::Label,
             "service.kubernetes.io/service-proxy-name",
             "other",
             "not supported yet: each node serves the Service itself",
         ),
     ] {
-        let field = if place == Place::Label {
+        let field = if place == KeyLocation::Label {
             "labels"
         } else {
             "annotations"
         };
         let text = annotated(place, SERVICE, key, value);
-        check(&text, &format!("metadata.{field}[{key}]"), message);
+        assert_single_error(&text, &format!("metadata.{field}[{key}]"), message);
     }
 }
 
 #[test]
-fn what_real_manifests_carry_is_taken() {
+fn common_third_party_annotations_are_accepted() {
     for key in [
         "prometheus.io/scrape",
         "helm.sh/hook",
@@ -149,7 +149,7 @@ fn what_real_manifests_carry_is_taken() {
         "cluster-autoscaler.kubernetes.io/safe-to-evict",
         "checksum/config",
     ] {
-        let text = annotated(Place::Annotation, POD, key, "true");
+        let text = annotated(KeyLocation::Annotation, POD, key, "true");
         assert!(manifests("f.yaml", text.as_bytes()).is_ok(), "{text}");
     }
     for (key, value) in [
@@ -159,13 +159,13 @@ fn what_real_manifests_carry_is_taken() {
         ),
         ("seccomp.security.alpha.kubernetes.io/pod", "runtime/default"),
     ] {
-        let text = annotated(Place::Annotation, POD, key, value);
+        let text = annotated(KeyLocation::Annotation, POD, key, value);
         assert!(manifests("f.yaml", text.as_bytes()).is_ok(), "{text}");
     }
 }
 
 #[test]
-fn a_cost_is_a_number_as_kubernetes_writes_it() {
+fn deletion_cost_parses_as_in_kubernetes() {
     let cost = |value: &str| {
         wellknown::deletion_cost(&[(wellknown::DELETION_COST.to_owned(), value.to_owned())].into())
     };
@@ -180,8 +180,8 @@ fn a_cost_is_a_number_as_kubernetes_writes_it() {
         assert_eq!(cost(value), number, "{value}");
     }
     for value in ["high", "+1", "01", "1.5", "2147483648"] {
-        check(
-            &annotated(Place::Annotation, POD, wellknown::DELETION_COST, value),
+        assert_single_error(
+            &annotated(KeyLocation::Annotation, POD, wellknown::DELETION_COST, value),
             "metadata.annotations[controller.kubernetes.io/pod-deletion-cost]",
             "must be a whole number from -2147483648 to 2147483647",
         );

@@ -42,15 +42,15 @@ impl std::error::Error for ConnectError {
 
 /// The address that a channel has connected to. Clones share it.
 #[derive(Clone, Debug, Default)]
-pub struct Reached(Arc<Mutex<Option<String>>>);
+pub struct ConnectedAddress(Arc<Mutex<Option<String>>>);
 
-impl Reached {
+impl ConnectedAddress {
     /// HOST:PORT of the latest connection; `None` before the first.
     pub fn address(&self) -> Option<String> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn note(&self, address: &str) {
+    fn set(&self, address: &str) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(address.to_owned());
     }
 }
@@ -66,7 +66,7 @@ struct Shared {
     /// The first address to try. It follows the last connected address, because a new connection usually means that this address failed.
     first: AtomicUsize,
     /// The last connected address.
-    reached: Reached,
+    reached: ConnectedAddress,
     tls: TlsConnector,
     name: ServerName<'static>,
 }
@@ -76,7 +76,7 @@ impl Connector {
         addresses: Vec<String>,
         config: Arc<ClientConfig>,
         name: ServerName<'static>,
-        reached: Reached,
+        reached: ConnectedAddress,
     ) -> Self {
         let shared = Shared {
             reached,
@@ -116,7 +116,7 @@ impl Shared {
             match tokio::time::timeout(CONNECT_TIMEOUT, self.connect_to(address)).await {
                 Ok(Ok(stream)) => {
                     self.first.store((index + 1) % count, Ordering::Relaxed);
-                    self.reached.note(address);
+                    self.reached.set(address);
                     return Ok(stream);
                 }
                 Ok(Err(cause)) => failures.push((address.clone(), cause)),

@@ -13,7 +13,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tonic::transport::server::Connected;
 
 /// The maximum number of buffered bytes. This is two TLS records, at which size an extra write costs comparatively little.
-const HELD_BYTES_MAX: usize = 32 << 10;
+const BUFFER_BYTES_MAX: usize = 32 << 10;
 /// Extra capacity for the trailers that follow most DATA frames.
 const TRAILERS_BYTES: usize = 64;
 
@@ -21,9 +21,9 @@ const TRAILERS_BYTES: usize = 64;
 #[derive(Debug)]
 pub struct Corked<S> {
     stream: S,
-    held: BytesMut,
+    buffer: BytesMut,
     /// Whether the last write was a DATA frame.
-    goes_on: bool,
+    defer_flush: bool,
 }
 
 impl<S: AsyncWrite + Unpin> Corked<S> {
@@ -31,19 +31,19 @@ impl<S: AsyncWrite + Unpin> Corked<S> {
     pub fn new(stream: S) -> Self {
         Self {
             stream,
-            held: BytesMut::new(),
-            goes_on: false,
+            buffer: BytesMut::new(),
+            defer_flush: false,
         }
     }
 
-    fn poll_release(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while !self.held.is_empty() {
-            match ready!(Pin::new(&mut self.stream).poll_write(cx, &self.held))? {
+    fn poll_write_buffer(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while !self.buffer.is_empty() {
+            match ready!(Pin::new(&mut self.stream).poll_write(cx, &self.buffer))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                written => self.held.advance(written),
+                written => self.buffer.advance(written),
             }
         }
-        self.held = BytesMut::new(); // free the buffer, because thousands of connections are idle
+        self.buffer = BytesMut::new(); // free the buffer, because thousands of connections are idle
         Poll::Ready(Ok(()))
     }
 }
@@ -59,18 +59,18 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Corked<S> {
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let bytes: usize = parts.iter().map(|part| part.len()).sum();
-        self.goes_on = false;
-        if self.held.len() + bytes > HELD_BYTES_MAX {
-            ready!(self.poll_release(cx))?;
+        self.defer_flush = false;
+        if self.buffer.len() + bytes > BUFFER_BYTES_MAX {
+            ready!(self.poll_write_buffer(cx))?;
         }
-        self.goes_on = parts.len() > 1 && bytes <= HELD_BYTES_MAX;
-        if self.held.is_empty() {
-            if !self.goes_on {
+        self.defer_flush = parts.len() > 1 && bytes <= BUFFER_BYTES_MAX;
+        if self.buffer.is_empty() {
+            if !self.defer_flush {
                 return Pin::new(&mut self.stream).poll_write_vectored(cx, parts);
             }
-            self.held.reserve(bytes + TRAILERS_BYTES);
+            self.buffer.reserve(bytes + TRAILERS_BYTES);
         }
-        parts.iter().for_each(|part| self.held.extend_from_slice(part));
+        parts.iter().for_each(|part| self.buffer.extend_from_slice(part));
         Poll::Ready(Ok(bytes))
     }
 
@@ -79,15 +79,15 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Corked<S> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if std::mem::take(&mut self.goes_on) {
+        if std::mem::take(&mut self.defer_flush) {
             return Poll::Ready(Ok(()));
         }
-        ready!(self.poll_release(cx))?;
+        ready!(self.poll_write_buffer(cx))?;
         Pin::new(&mut self.stream).poll_flush(cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        ready!(self.poll_release(cx))?;
+        ready!(self.poll_write_buffer(cx))?;
         Pin::new(&mut self.stream).poll_shutdown(cx)
     }
 }

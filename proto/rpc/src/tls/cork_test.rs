@@ -13,9 +13,12 @@ use tokio_util::io::InspectWriter;
 
 use super::Corked;
 
-/// Opens `count` pending calls on a connection that buffers `room` bytes. Also returns the number of the server's writes.
-async fn calls(count: usize, room: usize) -> (Vec<(SendResponse<Bytes>, ResponseFuture)>, Arc<AtomicUsize>) {
-    let (near, far) = tokio::io::duplex(room);
+/// Opens `count` pending calls on a connection that buffers `capacity` bytes. Also returns the number of the server's writes.
+async fn pending_calls(
+    count: usize,
+    capacity: usize,
+) -> (Vec<(SendResponse<Bytes>, ResponseFuture)>, Arc<AtomicUsize>) {
+    let (near, far) = tokio::io::duplex(capacity);
     let writes = Arc::new(AtomicUsize::new(0));
     let counted = writes.clone();
     let far = InspectWriter::new(far, move |_| {
@@ -24,33 +27,33 @@ async fn calls(count: usize, room: usize) -> (Vec<(SendResponse<Bytes>, Response
     let (sender, mut accepted) = mpsc::channel(count);
     tokio::spawn(async move {
         let mut server = h2::server::handshake(Corked::new(far)).await.unwrap();
-        while let Some(Ok((_, answer))) = server.accept().await {
-            sender.try_send(answer).unwrap();
+        while let Some(Ok((_, responder))) = server.accept().await {
+            sender.try_send(responder).unwrap();
         }
     });
     let (mut client, connection) = h2::client::handshake(near).await.unwrap();
     tokio::spawn(connection);
     let mut calls = Vec::new();
     for _ in 0..count {
-        let (asked, _) = client
+        let (response, _) = client
             .send_request(Request::get("http://x").body(()).unwrap(), true)
             .unwrap();
-        calls.push((accepted.recv().await.unwrap(), asked));
+        calls.push((accepted.recv().await.unwrap(), response));
     }
     (calls, writes)
 }
 
 #[tokio::test]
-async fn answers_that_are_ready_together_are_one_write() {
-    let (mut calls, writes) = calls(5, 1 << 20).await;
+async fn concurrent_responses_are_coalesced_into_one_write() {
+    let (mut calls, writes) = pending_calls(5, 1 << 20).await;
     writes.store(0, Ordering::Relaxed);
-    for (answer, _) in &mut calls {
-        let mut body = answer.send_response(Response::new(()), false).unwrap();
+    for (responder, _) in &mut calls {
+        let mut body = responder.send_response(Response::new(()), false).unwrap();
         body.send_data(vec![7; 2_000].into(), false).unwrap();
         body.send_trailers(HeaderMap::new()).unwrap();
     }
-    for (_answer, asked) in calls {
-        let mut body = asked.await.unwrap().into_body();
+    for (_answer, response) in calls {
+        let mut body = response.await.unwrap().into_body();
         assert_eq!(body.data().await.unwrap().unwrap(), vec![7; 2_000]);
         assert!(body.trailers().await.unwrap().is_some());
     }
@@ -59,11 +62,11 @@ async fn answers_that_are_ready_together_are_one_write() {
 
 /// If a version of h2 made its final flush after a DATA frame, the last event of a watch would never arrive.
 #[tokio::test(start_paused = true)]
-async fn data_that_nothing_follows_arrives_whatever_its_size_and_the_room() {
-    for room in [100, 5_000, 1 << 20] {
-        let (mut answer, asked) = calls(1, room).await.0.remove(0);
-        let mut sending = answer.send_response(Response::new(()), false).unwrap();
-        let mut body = asked.await.unwrap().into_body();
+async fn final_data_frame_is_flushed_at_any_size() {
+    for capacity in [100, 5_000, 1 << 20] {
+        let (mut responder, response) = pending_calls(1, capacity).await.0.remove(0);
+        let mut sending = responder.send_response(Response::new(()), false).unwrap();
+        let mut body = response.await.unwrap().into_body();
         for size in [1, 255, 256, 257, 1_024, 16_384, 16_385, 32_768, 40_000, 300_000] {
             let sent: Bytes = (0..size).map(|at| (at % 251) as u8).collect();
             sending.send_data(sent.clone(), false).unwrap();
@@ -74,7 +77,7 @@ async fn data_that_nothing_follows_arrives_whatever_its_size_and_the_room() {
                 body.flow_control().release_capacity(part.len()).unwrap();
                 got.extend(part);
             }
-            assert!(got == sent, "{size} bytes through {room}");
+            assert!(got == sent, "{size} bytes through {capacity}");
         }
     }
 }

@@ -106,7 +106,7 @@ mod tests {
     const HASH: &str = "1b53388046ad541834aceaaad62f327e0afbf9f3a9599d32c174ee77f2ae4fa6";
 
     #[test]
-    fn hash_is_that_of_openssl() {
+    fn spki_hash_matches_openssl() {
         let ca = CertificateDer::from_pem_slice(include_bytes!("test_ca.pem")).unwrap();
         assert_eq!(hex::encode(spki_sha256(&ca).unwrap()), HASH);
     }

@@ -8,22 +8,22 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use super::SystemdError;
-use super::wire::{Kind, Message, PREFIX_BYTES, Writer};
+use super::wire::{Message, MessageKind, PREFIX_BYTES, Writer};
 
 /// Timeout for one response or job, as in runc.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum length of an authentication line. The specification leaves the limit to the bus.
 const LINE_BYTES_MAX: usize = 512;
 /// Maximum signals buffered while waiting for a response; at the limit, the oldest is dropped. Only JobRemoved signals are
 /// buffered, one per job on the host.
 const SIGNALS_MAX: usize = 256;
 /// sd_booted(3).
-const BOOTED: &str = "/run/systemd/system";
+const BOOTED_MARKER: &str = "/run/systemd/system";
 /// systemd's own socket speaks the same protocol without a bus between.
-const PRIVATE: &str = "/run/systemd/private";
+const PRIVATE_SOCKET: &str = "/run/systemd/private";
 const SYSTEM_BUS: &str = "/run/dbus/system_bus_socket";
 /// The private socket of a user instance, relative to the session directory.
-const PRIVATE_OF_SESSION: &str = "systemd/private";
+const SESSION_PRIVATE_SOCKET: &str = "systemd/private";
 
 const SYSTEMD: &str = "org.freedesktop.systemd1";
 const SYSTEMD_PATH: &str = "/org/freedesktop/systemd1";
@@ -38,17 +38,17 @@ pub(super) struct Connection {
     serial: u32,
     /// systemd's bus name, taken from its responses. Signals from other senders are ignored.
     peer: String,
-    bus: bool,
+    via_bus: bool,
     signals: Vec<Message>,
 }
 
-fn lost(action: &'static str) -> impl FnOnce(io::Error) -> SystemdError {
+fn connection_error(action: &'static str) -> impl FnOnce(io::Error) -> SystemdError {
     move |source| SystemdError::Connection { action, source }
 }
 
 /// Maps a UID to the parent user namespace, where the user's systemd runs. Rootless podman calls the runtime as root of a user
 /// namespace.
-fn outside(id: u32) -> io::Result<u32> {
+fn uid_in_parent_namespace(id: u32) -> io::Result<u32> {
     let maps = fs::read_to_string("/proc/self/uid_map")?;
     let found = maps.lines().find_map(|line| {
         let mut numbers = line.split_whitespace().map_while(|word| word.parse::<u32>().ok());
@@ -62,15 +62,17 @@ fn outside(id: u32) -> io::Result<u32> {
 impl Connection {
     /// Connects to the system instance, or to the user instance with this session directory.
     pub(super) fn open(session: Option<&Path>) -> Result<Connection, SystemdError> {
-        if !Path::new(BOOTED).is_dir() {
+        if !Path::new(BOOTED_MARKER).is_dir() {
             return Err(SystemdError::NotRunning);
         }
-        let private = session.map_or(PRIVATE.into(), |session| session.join(PRIVATE_OF_SESSION));
+        let private = session.map_or(PRIVATE_SOCKET.into(), |session| {
+            session.join(SESSION_PRIVATE_SOCKET)
+        });
         let (stream, bus) = match UnixStream::connect(private) {
             Ok(stream) => (stream, false),
             Err(error) if session.is_some() => {
                 let action = "connect to the user's systemd at systemd/private in XDG_RUNTIME_DIR";
-                return Err(lost(action)(error));
+                return Err(connection_error(action)(error));
             }
             Err(source) => match UnixStream::connect(SYSTEM_BUS) {
                 Ok(stream) => (stream, true),
@@ -86,19 +88,19 @@ impl Connection {
             stream,
             serial: 0,
             peer: String::new(),
-            bus,
+            via_bus: bus,
             signals: Vec::new(),
         };
         let own = nix::unistd::geteuid().as_raw();
         connection.authenticate(match session {
-            Some(_) => outside(own).map_err(lost("read /proc/self/uid_map"))?,
+            Some(_) => uid_in_parent_namespace(own).map_err(connection_error("read /proc/self/uid_map"))?,
             None => own,
         })?;
         if bus {
             connection.call_bus("Hello", Writer::default())?;
             let rule =
                 format!("type='signal',sender='{SYSTEMD}',interface='{MANAGER}',member='{JOB_REMOVED}'");
-            connection.call_bus("AddMatch", Writer::default().text(&rule))?;
+            connection.call_bus("AddMatch", Writer::default().string(&rule))?;
         }
         // On the bus, systemd sends job signals only if a client has subscribed. On its private socket, it always sends them.
         if bus {
@@ -116,8 +118,8 @@ impl Connection {
         let hello = format!("\0AUTH EXTERNAL {hex}\r\nBEGIN\r\n");
         self.stream
             .write_all(hello.as_bytes())
-            .map_err(lost("authenticate to systemd"))?;
-        let deadline = Instant::now() + PATIENCE;
+            .map_err(connection_error("authenticate to systemd"))?;
+        let deadline = Instant::now() + TIMEOUT;
         let mut line = Vec::new();
         while !line.ends_with(b"\r\n") {
             let mut byte = [0];
@@ -129,7 +131,7 @@ impl Connection {
         }
         if !line.starts_with(b"OK ") || !line.ends_with(b"\r\n") {
             let response = String::from_utf8_lossy(&line).trim().to_owned();
-            return Err(SystemdError::Unknown { response });
+            return Err(SystemdError::Authentication { response });
         }
         Ok(())
     }
@@ -139,8 +141,8 @@ impl Connection {
         while filled < into.len() {
             let left = deadline.saturating_duration_since(Instant::now());
             if left.is_zero() {
-                return Err(SystemdError::Late {
-                    seconds: PATIENCE.as_secs(),
+                return Err(SystemdError::Timeout {
+                    seconds: TIMEOUT.as_secs(),
                 });
             }
             let read = self
@@ -148,20 +150,24 @@ impl Connection {
                 .set_read_timeout(Some(left))
                 .and_then(|()| self.stream.read(&mut into[filled..]));
             match read {
-                Ok(0) => return Err(lost("read from systemd")(io::ErrorKind::UnexpectedEof.into())),
+                Ok(0) => {
+                    return Err(connection_error("read from systemd")(
+                        io::ErrorKind::UnexpectedEof.into(),
+                    ));
+                }
                 Ok(count) => filled += count,
                 Err(error)
                     if matches!(
                         error.kind(),
                         io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut | io::ErrorKind::Interrupted
                     ) => {}
-                Err(error) => return Err(lost("read from systemd")(error)),
+                Err(error) => return Err(connection_error("read from systemd")(error)),
             }
         }
         Ok(())
     }
 
-    fn next(&mut self, deadline: Instant) -> Result<Message, SystemdError> {
+    fn read_message(&mut self, deadline: Instant) -> Result<Message, SystemdError> {
         let mut prefix = [0; PREFIX_BYTES];
         self.receive(&mut prefix, deadline)?;
         let mut bytes = vec![0; Message::length(&prefix)?];
@@ -172,48 +178,48 @@ impl Connection {
 
     /// Calls a method of systemd's manager.
     pub(super) fn call(&mut self, member: &'static str, body: Writer) -> Result<Message, SystemdError> {
-        let mut message = Message::new(Kind::Call).with(body);
+        let mut message = Message::new(MessageKind::Call).with_body(body);
         message.path = SYSTEMD_PATH.into();
         message.interface = MANAGER.into();
         message.member = member.into();
-        if self.bus {
+        if self.via_bus {
             message.destination = SYSTEMD.into();
         }
-        let reply = self.exchange(member, message)?;
+        let reply = self.send_and_wait(member, message)?;
         self.peer.clone_from(&reply.sender);
         Ok(reply)
     }
 
     fn call_bus(&mut self, member: &'static str, body: Writer) -> Result<Message, SystemdError> {
-        let mut message = Message::new(Kind::Call).with(body);
+        let mut message = Message::new(MessageKind::Call).with_body(body);
         message.path = "/org/freedesktop/DBus".into();
         message.interface = BUS.into();
         message.member = member.into();
         message.destination = BUS.into();
-        self.exchange(member, message)
+        self.send_and_wait(member, message)
     }
 
-    fn exchange(&mut self, member: &'static str, mut message: Message) -> Result<Message, SystemdError> {
+    fn send_and_wait(&mut self, member: &'static str, mut message: Message) -> Result<Message, SystemdError> {
         self.serial += 1;
         message.serial = self.serial;
         self.stream
-            .set_write_timeout(Some(PATIENCE))
+            .set_write_timeout(Some(TIMEOUT))
             .and_then(|()| self.stream.write_all(&message.encode()))
-            .map_err(lost("send a request to systemd"))?;
-        let deadline = Instant::now() + PATIENCE;
+            .map_err(connection_error("send a request to systemd"))?;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
-            let answer = self.next(deadline)?;
+            let answer = self.read_message(deadline)?;
             match answer.kind {
-                Kind::Reply if answer.reply_serial == self.serial => return Ok(answer),
-                Kind::Error if answer.reply_serial == self.serial => {
-                    let text = answer.reader().text().unwrap_or_default().to_owned();
-                    return Err(SystemdError::Refused {
+                MessageKind::Reply if answer.reply_serial == self.serial => return Ok(answer),
+                MessageKind::Error if answer.reply_serial == self.serial => {
+                    let text = answer.reader().string().unwrap_or_default().to_owned();
+                    return Err(SystemdError::Rejected {
                         call: member,
                         name: answer.error,
-                        text,
+                        string_property: text,
                     });
                 }
-                Kind::Signal if answer.member == JOB_REMOVED => {
+                MessageKind::Signal if answer.member == JOB_REMOVED => {
                     if self.signals.len() >= SIGNALS_MAX {
                         self.signals.remove(0);
                     }
@@ -226,15 +232,15 @@ impl Connection {
     }
 
     /// Waits for a job to finish and returns its result.
-    pub(super) fn job(&mut self, job: &str) -> Result<String, SystemdError> {
-        let deadline = Instant::now() + PATIENCE;
+    pub(super) fn wait_for_job(&mut self, job: &str) -> Result<String, SystemdError> {
+        let deadline = Instant::now() + TIMEOUT;
         let mut kept = std::mem::take(&mut self.signals).into_iter();
         loop {
             let message = match kept.next() {
                 Some(message) => message,
-                None => self.next(deadline)?,
+                None => self.read_message(deadline)?,
             };
-            let removed = message.kind == Kind::Signal
+            let removed = message.kind == MessageKind::Signal
                 && message.member == JOB_REMOVED
                 && message.interface == MANAGER
                 && message.sender == self.peer;
@@ -244,9 +250,9 @@ impl Connection {
             // JobRemoved(u id, o job, s unit, s result), org.freedesktop.systemd1(5).
             let mut body = message.reader();
             body.u32()?;
-            if body.text()? == job {
-                body.text()?;
-                return Ok(body.text()?.to_owned());
+            if body.string()? == job {
+                body.string()?;
+                return Ok(body.string()?.to_owned());
             }
         }
     }

@@ -6,44 +6,44 @@ use std::collections::HashMap;
 use oci_spec::runtime::{LinuxDeviceCgroup, LinuxDeviceType, LinuxResources};
 
 use super::wire::{Properties, Value};
-use super::{NAME_BYTES_MAX, SystemdError, flag, number, text};
-use runtime::cgroup::weight_of_shares;
+use super::{NAME_BYTES_MAX, SystemdError, bool_property, string_property, u64_property};
+use runtime::cgroup::shares_to_weight;
 
 /// The prefix of annotations that set a scope property.
-pub const ANNOTATION: &str = "org.systemd.property.";
+pub const PROPERTY_ANNOTATION_PREFIX: &str = "org.systemd.property.";
 /// The kernel's default CPU quota period.
 const PERIOD_US: u64 = 100_000;
 /// The granularity with which systemd stores a per-second quota.
 const QUOTA_STEP_US: u64 = 10_000;
 /// Upper bound for a CPU or memory node number in a list. The kernel's own limit is 8192.
-const LISTED_MAX: usize = 1 << 14;
+const CPU_INDEX_MAX: usize = 1 << 14;
 
 /// Returns the properties of the scope itself.
-pub(super) fn of_scope(id: &str, slice: &str, pid: u32, v2: bool) -> Properties {
+pub(super) fn for_scope(id: &str, slice: &str, pid: u32, v2: bool) -> Properties {
     let io = if v2 { "IOAccounting" } else { "BlockIOAccounting" };
     vec![
-        text("Description", &format!("bulkhead container {id}")),
-        text("Slice", slice),
-        ("PIDs".to_owned(), Value::Numbers(vec![pid])),
+        string_property("Description", &format!("bulkhead container {id}")),
+        string_property("Slice", slice),
+        ("PIDs".to_owned(), Value::U32Array(vec![pid])),
         // The container, not systemd, manages the subtree.
-        flag("Delegate", true),
+        bool_property("Delegate", true),
         // Remove the unit when its processes exit, even after a failure.
-        text("CollectMode", "inactive-or-failed"),
+        string_property("CollectMode", "inactive-or-failed"),
         // Otherwise systemd would stop the scope at the start of a shutdown, before the engine.
-        flag("DefaultDependencies", false),
-        flag("MemoryAccounting", true),
-        flag("CPUAccounting", true),
-        flag("TasksAccounting", true),
-        flag(io, true),
+        bool_property("DefaultDependencies", false),
+        bool_property("MemoryAccounting", true),
+        bool_property("CPUAccounting", true),
+        bool_property("TasksAccounting", true),
+        bool_property(io, true),
     ]
 }
 
 /// Parses runc's `org.systemd.property.NAME` annotations, whose values are in GVariant text format. runc accepts any property;
 /// this accepts only properties that can neither start another unit nor undo a limit.
-pub(super) fn of_annotations(annotations: &HashMap<String, String>) -> Result<Properties, SystemdError> {
+pub(super) fn from_annotations(annotations: &HashMap<String, String>) -> Result<Properties, SystemdError> {
     let mut all = Vec::new();
-    for (key, told) in annotations {
-        let Some(name) = key.strip_prefix(ANNOTATION) else {
+    for (key, annotation) in annotations {
+        let Some(name) = key.strip_prefix(PROPERTY_ANNOTATION_PREFIX) else {
             continue;
         };
         // As in runc, convert the seconds of unit files to the microseconds of the D-Bus API.
@@ -53,15 +53,15 @@ pub(super) fn of_annotations(annotations: &HashMap<String, String>) -> Result<Pr
             name => (name, 1),
         };
         // The value may have a type prefix.
-        let bare = |kind: &str| told.strip_prefix(kind).unwrap_or(told).trim();
+        let bare = |kind: &str| annotation.strip_prefix(kind).unwrap_or(annotation).trim();
         let value = match name {
-            "After" | "Before" => units(bare("@as ")).map(Value::Texts),
-            "CollectMode" => quoted(bare("@s ")).map(Value::Text),
-            "DefaultDependencies" => bare("boolean ").parse().ok().map(Value::Flag),
-            "KillSignal" => bare("int32 ").parse().ok().map(Value::Signed),
+            "After" | "Before" => parse_unit_list(bare("@as ")).map(Value::StringArray),
+            "CollectMode" => parse_quoted(bare("@s ")).map(Value::String),
+            "DefaultDependencies" => bare("boolean ").parse().ok().map(Value::Bool),
+            "KillSignal" => bare("int32 ").parse().ok().map(Value::I32),
             "RuntimeMaxUSec" | "TimeoutStopUSec" => {
                 let time = bare("uint64 ").parse::<u64>().ok();
-                time.and_then(|time| time.checked_mul(unit)).map(Value::Number)
+                time.and_then(|time| time.checked_mul(unit)).map(Value::U64)
             }
             _ => {
                 return Err(SystemdError::Invalid(format!(
@@ -72,7 +72,7 @@ pub(super) fn of_annotations(annotations: &HashMap<String, String>) -> Result<Pr
         };
         let value = value.ok_or_else(|| {
             SystemdError::Invalid(format!(
-                "annotation {key}: {told:?} is not a valid value for this property"
+                "annotation {key}: {annotation:?} is not a valid value for this property"
             ))
         })?;
         all.push((name.to_owned(), value));
@@ -81,16 +81,16 @@ pub(super) fn of_annotations(annotations: &HashMap<String, String>) -> Result<Pr
 }
 
 /// `['a', 'b']`
-fn units(list: &str) -> Option<Vec<String>> {
+fn parse_unit_list(list: &str) -> Option<Vec<String>> {
     let list = list.strip_prefix('[')?.strip_suffix(']')?.trim();
     if list.is_empty() {
         return Some(Vec::new());
     }
-    list.split(',').map(|one| quoted(one.trim())).collect()
+    list.split(',').map(|one| parse_quoted(one.trim())).collect()
 }
 
 /// Parses `'a'` or `"a"`. Allows only the characters of unit names and systemd keywords.
-fn quoted(text: &str) -> Option<String> {
+fn parse_quoted(text: &str) -> Option<String> {
     let inner = |quote: char| text.strip_prefix(quote)?.strip_suffix(quote);
     let inner = inner('\'').or_else(|| inner('"'))?;
     let good = |byte: u8| byte.is_ascii_alphanumeric() || b":-_.@".contains(&byte);
@@ -98,18 +98,25 @@ fn quoted(text: &str) -> Option<String> {
 }
 
 /// The limits of a new container.
-pub(super) fn of(resources: &LinuxResources, v2: bool, names: &str) -> Result<Properties, SystemdError> {
-    let mut all = of_update(resources, v2)?;
+pub(super) fn from_resources(
+    resources: &LinuxResources,
+    v2: bool,
+    names: &str,
+) -> Result<Properties, SystemdError> {
+    let mut all = from_updatable_resources(resources, v2)?;
     if let Some(rules) = resources.devices().as_ref().filter(|rules| !rules.is_empty()) {
         let defaults = runtime::defaults::device_rules();
         let rules: Vec<_> = rules.iter().chain(&defaults).collect();
-        all.extend(of_devices(&rules, names)?);
+        all.extend(from_device_rules(&rules, names)?);
     }
     Ok(all)
 }
 
 /// The limits that can change later: all but devices.
-pub(super) fn of_update(resources: &LinuxResources, v2: bool) -> Result<Properties, SystemdError> {
+pub(super) fn from_updatable_resources(
+    resources: &LinuxResources,
+    v2: bool,
+) -> Result<Properties, SystemdError> {
     let mut all = Vec::new();
     // systemd represents "no limit" as the maximum value.
     let bytes = |limit: i64| u64::try_from(limit).unwrap_or(u64::MAX);
@@ -117,15 +124,15 @@ pub(super) fn of_update(resources: &LinuxResources, v2: bool) -> Result<Properti
         let limit = memory.limit().filter(|limit| *limit != 0);
         if let Some(limit) = limit {
             let name = if v2 { "MemoryMax" } else { "MemoryLimit" };
-            all.push(number(name, bytes(limit)));
+            all.push(u64_property(name, bytes(limit)));
         }
         if let Some(low) = memory.reservation().filter(|low| *low != 0 && v2) {
-            all.push(number("MemoryLow", bytes(low)));
+            all.push(u64_property("MemoryLow", bytes(low)));
         }
         match (memory.swap().filter(|swap| *swap != 0 && v2), limit) {
-            (Some(..0), _) => all.push(number("MemorySwapMax", u64::MAX)),
+            (Some(..0), _) => all.push(u64_property("MemorySwapMax", u64::MAX)),
             (Some(swap), Some(limit)) if limit > 0 && swap >= limit => {
-                all.push(number("MemorySwapMax", bytes(swap - limit)));
+                all.push(u64_property("MemorySwapMax", bytes(swap - limit)));
             }
             // Writing the cgroup file rejects the remaining cases.
             _ => {}
@@ -134,45 +141,48 @@ pub(super) fn of_update(resources: &LinuxResources, v2: bool) -> Result<Properti
     if let Some(cpu) = resources.cpu() {
         if let Some(shares) = cpu.shares().filter(|shares| *shares != 0) {
             all.push(match v2 {
-                true => number("CPUWeight", weight_of_shares(shares)),
-                false => number("CPUShares", shares),
+                true => u64_property("CPUWeight", shares_to_weight(shares)),
+                false => u64_property("CPUShares", shares),
             });
         }
         let period = cpu.period().filter(|period| *period != 0);
         let quota = cpu.quota().filter(|quota| *quota != 0);
         if let Some(period) = period {
-            all.push(number("CPUQuotaPeriodUSec", period));
+            all.push(u64_property("CPUQuotaPeriodUSec", period));
         }
         // A period without a quota limits nothing. For an update, the caller supplies the existing quota.
         if let Some(quota) = quota {
-            all.push(number("CPUQuotaPerSecUSec", each_second(quota, period)));
+            all.push(u64_property(
+                "CPUQuotaPerSecUSec",
+                quota_per_second(quota, period),
+            ));
         }
         for (name, list) in [("AllowedCPUs", cpu.cpus()), ("AllowedMemoryNodes", cpu.mems())] {
             if let Some(list) = list.as_ref().filter(|list| !list.is_empty()) {
-                all.push((name.to_owned(), Value::Bytes(mask(list)?)));
+                all.push((name.to_owned(), Value::Bytes(parse_cpu_mask(list)?)));
             }
         }
     }
     if let Some(pids) = resources.pids() {
         let limit = u64::try_from(pids.limit()).ok().filter(|limit| *limit > 0);
-        all.push(number("TasksMax", limit.unwrap_or(u64::MAX)));
+        all.push(u64_property("TasksMax", limit.unwrap_or(u64::MAX)));
     }
     let weight = resources.block_io().as_ref().and_then(|block| block.weight());
     if let Some(weight) = weight.filter(|weight| *weight != 0) {
         let name = if v2 { "IOWeight" } else { "BlockIOWeight" };
-        all.push(number(name, weight.into()));
+        all.push(u64_property(name, weight.into()));
     }
     if v2 {
         // These come last, matching the order of the cgroup writes.
         for (name, value) in resources.unified().iter().flatten() {
-            all.extend(of_file(name, value.trim()));
+            all.extend(from_unified_file(name, value.trim()));
         }
     }
     Ok(all)
 }
 
 /// Converts a quota per period to systemd's quota per second.
-fn each_second(quota: i64, period: Option<u64>) -> u64 {
+fn quota_per_second(quota: i64, period: Option<u64>) -> u64 {
     u64::try_from(quota).ok().map_or(u64::MAX, |quota| {
         let exact = quota.saturating_mul(1_000_000) / period.unwrap_or(PERIOD_US);
         exact.checked_next_multiple_of(QUOTA_STEP_US).unwrap_or(u64::MAX)
@@ -181,9 +191,9 @@ fn each_second(quota: i64, period: Option<u64>) -> u64 {
 
 /// Translates a `unified` cgroup v2 file that systemd also writes. A value that is skipped here is either rejected by the kernel
 /// or has no systemd property.
-fn of_file(name: &str, value: &str) -> Properties {
+fn from_unified_file(name: &str, value: &str) -> Properties {
     let listed = |property: &str, list: &str| -> Properties {
-        let bits = mask(list).ok();
+        let bits = parse_cpu_mask(list).ok();
         bits.map(|bits| (property.to_owned(), Value::Bytes(bits)))
             .into_iter()
             .collect()
@@ -210,8 +220,10 @@ fn of_file(name: &str, value: &str) -> Properties {
             let period = words.next().and_then(|word| word.parse::<u64>().ok());
             let period = period.filter(|period| *period != 0);
             let mut all = Vec::new();
-            all.extend(period.map(|period| number("CPUQuotaPeriodUSec", period)));
-            all.extend(quota.map(|quota| number("CPUQuotaPerSecUSec", each_second(quota, period))));
+            all.extend(period.map(|period| u64_property("CPUQuotaPeriodUSec", period)));
+            all.extend(
+                quota.map(|quota| u64_property("CPUQuotaPerSecUSec", quota_per_second(quota, period))),
+            );
             return all;
         }
         _ => return Vec::new(),
@@ -220,18 +232,21 @@ fn of_file(name: &str, value: &str) -> Properties {
         "max" => Some(u64::MAX),
         value => value.parse::<u64>().ok().filter(|limit| *limit >= least),
     };
-    limit.map(|limit| number(property, limit)).into_iter().collect()
+    limit
+        .map(|limit| u64_property(property, limit))
+        .into_iter()
+        .collect()
 }
 
 /// Converts a list such as `0-2,7` to a bit mask, least significant bit first.
-fn mask(list: &str) -> Result<Vec<u8>, SystemdError> {
+fn parse_cpu_mask(list: &str) -> Result<Vec<u8>, SystemdError> {
     let wrong = || SystemdError::Invalid(format!("{list:?} is not a valid list of CPUs or memory nodes"));
     let mut bits = Vec::new();
     for part in list.trim().split(',') {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
         let read = |text: &str| text.trim().parse::<usize>().map_err(|_| wrong());
         let (first, last) = (read(first)?, read(last)?);
-        if first > last || last >= LISTED_MAX {
+        if first > last || last >= CPU_INDEX_MAX {
             return Err(wrong());
         }
         if bits.len() <= last / 8 {
@@ -246,7 +261,7 @@ fn mask(list: &str) -> Result<Vec<u8>, SystemdError> {
 
 /// Translates device rules. systemd supports only an allowlist, so a rule that denies part of an earlier allow rule cannot be
 /// expressed.
-fn of_devices(rules: &[&LinuxDeviceCgroup], names: &str) -> Result<Properties, SystemdError> {
+fn from_device_rules(rules: &[&LinuxDeviceCgroup], names: &str) -> Result<Properties, SystemdError> {
     let mut everything = true;
     let mut allowed: Vec<(String, String)> = Vec::new();
     for rule in rules {
@@ -276,7 +291,7 @@ fn of_devices(rules: &[&LinuxDeviceCgroup], names: &str) -> Result<Properties, S
         let node = match (major, minor) {
             (None, None) => format!("{kind}-*"),
             (Some(major), Some(minor)) => format!("/dev/{kind}/{major}:{minor}"),
-            (Some(major), None) => match group(names, kind, major) {
+            (Some(major), None) => match device_group_name(names, kind, major) {
                 Some(name) => format!("{kind}-{name}"),
                 // The kernel has no devices with this major number, so the rule has no effect.
                 None => continue,
@@ -289,7 +304,11 @@ fn of_devices(rules: &[&LinuxDeviceCgroup], names: &str) -> Result<Properties, S
         };
         if rule.allow() {
             allowed.push((node, access.to_owned()));
-        } else if everything || allowed.iter().any(|(one, _)| *one != node && covers(one, &node)) {
+        } else if everything
+            || allowed
+                .iter()
+                .any(|(one, _)| *one != node && may_overlap(one, &node))
+        {
             return Err(SystemdError::Invalid(format!(
                 "systemd does not support denying {node} after a broader allow rule"
             )));
@@ -300,18 +319,21 @@ fn of_devices(rules: &[&LinuxDeviceCgroup], names: &str) -> Result<Properties, S
             allowed.retain(|(_, rights)| !rights.is_empty());
         }
     }
-    let policy = text("DevicePolicy", if everything { "auto" } else { "strict" });
-    Ok(vec![policy, ("DeviceAllow".to_owned(), Value::Pairs(allowed))])
+    let policy = string_property("DevicePolicy", if everything { "auto" } else { "strict" });
+    Ok(vec![
+        policy,
+        ("DeviceAllow".to_owned(), Value::StringPairs(allowed)),
+    ])
 }
 
 /// Whether `entry` may overlap `node`. A device group is compared with a single node only by device type.
-fn covers(entry: &str, node: &str) -> bool {
+fn may_overlap(entry: &str, node: &str) -> bool {
     let kind = |text: &str| text.contains("block");
     kind(entry) == kind(node) && (!entry.starts_with('/') || !node.starts_with('/'))
 }
 
 /// The name of a major number in /proc/devices.
-fn group<'a>(names: &'a str, kind: &str, major: i64) -> Option<&'a str> {
+fn device_group_name<'a>(names: &'a str, kind: &str, major: i64) -> Option<&'a str> {
     let heading = if kind == "block" {
         "Block devices:"
     } else {
@@ -336,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_are_said_in_systemds_words() {
+    fn limits_translate_to_systemd_properties() {
         let all = resources(json!({
             "memory": { "limit": 64 << 20, "swap": 96 << 20, "reservation": 32 << 20 },
             "cpu": { "shares": 1024, "quota": 25_500, "period": 50_000, "cpus": "0-1,9", "mems": "0" },
@@ -344,21 +366,21 @@ mod tests {
             "blockIO": { "weight": 500 },
         }));
         assert_eq!(
-            of_update(&all, true).unwrap(),
+            from_updatable_resources(&all, true).unwrap(),
             [
-                number("MemoryMax", 64 << 20),
-                number("MemoryLow", 32 << 20),
-                number("MemorySwapMax", 32 << 20),
-                number("CPUWeight", 100),
-                number("CPUQuotaPeriodUSec", 50_000),
-                number("CPUQuotaPerSecUSec", 510_000),
+                u64_property("MemoryMax", 64 << 20),
+                u64_property("MemoryLow", 32 << 20),
+                u64_property("MemorySwapMax", 32 << 20),
+                u64_property("CPUWeight", 100),
+                u64_property("CPUQuotaPeriodUSec", 50_000),
+                u64_property("CPUQuotaPerSecUSec", 510_000),
                 ("AllowedCPUs".to_owned(), Value::Bytes(vec![3, 2])),
                 ("AllowedMemoryNodes".to_owned(), Value::Bytes(vec![1])),
-                number("TasksMax", 20),
-                number("IOWeight", 500),
+                u64_property("TasksMax", 20),
+                u64_property("IOWeight", 500),
             ]
         );
-        let names: Vec<String> = of_update(&all, false)
+        let names: Vec<String> = from_updatable_resources(&all, false)
             .unwrap()
             .into_iter()
             .map(|one| one.0)
@@ -381,18 +403,22 @@ mod tests {
         }));
         let names = ["MemoryMax", "MemorySwapMax", "CPUQuotaPerSecUSec", "TasksMax"];
         assert_eq!(
-            of_update(&none, true).unwrap(),
-            names.map(|name| number(name, u64::MAX))
+            from_updatable_resources(&none, true).unwrap(),
+            names.map(|name| u64_property(name, u64::MAX))
         );
         // The quota is rounded up to a multiple of the step.
         let odd = resources(json!({ "cpu": { "quota": 1_234 } }));
         assert_eq!(
-            of_update(&odd, true).unwrap(),
-            [number("CPUQuotaPerSecUSec", 20_000)]
+            from_updatable_resources(&odd, true).unwrap(),
+            [u64_property("CPUQuotaPerSecUSec", 20_000)]
         );
-        for (file, value, said) in [
-            ("memory.high", "1048576\n", vec![number("MemoryHigh", 1 << 20)]),
-            ("memory.max", "max", vec![number("MemoryMax", u64::MAX)]),
+        for (file, value, expected) in [
+            (
+                "memory.high",
+                "1048576\n",
+                vec![u64_property("MemoryHigh", 1 << 20)],
+            ),
+            ("memory.max", "max", vec![u64_property("MemoryMax", u64::MAX)]),
             ("pids.max", "0", vec![]),
             ("memory.oom.group", "1", vec![]),
             ("cpuset.cpus", "", vec![]),
@@ -405,35 +431,43 @@ mod tests {
                 "cpu.max",
                 "25000 50000",
                 vec![
-                    number("CPUQuotaPeriodUSec", 50_000),
-                    number("CPUQuotaPerSecUSec", 500_000),
+                    u64_property("CPUQuotaPeriodUSec", 50_000),
+                    u64_property("CPUQuotaPerSecUSec", 500_000),
                 ],
             ),
-            ("cpu.max", "max", vec![number("CPUQuotaPerSecUSec", u64::MAX)]),
+            (
+                "cpu.max",
+                "max",
+                vec![u64_property("CPUQuotaPerSecUSec", u64::MAX)],
+            ),
         ] {
             let unified = resources(json!({ "unified": { file: value } }));
-            assert_eq!(of_update(&unified, true).unwrap(), said, "{file}");
+            assert_eq!(
+                from_updatable_resources(&unified, true).unwrap(),
+                expected,
+                "{file}"
+            );
         }
         for list in ["", "x", "1-", "3-1", "0-99999999", "-1"] {
-            assert!(mask(list).is_err(), "{list:?}");
+            assert!(parse_cpu_mask(list).is_err(), "{list:?}");
         }
     }
 
     #[test]
-    fn annotations_set_properties_that_do_no_harm() {
-        let told = |name: &str, value: &str| {
-            of_annotations(&HashMap::from([(name.to_owned(), value.to_owned())])).ok()
+    fn annotations_set_only_allowed_properties() {
+        let annotation = |name: &str, value: &str| {
+            from_annotations(&HashMap::from([(name.to_owned(), value.to_owned())])).ok()
         };
-        let units = |names: &[&str]| Value::Texts(names.iter().map(|&name| name.to_owned()).collect());
+        let units = |names: &[&str]| Value::StringArray(names.iter().map(|&name| name.to_owned()).collect());
         for (name, value, expected) in [
+            ("TimeoutStopUSec", "uint64 10000000", Some(Value::U64(10_000_000))),
+            ("KillSignal", "37", Some(Value::I32(37))),
             (
-                "TimeoutStopUSec",
-                "uint64 10000000",
-                Some(Value::Number(10_000_000)),
+                "CollectMode",
+                "'inactive'",
+                Some(Value::String("inactive".into())),
             ),
-            ("KillSignal", "37", Some(Value::Signed(37))),
-            ("CollectMode", "'inactive'", Some(Value::Text("inactive".into()))),
-            ("DefaultDependencies", "true", Some(Value::Flag(true))),
+            ("DefaultDependencies", "true", Some(Value::Bool(true))),
             (
                 "After",
                 "['a.service', \"b.slice\"]",
@@ -449,27 +483,27 @@ mod tests {
         ] {
             let expected = expected.map(|value| vec![(name.to_owned(), value)]);
             assert_eq!(
-                told(&format!("{ANNOTATION}{name}"), value),
+                annotation(&format!("{PROPERTY_ANNOTATION_PREFIX}{name}"), value),
                 expected,
                 "{name} {value}"
             );
         }
-        assert_eq!(told("org.example", "1"), Some(Vec::new()));
+        assert_eq!(annotation("org.example", "1"), Some(Vec::new()));
         assert_eq!(
-            told("org.systemd.property.TimeoutStopSec", "2"),
-            Some(vec![number("TimeoutStopUSec", 2_000_000)])
+            annotation("org.systemd.property.TimeoutStopSec", "2"),
+            Some(vec![u64_property("TimeoutStopUSec", 2_000_000)])
         );
     }
 
-    const NAMES: &str =
+    const PROC_DEVICES: &str =
         "Character devices:\n  1 mem\n  5 /dev/tty\n136 pts\n\nBlock devices:\n  8 sd\n136 other\n";
 
     fn devices(rules: Json) -> Result<Properties, SystemdError> {
-        of(&resources(json!({ "devices": rules })), true, NAMES)
+        from_resources(&resources(json!({ "devices": rules })), true, PROC_DEVICES)
     }
 
     #[test]
-    fn device_rules_become_a_list_of_what_is_allowed() {
+    fn device_rules_translate_to_an_allow_list() {
         let mut all = devices(json!([
             { "allow": false, "access": "rwm" },
             { "allow": true, "type": "b", "major": 8, "access": "r" },
@@ -478,8 +512,8 @@ mod tests {
             { "allow": true, "type": "c", "major": 99, "access": "rwm" },
         ]))
         .unwrap();
-        assert_eq!(all[0], text("DevicePolicy", "strict"));
-        let Some((name, Value::Pairs(list))) = all.pop() else {
+        assert_eq!(all[0], string_property("DevicePolicy", "strict"));
+        let Some((name, Value::StringPairs(list))) = all.pop() else {
             panic!("{all:?}");
         };
         assert_eq!(name, "DeviceAllow");
@@ -494,12 +528,12 @@ mod tests {
             assert!(list.contains(&one), "{one:?} not in {list:?}");
         }
         let open = devices(json!([{ "allow": true, "access": "rwm" }])).unwrap();
-        let none = ("DeviceAllow".to_owned(), Value::Pairs(Vec::new()));
-        assert_eq!(open, [text("DevicePolicy", "auto"), none]);
+        let none = ("DeviceAllow".to_owned(), Value::StringPairs(Vec::new()));
+        assert_eq!(open, [string_property("DevicePolicy", "auto"), none]);
     }
 
     #[test]
-    fn device_rules_that_cannot_be_told_are_refused() {
+    fn device_rules_unsupported_by_systemd_are_rejected() {
         for rules in [
             json!([{ "allow": false, "access": "w" }]),
             json!([{ "allow": false, "type": "c", "major": 1, "minor": 3, "access": "rwm" }]),

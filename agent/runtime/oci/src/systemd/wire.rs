@@ -12,19 +12,19 @@ const VERSION: u8 = 1;
 
 /// The reason why a message is malformed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Malformed(pub &'static str);
+pub struct MalformedMessage(pub &'static str);
 
-impl fmt::Display for Malformed {
+impl fmt::Display for MalformedMessage {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "malformed D-Bus message: {}", self.0)
     }
 }
 
-impl std::error::Error for Malformed {}
+impl std::error::Error for MalformedMessage {}
 
 /// The message type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum MessageKind {
     /// A method call.
     Call,
     /// A method return.
@@ -39,34 +39,34 @@ pub enum Kind {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Value {
     /// `b`
-    Flag(bool),
+    Bool(bool),
     /// `t`
-    Number(u64),
+    U64(u64),
     /// `i`
-    Signed(i32),
+    I32(i32),
     /// `s`
-    Text(String),
+    String(String),
     /// `ay`
     Bytes(Vec<u8>),
     /// `au`
-    Numbers(Vec<u32>),
+    U32Array(Vec<u32>),
     /// `as`
-    Texts(Vec<String>),
+    StringArray(Vec<String>),
     /// `a(ss)`
-    Pairs(Vec<(String, String)>),
+    StringPairs(Vec<(String, String)>),
 }
 
 impl Value {
     fn signature(&self) -> &'static str {
         match self {
-            Value::Flag(_) => "b",
-            Value::Number(_) => "t",
-            Value::Signed(_) => "i",
-            Value::Text(_) => "s",
+            Value::Bool(_) => "b",
+            Value::U64(_) => "t",
+            Value::I32(_) => "i",
+            Value::String(_) => "s",
             Value::Bytes(_) => "ay",
-            Value::Numbers(_) => "au",
-            Value::Texts(_) => "as",
-            Value::Pairs(_) => "a(ss)",
+            Value::U32Array(_) => "au",
+            Value::StringArray(_) => "as",
+            Value::StringPairs(_) => "a(ss)",
         }
     }
 }
@@ -78,7 +78,7 @@ pub type Properties = Vec<(String, Value)>;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the names are the specification's")]
 pub struct Message {
-    pub kind: Kind,
+    pub kind: MessageKind,
     pub serial: u32,
     pub reply_serial: u32,
     pub path: String,
@@ -93,7 +93,7 @@ pub struct Message {
 
 impl Message {
     /// Creates an empty message.
-    pub fn new(kind: Kind) -> Message {
+    pub fn new(kind: MessageKind) -> Message {
         Message {
             kind,
             serial: 0,
@@ -110,7 +110,7 @@ impl Message {
     }
 
     /// Sets the body.
-    pub fn with(mut self, body: Writer) -> Message {
+    pub fn with_body(mut self, body: Writer) -> Message {
         (self.signature, self.body) = (body.signature, body.bytes);
         self
     }
@@ -119,7 +119,7 @@ impl Message {
     pub fn reader(&self) -> Reader<'_> {
         Reader {
             bytes: &self.body,
-            at: 0,
+            offset: 0,
         }
     }
 
@@ -131,14 +131,14 @@ impl Message {
         );
         let mut out = Writer::default();
         let kind = match self.kind {
-            Kind::Call => 1,
-            Kind::Reply => 2,
-            Kind::Error => 3,
-            Kind::Signal => 4,
+            MessageKind::Call => 1,
+            MessageKind::Reply => 2,
+            MessageKind::Error => 3,
+            MessageKind::Signal => 4,
         };
         out.bytes.extend([b'l', kind, 0, VERSION]);
-        out.raw(self.body.len() as u32);
-        out.raw(self.serial);
+        out.write_u32(self.body.len() as u32);
+        out.write_u32(self.serial);
         out.array(8, |out| {
             let texts = [
                 (1, "o", &self.path),
@@ -152,18 +152,18 @@ impl Message {
             for (code, signature, text) in texts.into_iter().filter(|(_, _, text)| !text.is_empty()) {
                 out.align(8);
                 out.bytes.push(code);
-                out.raw_signature(signature);
+                out.write_signature(signature);
                 if signature == "g" {
-                    out.raw_signature(text);
+                    out.write_signature(text);
                 } else {
-                    out.raw_text(text);
+                    out.write_string(text);
                 }
             }
             if self.reply_serial != 0 {
                 out.align(8);
                 out.bytes.push(5);
-                out.raw_signature("u");
-                out.raw(self.reply_serial);
+                out.write_signature("u");
+                out.write_u32(self.reply_serial);
             }
         });
         out.align(8);
@@ -172,70 +172,70 @@ impl Message {
     }
 
     /// Returns the total length of the message that starts with `prefix`.
-    pub fn length(prefix: &[u8; PREFIX_BYTES]) -> Result<usize, Malformed> {
+    pub fn length(prefix: &[u8; PREFIX_BYTES]) -> Result<usize, MalformedMessage> {
         if prefix[0] != b'l' {
-            return Err(Malformed("it is not little endian"));
+            return Err(MalformedMessage("it is not little endian"));
         }
         if prefix[3] != VERSION {
-            return Err(Malformed("its version is not 1"));
+            return Err(MalformedMessage("its version is not 1"));
         }
         let word = |at: usize| {
             u32::from_le_bytes([prefix[at], prefix[at + 1], prefix[at + 2], prefix[at + 3]]) as usize
         };
         let (body, fields) = (word(4), word(12));
         if body > MESSAGE_BYTES_MAX || fields > MESSAGE_BYTES_MAX {
-            return Err(Malformed("it is too long"));
+            return Err(MalformedMessage("it is too long"));
         }
         let whole = (PREFIX_BYTES + fields).next_multiple_of(8) + body;
         if whole > MESSAGE_BYTES_MAX {
-            return Err(Malformed("it is too long"));
+            return Err(MalformedMessage("it is too long"));
         }
         Ok(whole)
     }
 
     /// Reads a whole message.
-    pub fn decode(bytes: &[u8]) -> Result<Message, Malformed> {
-        let prefix = bytes.first_chunk().ok_or(Malformed("it is too short"))?;
+    pub fn decode(bytes: &[u8]) -> Result<Message, MalformedMessage> {
+        let prefix = bytes.first_chunk().ok_or(MalformedMessage("it is too short"))?;
         if Message::length(prefix)? != bytes.len() {
-            return Err(Malformed("its length does not match its header"));
+            return Err(MalformedMessage("its length does not match its header"));
         }
         let kind = match prefix[1] {
-            1 => Kind::Call,
-            2 => Kind::Reply,
-            3 => Kind::Error,
-            4 => Kind::Signal,
-            _ => return Err(Malformed("its type is unknown")),
+            1 => MessageKind::Call,
+            2 => MessageKind::Reply,
+            3 => MessageKind::Error,
+            4 => MessageKind::Signal,
+            _ => return Err(MalformedMessage("its type is unknown")),
         };
         let mut message = Message::new(kind);
-        let mut reader = Reader { bytes, at: 4 };
+        let mut reader = Reader { bytes, offset: 4 };
         let body = reader.u32()? as usize;
         message.serial = reader.u32()?;
         if message.serial == 0 {
-            return Err(Malformed("its serial is 0"));
+            return Err(MalformedMessage("its serial is 0"));
         }
         let end = reader.u32()? as usize + PREFIX_BYTES;
-        while reader.at < end {
+        while reader.offset < end {
             reader.align(8)?;
             let code = reader.byte()?;
             match (code, reader.signature()?) {
-                (1, "o") => message.path = reader.text()?.to_owned(),
-                (2, "s") => message.interface = reader.text()?.to_owned(),
-                (3, "s") => message.member = reader.text()?.to_owned(),
-                (4, "s") => message.error = reader.text()?.to_owned(),
+                (1, "o") => message.path = reader.string()?.to_owned(),
+                (2, "s") => message.interface = reader.string()?.to_owned(),
+                (3, "s") => message.member = reader.string()?.to_owned(),
+                (4, "s") => message.error = reader.string()?.to_owned(),
                 (5, "u") => message.reply_serial = reader.u32()?,
-                (6, "s") => message.destination = reader.text()?.to_owned(),
-                (7, "s") => message.sender = reader.text()?.to_owned(),
+                (6, "s") => message.destination = reader.string()?.to_owned(),
+                (7, "s") => message.sender = reader.string()?.to_owned(),
                 (8, "g") => message.signature = reader.signature()?.to_owned(),
-                (0..=8, _) => return Err(Malformed("a header field has the wrong type")),
+                (0..=8, _) => return Err(MalformedMessage("a header field has the wrong type")),
                 // "unknown fields must be ignored". All existing fields are integers or strings.
                 (_, "u") => drop(reader.u32()?),
-                (_, "s" | "o") => drop(reader.text()?),
+                (_, "s" | "o") => drop(reader.string()?),
                 (_, "g") => drop(reader.signature()?),
-                (_, _) => return Err(Malformed("a header field has an unknown type")),
+                (_, _) => return Err(MalformedMessage("a header field has an unknown type")),
             }
         }
-        if reader.at != end {
-            return Err(Malformed("its header exceeds the declared length"));
+        if reader.offset != end {
+            return Err(MalformedMessage("its header exceeds the declared length"));
         }
         reader.align(8)?;
         message.body = reader.take(body)?.to_owned();
@@ -252,30 +252,30 @@ pub struct Writer {
 
 impl Writer {
     /// `s`
-    pub fn text(mut self, text: &str) -> Writer {
+    pub fn string(mut self, text: &str) -> Writer {
         self.signature.push('s');
-        self.raw_text(text);
+        self.write_string(text);
         self
     }
 
     /// `o`
     pub fn path(mut self, path: &str) -> Writer {
         self.signature.push('o');
-        self.raw_text(path);
+        self.write_string(path);
         self
     }
 
     /// `u`
-    pub fn number(mut self, number: u32) -> Writer {
+    pub fn u32(mut self, number: u32) -> Writer {
         self.signature.push('u');
-        self.raw(number);
+        self.write_u32(number);
         self
     }
 
     /// `b`
-    pub fn flag(mut self, flag: bool) -> Writer {
+    pub fn bool(mut self, flag: bool) -> Writer {
         self.signature.push('b');
-        self.raw(u32::from(flag));
+        self.write_u32(u32::from(flag));
         self
     }
 
@@ -285,7 +285,7 @@ impl Writer {
         self.array(8, |out| {
             for (name, value) in properties {
                 out.align(8);
-                out.raw_text(name);
+                out.write_string(name);
                 out.value(value);
             }
         });
@@ -293,30 +293,34 @@ impl Writer {
     }
 
     /// An empty `a(sa(sv))`: the auxiliary units of a transient unit.
-    pub fn no_units(mut self) -> Writer {
+    pub fn empty_auxiliary_units(mut self) -> Writer {
         self.signature.push_str("a(sa(sv))");
         self.array(8, |_| ());
         self
     }
 
     fn value(&mut self, value: &Value) {
-        self.raw_signature(value.signature());
+        self.write_signature(value.signature());
         match value {
-            Value::Flag(flag) => self.raw(u32::from(*flag)),
-            Value::Number(number) => {
+            Value::Bool(flag) => self.write_u32(u32::from(*flag)),
+            Value::U64(number) => {
                 self.align(8);
                 self.bytes.extend(number.to_le_bytes());
             }
-            Value::Signed(number) => self.raw(number.cast_unsigned()),
-            Value::Text(text) => self.raw_text(text),
+            Value::I32(number) => self.write_u32(number.cast_unsigned()),
+            Value::String(text) => self.write_string(text),
             Value::Bytes(bytes) => self.array(1, |out| out.bytes.extend(bytes)),
-            Value::Numbers(numbers) => self.array(4, |out| numbers.iter().for_each(|one| out.raw(*one))),
-            Value::Texts(texts) => self.array(4, |out| texts.iter().for_each(|one| out.raw_text(one))),
-            Value::Pairs(pairs) => self.array(8, |out| {
+            Value::U32Array(numbers) => {
+                self.array(4, |out| numbers.iter().for_each(|one| out.write_u32(*one)))
+            }
+            Value::StringArray(texts) => {
+                self.array(4, |out| texts.iter().for_each(|one| out.write_string(one)))
+            }
+            Value::StringPairs(pairs) => self.array(8, |out| {
                 for (one, other) in pairs {
                     out.align(8);
-                    out.raw_text(one);
-                    out.raw_text(other);
+                    out.write_string(one);
+                    out.write_string(other);
                 }
             }),
         }
@@ -326,18 +330,18 @@ impl Writer {
         self.bytes.resize(self.bytes.len().next_multiple_of(to), 0);
     }
 
-    fn raw(&mut self, number: u32) {
+    fn write_u32(&mut self, number: u32) {
         self.align(4);
         self.bytes.extend(number.to_le_bytes());
     }
 
-    fn raw_text(&mut self, text: &str) {
-        self.raw(text.len() as u32);
+    fn write_string(&mut self, text: &str) {
+        self.write_u32(text.len() as u32);
         self.bytes.extend(text.bytes());
         self.bytes.push(0);
     }
 
-    fn raw_signature(&mut self, text: &str) {
+    fn write_signature(&mut self, text: &str) {
         assert!(text.len() <= u8::MAX.into(), "a signature has at most 255 bytes");
         self.bytes.push(text.len() as u8);
         self.bytes.extend(text.bytes());
@@ -346,7 +350,7 @@ impl Writer {
 
     /// An array's length does not count the padding before its first element.
     fn array(&mut self, element: usize, write: impl FnOnce(&mut Writer)) {
-        self.raw(0);
+        self.write_u32(0);
         let length = self.bytes.len() - 4;
         self.align(element);
         let begin = self.bytes.len();
@@ -360,112 +364,115 @@ impl Writer {
 #[derive(Clone, Debug)]
 pub struct Reader<'a> {
     bytes: &'a [u8],
-    at: usize,
+    offset: usize,
 }
 
 impl<'a> Reader<'a> {
-    fn take(&mut self, count: usize) -> Result<&'a [u8], Malformed> {
-        let end = self.at.checked_add(count);
-        let taken = end.and_then(|end| self.bytes.get(self.at..end));
-        self.at += count;
-        taken.ok_or(Malformed("it is truncated"))
+    fn take(&mut self, count: usize) -> Result<&'a [u8], MalformedMessage> {
+        let end = self.offset.checked_add(count);
+        let taken = end.and_then(|end| self.bytes.get(self.offset..end));
+        self.offset += count;
+        taken.ok_or(MalformedMessage("it is truncated"))
     }
 
-    fn align(&mut self, to: usize) -> Result<(), Malformed> {
-        let padding = self.at.next_multiple_of(to) - self.at;
+    fn align(&mut self, to: usize) -> Result<(), MalformedMessage> {
+        let padding = self.offset.next_multiple_of(to) - self.offset;
         match self.take(padding)?.iter().all(|byte| *byte == 0) {
             true => Ok(()),
-            false => Err(Malformed("its padding is not zero")),
+            false => Err(MalformedMessage("its padding is not zero")),
         }
     }
 
-    fn byte(&mut self) -> Result<u8, Malformed> {
+    fn byte(&mut self) -> Result<u8, MalformedMessage> {
         Ok(self.take(1)?[0])
     }
 
     /// `u`
-    pub fn u32(&mut self) -> Result<u32, Malformed> {
+    pub fn u32(&mut self) -> Result<u32, MalformedMessage> {
         self.align(4)?;
         let bytes = self.take(4)?;
         Ok(u32::from_le_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]))
     }
 
-    fn u64(&mut self) -> Result<u64, Malformed> {
+    fn u64(&mut self) -> Result<u64, MalformedMessage> {
         self.align(8)?;
         let mut bytes = [0; 8];
         bytes.copy_from_slice(self.take(8)?);
         Ok(u64::from_le_bytes(bytes))
     }
 
-    fn flag(&mut self) -> Result<bool, Malformed> {
+    fn bool(&mut self) -> Result<bool, MalformedMessage> {
         match self.u32()? {
             0 => Ok(false),
             1 => Ok(true),
-            _ => Err(Malformed("a boolean is neither 0 nor 1")),
+            _ => Err(MalformedMessage("a boolean is neither 0 nor 1")),
         }
     }
 
-    fn terminated(&mut self, length: usize) -> Result<&'a str, Malformed> {
+    fn nul_terminated(&mut self, length: usize) -> Result<&'a str, MalformedMessage> {
         let text = self.take(length)?;
         if self.byte()? != 0 || text.contains(&0) {
-            return Err(Malformed("a string has a misplaced or missing NUL"));
+            return Err(MalformedMessage("a string has a misplaced or missing NUL"));
         }
-        std::str::from_utf8(text).map_err(|_| Malformed("a string is not UTF-8"))
+        std::str::from_utf8(text).map_err(|_| MalformedMessage("a string is not UTF-8"))
     }
 
     /// `s` or `o`
-    pub fn text(&mut self) -> Result<&'a str, Malformed> {
+    pub fn string(&mut self) -> Result<&'a str, MalformedMessage> {
         let length = self.u32()? as usize;
-        self.terminated(length)
+        self.nul_terminated(length)
     }
 
-    fn signature(&mut self) -> Result<&'a str, Malformed> {
+    fn signature(&mut self) -> Result<&'a str, MalformedMessage> {
         let length = self.byte()?.into();
-        self.terminated(length)
+        self.nul_terminated(length)
     }
 
     /// Reads elements until the array's bytes are consumed. Each element takes at least one byte, so the loop terminates.
     fn array<T>(
         &mut self,
         element: usize,
-        mut read: impl FnMut(&mut Self) -> Result<T, Malformed>,
-    ) -> Result<Vec<T>, Malformed> {
+        mut read: impl FnMut(&mut Self) -> Result<T, MalformedMessage>,
+    ) -> Result<Vec<T>, MalformedMessage> {
         let length = self.u32()? as usize;
         self.align(element)?;
-        let end = self.at.checked_add(length).filter(|end| *end <= self.bytes.len());
-        let end = end.ok_or(Malformed("an array is longer than the message"))?;
+        let end = self
+            .offset
+            .checked_add(length)
+            .filter(|end| *end <= self.bytes.len());
+        let end = end.ok_or(MalformedMessage("an array is longer than the message"))?;
         let mut all = Vec::new();
-        while self.at < end {
+        while self.offset < end {
             all.push(read(self)?);
         }
-        match self.at == end {
+        match self.offset == end {
             true => Ok(all),
-            false => Err(Malformed("an array's length does not match its elements")),
+            false => Err(MalformedMessage("an array's length does not match its elements")),
         }
     }
 
-    fn value(&mut self) -> Result<Value, Malformed> {
+    fn value(&mut self) -> Result<Value, MalformedMessage> {
         Ok(match self.signature()? {
-            "b" => Value::Flag(self.flag()?),
-            "t" => Value::Number(self.u64()?),
-            "i" => Value::Signed(self.u32()?.cast_signed()),
-            "s" => Value::Text(self.text()?.to_owned()),
+            "b" => Value::Bool(self.bool()?),
+            "t" => Value::U64(self.u64()?),
+            "i" => Value::I32(self.u32()?.cast_signed()),
+            "s" => Value::String(self.string()?.to_owned()),
             "ay" => Value::Bytes(self.array(1, Reader::byte)?),
-            "au" => Value::Numbers(self.array(4, Reader::u32)?),
-            "as" => Value::Texts(self.array(4, |reader| Ok(reader.text()?.to_owned()))?),
-            "a(ss)" => Value::Pairs(self.array(8, |reader| {
+            "au" => Value::U32Array(self.array(4, Reader::u32)?),
+            "as" => Value::StringArray(self.array(4, |reader| Ok(reader.string()?.to_owned()))?),
+            "a(ss)" => Value::StringPairs(self.array(8, |reader| {
                 reader.align(8)?;
-                Ok((reader.text()?.to_owned(), reader.text()?.to_owned()))
+                Ok((reader.string()?.to_owned(), reader.string()?.to_owned()))
             })?),
-            _ => return Err(Malformed("a property has an unsupported type")),
+            _ => return Err(MalformedMessage("a property has an unsupported type")),
         })
     }
 
     /// `a(sv)`
-    pub fn properties(&mut self) -> Result<Properties, Malformed> {
+    pub fn properties(&mut self) -> Result<Properties, MalformedMessage> {
         self.array(8, |reader| {
             reader.align(8)?;
-            Ok((reader.text()?.to_owned(), reader.value()?))
+            Ok((reader.string()?.to_owned(), reader.value()?))
         })
     }
 }

@@ -4,32 +4,32 @@ use proptest::prelude::*;
 
 use super::*;
 
-fn text() -> impl Strategy<Value = String> {
+fn any_string() -> impl Strategy<Value = String> {
     "[^\\x00]{0,20}"
 }
 
-fn value() -> impl Strategy<Value = Value> {
+fn any_value() -> impl Strategy<Value = Value> {
     prop_oneof![
-        any::<bool>().prop_map(Value::Flag),
-        any::<u64>().prop_map(Value::Number),
-        any::<i32>().prop_map(Value::Signed),
-        prop::collection::vec(text(), 0..5).prop_map(Value::Texts),
-        text().prop_map(Value::Text),
+        any::<bool>().prop_map(Value::Bool),
+        any::<u64>().prop_map(Value::U64),
+        any::<i32>().prop_map(Value::I32),
+        prop::collection::vec(any_string(), 0..5).prop_map(Value::StringArray),
+        any_string().prop_map(Value::String),
         prop::collection::vec(any::<u8>(), 0..40).prop_map(Value::Bytes),
-        prop::collection::vec(any::<u32>(), 0..10).prop_map(Value::Numbers),
-        prop::collection::vec((text(), text()), 0..5).prop_map(Value::Pairs),
+        prop::collection::vec(any::<u32>(), 0..10).prop_map(Value::U32Array),
+        prop::collection::vec((any_string(), any_string()), 0..5).prop_map(Value::StringPairs),
     ]
 }
 
 proptest! {
     #[test]
-    fn what_is_written_is_read_back(
-        names in prop::collection::vec(text(), 5),
+    fn message_round_trips(
+        names in prop::collection::vec(any_string(), 5),
         (serial, reply_serial) in (1u32.., any::<u32>()),
-        (first, flag, properties) in (text(), any::<bool>(), prop::collection::vec((text(), value()), 0..8)),
+        (first, flag, properties) in (any_string(), any::<bool>(), prop::collection::vec((any_string(), any_value()), 0..8)),
     ) {
-        let body = Writer::default().text(&first).flag(flag).properties(&properties).no_units();
-        let mut message = Message::new(Kind::Call).with(body);
+        let body = Writer::default().string(&first).bool(flag).properties(&properties).empty_auxiliary_units();
+        let mut message = Message::new(MessageKind::Call).with_body(body);
         (message.serial, message.reply_serial) = (serial, reply_serial);
         let fields = [&mut message.path, &mut message.interface, &mut message.member, &mut message.error, &mut message.sender];
         for (field, name) in fields.into_iter().zip(names) {
@@ -42,13 +42,13 @@ proptest! {
         prop_assert_eq!(&read, &message);
         prop_assert_eq!(&read.signature, "sba(sv)a(sa(sv))");
         let mut reader = read.reader();
-        prop_assert_eq!(reader.text().unwrap(), first);
-        prop_assert_eq!(reader.flag().unwrap(), flag);
+        prop_assert_eq!(reader.string().unwrap(), first);
+        prop_assert_eq!(reader.bool().unwrap(), flag);
         prop_assert_eq!(reader.properties().unwrap(), properties);
     }
 
     #[test]
-    fn whatever_comes_is_read_or_refused(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+    fn decoding_arbitrary_bytes_does_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
         if let Ok(message) = Message::decode(&bytes) {
             prop_assert!(message.body.len() <= bytes.len());
         }
@@ -56,8 +56,8 @@ proptest! {
 
     /// Nearly valid input: one byte of a valid message is changed.
     #[test]
-    fn a_changed_byte_is_read_or_refused(at in 0usize..400, byte in any::<u8>(), properties in prop::collection::vec((text(), value()), 1..5)) {
-        let mut message = Message::new(Kind::Signal).with(Writer::default().properties(&properties));
+    fn decoding_a_corrupted_message_does_not_panic(at in 0usize..400, byte in any::<u8>(), properties in prop::collection::vec((any_string(), any_value()), 1..5)) {
+        let mut message = Message::new(MessageKind::Signal).with_body(Writer::default().properties(&properties));
         message.serial = 7;
         message.member = "JobRemoved".into();
         let mut bytes = message.encode();
@@ -71,8 +71,8 @@ proptest! {
 
 /// The expected bytes are the Hello call that opens every bus connection, as recorded by dbus-monitor.
 #[test]
-fn a_hello_is_as_others_write_it() {
-    let mut message = Message::new(Kind::Call);
+fn hello_encoding_matches_a_recorded_message() {
+    let mut message = Message::new(MessageKind::Call);
     message.serial = 1;
     message.path = "/org/freedesktop/DBus".into();
     message.interface = "org.freedesktop.DBus".into();
@@ -87,16 +87,16 @@ fn a_hello_is_as_others_write_it() {
 }
 
 #[test]
-fn lengths_beyond_the_limit_are_refused() {
+fn oversized_or_big_endian_message_is_rejected() {
     let mut prefix = [0; PREFIX_BYTES];
     (prefix[0], prefix[1], prefix[3]) = (b'l', 1, 1);
     prefix[4..8].copy_from_slice(&u32::MAX.to_le_bytes());
-    assert_eq!(Message::length(&prefix), Err(Malformed("it is too long")));
+    assert_eq!(Message::length(&prefix), Err(MalformedMessage("it is too long")));
     prefix[4..8].copy_from_slice(&(MESSAGE_BYTES_MAX as u32).to_le_bytes());
-    assert_eq!(Message::length(&prefix), Err(Malformed("it is too long")));
+    assert_eq!(Message::length(&prefix), Err(MalformedMessage("it is too long")));
     prefix[0] = b'B';
     assert_eq!(
         Message::length(&prefix),
-        Err(Malformed("it is not little endian"))
+        Err(MalformedMessage("it is not little endian"))
     );
 }

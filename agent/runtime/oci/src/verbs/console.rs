@@ -7,13 +7,13 @@ use nix::libc;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::termios::{self, OutputFlags, SetArg, Termios};
 use sys::fd::SignalFd;
-use sys::process::{self, Ended};
+use sys::process::{self, Termination};
 
-use super::super::notify::Notify;
+use super::super::notify::ReadinessSocket;
 use runtime::container::Size;
 
 /// Signals that are forwarded to the container.
-const PASSED: [i32; 8] = [
+const FORWARDED_SIGNALS: [i32; 8] = [
     libc::SIGHUP,
     libc::SIGINT,
     libc::SIGQUIT,
@@ -27,12 +27,12 @@ const PASSED: [i32; 8] = [
 const CHUNK_BYTES: usize = 4096;
 /// Maximum chunks to read after the process exits. This covers the kernel's terminal buffer (640 KiB), which may arrive in pieces
 /// of 256 bytes.
-const LAST_CHUNKS: usize = 4096;
+const DRAIN_CHUNKS_MAX: usize = 4096;
 
 /// Blocks the forwarded signals and returns their signalfd. Signals stay pending until the container exists.
-pub(super) fn signals() -> io::Result<SignalFd> {
-    process::block_signals(&PASSED)?;
-    SignalFd::new(&PASSED)
+pub(super) fn block_forwarded_signals() -> io::Result<SignalFd> {
+    process::block_signals(&FORWARDED_SIGNALS)?;
+    SignalFd::new(&FORWARDED_SIGNALS)
 }
 
 /// The runtime's end of the socket that delivers a new terminal's master.
@@ -53,7 +53,7 @@ impl Console {
         sys::tty::size(io::stdin().as_fd()).ok()
     }
 
-    fn master(self) -> io::Result<OwnedFd> {
+    fn receive_master(self) -> io::Result<OwnedFd> {
         let mut text = [0; 64];
         let (_, mut fds) = sys::socket::recv_fds(self.socket.as_fd(), &mut text)?;
         fds.pop().ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
@@ -61,28 +61,28 @@ impl Console {
 }
 
 /// Keeps the caller's terminal in raw mode until dropped.
-struct Raw {
-    before: Option<Termios>,
+struct RawModeGuard {
+    saved: Option<Termios>,
 }
 
-impl Raw {
-    fn enter() -> io::Result<Raw> {
+impl RawModeGuard {
+    fn enter() -> io::Result<RawModeGuard> {
         let input = io::stdin();
         let Ok(before) = termios::tcgetattr(&input) else {
-            return Ok(Raw { before: None }); // no terminal
+            return Ok(RawModeGuard { saved: None }); // no terminal
         };
         let mut raw = before.clone();
         termios::cfmakeraw(&mut raw);
         // The container's lines end with a bare newline (`Stdio::Terminal`), so this terminal must add the carriage return.
         raw.output_flags |= OutputFlags::OPOST;
         termios::tcsetattr(&input, SetArg::TCSADRAIN, &raw)?;
-        Ok(Raw { before: Some(before) })
+        Ok(RawModeGuard { saved: Some(before) })
     }
 }
 
-impl Drop for Raw {
+impl Drop for RawModeGuard {
     fn drop(&mut self) {
-        if let Some(before) = &self.before
+        if let Some(before) = &self.saved
             && let Err(error) = termios::tcsetattr(io::stdin(), SetArg::TCSADRAIN, before)
         {
             eprintln!("bulkhead-runtime: failed to restore the terminal: {error}\r");
@@ -91,21 +91,21 @@ impl Drop for Raw {
 }
 
 /// Waits for a process to exit. Meanwhile relays its terminal, if any, and forwards signals and the readiness notification.
-pub(super) fn attend(
+pub(super) fn wait_in_foreground(
     console: Option<Console>,
     signals: &SignalFd,
     running: BorrowedFd<'_>,
-    mut notify: Option<Notify>,
-) -> io::Result<Ended> {
-    let master = console.map(Console::master).transpose()?;
-    let _raw = master.as_ref().map(|_| Raw::enter()).transpose()?;
+    mut notify: Option<ReadinessSocket>,
+) -> io::Result<Termination> {
+    let master = console.map(Console::receive_master).transpose()?;
+    let _raw = master.as_ref().map(|_| RawModeGuard::enter()).transpose()?;
     if let Some(master) = &master {
         sys::fd::set_nonblocking(master.as_fd(), true)?;
     }
     let mut relay = Relay {
         master,
         input_open: true,
-        typed: Vec::new(),
+        pending_input: Vec::new(),
     };
     loop {
         let input = io::stdin();
@@ -120,7 +120,7 @@ pub(super) fn attend(
         let (mut at_terminal, mut at_input) = (None, None);
         if let Some(master) = &relay.master {
             let mut wanted = PollFlags::POLLIN;
-            if !relay.typed.is_empty() {
+            if !relay.pending_input.is_empty() {
                 wanted |= PollFlags::POLLOUT;
             } else if relay.input_open {
                 at_input = Some(add(input.as_fd(), PollFlags::POLLIN));
@@ -138,27 +138,27 @@ pub(super) fn attend(
             index.is_some_and(|index| polled[index].revents().is_some_and(|events| !events.is_empty()))
         };
         let (ended, signalled) = (is(Some(0)), is(Some(1)));
-        let (shown, typed, told) = (is(at_terminal), is(at_input), is(at_notify));
+        let (shown, typed, notified) = (is(at_terminal), is(at_input), is(at_notify));
         if signalled {
-            relay.signals(signals, running)?;
+            relay.forward_signals(signals, running)?;
         }
         if shown {
             // Read only one chunk, so that endless output cannot starve input such as Ctrl-C.
-            relay.output(1)?;
+            relay.copy_output(1)?;
             relay.flush()?;
         }
         if typed {
-            relay.input()?;
+            relay.copy_input()?;
         }
-        if told || ended {
+        if notified || ended {
             notify = match notify {
-                Some(notify) if !notify.pass_on(None)? => Some(notify),
+                Some(notify) if !notify.forward_if_ready(None)? => Some(notify),
                 _ => None,
             };
         }
         if ended {
             // Drain the remaining output.
-            relay.output(LAST_CHUNKS)?;
+            relay.copy_output(DRAIN_CHUNKS_MAX)?;
             return process::wait(running);
         }
     }
@@ -168,11 +168,11 @@ struct Relay {
     master: Option<OwnedFd>,
     input_open: bool,
     /// Input from the caller that is not yet written to the terminal.
-    typed: Vec<u8>,
+    pending_input: Vec<u8>,
 }
 
 impl Relay {
-    fn signals(&self, signals: &SignalFd, running: BorrowedFd<'_>) -> io::Result<()> {
+    fn forward_signals(&self, signals: &SignalFd, running: BorrowedFd<'_>) -> io::Result<()> {
         while let Some(signal) = signals.next()? {
             match (&self.master, signal) {
                 (Some(master), libc::SIGWINCH) => {
@@ -190,7 +190,7 @@ impl Relay {
     }
 
     /// Copies up to `chunks` chunks of available terminal output.
-    fn output(&mut self, chunks: usize) -> io::Result<()> {
+    fn copy_output(&mut self, chunks: usize) -> io::Result<()> {
         let mut bytes = [0; CHUNK_BYTES];
         for _ in 0..chunks {
             let Some(master) = &self.master else {
@@ -198,7 +198,7 @@ impl Relay {
             };
             match sys::fd::read(master.as_fd(), &mut bytes) {
                 Ok(0) => self.master = None,
-                Ok(count) => io::Write::write_all(&mut RawOutput, &bytes[..count])?,
+                Ok(count) => io::Write::write_all(&mut UnbufferedStdout, &bytes[..count])?,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
                 // EIO: all slave descriptors are closed.
                 Err(error) if error.raw_os_error() == Some(libc::EIO) => self.master = None,
@@ -208,11 +208,11 @@ impl Relay {
         Ok(())
     }
 
-    fn input(&mut self) -> io::Result<()> {
+    fn copy_input(&mut self) -> io::Result<()> {
         let mut bytes = [0; CHUNK_BYTES];
         match sys::fd::read(io::stdin().as_fd(), &mut bytes) {
             Ok(0) => self.input_open = false,
-            Ok(count) => self.typed.extend_from_slice(&bytes[..count]),
+            Ok(count) => self.pending_input.extend_from_slice(&bytes[..count]),
             Err(error) if matches!(error.raw_os_error(), Some(libc::EIO)) => self.input_open = false,
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
             Err(error) => return Err(error),
@@ -221,9 +221,9 @@ impl Relay {
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        while let (Some(master), false) = (&self.master, self.typed.is_empty()) {
-            match sys::fd::write(master.as_fd(), &self.typed) {
-                Ok(count) => drop(self.typed.drain(..count)),
+        while let (Some(master), false) = (&self.master, self.pending_input.is_empty()) {
+            match sys::fd::write(master.as_fd(), &self.pending_input) {
+                Ok(count) => drop(self.pending_input.drain(..count)),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
                 Err(error) if error.raw_os_error() == Some(libc::EIO) => self.master = None,
                 Err(error) => return Err(error),
@@ -234,9 +234,9 @@ impl Relay {
 }
 
 /// Unbuffered standard output, so that terminal output appears immediately.
-struct RawOutput;
+struct UnbufferedStdout;
 
-impl io::Write for RawOutput {
+impl io::Write for UnbufferedStdout {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let output = io::stdout();
         loop {

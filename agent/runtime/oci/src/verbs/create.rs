@@ -9,33 +9,40 @@ use oci_spec::runtime::{
 
 use super::super::arguments::Arguments;
 use super::super::config::read_config;
-use super::super::hooks::{self, Point};
-use super::super::notify::{Manager, Notify};
-use super::super::state::{Directory, Record, Status, mount_of, start_time};
-use super::super::{Globals, Log, NO_CGROUP, OciError, filters, refused, rootless};
+use super::super::hooks::{self, HookPoint};
+use super::super::notify::{ReadinessSocket, ServiceManager};
+use super::super::state::{ContainerRecord, StateDirectory, Status, mount_id, start_time};
+use super::super::{GlobalOptions, Log, NO_CGROUP, OciError, invalid, rootless, seccomp_cache_directory};
 use super::console::{self, Console};
-use super::{END_WAIT, end, json, open, passed_fds, protect, protect_from, stdio, step, tell_pid};
-use crate::systemd::{Holder, Unit};
+use super::{
+    KILL_TIMEOUT, end, json, open_container, prepare_passed_fds, protect_binary, protect_binary_before_parse,
+    report_pid, select_stdio, step,
+};
+use crate::systemd::{ScopePlaceholder, Unit};
 use runtime::capability;
-use runtime::cgroup::{Cgroup, Layout, wanted_owner};
-use runtime::container::{self, Hooks, Options, Running, Stdio};
+use runtime::cgroup::{Cgroup, Layout, delegation_owner};
+use runtime::container::{self, HookCallback, Options, RunningProcess, Stdio};
 use runtime::defaults;
-use runtime::rdt::Group;
+use runtime::rdt::ServiceClass;
 use runtime::spec::{CgroupSpec, ContainerSpec, Rootfs};
 
 /// Returns the container's cgroup path, which is the configured one or a default. With `--systemd-cgroup`, also returns the scope
 /// to request.
-fn place(config: &Spec, id: &str, arguments: &Arguments) -> Result<(PathBuf, Option<Unit>), OciError> {
-    let told = config
+fn resolve_cgroup_path(
+    config: &Spec,
+    id: &str,
+    arguments: &Arguments,
+) -> Result<(PathBuf, Option<Unit>), OciError> {
+    let configured = config
         .linux()
         .as_ref()
         .and_then(|linux| linux.cgroups_path().as_ref());
-    let text = told.map_or(Some(""), |path| path.to_str());
-    let text = text.ok_or_else(|| refused("linux.cgroupsPath is not UTF-8"))?;
+    let text = configured.map_or(Some(""), |path| path.to_str());
+    let text = text.ok_or_else(|| invalid("linux.cgroupsPath is not UTF-8"))?;
     // `--cgroup-manager systemd` is crun's equivalent of `--systemd-cgroup`.
-    if arguments.is("systemd-cgroup") || arguments.value("cgroup-manager") == Some("systemd") {
+    if arguments.is_enabled("systemd-cgroup") || arguments.value("cgroup-manager") == Some("systemd") {
         let mut unit = Unit::parse(text, id)?;
-        unit.session = rootless::session()?;
+        unit.session = rootless::systemd_session_directory()?;
         return Ok((unit.path(), Some(unit)));
     }
     let path = match text {
@@ -46,7 +53,7 @@ fn place(config: &Spec, id: &str, arguments: &Arguments) -> Result<(PathBuf, Opt
 }
 
 /// runtime-spec 1.2, config.md, Linux Process: a capability that "cannot be granted" "MUST be logged as a warning".
-fn warn_of_capabilities(config: &Spec, log: &Log) {
+fn warn_about_capabilities(config: &Spec, log: &Log) {
     let linux = config.linux().as_ref();
     let own_users = linux
         .and_then(|linux| linux.namespaces().as_ref())
@@ -85,7 +92,7 @@ fn warn_of_capabilities(config: &Spec, log: &Log) {
 }
 
 /// For a container without its own mount namespace, returns the ID of the mount on which its root will be attached.
-fn mounted_over(config: &Spec, bundle: &Path) -> Result<Option<u64>, OciError> {
+fn root_parent_mount_id(config: &Spec, bundle: &Path) -> Result<Option<u64>, OciError> {
     let namespaces = config
         .linux()
         .as_ref()
@@ -94,7 +101,7 @@ fn mounted_over(config: &Spec, bundle: &Path) -> Result<Option<u64>, OciError> {
     match config.root() {
         Some(root) if !namespaces.is_some_and(|list| list.iter().any(own)) => {
             let root = bundle.join(root.path());
-            let mount = mount_of(&root).map_err(|source| OciError::File {
+            let mount = mount_id(&root).map_err(|source| OciError::File {
                 action: "open the root file system",
                 path: root,
                 source,
@@ -106,8 +113,8 @@ fn mounted_over(config: &Spec, bundle: &Path) -> Result<Option<u64>, OciError> {
 }
 
 /// Resolves the requested RDT class of service without creating it.
-fn class(config: &Spec, id: &str) -> Result<Option<Group>, OciError> {
-    let group = intel_rdt(config).map(|rdt| Group::find(rdt, id));
+fn resolve_rdt_class(config: &Spec, id: &str) -> Result<Option<ServiceClass>, OciError> {
+    let group = intel_rdt(config).map(|rdt| ServiceClass::find(rdt, id));
     Ok(group.transpose()?)
 }
 
@@ -116,20 +123,25 @@ fn intel_rdt(config: &Spec) -> Option<&LinuxIntelRdt> {
 }
 
 /// A newly created container.
-struct Made {
-    directory: Directory,
-    record: Record,
-    running: Running,
+struct NewContainer {
+    directory: StateDirectory,
+    record: ContainerRecord,
+    running: RunningProcess,
     /// The process waits for `release`.
-    waits: bool,
+    awaits_release: bool,
     console: Option<Console>,
     /// Set if the program runs immediately and a service manager waits for its readiness.
-    notify: Option<Notify>,
+    notify: Option<ReadinessSocket>,
 }
 
-fn make(globals: &Globals, arguments: &Arguments, detach: bool, wait: bool) -> Result<Made, OciError> {
+fn create_container(
+    globals: &GlobalOptions,
+    arguments: &Arguments,
+    detach: bool,
+    wait: bool,
+) -> Result<NewContainer, OciError> {
     let id = arguments.id()?;
-    let bundle = match arguments.text("bundle") {
+    let bundle = match arguments.non_empty_value("bundle") {
         Some(bundle) => PathBuf::from(bundle),
         None => std::env::current_dir().map_err(step("find the working directory"))?,
     };
@@ -138,37 +150,37 @@ fn make(globals: &Globals, arguments: &Arguments, detach: bool, wait: bool) -> R
         path: bundle.clone(),
         source,
     })?;
-    let path = bundle.join(arguments.text("config").unwrap_or("config.json"));
-    let text = json::text(&path)?;
+    let path = bundle.join(arguments.non_empty_value("config").unwrap_or("config.json"));
+    let text = json::read_bytes(&path)?;
     // A non-root caller either gets a user namespace without host root or is rejected below.
     let is_root = nix::unistd::geteuid().is_root();
     if is_root {
-        protect_from(&text)?;
+        protect_binary_before_parse(&text)?;
     }
     let config = read_config(&text, &path, &mut |warning| globals.log.warn(warning))?;
     if is_root {
-        protect(&config)?;
+        protect_binary(&config)?;
     }
     if !wait && config.process().is_none() {
-        return Err(refused(NO_PROCESS));
+        return Err(invalid(NO_PROCESS));
     }
-    warn_of_capabilities(&config, &globals.log);
+    warn_about_capabilities(&config, &globals.log);
     if globals.rootless {
-        rootless::check(&config)?;
+        rootless::validate(&config)?;
     }
     // These steps need the process and must run before its program.
-    let before = !Point::StartContainer.of(&config).is_empty() || intel_rdt(&config).is_some();
+    let before = !HookPoint::StartContainer.hooks(&config).is_empty() || intel_rdt(&config).is_some();
     let waits = wait || before;
     let terminal = config
         .process()
         .as_ref()
         .is_some_and(|process| process.terminal().unwrap_or(false));
-    let (stdio, console) = stdio(terminal, detach, arguments)?;
-    let (cgroup, unit) = place(&config, id, arguments)?;
+    let (stdio, console) = select_stdio(terminal, detach, arguments)?;
+    let (cgroup, unit) = resolve_cgroup_path(&config, id, arguments)?;
     let layout = Layout::detect()?;
     let session = unit.as_ref().map(|unit| unit.session.is_some());
     if session == Some(false) && !is_root || session == Some(true) && !layout.is_v2() {
-        return Err(refused(
+        return Err(invalid(
             "--systemd-cgroup without root requires cgroup v2 and a systemd user instance in XDG_RUNTIME_DIR",
         ));
     }
@@ -176,9 +188,9 @@ fn make(globals: &Globals, arguments: &Arguments, detach: bool, wait: bool) -> R
     if unit.is_none() {
         group.check_unused()?;
     }
-    let mut record = Record {
+    let mut record = ContainerRecord {
         id: id.to_owned(),
-        mounted_over: mounted_over(&config, &bundle)?,
+        mounted_over: root_parent_mount_id(&config, &bundle)?,
         bundle,
         creating: true,
         pid: 0,
@@ -186,14 +198,14 @@ fn make(globals: &Globals, arguments: &Arguments, detach: bool, wait: bool) -> R
         cgroup,
         unit,
         no_cgroup: false,
-        rdt: class(&config, id)?,
+        rdt: resolve_rdt_class(&config, id)?,
         created: jiff::Timestamp::now().to_string(),
         config,
     };
-    let directory = Directory::create(&globals.root, id)?;
+    let directory = StateDirectory::create(&globals.state_root, id)?;
     // From here on, this process runs inside the user namespace and keeps its PID.
     let inside = match globals.rootless {
-        true => rootless::enter(&record.config),
+        true => rootless::enter_user_namespace(&record.config),
         false => Ok(None),
     };
     let inside = match inside {
@@ -205,7 +217,7 @@ fn make(globals: &Globals, arguments: &Arguments, detach: bool, wait: bool) -> R
     };
     // Create the scope before the record claims it, because a scope with this name may belong to another owner. If the runtime
     // is killed here, the scope disappears with its only process.
-    let holder = match hold(globals, &mut record, &layout) {
+    let holder = match start_scope(globals, &mut record, &layout) {
         Ok(holder) => holder,
         Err(error) => {
             directory.remove()?;
@@ -213,26 +225,26 @@ fn make(globals: &Globals, arguments: &Arguments, detach: bool, wait: bool) -> R
         }
     };
     // Write the record before creating anything else, so that `delete --force` can clean up if the runtime is killed.
-    if let Err(error) = directory.write(&record.outline()) {
+    if let Err(error) = directory.write(&record.to_minimal()) {
         directory.remove()?;
         return Err(error);
     }
-    let building = Building {
+    let building = BuildInputs {
         globals,
         arguments,
         directory: &directory,
         layout: &layout,
-        inside,
-        holder,
-        waits,
+        rootless_config: inside,
+        placeholder: holder,
+        awaits_release: waits,
         released_here: !wait,
     };
     match build(building, record.clone(), stdio) {
-        Ok((record, running, notify)) => Ok(Made {
+        Ok((record, running, notify)) => Ok(NewContainer {
             directory,
             record,
             running,
-            waits,
+            awaits_release: waits,
             console,
             notify,
         }),
@@ -241,7 +253,7 @@ fn make(globals: &Globals, arguments: &Arguments, detach: bool, wait: bool) -> R
             if let Err(also) = end::destroy(globals, directory, record) {
                 globals.log.warn(&format!(
                     "failed to clean up after the failed creation: {}",
-                    runtime::monitor::chain(&also)
+                    runtime::monitor::error_chain(&also)
                 ));
             }
             Err(error)
@@ -251,10 +263,10 @@ fn make(globals: &Globals, arguments: &Arguments, detach: bool, wait: bool) -> R
 
 /// Returns the resources to apply. As in runc, only the default devices are allowed unless a rule adds more; otherwise a
 /// container with mknod could access the host's disks. In a user namespace, mknod is impossible and device rules cannot be set.
-fn resources(globals: &Globals, config: &Spec) -> Result<LinuxResources, OciError> {
+fn effective_resources(globals: &GlobalOptions, config: &Spec) -> Result<LinuxResources, OciError> {
     let linux = config.linux().as_ref();
-    let told = linux.and_then(|linux| linux.resources().clone());
-    let mut resources = told.unwrap_or_default();
+    let configured = linux.and_then(|linux| linux.resources().clone());
+    let mut resources = configured.unwrap_or_default();
     if !globals.rootless {
         let rules = resources.devices_mut().get_or_insert_default();
         rules.insert(0, defaults::deny_all_devices());
@@ -265,57 +277,61 @@ fn resources(globals: &Globals, config: &Spec) -> Result<LinuxResources, OciErro
 }
 
 /// Creates the container's systemd scope, if it has one, with a placeholder process.
-fn hold(globals: &Globals, record: &mut Record, layout: &Layout) -> Result<Option<Holder>, OciError> {
+fn start_scope(
+    globals: &GlobalOptions,
+    record: &mut ContainerRecord,
+    layout: &Layout,
+) -> Result<Option<ScopePlaceholder>, OciError> {
     let Some(unit) = &record.unit else {
         return Ok(None);
     };
-    let resources = resources(globals, &record.config)?;
-    let told = record.config.annotations().clone().unwrap_or_default();
-    let holder = unit.start(&record.id, &told, &resources, layout.is_v2())?;
+    let resources = effective_resources(globals, &record.config)?;
+    let configured = record.config.annotations().clone().unwrap_or_default();
+    let holder = unit.start(&record.id, &configured, &resources, layout.is_v2())?;
     if unit.session.is_some() {
         record.cgroup = holder.cgroup()?;
     }
     Ok(Some(holder))
 }
 
-/// The inputs that `make` passes to `build`.
-struct Building<'a> {
-    globals: &'a Globals,
+/// The inputs that `create_container` passes to `build`.
+struct BuildInputs<'a> {
+    globals: &'a GlobalOptions,
     arguments: &'a Arguments,
-    directory: &'a Directory,
+    directory: &'a StateDirectory,
     layout: &'a Layout,
     /// The configuration to apply inside the user namespace that the runtime has entered.
-    inside: Option<Spec>,
-    holder: Option<Holder>,
-    waits: bool,
+    rootless_config: Option<Spec>,
+    placeholder: Option<ScopePlaceholder>,
+    awaits_release: bool,
     /// This command also releases the program.
     released_here: bool,
 }
 
 fn build(
-    building: Building<'_>,
-    mut record: Record,
+    building: BuildInputs<'_>,
+    mut record: ContainerRecord,
     stdio: Stdio,
-) -> Result<(Record, Running, Option<Notify>), OciError> {
-    let Building {
+) -> Result<(ContainerRecord, RunningProcess, Option<ReadinessSocket>), OciError> {
+    let BuildInputs {
         globals,
         arguments,
         directory,
         layout,
-        inside,
-        holder,
-        waits,
+        rootless_config: inside,
+        placeholder: holder,
+        awaits_release: waits,
         released_here,
     } = building;
     let group = CgroupSpec {
         path: record.cgroup.clone(),
-        resources: resources(globals, &record.config)?,
+        resources: effective_resources(globals, &record.config)?,
     };
     let cgroup = match holder {
         Some(_) => Cgroup::adopt(layout, &group)?,
         None if arguments.value("cgroup-manager") == Some(NO_CGROUP) => {
-            if rootless::limits(&group.resources) {
-                return Err(refused(format!(
+            if rootless::needs_cgroup(&group.resources) {
+                return Err(invalid(format!(
                     "linux.resources: limits cannot be set with --cgroup-manager {NO_CGROUP}"
                 )));
             }
@@ -324,10 +340,10 @@ fn build(
         }
         None => match Cgroup::create(layout, &group) {
             Err(error) if globals.rootless && error.is_denied() => {
-                if rootless::limits(&group.resources) {
-                    return Err(refused(format!(
+                if rootless::needs_cgroup(&group.resources) {
+                    return Err(invalid(format!(
                         "linux.resources: a rootless container needs a writable, delegated cgroup to set limits ({})",
-                        runtime::monitor::chain(&error)
+                        runtime::monitor::error_chain(&error)
                     )));
                 }
                 record.no_cgroup = true;
@@ -337,19 +353,19 @@ fn build(
         },
     };
     if let (Some(group), Some(rdt)) = (&record.rdt, intel_rdt(&record.config)) {
-        group.make(rdt)?;
+        group.create(rdt)?;
     }
-    if let Some(uid) = wanted_owner(&record.config).filter(|_| !globals.rootless && !record.no_cgroup) {
-        cgroup.give_to(uid)?;
+    if let Some(uid) = delegation_owner(&record.config).filter(|_| !globals.rootless && !record.no_cgroup) {
+        cgroup.delegate_to(uid)?;
     }
     let inside_user = inside.is_some();
     let mut config = inside.unwrap_or_else(|| record.config.clone());
     let bare = config.process().is_none();
     let process = config.process_mut().get_or_insert_default();
-    let preserve_fds = passed_fds(arguments, process)?;
+    let preserve_fds = prepare_passed_fds(arguments, process)?;
     let mut notify = None;
-    if let Some(manager) = Manager::of_environment(&globals.log) {
-        manager.provide(directory, &mut config)?;
+    if let Some(manager) = ServiceManager::from_environment(&globals.log) {
+        manager.add_to_config(directory, &mut config)?;
         if released_here {
             notify = manager.listen(directory, &globals.log)?;
         }
@@ -364,46 +380,59 @@ fn build(
         default_seccomp: false,
     };
     let bundle = record.bundle.clone();
-    let state = record.describe(Status::Creating);
-    let filters = filters(globals);
+    let state = record.to_oci_state(Status::Creating);
+    let filters = seccomp_cache_directory(globals);
     let options = Options {
         seccomp_cache: filters.as_deref(),
         state: Some(&state),
         preserve_fds,
-        keep_keyring: arguments.is("no-new-keyring"),
-        inside_user,
+        keep_keyring: arguments.is_enabled("no-new-keyring"),
+        inside_user_namespace: inside_user,
         no_program: bare,
         bundle: Some(&bundle),
-        in_order: true,
+        ordered_mountinfo: true,
         ..Options::default()
     };
-    let wanted = [Point::Prestart, Point::CreateRuntime, Point::CreateContainer]
-        .iter()
-        .any(|point| !point.of(&record.config).is_empty());
+    let wanted = [
+        HookPoint::Prestart,
+        HookPoint::CreateRuntime,
+        HookPoint::CreateContainer,
+    ]
+    .iter()
+    .any(|point| !point.hooks(&record.config).is_empty());
     let mut call = |pid: i32| -> Result<(), String> {
         record.pid = pid;
         record.start_time =
             start_time(pid).map_err(|error| format!("failed to read the process start time: {error}"))?;
         // A hook may query the state.
         directory
-            .write(&record.outline())
-            .map_err(|error| runtime::monitor::chain(&error))?;
+            .write(&record.to_minimal())
+            .map_err(|error| runtime::monitor::error_chain(&error))?;
         for (point, status) in [
             // `created` matches crun and the runtime-tools validation. runc reports `creating` here, but no caller requires
             // that.
-            (Point::Prestart, Status::Created),
-            (Point::CreateRuntime, Status::Creating),
-            (Point::CreateContainer, Status::Creating),
+            (HookPoint::Prestart, Status::Created),
+            (HookPoint::CreateRuntime, Status::Creating),
+            (HookPoint::CreateContainer, Status::Creating),
         ] {
-            hooks::run(&record, point, status).map_err(|error| runtime::monitor::chain(&error))?;
+            hooks::run(&record, point, status).map_err(|error| runtime::monitor::error_chain(&error))?;
         }
         Ok(())
     };
-    let hooks: Option<&mut Hooks<'_>> = if wanted { Some(&mut call) } else { None };
+    let hooks: Option<&mut HookCallback<'_>> = if wanted { Some(&mut call) } else { None };
     let running = if waits {
-        container::create(&spec, None, &cgroup, stdio, &options, &directory.fifo(), hooks)?.running
+        container::create(
+            &spec,
+            None,
+            &cgroup,
+            stdio,
+            &options,
+            &directory.fifo_path(),
+            hooks,
+        )?
+        .running
     } else {
-        container::run(&spec, None, &cgroup, stdio, &options, hooks)?
+        container::start_with_hooks(&spec, None, &cgroup, stdio, &options, hooks)?
     };
     drop(holder);
     let kept = (|| {
@@ -412,49 +441,49 @@ fn build(
         record.start_time = start_time(running.pid).map_err(step("check the container's process"))?;
         if let Some(group) = &record.rdt {
             // The process is still waiting, so its program and all of its children inherit the class.
-            group.enter(running.pid)?;
+            group.add_process(running.pid)?;
         }
         directory.write(&record)?;
-        tell_pid(arguments, &running)
+        report_pid(arguments, &running)
     })();
     match kept {
         Ok(()) => Ok((record, running, notify)),
         Err(error) => {
             // `destroy` kills based on the record on disk, which may be outdated.
             cgroup.kill()?;
-            sys::fd::wait_readable(running.pidfd.as_fd(), Some(END_WAIT))
+            sys::fd::wait_readable(running.pidfd.as_fd(), Some(KILL_TIMEOUT))
                 .map_err(step("kill the container's process"))?;
             Err(error)
         }
     }
 }
 
-pub(super) fn create(globals: &Globals, arguments: &Arguments) -> Result<i32, OciError> {
-    make(globals, arguments, true, true).map(|_| 0)
+pub(super) fn create(globals: &GlobalOptions, arguments: &Arguments) -> Result<i32, OciError> {
+    create_container(globals, arguments, true, true).map(|_| 0)
 }
 
 /// runtime-spec 1.2, runtime.md, Start: "MUST generate an error if `process` was not set". It is optional until then.
 const NO_PROCESS: &str = "process: the configuration has no process to start";
 
-pub(super) fn start(globals: &Globals, arguments: &Arguments) -> Result<i32, OciError> {
-    let (directory, record, status) = open(globals, arguments.id()?)?;
+pub(super) fn start(globals: &GlobalOptions, arguments: &Arguments) -> Result<i32, OciError> {
+    let (directory, record, status) = open_container(globals, arguments.id()?)?;
     match status {
-        Status::Created if record.config.process().is_none() => Err(refused(NO_PROCESS)),
+        Status::Created if record.config.process().is_none() => Err(invalid(NO_PROCESS)),
         Status::Created => {
-            let notify = match Manager::of_environment(&globals.log) {
+            let notify = match ServiceManager::from_environment(&globals.log) {
                 Some(manager) => manager.listen(&directory, &globals.log)?,
                 None => None,
             };
-            let process = record.process()?;
+            let process = record.open_pidfd()?;
             release(globals, directory, &record)?;
             if let (Some(notify), Some(process)) = (notify, process) {
                 notify.wait(process.as_fd(), record.pid)?;
             }
             Ok(0)
         }
-        Status::Stopped | Status::Creating => Err(refused("cannot start a container that has stopped")),
-        Status::Running => Err(refused("cannot start an already running container")),
-        Status::Paused => Err(refused("cannot start a container that is paused")),
+        Status::Stopped | Status::Creating => Err(invalid("cannot start a container that has stopped")),
+        Status::Running => Err(invalid("cannot start an already running container")),
+        Status::Paused => Err(invalid("cannot start a container that is paused")),
     }
 }
 
@@ -471,69 +500,77 @@ fn poststart_may_fail(config: &Spec) -> bool {
 }
 
 /// Kills a container's process and waits for it to exit.
-fn stop(record: &Record) -> Result<(), OciError> {
-    let Some(process) = record.process()? else {
+fn stop(record: &ContainerRecord) -> Result<(), OciError> {
+    let Some(process) = record.open_pidfd()? else {
         return Ok(());
     };
     match sys::process::pidfd_send_signal(process.as_fd(), super::SIGKILL) {
         Err(error) if error.raw_os_error() == Some(nix::libc::ESRCH) => {} // already exited
         result => result.map_err(step("kill the container's process"))?,
     }
-    sys::fd::wait_readable(process.as_fd(), Some(END_WAIT))
+    sys::fd::wait_readable(process.as_fd(), Some(KILL_TIMEOUT))
         .map(drop)
         .map_err(step("wait for the container to exit"))
 }
 
 /// Starts a created container and runs its startContainer and poststart hooks.
-fn release(globals: &Globals, directory: Directory, record: &Record) -> Result<(), OciError> {
-    if let Err(error) = hooks::run(record, Point::StartContainer, Status::Created) {
+fn release(
+    globals: &GlobalOptions,
+    directory: StateDirectory,
+    record: &ContainerRecord,
+) -> Result<(), OciError> {
+    if let Err(error) = hooks::run(record, HookPoint::StartContainer, Status::Created) {
         // runtime-spec 1.2, runtime.md, Lifecycle 7: "MUST generate an error, stop the container". As in runc, the caller must
         // delete the stopped container.
         stop(record)?;
         return Err(error.into());
     }
-    let released = container::release(&directory.fifo())?;
-    if !Point::Poststart.of(&record.config).is_empty() {
+    let released = container::release(&directory.fifo_path())?;
+    if !HookPoint::Poststart.hooks(&record.config).is_empty() {
         released
             .wait()
             .map_err(step("wait for the container's program"))?;
     }
-    started(globals, directory, record)
+    run_poststart_hooks(globals, directory, record)
 }
 
 /// Releases the lock and runs the poststart hooks.
-fn started(globals: &Globals, directory: Directory, record: &Record) -> Result<(), OciError> {
+fn run_poststart_hooks(
+    globals: &GlobalOptions,
+    directory: StateDirectory,
+    record: &ContainerRecord,
+) -> Result<(), OciError> {
     // A poststart hook may call the runtime for this container.
     drop(directory);
     if poststart_may_fail(&record.config) {
-        hooks::run_all(record, Point::Poststart, Status::Running, &globals.log);
-    } else if let Err(error) = hooks::run(record, Point::Poststart, Status::Running) {
+        hooks::run_logging_failures(record, HookPoint::Poststart, Status::Running, &globals.log);
+    } else if let Err(error) = hooks::run(record, HookPoint::Poststart, Status::Running) {
         stop(record)?;
         return Err(error.into());
     }
     Ok(())
 }
 
-pub(super) fn run(globals: &Globals, arguments: &Arguments) -> Result<i32, OciError> {
-    let detach = arguments.is("detach");
+pub(super) fn run(globals: &GlobalOptions, arguments: &Arguments) -> Result<i32, OciError> {
+    let detach = arguments.is_enabled("detach");
     // Block the signals before the container exists, so that none is lost.
     let signals = if detach {
         None
     } else {
-        Some(console::signals().map_err(step("set up signal forwarding"))?)
+        Some(console::block_forwarded_signals().map_err(step("set up signal forwarding"))?)
     };
-    let Made {
+    let NewContainer {
         directory,
         record,
         running,
-        waits,
+        awaits_release: waits,
         console,
         notify,
-    } = make(globals, arguments, detach, false)?;
+    } = create_container(globals, arguments, detach, false)?;
     let released = if waits {
         release(globals, directory, &record)
     } else {
-        started(globals, directory, &record)
+        run_poststart_hooks(globals, directory, &record)
     };
     let process = running.pidfd.as_fd();
     let ended = match (released, signals) {
@@ -543,15 +580,15 @@ pub(super) fn run(globals: &Globals, arguments: &Arguments) -> Result<i32, OciEr
             }
             return Ok(0);
         }
-        (Ok(()), Some(signals)) => console::attend(console, &signals, process, notify),
+        (Ok(()), Some(signals)) => console::wait_in_foreground(console, &signals, process, notify),
         (Err(error), _) => {
-            let (directory, record, _) = open(globals, arguments.id()?)?;
+            let (directory, record, _) = open_container(globals, arguments.id()?)?;
             end::destroy(globals, directory, record)?;
             return Err(error);
         }
     };
-    if !arguments.is("keep") {
-        match open(globals, arguments.id()?) {
+    if !arguments.is_enabled("keep") {
+        match open_container(globals, arguments.id()?) {
             Ok((directory, record, _)) => end::destroy(globals, directory, record)?,
             Err(OciError::NoContainer { .. }) => {} // already deleted by another command
             Err(error) => return Err(error),

@@ -3,14 +3,14 @@
 use super::*;
 
 #[test]
-fn a_path_is_taken_as_it_is_unless_systemd_is_asked() {
+fn cgroup_path_is_literal_unless_systemd_manages_it() {
     let mut config = Spec::default();
     let mut path = |text: &str, words: &[&str]| {
         let mut linux = config.linux().clone().unwrap_or_default();
         linux.set_cgroups_path(Some(text.into()));
         config.set_linux(Some(linux));
         let arguments = Arguments::parse(words.iter().map(Into::into).collect()).unwrap();
-        place(&config, "id", &arguments)
+        resolve_cgroup_path(&config, "id", &arguments)
     };
     let ours = ["create", "id"];
     for (text, expected) in [

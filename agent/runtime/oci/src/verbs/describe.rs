@@ -7,16 +7,16 @@ use std::path::Path;
 use serde_json::{Value, json};
 
 use super::super::arguments::Arguments;
-use super::super::hooks::Point;
+use super::super::hooks::HookPoint;
 use super::super::{OciError, SPEC_VERSION_MAX};
-use super::print;
-use crate::systemd::ANNOTATION;
+use super::print_json;
+use crate::systemd::PROPERTY_ANNOTATION_PREFIX;
 use runtime::cgroup::Layout;
-use runtime::spec::WRITABLE;
+use runtime::spec::WRITABLE_ANNOTATION;
 use runtime::{capability, container, defaults};
 
 /// The supported seccomp actions.
-const ACTIONS: [&str; 9] = [
+const SECCOMP_ACTIONS: [&str; 9] = [
     "SCMP_ACT_ALLOW",
     "SCMP_ACT_ERRNO",
     "SCMP_ACT_KILL",
@@ -27,7 +27,7 @@ const ACTIONS: [&str; 9] = [
     "SCMP_ACT_TRACE",
     "SCMP_ACT_TRAP",
 ];
-const OPERATORS: [&str; 7] = [
+const SECCOMP_OPERATORS: [&str; 7] = [
     "SCMP_CMP_EQ",
     "SCMP_CMP_GE",
     "SCMP_CMP_GT",
@@ -57,7 +57,7 @@ const ARCHITECTURES: [&str; 19] = [
     "SCMP_ARCH_X86",
     "SCMP_ARCH_X86_64",
 ];
-const FLAGS: [&str; 4] = [
+const SECCOMP_FLAGS: [&str; 4] = [
     "SECCOMP_FILTER_FLAG_LOG",
     "SECCOMP_FILTER_FLAG_SPEC_ALLOW",
     "SECCOMP_FILTER_FLAG_TSYNC",
@@ -69,10 +69,10 @@ pub(super) fn features() -> Result<i32, OciError> {
     // caller checks before it starts anything.
     Layout::detect()?;
     let capabilities: Vec<&str> = capability::ALL.iter().map(|(_, name)| *name).collect();
-    print(&json!({
+    print_json(&json!({
         "ociVersionMin": "1.0.0",
         "ociVersionMax": SPEC_VERSION_MAX,
-        "hooks": Point::ALL.map(|(_, name)| name),
+        "hooks": HookPoint::ALL.map(|(_, name)| name),
         "mountOptions": container::mount_options(),
         "linux": {
             "namespaces": ["cgroup", "ipc", "mount", "network", "pid", "time", "user", "uts"],
@@ -80,11 +80,11 @@ pub(super) fn features() -> Result<i32, OciError> {
             "cgroup": { "v1": true, "v2": true, "systemd": true, "systemdUser": true, "rdma": true },
             "seccomp": {
                 "enabled": true,
-                "actions": ACTIONS,
-                "operators": OPERATORS,
+                "actions": SECCOMP_ACTIONS,
+                "operators": SECCOMP_OPERATORS,
                 "archs": ARCHITECTURES,
-                "knownFlags": FLAGS,
-                "supportedFlags": FLAGS,
+                "knownFlags": SECCOMP_FLAGS,
+                "supportedFlags": SECCOMP_FLAGS,
             },
             "apparmor": { "enabled": true },
             "selinux": { "enabled": true },
@@ -94,7 +94,7 @@ pub(super) fn features() -> Result<i32, OciError> {
         },
         "annotations": { "io.bulkhead.runtime.version": env!("CARGO_PKG_VERSION") },
         // All annotations that change the runtime's behaviour. An entry that ends with a dot is a prefix.
-        "potentiallyUnsafeConfigAnnotations": [WRITABLE, ANNOTATION, "run.oci.keep_original_groups"],
+        "potentiallyUnsafeConfigAnnotations": [WRITABLE_ANNOTATION, PROPERTY_ANNOTATION_PREFIX, "run.oci.keep_original_groups"],
     }));
     Ok(0)
 }
@@ -103,10 +103,10 @@ pub(super) fn features() -> Result<i32, OciError> {
 pub(super) fn spec(arguments: &Arguments) -> Result<i32, OciError> {
     let path = Path::new(arguments.value("bundle").unwrap_or(".")).join("config.json");
     let v2 = Layout::detect()?.is_v2();
-    let config = if arguments.is("rootless") {
-        rootless(config(v2))
+    let config = if arguments.is_enabled("rootless") {
+        adapt_for_rootless(default_config(v2))
     } else {
-        config(v2)
+        default_config(v2)
     };
     let text = format!("{config:#}\n");
     let file = OpenOptions::new().write(true).create_new(true).open(&path);
@@ -120,7 +120,7 @@ pub(super) fn spec(arguments: &Arguments) -> Result<i32, OciError> {
 }
 
 /// Returns the default configuration. As in runc, it has a cgroup namespace only on v2.
-fn config(v2: bool) -> Value {
+fn default_config(v2: bool) -> Value {
     let capabilities = ["CAP_AUDIT_WRITE", "CAP_KILL", "CAP_NET_BIND_SERVICE"];
     let kinds = ["pid", "network", "ipc", "uts", "mount", "cgroup"];
     let kinds = &kinds[..if v2 { 6 } else { 5 }];
@@ -146,14 +146,14 @@ fn config(v2: bool) -> Value {
         "linux": {
             "resources": { "devices": [{ "allow": false, "access": "rwm" }] },
             "namespaces": kinds.iter().map(|kind| json!({ "type": kind })).collect::<Vec<_>>(),
-            "maskedPaths": defaults::MASKED,
-            "readonlyPaths": defaults::READONLY,
+            "maskedPaths": defaults::MASKED_PATHS,
+            "readonlyPaths": defaults::READONLY_PATHS,
         },
     })
 }
 
 /// Adapts a configuration for an unprivileged user: a user namespace with one ID, the host's network and sysfs, and no limits.
-fn rootless(mut config: Value) -> Value {
+fn adapt_for_rootless(mut config: Value) -> Value {
     let map = |id: u32| json!([{ "containerID": 0, "hostID": id, "size": 1 }]);
     let linux = &mut config["linux"];
     linux["resources"] = json!({});
@@ -194,12 +194,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_configurations_are_valid() {
-        for config in [config(true), config(false), rootless(config(true))] {
+    fn default_and_rootless_configs_parse() {
+        for config in [
+            default_config(true),
+            default_config(false),
+            adapt_for_rootless(default_config(true)),
+        ] {
             let spec: Spec = serde_json::from_value(config).unwrap();
             assert!(spec.process().is_some() && spec.root().is_some());
         }
-        let rootless = rootless(config(false)).to_string();
+        let rootless = adapt_for_rootless(default_config(false)).to_string();
         assert!(rootless.contains("\"user\"") && !rootless.contains("\"network\""));
     }
 }

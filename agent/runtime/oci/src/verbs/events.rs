@@ -10,46 +10,46 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use serde_json::{Value, json};
 
 use super::super::arguments::Arguments;
-use super::super::state::{Record, Status, look};
-use super::super::{Globals, OciError, refused};
+use super::super::state::{ContainerRecord, Status, read_unlocked};
+use super::super::{GlobalOptions, OciError, invalid};
 use super::step;
 use stats::stats;
 
-const INTERVAL: Duration = Duration::from_secs(5);
+const DEFAULT_INTERVAL: Duration = Duration::from_secs(5);
 
-pub(super) fn events(globals: &Globals, arguments: &Arguments) -> Result<i32, OciError> {
+pub(super) fn events(globals: &GlobalOptions, arguments: &Arguments) -> Result<i32, OciError> {
     let interval = match arguments.value("interval") {
-        None => INTERVAL,
-        Some(text) => duration(text)
+        None => DEFAULT_INTERVAL,
+        Some(text) => parse_duration(text)
             .filter(|interval| !interval.is_zero())
             .ok_or_else(|| {
-                refused(format!(
+                invalid(format!(
                     "duration interval {text:?} must be greater than 0, such as 5s or 500ms"
                 ))
             })?,
     };
-    let (record, status) = look(&globals.root, arguments.id()?)?;
+    let (record, status) = read_unlocked(&globals.state_root, arguments.id()?)?;
     if matches!(status, Status::Stopped | Status::Creating) {
-        return Err(refused(format!("container with id {} is not running", record.id)));
+        return Err(invalid(format!("container with id {} is not running", record.id)));
     }
     if record.no_cgroup {
-        return Err(refused(format!(
+        return Err(invalid(format!(
             "container with id {} has no cgroup, so it has no statistics",
             record.id
         )));
     }
-    if arguments.is("stats") {
-        line(&record, "stats", Some(stats(&record.cgroup()?)?))?;
+    if arguments.is_enabled("stats") {
+        print_event(&record, "stats", Some(stats(&record.cgroup()?)?))?;
         return Ok(0);
     }
-    let Some(process) = record.process()? else {
-        return Err(refused(format!("container with id {} is not running", record.id)));
+    let Some(process) = record.open_pidfd()? else {
+        return Err(invalid(format!("container with id {} is not running", record.id)));
     };
-    follow(&record, &process, interval)
+    stream_events(&record, &process, interval)
 }
 
 /// Prints events until the container exits or the reader closes the pipe.
-fn follow(record: &Record, process: &OwnedFd, interval: Duration) -> Result<i32, OciError> {
+fn stream_events(record: &ContainerRecord, process: &OwnedFd, interval: Duration) -> Result<i32, OciError> {
     let cgroup = record.cgroup()?;
     let oom = cgroup.oom_events()?;
     let mut kills = cgroup.oom_kills()?;
@@ -83,13 +83,13 @@ fn follow(record: &Record, process: &OwnedFd, interval: Duration) -> Result<i32,
         let now = cgroup.oom_kills()?;
         if now > kills || (woken && cgroup.exists()) {
             kills = now;
-            if !line(record, "oom", None)? {
+            if !print_event(record, "oom", None)? {
                 return Ok(0);
             }
         }
         if Instant::now() >= next {
             next += interval;
-            if !line(record, "stats", Some(stats(&cgroup)?))? {
+            if !print_event(record, "stats", Some(stats(&cgroup)?))? {
                 return Ok(0);
             }
         }
@@ -97,7 +97,7 @@ fn follow(record: &Record, process: &OwnedFd, interval: Duration) -> Result<i32,
 }
 
 /// Prints one event. Returns false if the reader has closed the pipe.
-fn line(record: &Record, kind: &str, data: Option<Value>) -> Result<bool, OciError> {
+fn print_event(record: &ContainerRecord, kind: &str, data: Option<Value>) -> Result<bool, OciError> {
     let mut event = json!({ "type": kind, "id": record.id });
     if let Some(data) = data {
         event["data"] = data;
@@ -110,7 +110,7 @@ fn line(record: &Record, kind: &str, data: Option<Value>) -> Result<bool, OciErr
 }
 
 /// Parses a duration such as `1m30s`, `5s` or `500ms`.
-fn duration(text: &str) -> Option<Duration> {
+fn parse_duration(text: &str) -> Option<Duration> {
     let mut rest = text;
     let mut whole = Duration::ZERO;
     while !rest.is_empty() {
@@ -139,16 +139,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_are_gos() {
+    fn durations_use_go_syntax() {
         for (text, milliseconds) in [("5s", 5000), ("1m30s", 90_000), ("500ms", 500), ("1h", 3_600_000)] {
             assert_eq!(
-                duration(text),
+                parse_duration(text),
                 Some(Duration::from_millis(milliseconds)),
                 "{text}"
             );
         }
         for text in ["", "5", "s", "5x", "-1s", "99999999999s", "5s\u{e4}"] {
-            assert_eq!(duration(text), None, "{text:?}");
+            assert_eq!(parse_duration(text), None, "{text:?}");
         }
     }
 }

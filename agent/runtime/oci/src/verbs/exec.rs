@@ -6,9 +6,12 @@ use std::path::{Component, Path, PathBuf};
 use oci_spec::runtime::{Capabilities, LinuxCapabilities, Process};
 
 use super::super::arguments::Arguments;
-use super::super::state::{Record, Status};
-use super::super::{Globals, Log, OciError, filters, refused};
-use super::{SIGKILL, console, json, open, passed_fds, protect, stdio, step, tell_pid};
+use super::super::state::{ContainerRecord, Status};
+use super::super::{GlobalOptions, Log, OciError, invalid, seccomp_cache_directory};
+use super::{
+    SIGKILL, console, json, open_container, prepare_passed_fds, protect_binary, report_pid, select_stdio,
+    step,
+};
 use runtime::capability;
 use runtime::cgroup::Cgroup;
 use runtime::container::{self, Options, StartError};
@@ -16,18 +19,18 @@ use runtime::exec::{self, ExecTarget};
 
 /// Builds the process from a file, or from the container's process with a different program. Flags and a program on the command
 /// line override both.
-fn process(arguments: &Arguments, record: &Record, log: &Log) -> Result<Process, OciError> {
-    let program = arguments.words.get(1..).unwrap_or_default();
+fn build_process(arguments: &Arguments, record: &ContainerRecord, log: &Log) -> Result<Process, OciError> {
+    let program = arguments.positionals.get(1..).unwrap_or_default();
     let own = record.config.process();
-    let mut process = match arguments.text("process") {
+    let mut process = match arguments.non_empty_value("process") {
         Some(path) => {
             let mut process: Process = json::read(Path::new(path), log)?;
             if let Some(own) = own {
-                complete(&mut process, own);
+                inherit_unset_fields(&mut process, own);
             }
             process
         }
-        None if program.is_empty() => return Err(refused("process args cannot be empty")),
+        None if program.is_empty() => return Err(invalid("process args cannot be empty")),
         None => {
             let mut process = own.clone().unwrap_or_default();
             process.set_terminal(Some(false));
@@ -38,9 +41,9 @@ fn process(arguments: &Arguments, record: &Record, log: &Log) -> Result<Process,
         process.set_args(Some(program.to_vec()));
     }
     if arguments.value("tty").is_some() {
-        process.set_terminal(Some(arguments.is("tty")));
+        process.set_terminal(Some(arguments.is_enabled("tty")));
     }
-    if let Some(cwd) = arguments.text("cwd") {
+    if let Some(cwd) = arguments.non_empty_value("cwd") {
         process.set_cwd(PathBuf::from(cwd));
     }
     if !arguments.values("env").is_empty() {
@@ -49,16 +52,16 @@ fn process(arguments: &Arguments, record: &Record, log: &Log) -> Result<Process,
             .get_or_insert_default()
             .extend_from_slice(arguments.values("env"));
     }
-    if let Some(label) = arguments.text("process-label") {
+    if let Some(label) = arguments.non_empty_value("process-label") {
         process.set_selinux_label(Some(label.to_owned()));
     }
-    if let Some(profile) = arguments.text("apparmor") {
+    if let Some(profile) = arguments.non_empty_value("apparmor") {
         process.set_apparmor_profile(Some(profile.to_owned()));
     }
-    if arguments.is("no-new-privs") {
+    if arguments.is_enabled("no-new-privs") {
         process.set_no_new_privileges(Some(true));
     }
-    user(arguments, &mut process)?;
+    apply_user_flags(arguments, &mut process)?;
     let mut added = Capabilities::new();
     for name in arguments.values("cap") {
         match capability::parse(name) {
@@ -67,18 +70,18 @@ fn process(arguments: &Arguments, record: &Record, log: &Log) -> Result<Process,
         }
     }
     if !added.is_empty() {
-        process.set_capabilities(Some(add(process.capabilities().as_ref(), &added)));
+        process.set_capabilities(Some(add_capabilities(process.capabilities().as_ref(), &added)));
     }
     Ok(process)
 }
 
 /// Fills unset fields of a process file from the container's process, as runc does.
-fn complete(process: &mut Process, own: &Process) {
-    let is_told = |text: &Option<String>| text.as_ref().is_some_and(|text| !text.is_empty());
-    if !is_told(process.apparmor_profile()) {
+fn inherit_unset_fields(process: &mut Process, own: &Process) {
+    let is_set = |text: &Option<String>| text.as_ref().is_some_and(|text| !text.is_empty());
+    if !is_set(process.apparmor_profile()) {
         process.set_apparmor_profile(own.apparmor_profile().clone());
     }
-    if !is_told(process.selinux_label()) {
+    if !is_set(process.selinux_label()) {
         process.set_selinux_label(own.selinux_label().clone());
     }
     if process.capabilities().is_none() {
@@ -102,12 +105,12 @@ fn complete(process: &mut Process, own: &Process) {
     }
 }
 
-fn user(arguments: &Arguments, process: &mut Process) -> Result<(), OciError> {
+fn apply_user_flags(arguments: &Arguments, process: &mut Process) -> Result<(), OciError> {
     let number = |flag: &str, text: &str| {
         text.parse::<u32>()
-            .map_err(|_| refused(format!("--{flag} {text:?}: expected a numeric user or group ID")))
+            .map_err(|_| invalid(format!("--{flag} {text:?}: expected a numeric user or group ID")))
     };
-    if let Some(text) = arguments.text("user") {
+    if let Some(text) = arguments.non_empty_value("user") {
         let (uid, gid) = match text.split_once(':') {
             Some((uid, gid)) => (uid, Some(number("user", gid)?)),
             None => (text, None),
@@ -136,7 +139,7 @@ fn user(arguments: &Arguments, process: &mut Process) -> Result<(), OciError> {
 
 /// Adds capabilities to the sets. The inheritable set stays unchanged (CVE-2022-29162), so an ambient capability takes effect
 /// only if it is already inheritable.
-fn add(sets: Option<&LinuxCapabilities>, added: &Capabilities) -> LinuxCapabilities {
+fn add_capabilities(sets: Option<&LinuxCapabilities>, added: &Capabilities) -> LinuxCapabilities {
     let mut sets = sets.cloned().unwrap_or_else(|| capability::sets([]));
     let with = |set: &Option<Capabilities>| -> Option<Capabilities> {
         Some(set.iter().flatten().chain(added).copied().collect())
@@ -154,16 +157,16 @@ fn add(sets: Option<&LinuxCapabilities>, added: &Capabilities) -> LinuxCapabilit
     sets
 }
 
-fn personality(record: &Record) -> Result<Option<u64>, OciError> {
+fn personality(record: &ContainerRecord) -> Result<Option<u64>, OciError> {
     let linux = record.config.linux().as_ref();
     Ok(linux.map(container::personality).transpose()?.flatten())
 }
 
 /// Returns the cgroup that `--cgroup` names: an existing descendant of the container's cgroup, or `/` for that cgroup itself.
-fn named(record: &Record, name: &str) -> Result<Cgroup, OciError> {
+fn resolve_sub_cgroup(record: &ContainerRecord, name: &str) -> Result<Cgroup, OciError> {
     let whole = record.cgroup()?;
     if name.contains(':') {
-        return Err(refused(format!(
+        return Err(invalid(format!(
             "--cgroup {name:?}: per-controller paths are not supported; specify one path for all controllers"
         )));
     }
@@ -172,7 +175,7 @@ fn named(record: &Record, name: &str) -> Result<Cgroup, OciError> {
         .components()
         .any(|part| part == Component::ParentDir)
     {
-        return Err(refused(format!("bad sub cgroup path: {name:?}")));
+        return Err(invalid(format!("bad sub cgroup path: {name:?}")));
     }
     if name.is_empty() {
         return Ok(whole);
@@ -181,10 +184,10 @@ fn named(record: &Record, name: &str) -> Result<Cgroup, OciError> {
 }
 
 /// Maps EBUSY to runc's message. The kernel forbids processes in a cgroup that has enabled controllers for its children.
-fn not_entered(cgroup: &Cgroup, error: StartError) -> OciError {
+fn map_cgroup_entry_error(cgroup: &Cgroup, error: StartError) -> OciError {
     match error {
         StartError::Host { source, .. } if source.raw_os_error() == Some(nix::libc::EBUSY) => {
-            refused(format!(
+            invalid(format!(
                 "error adding pid of the process to cgroups {}: {source}",
                 cgroup.path().display()
             ))
@@ -193,44 +196,45 @@ fn not_entered(cgroup: &Cgroup, error: StartError) -> OciError {
     }
 }
 
-pub(super) fn exec(globals: &Globals, arguments: &Arguments) -> Result<i32, OciError> {
+pub(super) fn exec(globals: &GlobalOptions, arguments: &Arguments) -> Result<i32, OciError> {
     // Hold the lock only while reading the record, because an exec can run for a long time.
-    let (record, status) = open(globals, arguments.id()?).map(|(_, record, status)| (record, status))?;
+    let (record, status) =
+        open_container(globals, arguments.id()?).map(|(_, record, status)| (record, status))?;
     match status {
         Status::Stopped | Status::Creating => {
-            return Err(refused(
+            return Err(invalid(
                 "cannot exec in a stopped container: container not running",
             ));
         }
-        Status::Paused if !arguments.is("ignore-paused") => {
-            return Err(refused(
+        Status::Paused if !arguments.is_enabled("ignore-paused") => {
+            return Err(invalid(
                 "cannot exec in a paused container (use --ignore-paused to override)",
             ));
         }
         _ => {}
     }
-    let Some(target) = record.process()? else {
-        return Err(refused(
+    let Some(target) = record.open_pidfd()? else {
+        return Err(invalid(
             "cannot exec in a stopped container: container not running",
         ));
     };
-    protect(&record.config)?;
-    let mut process = process(arguments, &record, &globals.log)?;
-    let preserve_fds = passed_fds(arguments, &mut process)?;
-    let detach = arguments.is("detach");
+    protect_binary(&record.config)?;
+    let mut process = build_process(arguments, &record, &globals.log)?;
+    let preserve_fds = prepare_passed_fds(arguments, &mut process)?;
+    let detach = arguments.is_enabled("detach");
     let signals = if detach {
         None
     } else {
-        Some(console::signals().map_err(step("set up signal forwarding"))?)
+        Some(console::block_forwarded_signals().map_err(step("set up signal forwarding"))?)
     };
-    let (stdio, console) = stdio(process.terminal().unwrap_or(false), detach, arguments)?;
+    let (stdio, console) = select_stdio(process.terminal().unwrap_or(false), detach, arguments)?;
     let seccomp = record
         .config
         .linux()
         .as_ref()
         .and_then(|linux| linux.seccomp().as_ref());
-    let state = record.describe(status);
-    let filters = filters(globals);
+    let state = record.to_oci_state(status);
+    let filters = seccomp_cache_directory(globals);
     let options = Options {
         seccomp_cache: filters.as_deref(),
         state: Some(&state),
@@ -245,13 +249,13 @@ pub(super) fn exec(globals: &Globals, arguments: &Arguments) -> Result<i32, OciE
     };
     let running = match arguments.value("cgroup") {
         Some(name) => {
-            let cgroup = named(&record, name)?;
-            exec::exec_within(target, &process, seccomp, &cgroup, stdio, &options)
-                .map_err(|error| not_entered(&cgroup, error))?
+            let cgroup = resolve_sub_cgroup(&record, name)?;
+            exec::exec_in_cgroup(target, &process, seccomp, &cgroup, stdio, &options)
+                .map_err(|error| map_cgroup_entry_error(&cgroup, error))?
         }
         None => exec::exec(target, &process, seccomp, &record.cgroup()?, stdio, &options)?,
     };
-    if let Err(error) = tell_pid(arguments, &running) {
+    if let Err(error) = report_pid(arguments, &running) {
         // Kill the process, because the caller would not know its PID.
         sys::process::pidfd_send_signal(running.pidfd.as_fd(), SIGKILL).map_err(step("kill the process"))?;
         sys::process::wait(running.pidfd.as_fd()).map_err(step("kill the process"))?;
@@ -260,7 +264,7 @@ pub(super) fn exec(globals: &Globals, arguments: &Arguments) -> Result<i32, OciE
     let Some(signals) = signals else {
         return Ok(0);
     };
-    let ended = console::attend(console, &signals, running.pidfd.as_fd(), None)
+    let ended = console::wait_in_foreground(console, &signals, running.pidfd.as_fd(), None)
         .map_err(step("wait for the process"))?;
     Ok(ended.code())
 }
@@ -272,13 +276,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_of_a_file_is_spared_no_more_than_the_container() {
+    fn process_file_inherits_the_container_oom_score() {
         let mut own = Process::default();
         own.set_oom_score_adj(Some(500));
         for (told, expected) in [(None, 500), (Some(0), 0)] {
             let mut process = Process::default();
             process.set_oom_score_adj(told);
-            complete(&mut process, &own);
+            inherit_unset_fields(&mut process, &own);
             assert_eq!(process.oom_score_adj(), Some(expected));
         }
     }
@@ -286,12 +290,12 @@ mod tests {
     #[test]
     fn added_capabilities_are_never_inheritable() {
         let added: Capabilities = [Capability::NetRaw].into();
-        let sets = add(Some(&capability::sets([Capability::Chown])), &added);
+        let sets = add_capabilities(Some(&capability::sets([Capability::Chown])), &added);
         assert_eq!(sets.bounding().as_ref().unwrap().len(), 2);
         assert_eq!(sets.effective().as_ref().unwrap().len(), 2);
         assert!(sets.inheritable().as_ref().unwrap().is_empty());
         assert!(
-            add(None, &added)
+            add_capabilities(None, &added)
                 .permitted()
                 .as_ref()
                 .unwrap()

@@ -10,19 +10,19 @@ use super::super::config::{CONFIG_BYTES_MAX, parse};
 use super::super::{Log, OciError};
 
 /// Initial buffer size, which fits an engine's file in one read.
-const ROOM: usize = 64 << 10;
+const INITIAL_BUFFER_BYTES: usize = 64 << 10;
 
 pub(super) fn read<T: DeserializeOwned>(path: &Path, log: &Log) -> Result<T, OciError> {
-    parse(&text(path)?, path, &mut |warning| log.warn(warning))
+    parse(&read_bytes(path)?, path, &mut |warning| log.warn(warning))
 }
 
-pub(super) fn text(path: &Path) -> Result<Vec<u8>, OciError> {
+pub(super) fn read_bytes(path: &Path) -> Result<Vec<u8>, OciError> {
     let file = File::open(path).map_err(|source| OciError::File {
         action: "read",
         path: path.to_owned(),
         source,
     })?;
-    text_from(file, path)
+    read_bytes_from(file, path)
 }
 
 pub(super) fn read_from<T: DeserializeOwned>(
@@ -30,11 +30,13 @@ pub(super) fn read_from<T: DeserializeOwned>(
     path: &Path,
     log: &Log,
 ) -> Result<T, OciError> {
-    parse(&text_from(from, path)?, path, &mut |warning| log.warn(warning))
+    parse(&read_bytes_from(from, path)?, path, &mut |warning| {
+        log.warn(warning)
+    })
 }
 
-fn text_from(from: impl io::Read, path: &Path) -> Result<Vec<u8>, OciError> {
-    let mut text = Vec::with_capacity(ROOM);
+fn read_bytes_from(from: impl io::Read, path: &Path) -> Result<Vec<u8>, OciError> {
+    let mut text = Vec::with_capacity(INITIAL_BUFFER_BYTES);
     // Read one byte more than the limit, so that `parse` rejects an oversized file.
     let mut limited = io::Read::take(from, CONFIG_BYTES_MAX as u64 + 1);
     io::Read::read_to_end(&mut limited, &mut text).map_err(|source| OciError::File {

@@ -10,58 +10,61 @@ use serde_json::{Map, Value};
 
 use super::super::arguments::Arguments;
 use super::super::state::Status;
-use super::super::{Globals, OciError, refused};
-use super::{json, open};
+use super::super::{GlobalOptions, OciError, invalid};
+use super::{json, open_container};
 
-pub(super) fn pause(globals: &Globals, arguments: &Arguments) -> Result<i32, OciError> {
-    let (_directory, record, status) = open(globals, arguments.id()?)?;
+pub(super) fn pause(globals: &GlobalOptions, arguments: &Arguments) -> Result<i32, OciError> {
+    let (_directory, record, status) = open_container(globals, arguments.id()?)?;
     match status {
         Status::Running | Status::Created if record.no_cgroup => {
-            return Err(refused("cannot pause: this container has no cgroup"));
+            return Err(invalid("cannot pause: this container has no cgroup"));
         }
         Status::Running | Status::Created => record.cgroup()?.freeze()?,
-        Status::Paused => return Err(refused("container is paused already")),
-        Status::Stopped | Status::Creating => return Err(refused("container not running")),
+        Status::Paused => return Err(invalid("container is paused already")),
+        Status::Stopped | Status::Creating => return Err(invalid("container not running")),
     }
     Ok(0)
 }
 
-pub(super) fn resume(globals: &Globals, arguments: &Arguments) -> Result<i32, OciError> {
-    let (_directory, record, status) = open(globals, arguments.id()?)?;
+pub(super) fn resume(globals: &GlobalOptions, arguments: &Arguments) -> Result<i32, OciError> {
+    let (_directory, record, status) = open_container(globals, arguments.id()?)?;
     match status {
         Status::Paused => record.cgroup()?.thaw()?,
-        _ => return Err(refused("container not paused")),
+        _ => return Err(invalid("container not paused")),
     }
     Ok(0)
 }
 
-pub(super) fn update(globals: &Globals, arguments: &Arguments) -> Result<i32, OciError> {
-    let resources = match arguments.text("resources") {
+pub(super) fn update(globals: &GlobalOptions, arguments: &Arguments) -> Result<i32, OciError> {
+    let resources = match arguments.non_empty_value("resources") {
         Some("-") => json::read_from(io::stdin().lock(), Path::new("standard input"), &globals.log)?,
         Some(path) => json::read(Path::new(path), &globals.log)?,
-        None => from_flags(arguments)?,
+        None => resources_from_flags(arguments)?,
     };
-    let (directory, mut record, status) = open(globals, arguments.id()?)?;
+    let (directory, mut record, status) = open_container(globals, arguments.id()?)?;
     if matches!(status, Status::Stopped | Status::Creating) {
-        return Err(refused("container not running"));
+        return Err(invalid("container not running"));
     }
     if record.no_cgroup {
-        return Err(refused("cannot set limits: this container has no cgroup"));
+        return Err(invalid("cannot set limits: this container has no cgroup"));
     }
-    let schemata = schemata(arguments);
+    let schemata = rdt_from_flags(arguments);
     if schemata.is_some() && record.rdt.is_none() {
-        return Err(refused("Intel RDT is not in use by this container"));
+        return Err(invalid("Intel RDT is not in use by this container"));
     }
     let cgroup = record.cgroup()?;
     if let Some(memory) = resources.memory() {
-        cgroup.check_before(memory)?;
+        cgroup.check_usage_below_limit(memory)?;
     }
     if let Some(unit) = &record.unit {
         // Update systemd first, because it writes some of the same files with less precision.
-        unit.set(&with_quota(&resources, &record.config), cgroup.layout().is_v2())?;
+        unit.set_limits(
+            &complete_cpu_quota(&resources, &record.config),
+            cgroup.layout().is_v2(),
+        )?;
     }
     cgroup.update(&resources)?;
-    remember(&mut record.config, &resources)?;
+    merge_into_config(&mut record.config, &resources)?;
     directory.write(&record)?;
     if let (Some(group), Some(schemata)) = (&record.rdt, schemata) {
         group.update(&schemata)?;
@@ -71,7 +74,7 @@ pub(super) fn update(globals: &Globals, arguments: &Arguments) -> Result<i32, Oc
 
 /// Completes a change of the CPU quota or period with the container's other value. systemd stores a per-second quota, which
 /// depends on both.
-fn with_quota(changed: &LinuxResources, config: &Spec) -> LinuxResources {
+fn complete_cpu_quota(changed: &LinuxResources, config: &Spec) -> LinuxResources {
     let mut changed = changed.clone();
     let linux = config.linux().as_ref();
     let old = linux.and_then(|linux| linux.resources().as_ref());
@@ -88,8 +91,8 @@ fn with_quota(changed: &LinuxResources, config: &Spec) -> LinuxResources {
 }
 
 /// Parses a byte size as runc's flags do: a number with an optional binary unit, or -1 for unlimited.
-fn bytes(flag: &str, text: &str) -> Result<i64, OciError> {
-    let wrong = || refused(format!("invalid value for {flag}: {text:?}"));
+fn parse_bytes(flag: &str, text: &str) -> Result<i64, OciError> {
+    let wrong = || invalid(format!("invalid value for {flag}: {text:?}"));
     if text == "-1" {
         return Ok(-1);
     }
@@ -119,8 +122,8 @@ fn bytes(flag: &str, text: &str) -> Result<i64, OciError> {
 }
 
 /// Returns the Intel RDT settings from runc's flags, if any.
-fn schemata(arguments: &Arguments) -> Option<LinuxIntelRdt> {
-    let value = |flag: &str| arguments.text(flag).map(str::to_owned);
+fn rdt_from_flags(arguments: &Arguments) -> Option<LinuxIntelRdt> {
+    let value = |flag: &str| arguments.non_empty_value(flag).map(str::to_owned);
     let mut rdt = LinuxIntelRdt::default();
     rdt.set_l3_cache_schema(value("l3-cache-schema"))
         .set_mem_bw_schema(value("mem-bw-schema"));
@@ -128,8 +131,13 @@ fn schemata(arguments: &Arguments) -> Option<LinuxIntelRdt> {
 }
 
 /// Builds resources from runc's individual flags.
-fn from_flags(arguments: &Arguments) -> Result<LinuxResources, OciError> {
-    let memory = |flag: &str| arguments.text(flag).map(|text| bytes(flag, text)).transpose();
+fn resources_from_flags(arguments: &Arguments) -> Result<LinuxResources, OciError> {
+    let memory = |flag: &str| {
+        arguments
+            .non_empty_value(flag)
+            .map(|text| parse_bytes(flag, text))
+            .transpose()
+    };
     let mut resources = LinuxResources::default();
     let mut limits = LinuxMemory::default();
     limits
@@ -147,8 +155,8 @@ fn from_flags(arguments: &Arguments) -> Result<LinuxResources, OciError> {
         .set_realtime_runtime(arguments.number("cpu-rt-runtime")?)
         .set_realtime_period(arguments.number("cpu-rt-period")?)
         .set_idle(arguments.number("cpu-idle")?)
-        .set_cpus(arguments.text("cpuset-cpus").map(str::to_owned))
-        .set_mems(arguments.text("cpuset-mems").map(str::to_owned));
+        .set_cpus(arguments.non_empty_value("cpuset-cpus").map(str::to_owned))
+        .set_mems(arguments.non_empty_value("cpuset-mems").map(str::to_owned));
     if cpu != LinuxCpu::default() {
         resources.set_cpu(Some(cpu));
     }
@@ -167,7 +175,7 @@ fn from_flags(arguments: &Arguments) -> Result<LinuxResources, OciError> {
 
 /// Fields in which 0 or an empty string means unchanged, because engines write complete structures. In other fields, 0 is a
 /// value.
-const UNSAID: [&str; 12] = [
+const ZERO_MEANS_UNCHANGED: [&str; 12] = [
     "/cpu/shares",
     "/cpu/quota",
     "/cpu/period",
@@ -183,7 +191,7 @@ const UNSAID: [&str; 12] = [
 ];
 
 /// Merges the changed fields into the container's record.
-fn remember(config: &mut Spec, changed: &LinuxResources) -> Result<(), OciError> {
+fn merge_into_config(config: &mut Spec, changed: &LinuxResources) -> Result<(), OciError> {
     let json = |source| OciError::Json {
         path: "linux.resources".into(),
         source,
@@ -191,9 +199,9 @@ fn remember(config: &mut Spec, changed: &LinuxResources) -> Result<(), OciError>
     let mut linux = config.linux().clone().unwrap_or_default();
     let mut whole = serde_json::to_value(linux.resources().clone().unwrap_or_default()).map_err(json)?;
     let mut changed = serde_json::to_value(changed).map_err(json)?;
-    for path in UNSAID {
-        let unsaid = |value: &&mut Value| value.as_i64() == Some(0) || value.as_str() == Some("");
-        if let Some(value) = changed.pointer_mut(path).filter(unsaid) {
+    for path in ZERO_MEANS_UNCHANGED {
+        let is_unset = |value: &&mut Value| value.as_i64() == Some(0) || value.as_str() == Some("");
+        if let Some(value) = changed.pointer_mut(path).filter(is_unset) {
             *value = Value::Null;
         }
     }
@@ -223,7 +231,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_have_units() {
+    fn byte_sizes_accept_binary_units() {
         for (text, value) in [
             ("-1", -1),
             ("0", 0),
@@ -232,15 +240,15 @@ mod tests {
             ("1gb", 1 << 30),
             ("2KiB", 2048),
         ] {
-            assert_eq!(bytes("memory", text).unwrap(), value, "{text}");
+            assert_eq!(parse_bytes("memory", text).unwrap(), value, "{text}");
         }
         for text in ["", "M", "-2", "1.5G", "99999999999P", "1x"] {
-            assert!(bytes("memory", text).is_err(), "{text:?}");
+            assert!(parse_bytes("memory", text).is_err(), "{text:?}");
         }
     }
 
     #[test]
-    fn a_quota_comes_with_its_period() {
+    fn cpu_update_includes_both_quota_and_period() {
         let config = serde_json::json!({
             "ociVersion": "1.2.0",
             "linux": {"resources": {"cpu": {"quota": 25_000, "period": 50_000}}},
@@ -257,14 +265,14 @@ mod tests {
         ] {
             let changed = serde_json::json!({ "cpu": changed });
             let changed: LinuxResources = serde_json::from_value(changed).unwrap();
-            let whole = with_quota(&changed, &config);
+            let whole = complete_cpu_quota(&changed, &config);
             let cpu = whole.cpu().as_ref().unwrap();
             assert_eq!((cpu.quota(), cpu.period()), (quota, period));
         }
     }
 
     #[test]
-    fn a_zero_that_changes_nothing_is_not_remembered() {
+    fn zero_meaning_unchanged_is_not_stored() {
         let config = |resources: Value| -> Spec {
             let config = serde_json::json!({"ociVersion": "1.2.0", "linux": {"resources": resources}});
             serde_json::from_value(config).unwrap()
@@ -273,7 +281,7 @@ mod tests {
         let changed = serde_json::json!({
             "cpu": {"quota": 0, "period": 7, "cpus": "", "idle": 0}, "pids": {"limit": 0},
         });
-        remember(&mut whole, &serde_json::from_value(changed).unwrap()).unwrap();
+        merge_into_config(&mut whole, &serde_json::from_value(changed).unwrap()).unwrap();
         let expected = serde_json::json!({
             "cpu": {"quota": 5, "period": 7, "cpus": "0", "idle": 0}, "pids": {"limit": 0},
         });
@@ -281,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_keeps_what_it_does_not_name() {
+    fn merge_keeps_unspecified_fields() {
         let mut whole = serde_json::json!({"memory": {"limit": 1, "swap": 2}, "pids": {"limit": 3}});
         merge(
             &mut whole,

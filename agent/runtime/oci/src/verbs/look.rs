@@ -6,13 +6,13 @@ use std::process::Command;
 use serde_json::Value;
 
 use super::super::arguments::Arguments;
-use super::super::state::{ids, look, owner};
-use super::super::{Globals, OciError, refused};
-use super::{print, step};
+use super::super::state::{list_ids, owner, read_unlocked};
+use super::super::{GlobalOptions, OciError, invalid};
+use super::{print_json, step};
 
-pub(super) fn state(globals: &Globals, arguments: &Arguments) -> Result<i32, OciError> {
-    let (record, status) = look(&globals.root, arguments.id()?)?;
-    print(&record.describe(status));
+pub(super) fn state(globals: &GlobalOptions, arguments: &Arguments) -> Result<i32, OciError> {
+    let (record, status) = read_unlocked(&globals.state_root, arguments.id()?)?;
+    print_json(&record.to_oci_state(status));
     Ok(0)
 }
 
@@ -21,23 +21,23 @@ enum Format {
     Json,
 }
 
-fn format(arguments: &Arguments) -> Result<Format, OciError> {
+fn parse_format(arguments: &Arguments) -> Result<Format, OciError> {
     match arguments.value("format") {
         Some("json") => Ok(Format::Json),
         None | Some("table" | "") => Ok(Format::Table),
-        Some(other) => Err(refused(format!(
+        Some(other) => Err(invalid(format!(
             "invalid format option {other:?}: expected json or table"
         ))),
     }
 }
 
-pub(super) fn ps(globals: &Globals, arguments: &Arguments) -> Result<i32, OciError> {
-    let (record, _) = look(&globals.root, arguments.id()?)?;
+pub(super) fn ps(globals: &GlobalOptions, arguments: &Arguments) -> Result<i32, OciError> {
+    let (record, _) = read_unlocked(&globals.state_root, arguments.id()?)?;
     let pids = record.pids()?;
-    match format(arguments)? {
+    match parse_format(arguments)? {
         Format::Json => println!("{}", serde_json::json!(pids)),
         Format::Table => {
-            let given = arguments.words.get(1..).unwrap_or_default();
+            let given = arguments.positionals.get(1..).unwrap_or_default();
             let default = ["-ef".to_owned()];
             let options = if given.is_empty() { &default[..] } else { given };
             let output = Command::new("ps")
@@ -45,27 +45,27 @@ pub(super) fn ps(globals: &Globals, arguments: &Arguments) -> Result<i32, OciErr
                 .output()
                 .map_err(step("run ps (--format json does not need it)"))?;
             if !output.status.success() {
-                return Err(refused(format!(
+                return Err(invalid(format!(
                     "ps {}: {}",
                     options.join(" "),
                     String::from_utf8_lossy(&output.stderr).trim()
                 )));
             }
             let text = String::from_utf8_lossy(&output.stdout);
-            print_lines(&rows(&text, &pids)?)?;
+            print_lines(&filter_ps_rows(&text, &pids)?)?;
         }
     }
     Ok(0)
 }
 
 /// Filters the output of ps to its header and the rows of `pids`.
-fn rows(table: &str, pids: &[i32]) -> Result<String, OciError> {
+fn filter_ps_rows(table: &str, pids: &[i32]) -> Result<String, OciError> {
     let mut lines = table.lines();
     let title = lines.next().unwrap_or_default();
     let column = title
         .split_whitespace()
         .position(|word| word == "PID")
-        .ok_or_else(|| refused("the output of ps has no PID column with these options"))?;
+        .ok_or_else(|| invalid("the output of ps has no PID column with these options"))?;
     let mut kept = format!("{title}\n");
     for line in lines {
         let pid = line
@@ -80,12 +80,12 @@ fn rows(table: &str, pids: &[i32]) -> Result<String, OciError> {
     Ok(kept)
 }
 
-pub(super) fn list(globals: &Globals, arguments: &Arguments) -> Result<i32, OciError> {
+pub(super) fn list(globals: &GlobalOptions, arguments: &Arguments) -> Result<i32, OciError> {
     let mut found: Vec<Value> = Vec::new();
-    let root = &globals.root;
-    for id in ids(root)? {
-        let one = look(root, &id).and_then(|(record, status)| {
-            let mut one = record.describe(status);
+    let root = &globals.state_root;
+    for id in list_ids(root)? {
+        let one = read_unlocked(root, &id).and_then(|(record, status)| {
+            let mut one = record.to_oci_state(status);
             one["owner"] = owner(root, &id)?.into();
             Ok(one)
         });
@@ -95,11 +95,11 @@ pub(super) fn list(globals: &Globals, arguments: &Arguments) -> Result<i32, OciE
             // A corrupt record must not hide the other containers.
             Err(error) => globals
                 .log
-                .warn(&format!("{id}: {}", runtime::monitor::chain(&error))),
+                .warn(&format!("{id}: {}", runtime::monitor::error_chain(&error))),
         }
     }
-    match format(arguments)? {
-        _ if arguments.is("quiet") => {
+    match parse_format(arguments)? {
+        _ if arguments.is_enabled("quiet") => {
             let ids: String = found
                 .iter()
                 .map(|one| format!("{}\n", one["id"].as_str().unwrap_or_default()))
@@ -107,12 +107,12 @@ pub(super) fn list(globals: &Globals, arguments: &Arguments) -> Result<i32, OciE
             print_lines(&ids)?;
         }
         Format::Json => println!("{}", Value::Array(found)),
-        Format::Table => print_lines(&table(&found))?,
+        Format::Table => print_lines(&format_table(&found))?,
     }
     Ok(0)
 }
 
-fn table(found: &[Value]) -> String {
+fn format_table(found: &[Value]) -> String {
     let titles = ["ID", "PID", "STATUS", "BUNDLE", "CREATED", "OWNER"];
     let mut rows = vec![titles.map(str::to_owned)];
     for one in found {
@@ -157,13 +157,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_are_chosen_by_the_column_of_the_title() {
+    fn ps_rows_are_filtered_by_the_pid_column() {
         let table = "UID   PID  PPID CMD\nroot   17     1 sleep 4\nroot    4    17 x\n";
         assert_eq!(
-            rows(table, &[17]).unwrap(),
+            filter_ps_rows(table, &[17]).unwrap(),
             "UID   PID  PPID CMD\nroot   17     1 sleep 4\n"
         );
-        assert!(rows("A B\n", &[1]).is_err());
-        assert!(rows("", &[1]).is_err());
+        assert!(filter_ps_rows("A B\n", &[1]).is_err());
+        assert!(filter_ps_rows("", &[1]).is_err());
     }
 }

@@ -12,22 +12,22 @@ use crate::support::filter;
 const CORPORA: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../tests/fuzz/corpus");
 
 #[test]
-fn configurations_are_read_the_same_again() {
+fn config_corpus_round_trips() {
     replay(CORPORA, "config", runtime_checks::config);
 }
 
 #[test]
-fn profiles_become_programs_that_answer_as_they_say() {
+fn seccomp_corpus_compiles_to_matching_filters() {
     replay(CORPORA, "seccomp", runtime_checks::seccomp);
 }
 
 #[test]
-fn mount_options_are_sorted_the_same_again() {
+fn mount_option_corpus_parses_consistently() {
     replay(CORPORA, "options", runtime_checks::options);
 }
 
 #[test]
-fn states_are_read_the_same_again() {
+fn state_corpus_round_trips() {
     replay(CORPORA, "state", runtime_checks::state);
 }
 

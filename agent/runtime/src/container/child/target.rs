@@ -7,11 +7,11 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use nix::libc::{EEXIST, EINVAL, ELOOP, ENAMETOOLONG, ENOENT, EXDEV, O_DIRECTORY, O_PATH, PATH_MAX, S_IFREG};
 use sys::path::{self, Resolve};
 
-use super::super::devices::there;
+use super::super::devices::ignore_already_exists;
 use super::super::recipe::Target;
 
 /// Opens an existing target.
-pub(super) fn find(root: BorrowedFd<'_>, target: &Target) -> io::Result<OwnedFd> {
+pub(super) fn open_target(root: BorrowedFd<'_>, target: &Target) -> io::Result<OwnedFd> {
     let whole = target.prefixes.last().map_or(c".", |path| path.as_c_str());
     let found = path::open(root, whole, O_PATH, 0, target.resolve)?;
     if let Some(magic) = target.magic
@@ -23,8 +23,8 @@ pub(super) fn find(root: BorrowedFd<'_>, target: &Target) -> io::Result<OwnedFd>
 }
 
 /// Opens a target and creates its missing components. The last component is a directory or an empty file.
-pub(super) fn make_target(root: BorrowedFd<'_>, target: &Target, directory: bool) -> io::Result<OwnedFd> {
-    match find(root, target) {
+pub(super) fn create_target(root: BorrowedFd<'_>, target: &Target, directory: bool) -> io::Result<OwnedFd> {
+    match open_target(root, target) {
         Err(error) if error.raw_os_error() == Some(ENOENT) => {}
         result => return result,
     }
@@ -40,10 +40,10 @@ pub(super) fn make_target(root: BorrowedFd<'_>, target: &Target, directory: bool
     };
     for (index, (prefix, name)) in target.prefixes.iter().zip(&target.names).enumerate().skip(there) {
         let file = index == last && !directory;
-        parent = match open_or_make(root, prefix, target.resolve, parent.as_fd(), name, file)? {
+        parent = match open_or_create(root, prefix, target.resolve, parent.as_fd(), name, file)? {
             Some(found) => found,
             None if target.resolve == Resolve::InRoot => {
-                make_behind(root, prefix, file)?;
+                create_symlink_target(root, prefix, file)?;
                 path::open(root, prefix, O_PATH, 0, target.resolve)?
             }
             None => return Err(io::Error::from_raw_os_error(ENOENT)),
@@ -53,17 +53,17 @@ pub(super) fn make_target(root: BorrowedFd<'_>, target: &Target, directory: bool
 }
 
 /// Creates the target's last component as a directory in `above`, changes into `above`, and returns the component's name.
-pub(super) fn make_within<'a>(above: Option<&OwnedFd>, target: &'a Target) -> io::Result<&'a CStr> {
+pub(super) fn create_nested_target<'a>(above: Option<&OwnedFd>, target: &'a Target) -> io::Result<&'a CStr> {
     let (above, name) = above
         .zip(target.names.last())
         .ok_or_else(|| io::Error::from_raw_os_error(EINVAL))?;
-    there(path::mkdir(above.as_fd(), name, 0o755))?;
+    ignore_already_exists(path::mkdir(above.as_fd(), name, 0o755))?;
     path::fchdir(above.as_fd())?;
     Ok(name)
 }
 
 /// Opens `whole`, which is `name` in `parent`, and creates it if it is missing. Returns `None` for a dangling symlink.
-fn open_or_make(
+fn open_or_create(
     root: BorrowedFd<'_>,
     whole: &CStr,
     resolve: Resolve,
@@ -93,14 +93,14 @@ fn open_or_make(
 
 /// Creates the target of a dangling symlink. Images link to files that exist only at run time, such as /etc/resolv.conf with
 /// systemd-resolved.
-fn make_behind(root: BorrowedFd<'_>, link: &CStr, file: bool) -> io::Result<()> {
-    let mut way = Way {
+fn create_symlink_target(root: BorrowedFd<'_>, link: &CStr, file: bool) -> io::Result<()> {
+    let mut way = PathBuffer {
         bytes: [0; PATH_BYTES],
         length: 0,
     };
-    way.replace(0, 0, link.to_bytes())?;
+    way.substitute_symlink(0, 0, link.to_bytes())?;
     for _ in 0..LINKS_MAX {
-        if way.make(root, file)? {
+        if way.create_components(root, file)? {
             return Ok(());
         }
     }
@@ -112,15 +112,15 @@ const LINKS_MAX: u32 = 40;
 const PATH_BYTES: usize = PATH_MAX as usize;
 
 /// A path from the container's root.
-struct Way {
+struct PathBuffer {
     /// NUL-terminated.
     bytes: [u8; PATH_BYTES],
     length: usize,
 }
 
-impl Way {
+impl PathBuffer {
     /// Creates the missing components. At a dangling symlink, substitutes the link's target into the path and returns false.
-    fn make(&mut self, root: BorrowedFd<'_>, file: bool) -> io::Result<bool> {
+    fn create_components(&mut self, root: BorrowedFd<'_>, file: bool) -> io::Result<bool> {
         let mut parent = path::open(root, c".", O_PATH | O_DIRECTORY, 0, Resolve::InRoot)?;
         let mut begin = 0;
         loop {
@@ -136,12 +136,12 @@ impl Way {
             // Temporarily terminate the path after this component.
             let after = std::mem::replace(&mut self.bytes[end], 0);
             let (whole, name) = (c_str(&self.bytes)?, c_str(&self.bytes[begin..])?);
-            let found = open_or_make(root, whole, Resolve::InRoot, parent.as_fd(), name, file && last)?;
+            let found = open_or_create(root, whole, Resolve::InRoot, parent.as_fd(), name, file && last)?;
             let Some(found) = found else {
                 let mut target = [0; PATH_BYTES];
                 let length = path::readlink(parent.as_fd(), name, &mut target)?;
                 self.bytes[end] = after;
-                self.replace(begin, end, &target[..length])?;
+                self.substitute_symlink(begin, end, &target[..length])?;
                 return Ok(false);
             };
             self.bytes[end] = after;
@@ -152,7 +152,7 @@ impl Way {
 
     /// Replaces a symlink component with its target. Resolution stays in the container's root: an absolute target starts there,
     /// and `..` cannot escape.
-    fn replace(&mut self, begin: usize, end: usize, target: &[u8]) -> io::Result<()> {
+    fn substitute_symlink(&mut self, begin: usize, end: usize, target: &[u8]) -> io::Result<()> {
         let begin = if target.starts_with(b"/") { 0 } else { begin };
         let behind = begin + target.len();
         let length = behind + self.length - end;

@@ -5,17 +5,22 @@ use proto::v1::{Condition, Deployment, DeploymentStatus, ObjectMeta};
 use state::record::{millis, timestamp};
 use state::{REVISION_ANNOTATION, conditions};
 
-use super::rollout::Bounds;
-use super::{Revision, Turn};
-use crate::controllers::replica_set::FAILURE;
+use super::rollout::RolloutBounds;
+use super::{DeploymentSync, Revision};
+use crate::controllers::replica_set::REPLICA_FAILURE;
 use crate::controllers::set_status;
 
 /// The default of `progressDeadlineSeconds`.
 const DEADLINE_SECONDS: i32 = 600;
 
-impl Turn<'_> {
-    /// Updates the status. `made` is the ReplicaSet that this reconcile creates.
-    pub(super) fn status(&mut self, old: &[Revision], current: Option<&Revision>, made: Option<&str>) {
+impl DeploymentSync<'_> {
+    /// Updates the status. `created` is the ReplicaSet that this reconcile creates.
+    pub(super) fn update_status(
+        &mut self,
+        old: &[Revision],
+        current: Option<&Revision>,
+        created: Option<&str>,
+    ) {
         let before = self.deployment.status.clone().unwrap_or_default();
         let sum = |of: fn(&Revision) -> i32| old.iter().chain(current).map(of).fold(0, i32::saturating_add);
         let replicas = sum(|revision| revision.counts.active);
@@ -29,10 +34,10 @@ impl Turn<'_> {
             unavailable_replicas: (replicas - available).max(0),
             conditions: Vec::new(),
         };
-        let bounds = Bounds::of(self.spec);
+        let bounds = RolloutBounds::from_spec(self.spec);
         let wanted = [
             available_condition(available, bounds),
-            self.progressing(&before, &status, current, made),
+            self.progressing_condition(&before, &status, current, created),
         ];
         let kept = wanted.map(
             |wanted| match conditions::get(&before.conditions, &wanted.r#type) {
@@ -40,7 +45,7 @@ impl Turn<'_> {
                 Some(there)
                     if there.reason == wanted.reason
                         && there.status == wanted.status
-                        && !(wanted.reason == "ReplicaSetUpdated" && progressed(&before, &status)) =>
+                        && !(wanted.reason == "ReplicaSetUpdated" && has_progressed(&before, &status)) =>
                 {
                     Condition {
                         message: wanted.message,
@@ -63,11 +68,11 @@ impl Turn<'_> {
         // As in Kubernetes, take the failure of the current revision, or else of the newest that has one.
         let mut revisions = current.into_iter().chain(old.iter().rev());
         let failed = revisions
-            .find_map(|revision| conditions::get(&revision.set.status.as_ref()?.conditions, FAILURE));
+            .find_map(|revision| conditions::get(&revision.set.status.as_ref()?.conditions, REPLICA_FAILURE));
         if let Some(failed) = failed {
             // Keep the stored time, or the status would differ in every reconcile.
             let failed = std::slice::from_ref(failed);
-            let timed = conditions::replaced(&before.conditions, failed, &timestamp(self.view.now));
+            let timed = conditions::replace_all(&before.conditions, failed, &timestamp(self.view.now));
             status.conditions.extend(timed);
         }
         if status == before {
@@ -86,20 +91,20 @@ impl Turn<'_> {
         self.operations.push(set_status(object::from(object), Vec::new()));
     }
 
-    fn progressing(
+    fn progressing_condition(
         &mut self,
         before: &DeploymentStatus,
         status: &DeploymentStatus,
         current: Option<&Revision>,
-        made: Option<&str>,
+        created: Option<&str>,
     ) -> Condition {
         let there = conditions::get(&before.conditions, "Progressing");
         let reason_before = there.map_or("", |there| there.reason.as_str());
-        let name = made
+        let name = created
             .or(current.and_then(|current| Some(current.meta()?.name.as_str())))
             .unwrap_or_default();
         let desired = self.spec.replicas.unwrap_or(1).max(0);
-        let complete = made.is_none()
+        let complete = created.is_none()
             && status.updated_replicas == desired
             && status.replicas == desired
             && status.available_replicas == desired;
@@ -116,7 +121,7 @@ impl Turn<'_> {
         if reason_before == "DeploymentPaused" {
             return condition("Unknown", "DeploymentResumed", "Deployment is resumed".to_owned());
         }
-        if made.is_some() {
+        if created.is_some() {
             return condition(
                 "True",
                 "NewReplicaSetCreated",
@@ -143,7 +148,7 @@ impl Turn<'_> {
             None => before.observed_generation != status.observed_generation,
         };
         let retried = reason_before == "ProgressDeadlineExceeded" && another();
-        if retried || progressed(before, status) || reason_before == "NewReplicaSetAvailable" {
+        if retried || has_progressed(before, status) || reason_before == "NewReplicaSetAvailable" {
             return condition(
                 "True",
                 "ReplicaSetUpdated",
@@ -168,15 +173,15 @@ impl Turn<'_> {
                     let message = format!("ReplicaSet \"{name}\" has timed out progressing.");
                     return condition("False", "ProgressDeadlineExceeded", message);
                 }
-                self.again = Some(end.saturating_add(1));
+                self.requeue_at = Some(end.saturating_add(1));
                 there.clone()
             }
         }
     }
 }
 
-fn available_condition(available: i32, bounds: Bounds) -> Condition {
-    let (status, reason, message) = if available >= bounds.least {
+fn available_condition(available: i32, bounds: RolloutBounds) -> Condition {
+    let (status, reason, message) = if available >= bounds.min_available {
         (
             "True",
             "MinimumReplicasAvailable",
@@ -199,7 +204,7 @@ fn available_condition(available: i32, bounds: Bounds) -> Condition {
 }
 
 /// Whether there are more updated, ready or available pods, or fewer old pods, than before.
-fn progressed(before: &DeploymentStatus, now: &DeploymentStatus) -> bool {
+fn has_progressed(before: &DeploymentStatus, now: &DeploymentStatus) -> bool {
     now.updated_replicas > before.updated_replicas
         || now.replicas - now.updated_replicas < before.replicas - before.updated_replicas
         || now.ready_replicas > before.ready_replicas

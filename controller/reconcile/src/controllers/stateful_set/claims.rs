@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use model::kinds::persistent_volume::is_own;
-use model::kinds::persistent_volume_claim::bytes;
+use model::kinds::persistent_volume::is_provisioned;
+use model::kinds::persistent_volume_claim::requested_bytes;
 use model::kinds::stateful_set::deletes_claims;
 use model::{Kind, object};
 use proto::state::v1::operation::Operation as Op;
@@ -13,46 +13,52 @@ use proto::v1::{ObjectMeta, OwnerReference, PersistentVolumeClaim};
 use state::key::ObjectKey;
 use state::{identity, ordinal};
 
-use super::order::{Next, Rules};
-use super::{Pods, Turn};
-use crate::controllers::{BATCH_MAX, Look, absent, unchanged};
+use super::order::{OrderingRules, OrdinalPlan};
+use super::{Pods, StatefulSetSync};
+use crate::controllers::{BATCH_MAX, ReconcileResult, expect_absent, expect_version};
 
-impl Turn<'_> {
+impl StatefulSetSync<'_> {
     /// Creates missing claims and updates existing ones. Returns whether pod deletions must wait for an update of their claims.
-    pub(super) fn keep_claims(&self, look: &mut Look, rules: &Rules, pods: &Pods, next: &Next) -> bool {
+    pub(super) fn sync_claims(
+        &self,
+        result: &mut ReconcileResult,
+        rules: &OrderingRules,
+        pods: &Pods,
+        next: &OrdinalPlan,
+    ) -> bool {
         let (mut missing, mut waits) = (Vec::new(), false);
-        let ordinals: BTreeSet<i32> = pods.keys().chain(&next.made).copied().collect();
+        let ordinals: BTreeSet<i32> = pods.keys().chain(&next.created).copied().collect();
         let templates = &self.spec.volume_claim_templates;
         for (number, template) in ordinals
             .into_iter()
             .flat_map(|number| templates.iter().map(move |template| (number, template)))
         {
             let is_wanted = rules.wanted.contains(&number);
-            let pod = ordinal::name(self.key.name(), number);
+            let pod = ordinal::pod_name(self.key.name(), number);
             let volume = template.metadata.as_ref().map_or("", |meta| &meta.name);
-            let name = ordinal::claim(volume, &pod);
+            let name = ordinal::claim_name(volume, &pod);
             let key = ObjectKey::new(Kind::PersistentVolumeClaim, self.key.namespace(), &name);
             let uid = pods.get(&number).map(|(_, pod)| pod.uid.as_ref());
-            let owners = self.owners(&pod, uid.filter(|_| !is_wanted));
+            let owners = self.claim_owners(&pod, uid.filter(|_| !is_wanted));
             match self.view.state.claim(key.namespace(), key.name()) {
-                None if is_wanted => missing.push((key, self.claim(template, &name, owners))),
+                None if is_wanted => missing.push((key, self.build_claim(template, &name, owners))),
                 None => {}
                 Some(claim) => {
-                    waits |=
-                        self.follow(look, &key, claim, template, owners) && next.deleted.contains(&number);
+                    waits |= self.update_claim(result, &key, claim, template, owners)
+                        && next.deleted.contains(&number);
                 }
             }
         }
         for new in missing.chunks(BATCH_MAX) {
-            self.make(look, new);
+            self.create_claims(result, new);
         }
         waits
     }
 
-    fn make(&self, look: &mut Look, new: &[(ObjectKey, PersistentVolumeClaim)]) {
+    fn create_claims(&self, result: &mut ReconcileResult, new: &[(ObjectKey, PersistentVolumeClaim)]) {
         let mut preconditions: Vec<Precondition> =
-            new.iter().map(|(key, _)| absent(key.to_proto())).collect();
-        preconditions.push(unchanged(self.key, &self.meta.resource_version));
+            new.iter().map(|(key, _)| expect_absent(key.to_proto())).collect();
+        preconditions.push(expect_version(self.key, &self.meta.resource_version));
         let puts = new.iter().map(|(_, claim)| {
             let object = Some(object::from(claim.clone()));
             Op::Put(Box::new(Put { object }))
@@ -61,12 +67,12 @@ impl Turn<'_> {
             let message = format!("Created the claim {}", key.name());
             self.subject().normal("SuccessfulCreate", message)
         });
-        look.step(preconditions, puts.collect(), events.collect());
-        look.changed.extend(new.iter().map(|(key, _)| key.clone()));
+        result.add_step(preconditions, puts.collect(), events.collect());
+        result.changed.extend(new.iter().map(|(key, _)| key.clone()));
     }
 
     /// Builds a pod's claim from its template.
-    fn claim(
+    fn build_claim(
         &self,
         template: &PersistentVolumeClaim,
         name: &str,
@@ -94,7 +100,7 @@ impl Turn<'_> {
     }
 
     /// Returns the owners of a pod's claims under the retention policy: the set, a surplus pod, or none.
-    fn owners(&self, pod: &str, surplus: Option<&str>) -> Vec<OwnerReference> {
+    fn claim_owners(&self, pod: &str, surplus: Option<&str>) -> Vec<OwnerReference> {
         let (with_set, with_pod) = deletes_claims(self.spec);
         let owner = |kind: Kind, name: &str, uid: &str| OwnerReference {
             api_version: kind.api_version().to_owned(),
@@ -111,9 +117,9 @@ impl Turn<'_> {
     }
 
     /// Updates a claim's owners and size. Returns whether it has changed.
-    fn follow(
+    fn update_claim(
         &self,
-        look: &mut Look,
+        result: &mut ReconcileResult,
         key: &ObjectKey,
         claim: &PersistentVolumeClaim,
         template: &PersistentVolumeClaim,
@@ -130,26 +136,26 @@ impl Turn<'_> {
         all.extend(owners);
         meta.owner_references = all;
         let seen = meta.resource_version.clone();
-        if let (Some(spec), Some(asked)) = (&mut wanted.spec, &template.spec)
-            && bytes(asked) > bytes(spec)
-            && self.may_grow(claim)
+        if let (Some(spec), Some(requested)) = (&mut wanted.spec, &template.spec)
+            && requested_bytes(requested) > requested_bytes(spec)
+            && self.can_expand(claim)
         {
-            spec.resources.clone_from(&asked.resources);
+            spec.resources.clone_from(&requested.resources);
         }
         if wanted == *claim {
             return false;
         }
-        look.changed.push(key.clone());
-        look.put(key, &seen, object::from(wanted));
+        result.changed.push(key.clone());
+        result.put(key, &seen, object::from(wanted));
         true
     }
 
-    fn may_grow(&self, claim: &PersistentVolumeClaim) -> bool {
+    fn can_expand(&self, claim: &PersistentVolumeClaim) -> bool {
         let state = self.view.state;
-        let volume = state.volume_of(claim);
+        let volume = state.bound_volume(claim);
         volume.is_none_or(|volume| {
             let class = volume.spec.as_ref().map_or("", |spec| &spec.storage_class_name);
-            is_own(volume) && state.may_grow(class)
+            is_provisioned(volume) && state.allows_expansion(class)
         })
     }
 }

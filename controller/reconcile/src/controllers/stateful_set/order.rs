@@ -12,11 +12,11 @@ use crate::controllers::OPERATIONS_MAX;
 
 /// The lifecycle stage of a pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Stage {
+pub(super) enum PodStage {
     /// It is terminating.
-    Leaving,
+    Terminating,
     /// It has finished; `due`: its replacement may be created.
-    Ended { due: bool },
+    Finished { due: bool },
     /// It has not been ready yet.
     Starting,
     /// It was ready before, so it may hold data or a vote that the other pods need.
@@ -29,15 +29,15 @@ pub(super) enum Stage {
 
 /// The facts about a pod that decide the order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Seen {
-    pub(super) stage: Stage,
+pub(super) struct ObservedPod {
+    pub(super) stage: PodStage,
     /// It does not have the update revision.
     pub(super) outdated: bool,
 }
 
 /// The parts of the spec that decide the order.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Rules {
+pub(super) struct OrderingRules {
     /// The ordinals that should exist.
     pub(super) wanted: Range<i32>,
     /// The policy is `OrderedReady`.
@@ -50,15 +50,15 @@ pub(super) struct Rules {
 
 /// The ordinals of the pods to create and to delete.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Next {
-    pub(super) made: Vec<i32>,
+pub(super) struct OrdinalPlan {
+    pub(super) created: Vec<i32>,
     pub(super) deleted: Vec<i32>,
 }
 
-impl Rules {
-    pub(super) fn next(&self, pods: &BTreeMap<i32, Seen>) -> Next {
-        let is_finished = |ordinal: &i32, pod: &Seen| match pod.stage {
-            Stage::Ended { due } => due || !self.wanted.contains(ordinal),
+impl OrderingRules {
+    pub(super) fn plan(&self, pods: &BTreeMap<i32, ObservedPod>) -> OrdinalPlan {
+        let is_finished = |ordinal: &i32, pod: &ObservedPod| match pod.stage {
+            PodStage::Finished { due } => due || !self.wanted.contains(ordinal),
             _ => false,
         };
         let finished = pods
@@ -67,7 +67,7 @@ impl Rules {
             .filter(|(ordinal, pod)| is_finished(ordinal, pod));
         let mut deleted: Vec<i32> = finished.map(|(ordinal, _)| *ordinal).collect();
         let wanted = pods.range(self.wanted.clone());
-        let available = wanted.filter(|(_, pod)| pod.stage == Stage::Available).count();
+        let available = wanted.filter(|(_, pod)| pod.stage == PodStage::Available).count();
         let unavailable = self.wanted.len() - available;
         deleted.extend(self.never_ready(pods));
         if !self.ordered {
@@ -84,14 +84,14 @@ impl Rules {
                 None => deleted.extend(self.rollout(pods, unavailable)),
             }
         }
-        Next {
-            made: self.missing(pods),
+        OrdinalPlan {
+            created: self.missing(pods),
             deleted,
         }
     }
 
     /// Returns the pods outside the wanted ordinals, the highest first.
-    fn surplus(&self, pods: &BTreeMap<i32, Seen>) -> impl Iterator<Item = (i32, Stage)> {
+    fn surplus(&self, pods: &BTreeMap<i32, ObservedPod>) -> impl Iterator<Item = (i32, PodStage)> {
         let surplus = pods
             .iter()
             .rev()
@@ -100,32 +100,38 @@ impl Rules {
     }
 
     /// Returns the highest surplus pod if it is available, or if it is the only unready one (processCondemned).
-    fn next_surplus(&self, pods: &BTreeMap<i32, Seen>) -> Option<i32> {
-        if self.surplus(pods).any(|(_, stage)| stage == Stage::Leaving) {
+    fn next_surplus(&self, pods: &BTreeMap<i32, ObservedPod>) -> Option<i32> {
+        if self
+            .surplus(pods)
+            .any(|(_, stage)| stage == PodStage::Terminating)
+        {
             return None;
         }
-        let is_unready = |stage| matches!(stage, Stage::Starting | Stage::Unready);
+        let is_unready = |stage| matches!(stage, PodStage::Starting | PodStage::Unready);
         let mut running = self.surplus(pods).filter(|(_, stage)| is_running(*stage));
         let (highest, stage) = running.next()?;
         let is_only_unready = is_unready(stage) && !running.any(|(_, lower)| is_unready(lower));
-        (stage == Stage::Available || is_only_unready).then_some(highest)
+        (stage == PodStage::Available || is_only_unready).then_some(highest)
     }
 
     /// Returns the outdated pods that were never ready and are replaced now.
-    fn never_ready(&self, pods: &BTreeMap<i32, Seen>) -> impl Iterator<Item = i32> {
-        let terminating = pods.values().filter(|pod| pod.stage == Stage::Leaving).count();
+    fn never_ready(&self, pods: &BTreeMap<i32, ObservedPod>) -> impl Iterator<Item = i32> {
+        let terminating = pods
+            .values()
+            .filter(|pod| pod.stage == PodStage::Terminating)
+            .count();
         let limit = match self.ordered {
             true => self.unavailable_max.saturating_sub(terminating),
             false => usize::MAX,
         };
         let updated = pods.range(self.updated.clone()).rev();
-        let never_ready = updated.filter(|(_, pod)| pod.outdated && pod.stage == Stage::Starting);
+        let never_ready = updated.filter(|(_, pod)| pod.outdated && pod.stage == PodStage::Starting);
         never_ready.map(|(ordinal, _)| *ordinal).take(limit)
     }
 
     /// Returns the outdated pods whose turn has come, from the highest ordinal down.
-    fn rollout(&self, pods: &BTreeMap<i32, Seen>, unavailable: usize) -> Vec<i32> {
-        let mut room = self.unavailable_max.saturating_sub(unavailable);
+    fn rollout(&self, pods: &BTreeMap<i32, ObservedPod>, unavailable: usize) -> Vec<i32> {
+        let mut budget = self.unavailable_max.saturating_sub(unavailable);
         let mut deleted = Vec::new();
         // Higher ordinals that are being replaced, or are not available for another reason.
         let mut in_progress = 0;
@@ -137,14 +143,14 @@ impl Rules {
                 break;
             }
             match (pod.stage, pod.outdated) {
-                (Stage::Available, false) => continue,
-                (Stage::Available, true) if room == 0 => break,
-                (Stage::Available, true) => {
-                    room -= 1;
+                (PodStage::Available, false) => continue,
+                (PodStage::Available, true) if budget == 0 => break,
+                (PodStage::Available, true) => {
+                    budget -= 1;
                     deleted.push(ordinal);
                 }
                 // It counts as unavailable already.
-                (Stage::Unready, true) => deleted.push(ordinal),
+                (PodStage::Unready, true) => deleted.push(ordinal),
                 _ => {}
             }
             in_progress += 1;
@@ -152,11 +158,11 @@ impl Rules {
         deleted
     }
 
-    fn missing(&self, pods: &BTreeMap<i32, Seen>) -> Vec<i32> {
+    fn missing(&self, pods: &BTreeMap<i32, ObservedPod>) -> Vec<i32> {
         let mut missing = Vec::new();
         for ordinal in self.wanted.clone() {
             match pods.get(&ordinal) {
-                Some(pod) if self.ordered && pod.stage != Stage::Available => break,
+                Some(pod) if self.ordered && pod.stage != PodStage::Available => break,
                 Some(_) => {}
                 None => missing.push(ordinal),
             }
@@ -168,8 +174,8 @@ impl Rules {
     }
 }
 
-fn is_running(stage: Stage) -> bool {
-    !matches!(stage, Stage::Leaving | Stage::Ended { .. })
+fn is_running(stage: PodStage) -> bool {
+    !matches!(stage, PodStage::Terminating | PodStage::Finished { .. })
 }
 
 #[cfg(test)]

@@ -3,112 +3,117 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use state::State;
-use state::fit::{Pods, Slot, Spread, taint};
-use state::record::{Template, controller};
+use state::fit::{AffinityTerm, NodeInfo, SpreadConstraint, taint};
+use state::record::{Template, controller_ref};
 
-use super::super::fleet::{Fleet, Grouping};
-use super::{Bonds, Force, Part, Rule};
-use crate::cache::classes::{Classes, Fixed, Here, OnNode, Shape};
-use crate::cache::relations::Relations;
+use super::super::fleet::{NodeIndex, TopologyInfo};
+use super::{Granularity, InterPodConstraints, Rule, RuleKind};
+use crate::cache::classes::{CountsByNode, FixedHasher, NodeCounts, PodClasses, PodShape};
+use crate::cache::relations::AffinityIndex;
 
 /// The builder of the rules for one shape.
-pub(super) struct Count<'a, 'f> {
+pub(super) struct RuleBuilder<'a, 'f> {
     state: &'a State,
-    classes: &'a Classes,
-    fleet: &'f mut Fleet,
-    shape: &'a Shape,
-    bonds: Bonds<'a>,
+    classes: &'a PodClasses,
+    nodes: &'f mut NodeIndex,
+    shape: &'a PodShape,
+    constraints: InterPodConstraints<'a>,
 }
 
-impl<'a, 'f> Count<'a, 'f> {
+impl<'a, 'f> RuleBuilder<'a, 'f> {
     pub(super) fn new(
         state: &'a State,
-        classes: &'a Classes,
-        fleet: &'f mut Fleet,
-        shape: &'a Shape,
-    ) -> Count<'a, 'f> {
-        Count {
+        classes: &'a PodClasses,
+        node_index: &'f mut NodeIndex,
+        shape: &'a PodShape,
+    ) -> RuleBuilder<'a, 'f> {
+        RuleBuilder {
             state,
             classes,
-            fleet,
+            nodes: node_index,
             shape,
-            bonds: Bonds::default(),
+            constraints: InterPodConstraints::default(),
         }
     }
 
-    pub(super) fn all(mut self) -> Bonds<'a> {
-        self.kept_away();
-        let Some(wishes) = &self.shape.template.wishes else {
-            return self.bonds;
+    pub(super) fn build(mut self) -> InterPodConstraints<'a> {
+        self.add_existing_anti_affinity();
+        let Some(parsed) = &self.shape.template.constraints else {
+            return self.constraints;
         };
-        self.near(&wishes.near);
-        for pods in &wishes.apart {
-            self.pods(Force::Apart(pods), pods);
+        self.add_affinity(&parsed.affinity);
+        for pods in &parsed.anti_affinity {
+            self.add_term(RuleKind::AntiAffinity(pods), pods);
         }
-        for (weight, pods) in &wishes.liked_near {
-            self.pods(Force::Liked(*weight), pods);
+        for (weight, pods) in &parsed.preferred_affinity {
+            self.add_term(RuleKind::PreferredAffinity(*weight), pods);
         }
-        for (weight, pods) in &wishes.liked_apart {
-            self.pods(Force::Disliked(*weight), pods);
+        for (weight, pods) in &parsed.preferred_anti_affinity {
+            self.add_term(RuleKind::PreferredAntiAffinity(*weight), pods);
         }
-        let (hard, soft): (Vec<_>, Vec<_>) = wishes.spread.iter().partition(|one| one.is_hard);
-        self.spread(&hard);
-        soft.iter().for_each(|one| self.spread(&[*one]));
-        self.bonds
+        let (hard, soft): (Vec<_>, Vec<_>) = parsed.spread.iter().partition(|one| one.is_hard);
+        self.add_spread(&hard);
+        soft.iter().for_each(|one| self.add_spread(&[*one]));
+        self.constraints
     }
 
     fn own(&self) -> (&'a str, &'a Template) {
         (&self.shape.namespace, &self.shape.template)
     }
 
-    fn relations(&self) -> &'a Relations {
+    fn relations(&self) -> &'a AffinityIndex {
         self.classes.relations()
     }
 
     /// Returns the nodes of each class that a term selects.
-    fn meant(&self, pods: &'a Pods) -> Vec<(&'a Shape, &'a OnNode)> {
+    fn selected_classes(&self, pods: &'a AffinityTerm) -> Vec<(&'a PodShape, &'a CountsByNode)> {
         let (own, _) = self.own();
         let Some(selector) = &pods.selector else {
             return Vec::new();
         };
         let namespaces = pods.namespaces(self.state, own).into_iter();
-        let keys = namespaces.flat_map(|namespace| self.relations().meant(namespace, selector));
+        let keys = namespaces.flat_map(|namespace| self.relations().matching(namespace, selector));
         let found = keys.filter_map(|key| Some((&key.shape, &self.classes.get(key)?.on_node)));
         found.filter(|(_, on_node)| !on_node.is_empty()).collect()
     }
 
-    fn means_itself(&self, pods: &Pods) -> bool {
+    fn selects_self(&self, pods: &AffinityTerm) -> bool {
         let (own, template) = self.own();
-        pods.means(self.state, own, own, template.labels())
+        pods.selects(self.state, own, own, template.labels())
     }
 
     /// Creates a rule with empty counts.
-    fn rule(&mut self, force: Force<'a>, key: &'a str, grows: bool) -> Rule<'a> {
-        let grouping = self.fleet.groupings(&[key]);
-        let Grouping {
-            groups,
+    fn new_rule(&mut self, force: RuleKind<'a>, key: &'a str, grows: bool) -> Rule<'a> {
+        let grouping = self.nodes.topologies(&[key]);
+        let TopologyInfo {
+            domains: groups,
             is_by_node,
             has_all,
         } = grouping[0];
-        let is_near = matches!(force, Force::Near(_)); // the first pod's node affects all nodes
+        let is_near = matches!(force, RuleKind::Affinity(_)); // the first pod's node affects all nodes
         Rule {
-            force,
+            kind: force,
             key,
             pods: HashMap::default(),
-            levels: BTreeMap::new(),
-            groups,
+            histogram: BTreeMap::new(),
+            domains: groups,
             has_all,
-            grows,
-            part: if grows && (is_near || !is_by_node) {
-                Part::Group
+            selects_self: grows,
+            granularity: if grows && (is_near || !is_by_node) {
+                Granularity::Domain
             } else {
-                Part::Node
+                Granularity::Node
             },
         }
     }
 
-    fn count(&self, rule: &mut Rule, on_node: &OnNode, counts: impl Fn(&Slot, Here) -> u32) {
-        for (node, here) in self.fleet.with(on_node) {
+    fn count_pods(
+        &self,
+        rule: &mut Rule,
+        on_node: &CountsByNode,
+        counts: impl Fn(&NodeInfo, NodeCounts) -> u32,
+    ) {
+        for (node, here) in self.nodes.join_by_name(on_node) {
             let pods = i64::from(counts(node, *here));
             if let Some(value) = node.label(rule.key).filter(|_| pods > 0) {
                 rule.add(value, pods);
@@ -116,143 +121,151 @@ impl<'a, 'f> Count<'a, 'f> {
         }
     }
 
-    fn pods(&mut self, force: Force<'a>, pods: &'a Pods) {
-        let grows = self.means_itself(pods);
-        let mut rule = self.rule(force, &pods.key, grows);
-        for (_, on_node) in self.meant(pods) {
-            self.count(&mut rule, on_node, |_, here| here.running);
+    fn add_term(&mut self, force: RuleKind<'a>, pods: &'a AffinityTerm) {
+        let grows = self.selects_self(pods);
+        let mut rule = self.new_rule(force, &pods.key, grows);
+        for (_, on_node) in self.selected_classes(pods) {
+            self.count_pods(&mut rule, on_node, |_, here| here.running);
         }
-        self.bonds.rules.push(rule);
+        self.constraints.rules.push(rule);
     }
 
     /// Counts only the pods that match all terms (Kubernetes, interpodaffinity, `updateWithAffinityTerms`).
-    fn near(&mut self, terms: &'a [Pods]) {
+    fn add_affinity(&mut self, terms: &'a [AffinityTerm]) {
         let Some(first) = terms.first() else { return };
         let (own, _) = self.own();
-        let mut meant = self.meant(first);
-        meant.retain(|(shape, _)| {
+        let mut selected = self.selected_classes(first);
+        selected.retain(|(shape, _)| {
             let labels = shape.template.labels();
             let mut terms = terms.iter();
-            terms.all(|term| term.means(self.state, own, &shape.namespace, labels))
+            terms.all(|term| term.selects(self.state, own, &shape.namespace, labels))
         });
-        let grows = terms.iter().all(|term| self.means_itself(term));
+        let grows = terms.iter().all(|term| self.selects_self(term));
         let mut is_anywhere = false;
         for term in terms {
-            let mut rule = self.rule(Force::Near(term), &term.key, grows);
-            for (_, on_node) in &meant {
-                self.count(&mut rule, on_node, |_, here| here.running);
+            let mut rule = self.new_rule(RuleKind::Affinity(term), &term.key, grows);
+            for (_, on_node) in &selected {
+                self.count_pods(&mut rule, on_node, |_, here| here.running);
             }
             is_anywhere |= !rule.pods.is_empty();
-            self.bonds.rules.push(rule);
+            self.constraints.rules.push(rule);
         }
-        self.bonds.is_first = grows && !is_anywhere;
+        self.constraints.is_first = grows && !is_anywhere;
     }
 
     /// Adds the required anti-affinity of existing pods. The template's own rules already cover pods of the same template.
-    fn kept_away(&mut self) {
+    fn add_existing_anti_affinity(&mut self) {
         let (own, template) = self.own();
         let mut rules: BTreeMap<&str, Rule> = BTreeMap::new();
-        for key in self.relations().wary_of(own, template.labels()) {
+        for key in self.relations().repelling(own, template.labels()) {
             let theirs = &key.shape;
             let Some(class) = self.classes.get(key).filter(|_| theirs != self.shape) else {
                 continue;
             };
-            let terms = theirs.template.wishes.iter().flat_map(|wishes| &wishes.apart);
+            let terms = theirs
+                .template
+                .constraints
+                .iter()
+                .flat_map(|parsed| &parsed.anti_affinity);
             for term in terms {
-                let means = term.means(self.state, &theirs.namespace, own, template.labels());
+                let means = term.selects(self.state, &theirs.namespace, own, template.labels());
                 if !means || class.on_node.is_empty() {
                     continue;
                 }
-                let whose = whose(theirs);
+                let whose = owner_name(theirs);
                 let mut rule = match rules.remove(term.key.as_str()) {
                     Some(rule) => rule,
-                    None => self.rule(Force::KeptAway(whose.clone()), &term.key, false),
+                    None => self.new_rule(RuleKind::ExistingAntiAffinity(whose.clone()), &term.key, false),
                 };
                 // Report the smallest name, so that the message does not depend on the iteration order.
-                if let Force::KeptAway(told) = &mut rule.force
-                    && whose < *told
+                if let RuleKind::ExistingAntiAffinity(reported) = &mut rule.kind
+                    && whose < *reported
                 {
-                    *told = whose;
+                    *reported = whose;
                 }
-                self.count(&mut rule, &class.on_node, |_, here| here.running);
+                self.count_pods(&mut rule, &class.on_node, |_, here| here.running);
                 rules.insert(&term.key, rule);
             }
         }
-        self.bonds.rules.extend(rules.into_values());
+        self.constraints.rules.extend(rules.into_values());
     }
 
     /// With several constraints, only nodes that have all of their labels count.
-    fn spread(&mut self, constraints: &[&'a Spread]) {
+    fn add_spread(&mut self, constraints: &[&'a SpreadConstraint]) {
         let (_, template) = self.own();
         let keys: Vec<&str> = constraints.iter().map(|one| one.key.as_str()).collect();
         if keys.is_empty() {
             return;
         }
-        let groupings = self.fleet.groupings(&keys);
+        let groupings = self.nodes.topologies(&keys);
         let is_restricted = template.spec().is_some_and(|spec| !spec.node_selector.is_empty())
             || template
-                .wishes
+                .constraints
                 .as_ref()
-                .is_some_and(|wishes| wishes.nodes.is_some());
+                .is_some_and(|parsed| parsed.required_nodes.is_some());
         let mut has_crowd = false;
         for (one, grouping) in constraints.iter().zip(groupings) {
-            let counts = |node: &Slot| {
+            let counts = |node: &NodeInfo| {
                 node.has_labels(&keys)
-                    && (!one.honors_nodes || node.is_within(template))
-                    && (!one.honors_taints || taint::misfit(node, template).is_none())
+                    && (!one.honors_node_affinity || node.matches_node_selector(template))
+                    && (!one.honors_taints || taint::check(node, template).is_none())
             };
             let selector = one.selector.as_ref();
             let grows = selector.is_some_and(|selector| selector.matches(template.labels()));
-            let mut rule = self.rule(Force::Spread(one), &one.key, grows);
-            rule.groups = match one.honors_taints || (one.honors_nodes && is_restricted) {
-                false => grouping.groups,
+            let mut rule = self.new_rule(RuleKind::Spread(one), &one.key, grows);
+            rule.domains = match one.honors_taints || (one.honors_node_affinity && is_restricted) {
+                false => grouping.domains,
                 true => {
-                    let nodes = self.fleet.iter().filter(|(_, node)| counts(node));
+                    let nodes = self.nodes.iter().filter(|(_, node)| counts(node));
                     let values = nodes.filter_map(|(_, node)| node.label(&one.key));
-                    values.collect::<HashSet<_, Fixed>>().len()
+                    values.collect::<HashSet<_, FixedHasher>>().len()
                 }
             };
             if grows && one.is_hard && grouping.is_by_node {
-                rule.part = if has_crowd { Part::Group } else { Part::Crowd };
+                rule.granularity = if has_crowd {
+                    Granularity::Domain
+                } else {
+                    Granularity::NodeSpread
+                };
                 has_crowd = true;
             }
             let (own, _) = self.own();
-            let meant = selector
+            let selected = selector
                 .into_iter()
-                .flat_map(|selector| self.relations().meant(own, selector));
-            for class in meant.filter_map(|key| self.classes.get(key)) {
-                self.count(&mut rule, &class.on_node, |node, here| match counts(node) {
+                .flat_map(|selector| self.relations().matching(own, selector));
+            for class in selected.filter_map(|key| self.classes.get(key)) {
+                self.count_pods(&mut rule, &class.on_node, |node, here| match counts(node) {
                     true => here.active,
                     false => 0,
                 });
             }
-            self.bonds.rules.push(rule);
+            self.constraints.rules.push(rule);
         }
     }
 }
 
 /// Whether binding or removing pods of `others` affects the constraints of pending pods.
-pub(crate) fn concerns(state: &State, others: &Shape, waiting: &Shape) -> bool {
-    let means = |one: &Shape, pods: &Pods, other: &Shape| {
-        pods.means(state, &one.namespace, &other.namespace, other.template.labels())
+pub(crate) fn affects_constraints(state: &State, others: &PodShape, waiting: &PodShape) -> bool {
+    let means = |one: &PodShape, pods: &AffinityTerm, other: &PodShape| {
+        pods.selects(state, &one.namespace, &other.namespace, other.template.labels())
     };
-    let is_spread = |spread: &Spread| {
+    let is_spread = |spread: &SpreadConstraint| {
         let selector = spread.selector.as_ref();
         waiting.namespace == others.namespace
             && selector.is_some_and(|selector| selector.matches(others.template.labels()))
     };
-    waiting.template.wishes.as_ref().is_some_and(|wishes| {
-        let mut pods = wishes.near.iter().chain(&wishes.apart);
-        pods.any(|pods| means(waiting, pods, others)) || wishes.spread.iter().any(is_spread)
-    }) || others.template.wishes.as_ref().is_some_and(|wishes| {
-        let mut apart = wishes.apart.iter();
+    waiting.template.constraints.as_ref().is_some_and(|parsed| {
+        let mut pods = parsed.affinity.iter().chain(&parsed.anti_affinity);
+        pods.any(|pods| means(waiting, pods, others)) || parsed.spread.iter().any(is_spread)
+    }) || others.template.constraints.as_ref().is_some_and(|parsed| {
+        let mut apart = parsed.anti_affinity.iter();
         apart.any(|pods| means(others, pods, waiting))
     })
 }
 
 /// Names the owner of a shape's pods, for messages.
-fn whose(shape: &Shape) -> String {
-    match controller(shape.template.owners()) {
+fn owner_name(shape: &PodShape) -> String {
+    match controller_ref(shape.template.owners()) {
         Some(owner) => format!("{}/{}", owner.kind, owner.name),
         None => "others".to_owned(),
     }

@@ -7,7 +7,7 @@ use proto::v1::{JobSpec, Pod, PodSpec};
 use state::SCHEMA_LEVEL;
 
 use super::{Leader, reasons};
-use crate::priority::class;
+use crate::priority::priority_class;
 use crate::support::*;
 
 fn spec(class: &str) -> PodSpec {
@@ -18,7 +18,7 @@ fn spec(class: &str) -> PodSpec {
 }
 
 /// Builds a Job that creates all its pods in the next turn.
-fn work(name: &str, count: i32, pods: PodSpec) -> Op {
+fn put_job(name: &str, count: i32, pods: PodSpec) -> Op {
     let size = JobSpec {
         parallelism: Some(count),
         completions: Some(count),
@@ -29,10 +29,10 @@ fn work(name: &str, count: i32, pods: PodSpec) -> Op {
     put(from(job))
 }
 
-fn resting(level: u32, nodes: &[&str]) -> Leader {
+fn converged_leader(level: u32, nodes: &[&str]) -> Leader {
     let mut leader = Leader::at_level(level, nodes);
-    leader.run(vec![put(class("high", 1000, false))]);
-    leader.rest();
+    leader.run(vec![put(priority_class("high", 1000, false))]);
+    leader.converge();
     leader
 }
 
@@ -48,17 +48,17 @@ fn nodes(leader: &Leader, name: &str) -> Vec<String> {
 }
 
 #[test]
-fn pods_are_made_where_a_cluster_of_the_level_before_binds_them_a_turn_later() {
+fn scheduling_at_creation_matches_later_binding() {
     let wanted = ["", "n1", "n1", "n2", "n2"];
     let [new, old] = [(15, wanted), (14, [""; 5])].map(|(level, at_first)| {
-        let mut leader = resting(level, &["n1", "n2"]);
-        leader.run(vec![work("a", 5, spec(""))]);
-        leader.turn();
+        let mut leader = converged_leader(level, &["n1", "n2"]);
+        leader.run(vec![put_job("a", 5, spec(""))]);
+        leader.run_turn();
         assert_eq!(nodes(&leader, "a"), at_first);
-        leader.rest();
+        leader.converge();
         assert_eq!(nodes(&leader, "a"), wanted);
         let status = leader.state.pods_on("n1").next().unwrap().status;
-        let scheduled = reasons(&leader.told(), "Pod")
+        let scheduled = reasons(&leader.take_events(), "Pod")
             .into_iter()
             .filter(|it| *it == "Scheduled")
             .count();
@@ -68,15 +68,15 @@ fn pods_are_made_where_a_cluster_of_the_level_before_binds_them_a_turn_later() {
 }
 
 #[test]
-fn new_pods_take_no_room_ahead_of_one_that_waits() {
-    let mut leader = resting(SCHEMA_LEVEL, &["n1"]);
+fn new_pods_do_not_overtake_a_pending_pod() {
+    let mut leader = converged_leader(SCHEMA_LEVEL, &["n1"]);
     leader.run(vec![put(from(Pod {
         spec: Some(spec("")),
         ..pod("early")
     }))]);
     leader.now += 1_000;
-    leader.run(vec![work("a", 2, spec(""))]);
-    leader.rest();
+    leader.run(vec![put_job("a", 2, spec(""))]);
+    leader.converge();
     assert_eq!(
         [nodes(&leader, "early"), nodes(&leader, "a")].concat(),
         ["n1", "", "n1"]
@@ -84,10 +84,10 @@ fn new_pods_take_no_room_ahead_of_one_that_waits() {
 }
 
 #[test]
-fn of_pods_that_are_made_together_the_more_important_have_the_room() {
-    let mut leader = resting(SCHEMA_LEVEL, &["n1"]);
-    leader.run(vec![work("a", 2, spec("")), work("b", 1, spec("high"))]);
-    leader.turn();
+fn higher_priority_is_scheduled_first_at_creation() {
+    let mut leader = converged_leader(SCHEMA_LEVEL, &["n1"]);
+    leader.run(vec![put_job("a", 2, spec("")), put_job("b", 1, spec("high"))]);
+    leader.run_turn();
     assert_eq!(
         [nodes(&leader, "a"), nodes(&leader, "b")].concat(),
         ["", "n1", "n1"]
@@ -95,16 +95,16 @@ fn of_pods_that_are_made_together_the_more_important_have_the_room() {
 }
 
 #[test]
-fn pods_whose_node_was_filled_meanwhile_are_made_all_the_same() {
-    let mut leader = resting(SCHEMA_LEVEL, &["n1"]);
-    leader.run(vec![work("a", 2, spec(""))]);
+fn pods_are_created_even_if_their_node_filled_up() {
+    let mut leader = converged_leader(SCHEMA_LEVEL, &["n1"]);
+    leader.run(vec![put_job("a", 2, spec(""))]);
     let other = put(from(Pod {
         spec: Some(spec("")),
         ..pod("other")
     }));
-    leader.overtaken_turn(|leader| assert!(leader.run(vec![other, bind("other", "n1")])));
+    leader.run_turn_with_race(|leader| assert!(leader.run(vec![other, bind("other", "n1")])));
     assert!(nodes(&leader, "a").is_empty(), "all or none");
-    assert_eq!(leader.board.differs(&leader.state), None);
-    leader.rest();
+    assert_eq!(leader.reconciler.mismatch_with_rebuild(&leader.state), None);
+    leader.converge();
     assert_eq!(nodes(&leader, "a"), ["", "n1"]);
 }

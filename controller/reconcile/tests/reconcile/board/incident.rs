@@ -26,13 +26,13 @@ pub(super) enum Incident {
     },
     DeleteJob(usize),
     /// A StatefulSet with a rolling update partition.
-    Set {
+    StatefulSet {
         replicas: i32,
         image: usize,
         partition: i32,
         parallel: bool,
     },
-    DeleteSet(&'static str),
+    DeleteStatefulSet(&'static str),
     Controller(i32),
     /// An agent reports a pod's status.
     Report {
@@ -45,7 +45,7 @@ pub(super) enum Incident {
     /// A PodDisruptionBudget for one app, or for all pods.
     Budget {
         app: usize,
-        bound: Bound,
+        bound: BudgetLimit,
     },
     DeleteBudget,
     /// A ResourceQuota for pods and CPU.
@@ -55,13 +55,13 @@ pub(super) enum Incident {
     },
     DeleteQuota,
     /// A LimitRange with this maximum CPU per container; `None` deletes it.
-    Bounds(Option<usize>),
+    LimitRange(Option<usize>),
     /// Relabels a pod out of its ReplicaSet, or back into it.
     Label {
         pod: usize,
         app: usize,
     },
-    Bare(usize),
+    BarePod(usize),
     /// A DaemonSet in one of several variants.
     Daemon {
         image: usize,
@@ -80,7 +80,7 @@ pub(super) enum Incident {
         node: usize,
         cordoned: bool,
     },
-    Grow {
+    SetNodeCpu {
         node: usize,
         cpu: usize,
     },
@@ -89,8 +89,8 @@ pub(super) enum Incident {
         node: usize,
         images: Vec<(&'static str, i64)>,
     },
-    Silence(usize),
-    Wake(usize),
+    StopHeartbeats(usize),
+    ResumeHeartbeats(usize),
     DeleteNode(usize),
     Join(usize),
     Namespace {
@@ -102,7 +102,7 @@ pub(super) enum Incident {
     },
     Turns(usize),
     Wait(i64),
-    Rest,
+    Converge,
 }
 
 pub(super) const NODES: [&str; 4] = ["n1", "n2", "n3", "n4"];
@@ -132,20 +132,20 @@ pub(super) fn any_incident() -> impl Strategy<Value = Incident> {
             .prop_map(|(name, parallelism, shape)| Incident::Job { name, parallelism, shape }),
         1 => (0..2_usize).prop_map(Incident::DeleteJob),
         4 => (0..5_i32, 0..2_usize, 0..3_i32, any::<bool>())
-            .prop_map(|(replicas, image, partition, parallel)| Incident::Set { replicas, image, partition, parallel }),
-        1 => orphaned.prop_map(Incident::DeleteSet),
+            .prop_map(|(replicas, image, partition, parallel)| Incident::StatefulSet { replicas, image, partition, parallel }),
+        1 => orphaned.prop_map(Incident::DeleteStatefulSet),
         1 => (0..4_i32).prop_map(Incident::Controller),
         8 => (0..20_usize, phase, any::<bool>()).prop_map(|(pod, phase, ready)| Incident::Report { pod, phase, ready }),
         1 => (0..20_usize).prop_map(Incident::DeletePod),
         2 => (0..20_usize).prop_map(Incident::Evict),
-        2 => (0..4_usize, prop::sample::select(vec![Bound::Least("1"), Bound::Least("50%"), Bound::Most("1")]))
+        2 => (0..4_usize, prop::sample::select(vec![BudgetLimit::MinAvailable("1"), BudgetLimit::MinAvailable("50%"), BudgetLimit::MaxUnavailable("1")]))
             .prop_map(|(app, bound)| Incident::Budget { app, bound }),
         1 => Just(Incident::DeleteBudget),
         2 => (0..12_usize, 0..4_usize).prop_map(|(pods, cpu)| Incident::Quota { pods, cpu }),
         1 => Just(Incident::DeleteQuota),
-        1 => prop::option::of(1..4_usize).prop_map(Incident::Bounds),
+        1 => prop::option::of(1..4_usize).prop_map(Incident::LimitRange),
         1 => (0..20_usize, 0..3_usize).prop_map(|(pod, app)| Incident::Label { pod, app }),
-        1 => (0..3_usize).prop_map(Incident::Bare),
+        1 => (0..3_usize).prop_map(Incident::BarePod),
         3 => (0..2_usize, 0..5_usize).prop_map(|(image, shape)| Incident::Daemon { image, shape }),
         1 => prop::sample::select(vec!["Background", "Foreground", "Orphan"]).prop_map(Incident::DeleteDaemon),
         1 => (0..4_usize, prop::sample::select(vec!["ssd", "hdd"]))
@@ -153,24 +153,24 @@ pub(super) fn any_incident() -> impl Strategy<Value = Incident> {
         1 => (0..4_usize, any::<bool>()).prop_map(|(node, cordoned)| Incident::Cordon { node, cordoned }),
         2 => (0..4_usize, prop::sample::select(vec!["", "NoSchedule", "PreferNoSchedule", "NoExecute"]))
             .prop_map(|(node, effect)| Incident::Taint { node, effect }),
-        1 => (0..4_usize, 1..4_usize).prop_map(|(node, cpu)| Incident::Grow { node, cpu }),
+        1 => (0..4_usize, 1..4_usize).prop_map(|(node, cpu)| Incident::SetNodeCpu { node, cpu }),
         4 => (0..4_usize, prop::collection::vec(image, 0..4))
             .prop_map(|(node, images)| Incident::Images { node, images }),
-        1 => (0..4_usize).prop_map(Incident::Silence),
-        2 => (0..4_usize).prop_map(Incident::Wake),
+        1 => (0..4_usize).prop_map(Incident::StopHeartbeats),
+        2 => (0..4_usize).prop_map(Incident::ResumeHeartbeats),
         1 => (0..4_usize).prop_map(Incident::DeleteNode),
         1 => (0..4_usize).prop_map(Incident::Join),
         1 => any::<bool>().prop_map(|deleted| Incident::Namespace { deleted }),
         1 => any::<bool>().prop_map(|deleted| Incident::Class { deleted }),
         6 => (1..5_usize).prop_map(Incident::Turns),
         2 => (1..20_000_i64).prop_map(Incident::Wait),
-        3 => Just(Incident::Rest),
+        3 => Just(Incident::Converge),
     ]
 }
 
 /// Builds one of twelve Deployment variants: plain, large requests, a host port, `minReadySeconds`, at-most-once, high priority, timed
 /// tolerations, and five with inter-pod constraints.
-pub(super) fn deployment_of(name: &str, replicas: i32, image: usize, shape: usize) -> Deployment {
+pub(super) fn deployment_variant(name: &str, replicas: i32, image: usize, shape: usize) -> Deployment {
     let mut deployment = deployment(name, replicas, &format!("web:{image}"));
     let spec = deployment.spec.as_mut().unwrap();
     let template = spec.template.as_mut().unwrap();
@@ -186,7 +186,7 @@ pub(super) fn deployment_of(name: &str, replicas: i32, image: usize, shape: usiz
         4 => {
             let asked = model::at_most_once::ANNOTATION.to_owned();
             let annotations = &mut template.metadata.as_mut().unwrap().annotations;
-            annotations.insert(asked, model::at_most_once::ASKED.to_owned());
+            annotations.insert(asked, model::at_most_once::ENABLED.to_owned());
             spec.strategy = Some(DeploymentStrategy {
                 r#type: "Recreate".to_owned(),
                 rolling_update: None,
@@ -221,7 +221,7 @@ pub(super) fn deployment_of(name: &str, replicas: i32, image: usize, shape: usiz
 
 /// Builds one of nine Job variants: plain, work queue, suspended, deadline, TTL, `OnFailure`, Indexed, per-index backoff, and
 /// `podReplacementPolicy: Failed`.
-pub(super) fn job_of(name: &str, parallelism: i32, shape: usize) -> Job {
+pub(super) fn job_variant(name: &str, parallelism: i32, shape: usize) -> Job {
     let mut job = job(
         name,
         JobSpec {
@@ -256,7 +256,7 @@ impl Leader {
         object::of::<Pod>(pod).cloned()
     }
 
-    pub(super) fn happen(&mut self, incident: &Incident) {
+    pub(super) fn apply_incident(&mut self, incident: &Incident) {
         match incident {
             Incident::Deploy {
                 name,
@@ -264,7 +264,7 @@ impl Leader {
                 image,
                 shape,
             } => {
-                let object = from(deployment_of(NAMES[*name], *replicas, *image, *shape));
+                let object = from(deployment_variant(NAMES[*name], *replicas, *image, *shape));
                 self.run(vec![put(object)]);
             }
             Incident::Scale { name, replicas } => {
@@ -289,12 +289,12 @@ impl Leader {
                 shape,
             } => {
                 let name = ["job-a", "job-b"][*name];
-                self.run(vec![put(from(job_of(name, *parallelism, *shape)))]);
+                self.run(vec![put(from(job_variant(name, *parallelism, *shape)))]);
             }
             Incident::DeleteJob(name) => {
                 self.run(vec![delete("Job", ["job-a", "job-b"][*name])]);
             }
-            Incident::Set {
+            Incident::StatefulSet {
                 replicas,
                 image,
                 partition,
@@ -309,7 +309,7 @@ impl Leader {
                 }
                 self.run(vec![put(from(set))]);
             }
-            Incident::DeleteSet(propagation) => {
+            Incident::DeleteStatefulSet(propagation) => {
                 let delete = DeleteOp {
                     key: Some(key("StatefulSet", "set")),
                     propagation: (*propagation).to_owned(),
@@ -365,11 +365,11 @@ impl Leader {
             Incident::DeleteQuota => {
                 self.run(vec![delete("ResourceQuota", "quota")]);
             }
-            Incident::Bounds(None) => {
+            Incident::LimitRange(None) => {
                 self.run(vec![delete("LimitRange", "bounds")]);
             }
-            Incident::Bounds(Some(most)) => {
-                self.run(vec![put(from(bounds("bounds", "100m", &most.to_string())))]);
+            Incident::LimitRange(Some(most)) => {
+                self.run(vec![put(from(limit_range("bounds", "100m", &most.to_string())))]);
             }
             Incident::Label { pod, app } => {
                 if let Some(mut pod) = self.pod(*pod) {
@@ -378,12 +378,12 @@ impl Leader {
                     self.run(vec![put(from(pod))]);
                 }
             }
-            Incident::Bare(name) => {
+            Incident::BarePod(name) => {
                 self.run(vec![put(from(pod(&format!("bare-{name}"))))]);
                 self.run(vec![put(from(pod(&format!("set-{name}"))))]);
             }
             Incident::Daemon { image, shape } => {
-                let object = from(daemon_of(&format!("log:{image}"), *shape));
+                let object = from(daemon_set_variant(&format!("log:{image}"), *shape));
                 self.run(vec![put(object)]);
             }
             Incident::DeleteDaemon(propagation) => {
@@ -395,11 +395,11 @@ impl Leader {
             }
             Incident::LabelNode { node, disk } => self.label_node(NODES[*node], disk),
             Incident::Taint { node, effect } => {
-                let taint = (!effect.is_empty()).then(|| model::taint::own("gpu", effect));
+                let taint = (!effect.is_empty()).then(|| model::taint::system_taint("gpu", effect));
                 self.taint(NODES[*node], taint);
             }
             Incident::Cordon { node, cordoned } => self.cordon(NODES[*node], *cordoned),
-            Incident::Grow { node, cpu } => {
+            Incident::SetNodeCpu { node, cpu } => {
                 let amounts = [
                     ("cpu", ["1", "2", "4", "8"][*cpu]),
                     ("memory", "4Gi"),
@@ -407,16 +407,16 @@ impl Leader {
                 ];
                 self.apply(&node_status(self.now, NODES[*node], &amounts));
             }
-            Incident::Images { node, images } => self.has_images(NODES[*node], images),
-            Incident::Silence(node) => {
-                self.silent.insert(NODES[*node].to_owned(), self.now);
+            Incident::Images { node, images } => self.report_images(NODES[*node], images),
+            Incident::StopHeartbeats(node) => {
+                self.lost_nodes.insert(NODES[*node].to_owned(), self.now);
             }
-            Incident::Wake(node) => {
-                self.silent.remove(NODES[*node]);
+            Incident::ResumeHeartbeats(node) => {
+                self.lost_nodes.remove(NODES[*node]);
             }
             Incident::DeleteNode(node) => {
                 self.run(vec![delete("Node", NODES[*node])]);
-                self.silent.entry(NODES[*node].to_owned()).or_insert(self.now);
+                self.lost_nodes.entry(NODES[*node].to_owned()).or_insert(self.now);
             }
             Incident::Join(node) => {
                 self.apply(&join(self.now, NODES[*node]));
@@ -448,12 +448,12 @@ impl Leader {
             }
             Incident::Turns(count) => {
                 for _ in 0..*count {
-                    self.turn();
-                    assert_eq!(self.board.clone().differs(&self.state), None);
+                    self.run_turn();
+                    assert_eq!(self.reconciler.clone().mismatch_with_rebuild(&self.state), None);
                 }
             }
             Incident::Wait(time) => self.now += time,
-            Incident::Rest => self.rest(),
+            Incident::Converge => self.converge(),
         }
     }
 

@@ -6,15 +6,18 @@ use state::{SCHEMA_LEVEL, State};
 
 use super::restored_into;
 use crate::support::*;
-use crate::volumes::{claim, having, node_says, nodes, place, volumes};
+use crate::volumes::{claim, cluster_with_nodes, node_report, pod_with_claims, schedule_all, volumes};
 
 /// A restored cluster whose two nodes have not joined yet, with the unbound claim `db` and its pod `a`.
 fn restored() -> State {
-    let mut source = nodes(&["n1", "n2"]);
-    let objects = vec![put(from(claim("db", "1Gi"))), put(from(having("a", &["db"])))];
+    let mut source = cluster_with_nodes(&["n1", "n2"]);
+    let objects = vec![
+        put(from(claim("db", "1Gi"))),
+        put(from(pod_with_claims("a", &["db"]))),
+    ];
     run(&mut source, 1, objects);
     let mut target = cluster();
-    raise(&mut target, SCHEMA_LEVEL);
+    raise_level(&mut target, SCHEMA_LEVEL);
     restored_into(target, &source)
 }
 
@@ -25,8 +28,8 @@ fn rejoin(state: &mut State, node: &str, volumes: &[(&str, &str)]) {
         claim: (*claim).to_owned(),
         ..NodeVolume::default()
     });
-    applied(&state.apply(&join(6000, node)));
-    applied(&state.apply(&node_says(6000, node, |status| {
+    assert_applied(&state.apply(&join(6000, node)));
+    assert_applied(&state.apply(&node_report(6000, node, |status| {
         status.volumes = volumes.collect()
     })));
     make_ready(state, node);
@@ -40,7 +43,7 @@ fn a_claim_waits_for_the_node_with_its_data_and_is_reattached() {
         "n1",
         &[("other", "shop/db"), ("../path", "default/db")],
     );
-    let waiting = place(&mut state);
+    let waiting = schedule_all(&mut state);
     assert!(
         waiting[0].contains("has not joined since the restore (n2)"),
         "{waiting:?}"
@@ -48,9 +51,9 @@ fn a_claim_waits_for_the_node_with_its_data_and_is_reattached() {
     assert!(volumes(&state).is_empty());
 
     rejoin(&mut state, "n2", &[("old", "default/db")]);
-    let (_, message) = refused(&state.apply(&transaction(6001, vec![bind("a", "n1")])));
+    let (_, message) = expect_rejection(&state.apply(&transaction(6001, vec![bind("a", "n1")])));
     assert!(message.ends_with("its data are on n2"), "{message}");
-    assert_eq!(place(&mut state), [""; 0]);
+    assert_eq!(schedule_all(&mut state), [""; 0]);
     assert_eq!(get_pod(&state, "a").spec.unwrap().node_name, "n2");
     let volume = volumes(&state).remove(0);
     assert_eq!(volume.metadata.unwrap().uid, "old");
@@ -62,7 +65,7 @@ fn a_claim_with_two_candidate_volumes_waits_and_names_both() {
     let mut state = restored();
     rejoin(&mut state, "n1", &[("one", "default/db")]);
     rejoin(&mut state, "n2", &[("two", "default/db")]);
-    let waiting = place(&mut state);
+    let waiting = schedule_all(&mut state);
     assert!(
         waiting[0].contains("volumes/one/data on n1 and volumes/two/data on n2"),
         "{waiting:?}"
@@ -73,8 +76,8 @@ fn a_claim_with_two_candidate_volumes_waits_and_names_both() {
 fn deleting_a_lost_node_lets_provisioning_continue() {
     let mut state = restored();
     rejoin(&mut state, "n1", &[]);
-    assert_eq!(place(&mut state).len(), 1);
+    assert_eq!(schedule_all(&mut state).len(), 1);
     run(&mut state, 7000, vec![delete("Node", "n2")]);
-    assert_eq!(place(&mut state), [""; 0]);
+    assert_eq!(schedule_all(&mut state), [""; 0]);
     assert!(!volumes(&state).remove(0).status.unwrap().made);
 }

@@ -8,9 +8,9 @@ use model::{Kind, object};
 use proto::state::v1::Key;
 use proto::v1::Object;
 
-use super::Slices;
+use super::SliceGenerator;
 use crate::key::ObjectKey;
-use crate::select::{Names, Scope};
+use crate::select::{NameFilter, Scope};
 use crate::services::kubernetes_key;
 use crate::store::State;
 
@@ -27,7 +27,7 @@ type PodsByService = BTreeMap<ObjectKey, BTreeSet<ObjectKey>>;
 pub struct PodCache(Mutex<BTreeMap<String, Arc<PodsByService>>>);
 
 impl PodCache {
-    fn of_namespace(&self, state: &State, namespace: &str) -> Arc<PodsByService> {
+    fn get_or_scan(&self, state: &State, namespace: &str) -> Arc<PodsByService> {
         let mut cache = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let pods = cache.entry(namespace.to_owned()).or_insert_with(|| {
             let mut pods = PodsByService::new();
@@ -35,7 +35,7 @@ impl PodCache {
                 let Some(pod) = record.pod().filter(|pod| pod.status.address.is_some()) else {
                     continue;
                 };
-                for service in state.services().selectors.of(namespace, &pod.labels(key)) {
+                for service in state.services().selectors.matching(namespace, &pod.labels(key)) {
                     pods.entry(service.clone()).or_default().insert(key.clone());
                 }
             }
@@ -45,7 +45,7 @@ impl PodCache {
     }
 }
 
-impl<'a> Slices<'a> {
+impl<'a> SliceGenerator<'a> {
     /// Returns all stored and generated objects of a kind in one namespace, or in all.
     pub fn list(&self, kind: Kind, namespace: Option<&str>) -> Vec<Object> {
         let (scope, pods) = (Scope::all(kind, namespace), PodCache::default());
@@ -55,7 +55,7 @@ impl<'a> Slices<'a> {
     /// Returns the stored or generated object with this key.
     pub fn get(&self, kind: Kind, key: &Key) -> Option<Object> {
         let scope = Scope {
-            names: Names::Exact(&key.name),
+            names: NameFilter::Exact(&key.name),
             ..Scope::all(kind, Some(&key.namespace))
         };
         let generated = || self.generated(scope, None, None, &PodCache::default()).next();
@@ -74,10 +74,14 @@ impl<'a> Slices<'a> {
             .state
             .select(scope, after)
             .map(|stored| stored.object().into_owned());
-        merge_sorted(stored, self.generated(scope, service, after, pods), ObjectKey::of)
+        merge_sorted(
+            stored,
+            self.generated(scope, service, after, pods),
+            ObjectKey::from_object,
+        )
     }
 
-    /// Like [`Slices::select`], without the stored objects.
+    /// Like [`SliceGenerator::select`], without the stored objects.
     ///
     /// The order of the objects differs from that of their Services: `a-b-xxxxx` precedes `a-xxxxx`. So an object waits in `pending`
     /// until the next Service can only generate later names.
@@ -90,11 +94,11 @@ impl<'a> Slices<'a> {
     ) -> impl Iterator<Item = Object> + use<'a> {
         let kind = scope.kind;
         let services = Scope {
-            names: service.map_or_else(|| service_names(scope), Names::Exact),
+            names: service.map_or_else(|| service_names(scope), NameFilter::Exact),
             ..Scope::all(Kind::Service, scope.namespace)
         };
         let start =
-            after.map(|after| object::key_of(Kind::Service, &after.namespace, shared_prefix(&after.name)));
+            after.map(|after| object::make_key(Kind::Service, &after.namespace, shared_prefix(&after.name)));
         // The `kubernetes` Service is not stored. A Service up to `start` generates later names only if its name is a prefix of `start`.
         let mut first = BTreeSet::from([kubernetes_key()]);
         if let Some(Key { namespace, name, .. }) = &start {
@@ -105,15 +109,15 @@ impl<'a> Slices<'a> {
         let after = after.map(|after| ObjectKey::new(kind, &after.namespace, &after.name));
         let generate = move |service: &ObjectKey| {
             let objects = match services.names {
-                Names::All => {
-                    let pods = pods.of_namespace(self.state, service.namespace());
-                    self.of(kind, service, pods.get(service).unwrap_or(&BTreeSet::new()))
+                NameFilter::All => {
+                    let pods = pods.get_or_scan(self.state, service.namespace());
+                    self.generate(kind, service, pods.get(service).unwrap_or(&BTreeSet::new()))
                 }
-                Names::Exact(_) | Names::Prefix(_) => self.of_one(kind, service),
+                NameFilter::Exact(_) | NameFilter::Prefix(_) => self.generate_for_key(kind, service),
             };
             let keyed = objects
                 .into_iter()
-                .filter_map(|object| Some((ObjectKey::of(&object)?, object)));
+                .filter_map(|object| Some((ObjectKey::from_object(&object)?, object)));
             let wanted = keyed.filter(|(key, _)| scope.contains(key) && Some(key) > after.as_ref());
             wanted.collect::<Vec<_>>()
         };
@@ -140,14 +144,16 @@ impl<'a> Slices<'a> {
 }
 
 /// Returns the names of the Services that can generate an object in this scope.
-fn service_names(scope: Scope<'_>) -> Names<'_> {
+fn service_names(scope: Scope<'_>) -> NameFilter<'_> {
     match (scope.kind, scope.names) {
         (Kind::Endpoints, names) => names,
-        (_, Names::Exact(name)) if name.len() >= GENERATED_PREFIX_MAX + SUFFIX_BYTES => {
-            Names::Prefix(shared_prefix(name))
+        (_, NameFilter::Exact(name)) if name.len() >= GENERATED_PREFIX_MAX + SUFFIX_BYTES => {
+            NameFilter::Prefix(shared_prefix(name))
         }
-        (_, Names::Exact(name)) => Names::Exact(name.rsplit_once('-').map_or("", |(service, _)| service)),
-        (_, Names::All | Names::Prefix(_)) => Names::All,
+        (_, NameFilter::Exact(name)) => {
+            NameFilter::Exact(name.rsplit_once('-').map_or("", |(service, _)| service))
+        }
+        (_, NameFilter::All | NameFilter::Prefix(_)) => NameFilter::All,
     }
 }
 

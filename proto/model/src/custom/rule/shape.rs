@@ -5,70 +5,72 @@
 
 use std::rc::Rc;
 
-use super::Site;
+use super::RuleLocation;
 use crate::custom::schema::{self, Schema};
-use crate::text::shown;
+use crate::text::excerpt;
 use cel::pattern::Pattern;
-use cel::{Expression, Loop, Operator, Over, Type, Value};
+use cel::{Comprehension, Expression, Macro, Operator, Type, Value};
 
 /// The statically known type of a value.
 #[derive(Clone)]
-pub(super) enum Shape<'a> {
+pub(super) enum StaticType<'a> {
     Unknown,
     /// Only the CEL type is known.
-    Of(Type),
-    /// A value with a schema. With `is_whole`, it is a resource, which has `apiVersion`, `kind` and `metadata` regardless of the schema.
-    Part {
+    Plain(Type),
+    /// A value with a schema. With `is_resource`, it is a resource, which has `apiVersion`, `kind` and `metadata` regardless of the schema.
+    WithSchema {
         schema: &'a Schema,
-        is_whole: bool,
+        is_resource: bool,
     },
-    Optional(Rc<Shape<'a>>),
+    Optional(Rc<StaticType<'a>>),
 }
 
 /// Checks that an expression can return a value of the type `gives`.
-pub(super) fn check(
+pub(super) fn type_check(
     expression: &Expression,
-    site: Site<'_>,
+    site: RuleLocation<'_>,
     is_optional: bool,
     gives: Type,
 ) -> Result<(), String> {
-    let own = Shape::of_site(site);
+    let own = StaticType::from_location(site);
     let old = if is_optional {
         own.clone().optional()
     } else {
         own.clone()
     };
-    Variables(vec![own, old]).shape(expression)?.must_be(gives)
+    TypeChecker(vec![own, old]).infer(expression)?.require_type(gives)
 }
 
 /// Returns the CEL type for a schema, or `None` if it allows several types.
 pub(super) fn type_of(schema: &Schema) -> Option<Type> {
-    let format = schema.limits.as_ref().map_or("", |limits| &limits.format);
-    Some(match (schema.of.filter(|_| !schema.int_or_string)?, format) {
-        (schema::Type::Array, _) => Type::List,
-        (schema::Type::Boolean, _) => Type::Bool,
-        (schema::Type::Integer, _) => Type::Int,
-        (schema::Type::Number, _) => Type::Double,
-        (schema::Type::Object, _) => Type::Map,
-        (schema::Type::String, "byte") => Type::Bytes,
-        (schema::Type::String, "duration") => Type::Duration,
-        (schema::Type::String, "date" | "date-time") => Type::Timestamp,
-        (schema::Type::String, _) => Type::Text,
-    })
+    let format = schema.constraints.as_ref().map_or("", |limits| &limits.format);
+    Some(
+        match (schema.value_type.filter(|_| !schema.int_or_string)?, format) {
+            (schema::Type::Array, _) => Type::List,
+            (schema::Type::Boolean, _) => Type::Bool,
+            (schema::Type::Integer, _) => Type::Int,
+            (schema::Type::Number, _) => Type::Double,
+            (schema::Type::Object, _) => Type::Map,
+            (schema::Type::String, "byte") => Type::Bytes,
+            (schema::Type::String, "duration") => Type::Duration,
+            (schema::Type::String, "date" | "date-time") => Type::Timestamp,
+            (schema::Type::String, _) => Type::Text,
+        },
+    )
 }
 
-impl<'a> Shape<'a> {
-    pub(super) fn of_site(site: Site<'a>) -> Self {
-        Self::Part {
+impl<'a> StaticType<'a> {
+    pub(super) fn from_location(site: RuleLocation<'a>) -> Self {
+        Self::WithSchema {
             schema: site.schema,
-            is_whole: site.is_root || site.schema.embedded,
+            is_resource: site.is_root || site.schema.embedded,
         }
     }
 
-    fn part(schema: Option<&'a Schema>) -> Self {
-        schema.map_or(Self::Unknown, |schema| Self::Part {
+    fn from_schema(schema: Option<&'a Schema>) -> Self {
+        schema.map_or(Self::Unknown, |schema| Self::WithSchema {
             schema,
-            is_whole: schema.embedded,
+            is_resource: schema.embedded,
         })
     }
 
@@ -79,17 +81,17 @@ impl<'a> Shape<'a> {
         }
     }
 
-    fn of(&self) -> Option<Type> {
+    fn cel_type(&self) -> Option<Type> {
         match self {
             Self::Unknown => None,
-            Self::Of(of) => Some(*of),
-            Self::Part { schema, .. } => type_of(schema),
+            Self::Plain(of) => Some(*of),
+            Self::WithSchema { schema, .. } => type_of(schema),
             Self::Optional(_) => Some(Type::Optional),
         }
     }
 
-    fn must_be(&self, wanted: Type) -> Result<(), String> {
-        match self.of().filter(|of| *of != wanted) {
+    fn require_type(&self, wanted: Type) -> Result<(), String> {
+        match self.cel_type().filter(|of| *of != wanted) {
             Some(of) => Err(format!(
                 "it has a value of type {} where {} is needed",
                 of.name(),
@@ -102,16 +104,20 @@ impl<'a> Shape<'a> {
     pub(super) fn field(&self, name: &str) -> Result<Self, String> {
         match self {
             Self::Optional(shape) => Ok(shape.field(name)?.optional()),
-            Self::Part { is_whole: true, .. } if name == "metadata" => Ok(Self::Of(Type::Map)),
-            Self::Part { is_whole: true, .. } if matches!(name, "apiVersion" | "kind") => {
-                Ok(Self::Of(Type::Text))
+            Self::WithSchema {
+                is_resource: true, ..
+            } if name == "metadata" => Ok(Self::Plain(Type::Map)),
+            Self::WithSchema {
+                is_resource: true, ..
+            } if matches!(name, "apiVersion" | "kind") => Ok(Self::Plain(Type::Text)),
+            Self::WithSchema { schema, .. }
+                if schema.preserve_unknown_fields || schema.field(name).is_some() =>
+            {
+                Ok(Self::from_schema(schema.field(name)))
             }
-            Self::Part { schema, .. } if schema.preserves || schema.field(name).is_some() => {
-                Ok(Self::part(schema.field(name)))
-            }
-            Self::Unknown | Self::Of(Type::Map | Type::Optional) => Ok(Self::Unknown),
-            Self::Part { .. } | Self::Of(_) => {
-                Err(format!("the schema has no field `{}` there", shown(name)))
+            Self::Unknown | Self::Plain(Type::Map | Type::Optional) => Ok(Self::Unknown),
+            Self::WithSchema { .. } | Self::Plain(_) => {
+                Err(format!("the schema has no field `{}` there", excerpt(name)))
             }
         }
     }
@@ -120,13 +126,18 @@ impl<'a> Shape<'a> {
     fn item(&self) -> Self {
         match self {
             Self::Optional(shape) => shape.item().optional(),
-            Self::Part { schema, .. } => Self::part(schema.items.as_deref().or(schema.others.as_deref())),
-            Self::Unknown | Self::Of(_) => Self::Unknown,
+            Self::WithSchema { schema, .. } => Self::from_schema(
+                schema
+                    .items
+                    .as_deref()
+                    .or(schema.additional_properties.as_deref()),
+            ),
+            Self::Unknown | Self::Plain(_) => Self::Unknown,
         }
     }
 
     /// Returns the type inside an optional.
-    fn within(&self) -> Self {
+    fn unwrap_optional(&self) -> Self {
         match self {
             Self::Optional(shape) => Self::clone(shape),
             _ => Self::Unknown,
@@ -135,55 +146,59 @@ impl<'a> Shape<'a> {
 }
 
 /// The types of the variables in scope, by index.
-struct Variables<'a>(Vec<Shape<'a>>);
+struct TypeChecker<'a>(Vec<StaticType<'a>>);
 
-impl<'a> Variables<'a> {
-    fn shape(&mut self, expression: &Expression) -> Result<Shape<'a>, String> {
-        if let Expression::Loop(looped) = expression {
-            return self.looped(looped);
+impl<'a> TypeChecker<'a> {
+    fn infer(&mut self, expression: &Expression) -> Result<StaticType<'a>, String> {
+        if let Expression::Comprehension(comprehension) = expression {
+            return self.infer_comprehension(comprehension);
         }
         if let Expression::Bind { value, body } = expression {
-            let value = self.shape(value)?;
+            let value = self.infer(value)?;
             self.0.push(value);
-            let body = self.shape(body);
+            let body = self.infer(body);
             self.0.pop();
             return body;
         }
         let mut parts = Vec::new();
-        for part in expression.parts() {
-            parts.push(self.shape(part)?);
+        for part in expression.children() {
+            parts.push(self.infer(part)?);
         }
-        self.above(expression, &parts)
+        self.infer_from_children(expression, &parts)
     }
 
     /// Returns the type of an expression, given the types of its children.
-    fn above(&self, expression: &Expression, parts: &[Shape<'a>]) -> Result<Shape<'a>, String> {
+    fn infer_from_children(
+        &self,
+        expression: &Expression,
+        parts: &[StaticType<'a>],
+    ) -> Result<StaticType<'a>, String> {
         Ok(match expression {
-            Expression::Literal(Value::Null) | Expression::Loop(_) | Expression::Bind { .. } => {
-                Shape::Unknown
+            Expression::Literal(Value::Null) | Expression::Comprehension(_) | Expression::Bind { .. } => {
+                StaticType::Unknown
             }
-            Expression::Literal(value) => Shape::Of(value.of()),
+            Expression::Literal(value) => StaticType::Plain(value.type_of()),
             Expression::Variable(place) => self.0[*place].clone(),
-            Expression::List(_) => Shape::Of(Type::List),
-            Expression::Map(_) => Shape::Of(Type::Map),
+            Expression::List(_) => StaticType::Plain(Type::List),
+            Expression::Map(_) => StaticType::Plain(Type::Map),
             Expression::Field {
                 name,
                 is_optional: true,
                 ..
             } => parts[0].field(name)?.optional(),
             Expression::Field { name, .. } => parts[0].field(name)?,
-            Expression::Has { name, .. } => parts[0].field(name).map(|_| Shape::Of(Type::Bool))?,
+            Expression::Has { name, .. } => parts[0].field(name).map(|_| StaticType::Plain(Type::Bool))?,
             Expression::Index {
                 is_optional: true, ..
             } => parts[0].item().optional(),
             Expression::Index { .. } => parts[0].item(),
             Expression::Not(_) | Expression::Logic { .. } => {
-                parts.iter().try_for_each(|part| part.must_be(Type::Bool))?;
-                Shape::Of(Type::Bool)
+                parts.iter().try_for_each(|part| part.require_type(Type::Bool))?;
+                StaticType::Plain(Type::Bool)
             }
-            Expression::Negative(_) => parts[0].clone(),
-            Expression::Binary(operator, ..) if operator.compares() => {
-                if let (Some(left), Some(right)) = (parts[0].of(), parts[1].of())
+            Expression::Negate(_) => parts[0].clone(),
+            Expression::Binary(operator, ..) if operator.is_comparison() => {
+                if let (Some(left), Some(right)) = (parts[0].cel_type(), parts[1].cel_type())
                     && *operator != Operator::In
                     && left != right
                     && !(left.is_number() && right.is_number())
@@ -191,46 +206,54 @@ impl<'a> Variables<'a> {
                     return Err(format!(
                         "no such overload: {} {} {}",
                         left.name(),
-                        operator.sign(),
+                        operator.symbol(),
                         right.name()
                     ));
                 }
-                Shape::Of(Type::Bool)
+                StaticType::Plain(Type::Bool)
             }
-            Expression::Binary(..) => Shape::Unknown,
-            Expression::Choice(_) => parts[0].must_be(Type::Bool).map(|()| Shape::Unknown)?,
+            Expression::Binary(..) => StaticType::Unknown,
+            Expression::Conditional(_) => parts[0].require_type(Type::Bool).map(|()| StaticType::Unknown)?,
             Expression::Call(function, arguments) => match (function.name, arguments.get(1)) {
-                ("value" | "orValue", _) => parts[0].within(),
+                ("value" | "orValue", _) => parts[0].unwrap_optional(),
                 ("matches" | "find" | "findAll", Some(Expression::Literal(Value::Text(pattern)))) => {
-                    Pattern::parse(pattern).map(|_| function.gives.map_or(Shape::Unknown, Shape::Of))?
+                    Pattern::parse(pattern).map(|_| {
+                        function
+                            .result_type
+                            .map_or(StaticType::Unknown, StaticType::Plain)
+                    })?
                 }
-                _ => function.gives.map_or(Shape::Unknown, Shape::Of),
+                _ => function
+                    .result_type
+                    .map_or(StaticType::Unknown, StaticType::Plain),
             },
         })
     }
 
-    fn looped(&mut self, looped: &Loop) -> Result<Shape<'a>, String> {
-        let (of, outside) = (self.shape(&looped.of)?, self.0.len());
-        match of.of() {
-            _ if looped.has_two => self.0.extend([Shape::Unknown, of.item()]),
-            Some(Type::Optional) => self.0.push(of.within()),
+    fn infer_comprehension(&mut self, comprehension: &Comprehension) -> Result<StaticType<'a>, String> {
+        let (of, outside) = (self.infer(&comprehension.range)?, self.0.len());
+        match of.cel_type() {
+            _ if comprehension.has_two_variables => self.0.extend([StaticType::Unknown, of.item()]),
+            Some(Type::Optional) => self.0.push(of.unwrap_optional()),
             Some(Type::List) => self.0.push(of.item()),
-            _ => self.0.push(Shape::Unknown),
+            _ => self.0.push(StaticType::Unknown),
         }
-        if let Some(condition) = &looped.condition {
-            self.shape(condition)?.must_be(Type::Bool)?;
+        if let Some(condition) = &comprehension.condition {
+            self.infer(condition)?.require_type(Type::Bool)?;
         }
-        let body = self.shape(&looped.body)?;
+        let body = self.infer(&comprehension.body)?;
         self.0.truncate(outside);
-        Ok(match looped.over {
-            Over::All | Over::Exists | Over::ExistsOne => {
-                body.must_be(Type::Bool).map(|()| Shape::Of(Type::Bool))?
+        Ok(match comprehension.kind {
+            Macro::All | Macro::Exists | Macro::ExistsOne => body
+                .require_type(Type::Bool)
+                .map(|()| StaticType::Plain(Type::Bool))?,
+            Macro::Filter if of.cel_type() == Some(Type::List) => {
+                body.require_type(Type::Bool).map(|()| of)?
             }
-            Over::Filter if of.of() == Some(Type::List) => body.must_be(Type::Bool).map(|()| of)?,
-            Over::SortBy if of.of() == Some(Type::List) => of,
-            Over::Filter | Over::ToList | Over::SortBy => Shape::Of(Type::List),
-            Over::ToMap | Over::ToEntries => Shape::Of(Type::Map),
-            Over::Optional | Over::FlatOptional => Shape::Of(Type::Optional),
+            Macro::SortBy if of.cel_type() == Some(Type::List) => of,
+            Macro::Filter | Macro::ToList | Macro::SortBy => StaticType::Plain(Type::List),
+            Macro::ToMap | Macro::ToEntries => StaticType::Plain(Type::Map),
+            Macro::Optional | Macro::FlatOptional => StaticType::Plain(Type::Optional),
         })
     }
 }

@@ -4,21 +4,21 @@ use base64::Engine;
 use serde_json::Value as Json;
 
 use super::shape::type_of;
-use super::{Old, REASONS, Rule};
+use super::{OldSelfUse, REASONS, Rule};
 use crate::custom::schema::{self, Schema};
-use crate::read::REFUSALS_MAX;
-use crate::text::printable;
+use crate::read::ERRORS_MAX;
+use crate::text::escape_unprintable;
 use crate::validate::FieldError;
 use cel::format;
 use cel::time;
-use cel::{Error, Key, List, Meter, Type, Value};
+use cel::{CostMeter, Error, Key, List, Type, Value};
 
 /// Maximum length of a `messageExpression` result, as in Kubernetes. `message` replaces a longer result.
 const MESSAGE_BYTES_MAX: usize = 5 << 10;
 
 /// A violation of a rule.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Broken {
+pub struct RuleViolation {
     /// The field path and the rule's message.
     pub error: FieldError,
     /// The Kubernetes reason, such as `FieldValueForbidden`.
@@ -26,97 +26,102 @@ pub struct Broken {
 }
 
 /// Returns the rule violations of an object that has passed OpenAPI validation. `before` is the previous object in an update.
-pub(in crate::custom) fn broken(
+pub(in crate::custom) fn find_violations(
     schema: &Schema,
     object: &Json,
     before: Option<&Json>,
-    meter: &mut Meter,
-) -> Vec<Broken> {
-    let mut verdict = Verdict {
+    meter: &mut CostMeter,
+) -> Vec<RuleViolation> {
+    let mut evaluator = RuleEvaluator {
         path: Vec::new(),
-        broken: Vec::new(),
-        is_spent: false,
+        violations: Vec::new(),
+        is_budget_exhausted: false,
         meter,
     };
-    let before = before.map(|before| (before, value(schema, before)));
-    let seen = Seen {
+    let before = before.map(|before| (before, to_cel_value(schema, before)));
+    let node = Node {
         schema,
-        now: (object, &value(schema, object)),
+        current: (object, &to_cel_value(schema, object)),
         before: before.as_ref().map(|(json, value)| (*json, value)),
-        is_kept: false,
+        is_unchanged: false,
     };
-    verdict.look(seen);
-    verdict.broken
+    evaluator.visit(node);
+    evaluator.violations
 }
 
 /// One value of an object, as JSON and as a CEL value.
-type Part<'a> = (&'a Json, &'a Value);
+type ValuePair<'a> = (&'a Json, &'a Value);
 
 #[derive(Clone, Copy)]
-struct Seen<'a> {
+struct Node<'a> {
     schema: &'a Schema,
-    now: Part<'a>,
-    before: Option<Part<'a>>,
+    current: ValuePair<'a>,
+    before: Option<ValuePair<'a>>,
     /// Whether an enclosing value is unchanged by the update.
-    is_kept: bool,
+    is_unchanged: bool,
 }
 
-struct Verdict<'a> {
+struct RuleEvaluator<'a> {
     /// The path of the current value, with one `.name` or `[index]` per segment.
     path: Vec<String>,
-    broken: Vec<Broken>,
-    is_spent: bool,
-    meter: &'a mut Meter,
+    violations: Vec<RuleViolation>,
+    is_budget_exhausted: bool,
+    meter: &'a mut CostMeter,
 }
 
-fn field<'a>((json, value): Part<'a>, name: &str) -> Option<Part<'a>> {
+fn field<'a>((json, value): ValuePair<'a>, name: &str) -> Option<ValuePair<'a>> {
     let Value::Map(map) = value else { return None };
     Some((json.get(name)?, map.entries.get(&Key::Text(name.into()))?))
 }
 
-fn item<'a>((json, value): Part<'a>, place: usize) -> Option<Part<'a>> {
+fn item<'a>((json, value): ValuePair<'a>, index: usize) -> Option<ValuePair<'a>> {
     let Value::List(list) = value else { return None };
-    Some((json.get(place)?, list.items.get(place)?))
+    Some((json.get(index)?, list.items.get(index)?))
 }
 
 /// Returns the list item with this key.
-fn keyed<'a>(part: Part<'a>, key: &str) -> Option<Part<'a>> {
+fn item_by_key<'a>(part: ValuePair<'a>, key: &str) -> Option<ValuePair<'a>> {
     let Value::List(list) = part.1 else { return None };
-    item(part, *list.places.get(key)?)
+    item(part, *list.index_by_key.get(key)?)
 }
 
-impl Verdict<'_> {
-    fn is_over(&self) -> bool {
-        self.is_spent || self.broken.len() >= REFUSALS_MAX
+impl RuleEvaluator<'_> {
+    fn should_stop(&self) -> bool {
+        self.is_budget_exhausted || self.violations.len() >= ERRORS_MAX
     }
 
-    fn look(&mut self, seen: Seen<'_>) {
-        let Seen {
-            schema, now, before, ..
-        } = seen;
+    fn visit(&mut self, node: Node<'_>) {
+        let Node {
+            schema,
+            current: now,
+            before,
+            ..
+        } = node;
         if now.0.is_null() || !schema.has_rules() {
             return;
         }
         let before = before.filter(|before| !before.0.is_null());
         // A rule may be newer than the object, so unchanged values are exempt (Kubernetes, "Validation ratcheting").
-        let is_kept = seen.is_kept || before.is_some_and(|before| before.0 == now.0);
+        let is_kept = node.is_unchanged || before.is_some_and(|before| before.0 == now.0);
         for rule in &schema.rules {
             let before = before.map(|before| before.1.clone());
-            match (rule.old, before) {
-                (Old::Nothing, _) if is_kept => {}
-                (Old::Value, None) => {}
-                (Old::Optional, before) => self.rule(rule, &[now.1.clone(), Value::optional(before)]),
-                (_, before) => self.rule(rule, &[now.1.clone(), before.unwrap_or(Value::Null)]),
+            match (rule.old_self, before) {
+                (OldSelfUse::Unused, _) if is_kept => {}
+                (OldSelfUse::Required, None) => {}
+                (OldSelfUse::Optional, before) => {
+                    self.evaluate_rule(rule, &[now.1.clone(), Value::optional(before)])
+                }
+                (_, before) => self.evaluate_rule(rule, &[now.1.clone(), before.unwrap_or(Value::Null)]),
             }
         }
-        let mut below = |step: String, schema, now: Option<Part<'_>>, before| {
-            if let Some(now) = now.filter(|_| !self.is_over()) {
+        let mut below = |step: String, schema, now: Option<ValuePair<'_>>, before| {
+            if let Some(now) = now.filter(|_| !self.should_stop()) {
                 self.path.push(step);
-                self.look(Seen {
+                self.visit(Node {
                     schema,
-                    now,
+                    current: now,
                     before,
-                    is_kept,
+                    is_unchanged: is_kept,
                 });
                 self.path.pop();
             }
@@ -139,33 +144,38 @@ impl Verdict<'_> {
         if let (Some(own), Json::Array(items)) =
             (schema.items.as_deref().filter(|own| own.has_rules()), now.0)
         {
-            for (place, json) in items.iter().enumerate() {
-                let before = before.and_then(|before| keyed(before, &schema.list.key(json)?));
-                below(format!("[{place}]"), own, item(now, place), before);
+            for (index, json) in items.iter().enumerate() {
+                let before = before.and_then(|before| item_by_key(before, &schema.list_type.key(json)?));
+                below(format!("[{index}]"), own, item(now, index), before);
             }
         }
     }
 
-    fn rule(&mut self, rule: &Rule, variables: &[Value]) {
-        if self.is_over() {
+    fn evaluate_rule(&mut self, rule: &Rule, variables: &[Value]) {
+        if self.should_stop() {
             return;
         }
         let mut path = self.path.concat();
-        let (message, reason) = match cel::evaluate(&rule.holds, variables, self.meter) {
+        let (message, reason) = match cel::evaluate(&rule.expression, variables, self.meter) {
             Ok(Value::Bool(true)) => return,
             Ok(Value::Bool(false)) => {
-                path.extend(rule.below.iter().map(|name| format!(".{name}")));
+                path.extend(rule.field_path.iter().map(|name| format!(".{name}")));
                 (
-                    self.told(rule, variables).unwrap_or_else(|| rule.message.clone()),
+                    self.evaluate_message(rule, variables)
+                        .unwrap_or_else(|| rule.message.clone()),
                     rule.reason,
                 )
             }
             Ok(other) => (
-                format!("{} (the rule returned a {})", rule.message, other.of().name()),
+                format!(
+                    "{} (the rule returned a {})",
+                    rule.message,
+                    other.type_of().name()
+                ),
                 REASONS[0],
             ),
             Err(cause) => {
-                self.is_spent = cause == Error::Spent;
+                self.is_budget_exhausted = cause == Error::RequestCostExceeded;
                 (
                     format!("{} (the rule could not be evaluated: {cause})", rule.message),
                     REASONS[0],
@@ -174,14 +184,15 @@ impl Verdict<'_> {
         };
         let error = FieldError {
             path: path.trim_start_matches('.').to_owned(),
-            message: printable(&message),
+            message: escape_unprintable(&message),
         };
-        self.broken.push(Broken { error, reason });
+        self.violations.push(RuleViolation { error, reason });
     }
 
     /// Evaluates the rule's `messageExpression`. Returns `None` unless the result is one line within the length limit.
-    fn told(&mut self, rule: &Rule, variables: &[Value]) -> Option<String> {
-        let Ok(Value::Text(text)) = cel::evaluate(rule.told.as_ref()?, variables, self.meter) else {
+    fn evaluate_message(&mut self, rule: &Rule, variables: &[Value]) -> Option<String> {
+        let Ok(Value::Text(text)) = cel::evaluate(rule.message_expression.as_ref()?, variables, self.meter)
+        else {
             return None;
         };
         let is_line =
@@ -191,7 +202,7 @@ impl Verdict<'_> {
 }
 
 /// Converts JSON to a CEL value.
-fn value(schema: &Schema, json: &Json) -> Value {
+fn to_cel_value(schema: &Schema, json: &Json) -> Value {
     static UNKNOWN: Schema = Schema::unknown();
     match json {
         Json::Null => Value::Null,
@@ -207,16 +218,16 @@ fn value(schema: &Schema, json: &Json) -> Value {
                 _ => Value::Double(near),
             }
         }
-        Json::String(text) => formatted(schema, text).unwrap_or_else(|| Value::text(text)),
+        Json::String(text) => parse_formatted_string(schema, text).unwrap_or_else(|| Value::string(text)),
         Json::Array(items) => {
             let below = schema.items.as_deref().unwrap_or(&UNKNOWN);
-            let values = items.iter().map(|item| value(below, item)).collect();
+            let values = items.iter().map(|item| to_cel_value(below, item)).collect();
             let places = items
                 .iter()
                 .zip(0..)
-                .filter_map(|(item, place)| Some((schema.list.key(item)?, place)));
-            match schema.list {
-                schema::List::Atomic => Value::list(values),
+                .filter_map(|(item, index)| Some((schema.list_type.key(item)?, index)));
+            match schema.list_type {
+                schema::ListType::Atomic => Value::list(values),
                 _ => List::unordered(values, places.collect()),
             }
         }
@@ -226,7 +237,7 @@ fn value(schema: &Schema, json: &Json) -> Value {
             let entries = there.map(|(name, json)| {
                 (
                     Key::Text(name.as_str().into()),
-                    value(schema.field(name).unwrap_or(&UNKNOWN), json),
+                    to_cel_value(schema.field(name).unwrap_or(&UNKNOWN), json),
                 )
             });
             Value::map(entries.collect())
@@ -235,13 +246,13 @@ fn value(schema: &Schema, json: &Json) -> Value {
 }
 
 /// Converts a string to the CEL type of its `format`.
-fn formatted(schema: &Schema, text: &str) -> Option<Value> {
+fn parse_formatted_string(schema: &Schema, text: &str) -> Option<Value> {
     match type_of(schema)? {
         Type::Bytes => format::BASE64
             .decode(text)
             .ok()
             .map(|bytes| Value::Bytes(bytes.into())),
-        Type::Duration => format::duration(text).map(Value::Duration),
+        Type::Duration => format::parse_duration(text).map(Value::Duration),
         Type::Timestamp => {
             let (seconds, nanos) = time::parse(text).or_else(|| time::parse(&format!("{text}T00:00:00Z")))?;
             Some(Value::Timestamp(

@@ -10,9 +10,9 @@ use proto::v1::{Ingress, IngressBackend};
 
 use super::{EXACT, FORCED_REDIRECT, REWRITE, looks_like_pattern, pattern};
 use crate::Kind;
-use crate::text::shown;
+use crate::text::excerpt;
 use crate::validate::{Errors, FieldError};
-use crate::wellknown::{self, Of, Place};
+use crate::wellknown::{self, AppliesTo, KeyLocation};
 
 const ENTRYPOINTS: &str = "traefik.ingress.kubernetes.io/router.entrypoints";
 /// Annotations of other controllers that keep a site off plain HTTP. They are enforced as a redirect to HTTPS.
@@ -118,7 +118,7 @@ pub fn classify(key: &str, value: &str) -> Support {
     {
         return Support::Ignored;
     }
-    if let Some(known) = wellknown::find(Place::Annotation, Of::Kind(Kind::Ingress), key) {
+    if let Some(known) = wellknown::find(KeyLocation::Annotation, AppliesTo::Kind(Kind::Ingress), key) {
         return known
             .check(value)
             .map_or_else(Support::Unsupported, |()| Support::Accepted);
@@ -141,7 +141,7 @@ pub fn classify(key: &str, value: &str) -> Support {
 }
 
 /// Lists the annotations and paths that the built-in ingress controller cannot honour.
-pub fn unsupported(ingress: &Ingress) -> Vec<FieldError> {
+pub fn unsupported_features(ingress: &Ingress) -> Vec<FieldError> {
     let mut errors = Errors::default();
     let annotations = ingress.metadata.as_ref().map(|meta| &meta.annotations);
     for (key, value) in annotations.into_iter().flatten() {
@@ -150,17 +150,17 @@ pub fn unsupported(ingress: &Ingress) -> Vec<FieldError> {
         }
     }
     let rewrite = annotations.and_then(|annotations| annotations.get(REWRITE));
-    let rewrite = pattern::are_patterns(ingress).then(|| rewrite.map_or("", String::as_str));
+    let rewrite = pattern::is_regex_enabled(ingress).then(|| rewrite.map_or("", String::as_str));
     let rules = ingress.spec.iter().flat_map(|spec| &spec.rules);
     for (rule_index, rule) in rules.enumerate() {
         for (index, path) in rule.http.iter().flat_map(|http| &http.paths).enumerate() {
             let place = || format!("spec.rules[{rule_index}].http.paths[{index}].path");
             match rewrite {
-                Some(rewrite) => pattern::check(&mut errors, &place(), path, rewrite),
+                Some(rewrite) => pattern::validate_path(&mut errors, &place(), path, rewrite),
                 None if looks_like_pattern(path) => {
                     let message = format!(
                         "`{}` looks like a pattern, and paths are compared element by element: write what it begins with",
-                        shown(&path.path)
+                        excerpt(&path.path)
                     );
                     errors.add(place(), message);
                 }
@@ -173,8 +173,8 @@ pub fn unsupported(ingress: &Ingress) -> Vec<FieldError> {
 
 /// Translates an Ingress of a built-in class into the features that every agent implements.
 pub fn for_nodes(ingress: &Ingress) -> Cow<'_, Ingress> {
-    if !unsupported(ingress).is_empty() {
-        return Cow::Owned(blocked(ingress));
+    if !unsupported_features(ingress).is_empty() {
+        return Cow::Owned(without_backends(ingress));
     }
     let mut annotations = ingress.metadata.iter().flat_map(|meta| &meta.annotations);
     if !annotations.any(|(key, value)| HTTPS_ONLY.contains(&(key.as_str(), value.as_str()))) {
@@ -188,13 +188,13 @@ pub fn for_nodes(ingress: &Ingress) -> Cow<'_, Ingress> {
 
 /// Keeps the hosts and paths but routes them to no Service. If the Ingress were dropped instead, a protected `/admin` would fall
 /// through to another Ingress's rule for `/`, which usually has the same backend.
-fn blocked(ingress: &Ingress) -> Ingress {
+fn without_backends(ingress: &Ingress) -> Ingress {
     let disconnect = |backend: &mut Option<IngressBackend>| {
         if let Some(service) = backend.as_mut().and_then(|backend| backend.service.as_mut()) {
             NO_SERVICE.clone_into(&mut service.name);
         }
     };
-    let are_patterns = pattern::are_patterns(ingress);
+    let are_patterns = pattern::is_regex_enabled(ingress);
     let mut ingress = ingress.clone();
     ingress.metadata.get_or_insert_default().annotations.clear();
     let spec = ingress.spec.get_or_insert_default();

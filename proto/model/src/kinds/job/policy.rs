@@ -4,7 +4,7 @@ use proto::v1::{
     JobSpec, PodFailurePolicyOnExitCodesRequirement, PodFailurePolicyRule, PodSpec, SuccessPolicyRule,
 };
 
-use super::{INDEXED, replaces_ended};
+use super::{INDEXED, replaces_only_terminated_pods};
 use crate::indexes::Indexes;
 use crate::name;
 use crate::validate::Errors;
@@ -13,27 +13,27 @@ use crate::validate::Errors;
 const INDEXES_MAX: i32 = 100_000;
 /// Maximum number of indexes with `backoffLimitPerIndex`. The cluster tracks a failure count for each index and records it on
 /// each pod.
-const TRIED_MAX: i32 = 10_000;
+const TRACKED_INDEXES_MAX: i32 = 10_000;
 /// Maximum number of rules in a policy, and of conditions in a rule.
 const RULES_MAX: usize = 20;
 /// Maximum number of exit codes in a rule.
 const CODES_MAX: usize = 255;
 
 /// Validates the fields that only an Indexed Job may or must set.
-pub(super) fn indexes(errors: &mut Errors, path: &str, spec: &JobSpec) {
+pub(super) fn validate_indexed(errors: &mut Errors, path: &str, spec: &JobSpec) {
     let is_indexed = spec.completion_mode == INDEXED;
-    for (field, is_said) in [
+    for (field, is_set) in [
         ("backoffLimitPerIndex", spec.backoff_limit_per_index.is_some()),
         ("successPolicy", spec.success_policy.is_some()),
     ] {
-        if is_said && !is_indexed {
+        if is_set && !is_indexed {
             errors.add(format!("{path}.{field}"), "is for completionMode: Indexed only");
         }
     }
-    if let Some(most) = spec.max_failed_indexes {
+    if let Some(max) = spec.max_failed_indexes {
         let field = format!("{path}.maxFailedIndexes");
         match spec.backoff_limit_per_index {
-            Some(_) => errors.range(field, most, 0, spec.completions.unwrap_or(0)),
+            Some(_) => errors.range(field, max, 0, spec.completions.unwrap_or(0)),
             None => errors.add(field, "is for backoffLimitPerIndex only"),
         }
     }
@@ -46,12 +46,12 @@ pub(super) fn indexes(errors: &mut Errors, path: &str, spec: &JobSpec) {
     if !is_indexed {
         return;
     }
-    let most = match spec.backoff_limit_per_index {
-        Some(_) => TRIED_MAX,
+    let max = match spec.backoff_limit_per_index {
+        Some(_) => TRACKED_INDEXES_MAX,
         None => INDEXES_MAX,
     };
     match spec.completions {
-        Some(completions) => errors.range(format!("{path}.completions"), completions, 0, most),
+        Some(completions) => errors.range(format!("{path}.completions"), completions, 0, max),
         None => errors.add(
             format!("{path}.completions"),
             "is required with completionMode: Indexed",
@@ -66,7 +66,7 @@ pub(super) fn indexes(errors: &mut Errors, path: &str, spec: &JobSpec) {
         errors.add(&field, message);
     }
     for (number, rule) in policy.rules.iter().enumerate() {
-        success(
+        validate_success_rule(
             errors,
             &format!("{field}[{number}]"),
             rule,
@@ -75,22 +75,22 @@ pub(super) fn indexes(errors: &mut Errors, path: &str, spec: &JobSpec) {
     }
 }
 
-fn success(errors: &mut Errors, path: &str, rule: &SuccessPolicyRule, completions: i32) {
+fn validate_success_rule(errors: &mut Errors, path: &str, rule: &SuccessPolicyRule, completions: i32) {
     if rule.succeeded_indexes.is_empty() && rule.succeeded_count.is_none() {
         errors.add(path, "needs succeededIndexes, succeededCount or both");
     }
-    let most = match Indexes::parse(&rule.succeeded_indexes, completions) {
+    let max = match Indexes::parse(&rule.succeeded_indexes, completions) {
         Ok(indexes) if !rule.succeeded_indexes.is_empty() => indexes.count(),
         Ok(_) => completions,
         Err(message) => return errors.add(format!("{path}.succeededIndexes"), message),
     };
     if let Some(count) = rule.succeeded_count {
-        errors.range(format!("{path}.succeededCount"), count, 0, most);
+        errors.range(format!("{path}.succeededCount"), count, 0, max);
     }
 }
 
 /// Validates `podFailurePolicy`.
-pub(super) fn failures(errors: &mut Errors, path: &str, spec: &JobSpec) {
+pub(super) fn validate_failure_policy(errors: &mut Errors, path: &str, spec: &JobSpec) {
     let Some(policy) = &spec.pod_failure_policy else {
         return;
     };
@@ -101,7 +101,7 @@ pub(super) fn failures(errors: &mut Errors, path: &str, spec: &JobSpec) {
             "needs restartPolicy: Never: otherwise containers are restarted and the pod does not fail",
         );
     }
-    if !replaces_ended(spec) {
+    if !replaces_only_terminated_pods(spec) {
         let message = "must be Failed with podFailurePolicy: the policy can be evaluated only after a pod has terminated";
         errors.add(format!("{path}.podReplacementPolicy"), message);
     }
@@ -110,11 +110,11 @@ pub(super) fn failures(errors: &mut Errors, path: &str, spec: &JobSpec) {
         errors.add(format!("{field}.rules"), message);
     }
     for (number, rule) in policy.rules.iter().enumerate() {
-        failure(errors, &format!("{field}.rules[{number}]"), rule, spec);
+        validate_failure_rule(errors, &format!("{field}.rules[{number}]"), rule, spec);
     }
 }
 
-fn failure(errors: &mut Errors, path: &str, rule: &PodFailurePolicyRule, spec: &JobSpec) {
+fn validate_failure_rule(errors: &mut Errors, path: &str, rule: &PodFailurePolicyRule, spec: &JobSpec) {
     if rule.action == "FailIndex" && spec.backoff_limit_per_index.is_none() {
         errors.add(format!("{path}.action"), "FailIndex needs backoffLimitPerIndex");
     }
@@ -122,7 +122,9 @@ fn failure(errors: &mut Errors, path: &str, rule: &PodFailurePolicyRule, spec: &
         (Some(_), false) | (None, true) => {
             errors.add(path, "has to have either onExitCodes or onPodConditions");
         }
-        (Some(codes), true) => exit_codes(errors, &format!("{path}.onExitCodes"), codes, pods(spec)),
+        (Some(codes), true) => {
+            validate_exit_codes(errors, &format!("{path}.onExitCodes"), codes, pod_spec(spec))
+        }
         (None, false) => {
             if rule.on_pod_conditions.len() > RULES_MAX {
                 let message = format!(
@@ -134,14 +136,14 @@ fn failure(errors: &mut Errors, path: &str, rule: &PodFailurePolicyRule, spec: &
             for (number, pattern) in rule.on_pod_conditions.iter().enumerate() {
                 let path = format!("{path}.onPodConditions[{number}].type");
                 if errors.required(path.clone(), &pattern.r#type) {
-                    errors.check(path, name::label_key(&pattern.r#type));
+                    errors.check(path, name::validate_label_key(&pattern.r#type));
                 }
             }
         }
     }
 }
 
-fn exit_codes(
+fn validate_exit_codes(
     errors: &mut Errors,
     path: &str,
     codes: &PodFailurePolicyOnExitCodesRequirement,
@@ -168,10 +170,10 @@ fn exit_codes(
     }
 }
 
-fn pods(spec: &JobSpec) -> Option<&PodSpec> {
+fn pod_spec(spec: &JobSpec) -> Option<&PodSpec> {
     spec.template.as_ref()?.spec.as_ref()
 }
 
 fn restart_policy(spec: &JobSpec) -> &str {
-    pods(spec).map_or("", |spec| &spec.restart_policy)
+    pod_spec(spec).map_or("", |spec| &spec.restart_policy)
 }

@@ -8,10 +8,10 @@ use crate::validate::Errors;
 use crate::{image, object, resize, write};
 
 /// Reports every change other than the permitted ones as an error.
-pub(super) fn check(errors: &mut Errors, before: &PodSpec, after: &PodSpec) {
+pub(super) fn validate_update(errors: &mut Errors, before: &PodSpec, after: &PodSpec) {
     let mut allowed = before.clone();
-    images(&mut allowed.init_containers, &after.init_containers);
-    images(&mut allowed.containers, &after.containers);
+    copy_images(&mut allowed.init_containers, &after.init_containers);
+    copy_images(&mut allowed.containers, &after.containers);
     if before.ephemeral_containers != after.ephemeral_containers {
         errors.add(
             "spec.ephemeralContainers",
@@ -49,7 +49,7 @@ pub(super) fn check(errors: &mut Errors, before: &PodSpec, after: &PodSpec) {
         return;
     }
     let mut paths = Vec::new();
-    differences(&written(allowed), &written(after.clone()), "spec", &mut paths);
+    collect_differences(&to_json(allowed), &to_json(after.clone()), "spec", &mut paths);
     for path in paths {
         let is_size = |name: &&str| path.contains(".resources.") && path.ends_with(&format!(".{name}"));
         let message = match resize::RESOURCES.iter().any(is_size) {
@@ -64,7 +64,7 @@ pub(super) fn check(errors: &mut Errors, before: &PodSpec, after: &PodSpec) {
 
 /// Copies the new images, and their pull policies where those are defaults. The default changes from `nginx` to `nginx:1.27`, for
 /// example.
-fn images(before: &mut [Container], after: &[Container]) {
+fn copy_images(before: &mut [Container], after: &[Container]) {
     for (mine, theirs) in before.iter_mut().zip(after) {
         if mine.image != theirs.image && has_default_policy(mine) && has_default_policy(theirs) {
             mine.image_pull_policy.clone_from(&theirs.image_pull_policy);
@@ -78,7 +78,7 @@ fn has_default_policy(container: &Container) -> bool {
 }
 
 /// Converts a pod spec to its manifest JSON.
-fn written(spec: PodSpec) -> Value {
+fn to_json(spec: PodSpec) -> Value {
     let pod = Pod {
         spec: Some(spec),
         ..Pod::default()
@@ -90,13 +90,13 @@ fn written(spec: PodSpec) -> Value {
 }
 
 /// Collects the paths of the differences, descending as long as both sides have the same shape.
-fn differences(old: &Value, new: &Value, path: &str, paths: &mut Vec<String>) {
+fn collect_differences(old: &Value, new: &Value, path: &str, paths: &mut Vec<String>) {
     match (old, new) {
         (Value::Object(old), Value::Object(new)) => {
             for (key, value) in old {
                 let path = format!("{path}.{key}");
                 match new.get(key) {
-                    Some(other) => differences(value, other, &path, paths),
+                    Some(other) => collect_differences(value, other, &path, paths),
                     None => paths.push(path),
                 }
             }
@@ -108,7 +108,7 @@ fn differences(old: &Value, new: &Value, path: &str, paths: &mut Vec<String>) {
         }
         (Value::Array(old), Value::Array(new)) if old.len() == new.len() => {
             for (index, (old, new)) in old.iter().zip(new).enumerate() {
-                differences(old, new, &format!("{path}[{index}]"), paths);
+                collect_differences(old, new, &format!("{path}[{index}]"), paths);
             }
         }
         (old, new) => {

@@ -13,16 +13,16 @@ pub struct Summary {
     /// select columns by position.
     pub restarts: i64,
     /// The STATUS column.
-    pub word: String,
+    pub status: String,
     /// The REASON column. It may be empty.
     pub reason: String,
 }
 
 /// A status and its reason.
-type Said = (String, String);
+type StatusAndReason = (String, String);
 
 /// Summarizes a pod. `now` is in seconds since the Unix epoch.
-pub fn summary(pod: &Pod, now: i64) -> Summary {
+pub fn summarize(pod: &Pod, now: i64) -> Summary {
     let status = pod.status.clone().unwrap_or_default();
     let holds = |name: &str| {
         let mut conditions = status.conditions.iter();
@@ -39,7 +39,7 @@ pub fn summary(pod: &Pod, now: i64) -> Summary {
         "Pending",
     ];
     let word = word.into_iter().find(|word| !word.is_empty()).unwrap_or_default();
-    let mut said = (word.to_owned(), status.message.clone());
+    let mut described = (word.to_owned(), status.message.clone());
     let restarts = |statuses: &[ContainerStatus]| -> i64 {
         let counts = statuses.iter().map(|container| container.restart_count);
         counts.map(i64::from).sum()
@@ -51,22 +51,28 @@ pub fn summary(pod: &Pod, now: i64) -> Summary {
     let mut summary = Summary {
         ready: sidecars.iter().filter(|it| is_running(it) && it.ready).count(),
         restarts: restarts(&status.init_container_statuses),
-        word: String::new(),
+        status: String::new(),
         reason: String::new(),
     };
-    let initializing = initializing(&status.init_container_statuses, init, now);
+    let initializing = init_status(&status.init_container_statuses, init, now);
     let begins = initializing.is_some();
     if let Some(begun) = initializing {
-        said = begun;
+        described = begun;
     }
     if !begins || holds("Initialized") {
         summary.restarts = restarts(&sidecars) + restarts(&status.container_statuses);
         let running = status.container_statuses.iter().filter(|it| is_running(it));
         let ready = running.filter(|container| container.ready).count();
         summary.ready += ready;
-        said = main(&status.container_statuses, ready > 0, holds("Ready"), said, now);
+        described = app_status(
+            &status.container_statuses,
+            ready > 0,
+            holds("Ready"),
+            described,
+            now,
+        );
     }
-    (summary.word, summary.reason) = said;
+    (summary.status, summary.reason) = described;
     if summary.reason.is_empty() {
         let pending = status.conditions.iter().find(|condition| {
             condition.status == "False" && matches!(condition.r#type.as_str(), "PodScheduled" | "Isolated")
@@ -79,31 +85,34 @@ pub fn summary(pod: &Pod, now: i64) -> Summary {
         .is_some_and(|meta| meta.deletion_timestamp.is_some());
     let over = matches!(status.phase.as_str(), "Succeeded" | "Failed");
     if deleted && status.reason == "NodeLost" {
-        "Unknown".clone_into(&mut summary.word);
+        "Unknown".clone_into(&mut summary.status);
     } else if deleted && !over {
-        "Terminating".clone_into(&mut summary.word);
+        "Terminating".clone_into(&mut summary.status);
     }
     summary
 }
 
 fn is_sidecar(init: &[Container], status: &ContainerStatus) -> bool {
-    let mut all = init.iter().filter(|container| sidecar::is_one(container));
+    let mut all = init.iter().filter(|container| sidecar::is_sidecar(container));
     all.any(|container| container.name == status.name)
 }
 
 /// Returns the status of the first unfinished init container or unstarted sidecar, or `None` if initialization is complete.
-fn initializing(statuses: &[ContainerStatus], init: &[Container], now: i64) -> Option<Said> {
+fn init_status(statuses: &[ContainerStatus], init: &[Container], now: i64) -> Option<StatusAndReason> {
     let total = init.len();
     let state = |container: &ContainerStatus| container.state.clone().unwrap_or_default();
     let done = |container: &ContainerStatus| {
-        let ended = state(container).terminated;
-        let well = ended.is_some_and(|it| it.exit_code == 0);
+        let terminated = state(container).terminated;
+        let well = terminated.is_some_and(|it| it.exit_code == 0);
         well || (container.started == Some(true) && is_sidecar(init, container))
     };
     let (number, container) = statuses.iter().enumerate().find(|(_, it)| !done(it))?;
     let state = state(container);
-    Some(if let Some(ended) = &state.terminated {
-        (format!("Init:{}", end_word(ended)), end_text(ended))
+    Some(if let Some(terminated) = &state.terminated {
+        (
+            format!("Init:{}", termination_status(terminated)),
+            describe_termination(terminated),
+        )
     } else if let Some(waiting) = state
         .waiting
         .as_ref()
@@ -111,16 +120,22 @@ fn initializing(statuses: &[ContainerStatus], init: &[Container], now: i64) -> O
     {
         (
             format!("Init:{}", waiting.reason),
-            waiting_text(waiting, container, now),
+            describe_waiting(waiting, container, now),
         )
     } else {
         (format!("Init:{number}/{total}"), String::new())
     })
 }
 
-/// Derives the status from the app containers; the first container takes precedence. Falls back to `said`.
-fn main(statuses: &[ContainerStatus], has_running: bool, is_ready: bool, said: Said, now: i64) -> Said {
-    let mut said = said;
+/// Derives the status from the app containers; the first container takes precedence. Falls back to `described`.
+fn app_status(
+    statuses: &[ContainerStatus],
+    has_running: bool,
+    is_ready: bool,
+    described: StatusAndReason,
+    now: i64,
+) -> StatusAndReason {
+    let mut described = described;
     let mut failed = None;
     for container in statuses.iter().rev() {
         let state = container.state.clone().unwrap_or_default();
@@ -129,17 +144,17 @@ fn main(statuses: &[ContainerStatus], has_running: bool, is_ready: bool, said: S
             .as_ref()
             .filter(|waiting| !waiting.reason.is_empty())
         {
-            said = (waiting.reason.clone(), waiting_text(waiting, container, now));
-        } else if let Some(ended) = &state.terminated {
-            said = (end_word(ended), String::new());
-            if ended.exit_code != 0 {
-                said.1 = end_text(ended);
-                failed = Some(said.clone());
+            described = (waiting.reason.clone(), describe_waiting(waiting, container, now));
+        } else if let Some(terminated) = &state.terminated {
+            described = (termination_status(terminated), String::new());
+            if terminated.exit_code != 0 {
+                described.1 = describe_termination(terminated);
+                failed = Some(described.clone());
             }
         }
     }
-    if said.0 != "Completed" {
-        return said;
+    if described.0 != "Completed" {
+        return described;
     }
     // A completed container does not determine the status of a pod that is still running.
     let word = |word: &str| (word.to_owned(), String::new());
@@ -147,7 +162,7 @@ fn main(statuses: &[ContainerStatus], has_running: bool, is_ready: bool, said: S
         _ if has_running && is_ready => word("Running"),
         Some(failed) => failed,
         None if has_running => word("NotReady"),
-        None => said,
+        None => described,
     }
 }
 
@@ -156,22 +171,22 @@ fn is_running(container: &ContainerStatus) -> bool {
     state.is_some_and(|state| state.running.is_some())
 }
 
-fn end_word(ended: &ContainerStateTerminated) -> String {
-    match (ended.reason.as_str(), ended.signal) {
-        ("", 0) => format!("ExitCode:{}", ended.exit_code),
+fn termination_status(terminated: &ContainerStateTerminated) -> String {
+    match (terminated.reason.as_str(), terminated.signal) {
+        ("", 0) => format!("ExitCode:{}", terminated.exit_code),
         ("", signal) => format!("Signal:{signal}"),
         (reason, _) => reason.to_owned(),
     }
 }
 
 /// Describes why a container is waiting and how it last terminated.
-fn waiting_text(waiting: &ContainerStateWaiting, container: &ContainerStatus, now: i64) -> String {
+fn describe_waiting(waiting: &ContainerStateWaiting, container: &ContainerStatus, now: i64) -> String {
     // The node's message has the absolute retry time, for readers of the object. Replace it with the remaining time.
-    let said = waiting.message.split("; next try at ").next().unwrap_or_default();
+    let described = waiting.message.split("; next try at ").next().unwrap_or_default();
     let text = match age::until(waiting.next_try_at.as_ref(), now) {
         next if next.is_empty() => waiting.message.clone(),
-        next if said.is_empty() => format!("next try in {next}"),
-        next => format!("{said}; next try in {next}"),
+        next if described.is_empty() => format!("next try in {next}"),
+        next => format!("{described}; next try in {next}"),
     };
     match container
         .last_state
@@ -179,23 +194,23 @@ fn waiting_text(waiting: &ContainerStateWaiting, container: &ContainerStatus, no
         .and_then(|last| last.terminated.as_ref())
     {
         None => text,
-        Some(last) if text.is_empty() => format!("last: {}", end_text(last)),
-        Some(last) => format!("{text}; last: {}", end_text(last)),
+        Some(last) if text.is_empty() => format!("last: {}", describe_termination(last)),
+        Some(last) => format!("{text}; last: {}", describe_termination(last)),
     }
 }
 
 /// Briefly describes how a container terminated.
-pub fn end_text(ended: &ContainerStateTerminated) -> String {
-    let mut text = match ended.signal {
-        0 => format!("{} (exit code {})", ended.reason, ended.exit_code),
-        signal => format!("{} (signal {signal})", ended.reason),
+pub fn describe_termination(terminated: &ContainerStateTerminated) -> String {
+    let mut text = match terminated.signal {
+        0 => format!("{} (exit code {})", terminated.reason, terminated.exit_code),
+        signal => format!("{} (signal {signal})", terminated.reason),
     };
-    if !ended.oom_victim.is_empty() {
-        text.push_str(&format!(", killed {}", ended.oom_victim));
+    if !terminated.oom_victim.is_empty() {
+        text.push_str(&format!(", killed {}", terminated.oom_victim));
     }
-    if !ended.message.is_empty() {
+    if !terminated.message.is_empty() {
         text.push_str(": ");
-        text.push_str(ended.message.trim());
+        text.push_str(terminated.message.trim());
     }
     text
 }
@@ -257,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_is_called_what_kubernetes_calls_it() {
+    fn status_column_matches_kubectl() {
         let waits = "PodInitializing";
         let (begun, ready) = (&["Initialized"][..], &["Initialized", "Ready"][..]);
         for (phase, conditions, init, main, word, up, restarts) in [
@@ -300,19 +315,19 @@ mod tests {
             ("Succeeded", begun, &[], &["Completed=0"], "Completed", 0, 0),
             ("Failed", begun, &[], &["=137"], "Signal:9", 0, 0),
         ] {
-            let said = summary(&pod(phase, conditions, init, main), 0);
-            let told = (said.word.as_str(), said.ready, said.restarts);
-            assert_eq!(told, (word, up, restarts), "{phase} {init:?} {main:?}");
+            let described = summarize(&pod(phase, conditions, init, main), 0);
+            let actual = (described.status.as_str(), described.ready, described.restarts);
+            assert_eq!(actual, (word, up, restarts), "{phase} {init:?} {main:?}");
         }
     }
 
     #[test]
-    fn one_that_is_deleted_ends_unless_it_has_ended() {
+    fn deleted_pod_is_terminating_unless_finished() {
         let word = |phase: &str, reason: &str, main: &str| {
             let mut pod = pod(phase, &["Initialized"], &[], &[main]);
             pod.metadata.get_or_insert_default().deletion_timestamp = Some(Default::default());
             reason.clone_into(&mut pod.status.get_or_insert_default().reason);
-            summary(&pod, 0).word
+            summarize(&pod, 0).status
         };
         assert_eq!(word("Running", "", "ready"), "Terminating");
         assert_eq!(word("Running", "NodeLost", "ready"), "Unknown");
@@ -321,23 +336,23 @@ mod tests {
 
     #[test]
     fn a_sidecar_counts_once_it_has_started() {
-        let said = |sidecar: &str, started, conditions: &[&str]| {
+        let described = |sidecar: &str, started, conditions: &[&str]| {
             let mut pod = pod("Running", conditions, &[sidecar], &["ready x1"]);
             let init = &mut pod.spec.as_mut().unwrap().init_containers[0];
             (init.name, init.restart_policy) = ("proxy".to_owned(), sidecar::ALWAYS.to_owned());
             let status = &mut pod.status.as_mut().unwrap().init_container_statuses[0];
             (status.name, status.started) = ("proxy".to_owned(), Some(started));
-            let said = summary(&pod, 0);
-            (said.word, said.ready, said.restarts)
+            let described = summarize(&pod, 0);
+            (described.status, described.ready, described.restarts)
         };
         let ready = &["Initialized", "Ready"][..];
-        assert_eq!(said("ready x2", true, ready), ("Running".to_owned(), 2, 3));
-        assert_eq!(said("starting", true, ready), ("Running".to_owned(), 1, 1));
-        assert_eq!(said("starting", false, &[]), ("Init:0/1".to_owned(), 0, 0));
+        assert_eq!(described("ready x2", true, ready), ("Running".to_owned(), 2, 3));
+        assert_eq!(described("starting", true, ready), ("Running".to_owned(), 1, 1));
+        assert_eq!(described("starting", false, &[]), ("Init:0/1".to_owned(), 0, 0));
     }
 
     #[test]
-    fn one_that_waits_for_its_gates_says_so() {
+    fn gated_pod_shows_scheduling_gated() {
         let mut pod = pod("Pending", &[], &[], &[]);
         pod.status.get_or_insert_default().conditions = vec![Condition {
             r#type: "PodScheduled".to_owned(),
@@ -346,9 +361,9 @@ mod tests {
             message: "Scheduling is blocked".to_owned(),
             ..Default::default()
         }];
-        let said = summary(&pod, 0);
+        let described = summarize(&pod, 0);
         assert_eq!(
-            (said.word.as_str(), said.reason.as_str()),
+            (described.status.as_str(), described.reason.as_str()),
             ("SchedulingGated", "Scheduling is blocked")
         );
     }

@@ -1,7 +1,7 @@
 //! Test cases for container validation.
 
 /// Each case has container fields and the only expected error: its path relative to the container, and the start of its message.
-pub(crate) const CONTAINER: &[(&str, &str, &str)] = &[
+pub(crate) const INVALID_CONTAINERS: &[(&str, &str, &str)] = &[
     (
         "ports: [{containerPort: 0}]",
         "ports[0].containerPort",

@@ -15,7 +15,7 @@ fn accepted(container: &str, spec: &str) -> PodSpec {
         .unwrap_or_else(|refusals| panic!("{refusals:?}\n{text}"))
         .remove(0)
         .object;
-    default::object(&mut object);
+    default::apply_defaults(&mut object);
     object::into::<Pod>(object)
         .and_then(|pod| pod.spec)
         .expect("a pod")

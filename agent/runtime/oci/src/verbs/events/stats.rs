@@ -10,10 +10,10 @@ use crate::OciError;
 use runtime::cgroup::Cgroup;
 
 /// Reads a cgroup's files. A missing file is not an error.
-struct Files<'a>(&'a Cgroup);
+struct CgroupFiles<'a>(&'a Cgroup);
 
-impl Files<'_> {
-    fn text(&self, controller: &str, name: &str) -> Result<Option<String>, OciError> {
+impl CgroupFiles<'_> {
+    fn read_string(&self, controller: &str, name: &str) -> Result<Option<String>, OciError> {
         let Some(path) = self
             .0
             .controller(controller)
@@ -39,15 +39,17 @@ impl Files<'_> {
     }
 
     /// Reads a file that contains one number. v2's `max` becomes the maximum value.
-    fn number(&self, controller: &str, name: &str) -> Result<Option<u64>, OciError> {
-        Ok(self.text(controller, name)?.and_then(|text| match text.trim() {
-            "max" => Some(u64::MAX),
-            number => number.parse().ok(),
-        }))
+    fn read_number(&self, controller: &str, name: &str) -> Result<Option<u64>, OciError> {
+        Ok(self
+            .read_string(controller, name)?
+            .and_then(|text| match text.trim() {
+                "max" => Some(u64::MAX),
+                number => number.parse().ok(),
+            }))
     }
 
-    fn numbers(&self, controller: &str, name: &str) -> Result<Vec<u64>, OciError> {
-        let text = self.text(controller, name)?.unwrap_or_default();
+    fn read_numbers(&self, controller: &str, name: &str) -> Result<Vec<u64>, OciError> {
+        let text = self.read_string(controller, name)?.unwrap_or_default();
         Ok(text
             .split_whitespace()
             .filter_map(|word| word.parse().ok())
@@ -55,8 +57,8 @@ impl Files<'_> {
     }
 
     /// Lines `key number`.
-    fn keyed(&self, controller: &str, name: &str) -> Result<Map<String, Value>, OciError> {
-        let text = self.text(controller, name)?.unwrap_or_default();
+    fn read_key_values(&self, controller: &str, name: &str) -> Result<Map<String, Value>, OciError> {
+        let text = self.read_string(controller, name)?.unwrap_or_default();
         Ok(text
             .lines()
             .filter_map(|line| {
@@ -68,7 +70,7 @@ impl Files<'_> {
 
     /// Limit, usage, peak and failures of a counter of v1's memory controller.
     fn memory_v1(&self, prefix: &str) -> Result<Value, OciError> {
-        let of = |name: &str| self.number("memory", &format!("memory.{prefix}{name}"));
+        let of = |name: &str| self.read_number("memory", &format!("memory.{prefix}{name}"));
         Ok(json!({
             "limit": of("limit_in_bytes")?.unwrap_or(0),
             "usage": of("usage_in_bytes")?.unwrap_or(0),
@@ -79,7 +81,7 @@ impl Files<'_> {
 
     /// Lines `MAJOR:MINOR OP COUNT` of v1's block controller.
     fn block_v1(&self, name: &str) -> Result<Vec<Value>, OciError> {
-        let text = self.text("blkio", name)?.unwrap_or_default();
+        let text = self.read_string("blkio", name)?.unwrap_or_default();
         Ok(text
             .lines()
             .filter_map(|line| {
@@ -89,13 +91,13 @@ impl Files<'_> {
                     (op, Some(value)) => (op, value),
                     (value, None) => ("", value),
                 };
-                entry(major, minor, op, value)
+                blkio_entry(major, minor, op, value)
             })
             .collect())
     }
 }
 
-fn entry(major: &str, minor: &str, op: &str, value: &str) -> Option<Value> {
+fn blkio_entry(major: &str, minor: &str, op: &str, value: &str) -> Option<Value> {
     Some(json!({
         "major": major.parse::<u64>().ok()?,
         "minor": minor.parse::<u64>().ok()?,
@@ -105,7 +107,7 @@ fn entry(major: &str, minor: &str, op: &str, value: &str) -> Option<Value> {
 }
 
 /// Parses pressure stall information (cgroup-v2.rst, PSI) from lines such as `some avg10=0.00 avg60=0.00 avg300=0.00 total=0`.
-fn pressure(text: &str) -> Value {
+fn parse_pressure(text: &str) -> Value {
     let figures = |words: &str| -> Map<String, Value> {
         words
             .split_whitespace()
@@ -124,7 +126,7 @@ fn pressure(text: &str) -> Value {
 }
 
 /// Expands a list such as `0-2,5`.
-fn spread(text: &str) -> Vec<u64> {
+fn expand_ranges(text: &str) -> Vec<u64> {
     text.trim()
         .split(',')
         .filter_map(|part| match part.split_once('-') {
@@ -144,15 +146,15 @@ const NUMBERS_MAX: usize = 8192;
 
 /// Returns the current usage.
 pub(super) fn stats(cgroup: &Cgroup) -> Result<Value, OciError> {
-    let files = Files(cgroup);
+    let files = CgroupFiles(cgroup);
     let v2 = cgroup.layout().is_v2();
     let mut data = if v2 { stats_v2(&files)? } else { stats_v1(&files)? };
     data["hugetlb"] = Value::Object(huge_pages(&files, v2)?);
     let limit = files
-        .number("pids", "pids.max")?
+        .read_number("pids", "pids.max")?
         .filter(|limit| *limit != u64::MAX);
     data["pids"] = json!({
-        "current": files.number("pids", "pids.current")?.unwrap_or(0),
+        "current": files.read_number("pids", "pids.current")?.unwrap_or(0),
         "limit": limit.unwrap_or(0),
     });
     data["intel_rdt"] = json!({});
@@ -160,10 +162,10 @@ pub(super) fn stats(cgroup: &Cgroup) -> Result<Value, OciError> {
     Ok(data)
 }
 
-fn stats_v1(files: &Files<'_>) -> Result<Value, OciError> {
+fn stats_v1(files: &CgroupFiles<'_>) -> Result<Value, OciError> {
     /// The duration of a USER_HZ tick, the unit of cpuacct.stat. USER_HZ is 100 on all supported architectures.
     const TICK_NS: u64 = 10_000_000;
-    let ticks = files.keyed("cpuacct", "cpuacct.stat")?;
+    let ticks = files.read_key_values("cpuacct", "cpuacct.stat")?;
     let of = |name: &str| {
         ticks
             .get(name)
@@ -171,29 +173,29 @@ fn stats_v1(files: &Files<'_>) -> Result<Value, OciError> {
             .unwrap_or(0)
             .saturating_mul(TICK_NS)
     };
-    let throttling = files.keyed("cpu", "cpu.stat")?;
-    let set = |name: &str| files.number("cpuset", &format!("cpuset.{name}"));
+    let throttling = files.read_key_values("cpu", "cpu.stat")?;
+    let set = |name: &str| files.read_number("cpuset", &format!("cpuset.{name}"));
     let relax = files
-        .text("cpuset", "cpuset.sched_relax_domain_level")?
+        .read_string("cpuset", "cpuset.sched_relax_domain_level")?
         .and_then(|text| text.trim().parse::<i64>().ok());
-    let raw = files.keyed("memory", "memory.stat")?;
+    let raw = files.read_key_values("memory", "memory.stat")?;
     let cache = raw.get("cache").cloned().unwrap_or(0.into());
     Ok(json!({
         "cpu": {
             "usage": {
-                "total": files.number("cpuacct", "cpuacct.usage")?.unwrap_or(0),
-                "percpu": files.numbers("cpuacct", "cpuacct.usage_percpu")?,
-                "percpu_kernel": files.numbers("cpuacct", "cpuacct.usage_percpu_sys")?,
-                "percpu_user": files.numbers("cpuacct", "cpuacct.usage_percpu_user")?,
+                "total": files.read_number("cpuacct", "cpuacct.usage")?.unwrap_or(0),
+                "percpu": files.read_numbers("cpuacct", "cpuacct.usage_percpu")?,
+                "percpu_kernel": files.read_numbers("cpuacct", "cpuacct.usage_percpu_sys")?,
+                "percpu_user": files.read_numbers("cpuacct", "cpuacct.usage_percpu_user")?,
                 "kernel": of("system"),
                 "user": of("user"),
             },
-            "throttling": throttled(&throttling, "throttled_time", 1),
+            "throttling": throttling_stats(&throttling, "throttled_time", 1),
         },
         "cpuset": {
-            "cpus": spread(&files.text("cpuset", "cpuset.cpus")?.unwrap_or_default()),
+            "cpus": expand_ranges(&files.read_string("cpuset", "cpuset.cpus")?.unwrap_or_default()),
             "cpu_exclusive": set("cpu_exclusive")?.unwrap_or(0),
-            "mems": spread(&files.text("cpuset", "cpuset.mems")?.unwrap_or_default()),
+            "mems": expand_ranges(&files.read_string("cpuset", "cpuset.mems")?.unwrap_or_default()),
             "mem_hardwall": set("mem_hardwall")?.unwrap_or(0),
             "mem_exclusive": set("mem_exclusive")?.unwrap_or(0),
             "memory_migrate": set("memory_migrate")?.unwrap_or(0),
@@ -218,7 +220,7 @@ fn stats_v1(files: &Files<'_>) -> Result<Value, OciError> {
     }))
 }
 
-fn throttled(stat: &Map<String, Value>, time: &str, nanoseconds: u64) -> Value {
+fn throttling_stats(stat: &Map<String, Value>, time: &str, nanoseconds: u64) -> Value {
     let of = |name: &str| stat.get(name).and_then(Value::as_u64).unwrap_or(0);
     json!({
         "periods": of("nr_periods"),
@@ -227,18 +229,18 @@ fn throttled(stat: &Map<String, Value>, time: &str, nanoseconds: u64) -> Value {
     })
 }
 
-fn stats_v2(files: &Files<'_>) -> Result<Value, OciError> {
-    let cpu = files.keyed("cpu", "cpu.stat")?;
+fn stats_v2(files: &CgroupFiles<'_>) -> Result<Value, OciError> {
+    let cpu = files.read_key_values("cpu", "cpu.stat")?;
     let ns = |name: &str| {
         cpu.get(name)
             .and_then(Value::as_u64)
             .unwrap_or(0)
             .saturating_mul(1000)
     };
-    let raw = files.keyed("memory", "memory.stat")?;
-    let events = files.keyed("memory", "memory.events")?;
+    let raw = files.read_key_values("memory", "memory.stat")?;
+    let events = files.read_key_values("memory", "memory.events")?;
     let count = |map: &Map<String, Value>, name: &str| map.get(name).and_then(Value::as_u64).unwrap_or(0);
-    let of = |name: &str| files.number("memory", name);
+    let of = |name: &str| files.read_number("memory", name);
     let (usage, swap) = (
         of("memory.current")?.unwrap_or(0),
         of("memory.swap.current")?.unwrap_or(0),
@@ -248,7 +250,7 @@ fn stats_v2(files: &Files<'_>) -> Result<Value, OciError> {
         of("memory.swap.max")?.unwrap_or(0),
     );
     let (mut bytes, mut operations) = (Vec::new(), Vec::new());
-    for line in files.text("io", "io.stat")?.unwrap_or_default().lines() {
+    for line in files.read_string("io", "io.stat")?.unwrap_or_default().lines() {
         let mut words = line.split_whitespace();
         let Some((major, minor)) = words.next().and_then(|device| device.split_once(':')) else {
             continue;
@@ -261,17 +263,17 @@ fn stats_v2(files: &Files<'_>) -> Result<Value, OciError> {
                 "wios" => (&mut operations, "Write"),
                 _ => continue,
             };
-            list.extend(entry(major, minor, op, value));
+            list.extend(blkio_entry(major, minor, op, value));
         }
     }
     let mut data = json!({
         "cpu": {
             "usage": { "total": ns("usage_usec"), "kernel": ns("system_usec"), "user": ns("user_usec") },
-            "throttling": throttled(&cpu, "throttled_usec", 1000),
+            "throttling": throttling_stats(&cpu, "throttled_usec", 1000),
         },
         "cpuset": {
-            "cpus": spread(&files.text("cpuset", "cpuset.cpus.effective")?.unwrap_or_default()),
-            "mems": spread(&files.text("cpuset", "cpuset.mems.effective")?.unwrap_or_default()),
+            "cpus": expand_ranges(&files.read_string("cpuset", "cpuset.cpus.effective")?.unwrap_or_default()),
+            "mems": expand_ranges(&files.read_string("cpuset", "cpuset.mems.effective")?.unwrap_or_default()),
         },
         "memory": {
             "cache": raw.get("file").cloned().unwrap_or(0.into()),
@@ -291,15 +293,15 @@ fn stats_v2(files: &Files<'_>) -> Result<Value, OciError> {
     });
     for (part, controller) in [("cpu", "cpu"), ("memory", "memory"), ("blkio", "io")] {
         // The kernel may be built or booted without PSI.
-        if let Some(text) = files.text(controller, &format!("{controller}.pressure"))? {
-            data[part]["psi"] = pressure(&text);
+        if let Some(text) = files.read_string(controller, &format!("{controller}.pressure"))? {
+            data[part]["psi"] = parse_pressure(&text);
         }
     }
     Ok(data)
 }
 
 /// Returns the huge page usage for each page size that the cgroup has files for.
-fn huge_pages(files: &Files<'_>, v2: bool) -> Result<Map<String, Value>, OciError> {
+fn huge_pages(files: &CgroupFiles<'_>, v2: bool) -> Result<Map<String, Value>, OciError> {
     let mut found = Map::new();
     let Some(directory) = files.0.controller("hugetlb") else {
         return Ok(found);
@@ -329,9 +331,9 @@ fn huge_pages(files: &Files<'_>, v2: bool) -> Result<Map<String, Value>, OciErro
         let Some(size) = size else {
             continue;
         };
-        let of = |suffix: &str| files.number("hugetlb", &format!("hugetlb.{size}{suffix}"));
+        let of = |suffix: &str| files.read_number("hugetlb", &format!("hugetlb.{size}{suffix}"));
         let failed = if v2 {
-            let events = files.keyed("hugetlb", &format!("hugetlb.{size}{failures}"))?;
+            let events = files.read_key_values("hugetlb", &format!("hugetlb.{size}{failures}"))?;
             events.get("max").and_then(Value::as_u64)
         } else {
             of(failures)?
@@ -351,17 +353,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lists_of_numbers_are_spread() {
-        assert_eq!(spread("0-2,5\n"), [0, 1, 2, 5]);
-        assert_eq!(spread(""), Vec::<u64>::new());
-        assert!(spread("0-99999999999").len() <= NUMBERS_MAX);
+    fn number_ranges_are_expanded() {
+        assert_eq!(expand_ranges("0-2,5\n"), [0, 1, 2, 5]);
+        assert_eq!(expand_ranges(""), Vec::<u64>::new());
+        assert!(expand_ranges("0-99999999999").len() <= NUMBERS_MAX);
     }
 
     #[test]
-    fn pressure_is_told_in_numbers() {
+    fn psi_lines_parse_into_numbers() {
         let text = "some avg10=1.50 avg60=0.00 avg300=0.25 total=4711\nfull avg10=0.00 avg60=0.00 avg300=0.00 total=0\n";
         assert_eq!(
-            pressure(text),
+            parse_pressure(text),
             json!({
                 "some": { "avg10": 1.5, "avg60": 0.0, "avg300": 0.25, "total": 4711 },
                 "full": { "avg10": 0.0, "avg60": 0.0, "avg300": 0.0, "total": 0 },

@@ -11,7 +11,7 @@ use runtime::cgroup::{Cgroup, Layout};
 use crate::support::bundle::Bundle;
 
 #[test]
-fn a_container_goes_through_its_life() {
+fn container_completes_its_lifecycle() {
     let bundle = Bundle::new("life", "echo hello; exec sleep 1000");
     // Flags after the id as well as before.
     bundle.create(&[
@@ -23,45 +23,45 @@ fn a_container_goes_through_its_life() {
         "pid",
     ]);
     assert_eq!(bundle.status(), "created");
-    assert_eq!(bundle.out(), "");
+    assert_eq!(bundle.output(), "");
     let pid = fs::read_to_string(bundle.path().join("pid")).unwrap();
-    let state: serde_json::Value = serde_json::from_str(&bundle.succeed(&["state", "c"])).unwrap();
+    let state: serde_json::Value = serde_json::from_str(&bundle.expect_success(&["state", "c"])).unwrap();
     assert_eq!(state["pid"].to_string(), pid);
     assert_eq!(state["id"], "c");
     assert!(!bundle.call(&["create", "c"]).status.success(), "the id is taken");
-    bundle.succeed(&["start", "c"]);
+    bundle.expect_success(&["start", "c"]);
     bundle.wait_status("running");
     assert!(!bundle.call(&["start", "c"]).status.success());
     assert!(!bundle.call(&["delete", "c"]).status.success());
     let begin = Instant::now();
-    while bundle.out() != "hello\n" {
-        assert!(begin.elapsed() < Duration::from_secs(30), "{}", bundle.out());
+    while bundle.output() != "hello\n" {
+        assert!(begin.elapsed() < Duration::from_secs(30), "{}", bundle.output());
     }
     assert_eq!(
-        bundle.succeed(&["ps", "--format", "json", "c"]).trim(),
+        bundle.expect_success(&["ps", "--format", "json", "c"]).trim(),
         format!("[{pid}]")
     );
-    assert!(bundle.succeed(&["list"]).contains("running"));
+    assert!(bundle.expect_success(&["list"]).contains("running"));
     let exec = bundle.call(&["exec", "--env", "A=b", "c", "/bin/sh", "-c", "echo $A; exit 9"]);
     assert_eq!(
         (exec.status.code(), exec.stdout.as_slice()),
         (Some(9), &b"b\n"[..]),
         "{exec:?}"
     );
-    bundle.succeed(&["pause", "c"]);
+    bundle.expect_success(&["pause", "c"]);
     assert_eq!(bundle.status(), "paused");
-    bundle.succeed(&["resume", "c"]);
+    bundle.expect_success(&["resume", "c"]);
     assert_eq!(bundle.status(), "running");
-    bundle.succeed(&["kill", "c", "KILL"]);
+    bundle.expect_success(&["kill", "c", "KILL"]);
     bundle.wait_status("stopped");
     assert!(!bundle.call(&["kill", "c", "9"]).status.success());
-    bundle.succeed(&["delete", "c"]);
+    bundle.expect_success(&["delete", "c"]);
     assert!(!bundle.call(&["state", "c"]).status.success());
     assert_eq!(fs::read_dir(bundle.path().join("state")).unwrap().count(), 0);
 }
 
 #[test]
-fn run_waits_gives_the_exit_code_and_leaves_nothing() {
+fn run_returns_the_exit_code_and_deletes_the_container() {
     let bundle = Bundle::new("run", "echo out; exit 6");
     let output = bundle.call(&["run", "c"]);
     assert_eq!(
@@ -73,7 +73,7 @@ fn run_waits_gives_the_exit_code_and_leaves_nothing() {
 }
 
 #[test]
-fn failures_are_told_in_the_words_that_engines_look_for_and_leave_nothing() {
+fn failed_create_logs_the_text_that_engines_match() {
     let bundle = Bundle::new("words", "true");
     let log = bundle.path().join("log.json");
     for (program, words) in [
@@ -86,7 +86,7 @@ fn failures_are_told_in_the_words_that_engines_look_for_and_leave_nothing() {
         let mut process = spec.process().clone().unwrap();
         process.set_args(Some(vec![program.into()]));
         spec.set_process(Some(process));
-        bundle.write(&spec);
+        bundle.write_config(&spec);
         let output = bundle.call(&[
             "--log",
             log.to_str().unwrap(),
@@ -105,10 +105,10 @@ fn failures_are_told_in_the_words_that_engines_look_for_and_leave_nothing() {
 }
 
 #[test]
-fn version_has_three_lines_and_bad_use_is_refused() {
+fn version_has_three_lines_and_invalid_usage_is_rejected() {
     let bundle = Bundle::new("version", "true");
-    assert_eq!(bundle.succeed(&["--version"]).lines().count(), 3);
-    let features: serde_json::Value = serde_json::from_str(&bundle.succeed(&["features"])).unwrap();
+    assert_eq!(bundle.expect_success(&["--version"]).lines().count(), 3);
+    let features: serde_json::Value = serde_json::from_str(&bundle.expect_success(&["features"])).unwrap();
     assert!(features["linux"]["namespaces"].as_array().unwrap().len() >= 7);
     for arguments in [
         &["state", "../x"][..],
@@ -124,21 +124,21 @@ fn version_has_three_lines_and_bad_use_is_refused() {
         assert_eq!(bundle.call(arguments).status.code(), Some(1), "{arguments:?}");
     }
     assert_eq!(bundle.call(&["frobnicate", "c"]).status.code(), Some(3));
-    assert!(bundle.succeed(&["state", "-h"]).starts_with("usage:"));
+    assert!(bundle.expect_success(&["state", "-h"]).starts_with("usage:"));
     assert!(
         bundle
-            .fail(&["frobnicate", "-h"])
+            .expect_failure(&["frobnicate", "-h"])
             .contains("No help topic for 'frobnicate'")
     );
     assert_eq!(bundle.call(&["exec", "c", "true"]).status.code(), Some(255));
     let made = tempfile::tempdir().unwrap();
-    bundle.succeed(&["spec", "--bundle", made.path().to_str().unwrap()]);
+    bundle.expect_success(&["spec", "--bundle", made.path().to_str().unwrap()]);
     let spec: Spec = serde_json::from_slice(&fs::read(made.path().join("config.json")).unwrap()).unwrap();
     assert!(spec.process().is_some());
 }
 
 #[test]
-fn the_page_names_tests_that_exist() {
+fn tests_cited_in_oci_docs_exist() {
     let here = Path::new(env!("CARGO_MANIFEST_DIR"));
     let page = fs::read_to_string(here.join("../../../docs/oci.md")).unwrap();
     let mut sources = String::new();
@@ -177,7 +177,7 @@ fn the_page_names_tests_that_exist() {
 
 /// Whenever a create is killed, `delete --force` finds and removes its resources.
 #[test]
-fn a_create_killed_at_any_point_leaves_nothing_that_force_does_not_remove() {
+fn force_delete_cleans_up_after_create_is_killed_at_any_point() {
     let bundle = Bundle::new("killed-create", "exec sleep 1000");
     let group = Cgroup::open(&Layout::detect().unwrap(), &bundle.cgroup.join("c")).unwrap();
     for point in 0..30 {
@@ -194,7 +194,7 @@ fn a_create_killed_at_any_point_leaves_nothing_that_force_does_not_remove() {
         }
         create.kill().unwrap();
         create.wait().unwrap();
-        bundle.succeed(&["delete", "--force", "c"]);
+        bundle.expect_success(&["delete", "--force", "c"]);
         assert!(!group.exists(), "killed after {point} ms");
         let state = fs::read_dir(bundle.path().join("state"));
         assert_eq!(state.map_or(0, Iterator::count), 0, "killed after {point} ms");

@@ -10,42 +10,46 @@ use serde_json::{Value, json};
 
 use crate::support::bundle::Bundle;
 
-fn started(name: &str) -> Bundle {
+fn start_container(name: &str) -> Bundle {
     let bundle = Bundle::new(name, "exec sleep 1000");
     bundle.create(&["create", "c"]);
-    bundle.succeed(&["start", "c"]);
+    bundle.expect_success(&["start", "c"]);
     bundle.wait_status("running");
     bundle
 }
 
 #[test]
-fn pause_stops_all_and_lets_no_exec_in() {
-    let bundle = started("pause");
-    bundle.succeed(&["pause", "c"]);
+fn paused_container_rejects_exec() {
+    let bundle = start_container("pause");
+    bundle.expect_success(&["pause", "c"]);
     assert_eq!(bundle.status(), "paused");
-    let said = bundle.fail(&["exec", "c", "/bin/true"]);
-    assert!(said.contains("cannot exec in a paused container"), "{said}");
+    let stderr = bundle.expect_failure(&["exec", "c", "/bin/true"]);
+    assert!(stderr.contains("cannot exec in a paused container"), "{stderr}");
     assert!(!bundle.call(&["delete", "c"]).status.success());
     assert!(!bundle.call(&["pause", "c"]).status.success());
-    bundle.succeed(&["resume", "c"]);
-    assert!(bundle.fail(&["resume", "c"]).contains("container not paused"));
-    bundle.succeed(&["exec", "c", "/bin/true"]);
+    bundle.expect_success(&["resume", "c"]);
+    assert!(
+        bundle
+            .expect_failure(&["resume", "c"])
+            .contains("container not paused")
+    );
+    bundle.expect_success(&["exec", "c", "/bin/true"]);
     // A paused container can be deleted with `--force`.
-    bundle.succeed(&["pause", "c"]);
-    bundle.succeed(&["delete", "--force", "c"]);
-    bundle.succeed(&["delete", "--force", "c"]);
-    assert!(bundle.fail(&["delete", "c"]).contains("does not exist"));
+    bundle.expect_success(&["pause", "c"]);
+    bundle.expect_success(&["delete", "--force", "c"]);
+    bundle.expect_success(&["delete", "--force", "c"]);
+    assert!(bundle.expect_failure(&["delete", "c"]).contains("does not exist"));
 }
 
 #[test]
-fn update_changes_limits_from_flags_and_json_and_stats_show_them() {
-    let bundle = started("update");
+fn update_changes_limits_from_flags_and_json() {
+    let bundle = start_container("update");
     let stats = || -> Value {
-        let event: Value = serde_json::from_str(&bundle.succeed(&["events", "--stats", "c"])).unwrap();
+        let event: Value = serde_json::from_str(&bundle.expect_success(&["events", "--stats", "c"])).unwrap();
         assert_eq!((&event["type"], &event["id"]), (&json!("stats"), &json!("c")));
         event["data"].clone()
     };
-    bundle.succeed(&[
+    bundle.expect_success(&[
         "update",
         "--memory",
         "64M",
@@ -106,8 +110,8 @@ fn update_changes_limits_from_flags_and_json_and_stats_show_them() {
 }
 
 #[test]
-fn events_go_on_until_the_container_ends() {
-    let bundle = started("events");
+fn events_stream_until_the_container_exits() {
+    let bundle = start_container("events");
     let mut events = bundle
         .command(&["events", "--interval", "10ms", "c"])
         .stdout(Stdio::piped())
@@ -117,13 +121,13 @@ fn events_go_on_until_the_container_ends() {
     let mut first = String::new();
     output.read_line(&mut first).unwrap();
     assert_eq!(serde_json::from_str::<Value>(&first).unwrap()["type"], "stats");
-    bundle.succeed(&["kill", "c", "KILL"]);
+    bundle.expect_success(&["kill", "c", "KILL"]);
     let mut rest = String::new();
     output.read_to_string(&mut rest).unwrap();
     assert!(events.wait().unwrap().success());
     assert!(
         bundle
-            .fail(&["events", "--stats", "c"])
+            .expect_failure(&["events", "--stats", "c"])
             .contains("is not running")
     );
     assert_eq!(
@@ -133,7 +137,7 @@ fn events_go_on_until_the_container_ends() {
 }
 
 #[test]
-fn signals_to_a_foreground_run_are_the_containers() {
+fn foreground_run_forwards_signals() {
     let bundle = Bundle::new(
         "signals",
         "trap 'echo got; exit 3' TERM; echo ready; while :; do sleep 0.01; done",
@@ -154,9 +158,9 @@ fn signals_to_a_foreground_run_are_the_containers() {
 }
 
 #[test]
-fn lists_are_tables_json_and_ids() {
-    let bundle = started("list");
-    let table = bundle.succeed(&["list"]);
+fn list_prints_table_json_and_quiet_formats() {
+    let bundle = start_container("list");
+    let table = bundle.expect_success(&["list"]);
     let lines: Vec<&str> = table.lines().collect();
     assert!(
         lines[0].starts_with("ID          PID         STATUS      BUNDLE"),
@@ -166,7 +170,7 @@ fn lists_are_tables_json_and_ids() {
         lines[1].starts_with("c ") && lines[1].ends_with("root"),
         "{table}"
     );
-    let json: Value = serde_json::from_str(&bundle.succeed(&["list", "-f", "json"])).unwrap();
+    let json: Value = serde_json::from_str(&bundle.expect_success(&["list", "-f", "json"])).unwrap();
     for field in [
         "ociVersion",
         "id",
@@ -179,17 +183,17 @@ fn lists_are_tables_json_and_ids() {
     ] {
         assert!(!json[0][field].is_null(), "{field} in {json}");
     }
-    assert_eq!(bundle.succeed(&["list", "-q"]), "c\n");
+    assert_eq!(bundle.expect_success(&["list", "-q"]), "c\n");
     // A corrupt record does not hide the other containers.
     fs::create_dir(bundle.path().join("state/bad")).unwrap();
     fs::write(bundle.path().join("state/bad/state.json"), "{").unwrap();
-    assert_eq!(bundle.succeed(&["list", "-q"]), "c\n");
+    assert_eq!(bundle.expect_success(&["list", "-q"]), "c\n");
     fs::remove_dir_all(bundle.path().join("state/bad")).unwrap();
 }
 
 #[test]
-fn what_a_killed_create_left_is_deleted_by_force() {
-    let bundle = started("killed");
+fn force_delete_removes_a_partially_created_container() {
+    let bundle = start_container("killed");
     // Simulate the record from before the cgroup is created, with an unrecorded process in the cgroup.
     let path = bundle.path().join("state/c/state.json");
     let mut record: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
@@ -197,45 +201,45 @@ fn what_a_killed_create_left_is_deleted_by_force() {
     record["pid"] = json!(0);
     record["creating"] = json!(true);
     fs::write(&path, record.to_string()).unwrap();
-    bundle.succeed(&["delete", "--force", "c"]);
+    bundle.expect_success(&["delete", "--force", "c"]);
     assert!(!fs::exists(format!("/proc/{pid}/ns/mnt")).unwrap());
-    bundle.fail(&["state", "c"]);
+    bundle.expect_failure(&["state", "c"]);
     // Simulate a create that was killed before it wrote the record.
     fs::create_dir(bundle.path().join("state/c")).unwrap();
-    bundle.fail(&["create", "c"]);
-    bundle.succeed(&["delete", "--force", "c"]);
+    bundle.expect_failure(&["create", "c"]);
+    bundle.expect_success(&["delete", "--force", "c"]);
     bundle.create(&["create", "c"]);
 }
 
 /// `--regex` is a crun flag.
 #[test]
-fn containers_are_deleted_by_a_pattern_of_their_ids() {
+fn delete_selects_containers_by_regex() {
     let bundle = Bundle::new("regex", "exec sleep 1000");
     let place = bundle.cgroup.clone();
     for id in ["web-1", "web-2", "db", "made"] {
-        bundle.change(|config| config["linux"]["cgroupsPath"] = place.join(id).to_str().into());
+        bundle.edit_config(|config| config["linux"]["cgroupsPath"] = place.join(id).to_str().into());
         bundle.create(&["create", id]);
         if id != "made" {
-            bundle.succeed(&["start", id]);
+            bundle.expect_success(&["start", id]);
         }
     }
-    let refused = bundle.fail(&["delete", "--regex", "("]);
+    let refused = bundle.expect_failure(&["delete", "--regex", "("]);
     assert!(refused.contains("--regex"), "{refused}");
     // Without `--force`, running containers remain, and the other matches are still deleted.
-    let refused = bundle.fail(&["delete", "--regex", "^web-1|made"]);
+    let refused = bundle.expect_failure(&["delete", "--regex", "^web-1|made"]);
     assert!(refused.contains("web-1 that is not stopped"), "{refused}");
-    assert_eq!(bundle.succeed(&["list", "--quiet"]), "db\nweb-1\nweb-2\n");
-    bundle.succeed(&["delete", "--force", "--regex", "web-*"]);
-    assert_eq!(bundle.succeed(&["list", "--quiet"]), "db\n");
-    bundle.succeed(&["delete", "--regex", "nothing"]);
-    bundle.succeed(&["delete", "--force", "--regex", ""]);
-    assert_eq!(bundle.succeed(&["list", "--quiet"]), "");
+    assert_eq!(bundle.expect_success(&["list", "--quiet"]), "db\nweb-1\nweb-2\n");
+    bundle.expect_success(&["delete", "--force", "--regex", "web-*"]);
+    assert_eq!(bundle.expect_success(&["list", "--quiet"]), "db\n");
+    bundle.expect_success(&["delete", "--regex", "nothing"]);
+    bundle.expect_success(&["delete", "--force", "--regex", ""]);
+    assert_eq!(bundle.expect_success(&["list", "--quiet"]), "");
 }
 
 #[test]
-fn features_and_spec_are_whole() {
+fn features_are_complete_and_the_generated_spec_runs() {
     let bundle = Bundle::new("features", "true");
-    let features: Value = serde_json::from_str(&bundle.succeed(&["features"])).unwrap();
+    let features: Value = serde_json::from_str(&bundle.expect_success(&["features"])).unwrap();
     assert_eq!(features["hooks"].as_array().unwrap().len(), 6);
     for option in ["ro", "rro", "rbind", "idmap", "ridmap", "tmpcopyup", "rslave"] {
         assert!(
@@ -255,9 +259,9 @@ fn features_and_spec_are_whole() {
     assert_eq!(linux["mountExtensions"]["idmap"]["enabled"], true);
     // The configuration that `spec` writes runs.
     fs::remove_file(bundle.path().join("config.json")).unwrap();
-    bundle.succeed(&["spec"]);
-    bundle.fail(&["spec"]);
-    bundle.change(|config| {
+    bundle.expect_success(&["spec"]);
+    bundle.expect_failure(&["spec"]);
+    bundle.edit_config(|config| {
         config["process"]["terminal"] = json!(false);
         config["process"]["args"] = json!(["/bin/echo", "hello"]);
         config["linux"]["cgroupsPath"] = json!(bundle.cgroup.join("spec"));
@@ -266,7 +270,7 @@ fn features_and_spec_are_whole() {
 }
 
 #[test]
-fn commands_at_once_on_one_container_are_one_after_the_other() {
+fn concurrent_commands_on_one_container_are_serialized() {
     let bundle = Bundle::new("serial", "exec sleep 1000");
     let at_once = |arguments: &[&str]| -> usize {
         let children: Vec<_> = (0..4)
@@ -290,27 +294,28 @@ fn commands_at_once_on_one_container_are_one_after_the_other() {
     bundle.wait_status("running");
     assert_eq!(at_once(&["pause", "c"]), 1);
     assert_eq!(at_once(&["resume", "c"]), 1);
-    bundle.succeed(&["kill", "c", "KILL"]);
+    bundle.expect_success(&["kill", "c", "KILL"]);
     bundle.wait_status("stopped");
     assert_eq!(at_once(&["delete", "c"]), 1);
     assert_eq!(fs::read_dir(bundle.path().join("state")).unwrap().count(), 0);
 }
 
 #[test]
-fn sigkill_ends_all_where_no_pid_namespace_does() {
+fn sigkill_kills_all_processes_without_a_pid_namespace() {
     let bundle = Bundle::new("hostpid", "sleep 1000 & exec sleep 1000");
-    bundle.change(|config| {
+    bundle.edit_config(|config| {
         let list = config["linux"]["namespaces"].as_array_mut().unwrap();
         list.retain(|one| one["type"] != "pid");
     });
     bundle.create(&["create", "c"]);
-    bundle.succeed(&["start", "c"]);
-    let pids = || -> Vec<i32> { serde_json::from_str(&bundle.succeed(&["ps", "-f", "json", "c"])).unwrap() };
+    bundle.expect_success(&["start", "c"]);
+    let pids =
+        || -> Vec<i32> { serde_json::from_str(&bundle.expect_success(&["ps", "-f", "json", "c"])).unwrap() };
     let begin = Instant::now();
     while pids().len() != 2 {
         assert!(begin.elapsed() < Duration::from_secs(30));
     }
-    bundle.succeed(&["kill", "c", "KILL"]);
+    bundle.expect_success(&["kill", "c", "KILL"]);
     bundle.wait_status("stopped");
     while !pids().is_empty() {
         assert!(begin.elapsed() < Duration::from_secs(30));

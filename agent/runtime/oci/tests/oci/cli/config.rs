@@ -11,12 +11,12 @@ use skip::skip;
 use crate::support::bundle::Bundle;
 
 #[test]
-fn names_scheduling_and_personality_are_what_was_asked() {
+fn hostname_scheduling_and_personality_are_applied() {
     // Fields 19 and 41 of stat are the nice value and the policy (proc_pid_stat(5)).
     let script =
         "hostname; cat /proc/sys/kernel/domainname; cut -d' ' -f19,41 /proc/$$/stat; ionice -p $$; uname -m";
     let bundle = Bundle::new("scheduling", script);
-    bundle.change(|config| {
+    bundle.edit_config(|config| {
         config["hostname"] = json!("host-x");
         config["domainname"] = json!("domain.x");
         config["process"]["scheduler"] =
@@ -36,16 +36,24 @@ fn names_scheduling_and_personality_are_what_was_asked() {
         ("scheduler", json!({ "policy": "SCHED_OTHER", "nice": 20 })),
         ("ioPriority", json!({ "class": "IOPRIO_CLASS_BE", "priority": 8 })),
     ] {
-        bundle.change(|config| config["process"][field] = value);
-        assert!(bundle.fail(&["run", "c"]).contains(&format!("process.{field}")));
-        bundle.change(|config| config["process"][field] = Value::Null);
+        bundle.edit_config(|config| config["process"][field] = value);
+        assert!(
+            bundle
+                .expect_failure(&["run", "c"])
+                .contains(&format!("process.{field}"))
+        );
+        bundle.edit_config(|config| config["process"][field] = Value::Null);
     }
-    bundle.change(|config| config["linux"]["personality"]["flags"] = json!(["X"]));
-    assert!(bundle.fail(&["run", "c"]).contains("linux.personality.flags"));
+    bundle.edit_config(|config| config["linux"]["personality"]["flags"] = json!(["X"]));
+    assert!(
+        bundle
+            .expect_failure(&["run", "c"])
+            .contains("linux.personality.flags")
+    );
 }
 
 #[test]
-fn memory_policy_holds_where_the_kernel_has_nodes() {
+fn memory_policy_is_applied_on_numa_kernels() {
     let bundle = Bundle::new("mempolicy", "head -1 /proc/self/numa_maps | cut -d' ' -f2");
     if !fs::exists("/proc/self/numa_maps").unwrap() {
         skip(
@@ -54,7 +62,7 @@ fn memory_policy_holds_where_the_kernel_has_nodes() {
         );
         return;
     }
-    bundle.change(|config| {
+    bundle.edit_config(|config| {
         config["linux"]["memoryPolicy"] =
             json!({ "mode": "MPOL_BIND", "nodes": "0", "flags": ["MPOL_F_STATIC_NODES"] });
     });
@@ -63,14 +71,15 @@ fn memory_policy_holds_where_the_kernel_has_nodes() {
 
 /// config.md, Linux Process: the affinity applies only to exec processes, not to the init process.
 #[test]
-fn exec_cpu_affinity_is_for_exec() {
+fn exec_cpu_affinity_applies_only_to_exec() {
     let cpus = std::thread::available_parallelism().unwrap().get();
     let bundle = Bundle::new("affinity", "exec sleep 1000");
-    bundle.change(|config| config["process"]["execCPUAffinity"] = json!({ "initial": "0", "final": "0" }));
+    bundle
+        .edit_config(|config| config["process"]["execCPUAffinity"] = json!({ "initial": "0", "final": "0" }));
     bundle.create(&["create", "c"]);
-    bundle.succeed(&["start", "c"]);
+    bundle.expect_success(&["start", "c"]);
     let of = |who: &str| {
-        let out = bundle.succeed(&[
+        let out = bundle.expect_success(&[
             "exec",
             "c",
             "/bin/sh",
@@ -87,7 +96,7 @@ fn exec_cpu_affinity_is_for_exec() {
 
 /// config.md, Mounts, and config-linux.md, Rootfs Mount Propagation.
 #[test]
-fn mounts_and_root_have_the_options_asked() {
+fn mount_and_root_options_are_applied() {
     let bundle = Bundle::new(
         "mounts",
         "grep -E ' (/|/vol|/vol/below|/t|/c) ' /proc/self/mountinfo; ls /c; touch /c/new",
@@ -98,7 +107,7 @@ fn mounts_and_root_have_the_options_asked() {
     let root = bundle.path().join("rootfs");
     fs::create_dir(root.join("c")).unwrap();
     fs::write(root.join("c/of-the-image"), "x").unwrap();
-    bundle.change(|config| {
+    bundle.edit_config(|config| {
         let mounts = config["mounts"].as_array_mut().unwrap();
         mounts.push(json!({ "destination": "/vol", "source": volume, "options": ["rbind", "rro", "rnosuid", "rslave", "noatime"] }));
         mounts.push(json!({ "destination": "/t", "type": "tmpfs", "options": ["rnoexec", "size=64k", "unbindable"] }));
@@ -127,7 +136,7 @@ fn mounts_and_root_have_the_options_asked() {
     assert!(out.lines().any(|line| line == "of-the-image"), "{out}");
     assert!(!root.join("c/new").exists());
     for (propagation, sign) in [("private", ""), ("unbindable", "unbindable"), ("rslave", "")] {
-        bundle.change(|config| config["linux"]["rootfsPropagation"] = json!(propagation));
+        bundle.edit_config(|config| config["linux"]["rootfsPropagation"] = json!(propagation));
         let out = bundle.run(0);
         let root = out
             .lines()
@@ -138,17 +147,21 @@ fn mounts_and_root_have_the_options_asked() {
             "{propagation}: {root}"
         );
     }
-    bundle.change(|config| config["linux"]["rootfsPropagation"] = json!("sideways"));
-    assert!(bundle.fail(&["run", "c"]).contains("linux.rootfsPropagation"));
+    bundle.edit_config(|config| config["linux"]["rootfsPropagation"] = json!("sideways"));
+    assert!(
+        bundle
+            .expect_failure(&["run", "c"])
+            .contains("linux.rootfsPropagation")
+    );
 }
 
 /// config-linux.md, Devices and Default Devices.
 #[test]
-fn devices_are_made_where_told_and_rules_decide() {
+fn devices_are_created_and_device_rules_enforced() {
     let script = "stat -c '%t:%T %a %u:%g %F' /dev/mine /opt/zero; head -c 3 /opt/zero | wc -c; \
                   head -c 1 /dev/mine > /dev/null 2>&1 || echo refused; for n in null zero full random urandom tty; do test -c /dev/$n || echo no $n; done";
     let bundle = Bundle::new("devices", script);
-    bundle.change(|config| {
+    bundle.edit_config(|config| {
         config["linux"]["devices"] = json!([
             { "path": "/dev/mine", "type": "b", "major": 7, "minor": 9, "fileMode": 0o640, "uid": 3, "gid": 4 },
             { "path": "/opt/zero", "type": "c", "major": 1, "minor": 5, "fileMode": 0o666, "uid": 0, "gid": 0 },
@@ -160,7 +173,7 @@ fn devices_are_made_where_told_and_rules_decide() {
         "7:9 640 3:4 block special file\n1:5 666 0:0 character special file\n3\nrefused\n"
     );
     // Without a /dev mount, the devices are created in the image's directory.
-    bundle.change(|config| {
+    bundle.edit_config(|config| {
         let mounts = config["mounts"].as_array_mut().unwrap();
         mounts.retain(|mount| !mount["destination"].as_str().unwrap().starts_with("/dev"));
         config["process"]["args"] = json!([
@@ -175,7 +188,7 @@ fn devices_are_made_where_told_and_rules_decide() {
 }
 
 #[test]
-fn limits_that_the_machine_lacks_are_refused_by_name() {
+fn unsupported_limits_are_rejected_by_name() {
     let bundle = Bundle::new("lacks", "true");
     let unified = match runtime::cgroup::Layout::detect().unwrap().is_v2() {
         true => (json!({ "unified": { "no.such": "1000" } }), "no.such"),
@@ -195,40 +208,40 @@ fn limits_that_the_machine_lacks_are_refused_by_name() {
             "hugetlb.3MB",
         ),
     ] {
-        bundle.change(|config| config["linux"]["resources"] = resources.clone());
-        let said = bundle.fail(&["run", "c"]);
-        assert!(said.contains(word), "{resources}: {said}");
+        bundle.edit_config(|config| config["linux"]["resources"] = resources.clone());
+        let stderr = bundle.expect_failure(&["run", "c"]);
+        assert!(stderr.contains(word), "{resources}: {stderr}");
     }
-    bundle.change(|config| {
+    bundle.edit_config(|config| {
         config["linux"]["resources"] = Value::Null;
         config["linux"]["uidMappings"] = json!([{ "containerID": 0, "hostID": 0, "size": 1 }]);
     });
-    assert!(bundle.fail(&["run", "c"]).contains("linux.uidMappings"));
-    bundle.change(|config| config["linux"]["uidMappings"] = Value::Null);
+    assert!(bundle.expect_failure(&["run", "c"]).contains("linux.uidMappings"));
+    bundle.edit_config(|config| config["linux"]["uidMappings"] = Value::Null);
     for (field, value) in [
         ("intelRdt", json!({ "closID": "x" })),
         ("netDevices", json!({ "no-such": {} })),
     ] {
-        bundle.change(|config| {
+        bundle.edit_config(|config| {
             config["linux"]["resources"] = Value::Null;
             config["linux"][field] = value;
         });
-        let said = bundle.fail(&["run", "c"]);
+        let stderr = bundle.expect_failure(&["run", "c"]);
         assert!(
-            said.contains("linux.intelRdt") || said.contains("network interface no-such"),
-            "{said}"
+            stderr.contains("linux.intelRdt") || stderr.contains("network interface no-such"),
+            "{stderr}"
         );
-        bundle.change(|config| config["linux"][field] = Value::Null);
+        bundle.edit_config(|config| config["linux"][field] = Value::Null);
     }
 }
 
 /// config-linux.md, Seccomp, `listenerPath`, and The Container Process State.
 #[test]
-fn a_seccomp_listener_goes_to_its_supervisor() {
+fn seccomp_listener_is_sent_to_the_agent() {
     let bundle = Bundle::new("notify", "mkdir /made; echo after");
     let path = bundle.path().join("supervisor");
     let listener = UnixListener::bind(&path).unwrap();
-    bundle.change(|config| {
+    bundle.edit_config(|config| {
         config["linux"]["seccomp"] = json!({
             "defaultAction": "SCMP_ACT_ALLOW",
             "listenerPath": path,
@@ -238,39 +251,39 @@ fn a_seccomp_listener_goes_to_its_supervisor() {
         });
     });
     for privileges in [true, false] {
-        bundle.change(|config| config["process"]["noNewPrivileges"] = json!(!privileges));
+        bundle.edit_config(|config| config["process"]["noNewPrivileges"] = json!(!privileges));
         bundle.create(&["create", "c"]);
         let (socket, _) = listener.accept().unwrap();
         let mut buffer = [0; 16384];
         let (count, fds) = sys::socket::recv_fds(std::os::fd::AsFd::as_fd(&socket), &mut buffer).unwrap();
         let mut text = buffer[..count].to_vec();
         std::io::Read::read_to_end(&mut { socket }, &mut text).unwrap();
-        let told: Value = serde_json::from_slice(&text).unwrap();
+        let message: Value = serde_json::from_slice(&text).unwrap();
         assert_eq!(
-            (&told["fds"], &told["metadata"]),
+            (&message["fds"], &message["metadata"]),
             (&json!(["seccompFd"]), &json!("words"))
         );
         assert_eq!(
-            (&told["state"]["id"], &told["state"]["status"]),
+            (&message["state"]["id"], &message["state"]["status"]),
             (&json!("c"), &json!("creating"))
         );
         assert!(
-            told["pid"].as_i64().unwrap() > 1 && told["pid"] == told["state"]["pid"],
-            "{told}"
+            message["pid"].as_i64().unwrap() > 1 && message["pid"] == message["state"]["pid"],
+            "{message}"
         );
         let number = std::os::fd::AsRawFd::as_raw_fd(&fds[0]);
         let link = fs::read_link(format!("/proc/self/fd/{number}")).unwrap();
         assert_eq!(link.to_str(), Some("anon_inode:seccomp notify"));
         // Without a supervisor, the syscall fails with ENOSYS.
         drop(fds);
-        bundle.succeed(&["start", "c"]);
+        bundle.expect_success(&["start", "c"]);
         bundle.wait_status("stopped");
         assert!(
-            bundle.out().contains("not implemented") && bundle.out().ends_with("after\n"),
+            bundle.output().contains("not implemented") && bundle.output().ends_with("after\n"),
             "{}",
-            bundle.out()
+            bundle.output()
         );
-        bundle.succeed(&["delete", "c"]);
+        bundle.expect_success(&["delete", "c"]);
     }
     for (field, value) in [
         ("listenerPath", Value::Null),
@@ -280,19 +293,22 @@ fn a_seccomp_listener_goes_to_its_supervisor() {
             json!([{ "names": ["sendmsg"], "action": "SCMP_ACT_NOTIFY" }]),
         ),
     ] {
-        bundle.change(|config| config["linux"]["seccomp"][field] = value);
-        assert!(bundle.fail(&["run", "c"]).contains("linux.seccomp"), "{field}");
+        bundle.edit_config(|config| config["linux"]["seccomp"][field] = value);
+        assert!(
+            bundle.expect_failure(&["run", "c"]).contains("linux.seccomp"),
+            "{field}"
+        );
     }
 }
 
 /// config-linux.md, Seccomp, `listenerPath`: without the notify action, the "value is ignored". Otherwise the runtime sends
 /// exactly one state per connection, and fails if no agent accepts it.
 #[test]
-fn a_listener_is_for_profiles_that_ask() {
+fn listener_path_is_used_only_with_notify_rules() {
     let bundle = Bundle::new("notifyerrors", "mkdir /made; echo after");
     let path = bundle.path().join("nobody");
     let profile = |action: &str, path: &Path| {
-        bundle.change(|config| {
+        bundle.edit_config(|config| {
             config["linux"]["seccomp"] = json!({
                 "defaultAction": "SCMP_ACT_ALLOW",
                 "listenerPath": path,
@@ -305,12 +321,12 @@ fn a_listener_is_for_profiles_that_ask() {
     // First the socket is missing, then it has the wrong type.
     let refused = "failed to connect with seccomp agent";
     profile("SCMP_ACT_NOTIFY", &path);
-    assert!(bundle.fail(&["create", "c"]).contains(refused));
-    bundle.fail(&["state", "c"]);
+    assert!(bundle.expect_failure(&["create", "c"]).contains(refused));
+    bundle.expect_failure(&["state", "c"]);
     let other = bundle.path().join("datagram");
     let _datagram = std::os::unix::net::UnixDatagram::bind(&other).unwrap();
     profile("SCMP_ACT_NOTIFY", &other);
-    assert!(bundle.fail(&["create", "c"]).contains(refused));
+    assert!(bundle.expect_failure(&["create", "c"]).contains(refused));
     let listener = UnixListener::bind(&path).unwrap();
     profile("SCMP_ACT_NOTIFY", &path);
     bundle.create(&["create", "c"]);
@@ -324,8 +340,8 @@ fn a_listener_is_for_profiles_that_ask() {
     }
     // Exactly one connection, with one object followed by EOF.
     assert_eq!(texts.len(), 1);
-    let told: Value = serde_json::from_str(&texts[0]).unwrap();
+    let message: Value = serde_json::from_str(&texts[0]).unwrap();
     for field in ["ociVersion", "fds", "pid", "state"] {
-        assert!(!told[field].is_null(), "{field}: {told}");
+        assert!(!message[field].is_null(), "{field}: {message}");
     }
 }

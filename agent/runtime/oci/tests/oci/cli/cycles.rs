@@ -12,12 +12,12 @@ use runtime::cgroup::{Cgroup, Layout};
 
 use crate::support::bundle::Bundle;
 
-fn wanted(variable: &str, else_: u64) -> u64 {
-    std::env::var(variable).map_or(else_, |text| text.parse().expect("a number"))
+fn env_or(variable: &str, default: u64) -> u64 {
+    std::env::var(variable).map_or(default, |text| text.parse().expect("a number"))
 }
 
 /// Lists the processes, mounts, cgroups and state files of a bundle's containers, and the test's own descriptors.
-fn traces(bundle: &Bundle) -> BTreeSet<String> {
+fn list_resources(bundle: &Bundle) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     let state = bundle.path().join("state");
     let group = bundle.cgroup.to_str().unwrap();
@@ -44,7 +44,7 @@ fn traces(bundle: &Bundle) -> BTreeSet<String> {
             found.insert(format!("cgroup {}", directory.display()));
         }
     }
-    below(&state, &mut found);
+    list_files(&state, &mut found);
     for entry in fs::read_dir("/proc/self/fd").unwrap().flatten() {
         found.insert(format!("descriptor {}", entry.file_name().to_string_lossy()));
     }
@@ -53,15 +53,15 @@ fn traces(bundle: &Bundle) -> BTreeSet<String> {
 
 /// Waits until the traces equal `before`. An orphaned child exits only when it next writes to its parent.
 #[track_caller]
-fn expect(bundle: &Bundle, before: &BTreeSet<String>, told: &str) {
+fn assert_no_leaks(bundle: &Bundle, before: &BTreeSet<String>, context: &str) {
     let begin = Instant::now();
     loop {
-        let now = traces(bundle);
+        let now = list_resources(bundle);
         if now == *before {
             return;
         }
         let late = begin.elapsed() > Duration::from_secs(10);
-        assert!(!late, "{told}: {:?}", now.symmetric_difference(before));
+        assert!(!late, "{context}: {:?}", now.symmetric_difference(before));
         std::thread::sleep(Duration::from_millis(2));
     }
 }
@@ -70,32 +70,32 @@ fn contains(bytes: &[u8], text: &str) -> bool {
     bytes.windows(text.len()).any(|part| part == text.as_bytes())
 }
 
-fn below(directory: &Path, found: &mut BTreeSet<String>) {
+fn list_files(directory: &Path, found: &mut BTreeSet<String>) {
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         found.insert(format!("file {}", entry.path().display()));
-        below(&entry.path(), found);
+        list_files(&entry.path(), found);
     }
 }
 
 #[test]
-fn lives_leave_nothing() {
+fn repeated_lifecycles_leak_nothing() {
     let bundle = Bundle::new("lives", "exec sleep 1000");
     bundle.create(&["create", "c"]);
-    bundle.succeed(&["delete", "--force", "c"]);
-    let before = traces(&bundle);
-    for cycle in 0..wanted("BULKHEAD_CYCLES", 30) {
+    bundle.expect_success(&["delete", "--force", "c"]);
+    let before = list_resources(&bundle);
+    for cycle in 0..env_or("BULKHEAD_CYCLES", 30) {
         bundle.create(&["create", "c"]);
-        bundle.succeed(&["start", "c"]);
-        bundle.succeed(&["kill", "c", "KILL"]);
+        bundle.expect_success(&["start", "c"]);
+        bundle.expect_success(&["kill", "c", "KILL"]);
         bundle.wait_status("stopped");
-        bundle.succeed(&["delete", "c"]);
-        expect(&bundle, &before, &format!("cycle {cycle}"));
+        bundle.expect_success(&["delete", "c"]);
+        assert_no_leaks(&bundle, &before, &format!("cycle {cycle}"));
     }
 }
 
 #[test]
-fn commands_killed_at_random_leave_nothing_that_force_does_not_remove() {
-    let seed = wanted("BULKHEAD_SEED", RandomState::new().hash_one(0));
+fn randomly_killed_commands_leak_nothing_after_force_delete() {
+    let seed = env_or("BULKHEAD_SEED", RandomState::new().hash_one(0));
     let mut random = seed | 1;
     let mut below = |bound: u64| {
         // Marsaglia's xorshift, which is good enough to pick a delay.
@@ -106,10 +106,10 @@ fn commands_killed_at_random_leave_nothing_that_force_does_not_remove() {
     };
     let bundle = Bundle::new("killed", "sleep 1000 & exec sleep 1000");
     bundle.create(&["create", "c"]);
-    bundle.succeed(&["delete", "--force", "c"]);
-    let before = traces(&bundle);
+    bundle.expect_success(&["delete", "--force", "c"]);
+    let before = list_resources(&bundle);
     let mut longest = Duration::from_millis(20);
-    for cycle in 0..wanted("BULKHEAD_KILLED", 30) {
+    for cycle in 0..env_or("BULKHEAD_KILLED", 30) {
         let verbs: [&[&str]; 6] = [
             &["create", "c"],
             &["run", "--detach", "c"],
@@ -143,9 +143,12 @@ fn commands_killed_at_random_leave_nothing_that_force_does_not_remove() {
         } else {
             longest = longest.mul_f64(1.1).min(Duration::from_millis(100));
         }
-        bundle.succeed(&["delete", "--force", "c"]);
-        let told = format!("cycle {cycle} of seed {seed}: {verb:?} killed after {moment:?}");
-        expect(&bundle, &before, &told);
-        assert!(bundle.fail(&["state", "c"]).contains("does not exist"), "{told}");
+        bundle.expect_success(&["delete", "--force", "c"]);
+        let context = format!("cycle {cycle} of seed {seed}: {verb:?} killed after {moment:?}");
+        assert_no_leaks(&bundle, &before, &context);
+        assert!(
+            bundle.expect_failure(&["state", "c"]).contains("does not exist"),
+            "{context}"
+        );
     }
 }

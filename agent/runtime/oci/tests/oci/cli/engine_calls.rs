@@ -12,7 +12,7 @@ use crate::support::bundle::Bundle;
 
 /// The calls of containerd's shim, dockerd, conmon and podman, as they were recorded.
 #[test]
-fn engines_calls_are_taken_as_they_make_them() {
+fn recorded_engine_calls_are_accepted() {
     let bundle = Bundle::new("engines", "exec sleep 1000");
     let path = |name: &str| bundle.path().join(name).to_str().unwrap().to_owned();
     let log = path("log.json");
@@ -34,7 +34,7 @@ fn engines_calls_are_taken_as_they_make_them() {
             .stdout(out.try_clone().unwrap())
             .stderr(out);
         let status = command.status().unwrap();
-        (status.code().unwrap(), bundle.out())
+        (status.code().unwrap(), bundle.output())
     };
     let pid = path("pid");
     let bundle_path = bundle.path().to_str().unwrap();
@@ -117,9 +117,12 @@ fn engines_calls_are_taken_as_they_make_them() {
     assert!(lines.iter().any(|line| line["level"] == "debug"));
     assert_eq!(call(&["delete", "c"]), done);
     assert_eq!(call(&["delete", "--force", "c"]), done);
-    let (code, said) = call(&["state", "c"]);
-    assert!(code == 1 && said.contains("does not exist"), "{said}");
-    let (code, said) = call(&[
+    let (code, output_text) = call(&["state", "c"]);
+    assert!(
+        code == 1 && output_text.contains("does not exist"),
+        "{output_text}"
+    );
+    let (code, output_text) = call(&[
         "checkpoint",
         "--image-path",
         "x",
@@ -128,7 +131,10 @@ fn engines_calls_are_taken_as_they_make_them() {
         "--leave-running",
         "c",
     ]);
-    assert!(code == 1 && said.contains("not supported"), "{said}");
+    assert!(
+        code == 1 && output_text.contains("not supported"),
+        "{output_text}"
+    );
 }
 
 /// For `exec -t`, conmon and the shim expect the terminal's master on the socket before the command returns.
@@ -136,7 +142,7 @@ fn engines_calls_are_taken_as_they_make_them() {
 fn a_detached_exec_gets_its_terminal_over_the_console_socket() {
     let bundle = Bundle::new("engine-tty", "exec sleep 1000");
     bundle.create(&["create", "c"]);
-    bundle.succeed(&["start", "c"]);
+    bundle.expect_success(&["start", "c"]);
     let path = |name: &str| bundle.path().join(name).to_str().unwrap().to_owned();
     let (process, pid, socket) = (path("process.json"), path("pid"), path("console"));
     let script = "test -t 0 && test -t 1 && stty size; exec sleep 1000";
@@ -174,7 +180,8 @@ fn a_detached_exec_gets_its_terminal_over_the_console_socket() {
         let mut size = [0; 7];
         master.read_exact(&mut size).unwrap();
         assert_eq!(&size, b"12 34\r\n", "{order}");
-        let running: Vec<i32> = serde_json::from_str(&bundle.succeed(&["ps", "-f", "json", "c"])).unwrap();
+        let running: Vec<i32> =
+            serde_json::from_str(&bundle.expect_success(&["ps", "-f", "json", "c"])).unwrap();
         let told = fs::read_to_string(&pid).unwrap().parse().unwrap();
         assert!(running.contains(&told), "{order}: {told} not in {running:?}");
         fs::remove_file(&pid).unwrap();
@@ -182,12 +189,12 @@ fn a_detached_exec_gets_its_terminal_over_the_console_socket() {
 }
 
 #[test]
-fn engines_read_back_the_fields_and_words_that_they_look_for() {
+fn output_has_the_fields_and_text_that_engines_parse() {
     let bundle = Bundle::new("engine-reads", "exec sleep 1000");
-    bundle.change(|config| config["annotations"] = json!({ "of.an.engine": "x" }));
-    let state = || -> Value { serde_json::from_str(&bundle.succeed(&["state", "c"])).unwrap() };
+    bundle.edit_config(|config| config["annotations"] = json!({ "of.an.engine": "x" }));
+    let state = || -> Value { serde_json::from_str(&bundle.expect_success(&["state", "c"])).unwrap() };
     bundle.create(&["create", "c"]);
-    bundle.succeed(&["start", "c"]);
+    bundle.expect_success(&["start", "c"]);
     bundle.wait_status("running");
     // The fields of go-runc's Container, and the additional fields that runc prints.
     let running = state();
@@ -201,12 +208,12 @@ fn engines_read_back_the_fields_and_words_that_they_look_for() {
     assert!(running["owner"].is_string());
     let created: jiff::Timestamp = running["created"].as_str().unwrap().parse().unwrap();
     assert!(created <= jiff::Timestamp::now());
-    let list: Value = serde_json::from_str(&bundle.succeed(&["list", "--format=json"])).unwrap();
+    let list: Value = serde_json::from_str(&bundle.expect_success(&["list", "--format=json"])).unwrap();
     for field in ["ociVersion", "id", "pid", "status", "bundle", "rootfs", "created"] {
         assert_eq!(list[0][field], running[field], "{field}");
     }
     // CRI-O signals all processes this way.
-    bundle.succeed(&["kill", "-a", "c", "9"]);
+    bundle.expect_success(&["kill", "-a", "c", "9"]);
     bundle.wait_status("stopped");
     assert_eq!(state()["pid"], 0);
     // For any call, CRI-O treats a container as exited if standard error contains one of these strings.
@@ -217,11 +224,11 @@ fn engines_read_back_the_fields_and_words_that_they_look_for() {
         &["ps", "c"],
     ] {
         let output = bundle.call(call);
-        let said = String::from_utf8(output.stderr).unwrap();
+        let output_text = String::from_utf8(output.stderr).unwrap();
         let gone = ["no such process", "container not running", "invalid process"];
         assert!(
-            output.status.success() || gone.iter().any(|words| said.contains(words)),
-            "{call:?}: {said}"
+            output.status.success() || gone.iter().any(|words| output_text.contains(words)),
+            "{call:?}: {output_text}"
         );
     }
     // The shim reports the last error-level line of the log.
@@ -241,9 +248,9 @@ fn engines_read_back_the_fields_and_words_that_they_look_for() {
     assert_eq!(last["level"], "error");
     assert!(last["msg"].as_str().unwrap().contains("stopped"), "{last}");
     last["time"].as_str().unwrap().parse::<jiff::Timestamp>().unwrap();
-    bundle.succeed(&["delete", "c"]);
+    bundle.expect_success(&["delete", "c"]);
     // go-runc rejects a fourth line and identifies each line by its first word.
-    let version = bundle.succeed(&["--version"]);
+    let version = bundle.expect_success(&["--version"]);
     let lines: Vec<&str> = version.lines().collect();
     assert_eq!(lines.len(), 3, "{version}");
     assert!(lines[0].starts_with("bulkhead-runtime version "), "{version}");
@@ -254,28 +261,28 @@ fn engines_read_back_the_fields_and_words_that_they_look_for() {
 }
 
 #[test]
-fn checkpoints_are_refused_in_each_engines_words() {
+fn checkpoint_and_restore_are_rejected_for_each_engine() {
     let bundle = Bundle::new("engine-criu", "exec sleep 1000");
     bundle.create(&["create", "c"]);
-    bundle.succeed(&["start", "c"]);
+    bundle.expect_success(&["start", "c"]);
     let images = ["--image-path", "x", "--work-path", "y"];
     for (verb, flags) in [
         ("checkpoint", &["--file-locks", "--leave-running"][..]),
         ("checkpoint", &["--leave-running=true"]),
         ("restore", &["--bundle", ".", "--pid-file", "pid", "--detach"]),
     ] {
-        let said = bundle.fail(&[&[verb][..], &images, flags, &["c"]].concat());
-        assert!(said.contains("not supported"), "{said}");
+        let output_text = bundle.expect_failure(&[&[verb][..], &images, flags, &["c"]].concat());
+        assert!(output_text.contains("not supported"), "{output_text}");
     }
     // podman uses this call to detect checkpoint support.
-    bundle.fail(&["checkpoint", "--help"]);
+    bundle.expect_failure(&["checkpoint", "--help"]);
     assert_eq!(bundle.status(), "running");
 }
 
 #[test]
-fn features_tell_what_containerd_asks_for() {
+fn features_include_the_fields_that_containerd_reads() {
     let bundle = Bundle::new("engine-features", "true");
-    let features: Value = serde_json::from_str(&bundle.succeed(&["features"])).unwrap();
+    let features: Value = serde_json::from_str(&bundle.expect_success(&["features"])).unwrap();
     for field in ["/ociVersionMin", "/ociVersionMax"] {
         assert!(features.pointer(field).unwrap().is_string(), "{field}");
     }
@@ -317,18 +324,18 @@ fn features_tell_what_containerd_asks_for() {
 
 /// podman's `--cgroups disabled`.
 #[test]
-fn a_container_without_a_cgroup_stays_in_its_creators() {
+fn disabled_cgroup_manager_keeps_the_caller_cgroup() {
     let bundle = Bundle::new("engine-nocgroup", "exec sleep 1000");
     let disabled = ["--cgroup-manager", "disabled"];
     bundle.create(&[&disabled[..], &["create", "c"]].concat());
-    bundle.succeed(&["start", "c"]);
-    let state: Value = serde_json::from_str(&bundle.succeed(&["state", "c"])).unwrap();
+    bundle.expect_success(&["start", "c"]);
+    let state: Value = serde_json::from_str(&bundle.expect_success(&["state", "c"])).unwrap();
     let groups = |pid: &str| fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap();
     assert_eq!(groups(&state["pid"].to_string()), groups("self"));
-    bundle.succeed(&["exec", "c", "/bin/true"]);
-    assert!(bundle.fail(&["pause", "c"]).contains("has no cgroup"));
-    bundle.succeed(&["delete", "--force", "c"]);
-    bundle.change(|config| config["linux"]["resources"] = json!({ "pids": { "limit": 5 } }));
-    let said = bundle.fail(&[&disabled[..], &["run", "c"]].concat());
-    assert!(said.contains("linux.resources"), "{said}");
+    bundle.expect_success(&["exec", "c", "/bin/true"]);
+    assert!(bundle.expect_failure(&["pause", "c"]).contains("has no cgroup"));
+    bundle.expect_success(&["delete", "--force", "c"]);
+    bundle.edit_config(|config| config["linux"]["resources"] = json!({ "pids": { "limit": 5 } }));
+    let output_text = bundle.expect_failure(&[&disabled[..], &["run", "c"]].concat());
+    assert!(output_text.contains("linux.resources"), "{output_text}");
 }

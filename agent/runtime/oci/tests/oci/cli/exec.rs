@@ -10,22 +10,22 @@ use serde_json::{Value, json};
 
 use crate::support::bundle::{self, Bundle};
 
-fn started(name: &str) -> Bundle {
+fn start_container(name: &str) -> Bundle {
     let bundle = Bundle::new(name, "exec sleep 1000");
     bundle.create(&["create", "c"]);
-    bundle.succeed(&["start", "c"]);
+    bundle.expect_success(&["start", "c"]);
     bundle.wait_status("running");
     bundle
 }
 
 #[test]
-fn exec_takes_user_groups_directory_environment_and_capabilities() {
-    let bundle = started("exec");
+fn exec_applies_user_groups_cwd_env_and_capabilities() {
+    let bundle = start_container("exec");
     let exec = |flags: &[&str], script: &str| {
         let mut words = vec!["exec"];
         words.extend(flags);
         words.extend(["c", "/bin/sh", "-c", script]);
-        bundle.succeed(&words)
+        bundle.expect_success(&words)
     };
     let out = exec(
         &[
@@ -63,7 +63,7 @@ fn exec_takes_user_groups_directory_environment_and_capabilities() {
     whole["args"] = json!(["/bin/sh", "-c", "grep NoNewPrivs /proc/self/status"]);
     whole["noNewPrivileges"] = json!(false);
     fs::write(&process, whole.to_string()).unwrap();
-    let out = bundle.succeed(&["exec", "--process", process.to_str().unwrap(), "c"]);
+    let out = bundle.expect_success(&["exec", "--process", process.to_str().unwrap(), "c"]);
     assert_eq!(out, "NoNewPrivs:\t0\n");
     assert!(exec(&["--no-new-privs"], "grep NoNewPrivs /proc/self/status").ends_with("1\n"));
     for (program, code) in [("/no/such", 127), ("nosuch", 127), ("/etc", 126)] {
@@ -86,26 +86,26 @@ fn exec_takes_user_groups_directory_environment_and_capabilities() {
 }
 
 #[test]
-fn a_process_of_a_file_has_what_it_leaves_out_from_the_containers() {
-    let look = "grep -E '^Cap(Inh|Prm|Eff|Bnd|Amb):' /proc/self/status; ulimit -n";
-    let bundle = Bundle::new("silent", &format!("{look}; exec sleep 1000"));
-    bundle.change(|config| {
+fn process_file_inherits_unset_fields_from_the_container() {
+    let probe = "grep -E '^Cap(Inh|Prm|Eff|Bnd|Amb):' /proc/self/status; ulimit -n";
+    let bundle = Bundle::new("silent", &format!("{probe}; exec sleep 1000"));
+    bundle.edit_config(|config| {
         let rlimits = json!([{ "type": "RLIMIT_NOFILE", "soft": 77, "hard": 88 }]);
         config["process"]["rlimits"] = rlimits;
     });
     bundle.create(&["create", "c"]);
-    bundle.succeed(&["start", "c"]);
-    bundle.wait_until("the program's output", || bundle.out().ends_with("77\n"));
+    bundle.expect_success(&["start", "c"]);
+    bundle.wait_until("the program's output", || bundle.output().ends_with("77\n"));
     let process = bundle.path().join("process.json");
-    let silent = json!({ "user": { "uid": 0, "gid": 0 }, "cwd": "/", "args": ["/bin/sh", "-c", look] });
+    let silent = json!({ "user": { "uid": 0, "gid": 0 }, "cwd": "/", "args": ["/bin/sh", "-c", probe] });
     fs::write(&process, silent.to_string()).unwrap();
-    let out = bundle.succeed(&["exec", "--process", process.to_str().unwrap(), "c"]);
-    assert_eq!(out, bundle.out());
+    let out = bundle.expect_success(&["exec", "--process", process.to_str().unwrap(), "c"]);
+    assert_eq!(out, bundle.output());
 }
 
 #[test]
-fn flags_and_a_program_hold_against_the_process_of_a_file() {
-    let bundle = started("override");
+fn flags_and_program_override_the_process_file() {
+    let bundle = start_container("override");
     let script = "echo $(id -u) $(pwd) $A $B; test -t 0 && echo terminal";
     let told = json!({
         "user": { "uid": 0, "gid": 0 }, "cwd": "/", "args": ["/bin/sh", "-c", format!("{script}; true")],
@@ -115,7 +115,7 @@ fn flags_and_a_program_hold_against_the_process_of_a_file() {
     fs::write(&process, told.to_string()).unwrap();
     let exec = |flags: &[&str], program: &[&str]| {
         let file = ["exec", "--process", process.to_str().unwrap()];
-        bundle.succeed(&[&file[..], flags, &["c"], program].concat())
+        bundle.expect_success(&[&file[..], flags, &["c"], program].concat())
     };
     assert_eq!(exec(&[], &[]), "0 / file file\n");
     let flags = ["--cwd", "/tmp", "--env", "B=flag", "--user", "7"];
@@ -128,8 +128,8 @@ fn flags_and_a_program_hold_against_the_process_of_a_file() {
 }
 
 #[test]
-fn detached_exec_writes_its_pid_and_goes_on() {
-    let bundle = started("detach");
+fn detached_exec_writes_its_pid_and_keeps_running() {
+    let bundle = start_container("detach");
     let status = bundle
         .command(&[
             "exec",
@@ -147,39 +147,54 @@ fn detached_exec_writes_its_pid_and_goes_on() {
         .unwrap();
     assert!(status.success());
     let pid = fs::read_to_string(bundle.path().join("exec.pid")).unwrap();
-    let pids: Vec<i32> = serde_json::from_str(&bundle.succeed(&["ps", "-f", "json", "c"])).unwrap();
+    let pids: Vec<i32> = serde_json::from_str(&bundle.expect_success(&["ps", "-f", "json", "c"])).unwrap();
     assert!(
         pids.len() == 2 && pids.contains(&pid.parse().unwrap()),
         "{pids:?} {pid}"
     );
-    let table = bundle.succeed(&["ps", "c"]);
+    let table = bundle.expect_success(&["ps", "c"]);
     assert_eq!(table.lines().count(), 3, "{table}");
-    assert!(bundle.succeed(&["ps", "c", "-o", "pid,comm"]).contains("sleep"));
-    // Every process of the container receives the signal.
-    bundle.succeed(&["kill", "--all", "c", "KILL"]);
-    bundle.wait_status("stopped");
-    assert_eq!(bundle.succeed(&["ps", "--format", "json", "c"]).trim(), "[]");
     assert!(
         bundle
-            .fail(&["exec", "c", "true"])
+            .expect_success(&["ps", "c", "-o", "pid,comm"])
+            .contains("sleep")
+    );
+    // Every process of the container receives the signal.
+    bundle.expect_success(&["kill", "--all", "c", "KILL"]);
+    bundle.wait_status("stopped");
+    assert_eq!(
+        bundle.expect_success(&["ps", "--format", "json", "c"]).trim(),
+        "[]"
+    );
+    assert!(
+        bundle
+            .expect_failure(&["exec", "c", "true"])
             .contains("container not running")
     );
-    assert!(bundle.fail(&["pause", "c"]).contains("container not running"));
     assert!(
         bundle
-            .fail(&["update", "--pids-limit", "5", "c"])
+            .expect_failure(&["pause", "c"])
+            .contains("container not running")
+    );
+    assert!(
+        bundle
+            .expect_failure(&["update", "--pids-limit", "5", "c"])
             .contains("container not running")
     );
 }
 
 #[test]
-fn a_terminal_comes_over_the_console_socket_or_to_the_caller() {
+fn terminal_is_sent_to_the_console_socket_or_relayed() {
     let bundle = Bundle::new("terminal", "test -t 0 && test -t 1 && stty size; exec sleep 1000");
-    bundle.change(|config| {
+    bundle.edit_config(|config| {
         config["process"]["terminal"] = json!(true);
         config["process"]["consoleSize"] = json!({ "height": 11, "width": 22 });
     });
-    assert!(bundle.fail(&["create", "c"]).contains("cannot allocate tty"));
+    assert!(
+        bundle
+            .expect_failure(&["create", "c"])
+            .contains("cannot allocate tty")
+    );
     let path = bundle.path().join("console");
     let listener = UnixListener::bind(&path).unwrap();
     bundle.create(&["create", "--console-socket", path.to_str().unwrap(), "c"]);
@@ -187,7 +202,7 @@ fn a_terminal_comes_over_the_console_socket_or_to_the_caller() {
     let mut name = [0; 64];
     let (_, mut fds) = sys::socket::recv_fds(socket.as_fd(), &mut name).unwrap();
     let mut master = fs::File::from(fds.pop().unwrap());
-    bundle.succeed(&["start", "c"]);
+    bundle.expect_success(&["start", "c"]);
     let mut size = [0; 7];
     master.read_exact(&mut size).unwrap();
     assert_eq!(&size, b"11 22\r\n");
@@ -208,7 +223,7 @@ fn a_terminal_comes_over_the_console_socket_or_to_the_caller() {
 }
 
 #[test]
-fn who_asks_is_sent_the_processs_descriptor() {
+fn pidfd_is_sent_to_the_pidfd_socket() {
     let bundle = Bundle::new("pidfd", "exec sleep 1000");
     let path = bundle.path().join("pidfd");
     let listener = UnixListener::bind(&path).unwrap();
@@ -222,7 +237,7 @@ fn who_asks_is_sent_the_processs_descriptor() {
         pid.unwrap().trim().to_owned()
     };
     bundle.create(&["run", "--detach", "--pidfd-socket", path, "c"]);
-    let state: Value = serde_json::from_str(&bundle.succeed(&["state", "c"])).unwrap();
+    let state: Value = serde_json::from_str(&bundle.expect_success(&["state", "c"])).unwrap();
     assert_eq!(sent(), state["pid"].to_string());
     let file = bundle.path().join("pid");
     let exec = [
@@ -236,17 +251,20 @@ fn who_asks_is_sent_the_processs_descriptor() {
     ];
     bundle.create(&[&exec[..], &["sleep", "1000"]].concat());
     assert_eq!(sent(), fs::read_to_string(file).unwrap());
-    let nobody = bundle.fail(&["exec", "--pidfd-socket", "/nowhere", "c", "true"]);
+    let nobody = bundle.expect_failure(&["exec", "--pidfd-socket", "/nowhere", "c", "true"]);
     assert!(nobody.contains("/nowhere"), "{nobody}");
 }
 
 /// Between create and start, the init process is still the runtime (CVE-2016-9962, CVE-2019-5736, CVE-2024-21626).
 #[test]
-fn what_runs_in_a_created_container_sees_nothing_of_the_runtime() {
+fn exec_in_a_created_container_cannot_inspect_the_runtime() {
     let bundle = Bundle::new("created", "true");
     bundle.create(&["create", "c"]);
-    let look = "for f in /proc/1/fd/* /proc/1/exe /proc/1/root /proc/1/cwd; do readlink $f && echo seen; done; echo done";
-    assert_eq!(bundle.succeed(&["exec", "c", "/bin/sh", "-c", look]), "done\n");
+    let probe = "for f in /proc/1/fd/* /proc/1/exe /proc/1/root /proc/1/cwd; do readlink $f && echo seen; done; echo done";
+    assert_eq!(
+        bundle.expect_success(&["exec", "c", "/bin/sh", "-c", probe]),
+        "done\n"
+    );
     // Even a process with ptrace access finds no host file, only the standard streams and the FIFO.
     let mut looker = json!({ "user": { "uid": 0, "gid": 0 }, "cwd": "/", "args": ["/bin/sh", "-c", "ls /proc/1/fd | wc -l"] });
     let capabilities = json!(["CAP_SYS_PTRACE", "CAP_DAC_READ_SEARCH", "CAP_DAC_OVERRIDE"]);
@@ -254,12 +272,12 @@ fn what_runs_in_a_created_container_sees_nothing_of_the_runtime() {
         json!({ "bounding": capabilities, "effective": capabilities, "permitted": capabilities });
     let process = bundle.path().join("process.json");
     fs::write(&process, looker.to_string()).unwrap();
-    let count = bundle.succeed(&["exec", "--process", process.to_str().unwrap(), "c"]);
+    let count = bundle.expect_success(&["exec", "--process", process.to_str().unwrap(), "c"]);
     assert_eq!(count, "4\n");
 }
 
 #[test]
-fn descriptors_are_passed_as_told_and_no_others() {
+fn only_requested_descriptors_are_passed() {
     let bundle = Bundle::new(
         "fds",
         "ls /proc/self/fd | wc -l; cat <&3; echo $LISTEN_FDS $LISTEN_PID",
@@ -274,7 +292,7 @@ fn descriptors_are_passed_as_told_and_no_others() {
             "exec 3<{} 4<{}; {before} exec {} --root {} run {flags} c",
             file.display(),
             other.display(),
-            bundle::runtime(),
+            bundle::runtime_binary(),
             state.display()
         );
         let output = Command::new("sh")

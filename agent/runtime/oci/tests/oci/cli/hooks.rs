@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use crate::support::bundle::{self, Bundle};
 
 /// Returns a host hook that records its state, environment and namespaces in the bundle directory.
-fn tells(bundle: &Bundle, point: &str) -> Value {
+fn recording_hook(bundle: &Bundle, point: &str) -> Value {
     let directory = bundle.path().display();
     let script = format!(
         "cat > {directory}/{point}.state; echo {point} >> {directory}/order; env > {directory}/{point}.env; \
@@ -22,7 +22,7 @@ fn tells(bundle: &Bundle, point: &str) -> Value {
     })
 }
 
-fn own(kind: &str) -> String {
+fn own_namespace(kind: &str) -> String {
     fs::read_link(format!("/proc/self/ns/{kind}"))
         .unwrap()
         .display()
@@ -31,14 +31,14 @@ fn own(kind: &str) -> String {
 
 /// runtime-spec 1.2, config.md, POSIX-platform Hooks; runtime.md, Lifecycle.
 #[test]
-fn hooks_run_in_their_order_with_the_state_and_in_their_namespaces() {
+fn hooks_run_in_lifecycle_order_with_state_and_namespaces() {
     let bundle = Bundle::new("hooks", "echo program >> /order; exec sleep 1000");
     let root = bundle.path().join("rootfs");
-    bundle.change(|config| {
+    bundle.edit_config(|config| {
         config["annotations"] = json!({ "a.b": "c" });
         config["hooks"] = json!({});
         for point in ["prestart", "createRuntime", "createContainer", "poststart", "poststop"] {
-            config["hooks"][point] = json!([tells(&bundle, point)]);
+            config["hooks"][point] = json!([recording_hook(&bundle, point)]);
         }
         // This hook's path and all of its files resolve in the container.
         let script = "cat > /started.state; echo startContainer >> /order; env > /started.env; id -u > /started.uid; \
@@ -78,11 +78,11 @@ fn hooks_run_in_their_order_with_the_state_and_in_their_namespaces() {
         let ours = point != "createContainer";
         for kind in ["mnt", "uts"] {
             let seen = file(&format!("{point}.{kind}"));
-            assert_eq!(seen.trim() == own(kind), ours, "{point} {kind}");
+            assert_eq!(seen.trim() == own_namespace(kind), ours, "{point} {kind}");
         }
     }
     assert!(!root.join("order").exists(), "the program runs at start only");
-    bundle.succeed(&["start", "c"]);
+    bundle.expect_success(&["start", "c"]);
     assert_eq!(
         fs::read_to_string(root.join("order")).unwrap(),
         "startContainer\nprogram\n"
@@ -106,9 +106,9 @@ fn hooks_run_in_their_order_with_the_state_and_in_their_namespaces() {
     );
     assert_eq!(state("poststart.state")["status"], "running");
     assert!(!bundle.path().join("poststop.state").exists());
-    bundle.succeed(&["kill", "c", "KILL"]);
+    bundle.expect_success(&["kill", "c", "KILL"]);
     bundle.wait_status("stopped");
-    bundle.succeed(&["delete", "c"]);
+    bundle.expect_success(&["delete", "c"]);
     assert_eq!(state("poststop.state")["status"], "stopped");
     assert_eq!(
         file("order"),
@@ -119,7 +119,7 @@ fn hooks_run_in_their_order_with_the_state_and_in_their_namespaces() {
 /// config.md: "Hooks MUST be called in the listed order"; poststart "after the user-specified process is executed but before
 /// the start operation returns", poststop "after the container is deleted but before the delete operation returns".
 #[test]
-fn hooks_of_one_point_run_in_the_listed_order_and_at_their_time() {
+fn hooks_of_one_point_run_in_the_listed_order() {
     let bundle = Bundle::new("hook-order", "echo $$ > /runs; exec sleep 1000");
     let directory = bundle.path().display().to_string();
     let root = bundle.path().join("rootfs");
@@ -131,7 +131,7 @@ fn hooks_of_one_point_run_in_the_listed_order_and_at_their_time() {
         "poststart",
         "poststop",
     ];
-    bundle.change(|config| {
+    bundle.edit_config(|config| {
         config["hooks"] = json!({});
         for point in points {
             let place = if point == "startContainer" { "" } else { &directory };
@@ -156,31 +156,31 @@ fn hooks_of_one_point_run_in_the_listed_order_and_at_their_time() {
     };
     bundle.create(&["create", "c"]);
     assert_eq!(order(), lines(&points[..3]));
-    bundle.succeed(&["start", "c"]);
+    bundle.expect_success(&["start", "c"]);
     assert_eq!(read(root.join("order")), lines(&["startContainer"]));
     // The third hook has seen the program's output.
     let started = lines(&points[..3]) + "poststart 1\npoststart 2\n1\n";
     assert_eq!(order(), started);
-    bundle.succeed(&["delete", "--force", "c"]);
+    bundle.expect_success(&["delete", "--force", "c"]);
     assert_eq!(order(), started + "poststop 1\npoststop 2\n");
 }
 
 /// runtime.md, Lifecycle 3 to 5: "MUST generate an error, stop the container, and continue the lifecycle at step 12".
 #[test]
-fn a_hook_that_fails_at_create_undoes_it_and_tells_the_poststop_hooks() {
+fn failed_create_hook_rolls_back_and_runs_poststop() {
     for point in ["prestart", "createRuntime", "createContainer"] {
         let bundle = Bundle::new(&format!("fail-{point}"), "true");
-        bundle.change(|config| {
-            config["hooks"] = json!({ "poststop": [tells(&bundle, "poststop")] });
+        bundle.edit_config(|config| {
+            config["hooks"] = json!({ "poststop": [recording_hook(&bundle, "poststop")] });
             config["hooks"][point] = json!([
                 { "path": "/bin/busybox", "args": ["sh", "-c", "echo so bad >&2; exit 7"] },
-                tells(&bundle, "second"),
+                recording_hook(&bundle, "second"),
             ]);
         });
-        let said = bundle.fail(&["create", "c"]);
+        let stderr = bundle.expect_failure(&["create", "c"]);
         assert!(
-            said.contains(point) && said.contains("so bad") && said.contains('7'),
-            "{said}"
+            stderr.contains(point) && stderr.contains("so bad") && stderr.contains('7'),
+            "{stderr}"
         );
         assert!(
             !bundle.path().join("second.state").exists(),
@@ -195,27 +195,31 @@ fn a_hook_that_fails_at_create_undoes_it_and_tells_the_poststop_hooks() {
 #[test]
 fn a_start_container_hook_that_fails_stops_the_container() {
     let bundle = Bundle::new("fail-start", "echo ran > /ran; exec sleep 1000");
-    bundle.change(|config| {
+    bundle.edit_config(|config| {
         config["hooks"] = json!({ "startContainer": [{ "path": "/bin/false" }] });
     });
     bundle.create(&["create", "c"]);
-    assert!(bundle.fail(&["start", "c"]).contains("startContainer"));
+    assert!(bundle.expect_failure(&["start", "c"]).contains("startContainer"));
     bundle.wait_status("stopped");
     assert!(!bundle.path().join("rootfs/ran").exists());
-    bundle.succeed(&["delete", "c"]);
+    bundle.expect_success(&["delete", "c"]);
     // A missing executable is also an error. The path resolves in the container.
-    bundle.change(|config| {
+    bundle.edit_config(|config| {
         config["hooks"] = json!({ "startContainer": [{ "path": "/usr/bin/env" }] });
     });
-    assert!(bundle.fail(&["run", "c"]).contains("no such file or directory"));
-    bundle.fail(&["state", "c"]);
+    assert!(
+        bundle
+            .expect_failure(&["run", "c"])
+            .contains("no such file or directory")
+    );
+    bundle.expect_failure(&["state", "c"]);
 }
 
 /// The container's seccomp filter applies to the hook, and the error names the signal that killed it.
 #[test]
-fn a_hook_that_the_filter_ends_is_named_with_its_signal() {
+fn hook_killed_by_seccomp_is_reported_with_its_signal() {
     let bundle = Bundle::new("filtered-hook", "true");
-    bundle.change(|config| {
+    bundle.edit_config(|config| {
         config["linux"]["seccomp"] = json!({
             "defaultAction": "SCMP_ACT_ALLOW",
             "syscalls": [{ "names": ["mkdir", "mkdirat"], "action": "SCMP_ACT_KILL" }],
@@ -225,21 +229,21 @@ fn a_hook_that_the_filter_ends_is_named_with_its_signal() {
             "startContainer": [{ "path": "/bin/mkdir", "args": ["mkdir", "/tmp/made"] }],
         });
     });
-    let said = bundle.fail(&["run", "c"]);
+    let stderr = bundle.expect_failure(&["run", "c"]);
     for words in ["error running startContainer hook", "bad system call"] {
-        assert!(said.contains(words), "{said}");
+        assert!(stderr.contains(words), "{stderr}");
     }
 }
 
 /// runtime.md, Lifecycle 9 and 13: "MUST log a warning, but the remaining hooks and lifecycle continue".
 #[test]
-fn hooks_that_fail_after_the_start_are_warnings() {
+fn failed_poststart_and_poststop_hooks_are_warnings() {
     let bundle = Bundle::new("fail-post", "exit 5");
-    bundle.change(|config| {
+    bundle.edit_config(|config| {
         let bad = json!({ "path": "/bin/false" });
         config["hooks"] = json!({
-            "poststart": [bad, tells(&bundle, "poststart")],
-            "poststop": [bad, tells(&bundle, "poststop")],
+            "poststart": [bad, recording_hook(&bundle, "poststart")],
+            "poststop": [bad, recording_hook(&bundle, "poststop")],
         });
     });
     let log = bundle.path().join("log");
@@ -258,16 +262,17 @@ fn hooks_that_fail_after_the_start_are_warnings() {
 
 /// runtime.md, Lifecycle 9, since 1.3: "MUST generate an error, stop the container".
 #[test]
-fn a_poststart_hook_that_fails_stops_a_container_of_the_newer_version() {
+fn failed_poststart_hook_stops_the_container_in_spec_1_3() {
     let bundle = Bundle::new("fail-poststart", "exec sleep 1000");
-    bundle.change(|config| {
+    bundle.edit_config(|config| {
         config["ociVersion"] = json!("1.3.0");
-        config["hooks"] = json!({ "poststart": [{ "path": "/bin/false" }, tells(&bundle, "poststart")] });
+        config["hooks"] =
+            json!({ "poststart": [{ "path": "/bin/false" }, recording_hook(&bundle, "poststart")] });
     });
     bundle.create(&["create", "c"]);
     assert!(
         bundle
-            .fail(&["start", "c"])
+            .expect_failure(&["start", "c"])
             .contains("error running poststart hook #0")
     );
     assert_eq!(bundle.status(), "stopped");
@@ -277,9 +282,9 @@ fn a_poststart_hook_that_fails_stops_a_container_of_the_newer_version() {
 /// A hook without its own environment gets the runtime's. A hook in the container's namespaces runs in the container's root
 /// directory.
 #[test]
-fn hooks_have_the_runtimes_environment_and_the_root_as_directory() {
+fn hooks_default_to_the_runtime_env_and_rootfs_cwd() {
     let bundle = Bundle::new("hook-defaults", "cat /seen");
-    bundle.change(|config| {
+    bundle.edit_config(|config| {
         let hook = |script: &str| json!([{ "path": "/bin/sh", "args": ["sh", "-c", script] }]);
         config["hooks"] = json!({
             "createRuntime": hook("test \"$MARK\" = here"),
@@ -295,23 +300,25 @@ fn hooks_have_the_runtimes_environment_and_the_root_as_directory() {
 }
 
 #[test]
-fn a_hook_that_takes_too_long_is_ended_and_one_may_ask_for_the_state() {
+fn hook_is_killed_on_timeout_and_can_query_the_state() {
     let bundle = Bundle::new("timeout", "true");
     let directory = bundle.path().display().to_string();
     for point in ["createRuntime", "createContainer"] {
-        bundle.change(|config| {
+        bundle.edit_config(|config| {
             config["hooks"] = json!({});
             config["hooks"][point] =
                 json!([{ "path": "/bin/busybox", "args": ["sleep", "1000"], "timeout": 1 }]);
         });
         assert!(
-            bundle.fail(&["create", "c"]).contains("timed out after 1 s"),
+            bundle
+                .expect_failure(&["create", "c"])
+                .contains("timed out after 1 s"),
             "{point}"
         );
     }
-    bundle.change(|config| {
+    bundle.edit_config(|config| {
         let asks = json!({
-            "path": bundle::runtime(),
+            "path": bundle::runtime_binary(),
             "args": ["bulkhead-runtime", "--root", format!("{directory}/state"), "state", "c"],
             "timeout": 60,
         });
@@ -321,13 +328,17 @@ fn a_hook_that_takes_too_long_is_ended_and_one_may_ask_for_the_state() {
 }
 
 #[test]
-fn hooks_that_the_specification_forbids_are_refused() {
+fn create_rejects_invalid_hooks() {
     let bundle = Bundle::new("bad", "true");
     for hook in [
         json!({ "path": "bin/true" }),
         json!({ "path": "/bin/true", "timeout": 0 }),
     ] {
-        bundle.change(|config| config["hooks"] = json!({ "poststop": [hook] }));
-        assert!(bundle.fail(&["create", "c"]).contains("hooks.poststop[0]"));
+        bundle.edit_config(|config| config["hooks"] = json!({ "poststop": [hook] }));
+        assert!(
+            bundle
+                .expect_failure(&["create", "c"])
+                .contains("hooks.poststop[0]")
+        );
     }
 }

@@ -9,14 +9,14 @@ use serde_json::{Value, json};
 use crate::support::bundle::Bundle;
 
 fn state(bundle: &Bundle) -> Value {
-    serde_json::from_str(&bundle.succeed(&["state", "c"])).unwrap()
+    serde_json::from_str(&bundle.expect_success(&["state", "c"])).unwrap()
 }
 
 /// State: `ociVersion`, `id`, `status`, `pid`, `bundle` are REQUIRED, `annotations` are the configuration's.
 #[test]
-fn the_state_has_what_the_specification_requires() {
+fn state_has_the_required_fields() {
     let bundle = Bundle::new("state", "exec sleep 1000");
-    bundle.change(|config| config["annotations"] = json!({ "org.example.key": "", "k": "v" }));
+    bundle.edit_config(|config| config["annotations"] = json!({ "org.example.key": "", "k": "v" }));
     bundle.create(&["create", "c"]);
     let first = state(&bundle);
     let pid = first["pid"].as_i64().unwrap();
@@ -29,12 +29,12 @@ fn the_state_has_what_the_specification_requires() {
     }
     let version = first["ociVersion"].as_str().unwrap();
     assert_eq!(version.split('.').count(), 3, "{version}");
-    bundle.succeed(&["start", "c"]);
+    bundle.expect_success(&["start", "c"]);
     assert_eq!(
         (&state(&bundle)["status"], &state(&bundle)["pid"]),
         (&json!("running"), &json!(pid))
     );
-    bundle.succeed(&["kill", "c", "KILL"]);
+    bundle.expect_success(&["kill", "c", "KILL"]);
     bundle.wait_status("stopped");
 }
 
@@ -44,7 +44,7 @@ fn the_state_has_what_the_specification_requires() {
 fn operations_without_a_container_are_errors() {
     let bundle = Bundle::new("nobody", "true");
     for verb in ["state", "create", "start", "kill", "delete"] {
-        assert!(!bundle.fail(&[verb]).is_empty(), "{verb}");
+        assert!(!bundle.expect_failure(&[verb]).is_empty(), "{verb}");
     }
     for call in [
         &["state", "c"][..],
@@ -52,30 +52,30 @@ fn operations_without_a_container_are_errors() {
         &["kill", "c", "9"],
         &["delete", "c"],
     ] {
-        assert!(bundle.fail(call).contains("does not exist"), "{call:?}");
+        assert!(bundle.expect_failure(call).contains("does not exist"), "{call:?}");
     }
     for id in ["", "a/b", "..", "a b", "\u{e9}"] {
-        bundle.fail(&["create", id]);
+        bundle.expect_failure(&["create", id]);
     }
     // Create: the bundle is missing or has no configuration.
-    bundle.fail(&["create", "--bundle", "/no/such", "c"]);
+    bundle.expect_failure(&["create", "--bundle", "/no/such", "c"]);
     let empty = tempfile::tempdir().unwrap();
-    let said = bundle.fail(&["create", "--bundle", empty.path().to_str().unwrap(), "c"]);
-    assert!(said.contains("config.json"), "{said}");
-    bundle.fail(&["state", "c"]);
+    let stderr = bundle.expect_failure(&["create", "--bundle", empty.path().to_str().unwrap(), "c"]);
+    assert!(stderr.contains("config.json"), "{stderr}");
+    bundle.expect_failure(&["state", "c"]);
 }
 
 /// Create: if the ID is in use, "a new container MUST NOT be created", and the existing container is unchanged.
 #[test]
-fn a_taken_id_makes_nothing_and_changes_nothing() {
+fn duplicate_id_is_rejected_without_side_effects() {
     let bundle = Bundle::new("taken", "exec sleep 1000");
     bundle.create(&["create", "c"]);
     let before = state(&bundle);
     let other = Bundle::new("taken-other", "true");
-    let said = bundle.fail(&["create", "--bundle", other.path().to_str().unwrap(), "c"]);
-    assert!(said.contains("already exists"), "{said}");
+    let stderr = bundle.expect_failure(&["create", "--bundle", other.path().to_str().unwrap(), "c"]);
+    assert!(stderr.contains("already exists"), "{stderr}");
     assert_eq!(state(&bundle), before);
-    bundle.succeed(&["delete", "c"]);
+    bundle.expect_success(&["delete", "c"]);
     // Delete: "Once a container is deleted its ID MAY be used by a subsequent container".
     bundle.create(&["create", "c"]);
     assert_ne!(state(&bundle)["pid"], before["pid"]);
@@ -84,43 +84,43 @@ fn a_taken_id_makes_nothing_and_changes_nothing() {
 /// Lifecycle 2: "Any updates to config.json after this step MUST NOT affect the container". `process` does not run before start,
 /// and start runs the process as it was configured at create.
 #[test]
-fn what_was_said_at_create_is_what_runs() {
+fn config_changes_after_create_have_no_effect() {
     let bundle = Bundle::new("updates", "hostname; echo first > /ran; exec sleep 1000");
-    bundle.change(|config| config["hostname"] = json!("before"));
+    bundle.edit_config(|config| config["hostname"] = json!("before"));
     bundle.create(&["create", "c"]);
-    bundle.change(|config| {
+    bundle.edit_config(|config| {
         config["hostname"] = json!("after");
         config["process"]["args"] = json!(["/bin/sh", "-c", "echo second > /ran"]);
     });
     let ran = bundle.path().join("rootfs/ran");
     assert!(!ran.exists());
-    bundle.succeed(&["start", "c"]);
+    bundle.expect_success(&["start", "c"]);
     bundle.wait_until("it runs", || {
         fs::read_to_string(&ran).is_ok_and(|text| text == "first\n")
     });
-    assert_eq!(bundle.out(), "before\n");
+    assert_eq!(bundle.output(), "before\n");
 }
 
 /// Start: "MUST generate an error if `process` was not set", which is OPTIONAL for create.
 #[test]
 fn a_container_without_a_process_is_created_and_never_started() {
     let bundle = Bundle::new("bare", "true");
-    bundle.change(|config| drop(config.as_object_mut().unwrap().remove("process")));
-    assert!(bundle.fail(&["run", "c"]).contains("process"));
-    bundle.fail(&["state", "c"]);
+    bundle.edit_config(|config| drop(config.as_object_mut().unwrap().remove("process")));
+    assert!(bundle.expect_failure(&["run", "c"]).contains("process"));
+    bundle.expect_failure(&["state", "c"]);
     bundle.create(&["create", "c"]);
     assert_eq!(bundle.status(), "created");
-    assert!(bundle.fail(&["start", "c"]).contains("process"));
+    assert!(bundle.expect_failure(&["start", "c"]).contains("process"));
     assert_eq!(bundle.status(), "created");
     // The rest of the configuration is applied.
     assert!(
         bundle
-            .succeed(&["exec", "c", "/bin/ls", "/proc/self"])
+            .expect_success(&["exec", "c", "/bin/ls", "/proc/self"])
             .contains("status")
     );
-    bundle.succeed(&["kill", "c", "KILL"]);
+    bundle.expect_success(&["kill", "c", "KILL"]);
     bundle.wait_status("stopped");
-    bundle.succeed(&["delete", "c"]);
+    bundle.expect_success(&["delete", "c"]);
 }
 
 /// Start, Kill, Delete: in the wrong state, they "MUST have no effect on the container and MUST generate an error".
@@ -131,17 +131,17 @@ fn operations_in_the_wrong_state_have_no_effect() {
         "trap 'echo got' USR1; echo ready; while :; do sleep 0.01; done",
     );
     bundle.create(&["create", "c"]);
-    bundle.succeed(&["start", "c"]);
-    bundle.wait_until("it is ready", || bundle.out() == "ready\n");
+    bundle.expect_success(&["start", "c"]);
+    bundle.wait_until("it is ready", || bundle.output() == "ready\n");
     let running = state(&bundle);
-    bundle.fail(&["start", "c"]);
-    bundle.fail(&["delete", "c"]);
+    bundle.expect_failure(&["start", "c"]);
+    bundle.expect_failure(&["delete", "c"]);
     assert_eq!(state(&bundle), running);
     // Kill: "MUST send the specified signal to the container process".
-    bundle.succeed(&["kill", "c", "USR1"]);
-    bundle.wait_until("the signal arrives", || bundle.out() == "ready\ngot\n");
+    bundle.expect_success(&["kill", "c", "USR1"]);
+    bundle.wait_until("the signal arrives", || bundle.output() == "ready\ngot\n");
     assert_eq!(state(&bundle), running);
-    bundle.succeed(&["kill", "c", "KILL"]);
+    bundle.expect_success(&["kill", "c", "KILL"]);
     bundle.wait_status("stopped");
     let stopped = state(&bundle);
     for call in [
@@ -149,11 +149,11 @@ fn operations_in_the_wrong_state_have_no_effect() {
         &["kill", "c", "TERM"],
         &["kill", "c", "KILL"],
     ] {
-        bundle.fail(call);
+        bundle.expect_failure(call);
         assert_eq!(state(&bundle), stopped, "{call:?}");
     }
-    assert_eq!(bundle.out(), "ready\ngot\n");
-    bundle.succeed(&["delete", "c"]);
+    assert_eq!(bundle.output(), "ready\ngot\n");
+    bundle.expect_success(&["delete", "c"]);
 }
 
 /// Kill also works on a created container, with signals other than SIGKILL. That needs handlers, because the kernel drops
@@ -163,69 +163,69 @@ fn a_created_container_can_be_killed() {
     let bundle = Bundle::new("killcreated", "echo ran > /ran");
     for signal in ["KILL", "TERM", "INT", "HUP"] {
         bundle.create(&["create", "c"]);
-        bundle.succeed(&["kill", "c", signal]);
+        bundle.expect_success(&["kill", "c", signal]);
         bundle.wait_status("stopped");
-        assert!(bundle.fail(&["start", "c"]).contains("stopped"));
+        assert!(bundle.expect_failure(&["start", "c"]).contains("stopped"));
         assert!(!bundle.path().join("rootfs/ran").exists());
-        bundle.succeed(&["delete", "c"]);
+        bundle.expect_success(&["delete", "c"]);
     }
     // The program must not inherit the handlers. Use grep, because a shell installs its own.
     let look = ["/bin/grep", "-E", "^Sig(Blk|Ign|Cgt)", "/proc/self/status"];
-    bundle.change(|config| config["process"]["args"] = json!(look));
+    bundle.edit_config(|config| config["process"]["args"] = json!(look));
     bundle.create(&["create", "c"]);
-    bundle.succeed(&["start", "c"]);
+    bundle.expect_success(&["start", "c"]);
     bundle.wait_status("stopped");
     let none = ["SigBlk", "SigIgn", "SigCgt"].map(|set| format!("{set}:\t{:016x}\n", 0));
-    assert_eq!(bundle.out(), none.concat());
+    assert_eq!(bundle.output(), none.concat());
 }
 
 /// Without a private PID namespace, the init process's exit does not kill the other processes.
 #[test]
-fn what_has_outlived_its_first_process_is_killed() {
+fn sigkill_reaches_processes_that_outlive_init() {
     let bundle = Bundle::new("outlived", "sleep 1000 & exit 0");
-    bundle.change(|config| {
+    bundle.edit_config(|config| {
         let list = config["linux"]["namespaces"].as_array_mut().unwrap();
         list.retain(|one| one["type"] != "pid");
     });
     bundle.create(&["create", "c"]);
-    bundle.succeed(&["start", "c"]);
+    bundle.expect_success(&["start", "c"]);
     bundle.wait_status("stopped");
-    let left = || bundle.succeed(&["ps", "--format", "json", "c"]).trim() != "[]";
+    let left = || bundle.expect_success(&["ps", "--format", "json", "c"]).trim() != "[]";
     assert!(left());
     assert!(
         bundle
-            .fail(&["kill", "c", "TERM"])
+            .expect_failure(&["kill", "c", "TERM"])
             .contains("container not running")
     );
-    bundle.succeed(&["kill", "c", "KILL"]);
+    bundle.expect_success(&["kill", "c", "KILL"]);
     bundle.wait_until("all processes have exited", || !left());
     assert!(
         bundle
-            .fail(&["kill", "c", "KILL"])
+            .expect_failure(&["kill", "c", "KILL"])
             .contains("container not running")
     );
 }
 
 /// Delete: "MUST delete the resources that were created during the `create` step". Other resources "MUST NOT be deleted".
 #[test]
-fn delete_removes_what_create_made_and_nothing_else() {
+fn delete_removes_only_resources_from_create() {
     let bundle = Bundle::new("resources", "exec sleep 1000");
     let volume = bundle.path().join("volume");
     fs::create_dir(&volume).unwrap();
     fs::write(volume.join("kept"), "x").unwrap();
     let mounts = || fs::read_to_string("/proc/self/mountinfo").unwrap();
-    let (before, beside) = (mounts(), beside(&bundle));
-    bundle.change(|config| {
+    let (before, beside) = (mounts(), create_sibling_cgroups(&bundle));
+    bundle.edit_config(|config| {
         let mount = json!({ "destination": "/v", "source": volume, "options": ["rbind"] });
         config["mounts"].as_array_mut().unwrap().push(mount);
     });
     bundle.create(&["create", "c"]);
     let pid = state(&bundle)["pid"].as_i64().unwrap();
-    let groups: Vec<PathBuf> = groups(&bundle, "c");
+    let groups: Vec<PathBuf> = cgroup_directories(&bundle, "c");
     assert!(!groups.is_empty() && groups.iter().all(|group| group.exists()));
-    bundle.succeed(&["kill", "c", "KILL"]);
+    bundle.expect_success(&["kill", "c", "KILL"]);
     bundle.wait_status("stopped");
-    bundle.succeed(&["delete", "c"]);
+    bundle.expect_success(&["delete", "c"]);
     assert!(groups.iter().all(|group| !group.exists()), "{groups:?}");
     assert!(!fs::exists(format!("/proc/{pid}/ns/mnt")).unwrap());
     assert_eq!(fs::read_dir(bundle.path().join("state")).unwrap().count(), 0);
@@ -234,7 +234,7 @@ fn delete_removes_what_create_made_and_nothing_else() {
     assert!(beside.iter().all(|group| group.exists()));
 }
 
-fn groups(bundle: &Bundle, name: &str) -> Vec<PathBuf> {
+fn cgroup_directories(bundle: &Bundle, name: &str) -> Vec<PathBuf> {
     let layout = runtime::cgroup::Layout::detect().unwrap();
     runtime::cgroup::Cgroup::open(&layout, &bundle.cgroup.join(name))
         .unwrap()
@@ -242,8 +242,8 @@ fn groups(bundle: &Bundle, name: &str) -> Vec<PathBuf> {
 }
 
 /// Creates sibling cgroups that the runtime must not remove.
-fn beside(bundle: &Bundle) -> Vec<PathBuf> {
-    let all = groups(bundle, "beside");
+fn create_sibling_cgroups(bundle: &Bundle) -> Vec<PathBuf> {
+    let all = cgroup_directories(bundle, "beside");
     all.iter().for_each(|group| fs::create_dir_all(group).unwrap());
     all
 }
@@ -251,7 +251,7 @@ fn beside(bundle: &Bundle) -> Vec<PathBuf> {
 /// Create: a property that cannot be applied "MUST generate an error and a new container MUST NOT be created". Errors: "as if the
 /// operation were never attempted".
 #[test]
-fn what_cannot_be_applied_leaves_no_trace() {
+fn failed_create_leaks_nothing() {
     type Change = fn(&mut Value);
     let changes: [(&str, Change); 9] = [
         ("rootfs", |config| config["root"]["path"] = json!("nowhere")),
@@ -280,12 +280,17 @@ fn what_cannot_be_applied_leaves_no_trace() {
     ];
     for (what, change) in changes {
         let bundle = Bundle::new("notrace", "true");
-        bundle.change(change);
+        bundle.edit_config(change);
         let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap();
-        bundle.fail(&["create", "c"]);
+        bundle.expect_failure(&["create", "c"]);
         let state = fs::read_dir(bundle.path().join("state"));
         assert_eq!(state.map_or(0, Iterator::count), 0, "{what}");
-        assert!(groups(&bundle, "c").iter().all(|group| !group.exists()), "{what}");
+        assert!(
+            cgroup_directories(&bundle, "c")
+                .iter()
+                .all(|group| !group.exists()),
+            "{what}"
+        );
         assert_eq!(
             fs::read_to_string("/proc/self/mountinfo").unwrap(),
             mounts,
@@ -296,7 +301,7 @@ fn what_cannot_be_applied_leaves_no_trace() {
 
 /// runtime-linux.md, Dev symbolic links and File descriptors; config-linux.md, Default Devices.
 #[test]
-fn dev_has_its_links_and_devices_and_only_three_descriptors_are_open() {
+fn default_devices_and_symlinks_exist_and_only_stdio_is_open() {
     let script = "for l in fd stdin stdout stderr ptmx; do readlink /dev/$l; done; \
                   stat -c '%n %t:%T %a' /dev/null /dev/zero /dev/full /dev/random /dev/urandom /dev/tty; ls /proc/self/fd";
     let bundle = Bundle::new("devlinks", script);
@@ -308,10 +313,10 @@ fn dev_has_its_links_and_devices_and_only_three_descriptors_are_open() {
 
 /// config-linux.md, Default Devices: `/dev/console` is a bind mount of the process's pseudoterminal.
 #[test]
-fn the_console_is_the_terminal_itself() {
+fn dev_console_is_the_process_terminal() {
     let script = "test -t 0 && stat -L -c '%t:%T' /dev/console /proc/self/fd/0; grep -c ' /dev/console ' /proc/self/mountinfo";
     let bundle = Bundle::new("console", script);
-    bundle.change(|config| config["process"]["terminal"] = json!(true));
+    bundle.edit_config(|config| config["process"]["terminal"] = json!(true));
     let out = bundle.run(0).replace('\r', "");
     let lines: Vec<&str> = out.lines().collect();
     assert_eq!(lines.len(), 3, "{out}");
@@ -320,7 +325,7 @@ fn the_console_is_the_terminal_itself() {
         "{out}"
     );
     // Without a terminal, there is no console, and `consoleSize` "MUST be ignored".
-    bundle.change(|config| {
+    bundle.edit_config(|config| {
         config["process"]["terminal"] = json!(false);
         config["process"]["consoleSize"] = json!({ "height": 1, "width": 2 });
         config["process"]["args"] =
@@ -332,11 +337,11 @@ fn the_console_is_the_terminal_itself() {
 /// config-linux.md, Devices: "If a file already exists at `path` that does not match the requested device, the runtime MUST
 /// generate an error".
 #[test]
-fn a_file_in_the_place_of_a_device_is_an_error() {
+fn conflicting_file_at_a_device_path_is_an_error() {
     let bundle = Bundle::new("devfile", "test -c /opt/zero && test -p /opt/pipe && echo there");
     let place = bundle.path().join("rootfs/opt");
     fs::create_dir(&place).unwrap();
-    bundle.change(|config| {
+    bundle.edit_config(|config| {
         config["linux"]["devices"] = json!([
             { "path": "/opt/zero", "type": "c", "major": 1, "minor": 5 },
             { "path": "/opt/pipe", "type": "p" },
@@ -353,8 +358,8 @@ fn a_file_in_the_place_of_a_device_is_an_error() {
     assert_eq!(bundle.run(0), "there\n");
     fs::remove_file(place.join("zero")).unwrap();
     fs::write(place.join("zero"), "image").unwrap();
-    let said = bundle.fail(&["run", "c"]);
-    assert!(said.contains("device"), "{said}");
+    let stderr = bundle.expect_failure(&["run", "c"]);
+    assert!(stderr.contains("device"), "{stderr}");
     assert_eq!(fs::read_to_string(place.join("zero")).unwrap(), "image");
     fs::remove_file(place.join("zero")).unwrap();
     let other = nix::sys::stat::makedev(1, 3);
@@ -365,22 +370,25 @@ fn a_file_in_the_place_of_a_device_is_an_error() {
         other,
     )
     .unwrap();
-    bundle.fail(&["run", "c"]);
+    bundle.expect_failure(&["run", "c"]);
     assert_eq!(fs::metadata(place.join("zero")).unwrap().rdev(), other);
 }
 
 /// config-linux.md, Control groups: a failed check, such as for a frozen or non-empty cgroup, "MUST generate an error".
 #[test]
-fn a_group_that_others_are_in_is_not_taken() {
+fn non_empty_or_frozen_cgroup_is_rejected() {
     let bundle = Bundle::new("ingroup", "exec sleep 1000");
     bundle.create(&["create", "c"]);
     let other = Bundle::new("ingroup-other", "true");
-    other.change(|config| config["linux"]["cgroupsPath"] = json!(bundle.cgroup.join("c")));
-    let said = other.fail(&["create", "c"]);
-    assert!(said.contains("container's cgroup is not empty"), "{said}");
-    bundle.succeed(&["pause", "c"]);
-    let said = other.fail(&["create", "c"]);
-    assert!(said.contains("container's cgroup unexpectedly frozen"), "{said}");
-    bundle.succeed(&["resume", "c"]);
+    other.edit_config(|config| config["linux"]["cgroupsPath"] = json!(bundle.cgroup.join("c")));
+    let stderr = other.expect_failure(&["create", "c"]);
+    assert!(stderr.contains("container's cgroup is not empty"), "{stderr}");
+    bundle.expect_success(&["pause", "c"]);
+    let stderr = other.expect_failure(&["create", "c"]);
+    assert!(
+        stderr.contains("container's cgroup unexpectedly frozen"),
+        "{stderr}"
+    );
+    bundle.expect_success(&["resume", "c"]);
     assert_eq!(bundle.status(), "created");
 }

@@ -15,19 +15,19 @@ fn layout() -> Layout {
     Layout::detect().unwrap()
 }
 
-fn directory(bundle: &Bundle, controller: &str) -> PathBuf {
+fn cgroup_directory(bundle: &Bundle, controller: &str) -> PathBuf {
     let group = Cgroup::open(&layout(), &bundle.cgroup.join("c")).unwrap();
     group.controller(controller).unwrap()
 }
 
-fn text(bundle: &Bundle, controller: &str, file: &str) -> String {
-    let path = directory(bundle, controller).join(file);
+fn read_cgroup_file(bundle: &Bundle, controller: &str, file: &str) -> String {
+    let path = cgroup_directory(bundle, controller).join(file);
     fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
 /// Cgroups Path: an absolute path is "relative to the cgroups mount point", and the same value always yields the same cgroup.
 #[test]
-fn a_path_of_a_group_is_below_the_mount_point() {
+fn cgroup_path_is_relative_to_the_mount_point() {
     let bundle = Bundle::new("cgpath", "exec sleep 1000");
     let mut seen = Vec::new();
     for path in [
@@ -35,9 +35,9 @@ fn a_path_of_a_group_is_below_the_mount_point() {
         bundle.cgroup.join("c"),
         bundle.cgroup.strip_prefix("/").unwrap().join("c"),
     ] {
-        bundle.change(|config| config["linux"]["cgroupsPath"] = json!(path));
+        bundle.edit_config(|config| config["linux"]["cgroupsPath"] = json!(path));
         bundle.create(&["create", "c"]);
-        let state: Value = serde_json::from_str(&bundle.succeed(&["state", "c"])).unwrap();
+        let state: Value = serde_json::from_str(&bundle.expect_success(&["state", "c"])).unwrap();
         let groups = fs::read_to_string(format!("/proc/{}/cgroup", state["pid"])).unwrap();
         let own = bundle.cgroup.join("c").display().to_string();
         assert!(
@@ -45,18 +45,21 @@ fn a_path_of_a_group_is_below_the_mount_point() {
             "{groups}"
         );
         seen.push(groups);
-        bundle.succeed(&["delete", "c"]);
+        bundle.expect_success(&["delete", "c"]);
     }
     assert!(seen.iter().all(|one| *one == seen[0]), "{seen:?}");
     for bad in ["/a/../../b", "/", "../x"] {
-        bundle.change(|config| config["linux"]["cgroupsPath"] = json!(bad));
-        assert!(bundle.fail(&["create", "c"]).contains("cgroup path"), "{bad}");
+        bundle.edit_config(|config| config["linux"]["cgroupsPath"] = json!(bad));
+        assert!(
+            bundle.expect_failure(&["create", "c"]).contains("cgroup path"),
+            "{bad}"
+        );
     }
 }
 
 /// Allowed Device list: "The runtime MUST apply entries in the listed order".
 #[test]
-fn device_rules_hold_in_their_order() {
+fn device_rules_apply_in_order() {
     let bundle = Bundle::new(
         "rules",
         "head -c1 /dev/loop 2>&1 > /dev/null; echo; head -c1 /dev/null",
@@ -64,7 +67,7 @@ fn device_rules_hold_in_their_order() {
     let deny = json!({ "allow": false, "access": "rwm" });
     let allow = json!({ "allow": true, "type": "b", "major": 7, "minor": 77, "access": "r" });
     for (rules, allowed) in [(json!([deny, allow]), true), (json!([allow, deny]), false)] {
-        bundle.change(|config| {
+        bundle.edit_config(|config| {
             config["linux"]["devices"] =
                 json!([{ "path": "/dev/loop", "type": "b", "major": 7, "minor": 77 }]);
             config["linux"]["resources"] = json!({ "devices": rules });
@@ -80,7 +83,7 @@ fn device_rules_hold_in_their_order() {
 fn without_rules_only_the_default_devices_can_be_used() {
     let script = "head -c1 /dev/loop 2>&1 > /dev/null; head -c1 /dev/zero | wc -c";
     let bundle = Bundle::new("norules", script);
-    bundle.change(|config| {
+    bundle.edit_config(|config| {
         config["linux"]["devices"] = json!([{ "path": "/dev/loop", "type": "b", "major": 7, "minor": 77 }]);
     });
     let out = bundle.run(0);
@@ -89,18 +92,21 @@ fn without_rules_only_the_default_devices_can_be_used() {
 
 /// Memory, checkBeforeUpdate: a limit below what is in use "MUST [be] reject[ed]".
 #[test]
-fn a_limit_below_what_is_in_use_is_rejected() {
+fn memory_limit_below_usage_is_rejected() {
     let bundle = Bundle::new("inuse", "exec sleep 1000");
     let limit = 256 << 20;
-    bundle.change(|config| config["linux"]["resources"] = json!({ "memory": { "limit": limit } }));
+    bundle.edit_config(|config| config["linux"]["resources"] = json!({ "memory": { "limit": limit } }));
     bundle.create(&["create", "c"]);
-    bundle.succeed(&["start", "c"]);
+    bundle.expect_success(&["start", "c"]);
     let file = if layout().is_v2() {
         "memory.max"
     } else {
         "memory.limit_in_bytes"
     };
-    assert_eq!(text(&bundle, "memory", file).trim(), limit.to_string());
+    assert_eq!(
+        read_cgroup_file(&bundle, "memory", file).trim(),
+        limit.to_string()
+    );
     let resources = bundle.path().join("resources");
     for (mut low, words) in [
         (json!({ "limit": 4096 }), "rejecting memory limit 4096"),
@@ -111,10 +117,13 @@ fn a_limit_below_what_is_in_use_is_rejected() {
     ] {
         low["checkBeforeUpdate"] = json!(true);
         fs::write(&resources, json!({ "memory": low }).to_string()).unwrap();
-        let said = bundle.fail(&["update", "--resources", resources.to_str().unwrap(), "c"]);
+        let said = bundle.expect_failure(&["update", "--resources", resources.to_str().unwrap(), "c"]);
         assert!(said.contains(words) && said.contains("in use"), "{said}");
     }
-    assert_eq!(text(&bundle, "memory", file).trim(), limit.to_string());
+    assert_eq!(
+        read_cgroup_file(&bundle, "memory", file).trim(),
+        limit.to_string()
+    );
     assert_eq!(bundle.status(), "running");
 }
 
@@ -123,14 +132,14 @@ fn a_limit_below_what_is_in_use_is_rejected() {
 fn a_quota_and_its_period_are_changed_together() {
     let bundle = Bundle::new("quota", "exec sleep 1000");
     let parent = Cgroup::open(&layout(), &bundle.cgroup).unwrap();
-    bundle.change(|config| {
+    bundle.edit_config(|config| {
         config["linux"]["resources"] = json!({ "cpu": { "quota": 50_000, "period": 100_000 } });
     });
     bundle.create(&["create", "c"]);
     let half = json!({ "cpu": { "quota": 50_000, "period": 100_000 } });
     parent.update(&serde_json::from_value(half).unwrap()).unwrap();
     for (quota, period) in [(3000, 10_000), (40_000, 100_000), (1000, 2000)] {
-        bundle.succeed(&[
+        bundle.expect_success(&[
             "update",
             "--cpu-period",
             &period.to_string(),
@@ -140,7 +149,7 @@ fn a_quota_and_its_period_are_changed_together() {
         ]);
         let now = Cgroup::open(&layout(), &bundle.cgroup.join("c"))
             .unwrap()
-            .values()
+            .effective_limits()
             .unwrap();
         assert_eq!(
             (now.cpu_quota_us, now.cpu_period_us.unwrap_or(period)),
@@ -148,23 +157,23 @@ fn a_quota_and_its_period_are_changed_together() {
         );
         if !layout().is_v2() {
             assert_eq!(
-                text(&bundle, "cpu", "cpu.cfs_period_us").trim(),
+                read_cgroup_file(&bundle, "cpu", "cpu.cfs_period_us").trim(),
                 period.to_string()
             );
         }
     }
     if !layout().is_v2() {
         // This exceeds the parent's limit in either order.
-        let said = bundle.fail(&["update", "--cpu-quota", "600000", "c"]);
+        let said = bundle.expect_failure(&["update", "--cpu-quota", "600000", "c"]);
         assert!(said.contains("cpu.cfs_quota_us"), "{said}");
     }
 }
 
 /// "`-1` for unlimited memory" also lifts the memory+swap limit, which cannot be below the memory limit.
 #[test]
-fn no_limit_of_memory_is_none_of_swap() {
+fn unlimited_memory_also_lifts_the_swap_limit() {
     let bundle = Bundle::new("unlimited", "exec sleep 1000");
-    bundle.change(|config| {
+    bundle.edit_config(|config| {
         config["linux"]["resources"] = json!({ "memory": { "limit": 64 << 20 } });
     });
     bundle.create(&["create", "c"]);
@@ -172,20 +181,20 @@ fn no_limit_of_memory_is_none_of_swap() {
         true => ("memory.max", "memory.swap.max"),
         false => ("memory.limit_in_bytes", "memory.memsw.limit_in_bytes"),
     };
-    if directory(&bundle, "memory").join(swap).exists() {
-        bundle.succeed(&["update", "--memory-swap", "96M", "--memory", "64M", "c"]);
+    if cgroup_directory(&bundle, "memory").join(swap).exists() {
+        bundle.expect_success(&["update", "--memory-swap", "96M", "--memory", "64M", "c"]);
     }
-    bundle.succeed(&["update", "--memory", "-1", "c"]);
+    bundle.expect_success(&["update", "--memory", "-1", "c"]);
     let now = Cgroup::open(&layout(), &bundle.cgroup.join("c"))
         .unwrap()
-        .values()
+        .effective_limits()
         .unwrap();
     assert_eq!((now.memory_max, now.swap_max), (None, None), "{memory} {swap}");
 }
 
 /// oomScoreAdj: if it is set, "the runtime MUST set `oom_score_adj`". Otherwise the runtime "MUST NOT change" it.
 #[test]
-fn the_oom_score_is_what_was_said_or_the_callers() {
+fn oom_score_is_configured_or_inherited() {
     let bundle = Bundle::new("oomscore", "cat /proc/self/oom_score_adj");
     for (said, seen) in [
         (json!(100), "100\n"),
@@ -193,11 +202,11 @@ fn the_oom_score_is_what_was_said_or_the_callers() {
         (json!(321), "321\n"),
         (json!(500), "500\n"),
     ] {
-        bundle.change(|config| config["process"]["oomScoreAdj"] = said);
+        bundle.edit_config(|config| config["process"]["oomScoreAdj"] = said);
         // Simulate a caller with a non-default score.
         let script = format!(
             "echo 321 > /proc/self/oom_score_adj; exec {} --root {} run c",
-            bundle::runtime(),
+            bundle::runtime_binary(),
             bundle.path().join("state").display()
         );
         let output = Command::new("sh")
@@ -211,7 +220,7 @@ fn the_oom_score_is_what_was_said_or_the_callers() {
 
 /// POSIX process, rlimits: getrlimit "MUST succeed", `rlim_cur` and `rlim_max` "MUST match the configured value".
 #[test]
-fn every_resource_limit_is_what_was_said() {
+fn every_rlimit_is_applied() {
     const KINDS: [(&str, &str); 16] = [
         ("RLIMIT_AS", "Max address space"),
         ("RLIMIT_CORE", "Max core file size"),
@@ -246,7 +255,7 @@ fn every_resource_limit_is_what_was_said() {
         (hard.saturating_sub(1), hard)
     });
     let wanted: Vec<(u64, u64)> = wanted.collect();
-    bundle.change(|config| {
+    bundle.edit_config(|config| {
         let limits = KINDS.iter().zip(&wanted);
         let limits =
             limits.map(|((kind, _), (soft, hard))| json!({ "type": kind, "soft": soft, "hard": hard }));
@@ -264,16 +273,16 @@ fn every_resource_limit_is_what_was_said() {
 
 /// Block IO: per-device weights go to BFQ's file, which accepts them only for devices that use BFQ.
 #[test]
-fn a_weight_of_a_device_is_in_its_file() {
+fn per_device_io_weight_is_written() {
     const NAME: &str = "per_device_io_weight_is_written";
     let bundle = Bundle::new("deviceweight", "exec sleep 1000");
     let file = fs::File::create(bundle.path().join("disk")).unwrap();
     file.set_len(8 << 20).unwrap();
-    let Some(device) = LoopDevice::of(&bundle.path().join("disk")) else {
+    let Some(device) = LoopDevice::attach(&bundle.path().join("disk")) else {
         return skip(NAME, "no loop devices, or no BFQ");
     };
     let (major, minor) = device.number;
-    bundle.change(|config| {
+    bundle.edit_config(|config| {
         let weights = json!([{ "major": major, "minor": minor, "weight": 321 }]);
         config["linux"]["resources"] = json!({ "blockIO": { "weight": 200, "weightDevice": weights } });
     });
@@ -286,9 +295,11 @@ fn a_weight_of_a_device_is_in_its_file() {
         .status();
     if !created.unwrap().success() {
         assert!(
-            bundle.out().contains("this host cannot limit block I/O weight"),
+            bundle
+                .output()
+                .contains("this host cannot limit block I/O weight"),
             "{}",
-            bundle.out()
+            bundle.output()
         );
         return skip(NAME, "the kernel has no block I/O weights");
     }
@@ -297,7 +308,7 @@ fn a_weight_of_a_device_is_in_its_file() {
     } else {
         ("blkio", "blkio.bfq.weight_device")
     };
-    let text = text(&bundle, controller, file);
+    let text = read_cgroup_file(&bundle, controller, file);
     assert!(
         text.lines().any(|line| line == format!("{major}:{minor} 321")),
         "{text}"
@@ -309,11 +320,11 @@ fn a_weight_of_a_device_is_in_its_file() {
 struct LoopDevice {
     path: PathBuf,
     number: (u64, u64),
-    before: String,
+    original_scheduler: String,
 }
 
 impl LoopDevice {
-    fn of(file: &Path) -> Option<LoopDevice> {
+    fn attach(file: &Path) -> Option<LoopDevice> {
         let output = Command::new("losetup")
             .args(["--find", "--show"])
             .arg(file)
@@ -327,13 +338,13 @@ impl LoopDevice {
         let mut device = LoopDevice {
             number: (nix::libc::major(number).into(), nix::libc::minor(number).into()),
             path,
-            before: "none".to_owned(),
+            original_scheduler: "none".to_owned(),
         };
         let text = fs::read_to_string(device.scheduler()).ok()?;
         let now = text
             .split_whitespace()
             .find_map(|word| word.strip_prefix('[')?.strip_suffix(']'));
-        device.before = now.unwrap_or("none").to_owned();
+        device.original_scheduler = now.unwrap_or("none").to_owned();
         fs::write(device.scheduler(), "bfq").ok()?;
         Some(device)
     }
@@ -346,7 +357,7 @@ impl LoopDevice {
 
 impl Drop for LoopDevice {
     fn drop(&mut self) {
-        fs::write(self.scheduler(), &self.before).unwrap();
+        fs::write(self.scheduler(), &self.original_scheduler).unwrap();
         let detached = Command::new("losetup").arg("--detach").arg(&self.path).status();
         assert!(detached.unwrap().success());
     }
@@ -355,13 +366,14 @@ impl Drop for LoopDevice {
 /// Unified: "Configuration unknown to the runtime MUST still be written to the relevant file", and the required controllers are
 /// enabled. For a missing controller, or if "the conversion is not possible", "the runtime MUST generate an error".
 #[test]
-fn files_of_v2_are_written_whether_known_or_not() {
+fn unified_files_are_written_even_if_unknown() {
     let bundle = Bundle::new("unified", "exec sleep 1000");
-    let unified =
-        |value: Value| bundle.change(|config| config["linux"]["resources"] = json!({ "unified": value }));
+    let unified = |value: Value| {
+        bundle.edit_config(|config| config["linux"]["resources"] = json!({ "unified": value }))
+    };
     if !layout().is_v2() {
         unified(json!({ "memory.high": "1000" }));
-        assert!(bundle.fail(&["create", "c"]).contains("unified"));
+        assert!(bundle.expect_failure(&["create", "c"]).contains("unified"));
         return skip(
             "unified_files_are_written_even_if_unknown",
             "cgroup v1 has no such files",
@@ -377,20 +389,20 @@ fn files_of_v2_are_written_whether_known_or_not() {
         ("cgroup.max.depth", "5"),
         ("cpu.weight", "55"),
     ] {
-        assert_eq!(text(&bundle, "", file).trim(), value, "{file}");
+        assert_eq!(read_cgroup_file(&bundle, "", file).trim(), value, "{file}");
     }
-    bundle.succeed(&["delete", "c"]);
+    bundle.expect_success(&["delete", "c"]);
     for (file, value) in [("no_such.max", "1"), ("memory.no_such", "1"), ("pids.max", "x")] {
         unified(json!({ file: value }));
-        let said = bundle.fail(&["create", "c"]);
+        let said = bundle.expect_failure(&["create", "c"]);
         assert!(said.contains(file), "{said}");
-        assert!(!directory(&bundle, "").exists());
+        assert!(!cgroup_directory(&bundle, "").exists());
     }
 }
 
 /// Cgroup ownership: the user of the container's process owns the cgroup if the cgroup mount is writable.
 #[test]
-fn a_group_that_is_writable_belongs_to_its_user() {
+fn writable_cgroup_is_owned_by_the_container_user() {
     if !layout().is_v2() {
         return skip(
             "writable_cgroup_is_owned_by_the_container_user",
@@ -399,7 +411,7 @@ fn a_group_that_is_writable_belongs_to_its_user() {
     }
     let bundle = Bundle::new("cgowner", "exec sleep 1000");
     for (writable, owner) in [(false, 0), (true, 1234)] {
-        bundle.change(|config| {
+        bundle.edit_config(|config| {
             config["process"]["user"]["uid"] = json!(1234);
             let mounts = config["mounts"].as_array_mut().unwrap();
             let own = mounts
@@ -414,11 +426,15 @@ fn a_group_that_is_writable_belongs_to_its_user() {
             };
         });
         bundle.create(&["create", "c"]);
-        let uid = |file: &str| fs::metadata(directory(&bundle, "").join(file)).unwrap().uid();
+        let uid = |file: &str| {
+            fs::metadata(cgroup_directory(&bundle, "").join(file))
+                .unwrap()
+                .uid()
+        };
         for file in ["", "cgroup.procs", "cgroup.subtree_control", "cgroup.threads"] {
             assert_eq!(uid(file), owner, "{file}");
         }
         assert_eq!(uid("cgroup.max.depth"), 0);
-        bundle.succeed(&["delete", "c"]);
+        bundle.expect_success(&["delete", "c"]);
     }
 }

@@ -10,7 +10,7 @@ use crate::support::bundle::Bundle;
 
 /// The MUST options, each with the word that mountinfo then shows for a new file system in its mount options, optional fields or
 /// super options. A word with a leading '!' must be absent.
-const MUST: [(&str, &str); 31] = [
+const REQUIRED_OPTIONS: [(&str, &str); 31] = [
     ("async", "!sync"),
     ("atime", "!noatime"),
     ("defaults", "rw"),
@@ -43,14 +43,14 @@ const MUST: [(&str, &str); 31] = [
     ("strictatime", "!relatime"),
     ("suid", "!nosuid"),
 ];
-const MUST_TOO: [(&str, &str); 4] = [
+const MORE_REQUIRED_OPTIONS: [(&str, &str); 4] = [
     ("sync", "sync"),
     ("unbindable", "unbindable"),
     ("slave", "!shared"),
     ("rslave", "!shared"),
 ];
 /// The SHOULD and MAY options.
-const SHOULD: [(&str, &str); 23] = [
+const OPTIONAL_OPTIONS: [(&str, &str); 23] = [
     ("mand", "rw"),
     ("nomand", "rw"),
     ("nosymfollow", "nosymfollow"),
@@ -76,12 +76,15 @@ const SHOULD: [(&str, &str); 23] = [
     ("tmpcopyup", "rw"),
 ];
 
-fn all() -> impl Iterator<Item = (&'static str, &'static str)> {
-    MUST.into_iter().chain(MUST_TOO).chain(SHOULD)
+fn all_options() -> impl Iterator<Item = (&'static str, &'static str)> {
+    REQUIRED_OPTIONS
+        .into_iter()
+        .chain(MORE_REQUIRED_OPTIONS)
+        .chain(OPTIONAL_OPTIONS)
 }
 
 /// Parses the container's mountinfo into a map from mount point to all of its option words.
-fn seen(out: &str) -> BTreeMap<String, Vec<String>> {
+fn parse_mount_options(out: &str) -> BTreeMap<String, Vec<String>> {
     out.lines()
         .map(|line| {
             let words: Vec<&str> = line.split(' ').collect();
@@ -93,7 +96,7 @@ fn seen(out: &str) -> BTreeMap<String, Vec<String>> {
 }
 
 #[track_caller]
-fn check(mounts: &BTreeMap<String, Vec<String>>, place: &str, option: &str, sign: &str) {
+fn assert_option(mounts: &BTreeMap<String, Vec<String>>, place: &str, option: &str, sign: &str) {
     let words = mounts.get(place).unwrap_or_else(|| panic!("{place}"));
     let has = |word: &str| words.iter().any(|one| one == word);
     match sign.strip_prefix('!') {
@@ -104,57 +107,60 @@ fn check(mounts: &BTreeMap<String, Vec<String>>, place: &str, option: &str, sign
 
 /// "Runtimes MUST/SHOULD/MAY implement the following option strings for Linux".
 #[test]
-fn every_option_of_the_table_does_what_it_says() {
+fn every_spec_mount_option_takes_effect() {
     let bundle = Bundle::new("options", "cat /proc/self/mountinfo");
-    bundle.change(|config| {
+    bundle.edit_config(|config| {
         let mounts = config["mounts"].as_array_mut().unwrap();
-        for (option, _) in all() {
+        for (option, _) in all_options() {
             let place = format!("/t/{option}");
             mounts.push(
                 json!({ "destination": place, "type": "tmpfs", "source": "tmpfs", "options": [option] }),
             );
         }
     });
-    let mounts = seen(&bundle.run(0));
-    for (option, sign) in all() {
-        check(&mounts, &format!("/t/{option}"), option, sign);
+    let mounts = parse_mount_options(&bundle.run(0));
+    for (option, sign) in all_options() {
+        assert_option(&mounts, &format!("/t/{option}"), option, sign);
     }
-    let features: Value = serde_json::from_str(&bundle.succeed(&["features"])).unwrap();
-    let told = features["mountOptions"].as_array().unwrap();
-    for (option, _) in all().chain([("bind", ""), ("rbind", ""), ("idmap", ""), ("ridmap", "")]) {
-        assert!(told.contains(&json!(option)), "features does not list {option}");
+    let features: Value = serde_json::from_str(&bundle.expect_success(&["features"])).unwrap();
+    let advertised = features["mountOptions"].as_array().unwrap();
+    for (option, _) in all_options().chain([("bind", ""), ("rbind", ""), ("idmap", ""), ("ridmap", "")]) {
+        assert!(
+            advertised.contains(&json!(option)),
+            "features does not list {option}"
+        );
     }
 }
 
 /// The same options on bind mounts: mount attributes apply, and file system options have no effect.
 #[test]
-fn every_option_of_the_table_is_taken_by_a_bind_mount() {
+fn bind_mount_accepts_every_spec_mount_option() {
     let bundle = Bundle::new("bindoptions", "cat /proc/self/mountinfo");
     let volume = bundle.path().join("volume");
     fs::create_dir(&volume).unwrap();
     let of_the_file_system = ["dirsync", "lazytime", "sync", "mand", "tmpcopyup"];
-    bundle.change(|config| {
+    bundle.edit_config(|config| {
         let mounts = config["mounts"].as_array_mut().unwrap();
-        for (option, _) in all() {
+        for (option, _) in all_options() {
             let place = format!("/t/{option}");
             mounts.push(json!({ "destination": place, "source": volume, "options": ["rbind", option] }));
         }
     });
-    let mounts = seen(&bundle.run(0));
-    for (option, sign) in all().filter(|(option, _)| !of_the_file_system.contains(option)) {
+    let mounts = parse_mount_options(&bundle.run(0));
+    for (option, sign) in all_options().filter(|(option, _)| !of_the_file_system.contains(option)) {
         // The super options follow the mount's own, and show `rw` even for a read-only bind mount.
         if sign != "rw" && sign != "!ro" {
-            check(&mounts, &format!("/t/{option}"), option, sign);
+            assert_option(&mounts, &format!("/t/{option}"), option, sign);
         }
     }
 }
 
 /// "SHOULD treat unknown options as filesystem-specific ones".
 #[test]
-fn an_option_that_no_table_has_is_the_file_systems() {
+fn unknown_option_is_passed_to_the_file_system() {
     let bundle = Bundle::new("fsoptions", "grep ' /t ' /proc/self/mountinfo");
     let with = |option: &str| {
-        bundle.change(|config| {
+        bundle.edit_config(|config| {
             let mounts = config["mounts"].as_array_mut().unwrap();
             mounts.retain(|mount| mount["destination"] != "/t");
             mounts.push(
@@ -167,18 +173,18 @@ fn an_option_that_no_table_has_is_the_file_systems() {
     with("nonsense=1");
     assert!(
         bundle
-            .fail(&["run", "c"])
+            .expect_failure(&["run", "c"])
             .contains("create the file system for /t")
     );
 }
 
 /// A relative destination "MUST be interpreted as relative to \"/\"". A relative bind source is relative to the bundle.
 #[test]
-fn relative_places_are_below_the_root_and_the_bundle() {
+fn relative_paths_resolve_against_root_and_bundle() {
     let bundle = Bundle::new("relative", "cat /a/b/file; pwd");
     fs::create_dir(bundle.path().join("volume")).unwrap();
     fs::write(bundle.path().join("volume/file"), "content\n").unwrap();
-    bundle.change(|config| {
+    bundle.edit_config(|config| {
         let mounts = config["mounts"].as_array_mut().unwrap();
         mounts.push(json!({ "destination": "a/b", "source": "volume", "options": ["bind"] }));
         config["process"]["cwd"] = json!("/a/b");
@@ -193,13 +199,13 @@ fn relative_places_are_below_the_root_and_the_bundle() {
         String::from_utf8(output.stdout).unwrap()
     };
     assert_eq!(run(), "content\n/a/b\n");
-    bundle.change(|config| config["root"]["path"] = json!(bundle.path().join("rootfs")));
+    bundle.edit_config(|config| config["root"]["path"] = json!(bundle.path().join("rootfs")));
     assert_eq!(run(), "content\n/a/b\n");
 }
 
 /// Images link to files that exist only at run time, such as /etc/resolv.conf with systemd-resolved.
 #[test]
-fn a_place_behind_a_link_to_nothing_is_made_where_it_leads() {
+fn mount_point_is_created_at_a_dangling_symlink_target() {
     let script =
         "cat /etc/resolv.conf /run/resolved/stub.conf /one/file /three/file /above/file /host/deep/file";
     let bundle = Bundle::new("dangling", script);
@@ -216,7 +222,7 @@ fn a_place_behind_a_link_to_nothing_is_made_where_it_leads() {
     ] {
         std::os::unix::fs::symlink(to, root.join(link)).unwrap();
     }
-    bundle.change(|config| {
+    bundle.edit_config(|config| {
         let mounts = config["mounts"].as_array_mut().unwrap();
         let file = volume.join("file");
         mounts.push(json!({ "destination": "/etc/resolv.conf", "source": file, "options": ["bind"] }));
@@ -229,16 +235,16 @@ fn a_place_behind_a_link_to_nothing_is_made_where_it_leads() {
     assert!(!outside.exists());
     // A symlink loop is an error.
     std::os::unix::fs::symlink("loop", root.join("loop")).unwrap();
-    bundle.change(|config| {
+    bundle.edit_config(|config| {
         let last = config["mounts"].as_array_mut().unwrap().last_mut().unwrap();
         last["destination"] = json!("/loop/x");
     });
-    assert!(bundle.fail(&["run", "c"]).contains("/loop/x"));
+    assert!(bundle.expect_failure(&["run", "c"]).contains("/loop/x"));
 }
 
 /// Overlay options are host paths, even below a directory that the runtime temporarily covers.
 #[test]
-fn the_layers_of_an_overlay_are_the_hosts_and_not_the_images() {
+fn overlay_layer_paths_resolve_on_the_host() {
     let bundle = Bundle::new("overlay", "ls /merged");
     for name in ["lib", "share"] {
         let place = bundle.path().join("rootfs").join(name);
@@ -246,7 +252,7 @@ fn the_layers_of_an_overlay_are_the_hosts_and_not_the_images() {
         fs::write(place.join("of-the-image"), "").unwrap();
     }
     std::os::unix::fs::symlink("rootfs", bundle.path().join("link")).unwrap();
-    bundle.change(|config| {
+    bundle.edit_config(|config| {
         // The root is attached at the symlink's target.
         config["root"]["path"] = json!("link");
         let mounts = config["mounts"].as_array_mut().unwrap();
@@ -259,10 +265,10 @@ fn the_layers_of_an_overlay_are_the_hosts_and_not_the_images() {
 
 /// Root: with `readonly`, "the root filesystem MUST be read-only inside the container". It "defaults to false".
 #[test]
-fn the_root_is_read_only_when_it_is_said() {
+fn root_is_read_only_only_if_configured() {
     let bundle = Bundle::new("readonly", "touch /made 2>&1 || echo refused");
     for (readonly, says) in [(json!(true), true), (json!(false), false), (Value::Null, false)] {
-        bundle.change(|config| config["root"]["readonly"] = readonly.clone());
+        bundle.edit_config(|config| config["root"]["readonly"] = readonly.clone());
         assert_eq!(bundle.run(0).contains("refused"), says, "{readonly}");
     }
 }
@@ -270,14 +276,14 @@ fn the_root_is_read_only_when_it_is_said() {
 /// `idmap` and `ridmap`: without mappings and without a user namespace "an error MUST be returned"; `uidMappings` "MUST be
 /// specified along with `gidMappings`".
 #[test]
-fn an_idmap_without_ids_is_an_error() {
+fn idmap_without_mappings_is_an_error() {
     let bundle = Bundle::new("idmaperrors", "stat -c %u:%g /v");
     fs::set_permissions(bundle.path(), fs::Permissions::from_mode(0o755)).unwrap();
     let volume = bundle.path().join("volume");
     fs::create_dir(&volume).unwrap();
     let map = json!([{ "containerID": 0, "hostID": 1000, "size": 10 }]);
     let mounted = |more: Value| {
-        bundle.change(|config| {
+        bundle.edit_config(|config| {
             let mut mount = json!({ "destination": "/v", "source": volume, "options": ["bind"] });
             mount
                 .as_object_mut()
@@ -297,8 +303,8 @@ fn an_idmap_without_ids_is_an_error() {
         json!({ "type": "tmpfs", "source": "tmpfs", "options": ["idmap"] }),
     ] {
         mounted(bad.clone());
-        let said = bundle.fail(&["run", "c"]);
-        assert!(said.contains("mounts["), "{bad}: {said}");
+        let stderr = bundle.expect_failure(&["run", "c"]);
+        assert!(stderr.contains("mounts["), "{bad}: {stderr}");
     }
     // A mount with its own mappings needs neither a user namespace nor the `idmap` option.
     for options in [json!(["bind", "idmap"]), json!(["bind"])] {
@@ -318,7 +324,7 @@ fn an_overlay_may_have_many_layers() {
         layer.display().to_string()
     };
     let layers = (0..20).map(layer).collect::<Vec<_>>().join(":");
-    bundle.change(|config| {
+    bundle.edit_config(|config| {
         let options = [format!("lowerdir={layers}"), "nosuid".into(), "noatime".into()];
         let mounts = config["mounts"].as_array_mut().unwrap();
         mounts
@@ -332,21 +338,21 @@ fn an_overlay_may_have_many_layers() {
 
 /// podman's `--tmpfs` uses `tmpcopyup` by default.
 #[test]
-fn a_copied_directory_has_the_owner_and_mode_that_are_told() {
+fn tmpcopyup_applies_the_configured_owner_and_mode() {
     let bundle = Bundle::new("copyowner", "stat -c '%u:%g %a' /t /t/file");
     fs::set_permissions(bundle.path(), fs::Permissions::from_mode(0o755)).unwrap();
     let place = bundle.path().join("rootfs/t");
     fs::create_dir(&place).unwrap();
     fs::write(place.join("file"), "").unwrap();
     fs::set_permissions(place.join("file"), fs::Permissions::from_mode(0o640)).unwrap();
-    bundle.change(|config| {
+    bundle.edit_config(|config| {
         let options = ["tmpcopyup", "uid=7", "gid=8", "mode=1700"];
         let mounts = config["mounts"].as_array_mut().unwrap();
         mounts.push(json!({ "destination": "/t", "type": "tmpfs", "source": "tmpfs", "options": options }));
     });
     assert_eq!(bundle.run(0), "7:8 1700\n0:0 640\n");
     // The IDs refer to the container's user namespace.
-    bundle.change(|config| {
+    bundle.edit_config(|config| {
         let namespaces = config["linux"]["namespaces"].as_array_mut().unwrap();
         namespaces.push(json!({ "type": "user" }));
         let map = json!([{ "containerID": 0, "hostID": 700_000, "size": 65_536 }]);
@@ -358,7 +364,7 @@ fn a_copied_directory_has_the_owner_and_mode_that_are_told() {
 
 /// As in runc, the files in /proc must be the kernel's, even if a mount reaches /proc through symlinks in the image.
 #[test]
-fn nothing_covers_proc_but_a_proc_and_what_engines_stand_in_for() {
+fn mounts_over_proc_are_rejected_unless_allow_listed() {
     let bundle = Bundle::new("inproc", "cat /proc/uptime /figures; cat /again/version");
     let good = fs::read(bundle.path().join("config.json")).unwrap();
     let rootfs = bundle.path().join("rootfs");
@@ -388,12 +394,12 @@ fn nothing_covers_proc_but_a_proc_and_what_engines_stand_in_for() {
         (etc("/etc/deep/attr"), inside),
         (file("/etc/deep/attr/exec"), inside),
     ] {
-        bundle.change(|config| config["mounts"].as_array_mut().unwrap().push(mount.clone()));
-        let said = bundle.fail(&["run", "c"]);
-        assert!(said.contains(words), "{mount}: {said}");
+        bundle.edit_config(|config| config["mounts"].as_array_mut().unwrap().push(mount.clone()));
+        let stderr = bundle.expect_failure(&["run", "c"]);
+        assert!(stderr.contains(words), "{mount}: {stderr}");
         fs::write(bundle.path().join("config.json"), &good).unwrap();
     }
-    bundle.change(|config| {
+    bundle.edit_config(|config| {
         let mounts = config["mounts"].as_array_mut().unwrap();
         mounts.extend([file("/proc/uptime"), file("/figures")]);
         mounts.push(json!({ "destination": "/again", "type": "proc", "source": "proc" }));

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::support::bundle::{self, Bundle};
 
-fn namespace(config: &mut Value, namespace: Value) {
+fn set_namespace(config: &mut Value, namespace: Value) {
     let list = config["linux"]["namespaces"].as_array_mut().unwrap();
     list.retain(|one| one["type"] != namespace["type"]);
     list.push(namespace);
@@ -17,10 +17,10 @@ fn namespace(config: &mut Value, namespace: Value) {
 
 /// config-linux.md, Offset for Time Namespace.
 #[test]
-fn clocks_are_moved_in_a_time_namespace() {
+fn time_namespace_applies_clock_offsets() {
     let bundle = Bundle::new("time", "cut -d. -f1 /proc/uptime; readlink /proc/self/ns/time");
-    bundle.change(|config| {
-        namespace(config, json!({ "type": "time" }));
+    bundle.edit_config(|config| {
+        set_namespace(config, json!({ "type": "time" }));
         config["linux"]["timeOffsets"] =
             json!({ "boottime": { "secs": 7_000_000, "nanosecs": 5 }, "monotonic": { "secs": 1 } });
     });
@@ -30,25 +30,25 @@ fn clocks_are_moved_in_a_time_namespace() {
     let own = fs::read_link("/proc/self/ns/time").unwrap();
     assert_ne!(own.to_str(), Some(inside));
     // An exec sees the same clocks.
-    bundle.change(|config| config["process"]["args"] = json!(["/bin/sleep", "1000"]));
+    bundle.edit_config(|config| config["process"]["args"] = json!(["/bin/sleep", "1000"]));
     bundle.create(&["create", "c"]);
-    bundle.succeed(&["start", "c"]);
-    let uptime = bundle.succeed(&["exec", "c", "/bin/sh", "-c", "cut -d. -f1 /proc/uptime"]);
+    bundle.expect_success(&["start", "c"]);
+    let uptime = bundle.expect_success(&["exec", "c", "/bin/sh", "-c", "cut -d. -f1 /proc/uptime"]);
     assert!(uptime.trim().parse::<u64>().unwrap() >= 7_000_000, "{uptime}");
-    bundle.succeed(&["delete", "--force", "c"]);
+    bundle.expect_success(&["delete", "--force", "c"]);
     for (offsets, own) in [
         (json!({ "realtime": { "secs": 1 } }), true),
         (json!({ "boottime": { "nanosecs": 1_000_000_000 } }), true),
         (json!({ "boottime": { "secs": 1 } }), false),
     ] {
-        bundle.change(|config| {
+        bundle.edit_config(|config| {
             config["linux"]["timeOffsets"] = offsets;
             if !own {
                 let list = config["linux"]["namespaces"].as_array_mut().unwrap();
                 list.retain(|one| one["type"] != "time");
             }
         });
-        assert!(bundle.fail(&["run", "c"]).contains("linux.timeOffsets"));
+        assert!(bundle.expect_failure(&["run", "c"]).contains("linux.timeOffsets"));
     }
 }
 
@@ -74,9 +74,9 @@ fn namespaces_are_joined_by_path() {
         "hostname; readlink /proc/self/ns/net; cat /proc/sys/net/ipv4/ip_forward",
     );
     let path = |kind: &str| format!("/proc/{}/ns/{kind}", other.id());
-    bundle.change(|config| {
+    bundle.edit_config(|config| {
         for (kind, file) in [("network", "net"), ("uts", "uts"), ("ipc", "ipc")] {
-            namespace(config, json!({ "type": kind, "path": path(file) }));
+            set_namespace(config, json!({ "type": kind, "path": path(file) }));
         }
         config["linux"]["sysctl"] = json!({ "net.ipv4.ip_forward": "1" });
     });
@@ -90,15 +90,17 @@ fn namespaces_are_joined_by_path() {
         "{out:?}"
     );
     // A container that joins the host's namespace may not set its sysctls.
-    bundle.change(|config| namespace(config, json!({ "type": "network", "path": "/proc/self/ns/net" })));
-    bundle.change(|config| {
+    bundle.edit_config(|config| {
+        set_namespace(config, json!({ "type": "network", "path": "/proc/self/ns/net" }))
+    });
+    bundle.edit_config(|config| {
         for kind in ["uts", "ipc"] {
-            namespace(config, json!({ "type": kind }));
+            set_namespace(config, json!({ "type": kind }));
         }
     });
     assert!(
         bundle
-            .fail(&["run", "c"])
+            .expect_failure(&["run", "c"])
             .contains("linux.sysctl.net.ipv4.ip_forward")
     );
 }
@@ -106,7 +108,7 @@ fn namespaces_are_joined_by_path() {
 /// config-linux.md, Namespaces: without a path, "the runtime MUST create a new container namespace". For an unlisted type, "the
 /// container MUST inherit the runtime namespace".
 #[test]
-fn each_kind_of_namespace_is_new_or_the_runtimes() {
+fn listed_namespaces_are_created_and_others_inherited() {
     let bundle = Bundle::new(
         "kinds",
         "cd /proc/self/ns; for n in pid net mnt ipc uts user cgroup time; do readlink $n; done",
@@ -115,7 +117,7 @@ fn each_kind_of_namespace_is_new_or_the_runtimes() {
     let kinds = ["pid", "network", "mount", "ipc", "uts", "user", "cgroup", "time"];
     let links = ["pid", "net", "mnt", "ipc", "uts", "user", "cgroup", "time"];
     for (kind, link) in kinds.iter().zip(links) {
-        bundle.change(|config| {
+        bundle.edit_config(|config| {
             // The mount namespace is needed to inspect the others. A user namespace requires all others to be new too.
             let list = match *kind {
                 "user" => kinds.to_vec(),
@@ -169,11 +171,11 @@ fn a_path_to_another_kind_of_namespace_is_an_error() {
         ("user", "net"),
     ] {
         let path = format!("/proc/self/ns/{file}");
-        bundle.change(|config| namespace(config, json!({ "type": kind, "path": path })));
-        let said = bundle.fail(&["create", "c"]);
-        assert!(said.contains("namespace"), "{kind} {file}: {said}");
-        bundle.fail(&["state", "c"]);
-        bundle.change(|config| {
+        bundle.edit_config(|config| set_namespace(config, json!({ "type": kind, "path": path })));
+        let stderr = bundle.expect_failure(&["create", "c"]);
+        assert!(stderr.contains("namespace"), "{kind} {file}: {stderr}");
+        bundle.expect_failure(&["state", "c"]);
+        bundle.edit_config(|config| {
             let list = config["linux"]["namespaces"].as_array_mut().unwrap();
             list.retain(|one| one["type"] != kind);
             if kind == "mount" {
@@ -182,21 +184,24 @@ fn a_path_to_another_kind_of_namespace_is_an_error() {
         });
     }
     for path in ["/no/such", "/etc/hostname"] {
-        bundle.change(|config| namespace(config, json!({ "type": "uts", "path": path })));
-        assert!(bundle.fail(&["create", "c"]).contains("namespace"), "{path}");
+        bundle.edit_config(|config| set_namespace(config, json!({ "type": "uts", "path": path })));
+        assert!(
+            bundle.expect_failure(&["create", "c"]).contains("namespace"),
+            "{path}"
+        );
     }
 }
 
 /// config-linux.md, User namespace mappings; config.md, Mounts, idmap and ridmap.
 #[test]
-fn what_belongs_to_a_new_user_namespace_is_its_roots() {
+fn user_namespace_root_owns_the_namespaced_files() {
     let bundle = Bundle::new(
         "owner",
         "stat -c %u:%g /dev/mqueue /sys/class/net/lo/mtu /proc/sys/net/ipv4/ip_forward /proc/self/status /dev/shm",
     );
     fs::set_permissions(bundle.path(), fs::Permissions::from_mode(0o755)).unwrap();
-    bundle.change(|config| {
-        namespace(config, json!({ "type": "user" }));
+    bundle.edit_config(|config| {
+        set_namespace(config, json!({ "type": "user" }));
         let map = json!([{ "containerID": 0, "hostID": 700_000, "size": 65_536 }]);
         config["linux"]["uidMappings"] = map.clone();
         config["linux"]["gidMappings"] = map;
@@ -212,8 +217,8 @@ fn a_user_namespace_need_not_map_root() {
         "id -u; id -g; stat -c %u:%g /dev /dev/shm; exec sleep 1000",
     );
     fs::set_permissions(bundle.path(), fs::Permissions::from_mode(0o755)).unwrap();
-    bundle.change(|config| {
-        namespace(config, json!({ "type": "user" }));
+    bundle.edit_config(|config| {
+        set_namespace(config, json!({ "type": "user" }));
         config["linux"]["uidMappings"] = json!([{ "containerID": 1000, "hostID": 700_000, "size": 1 }]);
         config["linux"]["gidMappings"] = json!([{ "containerID": 1001, "hostID": 700_001, "size": 1 }]);
         config["process"]["user"] = json!({ "uid": 1000, "gid": 1001 });
@@ -224,39 +229,39 @@ fn a_user_namespace_need_not_map_root() {
         }
     });
     bundle.create(&["create", "c"]);
-    bundle.succeed(&["start", "c"]);
+    bundle.expect_success(&["start", "c"]);
     let seen = "1000\n1001\n1000:1001\n1000:1001\n";
-    bundle.wait_until("the output of id", || bundle.out() == seen);
+    bundle.wait_until("the output of id", || bundle.output() == seen);
     let exec = ["exec", "c", "/bin/sh", "-c", "id -u; id -g"];
-    assert_eq!(bundle.succeed(&exec), "1000\n1001\n");
+    assert_eq!(bundle.expect_success(&exec), "1000\n1001\n");
     // Another container in the same namespace.
-    let state: Value = serde_json::from_str(&bundle.succeed(&["state", "c"])).unwrap();
+    let state: Value = serde_json::from_str(&bundle.expect_success(&["state", "c"])).unwrap();
     let other = Bundle::new("noroot-joined", "id -u; stat -c %u:%g /dev");
     fs::set_permissions(other.path(), fs::Permissions::from_mode(0o755)).unwrap();
-    other.change(|config| {
+    other.edit_config(|config| {
         let own: Value =
             serde_json::from_slice(&fs::read(bundle.path().join("config.json")).unwrap()).unwrap();
         config["mounts"] = own["mounts"].clone();
         config["process"]["user"] = own["process"]["user"].clone();
         let path = format!("/proc/{}/ns/user", state["pid"]);
-        namespace(config, json!({ "type": "user", "path": path }));
+        set_namespace(config, json!({ "type": "user", "path": path }));
     });
     assert_eq!(other.run(0), "1000\n1000:1001\n");
 }
 
 /// CVE-2019-5736: the runtime's executable is also protected in a user namespace that maps host root.
 #[test]
-fn a_user_namespace_with_the_hosts_root_comes_to_a_read_only_runtime() {
+fn runtime_binary_is_read_only_when_host_root_is_mapped() {
     let bundle = Bundle::new("hostroot", "true");
-    bundle.change(|config| {
-        namespace(config, json!({ "type": "user" }));
+    bundle.edit_config(|config| {
+        set_namespace(config, json!({ "type": "user" }));
         let map = json!([{ "containerID": 0, "hostID": 0, "size": 65_536 }]);
         config["linux"]["uidMappings"] = map.clone();
         config["linux"]["gidMappings"] = map;
     });
     bundle.create(&["create", "c"]);
     // Until start, the process is still the runtime.
-    let state: Value = serde_json::from_str(&bundle.succeed(&["state", "c"])).unwrap();
+    let state: Value = serde_json::from_str(&bundle.expect_success(&["state", "c"])).unwrap();
     let program = fs::File::open(format!("/proc/{}/exe", state["pid"])).unwrap();
     assert!(sys::path::is_readonly(program.as_fd()).unwrap());
 }
@@ -277,8 +282,8 @@ fn volumes_are_idmapped_into_a_user_namespace() {
     ] {
         fs::create_dir(directory).unwrap();
     }
-    bundle.change(|config| {
-        namespace(config, json!({ "type": "user" }));
+    bundle.edit_config(|config| {
+        set_namespace(config, json!({ "type": "user" }));
         let map = json!([{ "containerID": 0, "hostID": 700_000, "size": 65_536 }]);
         config["linux"]["uidMappings"] = map.clone();
         config["linux"]["gidMappings"] = map;
@@ -305,7 +310,7 @@ fn network_devices_are_moved_with_their_addresses() {
                   echo filter $(cat /proc/sys/net/ipv4/conf/inside/rp_filter)";
     let bundle = Bundle::new("netdev", script);
     // Run in a private network namespace, because the device is taken from the runtime's namespace.
-    let binary = bundle::runtime();
+    let binary = bundle::runtime_binary();
     let set_up = "ip link add outside type veth peer name other && ip link set other up && ip link set outside mtu 1400 up && \
                   ip addr add 10.9.8.7/24 dev outside && ip addr add fd00::7/64 dev outside nodad";
     let run = |what: &str| {
@@ -322,7 +327,7 @@ fn network_devices_are_moved_with_their_addresses() {
         );
         return;
     }
-    bundle.change(|config| {
+    bundle.edit_config(|config| {
         config["linux"]["netDevices"] = json!({ "outside": { "name": "inside" } });
         // This sysctl exists only after the interface has arrived. An engine's hook may also add one.
         config["linux"]["sysctl"] = json!({ "net.ipv4.conf.inside.rp_filter": "2" });
@@ -335,9 +340,13 @@ fn network_devices_are_moved_with_their_addresses() {
     }
     assert!(!text.contains("outside"), "{text}");
     // Devices cannot be moved if the container joins the host's namespace.
-    bundle.change(|config| {
+    bundle.edit_config(|config| {
         config["linux"]["sysctl"] = Value::Null;
-        namespace(config, json!({ "type": "network", "path": "/proc/self/ns/net" }));
+        set_namespace(config, json!({ "type": "network", "path": "/proc/self/ns/net" }));
     });
-    assert!(bundle.fail(&["run", "c"]).contains("linux.netDevices.outside"));
+    assert!(
+        bundle
+            .expect_failure(&["run", "c"])
+            .contains("linux.netDevices.outside")
+    );
 }

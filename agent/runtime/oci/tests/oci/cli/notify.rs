@@ -14,36 +14,36 @@ use serde_json::{Value, json};
 use crate::support::bundle::Bundle;
 
 /// syslog(3) sends one datagram per message, so a line of the message can act as a notification.
-const READY: &str = "ln -sf $NOTIFY_SOCKET /dev/log; logger \"STOPPING=1\"; logger \"x
+const SEND_READY_SCRIPT: &str = "ln -sf $NOTIFY_SOCKET /dev/log; logger \"STOPPING=1\"; logger \"x
 READY=1
 MAINPID=7\";";
 
 /// A service manager's socket.
-struct Manager {
+struct MockServiceManager {
     socket: UnixDatagram,
     name: String,
 }
 
-impl Manager {
-    fn new(bundle: &Bundle) -> Manager {
+impl MockServiceManager {
+    fn new(bundle: &Bundle) -> MockServiceManager {
         let path = bundle.path().join("manager");
         let socket = UnixDatagram::bind(&path).unwrap();
-        Self::with(socket, path.to_str().unwrap().to_owned())
+        Self::from_socket(socket, path.to_str().unwrap().to_owned())
     }
 
-    fn with(socket: UnixDatagram, name: String) -> Manager {
+    fn from_socket(socket: UnixDatagram, name: String) -> MockServiceManager {
         socket.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
-        Manager { socket, name }
+        MockServiceManager { socket, name }
     }
 
-    fn hear(&self) -> String {
+    fn receive(&self) -> String {
         let mut bytes = [0; 256];
         let count = self.socket.recv(&mut bytes).unwrap();
         String::from_utf8(bytes[..count].to_vec()).unwrap()
     }
 
     /// Asserts that no message is pending. Call it after all senders have exited.
-    fn heard_all(&self) {
+    fn assert_no_messages(&self) {
         self.socket.set_nonblocking(true).unwrap();
         let error = self.socket.recv(&mut [0; 256]).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::WouldBlock);
@@ -60,60 +60,60 @@ impl Manager {
 }
 
 /// Returns a bundle whose program waits for a file, reports readiness and keeps running.
-fn waiting(name: &str) -> Bundle {
+fn gated_bundle(name: &str) -> Bundle {
     Bundle::new(
         name,
-        &format!("echo up; until [ -e /tmp/go ]; do sleep 0.02; done; {READY} exec sleep 1000"),
+        &format!("echo up; until [ -e /tmp/go ]; do sleep 0.02; done; {SEND_READY_SCRIPT} exec sleep 1000"),
     )
 }
 
-fn go(bundle: &Bundle) {
+fn open_gate(bundle: &Bundle) {
     fs::write(bundle.path().join("rootfs/tmp/go"), "").unwrap();
 }
 
 fn pid(bundle: &Bundle) -> i64 {
-    let state: Value = serde_json::from_str(&bundle.succeed(&["state", "c"])).unwrap();
+    let state: Value = serde_json::from_str(&bundle.expect_success(&["state", "c"])).unwrap();
     state["pid"].as_i64().unwrap()
 }
 
 #[track_caller]
-fn succeeds(mut child: Child) {
+fn assert_succeeds(mut child: Child) {
     assert!(child.wait().unwrap().success());
 }
 
 #[test]
-fn a_command_that_leaves_waits_for_readiness_and_names_the_process() {
-    let bundle = waiting("notify");
-    let manager = Manager::new(&bundle);
+fn detached_start_waits_for_readiness_and_sends_mainpid() {
+    let bundle = gated_bundle("notify");
+    let manager = MockServiceManager::new(&bundle);
     for verbs in [&["run", "--detach", "c"][..], &["create", "c"]] {
         let mut command = manager.command(&bundle, verbs).spawn().unwrap();
         if verbs[0] == "create" {
-            succeeds(command);
+            assert_succeeds(command);
             command = manager.command(&bundle, &["start", "c"]).spawn().unwrap();
         }
-        bundle.wait_until("its program runs", || bundle.out().contains("up"));
+        bundle.wait_until("its program runs", || bundle.output().contains("up"));
         assert_eq!(command.try_wait().unwrap(), None, "{verbs:?} before it is ready");
-        go(&bundle);
-        succeeds(command);
+        open_gate(&bundle);
+        assert_succeeds(command);
         // The program's other messages are not forwarded.
-        assert_eq!(manager.hear(), "READY=1");
-        assert_eq!(manager.hear(), format!("MAINPID={}", pid(&bundle)));
-        bundle.succeed(&["delete", "--force", "c"]);
+        assert_eq!(manager.receive(), "READY=1");
+        assert_eq!(manager.receive(), format!("MAINPID={}", pid(&bundle)));
+        bundle.expect_success(&["delete", "--force", "c"]);
         assert_eq!(fs::read_dir(bundle.path().join("state")).unwrap().count(), 0);
         fs::remove_file(bundle.path().join("rootfs/tmp/go")).unwrap();
     }
-    manager.heard_all();
+    manager.assert_no_messages();
 }
 
 #[test]
-fn in_the_foreground_readiness_is_passed_on_from_any_user_namespace() {
+fn foreground_run_forwards_readiness_from_a_user_namespace() {
     let script = format!(
-        "{READY} echo $NOTIFY_SOCKET; grep -o \" $(dirname $NOTIFY_SOCKET) r[a-z,]*\" /proc/self/mountinfo; exit 7"
+        "{SEND_READY_SCRIPT} echo $NOTIFY_SOCKET; grep -o \" $(dirname $NOTIFY_SOCKET) r[a-z,]*\" /proc/self/mountinfo; exit 7"
     );
     let bundle = Bundle::new("notify-users", &script);
     fs::set_permissions(bundle.path(), fs::Permissions::from_mode(0o755)).unwrap();
-    let manager = Manager::new(&bundle);
-    bundle.change(|config| {
+    let manager = MockServiceManager::new(&bundle);
+    bundle.edit_config(|config| {
         let list = config["linux"]["namespaces"].as_array_mut().unwrap();
         list.push(json!({ "type": "user" }));
         let map = json!([{ "containerID": 0, "hostID": 700_000, "size": 65_536 }]);
@@ -124,26 +124,27 @@ fn in_the_foreground_readiness_is_passed_on_from_any_user_namespace() {
         std::os::unix::fs::chown(bundle.path().join(place), Some(700_000), Some(700_000)).unwrap();
     }
     let mut run = manager.command(&bundle, &["run", "c"]);
-    assert_eq!(run.status().unwrap().code(), Some(7), "{}", bundle.out());
+    assert_eq!(run.status().unwrap().code(), Some(7), "{}", bundle.output());
     let place = &manager.name;
     assert_eq!(
-        bundle.out(),
+        bundle.output(),
         format!("{place}/notify\n {place} ro,nosuid,nodev,noexec,relatime\n")
     );
-    assert_eq!(manager.hear(), "READY=1");
-    manager.heard_all();
+    assert_eq!(manager.receive(), "READY=1");
+    manager.assert_no_messages();
 }
 
 #[test]
-fn a_program_that_ends_without_a_word_is_not_waited_for() {
+fn start_returns_if_the_program_exits_without_readiness() {
     let bundle = Bundle::new("notify-never", "echo $NOTIFY_SOCKET");
     let name = format!("bulkhead-test-{}", std::process::id());
     let address = SocketAddr::from_abstract_name(&name).unwrap();
-    let manager = Manager::with(UnixDatagram::bind_addr(&address).unwrap(), format!("@{name}"));
-    succeeds(manager.command(&bundle, &["create", "c"]).spawn().unwrap());
+    let manager =
+        MockServiceManager::from_socket(UnixDatagram::bind_addr(&address).unwrap(), format!("@{name}"));
+    assert_succeeds(manager.command(&bundle, &["create", "c"]).spawn().unwrap());
     assert!(bundle.path().join("state/c/notify").is_dir());
-    let out = bundle.out();
-    succeeds(
+    let out = bundle.output();
+    assert_succeeds(
         bundle
             .command(&["start", "c"])
             .env("NOTIFY_SOCKET", &manager.name)
@@ -151,16 +152,16 @@ fn a_program_that_ends_without_a_word_is_not_waited_for() {
             .unwrap(),
     );
     bundle.wait_status("stopped");
-    assert_eq!(out + &bundle.out(), "/run/notify/notify\n");
-    bundle.succeed(&["delete", "c"]);
-    manager.heard_all();
+    assert_eq!(out + &bundle.output(), "/run/notify/notify\n");
+    bundle.expect_success(&["delete", "c"]);
+    manager.assert_no_messages();
 }
 
 #[test]
-fn a_manager_that_is_not_there_is_a_warning() {
-    let bundle = Bundle::new("notify-nobody", &format!("{READY} echo done"));
+fn unreachable_service_manager_is_a_warning() {
+    let bundle = Bundle::new("notify-nobody", &format!("{SEND_READY_SCRIPT} echo done"));
     let path: PathBuf = bundle.path().join("nobody");
-    for (name, said) in [
+    for (name, expected) in [
         (path.to_str().unwrap(), "failed to forward readiness"),
         ("vsock:2:1234", "readiness will not be forwarded"),
     ] {
@@ -172,7 +173,7 @@ fn a_manager_that_is_not_there_is_a_warning() {
         assert_eq!(output.status.code(), Some(0), "{output:?}");
         assert_eq!(String::from_utf8_lossy(&output.stdout), "done\n");
         let warning = String::from_utf8_lossy(&output.stderr);
-        assert!(warning.contains(said), "{warning}");
+        assert!(warning.contains(expected), "{warning}");
     }
     // Without a service manager, the container gets neither the socket nor the variable.
     let bundle = Bundle::new("notify-none", "echo ${NOTIFY_SOCKET-none}");

@@ -11,7 +11,7 @@ use crate::support::bundle::{self, Bundle};
 /// Allowlists that predate openat2, faccessat2 and close_range are still in use. Without no_new_privs, loading a filter needs
 /// CAP_SYS_ADMIN, which this process lacks.
 #[test]
-fn a_filter_need_not_allow_what_the_runtime_itself_calls() {
+fn seccomp_profile_need_not_allow_the_runtime_syscalls() {
     let bundle = Bundle::new(
         "oldfilter",
         "grep -E '^(Seccomp|NoNewPrivs|CapEff|CapPrm):' /proc/self/status",
@@ -22,7 +22,7 @@ fn a_filter_need_not_allow_what_the_runtime_itself_calls() {
         fcntl lseek access getcwd sysinfo setuid setgid poll writev readv prctl capset";
     let names: Vec<&str> = old.split_whitespace().collect();
     for (no_new_privs, says) in [(false, "0"), (true, "1")] {
-        bundle.change(|config| {
+        bundle.edit_config(|config| {
             config["linux"]["seccomp"] = json!({
                 "defaultAction": "SCMP_ACT_ERRNO",
                 "architectures": ["SCMP_ARCH_X86_64"],
@@ -46,14 +46,14 @@ fn a_filter_need_not_allow_what_the_runtime_itself_calls() {
 #[test]
 fn unknown_capabilities_are_left_out_with_a_warning() {
     let bundle = Bundle::new("unknowncap", "grep CapEff: /proc/self/status; exec sleep 1000");
-    bundle.change(|config| {
+    bundle.edit_config(|config| {
         for set in ["bounding", "effective", "permitted"] {
             config["process"]["capabilities"][set] = json!(["CAP_UNKNOWN", "CAP_KILL"]);
         }
     });
     bundle.create(&["create", "c"]);
-    assert!(bundle.out().contains("level=warning") && bundle.out().contains("CAP_UNKNOWN"));
-    bundle.succeed(&["start", "c"]);
+    assert!(bundle.output().contains("level=warning") && bundle.output().contains("CAP_UNKNOWN"));
+    bundle.expect_success(&["start", "c"]);
     let exec = [
         "exec",
         "--cap",
@@ -75,40 +75,44 @@ fn unknown_capabilities_are_left_out_with_a_warning() {
 }
 
 #[test]
-fn a_missing_working_directory_is_made() {
+fn missing_working_directory_is_created() {
     let bundle = Bundle::new("cwd", "pwd; stat -c %a .");
-    bundle.change(|config| config["process"]["cwd"] = json!("/new/place"));
+    bundle.edit_config(|config| config["process"]["cwd"] = json!("/new/place"));
     assert_eq!(bundle.run(0), "/new/place\n755\n");
-    bundle.change(|config| config["process"]["cwd"] = json!("/proc/new"));
-    assert!(bundle.fail(&["run", "c"]).contains("failed to chdir to cwd"));
+    bundle.edit_config(|config| config["process"]["cwd"] = json!("/proc/new"));
+    assert!(
+        bundle
+            .expect_failure(&["run", "c"])
+            .contains("failed to chdir to cwd")
+    );
 }
 
 #[test]
 fn a_variable_that_is_given_twice_has_its_last_value() {
     let bundle = Bundle::new("environment", "exec env");
-    bundle.change(|config| {
+    bundle.edit_config(|config| {
         config["process"]["env"] = json!(["ONE=two", "HOME=", "PATH=/bin", "ONE=three"]);
         config["process"]["args"] = json!(["/bin/env"]);
     });
     assert_eq!(bundle.run(0), "ONE=three\nHOME=/\nPATH=/bin\n");
-    bundle.change(|config| config["process"]["args"] = json!(["/bin/sleep", "1000"]));
+    bundle.edit_config(|config| config["process"]["args"] = json!(["/bin/sleep", "1000"]));
     bundle.create(&["create", "c"]);
-    bundle.succeed(&["start", "c"]);
-    let env = bundle.succeed(&["exec", "--env", "ONE=four", "-e", "HOME=/x", "c", "/bin/env"]);
+    bundle.expect_success(&["start", "c"]);
+    let env = bundle.expect_success(&["exec", "--env", "ONE=four", "-e", "HOME=/x", "c", "/bin/env"]);
     assert_eq!(env, "ONE=four\nHOME=/x\nPATH=/bin\n");
 }
 
 #[test]
-fn only_open_descriptors_are_passed_and_none_of_ours_among_them() {
+fn preserve_fds_does_not_leak_runtime_descriptors() {
     let bundle = Bundle::new("holes", "");
     // ls opens the directory under the lowest free number.
-    bundle.change(|config| config["process"]["args"] = json!(["/bin/ls", "/proc/self/fd"]));
+    bundle.edit_config(|config| config["process"]["args"] = json!(["/bin/ls", "/proc/self/fd"]));
     let file = bundle.path().join("passed");
     fs::write(&file, "content\n").unwrap();
     let script = format!(
         "exec 3>&- 4>&- 5>&- 6>&- 7>&- 8>&- 9<{}; exec {} --root {} run --preserve-fds 7 c",
         file.display(),
-        bundle::runtime(),
+        bundle::runtime_binary(),
         bundle.path().join("state").display()
     );
     let output = Command::new("sh")
@@ -124,11 +128,11 @@ fn only_open_descriptors_are_passed_and_none_of_ours_among_them() {
 }
 
 #[test]
-fn groups_of_the_caller_are_kept_when_an_annotation_asks() {
+fn annotation_keeps_the_caller_groups() {
     let bundle = Bundle::new("groups", "id -G");
     let run = || {
         let output = Command::new("setpriv")
-            .args(["--groups", "7,8", bundle::runtime(), "--root"])
+            .args(["--groups", "7,8", bundle::runtime_binary(), "--root"])
             .arg(bundle.path().join("state"))
             .args(["run", "c"])
             .current_dir(bundle.path())
@@ -137,20 +141,20 @@ fn groups_of_the_caller_are_kept_when_an_annotation_asks() {
         String::from_utf8(output.stdout).unwrap()
     };
     assert_eq!(run(), "0\n");
-    bundle.change(|config| config["annotations"] = json!({ "run.oci.keep_original_groups": "1" }));
+    bundle.edit_config(|config| config["annotations"] = json!({ "run.oci.keep_original_groups": "1" }));
     assert_eq!(run(), "0 7 8\n");
 }
 
 /// config-linux.md, Namespaces: for an unlisted type, the container "MUST inherit the runtime namespace".
 #[test]
-fn a_container_may_share_the_mount_namespace_and_leaves_no_mount_there() {
+fn shared_mount_namespace_leaks_no_mounts() {
     let bundle = Bundle::new(
         "sharedmounts",
         "ls /; readlink /proc/self/ns/mnt; exec sleep 1000",
     );
     let root = bundle.path().join("rootfs");
     std::os::unix::fs::symlink(&root, bundle.path().join("link")).unwrap();
-    bundle.change(|config| {
+    bundle.edit_config(|config| {
         config["root"]["path"] = json!("link");
         let list = config["linux"]["namespaces"].as_array_mut().unwrap();
         list.retain(|one| one["type"] != "mount");
@@ -163,56 +167,60 @@ fn a_container_may_share_the_mount_namespace_and_leaves_no_mount_there() {
             .count()
     };
     bundle.create(&["create", "c"]);
-    bundle.succeed(&["start", "c"]);
-    let inside = bundle.succeed(&["exec", "c", "/bin/sh", "-c", "ls /; readlink /proc/self/ns/mnt"]);
+    bundle.expect_success(&["start", "c"]);
+    let inside = bundle.expect_success(&["exec", "c", "/bin/sh", "-c", "ls /; readlink /proc/self/ns/mnt"]);
     assert_eq!(
         inside,
         format!("bin\ndev\netc\nproc\nsys\ntmp\n{}\n", own.display())
     );
-    assert_eq!(bundle.out(), inside);
+    assert_eq!(bundle.output(), inside);
     assert!(mounts() > 1);
-    bundle.succeed(&["delete", "--force", "c"]);
+    bundle.expect_success(&["delete", "--force", "c"]);
     assert_eq!(mounts(), 0);
     // No mount remains after a failed start, or after joining the namespace by path.
-    bundle.change(|config| config["process"]["args"] = json!(["/nowhere"]));
-    assert!(bundle.fail(&["run", "c"]).contains("no such file"));
+    bundle.edit_config(|config| config["process"]["args"] = json!(["/nowhere"]));
+    assert!(bundle.expect_failure(&["run", "c"]).contains("no such file"));
     assert_eq!(mounts(), 0);
-    bundle.change(|config| {
+    bundle.edit_config(|config| {
         config["process"]["args"] = json!(["/bin/readlink", "/proc/self/ns/mnt"]);
         let list = config["linux"]["namespaces"].as_array_mut().unwrap();
         list.push(json!({ "type": "mount", "path": "/proc/self/ns/mnt" }));
     });
     assert_eq!(bundle.run(0), format!("{}\n", own.display()));
     assert_eq!(mounts(), 0);
-    bundle.change(|config| {
+    bundle.edit_config(|config| {
         let list = config["linux"]["namespaces"].as_array_mut().unwrap();
         list.retain(|one| one["type"] != "mount");
         list.push(json!({ "type": "user" }));
         config["linux"]["uidMappings"] = json!([{ "containerID": 0, "hostID": 100_000, "size": 1000 }]);
         config["linux"]["gidMappings"] = json!([{ "containerID": 0, "hostID": 100_000, "size": 1000 }]);
     });
-    assert!(bundle.fail(&["run", "c"]).contains("mount namespace of its own"));
+    assert!(
+        bundle
+            .expect_failure(&["run", "c"])
+            .contains("mount namespace of its own")
+    );
 }
 
 #[test]
-fn the_host_name_is_no_sysctl() {
+fn hostname_sysctl_is_rejected() {
     let bundle = Bundle::new("hostnamesysctl", "true");
-    bundle.change(|config| config["linux"]["sysctl"] = json!({ "kernel.hostname": "x" }));
-    assert!(bundle.fail(&["run", "c"]).contains("kernel.hostname"));
-    bundle.change(|config| config["linux"]["sysctl"] = json!({ "kernel.domainname": "d" }));
+    bundle.edit_config(|config| config["linux"]["sysctl"] = json!({ "kernel.hostname": "x" }));
+    assert!(bundle.expect_failure(&["run", "c"]).contains("kernel.hostname"));
+    bundle.edit_config(|config| config["linux"]["sysctl"] = json!({ "kernel.domainname": "d" }));
     bundle.run(0);
-    bundle.change(|config| config["linux"]["sysctl"] = Value::Null);
+    bundle.edit_config(|config| config["linux"]["sysctl"] = Value::Null);
 }
 
 #[test]
-fn a_tmpfs_has_the_mode_of_what_it_covers() {
+fn tmpfs_inherits_the_mode_of_its_mount_point() {
     let bundle = Bundle::new("tmpfsmode", "stat -c %a /covered /new /told");
     for name in ["covered", "told"] {
         let place = bundle.path().join("rootfs").join(name);
         fs::create_dir(&place).unwrap();
         fs::set_permissions(&place, fs::Permissions::from_mode(0o710)).unwrap();
     }
-    bundle.change(|config| {
+    bundle.edit_config(|config| {
         for (place, options) in [
             ("/covered", json!([])),
             ("/new", json!([])),
@@ -228,12 +236,12 @@ fn a_tmpfs_has_the_mode_of_what_it_covers() {
 
 /// config.md, Mounts: "The runtime MUST mount entries in the listed order". Many programs infer that order from mountinfo.
 #[test]
-fn the_kernel_lists_mounts_in_the_order_of_the_configuration() {
+fn mountinfo_lists_mounts_in_config_order() {
     let bundle = Bundle::new("order", "cut -d' ' -f5 /proc/self/mountinfo; cat /data/file");
     let data = bundle.path().join("data");
     fs::create_dir(&data).unwrap();
     fs::write(data.join("file"), "content\n").unwrap();
-    bundle.change(|config| {
+    bundle.edit_config(|config| {
         let tmpfs = |to: &str| json!({ "destination": to, "type": "tmpfs", "source": "tmpfs" });
         config["mounts"] = json!([
             { "destination": "/proc", "type": "proc", "source": "proc" },
@@ -252,13 +260,13 @@ fn the_kernel_lists_mounts_in_the_order_of_the_configuration() {
         bundle.run(0),
         "/\n/proc\n/dev\n/before\n/tmp\n/link\n/data\n/after\ncontent\n"
     );
-    bundle.change(|config| config["mounts"][5]["options"] = json!(["bind", "roo"]));
-    assert!(bundle.fail(&["run", "c"]).contains("roo"));
+    bundle.edit_config(|config| config["mounts"][5]["options"] = json!(["bind", "roo"]));
+    assert!(bundle.expect_failure(&["run", "c"]).contains("roo"));
 }
 
 /// A container uses the CPUs of its cgroup, regardless of the caller's affinity.
 #[test]
-fn the_callers_cpus_are_not_the_containers() {
+fn caller_cpu_affinity_is_not_inherited() {
     let bundle = Bundle::new(
         "callerscpus",
         "grep Cpus_allowed_list: /proc/self/status; exec sleep 1000",
@@ -270,7 +278,7 @@ fn the_callers_cpus_are_not_the_containers() {
         .unwrap();
     let pinned = |words: &[&str]| {
         let mut command = Command::new("taskset");
-        command.args(["--cpu-list", "0", bundle::runtime(), "--root"]);
+        command.args(["--cpu-list", "0", bundle::runtime_binary(), "--root"]);
         command
             .arg(bundle.path().join("state"))
             .args(words)
@@ -283,7 +291,7 @@ fn the_callers_cpus_are_not_the_containers() {
         .stdout(out.try_clone().unwrap())
         .stderr(out);
     assert!(run.status().expect("taskset is installed").success());
-    bundle.wait_until("the program's output", || bundle.out() == format!("{own}\n"));
+    bundle.wait_until("the program's output", || bundle.output() == format!("{own}\n"));
     let exec = pinned(&[
         "exec",
         "c",
@@ -297,18 +305,18 @@ fn the_callers_cpus_are_not_the_containers() {
 
 /// Root owns an engine's pipes, but programs open /dev/stdout to write their logs.
 #[test]
-fn who_is_not_root_can_open_his_standard_streams() {
+fn non_root_user_can_open_stdout_and_stderr() {
     let script = "echo out >/dev/stdout; echo error >/dev/stderr";
     let bundle = Bundle::new("streams", script);
-    bundle.change(|config| config["process"]["user"] = json!({ "uid": 1000, "gid": 1000 }));
+    bundle.edit_config(|config| config["process"]["user"] = json!({ "uid": 1000, "gid": 1000 }));
     let speaks = |arguments: &[&str]| {
         let output = bundle.call(arguments);
         assert_eq!(output.stdout, b"out\n", "{output:?}");
         assert!(output.stderr.ends_with(b"error\n"), "{output:?}");
     };
     speaks(&["run", "c"]);
-    bundle.change(|config| config["process"]["args"] = json!(["/bin/sleep", "1000"]));
+    bundle.edit_config(|config| config["process"]["args"] = json!(["/bin/sleep", "1000"]));
     bundle.create(&["create", "c"]);
-    bundle.succeed(&["start", "c"]);
+    bundle.expect_success(&["start", "c"]);
     speaks(&["exec", "c", "/bin/sh", "-c", script]);
 }

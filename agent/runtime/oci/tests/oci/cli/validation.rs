@@ -9,11 +9,11 @@ use crate::support::bundle::Bundle;
 
 /// Sets each value at its JSON pointer. Asserts that create fails with a message containing the given text and leaves no state.
 #[track_caller]
-fn refused(name: &str, values: &[(&str, Value, &str)]) {
+fn assert_rejected(name: &str, values: &[(&str, Value, &str)]) {
     let bundle = Bundle::new(name, "true");
     let good = fs::read(bundle.path().join("config.json")).unwrap();
     for (place, value, words) in values {
-        bundle.change(|config| {
+        bundle.edit_config(|config| {
             let (parent, key) = place.rsplit_once('/').unwrap();
             if config.pointer(parent).is_none() {
                 let (above, last) = parent.rsplit_once('/').unwrap();
@@ -21,8 +21,8 @@ fn refused(name: &str, values: &[(&str, Value, &str)]) {
             }
             config.pointer_mut(parent).unwrap()[key] = value.clone();
         });
-        let said = bundle.fail(&["create", "c"]);
-        assert!(said.contains(words), "{place} = {value}: {said}");
+        let stderr = bundle.expect_failure(&["create", "c"]);
+        assert!(stderr.contains(words), "{place} = {value}: {stderr}");
         let state = fs::read_dir(bundle.path().join("state"));
         assert_eq!(state.map_or(0, Iterator::count), 0, "{place} = {value}");
         fs::write(bundle.path().join("config.json"), &good).unwrap();
@@ -31,9 +31,9 @@ fn refused(name: &str, values: &[(&str, Value, &str)]) {
 
 /// config.md.
 #[test]
-fn invalid_values_of_the_configuration_are_errors() {
+fn invalid_config_values_are_rejected() {
     let rlimit = |kind: &str, soft: u64| json!({ "type": kind, "soft": soft, "hard": 10 });
-    refused(
+    assert_rejected(
         "values",
         &[
             ("/ociVersion", json!("1.0"), "ociVersion"),
@@ -82,9 +82,9 @@ fn invalid_values_of_the_configuration_are_errors() {
 
 /// config-linux.md.
 #[test]
-fn invalid_values_of_the_linux_part_are_errors() {
+fn invalid_linux_values_are_rejected() {
     let own = json!({ "type": "uts" });
-    refused(
+    assert_rejected(
         "linuxvalues",
         &[
             ("/linux/namespaces", json!([own, own]), "listed twice"),
@@ -150,7 +150,7 @@ fn invalid_values_of_the_linux_part_are_errors() {
 
 /// config-linux.md, Seccomp.
 #[test]
-fn invalid_values_of_a_profile_are_errors() {
+fn invalid_seccomp_values_are_rejected() {
     let profile = |more: Value| {
         let mut profile = json!({ "defaultAction": "SCMP_ACT_ALLOW" });
         profile
@@ -206,17 +206,17 @@ fn invalid_values_of_a_profile_are_errors() {
             "errnoRet",
         ));
     }
-    refused("profilevalues", &values);
+    assert_rejected("profilevalues", &values);
 }
 
 /// config-linux.md, IntelRdt: without a resctrl file system "the runtime MUST generate an error".
 #[test]
-fn a_class_of_service_is_refused_where_there_are_none() {
+fn intel_rdt_is_rejected_without_resctrl() {
     let mountinfo = fs::read_to_string("/proc/self/mountinfo").unwrap();
     if mountinfo.contains(" - resctrl ") {
         return; // the unit tests of `runtime::rdt` cover hosts with resctrl
     }
-    refused(
+    assert_rejected(
         "rdt",
         &[
             ("/linux/intelRdt", json!({}), "no resctrl file system is mounted"),
@@ -237,9 +237,9 @@ fn a_class_of_service_is_refused_where_there_are_none() {
 /// config.md, Extensibility: unknown properties "MUST otherwise [be] ignore[d]". Annotations: unknown keys are ignored too, and
 /// values "MAY be an empty string".
 #[test]
-fn what_nobody_knows_is_ignored() {
+fn unknown_properties_are_ignored() {
     let bundle = Bundle::new("unknown", "echo runs");
-    bundle.change(|config| {
+    bundle.edit_config(|config| {
         config["x-new"] = json!({ "deep": [1] });
         for part in ["process", "root", "linux"] {
             config[part]["futureProperty"] = json!(true);
@@ -254,7 +254,7 @@ fn what_nobody_knows_is_ignored() {
 
 /// glossary.md: JSON objects "MUST NOT include duplicate names", and are UTF-8.
 #[test]
-fn json_that_is_none_is_refused() {
+fn malformed_json_is_rejected() {
     let bundle = Bundle::new("json", "true");
     let path = bundle.path().join("config.json");
     let good = fs::read_to_string(&path).unwrap();
@@ -266,16 +266,16 @@ fn json_that_is_none_is_refused() {
         good.as_bytes()[..good.len() / 2].to_vec(),
     ] {
         fs::write(&path, bad).unwrap();
-        assert!(bundle.fail(&["create", "c"]).contains("malformed"));
+        assert!(bundle.expect_failure(&["create", "c"]).contains("malformed"));
     }
 }
 
 /// features.md and features-linux.md: "the runtime MUST recognize" each listed element in a configuration, and "MUST accept" both
 /// versions.
 #[test]
-fn what_features_tells_is_taken_in_a_configuration() {
+fn every_advertised_feature_is_accepted() {
     let bundle = Bundle::new("recognized", "true");
-    let features: Value = serde_json::from_str(&bundle.succeed(&["features"])).unwrap();
+    let features: Value = serde_json::from_str(&bundle.expect_success(&["features"])).unwrap();
     let list = |place: &str| features.pointer(place).unwrap().as_array().unwrap().clone();
     let version = |place: &str| -> Vec<u32> {
         let text = features[place].as_str().unwrap();
@@ -283,7 +283,7 @@ fn what_features_tells_is_taken_in_a_configuration() {
     };
     assert!(version("ociVersionMin") <= version("ociVersionMax"));
     for end in ["ociVersionMin", "ociVersionMax"] {
-        bundle.change(|config| config["ociVersion"] = features[end].clone());
+        bundle.edit_config(|config| config["ociVersion"] = features[end].clone());
         bundle.run(0);
     }
     // "MUST NOT contain properties that are not defined in this version".
@@ -301,7 +301,7 @@ fn what_features_tells_is_taken_in_a_configuration() {
         "namespaces capabilities cgroup seccomp apparmor selinux intelRdt memoryPolicy mountExtensions netDevices",
     );
     let kinds = list("/linux/namespaces");
-    bundle.change(|config| {
+    bundle.edit_config(|config| {
         let namespaces = kinds.iter().map(|kind| json!({ "type": kind })).collect();
         config["linux"]["namespaces"] = Value::Array(namespaces);
         let map = json!([{ "containerID": 0, "hostID": 0, "size": 65_536 }]);
@@ -317,16 +317,16 @@ fn what_features_tells_is_taken_in_a_configuration() {
     });
     bundle.run(0);
     for architecture in list("/linux/seccomp/archs") {
-        bundle.change(|config| {
+        bundle.edit_config(|config| {
             config["linux"]["seccomp"] =
                 json!({ "defaultAction": "SCMP_ACT_ALLOW", "architectures": [architecture] });
         });
         // The program may fail to run, because the profile lists only a foreign architecture.
         let output = bundle.call(&["run", "c"]);
-        let said = String::from_utf8_lossy(&output.stderr);
+        let stderr = String::from_utf8_lossy(&output.stderr);
         assert!(
-            !said.contains("linux.seccomp") && !said.contains("malformed"),
-            "{architecture}: {said}"
+            !stderr.contains("linux.seccomp") && !stderr.contains("malformed"),
+            "{architecture}: {stderr}"
         );
     }
     let notify = json!("SCMP_ACT_NOTIFY");
@@ -346,7 +346,7 @@ fn what_features_tells_is_taken_in_a_configuration() {
         }
         rules
     };
-    bundle.change(|config| {
+    bundle.edit_config(|config| {
         // The WAIT flag requires a profile with notifications.
         let flags = list("/linux/seccomp/knownFlags");
         let flags: Vec<_> = flags
@@ -374,7 +374,7 @@ fn what_features_tells_is_taken_in_a_configuration() {
 
 /// An error message contains each cause only once, on every error path.
 #[test]
-fn an_error_says_its_cause_once() {
+fn error_message_repeats_no_cause() {
     let bundle = Bundle::new("once", "true");
     let good = fs::read(bundle.path().join("config.json")).unwrap();
     let changes: [fn(&mut Value); 9] = [
@@ -389,15 +389,15 @@ fn an_error_says_its_cause_once() {
         |config| config["hooks"] = json!({ "createRuntime": [{ "path": "/no/such" }] }),
     ];
     for change in changes {
-        bundle.change(change);
-        let said = bundle.fail(&["run", "c"]).trim().to_ascii_lowercase();
-        assert!(said.matches("os error").count() < 2, "{said}");
-        let parts: Vec<&str> = said
+        bundle.edit_config(change);
+        let stderr = bundle.expect_failure(&["run", "c"]).trim().to_ascii_lowercase();
+        assert!(stderr.matches("os error").count() < 2, "{stderr}");
+        let parts: Vec<&str> = stderr
             .split(": ")
             .map(|part| part.split(" (os error").next().unwrap())
             .collect();
         for (index, part) in parts.iter().enumerate() {
-            assert!(!parts[..index].contains(part), "{part:?} twice in {said}");
+            assert!(!parts[..index].contains(part), "{part:?} twice in {stderr}");
         }
         fs::write(bundle.path().join("config.json"), &good).unwrap();
     }

@@ -8,7 +8,10 @@ use std::process::{Output, Stdio};
 use runtime::cgroup::{Cgroup, Layout};
 use serde_json::{Value, json};
 
-use crate::support::engine::{self, Daemon, GLUTTON, SERVICE, grpc, mask, outcome, runtime, wait_for};
+use crate::support::engine::{
+    self, Daemon, OOM_SCRIPT, SERVICE_SCRIPT, exit_code_and_output, grpc, parse_capability_mask,
+    runtime_binary, wait_for,
+};
 
 const IMAGE: &str = "docker.io/library/hello:1";
 
@@ -17,11 +20,11 @@ struct Containerd(Daemon);
 impl Containerd {
     /// Returns `None` and reports a skip if containerd is not installed.
     fn new(test: &str) -> Option<Containerd> {
-        if !engine::installed(test, &["containerd", "ctr", "nsenter", "setpriv"]) {
+        if !engine::are_installed(test, &["containerd", "ctr", "nsenter", "setpriv"]) {
             return None;
         }
-        let temp = engine::directory();
-        let archive = image(temp.path());
+        let temp = engine::temp_directory();
+        let archive = build_image_archive(temp.path());
         let at = |name: &str| temp.path().join(name);
         let config = format!(
             "version = 2\nroot = {:?}\nstate = {:?}\ndisabled_plugins = [\"io.containerd.grpc.v1.cri\"]\n\
@@ -59,23 +62,23 @@ impl Containerd {
     /// Runs ctr under `script`, because ctr allocates a container terminal only if it has one itself. ctr's warnings about a late
     /// resize appear in the same output.
     #[track_caller]
-    fn on_a_terminal(&self, words: &[&str]) {
+    fn assert_runs_on_terminal(&self, words: &[&str]) {
         let program = "sh -c 'test -t 0 && test -t 1 && echo terminal; exit 4'";
         let socket = self.0.path("socket");
         let line = format!("ctr --address {} {} {program}", socket.display(), words.join(" "));
         let mut script = self.0.client("script");
-        let (code, text) = outcome(script.args(["-qec", &line, "/dev/null"]).output().unwrap());
+        let (code, text) = exit_code_and_output(script.args(["-qec", &line, "/dev/null"]).output().unwrap());
         assert!(code == 4 && text.contains("terminal\r"), "{code} {text}");
     }
 
     /// `ctr run` with these flags: exit code and output.
     fn run(&self, flags: &[&str], name: &str, program: &[&str]) -> (i32, String) {
-        let cgroup = self.0.cgroup.join(name);
+        let cgroup = self.0.cgroup_path.join(name);
         let state = self.0.path("oci");
         let mut words = vec![
             "run",
             "--runc-binary",
-            runtime(),
+            runtime_binary(),
             "--runc-root",
             state.to_str().unwrap(),
         ];
@@ -83,31 +86,31 @@ impl Containerd {
         words.extend(flags);
         words.extend([IMAGE, name]);
         words.extend(program);
-        outcome(self.call(&words))
+        exit_code_and_output(self.call(&words))
     }
 
     #[track_caller]
-    fn says(&self, flags: &[&str], script: &str, expected: &str) {
+    fn assert_output(&self, flags: &[&str], script: &str, expected: &str) {
         let mut all = vec!["--rm"];
         all.extend(flags);
-        let said = self.run(&all, "says", &["sh", "-c", script]);
-        assert_eq!(said, (0, expected.to_owned()), "{flags:?} {script:?}");
+        let result = self.run(&all, "says", &["sh", "-c", script]);
+        assert_eq!(result, (0, expected.to_owned()), "{flags:?} {script:?}");
     }
 
     /// Starts a long-running container with its output in a file.
     #[track_caller]
-    fn background(&self, name: &str, flags: &[&str]) {
+    fn run_detached(&self, name: &str, flags: &[&str]) {
         let log = format!("file://{}", self.0.path(name).display());
         let mut all = vec!["--detach", "--log-uri", &log];
         all.extend(flags);
-        let (code, text) = self.run(&all, name, &["sh", "-c", SERVICE]);
+        let (code, text) = self.run(&all, name, &["sh", "-c", SERVICE_SCRIPT]);
         assert_eq!(code, 0, "{text}");
         wait_for("the program's first output", || self.logs(name) == "started\n");
     }
 
     /// Reads a limit from the container's cgroup, using the v1 or v2 file name.
     fn limit(&self, name: &str, controller: &str, files: [&str; 2]) -> String {
-        let cgroup = Cgroup::open(&Layout::detect().unwrap(), &self.0.cgroup.join(name)).unwrap();
+        let cgroup = Cgroup::open(&Layout::detect().unwrap(), &self.0.cgroup_path.join(name)).unwrap();
         let directory = cgroup.controller(controller).unwrap();
         let text = files
             .iter()
@@ -131,8 +134,8 @@ impl Containerd {
 }
 
 /// An archive as `docker save` writes it.
-fn image(directory: &Path) -> std::path::PathBuf {
-    let layer = engine::archive(directory);
+fn build_image_archive(directory: &Path) -> std::path::PathBuf {
+    let layer = engine::build_rootfs_archive(directory);
     let sum = std::process::Command::new("sha256sum")
         .arg(&layer)
         .output()
@@ -149,22 +152,22 @@ fn image(directory: &Path) -> std::path::PathBuf {
     let manifest = json!([{ "Config": "image.json", "RepoTags": ["hello:1"], "Layers": ["image.tar"] }]);
     fs::write(directory.join("manifest.json"), manifest.to_string()).unwrap();
     let files = ["manifest.json", "image.json", "image.tar"].map(Path::new);
-    engine::pack(directory, &files, directory.join("archive.tar"))
+    engine::create_tar(directory, &files, directory.join("archive.tar"))
 }
 
 #[test]
-fn containerd_runs_its_containers_with_our_runtime() {
+fn containerd_runs_containers() {
     let Some(ctr) = Containerd::new("containerd_runs_containers") else {
         return;
     };
-    ctr.says(&[], "echo hello", "hello\n");
+    ctr.assert_output(&[], "echo hello", "hello\n");
     assert_eq!(ctr.run(&["--rm"], "code", &["sh", "-c", "exit 7"]).0, 7);
-    for (program, words) in engine::NOT_EXECUTED {
+    for (program, words) in engine::UNEXECUTABLE_PROGRAMS {
         // ctr has no specific exit codes for these errors. It and other clients inspect the shim's message.
         let (code, text) = ctr.run(&["--rm"], "none", &[program]);
         assert!(code == 1 && text.contains(words), "{program}: {code} {text}");
     }
-    ctr.says(&["--env", "A=b", "--cwd", "/tmp"], "echo $A; pwd", "b\n/tmp\n");
+    ctr.assert_output(&["--env", "A=b", "--cwd", "/tmp"], "echo $A; pwd", "b\n/tmp\n");
     let volume = ctr.0.path("volume");
     fs::create_dir(&volume).unwrap();
     let mount = |options: &str| {
@@ -173,7 +176,7 @@ fn containerd_runs_its_containers_with_our_runtime() {
             volume.display()
         )
     };
-    ctr.says(&["--mount", &mount("rw")], "echo written > /v/file", "");
+    ctr.assert_output(&["--mount", &mount("rw")], "echo written > /v/file", "");
     assert_eq!(fs::read_to_string(volume.join("file")).unwrap(), "written\n");
     let touch = ["touch", "/v/file"];
     assert_ne!(
@@ -189,12 +192,12 @@ fn containerd_runs_its_containers_with_our_runtime() {
         all.extend(flags);
         let (code, text) = ctr.run(&all, "caps", &["grep", "CapEff", "/proc/self/status"]);
         assert_eq!(code, 0, "{text}");
-        mask(&text)
+        parse_capability_mask(&text)
     };
     assert_ne!(effective(&[]) & 1, 0);
     assert_eq!(effective(&["--cap-drop", "CAP_CHOWN"]) & 1, 0);
     assert_ne!(effective(&["--cap-add", "CAP_SYS_ADMIN"]) & 1 << 21, 0);
-    ctr.background("limits", &["--memory-limit", "67108864", "--cpus", "0.5"]);
+    ctr.run_detached("limits", &["--memory-limit", "67108864", "--cpus", "0.5"]);
     assert_eq!(
         ctr.limit("limits", "memory", ["memory.limit_in_bytes", "memory.max"]),
         "67108864"
@@ -205,7 +208,7 @@ fn containerd_runs_its_containers_with_our_runtime() {
     );
     ctr.succeed(&["tasks", "kill", "--signal", "KILL", "limits"]);
     let users = ["--uidmap", "0:700000:65536", "--gidmap", "0:700000:65536"];
-    ctr.says(
+    ctr.assert_output(
         &users,
         "id -u; grep -c 700000 /proc/self/uid_map; touch /x",
         "0\n1\n",
@@ -215,34 +218,34 @@ fn containerd_runs_its_containers_with_our_runtime() {
         "--rm",
         "--tty",
         "--runc-binary",
-        runtime(),
+        runtime_binary(),
         "--runc-root",
         state.to_str().unwrap(),
     ];
-    let cgroup = ctr.0.cgroup.join("terminal");
+    let cgroup = ctr.0.cgroup_path.join("terminal");
     let words = [
         &["run"][..],
         &flags,
         &["--cgroup", cgroup.to_str().unwrap(), IMAGE, "terminal"],
     ]
     .concat();
-    ctr.on_a_terminal(&words);
-    ctr.says(&["--seccomp"], "grep Seccomp: /proc/self/status", "Seccomp:\t2\n");
+    ctr.assert_runs_on_terminal(&words);
+    ctr.assert_output(&["--seccomp"], "grep Seccomp: /proc/self/status", "Seccomp:\t2\n");
 }
 
 #[test]
-fn containerd_sees_through_the_life_of_a_container() {
+fn containerd_manages_the_container_lifecycle() {
     let Some(ctr) = Containerd::new("containerd_manages_the_container_lifecycle") else {
         return;
     };
     let mut events = ctr.command(&["events"]).stdout(Stdio::piped()).spawn().unwrap();
-    let mut told = BufReader::new(events.stdout.take().unwrap()).lines();
-    ctr.background("life", &[]);
+    let mut event_lines = BufReader::new(events.stdout.take().unwrap()).lines();
+    ctr.run_detached("life", &[]);
     assert_eq!(ctr.status("life"), "RUNNING");
     let exec = |id: &str, words: &[&str]| {
         let mut all = vec!["tasks", "exec", "--exec-id", id];
         all.extend(words);
-        outcome(ctr.call(&all))
+        exit_code_and_output(ctr.call(&all))
     };
     assert_eq!(exec("a", &["life", "echo", "in"]), (0, "in\n".to_owned()));
     let script = "id -u; pwd; exit 9";
@@ -252,7 +255,7 @@ fn containerd_sees_through_the_life_of_a_container() {
     );
     assert_eq!(other, (9, "1000\n/tmp\n".to_owned()));
     let words = ["tasks", "exec", "--exec-id", "c", "--tty", "life"];
-    ctr.on_a_terminal(&words);
+    ctr.assert_runs_on_terminal(&words);
     let (code, text) = exec("d", &["life", "/no/such"]);
     assert!(
         code == 1 && text.contains("no such file or directory"),
@@ -274,16 +277,16 @@ fn containerd_sees_through_the_life_of_a_container() {
     assert_eq!(ctr.logs("life"), "started\n");
     ctr.succeed(&["tasks", "kill", "--signal", "TERM", "life"]);
     wait_for("the container to exit", || ctr.status("life") == "STOPPED");
-    let (_, text) = outcome(ctr.call(&["tasks", "delete", "life"]));
+    let (_, text) = exit_code_and_output(ctr.call(&["tasks", "delete", "life"]));
     assert!(text.contains("non-zero exit code 5"), "{text}");
     ctr.succeed(&["containers", "delete", "life"]);
-    ctr.background("killed", &[]);
+    ctr.run_detached("killed", &[]);
     ctr.succeed(&["tasks", "kill", "--all", "--signal", "KILL", "killed"]);
     wait_for("the container to exit", || ctr.status("killed") == "STOPPED");
-    let (_, text) = outcome(ctr.call(&["tasks", "delete", "killed"]));
+    let (_, text) = exit_code_and_output(ctr.call(&["tasks", "delete", "killed"]));
     assert!(text.contains("non-zero exit code 137"), "{text}");
-    ctr.background("hungry", &["--memory-limit", "33554432"]);
-    let hungry = exec("g", &["hungry", "sh", "-c", GLUTTON]);
+    ctr.run_detached("hungry", &["--memory-limit", "33554432"]);
+    let hungry = exec("g", &["hungry", "sh", "-c", OOM_SCRIPT]);
     assert_eq!(hungry.0, 137, "{}", hungry.1);
     let mut wanted = vec![
         "/tasks/oom",
@@ -293,7 +296,7 @@ fn containerd_sees_through_the_life_of_a_container() {
     ];
     let mut seen = String::new();
     while !wanted.is_empty() {
-        let line = told
+        let line = event_lines
             .next()
             .unwrap_or_else(|| panic!("{wanted:?} not in {seen}"))
             .unwrap();
@@ -310,14 +313,14 @@ fn containerd_sees_through_the_life_of_a_container() {
 
 /// Sets a limit for which `ctr run` has no flag, and updates limits as the kubelet does, for which ctr has no command.
 #[test]
-fn containerd_sets_limits_of_a_specification_and_changes_them() {
+fn containerd_sets_and_updates_limits() {
     let Some(ctr) = Containerd::new("containerd_sets_and_updates_limits") else {
         return;
     };
     let mut spec: Value = serde_json::from_str(&ctr.succeed(&["oci", "spec"])).unwrap();
-    let cgroup = ctr.0.cgroup.join("limits");
+    let cgroup = ctr.0.cgroup_path.join("limits");
     spec["root"]["path"] = json!(ctr.0.path("image"));
-    spec["process"]["args"] = json!(["/bin/sh", "-c", SERVICE]);
+    spec["process"]["args"] = json!(["/bin/sh", "-c", SERVICE_SCRIPT]);
     spec["process"]["env"] = json!(["PATH=/bin"]);
     spec["linux"]["cgroupsPath"] = json!(cgroup);
     spec["linux"]["resources"]["pids"] = json!({ "limit": 33 });
@@ -326,7 +329,14 @@ fn containerd_sets_limits_of_a_specification_and_changes_them() {
     fs::write(ctr.0.path("spec.json"), spec.to_string()).unwrap();
     let (state, config) = (ctr.0.path("oci"), ctr.0.path("spec.json"));
     let log = format!("file://{}", ctr.0.path("limits").display());
-    let flags = ["run", "--detach", "--log-uri", &log, "--runc-binary", runtime()];
+    let flags = [
+        "run",
+        "--detach",
+        "--log-uri",
+        &log,
+        "--runc-binary",
+        runtime_binary(),
+    ];
     let more = [
         "--runc-root",
         state.to_str().unwrap(),

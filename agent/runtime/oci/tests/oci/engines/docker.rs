@@ -6,7 +6,10 @@ use std::process::Output;
 
 use serde_json::{Value, json};
 
-use crate::support::engine::{self, Daemon, GLUTTON, SERVICE, mask, outcome, runtime, wait_for};
+use crate::support::engine::{
+    self, Daemon, OOM_SCRIPT, SERVICE_SCRIPT, exit_code_and_output, parse_capability_mask, runtime_binary,
+    wait_for,
+};
 
 /// Debian's client. Another one may come first in PATH.
 const CLIENT: &str = "/usr/bin/docker";
@@ -17,14 +20,14 @@ impl Docker {
     /// Returns `None` and reports a skip if docker.io is not installed. `before` is a shell prefix for the daemon's command, and
     /// `flags` are its flags.
     fn new(test: &str, before: &str, flags: &str) -> Option<Docker> {
-        if !engine::installed(test, &["dockerd", "containerd", "docker", "nsenter", "setpriv"]) {
+        if !engine::are_installed(test, &["dockerd", "containerd", "docker", "nsenter", "setpriv"]) {
             return None;
         }
-        let temp = engine::directory();
-        let archive = engine::archive(temp.path());
+        let temp = engine::temp_directory();
+        let archive = engine::build_rootfs_archive(temp.path());
         let at = |name: &str| temp.path().join(name);
         let config = json!({
-            "runtimes": { "bulkhead": { "path": runtime() } },
+            "runtimes": { "bulkhead": { "path": runtime_binary() } },
             "default-runtime": "bulkhead",
             "hosts": [format!("unix://{}", at("socket").display())],
             "data-root": at("data"),
@@ -59,28 +62,28 @@ impl Docker {
 
     /// `docker run` with these flags: exit code and output.
     fn run(&self, flags: &[&str], program: &[&str]) -> (i32, String) {
-        let parent = self.0.cgroup.to_str().unwrap();
+        let parent = self.0.cgroup_path.to_str().unwrap();
         let mut words = vec!["run", "--network", "none", "--cgroup-parent", parent];
         words.extend(flags);
         words.push("hello:1");
         words.extend(program);
-        outcome(self.call(&words))
+        exit_code_and_output(self.call(&words))
     }
 
     #[track_caller]
-    fn says(&self, flags: &[&str], script: &str, expected: &str) {
+    fn assert_output(&self, flags: &[&str], script: &str, expected: &str) {
         let mut all = vec!["--rm"];
         all.extend(flags);
-        let said = self.run(&all, &["sh", "-c", script]);
-        assert_eq!(said, (0, expected.to_owned()), "{flags:?} {script:?}");
+        let result = self.run(&all, &["sh", "-c", script]);
+        assert_eq!(result, (0, expected.to_owned()), "{flags:?} {script:?}");
     }
 
     /// Starts a long-running container.
     #[track_caller]
-    fn background(&self, name: &str, flags: &[&str]) {
+    fn run_detached(&self, name: &str, flags: &[&str]) {
         let mut all = vec!["--detach", "--name", name];
         all.extend(flags);
-        let (code, text) = self.run(&all, &["sh", "-c", SERVICE]);
+        let (code, text) = self.run(&all, &["sh", "-c", SERVICE_SCRIPT]);
         assert_eq!(code, 0, "{text}");
         wait_for("the program's first output", || {
             self.succeed(&["logs", name]) == "started\n"
@@ -103,11 +106,11 @@ impl Docker {
 }
 
 #[test]
-fn docker_runs_its_containers_with_our_runtime() {
+fn docker_runs_containers() {
     let Some(docker) = Docker::new("docker_runs_containers", "", "") else {
         return;
     };
-    docker.says(&[], "echo hello", "hello\n");
+    docker.assert_output(&[], "echo hello", "hello\n");
     assert_eq!(docker.run(&["--rm"], &["sh", "-c", "exit 7"]).0, 7);
     // dockerd derives these exit codes from the error text.
     for (program, code) in [
@@ -116,8 +119,8 @@ fn docker_runs_its_containers_with_our_runtime() {
         ("/etc", 126),
         ("/etc/passwd", 126),
     ] {
-        let said = docker.run(&["--rm"], &[program]);
-        assert_eq!(said.0, code, "{program}: {}", said.1);
+        let result = docker.run(&["--rm"], &[program]);
+        assert_eq!(result.0, code, "{program}: {}", result.1);
     }
     let flags = [
         "--user",
@@ -129,11 +132,11 @@ fn docker_runs_its_containers_with_our_runtime() {
         "--workdir",
         "/tmp",
     ];
-    docker.says(&flags, "id -u; hostname; echo $A; pwd", "1000\nh\nb\n/tmp\n");
+    docker.assert_output(&flags, "id -u; hostname; echo $A; pwd", "1000\nh\nb\n/tmp\n");
     let volume = docker.0.path("volume");
     fs::create_dir(&volume).unwrap();
     let bind = format!("{}:/v", volume.display());
-    docker.says(&["-v", &bind], "echo written > /v/file", "");
+    docker.assert_output(&["-v", &bind], "echo written > /v/file", "");
     assert_eq!(fs::read_to_string(volume.join("file")).unwrap(), "written\n");
     let read_only = format!("{bind}:ro");
     assert_ne!(
@@ -141,9 +144,9 @@ fn docker_runs_its_containers_with_our_runtime() {
         0
     );
     docker.succeed(&["volume", "create", "named"]);
-    docker.says(&["-v", "named:/v"], "echo kept > /v/file", "");
-    docker.says(&["-v", "named:/v"], "cat /v/file", "kept\n");
-    docker.says(
+    docker.assert_output(&["-v", "named:/v"], "echo kept > /v/file", "");
+    docker.assert_output(&["-v", "named:/v"], "cat /v/file", "kept\n");
+    docker.assert_output(
         &["--tmpfs", "/t:size=64k"],
         "grep -c ' /t tmpfs' /proc/mounts",
         "1\n",
@@ -154,7 +157,7 @@ fn docker_runs_its_containers_with_our_runtime() {
         all.extend(flags);
         let (code, text) = docker.run(&all, &["grep", "CapEff", "/proc/self/status"]);
         assert_eq!(code, 0, "{text}");
-        mask(&text)
+        parse_capability_mask(&text)
     };
     assert_ne!(effective(&[]) & 1, 0);
     assert_eq!(effective(&["--cap-drop", "CHOWN"]) & 1, 0);
@@ -169,12 +172,12 @@ fn docker_runs_its_containers_with_our_runtime() {
         code == 0 && text.starts_with("67108864\n50\n50000"),
         "{code} {text}"
     );
-    docker.says(
+    docker.assert_output(
         &["--tty"],
         "test -t 0 && test -t 1 && echo terminal",
         "terminal\r\n",
     );
-    docker.says(
+    docker.assert_output(
         &[],
         "grep -E '^(Seccomp|NoNewPrivs):' /proc/self/status",
         "NoNewPrivs:\t0\nSeccomp:\t2\n",
@@ -185,15 +188,15 @@ fn docker_runs_its_containers_with_our_runtime() {
         "--security-opt",
         "seccomp=unconfined",
     ];
-    docker.says(
+    docker.assert_output(
         &hard,
         "grep -E '^(Seccomp|NoNewPrivs):' /proc/self/status",
         "NoNewPrivs:\t1\nSeccomp:\t0\n",
     );
     // Use dockerd's init process, then join another container's PID namespace.
-    docker.says(&["--init"], "grep -c init /proc/1/cmdline", "1\n");
-    docker.background("first", &[]);
-    docker.says(
+    docker.assert_output(&["--init"], "grep -c init /proc/1/cmdline", "1\n");
+    docker.run_detached("first", &[]);
+    docker.assert_output(
         &["--pid", "container:first"],
         "grep -l started /proc/1/cmdline",
         "/proc/1/cmdline\n",
@@ -201,22 +204,22 @@ fn docker_runs_its_containers_with_our_runtime() {
 }
 
 #[test]
-fn docker_sees_through_the_life_of_a_container() {
+fn docker_manages_the_container_lifecycle() {
     let Some(docker) = Docker::new("docker_manages_the_container_lifecycle", "", "") else {
         return;
     };
-    docker.background("life", &["--memory", "64m", "--memory-swap", "64m"]);
+    docker.run_detached("life", &["--memory", "64m", "--memory-swap", "64m"]);
     assert_eq!(docker.inspect("life", "{{.State.Status}}"), "running");
     assert_eq!(docker.succeed(&["exec", "life", "echo", "in"]), "in\n");
     let exec = |words: &[&str]| {
         let mut all = vec!["exec"];
         all.extend(words);
-        outcome(docker.call(&all))
+        exit_code_and_output(docker.call(&all))
     };
     let script = "id -u; echo $A; exit 9";
     let other = exec(&["--user", "user", "--env", "A=b", "life", "sh", "-c", script]);
     assert_eq!(other, (9, "1000\nb\n".to_owned()));
-    for (program, words) in engine::NOT_EXECUTED {
+    for (program, words) in engine::UNEXECUTABLE_PROGRAMS {
         // This dockerd returns 126 for any failed exec, regardless of the message.
         let (code, text) = exec(&["life", program]);
         assert!(code == 126 && text.contains(words), "{program}: {code} {text}");
@@ -257,8 +260,8 @@ fn docker_sees_through_the_life_of_a_container() {
     docker.succeed(&["restart", "--time", "30", "life"]);
     docker.succeed(&["kill", "--signal", "KILL", "life"]);
     assert_eq!(docker.succeed(&["wait", "life"]), "137\n");
-    docker.background("hungry", &["--memory", "32m", "--memory-swap", "32m"]);
-    let (code, text) = exec(&["hungry", "sh", "-c", GLUTTON]);
+    docker.run_detached("hungry", &["--memory", "32m", "--memory-swap", "32m"]);
+    let (code, text) = exec(&["hungry", "sh", "-c", OOM_SCRIPT]);
     assert_eq!(code, 137, "{text}");
     wait_for("the OOM event", || {
         docker.events().lines().any(|line| line == "oom")
@@ -277,7 +280,7 @@ fn docker_sees_through_the_life_of_a_container() {
 }
 
 #[test]
-fn docker_maps_the_ids_of_its_containers() {
+fn docker_userns_remap_maps_ids() {
     // Use private subordinate ID files, for a user that every Debian system has.
     let before = "echo daemon:700000:65536 > subid && \
                   for file in /etc/subuid /etc/subgid; do test -e $file || : >$file; done && \
@@ -286,7 +289,7 @@ fn docker_maps_the_ids_of_its_containers() {
     let Some(docker) = Docker::new(test, before, "--userns-remap daemon") else {
         return;
     };
-    docker.says(
+    docker.assert_output(
         &[],
         "id -u; grep -c 700000 /proc/self/uid_map; touch /x",
         "0\n1\n",
@@ -295,9 +298,9 @@ fn docker_maps_the_ids_of_its_containers() {
     fs::create_dir(&volume).unwrap();
     std::os::unix::fs::chown(&volume, Some(700_000), Some(700_000)).unwrap();
     let bind = format!("{}:/v", volume.display());
-    docker.says(&["-v", &bind, "--user", "root"], "touch /v/file", "");
+    docker.assert_output(&["-v", &bind, "--user", "root"], "touch /v/file", "");
     assert_eq!(fs::metadata(volume.join("file")).unwrap().uid(), 700_000);
-    docker.background("mapped", &[]);
+    docker.run_detached("mapped", &[]);
     assert_eq!(docker.succeed(&["exec", "mapped", "id", "-u"]), "0\n");
     docker.succeed(&["stop", "--time", "30", "mapped"]);
     assert_eq!(docker.inspect("mapped", "{{.State.ExitCode}}"), "5");

@@ -10,7 +10,9 @@ use std::time::Duration;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::support::engine::{self, SERVICE, mask, outcome, runtime, wait_for};
+use crate::support::engine::{
+    self, SERVICE_SCRIPT, exit_code_and_output, parse_capability_mask, runtime_binary, wait_for,
+};
 
 struct Podman {
     temp: TempDir,
@@ -20,15 +22,15 @@ struct Podman {
 impl Podman {
     /// Returns `None` and reports a skip if podman is not installed.
     fn new(test: &str) -> Option<Podman> {
-        if !engine::installed(test, &["podman", "conmon"]) {
+        if !engine::are_installed(test, &["podman", "conmon"]) {
             return None;
         }
-        let (temp, cgroup) = (engine::directory(), engine::cgroup(test));
+        let (temp, cgroup) = (engine::temp_directory(), engine::cgroup_path(test));
         let podman = Podman { temp, cgroup };
         let containers = format!(
             "[containers]\ndefault_ulimits = [\"nofile=1024:1024\", \"nproc=1024:1024\"]\n[engine]\nlock_type = \"file\"\n\
              runtime = \"bulkhead\"\n[engine.runtimes]\nbulkhead = [\"{}\"]\n",
-            runtime()
+            runtime_binary()
         );
         fs::write(podman.path("containers.conf"), containers).unwrap();
         let storage = format!(
@@ -37,7 +39,7 @@ impl Podman {
             podman.path("root").display()
         );
         fs::write(podman.path("storage.conf"), storage).unwrap();
-        let archive = engine::archive(podman.temp.path());
+        let archive = engine::build_rootfs_archive(podman.temp.path());
         podman.succeed(&["import", archive.to_str().unwrap(), "hello:1"]);
         Some(podman)
     }
@@ -88,11 +90,11 @@ impl Podman {
         words.extend(flags);
         words.push("hello:1");
         words.extend(program);
-        outcome(self.call(&words))
+        exit_code_and_output(self.call(&words))
     }
 
     #[track_caller]
-    fn says(&self, flags: &[&str], program: &[&str], expected: &str) {
+    fn assert_output(&self, flags: &[&str], program: &[&str], expected: &str) {
         let mut all = vec!["--rm"];
         all.extend(flags);
         assert_eq!(
@@ -110,10 +112,10 @@ impl Podman {
 
     /// Starts a long-running container in the background.
     #[track_caller]
-    fn background(&self, name: &str, flags: &[&str]) {
+    fn run_detached(&self, name: &str, flags: &[&str]) {
         let mut all = vec!["-d", "--name", name];
         all.extend(flags);
-        let (code, text) = self.run(&all, &["sh", "-c", SERVICE]);
+        let (code, text) = self.run(&all, &["sh", "-c", SERVICE_SCRIPT]);
         assert_eq!(code, 0, "{text}");
         wait_for("the program's first output", || {
             self.succeed(&["logs", name]).contains("started")
@@ -125,7 +127,7 @@ impl Drop for Podman {
     fn drop(&mut self) {
         let removed = self.call(&["rm", "--all", "--force", "--time", "0"]);
         // conmon is in this cgroup too, and exits with its container.
-        let gone = engine::remove(&self.cgroup);
+        let gone = engine::remove_cgroup(&self.cgroup);
         if !std::thread::panicking() {
             assert!(removed.status.success(), "{removed:?}");
             gone.unwrap();
@@ -134,22 +136,22 @@ impl Drop for Podman {
 }
 
 #[test]
-fn podman_runs_its_containers_with_our_runtime() {
+fn podman_runs_containers() {
     let Some(podman) = Podman::new("podman_runs_containers") else {
         return;
     };
-    podman.says(&[], &["echo", "hello"], "hello\n");
+    podman.assert_output(&[], &["echo", "hello"], "hello\n");
     assert_eq!(podman.run(&["--rm"], &["sh", "-c", "exit 7"]).0, 7);
     let (code, text) = podman.run(&["--rm"], &["/no/such"]);
     assert_eq!(code, 127, "{text}");
     let (code, text) = podman.run(&["--rm"], &["/etc"]);
     assert_eq!(code, 126, "{text}");
-    podman.says(
+    podman.assert_output(
         &["--user", "user", "--hostname", "h"],
         &["sh", "-c", "id -u; hostname"],
         "1000\nh\n",
     );
-    podman.says(
+    podman.assert_output(
         &["--env", "A=b", "--workdir", "/tmp"],
         &["sh", "-c", "echo $A; pwd"],
         "b\n/tmp\n",
@@ -158,11 +160,11 @@ fn podman_runs_its_containers_with_our_runtime() {
     fs::create_dir(&volume).unwrap();
     // With SELinux, `z` gives the volume a label that containers may write to.
     let bind = format!("{}:/v:z", volume.display());
-    podman.says(&["-v", &bind], &["sh", "-c", "echo written > /v/file"], "");
+    podman.assert_output(&["-v", &bind], &["sh", "-c", "echo written > /v/file"], "");
     assert_eq!(fs::read_to_string(volume.join("file")).unwrap(), "written\n");
     let (code, _) = podman.run(&["--rm", "-v", &format!("{bind},ro")], &["touch", "/v/file"]);
     assert_ne!(code, 0);
-    podman.says(
+    podman.assert_output(
         &["--tmpfs", "/t:size=64k"],
         &["sh", "-c", "grep -c ' /t tmpfs' /proc/mounts"],
         "1\n",
@@ -173,7 +175,7 @@ fn podman_runs_its_containers_with_our_runtime() {
         all.extend(flags);
         let (code, text) = podman.run(&all, &["grep", "CapEff", "/proc/self/status"]);
         assert_eq!(code, 0, "{text}");
-        mask(&text)
+        parse_capability_mask(&text)
     };
     assert_ne!(effective(&[]) & 1, 0);
     assert_eq!(effective(&["--cap-drop", "CHOWN"]) & 1, 0);
@@ -189,14 +191,14 @@ fn podman_runs_its_containers_with_our_runtime() {
     assert_eq!(code, 0, "{text}");
     assert!(text.starts_with("67108864\n50\n"), "{text}");
     let users = ["--uidmap", "0:700000:65536", "--gidmap", "0:700000:65536"];
-    podman.says(
+    podman.assert_output(
         &users,
         &["sh", "-c", "id -u; grep -c 700000 /proc/self/uid_map; touch /x"],
         "0\n1\n",
     );
     // Join another container's namespace by path.
-    podman.background("first", &[]);
-    podman.says(
+    podman.run_detached("first", &[]);
+    podman.assert_output(
         &["--pid", "container:first"],
         &["sh", "-c", "grep -l started /proc/1/cmdline"],
         "/proc/1/cmdline\n",
@@ -204,7 +206,7 @@ fn podman_runs_its_containers_with_our_runtime() {
 }
 
 #[test]
-fn podman_tells_a_service_manager_that_a_program_is_ready() {
+fn podman_forwards_sd_notify_readiness() {
     let Some(podman) = Podman::new("podman_forwards_sd_notify_readiness") else {
         return;
     };
@@ -233,20 +235,20 @@ fn podman_tells_a_service_manager_that_a_program_is_ready() {
         .output()
         .unwrap();
     assert!(run.status.success(), "{run:?}");
-    let mut told = Vec::new();
-    while !told.iter().any(|word: &String| word.contains("READY=1")) {
+    let mut messages = Vec::new();
+    while !messages.iter().any(|word: &String| word.contains("READY=1")) {
         let mut bytes = [0; 256];
         let count = manager.recv(&mut bytes).unwrap();
-        told.push(String::from_utf8(bytes[..count].to_vec()).unwrap());
+        messages.push(String::from_utf8(bytes[..count].to_vec()).unwrap());
     }
 }
 
 #[test]
-fn podman_sees_through_the_life_of_a_container() {
+fn podman_manages_the_container_lifecycle() {
     let Some(podman) = Podman::new("podman_manages_the_container_lifecycle") else {
         return;
     };
-    podman.background("life", &["--memory", "64m"]);
+    podman.run_detached("life", &["--memory", "64m"]);
     assert_eq!(podman.succeed(&["logs", "life"]), "started\n");
     assert_eq!(podman.inspect("life", "{{.State.Status}}"), "running");
     assert_eq!(podman.succeed(&["exec", "life", "echo", "in"]), "in\n");

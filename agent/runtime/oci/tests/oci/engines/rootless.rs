@@ -8,22 +8,22 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use crate::support::engine::{self, Daemon, SERVICE, runtime, wait_for};
+use crate::support::engine::{self, Daemon, SERVICE_SCRIPT, runtime_binary, wait_for};
 
 /// A UID that no other user or test has.
 const USER: u32 = 64_901;
 /// The user's first subordinate ID.
 const SUBORDINATE: u32 = 710_000_000;
 
-struct User(Daemon);
+struct RootlessUser(Daemon);
 
-impl User {
-    fn new(test: &str, programs: &[&str]) -> Option<User> {
-        if !engine::installed(test, &[&["nsenter", "setpriv"][..], programs].concat()) {
+impl RootlessUser {
+    fn new(test: &str, programs: &[&str]) -> Option<RootlessUser> {
+        if !engine::are_installed(test, &[&["nsenter", "setpriv"][..], programs].concat()) {
             return None;
         }
-        let temp = engine::directory();
-        engine::archive(temp.path());
+        let temp = engine::temp_directory();
+        engine::build_rootfs_archive(temp.path());
         for directory in ["run", "home"] {
             fs::create_dir(temp.path().join(directory)).unwrap();
         }
@@ -49,7 +49,7 @@ impl User {
         let script = "for file in /etc/subuid /etc/subgid; do test -e $file || : >$file; done; \
                       for file in passwd group subuid subgid; do \
                       mount --bind $file /etc/$file || exit 1; done && touch ready && sleep 1000000";
-        let user = User(Daemon::new(test, temp, script));
+        let user = RootlessUser(Daemon::new(test, temp, script));
         wait_for("the user's files", || user.0.path("ready").exists());
         Some(user)
     }
@@ -82,7 +82,7 @@ impl User {
         let bundle = format!("--bundle={}", self.0.temp.path().display());
         let takes_one = words.iter().any(|word| ["create", "run", "spec"].contains(word));
         let bundle = takes_one.then_some(bundle.as_str());
-        self.call(runtime(), &[words, bundle.as_slice()].concat())
+        self.call(runtime_binary(), &[words, bundle.as_slice()].concat())
     }
 
     #[track_caller]
@@ -93,7 +93,7 @@ impl User {
     }
 
     #[track_caller]
-    fn refused(&self, words: &[&str], why: &str) {
+    fn assert_rejected(&self, words: &[&str], why: &str) {
         let (code, text) = self.oci(words);
         assert!(code != 0 && text.contains(why), "{words:?}: {code} {text}");
     }
@@ -115,14 +115,14 @@ impl User {
 }
 
 /// Builds ID mappings in the configuration's format.
-fn maps(lines: &[(u32, u32, u32)]) -> Value {
+fn id_mappings(lines: &[(u32, u32, u32)]) -> Value {
     let line = |(inside, host, count): &(u32, u32, u32)| json!({ "containerID": inside, "hostID": host, "size": count });
     lines.iter().map(line).collect()
 }
 
 #[test]
-fn an_ordinary_user_has_containers_of_his_own_id() {
-    let Some(user) = User::new("unprivileged_user_runs_containers_with_a_single_id", &[]) else {
+fn unprivileged_user_runs_containers_with_a_single_id() {
+    let Some(user) = RootlessUser::new("unprivileged_user_runs_containers_with_a_single_id", &[]) else {
         return;
     };
     let look = "id; cat /proc/self/setgroups /proc/self/uid_map; echo x >/dev/null && \
@@ -146,7 +146,7 @@ fn an_ordinary_user_has_containers_of_his_own_id() {
     );
     let made = fs::metadata(user.path("rootfs/tmp/made")).unwrap();
     assert_eq!((made.uid(), made.len()), (USER, 3));
-    user.configure(SERVICE, |_| ());
+    user.configure(SERVICE_SCRIPT, |_| ());
     user.succeed(&["create", "c"]);
     let root = fs::metadata(user.path("run/bulkhead/oci")).unwrap();
     assert_eq!((root.uid(), root.mode() & 0o7777), (USER, 0o1700));
@@ -173,9 +173,9 @@ fn an_ordinary_user_has_containers_of_his_own_id() {
     assert!(pids.contains(&state()["pid"]), "{pids:?}");
     assert!(user.succeed(&["list"]).contains("running"));
     // Commands that need a cgroup report a specific error.
-    user.refused(&["pause", "c"], "has no cgroup");
-    user.refused(&["update", "--pids-limit", "5", "c"], "has no cgroup");
-    user.refused(&["events", "--stats", "c"], "has no cgroup");
+    user.assert_rejected(&["pause", "c"], "has no cgroup");
+    user.assert_rejected(&["update", "--pids-limit", "5", "c"], "has no cgroup");
+    user.assert_rejected(&["events", "--stats", "c"], "has no cgroup");
     user.succeed(&["kill", "c", "TERM"]);
     wait_for("the container to exit", || state()["status"] == "stopped");
     user.succeed(&["delete", "c"]);
@@ -190,16 +190,16 @@ fn an_ordinary_user_has_containers_of_his_own_id() {
 }
 
 #[test]
-fn ids_beyond_his_own_are_those_of_the_lists() {
+fn only_ids_listed_in_subuid_can_be_mapped() {
     let test = "only_ids_listed_in_subuid_can_be_mapped";
-    let Some(user) = User::new(test, &["newuidmap", "newgidmap"]) else {
+    let Some(user) = RootlessUser::new(test, &["newuidmap", "newgidmap"]) else {
         return;
     };
     let script = "cat /proc/self/uid_map; touch /tmp/file; id";
     let run = |lines: &[(u32, u32, u32)], id: u32| {
         user.configure(script, |config| {
-            config["linux"]["uidMappings"] = maps(lines);
-            config["linux"]["gidMappings"] = maps(lines);
+            config["linux"]["uidMappings"] = id_mappings(lines);
+            config["linux"]["gidMappings"] = id_mappings(lines);
             config["root"]["readonly"] = json!(false);
             config["process"]["user"] = json!({ "uid": id, "gid": id, "additionalGids": [5] });
         });
@@ -219,40 +219,40 @@ fn ids_beyond_his_own_are_those_of_the_lists() {
 }
 
 #[test]
-fn what_a_user_without_root_cannot_have_is_refused_by_name() {
-    let Some(user) = User::new("settings_that_need_root_are_rejected_by_name", &[]) else {
+fn settings_that_need_root_are_rejected_by_name() {
+    let Some(user) = RootlessUser::new("settings_that_need_root_are_rejected_by_name", &[]) else {
         return;
     };
     user.configure("true", |config| {
         config["linux"]["resources"] = json!({ "pids": { "limit": 5 } })
     });
-    user.refused(&["run", "c"], "linux.resources");
+    user.assert_rejected(&["run", "c"], "linux.resources");
     user.configure("true", |config| {
         config["process"]["user"]["additionalGids"] = json!([5])
     });
-    user.refused(
+    user.assert_rejected(
         &["run", "c"],
         "cannot set any additional groups in a rootless container",
     );
     user.configure("true", |config| config["linux"]["uidMappings"] = json!([]));
-    user.refused(&["run", "c"], "requires at least one UID mapping");
+    user.assert_rejected(&["run", "c"], "requires at least one UID mapping");
     let device = json!([{ "path": "/dev/null2", "type": "c", "major": 1, "minor": 3 }]);
     user.configure("true", |config| config["linux"]["devices"] = device);
-    user.refused(&["run", "c"], "/dev/null2");
+    user.assert_rejected(&["run", "c"], "/dev/null2");
     user.configure("true", |config| {
         let namespaces = config["linux"]["namespaces"].as_array_mut().unwrap();
         namespaces.retain(|one| one["type"] != "user");
         let linux = config["linux"].as_object_mut().unwrap();
         linux.retain(|field, _| !field.ends_with("Mappings"));
     });
-    user.refused(&["run", "c"], "requires user namespaces");
+    user.assert_rejected(&["run", "c"], "requires user namespaces");
     user.configure("true", |config| {
         config["linux"]["cgroupsPath"] = json!("a.slice:b:c")
     });
     // No systemd is running.
-    user.refused(&["--systemd-cgroup", "run", "c"], "systemd");
-    user.refused(&["--rootless", "perhaps", "run", "c"], "--rootless");
-    user.refused(
+    user.assert_rejected(&["--systemd-cgroup", "run", "c"], "systemd");
+    user.assert_rejected(&["--rootless", "perhaps", "run", "c"], "--rootless");
+    user.assert_rejected(
         &["--rootless=false", "--root", "run/other", "run", "c"],
         "Permission denied",
     );
@@ -262,14 +262,14 @@ fn what_a_user_without_root_cannot_have_is_refused_by_name() {
 #[test]
 fn podman_runs_without_root() {
     let programs = ["podman", "conmon", "newuidmap"];
-    let Some(user) = User::new("podman_runs_without_root", &programs) else {
+    let Some(user) = RootlessUser::new("podman_runs_without_root", &programs) else {
         return;
     };
     let at = |name: &str| user.path(name).display().to_string();
     let containers = format!(
         "[containers]\ndefault_ulimits = [\"nofile=1024:1024\", \"nproc=1024:1024\"]\n[engine]\nlock_type = \"file\"\n\
          runtime = \"bulkhead\"\n[engine.runtimes]\nbulkhead = [\"{}\"]\n",
-        runtime()
+        runtime_binary()
     );
     fs::write(user.path("containers.conf"), containers).unwrap();
     let storage = format!(
@@ -303,11 +303,11 @@ fn podman_runs_without_root() {
     let run = |flags: &[&str], program: &[&str]| {
         let words = ["run", "--network", "none", "--name", "short"];
         let (code, text) = call(&[&words[..], flags, &["hello:1"], program].concat());
-        let (_, said) = call(&["logs", "short"]);
+        let (_, stdout) = call(&["logs", "short"]);
         assert_eq!(call(&["rm", "--force", "short"]).0, 0);
         match code {
             125.. => (code, text),
-            _ => (code, said),
+            _ => (code, stdout),
         }
     };
     let (code, text) = call(&["import", &at("image.tar"), "hello:1"]);
@@ -338,7 +338,7 @@ fn podman_runs_without_root() {
         "hello:1",
         "sh",
         "-c",
-        SERVICE,
+        SERVICE_SCRIPT,
     ]);
     assert_eq!(code, 0, "{text}");
     wait_for("the program's first output", || {
@@ -358,9 +358,9 @@ fn podman_runs_without_root() {
 
 /// Requests a scope as rootless podman does, with only the cgroup v2 tree mounted.
 #[test]
-fn a_users_own_systemd_makes_the_scope_of_his_container() {
+fn systemd_user_instance_creates_the_container_scope() {
     let test = "systemd_user_instance_creates_the_container_scope";
-    let Some(user) = User::new(test, &["systemd"]) else {
+    let Some(user) = RootlessUser::new(test, &["systemd"]) else {
         return;
     };
     let shell = |script: &str| {
@@ -370,7 +370,7 @@ fn a_users_own_systemd_makes_the_scope_of_his_container() {
         assert!(output.status.success(), "{output:?}");
         String::from_utf8(output.stdout).unwrap()
     };
-    let group = format!("/sys/fs/cgroup{}", user.0.cgroup.display());
+    let group = format!("/sys/fs/cgroup{}", user.0.cgroup_path.display());
     let own = format!(
         "setpriv --reuid {USER} --regid {USER} --clear-groups env XDG_RUNTIME_DIR=$PWD/run HOME=$PWD"
     );
@@ -385,11 +385,11 @@ fn a_users_own_systemd_makes_the_scope_of_his_container() {
         let namespaces = config["linux"]["namespaces"].as_array_mut().unwrap();
         namespaces.retain(|one| one["type"] != "cgroup");
     });
-    let said = shell(&format!(
+    let stdout = shell(&format!(
         "echo 0 >{group}/caller/cgroup.procs && exec {own} {} --systemd-cgroup run --bundle=. c",
-        runtime()
+        runtime_binary()
     ));
-    assert!(said.contains("/own/user.slice/test-c.scope\n"), "{said}");
+    assert!(stdout.contains("/own/user.slice/test-c.scope\n"), "{stdout}");
     shell(&format!(
         "echo 1 >{group}/cgroup.kill; until find {group} -depth -type d -exec rmdir {{}} +; do sleep 0.1; done"
     ));

@@ -10,18 +10,18 @@ use std::path::Path;
 use std::process::{Output, Stdio};
 use std::sync::{Arc, Mutex};
 
-use oci::systemd::wire::{Kind, Message, PREFIX_BYTES, Properties, Value, Writer};
+use oci::systemd::wire::{Message, MessageKind, PREFIX_BYTES, Properties, Value, Writer};
 use runtime::cgroup::{Cgroup, Layout};
 use serde_json::{Value as Json, json};
 
 use crate::support::bundle::Bundle;
 use crate::support::engine::{self, Daemon};
 
-const BUS: &str = "<busconfig><type>system</type><listen>unix:path=/run/dbus/system_bus_socket</listen>\
+const BUS_CONFIG: &str = "<busconfig><type>system</type><listen>unix:path=/run/dbus/system_bus_socket</listen>\
     <auth>EXTERNAL</auth><policy context=\"default\"><allow user=\"*\"/><allow own=\"*\"/>\
     <allow send_destination=\"*\"/><allow receive_sender=\"*\"/></policy></busconfig>";
 
-const SCRIPT: &str =
+const START_BUS_SCRIPT: &str =
     "mkdir -p /run/systemd/system /run/dbus && dbus-daemon --config-file=bus.conf --nofork --nopidfile";
 
 /// A minimal D-Bus client.
@@ -44,7 +44,7 @@ impl Client {
             client.stream.read_exact(&mut byte).unwrap();
             line.push(byte[0]);
         }
-        client.bus("Hello", Writer::default());
+        client.call_bus("Hello", Writer::default());
         client
     }
 
@@ -64,19 +64,19 @@ impl Client {
         Some(Message::decode(&bytes).unwrap())
     }
 
-    fn bus(&mut self, member: &str, body: Writer) {
-        let mut message = Message::new(Kind::Call).with(body);
+    fn call_bus(&mut self, member: &str, body: Writer) {
+        let mut message = Message::new(MessageKind::Call).with_body(body);
         message.path = "/org/freedesktop/DBus".into();
         message.interface = "org.freedesktop.DBus".into();
         message.member = member.into();
         message.destination = "org.freedesktop.DBus".into();
         self.send(message);
-        while self.receive().unwrap().kind != Kind::Reply {}
+        while self.receive().unwrap().kind != MessageKind::Reply {}
     }
 
-    fn job_removed(&mut self, to: &str, job: &str, unit: &str, result: &str) {
-        let body = Writer::default().number(7).path(job).text(unit).text(result);
-        let mut signal = Message::new(Kind::Signal).with(body);
+    fn send_job_removed(&mut self, to: &str, job: &str, unit: &str, result: &str) {
+        let body = Writer::default().u32(7).path(job).string(unit).string(result);
+        let mut signal = Message::new(MessageKind::Signal).with_body(body);
         signal.path = "/org/freedesktop/systemd1".into();
         signal.interface = "org.freedesktop.systemd1.Manager".into();
         signal.member = "JobRemoved".into();
@@ -87,46 +87,46 @@ impl Client {
 
 /// The requests that the mock has received, and the settings for its responses.
 #[derive(Default)]
-struct Asked {
+struct MockState {
     units: BTreeMap<String, Properties>,
-    changed: Vec<Properties>,
+    property_updates: Vec<Properties>,
     calls: Vec<String>,
     /// A failed unit with this name has not been reset.
-    remembered: bool,
+    has_failed_unit: bool,
     /// The result of the next job; `done` if empty.
     result: String,
 }
 
-fn answer(call: &Message, asked: &mut Asked) -> Result<Writer, &'static str> {
+fn handle_call(call: &Message, mock_state: &mut MockState) -> Result<Writer, &'static str> {
     let mut body = call.reader();
-    asked.calls.push(call.member.clone());
+    mock_state.calls.push(call.member.clone());
     let unknown = "org.freedesktop.systemd1.NoSuchUnit";
     let job = || Writer::default().path("/org/freedesktop/systemd1/job/7");
     match call.member.as_str() {
         "Subscribe" => Ok(Writer::default()),
         "StartTransientUnit" => {
             assert_eq!(call.signature, "ssa(sv)a(sa(sv))");
-            let name = body.text().unwrap().to_owned();
-            assert_eq!(body.text().unwrap(), "replace");
-            if asked.remembered || asked.units.contains_key(&name) {
+            let name = body.string().unwrap().to_owned();
+            assert_eq!(body.string().unwrap(), "replace");
+            if mock_state.has_failed_unit || mock_state.units.contains_key(&name) {
                 return Err("org.freedesktop.systemd1.UnitExists");
             }
-            asked.units.insert(name, body.properties().unwrap());
+            mock_state.units.insert(name, body.properties().unwrap());
             Ok(job())
         }
-        "StopUnit" => asked
+        "StopUnit" => mock_state
             .units
-            .remove(body.text().unwrap())
+            .remove(body.string().unwrap())
             .map(|_| job())
             .ok_or(unknown),
-        "ResetFailedUnit" => std::mem::take(&mut asked.remembered)
+        "ResetFailedUnit" => std::mem::take(&mut mock_state.has_failed_unit)
             .then(Writer::default)
             .ok_or(unknown),
         "SetUnitProperties" => {
             assert_eq!(call.signature, "sba(sv)");
-            assert!(asked.units.contains_key(body.text().unwrap()));
+            assert!(mock_state.units.contains_key(body.string().unwrap()));
             assert_eq!(body.u32().unwrap(), 1, "until the next boot");
-            asked.changed.push(body.properties().unwrap());
+            mock_state.property_updates.push(body.properties().unwrap());
             Ok(Writer::default())
         }
         other => panic!("{other} is not systemd's"),
@@ -134,20 +134,20 @@ fn answer(call: &Message, asked: &mut Asked) -> Result<Writer, &'static str> {
 }
 
 /// Serves requests until the bus closes. Before each result, an impostor on the bus signals that the job failed.
-fn serve(mut service: Client, mut impostor: Client, asked: &Mutex<Asked>) {
+fn serve(mut service: Client, mut impostor: Client, mock_state: &Mutex<MockState>) {
     while let Some(call) = service.receive() {
-        if call.kind != Kind::Call {
+        if call.kind != MessageKind::Call {
             continue;
         }
-        let mut asked = asked.lock().unwrap();
-        let answered = answer(&call, &mut asked);
-        let result = std::mem::take(&mut asked.result);
+        let mut mock_state = mock_state.lock().unwrap();
+        let answered = handle_call(&call, &mut mock_state);
+        let result = std::mem::take(&mut mock_state.result);
         let has_job = answered.as_ref().is_ok_and(|body| *body != Writer::default());
         let mut reply = match answered {
-            Ok(body) => Message::new(Kind::Reply).with(body),
+            Ok(body) => Message::new(MessageKind::Reply).with_body(body),
             Err(name) => {
-                let mut error =
-                    Message::new(Kind::Error).with(Writer::default().text("as the test wants it"));
+                let mut error = Message::new(MessageKind::Error)
+                    .with_body(Writer::default().string("as the test wants it"));
                 error.error = name.into();
                 error
             }
@@ -155,42 +155,42 @@ fn serve(mut service: Client, mut impostor: Client, asked: &Mutex<Asked>) {
         reply.reply_serial = call.serial;
         reply.destination.clone_from(&call.sender);
         let job = "/org/freedesktop/systemd1/job/7";
-        impostor.job_removed(&call.sender, job, "x.scope", "failed");
+        impostor.send_job_removed(&call.sender, job, "x.scope", "failed");
         service.send(reply);
         if has_job {
-            service.job_removed("", "/org/freedesktop/systemd1/job/6", "other.scope", "failed");
-            service.job_removed(
+            service.send_job_removed("", "/org/freedesktop/systemd1/job/6", "other.scope", "failed");
+            service.send_job_removed(
                 "",
                 job,
                 "x.scope",
                 if result.is_empty() { "done" } else { &result },
             );
         } else {
-            asked.result = result;
+            mock_state.result = result;
         }
     }
 }
 
-struct Machine {
+struct SystemdFixture {
     bundle: Bundle,
-    asked: Arc<Mutex<Asked>>,
+    mock_state: Arc<Mutex<MockState>>,
     service: Option<std::thread::JoinHandle<()>>,
     daemon: Option<Daemon>,
     slice: String,
 }
 
-impl Machine {
-    fn new(test: &str, script: &str) -> Option<Machine> {
-        if !engine::installed(test, &["dbus-daemon", "nsenter", "setpriv"]) {
+impl SystemdFixture {
+    fn new(test: &str, script: &str) -> Option<SystemdFixture> {
+        if !engine::are_installed(test, &["dbus-daemon", "nsenter", "setpriv"]) {
             return None;
         }
-        let temp = engine::directory();
-        fs::write(temp.path().join("bus.conf"), BUS).unwrap();
+        let temp = engine::temp_directory();
+        fs::write(temp.path().join("bus.conf"), BUS_CONFIG).unwrap();
         let daemon = Daemon::new(test, temp, script);
         let slice = format!("bulkheadtest{}{}.slice", std::process::id(), test.len());
         let mut bundle = Bundle::new(test, "echo started; exec sleep 1000");
         bundle.cgroup = Path::new("/").join(&slice);
-        bundle.change(|config| {
+        bundle.edit_config(|config| {
             config["linux"]["cgroupsPath"] = json!(format!("{slice}:test:c"));
             config["linux"]["resources"] = json!({
                 "devices": [{ "allow": false, "access": "rwm" }],
@@ -198,9 +198,9 @@ impl Machine {
                 "pids": { "limit": 30 },
             });
         });
-        Some(Machine {
+        Some(SystemdFixture {
             bundle,
-            asked: Arc::default(),
+            mock_state: Arc::default(),
             service: None,
             daemon: Some(daemon),
             slice,
@@ -213,7 +213,7 @@ impl Machine {
             .daemon
             .as_ref()
             .unwrap()
-            .inside("/run/dbus/system_bus_socket");
+            .path_in_namespace("/run/dbus/system_bus_socket");
         // Skip the host's own socket, which is visible until the script has mounted over it.
         let theirs = fs::metadata("/run/dbus/system_bus_socket").map(|socket| (socket.dev(), socket.ino()));
         engine::wait_for("the bus", || {
@@ -221,22 +221,22 @@ impl Machine {
             ours.is_ok_and(|ours| theirs.as_ref().ok() != Some(&ours)) && UnixStream::connect(&socket).is_ok()
         });
         let mut service = Client::new(&socket);
-        service.bus(
+        service.call_bus(
             "RequestName",
-            Writer::default().text("org.freedesktop.systemd1").number(4),
+            Writer::default().string("org.freedesktop.systemd1").u32(4),
         );
         let impostor = Client::new(&socket);
-        let asked = Arc::clone(&self.asked);
-        self.service = Some(std::thread::spawn(move || serve(service, impostor, &asked)));
+        let mock_state = Arc::clone(&self.mock_state);
+        self.service = Some(std::thread::spawn(move || serve(service, impostor, &mock_state)));
     }
 
-    fn asked(&self) -> std::sync::MutexGuard<'_, Asked> {
-        self.asked.lock().unwrap()
+    fn mock_state(&self) -> std::sync::MutexGuard<'_, MockState> {
+        self.mock_state.lock().unwrap()
     }
 
     fn call(&self, words: &[&str]) -> Output {
         let out = fs::File::create(self.bundle.path().join("out")).unwrap();
-        let mut command = self.daemon.as_ref().unwrap().client(engine::runtime());
+        let mut command = self.daemon.as_ref().unwrap().client(engine::runtime_binary());
         command
             .arg("--systemd-cgroup")
             .arg("--root")
@@ -257,7 +257,7 @@ impl Machine {
 
     #[track_caller]
     fn succeed(&self, words: &[&str]) -> String {
-        let (code, text) = engine::outcome(self.call(words));
+        let (code, text) = engine::exit_code_and_output(self.call(words));
         assert_eq!(code, 0, "{words:?}: {text}");
         text
     }
@@ -268,7 +268,7 @@ impl Machine {
     }
 }
 
-impl Drop for Machine {
+impl Drop for SystemdFixture {
     fn drop(&mut self) {
         // The mock's thread exits when the bus closes.
         drop(self.daemon.take());
@@ -280,18 +280,18 @@ impl Drop for Machine {
 }
 
 #[test]
-fn systemd_is_asked_for_the_scope_told_its_limits_and_stops_it() {
+fn scope_is_started_updated_and_stopped_through_systemd() {
     let test = "scope_is_started_updated_and_stopped_through_systemd";
-    let Some(mut machine) = Machine::new(test, SCRIPT) else {
+    let Some(mut fixture) = SystemdFixture::new(test, START_BUS_SCRIPT) else {
         return;
     };
-    machine.serve();
-    machine.asked().remembered = true;
-    machine.bundle.change(|config| {
+    fixture.serve();
+    fixture.mock_state().has_failed_unit = true;
+    fixture.bundle.edit_config(|config| {
         config["annotations"] = json!({ "org.systemd.property.TimeoutStopUSec": "uint64 5000000" });
     });
-    machine.succeed(&["create", "c"]);
-    let properties = machine.asked().units["test-c.scope"].clone();
+    fixture.succeed(&["create", "c"]);
+    let properties = fixture.mock_state().units["test-c.scope"].clone();
     let property = |name: &str| {
         let found = properties.iter().find(|(one, _)| one == name);
         found
@@ -299,24 +299,27 @@ fn systemd_is_asked_for_the_scope_told_its_limits_and_stops_it() {
             .1
             .clone()
     };
-    assert_eq!(property("Slice"), Value::Text(machine.slice.clone()));
-    assert_eq!(property("Delegate"), Value::Flag(true));
-    assert_eq!(property("DefaultDependencies"), Value::Flag(false));
-    assert_eq!(property("CollectMode"), Value::Text("inactive-or-failed".into()));
-    assert_eq!(property("TasksMax"), Value::Number(30));
-    assert_eq!(property("TimeoutStopUSec"), Value::Number(5_000_000));
-    assert_eq!(property("DevicePolicy"), Value::Text("strict".into()));
+    assert_eq!(property("Slice"), Value::String(fixture.slice.clone()));
+    assert_eq!(property("Delegate"), Value::Bool(true));
+    assert_eq!(property("DefaultDependencies"), Value::Bool(false));
+    assert_eq!(
+        property("CollectMode"),
+        Value::String("inactive-or-failed".into())
+    );
+    assert_eq!(property("TasksMax"), Value::U64(30));
+    assert_eq!(property("TimeoutStopUSec"), Value::U64(5_000_000));
+    assert_eq!(property("DevicePolicy"), Value::String("strict".into()));
     let memory = match Layout::detect().unwrap().is_v2() {
         true => "MemoryMax",
         false => "MemoryLimit",
     };
-    assert_eq!(property(memory), Value::Number(64 << 20));
-    let Value::Numbers(pids) = property("PIDs") else {
+    assert_eq!(property(memory), Value::U64(64 << 20));
+    let Value::U32Array(pids) = property("PIDs") else {
         panic!("{properties:?}");
     };
     // The placeholder process has left the scope.
-    let state: Json = serde_json::from_str(&machine.succeed(&["state", "c"])).unwrap();
-    let inside: Vec<u32> = serde_json::from_str(&machine.succeed(&["ps", "-f", "json", "c"])).unwrap();
+    let state: Json = serde_json::from_str(&fixture.succeed(&["state", "c"])).unwrap();
+    let inside: Vec<u32> = serde_json::from_str(&fixture.succeed(&["ps", "-f", "json", "c"])).unwrap();
     assert_eq!(json!(inside), json!([state["pid"]]));
     assert!(
         pids.len() == 1 && !inside.contains(&pids[0]),
@@ -324,19 +327,19 @@ fn systemd_is_asked_for_the_scope_told_its_limits_and_stops_it() {
     );
     // The cgroup files have the same exact limits as without systemd.
     let file = |controller: &str, name: &str| {
-        let text = fs::read_to_string(machine.cgroup().controller(controller).unwrap().join(name));
+        let text = fs::read_to_string(fixture.cgroup().controller(controller).unwrap().join(name));
         text.unwrap().trim().to_owned()
     };
     assert_eq!(file("pids", "pids.max"), "30");
-    machine.succeed(&["start", "c"]);
-    machine.succeed(&["update", "--pids-limit", "40", "c"]);
+    fixture.succeed(&["start", "c"]);
+    fixture.succeed(&["update", "--pids-limit", "40", "c"]);
     assert_eq!(file("pids", "pids.max"), "40");
-    let told = vec![vec![("TasksMax".to_owned(), Value::Number(40))]];
-    assert_eq!(machine.asked().changed, told);
-    machine.succeed(&["exec", "c", "/bin/true"]);
-    machine.succeed(&["delete", "--force", "c"]);
-    assert!(machine.asked().units.is_empty() && !machine.cgroup().exists());
-    let calls = machine.asked().calls.join(" ");
+    let told = vec![vec![("TasksMax".to_owned(), Value::U64(40))]];
+    assert_eq!(fixture.mock_state().property_updates, told);
+    fixture.succeed(&["exec", "c", "/bin/true"]);
+    fixture.succeed(&["delete", "--force", "c"]);
+    assert!(fixture.mock_state().units.is_empty() && !fixture.cgroup().exists());
+    let calls = fixture.mock_state().calls.join(" ");
     assert!(
         calls.starts_with("Subscribe StartTransientUnit ResetFailedUnit StartTransientUnit "),
         "{calls}"
@@ -345,37 +348,40 @@ fn systemd_is_asked_for_the_scope_told_its_limits_and_stops_it() {
 }
 
 #[test]
-fn a_scope_that_systemd_does_not_give_is_an_error_that_leaves_nothing() {
+fn failed_scope_creation_leaks_nothing() {
     let test = "failed_scope_creation_leaks_nothing";
-    let Some(mut machine) = Machine::new(test, SCRIPT) else {
+    let Some(mut fixture) = SystemdFixture::new(test, START_BUS_SCRIPT) else {
         return;
     };
-    machine.serve();
-    machine.asked().result = "timeout".into();
-    let (code, text) = engine::outcome(machine.call(&["create", "c"]));
+    fixture.serve();
+    fixture.mock_state().result = "timeout".into();
+    let (code, text) = engine::exit_code_and_output(fixture.call(&["create", "c"]));
     assert!(code == 1 && text.contains("\"timeout\""), "{code} {text}");
     // The runtime must not stop a scope that it did not create.
-    machine.asked().units.insert("test-c.scope".into(), Vec::new());
-    machine.asked().calls.clear();
-    let (code, text) = engine::outcome(machine.call(&["create", "c"]));
+    fixture
+        .mock_state()
+        .units
+        .insert("test-c.scope".into(), Vec::new());
+    fixture.mock_state().calls.clear();
+    let (code, text) = engine::exit_code_and_output(fixture.call(&["create", "c"]));
     assert!(code == 1 && text.contains("UnitExists"), "{code} {text}");
-    let calls = machine.asked().calls.join(" ");
+    let calls = fixture.mock_state().calls.join(" ");
     assert!(!calls.contains("StopUnit"), "{calls}");
-    machine.asked().units.clear();
-    machine
+    fixture.mock_state().units.clear();
+    fixture
         .bundle
-        .change(|config| config["linux"]["cgroupsPath"] = json!("/no/scope"));
-    let (code, text) = engine::outcome(machine.call(&["create", "c"]));
+        .edit_config(|config| config["linux"]["cgroupsPath"] = json!("/no/scope"));
+    let (code, text) = engine::exit_code_and_output(fixture.call(&["create", "c"]));
     assert!(code == 1 && text.contains("slice:prefix:name"), "{code} {text}");
     assert_eq!(
-        fs::read_dir(machine.bundle.path().join("state")).map_or(0, Iterator::count),
+        fs::read_dir(fixture.bundle.path().join("state")).map_or(0, Iterator::count),
         0
     );
-    assert!(!machine.cgroup().exists());
+    assert!(!fixture.cgroup().exists());
 }
 
 #[test]
-fn without_systemd_its_cgroups_are_refused() {
+fn systemd_cgroup_flag_fails_without_systemd() {
     let test = "systemd_cgroup_flag_fails_without_systemd";
     for (script, words) in [
         ("sleep 1000000", "systemd not running on this host"),
@@ -384,12 +390,12 @@ fn without_systemd_its_cgroups_are_refused() {
             "connect to systemd",
         ),
     ] {
-        let Some(machine) = Machine::new(test, script) else {
+        let Some(fixture) = SystemdFixture::new(test, script) else {
             return;
         };
-        let told = engine::wait_for_output(words, || machine.call(&["create", "c"]));
+        let told = engine::wait_for_output(words, || fixture.call(&["create", "c"]));
         assert_eq!(told.status.code(), Some(1));
-        let state = fs::read_dir(machine.bundle.path().join("state"));
+        let state = fs::read_dir(fixture.bundle.path().join("state"));
         assert_eq!(state.map_or(0, Iterator::count), 0);
     }
 }

@@ -10,28 +10,35 @@ use runtime::cgroup::Cgroup;
 use runtime::container::{self, StartError, Stdio};
 use runtime::exec::{ExecTarget, exec};
 use runtime::sandbox::{Sandbox, SandboxError};
-use runtime::spec::{ContainerSpec, PidShare};
+use runtime::spec::{ContainerSpec, PidNamespaceMode};
 use runtime::{capability, inspect};
 use serde_json::json;
 
-use crate::support::sandbox::{Ground, RANGE, finish};
+use crate::support::sandbox::{POD_ID_RANGE, SandboxFixture, wait_with_output};
 
 #[test]
 fn pod_container_runs_in_its_own_namespaces_with_mapped_ids() {
-    let ground = Ground::new();
-    let sandbox = ground.sandbox();
-    let cgroup = ground.cgroup("web", json!({}));
+    let fixture = SandboxFixture::new();
+    let sandbox = fixture.sandbox();
+    let cgroup = fixture.cgroup("web", json!({}));
     let script = "id -u; hostname; cat /proc/self/uid_map; ls /proc | grep -c '^[0-9]'; ip -o link | wc -l; \
         for n in user mnt pid net ipc uts cgroup; do readlink /proc/self/ns/$n; done; cat /proc/self/cgroup | grep -v ':/$'; echo end";
-    let (code, output) = ground
-        .run(&ground.container("web", script), Some(&sandbox), &cgroup)
+    let (code, output) = fixture
+        .run(&fixture.container("web", script), Some(&sandbox), &cgroup)
         .unwrap();
     assert_eq!(code, 0, "{output}");
     let lines: Vec<&str> = output.lines().collect();
     assert_eq!(lines[0], "0");
     assert_eq!(lines[1], "pod-host");
     let map: Vec<&str> = lines[2].split_whitespace().collect();
-    assert_eq!(map, ["0", &RANGE.start.to_string(), &RANGE.count.to_string()]);
+    assert_eq!(
+        map,
+        [
+            "0",
+            &POD_ID_RANGE.start.to_string(),
+            &POD_ID_RANGE.count.to_string()
+        ]
+    );
     assert_eq!(lines[4], "1", "only lo: {output}");
     for line in &lines[5..12] {
         let kind = line.split(':').next().unwrap();
@@ -43,27 +50,27 @@ fn pod_container_runs_in_its_own_namespaces_with_mapped_ids() {
 }
 
 #[test]
-fn observed_isolation_equals_the_specification_and_a_difference_shows() {
-    let ground = Ground::new();
-    let sandbox = ground.sandbox();
+fn observed_isolation_matches_the_spec_and_drift_is_reported() {
+    let fixture = SandboxFixture::new();
+    let sandbox = fixture.sandbox();
     let resources = json!({
         "cpu": {"quota": 50000, "period": 100000, "shares": 512},
         "memory": {"limit": 67108864, "reservation": 33554432, "swap": 67108864},
         "pids": {"limit": 42},
         "devices": [{"allow": false, "access": "rwm"}],
     });
-    let cgroup = ground.cgroup("web", resources.clone());
-    let mut spec = ground.container("web", "exec sleep 1000");
+    let cgroup = fixture.cgroup("web", resources.clone());
+    let mut spec = fixture.container("web", "exec sleep 1000");
     spec.config
         .linux_mut()
         .as_mut()
         .unwrap()
         .set_resources(Some(serde_json::from_value(resources).unwrap()));
-    let options = ground.options();
+    let options = fixture.options();
     let running = container::start(&spec, Some(&sandbox), &cgroup, Stdio::null().unwrap(), &options).unwrap();
     let rows = |spec: &_| {
         let observed = inspect::observe(running.pid, &cgroup, spec).unwrap();
-        inspect::compare(spec, Some(&ground.sandbox_spec()), &observed)
+        inspect::compare(spec, Some(&fixture.sandbox_spec()), &observed)
     };
     let all = rows(&spec);
     for row in &all {
@@ -108,9 +115,9 @@ fn observed_isolation_equals_the_specification_and_a_difference_shows() {
 
 #[test]
 fn a_failed_start_leaves_nothing_behind() {
-    let ground = Ground::new();
-    let sandbox = ground.sandbox();
-    let cgroup = ground.cgroup("web", json!({}));
+    let fixture = SandboxFixture::new();
+    let sandbox = fixture.sandbox();
+    let cgroup = fixture.cgroup("web", json!({}));
     let count = || {
         let fds = fs::read_dir("/proc/self/fd").unwrap().count();
         let mounts = fs::read_to_string("/proc/self/mountinfo")
@@ -126,30 +133,30 @@ fn a_failed_start_leaves_nothing_behind() {
         (fds, mounts, children.sum::<usize>(), cgroup.pids().unwrap().len())
     };
     // Run once first, so that lazily created resources exist.
-    ground
-        .run(&ground.container("first", "true"), Some(&sandbox), &cgroup)
+    fixture
+        .run(&fixture.container("first", "true"), Some(&sandbox), &cgroup)
         .unwrap();
     let before = count();
     type Break = fn(&mut ContainerSpec);
     let breaks: [(&str, Break, &str); 7] = [
         (
             "program",
-            |spec| args(spec, &["nonsense"]),
+            |spec| set_args(spec, &["nonsense"]),
             r#"exec: "nonsense": executable file not found in $PATH"#,
         ),
         (
             "path",
-            |spec| args(spec, &["/no/such"]),
+            |spec| set_args(spec, &["/no/such"]),
             r#"exec: "/no/such": stat /no/such: no such file or directory"#,
         ),
         (
             "not-executable",
-            |spec| args(spec, &["/etc/passwd"]),
+            |spec| set_args(spec, &["/etc/passwd"]),
             r#"exec: "/etc/passwd": permission denied"#,
         ),
         (
             "interpreter",
-            |spec| args(spec, &["foreign"]),
+            |spec| set_args(spec, &["foreign"]),
             r#"exec: "foreign": exec foreign: no such file or directory: the program's interpreter is not in the container"#,
         ),
         (
@@ -189,24 +196,24 @@ fn a_failed_start_leaves_nothing_behind() {
         ),
     ];
     for (name, change, message) in breaks {
-        let mut spec = ground.container(name, "true");
+        let mut spec = fixture.container(name, "true");
         change(&mut spec);
-        let error = ground.run(&spec, Some(&sandbox), &cgroup).unwrap_err();
+        let error = fixture.run(&spec, Some(&sandbox), &cgroup).unwrap_err();
         assert_eq!(error.to_string(), message, "{name}");
         assert_eq!(count(), before, "{name}");
     }
     sandbox.destroy().unwrap();
 }
 
-fn args(spec: &mut ContainerSpec, list: &[&str]) {
+fn set_args(spec: &mut ContainerSpec, list: &[&str]) {
     let list = list.iter().map(|word| (*word).to_owned()).collect();
     spec.config.process_mut().as_mut().unwrap().set_args(Some(list));
 }
 
 #[test]
-fn limits_are_in_the_kernels_files_and_hold() {
-    let ground = Ground::new();
-    let sandbox = ground.sandbox();
+fn limits_are_written_and_enforced() {
+    let fixture = SandboxFixture::new();
+    let sandbox = fixture.sandbox();
     let device = fs::read_to_string("/proc/partitions").unwrap();
     let device: Vec<i64> = device
         .lines()
@@ -217,7 +224,7 @@ fn limits_are_in_the_kernels_files_and_hold() {
         .map(|n| n.parse().unwrap())
         .collect();
     let throttle = json!([{"major": device[0], "minor": device[1], "rate": 1048576}]);
-    let cgroup = ground.cgroup(
+    let cgroup = fixture.cgroup(
         "web",
         json!({
             "cpu": {"quota": 20000, "period": 100000},
@@ -226,42 +233,42 @@ fn limits_are_in_the_kernels_files_and_hold() {
             "blockIO": {"throttleReadBpsDevice": throttle},
         }),
     );
-    let values = cgroup.values().unwrap();
+    let values = cgroup.effective_limits().unwrap();
     assert_eq!(values.cpu_quota_us, Some(20_000));
     assert_eq!(values.memory_max, Some(33_554_432));
     assert_eq!(values.pids_max, Some(8));
     assert_eq!((values.io[0].kind, values.io[0].rate), ("rbps", 1_048_576));
     let event = cgroup.oom_events().unwrap();
     // dd's buffer exceeds the limit, and the shell reports the kill.
-    let spec = ground.container("hungry", "dd if=/dev/zero of=/dev/null bs=100M count=1");
-    let (code, _) = ground.run(&spec, Some(&sandbox), &cgroup).unwrap();
+    let spec = fixture.container("hungry", "dd if=/dev/zero of=/dev/null bs=100M count=1");
+    let (code, _) = fixture.run(&spec, Some(&sandbox), &cgroup).unwrap();
     assert_eq!(code, 128 + 9);
     assert!(cgroup.oom_kills().unwrap() > 0);
     if let Some(event) = event {
         assert!(sys::fd::wait_readable(event.as_fd(), Some(Duration::from_secs(5))).unwrap());
     }
     assert!(cgroup.memory_peak().unwrap().unwrap() > 16 << 20);
-    let spec = ground.container(
+    let spec = fixture.container(
         "forking",
         "for i in 1 2 3 4 5 6 7 8 9 10; do sleep 1 & done 2>&1; wait; echo no",
     );
-    let (_, output) = ground.run(&spec, Some(&sandbox), &cgroup).unwrap();
+    let (_, output) = fixture.run(&spec, Some(&sandbox), &cgroup).unwrap();
     assert!(output.contains("fork"), "{output}");
     sandbox.destroy().unwrap();
 }
 
 #[test]
-fn frozen_containers_die_and_stragglers_are_waited_for() {
-    let ground = Ground::new();
-    let sandbox = ground.sandbox();
-    let cgroup = ground.cgroup("web", json!({}));
-    let spec = ground.container("web", "sleep 1000 & sleep 1000 & exec sleep 1000");
+fn frozen_container_is_killed_and_its_cgroup_removed() {
+    let fixture = SandboxFixture::new();
+    let sandbox = fixture.sandbox();
+    let cgroup = fixture.cgroup("web", json!({}));
+    let spec = fixture.container("web", "sleep 1000 & sleep 1000 & exec sleep 1000");
     let running = container::start(
         &spec,
         Some(&sandbox),
         &cgroup,
         Stdio::null().unwrap(),
-        &ground.options(),
+        &fixture.options(),
     )
     .unwrap();
     cgroup.freeze().unwrap();
@@ -277,9 +284,12 @@ fn frozen_containers_die_and_stragglers_are_waited_for() {
 
 /// In v1, a process has one cgroup per hierarchy, and another program may have moved it in one of them.
 #[test]
-fn a_container_that_others_froze_dies() {
-    let ground = Ground::new();
-    let (cgroup, other) = (ground.cgroup("web", json!({})), ground.cgroup("other", json!({})));
+fn container_frozen_in_another_v1_cgroup_is_killed() {
+    let fixture = SandboxFixture::new();
+    let (cgroup, other) = (
+        fixture.cgroup("web", json!({})),
+        fixture.cgroup("other", json!({})),
+    );
     let Some(freezer) = other
         .controller("freezer")
         .filter(|path| path.join("freezer.state").exists())
@@ -289,9 +299,9 @@ fn a_container_that_others_froze_dies() {
             "needs the cgroup v1 freezer",
         );
     };
-    let sandbox = ground.sandbox();
-    let spec = ground.container("web", "exec sleep 1000");
-    let (null, options) = (Stdio::null().unwrap(), ground.options());
+    let sandbox = fixture.sandbox();
+    let spec = fixture.container("web", "exec sleep 1000");
+    let (null, options) = (Stdio::null().unwrap(), fixture.options());
     let running = container::start(&spec, Some(&sandbox), &cgroup, null, &options).unwrap();
     fs::write(freezer.join("cgroup.procs"), running.pid.to_string()).unwrap();
     other.freeze().unwrap();
@@ -306,15 +316,15 @@ fn a_container_that_others_froze_dies() {
 }
 
 #[test]
-fn shared_pid_namespace_has_an_init_that_shows_nothing_of_the_host() {
-    let ground = Ground::new();
-    let mut pod = ground.sandbox_spec();
-    pod.pid = PidShare::Pod;
-    let sandbox = Sandbox::create(&pod, &ground.layout).unwrap();
-    let cgroup = ground.cgroup("web", json!({}));
+fn shared_pid_namespace_init_exposes_no_host_files() {
+    let fixture = SandboxFixture::new();
+    let mut pod = fixture.sandbox_spec();
+    pod.pid = PidNamespaceMode::Pod;
+    let sandbox = Sandbox::create(&pod, &fixture.layout).unwrap();
+    let cgroup = fixture.cgroup("web", json!({}));
     let script = "cat /proc/1/comm; ls /proc/1/root/ 2>&1; readlink /proc/1/exe || echo hidden; \
         sh -c 'sleep 0.2 & ' ; sleep 0.5; ps -o stat,comm | grep -c '^Z'; grep CapEff /proc/1/status; echo $$";
-    let mut spec = ground.container("web", script);
+    let mut spec = fixture.container("web", script);
     let namespaces = spec
         .config
         .linux_mut()
@@ -324,7 +334,7 @@ fn shared_pid_namespace_has_an_init_that_shows_nothing_of_the_host() {
         .as_mut()
         .unwrap();
     namespaces.retain(|one| one.typ() != LinuxNamespaceType::Pid);
-    let (_, output) = ground.run(&spec, Some(&sandbox), &cgroup).unwrap();
+    let (_, output) = fixture.run(&spec, Some(&sandbox), &cgroup).unwrap();
     let lines: Vec<&str> = output.lines().collect();
     assert_eq!(lines[0], "pod-init", "{output}");
     assert!(lines[1].contains("Permission denied"), "{output}");
@@ -336,21 +346,21 @@ fn shared_pid_namespace_has_an_init_that_shows_nothing_of_the_host() {
 }
 
 #[test]
-fn sysctls_of_the_pods_own_namespaces_are_set_and_others_refused() {
-    let ground = Ground::new();
-    let mut pod = ground.sandbox_spec();
+fn namespaced_sysctls_are_set_and_others_rejected() {
+    let fixture = SandboxFixture::new();
+    let mut pod = fixture.sandbox_spec();
     pod.sysctls
         .insert("net.ipv4.ip_unprivileged_port_start".into(), "80".into());
     pod.sysctls.insert("kernel/shmmax".into(), "65536".into());
     // The values are IDs in the pod's user namespace, regardless of the writer.
     pod.sysctls
         .insert("net.ipv4.ping_group_range".into(), "0 65535".into());
-    let sandbox = Sandbox::create(&pod, &ground.layout).unwrap();
-    let cgroup = ground.cgroup("web", json!({}));
+    let sandbox = Sandbox::create(&pod, &fixture.layout).unwrap();
+    let cgroup = fixture.cgroup("web", json!({}));
     let script =
         "cd /proc/sys; cat net/ipv4/ip_unprivileged_port_start kernel/shmmax net/ipv4/ping_group_range";
-    let (_, output) = ground
-        .run(&ground.container("web", script), Some(&sandbox), &cgroup)
+    let (_, output) = fixture
+        .run(&fixture.container("web", script), Some(&sandbox), &cgroup)
         .unwrap();
     assert_eq!(output, "80\n65536\n0\t65535\n");
     sandbox.destroy().unwrap();
@@ -361,37 +371,37 @@ fn sysctls_of_the_pods_own_namespaces_are_set_and_others_refused() {
         "net.ipv4/../../kernel/core_pattern",
         "",
     ] {
-        let mut pod = ground.sandbox_spec();
+        let mut pod = fixture.sandbox_spec();
         pod.sysctls.insert(name.into(), "1".into());
         assert!(
             matches!(
-                Sandbox::create(&pod, &ground.layout),
+                Sandbox::create(&pod, &fixture.layout),
                 Err(SandboxError::Invalid { .. })
             ),
             "{name}"
         );
     }
     // The kernel rejects the value, and the new cgroup is removed again.
-    let mut pod = ground.sandbox_spec();
-    pod.cgroup.path = ground.parent.path().join("refused");
+    let mut pod = fixture.sandbox_spec();
+    pod.cgroup.path = fixture.parent.path().join("refused");
     pod.sysctls
         .insert("net.ipv4.ip_unprivileged_port_start".into(), "nonsense".into());
     assert!(matches!(
-        Sandbox::create(&pod, &ground.layout),
+        Sandbox::create(&pod, &fixture.layout),
         Err(SandboxError::Sysctl { .. })
     ));
-    assert!(!Cgroup::open(&ground.layout, &pod.cgroup.path).unwrap().exists());
+    assert!(!Cgroup::open(&fixture.layout, &pod.cgroup.path).unwrap().exists());
 }
 
 #[test]
-fn process_is_who_the_specification_says() {
-    let ground = Ground::new();
-    let sandbox = ground.sandbox();
-    let cgroup = ground.cgroup("web", json!({}));
+fn process_has_the_configured_identity_and_limits() {
+    let fixture = SandboxFixture::new();
+    let sandbox = fixture.sandbox();
+    let cgroup = fixture.cgroup("web", json!({}));
     let script = "id -u; id -g; id -G; umask; echo $HOME; pwd; grep -E 'CapEff|CapBnd|NoNewPrivs|Seccomp:' /proc/self/status; \
         ulimit -n; cat /proc/self/oom_score_adj; ls /proc/self/fd | wc -l; awk '/SigIgn|SigBlk/' /proc/self/status; touch /tmp/x; ls -n /tmp/x";
-    let mut spec = ground.container("web", script);
-    fs::set_permissions(ground.layer().join("tmp"), fs::Permissions::from_mode(0o1777)).unwrap();
+    let mut spec = fixture.container("web", script);
+    fs::set_permissions(fixture.layer().join("tmp"), fs::Permissions::from_mode(0o1777)).unwrap();
     let process = spec.config.process_mut().as_mut().unwrap();
     let user = json!({"uid": 1000, "gid": 1001, "additionalGids": [1002, 1003], "umask": 0o27});
     process
@@ -401,7 +411,7 @@ fn process_is_who_the_specification_says() {
             serde_json::from_value(json!([{"type": "RLIMIT_NOFILE", "soft": 100, "hard": 200}])).unwrap(),
         ))
         .set_oom_score_adj(Some(500));
-    let (code, output) = ground.run(&spec, Some(&sandbox), &cgroup).unwrap();
+    let (code, output) = fixture.run(&spec, Some(&sandbox), &cgroup).unwrap();
     assert_eq!(code, 0, "{output}");
     let lines: Vec<&str> = output.lines().collect();
     assert_eq!(
@@ -435,15 +445,15 @@ fn process_is_who_the_specification_says() {
 
 #[test]
 fn volumes_are_idmapped_and_keep_their_options() {
-    let ground = Ground::new();
-    let sandbox = ground.sandbox();
-    let cgroup = ground.cgroup("web", json!({}));
-    let volume = ground.temp.path().join("volume");
+    let fixture = SandboxFixture::new();
+    let sandbox = fixture.sandbox();
+    let cgroup = fixture.cgroup("web", json!({}));
+    let volume = fixture.temp.path().join("volume");
     fs::create_dir(&volume).unwrap();
     fs::write(volume.join("file"), "content").unwrap();
     let script = "cat /vol/a/file; echo; stat -c %u /vol/a/file; echo new > /vol/a/new; echo no > /ro/new; cat /one; \
         grep -E ' /(vol/a|ro|one) ' /proc/self/mountinfo";
-    let mut spec = ground.container("web", script);
+    let mut spec = fixture.container("web", script);
     let mounts = spec.config.mounts_mut().as_mut().unwrap();
     for mount in [
         json!({"destination": "/vol/a", "type": "bind", "source": volume, "options": ["rbind", "idmap", "nosuid"]}),
@@ -452,7 +462,7 @@ fn volumes_are_idmapped_and_keep_their_options() {
     ] {
         mounts.push(serde_json::from_value(mount).unwrap());
     }
-    let (_, output) = ground.run(&spec, Some(&sandbox), &cgroup).unwrap();
+    let (_, output) = fixture.run(&spec, Some(&sandbox), &cgroup).unwrap();
     assert!(output.starts_with("content\n0\n"), "{output}");
     assert!(output.contains("Read-only file system"), "{output}");
     assert_eq!(output.matches("content").count(), 2, "{output}");
@@ -470,7 +480,7 @@ fn volumes_are_idmapped_and_keep_their_options() {
         "its own id on disk"
     );
     // A file system without idmapped mounts causes a specific error.
-    let mut spec = ground.container("sys", "true");
+    let mut spec = fixture.container("sys", "true");
     let mount =
         json!({"destination": "/data", "type": "bind", "source": "/proc/bus", "options": ["bind", "idmap"]});
     spec.config
@@ -479,19 +489,19 @@ fn volumes_are_idmapped_and_keep_their_options() {
         .unwrap()
         .push(serde_json::from_value(mount).unwrap());
     assert!(matches!(
-        ground.run(&spec, Some(&sandbox), &cgroup),
+        fixture.run(&spec, Some(&sandbox), &cgroup),
         Err(StartError::Idmap { .. })
     ));
     sandbox.destroy().unwrap();
 }
 
 #[test]
-fn further_processes_join_everything() {
-    let ground = Ground::new();
-    let sandbox = ground.sandbox();
-    let cgroup = ground.cgroup("web", json!({}));
-    let spec = ground.container("web", "exec sleep 1000");
-    let options = ground.options();
+fn exec_joins_all_namespaces_and_the_seccomp_filter() {
+    let fixture = SandboxFixture::new();
+    let sandbox = fixture.sandbox();
+    let cgroup = fixture.cgroup("web", json!({}));
+    let spec = fixture.container("web", "exec sleep 1000");
+    let options = fixture.options();
     let init = container::start(&spec, Some(&sandbox), &cgroup, Stdio::null().unwrap(), &options).unwrap();
     let mut process = spec.config.process().clone().unwrap();
     let script = "for n in user mnt pid net ipc uts cgroup; do test $(readlink /proc/self/ns/$n) = $(readlink /proc/1/ns/$n) \
@@ -504,13 +514,21 @@ fn further_processes_join_everything() {
         write,
     ]);
     let seccomp = spec.config.linux().as_ref().unwrap().seccomp().as_ref();
-    let running = exec(ExecTarget::of(&init), &process, seccomp, &cgroup, stdio, &options).unwrap();
-    let (code, output) = finish(&running, read);
+    let running = exec(
+        ExecTarget::new(&init),
+        &process,
+        seccomp,
+        &cgroup,
+        stdio,
+        &options,
+    )
+    .unwrap();
+    let (code, output) = wait_with_output(&running, read);
     assert_eq!(code, 7, "{output}");
     assert_eq!(output, "NoNewPrivs:\t1\nSeccomp:\t2\n4\n0\n");
     process.set_args(Some(vec!["nonsense".into()]));
     let error = exec(
-        ExecTarget::of(&init),
+        ExecTarget::new(&init),
         &process,
         seccomp,
         &cgroup,
@@ -530,20 +548,20 @@ fn further_processes_join_everything() {
 
 /// Kubernetes creates the mount points of nested volumes in their parent volumes (pkg/volume/util/nested_volumes.go).
 #[test]
-fn mounts_below_read_only_ones_find_a_place_and_those_stay_read_only() {
-    let ground = Ground::new();
-    let sandbox = ground.sandbox();
-    let cgroup = ground.cgroup("web", json!({}));
+fn nested_mount_points_are_created_in_read_only_volumes() {
+    let fixture = SandboxFixture::new();
+    let sandbox = fixture.sandbox();
+    let cgroup = fixture.cgroup("web", json!({}));
     let source = |name: &str| {
-        let path = ground.temp.path().join(name);
+        let path = fixture.temp.path().join(name);
         fs::create_dir(&path).unwrap();
-        std::os::unix::fs::chown(&path, Some(RANGE.start), Some(RANGE.start)).unwrap();
+        std::os::unix::fs::chown(&path, Some(POD_ID_RANGE.start), Some(POD_ID_RANGE.start)).unwrap();
         path
     };
     let (config, scratch) = (source("config"), source("scratch"));
-    fs::write(ground.temp.path().join("file"), "nested\n").unwrap();
+    fs::write(fixture.temp.path().join("file"), "nested\n").unwrap();
     let script = "touch /data/a/deep/x && cat /data/file && touch /data/y; touch /data/a/z";
-    let mut spec = ground.container("web", script);
+    let mut spec = fixture.container("web", script);
     let bind = |place: &str, source: &std::path::Path, options: &[&str]| {
         let mount = json!({"destination": place, "type": "bind", "source": source, "options": options});
         serde_json::from_value(mount).unwrap()
@@ -552,18 +570,18 @@ fn mounts_below_read_only_ones_find_a_place_and_those_stay_read_only() {
     spec.config.mounts_mut().as_mut().unwrap().extend([
         bind("/data", &config, &read_only),
         bind("/data/a/deep", &scratch, &["rbind", "rprivate"]),
-        bind("/data/file", &ground.temp.path().join("file"), &read_only),
+        bind("/data/file", &fixture.temp.path().join("file"), &read_only),
     ]);
-    let refused = ground.run(&spec, Some(&sandbox), &cgroup).unwrap_err();
+    let refused = fixture.run(&spec, Some(&sandbox), &cgroup).unwrap_err();
     let told = "failed to create /data/a/deep, because its parent mount is read-only";
     assert_eq!(refused.to_string(), told);
     // A volatile overlay cannot be mounted twice.
     let mounts = spec.config.mounts().clone();
-    let mut spec = ground.container("again", script);
+    let mut spec = fixture.container("again", script);
     spec.config.set_mounts(mounts);
-    let nesting = (runtime::spec::NESTING.to_owned(), "/data/".to_owned());
+    let nesting = (runtime::spec::NESTING_ANNOTATION.to_owned(), "/data/".to_owned());
     spec.config.set_annotations(Some([nesting].into()));
-    let (code, output) = ground.run(&spec, Some(&sandbox), &cgroup).unwrap();
+    let (code, output) = fixture.run(&spec, Some(&sandbox), &cgroup).unwrap();
     assert_eq!(code, 1);
     assert!(output.starts_with("nested\n"), "{output}");
     assert_eq!(output.matches("Read-only file system").count(), 2, "{output}");

@@ -9,17 +9,17 @@ use std::time::Duration;
 use runtime::capability;
 use runtime::container::{self, Options, ReleaseError, Stdio};
 use runtime::sandbox::Sandbox;
-use runtime::spec::{Rootfs, WRITABLE};
+use runtime::spec::{Rootfs, WRITABLE_ANNOTATION};
 use serde_json::json;
 
-use crate::support::sandbox::{Ground, finish};
+use crate::support::sandbox::{SandboxFixture, wait_with_output};
 
 #[test]
 fn created_container_waits_for_its_release() {
-    let ground = Ground::new();
-    let cgroup = ground.cgroup("lone", json!({}));
+    let fixture = SandboxFixture::new();
+    let cgroup = fixture.cgroup("lone", json!({}));
     // A standalone OCI container: its own namespaces, a directory as the root file system, and the host's users.
-    let mut spec = ground.container("lone", "echo started");
+    let mut spec = fixture.container("lone", "echo started");
     spec.rootfs = Rootfs::Bundle;
     spec.config.set_root(Some(
         serde_json::from_value(json!({"path": "layer", "readonly": true})).unwrap(),
@@ -32,10 +32,10 @@ fn created_container_waits_for_its_release() {
         .as_mut()
         .unwrap()
         .set_namespaces(Some(all));
-    let fifo = ground.temp.path().join("exec.fifo");
+    let fifo = fixture.temp.path().join("exec.fifo");
     let options = Options {
-        bundle: Some(ground.temp.path()),
-        ..ground.options()
+        bundle: Some(fixture.temp.path()),
+        ..fixture.options()
     };
     let (read, write) = sys::fd::pipe().unwrap();
     let stdio = Stdio::Fds([
@@ -55,8 +55,11 @@ fn created_container_waits_for_its_release() {
         "it waits"
     );
     container::release(&fifo).unwrap();
-    assert!(matches!(container::release(&fifo), Err(ReleaseError::Gone)));
-    assert_eq!(finish(&created.running, read), (0, "started\n".to_owned()));
+    assert!(matches!(container::release(&fifo), Err(ReleaseError::NotWaiting)));
+    assert_eq!(
+        wait_with_output(&created.running, read),
+        (0, "started\n".to_owned())
+    );
     // A failing hook terminates the container and leaves nothing behind.
     let mut refuse = |_| Err("the hook says no".to_owned());
     let stdio = Stdio::null().unwrap();
@@ -67,11 +70,11 @@ fn created_container_waits_for_its_release() {
 }
 
 #[test]
-fn terminal_is_of_the_containers_own_devpts() {
-    let ground = Ground::new();
-    let sandbox = ground.sandbox();
-    let cgroup = ground.cgroup("web", json!({}));
-    let spec = ground.container(
+fn terminal_is_allocated_in_the_container_devpts() {
+    let fixture = SandboxFixture::new();
+    let sandbox = fixture.sandbox();
+    let cgroup = fixture.cgroup("web", json!({}));
+    let spec = fixture.container(
         "web",
         "tty; stty size; echo hello > /dev/console; ls -l /dev/pts/0 | wc -l",
     );
@@ -84,7 +87,7 @@ fn terminal_is_of_the_containers_own_devpts() {
         }),
         bare_newlines: false,
     };
-    let running = container::start(&spec, Some(&sandbox), &cgroup, stdio, &ground.options()).unwrap();
+    let running = container::start(&spec, Some(&sandbox), &cgroup, stdio, &fixture.options()).unwrap();
     let mut name = [0; 64];
     let (_, mut fds) = sys::socket::recv_fds(ours.as_fd(), &mut name).unwrap();
     let mut master = fs::File::from(fds.remove(0));
@@ -105,19 +108,19 @@ fn terminal_is_of_the_containers_own_devpts() {
 /// runtime-spec 1.2, config.md, Linux Process: "SHOULD NOT fail if ... capabilities that cannot be granted".
 #[test]
 fn capabilities_that_the_host_lacks_are_left_out_without_a_user_namespace() {
-    let ground = Ground::new();
-    let mut pod = ground.sandbox_spec();
+    let fixture = SandboxFixture::new();
+    let mut pod = fixture.sandbox_spec();
     pod.users = None;
-    let sandbox = Sandbox::create(&pod, &ground.layout).unwrap();
-    let cgroup = ground.cgroup("web", json!({}));
-    let mut spec = ground.container("web", "grep CapBnd /proc/self/status; cat /proc/self/uid_map");
+    let sandbox = Sandbox::create(&pod, &fixture.layout).unwrap();
+    let cgroup = fixture.cgroup("web", json!({}));
+    let mut spec = fixture.container("web", "grep CapBnd /proc/self/status; cat /proc/self/uid_map");
     let all = capability::ALL.map(|(capability, _)| capability);
     spec.config
         .process_mut()
         .as_mut()
         .unwrap()
         .set_capabilities(Some(capability::sets(all)));
-    let (code, output) = ground.run(&spec, Some(&sandbox), &cgroup).unwrap();
+    let (code, output) = fixture.run(&spec, Some(&sandbox), &cgroup).unwrap();
     assert_eq!(code, 0, "{output}");
     assert!(
         output.starts_with(&format!("CapBnd:\t{:016x}\n", capability::grantable())),
@@ -128,17 +131,17 @@ fn capabilities_that_the_host_lacks_are_left_out_without_a_user_namespace() {
 }
 
 #[test]
-fn tmpfs_with_copyup_begins_with_the_images_files() {
-    let ground = Ground::new();
-    let sandbox = ground.sandbox();
-    let cgroup = ground.cgroup("web", json!({}));
-    let data = ground.layer().join("data");
+fn tmpcopyup_copies_the_image_files() {
+    let fixture = SandboxFixture::new();
+    let sandbox = fixture.sandbox();
+    let cgroup = fixture.cgroup("web", json!({}));
+    let data = fixture.layer().join("data");
     fs::create_dir_all(data.join("sub")).unwrap();
     fs::write(data.join("sub/file"), "content\n").unwrap();
     fs::set_permissions(data.join("sub/file"), fs::Permissions::from_mode(0o640)).unwrap();
     std::os::unix::fs::symlink("sub/file", data.join("link")).unwrap();
     std::os::unix::fs::chown(data.join("sub/file"), Some(1000), Some(1000)).unwrap();
-    let mut spec = ground.container(
+    let mut spec = fixture.container(
         "web",
         "cat /data/link; stat -c '%u %g %a' /data/sub/file; echo x > /data/new; stat -f -c %T /data",
     );
@@ -149,27 +152,27 @@ fn tmpfs_with_copyup_begins_with_the_images_files() {
         .as_mut()
         .unwrap()
         .push(serde_json::from_value(mount).unwrap());
-    let (code, output) = ground.run(&spec, Some(&sandbox), &cgroup).unwrap();
+    let (code, output) = fixture.run(&spec, Some(&sandbox), &cgroup).unwrap();
     assert_eq!((code, &*output), (0, "content\n1000 1000 640\ntmpfs\n"));
     assert!(!data.join("new").exists());
     sandbox.destroy().unwrap();
 }
 
 #[test]
-fn directories_of_a_read_only_root_stay_writable_where_asked() {
-    let ground = Ground::new();
-    let sandbox = ground.sandbox();
-    let cgroup = ground.cgroup("web", json!({}));
+fn annotated_directories_stay_writable_in_a_read_only_root() {
+    let fixture = SandboxFixture::new();
+    let sandbox = fixture.sandbox();
+    let cgroup = fixture.cgroup("web", json!({}));
     let script = "touch /data/made /new/made && ! touch /tmp/made 2>/dev/null && ls /data";
-    let mut spec = ground.container("web", script);
-    fs::write(ground.layer().join("data/old"), "").unwrap();
+    let mut spec = fixture.container("web", script);
+    fs::write(fixture.layer().join("data/old"), "").unwrap();
     spec.config.set_root(Some(
         serde_json::from_value(json!({"path": "layer", "readonly": true})).unwrap(),
     ));
     let places = "/data\n/new\n/".to_owned();
     spec.config
-        .set_annotations(Some([(WRITABLE.to_owned(), places)].into()));
-    let (code, output) = ground.run(&spec, Some(&sandbox), &cgroup).unwrap();
+        .set_annotations(Some([(WRITABLE_ANNOTATION.to_owned(), places)].into()));
+    let (code, output) = fixture.run(&spec, Some(&sandbox), &cgroup).unwrap();
     assert_eq!((code, &*output), (0, "made\nold\n"));
     sandbox.destroy().unwrap();
 }

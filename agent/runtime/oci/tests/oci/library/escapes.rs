@@ -11,9 +11,9 @@ use runtime::spec::ContainerSpec;
 use runtime::{capability, seccomp};
 use serde_json::json;
 
-use crate::support::sandbox::Ground;
+use crate::support::sandbox::SandboxFixture;
 
-fn mounts(spec: &mut ContainerSpec, mount: serde_json::Value) {
+fn add_mount(spec: &mut ContainerSpec, mount: serde_json::Value) {
     spec.config
         .mounts_mut()
         .as_mut()
@@ -24,29 +24,29 @@ fn mounts(spec: &mut ContainerSpec, mount: serde_json::Value) {
 /// CVE-2021-30465, CVE-2024-45310: a mount target that is a symlink to a host path.
 #[test]
 fn mount_targets_resolve_inside_the_root() {
-    let ground = Ground::new();
-    let sandbox = ground.sandbox();
-    let cgroup = ground.cgroup("web", json!({}));
-    let outside = ground.temp.path().join("outside");
+    let fixture = SandboxFixture::new();
+    let sandbox = fixture.sandbox();
+    let cgroup = fixture.cgroup("web", json!({}));
+    let outside = fixture.temp.path().join("outside");
     fs::create_dir(&outside).unwrap();
-    symlink(&outside, ground.layer().join("absolute")).unwrap();
-    symlink("../../../../../../../../tmp", ground.layer().join("relative")).unwrap();
-    symlink("/proc/self/fd", ground.layer().join("magic")).unwrap();
+    symlink(&outside, fixture.layer().join("absolute")).unwrap();
+    symlink("../../../../../../../../tmp", fixture.layer().join("relative")).unwrap();
+    symlink("/proc/self/fd", fixture.layer().join("magic")).unwrap();
     let script = "echo y > /relative/file && cat /tmp/file";
     // The symlink dangles in the container, so its target is created there and not on the host.
-    let mut spec = ground.container("dangling", "cd /absolute/deep && echo x > file && cat file");
-    mounts(
+    let mut spec = fixture.container("dangling", "cd /absolute/deep && echo x > file && cat file");
+    add_mount(
         &mut spec,
         json!({"destination": "/absolute/deep", "type": "tmpfs", "source": "tmpfs"}),
     );
-    let (code, output) = ground.run(&spec, Some(&sandbox), &cgroup).unwrap();
+    let (code, output) = fixture.run(&spec, Some(&sandbox), &cgroup).unwrap();
     assert_eq!((code, &*output), (0, "x\n"));
-    let mut spec = ground.container("web", script);
-    mounts(
+    let mut spec = fixture.container("web", script);
+    add_mount(
         &mut spec,
         json!({"destination": "/relative", "type": "tmpfs", "source": "tmpfs"}),
     );
-    let (code, output) = ground.run(&spec, Some(&sandbox), &cgroup).unwrap();
+    let (code, output) = fixture.run(&spec, Some(&sandbox), &cgroup).unwrap();
     assert_eq!((code, &*output), (0, "y\n"));
     assert_eq!(
         fs::read_dir(&outside).unwrap().count(),
@@ -59,15 +59,15 @@ fn mount_targets_resolve_inside_the_root() {
 
 /// CVE-2019-19921, CVE-2023-27561: /proc is a symlink, so masks and label writes would go to a fake.
 #[test]
-fn proc_behind_a_link_is_refused() {
-    let ground = Ground::new();
-    let sandbox = ground.sandbox();
-    let cgroup = ground.cgroup("web", json!({}));
-    fs::remove_dir(ground.layer().join("proc")).unwrap();
-    fs::create_dir(ground.layer().join("fake")).unwrap();
-    symlink("/fake", ground.layer().join("proc")).unwrap();
-    let error = ground
-        .run(&ground.container("web", "true"), Some(&sandbox), &cgroup)
+fn symlinked_proc_is_rejected() {
+    let fixture = SandboxFixture::new();
+    let sandbox = fixture.sandbox();
+    let cgroup = fixture.cgroup("web", json!({}));
+    fs::remove_dir(fixture.layer().join("proc")).unwrap();
+    fs::create_dir(fixture.layer().join("fake")).unwrap();
+    symlink("/fake", fixture.layer().join("proc")).unwrap();
+    let error = fixture
+        .run(&fixture.container("web", "true"), Some(&sandbox), &cgroup)
         .unwrap_err();
     assert!(
         error
@@ -80,15 +80,15 @@ fn proc_behind_a_link_is_refused() {
 
 /// CVE-2025-31133: masks hide their paths, and no process in the container can remove them.
 #[test]
-fn masked_and_readonly_paths_hold_also_against_admin() {
-    let ground = Ground::new();
-    let sandbox = ground.sandbox();
-    let cgroup = ground.cgroup("web", json!({}));
+fn root_cannot_bypass_masked_and_readonly_paths() {
+    let fixture = SandboxFixture::new();
+    let sandbox = fixture.sandbox();
+    let cgroup = fixture.cgroup("web", json!({}));
     let script = "cat /proc/kcore /proc/keys /proc/timer_list 2>/dev/null | wc -c; ls /proc/acpi /sys/firmware 2>/dev/null | grep -v : | grep -c .; \
         echo 1 > /proc/sys/vm/drop_caches; echo b > /proc/sysrq-trigger; echo x > /proc/sys/kernel/core_pattern; \
         echo 1 > /sys/fs/cgroup/cgroup.procs; ls -l /dev/null | cut -c1; mknod /tmp/disk b 254 0; mount -t tmpfs x /tmp";
-    let spec = ground.container("web", script);
-    let (_, output) = ground.run(&spec, Some(&sandbox), &cgroup).unwrap();
+    let spec = fixture.container("web", script);
+    let (_, output) = fixture.run(&spec, Some(&sandbox), &cgroup).unwrap();
     let lines: Vec<&str> = output.lines().collect();
     assert_eq!(lines[..2], ["0", "0"], "{output}");
     assert!(output.matches("Read-only file system").count() >= 3, "{output}");
@@ -105,14 +105,14 @@ fn masked_and_readonly_paths_hold_also_against_admin() {
 
 /// With SYS_ADMIN in its user namespace a container may mount, but reach neither the host's devices nor its files.
 #[test]
-fn admin_in_a_user_namespace_stays_inside() {
-    let ground = Ground::new();
-    let sandbox = ground.sandbox();
-    let cgroup = ground.cgroup("web", json!({}));
+fn sys_admin_in_a_user_namespace_cannot_reach_the_host() {
+    let fixture = SandboxFixture::new();
+    let sandbox = fixture.sandbox();
+    let cgroup = fixture.cgroup("web", json!({}));
     let script = "mkdir /m; mount -t tmpfs x /m && echo mounted; mknod /m/disk b 254 0; mount -o remount,rw /proc/sys 2>&1; \
         echo x > /proc/sys/kernel/core_pattern; mkdir /c; \
         mount -t cgroup -o memory x /c && echo /x > /c/release_agent && echo an agent; true";
-    let mut spec = ground.container("web", script);
+    let mut spec = fixture.container("web", script);
     let capabilities: Vec<Capability> = capability::DEFAULT
         .into_iter()
         .chain([Capability::SysAdmin, Capability::Mknod])
@@ -129,7 +129,7 @@ fn admin_in_a_user_namespace_stays_inside() {
         .unwrap()
         .set_seccomp(Some(profile));
     let before = fs::read_to_string("/proc/sys/kernel/core_pattern").unwrap();
-    let (_, output) = ground.run(&spec, Some(&sandbox), &cgroup).unwrap();
+    let (_, output) = fixture.run(&spec, Some(&sandbox), &cgroup).unwrap();
     assert!(output.contains("mounted"), "{output}");
     assert!(
         output.contains("mknod: /m/disk: Operation not permitted"),
@@ -148,17 +148,17 @@ fn admin_in_a_user_namespace_stays_inside() {
 /// CVE-2024-21626: a working directory that resolves through a host descriptor.
 #[test]
 fn working_directory_through_a_descriptor_is_refused() {
-    let ground = Ground::new();
-    let sandbox = ground.sandbox();
-    let cgroup = ground.cgroup("web", json!({}));
+    let fixture = SandboxFixture::new();
+    let sandbox = fixture.sandbox();
+    let cgroup = fixture.cgroup("web", json!({}));
     let held = fs::File::open("/").unwrap();
-    fs::write(ground.layer().join("marker"), "").unwrap();
+    fs::write(fixture.layer().join("marker"), "").unwrap();
     for number in 3..40 {
-        let mut spec = ground.container(&format!("fd{number}"), "ls ../../../../../../marker");
+        let mut spec = fixture.container(&format!("fd{number}"), "ls ../../../../../../marker");
         let cwd = format!("/proc/self/fd/{number}");
         spec.config.process_mut().as_mut().unwrap().set_cwd(cwd.into());
         // A descriptor of the container's own root or mounts is no escape, because `..` stops at the container's root.
-        if let Ok((code, output)) = ground.run(&spec, Some(&sandbox), &cgroup) {
+        if let Ok((code, output)) = fixture.run(&spec, Some(&sandbox), &cgroup) {
             assert_eq!(code, 0, "descriptor {number}: {output}");
         }
     }
@@ -169,16 +169,16 @@ fn working_directory_through_a_descriptor_is_refused() {
 /// CVE-2024-21626 through the program's path, which the kernel resolves before exec closes any descriptor.
 #[test]
 fn a_program_through_a_descriptor_is_not_found() {
-    let ground = Ground::new();
-    let sandbox = ground.sandbox();
-    let cgroup = ground.cgroup("web", json!({}));
-    let outside = ground.layer().join("bin/true");
+    let fixture = SandboxFixture::new();
+    let sandbox = fixture.sandbox();
+    let cgroup = fixture.cgroup("web", json!({}));
+    let outside = fixture.layer().join("bin/true");
     for number in 3..40 {
-        let mut spec = ground.container(&format!("fd{number}"), "");
+        let mut spec = fixture.container(&format!("fd{number}"), "");
         let program = format!("/proc/self/fd/{number}/..{}", outside.display());
         let process = spec.config.process_mut().as_mut().unwrap();
         process.set_args(Some(vec![program]));
-        let ended = ground.run(&spec, Some(&sandbox), &cgroup);
+        let ended = fixture.run(&spec, Some(&sandbox), &cgroup);
         assert!(ended.is_err(), "descriptor {number}: {ended:?}");
     }
     sandbox.destroy().unwrap();
@@ -186,15 +186,15 @@ fn a_program_through_a_descriptor_is_not_found() {
 
 /// CVE-2019-5736: the container executes the runtime's binary and then tries to overwrite it.
 #[test]
-fn own_binary_is_out_of_reach() {
-    let ground = Ground::new();
-    let sandbox = ground.sandbox();
-    let cgroup = ground.cgroup("web", json!({}));
-    fs::write(ground.layer().join("bin/evil"), "#!/proc/self/exe\n").unwrap();
+fn container_cannot_overwrite_the_runtime_binary() {
+    let fixture = SandboxFixture::new();
+    let sandbox = fixture.sandbox();
+    let cgroup = fixture.cgroup("web", json!({}));
+    fs::write(fixture.layer().join("bin/evil"), "#!/proc/self/exe\n").unwrap();
     let mode = std::os::unix::fs::PermissionsExt::from_mode(0o755);
-    fs::set_permissions(ground.layer().join("bin/evil"), mode).unwrap();
+    fs::set_permissions(fixture.layer().join("bin/evil"), mode).unwrap();
     let before = fs::metadata("/proc/self/exe").unwrap();
-    let mut spec = ground.container("evil", "");
+    let mut spec = fixture.container("evil", "");
     spec.config
         .process_mut()
         .as_mut()
@@ -206,13 +206,13 @@ fn own_binary_is_out_of_reach() {
         Some(&sandbox),
         &cgroup,
         Stdio::null().unwrap(),
-        &ground.options(),
+        &fixture.options(),
     ) {
         sys::process::wait(running.pidfd.as_fd()).unwrap();
     }
     let script = "for p in /proc/[0-9]*; do echo x 2>/dev/null >> $p/exe && echo written; done; true";
-    let (_, output) = ground
-        .run(&ground.container("writer", script), Some(&sandbox), &cgroup)
+    let (_, output) = fixture
+        .run(&fixture.container("writer", script), Some(&sandbox), &cgroup)
         .unwrap();
     assert!(!output.contains("written"), "{output}");
     let after = fs::metadata("/proc/self/exe").unwrap();
@@ -226,22 +226,22 @@ fn own_binary_is_out_of_reach() {
 /// A container's mounts do not appear on the host, even below a volume.
 #[test]
 fn mounts_do_not_propagate_out() {
-    let ground = Ground::new();
-    let sandbox = ground.sandbox();
-    let cgroup = ground.cgroup("web", json!({}));
-    let volume = ground.temp.path().join("volume");
+    let fixture = SandboxFixture::new();
+    let sandbox = fixture.sandbox();
+    let cgroup = fixture.cgroup("web", json!({}));
+    let volume = fixture.temp.path().join("volume");
     fs::create_dir_all(volume.join("sub")).unwrap();
-    let mut spec = ground.container("web", "touch /data/sub/inside; ls /data/sub");
-    mounts(
+    let mut spec = fixture.container("web", "touch /data/sub/inside; ls /data/sub");
+    add_mount(
         &mut spec,
         json!({"destination": "/data", "type": "bind", "source": volume, "options": ["rbind", "idmap"]}),
     );
-    mounts(
+    add_mount(
         &mut spec,
         json!({"destination": "/data/sub", "type": "tmpfs", "source": "tmpfs"}),
     );
     let before = fs::read_to_string("/proc/self/mountinfo").unwrap();
-    let (_, output) = ground.run(&spec, Some(&sandbox), &cgroup).unwrap();
+    let (_, output) = fixture.run(&spec, Some(&sandbox), &cgroup).unwrap();
     assert_eq!(output, "inside\n");
     assert_eq!(fs::read_to_string("/proc/self/mountinfo").unwrap(), before);
     assert_eq!(fs::read_dir(volume.join("sub")).unwrap().count(), 0);

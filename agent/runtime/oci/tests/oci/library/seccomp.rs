@@ -11,13 +11,13 @@ use serde_json::json;
 use sys::seccomp::Instruction;
 
 use crate::support::filter::{self, Data, I386, X86_64, number, run};
-use crate::support::sandbox::Ground;
+use crate::support::sandbox::SandboxFixture;
 
 const X32_BIT: u32 = 0x4000_0000;
 const ALLOW: u32 = 0x7fff_0000;
 const ERRNO: u32 = 0x0005_0000;
 
-fn answer(program: &[Instruction], name: &str, arguments: [u64; 6]) -> Option<u32> {
+fn evaluate_syscall(program: &[Instruction], name: &str, arguments: [u64; 6]) -> Option<u32> {
     Some(run(
         program,
         &Data {
@@ -30,7 +30,7 @@ fn answer(program: &[Instruction], name: &str, arguments: [u64; 6]) -> Option<u3
 
 /// The syscalls that Docker's default profile denies ("Significant syscalls blocked by the default profile"), except those that
 /// it now allows: ptrace and related calls, and reading the clock's state.
-const REFUSED: [&str; 43] = [
+const DENIED_BY_DOCKER: [&str; 43] = [
     "acct",
     "add_key",
     "bpf",
@@ -77,17 +77,17 @@ const REFUSED: [&str; 43] = [
 ];
 
 #[test]
-fn running_containers_filter_refuses_what_it_must_for_every_number() {
-    let ground = Ground::new();
-    let sandbox = ground.sandbox();
-    let cgroup = ground.cgroup("web", json!({}));
-    let spec = ground.container("web", "exec sleep 1000");
+fn loaded_filter_denies_dangerous_and_unknown_syscalls() {
+    let fixture = SandboxFixture::new();
+    let sandbox = fixture.sandbox();
+    let cgroup = fixture.cgroup("web", json!({}));
+    let spec = fixture.container("web", "exec sleep 1000");
     let running = container::start(
         &spec,
         Some(&sandbox),
         &cgroup,
         Stdio::null().unwrap(),
-        &ground.options(),
+        &fixture.options(),
     )
     .unwrap();
     sys::seccomp::ptrace_seize(running.pid).unwrap();
@@ -101,8 +101,8 @@ fn running_containers_filter_refuses_what_it_must_for_every_number() {
     filter::check(&program).unwrap();
     let (compiled, _) = prepare(&default_profile(&capability::DEFAULT), None).unwrap();
     assert_eq!(program, compiled, "what runs is what was compiled");
-    for name in REFUSED {
-        if let Some(verdict) = answer(&program, name, [0; 6]) {
+    for name in DENIED_BY_DOCKER {
+        if let Some(verdict) = evaluate_syscall(&program, name, [0; 6]) {
             assert_eq!(verdict & 0xffff_0000, ERRNO, "{name}");
         }
     }
@@ -157,9 +157,9 @@ fn running_containers_filter_refuses_what_it_must_for_every_number() {
 }
 
 #[test]
-fn arguments_decide_for_clone_personality_and_socket() {
+fn clone_personality_and_socket_are_filtered_by_argument() {
     let (program, _) = prepare(&default_profile(&capability::DEFAULT), None).unwrap();
-    let first = |name, value| answer(&program, name, [value, 0, 0, 0, 0, 0]).unwrap();
+    let first = |name, value| evaluate_syscall(&program, name, [value, 0, 0, 0, 0, 0]).unwrap();
     assert_eq!(first("clone", 0x0120_0011), ALLOW, "fork");
     assert_eq!(first("clone", 0x003d_0f00), ALLOW, "a thread");
     for namespace in [
@@ -196,7 +196,7 @@ fn arguments_decide_for_clone_personality_and_socket() {
 }
 
 #[test]
-fn capabilities_open_their_calls_and_no_others() {
+fn capabilities_allow_only_their_own_syscalls() {
     let all: Vec<Capability> = capability::ALL
         .iter()
         .map(|(capability, _)| *capability)
@@ -214,7 +214,7 @@ fn capabilities_open_their_calls_and_no_others() {
         "clock_settime",
         "settimeofday",
     ] {
-        assert_eq!(answer(&program, name, [0; 6]), Some(ALLOW), "{name}");
+        assert_eq!(evaluate_syscall(&program, name, [0; 6]), Some(ALLOW), "{name}");
     }
     for name in [
         "create_module",
@@ -225,11 +225,15 @@ fn capabilities_open_their_calls_and_no_others() {
         "userfaultfd",
         "swapon",
     ] {
-        assert_ne!(answer(&program, name, [0; 6]), Some(ALLOW), "{name} even so");
+        assert_ne!(
+            evaluate_syscall(&program, name, [0; 6]),
+            Some(ALLOW),
+            "{name} even so"
+        );
     }
     let (program, _) = prepare(&default_profile(&[Capability::SysPtrace]), None).unwrap();
-    assert_eq!(answer(&program, "pidfd_getfd", [0; 6]), Some(ALLOW));
-    assert_ne!(answer(&program, "mount", [0; 6]), Some(ALLOW));
+    assert_eq!(evaluate_syscall(&program, "pidfd_getfd", [0; 6]), Some(ALLOW));
+    assert_ne!(evaluate_syscall(&program, "mount", [0; 6]), Some(ALLOW));
 }
 
 #[test]
@@ -253,7 +257,7 @@ fn profiles_that_cannot_be_enforced_are_refused() {
 
 /// As in runc, return ENOSYS, which is nearly the only error on which programs fall back.
 #[test]
-fn calls_newer_than_a_profile_do_not_exist() {
+fn syscalls_newer_than_the_profile_return_enosys() {
     const X86_LAST_MULTIPLEXED: u32 = 402;
     let compiled = |default: &str, named: &str| {
         let profile = json!({
@@ -299,22 +303,22 @@ fn calls_newer_than_a_profile_do_not_exist() {
 }
 
 #[test]
-fn what_the_kernel_judges_by_itself_is_allowed_as_by_engines() {
+fn ptrace_and_adjtimex_are_allowed_as_in_docker() {
     let (program, _) = prepare(&default_profile(&capability::DEFAULT), None).unwrap();
     for name in ["adjtimex", "clock_adjtime", "ptrace", "process_vm_readv"] {
-        assert_eq!(answer(&program, name, [0; 6]), Some(ALLOW), "{name}");
+        assert_eq!(evaluate_syscall(&program, name, [0; 6]), Some(ALLOW), "{name}");
     }
 }
 
 #[test]
-fn the_documentation_is_the_profile() {
+fn seccomp_docs_match_the_default_profile() {
     let page = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../docs/seccomp.md");
     if std::env::var_os("BULKHEAD_WRITE_DOCS").is_some() {
-        std::fs::write(&page, runtime::seccomp::table()).unwrap();
+        std::fs::write(&page, runtime::seccomp::render_docs()).unwrap();
     }
     let written = std::fs::read_to_string(&page).unwrap();
     let told = "run this test with BULKHEAD_WRITE_DOCS=1 to write docs/seccomp.md again";
-    assert!(written == runtime::seccomp::table(), "{told}");
+    assert!(written == runtime::seccomp::render_docs(), "{told}");
     // Every syscall with a rule has a row in the documentation.
     let profile = default_profile(&[]);
     for rule in profile.syscalls().iter().flatten() {
@@ -326,7 +330,7 @@ fn the_documentation_is_the_profile() {
 
 /// libseccomp 2.5 did not compile the first four cases within a minute.
 #[test]
-fn profiles_that_would_never_be_compiled_are_refused() {
+fn profiles_too_complex_to_compile_are_rejected() {
     let operators = [
         "SCMP_CMP_GT",
         "SCMP_CMP_NE",

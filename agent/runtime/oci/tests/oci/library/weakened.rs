@@ -9,17 +9,17 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::CloneFlags;
 use oci_spec::runtime::{Capability, LinuxNamespaceType, LinuxResources, Root};
 use runtime::cgroup::{Cgroup, Layout};
-use runtime::container::{self, Running, Stdio};
+use runtime::container::{self, RunningProcess, Stdio};
 use runtime::sandbox::Sandbox;
-use runtime::spec::{CgroupSpec, ContainerSpec, IdRange, PidShare, SandboxSpec, Share};
+use runtime::spec::{CgroupSpec, ContainerSpec, IdRange, NamespaceMode, PidNamespaceMode, SandboxSpec};
 use runtime::{capability, defaults, inspect};
 use serde_json::json;
 
-use crate::support::sandbox::{Ground, RANGE};
+use crate::support::sandbox::{POD_ID_RANGE, SandboxFixture};
 
 /// Returns the strict specification that the containers are compared with.
-fn strict(ground: &Ground, id: &str) -> (SandboxSpec, ContainerSpec) {
-    let mut spec = ground.container(id, "exec sleep 1000");
+fn strict_specs(fixture: &SandboxFixture, id: &str) -> (SandboxSpec, ContainerSpec) {
+    let mut spec = fixture.container(id, "exec sleep 1000");
     let limits: LinuxResources = serde_json::from_value(json!({
         "cpu": {"quota": 50000, "period": 100000, "shares": 512},
         "memory": {"limit": 67108864, "reservation": 33554432, "swap": 67108864},
@@ -28,7 +28,7 @@ fn strict(ground: &Ground, id: &str) -> (SandboxSpec, ContainerSpec) {
     }))
     .unwrap();
     linux(&mut spec).set_resources(Some(limits));
-    (ground.sandbox_spec(), spec)
+    (fixture.sandbox_spec(), spec)
 }
 
 fn linux(spec: &mut ContainerSpec) -> &mut oci_spec::runtime::Linux {
@@ -39,7 +39,7 @@ fn process(spec: &mut ContainerSpec) -> &mut oci_spec::runtime::Process {
     spec.config.process_mut().as_mut().unwrap()
 }
 
-fn without(spec: &mut ContainerSpec, kind: LinuxNamespaceType) {
+fn remove_namespace(spec: &mut ContainerSpec, kind: LinuxNamespaceType) {
     let linux = linux(spec);
     let mut namespaces = linux.namespaces().clone().unwrap();
     namespaces.retain(|namespace| namespace.typ() != kind);
@@ -47,19 +47,19 @@ fn without(spec: &mut ContainerSpec, kind: LinuxNamespaceType) {
 }
 
 /// A running container and its expected specification.
-struct Weak {
-    ground: Ground,
+struct WeakenedContainer {
+    fixture: SandboxFixture,
     sandbox: Sandbox,
     cgroup: Cgroup,
-    running: Running,
-    wanted: (SandboxSpec, ContainerSpec),
+    running: RunningProcess,
+    expected: (SandboxSpec, ContainerSpec),
 }
 
-impl Weak {
+impl WeakenedContainer {
     /// Starts a container from the strict specification after applying `change`.
-    fn new(change: impl FnOnce(&mut SandboxSpec, &mut ContainerSpec)) -> Weak {
-        let ground = Ground::new();
-        let wanted = strict(&ground, "web");
+    fn new(change: impl FnOnce(&mut SandboxSpec, &mut ContainerSpec)) -> WeakenedContainer {
+        let ground = SandboxFixture::new();
+        let wanted = strict_specs(&ground, "web");
         let (mut pod, mut spec) = wanted.clone();
         change(&mut pod, &mut spec);
         let sandbox = Sandbox::create(&pod, &ground.layout).unwrap();
@@ -80,18 +80,18 @@ impl Weak {
             &ground.options(),
         )
         .unwrap();
-        Weak {
-            ground,
+        WeakenedContainer {
+            fixture: ground,
             sandbox,
             cgroup,
             running,
-            wanted,
+            expected: wanted,
         }
     }
 
     /// Returns the layers that differ from the specification.
-    fn named(&self) -> BTreeSet<&'static str> {
-        let (pod, spec) = &self.wanted;
+    fn reported_layers(&self) -> BTreeSet<&'static str> {
+        let (pod, spec) = &self.expected;
         let observed = inspect::observe(self.running.pid, &self.cgroup, spec).unwrap();
         let rows = inspect::compare(spec, Some(pod), &observed);
         rows.iter()
@@ -101,7 +101,7 @@ impl Weak {
     }
 
     /// Runs `work` in the container's mount namespace, with host privileges.
-    fn in_its_mounts(&self, work: impl FnOnce() + Send + 'static) {
+    fn run_in_mount_namespace(&self, work: impl FnOnce() + Send + 'static) {
         let namespace = fs::File::open(format!("/proc/{}/ns/mnt", self.running.pid)).unwrap();
         let entered = std::thread::spawn(move || {
             // setns rejects a thread that shares its root and working directory with other threads.
@@ -112,80 +112,83 @@ impl Weak {
         entered.join().unwrap();
     }
 
-    fn end(self) {
+    fn tear_down(self) {
         self.cgroup.kill().unwrap();
         sys::process::wait(self.running.pidfd.as_fd()).unwrap();
         self.cgroup.remove(Duration::from_secs(5)).unwrap();
         self.sandbox.destroy().unwrap();
-        drop(self.ground);
+        drop(self.fixture);
     }
 }
 
 /// Clears the read-only flag of a mount.
-fn writable(point: &str) {
+fn remount_writable(point: &str) {
     let flags = MsFlags::MS_REMOUNT | MsFlags::MS_BIND;
     mount(None::<&str>, point, None::<&str>, flags, None::<&str>).unwrap();
 }
 
 #[track_caller]
-fn names(layers: &[&'static str], change: impl FnOnce(&mut SandboxSpec, &mut ContainerSpec)) {
-    let weak = Weak::new(change);
-    assert_eq!(weak.named(), BTreeSet::from_iter(layers.iter().copied()));
-    weak.end();
+fn assert_reports(layers: &[&'static str], change: impl FnOnce(&mut SandboxSpec, &mut ContainerSpec)) {
+    let weak = WeakenedContainer::new(change);
+    assert_eq!(
+        weak.reported_layers(),
+        BTreeSet::from_iter(layers.iter().copied())
+    );
+    weak.tear_down();
 }
 
 #[test]
-fn what_is_as_specified_is_not_named() {
-    names(&[], |_, _| {});
+fn intact_container_reports_no_layer() {
+    assert_reports(&[], |_, _| {});
 }
 
 #[test]
-fn a_namespace_of_the_hosts_is_named() {
+fn host_namespace_is_reported() {
     // Without a user namespace there is no map either.
-    names(&["uid map", "user namespace"], |pod, _| pod.users = None);
-    names(&["uts namespace"], |pod, _| pod.hostname = None);
+    assert_reports(&["uid map", "user namespace"], |pod, _| pod.users = None);
+    assert_reports(&["uts namespace"], |pod, _| pod.hostname = None);
     // A pod with its own user namespace cannot use these host namespaces.
-    names(&["network namespace", "uid map", "user namespace"], |pod, _| {
-        (pod.users, pod.network) = (None, Share::Host);
+    assert_reports(&["network namespace", "uid map", "user namespace"], |pod, _| {
+        (pod.users, pod.network) = (None, NamespaceMode::Host);
     });
-    names(&["ipc namespace", "uid map", "user namespace"], |pod, _| {
-        (pod.users, pod.ipc) = (None, Share::Host);
+    assert_reports(&["ipc namespace", "uid map", "user namespace"], |pod, _| {
+        (pod.users, pod.ipc) = (None, NamespaceMode::Host);
     });
-    names(&["pid namespace", "uid map", "user namespace"], |pod, spec| {
-        (pod.users, pod.pid) = (None, PidShare::Host);
-        without(spec, LinuxNamespaceType::Pid);
+    assert_reports(&["pid namespace", "uid map", "user namespace"], |pod, spec| {
+        (pod.users, pod.pid) = (None, PidNamespaceMode::Host);
+        remove_namespace(spec, LinuxNamespaceType::Pid);
     });
-    names(&["cgroup namespace"], |_, spec| {
-        without(spec, LinuxNamespaceType::Cgroup)
+    assert_reports(&["cgroup namespace"], |_, spec| {
+        remove_namespace(spec, LinuxNamespaceType::Cgroup)
     });
 }
 
 #[test]
-fn other_ids_are_named() {
-    names(&["uid map"], |pod, _| {
+fn different_id_range_is_reported() {
+    assert_reports(&["uid map"], |pod, _| {
         pod.users = Some(IdRange {
-            start: RANGE.start + RANGE.count,
-            count: RANGE.count,
+            start: POD_ID_RANGE.start + POD_ID_RANGE.count,
+            count: POD_ID_RANGE.count,
         });
     });
 }
 
 #[test]
-fn privileges_that_were_not_asked_for_are_named() {
-    names(&["seccomp"], |_, spec| {
+fn extra_privileges_are_reported() {
+    assert_reports(&["seccomp"], |_, spec| {
         linux(spec).set_seccomp(None);
     });
-    names(&["no_new_privs"], |_, spec| {
+    assert_reports(&["no_new_privs"], |_, spec| {
         process(spec).set_no_new_privileges(Some(false));
     });
-    names(&["capabilities"], |_, spec| {
+    assert_reports(&["capabilities"], |_, spec| {
         let more = capability::DEFAULT.into_iter().chain([Capability::SysAdmin]);
         process(spec).set_capabilities(Some(capability::sets(more)));
     });
 }
 
 #[test]
-fn limits_that_were_lifted_are_named() {
+fn raised_limits_are_reported() {
     for (layer, resources) in [
         ("pids", json!({"pids": {"limit": 43}})),
         ("cpu", json!({"cpu": {"quota": 60000, "period": 100000}})),
@@ -194,22 +197,22 @@ fn limits_that_were_lifted_are_named() {
             json!({"memory": {"limit": 134217728, "swap": 134217728}}),
         ),
     ] {
-        let weak = Weak::new(|_, _| {});
+        let weak = WeakenedContainer::new(|_, _| {});
         weak.cgroup
             .update(&serde_json::from_value(resources).unwrap())
             .unwrap();
-        assert_eq!(weak.named(), BTreeSet::from([layer]));
-        weak.end();
+        assert_eq!(weak.reported_layers(), BTreeSet::from([layer]));
+        weak.tear_down();
     }
 }
 
 #[test]
-fn a_process_in_another_group_is_named() {
-    let weak = Weak::new(|_, _| {});
+fn process_in_another_cgroup_is_reported() {
+    let weak = WeakenedContainer::new(|_, _| {});
     let other = Cgroup::create(
         &Layout::detect().unwrap(),
         &CgroupSpec {
-            path: weak.ground.parent.path().join("other"),
+            path: weak.fixture.parent.path().join("other"),
             resources: LinuxResources::default(),
         },
     )
@@ -220,62 +223,69 @@ fn a_process_in_another_group_is_named() {
         }
     };
     enter(&other);
-    assert_eq!(weak.named(), BTreeSet::from(["cgroup"]));
+    assert_eq!(weak.reported_layers(), BTreeSet::from(["cgroup"]));
     enter(&weak.cgroup);
     other.remove(Duration::from_secs(5)).unwrap();
-    assert_eq!(weak.named(), BTreeSet::new());
-    weak.end();
+    assert_eq!(weak.reported_layers(), BTreeSet::new());
+    weak.tear_down();
 }
 
 #[test]
-fn a_mask_that_was_lifted_is_named() {
-    let weak = Weak::new(|_, _| {});
-    weak.in_its_mounts(|| {
+fn unmasked_path_is_reported() {
+    let weak = WeakenedContainer::new(|_, _| {});
+    weak.run_in_mount_namespace(|| {
         // The set of existing paths depends on the kernel.
-        let lifted = defaults::MASKED
+        let lifted = defaults::MASKED_PATHS
             .iter()
             .any(|path| umount2(*path, MntFlags::MNT_DETACH).is_ok());
         assert!(lifted, "nothing is masked");
     });
-    assert_eq!(weak.named(), BTreeSet::from(["masked paths"]));
-    weak.in_its_mounts(|| writable("/proc/sys"));
-    assert_eq!(weak.named(), BTreeSet::from(["masked paths", "read-only paths"]));
-    weak.end();
+    assert_eq!(weak.reported_layers(), BTreeSet::from(["masked paths"]));
+    weak.run_in_mount_namespace(|| remount_writable("/proc/sys"));
+    assert_eq!(
+        weak.reported_layers(),
+        BTreeSet::from(["masked paths", "read-only paths"])
+    );
+    weak.tear_down();
 }
 
 #[test]
-fn a_root_that_became_writable_is_named() {
+fn writable_root_is_reported() {
     let root: Root = serde_json::from_value(json!({"path": "/", "readonly": true})).unwrap();
-    let mut weak = Weak::new(|_, spec| {
+    let mut weak = WeakenedContainer::new(|_, spec| {
         spec.config.set_root(Some(root.clone()));
     });
-    weak.wanted.1.config.set_root(Some(root));
-    assert_eq!(weak.named(), BTreeSet::new());
-    weak.in_its_mounts(|| writable("/"));
-    assert_eq!(weak.named(), BTreeSet::from(["root file system"]));
-    weak.end();
+    weak.expected.1.config.set_root(Some(root));
+    assert_eq!(weak.reported_layers(), BTreeSet::new());
+    weak.run_in_mount_namespace(|| remount_writable("/"));
+    assert_eq!(weak.reported_layers(), BTreeSet::from(["root file system"]));
+    weak.tear_down();
 }
 
 #[test]
-fn a_label_that_is_not_there_is_named() {
-    let mut weak = Weak::new(|_, _| {});
+fn missing_selinux_label_is_reported() {
+    let mut weak = WeakenedContainer::new(|_, _| {});
     // With SELinux enforcing, the process has a different label; otherwise it has none.
-    process(&mut weak.wanted.1).set_selinux_label(Some("system_u:system_r:container_t:s0:c1,c2".into()));
-    assert_eq!(weak.named(), BTreeSet::from(["selinux"]));
-    weak.end();
+    process(&mut weak.expected.1).set_selinux_label(Some("system_u:system_r:container_t:s0:c1,c2".into()));
+    assert_eq!(weak.reported_layers(), BTreeSet::from(["selinux"]));
+    weak.tear_down();
 }
 
 #[test]
-fn a_block_io_limit_that_was_lifted_is_named() {
-    let mut weak = Weak::new(|_, _| {});
-    let device = fs::metadata(weak.ground.temp.path()).unwrap();
+fn missing_block_io_limit_is_reported() {
+    let mut weak = WeakenedContainer::new(|_, _| {});
+    let device = fs::metadata(weak.fixture.temp.path()).unwrap();
     let device = std::os::unix::fs::MetadataExt::dev(&device);
     let throttle = json!({"blockIO": {"throttleWriteBpsDevice": [
         {"major": nix::libc::major(device), "minor": nix::libc::minor(device), "rate": 1048576},
     ]}});
-    let mut wanted = serde_json::to_value(linux(&mut weak.wanted.1).resources()).unwrap();
+    let mut wanted = serde_json::to_value(linux(&mut weak.expected.1).resources()).unwrap();
     wanted["blockIO"] = throttle["blockIO"].clone();
-    linux(&mut weak.wanted.1).set_resources(Some(serde_json::from_value(wanted).unwrap()));
-    assert_eq!(weak.named(), BTreeSet::from(["block io"]), "none is set");
-    weak.end();
+    linux(&mut weak.expected.1).set_resources(Some(serde_json::from_value(wanted).unwrap()));
+    assert_eq!(
+        weak.reported_layers(),
+        BTreeSet::from(["block io"]),
+        "none is set"
+    );
+    weak.tear_down();
 }

@@ -13,8 +13,8 @@ fn now_ms() -> u64 {
 }
 
 #[test]
-fn a_fenced_container_starts_only_when_it_may_and_is_asked_to_end_when_nobody_moves_the_end_on() {
-    let pod = Pod::fenced("fence", 60_000);
+fn fenced_container_runs_only_while_the_fence_is_renewed() {
+    let pod = Pod::start_fenced("fence", 60_000);
     let mut client = pod.client();
     let script = "trap 'exit 3' TERM; echo ready; while :; do sleep 0.05; done";
     match client.start(pod.container("a", script)) {
@@ -26,7 +26,7 @@ fn a_fenced_container_starts_only_when_it_may_and_is_asked_to_end_when_nobody_mo
     client.start(pod.container("a", script)).unwrap();
     pod.wait_until("ready", || {
         pod.client().renew(now_ms() + 2000).unwrap();
-        fs::read_to_string(pod.log("a")).is_ok_and(|log| log.contains("ready"))
+        fs::read_to_string(pod.log_path("a")).is_ok_and(|log| log.contains("ready"))
     });
     let exit = pod.wait_exit("a");
     assert_eq!((exit.code, exit.fenced), (3, true), "{}", pod.monitor_log());
@@ -39,8 +39,8 @@ fn a_fenced_container_starts_only_when_it_may_and_is_asked_to_end_when_nobody_mo
 }
 
 #[test]
-fn what_was_told_to_end_is_killed_whatever_is_said_later() {
-    let pod = Pod::fenced("late", 1500);
+fn late_renewal_does_not_prevent_the_kill() {
+    let pod = Pod::start_fenced("late", 1500);
     let mut client = pod.client();
     client.renew(now_ms() + 5000).unwrap();
     client
@@ -58,20 +58,20 @@ fn what_was_told_to_end_is_killed_whatever_is_said_later() {
 }
 
 #[test]
-fn a_monitor_that_was_stopped_takes_its_fenced_containers_along() {
-    let pod = Pod::fenced("stopped", 0);
+fn fence_kills_containers_even_if_the_monitor_is_stopped() {
+    let pod = Pod::start_fenced("stopped", 0);
     let mut client = pod.client();
     client.renew(now_ms() + 5000).unwrap();
     client
         .start(pod.container("a", "sleep 9753 & sleep 9754; true"))
         .unwrap();
     sys::process::kill(i32::try_from(pod.monitor_pid()).unwrap(), 19).unwrap();
-    pod.wait_until("its processes have exited", || !pod.finds_process("975"));
+    pod.wait_until("its processes have exited", || !pod.has_process("975"));
     assert_eq!(pod.monitor_exit(), None, "the kernel killed it");
 }
 
 #[test]
-fn a_pod_without_a_fence_has_no_end_to_move_on() {
+fn renew_fails_for_a_pod_without_a_fence() {
     let pod = Pod::start("free");
     match pod.client().renew(now_ms() + 1000) {
         Err(ClientError::Failed { reason, .. }) => assert_eq!(reason, "NotFenced"),

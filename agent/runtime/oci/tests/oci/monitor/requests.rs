@@ -5,14 +5,14 @@ use std::io::{Read, Write};
 use std::time::{Duration, Instant};
 
 use runtime::monitor::client::ClientError;
-use runtime::monitor::frame::Stream;
+use runtime::monitor::frame::StreamFrame;
 use runtime::monitor::protocol::{Request, TerminalSize};
 
-use crate::support::pod::{self, Pod, stderr_of, stdout_of};
+use crate::support::pod::{self, Pod, collect_stderr, collect_stdout};
 
-const LONG: Duration = Duration::from_secs(20);
+const TIME_LIMIT: Duration = Duration::from_secs(20);
 
-fn exec(id: &str, args: &[&str], stdin: bool, tty: bool, timeout_ms: Option<u64>) -> Request {
+fn exec_request(id: &str, args: &[&str], stdin: bool, tty: bool, timeout_ms: Option<u64>) -> Request {
     Request::Exec {
         id: id.into(),
         args: args.iter().map(|arg| (*arg).into()).collect(),
@@ -24,7 +24,7 @@ fn exec(id: &str, args: &[&str], stdin: bool, tty: bool, timeout_ms: Option<u64>
 }
 
 #[test]
-fn a_container_runs_logs_and_leaves_its_exit_code() {
+fn container_output_is_logged_and_exit_code_recorded() {
     let pod = Pod::start("logs");
     let mut client = pod.client();
     client
@@ -34,7 +34,7 @@ fn a_container_runs_logs_and_leaves_its_exit_code() {
     assert_eq!((exit.code, exit.signal), (7, None));
     assert_eq!(exit.last_line, "err");
     assert_eq!(exit.stderr_tail, "err\n");
-    let log = fs::read_to_string(pod.log("a")).unwrap();
+    let log = fs::read_to_string(pod.log_path("a")).unwrap();
     assert_eq!(log.lines().count(), 3, "{log}");
     for (line, end) in [(" stdout F out", 1), (" stderr F err", 1), (" stdout F more", 1)] {
         assert_eq!(
@@ -50,29 +50,29 @@ fn a_container_runs_logs_and_leaves_its_exit_code() {
 }
 
 #[test]
-fn the_default_profile_holds_by_name_as_it_does_spelt_out_and_for_further_processes() {
-    const LOOK: &str = "grep Seccomp: /proc/self/status; busybox unshare -U true || echo refused";
+fn built_in_and_inlined_default_profiles_also_apply_to_exec() {
+    const PROBE_SCRIPT: &str = "grep Seccomp: /proc/self/status; busybox unshare -U true || echo refused";
     let pod = Pod::start("profile");
     for id in ["named", "spelt"] {
-        let mut spec = pod.container(id, &format!("{LOOK}; sleep 1000"));
+        let mut spec = pod.container(id, &format!("{PROBE_SCRIPT}; sleep 1000"));
         let profile = spec.config.linux_mut().as_mut().unwrap().seccomp_mut().take();
         spec.default_seccomp = true;
         if id == "spelt" {
-            spec.spell_out_seccomp();
+            spec.inline_default_seccomp();
             assert_eq!(spec.config.linux().as_ref().unwrap().seccomp(), &profile);
             assert!(!serde_json::to_string(&spec).unwrap().contains("defaultSeccomp"));
         }
         pod.client().start(spec).unwrap();
         pod.wait_log(id, "Seccomp:\t2");
-        let request = exec(id, &["sh", "-c", LOOK], false, false, None);
-        let frames = pod::all(&mut pod.client().stream(&request).unwrap());
-        assert_eq!(stdout_of(&frames), "Seccomp:\t2\nrefused\n");
+        let request = exec_request(id, &["sh", "-c", PROBE_SCRIPT], false, false, None);
+        let frames = pod::read_all_frames(&mut pod.client().stream(&request).unwrap());
+        assert_eq!(collect_stdout(&frames), "Seccomp:\t2\nrefused\n");
     }
     pod.shutdown();
 }
 
 #[test]
-fn starting_twice_is_starting_once_and_a_failed_start_leaves_nothing() {
+fn start_is_idempotent_and_a_failed_start_leaks_nothing() {
     let pod = Pod::start("idem");
     let mut client = pod.client();
     let first = client.start(pod.container("a", "sleep 1000")).unwrap();
@@ -94,7 +94,7 @@ fn starting_twice_is_starting_once_and_a_failed_start_leaves_nothing() {
 }
 
 #[test]
-fn a_state_poll_hears_of_the_end_and_signals_end_a_container() {
+fn long_poll_reports_an_exit_caused_by_a_signal() {
     let pod = Pod::start("poll");
     let mut client = pod.client();
     let state = client
@@ -123,7 +123,7 @@ fn a_state_poll_hears_of_the_end_and_signals_end_a_container() {
 }
 
 /// Returns the resident size of a process's own code, in KiB.
-fn code_held(pid: u32) -> u64 {
+fn resident_code_kib(pid: u32) -> u64 {
     let text = fs::read_to_string(format!("/proc/{pid}/smaps")).unwrap();
     let mut lines = text
         .lines()
@@ -133,13 +133,13 @@ fn code_held(pid: u32) -> u64 {
 }
 
 #[test]
-fn a_quiet_monitor_holds_next_to_none_of_its_code_and_goes_on() {
+fn idle_monitor_releases_its_code_pages_and_keeps_working() {
     let pod = Pod::start("quiet");
     let mut client = pod.client();
     client.start(pod.container("a", "sleep 1000")).unwrap();
     // Of several MiB, only the pages around the wait stay resident.
     pod.wait_until("the monitor releases its code pages", || {
-        code_held(pod.monitor_pid()) <= 512
+        resident_code_kib(pod.monitor_pid()) <= 512
     });
     client.start(pod.container("b", "echo more")).unwrap();
     assert_eq!(pod.wait_exit("b").code, 0);
@@ -150,7 +150,7 @@ fn a_quiet_monitor_holds_next_to_none_of_its_code_and_goes_on() {
 fn exec_has_its_own_streams_and_exit_code() {
     let pod = Pod::start("exec");
     pod.client().start(pod.container("a", "sleep 1000")).unwrap();
-    let request = exec(
+    let request = exec_request(
         "a",
         &[
             "/bin/sh",
@@ -162,15 +162,17 @@ fn exec_has_its_own_streams_and_exit_code() {
         None,
     );
     let mut session = pod.client().stream(&request).unwrap();
-    session.send(&Stream::Stdin(b"hello\nrest".to_vec())).unwrap();
-    session.send(&Stream::Stdin(Vec::new())).unwrap();
-    let frames = pod::all(&mut session);
-    assert_eq!(stdout_of(&frames), "got hello\nrest");
-    assert_eq!(stderr_of(&frames), "bad\n");
-    assert_eq!(pod::ended(&frames).code, 5);
+    session
+        .send(&StreamFrame::Stdin(b"hello\nrest".to_vec()))
+        .unwrap();
+    session.send(&StreamFrame::Stdin(Vec::new())).unwrap();
+    let frames = pod::read_all_frames(&mut session);
+    assert_eq!(collect_stdout(&frames), "got hello\nrest");
+    assert_eq!(collect_stderr(&frames), "bad\n");
+    assert_eq!(pod::exit_status(&frames).code, 5);
     let missing = pod
         .client()
-        .stream(&exec("a", &["nothing-like-it"], false, false, None));
+        .stream(&exec_request("a", &["nothing-like-it"], false, false, None));
     match missing {
         Err(ClientError::Failed { reason, message }) => {
             assert_eq!(reason, "ExecError");
@@ -182,7 +184,7 @@ fn exec_has_its_own_streams_and_exit_code() {
         other => panic!("{other:?}"),
     }
     assert!(matches!(
-        pod.client().stream(&exec("b", &["true"], false, false, None)),
+        pod.client().stream(&exec_request("b", &["true"], false, false, None)),
         Err(ClientError::Failed { reason, .. }) if reason == "NoSuchContainer"
     ));
     pod.shutdown();
@@ -192,46 +194,46 @@ fn exec_has_its_own_streams_and_exit_code() {
 fn exec_with_a_terminal_is_resized_and_hung_up() {
     let pod = Pod::start("tty");
     pod.client().start(pod.container("a", "sleep 1000")).unwrap();
-    let request = exec("a", &["/bin/sh"], true, true, None);
+    let request = exec_request("a", &["/bin/sh"], true, true, None);
     let mut session = pod.client().stream(&request).unwrap();
     session
-        .send(&Stream::Resize {
+        .send(&StreamFrame::Resize {
             columns: 91,
             rows: 33,
         })
         .unwrap();
     session
-        .send(&Stream::Stdin(b"stty size; tty; exit 4\n".to_vec()))
+        .send(&StreamFrame::Stdin(b"stty size; tty; exit 4\n".to_vec()))
         .unwrap();
-    let frames = pod::all(&mut session);
-    let text = stdout_of(&frames);
+    let frames = pod::read_all_frames(&mut session);
+    let text = collect_stdout(&frames);
     assert!(text.contains("33 91") && text.contains("/dev/pts/"), "{text}");
-    assert_eq!(pod::ended(&frames).code, 4);
+    assert_eq!(pod::exit_status(&frames).code, 4);
 
     // A size in the request applies from the start of the process.
-    let mut request = exec("a", &["/bin/sh", "-c", "stty size"], false, true, None);
+    let mut request = exec_request("a", &["/bin/sh", "-c", "stty size"], false, true, None);
     if let Request::Exec { size, .. } = &mut request {
         *size = Some(TerminalSize {
             columns: 91,
             rows: 33,
         });
     }
-    let frames = pod::all(&mut pod.client().stream(&request).unwrap());
-    assert_eq!(stdout_of(&frames).trim(), "33 91");
+    let frames = pod::read_all_frames(&mut pod.client().stream(&request).unwrap());
+    assert_eq!(collect_stdout(&frames).trim(), "33 91");
 
     let mut session = pod
         .client()
-        .stream(&exec("a", &["/bin/sleep", "4321"], true, true, None))
+        .stream(&exec_request("a", &["/bin/sleep", "4321"], true, true, None))
         .unwrap();
     session
-        .send(&Stream::Resize {
+        .send(&StreamFrame::Resize {
             columns: 10,
             rows: 10,
         })
         .unwrap();
-    pod.wait_until("the exec'd process runs", || pod.finds_process("4321"));
+    pod.wait_until("the exec'd process runs", || pod.has_process("4321"));
     drop(session);
-    pod.wait_until("the exec'd process is hung up", || !pod.finds_process("4321"));
+    pod.wait_until("the exec'd process is hung up", || !pod.has_process("4321"));
     pod.shutdown();
 }
 
@@ -240,7 +242,7 @@ fn an_exec_that_takes_too_long_is_killed_with_its_children() {
     let pod = Pod::start("timeout");
     pod.client().start(pod.container("a", "sleep 1000")).unwrap();
     let begin = Instant::now();
-    let request = exec(
+    let request = exec_request(
         "a",
         &["/bin/sh", "-c", "setsid sleep 5432 & sleep 5433; true"],
         false,
@@ -248,12 +250,12 @@ fn an_exec_that_takes_too_long_is_killed_with_its_children() {
         Some(300),
     );
     let mut session = pod.client().stream(&request).unwrap();
-    let frames = pod::all(&mut session);
-    let ended = pod::ended(&frames);
+    let frames = pod::read_all_frames(&mut session);
+    let ended = pod::exit_status(&frames);
     assert_eq!((ended.code, ended.error.as_deref()), (137, Some("timeout")));
-    assert!(begin.elapsed() < LONG);
+    assert!(begin.elapsed() < TIME_LIMIT);
     pod.wait_until("the exec and its children have exited", || {
-        !pod.finds_process("5432") && !pod.finds_process("5433")
+        !pod.has_process("5432") && !pod.has_process("5433")
     });
     assert!(
         pod.client().state(None, Duration::ZERO).unwrap().containers[0]
@@ -264,7 +266,7 @@ fn an_exec_that_takes_too_long_is_killed_with_its_children() {
 }
 
 #[test]
-fn a_hook_runs_once_whoever_asks_and_goes_on_without_its_asker() {
+fn hook_runs_once_and_survives_client_disconnect() {
     let pod = Pod::start("hook");
     pod.client().start(pod.container("a", "sleep 1000")).unwrap();
     let script = "echo once >> /tmp/runs; while ! test -e /tmp/go; do sleep 0.05; done; n=0; while read -r _; do n=$((n+1)); done < /tmp/runs; echo $n; exit 3";
@@ -273,9 +275,9 @@ fn a_hook_runs_once_whoever_asks_and_goes_on_without_its_asker() {
         let state = pod.client().hook("a", "preStop", &args, None).unwrap();
         assert_eq!(state.containers[0].hooks[0].ended, None);
     }
-    let go = exec("a", &["/bin/sh", "-c", "echo > /tmp/go"], false, false, None);
+    let go = exec_request("a", &["/bin/sh", "-c", "echo > /tmp/go"], false, false, None);
     assert_eq!(
-        pod::ended(&pod::all(&mut pod.client().stream(&go).unwrap())).code,
+        pod::exit_status(&pod::read_all_frames(&mut pod.client().stream(&go).unwrap())).code,
         0
     );
     let hook = || pod.client().state(None, Duration::ZERO).unwrap().containers[0].hooks[0].clone();
@@ -296,10 +298,10 @@ fn a_hook_runs_once_whoever_asks_and_goes_on_without_its_asker() {
 }
 
 #[test]
-fn a_slow_client_holds_an_exec_back_and_loses_nothing() {
+fn slow_client_backpressures_exec_without_data_loss() {
     let pod = Pod::start("slow");
     pod.client().start(pod.container("a", "sleep 1000")).unwrap();
-    let request = exec(
+    let request = exec_request(
         "a",
         &["/bin/sh", "-c", "head -c 8000000 /dev/zero; echo done >&2"],
         false,
@@ -315,11 +317,11 @@ fn a_slow_client_holds_an_exec_back_and_loses_nothing() {
         pod.monitor_rss_kib() < 16 << 10,
         "output of a slow client is bounded"
     );
-    let frames = pod::all(&mut session);
+    let frames = pod::read_all_frames(&mut session);
     let bytes: usize = frames
         .iter()
         .map(|frame| {
-            if let Stream::Stdout(bytes) = frame {
+            if let StreamFrame::Stdout(bytes) = frame {
                 bytes.len()
             } else {
                 0
@@ -327,7 +329,7 @@ fn a_slow_client_holds_an_exec_back_and_loses_nothing() {
         })
         .sum();
     assert_eq!(bytes, 8_000_000);
-    assert_eq!(pod::ended(&frames).code, 0);
+    assert_eq!(pod::exit_status(&frames).code, 0);
     pod.shutdown();
 }
 
@@ -338,16 +340,16 @@ fn attach_follows_output_and_feeds_input() {
     spec.stdin = true;
     pod.client().start(spec).unwrap();
     let mut session = pod.client().stream(&Request::Attach { id: "a".into() }).unwrap();
-    session.send(&Stream::Stdin(b"one\ntwo\n".to_vec())).unwrap();
-    session.send(&Stream::Stdin(Vec::new())).unwrap();
-    let frames = pod::all(&mut session);
-    assert_eq!(stdout_of(&frames), "got one\ngot two\nbye\n");
-    assert_eq!(pod::ended(&frames).code, 2);
+    session.send(&StreamFrame::Stdin(b"one\ntwo\n".to_vec())).unwrap();
+    session.send(&StreamFrame::Stdin(Vec::new())).unwrap();
+    let frames = pod::read_all_frames(&mut session);
+    assert_eq!(collect_stdout(&frames), "got one\ngot two\nbye\n");
+    assert_eq!(pod::exit_status(&frames).code, 2);
     pod.shutdown();
 }
 
 #[test]
-fn running_out_of_memory_names_victim_limit_and_peak() {
+fn oom_kill_reports_victim_limit_and_peak() {
     let pod = Pod::start("oom");
     let mut spec = pod.container(
         "a",
@@ -368,13 +370,13 @@ fn running_out_of_memory_names_victim_limit_and_peak() {
 }
 
 #[test]
-fn a_container_that_loses_a_worker_for_want_of_memory_ends_unless_it_is_to_go_on() {
+fn oom_kill_terminates_the_container_only_with_oom_group() {
     let pod = Pod::start("worker");
     let start = |id: &str, together: bool| {
         let script = "tail -c 90000000 /dev/zero; echo lost a worker; exec sleep 1000";
         let mut spec = pod.container(id, script);
         pod::limit_memory(&mut spec, 16 << 20);
-        let asked = together.then(|| (runtime::spec::OOM_GROUP.to_owned(), "true".to_owned()));
+        let asked = together.then(|| (runtime::spec::OOM_GROUP_ANNOTATION.to_owned(), "true".to_owned()));
         spec.config.set_annotations(Some(asked.into_iter().collect()));
         pod.client().start(spec).unwrap();
     };
@@ -405,9 +407,9 @@ fn logs_rotate_while_the_container_writes() {
     spec.log.as_mut().unwrap().files_max = 3;
     pod.client().start(spec).unwrap();
     assert_eq!(pod.wait_exit("a").code, 0);
-    let mut files = runtime::monitor::log::rotated(&pod.log("a")).unwrap();
+    let mut files = runtime::monitor::log::rotated_files(&pod.log_path("a")).unwrap();
     assert_eq!(files.len(), 2);
-    files.push(pod.log("a"));
+    files.push(pod.log_path("a"));
     let text: String = files
         .iter()
         .map(|file| fs::read_to_string(file).unwrap())
@@ -417,7 +419,7 @@ fn logs_rotate_while_the_container_writes() {
 }
 
 #[test]
-fn malformed_input_ends_only_its_own_connection() {
+fn malformed_input_closes_only_its_own_connection() {
     let pod = Pod::start("malformed");
     pod.client().start(pod.container("a", "sleep 1000")).unwrap();
     for bytes in [
@@ -426,16 +428,16 @@ fn malformed_input_ends_only_its_own_connection() {
         b"\x04\0\0\0null",
         b"\x0d\0\0\0{\"frobnicate\":1}",
     ] {
-        let mut stream = pod.raw();
+        let mut stream = pod.raw_connection();
         stream.write_all(bytes).unwrap();
         let mut rest = Vec::new();
         stream.read_to_end(&mut rest).unwrap();
         assert!(rest.is_empty());
     }
     // A partial frame does not block the monitor.
-    let mut half = pod.raw();
+    let mut half = pod.raw_connection();
     half.write_all(b"\x10\0\0\0{").unwrap();
-    let many: Vec<_> = (0..80).map(|_| pod.raw()).collect();
+    let many: Vec<_> = (0..80).map(|_| pod.raw_connection()).collect();
     drop(many);
     let mut client = pod.client();
     for _ in 0..1000 {
@@ -445,10 +447,10 @@ fn malformed_input_ends_only_its_own_connection() {
 }
 
 #[test]
-fn a_daemon_that_keeps_the_pipe_does_not_keep_the_exit() {
+fn daemon_holding_the_pipe_does_not_block_exec_exit() {
     let pod = Pod::start("daemon");
     pod.client().start(pod.container("a", "sleep 1000")).unwrap();
-    let request = exec(
+    let request = exec_request(
         "a",
         &["/bin/sh", "-c", "sleep 6543 & echo started"],
         false,
@@ -457,29 +459,29 @@ fn a_daemon_that_keeps_the_pipe_does_not_keep_the_exit() {
     );
     let mut session = pod.client().stream(&request).unwrap();
     let begin = Instant::now();
-    let frames = pod::all(&mut session);
+    let frames = pod::read_all_frames(&mut session);
     assert_eq!(
-        (stdout_of(&frames).as_str(), pod::ended(&frames).code),
+        (collect_stdout(&frames).as_str(), pod::exit_status(&frames).code),
         ("started\n", 0)
     );
-    assert!(begin.elapsed() < LONG);
-    assert!(pod.finds_process("6543"), "the daemon keeps running");
+    assert!(begin.elapsed() < TIME_LIMIT);
+    assert!(pod.has_process("6543"), "the daemon keeps running");
     pod.shutdown();
 }
 
 #[test]
-fn a_killed_monitor_takes_its_containers_along_and_cleanup_removes_the_rest() {
+fn containers_die_with_the_monitor_and_cleanup_removes_the_rest() {
     let pod = Pod::start("kill9");
     let state = pod
         .client()
         .start(pod.container("a", "sleep 7654 & sleep 7655; true"))
         .unwrap();
     pod.wait_until("its processes run", || {
-        pod.finds_process("7654") && pod.finds_process("7655")
+        pod.has_process("7654") && pod.has_process("7655")
     });
     pod.kill_monitor();
     pod.wait_until("its processes have exited", || {
-        !pod.finds_process("7654") && !pod.finds_process("7655")
+        !pod.has_process("7654") && !pod.has_process("7655")
     });
     assert!(state.containers[0].pid > 0);
     for _ in 0..2 {
@@ -489,7 +491,7 @@ fn a_killed_monitor_takes_its_containers_along_and_cleanup_removes_the_rest() {
 }
 
 #[test]
-fn shutdown_kills_removes_and_answers() {
+fn shutdown_kills_containers_and_removes_the_pod() {
     let pod = Pod::start("shutdown");
     let mut client = pod.client();
     for id in ["a", "b", "c"] {
@@ -499,17 +501,17 @@ fn shutdown_kills_removes_and_answers() {
     }
     let session = pod
         .client()
-        .stream(&exec("a", &["sleep", "8767"], false, false, None))
+        .stream(&exec_request("a", &["sleep", "8767"], false, false, None))
         .unwrap();
     client.shutdown().unwrap();
     drop(session);
-    assert!(!pod.cgroup_exists() && !pod.finds_process("876"));
+    assert!(!pod.cgroup_exists() && !pod.has_process("876"));
     assert!(!pod.directory().join("monitor.sock").exists());
     assert_eq!(pod.monitor_exit(), Some(0));
 }
 
 #[test]
-fn an_idle_monitor_is_small() {
+fn idle_monitor_uses_at_most_1_mib_of_private_memory() {
     let pod = Pod::start("small");
     pod.client().start(pod.container("a", "sleep 1000")).unwrap();
     // A test build is position-independent. Its relocated data is larger than the total private memory of the installed binary.

@@ -10,7 +10,7 @@ use runtime::cgroup::{Cgroup, Layout};
 use serde_json::Value;
 use tempfile::TempDir;
 
-pub(crate) use super::program::runtime;
+pub(crate) use super::program::runtime_binary;
 
 const APPLETS: &str = "sh sleep cat echo id ls head tail mkdir touch stat date dirname ln logger hostname dnsdomainname grep env pwd \
     mount umount taskset chrt ionice nice true false stty readlink mknod test ip awk tr wc uname cut dd";
@@ -60,16 +60,16 @@ impl Bundle {
             .set_linux(Some(linux))
             .set_root(Some(rootfs));
         let bundle = Bundle { temp, cgroup };
-        bundle.write(&spec);
+        bundle.write_config(&spec);
         bundle
     }
 
-    pub(crate) fn write(&self, spec: &Spec) {
+    pub(crate) fn write_config(&self, spec: &Spec) {
         fs::write(self.path().join("config.json"), serde_json::to_vec(spec).unwrap()).unwrap();
     }
 
     /// Modifies the configuration as JSON.
-    pub(crate) fn change(&self, change: impl FnOnce(&mut Value)) {
+    pub(crate) fn edit_config(&self, change: impl FnOnce(&mut Value)) {
         let path = self.path().join("config.json");
         let mut config = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
         change(&mut config);
@@ -86,7 +86,7 @@ impl Bundle {
 
     /// Runs a command that must fail and returns its standard error.
     #[track_caller]
-    pub(crate) fn fail(&self, arguments: &[&str]) -> String {
+    pub(crate) fn expect_failure(&self, arguments: &[&str]) -> String {
         let output = self.call(arguments);
         assert!(!output.status.success(), "{arguments:?}: {output:?}");
         String::from_utf8(output.stderr).unwrap()
@@ -97,7 +97,7 @@ impl Bundle {
     }
 
     pub(crate) fn command(&self, arguments: &[&str]) -> Command {
-        let mut command = Command::new(runtime());
+        let mut command = Command::new(runtime_binary());
         command
             .arg("--root")
             .arg(self.path().join("state"))
@@ -112,7 +112,7 @@ impl Bundle {
 
     /// Runs a command that must succeed and returns its standard output.
     #[track_caller]
-    pub(crate) fn succeed(&self, arguments: &[&str]) -> String {
+    pub(crate) fn expect_success(&self, arguments: &[&str]) -> String {
         let output = self.call(arguments);
         assert!(
             output.status.success(),
@@ -133,15 +133,15 @@ impl Bundle {
             .stderr(out)
             .status()
             .unwrap();
-        assert!(status.success(), "{}", self.out());
+        assert!(status.success(), "{}", self.output());
     }
 
-    pub(crate) fn out(&self) -> String {
+    pub(crate) fn output(&self) -> String {
         fs::read_to_string(self.path().join("out")).unwrap_or_default()
     }
 
     pub(crate) fn status(&self) -> String {
-        let state: Value = serde_json::from_str(&self.succeed(&["state", "c"])).unwrap();
+        let state: Value = serde_json::from_str(&self.expect_success(&["state", "c"])).unwrap();
         state["status"].as_str().unwrap().to_owned()
     }
 
@@ -158,7 +158,7 @@ impl Bundle {
                 begin.elapsed() < Duration::from_secs(30),
                 "{what}: not yet, the container is {}, its output {:?}",
                 self.status(),
-                self.out()
+                self.output()
             );
             std::thread::sleep(Duration::from_millis(5));
         }

@@ -12,21 +12,21 @@ use runtime::cgroup::{Cgroup, Layout};
 use tempfile::TempDir;
 
 /// Timeout for operations that take an engine about a second on an idle host.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) mod grpc;
 
-pub(crate) use super::program::runtime;
+pub(crate) use super::program::runtime_binary;
 
 /// A script that runs until SIGTERM and then exits with 5.
-pub(crate) const SERVICE: &str = "echo started; trap 'exit 5' TERM; while :; do sleep 0.1; done";
+pub(crate) const SERVICE_SCRIPT: &str = "echo started; trap 'exit 5' TERM; while :; do sleep 0.1; done";
 
 /// A command that allocates memory until it is OOM-killed. containerd receives OOM and exit events separately, and reports the
 /// OOM only if it arrives before the cgroup is removed. To see the event, run this next to an init process that survives.
-pub(crate) const GLUTTON: &str = "dd if=/dev/zero of=/dev/null bs=512M count=1";
+pub(crate) const OOM_SCRIPT: &str = "dd if=/dev/zero of=/dev/null bs=512M count=1";
 
 /// Programs that cannot be executed, and the error texts that engines match.
-pub(crate) const NOT_EXECUTED: [(&str, &str); 4] = [
+pub(crate) const UNEXECUTABLE_PROGRAMS: [(&str, &str); 4] = [
     ("/no/such", "no such file or directory"),
     ("nosuch", "executable file not found in $PATH"),
     ("/etc", "permission denied"),
@@ -34,7 +34,7 @@ pub(crate) const NOT_EXECUTED: [(&str, &str); 4] = [
 ];
 
 /// Whether the programs are installed. If not, reports the test as skipped, also to `tests/run`.
-pub(crate) fn installed(test: &str, programs: &[&str]) -> bool {
+pub(crate) fn are_installed(test: &str, programs: &[&str]) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let here = |program: &&&str| std::env::split_paths(&path).any(|one| one.join(program).is_file());
     let Some(missing) = programs.iter().find(|program| !here(program)) else {
@@ -45,19 +45,19 @@ pub(crate) fn installed(test: &str, programs: &[&str]) -> bool {
 }
 
 /// Creates a directory below /var/tmp. Not every tmpfs can hold an overlay's upper layer, and socket paths must be short.
-pub(crate) fn directory() -> TempDir {
+pub(crate) fn temp_directory() -> TempDir {
     let mut builder = tempfile::Builder::new();
     builder.prefix("bh-engine-").tempdir_in("/var/tmp").unwrap()
 }
 
 /// Returns a test's cgroup path.
-pub(crate) fn cgroup(test: &str) -> PathBuf {
+pub(crate) fn cgroup_path(test: &str) -> PathBuf {
     PathBuf::from(format!("/bulkhead-test-{}-{test}", std::process::id()))
 }
 
 /// Removes a test's cgroup. podman also creates plain directories for conmon where a v1 hierarchy is not mounted.
-pub(crate) fn remove(cgroup: &Path) -> io::Result<()> {
-    let groups = || Cgroup::open(&Layout::detect()?, cgroup)?.remove(PATIENCE);
+pub(crate) fn remove_cgroup(cgroup: &Path) -> io::Result<()> {
+    let groups = || Cgroup::open(&Layout::detect()?, cgroup)?.remove(TIMEOUT);
     groups().map_err(io::Error::other)?;
     let relative = cgroup.strip_prefix("/").map_err(io::Error::other)?;
     for place in fs::read_dir("/sys/fs/cgroup")? {
@@ -73,7 +73,7 @@ pub(crate) fn remove(cgroup: &Path) -> io::Result<()> {
 pub(crate) fn wait_for(what: &str, mut reached: impl FnMut() -> bool) {
     let begin = Instant::now();
     while !reached() {
-        assert!(begin.elapsed() < PATIENCE, "{what}");
+        assert!(begin.elapsed() < TIMEOUT, "{what}");
         std::thread::sleep(Duration::from_millis(5));
     }
 }
@@ -91,7 +91,7 @@ pub(crate) fn wait_for_output(words: &str, mut call: impl FnMut() -> Output) -> 
 }
 
 /// Builds a root file system archive with busybox, its symlinks and a user.
-pub(crate) fn archive(directory: &Path) -> PathBuf {
+pub(crate) fn build_rootfs_archive(directory: &Path) -> PathBuf {
     let root = directory.join("image");
     for directory in ["bin", "etc", "tmp"] {
         fs::create_dir_all(root.join(directory)).unwrap();
@@ -104,10 +104,10 @@ pub(crate) fn archive(directory: &Path) -> PathBuf {
     let users = "root:x:0:0:root:/:/bin/sh\nuser:x:1000:1000::/:/bin/sh\n";
     fs::write(root.join("etc/passwd"), users).unwrap();
     fs::write(root.join("etc/group"), "root:x:0:\nuser:x:1000:\n").unwrap();
-    pack(&root, &[Path::new(".")], directory.join("image.tar"))
+    create_tar(&root, &[Path::new(".")], directory.join("image.tar"))
 }
 
-pub(crate) fn pack(from: &Path, files: &[&Path], archive: PathBuf) -> PathBuf {
+pub(crate) fn create_tar(from: &Path, files: &[&Path], archive: PathBuf) -> PathBuf {
     let mut tar = Command::new("tar");
     tar.arg("-C").arg(from).arg("-cf").arg(&archive).args(files);
     assert!(tar.status().unwrap().success());
@@ -115,7 +115,7 @@ pub(crate) fn pack(from: &Path, files: &[&Path], archive: PathBuf) -> PathBuf {
 }
 
 /// Exit code and all output.
-pub(crate) fn outcome(output: Output) -> (i32, String) {
+pub(crate) fn exit_code_and_output(output: Output) -> (i32, String) {
     let mut text = String::from_utf8_lossy(&output.stdout).into_owned();
     text.push_str(&String::from_utf8_lossy(&output.stderr));
     (output.status.code().unwrap_or(-1), text)
@@ -123,7 +123,7 @@ pub(crate) fn outcome(output: Output) -> (i32, String) {
 
 /// The mask of effective capabilities in a line of /proc/self/status.
 #[track_caller]
-pub(crate) fn mask(line: &str) -> u64 {
+pub(crate) fn parse_capability_mask(line: &str) -> u64 {
     let word = line.split_whitespace().last().unwrap_or_default();
     u64::from_str_radix(word, 16).unwrap_or_else(|_| panic!("no mask in {line:?}"))
 }
@@ -131,7 +131,7 @@ pub(crate) fn mask(line: &str) -> u64 {
 /// A daemon in mount and PID namespaces of its own, with its own /run.
 pub(crate) struct Daemon {
     pub(crate) temp: TempDir,
-    pub(crate) cgroup: PathBuf,
+    pub(crate) cgroup_path: PathBuf,
     unshare: Child,
 }
 
@@ -151,7 +151,7 @@ impl Daemon {
             .stdout(log.try_clone().unwrap())
             .stderr(log);
         let daemon = Daemon {
-            cgroup: cgroup(test),
+            cgroup_path: cgroup_path(test),
             unshare: command.spawn().unwrap(),
             temp,
         };
@@ -170,7 +170,7 @@ impl Daemon {
     }
 
     /// Returns the path through which the test reaches a file in the daemon's mount namespace.
-    pub(crate) fn inside(&self, path: &str) -> PathBuf {
+    pub(crate) fn path_in_namespace(&self, path: &str) -> PathBuf {
         PathBuf::from(format!("/proc/{}/root{path}", self.unshare.id()))
     }
 
@@ -196,12 +196,12 @@ impl Daemon {
             .as_ref()
             .is_some_and(|output: &Output| output.status.success())
         {
-            assert!(begin.elapsed() < PATIENCE, "{last:?}: {}", self.log());
+            assert!(begin.elapsed() < TIMEOUT, "{last:?}: {}", self.log());
             last = Some(call());
         }
     }
 
-    fn end(&mut self) -> io::Result<()> {
+    fn kill(&mut self) -> io::Result<()> {
         let unshare = self.unshare.id();
         let children = fs::read_to_string(format!("/proc/{unshare}/task/{unshare}/children"))?;
         for pid in children.split_whitespace().filter_map(|pid| pid.parse().ok()) {
@@ -221,8 +221,8 @@ impl Drop for Daemon {
             let rest = log.lines().filter(|line| !line.contains("level=info"));
             rest.for_each(|line| eprintln!("{line}"));
         }
-        let ended = self.end();
-        let gone = remove(&self.cgroup);
+        let ended = self.kill();
+        let gone = remove_cgroup(&self.cgroup_path);
         if !failed {
             ended.unwrap();
             gone.unwrap();

@@ -13,15 +13,16 @@ use std::time::{Duration, Instant};
 use runtime::cgroup::{Cgroup, Layout};
 use runtime::monitor::READY;
 use runtime::monitor::client::{Client, Session};
-use runtime::monitor::frame::Stream;
-use runtime::monitor::protocol::{Ended, Exit};
+use runtime::monitor::frame::StreamFrame;
+use runtime::monitor::protocol::{ExecExit, Exit};
 use runtime::spec::{
-    CgroupSpec, ContainerSpec, FenceSpec, IdRange, LogSpec, PidShare, Rootfs, SandboxSpec, Share,
+    CgroupSpec, ContainerSpec, FenceSpec, IdRange, LogSpec, NamespaceMode, PidNamespaceMode, Rootfs,
+    SandboxSpec,
 };
 use tempfile::TempDir;
 
 /// How long a condition may take to come true on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A pod with its monitor.
 pub(crate) struct Pod {
@@ -29,7 +30,7 @@ pub(crate) struct Pod {
     directory: PathBuf,
     pub(crate) spec: SandboxSpec,
     child: RefCell<Child>,
-    top: PathBuf,
+    parent_cgroup: PathBuf,
 }
 
 impl Pod {
@@ -38,7 +39,7 @@ impl Pod {
     }
 
     /// Starts a fenced pod.
-    pub(crate) fn fenced(name: &str, grace_ms: u64) -> Pod {
+    pub(crate) fn start_fenced(name: &str, grace_ms: u64) -> Pod {
         Self::start_with(name, Some(FenceSpec { grace_ms }))
     }
 
@@ -73,9 +74,9 @@ impl Pod {
                 start: 3_000_000 + (std::process::id() % 10_000 + number) * 65_536,
                 count: 65_536,
             }),
-            network: Share::Pod,
-            ipc: Share::Pod,
-            pid: PidShare::Container,
+            network: NamespaceMode::Pod,
+            ipc: NamespaceMode::Pod,
+            pid: PidNamespaceMode::Container,
             cgroup: CgroupSpec {
                 path: top.join("pod"),
                 resources: Default::default(),
@@ -84,17 +85,17 @@ impl Pod {
             fence,
         };
         fs::write(directory.join("sandbox.json"), serde_json::to_vec(&spec).unwrap()).unwrap();
-        let mut child = Command::new(super::program::runtime())
+        let mut child = Command::new(super::program::runtime_binary())
             .arg("monitor")
             .arg("--dir")
             .arg(&directory)
-            .envs([runtime::monitor::ALLOCATOR])
+            .envs([runtime::monitor::ALLOCATOR_ENV])
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
         let mut word = [0; READY.len()];
-        let mut told = child.stdout.take().unwrap();
-        told.read_exact(&mut word).unwrap_or_else(|_| {
+        let mut stdout = child.stdout.take().unwrap();
+        stdout.read_exact(&mut word).unwrap_or_else(|_| {
             let log = fs::read_to_string(directory.join("monitor.log"));
             panic!("the monitor did not start: {}", log.unwrap_or_default())
         });
@@ -103,7 +104,7 @@ impl Pod {
             directory,
             spec,
             child: RefCell::new(child),
-            top,
+            parent_cgroup: top,
         }
     }
 
@@ -115,7 +116,7 @@ impl Pod {
         Client::connect(self.directory()).unwrap()
     }
 
-    pub(crate) fn raw(&self) -> UnixStream {
+    pub(crate) fn raw_connection(&self) -> UnixStream {
         UnixStream::connect(self.directory().join("monitor.sock")).unwrap()
     }
 
@@ -152,7 +153,7 @@ impl Pod {
                 work: base.join("work"),
             },
             log: Some(LogSpec {
-                path: self.log(id),
+                path: self.log_path(id),
                 bytes_max: 10 << 20,
                 files_max: 5,
             }),
@@ -162,7 +163,7 @@ impl Pod {
         }
     }
 
-    pub(crate) fn log(&self, id: &str) -> PathBuf {
+    pub(crate) fn log_path(&self, id: &str) -> PathBuf {
         self.temp.path().join("containers").join(id).join("log/0.log")
     }
 
@@ -171,8 +172,8 @@ impl Pod {
         let begin = Instant::now();
         while !condition() {
             assert!(
-                begin.elapsed() < PATIENCE,
-                "{what}: not within {PATIENCE:?}\n{}",
+                begin.elapsed() < TIMEOUT,
+                "{what}: not within {TIMEOUT:?}\n{}",
                 self.monitor_log()
             );
             std::thread::sleep(Duration::from_millis(5));
@@ -181,7 +182,7 @@ impl Pod {
 
     pub(crate) fn wait_log(&self, id: &str, text: &str) {
         self.wait_until(text, || {
-            fs::read_to_string(self.log(id)).is_ok_and(|log| log.contains(text))
+            fs::read_to_string(self.log_path(id)).is_ok_and(|log| log.contains(text))
         });
     }
 
@@ -201,7 +202,7 @@ impl Pod {
                 return exit.clone();
             }
             assert!(
-                begin.elapsed() < PATIENCE,
+                begin.elapsed() < TIMEOUT,
                 "{id} has not ended\n{}",
                 self.monitor_log()
             );
@@ -234,7 +235,7 @@ impl Pod {
     }
 
     /// Whether a process of this pod's users has `text` in its command line.
-    pub(crate) fn finds_process(&self, text: &str) -> bool {
+    pub(crate) fn has_process(&self, text: &str) -> bool {
         use std::os::unix::fs::MetadataExt;
         let users = self.spec.users.unwrap();
         let range = users.start..users.start + users.count;
@@ -284,7 +285,7 @@ impl Pod {
         self.client().shutdown().unwrap();
         assert_eq!(self.monitor_exit(), Some(0), "{}", self.monitor_log());
         assert!(!self.cgroup_exists());
-        assert!(!self.finds_process(""));
+        assert!(!self.has_process(""));
     }
 }
 
@@ -302,8 +303,8 @@ impl Drop for Pod {
             eprintln!("monitor's log:\n{}", self.monitor_log());
         }
         runtime::monitor::cleanup(&self.spec, self.directory()).unwrap();
-        let top = Cgroup::open(&Layout::detect().unwrap(), &self.top).unwrap();
-        top.remove(PATIENCE).unwrap();
+        let top = Cgroup::open(&Layout::detect().unwrap(), &self.parent_cgroup).unwrap();
+        top.remove(TIMEOUT).unwrap();
     }
 }
 
@@ -324,11 +325,11 @@ pub(crate) fn limit_memory(spec: &mut ContainerSpec, bytes: i64) {
 }
 
 /// Every frame up to the exit.
-pub(crate) fn all(session: &mut Session) -> Vec<Stream> {
+pub(crate) fn read_all_frames(session: &mut Session) -> Vec<StreamFrame> {
     let mut frames = Vec::new();
     loop {
         let frame = session.receive().unwrap();
-        let last = matches!(frame, Stream::Exit(_));
+        let last = matches!(frame, StreamFrame::Exit(_));
         frames.push(frame);
         if last {
             return frames;
@@ -336,16 +337,16 @@ pub(crate) fn all(session: &mut Session) -> Vec<Stream> {
     }
 }
 
-pub(crate) fn ended(frames: &[Stream]) -> Ended {
+pub(crate) fn exit_status(frames: &[StreamFrame]) -> ExecExit {
     match frames.last() {
-        Some(Stream::Exit(ended)) => ended.clone(),
+        Some(StreamFrame::Exit(ended)) => ended.clone(),
         other => panic!("the last frame is {other:?}"),
     }
 }
 
-pub(crate) fn stdout_of(frames: &[Stream]) -> String {
-    text_of(frames, |frame| {
-        if let Stream::Stdout(bytes) = frame {
+pub(crate) fn collect_stdout(frames: &[StreamFrame]) -> String {
+    collect_text(frames, |frame| {
+        if let StreamFrame::Stdout(bytes) = frame {
             bytes
         } else {
             &[]
@@ -353,9 +354,9 @@ pub(crate) fn stdout_of(frames: &[Stream]) -> String {
     })
 }
 
-pub(crate) fn stderr_of(frames: &[Stream]) -> String {
-    text_of(frames, |frame| {
-        if let Stream::Stderr(bytes) = frame {
+pub(crate) fn collect_stderr(frames: &[StreamFrame]) -> String {
+    collect_text(frames, |frame| {
+        if let StreamFrame::Stderr(bytes) = frame {
             bytes
         } else {
             &[]
@@ -363,6 +364,6 @@ pub(crate) fn stderr_of(frames: &[Stream]) -> String {
     })
 }
 
-fn text_of(frames: &[Stream], bytes: impl Fn(&Stream) -> &[u8]) -> String {
+fn collect_text(frames: &[StreamFrame], bytes: impl Fn(&StreamFrame) -> &[u8]) -> String {
     String::from_utf8(frames.iter().flat_map(|frame| bytes(frame).to_vec()).collect()).unwrap()
 }

@@ -9,6 +9,6 @@ static RUNTIME: LazyLock<String> = LazyLock::new(|| {
 });
 
 /// Returns the path of the binary.
-pub(crate) fn runtime() -> &'static str {
+pub(crate) fn runtime_binary() -> &'static str {
     &RUNTIME
 }

@@ -9,35 +9,37 @@ use std::time::Duration;
 
 use oci_spec::runtime::Spec;
 use runtime::cgroup::{Cgroup, Layout};
-use runtime::container::{self, Options, Running, StartError, Stdio};
+use runtime::container::{self, Options, RunningProcess, StartError, Stdio};
 use runtime::defaults;
 use runtime::sandbox::Sandbox;
-use runtime::spec::{CgroupSpec, ContainerSpec, IdRange, PidShare, Rootfs, SandboxSpec, Share};
+use runtime::spec::{
+    CgroupSpec, ContainerSpec, IdRange, NamespaceMode, PidNamespaceMode, Rootfs, SandboxSpec,
+};
 
 /// Verifies in every test that no code allocates between clone and exec.
 #[global_allocator]
-static ALLOCATOR: sys::allocation::NotInChildren = sys::allocation::NotInChildren;
+static ALLOCATOR: sys::allocation::ChildCheckingAllocator = sys::allocation::ChildCheckingAllocator;
 
-static NEXT: AtomicU32 = AtomicU32::new(0);
+static NEXT_ID: AtomicU32 = AtomicU32::new(0);
 
 /// The ID range of test pods.
-pub(crate) const RANGE: IdRange = IdRange {
+pub(crate) const POD_ID_RANGE: IdRange = IdRange {
     start: 700_000_000,
     count: 65_536,
 };
 
-pub(crate) struct Ground {
+pub(crate) struct SandboxFixture {
     pub(crate) temp: tempfile::TempDir,
     pub(crate) layout: Layout,
     pub(crate) parent: Cgroup,
 }
 
-impl Ground {
-    pub(crate) fn new() -> Ground {
+impl SandboxFixture {
+    pub(crate) fn new() -> SandboxFixture {
         let name = format!(
             "bulkhead-test-{}-{}",
             std::process::id(),
-            NEXT.fetch_add(1, Ordering::Relaxed)
+            NEXT_ID.fetch_add(1, Ordering::Relaxed)
         );
         let layout = Layout::detect().unwrap();
         let spec = CgroupSpec {
@@ -48,9 +50,9 @@ impl Ground {
         let temp = tempfile::tempdir().unwrap();
         // The pod's mapped root user must be able to traverse this directory.
         fs::set_permissions(temp.path(), fs::Permissions::from_mode(0o755)).unwrap();
-        let ground = Ground { temp, layout, parent };
-        busybox(&ground.layer());
-        ground
+        let fixture = SandboxFixture { temp, layout, parent };
+        create_busybox_rootfs(&fixture.layer());
+        fixture
     }
 
     pub(crate) fn layer(&self) -> PathBuf {
@@ -61,10 +63,10 @@ impl Ground {
         SandboxSpec {
             id: "pod".into(),
             hostname: Some("pod-host".into()),
-            users: Some(RANGE),
-            network: Share::Pod,
-            ipc: Share::Pod,
-            pid: PidShare::Container,
+            users: Some(POD_ID_RANGE),
+            network: NamespaceMode::Pod,
+            ipc: NamespaceMode::Pod,
+            pid: PidNamespaceMode::Container,
             cgroup: CgroupSpec {
                 path: self.parent.path().join("pod"),
                 resources: Default::default(),
@@ -135,11 +137,11 @@ impl Ground {
             Stdio::Fds([null, write, error]),
             &self.options(),
         )?;
-        Ok(finish(&running, read))
+        Ok(wait_with_output(&running, read))
     }
 }
 
-pub(crate) fn finish(running: &Running, output: OwnedFd) -> (i32, String) {
+pub(crate) fn wait_with_output(running: &RunningProcess, output: OwnedFd) -> (i32, String) {
     let text = std::io::read_to_string(fs::File::from(output)).unwrap();
     let ended = sys::process::wait(running.pidfd.as_fd()).unwrap();
     (ended.code(), text)
@@ -150,7 +152,7 @@ pub(crate) fn set_script(config: &mut Spec, script: &str) {
     process.set_args(Some(["/bin/sh", "-c", script].map(str::to_owned).into()));
 }
 
-impl Drop for Ground {
+impl Drop for SandboxFixture {
     fn drop(&mut self) {
         let killed = self.parent.kill();
         let removed = self.parent.remove(Duration::from_secs(10));
@@ -161,7 +163,7 @@ impl Drop for Ground {
     }
 }
 
-fn busybox(root: &Path) {
+fn create_busybox_rootfs(root: &Path) {
     for directory in ["bin", "etc", "proc", "sys", "dev", "tmp", "data"] {
         fs::create_dir_all(root.join(directory)).unwrap();
     }
