@@ -1,5 +1,5 @@
-# A guestbook: `guestbook` is what visitors see, at port 30081 of every node. What they write goes to `guestbook-leader`, which two
-# followers copy; from these it is read. Policies leave open these ways alone.
+# A guestbook. The frontend `guestbook` listens on NodePort 30081. It writes entries to `guestbook-leader` and reads them from two
+# followers that replicate the leader. NetworkPolicies restrict the backends to these connections.
 #
 #   curl 'http://NODE:30081/cgi-bin/sign?hello'
 #   curl http://NODE:30081/

@@ -1,4 +1,4 @@
-# Two web servers. Each page names the pod that it came from.
+# A Deployment of two web servers. Each responds with the name of its pod.
 apiVersion: apps/v1
 kind: Deployment
 metadata:

@@ -1,4 +1,4 @@
-# Two programs behind one name: visitors of hello.example.com get `web`, and below /time `clock`. Try it without DNS:
+# An Ingress for hello.example.com that routes /time to the Service `clock` and all other paths to `web`. Try it without DNS:
 #   curl --resolve hello.example.com:80:NODE http://hello.example.com/
 apiVersion: networking.k8s.io/v1
 kind: Ingress

@@ -1,6 +1,5 @@
-# A small shop of three Deployments that find each other by the names of their Services. `front` asks `catalog` what there is and
-# `stock` how much of it, whichever nodes they are on; from outside it is at port 30080 of every node. A policy lets nobody else ask
-# these two.
+# A small shop of three Deployments that find each other by Service name, on any node. `front` listens on NodePort 30080, and fetches
+# the list of articles from `catalog` and their quantities from `stock`. A NetworkPolicy allows only `front` to reach these two.
 apiVersion: v1
 kind: Service
 metadata:

@@ -1,5 +1,5 @@
-# A store of ten parts. Each answers with its name and, below it, with what the parts say that it needs; `storefront` does at port
-# 30084 of every node. Nothing else may reach anything: a part is let in by those whose `needs-` label it has.
+# A store of ten microservices. Each responds with its name, followed by the responses of its dependencies. `storefront` listens on
+# NodePort 30084. NetworkPolicies deny all other traffic: service X accepts connections only from pods with the label `needs-X`.
 #
 #   curl http://NODE:30084/
 apiVersion: v1

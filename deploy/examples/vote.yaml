@@ -1,5 +1,5 @@
-# A vote between cats and dogs: `vote` takes votes, at port 30082 of every node, and puts them into `queue`; workers take them out and
-# have `tally` count them; `result` shows it, at port 30083. Policies leave open these ways alone.
+# A poll between cats and dogs. `vote` accepts votes on NodePort 30082 and adds them to `queue`. Workers move them to `tally`, which
+# counts them. `result` shows the totals on NodePort 30083. NetworkPolicies restrict the backends to these connections.
 #
 #   curl 'http://NODE:30082/cgi-bin/for?cats'
 #   curl http://NODE:30083/
@@ -176,7 +176,7 @@ spec:
               cat > /www/cgi-bin/take <<'PAGE'
               #!/bin/sh
               printf 'Content-Type: text/plain\r\n\r\n'
-              # Of two workers that ask at once one gets it.
+              # If two workers request the same vote at once, only one receives it.
               for file in /votes/*; do
                 mv "$file" "/tmp/$$" 2>/dev/null && exec cat "/tmp/$$"
               done

@@ -1,4 +1,4 @@
-# Six web servers, spread over the nodes, and a single pod beside them.
+# Six web servers that are spread over the nodes, and one standalone pod.
 apiVersion: apps/v1
 kind: Deployment
 metadata:

@@ -1,4 +1,4 @@
-# deploy/package fills in what stands between @.
+# A template: deploy/package replaces the placeholders.
 Name: @name@
 Version: @version@
 Release: 1
@@ -20,4 +20,4 @@ cp -a @tree@/. %{buildroot}
 
 %changelog
 * @date@ @maintainer@ - @version@-1
-- See the history of the sources.
+- See the Git history.

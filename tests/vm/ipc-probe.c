@@ -1,5 +1,5 @@
-/* Runs inside a container: message queues, shared memory and semaphores, made, used and removed; and the
- * socket that PAM opens. Exits 1 at the first failure. */
+/* Runs inside a container. Creates, uses and removes message queues, shared memory and semaphores, and opens
+ * the audit socket that PAM uses. Exits with 1 at the first failure. */
 #include <fcntl.h>
 #include <linux/netlink.h>
 #include <mqueue.h>

@@ -1,7 +1,8 @@
 # shellcheck shell=bash
-# Sourced by the runners: what the machines need of this one.
+# Installs the host packages that the VM tests need. Sourced by the runners.
 
-# need PACKAGE...: installs what is missing, with QEMU.
+# need [PACKAGE...]: installs QEMU, the common tools and the given packages, unless they are already installed.
+# shellcheck disable=SC2120 # the arguments are optional
 need() {
 	local package release missing=()
 	for package in mmdebstrap busybox-static cpio e2fsprogs kmod openssh-client nftables iproute2 jq "$@"; do
@@ -9,7 +10,8 @@ need() {
 	done
 	((${#missing[@]} == 0)) || apt_install "${missing[@]}"
 	if ! command -v qemu-system-x86_64 >/dev/null || ! command -v qemu-img >/dev/null; then
-		# Both of one release: a newer qemu-utils, as from backports, doesn't stand beside the distribution's own emulator.
+		# Install both in the same version: a newer qemu-utils, such as the one from backports, conflicts with the distribution's
+		# emulator.
 		release=$(apt-cache policy qemu-system-x86 | awk '$1 == "Candidate:" { print $2 }')
 		apt_install --allow-downgrades "qemu-system-x86=$release" "qemu-utils=$release"
 	fi
