@@ -1,5 +1,7 @@
 //! Runs the first command of README.md repeatedly, and checks for leftovers after `ctl dev down`.
 
+mod manual;
+
 use std::fs::File;
 use std::process::{Command, Output};
 
@@ -10,22 +12,22 @@ use tests::{can_run, machine};
 /// The default cluster name of `ctl dev`.
 const NAME: &str = "dev";
 
-/// Runs it as from a user's shell. Cargo's test environment variables would rerun build scripts and most of the build.
-fn quickstart(home: &std::path::Path) -> Output {
-    let by_cargo = |name: &str| {
+/// Runs `deploy/quickstart` as from a user's shell. Cargo's test environment variables would rerun build scripts and most of the build.
+fn run_quickstart(home: &std::path::Path) -> Output {
+    let is_set_by_cargo = |name: &str| {
         (name.starts_with("CARGO") && !["CARGO_HOME", "CARGO_TARGET_DIR"].contains(&name))
             || name.contains("NEXTEST")
     };
     Command::new(machine::root().join("deploy/quickstart"))
         .env_clear()
-        .envs(std::env::vars().filter(|(name, _)| !by_cargo(name)))
+        .envs(std::env::vars().filter(|(name, _)| !is_set_by_cargo(name)))
         .env("BULKHEAD_CONFIG", home.join("config.yaml"))
         .output()
         .expect("deploy/quickstart")
 }
 
 /// Simulates a start that was interrupted before its last process. The next start must stop everything and restart with the same data.
-fn cut_off() -> std::io::Result<()> {
+fn simulate_interrupted_start() -> std::io::Result<()> {
     let path = format!("/run/bulkhead/{NAME}/cluster.json");
     let mut record: serde_json::Value = serde_json::from_slice(&std::fs::read(&path)?)?;
     record["processes"].as_array_mut().and_then(Vec::pop);
@@ -33,9 +35,9 @@ fn cut_off() -> std::io::Result<()> {
 }
 
 #[test]
-fn quickstart_ends_with_the_example_running_and_runs_again() {
+fn quickstart_is_repeatable_and_dev_down_leaks_nothing() {
     if !can_run(
-        "quickstart_ends_with_the_example_running_and_runs_again",
+        "quickstart_is_repeatable_and_dev_down_leaks_nothing",
         &["ip", "nft", "curl", "cargo"],
     ) {
         return;
@@ -48,27 +50,28 @@ fn quickstart_ends_with_the_example_running_and_runs_again() {
     let before = Traces::of(NAME);
     if before.0.iter().any(|trace| trace.starts_with("directory")) {
         machine::skip(
-            "quickstart_ends_with_the_example_running_and_runs_again",
+            "quickstart_is_repeatable_and_dev_down_leaks_nothing",
             "a cluster `dev` is up on this machine",
         );
         return;
     }
-    let mut runs = vec![quickstart(home.path()), quickstart(home.path())];
-    let cut = cut_off();
-    runs.push(quickstart(home.path()));
+    let mut runs = vec![run_quickstart(home.path()), run_quickstart(home.path())];
+    let interrupted = simulate_interrupted_start();
+    runs.push(run_quickstart(home.path()));
     let down = Command::new(machine::binaries().join("ctl"))
         .args(["dev", "down"])
         .env("BULKHEAD_CONFIG", home.path().join("config.yaml"))
         .output()
         .expect("ctl");
     let after = Traces::of(NAME);
-    nix::sched::setns(&outside, CloneFlags::CLONE_NEWNET).expect("the network before");
-    cut.expect("the cluster's record");
+    nix::sched::setns(&outside, CloneFlags::CLONE_NEWNET)
+        .expect("a return to the original network namespace");
+    interrupted.expect("cluster.json is edited");
     for run in &runs {
-        let said = String::from_utf8_lossy(&run.stdout);
+        let stdout = String::from_utf8_lossy(&run.stdout);
         assert!(
             run.status.success(),
-            "{said}{}",
+            "{stdout}{}",
             String::from_utf8_lossy(&run.stderr)
         );
         for word in [
@@ -78,10 +81,10 @@ fn quickstart_ends_with_the_example_running_and_runs_again() {
             "user namespace",
             "seccomp",
         ] {
-            assert!(said.contains(word), "no {word} in\n{said}");
+            assert!(stdout.contains(word), "no {word} in\n{stdout}");
         }
     }
     assert!(down.status.success(), "{down:?}");
-    let left: Vec<&String> = after.0.difference(&before.0).collect();
-    assert!(left.is_empty(), "left behind: {left:#?}");
+    let leaked: Vec<&String> = after.0.difference(&before.0).collect();
+    assert!(leaked.is_empty(), "left behind: {leaked:#?}");
 }
