@@ -21,7 +21,7 @@ use service::owner::run_as_owner;
 use state::LEASE_MS;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// docs/design/control-plane.md explains the choice of jemalloc; `sys::memory` has its settings.
+/// docs/internals/control-plane.md explains the choice of jemalloc; `sys::memory` has its settings.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 

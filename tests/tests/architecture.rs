@@ -1,4 +1,4 @@
-//! Checks the dependency rules between crates, and that ARCHITECTURE.md and docs/design match the code.
+//! Checks the dependency rules between crates, and that ARCHITECTURE.md and docs/internals match the code.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -222,7 +222,7 @@ fn table<'a>(page: &'a str, heading: &str) -> Vec<(&'a str, &'a str)> {
 #[test]
 fn the_pages_name_only_paths_that_are_there() {
     let mut pages = page("ARCHITECTURE.md");
-    for entry in std::fs::read_dir(root().join("docs/design")).expect("docs/design") {
+    for entry in std::fs::read_dir(root().join("docs/internals")).expect("docs/internals") {
         let path = entry.expect("an entry").path();
         pages.push_str(&std::fs::read_to_string(path).expect("a page"));
     }
@@ -265,10 +265,10 @@ fn the_pages_import_table_is_the_cargo_metadata() {
 
 #[test]
 fn every_guard_that_the_page_names_is_a_test() {
-    let page = page("docs/design/promises.md");
+    let page = page("docs/internals/invariants.md");
     let mut sources = String::new();
     collect_sources(&root(), &mut sources);
-    let rows = table(&page, "What always holds");
+    let rows = table(&page, "Invariants");
     assert!(
         rows.len() > 10,
         "only {} rows found: the search is broken",

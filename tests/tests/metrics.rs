@@ -114,13 +114,13 @@ fn controller_and_agent_export_the_documented_metrics() {
     let agent = scrape(&cluster, "node-1");
     assert_eq!(agent["bulkhead_agent_pods"], 1.0);
     assert_eq!(agent["bulkhead_agent_session_connected"], 1.0);
-    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference.md"));
+    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operations/monitoring.md"));
     let page = page.expect("the page");
     for process in ["controller-1", "node-1"] {
         let rows = help_rows(&cluster, process);
         assert!(
             page.contains(&rows),
-            "docs/reference.md is to say of {process}:\n{rows}"
+            "docs/operations/monitoring.md is to say of {process}:\n{rows}"
         );
     }
 }

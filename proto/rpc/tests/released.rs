@@ -12,8 +12,8 @@ use std::fmt::Write;
 use prost_reflect::{Cardinality, DescriptorPool, FieldDescriptor, Kind, Value};
 
 const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../schema/released.txt");
-const HEADER: &str = "# Messages and fields of the last release, and the texts that they may have, for proto/rpc/tests/released.rs.\n\
-    # Made anew at a release by: BULKHEAD_RELEASE=1 cargo test -p rpc --test released\n";
+const HEADER: &str = "# Messages and fields of the last release, and their allowed values, for proto/rpc/tests/released.rs.\n\
+    # Regenerate it at each release with: BULKHEAD_RELEASE=1 cargo test -p rpc --test released\n";
 
 /// The properties of a field that compatibility depends on.
 #[derive(Clone, Debug, PartialEq)]

@@ -1,4 +1,4 @@
-//! The system calls of the default profile, grouped by reason. `docs/seccomp.md` is generated from these tables.
+//! The system calls of the default profile, grouped by reason. `docs/reference/seccomp.md` is generated from these tables.
 
 use oci_spec::runtime::Capability;
 

@@ -48,7 +48,7 @@ const BY_ARGUMENT: [(&str, &str, &str); 3] = [
     ),
 ];
 
-/// Renders `docs/seccomp.md`.
+/// Renders `docs/reference/seccomp.md`.
 pub fn render_docs() -> String {
     let mut rows: BTreeMap<&str, (String, &str)> = BTreeMap::new();
     let mut add = |groups: &[Group], answer: &str| {

@@ -108,7 +108,7 @@ mod tests {
 
     #[test]
     fn field_reference_is_up_to_date() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/fields.md");
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/fields.md");
         if std::env::var_os("BULKHEAD_UPDATE_DOCS").is_some_and(|value| value == "1") {
             std::fs::write(path, format!("{}\n", render_reference().unwrap().trim_end())).unwrap();
         }

@@ -46,7 +46,7 @@ const NO_CONTROLLER: &str = "<nobody>";
 const FORBIDDEN_PATH_SEQUENCES: [&str; 5] = ["//", "/./", "/../", "%2f", "%2F"];
 const FORBIDDEN_PATH_SUFFIXES: [&str; 2] = ["/..", "/."];
 
-/// The supported ingress-nginx annotations (ingress-nginx, docs/user-guide/nginx-configuration/annotations.md).
+/// The supported ingress-nginx annotations (ingress-nginx, `kubernetes/ingress-nginx/docs/user-guide/nginx-configuration/annotations.md`).
 pub(crate) const REDIRECT: &str = "nginx.ingress.kubernetes.io/ssl-redirect";
 pub(crate) const FORCED_REDIRECT: &str = "nginx.ingress.kubernetes.io/force-ssl-redirect";
 pub(crate) const REWRITE: &str = "nginx.ingress.kubernetes.io/rewrite-target";

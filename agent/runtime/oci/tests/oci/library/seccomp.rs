@@ -312,12 +312,12 @@ fn ptrace_and_adjtimex_are_allowed_as_in_docker() {
 
 #[test]
 fn seccomp_docs_match_the_default_profile() {
-    let page = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../docs/seccomp.md");
+    let page = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../docs/reference/seccomp.md");
     if std::env::var_os("BULKHEAD_WRITE_DOCS").is_some() {
         std::fs::write(&page, runtime::seccomp::render_docs()).unwrap();
     }
     let written = std::fs::read_to_string(&page).unwrap();
-    let told = "run this test with BULKHEAD_WRITE_DOCS=1 to write docs/seccomp.md again";
+    let told = "run this test with BULKHEAD_WRITE_DOCS=1 to write docs/reference/seccomp.md again";
     assert!(written == runtime::seccomp::render_docs(), "{told}");
     // Every syscall with a rule has a row in the documentation.
     let profile = default_profile(&[]);
